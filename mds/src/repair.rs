@@ -23,10 +23,11 @@ pub use slots::Limits;
 
 use crate::cs_registry::CsRegistry;
 use crate::placement::{self, CsView, Deviation};
-use crate::state::{ChunkView, Liveness, RepairStep, SetAction, SetChange, State};
+use crate::state::{ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind};
 use balance::Balance;
 use progress::Progress;
 use queue::{Queue, Source, Urgency};
+use roaring::RoaringTreemap;
 use round::Round;
 use shards::{ConnId, Timestamp};
 use slots::Slots;
@@ -40,8 +41,8 @@ use wire::{ChunkId, CsId, Epoch, Role};
 const LOOKS_PER_STEP: usize = 256;
 /// Chunks read in one step by the scan, and as many of changed servers: takes some ms.
 const SCAN_PER_STEP: usize = 2000;
-/// After a change of attributes all chunks may need something, and a queue of them all would take gigabytes. From this
-/// length on only those are queued that can't wait.
+/// After a change of attributes all chunks may need something, and a queue of them all would take gigabytes. One that
+/// can wait is not queued behind this many.
 const MOST_QUEUED: usize = 100_000;
 /// Chunks without a place that are tried again in one step.
 const HOMELESS_PER_STEP: usize = 128;
@@ -253,8 +254,8 @@ pub struct Repair {
     fills: BTreeMap<ChunkId, Fill>,
     /// Changes in flight; those that add a learner with the slots they take.
     proposed: BTreeMap<ChunkId, Option<(Source, CsId)>>,
-    /// Chunks for which no (better) place was found.
-    homeless: BTreeSet<ChunkId>,
+    /// Chunks for which no (better) place was found: all, if more replicas are wanted than there are servers.
+    homeless: RoaringTreemap,
     /// Goes through them when they are to be tried again.
     homeless_round: Round,
     /// Changed servers, and how far their chunks have been read.
@@ -312,7 +313,7 @@ impl Repair {
     /// wait for the scan to reach them.
     pub fn scan_anew(&mut self, state: &State) {
         self.scan_round.begin(state.chunk_count() as usize);
-        self.homeless_round.begin(self.homeless.len());
+        self.homeless_round.begin(self.homeless.len() as usize);
         for (cs, _) in state.cs_list().filter(|(_, record)| record.draining) {
             self.look_at_server(cs, state);
         }
@@ -353,7 +354,7 @@ impl Repair {
     fn forget(&mut self, chunk: ChunkId) {
         self.queue.remove(chunk);
         self.fills.remove(&chunk);
-        self.homeless.remove(&chunk);
+        self.homeless.remove(chunk.0);
         self.balance.forget(chunk);
     }
 
@@ -375,7 +376,7 @@ impl Repair {
         match () {
             () if self.fills.contains_key(&chunk) || self.proposed.contains_key(&chunk) => Stage::Copying,
             () if self.queue.is_waiting(chunk) => Stage::Waiting,
-            () if self.homeless.contains(&chunk) => Stage::WithoutPlace,
+            () if self.homeless.contains(chunk.0) => Stage::WithoutPlace,
             () => Stage::Idle,
         }
     }
@@ -410,7 +411,7 @@ impl Repair {
         RepairStat {
             waiting: self.queue.waiting() as u64,
             copying: self.fills.len() as u64,
-            without_place: self.homeless.len() as u64,
+            without_place: self.homeless.len(),
             done: self.progress.done(),
             copies_total: self.progress.total(),
             chunks_per_s: self.progress.per_s(now),
@@ -420,7 +421,7 @@ impl Repair {
 
     /// Replicas on a server for which there is no other place.
     pub fn without_place(&self, cs: CsId, state: &State) -> u64 {
-        state.chunks_on(cs, ChunkId(0)).filter(|chunk| self.homeless.contains(chunk)).count() as u64
+        state.chunks_on(cs, ChunkId(0)).filter(|chunk| self.homeless.contains(chunk.0)).count() as u64
     }
 
     /// What to do now.
@@ -485,7 +486,7 @@ impl Repair {
             self.end_fill(chunk, world.state, world.now);
         }
         if !matches!(plan, Plan::Homeless) {
-            self.homeless.remove(&chunk);
+            self.homeless.remove(chunk.0);
         }
         match plan {
             Plan::Nothing => {
@@ -498,7 +499,7 @@ impl Repair {
                 None
             }
             Plan::Homeless => {
-                self.homeless.insert(chunk);
+                self.homeless.insert(chunk.0);
                 None
             }
             Plan::Change(change) => {
@@ -576,7 +577,7 @@ impl Repair {
         for view in chunks.into_iter().filter_map(|chunk| world.state.chunk(chunk)) {
             let is_known = self.queue.contains(view.chunk)
                 || self.proposed.contains_key(&view.chunk)
-                || self.homeless.contains(&view.chunk);
+                || self.homeless.contains(view.chunk.0);
             if !is_known && world.wants(&view) {
                 self.look(&view, world);
             }
@@ -584,7 +585,7 @@ impl Repair {
         if self.scan_round.is_over() {
             self.scan_at = world.now.after(SCAN_PAUSE);
             self.scanned = true;
-            self.homeless_round.begin(self.homeless.len());
+            self.homeless_round.begin(self.homeless.len() as usize);
         }
     }
 
@@ -610,20 +611,22 @@ impl Repair {
 
     /// Retries chunks without a place: there may be one now, or none is needed any more.
     fn try_homeless(&mut self, state: &State) {
-        let behind = |after: ChunkId| self.homeless.range(ChunkId(after.0 + 1)..).copied();
+        let behind = |after: ChunkId| chunks_behind(&self.homeless, after);
         for chunk in self.homeless_round.go_on(HOMELESS_PER_STEP, behind) {
             self.look_at(chunk, state);
         }
     }
 
     /// Queues a chunk, the earlier the fewer of its replicas are up. One that can wait is left to a later scan while very
-    /// many are queued.
+    /// many are queued that are as urgent.
     fn look(&mut self, view: &ChunkView, world: &World<'_>) {
-        let urgency = first_guess(view, |cs| world.live(*cs) == Liveness::Active);
-        let stays = |(cs, role): &(CsId, Role)| *role == Role::InSync && !world.is_leaving(*cs);
-        let can_wait =
-            urgency.is_move() && view.replicas.iter().all(stays) && world.slow_primary(view).is_none();
-        if !can_wait || self.queue.len() < MOST_QUEUED {
+        let is_up = |cs: &CsId| world.live(*cs) == Liveness::Active;
+        let urgency = first_guess(view, is_up);
+        let stays = |(cs, role): &(CsId, Role)| *role == Role::InSync && is_up(cs) && !world.is_leaving(*cs);
+        let can_wait = view.replicas.iter().all(stays)
+            && view.replicas.len() >= usize::from(view.policy.minimum)
+            && world.slow_primary(view).is_none();
+        if !can_wait || self.queue.ahead_of(urgency) < MOST_QUEUED {
             self.queue.look(view.chunk, urgency);
         }
     }

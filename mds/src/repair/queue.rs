@@ -48,6 +48,7 @@ pub struct Queue {
     waiting: BTreeMap<Source, Waiting>,
     /// Where each chunk is queued.
     at: BTreeMap<ChunkId, (Option<Source>, Urgency)>,
+    counts: BTreeMap<Urgency, usize>,
 }
 
 impl Queue {
@@ -64,6 +65,7 @@ impl Queue {
     fn put(&mut self, chunk: ChunkId, source: Option<Source>, urgency: Urgency) {
         self.remove(chunk);
         self.at.insert(chunk, (source, urgency));
+        *self.counts.entry(urgency).or_default() += 1;
         match source {
             None => self.looks.insert((urgency, chunk)),
             Some(source) => self.waiting.entry(source).or_default().chunks.insert((urgency, chunk)),
@@ -72,6 +74,7 @@ impl Queue {
 
     pub fn remove(&mut self, chunk: ChunkId) {
         let Some((source, urgency)) = self.at.remove(&chunk) else { return };
+        self.counts.entry(urgency).and_modify(|count| *count -= 1);
         let Some(source) = source else {
             self.looks.remove(&(urgency, chunk));
             return;
@@ -126,8 +129,9 @@ impl Queue {
         self.at.len() - self.looks.len()
     }
 
-    pub fn len(&self) -> usize {
-        self.at.len()
+    /// Chunks that are at least as urgent.
+    pub fn ahead_of(&self, urgency: Urgency) -> usize {
+        self.counts.range(..=urgency).map(|(_, count)| count).sum()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -162,6 +166,7 @@ mod tests {
             !q.is_waiting(ChunkId(4)) && q.is_waiting(ChunkId(3)),
             "one that is looked at does not wait yet"
         );
+        assert_eq!([missing(0), missing(2), Urgency::Leaving].map(|u| q.ahead_of(u)), [1, 3, 4]);
         q.remove(ChunkId(2));
         assert_eq!(q.sources(), [a]);
     }

@@ -903,6 +903,26 @@ fn while_very_many_are_queued_others_join_them_only_if_they_can_not_wait() {
 }
 
 #[test]
+fn more_replicas_for_all_chunks_do_not_queue_them_all() {
+    let mut b = Bench::new();
+    let cs: Vec<CsId> = (1..=4).map(|host| b.server(host, "")).collect();
+    b.set(ROOT, "replicas", "2:1");
+    let file = b.file("disk", &[cs[..2].to_vec(), vec![cs[1]], vec![cs[1], cs[3]]]);
+    b.set(file, "replicas", "3:1");
+    b.disconnect(cs[3]);
+    b.drain(cs[3], true);
+    // They wait for a shard that has no slots.
+    let (source, urgency) = ((CsId(99), ShardIndex(0)), Urgency::Missing { in_sync: 2 });
+    b.limits.from_shard = 0;
+    (1000..).take(MOST_QUEUED).for_each(|n| b.repair.queue.wait(ChunkId(n), source, urgency));
+    b.turns(5);
+    let stages: Vec<Stage> = b.views().iter().map(|view| b.repair.stage(view.chunk)).collect();
+    assert_eq!(stages, [Stage::Idle, Stage::Waiting, Stage::Waiting], "those in more danger are queued");
+    (b.repair.queue, b.limits.from_shard) = (Queue::default(), 8);
+    b.run_until(2000, |b| b.views().iter().all(|view| view.in_sync().count() == 3));
+}
+
+#[test]
 fn new_servers_are_filled_with_no_more_than_is_needed() {
     let mut b = Bench::new();
     let old: Vec<CsId> = (0..200).map(|n| b.server(n as u8, &format!("a.1.r{}", n % 10))).collect();

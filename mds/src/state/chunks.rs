@@ -14,6 +14,13 @@ use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, Role, Status};
 const MOST_GONE: usize = 100;
 const ORDER: [Role; 3] = [Role::InSync, Role::Learner, Role::Stale];
 
+/// The chunks of a set whose ids are above `after`, in their order.
+pub fn chunks_behind(chunks: &RoaringTreemap, after: ChunkId) -> impl Iterator<Item = ChunkId> + '_ {
+    let mut chunks = chunks.iter();
+    chunks.advance_to(after.0.saturating_add(1));
+    chunks.map(ChunkId)
+}
+
 impl State {
     pub(super) fn view(&self, chunk: ChunkId, record: &ChunkRecord) -> ChunkView {
         let replicas: Vec<(CsId, Role)> = record.replicas.iter().collect();
@@ -376,11 +383,7 @@ impl State {
 
     /// Chunks with a replica (of any role) on the CS, in order of id, above `after`.
     pub fn chunks_on(&self, cs: CsId, after: ChunkId) -> Box<dyn Iterator<Item = ChunkId> + '_> {
-        let mut chunks = self.on_cs.get(&cs).map(RoaringTreemap::iter);
-        if let Some(chunks) = &mut chunks {
-            chunks.advance_to(after.0.saturating_add(1));
-        }
-        Box::new(chunks.into_iter().flatten().map(ChunkId))
+        Box::new(self.on_cs.get(&cs).into_iter().flat_map(move |chunks| chunks_behind(chunks, after)))
     }
 
     pub fn replica_count(&self, cs: CsId) -> u64 {

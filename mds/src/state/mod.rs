@@ -37,6 +37,7 @@ pub mod tests;
 
 pub use admin::no_such_mds;
 pub use answer::{ChunkView, Effect, Outcome, Refusal, Reply, SetOutcome};
+pub use chunks::chunks_behind;
 pub use command::{COMMAND_VERSION, Command, Internal, Op, Placement, SetAction, SetChange};
 pub use nodes::{KEYLESS, NodeRecord};
 pub use snapshot::{StateReader, StateWriter};
