@@ -773,7 +773,7 @@ impl Node for CsShard {
 
 fn space(store: &mut Store, io: &mut dyn Io) -> Space {
     let (total_bytes, free_bytes) = store.space(io);
-    Space { total_bytes, free_bytes, chunks: store.chunk_count() as u64 }
+    Space { total_bytes, free_bytes, shared_bytes: store.shared_bytes(), chunks: store.chunk_count() as u64 }
 }
 
 fn load(

@@ -496,13 +496,7 @@ impl CsRegistry {
 
     /// Space of the CS: the sum of its shards' parts.
     pub fn space(&self, cs: CsId) -> Space {
-        let mut sum = Space::default();
-        for space in self.servers.get(&cs).iter().flat_map(|s| s.spaces.values()) {
-            sum.total_bytes += space.total_bytes;
-            sum.free_bytes += space.free_bytes;
-            sum.chunks += space.chunks;
-        }
-        sum
+        self.servers.get(&cs).iter().flat_map(|s| s.spaces.values()).copied().sum()
     }
 
     pub fn info(&self, cs: CsId, record: &CsRecord, live: Liveness, replicas: u64) -> CsInfo {
@@ -583,7 +577,7 @@ mod tests {
             shards: 2,
             addr: SocketAddr::from(([127, 0, 0, 1], 4000 + shard)),
             incarnation,
-            space: Space { total_bytes: 100, free_bytes: 50, chunks: 3 },
+            space: Space { total_bytes: 100, free_bytes: 50, shared_bytes: 7, chunks: 3 },
             flags: String::new(),
         }
     }
@@ -595,7 +589,10 @@ mod tests {
         assert_eq!(r.liveness(CsId(1), at(20), OFFLINE), Liveness::Inactive);
         r.register(ConnId(2), &registration(1, 5), at(10)).unwrap();
         assert_eq!(r.liveness(CsId(1), at(20), OFFLINE), Liveness::Active);
-        assert_eq!(r.space(CsId(1)), Space { total_bytes: 200, free_bytes: 100, chunks: 6 });
+        assert_eq!(
+            r.space(CsId(1)),
+            Space { total_bytes: 200, free_bytes: 100, shared_bytes: 14, chunks: 6 }
+        );
         assert_eq!(r.disconnected(ConnId(1), at(1000)), Some(CsId(1)));
         assert_eq!(r.liveness(CsId(1), at(1001), OFFLINE), Liveness::Inactive);
         assert_eq!(r.space(CsId(1)).free_bytes, 100, "it is expected back");

@@ -30,6 +30,13 @@ pub struct CsView {
     pub leaving: bool,
 }
 
+impl CsView {
+    /// Bytes that new replicas may take.
+    pub fn room_bytes(&self) -> u64 {
+        self.free_bytes.saturating_sub(self.margin_bytes)
+    }
+}
+
 /// How far a set of replicas is from its policy; the default is no deviation. Earlier fields weigh more.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Deviation {

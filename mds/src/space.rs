@@ -32,9 +32,8 @@ pub fn allocatable_bytes(servers: &[(&CsView, u64)], policy: &ReplicaPolicy) -> 
 /// has as many as a replica has on average. So surplus replicas, and old ones that are to be deleted, add nothing. An
 /// estimate if large chunks have more replicas than small ones, or fewer: the master does not know the size of a chunk.
 pub fn user_bytes(space: &Space, chunks: u64) -> u64 {
-    let used_bytes = space.total_bytes.saturating_sub(space.free_bytes);
     // Chunks that were never written have no replicas.
-    used_bytes / space.chunks.max(chunks).max(1) * chunks
+    space.used_bytes() / space.chunks.max(chunks).max(1) * chunks
 }
 
 /// How much can be stored if each byte takes room in `replicas` different ones of `rooms`.
@@ -116,7 +115,7 @@ mod tests {
     fn surplus_replicas_are_no_data_of_users() {
         let stored = |replicas: u64, chunks| {
             let (total_bytes, free_bytes) = (9000, 9000 - 10 * replicas);
-            user_bytes(&Space { total_bytes, free_bytes, chunks: replicas }, chunks)
+            user_bytes(&Space { total_bytes, free_bytes, shared_bytes: 0, chunks: replicas }, chunks)
         };
         // Three of each; two are wanted, and half of the others is deleted; a rack is back whose data was copied.
         assert_eq!([300, 250, 400].map(|replicas| stored(replicas, 100)), [1000; 3]);

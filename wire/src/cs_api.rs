@@ -73,7 +73,26 @@ pub enum CsRequest {
 pub struct Space {
     pub total_bytes: u64,
     pub free_bytes: u64,
+    /// What chunks of clones save by sharing data. Copies on other servers take this much more than is used here.
+    pub shared_bytes: u64,
     pub chunks: u64,
+}
+
+impl Space {
+    pub fn used_bytes(&self) -> u64 {
+        self.total_bytes.saturating_sub(self.free_bytes)
+    }
+}
+
+impl std::iter::Sum for Space {
+    fn sum<I: Iterator<Item = Space>>(all: I) -> Space {
+        all.fold(Space::default(), |sum, next| Space {
+            total_bytes: sum.total_bytes + next.total_bytes,
+            free_bytes: sum.free_bytes + next.free_bytes,
+            shared_bytes: sum.shared_bytes + next.shared_bytes,
+            chunks: sum.chunks + next.chunks,
+        })
+    }
 }
 
 /// Latency within the last 20 s; zeros if no operation ended in that time.

@@ -134,7 +134,7 @@ fn samples() -> Vec<Sample> {
                 host: text("host"),
                 location: text("room.row.rack"),
                 tier: 1,
-                space: Space { total_bytes: 6, free_bytes: 7, chunks: 8 },
+                space: Space { total_bytes: 6, free_bytes: 7, shared_bytes: 9, chunks: 8 },
                 flags: text("JC"),
             }
         ),

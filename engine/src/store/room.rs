@@ -43,9 +43,14 @@ impl Store {
         u64::from(self.units.in_use()) * UNIT_BYTES
     }
 
+    /// Bytes that clones save by sharing units.
+    pub fn shared_bytes(&self) -> u64 {
+        self.shares.total() * UNIT_BYTES
+    }
+
     /// Bytes of all chunks. Units shared by clones count once for each of them.
     pub fn bytes_of_all_chunks(&self) -> u64 {
-        self.used_bytes() + self.shares.total() * UNIT_BYTES
+        self.used_bytes() + self.shared_bytes()
     }
 
     /// Total and free bytes for new data: those of the capacity, limited to this shard's part of the file system's free

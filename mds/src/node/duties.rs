@@ -150,12 +150,7 @@ impl Server {
     fn may_take_more(&self, v: &CsView, now: Timestamp) -> bool {
         let is_slow = self.master.as_ref().is_some_and(|m| m.registry.is_slow(v.cs, now));
         let is_well = !v.leaving && !is_slow && self.liveness(v.cs, now) == Liveness::Active;
-        is_well && !self.is_old_copy() && self.room_bytes(v) > 0
-    }
-
-    /// Bytes of a chunk server that new replicas may take.
-    pub(super) fn room_bytes(&self, v: &CsView) -> u64 {
-        v.free_bytes.saturating_sub(v.margin_bytes)
+        is_well && !self.is_old_copy() && v.room_bytes() > 0
     }
 
     /// All chunk servers that have ever registered and were not dropped.

@@ -7,6 +7,7 @@ use crate::placement::{self, CsView};
 use crate::state::{ChunkView, Command, Internal, Liveness, Refusal};
 use shards::{ConnId, Io, Timestamp};
 use std::collections::BTreeMap;
+use wire::cs_api::Space;
 use wire::mds_api::{FailureDomain, MdsReply, MdsRequest, RemovalStat};
 use wire::{ChunkId, CsId, Head, Status};
 
@@ -140,26 +141,32 @@ impl Server {
     fn has_room(&self, cs: CsId, others: &[CsView]) -> Result<(), Refusal> {
         // Other servers that are being removed need the same room.
         let leaving = self.state.cs_list().filter(|(other, r)| r.draining || *other == cs);
-        let moving: u64 = leaving.map(|(other, _)| self.bytes_to_move(other)).sum();
-        let room: u64 = others.iter().map(|v| self.room_bytes(v)).sum();
+        let leaving: Space = leaving.map(|(other, _)| self.space_to_move(other)).sum();
+        let moving = leaving.used_bytes() + leaving.shared_bytes;
+        let room: u64 = others.iter().map(CsView::room_bytes).sum();
         if self.state.replica_count(cs) == 0 || moving <= room {
             return Ok(());
         }
+        let as_copies = match leaving.shared_bytes {
+            0 => String::new(),
+            _ => format!(" ({} MB elsewhere, where clones no longer share data)", moving >> 20),
+        };
         let detail = format!(
-            "CS#{cs}, with others that are being removed, holds {} MB, and the rest have room for {} MB: add a chunk \
-             server, or delete something",
-            moving >> 20,
+            "CS#{cs}, with others that are being removed, holds {} MB{as_copies}, and the rest have room for {} MB: \
+             add a chunk server, or delete something",
+            leaving.used_bytes() >> 20,
             room >> 20
         );
         Err(Refusal { status: Status::NoSpace, detail })
     }
 
-    /// What a server still holds. A dead one does not report that it holds less and less.
-    fn bytes_to_move(&self, cs: CsId) -> u64 {
-        let Some(master) = &self.master else { return 0 };
-        let (space, replicas) = (master.registry.space(cs), self.state.replica_count(cs));
-        let used = space.total_bytes.saturating_sub(space.free_bytes);
-        used / space.chunks.max(replicas).max(1) * replicas
+    /// The space that the replicas on a server still fill. A dead one does not report that it holds less and less.
+    fn space_to_move(&self, cs: CsId) -> Space {
+        let Some(master) = &self.master else { return Space::default() };
+        let (space, chunks) = (master.registry.space(cs), self.state.replica_count(cs));
+        let left = |bytes: u64| bytes / space.chunks.max(chunks).max(1) * chunks;
+        let (total_bytes, shared_bytes) = (left(space.used_bytes()), left(space.shared_bytes));
+        Space { total_bytes, free_bytes: 0, shared_bytes, chunks }
     }
 
     /// Whether the others are in as many failure domains as its chunks need, or at least as many as there are now.

@@ -98,12 +98,7 @@ impl Server {
         // The data of an offline server is copied elsewhere: it would be counted twice.
         let is_there = |cs: &CsId| self.liveness(*cs, now) != Liveness::Offline;
         let there = self.state.cs_list().filter(|(_, record)| !record.dropped).map(|(cs, _)| cs);
-        let add = |sum: Space, s: Space| Space {
-            total_bytes: sum.total_bytes + s.total_bytes,
-            free_bytes: sum.free_bytes + s.free_bytes,
-            chunks: sum.chunks + s.chunks,
-        };
-        there.filter(is_there).map(|cs| master.registry.space(cs)).fold(Space::default(), add)
+        there.filter(is_there).map(|cs| master.registry.space(cs)).sum()
     }
 
     pub(super) fn fs_stat(&self, now: Timestamp) -> FsStat {
@@ -112,8 +107,8 @@ impl Server {
         let policy = self.state.root_policy();
         // A server that is inactive is expected back soon.
         let takes_data = |v: &&CsView| !v.leaving && self.liveness(v.cs, now) != Liveness::Offline;
-        let room = |v| (v, self.room_bytes(v));
-        let rooms: Vec<(&CsView, u64)> = views.values().filter(takes_data).map(room).collect();
+        let rooms: Vec<(&CsView, u64)> =
+            views.values().filter(takes_data).map(|v| (v, v.room_bytes())).collect();
         FsStat {
             total_bytes: space.total_bytes,
             free_bytes: space.free_bytes,

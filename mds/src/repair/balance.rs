@@ -11,6 +11,9 @@
 //! - a replica moves from a server above the mean level to one below it, if this ends at most half a replica above the
 //!   mean and the two differ by more than [`WORTH_IT`] replicas. So every move brings the levels closer (the sum of
 //!   their squared distances from the mean falls), no data moves twice, and moves end;
+//! - a copy of a chunk shares no data with clones, so it may take more than its replica frees. It is only made if the
+//!   source is fuller than the target by that factor, or has less than its margin free: otherwise balance would fill
+//!   the cluster all by itself;
 //! - reports of space are late: until they include a move for certain ([`SETTLE`]), its target may hold the replica
 //!   already and its source may have deleted it. A target is judged by the most it may hold, a source by the least;
 //! - a chunk is never farther from its policy after a move than before, except for the tier if that is full.
@@ -46,7 +49,8 @@ const WORTH_IT: f64 = 1.5;
 pub struct Move {
     pub from: CsId,
     pub to: CsId,
-    bytes: u64,
+    freed_bytes: u64,
+    taken_bytes: u64,
     ended: Option<Timestamp>,
 }
 
@@ -59,10 +63,13 @@ struct Level {
     least: f64,
     most: f64,
     total: f64,
+    margin: f64,
     /// It gives no replica away while less than this is used.
     keeps: f64,
     /// The average size of a replica there, if the tier is being balanced.
     replica: f64,
+    /// How many times as much its replicas take on other servers, on average; more than 1 if clones share data.
+    growth: f64,
 }
 
 impl Level {
@@ -72,6 +79,12 @@ impl Level {
 
     fn most_share(&self) -> f64 {
         self.most / self.total
+    }
+
+    /// It gives replicas only to servers below this level.
+    fn gives_below(&self) -> f64 {
+        let is_short = self.least + self.margin > self.total;
+        self.least_share() / if is_short { 1.0 } else { self.growth }
     }
 
     fn gives(&self) -> bool {
@@ -139,6 +152,7 @@ impl Balance {
             // Not before: counting takes some ms in large clusters.
             for level in &mut levels {
                 level.replica = level.reported / world.state.replica_count(level.cs).max(1) as f64;
+                level.growth += world.registry.space(level.cs).shared_bytes as f64 / level.reported.max(1.0);
             }
             while let Some((chunk, m)) = self.next_move(world, &levels, slots, is_free, random, &mut looks) {
                 shift(&mut levels, &m);
@@ -152,9 +166,11 @@ impl Balance {
     fn level(&self, view: &CsView, has_room: bool) -> Level {
         let reported = view.total_bytes.saturating_sub(view.free_bytes) as f64;
         let total = view.total_bytes.max(1) as f64;
-        let keeps = if has_room { 0.0 } else { total - view.margin_bytes as f64 / 2.0 };
+        let (cs, margin) = (view.cs, view.margin_bytes as f64);
+        let keeps = if has_room { 0.0 } else { total - margin / 2.0 };
+        let (least, most) = (reported, reported);
         let mut level =
-            [Level { cs: view.cs, reported, least: reported, most: reported, total, keeps, replica: 0.0 }];
+            [Level { cs, reported, least, most, total, margin, keeps, replica: 0.0, growth: 1.0 }];
         self.moves.values().for_each(|m| shift(&mut level, m));
         level[0]
     }
@@ -192,9 +208,10 @@ impl Balance {
                 if !slots.may_receive(to.cs, Urgency::Balance, &world.limits) {
                     break;
                 }
-                let fits = to.most + from.replica / 2.0 <= mean * to.total;
-                let difference = from.least_share() - to.most_share();
-                if !fits || difference <= WORTH_IT * from.replica / from.total.min(to.total) {
+                let copy = from.replica * from.growth;
+                let fits = to.most + copy / 2.0 <= mean * to.total;
+                let difference = from.gives_below() - to.most_share();
+                if !fits || difference <= WORTH_IT * copy / from.total.min(to.total) {
                     continue;
                 }
                 if *looks == 0 {
@@ -213,8 +230,9 @@ impl Balance {
                 if let Some((chunk, source)) = found {
                     slots.take(source, &[to.cs]);
                     self.vain.remove(&from.cs);
-                    let bytes = from.replica as u64;
-                    return Some((chunk, Move { from: from.cs, to: to.cs, bytes, ended: None }));
+                    let (freed_bytes, taken_bytes) = (from.replica as u64, copy as u64);
+                    let begun = Move { from: from.cs, to: to.cs, freed_bytes, taken_bytes, ended: None };
+                    return Some((chunk, begun));
                 }
                 let (so_far, until) = self.vain.entry(from.cs).or_insert((0, world.now));
                 *so_far += vain;
@@ -231,9 +249,9 @@ impl Balance {
 fn shift(levels: &mut [Level], m: &Move) {
     for level in levels {
         if level.cs == m.from {
-            level.least = (level.least - m.bytes as f64).max(0.0);
+            level.least = (level.least - m.freed_bytes as f64).max(0.0);
         } else if level.cs == m.to {
-            level.most += m.bytes as f64;
+            level.most += m.taken_bytes as f64;
         }
     }
 }

@@ -29,6 +29,8 @@ pub(super) struct Bench {
     pub may_place: bool,
     /// Bytes of a replica on a server of 100 GB; `None`: half of the space is used whatever it holds.
     pub replica_bytes: Option<u64>,
+    /// Servers whose replicas are clones: they share this many bytes each with the first one.
+    pub shared_bytes: BTreeMap<CsId, u64>,
     /// Learners made, by server.
     pub copies_to: BTreeMap<CsId, u64>,
     /// Most fills under way at a time, by primary and by learner.
@@ -51,6 +53,7 @@ impl Bench {
             balance_margin: 0.05,
             may_place: true,
             replica_bytes: None,
+            shared_bytes: BTreeMap::new(),
             copies_to: BTreeMap::new(),
             most_from: BTreeMap::new(),
             most_to: BTreeMap::new(),
@@ -173,8 +176,14 @@ impl Bench {
 
     fn space(&self, cs: CsId) -> Space {
         let chunks = self.state.replica_count(cs);
-        let used_bytes = self.replica_bytes.map_or(50 * GB, |bytes| chunks * bytes);
-        Space { total_bytes: 100 * GB, free_bytes: (100 * GB).saturating_sub(used_bytes), chunks }
+        let shared_bytes = self.shared_bytes.get(&cs).map_or(0, |bytes| chunks.saturating_sub(1) * bytes);
+        let used_bytes = self.replica_bytes.map_or(50 * GB, |bytes| chunks * bytes - shared_bytes);
+        Space {
+            total_bytes: 100 * GB,
+            free_bytes: (100 * GB).saturating_sub(used_bytes),
+            shared_bytes,
+            chunks,
+        }
     }
 
     /// Each server reports once a second.
@@ -953,6 +962,23 @@ fn new_servers_are_filled_with_no_more_than_is_needed() {
     let before = b.copies();
     b.turns(5000);
     assert_eq!(b.copies(), before, "it has come to rest");
+}
+
+#[test]
+fn balance_does_not_fill_the_cluster_with_copies_of_clones() {
+    let mut b = Bench::new();
+    let old: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
+    b.file("clones", &in_turn(&old, 1, 1800));
+    // Each has 60 GB, which would be 600 elsewhere.
+    b.replica_bytes = Some(GB);
+    b.shared_bytes = old.iter().map(|cs| (*cs, GB / 10 * 9)).collect();
+    let new = b.server(4, "");
+    b.turns(5000);
+    let moved = b.state.replica_count(new);
+    assert!((1..=6).contains(&moved), "{moved} GB were filled to free a tenth of that");
+    // It is worth it for a server that runs short: this one has 97 GB then.
+    b.file("more", &vec![vec![old[0]]; 961 - b.state.replica_count(old[0]) as usize]);
+    b.run_until(5000, |b| b.levels().1 <= 0.955);
 }
 
 #[test]

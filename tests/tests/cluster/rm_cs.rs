@@ -1,6 +1,8 @@
 //! Removal of chunk servers with real processes, under writes: drained, cancelled, refused, forced.
 
 use crate::common::{Cluster, Load, pattern, read, run, wait_until, write_synced};
+use std::fs::OpenOptions;
+use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -153,4 +155,22 @@ fn removals_are_cancelled_forced_and_refused() {
     c.wait_healthy();
     assert!(read(&c.mnt("image")) == image);
     c.check();
+}
+
+#[test]
+fn a_server_stays_if_its_clones_would_not_fit_elsewhere() {
+    let c = Cluster::new("rm-cs-clones");
+    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--replicas", "1", "--capacity", "256M"]);
+    write_synced(&c.mnt("template"), &pattern(3, 32 << 8));
+    for number in 0..10 {
+        c.admin(&["clone", "/template", &format!("/vm{number}")]);
+        let disk = OpenOptions::new().write(true).open(c.mnt(&format!("vm{number}"))).unwrap();
+        disk.write_all_at(b"its own", 0).and_then(|()| disk.sync_all()).unwrap();
+    }
+    c.up_with(&["--cs", "2", "--capacity", "256M"]);
+    let try_removal = || c.try_admin(&["rm-cs", "--dry-run", "1"]);
+    wait_until("the shared data to be reported", LONG, || try_removal().text.contains("clones"));
+    try_removal().refused(&["elsewhere, where clones no longer share data", "add a chunk server"]);
+    (0..10).for_each(|number| std::fs::remove_file(c.mnt(&format!("vm{number}"))).unwrap());
+    wait_until("the template alone to fit", LONG, || try_removal().code == 0);
 }
