@@ -428,7 +428,7 @@ impl Repair {
     pub fn step(&mut self, world: &World<'_>, random: &mut dyn FnMut() -> u64) -> Vec<Action> {
         self.scan(world);
         self.read_news(world);
-        self.try_homeless(world.state);
+        self.try_homeless(world);
         self.review_fills(world);
         let mut actions = Vec::new();
         for _ in 0..LOOKS_PER_STEP {
@@ -610,10 +610,13 @@ impl Repair {
     }
 
     /// Retries chunks without a place: there may be one now, or none is needed any more.
-    fn try_homeless(&mut self, state: &State) {
+    fn try_homeless(&mut self, world: &World<'_>) {
         let behind = |after: ChunkId| chunks_behind(&self.homeless, after);
         for chunk in self.homeless_round.go_on(HOMELESS_PER_STEP, behind) {
-            self.look_at(chunk, state);
+            match world.state.chunk(chunk) {
+                Some(view) => self.look(&view, world),
+                None => self.forget(chunk),
+            }
         }
     }
 

@@ -145,14 +145,13 @@ impl Balance {
             if !has_room {
                 views.extend(world.candidates);
             }
-            let mut levels: Vec<Level> = views.iter().map(|v| self.level(v, has_room)).collect();
+            let mut levels: Vec<Level> = views.iter().map(|v| self.level(v, has_room, world)).collect();
             if !self.is_active(tier, &levels, world.balance_margin) {
                 continue;
             }
             // Not before: counting takes some ms in large clusters.
             for level in &mut levels {
                 level.replica = level.reported / world.state.replica_count(level.cs).max(1) as f64;
-                level.growth += world.registry.space(level.cs).shared_bytes as f64 / level.reported.max(1.0);
             }
             while let Some((chunk, m)) = self.next_move(world, &levels, slots, is_free, random, &mut looks) {
                 shift(&mut levels, &m);
@@ -163,20 +162,20 @@ impl Balance {
         begun
     }
 
-    fn level(&self, view: &CsView, has_room: bool) -> Level {
+    fn level(&self, view: &CsView, has_room: bool, world: &World<'_>) -> Level {
         let reported = view.total_bytes.saturating_sub(view.free_bytes) as f64;
         let total = view.total_bytes.max(1) as f64;
         let (cs, margin) = (view.cs, view.margin_bytes as f64);
         let keeps = if has_room { 0.0 } else { total - margin / 2.0 };
         let (least, most) = (reported, reported);
-        let mut level =
-            [Level { cs, reported, least, most, total, margin, keeps, replica: 0.0, growth: 1.0 }];
+        let growth = 1.0 + world.registry.space(cs).shared_bytes as f64 / reported.max(1.0);
+        let mut level = [Level { cs, reported, least, most, total, margin, keeps, replica: 0.0, growth }];
         self.moves.values().for_each(|m| shift(&mut level, m));
         level[0]
     }
 
     fn is_active(&mut self, tier: u8, levels: &[Level], margin: f64) -> bool {
-        let fullest = levels.iter().filter(|l| l.gives()).map(Level::least_share).fold(0.0, f64::max);
+        let fullest = levels.iter().filter(|l| l.gives()).map(Level::gives_below).fold(0.0, f64::max);
         let spread = fullest - levels.iter().map(Level::most_share).fold(f64::INFINITY, f64::min);
         // Unfinished moves make the levels look closer than they will be: whether to stop is decided when none is left.
         let under_way = !self.moves.is_empty();

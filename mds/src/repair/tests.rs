@@ -920,13 +920,17 @@ fn more_replicas_for_all_chunks_do_not_queue_them_all() {
     b.set(file, "replicas", "3:1");
     b.disconnect(cs[3]);
     b.drain(cs[3], true);
-    // They wait for a shard that has no slots.
     let (source, urgency) = ((CsId(99), ShardIndex(0)), Urgency::Missing { in_sync: 2 });
     b.limits.from_shard = 0;
     (1000..).take(MOST_QUEUED).for_each(|n| b.repair.queue.wait(ChunkId(n), source, urgency));
     b.turns(5);
     let stages: Vec<Stage> = b.views().iter().map(|view| b.repair.stage(view.chunk)).collect();
     assert_eq!(stages, [Stage::Idle, Stage::Waiting, Stage::Waiting], "those in more danger are queued");
+    let first = b.views()[0].chunk;
+    b.repair.homeless.insert(first.0);
+    b.repair.scan_anew(&b.state);
+    b.turns(5);
+    assert_eq!(b.repair.stage(first), Stage::WithoutPlace, "nor is one queued that has had no place");
     (b.repair.queue, b.limits.from_shard) = (Queue::default(), 8);
     b.run_until(2000, |b| b.views().iter().all(|view| view.in_sync().count() == 3));
 }
@@ -972,6 +976,7 @@ fn balance_does_not_fill_the_cluster_with_copies_of_clones() {
     // Each has 60 GB, which would be 600 elsewhere.
     b.replica_bytes = Some(GB);
     b.shared_bytes = old.iter().map(|cs| (*cs, GB / 10 * 9)).collect();
+    b.heartbeats();
     let new = b.server(4, "");
     b.turns(5000);
     let moved = b.state.replica_count(new);
