@@ -222,8 +222,8 @@ pub(super) struct Session {
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]
 pub(super) enum Answer {
     Wire(MdsReply),
-    /// The maps of these chunks. A repeated request gets those that the file has by then.
-    Maps(Vec<ChunkId>),
+    /// Maps of chunks. A repeated request gets those that the file has by then.
+    Maps,
 }
 
 impl LeaseRecord {

@@ -159,7 +159,7 @@ impl State {
         };
         match session.answers.get(&request) {
             Some(Answer::Wire(reply)) => return Reply::Wire(reply.clone()),
-            Some(Answer::Maps(_)) => {
+            Some(Answer::Maps) => {
                 // The sets may have changed since, and a fork may have replaced a shared chunk: what the file has now
                 // answers the request as well.
                 let Op::Allocate { file, first, count, .. } = op else { return Reply::Maps(Vec::new()) };
@@ -171,7 +171,7 @@ impl State {
         if let Some(session) = self.data.sessions.get_mut(&client) {
             let answer = match &reply {
                 Reply::Wire(reply) => Answer::Wire(reply.clone()),
-                Reply::Maps(views) => Answer::Maps(views.iter().map(|view| view.chunk).collect()),
+                Reply::Maps(_) => Answer::Maps,
                 Reply::Sets(_) => return reply,
             };
             session.answers.insert(request, answer);
