@@ -28,7 +28,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use wire::auth::{Certificate, Credentials, Member};
 use wire::cs_api::{CsRequest, Load, Space};
-use wire::hello::{Acceptor, GREETING_TIMEOUT, Initiator, Peer, Rules, Step};
+use wire::hello::{Acceptor, GREETING_TIMEOUT, Initiator, Peer, Rules, Step, refusal};
 use wire::mds_api::Severity;
 use wire::{ChunkId, CsId, Frame, Kind, ShardIndex, Status, encode};
 
@@ -437,8 +437,7 @@ impl CsShard {
         self.rules.admit(member).is_ok() && member.is_none_or(|m| self.config.credentials.trusts(m))
     }
 
-    /// Closes accepted connections the rules now forbid (admitted peers reconnect), and ours to nodes no longer
-    /// admitted.
+    /// Closes connections that the rules now forbid. Peers that are still admitted get new ones.
     fn close_unadmitted(&mut self, io: &mut dyn Io, plain_ends: bool) {
         let is_forbidden = |conn: &ConnId, accepted: &Accepted| {
             let member = if let Accepted::Known { member, .. } = accepted { member.as_ref() } else { None };
@@ -451,22 +450,23 @@ impl CsShard {
             .map(|(conn, _)| *conn)
             .collect();
         for conn in forbidden {
-            self.accepted.remove(&conn);
+            // Without a word, a primary would take this for a crash, and report our replicas.
+            if let Some(Accepted::Known { peer: Peer::CsShard { .. }, .. }) = self.accepted.remove(&conn) {
+                io.send(conn, refusal(Status::Busy, "the rules of the cluster have changed").into_raw());
+            }
             io.close(conn);
         }
-        let outside: Vec<(SocketAddr, ConnId)> = self
-            .links
-            .iter()
-            .filter(|(_, link)| !self.is_admitted(link.member.as_ref()))
-            .filter_map(|(addr, link)| Some((*addr, link.conn?)))
-            .collect();
-        for (addr, conn) in outside {
-            io.close(conn);
-            self.link_lost(
-                io,
-                addr,
-                "its node was taken out of the cluster, or the cluster's keys have changed",
-            );
+        let is_outside = |link: &Link| !self.is_admitted(link.member.as_ref());
+        let outside: Vec<SocketAddr> =
+            self.links.iter().filter(|(_, link)| is_outside(link)).map(|(addr, _)| *addr).collect();
+        for addr in outside {
+            let Some(Link { conn: Some(conn), member, .. }) = self.links.get(&addr) else { continue };
+            if self.rules.admit(member.as_ref()).is_ok() {
+                self.reconnect(io, addr); // It may have the new keys too.
+            } else {
+                io.close(*conn);
+                self.link_lost(io, addr, "its node was taken out of the cluster");
+            }
         }
     }
 

@@ -154,6 +154,20 @@ fn a_cluster_that_begins_to_encrypt_does_not_look_as_if_servers_had_failed() {
     }
 }
 
+#[test]
+fn no_replica_leaves_its_set_when_a_cluster_under_load_begins_to_encrypt() {
+    let options = Options::default();
+    for seed in 1..=8 {
+        let mut plan = Plan::of_seed(seed, options.chaos);
+        (plan.shape.cs, plan.shape.bad_disk) = (3, None);
+        let what = What::Configure("net.encrypt", 1);
+        plan.faults = vec![Fault { at: Duration::from_secs(2), lasts: Duration::ZERO, what }];
+        let filled = run_plan(&plan, &options).unwrap_or_else(|failure| panic!("{failure}")).filled;
+        // Chunks that are made while a server is on its way back to the master get a full copy there later.
+        assert_eq!(filled.catch_ups, 0, "seed {seed}");
+    }
+}
+
 /// Each leads some of the chunks.
 #[test]
 fn writes_that_a_disk_loses_before_its_server_dies_are_on_the_others() {

@@ -1,7 +1,7 @@
 //! Connections to other shards: opened when there is something to send, and monitored while an answer is awaited.
 
 use super::{CsShard, RETRY_EVERY};
-use shards::{Io, Timestamp};
+use shards::{Channel, Io, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::cs_api::ChunkSet;
@@ -34,16 +34,30 @@ impl CsShard {
         }
     }
 
+    /// Opens a connection, in place of the one that there may be.
     fn dial(&mut self, io: &mut dyn Io, addr: SocketAddr) {
         let conn = io.connect(addr);
         let greeting = self.greet(io, conn);
         let link = self.links.entry(addr).or_default();
-        link.conn = Some(conn);
+        if let Some(old) = link.conn.replace(conn) {
+            self.link_of.remove(&old);
+            io.close(old);
+        }
         link.member = None;
         link.greeting = Some(greeting);
         link.ready = false;
         link.last_heard = io.now();
         self.link_of.insert(conn, addr);
+    }
+
+    /// The rules of this side or of the other no longer allow the connection. That is no failure, unless a new one is
+    /// not allowed either.
+    pub(super) fn reconnect(&mut self, io: &mut dyn Io, addr: SocketAddr) {
+        self.dial(io, addr);
+        if let Some(store) = self.store.as_mut() {
+            self.replication.peer_reconnects(addr, store, io);
+        }
+        self.act(io);
     }
 
     pub(super) fn link_frame(&mut self, io: &mut dyn Io, addr: SocketAddr, frame: Frame) {
@@ -73,11 +87,11 @@ impl CsShard {
                     }
                     self.act(io);
                 }
-                Err(failed) if failed.status == Status::NotEncrypted => {
+                Err(failed)
+                    if failed.status == Status::NotEncrypted && io.channel(conn) == Channel::Plain =>
+                {
                     // The peer already requires encryption: reconnect with TLS.
                     io.encrypt(true);
-                    io.close(conn);
-                    self.link_of.remove(&conn);
                     self.dial(io, addr);
                 }
                 Err(failed) => {
@@ -88,6 +102,7 @@ impl CsShard {
             return;
         }
         match (frame.head.kind, self.store.as_mut()) {
+            (Kind::Refused, _) => self.reconnect(io, addr),
             (Kind::Pong, _) | (_, None) => {}
             (_, Some(store)) => {
                 self.replication.on_peer(addr, frame, store, io);
@@ -177,7 +192,6 @@ impl CsShard {
 mod tests {
     use super::*;
     use crate::CsShardConfig;
-    use shards::Channel;
     use shards::sim::{NetAsk, TestIo};
     use wire::auth::Credentials;
     use wire::hello::{Acceptor, Peer, Rules};

@@ -854,28 +854,44 @@ impl Replication {
 
     /// The connection to a peer is lost, or the peer was silent for too long.
     pub fn peer_down(&mut self, peer: SocketAddr, why: &str, store: &mut Store, io: &mut dyn Io) {
-        let is_news = self.down.insert(peer);
-        let me = self.me;
-        // Requests in progress need every member in the end, including those whose answer is not awaited now (a copy
-        // may be held back). If this failure is not reported, the MDS may continue to count on the lost member.
-        let is_member = |k: &Known| secondaries(&k.grant, me).any(|r| r.addr == peer);
-        let needs_it =
-            |(_, k, p): &(ChunkId, &Known, &Primary)| p.waits_for(peer) || (p.load() > 0 && is_member(k));
-        let needing: Vec<ChunkId> = self.busy_primaries().filter(needs_it).map(|(c, ..)| c).collect();
-        for chunk in needing {
+        // If this failure is not reported, the MDS may continue to count on the lost member.
+        for chunk in self.chunks_needing(peer) {
             self.lost_member(chunk, peer, why);
         }
-        // Idle chunks must not assume that the peer has everything that was sent to it. Stale replicas are sent
-        // nothing. Of several failed attempts to connect, only the first matters.
-        if is_news {
-            for known in self.chunks.values_mut() {
-                let member = secondaries(&known.grant, me).any(|r| r.addr == peer);
-                if let Some(primary) = known.primary.as_mut().filter(|_| member) {
-                    primary.needs_activation();
-                }
-            }
+        // Of several failed attempts to connect, only the first matters.
+        if self.down.insert(peer) {
+            self.doubt_idle_chunks(peer);
         }
         self.after(store, io);
+    }
+
+    /// A peer that has not failed gets a new connection, and what was sent on the old one may be lost: its chunks are
+    /// reconciled, and their sets stay as they are.
+    pub fn peer_reconnects(&mut self, peer: SocketAddr, store: &mut Store, io: &mut dyn Io) {
+        self.doubt_idle_chunks(peer);
+        for chunk in self.chunks_needing(peer) {
+            self.activate(chunk, store, io);
+        }
+        self.after(store, io);
+    }
+
+    /// Requests in progress need every member in the end, including those whose answer is not awaited now (a copy may
+    /// be held back).
+    fn chunks_needing(&self, peer: SocketAddr) -> Vec<ChunkId> {
+        let is_member = |k: &Known| secondaries(&k.grant, self.me).any(|r| r.addr == peer);
+        let needs_it =
+            |(_, k, p): &(ChunkId, &Known, &Primary)| p.waits_for(peer) || (p.load() > 0 && is_member(k));
+        self.busy_primaries().filter(needs_it).map(|(c, ..)| c).collect()
+    }
+
+    /// Idle chunks must not assume that the peer has everything that was sent to it. Stale replicas are sent nothing.
+    fn doubt_idle_chunks(&mut self, peer: SocketAddr) {
+        for known in self.chunks.values_mut() {
+            let member = secondaries(&known.grant, self.me).any(|r| r.addr == peer);
+            if let Some(primary) = known.primary.as_mut().filter(|_| member) {
+                primary.needs_activation();
+            }
+        }
     }
 
     pub fn peer_up(&mut self, peer: SocketAddr, store: &mut Store, io: &mut dyn Io) {
