@@ -1,5 +1,6 @@
 //! The request path of decision 001, in its smallest form: a 64-byte header and a 4 KiB payload arrive over TCP, the
 //! payload is written with O_DIRECT and O_DSYNC to a random block of a prewritten file, a 64-byte header is sent back.
+//! Or a header arrives, and is answered with a random block.
 //! `path-ring` serves it on our runtime, `path-glommio` on glommio; `path-compare` is the client of both.
 //!
 //! Header: payload length u32 at 0, kind u32 at 4, request id u64 at 8, CPU time of the server in ns u64 at 16
@@ -13,6 +14,8 @@ use shards::{BLOCK_BYTES, BodyLength, HEAD_BYTES};
 pub const WRITE: u32 = 1;
 /// Answer with the CPU time used so far.
 pub const REPORT: u32 = 2;
+/// Answer with some block (`path-ring` only).
+pub const READ: u32 = 3;
 
 /// Name of the prewritten file.
 pub const FILE: &str = "path.data";
@@ -53,7 +56,7 @@ pub fn framing(head: &Head) -> Result<BodyLength, String> {
     }
 }
 
-/// SplitMix64: places to write at, the same in both servers.
+/// SplitMix64: places to read or write at, the same in both servers.
 pub struct Places {
     state: u64,
     blocks: u64,

@@ -1,5 +1,6 @@
 //! `path-compare DIR`: decision 001. Runs `path-ring` and `path-glommio` (beside this program) in turns with the same
-//! client and prints one Markdown table; `perf/decision-001.sh` builds all three and adds the raw disk.
+//! client and prints one Markdown table; `perf/decision-001.sh` builds all three and adds the raw disk. `perf/limits.sh` compares
+//! reads of `path-ring` with fio's.
 
 use clap::Parser;
 use hdrhistogram::Histogram;
@@ -8,8 +9,12 @@ use perf::fio;
 use perf::measure::{Case, Operation, Pattern};
 use perf::path::{self, Head};
 use shards::{BLOCK_BYTES, HEAD_BYTES};
+use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
+use std::os::fd::OwnedFd;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -36,6 +41,9 @@ struct Args {
     /// What to compare: path-ring, path-glommio, and fio (io_uring, the same writes without a network).
     #[arg(long, value_delimiter = ',', default_value = "path-ring,path-glommio,fio")]
     servers: Vec<String>,
+    /// Read instead, over a Unix socket as clients on a server's host do. Not with path-glommio.
+    #[arg(long)]
+    read: bool,
 }
 
 type Failure = Box<dyn std::error::Error>;
@@ -53,22 +61,32 @@ struct Sample {
 
 struct Server {
     child: Child,
-    stream: TcpStream,
+    stream: File,
+    reads: bool,
     next_id: u64,
 }
 
+fn connect(addr: &str, is_local: bool) -> std::io::Result<OwnedFd> {
+    if is_local {
+        let beside = SocketAddr::from_abstract_name(format!("pstorage/{addr}"))?;
+        return Ok(UnixStream::connect_addr(&beside)?.into());
+    }
+    let stream = TcpStream::connect(addr)?;
+    stream.set_nodelay(true)?;
+    Ok(stream.into())
+}
+
 impl Server {
-    fn start(name: &str, dir: &std::path::Path) -> Result<Server, Failure> {
+    fn start(name: &str, args: &Args) -> Result<Server, Failure> {
         let program = std::env::current_exe()?.with_file_name(name);
         let mut child =
-            Command::new(&program).arg(dir).stdout(Stdio::piped()).spawn().map_err(|e| {
+            Command::new(&program).arg(&args.dir).stdout(Stdio::piped()).spawn().map_err(|e| {
                 format!("{}: {e}; build it first (perf/decision-001.sh does)", program.display())
             })?;
         let mut addr = String::new();
         BufReader::new(child.stdout.take().expect("piped")).read_line(&mut addr)?;
-        let stream = TcpStream::connect(addr.trim()).map_err(|e| format!("{name} at '{addr}': {e}"))?;
-        stream.set_nodelay(true)?;
-        Ok(Server { child, stream, next_id: 0 })
+        let stream = connect(addr.trim(), args.read).map_err(|e| format!("{name} at '{addr}': {e}"))?;
+        Ok(Server { child, stream: stream.into(), reads: args.read, next_id: 0 })
     }
 
     fn cpu(&mut self) -> Result<Cpu, Failure> {
@@ -81,9 +99,12 @@ impl Server {
     /// Keeps `depth` requests under way for `time`. Returns when all are answered.
     fn load(&mut self, depth: usize, time: Duration) -> Result<(Histogram<u64>, Duration), Failure> {
         let mut latency_ns = Histogram::new(3)?;
-        let payload = [0x5a; BLOCK_BYTES];
+        let (kind, payload, answer_bytes) = match self.reads {
+            true => (path::READ, &[][..], HEAD_BYTES + BLOCK_BYTES),
+            false => (path::WRITE, &[0x5a; BLOCK_BYTES][..], HEAD_BYTES),
+        };
         let mut sent_at = vec![Instant::now(); depth];
-        let (mut out, mut input) = (Vec::new(), vec![0; depth * HEAD_BYTES]);
+        let (mut out, mut input) = (Vec::new(), vec![0; depth * answer_bytes]);
         let mut free: Vec<usize> = (0..depth).collect();
         let (began, mut have) = (Instant::now(), 0);
         loop {
@@ -93,12 +114,12 @@ impl Server {
                 // The low byte of the request number is the slot, which knows when the request was sent.
                 self.next_id += 256;
                 out.extend_from_slice(&path::head(
-                    path::WRITE,
-                    BLOCK_BYTES,
+                    kind,
+                    payload.len(),
                     self.next_id | slot as u64,
                     Cpu::default(),
                 ));
-                out.extend_from_slice(&payload);
+                out.extend_from_slice(payload);
                 sent_at[slot] = Instant::now();
             }
             self.stream.write_all(&out)?;
@@ -110,12 +131,12 @@ impl Server {
                 bytes => bytes,
             };
             let now = Instant::now();
-            for answer in input[..have].chunks_exact(HEAD_BYTES) {
+            for answer in input[..have].chunks_exact(answer_bytes) {
                 let slot = (path::id(answer.first_chunk().expect("a whole header")) & 0xff) as usize;
                 latency_ns.record((now - sent_at[slot]).as_nanos() as u64)?;
                 free.push(slot);
             }
-            let whole = have / HEAD_BYTES * HEAD_BYTES;
+            let whole = have / answer_bytes * answer_bytes;
             input.copy_within(whole..have, 0);
             have -= whole;
         }
@@ -149,41 +170,45 @@ impl Server {
 /// What is measured.
 enum Target {
     Server(Server),
-    /// The file.
-    Fio(PathBuf),
+    Fio(PathBuf, Operation),
 }
 
 impl Target {
-    fn start(name: &str, dir: &std::path::Path) -> Result<Target, Failure> {
+    fn start(name: &str, args: &Args) -> Result<Target, Failure> {
         Ok(if name == "fio" {
-            Target::Fio(dir.join(path::FILE))
+            Target::Fio(args.dir.join(path::FILE), if args.read { Operation::Read } else { Operation::Write })
         } else {
-            Target::Server(Server::start(name, dir)?)
+            Target::Server(Server::start(name, args)?)
         })
     }
 
     fn measure(&mut self, depth: usize, time: Duration) -> Result<Sample, Failure> {
         match self {
             Target::Server(server) => server.measure(depth, time),
-            Target::Fio(file) => raw(file, depth, time),
+            Target::Fio(file, operation) => raw(file, *operation, depth, time),
         }
     }
 
     fn stop(self) -> Result<(), Failure> {
         match self {
             Target::Server(server) => server.stop(),
-            Target::Fio(_) => Ok(()),
+            Target::Fio(..) => Ok(()),
         }
     }
 }
 
-fn raw(file: &std::path::Path, depth: usize, time: Duration) -> Result<Sample, Failure> {
+fn raw(
+    file: &std::path::Path,
+    operation: Operation,
+    depth: usize,
+    time: Duration,
+) -> Result<Sample, Failure> {
     let case = Case {
-        operation: Operation::Write,
+        operation,
         pattern: Pattern::Random,
         block_bytes: BLOCK_BYTES,
         depth,
-        flushed: true,
+        flushed: operation == Operation::Write,
     };
     let (before, machine) = (Cpu::of_children(), MachineTime::now().ok_or("/proc/stat can't be read")?);
     let figures = fio::run(file, case, time)?;
@@ -199,11 +224,8 @@ fn raw(file: &std::path::Path, depth: usize, time: Duration) -> Result<Sample, F
 
 /// Writes real blocks: glommio 0.9 can't open an empty file, and the comparison must not include allocation.
 fn prewrite(file: &std::path::Path, bytes: u64) -> std::io::Result<()> {
-    let mut to = std::fs::File::create(file)?;
-    let piece = vec![0xa5u8; 1 << 20];
-    for _ in 0..bytes >> 20 {
-        to.write_all(&piece)?;
-    }
+    let mut to = File::create(file)?;
+    std::io::copy(&mut File::open("/dev/urandom")?.take(bytes), &mut to)?;
     to.sync_all()
 }
 
@@ -222,6 +244,9 @@ fn main() -> Result<(), Failure> {
     if args.depths.iter().any(|&d| d == 0 || d > 256) {
         return Err("depths lie between 1 and 256".into());
     }
+    if args.read && args.servers.iter().any(|name| name == "path-glommio") {
+        return Err("path-glommio can't read: add --servers path-ring,fio".into());
+    }
     let file = args.dir.join(path::FILE);
     prewrite(&file, args.file_mb << 20)?;
     let outcome = compare(&args);
@@ -236,7 +261,7 @@ fn compare(args: &Args) -> Result<(), Failure> {
         let mut order: Vec<usize> = (0..args.servers.len()).collect();
         order.rotate_left(round % args.servers.len());
         for which in order {
-            let mut target = Target::start(&args.servers[which], &args.dir)?;
+            let mut target = Target::start(&args.servers[which], args)?;
             for (d, &depth) in args.depths.iter().enumerate() {
                 cpu::wait_until_quiet(args.quiet_percent, Duration::from_secs_f64(args.wait_s));
                 let sample = target.measure(depth, time)?;
@@ -248,9 +273,7 @@ fn compare(args: &Args) -> Result<(), Failure> {
             target.stop()?;
         }
     }
-    println!(
-        "| depth | server | samples | writes/s (lowest-highest) | p50 us | p99 us | server CPU us/write |"
-    );
+    println!("| depth | server | samples | per s (lowest-highest) | p50 us | p99 us | server CPU us/op |");
     println!("|---|---|---|---|---|---|---|");
     for (row, samples) in rows.iter().enumerate() {
         if samples.is_empty() {

@@ -4,13 +4,13 @@
 use perf::cpu::Cpu;
 use perf::path::{self, Places};
 use shards::ring::{self, RingConfig};
-use shards::{Buf, ConnId, Durability, Event, FileHandle, Io, Node, OpId, OpenHow, RawFrame};
+use shards::{BLOCK_BYTES, Buf, ConnId, Durability, Event, FileHandle, Io, Node, OpId, OpenHow, RawFrame};
 use std::collections::HashMap;
 
 struct Server {
     file: FileHandle,
     places: Places,
-    /// For each write by its number: the connection that waits for it, and the client's request number.
+    /// For each operation by its number: the connection that waits for it, and the client's request number.
     waiting: HashMap<u64, (ConnId, u64)>,
     last_op: u64,
 }
@@ -27,17 +27,20 @@ impl Server {
     fn request(&mut self, conn: ConnId, frame: RawFrame, io: &mut dyn Io) {
         let id = path::id(&frame.head);
         if path::kind(&frame.head) == path::REPORT {
-            return answer(conn, path::head(path::REPORT, 0, id, Cpu::of_this_process()), io);
+            return answer(conn, path::head(path::REPORT, 0, id, Cpu::of_this_process()), Buf::empty(), io);
         }
         self.last_op += 1;
         self.waiting.insert(self.last_op, (conn, id));
         let at = self.places.next_offset();
-        io.write(self.file, at, vec![frame.payload], Durability::Durable, OpId(self.last_op));
+        match path::kind(&frame.head) {
+            path::READ => io.read(self.file, at, BLOCK_BYTES, OpId(self.last_op)),
+            _ => io.write(self.file, at, vec![frame.payload], Durability::Durable, OpId(self.last_op)),
+        }
     }
 }
 
-fn answer(conn: ConnId, head: path::Head, io: &mut dyn Io) {
-    io.send(conn, RawFrame { head, meta: Buf::empty(), payload: Buf::empty() });
+fn answer(conn: ConnId, head: path::Head, payload: Buf, io: &mut dyn Io) {
+    io.send(conn, RawFrame { head, meta: Buf::empty(), payload });
 }
 
 impl Node for Server {
@@ -55,8 +58,11 @@ impl Node for Server {
             Event::Disk { op, result } => {
                 let Some((conn, id)) = self.waiting.remove(&op.0) else { return };
                 match result {
-                    Ok(_) => answer(conn, path::head(path::WRITE, 0, id, Cpu::default()), io),
-                    Err(e) => io.stop(Err(format!("writing: {e}"))),
+                    Ok(data) => {
+                        let kind = if data.is_empty() { path::WRITE } else { path::READ };
+                        answer(conn, path::head(kind, data.len(), id, Cpu::default()), data, io)
+                    }
+                    Err(e) => io.stop(Err(format!("{}: {e}", path::FILE))),
                 }
             }
             Event::Closed { .. } => io.stop(Ok(())),
@@ -69,6 +75,7 @@ fn main() -> Result<(), String> {
     let dir = std::env::args().nth(1).ok_or("usage: path-ring DIR")?;
     let node = || Server { file: FileHandle(0), places: Places::new(0), waiting: HashMap::new(), last_op: 0 };
     let config = RingConfig::new("path-ring", dir, path::framing);
+    let config = RingConfig { arena_bytes: 4 << 20, short_events: true, ..config }; // As a chunk server's.
     let shard = ring::spawn(config, node).map_err(|e| e.to_string())?;
     shard.join().map_err(|e| e.to_string())
 }
