@@ -6,7 +6,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 program=null-fuse source perf/cluster.sh
 [ -n "${NO_BUILD:-}" ] || cargo build --release -q -p perf --features figures --bin path-ring --bin path-compare
-trap 'umount "$work/null" 2> /dev/null || true; cleanup' EXIT
+trap 'umount "$work/null" 2> /dev/null || true; rm -rf --one-file-system "$work"' EXIT
 rounds=${ROUNDS:-9}
 mkdir "$work/null"
 $bin/null-fuse "$work/null" &
