@@ -3,6 +3,7 @@
 # of them and on the raw disk in turns, kills a server of each, prints a page, removes everything. Installs missing
 # packages with apt-get. Runs in its own namespaces (network, mounts, processes), which end what peers leave running.
 # Usage: perf/compare.sh [DIR on a disk] [options of compare]; as root. PEERS="glusterfs ceph" for these only.
+# With all peers it takes more than ten minutes.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck disable=SC2086 # a list

@@ -153,14 +153,17 @@ fn main() -> Result<(), String> {
     let mut rows = Vec::new();
     for (case, goals) in cases() {
         let work = format!("{}, depth {}", case.group(), case.depth);
+        eprintln!("compare: {work}");
         let rounds = in_turns(&args, &systems, |system| measure_file(&args, system, case).map(|f| vec![f]))?;
         rows.push(Row { work, rounds: by_system(&rounds, 0), goals });
     }
+    eprintln!("compare: small files");
     let rounds = in_turns(&args, &systems, |system| measure_names(&args, system))?;
     let goals = Goals { glusterfs: 10.0, others: 5.0, ..Goals::default() };
     for (i, work) in NameRates::WORK.iter().enumerate() {
         rows.push(Row { work: format!("4 KiB files, {work}"), rounds: by_system(&rounds, i), goals });
     }
+    eprintln!("compare: killing servers");
     let victims = systems.iter().filter(|_| args.kill_seconds > 0.0);
     let stalls: Vec<Stall> = victims.flat_map(|system| stalls_of(&args, system)).collect();
     let missed = print_page(&args, &systems, &rows, &stalls);
