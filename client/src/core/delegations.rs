@@ -1,9 +1,9 @@
 //! Directories delegated to this client: what programs do there is acknowledged at once, and the MDS is told in batches
 //! (docs/decisions/011-delegated-directories.md).
 //!
-//! After a few files in a row in a directory of which it knows all names, the client asks for the directory. From then
-//! on nobody else looks into it until the client has given it back. New files are made from *spare* ones, which the MDS
-//! has prepared: without names, each with a lease and a first chunk.
+//! After a few files in a row in a directory of which it knows all names, the client asks for the directory; for the next
+//! one of a tree, before its first file. From then on nobody else looks into it until the client has given it back. New
+//! files are made from *spare* ones, which the MDS has prepared: without names, each with a lease and a first chunk.
 //!
 //! Invariants:
 //! - a closed file is entered when it is complete: name, size and data appear together, to others and after a crash;
@@ -51,7 +51,11 @@ const NOT_AGAIN: Duration = Duration::from_secs(1);
 const CAREFUL: Duration = Duration::from_secs(30);
 /// Pause in requesting directories after a request needed one back, such as a rename.
 const GIVE_WAY: Duration = Duration::from_millis(200);
+// Or a program that renames each new file would get the directory again for the next one.
+const _: () = assert!(GIVE_WAY.as_millis() >= ROW_PAUSE.as_millis());
 const MOST_ROWS: usize = 256;
+/// While this many directories are held, each further one needs a row of its own: a rename gives them all back first.
+const MOST_HELD: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Delegations {
@@ -62,6 +66,8 @@ pub(super) struct Delegations {
     /// How many spare files were last requested.
     wanted: u32,
     asking: bool,
+    /// When a spare file was last used.
+    used: Option<Timestamp>,
     /// Directory leases that have ended while an answer that may still grant them is on its way.
     ended: Vec<LeaseId>,
     rows: BTreeMap<FileId, Row>,
@@ -126,6 +132,14 @@ impl Delegations {
         held.is_some_and(|held| held.is_urgent() || held.changes.values().next().is_some_and(is_old))
     }
 
+    fn was_used_within(&self, time: Duration, now: Timestamp) -> bool {
+        self.used.is_some_and(|at| now.since(at) < time)
+    }
+
+    fn may_ask_for(&self, directory: FileId, now: Timestamp) -> bool {
+        now >= self.not_before && self.rows.get(&directory).is_none_or(|row| now >= row.not_before)
+    }
+
     pub fn directories(&self) -> impl Iterator<Item = &FileId> {
         self.held.keys()
     }
@@ -174,7 +188,7 @@ impl ClientCore {
         let attr =
             FileAttr { mode: new.mode, uid: new.uid, gid, atime_ns, mtime_ns, ctime_ns, links: 1, ..attr };
         let file = attr.file;
-        held.used = now;
+        (held.used, self.delegations.used) = (now, Some(now));
         self.delegations.last_change += 1;
         let change = Change { since: now, name: new.name.clone(), file: Some(file) };
         held.changes.insert(self.delegations.last_change, change);
@@ -183,7 +197,7 @@ impl ClientCore {
         if let Some(f) = self.files.get_mut(&file) {
             f.enters = Some(new.parent);
         }
-        self.ask_for(io, new.parent);
+        self.ask_for(io, new.parent, Box::new(|_, _, _| ()));
         self.enter_soon(io, new.parent);
         Some(opened)
     }
@@ -219,20 +233,33 @@ impl ClientCore {
         let row = rows.entry(directory).or_default();
         row.count = if now.since(row.last) < ROW_PAUSE { row.count + 1 } else { 1 };
         row.last = now;
-        let may = now >= row.not_before.max(self.delegations.not_before);
-        if may && row.count >= ROW && self.recent.knows_all_names(directory) {
-            self.ask_for(io, directory);
+        if row.count >= ROW
+            && self.delegations.may_ask_for(directory, now)
+            && self.recent.knows_all_names(directory)
+        {
+            self.ask_for(io, directory, Box::new(|_, _, _| ()));
         }
     }
 
-    /// Requests a directory that this client does not hold, and spare files if there are few.
-    fn ask_for(&mut self, io: &mut dyn Io, directory: FileId) {
+    /// Whether files are being made in a row, and go on in this directory, which is not held yet. Most directories of a
+    /// tree have few files: if each needed a row of its own, most files would be made by the MDS.
+    pub(super) fn row_goes_on_in(&self, directory: FileId, now: Timestamp) -> bool {
+        let this = &self.delegations;
+        this.was_used_within(ROW_PAUSE, now)
+            && this.held.len() < MOST_HELD
+            && !this.held.contains_key(&directory)
+            && this.may_ask_for(directory, now)
+            && self.recent.knows_all_names(directory)
+    }
+
+    /// Requests a directory that this client does not hold, and spare files if there are few. A refusal is no error.
+    pub(super) fn ask_for(&mut self, io: &mut dyn Io, directory: FileId, then: Then<()>) {
         let this = &mut self.delegations;
         let above = self.recent.delegated(directory);
         let spare = this.spare.iter().filter(|spare| above.is_none_or(|above| spare.fits(above))).count();
         let has_few = spare < this.wanted as usize / 2 || spare == 0;
         if this.asking || !has_few && this.held.contains_key(&directory) {
-            return;
+            return then(self, io, Ok(()));
         }
         this.asking = true;
         if has_few {
@@ -245,6 +272,10 @@ impl ClientCore {
             MdsRequest::Delegate { client, directory, files },
             Box::new(move |core, io, reply| {
                 core.delegations.asking = false;
+                let unanswered = match &reply {
+                    Err(why @ ClientError::MdsUnreachable { .. }) => Err(why.clone()),
+                    _ => Ok(()),
+                };
                 match reply {
                     Ok(MdsReply::Delegated(delegated)) => core.delegated(io, *delegated),
                     _ => {
@@ -252,6 +283,7 @@ impl ClientCore {
                         core.not_again(io, directory);
                     }
                 }
+                then(core, io, unanswered);
             }),
         );
     }
@@ -652,6 +684,10 @@ impl ClientCore {
 
     /// A request needs directories that are not delegated.
     pub(super) fn give_way(&mut self, io: &mut dyn Io, request: &MdsRequest) {
+        // It needs only one, and is sent as soon as that is back. `tar` and `cp -a` do this after each directory.
+        if matches!(request, MdsRequest::SetAttr { .. }) {
+            return;
+        }
         self.delegations.not_before = self.delegations.not_before.max(io.now().after(GIVE_WAY));
         // Some programs rename each file that they have made: the directory would be given back each time.
         if let MdsRequest::Rename { from_parent, to_parent, .. } = request {
@@ -681,7 +717,8 @@ impl ClientCore {
         for directory in idle {
             self.recall(io, directory, Box::new(|_, _, _| ()));
         }
-        if self.delegations.held.is_empty() && !self.delegations.asking && !self.delegations.spare.is_empty()
+        let this = &self.delegations;
+        if this.held.is_empty() && !this.asking && !this.was_used_within(IDLE, now) && !this.spare.is_empty()
         {
             self.delegations.wanted = 0;
             let spare = std::mem::take(&mut self.delegations.spare).into_iter();

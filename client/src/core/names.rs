@@ -227,6 +227,21 @@ impl ClientCore {
     }
 
     pub(super) fn create(&mut self, io: &mut dyn Io, new: NewFile, then: Then<OpenFile>) {
+        if !new.may_wait || !self.row_goes_on_in(new.parent, io.now()) {
+            return self.create_now(io, new, then);
+        }
+        let parent = new.parent;
+        let create: Then<()> = Box::new(move |core, io, asked| match asked {
+            Err(why) => then(core, io, Err(why)),
+            Ok(()) if core.stopping.is_some() => {
+                then(core, io, Err(ClientError::Closed("the client is stopping")))
+            }
+            Ok(()) => core.create_now(io, new, then),
+        });
+        self.ask_for(io, parent, create);
+    }
+
+    fn create_now(&mut self, io: &mut dyn Io, new: NewFile, then: Then<OpenFile>) {
         if new.may_wait
             && let Some(opened) = self.create_here(io, &new)
         {

@@ -2,8 +2,9 @@
 
 use crate::common::{Cluster, wait_until};
 use client::config::ClientConfig;
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 use wire::mds_api::LeaseMode;
 
@@ -110,6 +111,31 @@ fn what_was_synced_outlives_the_mount_and_nothing_is_there_in_part() {
     }
     for name in &unsynced {
         assert!(found(name).is_none_or(|data| data == contents(name)), "{name} is there in part");
+    }
+    c.down();
+}
+
+/// As `tar` does it: each directory has few files, and gets its mode after them.
+#[test]
+fn files_of_a_tree_are_made_without_asking_though_its_directories_are_small() {
+    const DIRECTORIES: u64 = 20;
+    let c = Cluster::new("tree");
+    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--replicas", "1", "--capacity", "2G"]);
+    let (mut made, mut number) = (Vec::new(), 0);
+    wait_until("a directory of five files to need fewer than 8 requests", LONG, || {
+        let before = requests(&c);
+        for _ in 0..DIRECTORIES {
+            number += 1;
+            fs::create_dir(c.mnt(&format!("d{number}"))).expect("made");
+            made.extend((0..5).map(|file| format!("d{number}/{file}")).inspect(|name| make(&c, name)));
+            fs::set_permissions(c.mnt(&format!("d{number}")), Permissions::from_mode(0o750)).expect("set");
+        }
+        requests(&c) - before < 8 * DIRECTORIES
+    });
+    let other = other(&c);
+    for name in made.iter().rev().take(100) {
+        let file = other.open(name, LeaseMode::Read).unwrap_or_else(|e| panic!("{name}: {e}"));
+        assert!(file.read_at(0, 10_000).expect("read")[..] == contents(name), "{name} is not whole");
     }
     c.down();
 }
