@@ -22,7 +22,7 @@ use raft::eraftpb::{
     SnapshotMetadata,
 };
 use raft::{Config, ProgressState, RawNode, ReadOnlyOption, StateRole};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use wire::MdsId;
 
@@ -30,6 +30,10 @@ pub const TICK: Duration = Duration::from_millis(50);
 const HEARTBEAT_TICKS: usize = 2;
 const ELECTION_TICKS: usize = 10;
 const MAX_ELECTION_TICKS: usize = 20;
+/// A member that has not answered the master for so many ticks (1 s) counts as away.
+const SILENT_TICKS: u32 = 20;
+/// One that has answered within so many has missed one heartbeat at most.
+const JUST_HEARD_TICKS: u32 = 2 * HEARTBEAT_TICKS as u32;
 /// A candidate waits twice as long for votes after each election in vain, so often: slow disks take long to write them.
 const MOST_DOUBLED: u64 = 4;
 /// A disk that has not ended a write after so many ticks (5 s) is taken for hung. Ticks and not a time: a machine that is
@@ -88,6 +92,9 @@ pub struct Consensus {
     led_term: u64,
     /// Whether an answer to a heartbeat has left early since the last tick.
     has_answered: bool,
+    /// Members that have answered this master lately, and the ticks since. Raft's own `recent_active` won't do: it is
+    /// cleared for all of them at each check of the quorum, twice a second.
+    heard_ticks_ago: BTreeMap<u64, u32>,
 }
 
 /// Where a proposal of this server will be in the log, if it is committed.
@@ -101,7 +108,10 @@ pub struct LogPosition {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemberProgress {
     pub matched: u64,
+    /// It does not count as away.
     pub recently_heard: bool,
+    /// It has answered a moment ago. Stricter, for steps that would stop the cluster if it has just died.
+    pub just_heard: bool,
     pub voter: bool,
 }
 
@@ -136,12 +146,15 @@ impl Consensus {
             held_up_ticks: 0,
             led_term: durable_term,
             has_answered: false,
+            heard_ticks_ago: BTreeMap::new(),
         })
     }
 
     pub fn tick(&mut self) {
         self.held_up_ticks = if self.waiting.is_empty() { 0 } else { self.held_up_ticks + 1 };
         self.has_answered = false;
+        self.heard_ticks_ago.values_mut().for_each(|ticks| *ticks += 1);
+        self.heard_ticks_ago.retain(|_, ticks| *ticks < SILENT_TICKS);
         // Who can't write can't vote either. And raft has not applied a snapshot before it is stored.
         let can_vote = !self.hangs()
             && self.term() == self.durable_term
@@ -178,6 +191,13 @@ impl Consensus {
         let is_news = message.get_msg_type() != MessageType::MsgHeartbeat || message.commit > self.commit();
         if self.hangs() && !is_news && message.from == self.node.raft.leader_id {
             return;
+        }
+        let is_answer = matches!(
+            message.get_msg_type(),
+            MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse
+        );
+        if is_answer && message.term == self.term() {
+            self.heard_ticks_ago.insert(message.from, 0);
         }
         if let Err(error) = self.node.step(message) {
             tracing::debug!(%error, "raft_step_refused");
@@ -354,7 +374,10 @@ impl Consensus {
         let progress = |&id: &u64| {
             let p = tracker.get(id)?;
             let voter = conf.voters.contains(&id);
-            Some((MdsId(id), MemberProgress { matched: p.matched, recently_heard: p.recent_active, voter }))
+            let ago = if id == self.node.raft.id { Some(&0) } else { self.heard_ticks_ago.get(&id) };
+            let (recently_heard, just_heard) =
+                (ago.is_some(), ago.is_some_and(|ago| *ago <= JUST_HEARD_TICKS));
+            Some((MdsId(id), MemberProgress { matched: p.matched, recently_heard, just_heard, voter }))
         };
         let mut ids: Vec<u64> = conf.voters.iter().chain(&conf.learners).copied().collect();
         ids.sort_unstable();
@@ -369,7 +392,7 @@ impl Consensus {
             .members()
             .into_iter()
             .filter(|(id, p)| may_lead(*id) && p.voter && p.recently_heard)
-            .max_by_key(|(id, p)| (p.matched, id.0));
+            .max_by_key(|(id, p)| (p.just_heard, p.matched, id.0));
         match to {
             Some((id, p)) if p.matched + 1000 >= commit => {
                 self.node.transfer_leader(id.0);
@@ -522,6 +545,23 @@ mod tests {
             c.step(message(MessageType::MsgRequestVoteResponse, c.term())); // It took 1.5 s to write.
         }
         assert!((2..=3).contains(&elections), "{elections}");
+    }
+
+    #[test]
+    fn a_member_that_answers_is_never_away_and_a_silent_one_is_after_a_second() {
+        let mut c = member_of(vec![1, 2, 3]);
+        c.node.raft.become_candidate();
+        c.node.raft.become_leader();
+        let heard = |c: &Consensus| c.members().iter().map(|(_, p)| p.recently_heard).collect::<Vec<_>>();
+        assert_eq!(heard(&c), [true, false, false]);
+        let answer = message(MessageType::MsgHeartbeatResponse, c.term());
+        c.step(Message { from: 3, ..answer.clone() });
+        for tick in 1..=3 * SILENT_TICKS {
+            c.step(answer.clone());
+            c.tick();
+            assert_eq!(heard(&c), [true, true, tick < SILENT_TICKS], "at tick {tick}");
+            assert_eq!(c.members()[2].1.just_heard, tick <= JUST_HEARD_TICKS);
+        }
     }
 
     #[test]

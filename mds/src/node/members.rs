@@ -102,7 +102,7 @@ impl Server {
         }
         let caught_up = members.iter().find(|(id, p)| {
             let is_new = !p.voter && !self.removed.contains(id);
-            is_new && p.recently_heard && p.matched > 0 && p.matched + CAUGHT_UP_ENTRIES >= commit
+            is_new && p.just_heard && p.matched > 0 && p.matched + CAUGHT_UP_ENTRIES >= commit
         });
         if let Some((id, _)) = caught_up {
             self.consensus.propose_member(*id, ConfChangeType::AddNode);
@@ -112,9 +112,9 @@ impl Server {
     /// Whether a majority of the other voters is there. Some may have failed, or been removed, since a removal was
     /// allowed.
     fn can_spare(&self, id: MdsId) -> bool {
-        let mut others = self.consensus.conf().voters;
-        others.retain(|other| *other != id.0);
-        others.iter().filter(|other| self.hears(MdsId(**other))).count() > others.len() / 2
+        let mut others = self.consensus.members();
+        others.retain(|(other, p)| *other != id && p.voter);
+        others.iter().filter(|(other, p)| p.just_heard && self.hears(*other)).count() > others.len() / 2
     }
 
     /// Addresses of all servers. Clients and chunk servers learn them from the master, as those they were started with
