@@ -27,7 +27,7 @@ pub struct Story {
     printed: String,
     ran: usize,
     hidden: usize,
-    /// Places of mistakes.
+    /// Mistakes, each with its place.
     wrong: Vec<String>,
     skipped: Vec<(String, String)>,
     began: Instant,
@@ -123,10 +123,9 @@ impl Story {
         }
     }
 
-    /// Prints a mistake and goes on with the rest of the guide, until there are too many.
+    /// Notes a mistake and goes on with the rest of the guide, until there are too many.
     fn wrong(&mut self, block: &Block, why: &str) {
-        say(&format!("WRONG docs/admin-guide/{}: {why}", block.place));
-        self.wrong.push(block.place.clone());
+        self.wrong.push(format!("WRONG docs/admin-guide/{}: {why}", block.place));
         if self.wrong.len() == MANY {
             self.report();
         }
@@ -224,7 +223,8 @@ impl Story {
             self.skipped.len()
         ));
         self.skipped.iter().for_each(|(place, why)| say(&format!("  skipped {place}: {why}")));
-        assert!(self.wrong.is_empty(), "mistakes, each printed above: {}", self.wrong.join(", "));
+        // At the very end, which is all that some CI systems keep.
+        assert!(self.wrong.is_empty(), "{}", self.wrong.join("\n"));
     }
 }
 
