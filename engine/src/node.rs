@@ -451,8 +451,13 @@ impl CsShard {
             .collect();
         for conn in forbidden {
             // Without a word, a primary would take this for a crash, and report our replicas.
-            if let Some(Accepted::Known { peer: Peer::CsShard { .. }, .. }) = self.accepted.remove(&conn) {
-                io.send(conn, refusal(Status::Busy, "the rules of the cluster have changed").into_raw());
+            let status = match self.accepted.remove(&conn) {
+                Some(Accepted::Known { peer: Peer::CsShard { .. }, .. }) => Some(Status::Busy),
+                Some(Accepted::Greeting { .. }) if plain_ends => Some(Status::NotEncrypted),
+                _ => None,
+            };
+            if let Some(status) = status {
+                io.send(conn, refusal(status, "the rules of the cluster have changed").into_raw());
             }
             io.close(conn);
         }

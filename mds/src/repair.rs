@@ -624,7 +624,10 @@ impl Repair {
     /// many are queued that are as urgent.
     fn look(&mut self, view: &ChunkView, world: &World<'_>) {
         let is_up = |cs: &CsId| world.live(*cs) == Liveness::Active;
-        let urgency = first_guess(view, is_up);
+        let urgency = match first_guess(view, is_up) {
+            Urgency::OtherTier => world.reason_to_move(view).unwrap_or(Urgency::OtherTier),
+            missing => missing,
+        };
         let stays = |(cs, role): &(CsId, Role)| *role == Role::InSync && is_up(cs) && !world.is_leaving(*cs);
         let can_wait = view.replicas.iter().all(stays)
             && view.replicas.len() >= usize::from(view.policy.minimum)

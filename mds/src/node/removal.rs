@@ -7,7 +7,6 @@ use crate::placement::{self, CsView};
 use crate::state::{ChunkView, Command, Internal, Liveness, Refusal};
 use shards::{ConnId, Io, Timestamp};
 use std::collections::BTreeMap;
-use wire::cs_api::Space;
 use wire::mds_api::{FailureDomain, MdsReply, MdsRequest, RemovalStat};
 use wire::{ChunkId, CsId, Head, Status};
 
@@ -141,32 +140,33 @@ impl Server {
     fn has_room(&self, cs: CsId, others: &[CsView]) -> Result<(), Refusal> {
         // Other servers that are being removed need the same room.
         let leaving = self.state.cs_list().filter(|(other, r)| r.draining || *other == cs);
-        let leaving: Space = leaving.map(|(other, _)| self.space_to_move(other)).sum();
-        let moving = leaving.used_bytes() + leaving.shared_bytes;
+        let leaving = leaving.map(|(other, _)| self.bytes_to_move(other));
+        let (used, shared) = leaving.fold((0, 0), |sum, of_one| (sum.0 + of_one.0, sum.1 + of_one.1));
+        let moving = used + shared;
         let room: u64 = others.iter().map(CsView::room_bytes).sum();
         if self.state.replica_count(cs) == 0 || moving <= room {
             return Ok(());
         }
-        let as_copies = match leaving.shared_bytes {
+        let as_copies = match shared {
             0 => String::new(),
             _ => format!(" ({} MB elsewhere, where clones no longer share data)", moving >> 20),
         };
         let detail = format!(
             "CS#{cs}, with others that are being removed, holds {} MB{as_copies}, and the rest have room for {} MB: \
              add a chunk server, or delete something",
-            leaving.used_bytes() >> 20,
+            used >> 20,
             room >> 20
         );
         Err(Refusal { status: Status::NoSpace, detail })
     }
 
-    /// The space that the replicas on a server still fill. A dead one does not report that it holds less and less.
-    fn space_to_move(&self, cs: CsId) -> Space {
-        let Some(master) = &self.master else { return Space::default() };
+    /// The bytes that the replicas on a server still fill, and those that clones among them save by sharing. A dead
+    /// server does not report that it holds less and less.
+    fn bytes_to_move(&self, cs: CsId) -> (u64, u64) {
+        let Some(master) = &self.master else { return (0, 0) };
         let (space, chunks) = (master.registry.space(cs), self.state.replica_count(cs));
         let left = |bytes: u64| bytes / space.chunks.max(chunks).max(1) * chunks;
-        let (total_bytes, shared_bytes) = (left(space.used_bytes()), left(space.shared_bytes));
-        Space { total_bytes, free_bytes: 0, shared_bytes, chunks }
+        (left(space.used_bytes()), left(space.shared_bytes))
     }
 
     /// Whether the others are in as many failure domains as its chunks need, or at least as many as there are now.

@@ -89,7 +89,9 @@ impl Server {
 
     pub(super) fn server_info(&self, cs: CsId, now: Timestamp) -> Option<CsInfo> {
         let (master, record) = (self.master.as_ref()?, self.state.cs(cs)?);
-        Some(master.registry.info(cs, record, self.liveness(cs, now), self.state.replica_count(cs)))
+        // One that was made and never started has not been away since this master began.
+        let liveness = if record.shards == 0 { Liveness::Inactive } else { self.liveness(cs, now) };
+        Some(master.registry.info(cs, record, liveness, self.state.replica_count(cs)))
     }
 
     /// The space of all servers that are expected to be there, and what they hold.

@@ -57,7 +57,8 @@ fn password(stat: &ClusterStat, credentials: &Credentials) -> Finding {
 /// Findings from the master's description.
 pub fn judge(stat: &ClusterStat) -> Vec<Finding> {
     // Current problems first, then risks.
-    let mut findings = vec![metadata_servers(stat), chunk_servers(stat), chunks(stat), space(stat)];
+    let mut findings = vec![metadata_servers(stat), chunk_servers(stat)];
+    findings.extend([chunks(stat), space(stat)].map(|finding| unless_too_early(finding, stat)));
     findings.extend(bad_disks(&stat.cs));
     findings.push(license(stat));
     findings.extend(one_host_of_mds(stat));
@@ -163,6 +164,19 @@ fn chunk_servers(stat: &ClusterStat) -> Finding {
         return Finding::warning(name, "", found, todo);
     }
     Finding::ok(name, "", format!("all {} are active", there(stat).count()))
+}
+
+/// Chunk servers need a moment to find a new master, or to connect again. Until then their chunks and space are missing.
+fn unless_too_early(finding: Finding, stat: &ClusterStat) -> Finding {
+    if stat.status != "unknown" || finding.verdict != Verdict::Error {
+        return finding;
+    }
+    Finding::unknown(
+        finding.check,
+        "",
+        "not all chunk servers have reported yet",
+        "ask again in a few seconds",
+    )
 }
 
 fn chunks(stat: &ClusterStat) -> Finding {
@@ -393,7 +407,7 @@ mod tests {
         let all = judge(&healthy());
         assert!(all.iter().all(|f| f.verdict == Verdict::Ok), "{all:#?}");
         type Change = fn(&mut ClusterStat);
-        let faults: [(&str, Verdict, Change); 24] = [
+        let faults: [(&str, Verdict, Change); 25] = [
             ("metadata servers", Verdict::Warning, |s| s.mds.truncate(1)),
             ("metadata servers", Verdict::Warning, |s| s.mds.truncate(2)),
             ("metadata servers", Verdict::Error, |s| s.mds[1].available = false),
@@ -404,6 +418,7 @@ mod tests {
             ("chunk servers", Verdict::Warning, |s| s.cs[4].status = CsStatus::Inactive),
             ("chunks", Verdict::Error, |s| s.chunks.blocked = 1),
             ("chunks", Verdict::Error, |s| s.chunks.lossy = 1),
+            ("chunks", Verdict::Unknown, |s| (s.chunks.offline, s.status) = (1, "unknown".into())),
             ("chunks", Verdict::Warning, |s| s.chunks.urgent = 1),
             ("replicas", Verdict::Warning, |s| (s.default_policy.normal, s.default_policy.minimum) = (1, 1)),
             ("replicas", Verdict::Warning, |s| s.default_policy.minimum = 3),
