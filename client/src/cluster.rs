@@ -294,7 +294,7 @@ impl File {
         self.call(|file, done| Call::Read { file, offset, len, done })
     }
 
-    /// Done when durable on all in-sync replicas.
+    /// Done when durable on all in-sync replicas. If the file grows, its new size is durable after `fsync` or `close`.
     pub fn write_at(&self, offset: u64, data: Buf) -> Result<()> {
         self.call(|file, done| Call::Write { file, offset, data, how: WriteHow::default(), done })
     }

@@ -40,6 +40,8 @@ pub fn space(dir: &Path) -> io::Result<(u64, u64)> {
 #[derive(Debug)]
 pub struct Mount {
     pub source: String,
+    /// The number of its device, as `MAJOR:MINOR`.
+    pub device: String,
     /// Its type, such as `ext4`.
     pub kind: String,
     /// The mount point.
@@ -59,9 +61,9 @@ fn mount_in(list: &str, path: &Path) -> Option<Mount> {
         let (place, system) = line.split_once(" - ")?;
         // Blanks and backslashes are octal numbers there.
         let plain = |word: &str| word.replace("\\040", " ").replace("\\134", "\\");
-        let (mut place, mut system) = (place.split(' ').skip(3).map(plain), system.split(' ').map(plain));
-        let (root, dir) = (place.next()?.into(), place.next()?.into());
-        Some(Mount { kind: system.next()?, source: system.next()?, dir, root })
+        let (mut place, mut system) = (place.split(' ').skip(2).map(plain), system.split(' ').map(plain));
+        let (device, root, dir) = (place.next()?, place.next()?.into(), place.next()?.into());
+        Some(Mount { kind: system.next()?, source: system.next()?, device, dir, root })
     };
     let above = list.lines().filter_map(mount).filter(|mount| path.starts_with(&mount.dir));
     // Of several at the same place, the last one covers the others.

@@ -8,7 +8,7 @@
 //! Called `mount.fuse.pstorage` it is the helper of mount(8) for lines of `/etc/fstab`.
 
 use clap::Parser;
-use client::fuse::{self, MountOptions};
+use client::fuse::{self, MountOptions, MountPoint};
 use client::mount_helper::{self, Words};
 use client::{CacheConfig, Call, ClientConfig, ClientError, Cluster};
 use nix::fcntl::Flock;
@@ -199,7 +199,7 @@ fn run(args: &Args) -> Result<(), String> {
     shards::service::start_log(options.log.as_deref(), options.log_level.unwrap_or("info"))?;
     let dir = check_mount_point(&args.dir, &options)?;
     // Locked while the cluster is being mounted: a signal finds nothing mounted, or a complete mount.
-    let mounted = Arc::new(Mutex::new(None::<Cluster>));
+    let mounted = Arc::new(Mutex::new(None));
     let (at, shared) = (dir.clone(), mounted.clone());
     std::thread::spawn(move || unmount_on_signal(&at, &shared));
     let door = options.metrics.listen().map_err(|e| e.to_string())?;
@@ -220,7 +220,7 @@ fn run(args: &Args) -> Result<(), String> {
         let mut mounted = mounted.lock().expect("no panic under this lock");
         let session = fuse::mount(&cluster, &args.cluster, &dir, &options)
             .map_err(|e| fuse::explain_mount_error(&e, &dir))?;
-        *mounted = Some(cluster.clone());
+        *mounted = Some((cluster.clone(), session.place.clone()));
         session
     };
     if let Some(door) = door {
@@ -264,19 +264,20 @@ fn load_config(args: &Args) -> Result<ClientConfig, String> {
 }
 
 /// On SIGTERM and SIGINT: unmounts. If files are still open, detaches the mount and gives their programs some time.
-fn unmount_on_signal(dir: &Path, mounted: &Mutex<Option<Cluster>>) {
+fn unmount_on_signal(dir: &Path, mounted: &Mutex<Option<(Cluster, MountPoint)>>) {
     shards::host::wait_for_termination();
     tracing::info!(dir = %dir.display(), "signal_received");
     // If nothing is mounted yet, this is held until the end, so that nothing will be.
     let mut mounted = mounted.lock().expect("no panic under this lock");
-    let Some(cluster) = mounted.take() else {
+    let Some((cluster, place)) = mounted.take() else {
         let _ = writeln!(std::io::stdout(), "ended by a signal before the cluster was mounted");
         std::process::exit(1);
     };
-    if umount2(dir, MntFlags::empty()).is_ok() {
+    let is_ours = place.is_ours();
+    if is_ours && umount2(dir, MntFlags::empty()).is_ok() {
         return;
     }
-    if umount2(dir, MntFlags::MNT_DETACH).is_err() {
+    if is_ours && umount2(dir, MntFlags::MNT_DETACH).is_err() {
         // Without root rights: the helper that mounted it.
         let _ = Command::new("fusermount3").arg("-uz").arg("--").arg(dir).status();
     }

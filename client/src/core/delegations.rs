@@ -47,7 +47,7 @@ const IDLE: Duration = Duration::from_millis(500);
 /// Pause before a directory that others wanted, or in which names were moved, is requested again.
 const NOT_AGAIN: Duration = Duration::from_secs(1);
 /// After data of a closed file could not be written, the MDS makes new files for this long: then `close` reports such
-/// errors to programs.
+/// errors to programs. And for this long each sync of the directory fails, as several programs may have lost files there.
 const CAREFUL: Duration = Duration::from_secs(30);
 /// Pause in requesting directories after a request needed one back, such as a rename.
 const GIVE_WAY: Duration = Duration::from_millis(200);
@@ -73,8 +73,8 @@ pub(super) struct Delegations {
     rows: BTreeMap<FileId, Row>,
     /// Until then no directory is requested, and the MDS makes new files even in those held.
     not_before: Timestamp,
-    /// Directories with names that could not be entered: the next sync of each fails with this.
-    failed: BTreeMap<FileId, ClientError>,
+    /// Directories with names that could not be entered: why, and when.
+    failed: BTreeMap<FileId, (ClientError, Timestamp)>,
     last_change: u64,
 }
 
@@ -385,8 +385,9 @@ impl ClientCore {
                 }
                 continue;
             };
-            // Nor is a closed file that could not be written: it must appear complete or not at all.
-            if let Some(error) = f.write_failed.clone().filter(|_| f.is_unused()) {
+            // Nor is a file that could not be written, once its writers have closed it: it must appear complete or not
+            // at all, even if others read it by now.
+            if let Some(error) = f.write_failed.clone().filter(|_| f.writers == 0) {
                 told.insert(*number, None);
                 unwritten.push((file, name, error));
                 continue;
@@ -442,7 +443,7 @@ impl ClientCore {
     ) {
         tracing::error!(%directory, name, %file, %error, "new_file_lost");
         self.delegations.not_before = io.now().after(CAREFUL);
-        self.names_lost(directory, error.clone());
+        self.names_lost(io, directory, error.clone());
         let Some(f) = self.files.get_mut(&file) else { return };
         f.enters = None;
         let lease = f.lease;
@@ -453,9 +454,9 @@ impl ClientCore {
     }
 
     /// Acknowledged changes of the directory are lost: what is known of it is forgotten, and the next sync of it fails.
-    fn names_lost(&mut self, directory: FileId, why: ClientError) {
+    fn names_lost(&mut self, io: &dyn Io, directory: FileId, why: ClientError) {
         self.recent.forget(directory);
-        self.delegations.failed.insert(directory, why);
+        self.delegations.failed.insert(directory, (why, io.now()));
         if let Some(held) = self.delegations.held.get_mut(&directory) {
             held.is_recalled = true;
         }
@@ -494,11 +495,11 @@ impl ClientCore {
             Ok(refused) if refused.is_empty() => {}
             Ok(refused) => {
                 let first = ClientError::refused(refused[0].status, refused[0].name.as_str());
-                self.names_lost(directory, first);
+                self.names_lost(io, directory, first);
             }
             Err(why) => {
                 tracing::error!(%directory, %why, "names_not_entered");
-                self.names_lost(directory, why);
+                self.names_lost(io, directory, why);
             }
         }
         self.end_waiting(io, directory);
@@ -567,8 +568,11 @@ impl ClientCore {
             return then(self, io, Ok(()));
         }
         let entered: Then<()> = Box::new(move |core, io, entered| {
-            let failed = core.delegations.failed.remove(&directory);
-            then(core, io, failed.map_or(entered, Err));
+            let failed = core.delegations.failed.get(&directory).cloned();
+            if failed.as_ref().is_some_and(|(_, at)| io.now().since(*at) >= CAREFUL) {
+                core.delegations.failed.remove(&directory);
+            }
+            then(core, io, failed.map_or(entered, |(why, _)| Err(why)));
         });
         self.when_entered(io, directory, entered);
     }
@@ -667,7 +671,7 @@ impl ClientCore {
             }
             // Directories that are removed, replaced or changed may be held themselves.
             R::Unlink { .. } | R::Rename { .. } | R::SetPolicy { .. } | R::Resolve { .. } => {
-                held.keys().next().copied().map(First::GiveBack)
+                held.keys().next().copied().map(First::GiveBackAll)
             }
             R::SetAttr { file: of, .. } | R::SetXattr { file: of, .. } | R::RemoveXattr { file: of, .. }
                 if held.contains_key(of) =>
@@ -682,12 +686,8 @@ impl ClientCore {
         }
     }
 
-    /// A request needs directories that are not delegated.
+    /// A request needs all directories back: no new ones are taken meanwhile.
     pub(super) fn give_way(&mut self, io: &mut dyn Io, request: &MdsRequest) {
-        // It needs only one, and is sent as soon as that is back. `tar` and `cp -a` do this after each directory.
-        if matches!(request, MdsRequest::SetAttr { .. }) {
-            return;
-        }
         self.delegations.not_before = self.delegations.not_before.max(io.now().after(GIVE_WAY));
         // Some programs rename each file that they have made: the directory would be given back each time.
         if let MdsRequest::Rename { from_parent, to_parent, .. } = request {
@@ -733,7 +733,7 @@ impl ClientCore {
         for (directory, held) in std::mem::take(&mut self.delegations.held) {
             let why = ClientError::refused(Status::LeaseLost, "the session has ended");
             if !held.changes.is_empty() {
-                self.names_lost(directory, why.clone());
+                self.names_lost(io, directory, why.clone());
             }
             self.recent.give_back(directory, Timestamp(0));
             for change in held.changes.into_values() {
@@ -759,7 +759,10 @@ impl ClientCore {
 /// What has to happen before a request is sent.
 pub(super) enum First {
     Enter(FileId),
+    /// Only this directory: `tar` and `cp -a` change each one when they have filled it.
     GiveBack(FileId),
+    /// All directories, and this one next.
+    GiveBackAll(FileId),
 }
 
 /// Whether the MDS accepts the name. Files with other names are left to it, and it refuses them.

@@ -176,7 +176,7 @@ impl File {
         let ended = |last: u64| self.changes.first().is_none_or(|oldest| *oldest > last);
         let is_flushed = self.flushed.is_none_or(|(last, _)| last != NOT_BEGUN && ended(last));
         // A change of the size (`recording`) waits until the file is entered, so this must not wait for it.
-        let may = closed || may_be_open && (self.is_open() || is_whole) && (is_flushed || self.recording);
+        let may = closed || may_be_open && (self.recording || (self.is_open() || is_whole) && is_flushed);
         if !may || self.is_entering {
             return None;
         }

@@ -2,8 +2,8 @@
 //!
 //! Under a write lease no other host has the file open, so locks are decided here, among the programs of this host. If
 //! other hosts read the file too, the MDS is told the strongest lock of this host ([`MdsRequest::Share`]). Locks of
-//! ranges (fcntl) are left to the kernel: a lock for writing needs the file open for writing, which excludes other
-//! hosts.
+//! ranges (fcntl) are left to the kernel: a lock for writing needs the file open for writing, which excludes
+//! writers on other hosts.
 //!
 //! Invariants:
 //! - the MDS knows of a lock at least as strong as those held here, unless the write lease excludes other hosts anyway;

@@ -247,6 +247,10 @@ impl ClientCore {
     fn lease_refused(&mut self, io: &mut dyn Io, file: FileId, mode: LeaseMode, why: ClientError) {
         let Some(f) = self.files.get_mut(&file) else { return };
         f.asking = false;
+        // Programs get only EBUSY, without the name of the host that has the file.
+        if matches!(why.status(), Some(Status::FileBusy | Status::HolderAway)) {
+            tracing::warn!(%file, %why, "file_busy");
+        }
         // An `open` for reading may still succeed when writing was refused.
         let (failed, other): (Vec<_>, Vec<_>) =
             std::mem::take(&mut f.opening).into_iter().partition(|(wanted, ..)| wanted.includes(mode));

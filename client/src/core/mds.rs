@@ -194,6 +194,16 @@ impl Mds {
         pending.chain(&mut self.lost_at).chain([&mut self.last_heard])
     }
 
+    /// The request that has waited longest.
+    pub fn oldest(&self) -> Option<&Pending> {
+        self.pending.values().min_by_key(|pending| pending.began)
+    }
+
+    /// The master, if requests can be sent to it.
+    pub fn master(&self) -> Option<SocketAddr> {
+        self.addr().filter(|_| matches!(self.link, Link::Ready { .. }))
+    }
+
     fn next_request(&mut self) -> u64 {
         self.last_request += 1;
         self.last_request
@@ -242,8 +252,10 @@ impl ClientCore {
                 });
                 self.when_entered(io, directory, entered);
             }
-            Some(First::GiveBack(directory)) => {
-                self.give_way(io, &request);
+            Some(first @ (First::GiveBack(directory) | First::GiveBackAll(directory))) => {
+                if matches!(first, First::GiveBackAll(_)) {
+                    self.give_way(io, &request);
+                }
                 let given_back: Then<()> = Box::new(move |core, io, entered| match entered {
                     Err(why) if ends_with(&request, &why) => then(core, io, Err(why)),
                     _ => core.mds_call(io, request, then),
@@ -315,7 +327,10 @@ impl ClientCore {
     /// The connection is useless: goes on to the server named as master, or to the next, or pauses.
     fn mds_next(&mut self, io: &mut dyn Io, why: String, fatal: Option<Status>, hint: Option<SocketAddr>) {
         if let Some(addr) = self.mds.addr() {
-            tracing::info!(%addr, why, "mds_unusable");
+            // All servers are tried ten times a second, perhaps for days.
+            if self.mds.failures.get(&addr).is_none_or(|last| last.why != why) {
+                tracing::info!(%addr, why, "mds_unusable");
+            }
             self.mds.failures.insert(addr, Failure { why, fatal });
             if hint.is_none_or(|h| h == addr) {
                 self.mds.hint = None;
@@ -537,9 +552,20 @@ impl ClientCore {
     fn mds_end_late(&mut self, io: &mut dyn Io) {
         // These changes were reported to be lost.
         self.mds.pending.retain(|_, p| !matches!(p.request, MdsRequest::Enter { .. }));
+        let unknown = || ClientError::Io {
+            detail: "the session ended before the answer came: this may have been done".into(),
+        };
         for id in self.mds.requests(|p| p.may_be_done && may_undo(&p.request)) {
-            let detail = "the session ended before the answer came: this may have been done".to_string();
-            self.mds_finish(io, id, Err(ClientError::Io { detail }));
+            self.mds_finish(io, id, Err(unknown()));
+        }
+        // A name that is made again may be in its own way: the caller must not take it for that of another program.
+        for id in self.mds.requests(|p| p.may_be_done && matches!(p.request, MdsRequest::Create { .. })) {
+            let Some(pending) = self.mds.pending.remove(&id) else { continue };
+            let doubt =
+                move |why: ClientError| if why.status() == Some(Status::Exists) { unknown() } else { why };
+            let then: Then<MdsReply> =
+                Box::new(move |core, io, reply| (pending.then)(core, io, reply.map_err(doubt)));
+            self.mds.pending.insert(id, Pending { then, ..pending });
         }
     }
 

@@ -203,6 +203,7 @@ impl ClientCore {
         self.cache_tick(io);
         self.leases_tick(io);
         self.delegations_tick(io);
+        self.traces_tick(now);
         self.stop_if_done(io);
     }
 

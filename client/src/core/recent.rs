@@ -131,7 +131,8 @@ impl Recent {
         let Some(known) = known.filter(|d| d.names.is_some() && d.attr.ctime_ns == directory.ctime_ns) else {
             return false;
         };
-        (known.is_delegated, known.told) = (true, now);
+        // Its replicas and chunk size may be new: they change without the ctime.
+        (known.attr, known.is_delegated, known.told) = (directory.clone(), true, now);
         true
     }
 
@@ -319,7 +320,7 @@ impl Recent {
     fn told(&mut self, file: FileId, answer: &Result<MdsReply>, asked: Timestamp) {
         match (self.directories.get_mut(&file), answer) {
             (Some(known), Ok(MdsReply::Attr(attr))) if known.attr.ctime_ns == attr.ctime_ns => {
-                known.told = known.told.max(asked);
+                (known.attr, known.told) = (attr.clone(), known.told.max(asked));
             }
             _ => self.forget(file),
         }

@@ -3,10 +3,16 @@
 use super::ClientCore;
 use super::mds::Pending;
 use super::parts::{Job, Part};
-use shards::Io;
+use shards::{Io, Timestamp};
 use std::time::Duration;
 use wire::trace::SlowLog;
 use wire::{ChunkId, ClientId, Grant, TraceId, Work};
+
+/// A request that has waited so long is logged before it ends: longer than a change of master or of primary takes.
+const WAITS_LONG: Duration = Duration::from_secs(3);
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The pause between two such lines of the log.
+const TELL_EVERY: Duration = Duration::from_secs(30);
 
 /// A finished request to a chunk server.
 #[derive(Clone, Debug)]
@@ -35,6 +41,8 @@ pub type OnTraced = Box<dyn FnMut(PartTrace) + Send>;
 pub(super) struct Traces {
     on_traced: Option<OnTraced>,
     slow_log: SlowLog,
+    /// When to look for requests that wait long.
+    look_at: Timestamp,
 }
 
 impl ClientCore {
@@ -86,6 +94,46 @@ impl ClientCore {
         if let Some(notify) = &mut self.traces.on_traced {
             notify(trace);
         }
+    }
+
+    /// Says in the log what programs are waiting for: with a long timeout they may hang for hours.
+    pub(super) fn traces_tick(&mut self, now: Timestamp) {
+        if now < self.traces.look_at {
+            return;
+        }
+        let waits =
+            self.longest_waits().into_iter().flatten().filter(|(since, _)| now.since(*since) >= WAITS_LONG);
+        self.traces.look_at = now.after(LOOK_EVERY);
+        for (since, what) in waits {
+            tracing::warn!(waited_s = now.since(since).as_secs(), what, "still_waiting");
+            self.traces.look_at = now.after(TELL_EVERY);
+        }
+    }
+
+    /// Since when and for what the oldest request waits: of those for data, for metadata and for a lease.
+    fn longest_waits(&self) -> [Option<(Timestamp, String)>; 3] {
+        let data = self.parts.values().min_by_key(|part| part.began).map(|part| {
+            let Part { file, index, primary, last_error, .. } = part;
+            let why = match part.sent {
+                _ if !last_error.is_empty() => last_error.clone(),
+                Some(_) => format!("chunk server {primary} has not answered"),
+                None => "not sent yet".into(),
+            };
+            (part.began, format!("data of file {file} in its chunk {index}: {why}"))
+        });
+        let metadata = self.mds.oldest().map(|pending| {
+            let request: &'static str = (&pending.request).into();
+            let why = match self.mds.master() {
+                Some(master) => format!("the master {master} holds it back, perhaps for a host that is away"),
+                None => self.mds.tried(),
+            };
+            (pending.began, format!("{request}: {why}"))
+        });
+        let opens = self.files.iter().filter_map(|(file, f)| Some((f.opening.first()?.1, file)));
+        let lease = opens
+            .min()
+            .map(|(since, file)| (since, format!("the lease of file {file}, which another host may hold")));
+        [data, metadata, lease]
     }
 
     /// The request with this number was answered.

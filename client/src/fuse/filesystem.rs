@@ -141,7 +141,6 @@ pub fn negotiate(config: &mut KernelConfig) {
         }
     }
     let _ = config.set_max_write(MAX_WRITE_BYTES);
-    let _ = config.set_max_readahead(MAX_WRITE_BYTES).map_err(|most| config.set_max_readahead(most));
     let _ = config.set_max_background(MAX_BACKGROUND);
 }
 

@@ -41,7 +41,7 @@ use crate::cluster::Cluster;
 use fuser::{Config, Filesystem, KernelConfig, MountOption, Request, Session, SessionACL};
 use std::io;
 use std::os::fd::AsFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 
 /// What fuser does for us: it mounts, does the handshake with the kernel, and unmounts.
@@ -59,6 +59,36 @@ pub struct Mounted {
     session: Session<Greeter>,
     pages: KernelPages,
     ended: Receiver<()>,
+    pub place: MountPoint,
+}
+
+/// Where a mount was made.
+#[derive(Clone)]
+pub struct MountPoint {
+    dir: PathBuf,
+    /// `MAJOR:MINOR` of what is mounted there.
+    device: Option<String>,
+}
+
+impl MountPoint {
+    fn at(dir: &Path) -> MountPoint {
+        let mount = shards::host::mount_of(dir).filter(|mount| mount.dir == dir);
+        MountPoint { dir: dir.into(), device: mount.map(|mount| mount.device) }
+    }
+
+    /// After `umount -l` a mount is served on while files are open, and another one may take its place.
+    pub fn is_ours(&self) -> bool {
+        MountPoint::at(&self.dir).device == self.device
+    }
+
+    /// In the handshake the kernel allows no more than its default of 128 KiB, with which `cp` reads a quarter less.
+    fn read_far_ahead(&self) {
+        let Some(device) = &self.device else { return };
+        let setting = format!("/sys/class/bdi/{device}/read_ahead_kb");
+        if let Err(error) = std::fs::write(setting, (wire::MAX_IO_BYTES >> 10).to_string()) {
+            tracing::debug!(%error, "read_ahead_not_set"); // Only root may, and not in a container.
+        }
+    }
 }
 
 impl Mounted {
@@ -69,14 +99,14 @@ impl Mounted {
 
     /// Returns when it is unmounted, or its client has ended.
     pub fn wait(self) {
-        if self.ended.recv().is_ok() {
+        if self.ended.recv().is_ok() || !self.place.is_ours() {
             // Dropped, it would unmount whatever is mounted there by now.
             std::mem::forget(self.session);
         }
     }
 }
 
-/// Mounts the cluster at `dir`.
+/// Mounts the cluster at `dir`, an absolute path without links.
 pub fn mount(cluster: &Cluster, name: &str, dir: &Path, options: &MountOptions) -> io::Result<Mounted> {
     let session = Session::new(Greeter, dir, &config(&format!("pstorage://{name}"), options))?;
     let info = info::Info::new(options.cache.as_ref().map(|c| c.path.clone()));
@@ -84,7 +114,9 @@ pub fn mount(cluster: &Cluster, name: &str, dir: &Path, options: &MountOptions) 
     let fs = filesystem::PstorageFs::new(cluster.mailbox(), options, info, pages.clone());
     let (tell, ended) = channel();
     cluster.mailbox().host(Box::new(device::Served::new(session.as_fd(), fs, tell)?));
-    Ok(Mounted { session, pages, ended })
+    let place = MountPoint::at(dir);
+    place.read_far_ahead();
+    Ok(Mounted { session, pages, ended, place })
 }
 
 /// The configuration for a mount of `source`; `perf` also uses it, for a mount with nothing behind it.

@@ -597,3 +597,40 @@ fn a_file_keeps_the_capabilities_that_it_is_given_after_it_was_written() {
         assert_eq!(getxattr(&path, "security.capability", &mut [0; 64]), Ok(20), "time {n}");
     }
 }
+
+#[test]
+fn the_log_says_what_programs_wait_for_while_they_wait_and_says_it_once() {
+    let c = small("waiting");
+    write_synced(&c.mnt("f"), &[1; 4096]);
+    let file =
+        OpenOptions::new().write(true).custom_flags(nix::libc::O_DSYNC).open(c.mnt("f")).expect("opened");
+    let lines_with = |text: &str| {
+        let log = fs::read_to_string(c.dir.path("logs/mount.log")).expect("a log");
+        log.lines().filter(|line| line.contains(text)).count()
+    };
+    c.kill("cs1");
+    c.kill("mds1");
+    std::thread::scope(|scope| {
+        scope.spawn(|| file.write_all_at(&[2; 4096], 0).expect("written in the end"));
+        wait_until("it is logged", Duration::from_secs(30), || lines_with("still_waiting") > 0);
+        let (data, attempts) = (lines_with("data of file"), lines_with("mds_unusable"));
+        c.up();
+        assert!(data == 1 && attempts < 10, "{data}, {attempts}: {}", c.logs());
+    });
+}
+
+#[test]
+fn a_mount_that_was_detached_does_not_take_its_successor_along_when_it_is_ended() {
+    let c = small("detached");
+    write_synced(&c.mnt("f"), b"x");
+    let (dir, first) = (c.mnt(""), c.pid("mount"));
+    let open = File::open(c.mnt("f")).expect("opened");
+    nix::mount::umount2(&dir, nix::mount::MntFlags::MNT_DETACH).expect("detached");
+    let _second = Mount::new(&c, "mnt", &[]);
+    kill(Pid::from_raw(first as i32), Signal::SIGTERM).expect("it runs");
+    wait_until("it ends", Duration::from_secs(30), || {
+        fs::read(format!("/proc/{first}/cmdline")).unwrap_or_default().is_empty()
+    });
+    drop(open);
+    assert_eq!(read(&c.mnt("f")), b"x");
+}

@@ -4,7 +4,7 @@ use super::*;
 use crate::call::{Call, Handle, OpenFile, WriteHow};
 use crate::config::{ClientConfig, TICK};
 use crate::core::file::Pages;
-use crate::core::names::NewName;
+use crate::core::names::{NewFile, NewName};
 use crate::core::parts::Job;
 use shards::sim::{NetAsk, TestIo};
 use std::sync::mpsc::{Receiver, channel};
@@ -16,6 +16,7 @@ use wire::mds_api::{
 use wire::{ChunkId, CsId, DataMeta, Epoch, Grant, LeaseId, Replica, Role};
 
 const FILE: FileId = FileId(5);
+const DIRECTORY: FileId = FileId(7);
 
 fn opened(lease: u64) -> crate::Result<MdsReply> {
     let attr = FileAttr::unknown(FILE, FileKind::File);
@@ -719,31 +720,125 @@ fn a_read_that_others_append_to_meanwhile_does_not_end_at_the_old_size() {
     assert_eq!((hear.try_recv(), core.stats.reads), (Ok(20), 1));
 }
 
-#[test]
-fn who_looks_up_a_name_that_was_just_removed_here_does_not_wait() {
-    let mut io = TestIo::new(1);
+/// A client that has made a directory with the file `a`, and holds it now, with `FILE` as a spare one. `meanwhile`: what an
+/// administrator has done to it before that.
+fn with_delegated(io: &mut TestIo, meanwhile: fn(&mut FileAttr)) -> ClientCore {
     let mut core = ClientCore::new(ClientConfig::new("c", Credentials::Open, Vec::new()));
-    (core.mds.client, core.mds.lease_timeout) = (Some(ClientId(1)), Duration::from_secs(10));
-    let at = |ctime_ns| FileAttr { ctime_ns, ..FileAttr::unknown(FileId(7), FileKind::Directory) };
+    (core.mds.client, core.mds.lease_timeout) = (Some(ClientId(1)), Duration::from_secs(100));
+    let at = |ctime_ns| FileAttr {
+        ctime_ns,
+        chunk_bytes: 1 << 20,
+        ..FileAttr::unknown(DIRECTORY, FileKind::Directory)
+    };
     let root = FileAttr::unknown(wire::ROOT, FileKind::Directory);
-    let file = FileAttr::unknown(FILE, FileKind::File);
+    let file = FileAttr::unknown(FileId(8), FileKind::File);
     for (above, ctime_was_ns, attr) in [(root, 0, at(5)), (at(6), 5, file)] {
         let (parent, kind, name, target) = (above.file, attr.kind, "a".into(), String::new());
         let new = NewName { parent, name, kind, mode: 0, uid: 0, gid: 0, target };
-        core.make(&mut io, new, Box::new(|_, _, _| ()));
+        core.make(io, new, Box::new(|_, _, _| ()));
         let directory = Some(Box::new(ChangedDirectory { attr: above, ctime_was_ns }));
         let made = MdsReply::Created { attr, lease: None, first: None, directory };
-        core.mds_finish(&mut io, core.mds.last_request, Ok(made));
+        core.mds_finish(io, core.mds.last_request, Ok(made));
     }
-    (0..4).for_each(|_| core.changed_in(&mut io, FileId(7)));
-    let (lease, chunks) = (LeaseId(9), Vec::new());
-    let (first_file, first_lease) = (FileId(8), LeaseId(10));
-    let held = Delegated { directory: at(6), lease, first_file, first_lease, files: 0, chunks };
-    core.mds_finish(&mut io, core.mds.last_request, Ok(MdsReply::Delegated(Box::new(held))));
-    core.unlink(&mut io, FileId(7), "a".into(), Box::new(|_, _, _| ()));
+    (0..4).for_each(|_| core.changed_in(io, DIRECTORY));
+    let (mut directory, chunks) = (at(6), vec![first_chunk()]);
+    meanwhile(&mut directory);
+    let (lease, first_lease) = (LeaseId(9), LeaseId(10));
+    let held = Delegated { directory, lease, first_file: FILE, first_lease, files: 1, chunks };
+    core.mds_finish(io, core.mds.last_request, Ok(MdsReply::Delegated(Box::new(held))));
+    core
+}
+
+/// Makes `FILE` in the delegated directory.
+fn make_there(core: &mut ClientCore, io: &mut TestIo) -> OpenFile {
+    let (parent, name) = (DIRECTORY, "b".into());
+    let new = NewFile { parent, name, mode: 0o644, uid: 0, gid: 0, exclusive: true, may_wait: true };
+    core.create_here(io, &new).expect("made without the metadata service")
+}
+
+/// The request that enters names: its number, and how many it has.
+fn entering(core: &ClientCore) -> Option<(u64, usize)> {
+    core.mds.pending.iter().find_map(|(id, pending)| match &pending.request {
+        MdsRequest::Enter { changes, .. } => Some((*id, changes.len())),
+        _ => None,
+    })
+}
+
+#[test]
+fn who_looks_up_a_name_that_was_just_removed_here_does_not_wait() {
+    let mut io = TestIo::new(1);
+    let mut core = with_delegated(&mut io, |_| ());
+    core.unlink(&mut io, DIRECTORY, "a".into(), Box::new(|_, _, _| ()));
     let (told, hear) = heard();
-    core.lookup(&mut io, FileId(7), "a".into(), told);
+    core.lookup(&mut io, DIRECTORY, "a".into(), told);
     assert_eq!((hear.try_recv(), core.stats.mds_requests), (Ok(false), 3));
+}
+
+#[test]
+fn a_file_in_a_delegated_directory_gets_the_chunk_size_that_was_set_last() {
+    let mut io = TestIo::new(1);
+    let mut core = with_delegated(&mut io, |directory| directory.chunk_bytes = 4 << 20);
+    assert_eq!(make_there(&mut core, &mut io).attr.chunk_bytes, 4 << 20);
+}
+
+#[test]
+fn a_closed_file_that_could_not_be_written_does_not_appear_though_it_is_read_and_all_who_sync_hear_of_it() {
+    let mut io = TestIo::new(1);
+    let mut core = with_delegated(&mut io, |_| ());
+    make_there(&mut core, &mut io);
+    core.open(&mut io, FILE, LeaseMode::Look, Box::new(|_, _, _| ()));
+    core.close(&mut io, FILE, LeaseMode::Write, Box::new(|_, _, _| ()));
+    core.files.get_mut(&FILE).unwrap().write_failed = Some(ClientError::refused(Status::NoSpace, ""));
+    let sync = |core: &mut ClientCore, io: &mut TestIo| {
+        let (told, hear) = heard();
+        core.sync_names(io, DIRECTORY, told);
+        hear
+    };
+    let first = sync(&mut core, &mut io);
+    let (request, names) = entering(&core).unwrap();
+    let directory =
+        ChangedDirectory { attr: FileAttr::unknown(DIRECTORY, FileKind::Directory), ctime_was_ns: 6 };
+    core.mds_finish(
+        &mut io,
+        request,
+        Ok(MdsReply::Entered { directory: Box::new(directory), refused: Vec::new() }),
+    );
+    assert_eq!((names, first.try_recv(), sync(&mut core, &mut io).try_recv()), (0, Ok(false), Ok(false)));
+    io.advance(Duration::from_secs(30));
+    assert_eq!([(); 2].map(|()| sync(&mut core, &mut io).try_recv()), [Ok(false), Ok(true)]);
+}
+
+#[test]
+fn a_closed_file_whose_size_waits_for_its_name_is_entered() {
+    let mut io = TestIo::new(1);
+    let mut core = with_delegated(&mut io, |_| ());
+    make_there(&mut core, &mut io);
+    // A write of a program that was killed, which has to tell the size first.
+    core.op_begin(FILE, true).unwrap();
+    core.files.get_mut(&FILE).unwrap().recording = true;
+    core.close(&mut io, FILE, LeaseMode::Write, Box::new(|_, _, _| ()));
+    core.when_entered(&mut io, DIRECTORY, Box::new(|_, _, _| ()));
+    assert_eq!(entering(&core).map(|(_, names)| names), Some(1));
+}
+
+#[test]
+fn a_name_that_may_have_been_made_in_the_last_session_is_not_taken_for_that_of_another_program() {
+    let mut io = TestIo::new(1);
+    let (mut core, _) = with_master(&mut io);
+    let (tell, hear) = channel();
+    let mut make = |core: &mut ClientCore| {
+        let (kind, name, target, tell) = (FileKind::Directory, "lock".into(), String::new(), tell.clone());
+        let new = NewName { parent: wire::ROOT, name, kind, mode: 0, uid: 0, gid: 0, target };
+        core.make(&mut io, new, Box::new(move |_, _, made| tell.send(made.unwrap_err().errno()).unwrap()));
+        core.mds_lost(&mut io, String::new());
+        core.mds.last_request
+    };
+    let requests = [make(&mut core), make(&mut core)];
+    core.mds_end_late(&mut io);
+    for request in requests {
+        core.mds_finish(&mut io, request, Err(ClientError::refused(Status::Exists, "")));
+    }
+    assert_eq!(hear.try_iter().collect::<Vec<_>>(), [libc::EIO, libc::EEXIST], "the second was never sent");
 }
 
 #[test]
