@@ -136,6 +136,16 @@ enum Accepted {
     Known { peer: Peer, member: Option<Member> },
 }
 
+impl Accepted {
+    /// Who is at the other end, or claims to be.
+    fn peer(&self) -> Option<Peer> {
+        match self {
+            Accepted::Greeting { acceptor, .. } => acceptor.claimed(),
+            Accepted::Known { peer, .. } => Some(*peer),
+        }
+    }
+}
+
 /// A connection to another shard.
 #[derive(Default)]
 struct Link {
@@ -526,12 +536,12 @@ impl CsShard {
                         io.close(conn);
                     }
                     Ok(Step::Finished { send, peer, member, .. }) => {
+                        // Also those that still greet: a client sends its writes right behind its proof, and both
+                        // may arrive long after it has given that connection up.
                         let older: Vec<ConnId> = self
                             .accepted
                             .iter()
-                            .filter(
-                                |(_, g)| matches!(g, Accepted::Known { peer: old, .. } if peer.replaces(old)),
-                            )
+                            .filter(|(_, old)| old.peer().is_some_and(|old| peer.replaces(&old)))
                             .map(|(c, _)| *c)
                             .collect();
                         for old in older {
@@ -824,19 +834,39 @@ mod tests {
     use super::*;
     use shards::sim::{NetAsk, TestIo};
 
-    #[test]
-    fn who_was_accepted_before_the_keys_changed_does_not_get_in_by_the_old_one() {
-        let config = CsShardConfig { credentials: Credentials::for_test(1, 1), ..CsShardConfig::for_test() };
-        let (mut io, mut shard) = (TestIo::new(1), CsShard::new(config));
+    fn shard() -> CsShard {
+        CsShard::new(CsShardConfig { credentials: Credentials::for_test(1, 1), ..CsShardConfig::for_test() })
+    }
+
+    /// A new connection of `peer`, and the proof that would end its handshake.
+    fn greeting(shard: &mut CsShard, io: &mut TestIo, peer: Peer) -> (ConnId, Frame) {
         let conn = io.new_conn();
-        shard.accept(&mut io, conn);
-        let (mut thief, hello) = Initiator::new(Credentials::for_test(1, 2), "test", Peer::Tool, io.nonce());
-        shard.accepted_frame(&mut io, conn, hello);
+        shard.accept(io, conn);
+        let (mut caller, hello) = Initiator::new(Credentials::for_test(1, 2), "test", peer, io.nonce());
+        shard.accepted_frame(io, conn, hello);
         let Some(NetAsk::Send(_, challenge)) = io.net.pop() else { panic!("no challenge") };
         let challenge = Frame::decode(challenge).expect("a frame");
-        let Ok(Step::Send(proof)) = thief.on_frame(&challenge, Channel::Plain) else { panic!("no proof") };
+        let Ok(Step::Send(proof)) = caller.on_frame(&challenge, Channel::Plain) else { panic!("no proof") };
+        (conn, proof)
+    }
+
+    #[test]
+    fn who_was_accepted_before_the_keys_changed_does_not_get_in_by_the_old_one() {
+        let (mut io, mut shard) = (TestIo::new(1), shard());
+        let (conn, proof) = greeting(&mut shard, &mut io, Peer::Tool);
         shard.config.credentials = Credentials::for_test(2, 1);
         shard.accepted_frame(&mut io, conn, proof);
         assert!(shard.accepted.is_empty());
+    }
+
+    /// Old writes follow its proof.
+    #[test]
+    fn a_connection_that_its_client_has_replaced_does_not_get_in_late() {
+        let (mut io, mut shard) = (TestIo::new(1), shard());
+        let client = |generation| Peer::Client { client: wire::ClientId(1), generation };
+        let [old, new] = [1, 2].map(|generation| greeting(&mut shard, &mut io, client(generation)));
+        shard.accepted_frame(&mut io, new.0, new.1);
+        shard.accepted_frame(&mut io, old.0, old.1);
+        assert_eq!(shard.accepted.keys().collect::<Vec<_>>(), [&new.0]);
     }
 }

@@ -100,7 +100,7 @@ fn all_servers_lose_power_and_nothing_acknowledged_is_lost() {
             .spawn()
             .expect("dd runs");
         load.run_for(Duration::from_millis(600 + 150 * round));
-        SERVERS.iter().for_each(|name| c.kill(name));
+        c.kill_all(&SERVERS);
         lossy.command(&format!("lose {round}"));
         c.up_with(&[]);
         lossy.command("sync cluster/run/");

@@ -267,6 +267,11 @@ impl Acceptor {
         Acceptor { credentials, cluster: cluster.to_string(), me, nonce, hello: None }
     }
 
+    /// Who the other side says it is, once it has; not proved yet.
+    pub fn claimed(&self) -> Option<Peer> {
+        self.hello.as_ref().map(|(hello, _)| hello.peer)
+    }
+
     /// `channel`: as this side sees it.
     pub fn on_frame(
         &mut self,

@@ -394,6 +394,10 @@ impl ClientCore {
             }
             let may_be_open = is_urgent || now.since(change.since) >= ENTER_AFTER;
             let Some((lease, closed)) = f.begin_entering(file, may_be_open) else { continue };
+            // Others still have it open for writing. Who was told that it is closed hears of the error from the directory.
+            if let Some(error) = f.write_failed.clone().filter(|_| f.flushed.is_some()) {
+                self.delegations.failed.insert(directory, (error, now));
+            }
             let attr = f.current_attr();
             told.insert(
                 *number,
@@ -748,6 +752,7 @@ impl ClientCore {
                 }
                 self.file_lost(io, file, "the session ended before its name was entered");
                 self.serve_opening(io, file);
+                self.maybe_release(io, file); // It may have been lost before.
             }
             for (_, then) in held.waiting {
                 then(self, io, Err(why.clone()));

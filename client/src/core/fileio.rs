@@ -17,6 +17,8 @@ use wire::mds_api::{AttrChange, FileAttr, LeaseMode, MdsReply, MdsRequest};
 use wire::{FileId, Status};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
+/// Chunks that are zeroed at once. A range may have billions, and each takes memory.
+const ZEROED_AT_ONCE: u64 = 256;
 
 fn block_start(offset: u64) -> u64 {
     offset / BLOCK * BLOCK
@@ -433,13 +435,35 @@ impl ClientCore {
                     to,
                     Box::new(move |core, io, result| match result {
                         Err(e) => then(core, io, Err(e)),
-                        Ok(()) => {
-                            core.transfer(io, file, inner_from, inner_to - inner_from, Job::Zero, unit(then))
-                        }
+                        Ok(()) => core.zero_blocks(io, file, inner_from, inner_to, then),
                     }),
                 );
             }),
         );
+    }
+
+    /// Frees the space of the whole blocks `from..to`, which are locked.
+    fn zero_blocks(&mut self, io: &mut dyn Io, file: FileId, from: u64, to: u64, then: Then<()>) {
+        let chunk_bytes = self.files.get(&file).map_or(BLOCK, File::chunk_bytes);
+        let next = from + ZEROED_AT_ONCE * chunk_bytes;
+        if next >= to {
+            return self.transfer(io, file, from, to - from, Job::Zero, unit(then));
+        }
+        let go_on: Then<Buf> = Box::new(move |core, io, zeroed| {
+            if let Err(why) = zeroed {
+                return then(core, io, Err(why));
+            }
+            if let Some(f) = core.files.get_mut(&file) {
+                f.forget_holes((from / chunk_bytes) as u32..=(next / chunk_bytes) as u32);
+            }
+            // Through an alarm: known holes are done at once, and many steps would overflow the stack.
+            core.after(
+                io,
+                Duration::ZERO,
+                Box::new(move |core, io| core.zero_blocks(io, file, next, to, then)),
+            );
+        });
+        self.transfer(io, file, from, next - from, Job::Zero, go_on);
     }
 
     pub(super) fn zero(
@@ -472,13 +496,13 @@ impl ClientCore {
                     Ok(change) => change,
                     Err(e) => return then(core, io, Err(e)),
                 };
-                // Behind the end of the file everything is zero: the last block may be freed completely.
+                // Behind the end of the file everything is zero already, and the last block may be freed completely.
                 let size = core.files.get(&file).map_or(0, |f| f.size);
-                let to = if end >= size { block_end(end) } else { end };
+                let to = if end >= size { block_end(size) } else { end };
                 core.zero_locked(
                     io,
                     file,
-                    offset,
+                    offset.min(to),
                     to,
                     Box::new(move |core, io, result| {
                         if result.is_ok()

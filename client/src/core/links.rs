@@ -3,6 +3,7 @@
 //! Invariants:
 //! - each connection to a shard has a larger generation than the one before, so the shard drops what still lies in an
 //!   older socket before it handles repeated requests;
+//! - no connection outlasts a session: a shard would not know that a newer one, under the next id, replaces it;
 //! - a part is in at most one link: queued before the handshake, or in flight under a request id of its own;
 //! - a link that breaks after it worked is made anew at once (the process may just have dropped us); one that can't be
 //!   made is *down* for a while, in which parts for it ask the MDS for another primary;
@@ -201,12 +202,7 @@ impl ClientCore {
             Ok(Step::Finished { .. }) => link.welcomed = true,
             Err(failed) if failed.status == Status::NotEncrypted => {
                 io.encrypt(true);
-                io.close(conn);
-                self.links.by_conn.remove(&conn);
-                let Some(link) = self.links.by_addr.remove(&addr) else { return };
-                for part in link.in_flight.into_values().chain(link.queued) {
-                    self.link_send(io, addr, link.cs, part);
-                }
+                self.link_anew(io, addr);
             }
             Err(failed) => {
                 if let Some(reply) = failed.reply {
@@ -216,6 +212,23 @@ impl ClientCore {
                 io.close(conn);
                 self.link_closed(io, conn, failed.reason);
             }
+        }
+    }
+
+    /// Closes a link whose server is not to blame. Its parts begin again.
+    fn link_anew(&mut self, io: &mut dyn Io, addr: SocketAddr) {
+        let Some(link) = self.links.by_addr.remove(&addr) else { return };
+        self.links.by_conn.remove(&link.conn);
+        io.close(link.conn);
+        for part in link.in_flight.into_values().chain(link.queued) {
+            self.part_run(io, part);
+        }
+    }
+
+    /// A new session has begun. What is still on its way in the old connections has leases that it will replace.
+    pub(super) fn links_renew(&mut self, io: &mut dyn Io) {
+        for addr in self.links.by_addr.keys().copied().collect::<Vec<_>>() {
+            self.link_anew(io, addr);
         }
     }
 

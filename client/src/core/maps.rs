@@ -5,11 +5,12 @@
 
 use super::file::File;
 use super::mds::unexpected;
-use super::parts::Place;
+use super::parts::{Job, Place};
 use super::{ClientCore, Then};
 use crate::call::FileMap;
 use crate::error::{ClientError, Result};
 use shards::Io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::mds_api::{ChunkMap, MdsReply, MdsRequest};
@@ -33,6 +34,17 @@ pub(super) struct Slot {
     pub failures: u32,
 }
 
+impl Slot {
+    /// Whether the job may need a new chunk. A discard does if the chunk is shared with a clone.
+    fn allocates_for(&self, job: &Job) -> bool {
+        match job {
+            Job::Read | Job::Find => false,
+            Job::Write(_) => true,
+            Job::Zero => self.map.is_some(),
+        }
+    }
+}
+
 impl File {
     /// Takes over the map of the first chunk, which came with the lease.
     pub(super) fn learn_first(&mut self, map: Option<Box<ChunkMap>>) {
@@ -46,6 +58,13 @@ impl File {
     /// Whether a chunk is known to be there.
     pub(super) fn has_chunk(&self, index: u32) -> bool {
         self.slots.get(&index).is_some_and(|slot| slot.map.is_some())
+    }
+
+    /// Forgets which of these chunks are holes, to save memory.
+    pub(super) fn forget_holes(&mut self, indexes: RangeInclusive<u32>) {
+        self.slots
+            .extract_if(indexes, |_, s| s.map.is_none() && !s.busy && s.waiting.is_empty())
+            .for_each(drop);
     }
 
     /// Forgets the maps of chunks from `first` on.
@@ -70,20 +89,32 @@ fn fork_wait(questions: u32) -> Duration {
 }
 
 impl ClientCore {
-    fn wake_slot(&mut self, io: &mut dyn Io, file: FileId, index: u32) {
-        let Some(slot) = self.files.get_mut(&file).and_then(|f| f.slots.get_mut(&index)) else { return };
+    /// Ends the wait for a slot. Returns the parts that need no new chunk, and those that may.
+    fn free_slot(&mut self, file: FileId, index: u32) -> (Vec<u64>, Vec<u64>) {
+        let Some(slot) = self.files.get_mut(&file).and_then(|f| f.slots.get_mut(&index)) else {
+            return Default::default();
+        };
         slot.busy = false;
-        for part in std::mem::take(&mut slot.waiting) {
-            self.part_run(io, part);
-        }
+        let waiting = std::mem::take(&mut slot.waiting).into_iter();
+        waiting.partition(|id| self.parts.get(id).is_none_or(|part| !slot.allocates_for(&part.job)))
+    }
+
+    /// Reads first: a write may make the slot busy again, perhaps only to be refused.
+    fn wake_slot(&mut self, io: &mut dyn Io, file: FileId, index: u32) {
+        let (reads, writes) = self.free_slot(file, index);
+        reads.into_iter().chain(writes).for_each(|part| self.part_run(io, part));
     }
 
     fn fail_slot(&mut self, io: &mut dyn Io, file: FileId, index: u32, why: &ClientError) {
-        let Some(slot) = self.files.get_mut(&file).and_then(|f| f.slots.get_mut(&index)) else { return };
-        slot.busy = false;
-        for part in std::mem::take(&mut slot.waiting) {
-            self.part_end(io, part, Err(why.clone()));
-        }
+        let (reads, writes) = self.free_slot(file, index);
+        reads.into_iter().chain(writes).for_each(|part| self.part_end(io, part, Err(why.clone())));
+    }
+
+    /// There is no new chunk. What is there can still be read.
+    fn fail_writes(&mut self, io: &mut dyn Io, file: FileId, index: u32, why: &ClientError) {
+        let (reads, writes) = self.free_slot(file, index);
+        reads.into_iter().for_each(|part| self.part_run(io, part));
+        writes.into_iter().for_each(|part| self.part_end(io, part, Err(why.clone())));
     }
 
     /// Marks `first .. first + count` as asked for, up to the first one that needs no request. With `to_write` holes
@@ -184,7 +215,7 @@ impl ClientCore {
                 let waits = chunks.iter().any(|map| map.index == first && !map.belongs_to(file));
                 self.learn(file, version, first, count, false, chunks);
                 if waits {
-                    return self.fork_awaited(io, file, first, count);
+                    return self.allocate_again(io, file, first, count);
                 }
                 None
             }
@@ -198,19 +229,21 @@ impl ClientCore {
                     Some(e)
                 }
                 Some(Status::TooFewServers) => return self.too_few(io, asked, e),
+                Some(Status::Busy) => return self.allocate_again(io, file, first, count),
                 _ => Some(e),
             },
         };
         for index in first..first + count {
             match &why {
                 None => self.wake_slot(io, file, index),
-                Some(why) => self.fail_slot(io, file, index, why),
+                Some(why) => self.fail_writes(io, file, index, why),
             }
         }
     }
 
-    /// The chunk servers are making a chunk that belongs to the file alone.
-    fn fork_awaited(&mut self, io: &mut dyn Io, file: FileId, first: u32, count: u32) {
+    /// Asks again in a moment: the chunk servers are making a chunk that belongs to the file alone, or one of those that
+    /// were chosen has just left.
+    fn allocate_again(&mut self, io: &mut dyn Io, file: FileId, first: u32, count: u32) {
         for index in first + 1..first + count {
             self.wake_slot(io, file, index);
         }
@@ -228,8 +261,11 @@ impl ClientCore {
             let waiting = self.files.get_mut(&asked.file).and_then(|f| f.slots.get_mut(&index));
             let late: Vec<u64> = waiting.map_or_else(Vec::new, |slot| {
                 let parts = &self.parts;
-                let is_late = |id: &u64| parts.get(id).is_none_or(|p| p.began.after(patience) <= now);
-                let (late, early) = std::mem::take(&mut slot.waiting).into_iter().partition(is_late);
+                let waiting = std::mem::take(&mut slot.waiting);
+                let is_late = |id: &u64| {
+                    parts.get(id).is_none_or(|p| slot.allocates_for(&p.job) && p.began.after(patience) <= now)
+                };
+                let (late, early) = waiting.into_iter().partition(is_late);
                 slot.waiting = early;
                 late
             });

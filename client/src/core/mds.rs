@@ -482,6 +482,7 @@ impl ClientCore {
                 self.mds.had_session = true;
                 self.mds_ready(io);
                 if renewed {
+                    self.links_renew(io);
                     self.leases_recover(io);
                     self.mds_end_late(io);
                 }

@@ -97,7 +97,6 @@ fn blocks_that_a_drive_has_lost_are_named() {
     let b = Bench::new("flush-lost");
     b.write_and_die();
     // Simulate a cache that lost the last 5 writes of thread 1: their blocks have the contents from a round before.
-    let last = b.recorded()[1];
     let file = OpenOptions::new().write(true).read(true).open(b.file(1)).unwrap();
     let on_disk = |counter: u64| (counter - 1) % 16 * 4096;
     let counter_at = |offset: u64| {
@@ -106,6 +105,10 @@ fn blocks_that_a_drive_has_lost_are_named() {
         u64::from_le_bytes(bytes)
     };
     let newest = (0..16).map(|b| counter_at(b * 4096)).max().unwrap();
+    wait_until("the server to record what it was sent", Duration::from_secs(30), || {
+        b.recorded()[1] + 4 >= newest
+    });
+    let last = b.recorded()[1];
     assert!(newest >= last);
     let old = fs::read(b.file(1)).unwrap();
     let lost: Vec<u64> = (newest - 4..=newest).filter(|n| *n <= last).collect();

@@ -54,10 +54,10 @@ fn a_thousand_flipped_bits_are_found_by_the_scrub_and_repaired() {
     c.up_with(&[]);
     c.wait_healthy();
     assert_eq!(events(&c, "hard error"), 0, "nobody has looked yet");
-    let stat = c.json(&["stat"]);
-    assert!(
+    wait_until("both shards to report", Duration::from_secs(10), || {
+        let stat = c.json(&["stat"]);
         stat["cs"][1]["scrub_damaged"] == 0 && stat["cs"][1]["scrub_total_bytes"].as_u64() >= Some(16 << 20)
-    );
+    });
     c.admin(&["set-config", "cs.scrub.period=1"]);
     wait_until("the damage to be found", Duration::from_secs(60), || {
         events(&c, "CS#2 has reported hard error") > 3
@@ -158,7 +158,7 @@ fn what_the_last_replica_has_lost_stays_lost_and_all_else_goes_on() {
     c.wait_healthy();
     // Two of three servers are lost for good before any client has read the data.
     let dead = ["cs2", "cs3"];
-    dead.iter().for_each(|cs| c.kill(cs));
+    c.kill_all(&dead);
     for cs in dead {
         fs::remove_dir_all(c.dir.path(cs)).unwrap();
     }

@@ -248,8 +248,10 @@ fn too_few_chunk_servers_are_told_to_programs_and_to_the_administrator() {
     c.admin(&["set-attr", "/", "replicas=3:2"]);
     let refused = fs::write(c.mnt("f"), "x").unwrap_err();
     assert_eq!(refused.raw_os_error(), Some(28), "{refused}");
-    let said = c.admin(&["get-event"]);
-    assert!(said.contains("Failed to allocate 3 replicas for /f") && said.contains("1 out of 1"), "{said}");
+    wait_until("the event", Duration::from_secs(10), || {
+        let said = c.admin(&["get-event"]);
+        said.contains("Failed to allocate 3 replicas for /f") && said.contains("1 out of 1")
+    });
     for (assignment, part) in [
         ("replicas=0", "1 to 15"),
         ("replicas=2:3", "the minimum not above"),

@@ -51,9 +51,7 @@ fn a_metadata_server_with_a_full_disk_says_so_and_leaves() {
     c.up_with(&[]);
     wait_until("the server to be back", SOON, || there(3));
     // It has everything that was made meanwhile: with one other server it is a majority.
-    let pid = c.pid("mds1") as i32;
     c.kill("mds1");
-    wait_until("the other one to end", SOON, || !is_running(pid));
     std::fs::create_dir(c.mnt("with-the-third")).expect("two of three go on");
     assert!(c.mnt(&format!("link{}", made - 1)).is_symlink());
     c.up_with(&[]);

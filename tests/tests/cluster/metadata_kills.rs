@@ -4,7 +4,6 @@
 use crate::common::{Cluster, wait_until};
 use client::config::ClientConfig;
 use pstorage_tests::names::{Entry, NAMES, Op, Outcome, check};
-use pstorage_tests::real::is_running;
 use shards::sim::Rng;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -131,9 +130,7 @@ fn kills(test: &str, seed: u64, for_so_long: Duration) {
         // Mostly one server, now and then all.
         let all = rng.below(8) == 0;
         let victims: Vec<u64> = if all { (1..=3).collect() } else { vec![1 + rng.below(3)] };
-        let pids: Vec<i32> = victims.iter().map(|n| c.pid(&format!("mds{n}")) as i32).collect();
-        victims.iter().for_each(|n| c.kill(&format!("mds{n}")));
-        wait_until("the killed to end", LONGEST, || !pids.iter().any(|pid| is_running(*pid)));
+        c.kill_all(&victims.iter().map(|n| format!("mds{n}")).collect::<Vec<_>>());
         c.up_with(&[]);
         killed += victims.len();
         all_at_once += usize::from(all);

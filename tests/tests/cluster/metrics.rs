@@ -91,7 +91,7 @@ fn daemons_tell_prometheus_what_they_do_and_nobody_can_stop_them() {
     let started;
     let c = Cluster::new("metrics");
     c.up_with(&["--mds", "1", "--cs", "2", "--shards", "2", "--replicas", "2:1", "--capacity", "512M"]);
-    ["mds1", "cs1", "cs2"].iter().for_each(|name| c.kill(name));
+    c.kill_all(&["mds1", "cs1", "cs2"]);
     let open = ["-r", &c.dir.path("mds1"), "--metrics", "0.0.0.0:9525"];
     run("pstorage-mdsd", &open).refused(&["0.0.0.0:9525", "--metrics-open"]);
 

@@ -182,9 +182,9 @@ fn a_read_cache_answers_what_is_read_again_also_after_a_kill_and_may_vanish() {
     c.kill("cs1");
     c.down();
     start(&c);
-    wait_until("the cache to be read", Duration::from_secs(10), || cache(&c, "cached_bytes") > 0);
-    let kept = cache(&c, "cached_bytes");
-    assert!(kept > cached / 2, "{kept} of {cached} bytes are left after a kill");
+    wait_until("most of the cache to be left", Duration::from_secs(10), || {
+        cache(&c, "cached_bytes") > cached / 2
+    });
     read_around(&file, 128, &image);
     wait_until("hits after a kill", Duration::from_secs(10), || cache(&c, "cache_hits") > 60);
 
@@ -281,7 +281,7 @@ fn servers_share_an_ssd_and_what_can_not_be_is_refused() {
     let mut load = Load::new(&c.mnt("f"));
     load.run_for(Duration::from_millis(300));
     load.close();
-    ["cs1", "cs2", "cs3"].iter().for_each(|cs| c.kill(cs));
+    c.kill_all(&["cs1", "cs2", "cs3"]);
     c.down();
     configure(2, &["--no-journal", "--no-cache"]).ok();
     assert_eq!((names(&ssd, ".journal").len(), names(&ssd, ".cache").len()), (4, 4));

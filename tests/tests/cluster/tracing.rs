@@ -68,7 +68,7 @@ fn requests_are_followed_from_the_client_to_every_disk() {
         move || overwrite(&image, &block)
     });
     wait_until("the write to begin", Duration::from_secs(5), || figure(&c, "writes") > writes);
-    std::thread::sleep(Duration::from_millis(300));
+    std::thread::sleep(Duration::from_millis(600));
     // Not by a child process, which would have the image open and wait for the write.
     kill(halted, Signal::SIGCONT).unwrap();
     slow_write.join().unwrap();

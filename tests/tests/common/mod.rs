@@ -2,6 +2,7 @@
 #![allow(dead_code)] // Each test file uses a part of it.
 
 pub use pstorage_tests::processes::*;
+use pstorage_tests::real::is_running;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -78,7 +79,16 @@ impl Cluster {
     }
 
     pub fn kill(&self, name: &str) {
-        self.signal(name, "-9");
+        self.kill_all(&[name]);
+    }
+
+    /// Returns when they have ended.
+    pub fn kill_all(&self, names: &[impl AsRef<str>]) {
+        let pids: Vec<u32> = names.iter().map(|name| self.pid(name.as_ref())).collect();
+        pids.iter().for_each(|pid| send("-9", *pid));
+        wait_until("the killed to end", Duration::from_secs(60), || {
+            !pids.iter().any(|pid| is_running(*pid as i32))
+        });
     }
 
     /// Waits until every chunk has all its replicas, and all servers are there.

@@ -239,6 +239,64 @@ fn a_write_that_is_refused_because_its_session_has_ended_goes_on_in_the_next_one
 }
 
 #[test]
+fn a_new_session_has_new_connections_to_chunk_servers() {
+    let mut io = TestIo::new(1);
+    let mut core = with_open_file(&mut io, LeaseMode::Write, opened_with_chunk(1));
+    core.transfer(&mut io, FILE, 0, 4096, Job::Read, Box::new(|_, _, _| ()));
+    core.mds.had_session = true;
+    core.leases_lost_with_session();
+    let (client, taken_out) = (ClientId(2), Vec::new());
+    core.mds_probed(&mut io, MdsReply::Session { client, lease_timeout_ms: 10_000, taken_out });
+    core.mds_finish(&mut io, core.mds.last_request, opened_with_chunk(2));
+    assert_eq!((core.stats.connects, core.stats.refreshes), (2, 0));
+}
+
+#[test]
+fn reads_and_discards_do_not_fail_with_a_write_that_gets_no_chunk() {
+    let outcomes = |refusal: Status| {
+        let mut io = TestIo::new(1);
+        let mut core = with_open_file(&mut io, LeaseMode::Write, opened(1));
+        (core.mds.client, core.mds.lease_timeout) = (Some(ClientId(1)), Duration::from_secs(100));
+        core.files.get_mut(&FILE).unwrap().slots.entry(0).or_default().known = true;
+        let heard = [Job::Write(shards::Buf::from_slice(&[1; 4096])), Job::Read, Job::Zero].map(|job| {
+            let (told, hear) = heard();
+            core.transfer(&mut io, FILE, 0, 4096, job, told);
+            hear
+        });
+        io.advance(Duration::from_secs(10));
+        core.mds_finish(&mut io, core.mds.last_request, Err(ClientError::refused(refusal, "")));
+        for timer in io.advance(Duration::from_secs(1)) {
+            core.on_timer(&mut io, timer);
+        }
+        heard.map(|hear| hear.try_recv().ok())
+    };
+    assert_eq!(outcomes(Status::NoSpace), [Some(false), Some(true), Some(true)]);
+    assert_eq!(outcomes(Status::TooFewServers), [Some(false), Some(true), Some(true)]);
+    assert_eq!(outcomes(Status::Busy), [None, Some(true), Some(true)], "the write asks again");
+}
+
+#[test]
+fn a_vast_hole_is_punched_in_little_memory() {
+    let mut io = TestIo::new(1);
+    let mut core = with_open_file(&mut io, LeaseMode::Write, opened(1));
+    let f = core.files.get_mut(&FILE).unwrap();
+    (f.size, f.tail_clean) = (10_000 * f.chunk_bytes(), true);
+    let (told, hear) = heard();
+    let len = f.chunk_bytes() << 31;
+    core.zero(&mut io, FILE, 0, len, false, told);
+    for _ in 0..1000 {
+        assert!(core.parts.len() <= 256 && core.files[&FILE].slots.len() <= 512);
+        for request in core.mds.requests(|_| true) {
+            core.mds_finish(&mut io, request, Ok(MdsReply::Maps { chunks: Vec::new() }));
+        }
+        for timer in io.advance(Duration::ZERO) {
+            core.on_timer(&mut io, timer);
+        }
+    }
+    assert_eq!((hear.try_recv(), core.files[&FILE].size), (Ok(true), len));
+}
+
+#[test]
 fn a_read_is_not_answered_once_another_host_may_have_the_file() {
     let is_answered_after = |pause: Duration| {
         let mut io = TestIo::new(1);

@@ -168,7 +168,8 @@ fn chunk_servers(stat: &ClusterStat) -> Finding {
 
 /// Chunk servers need a moment to find a new master, or to connect again. Until then their chunks and space are missing.
 fn unless_too_early(finding: Finding, stat: &ClusterStat) -> Finding {
-    if stat.status != "unknown" || finding.verdict != Verdict::Error {
+    let is_expected = there(stat).any(|cs| cs.replicas > 0 || cs.status == CsStatus::Active);
+    if stat.status != "unknown" || !is_expected || finding.verdict != Verdict::Error {
         return finding;
     }
     Finding::unknown(
