@@ -1,9 +1,9 @@
 //! The virtual network: connections that deliver whole frames in order, possibly late, or not at all.
 //!
-//! A cut link loses nothing at first: frames wait, as TCP retransmits them. If the cut lasts longer than TCP's timeout,
-//! the two ends close independently. A host that has lost power is silent in the same way, whereas a killed process
-//! closes its connections at once. If a link is cut in one direction only, frames in the other direction arrive, but
-//! are not acknowledged: so the connection times out as well, and no new one can be made.
+//! A cut link loses nothing at first: frames wait until TCP retransmits them, up to 2 s after the cut. If the cut lasts
+//! longer than TCP's timeout, the two ends close independently. A host that has lost power is silent in the same way,
+//! whereas a killed process closes its connections at once. If a link is cut in one direction only, frames in the other
+//! direction arrive, but are not acknowledged: so the connection times out as well, and no new one can be made.
 //!
 //! Nodes see intact streams, as with TCP. So a lost packet is simulated as a late one that delays all packets behind
 //! it, and packets that TCP received twice are invisible. Applications notice loss, reordering and duplication only

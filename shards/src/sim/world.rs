@@ -351,16 +351,27 @@ impl World {
                 let coming = connection.end(side).map(|e| &e.coming);
                 let is_told = coming.is_some_and(|packets| matches!(packets.back(), Some(Packet::Fin)));
                 let waiting = coming.map_or(0, VecDeque::len);
+                let pause = if waiting > 0 { self.until_retransmission(wire, side) } else { Duration::ZERO };
                 for _ in 0..waiting {
-                    let wait = self.net_delay(0);
+                    let wait = pause + self.net_delay(0);
                     self.push(wait, Due::Packet(wire, side));
                 }
                 if other_gone && !is_told {
-                    let wait = self.net_delay(0);
+                    let wait = pause + self.net_delay(0);
                     self.push(wait, Due::Gone(wire, side, "reset by the peer"));
                 }
             }
         }
+    }
+
+    /// Holds a connection up after a cut: its TCP has backed off, so that a newer connection may overtake it.
+    fn until_retransmission(&mut self, wire: Wire, to: Side) -> Duration {
+        let most = if self.rng.one_in(2) { RETRANSMIT_MOST } else { Duration::ZERO };
+        let pause = self.rng_between((Duration::ZERO, most));
+        if let Some(end) = self.net.connections.get_mut(&wire).and_then(|c| c.end(to)) {
+            end.last_due = end.last_due.max(self.now.after(pause));
+        }
+        pause
     }
 
     pub fn heal_all(&mut self) {
