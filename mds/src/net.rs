@@ -22,7 +22,7 @@ use wire::hello::{Acceptor, GREETING_TIMEOUT, HandshakeFailed, Initiator, Peer, 
 use wire::join::{Gate, GateStep};
 use wire::mds_api::MdsLoad;
 use wire::tries::{MOST_TRIES, TRIES_WITHIN, Tries};
-use wire::{Frame, Head, Kind, MdsId, NodeId, Status};
+use wire::{ClientId, Frame, Head, Kind, MdsId, NodeId, Status};
 
 /// Wait between two attempts to reach another server.
 const RECONNECT: Duration = Duration::from_millis(200);
@@ -489,6 +489,14 @@ impl Net {
         self.drop_conn(conn, &failed.reason, io)
     }
 
+    /// A session was opened on this connection, whose handshake could not name it yet. From now on the client's next
+    /// connection replaces it: otherwise a request that it has repeated there could arrive here late, and be done again.
+    pub fn serves_session(&mut self, conn: ConnId, client: ClientId) {
+        if let Some(Role::Peer(peer)) = self.conns.get_mut(&conn).map(|c| &mut c.role) {
+            *peer = Peer::Client { client, generation: 0 };
+        }
+    }
+
     /// Ends older connections of the same peer.
     fn end_older(&mut self, conn: ConnId, peer: &Peer, io: &mut dyn Io) -> Vec<NetEvent> {
         let is_older = |c: &Conn| matches!(&c.role, Role::Peer(old) if peer.replaces(old));
@@ -646,16 +654,33 @@ mod tests {
     use shards::sim::{NetAsk, TestIo};
     use wire::auth::PasswordSalt;
 
-    /// A tool connects. Returns its connection, and the proof that it would send next.
     fn greet(net: &mut Net, key: Credentials, io: &mut TestIo) -> (ConnId, Frame) {
+        greet_as(Peer::Tool, net, key, io)
+    }
+
+    /// A peer connects. Returns its connection, and the proof that it would send next.
+    fn greet_as(peer: Peer, net: &mut Net, key: Credentials, io: &mut TestIo) -> (ConnId, Frame) {
         let conn = io.new_conn();
         net.accepted(conn, SocketAddr::from(([10, 0, 0, 1], 2510)), io);
-        let (mut tool, hello) = Initiator::new(key, "c", Peer::Tool, io.nonce());
+        let (mut caller, hello) = Initiator::new(key, "c", peer, io.nonce());
         net.on_frame(conn, hello.encode(), io);
         let Some(NetAsk::Send(_, challenge)) = io.net.pop() else { panic!("no challenge") };
         let challenge = Frame::decode(challenge).expect("a frame");
-        let Ok(Step::Send(proof)) = tool.on_frame(&challenge, Channel::Plain) else { panic!("no proof") };
+        let Ok(Step::Send(proof)) = caller.on_frame(&challenge, Channel::Plain) else { panic!("no proof") };
         (conn, proof)
+    }
+
+    #[test]
+    fn the_connection_on_which_a_session_began_ends_with_the_next_one_of_its_client() {
+        let (mut io, mut net) = (TestIo::new(1), Net::new("c", Credentials::Open, MdsId(1), 1));
+        let client = ClientId(7);
+        let (first, proof) = greet(&mut net, Credentials::Open, &mut io);
+        net.on_frame(first, proof.encode(), &mut io);
+        net.serves_session(first, client);
+        let (next, proof) =
+            greet_as(Peer::Client { client, generation: 1 }, &mut net, Credentials::Open, &mut io);
+        net.on_frame(next, proof.encode(), &mut io);
+        assert_eq!(net.conns.keys().collect::<Vec<_>>(), [&next]);
     }
 
     #[test]

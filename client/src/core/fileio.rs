@@ -628,9 +628,16 @@ impl ClientCore {
     }
 
     fn tell_size(&mut self, io: &mut dyn Io, file: FileId, change: AttrChange, then: Then<FileAttr>) {
+        // It may have been lost while this waited. The request names no lease, and would pass under the next one.
+        let lease = match self.open_file(file) {
+            Ok(f) => f.lease,
+            Err(lost) => {
+                self.end_size_change(io, file);
+                return then(self, io, Err(lost));
+            }
+        };
         let client = self.mds.client().unwrap_or_default();
         let size = change.size_bytes;
-        let lease = self.files.get(&file).and_then(|f| f.lease);
         self.mds_call(
             io,
             MdsRequest::SetAttr { client, file, change: change.clone() },

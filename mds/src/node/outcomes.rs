@@ -50,6 +50,9 @@ impl Server {
                 _ => None,
             };
             master.sessions.opened(*client, conn, io.now());
+            if let Some(conn) = conn {
+                self.net.serves_session(conn, *client);
+            }
         }
         self.answer(waiter.unwrap_or(Waiter::Nobody), outcome.reply, io);
         // In one go: when a network fails, the sessions of many clients end at once.

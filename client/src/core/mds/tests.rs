@@ -717,6 +717,25 @@ fn a_write_during_a_truncation_is_not_answered_before_it() {
 }
 
 #[test]
+fn a_truncation_is_not_repeated_once_its_file_is_lost() {
+    let mut io = TestIo::new(1);
+    let mut core = with_open_file(&mut io, LeaseMode::Write, opened(1));
+    let (told, hear) = heard();
+    core.truncate(&mut io, FILE, AttrChange { size_bytes: Some(0), ..AttrChange::default() }, told);
+    let truncation = core.mds.last_request;
+    core.leases_lost_with_session();
+    core.leases_recover(&mut io);
+    let reclaim = core.mds.last_request;
+    for request in [truncation, reclaim] {
+        core.mds_finish(&mut io, request, Err(ClientError::refused(Status::LeaseLost, "")));
+    }
+    for timer in io.advance(Duration::from_secs(1)) {
+        core.on_timer(&mut io, timer);
+    }
+    assert_eq!((hear.try_recv(), core.mds.last_request), (Ok(false), reclaim));
+}
+
+#[test]
 fn a_truncated_file_has_the_time_of_the_host_that_did_it() {
     let mut io = TestIo::new(1);
     let mut core = with_open_file(&mut io, LeaseMode::Write, opened(1));
