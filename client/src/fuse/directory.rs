@@ -123,7 +123,8 @@ impl OpenDirectories {
         if let Some((at, name)) = known.or_else(|| places.names.range(..=offset).next_back()) {
             return Some((*at, name.clone()));
         }
-        if offset <= DOTS {
+        // A handle that has read before counts for itself: others may have seen other names.
+        if offset <= DOTS || !places.names.is_empty() {
             return Some((DOTS, String::new()));
         }
         // The newest first: another program may have read the directory before.
@@ -270,6 +271,13 @@ mod tests {
         for (offset, at, name) in [(2, 2, ""), (5, 5, "c"), (6, 6, "d"), (7, 7, "e"), (8, 7, "e")] {
             assert_eq!(goes_on(handle, offset), (at, name.to_string()));
         }
+        // Another one has begun after "a" was removed, and seeks back.
+        let later = open.open();
+        open.before(FileId(1), later, 0);
+        open.note(later, 8, "g", true, (7, vec![entry("g")]));
+        assert_eq!(goes_on(later, 5), (DOTS, String::new()));
+        open.before(FileId(1), later, 8);
+        open.close(later);
         // An NFS server opens the directory anew each time.
         open.close(handle);
         for (offset, at, name) in [(6, 6, "d"), (5, 5, "c"), (9, 2, "")] {
