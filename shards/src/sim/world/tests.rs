@@ -92,7 +92,7 @@ fn a_short_cut_delays_and_a_long_one_closes_both_ends() {
     world.run_for(Duration::from_secs(2));
     assert_eq!(world.node::<Echo>(server).unwrap().seen.len(), 20);
     world.heal(ip(1), ip(2));
-    world.run_for(Duration::from_secs(1));
+    world.run_for(RETRANSMIT_MOST + Duration::from_secs(1));
     assert_eq!(world.node::<Echo>(server).unwrap().seen.last(), Some(&99));
     world.cut(ip(1), ip(2));
     world.run_for(Duration::from_secs(13));
@@ -159,7 +159,7 @@ fn an_end_that_gave_up_during_a_cut_takes_the_other_with_it() {
         world.message::<Echo>(client, 50);
         world.run_for(Duration::from_secs(2));
         world.heal(ip(1), ip(2));
-        world.run_for(Duration::from_secs(1));
+        world.run_for(RETRANSMIT_MOST + Duration::from_secs(1));
         let closed = [server, client].map(|host| world.node::<Echo>(host).unwrap().closed.len());
         assert_eq!(closed[0], closed[1], "seed {seed}");
     }
