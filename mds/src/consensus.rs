@@ -272,7 +272,9 @@ impl Consensus {
             .filter_map(|r| Some((u64::from_le_bytes(r.request_ctx.try_into().ok()?), r.index)))
             .collect();
         let mut messages = ready.take_persisted_messages();
-        let must_write = ready.must_sync();
+        // Raft does not ask to store a commit. But a server that restarts without it counts members that may be gone.
+        let changes_members = batch.committed.iter().any(|e| e.get_entry_type() != EntryType::EntryNormal);
+        let must_write = ready.must_sync() || changes_members;
         if must_write {
             let record = encode_record(store.hard_state(), ready.entries());
             let last_entry = ready.entries().last().map_or(0, |e| e.index);
@@ -345,7 +347,11 @@ impl Consensus {
         };
         match outcome {
             Ok(conf) => {
-                tracing::info!(voters = ?conf.voters, learners = ?conf.learners, "quorum_changed")
+                tracing::info!(voters = ?conf.voters, learners = ?conf.learners, "quorum_changed");
+                // Raft leaves a master in office that has removed itself, and with one other voter asks nobody for reads.
+                if self.is_leader() && !conf.voters.contains(&self.node.raft.id) {
+                    self.node.raft.become_follower(self.term(), 0);
+                }
             }
             Err(error) => tracing::warn!(index = entry.index, %error, "quorum_change_refused"),
         }
@@ -562,6 +568,28 @@ mod tests {
             assert_eq!(heard(&c), [true, true, tick < SILENT_TICKS], "at tick {tick}");
             assert_eq!(c.members()[2].1.just_heard, tick <= JUST_HEARD_TICKS);
         }
+    }
+
+    #[test]
+    fn the_commit_of_a_change_of_members_is_written_and_a_master_that_it_removes_steps_down() {
+        let mut c = member_of(vec![1, 2]);
+        c.node.raft.become_candidate();
+        c.node.raft.become_leader();
+        // Both store everything; returns the batch that has something to apply.
+        let commit = |c: &mut Consensus| {
+            let written = c.next_batch().unwrap().persist.unwrap();
+            c.durable(written.number);
+            c.step(Message { index: c.last_index(), ..message(MessageType::MsgAppendResponse, c.term()) });
+            let batch = c.next_batch().unwrap();
+            c.applied(batch.committed.last().unwrap().index);
+            batch
+        };
+        assert!(commit(&mut c).persist.is_none());
+        assert!(c.propose_member(MdsId(1), ConfChangeType::RemoveNode));
+        let batch = commit(&mut c);
+        assert!(batch.persist.is_some(), "after a restart the one that is gone would be needed");
+        c.apply_conf_change(&batch.committed[0]);
+        assert!(!c.is_leader(), "it would confirm reads all alone");
     }
 
     #[test]

@@ -8,7 +8,7 @@
 
 use crate::consensus::Persist;
 use crate::snapshot_store::{SNAPSHOT_OP, SnapshotStore, StoreEvent};
-use shards::journal::{Journal, MAX_META_BYTES, Outcome, PayloadCheck, Position};
+use shards::journal::{Journal, MAX_META_BYTES, Outcome, PayloadCheck, Position, Urgency};
 use shards::{Buf, Io, OpId, Timestamp};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -91,7 +91,8 @@ impl LogFile {
                 true => (&record[..], Buf::empty()),
                 false => (&[][..], Buf::from_slice(record)),
             };
-            if self.journal.append(io, meta, payload, PayloadCheck::Journal, *number, false).is_err() {
+            if self.journal.append(io, meta, payload, PayloadCheck::Journal, *number, Urgency::Usual).is_err()
+            {
                 return;
             }
             self.under_way.insert(*number, *last_entry);
@@ -161,7 +162,7 @@ impl LogFile {
     }
 
     /// Cuts the journal in front of the first record that the snapshot does not cover.
-    fn cut(&mut self, io: &mut dyn Io) {
+    pub fn cut(&mut self, io: &mut dyn Io) {
         let covered = self.snapshot_index();
         while self.records.len() > 1 && self.records[0].1 <= covered {
             self.records.pop_front();

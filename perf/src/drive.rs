@@ -4,7 +4,7 @@
 use crate::measure::{Case, Figures, Operation, Run};
 use crate::scratch::ScratchFile;
 use crate::worker::Worker;
-use shards::journal::{Journal, Outcome, PayloadCheck};
+use shards::journal::{Journal, Outcome, PayloadCheck, Urgency};
 use shards::{
     BLOCK_BYTES, BodyLength, Buf, BufMut, Durability, Event, FileHandle, HEAD_BYTES, Io, Node, OpId, OpenHow,
 };
@@ -214,7 +214,14 @@ impl Load {
             Operation::Journal => {
                 let journal = self.journal.as_mut().ok_or("the journal is not open")?;
                 journal
-                    .append(io, &[0; 48], data(&self.noise), PayloadCheck::Caller, slot as u64, false)
+                    .append(
+                        io,
+                        &[0; 48],
+                        data(&self.noise),
+                        PayloadCheck::Caller,
+                        slot as u64,
+                        Urgency::Usual,
+                    )
                     .map_err(|_| "the journal is full: give it more room with --size")?;
             }
             _ => {

@@ -2,8 +2,9 @@
 
 use pstorage_tests::simulator::{
     Fault, Options, Place, Plan, Totals, What, all_cores, begins_to_encrypt, campaign, disk_of_master_hangs,
-    disk_of_master_is_slow, disks_are_full, in_turns, last_writes_are_lost, one_dies, removed_one_is_needed,
-    run, run_plan, snapshot_arrives_twice, snapshots_decay,
+    disk_of_master_is_slow, disks_are_full, in_turns, last_one_restarts, last_one_stalls,
+    last_writes_are_lost, one_dies, removed_one_is_needed, run, run_plan, snapshot_arrives_twice,
+    snapshots_decay,
 };
 use std::time::Duration;
 
@@ -93,6 +94,12 @@ fn metadata_servers_can_be_removed_down_to_one() {
 #[test]
 fn a_removed_metadata_server_votes_until_the_others_can_go_on_without_it() {
     removed_one_is_needed().unwrap_or_else(|why| panic!("{why}"));
+    last_one_stalls().unwrap_or_else(|why| panic!("with a disk that stalls: {why}"));
+}
+
+#[test]
+fn the_last_metadata_server_does_not_need_the_removed_ones_after_a_restart() {
+    last_one_restarts().unwrap_or_else(|why| panic!("{why}"));
 }
 
 /// A server that was cut off while another one was added does not know the address of that one, but must answer it: the

@@ -518,6 +518,14 @@ pub struct Delegated {
     pub chunks: Vec<ChunkMap>,
 }
 
+impl Delegated {
+    /// The new files, each with its lease.
+    pub fn spare(&self) -> impl Iterator<Item = (FileId, LeaseId)> + use<> {
+        let (file, lease) = (self.first_file.0, self.first_lease.0);
+        (0..u64::from(self.files)).map(move |n| (FileId(file + n), LeaseId(lease + n)))
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub struct RefusedName {
     pub name: String,

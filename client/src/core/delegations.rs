@@ -294,11 +294,11 @@ impl ClientCore {
     }
 
     fn delegated(&mut self, io: &mut dyn Io, delegated: Delegated) {
-        let Delegated { directory, lease, first_file, first_lease, files, chunks } = delegated;
+        let spare = delegated.spare();
+        let Delegated { directory, lease, chunks, .. } = delegated;
         let mut chunks: BTreeMap<FileId, ChunkMap> = chunks.into_iter().map(|map| (map.file, map)).collect();
         let mut useless = Vec::new();
-        for n in 0..u64::from(files) {
-            let (file, lease) = (FileId(first_file.0 + n), LeaseId(first_lease.0 + n));
+        for (file, lease) in spare {
             let attr = FileAttr {
                 chunk_bytes: directory.chunk_bytes,
                 replicas: directory.replicas,

@@ -93,6 +93,8 @@ pub(super) struct File {
     pub behind: usize,
     /// Why an acknowledged write failed.
     pub write_failed: Option<ClientError>,
+    /// A truncation was not answered, and may yet delete chunks.
+    pub may_be_cut: bool,
     /// Number and contents of the block that the last write filled only in part.
     pub edge: Option<(u64, shards::Buf)>,
 }
@@ -303,6 +305,11 @@ impl File {
     pub fn size_unsure(&mut self, now: Timestamp) {
         self.unrecorded_since.get_or_insert(now);
         self.tail_clean = false;
+    }
+
+    /// Forgets the maps of the chunks that lie behind this size.
+    pub fn forget_maps_behind(&mut self, size: u64) {
+        self.forget_maps(u32::try_from(size.div_ceil(self.chunk_bytes())).unwrap_or(u32::MAX));
     }
 
     /// The MDS was told the size by other means.

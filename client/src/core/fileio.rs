@@ -40,7 +40,7 @@ struct Change {
 type Finish = Box<dyn FnOnce(&mut ClientCore, &mut dyn Io, Option<Change>, Result<()>) + Send>;
 
 impl File {
-    fn max_bytes(&self) -> u64 {
+    pub(super) fn max_bytes(&self) -> u64 {
         self.chunk_bytes() * u64::from(u32::MAX)
     }
 
@@ -169,8 +169,8 @@ impl ClientCore {
                     return core.abandon(io, change, ClientError::Closed("the file is not open"), then);
                 };
                 // Who has waited for less gets the whole time to try, so all end within two timeouts. What was
-                // acknowledged already is tried in any case.
-                if waited >= core.config.io_timeout && f.behind == 0 {
+                // acknowledged already is tried in any case, until some of it is lost.
+                if waited >= core.config.io_timeout && (f.behind == 0 || f.write_failed.is_some()) {
                     let detail = format!("earlier changes of the same blocks took {} s", waited.as_secs());
                     let late = ClientError::Io { detail };
                     // Through an alarm: each lets the next one go on, and many would overflow the stack.
@@ -658,13 +658,14 @@ impl ClientCore {
                     }
                     _ => {}
                 }
-                if let (Err(_), Some(_), Some(f)) = (&result, size, core.files.get_mut(&file)) {
+                if let (Err(_), Some(size), Some(f)) = (&result, size, core.files.get_mut(&file)) {
                     f.size_unsure(io.now()); // The MDS may have done it.
+                    f.forget_maps_behind(size);
+                    f.may_be_cut = true;
                 }
                 if let (Ok(attr), Some(f)) = (&result, core.files.get_mut(&file)) {
                     if let Some(size) = size {
-                        let first_behind = size.div_ceil(f.chunk_bytes());
-                        f.forget_maps(u32::try_from(first_behind).unwrap_or(u32::MAX));
+                        f.forget_maps_behind(size);
                         f.size_set(size, attr.mtime_ns);
                         f.tail_clean = true;
                     }
@@ -795,12 +796,13 @@ impl ClientCore {
                     (Some(index), SeekFor::Hole) if index > first => then(core, io, Ok(Some(offset))),
                     (None, SeekFor::Hole) => then(core, io, Ok(Some(offset))),
                     (Some(index), _) => core.seek_in_chunk(io, file, start(index)..until, what, then),
-                    // Through an alarm: direct calls would recurse thousands of times in a large hole.
-                    (None, SeekFor::Data) => core.after(
-                        io,
-                        Duration::ZERO,
-                        Box::new(move |core, io| core.seek(io, file, end..until, what, then)),
-                    ),
+                    (None, SeekFor::Data) => {
+                        f.forget_holes(first..=last);
+                        // Through an alarm: direct calls would recurse thousands of times in a large hole.
+                        let go_on: Alarm =
+                            Box::new(move |core, io| core.seek(io, file, end..until, what, then));
+                        core.after(io, Duration::ZERO, go_on);
+                    }
                 }
             }),
         );

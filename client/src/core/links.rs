@@ -69,6 +69,10 @@ impl Links {
         self.by_addr.values_mut().map(|link| &mut link.last_heard)
     }
 
+    fn remove(&mut self, conn: ConnId) -> Option<(SocketAddr, Link)> {
+        self.by_addr.remove_entry(&self.by_conn.remove(&conn)?)
+    }
+
     /// The part no longer waits for an answer.
     pub fn forget(&mut self, addr: SocketAddr, part: u64) {
         if let Some(link) = self.by_addr.get_mut(&addr) {
@@ -202,7 +206,7 @@ impl ClientCore {
             Ok(Step::Finished { .. }) => link.welcomed = true,
             Err(failed) if failed.status == Status::NotEncrypted => {
                 io.encrypt(true);
-                self.link_anew(io, addr);
+                self.link_anew(io, conn);
             }
             Err(failed) => {
                 if let Some(reply) = failed.reply {
@@ -216,10 +220,9 @@ impl ClientCore {
     }
 
     /// Closes a link whose server is not to blame. Its parts begin again.
-    fn link_anew(&mut self, io: &mut dyn Io, addr: SocketAddr) {
-        let Some(link) = self.links.by_addr.remove(&addr) else { return };
-        self.links.by_conn.remove(&link.conn);
-        io.close(link.conn);
+    fn link_anew(&mut self, io: &mut dyn Io, conn: ConnId) {
+        let Some((_, link)) = self.links.remove(conn) else { return };
+        io.close(conn);
         for part in link.in_flight.into_values().chain(link.queued) {
             self.part_run(io, part);
         }
@@ -227,8 +230,8 @@ impl ClientCore {
 
     /// A new session has begun. What is still on its way in the old connections has leases that it will replace.
     pub(super) fn links_renew(&mut self, io: &mut dyn Io) {
-        for addr in self.links.by_addr.keys().copied().collect::<Vec<_>>() {
-            self.link_anew(io, addr);
+        for conn in self.links.by_conn.keys().copied().collect::<Vec<_>>() {
+            self.link_anew(io, conn);
         }
     }
 
@@ -255,8 +258,7 @@ impl ClientCore {
     }
 
     pub(super) fn link_closed(&mut self, io: &mut dyn Io, conn: ConnId, why: String) {
-        let Some(addr) = self.links.by_conn.remove(&conn) else { return };
-        let Some(link) = self.links.by_addr.remove(&addr) else { return };
+        let Some((addr, link)) = self.links.remove(conn) else { return };
         let now = io.now();
         let worked = link.welcomed && link.ready_since.is_some_and(|since| now.since(since) > STABLE_AFTER);
         let parts: Vec<u64> = link.in_flight.into_values().chain(link.queued).collect();
@@ -297,9 +299,7 @@ impl ClientCore {
         }
         for conn in idle {
             io.close(conn);
-            if let Some(addr) = self.links.by_conn.remove(&conn) {
-                self.links.by_addr.remove(&addr);
-            }
+            self.links.remove(conn);
         }
         for (conn, silent) in dead {
             io.close(conn);

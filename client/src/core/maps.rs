@@ -123,7 +123,7 @@ impl ClientCore {
         let Some(f) = self.files.get_mut(&file) else { return (0, 0) };
         let mut claimed = 0;
         while claimed < count {
-            let Some(index) = first.checked_add(claimed) else { break };
+            let Some(index) = first.checked_add(claimed).filter(|index| *index < u32::MAX) else { break };
             let slot = f.slots.entry(index).or_default();
             let lacks = slot.map.as_ref().is_none_or(|map| !map.belongs_to(file) && claimed == 0);
             if slot.busy || (slot.known && !(to_write && lacks)) {
@@ -166,25 +166,35 @@ impl ClientCore {
         if count == 0 {
             return;
         }
-        self.mds_call(
-            io,
-            MdsRequest::Map { file, first: index, count },
-            Box::new(move |core, io, reply| {
-                let result = match reply {
-                    Ok(MdsReply::Maps { chunks }) => {
-                        Ok(core.learn(file, version, index, count, true, chunks))
-                    }
-                    Ok(other) => Err(unexpected(&other)),
-                    Err(e) => Err(e),
-                };
-                for i in index..index + count {
-                    match &result {
-                        Ok(()) => core.wake_slot(io, file, i),
-                        Err(why) => core.fail_slot(io, file, i, why),
-                    }
+        let answered: Then<MdsReply> = Box::new(move |core, io, reply| {
+            let result = match reply {
+                Ok(MdsReply::Maps { chunks }) => Ok(core.learn(file, version, index, count, true, chunks)),
+                Ok(other) => Err(unexpected(&other)),
+                Err(e) => Err(e),
+            };
+            for i in index..index + count {
+                match &result {
+                    Ok(()) => core.wake_slot(io, file, i),
+                    Err(why) => core.fail_slot(io, file, i, why),
                 }
-            }),
-        );
+            }
+        });
+        let request = MdsRequest::Map { file, first: index, count };
+        if !self.files.get(&file).is_some_and(|f| f.may_be_cut) {
+            return self.mds_call(io, request, answered);
+        }
+        // The request only reads, and could overtake the truncation. Once a later change is answered, that is done or
+        // never will be.
+        let ask: Then<()> = Box::new(move |core, io, recorded| {
+            if let Err(why) = recorded {
+                return answered(core, io, Err(why));
+            }
+            if let Some(f) = core.files.get_mut(&file).filter(|f| f.maps_version == version) {
+                f.may_be_cut = false;
+            }
+            core.mds_call(io, request, answered);
+        });
+        self.record_reached(io, file, 0, ask);
     }
 
     /// Lets the MDS allocate missing chunks, from `first` on.

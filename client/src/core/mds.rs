@@ -25,7 +25,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use wire::auth::Certificate;
 use wire::hello::{Initiator, Peer, Step};
-use wire::mds_api::{ClientCounts, ClientNote, MdsReply, MdsRequest, NO_XATTRS, NameChange, mds_to_try};
+use wire::mds_api::{
+    ClientCounts, ClientNote, MdsReply, MdsRequest, NO_XATTRS, NameChange, ReleasedLease, mds_to_try,
+};
 use wire::{ClientId, FileId, Frame, Head, Kind, Status, encode};
 
 /// Pause after all servers were tried in vain.
@@ -689,11 +691,38 @@ impl ClientCore {
                     in_vain.extend(files);
                     self.mds_send(io, id);
                 }
+                None if grants_leases(&pending.request)
+                    && (pending.may_be_done || pending.sent.is_some()) =>
+                {
+                    pending.began = now;
+                    let then = std::mem::replace(&mut pending.then, Box::new(Self::give_back_late));
+                    self.mds_send(io, id);
+                    then(self, io, Err(why.clone()));
+                }
                 None => self.mds_finish(io, id, Err(why.clone())),
             }
         }
         for file in in_vain {
             self.waited_in_vain(io, file, &why);
+        }
+    }
+
+    /// An answer has come after its caller had given up. Its leases would keep other hosts away as long as the session
+    /// lives.
+    fn give_back_late(&mut self, io: &mut dyn Io, reply: crate::Result<MdsReply>) {
+        match reply {
+            // If a program has opened the file since, it gets the same lease.
+            Ok(MdsReply::Created { attr, lease: Some(lease), .. })
+                if !self.files.contains_key(&attr.file) =>
+            {
+                self.end_leases(io, vec![ReleasedLease::unchanged(attr.file, lease)]);
+            }
+            Ok(MdsReply::Delegated(delegated)) => {
+                let spare = delegated.spare().map(|(file, lease)| ReleasedLease::unchanged(file, lease));
+                self.end_leases(io, spare.collect());
+                self.recalled(io, delegated.directory.file, delegated.lease);
+            }
+            _ => {}
         }
     }
 
@@ -726,6 +755,11 @@ fn must_arrive(request: &MdsRequest) -> Option<Vec<FileId>> {
         }
         _ => None,
     }
+}
+
+/// Whether its answer may bring leases of files that the client knows nothing of before.
+fn grants_leases(request: &MdsRequest) -> bool {
+    matches!(request, MdsRequest::Create { open: true, .. } | MdsRequest::Delegate { .. })
 }
 
 /// Whether the request, done late or again, could undo what others have done since.

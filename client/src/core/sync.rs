@@ -164,7 +164,7 @@ impl ClientCore {
     }
 
     /// Makes the MDS know that the file has reached this size.
-    fn record_reached(&mut self, io: &mut dyn Io, file: FileId, size: u64, then: Then<()>) {
+    pub(super) fn record_reached(&mut self, io: &mut dyn Io, file: FileId, size: u64, then: Then<()>) {
         let f = match self.open_file(file) {
             Ok(f) => f,
             Err(e) => return then(self, io, Err(e)),

@@ -101,27 +101,28 @@ impl ClientCore {
         if now < self.traces.look_at {
             return;
         }
-        let waits =
-            self.longest_waits().into_iter().flatten().filter(|(since, _)| now.since(*since) >= WAITS_LONG);
         self.traces.look_at = now.after(LOOK_EVERY);
-        for (since, what) in waits {
+        for (since, what) in self.long_waits(now).into_iter().flatten() {
             tracing::warn!(waited_s = now.since(since).as_secs(), what, "still_waiting");
             self.traces.look_at = now.after(TELL_EVERY);
         }
     }
 
-    /// Since when and for what the oldest request waits: of those for data, for metadata and for a lease.
-    fn longest_waits(&self) -> [Option<(Timestamp, String)>; 3] {
-        let data = self.parts.values().min_by_key(|part| part.began).map(|part| {
-            let Part { file, index, primary, last_error, .. } = part;
-            let why = match part.sent {
-                _ if !last_error.is_empty() => last_error.clone(),
-                Some(_) => format!("chunk server {primary} has not answered"),
-                None => "not sent yet".into(),
-            };
-            (part.began, format!("data of file {file} in its chunk {index}: {why}"))
-        });
-        let metadata = self.mds.oldest().map(|pending| {
+    /// Since when and for what the oldest request waits, if that is long: of those for data, for metadata and for a lease.
+    fn long_waits(&self, now: Timestamp) -> [Option<(Timestamp, String)>; 3] {
+        let is_long = |since: Timestamp| now.since(since) >= WAITS_LONG;
+        let data = self.parts.values().filter(|part| is_long(part.began)).min_by_key(|part| part.began).map(
+            |part| {
+                let Part { file, index, primary, last_error, .. } = part;
+                let why = match part.sent {
+                    _ if !last_error.is_empty() => last_error.clone(),
+                    Some(_) => format!("chunk server {primary} has not answered"),
+                    None => "not sent yet".into(),
+                };
+                (part.began, format!("data of file {file} in its chunk {index}: {why}"))
+            },
+        );
+        let metadata = self.mds.oldest().filter(|pending| is_long(pending.began)).map(|pending| {
             let request: &'static str = (&pending.request).into();
             let why = match self.mds.master() {
                 Some(master) => format!("the master {master} holds it back, perhaps for a host that is away"),
@@ -131,6 +132,7 @@ impl ClientCore {
         });
         let opens = self.files.iter().filter_map(|(file, f)| Some((f.opening.first()?.1, file)));
         let lease = opens
+            .filter(|(since, _)| is_long(*since))
             .min()
             .map(|(since, file)| (since, format!("the lease of file {file}, which another host may hold")));
         [data, metadata, lease]

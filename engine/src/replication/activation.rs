@@ -278,19 +278,26 @@ impl Replication {
         let is_levelling = primary.phase == Phase::Levelling;
         let committed = Sequence(if is_levelling { 0 } else { primary.committed });
         let Some(flight) = primary.flights.get_mut(sequence) else { return };
-        if flight.fill.is_some() {
-            // A range planned without its map page may contain holes: learners need no space for them.
-            let runs = runs_of_units(&flight.blocks, &crcs);
-            if runs.len() > 1 || runs[0].1 {
-                let flight = primary.flights.remove(sequence).expect("just seen");
-                let to = flight.targets[0];
-                if runs.len() > 1 {
-                    primary.to_fill.extend(runs.into_iter().rev().map(|(blocks, _)| Fill { blocks, to }));
-                } else if primary.learners.get(&to) != Some(&FillKind::Full) {
-                    return self.send_discard(chunk, flight.blocks, flight.targets, flight.fill);
-                } // Otherwise the whole copy was emptied before.
+        // A range planned without its map page may contain holes: the others need no space for them.
+        let runs = runs_of_units(&flight.blocks, &crcs);
+        if runs.len() > 1 || runs[0].1 {
+            let flight = primary.flights.remove(sequence).expect("just seen");
+            if flight.fill.is_none() {
+                for (blocks, is_hole) in runs {
+                    match is_hole {
+                        true => primary.to_clear.push((blocks, flight.targets.clone())),
+                        false => primary.to_level.push(blocks),
+                    }
+                }
                 return self.pump(chunk, store, io);
             }
+            let to = flight.targets[0];
+            if runs.len() > 1 {
+                primary.to_fill.extend(runs.into_iter().rev().map(|(blocks, _)| Fill { blocks, to }));
+            } else if primary.learners.get(&to) != Some(&FillKind::Full) {
+                return self.send_discard(chunk, flight.blocks, flight.targets, flight.fill);
+            } // Otherwise the whole copy was emptied before.
+            return self.pump(chunk, store, io);
         }
         let gone = give_up && crcs.contains(&BlockCrc::GONE);
         flight.local = !gone;

@@ -1379,3 +1379,18 @@ fn what_is_damaged_in_a_chain_comes_from_the_primary() {
     assert!(b.suspected.is_empty());
     b.assert_equal();
 }
+
+#[test]
+fn levelling_takes_no_space_for_holes() {
+    let mut b = Bench::new(3);
+    let hole = (UNITS + 2) * UNIT_BLOCKS;
+    b.store_alone(1, hole..hole + 4 * UNIT_BLOCKS, 66);
+    // After the second start its map page is not in memory: the primary does not know where the holes are.
+    b.restart(0);
+    b.restart(0);
+    b.set(&[(0, InSync), (1, InSync), (2, InSync)]);
+    b.write(0..1, 2);
+    b.assert_equal();
+    let used: Vec<u64> = b.sides.iter().map(|side| side.store.used_bytes()).collect();
+    assert_eq!(used, [used[0]; 3]);
+}

@@ -177,9 +177,8 @@ impl Store {
         if self.apply.is_some() {
             return;
         }
-        let behind_durable = Position(self.last_durable.0 + 1);
         let unfinished = self.writes.values().filter_map(|w| w.first_position).min();
-        let cut = unfinished.unwrap_or(behind_durable).min(behind_durable);
+        let cut = unfinished.unwrap_or(self.behind_durable).min(self.behind_durable);
         let clones = self.clones_for_round(cut);
         let to_load = self.pages_to_load().collect();
         self.dirty = false;

@@ -63,7 +63,7 @@ impl Store {
             return self.fail_early(io, ticket, from, StoreError::UnknownChunk(from));
         }
         chunk.active.push((hold, 0..u32::MAX, false));
-        let behind = Position(self.last_durable.0 + 1);
+        let behind = self.behind_durable;
         self.clones.push(Cloning { ticket, from, to, hold, behind, failed: None });
         self.mark_dirty(io);
         self.start_apply(io);

@@ -257,7 +257,8 @@ pub struct Store {
     /// Writes whose records did not fit into the journal.
     stalled: VecDeque<u64>,
     large_sync: LargeSync,
-    last_durable: Position,
+    /// All batches of the journal that begin before this are durable.
+    behind_durable: Position,
     apply: Option<Apply>,
     /// Free bytes of the file system at the last check, without the parts of other shards, minus what was used since.
     disk_free_bytes: u64,
@@ -359,7 +360,7 @@ impl Store {
             cache_limits: VecDeque::new(),
             stalled: VecDeque::new(),
             large_sync: LargeSync::default(),
-            last_durable: Position(0),
+            behind_durable: Position(0),
             apply: None,
             disk_free_bytes: u64::MAX,
             disk_looked_at: None,
@@ -715,7 +716,7 @@ impl Store {
         for outcome in outcomes.drain(..) {
             match outcome {
                 JournalOutcome::Durable { token, position, payload_at } => {
-                    self.last_durable = position;
+                    self.behind_durable = Position(position.0 + 1);
                     self.record_durable(io, token, position, payload_at);
                 }
                 JournalOutcome::Ready => self.journal_ready(io),

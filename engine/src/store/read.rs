@@ -195,9 +195,11 @@ impl Store {
             let sources = self.disk_runs(chunk, &blocks, Want::Copy);
             let runs = sources.expect("a block that was in the journal has a place").data;
             let reading = self.reads.get_mut(&id).expect("just seen");
-            reading.runs_left += (runs.len() + in_journal.len()) as u32 - 1;
+            reading.runs_left += (runs.len() + in_journal.len()) as u32;
             runs.into_iter().for_each(|run| self.read_run(io, id, run));
-            return in_journal.into_iter().for_each(|run| self.read_journal_run(io, id, run));
+            in_journal.into_iter().for_each(|run| self.read_journal_run(io, id, run));
+            // If they were holes, there is nothing else to wait for.
+            return self.part_read(io, id, run.0, Buf::empty());
         }
         self.part_came(io, id, run, true, result);
     }

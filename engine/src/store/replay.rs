@@ -18,7 +18,7 @@ use super::load::Waiter;
 use super::overlay::{Held, OverlayBlock, OverlayTotals};
 use super::page::{self, INDEX_ENTRIES, IndexEntry, PAIR_BYTES, PageKind, Round, Written};
 use super::record::{Kind, Record};
-use super::write::discard;
+use super::write::{Awaited, discard};
 use super::{
     Chunk, PAGE_BLOCKS, PAGE_UNITS, Store, StoreConfig, StoreError, UNIT_BLOCKS, UNIT_BYTES, Waiting, bits,
     pages_of,
@@ -59,6 +59,8 @@ pub(super) fn check_mark(path: &str, bytes: &[u8]) -> Result<(), StoreError> {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Reading {
     Mark,
+    /// A killed process may have left large writes unsynced. They must not be accepted and vanish afterwards.
+    SyncData,
     /// Pages of `index`, `units` or `shares`, starting with this one.
     Pages(PageKind, u64),
     /// A unit of an extent: index of the record, and unit within it.
@@ -122,7 +124,7 @@ impl Store {
             let expected = "a chunk store record".into();
             return self.break_down(StoreError::Corrupt { file, offset: 0, expected, found });
         }
-        self.last_durable = Position(self.journal.end().0.saturating_sub(1));
+        self.behind_durable = self.journal.end();
         let [committed, begun, pages, sum, deleted] = self.journal.durable_checkpoint().0;
         self.highest_deleted = ChunkId(deleted);
         (self.committed_round, self.last_round) = (Round(committed), Round(begun));
@@ -171,6 +173,7 @@ impl Store {
                 _ => {
                     let name = match reading {
                         Reading::Mark => "store",
+                        Reading::SyncData => "data",
                         Reading::Pages(kind, _) => kind.file(),
                         Reading::Extent(..) => PageKind::Units.file(),
                     };
@@ -181,6 +184,11 @@ impl Store {
         };
         let done = match reading {
             Reading::Mark => {
+                let wait = self.expect(Waiting::Open(Reading::SyncData));
+                io.sync(self.data, wait);
+                Ok(())
+            }
+            Reading::SyncData => {
                 self.read_pages(io, PageKind::Index, 0);
                 Ok(())
             }
@@ -467,7 +475,9 @@ impl Store {
         };
         let whole = (0..UNIT_BLOCKS).all(|i| {
             let bytes = &data[i as usize * BLOCK_BYTES..(i as usize + 1) * BLOCK_BYTES];
-            crcs[(unit * UNIT_BLOCKS + i) as usize].matches(bytes) || covered(first + i)
+            let crc = crcs[(unit * UNIT_BLOCKS + i) as usize];
+            // Holes are never read. If a discard has dropped the rest, the unit may be another chunk's by now.
+            crc == BlockCrc::HOLE || crc.matches(bytes) || covered(first + i)
         });
         if whole {
             self.opening().good.insert((index, unit));
@@ -520,6 +530,11 @@ impl Store {
                     let held = payload.block(i);
                     let newer = OverlayBlock { held, crc, generation: self.generation, needs_unit: true };
                     chunk.put_overlay(block, newer);
+                    // A round may have put it into the map page, so that a later discard found the unit empty.
+                    let unit = block / UNIT_BLOCKS;
+                    if crc == BlockCrc::HOLE && chunk.unit(unit).is_some() {
+                        chunk.page(unit).set_crc(block % PAGE_BLOCKS, crc);
+                    }
                 }
             }
             Kind::Extent { crcs, places } => {
@@ -535,7 +550,7 @@ impl Store {
                 }
             }
             Kind::Discard => {
-                discard(chunk, &record.blocks, &mut Vec::new());
+                discard(chunk, &record.blocks, Awaited::Freed, &mut Vec::new());
             }
             Kind::Epoch | Kind::Delete | Kind::Failed => {}
         }

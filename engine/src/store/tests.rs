@@ -9,6 +9,7 @@ use super::*;
 use crate::cache::CacheConfig;
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, TestIo, VirtualDisk};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use wire::BlockCrc;
 use wire::data::block_crcs;
 
 fn config() -> StoreConfig {
@@ -155,7 +156,17 @@ impl Bench {
     }
 
     fn write(&mut self, chunk: u64, first: u32, values: &[u8], sequence: u64) -> u64 {
+        self.write_marked(chunk, first, values, sequence, false)
+    }
+
+    /// Zeros are marked as holes, as in a copy from another replica.
+    fn write_with_holes(&mut self, chunk: u64, first: u32, values: &[u8], sequence: u64) -> u64 {
+        self.write_marked(chunk, first, values, sequence, true)
+    }
+
+    fn write_marked(&mut self, chunk: u64, first: u32, values: &[u8], sequence: u64, holes: bool) -> u64 {
         let bytes = values.iter().map(|&v| [v; BLOCK_BYTES]).collect::<Vec<_>>().concat();
+        let mark = |(crc, &value)| if holes && value == 0 { BlockCrc::HOLE } else { crc };
         let op = WriteOp {
             chunk: ChunkId(chunk),
             stamp: Stamp {
@@ -165,7 +176,7 @@ impl Bench {
                 ..Stamp::default()
             },
             offset_bytes: first * BLOCK_BYTES as u32,
-            crcs: block_crcs(&bytes).collect(),
+            crcs: block_crcs(&bytes).zip(values).map(mark).collect(),
             payload: Buf::from_slice(&bytes),
             is_owed: false,
             is_last: true,
@@ -447,11 +458,15 @@ impl Bench {
     fn apply_without(&mut self, held: &[OpId]) {
         while self.store.journal_fill().0 > 0 {
             self.pass(APPLY_AFTER * 2);
-            while let Some(op) = self.io.pending().into_iter().find(|op| !held.contains(op)) {
-                let result = self.io.complete(op).expect("pending");
-                assert!(self.store.on_disk(&mut self.io, op, result));
-                self.gather();
-            }
+            self.settle_without(held);
+        }
+    }
+
+    fn settle_without(&mut self, held: &[OpId]) {
+        while let Some(op) = self.io.pending().into_iter().find(|op| !held.contains(op)) {
+            let result = self.io.complete(op).expect("pending");
+            assert!(self.store.on_disk(&mut self.io, op, result));
+            self.gather();
         }
     }
 }
@@ -502,6 +517,15 @@ fn a_read_from_the_journal_finds_blocks_that_were_written_back_meanwhile() {
     let expected = fill_the_overlay(&mut b, 1);
     let last = expected.len() as u32 - 4;
     assert_eq!(b.read_across_a_round(1, last, 4).unwrap(), expected[last as usize..]);
+}
+
+#[test]
+fn a_read_from_the_journal_ends_if_only_holes_were_written_back_meanwhile() {
+    let mut b = Bench::new();
+    let end = fill_the_overlay(&mut b, 1).len() as u32;
+    b.write_with_holes(1, end, &[0], 1000);
+    b.settle_journal();
+    assert_eq!(b.read_across_a_round(1, end, 1).unwrap(), [0]);
 }
 
 #[test]
@@ -818,6 +842,99 @@ fn what_a_lost_map_page_named_may_be_named_by_another_since() {
     b.apply();
     b.apply();
     b.check_units(0);
+}
+
+#[test]
+fn a_unit_that_a_discard_freed_ahead_of_an_earlier_write_is_free_after_a_crash_too() {
+    let mut b = Bench::new();
+    b.put(1, 0, &[1; 8], 1);
+    b.apply();
+    let place = b.store.chunks[&ChunkId(1)].unit(0);
+    // The write is first in the journal, but ends last: it also has a whole unit.
+    let (written, discarded) = (b.write(1, 8, &[2; 24], 2), b.discard(1, 0, 8, 3));
+    b.settle_journal();
+    b.ok_now(discarded);
+    b.ok(written);
+    b.put(2, 0, &[3; 16], 1);
+    assert_eq!(b.store.chunks[&ChunkId(2)].unit(0), place);
+    let mut b = b.crash(1);
+    assert_eq!(b.broken, None);
+    assert_eq!(b.read(1, 0, 32).unwrap(), [&[0; 8][..], &[2; 24]].concat());
+    assert_eq!(b.read(2, 0, 16).unwrap(), [3; 16]);
+    b.apply();
+    b.check_units(0);
+}
+
+#[test]
+fn a_large_write_that_a_start_has_accepted_outlasts_a_loss_of_power() {
+    let mut b = Bench::new();
+    b.put(1, 0, &[1; 16], 1);
+    b.apply();
+    // The start writes this one to the unit that the large write replaces.
+    b.put(2, 0, &[3], 1);
+    b.write(1, 0, &[2; 16], 2);
+    b.settle_journal();
+    b.step(false); // Its data is written, and not synced.
+    let mut b = Bench::start(TestIo::with_disk(b.io.crash(CrashKind::Process, 1), 1), &config());
+    while b.step(false) {
+        for seed in 0..8 {
+            let disk = b.io.crash_copy(CrashKind::Power, seed);
+            let read = Bench::open(TestIo::with_disk(disk, seed), &config()).read(1, 0, 16).unwrap();
+            assert!(read == [1; 16] || read == [2; 16], "seed {seed}: {read:?}");
+        }
+    }
+}
+
+#[test]
+fn a_unit_that_written_holes_and_a_discard_have_emptied_is_free_after_a_crash_too() {
+    let mut b = Bench::new();
+    // While this is in progress, rounds trim nothing.
+    b.write(9, 0, &[9; 16], 1);
+    b.settle_journal();
+    let slow = b.io.pending();
+    b.write(1, 0, &[1; 16], 1);
+    b.settle_without(&slow);
+    let place = b.store.chunks[&ChunkId(1)].unit(0);
+    b.write_with_holes(1, 8, &[0; 8], 2);
+    b.settle_without(&slow);
+    b.pass(APPLY_AFTER * 2);
+    b.settle_without(&slow);
+    let discarded = b.discard(1, 0, 8, 3);
+    b.ok(discarded);
+    b.put(2, 0, &[3; 16], 1);
+    assert_eq!(b.store.chunks[&ChunkId(2)].unit(0), place);
+    let mut b = b.crash(1);
+    assert_eq!(b.broken, None);
+    assert_eq!((b.read(1, 0, 16).unwrap(), b.read(2, 0, 16).unwrap()), (vec![0; 16], vec![3; 16]));
+}
+
+#[test]
+fn a_large_write_with_holes_is_not_taken_for_incomplete_when_its_unit_went_to_another() {
+    let mut b = Bench::new();
+    b.put(1, 0, &[1; 16], 1);
+    b.apply();
+    let written = b.write_with_holes(1, 0, &[[2; 8], [0; 8]].concat(), 2);
+    b.ok(written);
+    let discarded = b.discard(1, 0, 8, 3);
+    b.ok(discarded);
+    b.put(2, 0, &[3; 32], 1);
+    let mut b = b.crash(1);
+    assert_eq!((b.read(1, 0, 16).unwrap(), b.damaged), (vec![0; 16], Vec::new()));
+}
+
+#[test]
+fn a_large_write_that_finds_no_room_ends_though_the_journal_has_filled_meanwhile() {
+    let mut b = Bench::open(TestIo::new(1), &StoreConfig { journal_bytes: 1 << 20, ..config() });
+    b.io.fault(FaultRule::next(FaultOn::Write, "shard-000/data", FaultEffect::NoSpace));
+    let written = b.write(1, 0, &[1; 16], 1);
+    for sequence in 1..300 {
+        b.discard(2, 0, 1, sequence);
+        b.settle_journal();
+    }
+    assert!(!b.store.stalled.is_empty());
+    (0..10_000).for_each(|_| _ = b.step(false));
+    assert!(matches!(b.result_so_far(written), Err(StoreError::NoSpace)));
+    assert!(b.store.writes.is_empty());
 }
 
 #[test]
@@ -1439,8 +1556,9 @@ fn a_journal_is_moved_without_loss_wherever_the_move_is_cut() {
         let mut b = Bench::open(TestIo::with_disk(disk, 1), &moved);
         whole(&mut b, cut);
         assert_eq!(b.store.journal_fill().1 + 8192, 1 << 20);
-        b.write(2, 3, &[4], 2);
-        b.settle();
+        // A round that begins before the first record must not trim that away.
+        b.clone_chunk(1, 3);
+        b.put(2, 3, &[4], 2);
         let mut b = b.crash(9);
         assert_eq!(b.read(2, 0, 4).unwrap(), [3, 3, 3, 4]);
     }

@@ -12,7 +12,7 @@ use super::{
     Chunk, DiscardOp, Done, PAGE_BLOCKS, PAGE_UNITS, Request, Stamp, Store, StoreError, Ticket, UNIT_BLOCKS,
     UNIT_BYTES, Waiting, WriteOp, bits, pages_of,
 };
-use shards::journal::{Full, PayloadCheck, Position};
+use shards::journal::{Full, PayloadCheck, Position, Urgency};
 use shards::{Buf, Durability, Io};
 use smallvec::{SmallVec, smallvec};
 use std::io;
@@ -276,14 +276,17 @@ impl Store {
         let overlay_is_full = self.overlay_is_full();
         let Some(write) = self.writes.get_mut(&id) else { return Ok(()) };
         while let Some((record, payload)) = write.to_append.first() {
-            // Only small writes need memory until a round. When they must wait for it, the journal still accepts other
-            // records.
-            let urgent = !matches!(record.kind, Kind::Write { .. });
-            if !urgent && overlay_is_full {
-                return Err(Full);
-            }
+            let urgency = match record.kind {
+                // Only small writes need memory until a round. When they must wait for it, the journal still accepts
+                // other records.
+                Kind::Write { .. } if overlay_is_full => return Err(Full),
+                Kind::Write { .. } => Urgency::Usual,
+                // The earlier records of this write hold back the trimming.
+                Kind::Failed => Urgency::Unblocks,
+                _ => Urgency::Urgent,
+            };
             let meta = record.encode();
-            self.journal.append(io, &meta, payload.clone(), PayloadCheck::Caller, id, urgent)?;
+            self.journal.append(io, &meta, payload.clone(), PayloadCheck::Caller, id, urgency)?;
             write.to_append.remove(0);
         }
         Ok(())
@@ -434,7 +437,7 @@ impl Store {
             }
             Change::Discard => {
                 chunk.add_to_tail(write.stamp.sequence, &write.blocks);
-                self.overlay_totals -= discard(chunk, &write.blocks, &mut freed);
+                self.overlay_totals -= discard(chunk, &write.blocks, Awaited::Kept, &mut freed);
             }
             Change::Epoch => {}
             Change::Failed { units } => {
@@ -462,33 +465,54 @@ impl Store {
     }
 }
 
+/// What a discard does with a unit that has no data left, but small writes waiting for it.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Awaited {
+    /// A round may be writing them there.
+    Kept,
+    /// For a replay. The discard may have ended before a write that is ahead of it in the journal; then it has freed the
+    /// unit, and a later record may name that.
+    Freed,
+}
+
 /// Turns blocks into holes and frees units without data. Returns the small writes that were dropped. The map pages of
 /// the range must be in memory.
-pub(super) fn discard(chunk: &mut Chunk, blocks: &Range<u32>, freed: &mut Vec<u32>) -> OverlayTotals {
+pub(super) fn discard(
+    chunk: &mut Chunk,
+    blocks: &Range<u32>,
+    awaited: Awaited,
+    freed: &mut Vec<u32>,
+) -> OverlayTotals {
     let gone = chunk.forget_overlay(blocks);
     for page in bits(chunk.exists & pages_of(blocks)) {
         let units = page * PAGE_UNITS..(page + 1) * PAGE_UNITS;
         let first = units.start.max(blocks.start / UNIT_BLOCKS);
         for unit in first..units.end.min(blocks.end.div_ceil(UNIT_BLOCKS)) {
-            discard_in_unit(chunk, unit, blocks, freed);
+            discard_in_unit(chunk, unit, blocks, awaited, freed);
         }
     }
     gone
 }
 
-fn discard_in_unit(chunk: &mut Chunk, unit: u32, blocks: &Range<u32>, freed: &mut Vec<u32>) {
+fn discard_in_unit(
+    chunk: &mut Chunk,
+    unit: u32,
+    blocks: &Range<u32>,
+    awaited: Awaited,
+    freed: &mut Vec<u32>,
+) {
     if chunk.pages.get(&(unit / PAGE_UNITS)).is_none_or(|page| page.is_hole(unit % PAGE_UNITS)) {
         return;
     }
     let first = unit * UNIT_BLOCKS;
-    // Small writes that wait for this unit, or are being written to it, still need it.
-    let awaited = chunk.overlay.range(first..first + UNIT_BLOCKS).next().is_some();
+    let is_kept =
+        awaited == Awaited::Kept && chunk.overlay.range(first..first + UNIT_BLOCKS).next().is_some();
     let page = chunk.page(unit);
     for block in first.max(blocks.start)..(first + UNIT_BLOCKS).min(blocks.end) {
         page.set_crc(block % PAGE_BLOCKS, BlockCrc::HOLE);
     }
     let empty = (first..first + UNIT_BLOCKS).all(|b| page.crc(b % PAGE_BLOCKS) == BlockCrc::HOLE);
-    if empty && !awaited {
+    if empty && !is_kept {
         freed.extend(page.set_unit(unit % PAGE_UNITS, None));
     }
 }

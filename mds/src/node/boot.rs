@@ -224,7 +224,9 @@ impl Boot {
         let store = self.replay.finish(&base).map_err(|why| format!("{JOURNAL}: {why}"))?;
         let consensus = Consensus::new(control.id, store, base.index, io.random())?;
         let Phase::Journal(journal) = self.phase else { return Err(format!("{JOURNAL} is not open")) };
-        let log = LogFile::new(journal, self.records, SnapshotStore::new(self.files, stored), base.index);
+        let mut log = LogFile::new(journal, self.records, SnapshotStore::new(self.files, stored), base.index);
+        // The last process may have ended between a snapshot and its cut. A full journal would stay so.
+        log.cut(io);
         tracing::info!(
             mds = control.id.0,
             cluster = control.cluster,

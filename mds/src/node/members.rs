@@ -50,11 +50,11 @@ impl Server {
         if !voters.contains(&self.me.0) || on(Sabotage::LeaveAtOnce) {
             return true;
         }
-        // If its vote is needed, messages arrive: heartbeats of the master, or a candidate's requests for votes.
+        // While others count on its vote, they send: raft's messages, and pings even if their disks hold those back.
         let others: Vec<u64> = voters.iter().copied().filter(|id| *id != self.me.0).collect();
         let reached = others.iter().filter(|id| self.net.line(MdsId(**id)).is_some()).count();
         let majority = (voters.len() / 2 + 1).min(others.len());
-        reached >= majority && now.since(self.raft_heard.max(self.net.line_lost_at())) > NOT_NEEDED_AFTER
+        reached >= majority && now.since(self.peer_heard.max(self.net.line_lost_at())) > NOT_NEEDED_AFTER
     }
 
     /// The address of a server for clients.

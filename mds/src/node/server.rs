@@ -50,8 +50,8 @@ pub struct Server {
     pub(super) times: Times,
     pub(super) usage: Usage,
     pub(super) started_at: Timestamp,
-    /// When another server last sent a raft message.
-    pub(super) raft_heard: Timestamp,
+    /// When another metadata server last sent a raft message or a ping.
+    pub(super) peer_heard: Timestamp,
     ticked_at: Timestamp,
     /// What was committed at the last tick; in how many ticks this server, as the master, had not applied that, less those
     /// in which it had.
@@ -95,7 +95,7 @@ impl Server {
             times,
             usage: Usage::default(),
             started_at: io.now(),
-            raft_heard: io.now(),
+            peer_heard: io.now(),
             ticked_at: io.now(),
             held_up: (applied, 0),
             log,
@@ -509,6 +509,7 @@ impl Server {
         let outcome = match (frame.head.kind, peer) {
             (Kind::Raft, Peer::Mds { mds, .. }) => self.on_raft(mds, &frame, io),
             (Kind::Ping, Peer::Mds { mds, .. }) => wire::decode!(MdsLoad, &frame.meta).map(|load| {
+                self.peer_heard = io.now();
                 if let Some(master) = &mut self.master {
                     master.loads.insert(mds, load);
                     master.stuck.insert(mds, frame.head.status == Status::NoSpace);
@@ -522,7 +523,7 @@ impl Server {
                 Ok(())
             }
             (Kind::RaftSnapshot, Peer::Mds { .. }) => {
-                self.raft_heard = io.now();
+                self.peer_heard = io.now();
                 let taken = self.inbox.piece(conn, &frame, &mut self.log.snapshots, io);
                 taken.inspect_err(|_| transfer::refuse(conn, &frame, io))
             }
@@ -554,7 +555,7 @@ impl Server {
 
     fn on_raft(&mut self, from: MdsId, frame: &Frame, io: &mut dyn Io) -> Result<(), String> {
         let message = Message::parse_from_bytes(&frame.meta).map_err(|e| format!("raft message: {e}"))?;
-        self.raft_heard = io.now();
+        self.peer_heard = io.now();
         self.step(from, message);
         Ok(())
     }

@@ -125,6 +125,8 @@ pub(super) enum Body {
 pub(super) struct Extras {
     pub xattrs: BTreeMap<String, Vec<u8>>,
     pub leases: Vec<LeaseRecord>,
+    /// The lease that the last writer has reclaimed, or 0. If he never got the answer, he names that one again.
+    pub reclaimed: LeaseId,
 }
 
 /// A lease and its holder.
@@ -282,7 +284,7 @@ impl Inode {
     pub fn change_extras<T>(&mut self, change: impl FnOnce(&mut Extras) -> T) -> T {
         let mut extras = self.extras.take().unwrap_or_default();
         let result = change(&mut extras);
-        self.extras = Some(extras).filter(|e| !e.xattrs.is_empty() || !e.leases.is_empty());
+        self.extras = Some(extras).filter(|extras| **extras != Extras::default());
         result
     }
 
@@ -316,7 +318,8 @@ impl Inode {
         let (size_bytes, allocated_bytes) = match &self.body {
             Body::File { size_bytes, chunks } => (
                 *size_bytes,
-                (chunks.len() * u64::from(self.chunk_bytes)).min(size_bytes.next_multiple_of(4096)),
+                (chunks.len() * u64::from(self.chunk_bytes))
+                    .min(size_bytes.div_ceil(4096).saturating_mul(4096)),
             ),
             Body::Directory { entries, .. } => (u64::from(*entries), 0),
             Body::Symlink { target } => (target.len() as u64, 0),

@@ -1,7 +1,7 @@
 //! The namespace: names, attributes, sizes. Errors are those of POSIX.
 
 use super::answer::{Effect, Refusal, name_refusal, refuse, refuse_name};
-use super::data::{Body, Inode};
+use super::data::{Body, Inode, LeaseRecord};
 use super::runs::Runs;
 use super::{Op, Placement, State};
 use smol_str::SmolStr;
@@ -246,11 +246,11 @@ impl State {
 
     fn remove_xattr(&mut self, file: FileId, name: &str, now: i64) -> Answered {
         let inode = self.inode_mut(file)?;
-        inode.changed(now);
-        match inode.change_extras(|extras| extras.xattrs.remove(name)) {
-            Some(_) => Ok(MdsReply::Done),
-            None => refuse(Status::NoAttribute, name),
+        if inode.change_extras(|extras| extras.xattrs.remove(name)).is_none() {
+            return refuse(Status::NoAttribute, name);
         }
+        inode.changed(now);
+        Ok(MdsReply::Done)
     }
 
     fn open_file(&mut self, client: ClientId, file: FileId, mode: LeaseMode, reclaim: LeaseId) -> Answered {
@@ -265,6 +265,10 @@ impl State {
         }
         let written_by = self.inode(file)?.last_writer;
         let lease = self.open(client, file, mode)?;
+        let inode = self.inode_mut(file)?;
+        if inode.last_writer != written_by {
+            inode.change_extras(|extras| extras.reclaimed = reclaim);
+        }
         Ok(MdsReply::Opened { attr: self.attr(file)?, lease, written_by, first: None })
     }
 
@@ -279,11 +283,14 @@ impl State {
             if changed && self.holds(client, *file, *lease) {
                 self.written(*file, size_bytes.unwrap_or(0), *mtime_ns)?;
             }
-            let was_writer = self.inode(*file).is_ok_and(|inode| inode.last_writer == *lease);
+            let is_his = |held: &LeaseRecord| (held.id, held.client) == (*lease, client);
+            let was_writer =
+                self.inode(*file).is_ok_and(|i| i.last_writer == *lease && i.leases().iter().any(is_his));
             self.release(client, *file, *lease, effects);
-            // Not when a reader closes the file: a writer that was cut off may come back, and may have written more
-            // than it has reported.
-            if was_writer {
+            // Not when a reader closes the file, or the lease has ended before: a writer that was cut off may come back,
+            // and may have written more than it has reported.
+            if was_writer && let Some(inode) = self.data.inodes.get_mut(*file) {
+                inode.change_extras(|extras| extras.reclaimed = LeaseId(0));
                 self.drop_unwritten(*file, effects);
             }
         }
@@ -419,7 +426,7 @@ impl State {
             return refuse(Status::InvalidArgument, "a directory can't be moved into itself");
         }
         let ctime_was_ns = (self.inode(from.0)?.ctime_ns, self.inode(to.0)?.ctime_ns);
-        if exchange {
+        if exchange && over != Some(file) {
             let other = self.child(to.0, to.1)?;
             let other_is_dir = self.inode(other)?.kind() == FileKind::Directory;
             if other_is_dir && self.lies_in(from.0, other) {

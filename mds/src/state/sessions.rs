@@ -95,6 +95,9 @@ impl State {
         let replaced: Vec<LeaseId> = inode.change_extras(|extras| {
             let replaced = extras.leases.extract_if(.., |l| l.client == client).map(|l| l.id).collect();
             extras.leases.push(LeaseRecord { id, client, mode, settled: false });
+            if mode == LeaseMode::Write {
+                extras.reclaimed = LeaseId(0);
+            }
             replaced
         });
         if mode == LeaseMode::Write {
@@ -120,8 +123,10 @@ impl State {
     /// Refuses a client that wants to resume writing after its session has ended if others have written since: the
     /// writes it repeats would overwrite theirs.
     pub(super) fn check_reclaim(&self, file: FileId, lease: LeaseId) -> Result<(), Refusal> {
-        let last = self.inode(file)?.last_writer;
-        if lease != LeaseId(0) && last > lease && !on(Sabotage::ReclaimAnyway) {
+        let inode = self.inode(file)?;
+        let last = inode.last_writer;
+        let was_himself = inode.extras.as_ref().is_some_and(|extras| extras.reclaimed == lease);
+        if lease != LeaseId(0) && last > lease && !was_himself && !on(Sabotage::ReclaimAnyway) {
             return refuse(
                 Status::LeaseLost,
                 format!("file {file} was opened for writing (lease {last}) since"),

@@ -131,6 +131,11 @@ pub fn create(parent: FileId, name: &str, kind: FileKind) -> Op {
     }
 }
 
+fn exchange(one: &str, other: &str) -> Op {
+    let (from_name, to_name) = (one.into(), other.into());
+    Op::Rename { from_parent: ROOT, from_name, to_parent: ROOT, to_name, no_replace: false, exchange: true }
+}
+
 pub fn created(reply: Reply) -> (FileId, LeaseId) {
     match reply {
         Reply::Wire(MdsReply::Created { attr, lease, .. }) => (attr.file, lease.unwrap()),
@@ -1105,15 +1110,7 @@ fn an_exchange_of_names_changes_both_files() {
     let mut b = Bench::new();
     let files = [b.file("a").0, b.file("b").0];
     let before = files.map(|file| b.state.attr(file).unwrap().ctime_ns);
-    let op = Op::Rename {
-        from_parent: ROOT,
-        from_name: "a".into(),
-        to_parent: ROOT,
-        to_name: "b".into(),
-        no_replace: false,
-        exchange: true,
-    };
-    b.ask(ClientId(1), op);
+    b.ask(ClientId(1), exchange("a", "b"));
     let now = ["b", "a"].map(|name| b.state.lookup(ROOT, name).unwrap());
     assert_eq!([now[0].file, now[1].file], files);
     assert!(now[0].ctime_ns > before[0] && now[1].ctime_ns > before[1]);
@@ -1553,6 +1550,51 @@ fn who_only_reads_an_empty_file_leaves_a_lost_writer_his_chunk() {
     assert!(b.state.chunk(chunk).is_some());
     read_it(&mut b, LeaseMode::Write);
     assert!(b.state.chunk(chunk).is_none(), "now he can't");
+}
+
+#[test]
+fn a_lease_of_an_ended_session_that_is_given_back_late_leaves_the_writer_his_chunk() {
+    let mut b = Bench::new();
+    let (file, chunk) = b.chunk();
+    let lease = b.state.leases_of_file(file)[0].id;
+    b.apply(Command::internal(1, Internal::ExpireClients { clients: vec![ClientId(1)] }));
+    b.release(ClientId(2), file, lease, Some(4096));
+    assert!(b.state.chunk(chunk).is_some(), "he will reclaim the file, and tell its size again");
+}
+
+#[test]
+fn a_writer_who_never_heard_that_he_has_reclaimed_a_file_can_do_it_again() {
+    let mut b = Bench::new();
+    let (file, lease) = b.file("f");
+    let mut nonce = 10;
+    let mut in_next_session = |b: &mut Bench, reclaim| {
+        let clients = b.state.clients().iter().map(|known| known.client).collect();
+        b.apply(Command::internal(1, Internal::ExpireClients { clients }));
+        b.state = restored(&b.state);
+        nonce += 1;
+        b.ask(ClientId(0), Op::OpenSession { host: "h".into(), mount_point: "/m".into(), nonce });
+        let client = b.state.clients()[0].client;
+        match b.ask(client, Op::Open { file, mode: LeaseMode::Write, reclaim }) {
+            Reply::Wire(MdsReply::Opened { .. }) => Status::Ok,
+            refused => status(&refused),
+        }
+    };
+    assert_eq!([lease; 3].map(|lease| in_next_session(&mut b, lease)), [Status::Ok; 3]);
+    assert_eq!(in_next_session(&mut b, LeaseId(0)), Status::Ok, "another host writes");
+    assert_eq!(in_next_session(&mut b, lease), Status::LeaseLost);
+}
+
+#[test]
+fn requests_without_effect_and_absurd_sizes_leave_a_file_whole() {
+    let mut b = Bench::new();
+    let (file, lease) = b.file("a");
+    let before = b.state.attr(file).unwrap();
+    let removed = b.ask(ClientId(1), Op::RemoveXattr { file, name: "user.none".into() });
+    assert_eq!(status(&removed), Status::NoAttribute);
+    b.ask(ClientId(1), exchange("a", "a"));
+    assert_eq!(b.state.lookup(ROOT, "a").unwrap(), before);
+    b.release(ClientId(1), file, lease, Some(u64::MAX));
+    assert_eq!(b.state.attr(file).unwrap().allocated_bytes, 0);
 }
 
 #[test]

@@ -48,6 +48,16 @@ pub const SMALLEST_JOURNAL_BYTES: u64 = 1 << 20;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Hash)]
 pub struct Position(pub u64);
 
+/// How much of a journal that fills up a record may still use.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Urgency {
+    Usual,
+    /// Goes on while the usual ones wait.
+    Urgent,
+    /// Nothing can be trimmed before it is written.
+    Unblocks,
+}
+
 /// Who checks a record's payload at replay.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PayloadCheck {
@@ -242,8 +252,7 @@ impl Journal {
     }
 
     /// Appends a record with `meta` (at most [`MAX_META_BYTES`]) and a payload that starts at a block boundary.
-    /// `Durable` with `token` follows. Refused if less than an eighth of the ring would remain. `urgent` may use more:
-    /// it is for records that help to empty the journal, such as the caller's about applied data.
+    /// `Durable` with `token` follows. Refused if too little of the ring would remain for records of this `urgency`.
     pub fn append(
         &mut self,
         io: &mut dyn Io,
@@ -251,14 +260,18 @@ impl Journal {
         payload: Buf,
         check: PayloadCheck,
         token: u64,
-        urgent: bool,
+        urgency: Urgency,
     ) -> Result<(), Full> {
         assert!(meta.len() <= MAX_META_BYTES, "journal metadata of {} bytes", meta.len());
         let descriptor = Descriptor::new(meta, &payload, check);
         let payload = whole_blocks(payload);
         // Upper bound: one header block for each record.
         let bytes = (payload.len() + BLOCK_BYTES) as u64;
-        let reserve = if urgent { self.ring_bytes / 32 } else { self.ring_bytes / 8 };
+        let reserve = match urgency {
+            Urgency::Usual => self.ring_bytes / 8,
+            Urgency::Urgent => self.ring_bytes / 32,
+            Urgency::Unblocks => self.ring_bytes / 128,
+        };
         // A batch never wraps, so up to one maximum batch may be wasted at the end of the ring.
         let most_skipped = MOST_BATCH_BYTES.min(self.ring_bytes / 8).max(bytes);
         if self.used_bytes() + bytes + most_skipped + reserve > self.ring_bytes {

@@ -59,7 +59,7 @@ fn reopened(io: &mut TestIo) -> (Option<Journal>, Seen) {
 
 fn append(io: &mut TestIo, journal: &mut Journal, token: u64, payload_bytes: usize) -> Result<(), Full> {
     let payload = Buf::from_slice(&vec![token as u8; payload_bytes]);
-    journal.append(io, &token.to_le_bytes(), payload, PayloadCheck::Journal, token, false)
+    journal.append(io, &token.to_le_bytes(), payload, PayloadCheck::Journal, token, Urgency::Usual)
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn a_full_journal_refuses_and_recovers() {
         settle(&mut io, &mut journal, &mut seen);
     }
     assert!(token > 20, "only {token} records of 20 KiB fit in 1 MiB");
-    journal.append(&mut io, b"urgent", Buf::empty(), PayloadCheck::Journal, 999, true).unwrap();
+    journal.append(&mut io, b"urgent", Buf::empty(), PayloadCheck::Journal, 999, Urgency::Urgent).unwrap();
     settle(&mut io, &mut journal, &mut seen);
     let end = journal.end();
     journal.trim(&mut io, end);

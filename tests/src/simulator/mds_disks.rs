@@ -158,13 +158,44 @@ pub fn one_dies() -> Result<Vec<String>, String> {
     cluster.events()
 }
 
+fn remove(cluster: &mut Cluster, mds: usize) -> Result<(), String> {
+    cluster.leaving.insert(mds);
+    cluster.ask(MdsRequest::RemoveMds { id: cluster.peers[mds].id }).map(drop)
+}
+
 /// Of three metadata servers one is removed, and another one dies before raft has let the first one go.
 pub fn removed_one_is_needed() -> Result<(), String> {
     let (mut cluster, master) = at_rest()?;
     let (removed, dies) = ((master + 1) % 3, (master + 2) % 3);
-    cluster.ask(MdsRequest::RemoveMds { id: cluster.peers[removed].id })?;
+    remove(&mut cluster, removed)?;
     cluster.crash(Place::Mds(dies), CrashKind::Process);
     cluster.run_for(Duration::from_secs(2))?;
+    change(&mut cluster)
+}
+
+/// Of three metadata servers two are removed, and are gone for good. Then the last one starts anew.
+pub fn last_one_restarts() -> Result<(), String> {
+    let (mut cluster, master) = at_rest()?;
+    for removed in [(master + 1) % 3, (master + 2) % 3] {
+        remove(&mut cluster, removed)?;
+        cluster.run_for(Duration::from_secs(8))?;
+        cluster.crash(Place::Mds(removed), CrashKind::Process);
+    }
+    cluster.crash(Place::Mds(master), CrashKind::Process);
+    cluster.start(Place::Mds(master));
+    change(&mut cluster)
+}
+
+/// The master is removed, which leaves one server, and that one's disk stalls just when it is to take over.
+pub fn last_one_stalls() -> Result<(), String> {
+    let (mut cluster, master) = at_rest()?;
+    remove(&mut cluster, (master + 1) % 3)?;
+    cluster.run_for(Duration::from_secs(8))?;
+    // It stores the removal, and then its vote.
+    let stall = FaultRule::next(FaultOn::Write, "raft-journal", FaultEffect::Stall(Duration::from_secs(12)));
+    cluster.world.disk(cluster.mds[(master + 2) % 3]).fault(stall.skipping(1));
+    remove(&mut cluster, master)?;
+    cluster.run_for(Duration::from_secs(15))?;
     change(&mut cluster)
 }
 

@@ -27,8 +27,9 @@ mod workload;
 pub use campaign::{Totals, all_cores, campaign, run_caught};
 use cluster::Cluster;
 pub use mds_disks::{
-    begins_to_encrypt, disk_of_master_hangs, disk_of_master_is_slow, disks_are_full, last_writes_are_lost,
-    one_dies, removed_one_is_needed, snapshot_arrives_twice, snapshots_decay,
+    begins_to_encrypt, disk_of_master_hangs, disk_of_master_is_slow, disks_are_full, last_one_restarts,
+    last_one_stalls, last_writes_are_lost, one_dies, removed_one_is_needed, snapshot_arrives_twice,
+    snapshots_decay,
 };
 pub use plan::{Fault, Place, Plan, Shape, What};
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! What the client does when the metadata service answers, refuses or is silent: sessions, leases, sizes, locks, names.
 
 use super::*;
-use crate::call::{Call, Handle, OpenFile, WriteHow};
+use crate::call::{Call, Handle, OpenFile, SeekFor, WriteHow};
 use crate::config::{ClientConfig, TICK};
 use crate::core::file::Pages;
 use crate::core::names::{NewFile, NewName};
@@ -104,6 +104,41 @@ fn a_file_is_given_back_however_long_that_takes_and_who_waits_for_it_hears_of_it
     let now = io.now();
     core.mds_expire(&mut io, now);
     assert_eq!((given_back(&core), hear.try_recv()), (vec![LeaseId(1)], Ok(false)));
+}
+
+#[test]
+fn leases_that_come_after_their_callers_have_given_up_are_given_back() {
+    let late = |ask: fn(&mut ClientCore, &mut TestIo, Then<OpenFile>), answer: MdsReply| {
+        let mut io = TestIo::new(1);
+        let (mut core, _) = with_master(&mut io);
+        let (told, hear) = heard();
+        ask(&mut core, &mut io, told);
+        let request = core.mds.last_request;
+        for _ in 0..2 {
+            io.advance(core.config.io_timeout);
+            let now = io.now();
+            core.mds_expire(&mut io, now);
+        }
+        assert_eq!(hear.try_iter().collect::<Vec<_>>(), [false]);
+        core.mds_finish(&mut io, request, Ok(answer));
+        given_back(&core)
+    };
+    let create = |core: &mut ClientCore, io: &mut TestIo, told| {
+        let (parent, name) = (DIRECTORY, "b".into());
+        let new = NewFile { parent, name, mode: 0o644, uid: 0, gid: 0, exclusive: true, may_wait: false };
+        core.create(io, new, told);
+    };
+    let attr = FileAttr::unknown(FILE, FileKind::File);
+    let created = MdsReply::Created { attr, lease: Some(LeaseId(3)), first: None, directory: None };
+    assert_eq!(late(create, created), [LeaseId(3)]);
+    let delegate = |core: &mut ClientCore, io: &mut TestIo, told: Then<OpenFile>| {
+        let request = MdsRequest::Delegate { client: ClientId(1), directory: DIRECTORY, files: 2 };
+        core.mds_ask(io, request, Box::new(|core, io, reply| told(core, io, Err(reply.unwrap_err()))));
+    };
+    let (directory, chunks) = (FileAttr::unknown(DIRECTORY, FileKind::Directory), Vec::new());
+    let (lease, first_lease) = (LeaseId(9), LeaseId(10));
+    let held = Delegated { directory, lease, first_file: FILE, first_lease, files: 2, chunks };
+    assert_eq!(late(delegate, MdsReply::Delegated(Box::new(held))), [10, 11, 9].map(LeaseId));
 }
 
 #[test]
@@ -286,14 +321,35 @@ fn a_vast_hole_is_punched_in_little_memory() {
     core.zero(&mut io, FILE, 0, len, false, told);
     for _ in 0..1000 {
         assert!(core.parts.len() <= 256 && core.files[&FILE].slots.len() <= 512);
-        for request in core.mds.requests(|_| true) {
-            core.mds_finish(&mut io, request, Ok(MdsReply::Maps { chunks: Vec::new() }));
-        }
-        for timer in io.advance(Duration::ZERO) {
-            core.on_timer(&mut io, timer);
-        }
+        all_are_holes(&mut core, &mut io);
     }
     assert_eq!((hear.try_recv(), core.files[&FILE].size), (Ok(true), len));
+}
+
+#[test]
+fn data_is_sought_up_to_the_end_of_the_largest_file_in_little_memory() {
+    let mut io = TestIo::new(1);
+    let mut core = with_open_file(&mut io, LeaseMode::Read, opened(1));
+    let f = core.files.get_mut(&FILE).unwrap();
+    f.size = f.max_bytes();
+    let (told, hear) = heard();
+    let from = f.size - 10_001 * f.chunk_bytes();
+    core.seek(&mut io, FILE, from..u64::MAX, SeekFor::Data, told);
+    for _ in 0..1000 {
+        assert!(core.files[&FILE].slots.len() <= 512);
+        all_are_holes(&mut core, &mut io);
+    }
+    assert_eq!(hear.try_recv(), Ok(true));
+}
+
+/// Answers all requests, which ask for maps, and lets the client go on.
+fn all_are_holes(core: &mut ClientCore, io: &mut TestIo) {
+    for request in core.mds.requests(|_| true) {
+        core.mds_finish(io, request, Ok(MdsReply::Maps { chunks: Vec::new() }));
+    }
+    for timer in io.advance(Duration::ZERO) {
+        core.on_timer(io, timer);
+    }
 }
 
 #[test]
@@ -682,6 +738,30 @@ fn writes_that_wait_for_each_other_end_within_two_timeouts() {
 }
 
 #[test]
+fn who_syncs_a_log_that_can_not_be_written_waits_no_longer_than_two_timeouts() {
+    let mut io = TestIo::new(1);
+    let mut core = with_open_file(&mut io, LeaseMode::Write, opened_with_chunk(1));
+    (core.mds.client, core.mds.lease_timeout) = (Some(ClientId(1)), Duration::from_secs(1000));
+    core.files.get_mut(&FILE).unwrap().size = 4096;
+    for line in 0..10 {
+        core.write_soon(&mut io, FILE, line, shards::Buf::from_slice(b"\n"), Box::new(|_, _, _| ()));
+        core.write_gathered(&mut io, FILE);
+    }
+    assert_eq!(core.files[&FILE].behind, 10);
+    let (told, hear) = heard();
+    core.sync(&mut io, FILE, told);
+    for _ in 0..2 {
+        io.advance(core.config.io_timeout);
+        core.ticked_at = io.now();
+        core.parts_tick(&mut io);
+        for _ in 0..10 {
+            io.advance(Duration::ZERO).into_iter().for_each(|timer| core.on_timer(&mut io, timer));
+        }
+    }
+    assert_eq!(hear.try_recv(), Ok(false));
+}
+
+#[test]
 fn a_write_that_hangs_does_not_make_others_wait_for_a_clone_for_ever() {
     let mut io = TestIo::new(1);
     let mut core = with_open_file(&mut io, LeaseMode::Write, opened(1));
@@ -733,6 +813,28 @@ fn a_truncation_is_not_repeated_once_its_file_is_lost() {
         core.on_timer(&mut io, timer);
     }
     assert_eq!((hear.try_recv(), core.mds.last_request), (Ok(false), reclaim));
+}
+
+#[test]
+fn a_chunk_that_an_unanswered_truncation_may_delete_is_not_used_any_more() {
+    let mut io = TestIo::new(1);
+    let mut core = with_open_file(&mut io, LeaseMode::Write, opened_with_chunk(1));
+    (core.mds.client, core.mds.lease_timeout) = (Some(ClientId(1)), Duration::from_secs(1000));
+    core.files.get_mut(&FILE).unwrap().size = 4096;
+    let to_nothing = AttrChange { size_bytes: Some(0), ..AttrChange::default() };
+    core.truncate(&mut io, FILE, to_nothing, Box::new(|_, _, _| ()));
+    io.advance(core.config.io_timeout);
+    let now = io.now();
+    core.mds_expire(&mut io, now);
+    core.transfer(&mut io, FILE, 0, 4096, Job::Read, Box::new(|_, _, _| ()));
+    let asked = |core: &ClientCore| -> Vec<&'static str> {
+        core.mds.pending.values().map(|pending| (&pending.request).into()).collect()
+    };
+    // The answer to a change shows that the truncation is done, or never will be. The map alone could overtake it.
+    assert_eq!(asked(&core), ["extend"]);
+    let attr = FileAttr { size_bytes: 4096, ..FileAttr::unknown(FILE, FileKind::File) };
+    core.mds_finish(&mut io, core.mds.last_request, Ok(MdsReply::Attr(attr)));
+    assert_eq!(asked(&core), ["map"]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! At each cut, power fails while that write (and whatever else is in flight) is in progress: synced data survives, the
 //! rest is lost or torn by sectors. The store then opens with what is left, and every block must have its last
 //! acknowledged value, or one from an unacknowledged operation. The recovery is itself cut at one of its writes, after
-//! which the store opens once more.
+//! which the store opens once more. At every third cut only the process dies, and power fails during or after the recovery.
 //!
 //! To run more by hand, `STORE_CUT_RUNS=40 cargo test --release -p engine --lib crash_cuts` runs 40 workloads;
 //! `STORE_CUT_ALL=1` cuts each recovery at all of its writes instead of one.
@@ -24,7 +24,7 @@ fn tight() -> StoreConfig {
 }
 
 enum Op {
-    /// Values for blocks; 0 is a discard.
+    /// Values for blocks; 0 is a hole.
     Blocks {
         first: u32,
         values: Vec<u8>,
@@ -216,15 +216,27 @@ impl Work {
             0 => 16 + self.random.below(80),
             _ => 1 + self.random.below(5),
         };
-        let values: Vec<u8> = (0..count).map(|_| 1 + self.random.below(250) as u8).collect();
+        let mut values: Vec<u8> = (0..count).map(|_| 1 + self.random.below(250) as u8).collect();
+        if self.random.below(4) == 0 {
+            values[self.random.below(count) as usize..].fill(0);
+        }
         self.sequence += 1;
-        let ticket = self.b.write(chunk, first, &values, self.sequence);
+        let ticket = self.b.write_with_holes(chunk, first, &values, self.sequence);
         self.began(ticket, chunk, Op::Blocks { first, values, sequence: self.sequence });
+        // The rest of its first unit: this discard does not wait for the write, and may end before it.
+        let before = first % UNIT_BLOCKS;
+        if before > 0 && self.random.below(4) == 0 {
+            self.discard(chunk, first - before, before);
+        }
     }
 
     fn start_discard(&mut self) {
         let (chunk, first) = self.spot();
         let count = 1 + self.random.below(120) as u32;
+        self.discard(chunk, first, count);
+    }
+
+    fn discard(&mut self, chunk: u64, first: u32, count: u32) {
         self.sequence += 1;
         let ticket = self.b.discard(chunk, first, count, self.sequence);
         self.began(
@@ -372,7 +384,8 @@ impl Work {
         if self.cuts && self.b.io.disk().take_changed() {
             self.counts.cuts += 1;
             let seed = self.seed << 32 | self.counts.cuts;
-            let mut disk = self.b.io.crash_copy(CrashKind::Power, seed);
+            let kind = if self.counts.cuts % 3 == 0 { CrashKind::Process } else { CrashKind::Power };
+            let mut disk = self.b.io.crash_copy(kind, seed);
             disk.clear_faults();
             self.recover_and_check(disk, seed);
         }
@@ -380,7 +393,8 @@ impl Work {
 
     fn recover_and_check(&mut self, disk: VirtualDisk, seed: u64) {
         let at = self.random.below(12);
-        let (mut recovered, again) = recover(disk, seed, |n| self.all_second_cuts || n == at);
+        let (mut recovered, again) =
+            recover(disk, seed, |n| self.all_second_cuts || n == at || n == AT_THE_END);
         self.check(&mut recovered, "a cut");
         for (n, disk) in again.into_iter().enumerate() {
             self.counts.second_cuts += 1;
@@ -440,6 +454,9 @@ impl Work {
     }
 }
 
+/// A cut of a recovery that has ended without another one.
+const AT_THE_END: u64 = u64::MAX;
+
 /// Opens the store after a crash, and also cuts the recovery where `cut` says; returns the disks after those cuts.
 fn recover(disk: VirtualDisk, seed: u64, cut: impl Fn(u64) -> bool) -> (Bench, Vec<VirtualDisk>) {
     let mut io = TestIo::with_disk(disk, seed);
@@ -456,6 +473,9 @@ fn recover(disk: VirtualDisk, seed: u64, cut: impl Fn(u64) -> bool) -> (Bench, V
         if !b.step(true) {
             break;
         }
+    }
+    if again.is_empty() && cut(AT_THE_END) {
+        again.push(b.io.crash_copy(CrashKind::Power, seed));
     }
     (b, again)
 }

@@ -67,7 +67,7 @@ impl Base {
         // The last batch of the journal:
         write(&mut b, 1, 20, &[11]);
         let place = |position: u64| RING_START + position % b.store.journal.total_bytes();
-        let last = place(b.store.last_durable.0)..place(b.store.journal.end().0);
+        let last = place(b.store.behind_durable.0 - 1)..place(b.store.journal.end().0);
         let older = |chunk: u64, blocks: Range<u32>| {
             blocks.map(|block| ((chunk, block), 160 + chunk as u8)).collect::<BTreeMap<_, _>>()
         };
