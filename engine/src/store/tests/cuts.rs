@@ -17,6 +17,7 @@ const CHUNKS: u64 = 4;
 const OPERATIONS: u32 = 480;
 /// Areas of a chunk that are used: blocks around the ends of three map pages.
 const SPOTS: u64 = 3;
+const HALF_UNIT: u32 = UNIT_BLOCKS / 2;
 
 /// A small capacity, so that the workload fills it, and the smallest journal, so that it wraps often.
 fn tight() -> StoreConfig {
@@ -76,6 +77,8 @@ struct Work {
     under_way: BTreeMap<u64, (u64, Op)>,
     sequence: u64,
     all_second_cuts: bool,
+    /// Works on halves of a few units. So these are often emptied and reused, by operations that end out of order.
+    is_dense: bool,
     /// Whether to cut at every write. Otherwise the disk returns errors.
     cuts: bool,
     counts: Counts,
@@ -84,7 +87,7 @@ struct Work {
 
 #[test]
 fn crash_cuts_at_every_disk_write_keep_every_acknowledged_block() {
-    let runs = std::env::var("STORE_CUT_RUNS").map_or(4, |n| n.parse().expect("STORE_CUT_RUNS is a number"));
+    let runs = runs();
     let counts = on_all_cores(runs, |seed| Work::new(seed + 1).run());
     let all = counts.into_iter().fold(Counts::default(), Counts::plus);
     println!("{all:?}");
@@ -93,6 +96,15 @@ fn crash_cuts_at_every_disk_write_keep_every_acknowledged_block() {
         all.acked > 150 * runs && all.deletes > runs && all.refused > runs && all.room_faults > 0,
         "{all:?}"
     );
+}
+
+#[test]
+fn crash_cuts_while_few_units_are_emptied_and_reused_keep_every_acknowledged_block() {
+    on_all_cores(runs(), |seed| Work { is_dense: true, ..Work::new(seed + 1) }.run());
+}
+
+fn runs() -> u64 {
+    std::env::var("STORE_CUT_RUNS").map_or(4, |n| n.parse().expect("STORE_CUT_RUNS is a number"))
 }
 
 #[test]
@@ -136,6 +148,7 @@ impl Work {
             under_way: BTreeMap::new(),
             sequence: 0,
             all_second_cuts: std::env::var_os("STORE_CUT_ALL").is_some(),
+            is_dense: false,
             cuts: true,
             counts: Counts::default(),
             seed,
@@ -188,6 +201,11 @@ impl Work {
                 return;
             }
             match self.random.below(24) {
+                0..15 if self.is_dense => self.start_on_halves(),
+                21 | 22 if self.is_dense => {
+                    self.b.pass(APPLY_AFTER * 2);
+                    while self.step() {}
+                }
                 0..13 => self.start_write(),
                 13 | 14 => self.start_discard(),
                 15 => self.start_epoch(),
@@ -220,14 +238,33 @@ impl Work {
         if self.random.below(4) == 0 {
             values[self.random.below(count) as usize..].fill(0);
         }
+        self.write(chunk, first, values);
+    }
+
+    /// A write, a discard, or both side by side.
+    fn start_on_halves(&mut self) {
+        let (chunk, first) = (self.random.below(2), self.random.below(4) as u32 * HALF_UNIT);
+        let discarded = self.random.below(2) as u32 * HALF_UNIT;
+        let mut half = || [(self.random.below(250) as u8).saturating_sub(80); HALF_UNIT as usize];
+        let halves = [half(), half(), half()];
+        let values = halves[..[0, 1, 2, 3, 3, 3][self.random.below(6) as usize]].concat();
+        if !values.is_empty() {
+            self.write(chunk, first + discarded, values);
+        }
+        if discarded > 0 {
+            self.discard(chunk, first, discarded);
+        }
+        // The journal is on a faster disk.
+        if self.random.below(2) == 0 {
+            self.b.settle_journal();
+            self.acknowledge();
+        }
+    }
+
+    fn write(&mut self, chunk: u64, first: u32, values: Vec<u8>) {
         self.sequence += 1;
         let ticket = self.b.write_with_holes(chunk, first, &values, self.sequence);
         self.began(ticket, chunk, Op::Blocks { first, values, sequence: self.sequence });
-        // The rest of its first unit: this discard does not wait for the write, and may end before it.
-        let before = first % UNIT_BLOCKS;
-        if before > 0 && self.random.below(4) == 0 {
-            self.discard(chunk, first - before, before);
-        }
     }
 
     fn start_discard(&mut self) {
@@ -415,9 +452,10 @@ impl Work {
 
     fn check_blocks(&self, b: &mut Bench, chunk: u64, known: &Known, name: &str) {
         let here = b.store.chunk(ChunkId(chunk)).is_some();
-        for spot in 0..SPOTS as u32 {
+        let (spots, count) = if self.is_dense { (1, 7 * HALF_UNIT) } else { (SPOTS as u32, 180) };
+        for spot in 0..spots {
             let first = spot * (PAGE_BLOCKS - 30);
-            let got = if here { b.read(chunk, first, 180).expect(name) } else { vec![0; 180] };
+            let got = if here { b.read(chunk, first, count).expect(name) } else { vec![0; count as usize] };
             for (block, value) in (first..).zip(got) {
                 let possible = known.blocks.get(&block);
                 let fits = possible.map_or(value == 0, |p| p.contains(&value));
