@@ -4,7 +4,7 @@
 //! | bytes | field |
 //! |---|---|
 //! | 0..8 | magic `PSMDSNAP` |
-//! | 8..12 | version, 7 |
+//! | 8..12 | version, 8 |
 //! | 12..16 | 0 |
 //! | 16..24, 24..32 | index and term of the last entry it covers |
 //! | 32..40 | length of the valid part of the file |
@@ -28,7 +28,7 @@ use shards::{BLOCK_BYTES, Buf, BufMut};
 use wire::MdsId;
 
 const MAGIC: [u8; 8] = *b"PSMDSNAP";
-const VERSION: u32 = 7;
+const VERSION: u32 = 8;
 pub const HEAD_BYTES: usize = BLOCK_BYTES;
 const FIELDS_BYTES: usize = 64;
 const BLOCK_HEAD_BYTES: usize = 8;
@@ -316,7 +316,7 @@ mod tests {
         let (bytes, _) = file();
         #[rustfmt::skip]
         let golden = [
-            b'P', b'S', b'M', b'D', b'S', b'N', b'A', b'P', 7, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0,
+            b'P', b'S', b'M', b'D', b'S', b'N', b'A', b'P', 8, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0,
             2, 0, 0, 0, 0, 0, 0, 0,
         ];
         assert_eq!(bytes[..32], golden);

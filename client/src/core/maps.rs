@@ -179,12 +179,15 @@ impl ClientCore {
                 }
             }
         });
-        let request = MdsRequest::Map { file, first: index, count };
-        if !self.files.get(&file).is_some_and(|f| f.may_be_cut) {
+        self.ask_for_maps(io, file, MdsRequest::Map { file, first: index, count }, answered);
+    }
+
+    /// A request for maps, even `Allocate`, may only read. So it could overtake a truncation that was not answered. Once
+    /// a later change is answered, that is done or never will be.
+    fn ask_for_maps(&mut self, io: &mut dyn Io, file: FileId, request: MdsRequest, answered: Then<MdsReply>) {
+        let Some(version) = self.files.get(&file).filter(|f| f.may_be_cut).map(|f| f.maps_version) else {
             return self.mds_call(io, request, answered);
-        }
-        // The request only reads, and could overtake the truncation. Once a later change is answered, that is done or
-        // never will be.
+        };
         let ask: Then<()> = Box::new(move |core, io, recorded| {
             if let Err(why) = recorded {
                 return answered(core, io, Err(why));
@@ -208,8 +211,9 @@ impl ClientCore {
             return;
         }
         let client = self.mds.client().unwrap_or_default();
-        self.mds_call(
+        self.ask_for_maps(
             io,
+            file,
             MdsRequest::Allocate { client, file, lease, first, count },
             Box::new(move |core, io, reply| {
                 core.allocated(io, Asked { file, version, lease, first, count }, reply)
@@ -391,8 +395,9 @@ impl ClientCore {
         let Some(index) = unknown else { return then(self, io, Ok(())) };
         let version = f.maps_version;
         let count = WINDOW.min(last - index + 1);
-        self.mds_call(
+        self.ask_for_maps(
             io,
+            file,
             MdsRequest::Map { file, first: index, count },
             Box::new(move |core, io, reply| {
                 let chunks = match reply {

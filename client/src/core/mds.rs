@@ -14,6 +14,7 @@
 //! - after a session was lost, its leases are requested again before requests of the new session are sent.
 
 use super::delegations::First;
+use super::leases::ASK_AGAIN;
 use super::recent::Known;
 use super::{ClientCore, Then};
 use crate::config::KEEP_ALIVE;
@@ -107,6 +108,8 @@ pub(super) struct Pending {
     may_be_done: bool,
     /// The refusal of this request cast doubt on the session, which was then found alive: the refusal is final.
     doubted: bool,
+    /// Its caller has given up. Only the leases in the answer still matter.
+    is_abandoned: bool,
     then: Then<MdsReply>,
 }
 
@@ -292,7 +295,8 @@ impl ClientCore {
         let id = self.mds.next_request();
         self.stats.mds_requests += 1;
         let (sent, began) = (None, io.now());
-        let pending = Pending { request, began, sent, may_be_done: false, doubted: false, then };
+        let pending =
+            Pending { request, began, sent, may_be_done: false, doubted: false, is_abandoned: false, then };
         self.mds.pending.insert(id, pending);
         self.mds_send(io, id);
     }
@@ -553,8 +557,8 @@ impl ClientCore {
 
     /// Ends what was begun in the last session and must not be done in this one.
     fn mds_end_late(&mut self, io: &mut dyn Io) {
-        // These changes were reported to be lost.
-        self.mds.pending.retain(|_, p| !matches!(p.request, MdsRequest::Enter { .. }));
+        // These were reported to have failed, or to be lost.
+        self.mds.pending.retain(|_, p| !p.is_abandoned && !matches!(p.request, MdsRequest::Enter { .. }));
         let unknown = || ClientError::Io {
             detail: "the session ended before the answer came: this may have been done".into(),
         };
@@ -694,7 +698,7 @@ impl ClientCore {
                 None if grants_leases(&pending.request)
                     && (pending.may_be_done || pending.sent.is_some()) =>
                 {
-                    pending.began = now;
+                    (pending.began, pending.is_abandoned) = (now, true);
                     let then = std::mem::replace(&mut pending.then, Box::new(Self::give_back_late));
                     self.mds_send(io, id);
                     then(self, io, Err(why.clone()));
@@ -710,7 +714,12 @@ impl ClientCore {
     /// An answer has come after its caller had given up. Its leases would keep other hosts away as long as the session
     /// lives.
     fn give_back_late(&mut self, io: &mut dyn Io, reply: crate::Result<MdsReply>) {
+        let creates = |p: &Pending| matches!(p.request, MdsRequest::Create { open: true, .. });
         match reply {
+            // The program may have tried again, which brings the same lease.
+            Ok(MdsReply::Created { .. }) if self.mds.pending.values().any(creates) => {
+                self.after(io, ASK_AGAIN, Box::new(|core, io| core.give_back_late(io, reply)));
+            }
             // If a program has opened the file since, it gets the same lease.
             Ok(MdsReply::Created { attr, lease: Some(lease), .. })
                 if !self.files.contains_key(&attr.file) =>

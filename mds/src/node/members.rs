@@ -6,7 +6,7 @@
 //! one stopped.
 //!
 //! Until raft's configuration lets a removed server go, its vote may be needed (always, if one of two is removed): it
-//! goes on, and the others keep their connections to it. Raft does not tell it of its own removal; it notices that the
+//! goes on, and the others keep their connections to it. Raft need not tell it of its own removal; it notices that the
 //! servers it can reach have stopped sending to it.
 
 use super::server::Server;
@@ -46,11 +46,15 @@ impl Server {
         if !self.removed.contains(&self.me) || self.consensus.is_leader() {
             return false;
         }
-        let voters = self.consensus.conf().voters;
-        if !voters.contains(&self.me.0) || on(Sabotage::LeaveAtOnce) {
+        if on(Sabotage::LeaveAtOnce) {
             return true;
         }
         // While others count on its vote, they send: raft's messages, and pings even if their disks hold those back.
+        let voters = self.consensus.conf().voters;
+        if !voters.contains(&self.me.0) {
+            // Raft has let it go, but the others may not know that yet, or not have stored it.
+            return now.since(self.peer_heard) > NOT_NEEDED_AFTER;
+        }
         let others: Vec<u64> = voters.iter().copied().filter(|id| *id != self.me.0).collect();
         let reached = others.iter().filter(|id| self.net.line(MdsId(**id)).is_some()).count();
         let majority = (voters.len() / 2 + 1).min(others.len());

@@ -27,6 +27,9 @@ struct Args {
     null: PathBuf,
     #[arg(long)]
     null_pid: String,
+    /// Where relay-fuse is mounted.
+    #[arg(long)]
+    relay: PathBuf,
     /// Size of the file that is read at random. It must fit into the chunk server's read cache.
     #[arg(long, default_value = "64M", value_parser = |s: &str| parse_size(s, 1))]
     hot_size: u64,
@@ -78,6 +81,7 @@ fn goals() -> [Goal; 3] {
 struct Round {
     null: Figures,
     raw: Option<Figures>,
+    relay: Option<Figures>,
     mount: Figures,
     null_used: Used,
     mount_used: Used,
@@ -108,9 +112,9 @@ fn main() -> Result<(), String> {
     let bench = Bench::prepare(args)?;
     println!(
         "| operation | depth | null FUSE per s | raw disk per s | mount per s | p50 us: null | mount | ratio | goal | \
-         CPU us/op: null FUSE | mount | CS | others |"
+         ratio of the bare relay | CPU us/op: null FUSE | mount | CS | others |"
     );
-    println!("|---|---|---|---|---|---|---|---|---|---|---|---|---|");
+    println!("|---|---|---|---|---|---|---|---|---|---|---|---|---|---|");
     let mut missed = 0;
     for goal in goals().iter().filter(|goal| goal.case.to_string().contains(&bench.args.only)) {
         missed += usize::from(!bench.row(goal)?);
@@ -155,16 +159,21 @@ impl Bench {
         } else {
             None
         };
+        let relayed = self.args.relay.join("data");
+        let relay = if goal.with_disk { None } else { Some(self.run(&relayed, case, &[])?.0) };
         let file = if case.pattern == Pattern::Random { &self.hot } else { &self.large };
         let (mount, mount_used) = self.run(file.path(), case, &self.cluster)?;
-        Ok(Round { null, raw, mount, null_used, mount_used })
+        Ok(Round { null, raw, relay, mount, null_used, mount_used })
     }
 
     /// Prints a line. Returns whether the goal is reached.
     fn row(&self, goal: &Goal) -> Result<bool, String> {
         let rounds: Result<Vec<Round>, String> =
             (0..self.args.turns.rounds).map(|_| self.round(goal)).collect();
-        let round = median(rounds?, Round::ratio);
+        let rounds = rounds?;
+        let of_relay = |round: &Round| Some(round.relay.as_ref()?.ops_per_s / round.null.ops_per_s);
+        let relay: Option<Vec<f64>> = rounds.iter().map(of_relay).collect();
+        let round = median(rounds, Round::ratio);
         let (case, ratio) = (goal.case, round.ratio());
         let reached = ratio >= goal.share;
         let cpu = |used: &Used, figures: &Figures, role: &str| {
@@ -173,7 +182,7 @@ impl Bench {
             number(time.as_secs_f64() * 1e6 / (figures.ops as f64 * whole_run(self.args.turns.time())))
         };
         println!(
-            "| {} | {} | {} | {} | {} | {} | {} | {ratio:.2} | {}{} | {} | {} | {} | {:.0} % |",
+            "| {} | {} | {} | {} | {} | {} | {} | {ratio:.2} | {}{} | {} | {} | {} | {} | {:.0} % |",
             case.group(),
             case.depth,
             number(round.null.ops_per_s),
@@ -183,6 +192,7 @@ impl Bench {
             number(round.mount.latency_us.p50),
             goal.share,
             if reached { "" } else { " MISSED" },
+            relay.map_or("-".into(), |ratios| format!("{:.2}", median(ratios, |ratio| *ratio))),
             cpu(&round.null_used, &round.null, "null"),
             cpu(&round.mount_used, &round.mount, "mount"),
             cpu(&round.mount_used, &round.mount, "cs"),

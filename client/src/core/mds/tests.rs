@@ -106,6 +106,47 @@ fn a_file_is_given_back_however_long_that_takes_and_who_waits_for_it_hears_of_it
     assert_eq!((given_back(&core), hear.try_recv()), (vec![LeaseId(1)], Ok(false)));
 }
 
+fn create(core: &mut ClientCore, io: &mut TestIo, told: Then<OpenFile>) {
+    let (parent, name) = (DIRECTORY, "b".into());
+    let new = NewFile { parent, name, mode: 0o644, uid: 0, gid: 0, exclusive: false, may_wait: false };
+    core.create(io, new, told);
+}
+
+fn created() -> MdsReply {
+    let attr = FileAttr::unknown(FILE, FileKind::File);
+    MdsReply::Created { attr, lease: Some(LeaseId(3)), first: None, directory: None }
+}
+
+/// A client whose program has given up making a file, and the number of that request.
+fn with_abandoned_create(io: &mut TestIo) -> (ClientCore, u64) {
+    let (mut core, _) = with_master(io);
+    create(&mut core, io, Box::new(|_, _, _| ()));
+    io.advance(core.config.io_timeout);
+    let (now, request) = (io.now(), core.mds.last_request);
+    core.mds_expire(io, now);
+    (core, request)
+}
+
+#[test]
+fn a_file_that_is_made_at_the_second_try_keeps_the_lease_of_the_first() {
+    let mut io = TestIo::new(1);
+    let (mut core, first) = with_abandoned_create(&mut io);
+    create(&mut core, &mut io, Box::new(|_, _, _| ()));
+    for request in [first, core.mds.last_request] {
+        core.mds_finish(&mut io, request, Ok(created()));
+    }
+    io.advance(ASK_AGAIN).into_iter().for_each(|timer| core.on_timer(&mut io, timer));
+    assert_eq!((given_back(&core), core.files[&FILE].writers), (Vec::new(), 1));
+}
+
+#[test]
+fn a_file_that_a_program_has_given_up_is_not_made_in_the_next_session() {
+    let mut io = TestIo::new(1);
+    let (mut core, _) = with_abandoned_create(&mut io);
+    core.mds_end_late(&mut io);
+    assert!(core.mds.pending.is_empty());
+}
+
 #[test]
 fn leases_that_come_after_their_callers_have_given_up_are_given_back() {
     let late = |ask: fn(&mut ClientCore, &mut TestIo, Then<OpenFile>), answer: MdsReply| {
@@ -123,14 +164,7 @@ fn leases_that_come_after_their_callers_have_given_up_are_given_back() {
         core.mds_finish(&mut io, request, Ok(answer));
         given_back(&core)
     };
-    let create = |core: &mut ClientCore, io: &mut TestIo, told| {
-        let (parent, name) = (DIRECTORY, "b".into());
-        let new = NewFile { parent, name, mode: 0o644, uid: 0, gid: 0, exclusive: true, may_wait: false };
-        core.create(io, new, told);
-    };
-    let attr = FileAttr::unknown(FILE, FileKind::File);
-    let created = MdsReply::Created { attr, lease: Some(LeaseId(3)), first: None, directory: None };
-    assert_eq!(late(create, created), [LeaseId(3)]);
+    assert_eq!(late(create, created()), [LeaseId(3)]);
     let delegate = |core: &mut ClientCore, io: &mut TestIo, told: Then<OpenFile>| {
         let request = MdsRequest::Delegate { client: ClientId(1), directory: DIRECTORY, files: 2 };
         core.mds_ask(io, request, Box::new(|core, io, reply| told(core, io, Err(reply.unwrap_err()))));
@@ -817,6 +851,11 @@ fn a_truncation_is_not_repeated_once_its_file_is_lost() {
 
 #[test]
 fn a_chunk_that_an_unanswered_truncation_may_delete_is_not_used_any_more() {
+    after_an_unanswered_truncation(Job::Read, "map");
+    after_an_unanswered_truncation(Job::Write(shards::Buf::from_slice(&[1; 4096])), "allocate");
+}
+
+fn after_an_unanswered_truncation(job: Job, its_request: &str) {
     let mut io = TestIo::new(1);
     let mut core = with_open_file(&mut io, LeaseMode::Write, opened_with_chunk(1));
     (core.mds.client, core.mds.lease_timeout) = (Some(ClientId(1)), Duration::from_secs(1000));
@@ -826,7 +865,7 @@ fn a_chunk_that_an_unanswered_truncation_may_delete_is_not_used_any_more() {
     io.advance(core.config.io_timeout);
     let now = io.now();
     core.mds_expire(&mut io, now);
-    core.transfer(&mut io, FILE, 0, 4096, Job::Read, Box::new(|_, _, _| ()));
+    core.transfer(&mut io, FILE, 0, 4096, job, Box::new(|_, _, _| ()));
     let asked = |core: &ClientCore| -> Vec<&'static str> {
         core.mds.pending.values().map(|pending| (&pending.request).into()).collect()
     };
@@ -834,7 +873,7 @@ fn a_chunk_that_an_unanswered_truncation_may_delete_is_not_used_any_more() {
     assert_eq!(asked(&core), ["extend"]);
     let attr = FileAttr { size_bytes: 4096, ..FileAttr::unknown(FILE, FileKind::File) };
     core.mds_finish(&mut io, core.mds.last_request, Ok(MdsReply::Attr(attr)));
-    assert_eq!(asked(&core), ["map"]);
+    assert_eq!(asked(&core), [its_request]);
 }
 
 #[test]
