@@ -9,11 +9,13 @@ use super::{Action, Purpose, Replication};
 use crate::store::{ChunkInfo, Done, Store, StoreError};
 use shards::Io;
 use wire::cs_api::CsRequest;
-use wire::{ChunkId, Sequence};
+use wire::{ChunkId, Epoch, Sequence};
 
 /// A fork that was requested but does not exist yet.
 pub(super) struct Fork {
     from: ChunkId,
+    /// Of the original, when the fork was last asked for.
+    epoch: Epoch,
     /// The store is making it.
     is_begun: bool,
     /// The fork is no longer wanted.
@@ -22,11 +24,19 @@ pub(super) struct Fork {
 
 impl Replication {
     /// Creates the chunk `to` from the chunk `from`. The metadata service repeats the request until this is confirmed.
-    pub(super) fn fork(&mut self, from: ChunkId, to: ChunkId, store: &mut Store, io: &mut dyn Io) {
+    pub(super) fn fork(
+        &mut self,
+        from: ChunkId,
+        epoch: Epoch,
+        to: ChunkId,
+        store: &mut Store,
+        io: &mut dyn Io,
+    ) {
         match store.chunk(to).filter(|_| !self.forks.contains_key(&to)) {
-            Some(info) => self.tell_forked(to, Some(info.committed)),
+            Some(info) => self.tell_forked(to, is_level(info).then_some(info.committed)),
             None => {
-                self.forks.entry(to).or_insert(Fork { from, is_begun: false, is_dropped: false });
+                let new = Fork { from, epoch, is_begun: false, is_dropped: false };
+                self.forks.entry(to).or_insert(new).epoch = epoch;
             }
         }
         // The other replicas wait for the watermark, which the primary only knows while the chunk is active.
@@ -48,9 +58,14 @@ impl Replication {
         }
         let can_begin =
             |(_, fork): &(&ChunkId, &Fork)| !fork.is_begun && store.chunk(fork.from).is_none_or(is_level);
-        let ready: Vec<(ChunkId, ChunkId)> =
-            self.forks.iter().filter(can_begin).map(|(to, fork)| (*to, fork.from)).collect();
-        for (to, from) in ready {
+        let ready: Vec<(ChunkId, ChunkId, Epoch)> =
+            self.forks.iter().filter(can_begin).map(|(to, fork)| (*to, fork.from, fork.epoch)).collect();
+        for (to, from, epoch) in ready {
+            if self.epoch_of(from, store) > epoch {
+                // The fork may have been completed, and the original been written since. If not, it is asked for again.
+                self.forks.remove(&to);
+                continue;
+            }
             if store.chunk(from).is_none() {
                 // The original was never written, so the fork is empty.
                 self.forks.remove(&to);
@@ -82,13 +97,8 @@ impl Replication {
         }
         // A write may have arrived after the fork was started.
         let made = store.chunk(to).filter(|info| result.is_ok() && is_level(info));
-        match made.map(|info| info.committed) {
-            Some(sequence) => self.tell_forked(to, Some(sequence)),
-            None => {
-                self.tell_forked(to, None);
-                self.delete(&[to], store, io);
-            }
-        }
+        // Only the metadata service knows whether what is there may be deleted: it may be in use by now.
+        self.tell_forked(to, made.map(|info| info.committed));
     }
 
     /// Drops forks that are among these chunks or would be made from them. Returns the chunks that can be deleted now.

@@ -677,7 +677,7 @@ impl Replication {
             CsCommand::Revoke { leases } => self.revoke(&leases),
             CsCommand::Fork { set, to } => {
                 self.on_set(&set, store, io);
-                self.fork(set.chunk, to, store, io);
+                self.fork(set.chunk, set.epoch, to, store, io);
             }
             CsCommand::Expelled { .. } | CsCommand::SilenceTimeout { .. } => {}
         }

@@ -1,7 +1,7 @@
 //! A chunk server as secondary: stores what the primary forwards, and adopts epochs.
 
 use super::primary::BLOCK;
-use super::{Action, Purpose, Replication};
+use super::{Action, Known, Purpose, Replication};
 use crate::store::{DiscardOp, Stamp, Store, WriteOp};
 use shards::sabotage::{Sabotage, on};
 use shards::{Buf, ConnId, Io, Timestamp};
@@ -85,12 +85,19 @@ impl Replication {
         store.write(io, ticket, op);
     }
 
+    /// Like [`Self::must_ask`]. A set without this server does not count: another Delete may follow it. The answer to
+    /// the next question comes after that.
+    fn must_ask_to_follow(&self, chunk: ChunkId, store: &Store) -> bool {
+        let is_named = |k: &Known| k.told && k.grant.replicas.iter().any(|r| r.cs == self.me);
+        store.may_have_been_deleted(chunk) && !self.chunks.get(&chunk).is_some_and(is_named)
+    }
+
     fn accepts_forward(&self, head: &Head, store: &Store) -> Result<(), Status> {
         let known = self.epoch_of(head.chunk, store);
         if head.epoch < known && !on(Sabotage::SkipEpochCheck) {
             return Err(Status::OldEpoch);
         }
-        if self.must_ask(head.chunk, store) {
+        if self.must_ask_to_follow(head.chunk, store) {
             return Err(Status::UnknownChunk); // The primary sends a Prepare, which waits for the answer.
         }
         let held = store.chunk(head.chunk).is_some() || self.chunks.contains_key(&head.chunk);
@@ -113,7 +120,7 @@ impl Replication {
         if head.epoch < known {
             return self.reply(conn, &head, Kind::Prepared, Status::OldEpoch);
         }
-        if self.must_ask(head.chunk, store) {
+        if self.must_ask_to_follow(head.chunk, store) {
             self.actions.push(Action::ToMds(CsRequest::AskSet { chunk: head.chunk }));
             return self.unsure.push((io.now(), conn, frame));
         }
@@ -136,7 +143,10 @@ impl Replication {
     ) {
         let told = self.unsure.extract_if(.., |(_, _, frame)| asked.contains(&frame.head.chunk));
         for (_, conn, frame) in told.collect::<Vec<_>>() {
-            match gone.contains(&frame.head.chunk) {
+            let Head { chunk, epoch, .. } = frame.head;
+            // If the set that was told is older than the primary's, this asks again; if it is newer, it refuses.
+            let is_left_out = epoch == self.epoch_of(chunk, store) && self.must_ask_to_follow(chunk, store);
+            match gone.contains(&chunk) || is_left_out {
                 true => self.reply(conn, &frame.head, Kind::Prepared, Status::OldEpoch),
                 false => self.on_prepare(conn, frame, store, io),
             }

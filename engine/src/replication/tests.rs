@@ -536,6 +536,26 @@ fn a_first_write_that_only_the_others_have_keeps_no_fork_waiting() {
 }
 
 #[test]
+fn a_fork_that_is_asked_for_late_changes_nothing() {
+    let (mut b, to) = (Bench::new(2), ChunkId(8));
+    let asked = b.set_now();
+    // The original has gone on without it. A fork would get its new epoch, and perhaps data of another file.
+    b.set(&[(0, InSync), (1, InSync)]);
+    b.write(0..1, 2);
+    let Side { replication, store, io } = &mut b.sides[1];
+    replication.on_command(CsCommand::Fork { set: asked, to }, store, io);
+    (0..3).for_each(|_| b.tick());
+    assert!(b.sides[1].store.chunk(to).is_none());
+    // The fork has been completed, and is prepared for writes while the repeated request is carried out.
+    let set = b.set_now();
+    let Side { replication, store, io } = &mut b.sides[1];
+    replication.on_command(CsCommand::Fork { set, to }, store, io);
+    store.set_epoch(io, Ticket(0), to, Epoch(9));
+    b.run();
+    assert_eq!(b.sides[1].store.chunk(to).map(|info| info.epoch), Some(Epoch(9)));
+}
+
+#[test]
 fn a_discard_does_not_count_as_written_bytes() {
     let mut b = Bench::new(2);
     let before = b.sides[0].replication.stats.write_bytes;
@@ -735,6 +755,11 @@ fn a_deleted_copy_is_made_anew_on_the_word_of_the_metadata_service_only() {
     assert_eq!(b.primary(), 1);
     assert_eq!(b.read(5), Err(Status::Busy), "if it led, this would be a hole");
 
+    // An answer from before it is added again proves nothing: another Delete may follow it.
+    b.set(&[(0, InSync), (2, InSync)]);
+    let set = b.set_now();
+    let Side { replication, store, io } = &mut b.sides[1];
+    replication.on_sets(vec![set], &[CHUNK], false, store, io);
     b.set(&[(0, InSync), (2, InSync), (1, Learner)]);
     assert!(b.joined.is_empty(), "it asks whether it is of the set");
     let set = b.set_now();

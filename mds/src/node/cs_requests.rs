@@ -463,6 +463,10 @@ impl Server {
             let why = "the metadata is older than the data".to_string();
             return self.refuse(conn, head, Status::NotFound, why, io);
         }
+        if let Some(fork) = chunks.iter().find(|chunk| self.state.fork(**chunk).is_some()) {
+            // It has no set yet, but this server will be in it.
+            return self.refuse(conn, head, Status::NotFound, format!("fork {fork} is not complete"), io);
+        }
         let Some(master) = &self.master else { return };
         let views = chunks.iter().filter_map(|chunk| self.state.chunk(*chunk));
         let sets = views.map(|view| master.chunk_set(&view, &self.state)).collect();

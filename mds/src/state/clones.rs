@@ -156,7 +156,13 @@ impl State {
         let Body::File { chunks, .. } = &self.data.inodes.get(file)?.body else { return None };
         let (_, chunk) = chunks.range(index, 1).next()?;
         let has_begun = || self.data.forks.values().any(|fork| fork.file == file && fork.index == index);
-        (self.is_shared(chunk) && !has_begun()).then_some(chunk)
+        (self.is_shared(chunk) && !has_begun() && !self.awaits_whole_replica(chunk)).then_some(chunk)
+    }
+
+    /// Writes wait then anyway. A fork would not know of that replica, and give up blocks that only it can read.
+    fn awaits_whole_replica(&self, chunk: ChunkId) -> bool {
+        let is_whole = |cs| self.missed_nothing(chunk, cs);
+        self.chunk(chunk).is_some_and(|view| view.with_role(Role::Stale).any(is_whole))
     }
 
     pub(super) fn begin_fork(&mut self, file: FileId, index: u32, effects: &mut Vec<Effect>) {
@@ -212,8 +218,15 @@ impl State {
     /// Puts a fork into its file if all servers that have the original in sync have made it.
     fn end_fork(&mut self, to: ChunkId, effects: &mut Vec<Effect>) {
         let Some(fork) = self.data.forks.get(&to).cloned() else { return };
-        let Some(view) = self.chunk(fork.from) else { return self.cancel_fork(to, effects) };
+        let Some(view) = self.chunk(fork.from).filter(|_| !self.awaits_whole_replica(fork.from)) else {
+            return self.cancel_fork(to, effects);
+        };
         let servers: Vec<CsId> = view.in_sync().filter(|cs| fork.asked.contains(cs)).collect();
+        // Who has left does not count again: it may have deleted the original, and then takes it for never written.
+        self.data.forks.insert(to, Fork { asked: servers.clone(), ..fork.clone() });
+        for cs in fork.asked.iter().filter(|cs| !servers.contains(cs)) {
+            self.must_delete(*cs, vec![to], effects);
+        }
         let of = |cs: &CsId| fork.done.iter().find(|(known, _)| known == cs).map(|(_, sequence)| *sequence);
         let sequences: BTreeSet<Option<Sequence>> = servers.iter().map(of).collect();
         if servers.is_empty() || sequences.len() > 1 && !sequences.contains(&None) {
@@ -241,9 +254,6 @@ impl State {
         }
         self.data.forks.remove(&to);
         self.leave_chunk(file, fork.from, effects);
-        for cs in fork.asked.into_iter().filter(|cs| !servers.contains(cs)) {
-            self.must_delete(cs, vec![to], effects);
-        }
         effects.extend(self.chunk(to).map(|view| Effect::SetChanged { view }));
     }
 

@@ -1011,7 +1011,7 @@ fn a_raised_minimum_holds_for_a_chunk_that_has_had_as_many_replicas() {
     assert_eq!(minimum(&b, file), 1, "while it is copied too");
     b.set(chunk, 2, SetAction::Joined { cs: CsId(2) });
     assert_eq!(minimum(&b, file), 2);
-    b.set(chunk, 3, SetAction::Drop { cs: vec![CsId(2)], force: true });
+    b.set(chunk, 3, SetAction::Damaged { cs: CsId(2), force: true });
     assert_eq!(minimum(&b, file), 2, "one was lost: writes wait");
 
     b.release(ClientId(1), file, lease, Some(9));
@@ -1446,6 +1446,32 @@ fn a_fork_waits_for_no_server_that_left_and_begins_anew_when_replicas_differ() {
     assert_eq!(b.state.forks().count(), 0);
     assert!(b.state.pending_deletes(CsId(3)).any(|chunk| chunk == to));
     assert!(b.state.chunk(chunk).is_some(), "the original has it");
+}
+
+#[test]
+fn a_fork_does_not_count_on_a_server_that_has_left_the_set_and_come_back() {
+    let (mut b, _, clone, chunk) = cloned();
+    b.open_to_write(clone);
+    let to = b.only_fork();
+    b.set(chunk, 1, SetAction::Drop { cs: vec![CsId(1)], force: true });
+    b.forked(1, to, Some(7));
+    b.set(chunk, 2, SetAction::AddLearner { cs: CsId(1) });
+    b.set(chunk, 3, SetAction::Joined { cs: CsId(1) });
+    b.forked(2, to, Some(7));
+    b.forked(3, to, Some(7));
+    assert_eq!(b.chunk_of(clone).in_sync().collect::<Vec<_>>(), [CsId(2), CsId(3)]);
+    assert!(b.state.pending_deletes(CsId(1)).eq([to]));
+}
+
+#[test]
+fn no_fork_is_made_without_a_replica_that_is_waited_for() {
+    let (mut b, _, clone, chunk) = cloned();
+    b.open_to_write(clone);
+    let to = b.only_fork();
+    b.set(chunk, 1, SetAction::Drop { cs: vec![CsId(1), CsId(2)], force: true });
+    b.forked(3, to, Some(7));
+    b.open_to_write(clone);
+    assert_eq!((b.state.forks().count(), b.chunk_of(clone).chunk), (0, chunk));
 }
 
 #[test]
