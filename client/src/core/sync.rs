@@ -226,10 +226,17 @@ impl ClientCore {
 
     pub(super) fn recorded(&mut self, io: &mut dyn Io, file: FileId, size: u64, result: Result<()>) {
         let Some(f) = self.files.get_mut(&file) else { return };
-        let reached = f.size;
-        if result.is_ok() && reached <= size {
+        if result.is_ok() && f.size <= size {
             f.unrecorded_since = None;
-        } else if let Some(since) = &mut f.unrecorded_since {
+        }
+        self.end_recording(io, file, size, result);
+    }
+
+    /// Lets those go on who wait for no more than this size, or all after a failure.
+    fn end_recording(&mut self, io: &mut dyn Io, file: FileId, size: u64, result: Result<()>) {
+        let Some(f) = self.files.get_mut(&file) else { return };
+        let reached = f.size;
+        if let Some(since) = &mut f.unrecorded_since {
             *since = io.now();
         }
         let (done, waiting): (Vec<_>, Vec<_>) = std::mem::take(&mut f.after_record)
@@ -264,6 +271,6 @@ impl ClientCore {
         let Some(f) = self.files.get_mut(&file) else { return };
         f.recording = false;
         let size = if f.unrecorded() { 0 } else { f.size };
-        self.recorded(io, file, size, Ok(()));
+        self.end_recording(io, file, size, Ok(()));
     }
 }

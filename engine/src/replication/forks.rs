@@ -18,7 +18,7 @@ pub(super) struct Fork {
     epoch: Epoch,
     /// The store is making it.
     is_begun: bool,
-    /// The fork is no longer wanted.
+    /// It is to be deleted as soon as it is made.
     is_dropped: bool,
 }
 
@@ -105,7 +105,7 @@ impl Replication {
     pub(super) fn drop_forks(&mut self, chunks: &[ChunkId]) -> Vec<ChunkId> {
         self.forks.retain(|to, fork| {
             let gone = chunks.contains(to) || chunks.contains(&fork.from);
-            fork.is_dropped |= gone && fork.is_begun;
+            fork.is_dropped |= chunks.contains(to);
             !gone || fork.is_begun
         });
         chunks.iter().copied().filter(|chunk| !self.forks.contains_key(chunk)).collect()

@@ -551,6 +551,7 @@ fn a_fork_that_is_asked_for_late_changes_nothing() {
     let Side { replication, store, io } = &mut b.sides[1];
     replication.on_command(CsCommand::Fork { set, to }, store, io);
     store.set_epoch(io, Ticket(0), to, Epoch(9));
+    replication.on_command(CsCommand::Delete { chunks: vec![CHUNK] }, store, io);
     b.run();
     assert_eq!(b.sides[1].store.chunk(to).map(|info| info.epoch), Some(Epoch(9)));
 }

@@ -49,12 +49,9 @@ impl Server {
         if on(Sabotage::LeaveAtOnce) {
             return true;
         }
-        // While others count on its vote, they send: raft's messages, and pings even if their disks hold those back.
+        // While others count on its vote, they send: raft's messages, and pings even if their disks hold those back. That
+        // raft has let it go here proves nothing: they may not know of it, or not have stored it.
         let voters = self.consensus.conf().voters;
-        if !voters.contains(&self.me.0) {
-            // Raft has let it go, but the others may not know that yet, or not have stored it.
-            return now.since(self.peer_heard) > NOT_NEEDED_AFTER;
-        }
         let others: Vec<u64> = voters.iter().copied().filter(|id| *id != self.me.0).collect();
         let reached = others.iter().filter(|id| self.net.line(MdsId(**id)).is_some()).count();
         let majority = (voters.len() / 2 + 1).min(others.len());

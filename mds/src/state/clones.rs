@@ -156,13 +156,15 @@ impl State {
         let Body::File { chunks, .. } = &self.data.inodes.get(file)?.body else { return None };
         let (_, chunk) = chunks.range(index, 1).next()?;
         let has_begun = || self.data.forks.values().any(|fork| fork.file == file && fork.index == index);
-        (self.is_shared(chunk) && !has_begun() && !self.awaits_whole_replica(chunk)).then_some(chunk)
+        (self.is_shared(chunk) && !has_begun() && !self.awaits_whole_replica(file, chunk)).then_some(chunk)
     }
 
-    /// Writes wait then anyway. A fork would not know of that replica, and give up blocks that only it can read.
-    fn awaits_whole_replica(&self, chunk: ChunkId) -> bool {
-        let is_whole = |cs| self.missed_nothing(chunk, cs);
-        self.chunk(chunk).is_some_and(|view| view.with_role(Role::Stale).any(is_whole))
+    /// Whether the file's writes have to wait for more replicas, and one that has missed nothing is not back yet. A fork
+    /// would not know of that one, and give up blocks that only it can read.
+    fn awaits_whole_replica(&self, file: FileId, chunk: ChunkId) -> bool {
+        let (Some(view), Ok(inode)) = (self.chunk(chunk), self.inode(file)) else { return false };
+        let is_whole = |(cs, role): &(CsId, Role)| *role != Role::InSync && self.missed_nothing(chunk, *cs);
+        view.in_sync().count() < usize::from(inode.policy.minimum) && view.replicas.iter().any(is_whole)
     }
 
     pub(super) fn begin_fork(&mut self, file: FileId, index: u32, effects: &mut Vec<Effect>) {
@@ -218,7 +220,8 @@ impl State {
     /// Puts a fork into its file if all servers that have the original in sync have made it.
     fn end_fork(&mut self, to: ChunkId, effects: &mut Vec<Effect>) {
         let Some(fork) = self.data.forks.get(&to).cloned() else { return };
-        let Some(view) = self.chunk(fork.from).filter(|_| !self.awaits_whole_replica(fork.from)) else {
+        let Some(view) = self.chunk(fork.from).filter(|_| !self.awaits_whole_replica(fork.file, fork.from))
+        else {
             return self.cancel_fork(to, effects);
         };
         let servers: Vec<CsId> = view.in_sync().filter(|cs| fork.asked.contains(cs)).collect();

@@ -1472,6 +1472,13 @@ fn no_fork_is_made_without_a_replica_that_is_waited_for() {
     b.forked(3, to, Some(7));
     b.open_to_write(clone);
     assert_eq!((b.state.forks().count(), b.chunk_of(clone).chunk), (0, chunk));
+    b.set(chunk, 2, SetAction::AddLearner { cs: CsId(2) });
+    b.open_to_write(clone);
+    assert_eq!(b.state.forks().count(), 0, "it is not in sync yet");
+    let (name, value) = ("replicas".into(), "3:1".into());
+    b.ask(ClientId(0), Op::SetPolicy { file: clone, name, value, recursive: false });
+    b.open_to_write(clone);
+    assert_eq!(b.state.forks().count(), 1, "this file is to go on with one replica");
 }
 
 #[test]

@@ -851,15 +851,16 @@ fn a_truncation_is_not_repeated_once_its_file_is_lost() {
 
 #[test]
 fn a_chunk_that_an_unanswered_truncation_may_delete_is_not_used_any_more() {
-    after_an_unanswered_truncation(Job::Read, "map");
-    after_an_unanswered_truncation(Job::Write(shards::Buf::from_slice(&[1; 4096])), "allocate");
+    after_an_unanswered_truncation(4096, Job::Read, "map");
+    after_an_unanswered_truncation(0, Job::Write(shards::Buf::from_slice(&[1; 4096])), "allocate");
 }
 
-fn after_an_unanswered_truncation(job: Job, its_request: &str) {
+fn after_an_unanswered_truncation(size_bytes: u64, job: Job, its_request: &str) {
     let mut io = TestIo::new(1);
     let mut core = with_open_file(&mut io, LeaseMode::Write, opened_with_chunk(1));
     (core.mds.client, core.mds.lease_timeout) = (Some(ClientId(1)), Duration::from_secs(1000));
-    core.files.get_mut(&FILE).unwrap().size = 4096;
+    core.files.get_mut(&FILE).unwrap().size = size_bytes;
+    core.files.get_mut(&FILE).unwrap().tail_clean = true;
     let to_nothing = AttrChange { size_bytes: Some(0), ..AttrChange::default() };
     core.truncate(&mut io, FILE, to_nothing, Box::new(|_, _, _| ()));
     io.advance(core.config.io_timeout);
@@ -871,7 +872,7 @@ fn after_an_unanswered_truncation(job: Job, its_request: &str) {
     };
     // The answer to a change shows that the truncation is done, or never will be. The map alone could overtake it.
     assert_eq!(asked(&core), ["extend"]);
-    let attr = FileAttr { size_bytes: 4096, ..FileAttr::unknown(FILE, FileKind::File) };
+    let attr = FileAttr { size_bytes, ..FileAttr::unknown(FILE, FileKind::File) };
     core.mds_finish(&mut io, core.mds.last_request, Ok(MdsReply::Attr(attr)));
     assert_eq!(asked(&core), [its_request]);
 }
