@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `session` | the session with the master MDS |
 //! | `peers` | connections to other shards |
+//! | `level` | the feature level and identity of the cluster |
 //!
 //! Invariants:
 //! - nothing of a connection is handled before its handshake, and nothing of an older connection of a peer after a
@@ -12,6 +13,7 @@
 //! - a request to the metadata service that must not be lost (Suspect, Joined, Deleted …) is repeated to every new
 //!   master until it is answered.
 
+mod level;
 mod peers;
 mod session;
 
@@ -30,7 +32,7 @@ use wire::auth::{Certificate, Credentials, Member};
 use wire::cs_api::{CsRequest, Load, Space};
 use wire::hello::{Acceptor, GREETING_TIMEOUT, Initiator, Peer, Rules, Step, refusal};
 use wire::mds_api::Severity;
-use wire::{ChunkId, CsId, Frame, Kind, ShardIndex, Status, encode};
+use wire::{ChunkId, CsId, FeatureLevel, Frame, Kind, ShardIndex, Status, encode};
 
 const TICK: TimerId = TimerId(0x04 << 56);
 const TICK_EVERY: Duration = Duration::from_millis(20);
@@ -59,6 +61,8 @@ pub type FiguresRequest = Box<dyn FnOnce(ShardFigures) + Send>;
 #[derive(Clone, Debug)]
 pub struct CsShardConfig {
     pub cluster: String,
+    /// The feature level that the server's directory records.
+    pub level: FeatureLevel,
     pub credentials: Credentials,
     pub cs: CsId,
     pub shard: ShardIndex,
@@ -91,6 +95,7 @@ impl CsShardConfig {
     pub fn for_test() -> Self {
         CsShardConfig {
             cluster: "test".into(),
+            level: FeatureLevel::NEWEST,
             credentials: Credentials::Open,
             cs: CsId(1),
             shard: ShardIndex(0),
@@ -201,6 +206,8 @@ struct Session {
 
 pub struct CsShard {
     config: CsShardConfig,
+    /// Decides what may be sent and stored. Only rises.
+    level: FeatureLevel,
     store: Option<Store>,
     replication: Replication,
     accepted: ByNumber<ConnId, Accepted>,
@@ -239,6 +246,7 @@ impl CsShard {
         CsShard {
             // Without metadata servers there is nobody to wait for: serve at once.
             early: (!config.mds.is_empty()).then(Vec::new),
+            level: config.level,
             config,
             store: None,
             replication,
@@ -674,6 +682,7 @@ impl CsShard {
             }
         }
         if ready {
+            self.apply_level(io);
             self.listen(io);
         }
         let Some(store) = self.store.as_mut() else { return };

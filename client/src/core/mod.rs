@@ -91,6 +91,8 @@ pub type OnLeaseLost = Box<dyn FnMut(FileId) + Send>;
 
 pub struct ClientCore {
     config: ClientConfig,
+    /// The cluster's feature level: decides what may be sent. Only rises.
+    level: wire::FeatureLevel,
     mds: Mds,
     links: Links,
     files: BTreeMap<FileId, File>,
@@ -134,6 +136,7 @@ impl ClientCore {
         let cached = config.cache.clone().and_then(Cached::new);
         ClientCore {
             config,
+            level: wire::FeatureLevel::L1,
             mds,
             links: Links::default(),
             files: BTreeMap::new(),
@@ -167,6 +170,11 @@ impl ClientCore {
     pub fn on_lease_lost(mut self, notify: OnLeaseLost) -> Self {
         self.on_lease_lost = Some(notify);
         self
+    }
+
+    /// The cluster's feature level, as far as this client has learned it.
+    pub fn level(&self) -> wire::FeatureLevel {
+        self.level
     }
 
     fn next_id(&mut self) -> u64 {

@@ -143,6 +143,7 @@ fn shard_config(
 ) -> CsShardConfig {
     CsShardConfig {
         cluster: control.cluster.clone(),
+        level: wire::FeatureLevel::L1,
         credentials: credentials.clone(),
         cs: control.id,
         shard: ShardIndex(shard),

@@ -50,6 +50,7 @@ pub(super) struct Data {
     /// Journal positions of chunk servers: batches on stable storage, as last recorded.
     pub journals: OrdMap<(CsId, ShardIndex), u64>,
     pub small: Small,
+    pub level: wire::FeatureLevel,
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

@@ -271,6 +271,11 @@ impl State {
         })
     }
 
+    /// The cluster's feature level: decides which commands may be proposed.
+    pub fn level(&self) -> wire::FeatureLevel {
+        self.data.level
+    }
+
     /// Index of the last applied command.
     pub fn applied(&self) -> u64 {
         self.data.counters.applied

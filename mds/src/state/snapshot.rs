@@ -83,6 +83,7 @@ impl StateWriter {
             events,
             journals,
             small,
+            level: _,
         } = data;
         let end = Block::End { inodes: inodes.len(), chunks: chunks.len() };
         let sections = [

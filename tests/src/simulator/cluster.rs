@@ -284,6 +284,7 @@ impl Cluster {
     fn cs_config(&self, n: usize, shard: u16) -> CsShardConfig {
         CsShardConfig {
             cluster: CLUSTER.into(),
+            level: wire::FeatureLevel::NEWEST,
             credentials: Credentials::Open,
             cs: self.cs[n].id,
             shard: ShardIndex(shard),
