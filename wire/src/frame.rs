@@ -87,6 +87,13 @@ pub enum Kind {
     /// Secondary to secondary: the payload of a Forward that the primary has announced. The header repeats the
     /// request, chunk, epoch and offset of that Forward; the announcement has the checksums.
     Pass = 38,
+    /// A write of no blocks: the secondary records its sequence durably, and answers with Stored.
+    Stamp = 39,
+    /// Any replica to any other: asks for blocks. Fetched has the blocks, with [`crate::BlockCrc::GONE`] for those that
+    /// are unreadable there, and the replica's epoch, last sequence and watermark.
+    Fetch = 40, Fetched = 41,
+    /// Tool to a replica: verify all blocks of the chunk, and replace the damaged ones from other replicas.
+    Repair = 42, RepairStarted = 43,
     // Client and tools to MDS ([`crate::mds_api`]).
     MdsRequest = 64, MdsReply = 65,
     // CS to MDS ([`crate::cs_api`]).

@@ -69,6 +69,7 @@ use chunk::Chunk;
 use clone::{Cloning, Vacated};
 use load::Paging;
 use overlay::OverlayTotals;
+pub(crate) use page::LOST;
 use page::{PageKind, PageSet, Round};
 use read_back::ReadBack;
 use replay::Opening;
@@ -114,7 +115,7 @@ enum Request {
     Discard(Ticket, DiscardOp),
     Read(Ticket, ChunkId, Range<u32>, read::Want),
     Sums(Ticket, ChunkId, Range<u32>, bool),
-    SetEpoch(Ticket, ChunkId, Epoch),
+    SetEpoch(Ticket, ChunkId, Stamp),
     Delete(Ticket, ChunkId),
     /// Creates the second chunk as a clone of the first, which is damaged and the last copy if this is true.
     Clone(Ticket, ChunkId, ChunkId, bool),
@@ -459,7 +460,12 @@ impl Store {
 
     /// Records a chunk's epoch durably, creating an empty chunk if needed. Never lowers the epoch.
     pub fn set_epoch(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, epoch: Epoch) {
-        self.submit(io, Request::SetEpoch(ticket, chunk, epoch));
+        self.stamp(io, ticket, chunk, Stamp { epoch, ..Stamp::default() });
+    }
+
+    /// Like [`Store::set_epoch`], and records the stamp's sequence too, as a write of no blocks would.
+    pub fn stamp(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, stamp: Stamp) {
+        self.submit(io, Request::SetEpoch(ticket, chunk, stamp));
     }
 
     /// Forgets a chunk, and remembers that it was deleted.
@@ -813,7 +819,7 @@ impl Store {
                 let crcs = blocks.map(|b| self.chunks[&chunk].crc(b)).collect();
                 self.finish(ticket, Ok(Done::Sums { crcs }));
             }
-            Request::SetEpoch(ticket, chunk, epoch) => self.start_set_epoch(io, ticket, chunk, epoch),
+            Request::SetEpoch(ticket, chunk, stamp) => self.start_set_epoch(io, ticket, chunk, stamp),
             Request::Delete(ticket, chunk) => self.start_delete(io, ticket, chunk),
             Request::Clone(ticket, from, to, _) => self.start_clone(io, ticket, from, to),
         }

@@ -65,7 +65,7 @@ const STORED_TAIL: usize = 3;
 pub(super) const UNITS_PER_PAGE: u32 = ((BLOCK_BYTES - BODY_AT) * 8) as u32;
 
 /// Replaces the checksum of a block whose real one is lost, in a unit without a place. Data only matches it by chance.
-const LOST: BlockCrc = BlockCrc(u32::MAX);
+pub(crate) const LOST: BlockCrc = BlockCrc(u32::MAX);
 
 const CRCS_AT: usize = BODY_AT + 4 * PAGE_UNITS as usize;
 const _: () = assert!(CRCS_AT + 4 * PAGE_BLOCKS as usize <= BLOCK_BYTES);

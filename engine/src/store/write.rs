@@ -17,7 +17,7 @@ use shards::{Buf, Durability, Io};
 use smallvec::{SmallVec, smallvec};
 use std::io;
 use std::ops::Range;
-use wire::{BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId, Epoch};
+use wire::{BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId};
 
 /// Maximum number of blocks of one extent record.
 const MOST_EXTENT_BLOCKS: u32 = 256;
@@ -200,13 +200,12 @@ impl Store {
         );
     }
 
-    pub(super) fn start_set_epoch(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, epoch: Epoch) {
+    pub(super) fn start_set_epoch(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, stamp: Stamp) {
         let known = &self.chunks[&chunk];
-        if known.born && known.info.epoch >= epoch {
+        if known.born && known.info.epoch >= stamp.epoch && known.info.last_sequence >= stamp.sequence {
             // It is durable, as after a restart. (A clone may not be yet, but the first epoch it is used at is higher.)
             return self.finish(ticket, Ok(Done::Stored));
         }
-        let stamp = Stamp { epoch, ..Stamp::default() };
         let record = Record { chunk, stamp, blocks: 0..0, kind: Kind::Epoch };
         self.begin(io, ticket, chunk, stamp, 0..1, smallvec![(record, Buf::empty())], Change::Epoch, 0);
     }
