@@ -13,7 +13,7 @@ while getopts fo:p: option; do
     esac
 done
 if [ -z "$built" ]; then
-    (cd "$top" && cargo build --release --workspace --bins) >&2
+    (cd "$top" && cargo build --release) >&2
     built=$top/target/release
 fi
 version=$(sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' "$top/Cargo.toml")

@@ -14,7 +14,7 @@ for replicas in ${REPLICAS:-3 1}; do
     # One shard, as a single thread serves a chunk.
     $bin/pstorage local up "$cluster" --shards 1 --replicas "$replicas" --capacity-gb 2 --journal-size 256M >&2
     echo "Replicas $replicas."
-    $bin/budget "$cluster" --samples "$work" "$@"
+    $bin/pcs-lab budget "$cluster" --samples "$work" "$@"
     head -c 1M /dev/urandom > "$cluster/mnt/traced"
     for way in "" --write; do
         echo

@@ -1,8 +1,8 @@
-# Sourced by the scripts that measure clusters of their own, with $program, one of perf/, and without arguments, so that it can
+# Sourced by the scripts that measure clusters of their own, with $program, a subcommand of pcs-lab, and without arguments, so that it can
 # take DIR from theirs. Builds what they need (unless NO_BUILD is set); makes $work, a temporary directory in DIR; at the end
 # stops every cluster in it and removes it.
 source perf/dir.sh
-source perf/build.sh "$program"
+source perf/build.sh
 bin=target/release
 work=$(mktemp -d "$dir/$program.XXXXXX")
 cleanup() {

@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.."
 # shellcheck disable=SC2086 # a list
 all="pstorage $(printf '%s\n' ${PEERS:-$(basename -s .sh perf/peers/*.sh)} | grep -vx pstorage || true)"
 if [ -z "${COMPARE_INSIDE:-}" ]; then
-    source perf/build.sh compare
+    source perf/build.sh
     packages="fio iproute2"
     for peer in $all; do packages+=" $(sed -n 's/^# Packages: //p' "perf/peers/$peer.sh")"; done
     # It wants an empty directory for the files of tests; here there are none.
@@ -42,4 +42,4 @@ for peer in $all; do
         echo "compare: $peer did not start, left out: $(tail -n 1 "$work/$peer/log")" >&2
     fi
 done
-target/release/compare "${systems[@]}" "$@"
+target/release/pcs-lab compare "${systems[@]}" "$@"

@@ -7,9 +7,9 @@ cd "$(dirname "$0")/.."
 source perf/dir.sh
 # glommio registers 10 MiB of buffers. It works with a lower limit too, but the comparison must not depend on that.
 ulimit -l unlimited 2>/dev/null || echo "memlock stays at $(ulimit -l) KiB: glommio works without registered buffers" >&2
-cargo build --release -q -p perf --features figures,glommio --bin path-ring --bin path-glommio --bin path-compare
+cargo build --release -q -p pcs-lab --features glommio
 work=$(mktemp -d "$dir/decision-001.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 echo "Kernel $(uname -r), $(nproc) cores ($(sed -n 's/^model name[^:]*: //p' /proc/cpuinfo | head -1)), $(df --output=fstype "$work" | tail -1), $(date +%F)"
 echo
-target/release/path-compare "$work" "$@"
+target/release/pcs-lab path-compare "$work" "$@"

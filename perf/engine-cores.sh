@@ -12,5 +12,5 @@ $bin/pstorage local up "$work/cluster" --mds 1 --cs 1 --shards 2 --replicas 1 --
 $bin/pstorage local down "$work/cluster" >&2
 $bin/pstorage -c local --etc "$work/cluster/etc" configure-cs -r "$work/cluster/cs1" --cache "$cache" --cache-size 512M >&2
 $bin/pstorage local up "$work/cluster" >&2
-$bin/engine-cores "$work/cluster" "$@"
+$bin/pcs-lab engine-cores "$work/cluster" "$@"
 $bin/pstorage -c local --etc "$work/cluster/etc" stat | grep -A3 -i cache || true

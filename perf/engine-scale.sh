@@ -9,4 +9,4 @@ for cluster in few many; do
 done
 mkdir "$work/many/mnt/many"
 $bin/pstorage -c local --etc "$work/many/etc" set-attr -p many chunk-size=1M >&2
-$bin/engine-scale "$work/few" "$work/many" "$@"
+$bin/pcs-lab engine-scale "$work/few" "$work/many" "$@"

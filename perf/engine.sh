@@ -12,4 +12,4 @@ $bin/pstorage local up "$work/cluster" --mds 1 --cs 1 --shards "${SHARDS:-1}" --
 # Shards get chunks by the hash of their number: with few chunks some would be idle.
 [ -z "${SHARDS:-}" ] || $bin/pstorage -c local --etc "$work/cluster/etc" set-attr / chunk-size=1M >&2
 machine
-$bin/engine-figures "$work/cluster" --raw "$work/raw" --clients "${SHARDS:-1}" "$@"
+$bin/pcs-lab engine-figures "$work/cluster" --raw "$work/raw" --clients "${SHARDS:-1}" "$@"

@@ -5,7 +5,6 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 program=fuse-figures source perf/cluster.sh
-[ -n "${NO_BUILD:-}" ] || cargo build --release -q -p perf --features figures --bin null-fuse --bin relay-fuse
 cache=$(mktemp -d /dev/shm/fuse-figures.XXXXXX)
 trap 'umount "$work/null" "$work/relay" 2> /dev/null || true; rm -rf "$cache"; cleanup' EXIT
 mkdir "$work/raw" "$work/null" "$work/relay"
@@ -16,8 +15,8 @@ $bin/pstorage local down "$work/cluster" >&2
 $bin/pstorage -c local --etc "$work/cluster/etc" configure-cs -r "$work/cluster/cs1" --cache "$cache" --cache-size 256M >&2
 $bin/pstorage local up "$work/cluster" >&2
 head -c 64M /dev/urandom > "$cache/relayed"
-$bin/relay-fuse "$work/relay" "$cache/relayed" &
-$bin/null-fuse "$work/null" &
+$bin/pcs-lab relay-fuse "$work/relay" "$cache/relayed" &
+$bin/pcs-lab null-fuse "$work/null" &
 until [ -e "$work/null/data" ] && [ -e "$work/relay/data" ]; do sleep 0.1; done
 machine
-$bin/fuse-figures "$work/cluster" --raw "$work/raw" --null "$work/null" --null-pid $! --relay "$work/relay" "$@"
+$bin/pcs-lab fuse-figures "$work/cluster" --raw "$work/raw" --null "$work/null" --null-pid $! --relay "$work/relay" "$@"

@@ -15,7 +15,7 @@ base=${BASE_PROGRAMS:-$PWD/target/guard/$commit}
 # Builds the current directory's programs and copies them to the given directory.
 build() {
     # shellcheck disable=SC2046,SC2086 # lists
-    CARGO_TARGET_DIR=$1 cargo build --release -q -p pstorage-tools -p mds -p engine -p client -p perf $(printf -- '--bin %s ' $programs)
+    CARGO_TARGET_DIR=$1 cargo build --release -q --workspace $(printf -- '--bin %s ' $programs)
 }
 if [ ! -x "$base/pcs-bench" ]; then
     tree=$(mktemp -d)
@@ -28,7 +28,7 @@ if [ ! -x "$base/pcs-bench" ]; then
     git worktree remove --force "$tree"
     trap - EXIT
 fi
-programs="$programs guard" build "$PWD/target"
+source perf/build.sh
 work=$(mktemp -d "$dir/guard.XXXXXX")
 cleanup() {
     # Ctrl-C ends guard before it has stopped them.
@@ -39,4 +39,4 @@ cleanup() {
 trap cleanup EXIT
 echo "Kernel $(uname -r), $(nproc) cores, $(date +%F); base $(git rev-parse --short "$commit"), head $(git describe --always --dirty)"
 echo
-target/release/guard "$base" target/release --work "$work" "$@"
+target/release/pcs-lab guard "$base" target/release --work "$work" "$@"

@@ -5,7 +5,6 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 program=iscsi-figures source perf/cluster.sh
-[ -n "${NO_BUILD:-}" ] || cargo build --release -q -p iscsi-gateway
 export PSTORAGE_NAME=local PSTORAGE_ETC=$work/cluster/etc PSTORAGE_ISCSI_SOCKET=$work/iscsi.sock
 port=$((20000 + RANDOM % 10000))
 $bin/pstorage local up "$work/cluster" --mds 1 --cs 1 --shards "${SHARDS:-2}" --replicas "${REPLICAS:-1}" --capacity-gb 4 --journal-size 256M >&2
@@ -16,4 +15,4 @@ until $bin/pstorage-iscsi state > /dev/null 2>&1; do sleep 0.1; done
 target=$($bin/pstorage-iscsi create -n figures -s 1G -a 127.0.0.1:$port)
 $bin/pstorage-iscsi start -t "$target" >&2
 machine
-$bin/iscsi-figures "$work/cluster" --port $port --target "$target" "$@"
+$bin/pcs-lab iscsi-figures "$work/cluster" --port $port --target "$target" "$@"

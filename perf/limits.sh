@@ -5,11 +5,10 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 program=null-fuse source perf/cluster.sh
-[ -n "${NO_BUILD:-}" ] || cargo build --release -q -p perf --features figures --bin path-ring --bin path-compare
 trap 'umount "$work/null" 2> /dev/null || true; rm -rf --one-file-system "$work"' EXIT
 rounds=${ROUNDS:-9}
 mkdir "$work/null"
-$bin/null-fuse "$work/null" &
+$bin/pcs-lab null-fuse "$work/null" &
 until [ -e "$work/null/data" ]; do kill -0 $!; sleep 0.1; done
 dd if=/dev/urandom of="$work/raw" bs=1M count=512 oflag=direct status=none
 
@@ -39,5 +38,5 @@ row "three of them at once, us" '$4'
 row "best rate of reads through FUSE : the disk's" '$1 / ($1 + $2)'
 row "best time of a write to three replicas through FUSE : the disk's" '($4 + $2) / $3'
 echo
-$bin/path-compare "$work" --read --servers path-ring,fio --depths 1,32 --file-mb 512 --rounds "$rounds" --seconds 1 \
+$bin/pcs-lab path-compare "$work" --read --servers path-ring,fio --depths 1,32 --file-mb 512 --rounds "$rounds" --seconds 1 \
     --quiet-percent 100 --wait-s 0

@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 program=mds-rates source perf/cluster.sh
 $bin/pstorage local up "$work/mds" --mds 3 --cs 1 --shards 1 --replicas 1 --capacity-gb 4 >&2
 machine
-$bin/mds-rates "$work/mds" "$@"
+$bin/pcs-lab mds-rates "$work/mds" "$@"
 # A long listing of 100,000 files, through a mount that has not seen them yet.
 mnt=$work/mds/mnt
 mkdir "$mnt"/{001..100}

@@ -6,7 +6,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 if [ -z "${NETWORK_INSIDE:-}" ]; then
-    source perf/build.sh network-figures
+    source perf/build.sh
     NETWORK_INSIDE=1 exec unshare --net --mount --pid --fork --mount-proc --kill-child perf/network.sh "$@"
 fi
 source perf/dir.sh
@@ -80,5 +80,5 @@ pids=$(for n in 3 4 5; do echo "--server cs$((n - 2))=${servers[$n]}"; done)
 for rate in ${RATES:-1 10}; do
     limit "$rate"
     # shellcheck disable=SC2086 # a list
-    on client "$bin/network-figures" --gbit "$rate" --ports "$work/sys/class/net" $pids "$@"
+    on client "$bin/pcs-lab" network-figures --gbit "$rate" --ports "$work/sys/class/net" $pids "$@"
 done

@@ -8,4 +8,4 @@ program=repair-figures source perf/cluster.sh
 mkdir "$work/raw"
 $bin/pstorage local up "$work/cluster" --mds 1 --cs 5 --shards 1 --replicas 3 --capacity-gb 8 --journal-size 256M >&2
 machine
-$bin/repair-figures "$work/cluster" --raw "$work/raw" "$@"
+$bin/pcs-lab repair-figures "$work/cluster" --raw "$work/raw" "$@"

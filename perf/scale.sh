@@ -4,14 +4,14 @@
 # Usage: perf/scale.sh [DIR on a disk] [options of scale-model]; as root.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-for program in idle-costs mds-rates; do source perf/build.sh $program; done
+source perf/build.sh
 program=scale-model source perf/cluster.sh
 $bin/pstorage local up "$work/few" --shards 1 --capacity-gb 1 >&2
 $bin/pstorage local up "$work/many" --shards 16 --capacity-gb 1 >&2
 machine
-$bin/idle-costs "$work/few" "$work/many"
+$bin/pcs-lab idle-costs "$work/few" "$work/many"
 $bin/pstorage local down "$work/many" >&2
 echo
-$bin/mds-rates "$work/few" --files 50000 --rounds 1
+$bin/pcs-lab mds-rates "$work/few" --files 50000 --rounds 1
 echo
-$bin/scale-model "$@"
+$bin/pcs-lab scale-model "$@"

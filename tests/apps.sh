@@ -275,7 +275,7 @@ EOF
     rm -f "$mnt/fsx" "$mnt/turns"
 }
 
-[ -n "${NO_BUILD:-}" ] || (cd "$here" && cargo build -q --release --workspace --bins)
+[ -n "${NO_BUILD:-}" ] || (cd "$here" && cargo build -q --release)
 trap finish EXIT
 trap 'exit 1' INT TERM
 mkdir -p "$dir"

@@ -66,7 +66,7 @@ guarded() { # https, with a password
 }
 
 needs chromium curl openssl fonts-dejavu-core
-[ -n "${NO_BUILD:-}" ] || cargo build -q --release --workspace --manifest-path "$here/Cargo.toml"
+[ -n "${NO_BUILD:-}" ] || cargo build -q --release --manifest-path "$here/Cargo.toml"
 mkdir -p "$dir" "$(dirname "$picture")"
 trap finish EXIT
 shape=(--mds 3 --cs 6 --shards 1 --replicas 3:2 --capacity 2G)

@@ -147,7 +147,7 @@ qemu() {
 
 needs libiscsi-bin qemu-utils
 [ -e /usr/lib/"$(uname -m)"-linux-gnu/qemu/block-iscsi.so ] || apt-get install -y -q --no-remove qemu-block-extra > /dev/null 2>&1 || fail "needs qemu-block-extra, in the version of qemu-utils (apt-get install -t bookworm-backports, if that is from there)"
-[ -n "${NO_BUILD:-}" ] || cargo build -q --release --workspace --manifest-path "$here/Cargo.toml"
+[ -n "${NO_BUILD:-}" ] || cargo build -q --release --manifest-path "$here/Cargo.toml"
 mkdir -p "$dir"
 trap finish EXIT
 "$bin/pstorage" local up "$dir" --mds 1 --cs 3 --shards 1 --replicas 3:2 > /dev/null

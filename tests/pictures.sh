@@ -27,7 +27,7 @@ finish() {
 trap finish EXIT
 
 needs tmux python3
-[ -n "${NO_BUILD:-}" ] || (cd "$here" && cargo build --release --workspace --bins)
+[ -n "${NO_BUILD:-}" ] || (cd "$here" && cargo build --release)
 mkdir -p "$dir" "$pictures"
 
 if [ -z "${NO_BENCH:-}" ]; then

@@ -24,7 +24,7 @@ finish() {
 
 [ -x "$suite/pjdfstest" ] || fail "there is no built pjdfstest in $suite"
 needs openssl perl
-[ -n "${NO_BUILD:-}" ] || (cd "$here" && cargo build -q --release --workspace --bins)
+[ -n "${NO_BUILD:-}" ] || (cd "$here" && cargo build -q --release)
 trap finish EXIT
 trap 'exit 1' INT TERM
 mkdir -p "$dir"

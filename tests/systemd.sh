@@ -44,7 +44,7 @@ outside() {
             bookworm "$base.new" > /dev/null || { rm -rf "$base.new"; skip "mmdebstrap can't make a Debian here"; }
         mv "$base.new" "$base"
     fi
-    [ -n "${NO_BUILD:-}" ] || cargo build -q --release --workspace --bins --manifest-path "$here/Cargo.toml"
+    [ -n "${NO_BUILD:-}" ] || cargo build -q --release --manifest-path "$here/Cargo.toml"
 
     mkdir -p "$dir" "$cgroups"
     trap finish EXIT

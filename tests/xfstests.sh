@@ -131,7 +131,7 @@ known() { sed -n '/^## xfstests/,/^## [^x]/p' "$here/docs/testing.md" | grep -o 
 
 if [ -z "${XFSTESTS_INSIDE:-}" ]; then
     needs acl attr bc gawk perl psmisc quota uuid-runtime xfsprogs
-    [ -n "${NO_BUILD:-}" ] || (cd "$here" && cargo build -q --release --workspace --bins)
+    [ -n "${NO_BUILD:-}" ] || (cd "$here" && cargo build -q --release)
     XFSTESTS_INSIDE=1 exec unshare --mount "$0" "$dir" "${what[@]}"
 fi
 trap finish EXIT

@@ -39,6 +39,7 @@ pub mod error;
 pub mod fuse;
 mod metrics;
 pub mod mount_helper;
+pub mod mount_program;
 pub mod nbd;
 pub mod setup;
 

@@ -2,6 +2,7 @@
 
 pub mod cache;
 pub mod control;
+pub mod daemon;
 pub mod journal_move;
 pub mod latency;
 mod metrics;

@@ -28,6 +28,7 @@ pub mod error;
 pub mod gateway;
 pub mod ownership;
 pub mod peers;
+pub mod programs;
 pub mod record;
 pub mod reservation_file;
 pub mod settings;

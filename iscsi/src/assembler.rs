@@ -2,7 +2,7 @@
 //! PDU goes straight into the buffer that [`Land`] names, and is not copied again.
 
 use crate::pdu::{DIGEST_BYTES, HEAD_BYTES, Head, padding_bytes};
-use shards::BufMut;
+use base::BufMut;
 use thiserror::Error;
 
 /// Which parts of a PDU carry a checksum (CRC32C).

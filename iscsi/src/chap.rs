@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn proofs_are_hashes_of_id_secret_and_challenge() {
         // md5("\x01" "secret" "challenge"), sha256 of the same: by md5sum and sha256sum.
-        let hex = |of: Algorithm| shards::text::hex(&of.proof(1, b"secret", b"challenge"));
+        let hex = |of: Algorithm| host::text::hex(&of.proof(1, b"secret", b"challenge"));
         assert_eq!(hex(Algorithm::Md5), "46e47770030e2b4e26a0db72a7efec00");
         assert_eq!(
             hex(Algorithm::Sha256),

@@ -21,8 +21,8 @@ use crate::pdu::{
 use crate::scsi::sense::Sense;
 use crate::scsi::{BlockSize, MAX_TRANSFER_BYTES, Reply, Status, blocks_read, lun_number};
 use crate::text::{self, MAX_TEXT_BYTES, Text};
-use shards::numbers::ByNumber;
-use shards::{Buf, BufMut};
+use base::numbers::ByNumber;
+use base::{Buf, BufMut};
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use thiserror::Error;

@@ -10,7 +10,7 @@
 //!
 //! There is no socket, clock, thread or randomness here: [`connection::Connection`] is given bytes and returns what to
 //! do; all connections share one [`scsi::LogicalUnit`] per LUN, which returns what to read and write. Payload stays in
-//! the same [`shards::Buf`] all the way between the socket and the cluster's client, without a copy.
+//! the same [`base::Buf`] all the way between the socket and the cluster's client, without a copy.
 //!
 //! Follows RFC 7143 (iSCSI), RFC 7144, SPC-4 and SBC-3, with error recovery level 0 and one connection per session: an
 //! initiator whose connection breaks logs in again, and the new session replaces the old one.

@@ -54,7 +54,7 @@ pub fn number(value: &str) -> Option<u32> {
 }
 
 pub fn hex(bytes: &[u8]) -> String {
-    format!("0x{}", shards::text::hex(bytes))
+    format!("0x{}", host::text::hex(bytes))
 }
 
 /// A binary value, in hexadecimal or base64.

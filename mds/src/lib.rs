@@ -11,6 +11,7 @@ mod chunk_state;
 mod consensus;
 pub mod control;
 mod cs_registry;
+pub mod daemon;
 mod explain;
 mod log_file;
 mod net;

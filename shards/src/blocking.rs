@@ -1,8 +1,8 @@
 //! Blocking connections: a framed one for command-line tools and tests, and one with a deadline.
 
-use crate::buf::{Buf, BufMut};
-use crate::node::{Framing, HEAD_BYTES, RawFrame};
 use crate::tls::{Channel, Tls};
+use base::node::{Framing, HEAD_BYTES, RawFrame};
+use base::{Buf, BufMut};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};

@@ -96,7 +96,7 @@ fn accompany() -> ExitCode {
         return ExitCode::FAILURE;
     }
     let _ = prctl::set_name(&CString::new(NAME).expect("no zero in it")); // Otherwise some tools would show "exe".
-    crate::host::allow_open_files();
+    host::machine::allow_open_files();
     let mut held = HashMap::new();
     while !HAS_ENDED.load(SeqCst) {
         match listen() {

@@ -1,31 +1,23 @@
-//! An event loop per core on io_uring: disk, network, timers, buffers, journal.
+//! The production runtime: an event loop per core on io_uring, with disk, network, TLS and timers.
 //!
-//! Read [`node`] first: it defines how all code above this crate does I/O.
+//! [`ring`] runs the state machines that [`node`] defines. The other names here come from the crates below, so that a
+//! program with the `client` library needs no further dependency.
 
-mod arena;
+#![allow(unsafe_code)]
+
 pub mod blocking;
-mod buf;
 pub mod closer;
-pub mod control;
-pub mod count;
-pub mod device;
-pub mod fields;
-pub mod host;
-pub mod journal;
-pub mod node;
-pub mod numbers;
 pub mod posts;
 pub mod ring;
-pub mod sabotage;
 pub mod service;
-pub mod sim;
-pub mod tap;
-pub mod text;
 pub mod tls;
 
-pub use buf::{BLOCK_BYTES, Buf, BufMut, is_zero};
-pub use node::{
-    BodyLength, ConnId, Durability, Event, FileHandle, Framing, HEAD_BYTES, Io, Node, OpId, OpenHow,
-    RawFrame, TimerId, Timestamp,
+pub use ::host::{control, device, machine as host, tap, text};
+pub use base::{
+    BLOCK_BYTES, BodyLength, Buf, BufMut, Channel, ConnId, Durability, Event, FileHandle, Framing,
+    HEAD_BYTES, Io, Node, OpId, OpenHow, RawFrame, TimerId, Timestamp, count, fields, is_zero, node, numbers,
+    sabotage,
 };
-pub use tls::Channel;
+pub use journal;
+#[cfg(feature = "sim")]
+pub use sim;

@@ -5,7 +5,7 @@
 //! restarts it (WatchdogSec); meanwhile the cluster uses other servers.
 
 use crate::ring::Pulse;
-use crate::text::at;
+use host::text::at;
 use sd_notify::NotifyState;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -110,7 +110,7 @@ impl ServiceManager {
     /// On SIGTERM or SIGINT, which must be blocked, tells the manager that the server stops, and calls `stop`.
     pub fn at_termination(stop: impl FnOnce() + Send + 'static) {
         std::thread::spawn(move || {
-            crate::host::wait_for_termination();
+            host::machine::wait_for_termination();
             tell(&[NotifyState::Stopping]);
             stop();
         });

@@ -17,17 +17,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, ServerConfig, SignatureScheme}
 use sha2::{Digest, Sha256};
 use std::sync::{Arc, OnceLock};
 
-/// First byte of every TLS stream (a handshake record). Frames must start differently.
-pub const FIRST_BYTE: u8 = 0x16;
-
-/// How a connection carries its frames.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Channel {
-    #[default]
-    Plain,
-    /// SHA-256 of the accepting side's certificate. Both ends see the same one unless there is a man in the middle.
-    Encrypted { certificate: [u8; 32] },
-}
+pub use base::{Channel, TLS_FIRST_BYTE as FIRST_BYTE};
 
 /// Maximum number of plain bytes in one record.
 pub const RECORD_BYTES: usize = 16 << 10;

@@ -19,7 +19,7 @@ pub fn programs() -> PathBuf {
         let mut cargo = Command::new(env!("CARGO"));
         // With a test among the targets, libraries have the same features as in `cargo test`, and are not rebuilt.
         cargo
-            .args(["build", "--workspace", "--bins", "--test", "golden"])
+            .args(["build", "--workspace", "--bins", "--test", "simulator"])
             .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
         if !cfg!(debug_assertions) {
             cargo.arg("--release");

@@ -6,6 +6,7 @@ pub mod commands;
 pub mod conf;
 pub mod mds_link;
 pub mod poll;
+pub mod programs;
 #[cfg(test)]
 mod sample;
 pub mod tables;

@@ -14,11 +14,11 @@
 //! which the metadata service stores; the password itself is neither stored nor sent.
 
 use crate::NodeId;
+use base::Timestamp;
 use ed25519_dalek::pkcs8::DecodePrivateKey;
 use ed25519_dalek::{Signature, Signer, SigningKey, VerifyingKey};
+use host::text::{hex, unhex};
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::Timestamp;
-use shards::text::{hex, unhex};
 use std::fmt;
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -333,8 +333,8 @@ impl Credentials {
     pub fn load(etc: &Path, cluster: &str) -> Result<Self, String> {
         // Daemons leave the directory where a relative path begins.
         let path = std::path::absolute(etc.join("clusters").join(cluster).join(KEY_FILE))
-            .map_err(shards::text::at(etc))?;
-        let Some(text) = shards::text::read_if_there(&path)? else { return Ok(Credentials::Open) };
+            .map_err(host::text::at(etc))?;
+        let Some(text) = host::text::read_if_there(&path)? else { return Ok(Credentials::Open) };
         let mut read = Self::from_text(&text).map_err(|why| {
             format!("{}: {why}; 'pstorage -c {cluster} auth-node' creates the file again", path.display())
         })?;
@@ -459,7 +459,7 @@ impl NodeKey {
             return Ok(true);
         }
         let text = Credentials::Node(Arc::new(self.clone())).to_text();
-        shards::ring::replace_secret(path, text.as_bytes()).map(|()| true).map_err(|e| why(e.to_string()))
+        host::replace::replace_secret(path, text.as_bytes()).map(|()| true).map_err(|e| why(e.to_string()))
     }
 }
 
@@ -607,7 +607,7 @@ mod tests {
             let secret = [node; 32];
             let given = certify(&by, generation, "pcs1", NodeId(node.into()), "host", public_key(&secret));
             let text = Credentials::node("pcs1", given, secret).to_text();
-            shards::ring::replace_secret(&path, text.as_bytes()).unwrap();
+            host::replace::replace_secret(&path, text.as_bytes()).unwrap();
         };
         store(1, 1, 5);
         let mut cut_off = Credentials::load(&etc, "pcs1").unwrap();
@@ -633,7 +633,7 @@ mod tests {
             certify(&by, generation, "pcs1", NodeId(5), "host", public_key(&[5; 32]))
         };
         let text = Credentials::node("pcs1", given(1), [5; 32]).to_text();
-        shards::ring::replace_secret(&path, text.as_bytes()).unwrap();
+        host::replace::replace_secret(&path, text.as_bytes()).unwrap();
         let mut node = Credentials::load(&etc, "pcs1").unwrap();
         let other = File::open(&path).unwrap();
         other.lock().unwrap();

@@ -2,7 +2,7 @@
 
 use crate::mds_api::ChunkMap;
 use crate::{BLOCK_BYTES, BlockCrc, DataMeta, Frame, Head, Kind, Status, flags};
-use shards::Buf;
+use base::Buf;
 use std::ops::Range;
 
 impl ChunkMap {

@@ -16,8 +16,8 @@
 //! [`Grant`]: count u8, pad 7, then per replica: cs u32, port u16, role u8, pad u8, IPv6 (or mapped IPv4) 16 bytes.
 
 use crate::{CsId, LeaseId, Sequence};
-use shards::fields::{u32_at, u64_at};
-use shards::{BLOCK_BYTES, Buf, BufMut, is_zero};
+use base::fields::{u32_at, u64_at};
+use base::{BLOCK_BYTES, Buf, BufMut, is_zero};
 use smallvec::SmallVec;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 

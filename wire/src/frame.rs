@@ -22,12 +22,12 @@
 //! CRCs (the header's is checked by [`framing`]); anything else closes the connection with a reason and never panics.
 
 use crate::{ChunkId, DataMeta, Epoch, Status, TraceId};
-use shards::fields::{u32_at, u64_at};
-use shards::{BodyLength, Buf, HEAD_BYTES, RawFrame};
+use base::fields::{u32_at, u64_at};
+use base::{BodyLength, Buf, HEAD_BYTES, RawFrame};
 
 pub const MAGIC: [u8; 4] = *b"PSF1";
 // The accepting side distinguishes frames from TLS by the first byte.
-const _: () = assert!(MAGIC[0] != shards::tls::FIRST_BYTE);
+const _: () = assert!(MAGIC[0] != base::TLS_FIRST_BYTE);
 /// Newest protocol version spoken. Hello negotiates the highest common one. (Trial builds from before 0.1 spoke 1.)
 pub const VERSION: u16 = 2;
 /// Oldest protocol version still understood.
@@ -170,7 +170,7 @@ fn u16_at(head: &[u8; HEAD_BYTES], at: usize) -> u16 {
     u16::from_le_bytes([head[at], head[at + 1]])
 }
 
-/// Lengths of the body behind a header; checks magic, header CRC and limits. The driver's [`shards::Framing`].
+/// Lengths of the body behind a header; checks magic, header CRC and limits. The driver's [`base::Framing`].
 pub fn framing(head: &[u8; HEAD_BYTES]) -> Result<BodyLength, String> {
     if head[0..4] != MAGIC {
         return Err(format!("not a pstorage frame: magic {:02x?}, expected {MAGIC:02x?}", &head[0..4]));

@@ -18,8 +18,8 @@
 use crate::auth::{Credentials, Member, NotBelieved, Proof};
 use crate::frame::{VERSION, VERSION_OLDEST};
 use crate::{ClientId, CsId, Frame, Head, Kind, MdsId, NodeId, ShardIndex, Status};
+use base::{Channel, ConnId, Timestamp};
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::{Channel, ConnId, Timestamp};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -96,7 +96,7 @@ where
 {
     let mut head = Head::new(kind, 0);
     head.status = status;
-    Frame::new(head, &encode!(value), shards::Buf::empty())
+    Frame::new(head, &encode!(value), base::Buf::empty())
 }
 
 const MOST_REASON_BYTES: usize = 1024;
@@ -450,7 +450,7 @@ mod tests {
             let refused = a.on_frame(&forged, Channel::Plain, &Rules::default()).unwrap_err();
             assert_eq!(refused.status, Status::WrongPassword);
         }
-        let junk = Frame::new(Head::new(Kind::Proof, 0), &[0; 32], shards::Buf::empty());
+        let junk = Frame::new(Head::new(Kind::Proof, 0), &[0; 32], base::Buf::empty());
         assert!(a.on_frame(&junk, Channel::Plain, &Rules::default()).is_err());
     }
 

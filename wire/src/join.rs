@@ -17,10 +17,10 @@
 use crate::auth::{PasswordDigest, PasswordSalt};
 use crate::hello::{HandshakeFailed, message, refused};
 use crate::{Frame, Head, Kind, Status};
+use base::Channel;
 use hmac::{Hmac, Mac};
 use rkyv::{Archive, Deserialize, Serialize};
 use sha2::Sha256;
-use shards::Channel;
 use spake2::{Ed25519Group, Identity, Password, Spake2};
 use std::net::SocketAddr;
 
@@ -86,7 +86,7 @@ fn identities(cluster: &str, certificate: &[u8; 32]) -> (Identity, Identity) {
 }
 
 fn bare(kind: Kind, meta: &[u8]) -> Frame {
-    Frame::new(Head::new(kind, 0), meta, shards::Buf::empty())
+    Frame::new(Head::new(kind, 0), meta, base::Buf::empty())
 }
 
 fn fail(status: Status, reason: impl Into<String>) -> HandshakeFailed {

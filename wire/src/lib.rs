@@ -34,7 +34,7 @@ pub use status::Status;
 pub use trace::{RequestTrace, TraceId, Work};
 
 /// Block size of the whole system, bytes.
-pub use shards::BLOCK_BYTES;
+pub use base::BLOCK_BYTES;
 /// Default chunk size, bytes.
 pub const DEFAULT_CHUNK_BYTES: u32 = 64 << 20;
 /// Default of `net.silence.timeout`: a chunk server that owes an answer and is silent for longer has failed.

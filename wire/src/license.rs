@@ -7,8 +7,8 @@
 //! deleted, and is repaired.
 
 use crate::auth::{is_signed, public_key, sign};
+use host::text::{Civil, hex, unhex};
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::text::{Civil, hex, unhex};
 
 const FIRST_LINE: &str = "pstorage license 1";
 /// Longest text, bytes.

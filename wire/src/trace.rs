@@ -2,8 +2,8 @@
 //! remembers of requests that were to be traced or took long.
 
 use crate::{ChunkId, ClientId, CsId, Status};
+use base::Timestamp;
 use rkyv::{Archive, Deserialize, Serialize};
-use shards::Timestamp;
 use std::fmt;
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Limits how often passwords may be tried: [`MOST_TRIES`] times within [`TRIES_WITHIN`] from one address.
 
-use shards::Timestamp;
+use base::Timestamp;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;

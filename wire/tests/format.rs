@@ -1,8 +1,8 @@
 //! Pins the wire format with golden bytes. Random and damaged input must be refused without a panic.
 
+use base::{Buf, HEAD_BYTES, RawFrame};
+use host::text::hex;
 use proptest::prelude::*;
-use shards::text::hex;
-use shards::{Buf, HEAD_BYTES, RawFrame};
 use std::net::SocketAddr;
 use wire::*;
 

@@ -276,7 +276,7 @@ fn messages_are_those_of_the_release() {
         .into_iter()
         .map(|(name, bytes, again)| {
             assert_eq!(again.as_ref(), Ok(&bytes), "{name}");
-            format!("{name}: {}", shards::text::hex(&bytes))
+            format!("{name}: {}", host::text::hex(&bytes))
         })
         .collect();
     if std::env::var_os("PSTORAGE_WRITE_GOLDEN").is_some() {

@@ -5,7 +5,7 @@ use super::reservation::Reservations;
 use super::sense::Sense;
 use super::turns::Moment;
 use super::{BlockSize, Reply};
-use shards::{Buf, BufMut};
+use base::{Buf, BufMut};
 use std::collections::VecDeque;
 
 /// A request to the medium, in bytes.

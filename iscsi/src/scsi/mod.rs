@@ -21,6 +21,7 @@ pub mod sense;
 pub mod turns;
 
 use crate::Nexus;
+use base::{Buf, BufMut};
 use cdb::{Blocks, Command, Compare, PersistentIn, PersistentOut};
 use inquiry::{Identity, Paths};
 use job::Then;
@@ -29,7 +30,6 @@ use mode::Modes;
 use provisioning::Room;
 use reservation::{Access, Refused, Reservations};
 use sense::{Attention, Sense};
-use shards::{Buf, BufMut};
 use std::collections::{HashMap, VecDeque};
 use turns::{Moment, Turns};
 
@@ -656,7 +656,7 @@ impl LogicalUnit {
         let taken_bytes = if no_data { 0 } else { block as u64 };
         let claim = Self::claim(blocks, false);
         let mut work = Work { taken_bytes, claim, is_write: true, ..Work::default() };
-        if no_data || shards::is_zero(data) {
+        if no_data || base::is_zero(data) {
             // Zeros take no space, whether the initiator asks to unmap or not.
             work.ops.push_back((Medium::Zero { offset_bytes, length_bytes }, Then::Next));
             return Ok(Outcome::Work(work));

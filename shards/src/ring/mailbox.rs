@@ -1,9 +1,9 @@
 //! Messages from other threads to a loop, and the loop's state as other threads see it.
 
-use crate::buf::Buf;
-use crate::node::OpId;
 use crate::posts::Posts;
 use crate::ring::Guest;
+use base::Buf;
+use base::node::OpId;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! The production driver for [`crate::node`]: one io_uring loop per thread, each running one node.
+//! The production driver for [`base::node`]: one io_uring loop per thread, each running one node.
 //!
 //! A turn of the loop: fire due timers, hand every pending event to the node, put the resulting operations into the
 //! submission queue, enter the kernel (submit all, wait for a completion or the next timer), and turn completions into
@@ -12,21 +12,22 @@
 
 mod disk;
 mod guest;
+mod huge_pages;
 mod local;
 mod mailbox;
 mod net;
 mod read_batches;
 mod world;
 
-pub use disk::{replace_file, replace_secret};
 pub use guest::Guest;
+pub use host::replace::{replace_file, replace_secret};
 pub use mailbox::{Mailbox, Pulse};
 use mailbox::{Post, Shared};
 use world::{Happening, World};
 
-use crate::arena::Arena;
-use crate::buf::use_arena;
-use crate::node::{Event, Framing, Io, Node, Timestamp};
+use base::arena::Arena;
+use base::node::{Event, Framing, Io, Node, Timestamp};
+use base::use_arena;
 use io_uring::IoUring;
 use std::collections::VecDeque;
 use std::io;
@@ -115,7 +116,7 @@ where
     N: Node,
     F: FnOnce() -> N + Send + 'static,
 {
-    crate::host::allow_open_files();
+    host::machine::allow_open_files();
     static PANICS_ARE_LOGGED: Once = Once::new();
     PANICS_ARE_LOGGED.call_once(|| {
         let others = std::panic::take_hook();
@@ -151,9 +152,10 @@ fn run<N: Node>(config: RingConfig, node: N, shared: Arc<Shared<N::Message>>) ->
 
 /// Registers memory with the ring. If the kernel refuses, it pins the pages of every single transfer.
 fn register_arena(ring: &IoUring, bytes: usize) -> Option<Arc<Arena>> {
-    let arena = Arc::new(Arena::new(bytes)?);
+    let arena = Arc::new(huge_pages::arena(bytes)?);
+    let memory = libc::iovec { iov_base: arena.memory().cast(), iov_len: arena.memory().len() };
     // SAFETY: the kernel pins the pages itself, so freeing the memory is harmless even before the ring has ended.
-    match unsafe { ring.submitter().register_buffers(&[arena.iovec()]) } {
+    match unsafe { ring.submitter().register_buffers(&[memory]) } {
         Ok(()) => Some(arena),
         Err(error) => {
             tracing::warn!(
@@ -169,7 +171,7 @@ fn register_arena(ring: &IoUring, bytes: usize) -> Option<Arc<Arena>> {
 fn explain_no_ring(source: io::Error) -> RunError {
     match source.raw_os_error() {
         Some(libc::ENOSYS | libc::EPERM | libc::EACCES | libc::EINVAL) => {
-            RunError::Refused { kernel: crate::host::kernel_version(), source }
+            RunError::Refused { kernel: host::machine::kernel_version(), source }
         }
         _ => RunError::Ring(source),
     }

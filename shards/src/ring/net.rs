@@ -10,10 +10,10 @@
 
 use super::local;
 use super::world::{Happening, Operation, World};
-use crate::buf::BufMut;
 use crate::closer;
-use crate::node::{BodyLength, ConnId, HEAD_BYTES, RawFrame};
 use crate::tls::{Channel, FIRST_BYTE, RECORD_BYTES, Tls};
+use base::BufMut;
+use base::node::{BodyLength, ConnId, HEAD_BYTES, RawFrame};
 use io_uring::{cqueue, opcode, squeue, types};
 use nix::sys::socket::{
     self, AddressFamily, Backlog, Shutdown, SockFlag, SockType, SockaddrLike, SockaddrStorage,

@@ -597,7 +597,8 @@ fn a_kernel_that_refuses_io_uring_is_explained() {
     })
     .join()
     .unwrap();
-    for part in ["refuses io_uring", "kernel.io_uring_disabled", "seccomp", &crate::host::kernel_version()] {
+    for part in ["refuses io_uring", "kernel.io_uring_disabled", "seccomp", &host::machine::kernel_version()]
+    {
         assert!(error.contains(part), "{error}");
     }
 }

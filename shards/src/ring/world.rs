@@ -4,11 +4,11 @@ use super::RingConfig;
 use super::disk::{self, DiskOp, Files};
 use super::net::{Connection, Listener, ReceiveOp, SendOp};
 use crate::Channel;
-use crate::arena::Arena;
-use crate::buf::Buf;
-use crate::node::{ConnId, Durability, FileHandle, Framing, Io, OpId, OpenHow, RawFrame, TimerId, Timestamp};
-use crate::numbers::ByNumber;
-use crate::text::none_if_missing;
+use base::Buf;
+use base::arena::Arena;
+use base::node::{ConnId, Durability, FileHandle, Framing, Io, OpId, OpenHow, RawFrame, TimerId, Timestamp};
+use base::numbers::ByNumber;
+use host::text::none_if_missing;
 use io_uring::{opcode, squeue, types};
 use nix::sys::socket::SockaddrStorage;
 use std::cell::Cell;
@@ -280,13 +280,13 @@ impl Io for World {
     }
 
     fn wall_ms(&self) -> u64 {
-        crate::host::unix_ms()
+        host::machine::unix_ms()
     }
 
     fn random(&mut self) -> u64 {
         // From the kernel, many at a time. They must be unpredictable, because secrets are made of them too.
         self.random.pop().unwrap_or_else(|| {
-            let bytes: [u8; 512] = crate::host::random_bytes();
+            let bytes: [u8; 512] = host::machine::random_bytes();
             self.random.extend(bytes.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)));
             self.random.pop().expect("just filled")
         })
@@ -371,7 +371,7 @@ impl Io for World {
     }
 
     fn disk_space(&mut self) -> io::Result<(u64, u64)> {
-        crate::host::space(&self.dir)
+        host::machine::space(&self.dir)
     }
 
     fn set_timer(&mut self, at: Timestamp, id: TimerId) {

@@ -1,6 +1,5 @@
 //! What a cluster does for its administrators and users: real processes and mounts on this machine. All in one program:
-//! most of these tests mostly wait, so two can run at once. Separate programs are tests that measure times, and that of
-//! the guide: its hosts have copies of all mounts, so those of other tests would end only with it.
+//! most of these tests mostly wait, so several run at once.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -31,6 +30,9 @@ mod monitoring;
 mod nbd;
 mod nodes;
 mod old_copies;
+mod package;
+mod pcs_bench;
+mod power_loss;
 mod read_cache;
 mod report;
 mod rm_cs;

@@ -1,0 +1,19 @@
+//! Buffers, and the interface between state machines and their drivers. This crate makes no system calls.
+//!
+//! Read [`node`] first: it defines how all code above this crate does I/O.
+
+#![allow(unsafe_code)]
+
+pub mod arena;
+mod buf;
+pub mod count;
+pub mod fields;
+pub mod node;
+pub mod numbers;
+pub mod sabotage;
+
+pub use buf::{BLOCK_BYTES, Buf, BufMut, is_zero, use_arena};
+pub use node::{
+    BodyLength, Channel, ConnId, Durability, Event, FileHandle, Framing, HEAD_BYTES, Io, Node, OpId, OpenHow,
+    RawFrame, TLS_FIRST_BYTE, TimerId, Timestamp,
+};

@@ -1,0 +1,457 @@
+//! `pstorage-mount`: mounts a cluster at a directory.
+//!
+//! Without `-f` the program starts itself again as a daemon (a new process with the same arguments, so that its command
+//! line names the mount point), waits until that one has mounted, and passes on the result: exit status 0 when the
+//! mount is ready, else the reason on standard error. The daemon ends when the mount is unmounted by whatever means,
+//! after saving everything; SIGTERM unmounts.
+//!
+//! Called `mount.fuse.pstorage` it is the helper of mount(8) for lines of `/etc/fstab`.
+
+use crate::fuse::{self, MountOptions, MountPoint};
+use crate::mount_helper::{self, Words};
+use crate::{CacheConfig, Call, ClientConfig, ClientError, Cluster};
+use clap::Parser;
+use nix::fcntl::Flock;
+use nix::mount::{MntFlags, umount2};
+use nix::sys::signal::{SigSet, Signal};
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::mpsc::{SyncSender, channel};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use wire::{FileId, Status};
+
+/// Mounts a pstorage cluster.
+///
+/// It ends when it is unmounted (umount DIR).
+#[derive(Parser)]
+#[command(
+    name = "pstorage-mount",
+    version,
+    after_help = "Examples:
+  pstorage-mount -c pcs1 /pstorage/pcs1
+  pstorage-mount -c pcs1 /pstorage/pcs1 -C /ssd/pcs1.cache -R 20G      with a read cache on a local SSD
+  pstorage-mount -c pcs1 /pstorage/pcs1 -o ro,log=/var/log/pcs1.log
+In /etc/fstab:
+  pstorage://pcs1 /pstorage/pcs1 fuse.pstorage rw,nosuid,nodev,_netdev 0 0"
+)]
+struct Args {
+    /// Name of the cluster.
+    #[arg(short = 'c', long = "cluster", env = "PSTORAGE_NAME", value_parser = wire::parse_cluster_name)]
+    cluster: String,
+    /// Where to mount: an empty directory.
+    dir: PathBuf,
+    /// Directory of the configuration.
+    #[arg(long, env = "PSTORAGE_ETC", default_value = "/etc/pstorage")]
+    etc: PathBuf,
+    /// Log file. [default: /var/log/pstorage/mount-CLUSTER-DIR.log; in the foreground, standard error]
+    #[arg(short = 'l', long = "log")]
+    log: Option<PathBuf>,
+    /// Owner to show for all files instead of the stored one.
+    #[arg(short = 'u', long = "user")]
+    user: Option<String>,
+    /// Group to show for all files instead of the stored one.
+    #[arg(short = 'g', long = "group")]
+    group: Option<String>,
+    /// Permission bits, octal, to show for all files instead of the stored ones.
+    #[arg(short = 'm', long = "mode")]
+    mode: Option<String>,
+    /// Read cache: a file on a local SSD, made if it is not there.
+    #[arg(short = 'C', long = "cache", value_name = "FILE", requires = "cache_mb")]
+    cache: Option<PathBuf>,
+    /// Size of the read cache in MB, or with a unit such as 20G.
+    #[arg(short = 'R', long = "cache-size", value_name = "SIZE_MB", value_parser = fuse::cache_mb, requires = "cache")]
+    cache_mb: Option<u64>,
+    /// Log requests that take longer than this many milliseconds, with where their time went; also '-o slow=MS'.
+    #[arg(long, value_name = "MS", env = "PSTORAGE_SLOW_REQUEST_MS", default_value_t = 1000)]
+    slow_request_ms: u64,
+    /// Mount options, separated by commas.
+    #[arg(short = 'o')]
+    options: Vec<String>,
+    /// Stay in the foreground.
+    #[arg(short = 'f', long)]
+    foreground: bool,
+    /// Used by the program itself: report on standard output, then detach.
+    #[arg(long, hide = true)]
+    daemon: bool,
+    /// Called by mount(8): the hosts of a cluster may start at the same time as this one.
+    #[arg(long, hide = true)]
+    patient: bool,
+}
+
+/// How long mount(8) waits for the cluster; systemd waits 90 s for a mount.
+const PATIENCE: Duration = Duration::from_secs(75);
+const READY: &str = "ready";
+/// Where daemons write that were given no log.
+const LOG_DIR: &str = "/var/log/pstorage";
+
+pub fn main() -> ExitCode {
+    let mut words: Vec<OsString> = std::env::args_os().collect();
+    match mount_helper::words(&words) {
+        Ok(Words::Own) => {}
+        Ok(Words::Mount(told)) => drop(words.splice(1.., std::iter::once("--patient".into()).chain(told))),
+        Ok(Words::Fake) => return ExitCode::SUCCESS,
+        Err(why) => return fail(&why),
+    }
+    let args = Args::parse_from(&words);
+    match parse_options(&args) {
+        Ok(options) if options.remount => {
+            return remount(&args.dir, &options).map_or_else(|why| fail(&why), |()| ExitCode::SUCCESS);
+        }
+        Ok(_) => {}
+        Err(why) => return fail(&why),
+    }
+    if !args.foreground && !args.daemon {
+        return match start_daemon(&args, &words[1..]) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(why) => fail(&why),
+        };
+    }
+    match run(&args) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(why) if args.daemon => {
+            // The parent passes it on; if the mount was ready already, the log has it.
+            let _ = writeln!(std::io::stdout(), "{why}");
+            tracing::error!(why, "mount_failed");
+            ExitCode::FAILURE
+        }
+        Err(why) => fail(&why),
+    }
+}
+
+fn fail(why: &str) -> ExitCode {
+    eprintln!("pstorage-mount: {why}");
+    ExitCode::FAILURE
+}
+
+/// `-o remount,…`: changes only what the kernel decides; the process keeps its own options.
+fn remount(dir: &Path, options: &MountOptions) -> Result<(), String> {
+    if dir.canonicalize().ok().and_then(|at| mounted_at(&at)).is_none() {
+        return Err(format!("{} is no mount of a cluster: nothing was changed", dir.display()));
+    }
+    let none = None::<&str>;
+    nix::mount::mount(none, dir, none, options.remount_flags(), none)
+        .map_err(|e| format!("can't change the mount at {}: {}", dir.display(), e.desc()))
+}
+
+/// The standard error of a daemon that was given no log; `None` if it can't be written.
+fn open_default_log(cluster: &str, at: &Path) -> Option<File> {
+    std::fs::create_dir_all(LOG_DIR).ok()?;
+    let dashed = at.display().to_string().replace('/', "-");
+    File::options().create(true).append(true).open(format!("{LOG_DIR}/mount-{cluster}{dashed}.log")).ok()
+}
+
+/// Starts the daemon with the same arguments and waits for its result.
+fn start_daemon(args: &Args, words: &[OsString]) -> Result<(), String> {
+    let options = parse_options(args)?;
+    let at = check_mount_point(&args.dir, &options)?;
+    let log = if options.log.is_none() { open_default_log(&args.cluster, &at) } else { None };
+    let program = std::env::current_exe().map_err(|e| format!("can't find my own program file: {e}"))?;
+    let mut child = Command::new(program)
+        .arg("--daemon")
+        .args(words)
+        .env("GLIBC_TUNABLES", shards::host::tunables_without_rseq())
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(log.map_or_else(Stdio::null, Stdio::from))
+        .spawn()
+        .map_err(|e| format!("can't start the daemon: {e}"))?;
+    let output = child.stdout.take().ok_or("no pipe to the daemon")?;
+    let mut said = Vec::new();
+    for line in BufReader::new(output).lines().map_while(Result::ok) {
+        if line == READY {
+            return Ok(());
+        }
+        said.push(line);
+    }
+    let status = child.wait().map_or_else(|e| e.to_string(), |s| s.to_string());
+    if said.is_empty() {
+        Err(format!("the daemon ended without a word ({status}); see its log (-l, or in {LOG_DIR})"))
+    } else {
+        Err(said.join("\n"))
+    }
+}
+
+/// At a shutdown systemd first ends what was started in logins, with SIGTERM and SIGHUP, while virtual machines still
+/// use their disks. So a mount made by hand goes where systemd itself is. This needs systemd and root rights.
+fn leave_login() {
+    let _ = SigSet::from(Signal::SIGHUP).thread_block();
+    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    if groups.contains(":/user.slice/") {
+        let group = File::options().write(true).open("/sys/fs/cgroup/init.scope/cgroup.procs");
+        let _ = group.and_then(|mut group| group.write_all(b"0")); // The process that writes.
+    }
+}
+
+fn run(args: &Args) -> Result<(), String> {
+    // Before any thread starts: threads inherit the mask, and only the one that waits gets the signal.
+    shards::host::block_termination_signals();
+    if args.daemon {
+        leave_login();
+    }
+    // When memory runs out, others should end first, as with the servers. Without root rights this changes nothing.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "-800");
+    let options = parse_options(args)?;
+    shards::service::start_log(options.log.as_deref(), options.log_level.unwrap_or("info"))?;
+    let dir = check_mount_point(&args.dir, &options)?;
+    // Locked while the cluster is being mounted: a signal finds nothing mounted, or a complete mount.
+    let mounted = Arc::new(Mutex::new(None));
+    let (at, shared) = (dir.clone(), mounted.clone());
+    std::thread::spawn(move || unmount_on_signal(&at, &shared));
+    let door = options.metrics.listen().map_err(|e| e.to_string())?;
+    let mut config = load_config(args)?;
+    config.mount_point = dir.display().to_string();
+    if let Some(seconds) = options.timeout_s {
+        config.io_timeout = Duration::from_secs(seconds);
+    }
+    config.slow_request = Duration::from_millis(options.slow_request_ms.unwrap_or(args.slow_request_ms));
+    // Held until the end: two mounts with one cache file would ruin it.
+    let _cache_file = options.cache.as_ref().map(claim_cache).transpose()?;
+    config.cache = options.cache.clone();
+    let (lost, lost_files) = channel::<FileId>();
+    let tell_lost = Box::new(move |file| lost.send(file).unwrap_or_default());
+    let cluster = Cluster::connect_with(config.clone(), move |core| core.on_lease_lost(tell_lost))
+        .map_err(|e| explain(&config, &e))?;
+    let session = {
+        let mut mounted = mounted.lock().expect("no panic under this lock");
+        let session = fuse::mount(&cluster, &args.cluster, &dir, &options)
+            .map_err(|e| fuse::explain_mount_error(&e, &dir))?;
+        *mounted = Some((cluster.clone(), session.place.clone()));
+        session
+    };
+    if let Some(door) = door {
+        let labels = vec![("cluster", args.cluster.clone()), ("mount", dir.display().to_string())];
+        let client = cluster.clone();
+        let ask = move |done: SyncSender<_>| {
+            client.submit(Call::Stats { done: Box::new(move |stats| drop(done.send(stats))) });
+        };
+        door.open(
+            labels,
+            Box::new(move |patience| Some(crate::figures(&metrics::asking(patience, &ask)?.ok()?))),
+        );
+    }
+    let pages = session.pages();
+    std::thread::spawn(move || lost_files.iter().for_each(|file| pages.forget(file)));
+    tracing::info!(dir = %dir.display(), cluster = args.cluster, "mounted");
+    if args.daemon {
+        say_ready_and_detach()?;
+    }
+    session.wait();
+    // Locked for good: a signal must not unmount what is mounted there next.
+    std::mem::forget(mounted.lock().expect("no panic under this lock"));
+    tracing::info!(dir = %dir.display(), "unmounted");
+    cluster.close().map_err(|e| e.to_string())
+}
+
+/// Loads the configuration. A host that starts together with its servers may have to look for them more than once.
+fn load_config(args: &Args) -> Result<ClientConfig, String> {
+    let began = Instant::now();
+    let is_patient = args.patient && args.etc.join("clusters").join(&args.cluster).is_dir();
+    loop {
+        match crate::setup::load(&args.etc, &args.cluster) {
+            Err(_) if is_patient && began.elapsed() < PATIENCE => std::thread::sleep(Duration::from_secs(1)),
+            Ok(mut config) if args.patient => {
+                config.start_timeout = config.start_timeout.max(PATIENCE.saturating_sub(began.elapsed()));
+                return Ok(config);
+            }
+            other => return other,
+        }
+    }
+}
+
+/// On SIGTERM and SIGINT: unmounts. If files are still open, detaches the mount and gives their programs some time.
+fn unmount_on_signal(dir: &Path, mounted: &Mutex<Option<(Cluster, MountPoint)>>) {
+    shards::host::wait_for_termination();
+    tracing::info!(dir = %dir.display(), "signal_received");
+    // If nothing is mounted yet, this is held until the end, so that nothing will be.
+    let mut mounted = mounted.lock().expect("no panic under this lock");
+    let Some((cluster, place)) = mounted.take() else {
+        let _ = writeln!(std::io::stdout(), "ended by a signal before the cluster was mounted");
+        std::process::exit(1);
+    };
+    let is_ours = place.is_ours();
+    if is_ours && umount2(dir, MntFlags::empty()).is_ok() {
+        return;
+    }
+    if is_ours && umount2(dir, MntFlags::MNT_DETACH).is_err() {
+        // Without root rights: the helper that mounted it.
+        let _ = Command::new("fusermount3").arg("-uz").arg("--").arg(dir).status();
+    }
+    drop(mounted); // `run` ends when the programs have closed their files.
+    std::thread::sleep(Duration::from_secs(5));
+    let closed = cluster.close();
+    tracing::warn!(dir = %dir.display(), ?closed, "still_busy_ending_anyway");
+    std::process::exit(1);
+}
+
+fn parse_options(args: &Args) -> Result<MountOptions, String> {
+    let mut options = MountOptions::default();
+    for words in &args.options {
+        options.add(words)?;
+    }
+    options.log = args.log.clone().or(options.log);
+    options.cache_file = args.cache.clone().or(options.cache_file);
+    options.cache_mb = args.cache_mb.or(options.cache_mb);
+    options.settle_cache()?;
+    options.metrics.check().map_err(|e| e.to_string())?;
+    let overrides = &mut options.overrides;
+    if let Some(user) = &args.user {
+        overrides.uid = Some(match user.parse() {
+            Ok(uid) => uid,
+            Err(_) => match nix::unistd::User::from_name(user) {
+                Ok(Some(found)) => found.uid.as_raw(),
+                _ => return Err(format!("-u {user}: no such user")),
+            },
+        });
+    }
+    if let Some(group) = &args.group {
+        overrides.gid = Some(match group.parse() {
+            Ok(gid) => gid,
+            Err(_) => match nix::unistd::Group::from_name(group) {
+                Ok(Some(found)) => found.gid.as_raw(),
+                _ => return Err(format!("-g {group}: no such group")),
+            },
+        });
+    }
+    if let Some(mode) = &args.mode {
+        let bits = u32::from_str_radix(mode, 8).ok().filter(|m| *m <= 0o7777);
+        overrides.mode = Some(bits.ok_or(format!("-m {mode}: octal permission bits expected, such as 644"))?);
+    }
+    Ok(options)
+}
+
+/// Makes the cache file with all its space, or takes an existing one. It is locked against other mounts, and readable
+/// by its owner only, as it holds the data of files.
+fn claim_cache(cache: &CacheConfig) -> Result<Flock<File>, String> {
+    let shown = &cache.path;
+    let fail = |e: std::io::Error| format!("read cache {shown}: {}", shards::text::cause(&e));
+    let mut open = std::fs::OpenOptions::new();
+    let file = open
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(&cache.path)
+        .map_err(fail)?;
+    if !file.metadata().map_err(fail)?.is_file() {
+        return Err(format!(
+            "read cache {shown}: not a file; name one on a local SSD, it is made if it is not there"
+        ));
+    }
+    // A mount that has just ended may still be saving its table.
+    let file = shards::host::lock_within(file, Duration::from_secs(5)).ok_or_else(|| {
+        format!("read cache {shown}: another mount uses it; give each mount a file of its own")
+    })?;
+    let mut head = [0; crate::CACHE_MAGIC.len()];
+    let length = file.metadata().map_err(fail)?.len();
+    if length > 0 && (file.read_at(&mut head, 0).map_err(fail)? < head.len() || head != crate::CACHE_MAGIC) {
+        return Err(format!("{shown} exists and is no read cache: name another file, or remove it yourself"));
+    }
+    let dir = Path::new(shown).parent().unwrap_or(Path::new("/"));
+    if !shards::host::supports_direct_io(dir).map_err(fail)? {
+        return Err(format!(
+            "read cache {shown}: its file system has no direct I/O (O_DIRECT); use ext4 or XFS on an SSD"
+        ));
+    }
+    // Checked before: a file system that has too little gives what it has, and would be full.
+    let (_, free) = shards::host::space(dir).map_err(fail)?;
+    let taken = std::os::unix::fs::MetadataExt::blocks(&file.metadata().map_err(fail)?) * 512;
+    if cache.bytes > taken + free {
+        if length == 0 {
+            let _ = std::fs::remove_file(&cache.path); // Made here.
+        }
+        return Err(format!(
+            "read cache {shown}: {} MB are free there, too few for {} MB: ask for less with -R, or make room",
+            free >> 20,
+            cache.bytes >> 20
+        ));
+    }
+    // An existing file may have another mode.
+    file.set_permissions(std::fs::Permissions::from_mode(0o600)).map_err(fail)?;
+    // From now on the file is recognised as a cache, whatever happens.
+    file.write_all_at(&crate::CACHE_MAGIC, 0).map_err(fail)?;
+    let room = if length > cache.bytes {
+        file.set_len(cache.bytes)
+    } else {
+        nix::fcntl::posix_fallocate(&*file, 0, cache.bytes as i64).map_err(std::io::Error::from)
+    };
+    room.map_err(|e| {
+        format!("read cache {shown}: can't have {} MB: {}", cache.bytes >> 20, shards::text::cause(&e))
+    })?;
+    Ok(file)
+}
+
+/// The mount point as an absolute path, or what is wrong with it.
+fn check_mount_point(dir: &Path, options: &MountOptions) -> Result<PathBuf, String> {
+    let shown = dir.display();
+    let found = std::fs::metadata(dir).map_err(|e| match e.raw_os_error() {
+        Some(libc::ENOENT) => {
+            format!("the mount point {shown} does not exist: make it with 'mkdir -p {shown}'")
+        }
+        Some(libc::ENOTCONN) => {
+            format!("{shown} is a mount whose process is gone: unmount it with 'umount {shown}' first")
+        }
+        _ => format!("the mount point {shown}: {}", shards::text::cause(&e)),
+    })?;
+    if !found.is_dir() {
+        return Err(format!("the mount point {shown} is not a directory"));
+    }
+    let at =
+        dir.canonicalize().map_err(|e| format!("the mount point {shown}: {}", shards::text::cause(&e)))?;
+    if let Some(source) = mounted_at(&at).filter(|_| !options.nonempty) {
+        return Err(format!(
+            "{source} is mounted on {shown} already: unmount it first ('umount {shown}'), or take another directory"
+        ));
+    }
+    let mut entries = std::fs::read_dir(dir)
+        .map_err(|e| format!("the mount point {shown}: {}", shards::text::cause(&e)))?;
+    if entries.next().is_some() && !options.nonempty {
+        return Err(format!(
+            "the mount point {shown} is not empty; its files would be hidden. Take an empty directory, or -o nonempty"
+        ));
+    }
+    Ok(at)
+}
+
+/// The cluster that is mounted at `dir`.
+fn mounted_at(dir: &Path) -> Option<String> {
+    let mount = shards::host::mount_of(dir)?;
+    (mount.dir == dir && mount.source.starts_with("pstorage://")).then_some(mount.source)
+}
+
+fn explain(config: &ClientConfig, error: &ClientError) -> String {
+    let name = &config.cluster;
+    match error {
+        ClientError::Refused { status: Status::WrongPassword | Status::TakenOut, detail } => format!(
+            "cluster '{name}' refuses this node ({detail}). Run 'pstorage -c {name} auth-node' and give the \
+             cluster's password"
+        ),
+        ClientError::MdsUnreachable { detail } => {
+            let count = config.mds.len();
+            format!(
+                "none of the {count} metadata servers of cluster '{name}' serves: {detail}. Check that they run and \
+                 that these are the right ones (pstorage discover {name})"
+            )
+        }
+        other => format!("cluster '{name}': {other}"),
+    }
+}
+
+/// Leaves the session of the waiting parent, reports to it, then closes its pipe and leaves the directory.
+fn say_ready_and_detach() -> Result<(), String> {
+    // Only now: until the cluster is mounted at the directory of an automount, the kernel stops everybody there who is
+    // not in systemd's process group.
+    let _ = nix::unistd::setsid();
+    let mut out = std::io::stdout();
+    writeln!(out, "{READY}").and_then(|()| out.flush()).map_err(|e| format!("can't report: {e}"))?;
+    let null =
+        std::fs::OpenOptions::new().write(true).open("/dev/null").map_err(|e| format!("/dev/null: {e}"))?;
+    nix::unistd::dup2_stdout(&null).map_err(|e| format!("/dev/null: {e}"))?;
+    let _ = std::env::set_current_dir("/");
+    Ok(())
+}

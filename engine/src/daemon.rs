@@ -1,0 +1,216 @@
+//! `pstorage-csd`: runs one chunk server, with a thread per shard, in the directory that `make-cs` created.
+
+use crate::control::{self, CsControl};
+use crate::{CsShard, CsShardConfig, FiguresRequest};
+use clap::Parser;
+use metrics::Figures;
+use shards::ring::{self, Mailbox, RingConfig, RunningShard};
+use shards::service::{self, ServiceManager};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::mpsc::SyncSender;
+use std::time::{Duration, Instant};
+use wire::ShardIndex;
+use wire::auth::Credentials;
+
+/// Memory for disk transfers of all shards together.
+const ARENA_BYTES: usize = 64 << 20;
+
+/// Chunk server of a pstorage cluster. Ends cleanly on SIGTERM.
+///
+/// Example: pstorage-csd -r /pstorage/pcs1-cs
+#[derive(Parser)]
+#[command(version)]
+struct Args {
+    /// Directory of the server, created by 'pstorage -c CLUSTER make-cs'.
+    #[arg(short = 'r', long = "repository", value_name = "DIR")]
+    dir: PathBuf,
+    /// Directory of keys and settings.
+    #[arg(long, value_name = "DIR", env = "PSTORAGE_ETC", default_value = "/etc/pstorage")]
+    etc: PathBuf,
+    /// Log file; '-' is standard error. [default: DIR/logs/csd.log]
+    #[arg(long, value_name = "FILE")]
+    log: Option<PathBuf>,
+    /// Stop using a replica for a while if it has been many times slower than the others for this many milliseconds.
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(100..))]
+    slow_ms: u64,
+    /// Log requests that take longer than this many milliseconds, with where their time went.
+    #[arg(long, value_name = "MS", env = "PSTORAGE_SLOW_REQUEST_MS", default_value_t = 1000)]
+    slow_request_ms: u64,
+    /// Writes of this many KiB or more leave the primary only once: its secondaries pass them on to one another.
+    #[arg(long, value_name = "KIB", env = "PSTORAGE_CHAIN_KIB", default_value_t = 256)]
+    chain_kib: usize,
+    /// Start although data is missing that the cluster knows was here (an old copy, or a disk that lost confirmed
+    /// writes). Files may revert to older contents. Only for servers that hold the last copy of something.
+    #[arg(long)]
+    accept_loss: bool,
+    #[command(flatten)]
+    metrics: metrics::Options,
+}
+
+pub fn main() -> ExitCode {
+    if let Some(status) = shards::closer::was_companion() {
+        return status;
+    }
+    // Before any thread starts, so that all inherit it and only the thread that waits for SIGTERM gets it.
+    shards::host::block_termination_signals();
+    let args = Args::parse();
+    match run(&args) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(why) => {
+            tracing::error!(why, "csd_ends");
+            service::ended("pstorage-csd", &args.dir, &why)
+        }
+    }
+}
+
+fn run(args: &Args) -> Result<(), String> {
+    control::read(&args.dir)?;
+    let _lock = control::lock(&args.dir, shards::host::LOCK_WITHIN)?;
+    // Read it again: configure-cs may have replaced it before this process held the lock.
+    let control = control::read(&args.dir)?;
+    let door = args.metrics.listen().map_err(|e| e.to_string())?;
+    service::start_server_log(args.log.as_deref(), &args.dir, "csd.log")?;
+    let mds = discovery::mds_of(&args.etc, &control.cluster).map_err(|e| e.to_string())?;
+    let credentials = Credentials::load(&args.etc, &control.cluster)?;
+    let location = control.location.clone().map_or_else(|| read_location(&args.etc), Ok)?;
+    let mut made = check_made(&args.dir, &control)?;
+    let incarnation = next_incarnation(&args.dir, args.accept_loss)?;
+    tracing::info!(
+        cs = control.id.0,
+        cluster = control.cluster,
+        shards = control.shards,
+        incarnation,
+        "csd_begins"
+    );
+    shards::closer::start();
+    let mut running = Vec::new();
+    for shard in 0..control.shards {
+        let config = shard_config(args, &control, &mds, &credentials, &location, incarnation, shard);
+        let mut ring = RingConfig::new(format!("cs-{}.{shard}", control.id), &args.dir, wire::framing);
+        ring.short_events = true;
+        ring.arena_bytes = (ARENA_BYTES / usize::from(control.shards)).clamp(4 << 20, 16 << 20);
+        let thread =
+            ring::spawn(ring, move || CsShard::new(config)).map_err(|e| format!("starting a thread: {e}"))?;
+        running.push(thread);
+    }
+    let mailboxes: Vec<_> = running.iter().map(RunningShard::mailbox).collect();
+    if let Some(door) = door {
+        let labels = vec![("cluster", control.cluster.clone()), ("cs", control.id.to_string())];
+        let shards = mailboxes.clone();
+        door.open(labels, Box::new(move |patience| look(&shards, patience)));
+    }
+    ServiceManager::at_termination(move || mailboxes.iter().for_each(|m| m.shutdown()));
+    // If a shard fails, the whole server stops: the cluster then notices it and uses other replicas.
+    let mut manager = ServiceManager::of_this_process();
+    loop {
+        std::thread::sleep(Duration::from_millis(50));
+        manager.look(&running.iter().map(RunningShard::pulse).collect::<Vec<_>>());
+        if !made && shard_marks(&args.dir, &control).all(|mark| mark.exists()) {
+            let path = args.dir.join(MADE);
+            ring::replace_file(&path, b"").map_err(shards::text::at(&path))?;
+            made = true;
+        }
+        if let Some(ended) = running.iter().position(RunningShard::is_finished) {
+            running.swap_remove(ended).join().map_err(|e| e.to_string())?;
+            if running.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// The metrics of all shards, within this time in total.
+fn look(shards: &[Mailbox<FiguresRequest>], patience: Duration) -> Option<Figures> {
+    let until = Instant::now() + patience;
+    let of_one = |shard: &Mailbox<FiguresRequest>| {
+        let ask = |done: SyncSender<_>| shard.send(Box::new(move |figures| drop(done.send(figures))));
+        metrics::asking(until.saturating_duration_since(Instant::now()), ask)
+    };
+    let shards: Option<Vec<_>> = shards.iter().map(of_one).collect();
+    Some(crate::figures(&shards?))
+}
+
+fn shard_config(
+    args: &Args,
+    control: &CsControl,
+    mds: &[SocketAddr],
+    credentials: &Credentials,
+    location: &str,
+    incarnation: u64,
+    shard: u16,
+) -> CsShardConfig {
+    CsShardConfig {
+        cluster: control.cluster.clone(),
+        level: wire::FeatureLevel::L1,
+        credentials: credentials.clone(),
+        cs: control.id,
+        shard: ShardIndex(shard),
+        shards: control.shards,
+        ip: control.ip,
+        mds: mds.to_vec(),
+        incarnation,
+        host_id: control.host_id,
+        host: shards::host::host_name(),
+        location: location.to_string(),
+        tier: control.tier,
+        flags: control.flags(),
+        accepts_loss: args.accept_loss,
+        store: control.store_config(shard),
+        slow_after: Duration::from_millis(args.slow_ms),
+        slow_request: Duration::from_millis(args.slow_request_ms),
+        chain_from_bytes: args.chain_kib.saturating_mul(1024),
+    }
+}
+
+/// This file says that all shards were created. From then on a missing shard is an error, and is never created again.
+const MADE: &str = "shards-made";
+
+/// The files that mark each shard as created.
+fn shard_marks(dir: &Path, control: &CsControl) -> impl Iterator<Item = PathBuf> {
+    (0..control.shards).map(move |shard| dir.join(CsControl::shard_dir(shard)).join("store"))
+}
+
+/// Whether all shards were created; an error if one of them is missing now. A server that has lost its chunks must not
+/// start: the cluster relies on them, and an empty shard would answer reads with zeros.
+fn check_made(dir: &Path, control: &CsControl) -> Result<bool, String> {
+    let made = dir.join(MADE).exists();
+    match shard_marks(dir, control).find(|mark| made && !mark.exists()) {
+        Some(lost) => Err(format!(
+            "{} is missing, although this server has stored data. Nothing was changed. Check that all its disks are \
+             mounted; if the shard is lost, so is this server: let the cluster copy its chunks to a new one (make-cs)",
+            lost.display()
+        )),
+        None => Ok(made),
+    }
+}
+
+/// Location of this host for failure domains; empty if not configured.
+fn read_location(etc: &Path) -> Result<String, String> {
+    let path = etc.join("location");
+    let text = shards::text::read_if_there(&path)?.unwrap_or_default();
+    let location = text.trim();
+    if !location.is_empty() {
+        wire::check_location(location).map_err(|e| format!("{}: {e}", path.display()))?;
+    }
+    Ok(location.to_string())
+}
+
+/// Counts the starts of this server, so that the cluster can tell the latest. `is_copy`: the number may be too low.
+fn next_incarnation(dir: &Path, is_copy: bool) -> Result<u64, String> {
+    let path = dir.join("incarnation");
+    let last = match shards::text::read_if_there(&path)? {
+        Some(text) => text.trim().parse::<u64>().map_err(|_| {
+            format!(
+                "{} is damaged: it should hold the number of starts of this server. Write 1000000 into it, \
+                 which is above all earlier numbers, and start the server again",
+                path.display()
+            )
+        })?,
+        None => 0,
+    };
+    let next = last + if is_copy { 1000 } else { 1 };
+    ring::replace_file(&path, next.to_string().as_bytes()).map_err(shards::text::at(&path))?;
+    Ok(next)
+}

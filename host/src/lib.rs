@@ -1,0 +1,9 @@
+//! What programs need from the machine that they run on, outside their event loops. The calls of this crate block.
+
+pub mod control;
+pub mod device;
+pub mod machine;
+pub mod replace;
+#[allow(unsafe_code)]
+pub mod tap;
+pub mod text;

@@ -1,0 +1,257 @@
+//! Facts about this machine and process, and helpers for programs.
+
+use nix::fcntl::{Flock, FlockArg};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+pub fn kernel_version() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/osrelease")
+        .map_or_else(|_| "unknown".into(), |v| v.trim().to_string())
+}
+
+/// Makes the program exit silently when nobody reads its output any more (`| head`), as is usual.
+pub fn end_with_readers() {
+    let others = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if panic
+            .payload_as_str()
+            .is_some_and(|why| why.starts_with("failed printing to stdout") && why.contains("Broken pipe"))
+        {
+            std::process::exit(128 + nix::libc::SIGPIPE);
+        }
+        others(panic);
+    }));
+}
+
+/// Total and available bytes of the file system that contains a directory.
+pub fn space(dir: &Path) -> io::Result<(u64, u64)> {
+    let stat = nix::sys::statvfs::statvfs(dir)?;
+    let unit = stat.fragment_size() as u64;
+    Ok((stat.blocks() as u64 * unit, stat.blocks_available() as u64 * unit))
+}
+
+/// A mounted file system, or a part of one.
+#[derive(Debug)]
+pub struct Mount {
+    pub source: String,
+    /// The number of its device, as `MAJOR:MINOR`.
+    pub device: String,
+    /// Its type, such as `ext4`.
+    pub kind: String,
+    /// The mount point.
+    pub dir: PathBuf,
+    /// The directory of the file system that is seen there: `/` except for bind mounts.
+    pub root: PathBuf,
+}
+
+/// The mount that an absolute path without links is on. Asks only the kernel: the file system may not answer.
+pub fn mount_of(path: &Path) -> Option<Mount> {
+    mount_in(&std::fs::read_to_string("/proc/self/mountinfo").ok()?, path)
+}
+
+fn mount_in(list: &str, path: &Path) -> Option<Mount> {
+    // 36 35 98:0 / /srv rw,noatime shared:1 - ext4 /dev/sda1 rw,barrier=1
+    let mount = |line: &str| {
+        let (place, system) = line.split_once(" - ")?;
+        // Blanks and backslashes are octal numbers there.
+        let plain = |word: &str| word.replace("\\040", " ").replace("\\134", "\\");
+        let (mut place, mut system) = (place.split(' ').skip(2).map(plain), system.split(' ').map(plain));
+        let (device, root, dir) = (place.next()?, place.next()?.into(), place.next()?.into());
+        Some(Mount { kind: system.next()?, source: system.next()?, device, dir, root })
+    };
+    let above = list.lines().filter_map(mount).filter(|mount| path.starts_with(&mount.dir));
+    // Of several at the same place, the last one covers the others.
+    above.max_by_key(|mount| mount.dir.as_os_str().len())
+}
+
+pub fn host_name() -> String {
+    nix::unistd::gethostname().ok().and_then(|n| n.into_string().ok()).unwrap_or_else(|| "localhost".into())
+}
+
+/// The addresses of `HOST[:PORT]`, given as a name or IP. IPv4 comes first, because servers listen there by default.
+pub fn addresses(text: &str, default_port: u16) -> Result<Vec<SocketAddr>, String> {
+    if let Ok(ip) = text.parse::<IpAddr>() {
+        return Ok(vec![SocketAddr::new(ip, default_port)]);
+    }
+    let has_port = text.contains(':') && !text.ends_with(']');
+    let with_port = if has_port { text.to_string() } else { format!("{text}:{default_port}") };
+    let found = with_port.to_socket_addrs().map_err(|e| format!("'{text}' is not HOST or HOST:PORT: {e}"))?;
+    let mut found: Vec<SocketAddr> = found.collect();
+    found.sort_by_key(|addr| !addr.is_ipv4());
+    Ok(found)
+}
+
+/// Removes a socket that nobody listens on any more, so that its path can be bound. Other files stay.
+pub fn remove_stale_socket(path: &Path) -> Result<(), String> {
+    let is_socket = std::fs::symlink_metadata(path).is_ok_and(|m| m.file_type().is_socket());
+    if !is_socket {
+        return Ok(());
+    }
+    if UnixStream::connect(path).is_ok() {
+        return Err(format!("{}: somebody listens there already", path.display()));
+    }
+    std::fs::remove_file(path).map_err(crate::text::at(path))
+}
+
+/// Opens the file `lock` of a directory, creating it if needed. Only its owner can open, and so lock, it.
+pub fn open_lock(dir: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(dir.join("lock"))
+}
+
+/// Locks a file exclusively; `None` if another process holds the lock for longer than `wait`. A killed process may hold
+/// its locks a moment longer than it is visible.
+pub fn lock_within(mut file: File, wait: Duration) -> Option<Flock<File>> {
+    let began = std::time::Instant::now();
+    loop {
+        match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+            Ok(locked) => return Some(locked),
+            Err((back, _)) if began.elapsed() < wait => file = back,
+            Err(_) => return None,
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// How long a server waits for the lock on its directory: the one before it may still be ending.
+pub const LOCK_WITHIN: Duration = Duration::from_secs(10);
+
+/// Random bytes from the kernel, suitable for keys and nonces.
+#[allow(unsafe_code)]
+pub fn random_bytes<const N: usize>() -> [u8; N] {
+    let mut bytes = [0u8; N];
+    let mut have = 0;
+    while have < N {
+        // SAFETY: the pointer and length describe the rest of a live array.
+        let got = unsafe { libc::getrandom(bytes[have..].as_mut_ptr().cast(), N - have, 0) };
+        assert!(
+            got > 0 || std::io::Error::last_os_error().raw_os_error() == Some(libc::EINTR),
+            "getrandom failed"
+        );
+        have += got.max(0) as usize;
+    }
+    bytes
+}
+
+/// `N` random bytes as hexadecimal digits.
+pub fn random_hex<const N: usize>() -> String {
+    crate::text::hex(&random_bytes::<N>())
+}
+
+/// A free port on loopback whose next port is free too. The ports are not reserved, so another process may take them
+/// first; but chunk servers (from 20000) and the kernel's outgoing connections (from 32768) do not use this range.
+/// `None`: 200 random ports were tried without success.
+pub fn free_ports() -> Option<u16> {
+    let free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
+    let drawn = || 10_000 + u16::from_le_bytes(random_bytes()) % 9_999;
+    std::iter::repeat_with(drawn).take(200).find(|&port| free(port) && free(port + 1))
+}
+
+pub const DIRECT_IO_PROBE: &str = ".direct-io-probe";
+
+/// Whether files below `dir` can be opened for direct I/O (O_DIRECT). Removes its test file.
+pub fn supports_direct_io(dir: &Path) -> io::Result<bool> {
+    let probe = dir.join(DIRECT_IO_PROBE);
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).custom_flags(libc::O_DIRECT);
+    let opened = options.open(&probe);
+    let _ = std::fs::remove_file(&probe);
+    match opened {
+        Ok(_) => Ok(true),
+        Err(e) if e.raw_os_error() == Some(libc::EINVAL) => Ok(false),
+        Err(e) => Err(e),
+    }
+}
+
+/// User and system CPU time of this process.
+pub fn cpu_time() -> Duration {
+    let Ok(usage) = nix::sys::resource::getrusage(nix::sys::resource::UsageWho::RUSAGE_SELF) else {
+        return Duration::ZERO;
+    };
+    let us = |t: nix::sys::time::TimeVal| Duration::new(t.tv_sec() as u64, t.tv_usec() as u32 * 1000);
+    us(usage.user_time()) + us(usage.system_time())
+}
+
+/// Lets this process have more files open than the usual 1,024, as each connection is one: as many as the system
+/// allows, but no more than the servers' units do. (Some programs that it starts look at every possible descriptor.)
+pub fn allow_open_files() {
+    if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
+        let _ = setrlimit(Resource::RLIMIT_NOFILE, soft.max(hard.min(1 << 20)), hard);
+    }
+}
+
+/// The value of GLIBC_TUNABLES for servers and mounts that this process starts. glibc registers an rseq area for each
+/// thread, which the kernel updates after every sleep, and nothing uses it here. What the user has set prevails.
+pub fn tunables_without_rseq() -> String {
+    let own = "glibc.pthread.rseq=0";
+    std::env::var("GLIBC_TUNABLES").map_or_else(|_| own.into(), |set| format!("{own}:{set}"))
+}
+
+/// This machine's clock, in milliseconds since 1970.
+pub fn unix_ms() -> u64 {
+    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
+}
+
+/// Resident memory of this process in bytes; 0 without /proc.
+pub fn resident_bytes() -> u64 {
+    let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
+    statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap_or(0) * 4096
+}
+
+/// Blocks SIGTERM and SIGINT in this thread and in those it starts later. Call this first in `main`.
+pub fn block_termination_signals() {
+    let _ = termination_signals().thread_block();
+}
+
+/// Waits for SIGTERM or SIGINT, which must be blocked.
+pub fn wait_for_termination() {
+    while termination_signals().wait().is_err() {}
+}
+
+fn termination_signals() -> nix::sys::signal::SigSet {
+    let mut set = nix::sys::signal::SigSet::empty();
+    set.add(nix::sys::signal::Signal::SIGTERM);
+    set.add(nix::sys::signal::Signal::SIGINT);
+    set
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::net::UnixListener;
+
+    #[test]
+    fn only_a_socket_that_nobody_uses_is_removed() {
+        let path = std::env::temp_dir().join(format!("pstorage-socket-{}", std::process::id()));
+        File::create(&path).unwrap();
+        remove_stale_socket(&path).unwrap();
+        std::fs::remove_file(&path).expect("other files stay");
+        let listener = UnixListener::bind(&path).unwrap();
+        assert!(remove_stale_socket(&path).unwrap_err().contains("somebody listens"));
+        drop(listener);
+        remove_stale_socket(&path).unwrap();
+        assert!(!path.exists());
+    }
+
+    #[test]
+    fn a_path_is_on_the_innermost_mount_above_it() {
+        let list = "21 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw\n\
+                    30 21 0:40 / /mnt/pcs1 rw - autofs systemd-1 rw\n\
+                    31 30 0:41 / /mnt/pcs1 rw,nosuid shared:7 - fuse.pstorage pstorage://pcs1 rw\n\
+                    32 21 0:41 /vm /srv/my\\040disks rw - fuse.pstorage pstorage://pcs1 rw";
+        for (path, source, dir, root) in [
+            ("/mnt/pcs1", "pstorage://pcs1", "/mnt/pcs1", "/"),
+            ("/mnt/pcs1/vm/a", "pstorage://pcs1", "/mnt/pcs1", "/"),
+            ("/mnt/pcs10", "/dev/sda1", "/", "/"),
+            ("/srv/my disks/a", "pstorage://pcs1", "/srv/my disks", "/vm"),
+        ] {
+            let mount = mount_in(list, Path::new(path)).expect("there is one");
+            assert_eq!((&*mount.source, mount.dir, mount.root), (source, dir.into(), root.into()), "{path}");
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! `pstorage-iscsid`: the gateway of a host. Serves the targets that are started here until SIGTERM or SIGINT.
+
+use crate::cluster::Options;
+use crate::control::Listener;
+use crate::gateway::Gateway;
+use crate::store::Store;
+use crate::{Error, Result};
+use clap::Parser;
+use client::ClientError;
+use std::collections::HashMap;
+use std::net::{SocketAddr, TcpListener};
+use std::process::ExitCode;
+use std::time::Duration;
+
+/// How long to wait for a file that another gateway has, before we check what became of that gateway.
+const BUSY_WAIT: Duration = Duration::from_secs(1);
+/// How often targets that could not be started are tried again, and the cluster's client is checked.
+const LOOK_AGAIN: Duration = Duration::from_secs(5);
+
+/// Serves iSCSI targets of a cluster.
+///
+/// Example: pstorage-iscsid -c pcs1
+#[derive(Parser)]
+#[command(name = "pstorage-iscsid", version)]
+struct Arguments {
+    #[command(flatten)]
+    options: Options,
+    /// Name of this host, as targets are registered on it. [default: its host name]
+    #[arg(long)]
+    host: Option<String>,
+    /// Where it listens for other gateways. [default: the address that reaches the metadata servers, any port]
+    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_address)]
+    gateway_address: Option<SocketAddr>,
+    /// Threads that serve connections. [default: cores]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=256))]
+    threads: Option<u16>,
+}
+
+fn parse_address(text: &str) -> std::result::Result<SocketAddr, String> {
+    let with_port = text.parse::<SocketAddr>();
+    with_port
+        .or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 0)))
+        .map_err(|_| format!("'{text}' is not an address: IP, or IP:PORT"))
+}
+
+pub fn main() -> ExitCode {
+    // First of all, so that every thread inherits it.
+    shards::host::block_termination_signals();
+    match run(Arguments::parse()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("pstorage-iscsid: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(arguments: Arguments) -> Result {
+    let Arguments { options, host, gateway_address, threads } = arguments;
+    shards::service::start_log(None, "info").map_err(Error::Refused)?;
+    let settings = options.settings()?;
+    let listener = Listener::bind(&options.socket())?;
+    let address = match gateway_address {
+        Some(address) => address,
+        None => SocketAddr::new(options.own_address()?, 0),
+    };
+    let peers = TcpListener::bind(address).map_err(|e| {
+        Error::Refused(format!("listening on {address}: {e}; --gateway-address names another one"))
+    })?;
+    let cluster = options.connect("pstorage-iscsid", BUSY_WAIT)?;
+    let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
+    let threads = threads.map_or(cores, usize::from);
+    let host = host.unwrap_or_else(shards::host::host_name);
+    let started = Gateway::start(Store::new(&cluster, &settings.root), host, peers, threads)
+        .map_err(|e| Error::Refused(format!("starting threads: {e}")))?;
+    listener.serve(&started.gateway)?;
+    // Starting targets may wait for files of an earlier gateway, which must not delay the handling of signals.
+    let gateway = std::sync::Arc::downgrade(&started.gateway);
+    std::thread::spawn(move || {
+        let (mut told, mut is_whole) = (HashMap::new(), false);
+        while let Some(gateway) = gateway.upgrade() {
+            is_whole = is_whole || gateway.start_all(&mut told);
+            // If the client has ended by itself, only a new process can serve again: systemd starts it.
+            let cluster = gateway.store().cluster().clone();
+            if matches!(cluster.stats(), Err(ClientError::Closed(_)))
+                && let Err(error) = cluster.close()
+            {
+                tracing::error!(%error, "client_has_ended");
+                std::process::exit(1);
+            }
+            drop(gateway);
+            std::thread::sleep(LOOK_AGAIN);
+        }
+    });
+    shards::host::wait_for_termination();
+    drop(listener);
+    let ended = started.end();
+    ended.and(options.close(cluster))
+}

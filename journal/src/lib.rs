@@ -1,0 +1,592 @@
+//! A ring journal that writes records in group-committed batches, used by the chunk store and the raft log.
+//!
+//! The file (docs/formats.md, "Journal") has two superblocks, then a ring, which is filled with zeros at creation so
+//! that a durable write never has to commit file system metadata. A batch is one gather write: header blocks with the
+//! records' descriptors, then the payloads straight from the callers' buffers. Short ones are copied into one buffer.
+//!
+//! Invariants:
+//! - a record is reported durable only when its batch and all batches before it are on stable storage;
+//! - positions grow forever, and a position modulo the ring's length is the place in the ring. Every batch names its
+//!   journal, its sequence, its position and the checksum of the batch before it, so a batch of an earlier lap, of
+//!   another journal or in a wrong place is never mistaken for the next one;
+//! - space is only reused after a superblock on stable storage says that replay starts behind it;
+//! - replay ends at the first incomplete batch. If a later batch says that this one was durable, acknowledged data is
+//!   corrupt: that is an error, never a silent end.
+
+mod format;
+mod replay;
+
+use format::{BatchHeader, Descriptor, Place, RING_START, Superblock, header_blocks};
+pub use format::{Checkpoint, JournalError, MAX_META_BYTES, RecordMeta};
+pub use replay::Attempt;
+use replay::Replay;
+
+use base::node::{Durability, FileHandle, Io, OpId, OpenHow};
+use base::sabotage::{Sabotage, on};
+use base::{BLOCK_BYTES, Buf, BufMut};
+use std::collections::VecDeque;
+use std::io;
+
+/// Top byte of this component's operation ids.
+const NAMESPACE: u64 = 0x01 << 56;
+const SUPERBLOCK_OP: u64 = NAMESPACE | 1 << 48;
+const FILL_OP: u64 = NAMESPACE | 2 << 48;
+const REPLAY_OP: u64 = NAMESPACE | 3 << 48;
+const BATCH_OP: u64 = NAMESPACE | 4 << 48;
+
+/// Maximum number of batches in flight. Meanwhile the next one collects records.
+const MOST_IN_FLIGHT: usize = 2;
+const MOST_BATCH_BYTES: u64 = 4 << 20;
+const MOST_BATCH_RECORDS: usize = 512;
+/// To copy a batch of this size costs less than to have the kernel pin the pages of its parts, if these are small: this
+/// size on average.
+const SHORT_BATCH_BYTES: u64 = 128 << 10;
+const SMALL_PART_BYTES: u64 = 8 << 10;
+pub const SMALLEST_JOURNAL_BYTES: u64 = 1 << 20;
+
+/// Position of a record's batch in the endless log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Hash)]
+pub struct Position(pub u64);
+
+/// How much of a journal that fills up a record may still use.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Urgency {
+    Usual,
+    /// Goes on while the usual ones wait.
+    Urgent,
+    /// Nothing can be trimmed before it is written.
+    Unblocks,
+}
+
+/// Who checks a record's payload at replay.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PayloadCheck {
+    /// The journal computes a checksum.
+    Journal,
+    /// The record's metadata already contains checksums, which the function given to [`Journal::open`] verifies. This
+    /// saves a pass over the payload.
+    Caller,
+}
+
+/// Verifies a payload against its record's metadata ([`PayloadCheck::Caller`]).
+pub type Verify = fn(meta: &[u8], payload: &[u8]) -> bool;
+
+/// The ring is full: trim records first.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Full;
+
+#[derive(Debug)]
+pub enum Outcome {
+    /// While opening: one record, in the order in which they were appended.
+    Replayed { position: Position, meta: RecordMeta, payload: Buf, payload_at: u64 },
+    /// The journal was created or replayed, and accepts records.
+    Ready,
+    /// The record is durable. Until it is trimmed, its payload is at `payload_at` in [`Journal::file`].
+    Durable { token: u64, position: Position, payload_at: u64 },
+    /// The latest start of replay and checkpoint are on stable storage.
+    Trimmed,
+    /// The journal has failed: the file is corrupt, or its device returned an error. Nothing after this is durable.
+    Broken(JournalError),
+}
+
+struct Record {
+    descriptor: Descriptor,
+    payload: Buf,
+    token: u64,
+}
+
+struct Batch {
+    sequence: u64,
+    /// Token of each record, and the offset of its payload behind the header.
+    records: Vec<(u64, u32)>,
+    position: u64,
+    payloads_at: u64,
+    done: bool,
+}
+
+enum Phase {
+    Filling { next: u64 },
+    FirstSuperblock,
+    Replaying(Box<Replay>),
+    Running,
+    Broken,
+}
+
+pub struct Journal {
+    path: String,
+    file: FileHandle,
+    uuid: [u8; 16],
+    ring_bytes: u64,
+    phase: Phase,
+    /// Batches start only in [`Journal::event_ends`].
+    gathers: bool,
+    pending: VecDeque<Record>,
+    pending_bytes: u64,
+    in_flight: VecDeque<Batch>,
+    /// Empty lists of earlier batches, reused to avoid allocations.
+    spare_records: Vec<Vec<(u64, u32)>>,
+    spare_descriptors: Vec<Descriptor>,
+    /// Of all batches that are not trimmed yet, and of the next one.
+    places: VecDeque<Place>,
+    next: Place,
+    /// All batches up to this sequence are durable.
+    durable: u64,
+    /// Start of replay: as requested, and as on stable storage.
+    trim: u64,
+    trim_on_disk: u64,
+    superblock_generation: u64,
+    superblock_in_flight: Option<(u64, Checkpoint)>,
+    /// Both superblocks as last written; empty until then.
+    superblocks: [Buf; 2],
+    checkpoint: Checkpoint,
+    checkpoint_on_disk: Checkpoint,
+    life: u32,
+    unreadable_end: Option<u64>,
+    outcomes: Vec<Outcome>,
+}
+
+impl Journal {
+    /// Creates a journal file of `bytes` (rounded down to whole blocks) and fills it with zeros; `Ready` follows.
+    pub fn create(io: &mut dyn Io, path: &str, bytes: u64) -> Result<Journal, JournalError> {
+        Journal::create_after(io, path, bytes, 0, Checkpoint::default())
+    }
+
+    /// Like [`Journal::create`], but continues a journal that had `batches` batches and this checkpoint.
+    pub fn create_after(
+        io: &mut dyn Io,
+        path: &str,
+        bytes: u64,
+        batches: u64,
+        checkpoint: Checkpoint,
+    ) -> Result<Journal, JournalError> {
+        if bytes < SMALLEST_JOURNAL_BYTES {
+            return Err(JournalError::TooSmall { path: path.into(), bytes });
+        }
+        let file = open_file(io, path, true)?;
+        let mut uuid = [0; 16];
+        uuid[..8].copy_from_slice(&io.random().to_le_bytes());
+        uuid[8..].copy_from_slice(&io.random().to_le_bytes());
+        let ring_bytes = bytes / BLOCK_BYTES as u64 * BLOCK_BYTES as u64 - RING_START;
+        let mut journal = Journal::new(io, path, file, uuid, ring_bytes, Phase::Filling { next: 0 });
+        journal.checkpoint = checkpoint;
+        (journal.durable, journal.next.sequence) = (batches, batches + 1);
+        journal.fill(io);
+        Ok(journal)
+    }
+
+    /// Opens an existing journal. `Replayed` follows for each record, then `Ready`, or `Broken`.
+    pub fn open(io: &mut dyn Io, path: &str, verify: Verify) -> Result<Journal, JournalError> {
+        let file = open_file(io, path, false)?;
+        io.read(file, 0, RING_START as usize, OpId(REPLAY_OP));
+        let replay = Box::new(Replay::new(path, verify));
+        Ok(Journal::new(io, path, file, [0; 16], 0, Phase::Replaying(replay)))
+    }
+
+    fn new(
+        io: &mut dyn Io,
+        path: &str,
+        file: FileHandle,
+        uuid: [u8; 16],
+        ring_bytes: u64,
+        phase: Phase,
+    ) -> Journal {
+        Journal {
+            path: path.into(),
+            file,
+            uuid,
+            ring_bytes,
+            phase,
+            gathers: false,
+            pending: VecDeque::new(),
+            pending_bytes: 0,
+            in_flight: VecDeque::new(),
+            spare_records: Vec::new(),
+            spare_descriptors: Vec::new(),
+            places: VecDeque::new(),
+            next: Place { sequence: 1, ..Place::default() },
+            durable: 0,
+            trim: 0,
+            trim_on_disk: 0,
+            superblock_generation: 0,
+            superblock_in_flight: None,
+            superblocks: Default::default(),
+            checkpoint: Checkpoint::default(),
+            checkpoint_on_disk: Checkpoint::default(),
+            life: io.random() as u32,
+            unreadable_end: None,
+            outcomes: Vec::new(),
+        }
+    }
+
+    pub fn is_ready(&self) -> bool {
+        matches!(self.phase, Phase::Running)
+    }
+
+    /// Where in the file replay has ended at an unreadable block. The last durable records may have been there.
+    pub fn unreadable_end(&self) -> Option<u64> {
+        self.unreadable_end
+    }
+
+    /// The file, from which the payloads of durable records can be read until they are trimmed.
+    pub fn file(&self) -> FileHandle {
+        self.file
+    }
+
+    /// Bytes that can't be reused yet, including records that wait to be written.
+    pub fn used_bytes(&self) -> u64 {
+        self.next.position - self.trim_on_disk + self.pending_bytes
+    }
+
+    pub fn total_bytes(&self) -> u64 {
+        self.ring_bytes
+    }
+
+    /// Whether everything appended is durable.
+    pub fn is_quiet(&self) -> bool {
+        self.pending.is_empty() && self.in_flight.is_empty()
+    }
+
+    /// The position behind all records, which [`Journal::trim`] takes to forget all of them.
+    pub fn end(&self) -> Position {
+        Position(self.next.position)
+    }
+
+    /// Appends a record with `meta` (at most [`MAX_META_BYTES`]) and a payload that starts at a block boundary.
+    /// `Durable` with `token` follows. Refused if too little of the ring would remain for records of this `urgency`.
+    pub fn append(
+        &mut self,
+        io: &mut dyn Io,
+        meta: &[u8],
+        payload: Buf,
+        check: PayloadCheck,
+        token: u64,
+        urgency: Urgency,
+    ) -> Result<(), Full> {
+        assert!(meta.len() <= MAX_META_BYTES, "journal metadata of {} bytes", meta.len());
+        let descriptor = Descriptor::new(meta, &payload, check);
+        let payload = whole_blocks(payload);
+        // Upper bound: one header block for each record.
+        let bytes = (payload.len() + BLOCK_BYTES) as u64;
+        let reserve = match urgency {
+            Urgency::Usual => self.ring_bytes / 8,
+            Urgency::Urgent => self.ring_bytes / 32,
+            Urgency::Unblocks => self.ring_bytes / 128,
+        };
+        // A batch never wraps, so up to one maximum batch may be wasted at the end of the ring.
+        let most_skipped = MOST_BATCH_BYTES.min(self.ring_bytes / 8).max(bytes);
+        if self.used_bytes() + bytes + most_skipped + reserve > self.ring_bytes {
+            return Err(Full);
+        }
+        self.pending_bytes += bytes;
+        self.pending.push_back(Record { descriptor, payload, token });
+        self.pump(io);
+        Ok(())
+    }
+
+    /// Starts a batch with the records of all events that the driver handles together. An owner that calls this must do
+    /// so after every event. For others, a batch starts with the first record.
+    pub fn event_ends(&mut self, io: &mut dyn Io) {
+        self.gathers = true;
+        if !self.pending.is_empty() && !io.more_follows() {
+            self.start_batches(io);
+        }
+    }
+
+    /// Forgets all batches before `position`, which is that of a record still needed, or [`Journal::end`].
+    pub fn trim(&mut self, io: &mut dyn Io, position: Position) {
+        self.trim_with(io, position, self.checkpoint);
+    }
+
+    /// Like [`Journal::trim`], and stores `checkpoint` in the same atomic write. `Trimmed` follows.
+    pub fn trim_with(&mut self, io: &mut dyn Io, position: Position, checkpoint: Checkpoint) {
+        assert!(position.0 <= self.next.position, "trim beyond the end of the journal");
+        self.trim = self.trim.max(position.0);
+        self.checkpoint = checkpoint;
+        self.write_superblock(io);
+    }
+
+    /// Number of batches on stable storage, including those of the journals that this one has replaced. It only grows,
+    /// also across restarts; only an old copy of the file has fewer.
+    pub fn durable_batches(&self) -> u64 {
+        self.durable
+    }
+
+    /// The checkpoint on stable storage.
+    pub fn durable_checkpoint(&self) -> Checkpoint {
+        self.checkpoint_on_disk
+    }
+
+    /// Handles a completion; false if it does not belong to the journal.
+    pub fn on_disk(&mut self, io: &mut dyn Io, op: OpId, result: io::Result<Buf>) -> bool {
+        if op.0 >> 56 != NAMESPACE >> 56 {
+            return false;
+        }
+        if matches!(self.phase, Phase::Broken) {
+            return true;
+        }
+        match (op.0 & (0xff << 48) | NAMESPACE, result) {
+            (REPLAY_OP, read) => self.replay(io, read),
+            (_, Err(source)) => self.break_down(JournalError::Io { path: self.path.clone(), source }),
+            (SUPERBLOCK_OP, _) => self.superblock_done(io),
+            (FILL_OP, _) => self.filled(io),
+            _ => self.batch_done(io, op.0 & 0xffff_ffff_ffff),
+        }
+        true
+    }
+
+    pub fn outcomes(&mut self) -> std::vec::Drain<'_, Outcome> {
+        self.outcomes.drain(..)
+    }
+
+    fn break_down(&mut self, error: JournalError) {
+        self.phase = Phase::Broken;
+        self.pending.clear();
+        self.in_flight.clear();
+        self.outcomes.push(Outcome::Broken(error));
+    }
+
+    fn fill(&mut self, io: &mut dyn Io) {
+        let Phase::Filling { next } = &mut self.phase else { return };
+        let total = RING_START + self.ring_bytes;
+        if *next == total {
+            *next += 1; // The last step is a sync.
+            return io.sync(self.file, OpId(FILL_OP));
+        }
+        let len = (total - *next).min(1 << 20);
+        let (offset, zeros) = (*next, BufMut::zeroed(len as usize).freeze());
+        *next += len;
+        io.write(self.file, offset, vec![zeros], Durability::Buffered, OpId(FILL_OP));
+    }
+
+    fn filled(&mut self, io: &mut dyn Io) {
+        match self.phase {
+            Phase::Filling { next } if next <= RING_START + self.ring_bytes => self.fill(io),
+            _ => {
+                self.phase = Phase::FirstSuperblock;
+                self.trim = 0;
+                self.start_superblock(io);
+            }
+        }
+    }
+
+    /// Writes a superblock if the start of replay or the checkpoint has changed and none is being written.
+    fn write_superblock(&mut self, io: &mut dyn Io) {
+        let moved = self.trim > self.trim_on_disk || self.checkpoint != self.checkpoint_on_disk;
+        if self.superblock_in_flight.is_none() && moved {
+            self.start_superblock(io);
+        }
+    }
+
+    fn start_superblock(&mut self, io: &mut dyn Io) {
+        while self.places.front().is_some_and(|p| p.position < self.trim) {
+            self.places.pop_front();
+        }
+        let start = self.places.front().copied().unwrap_or(self.next);
+        self.superblock_generation += 1;
+        let block = Superblock {
+            uuid: self.uuid,
+            generation: self.superblock_generation,
+            ring_bytes: self.ring_bytes,
+            start,
+            checkpoint: self.checkpoint,
+        };
+        self.superblock_in_flight = Some((start.position, self.checkpoint));
+        let place = (self.superblock_generation % 2) as usize;
+        self.superblocks[place] = block.encode();
+        let parts = vec![self.superblocks[place].clone()];
+        io.write(self.file, (place * BLOCK_BYTES) as u64, parts, Durability::Durable, OpId(SUPERBLOCK_OP));
+    }
+
+    /// Compares both superblocks, read while none was being written, with what was written, and writes damaged ones
+    /// again. A crash during that does no further harm. Returns whether any was damaged.
+    pub fn mend_superblocks(&mut self, io: &mut dyn Io, read: &[u8]) -> bool {
+        let known = self.superblock_in_flight.is_none() && self.superblocks.iter().all(|b| !b.is_empty());
+        let differs = |at: usize| self.superblocks[at][..] != read[at * BLOCK_BYTES..][..BLOCK_BYTES];
+        let damaged = usize::from(!differs(0))..1 + usize::from(differs(1));
+        if !known || damaged.is_empty() {
+            return false;
+        }
+        let (offset, parts) = ((damaged.start * BLOCK_BYTES) as u64, self.superblocks[damaged].to_vec());
+        self.superblock_in_flight = Some((self.trim_on_disk, self.checkpoint_on_disk));
+        io.write(self.file, offset, parts, Durability::Durable, OpId(SUPERBLOCK_OP));
+        true
+    }
+
+    fn superblock_done(&mut self, io: &mut dyn Io) {
+        if let Some((position, checkpoint)) = self.superblock_in_flight.take() {
+            self.trim_on_disk = position;
+            self.trim = self.trim.max(position);
+            self.checkpoint_on_disk = checkpoint;
+        }
+        if matches!(self.phase, Phase::FirstSuperblock) {
+            self.phase = Phase::Running;
+            return self.outcomes.push(Outcome::Ready);
+        }
+        let first_needed = self.places.iter().map(|p| p.position).find(|&p| p >= self.trim);
+        let behind = first_needed.unwrap_or(self.next.position) > self.trim_on_disk;
+        if behind || self.checkpoint != self.checkpoint_on_disk {
+            self.write_superblock(io);
+        }
+        if self.superblock_in_flight.is_none() {
+            self.outcomes.push(Outcome::Trimmed);
+        }
+    }
+
+    fn pump(&mut self, io: &mut dyn Io) {
+        if !self.gathers {
+            self.start_batches(io);
+        }
+    }
+
+    fn start_batches(&mut self, io: &mut dyn Io) {
+        while self.is_ready() && self.in_flight.len() < MOST_IN_FLIGHT && !self.pending.is_empty() {
+            self.start_batch(io);
+        }
+    }
+
+    fn start_batch(&mut self, io: &mut dyn Io) {
+        let mut batch = Batch {
+            sequence: self.next.sequence,
+            records: self.spare_records.pop().unwrap_or_default(),
+            position: 0,
+            payloads_at: 0,
+            done: false,
+        };
+        let mut descriptors = std::mem::take(&mut self.spare_descriptors);
+        let mut parts = io.parts();
+        parts.push(Buf::empty()); // Placeholder for the header.
+        let mut payload_bytes = 0u64;
+        while let Some(next) = self.pending.front() {
+            let more = next.payload.len() as u64;
+            if !descriptors.is_empty()
+                && (payload_bytes + more > MOST_BATCH_BYTES.min(self.ring_bytes / 8)
+                    || descriptors.len() == MOST_BATCH_RECORDS)
+            {
+                break;
+            }
+            let payload_at = payload_bytes as u32;
+            payload_bytes += more;
+            self.pending_bytes -= more + BLOCK_BYTES as u64;
+            let record = self.pending.pop_front().expect("looked at above");
+            batch.records.push((record.token, payload_at));
+            descriptors.push(record.descriptor);
+            parts.extend(Some(record.payload).filter(|p| !p.is_empty()));
+        }
+        let header_bytes = (header_blocks(descriptors.iter()) * BLOCK_BYTES) as u64;
+        let bytes = header_bytes + payload_bytes;
+        let in_ring = self.next.position % self.ring_bytes;
+        if in_ring + bytes > self.ring_bytes {
+            self.next.position += self.ring_bytes - in_ring;
+        }
+        assert!(
+            self.next.position + bytes - self.trim_on_disk <= self.ring_bytes,
+            "journal overwrites itself"
+        );
+        let header = BatchHeader {
+            uuid: self.uuid,
+            sequence: self.next.sequence,
+            position: self.next.position,
+            previous_crc: self.next.previous_crc,
+            durable: self.durable,
+            payload_bytes,
+            life: self.life,
+            descriptors,
+        };
+        let short_bytes = SHORT_BATCH_BYTES.min(SMALL_PART_BYTES * parts.len().max(2) as u64);
+        let (is_short, mut at) = (bytes <= short_bytes, header_bytes as usize);
+        let mut first = if is_short { BufMut::for_disk(bytes as usize) } else { BufMut::scratch(at) };
+        let crc = header.encode(&mut first[..at]);
+        if is_short {
+            for payload in parts.drain(1..) {
+                first[at..][..payload.len()].copy_from_slice(&payload);
+                at += payload.len();
+            }
+        }
+        parts[0] = first.freeze();
+        self.spare_descriptors = header.descriptors;
+        self.spare_descriptors.clear();
+        self.places.push_back(self.next);
+        let offset = RING_START + self.next.position % self.ring_bytes;
+        batch.position = self.next.position;
+        batch.payloads_at = offset + header_bytes;
+        self.in_flight.push_back(batch);
+        io.write(
+            self.file,
+            offset,
+            parts,
+            if on(Sabotage::AckBeforeDurable) { Durability::Buffered } else { Durability::Durable },
+            OpId(BATCH_OP | self.next.sequence & 0xffff_ffff_ffff),
+        );
+        self.next.position += bytes;
+        self.next.sequence += 1;
+        self.next.previous_crc = crc;
+    }
+
+    fn batch_done(&mut self, io: &mut dyn Io, sequence: u64) {
+        if let Some(batch) = self.in_flight.iter_mut().find(|b| b.sequence & 0xffff_ffff_ffff == sequence) {
+            batch.done = true;
+        }
+        while self.in_flight.front().is_some_and(|b| b.done) {
+            let mut batch = self.in_flight.pop_front().expect("looked at above");
+            self.durable = batch.sequence;
+            let position = Position(batch.position);
+            let durable = |(token, at)| {
+                let payload_at = batch.payloads_at + u64::from(at);
+                Outcome::Durable { token, position, payload_at }
+            };
+            self.outcomes.extend(batch.records.drain(..).map(durable));
+            self.spare_records.push(batch.records);
+        }
+        self.pump(io);
+    }
+
+    fn replay(&mut self, io: &mut dyn Io, read: io::Result<Buf>) {
+        let Phase::Replaying(replay) = &mut self.phase else { return };
+        match replay.take(read, &mut self.outcomes) {
+            Ok(Some((offset, len))) => io.read(self.file, offset, len, OpId(REPLAY_OP)),
+            Ok(None) => {
+                let superblock = replay.superblock.take().expect("replayed");
+                self.uuid = superblock.uuid;
+                self.ring_bytes = superblock.ring_bytes;
+                self.superblock_generation = superblock.generation;
+                self.trim = superblock.start.position;
+                self.trim_on_disk = superblock.start.position;
+                self.checkpoint = superblock.checkpoint;
+                self.checkpoint_on_disk = superblock.checkpoint;
+                self.next = replay.next;
+                self.durable = self.next.sequence - 1;
+                self.places = std::mem::take(&mut replay.places);
+                self.unreadable_end = replay.unreadable_end;
+                self.phase = Phase::Running;
+                if let Some(offset) = self.unreadable_end {
+                    tracing::warn!(path = %self.path, offset, "journal_end_unreadable: its last records may be lost");
+                }
+                self.outcomes.push(Outcome::Ready);
+            }
+            Err(error) => self.break_down(error),
+        }
+    }
+}
+
+fn open_file(io: &mut dyn Io, path: &str, create: bool) -> Result<FileHandle, JournalError> {
+    let opened = io.open(path, OpenHow { create, direct: true, read_only: false });
+    // The last writes of a killed server end after the lock on its directory. They must not overwrite newer ones.
+    let locked = opened.and_then(|file| io.lock(file).map(|()| file));
+    locked.map_err(|source| match source.kind() {
+        io::ErrorKind::NotFound if !create => JournalError::Missing { path: path.into() },
+        _ => JournalError::Io { path: path.into(), source },
+    })
+}
+
+/// Pads a payload to whole blocks. Chunk data already has whole blocks and is not copied.
+fn whole_blocks(payload: Buf) -> Buf {
+    if payload.len().is_multiple_of(BLOCK_BYTES) && payload.is_aligned() {
+        return payload;
+    }
+    let mut padded = BufMut::zeroed(payload.len().next_multiple_of(BLOCK_BYTES));
+    padded[..payload.len()].copy_from_slice(&payload);
+    padded.freeze()
+}
+
+#[cfg(test)]
+mod tests;

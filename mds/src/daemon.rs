@@ -1,0 +1,158 @@
+//! `pstorage-mdsd`: one metadata server, in the directory that `make-mds` or `add-mds` made.
+//!
+//! This file has what concerns the process: arguments, the lock on the directory, logs, signals. The server itself is
+//! [`crate::MdsNode`] on one io_uring thread.
+
+use crate::control::{self, MdsControl};
+use crate::{MdsConfig, MdsNode};
+use clap::Parser;
+use discovery::mdns::{Card, Published};
+use nix::fcntl::Flock;
+use shards::ring::{self, Pulse, RingConfig};
+use shards::service::{self, ServiceManager};
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::mpsc::SyncSender;
+use std::time::{Duration, Instant};
+use wire::auth::Credentials;
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const LOOK_AFTER_MDNS: Duration = Duration::from_secs(60);
+
+/// Metadata server of a pstorage cluster. Ends cleanly on SIGTERM.
+///
+/// Example: pstorage-mdsd -r /pstorage/pcs1-mds
+#[derive(Parser)]
+#[command(version)]
+struct Args {
+    /// Directory of the server, made by 'pstorage -c CLUSTER make-mds' or 'add-mds'.
+    #[arg(short = 'r', long = "repository", value_name = "DIR")]
+    dir: PathBuf,
+    /// Directory of keys and settings.
+    #[arg(long, value_name = "DIR", env = "PSTORAGE_ETC", default_value = "/etc/pstorage")]
+    etc: PathBuf,
+    /// Log file; '-' is standard error. [default: DIR/logs/mdsd.log]
+    #[arg(long, value_name = "FILE")]
+    log: Option<PathBuf>,
+    /// Don't publish the server by multicast DNS (Avahi). Servers with a loopback address are never published.
+    #[arg(long)]
+    no_mdns: bool,
+    /// Log requests of clients that take longer than this many milliseconds.
+    #[arg(long, value_name = "MS", env = "PSTORAGE_SLOW_REQUEST_MS", default_value_t = 1000)]
+    slow_request_ms: u64,
+    #[command(flatten)]
+    metrics: metrics::Options,
+}
+
+pub fn main() -> ExitCode {
+    if let Some(status) = shards::closer::was_companion() {
+        return status;
+    }
+    // First of all, so that all threads inherit it and SIGTERM reaches only the one that waits for it.
+    shards::host::block_termination_signals();
+    // The log and the snapshots hold the cluster's secrets.
+    nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
+    let args = Args::parse();
+    match run(&args) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(why) => {
+            tracing::error!(why, "mdsd_ends");
+            service::ended("pstorage-mdsd", &args.dir, &why)
+        }
+    }
+}
+
+fn run(args: &Args) -> Result<(), String> {
+    let control = MdsControl::load(&args.dir)?;
+    let _lock = lock(&args.dir)?;
+    let door = args.metrics.listen().map_err(|e| e.to_string())?;
+    service::start_server_log(args.log.as_deref(), &args.dir, "mdsd.log")?;
+    // As without the file, the server makes itself a key: auth-node, which makes the file again, needs a master.
+    let credentials = Credentials::load(&args.etc, &control.cluster).unwrap_or_else(|why| {
+        tracing::error!(why, "key_file_not_read");
+        Credentials::Open
+    });
+    tracing::info!(
+        mds = control.id.0, cluster = control.cluster, addr = %control.addr,
+        raft_addr = %control.raft_addr, password = !credentials.is_open(), version = env!("CARGO_PKG_VERSION"),
+        "mdsd_begins"
+    );
+    let ring = RingConfig::new(format!("mds-{}", control.id), &args.dir, wire::framing);
+    let mut config = MdsConfig::new(control.clone(), credentials);
+    config.foundation = control::read_foundation(&args.dir)?;
+    config.license_makers = license_makers(&args.etc)?;
+    config.slow_request = Duration::from_millis(args.slow_request_ms);
+    config.memory_bytes = shards::host::resident_bytes;
+    config.cpu_time = shards::host::cpu_time;
+    shards::closer::start();
+    let shard =
+        ring::spawn(ring, move || MdsNode::new(config)).map_err(|e| format!("starting a thread: {e}"))?;
+    let mut published = if args.no_mdns { None } else { publish(&control) };
+    let mailbox = shard.mailbox();
+    let ask = move |done: SyncSender<_>| mailbox.send(Box::new(move |figures| drop(done.send(figures))));
+    if let Some(door) = door {
+        let labels = vec![("cluster", control.cluster.clone()), ("mds", control.id.to_string())];
+        let ask = ask.clone();
+        door.open(labels, Box::new(move |patience| metrics::asking(patience, &ask)));
+    }
+    let mailbox = shard.mailbox();
+    ServiceManager::at_termination(move || mailbox.shutdown());
+    let mut manager = ServiceManager::of_this_process();
+    // The server listens before it has read its log, but answers nothing until then.
+    let mut has_read_log = false;
+    let mut looked_at = Instant::now();
+    while !shard.is_finished() {
+        has_read_log = has_read_log || metrics::asking(ANSWER_WITHIN, &ask).is_some();
+        let pulse = shard.pulse();
+        manager.look(&[Pulse { serves: pulse.serves && has_read_log, ..pulse }]);
+        if looked_at.elapsed() >= LOOK_AFTER_MDNS {
+            looked_at = Instant::now();
+            match &mut published {
+                None if !args.no_mdns => published = publish(&control),
+                None => {}
+                Some(published) => {
+                    let _ = published.look_after().inspect_err(|why| tracing::warn!(why, "not_published"));
+                }
+            }
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    shard.join().map_err(|e| e.to_string())
+}
+
+/// The public keys of those whose licences are accepted: 64 hexadecimal digits on each line of ETC/license-makers; `#`
+/// begins a comment. Without the file no licence is accepted.
+fn license_makers(etc: &Path) -> Result<Vec<[u8; 32]>, String> {
+    let path = etc.join("license-makers");
+    let text = shards::text::read_if_there(&path)?.unwrap_or_default();
+    let lines = text.lines().map(|line| line.split('#').next().unwrap_or("").trim());
+    let keys = lines.filter(|line| !line.is_empty()).map(|line| {
+        shards::text::unhex::<[u8; 32]>(line)
+            .ok_or_else(|| format!("{}: '{line}' is not a maker's key", path.display()))
+    });
+    keys.collect()
+}
+
+/// Announces the server on the network of its address until dropped. Without this the cluster works, but has to be
+/// found in other ways.
+fn publish(control: &MdsControl) -> Option<Published> {
+    if control.addr.ip().is_loopback() {
+        return None;
+    }
+    let (cluster, uuid) = (&control.cluster, &control.uuid);
+    let published = Published::new(&Card { cluster, mds: control.id.0, uuid, addr: control.addr });
+    published.inspect_err(|why| tracing::warn!(why, "not_published")).ok()
+}
+
+/// One server per directory. The lock ends with the process, however it ends.
+fn lock(dir: &Path) -> Result<Flock<File>, String> {
+    let path = dir.join("lock");
+    let file = shards::host::open_lock(dir).map_err(shards::text::at(&path))?;
+    shards::host::lock_within(file, shards::host::LOCK_WITHIN).ok_or_else(|| {
+        format!(
+            "another pstorage-mdsd runs in this directory (it holds {}): stop that one first",
+            path.display()
+        )
+    })
+}

@@ -1,0 +1,23 @@
+//! `pcs-lab`: the developers' measurements, as subcommands. It is not shipped.
+
+mod commands;
+mod copy;
+mod fio;
+mod flames;
+mod layers;
+mod names;
+mod path;
+mod turns;
+
+use clap::Parser;
+use std::process::ExitCode;
+
+fn main() -> ExitCode {
+    match commands::Command::parse().run() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(why) => {
+            eprintln!("pcs-lab: {why}");
+            ExitCode::FAILURE
+        }
+    }
+}

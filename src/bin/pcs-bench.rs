@@ -1,0 +1,5 @@
+//! Measures disks, networks and clusters.
+
+fn main() -> std::process::ExitCode {
+    perf::program::main()
+}

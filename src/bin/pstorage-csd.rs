@@ -1,0 +1,5 @@
+//! The chunk server.
+
+fn main() -> std::process::ExitCode {
+    engine::daemon::main()
+}

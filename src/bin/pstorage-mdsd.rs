@@ -1,0 +1,5 @@
+//! The metadata server.
+
+fn main() -> std::process::ExitCode {
+    mds::daemon::main()
+}

@@ -1,0 +1,5 @@
+//! The FUSE mount.
+
+fn main() -> std::process::ExitCode {
+    client::mount_program::main()
+}

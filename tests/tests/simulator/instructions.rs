@@ -1,0 +1,88 @@
+//! Counts the instructions of small requests: callgrind gives the same result on every machine, however busy it is. A
+//! change that makes the code of servers or client more expensive fails here.
+//!
+//! The code runs in the simulator, so the kernel is not counted. `perf/guard.sh` compares the time of real servers.
+
+use pstorage_tests::debian::Debian;
+use pstorage_tests::processes::{Dir, skipped};
+use pstorage_tests::simulator::{Request, steady};
+use std::process::Command;
+
+/// The nodes whose instructions are counted.
+const NODES: [&str; 2] = ["engine::node::CsShard", "client::core::ClientCore"];
+/// Most instructions of a request there (all three chunk servers together): a tenth more than measured with
+/// rustc 1.95, in the test profile.
+const MOST: [(Request, [u64; NODES.len()]); 2] =
+    [(Request::Read, [26_700, 17_700]), (Request::Write, [155_800, 19_500])];
+/// Two runs of different length: their difference leaves out the cost of the cluster itself.
+const COUNTS: [u64; 2] = [200, 1200];
+
+#[test]
+fn small_requests_cost_no_more_instructions_than_they_did() {
+    let valgrind = match Debian::with(&["valgrind"]) {
+        Ok(debian) => debian,
+        Err(why) => return skipped(&format!("there is no valgrind: {why}")),
+    };
+    let dir = Dir::new("instructions");
+    let run = |request: Request, count: u64| {
+        let file = dir.path(&format!("{request:?}{count}"));
+        let own = std::env::current_exe().expect("this program is a file");
+        shell(&format!(
+            "REQUEST={request:?} COUNT={count} {} --tool=callgrind --callgrind-out-file={file} \
+             {} --ignored --exact instructions::work",
+            valgrind.command("valgrind"),
+            own.display()
+        ));
+        let list = shell(&format!(
+            "{} --inclusive=yes --threshold=100 {file}",
+            valgrind.command("callgrind_annotate")
+        ));
+        NODES.map(|node| inclusive(&list, &format!("<{node} as base::node::Node>::handle [")))
+    };
+    // Run all at once, as each keeps one core busy for long.
+    let counted = std::thread::scope(|scope| {
+        let run = &run;
+        let runs = MOST.map(|(request, _)| COUNTS.map(|count| scope.spawn(move || run(request, count))));
+        runs.map(|of_request| of_request.map(|run| run.join().expect("it is counted")))
+    });
+    for ((request, most), [few, many]) in MOST.into_iter().zip(counted) {
+        for n in 0..NODES.len() {
+            let (node, cost) = (NODES[n], (many[n] - few[n]) / (COUNTS[1] - COUNTS[0]));
+            println!("{request:?} of 4 KiB: {cost} instructions in {node}");
+            assert!(
+                cost <= most[n],
+                "{request:?} of 4 KiB takes {cost} instructions in {node}, and may take {}: see what became dearer \
+                 (callgrind_annotate), or say here why it has to be",
+                most[n]
+            );
+        }
+    }
+}
+
+/// The work that is counted; the test above runs it.
+#[test]
+#[ignore = "for the test above"]
+fn work() {
+    let request = match std::env::var("REQUEST").as_deref() {
+        Ok("Read") => Request::Read,
+        _ => Request::Write,
+    };
+    let count = std::env::var("COUNT").ok().and_then(|count| count.parse().ok());
+    steady(request, count.unwrap_or(COUNTS[0])).expect("it works without faults");
+}
+
+/// The count at the beginning of the line that names a function.
+fn inclusive(list: &str, function: &str) -> u64 {
+    let line = list.lines().find(|line| line.contains(function));
+    let count = line.and_then(|line| line.split_whitespace().next()).map(|count| count.replace(',', ""));
+    count
+        .and_then(|count| count.parse().ok())
+        .unwrap_or_else(|| panic!("{function} is not in the list:\n{list}"))
+}
+
+fn shell(command: &str) -> String {
+    let ended = Command::new("sh").args(["-c", command]).output().expect("a shell");
+    let said = String::from_utf8_lossy(&ended.stdout).into_owned();
+    assert!(ended.status.success(), "{command}: {said}{}", String::from_utf8_lossy(&ended.stderr));
+    said
+}

@@ -1,0 +1,4 @@
+//! The simulator in `cargo test`. These tests only compute, so nothing else on the machine can disturb them.
+
+mod instructions;
+mod seeds;

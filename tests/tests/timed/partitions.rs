@@ -1,0 +1,171 @@
+//! Network failures under real servers and mounts, each on its own host: requests go on, and nothing is lost.
+
+use crate::alone;
+use nix::sys::signal::Signal;
+use pstorage_tests::processes::{at_most, wait_until};
+use pstorage_tests::real::{Cluster, Line, Load, Shape, chaos};
+use std::time::{Duration, Instant};
+
+/// Far longer than it takes on an idle machine.
+const SOON: Duration = Duration::from_secs(60);
+
+fn begin(name: &str, shape: Shape) -> (Cluster, Load) {
+    let c = Cluster::new(name, shape);
+    // Sessions must survive short network failures, however slow the machine is.
+    c.admin(&["set-config", "mds.lease.timeout=30000"]);
+    let load = Load::start((1..=shape.clients).map(|n| c.mnt(n)).collect(), 7);
+    assert!(load.progresses(300, SOON), "the load does not begin{}", c.logs());
+    (c, load)
+}
+
+fn heal_and_check(c: &Cluster, load: Load) {
+    c.switch.heal();
+    assert!(load.progresses(300, SOON), "requests don't go on{}", c.logs());
+    c.wait_healthy(SOON);
+    c.assert_all_running();
+    let report = load.finish().unwrap_or_else(|why| panic!("{why}\nlogs are in {}", c.keep_logs().display()));
+    println!("{report:?}");
+    assert_eq!(report.errors, 0, "{report:?}{}", c.logs());
+    c.check();
+}
+
+#[test]
+fn a_chunk_server_that_is_cut_off_and_one_that_is_stopped_stall_requests_for_a_moment() {
+    let _alone = alone();
+    let (c, load) = begin("cut", Shape::default());
+    load.reset_longest();
+    c.isolate("cs2");
+    assert!(load.progresses(1500, SOON), "nothing goes on without cs2{}", c.logs());
+    // This is long after the last request that waited for cs2 has ended.
+    wait_until("cs2 to be missed", SOON, || c.stat()["cs"][1]["status"] == "inactive");
+    let longest = load.report().longest;
+    println!("a chunk server's machine vanished: the longest request took {longest:?}");
+    assert!(longest < at_most(Duration::from_secs(4)), "a request took {longest:?}{}", c.logs());
+    c.switch.heal();
+    wait_until("cs2 to be back", SOON, || c.stat()["cs"][1]["status"] == "active");
+    c.wait_healthy(SOON);
+    // Now a silent server whose connections stay open; another one.
+    load.reset_longest();
+    c.signal("cs3", Signal::SIGSTOP);
+    assert!(load.progresses(1500, SOON), "nothing goes on without cs3{}", c.logs());
+    c.signal("cs3", Signal::SIGCONT);
+    let longest = load.report().longest;
+    println!("another one was stopped: the longest request took {longest:?}");
+    assert!(longest < at_most(Duration::from_secs(5)), "a request took {longest:?}{}", c.logs());
+    heal_and_check(&c, load);
+}
+
+#[test]
+fn a_master_that_hears_and_is_not_heard_is_replaced() {
+    let _alone = alone();
+    let (c, load) = begin("deaf", Shape::default());
+    let old = c.master();
+    let name = format!("mds{old}");
+    let cut = Line { cut: true, ..Line::default() };
+    load.reset_longest();
+    c.others(&name).iter().for_each(|other| c.line(&name, other, cut));
+    // For clients this looks like a vanished machine.
+    let began = Instant::now();
+    std::fs::create_dir(c.mnt(1).join("d")).expect("another master makes it");
+    let stall = began.elapsed();
+    assert!(stall < at_most(Duration::from_secs(3)), "it took {stall:?}{}", c.logs());
+    wait_until("another master", SOON, || c.master() != old);
+    assert!(load.progresses(500, SOON), "requests don't go on under the new master{}", c.logs());
+    let longest = load.report().longest;
+    println!("the master vanished: a new directory took {stall:?}, the longest request {longest:?}");
+    heal_and_check(&c, load);
+}
+
+/// The new master misses a chunk server that it has never seen.
+#[test]
+fn a_master_and_a_chunk_server_that_vanish_together_stall_requests_for_a_moment() {
+    let _alone = alone();
+    let (c, load) = begin("both", Shape::default());
+    let master = format!("mds{}", c.master());
+    load.reset_longest();
+    c.isolate(&master);
+    c.isolate("cs2");
+    assert!(load.progresses(1500, SOON), "nothing goes on without them{}", c.logs());
+    wait_until("cs2 to be missed", SOON, || c.stat()["cs"][1]["status"] == "inactive");
+    let longest = load.report().longest;
+    println!("the master and a chunk server vanished: the longest request took {longest:?}");
+    assert!(longest < at_most(Duration::from_secs(5)), "a request took {longest:?}{}", c.logs());
+    heal_and_check(&c, load);
+}
+
+/// Every host is reached by some others. The client does not reach one chunk server, two chunk servers don't reach each
+/// other, and the metadata servers reach all.
+#[test]
+fn lines_cut_between_some_hosts_only_stop_nobody() {
+    let _alone = alone();
+    let (c, load) = begin("partial", Shape::default());
+    let cut = Line { cut: true, ..Line::default() };
+    for (a, b) in [("client1", "cs1"), ("cs2", "cs3"), ("cs3", "cs2")] {
+        c.line(a, b, cut);
+    }
+    assert!(load.progresses(1000, SOON), "requests don't go on{}", c.logs());
+    // Also a client that is cut off for less than its session lasts (10 s): it keeps its files and goes on with them.
+    // The simulator tests longer cuts, with hand-overs (stranded client).
+    c.isolate("client2");
+    std::thread::sleep(Duration::from_secs(3));
+    heal_and_check(&c, load);
+}
+
+/// Its session ends after 30 s, but nobody else opens its files for writing, so it may go on with them.
+#[test]
+#[ignore = "takes eleven minutes: cargo test -p pstorage-tests --test partitions -- --ignored --nocapture"]
+fn a_client_that_is_cut_off_for_ten_minutes_goes_on() {
+    let _alone = alone();
+    let (c, load) = begin("long", Shape { clients: 1, timeout_s: 900, ..Shape::default() });
+    c.isolate("client1");
+    std::thread::sleep(Duration::from_secs(600));
+    heal_and_check(&c, load);
+}
+
+/// Its answers are late, but its disk is fine. Only servers that lead chunks with a replica on it notice the delay.
+#[test]
+fn a_chunk_server_with_a_slow_line_is_left_out_and_leads_nothing() {
+    let _alone = alone();
+    let (c, load) = begin("slow", Shape::default());
+    c.admin(&["set-config", "mds.wd.slow_tout=20000"]).ok();
+    // Primaries of the load's chunks. Servers have the numbers of their hosts, as they were made in order.
+    let leaders = || -> Vec<u64> {
+        let chunks_of = |file| c.json(&["explain", file])["chunks"].as_array().cloned().unwrap_or_default();
+        let chunks = ["/f0", "/f1", "/f2"].into_iter().flat_map(chunks_of);
+        chunks.map(|chunk| chunk["primary"].as_u64().expect("a number")).collect()
+    };
+    let slow = leaders()[0];
+    let host = format!("cs{slow}");
+    let rate = |seconds: u64| {
+        let before = load.report();
+        std::thread::sleep(Duration::from_secs(seconds));
+        let after = load.report();
+        (after.writes + after.reads - before.writes - before.reads) / seconds
+    };
+    let well = rate(5);
+    let late = Line { delay: Duration::from_millis(150), ..Line::default() };
+    for other in c.others(&host) {
+        c.line(&host, &other, late);
+        c.line(&other, &host, late);
+    }
+    let ill = rate(5);
+    let is_told = || c.admin(&["get-event"]).text.contains(&format!("CS#{slow} is slow"));
+    wait_until("it to be found slow", SOON, is_told);
+    wait_until("it to lead nothing", SOON, || !leaders().contains(&slow));
+    println!("operations a second: {well} on good lines, {ill} on the slow one");
+    // Each primary finds it slow by itself, in chunks that it leads.
+    wait_until("requests to be faster without it", SOON, || rate(2) > 3 * ill);
+    heal_and_check(&c, load);
+}
+
+#[test]
+fn random_faults_of_one_seed() {
+    let _alone = alone();
+    let mut said = Vec::new();
+    // This seed has six kinds of faults in eight seconds. `real-faults` runs for longer.
+    let ended = chaos::run(11274, Duration::from_secs(8), &mut |text| said.push(text));
+    match ended {
+        Ok(report) => println!("{report:?}"),
+        Err(why) => panic!("{why}\n{}", said.join("\n")),
+    }
+}

@@ -1,0 +1,533 @@
+//! `pstorage`: the command for administrators.
+
+use crate::commands::{
+    advise, attributes, auth, check, check_flush, clone, config, configure, dashboard, discover, doctor,
+    explain, license, local, make, make_mds, nbd, remove, report, revoke, services, stat, top, trace,
+};
+use crate::conf::Conf;
+use crate::{Context, Outcome, Paths, on_mount, parse_id};
+use clap::{Args, CommandFactory, Parser, Subcommand};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+/// Sets up, watches and changes pstorage clusters.
+#[derive(Parser)]
+#[command(name = "pstorage", version)]
+struct Cli {
+    /// Name of the cluster. Not needed with a path on a mount.
+    #[arg(short = 'c', long = "cluster", env = "PSTORAGE_NAME", global = true, value_parser = wire::parse_cluster_name)]
+    cluster: Option<String>,
+    /// Directory of keys and settings.
+    #[arg(long, env = "PSTORAGE_ETC", default_value = "/etc/pstorage", global = true)]
+    etc: PathBuf,
+    /// Output for programs.
+    #[arg(long, global = true)]
+    json: bool,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Local {
+    /// Starts a cluster (makes it first if there is none) and mounts it on DIR/mnt.
+    ///
+    /// Example: pstorage local up /var/tmp/demo --cs 5 --capacity 2G
+    Up(local::Shape),
+    /// Shows its processes and state.
+    Status { dir: PathBuf },
+    /// Unmounts and stops it; the data stays.
+    Down { dir: PathBuf },
+    /// Starts it, stores a disk image, reads it back, compares.
+    ///
+    /// Example: pstorage local demo /var/tmp/demo --image debian.raw
+    Demo {
+        #[command(flatten)]
+        shape: local::Shape,
+        /// Image to store instead of a generated one.
+        #[arg(long)]
+        image: Option<PathBuf>,
+    },
+}
+
+/// How tables are shown. Defaults come from ETC/pstorage.conf.
+#[derive(Args)]
+struct Look {
+    /// No host names.
+    #[arg(short = 'n', long = "numeric-addrs")]
+    numeric: bool,
+    /// Sorts metadata servers by columns, KEY or KEY=inv, with commas between them.
+    #[arg(short = 's', long = "mds-sort", value_name = "KEYS")]
+    mds_sort: Option<String>,
+    /// Sorts chunk servers.
+    #[arg(short = 'S', long = "cs-sort", value_name = "KEYS")]
+    cs_sort: Option<String>,
+    /// Sorts clients.
+    #[arg(short = 'O', long = "clnt-sort", value_name = "KEYS")]
+    clnt_sort: Option<String>,
+}
+
+impl Look {
+    /// The settings of the host, overridden by the options of this call.
+    fn conf(self, context: &Context) -> Outcome<Conf> {
+        let conf = Conf::read(&context.etc)?;
+        Ok(Conf {
+            numeric_addrs: conf.numeric_addrs || self.numeric,
+            mds_sort: self.mds_sort.or(conf.mds_sort),
+            cs_sort: self.cs_sort.or(conf.cs_sort),
+            clnt_sort: self.clnt_sort.or(conf.clnt_sort),
+            ..conf
+        })
+    }
+}
+
+#[derive(Args)]
+struct NewMds {
+    /// Address: IP or IP:PORT (default port 2510; the next port is used too).
+    #[arg(short = 'a', long = "address", value_name = "IP[:PORT]", value_parser = make_mds::parse_addr)]
+    address: SocketAddr,
+    /// Directory of the new server.
+    #[arg(short = 'r', long = "repository")]
+    dir: PathBuf,
+    /// A running metadata server, where discovery is not set up.
+    #[arg(short = 'b', long = "bootstrap", value_name = "IP[:PORT]", value_parser = make_mds::parse_addr)]
+    bootstrap: Vec<SocketAddr>,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Makes a metadata server. With -I it is the first one, and the cluster is made too.
+    ///
+    /// Example: pstorage -c pcs1 make-mds -I -a 10.30.100.101 -r /pstorage/pcs1-mds -p
+    MakeMds {
+        /// This is the first server: make the cluster.
+        #[arg(short = 'I', long = "init", conflicts_with = "bootstrap")]
+        init: bool,
+        #[command(flatten)]
+        new: NewMds,
+        /// Ask for the cluster's password.
+        #[arg(short = 'p', long = "password", requires = "init")]
+        password: bool,
+        /// Read the password from a file.
+        #[arg(long, requires = "init")]
+        password_file: Option<PathBuf>,
+        /// Sign the certificates of nodes with this key (Ed25519, PEM) instead of a new one. Only with a password.
+        #[arg(long, value_name = "FILE", requires = "init")]
+        authority: Option<PathBuf>,
+    },
+    /// Makes one more metadata server for a running cluster.
+    ///
+    /// Example: pstorage -c pcs1 add-mds -a 10.30.100.102 -r /pstorage/pcs1-mds
+    AddMds {
+        #[command(flatten)]
+        new: NewMds,
+    },
+    /// Removes a metadata server from the quorum. Refused if the cluster could not work with the remaining ones.
+    ///
+    /// Example: pstorage -c pcs1 rm-mds 3
+    RmMds {
+        /// Only say whether it can be removed.
+        #[arg(short = 'n', long)]
+        dry_run: bool,
+        /// Number of the server, as stat shows it.
+        #[arg(value_parser = |s: &str| parse_id("MDS", s), allow_negative_numbers = true)]
+        id: u32,
+    },
+    /// Makes a chunk server.
+    ///
+    /// Example: pstorage -c pcs1 make-cs -r /pstorage/pcs1-cs -t 1 --journal /ssd
+    MakeCs(make::NewCs),
+    /// Removes a chunk server. Copies its replicas elsewhere first, and refuses if that is impossible.
+    ///
+    /// Examples: pstorage -c pcs1 rm-cs --dry-run 1026; pstorage -c pcs1 rm-cs --wait 1026
+    RmCs(remove::Arguments),
+    /// Changes a chunk server that is stopped: moves, resizes or takes back its journals and read cache, changes its tier,
+    /// location or address. Without options it shows what is set.
+    ///
+    /// Example: pstorage -c pcs1 configure-cs -r /pstorage/pcs1-cs --journal /ssd --journal-size 4G
+    ConfigureCs {
+        /// Directory of the server.
+        #[arg(short = 'r', long = "repository")]
+        dir: PathBuf,
+        #[command(flatten)]
+        changes: configure::Changes,
+    },
+    /// Proposes journals and read caches on an SSD for existing or new chunk servers on other disks.
+    ///
+    /// Example: pstorage advise-configuration --ssd /ssd --cs /pstorage/cs1 --cs /pstorage/cs2
+    AdviseConfiguration {
+        /// Directory on the SSD.
+        #[arg(long, value_name = "DIR")]
+        ssd: PathBuf,
+        /// Directory of a chunk server, or on the disk that is to hold one.
+        #[arg(long = "cs", value_name = "DIR", required = true, num_args = 1..)]
+        servers: Vec<PathBuf>,
+    },
+    /// Authenticates this node with the cluster's password, which it asks for, or reads from standard input if piped.
+    ///
+    /// Examples: pstorage -c pcs1 auth-node; pstorage -c pcs1 auth-node -b 10.30.100.101 --password-file /root/password
+    AuthNode {
+        /// Read the password from a file.
+        #[arg(long, value_name = "FILE")]
+        password_file: Option<PathBuf>,
+        /// A running metadata server, where discovery is not set up.
+        #[arg(short = 'b', long = "bootstrap", value_name = "IP[:PORT]", value_parser = make_mds::parse_addr)]
+        bootstrap: Vec<SocketAddr>,
+    },
+    /// Changes the cluster's password. Authenticated nodes stay authenticated.
+    ///
+    /// Example: pstorage -c pcs1 passwd
+    Passwd {
+        /// Read the new password from a file.
+        #[arg(long)]
+        password_file: Option<PathBuf>,
+    },
+    /// Changes the key that certificates of nodes are signed with, while everything runs.
+    ///
+    /// Without options it starts the change: nodes get certificates signed with the old and the new key, within seconds
+    /// where services or mounts run. When list-nodes shows none with the old key, --finish drops the old key.
+    ///
+    /// Example: pstorage -c pcs1 rotate-key; pstorage -c pcs1 list-nodes; pstorage -c pcs1 rotate-key --finish
+    RotateKey(auth::RotateKey),
+    /// Lists the nodes of a cluster with a password.
+    ListNodes,
+    /// Removes a node from a cluster with a password: its connections end, and all others refuse it from then on.
+    ///
+    /// Example: pstorage -c pcs1 deauth-node 7
+    DeauthNode {
+        /// Only show which node it is.
+        #[arg(short = 'n', long)]
+        dry_run: bool,
+        /// Number of the node (list-nodes shows it).
+        #[arg(value_parser = |s: &str| s.parse::<u32>().map_err(|_| "expected a number, as list-nodes shows it"), allow_negative_numbers = true)]
+        id: u32,
+    },
+    /// Serves a file as a block device (NBD), for qemu and others, without a mount.
+    ///
+    /// Example: pstorage -c pcs1 nbd /vm1.raw --create 20G --socket /run/vm1.sock
+    Nbd(nbd::Arguments),
+    /// Loads a licence. It is optional: without one there are no limits.
+    ///
+    /// Example: pstorage -c pcs1 load-license -f license.txt
+    LoadLicense {
+        #[command(flatten)]
+        given: license::Given,
+    },
+    /// Replaces the cluster's licence by a newer one of the same number.
+    ///
+    /// Example: pstorage -c pcs1 update-license -f license.txt
+    UpdateLicense {
+        #[command(flatten)]
+        given: license::Given,
+    },
+    /// Shows the cluster's licence.
+    ViewLicense,
+    /// Shows whether the cluster's licence is valid, and how much of it is used.
+    StatLicense,
+    /// Finds the clusters of this network by DNS records, DNS zone transfer, Avahi and bs.list; or where the metadata
+    /// servers of one are.
+    ///
+    /// Example: pstorage discover pcs1
+    Discover {
+        /// Show the addresses of this cluster's metadata servers.
+        name: Option<String>,
+        /// Say why a method fails.
+        #[arg(short, long)]
+        verbose: bool,
+    },
+    /// Shows the state of the cluster.
+    ///
+    /// Example: pstorage -c pcs1 stat -S free=inv
+    Stat {
+        #[command(flatten)]
+        look: Look,
+        /// As XML.
+        #[arg(short = 'X', long = "xml")]
+        xml: bool,
+    },
+    /// Lists the servers that were made on this host, of the cluster named or of all, and whether they run.
+    ///
+    /// Example: pstorage list-services -C
+    ListServices {
+        /// Also ask the clusters for the state of these servers.
+        #[arg(short = 'C', long = "ask-cluster")]
+        ask_cluster: bool,
+    },
+    /// Shows the state of the cluster live. h shows the keys.
+    ///
+    /// Example: pstorage -c pcs1 top -S free
+    Top {
+        #[command(flatten)]
+        look: Look,
+        /// Refresh interval in milliseconds. [default: 1000]
+        #[arg(short = 'T', long = "refresh-time", value_name = "MS", value_parser = clap::value_parser!(u64).range(100..=3_600_000))]
+        refresh_ms: Option<u64>,
+    },
+    /// Serves a read-only web page about the cluster: problems and what to do about them, space, servers, throughput,
+    /// events.
+    ///
+    /// Example: pstorage -c pcs1 dashboard, then open http://127.0.0.1:9530/. For other hosts: pstorage -c pcs1 dashboard --listen
+    /// 10.30.100.101:9530 --password-file FILE --tls-cert FILE --tls-key FILE
+    Dashboard(dashboard::Arguments),
+    /// Shows the event log.
+    ///
+    /// Example: pstorage -c pcs1 get-event -f
+    GetEvent {
+        /// Keep running and show new events.
+        #[arg(short, long)]
+        follow: bool,
+    },
+    /// Compares all replicas of all chunks, reading the data.
+    ///
+    /// Example: pstorage -c pcs1 check --repair
+    Check {
+        /// Have damaged replicas copied again from good ones.
+        #[arg(long)]
+        repair: bool,
+    },
+    /// Tests whether a drive or RAID controller loses flushed data when its power is cut (also pstorage-hwflush-check).
+    CheckFlush(check_flush::Arguments),
+    /// Checks this host, and with -c the cluster, and says what to do about each problem. Changes nothing. Exit status:
+    /// 0, all is well; 1, there are warnings; 2, there are errors.
+    ///
+    /// Example: pstorage -c pcs1 doctor; pstorage doctor /srv/disk1 /srv/disk2
+    Doctor {
+        /// Directories on disks that servers are to use. (Those of servers made on this host are always checked.)
+        #[arg(value_name = "DIR")]
+        dirs: Vec<PathBuf>,
+    },
+    /// Collects data for troubleshooting in one file, without secrets: state, settings and events of the cluster; logs,
+    /// services, kernel, disks and network of this host; the findings of doctor.
+    ///
+    /// Example: pstorage -c pcs1 report --out /tmp/report.tar.gz
+    Report {
+        /// Where to write it (.tar.gz). [default: pstorage-report-CLUSTER-HOST-TIME.tar.gz in this directory]
+        #[arg(long, short = 'o', value_name = "FILE")]
+        out: Option<PathBuf>,
+    },
+    /// Tells where something is, why it is there, what is wrong and what happens next: a file (on a mount, or its path
+    /// inside the cluster), a chunk (its number) or a chunk server (such as CS#3).
+    ///
+    /// Examples: pstorage -c pcs1 explain /vm1.raw; pstorage -c pcs1 explain CS#3
+    Explain {
+        #[command(flatten)]
+        paths: Paths,
+        /// A file, the number of a chunk, or a server such as CS#3 or cs3.
+        #[arg(value_name = "FILE|CHUNK|CS")]
+        what: String,
+    },
+    /// Reads a piece of a file, and shows where the time of that request went: client, network, chunk server, disk, replicas.
+    ///
+    /// A file that is open on another host can't be traced this way; its mount logs what takes longer than '-o
+    /// slow=MS'. The logs of mounts and chunk servers name slow requests by the same trace numbers, such as 17.42.
+    ///
+    /// Examples: pstorage -c pcs1 trace vm1.raw --write --count 21; pstorage -c pcs1 trace --slow
+    Trace(trace::Arguments),
+    /// Sets attributes of a file or directory (on a mount, or its path inside the cluster): replicas, tier,
+    /// failure-domain, chunk-size.
+    ///
+    /// Examples: pstorage set-attr -R /mnt/pcs1/vms replicas=3:2 tier=1; pstorage -c pcs1 set-attr -n /vm1 replicas=2
+    SetAttr(attributes::SetAttr),
+    /// Shows attributes of a file or directory (on a mount, or its path inside the cluster).
+    ///
+    /// Examples: pstorage get-attr /mnt/pcs1/vm1.raw; pstorage -c pcs1 get-attr /vm1.raw
+    GetAttr {
+        #[command(flatten)]
+        paths: Paths,
+        /// The file or directory.
+        path: String,
+    },
+    /// Shows the cluster's settings: all, or those named.
+    ///
+    /// Example: pstorage -c pcs1 get-config -v mds.repl.max_rate
+    GetConfig {
+        /// Also show their meaning, units, ranges and defaults.
+        #[arg(short, long)]
+        verbose: bool,
+        /// Names of settings.
+        #[arg(value_name = "KEY")]
+        keys: Vec<String>,
+    },
+    /// Changes the cluster's settings.
+    ///
+    /// Example: pstorage -c pcs1 set-config mds.repl.max_rate=100
+    SetConfig {
+        /// Names and new values; get-config -v lists them with their ranges.
+        #[arg(required = true, value_name = "KEY=VALUE")]
+        assignments: Vec<String>,
+    },
+    /// Clones a file at once, without copying its data (paths on a mount, or inside the cluster). The two share their
+    /// data until one of them is written to. Writes to the original wait for a moment.
+    ///
+    /// Example: pstorage -c pcs1 clone /images/debian.raw /vm7.raw
+    Clone {
+        #[command(flatten)]
+        paths: Paths,
+        /// The existing file.
+        from: String,
+        /// The new file.
+        to: String,
+    },
+    /// Takes a file (on a mount, or its path inside the cluster) away from a host that still uses it: programs there
+    /// get errors. Returns when they have stopped. Files of a dead host are free after mds.lease.timeout without it,
+    /// and no sooner with it.
+    ///
+    /// Example: pstorage -c pcs1 revoke /vm1.raw
+    Revoke {
+        /// Revoke the leases of all files below a directory. Needs --force.
+        #[arg(short = 'R', long, requires = "force")]
+        recursive: bool,
+        /// With -R: yes, also those of running virtual machines.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        paths: Paths,
+        /// The file.
+        path: String,
+    },
+    /// A whole cluster on this machine, for evaluation.
+    ///
+    /// Example: pstorage local up /var/tmp/demo, then pstorage local down /var/tmp/demo
+    #[command(subcommand)]
+    Local(Local),
+    /// Prints a completion script for a shell.
+    ///
+    /// Example: pstorage completion bash > /etc/bash_completion.d/pstorage
+    Completion { shell: clap_complete::Shell },
+    /// Writes the manual pages into a directory.
+    Man {
+        /// Created if it does not exist.
+        dir: PathBuf,
+    },
+}
+
+impl Command {
+    /// Names of files that may be paths on a mount.
+    fn paths(&mut self) -> Vec<&mut String> {
+        let (paths, names) = match self {
+            Command::GetAttr { paths, path } | Command::Revoke { paths, path, .. } => (paths, vec![path]),
+            Command::SetAttr(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
+            Command::Clone { paths, from, to } => (paths, vec![from, to]),
+            Command::Explain { paths, what } if explain::is_file(what) => (paths, vec![what]),
+            Command::Trace(arguments) => (&mut arguments.paths, arguments.file.iter_mut().collect()),
+            Command::Nbd(arguments) => (&mut arguments.paths, vec![&mut arguments.file]),
+            _ => return Vec::new(),
+        };
+        if paths.inside { Vec::new() } else { names }
+    }
+
+    /// Whether it is about one cluster, which must be named.
+    fn is_of_a_cluster(&self) -> bool {
+        !matches!(
+            self,
+            Command::ConfigureCs { .. }
+                | Command::AdviseConfiguration { .. }
+                | Command::ListServices { .. }
+                | Command::Discover { .. }
+                | Command::CheckFlush(_)
+                | Command::Doctor { .. }
+                | Command::Local(_)
+                | Command::Completion { .. }
+                | Command::Man { .. }
+        )
+    }
+}
+
+pub fn main() -> ExitCode {
+    shards::host::end_with_readers();
+    let mut cli = Cli::parse();
+    for path in cli.command.paths() {
+        // With -c for another cluster the path is one inside that.
+        if let Some((cluster, inside)) = on_mount(path)
+            && cli.cluster.as_ref().is_none_or(|name| *name == cluster)
+        {
+            (cli.cluster, *path) = (Some(cluster), inside);
+        }
+    }
+    if cli.cluster.is_none() && cli.command.is_of_a_cluster() {
+        let why = "name the cluster: pstorage -c CLUSTER … (or set PSTORAGE_NAME)";
+        Cli::command().error(clap::error::ErrorKind::MissingRequiredArgument, why).exit();
+    }
+    let context = Context { cluster: cli.cluster, etc: cli.etc, json: cli.json };
+    match run(&context, cli.command) {
+        Ok(code) => code,
+        Err(why) => {
+            eprintln!("pstorage: {why}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
+    let done = match command {
+        // Their exit status is the result.
+        Command::CheckFlush(arguments) => return check_flush::check_flush(&arguments, context.json),
+        Command::Doctor { dirs } => return doctor::doctor(context, &dirs),
+        Command::MakeMds { init: true, new, password, password_file, authority } => {
+            if authority.is_some() && !password && password_file.is_none() {
+                return Err("--authority is for a cluster with a password: add -p".into());
+            }
+            let authority = authority.map(|file| auth::read_authority(&file)).transpose()?;
+            let prompt = "Please enter password for cluster: ";
+            let password = (password || password_file.is_some())
+                .then(|| auth::new_password(prompt, password_file.as_deref()))
+                .transpose()?;
+            make_mds::make_first_mds(context, new.address, &new.dir, password.as_deref(), authority)
+        }
+        Command::MakeMds { new, .. } | Command::AddMds { new } => {
+            make_mds::add_mds(context, new.address, &new.dir, &new.bootstrap)
+        }
+        Command::RmMds { id, dry_run } => make_mds::rm_mds(context, id, dry_run),
+        Command::MakeCs(new) => make::make_cs(context, &new),
+        Command::RmCs(arguments) => remove::rm_cs(context, &arguments),
+        Command::ConfigureCs { dir, changes } => configure::configure_cs(context, &dir, &changes),
+        Command::AdviseConfiguration { ssd, servers } => advise::advise(context, &ssd, &servers),
+        Command::AuthNode { password_file, bootstrap } => {
+            auth::auth_node(context, password_file.as_deref(), &bootstrap)
+        }
+        Command::Passwd { password_file } => auth::passwd(context, password_file.as_deref()),
+        Command::RotateKey(arguments) => auth::rotate_key(context, &arguments),
+        Command::ListNodes => auth::list_nodes(context),
+        Command::DeauthNode { dry_run, id } => auth::deauth_node(context, id, dry_run),
+        Command::Nbd(arguments) => nbd::nbd(context, &arguments),
+        Command::LoadLicense { given } => license::load(context, &given, false),
+        Command::UpdateLicense { given } => license::load(context, &given, true),
+        Command::ViewLicense => license::view(context),
+        Command::StatLicense => license::stat(context),
+        Command::Discover { name: None, verbose } => discover::clusters(context, verbose),
+        Command::Discover { name: Some(name), verbose } => discover::servers(context, &name, verbose),
+        Command::Stat { look, xml } => stat::stat(context, &look.conf(context)?, xml),
+        Command::Top { look, refresh_ms } => {
+            let conf = look.conf(context)?;
+            top::top(context, Conf { refresh_ms: refresh_ms.unwrap_or(conf.refresh_ms), ..conf })
+        }
+        Command::Dashboard(arguments) => dashboard::dashboard(context, &arguments),
+        Command::GetEvent { follow } => stat::get_event(context, follow),
+        Command::Report { out } => report::report(context, out.as_deref()),
+        Command::Check { repair } => check::check(context, repair),
+        Command::Trace(arguments) => trace::trace(context, &arguments),
+        Command::Explain { what, .. } => explain::explain(context, &what),
+        Command::SetAttr(arguments) => attributes::set_attr(context, &arguments),
+        Command::GetAttr { path, .. } => attributes::get_attr(context, &path),
+        Command::ListServices { ask_cluster } => services::list_services(context, ask_cluster),
+        Command::GetConfig { verbose, keys } => config::get_config(context, &keys, verbose),
+        Command::SetConfig { assignments } => config::set_config(context, &assignments),
+        Command::Clone { from, to, .. } => clone::clone(context, &from, &to),
+        Command::Revoke { recursive, path, .. } => revoke::revoke(context, &path, recursive),
+        Command::Local(Local::Up(shape)) => local::up(&shape),
+        Command::Local(Local::Status { dir }) => local::status(&dir, context.json),
+        Command::Local(Local::Down { dir }) => local::down(&dir),
+        Command::Local(Local::Demo { shape, image }) => local::demo(&shape, image.as_deref()),
+        Command::Completion { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "pstorage", &mut script);
+            print!("{}", String::from_utf8_lossy(&script));
+            Ok(())
+        }
+        Command::Man { dir } => {
+            std::fs::create_dir_all(&dir).map_err(shards::text::at(&dir))?;
+            clap_mangen::generate_to(Cli::command(), &dir).map_err(shards::text::at(&dir))
+        }
+    };
+    done.map(|()| ExitCode::SUCCESS)
+}

@@ -1,0 +1,42 @@
+//! `cargo xtask`: the developers' commands. This program has no dependencies, so that it starts at once.
+
+mod process;
+
+use process::{Outcome, cargo, run, script};
+use std::process::ExitCode;
+
+const USAGE: &str = "\
+Usage: cargo xtask COMMAND
+
+  test      every test
+  package   the .deb or .rpm package: package [deb|rpm] [OPTIONS of packaging/deb.sh]";
+
+fn package(args: &[String]) -> Outcome {
+    match args.split_first() {
+        Some((kind, options)) if kind == "deb" || kind == "rpm" => {
+            run(script(&format!("packaging/{kind}.sh")).args(options))
+        }
+        _ => run(script("packaging/deb.sh").args(args)),
+    }
+}
+
+fn main() -> ExitCode {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let (command, args) = args.split_first().map_or(("", &[][..]), |(command, args)| (command, args));
+    let outcome = match command {
+        "test" => run(cargo().args(["test", "--workspace"]).args(args)),
+        "package" => package(args),
+        "help" | "-h" | "--help" => Ok(println!("{USAGE}")),
+        _ => {
+            eprintln!("{USAGE}");
+            return ExitCode::from(2);
+        }
+    };
+    outcome.map_or_else(
+        |why| {
+            eprintln!("xtask {command}: {why}");
+            ExitCode::FAILURE
+        },
+        |()| ExitCode::SUCCESS,
+    )
+}
