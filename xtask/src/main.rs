@@ -1,5 +1,6 @@
 //! `cargo xtask`: the developers' commands. This program has no dependencies, so that it starts at once.
 
+mod bench;
 mod process;
 
 use process::{Outcome, cargo, run, script};
@@ -9,6 +10,7 @@ const USAGE: &str = "\
 Usage: cargo xtask COMMAND
 
   test      every test
+  bench     measure, and regenerate docs/benchmarks.md: bench [NAME...], or bench --render
   package   the .deb or .rpm package: package [deb|rpm] [OPTIONS of packaging/deb.sh]";
 
 fn package(args: &[String]) -> Outcome {
@@ -25,6 +27,7 @@ fn main() -> ExitCode {
     let (command, args) = args.split_first().map_or(("", &[][..]), |(command, args)| (command, args));
     let outcome = match command {
         "test" => run(cargo().args(["test", "--workspace"]).args(args)),
+        "bench" => bench::bench(args),
         "package" => package(args),
         "help" | "-h" | "--help" => Ok(println!("{USAGE}")),
         _ => {
