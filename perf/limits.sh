@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # What this machine allows any storage system at best, measured without ours: the raw disk, FUSE with nothing behind it
-# (null-fuse), and a server that only reads blocks and sends them (path-ring). docs/performance.md, "Limits".
+# (null-fuse), and a server that only reads blocks and sends them (path-ring). Results: docs/benchmarks.md.
 # Usage: perf/limits.sh [DIR on a disk]; ROUNDS (9) of a second each; as root; needs fio.
 set -euo pipefail
 cd "$(dirname "$0")/.."

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Where a large cluster would saturate: measures what heartbeats, sessions and requests cost metadata servers, then
-# computes clusters of up to 3,000 chunk servers and 1,000 clients from such figures (docs/scale.md).
+# computes clusters of up to 3,000 chunk servers and 1,000 clients from such figures (docs/internals/scaling.md).
 # Usage: perf/scale.sh [DIR on a disk] [options of scale-model]; as root.
 set -euo pipefail
 cd "$(dirname "$0")/.."

@@ -1,7 +1,7 @@
 //! Deliberate defects, to prove that the simulator's checks can fail. They need the feature `sabotage`, which only the
 //! simulator enables; without it [`on`] is always false and compiles to nothing.
 
-/// A defect. Each breaks a guarantee of docs/architecture.md.
+/// A defect. Each breaks a guarantee that docs/internals/ describes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Sabotage {

@@ -11,7 +11,7 @@
 //! acked it, which means it is durable on all in-sync replicas. The exception is a write that asks for less
 //! ([`WriteHow::may_wait`]), as buffered ones of the mount do.
 //!
-//! A program that stores something in cluster `pcs1` (docs/architecture.md says what it needs):
+//! A program that stores something in cluster `pcs1` (docs/internals/client.md says what it needs):
 //!
 //! ```no_run
 //! use client::{Cluster, setup};

@@ -18,7 +18,7 @@
 //! Crate `iscsi` has the protocol. This crate adds sockets, threads, and the cluster's client.
 //!
 //! Invariant: the gateway that serves a target has exclusive write leases of its LUNs' files. A gateway that lost them,
-//! because its host died or was cut off, can't write any more: chunk servers refuse it (docs/replication.md). So only
+//! because its host died or was cut off, can't write any more: chunk servers refuse it (docs/internals/iscsi.md). So only
 //! one gateway of a target works at a time, and no write of an earlier one lands after the first of the next one.
 
 pub mod cluster;

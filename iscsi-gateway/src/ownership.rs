@@ -1,5 +1,5 @@
 //! Which gateway has the files of a target: its *owner*. All others pass initiators on to it ([`crate::peers`]), and
-//! one of them takes over when it fails. docs/decisions/010-several-gateways.md says why no two act at the same time.
+//! one of them takes over when it fails. docs/internals/iscsi.md says why no two act at the same time.
 //!
 //! Each started target has a thread with this loop ([`keep`]):
 //!

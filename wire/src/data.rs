@@ -13,7 +13,7 @@
 //! | 24..28 | number of block CRCs |
 //! | 28..32 | bytes of the grant in front of them |
 //!
-//! [`Grant`]: count u8, pad 7, then per replica: cs u32, port u16, role u8, pad u8, IPv6 (or mapped IPv4) 16 bytes.
+//! [`Grant`]: count u8, minimum replicas u8, pad 6, then per replica: cs u32, port u16, role u8, pad u8, IPv6 (or mapped IPv4) 16 bytes.
 
 use crate::{CsId, LeaseId, Sequence};
 use base::fields::{u32_at, u64_at};

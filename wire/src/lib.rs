@@ -1,4 +1,4 @@
-//! Messages between the processes of a cluster: encoding and decoding, no I/O.
+//! Messages between the processes of a cluster: encoding and decoding. The only I/O is that of the node's key file.
 //!
 //! - [`frame`]: the 64-byte header of every message;
 //! - [`data`]: the data path (client, primary, secondaries), in fixed layouts;

@@ -60,7 +60,7 @@ impl State {
     }
 
     /// Whether a replica that is not in sync has everything that was ever acknowledged, as far as is known: no write
-    /// was acknowledged after it left (docs/replication.md, "Nothing was missed").
+    /// was acknowledged after it left (docs/internals/catch-up.md, "Nothing was missed").
     pub fn missed_nothing(&self, chunk: ChunkId, cs: CsId) -> bool {
         let until = self.data.in_sync_until.get(&(chunk, cs));
         until.zip(self.below_minimum_since(chunk)).is_some_and(|(until, since)| until.0 + 1 >= since.0)

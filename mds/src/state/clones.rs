@@ -1,4 +1,4 @@
-//! Clones of files: they share the chunks of the original until one of them writes (docs/replication.md, "Clones").
+//! Clones of files: they share the chunks of the original until one of them writes (docs/internals/clones.md).
 //!
 //! No file writes to a chunk that several files share. A file that is to be written gets a chunk of its own first: a
 //! *fork*, which every chunk server with the original in sync makes from its own copy, without moving data. It replaces

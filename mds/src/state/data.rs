@@ -29,7 +29,7 @@ pub(super) struct Data {
     /// For replicas that left the in-sync set and may return: the last epoch at which they were in sync.
     pub in_sync_until: OrdMap<(ChunkId, CsId), Epoch>,
     /// For chunks that have lost replicas and have fewer in sync than their minimum: the epoch since which that is so
-    /// and no replica has joined. Nothing was acknowledged at it or later (docs/replication.md, "Nothing was missed").
+    /// and no replica has joined. Nothing was acknowledged at it or later (docs/internals/catch-up.md, "Nothing was missed").
     pub below_minimum_since: OrdMap<ChunkId, Epoch>,
     /// For chunks that have lost replicas, until as many are in sync again or as their policy wants: how many were.
     pub had_in_sync: OrdMap<ChunkId, u8>,

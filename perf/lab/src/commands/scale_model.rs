@@ -1,5 +1,6 @@
 //! `pcs-lab scale-model`: where clusters of 3 to 3,000 chunk servers with 1 to 1,000 clients saturate. Only computes, from
-//! costs that were measured on one machine. The defaults are from docs/scale.md, which says how each was found.
+//! costs that were measured on one machine. The defaults are fixed assumptions: pass the results of docs/benchmarks.md
+//! as options to compute with those.
 
 use clap::Parser;
 use perf::text::number;
@@ -50,7 +51,7 @@ pub struct Args {
     small_per_map: f64,
 }
 
-/// Heartbeats per shard and keep-alives per client, each second (docs/scale.md).
+/// Heartbeats per shard and keep-alives per client, each second (docs/internals/scaling.md).
 const HEARTBEATS_PER_S: f64 = 2.0;
 const KEEP_ALIVES_PER_S: f64 = 0.5;
 const REPLICAS: f64 = 3.0;

@@ -1,4 +1,4 @@
-//! Checks the links of all documents, and the table of contents from which mdBook makes a book of the guide.
+//! Checks all documents for dead links and for dates, and the table of contents from which mdBook makes a book of the guide.
 
 use super::guide;
 use pstorage_tests::guide::chapters;
@@ -48,11 +48,20 @@ fn anchors(path: &Path) -> BTreeSet<String> {
     headings.map(|heading| heading.chars().filter_map(letters).collect()).collect()
 }
 
+/// The documents at the top of the checkout and below docs/.
+fn all_documents() -> Vec<PathBuf> {
+    let top = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(|name| root().join(name));
+    documents(&root().join("docs")).into_iter().chain(top).collect()
+}
+
+fn root() -> &'static Path {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+}
+
 #[test]
 fn links_lead_to_files_and_headings_that_are_there() {
-    let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
     let mut dead = Vec::new();
-    for document in documents(&root.join("docs")).into_iter().chain([root.join("README.md")]) {
+    for document in all_documents() {
         for link in links(&document).into_iter().filter(|l| !l.contains("://") && !l.starts_with("mailto:")) {
             let (file, anchor) = link.split_once('#').unwrap_or((&link, ""));
             let target = document.parent().expect("a file is in a directory").join(file);
@@ -63,6 +72,22 @@ fn links_lead_to_files_and_headings_that_are_there() {
         }
     }
     assert!(dead.is_empty(), "dead links:\n{}", dead.join("\n"));
+}
+
+/// Documents state the present. Only measurements and releases have dates, and so do commands and their output.
+#[test]
+fn documents_have_no_dates() {
+    let month = "(January|February|March|April|May|June|July|August|September|October|November|December)";
+    let date = format!(r"\b(20\d\d-\d\d-\d\d|\d\d? {month}|{month} (of )?\d+)\b");
+    let date = Regex::new(&date).expect("a pattern");
+    let mut dated = Vec::new();
+    for document in all_documents().iter().filter(|path| !path.ends_with("docs/benchmarks.md")) {
+        let is_release = |line: &str| document.ends_with("CHANGELOG.md") && line.starts_with("## ");
+        for line in prose(document).iter().filter(|line| !is_release(line) && !line.starts_with("<!--")) {
+            dated.extend(date.find(line).map(|found| format!("{}: {}", document.display(), found.as_str())));
+        }
+    }
+    assert!(dated.is_empty(), "dates belong in commits:\n{}", dated.join("\n"));
 }
 
 #[test]

@@ -13,7 +13,7 @@ const LEAST_KERNEL: (u32, u32) = (6, 1);
 const TIME_SERVICES: [&str; 6] = ["chronyd", "ntpd", "systemd-timesyn", "ntp-daemon", "ptp4l", "phc2sys"];
 /// Clock sources that need a system call, or are even slower.
 const SLOW_CLOCKS: [&str; 5] = ["hpet", "acpi_pm", "pit", "jiffies", "refined-jiffies"];
-/// What a chunk server of 16 TB takes at most (docs/performance.md), and what the system needs beside it.
+/// What a chunk server of 16 TB takes at most (docs/internals/chunk-store.md), and what the system needs beside it.
 const CS_BYTES: u64 = 1200 << 20;
 const REST_BYTES: u64 = 512 << 20;
 /// Memory that the shards of a chunk server want to lock for disk transfers.
