@@ -79,7 +79,7 @@ done
 "$bin/pstorage" dashboard --listen "127.0.0.1:$port" > "$dir/dashboard.log" &
 dashboard=$!
 
-shows local 'CS active' '6 of 6' '3 of 3 answer' CS#1 CS#2 CS#3 CS#4 CS#5 CS#6 MDS#1 MDS#2 MDS#3 'room east' 'room west' became
+shows local 'CS active' '6 of 6' '3 of 3 up' CS#1 CS#2 CS#3 CS#4 CS#5 CS#6 MDS#1 MDS#2 MDS#3 'room east' 'room west' became
 [ "$(grep -c 'CSP\|Content Security Policy\|Uncaught' "$dir/browser.log")" = 0 ] || fail "the browser complains: $(cat "$dir/browser.log")"
 say "the page shows the cluster"
 
@@ -89,12 +89,12 @@ work &
 load=$!
 sleep "${SECONDS_OF_LOAD:-90}"
 kill -9 "$(cat "$dir/run/cs5.pid")"
-shows degraded 'inactive: CS#5' 'start them within mds.wd.offline_tout' '1 of 1 not well' '5 of 6'
+shows degraded 'inactive: CS#5' 'start these servers within mds.wd.offline_tout' '1 of 1 unhealthy' '5 of 6'
 browse --screenshot="$picture" > /dev/null
 [ -s "$picture" ] || fail "no picture: $(cat "$dir/browser.log")"
 say "a killed chunk server is shown, in words and in $picture"
 
 kill "$load" && wait "$load" || true
 for n in 1 2 3; do kill -9 "$(cat "$dir/run/mds$n.pid")"; done
-shows 'not current' 'No metadata server answers' 'all below is' 'CS#6'
+shows 'not current' 'No metadata server answers' 'the data below is' 'CS#6'
 say "without metadata servers it says so, and shows what was"

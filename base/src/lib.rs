@@ -10,6 +10,7 @@ pub mod count;
 pub mod fields;
 pub mod node;
 pub mod numbers;
+mod plural;
 pub mod sabotage;
 
 pub use buf::{BLOCK_BYTES, Buf, BufMut, is_zero, use_arena};
@@ -17,3 +18,4 @@ pub use node::{
     BodyLength, Channel, ConnId, Durability, Event, FileHandle, Framing, HEAD_BYTES, Io, Node, OpId, OpenHow,
     RawFrame, TLS_FIRST_BYTE, TimerId, Timestamp,
 };
+pub use plural::{plural, plural_as};

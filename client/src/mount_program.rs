@@ -26,8 +26,7 @@ use std::time::{Duration, Instant};
 use wire::{FileId, Status};
 
 /// Mounts a pstorage cluster.
-///
-/// It ends when it is unmounted (umount DIR).
+/// The process exits when the cluster is unmounted (umount DIR).
 #[derive(Parser)]
 #[command(
     name = "pstorage-mount",
@@ -60,13 +59,13 @@ struct Args {
     /// Permission bits, octal, to show for all files instead of the stored ones.
     #[arg(short = 'm', long = "mode")]
     mode: Option<String>,
-    /// Read cache: a file on a local SSD, made if it is not there.
+    /// Read cache: a file on a local SSD, created if it does not exist.
     #[arg(short = 'C', long = "cache", value_name = "FILE", requires = "cache_mb")]
     cache: Option<PathBuf>,
     /// Size of the read cache in MB, or with a unit such as 20G.
     #[arg(short = 'R', long = "cache-size", value_name = "SIZE_MB", value_parser = fuse::cache_mb, requires = "cache")]
     cache_mb: Option<u64>,
-    /// Log requests that take longer than this many milliseconds, with where their time went; also '-o slow=MS'.
+    /// Log requests that take longer than this many milliseconds, with a latency breakdown; also '-o slow=MS'.
     #[arg(long, value_name = "MS", env = "PSTORAGE_SLOW_REQUEST_MS", default_value_t = 1000)]
     slow_request_ms: u64,
     /// Mount options, separated by commas.
@@ -131,7 +130,7 @@ fn fail(why: &str) -> ExitCode {
 /// `-o remount,…`: changes only what the kernel decides; the process keeps its own options.
 fn remount(dir: &Path, options: &MountOptions) -> Result<(), String> {
     if dir.canonicalize().ok().and_then(|at| mounted_at(&at)).is_none() {
-        return Err(format!("{} is no mount of a cluster: nothing was changed", dir.display()));
+        return Err(format!("{} is not a mount of a cluster: nothing was changed", dir.display()));
     }
     let none = None::<&str>;
     nix::mount::mount(none, dir, none, options.remount_flags(), none)
@@ -170,7 +169,7 @@ fn start_daemon(args: &Args, words: &[OsString]) -> Result<(), String> {
     }
     let status = child.wait().map_or_else(|e| e.to_string(), |s| s.to_string());
     if said.is_empty() {
-        Err(format!("the daemon ended without a word ({status}); see its log (-l, or in {LOG_DIR})"))
+        Err(format!("the daemon exited without a message ({status}); see its log (-l, or in {LOG_DIR})"))
     } else {
         Err(said.join("\n"))
     }
@@ -270,7 +269,7 @@ fn unmount_on_signal(dir: &Path, mounted: &Mutex<Option<(Cluster, MountPoint)>>)
     // If nothing is mounted yet, this is held until the end, so that nothing will be.
     let mut mounted = mounted.lock().expect("no panic under this lock");
     let Some((cluster, place)) = mounted.take() else {
-        let _ = writeln!(std::io::stdout(), "ended by a signal before the cluster was mounted");
+        let _ = writeln!(std::io::stdout(), "a signal stopped the program before the cluster was mounted");
         std::process::exit(1);
     };
     let is_ours = place.is_ours();
@@ -340,7 +339,7 @@ fn claim_cache(cache: &CacheConfig) -> Result<Flock<File>, String> {
         .map_err(fail)?;
     if !file.metadata().map_err(fail)?.is_file() {
         return Err(format!(
-            "read cache {shown}: not a file; name one on a local SSD, it is made if it is not there"
+            "read cache {shown}: not a file; specify a file on a local SSD (it is created if it does not exist)"
         ));
     }
     // A mount that has just ended may still be saving its table.
@@ -350,7 +349,9 @@ fn claim_cache(cache: &CacheConfig) -> Result<Flock<File>, String> {
     let mut head = [0; crate::CACHE_MAGIC.len()];
     let length = file.metadata().map_err(fail)?.len();
     if length > 0 && (file.read_at(&mut head, 0).map_err(fail)? < head.len() || head != crate::CACHE_MAGIC) {
-        return Err(format!("{shown} exists and is no read cache: name another file, or remove it yourself"));
+        return Err(format!(
+            "{shown} exists and is not a read cache: specify another file, or remove it yourself"
+        ));
     }
     let dir = Path::new(shown).parent().unwrap_or(Path::new("/"));
     if !shards::host::supports_direct_io(dir).map_err(fail)? {
@@ -366,7 +367,7 @@ fn claim_cache(cache: &CacheConfig) -> Result<Flock<File>, String> {
             let _ = std::fs::remove_file(&cache.path); // Made here.
         }
         return Err(format!(
-            "read cache {shown}: {} MB are free there, too few for {} MB: ask for less with -R, or make room",
+            "read cache {shown}: {} MB are free there, not enough for {} MB: reduce -R, or free up space",
             free >> 20,
             cache.bytes >> 20
         ));
@@ -381,7 +382,7 @@ fn claim_cache(cache: &CacheConfig) -> Result<Flock<File>, String> {
         nix::fcntl::posix_fallocate(&*file, 0, cache.bytes as i64).map_err(std::io::Error::from)
     };
     room.map_err(|e| {
-        format!("read cache {shown}: can't have {} MB: {}", cache.bytes >> 20, shards::text::cause(&e))
+        format!("read cache {shown}: can't allocate {} MB: {}", cache.bytes >> 20, shards::text::cause(&e))
     })?;
     Ok(file)
 }
@@ -391,10 +392,10 @@ fn check_mount_point(dir: &Path, options: &MountOptions) -> Result<PathBuf, Stri
     let shown = dir.display();
     let found = std::fs::metadata(dir).map_err(|e| match e.raw_os_error() {
         Some(libc::ENOENT) => {
-            format!("the mount point {shown} does not exist: make it with 'mkdir -p {shown}'")
+            format!("the mount point {shown} does not exist: create it with 'mkdir -p {shown}'")
         }
         Some(libc::ENOTCONN) => {
-            format!("{shown} is a mount whose process is gone: unmount it with 'umount {shown}' first")
+            format!("{shown} is a mount whose process has exited: unmount it with 'umount {shown}' first")
         }
         _ => format!("the mount point {shown}: {}", shards::text::cause(&e)),
     })?;
@@ -405,14 +406,14 @@ fn check_mount_point(dir: &Path, options: &MountOptions) -> Result<PathBuf, Stri
         dir.canonicalize().map_err(|e| format!("the mount point {shown}: {}", shards::text::cause(&e)))?;
     if let Some(source) = mounted_at(&at).filter(|_| !options.nonempty) {
         return Err(format!(
-            "{source} is mounted on {shown} already: unmount it first ('umount {shown}'), or take another directory"
+            "{source} is mounted on {shown} already: unmount it first ('umount {shown}'), or use another directory"
         ));
     }
     let mut entries = std::fs::read_dir(dir)
         .map_err(|e| format!("the mount point {shown}: {}", shards::text::cause(&e)))?;
     if entries.next().is_some() && !options.nonempty {
         return Err(format!(
-            "the mount point {shown} is not empty; its files would be hidden. Take an empty directory, or -o nonempty"
+            "the mount point {shown} is not empty; its files would be hidden. Use an empty directory, or -o nonempty"
         ));
     }
     Ok(at)
@@ -428,14 +429,14 @@ fn explain(config: &ClientConfig, error: &ClientError) -> String {
     let name = &config.cluster;
     match error {
         ClientError::Refused { status: Status::WrongPassword | Status::TakenOut, detail } => format!(
-            "cluster '{name}' refuses this node ({detail}). Run 'pstorage -c {name} auth-node' and give the \
+            "cluster '{name}' refuses this node ({detail}). Run 'pstorage -c {name} auth-node' and enter the \
              cluster's password"
         ),
         ClientError::MdsUnreachable { detail } => {
             let count = config.mds.len();
             format!(
-                "none of the {count} metadata servers of cluster '{name}' serves: {detail}. Check that they run and \
-                 that these are the right ones (pstorage discover {name})"
+                "no metadata server of cluster '{name}' answers as master ({count} tried): {detail}. Check that \
+                 they are running and that their addresses are right (pstorage discover {name})"
             )
         }
         other => format!("cluster '{name}': {other}"),

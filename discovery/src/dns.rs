@@ -337,16 +337,16 @@ fn server_addr(ip: &ScopedIp) -> Option<SocketAddr> {
 fn check(verdict: Verdict) -> Result<(), String> {
     match verdict {
         Verdict::Ok => Ok(()),
-        Verdict::NoSuchName => Err("it knows no such name".into()),
-        Verdict::Refused => Err("it refuses".into()),
-        Verdict::Failed => Err("it failed".into()),
+        Verdict::NoSuchName => Err("no such name (NXDOMAIN)".into()),
+        Verdict::Refused => Err("the name server refuses the query".into()),
+        Verdict::Failed => Err("the name server failed".into()),
     }
 }
 
 fn explain(e: io::Error) -> String {
     match e.kind() {
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "no answer in time".into(),
-        io::ErrorKind::UnexpectedEof => "it closed the connection".into(),
+        io::ErrorKind::UnexpectedEof => "the name server closed the connection".into(),
         io::ErrorKind::ConnectionRefused => "no name server there".into(),
         _ => e.to_string(),
     }

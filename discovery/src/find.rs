@@ -64,9 +64,9 @@ pub struct Found {
 /// No method knows the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "don't know any metadata server of cluster '{cluster}':{}\nCheck the name ('pstorage discover' shows the clusters of \
-     this network), or write the IP:PORT of a running metadata server into {bs_list}, or name the right directory with \
-     --etc",
+    "found no metadata server of cluster '{cluster}':{}\nCheck the name ('pstorage discover' shows the clusters of \
+     this network), or write the IP:PORT of a running metadata server into {bs_list}, or specify the right \
+     directory with --etc",
     lines(.tried)
 )]
 pub struct NotFound {

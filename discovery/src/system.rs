@@ -29,13 +29,13 @@ impl Sources for System {
             Method::ZoneTransfer => resolver()?.clusters_by_transfer().map_err(|e| e.to_string())?,
             Method::Avahi => mdns::browse(None)?.into_iter().map(|server| server.cluster).collect(),
             Method::BsList => bs_list::clusters(&self.etc)?,
-            Method::DnsSrv => return Err("SRV records tell addresses, not names".into()),
+            Method::DnsSrv => return Err("SRV records provide addresses, not cluster names".into()),
         };
         found.sort();
         found.dedup();
         if found.is_empty() {
             return Err(match method {
-                Method::Avahi => format!("nobody answered within {} s", mdns::WITHIN.as_secs()),
+                Method::Avahi => format!("no server answered within {} s", mdns::WITHIN.as_secs()),
                 _ => format!("no cluster below {}", self.etc.join("clusters").display()),
             });
         }
@@ -52,7 +52,9 @@ impl Sources for System {
             Method::BsList => bs_list::read(&self.etc, cluster)?,
             Method::DnsSrv => resolver()?.mds_of(cluster).map_err(|e| e.to_string())?,
             Method::Avahi => mdns::browse(Some(cluster))?.into_iter().map(|server| server.addr).collect(),
-            Method::DnsTxt | Method::ZoneTransfer => return Err("tells names, not addresses".into()),
+            Method::DnsTxt | Method::ZoneTransfer => {
+                return Err("provides cluster names, not addresses".into());
+            }
         };
         if found.is_empty() { Err(nothing) } else { Ok(found) }
     }

@@ -35,7 +35,7 @@ struct Args {
     /// Stop using a replica for a while if it has been many times slower than the others for this many milliseconds.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(100..))]
     slow_ms: u64,
-    /// Log requests that take longer than this many milliseconds, with where their time went.
+    /// Log requests that take longer than this many milliseconds, with a latency breakdown.
     #[arg(long, value_name = "MS", env = "PSTORAGE_SLOW_REQUEST_MS", default_value_t = 1000)]
     slow_request_ms: u64,
     /// Writes of this many KiB or more leave the primary only once: its secondaries pass them on to one another.
@@ -179,7 +179,8 @@ fn check_made(dir: &Path, control: &CsControl) -> Result<bool, String> {
     match shard_marks(dir, control).find(|mark| made && !mark.exists()) {
         Some(lost) => Err(format!(
             "{} is missing, although this server has stored data. Nothing was changed. Check that all its disks are \
-             mounted; if the shard is lost, so is this server: let the cluster copy its chunks to a new one (make-cs)",
+             mounted; if the shard is lost, so is this server: replace it (make-cs) and let the cluster rebuild \
+             its replicas",
             lost.display()
         )),
         None => Ok(made),

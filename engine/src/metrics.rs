@@ -66,10 +66,10 @@ fn of_shard(figures: &ShardFigures, of: &[(&'static str, &str)], f: &mut Figures
     f.gauge("cs_queue_depth", "Requests in progress", of, load.queue_depth.into());
     f.gauge("cs_journal_used_bytes", "Journal in use", of, load.journal_used_bytes);
     f.gauge("cs_journal_size_bytes", "Size of the journal", of, load.journal_total_bytes);
-    f.counter("cs_cache_hits", "Units of 64 KiB read that the read cache answered", of, load.cache_hits);
+    f.counter("cs_cache_hits", "Extents of 64 KiB read that the read cache answered", of, load.cache_hits);
     f.counter(
         "cs_cache_misses",
-        "Units of 64 KiB read that were not in the read cache",
+        "Extents of 64 KiB read that were not in the read cache",
         of,
         load.cache_misses,
     );
@@ -78,15 +78,15 @@ fn of_shard(figures: &ShardFigures, of: &[(&'static str, &str)], f: &mut Figures
     f.gauge("cs_scrub_done_bytes", "Bytes verified in this pass of the scrub", of, load.scrubbed_bytes);
     f.gauge("cs_scrub_size_bytes", "Bytes that the pass has to verify", of, load.scrub_total_bytes);
     f.gauge("cs_scrub_passes", "Completed scrub passes since the server was created", of, load.scrub_passes);
-    f.counter("cs_checksum_errors", "Damaged places that the scrub found", of, load.scrub_damaged);
+    f.counter("cs_checksum_errors", "Checksum errors that the scrub found", of, load.scrub_damaged);
     f.counter("cs_catch_ups", "Returned replicas that were sent only what they lacked", of, load.catch_ups);
     f.counter("cs_catch_up_bytes", "Bytes sent to them", of, load.catch_up_bytes);
     f.counter("cs_full_copies", "Replicas that were copied whole", of, load.full_copies);
     f.counter("cs_full_copy_bytes", "Bytes sent to them", of, load.full_copy_bytes);
     f.gauge("cs_chunks", "Replicas held", of, space.chunks);
     f.gauge("cs_active_primaries", "Chunks that this shard leads", of, figures.active_primaries);
-    f.gauge("cs_space_size_bytes", "Room for chunks", of, space.total_bytes);
-    f.gauge("cs_space_free_bytes", "Free room for chunks", of, space.free_bytes);
+    f.gauge("cs_space_size_bytes", "Capacity for chunks", of, space.total_bytes);
+    f.gauge("cs_space_free_bytes", "Free space for chunks", of, space.free_bytes);
 }
 
 fn latency(

@@ -475,7 +475,7 @@ impl CsShard {
                 _ => None,
             };
             if let Some(status) = status {
-                io.send(conn, refusal(status, "the rules of the cluster have changed").into_raw());
+                io.send(conn, refusal(status, "the cluster's security settings have changed").into_raw());
             }
             io.close(conn);
         }
@@ -488,7 +488,7 @@ impl CsShard {
                 self.reconnect(io, addr); // It may have the new keys too.
             } else {
                 io.close(*conn);
-                self.link_lost(io, addr, "its node was taken out of the cluster");
+                self.link_lost(io, addr, "its node was revoked");
             }
         }
     }

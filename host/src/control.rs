@@ -38,7 +38,8 @@ impl Kind {
         let (path, shown) = (dir.join(FILE), dir.display());
         let Some(text) = none_if_missing(std::fs::read(&path)).map_err(at(&path))? else {
             return Err(format!(
-                "{shown} has no {FILE}: it is not the directory of a {name} (make one with 'pstorage -c CLUSTER {make}')"
+                "{shown} has no {FILE}: it is not the directory of a {name} (create one with 'pstorage -c CLUSTER \
+                 {make}')"
             ));
         };
         let damaged = |why: String| self.damaged(&path, &why);
@@ -54,14 +55,14 @@ impl Kind {
             Some(found) if found == u64::from(*format) => {}
             Some(found) if found < u64::from(*format) => {
                 return Err(format!(
-                    "{shown} was made by a trial build from before 0.1: copy the files out with that build, and make the \
-                     cluster anew"
+                    "{shown} was created by a trial build from before 0.1: copy the files out with that build, \
+                     and create a new cluster"
                 ));
             }
             Some(found) => {
                 return Err(format!(
-                    "{} has format {found}; this program understands {format}: start the version of pstorage-{service}d \
-                     that made it, or a newer one",
+                    "{} has format {found}; this program understands {format}: start the version of \
+                     pstorage-{service}d that created it, or a newer one",
                     path.display()
                 ));
             }

@@ -94,7 +94,7 @@ pub fn remove_stale_socket(path: &Path) -> Result<(), String> {
         return Ok(());
     }
     if UnixStream::connect(path).is_ok() {
-        return Err(format!("{}: somebody listens there already", path.display()));
+        return Err(format!("{}: another process already listens there", path.display()));
     }
     std::fs::remove_file(path).map_err(crate::text::at(path))
 }
@@ -232,7 +232,7 @@ mod tests {
         remove_stale_socket(&path).unwrap();
         std::fs::remove_file(&path).expect("other files stay");
         let listener = UnixListener::bind(&path).unwrap();
-        assert!(remove_stale_socket(&path).unwrap_err().contains("somebody listens"));
+        assert!(remove_stale_socket(&path).unwrap_err().contains("already listens"));
         drop(listener);
         remove_stale_socket(&path).unwrap();
         assert!(!path.exists());

@@ -9,12 +9,12 @@ pub fn cause(error: &Error) -> String {
     let text = error.to_string();
     let said = text.split(" (os error ").next().unwrap_or_default();
     match error.kind() {
-        ErrorKind::PermissionDenied => format!("{said}: run this as root, or as the user it belongs to"),
-        ErrorKind::StorageFull => format!("{said}: make room there, or name a place on another file system"),
-        ErrorKind::ReadOnlyFilesystem => format!("{said}: name a place on another one, or remount it"),
-        ErrorKind::AlreadyExists => format!("{said}: something else of this name is in the way"),
+        ErrorKind::PermissionDenied => format!("{said}: run this as root, or as the user who owns it"),
+        ErrorKind::StorageFull => format!("{said}: free up space there, or use another file system"),
+        ErrorKind::ReadOnlyFilesystem => format!("{said}: use another file system, or remount this one"),
+        ErrorKind::AlreadyExists => format!("{said}: another file has this name"),
         ErrorKind::NotADirectory => format!("{said}: a part of this path is a file"),
-        ErrorKind::IsADirectory => format!("{said}: name a file"),
+        ErrorKind::IsADirectory => format!("{said}: specify a file"),
         ErrorKind::AddrInUse => {
             format!("{said}: choose a free port, or stop the program that uses it ('ss -ltnp' shows it)")
         }
@@ -154,7 +154,7 @@ mod tests {
         for (number, advice) in [
             (libc::EACCES, "as root"),
             (libc::ENOSPC, "make room"),
-            (libc::EEXIST, "in the way"),
+            (libc::EEXIST, "another file has this name"),
             (libc::EROFS, "remount"),
         ] {
             let text = of(number);
@@ -166,7 +166,7 @@ mod tests {
         let binary = Error::new(ErrorKind::InvalidData, "stream did not contain valid UTF-8");
         assert_eq!(at("/srv/x")(binary), "/srv/x: this is not a text file");
         assert_eq!(read_if_there(Path::new("/nonexistent")), Ok(None));
-        assert_eq!(read_if_there(Path::new("/")), Err("/: Is a directory: name a file".into()));
+        assert_eq!(read_if_there(Path::new("/")), Err("/: Is a directory: specify a file".into()));
     }
 
     #[test]

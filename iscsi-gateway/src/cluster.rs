@@ -18,7 +18,7 @@ pub struct Options {
     /// Socket between pstorage-iscsi and the gateway of this host. [default: /run/pstorage-iscsi-CLUSTER.sock]
     #[arg(long, env = "PSTORAGE_ISCSI_SOCKET")]
     socket: Option<PathBuf>,
-    /// How long requests to the cluster wait through failures before they end with an error.
+    /// How long requests wait during an outage of the cluster before they fail.
     #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 60,
           value_parser = clap::value_parser!(u64).range(1..=86_400))]
     timeout_s: u64,
@@ -46,7 +46,9 @@ impl Options {
     pub fn own_address(&self) -> Result<IpAddr> {
         let config = client::setup::load(&self.etc, &self.cluster).map_err(Error::Refused)?;
         client::setup::own_address(&config.mds).ok_or_else(|| {
-            Error::Refused("no route to the metadata servers: name an address with --gateway-address".into())
+            Error::Refused(
+                "no route to the metadata servers: specify an address with --gateway-address".into(),
+            )
         })
     }
 

@@ -12,6 +12,7 @@ use crate::store::Store;
 use crate::{Error, Result};
 use comfy_table::{Table, presets};
 use serde_json::{Value, json};
+use shards::plural;
 use shards::text::Civil;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -42,7 +43,7 @@ impl Context {
     fn gateway(&self) -> Result<GatewayState> {
         match self.ask(&Request::State)? {
             Reply::State(state) => Ok(state),
-            other => Error::refused(format!("unexpected answer of the gateway: {other:?}")),
+            other => Error::refused(format!("unexpected reply from the gateway: {other:?}")),
         }
     }
 
@@ -80,7 +81,8 @@ pub fn run(context: &Context, store: &Store, command: Command) -> Result {
         Command::Start(of) => {
             let iqn = context.iqn(&of)?;
             context.ask(&Request::Start { iqn: iqn.clone() })?;
-            context.say(json!({"iqn": iqn, "status": "started"}), || format!("{iqn} is served."));
+            context
+                .say(json!({"iqn": iqn, "status": "started"}), || format!("{iqn} is started on this host."));
             Ok(())
         }
         Command::Stop(of) => stop(context, store, &context.iqn(&of)?),
@@ -122,7 +124,7 @@ pub fn run(context: &Context, store: &Store, command: Command) -> Result {
             check_user(&user)?;
             if store.account(&user).is_ok() {
                 return Error::refused(format!(
-                    "there is an account '{user}' already: 'account-set' changes its secret"
+                    "account '{user}' already exists: 'account-set' changes its secret"
                 ));
             }
             store.set_account(&AccountRecord { secret: read_secret(&secret)?, user })
@@ -144,9 +146,9 @@ pub fn run(context: &Context, store: &Store, command: Command) -> Result {
 fn known_snapshot(store: &Store, iqn: &str, OfSnapshot { lun, name, .. }: &OfSnapshot) -> Result {
     match store.snapshots(iqn)?.iter().any(|s| s.lun == *lun && s.name == *name) {
         true => Ok(()),
-        false => {
-            Error::refused(format!("LUN {lun} of {iqn} has no snapshot '{name}': 'snapshot-list' shows all"))
-        }
+        false => Error::refused(format!(
+            "LUN {lun} of {iqn} has no snapshot '{name}': 'snapshot-list' lists the snapshots"
+        )),
     }
 }
 
@@ -213,7 +215,8 @@ fn check_stopped_on(target: &Target, host: &str, is_dead: bool) -> Result {
             "{iqn} is not registered on host {host}: 'pstorage-iscsi list' shows where it is"
         )),
         Some(way) if way.started && !is_dead => Error::refused(format!(
-            "{iqn} is started on host {host}: run 'pstorage-iscsi stop -t {iqn}' there first; if that host is dead for good, \
+            "{iqn} is started on host {host}: run 'pstorage-iscsi stop -t {iqn}' there first; if that host is \
+             permanently lost, \
              'pstorage-iscsi unregister -f --host {host} -t {iqn}' removes it"
         )),
         Some(_) => Ok(()),
@@ -246,7 +249,7 @@ fn register(context: &Context, store: &Store, iqn: &str, portals: Vec<SocketAddr
             (true, true) => target.portals.clone(),
             (true, false) => {
                 return Error::refused(format!(
-                    "{iqn} is registered on other hosts too: give the address of this host for initiators with -a IP"
+                    "{iqn} is registered on other hosts too: specify this host's address for initiators with -a IP"
                 ));
             }
         };
@@ -275,7 +278,9 @@ fn unregister(context: &Context, store: &Store, iqn: &str, host: &str, force: bo
 fn delete(store: &Store, iqn: &str, deletion: &Deletion) -> Result {
     let target = store.target(iqn)?;
     target.check_stopped()?;
-    match deletion.is_agreed(&format!("target {iqn} with {} LUNs and all their data", target.luns.len()))? {
+    match deletion
+        .is_agreed(&format!("target {iqn} with {} and all data", plural(target.luns.len(), "LUN")))?
+    {
         true => {
             // Check again: somebody may have started it meanwhile.
             let locked = store.lock(iqn)?;
@@ -296,7 +301,7 @@ fn check_roles(accounts: &[String], changed: &Target, stored: &[Target]) -> Resu
         None => Ok(()),
         Some(user) => Error::refused(format!(
             "account '{user}' can't be both for initiators (-u) and for a target (--mutual-user), as others could log \
-             in with the target's proofs: make another one with 'pstorage-iscsi account-create'"
+             in with the target's proofs: create another one with 'pstorage-iscsi account-create'"
         )),
     }
 }
@@ -348,9 +353,9 @@ fn add_lun(context: &Context, store: &Store, iqn: &str, lun: Option<u16>, new: N
         None => (0..MAX_LUNS).find(is_free),
     };
     let Some(number) = number else {
-        let taken = lun
-            .filter(|lun| *lun < MAX_LUNS)
-            .map_or_else(String::new, |lun| format!("{iqn} has a LUN {lun} already: 'lun-list' shows all. "));
+        let taken = lun.filter(|lun| *lun < MAX_LUNS).map_or_else(String::new, |lun| {
+            format!("{iqn} already has a LUN {lun}: 'lun-list' lists the LUNs. ")
+        });
         return Error::refused(format!("{taken}LUN numbers go from 0 to {}, each used once", MAX_LUNS - 1));
     };
     let size_bytes = check_size(&new)?;
@@ -370,7 +375,7 @@ fn grow(context: &Context, store: &Store, iqn: &str, lun: u16, size_bytes: u64) 
     let now_bytes = store.lun_size_bytes(iqn, lun)?;
     if size_bytes <= now_bytes || size_bytes % block_bytes != 0 {
         return Error::refused(format!(
-            "LUN {lun} of {iqn} has {}: it can only be made larger, by whole blocks",
+            "LUN {lun} of {iqn} has {}: it can only grow, by whole blocks",
             size_text(now_bytes)
         ));
     }
@@ -380,7 +385,7 @@ fn grow(context: &Context, store: &Store, iqn: &str, lun: u16, size_bytes: u64) 
         Ok(_) | Err(_) if target.check_stopped().is_ok() => store.grow_lun(iqn, lun, size_bytes),
         Ok(_) | Err(_) => {
             let owner = store.owner(iqn)?.map_or_else(|| "?".into(), |owner| owner.host);
-            Error::refused(format!("host {owner} has the files of {iqn}: run this command there"))
+            Error::refused(format!("host {owner} owns {iqn}: run this command there"))
         }
     }
 }
@@ -406,7 +411,7 @@ fn create_snapshot(context: &Context, store: &Store, snapshot: &OfSnapshot) -> R
     let (iqn, lun, name) = (context.iqn(&snapshot.of)?, snapshot.lun, &snapshot.name);
     store.target(&iqn)?.lun(lun)?;
     if store.snapshots(&iqn)?.iter().any(|s| s.lun == lun && s.name == *name) {
-        return Error::refused(format!("LUN {lun} of {iqn} has a snapshot '{name}' already"));
+        return Error::refused(format!("LUN {lun} of {iqn} already has a snapshot '{name}'"));
     }
     store.create_snapshot(&iqn, lun, name)
 }
@@ -468,7 +473,7 @@ fn list(context: &Context, store: &Store, target: Option<&str>) -> Result {
         .collect();
     context.say(json!(all), || {
         if targets.is_empty() {
-            return "There are no targets: 'pstorage-iscsi create' makes one.".into();
+            return "There are no targets: 'pstorage-iscsi create' creates one.".into();
         }
         let mut table = table(&["IQN", "STATUS", "LUNs", "HOST", "OWNER", "PORTAL(s)"]);
         for (target, hosts) in &rows {
@@ -559,7 +564,7 @@ fn state(context: &Context) -> Result {
             let owner = t.owner.clone().unwrap_or_else(|| "-".into());
             let passed_on = match t.passed_on {
                 0 => "-".into(),
-                count => format!("{count} passed on"),
+                count => format!("{count} forwarded"),
             };
             let row = [t.iqn.clone(), owner, passed_on, "-".into(), "-".into(), "-".into()];
             rows.add_row(row.into_iter().chain(sums));

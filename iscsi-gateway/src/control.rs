@@ -55,7 +55,7 @@ pub fn default_socket(cluster: &str) -> PathBuf {
 pub fn ask(socket: &Path, request: &Request) -> Result<Reply> {
     let mut stream = UnixStream::connect(socket).map_err(|error| {
         Error::Refused(format!(
-            "no gateway runs on this host ({}: {}): start pstorage-iscsid, or name its --socket",
+            "no gateway runs on this host ({}: {}): start pstorage-iscsid, or specify its --socket",
             socket.display(),
             shards::text::cause(&error)
         ))
@@ -70,7 +70,7 @@ pub fn ask(socket: &Path, request: &Request) -> Result<Reply> {
     match serde_json::from_str(&answer) {
         Ok(Reply::Failed { why }) => Error::refused(why),
         Ok(reply) => Ok(reply),
-        Err(_) => Error::refused("the gateway gave no answer; its log says why"),
+        Err(_) => Error::refused("the gateway did not reply; see its log"),
     }
 }
 

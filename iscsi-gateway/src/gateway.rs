@@ -420,7 +420,7 @@ impl Gateway {
         }
         if target.luns.is_empty() {
             return Error::refused(format!(
-                "{iqn} has no LUN: make one with 'pstorage-iscsi lun-add -t {iqn} -l 0 -s SIZE'"
+                "{iqn} has no LUN: create one with 'pstorage-iscsi lun-add -t {iqn} -l 0 -s SIZE'"
             ));
         }
         let info = self.info(&target)?;
@@ -579,7 +579,7 @@ impl Gateway {
                 Err(shared) if began.elapsed() < STOP_TIME => running = shared,
                 Err(_) => {
                     return Error::refused(format!(
-                        "{iqn}: requests do not end, as the cluster does not answer"
+                        "{iqn}: requests are stuck because the cluster does not respond"
                     ));
                 }
             }
@@ -594,7 +594,7 @@ impl Gateway {
     pub fn lost(&self, running: &Running) {
         let started = self.state().started.get(&running.iqn).map(|entry| entry.started.clone());
         if let Some(started) = started {
-            tracing::error!(iqn = running.iqn, "iscsi_target_lost: its files' leases were taken away");
+            tracing::error!(iqn = running.iqn, "iscsi_target_lost: the leases of its files were revoked");
             started.lose();
         }
     }

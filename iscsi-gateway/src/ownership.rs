@@ -114,7 +114,7 @@ impl Started {
         match &state.role {
             Role::Seeking(why) => Err(Error::Refused(why.clone().unwrap_or_else(|| {
                 format!(
-                    "{}: the gateway that has it does not answer, and its files are not free yet",
+                    "{}: the owning gateway does not respond, and its leases have not expired yet",
                     self.iqn
                 )
             }))),

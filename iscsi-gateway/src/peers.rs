@@ -141,7 +141,10 @@ fn answer(gateway: &Arc<Gateway>, stranger: Arc<TcpStream>) -> io::Result<()> {
     let (Hello::Line { token, .. } | Hello::Passage { token, .. }) = &hello;
     // As these are numbers, the time that this takes tells nothing about ours.
     if *token != gateway.identity().token {
-        return Err(io::Error::new(ErrorKind::PermissionDenied, "it does not know our token"));
+        return Err(io::Error::new(
+            ErrorKind::PermissionDenied,
+            "the peer does not know this gateway's token",
+        ));
     }
     // If somebody else has it too, it is just being closed to make room.
     let Some(stream) = Arc::into_inner(stranger) else { return Ok(()) };

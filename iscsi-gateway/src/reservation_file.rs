@@ -103,7 +103,7 @@ fn newest(places: &[impl Deref<Target = [u8]>; 2]) -> serde_json::Result<(u64, R
     if shards::is_zero(&places[0]) {
         Ok((0, Reservations::default()))
     } else {
-        Err(serde_json::Error::custom("no record is whole"))
+        Err(serde_json::Error::custom("no record is intact"))
     }
 }
 

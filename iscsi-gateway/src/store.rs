@@ -80,7 +80,7 @@ pub fn grow(file: &File, path: &str, size_bytes: u64) -> Result {
     let now_bytes = file.attr().map_err(Error::cluster(path))?.size_bytes;
     if size_bytes < now_bytes {
         let now = size_text(now_bytes);
-        return Error::refused(format!("{path} has {now} by now: it can only be made larger"));
+        return Error::refused(format!("{path} has already grown to {now}: it can only grow"));
     }
     file.truncate(size_bytes).map_err(Error::cluster(path))
 }
@@ -199,7 +199,9 @@ impl Store {
     pub fn target(&self, iqn: &str) -> Result<Target> {
         check_iqn(iqn)?;
         self.read(iqn, "target").map_err(|error| match error.is_missing() {
-            true => Error::Refused(format!("there is no target {iqn}: 'pstorage-iscsi list' shows all")),
+            true => {
+                Error::Refused(format!("there is no target {iqn}: 'pstorage-iscsi list' lists the targets"))
+            }
             false => error,
         })
     }
@@ -240,9 +242,9 @@ impl Store {
         check_iqn(iqn)?;
         self.make_directories(iqn)?;
         match self.target(iqn) {
-            Ok(_) => {
-                Error::refused(format!("there is a target {iqn} already: 'pstorage-iscsi list' shows all"))
-            }
+            Ok(_) => Error::refused(format!(
+                "target {iqn} already exists: 'pstorage-iscsi list' lists the targets"
+            )),
             Err(Error::Refused(_)) => self.write(iqn, "target", target),
             Err(error) => Err(error),
         }
@@ -410,7 +412,7 @@ impl Store {
     pub fn account(&self, user: &str) -> Result<AccountRecord> {
         self.read(ACCOUNTS, user).map_err(|error| match error.is_missing() {
             true => Error::Refused(format!(
-                "there is no account '{user}': make it with 'pstorage-iscsi account-create -u {user}'"
+                "there is no account '{user}': create it with 'pstorage-iscsi account-create -u {user}'"
             )),
             false => error,
         })

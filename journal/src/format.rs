@@ -23,14 +23,14 @@ pub enum JournalError {
     #[error("journal {path} of {bytes} bytes is too small; give it at least 1 MiB")]
     TooSmall { path: String, bytes: u64 },
     #[error(
-        "journal {path} is missing, although this server has been in use. Nothing was changed. Check that the disk it \
-         lies on is mounted; if the journal is lost, replace this server with a new one"
+        "journal {path} is missing, although this server has been in use. Nothing was changed. Check that its \
+         disk is mounted; if the journal is lost, replace this server with a new one"
     )]
     Missing { path: String },
     #[error(
         "journal {path} is corrupt at offset {offset}: expected {expected}, found {found}. Acknowledged data is \
          damaged, so this server does not start; nothing was changed. Keep its directory, and replace the server \
-         with a new one, which the cluster fills from the others"
+         with a new one, which the cluster backfills from the others"
     )]
     Corrupt { path: String, offset: u64, expected: String, found: String },
     #[error(

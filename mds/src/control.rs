@@ -63,7 +63,7 @@ pub struct MdsPeer {
 /// The address for other metadata servers that goes with `addr`: the same host, one port above.
 pub fn raft_addr_of(addr: SocketAddr) -> Result<SocketAddr, String> {
     if addr.ip().is_unspecified() || addr.ip().is_multicast() {
-        return Err(format!("{addr}: other machines can't reach this address; name the one they use"));
+        return Err(format!("{addr}: other hosts can't reach this address; specify the one that they use"));
     }
     match addr.port() {
         0 | u16::MAX => Err(format!(

@@ -200,8 +200,8 @@ impl CsRegistry {
             && server.addrs.get(&r.shard) != Some(&r.addr);
         if latest > r.incarnation || has_twin {
             return Err(format!(
-                "start {} of CS#{} has registered already, and shard {} at {} is of start {}: {OLD_COPY} can't take \
-                 its place, make a new server with make-cs",
+                "a newer instance (start {}) of CS#{} has already registered, so shard {} at {} (start {}) is a \
+                 duplicate or runs on {OLD_COPY}. Stop it, and create a new server with make-cs",
                 latest.max(r.incarnation),
                 r.cs,
                 r.shard,
@@ -266,9 +266,10 @@ impl CsRegistry {
         let had = server.journals.get(shard).copied().unwrap_or(0).max(noted);
         if batches < had && !accepts_loss {
             let why = format!(
-                "the journal of shard {shard} of CS#{cs} ends at batch {batches}, and had come to {had}: this is {OLD_COPY}, or the disk has \
-                 lost what it had confirmed. Make a new server with make-cs, and remove this one (rm-cs); only if it holds the last copy of \
-                 something, start it once with --accept-loss"
+                "the journal of shard {shard} of CS#{cs} ends at batch {batches}, but had reached {had}: the \
+                 server runs on {OLD_COPY}, or its disk has lost acknowledged writes. Create a new server with \
+                 make-cs, and remove this one (rm-cs). Only if it holds the last replica of a chunk, start it \
+                 once with --accept-loss"
             );
             self.disconnected(conn, now);
             return Err(why);
@@ -717,7 +718,7 @@ mod tests {
         };
         assert_eq!(come(1, 7, 0, false), Ok(7));
         assert_eq!(come(1, 9, 7, false), Ok(9));
-        assert!(come(2, 8, 7, false).unwrap_err().contains("had come to 9"));
+        assert!(come(2, 8, 7, false).unwrap_err().contains("had reached 9"));
         assert!(come(3, 9, 10, false).is_err(), "an earlier master knew more");
         assert_eq!(come(4, 9, 9, false), Ok(9), "nothing was stored since");
         assert_eq!(come(5, 3, 9, true), Ok(3));

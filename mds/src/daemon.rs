@@ -26,7 +26,7 @@ const LOOK_AFTER_MDNS: Duration = Duration::from_secs(60);
 #[derive(Parser)]
 #[command(version)]
 struct Args {
-    /// Directory of the server, made by 'pstorage -c CLUSTER make-mds' or 'add-mds'.
+    /// Directory of the server, created by 'pstorage -c CLUSTER make-mds' or 'add-mds'.
     #[arg(short = 'r', long = "repository", value_name = "DIR")]
     dir: PathBuf,
     /// Directory of keys and settings.
@@ -121,15 +121,15 @@ fn run(args: &Args) -> Result<(), String> {
     shard.join().map_err(|e| e.to_string())
 }
 
-/// The public keys of those whose licences are accepted: 64 hexadecimal digits on each line of ETC/license-makers; `#`
-/// begins a comment. Without the file no licence is accepted.
+/// The public keys of those whose licenses are accepted: 64 hexadecimal digits on each line of ETC/license-makers; `#`
+/// begins a comment. Without the file no license is accepted.
 fn license_makers(etc: &Path) -> Result<Vec<[u8; 32]>, String> {
     let path = etc.join("license-makers");
     let text = shards::text::read_if_there(&path)?.unwrap_or_default();
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or("").trim());
     let keys = lines.filter(|line| !line.is_empty()).map(|line| {
         shards::text::unhex::<[u8; 32]>(line)
-            .ok_or_else(|| format!("{}: '{line}' is not a maker's key", path.display()))
+            .ok_or_else(|| format!("{}: '{line}' is not a license issuer's key", path.display()))
     });
     keys.collect()
 }

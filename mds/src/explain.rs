@@ -4,6 +4,7 @@
 use crate::chunk_state::{Condition, Surroundings};
 use crate::repair::Stage;
 use crate::state::{ChunkView, Liveness, State};
+use shards::{plural, plural_as};
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::mds_api::{ChunkCounts, ChunkState, ChunkStory, CsInfo, CsStatus, CsStory, ReplicaStory};
@@ -32,10 +33,6 @@ fn list(servers: &[CsId]) -> String {
 /// `CS#2 is`, `CS#2, CS#3 are`.
 fn are(servers: &[CsId]) -> String {
     format!("{} {}", list(servers), if servers.len() == 1 { "is" } else { "are" })
-}
-
-fn count(number: usize, what: &str) -> String {
-    if number == 1 { format!("1 {what}") } else { format!("{number} {what}s") }
 }
 
 impl Teller<'_> {
@@ -73,25 +70,26 @@ impl Teller<'_> {
         let until = view.in_sync_until.iter().find(|(known, _)| *known == cs).map(|(_, epoch)| *epoch);
         let mut says = match (role, until) {
             (Role::InSync, _) if view.primary() == Some(cs) => {
-                "has all data, and is the primary: clients read from it and write to it".to_string()
+                "is in sync, and is the primary: it serves reads and orders writes".to_string()
             }
-            (Role::InSync, _) => "has all data".into(),
+            (Role::InSync, _) => "is in sync".into(),
             (Role::Learner, Some(epoch)) => {
-                format!("is being filled with what was written since it was last in sync (epoch {epoch})")
+                format!("is being backfilled with the writes since it was last in sync (epoch {epoch})")
             }
-            (Role::Learner, None) => "is being filled with all data".into(),
+            (Role::Learner, None) => "is being backfilled with a full copy".into(),
             (Role::Stale, Some(_)) if self.state.missed_nothing(view.chunk, cs) => {
-                "was left out, but has every acknowledged write: writes have waited since then".into()
+                "was removed from the replica set, but has every acknowledged write: writes have been blocked \
+                 since then".into()
             }
             (Role::Stale, Some(epoch)) => {
-                format!("was left out after epoch {epoch}: it lacks later writes, and is not used")
+                format!("is stale since epoch {epoch}: it lacks later writes, and is not used")
             }
             (Role::Stale, None) => "has no usable data".into(),
         };
         if self.live(cs) != Liveness::Active {
             says += &match (self.away)(cs) {
-                Some(time) => format!("; its server has been away for {} s", time.as_secs()),
-                None => "; its server is away".into(),
+                Some(time) => format!("; its server has been down for {} s", time.as_secs()),
+                None => "; its server is down".into(),
             };
         } else if (self.is_slow)(cs) {
             says += "; its server was slow, and is avoided for a while";
@@ -107,10 +105,10 @@ impl Teller<'_> {
     }
 
     fn why(&self, view: &ChunkView, c: &Condition, path: &str) -> Vec<String> {
-        let mut why = vec![format!("It is chunk {} of {path}.", view.index)];
+        let mut why = vec![format!("This is chunk {} of {path}.", view.index)];
         why.push(format!(
-            "Its file should have {} (writes need at least {}), each in another failure domain ({}), on tier {}.",
-            count(view.policy.normal.into(), "replica"),
+            "The file's policy is {} (minimum {}), failure domain {}, tier {}.",
+            plural(view.policy.normal, "replica"),
             view.policy.minimum,
             view.policy.domain,
             view.policy.tier
@@ -120,7 +118,7 @@ impl Teller<'_> {
             let (paths, most) = (paths.collect::<Vec<_>>(), 10);
             let more = if paths.len() > most { ", and more" } else { "" };
             why.push(format!(
-                "{} files share it ({}{more}). A file gets its own copy before it is written to.",
+                "{} files share the chunk ({}{more}). A file gets its own copy on its first write.",
                 paths.len(),
                 paths[..paths.len().min(most)].join(", ")
             ));
@@ -130,7 +128,7 @@ impl Teller<'_> {
                 .into(),
         );
         if c.void {
-            why.push("Nothing was ever written to it, as far as its servers have reported.".into());
+            why.push("No server has reported data for this chunk yet.".into());
         }
         why
     }
@@ -142,7 +140,7 @@ impl Teller<'_> {
             ChunkState::Offline => {
                 let stale = self.those(view, Role::Stale, true);
                 wrong.push(format!(
-                    "No replica with all data is available ({} away): reads and writes wait.",
+                    "No in-sync replica is available ({} down): reads and writes wait.",
                     list(&away)
                 ));
                 if !stale.is_empty() {
@@ -153,47 +151,47 @@ impl Teller<'_> {
                 }
             }
             ChunkState::Blocked => wrong.push(format!(
-                "It has only {} available and in sync ({}); writes need {}, and wait. {}",
-                count(c.usable, "replica"),
+                "The chunk has only {} up and in sync ({}); the minimum is {}, so writes wait. {}",
+                plural(c.usable, "replica"),
                 list(&there),
                 view.policy.minimum,
                 if away.is_empty() {
-                    "Reads go on."
+                    "Reads continue."
                 } else {
-                    "Reads may wait too, until the others are back or left out."
+                    "Reads may wait too, until the other replicas are back or removed from the replica set."
                 }
             )),
             _ if c.usable < usize::from(view.policy.normal) => wrong.push(format!(
-                "It has {} of {} available and in sync, and can be read and written.",
+                "The chunk has {} of {} up and in sync, and can be read and written.",
                 c.usable,
-                count(view.policy.normal.into(), "replica")
+                plural(view.policy.normal, "replica")
             )),
             _ => {}
         }
         if !away.is_empty() && c.state != ChunkState::Offline {
-            wrong.push(format!("{} away.", are(&away)));
+            wrong.push(format!("{} down.", are(&away)));
         }
         if c.state == ChunkState::Urgent {
             let stale: Vec<CsId> = view.with_role(Role::Stale).collect();
-            wrong.push(format!("The replica on {} differs from the others.", list(&stale)));
+            wrong.push(format!("The replica on {} is stale.", list(&stale)));
         }
         for (first, blocks) in self.state.gone_blocks(view.chunk) {
             wrong.push(format!(
-                "Lost: {} of 4 KiB from block {first} on. No replica had them when the chunk was copied, and reading \
-                 them fails until they are written again.",
-                count(blocks as usize, "block")
+                "The chunk has lost {} of 4 KiB, starting at block {first}. No replica had this data when the \
+                 chunk was rebuilt; reading it fails until it is overwritten.",
+                plural(blocks, "block")
             ));
         }
         if c.deviation.shared > 0 {
             wrong.push(format!(
-                "It has {} in the same failure domain ({}) as another: one failure may hit both.",
-                count(c.deviation.shared, "replica"),
+                "The chunk has {} in the same failure domain ({}) as another replica: one failure can take both.",
+                plural(c.deviation.shared, "replica"),
                 view.policy.domain
             ));
         }
         if c.deviation.other_tier > 0 {
-            let number = count(c.deviation.other_tier, "replica");
-            wrong.push(format!("It has {number} on another tier than {}.", view.policy.tier));
+            let number = plural(c.deviation.other_tier, "replica");
+            wrong.push(format!("The chunk has {number} outside tier {}.", view.policy.tier));
         }
         wrong
     }
@@ -206,47 +204,47 @@ impl Teller<'_> {
         match (self.around.stage)(view.chunk) {
             // Every other step needs one of these servers.
             _ if c.state == ChunkState::Offline => {
-                next.push(format!("Start {}; nothing else can help.", list(&away)));
+                next.push(format!("Start {}: no other server has an in-sync replica.", list(&away)));
             }
             Stage::Copying if !learners.is_empty() => {
                 let by = view.primary().map_or_else(String::new, |p| format!(" by CS#{p}"));
-                next.push(format!("{} being filled{by}, and will then be in sync.", are(&learners)));
+                next.push(format!("{} being backfilled{by}, and will then be in sync.", are(&learners)));
             }
-            Stage::Copying => next.push("Its set of replicas is being changed now.".into()),
+            Stage::Copying => next.push("The master is changing the chunk's replica set.".into()),
             Stage::Waiting => next.push(format!(
-                "It waits to be copied ({} in the queue, the most endangered first).",
-                count(self.waiting as usize, "chunk")
+                "The chunk is queued for backfill ({} in the queue, those with the fewest replicas first).",
+                plural(self.waiting, "chunk")
             )),
             Stage::WithoutPlace => next.push(
                 "No server can take another replica (because of space, failure domains or the tier): add a chunk \
-                 server, or require less with set-attr."
+                 server, or relax the file's attributes with set-attr."
                     .into(),
             ),
-            Stage::Idle if !learners.is_empty() => next.push(format!("{} about to be filled.", are(&learners))),
+            Stage::Idle if !learners.is_empty() => next.push(format!("{} about to be backfilled.", are(&learners))),
             Stage::Idle if lacks && !self.may_place => next.push(
-                "Too many hosts are offline (mds.wd.max_offline_cs_hosts): nothing is copied to other servers until \
-                 some are back or the limit is raised."
+                "Too many hosts are offline (mds.wd.max_offline_cs_hosts): automatic rebuild is paused until \
+                 hosts are back or the limit is raised."
                     .into(),
             ),
             Stage::Idle if !away.is_empty() => next.push(format!(
-                "The cluster waits for {}. After {} s (mds.wd.offline_tout) it makes new replicas on other servers.",
+                "The cluster waits for {}. After {} s (mds.wd.offline_tout) it rebuilds the replicas on other servers.",
                 list(&away),
                 self.offline_after.as_secs()
             )),
-            Stage::Idle if lacks => next.push("The cluster checks it again within minutes.".into()),
+            Stage::Idle if lacks => next.push("The master checks the chunk again within minutes.".into()),
             Stage::Idle => {}
         }
         let whole = |cs: &CsId| self.state.missed_nothing(view.chunk, *cs);
         let whole: Vec<CsId> = self.those(view, Role::Stale, false).into_iter().filter(whole).collect();
         if !whole.is_empty() {
             next.push(format!(
-                "{} away, with a replica that has every acknowledged write. Blocks that no other replica can read are \
-                 given up only if it is removed for good (rm-cs -f).",
+                "{} down, with a replica that has every acknowledged write. Blocks that no other replica can read \
+                 are declared lost only if that server is removed (rm-cs -f).",
                 are(&whole)
             ));
         }
         if c.overcommitted {
-            next.push("The least useful replica will be deleted.".into());
+            next.push("The surplus replica will be deleted.".into());
         }
         next
     }
@@ -255,66 +253,75 @@ impl Teller<'_> {
     pub fn server(&self, server: CsInfo, states: ChunkCounts, leads: u64) -> CsStory {
         let cs = server.cs;
         let location = if server.location.is_empty() { "no location" } else { &server.location };
-        let mut why = vec![format!("It is on host {} ({location}), on tier {}.", server.host, server.tier)];
-        why.push(format!("It holds {} replicas, and is the primary of {leads} chunks.", server.replicas));
+        let mut why =
+            vec![format!("The server is on host {} ({location}), on tier {}.", server.host, server.tier)];
+        why.push(format!(
+            "It holds {}, and is the \
+        primary of {}.",
+            plural(server.replicas, "replica"),
+            plural(leads, "chunk")
+        ));
         let (mut wrong, mut next) = (Vec::new(), Vec::new());
         let away = (self.away)(cs).map_or_else(String::new, |t| format!(" for {} s", t.as_secs()));
         let tout = self.offline_after.as_secs();
         match server.status {
             CsStatus::Active => {}
             CsStatus::Inactive => {
-                wrong.push(format!("It, or one of its shards, has been away{away}."));
+                wrong.push(format!("The server, or one of its shards, has been down{away}."));
                 next.push(format!(
-                    "The cluster waits for it. After {tout} s (mds.wd.offline_tout) it counts as offline, and its \
-                     chunks are copied to other servers."
+                    "The cluster waits for the server. After {tout} s (mds.wd.offline_tout) it is marked offline, \
+                     and its replicas are rebuilt on other servers."
                 ));
             }
             CsStatus::Offline => {
-                wrong.push(format!("It has been away{away}, longer than {tout} s (mds.wd.offline_tout)."));
+                wrong.push(format!(
+                    "The server has been down{away}, longer than {tout} s (mds.wd.offline_tout)."
+                ));
                 next.push(
-                    "Its chunks are copied to other servers. If it comes back before that is done, its replicas get \
-                     what they missed. If it is lost, remove it with rm-cs."
+                    "The cluster rebuilds its replicas on other servers. If the server returns first, its \
+                     replicas catch up. If it is lost, remove it with rm-cs."
                         .into(),
                 );
             }
             CsStatus::Dropped => {
-                why.push("It was removed from the cluster; its directory can be deleted.".into());
+                why.push("The server was removed from the cluster; its directory can be deleted.".into());
             }
         }
         if (self.is_slow)(cs) {
-            wrong.push("It was much slower than other servers.".into());
+            wrong.push("The server was much slower than the others.".into());
             next.push(
-                "It gets no new replicas for a while (mds.wd.slow_tout); then it is tried again.".into(),
+                "The server gets no new replicas for a while (mds.wd.slow_tout); then it is tried again."
+                    .into(),
             );
         }
         if server.draining {
             next.push(format!(
-                "It is being removed: first its {} replicas move to other servers. 'rm-cs --cancel' stops this.",
-                server.replicas
+                "The server is being drained: {} left to move. 'rm-cs --cancel' stops this.",
+                plural(server.replicas, "replica")
             ));
         }
         if server.scrub_damaged > 0 {
             wrong.push(format!(
-                "Its scrub has found {} damaged places since the server started: check its disk.",
-                server.scrub_damaged
+                "The scrub has found {} since the server started: check its disk.",
+                plural(server.scrub_damaged, "checksum error")
             ));
         }
         if !self.may_place {
             next.push(
-                "Too many hosts are offline (mds.wd.max_offline_cs_hosts): nothing is copied elsewhere."
+                "Too many hosts are offline (mds.wd.max_offline_cs_hosts): automatic rebuild is paused."
                     .into(),
             );
         }
         for (number, text) in [
-            (states.offline, "can't be read or written"),
-            (states.blocked, "can't be written, and perhaps not read"),
+            (states.offline, "offline (reads and writes wait)"),
+            (states.blocked, "blocked (writes wait, and reads may wait)"),
             (
                 states.degraded + states.urgent,
-                "have fewer replicas than they should, or share a failure domain",
+                "degraded (too few replicas, or replicas in the same failure domain)",
             ),
         ] {
             if number > 0 {
-                wrong.push(format!("{number} of its chunks {text}."));
+                wrong.push(format!("{} {text}.", plural_as(number, "of its chunks is", "of its chunks are")));
             }
         }
         CsStory { server, states, why, wrong, next }
@@ -370,14 +377,14 @@ mod tests {
 
         let away = tell(&view(&[Role::InSync, Role::InSync]), Stage::Idle, &[2]);
         assert_eq!(away.state, ChunkState::Blocked);
-        assert!(away.wrong[0].contains("writes need 2, and wait. Reads may wait too"), "{away:?}");
+        assert!(away.wrong[0].contains("the minimum is 2, so writes wait. Reads may wait too"), "{away:?}");
         assert!(away.next[0].contains("CS#2") && away.next[0].contains("300 s"), "{away:?}");
-        assert!(away.replicas[1].says.contains("away for 12 s"), "{away:?}");
+        assert!(away.replicas[1].says.contains("down for 12 s"), "{away:?}");
 
         let filled = tell(&view(&[Role::InSync, Role::Learner]), Stage::Copying, &[]);
         assert_eq!(filled.also, ["pending", "replicating", "unique"]);
-        assert!(filled.wrong[0].ends_with("Reads go on."), "{filled:?}");
-        assert!(filled.next[0].contains("CS#2 is being filled by CS#1"), "{filled:?}");
+        assert!(filled.wrong[0].ends_with("Reads continue."), "{filled:?}");
+        assert!(filled.next[0].contains("CS#2 is being backfilled by CS#1"), "{filled:?}");
         assert!(filled.replicas[1].says.contains("since it was last in sync (epoch 3)"), "{filled:?}");
 
         let lost = tell(&view(&[Role::InSync, Role::Stale]), Stage::Idle, &[1]);

@@ -251,7 +251,7 @@ impl Net {
             Role::Peer(_) => false,
         };
         for conn in self.conns_that(overdue) {
-            events.extend(self.drop_conn(conn, "silent for too long", io));
+            events.extend(self.drop_conn(conn, "timed out", io));
         }
         let due: Vec<MdsId> = self
             .lines
@@ -423,7 +423,7 @@ impl Net {
                 Vec::new()
             }
             Ok(Step::Finished { peer, .. }) => {
-                self.drop_conn(conn, &format!("{peer:?} answered in the place of MDS#{id}"), io)
+                self.drop_conn(conn, &format!("{peer:?} answered instead of MDS#{id}"), io)
             }
             Err(failed) => {
                 let is_distrust = failed.status == Status::WrongPassword;
@@ -451,7 +451,7 @@ impl Net {
         }
         if frame.head.kind == Kind::Try && !self.tries.begin(addr.ip(), now) {
             let detail = format!(
-                "{MOST_TRIES} wrong passwords within {} s from {}: wait that long",
+                "{MOST_TRIES} wrong passwords within {} s from {}: wait that long before you try again",
                 TRIES_WITHIN.as_secs(),
                 addr.ip()
             );
@@ -643,7 +643,7 @@ fn gate(
         )),
         None => Err(HandshakeFailed::new(
             Status::NotReady,
-            "this server does not know the password yet: ask again soon".into(),
+            "this server has not loaded the password yet: try again shortly".into(),
         )),
     }
 }

@@ -16,7 +16,7 @@ pub use ::host::{control, device, machine as host, tap, text};
 pub use base::{
     BLOCK_BYTES, BodyLength, Buf, BufMut, Channel, ConnId, Durability, Event, FileHandle, Framing,
     HEAD_BYTES, Io, Node, OpId, OpenHow, RawFrame, TimerId, Timestamp, count, fields, is_zero, node, numbers,
-    sabotage,
+    plural, plural_as, sabotage,
 };
 pub use journal;
 #[cfg(feature = "sim")]

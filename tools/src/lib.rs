@@ -31,7 +31,7 @@ pub type Outcome<T = ()> = Result<T, String>;
 
 /// The error for a reply that does not fit the request.
 pub fn unexpected_answer<T>() -> Outcome<T> {
-    Err("unexpected answer of the metadata server".into())
+    Err("unexpected reply from the metadata server".into())
 }
 
 /// Reads a file that the administrator named.
@@ -44,7 +44,7 @@ impl Context {
         let name = self
             .cluster
             .as_deref()
-            .ok_or("name the cluster: pstorage -c CLUSTER … (or set PSTORAGE_NAME)")?;
+            .ok_or("specify the cluster: pstorage -c CLUSTER … (or set PSTORAGE_NAME)")?;
         wire::check_cluster_name(name)?;
         Ok(name)
     }
@@ -188,7 +188,7 @@ impl Context {
 /// How commands take the paths that they are given.
 #[derive(clap::Args)]
 pub struct Paths {
-    /// Paths are inside the cluster, whatever this host has there.
+    /// Treat paths as paths inside the cluster, even if they are on a mount of this host.
     #[arg(short = 'p')]
     pub inside: bool,
 }

@@ -300,14 +300,15 @@ impl MdsLink {
         let cluster = &self.cluster;
         let advice = match refused {
             Some(Status::WrongPassword | Status::TakenOut) => {
-                format!("Run 'pstorage -c {cluster} auth-node' and give the cluster's password")
+                format!("Run 'pstorage -c {cluster} auth-node' and enter the cluster's password")
             }
             Some(Status::WrongCluster) => {
-                format!("Name the right cluster with -c, or correct bs.list of '{cluster}'")
+                format!("Specify the right cluster with -c, or correct bs.list of '{cluster}'")
             }
             Some(_) => "Install the same version of pstorage on both sides".into(),
             None => format!(
-                "Check that most of them run, and that these are the right ones (pstorage discover {cluster})"
+                "Check that a majority of the metadata servers is running, and that these addresses are right \
+                 (pstorage discover {cluster})"
             ),
         };
         format!(
@@ -370,7 +371,7 @@ impl MdsLink {
 /// If a path exists on this host but not in the cluster, the host's file was probably meant.
 fn hint_of_place(path: &str) -> &'static str {
     match std::fs::symlink_metadata(path) {
-        Ok(_) => ". Give the path of the file on a mount of this cluster, or that inside the cluster",
+        Ok(_) => ". Specify a path on a mount of this cluster, or a path inside the cluster",
         Err(_) => "",
     }
 }

@@ -3,6 +3,7 @@
 
 use crate::conf::Conf;
 use comfy_table::{Table, presets};
+use shards::plural;
 use shards::text::Civil;
 use std::cmp::Ordering;
 use wire::cs_api::LatencyStat;
@@ -436,13 +437,13 @@ pub struct ChunksInState {
 pub fn chunk_states(counts: &ChunkCounts) -> Vec<ChunksInState> {
     let states: [(&str, u64, Mood, &str); 14] = [
         ("healthy", counts.healthy, Mood::Good, "all replicas are in sync and available"),
-        ("standby", counts.standby, Mood::Warn, "a server with a replica is away, but not offline yet"),
+        ("standby", counts.standby, Mood::Warn, "a replica's server is down, but not offline yet"),
         ("degraded", counts.degraded, Mood::Warn, "too few replicas, but enough for writes"),
-        ("urgent", counts.urgent, Mood::Warn, "too few replicas, and one that was left out differs"),
-        ("blocked", counts.blocked, Mood::Bad, "too few replicas for writes: these wait, and reads may"),
-        ("pending", counts.pending, Mood::Warn, "blocked, but a copy is being made or waits for its turn"),
+        ("urgent", counts.urgent, Mood::Warn, "too few replicas, and one of them is stale"),
+        ("blocked", counts.blocked, Mood::Bad, "too few replicas: writes wait, and reads may wait"),
+        ("pending", counts.pending, Mood::Warn, "blocked, with a backfill running or queued"),
         ("offline", counts.offline, Mood::Bad, "no replica can be reached: all requests wait"),
-        ("replicating", counts.replicating, Mood::Plain, "being copied to one more server"),
+        ("replicating", counts.replicating, Mood::Plain, "a replica is being backfilled"),
         ("overcommitted", counts.overcommitted, Mood::Plain, "more replicas than needed"),
         ("deleting", counts.deleting, Mood::Plain, "replicas that servers have yet to delete"),
         ("void", counts.void, Mood::Plain, "allocated for a file, but never written"),
@@ -493,12 +494,12 @@ pub fn use_lines(stat: &ClusterStat) -> [String; 2] {
     let sum = |of: fn(&CsInfo) -> u64| stat.cs.iter().map(of).sum::<u64>();
     [
         format!(
-            "FS: {} in {} files, {} chunks, {} replicas, {} clients",
+            "FS: {} in {}, {}, {}, {}",
             human(stat.fs.used_bytes),
-            stat.fs.files,
-            stat.fs.chunks,
-            sum(|cs| cs.replicas),
-            stat.clients.len()
+            plural(stat.fs.files, "file"),
+            plural(stat.fs.chunks, "chunk"),
+            plural(sum(|cs| cs.replicas), "replica"),
+            plural(stat.clients.len(), "client")
         ),
         format!(
             "IO: read {}/s ({}ops/s), write {}/s ({}ops/s)",

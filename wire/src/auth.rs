@@ -100,7 +100,7 @@ impl Authority {
     /// From an Ed25519 key as OpenSSL writes it (PKCS#8, PEM): `openssl genpkey -algorithm ed25519`.
     pub fn from_pem(text: &str) -> Result<Authority, String> {
         let key = SigningKey::from_pkcs8_pem(text).map_err(|e| {
-            format!("not an Ed25519 key in PEM ('openssl genpkey -algorithm ed25519' makes one): {e}")
+            format!("not an Ed25519 key in PEM ('openssl genpkey -algorithm ed25519' creates one): {e}")
         })?;
         Ok(Authority { secret: key.to_bytes() })
     }
@@ -219,13 +219,13 @@ pub struct Member {
 /// Why a peer's proof is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotBelieved {
-    #[error("this side is not authenticated in the cluster, which has a password")]
+    #[error("this node is not authenticated in the cluster, which has a password")]
     WeAreStrangers,
-    #[error("the other side is not authenticated in the cluster")]
+    #[error("the peer is not authenticated in the cluster")]
     Stranger,
-    #[error("the other side's certificate is not of this cluster")]
+    #[error("the peer's certificate is not of this cluster")]
     OtherAuthority,
-    #[error("the other side does not hold the key of its certificate, or somebody intercepts the connection")]
+    #[error("the peer does not hold the key of its certificate, or someone intercepts the connection")]
     Forged,
 }
 

@@ -172,9 +172,7 @@ impl Rules {
             None => Ok(()),
             Some(node) => Err(fail(
                 Status::TakenOut,
-                format!(
-                    "node {node} was taken out of the cluster (deauth-node); auth-node takes it in again"
-                ),
+                format!("node {node} was revoked (deauth-node); auth-node admits it again"),
             )),
         }
     }
@@ -468,7 +466,7 @@ mod tests {
     fn who_is_not_authenticated_is_told_so_by_itself() {
         let stranger = tool_to_mds(Credentials::Open, "pcs1").unwrap_err();
         assert_eq!(stranger.status, Status::WrongPassword);
-        assert!(stranger.reason.contains("this side is not authenticated"), "{}", stranger.reason);
+        assert!(stranger.reason.contains("this node is not authenticated"), "{}", stranger.reason);
     }
 
     #[test]

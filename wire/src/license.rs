@@ -93,13 +93,13 @@ impl LicenseStatus {
             LicenseStatus::Free => "ACTIVE: the software is free, without limits",
             LicenseStatus::Active => "ACTIVE",
             LicenseStatus::Graced => {
-                "GRACED: it has expired, or more is stored than it allows. Renew it before its grace ends"
+                "GRACED: it has expired, or its capacity is exceeded. Renew it before its grace period ends"
             }
             LicenseStatus::Expired => {
                 "EXPIRED: existing data can be read, changed and deleted, but nothing new can be stored"
             }
             LicenseStatus::Exceeded => {
-                "EXCEEDED: existing data can be read, changed and deleted, but nothing can be added until there is less"
+                "EXCEEDED: existing data can be read, changed and deleted, but nothing can be added until usage drops"
             }
         }
     }
@@ -139,7 +139,7 @@ impl License {
         let signed = format!("{}maker={}\n", self.lines()?, hex(&maker));
         let text = format!("{signed}signature={}\n", hex(&sign(secret, signed.as_bytes())));
         if text.len() > MAX_BYTES {
-            return Err(format!("the licence has {} bytes, the limit is {MAX_BYTES}", text.len()));
+            return Err(format!("the license has {} bytes, the limit is {MAX_BYTES}", text.len()));
         }
         Ok(SignedLicense { license: self, maker, text })
     }
@@ -198,7 +198,7 @@ impl SignedLicense {
             return Err(format!("it is longer than {MAX_BYTES} bytes"));
         }
         let text = match unhex(given) {
-            Some(bytes) => String::from_utf8(bytes).map_err(|_| "it is not a licence key".to_string())?,
+            Some(bytes) => String::from_utf8(bytes).map_err(|_| "it is not a license key".to_string())?,
             None => format!("{}\n", given.replace("\r\n", "\n")),
         };
         let (signed, signature) = text

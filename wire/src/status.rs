@@ -47,7 +47,7 @@ statuses! {
     /// Another client holds a conflicting lease.
     FileBusy = 38, "the file is in use by another client";
     InvalidArgument = 39, "invalid argument";
-    TooFewServers = 40, "too few chunk servers for the replicas asked for";
+    TooFewServers = 40, "too few chunk servers for the required replicas";
     NoAttribute = 41, "no such attribute";
     NotSupported = 42, "not supported";
     NameTooLong = 43, "name too long";
@@ -63,7 +63,7 @@ statuses! {
     /// Connect again through TLS.
     NotEncrypted = 68, "the cluster encrypts its traffic";
     /// The node was removed from the cluster.
-    TakenOut = 69, "the node was taken out of the cluster";
+    TakenOut = 69, "the node was revoked";
     TooManyTries = 70, "too many wrong passwords";
 }
 

@@ -518,7 +518,7 @@ impl ClientCore {
         if let Some(why) = why_not {
             tracing::error!(%file, name, why, "new_file_lost");
             f.end_releasing();
-            self.file_lost(io, file, &format!("its name could not be entered: {why}"));
+            self.file_lost(io, file, &format!("its name could not be committed: {why}"));
             self.serve_opening(io, file);
             return self.end_leases(io, vec![ReleasedLease::unchanged(file, lease)]);
         }
@@ -750,7 +750,7 @@ impl ClientCore {
                     (f.enters, f.is_entering, f.asking) = (None, false, false);
                     f.end_releasing();
                 }
-                self.file_lost(io, file, "the session ended before its name was entered");
+                self.file_lost(io, file, "the session ended before its name was committed");
                 self.serve_opening(io, file);
                 self.maybe_release(io, file); // It may have been lost before.
             }

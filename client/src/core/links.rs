@@ -252,7 +252,7 @@ impl ClientCore {
         let over: Vec<ConnId> = self.links.by_addr.values().filter(is_over).map(|l| l.conn).collect();
         for conn in over {
             io.close(conn);
-            let why = "its node was taken out of the cluster, or the cluster's keys have changed";
+            let why = "its node was revoked, or the cluster's keys have changed";
             self.link_closed(io, conn, why.into());
         }
     }

@@ -125,7 +125,9 @@ impl ClientCore {
         let metadata = self.mds.oldest().filter(|pending| is_long(pending.began)).map(|pending| {
             let request: &'static str = (&pending.request).into();
             let why = match self.mds.master() {
-                Some(master) => format!("the master {master} holds it back, perhaps for a host that is away"),
+                Some(master) => {
+                    format!("the master {master} delays the reply, perhaps for an unreachable host")
+                }
                 None => self.mds.tried(),
             };
             (pending.began, format!("{request}: {why}"))

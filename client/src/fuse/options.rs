@@ -140,12 +140,14 @@ impl MountOptions {
             }
             (Some(file), None) => {
                 return Err(format!(
-                    "say how large the read cache {} may be: -R SIZE_MB (or -o cachesize=MB)",
+                    "specify the size of the read cache {}: -R SIZE_MB (or -o cachesize=MB)",
                     file.display()
                 ));
             }
             (None, Some(_)) => {
-                return Err("say where the read cache is: -C FILE on a local SSD (or -o cache=FILE)".into());
+                return Err(
+                    "specify the file of the read cache: -C FILE on a local SSD (or -o cache=FILE)".into()
+                );
             }
         };
         Ok(())

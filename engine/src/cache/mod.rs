@@ -413,6 +413,6 @@ impl Cache {
 fn message(path: &str, error: &io::Error) -> String {
     format!(
         "read cache {path}: {error}. The cache is off until the next start; nothing is lost. Check its SSD; \
-         'pstorage configure-cs --no-cache' removes it, '--cache DIR' makes it anew"
+         'pstorage configure-cs --no-cache' removes it, '--cache DIR' recreates it"
     )
 }

@@ -69,7 +69,7 @@ impl CsShard {
                 Ok(Step::Send(proof)) => io.send(conn, proof.encode()),
                 // The keys may have changed since it was dialled.
                 Ok(Step::Finished { member, .. }) if !self.is_admitted(member.as_ref()) => {
-                    tracing::warn!(%addr, ?member, "a chunk server that was taken out, or has old keys");
+                    tracing::warn!(%addr, ?member, "the chunk server's node was revoked, or has an old key");
                     io.close(conn);
                 }
                 Ok(Step::Finished { member, .. }) => {

@@ -150,7 +150,7 @@ impl CsShard {
             match greeting.on_frame(&frame, io.channel(conn)) {
                 Ok(Step::Send(proof)) => io.send(conn, proof.encode()),
                 Ok(Step::Finished { member, .. }) if self.rules.admit(member.as_ref()).is_err() => {
-                    tracing::error!(?member, "a metadata server on a node that was taken out of the cluster");
+                    tracing::error!(?member, "the metadata server's node was revoked");
                     io.close(conn);
                 }
                 Ok(Step::Finished { .. }) => {

@@ -71,7 +71,7 @@ pub struct Deletion {
     /// Do not ask.
     #[arg(short = 'y', long)]
     yes: bool,
-    /// Only say what would be deleted.
+    /// Only show what would be deleted.
     #[arg(short = 'n', long)]
     dry_run: bool,
 }
@@ -87,7 +87,7 @@ impl Deletion {
         if self.yes || !stdin.is_terminal() {
             return Ok(true);
         }
-        eprint!("Delete {what}? The data is lost then. yes or no: ");
+        eprint!("Delete {what}? This destroys the data. yes or no: ");
         let mut answer = String::new();
         stdin.read_line(&mut answer).map_err(|e| Error::Refused(format!("reading the answer: {e}")))?;
         match answer.trim() {
@@ -111,7 +111,7 @@ pub struct Changes {
     /// Account that may log in (CHAP); may be repeated, and replaces the previous ones.
     #[arg(short = 'u', long = "user")]
     pub(super) users: Vec<String>,
-    /// Let everybody log in without a secret.
+    /// Allow logins without CHAP.
     #[arg(long, conflicts_with = "users")]
     pub(super) no_users: bool,
     /// Account with which the target proves itself to initiators that ask for it.
@@ -135,7 +135,7 @@ pub struct Changes {
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Makes a target with one LUN, on this host; prints its name.
+    /// Creates a target with one LUN, on this host; prints its name.
     ///
     /// Example: pstorage-iscsi -c pcs1 create -n vm1 -s 100G -a 10.0.0.5
     Create {
@@ -157,7 +157,7 @@ pub enum Command {
     ///
     /// Example: pstorage-iscsi -c pcs1 start -t vm1
     Start(OfTarget),
-    /// Stops serving a target on this host. Initiators go on through other hosts on which it is started, if any.
+    /// Stops serving a target on this host. Initiators fail over to other hosts on which it is started, if any.
     Stop(OfTarget),
     /// Adds this host to those through which a target can be reached.
     ///
@@ -168,7 +168,7 @@ pub enum Command {
         /// Addresses here. [default: those of the host that was unregistered last]
         #[arg(short = 'a', long = "address", value_name = "IP[:PORT]", value_parser = parse_portal)]
         portals: Vec<SocketAddr>,
-        /// All other hosts are dead: take the target and its files away from them, and their addresses if none is
+        /// All other hosts are dead: take over the target and its files, and their addresses if none is
         /// given.
         #[arg(short = 'f', long)]
         force: bool,
@@ -182,11 +182,11 @@ pub enum Command {
         /// Another host than this one.
         #[arg(long, value_name = "NAME")]
         host: Option<String>,
-        /// That host is dead, and does not come back: it need not be stopped.
+        /// That host is permanently lost: the target need not be stopped there.
         #[arg(short = 'f', long, requires = "host")]
         force: bool,
     },
-    /// Deletes a stopped target with its LUNs and all their data. On a terminal it asks before.
+    /// Deletes a stopped target with its LUNs and all their data. On a terminal it asks for confirmation.
     ///
     /// Example: pstorage-iscsi -c pcs1 delete -t vm1 --dry-run
     Delete {
@@ -211,7 +211,7 @@ pub enum Command {
         #[command(flatten)]
         new: NewLun,
     },
-    /// Makes a LUN larger, also while it is served.
+    /// Grows a LUN, also while it is in use.
     ///
     /// Example: pstorage-iscsi -c pcs1 lun-grow -t vm1 -l 0 -s 200G
     LunGrow {
@@ -225,7 +225,7 @@ pub enum Command {
     },
     /// Shows the LUNs of a target.
     LunList(OfTarget),
-    /// Deletes a LUN of a stopped target, and its data. On a terminal it asks before.
+    /// Deletes a LUN of a stopped target, and its data. On a terminal it asks for confirmation.
     ///
     /// Example: pstorage-iscsi -c pcs1 lun-del -t vm1 -l 1
     LunDel {
@@ -236,14 +236,14 @@ pub enum Command {
         #[command(flatten)]
         deletion: Deletion,
     },
-    /// Makes a snapshot of a LUN, also while it is served. It takes space only as the LUN is written to.
+    /// Creates a snapshot of a LUN, also while it is in use. It takes space only as the LUN is written to.
     ///
     /// Example: pstorage-iscsi -c pcs1 snapshot-create -t vm1 -n before-upgrade
     SnapshotCreate(OfSnapshot),
     /// Shows the snapshots of a target.
     SnapshotList(OfTarget),
-    /// Restores a LUN of a stopped target from a snapshot. What was written since is lost, unless you make another
-    /// snapshot before.
+    /// Restores a LUN of a stopped target from a snapshot. What was written since is lost, unless you create another
+    /// snapshot first.
     ///
     /// Example: pstorage-iscsi -c pcs1 snapshot-switch -t vm1 -n before-upgrade
     SnapshotSwitch(OfSnapshot),
@@ -251,7 +251,7 @@ pub enum Command {
     ///
     /// Example: pstorage-iscsi -c pcs1 snapshot-delete -t vm1 -n before-upgrade
     SnapshotDelete(OfSnapshot),
-    /// Makes an account for CHAP.
+    /// Creates an account for CHAP.
     ///
     /// Example: pstorage-iscsi -c pcs1 account-create -u alice
     AccountCreate {
@@ -262,7 +262,7 @@ pub enum Command {
     },
     /// Shows the accounts.
     AccountList,
-    /// Changes the secret of an account. Targets that are served take it over within seconds.
+    /// Changes the secret of an account. Started targets use the new secret within seconds.
     AccountSet {
         #[arg(short = 'u', long)]
         user: String,

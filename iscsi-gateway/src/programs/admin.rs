@@ -11,7 +11,7 @@ use std::time::Duration;
 /// How long to wait for a record that somebody else is changing.
 const BUSY_WAIT: Duration = Duration::from_secs(15);
 
-/// Makes and shows iSCSI targets of a cluster.
+/// Manages the iSCSI targets of a cluster.
 #[derive(Parser)]
 #[command(name = "pstorage-iscsi", version)]
 struct Arguments {

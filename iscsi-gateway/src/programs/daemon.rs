@@ -65,7 +65,7 @@ fn run(arguments: Arguments) -> Result {
         None => SocketAddr::new(options.own_address()?, 0),
     };
     let peers = TcpListener::bind(address).map_err(|e| {
-        Error::Refused(format!("listening on {address}: {e}; --gateway-address names another one"))
+        Error::Refused(format!("listening on {address}: {e}; specify another address with --gateway-address"))
     })?;
     let cluster = options.connect("pstorage-iscsid", BUSY_WAIT)?;
     let cores = std::thread::available_parallelism().map_or(1, |n| n.get());

@@ -8,7 +8,7 @@ use crate::state::config;
 use crate::state::{ChunkView, Command, Internal, Liveness, SetAction, SetChange};
 use shards::sabotage::{Sabotage, on};
 use shards::service::REMOVED;
-use shards::{ConnId, Io};
+use shards::{ConnId, Io, plural};
 use std::cell::LazyCell;
 use std::time::Duration;
 use wire::cs_api::{ChunkReport, CsCommand, CsReply, CsRequest};
@@ -148,17 +148,17 @@ impl Server {
             return;
         };
         let Some(record) = self.state.cs(cs) else {
-            let why = format!("CS#{cs} is not known to this cluster: make it anew with make-cs");
+            let why = format!("CS#{cs} is not known to this cluster: create a new server with make-cs");
             return self.refuse(conn, head, Status::NotFound, why, io);
         };
         if record.dropped {
-            let why = format!("CS#{cs} {REMOVED}: make it anew with make-cs");
+            let why = format!("CS#{cs} {REMOVED}: create a new server with make-cs");
             return self.turn_away(conn, head, Status::NotFound, why, io);
         }
         if record.shards != 0 && record.shards != shards {
             let why = format!(
-                "CS#{cs} has {} shards and not {shards}: the number is fixed at make-cs",
-                record.shards
+                "CS#{cs} has {} and not {shards}: the number is fixed at make-cs",
+                plural(record.shards, "shard")
             );
             return self.refuse(conn, head, Status::InvalidArgument, why, io);
         }
@@ -248,8 +248,9 @@ impl Server {
         {
             master.registry.candidates = None;
             let message = format!(
-                "CS#{cs} has chunk {} at epoch {}, which is newer than what is known here: the metadata is older than \
-                 the data. For now nothing is deleted, and nothing new is stored. Stop the metadata servers, and start \
+                "CS#{cs} has chunk {} at epoch {}, which is newer than the master's record: the metadata is older \
+                 than the data. The cluster deletes nothing and allocates no chunks. Stop the metadata servers, \
+                 and start \
                  those with the newest state",
                 newer.chunk, newer.epoch
             );

@@ -351,6 +351,22 @@ impl Server {
     }
 }
 
+/// The event for a chunk server that is down. A closed connection is noticed at once, without any period of silence.
 fn silent_text(cs: CsId, seconds: u64, state: &str) -> String {
-    format!("CS#{cs} has not registered during the last {seconds} sec and is marked as {state}")
+    match seconds {
+        0 => format!("CS#{cs} has disconnected and is marked as {state}"),
+        _ => format!("CS#{cs} has not registered during the last {seconds} sec and is marked as {state}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_closed_connection_is_not_reported_as_zero_seconds_of_silence() {
+        assert_eq!(silent_text(CsId(3), 0, "inactive"), "CS#3 has disconnected and is marked as inactive");
+        let original = "CS#3 has not registered during the last 300 sec and is marked as offline";
+        assert_eq!(silent_text(CsId(3), 300, "offline"), original);
+    }
 }

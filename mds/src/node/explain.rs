@@ -46,7 +46,7 @@ impl Server {
     fn explain_file(&self, path: &str, first: u32, now: Timestamp) -> Result<Explanation, Refusal> {
         let attr = self.state.resolve(path)?;
         if attr.kind != FileKind::File {
-            let detail = format!("{path} is not a regular file: only those have chunks");
+            let detail = format!("{path} is not a regular file: only regular files have chunks");
             return Err(Refusal { status: Status::InvalidArgument, detail });
         }
         let mut rest = self.state.chunks_of(attr.file, first);
@@ -71,7 +71,7 @@ impl Server {
             let detail = if chunk.0 > 0 && chunk <= self.state.newest_chunk() {
                 format!("chunk {chunk} was deleted, with its file or by a truncation")
             } else {
-                format!("there never was a chunk {chunk}: 'explain FILE' lists those of a file")
+                format!("chunk {chunk} never existed: 'explain FILE' lists the chunks of a file")
             };
             return Err(Refusal { status: Status::UnknownChunk, detail });
         };

@@ -32,17 +32,18 @@ impl Server {
     }
 
     fn believed(&self, text: &str) -> Result<SignedLicense, String> {
-        let signed = SignedLicense::parse(text).map_err(|why| format!("this is no valid licence: {why}"))?;
+        let signed =
+            SignedLicense::parse(text).map_err(|why| format!("this is not a valid license: {why}"))?;
         if !self.config.license_makers.contains(&signed.maker) {
             return Err(format!(
-                "this licence was made by somebody unknown here, with key {}. If that is your software's provider, put \
-                 the key into ETC/license-makers on the hosts of the metadata servers, and restart these one by one",
+                "this license was signed by an unknown issuer, with key {}. If that is your software provider, \
+                 add the key to ETC/license-makers on the hosts of the metadata servers, and restart these one by one",
                 shards::text::hex(&signed.maker)
             ));
         }
         let (cluster, mine) = (&signed.license.cluster, &self.config.control.cluster);
         if !cluster.is_empty() && cluster != mine {
-            return Err(format!("this licence is for cluster '{cluster}', not for '{mine}'"));
+            return Err(format!("this license is for cluster '{cluster}', not for '{mine}'"));
         }
         Ok(signed)
     }

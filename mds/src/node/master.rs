@@ -251,7 +251,8 @@ impl Server {
         let master = leader.and_then(|id| self.client_addr_of(id));
         let detail = match (leader, master) {
             (Some(id), Some(addr)) => format!("the master is MDS#{id} at {addr}"),
-            _ => "no master is known at the moment: ask again soon".to_string(),
+            _ => "no master is elected: the metadata servers have no quorum, or an election is in progress"
+                .to_string(),
         };
         self.fail(conn, head, Status::NotMaster, detail, master, io);
     }
@@ -260,7 +261,8 @@ impl Server {
     pub(super) fn refuse_waiter(&mut self, waiter: Waiter, io: &mut dyn Io) {
         let (Waiter::Client { conn, head } | Waiter::Cs { conn, head, .. }) = waiter else { return };
         if self.consensus.is_leader() {
-            let detail = "the metadata servers are overloaded or change their master: ask again".to_string();
+            let detail =
+                "the metadata servers are overloaded or are electing a master: try again".to_string();
             self.refuse(conn, head, Status::NotReady, detail, io);
         } else {
             self.not_master(conn, head, io);
@@ -312,7 +314,7 @@ impl Server {
 
     fn send_reply(&mut self, conn: ConnId, asked: Head, reply: Head, meta: &[u8], io: &mut dyn Io) {
         if meta.len() > MAX_META_BYTES {
-            let detail = format!("the answer of {} bytes is too long: ask for less at a time", meta.len());
+            let detail = format!("the answer of {} bytes is too long: request less at a time", meta.len());
             return self.refuse(conn, asked, Status::InvalidArgument, detail, io);
         }
         self.times.ended(conn, &asked, reply.status, io.now());
@@ -342,7 +344,7 @@ impl Server {
             Some(master) if master.ready => self.dispatch(conn, head, request, io),
             Some(master) if master.early.len() < MAX_EARLY => master.early.push((conn, head, request)),
             Some(_) => {
-                let detail = "the new master is not ready yet: ask again".to_string();
+                let detail = "the new master is not ready yet: try again".to_string();
                 self.refuse(conn, head, Status::NotReady, detail, io);
             }
         }

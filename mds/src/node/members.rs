@@ -152,7 +152,7 @@ impl Server {
         }
         if others.is_empty() {
             return Some(format!(
-                "MDS#{id} is the last metadata server of the cluster: it can't be removed. Add another one before"
+                "MDS#{id} is the last metadata server of the cluster: it can't be removed. Add another one first"
             ));
         }
         let voters: Vec<MdsId> = others.into_iter().filter(|o| self.votes(*o)).collect();
@@ -168,7 +168,7 @@ impl Server {
             Some(first) => {
                 let names: Vec<String> = away.iter().map(|id| format!("MDS#{id}")).collect();
                 format!(
-                    "of the {} that would remain, {majority} must be there to go on, and {} does not answer. Start it, or if \
+                    "a quorum of the {} that would remain needs {majority}, and {} does not answer. Start it, or if \
                      it is lost remove it first (rm-mds {first})",
                     voters.len(),
                     names.join(", "),

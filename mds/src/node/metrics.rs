@@ -37,7 +37,7 @@ impl Server {
         );
         f.gauge("mds_memory_bytes", "Memory of the process", &[], (self.config.memory_bytes)());
         let raft = &self.consensus;
-        f.gauge("mds_raft_term", "Term of raft", &[], raft.term());
+        f.gauge("mds_raft_term", "Raft term", &[], raft.term());
         f.gauge("mds_raft_last_index", "Last entry of the log", &[], raft.last_index());
         f.gauge("mds_raft_commit_index", "Last entry known to be on a majority", &[], raft.commit());
         f.gauge("mds_raft_applied_index", "Last entry applied here", &[], self.applied);
@@ -103,7 +103,7 @@ impl Server {
         );
         let status = self.master.as_ref().map_or(LicenseStatus::Free, |m| m.license);
         let status = status.name().to_ascii_lowercase();
-        f.state("license_status", "1 for the status of the licence", "status", &LICENSE, &status);
+        f.state("license_status", "1 for the status of the license", "status", &LICENSE, &status);
         let capacity = self.state.license().map_or(0, |signed| signed.license.capacity_bytes);
         f.gauge("license_capacity_bytes", "Licensed users' data; 0: unlimited", &[], capacity);
     }

@@ -28,7 +28,8 @@ impl Server {
             }
             other => {
                 tracing::warn!(from = ?self.net.addr_of(conn), ?other, "bad_request");
-                let events = self.net.drop_conn(conn, "a newcomer asked for something else", io);
+                let events =
+                    self.net.drop_conn(conn, "an unauthenticated peer sent an unexpected request", io);
                 self.on_net(events, io);
             }
         }
@@ -176,9 +177,9 @@ impl Server {
         let more = left.len() - named.len();
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         let detail = format!(
-            "{}{more} would be shut out: they have no certificate by the new key yet. Services and mounts get theirs \
-             within seconds while they run; on a host without any, 'pstorage list-nodes' fetches it. With --force they must be \
-             authenticated anew (auth-node)",
+            "{}{more} would be locked out: they have no certificate signed with the new key yet. Running services \
+             and mounts renew theirs within seconds; on other hosts, 'pstorage list-nodes' fetches it. With \
+             --force these nodes must be authenticated again (auth-node)",
             named.join(", ")
         );
         self.refuse(conn, head, Status::Busy, detail, io);
@@ -197,7 +198,7 @@ impl Server {
             return false; // The command itself refuses.
         }
         let detail = if self.net.member_of(conn).is_some_and(|m| m.node == node) {
-            format!("node {node} is the one you ask from: do it from another one")
+            format!("node {node} is this node: run the command on another node")
         } else {
             let known = self.net.mds_nodes().map(|(mds, at)| (mds, at.filter(|at| *at != KEYLESS)));
             let may_run_there = known.filter(|(_, at)| at.is_none_or(|at| at == node));

@@ -34,7 +34,7 @@ impl Server {
         let Some(master) = &mut self.master else { return };
         master.repair.changes_lost(&self.state);
         for group in master.sets.drain() {
-            let detail = "the metadata servers are overloaded: ask again".into();
+            let detail = "the metadata servers are overloaded: try again".into();
             self.refuse(group.conn, group.head, Status::NotReady, detail, io);
         }
     }

@@ -5,7 +5,7 @@ use super::master::Patience;
 use super::server::Server;
 use crate::placement::{self, CsView};
 use crate::state::{ChunkView, Command, Internal, Liveness, Refusal};
-use shards::{ConnId, Io, Timestamp};
+use shards::{ConnId, Io, Timestamp, plural};
 use std::collections::BTreeMap;
 use wire::mds_api::{FailureDomain, MdsReply, MdsRequest, RemovalStat};
 use wire::{ChunkId, CsId, Head, Status};
@@ -47,7 +47,7 @@ impl Server {
             Some(r) if r.draining => {
                 return self.propose_for(conn, head, Internal::DrainCs { cs, draining: false }, io);
             }
-            Some(r) if r.dropped => format!("CS#{cs} has been removed: make a new one with make-cs"),
+            Some(r) if r.dropped => format!("CS#{cs} has been removed: create a new server with make-cs"),
             Some(_) => format!("CS#{cs} is not being removed: there is nothing to cancel"),
             None => no_such(cs),
         };
@@ -94,9 +94,10 @@ impl Server {
             None => Ok(()),
             Some((count, example)) => {
                 let detail = format!(
-                    "CS#{cs} holds the only good replica of {count} chunks (one is in {example}): their data would be \
-                     lost. Remove it without -f, so that they are copied first; if it is down, start it, or delete \
-                     these files"
+                    "CS#{cs} holds the only good replica of {} (one is in {example}): that data would be lost. \
+                     Remove the server without -f, so that it is drained first; if it is down, start it, or \
+                     delete the affected files",
+                    plural(count, "chunk")
                 );
                 Err(Refusal { status: Status::InvalidArgument, detail })
             }
@@ -110,8 +111,8 @@ impl Server {
         let is_last = |view: &ChunkView| view.in_sync().all(|other| other == cs);
         if !is_there && let Some((count, example)) = self.needed(cs, &is_last) {
             let detail = format!(
-                "CS#{cs} is down and holds the only good replica of {count} chunks (one is in {example}): start \
-                 it first"
+                "CS#{cs} is down and holds the only good replica of {} (one is in {example}): start it first",
+                plural(count, "chunk")
             );
             return Err(Refusal { status: Status::InvalidArgument, detail });
         }
@@ -152,8 +153,8 @@ impl Server {
             _ => format!(" ({} MB elsewhere, where clones no longer share data)", moving >> 20),
         };
         let detail = format!(
-            "CS#{cs}, with others that are being removed, holds {} MB{as_copies}, and the rest have room for {} MB: \
-             add a chunk server, or delete something",
+            "CS#{cs}, with others that are being removed, holds {} MB{as_copies}, and the remaining servers have \
+             free space for {} MB: add a chunk server, or delete data",
             used >> 20,
             room >> 20
         );
@@ -183,16 +184,17 @@ impl Server {
             let (without, with) = (placement::domains(others, domain), placement::domains(&with_it, domain));
             let name = domain.to_string();
             let why = if others.len() < needed {
-                format!("{} other chunk servers can take replicas", others.len())
+                format!("{} can take replicas", plural(others.len(), "other chunk server"))
             } else if without < needed.min(with) {
-                format!("the other chunk servers are in {without} failure domains ({name})")
+                format!("the other chunk servers are in {} ({name})", plural(without, "failure domain"))
             } else {
                 continue;
             };
             let detail = format!(
-                "{chunks} chunks of CS#{cs} have replicas={normal} and failure-domain={name}, and {why}: add a chunk \
-                 server, or ask for less with set-attr (if every chunk has another good replica, -f removes the \
-                 server at once)"
+                "CS#{cs} holds {} with replicas={normal} and failure-domain={name}, and {why}: add a chunk \
+                 server, or relax these attributes with set-attr (if every chunk has another good replica, -f \
+                 removes the server at once)",
+                plural(chunks, "chunk")
             );
             return Err(Refusal { status: Status::TooFewServers, detail });
         }

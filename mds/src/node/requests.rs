@@ -148,7 +148,8 @@ impl Server {
         }
         let now = io.now();
         if holders.iter().all(|holder| master.sessions.is_unheard(*holder, now)) {
-            let detail = "the client that has it open is away; its lease ends soon".to_string();
+            let detail =
+                "the client that has the file open is unreachable; its lease expires soon".to_string();
             self.refuse(conn, head, Status::HolderAway, detail, io);
             return true;
         }
@@ -178,7 +179,7 @@ impl Server {
         let clients: Vec<ClientId> = self.state.leases_of_file(file).iter().map(|l| l.client).collect();
         let Some(master) = &self.master else { return };
         if let Some(client) = clients.iter().find(|client| !master.sessions.has_left(**client)) {
-            let detail = format!("client {client} has it open, and may still be there");
+            let detail = format!("client {client} has the file open, and may still be running");
             return self.refuse(conn, head, Status::FileBusy, detail, io);
         }
         let command = Command::internal(io.wall_ms(), Internal::ExpireClients { clients });

@@ -319,12 +319,12 @@ impl Server {
                 // Without a journal the server could only pile up entries in memory.
                 LogEvent::SnapshotFailed(why) if self.log.is_full() => {
                     return Err(format!(
-                        "{why}, and the journal is full: nothing can be recorded any more. Free some space in this server's \
-                         directory and restart it; the other metadata servers go on while they are a majority"
+                        "{why}, and the journal is full: this server can't record changes. Free some space in its \
+                         directory and restart it; the other metadata servers continue while they have a quorum"
                     ));
                 }
                 LogEvent::SnapshotFailed(why) => {
-                    tracing::error!(why, "snapshot_failed: free some space: the raft log can't be cut");
+                    tracing::error!(why, "snapshot_failed: free some space: the raft log can't be compacted");
                     if let Some(conn) = self.inbox.give_up() {
                         let events = self.net.drop_conn(conn, &why, io);
                         self.on_net(events, io);

@@ -482,7 +482,7 @@ fn dropping_by_force_keeps_the_last_good_replica() {
     b.set(ROOT, "replicas", "2:1");
     b.file("disk", &[vec![cs[0], cs[1]], vec![cs[2]]]);
     let Reply::Wire(MdsReply::Failed { detail, .. }) = b.drop_cs(cs[2], true) else { panic!("lost data") };
-    assert!(detail.contains("only good replica of 1 chunks"), "{detail}");
+    assert!(detail.contains("only good replica of 1 chunk;"), "{detail}");
     assert_eq!(b.drop_cs(cs[0], true), Reply::Wire(MdsReply::Done));
     assert_eq!(b.views()[0].replicas, [(cs[1], Role::InSync)]);
     b.run_until(500, Bench::is_whole);

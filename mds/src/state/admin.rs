@@ -3,6 +3,7 @@
 use super::answer::{Effect, Refusal, Reply, refuse};
 use super::data::{Body, MOST_CS};
 use super::{CsRecord, Internal, MdsRecord, Op, State, config};
+use shards::plural;
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::attribute::Attribute;
@@ -129,17 +130,17 @@ impl State {
         match old {
             _ if !renew => {}
             None => {
-                return refuse(Status::NotFound, "there is no licence to be updated: use load-license");
+                return refuse(Status::NotFound, "there is no license to update: use load-license");
             }
             Some(old) if old.key_number != new.key_number => {
                 let detail = format!(
-                    "licence {} is not a newer one of {}: use load-license to replace it",
+                    "license {} is not a newer one of {}: use load-license to replace it",
                     new.key_number, old.key_number
                 );
                 return refuse(Status::InvalidArgument, detail);
             }
             Some(old) if old.issued_s >= new.issued_s => {
-                let detail = format!("licence {} was issued no later than the one there is", new.key_number);
+                let detail = format!("license {} is not newer than the installed one", new.key_number);
                 return refuse(Status::InvalidArgument, detail);
             }
             Some(_) => {}
@@ -242,7 +243,7 @@ impl State {
             Internal::Noop => {}
             Internal::RegisterCs { cs, host_id, host, location, tier, shards } => {
                 let Some(record) = self.data.small.cs.get_mut(cs).filter(|r| !r.dropped) else {
-                    let detail = format!("CS#{cs} was dropped or never made");
+                    let detail = format!("CS#{cs} was dropped or never created");
                     return Refusal { status: Status::StaleHandle, detail }.into();
                 };
                 (record.host_id, record.tier, record.shards) = (*host_id, *tier, *shards);
@@ -341,9 +342,12 @@ impl State {
         if needed > 0 {
             let detail = match force {
                 true => {
-                    format!("CS#{cs} holds the only good replica of {needed} chunks; nothing was dropped")
+                    format!(
+                        "CS#{cs} holds the only good replica of {}; nothing was dropped",
+                        plural(needed, "chunk")
+                    )
                 }
-                false => format!("CS#{cs} still holds {needed} replicas; nothing was dropped"),
+                false => format!("CS#{cs} still holds {}; nothing was dropped", plural(needed, "replica")),
             };
             return Refusal { status: Status::InvalidArgument, detail }.into();
         }

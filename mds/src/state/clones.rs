@@ -69,8 +69,8 @@ impl State {
             effects.push(Effect::TellClient { client: lease.client, note: ClientNote::Settle { file } });
             // Without its path: finding that takes long in large directories, and the request is repeated.
             let detail = format!(
-                "the original is open for writing on {holder} (client {}), which has not stopped writing for the moment that a \
-                 clone takes: see whether that host is well, or stop what uses the file there",
+                "the original is open for writing on {holder} (client {}), which did not pause its writes for the \
+                 clone: check that host, or stop the program that uses the file there",
                 lease.client
             );
             return refuse(Status::FileBusy, detail);

@@ -33,7 +33,7 @@ pub(super) const KEYS: &[Key] = &[
         least: 0,
         most: 8760,
         unit: "hours, 0 = off",
-        meaning: "A chunk server verifies all its data once in this time, if possible while no client waits.",
+        meaning: "Each chunk server scrubs (verifies) all its data once in this period, yielding to client I/O.",
     },
     Key {
         name: FILL_MARGIN_PERCENT,
@@ -65,7 +65,8 @@ pub(super) const KEYS: &[Key] = &[
         least: 0,
         most: 100_000,
         unit: "MB/s, 0 = no limit",
-        meaning: "How much one chunk server may copy to others. Clients have priority in any case.",
+        meaning: "Limit on the rebuild and rebalance traffic that one chunk server sends. Client I/O always has \
+        priority.",
     },
     Key {
         name: BALANCE_MARGIN_PERCENT,
@@ -73,7 +74,7 @@ pub(super) const KEYS: &[Key] = &[
         least: 0,
         most: 100,
         unit: "percent, 0 = off",
-        meaning: "Chunks are moved when one chunk server is fuller than another by more than this.",
+        meaning: "The cluster rebalances when one chunk server is fuller than another by more than this.",
     },
     Key {
         name: COPIES_FROM_SHARD,
@@ -81,7 +82,7 @@ pub(super) const KEYS: &[Key] = &[
         least: 1,
         most: 1000,
         unit: "chunks",
-        meaning: "How many chunks one shard of a chunk server copies to others at a time.",
+        meaning: "Maximum number of concurrent backfills from one shard of a chunk server.",
     },
     Key {
         name: COPIES_TO_SERVER,
@@ -89,7 +90,7 @@ pub(super) const KEYS: &[Key] = &[
         least: 1,
         most: 1000,
         unit: "chunks",
-        meaning: "How many chunks are copied to one chunk server at a time.",
+        meaning: "Maximum number of concurrent backfills to one chunk server.",
     },
     Key {
         name: MOVES,
@@ -97,7 +98,8 @@ pub(super) const KEYS: &[Key] = &[
         least: 1,
         most: 1000,
         unit: "chunks",
-        meaning: "Like max_fills and max_incoming, for chunks in no danger: removed servers, new attributes, balance.",
+        meaning: "Like max_fills and max_incoming, for chunks that are not degraded: draining, new attributes, \
+        rebalancing.",
     },
     Key {
         name: MAX_OFFLINE_CS_HOSTS,
@@ -105,7 +107,7 @@ pub(super) const KEYS: &[Key] = &[
         least: 0,
         most: 10_000,
         unit: "hosts, 0 = off",
-        meaning: "While chunk servers of more hosts than this are offline, nothing is copied automatically.",
+        meaning: "Automatic rebuild pauses while chunk servers of more hosts than this are offline.",
     },
     Key {
         name: SLOW_TIMEOUT_MS,
@@ -121,7 +123,7 @@ pub(super) const KEYS: &[Key] = &[
         least: 1_000,
         most: 86_400_000,
         unit: "ms",
-        meaning: "A chunk server that is away for this long counts as offline, and its chunks are copied elsewhere.",
+        meaning: "A chunk server that is down for this long is marked offline, and its replicas are rebuilt elsewhere.",
     },
     Key {
         name: ENCRYPT,
@@ -137,7 +139,8 @@ pub(super) const KEYS: &[Key] = &[
         least: 1_000,
         most: 5_000,
         unit: "ms",
-        meaning: "After this much silence, a chunk server that owes an answer has failed: others go on without it.",
+        meaning: "A chunk server that owes a reply and is silent for this long counts as failed: I/O continues \
+        without it.",
     },
 ];
 

@@ -65,7 +65,7 @@ impl State {
         self.check_directory(directory)?;
         // A client that repeats this after its session has ended does not hold the directory any more.
         if self.delegate_of(directory).is_none_or(|(holder, _)| holder != client) {
-            return refuse(Status::LeaseLost, "the directory is not in the client's hands");
+            return refuse(Status::LeaseLost, "the directory is not delegated to the client");
         }
         let &Inode { mtime_ns: mtime_was_ns, ctime_ns: ctime_was_ns, .. } = self.inode(directory)?;
         let mut refused = Vec::new();

@@ -25,7 +25,7 @@ pub(super) fn check_name(name: &str) -> Result<(), Refusal> {
 }
 
 fn gone(file: FileId) -> String {
-    format!("file {file} is not there any more")
+    format!("file {file} no longer exists")
 }
 
 impl State {

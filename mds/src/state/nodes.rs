@@ -137,7 +137,7 @@ impl State {
                 let Some(record) = membership.nodes.get(node) else {
                     return refuse(
                         Status::NotFound,
-                        format!("there is no node {node}: list-nodes shows all"),
+                        format!("there is no node {node}: list-nodes lists the nodes"),
                     );
                 };
                 if !membership.taken_out.insert(*node) {
@@ -188,7 +188,8 @@ impl Membership {
         let changes = self.changes();
         let message = match step {
             KeyStep::Begin(_) if changes => {
-                let why = "the cluster's key is being changed already: 'rotate-key --finish' or '--cancel' comes first";
+                let why =
+                    "a key rotation is already in progress: run 'rotate-key --finish' or '--cancel' first";
                 return refuse(Status::Busy, why);
             }
             KeyStep::Begin(new) if self.authorities.contains(new) => {
@@ -201,7 +202,7 @@ impl Membership {
             KeyStep::Finish { .. } | KeyStep::Cancel if !changes => {
                 return refuse(
                     Status::InvalidArgument,
-                    "the cluster's key is not being changed: 'rotate-key' begins, or it is finished already",
+                    "no key rotation is in progress: 'rotate-key' starts one",
                 );
             }
             KeyStep::Finish { .. } => {

@@ -46,6 +46,9 @@ fn normal(line: &str) -> String {
     });
     let shown = |found: &regex::Captures| found.name("ip").map_or("#".to_string(), |ip| ip.as_str().into());
     let line = NUMBER.replace_all(line, shown);
+    // The number decides between `1 file` and `2 files`.
+    static COUNTED: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"(# [a-z]{3,})s\b").expect("a pattern"));
+    let line = COUNTED.replace_all(&line, "$1");
     let figure = |word| if ["-", "#/#"].contains(&word) { "#" } else { word };
     let mut words: Vec<&str> = line.split_whitespace().map(figure).collect();
     words.dedup_by(|a, b| a == b && *a == "#");
@@ -79,6 +82,8 @@ mod tests {
         check("a ...", "a b").unwrap();
         check("healthy", "degraded").unwrap_err();
         check("a", "a\nb").unwrap_err();
+        check("2 files, 1 chunk", "1 file, 7 chunks").unwrap();
+        check("2 files", "2 chunks").unwrap_err();
         check("", "").unwrap();
         check("", "b").unwrap_err();
         check("1 0.2/1.0 host", "1 - host").unwrap();

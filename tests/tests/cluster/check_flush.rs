@@ -88,7 +88,7 @@ fn a_drive_that_keeps_its_word_passes_after_the_client_was_killed() {
     );
     assert_eq!(b.files(), 0, "a test that passed cleans up");
     let again = b.client(&["--seconds", "0.3"]);
-    assert!(again.ok().contains("Start again to compare"), "{}", again.text);
+    assert!(again.ok().contains("Run the command again to verify"), "{}", again.text);
     assert!(b.client(&[]).ok().contains("OK: all of"));
 }
 
@@ -165,7 +165,7 @@ fn a_file_rolled_back_or_cut_and_a_directory_emptied_are_losses() {
     }
     let ended = b.client(&[]);
     assert!(ended.code == LOST && ended.text.contains("nothing of the test is here"), "{}", ended.text);
-    assert!(b.client(&["--fresh", "--seconds", "0.2"]).ok().contains("Start again"));
+    assert!(b.client(&["--fresh", "--seconds", "0.2"]).ok().contains("Run the command again"));
     let by_old_name = run("pstorage-hwflush-check", &b.args(&disk)[1..]);
     assert!(by_old_name.ok().contains("OK: all of"), "{}", by_old_name.text);
 }
@@ -185,7 +185,7 @@ fn what_cannot_be_tested_is_explained() {
         let client = scope.spawn(|| run("pstorage", &[&writing[..], &["--seconds", "30"]].concat()));
         wait_until("some blocks", Duration::from_secs(30), || b.recorded().iter().all(|c| *c > 5));
         b.server.as_ref().unwrap().signal("-9");
-        client.join().unwrap().refused(&["the server is gone"]);
+        client.join().unwrap().refused(&["the connection to the server was lost"]);
     });
     b.server = None;
     b.client(&[]).refused(&["check-flush -l"]);
@@ -193,11 +193,11 @@ fn what_cannot_be_tested_is_explained() {
     fs::remove_file(b.dir.0.join("records")).unwrap();
     b.start_server();
     for _ in 0..2 {
-        b.client(&[]).refused(&["knows nothing of the test", "--fresh"]);
+        b.client(&[]).refused(&["has no record of the test", "--fresh"]);
     }
     fs::write(b.dir.0.join("disk/check-flush.run"), "{").unwrap();
     assert_eq!(b.client(&[]).refused(&["damaged", "--fresh"]).code, LOST);
     let json = run("pstorage", &[&["--json"], &b.args(&disk)[..]].concat());
     json.refused(&["\"run_lost\"", "damaged"]);
-    assert!(b.client(&["--fresh", "--seconds", "0.1", "--fdatasync"]).ok().contains("Start again"));
+    assert!(b.client(&["--fresh", "--seconds", "0.1", "--fdatasync"]).ok().contains("Run the command again"));
 }

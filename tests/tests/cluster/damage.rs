@@ -198,7 +198,7 @@ fn what_the_last_replica_has_lost_stays_lost_and_all_else_goes_on() {
     wait_until("copies to be begun", Duration::from_secs(60), || {
         let told = c.admin(&["explain", "/image"]);
         told.contains("with a replica that has every acknowledged write")
-            && told.contains("is being filled with all data")
+            && told.contains("is being backfilled with a full copy")
     });
     std::thread::sleep(Duration::from_secs(4)); // The primary asks every two seconds whether it may give them up.
     assert!(state("healthy") < total && state("lossy") == 0);
@@ -210,7 +210,7 @@ fn what_the_last_replica_has_lost_stays_lost_and_all_else_goes_on() {
     assert_eq!(bad_blocks(), lost);
     assert!(events(&c, "are gone: they are damaged on CS#1") > 0);
     let told = c.admin(&["explain", "/image"]);
-    assert!(told.contains("lossy") && told.contains("reading them fails"), "{told}");
+    assert!(told.contains("lossy") && told.contains("reading it fails"), "{told}");
 
     // The same with another primary. Then the blocks are rewritten.
     c.kill("cs1");

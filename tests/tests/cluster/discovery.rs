@@ -358,7 +358,7 @@ fn metadata_servers_are_found_by_multicast_dns_and_avahi_understands_it() {
     kill(Pid::from_raw(running), Signal::SIGTERM).unwrap();
     net.wait_browse(other, &|text| !text.contains("2510"));
     net.start_mds(mds, &["--no-mdns"]);
-    discover("").refused(&["Avahi: FAIL", "nobody answered"]);
+    discover("").refused(&["Avahi: FAIL", "no server answered"]);
     for host in [mds, other] {
         let log = fs::read_to_string(host.path("avahi.out")).unwrap();
         assert!(!log.contains("onflict"), "avahi had to give up its name:\n{log}");

@@ -43,7 +43,7 @@ fn a_host_without_a_cluster_is_looked_at() {
     assert!(nowhere.text.contains("[ERR ] disk") && nowhere.text.contains("nowhere"), "{}", nowhere.text);
     let unknown = run("pstorage", &["-c", "x", "--etc", &etc, "doctor"]);
     assert_eq!(unknown.code, 2);
-    assert!(unknown.text.contains("don't know any metadata server"), "{}", unknown.text);
+    assert!(unknown.text.contains("found no metadata server"), "{}", unknown.text);
 }
 
 #[test]

@@ -55,13 +55,13 @@ fn absurd_arguments_are_refused_before_anything_is_made() {
         (["--journal-size", "99999999T"], "too large"),
         (["--shards", "0"], "not in 1..=256"),
         (["--capacity", "0"], "at least 256 MB"),
-        (["--capacity", "99999T"], "too few for journals"),
-        (["-a", "0.0.0.0"], "name the address"),
+        (["--capacity", "99999T"], "not enough for journals"),
+        (["-a", "0.0.0.0"], "specify the address"),
         (["-a", "192.0.2.1"], "does not have this address"),
     ] {
         make_cs(&args).refused(&[said]);
     }
-    make_cs(&[]).refused(&["don't know any metadata server", "etc/clusters/x/bs.list"]);
+    make_cs(&[]).refused(&["found no metadata server", "etc/clusters/x/bs.list"]);
     let local = dir.path("local");
     for (args, said) in [
         (&["--replicas", "0"][..], "1 to 15"),
@@ -71,7 +71,7 @@ fn absurd_arguments_are_refused_before_anything_is_made() {
         (&["--cs", "0"], "not in 1..=64"),
         (&["--mds", "-1"], "not in 1..=15"),
         (&["--cs", "2", "--replicas", "3:2"], "need 3 chunk servers"),
-        (&["--capacity", "99999T"], "too few for journals"),
+        (&["--capacity", "99999T"], "not enough for journals"),
         (&["--journal-size", "1K"], "too small"),
     ] {
         run("pstorage", &[&["local", "up", &local], args].concat()).refused(&[said]);
@@ -177,7 +177,7 @@ fn wrong_passwords_keys_and_clusters_are_told_apart() {
     // A node that has lost its key.
     fs::remove_file(format!("{etc}/clusters/bare/auth_digest.key")).unwrap();
     let stat = run("pstorage", &["-c", "bare", "--etc", &etc, "stat"]);
-    stat.refused(&["this side is not authenticated", "auth-node"]);
+    stat.refused(&["this node is not authenticated", "auth-node"]);
     assert!(stat.took < at_most(Duration::from_secs(5)), "a wrong key does not get better by waiting");
     let mnt = b.dir.path("mnt");
     fs::create_dir(&mnt).unwrap();
@@ -273,7 +273,7 @@ fn a_full_file_system_refuses_new_data_in_time_and_loses_nothing() {
     let root = dir.path("fs/c");
     let shape = ["--mds", "1", "--cs", "1", "--shards", "1"];
     run("pstorage", &[&["local", "up", &root, "--capacity", "2G"], &shape[..]].concat())
-        .refused(&["MB are free, too few for journals", "make room"]);
+        .refused(&["MB are free, not enough for journals", "free up space"]);
     let c = Cluster { dir: Dir(root.clone().into()) };
     c.up_with(&[&shape[..], &["--capacity", "800M"]].concat());
     let kept = pattern(1, 2000);
@@ -427,7 +427,7 @@ fn a_corrupt_journal_record_stops_the_server_and_a_torn_tail_does_not() {
     fs::write(&journal, &whole).unwrap();
     let card = fs::read_to_string(c.dir.path("cs1/control.json")).unwrap();
     for (format, said) in
-        [("4", "control.json has format 4"), ("2", "was made by a trial build from before 0.1")]
+        [("4", "control.json has format 4"), ("2", "was created by a trial build from before 0.1")]
     {
         let other = card.replace("\"format\": 3", &format!("\"format\": {format}"));
         fs::write(c.dir.path("cs1/control.json"), other).unwrap();

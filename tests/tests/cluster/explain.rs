@@ -29,7 +29,7 @@ fn states_and_stories_follow_what_happens_to_the_servers() {
     let chunk = story["chunks"][0]["chunk"].as_u64().unwrap().to_string();
     let leader = story["chunks"][0]["primary"].as_u64().unwrap();
     assert_eq!((&story["replicas"], &story["chunks"][0]["state"]), (&"3:2".into(), &"healthy".into()));
-    assert!(c.admin(&["explain", &chunk]).contains("Nothing is wrong."));
+    assert!(c.admin(&["explain", &chunk]).contains("No problems found."));
 
     // One server is away: the cluster waits for it. Nobody writes, so the replica sets stay.
     let others: Vec<u64> = (1..=3).filter(|n| *n != leader).collect();
@@ -50,7 +50,7 @@ fn states_and_stories_follow_what_happens_to_the_servers() {
     // Two are away: fewer replicas than the minimum.
     c.kill(&format!("cs{}", others[1]));
     wait_until("blocked", PATIENCE, || state("blocked") == total);
-    assert!(text_of(&c.json(&["explain", &chunk])["wrong"]).contains("writes need 2, and wait"));
+    assert!(text_of(&c.json(&["explain", &chunk])["wrong"]).contains("the minimum is 2, so writes wait"));
     assert!(c.admin(&["stat"]).contains("Chunks: [ERROR]"));
 
     // All away.
@@ -92,5 +92,5 @@ fn a_path_on_a_mount_names_the_cluster_and_the_file() {
     // A path inside the cluster all the same, inside another one, or on no mount.
     run("/", &["-c", "local", "explain", "-p", &disk]).refused(&[disk.as_str()]);
     run("/", &["-c", "other", "get-attr", &disk]).refused(&["cluster 'other'"]);
-    run("/", &["get-attr", "/vm/disk"]).refused(&["name the cluster"]);
+    run("/", &["get-attr", "/vm/disk"]).refused(&["specify the cluster"]);
 }

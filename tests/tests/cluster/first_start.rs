@@ -55,10 +55,10 @@ fn hosts_make_themselves_what_a_file_says() {
 
     // Errors are reported, and nothing is made.
     for (conf, says) in [
-        ("ROLES=cs", "must say CLUSTER and ROLES"),
+        ("ROLES=cs", "must set CLUSTER and ROLES"),
         ("CLUSTER=fs1\nROLES=\"cs lamp\"", "unknown role 'lamp'"),
-        ("CLUSTER=fs1\nROLES=cs\nCS_DIR=/srv/disk1", "must say CS_DIRS"),
-        ("CLUSTER=fs1\nROLES=cs\nCS_DIRS=/srv/disk1", "say PASSWORD_FILE or PASSWORD_URL"),
+        ("CLUSTER=fs1\nROLES=cs\nCS_DIR=/srv/disk1", "must set CS_DIRS"),
+        ("CLUSTER=fs1\nROLES=cs\nCS_DIRS=/srv/disk1", "set PASSWORD_FILE or PASSWORD_URL"),
     ] {
         a.first_start(conf).refused(&[says]);
     }

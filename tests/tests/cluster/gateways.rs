@@ -84,7 +84,7 @@ fn initiators_reach_a_target_by_every_gateway() {
     let mut other = login(ports[0], "iqn.2026-11.test:other", &iqn);
     assert_eq!(other.write(0, &[1; 512]).expect("answered").status, 0x18, "a reservation conflict");
     let state = b.admin(&["state"]);
-    assert!(state.contains("1 passed on"), "{state}");
+    assert!(state.contains("1 forwarded"), "{state}");
 
     // Kill the owner: the other gateway takes the files, and the reservation still holds.
     drop((by_a, by_b, other));
@@ -138,7 +138,7 @@ fn a_write_that_was_given_up_does_not_come_late() {
         by_a.write(0, &pattern(value, 2)).expect("acknowledged").ok();
     }
     b.process.signal("-CONT");
-    wait_until("the passages to end", PATIENCE, || !b.admin(&["state"]).contains("passed on"));
+    wait_until("the passages to end", PATIENCE, || !b.admin(&["state"]).contains("forwarded"));
     let mut again = Initiator::login_as(3, PATIENCE, ports[0], name, &iqn, None).expect("let in");
     assert!(again.read(0, 8192) == pattern(2, 2), "a write came late");
     let registered = told(&mut again, &READ_KEYS, &[], 64).ok();

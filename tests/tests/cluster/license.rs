@@ -44,7 +44,7 @@ fn an_ended_licence_stops_new_data_and_nothing_else() {
 
     // What is refused changes nothing.
     let (_, stranger) = sign(&other_key, "stranger", &["--number", "X.1"]);
-    c.try_admin(&["load-license", "-p", &stranger]).refused(&["somebody unknown", "license-makers"]);
+    c.try_admin(&["load-license", "-p", &stranger]).refused(&["an unknown issuer", "license-makers"]);
     let (_, elsewhere) = sign(&key, "elsewhere", &["--number", "X.2", "--cluster", "pcs1"]);
     c.try_admin(&["load-license", "-p", &elsewhere]).refused(&["for cluster 'pcs1'"]);
     let (good, word) = sign(
@@ -54,10 +54,10 @@ fn an_ended_licence_stops_new_data_and_nothing_else() {
     );
     let forged = dir.path("forged");
     fs::write(&forged, fs::read_to_string(&good).unwrap().replace("Example", "Exempel")).unwrap();
-    c.try_admin(&["load-license", "-f", &forged]).refused(&["no valid licence", "changed"]);
-    c.try_admin(&["load-license", "-p", "nonsense"]).refused(&["no valid licence"]);
+    c.try_admin(&["load-license", "-f", &forged]).refused(&["not a valid license", "changed"]);
+    c.try_admin(&["load-license", "-p", "nonsense"]).refused(&["not a valid license"]);
     c.try_admin(&["load-license"]).refused(&["--key", "--file"]);
-    c.try_admin(&["update-license", "-f", &good]).refused(&["no licence to be updated"]);
+    c.try_admin(&["update-license", "-f", &good]).refused(&["no license to update"]);
     assert!(c.admin(&["view-license"]).contains("needs none"));
 
     // A good one, as a word and as a file.
@@ -70,7 +70,7 @@ fn an_ended_licence_stops_new_data_and_nothing_else() {
         c.admin(&["stat"]).contains("License: ACTIVE (expiration: 2099-12-31, capacity: 10TB, used: ")
     });
     assert_eq!(c.json(&["view-license"])["status"], "Active");
-    c.try_admin(&["update-license", "-f", &good]).refused(&["no later"]);
+    c.try_admin(&["update-license", "-f", &good]).refused(&["not newer than"]);
     let (older, _) = sign(&key, "other", &["--number", "PS.2"]);
     c.try_admin(&["update-license", "-f", &older]).refused(&["not a newer one of PS.1"]);
 

@@ -11,10 +11,10 @@ type Row = (&'static str, i32, &'static [&'static str]);
 
 const ROWS: &[Row] = &[
     // Which cluster.
-    ("pstorage stat", 2, &["name the cluster", "PSTORAGE_NAME"]),
+    ("pstorage stat", 2, &["specify the cluster", "PSTORAGE_NAME"]),
     ("pstorage -c a.b stat", 2, &["contains '.'", "allowed are"]),
     ("pstorage-mount -c a.b {dir}/empty", 2, &["contains '.'"]),
-    ("pstorage -c local --etc {dir}/none stat", 1, &["don't know any metadata server", "bs.list", "--etc"]),
+    ("pstorage -c local --etc {dir}/none stat", 1, &["found no metadata server", "bs.list", "--etc"]),
     // Servers.
     ("ADMIN rm-cs MDS#1", 2, &["expected a number such as 3 or CS#3", "pstorage stat"]),
     ("ADMIN rm-cs -1", 2, &["expected a number such as 3 or CS#3"]),
@@ -24,17 +24,13 @@ const ROWS: &[Row] = &[
     ("ADMIN rm-mds x", 2, &["expected a number such as 3 or MDS#3"]),
     ("ADMIN rm-mds 9", 1, &["there is no MDS#9", "pstorage stat"]),
     ("ADMIN rm-mds --dry-run 9", 1, &["there is no MDS#9", "pstorage stat"]),
-    ("ADMIN rm-mds --dry-run 1", 1, &["the last metadata server", "Add another one before"]),
+    ("ADMIN rm-mds --dry-run 1", 1, &["the last metadata server", "Add another one first"]),
     ("ADMIN make-mds -I -a 127.0.0.1:7520 -r {dir}/m -b 127.0.0.1", 2, &["cannot be used with"]),
     ("ADMIN add-mds -a host7 -r {dir}/m", 2, &["not IP or IP:PORT"]),
     ("ADMIN add-mds -a 127.0.0.1:7520 -r {dir}/m -b host7", 2, &["not IP or IP:PORT"]),
     ("ADMIN add-mds -a 127.0.0.1:7520 -r /proc/m", 1, &["/proc/m: No such file or directory"]),
     ("ADMIN add-mds -a 127.0.0.1:7520 -r {dir}/file", 1, &["{dir}/file: Not a directory"]),
-    (
-        "ADMIN make-cs -r {dir}/file",
-        1,
-        &["{dir}/file: File exists: something else of this name is in the way"],
-    ),
+    ("ADMIN make-cs -r {dir}/file", 1, &["{dir}/file: File exists: another file has this name"]),
     ("ADMIN deauth-node x", 2, &["as list-nodes shows it"]),
     ("ADMIN deauth-node -n 1", 0, &["Node 1 is ", "Nothing was changed"]),
     (
@@ -84,33 +80,33 @@ const ROWS: &[Row] = &[
     ("ADMIN trace /f --write --offset 100", 1, &["multiples of 4096"]),
     ("ADMIN trace /none", 1, &["/none"]),
     ("ADMIN trace", 2, &["--slow"]),
-    ("ADMIN trace --slow", 0, &["remember no slow requests"]),
+    ("ADMIN trace --slow", 0, &["have recorded no slow requests"]),
     ("ADMIN explain MDS#1", 1, &["expected a file", "CS#3"]),
     ("ADMIN explain /none", 1, &["/none"]),
     ("ADMIN explain /", 1, &["not a regular file"]),
-    ("ADMIN explain 7000000", 1, &["there never was a chunk 7000000"]),
+    ("ADMIN explain 7000000", 1, &["chunk 7000000 never existed"]),
     ("ADMIN explain CS#70", 1, &["there is no CS#70"]),
     // Passwords, keys, licences.
     ("ADMIN auth-node", 1, &["no password on standard input", "--password-file"]),
     ("ADMIN passwd --password-file /dev/null", 1, &["/dev/null: its first line is empty"]),
     ("ADMIN passwd --password-file {dir}/none", 1, &["{dir}/none: No such file or directory"]),
-    ("ADMIN rotate-key --finish", 1, &["is not being changed"]),
-    ("ADMIN load-license -f {dir}/file", 1, &["{dir}/file: this is no valid licence"]),
+    ("ADMIN rotate-key --finish", 1, &["no key rotation is in progress"]),
+    ("ADMIN load-license -f {dir}/file", 1, &["{dir}/file: this is not a valid license"]),
     ("ADMIN load-license -f {dir}/binary", 1, &["{dir}/binary: this is not a text file"]),
-    ("ADMIN load-license -f {dir}", 1, &["{dir}: Is a directory: name a file"]),
+    ("ADMIN load-license -f {dir}", 1, &["{dir}: Is a directory: specify a file"]),
     // Mounts.
     ("pstorage-mount OPTIONS {dir}/mnt", 1, &["pstorage://local is mounted on", "umount"]),
     ("pstorage-mount OPTIONS {dir}/none", 1, &["does not exist", "mkdir -p"]),
     ("pstorage-mount OPTIONS {dir}/file", 1, &["is not a directory"]),
-    ("pstorage-mount OPTIONS {dir}/empty -o remount,ro", 1, &["is no mount", "nothing was changed"]),
+    ("pstorage-mount OPTIONS {dir}/empty -o remount,ro", 1, &["is not a mount", "nothing was changed"]),
     (
         "pstorage-mount OPTIONS {dir}/empty -l {dir}/log -C {dir}/cache -R 99999G",
         1,
-        &["too few", "ask for less with -R"],
+        &["not enough", "reduce -R"],
     ),
     // Others.
     ("pstorage local up {dir}/file", 1, &["{dir}/file: File exists"]),
-    ("pstorage local up {dir}/open", 1, &["/open belongs to another user, or everybody may write to it"]),
+    ("pstorage local up {dir}/open", 1, &["/open belongs to another user, or is world-writable"]),
     ("ADMIN report -o {dir}/none/r", 1, &["No such file or directory"]),
     ("pstorage-iscsi OPTIONS lun-del -t none -l 0", 1, &["there is no target", "pstorage-iscsi list"]),
     ("pstorage-license sign --key {dir}/file --number 1 --owner o", 1, &["64 hexadecimal digits"]),
@@ -136,7 +132,7 @@ fn every_mistake_is_told_with_its_object_and_the_next_step() {
     let c = Cluster::new("messages");
     c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--replicas", "1", "--capacity", "1G"]);
     fs::write(c.mnt("f"), "x").unwrap();
-    fs::write(c.dir.path("file"), "no licence, no key").unwrap();
+    fs::write(c.dir.path("file"), "no license, no key").unwrap();
     fs::write(c.dir.path("binary"), [0xff, 0xfe, 0]).unwrap();
     fs::create_dir(c.dir.path("empty")).unwrap();
     fs::create_dir(c.dir.path("open")).unwrap();
@@ -177,7 +173,11 @@ fn what_takes_something_away_can_be_looked_at_before() {
     );
     told(
         &c,
-        &("pstorage-iscsi OPTIONS delete -t vm1 -n", 0, &["Would delete target", "with 1 LUNs", "Nothing"]),
+        &(
+            "pstorage-iscsi OPTIONS delete -t vm1 -n",
+            0,
+            &["Would delete target", "with 1 LUN and", "Nothing"],
+        ),
     );
     told(&c, &("pstorage-iscsi OPTIONS list -t vm1", 0, &[":vm1"]));
     // Scripts are not asked for confirmation.

@@ -69,7 +69,7 @@ fn stat_is_sorted_and_told_as_xml_and_top_follows_the_cluster() {
         "{explained}"
     );
 
-    c.try_admin(&["top"]).refused(&["draws on a terminal"]);
+    c.try_admin(&["top"]).refused(&["needs a terminal"]);
 
     let top = format!(
         "stty cols 100 rows 40; exec {} -c local --etc {} top -T 200",

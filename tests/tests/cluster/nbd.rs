@@ -81,10 +81,10 @@ fn a_machines_disk_is_served_to_qemu() {
     refused(&["/none", "--socket", &socket], &["/none", "no such"]);
     assert!(!Path::new(&socket).exists(), "it is not left behind");
     refused(&["/vm.raw"], &["--socket"]);
-    refused(&["/vm.raw", "--listen", "10.0.0.1:10809"], &["loopback", "no passwords"]);
+    refused(&["/vm.raw", "--listen", "10.0.0.1:10809"], &["loopback", "no authentication"]);
 
     let served = b.serve(&["/vm.raw", "--create", "128M"]);
-    refused(&["/vm.raw", "--socket", &socket], &["somebody listens there already"]);
+    refused(&["/vm.raw", "--socket", &socket], &["another process already listens there"]);
     let other = b.c.dir.path("other");
     refused(&["/vm.raw", "--socket", &other], &["/vm.raw", "open for writing"]);
     assert!(b.qemu(&format!("qemu-img info '{}'", b.uri("vm.raw"))).ok().contains("128 MiB"));

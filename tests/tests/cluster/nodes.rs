@@ -74,7 +74,7 @@ fn nodes_come_and_go_while_the_cluster_works() {
     // Remove a client's node.
     let client = node_of(&c, "client1");
     takes_out(&c, client);
-    c.command("client1", &["stat"]).refused(&["was taken out of the cluster", "auth-node"]);
+    c.command("client1", &["stat"]).refused(&["was revoked", "auth-node"]);
     c.host("client1")
         .run_line(&format!("timeout -s KILL 5 sh -c 'echo x >{}'", c.mnt(1).join("late").display()));
     assert!(!c.mnt(2).join("late").exists(), "a node that was taken out has written");
@@ -94,7 +94,7 @@ fn nodes_come_and_go_while_the_cluster_works() {
     let dir = c.cs_dir(4);
     let host = c.host("cs4");
     let again = host.run("pstorage-csd", &["-r", dir.to_str().expect("plain"), "--etc", &host.etc()]);
-    again.refused(&["was taken out of the cluster", "auth-node"]);
+    again.refused(&["was revoked", "auth-node"]);
 
     // The log and the snapshots contain the key that signs certificates, and the verifier of the password. Neither may
     // be readable on the wire when a metadata server is added, which receives all of that.
@@ -118,7 +118,7 @@ fn nodes_come_and_go_while_the_cluster_works() {
 
     // Nodes that can't be removed.
     let mine = node_of(&c, "admin").to_string();
-    c.admin(&["deauth-node", &mine]).refused(&["the one you ask from"]);
+    c.admin(&["deauth-node", &mine]).refused(&["is this node"]);
     let master_node = node_of(&c, &format!("mds{master}")).to_string();
     c.admin(&["deauth-node", &master_node]).refused(&["runs on node", "rm-mds"]);
     c.admin(&["deauth-node", "99"]).refused(&["there is no node 99"]);
@@ -174,12 +174,12 @@ fn the_key_of_the_cluster_changes_while_it_works() {
     let first = c.host("mds1").path("mds");
     let stolen = mds::control::read_foundation(first.as_ref()).expect("readable").expect("there").authority;
     let server = node_of(&c, "cs4");
-    c.admin(&["rotate-key", "--finish"]).refused(&["is not being changed"]);
+    c.admin(&["rotate-key", "--finish"]).refused(&["no key rotation is in progress"]);
 
     // One chunk server is away, and a mount is killed during the change.
     c.kill("cs4");
     c.admin(&["rotate-key"]).ok();
-    c.admin(&["rotate-key"]).refused(&["being changed already"]);
+    c.admin(&["rotate-key"]).refused(&["already in progress"]);
     wait_until("new certificates for all but one", SOON, || all_renewed(&c, Some(server)));
     let early = c.admin(&["rotate-key", "--finish"]);
     early.refused(&[&format!("node {server} "), "--force"]);

@@ -287,7 +287,8 @@ fn an_upgrade_waits_a_minute_for_a_server_however_long_each_look_takes() {
     );
     let told = run_command(Command::new("sh").args(["-c", &script])).text;
     assert!(
-        told.contains("does not have first back after a minute") && !told.contains("restarting second"),
+        told.contains("first has not rejoined the cluster after a minute")
+            && !told.contains("restarting second"),
         "{told}"
     );
     assert_eq!(fs::read_to_string(dir.path("looks")).unwrap().lines().count(), 6);

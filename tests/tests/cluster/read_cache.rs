@@ -306,11 +306,11 @@ fn what_cannot_be_a_cache_is_refused_and_explained() {
     let mount = |more: &[&str]| {
         run("pstorage-mount", &[&["-c", "local", "--etc", &etc, "-l", &log, &dir], more].concat())
     };
-    mount(&["-C", &precious, "-R", "16"]).refused(&["is no read cache", "name another file"]);
+    mount(&["-C", &precious, "-R", "16"]).refused(&["is not a read cache", "specify another file"]);
     assert_eq!(fs::read_to_string(&precious).unwrap(), "my thesis");
     let image = [[0; 1024], [7; 1024]].concat(); // Like a disk without a boot sector.
     fs::write(&precious, &image).unwrap();
-    mount(&["-C", &precious, "-R", "16"]).refused(&["is no read cache"]);
+    mount(&["-C", &precious, "-R", "16"]).refused(&["is not a read cache"]);
     assert_eq!(fs::read(&precious).unwrap(), image);
     mount(&["-C", &precious]).refused(&["cache-size"]);
     mount(&["-o", &format!("cache={precious}")]).refused(&["-R SIZE_MB"]);

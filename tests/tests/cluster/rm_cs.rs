@@ -101,7 +101,7 @@ fn removals_are_cancelled_forced_and_refused() {
     // Each of the five servers copies one chunk of 1 MB a second.
     assert!(moved as f64 <= 5.0 * (seconds + 1.0), "{moved} chunks in {seconds} s at 1 MB/s each");
     let said = c.admin(&["stat"]);
-    assert!(said.contains("chunks wait") && said.contains(" s left"), "{said}");
+    assert!(said.contains(" queued, ") && said.contains(" s left"), "{said}");
     assert!(c.admin(&["rm-cs", "--cancel", "1"]).contains("CS#1 stays"));
     c.try_admin(&["rm-cs", "--cancel", "1"]).refused(&["CS#1 is not being removed"]);
     c.admin(&["set-config", "mds.repl.max_rate=0"]);

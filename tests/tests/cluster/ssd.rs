@@ -80,7 +80,7 @@ fn a_journal_moves_to_an_ssd_grows_and_comes_back_with_all_that_was_acknowledged
     c.try_admin(&["configure-cs", "-r", &cs, "--no-journal"]).refused(&[
         "journal",
         "is missing",
-        "The server is as it was",
+        "The server was not changed",
     ]);
     fs::remove_dir(&ssd).unwrap();
     fs::rename(c.dir.path("away"), &ssd).unwrap();
@@ -265,10 +265,11 @@ fn servers_share_an_ssd_and_what_can_not_be_is_refused() {
     configure(1, &["--cache-size", "1G"]).refused(&["--cache DIR"]);
     configure(1, &["--cache", &ssd, "--cache-size", "1M"]).refused(&["too small", "at least 8M"]);
     configure(1, &["-s", "1M"]).refused(&["too small", "at least 8M"]);
-    configure(1, &["-j", &ssd, "-s", "900T"]).refused(&["gains nothing", "are free, too few"]);
-    configure(1, &["--cache", &ssd, "--cache-size", "900T"]).refused(&["are free, too few", "--cache-size"]);
+    configure(1, &["-j", &ssd, "-s", "900T"]).refused(&["brings no benefit", "are free, not enough"]);
+    configure(1, &["--cache", &ssd, "--cache-size", "900T"])
+        .refused(&["are free, not enough", "--cache-size"]);
     configure(1, &["-j", "/proc/here"]).refused(&["/proc/here"]);
-    configure(1, &["-a", "0.0.0.0"]).refused(&["-a 0.0.0.0: name the address"]);
+    configure(1, &["-a", "0.0.0.0"]).refused(&["-a 0.0.0.0: specify the address"]);
     configure(7, &[]).refused(&["no control.json"]);
     assert!(configure(1, &[]).ok().contains("read cache: none"), "nothing was changed");
 

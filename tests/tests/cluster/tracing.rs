@@ -56,7 +56,7 @@ fn requests_are_followed_from_the_client_to_every_disk() {
         assert!(us(&primary["total_us"]) >= us(&replica[1]), "{told:#}");
     }
     let text = c.admin(&["trace", "image", "--write", "--count", "3"]);
-    assert!(text.contains("the median of 3 requests") && text.contains("of which its disk"), "{text}");
+    assert!(text.contains("the median of 3 requests") && text.contains("us of disk time"), "{text}");
     assert!(read(&image) == bytes);
     // A secondary that stops for a moment makes writes slow. Client and primary log that under the same trace number.
     let story = c.json(&["explain", "/image"]);

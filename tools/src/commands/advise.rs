@@ -23,7 +23,7 @@ const MOST_CACHED_PERCENT: u64 = 20;
 pub fn warn_of_large_journals(asked_bytes: Option<u64>) {
     if asked_bytes.is_some_and(|bytes| bytes > LARGEST_JOURNAL_BYTES) {
         let most = human(LARGEST_JOURNAL_BYTES);
-        eprintln!("pstorage: --journal-size: more than {most} for all shards together gains nothing");
+        eprintln!("pstorage: --journal-size: more than {most} for all shards together brings no benefit");
     }
 }
 
@@ -65,7 +65,7 @@ pub fn advise(context: &Context, ssd: &Path, servers: &[PathBuf]) -> Outcome {
     }
     println!("SSD {}: {} free, of which {USED_PERCENT} % may be used", ssd.display(), human(free_bytes));
     if Device::below(&ssd).rotational == Some(true) {
-        println!("Warning: the kernel says that {} is on a rotating disk, not on an SSD.", ssd.display());
+        println!("Warning: the kernel reports that {} is on a rotating disk, not on an SSD.", ssd.display());
     }
     let mut t = table(&["SERVER", "DISK", "JOURNAL", "CACHE", "WHY"]);
     for ((dir, disk), advice) in servers.iter().zip(&disks).zip(&advice) {
@@ -103,7 +103,7 @@ fn divide(free_bytes: u64, disks: &[Disk]) -> Vec<Advice> {
             }
             // New files would need room beside those in use, so other sizes might be refused.
             if disk.served {
-                return nothing("uses this SSD already: stays as it is");
+                return nothing("already uses this SSD: no change");
             }
             if !fit(&disk) {
                 return nothing("its disk is an SSD too: no gain");

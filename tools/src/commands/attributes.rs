@@ -4,6 +4,7 @@ use super::explain::states;
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, Paths, unexpected_answer};
 use indicatif::{ProgressBar, ProgressStyle};
+use shards::plural_as;
 use wire::FileId;
 use wire::attribute::Attribute;
 use wire::mds_api::{ChunkCounts, FileAttr, FileKind, MdsReply, MdsRequest, ReplicaPolicy};
@@ -46,11 +47,12 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         };
         let attribute =
             Attribute::parse(name, &value).map_err(|why| format!("{path}: {why}. Nothing was changed"))?;
+        let before = wanted;
         attribute.change(&mut wanted.0);
         if let Attribute::ChunkBytes(bytes) = attribute {
             wanted.1 = bytes;
         }
-        attributes.push((name, value));
+        attributes.push((name, value, wanted != before));
     }
     let has_data = |chunks: ChunkCounts| chunks.total > 0;
     if wanted.1 != attr.chunk_bytes && chunks_of(&mut link, &attr)?.is_some_and(has_data) {
@@ -61,19 +63,21 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         for (now, then) in now.iter().zip(attribute_lines(wanted.0, wanted.1)) {
             println!("{path}: {now}{}", if *now == then { String::new() } else { format!(" -> {then}") });
         }
-        let below = if arguments.recursive { " All below it would get the same." } else { "" };
+        let below =
+            if arguments.recursive { " Everything below it would get the same attributes." } else { "" };
         println!("Dry run: nothing was changed.{below}");
         return Ok(());
     }
-    for (name, value) in attributes {
+    for (name, value, differs) in attributes {
         let (file, recursive) = (attr.file, false);
         let request = MdsRequest::SetPolicy { file, name: name.into(), value: value.clone(), recursive };
         link.ask(&request).map_err(|e| format!("{path}: {e}"))?;
         if arguments.recursive && attr.kind == FileKind::Directory {
-            let changed = set_below(file, name, &value, |request| link.ask(request))
+            let below = set_below(file, name, &value, |request| link.ask(request))
                 .map_err(|e| format!("{path}: {e}"))?;
             if !context.json {
-                println!("{name}={value}: {changed} files and directories below {path} were changed.");
+                let changed = plural_as(below + u64::from(differs), "entry", "entries");
+                println!("{name}={value} is set on {path} and everything below it ({changed} changed).");
             }
         }
     }
@@ -97,8 +101,8 @@ fn set_below(
         let request =
             MdsRequest::SetPolicyBelow { name: name.into(), value: value.into(), directories, after };
         let reply = ask(&request).map_err(|why| {
-            let changed = bar.position();
-            format!("{changed} files and directories below were changed; repeat it for the others: {why}")
+            let changed = plural_as(bar.position(), "entry", "entries");
+            format!("{changed} changed before an error; repeat the command for the rest: {why}")
         })?;
         let MdsReply::SetBelow { changed, directories, after: last } = reply else {
             return unexpected_answer();

@@ -4,6 +4,7 @@ use crate::mds_link::{connect_encrypted, receive};
 use crate::tables::{table, time};
 use crate::{Context, Outcome, unexpected_answer};
 use shards::blocking::BlockingConn;
+use shards::plural;
 use std::io::{BufRead, IsTerminal};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -133,7 +134,7 @@ pub fn auth_node(context: &Context, password_file: Option<&Path>, bootstrap: &[S
         gate.enter(cluster, &digest, secret)
     })?;
     let Some(credentials) = admitted else {
-        return Err(format!("cluster '{cluster}' has lost its password meanwhile. Nothing was stored"));
+        return Err(format!("cluster '{cluster}' no longer has a password. Nothing was stored"));
     };
     store_key(context, &credentials)?;
     save_members(context, bootstrap)?;
@@ -141,7 +142,8 @@ pub fn auth_node(context: &Context, password_file: Option<&Path>, bootstrap: &[S
     println!("This node is authenticated in cluster '{cluster}' as node {node}.");
     if let Some(before) = before {
         println!(
-            "It was node {before} before. Running services and mounts keep that number until restarted; then remove \
+            "Its previous node number was {before}. Running services and mounts keep that number until restarted; \
+             then remove \
              it: pstorage -c {cluster} deauth-node {before}"
         );
     }
@@ -187,7 +189,11 @@ fn find_master<T>(
                     Err(Refused::Perhaps(format!("the master is {master}")))
                 }
                 Some(_) => then(gate),
-                None => Err(Refused::Perhaps("no master is known at the moment".into())),
+                None => Err(Refused::Perhaps(
+                    "no master is elected: the metadata servers have no quorum, or an \
+                election is in progress"
+                        .into(),
+                )),
             });
             match outcome {
                 Ok(done) => return Ok(Some(done)),
@@ -258,11 +264,11 @@ pub fn passwd(context: &Context, password_file: Option<&Path>) -> Outcome {
     // Before asking for the new one: is there a password, and may this node change it?
     if nodes(&mut link)?.is_empty() {
         let cluster = context.cluster()?;
-        return Err(format!("cluster '{cluster}' has no password: it was made without one"));
+        return Err(format!("cluster '{cluster}' has no password: it was created without one"));
     }
     let password = new_password("Please enter new password for cluster: ", password_file)?;
     link.ask(&MdsRequest::SetPassword(Box::new(new_digest(&password)?)))?;
-    println!("The password was changed. Nodes that are authenticated stay so.");
+    println!("The password was changed. Authenticated nodes remain authenticated.");
     Ok(())
 }
 
@@ -286,9 +292,9 @@ pub fn list_nodes(context: &Context) -> Outcome {
     let mut rows = table(&["NODE", "NAME", "STATE", "CONNECTIONS", "ADDED"]);
     for n in &nodes {
         let state = match (n.taken_out, n.connections, n.renewed) {
-            (true, ..) => "taken out",
-            (false, 0, true) => "away",
-            (false, 0, false) => "away, old key",
+            (true, ..) => "revoked",
+            (false, 0, true) => "disconnected",
+            (false, 0, false) => "disconnected, old key",
             (false, _, true) => "connected",
             (false, _, false) => "connected, old key",
         };
@@ -305,16 +311,16 @@ pub fn list_nodes(context: &Context) -> Outcome {
 
 #[derive(clap::Args)]
 pub struct RotateKey {
-    /// The new key, an Ed25519 key in PEM, instead of one that is made here.
+    /// The new key, an Ed25519 key in PEM, instead of a generated one.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["finish", "cancel"])]
     authority: Option<PathBuf>,
     /// Drop the old key: certificates that only it has signed are invalid from then on.
     #[arg(long, conflicts_with = "cancel")]
     finish: bool,
-    /// With --finish, even if nodes have no certificate by the new key: they must be authenticated again.
+    /// With --finish, even if nodes have no certificate signed with the new key: they must be authenticated again.
     #[arg(long, requires = "finish")]
     force: bool,
-    /// Drop the new key again.
+    /// Cancel the rotation, and drop the new key.
     #[arg(long)]
     cancel: bool,
 }
@@ -334,11 +340,11 @@ pub fn rotate_key(context: &Context, arguments: &RotateKey) -> Outcome {
     context.link()?.ask(&MdsRequest::ListNodes).ok();
     match (arguments.finish, arguments.cancel) {
         (true, _) => println!("The old key of cluster '{cluster}' is no longer valid."),
-        (_, true) => println!("Cluster '{cluster}' keeps the key it had."),
+        (_, true) => println!("Cluster '{cluster}' keeps its current key."),
         _ => println!(
-            "Cluster '{cluster}' has a new key beside the old one. Nodes get certificates for it while services \
-             and mounts run there; on a host without any run 'pstorage -c {cluster} list-nodes' once. When \
-             list-nodes shows no old key any more: pstorage -c {cluster} rotate-key --finish"
+            "Cluster '{cluster}' has a new key in addition to the old one. Nodes with running services or mounts \
+             renew their certificates automatically; on other nodes, run 'pstorage -c {cluster} list-nodes' once. \
+             When list-nodes no longer shows an old key, run: pstorage -c {cluster} rotate-key --finish"
         ),
     }
     Ok(())
@@ -348,9 +354,9 @@ pub fn deauth_node(context: &Context, node: u32, dry_run: bool) -> Outcome {
     let mut link = context.link()?;
     let found = nodes(&mut link)?.into_iter().find(|n| n.node == NodeId(node));
     let NodeInfo { name, connections, .. } =
-        found.ok_or_else(|| format!("there is no node {node}: list-nodes shows all"))?;
+        found.ok_or_else(|| format!("there is no node {node}: list-nodes lists the nodes"))?;
     if dry_run {
-        println!("Node {node} is {name}, with {connections} connections. Nothing was changed.");
+        println!("Node {node} is {name}, with {}. Nothing was changed.", plural(connections, "connection"));
         return Ok(());
     }
     let take_out = MdsRequest::TakeOut { node: NodeId(node) };
@@ -358,6 +364,9 @@ pub fn deauth_node(context: &Context, node: u32, dry_run: bool) -> Outcome {
     context.note_taken_out(NodeId(node))?;
     // The first answer may have come from that very node. Now another one has to give it.
     context.link()?.ask(&take_out)?;
-    println!("Node {node} ({name}) was taken out of cluster '{}': its connections end.", context.cluster()?);
+    println!(
+        "Node {node} ({name}) was revoked from cluster '{}': its connections are closed.",
+        context.cluster()?
+    );
     Ok(())
 }

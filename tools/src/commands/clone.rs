@@ -21,9 +21,7 @@ pub fn clone(context: &Context, from: &str, to: &str) -> Outcome {
 fn split(path: &str) -> Outcome<(&str, &str)> {
     let (directory, name) = path.rsplit_once('/').unwrap_or(("", path));
     match name {
-        "" | "." | ".." => {
-            Err(format!("'{path}' is not a name for a file: give the path of the clone itself"))
-        }
+        "" | "." | ".." => Err(format!("'{path}' is not a file name: specify the full path of the clone")),
         _ => Ok((if directory.is_empty() { "/" } else { directory }, name)),
     }
 }

@@ -56,7 +56,7 @@ pub fn set_config(context: &Context, assignments: &[String]) -> Outcome {
     for (done, request) in requests.iter().enumerate() {
         link.ask(request).map_err(|why| match &assignments[..done] {
             [] => why,
-            set => format!("{why}. Set before it: {}", set.join(" ")),
+            set => format!("{why}. These settings were already changed: {}", set.join(" ")),
         })?;
     }
     Ok(())
@@ -69,7 +69,7 @@ fn no_such_setting(name: &str, settings: &[Setting]) -> String {
         Some((edits, key)) if edits <= name.len() / 2 => {
             format!("there is no setting '{name}'; did you mean '{key}'?")
         }
-        _ => format!("there is no setting '{name}'; 'pstorage get-config' shows all"),
+        _ => format!("there is no setting '{name}'; 'pstorage get-config' lists the settings"),
     }
 }
 

@@ -9,6 +9,7 @@ use crate::tables::human;
 use crate::{Context, Outcome};
 use engine::control::{self, CsControl};
 use engine::journal_move::JournalMove;
+use shards::plural;
 use shards::ring::{self, RingConfig};
 use shards::text::{none_if_missing, parse_size};
 use std::collections::BTreeSet;
@@ -30,7 +31,7 @@ pub struct Changes {
     #[arg(short = 't', long = "tier", value_parser = clap::value_parser!(u8).range(0..=3),
           allow_negative_numbers = true)]
     pub tier: Option<u8>,
-    /// Where the server stands, for failure domains.
+    /// Location of the server, for failure domains.
     #[arg(long, value_name = "ROOM.ROW.RACK")]
     pub location: Option<String>,
     /// Use the location of the host (ETC/location).
@@ -39,7 +40,7 @@ pub struct Changes {
     /// Puts the write journals into this directory on an SSD.
     #[arg(short = 'j', long = "journal", value_name = "DIR")]
     pub journal_dir: Option<PathBuf>,
-    /// Takes the write journals back into the server's directory.
+    /// Moves the write journals back into the server's directory.
     #[arg(long, conflicts_with = "journal_dir")]
     pub no_journal: bool,
     /// Size of the journals of all shards together, such as 512M or 2G (bare numbers: MB).
@@ -73,7 +74,7 @@ pub fn configure_cs(context: &Context, dir: &Path, changes: &Changes) -> Outcome
     let now = control::read(dir)?;
     if context.cluster.as_ref().is_some_and(|cluster| *cluster != now.cluster) {
         return Err(format!(
-            "{} belongs to cluster '{}': name that with -c, or another directory",
+            "{} belongs to cluster '{}': specify that cluster with -c, or another directory",
             dir.display(),
             now.cluster
         ));
@@ -152,7 +153,7 @@ fn change_journal(dir: &Path, wanted: &mut CsControl, changes: &Changes) -> Outc
             let free = make::free_bytes(dir)?;
             if free < bytes + RESERVE_BYTES {
                 return Err(format!(
-                    "{}: {} MB are free, too few for journals of {} MB: make room, or ask for less with \
+                    "{}: {} MB are free, not enough for journals of {} MB: free up space, or reduce \
                      --journal-size",
                     dir.display(),
                     free >> 20,
@@ -225,8 +226,8 @@ fn make_journals(dir: &Path, now: &CsControl, wanted: &CsControl) -> Outcome {
     let made = |shard: u16| dir.join(CsControl::shard_dir(shard)).join("store").exists();
     if let Some(lost) = (0..now.shards).find(|shard| !made(*shard) && dir.join("shards-made").exists()) {
         return Err(format!(
-            "{} has lost its shard {lost}, so its journals stay where they are: let the cluster copy its chunks to a \
-             new server (make-cs)",
+            "{} has lost its shard {lost}, so its journals were not moved: replace the server (make-cs) and let \
+             the cluster rebuild its replicas",
             dir.display()
         ));
     }
@@ -237,11 +238,11 @@ fn make_journals(dir: &Path, now: &CsControl, wanted: &CsControl) -> Outcome {
     for shard in (0..now.shards).filter(|shard| made(*shard)) {
         let to = dir.join(wanted.journal_path(shard));
         // To standard error, as --json prints to standard output.
-        eprintln!("Shard {shard}: applying its journal, then making {} ({})", to.display(), human(bytes));
+        eprintln!("Shard {shard}: flushing its journal, then creating {} ({})", to.display(), human(bytes));
         let node = JournalMove::new(now.store_config(shard), to.to_string_lossy().into_owned(), bytes);
         let ring = RingConfig::new("journal-move", dir, wire::framing);
         let running = ring::spawn(ring, move || node).map_err(|e| format!("starting a thread: {e}"))?;
-        running.join().map_err(|e| format!("{e}. The server is as it was"))?;
+        running.join().map_err(|e| format!("{e}. The server was not changed"))?;
     }
     Ok(())
 }
@@ -259,8 +260,8 @@ fn show(context: &Context, dir: &Path, control: &CsControl) -> Outcome {
     }
     let journal_dir = control.journal_dir.as_deref().unwrap_or(dir);
     println!("CS#{} of cluster '{}' in {}", control.id, control.cluster, dir.display());
-    println!("tier {}, address {}, {} shards", control.tier, control.ip, control.shards);
-    println!("location: {}", control.location.as_deref().unwrap_or("that of its host"));
+    println!("tier {}, address {}, {}", control.tier, control.ip, plural(control.shards, "shard"));
+    println!("location: {}", control.location.as_deref().unwrap_or("inherited from the host"));
     println!("journals: {} in {}", human(control.journal_bytes * shards), journal_dir.display());
     match &control.cache {
         Some(cache) => println!("read cache: {} in {}", human(cache.bytes * shards), cache.dir.display()),

@@ -64,7 +64,7 @@ pub fn clusters(context: &Context, verbose: bool) -> Outcome {
     }
     if all.clusters.is_empty() {
         return Err(format!(
-            "no cluster was found:{}\nHow clusters are made known: docs/admin-guide/discovery.md",
+            "no cluster was found:{}\nSee docs/admin-guide/discovery.md",
             why_nothing(&all.methods)
         ));
     }
@@ -96,7 +96,7 @@ pub fn servers(context: &Context, cluster: &str, verbose: bool) -> Outcome {
     }
     if all.addrs.is_empty() {
         return Err(format!(
-            "no metadata server of cluster '{cluster}' was found:{}\nHow clusters are made known: \
+            "no metadata server of cluster '{cluster}' was found:{}\nSee \
              docs/admin-guide/discovery.md",
             why_nothing(&all.methods)
         ));

@@ -3,6 +3,7 @@
 use crate::mds_link::MdsLink;
 use crate::tables::{chunk_states, human, table};
 use crate::{Context, Outcome, unexpected_answer};
+use shards::{plural, plural_as};
 use wire::mds_api::{
     ChunkCounts, ChunkState, ChunkStory, CsStory, ExplainTarget, Explanation, FileStory, MdsReply, MdsRequest,
 };
@@ -94,10 +95,10 @@ pub fn states(c: &ChunkCounts) -> String {
 
 fn print_file(file: &FileStory) {
     println!(
-        "{}: {} in {} chunks of {}, replicas {}:{}, failure-domain {}, tier {}",
+        "{}: {} in {} of {}, replicas {}:{}, failure-domain {}, tier {}",
         file.path,
         human(file.size),
-        file.chunks.len(),
+        plural(file.chunks.len(), "chunk"),
         human(file.chunk_bytes.into()),
         file.policy.normal,
         file.policy.minimum,
@@ -126,8 +127,8 @@ fn print_file(file: &FileStory) {
     }
     if sick().count() > MOST_STORIES {
         println!(
-            "\n{} more chunks have problems; 'explain CHUNK' describes each.",
-            sick().count() - MOST_STORIES
+            "\n{} problems; 'explain CHUNK' describes each one.",
+            plural_as(sick().count() - MOST_STORIES, "more chunk has", "more chunks have")
         );
     }
 }
@@ -147,17 +148,17 @@ fn print_chunk(c: &ChunkStory) {
 fn print_server(s: &CsStory) {
     let status = format!("{:?}", s.server.status).to_lowercase();
     println!("CS#{}: {status}{}", s.server.cs, if s.server.draining { ", draining" } else { "" });
-    println!("  Chunks there: {}", states(&s.states));
+    println!("  Chunks: {}", states(&s.states));
     print_parts(&s.why, &s.wrong, &s.next);
 }
 
 fn print_parts(why: &[String], wrong: &[String], next: &[String]) {
     if !why.is_empty() {
-        println!("  Why: {}", why.join("\n       "));
+        println!("  Details: {}", why.join("\n           "));
     }
     match wrong {
-        [] => println!("  Nothing is wrong."),
-        wrong => println!("  Wrong: {}", wrong.join("\n         ")),
+        [] => println!("  No problems found."),
+        wrong => println!("  Problem: {}", wrong.join("\n           ")),
     }
     if !next.is_empty() {
         println!("  Next: {}", next.join("\n        "));

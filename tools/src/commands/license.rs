@@ -3,6 +3,7 @@
 
 use crate::{Context, Outcome, unexpected_answer};
 use clap::Args;
+use shards::plural;
 use shards::text::{hex, parse_day, parse_size, unhex};
 use std::path::{Path, PathBuf};
 use wire::auth::public_key;
@@ -11,14 +12,14 @@ use wire::mds_api::{LicenseInfo, MdsReply, MdsRequest};
 
 const DAY_S: u64 = 86_400;
 
-/// Where a licence comes from.
+/// Where a license comes from.
 #[derive(Args)]
 #[group(required = true, multiple = false)]
 pub struct Given {
-    /// The licence as one word.
+    /// The license as one word.
     #[arg(short = 'p', long = "key", value_name = "KEY")]
     key: Option<String>,
-    /// A file with the licence; '-' is standard input.
+    /// A file with the license; '-' is standard input.
     #[arg(short = 'f', long = "file", value_name = "FILE")]
     file: Option<PathBuf>,
 }
@@ -35,17 +36,17 @@ impl Given {
                 std::io::read_to_string(std::io::stdin()).map_err(|e| format!("standard input: {e}"))
             }
             (None, Some(file)) => crate::read_text(file),
-            (None, None) => Err("name a licence: -p KEY or -f FILE".into()),
+            (None, None) => Err("specify a license: -p KEY or -f FILE".into()),
         }
     }
 }
 
-/// Gives the cluster a licence; with `renew` only a newer one of the same number.
+/// Gives the cluster a license; with `renew` only a newer one of the same number.
 pub fn load(context: &Context, given: &Given, renew: bool) -> Outcome {
     let text = given.text()?;
     // Damaged licences are refused without asking the cluster.
     let license = SignedLicense::parse(&text)
-        .map_err(|why| format!("{}: this is no valid licence: {why}", given.name()))?
+        .map_err(|why| format!("{}: this is not a valid license: {why}", given.name()))?
         .license;
     context.link()?.ask(&MdsRequest::LoadLicense { text, renew })?;
     let status = info(context)?.status;
@@ -66,8 +67,8 @@ fn info(context: &Context) -> Outcome<LicenseInfo> {
 
 fn days(seconds: u64) -> String {
     match seconds % DAY_S {
-        0 => format!("{} days", seconds / DAY_S),
-        _ => format!("{seconds} seconds"),
+        0 => plural(seconds / DAY_S, "day"),
+        _ => plural(seconds, "second"),
     }
 }
 
@@ -88,7 +89,7 @@ fn print_license(license: &License) {
     }
 }
 
-/// Prints the licence.
+/// Prints the license.
 pub fn view(context: &Context) -> Outcome {
     let info = info(context)?;
     if context.json {
@@ -107,7 +108,7 @@ pub fn view(context: &Context) -> Outcome {
     Ok(())
 }
 
-/// Prints the licence's status.
+/// Prints the license's status.
 pub fn stat(context: &Context) -> Outcome {
     let info = info(context)?;
     if context.json {
@@ -122,13 +123,13 @@ pub fn stat(context: &Context) -> Outcome {
     Ok(())
 }
 
-/// The contents of a new licence.
+/// The contents of a new license.
 #[derive(Args)]
 pub struct Terms {
-    /// File with the maker's secret key.
+    /// File with the issuer's secret key.
     #[arg(long, value_name = "FILE")]
     key: PathBuf,
-    /// Number of the licence; a renewed one has the same.
+    /// Number of the license; a renewed one has the same.
     #[arg(long)]
     number: String,
     #[arg(long)]
@@ -141,13 +142,13 @@ pub struct Terms {
     /// How much data users may store, such as 10T. [default: unlimited]
     #[arg(long, value_parser = |s: &str| parse_size(s, 1), allow_hyphen_values = true)]
     capacity: Option<u64>,
-    /// How much more than that is tolerated.
+    /// Grace capacity: how far the capacity may be exceeded.
     #[arg(long, value_parser = |s: &str| parse_size(s, 1), allow_hyphen_values = true)]
     grace_capacity: Option<u64>,
-    /// The day on which it ends (UTC), such as 2027-12-31. [default: never]
+    /// Expiration date (UTC), such as 2027-12-31. [default: never]
     #[arg(long, value_name = "DAY", value_parser = |s: &str| parse_day(s))]
     expires: Option<u64>,
-    /// How long it is tolerated after that.
+    /// Grace period after the expiration date.
     #[arg(long, default_value_t = 14, value_parser = clap::value_parser!(u64).range(..=100_000))]
     grace_days: u64,
     /// Write it there instead of to standard output.
@@ -159,7 +160,7 @@ pub struct Terms {
 pub fn new_key(file: &Path) -> Outcome {
     if file.exists() {
         return Err(format!(
-            "{} exists: a maker's key is never replaced by accident. Name another file",
+            "{} exists: an issuer key is never overwritten. Specify another file",
             file.display()
         ));
     }
@@ -168,13 +169,13 @@ pub fn new_key(file: &Path) -> Outcome {
         .map_err(shards::text::at(&file))?;
     println!("{}", hex(&public_key(&secret)));
     eprintln!(
-        "The public key above belongs into ETC/license-makers of the metadata servers' hosts. {} stays with you.",
+        "Add the public key above to ETC/license-makers on the hosts of the metadata servers. Keep {} secret.",
         file.display()
     );
     Ok(())
 }
 
-/// Makes a licence.
+/// Issues a license.
 pub fn sign(terms: Terms) -> Outcome {
     let secret: [u8; 32] = unhex(&crate::read_text(&terms.key)?)
         .ok_or_else(|| format!("{}: 64 hexadecimal digits are expected", terms.key.display()))?;
@@ -182,12 +183,12 @@ pub fn sign(terms: Terms) -> Outcome {
         [("--number", &terms.number), ("--owner", &terms.owner), ("--product", &terms.product)]
     {
         if text.trim().is_empty() {
-            return Err(format!("{option} is empty: a licence has one"));
+            return Err(format!("{option} must not be empty"));
         }
     }
     let now_s = shards::host::unix_ms() / 1000;
     if terms.expires.is_some_and(|end_s| end_s <= now_s) {
-        eprintln!("pstorage-license: --expires is a day that has passed: this licence has ended already");
+        eprintln!("pstorage-license: --expires is in the past: this license has already expired");
     }
     if !terms.cluster.is_empty() {
         wire::check_cluster_name(&terms.cluster)?;
@@ -214,11 +215,11 @@ pub fn sign(terms: Terms) -> Outcome {
     Ok(())
 }
 
-/// Prints the licence in a file.
+/// Prints the license in a file.
 pub fn show(file: &Path) -> Outcome {
     let signed =
         SignedLicense::parse(&crate::read_text(file)?).map_err(|why| format!("{}: {why}", file.display()))?;
-    println!("{}: the signature is right.", file.display());
+    println!("{}: the signature is valid.", file.display());
     print_license(&signed.license);
     println!("As one word, for load-license -p:\n{}", signed.key());
     Ok(())

@@ -13,6 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use sha2::{Digest, Sha256};
 use shards::host::random_hex;
+use shards::plural;
 use shards::text::{hex, parse_size};
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -39,7 +40,7 @@ pub struct Shape {
     /// Metadata servers of a new cluster. [default: 3]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=15), allow_negative_numbers = true)]
     pub mds: Option<u32>,
-    /// Chunk servers. A larger number than there are adds some. [default: 3]
+    /// Chunk servers. A number above the current one adds servers. [default: 3]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=64), allow_negative_numbers = true)]
     pub cs: Option<u32>,
     /// Shards of each new chunk server. [default: 2 where there are two cores for each chunk server, else 1]
@@ -48,7 +49,7 @@ pub struct Shape {
     /// Replicas of a new cluster, normal:minimum. [default: 3:2, or as many as chunk servers]
     #[arg(long, value_parser = parse_replicas, allow_hyphen_values = true)]
     pub replicas: Option<(u8, u8)>,
-    /// Space of each new chunk server, such as 512M or 20G (bare numbers: GB). [default: 10G, or what there is]
+    /// Space of each new chunk server, such as 512M or 20G (bare numbers: GB). [default: 10G, or the free space]
     #[arg(long = "capacity", alias = "capacity-gb", value_name = "CAPACITY",
           value_parser = |s: &str| parse_size(s, 1 << 30), allow_hyphen_values = true)]
     pub capacity_bytes: Option<u64>,
@@ -81,8 +82,7 @@ impl Shape {
     fn replicas_for(&self, cs: u32) -> Outcome<(u8, u8)> {
         match self.replicas {
             Some((normal, _)) if u32::from(normal) > cs => Err(format!(
-                "{normal} replicas need {normal} chunk servers, and there would be {cs}: raise --cs, or ask for fewer \
-                 with --replicas"
+                "{normal} replicas need {normal} chunk servers, and there would be {cs}: raise --cs, or lower --replicas"
             )),
             Some(asked) => Ok(asked),
             None if u32::from(REPLICAS.0) > cs => Ok((cs as u8, 1)),
@@ -123,7 +123,7 @@ impl Cluster {
         }
         let dir = dir.display();
         Err(format!(
-            "there is no local cluster in {dir}: '{} local up {dir}' makes one in an empty directory",
+            "there is no local cluster in {dir}: '{} local up {dir}' creates one in an empty directory",
             program()
         ))
     }
@@ -208,7 +208,7 @@ impl Cluster {
         let program = own.with_file_name(service.binary);
         if !program.exists() {
             return Err(format!(
-                "{} is not there: build all programs (cargo build --release --workspace)",
+                "{} does not exist: build all programs (cargo build --release --workspace)",
                 program.display()
             ));
         }
@@ -242,7 +242,11 @@ impl Cluster {
                 return Ok(());
             }
             if let Some(service) = watched.iter().find(|s| self.has_ended(&s.name)) {
-                return Err(format!("{} ended. It said:\n{}", service.name, self.last_words(&service.name)));
+                return Err(format!(
+                    "{} exited. Its output:\n{}",
+                    service.name,
+                    self.last_words(&service.name)
+                ));
             }
             if Instant::now() > deadline {
                 let why = last.err().unwrap_or_default();
@@ -274,7 +278,8 @@ impl Cluster {
         for (name, pid) in running {
             if kill(pid, None) == Err(nix::errno::Errno::EPERM) {
                 return Err(format!(
-                    "{name} (process {pid}) belongs to another user: run this as root, or as who started the cluster. Nothing was stopped"
+                    "{name} (process {pid}) belongs to another user: run this as root, or as the user who started \
+                     the cluster. Nothing was stopped"
                 ));
             }
         }
@@ -290,7 +295,7 @@ impl Cluster {
         let deadline = Instant::now() + END_WITHIN;
         while self.pid(name).is_some() {
             if Instant::now() > deadline {
-                eprintln!("{name} (process {pid}) does not end; killing it");
+                eprintln!("{name} (process {pid}) does not exit; killing it");
                 let _ = kill(pid, Signal::SIGKILL);
                 std::thread::sleep(Duration::from_millis(200));
                 break;
@@ -320,7 +325,7 @@ fn is_zombie(pid: i32) -> bool {
 /// An address with two free ports in a row that no other server of this cluster will use.
 fn free_pair(taken: &mut Vec<u16>) -> Outcome<SocketAddr> {
     loop {
-        let port = shards::host::free_ports().ok_or("no two free ports in a row on 127.0.0.1")?;
+        let port = shards::host::free_ports().ok_or("found no two consecutive free ports on 127.0.0.1")?;
         if ![port, port + 1].iter().any(|port| taken.contains(port)) {
             taken.extend([port, port + 1]);
             return Ok(SocketAddr::from(([127, 0, 0, 1], port)));
@@ -332,7 +337,7 @@ fn free_pair(taken: &mut Vec<u16>) -> Outcome<SocketAddr> {
 fn check_empty(c: &Cluster) -> Outcome {
     if !c.numbers("mds").is_empty() {
         return Err(format!(
-            "{} holds a cluster that was only half made: remove it and start again",
+            "{} holds a cluster that was only partly created: remove it and start again",
             c.dir.display()
         ));
     }
@@ -389,8 +394,9 @@ fn check_unchanged(c: &Cluster, shape: &Shape) -> Outcome {
     let mds = c.numbers("mds").len() as u32;
     match shape.mds {
         Some(asked) if asked != mds => Err(format!(
-            "the cluster in {} has {mds} metadata servers; --mds is for a new one",
-            c.dir.display()
+            "the cluster in {} has {}; --mds is for a new one",
+            c.dir.display(),
+            plural(mds, "metadata server")
         )),
         _ => Ok(()),
     }
@@ -406,7 +412,7 @@ pub fn up(shape: &Shape) -> Outcome {
     let meta = fs::metadata(&c.dir).map_err(shards::text::at(&c.dir))?;
     if meta.uid() != geteuid().as_raw() || meta.mode() & 0o002 != 0 {
         return Err(format!(
-            "{} belongs to another user, or everybody may write to it: name a new directory, or one of your own",
+            "{} belongs to another user, or is world-writable: specify a new directory, or one of your own",
             c.dir.display()
         ));
     }
@@ -439,7 +445,11 @@ fn start_all(c: &Cluster, shape: &Shape) -> Outcome {
         c.start(service)?;
     }
     c.wait("no master metadata server was elected", &mds, || c.stat().map(|_| true))?;
-    println!("{:>6.2}s  {} metadata servers, a master elected", began.elapsed().as_secs_f64(), mds.len());
+    println!(
+        "{:>6.2}s  {}, a master elected",
+        began.elapsed().as_secs_f64(),
+        plural(mds.len(), "metadata server")
+    );
     let made = c.numbers("cs");
     let have = made.len() as u32;
     let mut wanted = shape.cs.unwrap_or(CS);
@@ -495,7 +505,7 @@ fn start_all(c: &Cluster, shape: &Shape) -> Outcome {
     c.wait("not all chunk servers registered", &cs, || {
         Ok(c.stat()?.cs.iter().filter(|s| s.status == CsStatus::Active).count() >= cs.len())
     })?;
-    println!("{:>6.2}s  {} chunk servers registered", began.elapsed().as_secs_f64(), cs.len());
+    println!("{:>6.2}s  {} registered", began.elapsed().as_secs_f64(), plural(cs.len(), "chunk server"));
     let mount = [c.mount()];
     c.start(&mount[0])?;
     c.wait(
@@ -586,13 +596,15 @@ pub fn demo(shape: &Shape, image: Option<&Path>) -> Outcome {
     let (read, read_rate) = read_back(&target)?;
     println!("  read back at         {read_rate:.0} MB/s, SHA-256 {read}");
     if stored != read {
-        return Err("what was read is not what was stored".into());
+        return Err("the data read back differs from the data written".into());
     }
-    println!("  checksums are equal\n\nWhere its chunks lie:");
+    println!("  checksums are equal\n\nPlacement of its chunks:");
     explain::explain(&c.context, &format!("/{name}"))?;
     let (d, program) = (c.dir.display(), program());
     println!(
-        "\nGo on:    use {}; look with\n          {program} -c {CLUSTER} --etc {d}/etc stat\n          {program} -c {CLUSTER} --etc {d}/etc check\nStop:     {program} local down {d}      (start again: {program} local up {d})",
+        "\nNext:     store files in {}, and inspect the cluster with\n          {program} -c {CLUSTER} --etc \
+         {d}/etc stat\n          {program} -c {CLUSTER} --etc {d}/etc check\nStop:     {program} local down \
+         {d}      (start again: {program} local up {d})",
         c.mount_point().display()
     );
     Ok(())
@@ -626,8 +638,8 @@ fn make_image(c: &Cluster) -> Outcome<PathBuf> {
         .stderr(Stdio::null())
         .status();
     match made {
-        Ok(status) if status.success() => println!("Made an ext4 disk image of {} MiB", DEMO_BYTES >> 20),
-        _ => println!("Made a raw disk image of {} MiB (no mke2fs here)", DEMO_BYTES >> 20),
+        Ok(status) if status.success() => println!("Created an ext4 disk image of {} MiB", DEMO_BYTES >> 20),
+        _ => println!("Created a raw disk image of {} MiB (mke2fs is not installed)", DEMO_BYTES >> 20),
     }
     Ok(path)
 }

@@ -56,7 +56,7 @@ pub fn tell_made(context: &Context, service: &str, id: u64, dir: &Path) -> Outco
     }
     let (cluster, start) = (context.cluster()?, services::start_command(service, dir));
     let (kind, dir) = (service.to_uppercase(), dir.display().to_string());
-    let sentence = format!("{kind}#{id} of cluster '{cluster}' made in {dir}. Start it: {start}");
+    let sentence = format!("{kind}#{id} of cluster '{cluster}' created in {dir}. Start it: {start}");
     context.tell(serde_json::json!({ service: id, "cluster": cluster, "dir": dir }), &sentence)
 }
 
@@ -78,7 +78,7 @@ pub struct NewCs {
     #[arg(short = 't', long = "tier", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=3),
           allow_negative_numbers = true)]
     pub tier: u8,
-    /// Where the server stands, for failure domains. [default: that of the host, ETC/location]
+    /// Location of the server, for failure domains. [default: that of the host, ETC/location]
     #[arg(long, value_name = "ROOM.ROW.RACK")]
     pub location: Option<String>,
     /// Directory on an SSD for the write journals.
@@ -108,7 +108,7 @@ pub struct NewCs {
     pub capacity_bytes: Option<u64>,
 }
 
-/// Makes a chunk server.
+/// Creates a chunk server.
 pub fn make_cs(context: &Context, new: &NewCs) -> Outcome {
     advise::warn_of_large_journals(new.journal_bytes);
     let cs = make_cs_quietly(context, new)?;
@@ -118,7 +118,7 @@ pub fn make_cs(context: &Context, new: &NewCs) -> Outcome {
 /// Refuses addresses at which a server on this host could not be reached.
 pub fn check_ip(ip: IpAddr) -> Outcome {
     if ip.is_unspecified() || ip.is_multicast() {
-        return Err(format!("-a {ip}: name the address that clients and other servers use"));
+        return Err(format!("-a {ip}: specify the address that clients and other servers use"));
     }
     let is_missing = |e: std::io::Error| e.kind() == ErrorKind::AddrNotAvailable;
     if UdpSocket::bind((ip, 0)).is_err_and(is_missing) {
@@ -181,7 +181,7 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
             let _ = std::fs::remove_file(path); // Not all of them were made.
         }
         let after = match link.ask(&MdsRequest::RemoveCs { cs, force: true }) {
-            Ok(_) => "No chunk server was made".to_string(),
+            Ok(_) => "No chunk server was created".to_string(),
             Err(e) => {
                 format!("CS#{cs} is still a member of the cluster: remove it with 'rm-cs -f {cs}' ({e})")
             }
@@ -199,7 +199,7 @@ pub fn shard_journal_bytes(bytes: u64, shards: u16) -> Outcome<u64> {
         return Ok(each);
     }
     Err(format!(
-        "a journal of {} KiB for each of {shards} shards is too small: --journal-size must be at least {}M",
+        "a journal of {} KiB per shard is too small: --journal-size must be at least {}M",
         each >> 10,
         (u64::from(shards) * LEAST_JOURNAL_BYTES) >> 20
     ))
@@ -214,7 +214,7 @@ pub fn ssd_dir(dir: &Path, bytes: u64, size_option: &str) -> Outcome<PathBuf> {
     let free = free_bytes(dir)?;
     if bytes > free {
         return Err(format!(
-            "{}: {} MB are free, too few for {} MB: make room, or ask for less with {size_option}",
+            "{}: {} MB are free, not enough for {} MB: free up space, or reduce {size_option}",
             dir.display(),
             free >> 20,
             bytes >> 20
@@ -228,13 +228,15 @@ pub fn new_cache(dir: Option<&Path>, bytes: Option<u64>, shards: u16) -> Outcome
     let (dir, bytes) = match (dir, bytes) {
         (None, None) => return Ok(None),
         (Some(dir), Some(bytes)) => (dir, bytes),
-        (Some(_), None) => return Err("--cache: say how large the cache shall be, with --cache-size".into()),
-        (None, Some(_)) => return Err("--cache-size: say where the cache shall be, with --cache DIR".into()),
+        (Some(_), None) => return Err("--cache: specify the size of the cache with --cache-size".into()),
+        (None, Some(_)) => {
+            return Err("--cache-size: specify the directory of the cache with --cache DIR".into());
+        }
     };
     let each = bytes / u64::from(shards) / BLOCK_BYTES * BLOCK_BYTES;
     if each < engine::cache::SMALLEST_CACHE_BYTES {
         return Err(format!(
-            "a read cache of {} KiB for each of {shards} shards is too small: --cache-size must be at least {}M",
+            "a read cache of {} KiB per shard is too small: --cache-size must be at least {}M",
             each >> 10,
             (u64::from(shards) * engine::cache::SMALLEST_CACHE_BYTES) >> 20
         ));
@@ -290,15 +292,15 @@ pub fn check_room(dir: &Path, journals_bytes: u64, asked: Option<u64>) -> Outcom
     let capacity = asked.unwrap_or(room);
     if capacity < LEAST_CAPACITY_BYTES && asked.is_some() {
         return Err(format!(
-            "a capacity of {} MB is too small: give at least {} MB",
+            "a capacity of {} MB is too small: specify at least {} MB",
             capacity >> 20,
             LEAST_CAPACITY_BYTES >> 20
         ));
     }
     if capacity < LEAST_CAPACITY_BYTES || capacity > room {
         return Err(format!(
-            "{}: {} MB are free, too few for journals of {} MB and {} MB of chunks: make room, take another file \
-             system, or ask for less with --capacity",
+            "{}: {} MB are free, not enough for journals of {} MB and {} MB of chunks: free up space, use another \
+             file system, or reduce --capacity",
             dir.display(),
             free >> 20,
             journals_bytes >> 20,

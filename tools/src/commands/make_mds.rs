@@ -60,8 +60,8 @@ pub fn make_first_mds(
     context.add_to_bs_list(&[addr])?;
     if password.is_none() && !addr.ip().is_loopback() {
         eprintln!(
-            "pstorage: cluster '{cluster}' has no password and can't get one later: anybody who can reach it can read, \
-             change and delete everything. Only 'make-mds -I -p' makes one with a password"
+            "pstorage: cluster '{cluster}' has no password and can't get one later: anyone who can reach it can \
+             read, change and delete everything. Only 'make-mds -I -p' creates a cluster with a password"
         );
     }
     tell_made(context, "mds", 1, dir)
@@ -77,8 +77,8 @@ fn refuse_known_cluster(context: &Context, own: SocketAddr) -> Outcome {
     let servers = services::of_host(context)?.into_iter().map(|server| server.path);
     if let Some(path) = [key].into_iter().chain(servers).find(|path| path.exists()) {
         return Err(format!(
-            "this machine belongs to a cluster '{cluster}' already ({} is there). For one more metadata server of it \
-             use add-mds; for a new cluster take another name, or, if the old one is gone, remove {} and the \
+            "this host already belongs to a cluster '{cluster}' ({} exists). To add a metadata server to it, use \
+             add-mds; for a new cluster choose another name, or, if the old one is gone, remove {} and the \
              directories of its servers",
             path.display(),
             context.cluster_dir()?.display()
@@ -97,14 +97,14 @@ fn refuse_known_cluster(context: &Context, own: SocketAddr) -> Outcome {
         |addr: &&SocketAddr| **addr != own && TcpStream::connect_timeout(addr, LOOK_AROUND / 4).is_ok();
     match known.iter().find(runs) {
         Some(addr) => Err(format!(
-            "there is a cluster '{cluster}' already: its metadata server {addr} answers. For one more metadata server \
-             of it use auth-node and add-mds; for a new cluster take another name"
+            "cluster '{cluster}' already exists: its metadata server {addr} responds. To add a metadata server to \
+             it, use auth-node and add-mds; for a new cluster choose another name"
         )),
         None => Ok(()),
     }
 }
 
-/// Makes one more metadata server for a running cluster.
+/// Adds a metadata server to a running cluster.
 pub fn add_mds(context: &Context, addr: SocketAddr, dir: &Path, bootstrap: &[SocketAddr]) -> Outcome {
     let cluster = context.cluster()?;
     let raft_addr = mds::control::raft_addr_of(addr)?;
@@ -120,7 +120,7 @@ pub fn add_mds(context: &Context, addr: SocketAddr, dir: &Path, bootstrap: &[Soc
     let control = MdsControl::joining(cluster, random_hex::<16>(), MdsPeer { id, addr, raft_addr }, &others);
     if let Err(why) = mds::control::create(dir, &control, None) {
         let after = match link.ask(&MdsRequest::RemoveMds { id }) {
-            Ok(_) => "The cluster is as it was".to_string(),
+            Ok(_) => "The cluster was not changed".to_string(),
             Err(e) => {
                 format!("MDS#{id} is still a member of the cluster: remove it with 'rm-mds {id}' ({e})")
             }
@@ -154,7 +154,7 @@ pub fn rm_mds(context: &Context, id: u32, dry_run: bool) -> Outcome {
     let mds = MdsId(id.into());
     if dry_run {
         context.link()?.ask(&MdsRequest::MayRemoveMds { id: mds })?;
-        println!("MDS#{id} can be removed: those that remain are enough to go on. Nothing was changed.");
+        println!("MDS#{id} can be removed: the remaining servers have a quorum. Nothing was changed.");
         return Ok(());
     }
     let stat = super::stat::ask(context)?;
@@ -167,10 +167,10 @@ pub fn rm_mds(context: &Context, id: u32, dry_run: bool) -> Outcome {
     let others: Vec<SocketAddr> = others.iter().map(|server| server.addr).collect();
     gone.iter().try_for_each(|server| context.remove_from_bs_list(server.addr, &others))?;
     let then = match ended {
-        true => "Its pstorage-mdsd has ended: delete its directory.",
+        true => "Its pstorage-mdsd has exited: delete its directory.",
         false => {
-            "Its pstorage-mdsd ends by itself when the others no longer need its vote (if it was away, stop it \
-             yourself). Delete its directory only then."
+            "Its pstorage-mdsd exits when the other servers no longer need its vote (if it was unreachable, stop \
+             it yourself). Delete its directory only then."
         }
     };
     context.tell(serde_json::json!({ "mds": id, "ended": ended }), &format!("MDS#{id} is removed. {then}"))
@@ -179,7 +179,7 @@ pub fn rm_mds(context: &Context, id: u32, dry_run: bool) -> Outcome {
 /// Waits for a removed metadata server to end. Returns whether it did in time.
 fn ends_within(limit: Duration, addr: SocketAddr) -> bool {
     let began = Instant::now();
-    let bar = ProgressBar::new_spinner().with_message("waiting for its pstorage-mdsd to end");
+    let bar = ProgressBar::new_spinner().with_message("waiting for its pstorage-mdsd to exit");
     let refuses = |e: std::io::Error| e.kind() == ErrorKind::ConnectionRefused;
     while !TcpStream::connect_timeout(&addr, LOOK_EVERY).is_err_and(refuses) {
         if began.elapsed() > limit {
@@ -196,7 +196,7 @@ fn check_ports(addrs: [SocketAddr; 2]) -> Outcome {
     let in_use = |e: std::io::Error| e.kind() == ErrorKind::AddrInUse;
     match addrs.into_iter().find(|addr| TcpListener::bind(addr).is_err_and(in_use)) {
         Some(addr) => Err(format!(
-            "{addr} is in use on this host: name another port, such as -a {}",
+            "{addr} is in use on this host: specify another port, such as -a {}",
             SocketAddr::new(addr.ip(), 2520)
         )),
         None => Ok(()),

@@ -23,17 +23,17 @@ pub struct Arguments {
     /// Listen on this Unix socket (mode 0600).
     #[arg(long, value_name = "PATH", required_unless_present = "listen")]
     socket: Option<PathBuf>,
-    /// Listen on this address of the loopback interface, such as 127.0.0.1:10809: NBD knows no passwords.
+    /// Listen on this address of the loopback interface, such as 127.0.0.1:10809: NBD has no authentication.
     #[arg(long, value_name = "IP:PORT", conflicts_with = "socket")]
     listen: Option<SocketAddr>,
-    /// Make the file with this size if it does not exist.
+    /// Create the file with this size if it does not exist.
     #[arg(long, value_name = "SIZE", value_parser = |s: &str| parse_size(s, 1), conflicts_with = "read_only",
           allow_hyphen_values = true)]
     create: Option<u64>,
     /// Refuse changes. Several hosts can then serve the file at the same time.
     #[arg(short = 'r', long)]
     read_only: bool,
-    /// How long requests wait through failures before they end with an error.
+    /// How long requests wait during an outage before they fail.
     #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 60,
           value_parser = clap::value_parser!(u64).range(1..=86_400))]
     timeout_s: u64,
@@ -52,7 +52,7 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
     let path = arguments.file.trim_matches('/');
     if let Some(size) = arguments.create {
         if size == 0 {
-            return Err("--create 0: a device has at least a byte; give its size, such as 20G".into());
+            return Err("--create 0: a device can't be empty; specify its size, such as 20G".into());
         }
         create(&cluster, path, size).map_err(|e| format!("/{path}: {e}"))?;
     }
@@ -91,11 +91,11 @@ impl Listener {
                 .map_err(|e| format!("listening on {addr}: {}", shards::text::cause(&e)))?;
             return Ok(Listener::Tcp(listener));
         }
-        let path = arguments.socket.as_deref().ok_or("name a --socket")?;
+        let path = arguments.socket.as_deref().ok_or("specify a --socket")?;
         let failed = shards::text::at(path);
         let listener = UnixListener::bind(path).map_err(|e| match e.kind() {
             std::io::ErrorKind::AddrInUse => format!(
-                "{} is there already: name another --socket, or remove it if nothing serves there any more",
+                "{} already exists: specify another --socket, or remove it if no server uses it",
                 path.display()
             ),
             _ => failed(e),
@@ -195,7 +195,7 @@ impl Connections {
 fn check_listening(arguments: &Arguments) -> Outcome {
     match (arguments.listen, &arguments.socket) {
         (Some(addr), _) if !addr.ip().is_loopback() => Err(format!(
-            "{addr} is not an address of the loopback interface: NBD knows no passwords, and whoever reaches the port can \
+            "{addr} is not a loopback address: NBD has no authentication, so anyone who reaches the port can \
              change the file. Run 'pstorage nbd' on the host that needs the device"
         )),
         (None, Some(socket)) => shards::host::remove_stale_socket(socket),

@@ -3,6 +3,7 @@
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, parse_id, unexpected_answer};
 use indicatif::{ProgressBar, ProgressStyle};
+use shards::plural;
 use std::time::Duration;
 use wire::CsId;
 use wire::mds_api::{MdsReply, MdsRequest, RemovalStat};
@@ -11,16 +12,16 @@ const LOOK_EVERY: Duration = Duration::from_millis(300);
 
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Remove it at once, copying nothing; refused if data would be lost.
+    /// Drop the server at once, without draining it; refused if data would be lost.
     #[arg(short = 'f', long)]
     force: bool,
-    /// Return when it has been removed, showing progress.
+    /// Wait until the server has been removed, and show the progress.
     #[arg(long)]
     wait: bool,
-    /// Cancel a removal that is under way: the server stays.
+    /// Cancel a removal in progress: the server stays in the cluster.
     #[arg(long, short = 'U', conflicts_with_all = ["force", "wait", "dry_run"])]
     cancel: bool,
-    /// Only say whether it can be removed, and what would be done.
+    /// Only check whether the server can be removed, and show what would be done.
     #[arg(short = 'n', long, conflicts_with = "wait")]
     dry_run: bool,
     /// Number of the chunk server (CSID in stat).
@@ -42,11 +43,14 @@ pub fn rm_cs(context: &Context, arguments: &Arguments) -> Outcome {
         }
         let then = match force {
             true => format!(
-                "would be dropped at once; its {} replicas are on other servers too, and would be copied anew",
-                stat.replicas_left
+                "would be dropped at once, and {} rebuilt from other servers",
+                plural(stat.replicas_left, "replica")
             ),
             false => {
-                format!("would be removed after its {} replicas have gone elsewhere", stat.replicas_left)
+                format!(
+                    "would be removed after moving {} to other servers",
+                    plural(stat.replicas_left, "replica")
+                )
             }
         };
         println!("CS#{cs} {then}. Nothing was changed.");
@@ -62,13 +66,14 @@ pub fn rm_cs(context: &Context, arguments: &Arguments) -> Outcome {
     }
     if stat.dropped {
         println!(
-            "CS#{cs} has been removed. Its pstorage-csd ends by itself when it hears of this. Delete its directory only then."
+            "CS#{cs} has been removed. Its pstorage-csd exits when the master notifies it. Delete its directory \
+             only then."
         );
     } else {
         println!(
-            "CS#{cs} is being removed: {} replicas have to go elsewhere. It goes on in the background; 'rm-cs --wait {cs}' \
-             shows it, 'rm-cs --cancel {cs}' ends it.",
-            stat.replicas_left
+            "CS#{cs} is being removed: {} left to move. The drain runs in the background; 'rm-cs --wait {cs}' \
+             shows its progress, 'rm-cs --cancel {cs}' cancels it.",
+            plural(stat.replicas_left, "replica")
         );
     }
     Ok(())
@@ -82,8 +87,8 @@ fn cancel(context: &Context, cs: CsId) -> Outcome {
         return print_line(&stat);
     }
     println!(
-        "CS#{cs} stays, with {} replicas. What has moved comes back as balance needs it.",
-        stat.replicas_left
+        "CS#{cs} stays, with {}. Rebalancing moves replicas back to it as needed.",
+        plural(stat.replicas_left, "replica")
     );
     Ok(())
 }
@@ -109,8 +114,8 @@ fn wait(context: &Context, link: &mut MdsLink, cs: CsId) -> Outcome {
         }
         if !stat.draining {
             return Err(format!(
-                "the removal of CS#{cs} was cancelled; {} replicas are still there",
-                stat.replicas_left
+                "the removal of CS#{cs} was cancelled; the server still holds {}",
+                plural(stat.replicas_left, "replica")
             ));
         }
         let all = bar.length().unwrap_or(0).max(stat.replicas_left);
@@ -118,7 +123,7 @@ fn wait(context: &Context, link: &mut MdsLink, cs: CsId) -> Outcome {
         bar.set_position(all - stat.replicas_left);
         bar.set_message(match stat.without_place {
             0 => String::new(),
-            n => format!("({n} have no server to go to: add a chunk server)"),
+            n => format!("({n} without a target server: add a chunk server)"),
         });
         if context.json && last != Some(stat) {
             print_line(&stat)?;

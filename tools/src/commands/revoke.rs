@@ -16,9 +16,11 @@ pub fn revoke(context: &Context, path: &str, recursive: bool) -> Outcome {
         FileKind::File => vec![attr.file],
         FileKind::Directory if recursive => files_below(&mut link, attr.file)?,
         FileKind::Directory => {
-            return Err(format!("{path} is a directory: -R --force revokes the leases of all below it"));
+            return Err(format!(
+                "{path} is a directory: -R --force revokes the leases of all files below it"
+            ));
         }
-        _ => return Err(format!("{path} is not a regular file: only those have leases")),
+        _ => return Err(format!("{path} is not a regular file: only regular files have leases")),
     };
     // Revoke all first: their timeouts then run at the same time.
     let mut waiting = Vec::new();

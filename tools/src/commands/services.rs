@@ -176,7 +176,7 @@ pub fn list_services(context: &Context, with_clusters: bool) -> Outcome {
         let stats = ask_clusters(context, &mut services, |s| s.status != "unreadable", |link| link);
         for (cluster, stat) in &stats {
             if let Err(why) = stat {
-                eprintln!("cluster '{cluster}' can't be asked: {why}");
+                eprintln!("cluster '{cluster}' can't be queried: {why}");
             }
         }
     }
@@ -184,7 +184,10 @@ pub fn list_services(context: &Context, with_clusters: bool) -> Outcome {
         return crate::print_json(&services);
     }
     if services.is_empty() {
-        println!("No server was made on this host (none is noted in {}).", context.etc.join(FILE).display());
+        println!(
+            "No server was created on this host (none is listed in {}).",
+            context.etc.join(FILE).display()
+        );
         return Ok(());
     }
     let mut heads = vec!["CLUSTER", "SERVICE", "ID", "STATUS", "PID", "PATH"];

@@ -5,6 +5,7 @@ use crate::tables::{self, ChunksInState, Grid, Mood, human, table, time};
 use crate::{Context, Outcome};
 use comfy_table::Table;
 use serde::Serialize;
+use shards::plural;
 use std::time::Duration;
 use wire::mds_api::{ChunkCounts, ClusterStat, CsInfo, Event, MdsRequest};
 
@@ -48,8 +49,12 @@ pub fn page(s: &ClusterStat, conf: &Conf) -> Outcome<String> {
     if r.waiting + r.copying + r.without_place > 0 {
         let left = r.seconds_left.map_or("-".into(), |s| format!("{s} s"));
         lines.push(format!(
-            "Repair: {} chunks wait, {} are being copied, {} have no server to go to, {} done at {:.1}/s, {left} left",
-            r.waiting, r.copying, r.without_place, r.done, r.chunks_per_s
+            "Repair: {} queued, {} copying, {} without a target server, {} done at {:.1}/s, {left} left",
+            plural(r.waiting, "chunk"),
+            r.copying,
+            r.without_place,
+            r.done,
+            r.chunks_per_s
         ));
     }
     let mut tables = vec![printed(&mds), printed(&cs)];

@@ -24,16 +24,16 @@ pub struct Arguments {
     /// The file: on a mount, or its path inside the cluster.
     #[arg(group = "what")]
     pub file: Option<String>,
-    /// Show the slow requests that the chunk servers remember instead.
+    /// List the slow requests that the chunk servers have recorded instead.
     #[arg(long, group = "what")]
     slow: bool,
-    /// Writes what was read back to its place, and traces that.
+    /// Write the data back unchanged after reading it, and trace that write.
     #[arg(short, long)]
     write: bool,
-    /// Where in the file.
+    /// Offset in the file.
     #[arg(long, value_name = "SIZE", default_value = "0", value_parser = |s: &str| parse_size(s, 1))]
     offset: u64,
-    /// How much, up to 16M.
+    /// Size of the request, up to 16M.
     #[arg(long, value_name = "SIZE", default_value = "4K", value_parser = |s: &str| parse_size(s, 1))]
     size: u64,
     /// Number of requests; the one with the median time is shown.
@@ -75,9 +75,9 @@ fn trace_file(context: &Context, path: &str, arguments: &Arguments) -> Outcome {
         Cluster::connect_with(config, move |core| core.on_traced(notify)).map_err(|e| e.to_string())?;
     let failed = |e: client::ClientError| match e.status() {
         Some(wire::Status::FileBusy) => format!(
-            "{path}: {e}. Close it there, or have that mount log what takes long (pstorage-mount -o slow=MS)"
+            "{path}: {e}. Close it there, or let that mount log slow requests (pstorage-mount -o slow=MS)"
         ),
-        Some(wire::Status::IsDirectory) => format!("{path}: {e}: name a file"),
+        Some(wire::Status::IsDirectory) => format!("{path}: {e}: specify a file"),
         _ => format!("{path}: {e}"),
     };
     let mode = if arguments.write { LeaseMode::Write } else { LeaseMode::Read };
@@ -104,7 +104,7 @@ fn trace_file(context: &Context, path: &str, arguments: &Arguments) -> Outcome {
         }));
     }
     let us = |t: &Traced| t.took.as_micros();
-    println!("{path}: {} us from the call to its return", us(median));
+    println!("{path}: {} us total latency", us(median));
     if traced.len() > 1 {
         let (least, most) = (us(&traced[0]), us(&traced[traced.len() - 1]));
         println!("(the median of {} requests, which took {least} to {most} us)", traced.len());
@@ -114,7 +114,7 @@ fn trace_file(context: &Context, path: &str, arguments: &Arguments) -> Outcome {
         print_part(part, told);
     }
     if median.parts.is_empty() {
-        println!("No chunk server was asked: nothing was ever written there.");
+        println!("The request reached no chunk server: this range of the file is a hole.");
     }
     Ok(())
 }
@@ -149,7 +149,7 @@ fn ask_servers(link: &mut MdsLink, part: &PartTrace) -> Vec<Told> {
     let tell = |replica: &wire::Replica| {
         let mine = |t: &RequestTrace| t.chunk == part.chunk && t.offset_bytes == part.offset_bytes;
         let says = traces(link, replica.addr, part.trace).and_then(|all| {
-            all.into_iter().rev().find(mine).ok_or_else(|| "does not remember it".to_string())
+            all.into_iter().rev().find(mine).ok_or_else(|| "the server no longer has this trace".to_string())
         });
         Told { cs: replica.cs, says }
     };
@@ -179,7 +179,7 @@ fn part_json(part: &PartTrace, told: &[Told]) -> Value {
 
 fn print_part(part: &PartTrace, told: &[Told]) {
     println!(
-        "{} of {} KiB at {} of chunk {}, trace {}",
+        "{} of {} KiB at offset {} of chunk {}, trace {}",
         part.work,
         part.length_bytes >> 10,
         part.offset_bytes,
@@ -191,26 +191,30 @@ fn print_part(part: &PartTrace, told: &[Told]) {
         steps.add_row([us.to_string(), place.to_string(), what.to_string()]);
     };
     let (waited, answered) = (part.waited.as_micros() as u64, part.answered.as_micros() as u64);
-    step(waited, "client", "the right to use the file, the chunk's place, a connection");
+    step(waited, "client", "waiting for the lease, the chunk map and a connection");
     if let Some(Told { cs, says: Ok(primary) }) = told.first() {
         let RequestTrace { total_us, waited_us, store_us, replicas_us, .. } = primary;
         let at = format!("CS#{cs}");
         step(
             answered.saturating_sub((*total_us).into()),
             "network",
-            "there and back, and until it was taken",
+            "round trip, including the server's receive queue",
         );
-        step((*waited_us).into(), &at, "until its servers agreed and overlapping changes were done");
-        step((*store_us).into(), &at, if replicas_us.is_empty() { "disk" } else { "disk, meanwhile:" });
+        step((*waited_us).into(), &at, "waiting for reconciliation and overlapping writes");
+        step(
+            (*store_us).into(),
+            &at,
+            if replicas_us.is_empty() { "disk" } else { "disk, in parallel with:" },
+        );
         for (replica, us) in replicas_us {
             let own = told.iter().find(|t| t.cs == *replica).and_then(|t| t.says.as_ref().ok());
-            let own = own.map_or_else(String::new, |t| format!(", of which its disk {} us", t.store_us));
-            step((*us).into(), &format!("CS#{replica}"), &format!("from the primary and back{own}"));
+            let own = own.map_or_else(String::new, |t| format!(", including {} us of disk time", t.store_us));
+            step((*us).into(), &format!("CS#{replica}"), &format!("replication round trip{own}"));
         }
     }
     println!("{steps}");
     if part.tries > 1 {
-        println!("It was sent {} times. {}", part.tries, part.last_error);
+        println!("The request was sent {} times. {}", part.tries, part.last_error);
     }
     for Told { cs, says } in told {
         if let Err(why) = says {
@@ -272,7 +276,7 @@ fn slow(context: &Context) -> Outcome {
     }
     match all.is_empty() {
         true => println!(
-            "The chunk servers remember no slow requests (--slow-request-ms of pstorage-csd says what is slow)."
+            "The chunk servers have recorded no slow requests (--slow-request-ms of pstorage-csd sets the threshold)."
         ),
         false => println!("{rows}"),
     }

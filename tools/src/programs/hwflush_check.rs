@@ -10,7 +10,7 @@ use std::process::ExitCode;
 struct Cli {
     #[command(flatten)]
     arguments: check_flush::Arguments,
-    /// Output for programs.
+    /// Print JSON.
     #[arg(long)]
     json: bool,
 }

@@ -5,7 +5,7 @@ use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Makes licences for clusters whose software is provided under terms. Clusters need none.
+/// Issues licenses for clusters whose software is provided under terms. Clusters need none.
 #[derive(Parser)]
 #[command(name = "pstorage-license", version)]
 struct Cli {
@@ -15,15 +15,15 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Makes a maker's key: the secret half into FILE, the public half to standard output.
+    /// Creates an issuer key: writes the secret key to FILE, and prints the public key.
     ///
     /// Example: pstorage-license new-key maker.key
     NewKey { file: PathBuf },
-    /// Makes a licence.
+    /// Issues a license.
     ///
     /// Example: pstorage-license sign --key maker.key --number PS.1 --owner 'Example Hosting' --capacity 10T --expires 2027-12-31
     Sign(license::Terms),
-    /// Shows what a licence says, and whether its signature is right.
+    /// Shows the contents of a license, and verifies its signature.
     ///
     /// Example: pstorage-license show license.txt
     Show { file: PathBuf },

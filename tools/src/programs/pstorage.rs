@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Sets up, watches and changes pstorage clusters.
+/// Sets up, monitors and manages pstorage clusters.
 #[derive(Parser)]
 #[command(name = "pstorage", version)]
 struct Cli {
@@ -21,7 +21,7 @@ struct Cli {
     /// Directory of keys and settings.
     #[arg(long, env = "PSTORAGE_ETC", default_value = "/etc/pstorage", global = true)]
     etc: PathBuf,
-    /// Output for programs.
+    /// Print JSON.
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
@@ -30,15 +30,15 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Local {
-    /// Starts a cluster (makes it first if there is none) and mounts it on DIR/mnt.
+    /// Starts a cluster (creating it if there is none) and mounts it on DIR/mnt.
     ///
     /// Example: pstorage local up /var/tmp/demo --cs 5 --capacity 2G
     Up(local::Shape),
-    /// Shows its processes and state.
+    /// Shows the processes and the state of the cluster.
     Status { dir: PathBuf },
-    /// Unmounts and stops it; the data stays.
+    /// Unmounts and stops the cluster; the data is kept.
     Down { dir: PathBuf },
-    /// Starts it, stores a disk image, reads it back, compares.
+    /// Starts the cluster, stores a disk image, reads it back and compares the checksums.
     ///
     /// Example: pstorage local demo /var/tmp/demo --image debian.raw
     Demo {
@@ -96,11 +96,11 @@ struct NewMds {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Makes a metadata server. With -I it is the first one, and the cluster is made too.
+    /// Creates a metadata server. With -I it is the first one, and the cluster is created too.
     ///
     /// Example: pstorage -c pcs1 make-mds -I -a 10.30.100.101 -r /pstorage/pcs1-mds -p
     MakeMds {
-        /// This is the first server: make the cluster.
+        /// This is the first server: create the cluster.
         #[arg(short = 'I', long = "init", conflicts_with = "bootstrap")]
         init: bool,
         #[command(flatten)]
@@ -115,34 +115,34 @@ enum Command {
         #[arg(long, value_name = "FILE", requires = "init")]
         authority: Option<PathBuf>,
     },
-    /// Makes one more metadata server for a running cluster.
+    /// Adds a metadata server to a running cluster.
     ///
     /// Example: pstorage -c pcs1 add-mds -a 10.30.100.102 -r /pstorage/pcs1-mds
     AddMds {
         #[command(flatten)]
         new: NewMds,
     },
-    /// Removes a metadata server from the quorum. Refused if the cluster could not work with the remaining ones.
+    /// Removes a metadata server from the quorum. Refused if the remaining servers would have no quorum.
     ///
     /// Example: pstorage -c pcs1 rm-mds 3
     RmMds {
-        /// Only say whether it can be removed.
+        /// Only check whether the server can be removed.
         #[arg(short = 'n', long)]
         dry_run: bool,
         /// Number of the server, as stat shows it.
         #[arg(value_parser = |s: &str| parse_id("MDS", s), allow_negative_numbers = true)]
         id: u32,
     },
-    /// Makes a chunk server.
+    /// Creates a chunk server.
     ///
     /// Example: pstorage -c pcs1 make-cs -r /pstorage/pcs1-cs -t 1 --journal /ssd
     MakeCs(make::NewCs),
-    /// Removes a chunk server. Copies its replicas elsewhere first, and refuses if that is impossible.
+    /// Removes a chunk server. Drains its replicas to other servers first, and refuses if that is impossible.
     ///
     /// Examples: pstorage -c pcs1 rm-cs --dry-run 1026; pstorage -c pcs1 rm-cs --wait 1026
     RmCs(remove::Arguments),
-    /// Changes a chunk server that is stopped: moves, resizes or takes back its journals and read cache, changes its tier,
-    /// location or address. Without options it shows what is set.
+    /// Reconfigures a stopped chunk server: its journals, read cache, tier, location or address. Without options it
+    /// shows the current configuration.
     ///
     /// Example: pstorage -c pcs1 configure-cs -r /pstorage/pcs1-cs --journal /ssd --journal-size 4G
     ConfigureCs {
@@ -182,7 +182,7 @@ enum Command {
         #[arg(long)]
         password_file: Option<PathBuf>,
     },
-    /// Changes the key that certificates of nodes are signed with, while everything runs.
+    /// Rotates the key that signs the certificates of nodes, without downtime.
     ///
     /// Without options it starts the change: nodes get certificates signed with the old and the new key, within seconds
     /// where services or mounts run. When list-nodes shows none with the old key, --finish drops the old key.
@@ -191,7 +191,7 @@ enum Command {
     RotateKey(auth::RotateKey),
     /// Lists the nodes of a cluster with a password.
     ListNodes,
-    /// Removes a node from a cluster with a password: its connections end, and all others refuse it from then on.
+    /// Revokes a node of a cluster with a password: its connections are closed, and all other nodes refuse it.
     ///
     /// Example: pstorage -c pcs1 deauth-node 7
     DeauthNode {
@@ -206,23 +206,23 @@ enum Command {
     ///
     /// Example: pstorage -c pcs1 nbd /vm1.raw --create 20G --socket /run/vm1.sock
     Nbd(nbd::Arguments),
-    /// Loads a licence. It is optional: without one there are no limits.
+    /// Loads a license. It is optional: without one there are no limits.
     ///
     /// Example: pstorage -c pcs1 load-license -f license.txt
     LoadLicense {
         #[command(flatten)]
         given: license::Given,
     },
-    /// Replaces the cluster's licence by a newer one of the same number.
+    /// Replaces the cluster's license by a newer one of the same number.
     ///
     /// Example: pstorage -c pcs1 update-license -f license.txt
     UpdateLicense {
         #[command(flatten)]
         given: license::Given,
     },
-    /// Shows the cluster's licence.
+    /// Shows the cluster's license.
     ViewLicense,
-    /// Shows whether the cluster's licence is valid, and how much of it is used.
+    /// Shows whether the cluster's license is valid, and how much of it is used.
     StatLicense,
     /// Finds the clusters of this network by DNS records, DNS zone transfer, Avahi and bs.list; or where the metadata
     /// servers of one are.
@@ -231,7 +231,7 @@ enum Command {
     Discover {
         /// Show the addresses of this cluster's metadata servers.
         name: Option<String>,
-        /// Say why a method fails.
+        /// Show why a method fails.
         #[arg(short, long)]
         verbose: bool,
     },
@@ -245,7 +245,7 @@ enum Command {
         #[arg(short = 'X', long = "xml")]
         xml: bool,
     },
-    /// Lists the servers that were made on this host, of the cluster named or of all, and whether they run.
+    /// Lists the servers of this host (with -c, those of one cluster), and whether they are running.
     ///
     /// Example: pstorage list-services -C
     ListServices {
@@ -281,18 +281,18 @@ enum Command {
     ///
     /// Example: pstorage -c pcs1 check --repair
     Check {
-        /// Have damaged replicas copied again from good ones.
+        /// Rebuild damaged replicas from good ones.
         #[arg(long)]
         repair: bool,
     },
     /// Tests whether a drive or RAID controller loses flushed data when its power is cut (also pstorage-hwflush-check).
     CheckFlush(check_flush::Arguments),
     /// Checks this host, and with -c the cluster, and says what to do about each problem. Changes nothing. Exit status:
-    /// 0, all is well; 1, there are warnings; 2, there are errors.
+    /// 0, no problems; 1, warnings; 2, errors.
     ///
     /// Example: pstorage -c pcs1 doctor; pstorage doctor /srv/disk1 /srv/disk2
     Doctor {
-        /// Directories on disks that servers are to use. (Those of servers made on this host are always checked.)
+        /// Directories on disks that servers are to use. (The directories of this host's servers are always checked.)
         #[arg(value_name = "DIR")]
         dirs: Vec<PathBuf>,
     },
@@ -305,7 +305,7 @@ enum Command {
         #[arg(long, short = 'o', value_name = "FILE")]
         out: Option<PathBuf>,
     },
-    /// Tells where something is, why it is there, what is wrong and what happens next: a file (on a mount, or its path
+    /// Shows the placement, the problems and the next recovery steps of a file (on a mount, or its path
     /// inside the cluster), a chunk (its number) or a chunk server (such as CS#3).
     ///
     /// Examples: pstorage -c pcs1 explain /vm1.raw; pstorage -c pcs1 explain CS#3
@@ -316,7 +316,8 @@ enum Command {
         #[arg(value_name = "FILE|CHUNK|CS")]
         what: String,
     },
-    /// Reads a piece of a file, and shows where the time of that request went: client, network, chunk server, disk, replicas.
+    /// Reads a range of a file, and breaks the latency of that request down: client, network, chunk server, disk,
+    /// replicas.
     ///
     /// A file that is open on another host can't be traced this way; its mount logs what takes longer than '-o
     /// slow=MS'. The logs of mounts and chunk servers name slow requests by the same trace numbers, such as 17.42.
@@ -368,16 +369,16 @@ enum Command {
         /// The new file.
         to: String,
     },
-    /// Takes a file (on a mount, or its path inside the cluster) away from a host that still uses it: programs there
-    /// get errors. Returns when they have stopped. Files of a dead host are free after mds.lease.timeout without it,
-    /// and no sooner with it.
+    /// Revokes the leases of a file (on a mount, or its path inside the cluster): programs that use it get I/O
+    /// errors. Returns when they have stopped. The leases of a dead host expire after mds.lease.timeout; this
+    /// command does not shorten that time.
     ///
     /// Example: pstorage -c pcs1 revoke /vm1.raw
     Revoke {
         /// Revoke the leases of all files below a directory. Needs --force.
         #[arg(short = 'R', long, requires = "force")]
         recursive: bool,
-        /// With -R: yes, also those of running virtual machines.
+        /// Confirm -R, which also revokes the leases of running virtual machines.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -445,7 +446,7 @@ pub fn main() -> ExitCode {
         }
     }
     if cli.cluster.is_none() && cli.command.is_of_a_cluster() {
-        let why = "name the cluster: pstorage -c CLUSTER … (or set PSTORAGE_NAME)";
+        let why = "specify the cluster: pstorage -c CLUSTER … (or set PSTORAGE_NAME)";
         Cli::command().error(clap::error::ErrorKind::MissingRequiredArgument, why).exit();
     }
     let context = Context { cluster: cli.cluster, etc: cli.etc, json: cli.json };

@@ -5,6 +5,7 @@
 mod commands;
 mod links;
 mod story;
+mod tasks;
 
 use pstorage_tests::guide::{chapters, read};
 use pstorage_tests::processes::skipped;

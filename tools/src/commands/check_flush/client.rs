@@ -7,7 +7,7 @@ use super::{MOST_THREADS, Method};
 use crate::Outcome;
 use serde::{Deserialize, Serialize};
 use shards::text::{none_if_missing, unhex};
-use shards::{BLOCK_BYTES, BufMut};
+use shards::{BLOCK_BYTES, BufMut, plural};
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -24,7 +24,7 @@ pub struct Settings {
     /// Blocks of each thread's file.
     pub blocks: u32,
     pub method: Method,
-    /// Forget an earlier test in this directory.
+    /// Discard an earlier test in this directory.
     pub fresh: bool,
     /// Ends the test after this time.
     pub seconds: Option<f64>,
@@ -76,8 +76,8 @@ pub fn run(settings: &Settings) -> Outcome<Ended> {
     match read_run(&text) {
         Ok(run) => compare(settings, &dir, &run_file, &run, &place).map(Ended::Compared),
         Err(why) => Ok(Ended::RunLost(format!(
-            "{} is damaged ({why}). It was flushed before the test began, so the drive has lost it. Say --fresh to \
-             begin anew",
+            "{} is damaged ({why}). It was flushed before the test began, so the drive has lost it. Use --fresh \
+             to start over",
             run_file.display()
         ))),
     }
@@ -110,7 +110,7 @@ fn ask(mut conn: &TcpStream, line: &str) -> Outcome<Option<Record>> {
     let mut answer = String::new();
     BufReader::new(conn.take(1 << 20)).read_line(&mut answer).map_err(fail)?;
     serde_json::from_str(&answer)
-        .map_err(|_| "the server speaks another protocol: is it 'check-flush -l'?".into())
+        .map_err(|_| "the server uses another protocol: is it 'check-flush -l'?".into())
 }
 
 fn open_run(conn: &TcpStream, run: &Run, place: &str) -> Outcome<Option<Record>> {
@@ -125,8 +125,8 @@ fn compare(settings: &Settings, dir: &Path, run_file: &Path, run: &Run, place: &
     let is_known = |r: &Record| r.run == run.run && r.acknowledged.iter().any(|n| *n > 0);
     let record = open_run(&conn, run, place)?.filter(is_known).ok_or_else(|| {
         format!(
-            "{} knows nothing of the test in {}: name the server that was used, with its --records file; or say \
-             --fresh to begin anew",
+            "{} has no record of the test in {}: specify the server that was used, with its --records file, or \
+             use --fresh to start over",
             settings.server,
             dir.display()
         )
@@ -207,8 +207,8 @@ fn begin(settings: &Settings, dir: &Path, run_file: &Path, place: &str) -> Outco
     let text = serde_json::to_vec(&run).map_err(|e| e.to_string())?;
     shards::ring::replace_file(run_file, &text).map_err(shards::text::at(&run_file))?;
     eprintln!(
-        "Writing with {} threads in {}. Cut the power now (not by shutting down); then start this command again.",
-        run.threads,
+        "Writing with {} in {}. Cut the power now (do not shut down); then run this command again.",
+        plural(run.threads, "thread"),
         dir.display()
     );
     write_all(settings, &run, files, place)
@@ -217,7 +217,7 @@ fn begin(settings: &Settings, dir: &Path, run_file: &Path, place: &str) -> Outco
 fn lay_out(path: &Path, run: &Run, thread: u32, method: Method) -> Outcome<File> {
     let fail = |e: std::io::Error| match (e.raw_os_error(), method) {
         (Some(nix::libc::EINVAL), Method::Direct) => format!(
-            "{}: this file system has no direct I/O (O_DIRECT): say --fdatasync to write through the page cache",
+            "{}: this file system has no direct I/O (O_DIRECT): use --fdatasync to write through the page cache",
             path.display()
         ),
         _ => shards::text::at(path)(e),
@@ -254,7 +254,7 @@ fn write_all(settings: &Settings, run: &Run, files: Vec<File>, place: &str) -> O
         std::thread::sleep(Duration::from_millis(100));
         let count = written.load(Ordering::Relaxed);
         let rate = count as f64 / began.elapsed().as_secs_f64();
-        bar.set_message(format!("{count} blocks acknowledged, {rate:.0} a second"));
+        bar.set_message(format!("{} acknowledged, {rate:.0} per second", plural(count, "block")));
         bar.tick();
         if limit.is_some_and(|limit| began.elapsed() >= limit) {
             stop.store(true, Ordering::Relaxed);
@@ -287,7 +287,7 @@ fn write_on(
             .and_then(|()| if method == Method::Fdatasync { file.sync_data() } else { Ok(()) })
             .map_err(|e| format!("writing block {place} of thread {thread}: {e}"))?;
         conn.write_all(format!("ack {thread} {counter}\n").as_bytes()).map_err(|e| {
-            format!("the server is gone ({e}): what was written from here on could not be compared")
+            format!("the connection to the server was lost ({e}): further writes could not be verified")
         })?;
         written.fetch_add(1, Ordering::Relaxed);
     }

@@ -9,6 +9,7 @@ mod server;
 
 use crate::{Outcome, print_json};
 use client::{Comparison, Ended, Settings};
+use shards::plural_as;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -39,7 +40,7 @@ pub enum Method {
 Repeat it a few times. Exit status: 0 nothing lost, 3 acknowledged data is lost, 1 the test could not be done."
 )]
 pub struct Arguments {
-    /// Be the server, which records what was acknowledged, until Ctrl-C. [default address: 0.0.0.0:2515]
+    /// Run the server, which records what was acknowledged, until Ctrl-C. [default address: 0.0.0.0:2515]
     #[arg(short = 'l', long = "listen", value_name = "IP[:PORT]", num_args = 0..=1, value_parser = address,
           default_missing_value = "0.0.0.0:2515", conflicts_with_all = ["server", "dir"])]
     listen: Option<SocketAddr>,
@@ -62,7 +63,7 @@ pub struct Arguments {
     /// Write through the page cache with fdatasync, not with O_DIRECT and O_DSYNC.
     #[arg(long)]
     fdatasync: bool,
-    /// Forget an earlier test in this directory.
+    /// Discard an earlier test in this directory.
     #[arg(long)]
     fresh: bool,
     /// Stop writing after so many seconds.
@@ -81,17 +82,17 @@ fn file_blocks(text: &str) -> Result<u32, String> {
     u32::try_from(blocks)
         .ok()
         .filter(|n| (2..=1 << 18).contains(n))
-        .ok_or("sizes lie between 8K and 1G".into())
+        .ok_or("the size must be between 8K and 1G".into())
 }
 
 pub fn check_flush(arguments: &Arguments, json: bool) -> Outcome<ExitCode> {
     let (server, dir) = match (&arguments.listen, &arguments.server, &arguments.dir) {
         (Some(at), ..) => return server::serve(*at, &arguments.records).map(|()| ExitCode::SUCCESS),
         (None, Some(server), Some(dir)) => (*server, dir.clone()),
-        _ => return Err("say -l to be the server, or -s HOST -d DIR to test a drive".into()),
+        _ => return Err("use -l to run the server, or -s HOST -d DIR to test a drive".into()),
     };
     if arguments.seconds.is_some_and(|s| !(0.01..=1e7).contains(&s)) {
-        return Err("--seconds lies between 0.01 and 10000000".into());
+        return Err("--seconds must be between 0.01 and 10000000".into());
     }
     let settings = Settings {
         server,
@@ -107,7 +108,8 @@ pub fn check_flush(arguments: &Arguments, json: bool) -> Outcome<ExitCode> {
             if json {
                 print_json(&serde_json::json!({ "acknowledged": acknowledged }))?;
             } else {
-                println!("{acknowledged} blocks were acknowledged. Start again to compare.");
+                let blocks = plural_as(acknowledged, "block was", "blocks were");
+                println!("{blocks} acknowledged. Run the command again to verify.");
             }
             Ok(ExitCode::SUCCESS)
         }
@@ -134,8 +136,8 @@ fn in_words(c: &Comparison) -> String {
     if c.directory_lost {
         return format!(
             "LOST: the server recorded {} acknowledged blocks for this directory, and nothing of the test is here. The \
-             drive has lost flushed data, or the directory was emptied (or another file system is mounted there). Say \
-             --fresh to begin anew.\n",
+             drive has lost flushed data, or the directory was emptied (or another file system is mounted there). \
+             Use --fresh to start over.\n",
             c.acknowledged
         );
     }
@@ -143,7 +145,7 @@ fn in_words(c: &Comparison) -> String {
     for thread in &c.threads {
         for loss in thread.lost.iter().take(SHOWN) {
             let found = match loss.found {
-                Some(0) => "what was laid out before the test".to_string(),
+                Some(0) => "the initial contents of the file".to_string(),
                 Some(counter) => format!("counter {counter}"),
                 None => "garbage".to_string(),
             };
@@ -162,7 +164,7 @@ fn in_words(c: &Comparison) -> String {
     }
     let torn = c.threads.iter().filter(|t| t.torn).count();
     let torn = if torn > 0 {
-        format!(" ({torn} writes under way were torn, which is no fault)")
+        format!(" ({} torn in flight, which is not a fault)", plural_as(torn, "write was", "writes were"))
     } else {
         String::new()
     };
@@ -172,7 +174,7 @@ fn in_words(c: &Comparison) -> String {
             out + &format!(
                 "LOST: {lost} of the blocks acknowledged as flushed are missing{torn}. Don't put chunks, journals or \
                  metadata on this drive unless its write cache is switched off (hdparm -W0, or the controller's \
-                 setting), then test again with --fresh. The files stay for you to look at.\n"
+                 setting), then test again with --fresh. The test files are kept for inspection.\n"
             )
         }
     }

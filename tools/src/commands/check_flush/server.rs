@@ -8,6 +8,7 @@
 
 use crate::Outcome;
 use serde::{Deserialize, Serialize};
+use shards::plural;
 use shards::text::none_if_missing;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -50,7 +51,7 @@ impl Book {
         let records = match none_if_missing(std::fs::read(file)).map_err(shards::text::at(&file))? {
             Some(bytes) => serde_json::from_slice(&bytes).map_err(|e| {
                 format!(
-                    "{}: {e}: not a records file of this program; name another with --records",
+                    "{}: {e}: not a records file of this program; specify another with --records",
                     file.display()
                 )
             })?,
@@ -132,7 +133,7 @@ fn listen_to(mut conn: &TcpStream, book: &Book) -> Outcome {
         let known = r.runs.contains_key(run);
         let own = known.then(|| r.runs[run].clone());
         if !known && earlier.is_none() {
-            println!("{place}: a test with {threads} threads begins");
+            println!("{place}: a test with {} begins", plural(threads, "thread"));
             r.runs.insert(run.into(), record);
         }
         own.or(earlier)

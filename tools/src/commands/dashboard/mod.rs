@@ -55,7 +55,7 @@ const FILES: [(&str, &str, &[u8]); 3] = [
 
 #[derive(Args)]
 pub struct Arguments {
-    /// Where to serve it. All but loopback addresses need a password.
+    /// Address to listen on. Addresses other than loopback need a password.
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9530")]
     listen: SocketAddr,
     /// Ask browsers for the password in this file (any user name).
@@ -84,7 +84,7 @@ impl Arguments {
         }
         match (&self.password_file, &self.tls_cert) {
             (None, _) => Err(format!(
-                "without a password every machine that reaches {addr} could read the dashboard: give it one with \
+                "without a password every machine that reaches {addr} could read the dashboard: set one with \
                  --password-file, or listen on 127.0.0.1"
             )),
             (Some(_), None) if !self.plain_http => Err(format!(
@@ -125,7 +125,7 @@ pub fn dashboard(context: &Context, arguments: &Arguments) -> Outcome {
     let addr = arguments.listen;
     let failed = |e: std::io::Error| {
         format!(
-            "can't serve at {addr}: {}; name a free port of an address of this host",
+            "can't serve at {addr}: {}; specify an address of this host and a free port",
             shards::text::cause(&e)
         )
     };
@@ -205,7 +205,7 @@ impl Site {
     fn explain(&self, cs: CsId) -> Answer {
         // One at a time: nobody can keep the metadata server busy through this.
         let Ok(mut link) = self.explaining.try_lock() else {
-            return Answer::plain(503, "another question is being answered\n");
+            return Answer::plain(503, "another request is in progress\n");
         };
         // The metadata servers may have changed since the start.
         let told: Vec<SocketAddr> =

@@ -5,6 +5,7 @@ use super::servers;
 use crate::Context;
 use crate::commands::stat;
 use crate::tables::human;
+use shards::plural;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use wire::auth::Credentials;
@@ -39,7 +40,7 @@ pub fn look(context: &Context) -> Vec<Finding> {
 fn password(stat: &ClusterStat, credentials: &Credentials) -> Finding {
     let outside = stat.mds.iter().any(|m| !m.addr.ip().is_loopback());
     if credentials.is_open() && outside {
-        let found = "no password: anybody who can reach the cluster can read, change and delete everything";
+        let found = "no password: anyone who can reach the cluster can read, change and delete everything";
         return Finding::warning(
             "authentication",
             "",
@@ -76,13 +77,13 @@ fn metadata_servers(stat: &ClusterStat) -> Finding {
     let (all, up) = (stat.mds.len(), stat.mds.iter().filter(|m| m.available).count());
     let majority = all / 2 + 1;
     let spare = up.saturating_sub(majority);
-    let found = format!("{up} of {all} answer, and {spare} of these may fail");
+    let found = format!("{up} of {all} up; the quorum survives the loss of {spare} more");
     let name = "metadata servers";
     if up < all {
         let away: Vec<String> =
             stat.mds.iter().filter(|m| !m.available).map(|m| format!("MDS#{} ({})", m.mds, m.addr)).collect();
-        let found = format!("{found}; away: {}", away.join(", "));
-        let todo = "start those that are away, or replace them: rm-mds, then add-mds";
+        let found = format!("{found}; down: {}", away.join(", "));
+        let todo = "start the servers that are down, or replace them: rm-mds, then add-mds";
         return if spare == 0 {
             Finding::error(name, "", found, todo)
         } else {
@@ -97,11 +98,14 @@ fn metadata_servers(stat: &ClusterStat) -> Finding {
         1 => Finding::warning(
             name,
             "",
-            "there is only one: if it fails, the cluster stops; if its disk is lost, so is the cluster",
-            "run three (add-mds)",
+            "there is only one metadata server: if it fails, the cluster stops; if its disk is lost, so is the cluster",
+            "run three metadata servers (add-mds)",
         ),
         even if even % 2 == 0 => {
-            let todo = format!("add or remove one: {even} survive no more failures than {}", even - 1);
+            let todo = format!(
+                "add or remove a metadata server: {even} tolerate no more failures than {}",
+                even - 1
+            );
             Finding::warning(name, "", found, todo)
         }
         _ => Finding::ok(name, "", found),
@@ -145,7 +149,7 @@ fn chunk_servers(stat: &ClusterStat) -> Finding {
         return Finding::error(
             name,
             "",
-            "there is none: nothing can be stored",
+            "the cluster has no chunk server: it can't store data",
             "create one (make-cs), and start it (pstorage-csd)",
         );
     }
@@ -155,15 +159,16 @@ fn chunk_servers(stat: &ClusterStat) -> Finding {
             name,
             "",
             found,
-            "start them; if they are lost, remove them (rm-cs -f) and create others on good disks (make-cs)",
+            "start these servers; if they are lost, remove them (rm-cs -f) and create new ones on good disks (make-cs)",
         );
     }
     if !inactive.is_empty() {
         let found = format!("inactive: {}", list(inactive));
-        let todo = "start them within mds.wd.offline_tout; otherwise their chunks are copied elsewhere";
+        let todo = "start these servers within mds.wd.offline_tout; after that the cluster rebuilds their \
+        replicas on other servers";
         return Finding::warning(name, "", found, todo);
     }
-    Finding::ok(name, "", format!("all {} are active", there(stat).count()))
+    Finding::ok(name, "", format!("{0} of {0} active", there(stat).count()))
 }
 
 /// Chunk servers need a moment to find a new master, or to connect again. Until then their chunks and space are missing.
@@ -176,7 +181,7 @@ fn unless_too_early(finding: Finding, stat: &ClusterStat) -> Finding {
         finding.check,
         "",
         "not all chunk servers have reported yet",
-        "ask again in a few seconds",
+        "try again in a few seconds",
     )
 }
 
@@ -201,10 +206,10 @@ fn chunks(stat: &ClusterStat) -> Finding {
     }
     if let Some(poor) = list(&poor) {
         let found = format!("{poor}, of {}", c.total);
-        let todo = "wait for the repair (see stat); if some remain, 'explain FILE' says what is missing";
+        let todo = "wait for the rebuild (see stat); if chunks stay degraded, 'explain FILE' shows why";
         return Finding::warning("chunks", "", found, todo);
     }
-    Finding::ok("chunks", "", format!("all {} are healthy", c.total))
+    Finding::ok("chunks", "", format!("{0} of {0} healthy", c.total))
 }
 
 fn replicas(stat: &ClusterStat) -> Finding {
@@ -213,15 +218,16 @@ fn replicas(stat: &ClusterStat) -> Finding {
     let todo = "pstorage set-attr -R / replicas=3:2";
     match (policy.normal, policy.minimum) {
         (1, _) => {
-            let found = format!("{found}: each chunk is on one disk, and lost with it");
+            let found = format!("{found}: each chunk is on one disk only, and is lost if that disk fails");
             Finding::warning("replicas", "", found, todo)
         }
         (3.., 1) => {
-            let found = format!("{found}: the newest data may be on one disk only, and lost with it");
+            let found =
+                format!("{found}: the newest data may be on one disk only, and is lost if that disk fails");
             Finding::warning("replicas", "", found, todo)
         }
         (normal, minimum) if normal == minimum => {
-            let found = format!("{found}: writes stop as soon as one server is away");
+            let found = format!("{found}: writes stop as soon as one server is down");
             Finding::warning("replicas", "", found, todo)
         }
         _ => Finding::ok("replicas", "", found),
@@ -257,8 +263,7 @@ fn domains(stat: &ClusterStat) -> Vec<Finding> {
     let places = there(stat).map(|cs| domain_of(cs, kind)).collect::<BTreeSet<_>>().len();
     let hosts = there(stat).map(|cs| cs.host.as_str()).collect::<BTreeSet<_>>().len();
     let normal = usize::from(policy.normal);
-    let plural = if places == 1 { "" } else { "s" };
-    let found = format!("{places} {kind}{plural} for {normal} replicas");
+    let found = format!("{} for {}", plural(places, &kind.to_string()), plural(normal, "replica"));
     if kind == FailureDomain::Disk {
         let (found, todo) = if hosts > 1 {
             ("replicas of a chunk may all be on one host", "pstorage set-attr -R / failure-domain=host")
@@ -286,7 +291,7 @@ fn domains(stat: &ClusterStat) -> Vec<Finding> {
             Finding::error(name, "", found, todo)
         }
         n if n == normal && normal > 1 => {
-            let found = format!("{found}: if one is lost, there is no other to copy its chunks to");
+            let found = format!("{found}: if one fails, there is no spare on which to rebuild its replicas");
             Finding::warning(name, "", found, format!("add chunk servers on one more {kind}"))
         }
         _ => Finding::ok(name, "", found),
@@ -331,8 +336,9 @@ fn room_for_repair(stat: &ClusterStat) -> Option<Finding> {
     let left = all_free - free;
     let found = format!("{} {place} holds {}, the others have {} free", kind, human(used), human(left));
     if used > left {
-        let todo =
-            format!("add space on the others: if this {kind} is lost, not all of its chunks can be copied");
+        let todo = format!(
+            "add capacity elsewhere: if this {kind} fails, the cluster can't rebuild all of its replicas"
+        );
         return Some(Finding::warning("room for repair", "", found, todo));
     }
     Some(Finding::ok("room for repair", "", found))
@@ -343,7 +349,8 @@ fn bad_disks(all: &[CsInfo]) -> Vec<Finding> {
     let replace = "replace its disk: rm-cs --wait, then make-cs on a new one";
     let mut findings = Vec::new();
     for cs in all.iter().filter(|cs| cs.status != CsStatus::Dropped && cs.scrub_damaged > 0) {
-        let found = format!("{} damaged places found on its disk since the server started", cs.scrub_damaged);
+        let errors = plural(cs.scrub_damaged, "checksum error");
+        let found = format!("the scrub has found {errors} on its disk since the server started");
         findings.push(Finding::warning("damage", format!("CS#{} ({})", cs.cs, cs.host), found, replace));
     }
     let mut means: BTreeMap<u8, Vec<u32>> = BTreeMap::new();
@@ -372,7 +379,7 @@ fn license(stat: &ClusterStat) -> Finding {
     if stat.license.starts_with("ACTIVE") {
         return Finding::ok("license", "", stat.license.as_str());
     }
-    let todo = "install a valid one (load-license or update-license); 'stat-license' shows the details";
+    let todo = "install a valid license (load-license or update-license); 'stat-license' shows the details";
     // When the grace is over, too, nothing new can be stored.
     let verdict = if stat.license.starts_with("GRACED") { Verdict::Warning } else { Verdict::Error };
     Finding::new(verdict, "license", "", stat.license.as_str(), todo)

@@ -172,7 +172,7 @@ fn flush(disk: &Disk, measured: io::Result<Duration>) -> Finding {
                 "flush",
                 name,
                 format!("could not be measured: {e}"),
-                "repeat this as root",
+                "run doctor as root",
             );
         }
     };

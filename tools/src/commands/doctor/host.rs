@@ -4,6 +4,7 @@ use super::finding::Finding;
 use super::tree::Tree;
 use crate::commands::services::{self, Service};
 use crate::tables::human;
+use shards::plural;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use wire::auth::KEY_FILE;
@@ -55,7 +56,7 @@ fn io_uring(tree: &Tree) -> Finding {
             "allowed only for root and kernel.io_uring_group, but the package's servers run as pstorage",
             at,
         ),
-        Some(_) => Finding::error("io_uring", "", "switched off: no server and no mount can start", at),
+        Some(_) => Finding::error("io_uring", "", "disabled: servers and mounts can't start", at),
     }
 }
 
@@ -71,7 +72,7 @@ fn time_service(tree: &Tree) -> Finding {
             "time service",
             "",
             "no time service is running",
-            "install chrony: files, the event log and licences depend on the clocks of the hosts",
+            "install chrony: files, the event log and licenses depend on the clocks of the hosts",
         ),
         Some(name) if name == "systemd-timesyn" && !tree.exists("run/systemd/timesync/synchronized") => {
             Finding::warning(
@@ -116,14 +117,15 @@ pub fn memory(tree: &Tree, chunk_servers: u64) -> Finding {
     let needed = REST_BYTES + chunk_servers * CS_BYTES;
     if total < needed {
         let found = format!(
-            "{} in total, but {chunk_servers} chunk servers need up to {} each",
+            "{} in total for {}; a chunk server needs up to {}",
             human(total),
+            plural(chunk_servers, "chunk server"),
             human(CS_BYTES)
         );
         return Finding::warning("memory", "", found, "add memory, or move chunk servers to other hosts");
     }
     if available < REST_BYTES / 2 {
-        let todo = "find out what uses it: if memory runs out, the kernel kills processes, also servers";
+        let todo = "find out what uses the memory: if it runs out, the kernel may kill servers";
         return Finding::warning("memory", "", found, todo);
     }
     Finding::ok("memory", "", found)
@@ -141,7 +143,7 @@ pub fn keys(etc: &Path) -> Vec<Finding> {
             return Some(Finding::ok("key file", shown, "only its owner can read it"));
         }
         let todo = format!(
-            "chmod 600 {shown}; if somebody may have read it, authenticate again (auth-node) and remove the old node \
+            "chmod 600 {shown}; if someone may have read it, authenticate again (auth-node) and remove the old node \
              (deauth-node)"
         );
         Some(Finding::error("key file", shown, format!("others can read or change it (mode {mode:o})"), todo))
@@ -164,13 +166,13 @@ fn stopped(service: &Service, list: &Path) -> Finding {
                 service.service.to_uppercase(),
                 service.id
             ),
-            "keep its data, unless you have removed this server: the metadata servers may run on an old copy, or it \
-             is of another cluster of this name"
+            "keep its data, unless you have removed this server: the metadata servers may have been restored from \
+             an old copy, or it belongs to another cluster with this name"
                 .into(),
         ),
         _ => {
             let start = services::start_command(&service.service, &service.path);
-            ("does not run".into(), format!("start it: {start}"))
+            ("not running".into(), format!("start it: {start}"))
         }
     };
     Finding::warning("service", name_of(service), found, todo)
@@ -190,7 +192,7 @@ pub fn service(tree: &Tree, service: &Service, list: &Path) -> Vec<Finding> {
         _ => {
             let found = format!("{} can't be read", service.path.join("control.json").display());
             let todo = format!(
-                "is its disk mounted? If the server is gone for good, remove its line from {}",
+                "is its disk mounted? If the server is permanently lost, remove its line from {}",
                 list.display()
             );
             return vec![Finding::error("service", service.path.display().to_string(), found, todo)];
@@ -199,10 +201,10 @@ pub fn service(tree: &Tree, service: &Service, list: &Path) -> Vec<Finding> {
     let mut findings = Vec::new();
     let program = tree.link(&format!("proc/{}/exe", service.pid));
     if program.is_some_and(|path| path.to_string_lossy().ends_with(" (deleted)")) {
-        let found = "still runs the old program, which has been replaced";
+        let found = "still runs the old binary, which has been replaced";
         findings.push(Finding::warning("service", name.clone(), found, "restart it, one server at a time"));
     } else {
-        findings.push(Finding::ok("service", name.clone(), format!("runs (process {})", service.pid)));
+        findings.push(Finding::ok("service", name.clone(), format!("running (process {})", service.pid)));
     }
     if service.service == "cs" {
         findings.push(memlock(tree, service.pid, name));
@@ -221,7 +223,7 @@ fn memlock(tree: &Tree, pid: u32, name: String) -> Finding {
     let limits = tree.text(&format!("proc/{pid}/limits")).unwrap_or_default();
     let limit = limits.lines().find_map(|line| line.strip_prefix("Max locked memory"));
     match limit.and_then(|limits| limits.split_whitespace().next()) {
-        None => Finding::unknown("memlock", name, "its limit can't be read", "repeat this as root"),
+        None => Finding::unknown("memlock", name, "its limit can't be read", "run doctor as root"),
         Some("unlimited") => Finding::ok("memlock", name, "unlimited"),
         Some(bytes) => match bytes.parse::<u64>() {
             Ok(bytes) if bytes < LOCKED_BYTES => Finding::warning(

@@ -15,6 +15,7 @@ use super::services;
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
 use finding::{Finding, Verdict};
+use shards::plural;
 use std::fmt;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -72,12 +73,12 @@ impl fmt::Display for Diagnosis {
         let count = |verdict| all().filter(|finding| finding.verdict == verdict).count();
         writeln!(
             f,
-            "{} checks: {} ok, {} unknown, {} warnings, {} errors",
-            all().count(),
+            "{}: {} ok, {} unknown, {}, {}",
+            plural(all().count(), "check"),
             count(Verdict::Ok),
             count(Verdict::Unknown),
-            count(Verdict::Warning),
-            count(Verdict::Error)
+            plural(count(Verdict::Warning), "warning"),
+            plural(count(Verdict::Error), "error")
         )
     }
 }

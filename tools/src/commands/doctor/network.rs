@@ -26,7 +26,7 @@ pub fn look(tree: &Tree, services: &[Service]) -> Vec<Finding> {
                 "address",
                 server,
                 format!("listens on {ip}, which only this host can reach"),
-                "fine for a cluster on one machine; else use a network address (configure-cs -a IP; replace an MDS)",
+                "fine for a cluster on one machine; otherwise use a network address (configure-cs -a IP; replace an MDS)",
             )),
             Some((name, _)) => {
                 used.insert(name.clone());
@@ -111,7 +111,7 @@ fn duplex(tree: &Tree, name: &str) -> Finding {
         Some("half") => Finding::error(
             "duplex",
             name,
-            "half: it can't send and receive at the same time, and packets get lost",
+            "half duplex: the link can't send and receive at the same time, and drops packets",
             "use autonegotiation on the host and on the switch, or the same fixed settings on both ('ethtool')",
         ),
         _ => Finding::unknown("duplex", name, "not reported", ""),

@@ -3,7 +3,7 @@
 
 use super::finding::Finding;
 use crate::mds_link::MdsLink;
-use shards::Buf;
+use shards::{Buf, plural};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use wire::auth::Credentials;
@@ -108,14 +108,17 @@ pub fn judge(all: &[Asked]) -> Vec<Finding> {
                 "reach",
                 at,
                 format!("answers small messages, but not one of {} KB: {why}", LARGE_BYTES >> 10),
-                "large packets get lost: use the same MTU on all interfaces and switches between the two",
+                "large packets are dropped: use the same MTU on all interfaces and switches between the two",
             )),
         }
     }
     let answered: Vec<(&str, &Answer)> =
         all.iter().filter_map(|a| Some((a.name.as_str(), a.answer.as_ref().ok()?))).collect();
     if findings.is_empty() {
-        let found = format!("{} servers answer this host, also to large messages", answered.len());
+        let found = format!(
+            "{} reachable from this host, also with large messages",
+            plural(answered.len(), "server")
+        );
         findings.push(Finding::ok("reach", "", found));
     }
     findings.extend(clocks(&answered));
@@ -131,7 +134,7 @@ fn clocks(all: &[(&str, &Answer)]) -> Vec<Finding> {
         let found = format!("all within {} ms of this host's clock", most.max(1));
         return vec![Finding::ok("clocks", "", found)];
     }
-    let todo = "run a time service on both hosts: files, events and licences depend on the clocks";
+    let todo = "run a time service on both hosts: files, events and licenses depend on the clocks";
     if apart.len() == all.len() && all.len() > 1 {
         let found = format!("this host's clock differs from all others by {} ms", apart[0].1.clock_ahead_ms);
         return vec![Finding::warning("clocks", "", found, todo)];

@@ -29,7 +29,7 @@ impl Archive {
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
         let file = file.map_err(|e| match e.kind() {
             std::io::ErrorKind::AlreadyExists => {
-                format!("{} exists: name another file with --out, or remove it", path.display())
+                format!("{} exists: specify another file with --out, or remove it", path.display())
             }
             _ => shards::text::at(path)(e),
         })?;
@@ -96,7 +96,7 @@ fn end_of(path: &Path) -> std::io::Result<String> {
     let mut bytes = Vec::new();
     file.take(MOST_FILE_BYTES).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
-    Ok(if skipped > 0 { format!("[{skipped} bytes before this were left out]\n{text}") } else { text.into() })
+    Ok(if skipped > 0 { format!("[{skipped} earlier bytes omitted]\n{text}") } else { text.into() })
 }
 
 #[cfg(test)]
@@ -111,7 +111,7 @@ mod tests {
         file.set_len(MOST_FILE_BYTES).unwrap();
         std::os::unix::fs::FileExt::write_all_at(&file, b"the end", MOST_FILE_BYTES).unwrap();
         let text = end_of(&path).unwrap();
-        assert!(text.starts_with("[7 bytes before") && text.ends_with("the end"));
+        assert!(text.starts_with("[7 earlier bytes") && text.ends_with("the end"));
         assert!(!end_of(Path::new("/proc/version")).unwrap().is_empty());
     }
 

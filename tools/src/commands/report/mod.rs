@@ -48,8 +48,8 @@ pub fn report(context: &Context, out: Option<&Path>) -> Outcome {
     }
     println!("Wrote {} ({}).", path.display(), human(bytes));
     println!(
-        "Keys, and what looks like a password or key, were left out. It does hold host names, addresses and names of files: \
-         look through it before you send it."
+        "Keys, and anything that looks like a password, were removed. The report contains host names, addresses \
+         and file names: review it before you send it."
     );
     Ok(())
 }
@@ -74,8 +74,8 @@ fn fill(mut archive: Archive, context: &Context) -> Outcome<u64> {
     archive.text(
         "README.txt",
         &format!(
-            "Problem report of cluster '{}', made on {} by pstorage {PROGRAM_VERSION}.\nTimes are UTC. What could not be had is \
-             in missing.txt.\n",
+            "Problem report of cluster '{}', created on {} by pstorage {PROGRAM_VERSION}.\nTimes are UTC. \
+             missing.txt lists what could not be collected.\n",
             context.cluster()?,
             shards::host::host_name()
         ),

@@ -20,9 +20,7 @@ const LOOK: Duration = Duration::from_millis(50);
 
 pub fn top(context: &Context, conf: Conf) -> Outcome {
     if !std::io::stdout().is_terminal() {
-        return Err(
-            "top draws on a terminal; for a file or a script there is 'stat', with --json or -X".into()
-        );
+        return Err("top needs a terminal; for a file or a script use 'stat', with --json or -X".into());
     }
     let link = context.link()?;
     let mut model = Model::new(conf)?;

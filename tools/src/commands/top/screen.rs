@@ -18,14 +18,14 @@ t  clients                           x  chunks by state
 e  events                            v  events: all, or warnings and errors
 g  events below the other tables     n  host names
 Tab      the next table              Arrows, PgUp, PgDn, Home, End: move
-s  sort by the next column           r  the other way round
-/  show what contains a text         Esc  show all again
-Enter    all that is known of a row  q  quit
+s  sort by the next column           r  reverse the order
+/  filter rows by text               Esc  clear the filter
+Enter    details of the row          q  quit
 
 MDS: 'M' is the master. CS: active, inactive (silent for less than
-mds.wd.offline_tout), offline (longer: its chunks are copied), dropped.
-Flags: J write journal on an SSD, C checksums, D direct I/O, c journal empty,
-R read cache. Settings: ETC/pstorage.conf (refresh.time, cs.sort, …).";
+mds.wd.offline_tout), offline (longer: its replicas are rebuilt), dropped.
+Flags: J journal on an SSD, D direct I/O without an SSD journal, C checksums,
+c journal clean, R read cache. Settings: ETC/pstorage.conf (cs.sort, …).";
 
 fn style(mood: Mood) -> Style {
     match mood {
@@ -39,7 +39,7 @@ fn style(mood: Mood) -> Style {
 pub fn draw(frame: &mut Frame, model: &Model) {
     let head = match &model.stat {
         Some(stat) => header(stat, model),
-        None => vec![Line::from("Asking the metadata servers …")],
+        None => vec![Line::from("Connecting to the metadata servers …")],
     };
     let width = frame.area().width.max(1);
     // Long lines are wrapped.
@@ -64,7 +64,7 @@ pub fn draw(frame: &mut Frame, model: &Model) {
         draw_tables(frame, body, model);
     }
     let line = match (&model.trouble, model.typing) {
-        (_, true) => Line::from(format!("show what contains: {}_", model.filter)),
+        (_, true) => Line::from(format!("filter: {}_", model.filter)),
         // What it means for the picture above comes first: the line may be cut.
         (Some(why), _) if model.stat.is_some() => {
             Line::from(format!("NOT CURRENT: {}", why.replace('\n', " "))).red()
@@ -126,7 +126,7 @@ fn header(stat: &ClusterStat, model: &Model) -> Vec<Line<'static>> {
     if r.waiting + r.copying + r.without_place > 0 {
         let left = r.seconds_left.map_or("-".into(), tables::duration);
         lines.push(Line::from(format!(
-            "Repair: {} wait, {} are copied, {} have no server, {} done at {:.1}/s, {left} left",
+            "Repair: {} queued, {} copying, {} without a target, {} done at {:.1}/s, {left} left",
             r.waiting, r.copying, r.without_place, r.done, r.chunks_per_s
         )));
     }
@@ -215,7 +215,7 @@ fn draw_detail(frame: &mut Frame, area: Rect, model: &Model) {
     let mut lines = vec![Line::from(title).bold()];
     lines.extend(facts.iter().map(|(name, value)| Line::from(format!("{name:<widest$}  {value}"))));
     if facts.is_empty() {
-        lines.push(Line::from("no row is chosen"));
+        lines.push(Line::from("no row is selected"));
     }
     // Facts in two columns where there is not room enough below each other.
     let room = usize::from(area.height).max(1);

@@ -46,9 +46,9 @@ fn all_of_a_small_cluster_stands_on_the_smallest_terminal() {
         "MDS nodes: 2 of 3, epoch uptime: 1h 2m",
         "CS nodes:  3 of 3 (3 avail, 0 inactive, 0 offline)",
         "Chunks: [!!] 100 total, 97.00% healthy, 0.00% degraded, 3.00% urgent, blocked: 1",
-        "FS: 300.0GB in 9 files, 99 chunks, 6 replicas, 1 clients",
+        "FS: 300.0GB in 9 files, 99 chunks, 6 replicas, 1 client",
         "IO: read 3.0MB/s (30ops/s), write 6.0MB/s (60ops/s)",
-        "Repair: 2 wait, 1 are copied",
+        "Repair: 2 queued, 1 copying",
         "M 1",
         "34%",
         "1.5",
@@ -83,7 +83,7 @@ fn a_thousand_servers_can_be_walked_sorted_and_filtered() {
     assert_eq!(m.table(Pane::Cs).rows[0].id, 1000);
     m.on_key(KeyCode::Char('/'));
     "host77".chars().for_each(|letter| m.on_key(KeyCode::Char(letter)));
-    assert!(has(&picture(&m, 80, 24), "show what contains: host77_"));
+    assert!(has(&picture(&m, 80, 24), "filter: host77_"));
     m.on_key(KeyCode::Enter);
     // host77 and host770 to host779.
     assert_eq!(m.table(Pane::Cs).rows.len(), 11);
@@ -102,7 +102,7 @@ fn keys_change_what_is_shown() {
     let lines = picture(&m, 120, 40);
     assert!(!has(&lines, "healthy with 3 active CS") && has(&lines, "WRN  The cluster is degraded"));
     m.on_key(KeyCode::Char('x'));
-    assert!(has(&picture(&m, 120, 40), "too few replicas for writes"));
+    assert!(has(&picture(&m, 120, 40), "too few replicas: writes wait"));
     m.on_key(KeyCode::Char('c'));
     m.on_key(KeyCode::Down);
     m.on_key(KeyCode::Enter);
@@ -123,7 +123,7 @@ fn keys_change_what_is_shown() {
 #[test]
 fn silence_of_the_metadata_servers_is_said_and_the_last_picture_stays() {
     let mut m = Model::new(Conf::default()).expect("a model");
-    assert!(has(&picture(&m, 80, 24), "Asking"));
+    assert!(has(&picture(&m, 80, 24), "Connecting"));
     m.on_news(News { stat: Err("no metadata server answers".into()), events: Vec::new() });
     assert!(has(&picture(&m, 80, 24), "no metadata server answers"));
     let mut m = model(3);

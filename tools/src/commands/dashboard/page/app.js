@@ -54,7 +54,8 @@ const bytes = (n) => scaled(n, ['B', 'KB', 'MB', 'GB', 'TB', 'PB'], 1024).join('
 const count = (n) => Math.round(n).toLocaleString('en');
 const rate = (n) => bytes(n) + '/s';
 const ms = (us) => (us >= 1e6 ? (us / 1e6).toFixed(1) + ' s' : (us / 1000).toFixed(us < 9950 ? 1 : 0) + ' ms');
-const plural = (n, one, many = one + 's') => `${count(n)} ${n === 1 ? one : many}`;
+const noun = (n, one) => (n === 1 ? one : one + 's');
+const plural = (n, one) => `${count(n)} ${noun(n, one)}`;
 const percent = (part, all) => (all ? (100 * part) / all : 0);
 /** Never rounded up to "all". */
 const share = (part, all) => (all && part < all ? (Math.floor(percent(part, all) * 100) / 100).toFixed(2) : '100') + ' %';
@@ -174,15 +175,15 @@ const ofCheck = (f) => finding(MOOD[f.verdict], capital(f.check) + (f.subject ? 
 function silence(s) {
   if (state.unreachable) {
     const since = state.reachedMs ? `for ${duration(Date.now() - state.reachedMs)}` : '';
-    return finding('bad', `The dashboard does not answer ${since}`, state.unreachable,
-      `see whether 'pstorage dashboard' still runs${s ? ' on ' + s.host : ''}, and can be reached from here`);
+    return finding('bad', `The dashboard is not responding ${since}`, state.unreachable,
+      `check that 'pstorage dashboard' is running${s ? ' on ' + s.host : ''}, and is reachable from here`);
   }
   if (s.current) return null;
   const trouble = s.trouble && el('pre', {}, s.trouble);
   return s.age_ms == null
     ? finding('bad', 'No metadata server has answered yet', '', '', trouble)
-    : finding('bad', 'No metadata server answers', `all below is ${duration(s.age_ms)} old`,
-      'start the metadata servers: without most of them files can\'t be opened, and nothing is repaired', trouble);
+    : finding('bad', 'No metadata server answers', `the data below is ${duration(s.age_ms)} old`,
+      'start the metadata servers: without a quorum files can\'t be opened, and nothing is repaired', trouble);
 }
 
 function alarm(s) {
@@ -200,7 +201,7 @@ function alarm(s) {
       : el('button', { class: 'more', 'data-act': 'all-findings' }, `${plural(more, 'more warning')}`));
   }
   if (s?.fs && !silent && !wrong.length) {
-    nodes.push(finding('good', 'All is well', `${plural(s.findings.length, 'check')} passed, nothing is to be done`));
+    nodes.push(finding('good', 'No problems found', `${plural(s.findings.length, 'check')} passed`));
   }
   fill($('alarm'), nodes);
 }
@@ -216,13 +217,13 @@ function space(s) {
   const used = s.fs.total_bytes - s.fs.free_bytes;
   const filled = percent(used, s.fs.total_bytes);
   return card('Space',
-    el('p', { class: 'big' }, bytes(s.fs.available_bytes), el('small', {}, ' for new data')),
+    el('p', { class: 'big' }, bytes(s.fs.available_bytes), el('small', {}, ' allocatable')),
     bar([filled >= 95 ? 'bad' : filled >= 80 ? 'warn' : '', filled]),
-    facts(['on disks', bytes(s.fs.total_bytes)],
-      ['free', bytes(s.fs.free_bytes)],
-      ['used by all replicas', `${bytes(used)}, ${filled.toFixed(1)} %`],
-      ['data, counted once', bytes(s.fs.used_bytes)],
-      ['licence', s.license]));
+    facts(['raw capacity', bytes(s.fs.total_bytes)],
+      ['raw free', bytes(s.fs.free_bytes)],
+      ['raw used', `${bytes(used)}, ${filled.toFixed(1)} %`],
+      ['stored data', bytes(s.fs.used_bytes)],
+      ['license', s.license]));
 }
 
 function machines(s) {
@@ -234,10 +235,10 @@ function machines(s) {
     el('p', { class: 'big' }, `${count(active)} of ${count(s.cs.all)}`, el('small', {}, ' CS active')),
     bar(['good', percent(active, s.cs.all)], ...others.map(([status, n]) => [mood[status], percent(n, s.cs.all)])),
     facts(...others.map(([status, n]) => [status, el('b', { class: mood[status] }, count(n))]),
-      ...(s.cs.draining ? [['being removed', count(s.cs.draining)]] : []),
-      ['metadata servers', el('span', { class: up < s.mds.length ? 'bad' : '' }, `${up} of ${s.mds.length} answer`)],
+      ...(s.cs.draining ? [['draining', count(s.cs.draining)]] : []),
+      ['metadata servers', el('span', { class: up < s.mds.length ? 'bad' : '' }, `${up} of ${s.mds.length} up`)],
       ['master', (s.mds.find((m) => m.master) ?? { addr: 'none' }).addr],
-      ['master for', duration(s.epoch_uptime_ms)],
+      ['master uptime', duration(s.epoch_uptime_ms)],
       ['clients', count(s.clients)]));
 }
 
@@ -259,16 +260,16 @@ function repair(s) {
   const todo = r.waiting + r.copying;
   const policy = s.default_policy;
   return card('Repair',
-    todo ? el('p', { class: 'big' }, count(todo), el('small', {}, ' chunks to be copied'))
-      : el('p', { class: 'big' }, r.without_place ? count(r.without_place) : 'Nothing', el('small', {}, r.without_place ? ' chunks have no server to go to' : ' to be copied')),
+    todo ? el('p', { class: 'big' }, count(todo), el('small', {}, ` ${noun(todo, 'chunk')} to backfill`))
+      : el('p', { class: 'big' }, r.without_place ? count(r.without_place) : 'Nothing', el('small', {}, r.without_place ? ` ${noun(r.without_place, 'chunk')} without a target server` : ' to backfill')),
     todo ? bar(['good', percent(r.done, r.done + todo)]) : bar(),
-    facts(...(todo ? [['under way', count(r.copying)], ['copied', count(r.done)], ['pace', `${r.chunks_per_s.toFixed(1)} chunks/s`],
+    facts(...(todo ? [['in progress', count(r.copying)], ['copied', count(r.done)], ['rate', `${r.chunks_per_s.toFixed(1)} chunks/s`],
       ['time left', r.seconds_left == null ? 'not known yet' : duration(r.seconds_left * 1000)]] : []),
-    ...(todo && r.without_place ? [['without a server', el('b', { class: 'bad' }, count(r.without_place))]] : []),
+    ...(todo && r.without_place ? [['without a target', el('b', { class: 'bad' }, count(r.without_place))]] : []),
     ['copied by this master', count(r.copies_total)],
     ['replicas of new files', String(policy.normal)],
-    ['at least, to write', String(policy.minimum)],
-    ['each on another', policy.domain]));
+    ['minimum replicas', String(policy.minimum)],
+    ['failure domain', policy.domain]));
 }
 
 /* ---- Curves ---- */
@@ -353,7 +354,7 @@ const mdsTag = (id) => {
 
 function placeRows(place, depth) {
   const open = place.open && !state.closed.has(place.id);
-  const unwell = place.unwell ? el('b', { class: MOOD[place.mood] }, `${count(place.unwell)} of ${count(place.servers)} not well`) : plural(place.servers, 'server');
+  const unwell = place.unwell ? el('b', { class: MOOD[place.mood] }, `${count(place.unwell)} of ${count(place.servers)} unhealthy`) : plural(place.servers, 'server');
   const row = el('tr', { class: `place d${depth}` },
     el('td', {}, el('button', { 'data-act': 'place', 'data-id': place.id, 'data-open': String(open), 'aria-expanded': String(open) },
       el('span', { class: 'twist', 'aria-hidden': true }, open ? '▾' : '▸'), place.names.map(([kind, name], n) => [el('span', { class: 'kind' }, `${n ? ', ' : ''}${kind} `), el('span', { class: 'name' }, name)])),
@@ -367,12 +368,12 @@ function inside(node, depth) {
   return [
     node.places.map((place) => placeRows(place, depth)),
     node.cs.map((cs) => el('tr', { class: `cs d${depth} ${MOOD[cs.mood]}` },
-      el('td', {}, el('button', { 'data-act': 'server', 'data-id': cs.cs, title: 'all that is known of it' }, el('span', { class: 'name' }, `CS#${cs.cs}`))),
+      el('td', {}, el('button', { 'data-act': 'server', 'data-id': cs.cs, title: 'show details' }, el('span', { class: 'name' }, `CS#${cs.cs}`))),
       el('td', { class: 'l' }, cs.mood === 'plain' ? cs.state : el('b', { class: MOOD[cs.mood] }, cs.state)),
       roomCells(cs), rateCell(cs.read_bytes_per_s), rateCell(cs.write_bytes_per_s),
-      cs.io_mean_us == null ? el('td', { class: 'muted' }, '-') : el('td', { title: `of its disk, in the last 20 s; the longest took ${ms(cs.io_max_us)}` }, ms(cs.io_mean_us)),
+      cs.io_mean_us == null ? el('td', { class: 'muted' }, '-') : el('td', { title: `mean disk latency of the last 20 s; maximum ${ms(cs.io_max_us)}` }, ms(cs.io_mean_us)),
       el('td', {}, count(cs.replicas)))),
-    node.more ? el('tr', { class: `d${depth}` }, el('td', { colspan: 8, class: 'muted' }, `and ${count(node.more)} more places: find them by name above`)) : [],
+    node.more ? el('tr', { class: `d${depth}` }, el('td', { colspan: 8, class: 'muted' }, `and ${plural(node.more, 'more location')}: search by name above`)) : [],
   ];
 }
 const heads = (...names) => el('thead', {}, el('tr', {}, names.map((name) => el('th', { class: name.startsWith('<') ? 'l' : null, scope: 'col' }, name.replace('<', '')))));
@@ -380,15 +381,15 @@ const heads = (...names) => el('thead', {}, el('tr', {}, names.map((name) => el(
 function servers(s) {
   const tree = state.servers;
   const rows = tree ? inside(tree, 0).flat(Infinity) : [];
-  const none = el('tr', {}, el('td', { colspan: 8, class: 'muted' }, s.cs.all ? 'none is like that' : 'there is no chunk server'));
+  const none = el('tr', {}, el('td', { colspan: 8, class: 'muted' }, s.cs.all ? 'no server matches' : 'the cluster has no chunk server'));
   // Metadata servers on hosts without a chunk server would not be seen otherwise; all of them stand together.
   const mds = s.mds.map((m) => el('tr', { class: MOOD[m.mood] },
     el('td', {}, el('span', { class: 'name' }, `MDS#${m.mds}`), m.master ? ' master' : ''),
     el('td', { class: 'l' }, m.mood === 'plain' ? m.state : el('b', { class: MOOD[m.mood] }, m.state)),
     el('td', { class: 'l', colspan: 3 }, m.addr), el('td', { class: 'muted', colspan: 3, title: m.memory_bytes ? `${bytes(m.memory_bytes)} of memory` : null },
-      `${count(m.commits)} commits`)));
+      plural(m.commits, 'commit'))));
   fill($('servers'), [
-    heads('place', '<state', 'used', 'free', 'read', 'write', 'latency', 'replicas'),
+    heads('location', '<state', 'used', 'free', 'read', 'write', 'latency', 'replicas'),
     el('tbody', {}, rows.length ? rows : none),
     el('tbody', {}, el('tr', { class: 'place' }, el('td', { colspan: 8 }, el('span', { class: 'name' }, 'Metadata servers'))), mds),
   ]);
@@ -417,7 +418,7 @@ function clients(s) {
   const list = state.clients ?? { clients: [], more: 0 };
   fill($('clients'), [heads('client', '<host', '<mounted on', 'open files'), el('tbody', {},
     list.clients.map((c) => el('tr', {}, el('td', {}, String(c.client)), el('td', { class: 'l' }, c.host), el('td', { class: 'l' }, c.mount_point), el('td', {}, count(c.leases)))),
-    list.more ? el('tr', {}, el('td', { colspan: 4, class: 'muted' }, `and ${count(list.more)} more that have fewer files open: pstorage stat`)) : [])]);
+    list.more ? el('tr', {}, el('td', { colspan: 4, class: 'muted' }, `and ${count(list.more)} more with fewer open files: pstorage stat`)) : [])]);
 }
 
 function checks(s) {
@@ -433,7 +434,7 @@ async function showServer(id) {
   const box = $('detail');
   shownServer = id;
   const close = el('button', { class: 'close', 'data-act': 'close' }, 'close');
-  box.replaceChildren(close, el('h2', {}, `CS#${id}`), el('p', { class: 'muted' }, 'asking the metadata server …'));
+  box.replaceChildren(close, el('h2', {}, `CS#${id}`), el('p', { class: 'muted' }, 'loading …'));
   if (!box.open) box.showModal();
   let story;
   try {
@@ -442,20 +443,20 @@ async function showServer(id) {
     story = null;
   }
   if (shownServer !== id) return;
-  if (!story) return box.replaceChildren(close, el('h2', {}, `CS#${id}`), el('p', {}, 'No metadata server answers this now. Try again in a moment.'));
+  if (!story) return box.replaceChildren(close, el('h2', {}, `CS#${id}`), el('p', {}, 'No metadata server responds. Try again in a moment.'));
   const list = (title, lines) => lines.length ? [el('h3', {}, title), el('ul', {}, lines.map((line) => el('li', {}, line)))] : [];
   const value = (name, v) => {
     if (name.endsWith('bytes_per_s')) return rate(v);
     if (name.endsWith('bytes')) return bytes(v);
     if (Array.isArray(v)) return v.join(', ');
-    return v?.operations == null ? String(v) : v.operations ? `mean ${ms(v.mean_us)}, longest ${ms(v.max_us)}` : '-';
+    return v?.operations == null ? String(v) : v.operations ? `mean ${ms(v.mean_us)}, maximum ${ms(v.max_us)}` : '-';
   };
   const fact = ([name, v]) => el('div', {}, el('dt', {}, name.replaceAll('_', ' ').replace(/ bytes$/, '').replace('bytes per s', 'rate')), el('dd', {}, value(name, v)));
   const states = Object.entries(story.states).filter(([name, n]) => n > 0 && name !== 'total').map(([name, n]) => `${count(n)} ${name}`);
   box.replaceChildren(close, el('h2', {}, `CS#${id} on ${story.server.host}`),
-    ...list('What is wrong', story.wrong), ...list('What happens next', story.next), ...list('Why', story.why),
-    el('h3', {}, 'Its chunks'), el('p', {}, states.join(', ') || 'none'),
-    el('h3', {}, 'All figures'), el('dl', { class: 'all' }, Object.entries(story.server).map(fact)));
+    ...list('Problems', story.wrong), ...list('Next steps', story.next), ...list('Details', story.why),
+    el('h3', {}, 'Chunks'), el('p', {}, states.join(', ') || 'none'),
+    el('h3', {}, 'Metrics'), el('dl', { class: 'all' }, Object.entries(story.server).map(fact)));
 }
 
 /* ---- The whole page ---- */
@@ -471,8 +472,8 @@ function headline(s) {
   const icon = `data:image/svg+xml,<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 16 16"><circle cx="8" cy="8" r="7" fill="${colour}"/></svg>`;
   if ($('icon').getAttribute('href') !== icon) $('icon').setAttribute('href', icon);
   document.body.classList.toggle('stale', !current);
-  fill($('clock'), [s?.age_ms == null ? '' : current ? `as of ${clock(s.unix_ms - s.age_ms)}` : `last figures of ${clock(s.unix_ms - s.age_ms)}`]);
-  fill($('foot'), [s ? `pstorage ${s.version} on ${s.host} · a look each ${duration(s.refresh_ms)} · times of this browser · nothing can be changed from here` : '']);
+  fill($('clock'), [s?.age_ms == null ? '' : current ? `as of ${clock(s.unix_ms - s.age_ms)}` : `last update ${clock(s.unix_ms - s.age_ms)}`]);
+  fill($('foot'), [s ? `pstorage ${s.version} on ${s.host} · refreshed every ${duration(s.refresh_ms)} · times in the browser's time zone · read-only` : '']);
 }
 
 function draw() {
