@@ -50,7 +50,7 @@ pub enum Command {
 }
 
 impl Command {
-    pub fn main(self) -> Result<(), Box<dyn std::error::Error>> {
+    pub fn run(self) -> Result<(), Box<dyn std::error::Error>> {
         match self {
             Command::Budget(args) => budget::main(args)?,
             Command::Compare(args) => compare::main(args)?,
