@@ -62,12 +62,8 @@ impl Tap {
         set(libc::SIOCSIFMTU as u32, &|r| r.ifr_ifru.ifru_mtu = config.mtu.into())?;
         set(libc::SIOCSIFADDR as u32, &|r| r.ifr_ifru.ifru_addr = inet(config.ip))?;
         set(libc::SIOCSIFNETMASK as u32, &|r| r.ifr_ifru.ifru_netmask = inet(config.netmask))?;
-        for name in [config.name, LOOPBACK] {
-            let mut request = named(name);
-            request.ifr_ifru.ifru_flags =
-                (libc::IFF_UP | libc::IFF_RUNNING | libc::IFF_MULTICAST) as libc::c_short;
-            ioctl(&control, libc::SIOCSIFFLAGS as _, &mut request)?;
-        }
+        bring_up(config.name)?;
+        loopback_up()?;
         Ok(Tap { file })
     }
 
@@ -99,6 +95,17 @@ impl Tap {
             Err(e) => Err(e),
         }
     }
+}
+
+/// Brings the loopback interface of this thread's network namespace up.
+pub fn loopback_up() -> io::Result<()> {
+    bring_up(LOOPBACK)
+}
+
+fn bring_up(name: &str) -> io::Result<()> {
+    let mut request = named(name);
+    request.ifr_ifru.ifru_flags = (libc::IFF_UP | libc::IFF_RUNNING | libc::IFF_MULTICAST) as libc::c_short;
+    ioctl(&datagram_socket()?, libc::SIOCSIFFLAGS as _, &mut request)
 }
 
 fn named(name: &str) -> libc::ifreq {

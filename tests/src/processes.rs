@@ -12,10 +12,17 @@ use std::sync::Once;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+/// The variable that names the machine's own network namespace, for a test that runs in another one (`isolate`).
+pub const OUTER_NETWORK: &str = "PSTORAGE_TEST_OUTER_NETWORK";
+
 /// The directory with all programs, built in the profile of this test.
 pub fn programs() -> PathBuf {
     static BUILD: Once = Once::new();
     BUILD.call_once(|| {
+        // `cargo xtask test` builds them once for all tests.
+        if std::env::var_os("PSTORAGE_TEST_PROGRAMS_BUILT").is_some() {
+            return;
+        }
         let mut cargo = Command::new(env!("CARGO"));
         // With a test among the targets, libraries have the same features as in `cargo test`, and are not rebuilt.
         cargo

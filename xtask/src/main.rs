@@ -1,17 +1,21 @@
 //! `cargo xtask`: the developers' commands. This program has no dependencies, so that it starts at once.
 
 mod bench;
+mod lint;
 mod process;
+mod test;
 
-use process::{Outcome, cargo, run, script};
+use process::{Outcome, run, script};
 use std::process::ExitCode;
 
 const USAGE: &str = "\
 Usage: cargo xtask COMMAND
 
-  test      every test
-  bench     measure, and regenerate docs/benchmarks.md: bench [NAME...], or bench --render
-  package   the .deb or .rpm package: package [deb|rpm] [OPTIONS of packaging/deb.sh]";
+  quick          the format, the unit tests and the short simulations: quick [FILTER...]
+  test           every test, or those whose names contain a FILTER: test [FILTER...]
+  lint-scripts   the linters and type checkers of shell, Python, Perl and JavaScript
+  bench          measure, and regenerate docs/benchmarks.md: bench [NAME...], or bench --render
+  package        the .deb or .rpm package: package [deb|rpm] [OPTIONS of packaging/deb.sh]";
 
 fn package(args: &[String]) -> Outcome {
     match args.split_first() {
@@ -26,7 +30,9 @@ fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let (command, args) = args.split_first().map_or(("", &[][..]), |(command, args)| (command, args));
     let outcome = match command {
-        "test" => run(cargo().args(["test", "--workspace"]).args(args)),
+        "quick" => test::quick(args),
+        "test" => test::all(args),
+        "lint-scripts" => lint::scripts(),
         "bench" => bench::bench(args),
         "package" => package(args),
         "help" | "-h" | "--help" => Ok(println!("{USAGE}")),

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, ExitStatus, Stdio};
 
 /// Errors are sentences for the developer.
 pub type Outcome<T = ()> = Result<T, String>;
@@ -38,6 +38,17 @@ pub fn script(path: &str) -> Command {
 /// Runs a command to its end; it must succeed.
 pub fn run(command: &mut Command) -> Outcome {
     let status = command.status().map_err(|e| format!("{}: {e}", describe(command)))?;
+    succeeded(command, status)
+}
+
+/// Like [`run`], and returns the standard output.
+pub fn output(command: &mut Command) -> Outcome<String> {
+    let ended =
+        command.stderr(Stdio::inherit()).output().map_err(|e| format!("{}: {e}", describe(command)))?;
+    succeeded(command, ended.status).map(|()| String::from_utf8_lossy(&ended.stdout).into_owned())
+}
+
+fn succeeded(command: &Command, status: ExitStatus) -> Outcome {
     if status.success() { Ok(()) } else { Err(format!("'{}' failed ({status})", describe(command))) }
 }
 

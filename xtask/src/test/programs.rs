@@ -1,0 +1,90 @@
+//! Builds the integration test programs, and the programs that they start, and lists their tests.
+
+use super::job::Job;
+use crate::process::{Outcome, cargo, command, output, top};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The executables of one build.
+pub struct TestPrograms {
+    executables: Vec<PathBuf>,
+}
+
+impl TestPrograms {
+    pub fn build() -> Outcome<TestPrograms> {
+        let targets = ["--workspace", "--bins", "--test", "*"];
+        let messages =
+            output(cargo().args(["build", "--message-format=json-render-diagnostics"]).args(targets))?;
+        let programs = TestPrograms { executables: messages.lines().filter_map(executable).collect() };
+        let tests =
+            programs.executables.iter().filter(|path| path.parent().is_some_and(|dir| dir.ends_with("deps")));
+        let mut names: Vec<&str> = tests.map(|path| target_name(path)).collect();
+        names.sort_unstable();
+        if names != ["cluster", "simulator", "timed"] {
+            return Err(format!(
+                "the integration test programs are {names:?}: a new test belongs in cluster, simulator or timed"
+            ));
+        }
+        Ok(programs)
+    }
+
+    /// A job for each test of a program, in a process and namespaces of its own.
+    pub fn jobs(&self, program: &str, filters: &[String]) -> Outcome<Vec<Job>> {
+        let list = output(self.whole(program, filters).args(["--list", "--format", "terse"]))?;
+        let job = |test: &str| {
+            let mut isolated = as_cargo_starts(self.find(|path| path.ends_with("isolate")));
+            isolated.arg(self.test_program(program)).args(["--exact", test]);
+            Job::new(&format!("{program} {test}"), isolated)
+        };
+        Ok(list.lines().filter_map(|line| line.strip_suffix(": test")).map(job).collect())
+    }
+
+    /// The command that runs the tests of a program in one process.
+    pub fn whole(&self, program: &str, filters: &[String]) -> Command {
+        let mut command = as_cargo_starts(self.test_program(program));
+        command.args(filters);
+        command
+    }
+
+    fn test_program(&self, name: &str) -> &Path {
+        self.find(|path| target_name(path) == name && !path.ends_with(name))
+    }
+
+    fn find(&self, is_it: impl Fn(&Path) -> bool) -> &Path {
+        self.executables.iter().find(|path| is_it(path)).expect("the build has made this program")
+    }
+}
+
+fn as_cargo_starts(program: &Path) -> Command {
+    let mut command = command(program);
+    // A test that built the programs itself would wait for cargo's lock, which the build of the unit tests holds.
+    command.current_dir(top().join("tests")).env("PSTORAGE_TEST_PROGRAMS_BUILT", "1");
+    command
+}
+
+/// The executable that one of cargo's JSON messages names.
+fn executable(message: &str) -> Option<PathBuf> {
+    let (_, rest) = message.split_once(r#""executable":""#)?;
+    let (path, _) = rest.split_once(r#"","fresh":"#)?;
+    Some(path.replace(r#"\""#, "\"").replace(r"\\", r"\").into())
+}
+
+/// `cluster` for `deps/cluster-0123abcd`.
+fn target_name(path: &Path) -> &str {
+    let file = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    file.rsplit_once('-').map_or(file, |(name, _)| name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn executables_are_read_from_cargos_messages() {
+        let message =
+            r#"{"reason":"compiler-artifact","executable":"/a \"b\"/deps/timed-01ab","fresh":true}"#;
+        let path = executable(message).unwrap();
+        assert_eq!((path.to_str().unwrap(), target_name(&path)), ("/a \"b\"/deps/timed-01ab", "timed"));
+        assert_eq!(executable(r#"{"reason":"compiler-artifact","executable":null,"fresh":true}"#), None);
+    }
+}
