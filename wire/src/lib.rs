@@ -53,3 +53,6 @@ pub fn crc_of(parts: &[&[u8]]) -> u32 {
     parts.iter().for_each(|part| hasher.update(part));
     hasher.finalize()
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,68 +1,46 @@
-//! Messages as release 0.1 sends them. A later release must read them and, until it raises the protocol's version, send the same:
-//! servers are upgraded one at a time. An rkyv enum is as long as its longest variant, so a longer variant changes all: what is
-//! long stands in a box; variants are added at the end.
-//!
-//! Messages that are new are added to the file by `PSTORAGE_WRITE_GOLDEN=1 cargo test -p wire --test golden`; before the first release also
-//! those that have changed.
+//! Golden samples of protocol 2 with chosen values: absent options, empty lists, short strings.
 
-use wire::cs_api::{CsCommand, CsReply, CsRequest, Load, Space};
-use wire::hello::{Hello, Peer};
-use wire::identity::Identity;
-use wire::mds_api::{
+use super::golden::{Sample, sample};
+use crate::cs_api::{CsCommand, CsReply, CsRequest, Load, Space};
+use crate::hello::{Hello, Peer};
+use crate::identity::Identity;
+use crate::mds_api::{
     AttrChange, ChangedDirectory, ChunkCounts, ClientCounts, ClientInfo, ClientLoad, ClientNote, ClusterStat,
     Delegated, FailureDomain, FileAttr, FileKind, FsStat, LeaseMode, MdsBusy, MdsInfo, MdsLoad, MdsReply,
     MdsRequest, NameChange, NewName, ReleasedLease, RepairStat, ReplicaPolicy,
 };
-use wire::*;
+use crate::*;
 
-const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden-0.1.txt");
-
-/// Name, bytes, and the same bytes decoded and encoded again.
-type Sample = (&'static str, Vec<u8>, Result<Vec<u8>, String>);
-
-macro_rules! sample {
-    ($name:literal, $type:ty, $value:expr) => {{
-        let value: $type = $value;
-        let bytes = encode!(&value).into_vec();
-        let again = decode!($type, &bytes).map(|value| encode!(&value).into_vec());
-        ($name, bytes, again)
-    }};
-}
-
-fn samples() -> Vec<Sample> {
+pub(super) fn samples() -> Vec<Sample> {
     let addr = "10.1.2.3:2510".parse().expect("an address");
     let text = |text: &str| text.to_string();
     let directory = || FileAttr::unknown(FileId(2), FileKind::Directory);
     vec![
-        sample!(
+        sample(
             "hello",
-            Hello,
             Hello {
                 version_oldest: 2,
                 version_newest: 2,
                 cluster: text("pcs1"),
                 peer: Peer::Client { client: ClientId(7), generation: 8 },
                 nonce: [9; 32],
-            }
+            },
         ),
-        sample!(
+        sample(
             "mds-request first",
-            MdsRequest,
-            MdsRequest::OpenSession { host: text("host"), mount_point: text("/mnt"), nonce: 5 }
+            MdsRequest::OpenSession { host: text("host"), mount_point: text("/mnt"), nonce: 5 },
         ),
-        sample!("mds-request lookup", MdsRequest, MdsRequest::Lookup { parent: ROOT, name: text("a") }),
-        sample!(
+        sample("mds-request lookup", MdsRequest::Lookup { parent: ROOT, name: text("a") }),
+        sample(
             "mds-request set-attr",
-            MdsRequest,
             MdsRequest::SetAttr {
                 client: ClientId(1),
                 file: FileId(2),
                 change: AttrChange { size_bytes: Some(4096), ..AttrChange::default() },
-            }
+            },
         ),
-        sample!(
+        sample(
             "mds-request create",
-            MdsRequest,
             MdsRequest::Create {
                 client: ClientId(1),
                 parent: ROOT,
@@ -74,56 +52,50 @@ fn samples() -> Vec<Sample> {
                 symlink_target: String::new(),
                 exclusive: true,
                 open: true,
-            }
+            },
         ),
-        sample!(
+        sample(
             "mds-request open",
-            MdsRequest,
             MdsRequest::Open {
                 client: ClientId(1),
                 file: FileId(2),
                 mode: LeaseMode::Write,
                 reclaim: LeaseId(3),
-            }
+            },
         ),
-        sample!(
+        sample(
             "mds-request allocate",
-            MdsRequest,
             MdsRequest::Allocate {
                 client: ClientId(1),
                 file: FileId(2),
                 lease: LeaseId(3),
                 first: 4,
                 count: 5,
-            }
+            },
         ),
-        sample!("mds-request last", MdsRequest, MdsRequest::GetLicense),
-        sample!("mds-reply first", MdsReply, MdsReply::Done),
-        sample!(
+        sample("mds-request last", MdsRequest::GetLicense),
+        sample("mds-reply first", MdsReply::Done),
+        sample(
             "mds-reply failed",
-            MdsReply,
-            MdsReply::Failed { status: Status::NotMaster, detail: text("why"), master: Some(addr) }
+            MdsReply::Failed { status: Status::NotMaster, detail: text("why"), master: Some(addr) },
         ),
-        sample!(
+        sample(
             "mds-reply session",
-            MdsReply,
-            MdsReply::Session { client: ClientId(1), lease_timeout_ms: 2, taken_out: vec![NodeId(3)] }
+            MdsReply::Session { client: ClientId(1), lease_timeout_ms: 2, taken_out: vec![NodeId(3)] },
         ),
-        sample!(
+        sample(
             "mds-reply alive",
-            MdsReply,
             MdsReply::Alive {
                 revoked: vec![LeaseId(4)],
                 mds: vec![addr],
                 certificate: None,
                 silence_timeout_ms: 0,
                 taken_out: Vec::new(),
-            }
+            },
         ),
-        sample!("mds-reply nodes", MdsReply, MdsReply::Nodes { nodes: Vec::new() }),
-        sample!(
+        sample("mds-reply nodes", MdsReply::Nodes { nodes: Vec::new() }),
+        sample(
             "cs-request register",
-            CsRequest,
             CsRequest::Register {
                 cs: CsId(1),
                 shard: ShardIndex(2),
@@ -136,26 +108,23 @@ fn samples() -> Vec<Sample> {
                 tier: 1,
                 space: Space { total_bytes: 6, free_bytes: 7, shared_bytes: 9, chunks: 8 },
                 flags: text("JC"),
-            }
+            },
         ),
-        sample!(
+        sample(
             "cs-request heartbeat",
-            CsRequest,
-            CsRequest::Heartbeat { space: Space::default(), load: Load::default(), generation: 1 }
+            CsRequest::Heartbeat { space: Space::default(), load: Load::default(), generation: 1 },
         ),
-        sample!("cs-request last", CsRequest, CsRequest::MayGiveUp { chunk: ChunkId(1), epoch: Epoch(2) }),
-        sample!("cs-request journal", CsRequest, CsRequest::Journal { batches: 3, accepts_loss: true }),
-        sample!("identity", Identity, Identity { version: text("0.1.0"), time_ms: 1 }),
-        sample!("cs-reply done", CsReply, CsReply::Done),
-        sample!("cs-command expelled", CsCommand, CsCommand::Expelled { why: text("removed") }),
-        sample!(
+        sample("cs-request last", CsRequest::MayGiveUp { chunk: ChunkId(1), epoch: Epoch(2) }),
+        sample("cs-request journal", CsRequest::Journal { batches: 3, accepts_loss: true }),
+        sample("identity", Identity { version: text("0.1.0"), time_ms: 1 }),
+        sample("cs-reply done", CsReply::Done),
+        sample("cs-command expelled", CsCommand::Expelled { why: text("removed") }),
+        sample(
             "mds-request delegate",
-            MdsRequest,
-            MdsRequest::Delegate { client: ClientId(1), directory: FileId(2), files: 3 }
+            MdsRequest::Delegate { client: ClientId(1), directory: FileId(2), files: 3 },
         ),
-        sample!(
+        sample(
             "mds-request enter",
-            MdsRequest,
             MdsRequest::Enter {
                 client: ClientId(1),
                 directory: FileId(2),
@@ -173,11 +142,10 @@ fn samples() -> Vec<Sample> {
                     NameChange::Remove { name: text("old") },
                 ],
                 times_ns: None,
-            }
+            },
         ),
-        sample!(
+        sample(
             "mds-reply delegated",
-            MdsReply,
             MdsReply::Delegated(Box::new(Delegated {
                 directory: directory(),
                 lease: LeaseId(1),
@@ -185,53 +153,44 @@ fn samples() -> Vec<Sample> {
                 first_lease: LeaseId(3),
                 files: 4,
                 chunks: Vec::new(),
-            }))
+            })),
         ),
-        sample!(
+        sample(
             "mds-reply entered",
-            MdsReply,
             MdsReply::Entered {
                 directory: Box::new(ChangedDirectory { attr: directory(), ctime_was_ns: 5 }),
                 refused: Vec::new(),
-            }
+            },
         ),
-        sample!(
-            "client-note recall",
-            ClientNote,
-            ClientNote::Recall { directory: FileId(1), lease: LeaseId(2) }
-        ),
-        sample!("cs-command silence-timeout", CsCommand, CsCommand::SilenceTimeout { timeout_ms: 1000 }),
-        sample!("mds-request new-authority", MdsRequest, MdsRequest::NewAuthority),
-        sample!(
+        sample("client-note recall", ClientNote::Recall { directory: FileId(1), lease: LeaseId(2) }),
+        sample("cs-command silence-timeout", CsCommand::SilenceTimeout { timeout_ms: 1000 }),
+        sample("mds-request new-authority", MdsRequest::NewAuthority),
+        sample(
             "mds-request keep-alive",
-            MdsRequest,
-            MdsRequest::KeepAlive { client: ClientId(1), generation: 2, counts: None }
+            MdsRequest::KeepAlive { client: ClientId(1), generation: 2, counts: None },
         ),
-        sample!(
+        sample(
             "mds-request keep-alive counts",
-            MdsRequest,
             MdsRequest::KeepAlive {
                 client: ClientId(1),
                 generation: 2,
                 counts: Some(Box::new(ClientCounts { reads: 3, longest_us: 4, ..ClientCounts::default() })),
-            }
+            },
         ),
-        sample!("mds-reply stat", MdsReply, MdsReply::Stat(Box::new(stat()))),
-        sample!(
+        sample("mds-reply stat", MdsReply::Stat(Box::new(stat()))),
+        sample(
             "mds-load",
-            MdsLoad,
-            MdsLoad { uptime_ms: 1, memory_bytes: 2, busy: MdsBusy { cpu_percent: 3, journal_percent: 4 } }
+            MdsLoad { uptime_ms: 1, memory_bytes: 2, busy: MdsBusy { cpu_percent: 3, journal_percent: 4 } },
         ),
-        sample!(
+        sample(
             "prepared",
-            Prepared,
             Prepared {
                 damaged: true,
                 last_sequence: Sequence(1),
                 committed: Sequence(2),
                 tail: vec![TailEntry { sequence: Sequence(3), first_block: 4, block_count: 5 }],
                 torn: true,
-            }
+            },
         ),
     ]
 }
@@ -268,23 +227,4 @@ fn stat() -> ClusterStat {
         epoch_uptime_ms: 9,
         license: "ACTIVE".into(),
     }
-}
-
-#[test]
-fn messages_are_those_of_the_release() {
-    let now: Vec<String> = samples()
-        .into_iter()
-        .map(|(name, bytes, again)| {
-            assert_eq!(again.as_ref(), Ok(&bytes), "{name}");
-            format!("{name}: {}", host::text::hex(&bytes))
-        })
-        .collect();
-    if std::env::var_os("PSTORAGE_WRITE_GOLDEN").is_some() {
-        std::fs::write(FILE, now.join("\n") + "\n").expect("the file can be written");
-    }
-    let golden = std::fs::read_to_string(FILE).expect("the golden file");
-    for (now, golden) in now.iter().zip(golden.lines()) {
-        assert_eq!(now, golden, "the release before this one would not understand it");
-    }
-    assert_eq!(now.len(), golden.lines().count());
 }

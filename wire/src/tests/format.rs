@@ -1,10 +1,10 @@
 //! Pins the wire format with golden bytes. Random and damaged input must be refused without a panic.
 
+use crate::*;
 use base::{Buf, HEAD_BYTES, RawFrame};
 use host::text::hex;
 use proptest::prelude::*;
 use std::net::SocketAddr;
-use wire::*;
 
 fn sample_meta() -> DataMeta {
     let addr = |s: &str| s.parse::<SocketAddr>().unwrap();
@@ -34,7 +34,7 @@ fn golden_header() {
         epoch: Epoch(3),
         offset_bytes: 8192,
         length_bytes: 4096,
-        trace: wire::TraceId(5),
+        trace: crate::TraceId(5),
     };
     let raw = Frame::new(head, b"meta", Buf::from_slice(&[0xab; 16])).encode();
     assert_eq!(
@@ -55,9 +55,9 @@ fn golden_header() {
             "00100000",
             "0500000000000000"
         )
-        .replace("cb7a1e62", &hex(&wire::crc(b"meta").to_le_bytes()))
+        .replace("cb7a1e62", &hex(&crate::crc(b"meta").to_le_bytes()))
     );
-    assert_eq!(raw.head[60..], wire::crc(&raw.head[..60]).to_le_bytes());
+    assert_eq!(raw.head[60..], crate::crc(&raw.head[..60]).to_le_bytes());
     assert_eq!(Frame::decode(raw).unwrap().head, head);
 }
 

@@ -1,0 +1,10 @@
+//! Tests of the protocol as a whole: golden samples, and damaged input.
+
+#[macro_use]
+mod filled;
+
+mod examples;
+mod format;
+mod golden;
+mod protocol_2;
+mod protocol_3;
