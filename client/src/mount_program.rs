@@ -66,7 +66,8 @@ struct Args {
     #[arg(short = 'R', long = "cache-size", value_name = "SIZE_MB", value_parser = fuse::cache_mb, requires = "cache")]
     cache_mb: Option<u64>,
     /// Log requests that take longer than this many milliseconds, with a latency breakdown; also '-o slow=MS'.
-    #[arg(long, value_name = "MS", env = "PSTORAGE_SLOW_REQUEST_MS", default_value_t = 1000)]
+    #[arg(long, value_name = "MS", env = "PSTORAGE_SLOW_REQUEST_MS", default_value_t = 1000,
+          value_parser = shards::input::milliseconds(0..=u64::MAX))]
     slow_request_ms: u64,
     /// Mount options, separated by commas.
     #[arg(short = 'o')]
@@ -123,7 +124,7 @@ pub fn main() -> ExitCode {
 }
 
 fn fail(why: &str) -> ExitCode {
-    eprintln!("pstorage-mount: {why}");
+    eprintln!("pstorage-mount: {}", shards::output::printable(why));
     ExitCode::FAILURE
 }
 

@@ -51,6 +51,10 @@ pub trait Sources {
     fn answers(&mut self, addr: SocketAddr) -> bool;
     /// Path of the file in which the administrator may write the cluster's addresses.
     fn bs_list(&self, cluster: &str) -> String;
+    /// Whether that file can't be a list at all. Other methods would only delay or hide the message.
+    fn is_bs_list_refused(&self, _cluster: &str) -> bool {
+        false
+    }
 }
 
 /// Addresses of a cluster's metadata servers.
@@ -76,7 +80,7 @@ pub struct NotFound {
 }
 
 fn lines(tried: &[(Method, String)]) -> String {
-    tried.iter().map(|(method, why)| format!("\n  {method}: {why}")).collect()
+    tried.iter().map(|(method, why)| format!("\n  {method}: {}", why.replace('\n', "\n    "))).collect()
 }
 
 /// Asks one method after the other until one knows addresses of `cluster`. bs.list may be outdated: if none of its
@@ -99,7 +103,12 @@ pub fn mds_of(sources: &mut dyn Sources, cluster: &str) -> Result<Found, NotFoun
                 }
                 silent = Some(found);
             }
-            Err(why) => tried.push((by, why)),
+            Err(why) => {
+                tried.push((by, why));
+                if by == Method::BsList && sources.is_bs_list_refused(cluster) {
+                    break;
+                }
+            }
         }
     }
     silent.ok_or_else(|| NotFound { cluster: cluster.into(), tried, bs_list: sources.bs_list(cluster) })

@@ -14,11 +14,13 @@ const ANSWERS_WITHIN: Duration = Duration::from_millis(700);
 /// Reads files below `etc`, and asks the servers of /etc/resolv.conf and the networks of this machine.
 pub struct System {
     etc: PathBuf,
+    /// What is wrong with bs.list. It is reported if another method finds the cluster, so that no error mentions it.
+    bs_list_error: Option<String>,
 }
 
 impl System {
     pub fn new(etc: &Path) -> System {
-        System { etc: etc.into() }
+        System { etc: etc.into(), bs_list_error: None }
     }
 }
 
@@ -49,14 +51,20 @@ impl Sources for System {
             _ => format!("no metadata server of '{cluster}' answered within {} s", mdns::WITHIN.as_secs()),
         };
         let found = match method {
-            Method::BsList => bs_list::read(&self.etc, cluster)?,
+            Method::BsList => {
+                bs_list::read(&self.etc, cluster).inspect_err(|why| self.bs_list_error = Some(why.clone()))?
+            }
             Method::DnsSrv => resolver()?.mds_of(cluster).map_err(|e| e.to_string())?,
             Method::Avahi => mdns::browse(Some(cluster))?.into_iter().map(|server| server.addr).collect(),
             Method::DnsTxt | Method::ZoneTransfer => {
                 return Err("provides cluster names, not addresses".into());
             }
         };
-        if found.is_empty() { Err(nothing) } else { Ok(found) }
+        if found.is_empty() {
+            return Err(nothing);
+        }
+        self.bs_list_error.take().unwrap_or_default().lines().for_each(shards::input::warn);
+        Ok(found)
     }
 
     fn answers(&mut self, addr: SocketAddr) -> bool {
@@ -65,6 +73,10 @@ impl Sources for System {
 
     fn bs_list(&self, cluster: &str) -> String {
         bs_list::path(&self.etc, cluster).display().to_string()
+    }
+
+    fn is_bs_list_refused(&self, cluster: &str) -> bool {
+        wire::check_cluster_name(cluster).is_ok() && bs_list::refusal(&self.etc, cluster).is_some()
     }
 }
 

@@ -4,6 +4,7 @@ use crate::control::{self, CsControl};
 use crate::{CsShard, CsShardConfig, FiguresRequest};
 use clap::Parser;
 use metrics::Figures;
+use shards::input;
 use shards::ring::{self, Mailbox, RingConfig, RunningShard};
 use shards::service::{self, ServiceManager};
 use std::net::SocketAddr;
@@ -33,13 +34,15 @@ struct Args {
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
     /// Stop using a replica for a while if it has been many times slower than the others for this many milliseconds.
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(100..))]
+    #[arg(long, default_value_t = 10_000, value_parser = input::milliseconds(100..=u64::MAX))]
     slow_ms: u64,
     /// Log requests that take longer than this many milliseconds, with a latency breakdown.
-    #[arg(long, value_name = "MS", env = "PSTORAGE_SLOW_REQUEST_MS", default_value_t = 1000)]
+    #[arg(long, value_name = "MS", env = "PSTORAGE_SLOW_REQUEST_MS", default_value_t = 1000,
+          value_parser = input::milliseconds(0..=u64::MAX))]
     slow_request_ms: u64,
     /// Writes of this many KiB or more leave the primary only once: its secondaries pass them on to one another.
-    #[arg(long, value_name = "KIB", env = "PSTORAGE_CHAIN_KIB", default_value_t = 256)]
+    #[arg(long, value_name = "KIB", env = "PSTORAGE_CHAIN_KIB", default_value_t = 256,
+          value_parser = |s: &str| input::size_in(s, 1 << 10).map(|kib| kib as usize))]
     chain_kib: usize,
     /// Start although data is missing that the cluster knows was here (an old copy, or a disk that lost confirmed
     /// writes). Files may revert to older contents. Only for servers that hold the last copy of something.
@@ -189,20 +192,15 @@ fn check_made(dir: &Path, control: &CsControl) -> Result<bool, String> {
 
 /// Location of this host for failure domains; empty if not configured.
 fn read_location(etc: &Path) -> Result<String, String> {
-    let path = etc.join("location");
-    let text = shards::text::read_if_there(&path)?.unwrap_or_default();
-    let location = text.trim();
-    if !location.is_empty() {
-        wire::check_location(location).map_err(|e| format!("{}: {e}", path.display()))?;
-    }
-    Ok(location.to_string())
+    let file = input::TextFile::read_or_empty(&etc.join("location"))?;
+    Ok(file.value(|text| wire::check_location(text).map(|()| text.to_string()))?.unwrap_or_default())
 }
 
 /// Counts the starts of this server, so that the cluster can tell the latest. `is_copy`: the number may be too low.
 fn next_incarnation(dir: &Path, is_copy: bool) -> Result<u64, String> {
     let path = dir.join("incarnation");
     let last = match shards::text::read_if_there(&path)? {
-        Some(text) => text.trim().parse::<u64>().map_err(|_| {
+        Some(text) => input::number(&text).map_err(|_| {
             format!(
                 "{} is damaged: it should hold the number of starts of this server. Write 1000000 into it, \
                  which is above all earlier numbers, and start the server again",

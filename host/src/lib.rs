@@ -2,7 +2,9 @@
 
 pub mod control;
 pub mod device;
+pub mod input;
 pub mod machine;
+pub mod output;
 pub mod replace;
 #[allow(unsafe_code)]
 pub mod tap;

@@ -1,10 +1,11 @@
 //! Facts about this machine and process, and helpers for programs.
 
+pub use crate::input::addresses;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -52,7 +53,8 @@ pub struct Mount {
 
 /// The mount that an absolute path without links is on. Asks only the kernel: the file system may not answer.
 pub fn mount_of(path: &Path) -> Option<Mount> {
-    mount_in(&std::fs::read_to_string("/proc/self/mountinfo").ok()?, path)
+    // The name of any other mount may be in another encoding.
+    mount_in(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo").ok()?), path)
 }
 
 fn mount_in(list: &str, path: &Path) -> Option<Mount> {
@@ -60,31 +62,20 @@ fn mount_in(list: &str, path: &Path) -> Option<Mount> {
     let mount = |line: &str| {
         let (place, system) = line.split_once(" - ")?;
         // Blanks and backslashes are octal numbers there.
-        let plain = |word: &str| word.replace("\\040", " ").replace("\\134", "\\");
+        let plain = |word: &str| {
+            word.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
+        };
         let (mut place, mut system) = (place.split(' ').skip(2).map(plain), system.split(' ').map(plain));
         let (device, root, dir) = (place.next()?, place.next()?.into(), place.next()?.into());
         Some(Mount { kind: system.next()?, source: system.next()?, device, dir, root })
     };
-    let above = list.lines().filter_map(mount).filter(|mount| path.starts_with(&mount.dir));
+    let above = list.split('\n').filter_map(mount).filter(|mount| path.starts_with(&mount.dir));
     // Of several at the same place, the last one covers the others.
     above.max_by_key(|mount| mount.dir.as_os_str().len())
 }
 
 pub fn host_name() -> String {
     nix::unistd::gethostname().ok().and_then(|n| n.into_string().ok()).unwrap_or_else(|| "localhost".into())
-}
-
-/// The addresses of `HOST[:PORT]`, given as a name or IP. IPv4 comes first, because servers listen there by default.
-pub fn addresses(text: &str, default_port: u16) -> Result<Vec<SocketAddr>, String> {
-    if let Ok(ip) = text.parse::<IpAddr>() {
-        return Ok(vec![SocketAddr::new(ip, default_port)]);
-    }
-    let has_port = text.contains(':') && !text.ends_with(']');
-    let with_port = if has_port { text.to_string() } else { format!("{text}:{default_port}") };
-    let found = with_port.to_socket_addrs().map_err(|e| format!("'{text}' is not HOST or HOST:PORT: {e}"))?;
-    let mut found: Vec<SocketAddr> = found.collect();
-    found.sort_by_key(|addr| !addr.is_ipv4());
-    Ok(found)
 }
 
 /// Removes a socket that nobody listens on any more, so that its path can be bound. Other files stay.
@@ -243,10 +234,12 @@ mod tests {
         let list = "21 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw\n\
                     30 21 0:40 / /mnt/pcs1 rw - autofs systemd-1 rw\n\
                     31 30 0:41 / /mnt/pcs1 rw,nosuid shared:7 - fuse.pstorage pstorage://pcs1 rw\n\
+                    33 21 0:41 / /a\\011b\\012c rw - fuse.pstorage pstorage://pcs1 rw\n\
                     32 21 0:41 /vm /srv/my\\040disks rw - fuse.pstorage pstorage://pcs1 rw";
         for (path, source, dir, root) in [
             ("/mnt/pcs1", "pstorage://pcs1", "/mnt/pcs1", "/"),
             ("/mnt/pcs1/vm/a", "pstorage://pcs1", "/mnt/pcs1", "/"),
+            ("/a\tb\nc/d", "pstorage://pcs1", "/a\tb\nc", "/"),
             ("/mnt/pcs10", "/dev/sda1", "/", "/"),
             ("/srv/my disks/a", "pstorage://pcs1", "/srv/my disks", "/vm"),
         ] {

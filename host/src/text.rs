@@ -1,5 +1,6 @@
-//! Parses sizes and dates from people, formats errors of the system for them, and bytes as hexadecimal digits.
+//! Parses dates, formats errors of the system for them, and bytes as hexadecimal digits.
 
+pub use crate::input::size as parse_size;
 use std::io::{Error, ErrorKind};
 use std::path::Path;
 use time::{Date, Month, UtcDateTime};
@@ -37,41 +38,9 @@ pub fn none_if_missing<T>(result: Result<T, Error>) -> Result<Option<T>, Error> 
     }
 }
 
-/// The contents of a text file; `None` if it does not exist.
+/// The text of a small file ([`crate::input::TextFile`]); `None` if it does not exist.
 pub fn read_if_there(path: &Path) -> Result<Option<String>, String> {
-    none_if_missing(std::fs::read_to_string(path)).map_err(at(path))
-}
-
-/// Parses a size: `512M`, `1G`, `4k`, `1.5MiB`, `20 GB` (powers of 1024). A bare number counts in `unit`s.
-pub fn parse_size(text: &str, unit: u64) -> Result<u64, String> {
-    let unclear = || format!("'{text}' is not a size such as 512M or 10G");
-    let trimmed = text.trim();
-    let digits = trimmed.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(trimmed.len());
-    let (value, word) = trimmed.split_at(digits);
-    let word = word.trim().to_ascii_lowercase();
-    let letter = word.strip_suffix("ib").or(word.strip_suffix('b')).unwrap_or(&word);
-    let factor = match letter {
-        "" if word.is_empty() => unit,
-        "" if word == "b" => 1,
-        "k" => 1 << 10,
-        "m" => 1 << 20,
-        "g" => 1 << 30,
-        "t" => 1u64 << 40,
-        _ if digits == 0 => return Err(unclear()),
-        _ => {
-            return Err(format!("'{text}': the unit '{word}' is unknown; use K, M, G or T (powers of 1024)"));
-        }
-    };
-    let bytes = match value.parse::<u64>() {
-        Ok(whole) => whole.checked_mul(factor),
-        Err(_) if value.contains('.') => {
-            let value: f64 = value.parse().map_err(|_| unclear())?;
-            Some((value * factor as f64) as u64) // Saturates, and is refused below.
-        }
-        Err(_) if digits > 0 => None,
-        Err(_) => return Err(unclear()),
-    };
-    bytes.filter(|bytes| *bytes <= 1 << 60).ok_or(format!("'{text}' is too large"))
+    Ok(crate::input::TextFile::read(path)?.map(|file| file.text()))
 }
 
 /// Bytes as hexadecimal digits.
@@ -153,7 +122,7 @@ mod tests {
         assert_eq!(of(libc::ENOENT), "/srv/x: No such file or directory");
         for (number, advice) in [
             (libc::EACCES, "as root"),
-            (libc::ENOSPC, "make room"),
+            (libc::ENOSPC, "free up space"),
             (libc::EEXIST, "another file has this name"),
             (libc::EROFS, "remount"),
         ] {

@@ -20,7 +20,7 @@ pub struct Options {
     socket: Option<PathBuf>,
     /// How long requests wait during an outage of the cluster before they fail.
     #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 60,
-          value_parser = clap::value_parser!(u64).range(1..=86_400))]
+          value_parser = shards::input::seconds(1..=86_400))]
     timeout_s: u64,
 }
 

@@ -12,6 +12,8 @@ use crate::store::Store;
 use crate::{Error, Result};
 use comfy_table::{Table, presets};
 use serde_json::{Value, json};
+use shards::input::Password;
+use shards::output::{one_line, printable};
 use shards::plural;
 use shards::text::Civil;
 use std::net::SocketAddr;
@@ -60,8 +62,8 @@ impl Context {
     /// Prints JSON for programs, or text for people.
     fn say(&self, value: Value, text: impl FnOnce() -> String) {
         match self.json {
-            true => println!("{value:#}"),
-            false => println!("{}", text()),
+            true => println!("{}", printable(&format!("{value:#}"))),
+            false => println!("{}", printable(&text())),
         }
     }
 }
@@ -160,11 +162,10 @@ fn replace(list: &mut Vec<String>, new: Vec<String>, empties: bool) {
 }
 
 fn read_secret(how: &Secret) -> Result<String> {
-    let failed = |error: std::io::Error| Error::Refused(format!("reading the secret: {error}"));
     let secret = if how.secret_stdin {
-        let mut line = String::new();
-        std::io::stdin().read_line(&mut line).map_err(failed)?;
-        line.trim_end_matches(['\r', '\n']).to_string()
+        let read =
+            Password::from_stream("standard input", std::io::stdin().lock()).map_err(Error::Refused)?;
+        read.map_or(Ok(String::new()), |secret| secret.to_set()).map_err(Error::Refused)?
     } else {
         rpassword::prompt_password("Secret (at least 12 characters): ").map_err(|error| {
             Error::Refused(format!(
@@ -484,7 +485,7 @@ fn list(context: &Context, store: &Store, target: Option<&str>) -> Result {
                     target.iqn.clone(),
                     status.to_string(),
                     target.luns.len().to_string(),
-                    way.as_ref().map_or_else(|| "-".into(), |way| way.host.clone()),
+                    way.as_ref().map_or_else(|| "-".into(), |way| one_line(&way.host).into()),
                     if *is_owner { "yes" } else { "-" }.into(),
                     portals.join(","),
                 ]);

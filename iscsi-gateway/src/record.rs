@@ -157,12 +157,9 @@ pub fn check_secret(secret: &str) -> Result {
     Error::refused(format!("a secret has at least {MIN_SECRET_BYTES} characters (Windows takes 12 to 16)"))
 }
 
-/// `IP`, `IP:PORT` or `[IPv6]:PORT`.
+/// `HOST[:PORT]`.
 pub fn parse_portal(text: &str) -> std::result::Result<SocketAddr, String> {
-    let with_port = text.parse::<SocketAddr>();
-    with_port
-        .or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, PORT)))
-        .map_err(|_| format!("'{text}' is not an address: IP, or IP:PORT (default port: {PORT})"))
+    shards::input::own_address(text, PORT)
 }
 
 #[cfg(test)]
@@ -184,7 +181,7 @@ mod tests {
         assert_eq!(parse_portal("10.0.0.1").unwrap().to_string(), "10.0.0.1:3260");
         assert_eq!(parse_portal("[::1]:99").unwrap().to_string(), "[::1]:99");
         assert_eq!(parse_portal("::1").unwrap().to_string(), "[::1]:3260");
-        assert!(parse_portal("host").unwrap_err().contains("IP:PORT"));
+        assert!(parse_portal("10.0.1").unwrap_err().contains("IP:PORT"));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! `ETC/iscsi/config`: where the cluster has the records, and the prefix of target names. The same on all hosts.
 
 use crate::{Error, Result};
+use shards::input::{self, Line, TextFile};
 use std::path::Path;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -18,20 +19,36 @@ impl Default for Settings {
 
 pub fn load(etc: &Path) -> Result<Settings> {
     let path = etc.join("iscsi").join("config");
-    let text = shards::text::read_if_there(&path).map_err(Error::Refused)?.unwrap_or_default();
-    parse(&text).map_err(|why| Error::Refused(format!("{}: {why}", path.display())))
+    TextFile::read_or_empty(&path).map_err(String::from).and_then(|file| parse(&file)).map_err(Error::Refused)
 }
 
-fn parse(text: &str) -> std::result::Result<Settings, String> {
+fn parse(file: &TextFile) -> std::result::Result<Settings, String> {
     let mut settings = Settings::default();
-    for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        let (key, value) = line.split_once('=').ok_or_else(|| format!("'{line}' is not KEY=VALUE"))?;
-        let value = value.trim().trim_matches('"').to_string();
-        match key.trim() {
-            "ISCSI_ROOT" => settings.root = value,
-            "IQN_PREFIX" => settings.iqn_prefix = value,
-            other => return Err(format!("'{other}' is not known: ISCSI_ROOT and IQN_PREFIX are")),
+    file.settings(Line::shell_content, |key, value| {
+        match key {
+            "iscsi_root" => settings.root = value.into(),
+            "iqn_prefix" => settings.iqn_prefix = value.into(),
+            other => {
+                return Err(format!(
+                    "'{}' is not known: ISCSI_ROOT and IQN_PREFIX are",
+                    input::excerpt(other)
+                ));
+            }
         }
+        Ok(())
+    })?;
+    // Release 0.1 took single quotes and a comment as parts of the value, and may have stored targets under that name.
+    let old_root = |line: &Line| {
+        let value = line.text.trim().strip_prefix("ISCSI_ROOT")?.trim_start().strip_prefix('=')?;
+        Some(value.trim().trim_matches('"').to_string())
+    };
+    if let Some((line, old)) = file.entries().filter_map(|line| Some((line, old_root(line)?))).last()
+        && old != settings.root
+    {
+        let root = &settings.root;
+        input::warn(
+            &file.at(line, format!("the root is {root}; targets created by release 0.1 are in {old}")),
+        );
     }
     Ok(settings)
 }
@@ -39,6 +56,18 @@ fn parse(text: &str) -> std::result::Result<Settings, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(text: &str) -> std::result::Result<Settings, String> {
+        super::parse(&TextFile::from_text("config", text))
+    }
+
+    #[test]
+    fn an_edited_file_reads_the_same() {
+        let read =
+            parse("\u{feff}iscsi_root='/san#1' # ours\rIQN_PREFIX\u{a0}= iqn.2020-01.org.x # too\r").unwrap();
+        assert_eq!(read, Settings { root: "/san#1".into(), iqn_prefix: "iqn.2020-01.org.x".into() });
+        assert!(parse("\nROOT=1").unwrap_err().starts_with("config: line 2: "));
+    }
 
     #[test]
     fn settings_have_defaults() {

@@ -39,7 +39,8 @@ struct Args {
     #[arg(long)]
     no_mdns: bool,
     /// Log requests of clients that take longer than this many milliseconds.
-    #[arg(long, value_name = "MS", env = "PSTORAGE_SLOW_REQUEST_MS", default_value_t = 1000)]
+    #[arg(long, value_name = "MS", env = "PSTORAGE_SLOW_REQUEST_MS", default_value_t = 1000,
+          value_parser = shards::input::milliseconds(0..=u64::MAX))]
     slow_request_ms: u64,
     #[command(flatten)]
     metrics: metrics::Options,
@@ -124,14 +125,7 @@ fn run(args: &Args) -> Result<(), String> {
 /// The public keys of those whose licenses are accepted: 64 hexadecimal digits on each line of ETC/license-makers; `#`
 /// begins a comment. Without the file no license is accepted.
 fn license_makers(etc: &Path) -> Result<Vec<[u8; 32]>, String> {
-    let path = etc.join("license-makers");
-    let text = shards::text::read_if_there(&path)?.unwrap_or_default();
-    let lines = text.lines().map(|line| line.split('#').next().unwrap_or("").trim());
-    let keys = lines.filter(|line| !line.is_empty()).map(|line| {
-        shards::text::unhex::<[u8; 32]>(line)
-            .ok_or_else(|| format!("{}: '{line}' is not a license issuer's key", path.display()))
-    });
-    keys.collect()
+    shards::input::TextFile::read_or_empty(&etc.join("license-makers"))?.hex_keys()
 }
 
 /// Announces the server on the network of its address until dropped. Without this the cluster works, but has to be

@@ -117,7 +117,7 @@ impl Figures {
 
 /// Escapes a label's value, which the encoder does not do.
 fn escaped(value: &str) -> String {
-    value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
+    host::output::printable(value).replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }
 
 impl Collector for Figures {

@@ -8,10 +8,10 @@ use web::Server;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::Args)]
 pub struct Options {
     /// Serve metrics for Prometheus at http://IP:PORT/metrics, and a health check at /healthz.
-    #[arg(long, value_name = "IP:PORT", env = "PSTORAGE_METRICS")]
+    #[arg(long, value_name = "IP:PORT", env = "PSTORAGE_METRICS", value_parser = host::input::address_with_port)]
     pub metrics: Option<SocketAddr>,
     /// Allow metrics on a non-loopback address: everybody who can reach it can read them.
-    #[arg(long, env = "PSTORAGE_METRICS_OPEN")]
+    #[arg(long, env = "PSTORAGE_METRICS_OPEN", value_parser = host::input::boolean)]
     pub metrics_open: bool,
 }
 

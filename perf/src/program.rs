@@ -55,7 +55,7 @@ enum Command {
         #[arg(long, default_value = "1G", value_parser = size_in_bytes)]
         size: u64,
         /// Length of each measurement.
-        #[arg(long, default_value_t = 5.0)]
+        #[arg(long, default_value_t = 5.0, value_parser = shards::input::seconds_f64)]
         seconds: f64,
         /// Operations under way at once.
         #[arg(long, value_delimiter = ',', default_value = "1,8,32")]
@@ -83,7 +83,7 @@ enum Command {
         #[arg(long, default_value = "256M", value_parser = size_in_bytes)]
         size: u64,
         /// Length of each measurement.
-        #[arg(long, default_value_t = 3.0)]
+        #[arg(long, default_value_t = 3.0, value_parser = shards::input::seconds_f64)]
         seconds: f64,
         /// Operations under way at once.
         #[arg(long, value_delimiter = ',', default_value = "1,2,4,8,16,32,64")]
@@ -107,7 +107,7 @@ enum Command {
         #[arg(long, default_value = "256M", value_parser = size_in_bytes)]
         size: u64,
         /// Length of each measurement.
-        #[arg(long, default_value_t = 5.0)]
+        #[arg(long, default_value_t = 5.0, value_parser = shards::input::seconds_f64)]
         seconds: f64,
         /// Show the CPU time of these processes per operation.
         #[arg(long, value_delimiter = ',', value_name = "NAME=PID")]
@@ -127,7 +127,7 @@ enum Command {
         #[arg(long, value_name = "ADDR", value_parser = address)]
         listen: Option<SocketAddr>,
         /// Length of each measurement.
-        #[arg(long, default_value_t = 5.0)]
+        #[arg(long, default_value_t = 5.0, value_parser = shards::input::seconds_f64)]
         seconds: f64,
         /// Connections at once.
         #[arg(long, default_value_t = 1)]
@@ -224,8 +224,7 @@ fn show(output: &Output, make: impl FnOnce(&mut Progress) -> Result<Report, Stri
 }
 
 fn address(text: &str) -> Result<SocketAddr, String> {
-    let found = shards::host::addresses(text, DEFAULT_NET_PORT)?;
-    found.first().copied().ok_or("the name has no address".into())
+    shards::input::address(text, DEFAULT_NET_PORT)
 }
 
 fn size_in_bytes(text: &str) -> Result<u64, String> {

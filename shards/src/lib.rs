@@ -12,7 +12,7 @@ pub mod ring;
 pub mod service;
 pub mod tls;
 
-pub use ::host::{control, device, machine as host, tap, text};
+pub use ::host::{control, device, input, machine as host, output, tap, text};
 pub use base::{
     BLOCK_BYTES, BodyLength, Buf, BufMut, Channel, ConnId, Durability, Event, FileHandle, Framing,
     HEAD_BYTES, Io, Node, OpId, OpenHow, RawFrame, TimerId, Timestamp, count, fields, is_zero, node, numbers,

@@ -4,6 +4,7 @@
 //! Without NOTIFY_SOCKET nothing is sent. If one shard hangs, the process sends no more keep-alives, so the manager
 //! restarts it (WatchdogSec); meanwhile the cluster uses other servers.
 
+use crate::output::{LogWriter, printable};
 use crate::ring::Pulse;
 use host::text::at;
 use sd_notify::NotifyState;
@@ -25,7 +26,7 @@ const REMOVED_STATUS: u8 = 3;
 pub fn ended(program: &str, dir: &Path, why: &str) -> ExitCode {
     let dir = dir.display().to_string();
     let of = if why.contains(&dir) { String::new() } else { format!("{dir}: ") };
-    eprintln!("{program}: {of}{why}");
+    eprintln!("{program}: {}", printable(&format!("{of}{why}")));
     let is_final = [REMOVED, OLD_COPY].iter().any(|reason| why.contains(reason));
     if is_final { REMOVED_STATUS.into() } else { ExitCode::FAILURE }
 }
@@ -37,12 +38,12 @@ pub fn start_log(path: Option<&Path>, level: &str) -> Result<(), String> {
     // It would report a log that can't be written on standard error, and panic if that is the log.
     let builder = builder.log_internal_errors(false);
     let Some(path) = path else {
-        builder.with_writer(std::io::stderr).init();
+        builder.with_writer(|| LogWriter(std::io::stderr())).init();
         return Ok(());
     };
     let file = File::options().create(true).append(true).open(path);
     let file = file.map_err(|e| format!("the log {}", at(path)(e)))?;
-    builder.with_writer(Mutex::new(file)).init();
+    builder.with_writer(Mutex::new(LogWriter(file))).init();
     Ok(())
 }
 

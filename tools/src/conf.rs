@@ -1,5 +1,6 @@
 //! `ETC/pstorage.conf`: how `stat` and `top` show the cluster, one `NAME = VALUE` a line.
 
+use shards::input::{self, Line, MILLISECOND, TextFile};
 use std::path::Path;
 
 /// Defaults are those of the guide.
@@ -36,54 +37,40 @@ impl Conf {
     /// # Errors
     /// A sentence that names the file and the line.
     pub fn read(etc: &Path) -> Result<Conf, String> {
-        let path = etc.join("pstorage.conf");
-        let text = shards::text::read_if_there(&path)?.unwrap_or_default();
-        Conf::parse(&text).map_err(|e| format!("{}: {e}", path.display()))
+        Conf::parse(&TextFile::read_or_empty(&etc.join("pstorage.conf"))?)
     }
 
-    fn parse(text: &str) -> Result<Conf, String> {
+    fn parse(file: &TextFile) -> Result<Conf, String> {
         let mut conf = Conf::default();
-        for (number, line) in (1..).zip(text.lines()) {
-            let line = line.split('#').next().unwrap_or_default().trim();
-            if line.is_empty() {
-                continue;
-            }
-            conf.set(line).map_err(|e| format!("line {number}: {e}"))?;
-        }
+        file.settings(Line::content, |name, value| conf.set(name, value))?;
         Ok(conf)
     }
 
-    fn set(&mut self, line: &str) -> Result<(), String> {
-        let (name, value) = line.split_once('=').ok_or("expected NAME = VALUE")?;
-        let (name, value) = (name.trim(), value.trim());
-        let number = || value.parse::<u64>().map_err(|_| format!("{name}: '{value}' is not a number"));
+    fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
+        let named = |why| format!("{name}: {why}");
         match name {
-            "numeric.addrs" => {
-                self.numeric_addrs = match value {
-                    "yes" | "true" | "on" | "1" => true,
-                    "no" | "false" | "off" | "0" => false,
-                    _ => return Err(format!("{name}: expected yes or no, not '{value}'")),
-                }
-            }
+            "numeric.addrs" => self.numeric_addrs = input::boolean(value).map_err(named)?,
             "refresh.time" => {
-                self.refresh_ms =
-                    Some(number()?).filter(|ms| (100..=3_600_000).contains(ms)).ok_or_else(|| {
-                        format!("{name}: expected milliseconds from 100 to 3600000, not {value}")
-                    })?
+                self.refresh_ms = input::duration_in(value, MILLISECOND, 100..=3_600_000).map_err(named)?;
             }
-            "freespace.threshold.mb" => self.freespace_threshold_mb = number()?,
+            "freespace.threshold.mb" => {
+                self.freespace_threshold_mb = input::size_in(value, 1 << 20).map_err(named)?;
+            }
             "freespace.threshold.percent" => {
-                self.freespace_threshold_percent = Some(number()?)
-                    .filter(|p| *p <= 100)
-                    .ok_or_else(|| format!("{name}: {value} is more than 100 percent"))?
+                let percent = input::number(value.strip_suffix('%').unwrap_or(value)).map_err(named)?;
+                if percent > 100 {
+                    return Err(format!("{name}: {value} is more than 100 percent"));
+                }
+                self.freespace_threshold_percent = percent;
             }
             "mds.sort" => self.mds_sort = Some(value.into()),
             "cs.sort" => self.cs_sort = Some(value.into()),
             "clnt.sort" => self.clnt_sort = Some(value.into()),
             _ => {
                 return Err(format!(
-                    "unknown name '{name}'; there are numeric.addrs, refresh.time, freespace.threshold.mb, \
-                     freespace.threshold.percent, mds.sort, cs.sort, clnt.sort"
+                    "unknown name '{}'; there are numeric.addrs, refresh.time, freespace.threshold.mb, \
+                     freespace.threshold.percent, mds.sort, cs.sort, clnt.sort",
+                    input::excerpt(name)
                 ));
             }
         }
@@ -92,7 +79,7 @@ impl Conf {
 
     /// Whether a chunk server with that much free space is short of it.
     pub fn short_of_space(&self, total_bytes: u64, free_bytes: u64) -> bool {
-        free_bytes < self.freespace_threshold_mb << 20
+        free_bytes < self.freespace_threshold_mb.saturating_mul(1 << 20)
             && u128::from(free_bytes) * 100
                 < u128::from(total_bytes) * u128::from(self.freespace_threshold_percent)
     }
@@ -102,9 +89,22 @@ impl Conf {
 mod tests {
     use super::*;
 
+    fn parse(text: impl AsRef<[u8]>) -> Result<Conf, String> {
+        Conf::parse(&TextFile::from_bytes("pstorage.conf", text.as_ref().into())?)
+    }
+
+    #[test]
+    fn a_file_from_another_editor_reads_the_same() {
+        let typed = b"\xef\xbb\xbf# Gr\xf6\xdfe\r\nNumeric.Addrs = \"Yes\"\r\nrefresh.time\xa0= 2s \r\n\
+                      freespace.threshold.mb = 2GiB\rfreespace.threshold.percent = 10 %";
+        let clean =
+            "numeric.addrs=1\nrefresh.time=2000\nfreespace.threshold.mb=2048\nfreespace.threshold.percent=10";
+        assert_eq!(parse(typed).unwrap(), parse(clean).unwrap());
+    }
+
     #[test]
     fn lines_are_read_or_explained() {
-        let conf = Conf::parse(
+        let conf = parse(
             "# how I like it\n\nrefresh.time = 500\nnumeric.addrs=yes # no names\ncs.sort = free=inv,csid\n",
         )
         .unwrap();
@@ -117,7 +117,7 @@ mod tests {
             ("colour = red", "unknown name 'colour'"),
             ("freespace.threshold.percent = 101", "more than 100"),
         ] {
-            let error = Conf::parse(bad).unwrap_err();
+            let error = parse(bad).unwrap_err();
             assert!(error.contains(why), "{error}");
         }
     }

@@ -2,6 +2,20 @@
 //!
 //! The commands are below [`commands`]; [`mds_link`] talks to the master metadata server, [`tables`] formats answers.
 
+// All output of this crate passes through `printable`, so no name of a host, a mount or a file can send a control
+// character to a terminal. These shadow the macros of the standard library in all modules below.
+macro_rules! println {
+    () => { std::println!() };
+    ($($words:tt)+) => { std::println!("{}", shards::output::printable(&format!($($words)+))) };
+}
+macro_rules! print {
+    ($($words:tt)+) => { std::print!("{}", shards::output::printable(&format!($($words)+))) };
+}
+macro_rules! eprintln {
+    () => { std::eprintln!() };
+    ($($words:tt)+) => { std::eprintln!("{}", shards::output::printable(&format!($($words)+))) };
+}
+
 pub mod commands;
 pub mod conf;
 pub mod mds_link;
@@ -10,8 +24,10 @@ pub mod programs;
 #[cfg(test)]
 mod sample;
 pub mod tables;
+mod typed;
 
 use discovery::{Found, System};
+use shards::input::{self, TextFile};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::SocketAddr;
@@ -34,9 +50,9 @@ pub fn unexpected_answer<T>() -> Outcome<T> {
     Err("unexpected reply from the metadata server".into())
 }
 
-/// Reads a file that the administrator named.
-pub fn read_text(path: &Path) -> Outcome<String> {
-    std::fs::read_to_string(path).map_err(shards::text::at(&path))
+/// Replaces a small text file atomically.
+fn store(path: &Path, file: TextFile) -> Outcome {
+    shards::ring::replace_file(path, &file.into_bytes()).map_err(shards::text::at(path))
 }
 
 impl Context {
@@ -94,23 +110,20 @@ impl Context {
 
     /// Nodes that were taken out of the cluster from this host. Servers can't be asked: they may run on such a node.
     fn taken_out(&self) -> Outcome<BTreeSet<NodeId>> {
-        let path = self.taken_out_path()?;
-        let text = shards::text::read_if_there(&path)?.unwrap_or_default();
-        let node = |line: &str| match line.trim().parse() {
-            Ok(number) => Ok(NodeId(number)),
-            Err(_) => Err(format!("{}: '{line}' is not the number of a node: correct it", path.display())),
-        };
-        text.lines().map(node).collect()
+        let wrong =
+            |text: &str| format!("'{}' is not the number of a node: correct it", input::excerpt(text));
+        let node = |text: &str| text.parse().map(NodeId).map_err(|_| wrong(text));
+        Ok(TextFile::read_or_empty(&self.taken_out_path()?)?.values(node)?.into_iter().collect())
     }
 
     /// From now on no command on this host talks to servers on this node.
     pub fn note_taken_out(&self, node: NodeId) -> Outcome {
         let path = self.taken_out_path()?;
         let _lock = self.lock()?;
-        let mut nodes = self.taken_out()?;
-        nodes.insert(node);
-        let text: String = nodes.iter().map(|node| format!("{node}\n")).collect();
-        shards::ring::replace_file(&path, text.as_bytes()).map_err(shards::text::at(&path))
+        if self.taken_out()?.contains(&node) {
+            return Ok(());
+        }
+        store(&path, TextFile::read_or_empty(&path)?.with_line(&node.to_string()))
     }
 
     pub fn forget_taken_out(&self) -> Outcome {
@@ -139,37 +152,26 @@ impl Context {
             return Ok(());
         }
         let path = self.bs_list_path()?;
-        let mut known = self.bs_list().unwrap_or_default(); // Before the lock: resolving names may take long.
+        let known = self.bs_list().unwrap_or_default(); // Before the lock: resolving names may take long.
         let _lock = self.lock()?;
-        let mut text = shards::text::read_if_there(&path)?.unwrap_or_default();
-        let before = text.len();
-        for addr in addrs {
-            if !known.contains(addr) && !text.split_whitespace().any(|word| word == addr.to_string()) {
-                known.push(*addr);
-                let line_end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
-                text += &format!("{line_end}{addr}\n");
+        let (mut file, mut is_changed) = (TextFile::read_or_empty(&path)?, false);
+        for addr in addrs.iter().filter(|addr| !known.contains(addr)) {
+            if let Some(longer) = discovery::bs_list::with(&file, *addr) {
+                (file, is_changed) = (longer, true);
             }
         }
-        if text.len() == before {
-            return Ok(());
-        }
-        shards::ring::replace_file(&path, text.as_bytes()).map_err(shards::text::at(&path))
+        if is_changed { store(&path, file) } else { Ok(()) }
     }
 
     /// Takes the address of a removed server out of bs.list; names of hosts stay. If nothing is left there, `others`
     /// take its place.
     pub fn remove_from_bs_list(&self, gone: SocketAddr, others: &[SocketAddr]) -> Outcome {
         let path = self.bs_list_path()?;
-        let is_it = |line: &&str| {
-            commands::make_mds::parse_addr(line.split('#').next().unwrap_or_default().trim()) == Ok(gone)
-        };
         let lock = self.lock()?;
-        let text = shards::text::read_if_there(&path)?.unwrap_or_default();
-        let left: String = text.split_inclusive('\n').filter(|line| !is_it(line)).collect();
-        if left == text {
+        let Some(left) = discovery::bs_list::without(&TextFile::read_or_empty(&path)?, gone) else {
             return Ok(());
-        }
-        shards::ring::replace_file(&path, left.as_bytes()).map_err(shards::text::at(&path))?;
+        };
+        store(&path, left)?;
         drop(lock);
         // Names that can't be resolved now are left, too.
         if self.bs_list().is_ok_and(|left| left.is_empty()) { self.add_to_bs_list(others) } else { Ok(()) }
@@ -228,7 +230,8 @@ pub fn print_json(value: &impl serde::Serialize) -> Outcome {
 
 /// `N` or `N:M`: the wanted number of replicas, and how many of them writes need at least.
 pub fn parse_replicas(text: &str) -> Outcome<(u8, u8)> {
-    let number = |digits: &str| digits.parse::<u8>().ok().filter(|n| (1..=15).contains(n));
+    let number = |digits: &str| input::trim(digits).parse::<u8>().ok().filter(|n| (1..=15).contains(n));
+    let text = input::bare(text);
     let read = match text.split_once(':') {
         Some((normal, minimum)) => number(normal).zip(number(minimum)),
         None => number(text).map(|normal| (normal, usual_minimum(normal))),
@@ -244,7 +247,7 @@ pub fn parse_replicas(text: &str) -> Outcome<(u8, u8)> {
 
 /// A server's number as people type or paste it: `3`, `CS#3` or `cs3`, with `kind` before it.
 pub fn parse_id(kind: &str, text: &str) -> Outcome<u32> {
-    let lower = text.to_ascii_lowercase();
+    let lower = input::keyword(text);
     let digits =
         lower.strip_prefix(&*kind.to_ascii_lowercase()).map_or(&*lower, |rest| rest.trim_start_matches('#'));
     let number = digits.parse().ok().filter(|_| digits.bytes().all(|b| b.is_ascii_digit()));

@@ -26,7 +26,7 @@ pub struct Cell {
 
 impl Cell {
     fn text(text: impl Into<String>) -> Cell {
-        let text = text.into();
+        let text = shards::output::one_line(&text.into()).into_owned();
         Cell { key: Key::Text(text.to_lowercase()), text }
     }
 
@@ -63,6 +63,10 @@ impl Cell {
     /// Shown as `text`, sorted as `number`.
     fn as_number(text: String, number: f64) -> Cell {
         Cell { text, key: Key::Number(number) }
+    }
+
+    pub fn is_number(&self) -> bool {
+        matches!(self.key, Key::Number(_))
     }
 
     fn cmp(&self, other: &Cell) -> Ordering {
@@ -140,14 +144,15 @@ impl Grid {
     pub fn order(&self, wish: &str) -> Result<Vec<(usize, bool)>, String> {
         wish.split(',')
             .map(|key| {
-                let (name, how) = key.trim().split_once('=').unwrap_or((key.trim(), ""));
+                let (name, how) = key.split_once('=').unwrap_or((key, ""));
+                let name = shards::input::bare(name);
                 let column = self.column(name).ok_or_else(|| {
                     format!(
                         "no column '{name}' to sort by; there are {}",
                         self.heads.join(", ").to_lowercase()
                     )
                 })?;
-                match how {
+                match &*shards::input::keyword(how) {
                     "" => Ok((column, false)),
                     "inv" => Ok((column, true)),
                     _ => Err(format!("'{key}': expected KEY or KEY=inv")),

@@ -1,5 +1,6 @@
 //! The certificate of the server.
 
+use host::input::TextFile;
 use rustls::ServerConfig;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::{self, PemObject};
@@ -21,6 +22,8 @@ pub enum TlsError {
     Read { path: PathBuf, error: pem::Error },
     #[error("{}: {error}", files.certificates.display())]
     Use { files: TlsFiles, error: rustls::Error },
+    #[error("{0}; certificates and their key are expected in PEM")]
+    File(String),
 }
 
 impl TlsFiles {
@@ -29,10 +32,13 @@ impl TlsFiles {
             let path = path.clone();
             |error| TlsError::Read { path, error }
         };
-        let certificates: Vec<CertificateDer> = CertificateDer::pem_file_iter(&self.certificates)
-            .and_then(Iterator::collect)
+        let read = |path| TextFile::read_argument(path).map_err(String::from)?.pem();
+        let certificates = read(&self.certificates).map_err(TlsError::File)?;
+        let key = read(&self.key).map_err(TlsError::File)?;
+        let certificates: Vec<CertificateDer> = CertificateDer::pem_slice_iter(certificates.as_bytes())
+            .collect::<Result<_, _>>()
             .map_err(failed(&self.certificates))?;
-        let key = PrivateKeyDer::from_pem_file(&self.key).map_err(failed(&self.key))?;
+        let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(failed(&self.key))?;
         ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(certificates, key))

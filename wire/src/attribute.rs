@@ -1,6 +1,7 @@
 //! Attributes of files and directories, under the names that the admin guide uses.
 
 use crate::mds_api::{FailureDomain, ReplicaPolicy};
+use host::input;
 
 /// An attribute and its new value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -16,6 +17,23 @@ pub enum Attribute {
 }
 
 impl Attribute {
+    /// Turns a name and a value as people type them (`Chunk-Size`, `64MiB`) into what [`Attribute::parse`] reads.
+    /// Clients call it before they send a request.
+    pub fn canonical(name: &str, value: &str) -> (String, String) {
+        let name = input::keyword(name).replace('_', "-");
+        let value = match (&*name, input::size(value, 1)) {
+            ("chunk-size", Ok(bytes))
+                if bytes.is_power_of_two() && bytes >= 1 << 20 && input::number(value).is_err() =>
+            {
+                format!("{}M", bytes >> 20)
+            }
+            _ => input::keyword(value).split(':').map(input::trim).collect::<Vec<_>>().join(":"),
+        };
+        (name, value)
+    }
+
+    /// The replicated state machine calls this, so it must accept the same texts in every release.
+    ///
     /// # Errors
     /// A sentence for the administrator.
     pub fn parse(name: &str, value: &str) -> Result<Attribute, String> {
@@ -104,5 +122,21 @@ mod tests {
             let error = Attribute::parse(name, value).unwrap_err();
             assert!(error.starts_with(&format!("{name}={value}: ")) && error.contains(why), "{error}");
         }
+    }
+
+    #[test]
+    fn typed_attributes_become_what_the_state_machine_reads() {
+        for (name, value, meant) in [
+            ("chunk-size", "64MiB", "chunk-size=64M"),
+            ("Chunk_Size", "65536 KB", "chunk-size=64M"),
+            ("chunk-size", "1048576", "chunk-size=1048576"),
+            ("failure-domain ", " 'Rack'", "failure-domain=rack"),
+            ("REPLICAS", "3 : 2", "replicas=3:2"),
+        ] {
+            let (name, value) = Attribute::canonical(name, value);
+            assert!(Attribute::parse(&name, &value).is_ok());
+            assert_eq!(format!("{name}={value}"), meant);
+        }
+        assert!(Attribute::parse("chunk-size", "64MiB").is_err(), "release 0.1 refuses this log entry");
     }
 }

@@ -17,6 +17,7 @@ use crate::NodeId;
 use base::Timestamp;
 use ed25519_dalek::pkcs8::DecodePrivateKey;
 use ed25519_dalek::{Signature, Signer, SigningKey, VerifyingKey};
+use host::input::{Field, TextFile};
 use host::text::{hex, unhex};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::fmt;
@@ -230,6 +231,15 @@ pub enum NotBelieved {
 }
 
 const HEADING: &str = "pstorage-node-key 1";
+const KEY_FIELDS: [(&str, Field); 7] = [
+    ("cluster", Field::Word),
+    ("node", Field::Number),
+    ("name", Field::Text),
+    ("generation", Field::Number),
+    ("authority", Field::Hex(64)),
+    ("signature", Field::Hex(128)),
+    ("secret", Field::Hex(64)),
+];
 /// How many vouchers of a peer are checked at most.
 const MOST_VOUCHERS: usize = 4;
 /// Pause after a certificate that could not be stored.
@@ -317,8 +327,8 @@ impl Credentials {
     /// certificate, but others on the host may have stored that.
     pub fn reload(&mut self) -> bool {
         let Credentials::Node(key) = self else { return false };
-        let text = key.path.as_ref().and_then(|path| std::fs::read_to_string(path).ok());
-        let stored = text.and_then(|text| Self::from_text(&text).ok());
+        let file = key.path.as_ref().and_then(|path| TextFile::read(path).ok()?);
+        let stored = file.and_then(|file| Self::from_file(&file).ok());
         let mine = &key.certificate;
         let is_newer = |c: &&Certificate| {
             (c.node, c.public_key) == (mine.node, mine.public_key) && c.generation > mine.generation
@@ -334,10 +344,9 @@ impl Credentials {
         // Daemons leave the directory where a relative path begins.
         let path = std::path::absolute(etc.join("clusters").join(cluster).join(KEY_FILE))
             .map_err(host::text::at(etc))?;
-        let Some(text) = host::text::read_if_there(&path)? else { return Ok(Credentials::Open) };
-        let mut read = Self::from_text(&text).map_err(|why| {
-            format!("{}: {why}; 'pstorage -c {cluster} auth-node' creates the file again", path.display())
-        })?;
+        let Some(file) = TextFile::read(&path)? else { return Ok(Credentials::Open) };
+        let mut read = Self::from_file(&file)
+            .map_err(|why| format!("{why}; 'pstorage -c {cluster} auth-node' creates the file again"))?;
         if let Credentials::Node(key) = &mut read {
             Arc::make_mut(key).path = Some(path);
         }
@@ -359,6 +368,14 @@ impl Credentials {
             c.generation,
             hex(&key.secret.to_bytes())
         )
+    }
+
+    /// Reads a key file as it stands, or else as an editor or a mail program may have left it.
+    fn from_file(file: &TextFile) -> Result<Self, String> {
+        Self::from_text(&file.text()).or_else(|_| {
+            Self::from_text(&file.restored(HEADING, &KEY_FIELDS)?)
+                .map_err(|why| format!("{}: {why}", file.name()))
+        })
     }
 
     pub fn from_text(text: &str) -> Result<Self, String> {
@@ -451,14 +468,17 @@ impl NodeKey {
             Err(TryLockError::WouldBlock) => return Ok(false),
             Err(TryLockError::Error(e)) => return Err(why(e.to_string())),
         }
-        let text = std::fs::read_to_string(path).map_err(|e| why(e.to_string()))?;
-        let stands = Credentials::from_text(&text).map_err(why)?;
+        let stored = TextFile::read_or_empty(path)?;
+        let stands = Credentials::from_file(&stored)?;
         if stands.node_id() != Some(self.certificate.node)
             || stands.generation() >= self.certificate.generation
         {
             return Ok(true);
         }
-        let text = Credentials::Node(Arc::new(self.clone())).to_text();
+        let mut text = Credentials::Node(Arc::new(self.clone())).to_text();
+        // Comments go to the end, where release 0.1 skips them.
+        let comments = stored.lines().iter().filter(|line| !line.text.starts_with("name="));
+        text.extend(comments.filter_map(|line| Some(format!("#{}\n", line.text.split_once('#')?.1))));
         host::replace::replace_secret(path, text.as_bytes()).map(|()| true).map_err(|e| why(e.to_string()))
     }
 }
@@ -621,6 +641,25 @@ mod tests {
         let loaded = Credentials::load(Path::new(&relative), "pcs1").unwrap();
         let Credentials::Node(key) = loaded else { panic!("it has a key") };
         assert!(key.path.as_ref().unwrap().is_absolute());
+        std::fs::remove_dir_all(&etc).unwrap();
+    }
+
+    #[test]
+    fn a_mailed_key_file_is_read_and_its_comments_survive_a_renewal() {
+        let etc = std::env::temp_dir().join(format!("pstorage-mailed-{}", std::process::id()));
+        let path = etc.join("clusters").join("pcs1").join(KEY_FILE);
+        let given = |generation| {
+            certify(&[Authority::new([1; 32])], generation, "pcs1", NodeId(5), "host", public_key(&[5; 32]))
+        };
+        let text = Credentials::node("pcs1", given(1), [5; 32]).to_text();
+        let lines = text.lines().flat_map(|line| line.as_bytes().chunks(72));
+        let mailed: Vec<&[u8]> = lines.flat_map(|line| [line, b" \r\n"]).collect();
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(&path, [&b"\xef\xbb\xbf# B\xfcro\r\n"[..], &mailed.concat()].concat()).unwrap();
+        let mut node = Credentials::load(&etc, "pcs1").unwrap();
+        assert_eq!(node.to_text(), text);
+        assert_eq!(node.renew(&given(2)), Ok(true));
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), node.to_text() + "# Büro\n");
         std::fs::remove_dir_all(&etc).unwrap();
     }
 

@@ -52,8 +52,9 @@ pub fn check_location(location: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "location '{location}' is not ROOM.ROW.RACK: three names of a-z, A-Z, 0-9, dash (-) and underscore (_), such as \
-         cellar.1.rack7"
+        "location '{}' is not ROOM.ROW.RACK: three names of a-z, A-Z, 0-9, dash (-) and underscore (_), such as \
+         cellar.1.rack7",
+        host::input::excerpt(location)
     ))
 }
 

@@ -4,6 +4,7 @@ pub use super::convert::Overrides;
 use crate::config::CacheConfig;
 use fuser::MountOption;
 use nix::mount::MsFlags;
+use shards::input;
 use std::path::PathBuf;
 
 #[derive(Clone, Debug, Default)]
@@ -57,9 +58,13 @@ static FLAGS: [(&str, MountOption, MsFlags, bool); 14] = [
 impl MountOptions {
     /// Adds the options of one `-o`.
     pub fn add(&mut self, words: &str) -> Result<(), String> {
-        for word in words.split(',').map(str::trim).filter(|w| !w.is_empty()) {
+        for word in words.split(',').map(input::trim).filter(|w| !w.is_empty()) {
             let expected = |what: &str| format!("-o {word}: {what} expected");
-            match (word, word.split_once('=')) {
+            let named = |why: String| format!("-o {word}: {why}");
+            let (name, value) =
+                word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
+            let (name, lower) = (input::keyword(name), word.to_ascii_lowercase());
+            match (&*lower, value.map(|value| (&*name, value))) {
                 ("remount", _) => self.remount = true,
                 ("nonempty", _) => self.nonempty = true,
                 ("allow_other", _) => self.only_owner = false,
@@ -71,26 +76,30 @@ impl MountOptions {
                 // Shown by the kernel for a mount, and repeated by mount(8) to change it.
                 ("default_permissions", _) | (_, Some(("user_id" | "group_id" | "max_read", _))) => {}
                 (_, Some(("timeout", seconds))) => {
-                    let seconds = seconds.parse().ok().filter(|s| (1..=86_400).contains(s));
-                    self.timeout_s = Some(seconds.ok_or_else(|| expected("seconds from 1 to 86400"))?);
+                    self.timeout_s = Some(input::seconds(1..=86_400)(seconds).map_err(named)?);
                 }
                 (_, Some(("slow", ms))) => {
-                    self.slow_request_ms = Some(ms.parse().map_err(|_| expected("milliseconds"))?);
+                    self.slow_request_ms = Some(input::milliseconds(0..=u64::MAX)(ms).map_err(named)?);
                 }
                 (_, Some(("log", file))) => self.log = Some(file.into()),
                 (_, Some(("loglevel", said))) => {
-                    let level = ["error", "warn", "info", "debug"].into_iter().find(|level| *level == said);
+                    let level = ["error", "warn", "info", "debug"]
+                        .into_iter()
+                        .find(|level| *level == input::keyword(said));
                     self.log_level = Some(level.ok_or_else(|| expected("error, warn, info or debug"))?);
                 }
                 (_, Some(("cache", file))) => self.cache_file = Some(file.into()),
                 (_, Some(("cachesize", size))) => {
-                    self.cache_mb = Some(cache_mb(size).map_err(|why| format!("-o {word}: {why}"))?);
+                    self.cache_mb = Some(cache_mb(size).map_err(named)?);
                 }
                 (_, Some(("metrics", addr))) => {
-                    self.metrics.metrics = Some(addr.parse().map_err(|_| expected("an address IP:PORT"))?);
+                    self.metrics.metrics = Some(input::address_with_port(addr).map_err(named)?);
                 }
-                _ if word.starts_with("x-") => {} // For mount(8) too.
-                _ => match FLAGS.iter().find(|(name, ..)| *name == word) {
+                (_, Some(("metrics_open", said))) => {
+                    self.metrics.metrics_open = input::boolean(said).map_err(named)?
+                }
+                _ if lower.starts_with("x-") => {} // For mount(8) too.
+                _ => match FLAGS.iter().find(|(name, ..)| *name == lower) {
                     Some((_, option, ..)) => self.mount_options.push(option.clone()),
                     None => return Err(format!("unknown mount option '{word}'; known are {KNOWN}")),
                 },
@@ -205,5 +214,17 @@ mod tests {
         assert!(settled("cachesize=5").unwrap_err().contains("-C"));
         assert!(settled("cache=/ssd/c,cachesize=0").is_err());
         assert!(settled("cache=/ssd/c,cachesize=x").is_err());
+    }
+
+    #[test]
+    fn values_have_units_and_keywords_any_case() {
+        let mut options = MountOptions::default();
+        options
+            .add("RO, Timeout=2m,slow=1.5s,loglevel=WARN,log=/Log,cachesize=20Gi,metrics=[::1]:9")
+            .unwrap();
+        assert_eq!((options.mount_options, options.log), (vec![MountOption::RO], Some("/Log".into())));
+        assert_eq!((options.timeout_s, options.slow_request_ms), (Some(120), Some(1500)));
+        assert_eq!((options.log_level, options.cache_mb), (Some("warn"), Some(20 << 10)));
+        assert_eq!(options.metrics.metrics, "[::1]:9".parse().ok());
     }
 }

@@ -116,7 +116,7 @@ pub fn set(
         // The owner of a file does not decide how much space it takes, and where.
         Name::Own(_) if head.uid != 0 => return reply.error(libc::EPERM),
         Name::Own(name) => {
-            let value = String::from_utf8_lossy(value).trim().to_string();
+            let (name, value) = wire::attribute::Attribute::canonical(&name, &String::from_utf8_lossy(value));
             MdsRequest::SetPolicy { file, name, value, recursive: false }
         }
         Name::Stored(name) => MdsRequest::SetXattr {

@@ -32,7 +32,8 @@ pub struct NewLun {
 }
 
 pub(super) fn block_bytes(text: &str) -> std::result::Result<u32, String> {
-    let bytes = text.parse().ok().filter(|bytes| BlockSize::from_bytes(*bytes).is_some());
+    let bytes = parse_size(text, 1).ok().and_then(|bytes| bytes.try_into().ok());
+    let bytes = bytes.filter(|bytes| BlockSize::from_bytes(*bytes).is_some());
     bytes.ok_or_else(|| "512 or 4096 expected".into())
 }
 
@@ -90,7 +91,7 @@ impl Deletion {
         eprint!("Delete {what}? This destroys the data. yes or no: ");
         let mut answer = String::new();
         stdin.read_line(&mut answer).map_err(|e| Error::Refused(format!("reading the answer: {e}")))?;
-        match answer.trim() {
+        match &*shards::input::keyword(&answer) {
             "yes" | "y" => Ok(true),
             _ => Error::refused("nothing was deleted"),
         }

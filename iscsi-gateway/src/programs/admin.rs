@@ -29,7 +29,7 @@ pub fn main() -> ExitCode {
     match run(Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("pstorage-iscsi: {error}");
+            eprintln!("pstorage-iscsi: {}", shards::output::printable(&error.to_string()));
             ExitCode::FAILURE
         }
     }

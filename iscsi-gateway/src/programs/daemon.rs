@@ -29,18 +29,11 @@ struct Arguments {
     #[arg(long)]
     host: Option<String>,
     /// Where it listens for other gateways. [default: the address that reaches the metadata servers, any port]
-    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_address)]
+    #[arg(long, value_name = "IP[:PORT]", value_parser = |s: &str| shards::input::own_address(s, 0))]
     gateway_address: Option<SocketAddr>,
     /// Threads that serve connections. [default: cores]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: Option<u16>,
-}
-
-fn parse_address(text: &str) -> std::result::Result<SocketAddr, String> {
-    let with_port = text.parse::<SocketAddr>();
-    with_port
-        .or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 0)))
-        .map_err(|_| format!("'{text}' is not an address: IP, or IP:PORT"))
 }
 
 pub fn main() -> ExitCode {
@@ -49,7 +42,7 @@ pub fn main() -> ExitCode {
     match run(Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("pstorage-iscsid: {error}");
+            eprintln!("pstorage-iscsid: {}", shards::output::printable(&error.to_string()));
             ExitCode::FAILURE
         }
     }

@@ -91,7 +91,7 @@ fn cluster_names_addresses_and_taken_directories_are_refused() {
         ("127.0.0.1:0", "between 1 and 65534"),
         ("0.0.0.0", "can't reach"),
         ("192.0.2.1", "does not have this address"),
-        ("foo", "not IP"),
+        ("2510", "not IP"),
     ] {
         let make = ["-c", "y", "--etc", &etc, "make-mds", "-I", "-a", address, "-r", &b.dir.path("y")];
         run("pstorage", &make).refused(&[said]);

@@ -41,3 +41,4 @@ mod small_files;
 mod space;
 mod ssd;
 mod tracing;
+mod typed_input;

@@ -40,13 +40,14 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         let (name, value) = assignment
             .split_once('=')
             .ok_or(format!("'{assignment}' is not NAME=VALUE, such as replicas=3:2. Nothing was changed"))?;
-        let value = match (name, value.parse::<u8>()) {
+        let (name, value) = Attribute::canonical(name, value);
+        let value = match (&*name, value.parse::<u8>()) {
             // The metadata servers would keep the present minimum, which is 1 in a new cluster.
             ("replicas", Ok(normal)) => format!("{normal}:{}", crate::usual_minimum(normal)),
-            _ => value.to_string(),
+            _ => value,
         };
         let attribute =
-            Attribute::parse(name, &value).map_err(|why| format!("{path}: {why}. Nothing was changed"))?;
+            Attribute::parse(&name, &value).map_err(|why| format!("{path}: {why}. Nothing was changed"))?;
         let before = wanted;
         attribute.change(&mut wanted.0);
         if let Attribute::ChunkBytes(bytes) = attribute {
@@ -70,10 +71,10 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     }
     for (name, value, differs) in attributes {
         let (file, recursive) = (attr.file, false);
-        let request = MdsRequest::SetPolicy { file, name: name.into(), value: value.clone(), recursive };
+        let request = MdsRequest::SetPolicy { file, name: name.clone(), value: value.clone(), recursive };
         link.ask(&request).map_err(|e| format!("{path}: {e}"))?;
         if arguments.recursive && attr.kind == FileKind::Directory {
-            let below = set_below(file, name, &value, |request| link.ask(request))
+            let below = set_below(file, &name, &value, |request| link.ask(request))
                 .map_err(|e| format!("{path}: {e}"))?;
             if !context.json {
                 let changed = plural_as(below + u64::from(differs), "entry", "entries");

@@ -4,8 +4,10 @@ use crate::mds_link::{connect_encrypted, receive};
 use crate::tables::{table, time};
 use crate::{Context, Outcome, unexpected_answer};
 use shards::blocking::BlockingConn;
+use shards::input::{Password, TextFile};
+use shards::output::one_line;
 use shards::plural;
-use std::io::{BufRead, IsTerminal};
+use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -20,18 +22,17 @@ const ANSWER: Duration = Duration::from_secs(2);
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Reads a password from the first line of a file or of standard input, or from the terminal.
-pub fn ask_password(prompt: &str, file: Option<&Path>) -> Outcome<String> {
+pub fn ask_password(prompt: &str, file: Option<&Path>) -> Outcome<Password> {
     let password = if let Some(path) = file {
-        crate::read_text(path)?.lines().next().unwrap_or_default().to_string()
+        Password::of(&TextFile::read_argument(path)?)
     } else if std::io::stdin().is_terminal() {
-        rpassword::prompt_password(prompt).map_err(|e| format!("reading the password: {e}"))?
+        let typed = rpassword::prompt_password(prompt).map_err(|e| format!("reading the password: {e}"))?;
+        let typed = typed.trim_end_matches(['\n', '\r']);
+        (!typed.is_empty()).then(|| Password::typed(typed.into()))
     } else {
-        let mut line = String::new();
-        std::io::stdin().lock().read_line(&mut line).map_err(|e| format!("reading the password: {e}"))?;
-        line
+        Password::from_stream("standard input", std::io::stdin().lock())?
     };
-    let password = password.trim_end_matches(['\n', '\r']).to_string();
-    if !password.is_empty() {
+    if let Some(password) = password {
         return Ok(password);
     }
     Err(match file {
@@ -44,9 +45,9 @@ pub fn ask_password(prompt: &str, file: Option<&Path>) -> Outcome<String> {
 
 /// A password for the cluster; asks twice on a terminal.
 pub fn new_password(prompt: &str, file: Option<&Path>) -> Outcome<String> {
-    let password = ask_password(prompt, file)?;
+    let password = ask_password(prompt, file)?.to_set()?;
     if file.is_none() && std::io::stdin().is_terminal() {
-        let again = ask_password("Please repeat the password: ", None)?;
+        let again = ask_password("Please repeat the password: ", None)?.to_set()?;
         if again != password {
             return Err("the two passwords differ; nothing was done".into());
         }
@@ -75,7 +76,8 @@ pub fn found(
 
 /// Reads the administrator's own signing key.
 pub fn read_authority(file: &Path) -> Outcome<Authority> {
-    Authority::from_pem(&crate::read_text(file)?).map_err(|why| format!("{}: {why}", file.display()))
+    Authority::from_pem(&TextFile::read_argument(file)?.pem()?)
+        .map_err(|why| format!("{}: {why}", file.display()))
 }
 
 /// The host's name without control characters: it must fit on one line.
@@ -124,15 +126,23 @@ pub fn auth_node(context: &Context, password_file: Option<&Path>, bootstrap: &[S
         return Ok(());
     };
     let password = ask_password("Please enter password for cluster: ", password_file)?;
-    let mut digest = PasswordDigest::new(&password, gate)?;
+    let mut readings = password.readings().iter();
+    let mut reading = readings.next().expect("a password has a reading");
+    let mut digest = PasswordDigest::new(reading, gate)?;
     // The same for all attempts: if the answer to one is lost, the next one adds no second node.
     let secret = shards::host::random_bytes();
-    let admitted = find_master(cluster, &known, |gate| {
-        if gate.salt != digest.salt {
-            digest = PasswordDigest::new(&password, gate.salt).map_err(Refused::For)?;
-        }
-        gate.enter(cluster, &digest, secret)
-    })?;
+    let admitted = loop {
+        let mut is_wrong = false;
+        let admitted = find_master(cluster, &known, |gate| {
+            if gate.salt != digest.salt {
+                digest = PasswordDigest::new(reading, gate.salt).map_err(Refused::For)?;
+            }
+            gate.enter(cluster, &digest, secret)
+                .inspect_err(|why| is_wrong = matches!(why, Refused::WrongPassword))
+        });
+        let Some(next) = readings.next().filter(|_| is_wrong) else { break admitted? };
+        (reading, digest) = (next, PasswordDigest::new(next, digest.salt)?);
+    };
     let Some(credentials) = admitted else {
         return Err(format!("cluster '{cluster}' no longer has a password. Nothing was stored"));
     };
@@ -300,7 +310,13 @@ pub fn list_nodes(context: &Context) -> Outcome {
         };
         let here = if me == Some(n.node) { "*" } else { "" };
         let number = format!("{}{here}", n.node);
-        rows.add_row([number, n.name.clone(), state.into(), n.connections.to_string(), time(n.added_ms)]);
+        rows.add_row([
+            number,
+            one_line(&n.name).into(),
+            state.into(),
+            n.connections.to_string(),
+            time(n.added_ms),
+        ]);
     }
     println!("{rows}");
     if me.is_some() {
@@ -355,6 +371,7 @@ pub fn deauth_node(context: &Context, node: u32, dry_run: bool) -> Outcome {
     let found = nodes(&mut link)?.into_iter().find(|n| n.node == NodeId(node));
     let NodeInfo { name, connections, .. } =
         found.ok_or_else(|| format!("there is no node {node}: list-nodes lists the nodes"))?;
+    let name = one_line(&name);
     if dry_run {
         println!("Node {node} is {name}, with {}. Nothing was changed.", plural(connections, "connection"));
         return Ok(());

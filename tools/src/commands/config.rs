@@ -2,6 +2,7 @@
 
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, unexpected_answer};
+use shards::input::keyword;
 use std::collections::BTreeMap;
 use wire::mds_api::{MdsReply, MdsRequest, Setting};
 
@@ -16,6 +17,7 @@ pub fn settings(link: &mut MdsLink) -> Outcome<Vec<Setting>> {
 /// All settings, or those named. `verbose` tells what they mean.
 pub fn get_config(context: &Context, keys: &[String], verbose: bool) -> Outcome {
     let mut settings = settings(&mut context.link()?)?;
+    let keys: Vec<String> = keys.iter().map(|key| keyword(key)).collect();
     if let Some(unknown) = keys.iter().find(|key| settings.iter().all(|s| s.key != **key)) {
         return Err(no_such_setting(unknown, &settings));
     }
@@ -43,10 +45,9 @@ pub fn set_config(context: &Context, assignments: &[String]) -> Outcome {
     let mut requests = Vec::new();
     for assignment in assignments {
         let request = match assignment.split_once('=') {
-            Some((key, value)) => match settings.iter().find(|s| s.key == key) {
-                Some(setting) => setting
-                    .check(value)
-                    .map(|()| MdsRequest::SetConfig { key: key.into(), value: value.into() }),
+            Some((key, value)) => match settings.iter().find(|s| s.key == keyword(key)) {
+                Some(setting) => crate::typed::setting_value(setting, value)
+                    .map(|value| MdsRequest::SetConfig { key: setting.key.clone(), value }),
                 None => Err(no_such_setting(key, &settings)),
             },
             None => Err(format!("'{assignment}' is not KEY=VALUE, such as mds.repl.max_rate=100")),

@@ -58,7 +58,7 @@ pub struct Changes {
     #[arg(long, conflicts_with_all = ["cache_dir", "cache_bytes"])]
     pub no_cache: bool,
     /// Address to listen on.
-    #[arg(short = 'a', long = "address")]
+    #[arg(short = 'a', long = "address", value_parser = shards::input::own_ip)]
     pub ip: Option<IpAddr>,
     /// Only show what would be set.
     #[arg(short = 'n', long)]

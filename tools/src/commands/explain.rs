@@ -3,6 +3,7 @@
 use crate::mds_link::MdsLink;
 use crate::tables::{chunk_states, human, table};
 use crate::{Context, Outcome, unexpected_answer};
+use shards::output::one_line;
 use shards::{plural, plural_as};
 use wire::mds_api::{
     ChunkCounts, ChunkState, ChunkStory, CsStory, ExplainTarget, Explanation, FileStory, MdsReply, MdsRequest,
@@ -96,7 +97,7 @@ pub fn states(c: &ChunkCounts) -> String {
 fn print_file(file: &FileStory) {
     println!(
         "{}: {} in {} of {}, replicas {}:{}, failure-domain {}, tier {}",
-        file.path,
+        one_line(&file.path),
         human(file.size),
         plural(file.chunks.len(), "chunk"),
         human(file.chunk_bytes.into()),
@@ -140,7 +141,7 @@ fn state_of(c: &ChunkStory) -> String {
 fn print_chunk(c: &ChunkStory) {
     println!("Chunk {}: {} (epoch {})", c.chunk, state_of(c), c.epoch);
     for r in &c.replicas {
-        println!("  CS#{} on {} ({}) {}", r.cs, r.host, r.addr, r.says);
+        println!("  CS#{} on {} ({}) {}", r.cs, one_line(&r.host), r.addr, r.says);
     }
     print_parts(&c.why, &c.wrong, &c.next);
 }
@@ -152,16 +153,21 @@ fn print_server(s: &CsStory) {
     print_parts(&s.why, &s.wrong, &s.next);
 }
 
+/// Sentences, each on one line whatever names it holds.
+fn joined(sentences: &[String], between: &str) -> String {
+    sentences.iter().map(|sentence| one_line(sentence)).collect::<Vec<_>>().join(between)
+}
+
 fn print_parts(why: &[String], wrong: &[String], next: &[String]) {
     if !why.is_empty() {
-        println!("  Details: {}", why.join("\n           "));
+        println!("  Details: {}", joined(why, "\n           "));
     }
     match wrong {
         [] => println!("  No problems found."),
-        wrong => println!("  Problem: {}", wrong.join("\n           ")),
+        wrong => println!("  Problem: {}", joined(wrong, "\n           ")),
     }
     if !next.is_empty() {
-        println!("  Next: {}", next.join("\n        "));
+        println!("  Next: {}", joined(next, "\n        "));
     }
 }
 

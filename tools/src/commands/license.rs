@@ -3,11 +3,12 @@
 
 use crate::{Context, Outcome, unexpected_answer};
 use clap::Args;
+use shards::input::{self, TextFile};
 use shards::plural;
-use shards::text::{hex, parse_day, parse_size, unhex};
+use shards::text::{hex, parse_day, parse_size};
 use std::path::{Path, PathBuf};
 use wire::auth::public_key;
-use wire::license::{License, SignedLicense, date, size_text};
+use wire::license::{License, date, size_text};
 use wire::mds_api::{LicenseInfo, MdsReply, MdsRequest};
 
 const DAY_S: u64 = 86_400;
@@ -25,17 +26,13 @@ pub struct Given {
 }
 
 impl Given {
-    fn name(&self) -> String {
-        self.file.as_ref().map_or_else(|| "the given key".into(), |file| file.display().to_string())
-    }
-
-    fn text(&self) -> Outcome<String> {
+    fn file(&self) -> Outcome<TextFile> {
         match (&self.key, &self.file) {
-            (Some(key), _) => Ok(key.clone()),
+            (Some(key), _) => Ok(TextFile::from_text("the given key", key)),
             (None, Some(file)) if file == Path::new("-") => {
-                std::io::read_to_string(std::io::stdin()).map_err(|e| format!("standard input: {e}"))
+                Ok(TextFile::from_reader("standard input", std::io::stdin())?)
             }
-            (None, Some(file)) => crate::read_text(file),
+            (None, Some(file)) => Ok(TextFile::read_argument(file)?),
             (None, None) => Err("specify a license: -p KEY or -f FILE".into()),
         }
     }
@@ -43,11 +40,9 @@ impl Given {
 
 /// Gives the cluster a license; with `renew` only a newer one of the same number.
 pub fn load(context: &Context, given: &Given, renew: bool) -> Outcome {
-    let text = given.text()?;
     // Damaged licences are refused without asking the cluster.
-    let license = SignedLicense::parse(&text)
-        .map_err(|why| format!("{}: this is not a valid license: {why}", given.name()))?
-        .license;
+    let signed = crate::typed::license(&given.file()?)?;
+    let (text, license) = (signed.text().into(), signed.license);
     context.link()?.ask(&MdsRequest::LoadLicense { text, renew })?;
     let status = info(context)?.status;
     if !status.lets_grow() {
@@ -146,10 +141,10 @@ pub struct Terms {
     #[arg(long, value_parser = |s: &str| parse_size(s, 1), allow_hyphen_values = true)]
     grace_capacity: Option<u64>,
     /// Expiration date (UTC), such as 2027-12-31. [default: never]
-    #[arg(long, value_name = "DAY", value_parser = |s: &str| parse_day(s))]
+    #[arg(long, value_name = "DAY", value_parser = |s: &str| parse_day(input::bare(s)))]
     expires: Option<u64>,
     /// Grace period after the expiration date.
-    #[arg(long, default_value_t = 14, value_parser = clap::value_parser!(u64).range(..=100_000))]
+    #[arg(long, default_value_t = 14, value_parser = |s: &str| input::duration_in(s, input::DAY, 0..=100_000))]
     grace_days: u64,
     /// Write it there instead of to standard output.
     #[arg(short, long, value_name = "FILE")]
@@ -177,8 +172,7 @@ pub fn new_key(file: &Path) -> Outcome {
 
 /// Issues a license.
 pub fn sign(terms: Terms) -> Outcome {
-    let secret: [u8; 32] = unhex(&crate::read_text(&terms.key)?)
-        .ok_or_else(|| format!("{}: 64 hexadecimal digits are expected", terms.key.display()))?;
+    let secret: [u8; 32] = TextFile::read_argument(&terms.key)?.hex_key()?;
     for (option, text) in
         [("--number", &terms.number), ("--owner", &terms.owner), ("--product", &terms.product)]
     {
@@ -210,15 +204,15 @@ pub fn sign(terms: Terms) -> Outcome {
             std::fs::write(file, signed.text()).map_err(shards::text::at(&file))?;
             println!("{}", signed.key());
         }
-        None => print!("{}", signed.text()),
+        // The signed bytes, which no escaping may change.
+        None => std::print!("{}", signed.text()),
     }
     Ok(())
 }
 
 /// Prints the license in a file.
 pub fn show(file: &Path) -> Outcome {
-    let signed =
-        SignedLicense::parse(&crate::read_text(file)?).map_err(|why| format!("{}: {why}", file.display()))?;
+    let signed = crate::typed::license(&TextFile::read_argument(file)?)?;
     println!("{}: the signature is valid.", file.display());
     print_license(&signed.license);
     println!("As one word, for load-license -p:\n{}", signed.key());

@@ -5,7 +5,8 @@ use crate::{Context, Outcome, unexpected_answer};
 use discovery::Method;
 use engine::control::{CacheControl, CsControl};
 use shards::host::random_hex;
-use shards::text::{hex, parse_size, unhex};
+use shards::input::{self, TextFile};
+use shards::text::{hex, parse_size};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::unix::fs::OpenOptionsExt;
@@ -14,7 +15,8 @@ use wire::mds_api::{MdsReply, MdsRequest};
 
 /// Refuses a directory on a disk that is not mounted: what is made there would be on the disk below.
 pub fn check_mounted(dir: &Path) -> Outcome {
-    let fstab = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
+    shards::control::refuse_device(dir)?;
+    let fstab = shards::text::read_if_there(Path::new("/etc/fstab")).ok().flatten().unwrap_or_default();
     let full = std::path::absolute(dir).map_err(shards::text::at(&dir))?;
     // What there is of it, as its name may be a link to the disk.
     let real = full.ancestors().find_map(|above| above.canonicalize().ok()).unwrap_or_default();
@@ -97,7 +99,7 @@ pub struct NewCs {
           allow_hyphen_values = true)]
     pub cache_bytes: Option<u64>,
     /// Address to listen on. [default: the one from which this host reaches the metadata servers]
-    #[arg(short = 'a', long = "address")]
+    #[arg(short = 'a', long = "address", value_parser = input::own_ip)]
     pub ip: Option<IpAddr>,
     /// Shards (threads); fixed for the life of the server. [default: cores]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=256), allow_negative_numbers = true)]
@@ -316,8 +318,8 @@ fn host_id(context: &Context) -> Outcome<[u8; 16]> {
     let _lock = context.lock()?;
     let path = context.etc.join("host_id");
     let fail = shards::text::at(&path);
-    if let Ok(text) = std::fs::read_to_string(&path) {
-        return unhex(&text).ok_or(format!("{}: not 32 hexadecimal digits", path.display()));
+    if let Some(file) = TextFile::read(&path)? {
+        return file.hex_key();
     }
     let kept = services::noted(context)?.iter().find_map(|dir| engine::control::read(dir).ok());
     let id = kept.map_or_else(shards::host::random_bytes, |control| control.host_id);
@@ -345,5 +347,16 @@ mod tests {
         assert_eq!(missing("/srv/shelf/disk4/cs", "/"), Some("/srv/shelf".into()));
         assert_eq!(missing("/srv/disk2/cs", "/"), Some("/srv/disk2".into()));
         assert_eq!(missing("/srv/my disk", "/"), Some("/srv/my disk".into()));
+    }
+
+    #[test]
+    fn a_host_id_that_was_edited_is_never_replaced() {
+        let etc = tempfile::tempdir().unwrap();
+        let context = Context { cluster: None, etc: etc.path().into(), json: false };
+        let path = etc.path().join("host_id");
+        std::fs::write(&path, [b"# Gr\xf6\xdfe\r\n", "0A".repeat(16).as_bytes()].concat()).unwrap();
+        assert_eq!(host_id(&context), Ok([10; 16]));
+        std::fs::write(&path, b"\xf6").unwrap();
+        assert!(host_id(&context).unwrap_err().contains("host_id: line 1: 32 hexadecimal digits"));
     }
 }

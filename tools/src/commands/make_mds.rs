@@ -8,7 +8,7 @@ use indicatif::ProgressBar;
 use mds::control::{MdsControl, MdsPeer};
 use shards::host::random_hex;
 use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -22,15 +22,14 @@ const LOOK_AROUND: Duration = Duration::from_secs(1);
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// `IP` or `IP:PORT`.
+/// `HOST[:PORT]` of a running server.
 pub fn parse_addr(text: &str) -> Outcome<SocketAddr> {
-    if let Ok(addr) = text.parse() {
-        return Ok(addr);
-    }
-    let ip: IpAddr = text
-        .parse()
-        .map_err(|_| format!("'{text}' is not IP or IP:PORT, such as 10.30.100.101 (names won't do)"))?;
-    Ok(SocketAddr::new(ip, mds::control::DEFAULT_PORT))
+    shards::input::address(text, mds::control::DEFAULT_PORT)
+}
+
+/// `HOST[:PORT]` of a new server on this host.
+pub fn parse_own_addr(text: &str) -> Outcome<SocketAddr> {
+    shards::input::own_address(text, mds::control::DEFAULT_PORT)
 }
 
 /// Makes the first metadata server, and with it the cluster.

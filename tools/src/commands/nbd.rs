@@ -24,7 +24,7 @@ pub struct Arguments {
     #[arg(long, value_name = "PATH", required_unless_present = "listen")]
     socket: Option<PathBuf>,
     /// Listen on this address of the loopback interface, such as 127.0.0.1:10809: NBD has no authentication.
-    #[arg(long, value_name = "IP:PORT", conflicts_with = "socket")]
+    #[arg(long, value_name = "IP:PORT", conflicts_with = "socket", value_parser = shards::input::address_with_port)]
     listen: Option<SocketAddr>,
     /// Create the file with this size if it does not exist.
     #[arg(long, value_name = "SIZE", value_parser = |s: &str| parse_size(s, 1), conflicts_with = "read_only",
@@ -35,7 +35,7 @@ pub struct Arguments {
     read_only: bool,
     /// How long requests wait during an outage before they fail.
     #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 60,
-          value_parser = clap::value_parser!(u64).range(1..=86_400))]
+          value_parser = shards::input::seconds(1..=86_400))]
     timeout_s: u64,
 }
 

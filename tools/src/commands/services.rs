@@ -7,6 +7,7 @@
 use crate::mds_link::MdsLink;
 use crate::tables::{cs_status, mds_status, table};
 use crate::{Context, Outcome};
+use shards::input::{self, Line, TextFile};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -63,19 +64,20 @@ pub fn register(context: &Context, dir: &Path) -> Outcome {
     let path = context.etc.join(FILE);
     let dir = dir.canonicalize().map_err(shards::text::at(&dir))?;
     let _lock = context.lock()?;
-    let mut dirs = noted(context)?;
-    if dirs.contains(&dir) {
+    if noted(context)?.contains(&dir) {
         return Ok(());
     }
-    dirs.push(dir);
-    let text: String = dirs.iter().map(|dir| format!("{}\n", dir.display())).collect();
-    shards::ring::replace_file(&path, text.as_bytes()).map_err(shards::text::at(&path))
+    crate::store(&path, TextFile::read_or_empty(&path)?.with_line(&dir.display().to_string()))
 }
 
 /// The directories of the servers that were made on this host.
 pub fn noted(context: &Context) -> Outcome<Vec<PathBuf>> {
-    let text = shards::text::read_if_there(&context.etc.join(FILE))?.unwrap_or_default();
-    Ok(text.lines().filter(|line| !line.is_empty()).map(PathBuf::from).collect())
+    // Spaces and `#` may belong to a name, so a line is taken as it stands if there is such a directory.
+    let dir = |line: &Line| match (&*line.text, input::bare(line.shell_content())) {
+        (whole, bare) if whole != bare && Path::new(whole).exists() => PathBuf::from(whole),
+        (_, bare) => PathBuf::from(bare),
+    };
+    Ok(TextFile::read_or_empty(&context.etc.join(FILE))?.entries().map(dir).collect())
 }
 
 /// A server that was made on this host.
@@ -108,8 +110,7 @@ fn holder(locks: &str, file: &std::fs::Metadata) -> Option<u32> {
 
 fn service(dir: PathBuf, locks: &str) -> Service {
     let pid = std::fs::metadata(dir.join("lock")).ok().and_then(|file| holder(locks, &file)).unwrap_or(0);
-    let card = std::fs::read_to_string(dir.join("control.json")).ok();
-    let card: Option<serde_json::Value> = card.and_then(|text| serde_json::from_str(&text).ok());
+    let card = shards::control::peek(&dir);
     let word = |name| card.as_ref().and_then(|card| card[name].as_str()).unwrap_or("-").to_string();
     let status = match (&card, pid) {
         (None, _) => "unreadable",
@@ -267,5 +268,18 @@ mod tests {
         drop(lock);
         assert_eq!(holder(&listed(), &meta), None);
         std::fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn an_edited_list_is_read_and_kept() {
+        let etc = tempfile::tempdir().unwrap();
+        let context = Context { cluster: None, etc: etc.path().into(), json: false };
+        let odd = etc.path().canonicalize().unwrap().join("cs #1 ");
+        std::fs::create_dir(&odd).unwrap();
+        let edited = "\u{feff}# disks\r\n/srv/cs#2 # slow\r\n\r\n\"/srv/my cs\" \r\n";
+        std::fs::write(etc.path().join(FILE), edited).unwrap();
+        register(&context, &odd).unwrap();
+        assert_eq!(noted(&context).unwrap(), ["/srv/cs#2".into(), "/srv/my cs".into(), odd]);
+        assert!(std::fs::read_to_string(etc.path().join(FILE)).unwrap().starts_with(edited));
     }
 }

@@ -5,6 +5,7 @@ use crate::tables::{self, ChunksInState, Grid, Mood, human, table, time};
 use crate::{Context, Outcome};
 use comfy_table::Table;
 use serde::Serialize;
+use shards::output::{one_line, printable};
 use shards::plural;
 use std::time::Duration;
 use wire::mds_api::{ChunkCounts, ClusterStat, CsInfo, Event, MdsRequest};
@@ -89,7 +90,8 @@ fn as_xml(stat: &ClusterStat) -> Result<String, String> {
         quick_xml::se::Serializer::with_root(&mut text, Some("pstorage_stat")).map_err(|e| e.to_string())?;
     to.indent(' ', 2);
     stat.serialize(to).map_err(|e| e.to_string())?;
-    Ok(text)
+    // XML 1.0 can't hold control characters, not even as references.
+    Ok(printable(&text).into())
 }
 
 fn verdict(mood: Mood) -> &'static str {
@@ -164,7 +166,7 @@ pub fn get_event(context: &Context, follow: bool) -> Outcome {
 }
 
 pub fn event_line(e: &Event) -> String {
-    format!("{} {:<4} {} {}", time(e.time_ms), e.system, tables::severity(e.severity), e.message)
+    format!("{} {:<4} {} {}", time(e.time_ms), e.system, tables::severity(e.severity), one_line(&e.message))
 }
 
 #[cfg(test)]
@@ -188,5 +190,17 @@ mod tests {
         let lossy = super::ChunkCounts { total: 1, healthy: 1, lossy: 1, ..Default::default() };
         let lossy = super::chunks_line(&lossy);
         assert!(lossy.starts_with("Chunks: [ERROR]") && lossy.contains("0 unique, 1 lossy ("), "{lossy}");
+    }
+
+    #[test]
+    fn names_stay_text() {
+        let mut stat = crate::sample::cluster(1);
+        stat.cs[0].host = "h\u{9b}<&".into();
+        stat.clients[0].mount_point = "/m\x1b[2J\nFAKE\u{ffff}".into();
+        let page = super::page(&stat, &super::Conf::default()).unwrap();
+        assert!(page.contains(r"h\u009b<&") && page.contains(r"/m\u001b[2J\nFAKE\uffff"), "{page}");
+        let xml = super::as_xml(&stat).unwrap();
+        assert!(xml.contains(r"h\u009b&lt;&amp;") && xml.contains(r"/m\u001b[2J"), "{xml}");
+        assert!(!xml.contains(|c: char| c.is_control() && c != '\n' || c == '\u{ffff}'), "{xml}");
     }
 }

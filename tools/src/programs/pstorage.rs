@@ -84,13 +84,13 @@ impl Look {
 #[derive(Args)]
 struct NewMds {
     /// Address: IP or IP:PORT (default port 2510; the next port is used too).
-    #[arg(short = 'a', long = "address", value_name = "IP[:PORT]", value_parser = make_mds::parse_addr)]
+    #[arg(short = 'a', long = "address", value_name = "HOST[:PORT]", value_parser = make_mds::parse_own_addr)]
     address: SocketAddr,
     /// Directory of the new server.
     #[arg(short = 'r', long = "repository")]
     dir: PathBuf,
     /// A running metadata server, where discovery is not set up.
-    #[arg(short = 'b', long = "bootstrap", value_name = "IP[:PORT]", value_parser = make_mds::parse_addr)]
+    #[arg(short = 'b', long = "bootstrap", value_name = "HOST[:PORT]", value_parser = make_mds::parse_addr)]
     bootstrap: Vec<SocketAddr>,
 }
 
@@ -171,7 +171,7 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         password_file: Option<PathBuf>,
         /// A running metadata server, where discovery is not set up.
-        #[arg(short = 'b', long = "bootstrap", value_name = "IP[:PORT]", value_parser = make_mds::parse_addr)]
+        #[arg(short = 'b', long = "bootstrap", value_name = "HOST[:PORT]", value_parser = make_mds::parse_addr)]
         bootstrap: Vec<SocketAddr>,
     },
     /// Changes the cluster's password. Authenticated nodes stay authenticated.
@@ -260,7 +260,7 @@ enum Command {
         #[command(flatten)]
         look: Look,
         /// Refresh interval in milliseconds. [default: 1000]
-        #[arg(short = 'T', long = "refresh-time", value_name = "MS", value_parser = clap::value_parser!(u64).range(100..=3_600_000))]
+        #[arg(short = 'T', long = "refresh-time", value_name = "MS", value_parser = shards::input::milliseconds(100..=3_600_000))]
         refresh_ms: Option<u64>,
     },
     /// Serves a read-only web page about the cluster: problems and what to do about them, space, servers, throughput,

@@ -67,13 +67,12 @@ pub struct Arguments {
     #[arg(long)]
     fresh: bool,
     /// Stop writing after so many seconds.
-    #[arg(long)]
+    #[arg(long, value_parser = shards::input::seconds_f64)]
     seconds: Option<f64>,
 }
 
 fn address(text: &str) -> Result<SocketAddr, String> {
-    let found = shards::host::addresses(text, DEFAULT_PORT)?;
-    found.first().copied().ok_or("the name has no address".into())
+    shards::input::address(text, DEFAULT_PORT)
 }
 
 fn file_blocks(text: &str) -> Result<u32, String> {

@@ -56,7 +56,7 @@ const FILES: [(&str, &str, &[u8]); 3] = [
 #[derive(Args)]
 pub struct Arguments {
     /// Address to listen on. Addresses other than loopback need a password.
-    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9530")]
+    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9530", value_parser = shards::input::address_with_port)]
     listen: SocketAddr,
     /// Ask browsers for the password in this file (any user name).
     #[arg(long, value_name = "FILE")]
@@ -72,7 +72,7 @@ pub struct Arguments {
     plain_http: bool,
     /// Refresh interval in milliseconds.
     #[arg(short = 'T', long = "refresh-time", value_name = "MS", default_value_t = 1000,
-          value_parser = clap::value_parser!(u64).range(500..=60_000))]
+          value_parser = shards::input::milliseconds(500..=60_000))]
     refresh_ms: u64,
 }
 
@@ -102,7 +102,7 @@ impl Arguments {
 
     fn password(&self) -> Outcome<Option<PasswordHash>> {
         let Some(file) = &self.password_file else { return Ok(None) };
-        let password = ask_password("", Some(file))?;
+        let password = ask_password("", Some(file))?.to_set()?;
         let mode = std::fs::metadata(file).map_err(shards::text::at(&file))?.permissions().mode();
         if mode & 0o007 != 0 {
             eprintln!(

@@ -136,8 +136,11 @@ fn chunk_servers(stat: &ClusterStat) -> Finding {
     let name = "chunk servers";
     let with = |status| there(stat).filter(move |cs| cs.status == status);
     let list = |all: Vec<&CsInfo>| {
-        let names: Vec<String> =
-            all.iter().take(MOST_NAMES).map(|cs| format!("CS#{} ({})", cs.cs, cs.host)).collect();
+        let names: Vec<String> = all
+            .iter()
+            .take(MOST_NAMES)
+            .map(|cs| format!("CS#{} ({})", cs.cs, shards::output::one_line(&cs.host)))
+            .collect();
         match all.len().saturating_sub(MOST_NAMES) {
             0 => names.join(", "),
             more => format!("{} and {more} more", names.join(", ")),

@@ -80,7 +80,7 @@ impl fmt::Display for Finding {
         };
         write!(f, "  {mark} {}", self.check)?;
         if !self.subject.is_empty() {
-            write!(f, " {}", self.subject)?;
+            write!(f, " {}", shards::output::one_line(&self.subject))?;
         }
         write!(f, ": {}", self.found)?;
         if !self.todo.is_empty() {

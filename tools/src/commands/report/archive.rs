@@ -90,6 +90,10 @@ impl Archive {
 
 /// Text of a file. Files of /proc have no length, and are read whole.
 fn end_of(path: &Path) -> std::io::Result<String> {
+    if !fs::metadata(path)?.is_file() {
+        // A FIFO in the place of a settings file would block the report.
+        return Err(std::io::Error::other("not a regular file"));
+    }
     let mut file = File::open(path)?;
     let skipped = file.metadata()?.len().saturating_sub(MOST_FILE_BYTES);
     file.seek(SeekFrom::Start(skipped))?;

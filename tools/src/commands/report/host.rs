@@ -282,11 +282,11 @@ pub fn known_secrets(context: &Context, names_a_secret: impl Fn(&str) -> bool) -
     let mut secrets = Vec::new();
     let clusters = fs::read_dir(context.etc.join("clusters")).into_iter().flatten().flatten();
     for cluster in clusters {
-        let text = fs::read(cluster.path().join(KEY_FILE)).unwrap_or_default();
-        for line in String::from_utf8_lossy(&text).lines() {
+        let text = shards::text::read_if_there(&cluster.path().join(KEY_FILE)).ok().flatten();
+        for line in text.unwrap_or_default().lines() {
             // Lines are NAME=VALUE; what names and numbers the node is no secret.
             let (name, value) = line.split_once('=').unwrap_or(("", line));
-            if !["cluster", "node", "name", "generation"].contains(&name.trim()) {
+            if !["cluster", "node", "name", "generation"].contains(&&*shards::input::keyword(name)) {
                 secrets.push(value.trim().to_string());
             }
         }

@@ -1,8 +1,9 @@
 //! `top`: the cluster live.
 //!
-//! [`model`] is what is shown and how keys change it, [`screen`] how it looks.
+//! [`model`] is what is shown and how keys change it, [`screen`] how it looks, [`fit`] how it fits a narrow terminal.
 //! This module has the terminal, and a thread that asks the metadata servers: keys work even while these don't answer.
 
+mod fit;
 mod model;
 mod screen;
 

@@ -1,12 +1,14 @@
 //! How the model of `top` looks on a terminal of any size.
 
+use super::fit::{self, clip};
 use super::model::{Model, Pane};
 use crate::tables::{self, Grid, Mood, human};
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style, Stylize};
 use ratatui::text::{Line, Span};
-use ratatui::widgets::{Cell, Clear, Paragraph, Row, Sparkline, Table, TableState, Wrap};
+use ratatui::widgets::{Cell, Clear, Paragraph, Row, Sparkline, Table, TableState};
+use shards::output::one_line;
 use wire::mds_api::ClusterStat;
 
 const KEYS: &str = "h help  q quit  a all  m MDS  c CS  i views  t clients  x chunks  e events  / filter";
@@ -42,8 +44,8 @@ pub fn draw(frame: &mut Frame, model: &Model) {
         None => vec![Line::from("Connecting to the metadata servers …")],
     };
     let width = frame.area().width.max(1);
-    // Long lines are wrapped.
-    let head_rows: u16 = head.iter().map(|line| (line.width() as u16).div_ceil(width).max(1)).sum();
+    let head: Vec<Line> = head.into_iter().flat_map(|line| fit::wrap(line, width.into())).collect();
+    let head_rows = head.len() as u16;
     let curves = if frame.area().height >= 36 && model.stat.is_some() { 3 } else { 0 };
     let [top, curve, body, foot] = Layout::vertical([
         Constraint::Length(head_rows),
@@ -52,7 +54,7 @@ pub fn draw(frame: &mut Frame, model: &Model) {
         Constraint::Length(1),
     ])
     .areas(frame.area());
-    frame.render_widget(Paragraph::new(head).wrap(Wrap { trim: false }), top);
+    frame.render_widget(Paragraph::new(head), top);
     if curves > 0 {
         draw_curves(frame, curve, model);
     }
@@ -63,14 +65,13 @@ pub fn draw(frame: &mut Frame, model: &Model) {
     } else {
         draw_tables(frame, body, model);
     }
+    let clipped = |text: String| Line::from(clip(&one_line(&text.replace('\n', " ")), width.into()));
     let line = match (&model.trouble, model.typing) {
-        (_, true) => Line::from(format!("filter: {}_", model.filter)),
+        (_, true) => clipped(format!("show what contains: {}_", model.filter)),
         // What it means for the picture above comes first: the line may be cut.
-        (Some(why), _) if model.stat.is_some() => {
-            Line::from(format!("NOT CURRENT: {}", why.replace('\n', " "))).red()
-        }
-        (Some(why), _) => Line::from(why.replace('\n', " ")).red(),
-        _ if !model.filter.is_empty() => Line::from(format!("only '{}' (Esc: all)  {KEYS}", model.filter)),
+        (Some(why), _) if model.stat.is_some() => clipped(format!("NOT CURRENT: {why}")).red(),
+        (Some(why), _) => clipped(why.clone()).red(),
+        _ if !model.filter.is_empty() => clipped(format!("only '{}' (Esc: all)  {KEYS}", model.filter)),
         _ => Line::from(KEYS).dim(),
     };
     frame.render_widget(Clear, foot);
@@ -141,7 +142,8 @@ fn draw_curves(frame: &mut Frame, area: Rect, model: &Model) {
         let seen: Vec<u64> = points.iter().rev().take(half.width.into()).rev().copied().collect();
         let most = seen.iter().max().copied().unwrap_or(0);
         let [title, graph] = Layout::vertical([Constraint::Length(1), Constraint::Min(1)]).areas(half);
-        frame.render_widget(Paragraph::new(format!("{name}, most {}/s", human(most)).dim()), title);
+        let text = clip(&format!("{name}, peak {}/s", human(most)), title.width.into());
+        frame.render_widget(Paragraph::new(text.dim()), title);
         frame.render_widget(Sparkline::default().data(&seen).style(Style::new().fg(colour)), graph);
     }
 }
@@ -177,6 +179,7 @@ fn draw_table(frame: &mut Frame, area: Rect, model: &Model, pane: Pane, grid: &G
     if grid.rows.len() > room {
         name += &format!(", {} of {}", at + 1, grid.rows.len());
     }
+    let name = clip(&name, area.width.into());
     let name = if chosen { Span::from(name).bold().underlined() } else { Span::from(name).bold() };
     frame.render_widget(Paragraph::new(name), title);
     if grid.rows.is_empty() {
@@ -189,20 +192,19 @@ fn draw_table(frame: &mut Frame, area: Rect, model: &Model, pane: Pane, grid: &G
         _ => head.to_string(),
     });
     let heads: Vec<String> = heads.collect();
-    let last = grid.heads.len() - 1;
-    let widths = (0..grid.heads.len()).map(|column| {
-        let cells = grid.rows.iter().map(|row| row.cells[column].text.chars().count());
-        let widest = cells.max().unwrap_or(0).max(heads[column].chars().count()) as u16;
-        if column == last { Constraint::Fill(1) } else { Constraint::Length(widest) }
-    });
+    let layout = fit::columns(grid, &heads, body.width.into());
+    let cells = |texts: Vec<&String>| {
+        let cells = texts.into_iter().zip(&layout.widths).map(|(text, width)| Cell::from(clip(text, *width)));
+        Row::new(cells.collect::<Vec<_>>())
+    };
     // Only what can be seen is made: there may be thousands.
     let first = (at + 1).saturating_sub(room);
-    let rows = grid.rows.iter().skip(first).take(room).map(|row| {
-        Row::new(row.cells.iter().map(|cell| Cell::from(cell.text.clone()))).style(style(row.mood))
-    });
-    let table = Table::new(rows, widths)
-        .column_spacing(2)
-        .header(Row::new(heads).style(Style::new().dim()))
+    let rows = grid.rows.iter().skip(first).take(room);
+    let rows =
+        rows.map(|row| cells(row.cells.iter().map(|cell| &cell.text).collect()).style(style(row.mood)));
+    let table = Table::new(rows, layout.widths.iter().map(|width| Constraint::Length(*width as u16)))
+        .column_spacing(layout.spacing as u16)
+        .header(cells(heads.iter().collect()).style(Style::new().dim()))
         .row_highlight_style(Style::new().reversed());
     let mut state = TableState::new().with_selected(chosen.then_some(at - first));
     frame.render_stateful_widget(table, body, &mut state);
@@ -213,19 +215,27 @@ fn draw_detail(frame: &mut Frame, area: Rect, model: &Model) {
     let widest = facts.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
     let title = format!("{} (Enter: back)", model.focus.title());
     let mut lines = vec![Line::from(title).bold()];
-    lines.extend(facts.iter().map(|(name, value)| Line::from(format!("{name:<widest$}  {value}"))));
+    // Facts in two columns where there is not room enough below each other.
+    let room = usize::from(area.height).max(1);
+    let has_halves = facts.len() + 1 > room && area.width >= 80;
+    let width = usize::from(if has_halves { (area.width - 1) / 2 } else { area.width });
+    for (name, value) in &facts {
+        let fact = format!("{name:<widest$}  {}", one_line(value));
+        match has_halves {
+            true => lines.push(Line::from(clip(&fact, width))),
+            false => lines.extend(fit::wrap(Line::from(fact), width)),
+        }
+    }
     if facts.is_empty() {
         lines.push(Line::from("no row is selected"));
     }
-    // Facts in two columns where there is not room enough below each other.
-    let room = usize::from(area.height).max(1);
-    if lines.len() > room && area.width >= 80 {
+    if has_halves {
         let right = lines.split_off(room.min(lines.len()));
         let halves: [Rect; 2] = Layout::horizontal([Constraint::Fill(1); 2]).spacing(1).areas(area);
         frame.render_widget(Paragraph::new(lines), halves[0]);
         frame.render_widget(Paragraph::new(right), halves[1]);
     } else {
-        frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }), area);
+        frame.render_widget(Paragraph::new(lines), area);
     }
 }
 

@@ -67,8 +67,7 @@ fn a_thousand_servers_can_be_walked_sorted_and_filtered() {
     m.on_key(KeyCode::Char('c'));
     let lines = picture(&m, 80, 24);
     assert!(
-        has(&lines, "Chunk servers (general), 1 of 1000")
-            && lines.iter().any(|l| l.trim_end().ends_with(" host1")),
+        has(&lines, "Chunk servers (general), 1 of 1000") && lines.iter().any(|l| l.contains(" host1 ")),
         "{}",
         lines.join("\n")
     );
@@ -162,5 +161,42 @@ fn a_wrong_column_in_the_settings_is_named() {
     assert!(error.contains("no column 'size'"), "{error}");
     for column in ["tier", "location", "scrub", "damaged"] {
         assert!(Model::new(Conf { cs_sort: Some(column.into()), ..Conf::default() }).is_ok(), "{column}");
+    }
+}
+
+#[test]
+fn no_number_is_cut_at_any_width() {
+    let mut stat = cluster(1);
+    stat.cs[0].host = "hv.dc.example.com".into();
+    (stat.cs[0].io_latency.mean_us, stat.cs[0].io_latency.max_us) = (23_500, 319_400);
+    stat.cs[0].replicas = 1_234_567_890;
+    let mut m = model(1);
+    m.on_news(News { stat: Ok(stat), events: Vec::new() });
+    for keys in ["m", "t", "x", "c", "i", "i", "i"] {
+        keys.chars().for_each(|key| m.on_key(KeyCode::Char(key)));
+        let words = |width| {
+            let lines = picture(&m, width, 35).join(" ");
+            lines.split_whitespace().map(String::from).collect::<std::collections::BTreeSet<_>>()
+        };
+        let whole = words(250);
+        for width in 20..=120 {
+            let is_cut = |word: &&String| word.contains(|c: char| c.is_ascii_digit()) && !word.ends_with('…');
+            let cut: Vec<String> = words(width).difference(&whole).filter(is_cut).cloned().collect();
+            assert!(cut.is_empty(), "{cut:?} in\n{}", picture(&m, width, 35).join("\n"));
+        }
+    }
+    m.on_key(KeyCode::Char('i'));
+    assert!(has(&picture(&m, 80, 24), " 23.5/319.4 "), "{}", picture(&m, 80, 24).join("\n"));
+}
+
+#[test]
+fn names_are_shown_as_text() {
+    let mut stat = cluster(1);
+    stat.clients[0].mount_point = "/m\x1b[2J\nx".into();
+    let mut m = model(1);
+    m.on_news(News { stat: Ok(stat), events: Vec::new() });
+    for key in [KeyCode::Char('t'), KeyCode::Enter] {
+        m.on_key(key);
+        assert!(has(&picture(&m, 120, 40), r"/m\u001b[2J\nx"), "{}", picture(&m, 120, 40).join("\n"));
     }
 }

@@ -1,0 +1,73 @@
+//! Files and values as people save and type them, through the real programs. Unit tests of `host::input` have the forms.
+
+use crate::common::{Bare, Dir, Running, free_ports, run, shrink_journal};
+use std::fs;
+
+#[test]
+fn edited_files_and_typed_values_work_like_clean_ones() {
+    let b = Bare::new("typed").start();
+    let write = |name: &str, bytes: &[u8]| fs::write(b.dir.path(name), bytes).unwrap();
+    write("etc/location", b"\xef\xbb\xbf# Gr\xf6\xdfe\r\n\"cellar.1.rack7\" \r\n");
+    write(
+        "etc/clusters/bare/bs.list",
+        format!("\u{feff}127.000.000.001 {}\r\n10.30.100\r\n", b.port).as_bytes(),
+    );
+    let cs = b.start_cs();
+    let stat = b.admin(&["stat"]).ok().to_string();
+    assert!(
+        stat.contains("cellar.1.rack7") && stat.contains("bs.list: line 2: '10.30.100' is not"),
+        "{stat}"
+    );
+    drop(cs);
+    write("etc/location", b"a.b.c\n\nd.e.f\n");
+    b.daemon("pstorage-csd", "cs").refused(&["location: line 3"]);
+
+    b.admin(&["set-config", "MDS.wd.offline_tout=2h", "net.encrypt=OFF"]).ok();
+    assert!(b.admin(&["get-config"]).ok().contains("mds.wd.offline_tout=7200000\n"));
+    b.admin(&["set-attr", "-p", "/", "chunk-size=32MiB"]).ok();
+    assert!(b.admin(&["get-attr", "-p", "/"]).ok().contains("chunk-size=32"));
+    b.admin(&["get-attr", "-p", "/a\x1b[2J"]).refused(&[r"/a\u001b[2J"]);
+
+    write("password", b"\xef\xbb\xbf# ours\r\nplant-Password-of-the-cluster \r\n");
+    let (other, by_name) = (b.dir.path("other"), format!("localhost:{}", b.port));
+    let join = ["auth-node", "-b", &by_name, "--password-file", &b.dir.path("password")];
+    run("pstorage", &[&["-c", "bare", "--etc", &other], &join[..]].concat()).ok();
+}
+
+#[test]
+fn a_password_that_release_0_1_set_with_a_byte_order_mark_stays_valid() {
+    let dir = Dir::new("typed-bom");
+    let (mds, etc, password) = (dir.path("mds"), dir.path("etc"), dir.path("password"));
+    let addr = format!("127.0.0.1:{}", free_ports());
+    // Only the first mark is removed, so the second one becomes part of the password.
+    fs::write(&password, "\u{feff}\u{feff}secret\n").unwrap();
+    let make =
+        ["-c", "x", "--etc", &etc, "make-mds", "-I", "-a", &addr, "-r", &mds, "--password-file", &password];
+    assert!(run("pstorage", &make).ok().contains("password: line 1: "));
+    shrink_journal(&mds);
+    let _mds = Running::start("pstorage-mdsd", &["-r", &mds, "--etc", &etc]);
+    let join = |text: &str| {
+        fs::write(&password, text).unwrap();
+        run(
+            "pstorage",
+            &["-c", "x", "--etc", &dir.path("other"), "auth-node", "-b", &addr, "--password-file", &password],
+        )
+    };
+    join("secret\n").refused(&["wrong password"]);
+    join("\u{feff}secret\r\n").ok();
+}
+
+#[test]
+fn a_block_device_is_refused_with_the_next_step() {
+    use nix::sys::stat::{Mode, SFlag, makedev, mknod};
+    let dir = Dir::new("typed-device");
+    let (device, etc) = (dir.path("disk"), dir.path("etc"));
+    // No driver has this number.
+    if mknod(&*device, SFlag::S_IFBLK, Mode::S_IRUSR, makedev(0, 1)).is_err() {
+        return crate::common::skipped("only root can create a device");
+    }
+    for make in [&["make-cs"][..], &["make-mds", "-I", "-a", "127.0.0.1"]] {
+        run("pstorage", &[&["-c", "x", "--etc", &etc], make, &["-r", &device]].concat())
+            .refused(&["is a block device", "create a file system"]);
+    }
+}
