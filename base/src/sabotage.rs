@@ -47,6 +47,8 @@ pub enum Sabotage {
     StaleSetChanges,
     /// Blocks whose map page was lost are read as holes.
     LostBlocksAreHoles,
+    /// Any intact version of a map page is believed, also after a lost write.
+    TrustOldMapPages,
     /// A removed metadata server stops although its vote may still be needed.
     LeaveAtOnce,
     /// `fsync` and `close` return before gathered writes were sent.

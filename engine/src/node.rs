@@ -730,7 +730,7 @@ impl CsShard {
         if self.replication.clients_wait() && stopping < ANSWER_WITHIN {
             return;
         }
-        let saved = self.store.as_mut().is_none_or(|s| s.save_cache(io));
+        let saved = self.store.as_mut().is_none_or(|s| s.flush(io) & s.save_cache(io));
         if saved || stopping > ANSWER_WITHIN + SAVE_CACHE_WITHIN {
             io.stop(Ok(()));
         }

@@ -10,6 +10,7 @@
 //!   journal, its sequence, its position and the checksum of the batch before it, so a batch of an earlier lap, of
 //!   another journal or in a wrong place is never mistaken for the next one;
 //! - space is only reused after a superblock on stable storage says that replay starts behind it;
+//! - every superblock is written to both places, one after the other, so one lost write never brings back an older one;
 //! - replay ends at the first incomplete batch. If a later batch says that this one was durable, acknowledged data is
 //!   corrupt: that is an error, never a silent end.
 
@@ -104,6 +105,15 @@ struct Batch {
     done: bool,
 }
 
+/// A superblock on its way to stable storage.
+#[derive(Clone, Copy)]
+struct SuperblockWrite {
+    start: Place,
+    checkpoint: Checkpoint,
+    /// Whether the write to the other place is still to come.
+    is_first_copy: bool,
+}
+
 enum Phase {
     Filling { next: u64 },
     FirstSuperblock,
@@ -135,7 +145,7 @@ pub struct Journal {
     trim: u64,
     trim_on_disk: u64,
     superblock_generation: u64,
-    superblock_in_flight: Option<(u64, Checkpoint)>,
+    superblock_in_flight: Option<SuperblockWrite>,
     /// Both superblocks as last written; empty until then.
     superblocks: [Buf; 2],
     checkpoint: Checkpoint,
@@ -177,8 +187,10 @@ impl Journal {
     /// Opens an existing journal. `Replayed` follows for each record, then `Ready`, or `Broken`.
     pub fn open(io: &mut dyn Io, path: &str, verify: Verify) -> Result<Journal, JournalError> {
         let file = open_file(io, path, false)?;
+        let file_bytes =
+            io.file_len(file).map_err(|source| JournalError::Io { path: path.into(), source })?;
         io.read(file, 0, RING_START as usize, OpId(REPLAY_OP));
-        let replay = Box::new(Replay::new(path, verify));
+        let replay = Box::new(Replay::new(path, file_bytes, verify));
         Ok(Journal::new(io, path, file, [0; 16], 0, Phase::Replaying(replay)))
     }
 
@@ -382,15 +394,19 @@ impl Journal {
             self.places.pop_front();
         }
         let start = self.places.front().copied().unwrap_or(self.next);
+        self.write_copy(io, SuperblockWrite { start, checkpoint: self.checkpoint, is_first_copy: true });
+    }
+
+    fn write_copy(&mut self, io: &mut dyn Io, write: SuperblockWrite) {
         self.superblock_generation += 1;
         let block = Superblock {
             uuid: self.uuid,
             generation: self.superblock_generation,
             ring_bytes: self.ring_bytes,
-            start,
-            checkpoint: self.checkpoint,
+            start: write.start,
+            checkpoint: write.checkpoint,
         };
-        self.superblock_in_flight = Some((start.position, self.checkpoint));
+        self.superblock_in_flight = Some(write);
         let place = (self.superblock_generation % 2) as usize;
         self.superblocks[place] = block.encode();
         let parts = vec![self.superblocks[place].clone()];
@@ -407,17 +423,21 @@ impl Journal {
             return false;
         }
         let (offset, parts) = ((damaged.start * BLOCK_BYTES) as u64, self.superblocks[damaged].to_vec());
-        self.superblock_in_flight = Some((self.trim_on_disk, self.checkpoint_on_disk));
+        let start = Place { position: self.trim_on_disk, ..Place::default() };
+        self.superblock_in_flight =
+            Some(SuperblockWrite { start, checkpoint: self.checkpoint_on_disk, is_first_copy: false });
         io.write(self.file, offset, parts, Durability::Durable, OpId(SUPERBLOCK_OP));
         true
     }
 
     fn superblock_done(&mut self, io: &mut dyn Io) {
-        if let Some((position, checkpoint)) = self.superblock_in_flight.take() {
-            self.trim_on_disk = position;
-            self.trim = self.trim.max(position);
-            self.checkpoint_on_disk = checkpoint;
+        let write = self.superblock_in_flight.take().expect("a superblock was being written");
+        if write.is_first_copy {
+            return self.write_copy(io, SuperblockWrite { is_first_copy: false, ..write });
         }
+        self.trim_on_disk = write.start.position;
+        self.trim = self.trim.max(write.start.position);
+        self.checkpoint_on_disk = write.checkpoint;
         if matches!(self.phase, Phase::FirstSuperblock) {
             self.phase = Phase::Running;
             return self.outcomes.push(Outcome::Ready);

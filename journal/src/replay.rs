@@ -28,6 +28,7 @@ enum Stage {
 
 pub(super) struct Replay {
     path: String,
+    file_bytes: u64,
     verify: Verify,
     stage: Stage,
     /// Offset and length of the part that the stage needs.
@@ -101,9 +102,10 @@ impl Rescue {
 }
 
 impl Replay {
-    pub fn new(path: &str, verify: Verify) -> Replay {
+    pub fn new(path: &str, file_bytes: u64, verify: Verify) -> Replay {
         Replay {
             path: path.into(),
+            file_bytes,
             verify,
             stage: Stage::Superblocks,
             window: (0, RING_START as usize),
@@ -175,6 +177,18 @@ impl Replay {
                 .collect();
             return Err(self.corrupt(0, "a journal superblock in one of two places", found.join("; ")));
         };
+        // The missing part would read as zeros, which look like the end of the log.
+        if self.file_bytes.saturating_sub(RING_START) < newest.ring_bytes {
+            let expected = format!("a file of {} bytes", newest.ring_bytes.saturating_add(RING_START));
+            return Err(self.corrupt(self.file_bytes, expected, "its end"));
+        }
+        let Place { position, sequence, .. } = newest.start;
+        let is_sane = position % BLOCK_BYTES as u64 == 0
+            && sequence > 0
+            && position.max(sequence).max(newest.generation) < u64::MAX / 2;
+        if !is_sane {
+            return Err(self.corrupt(0, "the start of replay", format!("batch {sequence} at {position}")));
+        }
         self.next = newest.start;
         self.superblock = Some(newest);
         Ok(self.look_at(self.next.position, false))

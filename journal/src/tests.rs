@@ -215,7 +215,7 @@ fn an_unreadable_block_matters_only_if_it_had_a_durable_record() {
         disk.fault(rule);
         reopened(&mut TestIo::with_disk(disk, 1))
     };
-    // The superblock that was not written yet, the place of the next batch, and one far behind it.
+    // One of the superblocks, the place of the next batch, and one far behind it.
     for (unused, is_end) in [(0, false), (RING_START + 3 * 8192, true), (BYTES / 2, false)] {
         let (journal, seen) = open(eio.clone().at(unused..unused + 1));
         assert!(seen.ready && seen.replayed.len() == 3, "{unused}: {seen:?}");
@@ -230,6 +230,43 @@ fn an_unreadable_block_matters_only_if_it_had_a_durable_record() {
     assert_eq!((journal.and_then(|j| j.unreadable_end()), seen.replayed.len()), (Some(last), 2));
     // A disk that is absent after the superblocks were read proves nothing.
     assert!(open(eio.skipping(1)).1.broken.is_some_and(|error| !error.contains("corrupt")));
+}
+
+#[test]
+fn a_lost_write_of_a_superblock_does_not_bring_back_an_older_checkpoint() {
+    for skipped in 0..2 {
+        let (mut io, mut journal) = created();
+        io.fault(FaultRule::next(FaultOn::Write, PATH, FaultEffect::Lost).skipping(skipped));
+        journal.trim_with(&mut io, Position(0), Checkpoint([7; 5]));
+        settle(&mut io, &mut journal, &mut Seen::default());
+        let (journal, _) = reopened(&mut TestIo::with_disk(io.crash(CrashKind::Power, 1), 1));
+        assert_eq!(journal.map(|j| j.durable_checkpoint()), Some(Checkpoint([7; 5])));
+    }
+}
+
+#[test]
+fn a_truncated_journal_is_refused() {
+    let (mut io, mut journal) = created();
+    for token in 0..3 {
+        append(&mut io, &mut journal, token, 4096).unwrap();
+        settle(&mut io, &mut journal, &mut Seen::default());
+    }
+    let mut disk = io.crash(CrashKind::Power, 1);
+    disk.set_len(0, RING_START + 8192);
+    let (_, seen) = reopened(&mut TestIo::with_disk(disk, 1));
+    assert!(seen.broken.is_some_and(|error| error.contains("expected a file of 1048576 bytes")));
+}
+
+#[test]
+fn an_intact_superblock_with_impossible_numbers_is_refused() {
+    for (position, sequence) in [(1, 1), (0, 0), (u64::MAX - 4095, 1), (0, u64::MAX)] {
+        let (mut io, journal) = created();
+        let start = Place { position, sequence, previous_crc: 0 };
+        let (uuid, ring_bytes) = (journal.uuid, journal.ring_bytes);
+        let block = Superblock { uuid, generation: 8, ring_bytes, start, checkpoint: Checkpoint::default() };
+        io.disk().poke(PATH, 0, &block.encode());
+        assert!(reopened(&mut io).1.broken.is_some_and(|error| error.contains("the start of replay")));
+    }
 }
 
 #[test]

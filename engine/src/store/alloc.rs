@@ -123,8 +123,9 @@ impl Units {
         self.taken[unit as usize / 64] & (1 << (unit % 64)) != 0
     }
 
+    /// False for a unit beyond the capacity, which only a damaged file names.
     pub fn is_referenced(&self, unit: u32) -> bool {
-        self.referenced[unit as usize / 64] & (1 << (unit % 64)) != 0
+        unit < self.total && self.referenced[unit as usize / 64] & (1 << (unit % 64)) != 0
     }
 
     pub fn frontier(&self) -> u32 {
@@ -236,7 +237,9 @@ impl Units {
 
     /// At the end of a start: free units without data in the file are holes. If they were all punched again, that would
     /// take hours for terabytes. `next_data` gives the offset of the first data at or behind one.
-    pub fn find_holes(&mut self, mut next_data: impl FnMut(u64) -> u64) {
+    pub fn find_holes(&mut self, file_bytes: u64, mut next_data: impl FnMut(u64) -> u64) {
+        // Units behind the last referenced one may have been freed, and not punched, before the store stopped.
+        self.frontier = self.frontier.max(file_bytes.div_ceil(UNIT_BYTES).min(self.total.into()) as u32);
         let mut at = 0;
         while let Some(first) = self.next_free(at, self.frontier) {
             at = self.next_taken(first, self.frontier);

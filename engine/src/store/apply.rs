@@ -7,6 +7,7 @@
 //! still valid, and the journal is replayed on top of it. Pages left behind by the interrupted round are ignored
 //! (page.rs, `find`).
 
+use super::checksums::{CRCS_PER_PAGE, PageCrc, Part, PartCrcs, Witness};
 use super::clone::{Cloning, is_shared};
 use super::overlay::{Held, OverlayTotals};
 use super::page::{self, INDEX_ENTRIES, IndexEntry, PageKind, Round};
@@ -39,6 +40,7 @@ enum Step {
     Pages,
     Sync,
     Commit,
+    Witness,
 }
 
 pub(super) struct Apply {
@@ -505,7 +507,7 @@ impl Store {
         for (number, place, bytes) in self.shares.changed_pages(round) {
             writes.push(WriteBack::page(self.shares_file, number, place, bytes));
         }
-        let touched = [self.index_file, self.maps, self.units_file, self.shares_file];
+        let touched = [self.index_file, self.maps, self.units_file, self.shares_file, self.checksums_file];
         let checkpoint = self.checkpoint(round);
         let apply = self.round();
         apply.checkpoint = checkpoint;
@@ -584,6 +586,7 @@ impl Store {
                 let (in_file, place) =
                     (page::map_number(chunk.slot, number), (chunk.places >> number & 1) as u8);
                 let bytes = page.encode(id, in_file, round);
+                chunk.map_crcs.set(number, PageCrc::of(&bytes));
                 // Both places at first: an overwrite must find room for its map page when the file system is full.
                 let (place, parts) =
                     if is_first { (0, smallvec![bytes.clone(), bytes]) } else { (place, smallvec![bytes]) };
@@ -619,7 +622,20 @@ impl Store {
                 &self.index.owners[first..self.index.owners.len().min(first + INDEX_ENTRIES as usize)];
             let entries: Vec<Option<IndexEntry>> =
                 slots.iter().map(|owner| self.index_entry(*owner)).collect();
-            let bytes = page::encode_index(number, round, &entries);
+            let map_crcs = entries.iter().flatten().flat_map(|entry| {
+                let crcs = &self.chunks[&entry.chunk].map_crcs;
+                bits(entry.pages).map(|page| crcs.get(page))
+            });
+            let mut parts = PartCrcs::new();
+            for (part, crcs) in map_crcs.collect::<Vec<_>>().chunks(CRCS_PER_PAGE).enumerate() {
+                let part = Part { index_page: number, part };
+                let bytes = part.encode(round, crcs);
+                parts.push(PageCrc::of(&bytes));
+                writes.push(WriteBack::page(self.checksums_file, part.number(), place, bytes));
+            }
+            self.index.parts.resize(self.index.pages.written.len(), 0);
+            self.index.parts[number as usize] = parts.len() as u8;
+            let bytes = page::encode_index(number, round, &entries, &parts);
             writes.push(WriteBack::page(self.index_file, number, place, bytes));
         }
         writes
@@ -652,9 +668,22 @@ impl Store {
         self.journal.trim_with(io, cut.min(self.journal.end()), checkpoint);
     }
 
-    /// The round has become valid.
+    /// The round has become valid: notes that outside the journal.
+    pub(super) fn write_witness(&mut self, io: &mut dyn Io) {
+        // The journal also reports a superblock that it has repaired.
+        let Some(apply) = self.apply.as_mut().filter(|a| a.step == Step::Commit) else { return };
+        apply.step = Step::Witness;
+        let may_leak = self.census.is_some()
+            || self.unowned.iter().any(|(found, _)| *found >= apply.round)
+            || self.leaks_at_start
+            || !self.lost_at_start.is_empty();
+        let parts = vec![Witness { committed: apply.round, may_leak }.encode()];
+        let wait = self.expect(Waiting::Witness);
+        io.write(self.checksums_file, 0, parts, Durability::Durable, wait);
+    }
+
     pub(super) fn committed(&mut self, io: &mut dyn Io) {
-        let Some(apply) = self.apply.take_if(|a| a.step == Step::Commit) else { return };
+        let apply = self.apply.take().expect("its witness was written");
         self.committed_round = apply.round;
         self.index.free.extend(apply.cleared_slots);
         let unowned = self.unowned.extract_if(.., |(found, _)| *found < apply.round).map(|(_, unit)| unit);

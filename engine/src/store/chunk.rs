@@ -1,5 +1,6 @@
 //! The in-memory state of a chunk: its metadata, map pages, and the order of overlapping operations.
 
+use super::checksums::MapCrcs;
 use super::overlay::OverlayBlock;
 use super::page::MapPage;
 use super::{ChunkInfo, PAGE_BLOCKS, PAGE_UNITS, Request, Stamp};
@@ -22,6 +23,7 @@ pub(super) struct Chunk {
     pub dirty: u128,
     /// Bit mask: the place to which each map page was last written.
     pub places: u128,
+    pub map_crcs: MapCrcs,
     pub pages: BTreeMap<u32, MapPage>,
     pub overlay: BTreeMap<u32, OverlayBlock>,
     /// Bit mask: map pages of the blocks in `overlay`, and of those that left it since the last round.
@@ -42,6 +44,7 @@ impl Chunk {
             exists: 0,
             dirty: 0,
             places: 0,
+            map_crcs: MapCrcs::default(),
             pages: BTreeMap::new(),
             overlay: BTreeMap::new(),
             awaited: 0,

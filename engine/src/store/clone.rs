@@ -112,6 +112,15 @@ impl Store {
 
     /// A map page no longer names a unit, according to a durable record.
     pub(super) fn drop_unit(&mut self, unit: u32) {
+        // Possible if a map page without a CRC (checksums.rs) was stale, and named a unit of another chunk.
+        if !self.units.is_referenced(unit) {
+            return self.break_down(StoreError::Corrupt {
+                file: format!("{}/maps", self.config.dir),
+                offset: 0,
+                expected: "extents that are used only by chunks that share them".into(),
+                found: format!("extent {unit} in the map pages of two chunks"),
+            });
+        }
         if !self.leave_unit(unit) {
             return;
         }
@@ -141,7 +150,7 @@ impl Store {
         let Some(chunk) = self.chunks.get_mut(&id).filter(stayed) else { return self.units.release(to) };
         chunk.page(number).set_unit(number % PAGE_UNITS, Some(to));
         self.units.refer(to);
-        let is_free = self.leave_unit(from);
+        let is_free = self.units.is_referenced(from) && self.leave_unit(from);
         let until = self.fresh_id();
         self.vacated.units.insert(from, (until, is_free));
     }

@@ -6,12 +6,14 @@
 //! can't be read at all, if the start, a round or a write needs it, but only if the disk can read something else: a
 //! disk that is absent for a while must not cause any loss.
 
+use super::checksums::PageCrc;
 use super::page::{self, MapPage, PageKind};
 use super::read::Want;
 use super::write::whole_units;
 use super::{Chunk, PAGE_BLOCKS, Request, Store, StoreError, Waiting, WriteOp, bits, pages_of};
 use shards::journal::Attempt;
 use shards::numbers::ByNumber;
+use shards::sabotage::{Sabotage, on};
 use shards::{Buf, Io};
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -47,6 +49,7 @@ pub(super) enum Waiter {
     Round,
     Opening,
     Census,
+    Adoption,
 }
 
 /// While so many map pages are being read for deletes, no further delete reads any. The metadata service deletes
@@ -141,7 +144,7 @@ impl Store {
         if attempt == Attempt::Elsewhere && result.is_ok() && self.chunks.contains_key(&id) {
             return self.fetch_page(io, id, number, Attempt::Last);
         }
-        let read = match self.take_page(id, number, result) {
+        let read = match self.take_page(io, id, number, result) {
             Err(error) if attempt == Attempt::First => {
                 let is_read = matches!(error, StoreError::Corrupt { .. });
                 let next = if is_read { Attempt::Last } else { Attempt::Elsewhere };
@@ -165,6 +168,8 @@ impl Store {
                 },
                 Waiter::Opening => self.opening_page_done(io, failed),
                 Waiter::Census => self.census_page_done(io, failed),
+                // A page that is unreadable now gets its CRC when it is next read.
+                Waiter::Adoption => self.adopting -= 1,
             }
         }
     }
@@ -183,11 +188,17 @@ impl Store {
                         | Request::Clone(.., true)
                 )
             ),
-            Waiter::Census => false,
+            Waiter::Census | Waiter::Adoption => false,
         })
     }
 
-    fn take_page(&mut self, id: ChunkId, number: u32, result: io::Result<Buf>) -> Result<(), StoreError> {
+    fn take_page(
+        &mut self,
+        io: &mut dyn Io,
+        id: ChunkId,
+        number: u32,
+        result: io::Result<Buf>,
+    ) -> Result<(), StoreError> {
         let file = || format!("{}/{}", self.config.dir, PageKind::Map.file());
         let Some(chunk) = self.chunks.get_mut(&id) else { return Ok(()) };
         if chunk.exists >> number & 1 == 0 || chunk.pages.contains_key(&number) {
@@ -195,16 +206,30 @@ impl Store {
         }
         let bytes = result.map_err(|source| StoreError::Io { file: file(), source })?;
         let in_file = page::map_number(chunk.slot, number);
-        page::check(&bytes, PageKind::Map, in_file, id, self.committed_round).map_err(|bad| {
-            StoreError::Corrupt {
-                file: file(),
-                offset: chunk.page_offset(number),
-                expected: format!("map page {number} of chunk {id}"),
-                found: bad.text().into(),
-            }
-        })?;
-        chunk.pages.insert(number, MapPage::decode(&bytes));
+        let corrupt = |found: &str| StoreError::Corrupt {
+            file: file(),
+            offset: chunk.page_offset(number),
+            expected: format!("map page {number} of chunk {id}"),
+            found: found.into(),
+        };
+        page::check(&bytes, PageKind::Map, in_file, id, self.committed_round)
+            .map_err(|bad| corrupt(bad.text()))?;
+        let (expected, crc) = (chunk.map_crcs.get(number), PageCrc::of(&bytes));
+        if expected != PageCrc::UNKNOWN && crc != expected && !on(Sabotage::TrustOldMapPages) {
+            return Err(corrupt("an older version of it: the disk has lost a write"));
+        }
+        let page = MapPage::decode(&bytes);
+        if !page.units().all(|unit| self.units.is_referenced(unit)) {
+            return Err(corrupt("a version of it that names free extents"));
+        }
+        chunk.pages.insert(number, page);
         self.paging.clock.push_back((id, number));
+        if expected == PageCrc::UNKNOWN {
+            chunk.map_crcs.set(number, crc);
+            chunk.index_dirty = true;
+            self.dirty_chunks.insert(id);
+            self.mark_dirty(io);
+        }
         Ok(())
     }
 
@@ -288,7 +313,7 @@ impl Store {
 
 impl Chunk {
     /// Offset of the valid version of a map page in `maps`.
-    fn page_offset(&self, number: u32) -> u64 {
+    pub(super) fn page_offset(&self, number: u32) -> u64 {
         page::offset(page::map_number(self.slot, number), (self.places >> number & 1) as u8)
     }
 

@@ -14,7 +14,7 @@
 //! - data of acknowledged writes is overwritten in place only while the journal holds the new data;
 //! - metadata on disk changes in rounds, each of which is valid as a whole or not at all (apply.rs); the atomic write
 //!   that makes a round valid also trims the journal;
-//! - every block that is returned matches its checksum;
+//! - every block that is returned matches its checksum, and every page the checksum or number that its parent has;
 //! - operations on overlapping blocks of a chunk take effect in the order of submission.
 //!
 //! | file | subject |
@@ -29,6 +29,7 @@
 //! | `apply` | rounds of write-back |
 //! | `replay` | opening after a stop or a crash |
 //! | `record`, `page` | formats in the journal and in the metadata files |
+//! | `checksums`, `map_crcs` | how the index vouches for map pages |
 //! | `alloc`, `shares` | which units are used, and which are shared |
 //! | `clone` | clones of chunks |
 //! | `census` | finds units without an owner |
@@ -41,10 +42,12 @@ mod alloc;
 mod api;
 mod apply;
 mod census;
+mod checksums;
 mod chunk;
 mod clone;
 mod give_back;
 mod load;
+mod map_crcs;
 mod overlay;
 mod page;
 #[cfg(feature = "plant")]
@@ -197,6 +200,8 @@ enum Waiting {
     },
     /// A step of the current round: a write, or a sync.
     Apply(Option<apply::WriteBack>),
+    /// The last step of a round. An error does no harm.
+    Witness,
     ReadBack,
     Open(replay::Reading),
 }
@@ -210,6 +215,8 @@ struct IndexSlots {
     /// Slots of deleted chunks. A round must clear them before they are reused.
     dead: Vec<u32>,
     pages: PageSet,
+    /// For each page, the number of pages of `checksums` that were written with it.
+    parts: Vec<u8>,
 }
 
 pub struct Store {
@@ -219,6 +226,7 @@ pub struct Store {
     maps: FileHandle,
     units_file: FileHandle,
     shares_file: FileHandle,
+    checksums_file: FileHandle,
     journal: Journal,
     cache: Option<Cache>,
     opening: Option<Opening>,
@@ -228,6 +236,15 @@ pub struct Store {
     lost_at_start: BTreeSet<(ChunkId, u32)>,
     /// Chunks found damaged during the start, with a block of each.
     damaged_at_start: Vec<(ChunkId, u32)>,
+    /// A damaged file that the start has rebuilt.
+    mended_at_start: Option<String>,
+    /// The witness says that a census was not complete when the store stopped.
+    leaks_at_start: bool,
+    /// Map pages from here on may lack a CRC, and the number of those that are being read for it.
+    adopt_from: Option<(ChunkId, u32)>,
+    adopting: usize,
+    /// The round that [`Store::flush`] waits for.
+    flush_round: Option<Round>,
     broken: bool,
     chunks: BTreeMap<ChunkId, Chunk>,
     units: Units,
@@ -304,10 +321,13 @@ impl Store {
             [PageKind::Index, PageKind::Map, PageKind::Units, PageKind::Shares]
                 .map(|kind| open_file(io, config, kind.file(), how));
         let (index_file, maps, units_file, shares_file) = (index_file?, maps?, units_file?, shares_file?);
+        // A store of release 0.1 has none. If it is lost, its contents are rebuilt.
+        let checksums_file =
+            open_file(io, config, PageKind::Checksums.file(), OpenHow { create: true, ..how })?;
         let journal = if made.is_some() {
             Journal::open(io, &config.journal_path, record::verify)?
         } else {
-            for file in [data, index_file, maps, units_file, shares_file] {
+            for file in [data, index_file, maps, units_file, shares_file, checksums_file] {
                 if io.file_len(file).map_err(|source| StoreError::Io { file: mark.clone(), source })? > 0 {
                     return Err(StoreError::Missing { file: mark });
                 }
@@ -333,12 +353,18 @@ impl Store {
             maps,
             units_file,
             shares_file,
+            checksums_file,
             journal,
             cache,
             opening: Some(Opening::new()),
             finishing_open: false,
             lost_at_start: BTreeSet::new(),
             damaged_at_start: Vec::new(),
+            mended_at_start: None,
+            leaks_at_start: false,
+            adopt_from: Some((ChunkId(0), 0)),
+            adopting: 0,
+            flush_round: None,
             broken: false,
             chunks: BTreeMap::new(),
             units: Units::new(total_units),
@@ -595,6 +621,19 @@ impl Store {
         self.cache.as_mut().is_none_or(|cache| cache.save(io))
     }
 
+    /// Before a shutdown: writes back what was acknowledged before the first call, and returns whether that is complete.
+    /// A start can't tell a write that the disk has lost from one that a crash has cut off, unless a round has followed.
+    pub fn flush(&mut self, io: &mut dyn Io) -> bool {
+        if !self.is_ready() {
+            return true;
+        }
+        let round = *self.flush_round.get_or_insert(Round(self.last_round.0 + u64::from(self.dirty)));
+        if self.last_round < round {
+            self.start_apply(io);
+        }
+        self.committed_round >= round || self.apply.as_ref().is_some_and(Apply::lacks_room)
+    }
+
     fn cache_done(&mut self, io: &mut dyn Io, op: OpId, result: io::Result<Buf>) {
         if let Some(cache) = &mut self.cache {
             cache.on_disk(io, op, result);
@@ -638,6 +677,7 @@ impl Store {
                 self.save_cache(io);
                 io.set_timer(io.now().after(SAVE_CACHE_EVERY), CACHE_TIMER);
             }
+            map_crcs::ADOPT_TIMER => self.adopt_pages(io),
             give_back::GIVE_BACK_TIMER => self.give_back(io),
             read::CACHE_LIMIT_TIMER => self.give_up_cache_reads(io),
             _ => {}
@@ -711,6 +751,7 @@ impl Store {
             Waiting::Open(reading) => self.open_step(io, reading, result),
             Waiting::GiveBack { first, count } => self.gave_back(io, first, count, result),
             Waiting::Apply(write) => self.apply_step(io, write, result),
+            Waiting::Witness => self.committed(io),
             Waiting::ReadBack => self.was_read_back(io, result),
         }
     }
@@ -737,15 +778,20 @@ impl Store {
         if self.round_asked.take() == Some(true) {
             self.start_apply(io);
         }
-        if self.finishing_open && self.apply.is_none() && self.journal.used_bytes() == 0 {
+        if self.finishing_open && !self.broken && self.apply.is_none() && self.journal.used_bytes() == 0 {
             self.finishing_open = false;
             self.outcomes.push(Outcome::Ready);
             let damaged = std::mem::take(&mut self.damaged_at_start).into_iter();
             let damaged = damaged.filter(|(chunk, _)| self.chunks.contains_key(chunk));
             self.outcomes.extend(damaged.map(|(chunk, block)| Outcome::Damaged { chunk, block }));
-            self.units.find_holes(|from| io.next_data(self.data, from).unwrap_or(from));
+            self.outcomes.extend(self.mended_at_start.take().map(Outcome::Mended));
+            self.units.find_holes(io.file_len(self.data).unwrap_or(0), |from| {
+                io.next_data(self.data, from).unwrap_or(from)
+            });
             self.start_giving_back(io);
-            if !std::mem::take(&mut self.lost_at_start).is_empty() {
+            self.adopt_pages(io);
+            if !std::mem::take(&mut self.lost_at_start).is_empty() | std::mem::take(&mut self.leaks_at_start)
+            {
                 self.start_census(io);
             }
         }
@@ -762,7 +808,7 @@ impl Store {
         if self.opening.is_some() {
             self.announced(io);
         } else {
-            self.committed(io);
+            self.write_witness(io);
         }
     }
 

@@ -4,10 +4,11 @@
 //! does not hold the last committed version, and becomes valid as a whole when the journal's checkpoint names it.
 //!
 //! The other place holds an intact older version, so damage of the newest one must not silently bring the old one back.
-//! For a map page, the index entry of its chunk says which place is valid. For pages of the other files, the newest
+//! For a map page, the index says which place is valid and what CRC it has (checksums.rs). For the other files, the newest
 //! committed version is used, and the checkpoint contains a sum over the rounds of all these pages ([`mark`]) which
 //! proves that no newer version was missed. docs/formats.md describes the layouts.
 
+use super::checksums::{MAX_PARTS, PageCrc, PartCrcs};
 use super::chunk::merged_to;
 use super::{ChunkInfo, MOST_PAGES, PAGE_BLOCKS, PAGE_UNITS, UNIT_BLOCKS};
 use shards::fields::{crc_without, u32_at, u64_at};
@@ -23,6 +24,7 @@ pub(super) enum PageKind {
     Map,
     Units,
     Shares,
+    Checksums,
 }
 
 impl PageKind {
@@ -32,6 +34,7 @@ impl PageKind {
             PageKind::Map => b"PSCMAP_2",
             PageKind::Units => b"PSUNITS2",
             PageKind::Shares => b"PSSHARE1",
+            PageKind::Checksums => b"PSCKSUM1",
         }
     }
 
@@ -41,6 +44,7 @@ impl PageKind {
             PageKind::Map => "maps",
             PageKind::Units => "units",
             PageKind::Shares => "shares",
+            PageKind::Checksums => "checksums",
         }
     }
 }
@@ -50,7 +54,11 @@ impl PageKind {
 pub(super) struct Round(pub u64);
 
 pub(super) const BODY_AT: usize = 64;
+pub(super) const CRC_AT: usize = 8;
 const OWNER_AT: usize = 32;
+/// In an index page: the CRCs of its pages of `checksums`.
+const PARTS_AT: usize = 40;
+const _: () = assert!(PARTS_AT + 4 * MAX_PARTS <= BODY_AT);
 /// Size of the two places of a page.
 pub(super) const PAIR_BYTES: usize = 2 * BLOCK_BYTES;
 
@@ -206,18 +214,18 @@ pub(super) fn body(pair: &[u8], place: u8) -> &[u8] {
     &pair[usize::from(place) * BLOCK_BYTES..][..BLOCK_BYTES]
 }
 
-fn seal(mut b: BufMut, kind: PageKind, round: Round, number: u64, owner: ChunkId) -> Buf {
+pub(super) fn seal(mut b: BufMut, kind: PageKind, round: Round, number: u64, owner: ChunkId) -> Buf {
     b[0..8].copy_from_slice(kind.magic());
     b[16..24].copy_from_slice(&round.0.to_le_bytes());
     b[24..32].copy_from_slice(&number.to_le_bytes());
     b[OWNER_AT..OWNER_AT + 8].copy_from_slice(&owner.0.to_le_bytes());
     let crc = wire::crc(&b);
-    b[8..12].copy_from_slice(&crc.to_le_bytes());
+    b[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
     b.freeze()
 }
 
 fn is_whole(b: &[u8], magic: &[u8; 8]) -> bool {
-    b[..8] == magic[..] && u32_at(b, 8) == crc_without(b, 8)
+    b[..8] == magic[..] && u32_at(b, CRC_AT) == crc_without(b, CRC_AT)
 }
 
 /// The location of 2 MiB of a chunk, and the checksums of their blocks.
@@ -334,15 +342,29 @@ pub(super) struct IndexEntry {
 }
 
 /// Encodes page `number` of `index`. Entries are `None` for slots without a chunk.
-pub(super) fn encode_index(number: u64, round: Round, entries: &[Option<IndexEntry>]) -> Buf {
-    assert!(entries.len() <= INDEX_ENTRIES as usize);
+pub(super) fn encode_index(
+    number: u64,
+    round: Round,
+    entries: &[Option<IndexEntry>],
+    parts: &[PageCrc],
+) -> Buf {
+    assert!(entries.len() <= INDEX_ENTRIES as usize && parts.len() <= MAX_PARTS);
     let mut b = BufMut::zeroed(BLOCK_BYTES);
+    for (i, crc) in parts.iter().enumerate() {
+        b[PARTS_AT + 4 * i..][..4].copy_from_slice(&crc.0.to_le_bytes());
+    }
     for (i, entry) in entries.iter().enumerate() {
         if let Some(entry) = entry {
             put_entry(&mut b[BODY_AT + ENTRY_BYTES * i..][..ENTRY_BYTES], entry);
         }
     }
     seal(b, PageKind::Index, round, number, ChunkId(0))
+}
+
+/// The CRCs of the pages of `checksums` that belong to an index page. None if release 0.1 wrote it.
+pub(super) fn parts_of_index(b: &[u8]) -> PartCrcs {
+    let crcs = (0..MAX_PARTS).map(|i| PageCrc(u32_at(b, PARTS_AT + 4 * i)));
+    crcs.take_while(|crc| *crc != PageCrc::UNKNOWN).collect()
 }
 
 fn put_entry(b: &mut [u8], entry: &IndexEntry) {
@@ -447,7 +469,7 @@ mod tests {
             torn: Sequence(3),
         };
         let entry = IndexEntry { chunk: ChunkId(1), info, pages: 1 << 127 | 1, places: 1 << 126 };
-        let bytes = encode_index(0, Round(1), &[None, Some(entry.clone())]);
+        let bytes = encode_index(0, Round(1), &[None, Some(entry.clone())], &[]);
         assert_eq!(&bytes[..8], b"PSINDEX3");
         let at = 64 + 128;
         assert_eq!((bytes[at], bytes[at + 8], bytes[at + 12], bytes[at + 13]), (1, 2, 1, 1));

@@ -3,6 +3,7 @@
 //! A planted chunk has its entry in `index` and its units in `units` as if it had been written, and is written to disk
 //! by an ordinary round. Its map pages, of 4 KiB each, are only created on request.
 
+use super::checksums::PageCrc;
 use super::{PAGE_UNITS, Store};
 use shards::Io;
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Epoch, Sequence};
@@ -30,6 +31,7 @@ impl Store {
                 page.set_crc(0, BlockCrc::of(&[0; BLOCK_BYTES]));
             } else {
                 chunk.exists |= 1 << number;
+                chunk.map_crcs.set(number, PageCrc(1));
             }
         }
         self.dirty_chunks.insert(id);

@@ -8,6 +8,7 @@
 //! The rest of the journal needs no check: a round trims its records within seconds, and a start can do without
 //! unreadable blocks behind them.
 
+use super::checksums::{MAX_PARTS, Part};
 use super::page::{self, PAIR_BYTES, PageKind, PageSet, Round, Written};
 use super::replay::PAIRS_AT_ONCE;
 use super::{Outcome, Store, Waiting};
@@ -17,10 +18,19 @@ use std::io;
 use std::ops::Range;
 use wire::ChunkId;
 
+#[derive(Clone, Copy)]
+enum Target {
+    /// They have two places like a page.
+    Superblocks,
+    Pages(PageKind),
+    /// This part of each of the index pages.
+    Checksums(usize),
+}
+
 #[derive(Default)]
 pub(super) struct ReadBack {
-    /// Ranges of pages still to be read. `None` means the superblocks, which have two places like a page.
-    parts: VecDeque<(Option<PageKind>, Range<u64>)>,
+    /// Ranges of pages still to be read.
+    parts: VecDeque<(Target, Range<u64>)>,
     /// Set while the first range is being read: the last round at that time.
     since: Option<Round>,
     /// Damaged pages that the next round writes. The round after it must write them once more.
@@ -33,11 +43,18 @@ impl Store {
         if !self.reading_back.parts.is_empty() {
             return;
         }
-        self.reading_back.parts.push_back((None, 0..1));
+        self.reading_back.parts.push_back((Target::Superblocks, 0..1));
         for kind in [PageKind::Index, PageKind::Units, PageKind::Shares] {
             let pages = self.pages(kind).written.len() as u64;
             let firsts = (0..pages).step_by(PAIRS_AT_ONCE as usize);
-            let parts = firsts.map(|first| (Some(kind), first..pages.min(first + PAIRS_AT_ONCE)));
+            let parts = firsts.map(|first| (Target::Pages(kind), first..pages.min(first + PAIRS_AT_ONCE)));
+            self.reading_back.parts.extend(parts);
+        }
+        for (first, counts) in
+            (0..).step_by(PAIRS_AT_ONCE as usize).zip(self.index.parts.chunks(PAIRS_AT_ONCE as usize))
+        {
+            let used = (0..MAX_PARTS).filter(|part| counts.iter().any(|count| usize::from(*count) > *part));
+            let parts = used.map(|part| (Target::Checksums(part), first..first + counts.len() as u64));
             self.reading_back.parts.extend(parts);
         }
     }
@@ -48,10 +65,16 @@ impl Store {
             && self.reading_back.since.is_none()
             && let Some((kind, pages)) = self.reading_back.parts.front().cloned()
         {
-            let file = kind.map_or(self.journal.file(), |kind| self.page_file(kind));
+            let (file, first) = match kind {
+                Target::Superblocks => (self.journal.file(), 0),
+                Target::Pages(kind) => (self.page_file(kind), pages.start),
+                Target::Checksums(part) => {
+                    (self.checksums_file, Part { index_page: pages.start, part }.number())
+                }
+            };
             self.reading_back.since = Some(self.last_round);
             let wait = self.expect(Waiting::ReadBack);
-            io.read(file, page::offset(pages.start, 0), bytes_of(&pages), wait);
+            io.read(file, page::offset(first, 0), bytes_of(&pages), wait);
         }
         self.reading_back.since.is_some()
     }
@@ -65,8 +88,24 @@ impl Store {
         // Unreadable data counts as damaged.
         let read = result.unwrap_or_else(|_| BufMut::zeroed(bytes_of(&pages)).freeze());
         let damaged_file = match kind {
-            None => self.journal.mend_superblocks(io, &read).then(|| self.config.journal_path.clone()),
-            Some(kind) => {
+            Target::Superblocks => {
+                self.journal.mend_superblocks(io, &read).then(|| self.config.journal_path.clone())
+            }
+            Target::Checksums(part) => {
+                let is_damaged = |(index_page, pair): &(u64, &[u8])| {
+                    let Written { place, round } = self.index.pages.written[*index_page as usize];
+                    usize::from(self.index.parts[*index_page as usize]) > part
+                        && !Part { index_page: *index_page, part }.is_in(page::body(pair, place), round)
+                };
+                let damaged: Vec<_> = pages.zip(read.chunks_exact(PAIR_BYTES)).filter(is_damaged).collect();
+                for &(number, _) in &damaged {
+                    self.write_anew(PageKind::Index, number);
+                    self.reading_back.again.push((PageKind::Index, number));
+                    self.mark_dirty(io);
+                }
+                (!damaged.is_empty()).then(|| format!("{}/{}", self.config.dir, PageKind::Checksums.file()))
+            }
+            Target::Pages(kind) => {
                 let damaged = self.damaged_pages(kind, pages, &read);
                 for &number in &damaged {
                     self.write_anew(kind, number);
@@ -112,7 +151,7 @@ impl Store {
             PageKind::Index => &mut self.index.pages,
             PageKind::Units => &mut self.units.pages,
             PageKind::Shares => &mut self.shares.pages,
-            PageKind::Map => unreachable!("the index has the places of map pages"),
+            PageKind::Map | PageKind::Checksums => unreachable!("the index has their places"),
         }
     }
 
@@ -122,6 +161,7 @@ impl Store {
             PageKind::Map => self.maps,
             PageKind::Units => self.units_file,
             PageKind::Shares => self.shares_file,
+            PageKind::Checksums => self.checksums_file,
         }
     }
 }

@@ -10,7 +10,7 @@
 //! | 40..44, 44..48 | first block, number of blocks |
 //! | then | write: a CRC per block (the payload holds the blocks); extent: a CRC per block, then the place of each unit |
 
-use super::{Stamp, UNIT_BLOCKS};
+use super::{MOST_PAGES, PAGE_BLOCKS, Stamp, UNIT_BLOCKS};
 use shards::fields::{u32_at, u64_at};
 use shards::journal::RecordMeta;
 use smallvec::SmallVec;
@@ -18,6 +18,8 @@ use std::ops::Range;
 use wire::{BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId, Epoch, LeaseId, Sequence, data::first_mismatch};
 
 const HEAD_BYTES: usize = 48;
+/// Blocks of the largest chunk.
+pub(super) const MAX_BLOCKS: u32 = MOST_PAGES * PAGE_BLOCKS;
 
 /// Units of one extent record.
 pub(super) type Places = SmallVec<[u32; 16]>;
@@ -74,6 +76,20 @@ impl Record {
             places.iter().for_each(|p| out.extend_from_slice(&p.to_le_bytes()));
         }
         out
+    }
+
+    /// Refuses a record that no store writes, although its checksum is right.
+    pub fn checked(self, payload_bytes: usize) -> Result<Record, String> {
+        let Range { start, end } = self.blocks;
+        let fits = match &self.kind {
+            Kind::Write { crcs } => payload_bytes == crcs.len() * BLOCK_BYTES,
+            Kind::Extent { places, .. } => (start | end) % UNIT_BLOCKS == 0 && !places.contains(&u32::MAX),
+            _ => true,
+        };
+        if fits && end <= MAX_BLOCKS {
+            return Ok(self);
+        }
+        Err(format!("a record for blocks {start}..{end} with {payload_bytes} bytes"))
     }
 
     pub fn decode(b: &[u8]) -> Result<Record, String> {

@@ -14,10 +14,12 @@
 //! record has replaced it, so its page no longer names it after the replay. Therefore units are only counted after all
 //! records were applied.)
 
+use super::checksums::{GROUP, Part, Witness};
 use super::load::Waiter;
+use super::map_crcs::{Loading, Wanted};
 use super::overlay::{Held, OverlayBlock, OverlayTotals};
 use super::page::{self, INDEX_ENTRIES, IndexEntry, PAIR_BYTES, PageKind, Round, Written};
-use super::record::{Kind, Record};
+use super::record::{Kind, MAX_BLOCKS, Record};
 use super::write::{Awaited, discard};
 use super::{
     Chunk, PAGE_BLOCKS, PAGE_UNITS, Store, StoreConfig, StoreError, UNIT_BLOCKS, UNIT_BYTES, Waiting, bits,
@@ -28,14 +30,14 @@ use shards::{Buf, Io};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
-use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Sequence};
+use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Sequence, TailEntry};
 
 const MARK_NAME: &str = "pstorage chunk store ";
 const MARK: &[u8] = b"pstorage chunk store 4\n";
 /// Pairs of pages to read at once from `index`, `units` and `shares`.
-pub(super) const PAIRS_AT_ONCE: u64 = 128;
+pub(super) const PAIRS_AT_ONCE: u64 = GROUP;
 /// Maximum number of map pages, or units of extents, to read at the same time.
-const READS_AT_ONCE: usize = 32;
+pub(super) const READS_AT_ONCE: usize = 32;
 
 /// The file that marks the store as completely created.
 pub(super) fn mark_path(config: &StoreConfig) -> String {
@@ -61,6 +63,11 @@ pub(super) enum Reading {
     Mark,
     /// A killed process may have left large writes unsynced. They must not be accepted and vanish afterwards.
     SyncData,
+    Witness,
+    /// Pages of `checksums`, starting with this one.
+    Checksums(u64),
+    /// A map page whose CRC is needed to rebuild a page of `checksums`.
+    MapCrc(ChunkId, u32),
     /// Pages of `index`, `units` or `shares`, starting with this one.
     Pages(PageKind, u64),
     /// A unit of an extent: index of the record, and unit within it.
@@ -86,6 +93,7 @@ pub(super) struct Opening {
     /// Pages with one place that is damaged or was written by an interrupted round. The first round rewrites them,
     /// because such a place could otherwise pass for a committed version later.
     odd: Vec<(PageKind, u64)>,
+    pub checksums: Loading,
     /// Map pages that must be read.
     pages: Vec<(ChunkId, u32)>,
     /// Units of extents that must be checked.
@@ -108,13 +116,13 @@ impl Store {
         opening.held_bytes += if fits { payload.len() as u64 } else { 0 };
         // Copy it: a slice would keep the whole MiB that was read with it in memory.
         let held = if fits { Held::Memory(Buf::from_slice(&payload)) } else { Held::Journal(payload_at) };
-        match Record::decode(meta) {
+        match Record::decode(meta).and_then(|record| record.checked(payload.len())) {
             Ok(record) => opening.records.push((record, held)),
             Err(why) => opening.bad_record = Some(why),
         }
     }
 
-    fn opening(&mut self) -> &mut Opening {
+    pub(super) fn opening(&mut self) -> &mut Opening {
         self.opening.as_mut().expect("opening")
     }
 
@@ -126,6 +134,11 @@ impl Store {
         }
         self.behind_durable = self.journal.end();
         let [committed, begun, pages, sum, deleted] = self.journal.durable_checkpoint().0;
+        if committed > begun || begun > u64::MAX / 2 {
+            let (file, expected) = (self.config.journal_path.clone(), "a checkpoint".into());
+            let found = format!("the numbers {committed} and {begun}");
+            return self.break_down(StoreError::Corrupt { file, offset: 0, expected, found });
+        }
         self.highest_deleted = ChunkId(deleted);
         (self.committed_round, self.last_round) = (Round(committed), Round(begun));
         let (index_pages, units_pages) = (pages & u64::from(u32::MAX), pages >> 32);
@@ -151,6 +164,13 @@ impl Store {
 
     pub(super) fn open_step(&mut self, io: &mut dyn Io, reading: Reading, result: io::Result<Buf>) {
         let data = match result {
+            _ if matches!(reading, Reading::Witness) => {
+                return self.take_witness(io, result.ok().and_then(|bytes| Witness::decode(&bytes)));
+            }
+            _ if matches!(reading, Reading::Checksums(_)) => {
+                let Reading::Checksums(first) = reading else { unreachable!("just seen") };
+                return self.take_checksums(io, first, result);
+            }
             Ok(data) => data,
             Err(source) => match reading {
                 Reading::Extent(record, unit, Attempt::First) => {
@@ -174,6 +194,8 @@ impl Store {
                     let name = match reading {
                         Reading::Mark => "store",
                         Reading::SyncData => "data",
+                        Reading::Witness | Reading::Checksums(_) => PageKind::Checksums.file(),
+                        Reading::MapCrc(..) => PageKind::Map.file(),
                         Reading::Pages(kind, _) => kind.file(),
                         Reading::Extent(..) => PageKind::Units.file(),
                     };
@@ -189,7 +211,13 @@ impl Store {
                 Ok(())
             }
             Reading::SyncData => {
-                self.read_pages(io, PageKind::Index, 0);
+                let wait = self.expect(Waiting::Open(Reading::Witness));
+                io.read(self.checksums_file, 0, BLOCK_BYTES, wait);
+                Ok(())
+            }
+            Reading::Witness | Reading::Checksums(_) => unreachable!("taken above"),
+            Reading::MapCrc(id, number) => {
+                self.take_map_crc(io, id, number, &data);
                 Ok(())
             }
             Reading::Pages(kind, first) => self.take_pages(io, kind, first, &data),
@@ -210,6 +238,20 @@ impl Store {
     }
 
     // ---- the valid round ----
+
+    fn take_witness(&mut self, io: &mut dyn Io, witness: Option<Witness>) {
+        let Witness { committed, may_leak } = witness.unwrap_or_default();
+        if committed > self.committed_round {
+            return self.break_down(StoreError::Corrupt {
+                file: self.config.journal_path.clone(),
+                offset: 0,
+                expected: format!("checkpoint {}, which the other files have", committed.0),
+                found: format!("checkpoint {}: this is an old copy of the journal", self.committed_round.0),
+            });
+        }
+        self.leaks_at_start = may_leak;
+        self.read_pages(io, PageKind::Index, 0);
+    }
 
     /// Reads the next pages of `index`, then of `units` and `shares`, then continues with the journal's records.
     fn read_pages(&mut self, io: &mut dyn Io, kind: PageKind, first: u64) {
@@ -235,7 +277,7 @@ impl Store {
         match self.check_sum() {
             Ok(()) => {
                 self.write_odd_pages_anew();
-                self.plan_pages(io);
+                self.load_checksums(io);
             }
             Err(error) => self.break_down(error),
         }
@@ -291,13 +333,17 @@ impl Store {
             file: format!("{}/{}", self.config.dir, kind.file()),
             offset: page::offset(number, 0),
             expected: format!("all pages as round {} left them", self.committed_round.0),
-            found: "an older version of a page next to a damaged one".into(),
+            found: "an older version of a page, in one of the files index, units and shares".into(),
         })
     }
 
     fn take_index(&mut self, number: u64, written: Written, body: &[u8]) -> Result<(), StoreError> {
         self.index.pages.loaded(PageKind::Index, number as u32, written);
         self.index.owners.resize(self.index.owners.len() + INDEX_ENTRIES as usize, None);
+        let parts = page::parts_of_index(body);
+        self.index.parts.push(parts.len() as u8);
+        let wanted = |(part, crc)| Wanted { part: Part { index_page: number, part }, written, crc };
+        self.opening().checksums.wanted.extend(parts.into_iter().enumerate().map(wanted));
         for (at, entry) in page::decode_index(body) {
             self.take_entry(number, number as u32 * INDEX_ENTRIES + at, entry)?;
         }
@@ -305,6 +351,16 @@ impl Store {
     }
 
     fn take_entry(&mut self, number: u64, slot: u32, entry: IndexEntry) -> Result<(), StoreError> {
+        let is_beyond =
+            |t: &&TailEntry| u64::from(t.first_block) + u64::from(t.block_count) > MAX_BLOCKS.into();
+        if let Some(beyond) = entry.info.tail.iter().find(is_beyond) {
+            return Err(StoreError::Corrupt {
+                file: format!("{}/{}", self.config.dir, PageKind::Index.file()),
+                offset: page::offset(number, 0),
+                expected: format!("writes within chunk {}", entry.chunk),
+                found: format!("{} blocks at {}", beyond.block_count, beyond.first_block),
+            });
+        }
         let mut chunk = Chunk::new(slot);
         (chunk.born, chunk.info) = (true, entry.info);
         (chunk.exists, chunk.places) = (entry.pages, entry.places);
@@ -369,7 +425,7 @@ impl Store {
                     *chunk == record.chunk && blocks.contains(&record.blocks.start)
                 })
             {
-                failed[at].2 -= record.blocks.len();
+                failed[at].2 = failed[at].2.saturating_sub(record.blocks.len());
                 if failed[at].2 == 0 {
                     failed.swap_remove(at);
                 }
@@ -381,7 +437,7 @@ impl Store {
     }
 
     /// Determines which map pages the records touch, and starts to read them.
-    fn plan_pages(&mut self, io: &mut dyn Io) {
+    pub(super) fn plan_pages(&mut self, io: &mut dyn Io) {
         self.forget_failed();
         let opening = self.opening.as_ref().expect("opening");
         let mut touched: BTreeMap<ChunkId, u128> = BTreeMap::new();

@@ -3,6 +3,7 @@
 mod clones;
 mod cuts;
 mod flips;
+mod stale;
 
 use super::page::MapPage;
 use super::*;
@@ -1000,6 +1001,7 @@ fn a_map_page_that_the_disk_does_not_read_costs_its_blocks_unless_the_disk_reads
     assert_eq!((b.broken.clone(), &b.damaged[..]), (None, &[ChunkId(2)][..]));
     assert_eq!(b.read(2, 3, 1).unwrap(), [20]);
     assert!(b.read(2, 2, 1).unwrap_err().is_damage());
+    b.apply(); // Ends the leak scan, which would load all map pages after the restart.
     b = b.crash(2);
     b.io.disk().clear_faults();
     b.io.fault(bad_in_round);
