@@ -348,7 +348,7 @@ fn explain(e: io::Error) -> String {
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "no answer in time".into(),
         io::ErrorKind::UnexpectedEof => "the name server closed the connection".into(),
         io::ErrorKind::ConnectionRefused => "no name server there".into(),
-        _ => e.to_string(),
+        _ => shards::text::cause(&e),
     }
 }
 
