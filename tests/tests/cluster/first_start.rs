@@ -139,5 +139,5 @@ fn hosts_make_themselves_what_a_file_says() {
 #[test]
 fn settings_that_were_saved_on_windows_are_read() {
     let saved = "\u{feff}CLUSTER=fs1\r\nROLES=\"client cs\"\r\n";
-    Host::new("crlf").first_start(saved).refused(&["must say CS_DIRS"]);
+    Host::new("crlf").first_start(saved).refused(&["must set CS_DIRS"]);
 }
