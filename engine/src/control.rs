@@ -10,12 +10,26 @@ use std::fs::File;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use wire::CsId;
+use wire::{ClusterId, ClusterStamp, CsId, FeatureLevel};
 
-/// Trial builds from before 0.1 wrote 1 and 2.
+/// At feature level 1; each level adds one. Trial builds from before 0.1 wrote 1 and 2.
 pub const FORMAT: u32 = 3;
-pub const KIND: Kind =
-    Kind { service: "cs", name: "chunk server", format: FORMAT, make: "make-cs", add: "make-cs" };
+pub const KIND: Kind = Kind {
+    service: "cs",
+    name: "chunk server",
+    format: FORMAT,
+    newest_format: format_at(FeatureLevel::NEWEST),
+    make: "make-cs",
+    add: "make-cs",
+};
+
+/// In a shard's directory: the level and identity that the shard has learned from its cluster.
+pub const STAMP_FILE: &str = "cluster";
+
+/// The format rises with the level, so that a program that is too old refuses the directory before it opens a store.
+pub const fn format_at(level: FeatureLevel) -> u32 {
+    FORMAT + level.0 as u32 - 1
+}
 
 /// Memory of all shards together for map pages, and for small writes that wait for write-back. With requests in flight,
 /// a chunk server of 16 TB needs 1.2 GB at most, whatever the size of its journal.
@@ -28,6 +42,11 @@ pub struct CsControl {
     /// Always "cs", so that people and programs can recognise the directory.
     pub service: String,
     pub cluster: String,
+    /// Absent at level 1, as in release 0.1.
+    #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
+    pub feature_level: FeatureLevel,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_id: Option<ClusterId>,
     pub id: CsId,
     pub host_id: [u8; 16],
     pub tier: u8,
@@ -63,9 +82,14 @@ pub struct CacheControl {
 }
 
 impl CsControl {
+    pub fn stamp(&self) -> ClusterStamp {
+        ClusterStamp { level: self.feature_level, id: self.cluster_id }
+    }
+
     /// Checks for values that make-cs would not write.
     fn check(&self) -> Result<(), String> {
         wire::check_cluster_name(&self.cluster)?;
+        self.stamp().check()?;
         match self {
             CsControl { shards: 0, .. } => Err("no shards".into()),
             CsControl { tier: 4.., .. } => Err(format!("tier {}", self.tier)),
@@ -142,4 +166,55 @@ pub fn lock(dir: &Path, wait: Duration) -> Result<Flock<File>, String> {
 
 pub fn read(dir: &Path) -> Result<CsControl, String> {
     KIND.read(dir, CsControl::check)
+}
+
+/// The contents of [`STAMP_FILE`]: level, identity, and the CRC-32 of both.
+pub(crate) fn stamp_text(stamp: ClusterStamp) -> String {
+    let fields = format!("{} {}", stamp.level, stamp.id.map_or_else(|| "-".into(), String::from));
+    format!("{fields} {:08x}\n", wire::crc(fields.as_bytes()))
+}
+
+/// `None` if the text is damaged.
+pub(crate) fn parse_stamp(text: &[u8]) -> Option<ClusterStamp> {
+    let mut fields = std::str::from_utf8(text).ok()?.split(' ');
+    let level = FeatureLevel(fields.next()?.parse().ok()?);
+    let stamp = ClusterStamp { level, id: fields.next()?.to_string().try_into().ok() };
+    (stamp_text(stamp).as_bytes() == text).then_some(stamp)
+}
+
+/// Copies what the first shard has learned of its cluster to `control.json`, if that is more than the file says.
+pub fn record_stamp(dir: &Path, control: &mut CsControl) -> Result<(), String> {
+    let text = std::fs::read(dir.join(CsControl::shard_dir(0)).join(STAMP_FILE)).unwrap_or_default();
+    let learned = parse_stamp(&text).filter(|stamp| stamp.check().is_ok());
+    let stamp = learned.and_then(|learned| control.stamp().merge(learned)).unwrap_or(control.stamp());
+    if stamp != control.stamp() {
+        let stamped = CsControl {
+            format: format_at(stamp.level),
+            feature_level: stamp.level,
+            cluster_id: stamp.id,
+            ..control.clone()
+        };
+        shards::control::write(dir, &stamped)?;
+        *control = stamped;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod stamp_tests {
+    use super::*;
+
+    #[test]
+    fn a_stamp_file_has_these_bytes_and_any_flipped_bit_is_found() {
+        let stamp = ClusterStamp { level: FeatureLevel::L2, id: Some(ClusterId([0xab; 16])) };
+        let text = stamp_text(stamp);
+        assert_eq!(text, "2 abababababababababababababababab f142dbfd\n");
+        assert_eq!(parse_stamp(text.as_bytes()), Some(stamp));
+        for bit in 0..text.len() * 8 {
+            let mut damaged = text.clone().into_bytes();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(parse_stamp(&damaged), None, "bit {bit}");
+            assert_eq!(parse_stamp(&damaged[..bit / 8]), None, "cut at {}", bit / 8);
+        }
+    }
 }

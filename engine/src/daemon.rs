@@ -17,6 +17,8 @@ use wire::auth::Credentials;
 
 /// Memory for disk transfers of all shards together.
 const ARENA_BYTES: usize = 64 << 20;
+/// Pause after the control file could not be written.
+const RECORD_RETRY: Duration = Duration::from_secs(5);
 
 /// Chunk server of a pstorage cluster. Ends cleanly on SIGTERM.
 ///
@@ -72,7 +74,7 @@ fn run(args: &Args) -> Result<(), String> {
     control::read(&args.dir)?;
     let _lock = control::lock(&args.dir, shards::host::LOCK_WITHIN)?;
     // Read it again: configure-cs may have replaced it before this process held the lock.
-    let control = control::read(&args.dir)?;
+    let mut control = control::read(&args.dir)?;
     let door = args.metrics.listen().map_err(|e| e.to_string())?;
     service::start_server_log(args.log.as_deref(), &args.dir, "csd.log")?;
     let mds = discovery::mds_of(&args.etc, &control.cluster).map_err(|e| e.to_string())?;
@@ -107,8 +109,16 @@ fn run(args: &Args) -> Result<(), String> {
     ServiceManager::at_termination(move || mailboxes.iter().for_each(|m| m.shutdown()));
     // If a shard fails, the whole server stops: the cluster then notices it and uses other replicas.
     let mut manager = ServiceManager::of_this_process();
+    let mut record_at = Instant::now();
     loop {
         std::thread::sleep(Duration::from_millis(50));
+        if control.stamp().level < wire::FeatureLevel::NEWEST
+            && Instant::now() >= record_at
+            && let Err(why) = control::record_stamp(&args.dir, &mut control)
+        {
+            tracing::warn!(why, "feature_level_not_recorded");
+            record_at = Instant::now() + RECORD_RETRY;
+        }
         manager.look(&running.iter().map(RunningShard::pulse).collect::<Vec<_>>());
         if !made && shard_marks(&args.dir, &control).all(|mark| mark.exists()) {
             let path = args.dir.join(MADE);
@@ -146,7 +156,8 @@ fn shard_config(
 ) -> CsShardConfig {
     CsShardConfig {
         cluster: control.cluster.clone(),
-        level: wire::FeatureLevel::L1,
+        level: control.stamp().level,
+        cluster_id: control.stamp().id,
         credentials: credentials.clone(),
         cs: control.id,
         shard: ShardIndex(shard),

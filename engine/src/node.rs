@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `session` | the session with the master MDS |
 //! | `peers` | connections to other shards |
-//! | `level` | the feature level and identity of the cluster |
+//! | `stamp`, `level` | the feature level and identity of the cluster: learning them, and passing the level on |
 //!
 //! Invariants:
 //! - nothing of a connection is handled before its handshake, and nothing of an older connection of a peer after a
@@ -16,6 +16,7 @@
 mod level;
 mod peers;
 mod session;
+mod stamp;
 
 use crate::latency::IoWait;
 use crate::metrics::ShardFigures;
@@ -61,8 +62,9 @@ pub type FiguresRequest = Box<dyn FnOnce(ShardFigures) + Send>;
 #[derive(Clone, Debug)]
 pub struct CsShardConfig {
     pub cluster: String,
-    /// The feature level that the server's directory records.
+    /// The feature level and identity that the server's directory records.
     pub level: FeatureLevel,
+    pub cluster_id: Option<wire::ClusterId>,
     pub credentials: Credentials,
     pub cs: CsId,
     pub shard: ShardIndex,
@@ -96,6 +98,7 @@ impl CsShardConfig {
         CsShardConfig {
             cluster: "test".into(),
             level: FeatureLevel::NEWEST,
+            cluster_id: None,
             credentials: Credentials::Open,
             cs: CsId(1),
             shard: ShardIndex(0),
@@ -138,7 +141,7 @@ pub struct Backlog {
 /// An accepted connection.
 enum Accepted {
     Greeting { acceptor: Box<Acceptor>, since: Timestamp },
-    Known { peer: Peer, member: Option<Member> },
+    Known { peer: Peer, member: Option<Member>, version: u16 },
 }
 
 impl Accepted {
@@ -172,6 +175,8 @@ struct Link {
 #[derive(Default)]
 struct Session {
     conn: Option<ConnId>,
+    /// Where `conn` leads.
+    addr: Option<SocketAddr>,
     greeting: Option<Initiator>,
     registered: bool,
     /// Metadata servers as the master last named them; empty before it did.
@@ -208,6 +213,7 @@ pub struct CsShard {
     config: CsShardConfig,
     /// Decides what may be sent and stored. Only rises.
     level: FeatureLevel,
+    stamping: stamp::Stamping,
     store: Option<Store>,
     replication: Replication,
     accepted: ByNumber<ConnId, Accepted>,
@@ -247,6 +253,7 @@ impl CsShard {
             // Without metadata servers there is nobody to wait for: serve at once.
             early: (!config.mds.is_empty()).then(Vec::new),
             level: config.level,
+            stamping: stamp::Stamping::default(),
             config,
             store: None,
             replication,
@@ -322,6 +329,9 @@ impl CsShard {
     }
 
     fn start(&mut self, io: &mut dyn Io) {
+        if let Err(why) = self.load_stamp(io) {
+            return io.stop(Err(why));
+        }
         match Store::open(io, &self.config.store) {
             Ok(store) => self.store = Some(store),
             Err(error) => return io.stop(Err(self.last_words(&error))),
@@ -420,7 +430,7 @@ impl CsShard {
         let (greeting, hello) =
             Initiator::new(self.config.credentials.clone(), &self.config.cluster, me, io.nonce());
         io.send(conn, hello.encode());
-        greeting
+        greeting.stamped(self.rules.stamp)
     }
 
     /// Applies new rules, to open connections too.
@@ -536,6 +546,7 @@ impl CsShard {
         }
         match self.accepted.get_mut(&conn) {
             Some(Accepted::Greeting { acceptor, .. }) => {
+                let version = acceptor.version();
                 match acceptor.on_frame(&frame, io.channel(conn), &self.rules) {
                     Ok(Step::Send(reply)) => io.send(conn, reply.encode()),
                     // The keys have changed since it was accepted.
@@ -556,7 +567,7 @@ impl CsShard {
                             self.accepted.remove(&old);
                             io.close(old);
                         }
-                        self.accepted.insert(conn, Accepted::Known { peer, member });
+                        self.accepted.insert(conn, Accepted::Known { peer, member, version });
                         io.trust(conn);
                         if let Some(welcome) = send {
                             io.send(conn, welcome.encode());
@@ -769,6 +780,7 @@ impl Node for CsShard {
                     io.stop(Err(format!("{}: {error}", self.port_path())));
                 }
             }
+            Event::Disk { op: stamp::STAMP_OP, result } => self.stamp_written(result.map(drop)),
             Event::Disk { op, result } if op == SCRUB_OP => {
                 if let Err(error) = result {
                     tracing::warn!(%error, "scrub_place_not_saved");

@@ -11,7 +11,7 @@ use wire::join::{Gate, GateStep, Joiner};
 use wire::{Frame, Head, Kind};
 
 const SEALED: Channel = Channel::Encrypted { certificate: [4; 32] };
-const KINDS: [Kind; 13] = [
+const KINDS: [Kind; 15] = [
     Kind::Hello,
     Kind::Challenge,
     Kind::Proof,
@@ -25,6 +25,8 @@ const KINDS: [Kind; 13] = [
     Kind::JoinProof,
     Kind::Right,
     Kind::MdsRequest,
+    Kind::Challenge3,
+    Kind::Proof3,
 ];
 
 static DIGEST: LazyLock<[PasswordDigest; 2]> = LazyLock::new(|| {

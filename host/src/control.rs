@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
-const FILE: &str = "control.json";
+pub const FILE: &str = "control.json";
 /// What may be in a directory without a control file: a new file system's own, and what is made before that file, if the
 /// command was interrupted.
 const HARMLESS: [&str; 5] =
@@ -22,8 +22,9 @@ pub struct Kind {
     pub service: &'static str,
     /// For people.
     pub name: &'static str,
-    /// Format of its file.
+    /// The oldest and the newest format of its file that this program reads.
     pub format: u32,
+    pub newest_format: u32,
     /// The commands that make the first one, and one more.
     pub make: &'static str,
     pub add: &'static str,
@@ -36,7 +37,7 @@ impl Kind {
         dir: &Path,
         check: impl FnOnce(&T) -> Result<(), String>,
     ) -> Result<T, String> {
-        let Kind { service, name, format, make, .. } = self;
+        let Kind { service, name, format, newest_format, make, .. } = self;
         let (path, shown) = (dir.join(FILE), dir.display());
         let Some(file) = TextFile::read(&path)? else {
             return Err(format!(
@@ -55,7 +56,7 @@ impl Kind {
             ));
         }
         match card["format"].as_u64() {
-            Some(found) if found == u64::from(*format) => {}
+            Some(found) if (u64::from(*format)..=u64::from(*newest_format)).contains(&found) => {}
             Some(found) if found < u64::from(*format) => {
                 return Err(format!(
                     "{shown} was created by a trial build from before 0.1: copy the files out with that build, \
@@ -64,7 +65,7 @@ impl Kind {
             }
             Some(found) => {
                 return Err(format!(
-                    "{} has format {found}; this program understands {format}: start the version of \
+                    "{} has format {found}; this program understands {newest_format}: start the version of \
                      pstorage-{service}d that created it, or a newer one",
                     path.display()
                 ));
@@ -163,18 +164,24 @@ pub fn check_free(dir: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Writes the file, or replaces it atomically. Keys that are no settings stay, and comments move to the top.
+/// Writes the file, or replaces it atomically.
 pub fn write<T: Serialize + DeserializeOwned>(dir: &Path, control: &T) -> Result<(), String> {
-    let (path, text) = (dir.join(FILE), serde_json::to_string_pretty(control));
-    let mut text = text.expect("settings always serialise") + "\n";
-    if let Some(old) = TextFile::read(&path)?.and_then(|file| file.json().ok()) {
+    let path = dir.join(FILE);
+    crate::replace::replace_file(&path, text(Some(dir), control)?.as_bytes()).map_err(at(&path))
+}
+
+/// The new contents of the file in `dir`. Keys that are no settings stay, and comments move to the top.
+pub fn text<T: Serialize + DeserializeOwned>(dir: Option<&Path>, control: &T) -> Result<String, String> {
+    let mut text = serde_json::to_string_pretty(control).expect("settings always serialize") + "\n";
+    let old = dir.map(|dir| TextFile::read(&dir.join(FILE))).transpose()?.flatten();
+    if let Some(old) = old.and_then(|file| file.json().ok()) {
         let keys = serde_json::from_str::<serde_json::Map<String, Value>>(&old.text).unwrap_or_default();
         for (key, value) in keys.into_iter().filter(|(key, _)| is_unknown::<T>(key)) {
             text.insert_str(text.len() - "\n}\n".len(), &format!(",\n  {}: {value}", Value::from(key)));
         }
         text.insert_str(0, &old.comments.iter().map(|comment| format!("{comment}\n")).collect::<String>());
     }
-    crate::replace::replace_file(&path, text.as_bytes()).map_err(at(&path))
+    Ok(text)
 }
 
 /// Whether the struct `T` has no field of this name.

@@ -1,7 +1,8 @@
 //! The identity of a metadata server: `DIR/control.json`.
 //!
-//! It is written once, by `make-mds` or `add-mds`, before the server runs for the first time, and never changed by the
-//! server. What changes (the members of the quorum, their addresses) is in the raft log and its snapshots.
+//! It is written by `make-mds` or `add-mds`, before the server runs for the first time. The server replaces it only to
+//! record a higher feature level. What else changes (the members of the quorum, their addresses) is in the raft log
+//! and its snapshots.
 //!
 //! Invariants:
 //! - `id` is never given to two directories: the first servers are numbered by `make-mds -I`, later ones by the
@@ -15,18 +16,28 @@ use shards::control::Kind;
 use shards::text::{at, none_if_missing};
 use std::net::SocketAddr;
 use std::path::Path;
-use wire::MdsId;
 use wire::auth::Foundation;
+use wire::{ClusterId, ClusterStamp, FeatureLevel, MdsId};
 
 /// Keys and password of a new cluster; see [`write_foundation`].
 pub const FOUNDATION: &str = "foundation";
 const FOUNDATION_MAGIC: [u8; 8] = *b"PSFOUND1";
-/// Trial builds from before 0.1 wrote 1.
+/// At feature level 1; each level adds one. Trial builds from before 0.1 wrote 1.
 const FORMAT: u32 = 2;
-pub const KIND: Kind =
-    Kind { service: "mds", name: "metadata server", format: FORMAT, make: "make-mds", add: "add-mds" };
+pub const KIND: Kind = Kind {
+    service: "mds",
+    name: "metadata server",
+    format: FORMAT,
+    newest_format: format_at(FeatureLevel::NEWEST),
+    make: "make-mds",
+    add: "add-mds",
+};
 /// Default port for clients and chunk servers; the port between metadata servers is one above.
 pub const DEFAULT_PORT: u16 = discovery::DEFAULT_MDS_PORT;
+
+const fn format_at(level: FeatureLevel) -> u32 {
+    FORMAT + level.0 as u32 - 1
+}
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MdsControl {
@@ -34,6 +45,11 @@ pub struct MdsControl {
     /// Always "mds", so that a person or a program sees what the directory is.
     pub service: String,
     pub cluster: String,
+    /// Absent at level 1, as in release 0.1.
+    #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
+    pub feature_level: FeatureLevel,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_id: Option<ClusterId>,
     pub id: MdsId,
     /// 32 random hexadecimal digits: tell apart two directories with one id.
     pub uuid: String,
@@ -98,6 +114,8 @@ impl MdsControl {
             format: FORMAT,
             service: "mds".into(),
             cluster: cluster.into(),
+            feature_level: FeatureLevel::L1,
+            cluster_id: None,
             id: me.id,
             uuid,
             addr: me.addr,
@@ -108,6 +126,20 @@ impl MdsControl {
         }
     }
 
+    pub fn stamp(&self) -> ClusterStamp {
+        ClusterStamp { level: self.feature_level, id: self.cluster_id }
+    }
+
+    /// With the cluster's level and identity. All servers of a first quorum must be given the same.
+    pub fn stamped(self, stamp: ClusterStamp) -> MdsControl {
+        MdsControl {
+            format: format_at(stamp.level),
+            feature_level: stamp.level,
+            cluster_id: stamp.id,
+            ..self
+        }
+    }
+
     /// Reads and checks `dir/control.json`.
     pub fn load(dir: &Path) -> Result<MdsControl, String> {
         KIND.read(dir, MdsControl::check)
@@ -115,6 +147,7 @@ impl MdsControl {
 
     fn check(&self) -> Result<(), String> {
         wire::check_cluster_name(&self.cluster)?;
+        self.stamp().check()?;
         if self.id.0 == 0 {
             return Err("id 0 is not a metadata server's".into());
         }

@@ -81,6 +81,8 @@ fn run(args: &Args) -> Result<(), String> {
     );
     let ring = RingConfig::new(format!("mds-{}", control.id), &args.dir, wire::framing);
     let mut config = MdsConfig::new(control.clone(), credentials);
+    let dir = args.dir.clone();
+    config.control_text = std::sync::Arc::new(move |control| shards::control::text(Some(&dir), control));
     config.foundation = control::read_foundation(&args.dir)?;
     config.license_makers = license_makers(&args.etc)?;
     config.slow_request = Duration::from_millis(args.slow_request_ms);

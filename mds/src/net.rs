@@ -4,6 +4,7 @@
 //! - until a peer has proved which node it is, only its handshake is read; a peer that has only proved that it knows
 //!   the password may ask for a certificate and for nothing else;
 //! - a node that was taken out of the cluster has no connection;
+//! - no peer is too old for the cluster's feature level, and clients and shards are told when that rises;
 //! - a peer has one connection: one of a newer generation ends the older ones before its first frame is handled;
 //! - each server sends raft messages on connections it opened itself and receives on those it accepted, so two servers
 //!   that connect to each other at the same time don't compete. The exception is a server that was added while this one
@@ -18,11 +19,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::auth::{Credentials, Member, PasswordDigest};
-use wire::hello::{Acceptor, GREETING_TIMEOUT, HandshakeFailed, Initiator, Peer, Rules, Step};
+use wire::hello::{
+    Acceptor, Agreed, GREETING_TIMEOUT, HandshakeFailed, Initiator, Peer, Rules, Step, check_protocol,
+};
 use wire::join::{Gate, GateStep};
 use wire::mds_api::MdsLoad;
 use wire::tries::{MOST_TRIES, TRIES_WITHIN, Tries};
-use wire::{ClientId, Frame, Head, Kind, MdsId, NodeId, Status};
+use wire::{ClientId, ClusterStamp, Frame, Head, Kind, MdsId, NodeId, Status};
 
 /// Wait between two attempts to reach another server.
 const RECONNECT: Duration = Duration::from_millis(200);
@@ -55,6 +58,32 @@ struct Conn {
     addr: Option<SocketAddr>,
     since: Timestamp,
     heard: Timestamp,
+    /// Known once the handshake has finished.
+    agreed: Option<Agreed>,
+    /// A shard has said that the cluster's stamp is on its disk.
+    has_recorded: bool,
+}
+
+impl Conn {
+    fn new(role: Role, addr: SocketAddr, now: Timestamp) -> Conn {
+        Conn {
+            role,
+            member: None,
+            addr: Some(addr),
+            since: now,
+            heard: now,
+            agreed: None,
+            has_recorded: false,
+        }
+    }
+
+    /// Whether it is told of a new stamp. Other metadata servers have it in their logs.
+    fn follows_stamp(&self) -> bool {
+        let understands =
+            self.agreed.as_ref().is_some_and(|agreed| agreed.version >= Kind::ClusterStamp.protocol());
+        understands
+            && matches!(self.role, Role::Peer(Peer::Client { .. } | Peer::CsShard { .. } | Peer::Tool))
+    }
 }
 
 struct Line {
@@ -150,7 +179,7 @@ impl Net {
         let now = io.now();
         let role = Role::Greeting(Box::new(acceptor));
         self.strangers.insert((now, conn));
-        self.conns.insert(conn, Conn { role, member: None, addr: Some(addr), since: now, heard: now });
+        self.conns.insert(conn, Conn::new(role, addr, now));
     }
 
     /// Sets the other servers and their addresses. Lines to servers that are no longer listed are closed, except for
@@ -193,16 +222,25 @@ impl Net {
             tracing::info!(on = rules.encrypts, "encryption");
             self.others_encrypt = false;
         }
+        let is_new_stamp = self.rules.stamp != rules.stamp;
         self.rules = rules;
         let mut broken = Vec::new();
         for (&conn, entry) in &self.conns {
+            if is_new_stamp && entry.follows_stamp() {
+                io.send(conn, self.rules.stamp.frame().into_raw());
+            }
             if self.rules.encrypts && io.channel(conn) == Channel::Plain {
                 broken.push((conn, "the cluster encrypts from now on".to_string()));
-            } else if let Err(refused) = self.rules.admit(entry.member.as_ref()) {
+            } else if let Err(refused) = self.admit(entry.member.as_ref(), entry.agreed.as_ref()) {
                 broken.push((conn, refused.reason));
             }
         }
         broken.into_iter().flat_map(|(conn, why)| self.drop_conn(conn, &why, io)).collect()
+    }
+
+    fn admit(&self, member: Option<&Member>, agreed: Option<&Agreed>) -> Result<(), HandshakeFailed> {
+        self.rules.admit(member)?;
+        agreed.map_or(Ok(()), |agreed| check_protocol(self.rules.stamp.level, agreed.version))
     }
 
     /// Uses other keys from now on. Peers that these don't trust must connect again, and so must those in the
@@ -291,8 +329,8 @@ impl Net {
         line.conn = Some(conn);
         line.peer = None;
         let now = io.now();
-        let role = Role::Line(id, Box::new(initiator));
-        self.conns.insert(conn, Conn { role, member: None, addr: Some(line.addr), since: now, heard: now });
+        let role = Role::Line(id, Box::new(initiator.stamped(self.rules.stamp)));
+        self.conns.insert(conn, Conn::new(role, line.addr, now));
         io.send(conn, hello.encode());
     }
 
@@ -349,6 +387,10 @@ impl Net {
                     }
                 }
                 Kind::Pong => Vec::new(),
+                Kind::ClusterStamp => {
+                    entry.has_recorded = wire::decode!(ClusterStamp, &frame.meta) == Ok(self.rules.stamp);
+                    Vec::new()
+                }
                 Kind::Identify => {
                     io.send(conn, wire::identity::answer(&frame, io.wall_ms()).encode());
                     Vec::new()
@@ -381,7 +423,13 @@ impl Net {
                     io.send(conn, frame.encode());
                 }
                 if let Some(entry) = self.conns.get_mut(&conn) {
-                    (entry.role, entry.member) = (Role::Peer(peer), member);
+                    if let Role::Greeting(acceptor) = std::mem::replace(&mut entry.role, Role::Peer(peer)) {
+                        entry.agreed = acceptor.agreed().cloned();
+                        if entry.follows_stamp() && acceptor.shown_stamp() != Some(self.rules.stamp) {
+                            io.send(conn, self.rules.stamp.frame().into_raw());
+                        }
+                    }
+                    entry.member = member;
                     self.strangers.remove(&(entry.since, conn));
                 }
                 io.trust(conn);
@@ -406,11 +454,15 @@ impl Net {
                 Vec::new()
             }
             Ok(Step::Finished { peer: peer @ Peer::Mds { mds, .. }, member, .. }) if mds == id => {
-                if let Err(failed) = self.rules.admit(member.as_ref()) {
+                let agreed = match self.conns.get(&conn).map(|entry| &entry.role) {
+                    Some(Role::Line(_, initiator)) => initiator.agreed().cloned(),
+                    _ => None,
+                };
+                if let Err(failed) = self.admit(member.as_ref(), agreed.as_ref()) {
                     return self.refused(conn, failed, io);
                 }
                 if let Some(entry) = self.conns.get_mut(&conn) {
-                    entry.member = member;
+                    (entry.member, entry.agreed) = (member, agreed);
                 }
                 self.shown.extend(member.map(|m| (m.node, m)));
                 let Some(line) = self.lines.get_mut(&id).filter(|l| l.conn == Some(conn)) else {
@@ -580,6 +632,16 @@ impl Net {
     /// The node at the other end of a connection.
     pub fn member_of(&self, conn: ConnId) -> Option<&Member> {
         self.conns.get(&conn).and_then(|c| c.member.as_ref())
+    }
+
+    /// The protocol of a connection, and what its other end runs.
+    pub fn agreed(&self, conn: ConnId) -> Option<&Agreed> {
+        self.conns.get(&conn).and_then(|c| c.agreed.as_ref())
+    }
+
+    /// Whether the shard at the other end has the cluster's stamp on its disk.
+    pub fn has_recorded(&self, conn: ConnId) -> bool {
+        self.conns.get(&conn).is_some_and(|c| c.has_recorded)
     }
 
     /// The peer says that it knows this generation of the cluster's keys.

@@ -4,7 +4,7 @@
 //! | bytes | field |
 //! |---|---|
 //! | 0..8 | magic `PSMDSNAP` |
-//! | 8..12 | version, 8 |
+//! | 8..12 | version: 8 at feature level 1, 9 at level 2 |
 //! | 12..16 | 0 |
 //! | 16..24, 24..32 | index and term of the last entry it covers |
 //! | 32..40 | length of the valid part of the file |
@@ -25,10 +25,12 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfState, SnapshotMetadata};
 use shards::fields::{u32_at, u64_at};
 use shards::{BLOCK_BYTES, Buf, BufMut};
-use wire::MdsId;
+use wire::{FeatureLevel, MdsId};
 
 const MAGIC: [u8; 8] = *b"PSMDSNAP";
-const VERSION: u32 = 8;
+/// The version of a file is the feature level of its state plus this.
+const VERSION_BASE: u32 = 7;
+const VERSION: u32 = VERSION_BASE + FeatureLevel::NEWEST.0 as u32;
 pub const HEAD_BYTES: usize = BLOCK_BYTES;
 const FIELDS_BYTES: usize = 64;
 const BLOCK_HEAD_BYTES: usize = 8;
@@ -45,6 +47,8 @@ pub struct SnapshotMeta {
     pub conf: ConfState,
     /// Servers that were removed from the cluster; their ids are never used again.
     pub removed: Vec<MdsId>,
+    /// Of the state.
+    pub level: FeatureLevel,
 }
 
 impl SnapshotMeta {
@@ -52,7 +56,12 @@ impl SnapshotMeta {
     /// So a server that joins later can't rebuild the log from nothing, and gets a snapshot with the members.
     pub fn first_quorum(mut ids: Vec<u64>) -> SnapshotMeta {
         ids.sort_unstable();
-        SnapshotMeta { index: 1, term: 1, conf: ConfState::from((ids, Vec::new())), removed: Vec::new() }
+        SnapshotMeta {
+            index: 1,
+            term: 1,
+            conf: ConfState::from((ids, Vec::new())),
+            ..SnapshotMeta::default()
+        }
     }
 
     /// The same for raft.
@@ -80,6 +89,7 @@ impl SnapshotMeta {
         Ok(SnapshotMeta {
             index: head.index,
             term: head.term,
+            level: head.level,
             conf: ConfState::parse_from_bytes(conf).map_err(|e| format!("its members: {e}"))?,
             removed: removed.as_chunks().0.iter().map(|id| MdsId(u64::from_le_bytes(*id))).collect(),
         })
@@ -101,13 +111,14 @@ pub struct SnapshotHead {
     pub index: u64,
     pub term: u64,
     pub file_bytes: u64,
+    pub level: FeatureLevel,
 }
 
 impl SnapshotHead {
     pub fn encode(&self) -> Buf {
         let mut out = BufMut::zeroed(HEAD_BYTES);
         out[0..8].copy_from_slice(&MAGIC);
-        out[8..12].copy_from_slice(&VERSION.to_le_bytes());
+        out[8..12].copy_from_slice(&(VERSION_BASE + u32::from(self.level.0)).to_le_bytes());
         out[16..24].copy_from_slice(&self.index.to_le_bytes());
         out[24..32].copy_from_slice(&self.term.to_le_bytes());
         out[32..40].copy_from_slice(&self.file_bytes.to_le_bytes());
@@ -132,11 +143,13 @@ impl SnapshotHead {
             let why = format!("header checksum at offset 60 is {found:08x}, expected {computed:08x}");
             return Err(BadHead::Damaged(why));
         }
-        if u32_at(bytes, 8) != VERSION {
-            return Err(BadHead::Version(u32_at(bytes, 8)));
+        let version = u32_at(bytes, 8);
+        if !(VERSION_BASE + 1..=VERSION).contains(&version) {
+            return Err(BadHead::Version(version));
         }
+        let level = FeatureLevel((version - VERSION_BASE) as u16);
         let (index, term, file_bytes) = (u64_at(bytes, 16), u64_at(bytes, 24), u64_at(bytes, 32));
-        Ok(Some(SnapshotHead { index, term, file_bytes }))
+        Ok(Some(SnapshotHead { index, term, file_bytes, level }))
     }
 }
 
@@ -259,7 +272,7 @@ mod tests {
 
     fn meta() -> SnapshotMeta {
         let conf = ConfState::from((vec![1, 2], vec![3]));
-        SnapshotMeta { index: 7, term: 2, conf, removed: vec![MdsId(9)] }
+        SnapshotMeta { index: 7, term: 2, conf, removed: vec![MdsId(9)], level: FeatureLevel::L1 }
     }
 
     fn file() -> (Vec<u8>, u64) {
@@ -269,7 +282,8 @@ mod tests {
         let body = body.iter().flat_map(|piece| piece.iter().copied());
         let mut bytes = vec![0; HEAD_BYTES];
         bytes.extend(body);
-        let head = SnapshotHead { index: 7, term: 2, file_bytes: bytes.len() as u64 };
+        let head =
+            SnapshotHead { index: 7, term: 2, file_bytes: bytes.len() as u64, level: FeatureLevel::L1 };
         bytes[..HEAD_BYTES].copy_from_slice(&head.encode());
         (bytes, state.digest())
     }
@@ -305,7 +319,8 @@ mod tests {
         }
         // The blocks of another snapshot behind this one's head.
         let mut other = bytes.clone();
-        let head = SnapshotHead { index: 8, term: 2, file_bytes: bytes.len() as u64 };
+        let head =
+            SnapshotHead { index: 8, term: 2, file_bytes: bytes.len() as u64, level: FeatureLevel::L1 };
         other[..HEAD_BYTES].copy_from_slice(&head.encode());
         assert!(read(&other, 4096).is_err_and(|why| why.contains("block 0")));
         assert!(read(&vec![0; 8192], 4096).is_err());

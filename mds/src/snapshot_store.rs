@@ -187,7 +187,12 @@ impl SnapshotStore {
             }
             (Step::Head, None) => {
                 let meta = writing.meta.as_ref().expect("known when the source has ended");
-                let head = SnapshotHead { index: meta.index, term: meta.term, file_bytes: writing.at };
+                let head = SnapshotHead {
+                    index: meta.index,
+                    term: meta.term,
+                    file_bytes: writing.at,
+                    level: meta.level,
+                };
                 io.write(file, 0, vec![head.encode()], Durability::Durable, next);
             }
         }

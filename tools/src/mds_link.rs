@@ -8,9 +8,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use wire::auth::{Credentials, Member};
-use wire::hello::{Initiator, Peer, Rules, Step};
-use wire::mds_api::{ChunkMap, ClusterStat, Event, FileAttr, MdsReply, MdsRequest};
-use wire::{ChunkId, Frame, Head, Kind, NodeId, Status, decode, encode};
+use wire::hello::{Agreed, Initiator, Peer, Rules, Step};
+use wire::mds_api::{ChunkMap, ClusterStat, Event, FileAttr, MdsReply, MdsRequest, Release};
+use wire::{ChunkId, ClusterStamp, Frame, Head, Kind, NodeId, Status, decode, encode};
 
 const CONNECT: Duration = Duration::from_secs(2);
 const ANSWER: Duration = Duration::from_secs(10);
@@ -37,8 +37,8 @@ impl From<String> for ConnectError {
     }
 }
 
-/// A connection and who is at its other end; `None` without a password.
-type Reached = (BlockingConn, Option<Member>);
+/// A connection, who is at its other end (`None` without a password), and what that runs.
+type Reached = (BlockingConn, Option<Member>, Agreed);
 
 pub fn connect_encrypted(to: SocketAddr, within: Duration) -> Outcome<BlockingConn> {
     BlockingConn::connect_encrypted(to, wire::framing, within).map_err(|e| match e.kind() {
@@ -69,6 +69,7 @@ struct Line {
     addr: SocketAddr,
     conn: BlockingConn,
     since: Instant,
+    agreed: Agreed,
 }
 
 pub struct MdsLink {
@@ -136,6 +137,21 @@ impl MdsLink {
         self.known = servers;
     }
 
+    /// The cluster's level and identity at the time of the last answer.
+    pub fn stamp(&self) -> ClusterStamp {
+        self.master.as_ref().map(|line| line.agreed.stamp).unwrap_or_default()
+    }
+
+    /// Whether the master that answered last speaks a protocol without this request.
+    pub fn master_is_older_than(&self, request: &MdsRequest) -> bool {
+        self.master.as_ref().is_some_and(|line| line.agreed.version < request.protocol())
+    }
+
+    /// What the metadata server or shard at this address runs; `None` if it can't be reached.
+    pub fn release_at(&self, addr: SocketAddr) -> Option<Release> {
+        self.connect(addr, false).ok().map(|(_, _, agreed)| agreed.release)
+    }
+
     /// Closes the connection until the next question.
     pub fn hang_up(&mut self) {
         self.master = None;
@@ -166,7 +182,11 @@ impl MdsLink {
                 Step::Send(proof) => conn.send(&proof.encode()).map_err(|e| e.to_string())?,
                 Step::Finished { member, .. } => {
                     self.rules.admit(member.as_ref()).map_err(|refused| refused.reason)?;
-                    return Ok((conn, member));
+                    return Ok((
+                        conn,
+                        member,
+                        greeting.agreed().expect("the handshake has finished").clone(),
+                    ));
                 }
             }
         }
@@ -322,11 +342,17 @@ impl MdsLink {
         let mut line = match kept {
             Some(line) => line,
             None => {
-                let (conn, member) = self.connect(addr, self.seals)?;
+                let (conn, member, agreed) = self.connect(addr, self.seals)?;
                 self.newest_generation = member.map_or(0, |m| m.generation).max(self.newest_generation);
-                Line { addr, conn, since: Instant::now() }
+                Line { addr, conn, since: Instant::now(), agreed }
             }
         };
+        if let Some(refusal) = request.refusal_by(line.agreed.version) {
+            // The refusal counts only if this server is the master, which any request of its own protocol shows.
+            self.master = Some(line);
+            let probed = self.ask_one(addr, &MdsRequest::GetConfig)?;
+            return Ok(if matches!(probed, MdsReply::Failed { .. }) { probed } else { refusal });
+        }
         self.next_request += 1;
         let head = Head::new(Kind::MdsRequest, self.next_request);
         line.conn
@@ -340,6 +366,7 @@ impl MdsLink {
                     self.master = Some(line);
                     return Ok(reply);
                 }
+                Kind::ClusterStamp => line.agreed.stamp = decode!(ClusterStamp, &frame.meta)?,
                 Kind::Ping => {
                     let pong = Frame::bare(frame.head.reply(Kind::Pong, Status::Ok));
                     line.conn.send(&pong.encode()).map_err(|e| e.to_string())?;

@@ -3,7 +3,7 @@
 //! | bytes | field | meaning |
 //! |---|---|---|
 //! | 0..4 | magic | `PSF1` |
-//! | 4..6 | version | protocol version of the sender's encoding |
+//! | 4..6 | version | the oldest protocol version that has this kind of message ([`Kind::protocol`]) |
 //! | 6..8 | kind | what the message is ([`Kind`]) |
 //! | 8..10 | flags | [`flags`] |
 //! | 10..12 | status | [`crate::Status`] of a reply; 0 in requests |
@@ -28,8 +28,8 @@ use base::{BodyLength, Buf, HEAD_BYTES, RawFrame};
 pub const MAGIC: [u8; 4] = *b"PSF1";
 // The accepting side distinguishes frames from TLS by the first byte.
 const _: () = assert!(MAGIC[0] != base::TLS_FIRST_BYTE);
-/// Newest protocol version spoken. Hello negotiates the highest common one. (Trial builds from before 0.1 spoke 1.)
-pub const VERSION: u16 = 2;
+/// Newest protocol version spoken. Hello negotiates the highest common one. Release 0.1 speaks 2.
+pub const VERSION: u16 = 3;
 /// Oldest protocol version still understood.
 pub const VERSION_OLDEST: u16 = 2;
 pub const MAX_META_BYTES: usize = 4 << 20;
@@ -81,6 +81,10 @@ pub enum Kind {
     /// What a chunk server's shard remembers of the request with the header's trace; 0: of all requests (metadata:
     /// `Vec` of [`crate::RequestTrace`]).
     Traces = 26, TracesDone = 27,
+    /// Challenge and Proof from protocol 3 on: they also tell the sender's release and cluster.
+    Challenge3 = 28, Proof3 = 29,
+    /// A [`crate::ClusterStamp`]. From a metadata server: the cluster's has changed. From a shard: it is on its disk.
+    ClusterStamp = 30,
     // Primary to secondary ([`crate::data`]).
     Forward = 32, Stored = 33, Prepare = 34, Prepared = 35, CommitNote = 36,
     ForwardDiscard = 37,
@@ -214,7 +218,7 @@ impl Frame {
         let h = &self.head;
         let mut head = [0u8; HEAD_BYTES];
         head[0..4].copy_from_slice(&MAGIC);
-        head[4..6].copy_from_slice(&VERSION.to_le_bytes());
+        head[4..6].copy_from_slice(&h.kind.protocol().to_le_bytes());
         head[6..8].copy_from_slice(&(h.kind as u16).to_le_bytes());
         head[8..10].copy_from_slice(&h.flags.to_le_bytes());
         head[10..12].copy_from_slice(&(h.status as u16).to_le_bytes());

@@ -6,6 +6,10 @@
 //!   Proof {proof over both}         →
 //!                                   ←  Welcome        (or Refused {reason} at any step)
 //!
+//! Hello is the same in all versions. From protocol 3 on, Challenge and Proof also carry an [`About`], which the proofs
+//! cover: the sender's release, and the level and identity of its cluster. Each side refuses a peer of another cluster,
+//! and one that is too old for the cluster's level.
+//!
 //! A proof is a node's certificate and a signature ([`crate::auth`]); clusters without a password have none.
 //! The proofs also cover the channel ([`Channel`]). On an encrypted one this is the certificate that the acceptor has
 //! shown, so a man in the middle can't relay them.
@@ -17,7 +21,10 @@
 
 use crate::auth::{Credentials, Member, NotBelieved, Proof};
 use crate::frame::{VERSION, VERSION_OLDEST};
-use crate::{ClientId, CsId, Frame, Head, Kind, MdsId, NodeId, ShardIndex, Status};
+use crate::mds_api::Release;
+use crate::{
+    ClientId, ClusterStamp, CsId, FeatureLevel, Frame, Head, Kind, MdsId, NodeId, ShardIndex, Status,
+};
 use base::{Channel, ConnId, Timestamp};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -74,6 +81,95 @@ pub struct Challenge {
     pub peer: Peer,
     pub nonce: [u8; 32],
     pub proof: Option<Proof>,
+}
+
+/// What a side says of itself, from protocol 3 on.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct About {
+    pub release: Release,
+    pub stamp: ClusterStamp,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct Challenge3 {
+    pub challenge: Challenge,
+    pub about: About,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct Proof3 {
+    pub proof: Option<Proof>,
+    pub about: About,
+}
+
+/// The first protocol version with [`About`].
+const WITH_ABOUT: u16 = 3;
+/// Longest version of a program that is kept: it is shown on terminals.
+const MAX_VERSION_CHARS: usize = 40;
+
+/// What the handshake has established about a connection.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Agreed {
+    /// The protocol version. No message of a later one may be sent.
+    pub version: u16,
+    /// What the other side runs.
+    pub release: Release,
+    /// What the other side knows of its cluster.
+    pub stamp: ClusterStamp,
+}
+
+impl Agreed {
+    fn new(version: u16, about: Option<About>) -> Agreed {
+        let About { mut release, stamp } =
+            about.unwrap_or_else(|| About { release: Release::first(), stamp: ClusterStamp::default() });
+        let printable = |c: char| if c.is_ascii_graphic() { c } else { '?' };
+        release.version = release.version.chars().take(MAX_VERSION_CHARS).map(printable).collect();
+        Agreed { version, release, stamp }
+    }
+}
+
+/// Refuses a peer whose protocol is too old for the cluster's level.
+pub fn check_protocol(level: FeatureLevel, version: u16) -> Result<(), HandshakeFailed> {
+    if version >= level.protocol() {
+        return Ok(());
+    }
+    let reason = format!(
+        "the cluster is at feature level {level}, which needs protocol version {}, but one side of this connection \
+         speaks only {version}: upgrade the older side",
+        level.protocol()
+    );
+    Err(fail(Status::Version, reason))
+}
+
+/// Refuses a connection between two clusters of the same name. The same for both sides.
+fn check_identity(sides: [(Peer, ClusterStamp); 2]) -> Result<(), HandshakeFailed> {
+    let foreign = |ids: String| {
+        fail(
+            Status::WrongCluster,
+            format!("the two sides belong to different clusters of the same name ({ids})"),
+        )
+    };
+    match sides.map(|(peer, stamp)| (peer, stamp.id)) {
+        [(_, Some(one)), (_, Some(other))] if one != other => {
+            Err(foreign(format!("identities {one} and {other}")))
+        }
+        [(knows, Some(id)), (lacks, None)] | [(lacks, None), (knows, Some(id))] => match (knows, lacks) {
+            // A command or a new client goes by the name.
+            (_, Peer::Tool) => Ok(()),
+            _ if !id.is_upgraded() => Err(foreign(format!("one has the identity {id}, the other none"))),
+            // It learns the identity from the others' log.
+            (Peer::Mds { .. }, Peer::Mds { .. }) => Ok(()),
+            (_, Peer::Mds { .. }) => Err(fail(
+                Status::NotReady,
+                format!(
+                    "the metadata server does not know the identity {id}: it lags, or is of another cluster"
+                ),
+            )),
+            // The master knows which chunk servers may still lack the identity.
+            _ => Ok(()),
+        },
+        _ => Ok(()),
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -163,6 +259,8 @@ pub struct Rules {
     pub encrypts: bool,
     /// Nodes that were removed from the cluster ([`Status::TakenOut`]).
     pub taken_out: BTreeSet<NodeId>,
+    /// Peers must support this level ([`Status::Version`]) and be of this cluster ([`Status::WrongCluster`]).
+    pub stamp: ClusterStamp,
 }
 
 impl Rules {
@@ -193,21 +291,40 @@ pub enum Step {
 pub struct Initiator {
     credentials: Credentials,
     hello: Hello,
-    accepted: Option<(Peer, Option<Member>)>,
+    stamp: ClusterStamp,
+    accepted: Option<(Peer, Option<Member>, Agreed)>,
+    met_foreign: bool,
 }
 
 impl Initiator {
     /// Returns the state machine and the Hello to send.
     pub fn new(credentials: Credentials, cluster: &str, me: Peer, nonce: [u8; 32]) -> (Self, Frame) {
+        Initiator::up_to(VERSION, credentials, cluster, me, nonce)
+    }
+
+    /// Speaks no newer protocol than `version_newest`, as an older release would.
+    pub fn up_to(
+        version_newest: u16,
+        credentials: Credentials,
+        cluster: &str,
+        me: Peer,
+        nonce: [u8; 32],
+    ) -> (Self, Frame) {
         let hello = Hello {
             version_oldest: VERSION_OLDEST,
-            version_newest: VERSION,
+            version_newest,
             cluster: cluster.to_string(),
             peer: me,
             nonce,
         };
         let frame = message(Kind::Hello, Status::Ok, &hello);
-        (Initiator { credentials, hello, accepted: None }, frame)
+        let stamp = ClusterStamp::default();
+        (Initiator { credentials, hello, stamp, accepted: None, met_foreign: false }, frame)
+    }
+
+    /// Sets what this side knows of its cluster. Without it, the name of the cluster alone decides.
+    pub fn stamped(self, stamp: ClusterStamp) -> Initiator {
+        Initiator { stamp, ..self }
     }
 
     /// Whether the Challenge was accepted: requests may follow the Proof.
@@ -217,36 +334,70 @@ impl Initiator {
 
     /// The node that has proved to be at the other end, once requests may follow. `None` without a password.
     pub fn member(&self) -> Option<&Member> {
-        self.accepted.as_ref().and_then(|(_, member)| member.as_ref())
+        self.accepted.as_ref().and_then(|(_, member, _)| member.as_ref())
+    }
+
+    /// Known once requests may follow.
+    pub fn agreed(&self) -> Option<&Agreed> {
+        self.accepted.as_ref().map(|(_, _, agreed)| agreed)
+    }
+
+    /// The agreed protocol version; until there is one, the oldest.
+    pub fn version(&self) -> u16 {
+        self.agreed().map_or(VERSION_OLDEST, |agreed| agreed.version)
+    }
+
+    /// Whether the other side has given a valid proof, and belongs to another cluster of the same name.
+    pub fn met_foreign(&self) -> bool {
+        self.met_foreign
     }
 
     /// `channel`: as this side sees it.
     pub fn on_frame(&mut self, frame: &Frame, channel: Channel) -> Result<Step, HandshakeFailed> {
         match frame.head.kind {
             Kind::Challenge => {
-                let c = decode!(Challenge, &frame.meta).map_err(|e| fail(Status::BadRequest, e))?;
-                if !(VERSION_OLDEST..=VERSION).contains(&c.version) {
-                    return Err(fail(
-                        Status::Version,
-                        format!("server chose protocol version {}", c.version),
-                    ));
-                }
-                let transcript = transcript(&self.hello, c.version, &c.peer, &c.nonce, channel);
-                let member = self
-                    .credentials
-                    .believe(SERVER, &transcript.parts(), c.proof.as_ref())
-                    .map_err(not_believed)?;
-                let proof = self.credentials.prove(CLIENT, &transcript.parts());
-                self.accepted = Some((c.peer, member));
-                Ok(Step::Send(message(Kind::Proof, Status::Ok, &proof)))
+                let challenge = decode!(Challenge, &frame.meta).map_err(malformed)?;
+                self.challenged(challenge, None, channel)
+            }
+            Kind::Challenge3 => {
+                let Challenge3 { challenge, about } = decode!(Challenge3, &frame.meta).map_err(malformed)?;
+                self.challenged(challenge, Some(about), channel)
             }
             Kind::Welcome => match self.accepted {
-                Some((peer, member)) => Ok(Step::Finished { send: None, peer, member }),
+                Some((peer, member, _)) => Ok(Step::Finished { send: None, peer, member }),
                 None => Err(fail(Status::BadRequest, "Welcome before Challenge".into())),
             },
             Kind::Refused => Err(refused(frame)),
             other => Err(fail(Status::BadRequest, format!("{other:?} during the handshake"))),
         }
+    }
+
+    fn challenged(
+        &mut self,
+        c: Challenge,
+        theirs: Option<About>,
+        channel: Channel,
+    ) -> Result<Step, HandshakeFailed> {
+        let is_offered = (self.hello.version_oldest..=self.hello.version_newest).contains(&c.version);
+        if !is_offered || theirs.is_some() != (c.version >= WITH_ABOUT) {
+            return Err(fail(Status::Version, format!("server chose protocol version {}", c.version)));
+        }
+        let mut transcript = transcript(&self.hello, c.version, &c.peer, &c.nonce, channel);
+        transcript.add(theirs.as_ref());
+        let member =
+            self.credentials.believe(SERVER, &transcript.parts(), c.proof.as_ref()).map_err(not_believed)?;
+        let ours = theirs.is_some().then(|| about(self.stamp));
+        let agreed = Agreed::new(c.version, theirs);
+        check_protocol(self.stamp.level, agreed.version)?;
+        check_identity([(self.hello.peer, self.stamp), (c.peer, agreed.stamp)])
+            .inspect_err(|failed| self.met_foreign = failed.status == Status::WrongCluster)?;
+        transcript.add(ours.as_ref());
+        let proof = self.credentials.prove(CLIENT, &transcript.parts());
+        self.accepted = Some((c.peer, member, agreed));
+        Ok(Step::Send(match ours {
+            Some(about) => message(Kind::Proof3, Status::Ok, &Proof3 { proof, about }),
+            None => message(Kind::Proof, Status::Ok, &proof),
+        }))
     }
 }
 
@@ -257,17 +408,48 @@ pub struct Acceptor {
     cluster: String,
     me: Peer,
     nonce: [u8; 32],
-    hello: Option<(Hello, u16)>,
+    version_newest: u16,
+    challenged: Option<Challenged>,
+    agreed: Option<Agreed>,
+}
+
+/// What a Challenge has answered, and what it has said.
+#[derive(Debug)]
+struct Challenged {
+    hello: Hello,
+    version: u16,
+    about: Option<About>,
 }
 
 impl Acceptor {
     pub fn new(credentials: Credentials, cluster: &str, me: Peer, nonce: [u8; 32]) -> Self {
-        Acceptor { credentials, cluster: cluster.to_string(), me, nonce, hello: None }
+        let cluster = cluster.to_string();
+        Acceptor { credentials, cluster, me, nonce, version_newest: VERSION, challenged: None, agreed: None }
+    }
+
+    /// Speaks no newer protocol than `version_newest`, as an older release would.
+    pub fn up_to(self, version_newest: u16) -> Acceptor {
+        Acceptor { version_newest, ..self }
     }
 
     /// Who the other side says it is, once it has; not proved yet.
     pub fn claimed(&self) -> Option<Peer> {
-        self.hello.as_ref().map(|(hello, _)| hello.peer)
+        self.challenged.as_ref().map(|c| c.hello.peer)
+    }
+
+    /// Known once the handshake has finished.
+    pub fn agreed(&self) -> Option<&Agreed> {
+        self.agreed.as_ref()
+    }
+
+    /// The agreed protocol version; until there is one, the oldest.
+    pub fn version(&self) -> u16 {
+        self.challenged.as_ref().map_or(VERSION_OLDEST, |c| c.version)
+    }
+
+    /// The stamp that the Challenge has shown. The cluster's may have changed since.
+    pub fn shown_stamp(&self) -> Option<ClusterStamp> {
+        Some(self.challenged.as_ref()?.about.as_ref()?.stamp)
     }
 
     /// `channel`: as this side sees it.
@@ -283,65 +465,94 @@ impl Acceptor {
                 "this cluster encrypts its traffic (net.encrypt): connect through TLS".into(),
             ));
         }
-        match (frame.head.kind, &self.hello) {
+        let (challenged, proof, theirs) = match (frame.head.kind, &self.challenged) {
             (Kind::Hello, None) => {
-                let hello = decode!(Hello, &frame.meta).map_err(|e| fail(Status::BadRequest, e))?;
-                let version = hello.version_newest.min(VERSION);
-                if version < hello.version_oldest.max(VERSION_OLDEST) {
-                    return Err(fail(
-                        Status::Version,
-                        format!(
-                            "peer speaks protocol versions {} to {}, this server {VERSION_OLDEST} to {VERSION}: \
-                             upgrade the older side",
-                            hello.version_oldest, hello.version_newest
-                        ),
-                    ));
-                }
-                if hello.cluster != self.cluster {
-                    return Err(other_cluster(&self.cluster, &hello.cluster));
-                }
-                let transcript = transcript(&hello, version, &self.me, &self.nonce, channel);
-                let proof = self.credentials.prove(SERVER, &transcript.parts());
-                let challenge = Challenge { version, peer: self.me, nonce: self.nonce, proof };
-                self.hello = Some((hello, version));
-                Ok(Step::Send(message(Kind::Challenge, Status::Ok, &challenge)))
+                return self.challenge(decode!(Hello, &frame.meta).map_err(malformed)?, channel, rules);
             }
-            (Kind::Proof, Some((hello, version))) => {
-                let proof = decode!(Option<Proof>, &frame.meta).map_err(|e| fail(Status::BadRequest, e))?;
-                let transcript = transcript(hello, *version, &self.me, &self.nonce, channel);
-                let member = self
-                    .credentials
-                    .believe(CLIENT, &transcript.parts(), proof.as_ref())
-                    .map_err(not_believed)?;
-                rules.admit(member.as_ref())?;
-                Ok(Step::Finished {
-                    send: Some(Frame::bare(Head::new(Kind::Welcome, 0))),
-                    peer: hello.peer,
-                    member,
-                })
+            (Kind::Proof, Some(c @ Challenged { about: None, .. })) => {
+                (c, decode!(Option<Proof>, &frame.meta).map_err(malformed)?, None)
             }
-            (Kind::Refused, _) => Err(refused(frame)),
-            (other, _) => Err(fail(Status::NotReady, format!("{other:?} before authentication"))),
-        }
+            (Kind::Proof3, Some(c @ Challenged { about: Some(_), .. })) => {
+                let Proof3 { proof, about } = decode!(Proof3, &frame.meta).map_err(malformed)?;
+                (c, proof, Some(about))
+            }
+            (Kind::Refused, _) => return Err(refused(frame)),
+            (other, _) => return Err(fail(Status::NotReady, format!("{other:?} before authentication"))),
+        };
+        let Challenged { hello, version, about } = challenged;
+        let mut transcript = transcript(hello, *version, &self.me, &self.nonce, channel);
+        transcript.add(about.as_ref());
+        transcript.add(theirs.as_ref());
+        let member =
+            self.credentials.believe(CLIENT, &transcript.parts(), proof.as_ref()).map_err(not_believed)?;
+        rules.admit(member.as_ref())?;
+        let (peer, agreed) = (hello.peer, Agreed::new(*version, theirs));
+        // The level may have risen since the Hello.
+        check_protocol(rules.stamp.level, agreed.version)?;
+        check_identity([(peer, agreed.stamp), (self.me, rules.stamp)])?;
+        self.agreed = Some(agreed);
+        Ok(Step::Finished { send: Some(Frame::bare(Head::new(Kind::Welcome, 0))), peer, member })
     }
+
+    fn challenge(&mut self, hello: Hello, channel: Channel, rules: &Rules) -> Result<Step, HandshakeFailed> {
+        let version = hello.version_newest.min(self.version_newest);
+        if version < hello.version_oldest.max(VERSION_OLDEST) {
+            return Err(fail(
+                Status::Version,
+                format!(
+                    "peer speaks protocol versions {} to {}, this server {VERSION_OLDEST} to {}: upgrade the older side",
+                    hello.version_oldest, hello.version_newest, self.version_newest
+                ),
+            ));
+        }
+        if hello.cluster != self.cluster {
+            return Err(other_cluster(&self.cluster, &hello.cluster));
+        }
+        check_protocol(rules.stamp.level, version)?;
+        let about = (version >= WITH_ABOUT).then(|| about(rules.stamp));
+        let mut transcript = transcript(&hello, version, &self.me, &self.nonce, channel);
+        transcript.add(about.as_ref());
+        let proof = self.credentials.prove(SERVER, &transcript.parts());
+        let challenge = Challenge { version, peer: self.me, nonce: self.nonce, proof };
+        self.challenged = Some(Challenged { hello, version, about: about.clone() });
+        Ok(Step::Send(match about {
+            Some(about) => message(Kind::Challenge3, Status::Ok, &Challenge3 { challenge, about }),
+            None => message(Kind::Challenge, Status::Ok, &challenge),
+        }))
+    }
+}
+
+fn about(stamp: ClusterStamp) -> About {
+    About { release: Release::of_this_program(), stamp }
+}
+
+fn malformed(why: String) -> HandshakeFailed {
+    fail(Status::BadRequest, why)
 }
 
 fn not_believed(why: NotBelieved) -> HandshakeFailed {
     fail(Status::WrongPassword, why.to_string())
 }
 
+/// What a proof signs.
 struct Transcript {
     channel: Channel,
     hello: rkyv::util::AlignedVec,
     peer: rkyv::util::AlignedVec,
     version: [u8; 2],
     nonce: [u8; 32],
+    /// The acceptor's, and in the initiator's proof also its own. None in protocol 2.
+    abouts: Vec<rkyv::util::AlignedVec>,
 }
 
 impl Transcript {
-    fn parts(&self) -> impl std::ops::Deref<Target = [&[u8]]> {
-        let mut parts: smallvec::SmallVec<[&[u8]; 5]> =
-            smallvec::smallvec![&self.hello[..], &self.peer[..], &self.version[..], &self.nonce[..]];
+    fn add(&mut self, about: Option<&About>) {
+        self.abouts.extend(about.map(|about| encode!(about)));
+    }
+
+    fn parts(&self) -> Vec<&[u8]> {
+        let mut parts = vec![&self.hello[..], &self.peer[..], &self.version[..], &self.nonce[..]];
+        parts.extend(self.abouts.iter().map(|about| &about[..]));
         if let Channel::Encrypted { certificate } = &self.channel {
             parts.push(certificate);
         }
@@ -362,6 +573,7 @@ fn transcript(
         peer: encode!(acceptor),
         version: version.to_le_bytes(),
         nonce: *nonce,
+        abouts: Vec::new(),
     }
 }
 
@@ -444,11 +656,12 @@ mod tests {
         a.on_frame(&hello, Channel::Plain, &Rules::default()).unwrap();
         let borrowed = Credentials::for_test(7, 2).prove(CLIENT, &[b"another hello"]);
         for forged in [None, borrowed, Credentials::for_test(8, 1).prove(CLIENT, &[])] {
-            let forged = message(Kind::Proof, Status::Ok, &forged);
+            let about = about(ClusterStamp::default());
+            let forged = message(Kind::Proof3, Status::Ok, &Proof3 { proof: forged, about });
             let refused = a.on_frame(&forged, Channel::Plain, &Rules::default()).unwrap_err();
             assert_eq!(refused.status, Status::WrongPassword);
         }
-        let junk = Frame::new(Head::new(Kind::Proof, 0), &[0; 32], base::Buf::empty());
+        let junk = Frame::new(Head::new(Kind::Proof3, 0), &[0; 32], base::Buf::empty());
         assert!(a.on_frame(&junk, Channel::Plain, &Rules::default()).is_err());
     }
 
@@ -494,5 +707,122 @@ mod tests {
         assert!(
             a.on_frame(&Frame::bare(Head::new(Kind::Write, 1)), Channel::Plain, &Rules::default()).is_err()
         );
+    }
+
+    const MDS: Peer = Peer::Mds { mds: MdsId(1), generation: 1 };
+    const CS: Peer = Peer::CsShard { cs: CsId(1), shard: ShardIndex(0), generation: 1 };
+    const MOUNT: Peer = Peer::Client { client: ClientId(1), generation: 1 };
+    const NONE: ClusterStamp = ClusterStamp { level: FeatureLevel::L1, id: None };
+
+    fn new_cluster(n: u8) -> ClusterStamp {
+        ClusterStamp::of_new_cluster([n; 16])
+    }
+
+    fn upgraded(n: u8) -> ClusterStamp {
+        ClusterStamp { level: FeatureLevel::L2, id: Some(crate::ClusterId::of_upgraded_cluster([n; 16])) }
+    }
+
+    /// Who a side is, the newest protocol that it speaks, and what it knows of its cluster.
+    type Side = (Peer, u16, ClusterStamp);
+
+    fn sides((peer, newest, stamp): Side, there: Side) -> (Initiator, Frame, Acceptor, Rules) {
+        let (initiator, hello) = Initiator::up_to(newest, Credentials::for_test(7, 2), "pcs1", peer, [1; 32]);
+        let acceptor = Acceptor::new(Credentials::for_test(7, 1), "pcs1", there.0, [2; 32]).up_to(there.1);
+        (initiator.stamped(stamp), hello, acceptor, Rules { stamp: there.2, ..Rules::default() })
+    }
+
+    /// A whole handshake: what initiator and acceptor have learned, and the version in the header of each frame.
+    fn meet(here: Side, there: Side) -> Result<([Agreed; 2], Vec<u8>), HandshakeFailed> {
+        let (mut i, hello, mut a, rules) = sides(here, there);
+        let Step::Send(challenge) = a.on_frame(&hello, SEALED, &rules)? else { panic!("no challenge") };
+        let Step::Send(proof) = i.on_frame(&challenge, SEALED)? else { panic!("no proof") };
+        let Step::Finished { send: Some(welcome), .. } = a.on_frame(&proof, SEALED, &rules)? else {
+            panic!()
+        };
+        let versions = [hello, challenge, proof, welcome].map(|frame| frame.encode().head[4]).to_vec();
+        Ok(([i.agreed(), a.agreed()].map(|agreed| agreed.expect("finished").clone()), versions))
+    }
+
+    /// Release 0.1 closes a connection at the first frame with a version above 2.
+    #[test]
+    fn a_peer_of_protocol_2_gets_only_frames_of_version_2() {
+        for (ours, theirs) in [(VERSION, 2), (2, VERSION)] {
+            let (agreed, versions) = meet((CS, ours, NONE), (MDS, theirs, NONE)).unwrap();
+            assert_eq!(versions, [2; 4]);
+            assert_eq!(
+                agreed.map(|a| (a.version, a.release)),
+                [(2, Release::first()), (2, Release::first())]
+            );
+        }
+        for kind in [Kind::Write, Kind::Forward, Kind::MdsRequest, Kind::CsCommand, Kind::Raft, Kind::Try] {
+            assert_eq!(Frame::bare(Head::new(kind, 1)).encode().head[4..6], [2, 0], "{kind:?}");
+        }
+    }
+
+    #[test]
+    fn both_sides_of_protocol_3_learn_release_and_stamp() {
+        let ([here, there], _) = meet((Peer::Tool, VERSION, NONE), (MDS, VERSION, new_cluster(2))).unwrap();
+        assert_eq!(here, Agreed { version: 3, release: Release::of_this_program(), stamp: new_cluster(2) });
+        assert_eq!(there, Agreed { version: 3, release: Release::of_this_program(), stamp: NONE });
+    }
+
+    #[test]
+    fn at_level_2_a_peer_of_protocol_2_is_refused_with_the_reason() {
+        let pairs = [((MOUNT, 2, NONE), (MDS, 3, upgraded(2))), ((CS, 3, upgraded(2)), (MDS, 2, NONE))];
+        for (here, there) in pairs {
+            let refused = meet(here, there).unwrap_err();
+            assert_eq!(refused.status, Status::Version);
+            assert!(refused.reason.contains("feature level 2"), "{}", refused.reason);
+            assert_eq!(refused.reply.expect("the other side is told").encode().head[4], 2);
+        }
+        // The level rises in the middle of the handshake.
+        let (mut i, hello, mut a, rules) = sides((MOUNT, 2, NONE), (MDS, 3, NONE));
+        let Ok(Step::Send(challenge)) = a.on_frame(&hello, SEALED, &rules) else { panic!("no challenge") };
+        let Ok(Step::Send(proof)) = i.on_frame(&challenge, SEALED) else { panic!("no proof") };
+        let raised = Rules { stamp: upgraded(2), ..rules };
+        assert_eq!(a.on_frame(&proof, SEALED, &raised).unwrap_err().status, Status::Version);
+    }
+
+    #[test]
+    fn a_cluster_of_the_same_name_is_told_by_its_identity() {
+        use Status::{NotReady, Ok as Fine, WrongCluster};
+        let (ours, other, old) = (new_cluster(2), new_cluster(4), upgraded(6));
+        let cases = [
+            (CS, ours, MDS, ours, Fine),
+            (CS, other, MDS, ours, WrongCluster),
+            (CS, old, CS, ours, WrongCluster),
+            (MDS, other, MDS, ours, WrongCluster),
+            (MOUNT, other, CS, ours, WrongCluster),
+            (Peer::Tool, other, MDS, ours, WrongCluster),
+            // In a cluster that began with an identity, only newcomers lack it.
+            (Peer::Tool, NONE, MDS, ours, Fine),
+            (CS, NONE, MDS, ours, WrongCluster),
+            (MOUNT, NONE, CS, ours, WrongCluster),
+            (MDS, ours, MDS, NONE, WrongCluster),
+            (CS, ours, MDS, NONE, WrongCluster),
+            // After an upgrade, some learn it later than others.
+            (CS, NONE, MDS, old, Fine),
+            (MOUNT, old, CS, NONE, Fine),
+            (MDS, NONE, MDS, old, Fine),
+            (CS, old, MDS, NONE, NotReady),
+        ];
+        for (me, mine, peer, theirs, expected) in cases {
+            let status = meet((me, 3, mine), (peer, 3, theirs)).map_or_else(|failed| failed.status, |_| Fine);
+            assert_eq!(status, expected, "{me:?} with {mine:?} to {peer:?} with {theirs:?}");
+        }
+    }
+
+    #[test]
+    fn the_proofs_cover_the_stamps() {
+        let (mut i, hello, mut a, rules) = sides((CS, 3, upgraded(2)), (MDS, 3, upgraded(2)));
+        let Ok(Step::Send(challenge)) = a.on_frame(&hello, SEALED, &rules) else { panic!("no challenge") };
+        let changed =
+            Challenge3 { about: about(upgraded(4)), ..decode!(Challenge3, &challenge.meta).unwrap() };
+        let refused = i.on_frame(&message(Kind::Challenge3, Status::Ok, &changed), SEALED).unwrap_err();
+        assert!(refused.status == Status::WrongPassword && !i.met_foreign());
+        let Ok(Step::Send(proof)) = i.on_frame(&challenge, SEALED) else { panic!("no proof") };
+        let changed = Proof3 { about: about(NONE), ..decode!(Proof3, &proof.meta).unwrap() };
+        let refused = a.on_frame(&message(Kind::Proof3, Status::Ok, &changed), SEALED, &rules).unwrap_err();
+        assert_eq!(refused.status, Status::WrongPassword);
     }
 }

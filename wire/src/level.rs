@@ -2,8 +2,11 @@
 //!
 //! A cluster's level is part of the replicated state of its metadata servers, and only rises (`pstorage upgrade
 //! --finalize`). A sender checks the level before it uses a feature. A receiver never checks it: the sender may have
-//! learned of the new level first.
+//! learned of the new level first. Every message that release 0.1 does not have needs level 2, except those of the
+//! handshake and of the upgrade itself, which need only a connection of protocol 3.
 
+use crate::mds_api::{MdsReply, MdsRequest};
+use crate::{Frame, Head, Kind, Status, flags};
 use rkyv::{Archive, Deserialize, Serialize};
 
 #[derive(
@@ -32,6 +35,10 @@ impl FeatureLevel {
     /// The highest level that this program supports. New clusters begin at it.
     pub const NEWEST: FeatureLevel = FeatureLevel::L2;
 
+    pub fn is_first(&self) -> bool {
+        *self == FeatureLevel::L1
+    }
+
     /// The oldest protocol version that a peer may speak in a cluster at this level.
     pub const fn protocol(self) -> u16 {
         self.0.saturating_add(1)
@@ -48,5 +55,207 @@ impl Default for FeatureLevel {
 impl std::fmt::Display for FeatureLevel {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.fmt(f)
+    }
+}
+
+/// The random identity of a cluster, which tells it from an earlier or later one of the same name. A cluster has one
+/// from level 2 on.
+#[derive(
+    Clone, Copy, PartialEq, Eq, Hash, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
+)]
+#[serde(into = "String", try_from = "String")]
+pub struct ClusterId(pub [u8; 16]);
+
+impl ClusterId {
+    /// For a cluster that is being created.
+    pub fn of_new_cluster(mut random: [u8; 16]) -> ClusterId {
+        random[15] &= !1;
+        ClusterId(random)
+    }
+
+    /// For a cluster that has run at level 1.
+    pub fn of_upgraded_cluster(mut random: [u8; 16]) -> ClusterId {
+        random[15] |= 1;
+        ClusterId(random)
+    }
+
+    /// Whether the cluster has run without an identity, so that some of its own servers and clients may not know it yet.
+    pub fn is_upgraded(self) -> bool {
+        self.0[15] & 1 == 1
+    }
+}
+
+impl std::fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:032x}", u128::from_be_bytes(self.0))
+    }
+}
+
+impl std::fmt::Debug for ClusterId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        std::fmt::Display::fmt(self, f)
+    }
+}
+
+impl From<ClusterId> for String {
+    fn from(id: ClusterId) -> String {
+        id.to_string()
+    }
+}
+
+impl TryFrom<String> for ClusterId {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<ClusterId, Self::Error> {
+        let is_hex = text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
+        let number = u128::from_str_radix(&text, 16).ok().filter(|_| is_hex);
+        number.map(|n| ClusterId(n.to_be_bytes())).ok_or("a cluster's identity has 32 hexadecimal digits")
+    }
+}
+
+/// What a program knows of its cluster. Servers record it in their directories, and both sides of a connection show it
+/// in the handshake. The default is that of release 0.1, and of a client that has no session yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
+pub struct ClusterStamp {
+    pub level: FeatureLevel,
+    pub id: Option<ClusterId>,
+}
+
+impl ClusterStamp {
+    pub fn of_new_cluster(random: [u8; 16]) -> ClusterStamp {
+        ClusterStamp { level: FeatureLevel::NEWEST, id: Some(ClusterId::of_new_cluster(random)) }
+    }
+
+    /// Both together: the level never falls, and an identity is never replaced. `None` if they are of two clusters.
+    pub fn merge(self, other: ClusterStamp) -> Option<ClusterStamp> {
+        let is_foreign = self.id.zip(other.id).is_some_and(|(ours, theirs)| ours != theirs);
+        (!is_foreign).then(|| ClusterStamp { level: self.level.max(other.level), id: self.id.or(other.id) })
+    }
+
+    /// Checks a stamp that was read from a server's directory.
+    pub fn check(&self) -> Result<(), String> {
+        match (FeatureLevel::L1..=FeatureLevel::NEWEST).contains(&self.level) {
+            true => Ok(()),
+            false => Err(format!(
+                "feature level {}; this program supports 1 to {}",
+                self.level,
+                FeatureLevel::NEWEST
+            )),
+        }
+    }
+
+    /// As a [`Kind::ClusterStamp`].
+    pub fn frame(&self) -> Frame {
+        let head = Head { flags: flags::ONE_WAY, ..Head::new(Kind::ClusterStamp, 0) };
+        Frame::new(head, &encode!(self), base::Buf::empty())
+    }
+}
+
+/// Why something is refused in a cluster at `level`.
+pub fn needs_level(what: &str, needed: FeatureLevel, level: FeatureLevel) -> String {
+    format!(
+        "{what} needs feature level {needed}, and the cluster is at {level}: upgrade all servers and clients, then run \
+         'pstorage -c CLUSTER upgrade --finalize'"
+    )
+}
+
+impl Kind {
+    /// The oldest protocol version that has this kind of message. Frames carry it, not their sender's newest version.
+    #[rustfmt::skip]
+    pub const fn protocol(self) -> u16 {
+        match self as u16 {
+            1..=23 | 26 | 27 | 32..=38 | 64 | 65 | 72..=75 | 80..=83 => 2,
+            _ => 3,
+        }
+    }
+}
+
+impl MdsRequest {
+    /// The oldest protocol version that has this request.
+    #[rustfmt::skip]
+    pub fn protocol(&self) -> u16 {
+        use MdsRequest::*;
+        // The requests of release 0.1. This list never changes.
+        match self {
+            OpenSession { .. } | KeepAlive { .. } | CloseSession { .. } | Lookup { .. } | GetAttr { .. }
+            | SetAttr { .. } | Create { .. } | Unlink { .. } | Rename { .. } | ReadDir { .. } | ReadLink { .. }
+            | GetXattr { .. } | SetXattr { .. } | ListXattr { .. } | RemoveXattr { .. } | Open { .. }
+            | Release { .. } | Extend { .. } | Map { .. } | Allocate { .. } | Refresh { .. } | StatFs
+            | NewCs { .. } | SetPolicy { .. } | Resolve { .. } | ClusterStat | Events { .. } | ListChunks { .. }
+            | ReportBadReplica { .. } | AddMds { .. } | RemoveMds { .. } | Revoke { .. } | ListServices | GetConfig
+            | SetConfig { .. } | RemoveCs { .. } | CancelRemoval { .. } | RemovalStat { .. } | FileChunks { .. }
+            | Explain { .. } | RevokeStat { .. } | AddNode(_) | SetPassword(_) | ChangeKey(_) | Renew | ListNodes
+            | TakeOut { .. } | LoadLicense { .. } | GetLicense | Clone { .. } | MayRemoveCs { .. }
+            | MayRemoveMds { .. } | Settle { .. } | EndAway { .. } | Delegate { .. } | Enter { .. } | Share { .. }
+            | SetPolicyBelow { .. } | NewAuthority => 2,
+            _ => 3,
+        }
+    }
+
+    /// The lowest feature level at which a master carries out this request.
+    pub fn level(&self) -> FeatureLevel {
+        match self {
+            MdsRequest::Versions | MdsRequest::Finalize { .. } => FeatureLevel::L1,
+            _ if self.protocol() == FeatureLevel::L1.protocol() => FeatureLevel::L1,
+            _ => FeatureLevel::L2,
+        }
+    }
+
+    /// The answer in place of sending this request, if the server speaks an older protocol than it needs.
+    pub fn refusal_by(&self, agreed_version: u16) -> Option<MdsReply> {
+        (agreed_version < self.protocol()).then(|| {
+            let what = format!("the request '{}'", <&str>::from(self));
+            let detail = needs_level(&what, self.level().max(FeatureLevel::L2), FeatureLevel::L1);
+            MdsReply::Failed { status: Status::NotSupported, detail, master: None }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mds_api::{Program, ProgramRole, Release, Versions};
+
+    const STAMP: ClusterStamp = ClusterStamp { level: FeatureLevel::L2, id: Some(ClusterId([5; 16])) };
+
+    fn versions() -> Versions {
+        let release = Release { version: "0.2.0-sample".into(), protocol: 3, level: FeatureLevel::L2 };
+        let program = |role, id, release| Program { role, id, place: "here".into(), release };
+        let programs = vec![
+            program(ProgramRole::Mds, 1, Some(release)),
+            program(ProgramRole::Cs, 2, Some(Release::first())),
+            program(ProgramRole::Client, 3, None),
+        ];
+        Versions { stamp: STAMP, programs }
+    }
+
+    #[test]
+    fn what_is_in_the_way_of_a_level_is_named() {
+        let why = versions().obstacles(FeatureLevel::L2).unwrap();
+        assert!(why.contains(": CS#2 (here) runs 0.1; client 3 (here) is not connected"), "{why}");
+        let ready = Versions { programs: versions().programs[..1].to_vec(), stamp: STAMP };
+        assert_eq!(ready.obstacles(FeatureLevel::L2), None);
+        assert!(ready.obstacles(FeatureLevel(3)).is_some());
+    }
+
+    #[test]
+    fn a_request_of_protocol_3_is_not_sent_to_a_server_of_protocol_2() {
+        assert!(
+            MdsRequest::NewAuthority.refusal_by(2).is_none() && MdsRequest::Versions.refusal_by(3).is_none()
+        );
+        let Some(MdsReply::Failed { status, detail, .. }) = MdsRequest::Versions.refusal_by(2) else {
+            panic!()
+        };
+        assert!(status == Status::NotSupported && detail.contains("needs feature level 2"), "{detail}");
+    }
+
+    #[test]
+    fn an_identity_is_read_only_from_its_own_text() {
+        let id = ClusterId::of_upgraded_cluster(std::array::from_fn(|n| n as u8 * 2));
+        assert_eq!(ClusterId::try_from("00020406080a0c0e10121416181a1c1f".to_string()), Ok(id));
+        assert_eq!(ClusterId::try_from(id.to_string()), Ok(id));
+        for bad in ["", "1f", &format!("+{}", "0".repeat(31)), &"g".repeat(32), &"0".repeat(33)] {
+            assert!(ClusterId::try_from(bad.to_string()).is_err(), "{bad}");
+        }
     }
 }

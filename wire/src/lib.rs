@@ -4,6 +4,7 @@
 //! - [`data`]: the data path (client, primary, secondaries), in fixed layouts;
 //! - [`mds_api`], [`cs_api`]: requests to the metadata service, in rkyv;
 //! - [`hello`], [`auth`]: version negotiation and mutual authentication; [`join`]: how a node joins a cluster;
+//! - [`level`]: feature levels, and the identity of a cluster;
 //! - [`identity`]: version and clock of a server; [`tries`]: limits how often passwords may be tried.
 
 #[macro_use]
@@ -28,7 +29,7 @@ pub mod tries;
 pub use data::{BlockCrc, BlockCrcs, DataMeta, Grant, Prepared, Replica, Role, TailEntry};
 pub use frame::{Frame, FrameError, Head, Kind, flags, framing};
 pub use ids::*;
-pub use level::FeatureLevel;
+pub use level::{ClusterId, ClusterStamp, FeatureLevel};
 pub use rkyv;
 pub use status::Status;
 pub use trace::{RequestTrace, TraceId, Work};

@@ -7,13 +7,15 @@
 mod explain;
 mod file;
 mod stat;
+mod versions;
 
 pub use explain::*;
 pub use file::*;
 pub use stat::*;
+pub use versions::*;
 
 use crate::auth::{Authority, Certificate, PasswordDigest};
-use crate::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, MdsId, NodeId, Status};
+use crate::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, MdsId, NodeId, Status};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::net::SocketAddr;
 
@@ -322,6 +324,14 @@ pub enum MdsRequest {
     },
     /// Like [`KeyStep::Begin`], but the master makes the new authority: what is not sent can't reach a false server.
     NewAuthority,
+
+    // Protocol 3.
+    /// The feature level, and what each server and client runs. Answered by Versions.
+    Versions,
+    /// Raises the feature level. Refused unless all servers and clients are connected and support it.
+    Finalize {
+        level: FeatureLevel,
+    },
 }
 
 /// A lease that its holder gives back, for good or temporarily, with its size and mtime unless the MDS knows them.
@@ -503,6 +513,9 @@ pub enum MdsReply {
         directories: Vec<FileId>,
         after: String,
     },
+
+    // Protocol 3.
+    Versions(Box<Versions>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

@@ -121,7 +121,7 @@ impl ClientCore {
         let link = Link {
             conn,
             cs,
-            machine,
+            machine: machine.stamped(self.stamp()),
             ready_since: None,
             welcomed: false,
             queued: Vec::new(),

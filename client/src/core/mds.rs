@@ -29,7 +29,7 @@ use wire::hello::{Initiator, Peer, Step};
 use wire::mds_api::{
     ClientCounts, ClientNote, MdsReply, MdsRequest, NO_XATTRS, NameChange, ReleasedLease, mds_to_try,
 };
-use wire::{ClientId, FileId, Frame, Head, Kind, Status, encode};
+use wire::{ClientId, ClusterId, ClusterStamp, FileId, Frame, Head, Kind, Status, encode};
 
 /// Pause after all servers were tried in vain.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
@@ -55,6 +55,11 @@ pub(super) struct Mds {
     /// Servers tried since one could be used.
     tried_in_vain: usize,
     link: Link,
+    /// The protocol version of `link`, and the stamp that its server has shown.
+    version: u16,
+    offered: ClusterStamp,
+    /// The identity of the cluster that has given this client a session. Servers of any other are refused.
+    cluster_id: Option<ClusterId>,
     client: Option<ClientId>,
     had_session: bool,
     /// Since when there has been no session after the last one, or when callers that wait for one were last told so.
@@ -304,6 +309,11 @@ impl ClientCore {
     fn mds_send(&mut self, io: &mut dyn Io, id: u64) {
         let (Link::Ready { conn, .. }, Some(client)) = (&self.mds.link, self.mds.client) else { return };
         let Some(pending) = self.mds.pending.get_mut(&id) else { return };
+        if self.level < wire::FeatureLevel::L2
+            && let Some(refusal) = pending.request.refusal_by(self.mds.version)
+        {
+            return self.mds_reply(io, id, refusal);
+        }
         set_client(&mut pending.request, client);
         pending.sent = Some(io.now());
         let frame =
@@ -327,7 +337,8 @@ impl ClientCore {
         io.send(conn, hello.encode());
         self.stats.mds_connects += 1;
         self.mds.last_heard = io.now();
-        self.mds.link = Link::Handshake { conn, addr, machine: Box::new(machine), since: io.now() };
+        self.mds.link =
+            Link::Handshake { conn, addr, machine: Box::new(machine.stamped(self.stamp())), since: io.now() };
     }
 
     /// The connection is useless: goes on to the server named as master, or to the next, or pauses.
@@ -386,6 +397,8 @@ impl ClientCore {
             match step.and_then(|step| self.links.rules.admit(machine.member()).map(|()| step)) {
                 Ok(Step::Send(frame)) => io.send(conn, frame.encode()),
                 Ok(Step::Finished { .. }) => {
+                    let offered = machine.agreed().map(|agreed| agreed.stamp).unwrap_or_default();
+                    (self.mds.version, self.mds.offered) = (machine.version(), offered);
                     self.mds.link = Link::Probing { conn, addr };
                     self.mds_probe(io);
                 }
@@ -432,6 +445,13 @@ impl ClientCore {
                     io.send(conn, Frame::bare(frame.head.reply(Kind::Pong, Status::Ok)).encode());
                 }
             }
+            Kind::ClusterStamp => match wire::decode!(ClusterStamp, &frame.meta) {
+                Ok(stamp) => {
+                    self.mds.offered = stamp;
+                    self.follow_stamp();
+                }
+                Err(why) => self.mds_next(io, format!("sent a malformed stamp: {why}"), None, None),
+            },
             Kind::Pong => {}
             other => self.mds_next(io, format!("sent an unexpected {other:?}"), None, None),
         }
@@ -537,11 +557,25 @@ impl ClientCore {
         self.links_part(io);
     }
 
+    /// What this client knows of its cluster, for handshakes.
+    pub(super) fn stamp(&self) -> ClusterStamp {
+        ClusterStamp { level: self.level, id: self.mds.cluster_id }
+    }
+
+    /// Takes level and identity from the master that holds the session. Any other server may be left over from an
+    /// earlier cluster of the same name.
+    fn follow_stamp(&mut self) {
+        if let Some(stamp) = self.stamp().merge(self.mds.offered).filter(|_| self.mds.master().is_some()) {
+            (self.level, self.mds.cluster_id) = (stamp.level, stamp.id);
+        }
+    }
+
     fn mds_ready(&mut self, io: &mut dyn Io) {
         if let Link::Probing { conn, addr } = self.mds.link {
             self.mds.link = Link::Ready { conn, addr };
             tracing::info!(%addr, "mds_ready");
         }
+        self.follow_stamp();
         self.mds.tried_in_vain = 0;
         self.mds.failures.clear();
         (self.mds.confirmed, self.mds.has_slept) = (self.mds.last_alive, false);

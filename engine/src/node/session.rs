@@ -67,7 +67,7 @@ impl CsShard {
             self.session.next = known.iter().position(|addr| *addr == to).unwrap_or(self.session.next);
             let conn = io.connect(to);
             let greeting = self.greet(io, conn);
-            self.session.conn = Some(conn);
+            (self.session.conn, self.session.addr) = (Some(conn), Some(to));
             self.session.greeting = Some(greeting);
             self.session.last_heard = now;
         }
@@ -154,6 +154,7 @@ impl CsShard {
                     io.close(conn);
                 }
                 Ok(Step::Finished { .. }) => {
+                    self.stamping.offered = greeting.agreed().map(|agreed| agreed.stamp).unwrap_or_default();
                     self.session.greeting = None;
                     self.register(io);
                 }
@@ -168,6 +169,9 @@ impl CsShard {
                 Err(failed) => {
                     tracing::error!(reason = %failed.reason, "the metadata server refused us");
                     io.close(conn);
+                    if let Some(addr) = self.session.addr.filter(|_| greeting.met_foreign()) {
+                        self.met_foreign(io, addr, &failed.reason);
+                    }
                     if failed.status == Status::WrongPassword && self.config.credentials.reload() {
                         self.certificate_renewed(io);
                     }
@@ -203,6 +207,13 @@ impl CsShard {
                 },
                 Err(why) => tracing::error!(%why, "unreadable command of the metadata server"),
             },
+            Kind::ClusterStamp => match decode!(wire::ClusterStamp, &frame.meta) {
+                Ok(stamp) => {
+                    self.stamping.offered = stamp;
+                    self.follow_stamp(io);
+                }
+                Err(why) => tracing::error!(%why, "unreadable stamp of the metadata server"),
+            },
             Kind::Ping => io.send(conn, Frame::bare(frame.head.reply(Kind::Pong, Status::Ok)).encode()),
             _ => {}
         }
@@ -236,6 +247,7 @@ impl CsShard {
             CsReply::Registered { silence_timeout_ms, revoked } => {
                 self.session.registered = true;
                 self.session.followed = None;
+                self.follow_stamp(io);
                 self.silence_timeout = Duration::from_millis(silence_timeout_ms.into());
                 self.replication.revoke(&revoked);
                 self.leases_known();
@@ -298,7 +310,9 @@ impl CsShard {
                 if let Some(certificate) = certificate {
                     self.renew(io, &certificate);
                 }
-                self.set_rules(io, Rules { encrypts: encrypt, taken_out: taken_out.into_iter().collect() });
+                self.follow_stamp(io);
+                let taken_out = taken_out.into_iter().collect();
+                self.set_rules(io, Rules { encrypts: encrypt, taken_out, stamp: self.rules.stamp });
                 self.replication.set_lease_timeout(Duration::from_millis(lease_timeout_ms.into()));
                 self.leases_known();
                 self.session.servers = mds_to_try(&mds, &self.config.mds);

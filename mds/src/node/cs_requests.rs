@@ -155,6 +155,9 @@ impl Server {
             let why = format!("CS#{cs} {REMOVED}: create a new server with make-cs");
             return self.turn_away(conn, head, Status::NotFound, why, io);
         }
+        if let Some(why) = self.why_foreign(conn, cs) {
+            return self.turn_away(conn, head, Status::WrongCluster, why, io);
+        }
         if record.shards != 0 && record.shards != shards {
             let why = format!(
                 "CS#{cs} has {} and not {shards}: the number is fixed at make-cs",

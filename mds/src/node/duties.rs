@@ -75,6 +75,7 @@ impl Server {
         self.drop_drained(io);
         self.watch_license(io);
         self.note_renewals(io);
+        self.note_stamped(io);
     }
 
     /// Tells chunk servers a changed silence timeout: they have to use the same as this server, and send heartbeats

@@ -191,7 +191,10 @@ impl Server {
             self.master =
                 Some(Master { term, since: now, registry: CsRegistry::new(now), ..Master::default() });
         }
-        if self.master.as_ref().is_some_and(|m| !m.ready) && self.consensus.caught_up() {
+        if self.master.as_ref().is_some_and(|m| !m.ready)
+            && self.consensus.caught_up()
+            && !self.awaits_first_level(io)
+        {
             self.become_ready(io);
         }
     }

@@ -6,6 +6,7 @@
 //! - [`requests`], [`cs_requests`]: what clients and chunk servers ask;
 //! - [`delegations`]: directories delegated to clients;
 //! - [`nodes`]: nodes that join and leave the cluster; [`members`]: the quorum's members;
+//! - [`upgrade`]: the feature level and the cluster's identity;
 //! - [`stat`], [`explain`], [`license`]: what administrators see; [`usage`]: what the server tells the others for that.
 //!
 //! Path of a mutation: frame → `requests` → proposal → raft → journals of a majority → `server` applies it to the state
@@ -27,12 +28,14 @@ mod requests;
 mod server;
 mod stat;
 mod times;
+mod upgrade;
 mod usage;
 
 use crate::control::MdsControl;
 use boot::Boot;
 use server::Server;
 use shards::{Event, Io, Node};
+use std::sync::Arc;
 use std::time::Duration;
 use wire::LeaseId;
 use wire::auth::{Credentials, Foundation};
@@ -40,10 +43,14 @@ use wire::auth::{Credentials, Foundation};
 /// A request for the server's metrics. It is dropped while the server starts.
 pub type FiguresRequest = Box<dyn FnOnce(::metrics::Figures) + Send>;
 
+pub type ControlText = Arc<dyn Fn(&MdsControl) -> Result<String, String> + Send + Sync>;
+
 /// Configuration of a server.
 #[derive(Clone)]
 pub struct MdsConfig {
     pub control: MdsControl,
+    /// The contents of the control file, for when the server records a higher feature level in it.
+    pub control_text: ControlText,
     pub credentials: Credentials,
     /// Keys and password of a new cluster; only its first servers have them.
     pub foundation: Option<Box<Foundation>>,
@@ -65,6 +72,7 @@ impl MdsConfig {
     pub fn new(control: MdsControl, credentials: Credentials) -> MdsConfig {
         MdsConfig {
             control,
+            control_text: Arc::new(|control| shards::control::text(None, control)),
             credentials,
             foundation: None,
             license_makers: Vec::new(),

@@ -66,7 +66,9 @@ impl Server {
         patience: Patience,
         io: &mut dyn Io,
     ) {
-        if self.waits_for_delegate(conn, head, &request, patience, io) {
+        if self.refuse_above_level(conn, head, &request, io)
+            || self.waits_for_delegate(conn, head, &request, patience, io)
+        {
             return;
         }
         match request {
@@ -98,6 +100,7 @@ impl Server {
                 self.on_mds_request(conn, head, MdsRequest::ChangeKey(begin), patience, io);
             }
             MdsRequest::RemoveMds { id } if self.refuse_mds_removal(conn, head, id, io) => {}
+            MdsRequest::Finalize { level } => self.finalize(conn, head, level, patience, io),
             MdsRequest::EndAway { file } => self.end_away(conn, head, file, io),
             MdsRequest::Open { client, file, mode: LeaseMode::Look, reclaim } => {
                 let open = MdsRequest::Open { client, file, mode: LeaseMode::Read, reclaim };
@@ -276,6 +279,7 @@ impl Server {
             MdsRequest::Explain { target } => self
                 .explain(target, io.now())
                 .map_or_else(MdsReply::from, |story| MdsReply::Explained(Box::new(story))),
+            MdsRequest::Versions => MdsReply::Versions(Box::new(self.versions())),
             MdsRequest::ListNodes => self.list_nodes(),
             MdsRequest::Renew => self.renew(read.conn),
             MdsRequest::GetLicense => self.get_license(io),

@@ -6,6 +6,7 @@
 use super::master::{Master, Waiter};
 use super::metrics::Requests;
 use super::times::Times;
+use super::upgrade::{CONTROL_OP, Recorder};
 use super::usage::Usage;
 use super::{HAND_OVER, MdsConfig};
 use crate::consensus::{Batch, Consensus, HUNG_TICKS, TICK};
@@ -66,6 +67,7 @@ pub struct Server {
     snapshot_not_before: Timestamp,
     /// When to retry storing this node's renewed certificate.
     pub(super) renew_at: Timestamp,
+    pub(super) recorder: Recorder,
 }
 
 impl Server {
@@ -83,6 +85,7 @@ impl Server {
         let net = Net::new(&config.control.cluster, config.credentials.clone(), me, generation);
         let times = Times::new(config.slow_request);
         let mut server = Server {
+            recorder: Recorder::new(config.control.stamp()),
             config,
             me,
             consensus,
@@ -149,6 +152,7 @@ impl Server {
                 let events = self.net.on_closed(conn, &why, io.now());
                 self.on_net(events, io);
             }
+            Event::Disk { op: CONTROL_OP, result } => self.recorder.ended(result.map(drop), io.now()),
             Event::Disk { op, result } if op.0 >> 56 == TRANSFER_OP >> 56 => {
                 if let Some(broken) = self.outbox.on_disk(op, result, io) {
                     self.wants_newer = true; // This one can't be read.
@@ -226,13 +230,14 @@ impl Server {
         self.state.config_number(config::ENCRYPT) != 0
     }
 
-    /// Applies changes of encryption, password and removed nodes in the state to the network layer.
+    /// Applies changes of encryption, password, level and removed nodes in the state to the network layer.
     fn watch_rules(&mut self, io: &mut dyn Io) {
         let master = self.consensus.leader().and_then(|id| self.client_addr_of(id));
         // Until the first master has written the password to the state, the one this server was made with applies.
         let foundation = self.config.foundation.as_ref().map(|f| &f.password);
         self.net.set_gate(self.state.password().or(foundation), master, self.consensus.is_leader(), io);
-        let rules = Rules { encrypts: self.encrypts(), taken_out: self.state.taken_out() };
+        let rules =
+            Rules { encrypts: self.encrypts(), taken_out: self.state.taken_out(), stamp: self.stamp() };
         let events = self.net.set_rules(rules, io);
         self.on_new_terms(events, io);
         self.renew_own(io);
@@ -270,7 +275,7 @@ impl Server {
         // By now raft has installed the snapshot that arrived, or does not need it.
         self.inbox.settle(&mut self.log.snapshots, io);
         self.snapshots(io);
-        Ok(())
+        self.watch_stamp(io)
     }
 
     fn carry_out(&mut self, batch: Batch, io: &mut dyn Io) -> Result<(), String> {
@@ -419,6 +424,7 @@ impl Server {
             term: self.consensus.term_of(self.applied).expect("the term of an applied entry is kept"),
             conf: self.consensus.conf(),
             removed: self.removed.iter().copied().collect(),
+            level: self.state.level(),
         }
     }
 
@@ -451,7 +457,11 @@ impl Server {
             Command::decode(entry.get_data()).map_err(|why| format!("log entry {}: {why}", entry.index))?;
         let outcome = self.state.apply(entry.index, &command);
         self.note_members(&outcome, io);
-        if matches!(command, Command::Client { op: Op::TakeOut { .. }, .. }) {
+        if matches!(
+            command,
+            Command::Client { op: Op::TakeOut { .. }, .. }
+                | Command::Internal { op: Internal::RaiseLevel { .. }, .. }
+        ) {
             self.watch_rules(io); // Now, not with the next tick.
         }
         self.master_applied(entry.index, entry.term, outcome, io);
@@ -570,6 +580,7 @@ impl Server {
 
     /// Proposes a command; `waiter` is answered when it is applied. Returns the waiter if raft refuses the proposal.
     pub(super) fn propose(&mut self, command: &Command, waiter: Waiter) -> Result<(), Waiter> {
+        assert!(command.fits(self.state.level()), "{command:?} at feature level {}", self.state.level());
         let (Some(master), bytes) = (&mut self.master, command.encode()) else { return Err(waiter) };
         match self.consensus.propose(bytes) {
             Some(at) => {

@@ -290,6 +290,10 @@ impl State {
                 self.data.journals.extend(journals.iter().map(|(cs, shard, at)| ((*cs, *shard), *at)));
             }
             Internal::BelievedTimeout { timeout_ms } => self.data.small.believed_timeout_ms = *timeout_ms,
+            Internal::RaiseLevel { level, id } => {
+                self.raise_level(now, wire::FeatureLevel(*level), wire::ClusterId(*id), effects);
+            }
+            Internal::Stamped { cs } => self.data.level.unstamped.retain(|other| !cs.contains(other)),
         }
         Reply::Wire(MdsReply::Done)
     }

@@ -19,10 +19,12 @@ use wire::license::SignedLicense;
 use wire::mds_api::{
     AttrChange, FileKind, KeyStep, LeaseMode, MdsRequest, NameChange, NewNode, ReleasedLease, Severity,
 };
-use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, MdsId, NodeId, Sequence, ShardIndex};
+use wire::{
+    ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, MdsId, NodeId, Sequence, ShardIndex,
+};
 
-/// Version of the encoding that this program writes.
-pub const COMMAND_VERSION: u8 = 1;
+/// Newest version of the encoding. An entry carries the oldest version that has its variant: that of its level.
+pub const COMMAND_VERSION: u8 = 2;
 
 /// One entry of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -230,6 +232,12 @@ pub enum Internal {
     JournalsAt { journals: Vec<(CsId, ShardIndex, u64)> },
     /// All clients know that `mds.lease.timeout` is no longer than this.
     BelievedTimeout { timeout_ms: u64 },
+
+    // Level 2.
+    /// Raises the feature level. `id` becomes the cluster's identity unless it has one.
+    RaiseLevel { level: u16, id: [u8; 16] },
+    /// These chunk servers have recorded the cluster's identity.
+    Stamped { cs: Vec<CsId> },
 }
 
 /// One change of a replica set, carried out only while the chunk is at `epoch`.
@@ -263,10 +271,41 @@ pub enum SetAction {
 }
 
 impl Command {
+    /// The lowest feature level at which all metadata servers can apply this command.
+    #[rustfmt::skip]
+    pub fn level(&self) -> FeatureLevel {
+        use {Internal as I, Op as O, SetAction as S};
+        // The variants of release 0.1. These lists never change.
+        let is_first = match self {
+            Command::Client { op: O::SetConfig { key, .. }, .. } => return super::config::level_of(key),
+            Command::Client { op, .. } => matches!(op,
+                O::OpenSession { .. } | O::CloseSession | O::SetAttr { .. } | O::Create { .. } | O::Unlink { .. }
+                | O::Rename { .. } | O::SetXattr { .. } | O::RemoveXattr { .. } | O::Open { .. } | O::Release { .. }
+                | O::Extend { .. } | O::Allocate { .. } | O::NewCs { .. } | O::SetPolicy { .. } | O::AddMds { .. }
+                | O::RemoveMds { .. } | O::Revoke { .. } | O::AddNode(_) | O::SetPassword(_) | O::ChangeKey(_)
+                | O::TakeOut { .. } | O::LoadLicense { .. } | O::Clone { .. } | O::Settle { .. } | O::Delegate { .. }
+                | O::Enter { .. } | O::Share { .. } | O::SetPolicyBelow { .. }),
+            Command::Internal { op: I::ChangeSets { changes }, .. } => changes.iter().all(|change| matches!(change.action,
+                S::Drop { .. } | S::AddLearner { .. } | S::Joined { .. } | S::Remove { .. } | S::Damaged { .. }
+                | S::Yield { .. })),
+            Command::Internal { op, .. } => matches!(op,
+                I::Noop | I::RegisterCs { .. } | I::DropCs { .. } | I::Deleted { .. } | I::DeleteStrays { .. }
+                | I::ExpireClients { .. } | I::Event { .. } | I::SetMds { .. } | I::DrainCs { .. }
+                | I::BlocksGone { .. } | I::EndRevoked { .. } | I::Found(_) | I::Renewed { .. } | I::Forked { .. }
+                | I::JournalsAt { .. } | I::BelievedTimeout { .. }),
+        };
+        if is_first { FeatureLevel::L1 } else { FeatureLevel::L2 }
+    }
+
+    /// Whether the command may enter the log of a cluster at this level.
+    pub fn fits(&self, level: FeatureLevel) -> bool {
+        self.level() <= level || matches!(self, Command::Internal { op: Internal::RaiseLevel { .. }, .. })
+    }
+
     pub fn encode(&self) -> Vec<u8> {
         let body = wire::encode!(self);
         let mut bytes = Vec::with_capacity(1 + body.len());
-        bytes.push(COMMAND_VERSION);
+        bytes.push(self.level().0 as u8);
         bytes.extend_from_slice(&body);
         bytes
     }
@@ -274,7 +313,7 @@ impl Command {
     pub fn decode(bytes: &[u8]) -> Result<Command, String> {
         match bytes.split_first() {
             None => Err("empty command".into()),
-            Some((&COMMAND_VERSION, body)) => wire::decode!(Command, body),
+            Some((&(1..=COMMAND_VERSION), body)) => wire::decode!(Command, body),
             Some((&version, _)) => Err(format!(
                 "command version {version}; this program understands {COMMAND_VERSION}: start a newer pstorage-mdsd"
             )),

@@ -1,5 +1,6 @@
 //! Settings of the cluster: names as administrators know them, units, defaults, ranges.
 
+use wire::FeatureLevel;
 use wire::mds_api::Setting;
 
 pub const LEASE_TIMEOUT_MS: &str = "mds.lease.timeout";
@@ -146,6 +147,29 @@ pub(super) const KEYS: &[Key] = &[
 
 pub(super) fn find(name: &str) -> Option<&'static Key> {
     KEYS.iter().find(|k| k.name == name)
+}
+
+/// The lowest feature level at which a setting may be changed: a server that does not know it would refuse the log
+/// entry that the others apply. Names that no server knows are refused by all.
+pub fn level_of(name: &str) -> FeatureLevel {
+    // The settings of release 0.1. This list never changes.
+    const FIRST: [&str; 14] = [
+        LEASE_TIMEOUT_MS,
+        OFFLINE_TIMEOUT_MS,
+        SLOW_TIMEOUT_MS,
+        MAX_OFFLINE_CS_HOSTS,
+        FILL_MARGIN_PERCENT,
+        FREE_SPACE_MARGIN_MB,
+        COPIES_FROM_SHARD,
+        COPIES_TO_SERVER,
+        MOVES,
+        COPY_RATE_MB,
+        BALANCE_MARGIN_PERCENT,
+        ENCRYPT,
+        SILENCE_TIMEOUT_MS,
+        SCRUB_PERIOD_HOURS,
+    ];
+    if FIRST.contains(&name) || find(name).is_none() { FeatureLevel::L1 } else { FeatureLevel::L2 }
 }
 
 /// Checks a new value, or says what is wrong.

@@ -50,7 +50,7 @@ pub(super) struct Data {
     /// Journal positions of chunk servers: batches on stable storage, as last recorded.
     pub journals: OrdMap<(CsId, ShardIndex), u64>,
     pub small: Small,
-    pub level: wire::FeatureLevel,
+    pub level: super::level::Level,
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]
@@ -227,6 +227,12 @@ pub(super) enum Answer {
     Wire(MdsReply),
     /// Maps of chunks. A repeated request gets those that the file has by then.
     Maps,
+}
+
+impl Answer {
+    pub fn of(reply: &MdsReply) -> Answer {
+        Answer::Wire(reply.clone())
+    }
 }
 
 impl LeaseRecord {

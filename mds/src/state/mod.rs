@@ -11,7 +11,7 @@
 //! | file | subject |
 //! |---|---|
 //! | `command` | log entries |
-//! | `files`, `chunks`, `sessions`, `clones`, `delegations`, `nodes`, `admin` | what the commands do |
+//! | `files`, `chunks`, `sessions`, `clones`, `delegations`, `nodes`, `level`, `admin` | what the commands do |
 //! | `config` | settings |
 //! | `data`, `table`, `runs` | storage |
 //! | `answer` | replies and effects |
@@ -26,6 +26,7 @@ pub mod config;
 mod data;
 mod delegations;
 mod files;
+mod level;
 mod nodes;
 mod runs;
 mod sessions;
@@ -170,7 +171,7 @@ impl State {
         let reply = self.run(client, now, op, effects);
         if let Some(session) = self.data.sessions.get_mut(&client) {
             let answer = match &reply {
-                Reply::Wire(reply) => Answer::Wire(reply.clone()),
+                Reply::Wire(reply) => Answer::of(reply),
                 Reply::Maps(_) => Answer::Maps,
                 Reply::Sets(_) => return reply,
             };
@@ -269,11 +270,6 @@ impl State {
             Ok(reply) => Reply::Wire(reply),
             Err(refusal) => refusal.into(),
         })
-    }
-
-    /// The cluster's feature level: decides which commands may be proposed.
-    pub fn level(&self) -> wire::FeatureLevel {
-        self.data.level
     }
 
     /// Index of the last applied command.

@@ -2,6 +2,7 @@
 //! a time, and read block by block.
 
 use super::data::{Body, ChunkRecord, Counters, Data, Fork, Inode, Session, Small};
+use super::level::Level;
 use super::{DEFAULT_POLICY, FileId, ROOT, State, data};
 use imbl::{OrdMap, OrdSet};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -10,7 +11,7 @@ use smol_str::SmolStr;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use wire::mds_api::{Event, LeaseMode};
-use wire::{ChunkId, ClientId, CsId, Epoch, LeaseId, ShardIndex};
+use wire::{ChunkId, ClientId, ClusterId, ClusterStamp, CsId, Epoch, FeatureLevel, LeaseId, ShardIndex};
 
 /// Rows of a block: takes half a millisecond.
 const ROWS: usize = 4096;
@@ -20,7 +21,7 @@ const FEW_ROWS: usize = 64;
 const LONG_BYTES: usize = 8 << 20;
 
 #[derive(Archive, Serialize, Deserialize)]
-enum Block {
+pub(super) enum Block {
     /// Always first.
     Head(Box<(Counters, Small)>),
     Inodes(Vec<(FileId, Inode)>),
@@ -43,16 +44,26 @@ enum Block {
     Journals(Vec<(CsId, ShardIndex, u64)>),
     Locks(Vec<(LeaseId, LeaseMode)>),
     HadInSync(Vec<(ChunkId, u8)>),
+
+    // Level 2.
+    Level(Box<LevelRow>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
-struct SessionRow {
+pub(super) struct SessionRow {
     client: ClientId,
     host: String,
     mount_point: String,
     nonce: u64,
     files: Vec<FileId>,
     answers: Vec<(u64, data::Answer)>,
+}
+
+#[derive(Archive, Serialize, Deserialize)]
+pub(super) struct LevelRow {
+    level: u16,
+    id: [u8; 16],
+    unstamped: Vec<CsId>,
 }
 
 /// Returns the next block of its kind until there is none.
@@ -83,11 +94,12 @@ impl StateWriter {
             events,
             journals,
             small,
-            level: _,
+            level,
         } = data;
         let end = Block::End { inodes: inodes.len(), chunks: chunks.len() };
         let sections = [
             once(Block::Head(Box::new((counters, small)))),
+            of_level(level),
             of_map(names, ROWS, |(parent, name), file| (*parent, name.clone(), *file), Block::Names),
             of_map(in_sync_until, ROWS, |(chunk, cs), epoch| (*chunk, *cs, *epoch), Block::InSyncUntil),
             of_map(below_minimum_since, ROWS, |chunk, epoch| (*chunk, *epoch), Block::BelowMinimumSince),
@@ -126,6 +138,16 @@ impl Iterator for StateWriter {
 
 fn once(block: Block) -> Section {
     let mut block = Some(block);
+    Box::new(move || block.take())
+}
+
+fn of_level(Level { stamp, unstamped }: Level) -> Section {
+    let row = |id: ClusterId| LevelRow {
+        level: stamp.level.0,
+        id: id.0,
+        unstamped: unstamped.into_iter().collect(),
+    };
+    let mut block = stamp.id.map(|id| Block::Level(Box::new(row(id))));
     Box::new(move || block.take())
 }
 
@@ -245,6 +267,10 @@ impl StateReader {
                 (row.client, Session { host, mount_point, nonce: row.nonce, files, answers })
             })),
             Block::Revoking(rows) => data.revoking.extend(rows),
+            Block::Level(row) => {
+                let stamp = ClusterStamp { level: FeatureLevel(row.level), id: Some(ClusterId(row.id)) };
+                data.level = Level { stamp, unstamped: row.unstamped.into_iter().collect() };
+            }
             Block::Locks(rows) => data.locks.extend(rows),
             Block::Journals(rows) => {
                 data.journals.extend(rows.into_iter().map(|(cs, shard, batches)| ((cs, shard), batches)))

@@ -1,5 +1,7 @@
 //! Names, leases, sets, exactly-once, snapshots.
 
+mod golden;
+
 use super::*;
 use shards::text::hex;
 use wire::license::License;
@@ -1129,7 +1131,7 @@ fn a_delegated_file_may_lack_its_first_chunk() {
 #[test]
 fn golden_command() {
     let bytes = Command::internal(1, Internal::Noop).encode();
-    assert_eq!(bytes[0], COMMAND_VERSION);
+    assert_eq!(bytes[0], 1);
     // Every entry is as long as the longest variant: with a longer one older entries would be unreadable.
     assert_eq!(bytes.len(), 1 + 80);
     assert!(Command::decode(&[9, 1, 2]).unwrap_err().contains("version 9"));
@@ -1184,10 +1186,10 @@ fn commands_and_snapshots_are_those_of_the_release() {
     let mut now: String = samples.iter().map(line).collect();
     let state = state_with_all();
     now.extend(state.snapshot().enumerate().map(|(n, block)| format!("snapshot {n}: {}\n", hex(&block))));
-    if std::env::var_os("PSTORAGE_WRITE_GOLDEN").is_some() {
-        std::fs::write(FILE, &now).unwrap();
-    }
-    let golden = std::fs::read_to_string(FILE).unwrap();
+    let all = std::fs::read_to_string(FILE).unwrap();
+    // The other lines are those of `golden`.
+    let is_ours = |line: &&str| !line.starts_with("entry ") && !line.starts_with("record ");
+    let golden = all.lines().filter(is_ours).collect::<Vec<_>>().join("\n");
     for (now, golden) in now.lines().zip(golden.lines()) {
         assert_eq!(now, golden, "what the release before this one wrote could not be read");
     }

@@ -22,6 +22,8 @@ use wire::mds_api::{ChunkMap, ClusterStat, LeaseMode, MdsReply, MdsRequest};
 use wire::{BLOCK_BYTES, ChunkId, CsId, MdsId, ROOT, ShardIndex};
 
 const CLUSTER: &str = "sim";
+const STAMP: wire::ClusterStamp =
+    wire::ClusterStamp { level: wire::FeatureLevel::NEWEST, id: Some(wire::ClusterId([2; 16])) };
 pub const REPLICAS: usize = 3;
 const LEASE_MS: u64 = 2000;
 const SLOW_MS: u64 = 3000;
@@ -261,7 +263,7 @@ impl Cluster {
                     }
                 };
                 control.journal_bytes = 1 << 20;
-                let mut config = MdsConfig::new(control, Credentials::Open);
+                let mut config = MdsConfig::new(control.stamped(STAMP), Credentials::Open);
                 (config.snapshot_entries, config.keep_entries) = (300, 100);
                 self.world.start(self.mds[n], MdsNode::new(config));
             }
@@ -284,7 +286,8 @@ impl Cluster {
     fn cs_config(&self, n: usize, shard: u16) -> CsShardConfig {
         CsShardConfig {
             cluster: CLUSTER.into(),
-            level: wire::FeatureLevel::NEWEST,
+            level: STAMP.level,
+            cluster_id: STAMP.id,
             credentials: Credentials::Open,
             cs: self.cs[n].id,
             shard: ShardIndex(shard),

@@ -42,3 +42,4 @@ mod space;
 mod ssd;
 mod tracing;
 mod typed_input;
+mod upgrade;

@@ -279,6 +279,8 @@ mod tests {
         CsControl {
             format: control::FORMAT,
             service: "cs".into(),
+            feature_level: wire::FeatureLevel::L1,
+            cluster_id: None,
             cluster: "c".into(),
             id: wire::CsId(3),
             host_id: [0; 16],

@@ -159,9 +159,11 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
     let reply = link.ask(&MdsRequest::NewCs { host: shards::host::host_name(), nonce })?;
     let MdsReply::NewCs { cs } = reply else { return unexpected_answer() };
     let control = CsControl {
-        format: engine::control::FORMAT,
+        format: engine::control::format_at(link.stamp().level),
         service: "cs".into(),
         cluster: cluster.into(),
+        feature_level: link.stamp().level,
+        cluster_id: link.stamp().id,
         id: cs,
         host_id,
         tier: new.tier,

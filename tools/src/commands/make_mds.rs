@@ -47,7 +47,8 @@ pub fn make_first_mds(
     shards::control::check_free(dir)?;
     refuse_known_cluster(context, addr)?;
     check_ports([addr, peer.raft_addr])?;
-    let control = MdsControl::first_quorum(cluster, random_hex::<16>(), MdsId(1), &[peer]);
+    let control = MdsControl::first_quorum(cluster, random_hex::<16>(), MdsId(1), &[peer])
+        .stamped(wire::ClusterStamp::of_new_cluster(shards::host::random_bytes()));
     let found = |password| super::auth::found(cluster, password, authority);
     let founding = password.map(found).transpose()?;
     let foundation = founding.as_ref().map(|(foundation, _)| foundation);
@@ -116,7 +117,8 @@ pub fn add_mds(context: &Context, addr: SocketAddr, dir: &Path, bootstrap: &[Soc
     let mut link = context.link_by(bootstrap)?;
     let others = link.members()?;
     let id = add_member(&mut link, &others, addr, raft_addr)?;
-    let control = MdsControl::joining(cluster, random_hex::<16>(), MdsPeer { id, addr, raft_addr }, &others);
+    let control = MdsControl::joining(cluster, random_hex::<16>(), MdsPeer { id, addr, raft_addr }, &others)
+        .stamped(link.stamp());
     if let Err(why) = mds::control::create(dir, &control, None) {
         let after = match link.ask(&MdsRequest::RemoveMds { id }) {
             Ok(_) => "The cluster was not changed".to_string(),

@@ -24,3 +24,4 @@ pub mod services;
 pub mod stat;
 pub mod top;
 pub mod trace;
+pub mod upgrade;

@@ -3,6 +3,7 @@
 use crate::commands::{
     advise, attributes, auth, check, check_flush, clone, config, configure, dashboard, discover, doctor,
     explain, license, local, make, make_mds, nbd, remove, report, revoke, services, stat, top, trace,
+    upgrade,
 };
 use crate::conf::Conf;
 use crate::{Context, Outcome, Paths, on_mount, parse_id};
@@ -132,6 +133,14 @@ enum Command {
         /// Number of the server, as stat shows it.
         #[arg(value_parser = |s: &str| parse_id("MDS", s), allow_negative_numbers = true)]
         id: u32,
+    },
+    /// Shows the version of every server and client, and the cluster's feature level.
+    ///
+    /// Example: pstorage -c pcs1 upgrade --finalize
+    Upgrade {
+        /// Raise the feature level to the newest. Afterwards no server or client can go back to an older release.
+        #[arg(long)]
+        finalize: bool,
     },
     /// Creates a chunk server.
     ///
@@ -479,6 +488,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
             make_mds::add_mds(context, new.address, &new.dir, &new.bootstrap)
         }
         Command::RmMds { id, dry_run } => make_mds::rm_mds(context, id, dry_run),
+        Command::Upgrade { finalize } => upgrade::upgrade(context, finalize),
         Command::MakeCs(new) => make::make_cs(context, &new),
         Command::RmCs(arguments) => remove::rm_cs(context, &arguments),
         Command::ConfigureCs { dir, changes } => configure::configure_cs(context, &dir, &changes),

@@ -255,7 +255,7 @@ pub fn main(args: Args) -> Result<(), String> {
     out.sync_all().map_err(|e| e.to_string())?;
     drop(maker);
 
-    let head = SnapshotHead { index: meta.index, term: 1, file_bytes }.encode();
+    let head = SnapshotHead { index: meta.index, term: 1, file_bytes, level: meta.level }.encode();
     let mut file = File::open(&path).map_err(|e| e.to_string())?;
     let (began, mut reader) = (Instant::now(), FileReader::default());
     reader.take(&head)?;

@@ -132,6 +132,8 @@ fn plant_all(args: &Args, cs: &Path) -> Result<(), String> {
     let control = CsControl {
         format: control::FORMAT,
         service: "cs".into(),
+        feature_level: wire::FeatureLevel::L1,
+        cluster_id: None,
         cluster: CLUSTER.into(),
         id: CsId(1),
         host_id: [1; 16],

@@ -1,0 +1,272 @@
+//! Three metadata servers in the simulated world, and scripted peers of both protocol versions.
+
+use crate::control::{MdsControl, MdsPeer};
+use crate::snapshot_store::FILES;
+use crate::{MdsConfig, MdsNode};
+use shards::sim::{CrashKind, HostId, World};
+use shards::{Buf, ConnId, Event, Io, Node};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+use wire::auth::Credentials;
+use wire::cs_api::{CsReply, CsRequest, Space};
+use wire::hello::{Initiator, Peer, Step};
+use wire::mds_api::{MdsReply, MdsRequest};
+use wire::{ClusterStamp, CsId, FeatureLevel, Frame, Head, Kind, MdsId, ShardIndex, Status, decode, encode};
+
+const L2: FeatureLevel = FeatureLevel::L2;
+const SHARD: Peer = Peer::CsShard { cs: CsId(1), shard: ShardIndex(0), generation: 1 };
+
+/// One connection to a metadata server. Messages are frames to send.
+struct Caller {
+    to: SocketAddr,
+    greeting: Initiator,
+    hello: Frame,
+    conn: Option<ConnId>,
+    is_welcome: bool,
+    refused: Option<(Status, String)>,
+    got: Vec<Frame>,
+}
+
+impl Node for Caller {
+    type Message = (Kind, Vec<u8>);
+
+    fn handle(&mut self, event: Event<Self::Message>, io: &mut dyn Io) {
+        match event {
+            Event::Start => {
+                let conn = *self.conn.insert(io.connect(self.to));
+                io.send(conn, self.hello.encode());
+            }
+            Event::Message((kind, meta)) => {
+                let frame = Frame::new(Head::new(kind, 1), &meta, Buf::empty());
+                io.send(self.conn.expect("connected"), frame.into_raw());
+            }
+            Event::Frame { conn, frame } => {
+                let is_old = self.greeting.may_send() && self.greeting.version() == 2;
+                assert!(!is_old || frame.head[4] == 2, "release 0.1 would close the connection");
+                let frame = Frame::decode(frame).expect("a frame");
+                if self.is_welcome {
+                    return self.got.push(frame);
+                }
+                match self.greeting.on_frame(&frame, io.channel(conn)) {
+                    Ok(Step::Send(proof)) => io.send(conn, proof.into_raw()),
+                    Ok(Step::Finished { .. }) => self.is_welcome = true,
+                    Err(failed) => self.refused = Some((failed.status, failed.reason)),
+                }
+            }
+            Event::Closed { .. } => self.conn = None,
+            _ => {}
+        }
+    }
+}
+
+struct Quorum {
+    world: World,
+    peers: [MdsPeer; 3],
+    hosts: [HostId; 3],
+    callers: u8,
+}
+
+impl Quorum {
+    fn new(stamp: ClusterStamp) -> Quorum {
+        let mut world = World::new(1);
+        let addr = |n: u8| SocketAddr::from(([10, 0, 0, n], 2510));
+        let peers = [1, 2, 3].map(|n: u8| MdsPeer::at(MdsId(n.into()), addr(n)).expect("a good port"));
+        let hosts = peers.map(|peer| world.add_host("mds", peer.addr.ip()));
+        let mut quorum = Quorum { world, peers, hosts, callers: 0 };
+        (0..3).for_each(|n| quorum.start(n, stamp));
+        quorum.world.run_for(Duration::from_secs(10));
+        quorum
+    }
+
+    fn start(&mut self, n: usize, stamp: ClusterStamp) {
+        let mut control = MdsControl::first_quorum("c", "00".repeat(16), self.peers[n].id, &self.peers);
+        control.journal_bytes = 1 << 20;
+        let mut config = MdsConfig::new(control.stamped(stamp), Credentials::Open);
+        (config.snapshot_entries, config.keep_entries) = (1, 0);
+        self.world.start(self.hosts[n], MdsNode::new(config));
+    }
+
+    fn master(&self) -> usize {
+        let is_master = |host: &HostId| self.world.node::<MdsNode>(*host).is_some_and(MdsNode::is_master);
+        self.hosts.iter().position(is_master).expect("a master")
+    }
+
+    fn connect(&mut self, me: Peer, protocol: u16, stamp: ClusterStamp) -> HostId {
+        self.callers += 1;
+        let host = self.world.add_host("caller", IpAddr::from([10, 0, 1, self.callers]));
+        let (greeting, hello) = Initiator::up_to(protocol, Credentials::Open, "c", me, [1; 32]);
+        let (to, greeting) = (self.peers[self.master()].addr, greeting.stamped(stamp));
+        let caller =
+            Caller { to, greeting, hello, conn: None, is_welcome: false, refused: None, got: Vec::new() };
+        self.world.start(host, caller);
+        self.world.run_for(Duration::from_millis(100));
+        host
+    }
+
+    fn tool(&mut self, protocol: u16) -> HostId {
+        self.connect(Peer::Tool, protocol, ClusterStamp::default())
+    }
+
+    fn caller(&self, host: HostId) -> &Caller {
+        self.world.node(host).expect("it runs")
+    }
+
+    fn last(&self, host: HostId, kind: Kind) -> Option<Buf> {
+        self.caller(host).got.iter().rfind(|frame| frame.head.kind == kind).map(|frame| frame.meta.clone())
+    }
+
+    fn send(&mut self, host: HostId, kind: Kind, meta: &[u8]) {
+        self.world.message::<Caller>(host, (kind, meta.to_vec()));
+        self.world.run_for(Duration::from_millis(200));
+    }
+
+    fn ask(&mut self, host: HostId, request: &MdsRequest) -> MdsReply {
+        self.send(host, Kind::MdsRequest, &encode!(request));
+        decode!(MdsReply, &self.last(host, Kind::MdsReply).expect("an answer")).unwrap()
+    }
+
+    fn open_session(&mut self, protocol: u16) -> HostId {
+        let (host, nonce) = (self.tool(protocol), self.callers.into());
+        let open =
+            MdsRequest::OpenSession { host: format!("speaks{protocol}"), mount_point: "/m".into(), nonce };
+        assert!(matches!(self.ask(host, &open), MdsReply::Session { .. }));
+        host
+    }
+
+    /// Connects as the only shard of CS#1.
+    fn register(&mut self, protocol: u16, stamp: ClusterStamp) -> (HostId, CsReply) {
+        let host = self.connect(SHARD, protocol, stamp);
+        let request = CsRequest::Register {
+            cs: CsId(1),
+            shard: ShardIndex(0),
+            shards: 1,
+            addr: SocketAddr::from(([10, 0, 2, 1], 20_000)),
+            incarnation: self.callers.into(),
+            host_id: [1; 16],
+            host: "h".into(),
+            location: String::new(),
+            tier: 0,
+            space: Space::default(),
+            flags: String::new(),
+        };
+        self.send(host, Kind::CsRequest, &encode!(&request));
+        (host, decode!(CsReply, &self.last(host, Kind::CsReply).expect("an answer")).unwrap())
+    }
+
+    /// The reason, if it is refused.
+    fn finalize(&mut self) -> Result<(), String> {
+        let tool = self.tool(3);
+        match self.ask(tool, &MdsRequest::Finalize { level: L2 }) {
+            MdsReply::Done => Ok(()),
+            MdsReply::Failed { detail, .. } => Err(detail),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn stamp(&mut self) -> ClusterStamp {
+        let tool = self.tool(3);
+        let MdsReply::Versions(versions) = self.ask(tool, &MdsRequest::Versions) else { panic!("refused") };
+        versions.stamp
+    }
+
+    /// The newest version among a server's snapshot files, and whether it has replaced its control file.
+    fn on_disk(&mut self, n: usize) -> (u8, bool) {
+        let disk = self.world.disk(self.hosts[n]);
+        let versions =
+            FILES.map(|file| disk.peek(file, 8, 1).and_then(|bytes| bytes.first().copied()).unwrap_or(0));
+        (versions.into_iter().max().unwrap_or(0), disk.paths().iter().any(|path| path == "control.json"))
+    }
+}
+
+#[test]
+fn the_level_rises_only_when_all_can_follow_and_then_keeps_old_programs_out() {
+    let mut q = Quorum::new(ClusterStamp::default());
+    let (old_tool, old_client, new_client) = (q.tool(2), q.open_session(2), q.open_session(3));
+    q.ask(old_tool, &MdsRequest::NewCs { host: "h".into(), nonce: [1; 16] });
+    let down = (q.master() + 1) % 3;
+    q.world.crash(q.hosts[down], CrashKind::Process);
+    q.world.run_for(Duration::from_millis(200));
+    let why = q.finalize().unwrap_err();
+    let mds = format!("MDS#{} ({}) is not connected", down + 1, q.peers[down].addr);
+    for named in [&mds, "CS#1 (h) is not connected", "client 1 (speaks2:/m) runs 0.1"] {
+        assert!(why.contains(named), "{why}");
+    }
+    assert!(!why.contains("speaks3"), "{why}");
+
+    q.start(down, ClusterStamp::default());
+    q.ask(old_client, &MdsRequest::CloseSession { client: wire::ClientId(1) });
+    q.world.run_for(Duration::from_secs(3));
+    q.register(2, ClusterStamp::default());
+    let why = q.finalize().unwrap_err();
+    assert!(why.contains(": CS#1 (h) runs 0.1. "), "{why}");
+    assert_eq!([0, 1, 2].map(|n| q.on_disk(n)), [(8, false); 3], "release 0.1 reads all files");
+
+    let (shard, _) = q.register(3, ClusterStamp::default());
+    assert_eq!(q.finalize(), Ok(()));
+    let stamp = q.stamp();
+    assert!(stamp.level == L2 && stamp.id.is_some_and(|id| id.is_upgraded()), "{stamp:?}");
+    for host in [new_client, shard] {
+        assert_eq!(
+            q.last(host, Kind::ClusterStamp).map(|meta| decode!(ClusterStamp, &meta)),
+            Some(Ok(stamp))
+        );
+    }
+    assert!(q.caller(old_tool).conn.is_none(), "its connection is closed");
+    let again = q.tool(2);
+    let (status, why) = q.caller(again).refused.clone().expect("refused");
+    assert!(status == Status::Version && why.contains("feature level 2"), "{why}");
+    q.world.run_for(Duration::from_secs(1));
+    assert_eq!([0, 1, 2].map(|n| q.on_disk(n)), [(9, true); 3]);
+
+    // Level and identity are in the state: they stay even if no control file has them, and if it is repeated.
+    q.hosts.into_iter().for_each(|host| q.world.crash(host, CrashKind::Power));
+    (0..3).for_each(|n| q.start(n, ClusterStamp::default()));
+    q.world.run_for(Duration::from_secs(10));
+    assert_eq!((q.finalize(), q.stamp()), (Ok(()), stamp));
+}
+
+#[test]
+fn a_chunk_server_may_lack_the_identity_only_until_it_has_recorded_it() {
+    let mut q = Quorum::new(ClusterStamp::default());
+    let tool = q.tool(3);
+    q.ask(tool, &MdsRequest::NewCs { host: "h".into(), nonce: [1; 16] });
+    q.register(3, ClusterStamp::default());
+    assert_eq!(q.finalize(), Ok(()));
+    let stamp = q.stamp();
+    // It has crashed before the stamp was on its disk.
+    let (shard, reply) = q.register(3, ClusterStamp::default());
+    assert!(matches!(reply, CsReply::Registered { .. }), "{reply:?}");
+    q.send(shard, Kind::ClusterStamp, &encode!(&stamp));
+    q.world.run_for(Duration::from_millis(700));
+    let (_, reply) = q.register(3, ClusterStamp::default());
+    assert!(matches!(reply, CsReply::Failed { status: Status::WrongCluster, .. }), "{reply:?}");
+    assert!(q.caller(shard).conn.is_some(), "the real one is not expelled");
+    assert!(matches!(q.register(3, stamp).1, CsReply::Registered { .. }));
+}
+
+#[test]
+fn a_new_cluster_begins_at_the_newest_level_and_a_foreign_server_stays_outside_its_quorum() {
+    let stamp = ClusterStamp::of_new_cluster([2; 16]);
+    let mut q = Quorum::new(stamp);
+    assert_eq!(q.stamp(), stamp);
+    let other = (q.master() + 1) % 3;
+    for foreign in [ClusterStamp::of_new_cluster([4; 16]), ClusterStamp::default()] {
+        q.world.crash(q.hosts[other], CrashKind::Process);
+        q.hosts[other] = q.world.add_host("foreign", q.peers[other].addr.ip());
+        q.start(other, foreign);
+        q.world.run_for(Duration::from_secs(5));
+        let applied = q.world.node::<MdsNode>(q.hosts[other]).and_then(MdsNode::applied_digest);
+        assert_eq!(applied.map(|(index, _)| index), Some(1), "it has got nothing of the log");
+        assert_eq!(q.stamp(), stamp);
+    }
+}
+
+#[test]
+fn a_directory_with_the_state_of_another_cluster_is_refused() {
+    let mut q = Quorum::new(ClusterStamp::of_new_cluster([2; 16]));
+    q.world.crash(q.hosts[0], CrashKind::Process);
+    q.start(0, ClusterStamp::of_new_cluster([4; 16]));
+    q.world.run_for(Duration::from_secs(5));
+    let why = q.world.stopped(q.hosts[0]).cloned().expect("it has exited").unwrap_err();
+    assert!(why.contains("the files of two servers were mixed"), "{why}");
+}

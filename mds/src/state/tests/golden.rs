@@ -1,0 +1,366 @@
+//! Golden samples of every variant of every log entry and snapshot record.
+//!
+//! A new variant does not compile until [`covers!`] names it, and then fails until a sample below has it.
+//! `PSTORAGE_WRITE_GOLDEN=1 cargo test -p mds golden` appends the lines of new samples to the file of their level, and
+//! never changes a line.
+
+use super::*;
+use crate::state::data::{Body, Inode, Replicas, Session};
+use crate::state::runs::Runs;
+use crate::state::snapshot::Block;
+use shards::text::unhex;
+use std::collections::BTreeSet;
+use wire::auth::{Authority, Foundation, PasswordDigest, PasswordSalt, public_key};
+use wire::mds_api::{ChunkMap, Delegated, KeyStep, NewNode, RefusedName, Severity, Special};
+use wire::{FeatureLevel, Grant, NodeId, Replica, Sequence};
+
+/// Fails unless the values have each of the variants, which must be all of the enum. Returns the name of each value's.
+macro_rules! covers {
+    ($values:expr, $enum:ident: $($variant:ident)|+) => {{
+        let name = |value: &$enum| match value {
+            $($enum::$variant { .. } => stringify!($variant),)+
+        };
+        let names: Vec<&'static str> = $values.into_iter().map(name).collect();
+        for variant in [$(stringify!($variant)),+] {
+            assert!(names.contains(&variant), "{}::{variant} has no golden sample", stringify!($enum));
+        }
+        names
+    }};
+}
+
+/// Compares samples of this kind with the golden files. Each has a level, a name and its bytes.
+fn check(kind: &str, samples: Vec<(FeatureLevel, &str, Vec<u8>)>) {
+    let mut seen: BTreeMap<(FeatureLevel, &str), u32> = BTreeMap::new();
+    let mut lines: BTreeMap<FeatureLevel, Vec<String>> = BTreeMap::new();
+    for (level, name, bytes) in samples {
+        let number = seen.entry((level, name)).and_modify(|n| *n += 1).or_insert(1);
+        lines.entry(level).or_default().push(format!("{kind} {name} {number}: {}", hex(&bytes)));
+    }
+    for (level, lines) in lines {
+        let golden = golden_lines(level, kind);
+        for line in &golden {
+            assert!(lines.contains(line), "this is no longer written as it was at level {level}:\n{line}");
+        }
+        let new: String =
+            lines.iter().filter(|line| !golden.contains(line)).map(|l| format!("{l}\n")).collect();
+        if std::env::var_os("PSTORAGE_WRITE_GOLDEN").is_some() {
+            let mut file = std::fs::OpenOptions::new().append(true).open(golden_file(level)).unwrap();
+            std::io::Write::write_all(&mut file, new.as_bytes()).unwrap();
+        } else {
+            assert!(new.is_empty(), "{} lacks:\n{new}", golden_file(level));
+        }
+    }
+}
+
+fn golden_file(level: FeatureLevel) -> String {
+    let name = if level == FeatureLevel::L1 { "0.1".to_string() } else { level.to_string() };
+    format!("{}/src/state/golden-{name}.txt", env!("CARGO_MANIFEST_DIR"))
+}
+
+fn golden_lines(level: FeatureLevel, kind: &str) -> Vec<String> {
+    let text = std::fs::read_to_string(golden_file(level)).unwrap();
+    text.lines().filter(|line| line.split(' ').next() == Some(kind)).map(String::from).collect()
+}
+
+const KINDS: [FileKind; 7] = [
+    FileKind::File,
+    FileKind::Directory,
+    FileKind::Symlink,
+    FileKind::Special(Special::Fifo),
+    FileKind::Special(Special::Socket),
+    FileKind::Special(Special::CharacterDevice { device: 0x0103 }),
+    FileKind::Special(Special::BlockDevice { device: 0x0801 }),
+];
+const MODES: [LeaseMode; 3] = [LeaseMode::Read, LeaseMode::Write, LeaseMode::Look];
+const SEVERITIES: [Severity; 3] = [Severity::Info, Severity::Warn, Severity::Err];
+const DOMAINS: [FailureDomain; 5] =
+    [FailureDomain::Disk, FailureDomain::Host, FailureDomain::Rack, FailureDomain::Row, FailureDomain::Room];
+
+fn addr(text: &str) -> SocketAddr {
+    text.parse().unwrap()
+}
+
+fn foundation() -> Foundation {
+    let salt = PasswordSalt { salt: [3; 16], memory_kib: 8 << 10, passes: 1, lanes: 2 };
+    let authority = Authority::new([1; 32]);
+    let founder = authority.certify("pcs1", NodeId(1), "the first host", public_key(&[2; 32]));
+    Foundation {
+        cluster: "pcs1".into(),
+        authority,
+        password: PasswordDigest::new("secret", salt).unwrap(),
+        founder,
+    }
+}
+
+fn signed_license() -> SignedLicense {
+    let (capacity_bytes, grace_capacity_bytes, expires_s, grace_s) = (11, 12, 13, 14);
+    let full = License {
+        cluster: "pcs1".into(),
+        capacity_bytes,
+        grace_capacity_bytes,
+        expires_s,
+        grace_s,
+        ..license()
+    };
+    full.sign(&[7; 32]).unwrap()
+}
+
+#[rustfmt::skip]
+fn ops() -> Vec<Op> {
+    let (file, parent, lease) = (FileId(4), FileId(5), LeaseId(6));
+    let (name, value) = (|| "a name that is long".to_string(), || "v".to_string());
+    let released = || ReleasedLease { file, lease, size_bytes: Some(7), mtime_ns: Some(-8) };
+    let change = AttrChange {
+        mode: Some(7), uid: Some(8), gid: Some(9), size_bytes: Some(10), drops_privileges: true, atime_ns: Some(11),
+        mtime_ns: Some(12),
+    };
+    let added = NewName { name: name(), mode: 9, uid: 10, gid: 11, atime_ns: 12, ctime_ns: 13, lease: released(), closed: true };
+    let changes = vec![NameChange::Add(Box::new(added)), NameChange::Remove { name: value() }];
+    covers!(&changes, NameChange: Add | Remove);
+    let steps = [KeyStep::Begin(Box::new(Authority::new([9; 32]))), KeyStep::Finish { force: true }, KeyStep::Cancel];
+    covers!(&steps, KeyStep: Begin | Finish | Cancel);
+    let mut ops = vec![
+        Op::OpenSession { host: name(), mount_point: value(), nonce: 4 },
+        Op::CloseSession,
+        Op::SetAttr { file, change },
+        Op::Unlink { parent, name: name(), directory: true },
+        Op::Rename { from_parent: parent, from_name: name(), to_parent: file, to_name: value(), no_replace: true, exchange: false },
+        Op::SetXattr { file, name: name(), value: vec![1, 2], create_only: true, replace_only: false },
+        Op::RemoveXattr { file, name: name() },
+        Op::Release { leases: vec![released(), ReleasedLease::unchanged(parent, lease)] },
+        Op::Extend { file, lease, size_bytes: 7, mtime_ns: 8 },
+        Op::Allocate { file, lease, first: 7, count: 8, placements: vec![Placement { index: 9, replicas: vec![CsId(10)] }] },
+        Op::NewCs { nonce: [4; 16], host: name() },
+        Op::SetPolicy { file, name: name(), value: value(), recursive: true },
+        Op::AddMds { addr: addr("10.1.2.3:2510"), raft_addr: addr("[fd00::2]:2511") },
+        Op::RemoveMds { id: MdsId(4) },
+        Op::Revoke { file },
+        Op::SetConfig { key: config::ENCRYPT.into(), value: value() },
+        Op::AddNode(Box::new(NewNode { name: name(), public_key: [4; 32] })),
+        Op::SetPassword(Box::new(foundation().password)),
+        Op::TakeOut { node: NodeId(4) },
+        Op::LoadLicense { license: Box::new(signed_license()), renew: true },
+        Op::Clone { file, parent, name: name() },
+        Op::Settle { lease: released() },
+        Op::Delegate { directory: parent, replicas: vec![vec![CsId(7), CsId(8)], Vec::new()] },
+        Op::Enter { directory: parent, changes, times_ns: Some((14, 15)) },
+        Op::Share { file, lease, lock: Some(LeaseMode::Write) },
+        Op::Share { file, lease, lock: None },
+        Op::SetPolicyBelow { name: name(), value: value(), directories: vec![file, parent], after: "a".into() },
+    ];
+    ops.extend(steps.map(Op::ChangeKey));
+    ops.extend(MODES.map(|mode| Op::Open { file, mode, reclaim: lease }));
+    ops.extend(KINDS.map(|kind| Op::Create {
+        parent, name: name(), kind, mode: 7, uid: 8, gid: 9, symlink_target: value(), exclusive: true, open: false,
+        first: vec![CsId(10)],
+    }));
+    ops
+}
+
+#[rustfmt::skip]
+fn internals() -> Vec<Internal> {
+    let (cs, chunk) = (CsId(4), ChunkId(5));
+    let actions = [
+        SetAction::Drop { cs: vec![cs], force: true },
+        SetAction::AddLearner { cs },
+        SetAction::Joined { cs },
+        SetAction::Remove { cs, force: true },
+        SetAction::Damaged { cs, force: true },
+        SetAction::Yield { cs },
+    ];
+    covers!(&actions, SetAction: Drop | AddLearner | Joined | Remove | Damaged | Yield);
+    let mut ops = vec![
+        Internal::Noop,
+        Internal::RegisterCs { cs, host_id: [6; 16], host: "h".into(), location: "room.row.rack".into(), tier: 3, shards: 7 },
+        Internal::DropCs { cs, force: true },
+        Internal::Deleted { cs, chunks: vec![chunk] },
+        Internal::DeleteStrays { cs, chunks: vec![chunk] },
+        Internal::ExpireClients { clients: vec![ClientId(4)] },
+        Internal::SetMds { id: MdsId(4), addr: addr("10.1.2.3:2510"), raft_addr: addr("[fd00::2]:2511") },
+        Internal::DrainCs { cs, draining: true },
+        Internal::BlocksGone { cs, chunk, first_block: 6, blocks: 7 },
+        Internal::EndRevoked { leases: vec![LeaseId(4)] },
+        Internal::Found(Box::new(foundation())),
+        Internal::Renewed { generation: 4, nodes: vec![NodeId(5)] },
+        Internal::Forked { cs, to: chunk, sequence: Some(Sequence(6)) },
+        Internal::JournalsAt { journals: vec![(cs, ShardIndex(5), 6)] },
+        Internal::BelievedTimeout { timeout_ms: 4 },
+        Internal::RaiseLevel { level: 2, id: [5; 16] },
+        Internal::Stamped { cs: vec![cs] },
+    ];
+    ops.extend(actions.map(|action| Internal::ChangeSets { changes: vec![SetChange { chunk, epoch: Epoch(6), action }] }));
+    ops.extend(SEVERITIES.map(|severity| Internal::Event { system: "CS".into(), severity, message: "a long message".into() }));
+    ops
+}
+
+#[test]
+#[rustfmt::skip]
+fn every_log_entry_has_its_golden_bytes() {
+    covers!(&KINDS, FileKind: File | Directory | Symlink | Special);
+    let specials = KINDS.iter().filter_map(|kind| if let FileKind::Special(s) = kind { Some(s) } else { None });
+    covers!(specials, Special: Fifo | Socket | CharacterDevice | BlockDevice);
+    covers!(&MODES, LeaseMode: Read | Write | Look);
+    covers!(&SEVERITIES, Severity: Info | Warn | Err);
+    let (ops, internals) = (ops(), internals());
+    let mut names = covers!(&ops, Op: OpenSession | CloseSession | SetAttr | Create | Unlink | Rename | SetXattr
+        | RemoveXattr | Open | Release | Extend | Allocate | NewCs | SetPolicy | AddMds | RemoveMds | Revoke | SetConfig
+        | AddNode | SetPassword | ChangeKey | TakeOut | LoadLicense | Clone | Settle | Delegate | Enter | Share
+        | SetPolicyBelow);
+    names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
+        | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
+        | BelievedTimeout | RaiseLevel | Stamped));
+    let of_client = |op| Command::Client { client: ClientId(1), request: 2, time_ms: 3, op };
+    let commands: Vec<Command> =
+        ops.into_iter().map(of_client).chain(internals.into_iter().map(|op| Command::internal(3, op))).collect();
+    covers!(&commands, Command: Client | Internal);
+    let sample = |(command, name): (&Command, &'static str)| {
+        let bytes = command.encode();
+        assert_eq!(Command::decode(&bytes).as_ref(), Ok(command));
+        // Release 0.1 reads exactly the entries that begin with 1.
+        assert_eq!(u16::from(bytes[0]), command.level().0);
+        assert_eq!(command.fits(FeatureLevel::L1), bytes[0] == 1 || name == "RaiseLevel", "{name}");
+        (command.level(), name, bytes)
+    };
+    check("entry", commands.iter().zip(names).map(sample).collect());
+}
+
+/// One of each reply that a session may remember.
+#[rustfmt::skip]
+fn replies() -> Vec<MdsReply> {
+    let attr = || FileAttr {
+        file: FileId(1), kind: KINDS[5], mode: 2, size_bytes: 3, allocated_bytes: 4, atime_ns: 5, mtime_ns: 6, ctime_ns: 7,
+        links: 8, chunk_bytes: 9, replicas: ReplicaPolicy { normal: 10, minimum: 11, tier: 12, domain: DOMAINS[3] },
+        uid: 13, gid: 14,
+    };
+    let directory = || Box::new(ChangedDirectory { attr: attr(), ctime_was_ns: 15 });
+    let replica = |role| Replica { cs: CsId(16), addr: addr("10.1.2.3:20000"), role };
+    let grant = || Grant { replicas: [Role::InSync, Role::Learner, Role::Stale].map(replica).to_vec(), min_replicas: 2 };
+    let map = || ChunkMap { index: 17, chunk: ChunkId(18), epoch: Epoch(19), grant: grant(), file: FileId(20), is_shared: true };
+    let (lease, first_file, first_lease) = (LeaseId(21), FileId(22), LeaseId(23));
+    vec![
+        MdsReply::Done,
+        MdsReply::Failed { status: Status::HolderAway, detail: "a long detail".into(), master: Some(addr("10.1.2.3:2510")) },
+        MdsReply::Session { client: ClientId(1), lease_timeout_ms: 2, taken_out: vec![NodeId(3)] },
+        MdsReply::Attr(attr()),
+        MdsReply::Created { attr: attr(), lease: Some(lease), first: Some(Box::new(map())), directory: Some(directory()) },
+        MdsReply::Opened { attr: attr(), lease, written_by: first_lease, first: Some(Box::new(map())) },
+        MdsReply::NewCs { cs: CsId(1) },
+        MdsReply::Mds { id: MdsId(1) },
+        MdsReply::Revoking { leases: vec![lease] },
+        MdsReply::Admitted(Box::new(foundation().founder)),
+        MdsReply::Removed(directory()),
+        MdsReply::Renamed { from: directory(), to: Some(directory()) },
+        MdsReply::Delegated(Box::new(Delegated { directory: attr(), lease, first_file, first_lease, files: 24, chunks: vec![map()] })),
+        MdsReply::Entered { directory: directory(), refused: vec![RefusedName { name: "n".into(), status: Status::Exists }] },
+        MdsReply::SetBelow { changed: 1, directories: vec![FileId(2)], after: "a".into() },
+    ]
+}
+
+/// Has every record of level 1, with every variant. It is built from rows, so that no change of a rule changes it.
+#[rustfmt::skip]
+fn state_at_level_1() -> State {
+    use crate::state::data::{ChunkRecord, Fork, LeaseRecord};
+    let mut state = State::new();
+    state.found(9, &foundation());
+    let (cs, chunk, file, lease) = (CsId(4), ChunkId(5), FileId(6), LeaseId(7));
+    let runs = |indexes: &[u32]| {
+        let mut runs = Runs::None;
+        indexes.iter().for_each(|index| runs.insert(*index, ChunkId(u64::from(*index) + 1)));
+        runs
+    };
+    let runs = [runs(&[]), runs(&[0, 1]), runs(&[0, 2])];
+    covers!(&runs, Runs: None | One | Many);
+    let mut bodies = runs.map(|chunks| Body::File { size_bytes: 8, chunks }).to_vec();
+    bodies.extend([Body::Directory { entries: 8, subdirectories: 9 }, Body::Symlink { target: "a/long/target".into() }]);
+    bodies.extend(KINDS.iter().filter_map(|kind| if let FileKind::Special(s) = kind { Some(Body::Special(*s)) } else { None }));
+    covers!(&bodies, Body: File | Directory | Symlink | Special);
+    covers!(&DOMAINS, FailureDomain: Disk | Host | Rack | Row | Room);
+    let data = &mut state.data;
+    for (n, body) in bodies.into_iter().enumerate() {
+        let policy = ReplicaPolicy { normal: 3, minimum: 2, tier: 1, domain: DOMAINS[n % DOMAINS.len()] };
+        let mut inode = Inode::new(body, policy, 1 << 20, ROOT);
+        (inode.uid, inode.gid, inode.atime_ns, inode.mtime_ns, inode.ctime_ns, inode.last_writer) = (10, 11, 12, 13, 14, lease);
+        if let Some(&mode) = MODES.get(n) {
+            inode.change_extras(|extras| {
+                extras.xattrs.insert("user.a".into(), vec![1, 2]);
+                extras.leases.push(LeaseRecord { id: lease, client: ClientId(1), mode, settled: true });
+                extras.reclaimed = LeaseId(15);
+            });
+            data.locks.insert(LeaseId(n as u64), mode);
+        }
+        data.inodes.insert(FileId(n as u64 + 2), inode);
+    }
+    let set = [(CsId(1), Role::InSync), (CsId(2), Role::Learner), (CsId(3), Role::Stale), (cs, Role::Stale)];
+    let sets = [Replicas::new(&set[..3]), Replicas::new(&set)];
+    covers!(&sets, Replicas: Few | Many);
+    for (id, replicas) in (1..).zip(sets) {
+        data.chunks.insert(ChunkId(id), ChunkRecord { file, index: 8, epoch: Epoch(9), replicas });
+    }
+    let answers: Vec<Answer> = replies().iter().map(Answer::of).chain([Answer::Maps]).collect();
+    covers!(&answers, Answer: Wire | Maps);
+    let (files, answers) = ([file].into_iter().collect(), (1u64..).zip(answers).collect());
+    data.sessions.insert(ClientId(1), Session { host: "h".into(), mount_point: "/m".into(), nonce: 8, files, answers });
+    for (number, severity) in (1..).zip(SEVERITIES) {
+        data.events.insert(number, Event { number, time_ms: 8, system: "CS".into(), severity, message: "a long message".into() });
+    }
+    data.names.insert((ROOT, "a name".into()), file);
+    data.in_sync_until.insert((chunk, cs), Epoch(8));
+    data.below_minimum_since.insert(chunk, Epoch(8));
+    data.had_in_sync.insert(chunk, 3);
+    data.pending_deletes.insert((cs, chunk));
+    data.sharers.insert((chunk, file));
+    data.forks.insert(ChunkId(8), Fork { file, index: 9, from: chunk, asked: vec![cs], done: vec![(CsId(10), Sequence(11))] });
+    data.gone.insert((chunk, 8), 9);
+    data.revoking.insert(lease, file);
+    data.journals.insert((cs, ShardIndex(8)), 9);
+    let (host, location) = ("h".to_string(), "room.row.rack".to_string());
+    let small = &mut data.small;
+    small.cs.insert(cs, CsRecord { host_id: [8; 16], host, location, tier: 3, shards: 9, dropped: false, draining: true });
+    small.mds.insert(MdsId(1), MdsRecord { addr: addr("10.1.2.3:2510"), raft_addr: addr("[fd00::2]:2511") });
+    small.revoked.push((lease, ClientId(1)));
+    small.config.insert(config::ENCRYPT.into(), "on".into());
+    (small.believed_timeout_ms, small.license) = (8, Some(signed_license()));
+    state
+}
+
+/// Also has the records of level 2.
+fn state_at_level_2() -> State {
+    let mut state = state_at_level_1();
+    state.raise_level(9, FeatureLevel::L2, wire::ClusterId([5; 16]), &mut Vec::new());
+    state
+}
+
+#[test]
+#[rustfmt::skip]
+fn every_snapshot_record_has_its_golden_bytes() {
+    let states = [state_at_level_1(), state_at_level_2()];
+    let written: Vec<(FeatureLevel, Vec<u8>)> =
+        states.iter().flat_map(|state| state.snapshot().map(|bytes| (state.level(), bytes))).collect();
+    let blocks: Vec<Block> = written.iter().map(|(_, bytes)| wire::decode!(Block, bytes).unwrap()).collect();
+    let names = covers!(&blocks, Block: Head | Inodes | Names | Chunks | InSyncUntil | BelowMinimumSince | PendingDeletes
+        | Gone | Sessions | Revoking | Events | End | Sharers | Forks | Journals | Locks | HadInSync | Level);
+    let mut samples: Vec<_> = written.into_iter().zip(names).map(|((level, bytes), name)| (level, name, bytes)).collect();
+    // A record's level is the lowest at which it is written.
+    let mut seen = BTreeSet::new();
+    samples.retain(|(_, name, _)| seen.insert(*name));
+    check("record", samples);
+    for state in states {
+        let again = restored(&state);
+        assert_eq!((again.digest(), again.stamp(), again.unstamped()), (state.digest(), state.stamp(), state.unstamped()));
+    }
+}
+
+#[test]
+fn the_snapshot_of_release_0_1_is_read_with_all_its_answers() {
+    let mut reader = StateReader::default();
+    for line in golden_lines(FeatureLevel::L1, "record") {
+        let (_, digits) = line.split_once(": ").expect("a name, then bytes");
+        reader.take(&unhex::<Vec<u8>>(digits).expect("hexadecimal")).unwrap();
+    }
+    let mut state = reader.finish().unwrap();
+    assert_eq!((state.level(), state.digest()), (FeatureLevel::L1, state_at_level_1().digest()));
+    for (request, reply) in (1..).zip(replies()) {
+        let repeated = Command::Client { client: ClientId(1), request, time_ms: 1, op: Op::CloseSession };
+        assert_eq!(state.apply(request, &repeated).reply, Reply::Wire(reply));
+    }
+}
