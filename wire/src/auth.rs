@@ -72,6 +72,16 @@ impl PasswordDigest {
             .map_err(|e| e.to_string())?;
         Ok(PasswordDigest { salt, digest })
     }
+
+    /// For the metadata servers' log, like [`PasswordDigest::secret`].
+    pub fn from_parts(salt: PasswordSalt, digest: [u8; 32]) -> PasswordDigest {
+        PasswordDigest { salt, digest }
+    }
+
+    /// The digest itself, which is enough to join the cluster.
+    pub fn secret(&self) -> [u8; 32] {
+        self.digest
+    }
 }
 
 impl fmt::Debug for PasswordDigest {
@@ -96,6 +106,11 @@ impl Authority {
     /// From 32 random bytes.
     pub fn new(secret: [u8; 32]) -> Authority {
         Authority { secret }
+    }
+
+    /// For the metadata servers' log.
+    pub fn secret(&self) -> [u8; 32] {
+        self.secret
     }
 
     /// From an Ed25519 key as OpenSSL writes it (PKCS#8, PEM): `openssl genpkey -algorithm ed25519`.

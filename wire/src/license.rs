@@ -180,6 +180,11 @@ impl License {
 }
 
 impl SignedLicense {
+    /// For the metadata servers' log, which holds only licenses whose signature was checked.
+    pub fn from_parts(license: License, maker: [u8; 32], text: String) -> SignedLicense {
+        SignedLicense { license, maker, text }
+    }
+
     /// The text, as stored in files.
     pub fn text(&self) -> &str {
         &self.text

@@ -10,8 +10,9 @@
 //!   that changes applies only to a new variant, or where a new field at the end says so (docs/formats.md).
 //!
 //! The operations mirror the wire's requests but are types of their own, so that a change of protocol does not
-//! silently change the log.
+//! silently change the log. Fields that have a type of `wire` are encoded as their counterparts in [`super::stored`].
 
+use super::stored::{self, As};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::net::SocketAddr;
 use wire::auth::{Foundation, PasswordDigest};
@@ -47,11 +48,13 @@ pub enum Op {
     CloseSession,
     SetAttr {
         file: FileId,
+        #[rkyv(with = As<stored::AttrChange>)]
         change: AttrChange,
     },
     Create {
         parent: FileId,
         name: String,
+        #[rkyv(with = As<stored::FileKind>)]
         kind: FileKind,
         mode: u32,
         uid: u32,
@@ -88,10 +91,12 @@ pub enum Op {
     },
     Open {
         file: FileId,
+        #[rkyv(with = As<stored::LeaseMode>)]
         mode: LeaseMode,
         reclaim: LeaseId,
     },
     Release {
+        #[rkyv(with = As<Vec<stored::ReleasedLease>>)]
         leases: Vec<ReleasedLease>,
     },
     Extend {
@@ -137,14 +142,15 @@ pub enum Op {
         value: String,
     },
     // Long contents are boxed: every variant takes as much room as the longest one.
-    AddNode(Box<NewNode>),
-    SetPassword(Box<PasswordDigest>),
-    ChangeKey(KeyStep),
+    AddNode(#[rkyv(with = As<Box<stored::NewNode>>)] Box<NewNode>),
+    SetPassword(#[rkyv(with = As<Box<stored::PasswordDigest>>)] Box<PasswordDigest>),
+    ChangeKey(#[rkyv(with = As<stored::KeyStep>)] KeyStep),
     TakeOut {
         node: NodeId,
     },
     /// The master has checked who made the licence.
     LoadLicense {
+        #[rkyv(with = As<Box<stored::SignedLicense>>)]
         license: Box<SignedLicense>,
         renew: bool,
     },
@@ -156,6 +162,7 @@ pub enum Op {
     },
     /// The holder of the lease stops writing until it has opened the file again.
     Settle {
+        #[rkyv(with = As<stored::ReleasedLease>)]
         lease: ReleasedLease,
     },
     /// Gives a client a lease on a directory, and new files without names. `replicas`: servers for the first chunk of
@@ -168,6 +175,7 @@ pub enum Op {
     /// seen there.
     Enter {
         directory: FileId,
+        #[rkyv(with = As<Vec<stored::NameChange>>)]
         changes: Vec<NameChange>,
         times_ns: Option<(i64, i64)>,
     },
@@ -175,6 +183,7 @@ pub enum Op {
     Share {
         file: FileId,
         lease: LeaseId,
+        #[rkyv(with = As<Option<stored::LeaseMode>>)]
         lock: Option<LeaseMode>,
     },
     /// Changes an attribute of what is below directories, as much as can be done in a moment
@@ -213,7 +222,12 @@ pub enum Internal {
     /// Client sessions that were silent too long: their leases are revoked.
     ExpireClients { clients: Vec<ClientId> },
     /// An entry for the event log that only the master knows of.
-    Event { system: String, severity: Severity, message: String },
+    Event {
+        system: String,
+        #[rkyv(with = As<stored::Severity>)]
+        severity: Severity,
+        message: String,
+    },
     /// An MDS and its addresses (the first one at `make-mds -I`, or one that moved).
     SetMds { id: MdsId, addr: SocketAddr, raft_addr: SocketAddr },
     /// The administrator starts or cancels the removal of a CS that holds data.
@@ -223,7 +237,7 @@ pub enum Internal {
     /// Leases revoked so long ago that their holders can't take them for valid any more.
     EndRevoked { leases: Vec<LeaseId> },
     /// Keys and password of a new cluster.
-    Found(Box<Foundation>),
+    Found(#[rkyv(with = As<Box<stored::Foundation>>)] Box<Foundation>),
     /// These nodes have shown that they have their certificates of this generation of the cluster's keys.
     Renewed { generation: u32, nodes: Vec<NodeId> },
     /// A CS has made its part of a fork, up to this sequence, or can't make it (`None`).

@@ -7,6 +7,7 @@
 
 use super::nodes::Membership;
 use super::runs::Runs;
+use super::stored::{self, As, Stored};
 use super::table::Table;
 use super::{CsRecord, MdsRecord};
 use imbl::{OrdMap, OrdSet};
@@ -92,6 +93,7 @@ pub(super) struct Small {
     pub believed_timeout_ms: u64,
     /// Only in clusters with a password.
     pub membership: Option<Membership>,
+    #[rkyv(with = As<Option<stored::SignedLicense>>)]
     pub license: Option<SignedLicense>,
 }
 
@@ -101,6 +103,7 @@ pub(super) struct Inode {
     pub mode: u32,
     pub uid: u32,
     pub gid: u32,
+    #[rkyv(with = As<stored::ReplicaPolicy>)]
     pub policy: ReplicaPolicy,
     pub chunk_bytes: u32,
     pub atime_ns: i64,
@@ -118,7 +121,7 @@ pub(super) enum Body {
     File { size_bytes: u64, chunks: Runs },
     Directory { entries: u32, subdirectories: u32 },
     Symlink { target: Box<str> },
-    Special(Special),
+    Special(#[rkyv(with = As<stored::Special>)] Special),
 }
 
 /// Data that few files have.
@@ -135,6 +138,7 @@ pub(super) struct Extras {
 pub struct LeaseRecord {
     pub id: LeaseId,
     pub client: ClientId,
+    #[rkyv(with = As<stored::LeaseMode>)]
     pub mode: LeaseMode,
     /// Its holder has stopped writing until it opens the file again ([`super::Op::Settle`]).
     pub settled: bool,
@@ -222,16 +226,16 @@ pub(super) struct Session {
 }
 
 /// A remembered answer.
-#[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]
+#[derive(Clone, Archive, Serialize, Deserialize)]
 pub(super) enum Answer {
-    Wire(MdsReply),
+    Wire(stored::Reply),
     /// Maps of chunks. A repeated request gets those that the file has by then.
     Maps,
 }
 
 impl Answer {
     pub fn of(reply: &MdsReply) -> Answer {
-        Answer::Wire(reply.clone())
+        Answer::Wire(stored::Reply::store(reply))
     }
 }
 

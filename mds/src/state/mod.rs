@@ -16,6 +16,7 @@
 //! | `data`, `table`, `runs` | storage |
 //! | `answer` | replies and effects |
 //! | `snapshot` | snapshots |
+//! | `stored` | the disk format of the types that the state shares with messages |
 
 mod admin;
 mod answer;
@@ -31,6 +32,7 @@ mod nodes;
 mod runs;
 mod sessions;
 mod snapshot;
+mod stored;
 mod table;
 
 #[cfg(test)]
@@ -49,6 +51,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use roaring::RoaringTreemap;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use stored::Stored;
 use wire::license::SignedLicense;
 use wire::mds_api::{
     CsStatus, DirEntry, Event, FailureDomain, FileAttr, MdsReply, MdsRequest, NO_XATTRS, ReplicaPolicy,
@@ -159,7 +162,7 @@ impl State {
                 .into();
         };
         match session.answers.get(&request) {
-            Some(Answer::Wire(reply)) => return Reply::Wire(reply.clone()),
+            Some(Answer::Wire(reply)) => return Reply::Wire(reply.clone().load()),
             Some(Answer::Maps) => {
                 // The sets may have changed since, and a fork may have replaced a shared chunk: what the file has now
                 // answers the request as well.

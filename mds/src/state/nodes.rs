@@ -3,6 +3,7 @@
 //! Certificates are signed while the command is applied: Ed25519 gives the same signature on every server.
 
 use super::answer::{Effect, Refusal, refuse};
+use super::stored::{self, As};
 use super::{Op, State};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,11 +19,13 @@ pub const KEYLESS: NodeId = NodeId(0);
 pub(super) struct Membership {
     cluster: String,
     /// The keys that sign certificates, the newest last: two while the cluster's key is being changed.
+    #[rkyv(with = As<Vec<stored::Authority>>)]
     authorities: Vec<Authority>,
     /// Grows with every change of the authorities.
     generation: u32,
     /// Nodes known to have certificates of this generation.
     renewed: BTreeSet<NodeId>,
+    #[rkyv(with = As<stored::PasswordDigest>)]
     password: PasswordDigest,
     nodes: BTreeMap<NodeId, NodeRecord>,
     taken_out: BTreeSet<NodeId>,

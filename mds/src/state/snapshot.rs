@@ -3,6 +3,7 @@
 
 use super::data::{Body, ChunkRecord, Counters, Data, Fork, Inode, Session, Small};
 use super::level::Level;
+use super::stored::{Event, LeaseMode, Stored};
 use super::{DEFAULT_POLICY, FileId, ROOT, State, data};
 use imbl::{OrdMap, OrdSet};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -10,7 +11,6 @@ use roaring::RoaringTreemap;
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
-use wire::mds_api::{Event, LeaseMode};
 use wire::{ChunkId, ClientId, ClusterId, ClusterStamp, CsId, Epoch, FeatureLevel, LeaseId, ShardIndex};
 
 /// Rows of a block: takes half a millisecond.
@@ -107,8 +107,8 @@ impl StateWriter {
             of_map(gone, ROWS, |(chunk, first), blocks| (*chunk, *first, *blocks), Block::Gone),
             of_map(sessions, FEW_ROWS, session_row, Block::Sessions),
             of_map(revoking, ROWS, |lease, file| (*lease, *file), Block::Revoking),
-            of_map(locks, ROWS, |lease, mode| (*lease, *mode), Block::Locks),
-            of_map(events, FEW_ROWS, |_, event| event.clone(), Block::Events),
+            of_map(locks, ROWS, |lease, mode| (*lease, LeaseMode::store(mode)), Block::Locks),
+            of_map(events, FEW_ROWS, |_, event| Event::store(event), Block::Events),
             of_map(journals, ROWS, |(cs, shard), batches| (*cs, *shard, *batches), Block::Journals),
             of_set(pending_deletes, Block::PendingDeletes),
             of_set(sharers, Block::Sharers),
@@ -271,11 +271,15 @@ impl StateReader {
                 let stamp = ClusterStamp { level: FeatureLevel(row.level), id: Some(ClusterId(row.id)) };
                 data.level = Level { stamp, unstamped: row.unstamped.into_iter().collect() };
             }
-            Block::Locks(rows) => data.locks.extend(rows),
+            Block::Locks(rows) => {
+                data.locks.extend(rows.into_iter().map(|(lease, mode)| (lease, mode.load())))
+            }
             Block::Journals(rows) => {
                 data.journals.extend(rows.into_iter().map(|(cs, shard, batches)| ((cs, shard), batches)))
             }
-            Block::Events(rows) => data.events.extend(rows.into_iter().map(|event| (event.number, event))),
+            Block::Events(rows) => {
+                data.events.extend(rows.load().into_iter().map(|event| (event.number, event)))
+            }
             Block::End { inodes, chunks } => {
                 let found = (data.inodes.len(), data.chunks.len());
                 if found != (inodes, chunks) {
