@@ -3,7 +3,7 @@
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pstorage_tests::debian::Debian;
+use pstorage_tests::debian::{Debian, wait_for_process};
 use pstorage_tests::processes::{Dir, Ended, log_tail, shrink_journal, skipped, wait_until};
 use pstorage_tests::real::{Host, Line, Switch};
 use std::fs;
@@ -59,7 +59,7 @@ impl Network {
     fn start_mds(&self, host: &Host, more: &[&str]) -> i32 {
         let dir = host.path("mds");
         let pid = host.start("pstorage-mdsd", &[&["-r", &dir, "--etc", &host.etc()], more].concat());
-        wait_until("the metadata server to be master", SOON, || {
+        wait_for_process(pid as u32, "the metadata server to be master", SOON, || {
             host.run("pstorage", &["-c", "pcs1", "--etc", &host.etc(), "stat"]).code == 0
         });
         pid
@@ -137,7 +137,7 @@ impl Network {
         fs::write(&file, settings).unwrap();
         let pid =
             host.start_line("named", &format!("exec {} -g -u root -c {file}", self.debian.command("named")));
-        wait_until("named to serve", SOON, || {
+        wait_for_process(pid as u32, "named to serve", SOON, || {
             let log = fs::read_to_string(host.path("named.out")).unwrap_or_default();
             assert!(!log.contains("exiting (due"), "named does not start:\n{log}");
             log.lines().any(|l| l.ends_with(" running"))
@@ -261,16 +261,16 @@ impl Network {
         );
         fs::write(host.path("avahi.conf"), settings).unwrap();
         let daemon = self.debian.command("dbus-daemon");
-        host.start_line("bus", &format!("exec {daemon} --config-file={dir}/bus.conf --nofork"));
-        wait_until("the bus to be there", SOON, || host.dir.join("bus").exists());
+        let bus = host.start_line("bus", &format!("exec {daemon} --config-file={dir}/bus.conf --nofork"));
+        wait_for_process(bus as u32, "the bus to be there", SOON, || host.dir.join("bus").exists());
         let line = format!(
             "mount -t tmpfs none /run && mount --bind {dir}/passwd /etc/passwd && mount --bind {dir}/group /etc/group && \
              DBUS_SYSTEM_BUS_ADDRESS=unix:path={dir}/bus exec {} -f {dir}/avahi.conf --no-drop-root --no-chroot --debug",
             self.debian.command("avahi-daemon")
         );
-        host.start_line("avahi", &format!("exec {}", in_own_mounts(&line)));
+        let avahi = host.start_line("avahi", &format!("exec {}", in_own_mounts(&line)));
         let log = host.path("avahi.out");
-        wait_until("avahi-daemon to be ready", SOON, || {
+        wait_for_process(avahi as u32, "avahi-daemon to be ready", SOON, || {
             fs::read_to_string(&log).unwrap_or_default().contains("Server startup complete")
         });
     }
@@ -307,8 +307,7 @@ impl Network {
 
 #[test]
 fn metadata_servers_are_found_by_multicast_dns_and_avahi_understands_it() {
-    // The daemon needs exactly its own version of the library. Apt would be content with this machine's older one.
-    let packages = ["avahi-daemon", "avahi-utils", "dbus-daemon", "libdbus-1-3"];
+    let packages = ["avahi-daemon", "avahi-utils", "dbus-daemon"];
     let Some(net) = Network::new("avahi", 3, &packages) else { return };
     let [mds, admin, other] = &net.hosts[..] else { panic!("three hosts") };
     // One avahi-daemon beside the metadata server, one elsewhere.

@@ -2,7 +2,7 @@
 
 use crate::common::{Cluster, skipped, wait_until};
 use crate::read_cache::Mount;
-use pstorage_tests::debian::Debian;
+use pstorage_tests::debian::{Debian, wait_for_process};
 use serde_json::{Value, json};
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -48,19 +48,18 @@ struct Machine {
 impl Machine {
     fn start(c: &Cluster, qemu: &Debian, name: &str, disk: &Path, more: &str) -> Machine {
         let program = qemu.command("qemu-system-x86_64");
-        // qemu's firmware is beside the program.
-        let root = program.split_once("/bin/").map_or("/usr", |(before, _)| before);
-        let root = root.rsplit_once(' ').map_or(root, |(_, path)| path);
+        let [bios, firmware] =
+            ["usr/share/seabios", "usr/share/qemu"].map(|dir| qemu.path(dir).display().to_string());
         let (socket, told) = (c.dir.path(&format!("{name}.qmp")), c.dir.path(&format!("{name}.told")));
         let line = format!(
-            "exec {program} -L {root}/share/seabios -L {root}/share/qemu -accel tcg -m 16 -nodefaults -display none \
+            "exec {program} -L {bios} -L {firmware} -accel tcg -m 16 -nodefaults -display none \
              -drive if=virtio,format=raw,cache=none,file={} -debugcon file:{told} -qmp unix:{socket},server=on,wait=off {more}",
             disk.display()
         );
         let process =
             Command::new("sh").args(["-c", &line]).stdin(Stdio::null()).spawn().expect("there is a shell");
         let mut stream = None;
-        wait_until("qemu listens", PATIENCE, || {
+        wait_for_process(process.id(), "qemu listens", PATIENCE, || {
             stream = UnixStream::connect(&socket).ok();
             stream.is_some()
         });
@@ -97,7 +96,9 @@ impl Machine {
 
     fn wait_for_writes(&self) {
         let before = self.numbers().len();
-        wait_until("the guest writes", PATIENCE, || self.numbers().len() > before + 300);
+        wait_for_process(self.process.id(), "the guest writes", PATIENCE, || {
+            self.numbers().len() > before + 300
+        });
     }
 }
 

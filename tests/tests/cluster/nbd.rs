@@ -1,7 +1,7 @@
 //! `pstorage nbd` with qemu's own tools: a virtual machine's disk without a mount, while chunk servers die.
 
 use crate::common::{Cluster, Ended, Running, pattern, programs, run_command, skipped, wait_until};
-use pstorage_tests::debian::Debian;
+use pstorage_tests::debian::{Debian, wait_for_process};
 use std::fs;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -24,7 +24,7 @@ impl Bench {
         let mut command = Command::new(programs().join("pstorage"));
         let started = command.args(&all).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
         let served = Running(started.expect("it starts"));
-        wait_until("the socket", PATIENCE, || UnixStream::connect(&socket).is_ok());
+        wait_for_process(served.0.id(), "the socket", PATIENCE, || UnixStream::connect(&socket).is_ok());
         served
     }
 
