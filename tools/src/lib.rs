@@ -20,6 +20,7 @@ pub mod commands;
 pub mod conf;
 pub mod mds_link;
 pub mod poll;
+mod process;
 pub mod programs;
 #[cfg(test)]
 mod sample;

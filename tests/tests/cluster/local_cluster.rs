@@ -256,3 +256,25 @@ fn check_finds_damage_at_the_end_of_the_largest_chunks_and_has_it_repaired() {
         c.try_admin(&["check"]).text.contains("could not be checked: replicas are away: CS#3")
     });
 }
+
+/// During exec a process has its parent's command line or none. Here each service stays in such a state for a while.
+#[test]
+fn a_service_that_starts_slowly_is_not_taken_for_dead() {
+    use std::os::unix::fs::PermissionsExt;
+    let (c, bin) = (Cluster::new("slow-start"), crate::common::Dir::on_disk("slow-start-programs"));
+    fs::hard_link(programs().join("pstorage"), bin.0.join("pstorage")).unwrap();
+    for program in ["pstorage-mdsd", "pstorage-csd", "pstorage-mount"] {
+        let real = programs().join(program);
+        let script = format!(
+            "#!/bin/sh\nWORDS=$(printf \"'%s' \" \"$@\") REAL='{}' exec sh -c 'sleep 0.5; eval exec \\\"$REAL\\\" $WORDS'\n",
+            real.display()
+        );
+        fs::write(bin.0.join(program), script).unwrap();
+        fs::set_permissions(bin.0.join(program), fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    let shape = ["--mds", "1", "--cs", "1", "--capacity", "1G"];
+    run_command(Command::new(bin.0.join("pstorage")).args(["local", "up", c.root()]).args(shape)).ok();
+    write_synced(&c.mnt("file"), b"it works");
+    c.down();
+    c.assert_gone();
+}

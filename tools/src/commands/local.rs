@@ -6,6 +6,7 @@
 
 use super::{explain, make, services, stat};
 use crate::conf::Conf;
+use crate::process::Process;
 use crate::{Context, Outcome, parse_replicas};
 use indicatif::{ProgressBar, ProgressStyle};
 use mds::control::{MdsControl, MdsPeer};
@@ -102,6 +103,13 @@ struct Service {
     args: Vec<String>,
 }
 
+/// A service that was started, or found running.
+struct Started<'a> {
+    name: &'a str,
+    /// `None`: it has exited at once.
+    process: Option<Process>,
+}
+
 struct Cluster {
     dir: PathBuf,
     context: Context,
@@ -183,26 +191,27 @@ impl Cluster {
     }
 
     /// The running process of a service, if its command line says it is ours.
-    fn pid(&self, name: &str) -> Option<Pid> {
+    fn process(&self, name: &str) -> Option<Process> {
         let text = fs::read_to_string(self.dir.join("run").join(format!("{name}.pid"))).ok()?;
-        let pid: i32 = text.trim().parse().ok()?;
-        let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        let own = self.path(if name == "mount" { "mnt" } else { name });
-        let ours = command.split(|byte| *byte == 0).any(|word| word == own.as_bytes());
-        (ours && !is_zombie(pid)).then_some(Pid::from_raw(pid))
+        let process = Process::running(Pid::from_raw(text.trim().parse().ok()?))?;
+        process.has_argument(&self.path(if name == "mount" { "mnt" } else { name })).then_some(process)
     }
 
-    /// Whether a started service has ended. One that is just being started has no command line yet.
-    fn has_ended(&self, name: &str) -> bool {
-        let pid = fs::read_to_string(self.dir.join("run").join(format!("{name}.pid"))).unwrap_or_default();
-        let Ok(pid) = pid.trim().parse::<i32>() else { return true };
-        let Ok(command) = fs::read(format!("/proc/{pid}/cmdline")) else { return true };
-        is_zombie(pid) || (!command.is_empty() && self.pid(name).is_none())
+    fn pid(&self, name: &str) -> Option<Pid> {
+        self.process(name).map(|process| process.pid)
     }
 
-    fn start(&self, service: &Service) -> Outcome {
-        if self.pid(&service.name).is_some() {
-            return Ok(());
+    /// Starts those of the services that do not run.
+    fn start_each<'a>(&self, services: &'a [Service]) -> Outcome<Vec<Started<'a>>> {
+        services
+            .iter()
+            .map(|service| Ok(Started { name: &service.name, process: self.start(service)? }))
+            .collect()
+    }
+
+    fn start(&self, service: &Service) -> Outcome<Option<Process>> {
+        if let Some(process) = self.process(&service.name) {
+            return Ok(Some(process));
         }
         let own = std::env::current_exe().map_err(|e| e.to_string())?;
         let program = own.with_file_name(service.binary);
@@ -225,7 +234,8 @@ impl Cluster {
             .spawn()
             .map_err(shards::text::at(&program))?;
         let pid_file = self.dir.join("run").join(format!("{}.pid", service.name));
-        fs::write(&pid_file, child.id().to_string()).map_err(shards::text::at(&pid_file))
+        fs::write(&pid_file, child.id().to_string()).map_err(shards::text::at(&pid_file))?;
+        Ok(Process::running(Pid::from_raw(child.id() as i32)))
     }
 
     /// The state of the cluster. Does not wait for servers that don't answer.
@@ -234,18 +244,18 @@ impl Cluster {
     }
 
     /// Waits until `ready`. Fails if one of the watched services ends.
-    fn wait(&self, what: &str, watched: &[Service], mut ready: impl FnMut() -> Outcome<bool>) -> Outcome {
+    fn wait(&self, what: &str, watched: &[Started], mut ready: impl FnMut() -> Outcome<bool>) -> Outcome {
         let deadline = Instant::now() + READY_WITHIN;
         loop {
             let last = ready();
             if let Ok(true) = last {
                 return Ok(());
             }
-            if let Some(service) = watched.iter().find(|s| self.has_ended(&s.name)) {
+            if let Some(service) = watched.iter().find(|s| !s.process.is_some_and(Process::is_running)) {
                 return Err(format!(
                     "{} exited. Its output:\n{}",
                     service.name,
-                    self.last_words(&service.name)
+                    self.last_words(service.name)
                 ));
             }
             if Instant::now() > deadline {
@@ -288,12 +298,13 @@ impl Cluster {
 
     /// Stops a service. Returns whether it was running.
     fn stop(&self, name: &str) -> bool {
-        let Some(pid) = self.pid(name) else { return false };
+        let Some(process) = self.process(name) else { return false };
+        let pid = process.pid;
         // A stopped process (SIGSTOP) would not receive SIGTERM.
         let _ = kill(pid, Signal::SIGCONT);
         let _ = kill(pid, Signal::SIGTERM);
         let deadline = Instant::now() + END_WITHIN;
-        while self.pid(name).is_some() {
+        while process.is_running() {
             if Instant::now() > deadline {
                 eprintln!("{name} (process {pid}) does not exit; killing it");
                 let _ = kill(pid, Signal::SIGKILL);
@@ -315,11 +326,6 @@ impl Cluster {
 /// This program as it was called, for the commands that are proposed: it need not be in the PATH.
 fn program() -> String {
     std::env::args_os().next().unwrap_or_default().to_string_lossy().into_owned()
-}
-
-fn is_zombie(pid: i32) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('Z'))
 }
 
 /// An address with two free ports in a row that no other server of this cluster will use.
@@ -443,9 +449,7 @@ fn start_all(c: &Cluster, shape: &Shape) -> Outcome {
         let _ = nix::mount::umount2(&c.mount_point(), nix::mount::MntFlags::MNT_DETACH);
     }
     let mds = c.mds();
-    for service in &mds {
-        c.start(service)?;
-    }
+    let mds = c.start_each(&mds)?;
     c.wait("no master metadata server was elected", &mds, || c.stat().map(|_| true))?;
     println!(
         "{:>6.2}s  {}, a master elected",
@@ -501,15 +505,13 @@ fn start_all(c: &Cluster, shape: &Shape) -> Outcome {
         make::make_cs_quietly(&c.context, &new)?;
     }
     let cs = c.remaining_cs()?;
-    for service in &cs {
-        c.start(service)?;
-    }
+    let cs = c.start_each(&cs)?;
     c.wait("not all chunk servers registered", &cs, || {
         Ok(c.stat()?.cs.iter().filter(|s| s.status == CsStatus::Active).count() >= cs.len())
     })?;
     println!("{:>6.2}s  {} registered", began.elapsed().as_secs_f64(), plural(cs.len(), "chunk server"));
     let mount = [c.mount()];
-    c.start(&mount[0])?;
+    let mount = c.start_each(&mount)?;
     c.wait(
         "the mount was not ready",
         &mount,
