@@ -347,9 +347,13 @@ fn claim_cache(cache: &CacheConfig) -> Result<Flock<File>, String> {
     let file = shards::host::lock_within(file, Duration::from_secs(5)).ok_or_else(|| {
         format!("read cache {shown}: another mount uses it; give each mount a file of its own")
     })?;
-    let mut head = [0; crate::CACHE_MAGIC.len()];
     let length = file.metadata().map_err(fail)?.len();
-    if length > 0 && (file.read_at(&mut head, 0).map_err(fail)? < head.len() || head != crate::CACHE_MAGIC) {
+    let mut head = vec![0; length.min(wire::BLOCK_BYTES as u64) as usize];
+    file.read_exact_at(&mut head, 0).map_err(fail)?;
+    if wire::cache_file::owner(&head) == Some(wire::cache_file::CacheOwner::ChunkServer) {
+        return Err(format!("{shown} is the read cache of a chunk server: specify another file"));
+    }
+    if length > 0 && !head.starts_with(&crate::CACHE_MAGIC) {
         return Err(format!(
             "{shown} exists and is not a read cache: specify another file, or remove it yourself"
         ));

@@ -11,6 +11,7 @@
 mod codec;
 pub mod attribute;
 pub mod auth;
+pub mod cache_file;
 pub mod compare;
 pub mod cs_api;
 pub mod data;

@@ -15,6 +15,7 @@ use shards::{Buf, Durability, FileHandle, Io, OpId, OpenHow, Timestamp};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
+use wire::cache_file::{self, CacheOwner};
 use wire::data::{block_crcs, first_mismatch};
 use wire::mds_api::{MdsReply, MdsRequest};
 use wire::{ClientId, FileId, LeaseId, ROOT, Status};
@@ -160,6 +161,9 @@ impl ClientCore {
             return self.cache_load(io);
         }
         let head = std::mem::take(head);
+        if cache_file::owner(&head) == Some(CacheOwner::ChunkServer) {
+            return self.cache_off(io, "the file is the read cache of a chunk server: specify another file");
+        }
         let table = head.get(super::cache::format::PAGE_BYTES..).unwrap_or_default().to_vec();
         let found = Superblock::decode(&head).map(|superblock| (superblock, table));
         cached.phase = Phase::Identifying { found };

@@ -43,7 +43,8 @@ use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 use table::PAGE_SLOTS;
-use wire::{BLOCK_BYTES, ChunkId};
+use wire::cache_file::{self, CacheOwner};
+use wire::{BLOCK_BYTES, ChunkId, FeatureLevel};
 
 /// Size of a slot, which holds a unit of `data`.
 pub const SLOT_BYTES: u64 = crate::store::UNIT_BYTES;
@@ -135,6 +136,8 @@ struct Flush {
 pub struct Cache {
     path: String,
     id: [u8; 16],
+    /// Decides the format in which table pages are written.
+    level: FeatureLevel,
     file: FileHandle,
     state: State,
     places: Places,
@@ -160,6 +163,7 @@ impl Cache {
         let mut cache = Cache {
             path: config.path.clone(),
             id: config.id,
+            level: FeatureLevel::L1,
             file,
             state: State::Loading,
             places: Places::new(slots),
@@ -176,6 +180,10 @@ impl Cache {
         };
         cache.load_from(io, 0);
         Ok(cache)
+    }
+
+    pub fn set_level(&mut self, level: FeatureLevel) {
+        self.level = level;
     }
 
     pub fn stat(&self) -> CacheStat {
@@ -360,6 +368,9 @@ impl Cache {
     }
 
     fn loaded(&mut self, io: &mut dyn Io, first_page: u64, data: &Buf) {
+        if first_page == 0 && cache_file::owner(data) == Some(CacheOwner::Mount) {
+            return self.turn_off(&io::Error::other("the file is the read cache of a mount"));
+        }
         for (page, bytes) in (first_page..).zip(data.chunks_exact(BLOCK_BYTES)) {
             let entries = table::decode(bytes, &self.id, page, self.places.len() as u64);
             self.places.load(page, entries.into_iter().flatten());
@@ -379,7 +390,8 @@ impl Cache {
         }
         let slots = self.places.len() as u64;
         let emptied = self.places.given_up(&numbers);
-        let encode = |&page: &u64| (page, table::encode(&self.id, page, slots, self.places.entries(page)));
+        let encode =
+            |&page: &u64| (page, table::encode(self.level, &self.id, page, slots, self.places.entries(page)));
         let pages: Vec<(u64, Buf)> = numbers.iter().map(encode).collect();
         self.flush = Some(Flush { left: pages.len(), pages, emptied });
         let op = self.expect(Pending::SyncData);

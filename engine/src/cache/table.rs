@@ -2,8 +2,8 @@
 //!
 //! | page bytes | field |
 //! |---|---|
-//! | 0..8 | `PSRCACHE` |
-//! | 8..12, 12..16 | version 1; CRC-32 of the page with these four bytes zero |
+//! | 0..8 | `PSCSCACH`; in version 1, which feature level 1 writes, `PSRCACHE` |
+//! | 8..12, 12..16 | version 2; CRC-32 of the page with these four bytes zero |
 //! | 16..32 | id of the cache |
 //! | 32..40, 40..48 | number of the page; slots of the file |
 //! | 64.. | 168 entries of 24 bytes |
@@ -17,10 +17,11 @@
 use super::{SLOT_BYTES, Version};
 use shards::fields::{crc_without, u32_at, u64_at};
 use shards::{Buf, BufMut};
-use wire::{BLOCK_BYTES, ChunkId};
+use wire::cache_file::{CHUNK_SERVER_MAGIC, SHARED_MAGIC};
+use wire::{BLOCK_BYTES, ChunkId, FeatureLevel};
 
-const MAGIC: [u8; 8] = *b"PSRCACHE";
-const VERSION: u32 = 1;
+/// Magic and version. The two versions differ in nothing else, and one file may have pages of both.
+const FORMATS: [([u8; 8], u32); 2] = [(SHARED_MAGIC, 1), (CHUNK_SERVER_MAGIC, 2)];
 const ENTRIES_AT: usize = 64;
 const ENTRY_BYTES: usize = 24;
 /// Number of slots in one page.
@@ -45,10 +46,17 @@ pub(super) fn slots_in(bytes: u64) -> usize {
     (pages * PAGE_SLOTS + more).min(u64::from(u32::MAX)) as usize
 }
 
-pub(super) fn encode(id: &[u8; 16], page: u64, slots: u64, entries: impl Iterator<Item = Entry>) -> Buf {
+pub(super) fn encode(
+    level: FeatureLevel,
+    id: &[u8; 16],
+    page: u64,
+    slots: u64,
+    entries: impl Iterator<Item = Entry>,
+) -> Buf {
     let mut b = BufMut::zeroed(BLOCK_BYTES);
-    b[0..8].copy_from_slice(&MAGIC);
-    b[8..12].copy_from_slice(&VERSION.to_le_bytes());
+    let (magic, version) = FORMATS[usize::from(level >= FeatureLevel::L2)];
+    b[0..8].copy_from_slice(&magic);
+    b[8..12].copy_from_slice(&version.to_le_bytes());
     b[16..32].copy_from_slice(id);
     b[32..40].copy_from_slice(&page.to_le_bytes());
     b[40..48].copy_from_slice(&slots.to_le_bytes());
@@ -66,7 +74,8 @@ pub(super) fn encode(id: &[u8; 16], page: u64, slots: u64, entries: impl Iterato
 
 /// The entries of a page; `None` unless it is an intact page of this cache at its place.
 pub(super) fn decode(b: &[u8], id: &[u8; 16], page: u64, slots: u64) -> Option<Vec<Entry>> {
-    let ours = b[0..8] == MAGIC && u32_at(b, 8) == VERSION && b[16..32] == id[..];
+    let is_known = FORMATS.iter().any(|(magic, version)| b[0..8] == *magic && u32_at(b, 8) == *version);
+    let ours = is_known && b[16..32] == id[..];
     if !ours || (u64_at(b, 32), u64_at(b, 40)) != (page, slots) || u32_at(b, 12) != crc_without(b, 12) {
         return None;
     }
@@ -83,13 +92,18 @@ pub(super) fn decode(b: &[u8], id: &[u8; 16], page: u64, slots: u64) -> Option<V
 #[cfg(test)]
 mod tests {
     use super::*;
+    use wire::cache_file::{CacheOwner, owner};
 
     #[test]
     fn pages_round_trip_are_pinned_and_damage_is_seen() {
         let version = Version { chunk: ChunkId(0x1122), round: 77 };
         let entries = [0, 167].map(|slot| Entry { slot, unit: slot as u32 + 4, have: 0x8001, version });
         let id = [9; 16];
-        let page = encode(&id, 3, 1000, entries.into_iter());
+        let page = encode(FeatureLevel::L1, &id, 3, 1000, entries.into_iter());
+        let newer = encode(FeatureLevel::L2, &id, 3, 1000, entries.into_iter());
+        assert_eq!((&newer[..12], &newer[16..]), (&b"PSCSCACH\x02\0\0\0"[..], &page[16..]));
+        assert_eq!(decode(&newer, &id, 3, 1000).unwrap(), entries);
+        assert_eq!([owner(&page), owner(&newer)], [Some(CacheOwner::ChunkServer); 2]);
         assert_eq!(decode(&page, &id, 3, 1000).unwrap(), entries);
         assert_eq!(&page[..12], b"PSRCACHE\x01\0\0\0");
         assert_eq!((page[16], page[32], page[40], page[41]), (9, 3, 0xe8, 3));
@@ -103,6 +117,7 @@ mod tests {
             let mut bad = page.to_vec();
             bad[at] ^= 4;
             assert_eq!(decode(&bad, &id, 3, 1000), None, "byte {at}");
+            assert_eq!(owner(&bad), None, "a damaged page must not pass for a mount's: byte {at}");
         }
         assert_eq!(decode(&[0; 4096], &id, 3, 1000), None);
     }

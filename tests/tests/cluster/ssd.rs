@@ -217,7 +217,8 @@ fn a_read_cache_answers_what_is_read_again_also_after_a_kill_and_may_vanish() {
 /// Whether the first table page of a cache file was written.
 fn has_table(path: &Path) -> bool {
     let mut magic = [0; 8];
-    File::open(path).and_then(|mut f| f.read_exact(&mut magic)).is_ok() && magic == *b"PSRCACHE"
+    File::open(path).and_then(|mut f| f.read_exact(&mut magic)).is_ok()
+        && [b"PSRCACHE", b"PSCSCACH"].contains(&&magic)
 }
 
 #[test]

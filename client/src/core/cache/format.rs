@@ -26,7 +26,7 @@ use wire::{BlockCrc, FileId, LeaseId};
 
 pub const PAGE_BYTES: usize = shards::BLOCK_BYTES;
 /// The first bytes of every cache.
-pub const MAGIC: [u8; 8] = *b"PSRCACHE";
+pub const MAGIC: [u8; 8] = wire::cache_file::SHARED_MAGIC;
 const TABLE_MAGIC: &[u8; 8] = b"PSRCTABL";
 const VERSION: u32 = 1;
 const ENTRIES_AT: usize = 32;
@@ -219,6 +219,16 @@ mod tests {
             damaged[at] ^= 1;
             assert_eq!(Superblock::decode(&damaged), None, "byte {at}");
         }
+    }
+
+    #[test]
+    fn a_superblock_is_recognized_as_a_mounts() {
+        use wire::cache_file::{CacheOwner, owner};
+        for table_is_valid in [false, true] {
+            let page = Superblock { cluster: [7; 16], generation: 9, table_is_valid, slots: 14 }.encode();
+            assert_eq!(owner(&page), Some(CacheOwner::Mount));
+        }
+        assert_eq!(owner(&[&MAGIC[..], &[0; PAGE_BYTES]].concat()), Some(CacheOwner::Mount));
     }
 
     #[test]
