@@ -4,6 +4,7 @@ mod bench;
 mod lint;
 mod process;
 mod test;
+mod upgrade;
 
 use process::{Outcome, run, script};
 use std::process::ExitCode;
@@ -13,6 +14,7 @@ Usage: cargo xtask COMMAND
 
   quick          the format, the unit tests and the short simulations: quick [FILTER...]
   test           every test, or those whose names contain a FILTER: test [FILTER...]
+  upgrade-test   a rolling upgrade from the last release and back, under load: upgrade-test [--old DIR] [--new DIR]
   lint-scripts   the linters and type checkers of shell, Python, Perl and JavaScript
   bench          measure, and regenerate docs/benchmarks.md: bench [NAME...], or bench --render
   package        the .deb or .rpm package: package [deb|rpm] [OPTIONS of packaging/deb.sh]";
@@ -32,6 +34,7 @@ fn main() -> ExitCode {
     let outcome = match command {
         "quick" => test::quick(args),
         "test" => test::all(args),
+        "upgrade-test" => upgrade::upgrade_test(args),
         "lint-scripts" => lint::scripts(),
         "bench" => bench::bench(args),
         "package" => package(args),

@@ -7,6 +7,7 @@ mod common;
 mod balance;
 mod check_flush;
 mod clones;
+mod compat;
 mod damage;
 mod dashboard;
 mod discovery;

@@ -143,8 +143,13 @@ fn every_variant_has_a_golden_sample() {
     for name in enums {
         let samples: Vec<&Archived> = archived.iter().filter(|sample| sample.type_name == name).collect();
         assert!(!samples.is_empty(), "enum {name} has no samples: add them to protocol_3.rs");
+        let has_variant = samples[0].has_variant;
+        assert!(
+            has_variant(samples[0].tag) && !has_variant(u8::MAX),
+            "the variants of {name} can't be counted"
+        );
         let missing: Vec<u8> = (0..=u8::MAX)
-            .filter(|tag| (samples[0].has_variant)(*tag) && samples.iter().all(|sample| sample.tag != *tag))
+            .filter(|tag| has_variant(*tag) && samples.iter().all(|sample| sample.tag != *tag))
             .collect();
         assert!(
             missing.is_empty(),

@@ -1,0 +1,468 @@
+//! Stored data opens: the crashed clusters in `tests/fixtures`, and their generator (`tests/fixtures/README.md`).
+
+use super::model::{Attributes, Model, assert_same_bytes, content};
+use super::site::{CLUSTER, GATEWAY, PORTAL_PORT, SERVERS, Site, isolated};
+use super::{fixtures, programs_from};
+use crate::common::{programs, run_command};
+use crate::iscsi::{Initiator, keys, reserve_out};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const ARCHIVE: &str = "cluster.tar.gz";
+const MANIFEST: &str = "manifest.json";
+const KIB: usize = 1 << 10;
+const MIB: usize = 1 << 20;
+/// The file that the mount's read cache holds, and how much of it.
+const CACHED: &str = "cached";
+const CACHED_BLOCKS: u64 = 4;
+const ACCOUNT: (&str, &str) = ("guest", "the-secret-of-the-guest");
+const HOLDER: &str = "iqn.2026-12.test:holder";
+const RESERVATION_KEY: u8 = 77;
+/// Write Exclusive, Registrants Only.
+const RESERVATION_TYPE: u8 = 5;
+const LUN_BYTES: usize = 2 * MIB;
+const LUN_PIECE_BYTES: usize = 64 * KIB;
+
+/// What a fixture holds; stored in its archive.
+#[derive(Default, Serialize, Deserialize)]
+struct Manifest {
+    /// The directory in which the cluster ran.
+    root: String,
+    /// The tree below `/data`.
+    files: Model,
+    target: String,
+    /// The seed of each written piece of the target's LUN.
+    lun: BTreeMap<usize, u64>,
+    /// Commands, and the JSON that they printed.
+    answers: BTreeMap<String, Value>,
+}
+
+#[test]
+fn the_clusters_of_all_releases_open_and_can_be_upgraded() {
+    let dirs = fs::read_dir(fixtures()).expect("tests/fixtures").map(|entry| entry.expect("an entry").path());
+    let archives: Vec<PathBuf> =
+        dirs.map(|dir| dir.join(ARCHIVE)).filter(|archive| archive.exists()).collect();
+    assert!(archives.contains(&fixtures().join("0.1").join(ARCHIVE)), "{archives:?}");
+    let programs = programs_from("PSTORAGE_PROGRAMS").unwrap_or_else(programs);
+    for archive in archives {
+        println!("{}", archive.display());
+        isolated(|| open(&archive, &programs));
+    }
+}
+
+fn open(archive: &Path, programs: &Path) {
+    let mut site = Site::new("fixture", programs);
+    let mut manifest = unpack(archive, &site);
+    SERVERS.iter().for_each(|server| site.start(server));
+    site.wait_healthy();
+    verify_answers(&site, &manifest);
+    // Leases of the killed clients keep their short timeout; those of this test must survive a busy machine.
+    manifest.files.root = mount_with_cache(&mut site).join("data");
+    verify_read_caches(&mut site, &manifest.files);
+    site.wait("the killed clients' sessions end", |site| {
+        site.stat()["clients"].as_array().is_some_and(|all| all.len() == 1)
+    });
+    site.admin("set-config mds.lease.timeout=60000").ok();
+    site.start_gateway();
+    verify(&mut site, &manifest);
+    let password = site.path("password");
+    let join = format!(
+        "-c {CLUSTER} --etc {} auth-node -b 127.0.0.1:2510 --password-file {password}",
+        site.path("etc2")
+    );
+    run_command(&mut site.command("pstorage", &join)).ok();
+
+    change(&mut site, &mut manifest, "before");
+    change(&mut site, &mut manifest, "after");
+    site.stop(GATEWAY);
+    site.unmount("mnt");
+    site.kill(&SERVERS);
+    SERVERS.iter().for_each(|server| site.start(server));
+    site.wait_healthy();
+    mount_with_cache(&mut site);
+    site.start_gateway();
+    verify(&mut site, &manifest);
+    change(&mut site, &mut manifest, "restarted");
+    verify(&mut site, &manifest);
+}
+
+/// In 0.1 both kinds of read cache begin with the same magic and version.
+#[test]
+fn mounts_and_chunk_servers_refuse_each_others_read_caches() {
+    let programs = programs_from("PSTORAGE_PROGRAMS").unwrap_or_else(programs);
+    isolated(|| {
+        let mut site = Site::new("cache-kinds", &programs);
+        let mut files = unpack(&fixtures().join("0.1").join(ARCHIVE), &site).files;
+        let caches_of = |server: &str| {
+            let mut all = files_below(&site.dir.0.join("ssd"));
+            all.retain(|path| {
+                path.to_string_lossy().ends_with(".cache") && path.to_string_lossy().contains(server)
+            });
+            all
+        };
+        let of_mount = fs::read(site.path("ssd/mount.cache")).expect("a cache");
+        let mut of_servers = caches_of("/pcs1-cs").into_iter().map(|path| fs::read(path).expect("a cache"));
+        let of_server = of_servers.find(|bytes| bytes[..12] == of_mount[..12]).expect("a cache with a table");
+        let misplaced = site.path("misplaced.cache");
+        fs::write(&misplaced, &of_server).expect("written");
+        let overwritten = [caches_of("/pcs1-cs1"), caches_of("/pcs1-cs2")].concat();
+        overwritten.iter().for_each(|path| fs::write(path, &of_mount).expect("written"));
+        SERVERS.iter().for_each(|server| site.start(server));
+        site.wait_healthy();
+
+        files.root = site.mount("mnt", "").join("data");
+        for _ in 0..5 {
+            ["vms/base", "vms/clone", CACHED]
+                .iter()
+                .for_each(|name| read_in_small_pieces(&files.root.join(name)));
+        }
+        files.verify_entry(CACHED);
+        fs::create_dir(site.path("refused")).expect("a directory");
+        let line = format!(
+            "{} {} -l logs/refused.log -C {misplaced} -R 2",
+            site.cluster_arguments(),
+            site.path("refused")
+        );
+        let by_program = run_command(&mut site.command("pstorage-mount", &line));
+        let mut config = client::setup::load(&site.dir.0.join("etc"), CLUSTER).expect("the cluster is known");
+        config.cache = Some(client::CacheConfig::new(&misplaced, 2 << 20));
+        let library = client::Cluster::connect(config).expect("a session");
+        let state = || library.stats().expect("it runs").cache.expect("a cache").state;
+        site.wait("the library has looked at its cache", |_| state() != client::CacheState::Starting);
+        let by_library = state();
+        library.close().expect("it ends");
+        ["cs1", "cs2"].iter().for_each(|server| site.stop(server));
+
+        let is_intact = |path: &Path, bytes: &[u8]| fs::read(path).expect("it is there") == bytes;
+        let intact = (
+            overwritten.iter().all(|path| is_intact(path, &of_mount)),
+            is_intact(misplaced.as_ref(), &of_server),
+        );
+        assert_eq!(intact, (true, true), "the mount's cache, and the chunk server's");
+        by_program.refused(&[&misplaced, "chunk server"]);
+        assert_eq!(by_library, client::CacheState::Off);
+        assert!(fs::read_to_string(site.log("cs2")).expect("a log").contains("read cache of a mount"));
+    });
+}
+
+/// Unpacks a fixture, and corrects the absolute paths in its settings.
+fn unpack(archive: &Path, site: &Site) -> Manifest {
+    run_command(
+        Command::new("tar").args(["--no-same-owner", "-xzf"]).arg(archive).arg("-C").arg(&site.dir.0),
+    )
+    .ok();
+    let manifest: Manifest =
+        serde_json::from_slice(&fs::read(site.path(MANIFEST)).expect("a manifest")).expect("JSON");
+    let controls = SERVERS.map(|server| site.dir.0.join(server).join("control.json"));
+    for path in files_below(&site.dir.0.join("etc")).into_iter().chain(controls) {
+        let text = fs::read_to_string(&path).expect("settings are text");
+        fs::write(&path, text.replace(&manifest.root, &site.dir.0.to_string_lossy())).expect("written");
+    }
+    manifest
+}
+
+fn files_below(dir: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
+    paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
+}
+
+fn mount_with_cache(site: &mut Site) -> PathBuf {
+    let mount = site.mount("mnt", &format!("-C {} -R 4", site.path("ssd/mount.cache")));
+    site.wait("the mount's read cache is active", |_| cache_figure(&mount, "state") == "active");
+    mount
+}
+
+fn cache_figure(mount: &Path, name: &str) -> String {
+    let text = fs::read_to_string(mount.join(".pstorage.info/read_cache")).expect("the mount answers");
+    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).expect("a figure").into()
+}
+
+fn answer(site: &Site, command: &str) -> Value {
+    serde_json::from_str(site.admin(&format!("--json {command}")).ok()).expect("JSON")
+}
+
+/// Whether `now` says all that `then` does. Objects may have gained keys.
+fn includes(now: &Value, then: &Value) -> bool {
+    match (now, then) {
+        (Value::Object(now), Value::Object(then)) => {
+            then.iter().all(|(key, then)| now.get(key).is_some_and(|now| includes(now, then)))
+        }
+        (Value::Array(now), Value::Array(then)) => {
+            then.iter().all(|then| now.iter().any(|now| includes(now, then)))
+        }
+        _ => now == then,
+    }
+}
+
+fn verify_answers(site: &Site, manifest: &Manifest) {
+    for (command, then) in &manifest.answers {
+        let now = answer(site, command);
+        assert!(includes(&now, then), "{command}: {now:#}\nThe release said: {then:#}");
+    }
+}
+
+/// The caches of the mount and of the chunk servers have kept their contents.
+fn verify_read_caches(site: &mut Site, files: &Model) {
+    let mount = site.dir.0.join("mnt");
+    assert_eq!(cache_figure(&mount, "used_blocks"), CACHED_BLOCKS.to_string());
+    read_in_small_pieces(&files.root.join(CACHED));
+    assert_eq!(
+        (cache_figure(&mount, "hits"), cache_figure(&mount, "misses")),
+        (CACHED_BLOCKS.to_string(), "0".into())
+    );
+    files.verify_entry(CACHED);
+    site.wait("a chunk server's read cache has its contents", has_cached_bytes);
+}
+
+fn has_cached_bytes(site: &Site) -> bool {
+    site.stat()["cs"].as_array().into_iter().flatten().any(|cs| cs["cached_bytes"].as_u64() > Some(0))
+}
+
+/// Reads 4 KiB of each of the first blocks of 64 KiB, backwards: read caches leave streams out.
+fn read_in_small_pieces(path: &Path) {
+    let file = File::options().read(true).custom_flags(libc::O_DIRECT).open(path).expect("it opens");
+    for block in (0..CACHED_BLOCKS).rev() {
+        file.read_exact_at(&mut shards::BufMut::zeroed(4096), block << 16).expect("it can be read");
+    }
+}
+
+fn login(site: &mut Site, target: &str, initiator: &str) -> Initiator {
+    let mut session = None;
+    site.wait("the target accepts a login", |_| {
+        session = Initiator::login(PORTAL_PORT, initiator, target, Some(ACCOUNT)).ok();
+        session.is_some()
+    });
+    session.expect("logged in")
+}
+
+fn lba_of(piece: usize) -> u32 {
+    (piece * LUN_PIECE_BYTES / 512) as u32
+}
+
+fn write_lun(session: &mut Initiator, manifest: &mut Manifest, piece: usize) {
+    let seed = manifest.lun.values().max().unwrap_or(&1_000_000) + 1;
+    session.write(lba_of(piece), &content(seed, LUN_PIECE_BYTES)).expect("the gateway answers").ok();
+    manifest.lun.insert(piece, seed);
+}
+
+/// Verifies every byte of every replica, and the reservation.
+fn verify(site: &mut Site, manifest: &Manifest) {
+    manifest.files.verify();
+    let mut holder = login(site, &manifest.target, HOLDER);
+    for piece in 0..LUN_BYTES / LUN_PIECE_BYTES {
+        let expected =
+            manifest.lun.get(&piece).map_or(vec![0; LUN_PIECE_BYTES], |seed| content(*seed, LUN_PIECE_BYTES));
+        assert_same_bytes(
+            &format!("piece {piece} of the LUN"),
+            &holder.read(lba_of(piece), LUN_PIECE_BYTES),
+            &expected,
+        );
+    }
+    let reservation = holder.command(&[0x5e, 1, 0, 0, 0, 0, 0, 0, 64, 0], &[], 64).ok();
+    assert_eq!(
+        (reservation.len(), reservation[15], reservation[21]),
+        (24, RESERVATION_KEY, RESERVATION_TYPE)
+    );
+    let mut other = login(site, &manifest.target, "iqn.2026-12.test:other");
+    assert_eq!(
+        other.write(0, &[1; 512]).expect("the gateway answers").status,
+        0x18,
+        "a reservation conflict"
+    );
+    assert!(
+        Initiator::login(PORTAL_PORT, HOLDER, &manifest.target, None).is_err(),
+        "the target needs its account"
+    );
+    site.wait_healthy();
+    site.admin("check").ok();
+}
+
+fn clone(site: &Site, files: &mut Model, from: &str, to: &str) {
+    site.admin(&format!("clone /data/{from} /data/{to}")).ok();
+    files.cloned(from, to);
+}
+
+/// Changes what the release has stored, in every way that the store distinguishes, and adds to it.
+fn change(site: &mut Site, manifest: &mut Manifest, name: &str) {
+    let files = &mut manifest.files;
+    let shift = name.len() * 64 * KIB;
+    for file in ["vms/base", "vms/clone", "vms/journaled"] {
+        files.write(file, shift + 4 * KIB, 4 * KIB);
+        files.write(file, shift + 20_001, 777);
+        files.write(file, MIB + shift, 192 * KIB);
+    }
+    files.punch("vms/clone", shift + 64 * KIB, 68 * KIB);
+    files.write(CACHED, shift / 8, 4 * KIB);
+    clone(site, files, "vms/clone", &format!("vms/{name}"));
+    files.write(&format!("vms/{name}"), 0, 8 * KIB);
+    files.write(&format!("small/{name}"), 0, 5000);
+    files.set_xattr("small", &format!("user.{name}"), name.as_bytes());
+    files.remove(&format!("small/{}", name.len()));
+    let mut holder = login(site, &manifest.target, HOLDER);
+    write_lun(&mut holder, manifest, name.len());
+}
+
+// ---- The generator ----
+
+#[test]
+#[ignore = "generates a fixture: tests/fixtures/README.md"]
+fn generate() {
+    let dir = fixtures().join(std::env::var("PSTORAGE_FIXTURE").expect("PSTORAGE_FIXTURE names the release"));
+    let archive = dir.join(ARCHIVE);
+    assert!(!archive.exists(), "{} exists, and the fixture of a release never changes", archive.display());
+    let programs = programs_from("PSTORAGE_PROGRAMS").unwrap_or_else(programs);
+    isolated(|| {
+        let mut site = Site::create("fixture", &programs);
+        let mut manifest = Manifest { root: site.dir.0.to_string_lossy().into(), ..Manifest::default() };
+        manifest.files.root = site.mount("writer", "").join("data");
+        fs::create_dir(&manifest.files.root).expect("created");
+        create_files(&site, &mut manifest.files);
+        create_target(&mut site, &mut manifest);
+        site.admin("load-license -f license.txt").ok();
+        fill_read_caches(&mut site, &manifest.files);
+        crash(&mut site, &mut manifest);
+        fs::write(site.path(MANIFEST), serde_json::to_vec(&manifest).expect("JSON")).expect("written");
+        fs::create_dir_all(&dir).expect("a directory");
+        let mut tar = Command::new("tar");
+        tar.args(["--sparse", "--sort=name", "--numeric-owner", "-czf"])
+            .arg(&archive)
+            .arg("-C")
+            .arg(&site.dir.0);
+        run_command(tar.args([MANIFEST, "password", "etc", "ssd"]).args(SERVERS)).ok();
+    });
+}
+
+fn create_files(site: &Site, files: &mut Model) {
+    ["vms", "small", "small/empty", "two replicas"].iter().for_each(|name| files.mkdir(name));
+    site.admin("set-attr /data/vms chunk-size=2M").ok();
+    files.write("vms/base", 0, 3 * MIB);
+    files.write("vms/base", 12_345, 6_789);
+    clone(site, files, "vms/base", "vms/clone");
+    files.write("vms/clone", 8 * KIB, 4 * KIB);
+    files.write("vms/clone", 2 * MIB, 128 * KIB);
+    clone(site, files, "vms/clone", "vms/clone-of-clone");
+    files.write("vms/base", MIB + 4 * KIB, 100 * KIB);
+    files.write("vms/sparse", 0, 512 * KIB);
+    files.punch("vms/sparse", 60 * KIB, 200 * KIB);
+    files.write("vms/sparse", 9 * MIB - 1000, 300 * KIB);
+    files.truncate("vms/sparse", 9 * MIB + 77);
+    files.truncate("vms/sparse", 10 * MIB);
+    files.write("vms/journaled", 0, 2 * MIB);
+    files.write(CACHED, 0, MIB);
+    for n in 0..12 {
+        files.write(&format!("small/{n}"), 0, 1 + n * n * 500);
+    }
+    files.truncate("small/no bytes", 0);
+    files.write("small/größe 名前", 0, 4 * KIB);
+    files.rename("small/0", "renamed");
+    files.remove("small/1");
+    files.symlink("link", "vms/base");
+    files.mkfifo("fifo");
+    files.set_xattr("small", "user.of-a-directory", b"text");
+    files.set_xattr("renamed", "user.empty", b"");
+    files.set_xattr("renamed", "user.binary", &content(0, 1000));
+    let attributes = Attributes { mode: 0o2751, uid: 1234, gid: 5678, mtime_ns: 1_700_000_000_123_456_789 };
+    files.set_attributes("renamed", attributes);
+    files.set_attributes("small/empty", Attributes { mode: 0o1777, ..attributes });
+    let two_replicas = files.root.join("two replicas");
+    run_command(
+        site.command("pstorage", &format!("--etc {} set-attr", site.path("etc")))
+            .arg(two_replicas)
+            .arg("replicas=2:1"),
+    )
+    .ok();
+    files.write("two replicas/file", 0, 70 * KIB);
+}
+
+fn create_target(site: &mut Site, manifest: &mut Manifest) {
+    site.start_gateway();
+    site.create_account(ACCOUNT.0, ACCOUNT.1);
+    let create = format!("create -n vm1 -s {}M -a 127.0.0.1:{PORTAL_PORT}", LUN_BYTES / MIB);
+    manifest.target = site.iscsi(&create).ok().trim().into();
+    site.iscsi(&format!("set -t vm1 -u {}", ACCOUNT.0)).ok();
+    site.iscsi("start -t vm1").ok();
+    let mut holder = login(site, &manifest.target, HOLDER);
+    holder.command(&reserve_out(6, 0), &keys(0, RESERVATION_KEY.into()), 0).ok();
+    holder.command(&reserve_out(1, RESERVATION_TYPE), &keys(RESERVATION_KEY.into(), 0), 0).ok();
+    [0, 1, 5, 31].into_iter().for_each(|piece| write_lun(&mut holder, manifest, piece));
+    site.iscsi("snapshot-create -t vm1 -n first").ok();
+    write_lun(&mut holder, manifest, 1);
+}
+
+/// Leaves read caches with saved tables. Chunk servers save theirs when they stop, mounts when they are unmounted.
+fn fill_read_caches(site: &mut Site, files: &Model) {
+    // Only primaries are read, and those of these files are on different servers.
+    site.wait("a chunk server caches something", |site| {
+        ["vms/base", "vms/journaled", CACHED]
+            .iter()
+            .for_each(|name| read_in_small_pieces(&files.root.join(name)));
+        has_cached_bytes(site)
+    });
+    for server in ["cs1", "cs2"] {
+        site.stop(server);
+        site.start(server);
+        site.wait_healthy();
+    }
+    let mount = mount_with_cache(site);
+    site.wait("the mount caches the file", |_| {
+        read_in_small_pieces(&mount.join("data").join(CACHED));
+        cache_figure(&mount, "used_blocks") == CACHED_BLOCKS.to_string()
+    });
+    site.unmount("mnt");
+}
+
+/// How many snapshots each metadata server has written.
+fn snapshots_stored(site: &Site) -> [usize; 3] {
+    let count = |mds| fs::read_to_string(site.log(mds)).expect("a log").matches("snapshot_stored").count();
+    ["mds1", "mds2", "mds3"].map(count)
+}
+
+/// Kills everything, with a snapshot and a log behind it, a stale chunk server, leases, and data only in journals.
+fn crash(site: &mut Site, manifest: &mut Manifest) {
+    let files = &mut manifest.files;
+    let before = snapshots_stored(site);
+    for n in 0u32.. {
+        assert!(n < 10_000, "the metadata servers log no snapshot_stored");
+        files.set_xattr("vms", "user.count", &n.to_le_bytes());
+        if snapshots_stored(site).iter().zip(&before).all(|(now, before)| now > before) {
+            break;
+        }
+    }
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    let snapshots = snapshots_stored(site);
+
+    files.mkdir("tail");
+    files.write("tail/new", 0, 100 * KIB);
+    files.rename("small/2", "tail/moved");
+    files.remove("small/3");
+    files.set_xattr("tail/new", "user.in-the-log", b"only");
+    clone(site, files, "vms/sparse", "tail/clone");
+    // A short timeout spares the test the wait for the leases of the killed clients.
+    site.admin("set-config mds.lease.timeout=4000 mds.repl.max_rate=123").ok();
+    for command in ["get-config mds.lease.timeout mds.repl.max_rate", "get-attr /data/vms", "view-license"] {
+        let mut answer = answer(site, command);
+        answer.as_object_mut().expect("an object").remove("used_bytes");
+        manifest.answers.insert(command.into(), answer);
+    }
+    let leased = files.open("vms/journaled");
+    site.kill(&["cs3"]);
+    files.write("vms/journaled", 256 * KIB, 256 * KIB);
+    files.write("vms/journaled", 600_000, 100);
+    let last = files.write("vms/journaled", 700 * KIB, 4 * KIB);
+    site.kill(&["cs1", "cs2", "mds1", "mds2", "mds3", "writer", GATEWAY]);
+    drop(leased);
+
+    let has_tail = snapshots_stored(site).iter().zip(snapshots).any(|(now, before)| *now == before);
+    assert!(has_tail, "snapshots have replaced the tail of the log: repeat this");
+    let copies_below = |dir: &str| {
+        let holds = |path: &PathBuf| fs::read(path).expect("a file").chunks(4096).any(|block| block == last);
+        files_below(&site.dir.0.join(dir)).iter().filter(|path| holds(path)).count()
+    };
+    let copies = ["ssd", "cs1", "cs2", "cs3"].map(copies_below);
+    assert_eq!(copies, [2, 0, 0, 0], "the last write must be in two journals and nowhere else: repeat this");
+}

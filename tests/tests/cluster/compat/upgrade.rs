@@ -1,0 +1,235 @@
+//! The rolling upgrade, which `cargo xtask upgrade-test` runs: under verified writes from an old and a new mount, one server
+//! after the other gets the new program, the old one again, and the new one again; then the upgrade is finalized.
+
+use super::model::{assert_same_bytes, content};
+use super::programs_from;
+use super::site::{SERVERS, Site, isolated};
+use crate::common::{programs, read, run_command};
+use rustix::fs::XattrFlags;
+use std::collections::VecDeque;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+const MAX_STALL: Duration = Duration::from_secs(5);
+/// Each disk is one chunk: with this many, every chunk server is a primary.
+const DISKS: usize = 6;
+const DISK_BYTES: usize = 2 << 20;
+/// Journaled, unaligned, whole extents, and sent along a chain.
+const WRITE_BYTES: [usize; 6] = [4096, 4096, 5000, 16 << 10, 64 << 10, 512 << 10];
+const SMALL_FILES: usize = 8;
+/// What each writer does in each state of the cluster. The metadata servers take several snapshots in each round.
+const STEPS: u64 = 120;
+
+/// The files of one writer, and what they must hold.
+struct Workload {
+    name: &'static str,
+    disks: Vec<Vec<u8>>,
+    small_files: VecDeque<u64>,
+    step: u64,
+    /// The longest system call since the last report, in microseconds.
+    longest_us: Arc<AtomicU64>,
+}
+
+impl Workload {
+    fn new(name: &'static str, mount: &Path) -> Workload {
+        let disks = vec![vec![0; DISK_BYTES]; DISKS];
+        fs::create_dir(mount.join(name)).expect("created");
+        for (n, disk) in disks.iter().enumerate() {
+            fs::write(mount.join(format!("{name}/disk{n}")), disk).expect("written");
+        }
+        Workload { name, disks, small_files: VecDeque::new(), step: 0, longest_us: Arc::default() }
+    }
+
+    fn timed<T>(&self, what: &str, call: impl FnOnce() -> io::Result<T>) -> T {
+        let began = Instant::now();
+        let result = call();
+        self.longest_us.fetch_max(began.elapsed().as_micros() as u64, Relaxed);
+        result.unwrap_or_else(|e| panic!("{}: {what} in step {}: {e}", self.name, self.step))
+    }
+
+    fn write_and_read(&mut self, disks: &[File]) {
+        let random = self.step.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16;
+        let (n, len) = (self.step as usize % DISKS, WRITE_BYTES[random as usize % WRITE_BYTES.len()]);
+        let at = (random >> 8) as usize % (DISK_BYTES - len);
+        let at = if len % 4096 == 0 { at - at % len.min(64 << 10) } else { at };
+        let bytes = content(self.step, len);
+        self.timed("write", || disks[n].write_all_at(&bytes, at as u64).and_then(|()| disks[n].sync_data()));
+        self.disks[n][at..at + len].copy_from_slice(&bytes);
+        let mut found = vec![0; 128 << 10];
+        let at = (random >> 24) as usize % (DISK_BYTES - found.len());
+        self.timed("read", || disks[n].read_exact_at(&mut found, at as u64));
+        assert_same_bytes(self.name, &found, &self.disks[n][at..at + found.len()]);
+    }
+
+    fn change_names(&mut self, mount: &Path) {
+        let dir = mount.join(self.name);
+        let (new, path) = (dir.join("new"), dir.join(self.step.to_string()));
+        self.timed("create", || fs::write(&new, content(self.step, 3000)));
+        self.timed("fsync", || File::open(&new)?.sync_all());
+        self.timed("setxattr", || {
+            Ok(rustix::fs::setxattr(&new, "user.step", b"value", XattrFlags::empty())?)
+        });
+        self.timed("rename", || fs::rename(&new, &path));
+        self.small_files.push_back(self.step);
+        if self.small_files.len() > SMALL_FILES {
+            let oldest = self.small_files.pop_front().expect("there are some");
+            let path = dir.join(oldest.to_string());
+            assert_same_bytes(self.name, &self.timed("read", || fs::read(&path)), &content(oldest, 3000));
+            self.timed("unlink", || fs::remove_file(&path));
+        }
+        // The other mount must give its directory back.
+        for name in ["a", "b"] {
+            self.timed("readdir", || fs::read_dir(mount.join(name))?.collect::<io::Result<Vec<_>>>());
+        }
+    }
+
+    fn verify(&self, mount: &Path) {
+        let dir = mount.join(self.name);
+        for (n, disk) in self.disks.iter().enumerate() {
+            assert_same_bytes(self.name, &read(&dir.join(format!("disk{n}"))), disk);
+        }
+        for step in &self.small_files {
+            assert_same_bytes(self.name, &read(&dir.join(step.to_string())), &content(*step, 3000));
+        }
+        assert_eq!(fs::read_dir(dir).expect("listed").count(), DISKS + self.small_files.len());
+    }
+}
+
+/// A thread that works on a workload.
+struct Writer {
+    thread: JoinHandle<Workload>,
+    stop: Arc<AtomicBool>,
+    steps: Arc<AtomicU64>,
+    longest_us: Arc<AtomicU64>,
+}
+
+impl Writer {
+    fn start(mut load: Workload, mount: PathBuf) -> Writer {
+        let (stop, steps) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let (stops, count, longest_us) = (stop.clone(), steps.clone(), load.longest_us.clone());
+        let thread = std::thread::spawn(move || {
+            let open = |n| {
+                let path = mount.join(format!("{}/disk{n}", load.name));
+                load.timed("open", || {
+                    File::options().read(true).write(true).custom_flags(libc::O_DIRECT).open(path)
+                })
+            };
+            let disks: Vec<File> = (0..DISKS).map(open).collect();
+            while !stops.load(Relaxed) {
+                load.step += 1;
+                load.write_and_read(&disks);
+                if load.step % 8 == 0 {
+                    load.change_names(&mount);
+                }
+                count.fetch_add(1, Relaxed);
+                std::thread::sleep(Duration::from_millis(5));
+            }
+            load
+        });
+        Writer { thread, stop, steps, longest_us }
+    }
+
+    fn finish(self) -> Workload {
+        self.stop.store(true, Relaxed);
+        let load = self.thread.join().expect("the writer has met no error");
+        assert!(Duration::from_micros(self.longest_us.load(Relaxed)) <= MAX_STALL, "the last step stalled");
+        load
+    }
+}
+
+/// Lets the writers work in the present state of the cluster, and checks how long they have waited since the last call.
+fn work(site: &mut Site, writers: &[&Writer], what: &str) {
+    let goals: Vec<u64> = writers.iter().map(|writer| writer.steps.load(Relaxed) + STEPS).collect();
+    site.wait("the writers make progress", |_| {
+        assert!(!writers.iter().any(|writer| writer.thread.is_finished()), "{what}: a writer has failed");
+        writers.iter().zip(&goals).all(|(writer, goal)| writer.steps.load(Relaxed) >= *goal)
+    });
+    let longest =
+        writers.iter().map(|writer| Duration::from_micros(writer.longest_us.swap(0, Relaxed))).max();
+    let longest = longest.expect("there are writers");
+    println!("{what}: the longest call took {longest:.2?}");
+    assert!(longest <= MAX_STALL, "{what}: a stall of {longest:?}");
+}
+
+/// Restarts one server after the other with `programs`. `crashes`: the successor must replay the journals.
+fn replace_servers(site: &mut Site, writers: &[&Writer], programs: &Path, crashes: bool, what: &str) {
+    for server in SERVERS {
+        if crashes {
+            site.kill(&[server])
+        } else {
+            site.stop(server)
+        }
+        // The master must notice the absence, or the cluster would look healthy before the server is back.
+        site.wait("the server is missed", |site| {
+            let stat = site.stat();
+            stat.is_object() && !crate::common::is_healthy(&stat)
+        });
+        let tools = std::mem::replace(&mut site.programs, programs.into());
+        site.start(server);
+        site.wait_healthy();
+        // The commands of both releases must work with every mixture of servers.
+        site.admin("stat").ok();
+        site.programs = tools;
+        site.admin("stat").ok();
+        work(site, writers, &format!("{what}, {server}"));
+    }
+    site.programs = programs.into();
+    site.admin(&format!("clone /a/disk0 /clone-{}", what.replace(' ', "-"))).ok();
+}
+
+#[test]
+#[ignore = "needs the programs of the last release: cargo xtask upgrade-test"]
+fn rolling_upgrade() {
+    let old = programs_from("PSTORAGE_OLD").expect("PSTORAGE_OLD names the directory of the old programs");
+    let new = programs_from("PSTORAGE_NEW").unwrap_or_else(programs);
+    isolated(|| upgrade(&old, &new));
+}
+
+fn upgrade(old: &Path, new: &Path) {
+    let mut site = Site::create("upgrade", old);
+    let old_mount = site.mount("old-mount", "");
+    site.programs = new.into();
+    let new_mount = site.mount("new-mount", &format!("-C {} -R 16", site.path("ssd/mount.cache")));
+    site.programs = old.into();
+    let (load_a, load_b) = (Workload::new("a", &old_mount), Workload::new("b", &new_mount));
+    let (a, b) = (Writer::start(load_a, old_mount.clone()), Writer::start(load_b, new_mount.clone()));
+    work(&mut site, &[&a, &b], "old servers");
+
+    replace_servers(&mut site, &[&a, &b], new, false, "forward");
+    replace_servers(&mut site, &[&a, &b], old, true, "back");
+    site.admin("check").ok();
+    replace_servers(&mut site, &[&a, &b], new, true, "forward again");
+
+    site.admin("upgrade --finalize").refused(&[&old_mount.to_string_lossy()]);
+    work(&mut site, &[&a, &b], "after the refusal");
+    let (load_a, load_b) = (a.finish(), b.finish());
+    load_b.verify(&old_mount);
+    load_a.verify(&new_mount);
+    site.unmount("old-mount");
+    let second_mount = site.mount("second-mount", "");
+    let (a, b) = (Writer::start(load_a, second_mount.clone()), Writer::start(load_b, new_mount.clone()));
+    work(&mut site, &[&a, &b], "new mounts");
+    site.admin("upgrade --finalize").ok();
+    work(&mut site, &[&a, &b], "finalized");
+    replace_servers(&mut site, &[&a, &b], new, true, "restart");
+
+    let (load_a, load_b) = (a.finish(), b.finish());
+    load_a.verify(&new_mount);
+    load_b.verify(&second_mount);
+    site.wait_healthy();
+    println!("{}{}", site.admin("check").ok(), site.admin("upgrade").ok());
+    site.programs = old.into();
+    let line = format!(
+        "{} {} -l {}",
+        site.cluster_arguments(),
+        old_mount.display(),
+        site.log("old-mount").display()
+    );
+    run_command(&mut site.command("pstorage-mount", &line)).refused(&["version"]);
+}
