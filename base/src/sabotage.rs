@@ -53,6 +53,12 @@ pub enum Sabotage {
     LeaveAtOnce,
     /// `fsync` and `close` return before gathered writes were sent.
     SyncLeavesGathered,
+    /// A write that extends a file is acknowledged before the metadata servers know the size.
+    AckBeforeSize,
+    /// A client takes a name for absent because it was a moment ago.
+    TrustAbsentNames,
+    /// A client does not check the cached path of a file that is opened.
+    TrustCachedPaths,
     /// A client writes to chunks that it shares with clones.
     WriteToShared,
     /// A client that paused for a clone continues with its old chunk maps.

@@ -7,6 +7,7 @@ use crate::error::Result;
 use ::metrics::Histogram;
 use shards::Buf;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 use wire::FileId;
 use wire::mds_api::{AttrChange, ChunkMap, FileAttr, FileKind, LeaseMode, MdsReply, MdsRequest};
@@ -47,6 +48,35 @@ pub struct OpenFile {
     pub may_have_changed: bool,
     /// The kernel's pages of the file still match it.
     pub keeps_pages: bool,
+}
+
+/// A cached name: the file that it stood for in a directory.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Dentry {
+    pub parent: FileId,
+    pub name: Arc<str>,
+    pub file: FileId,
+}
+
+/// How [`Call::Walk`] looks up a name.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Freshness {
+    /// A file or directory may come from stat-ahead, which is up to 50 ms old.
+    Cached,
+    /// The answer is true at some moment during the call.
+    Exact,
+    /// Exact, and a file can be opened even if its name is replaced: until [`Call::Unpin`], the owner's next pin, or
+    /// for two seconds.
+    Pinned { owner: u64 },
+}
+
+/// The result of [`Call::Walk`].
+#[derive(Clone, PartialEq, Debug)]
+pub enum Walked {
+    Found(FileAttr),
+    Absent,
+    /// The name is absent or a symbolic link, but the path does not lead to this directory any more.
+    Stale,
 }
 
 /// The result of [`Call::Flock`].
@@ -200,7 +230,7 @@ pub enum Call {
         len: usize,
         done: Done<Buf>,
     },
-    /// `how.sync`: also records the size (O_SYNC, O_DSYNC).
+    /// Done when it would be read after a crash of this client, unless `how` asks for less or more.
     Write {
         file: FileId,
         offset: u64,
@@ -237,7 +267,7 @@ pub enum Call {
         directory: FileId,
         done: Done<()>,
     },
-    /// Zeroes a range. `keep_size`: does not grow the file.
+    /// Zeroes a range, durably. `keep_size`: does not grow the file.
     Zero {
         file: FileId,
         offset: u64,
@@ -284,12 +314,34 @@ pub enum Call {
     Interrupt {
         waits: u64,
     },
+    /// A lookup for callers that cache names. `path`: the cached names that led to `parent`, the deepest first.
+    Walk {
+        parent: FileId,
+        name: String,
+        path: Vec<Dentry>,
+        freshness: Freshness,
+        done: Done<Walked>,
+    },
+    /// Whether cached names, the deepest first, still lead to their files.
+    Revalidate {
+        path: Vec<Dentry>,
+        done: Done<bool>,
+    },
+    /// Ends a pin of [`Freshness::Pinned`].
+    Unpin {
+        owner: u64,
+    },
+    /// Later calls see all that other hosts have finished before; a granted `Flock` does the same. Returns the open
+    /// files that other hosts may have written to.
+    DropCaches {
+        done: Done<Vec<FileId>>,
+    },
 }
 
-/// What a write does besides making its data durable before it is answered.
+/// By default a write is answered when its data is durable, and so are the file's name and a size that includes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct WriteHow {
-    /// The size it reaches is durable too.
+    /// The whole size of the file is durable too, with all that was written before (O_SYNC, O_DSYNC).
     pub sync: bool,
     /// Set-uid and set-gid bits are cleared first.
     pub drops_privileges: bool,
@@ -327,6 +379,10 @@ impl std::fmt::Debug for Call {
             Call::Stats { .. } => "Stats",
             Call::Flock { .. } => "Flock",
             Call::Interrupt { .. } => "Interrupt",
+            Call::Walk { .. } => "Walk",
+            Call::Revalidate { .. } => "Revalidate",
+            Call::Unpin { .. } => "Unpin",
+            Call::DropCaches { .. } => "DropCaches",
         };
         f.write_str(name)
     }

@@ -1,9 +1,9 @@
 //! The library for programs: a [`ClientCore`] on a thread of its own, with blocking calls, and [`Cluster::submit`] for
 //! requests that complete with a closure. Payload is passed on, never copied: [`Buf`] in, [`Buf`] out.
 
-use crate::call::{Call, Done, FileMap, Handle, Stats, WriteHow};
+use crate::call::{Call, Done, FileMap, Freshness, Handle, Stats, Walked, WriteHow};
 use crate::config::ClientConfig;
-use crate::core::ClientCore;
+use crate::core::{ClientCore, MAX_OPEN_RACES};
 use crate::error::{ClientError, Result};
 use shards::Buf;
 use shards::ring::{Mailbox, RingConfig, RunningShard};
@@ -112,6 +112,8 @@ impl Cluster {
 
     // Names. Paths start at the root of the cluster, with or without a leading slash.
 
+    /// If names are asked for in their order, changes by other hosts are seen up to 50 ms late. All other calls act on
+    /// what the path is now.
     pub fn stat(&self, path: &str) -> Result<FileAttr> {
         let mut parts = parts(path);
         let Some(name) = parts.pop() else { return self.attr(ROOT) };
@@ -124,12 +126,22 @@ impl Cluster {
     }
 
     fn directory(&self, parts: &[&str]) -> Result<FileId> {
-        let mut at = ROOT;
-        for name in parts {
-            let attr = self.call(|done| Call::Lookup { parent: at, name: name.to_string(), done })?;
-            at = attr.file;
+        parts.iter().try_fold(ROOT, |at, name| Ok(self.lookup(at, name)?.file))
+    }
+
+    fn lookup(&self, parent: FileId, name: &str) -> Result<FileAttr> {
+        let (path, freshness) = (Vec::new(), Freshness::Exact);
+        match self.call(|done| Call::Walk { parent, name: name.to_string(), path, freshness, done })? {
+            Walked::Found(attr) => Ok(attr),
+            Walked::Absent | Walked::Stale => Err(ClientError::refused(Status::NotFound, name)),
         }
-        Ok(at)
+    }
+
+    /// Like [`Cluster::stat`], without stat-ahead.
+    fn resolve(&self, path: &str) -> Result<FileAttr> {
+        let mut parts = parts(path);
+        let Some(name) = parts.pop() else { return self.attr(ROOT) };
+        self.lookup(self.directory(&parts)?, name)
     }
 
     fn parent<'a>(&self, path: &'a str) -> Result<(FileId, &'a str)> {
@@ -139,18 +151,26 @@ impl Cluster {
     }
 
     pub fn open(&self, path: &str, mode: LeaseMode) -> Result<File> {
-        let attr = self.stat(path)?;
-        match attr.kind {
-            FileKind::File => {}
-            FileKind::Directory => return Err(ClientError::refused(Status::IsDirectory, "")),
-            FileKind::Symlink => {
-                return Err(ClientError::refused(Status::InvalidArgument, "is a symbolic link"));
-            }
-            FileKind::Special(_) => {
-                return Err(ClientError::refused(Status::InvalidArgument, "is a device, FIFO or socket"));
+        for _ in 0..MAX_OPEN_RACES {
+            match self.open_id(self.regular_file(path)?, mode) {
+                // Another host has replaced the file since the lookup.
+                Err(error) if error.status() == Some(Status::NotFound) => {}
+                opened => return opened,
             }
         }
-        self.open_id(attr.file, mode)
+        Err(ClientError::refused(Status::Busy, "it is replaced faster than it can be opened"))
+    }
+
+    fn regular_file(&self, path: &str) -> Result<FileId> {
+        let attr = self.resolve(path)?;
+        match attr.kind {
+            FileKind::File => Ok(attr.file),
+            FileKind::Directory => Err(ClientError::refused(Status::IsDirectory, "")),
+            FileKind::Symlink => Err(ClientError::refused(Status::InvalidArgument, "is a symbolic link")),
+            FileKind::Special(_) => {
+                Err(ClientError::refused(Status::InvalidArgument, "is a device, FIFO or socket"))
+            }
+        }
     }
 
     pub fn open_id(&self, file: FileId, mode: LeaseMode) -> Result<File> {
@@ -183,7 +203,7 @@ impl Cluster {
     }
 
     pub fn read_link(&self, path: &str) -> Result<String> {
-        let file = self.stat(path)?.file;
+        let file = self.resolve(path)?.file;
         match self.mds(MdsRequest::ReadLink { file })? {
             MdsReply::Link { target } => Ok(target),
             other => Err(ClientError::Io { detail: format!("unexpected answer {other:?}") }),
@@ -222,7 +242,7 @@ impl Cluster {
     }
 
     pub fn list(&self, path: &str) -> Result<Vec<DirEntry>> {
-        let directory = self.stat(path)?.file;
+        let directory = self.resolve(path)?.file;
         let mut entries: Vec<DirEntry> = Vec::new();
         loop {
             let after = entries.last().map_or_else(String::new, |e| e.name.clone());
@@ -236,20 +256,20 @@ impl Cluster {
     }
 
     pub fn set_attr(&self, path: &str, change: AttrChange) -> Result<FileAttr> {
-        let file = self.stat(path)?.file;
+        let file = self.resolve(path)?.file;
         self.call(|done| Call::SetAttr { file, change, done })
     }
 
     /// Sets an attribute of the cluster by the name the guide gives it: replicas, tier, failure-domain, chunk-size.
     pub fn set_policy(&self, path: &str, name: &str, value: &str, recursive: bool) -> Result<()> {
-        let file = self.stat(path)?.file;
+        let file = self.resolve(path)?.file;
         let (name, value) = (name.to_string(), value.to_string());
         self.mds(MdsRequest::SetPolicy { file, name, value, recursive }).map(|_| ())
     }
 
     /// Where the chunks of a file lie.
     pub fn map(&self, path: &str) -> Result<FileMap> {
-        let file = self.stat(path)?.file;
+        let file = self.resolve(path)?.file;
         self.call(|done| Call::Map { file, done })
     }
 
@@ -294,7 +314,8 @@ impl File {
         self.call(|file, done| Call::Read { file, offset, len, done })
     }
 
-    /// Done when durable on all in-sync replicas. If the file grows, its new size is durable after `fsync` or `close`.
+    /// Done when durable on all in-sync replicas. If the file grows, so is its size: that takes a request to the metadata
+    /// servers, which concurrent writes share.
     pub fn write_at(&self, offset: u64, data: Buf) -> Result<()> {
         self.call(|file, done| Call::Write { file, offset, data, how: WriteHow::default(), done })
     }

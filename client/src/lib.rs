@@ -8,8 +8,8 @@
 //! - [`setup`]: finds a cluster and reads its key.
 //!
 //! Invariant of the whole crate: a write is reported done only when the primary of every chunk it touches has
-//! acked it, which means it is durable on all in-sync replicas. The exception is a write that asks for less
-//! ([`WriteHow::may_wait`]), as buffered ones of the mount do.
+//! acked it, which means it is durable on all in-sync replicas, and when the metadata servers have committed a size
+//! that includes it. The exception is a write that asks for less ([`WriteHow::may_wait`]), as buffered ones of the mount do.
 //!
 //! A program that stores something in cluster `pcs1` (docs/internals/client.md says what it needs):
 //!

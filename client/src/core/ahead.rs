@@ -85,6 +85,17 @@ impl Ahead {
         (!is_old).then(|| Box::new(attr.clone()))
     }
 
+    pub fn forget_name(&mut self, parent: FileId, name: &str) {
+        if let Some(walk) = self.walks.get_mut(&parent) {
+            walk.page.remove(name);
+        }
+    }
+
+    /// Nothing that was requested until now is used any more.
+    pub fn forget_all(&mut self, now: Timestamp) {
+        self.all = now;
+    }
+
     /// Whether this client may have changed the file since then.
     pub fn may_have_changed(&self, file: FileId, since: Timestamp) -> bool {
         self.all >= since || self.files.get(&file).is_some_and(|at| *at >= since)

@@ -13,8 +13,9 @@
 
 use super::mds::unexpected;
 use super::names::{NewFile, PRIVILEGES};
+use super::recent::LIFE;
 use super::{ClientCore, Then, wall_ns};
-use crate::call::OpenFile;
+use crate::call::{Dentry, OpenFile};
 use crate::error::{ClientError, Result};
 use shards::sabotage::{Sabotage, on};
 use shards::{Io, Timestamp};
@@ -24,7 +25,7 @@ use wire::mds_api::{
     AttrChange, ChunkMap, Delegated, FileAttr, FileKind, MdsReply, MdsRequest, NameChange, NewName,
     ReleasedLease,
 };
-use wire::{FileId, LeaseId, Status};
+use wire::{FeatureLevel, FileId, LeaseId, Status};
 
 /// A directory is requested after this many names were made or removed in a row, with shorter pauses than this.
 const ROW: u32 = 4;
@@ -92,6 +93,8 @@ struct Held {
     is_watched: bool,
     used: Timestamp,
     is_recalled: bool,
+    /// The names that lead to the directory, and when the request was sent that checked them under this lease.
+    path: (Vec<Dentry>, Timestamp),
 }
 
 struct Change {
@@ -138,6 +141,33 @@ impl Delegations {
 
     fn may_ask_for(&self, directory: FileId, now: Timestamp) -> bool {
         now >= self.not_before && self.rows.get(&directory).is_none_or(|row| now >= row.not_before)
+    }
+
+    pub fn holds(&self, directory: FileId) -> bool {
+        self.held.contains_key(&directory)
+    }
+
+    /// The leases of the directories on a path.
+    pub fn leases_on(&self, path: &[Dentry]) -> Vec<LeaseId> {
+        path.iter().filter_map(|dentry| self.held.get(&dentry.file)).map(|held| held.lease).collect()
+    }
+
+    /// A path was found valid by requests that were sent at `asked`, while this client held these leases.
+    pub fn path_checked(&mut self, leases: &[LeaseId], path: &[Dentry], asked: Timestamp) {
+        for (at, dentry) in path.iter().enumerate() {
+            if let Some(held) = self.held.get_mut(&dentry.file).filter(|held| leases.contains(&held.lease)) {
+                let is_above = |(below, above): &(&Dentry, &Dentry)| below.parent == above.file;
+                let above = path[at..].iter().zip(&path[at + 1..]).take_while(is_above).count();
+                held.path = (path[at..=at + above].to_vec(), asked);
+            }
+        }
+    }
+
+    /// Whether the name leads to a directory that is held here, so that the MDS recalls this before the name changes.
+    /// Servers of feature level 1 may not.
+    pub fn keeps(&self, dentry: &Dentry, level: FeatureLevel, now: Timestamp) -> bool {
+        let holds = |checked: Timestamp| level >= FeatureLevel::L2 || now.since(checked) < LIFE;
+        self.held.values().any(|held| holds(held.path.1) && held.path.0.contains(dentry))
     }
 
     pub fn directories(&self) -> impl Iterator<Item = &FileId> {

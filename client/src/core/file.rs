@@ -3,6 +3,7 @@
 use super::Then;
 use super::flocks::Flocks;
 use super::gather::Gathered;
+use super::growth::Growth;
 use super::leases::LOOK_AGAIN;
 use super::locks::RangeLocks;
 use super::maps::Slot;
@@ -54,6 +55,9 @@ pub(super) struct File {
     pub size: u64,
     pub mtime_ns: i64,
     pub unrecorded_since: Option<Timestamp>,
+    /// While the size is unrecorded: the MDS has committed at least this size.
+    committed_size: u64,
+    pub growth: Growth<Then<()>>,
     pub mtime_unrecorded: bool,
     pub recording: bool,
     /// Callers that wait until the MDS knows a size, with this size.
@@ -152,6 +156,26 @@ impl File {
         self.unrecorded_since.is_some()
     }
 
+    /// Whether the file would have its name, and at least this size, if this client died now.
+    pub fn is_committed_to(&self, end: u64) -> bool {
+        self.enters.is_none() && end <= if self.unrecorded() { self.committed_size } else { self.size }
+    }
+
+    /// The MDS has to be told the size. Call this before the size grows.
+    fn begin_unrecorded(&mut self, now: Timestamp) {
+        if !self.unrecorded() {
+            (self.unrecorded_since, self.committed_size) = (Some(now), self.size);
+        }
+    }
+
+    /// The MDS has committed this size, or a larger one.
+    pub fn size_committed(&mut self, size: u64) {
+        self.committed_size = self.committed_size.max(size);
+        if self.size <= size {
+            self.unrecorded_since = None;
+        }
+    }
+
     pub fn chunk_bytes(&self) -> u64 {
         u64::from(self.attr.chunk_bytes.max(shards::BLOCK_BYTES as u32))
     }
@@ -220,7 +244,7 @@ impl File {
     /// Whether the MDS lacks the size or the time of the last write; the time is then recorded together with the size.
     pub fn tell_mtime(&mut self, now: Timestamp) -> bool {
         if std::mem::take(&mut self.mtime_unrecorded) {
-            self.unrecorded_since.get_or_insert(now);
+            self.begin_unrecorded(now);
         }
         self.unrecorded()
     }
@@ -290,8 +314,8 @@ impl File {
         self.mtime_ns = (wall_ms as i64).saturating_mul(1_000_000);
         self.mtime_unrecorded = true;
         if end > self.size {
+            self.begin_unrecorded(now);
             self.size = end;
-            self.unrecorded_since.get_or_insert(now);
         }
     }
 
@@ -303,7 +327,8 @@ impl File {
 
     /// It is not known which size the MDS has: it has to be told again.
     pub fn size_unsure(&mut self, now: Timestamp) {
-        self.unrecorded_since.get_or_insert(now);
+        self.begin_unrecorded(now);
+        self.committed_size = 0;
         self.tail_clean = false;
     }
 

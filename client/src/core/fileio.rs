@@ -10,6 +10,7 @@ use super::parts::{Job, MAX_FIND_BYTES};
 use super::{Alarm, ClientCore, Then, wall_ns};
 use crate::call::SeekFor;
 use crate::error::{ClientError, Result};
+use shards::sabotage::{Sabotage, on};
 use shards::{BLOCK_BYTES, Buf, BufMut, Io, Timestamp};
 use std::ops::Range;
 use std::time::Duration;
@@ -34,6 +35,17 @@ struct Change {
     file: FileId,
     op: u64,
     started: Timestamp,
+}
+
+/// What is durable when a write is acknowledged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Durable {
+    /// Its blocks. For buffered writes that can't be coalesced.
+    Data,
+    /// All that is needed to read it after a crash: its blocks, the file's name and a size that includes it.
+    Readable,
+    /// Also the file's whole size, and the writes that were acknowledged before.
+    File,
 }
 
 /// Ends a write. Gets the change, unless it could not begin, and the result.
@@ -61,7 +73,8 @@ impl ClientCore {
 
     pub(super) fn read(&mut self, io: &mut dyn Io, file: FileId, offset: u64, len: usize, then: Then<Buf>) {
         let now = io.now();
-        if self.files.get(&file).is_none_or(|f| !f.is_outdated(now)) {
+        let is_outdated = |f: &File| f.is_outdated(now) || f.is_looking() && f.looked < self.caches_dropped;
+        if !self.files.get(&file).is_some_and(is_outdated) {
             return self.read_now(io, file, offset, len, now, then);
         }
         let asked = self.handle_of(file);
@@ -233,7 +246,7 @@ impl ClientCore {
         file: FileId,
         offset: u64,
         data: Buf,
-        sync: bool,
+        durable: Durable,
         then: Then<()>,
     ) {
         let Some(end) = offset.checked_add(data.len() as u64) else {
@@ -245,6 +258,10 @@ impl ClientCore {
         self.write_gathered(io, file);
         self.stats.writes += 1;
         self.stats.write_bytes += data.len() as u64;
+        let id = self.next_id();
+        if let Some(f) = self.files.get_mut(&file).filter(|f| !f.is_committed_to(end)) {
+            f.growth.begin(id, offset);
+        }
         let finish: Finish = Box::new(move |core, io, change, result| {
             match core.files.get_mut(&file) {
                 Some(f) if result.is_ok() => f.grown_to(end, io.now(), io.wall_ms()),
@@ -252,13 +269,41 @@ impl ClientCore {
                 Some(f) if end > f.size => f.tail_clean = false,
                 _ => {}
             }
-            change.into_iter().for_each(|change| core.end_change(io, change));
-            match result {
-                Ok(()) if sync => core.record_size(io, file, then),
-                result => then(core, io, result),
+            if result.is_ok() && durable == Durable::File {
+                change.into_iter().for_each(|change| core.end_change(io, change));
+                core.record_size(io, file, then);
+                return core.end_growth(io, file, id);
             }
+            let commits = result.is_ok() && durable == Durable::Readable;
+            core.acknowledge(io, file, (id, change), commits.then_some(end), result, then);
         });
         self.write_range(io, file, offset, data, finish);
+    }
+
+    /// Ends a change, and answers its caller once a size of at least `end` is committed.
+    fn acknowledge(
+        &mut self,
+        io: &mut dyn Io,
+        file: FileId,
+        (id, change): (u64, Option<Change>),
+        end: Option<u64>,
+        result: Result<()>,
+        then: Then<()>,
+    ) {
+        // A file that was lost has forgotten whether its size is recorded.
+        let mut is_committed = |end: &u64| self.open_file(file).is_ok_and(|f| f.is_committed_to(*end));
+        let at_once = match end.filter(|end| !is_committed(end) && !on(Sabotage::AckBeforeSize)) {
+            Some(end) => {
+                self.commit_end(io, file, id, end, then);
+                None
+            }
+            None => Some(then),
+        };
+        change.into_iter().for_each(|change| self.end_change(io, change));
+        self.end_growth(io, file, id);
+        if let Some(then) = at_once {
+            then(self, io, result);
+        }
     }
 
     /// Writes acknowledged data: size, time and statistics are updated already. `then` runs before those who wait for
@@ -511,8 +556,8 @@ impl ClientCore {
                             let end = if keep_size { 0 } else { end };
                             f.grown_to(end, io.now(), io.wall_ms());
                         }
-                        core.end_change(io, change);
-                        then(core, io, result);
+                        let end = (result.is_ok() && !keep_size).then_some(end);
+                        core.acknowledge(io, file, (change.op, Some(change)), end, result, then);
                     }),
                 );
             }),
@@ -524,10 +569,15 @@ impl ClientCore {
         let Some(end) = offset.checked_add(len) else {
             return then(self, io, Err(ClientError::Invalid("range")));
         };
-        let size = self.files.get(&file).map_or(0, |f| f.size);
-        if end <= size {
+        if len == 0 && offset == 0 {
             let open = self.open_file(file).map(|_| ());
             return then(self, io, open);
+        }
+        let size = self.files.get(&file).map_or(0, |f| f.size);
+        if end <= size {
+            // The size may have been reached by writes that are not durable yet.
+            let id = self.next_id();
+            return self.acknowledge(io, file, (id, None), Some(end), Ok(()), then);
         }
         self.begin_change(
             io,

@@ -16,6 +16,7 @@
 //! - once a write has failed, every `fsync` and `close` of the file fails until its last `close`, and nothing is gathered.
 
 use super::file::{File, Pages};
+use super::fileio::Durable;
 use super::{ClientCore, Then};
 use crate::error::{ClientError, Result};
 use shards::{Buf, BufMut, Io, Timestamp};
@@ -89,7 +90,7 @@ impl ClientCore {
         then: Then<()>,
     ) {
         let Some(end) = self.may_gather(file, offset, data.len()) else {
-            return self.write(io, file, offset, data, false, then);
+            return self.write(io, file, offset, data, Durable::Data, then);
         };
         let added = self
             .files

@@ -278,7 +278,16 @@ impl ClientCore {
 
     /// What recent answers say. After a long silence no directory is certainly delegated to this client.
     fn known(&self, request: &MdsRequest, now: Timestamp) -> Option<Known> {
-        self.recent.answer(request, now).filter(|_| self.mds.session_is_sure(now))
+        let known = self.recent.answer(request, now).filter(|_| self.mds.session_is_sure(now))?;
+        Some(match request {
+            // Another host may have created the name a moment ago, and an `open` must find it.
+            MdsRequest::Lookup { parent, .. }
+                if self.recent.delegated(*parent).is_none() && !on(Sabotage::TrustAbsentNames) =>
+            {
+                Known::IfUnchanged(*parent)
+            }
+            _ => known,
+        })
     }
 
     fn mds_call_entered(&mut self, io: &mut dyn Io, request: MdsRequest, then: Then<MdsReply>) {

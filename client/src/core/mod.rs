@@ -11,6 +11,7 @@
 //! | [`leases`] | opening and closing files: their leases |
 //! | [`sync`] | when data is durable and the MDS knows the size |
 //! | [`fileio`] | read, write, zero, truncate on bytes; edges of blocks |
+//! | [`growth`] | order between concurrent writes that extend a file |
 //! | [`gather`] | writes that programs do not wait for |
 //! | [`cache`], [`cached`] | the read cache on a local SSD: what it holds; moving its bytes |
 //! | [`locks`] | order between overlapping changes of a file |
@@ -20,6 +21,7 @@
 //! | [`delegations`] | directories delegated to this client: names that are told to the MDS later |
 //! | [`recent`] | what recent answers of the MDS say besides what was asked |
 //! | [`ahead`] | names that are looked up in order: the next ones are fetched ahead |
+//! | [`revalidate`] | exact lookups, and checks of cached paths |
 //! | [`traces`] | where the time of requests went: tracing, and the log of slow ones |
 //!
 //! Steps that follow one another are closures ([`Then`]) that get the core back when the step before has ended.
@@ -39,6 +41,7 @@ mod file;
 mod fileio;
 mod flocks;
 mod gather;
+mod growth;
 mod leases;
 mod links;
 mod locks;
@@ -47,11 +50,12 @@ mod mds;
 mod names;
 mod parts;
 mod recent;
+mod revalidate;
 mod settle;
 mod sync;
 mod traces;
 
-use crate::call::{Call, Done, Stats, WriteHow};
+use crate::call::{Call, Done, Flocked, Stats, WriteHow};
 use crate::config::{ClientConfig, TICK};
 use crate::error::{ClientError, Result};
 use ahead::Ahead;
@@ -60,12 +64,15 @@ use cached::Cached;
 pub use cached::check_cache_size;
 use delegations::Delegations;
 use file::{File, Pages};
+use fileio::Durable;
 use links::Links;
 use mds::Mds;
 use names::Unlisted;
 use parts::{Part, Transfer};
 pub use recent::LIFE as ATTRIBUTES_KEPT;
 use recent::Recent;
+pub(crate) use revalidate::MAX_OPEN_RACES;
+use revalidate::{Checked, Pins};
 use shards::numbers::ByNumber;
 use shards::{ConnId, Event, Io, Node, TimerId, Timestamp};
 use std::collections::BTreeMap;
@@ -103,6 +110,9 @@ pub struct ClientCore {
     recent: Recent,
     ahead: Ahead,
     unlisted: Option<Unlisted>,
+    /// What other hosts had finished by then must be seen: a lock was granted.
+    caches_dropped: Timestamp,
+    pins: Pins,
     delegations: Delegations,
     /// Files that nobody here uses any more. Their leases are given back in a moment.
     unused: Vec<FileId>,
@@ -146,6 +156,8 @@ impl ClientCore {
             recent: Recent::default(),
             ahead: Ahead::default(),
             unlisted: None,
+            caches_dropped: Timestamp(0),
+            pins: Pins::new(),
             delegations: Delegations::default(),
             unused: Vec::new(),
             unwritten: Vec::new(),
@@ -274,6 +286,14 @@ impl ClientCore {
                 let set: Then<()> = Box::new(move |core, io, _| core.mds_call(io, request, pass(done)));
                 self.tell_written(io, file, set);
             }
+            Call::Mds { request: MdsRequest::Rename { to_parent, ref to_name, .. }, .. }
+                if !self.unused.is_empty() && !self.recent.lacks_name(to_parent, to_name) =>
+            {
+                // A new file replaces one that other hosts read. Without a lease they could not keep it from being
+                // replaced in turn.
+                self.release_unused(io);
+                self.on_call(io, call);
+            }
             Call::Mds { request, done } => self.mds_call(io, request, pass(done)),
             Call::Lookup { parent, name, done } => self.lookup(io, parent, name, pass(done)),
             Call::GetAttr { file, done } => self.get_attr(io, file, pass(done)),
@@ -309,9 +329,25 @@ impl ClientCore {
             Call::Seek { file, within, what, done } => self.seek(io, file, within, what, pass(done)),
             Call::Map { file, done } => self.file_map(io, file, pass(done)),
             Call::Flock { file, owner, lock, waits, done } => {
-                self.flock(io, file, owner, lock, waits, pass(done))
+                let answered: Then<Flocked> = Box::new(move |core, io, locked| {
+                    if lock.is_some() && matches!(locked, Ok(Flocked::Yes)) {
+                        core.drop_caches(io);
+                    }
+                    done(locked);
+                });
+                self.flock(io, file, owner, lock, waits, answered)
             }
             Call::Interrupt { waits } => self.interrupt(io, waits),
+            Call::Walk { parent, name, path, freshness, done } => {
+                self.walk(io, parent, name, path, freshness, pass(done))
+            }
+            Call::Revalidate { path, done } => {
+                let checked: Then<Checked> =
+                    Box::new(move |_, _, checked| done(checked.map(|checked| checked.is_valid)));
+                self.revalidate(io, path, checked);
+            }
+            Call::Unpin { owner } => self.unpin(io, owner),
+            Call::DropCaches { done } => done(Ok(self.drop_caches(io))),
         }
     }
 
@@ -338,10 +374,10 @@ impl ClientCore {
         if !how.may_wait {
             self.pages_passed_by(file);
         }
-        if how.may_wait && !how.sync {
-            self.write_soon(io, file, offset, data, then);
-        } else {
-            self.write(io, file, offset, data, how.sync, then);
+        match how {
+            WriteHow { sync: true, .. } => self.write(io, file, offset, data, Durable::File, then),
+            WriteHow { may_wait: true, .. } => self.write_soon(io, file, offset, data, then),
+            _ => self.write(io, file, offset, data, Durable::Readable, then),
         }
     }
 
@@ -486,6 +522,9 @@ pub(crate) fn refuse(call: Call, why: ClientError) {
         Call::Seek { done, .. } => done(Err(why)),
         Call::Map { done, .. } => done(Err(why)),
         Call::Flock { done, .. } => done(Err(why)),
-        Call::Interrupt { .. } => {}
+        Call::Walk { done, .. } => done(Err(why)),
+        Call::Revalidate { done, .. } => done(Err(why)),
+        Call::DropCaches { done } => done(Err(why)),
+        Call::Interrupt { .. } | Call::Unpin { .. } => {}
     }
 }

@@ -92,10 +92,25 @@ impl ClientCore {
             return self.attr_call(io, request, then);
         }
         match self.ahead.look(parent, &name, now) {
-            Look::Known(attr) if !self.files.contains_key(&attr.file) => then(self, io, Ok(*attr)),
+            // A link is followed without a further request that could find it outdated.
+            Look::Known(attr) if !self.files.contains_key(&attr.file) && attr.kind != FileKind::Symlink => {
+                then(self, io, Ok(*attr))
+            }
             Look::After(before, limit) => self.look_ahead(io, parent, name, before, limit, then),
             Look::Known(_) | Look::Alone => self.attr_call(io, request, then),
         }
+    }
+
+    /// A lookup that stat-ahead does not answer.
+    pub(super) fn lookup_exact(
+        &mut self,
+        io: &mut dyn Io,
+        parent: FileId,
+        name: String,
+        then: Then<FileAttr>,
+    ) {
+        self.ahead.forget_name(parent, &name); // Or the next lookup could go back to an older answer.
+        self.attr_call(io, MdsRequest::Lookup { parent, name }, then);
     }
 
     /// Looks up a name that follows `before`, together with the names behind it.

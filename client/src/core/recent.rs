@@ -7,6 +7,7 @@
 //! - what is kept is valid for [`LIFE`] after the MDS confirmed it: changes of other hosts are seen that much later.
 //!   That a file has no extended attributes is valid for a second, as the kernel does not remember it. Only that there
 //!   is no `security.capability` it does remember, until it next reads the file's attributes: [`LIFE`] is for that too;
+//!   That a name is absent is only used in a delegated directory, or after the directory's `ctime` was requested anew;
 //! - any other change by this client invalidates it, so that a program sees what it has done;
 //! - all names of a directory that this client made are known, as long as each change of its names followed the one
 //!   before (`ctime` grows with each). After [`LIFE`] its `ctime` is requested, to see whether others changed it;
@@ -151,6 +152,25 @@ impl Recent {
 
     pub fn knows_all_names(&self, directory: FileId) -> bool {
         self.directories.get(&directory).is_some_and(|d| d.names.is_some())
+    }
+
+    /// Whether a name was absent when the directory was last heard of.
+    pub fn lacks_name(&self, directory: FileId, name: &str) -> bool {
+        name != ".." && self.knows_all_names(directory) && self.name(directory, name).is_none()
+    }
+
+    /// The same, given the attributes of the directory from the answer to a request that was sent at `asked`.
+    pub fn still_lacks(&mut self, directory: FileAttr, name: &str, asked: Timestamp) -> bool {
+        let file = directory.file;
+        self.told(file, &Ok(MdsReply::Attr(directory)), asked);
+        self.lacks_name(file, name)
+    }
+
+    /// Nothing is used any more before the MDS has confirmed it, except in delegated directories.
+    pub fn doubt_all(&mut self, now: Timestamp) {
+        self.directories.values_mut().filter(|d| !d.is_delegated).for_each(|d| d.doubted = now);
+        self.bare.clear();
+        (self.dressed, self.touched) = (now, now);
     }
 
     /// Whether a name is certainly a file's. `None` if there is no such name, or the names are not known.

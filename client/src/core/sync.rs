@@ -1,6 +1,9 @@
 //! When data is durable, and when the MDS knows the size.
 //!
-//! Invariant: under a write lease the size known here is right; the MDS learns it by Extend, SetAttr or Release.
+//! Invariants:
+//! - under a write lease the size known here is right; the MDS learns it by Extend, SetAttr or Release;
+//! - unless its caller asks for less, a change is acknowledged only when the MDS has committed the file's name and a
+//!   size that includes the change.
 
 use super::file::{File, NOT_BEGUN};
 use super::leases::ASK_AGAIN;
@@ -154,6 +157,35 @@ impl ClientCore {
         }
     }
 
+    /// The data of change `id` is durable up to `end`. `then` runs when it would be found after a crash of this client;
+    /// [`Self::end_growth`] must follow.
+    pub(super) fn commit_end(&mut self, io: &mut dyn Io, file: FileId, id: u64, end: u64, then: Then<()>) {
+        // The file keeps its lease meanwhile, even if it is closed.
+        let op = match self.op_begin(file, false) {
+            Ok(op) => op,
+            Err(e) => return then(self, io, Err(e)),
+        };
+        let committed: Then<()> = Box::new(move |core, io, result| {
+            then(core, io, result);
+            core.op_end(io, file, op);
+        });
+        self.files.get_mut(&file).expect("begun above").growth.wait(id, end, committed);
+    }
+
+    /// Change `id` has ended: commits the sizes that no earlier write holds back any more.
+    pub(super) fn end_growth(&mut self, io: &mut dyn Io, file: FileId, id: u64) {
+        let Some(f) = self.files.get_mut(&file) else { return };
+        for (end, then) in f.growth.end(id) {
+            if self.has_written_behind(file) {
+                self.sync(io, file, then);
+            } else if self.open_file(file).is_ok_and(|f| f.is_committed_to(end)) {
+                then(self, io, Ok(()));
+            } else {
+                self.record_reached(io, file, end, then);
+            }
+        }
+    }
+
     /// Makes the MDS know the current size, once all data within it is durable.
     pub(super) fn record_size(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
         if self.has_written_behind(file) {
@@ -226,8 +258,8 @@ impl ClientCore {
 
     pub(super) fn recorded(&mut self, io: &mut dyn Io, file: FileId, size: u64, result: Result<()>) {
         let Some(f) = self.files.get_mut(&file) else { return };
-        if result.is_ok() && f.size <= size {
-            f.unrecorded_since = None;
+        if result.is_ok() {
+            f.size_committed(size);
         }
         self.end_recording(io, file, size, result);
     }

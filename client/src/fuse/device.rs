@@ -86,6 +86,21 @@ const LEFT_OUT: u32 = 256;
 const LOOK_AFTER: Duration = Duration::from_millis(100);
 const MOST_LOOKED_AT: usize = 64;
 
+/// A notification, in the place of an answer's error, and its flag.
+const NOTIFY_INVAL_ENTRY: i32 = 3;
+const EXPIRE_ONLY: u32 = 1;
+
+/// How long the kernel uses an entry's name and its attributes without asking.
+#[derive(Clone, Copy)]
+pub struct Lifetime {
+    pub name: Duration,
+    pub attr: Duration,
+}
+
+impl Lifetime {
+    pub const FULL: Lifetime = Lifetime { name: TTL, attr: TTL };
+}
+
 /// The header of a request: who asks for what.
 #[derive(Clone, Copy)]
 pub struct Head {
@@ -156,9 +171,10 @@ impl Row {
             .u32s(&[a.mode, a.links, a.uid, a.gid, a.device, a.block_bytes, 0])
     }
 
-    pub fn entry(&mut self, a: &Attr) -> &mut Row {
-        let (seconds, ns) = (TTL.as_secs(), TTL.subsec_nanos());
-        self.u64s(&[a.inode, 0, seconds, seconds]).u32s(&[ns, ns]).attr(a)
+    pub fn entry(&mut self, a: &Attr, Lifetime { name, attr }: Lifetime) -> &mut Row {
+        self.u64s(&[a.inode, 0, name.as_secs(), attr.as_secs()])
+            .u32s(&[name.subsec_nanos(), attr.subsec_nanos()])
+            .attr(a)
     }
 
     fn opened(&mut self, handle: u64, flags: FopenFlags) -> &mut Row {
@@ -245,13 +261,24 @@ impl Reply {
         self.unique = 0;
     }
 
-    pub fn entry(self, attr: &Attr) {
-        self.data(Row::default().entry(attr));
+    /// False: see [`Reply::data`].
+    pub fn entry(self, attr: &Attr, lifetime: Lifetime) -> bool {
+        self.data(Row::default().entry(attr, lifetime))
+    }
+
+    /// Before the answer: makes the kernel look a name up again when it is next used. Waits for the lock of the
+    /// directory, so the client's thread must not call this.
+    pub fn expire_entry(&self, parent: FileId, name: &str) {
+        let mut notice = Row::default();
+        notice.u64s(&[parent.0]).u32s(&[name.len() as u32, EXPIRE_ONLY]);
+        notice.0.extend_from_slice(name.as_bytes());
+        notice.0.push(0);
+        self.device.answer(0, -NOTIFY_INVAL_ENTRY, &notice); // False if the kernel does not have the name.
     }
 
     /// False: see [`Reply::data`].
-    pub fn attr(self, attr: &Attr) -> bool {
-        self.data(Row::default().u64s(&[TTL.as_secs()]).u32s(&[TTL.subsec_nanos(), 0]).attr(attr))
+    pub fn attr(self, attr: &Attr, ttl: Duration) -> bool {
+        self.data(Row::default().u64s(&[ttl.as_secs()]).u32s(&[ttl.subsec_nanos(), 0]).attr(attr))
     }
 
     /// False if the program is gone and will not close it.
@@ -260,8 +287,8 @@ impl Reply {
     }
 
     /// Like [`Reply::opened`].
-    pub fn created(self, attr: &Attr, handle: u64, flags: FopenFlags) -> bool {
-        self.data(Row::default().entry(attr).opened(handle, flags))
+    pub fn created(self, attr: &Attr, lifetime: Lifetime, handle: u64, flags: FopenFlags) -> bool {
+        self.data(Row::default().entry(attr, lifetime).opened(handle, flags))
     }
 
     /// A number of bytes: written, or of an extended attribute. False: see [`Reply::data`].
@@ -464,7 +491,10 @@ mod tests {
     fn structures_have_the_lengths_of_the_kernel() {
         let attr = Attr { inode: 7, mtime_ns: -1, ..Attr::default() };
         let mut entry = Row::default();
-        assert_eq!((entry.entry(&attr).len(), entry.opened(1, FopenFlags::empty()).len()), (128, 144));
+        assert_eq!(
+            (entry.entry(&attr, Lifetime::FULL).len(), entry.opened(1, FopenFlags::empty()).len()),
+            (128, 144)
+        );
         let mut row = Row::default();
         row.attr(&attr);
         let mut read = Body(&row);

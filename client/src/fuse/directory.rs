@@ -2,8 +2,9 @@
 //! the last answer, and the last name of each one before, so that every page is requested anew: attributes handed to
 //! the kernel are never older than a change made here (a stale size would truncate a file that is being written).
 
-use super::convert::{self, Overrides};
-use super::device::{Reply, Row};
+use super::convert;
+use super::device::{Lifetime, Reply, Row};
+use super::names::Names;
 use crate::call::Call;
 use crate::error::{ClientError, Result};
 use shards::BufMut;
@@ -67,7 +68,11 @@ pub struct Listing {
     room_bytes: usize,
     /// Whether attributes are included.
     plus: bool,
-    over: Overrides,
+    names: Names,
+    directory: FileId,
+    epoch: u64,
+    /// The entries with attributes: the kernel counts each as a lookup.
+    given: Vec<(Arc<str>, FileAttr, Lifetime)>,
 }
 
 impl Places {
@@ -201,10 +206,11 @@ impl OpenDirectories {
 }
 
 impl Listing {
-    pub fn new(reply: Reply, room_bytes: usize, plus: bool, over: Overrides) -> Listing {
+    pub fn new(reply: Reply, room_bytes: usize, plus: bool, directory: FileId, names: Names) -> Listing {
         let mut entries = BufMut::scratch(room_bytes);
         entries.set_len(0);
-        Listing { reply, entries, room_bytes, plus, over }
+        let epoch = names.epoch();
+        Listing { reply, entries, room_bytes, plus, names, directory, epoch, given: Vec::new() }
     }
 
     /// How many entries there may be room for.
@@ -215,13 +221,18 @@ impl Listing {
 
     /// False if there is no room for it.
     fn add(&mut self, next: u64, name: &str, attr: &FileAttr) -> bool {
-        self.add_as(next, name, &convert::attr(attr, self.over))
+        let lifetime = self.names.lifetime(self.epoch, attr);
+        let fits = self.add_as(next, name, &self.names.convert(attr), lifetime);
+        if fits && self.plus && next > DOTS {
+            self.given.push((name.into(), attr.clone(), lifetime));
+        }
+        fits
     }
 
-    pub fn add_as(&mut self, next: u64, name: &str, attr: &convert::Attr) -> bool {
+    pub fn add_as(&mut self, next: u64, name: &str, attr: &convert::Attr, lifetime: Lifetime) -> bool {
         let mut numbers = Row::default();
         if self.plus {
-            numbers.entry(attr);
+            numbers.entry(attr, lifetime);
         }
         let kind = (attr.mode & libc::S_IFMT) >> 12;
         numbers.u64s(&[attr.inode, next]).u32s(&[name.len() as u32, kind]);
@@ -240,7 +251,11 @@ impl Listing {
     }
 
     pub fn end(self) {
-        self.reply.data(&self.entries);
+        if self.reply.data(&self.entries) {
+            for (name, attr, lifetime) in self.given {
+                self.names.given(Some((self.directory, name)), &attr, lifetime);
+            }
+        }
     }
 }
 

@@ -1,12 +1,16 @@
 //! The FUSE operations. Each turns its request into one [`Call`] and returns at once; the closure in the call sends the
 //! reply to the kernel.
 
-use super::convert::{self, Overrides};
-use super::device::{Body, Head, Reply, Row, op};
+use super::convert;
+use super::create::Create;
+use super::dentries::Key;
+use super::device::{Body, Head, Lifetime, Reply, Row, op};
 use super::directory::{Listing, OpenDirectories, text};
 use super::info::Info;
+use super::names::Names;
 use super::options::MountOptions;
 use super::pages::KernelPages;
+use super::retries::Purpose;
 use super::xattr;
 use crate::call::{Call, Flocked, Handle, OpenFile, SeekFor, WriteHow};
 use crate::core::refuse;
@@ -20,8 +24,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use wire::mds_api::{AttrChange, FileAttr, FileKind, FsStat, LeaseMode, MdsReply, MdsRequest, Special};
 use wire::{ClientId, FileId, Status};
 
-/// How long the kernel uses names and attributes without asking: changes of other hosts are seen within a second. Data
-/// is covered by leases instead.
+/// How long the kernel uses names and attributes without asking: `stat` shows changes of other hosts within a second.
+/// Data is covered by leases instead, and paths that are acted on are checked ([`super::names`]).
 pub(super) const TTL: Duration = Duration::from_secs(1).saturating_sub(crate::core::ATTRIBUTES_KEPT);
 const MAX_WRITE_BYTES: u32 = wire::MAX_IO_BYTES as u32;
 /// Requests that the kernel may have in progress in the background (read-ahead, asynchronous direct I/O). Those for a
@@ -46,7 +50,7 @@ const RELEASE_UNLOCKS: u32 = 1 << 1;
 
 pub struct PstorageFs {
     mailbox: Mailbox<Call>,
-    over: Overrides,
+    names: Names,
     /// Whether names are durable when the call that makes or removes them returns.
     syncs_names: bool,
     directories: OpenDirectories,
@@ -62,13 +66,13 @@ pub fn finish<T: 'static>(reply: Reply, errno: fn(&crate::ClientError) -> i32) -
     })
 }
 
-fn lease_mode(flags: i32) -> LeaseMode {
+pub fn lease_mode(flags: i32) -> LeaseMode {
     if flags & libc::O_ACCMODE == libc::O_RDONLY { LeaseMode::Look } else { LeaseMode::Write }
 }
 
 /// The kernel's handle of one `open`: how often the file had been lost, a unique number, and the lease mode, so that
 /// release closes the file in the right mode.
-fn new_handle(mode: LeaseMode, of: Handle) -> u64 {
+pub fn new_handle(mode: LeaseMode, of: Handle) -> u64 {
     static OPENS: AtomicU32 = AtomicU32::new(0);
     let number = OPENS.fetch_add(1, Ordering::Relaxed) << 1;
     u64::from(of.losses) << 32 | u64::from(number) | u64::from(mode == LeaseMode::Write)
@@ -103,6 +107,57 @@ fn withdraw(kernel: &Notifier, mailbox: &Mailbox<Call>, file: FileId, mode: Leas
     if forgetting.is_err() {
         close(mailbox, file, mode);
     }
+}
+
+/// Answers an `open` once the kernel has dropped what other hosts have made outdated.
+fn reply_opened(kernel: Notifier, mailbox: Mailbox<Call>, opened: OpenFile, flags: i32, reply: Reply) {
+    let (file, mode) = (opened.handle.file, lease_mode(flags));
+    let kept = if opened.keeps_pages { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::empty() };
+    let (again, teller) = (mailbox.clone(), kernel.clone());
+    let handle = new_handle(mode, opened.handle);
+    let ready = move || {
+        if !reply.opened(handle, open_flags(flags) | kept) {
+            withdraw(&teller, &again, file, mode);
+        }
+    };
+    if opened.may_have_changed && flags & libc::O_APPEND != 0 {
+        let (client, size_bytes) = (mailbox.clone(), opened.attr.size_bytes);
+        let done = Box::new(move |last: Result<Buf>| {
+            let last = last.ok().and_then(|byte| byte.first().copied());
+            // Not on the client's thread: the kernel may wait for a page that this thread has to deliver.
+            // If no thread can be started, the reply is dropped, which means EIO.
+            let telling = std::thread::Builder::new().spawn(move || {
+                tell_end(&kernel, file, size_bytes, last);
+                ready();
+            });
+            if telling.is_err() {
+                close(&mailbox, file, mode);
+            }
+        });
+        let offset = size_bytes.saturating_sub(1);
+        return client.send(opened.handle.asks(Call::Read { file, offset, len: 1, done }));
+    }
+    if opened.may_have_changed {
+        // Drops the attributes: the kernel then asks for the size before it relies on it.
+        let _ = kernel.inval_inode(INodeNo(file.0), -1, 0);
+    }
+    ready();
+}
+
+/// Answers with attributes. `resized`: the size was set; if the program was killed, the kernel has not dropped the pages
+/// behind it.
+fn attr_reply(names: &Names, pid: u32, reply: Reply, resized: Option<KernelPages>) -> crate::Done<FileAttr> {
+    let (names, epoch) = (names.clone(), names.epoch());
+    Box::new(move |attr: Result<FileAttr>| match attr {
+        Ok(attr) => {
+            if !names.reply_attr(reply, &attr, epoch)
+                && let Some(pages) = resized
+            {
+                pages.forget(attr.file);
+            }
+        }
+        Err(error) => names.reply_error(reply, pid, &error),
+    })
 }
 
 /// How the kernel has to treat a file opened with `flags`.
@@ -145,20 +200,28 @@ pub fn negotiate(config: &mut KernelConfig) {
 }
 
 impl PstorageFs {
-    pub fn new(mailbox: Mailbox<Call>, options: &MountOptions, info: Info, pages: KernelPages) -> Self {
-        let (over, syncs_names) = (options.overrides, options.syncs_names());
-        PstorageFs { mailbox, over, syncs_names, directories: OpenDirectories::default(), info, pages }
+    pub fn new(
+        mailbox: Mailbox<Call>,
+        options: &MountOptions,
+        info: Info,
+        pages: KernelPages,
+        names: Names,
+    ) -> Self {
+        let syncs_names = options.syncs_names();
+        PstorageFs { mailbox, names, syncs_names, directories: OpenDirectories::default(), info, pages }
     }
 
     /// Serves everything but writes. `None`: the request is too short; the reply is an error, sent when it is dropped.
     pub fn serve(&self, head: Head, mut body: Body<'_>, reply: Reply) -> Option<()> {
         let file = FileId(head.node);
         match head.op {
-            op::LOOKUP => self.lookup(file, body.text()?, reply),
+            op::LOOKUP => self.lookup(head, body.text()?, reply),
             op::GETATTR if self.info.has(head.node) => {
-                reply.attr(&self.info.attr(head.node));
+                reply.attr(&self.info.attr(head.node), TTL);
             }
-            op::GETATTR => self.mailbox.send(Call::GetAttr { file, done: self.attr(reply, None) }),
+            op::GETATTR => self
+                .mailbox
+                .send(Call::GetAttr { file, done: attr_reply(&self.names, head.pid, reply, None) }),
             op::SETATTR => self.set_attr(head, body, reply)?,
             op::READLINK => self.read_link(file, reply),
             op::MKNOD => {
@@ -179,16 +242,16 @@ impl PstorageFs {
                     None => reply.error(libc::EINVAL),
                 }
             }
-            op::UNLINK => self.remove(file, body.text()?, false, reply),
-            op::RMDIR => self.remove(file, body.text()?, true, reply),
-            op::RENAME => self.rename(file, FileId(body.u64()?), 0, body.text()?, body.text()?, reply),
+            op::UNLINK => self.remove(head, body.text()?, false, reply),
+            op::RMDIR => self.remove(head, body.text()?, true, reply),
+            op::RENAME => self.rename(head, FileId(body.u64()?), 0, body.text()?, body.text()?, reply),
             op::RENAME2 => {
                 let (to, flags, _) = (FileId(body.u64()?), body.u32()?, body.u32()?);
-                self.rename(file, to, flags, body.text()?, body.text()?, reply);
+                self.rename(head, to, flags, body.text()?, body.text()?, reply);
             }
             // Hard links do not exist in this file system.
             op::LINK => reply.error(libc::EPERM),
-            op::OPEN => self.open(file, body.u32()? as i32, reply),
+            op::OPEN => self.open(head, body.u32()? as i32, reply),
             op::CREATE => self.create(head, body, reply)?,
             op::READ => {
                 let (handle, offset, len) = (body.u64()?, body.u64()?, body.u32()?);
@@ -200,12 +263,11 @@ impl PstorageFs {
                 let by = by(file, body.u64()?);
                 self.mailbox.send(by.asks(Call::Sync { file, done: finish(reply, convert::errno) }));
             }
-            op::OPENDIR => {
-                reply.opened(self.directories.open(), FopenFlags::empty());
-            }
+            op::OPENDIR => self.open_directory(head, reply),
             op::READDIR | op::READDIRPLUS => {
                 let (handle, offset, len) = (body.u64()?, body.u64()?, body.u32()?);
-                let listing = Listing::new(reply, len as usize, head.op == op::READDIRPLUS, self.over);
+                let listing =
+                    Listing::new(reply, len as usize, head.op == op::READDIRPLUS, file, self.names.clone());
                 match self.info.has(head.node) {
                     true => self.info.list(offset, listing),
                     false => self.directories.read(&self.mailbox, file, handle, offset, listing),
@@ -238,85 +300,92 @@ impl PstorageFs {
             op::ACCESS | op::DESTROY => reply.ok(),
             // There are none, but many programs ask whether a file is a terminal.
             op::IOCTL => reply.error(libc::ENOTTY),
-            op::FORGET | op::BATCH_FORGET => reply.none(),
+            op::FORGET => {
+                reply.none();
+                self.names.forget(file, body.u64()?);
+            }
+            op::BATCH_FORGET => {
+                reply.none();
+                let (count, _) = (body.u32()?, body.u32()?);
+                for _ in 0..count {
+                    self.names.forget(FileId(body.u64()?), body.u64()?);
+                }
+            }
             _ => reply.error(libc::ENOSYS),
         }
         Some(())
     }
 
-    fn entry(&self, reply: Reply) -> crate::Done<FileAttr> {
-        let over = self.over;
+    /// Answers with a node, under this name unless it is ".".
+    fn entry(&self, reply: Reply, key: Option<Key>) -> crate::Done<FileAttr> {
+        let (names, epoch) = (self.names.clone(), self.names.epoch());
         Box::new(move |attr: Result<FileAttr>| match attr {
-            Ok(attr) => reply.entry(&convert::attr(&attr, over)),
+            Ok(attr) => names.reply_entry(reply, key, &attr, names.lifetime(epoch, &attr)),
             Err(error) => reply.error(convert::errno(&error)),
         })
     }
 
-    /// `resized`: a file whose size was set. If the program was killed, the kernel has not dropped the pages behind it.
-    fn attr(&self, reply: Reply, resized: Option<FileId>) -> crate::Done<FileAttr> {
-        let (over, resized) = (self.over, resized.map(|file| (file, self.pages.clone())));
-        Box::new(move |attr: Result<FileAttr>| match attr {
-            Ok(attr) => {
-                if !reply.attr(&convert::attr(&attr, over))
-                    && let Some((file, pages)) = resized
-                {
-                    pages.forget(file);
-                }
-            }
-            Err(error) => reply.error(convert::inode_errno(&error)),
-        })
-    }
-
-    fn mds(&self, request: MdsRequest, reply: Reply) {
-        self.mailbox.send(Call::Mds { request, done: finish(reply, convert::errno) });
-    }
-
     // Names.
 
-    fn lookup(&self, parent: FileId, name: &OsStr, reply: Reply) {
+    fn lookup(&self, head: Head, name: &OsStr, reply: Reply) {
+        let parent = FileId(head.node);
         if let Some(attr) = self.info.lookup(parent.0, name) {
-            return reply.entry(&attr);
+            reply.entry(&attr, Lifetime::FULL);
+            return;
         }
         if name == "." {
-            return self.mailbox.send(Call::GetAttr { file: parent, done: self.entry(reply) });
+            return self.mailbox.send(Call::GetAttr { file: parent, done: self.entry(reply, None) });
         }
         match text(name) {
-            Ok(name) => self.mailbox.send(Call::Lookup { parent, name, done: self.entry(reply) }),
+            Ok(name) => self.names.lookup(head.pid, (parent, name.into()), reply),
             Err(error) => reply.error(convert::errno(&error)),
         }
     }
 
     fn make(&self, head: Head, name: &OsStr, kind: FileKind, mode: u32, target: String, reply: Reply) {
-        match text(name) {
-            Ok(name) => self.mailbox.send(Call::Make {
-                parent: FileId(head.node),
-                name,
-                kind,
-                mode: mode & 0o7777,
-                uid: head.uid,
-                gid: head.gid,
-                target,
-                done: self.entry(reply),
-            }),
-            Err(error) => reply.error(convert::errno(&error)),
-        }
+        let name = match text(name) {
+            Ok(name) => name,
+            Err(error) => return reply.error(convert::errno(&error)),
+        };
+        self.names.end_walk(head.pid);
+        let (parent, mode, uid, gid) = (FileId(head.node), mode & 0o7777, head.uid, head.gid);
+        let done = self.entry(reply, Some((parent, name.as_str().into())));
+        self.mailbox.send(Call::Make { parent, name, kind, mode, uid, gid, target, done });
     }
 
-    fn remove(&self, parent: FileId, name: &OsStr, directory: bool, reply: Reply) {
-        match text(name) {
-            Ok(name) if directory || self.syncs_names => {
-                self.mds(MdsRequest::Unlink { client: ClientId(0), parent, name, directory }, reply)
-            }
-            Ok(name) => {
-                self.mailbox.send(Call::Unlink { parent, name, done: finish(reply, convert::errno) });
-            }
-            Err(error) => reply.error(convert::errno(&error)),
-        }
+    fn remove(&self, head: Head, name: &OsStr, directory: bool, reply: Reply) {
+        let name = match text(name) {
+            Ok(name) => name,
+            Err(error) => return reply.error(convert::errno(&error)),
+        };
+        let (parent, is_durable) = (FileId(head.node), directory || self.syncs_names);
+        self.names.check(head.pid, &[parent], Purpose::ChangesName, reply, move |names, reply, _| {
+            let (again, key) = (names.clone(), (parent, name.as_str().into()));
+            let removed = move |result: Result<()>| match result {
+                Ok(()) => {
+                    again.removed(&key);
+                    reply.ok();
+                }
+                Err(error) => {
+                    if error.status() == Some(Status::NotFound) {
+                        again.removed(&key); // The kernel drops its dentry.
+                    }
+                    reply.error(convert::errno(&error));
+                }
+            };
+            names.send(match is_durable {
+                true => Call::Mds {
+                    request: MdsRequest::Unlink { client: ClientId(0), parent, name, directory },
+                    done: Box::new(move |answer| removed(answer.map(|_| ()))),
+                },
+                false => Call::Unlink { parent, name, done: Box::new(removed) },
+            });
+        });
     }
 
     fn rename(
         &self,
-        from_parent: FileId,
+        head: Head,
         to_parent: FileId,
         flags: u32,
         name: &OsStr,
@@ -330,16 +399,24 @@ impl PstorageFs {
             (Ok(from), Ok(to)) => (from, to),
             (Err(error), _) | (_, Err(error)) => return reply.error(convert::errno(&error)),
         };
-        let request = MdsRequest::Rename {
-            client: ClientId(0),
-            from_parent,
-            from_name,
-            to_parent,
-            to_name,
-            no_replace: flags & libc::RENAME_NOREPLACE != 0,
-            exchange: flags & libc::RENAME_EXCHANGE != 0,
-        };
-        self.mds(request, reply);
+        let (from_parent, client) = (FileId(head.node), ClientId(0));
+        let (from, to) = ((from_parent, from_name.as_str().into()), (to_parent, to_name.as_str().into()));
+        let (no_replace, exchange) =
+            (flags & libc::RENAME_NOREPLACE != 0, flags & libc::RENAME_EXCHANGE != 0);
+        let request =
+            MdsRequest::Rename { client, from_parent, from_name, to_parent, to_name, no_replace, exchange };
+        let parents = [from_parent, to_parent];
+        self.names.check(head.pid, &parents, Purpose::ChangesName, reply, move |names, reply, _| {
+            let again = names.clone();
+            let done = Box::new(move |answer: Result<MdsReply>| match answer {
+                Ok(_) => {
+                    again.renamed(from, to, exchange);
+                    reply.ok();
+                }
+                Err(error) => reply.error(convert::errno(&error)),
+            });
+            names.send(Call::Mds { request, done });
+        });
     }
 
     fn read_link(&self, file: FileId, reply: Reply) {
@@ -382,13 +459,21 @@ impl PstorageFs {
             atime_ns: has(SET_ATIME).then(|| time(SET_ATIME_NOW, atime, atime_rest)),
             mtime_ns: has(SET_MTIME).then(|| time(SET_MTIME_NOW, mtime, mtime_rest)),
         };
-        let file = FileId(head.node);
-        let done = self.attr(reply, has(SET_SIZE).then_some(file));
-        self.mailbox.send(match change == AttrChange::default() {
-            true => Call::GetAttr { file, done },
-            false if has(HAS_HANDLE) => by(file, handle).asks(Call::SetAttr { file, change, done }),
-            false => Call::SetAttr { file, change, done },
-        });
+        let (file, pid, pages) = (FileId(head.node), head.pid, self.pages.clone());
+        let by = has(HAS_HANDLE).then(|| by(file, handle));
+        let set = move |names: &Names, reply: Reply, _| {
+            let done = attr_reply(names, pid, reply, change.size_bytes.map(|_| pages));
+            names.send(match by {
+                _ if change == AttrChange::default() => Call::GetAttr { file, done },
+                Some(by) => by.asks(Call::SetAttr { file, change, done }),
+                None => Call::SetAttr { file, change, done },
+            });
+        };
+        // Only `truncate` is known to come by a path: `fchmod` and others send no handle either, and are not retried.
+        match has(SET_SIZE) && by.is_none() {
+            true => self.names.check(pid, &[file], Purpose::MayOpen, reply, set),
+            false => set(&self.names, reply, false),
+        }
         Some(())
     }
 
@@ -412,100 +497,47 @@ impl PstorageFs {
 
     // Open files.
 
-    fn open(&self, file: FileId, flags: i32, reply: Reply) {
+    fn open(&self, head: Head, flags: i32, reply: Reply) {
+        let file = FileId(head.node);
         if self.info.has(file.0) {
             return self.info.open(&self.mailbox, file.0, flags, reply);
         }
-        let mode = lease_mode(flags);
         let (kernel, mailbox) = (self.pages.kernel.clone(), self.mailbox.clone());
-        self.mailbox.send(Call::Open {
-            file,
-            mode,
-            done: Box::new(move |opened: Result<OpenFile>| {
-                let opened = match opened {
-                    Ok(opened) => opened,
-                    Err(error) => return reply.error(convert::inode_errno(&error)),
-                };
-                let kept =
-                    if opened.keeps_pages { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::empty() };
-                let (again, teller) = (mailbox.clone(), kernel.clone());
-                let handle = new_handle(mode, opened.handle);
-                let ready = move || {
-                    if !reply.opened(handle, open_flags(flags) | kept) {
-                        withdraw(&teller, &again, file, mode);
-                    }
-                };
-                if opened.may_have_changed && flags & libc::O_APPEND != 0 {
-                    let (client, size_bytes) = (mailbox.clone(), opened.attr.size_bytes);
-                    let done = Box::new(move |last: Result<Buf>| {
-                        let last = last.ok().and_then(|byte| byte.first().copied());
-                        // Not on the client's thread: the kernel may wait for a page that this thread has to deliver.
-                        // If no thread can be started, the reply is dropped, which means EIO.
-                        let telling = std::thread::Builder::new().spawn(move || {
-                            tell_end(&kernel, file, size_bytes, last);
-                            ready();
-                        });
-                        if telling.is_err() {
-                            close(&mailbox, file, mode);
-                        }
-                    });
-                    let offset = size_bytes.saturating_sub(1);
-                    return client.send(opened.handle.asks(Call::Read { file, offset, len: 1, done }));
+        self.names.check(head.pid, &[file], Purpose::MayOpen, reply, move |names, reply, is_pinned| {
+            let again = names.clone();
+            let done = Box::new(move |opened: Result<OpenFile>| {
+                if is_pinned {
+                    mailbox.send(Call::Unpin { owner: head.pid.into() });
                 }
-                if opened.may_have_changed {
-                    // Drops the attributes: the kernel then asks for the size before it relies on it.
-                    let _ = kernel.inval_inode(INodeNo(file.0), -1, 0);
+                match opened {
+                    Ok(opened) => reply_opened(kernel, mailbox, opened, flags, reply),
+                    Err(error) => again.reply_error(reply, head.pid, &error),
                 }
-                ready();
-            }),
+            });
+            names.send(Call::Open { file, mode: lease_mode(flags), done });
+        });
+    }
+
+    fn open_directory(&self, head: Head, reply: Reply) {
+        let directories = self.directories.clone();
+        self.names.check(head.pid, &[FileId(head.node)], Purpose::MayOpen, reply, move |_, reply, _| {
+            let handle = directories.open();
+            if !reply.opened(handle, FopenFlags::empty()) {
+                directories.close(handle);
+            }
         });
     }
 
     fn create(&self, head: Head, mut body: Body<'_>, reply: Reply) -> Option<()> {
         let (flags, mode, _umask, _) = (body.u32()? as i32, body.u32()?, body.u32()?, body.u32()?);
-        let name = match text(body.text()?) {
-            Ok(name) => name,
-            Err(error) => {
-                reply.error(convert::errno(&error));
-                return Some(());
+        match text(body.text()?) {
+            Ok(name) => {
+                let may_wait =
+                    !self.syncs_names && flags & (libc::O_SYNC | libc::O_DSYNC | libc::O_DIRECT) == 0;
+                Create::begin(&self.names, head, name, flags, mode & 0o7777, may_wait, reply);
             }
-        };
-        let (over, mailbox) = (self.over, self.mailbox.clone());
-        self.mailbox.send(Call::Create {
-            parent: FileId(head.node),
-            name,
-            mode: mode & 0o7777,
-            uid: head.uid,
-            gid: head.gid,
-            // A file that another host made meanwhile is the kernel's to open: it checks permissions, and truncates.
-            exclusive: true,
-            may_wait: !self.syncs_names && flags & (libc::O_SYNC | libc::O_DSYNC | libc::O_DIRECT) == 0,
-            done: Box::new(move |opened: Result<OpenFile>| match opened {
-                Ok(OpenFile { attr, handle: made, .. }) => {
-                    let (file, attr) = (attr.file, convert::attr(&attr, over));
-                    let wanted = lease_mode(flags);
-                    let again = mailbox.clone();
-                    let ready = move |by: Handle| {
-                        if !reply.created(&attr, new_handle(wanted, by), open_flags(flags)) {
-                            close(&again, file, wanted);
-                        }
-                    };
-                    if wanted == LeaseMode::Write {
-                        return ready(made);
-                    }
-                    // Made by a program that only reads, such as flock(1): others should be able to read it soon.
-                    let done = Box::new(move |opened: Result<OpenFile>| {
-                        opened.map_or((), |opened| ready(opened.handle))
-                    });
-                    mailbox.send(Call::Open { file, mode: wanted, done });
-                    close(&mailbox, file, LeaseMode::Write);
-                }
-                Err(error) if error.status() == Some(Status::Exists) && flags & libc::O_EXCL == 0 => {
-                    reply.error(libc::ESTALE); // The kernel looks the name up again.
-                }
-                Err(error) => reply.error(convert::errno(&error)),
-            }),
-        });
+            Err(error) => reply.error(convert::errno(&error)),
+        }
         Some(())
     }
 
@@ -592,14 +624,15 @@ impl PstorageFs {
             _ => None,
         };
         let waits = (head.op == op::SETLKW).then_some(head.unique);
-        let (file, mailbox) = (FileId(head.node), self.mailbox.clone());
+        let (file, names) = (FileId(head.node), self.names.clone());
         let done = Box::new(move |locked| match locked {
-            Ok(Flocked::Yes) => {
-                if !reply.data(&[]) && lock.is_some() {
+            Ok(Flocked::Yes) if lock.is_none() => reply.ok(),
+            Ok(Flocked::Yes) => names.clone().expire_all(reply, move |reply| {
+                if !reply.is_some_and(|reply| reply.data(&[])) {
                     let done = Box::new(|_| ());
-                    mailbox.send(Call::Flock { file, owner: handle, lock: None, waits: None, done });
+                    names.send(Call::Flock { file, owner: handle, lock: None, waits: None, done });
                 }
-            }
+            }),
             Ok(Flocked::Busy) => reply.error(libc::EAGAIN),
             Ok(Flocked::Interrupted) => reply.error(libc::EINTR),
             Err(error) => reply.error(convert::errno(&error)),

@@ -2,7 +2,7 @@
 //! in the root (so that copying tools skip them), and show the state at the moment they are opened.
 
 use super::convert::{self, Attr};
-use super::device::Reply;
+use super::device::{Lifetime, Reply};
 use super::directory::Listing;
 use crate::call::{CacheState, Call, Stats};
 use crate::error::Result;
@@ -83,7 +83,7 @@ impl Info {
     pub fn list(&self, offset: u64, mut listing: Listing) {
         let dots = [(DIRECTORY, "."), (ROOT.0, "..")];
         for (next, (inode, name)) in (1..).zip(dots.into_iter().chain(FILES)).skip(offset as usize) {
-            if !listing.add_as(next, name, &self.attr(inode)) {
+            if !listing.add_as(next, name, &self.attr(inode), Lifetime::FULL) {
                 break;
             }
         }

@@ -4,8 +4,11 @@
 //! |---|---|
 //! | [`device`] | requests of the kernel and replies to them, in the format of `/dev/fuse` |
 //! | [`filesystem`] | the operations; each hands one call to the core and returns |
+//! | [`create`] | `open` with `O_CREAT`, while other hosts create the same name |
 //! | [`convert`] | attributes, times and errors between the cluster and FUSE |
 //! | [`directory`] | reading directories page by page |
+//! | [`names`] | checks the kernel's cached names before they are acted on; expires them at a lock |
+//! | [`dentries`], [`retries`], [`threads`] | for that: the kernel's names; system calls that got `ESTALE`; `/proc` |
 //! | [`info`] | `.pstorage.info/`: statistics of this mount |
 //! | [`pages`] | makes the kernel drop outdated pages |
 //! | [`xattr`] | extended attributes, and the cluster's own as `user.pstorage.*` |
@@ -25,12 +28,17 @@
 //! are cleared by writes, truncation and changes of owner; the mount is `nosuid` unless asked otherwise.
 
 mod convert;
+mod create;
+mod dentries;
 mod device;
 mod directory;
 mod filesystem;
 mod info;
+mod names;
 mod options;
 mod pages;
+mod retries;
+mod threads;
 mod xattr;
 
 pub use filesystem::{negotiate, open_flags};
@@ -38,18 +46,24 @@ pub use options::{MountOptions, cache_mb};
 pub use pages::KernelPages;
 
 use crate::cluster::Cluster;
-use fuser::{Config, Filesystem, KernelConfig, MountOption, Request, Session, SessionACL};
+use fuser::{Config, Filesystem, KernelConfig, MountOption, Request, Session, SessionACL, Version};
 use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 
 /// What fuser does for us: it mounts, does the handshake with the kernel, and unmounts.
-struct Greeter;
+struct Greeter {
+    /// Set if the kernel knows `FUSE_EXPIRE_ONLY` (Linux 6.2).
+    can_expire: Arc<AtomicBool>,
+}
 
 impl Filesystem for Greeter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
         negotiate(config);
+        self.can_expire.store(config.kernel_abi() >= Version(7, 38), Ordering::Relaxed);
         Ok(())
     }
 }
@@ -108,10 +122,14 @@ impl Mounted {
 
 /// Mounts the cluster at `dir`, an absolute path without links.
 pub fn mount(cluster: &Cluster, name: &str, dir: &Path, options: &MountOptions) -> io::Result<Mounted> {
-    let session = Session::new(Greeter, dir, &config(&format!("pstorage://{name}"), options))?;
+    let can_expire = Arc::new(AtomicBool::new(false));
+    let greeter = Greeter { can_expire: can_expire.clone() };
+    let session = Session::new(greeter, dir, &config(&format!("pstorage://{name}"), options))?;
     let info = info::Info::new(options.cache.as_ref().map(|c| c.path.clone()));
     let pages = KernelPages::new(session.notifier());
-    let fs = filesystem::PstorageFs::new(cluster.mailbox(), options, info, pages.clone());
+    let can_expire = can_expire.load(Ordering::Relaxed);
+    let names = names::Names::new(cluster.mailbox(), options.overrides, pages.clone(), can_expire);
+    let fs = filesystem::PstorageFs::new(cluster.mailbox(), options, info, pages.clone(), names);
     let (tell, ended) = channel();
     cluster.mailbox().host(Box::new(device::Served::new(session.as_fd(), fs, tell)?));
     let place = MountPoint::at(dir);

@@ -42,6 +42,11 @@ impl KernelPages {
         }
     }
 
+    /// Files whose outdated pages the kernel may still have.
+    pub(super) fn being_dropped(&self) -> Vec<FileId> {
+        self.threads().keys().copied().collect()
+    }
+
     /// Whether the thread of a file has something to do. If not, it ends, and the next call starts another one.
     fn goes_round(&self, file: FileId) -> bool {
         let mut threads = self.threads();

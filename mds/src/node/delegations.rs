@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - from the proposal of a Delegate until its lease has ended, no other client's change of a name there is proposed;
+//! - nor is its rename of that directory or of one above it, so the holder need not check the path for each file;
 //! - a request that only reads waits at most [`LOOK_WITHIN`] for a client that is not connected, and then sees what has
 //!   been entered. Later requests don't wait at all until that client is heard from again.
 
@@ -10,7 +11,7 @@ use super::server::Server;
 use crate::state::{Command, Op};
 use shards::{ConnId, Io};
 use std::time::Duration;
-use wire::mds_api::{ClientNote, MdsReply, MdsRequest};
+use wire::mds_api::{ClientNote, FileKind, MdsReply, MdsRequest};
 use wire::{ClientId, FileId, Head, LeaseId, ROOT, Status};
 
 const LOOK_WITHIN: Duration = Duration::from_secs(1);
@@ -78,10 +79,38 @@ impl Server {
             }
             R::Rename { from_parent, to_parent, to_name, .. } => {
                 let replaced = self.state.lookup(*to_parent, to_name).ok().map(|attr| attr.file);
-                ([*from_parent, *to_parent].into_iter().chain(replaced).collect(), true)
+                let below = self.delegated_below(&self.moved_by(request));
+                ([*from_parent, *to_parent].into_iter().chain(replaced).chain(below).collect(), true)
             }
             _ => (Vec::new(), false),
         }
+    }
+
+    /// The directories that a request gives another path.
+    fn moved_by(&self, request: &MdsRequest) -> Vec<FileId> {
+        let MdsRequest::Rename { from_parent, from_name, to_parent, to_name, exchange, .. } = request else {
+            return Vec::new();
+        };
+        let names = [Some((from_parent, from_name)), exchange.then_some((to_parent, to_name))];
+        let moved =
+            names.into_iter().flatten().filter_map(|(parent, name)| self.state.lookup(*parent, name).ok());
+        moved.filter(|attr| attr.kind == FileKind::Directory).map(|attr| attr.file).collect()
+    }
+
+    /// The directories at or below these that are delegated, or about to be.
+    fn delegated_below(&self, moved: &[FileId]) -> Vec<FileId> {
+        let Some(master) = self.master.as_ref().filter(|_| !moved.is_empty()) else { return Vec::new() };
+        let begun = master.delegating.values().map(|(directory, _)| *directory);
+        begun
+            .filter(|begun| self.state.is_within(*begun, moved))
+            .chain(self.state.delegated_within(moved))
+            .collect()
+    }
+
+    /// Whether a rename waits to move the directory. A client that fills a tree must not keep it waiting for ever.
+    fn is_about_to_move(&self, directory: FileId) -> bool {
+        let mut parked = self.master.iter().flat_map(|master| &master.parked);
+        parked.any(|parked| self.state.is_within(directory, &self.moved_by(&parked.request)))
     }
 
     /// The client other than the asker that holds a directory, or is about to get it; with the lease once there is one.
@@ -103,6 +132,9 @@ impl Server {
         io: &mut dyn Io,
     ) {
         self.heard(client, conn, io);
+        if self.is_about_to_move(directory) && !self.state.was_answered(client, head.request) {
+            return self.refuse(conn, head, Status::Busy, "another client is moving it".into(), io);
+        }
         let files = files.min(MOST_FILES);
         let may_grow = self.master.as_ref().is_some_and(|m| m.license.lets_grow()) && !self.disks_are_full();
         // Without places no files are made, and the client gets only the directory, in which it can remove many files with

@@ -21,6 +21,18 @@ impl State {
         Some((lease.client, lease.id))
     }
 
+    /// The delegated directories that are one of these directories, or lie below one.
+    pub fn delegated_within(&self, directories: &[FileId]) -> Vec<FileId> {
+        let leased = self.data.sessions.values().flat_map(|session| session.files.iter().copied());
+        leased
+            .filter(|file| self.delegate_of(*file).is_some() && self.is_within(*file, directories))
+            .collect()
+    }
+
+    pub fn is_within(&self, directory: FileId, ancestors: &[FileId]) -> bool {
+        ancestors.iter().any(|ancestor| self.lies_in(directory, *ancestor))
+    }
+
     pub(super) fn delegate(
         &mut self,
         client: ClientId,

@@ -474,7 +474,7 @@ impl State {
     }
 
     /// Whether `directory` is `ancestor` or lies below it.
-    fn lies_in(&self, mut directory: FileId, ancestor: FileId) -> bool {
+    pub(super) fn lies_in(&self, mut directory: FileId, ancestor: FileId) -> bool {
         loop {
             if directory == ancestor {
                 return true;

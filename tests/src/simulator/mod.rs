@@ -13,6 +13,7 @@ mod campaign;
 mod checks;
 mod cluster;
 mod filler;
+mod hosts;
 mod looker;
 mod mds_disks;
 mod plan;
@@ -26,6 +27,7 @@ mod workload;
 
 pub use campaign::{Totals, all_cores, campaign, run_caught};
 use cluster::Cluster;
+pub use hosts::{extends_and_crashes, share_names};
 pub use mds_disks::{
     begins_to_encrypt, disk_of_master_hangs, disk_of_master_is_slow, disks_are_full, last_one_restarts,
     last_one_stalls, last_writes_are_lost, one_dies, removed_one_is_needed, snapshot_arrives_twice,
@@ -186,6 +188,12 @@ impl std::fmt::Display for Failure {
 
 /// Runs one seed. A panic of the product is a panic here; see [`run_caught`].
 pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
+    #[cfg(feature = "sabotage")]
+    if let Some(scenario) = options.sabotage.and_then(hosts::scenario_of) {
+        shards::sabotage::choose(options.sabotage);
+        let failure = |why| Failure { seed, harsh: false, servers: None, why, faults: Vec::new() };
+        return scenario(seed).map(|()| Report::default()).map_err(failure);
+    }
     run_plan(&options.plan(seed), options)
 }
 

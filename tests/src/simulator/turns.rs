@@ -88,11 +88,14 @@ pub fn in_turns(seed: u64, count: u64) -> Result<(), String> {
                 if rng.one_in(3) {
                     // Another client dies before it has told the new size: the file is as before. Who looks may see what
                     // it wrote for a moment, if it has not heard yet that the file was cut.
-                    let (other, offset, how) = (cluster.clients[1], model.len() as u64, WriteHow::default());
+                    let (other, offset) = (cluster.clients[1], model.len() as u64);
+                    let how = WriteHow { may_wait: true, ..WriteHow::default() };
                     let data = Buf::from_slice(&bytes);
                     let write = |done| Call::Write { file, offset, data, how, done };
                     cluster.client_does(other, "open", |done| Call::Open { file, mode, done })?;
                     cluster.client_does(other, "write", write)?;
+                    // A read makes it store what it has buffered.
+                    cluster.client_does(other, "read", |done| Call::Read { file, offset, len: 1, done })?;
                     looker.turn(&mut cluster.world, &[&model[..], &bytes[..]].concat())?;
                     cluster.crash(Place::Client(1), CrashKind::Process);
                     looker.turn(&mut cluster.world, &model)?;

@@ -4,10 +4,12 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod acknowledged;
 mod balance;
 mod check_flush;
 mod clones;
 mod compat;
+mod coherence;
 mod damage;
 mod dashboard;
 mod discovery;

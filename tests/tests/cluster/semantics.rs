@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-fn small(name: &str) -> Cluster {
+pub fn small(name: &str) -> Cluster {
     let c = Cluster::new(name);
     c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--replicas", "1"]);
     c

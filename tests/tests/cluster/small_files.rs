@@ -11,7 +11,7 @@ use wire::mds_api::LeaseMode;
 const LONG: Duration = Duration::from_secs(60);
 
 /// A client on another host.
-fn other(c: &Cluster) -> client::Cluster {
+pub fn other(c: &Cluster) -> client::Cluster {
     let etc = c.dir.path("etc");
     let config = client::setup::load(etc.as_ref(), "local").expect("the cluster is known");
     client::Cluster::connect(ClientConfig { mount_point: "test".into(), ..config }).expect("connected")

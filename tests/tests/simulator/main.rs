@@ -1,4 +1,5 @@
 //! The simulator in `cargo test`. These tests only compute, so nothing else on the machine can disturb them.
 
+mod hosts;
 mod instructions;
 mod seeds;

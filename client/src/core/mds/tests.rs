@@ -4,6 +4,7 @@ use super::*;
 use crate::call::{Call, Handle, OpenFile, SeekFor, WriteHow};
 use crate::config::{ClientConfig, TICK};
 use crate::core::file::Pages;
+use crate::core::fileio::Durable;
 use crate::core::names::{NewFile, NewName};
 use crate::core::parts::Job;
 use shards::sim::{NetAsk, TestIo};
@@ -604,6 +605,50 @@ fn others_hear_of_no_size_before_it_is_durable() {
 }
 
 #[test]
+fn extending_writes_wait_for_their_size_and_share_it_and_overwrites_do_not_wait() {
+    let mut io = TestIo::new(1);
+    let (mut core, _) = with_master(&mut io);
+    core.open(&mut io, FILE, LeaseMode::Write, Box::new(|_, _, _| ()));
+    core.mds_finish(&mut io, core.mds.last_request, opened_with_chunk(1));
+    core.files.get_mut(&FILE).unwrap().tail_clean = true;
+    let write = |core: &mut ClientCore, io: &mut TestIo, block: u64| {
+        let (told, hear) = heard();
+        core.write_as(io, FILE, block * 4096, shards::Buf::from_slice(&[1; 4096]), WriteHow::default(), told);
+        (*core.parts.keys().max().unwrap(), hear)
+    };
+    let store = |core: &mut ClientCore, io: &mut TestIo, part: u64| {
+        core.part_end(io, part, Ok(shards::Buf::empty()));
+    };
+    let sizes = |core: &ClientCore| -> Vec<u64> {
+        let size = |pending: &Pending| match pending.request {
+            MdsRequest::Extend { size_bytes, .. } => size_bytes,
+            _ => panic!("only sizes are sent"),
+        };
+        core.mds.pending.values().map(size).collect()
+    };
+    let writes = [0, 1, 2].map(|block| write(&mut core, &mut io, block));
+    store(&mut core, &mut io, writes[2].0);
+    store(&mut core, &mut io, writes[1].0);
+    assert!(sizes(&core).is_empty(), "other hosts would read zeros in the first block");
+    store(&mut core, &mut io, writes[0].0);
+    assert_eq!(sizes(&core), [3 * 4096]);
+    assert!(writes.iter().all(|(_, hear)| hear.try_recv().is_err()));
+    core.mds_finish(&mut io, core.mds.last_request, Ok(MdsReply::Done));
+    assert!(writes.iter().all(|(_, hear)| hear.try_recv() == Ok(true)));
+
+    // While the next size is on its way, only the write within the committed size is answered.
+    let writes = [3, 1, 3].map(|block| {
+        let (part, hear) = write(&mut core, &mut io, block);
+        store(&mut core, &mut io, part);
+        hear
+    });
+    assert_eq!(writes.each_ref().map(|hear| hear.try_recv().ok()), [None, Some(true), None]);
+    assert_eq!(sizes(&core), [4 * 4096]);
+    core.mds_finish(&mut io, core.mds.last_request, Err(ClientError::refused(Status::NoSpace, "")));
+    assert_eq!([0, 2].map(|n| writes[n].try_recv()), [Ok(false); 2], "without its size a write has failed");
+}
+
+#[test]
 fn a_flush_does_not_wait_for_writes_that_were_not_answered() {
     let mut io = TestIo::new(1);
     let mut core = with_open_file(&mut io, LeaseMode::Write, opened(1));
@@ -718,7 +763,7 @@ fn a_file_that_grows_over_an_old_tail_tells_no_size_before_it_is_durable() {
     f.behind = 1;
     let end = f.chunk_bytes();
     f.grown_to(end, io.now(), 0);
-    core.write(&mut io, FILE, end, shards::Buf::from_slice(&[1]), false, Box::new(|_, _, _| ()));
+    core.write(&mut io, FILE, end, shards::Buf::from_slice(&[1]), Durable::Data, Box::new(|_, _, _| ()));
     assert!(!tells(&core));
     core.unlock(&mut io, FILE, write);
     assert!(tells(&core));
@@ -753,7 +798,7 @@ fn writes_that_wait_for_each_other_end_within_two_timeouts() {
     for _ in 0..4 {
         let tell = tell.clone();
         let told: Then<()> = Box::new(move |_, _, written| tell.send(written.is_err()).unwrap());
-        core.write(&mut io, FILE, 0, shards::Buf::from_slice(&[1; 4096]), false, told);
+        core.write(&mut io, FILE, 0, shards::Buf::from_slice(&[1; 4096]), Durable::Data, told);
         io.advance(second);
     }
     let timeout = core.config.io_timeout;
@@ -804,7 +849,7 @@ fn a_write_that_hangs_does_not_make_others_wait_for_a_clone_for_ever() {
     core.lock(&mut io, FILE, hangs, 0..1, Box::new(|_, _, _| ()));
     core.settle(&mut io, FILE);
     let data = shards::Buf::from_slice(&[1; 4096]);
-    core.write(&mut io, FILE, 4096, data, false, Box::new(|_, _, _| ()));
+    core.write(&mut io, FILE, 4096, data, Durable::Data, Box::new(|_, _, _| ()));
     assert!(core.parts.is_empty());
     for timer in io.advance(Duration::from_secs(5)) {
         core.on_timer(&mut io, timer);
@@ -991,6 +1036,40 @@ fn who_looks_up_a_name_that_was_just_removed_here_does_not_wait() {
     let (told, hear) = heard();
     core.lookup(&mut io, DIRECTORY, "a".into(), told);
     assert_eq!((hear.try_recv(), core.stats.mds_requests), (Ok(false), 3));
+}
+
+#[test]
+fn the_path_of_a_delegated_directory_is_checked_once_and_at_level_1_again_and_again() {
+    use crate::call::Dentry;
+    use wire::FeatureLevel;
+    let above = FileId(3);
+    let path = [(above, "d", DIRECTORY), (wire::ROOT, "above", above)].map(|(parent, name, file)| Dentry {
+        parent,
+        name: name.into(),
+        file,
+    });
+    for (level, found) in [(FeatureLevel::L1, DIRECTORY), (FeatureLevel::L2, above)] {
+        let mut io = TestIo::new(1);
+        let mut core = with_delegated(&mut io, |_| ());
+        core.level = level;
+        // Whether the check needs a request.
+        let asks = |core: &mut ClientCore, io: &mut TestIo| {
+            let ((tell, hear), before) = (channel(), core.stats.mds_requests);
+            let done = Box::new(move |valid: crate::Result<bool>| tell.send(valid.unwrap()).unwrap());
+            core.on_call(io, Call::Revalidate { path: path.to_vec(), done });
+            let attr = FileAttr::unknown(found, FileKind::Directory);
+            core.mds_finish(io, core.mds.last_request, Ok(MdsReply::Attr(attr)));
+            assert_eq!(hear.try_recv(), Ok(true));
+            core.stats.mds_requests > before
+        };
+        assert!(asks(&mut core, &mut io) && !asks(&mut core, &mut io));
+        io.advance(crate::core::ATTRIBUTES_KEPT);
+        assert_eq!(asks(&mut core, &mut io), level == FeatureLevel::L1);
+        core.recalled(&mut io, DIRECTORY, LeaseId(9));
+        let before = core.stats.mds_requests;
+        core.revalidate(&mut io, path.to_vec(), Box::new(|_, _, _| ()));
+        assert_eq!(core.stats.mds_requests, before + 1, "the directory was given back");
+    }
 }
 
 #[test]

@@ -1,0 +1,282 @@
+//! Keeps the kernel's cache of names from misleading programs (docs/decisions/015-what-leases-cover.md).
+//!
+//! The kernel uses names for [`TTL`] without asking. Before a request opens, truncates, removes or renames something,
+//! and before a name is reported as absent, the path by which the kernel came is checked ([`super::dentries`]). If it
+//! is outdated the answer is `ESTALE`, and the kernel walks the path again ([`super::retries`]). When a lock is granted,
+//! all that the kernel has cached expires.
+//!
+//! Invariant: every entry that the kernel gets is recorded, and so is every time it gets attributes.
+
+use super::convert::{self, Attr, Overrides};
+use super::dentries::{Dentries, Key};
+use super::device::{Lifetime, Reply};
+use super::filesystem::TTL;
+use super::pages::KernelPages;
+use super::retries::{Purpose, Retries, Step};
+use super::threads;
+use crate::call::{Call, Dentry, Freshness, Walked};
+use crate::error::{ClientError, Result};
+use fuser::INodeNo;
+use shards::ring::Mailbox;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+use wire::mds_api::{FileAttr, FileKind};
+use wire::{FileId, Status};
+
+#[derive(Clone)]
+pub struct Names(Arc<Shared>);
+
+struct Shared {
+    mailbox: Mailbox<Call>,
+    over: Overrides,
+    pages: KernelPages,
+    /// Whether the kernel can expire a dentry without dropping it, which would detach what is mounted on it.
+    can_expire: bool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    dentries: Dentries,
+    retries: Retries,
+}
+
+/// A lookup in progress.
+struct Lookup {
+    pid: u32,
+    key: Key,
+    epoch: u64,
+    /// The node that the kernel has for the name. After any other answer it drops its dentry and asks again.
+    cached: Option<FileId>,
+    /// The thread has had an `ESTALE` a moment ago.
+    was_refused: bool,
+    /// This lookup belongs to its second walk.
+    is_retry: bool,
+    path: Vec<Dentry>,
+    freshness: Freshness,
+}
+
+impl Names {
+    pub fn new(mailbox: Mailbox<Call>, over: Overrides, pages: KernelPages, can_expire: bool) -> Names {
+        Names(Arc::new(Shared { mailbox, over, pages, can_expire, state: Mutex::default() }))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().expect("no panic under this lock")
+    }
+
+    pub fn send(&self, call: Call) {
+        self.0.mailbox.send(call);
+    }
+
+    pub fn convert(&self, attr: &FileAttr) -> Attr {
+        convert::attr(attr, self.0.over)
+    }
+
+    // Answers.
+
+    /// To be noted when a request arrives whose answer has attributes.
+    pub fn epoch(&self) -> u64 {
+        self.state().dentries.epoch()
+    }
+
+    /// How long the kernel may use an answer that was requested in this epoch.
+    pub fn lifetime(&self, epoch: u64, attr: &FileAttr) -> Lifetime {
+        let ttl = if epoch == self.epoch() { TTL } else { Duration::ZERO };
+        // The kernel follows a link by itself, and no later request shows that it did.
+        Lifetime { name: if attr.kind == FileKind::Symlink { Duration::ZERO } else { ttl }, attr: ttl }
+    }
+
+    /// The kernel has accepted an entry.
+    pub fn given(&self, key: Option<Key>, attr: &FileAttr, lifetime: Lifetime) {
+        let is_directory = attr.kind == FileKind::Directory;
+        self.state().dentries.entry_given(key, attr.file, is_directory, lifetime.name, Instant::now());
+    }
+
+    pub fn reply_entry(&self, reply: Reply, key: Option<Key>, attr: &FileAttr, lifetime: Lifetime) {
+        if reply.entry(&self.convert(attr), lifetime) {
+            self.given(key, attr, lifetime);
+        }
+    }
+
+    /// False if nobody waits for it any more.
+    pub fn reply_attr(&self, reply: Reply, attr: &FileAttr, epoch: u64) -> bool {
+        self.state().dentries.attr_given(attr.file, Instant::now());
+        reply.attr(&self.convert(attr), self.lifetime(epoch, attr).attr)
+    }
+
+    /// Fails a request about a node. If the node is gone, another host may have given its name to another one.
+    pub fn reply_error(&self, reply: Reply, pid: u32, error: &ClientError) {
+        match error.status() {
+            Some(Status::NotFound) => self.look_again(reply, pid),
+            _ => reply.error(convert::errno(error)),
+        }
+    }
+
+    /// Makes the kernel walk the path again.
+    pub fn look_again(&self, reply: Reply, pid: u32) {
+        self.state().retries.begin(pid, Purpose::MayOpen, None, &[], Instant::now());
+        reply.error(libc::ESTALE);
+    }
+
+    // Changes of the kernel's cache.
+
+    pub fn forget(&self, file: FileId, lookups: u64) {
+        self.state().dentries.forget(file, lookups);
+    }
+
+    pub fn removed(&self, key: &Key) {
+        self.state().dentries.removed(key);
+    }
+
+    pub fn renamed(&self, from: Key, to: Key, exchange: bool) {
+        self.state().dentries.renamed(from, to, exchange);
+    }
+
+    // Checks.
+
+    pub fn lookup(&self, pid: u32, key: Key, reply: Reply) {
+        let now = Instant::now();
+        let mut state = self.state();
+        let State { dentries, retries } = &mut *state;
+        let (retry, second_walk) = retries.lookup(pid, now);
+        let path = dentries.path(&[key.0], |file| retry.is_some_and(|retry| retry.is_exempt(file)), now);
+        let (cached, was_refused) = (dentries.cached(&key, now), retry.is_some());
+        // The kernel asks for a name that it trusts only if it must know: for `O_EXCL`, or the target of a rename.
+        let must_know = cached.is_some_and(|(_, is_trusted)| is_trusted);
+        let freshness = second_walk.unwrap_or(if must_know { Freshness::Exact } else { Freshness::Cached });
+        let (epoch, cached, is_retry) =
+            (dentries.epoch(), cached.map(|(file, _)| file), second_walk.is_some());
+        drop(state);
+        self.walk(Lookup { pid, key, epoch, cached, was_refused, is_retry, path, freshness }, reply);
+    }
+
+    fn walk(&self, lookup: Lookup, reply: Reply) {
+        let (parent, name) = (lookup.key.0, lookup.key.1.to_string());
+        let (this, path, freshness) = (self.clone(), lookup.path.clone(), lookup.freshness);
+        let done = Box::new(move |walked| this.walked(lookup, walked, reply));
+        self.send(Call::Walk { parent, name, path, freshness, done });
+    }
+
+    fn walked(&self, lookup: Lookup, walked: Result<Walked>, reply: Reply) {
+        let (pid, now) = (lookup.pid, Instant::now());
+        let (errno, purpose) = match walked {
+            Ok(Walked::Found(attr)) if self.would_rename_to_itself(&lookup, &attr) => {
+                (libc::ESTALE, Some(Purpose::ChangesName))
+            }
+            Ok(Walked::Found(attr)) => return self.found(lookup, &attr, reply),
+            Ok(Walked::Absent) => (libc::ENOENT, None),
+            Ok(Walked::Stale) if threads::is_kernel(pid) => {
+                return self.walk(Lookup { path: Vec::new(), ..lookup }, reply);
+            }
+            Ok(Walked::Stale) => (libc::ESTALE, Some(Purpose::MayOpen)),
+            Err(error) => (convert::errno(&error), None),
+        };
+        let mut state = self.state();
+        state.dentries.supersede(&lookup.key, now);
+        match purpose {
+            _ if lookup.cached.is_some() => state.retries.answered(pid, Step::Passed, now),
+            Some(purpose) => state.retries.begin(pid, purpose, None, &lookup.path, now),
+            None => state.retries.answered(pid, Step::Last(None), now),
+        }
+        drop(state);
+        reply.error(errno);
+    }
+
+    /// Another host has renamed a file from a to b, and the kernel still has it as a. If a program renames a to b, the
+    /// kernel finds the same node twice and reports success without asking.
+    fn would_rename_to_itself(&self, lookup: &Lookup, attr: &FileAttr) -> bool {
+        let is_known_twice = attr.links == 1 && self.state().dentries.has_other_name(attr.file, &lookup.key);
+        is_known_twice && !lookup.was_refused && threads::is_renaming(lookup.pid)
+    }
+
+    fn found(&self, lookup: Lookup, attr: &FileAttr, reply: Reply) {
+        let step = match attr.kind {
+            FileKind::Directory => Step::Directory(attr.file),
+            FileKind::Symlink => Step::Passed,
+            _ if lookup.cached.is_some_and(|cached| cached != attr.file) => Step::Passed,
+            _ => Step::Last(Some(attr.file)),
+        };
+        self.state().retries.answered(lookup.pid, step, Instant::now());
+        let mut lifetime = self.lifetime(lookup.epoch, attr);
+        if lookup.is_retry {
+            lifetime.name = Duration::ZERO;
+        }
+        if lookup.cached.is_some_and(|cached| cached != attr.file) {
+            // The kernel only compares the nodes: it forgets this one at once, and asks again.
+            self.state().dentries.supersede(&lookup.key, Instant::now());
+            return self.reply_entry(reply, None, attr, lifetime);
+        }
+        self.reply_entry(reply, (&*lookup.key.1 != "..").then_some(lookup.key), attr, lifetime);
+    }
+
+    /// A request has arrived that needs no check, as the lookup of its absent name had one. Returns whether its system
+    /// call has had its `ESTALE` already.
+    pub fn end_walk(&self, pid: u32) -> bool {
+        self.state().retries.end(pid, Instant::now()).is_some()
+    }
+
+    /// Runs `go` if the names by which the kernel has reached these nodes still lead to them. `go` is told whether a
+    /// file may be pinned for the thread.
+    pub fn check(
+        &self,
+        pid: u32,
+        files: &[FileId],
+        purpose: Purpose,
+        reply: Reply,
+        go: impl FnOnce(&Names, Reply, bool) + Send + 'static,
+    ) {
+        let now = Instant::now();
+        let mut state = self.state();
+        let retry = state.retries.end(pid, now);
+        let path = state.dentries.path(files, |file| retry.as_ref().is_some_and(|r| r.is_exempt(file)), now);
+        drop(state);
+        let is_retry = retry.is_some();
+        if path.is_empty() {
+            return go(self, reply, is_retry);
+        }
+        let (this, checked) = (self.clone(), path.clone());
+        let refused = (purpose == Purpose::MayOpen).then_some(files[0]);
+        let done = Box::new(move |is_valid: Result<bool>| match is_valid {
+            Ok(false) if !threads::is_kernel(pid) => {
+                this.state().retries.begin(pid, purpose, refused, &checked, Instant::now());
+                reply.error(libc::ESTALE);
+            }
+            Ok(_) => go(&this, reply, is_retry),
+            Err(error) => reply.error(convert::errno(&error)),
+        });
+        self.send(Call::Revalidate { path, done });
+    }
+
+    /// A lock was granted: runs `go` when the kernel uses nothing any more that it had cached before. If that fails,
+    /// `go` gets no reply, and the program has got `EIO`.
+    pub fn expire_all(&self, reply: Reply, go: impl FnOnce(Option<Reply>) + Clone + Send + 'static) {
+        let this = self.clone();
+        let done = Box::new(move |unleased: Result<Vec<FileId>>| {
+            let Ok(mut written) = unleased else { return go(None) };
+            written.extend(this.0.pages.being_dropped());
+            let expiry = this.state().dentries.begin_expiry(Instant::now());
+            if written.is_empty() && expiry.attributes.is_empty() {
+                return go(Some(reply));
+            }
+            // Not on the client's thread: the kernel waits for directories and pages that wait for this thread.
+            let failed = go.clone();
+            let expiring = std::thread::Builder::new().spawn(move || {
+                for (parent, name) in expiry.names.iter().filter(|_| this.0.can_expire) {
+                    reply.expire_entry(*parent, name);
+                }
+                // Errors say that the kernel does not have the node any more.
+                let kernel = &this.0.pages.kernel;
+                expiry.attributes.iter().for_each(|file| drop(kernel.inval_inode(INodeNo(file.0), -1, 0)));
+                written.iter().for_each(|file| drop(kernel.inval_inode(INodeNo(file.0), 0, 0)));
+                this.state().dentries.end_expiry(expiry.serial);
+                go(Some(reply));
+            });
+            if let Err(error) = expiring {
+                tracing::warn!(%error, "cache_drop_failed");
+                failed(None);
+            }
+        });
+        self.send(Call::DropCaches { done });
+    }
+}

@@ -1,0 +1,148 @@
+//! Threads that were answered `ESTALE`. The kernel then walks the path again and looks up every component, but only
+//! once: a second `ESTALE` reaches the program. So what the second walk finds is exact, is not checked again, and its
+//! file is pinned until it is opened.
+//!
+//! FUSE does not tell when a system call ends, so a retry may outlast it. That does no harm, because the kernel does
+//! not cache the names of the second walk: the next call looks them up again.
+
+use crate::call::{Dentry, Freshness};
+use shards::numbers::ByNumber;
+use std::time::{Duration, Instant};
+use wire::FileId;
+
+/// A thread that was silent for this long is in another system call.
+const IDLE: Duration = Duration::from_secs(1);
+/// Lookups in one walk: more than paths have, with their symbolic links.
+const MAX_LOOKUPS: u32 = 128;
+/// With more retries than this, those of threads that were silent for [`ABANDONED`] are dropped.
+const MAX_RETRIES: usize = 1024;
+const ABANDONED: Duration = Duration::from_secs(120);
+
+/// By the id of the thread.
+#[derive(Default)]
+pub struct Retries(ByNumber<u32, Retry>);
+
+/// What the system call is about to do with the file at the end of its path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    MayOpen,
+    ChangesName,
+}
+
+pub struct Retry {
+    purpose: Purpose,
+    answered: Instant,
+    /// 0 once the walk has reached its last component.
+    lookups_left: u32,
+    /// Directories that are not checked: those of the second walk, and those above the place where it begins.
+    directories: Vec<FileId>,
+    /// The node that is not checked either: the last one found. At first the one that was refused, since a path such as
+    /// `/proc/self/fd/3` leads to it without a lookup.
+    last: Option<FileId>,
+}
+
+/// The answer to a lookup.
+#[derive(Clone, Copy)]
+pub enum Step {
+    Directory(FileId),
+    /// The walk goes on: at a symbolic link, or because the kernel drops its dentry and asks again.
+    Passed,
+    Last(Option<FileId>),
+}
+
+impl Retry {
+    pub fn is_exempt(&self, file: FileId) -> bool {
+        self.last == Some(file) || self.directories.contains(&file)
+    }
+}
+
+impl Retries {
+    /// A thread is answered `ESTALE`: about the node `refused`, or because `path` is outdated.
+    pub fn begin(
+        &mut self,
+        pid: u32,
+        purpose: Purpose,
+        refused: Option<FileId>,
+        path: &[Dentry],
+        now: Instant,
+    ) {
+        if self.0.len() >= MAX_RETRIES {
+            self.0.retain(|_, retry| now < retry.answered + ABANDONED);
+        }
+        let directories =
+            path.iter().map(|dentry| dentry.file).filter(|file| Some(*file) != refused).collect();
+        self.0.insert(
+            pid,
+            Retry { purpose, answered: now, lookups_left: MAX_LOOKUPS, directories, last: refused },
+        );
+    }
+
+    /// The request that a walk was for has arrived.
+    pub fn end(&mut self, pid: u32, now: Instant) -> Option<Retry> {
+        self.0.remove(&pid).filter(|retry| now < retry.answered + IDLE)
+    }
+
+    /// A lookup has arrived: the thread's retry, and how to look up if this belongs to its second walk.
+    pub fn lookup(&mut self, pid: u32, now: Instant) -> (Option<&Retry>, Option<Freshness>) {
+        let Some(mut retry) = self.end(pid, now) else { return (None, None) };
+        let freshness = (retry.lookups_left > 0).then_some(match retry.purpose {
+            Purpose::MayOpen => Freshness::Pinned { owner: pid.into() },
+            Purpose::ChangesName => Freshness::Exact,
+        });
+        retry.last = None;
+        (Some(self.0.entry(pid).or_insert(retry)), freshness)
+    }
+
+    /// A lookup is answered.
+    pub fn answered(&mut self, pid: u32, step: Step, now: Instant) {
+        let Some(retry) = self.0.get_mut(&pid) else { return };
+        if retry.lookups_left == 0 {
+            // The kernel caches this name again.
+            retry.directories.retain(|directory| !matches!(step, Step::Directory(of) if of == *directory));
+            return;
+        }
+        (retry.answered, retry.lookups_left) = (now, retry.lookups_left - 1);
+        match step {
+            Step::Directory(directory) => retry.directories.push(directory),
+            Step::Passed => {}
+            Step::Last(file) => (retry.last, retry.lookups_left) = (file, 0),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_second_walk_of_the_refused_thread_goes_unchecked() {
+        let now = Instant::now();
+        let [above, directory, old, new] = [2, 3, 4, 5].map(FileId);
+        let path = [old, above].map(|file| Dentry { parent: above, name: "n".into(), file });
+        let refused = || {
+            let mut retries = Retries::default();
+            retries.begin(7, Purpose::MayOpen, Some(old), &path, now);
+            retries
+        };
+        let exempt = |retry: Option<Retry>| {
+            [above, directory, old, new].map(|f| retry.as_ref().is_some_and(|r| r.is_exempt(f)))
+        };
+        assert_eq!(exempt(refused().end(7, now)), [true, false, true, false], "a path without lookups");
+        assert!(refused().end(8, now).is_none() && refused().end(7, now + IDLE).is_none());
+
+        let walked = || {
+            let mut retries = refused();
+            for step in [Step::Directory(directory), Step::Passed, Step::Last(Some(new))] {
+                assert_eq!(retries.lookup(7, now).1, Some(Freshness::Pinned { owner: 7 }));
+                retries.answered(7, step, now);
+            }
+            retries
+        };
+        assert_eq!(exempt(walked().end(7, now)), [true, true, false, true]);
+        // That was a `stat`, and this is the next call.
+        let mut retries = walked();
+        assert_eq!(retries.lookup(7, now).1, None);
+        retries.answered(7, Step::Directory(directory), now);
+        assert_eq!(exempt(retries.end(7, now)), [true, false, false, false]);
+    }
+}
