@@ -2,6 +2,7 @@
 
 mod bench;
 mod lint;
+mod mutants;
 mod process;
 mod test;
 mod upgrade;
@@ -16,6 +17,7 @@ Usage: cargo xtask COMMAND
   test           every test, or those whose names contain a FILTER: test [FILTER...]
   upgrade-test   a rolling upgrade from the last release and back, under load: upgrade-test [--old DIR] [--new DIR]
   lint-scripts   the linters and type checkers of shell, Python, Perl and JavaScript
+  mutants        the simulator must find each deliberate defect: mutants [--quick] [NAME...]
   bench          measure, and regenerate docs/benchmarks.md: bench [NAME...], or bench --render
   package        the .deb or .rpm package: package [deb|rpm] [OPTIONS of packaging/deb.sh]";
 
@@ -36,6 +38,7 @@ fn main() -> ExitCode {
         "test" => test::all(args),
         "upgrade-test" => upgrade::upgrade_test(args),
         "lint-scripts" => lint::scripts(),
+        "mutants" => mutants::mutants(args),
         "bench" => bench::bench(args),
         "package" => package(args),
         "help" | "-h" | "--help" => Ok(println!("{USAGE}")),
