@@ -48,6 +48,13 @@ impl Kind {
         let damaged = |why: String| self.damaged(&path, &why);
         let json = file.json().map_err(damaged)?;
         let card: Value = serde_json::from_str(&json.text).map_err(|e| damaged(e.to_string()))?;
+        let wrong = |name: &str, expected: &str| match json.keys.iter().rfind(|key| key.name == name) {
+            Some(key) => damaged(format!("'{name}' at line {} is not {expected}", key.line)),
+            None => damaged(format!("'{name}' is missing")),
+        };
+        if card["service"] != *service && card["service"] != "cs" && card["service"] != "mds" {
+            return Err(wrong("service", &format!("\"{service}\"")));
+        }
         if card["service"] != *service {
             let other = word(&card, "service");
             return Err(format!(
@@ -70,7 +77,7 @@ impl Kind {
                     path.display()
                 ));
             }
-            None => return Err(damaged("no format number".into())),
+            None => return Err(wrong("format", "a whole number")),
         }
         for (index, key) in json.keys.iter().enumerate() {
             let why = match key {
@@ -257,7 +264,11 @@ mod tests {
         assert_eq!(read(), Ok(changed));
         let text = std::fs::read_to_string(&path).unwrap();
         assert!(text.starts_with("# Größe\n{") && text.ends_with("\"note\": [1]\n}\n"), "{text}");
-        std::fs::write(&path, text.replace("\"tier\": 2", "\"tier\": \"two\"")).unwrap();
-        assert!(read().unwrap_err().contains("at line 5"), "{:?}", read());
+        for (good, bad, line) in
+            [("\"tier\": 2", "\"tier\": \"two\"", 5), ("\"cs\"", "\"cs.\"", 4), (": 1,", ": 1.0,", 3)]
+        {
+            std::fs::write(&path, text.replace(good, bad)).unwrap();
+            assert!(read().unwrap_err().contains(&format!("at line {line}")), "{:?}", read());
+        }
     }
 }

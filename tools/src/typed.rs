@@ -12,7 +12,7 @@ pub fn setting_value(setting: &Setting, typed: &str) -> Outcome<String> {
     let time = |unit| input::duration_in(value, unit, 0..=u64::MAX);
     let number = match (input::boolean(value), unit.split([',', ' ']).next().unwrap_or_default()) {
         (Ok(true), _) if unit.contains("1 = on") => Ok(1),
-        (Ok(false), _) if unit.contains("0 = off") || unit.contains("0 = no limit") => Ok(0),
+        (Ok(false), _) if unit.contains("0 = off") => Ok(0),
         (_, "ms") => time(MILLISECOND),
         (_, "s" | "seconds") => time(SECOND),
         (_, "minutes") => time(60 * SECOND),
@@ -102,6 +102,7 @@ mod tests {
             ("hours, 0 = off", "on"),
             ("hours, 0 = off", "30m"),
             ("MB/s, 0 = no limit", "512K"),
+            ("MB/s, 0 = no limit", "off"),
             ("MB/s, 0 = no limit", "800Mb/s"),
             ("chunks", "1K"),
         ] {

@@ -1,4 +1,5 @@
-//! JSON that was edited by hand: comments, no-break spaces, typographic quotation marks, capitals in keys.
+//! JSON that was edited by hand: comments, no-break spaces, typographic quotation marks, capitals in keys, a comma
+//! after the last value.
 
 use super::{TextFile, is_blank, is_quote};
 
@@ -45,6 +46,11 @@ impl TextFile {
                 rest = &rest[c.len_utf8()..];
                 if !is_quote(c) {
                     depth += isize::from(matches!(c, '{' | '[')) - isize::from(matches!(c, '}' | ']'));
+                    if matches!(c, '}' | ']')
+                        && let Some(before) = json.text.trim_end().strip_suffix(',')
+                    {
+                        json.text.replace_range(before.len()..=before.len(), " ");
+                    }
                     // Outside strings the only letters are those of true, false and null.
                     json.text.push(if is_blank(c) { ' ' } else { c.to_ascii_lowercase() });
                     continue;

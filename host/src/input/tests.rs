@@ -149,10 +149,10 @@ fn signed_texts_are_restored() {
 #[test]
 fn edited_json_is_made_strict() {
     let json =
-        file("# mine\r{\u{a0}“Tier”: 1, // SSD\r 'a': {\"B\": \"/X #'y\\\"\", \"c\": TRUE}}".as_bytes())
+        file("# mine\r{\u{a0}“Tier”: 1, // SSD\r 'a': {\"B\": \"/X #'y\\\"\", \"c\": TRUE},}".as_bytes())
             .json()
             .unwrap();
-    assert_eq!(json.text, "\n{ \"tier\": 1, \n \"a\": {\"b\": \"/X #'y\\\"\", \"c\": true}}\n");
+    assert_eq!(json.text, "\n{ \"tier\": 1, \n \"a\": {\"b\": \"/X #'y\\\"\", \"c\": true} }\n");
     assert_eq!(json.comments, ["# mine", "// SSD"]);
     assert_eq!(json.keys, [JsonKey { name: "tier".into(), line: 2 }, JsonKey { name: "a".into(), line: 3 }]);
     assert_eq!(file(b"{\n\"dir\": \"/gr\xf6\"}").json().unwrap_err(), "a value is not UTF-8 at line 2");

@@ -67,7 +67,7 @@ pub fn draw(frame: &mut Frame, model: &Model) {
     }
     let clipped = |text: String| Line::from(clip(&one_line(&text.replace('\n', " ")), width.into()));
     let line = match (&model.trouble, model.typing) {
-        (_, true) => clipped(format!("show what contains: {}_", model.filter)),
+        (_, true) => clipped(format!("filter: {}_", model.filter)),
         // What it means for the picture above comes first: the line may be cut.
         (Some(why), _) if model.stat.is_some() => clipped(format!("NOT CURRENT: {why}")).red(),
         (Some(why), _) => clipped(why.clone()).red(),

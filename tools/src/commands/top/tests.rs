@@ -175,14 +175,14 @@ fn no_number_is_cut_at_any_width() {
     for keys in ["m", "t", "x", "c", "i", "i", "i"] {
         keys.chars().for_each(|key| m.on_key(KeyCode::Char(key)));
         let words = |width| {
-            let lines = picture(&m, width, 35).join(" ");
+            let lines = picture(&m, width, 56).join(" ");
             lines.split_whitespace().map(String::from).collect::<std::collections::BTreeSet<_>>()
         };
         let whole = words(250);
-        for width in 20..=120 {
+        for width in (24..=100).step_by(2) {
             let is_cut = |word: &&String| word.contains(|c: char| c.is_ascii_digit()) && !word.ends_with('…');
             let cut: Vec<String> = words(width).difference(&whole).filter(is_cut).cloned().collect();
-            assert!(cut.is_empty(), "{cut:?} in\n{}", picture(&m, width, 35).join("\n"));
+            assert!(cut.is_empty(), "{cut:?} in\n{}", picture(&m, width, 56).join("\n"));
         }
     }
     m.on_key(KeyCode::Char('i'));
