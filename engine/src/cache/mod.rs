@@ -6,7 +6,7 @@
 //!
 //! Why it never returns stale data:
 //! - A slot records the *version* of its contents: the chunk, and the write-back round of the map page that describes
-//!   the unit (store/apply.rs). Any change of the page, of a block's content or of the unit's owner is written by a
+//!   the unit (store/writeback/). Any change of the page, of a block's content or of the unit's owner is written by a
 //!   later round, and round numbers are never reused. So if the slot's version is that of the present page, and the
 //!   page has not changed since its round, then the slot's contents are current. All other slots are dropped when they
 //!   are found. Thus nothing need be written to the cache when data changes, and this holds across crashes.

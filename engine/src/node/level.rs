@@ -7,5 +7,8 @@ impl CsShard {
     /// Passes the level on to the parts of the shard: once the store has opened, and whenever the level rises.
     pub(super) fn apply_level(&mut self, _io: &mut dyn Io) {
         tracing::debug!(level = %self.level, "feature_level");
+        if let Some(store) = &mut self.store {
+            store.set_level(self.level);
+        }
     }
 }

@@ -94,7 +94,7 @@ pub enum StoreError {
     #[error("no space left on this chunk server")]
     NoSpace,
     #[error(
-        "no space left on the file system of {dir}: make room there and start again. Nothing is lost: the journal \
+        "no space left on the file system of {dir}: free some space there and start again. Nothing is lost: the journal \
          holds what was acknowledged"
     )]
     DiskFull { dir: String },
@@ -155,7 +155,7 @@ pub enum Outcome {
     Broken(StoreError),
     /// The read cache was turned off for this reason. Everything else continues.
     CacheLost(String),
-    /// The file system is full, so a round of write-back waits for room. Told once for each round.
+    /// The file system is full, so a checkpoint waits for space. Reported once for each checkpoint.
     DiskFull,
     /// Damage was found in a file that is otherwise only read at a start. It is being rewritten from memory.
     Mended(String),

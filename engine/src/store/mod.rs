@@ -1,435 +1,238 @@
 //! The chunk store of one shard: chunks on a data file, behind a journal. Sans-io; a node drives it.
 //!
-//! Files in the shard's directory (docs/formats.md, "Chunk store"): `journal`, `data` (in units of 64 KiB), and
-//! metadata in pages with two places each: `index` (the chunks), `maps` (the places of their units, and checksums),
-//! `units` (which are used), `shares` (which are used by several chunks). The index, the unit bitmap and the shares are
-//! in memory; map pages are loaded on demand, within a memory budget.
-//!
-//! Blocks of `data` that are read repeatedly may also be in a cache on SSD (`crate::cache`).
+//! Files in the shard's directory (docs/formats.md, "Chunk store"): `journal`, `data` (in extents of 64 KiB), and
+//! metadata in pages with two places each: `index` (the chunks), `maps` (their extents, and the checksums of their
+//! blocks), `checksums` (of the map pages), `units` (which extents are used), `shares` (which are used by several
+//! chunks). Map pages are loaded on demand, within a memory budget; the other metadata is in memory. Blocks of `data`
+//! that are read repeatedly may also be in a cache on SSD (`crate::cache`).
 //!
 //! Invariants:
-//! - an operation is reported as done only when it is durable: its journal records, and for large writes also the units
+//! - a request is reported as done only when it is durable: its journal records, and for large writes also the extents
 //!   they describe;
-//! - memory (pages, overlay, chunk info) reflects exactly the operations that were reported as done;
+//! - memory (pages, overlay, chunk info) reflects exactly the requests that were reported as done;
 //! - data of acknowledged writes is overwritten in place only while the journal holds the new data;
-//! - metadata on disk changes in rounds, each of which is valid as a whole or not at all (apply.rs); the atomic write
-//!   that makes a round valid also trims the journal;
-//! - every block that is returned matches its checksum, and every page the checksum or number that its parent has;
-//! - operations on overlapping blocks of a chunk take effect in the order of submission.
+//! - metadata on disk changes in checkpoints, each of which is valid as a whole or not at all; the atomic write that
+//!   commits a checkpoint also trims the journal;
+//! - every block that is returned matches its checksum, and every page is the version that its parent names;
+//! - requests on overlapping blocks of a chunk take effect in the order of submission;
+//! - after a failure, nothing more is reported as done.
 //!
-//! | file | subject |
+//! [`Store`] routes requests and events to its parts. Each part owns its state and gets the others as arguments; none
+//! calls back. An `Err` from a part's event handler is a failure of the whole store.
+//!
+//! | part | owns |
 //! |---|---|
-//! | `api` | what callers give the store and get from it |
-//! | `chunk` | a chunk in memory |
-//! | `write` | writes, discards, epochs, deletes |
-//! | `room` | whether there is room for a write |
-//! | `read` | reads |
-//! | `load` | map pages, read on demand |
-//! | `overlay` | small writes that are not in `data` yet |
-//! | `apply` | rounds of write-back |
-//! | `replay` | opening after a stop or a crash |
-//! | `record`, `page` | formats in the journal and in the metadata files |
-//! | `checksums`, `map_crcs` | how the index vouches for map pages |
-//! | `alloc`, `shares` | which units are used, and which are shared |
-//! | `clone` | clones of chunks |
-//! | `census` | finds units without an owner |
-//! | `give_back` | punches holes into `data` where units stay free |
-//! | `read_back` | checks metadata on disk while the store runs |
+//! | `disk` | files, journal, read cache, operations in flight |
+//! | `chunks` | the chunks in memory: info, map pages, overlay of small writes, range locks; slots of the index |
+//! | `space` | free and shared extents; admission of writes, hole punching, the leak scan |
+//! | `pages` | formats of the metadata; loading of map pages, the metadata scrub, the migration from 0.1 |
+//! | `request` | requests that wait for map pages or free extents |
+//! | `read`, `write`, `clone` | requests in progress |
+//! | `writeback` | checkpoints |
+//! | `recovery` | opening after a stop or a crash |
 //!
-//! Reading order: [`Store::write`] → `start_write` → journal → `record_durable` → `take_effect` → later `apply.rs`.
+//! Reading order: [`Store::write`] → `submit` → `dispatch` → `write.rs` → later `writeback/`.
 
-mod alloc;
 mod api;
-mod apply;
-mod census;
-mod checksums;
-mod chunk;
+mod chunks;
 mod clone;
-mod give_back;
-mod load;
-mod map_crcs;
-mod overlay;
-mod page;
+mod disk;
+mod pages;
+mod parts;
 #[cfg(feature = "plant")]
 mod plant;
 mod read;
-mod read_back;
 mod record;
-mod replay;
-mod room;
-mod shares;
+mod recovery;
+mod request;
+mod space;
 mod write;
+mod writeback;
 
 #[cfg(test)]
 mod tests;
 
 use crate::cache::{Cache, CacheStat};
-use crate::ranges::merged;
-use alloc::Units;
 pub use api::*;
-use apply::Apply;
-use chunk::Chunk;
-use clone::{Cloning, Vacated};
-use load::Paging;
-use overlay::OverlayTotals;
-pub(crate) use page::LOST;
-use page::{PageKind, PageSet, Round};
-use read_back::ReadBack;
-use replay::Opening;
+use chunks::overlay::max_blocks_in_memory;
+use chunks::{Chunk, Chunks};
+use clone::Cloning;
+use disk::{Disk, Op};
+pub(crate) use pages::LOST;
+use pages::PageKind;
+use pages::cache::{Loaded, PageCache, PageId, PageRead, Waiter};
+use pages::migration::Migration;
+use pages::scrub::MetadataScrub;
+use parts::Parts;
+use read::{Reads, Want};
+use recovery::{Findings, Recovery};
+use request::{Ended, Lock, Request, Suspended};
+use shards::journal::{Checkpoint, Outcome as JournalOutcome};
+use shards::{Buf, Io, OpId, TimerId};
+use space::admission::{Admission, Needs, Verdict};
 #[cfg(test)]
-pub(crate) use room::{DISK_RESERVE_BYTES, LOOK_AT_DISK_EVERY};
-use shards::journal::{Attempt, Checkpoint, Journal, Outcome as JournalOutcome, Position};
-use shards::numbers::ByNumber;
-use shards::{Buf, Durability, FileHandle, Io, OpId, OpenHow, TimerId, Timestamp};
-use shares::Shares;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+pub(crate) use space::admission::{DISK_RESERVE_BYTES, LOOK_AT_DISK_EVERY};
+use space::leak_scan::LeakScan;
+use space::{Space, punch};
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
-use wire::{BLOCK_BYTES, ChunkId, Epoch, Sequence};
-use write::LargeSync;
+use wire::{BLOCK_BYTES, ChunkId, Epoch, FeatureLevel, Sequence};
+use write::Writes;
+use writeback::{Progress, Writeback};
 
-/// Unit of space allocation, in bytes and in blocks.
-pub const UNIT_BYTES: u64 = 64 << 10;
-pub const UNIT_BLOCKS: u32 = (UNIT_BYTES / BLOCK_BYTES as u64) as u32;
-/// A map page describes this many units of a chunk (2 MiB).
-pub const PAGE_UNITS: u32 = 32;
-pub const PAGE_BLOCKS: u32 = PAGE_UNITS * UNIT_BLOCKS;
+/// The unit of space allocation, in bytes and in blocks.
+pub const EXTENT_BYTES: u64 = 64 << 10;
+pub const EXTENT_BLOCKS: u32 = (EXTENT_BYTES / BLOCK_BYTES as u64) as u32;
+/// A map page describes this many extents of a chunk (2 MiB).
+pub const PAGE_EXTENTS: u32 = 32;
+pub const PAGE_BLOCKS: u32 = PAGE_EXTENTS * EXTENT_BLOCKS;
 /// Maximum number of map pages of a chunk (256 MiB).
-pub const MOST_PAGES: u32 = 128;
-pub const MOST_CHUNK_BYTES: u64 = MOST_PAGES as u64 * PAGE_BLOCKS as u64 * BLOCK_BYTES as u64;
+pub const MAX_PAGES: u32 = 128;
+const MAX_BLOCKS: u32 = MAX_PAGES * PAGE_BLOCKS;
+pub const MAX_CHUNK_BYTES: u64 = MAX_BLOCKS as u64 * BLOCK_BYTES as u64;
 
+// The names of release 0.1.
+pub use {
+    EXTENT_BLOCKS as UNIT_BLOCKS, EXTENT_BYTES as UNIT_BYTES, MAX_CHUNK_BYTES as MOST_CHUNK_BYTES,
+    MAX_PAGES as MOST_PAGES, PAGE_EXTENTS as PAGE_UNITS,
+};
+
+/// Top byte of the ids of the store's operations and timers.
 const NAMESPACE: u64 = 0x02 << 56;
-const APPLY_TIMER: TimerId = TimerId(NAMESPACE | 1);
+const CHECKPOINT_TIMER: TimerId = TimerId(NAMESPACE | 1);
 /// Retries write-back that found the file system full.
-const ROOM_TIMER: TimerId = TimerId(NAMESPACE | 2);
-const CACHE_TIMER: TimerId = TimerId(NAMESPACE | 3);
+const DISK_FULL_TIMER: TimerId = TimerId(NAMESPACE | 2);
+const SAVE_CACHE_TIMER: TimerId = TimerId(NAMESPACE | 3);
+const PUNCH_TIMER: TimerId = TimerId(NAMESPACE | 4);
+const CACHE_TIMEOUT_TIMER: TimerId = TimerId(NAMESPACE | 5);
+const MIGRATION_TIMER: TimerId = TimerId(NAMESPACE | 6);
 /// How often to write the table of the read cache.
 const SAVE_CACHE_EVERY: Duration = Duration::from_secs(10);
 /// Changes are written back after this time at the latest.
-const APPLY_AFTER: Duration = Duration::from_secs(2);
+const CHECKPOINT_AFTER: Duration = Duration::from_secs(2);
 
 /// Memory of a map page, including the entries that refer to it.
 const MAP_PAGE_MEMORY: u64 = 2400;
 
-/// An operation that may have to wait.
-enum Request {
-    Write(Ticket, WriteOp),
-    Discard(Ticket, DiscardOp),
-    Read(Ticket, ChunkId, Range<u32>, read::Want),
-    Sums(Ticket, ChunkId, Range<u32>, bool),
-    SetEpoch(Ticket, ChunkId, Stamp),
-    Delete(Ticket, ChunkId),
-    /// Creates the second chunk as a clone of the first, which is damaged and the last copy if this is true.
-    Clone(Ticket, ChunkId, ChunkId, bool),
-}
-
-impl Request {
-    fn shape(&self) -> (ChunkId, Range<u32>, bool) {
-        let all = 0..u32::MAX;
-        match self {
-            Request::Write(_, op) => {
-                let first = op.offset_bytes / BLOCK_BYTES as u32;
-                (op.chunk, first..first + op.crcs.len() as u32, true)
-            }
-            Request::Discard(_, op) => {
-                let first = op.offset_bytes / BLOCK_BYTES as u32;
-                (op.chunk, first..first + op.length_bytes / BLOCK_BYTES as u32, true)
-            }
-            Request::Read(_, chunk, blocks, _) | Request::Sums(_, chunk, blocks, _) => {
-                (*chunk, blocks.clone(), false)
-            }
-            Request::SetEpoch(_, chunk, _) => (*chunk, 0..1, true),
-            Request::Delete(_, chunk) => (*chunk, all, true),
-            Request::Clone(_, from, ..) => (*from, all, false),
+/// Lends the store's parts for one call, while its other fields stay usable.
+macro_rules! parts {
+    ($store:ident, $io:ident) => {
+        &mut Parts {
+            io: &mut *$io,
+            disk: &mut $store.disk,
+            chunks: &mut $store.chunks,
+            space: &mut $store.space,
+            pages: &mut $store.pages,
         }
-    }
-
-    fn ticket(&self) -> Ticket {
-        match self {
-            Request::Write(ticket, _)
-            | Request::Discard(ticket, _)
-            | Request::Read(ticket, ..)
-            | Request::Sums(ticket, ..)
-            | Request::SetEpoch(ticket, ..)
-            | Request::Delete(ticket, _)
-            | Request::Clone(ticket, ..) => *ticket,
-        }
-    }
+    };
 }
 
-/// The purpose of a disk operation in flight.
-enum Waiting {
-    ReadRun {
-        id: u64,
-        run: read::Run,
-    },
-    CacheRun {
-        id: u64,
-        run: read::CacheRun,
-    },
-    /// A cache read that took too long, so that the disk was asked instead.
-    OverdueCacheRun(read::CacheRun),
-    LargeData {
-        id: u64,
-        durability: Durability,
-    },
-    LargeSync,
-    /// Reads blocks whose data is only in the journal.
-    JournalRun {
-        id: u64,
-        run: read::Run,
-    },
-    /// Shows whether the disk of an unreadable block can read anything.
-    Elsewhere {
-        id: u64,
-        run: read::Run,
-        in_journal: bool,
-    },
-    /// Reads blocks that the current round will write elsewhere.
-    Gather(apply::Gather),
-    MapPage {
-        chunk: ChunkId,
-        page: u32,
-        attempt: Attempt,
-    },
-    /// Punches a hole into free units of `data`.
-    GiveBack {
-        first: u32,
-        count: u32,
-    },
-    /// A step of the current round: a write, or a sync.
-    Apply(Option<apply::WriteBack>),
-    /// The last step of a round. An error does no harm.
-    Witness,
-    ReadBack,
-    Open(replay::Reading),
+/// A store goes through these in order, or from any of them to `Broken`.
+enum Phase {
+    Recovering(Box<Recovery>),
+    /// The journal was replayed, and the result is being written.
+    FirstCheckpoint(Findings),
+    Ready,
+    Broken,
 }
 
-/// The pages of `index` and the owners of the slots (positions in `index` and `maps`).
-#[derive(Default)]
-struct IndexSlots {
-    /// The chunk in each slot.
-    owners: Vec<Option<ChunkId>>,
-    free: Vec<u32>,
-    /// Slots of deleted chunks. A round must clear them before they are reused.
-    dead: Vec<u32>,
-    pages: PageSet,
-    /// For each page, the number of pages of `checksums` that were written with it.
-    parts: Vec<u8>,
+/// Whether a checkpoint may start. One that started between two outcomes of the journal could trim records of a batch
+/// that were not handled yet.
+#[derive(PartialEq)]
+enum Gate {
+    Open,
+    Closed,
+    /// Closed, and a checkpoint starts when it opens.
+    Asked,
 }
 
 pub struct Store {
-    config: StoreConfig,
-    data: FileHandle,
-    index_file: FileHandle,
-    maps: FileHandle,
-    units_file: FileHandle,
-    shares_file: FileHandle,
-    checksums_file: FileHandle,
-    journal: Journal,
-    cache: Option<Cache>,
-    opening: Option<Opening>,
-    /// The journal was replayed, and the result is being written.
-    finishing_open: bool,
-    /// Damaged map pages that journal records were replayed onto. The units they named still count as taken.
-    lost_at_start: BTreeSet<(ChunkId, u32)>,
-    /// Chunks found damaged during the start, with a block of each.
-    damaged_at_start: Vec<(ChunkId, u32)>,
-    /// A damaged file that the start has rebuilt.
-    mended_at_start: Option<String>,
-    /// The witness says that a census was not complete when the store stopped.
-    leaks_at_start: bool,
-    /// Map pages from here on may lack a CRC, and the number of those that are being read for it.
-    adopt_from: Option<(ChunkId, u32)>,
-    adopting: usize,
-    /// The round that [`Store::flush`] waits for.
-    flush_round: Option<Round>,
-    broken: bool,
-    chunks: BTreeMap<ChunkId, Chunk>,
-    units: Units,
-    shares: Shares,
-    /// Clones that wait for a round, and old places of shared units that were moved.
-    clones: Vec<Cloning>,
-    vacated: Vacated,
-    index: IndexSlots,
-    /// Chunks with changes for the next round: blocks in memory, pages, or info.
-    dirty_chunks: BTreeSet<ChunkId>,
-    /// The last round that is valid on disk, and the last one started.
-    committed_round: Round,
-    last_round: Round,
-    paging: Paging,
-    /// Sums over the overlays of all chunks.
-    overlay_totals: OverlayTotals,
-    /// Number of map pages in the `awaited` masks of all chunks.
-    awaited_pages: u32,
-    generation: u64,
-    next_id: u64,
-    writes: ByNumber<u64, write::Write>,
-    /// Upper bound for the units that the small blocks of `writes` will need when they are written back.
-    small_units_under_way: u64,
-    reads: ByNumber<u64, read::Reading>,
-    waiting: ByNumber<u64, Waiting>,
-    /// Deadlines of reads from the cache, including some that have ended.
-    cache_limits: VecDeque<(Timestamp, OpId)>,
-    /// Writes whose records did not fit into the journal.
-    stalled: VecDeque<u64>,
-    large_sync: LargeSync,
-    /// All batches of the journal that begin before this are durable.
-    behind_durable: Position,
-    apply: Option<Apply>,
-    /// Free bytes of the file system at the last check, without the parts of other shards, minus what was used since.
-    disk_free_bytes: u64,
-    disk_looked_at: Option<Timestamp>,
-    dirty: bool,
-    timer_set: bool,
-    /// Units to free when the current round has ended.
-    free_later: Vec<u32>,
-    /// Writes that were put aside (load.rs) until more units are free.
-    short_of_units: Vec<u64>,
-    /// Whether some came free during the present event.
-    units_came: bool,
-    /// Units without an owner, found by a census. They are freed once a round is valid that began after the given one.
-    unowned: Vec<(Round, u32)>,
-    /// The highest id of all chunks deleted here.
-    highest_deleted: ChunkId,
+    phase: Phase,
+    disk: Disk,
+    chunks: Chunks,
+    space: Space,
+    admission: Admission,
+    pages: PageCache,
+    suspended: Suspended,
+    reads: Reads,
+    writes: Writes,
+    writeback: Writeback,
+    gate: Gate,
+    leak_scan: LeakScan,
+    scrub: MetadataScrub,
+    migration: Migration,
+    /// During the present event, something has happened that may decide the writes that wait for free extents.
+    space_changed: bool,
     outcomes: Vec<Outcome>,
-    /// The running search for units without an owner.
-    census: Option<census::Census>,
-    reading_back: ReadBack,
-    /// Chunks that appeared since the last [`Store::take_appeared`].
-    appeared: BTreeSet<ChunkId>,
     /// Empty; kept to reuse its memory.
     journal_outcomes: Vec<JournalOutcome>,
-    /// Whether to start a round once all journal outcomes were handled. Before that, it could trim records still
-    /// needed.
-    round_asked: Option<bool>,
 }
 
 impl Store {
     /// Opens the store below `config.dir`, creating it if needed. `Ready` or `Broken` follows.
     pub fn open(io: &mut dyn Io, config: &StoreConfig) -> Result<Store, StoreError> {
-        let mark = replay::mark_path(config);
-        let made = io.get_blob(&mark).map_err(|source| StoreError::Io { file: mark.clone(), source })?;
-        if let Some(bytes) = &made {
-            replay::check_mark(&mark, bytes)?;
-        }
-        // Files of an existing store are never created again: an empty file in place of a lost one would read as holes.
-        let how = OpenHow { create: made.is_none(), direct: true, read_only: false };
-        let data = open_file(io, config, "data", how)?;
-        let [index_file, maps, units_file, shares_file] =
-            [PageKind::Index, PageKind::Map, PageKind::Units, PageKind::Shares]
-                .map(|kind| open_file(io, config, kind.file(), how));
-        let (index_file, maps, units_file, shares_file) = (index_file?, maps?, units_file?, shares_file?);
-        // A store of release 0.1 has none. If it is lost, its contents are rebuilt.
-        let checksums_file =
-            open_file(io, config, PageKind::Checksums.file(), OpenHow { create: true, ..how })?;
-        let journal = if made.is_some() {
-            Journal::open(io, &config.journal_path, record::verify)?
-        } else {
-            for file in [data, index_file, maps, units_file, shares_file, checksums_file] {
-                if io.file_len(file).map_err(|source| StoreError::Io { file: mark.clone(), source })? > 0 {
-                    return Err(StoreError::Missing { file: mark });
-                }
-            }
-            Journal::create(io, &config.journal_path, config.journal_bytes)?
-        };
+        let mut disk = Disk::open(io, config)?;
         let mut outcomes = Vec::new();
-        let cache = config.cache.as_ref().and_then(|cache| match Cache::open(io, cache) {
-            Ok(cache) => Some(cache),
-            Err(why) => {
-                outcomes.push(Outcome::CacheLost(why));
-                None
+        match config.cache.as_ref().map(|cache| Cache::open(io, cache)) {
+            Some(Ok(cache)) => {
+                disk.cache = Some(cache);
+                io.set_timer(io.now().after(SAVE_CACHE_EVERY), SAVE_CACHE_TIMER);
             }
-        });
-        if cache.is_some() {
-            io.set_timer(io.now().after(SAVE_CACHE_EVERY), CACHE_TIMER);
+            Some(Err(why)) => outcomes.push(Outcome::CacheLost(why)),
+            None => {}
         }
-        let total_units = (config.capacity_bytes / UNIT_BYTES).clamp(1, u64::from(u32::MAX) - 1) as u32;
+        let total_extents = (config.capacity_bytes / EXTENT_BYTES).clamp(1, u64::from(u32::MAX) - 1) as u32;
         Ok(Store {
-            config: config.clone(),
-            data,
-            index_file,
-            maps,
-            units_file,
-            shares_file,
-            checksums_file,
-            journal,
-            cache,
-            opening: Some(Opening::new()),
-            finishing_open: false,
-            lost_at_start: BTreeSet::new(),
-            damaged_at_start: Vec::new(),
-            mended_at_start: None,
-            leaks_at_start: false,
-            adopt_from: Some((ChunkId(0), 0)),
-            adopting: 0,
-            flush_round: None,
-            broken: false,
-            chunks: BTreeMap::new(),
-            units: Units::new(total_units),
-            shares: Shares::default(),
-            clones: Vec::new(),
-            vacated: Vacated::default(),
-            index: IndexSlots::default(),
-            dirty_chunks: BTreeSet::new(),
-            committed_round: Round(0),
-            last_round: Round(0),
-            paging: Paging::default(),
-            overlay_totals: OverlayTotals::default(),
-            awaited_pages: 0,
-            generation: 0,
-            next_id: 1,
-            writes: ByNumber::default(),
-            small_units_under_way: 0,
-            reads: ByNumber::default(),
-            waiting: ByNumber::default(),
-            cache_limits: VecDeque::new(),
-            stalled: VecDeque::new(),
-            large_sync: LargeSync::default(),
-            behind_durable: Position(0),
-            apply: None,
-            disk_free_bytes: u64::MAX,
-            disk_looked_at: None,
-            dirty: false,
-            timer_set: false,
-            free_later: Vec::new(),
-            short_of_units: Vec::new(),
-            units_came: false,
-            unowned: Vec::new(),
-            highest_deleted: ChunkId(0),
+            phase: Phase::Recovering(Box::default()),
+            disk,
+            chunks: Chunks::default(),
+            space: Space::new(total_extents),
+            admission: Admission::new(config.sharers),
+            pages: PageCache::default(),
+            suspended: Suspended::default(),
+            reads: Reads::default(),
+            writes: Writes::default(),
+            writeback: Writeback::default(),
+            gate: Gate::Open,
+            leak_scan: LeakScan::default(),
+            scrub: MetadataScrub::default(),
+            migration: Migration::new(),
+            space_changed: false,
             outcomes,
-            census: None,
-            reading_back: ReadBack::default(),
-            appeared: BTreeSet::new(),
             journal_outcomes: Vec::new(),
-            round_asked: None,
         })
     }
 
     pub fn is_ready(&self) -> bool {
-        self.opening.is_none() && !self.finishing_open && !self.broken
+        matches!(self.phase, Phase::Ready)
     }
 
+    fn is_broken(&self) -> bool {
+        matches!(self.phase, Phase::Broken)
+    }
+
+    pub fn outcomes(&mut self) -> std::vec::Drain<'_, Outcome> {
+        self.outcomes.drain(..)
+    }
+
+    // ---- requests ----
+
     pub fn write(&mut self, io: &mut dyn Io, ticket: Ticket, op: WriteOp) {
-        let end = u64::from(op.offset_bytes) + op.payload.len() as u64;
-        let aligned =
-            op.offset_bytes as usize % BLOCK_BYTES == 0 && op.payload.len() == op.crcs.len() * BLOCK_BYTES;
-        if !aligned || op.payload.is_empty() || end > MOST_CHUNK_BYTES {
-            return self
-                .refuse(ticket, format!("write of {} bytes at {}", op.payload.len(), op.offset_bytes));
+        let bytes = op.payload.len();
+        match blocks_at(op.offset_bytes, bytes as u64) {
+            Some(blocks) if blocks.len() == op.crcs.len() => self.submit(io, Request::Write(ticket, op)),
+            _ => self.refuse(ticket, format!("write of {bytes} bytes at {}", op.offset_bytes)),
         }
-        self.submit(io, Request::Write(ticket, op));
     }
 
     pub fn discard(&mut self, io: &mut dyn Io, ticket: Ticket, op: DiscardOp) {
-        let end = u64::from(op.offset_bytes) + u64::from(op.length_bytes);
-        let aligned = (op.offset_bytes | op.length_bytes) as usize % BLOCK_BYTES == 0;
-        if !aligned || op.length_bytes == 0 || end > MOST_CHUNK_BYTES {
-            return self
-                .refuse(ticket, format!("discard of {} bytes at {}", op.length_bytes, op.offset_bytes));
+        match blocks_at(op.offset_bytes, op.length_bytes.into()) {
+            Some(_) => self.submit(io, Request::Discard(ticket, op)),
+            None => {
+                self.refuse(ticket, format!("discard of {} bytes at {}", op.length_bytes, op.offset_bytes))
+            }
         }
-        self.submit(io, Request::Discard(ticket, op));
     }
 
     /// Reads whole blocks. The outcome is `Done::Read` with one contiguous buffer and its checksums.
@@ -441,14 +244,10 @@ impl Store {
         offset_bytes: u32,
         length_bytes: u32,
     ) {
-        let end = u64::from(offset_bytes) + u64::from(length_bytes);
-        let aligned = (offset_bytes | length_bytes) as usize % BLOCK_BYTES == 0;
-        if !aligned || length_bytes == 0 || length_bytes > 16 << 20 || end > MOST_CHUNK_BYTES {
-            return self.refuse(ticket, format!("read of {length_bytes} bytes at {offset_bytes}"));
+        match blocks_at(offset_bytes, length_bytes.into()).filter(|_| length_bytes <= 16 << 20) {
+            Some(blocks) => self.submit(io, Request::Read(ticket, chunk, blocks, Want::Data)),
+            None => self.refuse(ticket, format!("read of {length_bytes} bytes at {offset_bytes}")),
         }
-        let first = offset_bytes / BLOCK_BYTES as u32;
-        let blocks = first..first + length_bytes / BLOCK_BYTES as u32;
-        self.submit(io, Request::Read(ticket, chunk, blocks, read::Want::Data));
     }
 
     /// Reads blocks for another replica. Blocks that are gone are returned as zeros with [`wire::BlockCrc::GONE`]. With
@@ -461,7 +260,7 @@ impl Store {
         blocks: Range<u32>,
         give_up: bool,
     ) {
-        let want = if give_up { read::Want::Rescue } else { read::Want::Copy };
+        let want = if give_up { Want::Rescue } else { Want::Copy };
         self.submit(io, Request::Read(ticket, chunk, blocks, want));
     }
 
@@ -475,13 +274,14 @@ impl Store {
         count: u32,
         deep: bool,
     ) {
-        if count == 0
-            || count > 4096
-            || u64::from(first_block) + u64::from(count) > MOST_CHUNK_BYTES / BLOCK_BYTES as u64
-        {
+        if count == 0 || count > 4096 || first_block.saturating_add(count) > MAX_BLOCKS {
             return self.refuse(ticket, format!("sums of {count} blocks at {first_block}"));
         }
-        self.submit(io, Request::Sums(ticket, chunk, first_block..first_block + count, deep));
+        let blocks = first_block..first_block + count;
+        match deep {
+            true => self.submit(io, Request::Read(ticket, chunk, blocks, Want::Sums)),
+            false => self.submit(io, Request::Sums(ticket, chunk, blocks)),
+        }
     }
 
     /// Records a chunk's epoch durably, creating an empty chunk if needed. Never lowers the epoch.
@@ -491,7 +291,7 @@ impl Store {
 
     /// Like [`Store::set_epoch`], and records the stamp's sequence too, as a write of no blocks would.
     pub fn stamp(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, stamp: Stamp) {
-        self.submit(io, Request::SetEpoch(ticket, chunk, stamp));
+        self.submit(io, Request::Stamp(ticket, chunk, stamp));
     }
 
     /// Forgets a chunk, and remembers that it was deleted.
@@ -509,193 +309,543 @@ impl Store {
         to: ChunkId,
         is_last: bool,
     ) {
-        self.submit(io, Request::Clone(ticket, from, to, is_last));
+        self.submit(io, Request::Clone { ticket, from, to, is_last });
     }
 
-    /// All sequences up to `sequence` are on all replicas. Stored in memory, and written with the next round.
+    /// All sequences up to `sequence` are on all replicas. Stored in memory, and written with the next checkpoint.
     pub fn note_committed(&mut self, id: ChunkId, sequence: Sequence) {
-        if let Some(chunk) = self.chunks.get_mut(&id)
-            && sequence > chunk.info.committed
-        {
-            chunk.info.committed = sequence;
-            chunk.info.tail.retain(|t| t.sequence > sequence);
-            if !std::mem::replace(&mut chunk.index_dirty, true) {
-                self.dirty_chunks.insert(id);
-            }
-        }
+        self.chunks.note_committed(id, sequence);
     }
+
+    // ---- chunks ----
 
     pub fn chunk(&self, chunk: ChunkId) -> Option<&ChunkInfo> {
-        self.chunks.get(&chunk).map(|c| &c.info)
+        self.chunks.get(chunk).map(|c| &c.info)
     }
 
     /// Whether nothing is in flight on the chunk, so that its tail is complete.
     pub fn is_quiet(&self, chunk: ChunkId) -> bool {
-        self.chunks.get(&chunk).is_none_or(|c| c.active.is_empty() && c.queued.is_empty())
+        self.chunks.get(chunk).is_none_or(|c| c.locks.is_idle())
     }
 
     pub fn chunks(&self) -> impl Iterator<Item = ChunkId> + '_ {
-        self.chunks.keys().copied()
+        self.chunks.iter().map(|(id, _)| id)
+    }
+
+    pub fn chunk_count(&self) -> usize {
+        self.chunks.count()
+    }
+
+    /// The first chunk with this id or a higher one.
+    pub fn chunk_from(&self, from: ChunkId) -> Option<ChunkId> {
+        self.chunks.starting_at(from).next().map(|(id, _)| id)
     }
 
     /// Chunks that were created since the last call and still exist.
     pub fn take_appeared(&mut self) -> Vec<ChunkId> {
-        let appeared = std::mem::take(&mut self.appeared);
-        appeared.into_iter().filter(|id| self.chunks.contains_key(id)).collect()
+        self.chunks.take_appeared()
     }
 
     /// Whether a chunk that is not here may have been deleted here. Ids grow and are never used again, so an id above
     /// all deleted ones is new. Survives restarts. Chunks that are being deleted count as not here.
     pub fn may_have_been_deleted(&self, id: ChunkId) -> bool {
-        let Some(chunk) = self.chunks.get(&id) else { return id <= self.highest_deleted };
-        // Only a delete locks all blocks for writing.
-        let deletes = |blocks: &Range<u32>, writes: bool| writes && blocks.end == u32::MAX;
-        chunk.active.iter().any(|(_, blocks, writes)| deletes(blocks, *writes))
-            || chunk.queued.iter().any(|(blocks, writes, _)| deletes(blocks, *writes))
+        self.chunks.may_have_been_deleted(id)
     }
 
-    pub fn chunk_count(&self) -> usize {
-        self.chunks.len()
-    }
-
-    /// Block ranges that may contain data and belong in a copy of the chunk: in units if the map page is in memory,
+    /// Block ranges that may contain data and belong in a copy of the chunk: in extents if the map page is in memory,
     /// otherwise whole map pages. Lost blocks are included, so that the copy fails because of the damage instead of
     /// treating them as holes.
     pub fn allocated_ranges(&self, chunk: ChunkId) -> Vec<Range<u32>> {
-        let Some(chunk) = self.chunks.get(&chunk) else { return Vec::new() };
-        let blocks_of = |unit: u32| unit * UNIT_BLOCKS..(unit + 1) * UNIT_BLOCKS;
-        let mut ranges: Vec<_> = chunk.overlay.keys().map(|b| blocks_of(b / UNIT_BLOCKS)).collect();
-        for number in bits(chunk.exists) {
-            let first = number * PAGE_UNITS;
-            let page = chunk.pages.get(&number);
-            let may_hold = |&u: &u32| page.is_none_or(|p| p.may_hold(u));
-            ranges.extend((0..PAGE_UNITS).filter(may_hold).map(|u| blocks_of(first + u)));
-        }
-        merged(ranges)
-    }
-
-    /// The first chunk with this id or a higher one.
-    pub fn chunk_from(&self, from: ChunkId) -> Option<ChunkId> {
-        self.chunks.range(from..).next().map(|(id, _)| *id)
+        self.chunks.get(chunk).map_or_else(Vec::new, Chunk::allocated_ranges)
     }
 
     /// The first range of blocks at or after `from` that may contain data, within one map page.
     pub fn allocated_from(&self, chunk: ChunkId, from: u32) -> Option<Range<u32>> {
-        let chunk = self.chunks.get(&chunk)?;
-        let ahead = chunk.exists & pages_of(&(from..MOST_PAGES * PAGE_BLOCKS));
-        for number in bits(ahead) {
-            let blocks = (number * PAGE_BLOCKS).max(from)..(number + 1) * PAGE_BLOCKS;
-            let Some(page) = chunk.pages.get(&number) else { return Some(blocks) };
-            let held = |b: &u32| page.may_hold(b / UNIT_BLOCKS % PAGE_UNITS);
-            if let Some(start) = blocks.clone().find(held) {
-                let end = (start..blocks.end).find(|b| !held(b)).unwrap_or(blocks.end);
-                return Some(start..end);
-            }
-        }
-        None
+        self.chunks.get(chunk)?.allocated_from(from)
     }
+
+    // ---- space ----
+
+    /// Bytes in use.
+    pub fn used_bytes(&self) -> u64 {
+        u64::from(self.space.extents.in_use()) * EXTENT_BYTES
+    }
+
+    /// Bytes that clones save by sharing extents.
+    pub fn shared_bytes(&self) -> u64 {
+        self.space.shares.total() * EXTENT_BYTES
+    }
+
+    /// Bytes of all chunks. Extents shared by clones count once for each of them.
+    pub fn bytes_of_all_chunks(&self) -> u64 {
+        self.used_bytes() + self.shared_bytes()
+    }
+
+    /// Total and free bytes for new data: those of the capacity, limited to this shard's part of the file system's free
+    /// space.
+    pub fn space(&mut self, io: &mut dyn Io) -> (u64, u64) {
+        self.admission.refresh(io);
+        self.admission.total_and_free(&self.space, &self.chunks.backlog)
+    }
+
+    /// Whether a write there needs additional space, as far as is known.
+    pub fn needs_room(&self, chunk: ChunkId, blocks: &Range<u32>) -> bool {
+        self.chunks.get(chunk).is_none_or(|chunk| Needs::of(chunk, blocks, &self.space).is_new)
+    }
+
+    /// Whether a write there would be new data for which there is no space now, as far as is known.
+    pub fn is_full_for(&mut self, io: &mut dyn Io, chunk: ChunkId, blocks: &Range<u32>) -> bool {
+        self.admission.refresh(io);
+        let (space, backlog) = (&self.space, &self.chunks.backlog);
+        self.admission.is_tight(space, backlog) && {
+            let needs = Needs::of(self.chunks.get(chunk).unwrap_or(&Chunk::default()), blocks, space);
+            needs.is_new && self.admission.judge(&needs, false, space, backlog) == Verdict::NoSpace
+        }
+    }
+
+    // ---- the journal, the cache and the metadata scrub ----
 
     /// Used and total bytes of the journal.
     pub fn journal_fill(&self) -> (u64, u64) {
-        (self.journal.used_bytes(), self.journal.total_bytes())
+        (self.disk.journal.used_bytes(), self.disk.journal.total_bytes())
     }
 
     /// Number of batches that this store's journals have made durable. Of two copies of a store, the one with more is
     /// newer.
     pub fn journal_batches(&self) -> u64 {
-        self.journal.durable_batches()
-    }
-
-    /// Counters of the read cache; all zeros without one.
-    pub fn cache_stat(&self) -> CacheStat {
-        self.cache.as_ref().map_or_else(CacheStat::default, Cache::stat)
+        self.disk.journal.durable_batches()
     }
 
     /// The checkpoint in the journal on stable storage. A journal that replaces this one must start with it.
     pub fn durable_checkpoint(&self) -> Checkpoint {
-        self.journal.durable_checkpoint()
+        self.disk.journal.durable_checkpoint()
+    }
+
+    /// Whether a disk operation is in flight.
+    pub fn waits_for_disk(&self) -> bool {
+        self.disk.is_busy()
+    }
+
+    /// Counters of the read cache; all zeros without one.
+    pub fn cache_stat(&self) -> CacheStat {
+        self.disk.cache.as_ref().map_or_else(CacheStat::default, Cache::stat)
+    }
+
+    /// Tells the read cache the cluster's feature level. The store's own formats are the same at all levels.
+    pub fn set_level(&mut self, level: FeatureLevel) {
+        if let Some(cache) = &mut self.disk.cache {
+            cache.set_level(level);
+        }
     }
 
     /// Saves the table of the read cache before a shutdown. True when nothing is left to write.
     pub fn save_cache(&mut self, io: &mut dyn Io) -> bool {
-        self.cache.as_mut().is_none_or(|cache| cache.save(io))
+        self.disk.cache.as_mut().is_none_or(|cache| cache.save(io))
     }
 
-    /// Before a shutdown: writes back what was acknowledged before the first call, and returns whether that is complete.
-    /// A start can't tell a write that the disk has lost from one that a crash has cut off, unless a round has followed.
+    /// Before a shutdown: writes back what was acknowledged before the first call, and returns whether that is
+    /// complete. Recovery can't tell a write that the disk has lost from one that a crash has cut off, unless a
+    /// checkpoint has followed.
     pub fn flush(&mut self, io: &mut dyn Io) -> bool {
         if !self.is_ready() {
             return true;
         }
-        let round = *self.flush_round.get_or_insert(Round(self.last_round.0 + u64::from(self.dirty)));
-        if self.last_round < round {
-            self.start_apply(io);
+        let target = self.writeback.flush_target();
+        if self.writeback.last() < target {
+            self.start_checkpoint(io);
         }
-        self.committed_round >= round || self.apply.as_ref().is_some_and(Apply::lacks_room)
+        self.writeback.committed() >= target || self.writeback.lacks_space()
     }
 
-    fn cache_done(&mut self, io: &mut dyn Io, op: OpId, result: io::Result<Buf>) {
-        if let Some(cache) = &mut self.cache {
-            cache.on_disk(io, op, result);
-        }
-        self.tell_lost_cache();
+    /// Starts a pass of the metadata scrub. Each [`Store::read_back`] reads a part.
+    pub fn start_reading_back(&mut self) {
+        let counts = [
+            (PageKind::Index, self.chunks.index.pages.written.len()),
+            (PageKind::Units, self.space.extents.pages.written.len()),
+            (PageKind::Shares, self.space.shares.pages.written.len()),
+        ];
+        self.scrub.start(&self.chunks.index.checksum_pages, counts);
     }
 
-    fn tell_lost_cache(&mut self) {
-        let lost = self.cache.as_mut().and_then(Cache::take_lost);
-        self.outcomes.extend(lost.map(Outcome::CacheLost));
+    /// Continues the metadata scrub. Returns whether a read is in flight.
+    pub fn read_back(&mut self, io: &mut dyn Io) -> bool {
+        self.is_ready() && self.scrub.step(parts!(self, io), &self.writeback)
     }
+
+    /// Adds a chunk of `map_pages` × 2 MiB. With `whole`, each map page has one extent of zeros; without it, reading
+    /// the chunk is an error.
+    #[cfg(feature = "plant")]
+    pub fn plant(&mut self, id: ChunkId, map_pages: u32, whole: bool) {
+        assert!(self.is_ready(), "the store is not open yet");
+        plant::plant(&mut self.chunks, &mut self.space.extents, id, map_pages, whole);
+    }
+
+    /// Writes planted chunks to disk in a checkpoint. [`Store::is_planted`] tells when that is complete.
+    #[cfg(feature = "plant")]
+    pub fn write_planted(&mut self, io: &mut dyn Io) {
+        self.start_checkpoint(io);
+    }
+
+    #[cfg(feature = "plant")]
+    pub fn is_planted(&self) -> bool {
+        !self.writeback.is_running() && self.chunks.dirty().next().is_none()
+    }
+
+    // ---- events ----
 
     /// Handles the end of a disk operation; false if it is not one of the store.
     pub fn on_disk(&mut self, io: &mut dyn Io, op: OpId, result: io::Result<Buf>) -> bool {
         if op.0 >> 56 == NAMESPACE >> 56 {
-            if let Some(waiting) = self.waiting.remove(&op.0)
-                && !self.broken
-            {
-                self.completed(io, waiting, result);
+            let op = self.disk.completed(op);
+            if !self.is_broken() {
+                let handled = self.completed(io, op, result);
+                self.check(handled);
             }
         } else if Cache::owns(op) {
-            self.cache_done(io, op, result);
+            if let Some(cache) = &mut self.disk.cache {
+                cache.on_disk(io, op, result);
+            }
+            self.report_lost_cache();
             return true;
-        } else if !self.journal.on_disk(io, op, result) {
+        } else if !self.disk.journal.on_disk(io, op, result) {
             return false;
         }
-        self.after_journal(io);
+        self.take_journal_outcomes(io);
+        self.follow_up(io);
         true
     }
 
     pub fn on_timer(&mut self, io: &mut dyn Io, timer: TimerId) {
         match timer {
-            APPLY_TIMER => {
-                self.timer_set = false;
-                if self.is_ready() && self.dirty {
-                    self.start_apply(io);
+            _ if self.is_broken() => {}
+            CHECKPOINT_TIMER => {
+                let is_due = self.writeback.on_timer();
+                // The first checkpoint needs no timer, and sets one if something is left.
+                if is_due && self.is_ready() {
+                    self.start_checkpoint(io);
                 }
             }
-            ROOM_TIMER => self.retry_for_room(io),
-            CACHE_TIMER => {
+            DISK_FULL_TIMER => self.writeback.retry_writes(parts!(self, io)),
+            SAVE_CACHE_TIMER => {
                 self.save_cache(io);
-                io.set_timer(io.now().after(SAVE_CACHE_EVERY), CACHE_TIMER);
+                io.set_timer(io.now().after(SAVE_CACHE_EVERY), SAVE_CACHE_TIMER);
             }
-            map_crcs::ADOPT_TIMER => self.adopt_pages(io),
-            give_back::GIVE_BACK_TIMER => self.give_back(io),
-            read::CACHE_LIMIT_TIMER => self.give_up_cache_reads(io),
-            _ => {}
+            // A checkpoint that waits for space in the file system depends on the holes.
+            PUNCH_TIMER if self.is_pressed() && !self.writeback.lacks_space() => punch::back_off(io),
+            PUNCH_TIMER => {
+                let spare = self.admission.spare_extents(&self.space, &self.chunks.backlog);
+                punch::punch_next(io, &mut self.disk, &mut self.space.extents, spare);
+            }
+            CACHE_TIMEOUT_TIMER => self.reads.time_out_cache_reads(io, &mut self.disk),
+            MIGRATION_TIMER => self.migrate(io),
+            _ => {} // Not a timer of the store.
         }
     }
 
-    /// To be called after every event, or after none ([`Journal::event_ends`]).
+    /// To be called after every event, or after none (`Journal::event_ends`).
     pub fn event_ends(&mut self, io: &mut dyn Io) {
-        self.journal.event_ends(io);
+        self.disk.journal.event_ends(io);
     }
 
-    /// Whether a disk operation is in flight.
-    pub fn waits_for_disk(&self) -> bool {
-        !self.waiting.is_empty() || !self.journal.is_quiet()
+    fn completed(&mut self, io: &mut dyn Io, op: Op, result: io::Result<Buf>) -> Result<(), StoreError> {
+        match op {
+            Op::Read(op) => {
+                let ended = self.reads.on_disk(io, &mut self.disk, &self.chunks, op, result)?;
+                self.report_lost_cache();
+                ended.into_iter().for_each(|ended| self.end(io, ended));
+            }
+            Op::Write(op) => {
+                for id in self.writes.on_data(&self.disk, op, result)? {
+                    self.write_part_done(io, id)?;
+                }
+                self.writes.sync_data(io, &mut self.disk);
+            }
+            Op::MapPage(read) => self.page_read(io, read, result)?,
+            Op::Punch { first, count } => {
+                punch::punched(io, &self.disk, &mut self.space.extents, first, count, result);
+                self.space_changed = true;
+            }
+            Op::Checkpoint(op) => {
+                let is_urgent = self.requests_wait();
+                let progress = self.writeback.on_disk(parts!(self, io), op, result, is_urgent)?;
+                self.checkpoint_progress(io, progress)?;
+            }
+            Op::Scrub => {
+                let repaired = self.scrub.on_read(parts!(self, io), &mut self.writeback, result);
+                self.outcomes.extend(repaired.map(Outcome::Mended));
+            }
+            Op::Recovery(op) => {
+                if self.phase.recovery().on_disk(parts!(self, io), op, result)? {
+                    self.recovered(io);
+                }
+            }
+        }
+        Ok(())
     }
 
-    pub fn outcomes(&mut self) -> std::vec::Drain<'_, Outcome> {
-        self.outcomes.drain(..)
+    fn take_journal_outcomes(&mut self, io: &mut dyn Io) {
+        let mut outcomes = std::mem::take(&mut self.journal_outcomes);
+        outcomes.extend(self.disk.journal.outcomes());
+        self.gate = Gate::Closed;
+        for outcome in outcomes.drain(..) {
+            let handled = self.journal_outcome(io, outcome);
+            self.check(handled);
+        }
+        self.journal_outcomes = outcomes;
+        if std::mem::replace(&mut self.gate, Gate::Open) == Gate::Asked {
+            self.start_checkpoint(io);
+        }
+    }
+
+    fn journal_outcome(&mut self, io: &mut dyn Io, outcome: JournalOutcome) -> Result<(), StoreError> {
+        match (outcome, &mut self.phase) {
+            (_, Phase::Broken) => {}
+            (JournalOutcome::Broken(error), _) => return Err(error.into()),
+            (JournalOutcome::Durable { token, position, payload_at }, _) => {
+                self.writes.record_durable(token, position, payload_at);
+                self.write_part_done(io, token)?;
+            }
+            (JournalOutcome::Replayed { meta, payload, payload_at, .. }, phase) => {
+                phase.recovery().add_record(&self.disk, &meta, payload, payload_at)?;
+            }
+            (JournalOutcome::Ready, phase) => {
+                self.writeback = Writeback::new(phase.recovery().journal_ready(io, &mut self.disk)?);
+                self.writes = Writes::new(self.disk.journal.end());
+            }
+            (JournalOutcome::Trimmed, Phase::Recovering(recovery)) => {
+                recovery.superblock_written(io, &mut self.disk)
+            }
+            (JournalOutcome::Trimmed, phase) => {
+                let is_due = phase.findings().is_some_and(|findings| findings.needs_leak_scan());
+                self.writeback.superblock_written(parts!(self, io), is_due || self.leak_scan.is_running());
+            }
+        }
+        Ok(())
+    }
+
+    /// Does what any disk operation may have made possible or necessary.
+    fn follow_up(&mut self, io: &mut dyn Io) {
+        if matches!(self.phase, Phase::FirstCheckpoint(_)) && !self.writeback.is_running() {
+            self.become_ready(io);
+        }
+        // Recovery has no requests, and needs every map page that it has loaded.
+        if !self.is_ready() {
+            return;
+        }
+        if std::mem::take(&mut self.space_changed) {
+            self.suspended.take_short_of_space().into_iter().for_each(|id| self.resume(io, id));
+        }
+        self.writes.retry_stalled(io, &mut self.disk, &self.chunks);
+        if self.is_pressed() {
+            self.start_checkpoint(io);
+        }
+        self.pages.shrink(&self.disk.config, &mut self.chunks, self.writeback.committed());
+    }
+
+    /// Stops the store if a part has failed.
+    fn check(&mut self, handled: Result<(), StoreError>) {
+        if let Err(error) = handled
+            && !self.is_broken()
+        {
+            self.phase = Phase::Broken;
+            self.outcomes.push(Outcome::Broken(error));
+        }
+    }
+
+    fn report_lost_cache(&mut self) {
+        let lost = self.disk.cache.as_mut().and_then(Cache::take_lost);
+        self.outcomes.extend(lost.map(Outcome::CacheLost));
+    }
+
+    /// Reports damage that no request meets.
+    fn report_damage(&mut self, chunk: ChunkId, block: u32) {
+        match self.phase.findings() {
+            Some(findings) => findings.damaged.push((chunk, block)),
+            None => self.outcomes.push(Outcome::Damaged { chunk, block }),
+        }
+    }
+
+    // ---- opening ----
+
+    fn recovered(&mut self, io: &mut dyn Io) {
+        self.phase = Phase::FirstCheckpoint(std::mem::take(&mut self.phase.recovery().findings));
+        self.start_checkpoint(io);
+    }
+
+    fn become_ready(&mut self, io: &mut dyn Io) {
+        assert_eq!(self.disk.journal.used_bytes(), 0, "the first checkpoint trims all records");
+        let Phase::FirstCheckpoint(findings) = std::mem::replace(&mut self.phase, Phase::Ready) else {
+            unreachable!("a store becomes ready once")
+        };
+        self.outcomes.push(Outcome::Ready);
+        let damaged = findings.damaged.iter().filter(|(chunk, _)| self.chunks.get(*chunk).is_some());
+        self.outcomes.extend(damaged.map(|&(chunk, block)| Outcome::Damaged { chunk, block }));
+        if findings.rebuilt_checksums {
+            self.outcomes.push(Outcome::Mended(self.disk.path(PageKind::Checksums)));
+        }
+        punch::start(io, &self.disk, &mut self.space.extents);
+        self.migrate(io);
+        if findings.needs_leak_scan() {
+            self.leak_scan.start(parts!(self, io), &mut self.writeback);
+        }
+    }
+
+    fn migrate(&mut self, io: &mut dyn Io) {
+        let is_busy = self.is_pressed();
+        self.migration.step(parts!(self, io), is_busy);
+    }
+
+    // ---- the way of a request ----
+
+    /// Starts a request, or queues it behind overlapping ones of its chunk.
+    fn submit(&mut self, io: &mut dyn Io, request: Request) {
+        if self.is_broken() {
+            return; // This was reported already, and the node is about to stop.
+        }
+        assert!(self.is_ready(), "the store is not open yet");
+        let ((id, lock), highest_deleted) = (request.lock(), self.chunks.highest_deleted);
+        match (self.chunks.get_mut(id), &request) {
+            (Some(chunk), _) if chunk.locks.must_wait(&lock) => return chunk.locks.enqueue(lock, request),
+            (Some(_), _) => {}
+            (None, _) if !lock.writes => {
+                return self.finish(request.ticket(), Err(StoreError::UnknownChunk(id)));
+            }
+            (None, Request::Delete(ticket, _)) if id <= highest_deleted => {
+                return self.finish(*ticket, Ok(Done::Stored));
+            }
+            (None, _) => _ = self.chunks.create(id),
+        }
+        self.start(io, request);
+    }
+
+    /// Starts a request once the map pages it needs are in memory.
+    fn start(&mut self, io: &mut dyn Io, request: Request) {
+        let (id, Lock { blocks, .. }) = request.lock();
+        let needed = match request {
+            // Small writes only go to memory. But when space is short, the map pages tell whether a write is new data.
+            Request::Write(..) if !self.admission.is_tight(&self.space, &self.chunks.backlog) => {
+                pages_of(&write::whole_extents(&blocks))
+            }
+            Request::Stamp(..) => 0,
+            _ => pages_of(&blocks),
+        };
+        match self.chunks.held(id).missing_pages(needed) {
+            0 => self.dispatch(io, request),
+            missing => self.suspended.wait_for_pages(parts!(self, io), request, missing),
+        }
+    }
+
+    /// Continues a suspended request, or ends it if a map page could not be read.
+    fn resume(&mut self, io: &mut dyn Io, id: u64) {
+        let (request, failed) = self.suspended.resume(&mut self.chunks, id);
+        let (chunk, _) = request.lock();
+        match failed {
+            None => self.dispatch(io, request),
+            Some(error) => self.finish(request.ticket(), Err(error)),
+        }
+        // The request may have ended at once, through the error or because everything it needed was in memory.
+        self.start_queued(io, chunk);
+    }
+
+    /// Hands a request to its part, which takes its lock, or ends it at once.
+    fn dispatch(&mut self, io: &mut dyn Io, request: Request) {
+        let (id, Lock { blocks, .. }) = request.lock();
+        match request {
+            Request::Write(ticket, op) => self.admit(io, ticket, op, &blocks),
+            Request::Discard(ticket, op) => {
+                self.writes.start_discard(parts!(self, io), ticket, id, op.stamp, blocks)
+            }
+            Request::Read(ticket, _, _, want) => {
+                let result = self.reads.start(io, &mut self.disk, &mut self.chunks, ticket, id, blocks, want);
+                result.into_iter().for_each(|result| self.finish(ticket, result));
+            }
+            Request::Sums(ticket, ..) => {
+                let chunk = &self.chunks[id];
+                let crcs = blocks.map(|block| chunk.crc(block)).collect();
+                self.finish(ticket, Ok(Done::Sums { crcs }));
+            }
+            Request::Stamp(ticket, _, stamp) => {
+                let Chunk { born, info, .. } = &self.chunks[id];
+                if *born && info.epoch >= stamp.epoch && info.last_sequence >= stamp.sequence {
+                    // It is durable, as after a restart. (A clone may not be yet, but its first epoch of use is
+                    // higher.)
+                    return self.finish(ticket, Ok(Done::Stored));
+                }
+                self.writes.start_stamp(parts!(self, io), ticket, id, stamp);
+            }
+            Request::Delete(ticket, _) => self.writes.start_delete(parts!(self, io), ticket, id),
+            Request::Clone { ticket, from, to, .. } => self.start_clone(io, ticket, from, to),
+        }
+    }
+
+    fn admit(&mut self, io: &mut dyn Io, ticket: Ticket, op: WriteOp, blocks: &Range<u32>) {
+        self.admission.refresh(io);
+        let needs = Needs::of(&self.chunks[op.chunk], blocks, &self.space);
+        match self.admission.judge(&needs, op.is_owed, &self.space, &self.chunks.backlog) {
+            Verdict::Fits => {
+                self.admission.admit(&needs);
+                self.writes.start_write(parts!(self, io), ticket, op, needs.small_extents);
+            }
+            Verdict::Later => {
+                self.suspended.wait_for_space(parts!(self, io), Request::Write(ticket, op));
+                if self.chunks.backlog.extents > 0 || self.space.waits_for_checkpoint() {
+                    self.start_checkpoint(io);
+                }
+            }
+            Verdict::NoSpace => self.fail(io, ticket, op.chunk, StoreError::NoSpace),
+        }
+    }
+
+    fn start_clone(&mut self, io: &mut dyn Io, ticket: Ticket, from: ChunkId, to: ChunkId) {
+        if let Err(error) = clone::check_target(&self.chunks, to) {
+            return self.finish(ticket, Err(error));
+        }
+        let id = self.disk.fresh_id();
+        if !self.chunks[from].born {
+            return self.fail(io, ticket, from, StoreError::UnknownChunk(from));
+        }
+        self.chunks.held(from).locks.hold(id, Lock { blocks: Lock::ALL_BLOCKS, writes: false });
+        let behind = self.writes.durable_before();
+        self.writeback.add_clone(io, Cloning { ticket, from, to, id, behind, failed: None });
+        self.start_checkpoint(io);
+    }
+
+    fn write_part_done(&mut self, io: &mut dyn Io, id: u64) -> Result<(), StoreError> {
+        if let Some(ended) = self.writes.part_done(parts!(self, io), &mut self.admission, id)? {
+            let chunk = ended.chunk;
+            self.writeback.mark_dirty(io);
+            self.end(io, ended);
+            self.chunks.remove_if_unused(chunk);
+            self.space_changed = true;
+        }
+        Ok(())
+    }
+
+    /// Ends a request that holds a lock.
+    fn end(&mut self, io: &mut dyn Io, Ended { ticket, chunk: chunk_id, id, result }: Ended) {
+        self.finish(ticket, result);
+        // A delete leaves no chunk, unless requests were queued behind it.
+        if let Some(chunk) = self.chunks.get_mut(chunk_id) {
+            chunk.locks.release(id);
+            if chunk.locks.has_queue() {
+                self.start_queued(io, chunk_id);
+            }
+        }
+    }
+
+    /// Ends a request that has not taken its lock, and may have been the reason to create its chunk.
+    fn fail(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, error: StoreError) {
+        self.finish(ticket, Err(error));
+        self.start_queued(io, chunk);
+        self.chunks.remove_if_unused(chunk);
+    }
+
+    /// Starts the requests of a chunk that no longer have to wait, in order.
+    fn start_queued(&mut self, io: &mut dyn Io, chunk: ChunkId) {
+        // A request may end at once and change the queue, or remove the chunk.
+        while let Some(request) = self.chunks.get_mut(chunk).and_then(|chunk| chunk.locks.next_startable()) {
+            self.start(io, request);
+        }
     }
 
     fn refuse(&mut self, ticket: Ticket, why: String) {
@@ -703,215 +853,167 @@ impl Store {
     }
 
     fn finish(&mut self, ticket: Ticket, result: Result<Done, StoreError>) {
-        self.outcomes.push(Outcome::Finished { ticket, result });
-    }
-
-    /// Reports damage that no request meets. During a start that waits for its end, as epochs are not known before.
-    fn found_damage(&mut self, chunk: ChunkId, block: u32) {
-        if self.is_ready() {
-            self.outcomes.push(Outcome::Damaged { chunk, block });
-        } else {
-            self.damaged_at_start.push((chunk, block));
+        if !self.is_broken() {
+            self.outcomes.push(Outcome::Finished { ticket, result });
         }
     }
 
-    fn break_down(&mut self, error: StoreError) {
-        if !self.broken {
-            self.broken = true;
-            self.outcomes.push(Outcome::Broken(error));
+    // ---- map pages ----
+
+    fn page_read(
+        &mut self,
+        io: &mut dyn Io,
+        read: PageRead,
+        result: io::Result<Buf>,
+    ) -> Result<(), StoreError> {
+        let (page, committed) = (read.page, self.writeback.committed());
+        let mut unreadable = None;
+        match self.pages.on_read(
+            io,
+            &mut self.disk,
+            &mut self.chunks,
+            &self.space,
+            committed,
+            read,
+            result,
+        )? {
+            None => return Ok(()),
+            Some(Loaded::Done) => {}
+            Some(Loaded::Adopted) => self.writeback.mark_dirty(io),
+            Some(Loaded::Lost(error)) => self.give_up_page(io, page, &error),
+            Some(Loaded::Unreadable(error)) => unreadable = Some(error),
         }
-    }
-
-    /// Registers the purpose of the next disk operation, and returns its id.
-    fn expect(&mut self, waiting: Waiting) -> OpId {
-        let id = NAMESPACE | self.next_id;
-        self.next_id += 1;
-        self.waiting.insert(id, waiting);
-        OpId(id)
-    }
-
-    fn fresh_id(&mut self) -> u64 {
-        self.next_id += 1;
-        self.next_id
-    }
-
-    fn completed(&mut self, io: &mut dyn Io, waiting: Waiting, result: io::Result<Buf>) {
-        match waiting {
-            Waiting::ReadRun { id, run } => self.read_run_done(io, id, run, result),
-            Waiting::CacheRun { id, run } => self.cache_run_done(io, id, run, result),
-            Waiting::OverdueCacheRun(run) => self.overdue_run_done(run, result),
-            Waiting::LargeData { id, durability } => self.large_data_done(io, id, durability, result),
-            Waiting::LargeSync => self.large_sync_done(io, result),
-            Waiting::JournalRun { id, run } => self.journal_run_done(io, id, run, result),
-            Waiting::Elsewhere { id, run, in_journal } => {
-                self.elsewhere_read(io, id, run, in_journal, result)
-            }
-            Waiting::Gather(read) => self.gathered(io, read, result),
-            Waiting::MapPage { chunk, page, attempt } => self.page_read(io, chunk, page, attempt, result),
-            Waiting::Open(reading) => self.open_step(io, reading, result),
-            Waiting::GiveBack { first, count } => self.gave_back(io, first, count, result),
-            Waiting::Apply(write) => self.apply_step(io, write, result),
-            Waiting::Witness => self.committed(io),
-            Waiting::ReadBack => self.was_read_back(io, result),
-        }
-    }
-
-    fn after_journal(&mut self, io: &mut dyn Io) {
-        let mut outcomes = std::mem::take(&mut self.journal_outcomes);
-        outcomes.extend(self.journal.outcomes());
-        self.round_asked = Some(false);
-        for outcome in outcomes.drain(..) {
-            match outcome {
-                JournalOutcome::Durable { token, position, payload_at } => {
-                    self.behind_durable = Position(position.0 + 1);
-                    self.record_durable(io, token, position, payload_at);
+        for waiter in self.pages.take_waiters(page) {
+            let failed = unreadable.as_ref().map(|error| self.disk.io_error(PageKind::Map, copy_of(error)));
+            match waiter {
+                Waiter::Request { id, .. } => {
+                    let done = self.suspended.page_done(id, page.1, failed);
+                    if let Some(error) = done.give_up {
+                        self.give_up_page(io, page, &error);
+                    }
+                    if done.can_resume {
+                        self.resume(io, id);
+                    }
+                    if done.is_delete {
+                        self.suspended.delete_read_done(parts!(self, io));
+                    }
                 }
-                JournalOutcome::Ready => self.journal_ready(io),
-                JournalOutcome::Trimmed => self.trimmed(io),
-                JournalOutcome::Replayed { meta, payload, payload_at, .. } => {
-                    self.replayed(&meta, payload, payload_at)
+                Waiter::Checkpoint => {
+                    let is_urgent = self.requests_wait();
+                    self.writeback.page_done(parts!(self, io), is_urgent)?;
                 }
-                JournalOutcome::Broken(error) => self.break_down(error.into()),
-            }
-        }
-        self.journal_outcomes = outcomes;
-        if self.round_asked.take() == Some(true) {
-            self.start_apply(io);
-        }
-        if self.finishing_open && !self.broken && self.apply.is_none() && self.journal.used_bytes() == 0 {
-            self.finishing_open = false;
-            self.outcomes.push(Outcome::Ready);
-            let damaged = std::mem::take(&mut self.damaged_at_start).into_iter();
-            let damaged = damaged.filter(|(chunk, _)| self.chunks.contains_key(chunk));
-            self.outcomes.extend(damaged.map(|(chunk, block)| Outcome::Damaged { chunk, block }));
-            self.outcomes.extend(self.mended_at_start.take().map(Outcome::Mended));
-            self.units.find_holes(io.file_len(self.data).unwrap_or(0), |from| {
-                io.next_data(self.data, from).unwrap_or(from)
-            });
-            self.start_giving_back(io);
-            self.adopt_pages(io);
-            if !std::mem::take(&mut self.lost_at_start).is_empty() | std::mem::take(&mut self.leaks_at_start)
-            {
-                self.start_census(io);
-            }
-        }
-        if std::mem::take(&mut self.units_came) {
-            self.retry_short_of_units(io);
-        }
-        self.retry_stalled(io);
-        self.consider_apply(io);
-        self.shrink_page_cache();
-    }
-
-    /// The journal's superblock was written: continues the start or the current round.
-    fn trimmed(&mut self, io: &mut dyn Io) {
-        if self.opening.is_some() {
-            self.announced(io);
-        } else {
-            self.write_witness(io);
-        }
-    }
-
-    /// The checkpoint for a round whose pages are written (docs/formats.md): the round, the last round that may have
-    /// started, the number of pages in `index` and `units`, and a sum over the rounds of these pages and those of
-    /// `shares`.
-    fn checkpoint(&self, round: Round) -> Checkpoint {
-        let (index, units) = (&self.index.pages, &self.units.pages);
-        let pages = index.written.len() as u64 | (units.written.len() as u64) << 32;
-        let sum = index.sum ^ units.sum ^ self.shares.pages.sum;
-        Checkpoint([round.0, round.0 + 1, pages, sum, self.highest_deleted.0])
-    }
-
-    /// Starts a request, or queues it behind overlapping ones of its chunk.
-    fn submit(&mut self, io: &mut dyn Io, request: Request) {
-        if self.broken {
-            return; // This was reported already, and the node is about to stop.
-        }
-        assert!(self.is_ready(), "the store is not open yet");
-        let (id, blocks, writes) = request.shape();
-        if let Some(chunk) = self.chunks.get_mut(&id) {
-            if chunk.conflicts(&blocks, writes) {
-                return chunk.queued.push_back((blocks, writes, request));
-            }
-        } else {
-            match &request {
-                Request::Read(ticket, ..) | Request::Sums(ticket, ..) | Request::Clone(ticket, ..) => {
-                    return self.finish(*ticket, Err(StoreError::UnknownChunk(id)));
+                Waiter::Recovery => {
+                    if self.phase.recovery().page_done(parts!(self, io))? {
+                        self.recovered(io);
+                    }
                 }
-                Request::Delete(ticket, _) if id <= self.highest_deleted => {
-                    return self.finish(*ticket, Ok(Done::Stored));
-                }
-                _ => self.add_chunk(id),
+                Waiter::LeakScan => self.leak_scan.page_done(parts!(self, io), &mut self.writeback, failed),
+                Waiter::Migration => self.migration.page_done(),
             }
         }
-        self.start(io, request);
+        Ok(())
     }
 
-    /// Starts a request once the map pages it needs are in memory.
-    fn start(&mut self, io: &mut dyn Io, request: Request) {
-        let missing = self.missing_pages(&request);
-        if missing == 0 { self.dispatch(io, request) } else { self.load_then(io, request, missing) }
-    }
-
-    fn dispatch(&mut self, io: &mut dyn Io, request: Request) {
-        match request {
-            Request::Write(ticket, op) => self.start_write(io, ticket, op),
-            Request::Discard(ticket, op) => self.start_discard(io, ticket, op),
-            Request::Read(ticket, chunk, blocks, want) => self.start_read(io, ticket, chunk, blocks, want),
-            Request::Sums(ticket, chunk, blocks, true) => {
-                self.start_read(io, ticket, chunk, blocks, read::Want::Sums)
-            }
-            Request::Sums(ticket, chunk, blocks, false) => {
-                let crcs = blocks.map(|b| self.chunks[&chunk].crc(b)).collect();
-                self.finish(ticket, Ok(Done::Sums { crcs }));
-            }
-            Request::SetEpoch(ticket, chunk, stamp) => self.start_set_epoch(io, ticket, chunk, stamp),
-            Request::Delete(ticket, chunk) => self.start_delete(io, ticket, chunk),
-            Request::Clone(ticket, from, to, _) => self.start_clone(io, ticket, from, to),
+    /// The data that a map page described is lost here, and the extents that it named must be found.
+    fn give_up_page(&mut self, io: &mut dyn Io, page: PageId, error: &StoreError) {
+        if PageCache::give_up(&mut self.chunks, page, error) {
+            self.report_damage(page.0, page.1 * PAGE_BLOCKS);
         }
-    }
-
-    /// Unlocks the blocks of an operation, and starts the requests that waited for them, in order.
-    fn release(&mut self, io: &mut dyn Io, chunk_id: ChunkId, id: u64) {
-        let Some(chunk) = self.chunks.get_mut(&chunk_id) else { return };
-        chunk.active.retain(|(active, ..)| *active != id);
-        if chunk.queued.is_empty() {
+        if let Some(findings) = self.phase.findings() {
+            findings.lost_pages = true;
             return;
         }
-        // A request may end immediately and change the queue, so check the queue again each time.
-        while let Some(request) = self.chunks.get_mut(&chunk_id).and_then(Chunk::next_startable) {
-            self.start(io, request);
+        self.leak_scan.start(parts!(self, io), &mut self.writeback);
+        self.writeback.mark_dirty(io);
+    }
+
+    // ---- checkpoints ----
+
+    /// Whether the journal or the overlay is filling up.
+    fn is_pressed(&self) -> bool {
+        let (used, total) = self.journal_fill();
+        used > total / 2
+            || self.chunks.backlog.in_memory > max_blocks_in_memory(&self.disk.config) / 2
+            || self.writes.stalled() > 0
+    }
+
+    /// Whether requests wait for the end of a checkpoint.
+    fn requests_wait(&self) -> bool {
+        !self.is_ready() || self.writes.stalled() > 0 || self.suspended.any_wait_for_space()
+    }
+
+    /// Starts a checkpoint, unless one is running.
+    fn start_checkpoint(&mut self, io: &mut dyn Io) {
+        if self.gate != Gate::Open {
+            self.gate = Gate::Asked;
+        } else if !self.writeback.is_running() && !self.is_broken() {
+            let (cut, is_urgent) = (self.writes.applied_before(), self.requests_wait());
+            let started = self.writeback.start(parts!(self, io), cut, is_urgent);
+            self.check(started);
         }
     }
 
-    /// Creates an empty chunk in a free slot.
-    fn add_chunk(&mut self, id: ChunkId) {
-        let slot = self.index.free.pop().unwrap_or_else(|| {
-            self.index.owners.push(None);
-            let slot = self.index.owners.len() as u32 - 1;
-            self.index.pages.touch(slot / page::INDEX_ENTRIES);
-            slot
-        });
-        self.index.owners[slot as usize] = Some(id);
-        self.chunks.insert(id, Chunk::new(slot));
-        self.appeared.insert(id);
+    fn checkpoint_progress(&mut self, io: &mut dyn Io, progress: Progress) -> Result<(), StoreError> {
+        match progress {
+            Progress::Running => {}
+            Progress::LostBlock(chunk, block) => self.report_damage(chunk, block),
+            Progress::DiskFull { .. } if !self.is_ready() => {
+                return Err(StoreError::DiskFull { dir: self.disk.config.dir.clone() });
+            }
+            Progress::DiskFull { is_first } => {
+                self.admission.disk_is_full(io.now());
+                self.outcomes.extend(is_first.then_some(Outcome::DiskFull));
+                // New data that waits for this checkpoint is refused now.
+                self.space_changed = true;
+            }
+            Progress::Committed(clones) => {
+                self.space.checkpoint_committed(self.writeback.committed(), self.reads.oldest());
+                if self.space.has_vacated() {
+                    self.writeback.mark_dirty(io);
+                }
+                self.scrub.checkpoint_committed(parts!(self, io), &mut self.writeback);
+                clones.into_iter().for_each(|clone| self.end(io, clone.end()));
+                self.space_changed = true;
+                if self.writeback.clones_wait() {
+                    self.start_checkpoint(io);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Phase {
+    fn recovery(&mut self) -> &mut Recovery {
+        let Phase::Recovering(recovery) = self else { panic!("an event of recovery comes after its end") };
+        recovery
     }
 
-    fn free_unit(&mut self, unit: u32) {
-        if self.apply.as_ref().is_some_and(|apply| apply.needs(unit)) {
-            self.free_later.push(unit);
-        } else {
-            self.units.release(unit);
+    /// Until the store is ready.
+    fn findings(&mut self) -> Option<&mut Findings> {
+        match self {
+            Phase::Recovering(recovery) => Some(&mut recovery.findings),
+            Phase::FirstCheckpoint(findings) => Some(findings),
+            Phase::Ready | Phase::Broken => None,
         }
     }
+}
 
-    fn mark_dirty(&mut self, io: &mut dyn Io) {
-        self.dirty = true;
-        if !self.timer_set {
-            self.timer_set = true;
-            io.set_timer(io.now().after(APPLY_AFTER), APPLY_TIMER);
-        }
-    }
+fn copy_of(error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), error.to_string())
+}
+
+/// The blocks of a range of bytes, if it consists of one or more whole blocks of a chunk.
+fn blocks_at(offset_bytes: u32, length_bytes: u64) -> Option<Range<u32>> {
+    let (start, block) = (u64::from(offset_bytes), BLOCK_BYTES as u64);
+    let is_valid =
+        (start | length_bytes) % block == 0 && length_bytes > 0 && start + length_bytes <= MAX_CHUNK_BYTES;
+    is_valid.then(|| (start / block) as u32..((start + length_bytes) / block) as u32)
+}
+
+/// The offset in `data` of a chunk's block that is stored in this extent.
+fn offset_in_data(extent: u32, block: u32) -> u64 {
+    u64::from(extent) * EXTENT_BYTES + u64::from(block % EXTENT_BLOCKS) * BLOCK_BYTES as u64
 }
 
 /// The numbers of the set bits.
@@ -926,20 +1028,7 @@ fn bits(mut mask: u128) -> impl Iterator<Item = u32> {
 /// A bit mask of the map pages of a range of blocks.
 fn pages_of(blocks: &Range<u32>) -> u128 {
     let first = blocks.start / PAGE_BLOCKS;
-    let end = blocks.end.div_ceil(PAGE_BLOCKS).min(MOST_PAGES);
+    let end = blocks.end.div_ceil(PAGE_BLOCKS).min(MAX_PAGES);
     let below = |n: u32| if n >= 128 { u128::MAX } else { (1 << n) - 1 };
     if blocks.is_empty() || first >= end { 0 } else { below(end) & !below(first) }
-}
-
-fn open_file(
-    io: &mut dyn Io,
-    config: &StoreConfig,
-    name: &str,
-    how: OpenHow,
-) -> Result<FileHandle, StoreError> {
-    let file = format!("{}/{name}", config.dir);
-    io.open(&file, how).map_err(|source| match source.kind() {
-        io::ErrorKind::NotFound if !how.create => StoreError::Missing { file },
-        _ => StoreError::Io { file, source },
-    })
 }

@@ -1,18 +1,27 @@
-//! Reads: from the overlay first, then the read cache, then the data file. Holes are returned as zeros, and every block
-//! is verified before it is returned.
+//! Reads: from the overlay first, then the read cache, then the data file. Holes are returned as zeros.
+//!
+//! Invariants:
+//! - every block that is returned matches its checksum;
+//! - a read holds its lock, and so its map pages, until its last disk operation has completed.
 
-use super::overlay::Held;
-use super::{
-    Chunk, Done, NAMESPACE, PAGE_BLOCKS, Store, StoreError, Ticket, UNIT_BLOCKS, UNIT_BYTES, Waiting,
-};
-use crate::cache::{Hit, Piece, Version};
+use super::chunks::overlay::Held;
+use super::chunks::{Chunk, Chunks};
+use super::disk::{Disk, File, Op};
+use super::request::{Ended, Lock};
+use super::{CACHE_TIMEOUT_TIMER, Done, EXTENT_BLOCKS, EXTENT_BYTES, PAGE_BLOCKS, StoreError, Ticket};
+use crate::cache::{Cache, Hit, Piece, Version};
+use shards::numbers::ByNumber;
 use shards::sabotage::{Sabotage, on};
-use shards::{Buf, BufMut, Io, OpId, TimerId};
+use shards::{Buf, BufMut, Io, OpId, Timestamp};
 use smallvec::SmallVec;
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
 use wire::{BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId};
+
+/// Time limit for a read from the cache. After that, the disk is asked instead.
+const CACHE_TIMEOUT: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Want {
@@ -22,10 +31,32 @@ pub(super) enum Want {
     Copy,
     /// Like `Copy`, but unreadable blocks are returned as gone too.
     Rescue,
+    /// Only the checksums, after the blocks were verified on the disk.
     Sums,
 }
 
-pub(super) struct Reading {
+/// Blocks of a chunk that are contiguous in `data` or in the journal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Run {
+    first: u32,
+    count: u32,
+    file: File,
+    offset: u64,
+}
+
+type Runs = SmallVec<[Run; 1]>;
+
+/// A disk operation of the read with this id.
+pub(super) enum ReadOp {
+    Blocks(u64, Run),
+    /// Shows whether the disk of an unreadable run can read anything.
+    Probe(u64, Run),
+    /// From the cache, with the run in `data` in case that fails. Without an id after [`CACHE_TIMEOUT`].
+    Cache(Option<u64>, Run, Hit),
+}
+
+struct Read {
+    id: u64,
     ticket: Ticket,
     chunk: ChunkId,
     blocks: Range<u32>,
@@ -33,9 +64,9 @@ pub(super) struct Reading {
     /// Blocks read from `data` may be added to the cache.
     cacheable: bool,
     runs_left: u32,
-    /// Parts that were read: first block and data. Blocks in memory are added at the start, because a round may write
+    /// What was read: first block and data. Blocks in memory are added at the start, because a checkpoint may write
     /// them back before the rest is read.
-    parts: Parts,
+    parts: SmallVec<[(u32, Buf); 1]>,
     /// Blocks that could not be read, for `Want::Rescue`.
     given_up: Vec<u32>,
     /// Runs that could not be read at first.
@@ -43,414 +74,372 @@ pub(super) struct Reading {
     failed: Option<StoreError>,
 }
 
-pub(super) const CACHE_LIMIT_TIMER: TimerId = TimerId(NAMESPACE | 5);
-/// Time limit for a read from the cache. After that, the disk is asked instead.
-const CACHE_PATIENCE: Duration = Duration::from_millis(50);
-
-/// Contiguous blocks on disk: first block, number, and offset in `data` (or in the journal).
-pub(super) type Run = (u32, u32, u64);
-type Runs = SmallVec<[Run; 1]>;
-type Parts = SmallVec<[(u32, Buf); 1]>;
-
-/// Blocks to read from the cache, and their place in `data` in case that fails.
-pub(super) struct CacheRun {
-    hit: Hit,
-    run: Run,
-}
-type CacheRuns = SmallVec<[CacheRun; 1]>;
-
-/// The places from which a read gets its blocks.
 #[derive(Default)]
-struct Sources {
-    data: Runs,
-    cache: CacheRuns,
-    /// Blocks read from `data` may be added to the cache.
-    cacheable: bool,
-    /// Blocks with a checksum but no place (load.rs), for `Want::Rescue`.
-    without_place: Vec<u32>,
+pub(super) struct Reads {
+    running: ByNumber<u64, Read>,
+    /// Deadlines of reads from the cache, including some that have ended.
+    cache_deadlines: VecDeque<(Timestamp, OpId)>,
 }
 
-impl Store {
-    pub(super) fn start_read(
+impl Reads {
+    /// The lowest id of the reads in progress.
+    pub fn oldest(&self) -> u64 {
+        self.running.keys().min().copied().unwrap_or(u64::MAX)
+    }
+
+    /// Starts a read whose map pages are in memory. Returns its result if it needs no disk.
+    pub fn start(
         &mut self,
         io: &mut dyn Io,
+        disk: &mut Disk,
+        chunks: &mut Chunks,
         ticket: Ticket,
-        id: ChunkId,
+        chunk_id: ChunkId,
         blocks: Range<u32>,
         want: Want,
-    ) {
-        let sources = match self.plan_read(id, &blocks, want) {
-            Ok(sources) => sources,
-            Err(error) => return self.finish(ticket, Err(error)),
+    ) -> Option<Result<Done, StoreError>> {
+        let (chunk, backlog) = chunks.with_backlog(chunk_id);
+        let (mut runs, given_up) = match data_runs(chunk_id, chunk, &blocks, want) {
+            Ok(found) => found,
+            Err(error) => return Some(Err(error)),
         };
-        let Sources { data: runs, cache: cached, cacheable, without_place } = sources;
-        let in_journal = self.journal_runs(id, &blocks);
-        let read = self.fresh_id();
-        let reading = Reading {
+        let mut cached: SmallVec<[(Run, Hit); 1]> = SmallVec::new();
+        let mut cacheable = false;
+        // The others must verify the disk, so they bypass the cache.
+        if let (Some(cache), Want::Data | Want::Copy) = (&mut disk.cache, want) {
+            for (piece, run) in std::mem::take(&mut runs).into_iter().flat_map(pieces_of) {
+                match cache.find(&piece, version(chunk_id, chunk, run.first)) {
+                    Some(hit) => cached.push((run, hit)),
+                    None => join(&mut runs, run),
+                }
+            }
+            cacheable = !cache.is_stream(chunk_id, &blocks);
+        }
+        if backlog.blocks > backlog.in_memory {
+            runs.extend(journal_runs(chunk, &blocks));
+        }
+        let id = disk.fresh_id();
+        let mut read = Read {
+            id,
             ticket,
-            chunk: id,
+            chunk: chunk_id,
             blocks: blocks.clone(),
             want,
             cacheable,
-            runs_left: (runs.len() + cached.len() + in_journal.len()) as u32,
-            parts: if want == Want::Sums { SmallVec::new() } else { self.in_memory(id, &blocks) },
-            given_up: without_place,
+            runs_left: (runs.len() + cached.len()) as u32,
+            parts: SmallVec::new(),
+            given_up,
             doubtful: Vec::new(),
             failed: None,
         };
-        if reading.runs_left == 0 {
-            let result = self.assemble(reading);
-            return self.finish(ticket, result);
-        }
-        self.chunks.get_mut(&id).expect("submit saw it").active.push((read, blocks, false));
-        self.reads.insert(read, reading);
-        for run in cached {
-            let (file, offset, len) = (run.hit.file, run.hit.offset_bytes, run.run.1 as usize * BLOCK_BYTES);
-            let wait = self.expect(Waiting::CacheRun { id: read, run });
-            self.limit_cache_read(io, wait);
-            io.read(file, offset, len, wait);
-        }
-        for run in runs {
-            self.read_run(io, read, run);
-        }
-        for run in in_journal {
-            self.read_journal_run(io, read, run);
-        }
-    }
-
-    fn read_run(&mut self, io: &mut dyn Io, id: u64, run: Run) {
-        let wait = self.expect(Waiting::ReadRun { id, run });
-        io.read(self.data, run.2, run.1 as usize * BLOCK_BYTES, wait);
-    }
-
-    fn read_journal_run(&mut self, io: &mut dyn Io, id: u64, run: Run) {
-        let wait = self.expect(Waiting::JournalRun { id, run });
-        io.read(self.journal.file(), run.2, run.1 as usize * BLOCK_BYTES, wait);
-    }
-
-    /// Finds the blocks. `Want::Sums` must verify the disk, so it bypasses the cache. Blocks of long streams are not
-    /// added to the cache.
-    fn plan_read(&mut self, id: ChunkId, blocks: &Range<u32>, want: Want) -> Result<Sources, StoreError> {
-        let mut sources = self.disk_runs(id, blocks, want)?;
-        let reads_cache = matches!(want, Want::Data | Want::Copy);
-        let Some(cache) = self.cache.as_mut().filter(|_| reads_cache) else {
-            return Ok(sources);
-        };
-        let chunk = &self.chunks[&id];
-        for (piece, run) in std::mem::take(&mut sources.data).into_iter().flat_map(pieces_of) {
-            match cache.find(&piece, chunk.version(id, run.0)) {
-                Some(hit) => sources.cache.push(CacheRun { hit, run }),
-                None => join(&mut sources.data, run),
-            }
-        }
-        sources.cacheable = !cache.is_stream(id, blocks);
-        Ok(sources)
-    }
-
-    /// What must be read from `data`, with neighbours joined. Fails if one of the blocks is unavailable.
-    fn disk_runs(&self, id: ChunkId, blocks: &Range<u32>, want: Want) -> Result<Sources, StoreError> {
-        let chunk = &self.chunks[&id];
-        let mut sources = Sources::default();
-        for block in blocks.clone() {
-            let crc = chunk.crc(block);
-            if crc == BlockCrc::GONE && want == Want::Data {
-                return Err(StoreError::Gone { chunk: id, block });
-            }
-            if crc == BlockCrc::HOLE || chunk.overlay.contains_key(&block) {
-                continue;
-            }
-            match chunk.unit(block / UNIT_BLOCKS) {
-                Some(unit) => {
-                    let at = u64::from(block % UNIT_BLOCKS) * BLOCK_BYTES as u64;
-                    join(&mut sources.data, (block, 1, u64::from(unit) * UNIT_BYTES + at));
+        if want != Want::Sums && backlog.in_memory > 0 {
+            for (block, newer) in chunk.overlay.range(blocks.clone()) {
+                if let Held::Memory(bytes) = &newer.held {
+                    read.parts.push((*block, bytes.clone()));
                 }
-                // It has a checksum but no place (load.rs).
-                None if want == Want::Rescue => sources.without_place.push(block),
-                None => return Err(StoreError::Checksum { chunk: id, block }),
             }
         }
-        Ok(sources)
-    }
-
-    /// What must be read from the journal.
-    fn journal_runs(&self, id: ChunkId, blocks: &Range<u32>) -> Runs {
-        let mut runs = Runs::new();
-        if self.overlay_totals.blocks == self.overlay_totals.in_memory {
-            return runs; // All waiting blocks are in memory.
+        if read.runs_left == 0 {
+            return Some(read.assemble(chunk));
         }
-        for (&block, newer) in self.chunks[&id].overlay.range(blocks.clone()) {
-            if let Held::Journal(offset) = newer.held {
-                join(&mut runs, (block, 1, offset));
+        chunk.locks.hold(id, Lock { blocks, writes: false });
+        self.running.insert(id, read);
+        for (run, hit) in cached {
+            let (file, offset) = (hit.file, hit.offset_bytes);
+            let op = disk.expect(Op::Read(ReadOp::Cache(Some(id), run, hit)));
+            let deadline = io.now().after(CACHE_TIMEOUT);
+            if self.cache_deadlines.is_empty() {
+                io.set_timer(deadline, CACHE_TIMEOUT_TIMER);
             }
+            self.cache_deadlines.push_back((deadline, op));
+            io.read(file, offset, run.count as usize * BLOCK_BYTES, op);
         }
-        runs
+        runs.into_iter().for_each(|run| read_run(io, disk, id, run));
+        None
     }
 
-    pub(super) fn journal_run_done(&mut self, io: &mut dyn Io, id: u64, run: Run, result: io::Result<Buf>) {
-        let Some(reading) = self.reads.get_mut(&id) else { return };
-        let (chunk, blocks) = (reading.chunk, run.0..run.0 + run.1);
-        // Meanwhile, a round may have written these blocks to `data`, and the journal may have reused their space.
-        let in_journal = self.journal_runs(chunk, &blocks);
-        if in_journal[..] != [run] {
-            let sources = self.disk_runs(chunk, &blocks, Want::Copy);
-            let runs = sources.expect("a block that was in the journal has a place").data;
-            let reading = self.reads.get_mut(&id).expect("just seen");
-            reading.runs_left += (runs.len() + in_journal.len()) as u32;
-            runs.into_iter().for_each(|run| self.read_run(io, id, run));
-            in_journal.into_iter().for_each(|run| self.read_journal_run(io, id, run));
-            // If they were holes, there is nothing else to wait for.
-            return self.part_read(io, id, run.0, Buf::empty());
-        }
-        self.part_came(io, id, run, true, result);
-    }
-
-    /// Uses data from the cache if it is correct; otherwise reads it from `data`.
-    pub(super) fn cache_run_done(
+    /// Returns the read if this was its last operation. Fails if the disk reads nothing: an error for the read would
+    /// count as damage of each chunk that is read.
+    pub fn on_disk(
         &mut self,
         io: &mut dyn Io,
-        id: u64,
-        run: CacheRun,
+        disk: &mut Disk,
+        chunks: &Chunks,
+        op: ReadOp,
         result: io::Result<Buf>,
-    ) {
-        let CacheRun { hit, run } = run;
-        let right = result.as_ref().is_ok_and(|data| self.bad_blocks(id, run.0, data).is_empty());
-        if let Some(cache) = &mut self.cache {
-            let outcome = result.as_ref().map(|_| right).map_err(|e| io::Error::new(e.kind(), e.to_string()));
-            cache.read_done(hit, outcome);
+    ) -> Result<Option<Ended>, StoreError> {
+        let id = match op {
+            ReadOp::Blocks(id, _) | ReadOp::Probe(id, _) | ReadOp::Cache(Some(id), ..) => id,
+            ReadOp::Cache(None, _, hit) => {
+                cache_of(disk).overdue_done(hit, result.map(|_| ()));
+                return Ok(None);
+            }
+        };
+        let read = self.running.get_mut(&id).expect("a read runs until all its operations are done");
+        let chunk = &chunks[read.chunk];
+        match op {
+            ReadOp::Blocks(_, run) if run.file == File::Journal => {
+                read.journal_run_done(io, disk, chunk, run, result)
+            }
+            ReadOp::Blocks(_, run) => read.run_done(io, disk, chunk, run, result),
+            ReadOp::Probe(_, run) => {
+                result.map_err(|source| disk.io_error(run.file, source))?;
+                read_run(io, disk, id, run);
+            }
+            ReadOp::Cache(_, run, hit) => {
+                let intact =
+                    result.map(|data| Some(data).filter(|data| bad_blocks(chunk, run, data).is_empty()));
+                match &intact {
+                    Ok(Some(data)) => read.add_part(run, data.clone()),
+                    _ => read_run(io, disk, id, run),
+                }
+                cache_of(disk).read_done(hit, intact.map(|data| data.is_some()));
+            }
         }
-        self.tell_lost_cache();
-        match result {
-            Ok(data) if right => self.part_read(io, id, run.0, data),
-            _ => self.read_run(io, id, run),
+        if read.runs_left > 0 {
+            return Ok(None);
         }
-    }
-
-    fn limit_cache_read(&mut self, io: &mut dyn Io, op: OpId) {
-        let until = io.now().after(CACHE_PATIENCE);
-        if self.cache_limits.is_empty() {
-            io.set_timer(until, CACHE_LIMIT_TIMER);
-        }
-        self.cache_limits.push_back((until, op));
+        let read = self.running.remove(&id).expect("just seen");
+        Ok(Some(Ended { ticket: read.ticket, chunk: read.chunk, id, result: read.assemble(chunk) }))
     }
 
     /// Reads from `data` what the cache has not returned in time, so that a stalling SSD does not delay reads.
-    pub(super) fn give_up_cache_reads(&mut self, io: &mut dyn Io) {
-        while let Some(&(until, op)) = self.cache_limits.front() {
-            if until > io.now() {
-                return io.set_timer(until, CACHE_LIMIT_TIMER);
+    pub fn time_out_cache_reads(&mut self, io: &mut dyn Io, disk: &mut Disk) {
+        while let Some(&(deadline, op)) = self.cache_deadlines.front() {
+            if deadline > io.now() {
+                return io.set_timer(deadline, CACHE_TIMEOUT_TIMER);
             }
-            self.cache_limits.pop_front();
-            let Some(waiting) = self.waiting.remove(&op.0) else { continue };
-            let Waiting::CacheRun { id, run } = waiting else {
-                unreachable!("only reads of the cache have a limit")
-            };
-            if let Some(cache) = &mut self.cache {
-                cache.read_is_overdue();
+            self.cache_deadlines.pop_front();
+            // Most have completed in time.
+            if let Some(op) = disk.in_flight(op) {
+                let Op::Read(ReadOp::Cache(id, run, _)) = op else {
+                    unreachable!("only these have a deadline")
+                };
+                let (id, run) = (id.take().expect("a read times out once"), *run);
+                cache_of(disk).read_is_overdue();
+                read_run(io, disk, id, run);
             }
-            let place = run.run;
-            self.waiting.insert(op.0, Waiting::OverdueCacheRun(run));
-            self.read_run(io, id, place);
+        }
+    }
+}
+
+impl Read {
+    fn add_part(&mut self, run: Run, data: Buf) {
+        self.runs_left -= 1;
+        self.parts.push((run.first, data));
+    }
+
+    /// Reads `runs` in place of one that is in progress.
+    fn replace_run(&mut self, io: &mut dyn Io, disk: &mut Disk, runs: impl Iterator<Item = Run>) {
+        self.runs_left -= 1;
+        for run in runs {
+            self.runs_left += 1;
+            read_run(io, disk, self.id, run);
         }
     }
 
-    pub(super) fn overdue_run_done(&mut self, run: CacheRun, result: io::Result<Buf>) {
-        if let Some(cache) = &mut self.cache {
-            cache.overdue_done(run.hit, result.map(|_| ()));
+    fn journal_run_done(
+        &mut self,
+        io: &mut dyn Io,
+        disk: &mut Disk,
+        chunk: &Chunk,
+        run: Run,
+        result: io::Result<Buf>,
+    ) {
+        // Meanwhile, a checkpoint may have written these blocks to `data`, and the journal may have reused their space.
+        let blocks = run.first..run.first + run.count;
+        let in_journal = journal_runs(chunk, &blocks);
+        if in_journal[..] == [run] {
+            return self.run_done(io, disk, chunk, run, result);
         }
-        self.tell_lost_cache();
-    }
-
-    /// Blocks of a part whose data does not match their checksums.
-    fn bad_blocks(&self, id: u64, at_block: u32, data: &Buf) -> SmallVec<[u32; 1]> {
-        let Some(reading) = self.reads.get(&id) else { return SmallVec::new() };
-        let chunk = &self.chunks[&reading.chunk];
-        let blocks = (at_block..).zip(data.chunks_exact(BLOCK_BYTES));
-        let right = |block: u32, bytes: &[u8]| chunk.crc(block).matches(bytes) || on(Sabotage::TrustDisk);
-        blocks.filter(|(block, bytes)| !right(*block, bytes)).map(|(block, _)| block).collect()
-    }
-
-    pub(super) fn read_run_done(&mut self, io: &mut dyn Io, id: u64, run: Run, result: io::Result<Buf>) {
-        self.part_came(io, id, run, false, result);
+        let written = data_runs(self.chunk, chunk, &blocks, Want::Copy);
+        let (in_data, _) = written.expect("a block that was in the journal has an extent");
+        self.replace_run(io, disk, in_data.into_iter().chain(in_journal));
     }
 
     /// Verifies blocks that were read from `data` or from the journal.
-    fn part_came(&mut self, io: &mut dyn Io, id: u64, run: Run, in_journal: bool, result: io::Result<Buf>) {
-        let (at_block, blocks, _) = run;
-        let bad =
-            result.as_ref().map_or_else(|_| SmallVec::new(), |data| self.bad_blocks(id, at_block, data));
-        let Some(reading) = self.reads.get_mut(&id) else { return };
-        match result {
-            Ok(data) if bad.is_empty() => {
-                debug_assert_eq!(data.len(), blocks as usize * BLOCK_BYTES);
-                if reading.cacheable && !in_journal {
-                    self.offer_to_cache(io, id, at_block, &data);
-                }
-                self.part_read(io, id, at_block, data);
-            }
-            Ok(data) if reading.want == Want::Rescue => {
-                let mut rest = BufMut::from_slice(&data);
-                for block in &bad {
-                    rest[(block - at_block) as usize * BLOCK_BYTES..][..BLOCK_BYTES].fill(0);
-                }
-                reading.given_up.extend(bad);
-                self.part_read(io, id, at_block, rest.freeze());
-            }
-            Ok(data) => {
-                reading.failed = Some(StoreError::Checksum { chunk: reading.chunk, block: bad[0] });
-                self.part_read(io, id, at_block, data);
-            }
-            // At least one of the blocks is unreadable: read each separately.
-            Err(_) if reading.want == Want::Rescue && blocks > 1 => {
-                reading.runs_left += blocks - 1;
-                for number in 0..blocks {
-                    let one = (at_block + number, 1, run.2 + u64::from(number) * BLOCK_BYTES as u64);
-                    if in_journal { self.read_journal_run(io, id, one) } else { self.read_run(io, id, one) }
-                }
-            }
-            // A disk that is absent for a while must not cause any loss: see whether it can read something else.
-            Err(_) if !reading.doubtful.contains(&run) => {
-                reading.doubtful.push(run);
-                let file = if in_journal { self.journal.file() } else { self.units_file };
-                let wait = self.expect(Waiting::Elsewhere { id, run, in_journal });
-                io.read(file, 0, BLOCK_BYTES, wait);
-            }
-            Err(_) if reading.want == Want::Rescue => {
-                reading.given_up.push(at_block);
-                self.part_read(io, id, at_block, Buf::empty());
-            }
-            Err(source) => self.part_failed(io, id, at_block, in_journal, source),
-        }
-    }
-
-    /// Reads blocks once more if their disk could read something else. If not, the store stops: an error would count as
-    /// damage of each chunk that is read.
-    pub(super) fn elsewhere_read(
+    fn run_done(
         &mut self,
         io: &mut dyn Io,
-        id: u64,
+        disk: &mut Disk,
+        chunk: &Chunk,
         run: Run,
-        in_journal: bool,
         result: io::Result<Buf>,
     ) {
-        match result {
-            Ok(_) if in_journal => self.read_journal_run(io, id, run),
-            Ok(_) => self.read_run(io, id, run),
-            Err(source) => {
-                let file = self.file_of_blocks(in_journal);
-                self.break_down(StoreError::Io { file, source });
+        let data = match result {
+            Ok(data) => data,
+            Err(source) => return self.run_failed(io, disk, run, source),
+        };
+        assert_eq!(data.len(), run.count as usize * BLOCK_BYTES, "the driver returns reads in full length");
+        let bad = bad_blocks(chunk, run, &data);
+        if bad.is_empty() {
+            if self.cacheable && run.file == File::Data {
+                offer_to_cache(io, cache_of(disk), self.chunk, chunk, run, &data);
             }
-        }
-    }
-
-    pub(super) fn file_of_blocks(&self, in_journal: bool) -> String {
-        if in_journal { self.config.journal_path.clone() } else { format!("{}/data", self.config.dir) }
-    }
-
-    fn part_failed(&mut self, io: &mut dyn Io, id: u64, at_block: u32, in_journal: bool, source: io::Error) {
-        let file = self.file_of_blocks(in_journal);
-        let Some(reading) = self.reads.get_mut(&id) else { return };
-        reading.failed = Some(StoreError::Io { file, source });
-        self.part_read(io, id, at_block, Buf::empty());
-    }
-
-    fn offer_to_cache(&mut self, io: &mut dyn Io, id: u64, at_block: u32, data: &Buf) {
-        let chunk_id = self.reads[&id].chunk;
-        let chunk = &self.chunks[&chunk_id];
-        let Some(cache) = &mut self.cache else { return };
-        let end = at_block + (data.len() / BLOCK_BYTES) as u32;
-        let mut first = at_block;
-        while first < end {
-            let next = end.min((first / UNIT_BLOCKS + 1) * UNIT_BLOCKS);
-            // Look up each unit again: a round may have moved some of them since the read began.
-            if let (Some(unit), Some(version)) =
-                (chunk.unit(first / UNIT_BLOCKS), chunk.version(chunk_id, first))
-            {
-                let within = first % UNIT_BLOCKS;
-                let piece = Piece { unit, blocks: within..within + next - first };
-                let bytes =
-                    (first - at_block) as usize * BLOCK_BYTES..(next - at_block) as usize * BLOCK_BYTES;
-                cache.offer(io, &piece, version, data.slice(bytes));
+            self.add_part(run, data);
+        } else if self.want == Want::Rescue {
+            let mut rest = BufMut::from_slice(&data);
+            for block in &bad {
+                rest[(block - run.first) as usize * BLOCK_BYTES..][..BLOCK_BYTES].fill(0);
             }
-            first = next;
+            self.given_up.extend(bad);
+            self.add_part(run, rest.freeze());
+        } else {
+            self.failed = Some(StoreError::Checksum { chunk: self.chunk, block: bad[0] });
+            self.runs_left -= 1;
         }
     }
 
-    fn part_read(&mut self, io: &mut dyn Io, id: u64, at_block: u32, data: Buf) {
-        let Some(reading) = self.reads.get_mut(&id) else { return };
-        reading.runs_left -= 1;
-        reading.parts.push((at_block, data));
-        if reading.runs_left == 0 {
-            let reading = self.reads.remove(&id).expect("just seen");
-            let (ticket, chunk) = (reading.ticket, reading.chunk);
-            let result = self.assemble(reading);
-            self.finish(ticket, result);
-            self.release(io, chunk, id);
+    fn run_failed(&mut self, io: &mut dyn Io, disk: &mut Disk, run: Run, source: io::Error) {
+        if self.want == Want::Rescue && run.count > 1 {
+            // At least one of the blocks is unreadable: read each separately.
+            let offset = |n: u32| run.offset + u64::from(n) * BLOCK_BYTES as u64;
+            let single = |n| Run { first: run.first + n, count: 1, offset: offset(n), ..run };
+            self.replace_run(io, disk, (0..run.count).map(single));
+        } else if !self.doubtful.contains(&run) {
+            self.doubtful.push(run);
+            disk.probe(io, run.file, Op::Read(ReadOp::Probe(self.id, run)));
+        } else if self.want == Want::Rescue {
+            self.given_up.push(run.first);
+            self.runs_left -= 1;
+        } else {
+            self.failed = Some(disk.io_error(run.file, source));
+            self.runs_left -= 1;
         }
     }
 
-    fn assemble(&self, mut reading: Reading) -> Result<Done, StoreError> {
-        if let Some(error) = reading.failed {
+    fn assemble(mut self, chunk: &Chunk) -> Result<Done, StoreError> {
+        if let Some(error) = self.failed {
             return Err(error);
         }
-        let chunk = &self.chunks[&reading.chunk];
-        let blocks = reading.blocks.clone();
-        let mut crcs: BlockCrcs = blocks.clone().map(|b| chunk.crc(b)).collect();
+        let start = self.blocks.start;
+        let mut crcs: BlockCrcs = self.blocks.map(|b| chunk.crc(b)).collect();
         if on(Sabotage::TrustDisk) {
-            for (first, part) in &reading.parts {
-                let at = (first - blocks.start) as usize;
+            for (first, part) in &self.parts {
                 let new = part.chunks(BLOCK_BYTES).map(BlockCrc::of);
-                crcs.iter_mut().skip(at).zip(new).for_each(|(crc, new)| *crc = new);
+                crcs.iter_mut().skip((first - start) as usize).zip(new).for_each(|(crc, new)| *crc = new);
             }
         }
-        if reading.want == Want::Sums {
+        if self.want == Want::Sums {
             return Ok(Done::Sums { crcs });
         }
-        for block in &reading.given_up {
-            crcs[(block - blocks.start) as usize] = BlockCrc::GONE;
+        for block in &self.given_up {
+            crcs[(block - start) as usize] = BlockCrc::GONE;
         }
         let len = crcs.len() * BLOCK_BYTES;
-        if reading.parts.len() == 1 && reading.parts[0].1.len() == len {
-            let (_, data) = reading.parts.pop().expect("one part");
+        if self.parts.len() == 1 && self.parts[0].1.len() == len {
+            let (_, data) = self.parts.pop().expect("one part");
             return Ok(Done::Read { data, crcs });
         }
         let mut data = BufMut::zeroed(len);
-        for (first, part) in &reading.parts {
-            let at = (first - blocks.start) as usize * BLOCK_BYTES;
-            data[at..at + part.len()].copy_from_slice(part);
+        for (first, part) in &self.parts {
+            data[(first - start) as usize * BLOCK_BYTES..][..part.len()].copy_from_slice(part);
         }
         Ok(Done::Read { data: data.freeze(), crcs })
     }
 }
 
-impl Chunk {
-    /// The version of a block's map page; `None` if the page has changed since a round wrote it.
-    fn version(&self, id: ChunkId, block: u32) -> Option<Version> {
-        let number = block / PAGE_BLOCKS;
-        let page = self.pages.get(&number).filter(|_| self.dirty >> number & 1 == 0)?;
-        Some(Version { chunk: id, round: page.round.0 })
+fn read_run(io: &mut dyn Io, disk: &mut Disk, id: u64, run: Run) {
+    disk.read(io, run.file, run.offset, run.count as usize * BLOCK_BYTES, Op::Read(ReadOp::Blocks(id, run)));
+}
+
+/// What must be read from `data`, with neighbours joined, and for `Want::Rescue` the blocks that are lost. Otherwise it
+/// fails if one of the blocks is unavailable.
+fn data_runs(
+    id: ChunkId,
+    chunk: &Chunk,
+    blocks: &Range<u32>,
+    want: Want,
+) -> Result<(Runs, Vec<u32>), StoreError> {
+    let (mut runs, mut lost) = (Runs::new(), Vec::new());
+    for block in blocks.clone() {
+        let crc = chunk.crc(block);
+        if crc == BlockCrc::GONE && want == Want::Data {
+            return Err(StoreError::Gone { chunk: id, block });
+        }
+        if crc == BlockCrc::HOLE || chunk.overlay.contains_key(&block) {
+            continue;
+        }
+        match chunk.extent(block / EXTENT_BLOCKS) {
+            Some(extent) => {
+                let offset = super::offset_in_data(extent, block);
+                join(&mut runs, Run { first: block, count: 1, file: File::Data, offset });
+            }
+            // It has a checksum but no extent: its map page was lost.
+            None if want == Want::Rescue => lost.push(block),
+            None => return Err(StoreError::Checksum { chunk: id, block }),
+        }
+    }
+    Ok((runs, lost))
+}
+
+/// What must be read from the journal.
+fn journal_runs(chunk: &Chunk, blocks: &Range<u32>) -> Runs {
+    let mut runs = Runs::new();
+    for (&first, newer) in chunk.overlay.range(blocks.clone()) {
+        if let Held::Journal(offset) = newer.held {
+            join(&mut runs, Run { first, count: 1, file: File::Journal, offset });
+        }
+    }
+    runs
+}
+
+/// Blocks of a run whose data does not match their checksums.
+fn bad_blocks(chunk: &Chunk, run: Run, data: &Buf) -> SmallVec<[u32; 1]> {
+    let blocks = (run.first..).zip(data.chunks_exact(BLOCK_BYTES));
+    let is_right = |block: u32, bytes: &[u8]| chunk.crc(block).matches(bytes) || on(Sabotage::TrustDisk);
+    blocks.filter(|(block, bytes)| !is_right(*block, bytes)).map(|(block, _)| block).collect()
+}
+
+fn cache_of(disk: &mut Disk) -> &mut Cache {
+    disk.cache.as_mut().expect("a store keeps its cache, even if that has turned itself off")
+}
+
+fn offer_to_cache(io: &mut dyn Io, cache: &mut Cache, id: ChunkId, chunk: &Chunk, run: Run, data: &Buf) {
+    for (Piece { blocks, .. }, Run { first, count, .. }) in pieces_of(run) {
+        // Look up each extent again: a checkpoint may have copied some of them since the read began.
+        if let (Some(unit), Some(version)) = (chunk.extent(first / EXTENT_BLOCKS), version(id, chunk, first))
+        {
+            let at = (first - run.first) as usize * BLOCK_BYTES;
+            cache.offer(
+                io,
+                &Piece { unit, blocks },
+                version,
+                data.slice(at..at + count as usize * BLOCK_BYTES),
+            );
+        }
     }
 }
 
-/// Adds a run, merging it with the last one if they are contiguous.
+/// The version of a block's map page; `None` if the page has changed since a checkpoint wrote it.
+fn version(id: ChunkId, chunk: &Chunk, block: u32) -> Option<Version> {
+    let number = block / PAGE_BLOCKS;
+    let page = chunk.pages.get(&number).filter(|_| chunk.dirty >> number & 1 == 0)?;
+    Some(Version { chunk: id, round: page.checkpoint.0 })
+}
+
+/// Adds a run of the same file, merging it with the last one if they are contiguous.
 fn join(runs: &mut Runs, run: Run) {
     match runs.last_mut() {
-        Some((first, count, at))
-            if *first + *count == run.0 && *at + u64::from(*count) * BLOCK_BYTES as u64 == run.2 =>
+        Some(last)
+            if last.first + last.count == run.first
+                && last.offset + u64::from(last.count) * BLOCK_BYTES as u64 == run.offset =>
         {
-            *count += run.1;
+            last.count += run.count;
         }
         _ => runs.push(run),
     }
 }
 
-/// Splits a run by units of `data`.
-fn pieces_of((mut block, mut left, mut offset): Run) -> impl Iterator<Item = (Piece, Run)> {
+/// Splits a run by extents of `data`.
+fn pieces_of(mut rest: Run) -> impl Iterator<Item = (Piece, Run)> {
     std::iter::from_fn(move || {
-        let first = (offset % UNIT_BYTES / BLOCK_BYTES as u64) as u32;
-        let count = left.min(UNIT_BLOCKS - first);
-        let piece = Piece { unit: (offset / UNIT_BYTES) as u32, blocks: first..first + count };
-        let run = (block, count, offset);
-        (block, left, offset) = (block + count, left - count, offset + u64::from(count) * BLOCK_BYTES as u64);
+        let within = (rest.offset % EXTENT_BYTES / BLOCK_BYTES as u64) as u32;
+        let count = rest.count.min(EXTENT_BLOCKS - within);
+        let piece = Piece { unit: (rest.offset / EXTENT_BYTES) as u32, blocks: within..within + count };
+        let run = Run { count, ..rest };
+        (rest.first, rest.count) = (rest.first + count, rest.count - count);
+        rest.offset += u64::from(count) * BLOCK_BYTES as u64;
         (count > 0).then_some((piece, run))
     })
 }

@@ -2,15 +2,15 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 0 | kind: 1 write, 2 extent, 3 discard, 4 epoch, 5 delete, 6 failed |
+//! | 0 | kind: 1 write, 2 large write, 3 discard, 4 epoch, 5 delete, 6 failed |
 //! | 1..4 | 0 |
 //! | 4..8 | epoch |
 //! | 8..16 | chunk |
 //! | 16..24, 24..32, 32..40 | sequence, committed, lease |
 //! | 40..44, 44..48 | first block, number of blocks |
-//! | then | write: a CRC per block (the payload holds the blocks); extent: a CRC per block, then the place of each unit |
+//! | then | write: a CRC per block (the payload holds the blocks); large write: a CRC per block, then the place of each extent |
 
-use super::{MOST_PAGES, PAGE_BLOCKS, Stamp, UNIT_BLOCKS};
+use super::{EXTENT_BLOCKS, MAX_BLOCKS, Stamp};
 use shards::fields::{u32_at, u64_at};
 use shards::journal::RecordMeta;
 use smallvec::SmallVec;
@@ -18,10 +18,8 @@ use std::ops::Range;
 use wire::{BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId, Epoch, LeaseId, Sequence, data::first_mismatch};
 
 const HEAD_BYTES: usize = 48;
-/// Blocks of the largest chunk.
-pub(super) const MAX_BLOCKS: u32 = MOST_PAGES * PAGE_BLOCKS;
 
-/// Units of one extent record.
+/// Extents of `data` in one record of a large write.
 pub(super) type Places = SmallVec<[u32; 16]>;
 
 #[derive(Clone, PartialEq, Debug)]
@@ -30,8 +28,8 @@ pub(super) enum Kind {
     Write {
         crcs: BlockCrcs,
     },
-    /// Whole units that are in `data` at these places.
-    Extent {
+    /// Whole extents that are in `data` at these places.
+    LargeWrite {
         crcs: BlockCrcs,
         places: Places,
     },
@@ -54,7 +52,7 @@ impl Record {
     pub fn encode(&self) -> RecordMeta {
         let number = match self.kind {
             Kind::Write { .. } => 1,
-            Kind::Extent { .. } => 2,
+            Kind::LargeWrite { .. } => 2,
             Kind::Discard => 3,
             Kind::Epoch => 4,
             Kind::Delete => 5,
@@ -69,10 +67,10 @@ impl Record {
         out.extend_from_slice(&self.stamp.lease.0.to_le_bytes());
         out.extend_from_slice(&self.blocks.start.to_le_bytes());
         out.extend_from_slice(&(self.blocks.end - self.blocks.start).to_le_bytes());
-        if let Kind::Write { crcs } | Kind::Extent { crcs, .. } = &self.kind {
+        if let Kind::Write { crcs } | Kind::LargeWrite { crcs, .. } = &self.kind {
             crcs.iter().for_each(|c| out.extend_from_slice(&c.0.to_le_bytes()));
         }
-        if let Kind::Extent { places, .. } = &self.kind {
+        if let Kind::LargeWrite { places, .. } = &self.kind {
             places.iter().for_each(|p| out.extend_from_slice(&p.to_le_bytes()));
         }
         out
@@ -83,7 +81,9 @@ impl Record {
         let Range { start, end } = self.blocks;
         let fits = match &self.kind {
             Kind::Write { crcs } => payload_bytes == crcs.len() * BLOCK_BYTES,
-            Kind::Extent { places, .. } => (start | end) % UNIT_BLOCKS == 0 && !places.contains(&u32::MAX),
+            Kind::LargeWrite { places, .. } => {
+                (start | end) % EXTENT_BLOCKS == 0 && !places.contains(&u32::MAX)
+            }
             _ => true,
         };
         if fits && end <= MAX_BLOCKS {
@@ -98,7 +98,7 @@ impl Record {
         }
         let (first, count) = (u32_at(b, 40), u32_at(b, 44));
         let crc_words = if b[0] <= 2 { count as usize } else { 0 };
-        let place_words = if b[0] == 2 { (count / UNIT_BLOCKS) as usize } else { 0 };
+        let place_words = if b[0] == 2 { (count / EXTENT_BLOCKS) as usize } else { 0 };
         let words = crc_words.saturating_add(place_words);
         if b.len() != HEAD_BYTES + words.saturating_mul(4) {
             return Err(format!("record of kind {} with {count} blocks in {} bytes", b[0], b.len()));
@@ -106,7 +106,7 @@ impl Record {
         let crcs = || (0..crc_words).map(|i| BlockCrc(u32_at(b, HEAD_BYTES + 4 * i))).collect();
         let kind = match b[0] {
             1 => Kind::Write { crcs: crcs() },
-            2 => Kind::Extent {
+            2 => Kind::LargeWrite {
                 crcs: crcs(),
                 places: (0..place_words).map(|i| u32_at(b, HEAD_BYTES + 4 * (crc_words + i))).collect(),
             },
@@ -154,7 +154,7 @@ mod tests {
             Stamp { epoch: Epoch(2), sequence: Sequence(3), committed: Sequence(1), lease: LeaseId(9) };
         let kinds = [
             (Kind::Write { crcs: smallvec![BlockCrc(7)] }, 1),
-            (Kind::Extent { crcs: smallvec![BlockCrc(1); 16], places: smallvec![4] }, 16),
+            (Kind::LargeWrite { crcs: smallvec![BlockCrc(1); 16], places: smallvec![4] }, 16),
             (Kind::Discard, 5),
             (Kind::Epoch, 0),
             (Kind::Delete, 0),

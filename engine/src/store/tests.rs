@@ -5,10 +5,13 @@ mod cuts;
 mod flips;
 mod stale;
 
-use super::page::MapPage;
+use super::chunks::overlay;
+use super::pages::{MapPage, checksums};
 use super::*;
 use crate::cache::CacheConfig;
+use shards::Durability;
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, TestIo, VirtualDisk};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use wire::BlockCrc;
 use wire::data::block_crcs;
@@ -115,7 +118,7 @@ impl Bench {
         while self.step(false) {}
     }
 
-    /// Completes the journal's operations only, so that rounds do not advance.
+    /// Completes the journal's operations only, so that checkpoints do not advance.
     fn settle_journal(&mut self) {
         let of_journal = |op: &OpId| op.0 >> 56 != NAMESPACE >> 56;
         while let Some(op) = self.io.pending().into_iter().find(of_journal) {
@@ -134,7 +137,7 @@ impl Bench {
     /// Runs the periodic write-back to its end.
     fn apply(&mut self) {
         self.settle();
-        self.pass(APPLY_AFTER * 2);
+        self.pass(CHECKPOINT_AFTER * 2);
         self.settle();
     }
 
@@ -247,28 +250,36 @@ impl Bench {
         self.next
     }
 
-    /// Checks that map pages name exactly the taken units, as often as `shares` says. (Nothing is in flight.)
-    fn check_units(&mut self, seed: u64) {
+    /// Checks that map pages name exactly the taken extents, as often as `shares` says. (Nothing is in flight.)
+    fn check_extents(&mut self, seed: u64) {
         let mut named: BTreeMap<u32, u16> = BTreeMap::new();
-        for (id, chunk) in &self.store.chunks {
+        for (id, chunk) in self.store.chunks.iter() {
             for number in bits(chunk.exists) {
-                let in_file = page::map_number(chunk.slot, number);
-                let at = page::offset(in_file, (chunk.places >> number & 1) as u8);
+                let in_file = pages::map_number(chunk.slot, number);
+                let at = pages::offset(in_file, (chunk.places >> number & 1) as u8);
                 let bytes =
                     self.io.disk().peek("shard-000/maps", at, BLOCK_BYTES).expect("the file is there");
-                let found = page::check(&bytes, PageKind::Map, in_file, *id, self.store.committed_round);
+                let found =
+                    pages::check(&bytes, PageKind::Map, in_file, id, self.store.writeback.committed());
                 assert!(found.is_ok(), "seed {seed}: {found:?}");
-                for unit in MapPage::decode(&bytes).units() {
-                    *named.entry(unit).or_default() += 1;
-                    assert!(self.store.units.is_referenced(unit), "seed {seed}: unit {unit} counts as free");
+                for extent in MapPage::decode(&bytes).extents() {
+                    *named.entry(extent).or_default() += 1;
+                    assert!(
+                        self.store.space.extents.is_referenced(extent),
+                        "seed {seed}: extent {extent} counts as free"
+                    );
                 }
             }
         }
-        for (unit, names) in &named {
-            assert_eq!(*names, 1 + self.store.shares.of(*unit), "seed {seed}: shares of unit {unit}");
+        for (extent, names) in &named {
+            assert_eq!(
+                *names,
+                1 + self.store.space.shares.of(*extent),
+                "seed {seed}: shares of extent {extent}"
+            );
         }
-        let taken = self.store.units.total() - self.store.units.free();
-        assert_eq!(taken, named.len() as u32, "seed {seed}: units leak");
+        let taken = self.store.space.extents.total() - self.store.space.extents.free();
+        assert_eq!(taken, named.len() as u32, "seed {seed}: extents leak");
     }
 
     fn ok(&mut self, ticket: u64) {
@@ -326,7 +337,7 @@ fn small_large_and_mixed_writes_read_back_before_and_after_apply_and_crash() {
 }
 
 #[test]
-fn room_of_units_that_stay_free_goes_back_to_the_file_system() {
+fn room_of_extents_that_stay_free_goes_back_to_the_file_system() {
     let mut b = Bench::new();
     let rest = |b: &mut Bench| {
         for _ in 0..40 {
@@ -363,7 +374,7 @@ fn room_of_units_that_stay_free_goes_back_to_the_file_system() {
     rest(&mut b);
     let disk = b.io.crash_copy(CrashKind::Process, 9);
     let mut again = Bench::open(TestIo::with_disk(disk, 9), &config());
-    assert_eq!(again.store.units.take_rested(64), None, "a start knows that they are holes");
+    assert_eq!(again.store.space.extents.take_rested(64), None, "a start knows that they are holes");
     let mut b = b.crash(9);
     assert_eq!(b.broken, None);
     expected(&mut b);
@@ -372,7 +383,7 @@ fn room_of_units_that_stay_free_goes_back_to_the_file_system() {
 #[test]
 fn room_freed_before_a_crash_goes_back_after_it() {
     let mut b = Bench::new();
-    // These units are named but hold one block each, so the file occupies less than its units could.
+    // These extents are named but hold one block each, so the file occupies less than its extents could.
     for chunk in 10..30 {
         b.put(chunk, 0, &[1], 1);
     }
@@ -437,8 +448,13 @@ fn overlapping_operations_take_effect_in_order() {
 }
 
 impl Bench {
-    /// Reads while a round starts and ends.
-    fn read_across_a_round(&mut self, chunk: u64, first: u32, count: u32) -> Result<Vec<u8>, StoreError> {
+    /// Reads while a checkpoint starts and ends.
+    fn read_across_a_checkpoint(
+        &mut self,
+        chunk: u64,
+        first: u32,
+        count: u32,
+    ) -> Result<Vec<u8>, StoreError> {
         let (ticket, reads) = self.begin_read(chunk, first, count);
         self.apply_without(&reads);
         self.result_of(ticket)
@@ -455,10 +471,10 @@ impl Bench {
         (self.next, reads)
     }
 
-    /// Runs rounds until the journal is empty, without completing the operations in `held`.
+    /// Runs checkpoints until the journal is empty, without completing the operations in `held`.
     fn apply_without(&mut self, held: &[OpId]) {
         while self.store.journal_fill().0 > 0 {
-            self.pass(APPLY_AFTER * 2);
+            self.pass(CHECKPOINT_AFTER * 2);
             self.settle_without(held);
         }
     }
@@ -473,17 +489,17 @@ impl Bench {
 }
 
 #[test]
-fn a_read_that_began_before_a_round_and_ends_behind_it_is_whole() {
+fn a_read_that_began_before_a_checkpoint_and_ends_behind_it_is_whole() {
     let mut b = Bench::new();
     b.put(1, 0, &[1, 2, 3], 1);
     b.apply();
     b.put(1, 1, &[9], 2);
-    assert_eq!(b.read_across_a_round(1, 0, 3).unwrap(), [1, 9, 3]);
+    assert_eq!(b.read_across_a_checkpoint(1, 0, 3).unwrap(), [1, 9, 3]);
 }
 
 /// Writes more small blocks than fit in memory, in rows of 8; returns the first byte of each block.
 fn fill_the_overlay(b: &mut Bench, chunk: u64) -> Vec<u8> {
-    let rows = 2 * b.config.most_blocks_in_memory() as u32 / 8;
+    let rows = 2 * overlay::max_blocks_in_memory(&b.config) as u32 / 8;
     let mut expected = Vec::new();
     for row in 0..rows {
         let values = [row as u8 + 1; 8];
@@ -492,8 +508,8 @@ fn fill_the_overlay(b: &mut Bench, chunk: u64) -> Vec<u8> {
         b.ok_now(t);
         expected.extend(values);
     }
-    assert!(b.store.overlay_totals.in_memory <= b.config.most_blocks_in_memory());
-    assert_eq!(b.store.overlay_totals.blocks, expected.len(), "nothing was written back");
+    assert!(b.store.chunks.backlog.in_memory <= overlay::max_blocks_in_memory(&b.config));
+    assert_eq!(b.store.chunks.backlog.blocks, expected.len(), "nothing was written back");
     expected
 }
 
@@ -508,8 +524,11 @@ fn small_writes_beyond_memory_wait_in_the_journal_alone_and_are_read_from_there(
     assert_eq!(crashed.read(1, 0, all).unwrap(), expected, "replayed");
     b.apply();
     assert_eq!(b.read(1, 0, all).unwrap(), expected, "written back");
-    assert_eq!(b.store.overlay_totals, OverlayTotals::default());
-    b.check_units(0);
+    assert_eq!(
+        b.store.chunks.backlog.blocks + b.store.chunks.backlog.in_memory + b.store.chunks.backlog.extents,
+        0
+    );
+    b.check_extents(0);
 }
 
 #[test]
@@ -517,7 +536,7 @@ fn a_read_from_the_journal_finds_blocks_that_were_written_back_meanwhile() {
     let mut b = Bench::new();
     let expected = fill_the_overlay(&mut b, 1);
     let last = expected.len() as u32 - 4;
-    assert_eq!(b.read_across_a_round(1, last, 4).unwrap(), expected[last as usize..]);
+    assert_eq!(b.read_across_a_checkpoint(1, last, 4).unwrap(), expected[last as usize..]);
 }
 
 #[test]
@@ -526,7 +545,7 @@ fn a_read_from_the_journal_ends_if_only_holes_were_written_back_meanwhile() {
     let end = fill_the_overlay(&mut b, 1).len() as u32;
     b.write_with_holes(1, end, &[0], 1000);
     b.settle_journal();
-    assert_eq!(b.read_across_a_round(1, end, 1).unwrap(), [0]);
+    assert_eq!(b.read_across_a_checkpoint(1, end, 1).unwrap(), [0]);
 }
 
 #[test]
@@ -534,7 +553,7 @@ fn a_block_damaged_in_the_journal_is_never_returned() {
     let mut b = Bench::new();
     let expected = fill_the_overlay(&mut b, 1);
     let last = expected.len() as u32 - 1;
-    let overlay::Held::Journal(at) = b.store.chunks[&ChunkId(1)].overlay[&last].held else {
+    let overlay::Held::Journal(at) = b.store.chunks[ChunkId(1)].overlay[&last].held else {
         panic!("it is in memory")
     };
     b.io.disk().flip_bit("shard-000/journal", at + 100, 2);
@@ -550,7 +569,7 @@ fn a_block_that_the_disk_of_the_journal_does_not_read_costs_itself_alone() {
         let mut b = Bench::new();
         let expected = fill_the_overlay(&mut b, 1);
         let last = expected.len() as u32 - 1;
-        let overlay::Held::Journal(at) = b.store.chunks[&ChunkId(1)].overlay[&last].held else {
+        let overlay::Held::Journal(at) = b.store.chunks[ChunkId(1)].overlay[&last].held else {
             panic!("it is in memory")
         };
         let bad = FaultRule::next(FaultOn::Read, "shard-000/journal", FaultEffect::Eio).times(times);
@@ -567,7 +586,7 @@ fn a_block_that_the_disk_of_the_journal_does_not_read_costs_itself_alone() {
 }
 
 #[test]
-fn a_journal_whose_disk_is_away_while_a_round_reads_from_it_loses_nothing() {
+fn a_journal_whose_disk_is_away_while_a_checkpoint_reads_from_it_loses_nothing() {
     let mut b = Bench::new();
     let expected = fill_the_overlay(&mut b, 1);
     b.io.fault(FaultRule::next(FaultOn::Read, "shard-000/journal", FaultEffect::Eio).times(u32::MAX));
@@ -580,10 +599,10 @@ fn a_journal_whose_disk_is_away_while_a_round_reads_from_it_loses_nothing() {
 }
 
 #[test]
-fn writes_beyond_what_may_wait_are_done_when_a_round_has_ended() {
+fn writes_beyond_what_may_wait_are_done_when_a_checkpoint_has_ended() {
     let config = StoreConfig { overlay_bytes: 64 << 10, ..config() };
     let mut b = Bench::open(TestIo::new(1), &config);
-    let most = config.most_waiting_blocks() as u32;
+    let most = overlay::max_waiting_blocks(&config) as u32;
     let tickets: Vec<u64> = (0..2 * most).map(|n| b.write(1, n, &[n as u8 | 1], u64::from(n) + 1)).collect();
     tickets.into_iter().for_each(|t| b.ok(t));
     let expected: Vec<u8> = (0..2 * most).map(|n| n as u8 | 1).collect();
@@ -591,17 +610,17 @@ fn writes_beyond_what_may_wait_are_done_when_a_round_has_ended() {
 }
 
 #[test]
-fn scattered_writes_wait_when_a_round_would_need_too_many_map_pages() {
+fn scattered_writes_wait_when_a_checkpoint_would_need_too_many_map_pages() {
     let config = StoreConfig { overlay_bytes: 64 << 10, ..config() };
     let mut b = Bench::open(TestIo::new(1), &config);
-    let most = config.most_awaited_pages();
+    let most = overlay::max_awaited_pages(&config);
     for n in 0..most + 3 {
         b.write(1, n * PAGE_BLOCKS, &[1], u64::from(n) + 1);
         b.settle_journal();
     }
-    assert_eq!((b.store.awaited_pages, b.store.stalled.len()), (most, 3));
+    assert_eq!((b.store.chunks.backlog.map_pages, b.store.writes.stalled()), (most, 3));
     b.apply();
-    assert_eq!((b.store.awaited_pages, b.finished.len() as u32), (0, most + 3));
+    assert_eq!((b.store.chunks.backlog.map_pages, b.finished.len() as u32), (0, most + 3));
 }
 
 #[test]
@@ -622,7 +641,7 @@ fn discard_and_delete_give_space_back() {
     assert_eq!(b.space().1, before);
     assert!(matches!(b.read(1, 0, 1), Err(StoreError::UnknownChunk(_))));
     let b = b.crash(1);
-    assert_eq!((b.broken, b.store.chunk_count(), b.store.units.free()), (None, 0, 1024));
+    assert_eq!((b.broken, b.store.chunk_count(), b.store.space.extents.free()), (None, 0, 1024));
 }
 
 #[test]
@@ -685,9 +704,9 @@ fn no_space_is_refused_before_anything_changes() {
 }
 
 #[test]
-fn small_writes_get_all_units_and_are_refused_when_these_are_taken() {
-    let mut b = Bench::open(TestIo::new(1), &StoreConfig { capacity_bytes: 16 * UNIT_BYTES, ..config() });
-    // Any of them might need a unit of its own.
+fn small_writes_get_all_extents_and_are_refused_when_these_are_taken() {
+    let mut b = Bench::open(TestIo::new(1), &StoreConfig { capacity_bytes: 16 * EXTENT_BYTES, ..config() });
+    // Any of them might need an extent of its own.
     let tickets: Vec<u64> = (0..150).map(|n| b.write(1, n, &[1], u64::from(n) + 1)).collect();
     tickets.into_iter().for_each(|ticket| b.ok(ticket));
     (150..330).for_each(|n| {
@@ -699,13 +718,13 @@ fn small_writes_get_all_units_and_are_refused_when_these_are_taken() {
 }
 
 #[test]
-fn neighbouring_units_are_written_at_once_where_space_is_cut_up() {
-    let mut b = Bench::open(TestIo::new(1), &StoreConfig { capacity_bytes: 64 * UNIT_BYTES, ..config() });
+fn neighbouring_extents_are_written_at_once_where_space_is_cut_up() {
+    let mut b = Bench::open(TestIo::new(1), &StoreConfig { capacity_bytes: 64 * EXTENT_BYTES, ..config() });
     b.settle();
-    while b.store.units.take().is_some() {}
-    (8..16).chain(20..30).for_each(|unit| b.store.units.release(unit));
+    while b.store.space.extents.take().is_some() {}
+    (8..16).chain(20..30).for_each(|extent| b.store.space.extents.release(extent));
     let ticket = b.write(1, 0, &[1; 256], 1);
-    assert_eq!(b.io.pending().len(), 1 + 2, "a record, and two rows of units");
+    assert_eq!(b.io.pending().len(), 1 + 2, "a record, and two rows of extents");
     b.ok(ticket);
     assert_eq!(b.read(1, 0, 256).unwrap(), [1; 256]);
 }
@@ -725,7 +744,7 @@ fn fill_up(b: &mut Bench, first_chunk: u64) -> u64 {
 fn a_full_server_takes_every_overwrite() {
     let mut b = Bench::new();
     let chunks = 1..fill_up(&mut b, 1);
-    // All at once: each large write needs the space that is left, and there are more small writes than free units.
+    // All at once: each large write needs the space that is left, and there are more small writes than free extents.
     let large: Vec<u64> = chunks.clone().map(|chunk| b.write(chunk, 0, &[2; 256], 2)).collect();
     let small: Vec<u64> = chunks.clone().map(|chunk| b.write(chunk, 3, &[3; 5], 3)).collect();
     large.into_iter().chain(small).for_each(|ticket| b.ok(ticket));
@@ -733,18 +752,18 @@ fn a_full_server_takes_every_overwrite() {
     for chunk in chunks {
         assert_eq!(b.read(chunk, 2, 7).unwrap(), [2, 3, 3, 3, 3, 3, 2]);
     }
-    b.check_units(0);
+    b.check_extents(0);
 }
 
 #[test]
-fn overwrites_that_wait_for_units_of_each_other_begin_no_rounds() {
+fn overwrites_that_wait_for_extents_of_each_other_begin_no_checkpoints() {
     let mut b = Bench::new();
     let chunks = 1..fill_up(&mut b, 1);
     b.apply();
-    let round = b.store.last_round;
+    let checkpoint = b.store.writeback.last();
     let over: Vec<u64> = chunks.map(|chunk| b.write(chunk, 0, &[2; 256], 2)).collect();
     over.into_iter().for_each(|ticket| b.ok(ticket));
-    assert_eq!(b.store.last_round, round);
+    assert_eq!(b.store.writeback.last(), checkpoint);
 }
 
 #[test]
@@ -765,7 +784,7 @@ fn flipped_bits_are_reported_and_never_returned() {
 }
 
 #[test]
-fn units_of_a_map_page_that_was_given_up_are_found_and_freed() {
+fn extents_of_a_map_page_that_was_given_up_are_found_and_freed() {
     let mut b = Bench::new();
     for chunk in 1..=6 {
         b.put(chunk, 0, &[chunk as u8; 160], 1);
@@ -773,8 +792,8 @@ fn units_of_a_map_page_that_was_given_up_are_found_and_freed() {
     }
     b.apply();
     let mut b = b.crash(1);
-    let free = b.store.units.free();
-    let slot = b.store.chunks[&ChunkId(2)].slot;
+    let free = b.store.space.extents.free();
+    let slot = b.store.chunks[ChunkId(2)].slot;
     damage_map(b.io.disk(), slot);
     assert!(b.read(2, 0, 1).unwrap_err().is_damage());
     let emptied = b.discard(2, 0, PAGE_BLOCKS, 3);
@@ -784,36 +803,36 @@ fn units_of_a_map_page_that_was_given_up_are_found_and_freed() {
     b.ok(emptied);
     b.apply();
     b.apply();
-    b.check_units(0);
-    assert_eq!(b.store.units.free(), free + 10 - 1);
+    b.check_extents(0);
+    assert_eq!(b.store.space.extents.free(), free + 10 - 1);
     let mut b = b.crash(2);
     assert_eq!((b.broken.clone(), b.read(2, 0, 1).unwrap()), (None, vec![0]));
     assert_eq!(b.read(3, 0, 160).unwrap()[16..65], [[9; 48].as_slice(), &[3]].concat());
     assert_eq!((b.read(6, 0, 160).unwrap(), b.read(7, 0, 16).unwrap()), (vec![6; 160], vec![7; 16]));
-    b.check_units(0);
+    b.check_extents(0);
 }
 
 /// Damages both versions of the first map page of a chunk.
 fn damage_map(disk: &mut VirtualDisk, slot: u32) {
-    let at = page::map_number(slot, 0);
+    let at = pages::map_number(slot, 0);
     for place in [0, 1] {
-        assert!(disk.flip_bit("shard-000/maps", page::offset(at, place) + 300, 1));
+        assert!(disk.flip_bit("shard-000/maps", pages::offset(at, place) + 300, 1));
     }
 }
 
 #[test]
-fn what_a_census_found_is_not_given_away_before_a_round_has_recorded_it() {
+fn what_a_leak_scan_found_is_not_given_away_before_a_checkpoint_has_recorded_it() {
     let mut b = Bench::new();
     for chunk in 1..=2 {
         b.put(chunk, 0, &[chunk as u8; 160], 1);
     }
     b.apply();
     let mut b = b.crash(1);
-    let (free, slot) = (b.store.units.free(), b.store.chunks[&ChunkId(1)].slot);
+    let (free, slot) = (b.store.space.extents.free(), b.store.chunks[ChunkId(1)].slot);
     damage_map(b.io.disk(), slot);
     assert!(b.read(1, 0, 1).unwrap_err().is_damage());
     b.settle();
-    assert!(b.store.census.is_none());
+    assert!(!b.store.leak_scan.is_running());
     b.put(3, 0, &[3; 160], 1);
     let mut b = b.crash(2);
     assert_eq!(b.broken, None);
@@ -821,8 +840,8 @@ fn what_a_census_found_is_not_given_away_before_a_round_has_recorded_it() {
     assert!(b.read(1, 0, 1).unwrap_err().is_damage());
     b.apply();
     b.apply();
-    b.check_units(0);
-    assert_eq!(b.store.units.free(), free, "ten were lost, and ten are taken");
+    b.check_extents(0);
+    assert_eq!(b.store.space.extents.free(), free, "ten were lost, and ten are taken");
 }
 
 #[test]
@@ -830,8 +849,8 @@ fn what_a_lost_map_page_named_may_be_named_by_another_since() {
     let mut b = Bench::new();
     b.put(1, 0, &[1; 160], 1);
     b.apply();
-    let slot = b.store.chunks[&ChunkId(1)].slot;
-    // The units of the first write are freed when the second one is durable, and the third one gets them.
+    let slot = b.store.chunks[ChunkId(1)].slot;
+    // The extents of the first write are freed when the second one is durable, and the third one gets them.
     for (chunk, value, sequence) in [(1, 2, 2), (2, 3, 1)] {
         b.put(chunk, 0, &[value; 160], sequence);
     }
@@ -842,28 +861,28 @@ fn what_a_lost_map_page_named_may_be_named_by_another_since() {
     assert_eq!((b.read(1, 0, 160).unwrap(), b.read(2, 0, 160).unwrap()), (vec![2; 160], vec![3; 160]));
     b.apply();
     b.apply();
-    b.check_units(0);
+    b.check_extents(0);
 }
 
 #[test]
-fn a_unit_that_a_discard_freed_ahead_of_an_earlier_write_is_free_after_a_crash_too() {
+fn an_extent_that_a_discard_freed_ahead_of_an_earlier_write_is_free_after_a_crash_too() {
     let mut b = Bench::new();
     b.put(1, 0, &[1; 8], 1);
     b.apply();
-    let place = b.store.chunks[&ChunkId(1)].unit(0);
-    // The write is first in the journal, but ends last: it also has a whole unit.
+    let place = b.store.chunks[ChunkId(1)].extent(0);
+    // The write is first in the journal, but ends last: it also has a whole extent.
     let (written, discarded) = (b.write(1, 8, &[2; 24], 2), b.discard(1, 0, 8, 3));
     b.settle_journal();
     b.ok_now(discarded);
     b.ok(written);
     b.put(2, 0, &[3; 16], 1);
-    assert_eq!(b.store.chunks[&ChunkId(2)].unit(0), place);
+    assert_eq!(b.store.chunks[ChunkId(2)].extent(0), place);
     let mut b = b.crash(1);
     assert_eq!(b.broken, None);
     assert_eq!(b.read(1, 0, 32).unwrap(), [&[0; 8][..], &[2; 24]].concat());
     assert_eq!(b.read(2, 0, 16).unwrap(), [3; 16]);
     b.apply();
-    b.check_units(0);
+    b.check_extents(0);
 }
 
 #[test]
@@ -871,7 +890,7 @@ fn a_large_write_that_a_start_has_accepted_outlasts_a_loss_of_power() {
     let mut b = Bench::new();
     b.put(1, 0, &[1; 16], 1);
     b.apply();
-    // The start writes this one to the unit that the large write replaces.
+    // The start writes this one to the extent that the large write replaces.
     b.put(2, 0, &[3], 1);
     b.write(1, 0, &[2; 16], 2);
     b.settle_journal();
@@ -887,30 +906,30 @@ fn a_large_write_that_a_start_has_accepted_outlasts_a_loss_of_power() {
 }
 
 #[test]
-fn a_unit_that_written_holes_and_a_discard_have_emptied_is_free_after_a_crash_too() {
+fn an_extent_that_written_holes_and_a_discard_have_emptied_is_free_after_a_crash_too() {
     let mut b = Bench::new();
-    // While this is in progress, rounds trim nothing.
+    // While this is in progress, checkpoints trim nothing.
     b.write(9, 0, &[9; 16], 1);
     b.settle_journal();
     let slow = b.io.pending();
     b.write(1, 0, &[1; 16], 1);
     b.settle_without(&slow);
-    let place = b.store.chunks[&ChunkId(1)].unit(0);
+    let place = b.store.chunks[ChunkId(1)].extent(0);
     b.write_with_holes(1, 8, &[0; 8], 2);
     b.settle_without(&slow);
-    b.pass(APPLY_AFTER * 2);
+    b.pass(CHECKPOINT_AFTER * 2);
     b.settle_without(&slow);
     let discarded = b.discard(1, 0, 8, 3);
     b.ok(discarded);
     b.put(2, 0, &[3; 16], 1);
-    assert_eq!(b.store.chunks[&ChunkId(2)].unit(0), place);
+    assert_eq!(b.store.chunks[ChunkId(2)].extent(0), place);
     let mut b = b.crash(1);
     assert_eq!(b.broken, None);
     assert_eq!((b.read(1, 0, 16).unwrap(), b.read(2, 0, 16).unwrap()), (vec![0; 16], vec![3; 16]));
 }
 
 #[test]
-fn a_large_write_with_holes_is_not_taken_for_incomplete_when_its_unit_went_to_another() {
+fn a_large_write_with_holes_is_not_taken_for_incomplete_when_its_extent_went_to_another() {
     let mut b = Bench::new();
     b.put(1, 0, &[1; 16], 1);
     b.apply();
@@ -932,7 +951,7 @@ fn a_large_write_that_finds_no_room_ends_though_the_journal_has_filled_meanwhile
         b.discard(2, 0, 1, sequence);
         b.settle_journal();
     }
-    assert!(!b.store.stalled.is_empty());
+    assert!(b.store.writes.stalled() > 0);
     (0..10_000).for_each(|_| _ = b.step(false));
     assert!(matches!(b.result_so_far(written), Err(StoreError::NoSpace)));
     assert!(b.store.writes.is_empty());
@@ -943,17 +962,17 @@ fn a_large_write_that_was_lost_after_its_former_place_went_to_another_costs_its_
     let mut b = Bench::new();
     b.put(1, 0, &[1; 160], 1);
     b.apply();
-    let free = b.store.units.free();
-    let former = b.store.chunks[&ChunkId(1)].unit(0);
+    let free = b.store.space.extents.free();
+    let former = b.store.chunks[ChunkId(1)].extent(0);
     // The small write is older than the large one, and must not replace it.
     for (chunk, value, count, sequence) in [(1, 5, 3, 2), (1, 2, 160, 3), (2, 3, 160, 1), (1, 4, 1, 4)] {
         b.put(chunk, 0, &vec![value; count], sequence);
     }
-    assert_eq!(b.store.chunks[&ChunkId(2)].unit(0), former);
-    let place = b.store.chunks[&ChunkId(1)].unit(0).expect("it was written");
+    assert_eq!(b.store.chunks[ChunkId(2)].extent(0), former);
+    let place = b.store.chunks[ChunkId(1)].extent(0).expect("it was written");
     let mut disk = b.io.crash(CrashKind::Power, 1);
     for block in 0..160 {
-        disk.flip_bit("shard-000/data", u64::from(place) * UNIT_BYTES + block * BLOCK_BYTES as u64, 1);
+        disk.flip_bit("shard-000/data", u64::from(place) * EXTENT_BYTES + block * BLOCK_BYTES as u64, 1);
     }
     let mut b = Bench::open(TestIo::with_disk(disk, 1), &config());
     for _ in 0..2 {
@@ -963,13 +982,13 @@ fn a_large_write_that_was_lost_after_its_former_place_went_to_another_costs_its_
             assert!(b.read(1, lost, 1).unwrap_err().is_damage(), "block {lost}");
         }
         b.apply();
-        b.check_units(0);
+        b.check_extents(0);
         b = b.crash(2);
     }
     b.put(1, 0, &[6; 160], 5);
     b.apply();
-    b.check_units(0);
-    assert_eq!((b.read(1, 0, 160).unwrap(), b.store.units.free()), (vec![6; 160], free - 10));
+    b.check_extents(0);
+    assert_eq!((b.read(1, 0, 160).unwrap(), b.store.space.extents.free()), (vec![6; 160], free - 10));
 }
 
 #[test]
@@ -981,9 +1000,9 @@ fn a_map_page_that_the_disk_does_not_read_costs_its_blocks_unless_the_disk_reads
     }
     b.apply();
     b.put(2, 3, &[20], 2);
-    let [bad_in_round, bad_at_start] = [1, 2].map(|chunk| {
-        let at = page::offset(page::map_number(b.store.chunks[&ChunkId(chunk)].slot, 0), 0);
-        eio("shard-000/maps").at(at..at + page::PAIR_BYTES as u64)
+    let [bad_in_checkpoint, bad_at_start] = [1, 2].map(|chunk| {
+        let at = pages::offset(pages::map_number(b.store.chunks[ChunkId(chunk)].slot, 0), 0);
+        eio("shard-000/maps").at(at..at + pages::PAIR_BYTES as u64)
     });
     let mut disk = b.io.crash(CrashKind::Power, 1);
     // The start reads `units` once before it reads map pages.
@@ -1004,10 +1023,10 @@ fn a_map_page_that_the_disk_does_not_read_costs_its_blocks_unless_the_disk_reads
     b.apply(); // Ends the leak scan, which would load all map pages after the restart.
     b = b.crash(2);
     b.io.disk().clear_faults();
-    b.io.fault(bad_in_round);
-    // A small write needs no map page before its round.
+    b.io.fault(bad_in_checkpoint);
+    // A small write needs no map page before its checkpoint.
     b.put(1, 3, &[10], 2);
-    assert!(b.store.chunks[&ChunkId(1)].pages.is_empty());
+    assert!(b.store.chunks[ChunkId(1)].pages.is_empty());
     b.apply();
     assert_eq!((b.broken.clone(), &b.damaged[..]), (None, &[ChunkId(1)][..]));
     assert_eq!(b.read(1, 3, 1).unwrap(), [10]);
@@ -1060,10 +1079,10 @@ fn a_large_write_that_the_disk_does_not_read_is_damage_and_not_what_was_there_be
     for (value, sequence) in [(1, 1), (2, 2)] {
         b.put(1, 0, &[value; 32], sequence);
     }
-    let at = u64::from(b.store.chunks[&ChunkId(1)].unit(0).expect("it was written")) * UNIT_BYTES;
+    let at = u64::from(b.store.chunks[ChunkId(1)].extent(0).expect("it was written")) * EXTENT_BYTES;
     let mut disk = b.io.crash(CrashKind::Power, 1);
     let bad = FaultRule::next(FaultOn::Read, "shard-000/data", FaultEffect::Eio).times(u32::MAX);
-    disk.fault(bad.at(at..at + UNIT_BYTES));
+    disk.fault(bad.at(at..at + EXTENT_BYTES));
     let mut b = Bench::open(TestIo::with_disk(disk, 1), &config());
     assert_eq!((b.broken.clone(), &b.damaged[..]), (None, &[ChunkId(1)][..]));
     assert_eq!(b.read(1, 16, 16).unwrap(), [2; 16]);
@@ -1071,7 +1090,7 @@ fn a_large_write_that_the_disk_does_not_read_is_damage_and_not_what_was_there_be
     b.put(1, 0, &[3; 16], 3);
     assert_eq!(b.read(1, 15, 2).unwrap(), [3, 2]);
     b.apply();
-    b.check_units(0);
+    b.check_extents(0);
 }
 
 #[test]
@@ -1080,7 +1099,7 @@ fn what_waits_behind_a_request_that_ends_with_its_map_page_goes_on() {
     b.put(1, 0, &[1], 1);
     b.apply();
     let mut b = b.crash(1);
-    assert!(b.store.chunks[&ChunkId(1)].pages.is_empty(), "its map page is on the disk only");
+    assert!(b.store.chunks[ChunkId(1)].pages.is_empty(), "its map page is on the disk only");
     b.next += 1;
     let sums = b.next;
     b.store.sums(&mut b.io, Ticket(sums), ChunkId(1), 0, 1, false);
@@ -1097,13 +1116,13 @@ fn records_are_replayed_over_a_damaged_map_page_whose_other_blocks_are_lost() {
         b.put(chunk, 0, &[chunk as u8; 160], 1);
     }
     b.apply();
-    // Only in the journal, for the page that will be damaged: a small write, rewritten whole units, and a discard.
+    // Only in the journal, for the page that will be damaged: a small write, rewritten whole extents, and a discard.
     for (sequence, first, values) in [(2, 3, &[20; 2][..]), (3, 32, &[21; 32]), (4, 66, &[22; 1])] {
         b.put(2, first, values, sequence);
     }
     let t = b.discard(2, 80, 4, 5);
     b.ok(t);
-    let slot = b.store.chunks[&ChunkId(2)].slot;
+    let slot = b.store.chunks[ChunkId(2)].slot;
     let mut disk = b.io.crash(CrashKind::Power, 1);
     damage_map(&mut disk, slot);
     let mut b = Bench::open(TestIo::with_disk(disk, 1), &config());
@@ -1119,7 +1138,7 @@ fn records_are_replayed_over_a_damaged_map_page_whose_other_blocks_are_lost() {
         assert!(b.read(2, 0, 160).unwrap_err().is_damage());
         assert_eq!(b.store.allocated_ranges(ChunkId(2)), vec![0..PAGE_BLOCKS], "lost blocks are no holes");
         assert_eq!(b.store.allocated_from(ChunkId(2), 300), Some(300..PAGE_BLOCKS));
-        b.check_units(0);
+        b.check_extents(0);
         b = b.crash(2);
         assert_eq!(b.broken, None);
     }
@@ -1130,7 +1149,7 @@ fn records_are_replayed_over_a_damaged_map_page_whose_other_blocks_are_lost() {
     b.apply();
     let mut b = b.crash(3);
     assert_eq!((b.read(2, 0, 160).unwrap(), b.read(2, 300, 1).unwrap()), (vec![9; 160], vec![0]));
-    b.check_units(0);
+    b.check_extents(0);
 }
 
 fn full(on: FaultOn, file: &str) -> FaultRule {
@@ -1187,7 +1206,7 @@ fn a_delete_gives_room_to_a_full_file_system_while_writes_wait_for_it() {
         b.write(2, n % 256, &[2], u64::from(n) + 2);
         b.settle();
     }
-    assert!(!b.store.stalled.is_empty());
+    assert!(b.store.writes.stalled() > 0);
     let before = b.io.disk().allocated(DATA);
     b.store.delete(&mut b.io, Ticket(5000), ChunkId(1));
     b.ok(5000);
@@ -1198,7 +1217,7 @@ fn a_delete_gives_room_to_a_full_file_system_while_writes_wait_for_it() {
     assert_eq!(before - b.io.disk().allocated(DATA), 1 << 20);
     b.io.disk().clear_faults();
     b.apply();
-    assert_eq!((b.store.stalled.len(), b.read(2, 0, 256).unwrap()), (0, vec![2; 256]));
+    assert_eq!((b.store.writes.stalled(), b.read(2, 0, 256).unwrap()), (0, vec![2; 256]));
 }
 
 #[test]
@@ -1216,7 +1235,7 @@ fn the_scrub_is_charged_for_what_there_is() {
         b.settle();
         scrub.done(piece, false);
     }
-    assert!(scrub.progress().done_bytes > 20 * UNIT_BYTES, "{:?}", scrub.progress());
+    assert!(scrub.progress().done_bytes > 20 * EXTENT_BYTES, "{:?}", scrub.progress());
 }
 
 #[test]
@@ -1259,9 +1278,9 @@ fn a_late_scrub_goes_on_at_its_own_rate_though_clients_always_wait() {
 fn what_is_left_of_a_large_write_keeps_only_itself_in_memory() {
     let mut b = Bench::new();
     b.put(1, 4, &[1; 40], 1);
-    let chunk = b.store.chunks.get_mut(&ChunkId(1)).expect("just written");
+    let chunk = b.store.chunks.get_mut(ChunkId(1)).expect("just written");
     let waiting = std::mem::take(&mut chunk.overlay);
-    assert_eq!(waiting.len(), 12 + 12, "on both sides of a whole unit");
+    assert_eq!(waiting.len(), 12 + 12, "on both sides of a whole extent");
     for block in waiting.into_values() {
         let overlay::Held::Memory(bytes) = block.held else { panic!("there is room in memory") };
         assert!(bytes.try_into_mut().is_ok(), "a buffer of its own");
@@ -1286,7 +1305,7 @@ fn a_large_write_that_found_no_room_never_comes_back() {
         assert_eq!(b.read(1, 0, 41).unwrap(), [vec![1; 40], vec![0]].concat());
         assert_eq!((b.read(1, 60, 1).unwrap(), b.read(2, 0, 16).unwrap()), (vec![4], vec![3; 16]));
         b.apply();
-        b.check_units(seed);
+        b.check_extents(seed);
     }
 }
 
@@ -1325,9 +1344,9 @@ fn a_large_overwrite_needs_no_room_for_small_ones_that_wait() {
     b.put(1, 0, &[1; 256], 1);
     b.apply();
     let waiting = fill_the_overlay(&mut b, 1).len() as u32;
-    assert!(waiting > 4 * UNIT_BLOCKS, "more than the room that is left");
+    assert!(waiting > 4 * EXTENT_BLOCKS, "more than the room that is left");
     let used = b.io.disk().used_bytes();
-    b.io.disk().set_capacity(used + DISK_RESERVE_BYTES / 2 + 4 * UNIT_BYTES);
+    b.io.disk().set_capacity(used + DISK_RESERVE_BYTES / 2 + 4 * EXTENT_BYTES);
     b.io.advance(LOOK_AT_DISK_EVERY);
     for n in 0..2 {
         b.put(1, waiting + n * 32, &[2; 32], 100 + u64::from(n));
@@ -1358,14 +1377,14 @@ fn another_format_is_not_called_corrupt() {
     assert!(error.contains("says 'pstorage chunk store 1'") && !error.contains("corrupt"), "{error}");
 }
 
-/// A store with a cache that contains 32 units of its data.
+/// A store with a cache that contains 32 extents of its data.
 fn with_cached_data() -> Bench {
     let mut b = Bench::with_cache();
     b.write(1, 0, &[5; 512], 1);
     b.apply();
     for _ in 0..3 {
-        for unit in (0..32).rev() {
-            assert_eq!(b.read(1, unit * UNIT_BLOCKS, UNIT_BLOCKS).unwrap(), [5; 16]);
+        for extent in (0..32).rev() {
+            assert_eq!(b.read(1, extent * EXTENT_BLOCKS, EXTENT_BLOCKS).unwrap(), [5; 16]);
         }
     }
     assert_eq!(b.store.cache_stat().cached_bytes, 2 << 20);
@@ -1421,23 +1440,23 @@ fn a_cache_that_stalls_is_by_passed_until_it_answers() {
 }
 
 #[test]
-fn a_unit_that_gets_another_place_takes_nothing_along() {
+fn an_extent_that_gets_another_place_takes_nothing_along() {
     let mut io = TestIo::new(1);
     io.disk().touch(CACHE);
-    let mut b = Bench::open(io, &StoreConfig { capacity_bytes: 4 * UNIT_BYTES, ..config_with_cache() });
-    for unit in 0..4u8 {
-        b.write(1, u32::from(unit) * UNIT_BLOCKS, &[unit + 1; 16], u64::from(unit) + 1);
+    let mut b = Bench::open(io, &StoreConfig { capacity_bytes: 4 * EXTENT_BYTES, ..config_with_cache() });
+    for extent in 0..4u8 {
+        b.write(1, u32::from(extent) * EXTENT_BLOCKS, &[extent + 1; 16], u64::from(extent) + 1);
         b.settle();
     }
     b.apply();
     (0..3).for_each(|_| assert_eq!(b.read(1, 0, 16).unwrap(), [1; 16]));
     assert_eq!(b.store.cache_stat().hits, 1);
-    // The only free unit is the cached one. The same map page now uses it for other blocks.
+    // The only free extent is the cached one. The same map page now uses it for other blocks.
     b.discard(1, 0, 16, 5);
     b.settle();
-    b.write(1, 7 * UNIT_BLOCKS, &[9; 16], 6);
+    b.write(1, 7 * EXTENT_BLOCKS, &[9; 16], 6);
     b.apply();
-    (0..3).for_each(|_| assert_eq!(b.read(1, 7 * UNIT_BLOCKS, 16).unwrap(), [9; 16]));
+    (0..3).for_each(|_| assert_eq!(b.read(1, 7 * EXTENT_BLOCKS, 16).unwrap(), [9; 16]));
     assert_eq!((b.store.cache_stat().hits, b.store.cache_stat().damaged), (3, 0));
 }
 
@@ -1468,8 +1487,8 @@ fn a_damaged_or_lost_cache_costs_nothing_but_its_hits() {
     for block in 0..1024 {
         b.io.disk().flip_bit(CACHE, block * 4096 + 77, 3);
     }
-    for unit in 0..32 {
-        assert_eq!(b.read(1, unit * UNIT_BLOCKS, UNIT_BLOCKS).unwrap(), [5; 16]);
+    for extent in 0..32 {
+        assert_eq!(b.read(1, extent * EXTENT_BLOCKS, EXTENT_BLOCKS).unwrap(), [5; 16]);
     }
     assert_eq!((b.store.cache_stat().damaged, b.cache_lost.len()), (32, 0));
     // The file is damaged during a restart, including its table.
@@ -1482,9 +1501,9 @@ fn a_damaged_or_lost_cache_costs_nothing_but_its_hits() {
         let mut b = with_cached_data();
         b.io.fault(FaultRule::next(on, CACHE, FaultEffect::Eio).times(u32::MAX));
         for _ in 0..2 {
-            for unit in (0..32).rev() {
-                b.write(1, unit * UNIT_BLOCKS + 1, &[7], 2);
-                assert_eq!(b.read(1, unit * UNIT_BLOCKS, 3).unwrap(), [5, 7, 5]);
+            for extent in (0..32).rev() {
+                b.write(1, extent * EXTENT_BLOCKS + 1, &[7], 2);
+                assert_eq!(b.read(1, extent * EXTENT_BLOCKS, 3).unwrap(), [5, 7, 5]);
             }
             b.apply();
             b.pass(SAVE_CACHE_EVERY);
@@ -1558,7 +1577,7 @@ fn a_journal_is_moved_without_loss_wherever_the_move_is_cut() {
         let mut b = Bench::open(TestIo::with_disk(disk, 1), &moved);
         whole(&mut b, cut);
         assert_eq!(b.store.journal_fill().1 + 8192, 1 << 20);
-        // A round that begins before the first record must not trim that away.
+        // A checkpoint that begins before the first record must not trim that away.
         b.clone_chunk(1, 3);
         b.put(2, 3, &[4], 2);
         let mut b = b.crash(9);
@@ -1568,26 +1587,26 @@ fn a_journal_is_moved_without_loss_wherever_the_move_is_cut() {
 }
 
 #[test]
-fn pages_that_a_round_left_behind_in_a_crash_are_not_taken_for_valid_ones_later() {
+fn pages_that_a_checkpoint_left_behind_in_a_crash_are_not_taken_for_valid_ones_later() {
     let config = StoreConfig { capacity_bytes: 8 << 30, ..config() };
     let mut b = Bench::open(TestIo::new(1), &config);
     b.put(1, 0, &[1], 1);
     b.apply();
-    // Makes the next small write use a unit on another page of `units` than the first small write after a start.
-    let (first, count) = b.store.units.take_run(70_000).unwrap();
-    (first..first + count).for_each(|unit| b.store.units.release(unit));
-    let singles: Vec<u32> = (0..40_000).map(|_| b.store.units.take().unwrap()).collect();
-    singles.into_iter().for_each(|unit| b.store.units.release(unit));
+    // Makes the next small write use an extent on another page of `units` than the first small write after a start.
+    let (first, count) = b.store.space.extents.take_run(70_000).unwrap();
+    (first..first + count).for_each(|extent| b.store.space.extents.release(extent));
+    let singles: Vec<u32> = (0..40_000).map(|_| b.store.space.extents.take().unwrap()).collect();
+    singles.into_iter().for_each(|extent| b.store.space.extents.release(extent));
     b.put(1, 100, &[2], 2);
-    b.pass(APPLY_AFTER * 2);
-    // All pages of the round are on disk, but the round is not valid yet.
-    while b.store.apply.as_ref().is_some_and(|apply| !apply.is_committing()) {
+    b.pass(CHECKPOINT_AFTER * 2);
+    // All pages of the checkpoint are on disk, but the checkpoint is not valid yet.
+    while b.store.writeback.is_running() && !b.store.writeback.is_committing() {
         assert!(b.step(false));
     }
     for seed in 0..3 {
         b = b.crash(seed);
         assert_eq!(b.broken, None, "start {seed}");
         assert_eq!(b.read(1, 100, 1).unwrap(), [2]);
-        b.check_units(seed);
+        b.check_extents(seed);
     }
 }

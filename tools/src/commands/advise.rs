@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 /// Part of the SSD's free space that is given out: full SSDs are slow, and wear out sooner.
 const USED_PERCENT: u64 = 80;
 /// A larger journal gains nothing: each small write in it takes some memory, even if only the journal has its bytes,
-/// and a chunk server must not take more than 1.2 GB in all (store/overlay.rs).
+/// and a chunk server must not take more than 1.2 GB in all (store/chunks/overlay.rs).
 const LARGEST_JOURNAL_BYTES: u64 = 4 << 30;
 const LEAST_JOURNAL_BYTES: u64 = 64 << 20;
 /// Smaller read caches gain too little.

@@ -3,13 +3,13 @@
 use super::*;
 use shards::sim::Rng;
 
-/// Number of units in use.
+/// Number of extents in use.
 fn used(b: &Bench) -> u64 {
-    b.store.used_bytes() / UNIT_BYTES
+    b.store.used_bytes() / EXTENT_BYTES
 }
 
 #[test]
-fn a_clone_costs_nothing_until_it_differs_and_then_a_unit() {
+fn a_clone_costs_nothing_until_it_differs_and_then_an_extent() {
     let mut b = Bench::new();
     let values: Vec<u8> = (0..700).map(|i| (i % 250) as u8 + 1).collect();
     for (first, values) in [(0, &values[..]), (3, &[251, 252])] {
@@ -20,10 +20,10 @@ fn a_clone_costs_nothing_until_it_differs_and_then_a_unit() {
     let ticket = b.clone_chunk(1, 2);
     b.ok(ticket);
     assert_eq!((used(&b), b.read(2, 0, 800).unwrap()), (before, original.clone()));
-    assert_eq!(b.store.bytes_of_all_chunks(), 2 * before * UNIT_BYTES);
+    assert_eq!(b.store.bytes_of_all_chunks(), 2 * before * EXTENT_BYTES);
     assert_eq!(b.store.chunk(ChunkId(2)), b.store.chunk(ChunkId(1)));
 
-    // Both chunks are changed: a block, a whole unit, and holes.
+    // Both chunks are changed: a block, a whole extent, and holes.
     let small = b.write(2, 20, &[9], 10);
     let large = b.write(1, 32, &[8; 16], 10);
     let hole = b.discard(2, 64, 16, 11);
@@ -38,15 +38,15 @@ fn a_clone_costs_nothing_until_it_differs_and_then_a_unit() {
     let expected = |b: &mut Bench| {
         assert_eq!(b.read(1, 0, 800).unwrap(), one);
         assert_eq!(b.read(2, 0, 800).unwrap(), two);
-        assert_eq!(used(b), before + 2, "a moved unit and a large write's");
+        assert_eq!(used(b), before + 2, "a moved extent and a large write's");
     };
     expected(&mut b);
-    b.check_units(0);
+    b.check_extents(0);
     let mut b = b.crash(1);
     assert_eq!(b.broken, None);
     expected(&mut b);
 
-    // Units that only one chunk still names are overwritten in place, and freed when they are discarded.
+    // Extents that only one chunk still names are overwritten in place, and freed when they are discarded.
     b.put(1, 64, &[7], 12);
     b.apply();
     assert_eq!(used(&b), before + 2);
@@ -56,8 +56,8 @@ fn a_clone_costs_nothing_until_it_differs_and_then_a_unit() {
     b.apply();
     assert_eq!(b.read(2, 0, 800).unwrap(), two);
     assert_eq!(used(&b), before - 1, "without the hole");
-    assert!(!b.store.shares.any());
-    b.check_units(0);
+    assert!(!b.store.space.shares.any());
+    b.check_extents(0);
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn blocks_that_move_together_are_read_together() {
     b.settle();
     // It reads the blocks before and behind the new one. The first of these reads fails.
     b.io.fault(FaultRule::next(FaultOn::Read, "shard-000/data", FaultEffect::Eio));
-    b.pass(APPLY_AFTER * 2);
+    b.pass(CHECKPOINT_AFTER * 2);
     assert_eq!(b.io.pending().len(), 2);
     b.settle();
     assert_eq!(b.read(2, 0, 16).unwrap(), [&values[..5], &[99], &values[6..]].concat());
@@ -114,7 +114,7 @@ fn a_write_to_a_clone_is_new_data_for_a_full_server() {
 
 #[test]
 fn overwrites_elsewhere_take_no_room_for_clones() {
-    // Large enough for all writes here without a round.
+    // Large enough for all writes here without a checkpoint.
     let config = StoreConfig {
         journal_bytes: 64 << 20,
         capacity_bytes: 512 << 20,
@@ -122,19 +122,19 @@ fn overwrites_elsewhere_take_no_room_for_clones() {
         ..config()
     };
     let mut b = Bench::open(TestIo::new(1), &config);
-    let units = 240;
-    for (chunk, units) in [(1, units), (2, 1)] {
-        b.put(chunk, 0, &vec![1; units * UNIT_BLOCKS as usize], 1);
+    let extents = 240;
+    for (chunk, extents) in [(1, extents), (2, 1)] {
+        b.put(chunk, 0, &vec![1; extents * EXTENT_BLOCKS as usize], 1);
     }
     let ticket = b.clone_chunk(2, 3);
     b.ok(ticket);
     b.apply();
-    // Its map pages are only on disk, so memory does not show that no clone shares its units.
+    // Its map pages are only on disk, so memory does not show that no clone shares its extents.
     let mut b = b.crash(1);
     let used = b.io.disk().used_bytes();
     b.io.disk().set_capacity(used + (280 << 20));
-    for unit in 0..units as u32 {
-        b.put(1, unit * UNIT_BLOCKS + 1, &[2; 14], 2);
+    for extent in 0..extents as u32 {
+        b.put(1, extent * EXTENT_BLOCKS + 1, &[2; 14], 2);
     }
     b.put(4, 0, &[1; 16], 1);
 }
@@ -157,13 +157,13 @@ fn what_cannot_be_cloned_is_refused() {
 }
 
 #[test]
-fn a_read_that_began_before_its_unit_moved_is_whole() {
+fn a_read_that_began_before_its_extent_moved_is_whole() {
     let mut b = Bench::new();
     b.put(1, 0, &[5; 16], 1);
     let ticket = b.clone_chunk(1, 2);
     b.ok(ticket);
     b.put(2, 3, &[6], 2);
-    // Delays a read while the blocks move, until their old unit would normally be overwritten.
+    // Delays a read while the blocks move, until their old extent would normally be overwritten.
     let (slow, held) = b.begin_read(2, 8, 4);
     b.apply_without(&held);
     b.write(1, 9, &[7], 2);
@@ -172,7 +172,7 @@ fn a_read_that_began_before_its_unit_moved_is_whole() {
     assert_eq!(b.read(1, 8, 3).unwrap(), [5, 7, 5]);
     b.apply();
     b.apply();
-    b.check_units(0);
+    b.check_extents(0);
 }
 
 #[test]
@@ -254,7 +254,7 @@ impl Work {
             totals.damaged += stat.damaged;
             self.b = self.b.crash(seed * 7 + life);
             assert_eq!(self.b.broken, None, "seed {seed}");
-            self.b.check_units(seed);
+            self.b.check_extents(seed);
             self.under_way.clear();
             // An unacknowledged clone exists completely or not at all.
             for (clone, content) in std::mem::take(&mut self.cloning).into_values() {
@@ -281,7 +281,7 @@ impl Work {
             }
             7 if is_quiet && self.cloning.is_empty() && self.chunks.len() > 5 => self.delete(chunk),
             8 => self.b.pass(Duration::from_millis(700)),
-            9 if self.b.store.cache.is_some() => self.read_often(chunk),
+            9 if self.b.store.disk.cache.is_some() => self.read_often(chunk),
             _ => {
                 for _ in 0..self.random.below(8) {
                     self.b.step(true);

@@ -3,7 +3,8 @@
 //! At each cut, power fails while that write (and whatever else is in flight) is in progress: synced data survives, the
 //! rest is lost or torn by sectors. The store then opens with what is left, and every block must have its last
 //! acknowledged value, or one from an unacknowledged operation. The recovery is itself cut at one of its writes, after
-//! which the store opens once more. At every third cut only the process dies, and power fails during or after the recovery.
+//! which the store opens once more. At every third cut only the process dies, and power fails during or after the
+//! recovery.
 //!
 //! To run more by hand, `STORE_CUT_RUNS=40 cargo test --release -p engine --lib crash_cuts` runs 40 workloads;
 //! `STORE_CUT_ALL=1` cuts each recovery at all of its writes instead of one.
@@ -17,7 +18,7 @@ const CHUNKS: u64 = 4;
 const OPERATIONS: u32 = 480;
 /// Areas of a chunk that are used: blocks around the ends of three map pages.
 const SPOTS: u64 = 3;
-const HALF_UNIT: u32 = UNIT_BLOCKS / 2;
+const HALF_EXTENT: u32 = EXTENT_BLOCKS / 2;
 
 /// A small capacity, so that the workload fills it, and the smallest journal, so that it wraps often.
 fn tight() -> StoreConfig {
@@ -77,7 +78,7 @@ struct Work {
     under_way: BTreeMap<u64, (u64, Op)>,
     sequence: u64,
     all_second_cuts: bool,
-    /// Works on halves of a few units. So these are often emptied and reused, by operations that end out of order.
+    /// Works on halves of a few extents. So these are often emptied and reused, by operations that end out of order.
     is_dense: bool,
     /// Whether to cut at every write. Otherwise the disk returns errors.
     cuts: bool,
@@ -99,7 +100,7 @@ fn crash_cuts_at_every_disk_write_keep_every_acknowledged_block() {
 }
 
 #[test]
-fn crash_cuts_while_few_units_are_emptied_and_reused_keep_every_acknowledged_block() {
+fn crash_cuts_while_few_extents_are_emptied_and_reused_keep_every_acknowledged_block() {
     on_all_cores(runs(), |seed| Work { is_dense: true, ..Work::new(seed + 1) }.run());
 }
 
@@ -116,14 +117,14 @@ fn one_error_of_the_disk_loses_nothing_acknowledged() {
 }
 
 #[test]
-fn chunks_that_come_in_while_a_round_is_written_need_no_page_that_it_did_not_write() {
+fn chunks_that_come_in_while_a_checkpoint_is_written_need_no_page_that_it_did_not_write() {
     for steps in 0..40 {
         let mut b = Bench::new();
-        for chunk in 0..u64::from(page::INDEX_ENTRIES) {
+        for chunk in 0..u64::from(pages::INDEX_ENTRIES) {
             b.write(chunk, 0, &[1], 1);
         }
         b.settle();
-        b.pass(APPLY_AFTER * 2);
+        b.pass(CHECKPOINT_AFTER * 2);
         for _ in 0..steps {
             b.step(false);
         }
@@ -131,7 +132,7 @@ fn chunks_that_come_in_while_a_round_is_written_need_no_page_that_it_did_not_wri
         loop {
             let disk = b.io.crash_copy(CrashKind::Power, steps);
             let again = Bench::open(TestIo::with_disk(disk, steps), &config());
-            assert_eq!(again.broken, None, "{steps} steps into the round");
+            assert_eq!(again.broken, None, "{steps} steps into the checkpoint");
             if !b.step(false) {
                 break;
             }
@@ -164,17 +165,17 @@ impl Work {
         }
         assert!(self.under_way.is_empty(), "seed {}: operations never ended", self.seed);
         self.b.apply();
-        self.b.check_units(self.seed);
-        let (end, ring) = (self.b.store.journal.end().0, self.b.store.journal.total_bytes());
-        let rounds = self.b.store.committed_round.0;
+        self.b.check_extents(self.seed);
+        let (end, ring) = (self.b.store.disk.journal.end().0, self.b.store.disk.journal.total_bytes());
+        let checkpoints = self.b.store.writeback.committed().0;
         println!(
-            "seed {}: {:?}, {rounds} rounds, {:.1} laps",
+            "seed {}: {:?}, {checkpoints} checkpoints, {:.1} laps",
             self.seed,
             self.counts,
             end as f64 / ring as f64
         );
         // The run must have covered this, or it proves nothing.
-        assert!(rounds > 10 && end > 3 * ring, "{rounds} rounds, {end} bytes of journal");
+        assert!(checkpoints > 10 && end > 3 * ring, "{checkpoints} checkpoints, {end} bytes of journal");
         self.counts
     }
 
@@ -203,7 +204,7 @@ impl Work {
             match self.random.below(24) {
                 0..15 if self.is_dense => self.start_on_halves(),
                 21 | 22 if self.is_dense => {
-                    self.b.pass(APPLY_AFTER * 2);
+                    self.b.pass(CHECKPOINT_AFTER * 2);
                     while self.step() {}
                 }
                 0..13 => self.start_write(),
@@ -243,9 +244,9 @@ impl Work {
 
     /// A write, a discard, or both side by side.
     fn start_on_halves(&mut self) {
-        let (chunk, first) = (self.random.below(2), self.random.below(4) as u32 * HALF_UNIT);
-        let discarded = self.random.below(2) as u32 * HALF_UNIT;
-        let mut half = || [(self.random.below(250) as u8).saturating_sub(80); HALF_UNIT as usize];
+        let (chunk, first) = (self.random.below(2), self.random.below(4) as u32 * HALF_EXTENT);
+        let discarded = self.random.below(2) as u32 * HALF_EXTENT;
+        let mut half = || [(self.random.below(250) as u8).saturating_sub(80); HALF_EXTENT as usize];
         let halves = [half(), half(), half()];
         let values = halves[..[0, 1, 2, 3, 3, 3][self.random.below(6) as usize]].concat();
         if !values.is_empty() {
@@ -443,7 +444,7 @@ impl Work {
     fn check(&self, b: &mut Bench, after: &str) {
         let name = format!("seed {} after {after} at {:?}", self.seed, self.counts);
         assert_eq!(b.broken, None, "{name}");
-        b.check_units(self.seed);
+        b.check_extents(self.seed);
         for (&chunk, known) in &self.chunks {
             self.check_blocks(b, chunk, known, &name);
             self.check_info(b, chunk, known, &name);
@@ -452,7 +453,7 @@ impl Work {
 
     fn check_blocks(&self, b: &mut Bench, chunk: u64, known: &Known, name: &str) {
         let here = b.store.chunk(ChunkId(chunk)).is_some();
-        let (spots, count) = if self.is_dense { (1, 7 * HALF_UNIT) } else { (SPOTS as u32, 180) };
+        let (spots, count) = if self.is_dense { (1, 7 * HALF_EXTENT) } else { (SPOTS as u32, 180) };
         for spot in 0..spots {
             let first = spot * (PAGE_BLOCKS - 30);
             let got = if here { b.read(chunk, first, count).expect(name) } else { vec![0; count as usize] };

@@ -1,11 +1,11 @@
 //! Flips bits in all files of a store: each flip is detected or harmless, and wrong data is never returned.
 //!
-//! The store has had several rounds, so every page has an intact older version in its other place, and its journal
+//! The store has had several checkpoints, so every page has an intact older version in its other place, and its journal
 //! contains acknowledged records that were not written back yet. A flipped bit counts as
 //! - *refused*: the store does not open, and reports what is damaged;
 //! - *found*: reading the block, or the map page that describes it, is an error that names the place;
-//! - *harmless*: all data is intact and no unit has leaked, also after more work and a restart;
-//! - *cut off*: the bit is in the last batch of the journal, or in the units of a large write whose record still
+//! - *harmless*: all data is intact and no extent has leaked, also after more work and a restart;
+//! - *cut off*: the bit is in the last batch of the journal, or in the extents of a large write whose record still
 //!   exists, and nothing later proves that these were once intact. This can't be distinguished from a write that a
 //!   crash interrupted: it is not replayed, and the previous data is intact. (Such a write was made within two seconds
 //!   before the crash, and the chunk's other replicas have it.)
@@ -47,10 +47,10 @@ impl Base {
             blocks.extend((first..).zip(values).map(|(block, &v)| ((chunk, block), v)));
             sequence
         };
-        for round in 1..=4u8 {
+        for checkpoint in 1..=4u8 {
             for chunk in 1..=5u64 {
-                write(&mut b, chunk, 16, &[round * 40 + chunk as u8; 48]);
-                write(&mut b, chunk, PAGE_BLOCKS + 3, &[round * 40 + 10 + chunk as u8; 5]);
+                write(&mut b, chunk, 16, &[checkpoint * 40 + chunk as u8; 48]);
+                write(&mut b, chunk, PAGE_BLOCKS + 3, &[checkpoint * 40 + 10 + chunk as u8; 5]);
             }
             b.apply();
         }
@@ -62,17 +62,17 @@ impl Base {
         write(&mut b, 6, 3, &[8; 3]);
         // A large write that nothing confirms:
         write(&mut b, 4, 32, &[10; 16]);
-        let unit = u64::from(b.store.chunks[&ChunkId(4)].unit(2).expect("just written")) * UNIT_BYTES;
+        let extent = u64::from(b.store.chunks[ChunkId(4)].extent(2).expect("just written")) * EXTENT_BYTES;
         write(&mut b, 3, PAGE_BLOCKS + 4, &[9; 2]);
         // The last batch of the journal:
         write(&mut b, 1, 20, &[11]);
-        let place = |position: u64| RING_START + position % b.store.journal.total_bytes();
-        let last = place(b.store.behind_durable.0 - 1)..place(b.store.journal.end().0);
+        let place = |position: u64| RING_START + position % b.store.disk.journal.total_bytes();
+        let last = place(b.store.writes.durable_before().0 - 1)..place(b.store.disk.journal.end().0);
         let older = |chunk: u64, blocks: Range<u32>| {
             blocks.map(|block| ((chunk, block), 160 + chunk as u8)).collect::<BTreeMap<_, _>>()
         };
         let unconfirmed = vec![
-            Unconfirmed { file: "data", at: unit..unit + UNIT_BYTES, before: older(4, 32..48) },
+            Unconfirmed { file: "data", at: extent..extent + EXTENT_BYTES, before: older(4, 32..48) },
             Unconfirmed { file: "journal", at: last, before: older(1, 20..21) },
         ];
         let disk = b.io.crash(CrashKind::Power, 9);
@@ -144,7 +144,7 @@ fn flip(base: &Base, file: &str, seed: u64) -> Fate {
     let mut found = read_all(&mut b, base, before, &name);
     if found == 0 {
         // Nothing was noticed, so there must be no consequences either.
-        b.check_units(seed);
+        b.check_extents(seed);
         for chunk in 1..=6 {
             b.put(chunk, 400, &[1; 20], 1000);
         }
@@ -152,7 +152,7 @@ fn flip(base: &Base, file: &str, seed: u64) -> Fate {
         b = Bench::open(TestIo::with_disk(b.io.crash(CrashKind::Power, seed), seed), &small());
         assert_eq!(b.broken, None, "{name}: after more work");
         found = read_all(&mut b, base, before, &name);
-        b.check_units(seed);
+        b.check_extents(seed);
     }
     match (found, before.is_some()) {
         (0, false) => Fate::Harmless,
@@ -206,9 +206,10 @@ fn what_only_a_start_reads_is_mended_while_the_store_runs() {
     b.apply();
     assert!(b.read_back().is_empty());
     for kind in [PageKind::Index, PageKind::Units, PageKind::Shares] {
-        let pair = b.io.disk().peek(&path(kind.file()), 0, page::PAIR_BYTES).expect("it is there");
+        let pair = b.io.disk().peek(&path(kind.file()), 0, pages::PAIR_BYTES).expect("it is there");
         for place in [0, 1] {
-            let found = page::check(page::body(&pair, place), kind, 0, ChunkId(0), b.store.committed_round);
+            let found =
+                pages::check(pages::body(&pair, place), kind, 0, ChunkId(0), b.store.writeback.committed());
             assert!(found.is_ok(), "{kind:?}: a start reads both places");
         }
     }
@@ -217,7 +218,7 @@ fn what_only_a_start_reads_is_mended_while_the_store_runs() {
     for chunk in 1..=41 {
         assert_eq!(b.read(chunk, 0, 3).unwrap(), [3, if chunk == 2 { 9 } else { 3 }, 3]);
     }
-    b.check_units(1);
+    b.check_extents(1);
     // Unreadable data is rewritten as well.
     b.io.fault(FaultRule::next(FaultOn::Read, "shard-000/units", FaultEffect::Eio));
     b.io.fault(FaultRule::next(FaultOn::Read, "shard-000/journal", FaultEffect::Eio));

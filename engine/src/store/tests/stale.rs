@@ -309,7 +309,7 @@ fn a_store_of_0_1_gets_its_checksums_in_place_wherever_that_is_cut() {
         assert_eq!(judge(disk, &work.model, "old maps"), Fate::Damage);
         let b = open(b.io.crash_copy(CrashKind::Power, 1));
         let has_crcs = |c: &Chunk| bits(c.exists).all(|n| c.map_crcs.get(n) != checksums::PageCrc::UNKNOWN);
-        assert!(b.store.chunks.values().all(has_crcs) && b.io.pending().is_empty());
+        assert!(b.store.chunks.iter().map(|(_, chunk)| chunk).all(has_crcs) && b.io.pending().is_empty());
     };
     let mut b = Bench::start(TestIo::with_disk(store_of_0_1(&work), 1), &small());
     let mut cuts = 0;
@@ -348,7 +348,7 @@ fn the_checksums_of_many_map_pages_are_loaded_scrubbed_and_rebuilt() {
     let mut b = Bench::open(TestIo::new(1), &config);
     // Two pages of `index`; the first has two of `checksums`.
     for chunk in 1..=40 {
-        for number in 0..if chunk <= 8 { MOST_PAGES } else { 1 } {
+        for number in 0..if chunk <= 8 { MAX_PAGES } else { 1 } {
             b.write(chunk, number * PAGE_BLOCKS, &[chunk as u8], 1);
         }
         b.settle();
@@ -356,11 +356,16 @@ fn the_checksums_of_many_map_pages_are_loaded_scrubbed_and_rebuilt() {
     b.apply();
     assert!(b.read_back().is_empty());
     let crcs = |b: &Bench| -> Vec<_> {
-        b.store.chunks.values().flat_map(|c| bits(c.exists).map(|n| c.map_crcs.get(n))).collect()
+        b.store
+            .chunks
+            .iter()
+            .map(|(_, chunk)| chunk)
+            .flat_map(|c| bits(c.exists).map(|n| c.map_crcs.get(n)))
+            .collect()
     };
     let restarted = |disk| Bench::open(TestIo::with_disk(disk, 1), &config);
-    let second = page::offset(checksums::Part { index_page: 0, part: 1 }.number(), 0);
-    b.io.disk().poke(&path("checksums"), second, &[0; page::PAIR_BYTES]);
+    let second = pages::offset(checksums::Part { index_page: 0, part: 1 }.number(), 0);
+    b.io.disk().poke(&path("checksums"), second, &[0; pages::PAIR_BYTES]);
     let rebuilt = restarted(b.io.crash_copy(CrashKind::Power, 1));
     assert_eq!((crcs(&rebuilt), &rebuilt.mended), (crcs(&b), &vec![path("checksums")]));
     assert_eq!(b.read_back(), [path("checksums")]);
@@ -386,7 +391,7 @@ fn intact_pages_with_any_contents_cause_no_panic() {
         let mut random = shards::sim::Rng::new(seed);
         let mut disk = if seed % 8 == 0 { replace(&disk, "maps", &old_maps) } else { disk.clone() };
         let (file, words) = [("index", 128), ("maps", 4), ("units", 1), ("shares", 4)][seed as usize / 2 % 4];
-        let at = page::BODY_AT + 4 * random.below(words) as usize;
+        let at = pages::BODY_AT + 4 * random.below(words) as usize;
         let word = [random.below(12) as u32, u32::MAX, random.next_u64() as u32][random.below(3) as usize];
         forge(&mut disk, file, |page| {
             page[at..at + 4].copy_from_slice(&word.to_le_bytes());
@@ -413,15 +418,15 @@ fn intact_pages_with_any_contents_cause_no_panic() {
 fn records_that_no_store_writes_are_refused() {
     let write = record::Kind::Write { crcs: [BlockCrc(1)][..].into() };
     let large =
-        |place| record::Kind::Extent { crcs: [BlockCrc(1); 16][..].into(), places: [place][..].into() };
-    let far = record::MAX_BLOCKS;
+        |place| record::Kind::LargeWrite { crcs: [BlockCrc(1); 16][..].into(), places: [place][..].into() };
+    let far = MAX_BLOCKS;
     for (kind, blocks) in
         [(write, 0..1), (large(0), 1..17), (large(0), far..far + 16), (large(u32::MAX), 0..16)]
     {
         let mut b = open(VirtualDisk::default());
         let meta = record::Record { chunk: ChunkId(1), stamp: Stamp::default(), blocks, kind }.encode();
         let (check, urgency) = (shards::journal::PayloadCheck::Journal, shards::journal::Urgency::Usual);
-        b.store.journal.append(&mut b.io, &meta, Buf::empty(), check, 0, urgency).unwrap();
+        b.store.disk.journal.append(&mut b.io, &meta, Buf::empty(), check, 0, urgency).unwrap();
         b.io.complete_next().unwrap().1.unwrap();
         assert!(b.crash(1).broken.is_some_and(|why| why.contains("expected a chunk store record")));
     }
@@ -457,10 +462,10 @@ fn a_leak_scan_that_a_restart_has_cut_off_is_repeated() {
     }
     // The scan waits for the map page of the other chunk, while a checkpoint replaces the lost one.
     let scan = b.io.pending();
-    b.pass(APPLY_AFTER * 2);
+    b.pass(CHECKPOINT_AFTER * 2);
     b.settle_without(&scan);
     let mut b = b.crash(2);
     b.apply();
-    b.check_units(0);
-    assert_eq!(b.store.used_bytes(), 10 * UNIT_BYTES);
+    b.check_extents(0);
+    assert_eq!(b.store.used_bytes(), 10 * EXTENT_BYTES);
 }

@@ -1,16 +1,22 @@
-//! Pages of the metadata files `index`, `maps`, `units` and `shares`: 4 KiB each, with two places on disk.
+//! Pages of the metadata files `index`, `maps`, `checksums`, `units` and `shares`: 4 KiB each, with two places on disk.
 //!
-//! Every page contains the number of the round that wrote it (apply.rs). A round writes each page to the place that
-//! does not hold the last committed version, and becomes valid as a whole when the journal's checkpoint names it.
+//! Every page contains the number of the checkpoint that wrote it (writeback/). A checkpoint writes each page to the
+//! place that does not hold the last committed version, and becomes valid as a whole when the root (root.rs) names it.
 //!
 //! The other place holds an intact older version, so damage of the newest one must not silently bring the old one back.
-//! For a map page, the index says which place is valid and what CRC it has (checksums.rs). For the other files, the newest
-//! committed version is used, and the checkpoint contains a sum over the rounds of all these pages ([`mark`]) which
-//! proves that no newer version was missed. docs/formats.md describes the layouts.
+//! For a map page, the index says which place is valid and what CRC it has (checksums.rs). For the other files, the
+//! newest committed version is used, and the root contains a sum over the checkpoints of all these pages
+//! ([`mark`]) which proves that no newer version was missed. docs/formats.md describes the layouts.
 
-use super::checksums::{MAX_PARTS, PageCrc, PartCrcs};
-use super::chunk::merged_to;
-use super::{ChunkInfo, MOST_PAGES, PAGE_BLOCKS, PAGE_UNITS, UNIT_BLOCKS};
+pub mod cache;
+pub mod checksums;
+pub mod migration;
+pub mod root;
+pub mod scrub;
+
+use super::chunks::merged_to;
+use super::{ChunkInfo, EXTENT_BLOCKS, MAX_PAGES, PAGE_BLOCKS, PAGE_EXTENTS};
+use checksums::{MAX_PARTS, PageCrc, PartCrcs};
 use shards::fields::{crc_without, u32_at, u64_at};
 use shards::sabotage::{Sabotage, on};
 use shards::{Buf, BufMut};
@@ -19,7 +25,7 @@ use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Epoch, LeaseId, Sequence, TailEntry};
 
 /// The file that a page belongs to, which determines its magic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum PageKind {
+pub enum PageKind {
     Index,
     Map,
     Units,
@@ -28,6 +34,9 @@ pub(super) enum PageKind {
 }
 
 impl PageKind {
+    pub const ALL: [PageKind; 5] =
+        [PageKind::Index, PageKind::Map, PageKind::Units, PageKind::Shares, PageKind::Checksums];
+
     fn magic(self) -> &'static [u8; 8] {
         match self {
             PageKind::Index => b"PSINDEX3",
@@ -49,78 +58,82 @@ impl PageKind {
     }
 }
 
-/// Number of a write-back round. It only grows. 0: none yet.
+/// Number of a checkpoint. It only grows. 0: none yet.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub(super) struct Round(pub u64);
+pub struct CheckpointId(pub u64);
 
-pub(super) const BODY_AT: usize = 64;
-pub(super) const CRC_AT: usize = 8;
+pub const BODY_AT: usize = 64;
+pub const CRC_AT: usize = 8;
 const OWNER_AT: usize = 32;
 /// In an index page: the CRCs of its pages of `checksums`.
 const PARTS_AT: usize = 40;
 const _: () = assert!(PARTS_AT + 4 * MAX_PARTS <= BODY_AT);
 /// Size of the two places of a page.
-pub(super) const PAIR_BYTES: usize = 2 * BLOCK_BYTES;
+pub const PAIR_BYTES: usize = 2 * BLOCK_BYTES;
+
+/// Pages to read at once from the files that are read as a whole.
+pub const PAIRS_AT_ONCE: u64 = checksums::GROUP;
 
 /// Entries in one page of `index`, and the size of each.
-pub(super) const INDEX_ENTRIES: u32 = 31;
+pub const INDEX_ENTRIES: u32 = 31;
 const ENTRY_BYTES: usize = 128;
 const PLACES_AT: usize = 56 + 16 * STORED_TAIL;
 const TORN_AT: usize = PLACES_AT + 16;
 /// Maximum number of tail entries of a chunk to store on disk. Further ones are merged into larger ranges.
 const STORED_TAIL: usize = 3;
-/// Units in one page of `units`, with a bit for each.
-pub(super) const UNITS_PER_PAGE: u32 = ((BLOCK_BYTES - BODY_AT) * 8) as u32;
+/// Extents in one page of `units`, with a bit for each.
+pub const EXTENTS_PER_PAGE: u32 = ((BLOCK_BYTES - BODY_AT) * 8) as u32;
 
-/// Replaces the checksum of a block whose real one is lost, in a unit without a place. Data only matches it by chance.
+/// Replaces the checksum of a block whose real one is lost, in an extent without a place. Data only matches it by
+/// chance.
 pub(crate) const LOST: BlockCrc = BlockCrc(u32::MAX);
 
-const CRCS_AT: usize = BODY_AT + 4 * PAGE_UNITS as usize;
+const CRCS_AT: usize = BODY_AT + 4 * PAGE_EXTENTS as usize;
 const _: () = assert!(CRCS_AT + 4 * PAGE_BLOCKS as usize <= BLOCK_BYTES);
 const _: () = assert!(BODY_AT + ENTRY_BYTES * INDEX_ENTRIES as usize <= BLOCK_BYTES);
-const _: () = assert!(UNITS_PER_PAGE % 64 == 0);
+const _: () = assert!(EXTENTS_PER_PAGE % 64 == 0);
 const _: () = assert!(TORN_AT + 8 <= ENTRY_BYTES);
 
 /// Offset of one of a page's two places (0 or 1) in its file.
-pub(super) fn offset(number: u64, place: u8) -> u64 {
+pub fn offset(number: u64, place: u8) -> u64 {
     number * PAIR_BYTES as u64 + u64::from(place) * BLOCK_BYTES as u64
 }
 
 /// Number in `maps` of the map page `page` of the chunk in `slot`.
-pub(super) fn map_number(slot: u32, page: u32) -> u64 {
-    u64::from(slot) * u64::from(MOST_PAGES) + u64::from(page)
+pub fn map_number(slot: u32, page: u32) -> u64 {
+    u64::from(slot) * u64::from(MAX_PAGES) + u64::from(page)
 }
 
-/// The current place of a page, and the round that wrote it.
+/// The current place of a page, and the checkpoint that wrote it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Written {
+pub struct Written {
     pub place: u8,
-    pub round: Round,
+    pub checkpoint: CheckpointId,
 }
 
 impl Written {
     /// For a page that is only in memory.
-    pub const NEVER: Written = Written { place: 1, round: Round(0) };
+    pub const NEVER: Written = Written { place: 1, checkpoint: CheckpointId(0) };
 
-    /// The place and round for the next write of the page.
-    pub fn next(self, round: Round) -> Written {
-        Written { place: 1 - self.place, round }
+    /// The place and checkpoint for the next write of the page.
+    pub fn next(self, checkpoint: CheckpointId) -> Written {
+        Written { place: 1 - self.place, checkpoint }
     }
 }
 
 /// The pages of `index`, `units` or `shares`.
 #[derive(Default)]
-pub(super) struct PageSet {
+pub struct PageSet {
     /// The current place of each.
     pub written: Vec<Written>,
-    /// Those that the next round writes.
+    /// Those that the next checkpoint writes.
     changed: BTreeSet<u32>,
     /// Their contribution to the checkpoint's sum.
     pub sum: u64,
 }
 
 impl PageSet {
-    /// Makes the next round write a page. It may be a new one.
+    /// Makes the next checkpoint write a page. It may be a new one.
     pub fn touch(&mut self, page: u32) {
         if page as usize >= self.written.len() {
             self.written.resize(page as usize + 1, Written::NEVER);
@@ -133,15 +146,15 @@ impl PageSet {
         self.touch(page);
         self.changed.remove(&page);
         self.written[page as usize] = written;
-        self.sum ^= mark(kind, page.into(), written.round);
+        self.sum ^= mark(kind, page.into(), written.checkpoint);
     }
 
-    /// The pages that this round writes, with the place for each.
-    pub fn take_changed(&mut self, kind: PageKind, round: Round) -> Vec<(u64, u8)> {
+    /// The pages that this checkpoint writes, with the place for each.
+    pub fn take_changed(&mut self, kind: PageKind, checkpoint: CheckpointId) -> Vec<(u64, u8)> {
         let next = |page: u32| {
             let (number, written) = (u64::from(page), &mut self.written[page as usize]);
-            self.sum ^= mark(kind, number, written.round) ^ mark(kind, number, round);
-            *written = written.next(round);
+            self.sum ^= mark(kind, number, written.checkpoint) ^ mark(kind, number, checkpoint);
+            *written = written.next(checkpoint);
             (number, written.place)
         };
         std::mem::take(&mut self.changed).into_iter().map(next).collect()
@@ -150,7 +163,7 @@ impl PageSet {
 
 /// Why a place does not contain a committed version of the page: never written, or damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Bad {
+pub enum Bad {
     Zeros,
     Damaged,
 }
@@ -164,44 +177,44 @@ impl Bad {
     }
 }
 
-/// Checks one place of a page, and returns the round of the committed version there.
-pub(super) fn check(
+/// Checks one place of a page, and returns the checkpoint of the committed version there.
+pub fn check(
     b: &[u8],
     kind: PageKind,
     number: u64,
     owner: ChunkId,
-    committed: Round,
-) -> Result<Round, Bad> {
-    let round = Round(u64_at(b, 16));
+    committed: CheckpointId,
+) -> Result<CheckpointId, Bad> {
+    let checkpoint = CheckpointId(u64_at(b, 16));
     let ours = is_whole(b, kind.magic())
         && u64_at(b, 24) == number
         && u64_at(b, OWNER_AT) == owner.0
-        && round <= committed;
+        && checkpoint <= committed;
     match ours {
-        true => Ok(round),
+        true => Ok(checkpoint),
         false if shards::is_zero(b) => Err(Bad::Zeros),
         false => Err(Bad::Damaged),
     }
 }
 
 /// Finds the newest committed version of a page in its two places. Not for `maps`.
-pub(super) fn find(pair: &[u8], kind: PageKind, number: u64, committed: Round) -> Result<Written, Bad> {
+pub fn find(pair: &[u8], kind: PageKind, number: u64, committed: CheckpointId) -> Result<Written, Bad> {
     let look = |place| check(body(pair, place), kind, number, ChunkId(0), committed);
     match (look(0), look(1)) {
-        (Ok(first), Ok(second)) if second > first => Ok(Written { place: 1, round: second }),
-        (Ok(round), _) => Ok(Written { place: 0, round }),
-        (_, Ok(round)) => Ok(Written { place: 1, round }),
+        (Ok(first), Ok(second)) if second > first => Ok(Written { place: 1, checkpoint: second }),
+        (Ok(checkpoint), _) => Ok(Written { place: 0, checkpoint }),
+        (_, Ok(checkpoint)) => Ok(Written { place: 1, checkpoint }),
         (Err(Bad::Zeros), Err(Bad::Zeros)) => Err(Bad::Zeros),
         _ => Err(Bad::Damaged),
     }
 }
 
 /// Contribution of a page to the checkpoint's sum (by xor); 0 if it was never written.
-pub(super) fn mark(kind: PageKind, number: u64, round: Round) -> u64 {
-    if round == Round(0) {
+pub fn mark(kind: PageKind, number: u64, checkpoint: CheckpointId) -> u64 {
+    if checkpoint == CheckpointId(0) {
         return 0;
     }
-    let mixed = [kind as u64, number, round.0].into_iter().fold(0u64, |sum, word| {
+    let mixed = [kind as u64, number, checkpoint.0].into_iter().fold(0u64, |sum, word| {
         let x = (sum ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);
         let x = (x ^ x >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         x ^ x >> 31
@@ -210,13 +223,13 @@ pub(super) fn mark(kind: PageKind, number: u64, round: Round) -> u64 {
 }
 
 /// The contents of one place of a page.
-pub(super) fn body(pair: &[u8], place: u8) -> &[u8] {
+pub fn body(pair: &[u8], place: u8) -> &[u8] {
     &pair[usize::from(place) * BLOCK_BYTES..][..BLOCK_BYTES]
 }
 
-pub(super) fn seal(mut b: BufMut, kind: PageKind, round: Round, number: u64, owner: ChunkId) -> Buf {
+pub fn seal(mut b: BufMut, kind: PageKind, checkpoint: CheckpointId, number: u64, owner: ChunkId) -> Buf {
     b[0..8].copy_from_slice(kind.magic());
-    b[16..24].copy_from_slice(&round.0.to_le_bytes());
+    b[16..24].copy_from_slice(&checkpoint.0.to_le_bytes());
     b[24..32].copy_from_slice(&number.to_le_bytes());
     b[OWNER_AT..OWNER_AT + 8].copy_from_slice(&owner.0.to_le_bytes());
     let crc = wire::crc(&b);
@@ -229,12 +242,12 @@ fn is_whole(b: &[u8], magic: &[u8; 8]) -> bool {
 }
 
 /// The location of 2 MiB of a chunk, and the checksums of their blocks.
-pub(super) struct MapPage {
-    /// For each unit: 0 if it has no place, else its place in `data` + 1.
-    units: [u32; PAGE_UNITS as usize],
+pub struct MapPage {
+    /// For each extent: 0 if it has no place, else its place in `data` + 1.
+    extents: [u32; PAGE_EXTENTS as usize],
     crcs: Box<[BlockCrc; PAGE_BLOCKS as usize]>,
-    /// The round that last wrote this page.
-    pub round: Round,
+    /// The checkpoint that last wrote this page.
+    pub checkpoint: CheckpointId,
     /// `used`: accessed since the last sweep of the page cache. `listed`: known to that cache.
     pub used: bool,
     pub listed: bool,
@@ -243,9 +256,9 @@ pub(super) struct MapPage {
 impl Default for MapPage {
     fn default() -> Self {
         MapPage {
-            units: [0; PAGE_UNITS as usize],
+            extents: [0; PAGE_EXTENTS as usize],
             crcs: Box::new([BlockCrc::HOLE; PAGE_BLOCKS as usize]),
-            round: Round(0),
+            checkpoint: CheckpointId(0),
             used: true,
             listed: false,
         }
@@ -260,42 +273,42 @@ impl MapPage {
 
     /// A copy for another chunk, not on disk yet.
     pub fn for_clone(&self) -> MapPage {
-        MapPage { units: self.units, crcs: self.crcs.clone(), ..MapPage::default() }
+        MapPage { extents: self.extents, crcs: self.crcs.clone(), ..MapPage::default() }
     }
 
-    pub fn unit(&self, unit: u32) -> Option<u32> {
-        self.units[unit as usize].checked_sub(1)
+    pub fn extent(&self, extent: u32) -> Option<u32> {
+        self.extents[extent as usize].checked_sub(1)
     }
 
-    /// Sets the place of a unit, and returns the previous one.
-    pub fn set_unit(&mut self, unit: u32, place: Option<u32>) -> Option<u32> {
-        std::mem::replace(&mut self.units[unit as usize], place.map_or(0, |p| p + 1)).checked_sub(1)
+    /// Sets the place of an extent, and returns the previous one.
+    pub fn set_extent(&mut self, extent: u32, place: Option<u32>) -> Option<u32> {
+        std::mem::replace(&mut self.extents[extent as usize], place.map_or(0, |p| p + 1)).checked_sub(1)
     }
 
-    /// Marks the blocks of a unit as lost.
-    pub fn lose_unit(&mut self, unit: u32) {
-        self.units[unit as usize] = 0;
-        self.crcs[(unit * UNIT_BLOCKS) as usize..][..UNIT_BLOCKS as usize].fill(LOST);
+    /// Marks the blocks of an extent as lost.
+    pub fn lose_extent(&mut self, extent: u32) {
+        self.extents[extent as usize] = 0;
+        self.crcs[(extent * EXTENT_BLOCKS) as usize..][..EXTENT_BLOCKS as usize].fill(LOST);
     }
 
-    pub fn units(&self) -> impl Iterator<Item = u32> + '_ {
-        self.units.iter().filter_map(|u| u.checked_sub(1))
+    pub fn extents(&self) -> impl Iterator<Item = u32> + '_ {
+        self.extents.iter().filter_map(|u| u.checked_sub(1))
     }
 
     pub fn is_empty(&self) -> bool {
-        (0..PAGE_UNITS).all(|unit| self.is_hole(unit))
+        (0..PAGE_EXTENTS).all(|extent| self.is_hole(extent))
     }
 
-    /// Whether a unit has no place, and no lost blocks.
-    pub fn is_hole(&self, unit: u32) -> bool {
-        let blocks = (unit * UNIT_BLOCKS) as usize..((unit + 1) * UNIT_BLOCKS) as usize;
-        self.units[unit as usize] == 0 && self.crcs[blocks].iter().all(|&crc| crc == BlockCrc::HOLE)
+    /// Whether an extent has no place, and no lost blocks.
+    pub fn is_hole(&self, extent: u32) -> bool {
+        let blocks = (extent * EXTENT_BLOCKS) as usize..((extent + 1) * EXTENT_BLOCKS) as usize;
+        self.extents[extent as usize] == 0 && self.crcs[blocks].iter().all(|&crc| crc == BlockCrc::HOLE)
     }
 
-    /// Whether a unit may contain data. Lost units count, because other replicas may have their data.
-    pub fn may_hold(&self, unit: u32) -> bool {
-        let lost = || !self.is_hole(unit) && !on(Sabotage::LostBlocksAreHoles);
-        self.units[unit as usize] != 0 || lost()
+    /// Whether an extent may contain data. Lost extents count, because other replicas may have their data.
+    pub fn may_hold(&self, extent: u32) -> bool {
+        let lost = || !self.is_hole(extent) && !on(Sabotage::LostBlocksAreHoles);
+        self.extents[extent as usize] != 0 || lost()
     }
 
     pub fn crc(&self, block: u32) -> BlockCrc {
@@ -306,23 +319,23 @@ impl MapPage {
         self.crcs[block as usize] = crc;
     }
 
-    pub fn encode(&self, chunk: ChunkId, number: u64, round: Round) -> Buf {
+    pub fn encode(&self, chunk: ChunkId, number: u64, checkpoint: CheckpointId) -> Buf {
         let mut b = BufMut::zeroed(BLOCK_BYTES);
-        for (i, unit) in self.units.iter().enumerate() {
-            b[BODY_AT + 4 * i..][..4].copy_from_slice(&unit.to_le_bytes());
+        for (i, extent) in self.extents.iter().enumerate() {
+            b[BODY_AT + 4 * i..][..4].copy_from_slice(&extent.to_le_bytes());
         }
         for (i, crc) in self.crcs.iter().enumerate() {
             b[CRCS_AT + 4 * i..][..4].copy_from_slice(&crc.0.to_le_bytes());
         }
-        seal(b, PageKind::Map, round, number, chunk)
+        seal(b, PageKind::Map, checkpoint, number, chunk)
     }
 
     /// Decodes a page that has passed [`check`].
     pub fn decode(b: &[u8]) -> MapPage {
-        let round = Round(u64_at(b, 16));
-        let mut page = MapPage { round, listed: true, ..MapPage::default() };
-        for (i, unit) in page.units.iter_mut().enumerate() {
-            *unit = u32_at(b, BODY_AT + 4 * i);
+        let checkpoint = CheckpointId(u64_at(b, 16));
+        let mut page = MapPage { checkpoint, listed: true, ..MapPage::default() };
+        for (i, extent) in page.extents.iter_mut().enumerate() {
+            *extent = u32_at(b, BODY_AT + 4 * i);
         }
         for (i, crc) in page.crcs.iter_mut().enumerate() {
             *crc = BlockCrc(u32_at(b, CRCS_AT + 4 * i));
@@ -333,7 +346,7 @@ impl MapPage {
 
 /// A chunk's entry in `index`.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub(super) struct IndexEntry {
+pub struct IndexEntry {
     pub chunk: ChunkId,
     pub info: ChunkInfo,
     /// Bit masks: map pages that exist, and which of its two places is valid for each.
@@ -342,9 +355,9 @@ pub(super) struct IndexEntry {
 }
 
 /// Encodes page `number` of `index`. Entries are `None` for slots without a chunk.
-pub(super) fn encode_index(
+pub fn encode_index(
     number: u64,
-    round: Round,
+    checkpoint: CheckpointId,
     entries: &[Option<IndexEntry>],
     parts: &[PageCrc],
 ) -> Buf {
@@ -358,11 +371,11 @@ pub(super) fn encode_index(
             put_entry(&mut b[BODY_AT + ENTRY_BYTES * i..][..ENTRY_BYTES], entry);
         }
     }
-    seal(b, PageKind::Index, round, number, ChunkId(0))
+    seal(b, PageKind::Index, checkpoint, number, ChunkId(0))
 }
 
 /// The CRCs of the pages of `checksums` that belong to an index page. None if release 0.1 wrote it.
-pub(super) fn parts_of_index(b: &[u8]) -> PartCrcs {
+pub fn parts_of_index(b: &[u8]) -> PartCrcs {
     let crcs = (0..MAX_PARTS).map(|i| PageCrc(u32_at(b, PARTS_AT + 4 * i)));
     crcs.take_while(|crc| *crc != PageCrc::UNKNOWN).collect()
 }
@@ -389,7 +402,7 @@ fn put_entry(b: &mut [u8], entry: &IndexEntry) {
 }
 
 /// The entries of an index page that [`find`] has returned, with their positions in the page.
-pub(super) fn decode_index(b: &[u8]) -> impl Iterator<Item = (u32, IndexEntry)> + '_ {
+pub fn decode_index(b: &[u8]) -> impl Iterator<Item = (u32, IndexEntry)> + '_ {
     (0..INDEX_ENTRIES).filter_map(|i| {
         let b = &b[BODY_AT + ENTRY_BYTES * i as usize..][..ENTRY_BYTES];
         let count = usize::from(b[13]).min(STORED_TAIL);
@@ -416,26 +429,26 @@ pub(super) fn decode_index(b: &[u8]) -> impl Iterator<Item = (u32, IndexEntry)> 
 }
 
 /// Encodes page `number` of `units` from its part of the bitmap.
-pub(super) fn encode_units(number: u64, round: Round, words: &[u64]) -> Buf {
+pub fn encode_extents(number: u64, checkpoint: CheckpointId, words: &[u64]) -> Buf {
     let mut b = BufMut::zeroed(BLOCK_BYTES);
     for (i, word) in words.iter().enumerate() {
         b[BODY_AT + 8 * i..][..8].copy_from_slice(&word.to_le_bytes());
     }
-    seal(b, PageKind::Units, round, number, ChunkId(0))
+    seal(b, PageKind::Units, checkpoint, number, ChunkId(0))
 }
 
-/// Encodes page `number` of `shares` from the counts of its units.
-pub(super) fn encode_shares(number: u64, round: Round, counts: &[u16]) -> Buf {
+/// Encodes page `number` of `shares` from the counts of its extents.
+pub fn encode_shares(number: u64, checkpoint: CheckpointId, counts: &[u16]) -> Buf {
     let mut b = BufMut::zeroed(BLOCK_BYTES);
     for (i, count) in counts.iter().enumerate() {
         b[BODY_AT + 2 * i..][..2].copy_from_slice(&count.to_le_bytes());
     }
-    seal(b, PageKind::Shares, round, number, ChunkId(0))
+    seal(b, PageKind::Shares, checkpoint, number, ChunkId(0))
 }
 
-/// The bitmap words of a units page that [`find`] has returned.
-pub(super) fn decode_units(b: &[u8]) -> impl Iterator<Item = u64> + '_ {
-    (0..UNITS_PER_PAGE as usize / 64).map(|i| u64_at(b, BODY_AT + 8 * i))
+/// The bitmap words of an extents page that [`find`] has returned.
+pub fn decode_extents(b: &[u8]) -> impl Iterator<Item = u64> + '_ {
+    (0..EXTENTS_PER_PAGE as usize / 64).map(|i| u64_at(b, BODY_AT + 8 * i))
 }
 
 fn u128_at(b: &[u8], at: usize) -> u128 {
@@ -449,15 +462,15 @@ mod tests {
     #[test]
     fn pages_round_trip_and_are_pinned() {
         let mut page = MapPage::default();
-        page.set_unit(31, Some(5));
+        page.set_extent(31, Some(5));
         page.set_crc(511, BlockCrc(0xdead_beef));
-        let bytes = page.encode(ChunkId(9), 3, Round(7));
+        let bytes = page.encode(ChunkId(9), 3, CheckpointId(7));
         assert_eq!(&bytes[..8], b"PSCMAP_2");
         assert_eq!((bytes[16], bytes[24], bytes[32]), (7, 3, 9));
         assert_eq!(bytes[64 + 4 * 31..][..4], [6, 0, 0, 0]);
         assert_eq!(bytes[192 + 4 * 511..][..4], [0xef, 0xbe, 0xad, 0xde]);
         let back = MapPage::decode(&bytes);
-        assert_eq!((back.unit(31), back.crc(511)), (Some(5), BlockCrc(0xdead_beef)));
+        assert_eq!((back.extent(31), back.crc(511)), (Some(5), BlockCrc(0xdead_beef)));
 
         let tail = vec![TailEntry { sequence: Sequence(5), first_block: 1, block_count: 2 }];
         let info = ChunkInfo {
@@ -469,7 +482,7 @@ mod tests {
             torn: Sequence(3),
         };
         let entry = IndexEntry { chunk: ChunkId(1), info, pages: 1 << 127 | 1, places: 1 << 126 };
-        let bytes = encode_index(0, Round(1), &[None, Some(entry.clone())], &[]);
+        let bytes = encode_index(0, CheckpointId(1), &[None, Some(entry.clone())], &[]);
         assert_eq!(&bytes[..8], b"PSINDEX3");
         let at = 64 + 128;
         assert_eq!((bytes[at], bytes[at + 8], bytes[at + 12], bytes[at + 13]), (1, 2, 1, 1));
@@ -479,38 +492,51 @@ mod tests {
         assert_eq!((bytes[at + 104], bytes[at + 119], bytes[at + 120]), (0, 0x40, 3));
         assert_eq!(decode_index(&bytes).collect::<Vec<_>>(), [(1, entry)]);
 
-        let bytes = encode_units(2, Round(1), &[1, u64::MAX]);
+        let bytes = encode_extents(2, CheckpointId(1), &[1, u64::MAX]);
         assert_eq!((&bytes[..8], bytes[64], bytes[72], bytes[79]), (&b"PSUNITS2"[..], 1, 0xff, 0xff));
-        assert_eq!(decode_units(&bytes).take(3).collect::<Vec<_>>(), [1, u64::MAX, 0]);
+        assert_eq!(decode_extents(&bytes).take(3).collect::<Vec<_>>(), [1, u64::MAX, 0]);
     }
 
     #[test]
     fn only_committed_whole_pages_of_the_right_place_are_found() {
-        let page = |round| encode_units(3, Round(round), &[7]);
-        let look = |pair: &[u8], committed| find(pair, PageKind::Units, 3, Round(committed));
+        let page = |checkpoint| encode_extents(3, CheckpointId(checkpoint), &[7]);
+        let look = |pair: &[u8], committed| find(pair, PageKind::Units, 3, CheckpointId(committed));
         let both = [&page(4)[..], &page(5)[..]].concat();
-        assert_eq!(look(&both, 5), Ok(Written { place: 1, round: Round(5) }));
-        assert_eq!(look(&both, 4), Ok(Written { place: 0, round: Round(4) }), "round 5 was not committed");
+        assert_eq!(look(&both, 5), Ok(Written { place: 1, checkpoint: CheckpointId(5) }));
+        assert_eq!(
+            look(&both, 4),
+            Ok(Written { place: 0, checkpoint: CheckpointId(4) }),
+            "checkpoint 5 was not committed"
+        );
         assert_eq!(look(&both, 3), Err(Bad::Damaged));
         let mut torn = both.clone();
         torn[4096 + 300] ^= 1;
-        assert_eq!(look(&torn, 5), Ok(Written { place: 0, round: Round(4) }), "the sum has to tell");
-        assert_eq!(find(&both, PageKind::Units, 2, Round(5)), Err(Bad::Damaged), "misdirected");
-        assert_eq!(find(&both, PageKind::Index, 3, Round(5)), Err(Bad::Damaged));
+        assert_eq!(
+            look(&torn, 5),
+            Ok(Written { place: 0, checkpoint: CheckpointId(4) }),
+            "the sum has to tell"
+        );
+        assert_eq!(find(&both, PageKind::Units, 2, CheckpointId(5)), Err(Bad::Damaged), "misdirected");
+        assert_eq!(find(&both, PageKind::Index, 3, CheckpointId(5)), Err(Bad::Damaged));
         assert_eq!(look(&[0; PAIR_BYTES], 5), Err(Bad::Zeros));
-        let map = MapPage::default().encode(ChunkId(9), 3, Round(4));
-        let owned = |owner| check(&map, PageKind::Map, 3, ChunkId(owner), Round(4));
-        assert_eq!((owned(9), owned(8)), (Ok(Round(4)), Err(Bad::Damaged)), "another chunk's");
+        let map = MapPage::default().encode(ChunkId(9), 3, CheckpointId(4));
+        let owned = |owner| check(&map, PageKind::Map, 3, ChunkId(owner), CheckpointId(4));
+        assert_eq!((owned(9), owned(8)), (Ok(CheckpointId(4)), Err(Bad::Damaged)), "another chunk's");
     }
 
     #[test]
     fn the_sum_tells_an_older_version_from_the_newest() {
-        let of = |rounds: [u64; 3]| {
-            (0..).zip(rounds).fold(0, |sum, (n, round)| sum ^ mark(PageKind::Index, n, Round(round)))
+        let of = |checkpoints: [u64; 3]| {
+            (0..)
+                .zip(checkpoints)
+                .fold(0, |sum, (n, checkpoint)| sum ^ mark(PageKind::Index, n, CheckpointId(checkpoint)))
         };
         assert_ne!(of([4, 5, 6]), of([4, 5, 5]));
-        assert_ne!(of([4, 5, 6]), of([5, 4, 6]), "two pages that changed their rounds");
-        assert_ne!(mark(PageKind::Index, 1, Round(1)), mark(PageKind::Units, 1, Round(1)));
-        assert_eq!((mark(PageKind::Index, 9, Round(0)), of([1, 0, 0])), (0, 2_454_314_395_245_205_331));
+        assert_ne!(of([4, 5, 6]), of([5, 4, 6]), "two pages that changed their checkpoints");
+        assert_ne!(mark(PageKind::Index, 1, CheckpointId(1)), mark(PageKind::Units, 1, CheckpointId(1)));
+        assert_eq!(
+            (mark(PageKind::Index, 9, CheckpointId(0)), of([1, 0, 0])),
+            (0, 2_454_314_395_245_205_331)
+        );
     }
 }

@@ -1,0 +1,279 @@
+//! One chunk in memory: its metadata, those of its map pages that are loaded, and its small writes that wait.
+//!
+//! Extents of a chunk are counted from its start, and called `number` or `nth`; the map pages translate them to extents
+//! of `data`.
+
+use super::locks::Locks;
+use super::overlay::{Backlog, Held, OverlayBlock};
+use crate::ranges::merged;
+use crate::store::pages::checksums::MapCrcs;
+use crate::store::pages::{self, MapPage};
+use crate::store::{ChunkInfo, EXTENT_BLOCKS, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Stamp, bits, pages_of};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use wire::{BlockCrc, Sequence, TailEntry};
+
+/// Maximum number of entries in the tail of a chunk; more are merged into larger ranges.
+const MAX_TAIL: usize = 100;
+
+#[derive(Default)]
+pub struct Chunk {
+    pub info: ChunkInfo,
+    /// Position of the chunk in `index` and `maps`.
+    pub slot: u32,
+    /// False until its first write or epoch is stored.
+    pub born: bool,
+    /// Bit masks: map pages that exist, and those that differ from disk (which are all in memory).
+    pub exists: u128,
+    pub dirty: u128,
+    /// Bit mask: the place to which each map page was last written.
+    pub places: u128,
+    pub map_crcs: MapCrcs,
+    pub pages: BTreeMap<u32, MapPage>,
+    pub overlay: BTreeMap<u32, OverlayBlock>,
+    /// Bit mask: map pages of the blocks in `overlay`, and of those that left it since the last checkpoint.
+    pub awaited: u128,
+    pub index_dirty: bool,
+    pub locks: Locks,
+}
+
+/// What a discard does with an extent that has no data left, but small writes waiting for it.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Awaited {
+    /// A checkpoint may be writing them there.
+    Kept,
+    /// For a replay. The discard may have ended before a write that is ahead of it in the journal; then it has freed
+    /// the extent, and a later record may name that.
+    Freed,
+}
+
+/// The blocks of a chunk's `nth` extent.
+pub fn blocks_of(nth: u32) -> Range<u32> {
+    nth * EXTENT_BLOCKS..(nth + 1) * EXTENT_BLOCKS
+}
+
+impl Chunk {
+    // ---- looking up ----
+
+    /// Checksum of a block, including small writes that are not in `data` yet.
+    pub fn crc(&self, block: u32) -> BlockCrc {
+        debug_assert!(self.overlay.contains_key(&block) || !self.is_on_disk_only(block / PAGE_BLOCKS));
+        match self.overlay.get(&block) {
+            Some(newer) => newer.crc,
+            None => {
+                self.pages.get(&(block / PAGE_BLOCKS)).map_or(BlockCrc::HOLE, |p| p.crc(block % PAGE_BLOCKS))
+            }
+        }
+    }
+
+    /// Whether a map page exists and is not in memory.
+    pub fn is_on_disk_only(&self, number: u32) -> bool {
+        number < u128::BITS && self.exists >> number & 1 == 1 && !self.pages.contains_key(&number)
+    }
+
+    /// Whether a block is known to be a hole. (Its map page may not be in memory.)
+    pub fn is_hole(&self, block: u32) -> bool {
+        !self.is_on_disk_only(block / PAGE_BLOCKS) && self.crc(block) == BlockCrc::HOLE
+    }
+
+    /// The extent of `data` that holds the chunk's `nth`, if it has one and its map page is in memory.
+    pub fn extent(&self, nth: u32) -> Option<u32> {
+        self.pages.get(&(nth / PAGE_EXTENTS))?.extent(nth % PAGE_EXTENTS)
+    }
+
+    /// The extents of `data` that the map pages in memory name.
+    pub fn extents(&self) -> impl Iterator<Item = u32> + '_ {
+        self.pages.values().flat_map(MapPage::extents)
+    }
+
+    /// Offset of the valid version of a map page in `maps`.
+    pub fn page_offset(&self, number: u32) -> u64 {
+        pages::offset(pages::map_number(self.slot, number), (self.places >> number & 1) as u8)
+    }
+
+    /// Whether a request needs the page in memory, or its latest version is not on disk yet.
+    pub fn needs_page(&self, number: u32) -> bool {
+        let blocks = number * PAGE_BLOCKS..(number + 1) * PAGE_BLOCKS;
+        self.dirty >> number & 1 == 1 || !self.locks.is_idle() || self.overlay.range(blocks).next().is_some()
+    }
+
+    /// See [`crate::store::Store::allocated_ranges`].
+    pub fn allocated_ranges(&self) -> Vec<Range<u32>> {
+        let mut ranges: Vec<_> = self.overlay.keys().map(|b| blocks_of(b / EXTENT_BLOCKS)).collect();
+        for number in bits(self.exists) {
+            let page = self.pages.get(&number);
+            let may_hold = |&nth: &u32| page.is_none_or(|p| p.may_hold(nth));
+            ranges
+                .extend((0..PAGE_EXTENTS).filter(may_hold).map(|nth| blocks_of(number * PAGE_EXTENTS + nth)));
+        }
+        merged(ranges)
+    }
+
+    /// The first range of blocks at or after `from` that may contain data, within one map page.
+    pub fn allocated_from(&self, from: u32) -> Option<Range<u32>> {
+        for number in bits(self.exists & pages_of(&(from..MAX_BLOCKS))) {
+            let blocks = (number * PAGE_BLOCKS).max(from)..(number + 1) * PAGE_BLOCKS;
+            let Some(page) = self.pages.get(&number) else { return Some(blocks) };
+            let held = |b: &u32| page.may_hold(b / EXTENT_BLOCKS % PAGE_EXTENTS);
+            if let Some(start) = blocks.clone().find(held) {
+                let end = (start..blocks.end).find(|b| !held(b)).unwrap_or(blocks.end);
+                return Some(start..end);
+            }
+        }
+        None
+    }
+
+    // ---- map pages ----
+
+    /// Those map pages of the bit mask `needed` that must be read. The others count as recently used.
+    pub fn missing_pages(&mut self, needed: u128) -> u128 {
+        let mut missing = 0;
+        for number in bits(self.exists & needed) {
+            match self.pages.get_mut(&number) {
+                Some(page) => page.used = true,
+                None => missing |= 1 << number,
+            }
+        }
+        missing
+    }
+
+    /// The map page of the `nth` extent for a change; created if it does not exist.
+    pub fn page(&mut self, nth: u32) -> &mut MapPage {
+        let number = nth / PAGE_EXTENTS;
+        assert!(!self.is_on_disk_only(number), "map page {number} is not loaded");
+        self.exists |= 1 << number;
+        self.dirty |= 1 << number;
+        self.pages.entry(number).or_default()
+    }
+
+    /// Drops a map page from memory. With the last one goes what empty lists occupy, which is more than the rest of a
+    /// chunk: a server has many, most of them quiet.
+    pub fn drop_page(&mut self, number: u32) {
+        assert_eq!(self.dirty >> number & 1, 0, "map page {number} is dropped with changes");
+        self.pages.remove(&number);
+        if !self.pages.is_empty() {
+            return;
+        }
+        self.pages = BTreeMap::new();
+        if self.overlay.is_empty() {
+            self.overlay = BTreeMap::new();
+        }
+        self.locks.shrink_to_fit();
+        self.info.tail.shrink_to_fit();
+    }
+
+    // ---- changes that the journal has ----
+
+    /// Applies the epoch, sequence and lease of a request.
+    pub fn stamp(&mut self, stamp: &Stamp) {
+        let info = &mut self.info;
+        info.epoch = info.epoch.max(stamp.epoch);
+        info.last_sequence = info.last_sequence.max(stamp.sequence);
+        info.committed = info.committed.max(stamp.committed);
+        info.largest_lease = info.largest_lease.max(stamp.lease);
+        let committed = info.committed;
+        info.tail.retain(|t| t.sequence > committed);
+        self.born = true;
+        self.index_dirty = true;
+    }
+
+    pub fn add_to_tail(&mut self, sequence: Sequence, blocks: &Range<u32>) {
+        if sequence <= self.info.committed {
+            return;
+        }
+        let entry = TailEntry { sequence, first_block: blocks.start, block_count: blocks.end - blocks.start };
+        self.info.tail.push(entry);
+        if self.info.tail.len() > MAX_TAIL {
+            self.info.tail = merged_to(&self.info.tail, MAX_TAIL / 2);
+        }
+    }
+
+    /// A large write has put the `nth` extent into this one of `data`. Returns the one that held it before.
+    pub fn replace_extent(
+        &mut self,
+        nth: u32,
+        extent: u32,
+        crcs: &[BlockCrc],
+        backlog: &mut Backlog,
+    ) -> Option<u32> {
+        self.forget_overlay(&blocks_of(nth), backlog);
+        let page = self.page(nth);
+        blocks_of(nth)
+            .zip(&crcs[..EXTENT_BLOCKS as usize])
+            .for_each(|(b, crc)| page.set_crc(b % PAGE_BLOCKS, *crc));
+        page.set_extent(nth % PAGE_EXTENTS, Some(extent))
+    }
+
+    /// Adds the block of a small write.
+    pub fn put_overlay(
+        &mut self,
+        block: u32,
+        held: Held,
+        crc: BlockCrc,
+        needs_extent: bool,
+        backlog: &mut Backlog,
+    ) {
+        self.set_awaited(self.awaited | 1 << (block / PAGE_BLOCKS), backlog);
+        if let Some(older) = self.overlay.insert(block, backlog.add(held, crc, needs_extent)) {
+            backlog.remove(older);
+        }
+    }
+
+    pub fn set_awaited(&mut self, awaited: u128, backlog: &mut Backlog) {
+        backlog.map_pages = backlog.map_pages + awaited.count_ones() - self.awaited.count_ones();
+        self.awaited = awaited;
+    }
+
+    /// Drops the waiting blocks of a range.
+    pub fn forget_overlay(&mut self, blocks: &Range<u32>, backlog: &mut Backlog) {
+        while let Some((&block, _)) = self.overlay.range(blocks.clone()).next() {
+            backlog.remove(self.overlay.remove(&block).expect("just seen"));
+        }
+    }
+
+    /// Turns blocks into holes, and returns the extents that have no data left. The map pages must be in memory.
+    pub fn discard(&mut self, blocks: &Range<u32>, awaited: Awaited, backlog: &mut Backlog) -> Vec<u32> {
+        self.forget_overlay(blocks, backlog);
+        let mut freed = Vec::new();
+        for number in bits(self.exists & pages_of(blocks)) {
+            let first = (number * PAGE_EXTENTS).max(blocks.start / EXTENT_BLOCKS);
+            for nth in first..((number + 1) * PAGE_EXTENTS).min(blocks.end.div_ceil(EXTENT_BLOCKS)) {
+                freed.extend(self.discard_in_extent(nth, blocks, awaited));
+            }
+        }
+        freed
+    }
+
+    fn discard_in_extent(&mut self, nth: u32, blocks: &Range<u32>, awaited: Awaited) -> Option<u32> {
+        let page = self.pages.get(&(nth / PAGE_EXTENTS)).expect("a discard has loaded its map pages");
+        if page.is_hole(nth % PAGE_EXTENTS) {
+            return None;
+        }
+        let all = blocks_of(nth);
+        let is_kept = awaited == Awaited::Kept && self.overlay.range(all.clone()).next().is_some();
+        let page = self.page(nth);
+        for block in all.start.max(blocks.start)..all.end.min(blocks.end) {
+            page.set_crc(block % PAGE_BLOCKS, BlockCrc::HOLE);
+        }
+        let is_empty = all.into_iter().all(|b| page.crc(b % PAGE_BLOCKS) == BlockCrc::HOLE);
+        if is_empty && !is_kept { page.set_extent(nth % PAGE_EXTENTS, None) } else { None }
+    }
+}
+
+/// Reduces a tail to at most `most` entries that cover the same blocks: neighbours are merged into larger ranges with
+/// the higher of their sequences.
+pub fn merged_to(tail: &[TailEntry], most: usize) -> Vec<TailEntry> {
+    let mut sorted = tail.to_vec();
+    sorted.sort_by_key(|t| t.first_block);
+    while sorted.len() > most {
+        let gap = |at: &usize| {
+            sorted[at + 1].first_block.saturating_sub(sorted[*at].first_block + sorted[*at].block_count)
+        };
+        let at = (0..sorted.len() - 1).min_by_key(gap).expect("two or more");
+        let next = sorted.remove(at + 1);
+        let end = (sorted[at].first_block + sorted[at].block_count).max(next.first_block + next.block_count);
+        sorted[at].block_count = end - sorted[at].first_block;
+        sorted[at].sequence = sorted[at].sequence.max(next.sequence);
+    }
+    sorted
+}

@@ -1,0 +1,67 @@
+//! The range locks of one chunk, by which requests on overlapping blocks take effect in the order of submission.
+
+use crate::ranges::overlaps;
+use crate::store::request::{Lock, Request};
+use std::collections::VecDeque;
+
+#[derive(Default)]
+pub struct Locks {
+    /// Of requests in progress, with their ids.
+    held: Vec<(u64, Lock)>,
+    /// Requests that wait for overlapping ones, in order.
+    queued: VecDeque<(Lock, Request)>,
+}
+
+impl Locks {
+    pub fn is_idle(&self) -> bool {
+        self.held.is_empty() && self.queued.is_empty()
+    }
+
+    pub fn has_queue(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
+    pub fn held(&self) -> impl Iterator<Item = &Lock> {
+        self.held.iter().map(|(_, lock)| lock)
+    }
+
+    /// The locks that are held, then those that are waited for.
+    pub fn all(&self) -> impl Iterator<Item = &Lock> {
+        self.held().chain(self.queued.iter().map(|(lock, _)| lock))
+    }
+
+    pub fn must_wait(&self, lock: &Lock) -> bool {
+        self.all().any(|other| conflict(lock, other))
+    }
+
+    pub fn enqueue(&mut self, lock: Lock, request: Request) {
+        self.queued.push_back((lock, request));
+    }
+
+    pub fn hold(&mut self, id: u64, lock: Lock) {
+        debug_assert!(!self.held().any(|other| conflict(&lock, other)), "overlapping requests run at once");
+        self.held.push((id, lock));
+    }
+
+    pub fn release(&mut self, id: u64) {
+        let at = self.held.iter().position(|(holder, _)| *holder == id).expect("a request holds its lock");
+        self.held.remove(at);
+    }
+
+    /// Takes the first queued request that conflicts with nothing in progress or ahead of it.
+    pub fn next_startable(&mut self) -> Option<Request> {
+        let at = (0..self.queued.len()).find(|&at| {
+            !self.all().take(self.held.len() + at).any(|other| conflict(&self.queued[at].0, other))
+        })?;
+        self.queued.remove(at).map(|(_, request)| request)
+    }
+
+    pub fn shrink_to_fit(&mut self) {
+        self.held.shrink_to_fit();
+        self.queued.shrink_to_fit();
+    }
+}
+
+fn conflict(a: &Lock, b: &Lock) -> bool {
+    (a.writes || b.writes) && overlaps(&a.blocks, &b.blocks)
+}

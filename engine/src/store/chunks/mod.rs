@@ -1,0 +1,159 @@
+//! The table of chunks.
+//!
+//! Invariants:
+//! - every chunk has a slot of its own in the index;
+//! - a chunk with changes for the next checkpoint is in `dirty`, and every chunk in `dirty` exists;
+//! - a chunk on which a request holds a lock is removed only by that request;
+//! - `backlog` is the sum over the overlays of all chunks.
+
+mod chunk;
+mod index;
+mod locks;
+pub mod overlay;
+
+pub use chunk::{Awaited, Chunk, blocks_of, merged_to};
+use index::Index;
+use overlay::Backlog;
+
+use super::pages::IndexEntry;
+use super::request::Lock;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::{ChunkId, Sequence};
+
+#[derive(Default)]
+pub struct Chunks {
+    by_id: BTreeMap<ChunkId, Chunk>,
+    dirty: BTreeSet<ChunkId>,
+    /// Chunks that were created since the last [`Chunks::take_appeared`].
+    appeared: BTreeSet<ChunkId>,
+    pub index: Index,
+    pub backlog: Backlog,
+    /// The highest id of all chunks deleted here.
+    pub highest_deleted: ChunkId,
+}
+
+impl std::ops::Index<ChunkId> for Chunks {
+    type Output = Chunk;
+
+    fn index(&self, id: ChunkId) -> &Chunk {
+        self.by_id.get(&id).unwrap_or_else(|| panic!("chunk {id} is gone while it is in use"))
+    }
+}
+
+impl Chunks {
+    pub fn count(&self) -> usize {
+        self.by_id.len()
+    }
+
+    pub fn get(&self, id: ChunkId) -> Option<&Chunk> {
+        self.by_id.get(&id)
+    }
+
+    pub fn get_mut(&mut self, id: ChunkId) -> Option<&mut Chunk> {
+        self.by_id.get_mut(&id)
+    }
+
+    /// A chunk that must exist, because a lock or the set of dirty chunks says so.
+    pub fn held(&mut self, id: ChunkId) -> &mut Chunk {
+        self.with_backlog(id).0
+    }
+
+    /// Like [`Chunks::held`], for changes of the overlay.
+    pub fn with_backlog(&mut self, id: ChunkId) -> (&mut Chunk, &mut Backlog) {
+        let chunk =
+            self.by_id.get_mut(&id).unwrap_or_else(|| panic!("chunk {id} is gone while it is in use"));
+        (chunk, &mut self.backlog)
+    }
+
+    /// Like [`Chunks::with_backlog`], and makes the next checkpoint look at the chunk.
+    pub fn change(&mut self, id: ChunkId) -> (&mut Chunk, &mut Backlog) {
+        self.dirty.insert(id);
+        self.with_backlog(id)
+    }
+
+    /// The chunks with this id or a higher one, in order.
+    pub fn starting_at(&self, from: ChunkId) -> impl Iterator<Item = (ChunkId, &Chunk)> {
+        self.by_id.range(from..).map(|(id, chunk)| (*id, chunk))
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (ChunkId, &Chunk)> {
+        self.starting_at(ChunkId(0))
+    }
+
+    pub fn dirty(&self) -> impl Iterator<Item = ChunkId> + '_ {
+        self.dirty.iter().copied()
+    }
+
+    pub fn take_dirty(&mut self) -> BTreeSet<ChunkId> {
+        std::mem::take(&mut self.dirty)
+    }
+
+    /// Chunks that were created since the last call and still exist.
+    pub fn take_appeared(&mut self) -> Vec<ChunkId> {
+        std::mem::take(&mut self.appeared).into_iter().filter(|id| self.by_id.contains_key(id)).collect()
+    }
+
+    /// Creates an empty chunk in a free slot.
+    pub fn create(&mut self, id: ChunkId) -> &mut Chunk {
+        assert!(!self.by_id.contains_key(&id), "chunk {id} is created twice");
+        self.appeared.insert(id);
+        self.by_id.entry(id).or_insert(Chunk { slot: self.index.take_slot(id), ..Chunk::default() })
+    }
+
+    /// During recovery: adds a chunk from the index. If it is there already, returns its other slot.
+    pub fn load(&mut self, slot: u32, entry: IndexEntry) -> Result<(), u32> {
+        let IndexEntry { chunk: id, info, pages: exists, places } = entry;
+        self.index.set_owner(slot, id);
+        let chunk = Chunk { slot, born: true, info, exists, places, ..Chunk::default() };
+        self.by_id.insert(id, chunk).map_or(Ok(()), |other| Err(other.slot))
+    }
+
+    /// What the index says about the chunk in a slot.
+    pub fn entry(&self, owner: Option<ChunkId>) -> Option<IndexEntry> {
+        let chunk = self.get(owner?).filter(|c| c.born)?;
+        Some(IndexEntry {
+            chunk: owner?,
+            info: chunk.info.clone(),
+            pages: chunk.exists,
+            places: chunk.places,
+        })
+    }
+
+    /// Removes a chunk, according to a durable record. Returns it without its overlay.
+    pub fn delete(&mut self, id: ChunkId) -> Option<Chunk> {
+        self.highest_deleted = self.highest_deleted.max(id);
+        self.dirty.remove(&id);
+        let mut chunk = self.by_id.remove(&id)?;
+        std::mem::take(&mut chunk.overlay).into_values().for_each(|block| self.backlog.remove(block));
+        chunk.set_awaited(0, &mut self.backlog);
+        self.index.retire_slot(chunk.slot);
+        Some(chunk)
+    }
+
+    /// Removes a chunk that was created for requests which have all ended without storing anything.
+    pub fn remove_if_unused(&mut self, id: ChunkId) {
+        if self.get(id).is_some_and(|chunk| !chunk.born && chunk.locks.is_idle()) {
+            let gone = self.by_id.remove(&id).expect("just seen");
+            self.dirty.remove(&id);
+            self.index.free_slot(gone.slot);
+        }
+    }
+
+    /// See [`super::Store::note_committed`].
+    pub fn note_committed(&mut self, id: ChunkId, sequence: Sequence) {
+        if let Some(chunk) = self.by_id.get_mut(&id)
+            && sequence > chunk.info.committed
+        {
+            chunk.info.committed = sequence;
+            chunk.info.tail.retain(|t| t.sequence > sequence);
+            if !std::mem::replace(&mut chunk.index_dirty, true) {
+                self.dirty.insert(id);
+            }
+        }
+    }
+
+    /// See [`super::Store::may_have_been_deleted`].
+    pub fn may_have_been_deleted(&self, id: ChunkId) -> bool {
+        self.get(id).map_or(id <= self.highest_deleted, |chunk| chunk.locks.all().any(Lock::deletes))
+    }
+}

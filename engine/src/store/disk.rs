@@ -1,0 +1,204 @@
+//! The devices of a store: its files, its journal and its read cache, and the table of operations in flight on them.
+
+use super::pages::PageKind;
+use super::pages::cache::PageRead;
+use super::read::ReadOp;
+use super::recovery::RecoveryOp;
+use super::write::DataOp;
+use super::writeback::CheckpointOp;
+use super::{NAMESPACE, StoreConfig, StoreError, record};
+use crate::cache::Cache;
+use shards::journal::Journal;
+use shards::numbers::ByNumber;
+use shards::{BLOCK_BYTES, Buf, Durability, FileHandle, Io, OpId, OpenHow};
+use std::io;
+
+const MARK_NAME: &str = "pstorage chunk store ";
+/// Contents of the file `store`, which says that the store was completely created.
+const MARK: &[u8] = b"pstorage chunk store 4\n";
+
+/// The purpose of a disk operation in flight.
+pub(super) enum Op {
+    Read(ReadOp),
+    Write(DataOp),
+    MapPage(PageRead),
+    Punch { first: u32, count: u32 },
+    Checkpoint(CheckpointOp),
+    Scrub,
+    Recovery(RecoveryOp),
+}
+
+/// A file of the store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum File {
+    Data,
+    Journal,
+    Pages(PageKind),
+}
+
+impl From<PageKind> for File {
+    fn from(kind: PageKind) -> File {
+        File::Pages(kind)
+    }
+}
+
+pub(super) struct Disk {
+    pub config: StoreConfig,
+    pub journal: Journal,
+    pub cache: Option<Cache>,
+    data: FileHandle,
+    /// By [`PageKind`].
+    pages: [FileHandle; PageKind::ALL.len()],
+    /// Disk operations and requests share these ids, which only grow.
+    next_id: u64,
+    in_flight: ByNumber<u64, Op>,
+}
+
+impl Disk {
+    /// Opens the files, or creates them if the store is new. The journal starts to replay, or to fill itself.
+    pub fn open(io: &mut dyn Io, config: &StoreConfig) -> Result<Disk, StoreError> {
+        let mark = mark_path(config);
+        let failed = |source| StoreError::Io { file: mark.clone(), source };
+        let exists =
+            io.get_blob(&mark).map_err(failed)?.map(|bytes| check_mark(&mark, &bytes)).transpose()?;
+        // Files of an existing store are never created again: an empty file in place of a lost one would read as holes.
+        let data = open_file(io, config, "data", exists.is_none())?;
+        let mut pages = [data; PageKind::ALL.len()];
+        for kind in PageKind::ALL {
+            // A store of release 0.1 has no `checksums`. If that file is lost, its contents are rebuilt.
+            let create = exists.is_none() || kind == PageKind::Checksums;
+            pages[kind as usize] = open_file(io, config, kind.file(), create)?;
+        }
+        let journal = if exists.is_some() {
+            Journal::open(io, &config.journal_path, record::verify)?
+        } else {
+            for file in [data].into_iter().chain(pages) {
+                if io.file_len(file).map_err(failed)? > 0 {
+                    return Err(StoreError::Missing { file: mark });
+                }
+            }
+            Journal::create(io, &config.journal_path, config.journal_bytes)?
+        };
+        let (config, in_flight) = (config.clone(), ByNumber::default());
+        Ok(Disk { config, journal, cache: None, data, pages, next_id: 1, in_flight })
+    }
+
+    pub fn handle(&self, file: impl Into<File>) -> FileHandle {
+        match file.into() {
+            File::Data => self.data,
+            File::Journal => self.journal.file(),
+            File::Pages(kind) => self.pages[kind as usize],
+        }
+    }
+
+    pub fn path(&self, file: impl Into<File>) -> String {
+        match file.into() {
+            File::Data => format!("{}/data", self.config.dir),
+            File::Journal => self.config.journal_path.clone(),
+            File::Pages(kind) => format!("{}/{}", self.config.dir, kind.file()),
+        }
+    }
+
+    pub fn io_error(&self, file: impl Into<File>, source: io::Error) -> StoreError {
+        StoreError::Io { file: self.path(file), source }
+    }
+
+    pub fn corrupt(
+        &self,
+        file: impl Into<File>,
+        offset: u64,
+        expected: impl Into<String>,
+        found: impl Into<String>,
+    ) -> StoreError {
+        StoreError::Corrupt { file: self.path(file), offset, expected: expected.into(), found: found.into() }
+    }
+
+    /// An id for a request, higher than all earlier ones.
+    pub fn fresh_id(&mut self) -> u64 {
+        self.next_id += 1;
+        self.next_id
+    }
+
+    /// Registers the purpose of the next disk operation, and returns its id.
+    pub fn expect(&mut self, op: Op) -> OpId {
+        let id = NAMESPACE | self.next_id;
+        self.next_id += 1;
+        self.in_flight.insert(id, op);
+        OpId(id)
+    }
+
+    /// The purpose of an operation that has completed.
+    pub fn completed(&mut self, id: OpId) -> Op {
+        self.in_flight.remove(&id.0).expect("an operation completes once")
+    }
+
+    pub fn in_flight(&mut self, id: OpId) -> Option<&mut Op> {
+        self.in_flight.get_mut(&id.0)
+    }
+
+    pub fn is_busy(&self) -> bool {
+        !self.in_flight.is_empty() || !self.journal.is_quiet()
+    }
+
+    pub fn read(&mut self, io: &mut dyn Io, file: impl Into<File>, offset: u64, len: usize, op: Op) {
+        io.read(self.handle(file), offset, len, self.expect(op));
+    }
+
+    /// After a read error in `file`: reads something else on its disk, to find out whether the disk works at all. A
+    /// disk that is absent for a while must not cause any loss.
+    pub fn probe(&mut self, io: &mut dyn Io, file: impl Into<File>, op: Op) {
+        // A hole in `data` or `maps` could be read without accessing the disk.
+        let other = if file.into() == File::Journal { File::Journal } else { PageKind::Units.into() };
+        self.read(io, other, 0, BLOCK_BYTES, op);
+    }
+
+    pub fn write(
+        &mut self,
+        io: &mut dyn Io,
+        file: File,
+        offset: u64,
+        parts: Vec<Buf>,
+        how: Durability,
+        op: Op,
+    ) {
+        io.write(self.handle(file), offset, parts, how, self.expect(op));
+    }
+
+    pub fn sync(&mut self, io: &mut dyn Io, file: impl Into<File>, op: Op) {
+        io.sync(self.handle(file), self.expect(op));
+    }
+
+    pub fn write_mark(&mut self, io: &mut dyn Io, op: Op) {
+        io.put_blob(&mark_path(&self.config), MARK.to_vec(), self.expect(op));
+    }
+}
+
+pub(super) fn mark_path(config: &StoreConfig) -> String {
+    format!("{}/store", config.dir)
+}
+
+fn check_mark(path: &str, bytes: &[u8]) -> Result<(), StoreError> {
+    if bytes == MARK {
+        return Ok(());
+    }
+    let (expected, found) = (String::from_utf8_lossy(MARK), String::from_utf8_lossy(bytes));
+    let (file, expected, found) = (path.into(), expected.trim().to_string(), found.trim().to_string());
+    Err(if found.starts_with(MARK_NAME) {
+        StoreError::Format { file, expected, found }
+    } else {
+        StoreError::Corrupt { file, offset: 0, expected, found: format!("'{}'", found.escape_debug()) }
+    })
+}
+
+fn open_file(
+    io: &mut dyn Io,
+    config: &StoreConfig,
+    name: &str,
+    create: bool,
+) -> Result<FileHandle, StoreError> {
+    let file = format!("{}/{name}", config.dir);
+    io.open(&file, OpenHow { create, direct: true, read_only: false }).map_err(|source| match source.kind() {
+        io::ErrorKind::NotFound if !create => StoreError::Missing { file },
+        _ => StoreError::Io { file, source },
+    })
+}

@@ -1,0 +1,42 @@
+//! What recovery, checkpoints and scans work on: the parts of the store that describe its contents, lent for one event.
+
+use super::chunks::Chunks;
+use super::disk::Disk;
+use super::pages::cache::{PageCache, Waiter};
+use super::pages::{PageKind, PageSet};
+use super::space::Space;
+use shards::Io;
+use wire::ChunkId;
+
+pub(super) struct Parts<'a> {
+    pub io: &'a mut dyn Io,
+    pub disk: &'a mut Disk,
+    pub chunks: &'a mut Chunks,
+    pub space: &'a mut Space,
+    pub pages: &'a mut PageCache,
+}
+
+impl Parts<'_> {
+    /// Loads a map page for `waiter`.
+    pub fn read_page(&mut self, chunk: ChunkId, number: u32, waiter: Waiter) {
+        self.pages.read(self.io, self.disk, self.chunks, (chunk, number), waiter);
+    }
+
+    pub fn page_set(&mut self, kind: PageKind) -> &mut PageSet {
+        match kind {
+            PageKind::Index => &mut self.chunks.index.pages,
+            PageKind::Units => &mut self.space.extents.pages,
+            PageKind::Shares => &mut self.space.shares.pages,
+            PageKind::Map | PageKind::Checksums => unreachable!("the index has their places"),
+        }
+    }
+
+    /// Makes the next checkpoint write this page, even if it has not changed.
+    pub fn rewrite(&mut self, kind: PageKind, number: u64) {
+        let pages = self.page_set(kind);
+        // Some pages of `units` are behind the capacity if that was reduced.
+        if kind != PageKind::Units || number < pages.written.len() as u64 {
+            pages.touch(number as u32);
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Loads `index`, `units` and `shares` as the committed checkpoint has left them, and proves that by the root's sum.
+
+use super::RecoveryOp;
+use super::map_crcs::CrcLoader;
+use crate::store::disk::Op;
+use crate::store::pages::root::Root;
+use crate::store::pages::{self, Bad, INDEX_ENTRIES, PAIR_BYTES, PAIRS_AT_ONCE, PageKind, Written};
+use crate::store::{MAX_BLOCKS, Parts, StoreError};
+use wire::{ChunkId, TailEntry};
+
+#[derive(Default)]
+pub struct MetadataLoader {
+    root: Root,
+    /// Number of pages in the file `shares`.
+    shares_pages: u64,
+    /// Over the pages that were found, as in the root.
+    sum: u64,
+    /// Pages with one place that is damaged or was written by an interrupted checkpoint. The first checkpoint rewrites
+    /// them, because such a place could otherwise pass for a committed version later.
+    odd: Vec<(PageKind, u64)>,
+}
+
+impl MetadataLoader {
+    /// Returns whether all is loaded, like [`MetadataLoader::on_read`].
+    pub fn start(&mut self, parts: &mut Parts, root: Root) -> Result<bool, StoreError> {
+        let bytes = parts.io.file_len(parts.disk.handle(PageKind::Shares));
+        let bytes = bytes.map_err(|source| parts.disk.io_error(PageKind::Shares, source))?;
+        (self.root, self.shares_pages) = (root, bytes.div_ceil(PAIR_BYTES as u64));
+        parts.chunks.highest_deleted = root.highest_deleted;
+        self.read_from(parts, PageKind::Index, 0)
+    }
+
+    fn read_from(&mut self, parts: &mut Parts, kind: PageKind, first: u64) -> Result<bool, StoreError> {
+        let (pages, next) = match kind {
+            PageKind::Index => (self.root.index_pages.into(), Some(PageKind::Units)),
+            PageKind::Units => (self.root.units_pages.into(), Some(PageKind::Shares)),
+            _ => (self.shares_pages, None),
+        };
+        if first < pages {
+            let (len, op) =
+                (PAIRS_AT_ONCE.min(pages - first) as usize * PAIR_BYTES, RecoveryOp::Pages(kind, first));
+            parts.disk.read(parts.io, kind, pages::offset(first, 0), len, Op::Recovery(op));
+            return Ok(false);
+        }
+        match next {
+            Some(next) => self.read_from(parts, next, 0),
+            None => self.finish(parts).map(|()| true),
+        }
+    }
+
+    pub fn on_read(
+        &mut self,
+        parts: &mut Parts,
+        crcs: &mut CrcLoader,
+        kind: PageKind,
+        first: u64,
+        data: &[u8],
+    ) -> Result<bool, StoreError> {
+        let committed = self.root.committed;
+        for (number, pair) in (first..).zip(data.chunks_exact(PAIR_BYTES)) {
+            let written = match pages::find(pair, kind, number, committed) {
+                Ok(written) => written,
+                // Most of these pages were never written. The sum reveals if one is missing.
+                Err(bad) if kind == PageKind::Shares => {
+                    self.odd.extend((bad == Bad::Damaged).then_some((kind, number)));
+                    continue;
+                }
+                Err(bad) => {
+                    let expected = format!("page {number} in one of two places");
+                    return Err(parts.disk.corrupt(kind, pages::offset(number, 0), expected, bad.text()));
+                }
+            };
+            let other =
+                pages::check(pages::body(pair, 1 - written.place), kind, number, ChunkId(0), committed);
+            self.odd.extend((other == Err(Bad::Damaged)).then_some((kind, number)));
+            self.sum ^= pages::mark(kind, number, written.checkpoint);
+            let body = pages::body(pair, written.place);
+            match kind {
+                PageKind::Index => load_index(parts, crcs, number, written, body)?,
+                PageKind::Units => load_bitmap(parts, number, written, body)?,
+                _ => parts.space.shares.load(number as u32, written, body),
+            }
+        }
+        self.read_from(parts, kind, first + PAIRS_AT_ONCE)
+    }
+
+    /// Checks that the newest committed version of every page was found, and not an older one.
+    fn finish(&mut self, parts: &mut Parts) -> Result<(), StoreError> {
+        if self.sum != self.root.sum {
+            let (kind, number) = self.odd.first().copied().unwrap_or((PageKind::Index, 0));
+            let expected = format!("all pages as checkpoint {} left them", self.root.committed.0);
+            let found = "an older version of a page, in one of the files index, units and shares";
+            return Err(parts.disk.corrupt(kind, pages::offset(number, 0), expected, found));
+        }
+        parts.chunks.index.find_free_slots();
+        self.odd.drain(..).for_each(|(kind, number)| parts.rewrite(kind, number));
+        Ok(())
+    }
+}
+
+fn load_index(
+    parts: &mut Parts,
+    crcs: &mut CrcLoader,
+    number: u64,
+    written: Written,
+    body: &[u8],
+) -> Result<(), StoreError> {
+    let part_crcs = pages::parts_of_index(body);
+    parts.chunks.index.load_page(number as u32, written, part_crcs.len());
+    crcs.expect(number, written, part_crcs);
+    let corrupt =
+        |expected, found| parts.disk.corrupt(PageKind::Index, pages::offset(number, 0), expected, found);
+    for (at, entry) in pages::decode_index(body) {
+        let (id, slot) = (entry.chunk, number as u32 * INDEX_ENTRIES + at);
+        let is_beyond =
+            |t: &&TailEntry| u64::from(t.first_block) + u64::from(t.block_count) > MAX_BLOCKS.into();
+        if let Some(TailEntry { first_block, block_count, .. }) = entry.info.tail.iter().find(is_beyond) {
+            return Err(corrupt(
+                format!("writes within chunk {id}"),
+                format!("{block_count} blocks at {first_block}"),
+            ));
+        }
+        if let Err(other) = parts.chunks.load(slot, entry) {
+            return Err(corrupt(
+                format!("chunk {id} in one slot"),
+                format!("it in slots {other} and {slot}"),
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn load_bitmap(parts: &mut Parts, number: u64, written: Written, body: &[u8]) -> Result<(), StoreError> {
+    let (extents, mut words) = (&mut parts.space.extents, pages::decode_extents(body));
+    let loaded = if number < extents.pages.written.len() as u64 {
+        extents.load(number as u32, written, words)
+    } else if words.all(|word| word == 0) {
+        Ok(())
+    } else {
+        Err(format!("extents beyond the {} of the capacity", extents.total()))
+    };
+    let expected = "only extents within the capacity of this chunk server (was it made smaller?)";
+    loaded.map_err(|found| {
+        parts.disk.corrupt(PageKind::Units, pages::offset(number, written.place), expected, found)
+    })
+}

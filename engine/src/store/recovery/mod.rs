@@ -1,0 +1,165 @@
+//! Recovery: opens the store after a stop or a crash. Each step starts when the previous one is complete:
+//!
+//! 1. the journal hands over its records and the root;
+//! 2. a superblock announces the id of the next checkpoint; the mark is written, and `data` is synced;
+//! 3. the witness shows whether the journal is older than the other files;
+//! 4. `index`, `units` and `shares` are loaded and verified against the root (metadata.rs);
+//! 5. the CRCs of the map pages are loaded and verified against the index (map_crcs.rs);
+//! 6. the records are applied (replay.rs).
+//!
+//! The store then writes everything back before it accepts requests, because incomplete large writes must not be judged
+//! again once their extents have new owners.
+//!
+//! Nothing here is asserted of what the disk returns: a contradiction is an error that names the file.
+
+mod map_crcs;
+mod metadata;
+mod replay;
+
+use super::disk::{Disk, File, Op, mark_path};
+use super::pages::cache::PageId;
+use super::pages::checksums::Witness;
+use super::pages::root::Root;
+use super::pages::{CheckpointId, PageKind};
+use super::{Parts, StoreError};
+use map_crcs::CrcLoader;
+use metadata::MetadataLoader;
+use replay::{Check, Replay};
+use shards::journal::Position;
+use shards::{BLOCK_BYTES, Buf, Io};
+use std::io;
+use wire::ChunkId;
+
+/// Maximum number of map pages, or extents of large writes, to read at the same time.
+const READS_AT_ONCE: usize = 32;
+
+/// The purpose of a disk operation during recovery.
+pub(super) enum RecoveryOp {
+    Mark,
+    /// A killed process may have left large writes unsynced. They must not be accepted and vanish afterwards.
+    SyncData,
+    Witness,
+    /// Pages of `index`, `units` or `shares`, starting with this one.
+    Pages(PageKind, u64),
+    /// Pages of `checksums`, starting with this one.
+    Checksums(u64),
+    /// A map page whose CRC is needed to rebuild a page of `checksums`.
+    MapCrc(PageId),
+    LargeWrite(Check),
+}
+
+/// What the store reports or does once it is ready. Damage can't be reported earlier, as epochs are not known.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// Chunks found damaged, with a block of each.
+    pub damaged: Vec<(ChunkId, u32)>,
+    /// Damaged map pages were replaced. The extents that they named still count as taken.
+    pub lost_pages: bool,
+    /// A leak scan was not complete when the store stopped.
+    pub unfinished_scan: bool,
+    pub rebuilt_checksums: bool,
+}
+
+impl Findings {
+    pub fn needs_leak_scan(&self) -> bool {
+        self.lost_pages || self.unfinished_scan
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Recovery {
+    root: Root,
+    metadata: MetadataLoader,
+    crcs: CrcLoader,
+    replay: Replay,
+    pub findings: Findings,
+}
+
+impl Recovery {
+    pub fn add_record(
+        &mut self,
+        disk: &Disk,
+        meta: &[u8],
+        payload: Buf,
+        payload_at: u64,
+    ) -> Result<(), StoreError> {
+        let added = self.replay.add(disk.config.overlay_bytes, meta, payload, payload_at);
+        added.map_err(|found| disk.corrupt(File::Journal, 0, "a chunk store record", found))
+    }
+
+    /// The journal has handed over all its records. Returns the root.
+    pub fn journal_ready(&mut self, io: &mut dyn Io, disk: &mut Disk) -> Result<Root, StoreError> {
+        let root = Root::decode(disk.journal.durable_checkpoint());
+        self.root = root.map_err(|found| disk.corrupt(File::Journal, 0, "a checkpoint", found))?;
+        // Pages written from now on must differ from those of an interrupted checkpoint, so its id is skipped.
+        let announced = Root { begun: CheckpointId(self.root.begun.0 + 1), ..self.root };
+        disk.journal.trim_with(io, Position(0), announced.encode());
+        Ok(self.root)
+    }
+
+    pub fn superblock_written(&mut self, io: &mut dyn Io, disk: &mut Disk) {
+        // Rewriting the mark at every start is harmless, and simpler than a special case.
+        disk.write_mark(io, Op::Recovery(RecoveryOp::Mark));
+    }
+
+    /// Returns whether recovery is complete.
+    pub fn on_disk(
+        &mut self,
+        parts: &mut Parts,
+        op: RecoveryOp,
+        result: io::Result<Buf>,
+    ) -> Result<bool, StoreError> {
+        let has_crcs = match op {
+            RecoveryOp::Mark => {
+                result.map_err(|source| StoreError::Io { file: mark_path(&parts.disk.config), source })?;
+                parts.disk.sync(parts.io, File::Data, Op::Recovery(RecoveryOp::SyncData));
+                false
+            }
+            RecoveryOp::SyncData => {
+                result.map_err(|source| parts.disk.io_error(File::Data, source))?;
+                parts.disk.read(
+                    parts.io,
+                    PageKind::Checksums,
+                    0,
+                    BLOCK_BYTES,
+                    Op::Recovery(RecoveryOp::Witness),
+                );
+                false
+            }
+            RecoveryOp::Witness => {
+                self.check_witness(parts.disk, result.ok().and_then(|bytes| Witness::decode(&bytes)))?;
+                self.metadata.start(parts, self.root)? && self.crcs.start(parts)?
+            }
+            RecoveryOp::Pages(kind, first) => {
+                let data = result.map_err(|source| parts.disk.io_error(kind, source))?;
+                self.metadata.on_read(parts, &mut self.crcs, kind, first, &data)? && self.crcs.start(parts)?
+            }
+            RecoveryOp::Checksums(first) => self.crcs.on_checksums(parts, first, result.ok())?,
+            RecoveryOp::MapCrc(page) => {
+                let bytes = result.map_err(|source| parts.disk.io_error(PageKind::Map, source))?;
+                self.findings.rebuilt_checksums = true;
+                self.crcs.on_map_page(parts, page, &bytes)?
+            }
+            RecoveryOp::LargeWrite(check) => {
+                return self.replay.on_checked(parts, &mut self.findings, check, result);
+            }
+        };
+        Ok(has_crcs && self.replay.start(parts, &mut self.findings)?)
+    }
+
+    /// A map page that the replay waits for is in memory. Returns whether recovery is complete.
+    pub fn page_done(&mut self, parts: &mut Parts) -> Result<bool, StoreError> {
+        self.replay.page_done(parts, &mut self.findings)
+    }
+
+    fn check_witness(&mut self, disk: &Disk, witness: Option<Witness>) -> Result<(), StoreError> {
+        let Witness { committed, may_leak } = witness.unwrap_or_default();
+        if committed > self.root.committed {
+            let expected = format!("checkpoint {}, which the other files have", committed.0);
+            let found = format!("checkpoint {}: this is an old copy of the journal", self.root.committed.0);
+            return Err(disk.corrupt(File::Journal, 0, expected, found));
+        }
+        self.findings.unfinished_scan = may_leak;
+        Ok(())
+    }
+}

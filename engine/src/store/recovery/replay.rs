@@ -1,0 +1,365 @@
+//! Applies the journal's records to the committed checkpoint.
+//!
+//! Only map pages that records touch are read. For large writes, the data must be checked: their record and their
+//! extents are written at the same time, so after a crash there may be a record without the data. An extent is accepted
+//! if each of its blocks matches the record or is covered by a later small write or discard (which may have reached the
+//! extent). It is accepted unread if the write is known to have been acknowledged (its sequence is committed): then a
+//! mismatch is damage, which the checksum will reveal, and not an interrupted write. Unreadable extents are accepted
+//! too, because they may have been acknowledged; reading them is an error until they are written again. Otherwise the
+//! chunk keeps its previous extent, and remembers that ([`crate::store::ChunkInfo::is_torn`]). If that extent belongs
+//! to another chunk by now, the write must have been complete once, so its data is damaged.
+//!
+//! The references to extents after the replay are those of the checkpoint, minus the extents that the touched pages
+//! named before, plus the extents they name now. (A record may name an extent that now belongs to another chunk. Then a
+//! later record has replaced it, so its page no longer names it after the replay. Therefore extents are only counted
+//! after all records were applied.)
+
+use super::{Findings, READS_AT_ONCE, RecoveryOp};
+use crate::store::chunks::overlay::Held;
+use crate::store::chunks::{Awaited, Chunks, blocks_of};
+use crate::store::disk::{File, Op};
+use crate::store::pages::cache::{PageId, Waiter};
+use crate::store::pages::{self, PageKind};
+use crate::store::record::{Kind, Record};
+use crate::store::{
+    EXTENT_BLOCKS, EXTENT_BYTES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, bits, pages_of,
+};
+use shards::Buf;
+use shards::journal::Attempt;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::Range;
+use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Sequence};
+
+/// An extent of a large write: index of the record, and number of the extent within it.
+type Written = (usize, u32);
+
+/// A read of such an extent in flight.
+pub struct Check(Written, Attempt);
+
+/// Extents of chunks whose newest large write is incomplete: its sequence, and the generation of the last small write
+/// before it.
+type Torn = BTreeMap<(ChunkId, u32), (Sequence, u64)>;
+
+/// Extents of `data`, with the number of map pages in memory that name each.
+type References = BTreeMap<u32, u32>;
+
+/// Its methods return whether the replay is complete.
+#[derive(Default)]
+pub struct Replay {
+    records: Vec<(Record, Held)>,
+    /// Total size of the payloads that are in memory.
+    held_bytes: u64,
+    to_load: Vec<PageId>,
+    to_check: Vec<Written>,
+    in_flight: usize,
+    accepted: BTreeSet<Written>,
+}
+
+impl Replay {
+    /// Takes the next record. Payloads beyond `max_bytes` stay in the journal. The error says what was found.
+    pub fn add(&mut self, max_bytes: u64, meta: &[u8], payload: Buf, payload_at: u64) -> Result<(), String> {
+        let record = Record::decode(meta)?.checked(payload.len())?;
+        let fits = self.held_bytes + payload.len() as u64 <= max_bytes;
+        self.held_bytes += if fits { payload.len() as u64 } else { 0 };
+        // Copy it: a slice would keep the whole MiB that was read with it in memory.
+        let held = if fits { Held::Memory(Buf::from_slice(&payload)) } else { Held::Journal(payload_at) };
+        self.records.push((record, held));
+        Ok(())
+    }
+
+    /// Determines which map pages the records touch, and starts to read them.
+    pub fn start(&mut self, parts: &mut Parts, findings: &mut Findings) -> Result<bool, StoreError> {
+        self.forget_failed();
+        let mut touched: BTreeMap<ChunkId, u128> = BTreeMap::new();
+        for (record, _) in &self.records {
+            let pages = if record.kind == Kind::Delete { u128::MAX } else { pages_of(&record.blocks) };
+            *touched.entry(record.chunk).or_default() |= pages;
+        }
+        for (id, pages) in touched {
+            let exists = parts.chunks.get(id).map_or(0, |chunk| chunk.exists);
+            self.to_load.extend(bits(exists & pages).map(|number| (id, number)));
+        }
+        self.load_pages(parts, findings)
+    }
+
+    /// Drops the records of failed writes. Nothing else changed the blocks before the failure was recorded, so the last
+    /// records before it belong to the failed write, up to its number of blocks.
+    fn forget_failed(&mut self) {
+        let mut failed: Vec<(ChunkId, Range<u32>, usize)> = Vec::new();
+        self.records.reverse();
+        self.records.retain(|(record, _)| {
+            if record.kind == Kind::Failed {
+                failed.push((record.chunk, record.blocks.clone(), record.blocks.len()));
+                return false;
+            }
+            let is_write = matches!(record.kind, Kind::Write { .. } | Kind::LargeWrite { .. });
+            let of_failed = failed.iter().position(|(chunk, blocks, _)| {
+                is_write && *chunk == record.chunk && blocks.contains(&record.blocks.start)
+            });
+            let Some(at) = of_failed else { return true };
+            failed[at].2 = failed[at].2.saturating_sub(record.blocks.len());
+            if failed[at].2 == 0 {
+                failed.swap_remove(at);
+            }
+            false
+        });
+        self.records.reverse();
+    }
+
+    pub fn page_done(&mut self, parts: &mut Parts, findings: &mut Findings) -> Result<bool, StoreError> {
+        self.in_flight -= 1;
+        self.load_pages(parts, findings)
+    }
+
+    fn load_pages(&mut self, parts: &mut Parts, findings: &mut Findings) -> Result<bool, StoreError> {
+        while self.in_flight < READS_AT_ONCE
+            && let Some((id, number)) = self.to_load.pop()
+        {
+            self.in_flight += 1;
+            parts.read_page(id, number, Waiter::Recovery);
+        }
+        if self.in_flight > 0 {
+            return Ok(false);
+        }
+        self.find_unconfirmed(parts.chunks);
+        self.check_extents(parts, findings)
+    }
+
+    // ---- large writes ----
+
+    /// Determines which extents must be checked: those of writes that may not have been acknowledged.
+    fn find_unconfirmed(&mut self, chunks: &Chunks) {
+        // What the checkpoint and later records say.
+        let mut committed: BTreeMap<ChunkId, Sequence> = BTreeMap::new();
+        for (index, (record, _)) in self.records.iter().enumerate().rev() {
+            let in_checkpoint = || chunks.get(record.chunk).map_or(Sequence(0), |c| c.info.committed);
+            let committed = committed.entry(record.chunk).or_insert_with(in_checkpoint);
+            if let Kind::LargeWrite { places, .. } = &record.kind {
+                let extents = (0..places.len() as u32).map(|number| (index, number));
+                match record.stamp.sequence <= *committed {
+                    true => self.accepted.extend(extents),
+                    false => self.to_check.extend(extents),
+                }
+            }
+            *committed = record.stamp.committed.max(*committed);
+        }
+    }
+
+    fn check_extents(&mut self, parts: &mut Parts, findings: &mut Findings) -> Result<bool, StoreError> {
+        while self.in_flight < READS_AT_ONCE
+            && let Some(written) = self.to_check.pop()
+        {
+            self.in_flight += 1;
+            self.read_extent(parts, written, Attempt::First);
+        }
+        if self.in_flight > 0 {
+            return Ok(false);
+        }
+        std::mem::take(self).apply(parts, findings).map(|()| true)
+    }
+
+    /// The first block of an extent, its CRCs, and where it is in `data`.
+    fn describe(&self, (index, number): Written) -> (u32, &[BlockCrc], u32) {
+        let record = &self.records[index].0;
+        let Kind::LargeWrite { crcs, places } = &record.kind else { unreachable!("only these are listed") };
+        let crcs = &crcs[(number * EXTENT_BLOCKS) as usize..][..EXTENT_BLOCKS as usize];
+        (record.blocks.start + number * EXTENT_BLOCKS, crcs, places[number as usize])
+    }
+
+    fn read_extent(&self, parts: &mut Parts, written: Written, attempt: Attempt) {
+        let offset = u64::from(self.describe(written).2) * EXTENT_BYTES;
+        let op = Op::Recovery(RecoveryOp::LargeWrite(Check(written, attempt)));
+        match attempt {
+            Attempt::Elsewhere => parts.disk.probe(parts.io, File::Data, op),
+            _ => parts.disk.read(parts.io, File::Data, offset, EXTENT_BYTES as usize, op),
+        }
+    }
+
+    pub fn on_checked(
+        &mut self,
+        parts: &mut Parts,
+        findings: &mut Findings,
+        Check(written, attempt): Check,
+        result: io::Result<Buf>,
+    ) -> Result<bool, StoreError> {
+        let is_accepted = match (result, attempt) {
+            (Err(_), Attempt::First) | (Ok(_), Attempt::Elsewhere) => {
+                let next = if attempt == Attempt::First { Attempt::Elsewhere } else { Attempt::Last };
+                self.read_extent(parts, written, next);
+                return Ok(false);
+            }
+            (Err(source), Attempt::Elsewhere) => return Err(parts.disk.io_error(File::Data, source)),
+            (Err(error), Attempt::Last) => {
+                let chunk = self.records[written.0].0.chunk;
+                tracing::error!(chunk = chunk.0, %error, "large_write_unreadable: 64 KiB are damaged here");
+                findings.damaged.push((chunk, self.describe(written).0));
+                true
+            }
+            (Ok(data), _) => self.is_complete(written, &data),
+        };
+        self.accepted.extend(is_accepted.then_some(written));
+        self.in_flight -= 1;
+        self.check_extents(parts, findings)
+    }
+
+    fn is_complete(&self, written: Written, data: &[u8]) -> bool {
+        let (first, crcs, _) = self.describe(written);
+        let (chunk, later) = (self.records[written.0].0.chunk, &self.records[written.0 + 1..]);
+        // A later large write uses extents of its own, so it has changed nothing here, and it may itself be incomplete.
+        let is_covered = |block: u32| {
+            later.iter().any(|(r, _)| {
+                let overwrites = !matches!(r.kind, Kind::LargeWrite { .. }) && r.blocks.contains(&block);
+                r.chunk == chunk && (overwrites || r.kind == Kind::Delete)
+            })
+        };
+        // Holes are never read. If a discard has dropped the rest, the extent may be another chunk's by now.
+        let mut blocks = (first..).zip(crcs).zip(data.chunks_exact(BLOCK_BYTES));
+        blocks.all(|((block, crc), bytes)| *crc == BlockCrc::HOLE || crc.matches(bytes) || is_covered(block))
+    }
+
+    // ---- applying ----
+
+    fn apply(self, parts: &mut Parts, findings: &mut Findings) -> Result<(), StoreError> {
+        let before = checked_references(parts)?;
+        let mut torn = Torn::new();
+        for (index, (record, payload)) in self.records.into_iter().enumerate() {
+            let is_accepted = |number| self.accepted.contains(&(index, number));
+            apply_record(parts.chunks, record, payload, is_accepted, &mut torn);
+        }
+        mark_torn(parts, findings, &torn);
+        update_references(parts, findings, &before)
+    }
+}
+
+fn apply_record(
+    chunks: &mut Chunks,
+    record: Record,
+    payload: Held,
+    is_accepted: impl Fn(u32) -> bool,
+    torn: &mut Torn,
+) {
+    if record.kind == Kind::Delete {
+        chunks.delete(record.chunk);
+        return;
+    }
+    if chunks.get(record.chunk).is_none() {
+        chunks.create(record.chunk);
+    }
+    let (chunk, backlog) = chunks.change(record.chunk);
+    chunk.stamp(&record.stamp);
+    match record.kind {
+        Kind::Write { crcs } => {
+            for (number, (block, crc)) in record.blocks.clone().zip(crcs).enumerate() {
+                chunk.put_overlay(block, payload.block(number), crc, true, backlog);
+                // A checkpoint may have put it into the map page, so that a later discard found the extent empty.
+                let nth = block / EXTENT_BLOCKS;
+                if crc == BlockCrc::HOLE && chunk.extent(nth).is_some() {
+                    chunk.page(nth).set_crc(block % PAGE_BLOCKS, crc);
+                }
+            }
+        }
+        Kind::LargeWrite { crcs, places } => {
+            for (number, (crcs, extent)) in (0..).zip(crcs.chunks(EXTENT_BLOCKS as usize).zip(places)) {
+                let nth = record.blocks.start / EXTENT_BLOCKS + number;
+                if is_accepted(number) {
+                    chunk.replace_extent(nth, extent, crcs, backlog);
+                    torn.remove(&(record.chunk, nth));
+                } else {
+                    torn.insert((record.chunk, nth), (record.stamp.sequence, backlog.generation));
+                }
+            }
+        }
+        Kind::Discard => drop(chunk.discard(&record.blocks, Awaited::Freed, backlog)),
+        Kind::Epoch => {}
+        Kind::Delete | Kind::Failed => unreachable!("these are handled before"),
+    }
+    if !record.blocks.is_empty() {
+        chunk.add_to_tail(record.stamp.sequence, &record.blocks);
+    }
+}
+
+/// Notes which chunks have incomplete large writes. Marks the blocks of one as lost if their previous extent belongs to
+/// another chunk by now: an extent is only reused after its replacement is durable, so the write must have been
+/// complete once.
+fn mark_torn(parts: &mut Parts, findings: &mut Findings, torn: &Torn) {
+    if torn.is_empty() {
+        return;
+    }
+    let references = references(parts.chunks);
+    for (&(id, nth), &(sequence, generation)) in torn {
+        if parts.chunks.get(id).is_none() {
+            continue; // A later record has deleted it.
+        }
+        let (chunk, backlog) = parts.chunks.with_backlog(id);
+        chunk.info.torn = chunk.info.torn.max(sequence);
+        let is_reused = |extent: &u32| references[extent] > 1 + u32::from(parts.space.shares.of(*extent));
+        if let Some(extent) = chunk.extent(nth).filter(is_reused) {
+            let block = nth * EXTENT_BLOCKS;
+            tracing::error!(
+                chunk = id.0,
+                block,
+                extent,
+                "large_write_lost: 64 KiB of the chunk are lost on this server"
+            );
+            chunk.page(nth).lose_extent(nth % PAGE_EXTENTS);
+            for block in blocks_of(nth) {
+                if chunk.overlay.get(&block).is_some_and(|older| older.generation <= generation) {
+                    chunk.forget_overlay(&(block..block + 1), backlog);
+                }
+            }
+            findings.damaged.push((id, block));
+        }
+    }
+}
+
+fn references(chunks: &Chunks) -> References {
+    let mut references = References::new();
+    for extent in chunks.iter().flat_map(|(_, chunk)| chunk.extents()) {
+        *references.entry(extent).or_insert(0) += 1;
+    }
+    references
+}
+
+/// Like [`references`], but fails if more pages name an extent than share it.
+fn checked_references(parts: &Parts) -> Result<References, StoreError> {
+    let references = references(parts.chunks);
+    match references.iter().find(|(extent, count)| **count > 1 + u32::from(parts.space.shares.of(**extent))) {
+        Some((&extent, _)) => Err(two_owners(parts, extent)),
+        None => Ok(references),
+    }
+}
+
+/// Brings the bitmap and the shares up to date with what the records have changed in the map pages.
+fn update_references(parts: &mut Parts, findings: &Findings, before: &References) -> Result<(), StoreError> {
+    let after = checked_references(parts)?;
+    for (&extent, count) in before {
+        for _ in after.get(&extent).copied().unwrap_or(0)..*count {
+            if !parts.space.shares.remove(extent) {
+                parts.space.extents.unrefer(extent);
+                parts.space.extents.release(extent);
+            }
+        }
+    }
+    // No record names a shared extent, so none of these is shared.
+    for &extent in after.keys().filter(|extent| !before.contains_key(extent)) {
+        // Extents of a lost page are already marked as taken. A record may have put such an extent back in its place,
+        // or one may have freed it and another reused it for a different page.
+        let may_be_of_lost_page = findings.lost_pages && parts.space.extents.is_referenced(extent);
+        if !may_be_of_lost_page && !parts.space.extents.claim(extent) {
+            return Err(two_owners(parts, extent));
+        }
+    }
+    Ok(())
+}
+
+fn two_owners(parts: &Parts, extent: u32) -> StoreError {
+    let (id, chunk) =
+        parts.chunks.iter().find(|(_, c)| c.extents().any(|e| e == extent)).expect("it is named");
+    parts.disk.corrupt(
+        PageKind::Map,
+        pages::offset(pages::map_number(chunk.slot, 0), 0),
+        format!("extents of chunk {id} within the capacity, used only by chunks that share them"),
+        format!("extent {extent} of {}", parts.space.extents.total()),
+    )
+}

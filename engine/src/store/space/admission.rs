@@ -1,0 +1,168 @@
+//! Decides whether there is free space for a write, in the capacity and in the file system.
+//!
+//! Invariant: an acknowledged small write finds an extent when it is written back, because the extents that it may need
+//! count as promised from its admission on.
+
+use super::Space;
+use crate::store::chunks::overlay::Backlog;
+use crate::store::chunks::{Chunk, blocks_of};
+use crate::store::pages::PAIR_BYTES;
+use crate::store::write::{pieces, whole_extents};
+use crate::store::{EXTENT_BLOCKS, EXTENT_BYTES};
+use shards::{Io, Timestamp};
+use std::ops::Range;
+use std::time::Duration;
+use wire::BLOCK_BYTES;
+
+/// New data is refused if less than this would stay free on the file system. Acknowledged writes must always find space
+/// in the files, even if other programs fill the file system meanwhile.
+pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
+/// Part of the reserve for overwrites, and for writes that other replicas have already. The same amount of the capacity
+/// is reserved. Without it, a chunk on a full server could not be reconciled, and therefore not be read.
+const OWED_BYTES: u64 = 32 << 20;
+/// How often to check the free space of the file system.
+pub const LOOK_AT_DISK_EVERY: Duration = Duration::from_millis(100);
+
+/// The space that a write needs, as far as is known without reading map pages.
+pub struct Needs {
+    /// It fills holes or writes to shared extents, which takes space for good. Otherwise new extents replace old ones.
+    pub is_new: bool,
+    whole_extents: u64,
+    /// Extents that its small blocks may need when they are written back.
+    pub small_extents: u64,
+    /// Space in the file system.
+    bytes: u64,
+}
+
+impl Needs {
+    pub fn of(chunk: &Chunk, blocks: &Range<u32>, space: &Space) -> Needs {
+        let whole = whole_extents(blocks);
+        let holes = pieces(blocks, &whole).flatten().filter(|block| chunk.is_hole(*block)).count();
+        let is_cloned = |nth: &u32| chunk.extent(*nth).is_some_and(|extent| space.shares.of(extent) > 0);
+        let touched = blocks.start / EXTENT_BLOCKS..blocks.end.div_ceil(EXTENT_BLOCKS);
+        let cloned = if space.shares.any() { touched.filter(is_cloned).count() } else { 0 };
+        // If the write fills holes, a discard may free the extent before write-back. If it replaces blocks, none can.
+        let stays = |block: u32| {
+            chunk.extent(block / EXTENT_BLOCKS).is_some_and(|extent| !space.is_shared(extent))
+                && (holes == 0 || !chunk.is_hole(block))
+        };
+        // Single blocks are checked only if the chunk has no extent there.
+        let is_fresh =
+            |nth: u32| chunk.extent(nth).is_none() && blocks_of(nth).any(|block| chunk.is_hole(block));
+        Needs {
+            is_new: holes > 0
+                || cloned > 0
+                || (whole.start / EXTENT_BLOCKS..whole.end / EXTENT_BLOCKS).any(is_fresh),
+            whole_extents: whole.len() as u64 / u64::from(EXTENT_BLOCKS),
+            small_extents: pieces(blocks, &whole).flatten().filter(|block| !stays(*block)).count() as u64,
+            bytes: ((whole.len() + holes) * BLOCK_BYTES) as u64 + cloned as u64 * EXTENT_BYTES,
+        }
+    }
+}
+
+#[derive(PartialEq)]
+pub enum Verdict {
+    Fits,
+    /// Other writes, holes being punched or a checkpoint occupy the rest. Try again when one of them ends.
+    Later,
+    NoSpace,
+}
+
+pub struct Admission {
+    /// Shards that share the file system.
+    sharers: u16,
+    /// Free bytes of the file system at the last check, without the parts of other shards, minus what was used since.
+    disk_free_bytes: u64,
+    checked_at: Option<Timestamp>,
+    /// Upper bound for the extents that the small blocks of writes in progress will need when they are written back.
+    promised_extents: u64,
+}
+
+impl Admission {
+    pub fn new(sharers: u16) -> Admission {
+        Admission { sharers, disk_free_bytes: u64::MAX, checked_at: None, promised_extents: 0 }
+    }
+
+    /// Checks the free space of the file system, unless that was done a moment ago.
+    pub fn refresh(&mut self, io: &mut dyn Io) {
+        let now = io.now();
+        if self.checked_at.is_some_and(|at| now.since(at) < LOOK_AT_DISK_EVERY) {
+            return;
+        }
+        self.checked_at = Some(now);
+        match io.disk_space() {
+            Ok((_, free)) => {
+                // The shards have one reserve together.
+                let reserve = free.min(DISK_RESERVE_BYTES);
+                self.disk_free_bytes = reserve + (free - reserve) / u64::from(self.sharers);
+            }
+            Err(error) => tracing::warn!(%error, "disk_space_unknown"),
+        }
+    }
+
+    /// A write has just failed because the file system is full.
+    pub fn disk_is_full(&mut self, now: Timestamp) {
+        (self.disk_free_bytes, self.checked_at) = (0, Some(now));
+    }
+
+    /// Total and free bytes for new data.
+    pub fn total_and_free(&self, space: &Space, backlog: &Backlog) -> (u64, u64) {
+        let total = u64::from(space.extents.total()) - owed_extents(space);
+        let used = u64::from(space.extents.in_use()) + backlog.extents as u64;
+        let on_disk = self.disk_free_bytes.saturating_sub(DISK_RESERVE_BYTES);
+        (total * EXTENT_BYTES, (total.saturating_sub(used) * EXTENT_BYTES).min(on_disk))
+    }
+
+    /// Whether new data may soon be refused.
+    pub fn is_tight(&self, space: &Space, backlog: &Backlog) -> bool {
+        u64::from(space.extents.free()) < backlog.extents as u64 + 4 * owed_extents(space)
+            || self.disk_free_bytes < backlog_bytes(space, backlog) + 4 * DISK_RESERVE_BYTES
+    }
+
+    /// Free extents, minus those that small writes may need when they are written back.
+    pub fn spare_extents(&self, space: &Space, backlog: &Backlog) -> u64 {
+        u64::from(space.extents.free()).saturating_sub(backlog.extents as u64 + self.promised_extents)
+    }
+
+    /// `is_owed`: other replicas have the write already.
+    pub fn judge(&self, needs: &Needs, is_owed: bool, space: &Space, backlog: &Backlog) -> Verdict {
+        let is_optional = needs.is_new && !is_owed;
+        let (kept, reserve) = match is_optional {
+            true => (owed_extents(space), DISK_RESERVE_BYTES),
+            false => (0, DISK_RESERVE_BYTES - OWED_BYTES),
+        };
+        let wanted = needs.whole_extents + needs.small_extents + kept;
+        // An overwrite frees as much as it takes, so it need not leave space for waiting writes.
+        let waiting = if needs.is_new { backlog_bytes(space, backlog) } else { 0 };
+        let fits_on_disk = needs.bytes == 0 || self.disk_free_bytes >= needs.bytes + waiting + reserve;
+        if self.spare_extents(space, backlog) < wanted {
+            // On a full file system, a checkpoint would not end.
+            let comes = u64::from(space.extents.unnamed()) >= wanted && (fits_on_disk || !is_optional);
+            return if comes { Verdict::Later } else { Verdict::NoSpace };
+        }
+        if fits_on_disk { Verdict::Fits } else { Verdict::NoSpace }
+    }
+
+    /// A write that fits starts.
+    pub fn admit(&mut self, needs: &Needs) {
+        self.disk_free_bytes = self.disk_free_bytes.saturating_sub(needs.bytes);
+        self.promised_extents += needs.small_extents;
+    }
+
+    /// An admitted write has failed, or its small blocks count in the backlog.
+    pub fn write_ended(&mut self, small_extents: u64) {
+        self.promised_extents -= small_extents;
+    }
+}
+
+/// Extents of the capacity that are reserved for the purposes of [`OWED_BYTES`].
+fn owed_extents(space: &Space) -> u64 {
+    (u64::from(space.extents.total()) / 64).min(OWED_BYTES / EXTENT_BYTES)
+}
+
+/// Space in the file system that waiting small writes may need when they are written back.
+fn backlog_bytes(space: &Space, backlog: &Backlog) -> u64 {
+    // A write to a shared extent copies it, which needs space for a whole extent.
+    let copied = if space.shares.any() { backlog.extents as u64 * EXTENT_BYTES } else { 0 };
+    backlog.blocks as u64 * BLOCK_BYTES as u64 + u64::from(backlog.map_pages) * PAIR_BYTES as u64 + copied
+}

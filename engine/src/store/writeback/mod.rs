@@ -1,0 +1,364 @@
+//! Checkpoints: copy small writes from the overlay to `data`, write the changed metadata pages, then trim the journal.
+//! Only one checkpoint runs at a time; requests continue meanwhile.
+//!
+//! Each [`Step`] starts when the previous one is complete. The journal's superblock trims the journal and commits the
+//! checkpoint's pages in one atomic write. After a crash before that, the previous checkpoint is still valid, and the
+//! journal is replayed on top of it. Pages that the interrupted checkpoint has left are ignored (`pages::find`).
+
+mod gather;
+mod metadata;
+mod plan;
+
+use super::chunks::overlay::max_blocks_in_memory;
+use super::clone::Cloning;
+use super::disk::{File, Op};
+use super::pages::cache::{PageId, Waiter};
+use super::pages::checksums::Witness;
+use super::pages::root::Root;
+use super::pages::{CheckpointId, PageKind};
+use super::{CHECKPOINT_AFTER, CHECKPOINT_TIMER, DISK_FULL_TIMER, Parts, StoreError, bits};
+use gather::{Gather, Gatherer};
+use plan::Plan;
+use shards::journal::Position;
+use shards::{Buf, Durability, Io};
+use smallvec::SmallVec;
+use std::collections::VecDeque;
+use std::io;
+use wire::ChunkId;
+
+/// Maximum number of writes (of data or pages) and reads of map pages in flight, unless space is running out. The limit
+/// is low so that journal writes don't queue behind them, and so that each flush of the journal has little else to make
+/// durable. Also, many of these writes fill holes in files (new extents, the first pages of new chunks). The kernel
+/// hands such a write to a separate thread, which spins on the file's lock; hundreds of them take half of a server's
+/// CPU time when small files are created.
+const CALM_IN_FLIGHT: u32 = 4;
+const URGENT_IN_FLIGHT: u32 = 64;
+
+/// A write of a checkpoint, kept until it succeeds.
+pub(super) struct FileWrite {
+    file: File,
+    offset: u64,
+    buffers: SmallVec<[Buf; 1]>,
+}
+
+/// A disk operation of the running checkpoint.
+pub(super) enum CheckpointOp {
+    Gather(Gather),
+    Write(FileWrite),
+    Sync(File),
+    Witness,
+}
+
+/// What the store must do after an operation of a checkpoint.
+pub(super) enum Progress {
+    Running,
+    /// Report damage at this block.
+    LostBlock(ChunkId, u32),
+    /// The checkpoint waits for space in the file system. `is_first`: it has not done so before.
+    DiskFull {
+        is_first: bool,
+    },
+    /// The checkpoint is over, and these clones are durable or have failed.
+    Committed(Vec<Cloning>),
+}
+
+enum Step {
+    /// Reads the map pages of the waiting blocks.
+    Load(VecDeque<PageId>),
+    /// Writes these blocks to `data`.
+    Data(Plan, Gatherer),
+    /// Writes the changed pages while `data` is synced. With the files that they are in, and the root that names them.
+    Pages(VecDeque<FileWrite>, Vec<File>, Root),
+    /// Syncs these files.
+    Sync(Root),
+    /// Writes the journal's superblock.
+    Commit,
+    /// Notes outside the journal that the checkpoint is committed.
+    Witness,
+}
+
+struct Checkpoint {
+    id: CheckpointId,
+    step: Step,
+    /// Operations of the step in progress, including `no_space`.
+    in_flight: u32,
+    /// All records before this position were in memory when the checkpoint began.
+    cut: Position,
+    clones: Vec<Cloning>,
+    /// Writes that found the file system full. They are repeated when there may be space.
+    no_space: Vec<FileWrite>,
+    was_full: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Writeback {
+    /// The last checkpoint that is valid on disk, and the last one started.
+    committed: CheckpointId,
+    last: CheckpointId,
+    running: Option<Checkpoint>,
+    /// Something has changed since the last checkpoint began.
+    is_dirty: bool,
+    is_timer_set: bool,
+    /// Clones that wait for a checkpoint.
+    clones: Vec<Cloning>,
+    /// The checkpoint that a shutdown waits for.
+    flush_target: Option<CheckpointId>,
+}
+
+impl Writeback {
+    /// Continues from what recovery has found. The id of a checkpoint that may have been interrupted is skipped.
+    pub fn new(root: Root) -> Writeback {
+        Writeback { committed: root.committed, last: root.begun, ..Writeback::default() }
+    }
+
+    pub fn committed(&self) -> CheckpointId {
+        self.committed
+    }
+
+    pub fn last(&self) -> CheckpointId {
+        self.last
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    /// The running checkpoint waits because the file system is full.
+    pub fn lacks_space(&self) -> bool {
+        self.running.as_ref().is_some_and(|checkpoint| !checkpoint.no_space.is_empty())
+    }
+
+    /// Everything is written except the superblock that commits the checkpoint.
+    #[cfg(test)]
+    pub fn is_committing(&self) -> bool {
+        self.running.as_ref().is_some_and(|checkpoint| matches!(checkpoint.step, Step::Commit))
+    }
+
+    /// Makes a checkpoint start within [`CHECKPOINT_AFTER`].
+    pub fn mark_dirty(&mut self, io: &mut dyn Io) {
+        self.is_dirty = true;
+        if !std::mem::replace(&mut self.is_timer_set, true) {
+            io.set_timer(io.now().after(CHECKPOINT_AFTER), CHECKPOINT_TIMER);
+        }
+    }
+
+    /// Returns whether a checkpoint is due.
+    pub fn on_timer(&mut self) -> bool {
+        self.is_timer_set = false;
+        self.is_dirty
+    }
+
+    /// The checkpoint that contains everything that had changed at the first call.
+    pub fn flush_target(&mut self) -> CheckpointId {
+        *self.flush_target.get_or_insert(CheckpointId(self.last.0 + u64::from(self.is_dirty)))
+    }
+
+    pub fn add_clone(&mut self, io: &mut dyn Io, clone: Cloning) {
+        self.clones.push(clone);
+        self.mark_dirty(io);
+    }
+
+    pub fn clones_wait(&self) -> bool {
+        !self.clones.is_empty()
+    }
+
+    /// Starts a checkpoint that trims the journal up to `cut`. `is_urgent`, here and below: requests wait for it.
+    pub fn start(&mut self, parts: &mut Parts, cut: Position, is_urgent: bool) -> Result<(), StoreError> {
+        assert!(self.running.is_none(), "two checkpoints run at once");
+        let clones = self.clones.extract_if(.., |clone| clone.behind <= cut).collect();
+        let chunks = &*parts.chunks;
+        let unloaded = |id| {
+            bits(chunks[id].awaited).filter(move |n| chunks[id].is_on_disk_only(*n)).map(move |n| (id, n))
+        };
+        let step = Step::Load(chunks.dirty().flat_map(unloaded).collect());
+        parts.space.pin_all();
+        self.is_dirty = false;
+        self.last = CheckpointId(self.last.0 + 1);
+        self.running = Some(Checkpoint {
+            id: self.last,
+            step,
+            in_flight: 0,
+            cut,
+            clones,
+            no_space: Vec::new(),
+            was_full: false,
+        });
+        self.advance(parts, is_urgent)
+    }
+
+    fn checkpoint(&mut self) -> &mut Checkpoint {
+        self.running.as_mut().expect("a checkpoint runs until all its operations are done")
+    }
+
+    fn advance(&mut self, parts: &mut Parts, is_urgent: bool) -> Result<(), StoreError> {
+        // Writes to chunks that are being cloned wait, too.
+        let is_urgent = is_urgent || self.clones_wait() || !self.checkpoint().clones.is_empty();
+        self.checkpoint().advance(parts, is_urgent)
+    }
+
+    /// A map page that the checkpoint waits for is in memory.
+    pub fn page_done(&mut self, parts: &mut Parts, is_urgent: bool) -> Result<(), StoreError> {
+        self.checkpoint().in_flight -= 1;
+        self.advance(parts, is_urgent)
+    }
+
+    pub fn on_disk(
+        &mut self,
+        parts: &mut Parts,
+        op: CheckpointOp,
+        result: io::Result<Buf>,
+        is_urgent: bool,
+    ) -> Result<Progress, StoreError> {
+        let checkpoint = self.checkpoint();
+        match (op, result) {
+            (CheckpointOp::Gather(read), result) => return checkpoint.gathered(parts, read, result),
+            // Without the witness, an old copy of the journal may go unnoticed here. Nothing else depends on it.
+            (CheckpointOp::Witness, _) => return Ok(self.finish(parts)),
+            // Nothing is lost, because the journal has its space already and holds everything in this checkpoint.
+            (CheckpointOp::Write(write), Err(error)) if error.kind() == io::ErrorKind::StorageFull => {
+                checkpoint.no_space.push(write);
+                if checkpoint.no_space.len() == 1 {
+                    parts.io.set_timer(parts.io.now().after(CHECKPOINT_AFTER), DISK_FULL_TIMER);
+                }
+                return Ok(Progress::DiskFull {
+                    is_first: !std::mem::replace(&mut checkpoint.was_full, true),
+                });
+            }
+            // After a failed sync, the contents of the disk are unknown.
+            (CheckpointOp::Write(FileWrite { file, .. }) | CheckpointOp::Sync(file), Err(source)) => {
+                return Err(parts.disk.io_error(file, source));
+            }
+            (_, Ok(_)) => checkpoint.in_flight -= 1,
+        }
+        self.advance(parts, is_urgent).map(|()| Progress::Running)
+    }
+
+    /// Repeats the writes that found the file system full.
+    pub fn retry_writes(&mut self, parts: &mut Parts) {
+        for write in std::mem::take(&mut self.checkpoint().no_space) {
+            write.start(parts);
+        }
+    }
+
+    /// The journal has written a superblock. `is_scanning`: a leak scan is running or due.
+    pub fn superblock_written(&mut self, parts: &mut Parts, is_scanning: bool) {
+        // The journal also reports a superblock that the metadata scrub has repaired.
+        let Some(checkpoint) = self.running.as_mut().filter(|c| matches!(c.step, Step::Commit)) else {
+            return;
+        };
+        checkpoint.step = Step::Witness;
+        let may_leak = is_scanning || parts.space.has_leaks_after(checkpoint.id);
+        let buffers = vec![Witness { committed: checkpoint.id, may_leak }.encode()];
+        let op = Op::Checkpoint(CheckpointOp::Witness);
+        parts.disk.write(parts.io, PageKind::Checksums.into(), 0, buffers, Durability::Durable, op);
+    }
+
+    fn finish(&mut self, parts: &mut Parts) -> Progress {
+        let checkpoint = self.running.take().expect("its witness was written");
+        assert!(checkpoint.id > self.committed && checkpoint.in_flight == 0);
+        self.committed = checkpoint.id;
+        parts.chunks.index.checkpoint_committed();
+        if self.is_dirty {
+            self.mark_dirty(parts.io);
+        }
+        Progress::Committed(checkpoint.clones)
+    }
+}
+
+impl Checkpoint {
+    /// Starts further operations of the step, and the next step when it is complete.
+    fn advance(&mut self, parts: &mut Parts, is_urgent: bool) -> Result<(), StoreError> {
+        loop {
+            let max = if is_urgent { URGENT_IN_FLIGHT } else { max_in_flight(parts) };
+            while self.in_flight < max && self.start_operation(parts) {
+                self.in_flight += 1;
+            }
+            if self.in_flight > 0 {
+                return Ok(());
+            }
+            self.step = match std::mem::replace(&mut self.step, Step::Commit) {
+                Step::Load(_) => Step::Data(Plan::new(parts.chunks, parts.space)?, Gatherer::default()),
+                Step::Data(plan, _) => self.encode_pages(parts, plan)?,
+                Step::Pages(_, files, root) => {
+                    files.into_iter().for_each(|file| self.sync(parts, file));
+                    Step::Sync(root)
+                }
+                Step::Sync(root) => {
+                    parts.disk.journal.trim_with(parts.io, self.cut, root.encode());
+                    return Ok(());
+                }
+                Step::Commit | Step::Witness => unreachable!("the journal ends these steps"),
+            };
+        }
+    }
+
+    /// Returns false if the step has nothing more to start.
+    fn start_operation(&mut self, parts: &mut Parts) -> bool {
+        match &mut self.step {
+            Step::Load(pages) => {
+                // A page may have been read meanwhile, or its chunk deleted.
+                let is_missing =
+                    |(id, n): &PageId| parts.chunks.get(*id).is_some_and(|c| c.is_on_disk_only(*n));
+                let next = std::iter::from_fn(|| pages.pop_front()).find(is_missing);
+                next.map(|(id, number)| parts.read_page(id, number, Waiter::Checkpoint)).is_some()
+            }
+            Step::Data(plan, gatherer) => plan.next_run().map(|run| gatherer.start(parts, run)).is_some(),
+            Step::Pages(writes, ..) => writes.pop_front().map(|write| write.start(parts)).is_some(),
+            Step::Sync(_) | Step::Commit | Step::Witness => false,
+        }
+    }
+
+    fn sync(&mut self, parts: &mut Parts, file: File) {
+        self.in_flight += 1;
+        parts.disk.sync(parts.io, file, Op::Checkpoint(CheckpointOp::Sync(file)));
+    }
+
+    fn gathered(
+        &mut self,
+        parts: &mut Parts,
+        read: Gather,
+        result: io::Result<Buf>,
+    ) -> Result<Progress, StoreError> {
+        let Step::Data(plan, gatherer) = &mut self.step else {
+            unreachable!("only this step gathers blocks")
+        };
+        let lost =
+            gatherer.on_read(parts, read, result)?.and_then(|offset| plan.owner_of(parts.chunks, offset));
+        Ok(lost.map_or(Progress::Running, |(chunk, block)| Progress::LostBlock(chunk, block)))
+    }
+
+    /// The blocks are written. Puts their checksums into the map pages, and encodes all changed pages. What changes
+    /// from here on belongs to the next checkpoint.
+    fn encode_pages(&mut self, parts: &mut Parts, plan: Plan) -> Result<Step, StoreError> {
+        let wrote_data = !plan.is_empty();
+        plan.take_effect(parts)?;
+        self.clones.iter_mut().for_each(|clone| clone.create(parts.chunks, parts.space));
+        let (writes, root) = metadata::encode(parts, self.id);
+        let files = PageKind::ALL.into_iter().map(File::from);
+        let files = files.filter(|file| writes.iter().any(|write| write.file == *file)).collect();
+        if wrote_data {
+            self.sync(parts, File::Data);
+        }
+        Ok(Step::Pages(writes.into(), files, root))
+    }
+}
+
+impl FileWrite {
+    fn start(self, parts: &mut Parts) {
+        let (file, offset, mut buffers) = (self.file, self.offset, parts.io.parts());
+        buffers.extend_from_slice(&self.buffers);
+        let op = Op::Checkpoint(CheckpointOp::Write(self));
+        parts.disk.write(parts.io, file, offset, buffers, Durability::Buffered, op);
+    }
+}
+
+/// The limit grows once the journal, or the memory for waiting blocks, is more than half full.
+fn max_in_flight(parts: &Parts) -> u32 {
+    let urgency = |used: u64, total: u64| {
+        used.saturating_sub(total / 2) * u64::from(URGENT_IN_FLIGHT) / (total / 2).max(1)
+    };
+    let journal = urgency(parts.disk.journal.used_bytes(), parts.disk.journal.total_bytes());
+    let memory =
+        urgency(parts.chunks.backlog.in_memory as u64, max_blocks_in_memory(&parts.disk.config) as u64);
+    (journal.max(memory) as u32).clamp(CALM_IN_FLIGHT, URGENT_IN_FLIGHT)
+}

@@ -1,0 +1,178 @@
+//! What a checkpoint writes to `data`: the blocks of the overlay, sorted by their offsets there.
+//!
+//! Shared extents are never overwritten. The checkpoint copies the other blocks of such an extent to a new one,
+//! together with the waiting ones, and the map page then names the copy.
+//!
+//! Invariant: data of acknowledged writes is overwritten in place only while the journal holds the new data.
+
+use crate::store::chunks::overlay::Held;
+use crate::store::chunks::{Chunks, blocks_of};
+use crate::store::space::Space;
+use crate::store::{
+    EXTENT_BLOCKS, EXTENT_BYTES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, offset_in_data,
+};
+use shards::sabotage::{Sabotage, on};
+use smallvec::{SmallVec, smallvec};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
+use wire::{BLOCK_BYTES, BlockCrc, ChunkId};
+
+const MAX_RUN_BLOCKS: usize = 256;
+
+/// Where the data of a block comes from.
+pub enum Source {
+    Overlay(Held),
+    /// From this offset in `data`.
+    Copied(u64),
+}
+
+/// A write to `data`: its offset and contiguous blocks.
+pub type Run = (u64, SmallVec<[Source; 1]>);
+
+/// A version of a block of the overlay.
+struct Block {
+    chunk: ChunkId,
+    number: u32,
+    crc: BlockCrc,
+    generation: u64,
+}
+
+struct CopyOnWrite {
+    from: u32,
+    to: u32,
+}
+
+#[derive(Default)]
+pub struct Plan {
+    /// Those that were not started yet.
+    runs: VecDeque<Run>,
+    /// In the order of chunks and blocks.
+    blocks: Vec<Block>,
+    /// By chunk, and the number of the extent within it.
+    copies: BTreeMap<(ChunkId, u32), CopyOnWrite>,
+}
+
+impl Plan {
+    /// Allocates missing extents, and pins those that the plan uses. Blocks that were added since the checkpoint began
+    /// and whose map page is not in memory are left for the next one: their records are behind the cut.
+    pub fn new(chunks: &mut Chunks, space: &mut Space) -> Result<Plan, StoreError> {
+        let mut plan = Plan { blocks: Vec::with_capacity(chunks.backlog.blocks), ..Plan::default() };
+        let mut placed = Vec::with_capacity(chunks.backlog.blocks);
+        for id in chunks.dirty().collect::<Vec<_>>() {
+            let chunk = chunks.held(id);
+            // Taken out meanwhile, as new extents change the chunk.
+            let overlay = std::mem::take(&mut chunk.overlay);
+            let added = overlay.iter().try_for_each(|(&number, newer)| -> Result<(), StoreError> {
+                if chunk.is_on_disk_only(number / PAGE_BLOCKS) {
+                    return Ok(());
+                }
+                let nth = number / EXTENT_BLOCKS;
+                let extent = match chunk.extent(nth) {
+                    Some(from) if space.is_shared(from) && !on(Sabotage::KeepSharedUnits) => {
+                        match plan.copies.entry((id, nth)) {
+                            Entry::Occupied(copy) => copy.get().to,
+                            Entry::Vacant(copy) => copy.insert(CopyOnWrite { from, to: take(space)? }).to,
+                        }
+                    }
+                    Some(extent) => extent,
+                    None => {
+                        let extent = take(space)?;
+                        space.extents.refer(extent);
+                        chunk.page(nth).set_extent(nth % PAGE_EXTENTS, Some(extent));
+                        extent
+                    }
+                };
+                placed.push((offset_in_data(extent, number), Source::Overlay(newer.held.clone())));
+                plan.blocks.push(Block { chunk: id, number, crc: newer.crc, generation: newer.generation });
+                Ok(())
+            });
+            chunk.overlay = overlay;
+            added?;
+        }
+        for (&(id, nth), &CopyOnWrite { from, to }) in &plan.copies {
+            let chunk = &chunks[id];
+            let rest =
+                blocks_of(nth).filter(|b| !chunk.overlay.contains_key(b) && chunk.crc(*b) != BlockCrc::HOLE);
+            placed.extend(rest.map(|b| (offset_in_data(to, b), Source::Copied(offset_in_data(from, b)))));
+        }
+        placed.sort_unstable_by_key(|(offset, _)| *offset);
+        let written = placed.iter().map(|(offset, _)| (offset / EXTENT_BYTES) as u32);
+        space.pin_only(written.chain(plan.copies.values().map(|copy| copy.from)).collect());
+        for (offset, source) in placed {
+            match plan.runs.back_mut() {
+                Some((start, run))
+                    if *start + (run.len() * BLOCK_BYTES) as u64 == offset && run.len() < MAX_RUN_BLOCKS =>
+                {
+                    run.push(source);
+                }
+                _ => plan.runs.push_back((offset, smallvec![source])),
+            }
+        }
+        Ok(plan)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.blocks.is_empty()
+    }
+
+    pub fn next_run(&mut self) -> Option<Run> {
+        self.runs.pop_front()
+    }
+
+    /// The chunk that is written to the extent at this offset, and a block there. `None` if it was deleted meanwhile.
+    pub fn owner_of(&self, chunks: &Chunks, offset: u64) -> Option<(ChunkId, u32)> {
+        let goes_there = |block: &&Block| {
+            let nth = block.number / EXTENT_BLOCKS;
+            let copy = self.copies.get(&(block.chunk, nth)).map(|copy| copy.to);
+            copy.or_else(|| chunks.get(block.chunk)?.extent(nth)) == Some((offset / EXTENT_BYTES) as u32)
+        };
+        self.blocks.iter().find(goes_there).map(|block| (block.chunk, block.number))
+    }
+
+    /// All runs are written: moves the blocks from the overlay to the map pages.
+    pub fn take_effect(self, parts: &mut Parts) -> Result<(), StoreError> {
+        assert!(self.runs.is_empty(), "blocks leave the overlay before they are written");
+        for ((id, nth), CopyOnWrite { from, to }) in self.copies {
+            // The extent may have been replaced or dropped meanwhile.
+            match parts.chunks.get_mut(id).filter(|chunk| chunk.extent(nth) == Some(from)) {
+                Some(chunk) => {
+                    chunk.page(nth).set_extent(nth % PAGE_EXTENTS, Some(to));
+                    parts.space.copied(parts.disk, from, to)?;
+                }
+                None => parts.space.extents.release(to),
+            }
+        }
+        let page_of = |block: &Block| (block.chunk, block.number / PAGE_BLOCKS);
+        for blocks in self.blocks.chunk_by(|a, b| page_of(a) == page_of(b)) {
+            let (id, number) = page_of(&blocks[0]);
+            if parts.chunks.get(id).is_none() {
+                continue; // It was deleted meanwhile.
+            }
+            let (chunk, backlog) = parts.chunks.with_backlog(id);
+            // It is missing only if all these blocks were dropped.
+            let mut page = chunk.pages.get_mut(&number);
+            for block in blocks {
+                // If the block was replaced or dropped meanwhile, the newer version has its own record or checkpoint.
+                if let Entry::Occupied(waiting) = chunk.overlay.entry(block.number)
+                    && waiting.get().generation == block.generation
+                {
+                    let page = page.as_mut().expect("a written block has a map page");
+                    let extent = page.extent(block.number / EXTENT_BLOCKS % PAGE_EXTENTS);
+                    let extent = extent.expect("a written block has an extent");
+                    backlog.remove(waiting.remove());
+                    page.set_crc(block.number % PAGE_BLOCKS, block.crc);
+                    chunk.dirty |= 1 << number;
+                    if let Some(cache) = &mut parts.disk.cache {
+                        cache.forget_block(extent, block.number % EXTENT_BLOCKS);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Admission has promised the extent, unless a lost map page has made more of them necessary.
+fn take(space: &mut Space) -> Result<u32, StoreError> {
+    space.extents.take().ok_or(StoreError::NoSpace)
+}
