@@ -95,6 +95,7 @@ pub struct Consensus {
     /// Members that have answered this master lately, and the ticks since. Raft's own `recent_active` won't do: it is
     /// cleared for all of them at each check of the quorum, twice a second.
     heard_ticks_ago: BTreeMap<u64, u32>,
+    lost_entry: Option<u64>,
 }
 
 /// Where a proposal of this server will be in the log, if it is committed.
@@ -147,6 +148,7 @@ impl Consensus {
             led_term: durable_term,
             has_answered: false,
             heard_ticks_ago: BTreeMap::new(),
+            lost_entry: None,
         })
     }
 
@@ -187,8 +189,14 @@ impl Consensus {
             tracing::warn!(from = message.from, term = message.term, "raft_term_absurd");
             return;
         }
+        // A heartbeat commits only entries that its receiver has acknowledged. Raft panics if they are missing.
+        let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
+        if is_heartbeat && message.term >= self.term() && message.commit > self.last_index() {
+            self.lost_entry = Some(message.commit);
+            return;
+        }
         // The answers would pile up. But a commit may be what lets a full journal be cut.
-        let is_news = message.get_msg_type() != MessageType::MsgHeartbeat || message.commit > self.commit();
+        let is_news = !is_heartbeat || message.commit > self.commit();
         if self.hangs() && !is_news && message.from == self.node.raft.leader_id {
             return;
         }
@@ -202,6 +210,12 @@ impl Consensus {
         if let Err(error) = self.node.step(message) {
             tracing::debug!(%error, "raft_step_refused");
         }
+    }
+
+    /// An entry that this server has acknowledged, according to the master, and does not have. It must not go on: it
+    /// could help to elect a master that lacks committed entries.
+    pub fn lost_entry(&self) -> Option<u64> {
+        self.lost_entry
     }
 
     /// Proposes a command. `None` when this server is not the master, or the quorum can't keep up.
@@ -482,6 +496,18 @@ mod tests {
             c.term()
         };
         assert_eq!([u64::MAX, 7].map(heartbeat), [1, 7]);
+    }
+
+    #[test]
+    fn a_log_that_lacks_acknowledged_entries_is_noticed_without_a_panic() {
+        let mut c = member_of(vec![1, 2, 3]);
+        let last = c.last_index();
+        let heartbeat = |(term, commit)| {
+            c.step(Message { commit, ..message(MessageType::MsgHeartbeat, term) });
+            c.lost_entry()
+        };
+        // The second is from a former master.
+        assert_eq!([(3, last), (2, last + 1), (3, last + 1)].map(heartbeat), [None, None, Some(last + 1)]);
     }
 
     #[test]

@@ -265,6 +265,14 @@ impl Server {
 
     /// Works until raft has nothing more to do.
     pub(super) fn pump(&mut self, io: &mut dyn Io) -> Result<(), String> {
+        if let Some(entry) = self.consensus.lost_entry() {
+            let (me, last, cluster) = (self.me, self.consensus.last_index(), &self.config.control.cluster);
+            return Err(format!(
+                "raft-journal ends at entry {last}, but MDS#{me} has acknowledged entry {entry}: the file is an old \
+                 copy, or the disk has lost writes. Replace this server: 'pstorage -c {cluster} rm-mds {me}', then \
+                 'pstorage -c {cluster} add-mds' with an empty directory"
+            ));
+        }
         loop {
             self.check_role(io);
             self.launch(io);
