@@ -43,6 +43,7 @@ mod semantics;
 mod small_files;
 mod space;
 mod ssd;
+mod stale_files;
 mod tracing;
 mod typed_input;
 mod upgrade;
