@@ -25,7 +25,7 @@ fn edited_files_and_typed_values_work_like_clean_ones() {
     b.admin(&["set-config", "MDS.wd.offline_tout=2h", "net.encrypt=OFF"]).ok();
     assert!(b.admin(&["get-config"]).ok().contains("mds.wd.offline_tout=7200000\n"));
     b.admin(&["set-attr", "-p", "/", "chunk-size=32MiB"]).ok();
-    assert!(b.admin(&["get-attr", "-p", "/"]).ok().contains("chunk-size=32"));
+    assert!(b.admin(&["get-attr", "-p", "/"]).ok().contains("chunk-size=33554432"));
     b.admin(&["get-attr", "-p", "/a\x1b[2J"]).refused(&[r"/a\u001b[2J"]);
 
     write("password", b"\xef\xbb\xbf# ours\r\nplant-Password-of-the-cluster \r\n");
