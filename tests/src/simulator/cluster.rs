@@ -22,8 +22,6 @@ use wire::mds_api::{ChunkMap, ClusterStat, LeaseMode, MdsReply, MdsRequest};
 use wire::{BLOCK_BYTES, ChunkId, CsId, MdsId, ROOT, ShardIndex};
 
 const CLUSTER: &str = "sim";
-const STAMP: wire::ClusterStamp =
-    wire::ClusterStamp { level: wire::FeatureLevel::NEWEST, id: Some(wire::ClusterId([2; 16])) };
 pub const REPLICAS: usize = 3;
 const LEASE_MS: u64 = 2000;
 const SLOW_MS: u64 = 3000;
@@ -66,6 +64,7 @@ pub struct Cluster {
     /// A chunk server that never comes back.
     pub(super) lost: Option<usize>,
     watch: Watch,
+    pub(super) upgrade: super::upgrade::Upgrade,
 }
 
 /// A request of the administrator whose answer nobody waits for.
@@ -153,6 +152,7 @@ impl Cluster {
             leaving_cs: BTreeSet::new(),
             lost: None,
             watch: Watch::default(),
+            upgrade: Default::default(),
         }
     }
 
@@ -263,7 +263,7 @@ impl Cluster {
                     }
                 };
                 control.journal_bytes = 1 << 20;
-                let mut config = MdsConfig::new(control.stamped(STAMP), Credentials::Open);
+                let mut config = MdsConfig::new(control.stamped(self.upgrade.stamp), Credentials::Open);
                 (config.snapshot_entries, config.keep_entries) = (300, 100);
                 self.world.start(self.mds[n], MdsNode::new(config));
             }
@@ -283,11 +283,11 @@ impl Cluster {
         }
     }
 
-    fn cs_config(&self, n: usize, shard: u16) -> CsShardConfig {
+    pub(super) fn cs_config(&self, n: usize, shard: u16) -> CsShardConfig {
         CsShardConfig {
             cluster: CLUSTER.into(),
-            level: STAMP.level,
-            cluster_id: STAMP.id,
+            level: self.upgrade.stamp.level,
+            cluster_id: self.upgrade.stamp.id,
             credentials: Credentials::Open,
             cs: self.cs[n].id,
             shard: ShardIndex(shard),
@@ -351,6 +351,7 @@ impl Cluster {
         for host in self.world.take_stops() {
             self.stopped(host)?;
         }
+        self.finalize_when_due();
         if !self.orders.is_empty() {
             self.take_answers();
         }
@@ -601,6 +602,9 @@ impl Cluster {
     /// A node has stopped by itself: some have good reasons.
     fn stopped(&mut self, host: HostId) -> Result<(), String> {
         let why = format!("{:?}", self.world.stopped(host));
+        if self.upgrade.intruders.contains(&host) {
+            return Ok(());
+        }
         if let Some(n) = self.mds.iter().position(|h| *h == host)
             && self.leaving.contains(&n)
             && why.contains("was removed from the cluster")

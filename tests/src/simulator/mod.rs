@@ -22,6 +22,7 @@ mod prober;
 mod shrink;
 mod steady;
 mod turns;
+mod upgrade;
 mod watch;
 mod workload;
 
@@ -38,6 +39,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 pub use steady::{Request, steady};
 pub use turns::in_turns;
+pub use upgrade::upgrades;
 
 /// How a seed is run.
 #[derive(Clone, Debug)]

@@ -192,3 +192,13 @@ fn a_damaged_snapshot_is_not_sent_for_ever() {
 fn a_snapshot_that_arrives_twice_is_stored_once() {
     snapshot_arrives_twice().unwrap_or_else(|why| panic!("{why}"));
 }
+
+#[test]
+fn the_feature_level_rises_under_faults_and_foreign_servers_stay_out() {
+    use pstorage_tests::simulator::upgrades;
+    for seed in 1..=3 {
+        upgrades(seed, false).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+    }
+    let why = upgrades(1, true).expect_err("an intruder with the cluster's identity does harm");
+    assert!(why.contains("stopped by itself") || why.contains("has taken the cluster's identity"), "{why}");
+}

@@ -1,0 +1,84 @@
+//! Runs in which the feature level rises in the middle of the faults, and a chunk server of another cluster of the same
+//! name then tries to take the place of a real one.
+
+use super::cluster::Cluster;
+use super::{Options, play};
+use engine::{CsShard, CsShardConfig};
+use shards::Timestamp;
+use shards::sim::HostId;
+use std::net::IpAddr;
+use std::time::Duration;
+use wire::mds_api::{MdsReply, MdsRequest};
+use wire::{ClusterId, ClusterStamp, FeatureLevel};
+
+/// The administrator repeats `upgrade --finalize` this often: it is refused while anything is down.
+const FINALIZE_EVERY: Duration = Duration::from_millis(500);
+const FINALIZE: MdsRequest = MdsRequest::Finalize { level: FeatureLevel::NEWEST };
+
+pub(super) struct Upgrade {
+    /// What servers are created with.
+    pub stamp: ClusterStamp,
+    finalize_at: Option<Timestamp>,
+    /// They may exit.
+    pub intruders: Vec<HostId>,
+}
+
+impl Default for Upgrade {
+    /// A new cluster.
+    fn default() -> Upgrade {
+        Upgrade { stamp: ClusterStamp::of_new_cluster([2; 16]), finalize_at: None, intruders: Vec::new() }
+    }
+}
+
+/// The usual plan of a seed, on a cluster that begins at level 1. With `has_identity` the intruder has the cluster's own
+/// identity, so that nothing protects against it and the run must fail.
+pub fn upgrades(seed: u64, has_identity: bool) -> Result<(), String> {
+    let options = Options::default();
+    let plan = options.plan(seed);
+    let mut cluster = Cluster::new(seed, &plan.shape, &options);
+    let wait = Duration::from_millis(cluster.world.rng().between(1000, 12_000));
+    cluster.upgrade.stamp = ClusterStamp::default();
+    cluster.upgrade.finalize_at = Some(cluster.world.now().after(wait));
+    play::play(&mut cluster, &plan, &options)?;
+    cluster.run_for(Duration::from_secs(3))?;
+    cluster.upgrade.finalize_at = None;
+    let MdsReply::Versions(versions) = cluster.ask(MdsRequest::Versions)? else {
+        return Err("no versions".into());
+    };
+    if versions.stamp.level != FeatureLevel::NEWEST {
+        return Err(format!("the level has not risen: {versions:?}"));
+    }
+    // Each shard has recorded the identity, so a chunk server without one is foreign too.
+    let other = Some(ClusterId::of_upgraded_cluster([4; 16]));
+    for cluster_id in if has_identity { vec![versions.stamp.id] } else { vec![other, None] } {
+        cluster.intrude(cluster_id)?;
+    }
+    Ok(())
+}
+
+impl Cluster {
+    pub(super) fn finalize_when_due(&mut self) {
+        let now = self.world.now();
+        if self.upgrade.finalize_at.is_some_and(|at| at <= now) && self.workload.is_some() {
+            self.upgrade.finalize_at = Some(now.after(FINALIZE_EVERY));
+            self.order("upgrade --finalize", FINALIZE);
+        }
+    }
+
+    /// Starts an empty shard with the number of a real one and a later start. The real one must stay.
+    fn intrude(&mut self, cluster_id: Option<ClusterId>) -> Result<(), String> {
+        let is_up = |n: &usize| self.world.is_up(self.cs[*n].hosts[0]);
+        let n = (0..self.cs.len()).rfind(is_up).ok_or("no chunk server runs")?;
+        let ip = IpAddr::from([10, 0, 5, self.upgrade.intruders.len() as u8 + 1]);
+        let mut config = CsShardConfig { cluster_id, ip, incarnation: 1_000_000, ..self.cs_config(n, 0) };
+        config.store.cache = None;
+        let host = self.world.add_host("intruder", ip);
+        self.upgrade.intruders.push(host);
+        self.world.start(host, CsShard::new(config));
+        self.run_for(Duration::from_secs(5))?;
+        if self.world.disk(host).paths().iter().any(|path| path.ends_with("/cluster")) {
+            return Err("a foreign chunk server has taken the cluster's identity".into());
+        }
+        Ok(())
+    }
+}
