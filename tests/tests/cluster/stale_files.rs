@@ -48,9 +48,11 @@ fn survive(name: &str, fault: Fault) -> Fate {
     halt(c.pid("cs1"));
     let old = fs::read(&path).unwrap_or_default();
     c.signal("cs1", "-CONT");
-    // Large and small writes, over data and into holes.
+    // Large and small writes into holes, where a stale map page means zeros. Every fourth chunk is also overwritten,
+    // which the CRCs of its blocks would reveal by themselves.
     for chunk in (0..image.len()).step_by(MIB) {
-        for (block, count) in [(0, 32), (40, 1), (128, 16), (200, 2)] {
+        let writes = [(128, 16), (200, 2), (0, 32), (40, 1)];
+        for (block, count) in writes.into_iter().take(if chunk % (4 * MIB) == 0 { 4 } else { 2 }) {
             let (at, bytes) = (chunk + block * 4096, pattern((2 + chunk + block) as u64, count));
             file.write_all_at(&bytes, at as u64).unwrap();
             image[at..at + bytes.len()].copy_from_slice(&bytes);
