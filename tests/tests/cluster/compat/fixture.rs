@@ -78,6 +78,8 @@ fn open(archive: &Path, programs: &Path) {
     run_command(&mut site.command("pstorage", &join)).ok();
 
     change(&mut site, &mut manifest, "before");
+    let upgraded = answer(&site, "upgrade --finalize");
+    assert_eq!(upgraded["feature_level"], wire::FeatureLevel::NEWEST.0, "{upgraded:#}");
     change(&mut site, &mut manifest, "after");
     site.stop(GATEWAY);
     site.unmount("mnt");

@@ -231,5 +231,5 @@ fn upgrade(old: &Path, new: &Path) {
         old_mount.display(),
         site.log("old-mount").display()
     );
-    run_command(&mut site.command("pstorage-mount", &line)).refused(&["version"]);
+    run_command(&mut site.command("pstorage-mount", &line)).refused(&["feature level"]);
 }
