@@ -233,7 +233,7 @@ impl Site {
                 return;
             }
             assert!(began.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}\n{}", self.admin("stat").text);
-            std::thread::sleep(Duration::from_millis(50));
+            std::thread::sleep(Duration::from_millis(100));
         }
     }
 
