@@ -246,8 +246,14 @@ mod tests {
         location: Option<String>,
     }
 
-    const KIND: Kind =
-        Kind { service: "cs", name: "chunk server", format: 1, make: "make-cs", add: "make-cs" };
+    const KIND: Kind = Kind {
+        service: "cs",
+        name: "chunk server",
+        format: 1,
+        newest_format: 1,
+        make: "make-cs",
+        add: "make-cs",
+    };
 
     #[test]
     fn an_edited_file_is_read_and_a_rewrite_loses_nothing() {
