@@ -7,7 +7,9 @@
 use crate::placement::{CsView, Deviation};
 use crate::repair::Stage;
 use crate::state::{ChunkView, Liveness};
+use shards::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use wire::mds_api::{ChunkCounts, ChunkState};
 use wire::{ChunkId, CsId, Role};
 
@@ -19,10 +21,33 @@ pub struct Surroundings<'a> {
     pub tiers: BTreeSet<u8>,
     pub live: &'a dyn Fn(CsId) -> Liveness,
     pub stage: &'a dyn Fn(ChunkId) -> Stage,
-    /// Whether a server has reported data of the chunk.
+    /// Whether a server has reported data of the chunk, or the report is not due yet.
     pub was_reported: &'a dyn Fn(ChunkId) -> bool,
     /// Whether blocks of the chunk were missing on all replicas.
     pub has_gone: &'a dyn Fn(ChunkId) -> bool,
+}
+
+/// Chunk servers report new chunks every ten seconds.
+const REPORTED_WITHIN: Duration = Duration::from_secs(12);
+
+/// Separates the chunks whose servers have had time to report data from newer ones, which must not count as void.
+#[derive(Default)]
+pub struct ReportsDue {
+    up_to: ChunkId,
+    /// The newest chunk at the last advance, and when its report is due.
+    next: (ChunkId, Timestamp),
+}
+
+impl ReportsDue {
+    pub fn advance(&mut self, newest: ChunkId, now: Timestamp) {
+        if now >= self.next.1 {
+            (self.up_to, self.next) = (self.next.0, (newest, now.after(REPORTED_WITHIN)));
+        }
+    }
+
+    pub fn includes(&self, chunk: ChunkId) -> bool {
+        chunk <= self.up_to
+    }
 }
 
 /// A chunk's state, and what else is counted about it.
@@ -166,6 +191,17 @@ mod tests {
             has_gone: &|_| false,
         };
         Condition::of(&view, &around)
+    }
+
+    #[test]
+    fn a_new_chunk_is_not_void_before_its_report_is_due() {
+        let mut due = ReportsDue::default();
+        for second in 100..160 {
+            // One chunk is allocated every second.
+            due.advance(ChunkId(second), Timestamp(second * 1_000_000_000));
+            assert!(second < 110 || !due.includes(ChunkId(second - 10)), "{second}");
+            assert!(second < 124 || due.includes(ChunkId(second - 24)), "{second}");
+        }
     }
 
     #[test]

@@ -128,7 +128,7 @@ impl Teller<'_> {
                 .into(),
         );
         if c.void {
-            why.push("No server has reported data for this chunk yet.".into());
+            why.push("The chunk was allocated, but no server has reported data for it.".into());
         }
         why
     }

@@ -196,9 +196,17 @@ pub struct Paths {
     pub inside: bool,
 }
 
-/// The cluster that is mounted where a path of this host leads, and the path inside it. The mount itself is not asked,
-/// unless a link leads there: if its cluster is in trouble, it may not answer.
-pub fn on_mount(path: &str) -> Option<(String, String)> {
+/// A path of this host that leads into a mounted cluster.
+pub struct OnMount {
+    pub cluster: String,
+    /// The path inside the cluster.
+    pub inside: String,
+    pub mount_point: PathBuf,
+}
+
+/// The cluster that is mounted where a path of this host leads. The mount itself is not asked, unless a link leads
+/// there: if its cluster is in trouble, it may not answer.
+pub fn on_mount(path: &str) -> Option<OnMount> {
     let mut plain = PathBuf::new();
     for part in std::path::absolute(path).ok()?.components() {
         if part == Component::ParentDir {
@@ -212,10 +220,11 @@ pub fn on_mount(path: &str) -> Option<(String, String)> {
     inside_mount(&plain).or_else(|| inside_mount(&plain.ancestors().find_map(real)?))
 }
 
-fn inside_mount(plain: &Path) -> Option<(String, String)> {
+fn inside_mount(plain: &Path) -> Option<OnMount> {
     let mount = shards::host::mount_of(plain)?;
     let inside = mount.root.join(plain.strip_prefix(&mount.dir).ok()?);
-    Some((mount.source.strip_prefix("pstorage://")?.into(), inside.to_str()?.into()))
+    let cluster = mount.source.strip_prefix("pstorage://")?.into();
+    Some(OnMount { cluster, inside: inside.to_str()?.into(), mount_point: mount.dir })
 }
 
 /// How many replicas writes need if only the `normal` number was given: one server may be away.

@@ -42,6 +42,7 @@ impl Server {
             return;
         }
         master.slow_at = now.after(SLOW_TICK);
+        master.reports_due.advance(self.state.newest_chunk(), now);
         let timeout = Duration::from_millis(self.state.config_number(config::LEASE_TIMEOUT_MS));
         let expired = master.sessions.take_expired(now, timeout);
         let believed_timeout = master.sessions.believed_timeout(timeout);

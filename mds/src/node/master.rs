@@ -104,6 +104,7 @@ pub struct Master {
     pub repair: Repair,
     /// Chunks of which a server has reported data.
     pub reported: RoaringTreemap,
+    pub reports_due: crate::chunk_state::ReportsDue,
     /// Reports of chunk servers that have not been processed yet.
     pub reports: VecDeque<(ConnId, Head, Vec<ChunkReport>)>,
     /// Servers that hold chunks newer than this state: the state is an old copy (`is_old_copy`).

@@ -280,7 +280,8 @@ impl State {
     ) -> Answered {
         for ReleasedLease { file, lease, size_bytes, mtime_ns } in leases {
             let changed = size_bytes.is_some() || mtime_ns.is_some();
-            if changed && self.holds(client, *file, *lease) {
+            let is_valid = self.holds(client, *file, *lease);
+            if changed && is_valid {
                 self.written(*file, size_bytes.unwrap_or(0), *mtime_ns)?;
             }
             let is_his = |held: &LeaseRecord| (held.id, held.client) == (*lease, client);
@@ -292,6 +293,10 @@ impl State {
             if was_writer && let Some(inode) = self.data.inodes.get_mut(*file) {
                 inode.change_extras(|extras| extras.reclaimed = LeaseId(0));
                 self.drop_unwritten(*file, effects);
+                // The size that comes with a revoked lease is ignored. A server of 0.1 would keep the chunks.
+                if is_valid && self.level() >= wire::FeatureLevel::L2 {
+                    self.drop_allocated_ahead(*file, effects);
+                }
             }
         }
         Ok(MdsReply::Done)
@@ -320,6 +325,19 @@ impl State {
         {
             let unwritten = chunks.split_off(0);
             self.give_up_chunks(file, &unwritten, effects);
+        }
+    }
+
+    /// Deletes the chunks beyond the end of a closed file, which a sequential writer allocated ahead and never reached.
+    fn drop_allocated_ahead(&mut self, file: FileId, effects: &mut Vec<Effect>) {
+        let Some(inode) = self.data.inodes.get_mut(file).filter(|i| i.leases().is_empty()) else { return };
+        if let Body::File { size_bytes, chunks } = &mut inode.body
+            && let Ok(first_unused) = u32::try_from(size_bytes.div_ceil(u64::from(inode.chunk_bytes)))
+        {
+            let unused = chunks.split_off(first_unused);
+            if !unused.is_empty() {
+                self.give_up_chunks(file, &unused, effects);
+            }
         }
     }
 

@@ -323,6 +323,35 @@ fn a_file_is_created_with_its_first_chunk_and_does_not_keep_one_that_stays_empty
 }
 
 #[test]
+fn chunks_allocated_ahead_are_deleted_when_the_writer_closes_the_file() {
+    const L1: wire::FeatureLevel = wire::FeatureLevel::L1;
+    const L2: wire::FeatureLevel = wire::FeatureLevel::L2;
+    const CHUNK: u64 = 64 << 20;
+    for (level, is_revoked, size, kept) in [
+        (L2, false, 2 * CHUNK, 2),
+        (L2, false, 2 * CHUNK + 1, 3),
+        (L2, false, 1, 1),
+        (L2, false, u64::MAX >> 1, 4),
+        (L2, true, 2 * CHUNK, 4),
+        (L1, false, 2 * CHUNK, 4),
+    ] {
+        let mut b = Bench::new();
+        b.state.data.level.stamp.level = level;
+        let (file, lease) = b.file("f");
+        let placements = (0..4).map(|index| Placement { index, replicas: vec![CsId(1)] }).collect();
+        b.ask(ClientId(1), Op::Allocate { file, lease, first: 0, count: 4, placements });
+        b.state.written(file, 1, None).unwrap();
+        if is_revoked {
+            b.ask(ClientId(0), Op::Revoke { file });
+        }
+        b.release(ClientId(1), file, lease, Some(size));
+        let left: Vec<u32> = b.state.map(file, 0, 9).unwrap().iter().map(|view| view.index).collect();
+        assert_eq!(left, Vec::from_iter(0..kept), "{level} {is_revoked} {size}");
+        assert_eq!(b.state.pending_deletes(CsId(1)).count(), 4 - left.len());
+    }
+}
+
+#[test]
 fn one_writer_or_many_readers() {
     let mut b = Bench::new();
     let (file, lease) = b.file("f");

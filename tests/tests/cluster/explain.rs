@@ -18,12 +18,14 @@ fn states_and_stories_follow_what_happens_to_the_servers() {
     c.up_with(&["--cs", "3", "--replicas", "3:2", "--capacity", "1G"]);
     c.admin(&["set-attr", "/", "chunk-size=1M"]);
     write_synced(&c.mnt("image"), &pattern(3, 512));
+    wait_until("the chunks allocated ahead to be deleted", PATIENCE, || {
+        c.json(&["stat"])["chunks"]["total"] == 2
+    });
     c.wait_healthy();
 
     let attr = c.json(&["get-attr", "/image"]);
-    // The mount has placed more chunks ahead of the written data.
     let total = attr["chunks"]["total"].as_u64().unwrap();
-    assert!(total >= 2 && attr["chunks"]["healthy"] == total, "{attr:#}");
+    assert!(total == 2 && attr["chunks"]["healthy"] == total, "{attr:#}");
     assert!(c.admin(&["stat"]).contains(&format!("Chunks: [OK] {total} (100.00%) healthy")));
     let story = c.json(&["explain", "/image"]);
     let chunk = story["chunks"][0]["chunk"].as_u64().unwrap().to_string();

@@ -29,7 +29,7 @@ fn a_cluster_stores_files_and_survives_kill_9() {
     write_synced(&c.mnt("image"), &image);
     assert!(read(&c.mnt("image")) == image, "what was read is not what was written");
     let chunks = c.json(&["explain", "/image"])["chunks"].as_array().map_or(0, Vec::len);
-    assert!(chunks >= 6, "{chunks} chunks, the last ones perhaps for what comes next");
+    assert!(chunks >= 6, "{chunks} chunks");
     c.check();
 
     // kill -9 of a chunk server during writes: they go on, and nothing acknowledged is lost.
@@ -77,6 +77,38 @@ fn a_cluster_stores_files_and_survives_kill_9() {
 
     c.down();
     c.assert_gone();
+}
+
+#[test]
+fn the_demo_shows_only_the_chunks_of_its_image_and_its_mount_needs_no_etc() {
+    let c = Cluster::new("demo");
+    let source = crate::common::Dir::new("demo-source");
+    let image = source.path("image");
+    // In the second half of a chunk, a sequential writer allocates the next one.
+    fs::File::create(&image).unwrap().set_len(40 << 20).unwrap();
+    let shape = ["--mds", "1", "--cs", "1", "--shards", "1", "--capacity", "512M"];
+    let shown = c.ok(&[&["local", "demo", c.root(), "--image", &image], &shape[..]].concat());
+    assert!(shown.contains("40.0MB in 1 chunk of 64.0MB") && !shown.contains("void"), "{shown}");
+    assert!(shown.contains("1 metadata server, ") && shown.contains("1 chunk server registered"), "{shown}");
+    let stat = c.admin(&["stat"]);
+    assert!(stat.contains(" 1 chunk, 1 replica, 1 client\n"), "{stat}");
+
+    let (root, file) = (c.dir.path("mnt"), c.dir.path("mnt/demo.img"));
+    assert!(c.ok(&["get-attr", &file]).contains("chunks=1 (1 healthy"));
+    // An explicit --etc wins. Its damaged key stops the command before it searches the network.
+    fs::create_dir_all(source.path("clusters/local")).unwrap();
+    fs::write(source.path("clusters/local/auth_digest.key"), "damaged").unwrap();
+    run("pstorage", &["--etc", &source.path(""), "get-attr", &file])
+        .refused(&["demo-source", "auth_digest.key"]);
+
+    // The directory itself counts.
+    for (root_differs, changed) in [(false, "2 entries"), (false, "0 entries"), (true, "1 entry")] {
+        if root_differs {
+            c.ok(&["set-attr", &root, "tier=2"]);
+        }
+        let said = c.ok(&["set-attr", "-R", &root, "tier=1"]);
+        assert_eq!(said.trim(), format!("tier=1 is set on / and everything below it ({changed} changed)."));
+    }
 }
 
 #[test]

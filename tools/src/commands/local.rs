@@ -24,7 +24,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use wire::mds_api::{CsStatus, MdsRequest};
+use wire::mds_api::{CsStatus, MdsReply, MdsRequest};
 use wire::{MdsId, ROOT};
 
 pub const CLUSTER: &str = "local";
@@ -603,7 +603,9 @@ pub fn demo(shape: &Shape, image: Option<&Path>) -> Outcome {
         return Err("the data read back differs from the data written".into());
     }
     println!("  checksums are equal\n\nPlacement of its chunks:");
-    explain::explain(&c.context, &format!("/{name}"))?;
+    let path = format!("/{name}");
+    wait_for_close(&c, &path)?;
+    explain::explain(&c.context, &path)?;
     let (d, program) = (c.dir.display(), program());
     println!(
         "\nNext:     store files in {}, and inspect the cluster with\n          {program} -c {CLUSTER} --etc \
@@ -611,6 +613,22 @@ pub fn demo(shape: &Shape, image: Option<&Path>) -> Outcome {
          {d}      (start again: {program} local up {d})",
         c.mount_point().display()
     );
+    Ok(())
+}
+
+/// Waits briefly until the mount has released a closed file, which deletes the chunk that it allocated ahead.
+fn wait_for_close(c: &Cluster, path: &str) -> Outcome {
+    let mut link = c.context.link()?;
+    let attr = link.resolve(path)?;
+    let needed = attr.size_bytes.div_ceil(attr.chunk_bytes.into());
+    for _ in 0..100 {
+        match link.ask(&MdsRequest::FileChunks { file: attr.file })? {
+            MdsReply::Chunks(chunks) if chunks.total > needed => {
+                std::thread::sleep(Duration::from_millis(20))
+            }
+            _ => break,
+        }
+    }
     Ok(())
 }
 

@@ -7,7 +7,8 @@ use crate::commands::{
 };
 use crate::conf::Conf;
 use crate::{Context, Outcome, Paths, on_mount, parse_id};
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::parser::ValueSource;
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -19,7 +20,7 @@ struct Cli {
     /// Name of the cluster. Not needed with a path on a mount.
     #[arg(short = 'c', long = "cluster", env = "PSTORAGE_NAME", global = true, value_parser = wire::parse_cluster_name)]
     cluster: Option<String>,
-    /// Directory of keys and settings.
+    /// Directory of keys and settings. With a path on a mount, the default is the directory that the mount uses.
     #[arg(long, env = "PSTORAGE_ETC", default_value = "/etc/pstorage", global = true)]
     etc: PathBuf,
     /// Print JSON.
@@ -445,13 +446,18 @@ impl Command {
 
 pub fn main() -> ExitCode {
     shards::host::end_with_readers();
-    let mut cli = Cli::parse();
+    let matches = Cli::command().get_matches();
+    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let is_default_etc = matches.value_source("etc") == Some(ValueSource::DefaultValue);
     for path in cli.command.paths() {
         // With -c for another cluster the path is one inside that.
-        if let Some((cluster, inside)) = on_mount(path)
-            && cli.cluster.as_ref().is_none_or(|name| *name == cluster)
+        if let Some(found) = on_mount(path)
+            && cli.cluster.as_ref().is_none_or(|name| *name == found.cluster)
         {
-            (cli.cluster, *path) = (Some(cluster), inside);
+            if is_default_etc && let Some(etc) = report::etc_of_mount(&found) {
+                cli.etc = etc;
+            }
+            (cli.cluster, *path) = (Some(found.cluster), found.inside);
         }
     }
     if cli.cluster.is_none() && cli.command.is_of_a_cluster() {

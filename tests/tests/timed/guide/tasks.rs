@@ -13,7 +13,7 @@ const TASKS: [(&str, &str); 16] = [
     ("capacity", "chunk-servers.md"),
     ("rebalanc", "chunk-servers.md"),
     ("rebuild traffic", "chunk-servers.md"),
-    ("upgrad", "packages.md"),
+    ("upgrad", "upgrading.md"),
     ("monitoring", "monitoring.md"),
     ("iops", "monitoring.md"),
     ("ipv6", "setting-up.md"),

@@ -4,7 +4,7 @@
 
 use super::archive::Archive;
 use crate::commands::services::{self, Service};
-use crate::{Context, Outcome};
+use crate::{Context, OnMount, Outcome};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -240,6 +240,20 @@ pub fn mounts(archive: &mut Archive, context: &Context) -> Outcome {
     Ok(())
 }
 
+/// The directory of keys and settings that the process behind a mount uses.
+pub fn etc_of_mount(mount: &OnMount) -> Option<PathBuf> {
+    processes().into_iter().find_map(|pid| {
+        let words = words(&PathBuf::from(format!("/proc/{pid}/cmdline")));
+        if !words.first()?.ends_with("pstorage-mount") || !is_trusted(pid) {
+            return None;
+        }
+        // Paths are compared by name, because the mount may not answer. Relative ones can't be resolved: the process
+        // has left the directory in which it started.
+        let serves_it = words.iter().any(|word| Path::new(word) == mount.mount_point);
+        Some(etc_of(pid, &words)).filter(|etc| serves_it && etc.is_absolute())
+    })
+}
+
 /// Whether root or the caller started a process. Others could name any file as their log, which root would read.
 fn is_trusted(pid: u32) -> bool {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
@@ -251,11 +265,12 @@ fn is_trusted(pid: u32) -> bool {
 /// Where a mount has its settings.
 fn etc_of(pid: u32, words: &[String]) -> PathBuf {
     let behind = words.windows(2).find(|pair| pair[0] == "--etc").map(|pair| pair[1].clone());
+    let joined = || words.iter().find_map(|word| word.strip_prefix("--etc=").map(String::from));
     let variable = || {
         let variables = self::words(&PathBuf::from(format!("/proc/{pid}/environ")));
         variables.iter().find_map(|variable| variable.strip_prefix("PSTORAGE_ETC=").map(String::from))
     };
-    behind.or_else(variable).unwrap_or_else(|| "/etc/pstorage".into()).into()
+    behind.or_else(joined).or_else(variable).unwrap_or_else(|| "/etc/pstorage".into()).into()
 }
 
 fn is_same(one: &Path, other: &Path) -> bool {

@@ -6,6 +6,8 @@ mod archive;
 mod host;
 mod redact;
 
+pub use host::etc_of_mount;
+
 use super::stat::{event_line, page};
 use super::{config, doctor};
 use crate::conf::Conf;

@@ -200,3 +200,21 @@ fn names_are_shown_as_text() {
         assert!(has(&picture(&m, 120, 40), r"/m\u001b[2J\nx"), "{}", picture(&m, 120, 40).join("\n"));
     }
 }
+
+#[test]
+fn the_help_and_the_guide_give_each_flag_the_same_meaning() {
+    let mut model = model(3);
+    model.on_key(KeyCode::Char('h'));
+    let help = picture(&model, 100, 40).join(" ");
+    let guide =
+        include_str!("../../../../docs/admin-guide/monitoring.md").replace('`', "").replace('\n', " ");
+    for flag in [
+        "J journal on an SSD",
+        "D direct I/O without an SSD journal",
+        "C checksums",
+        "c journal clean",
+        "R read cache",
+    ] {
+        assert!(help.contains(flag) && guide.contains(flag), "{flag}: {help}");
+    }
+}
