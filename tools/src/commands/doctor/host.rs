@@ -267,7 +267,7 @@ mod tests {
         let faults: [Fault; 7] = [
             ("proc/sys/kernel/osrelease", "5.10.0-9", kernel, Verdict::Error, "too old"),
             ("proc/sys/kernel/osrelease", "6.0.12", kernel, Verdict::Error, "6.1 or newer"),
-            ("proc/sys/kernel/io_uring_disabled", "2", io_uring, Verdict::Error, "switched off"),
+            ("proc/sys/kernel/io_uring_disabled", "2", io_uring, Verdict::Error, "disabled: servers"),
             ("proc/sys/kernel/io_uring_disabled", "1", io_uring, Verdict::Warning, "run as pstorage"),
             ("proc/77/comm", "sshd", time_service, Verdict::Warning, "chrony"),
             ("proc/77/comm", "systemd-timesyn", time_service, Verdict::Warning, "not reached"),
