@@ -433,7 +433,7 @@ fn who_may_log_in_and_what_can_be_changed() {
     i.write(32_760, &[7; 4096]).expect("acknowledged").ok();
     assert_eq!(i.write(32_768, &[7; 4096]).expect("answered").sense_key, 5);
     gateway.admin(&["register", "-f", "-t", iqn]); // It takes nothing from this gateway.
-    gateway.refused(&["lun-grow", "-t", iqn, "-l", "0", "-s", "8M"], &["larger"]);
+    gateway.refused(&["lun-grow", "-t", iqn, "-l", "0", "-s", "8M"], &["can only grow"]);
     gateway.admin(&["lun-grow", "-t", iqn, "-l", "0", "-s", "24M"]);
     assert_eq!(i.command(&[0x00], &[], 0).sense_key, 6, "it is told");
     i.write(32_768, &[7; 4096]).expect("acknowledged").ok();
