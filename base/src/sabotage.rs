@@ -69,6 +69,16 @@ pub enum Sabotage {
     TakeLatePasses,
     /// `fsync` of a directory returns before the metadata servers know its names.
     SyncNamesAtOnce,
+    /// A replica that is below the watermark of another one leads, or stays in sync.
+    IgnoreVersions,
+    /// A restarted primary reconciles from its own data although another replica has later writes.
+    OldestTailWins,
+    /// Block repair accepts a donor's block whatever its checksum and version.
+    RepairFromAnybody,
+    /// Block repair replaces blocks that were written since it read them.
+    RepairOverNewer,
+    /// A damaged replica is emptied before it is backfilled, and is no donor of blocks.
+    EmptyBeforeBackfill,
 }
 
 impl Sabotage {

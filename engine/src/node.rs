@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `session` | the session with the master MDS |
 //! | `peers` | connections to other shards |
+//! | `scrubbing` | the scrub, and its comparison of replicas |
 //! | `stamp`, `level` | the feature level and identity of the cluster: learning them, and passing the level on |
 //!
 //! Invariants:
@@ -15,13 +16,14 @@
 
 mod level;
 mod peers;
+mod scrubbing;
 mod session;
 mod stamp;
 
 use crate::latency::IoWait;
 use crate::metrics::ShardFigures;
 use crate::replication::{Action, Latencies, Replication, Settings, Stats, done_kind};
-use crate::scrub::Scrub;
+use crate::scrub::{Comparison, Scrub};
 use crate::store::{Outcome, Store, StoreConfig, StoreError};
 use shards::numbers::ByNumber;
 use shards::{Channel, ConnId, Event, Io, Node, OpId, TimerId, Timestamp};
@@ -39,8 +41,6 @@ const TICK: TimerId = TimerId(0x04 << 56);
 const TICK_EVERY: Duration = Duration::from_millis(20);
 const PORT_OP: OpId = OpId(0x04 << 56 | 1);
 const SCRUB_OP: OpId = OpId(0x04 << 56 | 2);
-/// How often the position of the scrub is saved.
-const SAVE_SCRUB_EVERY: Duration = Duration::from_secs(30);
 /// Where a shard's port is chosen from at its first start.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 const PORT_TRIES: u32 = 50;
@@ -228,6 +228,7 @@ pub struct CsShard {
     ticked_at: Timestamp,
     addr: Option<SocketAddr>,
     scrub: Scrub,
+    comparison: Comparison,
     scrub_saved: (Timestamp, Vec<u8>),
     /// Grows with each handshake: of two connections a peer keeps the one with the higher number.
     generation: u64,
@@ -250,6 +251,7 @@ impl CsShard {
         // Connections of a later process must win over those of an earlier one.
         let generation = config.incarnation << 24;
         CsShard {
+            comparison: Comparison::new(config.cs),
             // Without metadata servers there is nobody to wait for: serve at once.
             early: (!config.mds.is_empty()).then(Vec::new),
             level: config.level,
@@ -349,33 +351,6 @@ impl CsShard {
             "{error}. If this persists, replace this server: 'pstorage -c {cluster} rm-cs -f {cs}', then 'pstorage -c \
              {cluster} make-cs' with an empty directory"
         )
-    }
-
-    fn scrub_path(&self) -> String {
-        format!("{}/scrub", self.config.store.dir)
-    }
-
-    /// Starts the next piece of the scrub when it is due.
-    fn scrub_on(&mut self, io: &mut dyn Io) {
-        let Some(store) = self.store.as_mut() else { return };
-        for (piece, damaged) in self.replication.take_scrubbed() {
-            self.scrub.done(piece, damaged);
-        }
-        if self.scrub.is_read_back_due(io.now()) {
-            store.start_reading_back();
-        }
-        let busy = self.scrub.gives_way(self.replication.clients_wait()) || store.read_back(io);
-        if let Some(piece) = self.scrub.next(io.now(), store, busy) {
-            self.replication.scrub(piece, store, io);
-        }
-        if io.now().since(self.scrub_saved.0) >= SAVE_SCRUB_EVERY {
-            let place = self.scrub.save();
-            self.scrub_saved.0 = io.now();
-            if place != self.scrub_saved.1 {
-                io.put_blob(&self.scrub_path(), place.clone(), SCRUB_OP);
-                self.scrub_saved.1 = place;
-            }
-        }
     }
 
     /// The store is open: listen, then register.
@@ -685,7 +660,7 @@ impl CsShard {
                 }
                 Outcome::Mended(file) => {
                     tracing::error!(file, "damage_mended");
-                    self.scrub.mended();
+                    self.scrub.count_damage();
                     let message = format!("has found damage in {file}: it is rewritten, nothing is lost");
                     self.ask_mds(io, CsRequest::Event { severity: Severity::Warn, message });
                 }

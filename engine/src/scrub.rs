@@ -1,15 +1,19 @@
 //! Scrub: reads everything a shard holds once per period (data shared by clones once for each of them), so that damage
 //! on the disk is found while other replicas are intact. Sans-io: [`Scrub::next`] says what to verify now,
 //! [`Scrub::done`] takes the result; the node does the rest. What is only read at a start is small, and is read back
-//! more often.
+//! more often. `compare` compares each verified piece with another replica.
 //!
 //! Invariants:
 //! - one piece is verified at a time, and none while clients wait, so that scrubbing does not add latency. A late scrub
 //!   continues nevertheless, but only as fast as its period requires;
+//! - a pass begins one period after the last one began, not earlier;
 //! - a pass visits the chunks in the order of their ids, and continues where it was after a restart;
 //! - every block is verified if it exists from the start of the pass until the pass reaches it.
 
+mod compare;
+
 use crate::store::Store;
+pub use compare::{Comparison, Step, Verified};
 use shards::Timestamp;
 use std::time::Duration;
 use wire::ChunkId;
@@ -24,12 +28,23 @@ const LEAST_BYTES_PER_S: u64 = 1 << 20;
 /// How often to read back the data that is otherwise only read at a start.
 const READ_BACK_EVERY: Duration = Duration::from_secs(3600);
 
+/// Precedes the time in the saved position. Release 0.1 reads the numbers before it, and ignores the rest.
+const BEGAN: &str = " began=";
+
 /// What to verify: a chunk and a range of its blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Piece {
     pub chunk: ChunkId,
     pub first_block: u32,
     pub blocks: u32,
+}
+
+/// What reading a piece has shown.
+#[derive(Debug)]
+pub enum Scrubbed {
+    Intact(Verified),
+    Damaged,
+    Deleted,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -44,8 +59,12 @@ pub struct Progress {
 }
 
 pub struct Scrub {
-    /// Duration of a pass; zero turns scrubbing off.
-    period: Duration,
+    /// Time from the start of a pass to that of the next; zero turns scrubbing off. `None` until the cluster has told it.
+    period: Option<Duration>,
+    /// When the current or last pass began, by the wall clock; `None` if the next one is due.
+    began_ms: Option<u64>,
+    /// As last told to [`Scrub::pauses`].
+    wall_ms: u64,
     chunk: ChunkId,
     next_block: u32,
     under_way: bool,
@@ -64,7 +83,9 @@ impl Scrub {
         let numbers: Vec<u64> = text.split_whitespace().map_while(|n| n.parse().ok()).collect();
         let [chunk, block, done_bytes, passes] = numbers[..].try_into().unwrap_or([0; 4]);
         Scrub {
-            period,
+            period: Some(period).filter(|period| !period.is_zero()),
+            wall_ms: 0,
+            began_ms: text.split_once(BEGAN).and_then(|(_, ms)| ms.trim().parse().ok()),
             chunk: ChunkId(chunk),
             next_block: block as u32,
             under_way: false,
@@ -76,14 +97,39 @@ impl Scrub {
         }
     }
 
-    /// The position of the pass: "chunk block bytes passes".
+    /// The position of the pass: "chunk block bytes passes began=ms".
     pub fn save(&self) -> Vec<u8> {
         let p = &self.progress;
-        format!("{} {} {} {}\n", self.chunk.0, self.next_block, p.done_bytes, p.passes).into_bytes()
+        let began = self.began_ms.map(|ms| format!("{BEGAN}{ms}")).unwrap_or_default();
+        format!("{} {} {} {}{began}\n", self.chunk.0, self.next_block, p.done_bytes, p.passes).into_bytes()
     }
 
+    /// A change of the period ends the pause between two passes.
     pub fn set_period(&mut self, period: Duration) {
-        self.period = period;
+        if self.period.replace(period).is_some_and(|old| old != period) && self.is_between_passes() {
+            self.began_ms = None;
+        }
+    }
+
+    fn period(&self) -> Duration {
+        self.period.unwrap_or_default()
+    }
+
+    fn is_between_passes(&self) -> bool {
+        self.chunk == ChunkId(0)
+    }
+
+    /// Whether the last pass has ended before its period, so that the scrub must wait. That goes by the wall clock, to
+    /// survive a restart; a clock that is set back ends the pause.
+    pub fn pauses(&mut self, wall_ms: u64) -> bool {
+        self.wall_ms = wall_ms;
+        let since_ms = self.began_ms.and_then(|began| wall_ms.checked_sub(began));
+        let pauses =
+            self.is_between_passes() && since_ms.is_some_and(|ms| Duration::from_millis(ms) < self.period());
+        if pauses {
+            self.credit_bytes = 0; // The next pass does not begin late.
+        }
+        pauses
     }
 
     pub fn progress(&self) -> Progress {
@@ -93,16 +139,17 @@ impl Scrub {
     /// Whether it is time for [`Store::start_reading_back`].
     pub fn is_read_back_due(&mut self, now: Timestamp) -> bool {
         // The start has just read this data.
+        let is_on = !self.period().is_zero();
         let at = self.read_back_at.get_or_insert(now.after(READ_BACK_EVERY));
-        let is_due = !self.period.is_zero() && now >= *at;
+        let is_due = is_on && now >= *at;
         if is_due {
             *at = now.after(READ_BACK_EVERY);
         }
         is_due
     }
 
-    /// Counts damage in a file that is otherwise only read at a start.
-    pub fn mended(&mut self) {
+    /// Counts damage that is in no piece: in a file that is otherwise only read at a start, or between replicas.
+    pub fn count_damage(&mut self) {
         self.progress.damaged += 1;
     }
 
@@ -116,10 +163,10 @@ impl Scrub {
         let waited = now.since(std::mem::replace(&mut self.looked_at, now));
         let total = store.bytes_of_all_chunks();
         self.progress.total_bytes = total;
-        if self.period.is_zero() {
+        if self.period().is_zero() {
             return None;
         }
-        let needed = (total / self.period.as_secs().max(1)).max(1);
+        let needed = (total / self.period().as_secs().max(1)).max(1);
         let rate = needed.max(LEAST_BYTES_PER_S);
         let earned = u128::from(rate) * waited.min(Duration::from_secs(60)).as_millis() / 1000;
         self.credit_bytes = (self.credit_bytes + earned as u64).min(MOST_CREDIT_BYTES);
@@ -135,7 +182,11 @@ impl Scrub {
         if self.under_way || busy || self.credit_bytes < PIECE_BYTES {
             return None;
         }
+        let begins = self.is_between_passes();
         let piece = self.find(store)?;
+        if begins {
+            self.began_ms = Some(self.wall_ms);
+        }
         self.under_way = true;
         Some(piece)
     }
@@ -156,6 +207,8 @@ impl Scrub {
         }
         if self.progress.done_bytes > 0 {
             self.progress.passes += 1;
+        } else {
+            self.began_ms = None; // There was nothing to verify.
         }
         (self.chunk, self.next_block, self.progress.done_bytes) = (ChunkId(0), 0, 0);
         None
@@ -166,7 +219,7 @@ impl Scrub {
         self.verified = Some(piece);
         if damaged {
             self.progress.damaged += 1;
-            // The whole chunk will be copied again because of the damage, so skip the rest.
+            // Repair verifies or replaces the whole chunk, so skip the rest.
             self.next_block = u32::MAX;
         }
     }
@@ -189,9 +242,9 @@ mod tests {
 
     #[test]
     fn a_pass_goes_on_where_it_was_saved() {
-        let mut scrub = Scrub::new(Duration::from_secs(60), None);
+        let mut scrub = Scrub::new(Duration::ZERO, None);
         (scrub.chunk, scrub.next_block, scrub.progress.done_bytes) = (ChunkId(3), 256, 1 << 20);
-        let again = Scrub::new(Duration::from_secs(60), Some(&scrub.save()));
+        let again = Scrub::new(Duration::ZERO, Some(&scrub.save()));
         assert_eq!((again.chunk, again.next_block, again.progress.done_bytes), (ChunkId(3), 256, 1 << 20));
         for torn in [&b"3 25"[..], b"", b"x y z 1", &[0xff, 0xfe]] {
             assert_eq!(Scrub::new(Duration::ZERO, Some(torn)).chunk, ChunkId(0));

@@ -8,7 +8,7 @@ use crate::placement::CsView;
 use crate::state::{ChunkView, SetAction, SetChange, SetOutcome};
 use shards::{ConnId, Timestamp};
 use std::collections::BTreeMap;
-use wire::{ChunkId, CsId, Head, Role};
+use wire::{ChunkId, CsId, Epoch, Head, Role};
 
 /// Changes in one proposal.
 const MAX_BATCH: usize = 4096;
@@ -114,10 +114,19 @@ pub fn leave_out<'a>(
     (is_spared || force).then_some(SetChange { chunk: view.chunk, epoch: view.epoch, action })
 }
 
+/// The change that takes an outdated replica out of its set, and forgets until when it was in sync. Only the primary of the
+/// current epoch has compared the versions. The minimum does not count: such a replica protects nothing.
+pub fn leave_outdated(view: &ChunkView, epoch: Epoch, primary: CsId, outdated: CsId) -> Option<SetChange> {
+    let is_current = view.epoch == epoch && view.primary() == Some(primary);
+    let can_leave = view.role_of(outdated).is_some() && view.in_sync().any(|cs| cs != outdated);
+    let action = SetAction::Damaged { cs: outdated, force: true };
+    (is_current && can_leave).then_some(SetChange { chunk: view.chunk, epoch, action })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use wire::{Epoch, Kind};
+    use wire::Kind;
 
     fn change(chunk: u64) -> SetChange {
         SetChange {

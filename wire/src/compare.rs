@@ -1,9 +1,41 @@
 //! How the replicas of a chunk are compared: the requests to their shards, and how to read the answers.
 
 use crate::mds_api::ChunkMap;
-use crate::{BLOCK_BYTES, BlockCrc, DataMeta, Frame, Head, Kind, Status, flags};
+use crate::{BLOCK_BYTES, BlockCrc, BlockCrcs, DataMeta, Frame, Head, Kind, Sequence, Status, flags};
 use base::Buf;
 use std::ops::Range;
+use std::sync::LazyLock;
+
+/// How far a replica has got, as its disk records it. All zero: it is empty, or its server runs release 0.1 and has not
+/// said.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Version {
+    pub last_sequence: Sequence,
+    /// The watermark: all writes up to it are on all replicas in sync.
+    pub committed: Sequence,
+}
+
+impl Version {
+    /// From the metadata of SumsDone or Fetched.
+    pub fn told_by(meta: &DataMeta) -> Version {
+        Version { last_sequence: meta.sequence, committed: meta.committed }
+    }
+
+    /// The metadata of SumsDone or Fetched.
+    pub fn tell(self, crcs: BlockCrcs) -> DataMeta {
+        DataMeta { sequence: self.last_sequence, committed: self.committed, crcs, ..DataMeta::default() }
+    }
+
+    /// The highest sequence that the replica knows to have. At feature level 1 a watermark may be above the last write.
+    pub fn sequence(self) -> Sequence {
+        self.last_sequence.max(self.committed)
+    }
+
+    /// Whether the replica holds no write that others may lack.
+    pub fn is_committed(self) -> bool {
+        self.committed >= self.last_sequence
+    }
+}
 
 impl ChunkMap {
     /// Reads the first block without its data. Before the primary answers, it brings all replicas to the same state
@@ -13,6 +45,13 @@ impl ChunkMap {
         (head.chunk, head.epoch, head.flags) = (self.chunk, self.epoch, flags::GRANT | flags::NO_DATA);
         head.length_bytes = BLOCK_BYTES as u32;
         Frame::data(head, &DataMeta { grant: Some(self.grant.clone()), ..DataMeta::default() }, Buf::empty())
+    }
+
+    /// Has one replica replace its damaged blocks with those of the others. Needs feature level 2.
+    pub fn repair_request(&self) -> Frame {
+        let mut head = Head::new(Kind::Repair, 1);
+        (head.chunk, head.epoch) = (self.chunk, self.epoch);
+        Frame::bare(head)
     }
 
     /// Asks one replica for the checksums of some blocks. The replica first verifies its data against them.
@@ -25,13 +64,17 @@ impl ChunkMap {
     }
 }
 
+/// The checksum by which a block is compared: written zeros count as a hole, since both read alike.
+pub fn as_read(crc: BlockCrc) -> BlockCrc {
+    static ZEROS: LazyLock<BlockCrc> = LazyLock::new(|| BlockCrc::of(&[0; BLOCK_BYTES]));
+    if crc == *ZEROS { BlockCrc::HOLE } else { crc }
+}
+
 /// Checksums of `blocks` blocks from the answer to [`ChunkMap::checksums_request`]; `None` if the replica's data does
-/// not match its checksums. Written zeros count as holes, since both read alike.
+/// not match its checksums.
 pub fn checksums(answer: &Frame, blocks: usize) -> Result<Option<Vec<BlockCrc>>, String> {
-    let zeros = BlockCrc::of(&[0; BLOCK_BYTES]);
-    let zero_is_hole = |crc| if crc == zeros { BlockCrc::HOLE } else { crc };
     match answer.head.status {
-        Status::Ok => Ok(Some(DataMeta::decode(&answer.meta)?.crcs.into_iter().map(zero_is_hole).collect())),
+        Status::Ok => Ok(Some(DataMeta::decode(&answer.meta)?.crcs.into_iter().map(as_read).collect())),
         // The chunk was placed but never written.
         Status::UnknownChunk => Ok(Some(vec![BlockCrc::HOLE; blocks])),
         Status::Checksum => Ok(None),

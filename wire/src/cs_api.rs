@@ -13,6 +13,11 @@ pub struct ChunkReport {
     pub epoch: Epoch,
 }
 
+/// Reasons of a [`CsRequest::Suspect`] whose replica lacks what it should have: it leaves its set, and is backfilled whole.
+/// A metadata server of release 0.1 takes them for any other reason.
+pub const BEHIND: &str = "its version is behind that of another replica";
+pub const EMPTY: &str = "it was empty, and another replica was not";
+
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub enum CsRequest {
     /// First message of a shard after the handshake. `incarnation` grows with every start of the process.

@@ -10,5 +10,6 @@ impl CsShard {
         if let Some(store) = &mut self.store {
             store.set_level(self.level);
         }
+        self.replication.set_level(self.level);
     }
 }

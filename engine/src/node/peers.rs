@@ -103,7 +103,9 @@ impl CsShard {
         }
         match (frame.head.kind, self.store.as_mut()) {
             (Kind::Refused, _) => self.reconnect(io, addr),
-            (Kind::Pong, _) | (_, None) => {}
+            (Kind::SumsDone, _) => self.checksums_told(io, &frame),
+            // The scrub reads only to have a chunk reconciled.
+            (Kind::Pong | Kind::ReadDone, _) | (_, None) => {}
             (_, Some(store)) => {
                 self.replication.on_peer(addr, frame, store, io);
                 self.act(io);

@@ -25,6 +25,7 @@ const ASK_AGAIN: u32 = 4;
 /// Ids of requests that are repeated. The ids of others count from 1.
 const JOURNAL_REQUEST: u64 = u64::MAX;
 const REPORT_REQUEST: u64 = u64::MAX - 1;
+const COMPARE_REQUEST: u64 = u64::MAX - 2;
 /// Chunks in one report. Small, as every shard reports all its chunks to a new master at once.
 const REPORT_PAGE: usize = 1000;
 /// Chunks in one report of deletions.
@@ -127,6 +128,11 @@ impl CsShard {
             self.send_mds(io, id, &request);
         }
         self.session.pending.insert(id, request);
+    }
+
+    /// Asks for a set that is not adopted: the scrub must not make every chunk active.
+    pub(super) fn ask_set_to_compare(&mut self, io: &mut dyn Io, chunk: ChunkId) {
+        self.send_mds(io, COMPARE_REQUEST, &CsRequest::AskSet { chunk });
     }
 
     pub(super) fn session_lost(&mut self, io: &mut dyn Io, why: &str) {
@@ -319,6 +325,10 @@ impl CsShard {
                 let share = copy_bytes_per_s.div_ceil(u64::from(self.config.shards));
                 self.replication.set_copy_rate(share);
                 self.scrub.set_period(Duration::from_secs(scrub_period_s));
+            }
+            CsReply::Sets { sets } if id == COMPARE_REQUEST => {
+                self.comparison.set_told(sets, io.now());
+                self.compare_on(io);
             }
             CsReply::Sets { sets } => self.sets_told(io, id, sets),
         }

@@ -19,8 +19,10 @@ pub(super) struct Flight {
     /// Request id of its Forwards, unique among all writes of this server.
     pub forward: u64,
     pub blocks: Range<u32>,
-    /// `None`: levelling or filling.
+    /// `None`: reconciliation, backfill, or a stamp.
     pub request: Option<ClientRequest>,
+    /// It changes no data, and only records its sequence on all replicas.
+    pub is_stamp: bool,
     /// The local store has nothing to do now: it has the write, takes no part in it, or writes last (`last`).
     pub local: bool,
     pub waiting: Peers,

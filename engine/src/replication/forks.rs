@@ -2,7 +2,7 @@
 //! with clones (docs/replication.md, "Clones").
 //!
 //! Invariant: a chunk is forked only when all its writes are known to be on all replicas. So its forks are the same on
-//! all servers, even if they are made at different times. (Sequences may differ between replicas, because levelling
+//! all servers, even if they are made at different times. (Sequences may differ between replicas, because reconciliation
 //! writes are sent only to those that need them.)
 
 use super::{Action, Purpose, Replication};
@@ -33,7 +33,7 @@ impl Replication {
         io: &mut dyn Io,
     ) {
         match store.chunk(to).filter(|_| !self.forks.contains_key(&to)) {
-            Some(info) => self.tell_forked(to, is_level(info).then_some(info.committed)),
+            Some(info) => self.tell_forked(to, is_reconciled(info).then_some(info.committed)),
             None => {
                 let new = Fork { from, epoch, is_begun: false, is_dropped: false };
                 self.forks.entry(to).or_insert(new).epoch = epoch;
@@ -56,8 +56,9 @@ impl Replication {
         if self.forks.values().all(|fork| fork.is_begun) {
             return;
         }
-        let can_begin =
-            |(_, fork): &(&ChunkId, &Fork)| !fork.is_begun && store.chunk(fork.from).is_none_or(is_level);
+        let can_begin = |(_, fork): &(&ChunkId, &Fork)| {
+            !fork.is_begun && store.chunk(fork.from).is_none_or(is_reconciled)
+        };
         let ready: Vec<(ChunkId, ChunkId, Epoch)> =
             self.forks.iter().filter(can_begin).map(|(to, fork)| (*to, fork.from, fork.epoch)).collect();
         for (to, from, epoch) in ready {
@@ -96,7 +97,7 @@ impl Replication {
             return self.delete(&[to], store, io);
         }
         // A write may have arrived after the fork was started.
-        let made = store.chunk(to).filter(|info| result.is_ok() && is_level(info));
+        let made = store.chunk(to).filter(|info| result.is_ok() && is_reconciled(info));
         // Only the metadata service knows whether what is there may be deleted: it may be in use by now.
         self.tell_forked(to, made.map(|info| info.committed));
     }
@@ -117,6 +118,6 @@ impl Replication {
 }
 
 /// Whether all writes are known to be on all replicas.
-fn is_level(info: &ChunkInfo) -> bool {
+fn is_reconciled(info: &ChunkInfo) -> bool {
     info.tail.is_empty() && info.committed >= info.last_sequence
 }

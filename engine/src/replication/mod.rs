@@ -4,13 +4,14 @@
 //! | file | subject |
 //! |---|---|
 //! | `primary` | a chunk led here: order of requests, acknowledgement |
-//! | `activation` | how a chunk led here becomes active |
+//! | `reconcile`, `version` | how a chunk led here becomes active, and which replicas are outdated |
 //! | `secondary` | a chunk led elsewhere |
 //! | `flights` | writes in progress |
 //! | `chain` | large writes, passed from one secondary to the next |
-//! | `fill`, `pace` | copies to learners, and their speed |
+//! | `backfill`, `pace` | copies to learners, and their speed |
 //! | `written` | what a missing replica lacks |
 //! | `forks` | clones |
+//! | `heal`, `repair`, `damage` | damage here: blocks from other replicas, or else a report |
 //! | `gone` | unreadable blocks of a last copy |
 //! | `slow` | slow replicas |
 //! | `traces` | slow requests |
@@ -20,43 +21,53 @@
 //!   have it on stable storage, and the set has at least `min_replicas` of them;
 //! - writes in flight in one chunk never overlap, so the uncommitted tail holds at most one version of each block;
 //! - a read never returns bytes of a write that is not committed;
-//! - a chunk is served only after every in-sync replica has adopted the epoch and all tails are levelled;
+//! - a chunk is served only after every in-sync replica has adopted the epoch and all tails are reconciled;
+//! - a replica that is behind another one's watermark neither leads nor stays in sync;
 //! - messages of an epoch older than the known one are refused, and the known epoch never decreases.
 
-mod activation;
+mod backfill;
 mod chain;
-mod fill;
+mod damage;
 mod flights;
 mod forks;
 mod gone;
+mod heal;
 mod pace;
 mod primary;
+mod reconcile;
+mod repair;
 mod secondary;
 mod slow;
 #[cfg(test)]
 mod tests;
 mod traces;
+mod version;
 mod written;
 
 use crate::latency::Latency;
-use crate::scrub::Piece;
+use crate::scrub::{Piece, Scrubbed, Verified};
 use crate::store::{Done, Outcome, Store, StoreError, Ticket};
 use ::metrics::Histogram;
+use backfill::BackfillKind;
 use chain::Chains;
-use fill::FillKind;
+use damage::{Damaged, Loss};
 use forks::Fork;
-use gone::GivingUp;
+pub(crate) use heal::version_of;
 use pace::Pace;
-use primary::{Phase, Primary};
+use primary::{BLOCK, Phase, Primary};
+use repair::Repairs;
 use shards::numbers::ByNumber;
 use shards::{Buf, ConnId, Io, Timestamp};
 use slow::SlowWatch;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::time::Duration;
 use traces::Traces;
+use version::Standing;
 use wire::cs_api::{ChunkReport, ChunkSet, CsCommand, CsRequest, MOST_REVOKED};
-use wire::{ChunkId, CsId, DataMeta, Epoch, Frame, Grant, Head, Kind, LeaseId, Role, Status};
+use wire::mds_api::Severity;
+use wire::{ChunkId, CsId, DataMeta, Epoch, FeatureLevel, Frame, Grant, Head, Kind, LeaseId, Role, Status};
 use written::Written;
 
 /// Messages that the node must send for the state machine.
@@ -124,6 +135,16 @@ enum Purpose {
     Scrub {
         piece: Piece,
     },
+    /// An operation of a block repair here.
+    Repair {
+        chunk: ChunkId,
+        request: u64,
+    },
+    /// Reading blocks for the repair of another replica.
+    Donate {
+        conn: ConnId,
+        head: Head,
+    },
 }
 
 /// What this shard knows of a chunk besides the stored data.
@@ -137,6 +158,7 @@ struct Known {
     /// Learners that were reported as complete. They are treated like members in sync.
     joined: Vec<CsId>,
     primary: Option<Primary>,
+    standing: Standing,
     /// The set came from the metadata service, not from a client or another primary.
     told: bool,
     /// The chunk is in `Replication::busy`.
@@ -156,6 +178,14 @@ impl Known {
         has && left >= usize::from(self.grant.min_replicas.max(1))
     }
 
+    /// The last epoch at which a missing replica was in sync; `None` if it may hold anything.
+    fn left_at(&self, cs: CsId) -> Option<Epoch> {
+        self.in_sync_until
+            .iter()
+            .find(|(of, until)| *of == cs && *until < self.epoch)
+            .map(|(_, until)| *until)
+    }
+
     /// Whether a replica that was in sync until this epoch has all acknowledged writes.
     fn missed_nothing(&self, in_sync_until: Epoch) -> bool {
         let since = self.below_minimum_since.filter(|_| self.lacks_minimum());
@@ -165,6 +195,7 @@ impl Known {
 
 pub struct Replication {
     me: CsId,
+    level: FeatureLevel,
     chunks: BTreeMap<ChunkId, Known>,
     /// Chunks led here that have work, and some whose work has just ended. Periodic checks only look at these, so that
     /// their cost does not grow with the number of chunks.
@@ -179,6 +210,8 @@ pub struct Replication {
     prepared: Vec<(ConnId, Head)>,
     /// Prepares that wait for the metadata service to tell the set (`must_ask`), and since when.
     unsure: Vec<(Timestamp, ConnId, Frame)>,
+    /// Chunks that a primary took for new although they are not. Its writes are refused until it sends a Prepare.
+    mistaken_for_new: BTreeSet<ChunkId>,
     written: Written,
     slow: SlowWatch,
     traces: Traces,
@@ -192,18 +225,11 @@ pub struct Replication {
     uncommitted_notes: BTreeSet<ChunkId>,
     /// Chunks that are becoming active.
     preparing: BTreeSet<ChunkId>,
-    /// Chunks whose local copy is damaged. The value is true if the MDS has no other replica to lead.
-    damaged: BTreeMap<ChunkId, bool>,
-    /// Those of `damaged` that were reported again since `complained_since`.
-    complained: BTreeSet<ChunkId>,
-    complained_since: Timestamp,
-    /// Chunks whose last copy is damaged and needed for other replicas, and whether the MDS allows the loss of
-    /// unreadable blocks.
-    giving_up: BTreeMap<ChunkId, GivingUp>,
+    repairs: Repairs,
+    damaged: Damaged,
     /// Requested forks, by their future ids.
     forks: BTreeMap<ChunkId, Fork>,
-    /// Verified pieces, and whether they are damaged.
-    scrubbed: Vec<(Piece, bool)>,
+    scrubbed: Vec<(Piece, Scrubbed)>,
     /// Peers that can't be reached now.
     down: BTreeSet<SocketAddr>,
     /// Peers that refused new data for lack of space, and when they last did.
@@ -259,10 +285,10 @@ pub struct Stats {
 }
 
 impl Stats {
-    fn count_filled(&mut self, kind: FillKind, bytes: u64) {
+    fn count_filled(&mut self, kind: BackfillKind, bytes: u64) {
         match kind {
-            FillKind::CatchUp | FillKind::Reinstate => self.catch_up_bytes += bytes,
-            FillKind::Full => self.full_copy_bytes += bytes,
+            BackfillKind::CatchUp | BackfillKind::Reinstate => self.catch_up_bytes += bytes,
+            BackfillKind::Overwrite | BackfillKind::Full => self.full_copy_bytes += bytes,
         }
     }
 }
@@ -286,6 +312,8 @@ impl Replication {
         let Settings { me, incarnation, slow_after, slow_request, chain_from_bytes } = settings;
         Replication {
             me,
+            level: FeatureLevel::default(),
+            mistaken_for_new: BTreeSet::new(),
             chunks: BTreeMap::new(),
             busy: BTreeSet::new(),
             purposes: ByNumber::default(),
@@ -306,10 +334,8 @@ impl Replication {
             pace: Pace::default(),
             held_back: BTreeSet::new(),
             preparing: BTreeSet::new(),
-            damaged: BTreeMap::new(),
-            complained: BTreeSet::new(),
-            complained_since: Timestamp(0),
-            giving_up: BTreeMap::new(),
+            repairs: Repairs::new(incarnation << 40),
+            damaged: Damaged::default(),
             forks: BTreeMap::new(),
             scrubbed: Vec::new(),
             down: BTreeSet::new(),
@@ -318,6 +344,11 @@ impl Replication {
             latency: Latencies::default(),
             actions: Vec::new(),
         }
+    }
+
+    /// Version stamps on other replicas and block repair need feature level 2.
+    pub fn set_level(&mut self, level: FeatureLevel) {
+        self.level = level;
     }
 
     /// Returns the list of actions and leaves `empty` in its place, so that its memory is reused.
@@ -363,7 +394,32 @@ impl Replication {
     /// Number of entries kept besides the requests themselves.
     pub fn remembered(&self) -> usize {
         let waiting = self.prepared.len() + self.unsure.len() + self.chains.remembered();
-        self.purposes.len() + self.scrubbed.len() + self.actions.len() + waiting
+        self.purposes.len() + self.scrubbed.len() + self.actions.len() + self.repairs.len() + waiting
+    }
+
+    fn primary(&self, chunk: ChunkId) -> Option<&Primary> {
+        self.chunks.get(&chunk)?.primary.as_ref()
+    }
+
+    fn primary_mut(&mut self, chunk: ChunkId) -> Option<&mut Primary> {
+        self.chunks.get_mut(&chunk)?.primary.as_mut()
+    }
+
+    fn advance_standing(&mut self, chunk: ChunkId, next: Standing) {
+        if let Some(known) = self.chunks.get_mut(&chunk) {
+            known.standing.advance(next);
+        }
+    }
+
+    /// These blocks are about to be written here at this epoch.
+    fn note_write(&mut self, chunk: ChunkId, epoch: Epoch, blocks: &Range<u32>) {
+        self.written.note(chunk, epoch, blocks);
+        self.repairs.overwritten(chunk, blocks);
+    }
+
+    /// For the cluster's event log, which puts the server's name in front.
+    fn tell_event(&mut self, severity: Severity, message: String) {
+        self.actions.push(Action::ToMds(CsRequest::Event { severity, message }));
     }
 
     fn busy_primaries(&self) -> impl Iterator<Item = (ChunkId, &Known, &Primary)> {
@@ -463,7 +519,9 @@ impl Replication {
         let head = frame.head;
         match head.kind {
             Kind::Write | Kind::Read | Kind::Discard => self.on_client(conn, frame, store, io),
-            Kind::Forward | Kind::ForwardDiscard => self.on_forward(conn, frame, store, io),
+            Kind::Forward | Kind::ForwardDiscard | Kind::Stamp => self.on_forward(conn, frame, store, io),
+            Kind::Fetch => self.on_fetch(conn, head, store, io),
+            Kind::Repair => self.on_repair_request(conn, head, store),
             Kind::Pass => self.on_pass(frame, store, io),
             Kind::Prepare => self.on_prepare(conn, frame, store, io),
             Kind::CommitNote => {
@@ -471,6 +529,7 @@ impl Replication {
                     && head.epoch == self.epoch_of(head.chunk, store)
                 {
                     store.note_committed(head.chunk, meta.committed);
+                    self.advance_standing(head.chunk, Standing::Current);
                 }
             }
             Kind::Sums => {
@@ -496,6 +555,7 @@ impl Replication {
         match frame.head.kind {
             Kind::Stored => self.on_stored(from, &frame.head, store, io),
             Kind::Prepared => self.on_prepared(from, &frame, store, io),
+            Kind::Fetched => self.on_fetched(from, frame, store, io),
             other => tracing::warn!(?other, %from, "unexpected answer of a chunk server"),
         }
         self.after(store, io);
@@ -529,20 +589,24 @@ impl Replication {
         // The set of before a restart says nothing new of damage that the start has found.
         if epoch > known && in_sync(grant) {
             let was_in_sync = self.chunks.get(&chunk).is_none_or(|k| in_sync(&k.grant));
-            if was_in_sync && self.damaged.get(&chunk) == Some(&false) {
+            if was_in_sync && self.damaged.is_leaving(chunk) {
                 // The copy was not made anew, and the MDS ignores reports of older epochs.
                 let chunks = vec![ChunkReport { chunk, epoch }];
                 let reason = "found before the set changed".into();
                 self.actions.push(Action::ToMds(CsRequest::Damaged { chunks, reason }));
             } else {
-                self.damaged.remove(&chunk);
+                self.damaged.forget(chunk);
             }
         }
-        self.giving_up.remove(&chunk);
+        self.damaged.set_loss(chunk, Loss::NotAsked);
+        self.repairs.wake(chunk);
         self.written.set_adopted(chunk, known, grant, self.me);
+        self.written.note_floors(chunk, grant, version_of(chunk, store).committed);
         let leads = grant.primary().is_some_and(|p| p.cs == self.me);
-        let old = self.chunks.remove(&chunk).and_then(|k| k.primary);
-        let carried = old.map(Primary::unanswered).unwrap_or_default();
+        let old = self.chunks.remove(&chunk);
+        // A replica that has left the set is compared anew, or backfilled.
+        let standing = old.as_ref().filter(|_| in_sync(grant)).map(|k| k.standing).unwrap_or_default();
+        let carried = old.and_then(|k| k.primary).map(Primary::unanswered).unwrap_or_default();
         let mut next = Known {
             epoch,
             grant: grant.clone(),
@@ -550,6 +614,7 @@ impl Replication {
             below_minimum_since: None,
             joined: Vec::new(),
             primary: None,
+            standing,
             told: false,
             listed: false,
         };
@@ -603,9 +668,9 @@ impl Replication {
                 let was_told = std::mem::replace(&mut known.told, true);
                 known.in_sync_until.clone_from(&set.in_sync_until);
                 known.below_minimum_since = set.below_minimum_since;
-                // Learners waited for this (`plan_fills`).
+                // Learners waited for this (`plan_backfills`).
                 let waited = |p: &Primary| {
-                    !p.learners.is_empty() && matches!(p.phase, Phase::Levelling | Phase::Active)
+                    !p.learners.is_empty() && matches!(p.phase(), Phase::Reconciling | Phase::Active)
                 };
                 // The minimum may have changed without a new epoch.
                 let minimum = set.grant.min_replicas;
@@ -634,20 +699,19 @@ impl Replication {
             let before = self.epoch_of(set.chunk, store);
             self.on_set(&set, store, io);
             // The set is unchanged, so no other replica can lead.
-            if of_damage && set.epoch == before && self.damaged.contains_key(&set.chunk) {
+            if of_damage && set.epoch == before && self.damaged.contains(set.chunk) {
                 if set.grant.primary().is_some_and(|p| p.cs == self.me) {
-                    let is_news = self.damaged.insert(set.chunk, true) != Some(true);
+                    let is_news = self.damaged.keep(set.chunk);
                     self.ask_to_give_up(set.chunk, io.now());
-                    let primary = self.chunks.get(&set.chunk).and_then(|k| k.primary.as_ref());
-                    if is_news && primary.is_some_and(|p| p.load() > 0) {
+                    if is_news && self.primary(set.chunk).is_some_and(|p| p.load() > 0) {
                         self.activate(set.chunk, store, io); // Retries the requests that failed here, and answers them.
                     }
                 } else if set.grant.in_sync().any(|r| r.cs == self.me) {
-                    self.damaged.remove(&set.chunk); // Reported again if the damage is found again.
+                    self.damaged.forget(set.chunk); // Reported again if the damage is found again.
                 }
             }
             // Suspects that remain in the set are needed, so keep trying to reach them.
-            if let Some(primary) = self.chunks.get_mut(&set.chunk).and_then(|k| k.primary.as_mut()) {
+            if let Some(primary) = self.primary_mut(set.chunk) {
                 primary.suspected = false;
             }
         }
@@ -660,8 +724,8 @@ impl Replication {
     /// The MDS has refused a complaint about these chunks.
     pub fn complaint_refused(&mut self, chunks: &[ChunkReport]) {
         for ChunkReport { chunk, .. } in chunks {
-            self.damaged.remove(chunk);
-            if let Some(primary) = self.chunks.get_mut(chunk).and_then(|k| k.primary.as_mut()) {
+            self.damaged.forget(*chunk);
+            if let Some(primary) = self.primary_mut(*chunk) {
                 primary.suspected = false;
             }
         }
@@ -688,8 +752,9 @@ impl Replication {
         for chunk in self.drop_forks(chunks) {
             self.written.forget(chunk);
             self.chains.forget(chunk);
-            self.damaged.remove(&chunk);
-            self.giving_up.remove(&chunk);
+            self.damaged.forget(chunk);
+            self.repairs.forget(chunk);
+            self.mistaken_for_new.remove(&chunk);
             if let Some(primary) = self.chunks.remove(&chunk).and_then(|k| k.primary) {
                 for request in primary.unanswered() {
                     let (conn, head) = request.origin();
@@ -710,7 +775,7 @@ impl Replication {
                     }
                 }
                 Outcome::Damaged { chunk, block } => {
-                    self.report_damaged_copy(chunk, &StoreError::Checksum { chunk, block }, store);
+                    self.met_damage(chunk, block..block + 1, &StoreError::Checksum { chunk, block }, store);
                 }
                 _ => {}
             }
@@ -763,7 +828,7 @@ impl Replication {
             },
             Purpose::Sums { conn, head } => match result {
                 Ok(Done::Sums { crcs }) => {
-                    let meta = DataMeta { crcs, ..DataMeta::default() };
+                    let meta = version_of(head.chunk, store).tell(crcs);
                     let mut reply = head.reply(Kind::SumsDone, Status::Ok);
                     reply.epoch = self.epoch_of(head.chunk, store);
                     self.actions.push(Action::Reply(conn, Frame::data(reply, &meta, Buf::empty())));
@@ -775,6 +840,8 @@ impl Replication {
             Purpose::Delete { chunk } => {
                 self.actions.push(Action::ToMds(CsRequest::Deleted { chunks: vec![chunk] }));
             }
+            Purpose::Repair { chunk, request } => self.repair_step_done(chunk, request, result, store, io),
+            Purpose::Donate { conn, head } => self.donate(conn, head, result, store),
             Purpose::Fork { to } => self.fork_made(to, result, store, io),
         }
     }
@@ -804,30 +871,13 @@ impl Replication {
             Ok(_) => self.reply(conn, &head, Kind::ReadDone, Status::BadRequest),
             Err(error) if error.is_damage() => {
                 let helpless = self.has_damaged_last_copy(chunk);
-                self.report_damaged_copy(chunk, &error, store);
+                let first = head.offset_bytes / BLOCK;
+                self.met_damage(chunk, first..first + head.length_bytes / BLOCK, &error, store);
                 let status = if helpless { Status::Damaged } else { Status::Busy };
                 self.reply(conn, &head, Kind::ReadDone, status);
             }
             Err(error) => self.reply(conn, &head, Kind::ReadDone, status_of(&error)),
         }
-    }
-
-    /// Reports that the local copy is damaged, so that another replica leads and this one is filled again.
-    fn report_damaged_copy(&mut self, chunk: ChunkId, error: &StoreError, store: &Store) {
-        match self.damaged.get(&chunk) {
-            // No other replica could lead before. Ask again from time to time, but not at every read.
-            Some(true) if self.complained.insert(chunk) => {}
-            Some(_) => return,
-            None => {
-                self.damaged.insert(chunk, false);
-                let message = format!("has reported hard error on chunk {chunk}: {error}");
-                let severity = wire::mds_api::Severity::Warn;
-                self.actions.push(Action::ToMds(CsRequest::Event { severity, message }));
-            }
-        }
-        let report = ChunkReport { chunk, epoch: self.epoch_of(chunk, store) };
-        let reason = error.to_string();
-        self.actions.push(Action::ToMds(CsRequest::Damaged { chunks: vec![report], reason }));
     }
 
     /// Verifies a piece in the background; [`Replication::take_scrubbed`] returns the result.
@@ -836,20 +886,27 @@ impl Replication {
         store.sums(io, ticket, piece.chunk, piece.first_block, piece.blocks, true);
     }
 
-    pub fn take_scrubbed(&mut self) -> Vec<(Piece, bool)> {
+    pub fn take_scrubbed(&mut self) -> Vec<(Piece, Scrubbed)> {
         std::mem::take(&mut self.scrubbed)
     }
 
     fn scrub_done(&mut self, piece: Piece, result: Result<Done, StoreError>, store: &Store) {
-        let damaged = match result {
-            Err(error) if error.is_damage() => {
-                self.report_damaged_copy(piece.chunk, &error, store);
-                true
+        let scrubbed = match result {
+            Ok(Done::Sums { crcs }) => {
+                Scrubbed::Intact(Verified { crcs, version: version_of(piece.chunk, store) })
             }
-            // It is intact, or was deleted meanwhile.
-            _ => false,
+            Err(error) if error.is_damage() => {
+                self.met_damage(
+                    piece.chunk,
+                    piece.first_block..piece.first_block + piece.blocks,
+                    &error,
+                    store,
+                );
+                Scrubbed::Damaged
+            }
+            _ => Scrubbed::Deleted,
         };
-        self.scrubbed.push((piece, damaged));
+        self.scrubbed.push((piece, scrubbed));
     }
 
     /// The connection to a peer is lost, or the peer was silent for too long.
@@ -858,6 +915,7 @@ impl Replication {
         for chunk in self.chunks_needing(peer) {
             self.lost_member(chunk, peer, why);
         }
+        self.repairs.skip_silent(Some(peer), io.now());
         // Of several failed attempts to connect, only the first matters.
         if self.down.insert(peer) {
             self.doubt_idle_chunks(peer);
@@ -924,9 +982,9 @@ impl Replication {
         self.review_chains(now, store, io);
         self.watch_slow(now);
         self.ask_again_to_give_up(now);
-        if now.since(self.complained_since) >= gone::ASK_AGAIN {
-            self.complained.clear();
-            self.complained_since = now;
+        self.repairs.skip_silent(None, now);
+        if self.damaged.next_period(now) {
+            self.ask_for_donors();
             self.try_copies_again(store, io);
         }
         self.forget_idle();
@@ -942,14 +1000,13 @@ impl Replication {
             self.pump(chunk, store, io);
         }
         for chunk in self.preparing.iter().copied().collect::<Vec<_>>() {
-            let waits =
-                self.chunks.get(&chunk).and_then(|k| k.primary.as_ref()).is_some_and(Primary::is_preparing);
-            if waits {
-                self.maybe_level(chunk, store, io);
+            if self.primary(chunk).is_some_and(Primary::is_preparing) {
+                self.maybe_reconcile(chunk, store, io);
             } else {
                 self.preparing.remove(&chunk);
             }
         }
+        self.drive_repairs(store, io);
     }
 }
 

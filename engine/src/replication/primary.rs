@@ -1,9 +1,10 @@
-//! A chunk server as primary: orders requests, sends writes to the replicas and acknowledges them. `activation.rs`
-//! makes a chunk active; `fill.rs` fills learners.
+//! A chunk server as primary: orders requests, sends writes to the replicas and acknowledges them. `reconcile.rs`
+//! makes a chunk active; `backfill.rs` backfills learners.
 
-use super::fill::{Fill, FillKind};
+use super::backfill::{BackfillKind, Fill};
 use super::flights::{Flight, Flights, Peers};
 use super::slow::Times;
+use super::version::Standing;
 use super::{Action, Known, Purpose, Queue, Replication, done_kind, secondaries, status_of};
 use crate::ranges::overlaps;
 use crate::store::{DiscardOp, Done, Stamp, Store, StoreError, WriteOp};
@@ -16,8 +17,8 @@ use std::time::Duration;
 use wire::cs_api::{ChunkReport, CsRequest};
 use wire::data::first_mismatch;
 use wire::{
-    BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId, DataMeta, Epoch, Frame, Head, Kind, LeaseId, Prepared,
-    Sequence, Status, flags,
+    BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId, DataMeta, Epoch, FeatureLevel, Frame, Head, Kind, LeaseId,
+    Prepared, Sequence, Status, flags,
 };
 
 /// A request that waits for longer is answered with Busy, so that the client can tell its user why it waits.
@@ -81,14 +82,25 @@ pub(super) enum Phase {
     /// Waiting for `Prepared` from other replicas, and for the local epoch to become durable.
     Preparing,
     /// Sending the blocks of the tails again.
-    Levelling,
+    Reconciling,
     Active,
+}
+
+impl Phase {
+    /// The legal transitions. Every activation begins with a new [`Primary`], which is `Idle`.
+    fn may_become(self, next: Phase) -> bool {
+        use Phase::*;
+        matches!(
+            (self, next),
+            (_, Idle) | (Idle, Preparing | Active) | (Preparing, Reconciling) | (Reconciling, Active)
+        )
+    }
 }
 
 #[derive(Default)]
 pub(super) struct Primary {
     pub(super) activation: u64,
-    pub(super) phase: Phase,
+    phase: Phase,
     pub(super) own_epoch_durable: bool,
     pub(super) prepared: BTreeMap<SocketAddr, Prepared>,
     pub(super) awaited: BTreeSet<SocketAddr>,
@@ -96,20 +108,26 @@ pub(super) struct Primary {
     pub(super) went_on_at: Timestamp,
     pub(super) next_sequence: u64,
     pub(super) committed: u64,
+    /// The highest sequence that every replica in sync has recorded. The watermark never passes it (`version.rs`).
+    pub(super) recorded_by_all: u64,
+    /// The stamp that follows the last piece of the backfill.
+    pub(super) backfill_stamp: Option<u64>,
+    /// This activation has asked the metadata service for the set.
+    pub(super) has_asked: bool,
     pub(super) flights: Flights,
     /// Requests that have not started, in the order of arrival.
     queue: Queue<ClientRequest>,
     /// Ranges to send again before becoming active.
-    pub(super) to_level: Vec<Range<u32>>,
+    pub(super) to_reconcile: Vec<Range<u32>>,
     /// Ranges where this replica has holes but these peers may hold data: cleared before the chunk becomes active.
     pub(super) to_clear: Vec<(Range<u32>, Peers)>,
     /// What learners lack. The last piece is sent next.
-    pub(super) to_fill: Vec<Fill>,
+    pub(super) to_backfill: Vec<Fill>,
     /// The next piece waits for overlapping writes in flight. New ones wait for it, as it might otherwise never start.
-    pub(super) fill_waits: bool,
+    pub(super) backfill_waits: bool,
     /// Learners that are not complete. They get no watermark, because if the fill is interrupted, their tail must still
     /// cover everything they may hold.
-    pub(super) learners: BTreeMap<SocketAddr, FillKind>,
+    pub(super) learners: BTreeMap<SocketAddr, BackfillKind>,
     /// Secondaries whose first write must carry EXPECT_EMPTY.
     pub(super) expect_empty: BTreeSet<SocketAddr>,
     /// The chunk is assumed to be new until all members have stored a write, because a secondary may know better.
@@ -135,8 +153,31 @@ impl Primary {
         self.next_sequence - 1
     }
 
-    pub fn is_of(&self, activation: u64) -> bool {
-        self.activation == activation
+    pub fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    pub fn enter(&mut self, next: Phase) {
+        assert!(self.phase.may_become(next), "a primary goes from {:?} to {next:?}", self.phase);
+        assert!(
+            next != Phase::Active || self.flights.is_empty(),
+            "a chunk is active before it is reconciled"
+        );
+        self.phase = next;
+    }
+
+    /// Assigns the next sequence.
+    pub fn take_sequence(&mut self) -> u64 {
+        self.next_sequence += 1;
+        self.next_sequence - 1
+    }
+
+    /// Raises the watermark as far as all replicas in sync have all writes, and returns it.
+    pub fn raise_watermark(&mut self) -> Sequence {
+        assert!(self.is_active(), "the watermark rises while replicas may differ");
+        let oldest = self.flights.oldest().unwrap_or(self.next_sequence);
+        self.committed = self.committed.max(self.recorded_by_all.min(oldest - 1));
+        Sequence(self.committed)
     }
 
     pub fn is_active(&self) -> bool {
@@ -146,13 +187,13 @@ impl Primary {
     pub fn explain(&self) -> String {
         let waiting: Vec<_> = self.flights.iter().map(|(n, f)| (n, f.local, &f.waiting)).collect();
         format!(
-            "primary {:?} suspected {} awaits {:?} flights {waiting:?} queued {} learners {:?} to fill {}",
+            "primary {:?} suspected {} awaits {:?} flights {waiting:?} queued {} learners {:?} to backfill {}",
             self.phase,
             self.suspected,
             self.awaited,
             self.queue.len(),
             self.learners,
-            self.to_fill.len()
+            self.to_backfill.len()
         )
     }
 
@@ -171,7 +212,7 @@ impl Primary {
 
     /// Whether something is waiting or in progress.
     pub fn is_busy(&self) -> bool {
-        self.load() > 0 || matches!(self.phase, Phase::Preparing | Phase::Levelling)
+        self.load() > 0 || matches!(self.phase, Phase::Preparing | Phase::Reconciling)
     }
 
     /// Peers whose answer is awaited, possibly with duplicates.
@@ -217,7 +258,7 @@ impl Primary {
     /// The connection to a member broke, so it may lack data: the next request must activate the chunk again.
     pub fn needs_activation(&mut self) {
         if self.phase == Phase::Active && self.flights.is_empty() {
-            self.phase = Phase::Idle;
+            self.enter(Phase::Idle);
         }
     }
 }
@@ -302,16 +343,16 @@ impl Replication {
         self.pump(head.chunk, store, io);
     }
 
-    /// Starts whatever can start: levelling, then client requests in order, then filling.
+    /// Starts whatever can start: reconciliation, then client requests in order, then filling.
     pub(super) fn pump(&mut self, chunk: ChunkId, store: &mut Store, io: &mut dyn Io) {
-        self.level_more(chunk, store, io);
+        self.reconcile_more(chunk, store, io);
         while let Some(request) = self.next_request(chunk) {
             match request.body {
                 Body::Read => self.start_read(chunk, request, store, io),
                 _ => self.start_write(chunk, request, store, io),
             }
         }
-        self.fill_more(chunk, store, io);
+        self.backfill_more(chunk, store, io);
     }
 
     /// The first queued request that no earlier one and no write in flight blocks.
@@ -321,7 +362,7 @@ impl Replication {
         let primary = known.primary.as_mut().filter(|p| p.is_active())?;
         // A secondary may refuse the first write because the chunk is not new. Until then, don't return zeros.
         let may_read = !primary.unproven || primary.flights.is_empty();
-        let next_fill = primary.to_fill.last().filter(|_| primary.fill_waits);
+        let next_fill = primary.to_backfill.last().filter(|_| primary.backfill_waits);
         let at = (0..primary.queue.len()).find(|&at| {
             let request = &primary.queue[at];
             let held = primary.flights.values().any(|f| {
@@ -345,7 +386,7 @@ impl Replication {
         if store.chunk(chunk).is_none() || self.chunks.get(&chunk).is_some_and(unproven) {
             // The chunk was never written, or it was moved away and deleted here and the client has an old map. The
             // other replicas know which is true.
-            if let Some(primary) = self.chunks.get_mut(&chunk).and_then(|k| k.primary.as_mut()) {
+            if let Some(primary) = self.primary_mut(chunk) {
                 primary.queue.push_front(request);
             }
             return self.reprepare(chunk, store, io);
@@ -382,8 +423,10 @@ impl Replication {
             let (conn, head) = request.origin();
             return self.reply(conn, &head, done_kind(head.kind), Status::NoSpace);
         }
-        let sequence = primary.next_sequence;
-        primary.next_sequence += 1;
+        let sequence = primary.take_sequence();
+        if primary.unproven {
+            known.standing.advance(Standing::PresumedNew);
+        }
         let stamp = Stamp {
             epoch,
             sequence: Sequence(sequence),
@@ -391,6 +434,7 @@ impl Replication {
             lease: request.lease,
         };
         self.written.note(chunk, epoch, &request.blocks);
+        self.repairs.overwritten(chunk, &request.blocks);
         let activation = primary.activation;
         self.last_forward += 1;
         let forward = self.last_forward;
@@ -464,7 +508,7 @@ impl Replication {
             if !matches!(error, StoreError::NoSpace | StoreError::BadRequest(_)) {
                 self.report_damaged_copy(chunk, &error, store);
                 // Another replica takes over the requests in progress. If none can, the client gets the error.
-                if self.damaged.get(&chunk) != Some(&true) {
+                if !self.damaged.is_kept(chunk) {
                     return;
                 }
             }
@@ -480,7 +524,7 @@ impl Replication {
             self.pace.client_works_there(io.now());
         }
         let known = self.chunks.get_mut(&head.chunk).filter(|k| k.epoch == head.epoch);
-        let Some(Known { grant, primary: Some(primary), .. }) = known else { return };
+        let Some(Known { grant, primary: Some(primary), standing, .. }) = known else { return };
         let Some((sequence, flight)) = primary.flights.of_forward(head.request) else { return };
         match head.status {
             Status::Ok => {
@@ -494,7 +538,11 @@ impl Replication {
             }
             Status::OldEpoch => self.actions.push(Action::ToMds(CsRequest::AskSet { chunk: head.chunk })),
             // It holds unexpected data, or has lost its data: reconcile, then send the write again.
-            Status::NotEmpty | Status::UnknownChunk => self.reprepare(head.chunk, store, io),
+            Status::NotEmpty => {
+                standing.advance(Standing::Refuted);
+                self.reprepare(head.chunk, store, io)
+            }
+            Status::UnknownChunk => self.reprepare(head.chunk, store, io),
             // It has no room for data that the others hold, so the set must do without it for now.
             Status::NoSpace if flight.request.is_none() || primary.learners.contains_key(&from) => {
                 self.lost_member(head.chunk, from, head.status.text())
@@ -530,6 +578,7 @@ impl Replication {
         {
             // All others had room, so store it here now. The time it takes is not comparable with theirs.
             (flight.local, flight.times) = (false, None);
+            self.repairs.overwritten(chunk, &flight.blocks);
             let activation = primary.activation;
             let ticket = self.ticket(Purpose::Flight { chunk, activation, sequence });
             return store.write(io, ticket, *own);
@@ -541,17 +590,21 @@ impl Replication {
         if let Some(began) = flight.fill {
             self.pace.took(io.now().since(began));
         }
-        // A failed write may exist on some replicas only, so it must stay in the tail until it is levelled.
+        // A failed write may exist on some replicas only, so it must stay in the tail until it is reconciled.
         if flight.failed.is_none() && primary.phase == Phase::Active {
             primary.unproven = false;
+            known.standing.advance(Standing::Current);
+            if flight.request.is_some() || flight.is_stamp {
+                primary.recorded_by_all = primary.recorded_by_all.max(sequence);
+            }
             if !lacks_minimum {
-                // Everything before the oldest write in flight is on all replicas.
-                let oldest = primary.flights.oldest().unwrap_or(primary.next_sequence);
-                primary.committed = primary.committed.max(oldest - 1);
-                let committed = Sequence(primary.committed);
-                store.note_committed(chunk, committed);
+                store.note_committed(chunk, primary.raise_watermark());
                 self.uncommitted_notes.insert(chunk);
             }
+        }
+        if flight.is_stamp && self.level < FeatureLevel::L2 {
+            // The others may not have been sent the stamp, and the next Prepare would find them behind.
+            self.send_watermark(chunk);
         }
         if let Some(request) = flight.request {
             let (conn, head) = request.origin();
@@ -584,7 +637,7 @@ impl Replication {
         }
         // Keep the writes in flight: a new set takes over their requests, and the same set restarts them when the peer
         // is back.
-        primary.phase = Phase::Idle;
+        primary.enter(Phase::Idle);
         tracing::info!(chunk = chunk.0, cs = replica.cs.0, why, "suspecting a replica");
         let report = ChunkReport { chunk, epoch: known.epoch };
         match self.actions.last_mut() {
@@ -603,19 +656,22 @@ impl Replication {
     }
 
     pub(super) fn send_commit_notes(&mut self) {
-        let me = self.me;
         for chunk in std::mem::take(&mut self.uncommitted_notes) {
-            let Some(known) = self.chunks.get(&chunk) else { continue };
-            let Some(primary) = known.primary.as_ref().filter(|p| p.is_active()) else { continue };
-            if !primary.flights.is_empty() {
+            if self.primary(chunk).is_some_and(|p| p.is_active() && !p.flights.is_empty()) {
                 self.uncommitted_notes.insert(chunk);
-                continue;
+            } else {
+                self.send_watermark(chunk);
             }
-            let (epoch, committed) = (known.epoch, primary.committed);
-            let informed = |r: &&wire::Replica| !primary.learners.contains_key(&r.addr);
-            let peers: Peers = secondaries(&known.grant, me).filter(informed).map(|r| r.addr).collect();
-            peers.into_iter().for_each(|peer| self.send_commit_note(chunk, epoch, committed, peer));
         }
+    }
+
+    fn send_watermark(&mut self, chunk: ChunkId) {
+        let Some(known) = self.chunks.get(&chunk) else { return };
+        let Some(primary) = known.primary.as_ref().filter(|p| p.is_active()) else { return };
+        let (epoch, committed) = (known.epoch, primary.committed);
+        let informed = |r: &&wire::Replica| !primary.learners.contains_key(&r.addr);
+        let peers: Peers = secondaries(&known.grant, self.me).filter(informed).map(|r| r.addr).collect();
+        peers.into_iter().for_each(|peer| self.send_commit_note(chunk, epoch, committed, peer));
     }
 
     pub(super) fn send_commit_note(&mut self, chunk: ChunkId, epoch: Epoch, committed: u64, to: SocketAddr) {

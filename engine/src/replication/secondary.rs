@@ -1,6 +1,7 @@
 //! A chunk server as secondary: stores what the primary forwards, and adopts epochs.
 
 use super::primary::BLOCK;
+use super::version::Standing;
 use super::{Action, Known, Purpose, Replication};
 use crate::store::{DiscardOp, Stamp, Store, WriteOp};
 use shards::sabotage::{Sabotage, on};
@@ -27,7 +28,15 @@ impl Replication {
             }
         };
         if let Err(status) = self.accepts_forward(&head, store) {
+            if status == Status::NotEmpty {
+                self.mistaken_for_new.insert(head.chunk);
+            }
             return self.reply(conn, &head, Kind::Stored, status);
+        }
+        if head.kind == Kind::Stamp {
+            let stamp = Stamp { epoch: head.epoch, sequence: meta.sequence, ..Stamp::default() };
+            let ticket = self.ticket(Purpose::Forwarded { conn, head, began: io.now() });
+            return store.stamp(io, ticket, head.chunk, stamp);
         }
         if let Some(grant) = &meta.grant {
             self.adopt(head.chunk, head.epoch, grant, store, io);
@@ -62,7 +71,11 @@ impl Replication {
         };
         let length = if head.kind == Kind::Forward { payload.len() as u32 } else { head.length_bytes };
         let blocks = head.offset_bytes / BLOCK..head.offset_bytes.saturating_add(length).div_ceil(BLOCK);
-        self.written.note(head.chunk, head.epoch, &blocks);
+        self.note_write(head.chunk, head.epoch, &blocks);
+        let is_of_client = meta.lease != LeaseId::default();
+        if is_of_client {
+            self.advance_standing(head.chunk, Standing::Current);
+        }
         let ticket = self.ticket(Purpose::Forwarded { conn, head, began: io.now() });
         if head.kind == Kind::ForwardDiscard {
             let op = DiscardOp {
@@ -79,8 +92,9 @@ impl Replication {
             offset_bytes: head.offset_bytes,
             payload,
             crcs: meta.crcs,
-            is_owed: meta.lease == LeaseId::default() && !head.has(flags::FILL), // Not a client's write.
-            is_last: false,
+            is_owed: !is_of_client && !head.has(flags::FILL),
+            // A backfill must replace an unreadable map page, or it would never end.
+            is_last: head.has(flags::FILL),
         };
         store.write(io, ticket, op);
     }
@@ -103,6 +117,8 @@ impl Replication {
         let held = store.chunk(head.chunk).is_some() || self.chunks.contains_key(&head.chunk);
         match (held, head.has(flags::EXPECT_EMPTY)) {
             (true, true) => Err(Status::NotEmpty),
+            // The primary's next writes would reuse sequences of acknowledged ones.
+            _ if self.mistaken_for_new.contains(&head.chunk) => Err(Status::NotEmpty),
             (false, true) => Ok(()),
             // Any other write must be preceded by a Prepare of its epoch.
             _ if head.epoch > known || known == Epoch(0) => Err(Status::UnknownChunk),
@@ -129,6 +145,8 @@ impl Replication {
         self.chains.forget(head.chunk);
         // If this server never had the chunk, it is created empty to record the epoch.
         self.adopt(head.chunk, head.epoch, &grant, store, io);
+        self.mistaken_for_new.remove(&head.chunk);
+        self.advance_standing(head.chunk, Standing::Unchecked);
         let ticket = self.ticket(Purpose::Prepare { conn, head });
         store.set_epoch(io, ticket, head.chunk, head.epoch);
     }
@@ -171,7 +189,7 @@ impl Replication {
                 self.reply(conn, &head, Kind::Prepared, Status::OldEpoch);
             } else {
                 let answer = store.chunk(head.chunk).map_or_else(Prepared::default, |info| Prepared {
-                    damaged: self.damaged.contains_key(&head.chunk),
+                    damaged: self.damaged.contains(head.chunk),
                     last_sequence: info.last_sequence,
                     committed: info.committed,
                     tail: info.tail.clone(),

@@ -1,5 +1,8 @@
 //! Four replicas on virtual disks, without a metadata service: the test says which set holds.
 
+mod repairs;
+mod versions;
+
 use super::*;
 use crate::store::{DISK_RESERVE_BYTES, LOOK_AT_DISK_EVERY, StoreConfig, UNIT_BLOCKS};
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, TestIo, VirtualDisk};
@@ -50,17 +53,15 @@ impl Side {
             store.on_disk(&mut io, op, result);
             store.outcomes();
         }
-        Side {
-            replication: Replication::new(Settings {
-                me: cs(n),
-                incarnation: STARTS.fetch_add(1, Ordering::Relaxed),
-                slow_after: Duration::from_secs(10),
-                slow_request: Duration::from_secs(1),
-                chain_from_bytes: 256 << 10,
-            }),
-            store,
-            io,
-        }
+        let mut replication = Replication::new(Settings {
+            me: cs(n),
+            incarnation: STARTS.fetch_add(1, Ordering::Relaxed),
+            slow_after: Duration::from_secs(10),
+            slow_request: Duration::from_secs(1),
+            chain_from_bytes: 256 << 10,
+        });
+        replication.set_level(FeatureLevel::NEWEST);
+        Side { replication, store, io }
     }
 
     /// Lets the disk and what follows from it go on.
@@ -125,6 +126,8 @@ struct Bench {
     joined: Vec<CsId>,
     found_slow: Vec<CsId>,
     suspected: Vec<CsId>,
+    /// Of the last suspicion.
+    reason: String,
     /// Complaints of a replica about its own copy.
     damaged: usize,
     gone: Vec<(u32, u32)>,
@@ -162,6 +165,7 @@ impl Bench {
             joined: Vec::new(),
             found_slow: Vec::new(),
             suspected: Vec::new(),
+            reason: String::new(),
             damaged: 0,
             gone: Vec::new(),
             requests: 0,
@@ -238,7 +242,8 @@ impl Bench {
                 assert_eq!(chunks, [ChunkReport { chunk: CHUNK, epoch: self.epoch }]);
                 return self.found_slow.push(cs);
             }
-            Action::ToMds(CsRequest::Suspect { cs, chunks, .. }) => {
+            Action::ToMds(CsRequest::Suspect { cs, chunks, reason }) => {
+                self.reason = reason;
                 assert_eq!(chunks, [ChunkReport { chunk: CHUNK, epoch: self.epoch }]);
                 return self.suspected.extend(cs);
             }
@@ -254,6 +259,12 @@ impl Bench {
             Action::ToPeer(addr, frame) => (addr.port() as usize - 1, frame, false),
         };
         if self.frames_left == 0 || self.away.contains(&from) || self.away.contains(&to) {
+            if frame.head.kind == Kind::Fetch {
+                // As when the connection fails.
+                let Side { replication, store, io } = &mut self.sides[from];
+                replication.repairs.skip_silent(Some(addr(to)), io.now());
+                replication.after(store, io);
+            }
             return;
         }
         self.frames_left -= 1;
@@ -405,6 +416,17 @@ impl Bench {
         let old = std::mem::replace(&mut self.sides[n], placeholder);
         let disk = old.io.crash(CrashKind::Process, 5);
         self.sides[n] = Side::open(n, TestIo::with_disk(disk, 6));
+        self.sides[n].replication.set_level(old.replication.level);
+    }
+
+    /// Damage is reported at once, as it is when no other replica supplies the blocks.
+    fn without_block_repair(mut self) -> Bench {
+        self.set_level(FeatureLevel::L1);
+        self
+    }
+
+    fn set_level(&mut self, level: FeatureLevel) {
+        self.sides.iter_mut().for_each(|side| side.replication.set_level(level));
     }
 
     /// The replica comes back and is filled; returns what that took.
@@ -481,9 +503,10 @@ fn a_learner_without_room_fails_no_write() {
     let mut b = Bench::new(3);
     b.set(&[(0, InSync), (1, InSync), (2, Stale)]);
     b.write(0..UNITS * UNIT_BLOCKS, 2);
-    // The other hears that this is committed: else all of it would be levelled, on the learner too.
+    // The other hears that this is committed: else all of it would be reconciled, on the learner too.
     b.tick();
-    // It is emptied, and gets nothing yet.
+    // It is empty, and gets nothing yet.
+    b.sides[2] = Side::open(2, TestIo::new(9));
     b.sides[0].replication.set_copy_rate(1);
     b.set(&[(0, InSync), (1, InSync), (2, Learner)]);
     let io = &mut b.sides[2].io;
@@ -531,7 +554,10 @@ fn a_first_write_that_only_the_others_have_keeps_no_fork_waiting() {
     for n in 0..3 {
         b.fork(n, to);
     }
+    assert_eq!(b.suspected, [cs(0)], "the empty one does not lead");
+    b.set(&[(1, InSync), (2, InSync), (0, InSync)]);
     b.tick();
+    (0..3).for_each(|n| _ = b.fork(n, to));
     assert!(b.sides.iter().all(|side| side.store.chunk(to).is_some()));
 }
 
@@ -571,7 +597,7 @@ fn a_full_primary_refuses_new_data_before_anybody_has_it() {
     b.set(&[(0, InSync), (1, InSync), (2, Stale)]);
     b.write(0..UNITS * UNIT_BLOCKS, 2);
     b.tick();
-    // It is emptied, and gets nothing yet.
+    // It gets nothing yet.
     b.sides[0].replication.set_copy_rate(1);
     b.set(&[(0, InSync), (1, InSync), (2, Learner)]);
     let io = &mut b.sides[0].io;
@@ -663,7 +689,7 @@ fn who_leads_next_knows_it_too() {
 #[test]
 fn writes_of_unknown_outcome_are_sent_too() {
     let mut b = Bench::new(4);
-    // Stored by a secondary and by nobody else: the next primary may level it into all, or away.
+    // Stored by a secondary and by nobody else: the next primary may reconcile it into all, or away.
     b.store_alone(1, 100..104, 66);
     b.away.extend([0, 3]);
     b.set(&[(1, InSync), (2, InSync), (0, Stale), (3, Stale)]);
@@ -955,7 +981,7 @@ fn what_the_last_replica_can_not_read_is_gone_on_all_and_the_rest_is_copied() {
 
 #[test]
 fn a_replica_tells_of_damage_that_no_request_meets() {
-    let mut b = Bench::new(2);
+    let mut b = Bench::new(2).without_block_repair();
     let Side { replication, store, io } = &mut b.sides[1];
     replication.on_store(&mut vec![Outcome::Damaged { chunk: CHUNK, block: 0 }], store, io);
     b.run();
@@ -964,7 +990,7 @@ fn a_replica_tells_of_damage_that_no_request_meets() {
 
 #[test]
 fn damage_that_a_last_replica_finds_at_its_start_is_known_when_clients_read() {
-    let mut b = Bench::new(1);
+    let mut b = Bench::new(1).without_block_repair();
     b.write(32..48, 77);
     b.write(0..1, 1); // Brings the watermark of the first to the disk.
     b.damage(0, 77, 1);
@@ -1010,7 +1036,7 @@ fn a_primary_with_an_incomplete_write_waits_until_another_one_leads() {
 
 #[test]
 fn damage_is_reported_again_when_the_set_changes_until_the_copy_is_made_anew() {
-    let mut b = Bench::new(3);
+    let mut b = Bench::new(3).without_block_repair();
     b.restart(1);
     let Side { replication, store, io } = &mut b.sides[1];
     replication.on_store(&mut vec![Outcome::Damaged { chunk: CHUNK, block: 0 }], store, io);
@@ -1138,7 +1164,7 @@ fn a_map_page_that_can_not_be_read_ends_no_fork_for_good() {
 
 #[test]
 fn who_has_damage_and_led_for_want_of_others_tells_again_when_one_may_be_back() {
-    let mut b = Bench::new(2);
+    let mut b = Bench::new(2).without_block_repair();
     b.write(32..48, 77);
     b.damage(0, 77, 1);
     assert_eq!(b.read(32), Err(Status::Busy), "another might lead");
@@ -1155,7 +1181,7 @@ fn who_has_damage_and_led_for_want_of_others_tells_again_when_one_may_be_back() 
 
 #[test]
 fn a_copy_that_met_damage_is_made_again_until_another_replica_can_lead() {
-    let mut b = Bench::new(2);
+    let mut b = Bench::new(2).without_block_repair();
     b.write(32..48, 77);
     b.damage(0, 77, 1);
     // The other has not heard that this is committed: it is to be sent again.
@@ -1407,13 +1433,14 @@ fn what_is_damaged_in_a_chain_comes_from_the_primary() {
 }
 
 #[test]
-fn levelling_takes_no_space_for_holes() {
+fn reconciliation_takes_no_space_for_holes() {
     let mut b = Bench::new(3);
     let hole = (UNITS + 2) * UNIT_BLOCKS;
-    b.store_alone(1, hole..hole + 4 * UNIT_BLOCKS, 66);
     // After the second start its map page is not in memory: the primary does not know where the holes are.
     b.restart(0);
     b.restart(0);
+    b.tell();
+    b.store_alone(1, hole..hole + 4 * UNIT_BLOCKS, 66);
     b.set(&[(0, InSync), (1, InSync), (2, InSync)]);
     b.write(0..1, 2);
     b.assert_equal();

@@ -14,7 +14,7 @@ use crate::ranges::merged;
 use crate::store::UNIT_BLOCKS;
 use shards::numbers::ByNumber;
 use std::ops::Range;
-use wire::{ChunkId, CsId, Epoch, Grant, Role};
+use wire::{ChunkId, CsId, Epoch, Grant, Role, Sequence};
 
 /// Maximum number of epochs per chunk. Older ones are merged, which may only add units to what a replica is sent.
 const MOST_EPOCHS: usize = 4;
@@ -57,6 +57,9 @@ struct Record {
     complete_since: Epoch,
     /// Oldest first.
     by_epoch: Vec<(Epoch, Units)>,
+    /// For each missing replica, the watermark here when it left. Later writes are in the record; the replica must have
+    /// the earlier ones.
+    floors: Vec<(CsId, Sequence)>,
 }
 
 impl Record {
@@ -91,9 +94,35 @@ impl Written {
         if !in_sync || !some_missing {
             self.forget(chunk);
         } else {
-            let begun = || Record { complete_since: Epoch(known.0 + 1), by_epoch: Vec::new() };
+            let begun =
+                || Record { complete_since: Epoch(known.0 + 1), by_epoch: Vec::new(), floors: Vec::new() };
             self.records.entry(chunk).or_insert_with(begun);
         }
+    }
+
+    /// Follows [`Written::set_adopted`]: `committed` is the floor of the replicas that have just left.
+    pub fn note_floors(&mut self, chunk: ChunkId, grant: &Grant, committed: Sequence) {
+        let Some(record) = self.records.get_mut(&chunk) else { return };
+        let floor = |cs: CsId| {
+            record.floors.iter().find(|(known, _)| *known == cs).map_or(committed, |known| known.1)
+        };
+        let missing = grant.replicas.iter().filter(|r| r.role != Role::InSync);
+        record.floors = missing.map(|r| (r.cs, floor(r.cs))).collect();
+    }
+
+    /// The version that a replica which was in sync until `epoch` must have; `None` if unknown.
+    pub fn floor(&self, chunk: ChunkId, cs: CsId, epoch: Epoch) -> Option<Sequence> {
+        let record = self.complete_after(chunk, epoch)?;
+        record.floors.iter().find(|(known, _)| *known == cs).map(|(_, floor)| *floor)
+    }
+
+    /// Whether the record may serve for a catch-up at this epoch.
+    pub fn is_usable_at(&self, chunk: ChunkId, epoch: Epoch) -> bool {
+        self.records.get(&chunk).is_some_and(|record| record.complete_since <= epoch)
+    }
+
+    fn complete_after(&self, chunk: ChunkId, epoch: Epoch) -> Option<&Record> {
+        self.records.get(&chunk).filter(|r| r.complete_since.0 <= epoch.0 + 1)
     }
 
     /// These blocks are about to change here, or may have been changed by a write with unknown outcome.
@@ -118,7 +147,7 @@ impl Written {
 
     /// The blocks, in whole units, that may have changed at an epoch above `epoch`; `None` if unknown.
     pub fn after(&self, chunk: ChunkId, epoch: Epoch) -> Option<Vec<Range<u32>>> {
-        let record = self.records.get(&chunk).filter(|r| r.complete_since.0 <= epoch.0 + 1)?;
+        let record = self.complete_after(chunk, epoch)?;
         let mut all = Units::default();
         record.by_epoch.iter().filter(|(at, _)| *at > epoch).for_each(|(_, units)| all.add_all(units));
         Some(all.blocks())

@@ -3,7 +3,7 @@
 use super::master::{Patience, Request, Waiter};
 use super::server::Server;
 use crate::cs_registry::{Registration, SlowVerdict};
-use crate::sets::leave_out;
+use crate::sets::{leave_out, leave_outdated};
 use crate::state::config;
 use crate::state::{ChunkView, Command, Internal, Liveness, SetAction, SetChange};
 use shards::sabotage::{Sabotage, on};
@@ -11,7 +11,7 @@ use shards::service::REMOVED;
 use shards::{ConnId, Io, plural};
 use std::cell::LazyCell;
 use std::time::Duration;
-use wire::cs_api::{ChunkReport, CsCommand, CsReply, CsRequest};
+use wire::cs_api::{BEHIND, ChunkReport, CsCommand, CsReply, CsRequest, EMPTY};
 use wire::mds_api::Severity;
 use wire::{ChunkId, CsId, Frame, Head, Role, ShardIndex, Status};
 
@@ -302,6 +302,10 @@ impl Server {
     ) {
         tracing::warn!(by = primary.0, ?suspects, chunks = chunks.len(), reason, "replicas_suspected");
         let asked = chunks.iter().map(|r| r.chunk).collect();
+        if let (&[outdated], BEHIND | EMPTY) = (suspects, reason) {
+            let changes = self.drop_outdated(primary, outdated, chunks, reason, io);
+            return self.change_or_answer(conn, head, asked, changes, io);
+        }
         if suspects == [primary] {
             let change = |r: &ChunkReport| {
                 let action = SetAction::Yield { cs: primary };
@@ -343,6 +347,31 @@ impl Server {
             suspects.iter().for_each(|cs| master.registry.suspect(*cs, now));
         }
         self.change_or_answer(conn, head, asked, changes, io);
+    }
+
+    /// The changes that have outdated replicas backfilled whole, as the primary of their chunks has found them.
+    fn drop_outdated(
+        &mut self,
+        primary: CsId,
+        outdated: CsId,
+        chunks: &[ChunkReport],
+        reason: &str,
+        io: &mut dyn Io,
+    ) -> Vec<SetChange> {
+        let change = |report: &ChunkReport| {
+            leave_outdated(&self.state.chunk(report.chunk)?, report.epoch, primary, outdated)
+        };
+        let changes: Vec<SetChange> = chunks.iter().filter_map(change).collect();
+        if let Some(first) = changes.first().filter(|_| !self.is_old_copy()) {
+            let more =
+                if changes.len() > 1 { format!(" and {} more", changes.len() - 1) } else { String::new() };
+            let message = format!(
+                "CS#{outdated} has an outdated replica of chunk {}{more}: {reason}. It is backfilled from the others",
+                first.chunk
+            );
+            self.log_event("MDS", Severity::Warn, message, io);
+        }
+        changes
     }
 
     /// A primary finds a replica, or itself, much slower than the others. Sets that can spare it drop it for a while.

@@ -93,7 +93,11 @@ impl State {
         let mut stale = view.with_role(Role::Stale).filter(was_in_sync);
         match stale.find(|cs| live(*cs) != Liveness::Offline) {
             Some(other) => Err(format!("CS#{other} may come back, with all blocks of chunk {chunk}")),
-            None => Ok(()),
+            // It left because of damage, perhaps in other blocks. Those that are up were asked for theirs.
+            None => match view.with_role(Role::Stale).find(|cs| live(*cs) == Liveness::Inactive) {
+                Some(donor) => Err(format!("CS#{donor} may come back, with some blocks of chunk {chunk}")),
+                None => Ok(()),
+            },
         }
     }
 

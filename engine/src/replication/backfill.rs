@@ -1,11 +1,14 @@
-//! Filling learners. A returned replica gets what was written since it left, and the current contents of what it had
-//! not committed. Any other learner gets everything. docs/replication.md, "Catch-up", explains why that is enough.
+//! Backfill of learners. A returned replica gets what was written since it left, and the current contents of what it had
+//! not committed. Any other learner gets everything. docs/internals/catch-up.md explains why that is enough.
+//!
+//! Invariant: a block of a learner is only ever replaced by what the primary has there. Until then it may be the last good
+//! copy, which block repair can fetch.
 
-use super::activation::{COPIES_AT_ONCE, tail_blocks};
 use super::flights::Peers;
+use super::reconcile::{COPIES_AT_ONCE, tail_blocks};
 use super::{Action, Replication};
 use crate::ranges::{count, merged, overlaps, pieces, split_held};
-use crate::store::{MOST_CHUNK_BYTES, Store};
+use crate::store::{MOST_CHUNK_BYTES, PAGE_BLOCKS, Store};
 use shards::Io;
 use shards::sabotage::{Sabotage, on};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,12 +19,14 @@ use wire::{BLOCK_BYTES, ChunkId, CsId, Epoch, Prepared, Sequence};
 
 /// How a learner is filled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum FillKind {
+pub(super) enum BackfillKind {
     /// It has everything up to the epoch at which it left.
     CatchUp,
     /// It has all that was ever acknowledged: what it lacks was never more than a tail.
     Reinstate,
-    /// It may hold anything.
+    /// It may hold anything: all of it is overwritten.
+    Overwrite,
+    /// It holds nothing. A discard of the whole chunk comes first: in its tail, that shows an incomplete backfill.
     Full,
 }
 
@@ -34,13 +39,32 @@ pub(super) struct Fill {
 /// What a learner must be sent.
 #[derive(PartialEq, Eq, Debug)]
 struct Plan {
-    kind: FillKind,
+    kind: BackfillKind,
     /// Blocks to clear before anything is copied.
     clear: Vec<Range<u32>>,
     copy: Vec<Range<u32>>,
 }
 
+/// All blocks of the largest chunk.
+pub(super) const EVERYTHING: Range<u32> = 0..(MOST_CHUNK_BYTES / BLOCK_BYTES as u64) as u32;
+
+/// A learner that was emptied and not completely backfilled since has a tail that covers the whole chunk.
+pub(super) fn was_emptied(learner: &Prepared) -> bool {
+    tail_blocks(&learner.tail).iter().any(|t| t.start == 0 && t.end >= EVERYTHING.end)
+}
+
 impl Plan {
+    /// Replaces everything that the learner holds.
+    fn whole(learner: &Prepared, allocated: &[Range<u32>]) -> Plan {
+        if learner.last_sequence == Sequence(0) || on(Sabotage::EmptyBeforeBackfill) {
+            return Plan { kind: BackfillKind::Full, clear: vec![EVERYTHING], copy: allocated.to_vec() };
+        }
+        // Requests wait until the large holes are cleared. Those within a map page are found by the copies.
+        let pages = |r: &Range<u32>| r.start / PAGE_BLOCKS * PAGE_BLOCKS..r.end.next_multiple_of(PAGE_BLOCKS);
+        let (copy, clear) = split_held(&[EVERYTHING], &merged(allocated.iter().map(pages).collect()));
+        Plan { kind: BackfillKind::Overwrite, clear, copy }
+    }
+
     /// `written`: what may have changed since the learner left, if known. `allocated`: what this replica holds.
     fn new(
         written: Option<Vec<Range<u32>>>,
@@ -48,10 +72,7 @@ impl Plan {
         learner: &Prepared,
         allocated: &[Range<u32>],
     ) -> Plan {
-        let everything = 0..(MOST_CHUNK_BYTES / BLOCK_BYTES as u64) as u32;
-        // A learner that was emptied and not completely filled since has a tail that covers the whole chunk.
-        let was_emptied = tail_blocks(&learner.tail).iter().any(|t| t.start == 0 && t.end >= everything.end);
-        let full = Plan { kind: FillKind::Full, clear: vec![everything], copy: allocated.to_vec() };
+        let full = Plan::whole(learner, allocated);
         // A copy that never stored anything is new, and may replace a lost one.
         let Some(mut lacks) = written.filter(|_| learner.last_sequence > Sequence(0) && !learner.damaged)
         else {
@@ -64,20 +85,20 @@ impl Plan {
             lacks.extend(tail_blocks(&learner.tail));
         }
         let (copy, clear) = split_held(&merged(lacks), allocated);
-        if missed_nothing && !was_emptied {
-            return Plan { kind: FillKind::Reinstate, clear, copy };
+        if missed_nothing && !was_emptied(learner) {
+            return Plan { kind: BackfillKind::Reinstate, clear, copy };
         }
         if count(&copy) == count(allocated) && !copy.is_empty() {
             return full;
         }
-        Plan { kind: FillKind::CatchUp, clear, copy }
+        Plan { kind: BackfillKind::CatchUp, clear, copy }
     }
 }
 
 impl Replication {
     /// Decides what to send to each learner, after all have answered Prepare. What it must not hold is cleared before
     /// the chunk becomes active, so that no client's write comes first. `tails`: of all replicas in sync.
-    pub(super) fn plan_fills(&mut self, chunk: ChunkId, tails: &[Range<u32>], allocated: &[Range<u32>]) {
+    pub(super) fn plan_backfills(&mut self, chunk: ChunkId, tails: &[Range<u32>], allocated: &[Range<u32>]) {
         let Some(known) = self.chunks.get_mut(&chunk) else { return };
         let missed_nothing = |until: Epoch| known.missed_nothing(until);
         let missed: BTreeSet<CsId> = known
@@ -88,10 +109,9 @@ impl Replication {
             .collect();
         let Some(primary) = known.primary.as_mut() else { return };
         if !known.told && !primary.learners.is_empty() {
-            // Only the metadata service knows what a learner has: ask it before the learner is emptied.
-            return self.actions.push(Action::ToMds(CsRequest::AskSet { chunk }));
+            return; // Only the metadata service knows what a learner has. It was asked (`knows_its_learners`).
         }
-        let (mut to_fill, mut learners) = (Vec::new(), BTreeMap::new());
+        let (mut to_backfill, mut learners) = (Vec::new(), BTreeMap::new());
         for replica in known.grant.replicas.iter().filter(|r| primary.learners.contains_key(&r.addr)) {
             let answer = &primary.prepared[&replica.addr];
             let left =
@@ -105,24 +125,24 @@ impl Replication {
                 cs = replica.cs.0,
                 ?kind,
                 blocks = count(&copy),
-                "filling a learner"
+                "backfilling a learner"
             );
             let targets: Peers = std::iter::once(replica.addr).collect();
             primary.to_clear.extend(clear.into_iter().map(|blocks| (blocks, targets.clone())));
             if !on(Sabotage::JoinUnfilled) {
-                to_fill.extend(pieces(copy).into_iter().map(|blocks| Fill { blocks, to: replica.addr }));
+                to_backfill.extend(pieces(copy).into_iter().map(|blocks| Fill { blocks, to: replica.addr }));
             }
             learners.insert(replica.addr, kind);
             match kind {
-                FillKind::CatchUp | FillKind::Reinstate => self.stats.catch_ups += 1,
-                FillKind::Full => self.stats.full_copies += 1,
+                BackfillKind::CatchUp | BackfillKind::Reinstate => self.stats.catch_ups += 1,
+                BackfillKind::Overwrite | BackfillKind::Full => self.stats.full_copies += 1,
             }
         }
-        to_fill.reverse();
-        (primary.to_fill, primary.learners) = (to_fill, learners);
+        to_backfill.reverse();
+        (primary.to_backfill, primary.learners) = (to_backfill, learners);
     }
 
-    pub(super) fn fill_more(&mut self, chunk: ChunkId, store: &mut Store, io: &mut dyn Io) {
+    pub(super) fn backfill_more(&mut self, chunk: ChunkId, store: &mut Store, io: &mut dyn Io) {
         loop {
             let Some(known) = self.chunks.get_mut(&chunk) else { return };
             // Writes wait until one more replica is in sync.
@@ -133,31 +153,38 @@ impl Replication {
                 return;
             }
             let filling = primary.flights.values().filter(|f| f.fill.is_some()).count();
-            let Some(next) = primary.to_fill.last() else {
-                return if filling == 0 {
-                    self.filled(chunk)
+            let Some(next) = primary.to_backfill.last() else {
+                return match primary.backfill_stamp {
+                    _ if filling > 0 => {}
+                    // The pieces have sequences that only the learners know, and a learner may have needed none.
+                    None => {
+                        let stamp = self.start_stamp(chunk, store, io);
+                        self.primary_mut(chunk).expect("it leads").backfill_stamp = Some(stamp);
+                    }
+                    Some(stamp) if primary.flights.get(stamp).is_none() => self.backfilled(chunk),
+                    Some(_) => {}
                 };
             };
             if filling >= COPIES_AT_ONCE {
                 return;
             }
-            if !primary.fill_waits && !self.pace.may_copy(urgent, io.now()) {
+            if !primary.backfill_waits && !self.pace.may_copy(urgent, io.now()) {
                 self.held_back.insert(chunk);
                 return;
             }
             let blocked = primary.flights.values().any(|f| overlaps(&f.blocks, &next.blocks));
-            primary.fill_waits = blocked && !on(Sabotage::FillWithoutLock);
-            if primary.fill_waits {
+            primary.backfill_waits = blocked && !on(Sabotage::FillWithoutLock);
+            if primary.backfill_waits {
                 return;
             }
             self.pace.copied(next.blocks.len() as u64 * BLOCK_BYTES as u64, io.now());
-            let Fill { blocks, to } = primary.to_fill.pop().expect("just seen");
+            let Fill { blocks, to } = primary.to_backfill.pop().expect("just seen");
             self.start_copy(chunk, blocks, std::iter::once(to).collect(), true, store, io);
         }
     }
 
     /// The learners are complete: their tails need not cover everything any more, and the MDS may put them in sync.
-    fn filled(&mut self, chunk: ChunkId) {
+    fn backfilled(&mut self, chunk: ChunkId) {
         let Some(known) = self.chunks.get_mut(&chunk) else { return };
         let lacks_minimum = known.lacks_minimum();
         let Some(primary) = known.primary.as_mut() else { return };
@@ -203,11 +230,11 @@ mod tests {
             Plan::new(written, false, &learner(tail), &[0..64, 128..160])
         };
         let caught_up = plan(Some(vec![16..32, 64..80]), &[30..40, 200..201]);
-        assert_eq!(caught_up.kind, FillKind::CatchUp);
+        assert_eq!(caught_up.kind, BackfillKind::CatchUp);
         assert_eq!(caught_up.copy, [16..40]);
         assert_eq!(caught_up.clear, [64..80, 200..201], "holes here");
         let nothing = plan(Some(vec![]), &[]);
-        assert!(nothing.kind == FillKind::CatchUp && nothing.copy.is_empty() && nothing.clear.is_empty());
+        assert!(nothing.kind == BackfillKind::CatchUp && nothing.copy.is_empty() && nothing.clear.is_empty());
     }
 
     #[test]
@@ -215,7 +242,16 @@ mod tests {
         let allocated = [0..64, 128..160];
         let full = |written: Option<Vec<_>>, learner: &Prepared| {
             let plan = Plan::new(written, false, learner, &allocated);
-            plan.kind == FillKind::Full && plan.copy == allocated && plan.clear == [0..65536]
+            match learner.last_sequence {
+                Sequence(0) => {
+                    plan.kind == BackfillKind::Full && plan.copy == allocated && plan.clear == [0..65536]
+                }
+                _ => {
+                    plan.kind == BackfillKind::Overwrite
+                        && plan.copy == [0..512]
+                        && plan.clear == [512..65536]
+                }
+            }
         };
         assert!(full(None, &learner(&[])), "nobody knows what was written");
         assert!(full(Some(vec![]), &Prepared::default()), "it held nothing");
@@ -227,10 +263,10 @@ mod tests {
     fn one_that_missed_nothing_is_not_emptied() {
         let plan = |learner: &Prepared| Plan::new(Some(vec![0..64]), true, learner, &[0..64, 128..160]);
         let whole = plan(&learner(&[100..200]));
-        assert_eq!((whole.kind, &whole.copy[..]), (FillKind::Reinstate, &[0..64, 128..160][..]));
+        assert_eq!((whole.kind, &whole.copy[..]), (BackfillKind::Reinstate, &[0..64, 128..160][..]));
         assert_eq!(whole.clear, [100..128, 160..200]);
-        assert_eq!(plan(&Prepared::default()).kind, FillKind::Full, "its copy was lost");
-        assert_eq!(plan(&learner(&[0..65536])).kind, FillKind::Full, "it was emptied before");
-        assert_eq!(plan(&Prepared { damaged: true, ..learner(&[]) }).kind, FillKind::Full);
+        assert_eq!(plan(&Prepared::default()).kind, BackfillKind::Full, "its copy was lost");
+        assert_eq!(plan(&learner(&[0..65536])).kind, BackfillKind::Overwrite, "it was emptied before");
+        assert_eq!(plan(&Prepared { damaged: true, ..learner(&[]) }).kind, BackfillKind::Overwrite);
     }
 }

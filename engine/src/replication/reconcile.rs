@@ -1,11 +1,12 @@
-//! How a chunk becomes active at its primary (docs/architecture.md, "Becoming active"): Prepare goes to all others of
-//! the set and our own epoch becomes durable; then our bytes of all tails are sent again (levelling), and what learners
-//! must not hold is cleared. Client requests wait meanwhile.
+//! How a chunk becomes active at its primary (docs/internals/replication.md): Prepare goes to all others of the set
+//! and our own epoch becomes durable; the versions are compared (`version.rs`); then our bytes of all tails are sent
+//! again (reconciliation), and what learners must not hold is cleared. Client requests wait meanwhile.
 
-use super::fill::{Fill, FillKind};
+use super::backfill::{BackfillKind, EVERYTHING, Fill, was_emptied};
 use super::flights::{Flight, Peers};
 use super::primary::{BLOCK, Phase, Primary};
-use super::{Action, Known, Purpose, Replication, secondaries};
+use super::version::{Member, Part, Standing, Verdict, judge};
+use super::{Action, Known, Purpose, Replication, secondaries, version_of};
 use crate::ranges::{merged, overlaps, pieces, runs_of_units, split_held};
 use crate::store::{Done, Stamp, Store, StoreError, WriteOp};
 use shards::sabotage::{Sabotage, on};
@@ -14,13 +15,15 @@ use smallvec::SmallVec;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::Range;
-use wire::cs_api::CsRequest;
+use wire::compare::Version;
+use wire::cs_api::{BEHIND, CsRequest};
+use wire::mds_api::Severity;
 use wire::{
-    BlockCrc, ChunkId, DataMeta, Epoch, Frame, Head, Kind, LeaseId, Prepared, Role, Sequence, Status,
-    TailEntry, decode, flags,
+    BlockCrc, ChunkId, CsId, DataMeta, Epoch, FeatureLevel, Frame, Head, Kind, LeaseId, Prepared, Role,
+    Sequence, Status, TailEntry, decode, flags,
 };
 
-/// Copies under way at once in a chunk, for levelling and for learners.
+/// Copies under way at once in a chunk, for reconciliation and for learners.
 pub(super) const COPIES_AT_ONCE: usize = 4;
 
 impl Replication {
@@ -39,19 +42,20 @@ impl Replication {
         (primary.suspected, primary.went_on_at) = (suspected, io.now());
         let members: Vec<SocketAddr> = secondaries(&grant, me).map(|r| r.addr).collect();
         let lacking = |r: &&wire::Replica| r.role == Role::Learner && !known.joined.contains(&r.cs);
-        primary.learners = grant.replicas.iter().filter(lacking).map(|r| (r.addr, FillKind::Full)).collect();
+        primary.learners =
+            grant.replicas.iter().filter(lacking).map(|r| (r.addr, BackfillKind::Full)).collect();
         // If ours may have been deleted, those of the others probably may too: they would refuse a write that comes
         // before a Prepare (`must_ask`).
         let is_new = epoch == Epoch(1) && !held && !store.may_have_been_deleted(chunk);
         if is_new && primary.learners.is_empty() {
             // Never written: nothing to reconcile, unless a secondary says otherwise.
-            primary.phase = Phase::Active;
+            primary.enter(Phase::Active);
             primary.expect_empty = members.iter().copied().collect();
             primary.unproven = !members.is_empty();
             known.primary = Some(primary);
             return self.pump(chunk, store, io);
         }
-        primary.phase = Phase::Preparing;
+        primary.enter(Phase::Preparing);
         primary.awaited = members.iter().copied().collect();
         known.primary = Some(primary);
         self.preparing.insert(chunk);
@@ -68,7 +72,7 @@ impl Replication {
     }
 
     pub(super) fn current(&mut self, chunk: ChunkId, activation: u64) -> Option<&mut Primary> {
-        self.chunks.get_mut(&chunk)?.primary.as_mut().filter(|p| p.activation == activation)
+        self.primary_mut(chunk).filter(|p| p.activation == activation)
     }
 
     pub(super) fn adopted(
@@ -84,7 +88,7 @@ impl Replication {
         }
         if let Some(primary) = self.current(chunk, activation) {
             primary.own_epoch_durable = true;
-            self.maybe_level(chunk, store, io);
+            self.maybe_reconcile(chunk, store, io);
         }
     }
 
@@ -97,14 +101,14 @@ impl Replication {
     ) {
         let head = frame.head;
         let Some(primary) = self.current(head.chunk, head.request) else { return };
-        if primary.phase != Phase::Preparing {
+        if primary.phase() != Phase::Preparing {
             return;
         }
         match (head.status, decode!(Prepared, &frame.meta)) {
             (Status::Ok, Ok(prepared)) => {
                 primary.awaited.remove(&from);
                 primary.prepared.insert(from, prepared);
-                self.maybe_level(head.chunk, store, io);
+                self.maybe_reconcile(head.chunk, store, io);
             }
             // It knows a newer set than we do.
             (Status::OldEpoch, _) => {
@@ -114,32 +118,33 @@ impl Replication {
         }
     }
 
-    /// All have answered and nothing is under way locally: level the tails.
-    pub(super) fn maybe_level(&mut self, chunk: ChunkId, store: &mut Store, io: &mut dyn Io) {
-        let me = self.me;
-        let Some(known) = self.chunks.get_mut(&chunk) else { return };
-        let grant = known.grant.clone();
-        let Some(primary) = known.primary.as_mut() else { return };
-        if !primary.waits_for_quiet() || !store.is_quiet(chunk) {
+    /// All have answered and nothing is under way locally: reconcile the tails.
+    pub(super) fn maybe_reconcile(&mut self, chunk: ChunkId, store: &mut Store, io: &mut dyn Io) {
+        let is_ready = self.primary(chunk).is_some_and(Primary::waits_for_quiet) && store.is_quiet(chunk);
+        if !is_ready || !self.knows_its_learners(chunk, store) || !self.may_lead(chunk, store) {
             return;
         }
+        let me = self.me;
+        let known = self.chunks.get_mut(&chunk).expect("it leads");
+        known.standing.advance(Standing::Current);
+        let grant = known.grant.clone();
+        let primary = known.primary.as_mut().expect("it leads");
         let own = store.chunk(chunk).cloned().unwrap_or_default();
         let others: Peers = secondaries(&grant, me).map(|r| r.addr).collect();
         let complete: BTreeSet<SocketAddr> =
             others.iter().copied().filter(|addr| !primary.learners.contains_key(addr)).collect();
-        let is_whole = |r: &wire::Replica| primary.prepared.get(&r.addr).is_some_and(|there| !there.torn);
-        if own.is_torn()
-            && grant.in_sync().any(is_whole)
-            && let Some(lead) = grant.primary()
-        {
-            // The write may have been acknowledged. Our older data would replace it on the others.
-            return self.lost_member(chunk, lead.addr, "a large write is incomplete there");
-        }
-        // Copies for learners take sequences too, so that a watermark may be above all that a replica stored.
-        let mut last = own.last_sequence.max(own.committed);
+        // At feature level 1 a watermark may be all that a replica has recorded of some sequences.
+        let takes_stamps = self.level >= FeatureLevel::L2;
+        let recorded =
+            |version: Version| if takes_stamps { version.last_sequence } else { version.sequence() };
+        let (mut last, mut recorded_by_all) =
+            (version_of(chunk, store).sequence(), recorded(version_of(chunk, store)));
         let mut tails = tail_blocks(&own.tail);
         for (addr, prepared) in &primary.prepared {
-            last = last.max(prepared.last_sequence).max(prepared.committed);
+            last = last.max(version_in(prepared).sequence());
+            if complete.contains(addr) {
+                recorded_by_all = recorded_by_all.min(recorded(version_in(prepared)));
+            }
             if complete.contains(addr) && !on(Sabotage::ForgetOthersTails) {
                 tails.extend(tail_blocks(&prepared.tail));
             }
@@ -147,27 +152,135 @@ impl Replication {
         let tails = merged(tails);
         primary.largest_lease = primary.largest_lease.max(own.largest_lease);
         primary.next_sequence = last.0 + 1;
-        primary.committed = own.committed.0;
+        (primary.committed, primary.recorded_by_all) = (own.committed.0, recorded_by_all.0);
         let allocated = store.allocated_ranges(chunk);
         if !complete.is_empty() && !on(Sabotage::ForgetReconciliation) {
             let (held, holes) = split_held(&tails, &allocated);
-            primary.to_level = pieces(held);
+            primary.to_reconcile = pieces(held);
             primary.to_clear = holes.into_iter().map(|blocks| (blocks, others.clone())).collect();
         }
-        primary.phase = Phase::Levelling;
+        primary.enter(Phase::Reconciling);
         // Record these ranges at this epoch: replicas missing now will lack them.
         let epoch = known.epoch;
         tails.iter().for_each(|blocks| self.written.note(chunk, epoch, blocks));
-        self.plan_fills(chunk, &tails, &allocated);
+        self.plan_backfills(chunk, &tails, &allocated);
         self.pump(chunk, store, io);
+    }
+
+    /// Whether learners may be sent anything. A write would raise the version of one that is outdated, and only the
+    /// metadata service knows which version it must have for a catch-up.
+    fn knows_its_learners(&mut self, chunk: ChunkId, store: &Store) -> bool {
+        let own = version_of(chunk, store).sequence();
+        let known = self.chunks.get_mut(&chunk).expect("it leads");
+        let primary = known.primary.as_mut().expect("it leads");
+        if known.told || primary.learners.is_empty() {
+            return true;
+        }
+        if !std::mem::replace(&mut primary.has_asked, true) {
+            self.actions.push(Action::ToMds(CsRequest::AskSet { chunk }));
+        }
+        let may_be_ahead = primary.prepared.values().any(|answer| answer.committed > own);
+        !self.written.is_usable_at(chunk, known.epoch) && !may_be_ahead
+    }
+
+    /// Compares the versions of all members. Unless the local replica may lead them, asks for another set.
+    fn may_lead(&mut self, chunk: ChunkId, store: &Store) -> bool {
+        let known = self.chunks.get_mut(&chunk).expect("it leads");
+        let version = version_of(chunk, store);
+        let is_torn = store.chunk(chunk).is_some_and(|info| info.is_torn());
+        let own = Member { cs: self.me, version, is_torn, part: Part::InSync };
+        let primary = known.primary.as_ref().expect("it leads");
+        let member = |replica: &wire::Replica| {
+            let (cs, answer) = (replica.cs, primary.prepared.get(&replica.addr)?);
+            let part = match replica.role {
+                Role::InSync => Part::InSync,
+                _ if known.joined.contains(&cs) => Part::Joined,
+                _ => {
+                    let left = known.left_at(cs);
+                    let missed_nothing = left.is_some_and(|until| known.missed_nothing(until));
+                    // Below the minimum the watermark stands still, so the present one is that of the learner's time.
+                    let floor = left.and_then(|until| self.written.floor(chunk, cs, until));
+                    let floor = floor.or(missed_nothing.then_some(version.committed));
+                    Part::Learner { floor, missed_nothing: missed_nothing && !was_emptied(answer) }
+                }
+            };
+            Some(Member { cs, version: version_in(answer), is_torn: answer.torn, part })
+        };
+        let others: Vec<Member> = secondaries(&known.grant, self.me).filter_map(member).collect();
+        let (cs, why) = match judge(&own, known.standing, &others) {
+            Verdict::Lead => return true,
+            Verdict::Yield(why) => (self.me, why),
+            Verdict::Expel(cs, why) => (cs, why),
+            Verdict::Promote(heir) => return self.halt(chunk, Some(heir)),
+            Verdict::Halt => return self.halt(chunk, None),
+        };
+        if (cs, why) == (self.me, BEHIND) {
+            known.standing.advance(Standing::Behind);
+        }
+        let addr = known.grant.replicas.iter().find(|r| r.cs == cs).expect("a member").addr;
+        self.lost_member(chunk, addr, why);
+        false
+    }
+
+    /// The only replica in sync is outdated: it serves nothing, and sends nothing to learners. Returns false.
+    fn halt(&mut self, chunk: ChunkId, heir: Option<CsId>) -> bool {
+        let known = self.chunks.get_mut(&chunk).expect("it leads");
+        let (epoch, is_news) = (known.epoch, known.standing != Standing::Behind);
+        known.standing.advance(Standing::Behind);
+        known.joined.extend(heir.filter(|cs| !known.joined.contains(cs)));
+        let primary = known.primary.as_mut().expect("it leads");
+        primary.enter(Phase::Idle);
+        primary.suspected = true; // Only a client's request or another set begins the next activation.
+        match heir {
+            Some(cs) => self.actions.push(Action::ToMds(CsRequest::Joined { chunk, epoch, cs })),
+            None if is_news => {
+                tracing::error!(chunk = chunk.0, "last_replica_outdated");
+                let message = format!(
+                    "has the only replica in sync of chunk {chunk}, but another replica has later writes: the chunk is \
+                     not served. Start this server on its newest data; or, to accept the loss, remove the other \
+                     servers of the chunk (rm-cs -f) and restart this one"
+                );
+                self.tell_event(Severity::Err, message);
+            }
+            None => {}
+        }
+        false
+    }
+
+    /// Has all members record the next sequence durably, so that the watermark may pass sequences that only some of them
+    /// were sent. Returns that sequence.
+    pub(super) fn start_stamp(&mut self, chunk: ChunkId, store: &mut Store, io: &mut dyn Io) -> u64 {
+        let known = self.chunks.get_mut(&chunk).expect("it leads");
+        let primary = known.primary.as_mut().expect("it leads");
+        let (epoch, activation, sequence) = (known.epoch, primary.activation, primary.take_sequence());
+        // At feature level 1 the discard of a hole serves as a stamp. Without one, the watermark must do (`finish_flight`).
+        let (kind, blocks) = match self.level >= FeatureLevel::L2 {
+            true => (Kind::Stamp, Some(0..0)),
+            false => (Kind::ForwardDiscard, unused_hole(&store.allocated_ranges(chunk), primary)),
+        };
+        let waiting: Peers =
+            secondaries(&known.grant, self.me).filter(|_| blocks.is_some()).map(|r| r.addr).collect();
+        let blocks = blocks.unwrap_or(0..0);
+        self.last_forward += 1;
+        let mut head = Head::new(kind, self.last_forward);
+        (head.chunk, head.epoch) = (chunk, epoch);
+        (head.offset_bytes, head.length_bytes) = (blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
+        let meta = DataMeta { sequence: Sequence(sequence), ..DataMeta::default() };
+        self.actions
+            .extend(waiting.iter().map(|addr| Action::ToPeer(*addr, Frame::data(head, &meta, Buf::empty()))));
+        primary.went_on_at = io.now();
+        let flight = Flight { forward: head.request, blocks, is_stamp: true, waiting, ..Flight::default() };
+        primary.flights.insert(sequence, flight);
+        let ticket = self.ticket(Purpose::Flight { chunk, activation, sequence });
+        store.stamp(io, ticket, chunk, Stamp { epoch, sequence: Sequence(sequence), ..Stamp::default() });
+        sequence
     }
 
     /// Discards blocks on these peers that are holes here.
     fn send_discard(&mut self, chunk: ChunkId, blocks: Range<u32>, targets: Peers, fill: Option<Timestamp>) {
         let Some(known) = self.chunks.get_mut(&chunk) else { return };
         let Some(primary) = known.primary.as_mut() else { return };
-        let sequence = primary.next_sequence;
-        primary.next_sequence += 1;
+        let sequence = primary.take_sequence();
         self.last_forward += 1;
         let forward = self.last_forward;
         let (blocks_of_it, waiting) = (blocks.clone(), targets.clone());
@@ -186,9 +299,10 @@ impl Replication {
         }
     }
 
-    pub(super) fn level_more(&mut self, chunk: ChunkId, store: &mut Store, io: &mut dyn Io) {
+    pub(super) fn reconcile_more(&mut self, chunk: ChunkId, store: &mut Store, io: &mut dyn Io) {
         let me = self.me;
-        let levels = |known: &&mut Known| known.primary.as_ref().is_some_and(|p| p.phase == Phase::Levelling);
+        let levels =
+            |known: &&mut Known| known.primary.as_ref().is_some_and(|p| p.phase() == Phase::Reconciling);
         loop {
             let Some(known) = self.chunks.get_mut(&chunk).filter(levels) else { return };
             let targets: Peers = secondaries(&known.grant, me).map(|r| r.addr).collect();
@@ -199,25 +313,26 @@ impl Replication {
             }
             let next = match primary.to_clear.pop() {
                 Some((blocks, peers)) => Some((blocks, peers, true)),
-                None => primary.to_level.pop().map(|blocks| (blocks, targets, false)),
+                None => primary.to_reconcile.pop().map(|blocks| (blocks, targets, false)),
             };
             let Some((range, targets, hole)) = next else {
                 if primary.flights.is_empty() {
-                    primary.phase = Phase::Active;
+                    primary.enter(Phase::Active);
                     if lacks_minimum {
-                        return; // docs/replication.md, invariant 8
+                        return; // docs/internals/replication.md, invariant 8
                     }
-                    primary.committed = primary.last_sequence();
-                    let committed = Sequence(primary.committed);
-                    store.note_committed(chunk, committed);
+                    store.note_committed(chunk, primary.raise_watermark());
                     self.uncommitted_notes.insert(chunk);
+                    if primary.recorded_by_all < primary.last_sequence() {
+                        self.start_stamp(chunk, store, io);
+                    }
                 }
                 return;
             };
             let blocked = primary.flights.values().any(|f| overlaps(&f.blocks, &range));
             match hole {
                 true if blocked => return primary.to_clear.push((range, targets)),
-                false if blocked => return primary.to_level.push(range),
+                false if blocked => return primary.to_reconcile.push(range),
                 true => {
                     primary.went_on_at = io.now();
                     self.send_discard(chunk, range, targets, None)
@@ -237,9 +352,8 @@ impl Replication {
         store: &mut Store,
         io: &mut dyn Io,
     ) {
-        let Some(primary) = self.chunks.get_mut(&chunk).and_then(|k| k.primary.as_mut()) else { return };
-        let sequence = primary.next_sequence;
-        primary.next_sequence += 1;
+        let primary = self.chunks.get_mut(&chunk).and_then(|k| k.primary.as_mut()).expect("it leads");
+        let sequence = primary.take_sequence();
         let activation = primary.activation;
         self.last_forward += 1;
         let flight = Flight {
@@ -267,16 +381,16 @@ impl Replication {
     ) {
         let (data, crcs) = match result {
             Ok(Done::Read { data, crcs }) => (data, crcs),
-            Ok(_) => return,
+            Ok(other) => unreachable!("a copy ends with {other:?}"),
             Err(error) => {
                 return self.copy_met_damage(chunk, activation, sequence, &error, store, io);
             }
         };
         let epoch = self.chunks.get(&chunk).map_or(Epoch(0), |k| k.epoch);
         let Some(primary) = self.current(chunk, activation) else { return };
-        // The first piece of levelling would end the tail of a replica whose disk has lost what it had confirmed.
-        let is_levelling = primary.phase == Phase::Levelling;
-        let committed = Sequence(if is_levelling { 0 } else { primary.committed });
+        // The first piece of reconciliation would end the tail of a replica whose disk has lost what it had confirmed.
+        let is_reconciling = primary.phase() == Phase::Reconciling;
+        let committed = Sequence(if is_reconciling { 0 } else { primary.committed });
         let Some(flight) = primary.flights.get_mut(sequence) else { return };
         // A range planned without its map page may contain holes: the others need no space for them.
         let runs = runs_of_units(&flight.blocks, &crcs);
@@ -286,15 +400,15 @@ impl Replication {
                 for (blocks, is_hole) in runs {
                     match is_hole {
                         true => primary.to_clear.push((blocks, flight.targets.clone())),
-                        false => primary.to_level.push(blocks),
+                        false => primary.to_reconcile.push(blocks),
                     }
                 }
                 return self.pump(chunk, store, io);
             }
             let to = flight.targets[0];
             if runs.len() > 1 {
-                primary.to_fill.extend(runs.into_iter().rev().map(|(blocks, _)| Fill { blocks, to }));
-            } else if primary.learners.get(&to) != Some(&FillKind::Full) {
+                primary.to_backfill.extend(runs.into_iter().rev().map(|(blocks, _)| Fill { blocks, to }));
+            } else if primary.learners.get(&to) != Some(&BackfillKind::Full) {
                 return self.send_discard(chunk, flight.blocks, flight.targets, flight.fill);
             } // Otherwise the whole copy was emptied before.
             return self.pump(chunk, store, io);
@@ -347,6 +461,17 @@ impl Replication {
         }
         self.activate(chunk, store, io);
     }
+}
+
+/// A block that holds nothing and is not being written, as far from the usual writes as possible.
+fn unused_hole(allocated: &[Range<u32>], primary: &Primary) -> Option<Range<u32>> {
+    let (_, holes) = split_held(&[EVERYTHING], allocated);
+    let mut candidates = holes.into_iter().rev().map(|hole| hole.end - 1..hole.end);
+    candidates.find(|block| !primary.flights.values().any(|flight| overlaps(&flight.blocks, block)))
+}
+
+fn version_in(answer: &Prepared) -> Version {
+    Version { last_sequence: answer.last_sequence, committed: answer.committed }
 }
 
 pub(super) fn tail_blocks(tail: &[TailEntry]) -> Vec<Range<u32>> {

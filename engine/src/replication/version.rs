@@ -1,0 +1,213 @@
+//! Versions of replicas, and what a primary concludes from them before it serves a chunk (docs/internals/replication.md,
+//! "Versions"). Pure functions: `reconcile.rs` acts on the verdict.
+//!
+//! Invariants:
+//! - a watermark never passes a sequence that a replica in sync has not recorded durably. So a replica whose version is
+//!   below any watermark has lost what it had confirmed;
+//! - of the replicas in sync, the one with the highest version leads after a restart. Its tail may hold acknowledged
+//!   writes that no watermark covers yet.
+
+use shards::sabotage::{Sabotage, on};
+use wire::compare::Version;
+use wire::cs_api::{BEHIND, EMPTY};
+use wire::{CsId, Sequence};
+
+/// What this process knows about its own replica of a chunk, beyond what its disk says.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) enum Standing {
+    /// It was not compared with the others since the process started.
+    #[default]
+    Unchecked,
+    /// It took the chunk for new and has begun to write. Its version says nothing about earlier writes.
+    PresumedNew,
+    /// It took the chunk for new, and another replica holds it already.
+    Refuted,
+    /// It was found to be behind, and does not lead until it has left the replica set.
+    Behind,
+    /// It was compared, and has taken part in every write since.
+    Current,
+}
+
+impl Standing {
+    /// Moves to `next` if that is a legal transition. Other events are late, or say less than is known.
+    pub fn advance(&mut self, next: Standing) {
+        use Standing::*;
+        let is_legal = match (*self, next) {
+            (Behind, _) => false,
+            (_, Behind | Current) => true,
+            (Unchecked, PresumedNew) | (PresumedNew, Refuted) => true,
+            // Another primary compares the versions.
+            (PresumedNew | Refuted, Unchecked) => true,
+            _ => false,
+        };
+        if is_legal {
+            *self = next;
+        }
+    }
+}
+
+/// A replica's answer to Prepare, or the primary's own state.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Member {
+    pub cs: CsId,
+    pub version: Version,
+    /// A large write is incomplete there.
+    pub is_torn: bool,
+    pub part: Part,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Part {
+    InSync,
+    /// A learner that was reported as complete.
+    Joined,
+    Learner {
+        /// The version that it must have if it is to be sent only what it missed.
+        floor: Option<Sequence>,
+        /// It was in sync when the last write was acknowledged, and was not emptied since.
+        missed_nothing: bool,
+    },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Verdict {
+    Lead,
+    /// Another replica in sync must lead, for this reason.
+    Yield(&'static str),
+    /// This replica, which may be the primary's own, must leave the set and be backfilled whole.
+    Expel(CsId, &'static str),
+    /// The primary is behind and alone in sync. This learner has every acknowledged write, and must take over.
+    Promote(CsId),
+    /// The primary is behind and alone in sync, and no learner is known to be complete: the chunk is not served.
+    Halt,
+}
+
+/// Decides whether the primary `own` may reconcile the chunk from its data.
+pub(super) fn judge(own: &Member, standing: Standing, others: &[Member]) -> Verdict {
+    let in_sync = || others.iter().filter(|m| m.part == Part::InSync);
+    if !on(Sabotage::IgnoreVersions)
+        && let Some(verdict) = find_outdated(own, standing, others)
+    {
+        return verdict;
+    }
+    if own.is_torn && in_sync().any(|m| !m.is_torn) {
+        // The write may have been acknowledged. Our older data would replace it on the others.
+        return Verdict::Yield("a large write is incomplete there");
+    }
+    let rank = |m: &Member| (!m.is_torn, m.version.sequence());
+    let is_unchecked = standing == Standing::Unchecked && !on(Sabotage::OldestTailWins);
+    if is_unchecked && in_sync().any(|m| rank(m) > rank(own)) {
+        return Verdict::Yield("another replica has later writes");
+    }
+    Verdict::Lead
+}
+
+fn find_outdated(own: &Member, standing: Standing, others: &[Member]) -> Option<Verdict> {
+    let in_sync = || others.iter().filter(|m| m.part == Part::InSync);
+    let has = match standing {
+        Standing::PresumedNew | Standing::Refuted => Sequence(0),
+        _ => own.version.sequence(),
+    };
+    let is_behind = |m: &Member| m.version.committed > has;
+    if in_sync().next().is_none() {
+        let complete =
+            |m: &&Member| matches!(m.part, Part::Joined | Part::Learner { missed_nothing: true, .. });
+        if standing == Standing::Behind || others.iter().any(is_behind) {
+            let heir = others.iter().filter(complete).find(|m| is_behind(m));
+            return Some(heir.map_or(Verdict::Halt, |m| Verdict::Promote(m.cs)));
+        }
+    } else if standing == Standing::Behind || in_sync().any(is_behind) {
+        return Some(Verdict::Expel(own.cs, BEHIND));
+    } else if standing == Standing::Refuted && in_sync().any(|m| m.version.sequence() > has) {
+        return Some(Verdict::Expel(own.cs, EMPTY));
+    }
+    let watermark = in_sync().map(|m| m.version.committed).fold(own.version.committed, Sequence::max);
+    let lacks_writes = |m: &&Member| match m.part {
+        Part::InSync | Part::Joined => m.version.sequence() < watermark,
+        // An empty learner is backfilled whole in any case.
+        Part::Learner { floor, .. } => {
+            m.version.last_sequence > Sequence(0) && floor.is_some_and(|floor| m.version.sequence() < floor)
+        }
+    };
+    others.iter().find(lacks_writes).map(|m| Verdict::Expel(m.cs, BEHIND))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Standing::*;
+
+    fn member(cs: u32, last: u64, committed: u64) -> Member {
+        let version = Version { last_sequence: Sequence(last), committed: Sequence(committed) };
+        Member { cs: CsId(cs), version, is_torn: false, part: Part::InSync }
+    }
+
+    fn learner(last: u64, floor: Option<u64>, missed_nothing: bool) -> Member {
+        Member { part: Part::Learner { floor: floor.map(Sequence), missed_nothing }, ..member(3, last, last) }
+    }
+
+    #[test]
+    fn a_replica_below_any_watermark_is_expelled() {
+        for standing in [Unchecked, Current] {
+            assert_eq!(
+                judge(&member(1, 5, 5), standing, &[member(2, 9, 6)]),
+                Verdict::Expel(CsId(1), BEHIND)
+            );
+            let others = [member(2, 9, 9), member(3, 8, 8)];
+            assert_eq!(judge(&member(1, 9, 7), standing, &others), Verdict::Expel(CsId(3), BEHIND));
+            assert_eq!(judge(&member(1, 9, 2), standing, &[member(2, 9, 9)]), Verdict::Lead);
+        }
+        assert_eq!(judge(&member(1, 9, 9), Behind, &[member(2, 9, 9)]), Verdict::Expel(CsId(1), BEHIND));
+    }
+
+    #[test]
+    fn writes_to_a_chunk_that_was_taken_for_new_do_not_count() {
+        let own = member(1, 8, 0);
+        assert_eq!(judge(&own, PresumedNew, &[member(2, 3, 3)]), Verdict::Expel(CsId(1), BEHIND));
+        assert_eq!(judge(&own, Refuted, &[member(2, 1, 0)]), Verdict::Expel(CsId(1), EMPTY));
+        assert_eq!(judge(&own, PresumedNew, &[member(2, 9, 0)]), Verdict::Lead, "its own writes");
+    }
+
+    #[test]
+    fn of_any_replicas_exactly_those_with_the_best_rank_lead_after_a_restart() {
+        let all: Vec<Member> =
+            (0..6).map(|n| Member { is_torn: n % 2 == 1, ..member(n, 5 + u64::from(n / 2), 5) }).collect();
+        for chosen in 1..1u32 << all.len() {
+            let set: Vec<Member> = all.iter().copied().filter(|m| chosen >> m.cs.0 & 1 == 1).collect();
+            let leads = |own: &&Member| {
+                let others: Vec<Member> = set.iter().copied().filter(|m| m.cs != own.cs).collect();
+                judge(own, Unchecked, &others) == Verdict::Lead
+            };
+            let leaders: Vec<CsId> = set.iter().filter(leads).map(|m| m.cs).collect();
+            let best = set.iter().max_by_key(|m| (!m.is_torn, m.version.sequence())).unwrap();
+            assert_eq!(leaders, [best.cs], "{set:?}");
+        }
+        assert_eq!(judge(&member(1, 5, 5), Current, &[member(2, 6, 5)]), Verdict::Lead, "never acknowledged");
+    }
+
+    #[test]
+    fn a_learner_must_have_what_it_had_when_it_left() {
+        let judged = |learner| judge(&member(1, 9, 9), Current, &[learner]);
+        assert_eq!(judged(learner(4, Some(5), false)), Verdict::Expel(CsId(3), BEHIND));
+        for fine in [learner(5, Some(5), false), learner(4, None, false), learner(0, Some(5), false)] {
+            assert_eq!(judged(fine), Verdict::Lead);
+        }
+    }
+
+    #[test]
+    fn a_last_replica_does_not_overwrite_a_learner_that_is_ahead() {
+        let judged = |learner| judge(&member(1, 3, 3), Unchecked, &[learner]);
+        assert_eq!(judged(learner(9, None, true)), Verdict::Promote(CsId(3)));
+        assert_eq!(judged(learner(9, None, false)), Verdict::Halt);
+        assert_eq!(judge(&member(1, 3, 3), Behind, &[]), Verdict::Halt, "the learner has gone away again");
+    }
+
+    #[test]
+    fn a_replica_that_is_behind_stays_so() {
+        for next in [Unchecked, PresumedNew, Refuted, Current] {
+            let mut standing = Behind;
+            standing.advance(next);
+            assert_eq!(standing, Behind);
+        }
+    }
+}
