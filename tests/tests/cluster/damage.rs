@@ -212,6 +212,8 @@ fn what_the_last_replica_has_lost_stays_lost_and_all_else_goes_on() {
     let told = c.admin(&["explain", "/image"]);
     assert!(told.contains("lossy") && told.contains("reading it fails"), "{told}");
 
+    c.try_admin(&["check"]).refused(&["lost on all replicas", "data is lost"]);
+
     // The same with another primary. Then the blocks are rewritten.
     c.kill("cs1");
     assert_eq!(bad_blocks(), lost);

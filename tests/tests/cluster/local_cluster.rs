@@ -272,11 +272,11 @@ fn check_finds_damage_at_the_end_of_the_largest_chunks_and_has_it_repaired() {
     damage(&c, "cs2", &block);
     c.up_with(&[]);
     c.try_admin(&["check"]).refused(&[
-        "does not match its checksums",
+        "does not match its checksums on CS#2",
         "1 with differing or damaged",
         "check --repair",
     ]);
-    c.try_admin(&["check", "--repair"]).refused(&["CS#2 will be filled again"]);
+    c.try_admin(&["check", "--repair"]).refused(&["CS#2 was repaired from the other replicas"]);
     c.wait_healthy();
     c.check();
     let mut got = vec![0; 4096];
@@ -285,7 +285,7 @@ fn check_finds_damage_at_the_end_of_the_largest_chunks_and_has_it_repaired() {
 
     c.kill("cs3");
     wait_until("the missing server to be named", Duration::from_secs(20), || {
-        c.try_admin(&["check"]).text.contains("could not be checked: replicas are away: CS#3")
+        c.try_admin(&["check"]).text.contains("could not be checked: replicas are down: CS#3")
     });
 }
 

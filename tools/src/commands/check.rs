@@ -1,42 +1,101 @@
 //! `check [--repair]`: compares all in-sync replicas of all chunks, block by block, reading the data.
+//!
+//! Invariant: a replica is overwritten only if its own checksums or its version show it to be wrong. Neither a majority nor
+//! the primary decides.
 
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
 use indicatif::{ProgressBar, ProgressStyle};
+use shards::plural;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
+use wire::compare::Version;
 use wire::mds_api::{ChunkMap, CsStatus, MdsReply, MdsRequest};
-use wire::{BlockCrc, CsId};
+use wire::{BlockCrc, CsId, DataMeta, FeatureLevel, Status};
 
 /// Blocks asked for at once.
 const WINDOW: u32 = 4096;
 /// Blocks of the largest chunk. The map does not say how large a chunk is; beyond its end there are only holes.
-const MOST_BLOCKS: u32 = (256 << 20) / wire::BLOCK_BYTES as u32;
+const MAX_BLOCKS: u32 = (256 << 20) / wire::BLOCK_BYTES as u32;
 /// Replicas of a chunk in use may differ for a moment, and after an interrupted write until somebody reads the chunk.
 /// So it is read and compared again before a difference is reported.
 const TRIES: u32 = 5;
-/// Servers that were away may be back after this time.
+const RETRY_AFTER: Duration = Duration::from_millis(200);
+/// How long a replica may take to repair a window.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
+/// Servers that were down may be back after this time.
 const AWAY_FOR: Duration = Duration::from_secs(10);
 /// Chunks that are checked at once, at most.
-const MOST_AT_ONCE: usize = 32;
+const MAX_AT_ONCE: usize = 32;
 
 /// The result for one chunk.
 #[derive(Default)]
 struct Verdict {
     /// Some blocks were being written to at every try, and could not be compared.
     in_use: bool,
-    /// The first error that was found, and all replicas with an error in any block.
+    /// The first error that was found.
     what: Option<String>,
-    bad: BTreeSet<CsId>,
+    /// Replicas whose data does not match its own checksums, and the first blocks of these windows.
+    damaged: BTreeMap<CsId, Vec<u32>>,
+    /// Replicas that differ and lack writes which another one knows to be on all.
+    outdated: BTreeSet<CsId>,
+    /// Replicas that differ although none of them is outdated.
+    undecided: BTreeSet<CsId>,
+    /// Blocks that are marked as gone on all replicas.
+    lost_blocks: u32,
+    /// What `--repair` has done.
+    repairs: Vec<String>,
 }
 
 impl Verdict {
-    fn note(&mut self, bad: impl IntoIterator<Item = CsId>, what: impl FnOnce(&[CsId]) -> String) {
-        let bad = Vec::from_iter(bad);
-        self.what.get_or_insert_with(|| what(&bad));
-        self.bad.extend(bad);
+    /// Adds the window at block `first`, as it is `now` and was at the try before.
+    fn add(&mut self, first: u32, before: Option<&Look>, now: &Look) -> Outcome {
+        self.lost_blocks += now.lost_blocks;
+        if !now.damaged.is_empty() {
+            self.what.get_or_insert_with(|| {
+                format!("data does not match its checksums on {}", names(&now.damaged))
+            });
+            now.damaged.iter().for_each(|cs| self.damaged.entry(*cs).or_default().push(first));
+        }
+        if now.differing.is_empty() {
+            return Ok(());
+        }
+        let before = before.ok_or("it could not be compared twice")?;
+        // Of the earlier try: replicas are asked one after the other, while writes go on.
+        let watermark = before.versions.values().map(|version| version.committed).max().unwrap_or_default();
+        let is_outdated =
+            |cs: &CsId| now.versions.get(cs).is_some_and(|version| version.sequence() < watermark);
+        for (at, sums) in &now.differing {
+            // Blocks that are being written to differ in another way each time.
+            if before.differing.get(at) != Some(sums) {
+                self.in_use = true;
+                continue;
+            }
+            let (outdated, current): (Sums, Sums) = sums.iter().partition(|(cs, _)| is_outdated(cs));
+            let servers = |sums: &Sums| sums.iter().map(|(cs, _)| *cs).collect::<Vec<_>>();
+            self.outdated.extend(servers(&outdated));
+            if current.iter().any(|(_, sum)| *sum != current[0].1) {
+                self.undecided.extend(servers(&current));
+                let (some, others): (Sums, Sums) = current.iter().partition(|(_, sum)| *sum == current[0].1);
+                let (some, others) = (names(&servers(&some)), names(&servers(&others)));
+                let what =
+                    || format!("replicas on {some} differ from the others ({others}), first at block {at}");
+                self.what.get_or_insert_with(what);
+            } else {
+                let names = names(&servers(&outdated));
+                self.what.get_or_insert_with(|| {
+                    format!("outdated replicas on {names} differ from the others, first at block {at}")
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// All replicas that have an error, or may have.
+    fn bad(&self) -> BTreeSet<CsId> {
+        self.damaged.keys().chain(&self.outdated).chain(&self.undecided).copied().collect()
     }
 }
 
@@ -44,12 +103,19 @@ impl Verdict {
 type Sums = Vec<(CsId, BlockCrc)>;
 
 /// Result of comparing some blocks of all replicas in sync, which are asked one after the other.
-#[derive(Default, PartialEq)]
+#[derive(Default)]
 struct Look {
     /// Replicas whose data does not match its own checksums.
     damaged: Vec<CsId>,
     /// Blocks that are not the same everywhere.
     differing: BTreeMap<u32, Sums>,
+    /// Of the replicas that have told theirs.
+    versions: BTreeMap<CsId, Version>,
+    lost_blocks: u32,
+}
+
+fn names<'a>(servers: impl IntoIterator<Item = &'a CsId>) -> String {
+    servers.into_iter().map(|cs| format!("CS#{cs}")).collect::<Vec<_>>().join(", ")
 }
 
 pub fn check(context: &Context, repair: bool) -> Outcome {
@@ -60,33 +126,40 @@ pub fn check(context: &Context, repair: bool) -> Outcome {
     chunks.sort_by_cached_key(|map| why_incomplete(map, &away).is_none());
     // Each thread keeps one disk busy at a time. Half of the disks are left to clients.
     let disks: BTreeSet<CsId> = chunks.iter().flat_map(|map| map.grant.in_sync()).map(|r| r.cs).collect();
-    let threads = disks.len().div_ceil(2).clamp(1, MOST_AT_ONCE);
+    let threads = disks.len().div_ceil(2).clamp(1, MAX_AT_ONCE);
     let bar = ProgressBar::new(chunks.len() as u64);
     bar.set_style(
         ProgressStyle::with_template("{bar:40} {pos}/{len} chunks, {eta} left").expect("a valid template"),
     );
-    let (mut wrong, mut unreadable, mut in_use) = (0, 0, 0);
+    let (mut wrong, mut unreadable, mut in_use, mut lossy) = (0, 0, 0, 0);
     let mut findings: Vec<serde_json::Value> = Vec::new();
     let next = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         let (results, checked) = channel();
         for _ in 0..threads {
             let (link, results, away) = (link.another(), results.clone(), away.clone());
-            scope.spawn(|| check_next(link, &chunks, &next, away, results));
+            let (chunks, next) = (&chunks, &next);
+            scope.spawn(move || check_next(link, chunks, next, away, repair, results));
         }
         drop(results); // The threads have theirs.
-        for (mut map, checked) in checked {
+        for (map, checked) in checked {
             match checked {
-                Ok(Verdict { in_use: was_used, what, bad }) => {
-                    in_use += u32::from(was_used);
-                    if let Some(what) = what {
+                Ok(verdict) => {
+                    in_use += u32::from(verdict.in_use);
+                    if let Some(what) = &verdict.what {
                         wrong += 1;
+                        [what].into_iter().chain(&verdict.repairs).for_each(|line| tell(&bar, &map, line));
+                        findings.push(
+                            serde_json::json!({"chunk": map.chunk, "bad": verdict.bad(), "what": what}),
+                        );
+                    }
+                    if verdict.lost_blocks > 0 {
+                        lossy += 1;
+                        let what = format!("{} lost on all replicas", plural(verdict.lost_blocks, "block"));
                         tell(&bar, &map, &what);
-                        if repair {
-                            let done = have_filled(&mut link, &mut map, &bad);
-                            done.iter().for_each(|done| tell(&bar, &map, done));
-                        }
-                        findings.push(serde_json::json!({"chunk": map.chunk, "bad": bad, "what": what}));
+                        findings.push(serde_json::json!({
+                            "chunk": map.chunk, "bad": [], "what": what, "lost_blocks": verdict.lost_blocks,
+                        }));
                     }
                 }
                 Err(why) => {
@@ -104,22 +177,28 @@ pub fn check(context: &Context, repair: bool) -> Outcome {
     if context.json {
         crate::print_json(&serde_json::json!({
             "chunks": chunks.len(), "damaged": wrong, "unchecked": unreadable, "in_use": in_use, "behind": behind,
-            "findings": findings,
+            "lossy": lossy, "findings": findings,
         }))?;
     } else {
         println!(
-            "{} chunks checked: {wrong} with differing or damaged replicas, {unreadable} not checked, {in_use} not \
-             compared where they are being written to, {behind} with replicas still being caught up",
-            chunks.len()
+            "{} checked: {wrong} with differing or damaged replicas, {unreadable} not checked, {in_use} not \
+             compared where they are being written to, {behind} with replicas still being caught up, {lossy} with lost \
+             data",
+            plural(chunks.len(), "chunk")
         );
     }
     match (wrong, unreadable) {
+        (0, _) if lossy > 0 => {
+            Err("data is lost: 'explain CHUNK' names the file and the bytes. Write them again, or \
+                                    restore or delete the file"
+                .into())
+        }
         (0, 0) => Ok(()),
         (0, _) => {
             Err("some chunks could not be checked: see above; check again when all chunk servers run".into())
         }
-        _ if repair => Err("damage was found; run check again when the replicas are filled".into()),
-        _ => Err("damage was found; 'check --repair' has the damaged replicas filled again".into()),
+        _ if repair => Err("damage was found; run check again when the cluster is healthy".into()),
+        _ => Err("damage was found; 'check --repair' repairs it from the other replicas".into()),
     }
 }
 
@@ -129,6 +208,7 @@ fn check_next(
     chunks: &[ChunkMap],
     next: &AtomicUsize,
     mut away: BTreeSet<CsId>,
+    repair: bool,
     results: Sender<(ChunkMap, Outcome<Verdict>)>,
 ) {
     let mut asked_at = Instant::now();
@@ -137,14 +217,17 @@ fn check_next(
             (away, asked_at) = (servers_away(&mut link).unwrap_or_default(), Instant::now());
         }
         let mut map = map.clone();
-        // Servers that are away are not tried: each chunk would take seconds.
-        let checked = match why_incomplete(&map, &away) {
+        // Servers that are down are not tried: each chunk would take seconds.
+        let mut checked = match why_incomplete(&map, &away) {
             Some(why) => Err(why),
             None => check_chunk(&mut link, &mut map).map_err(|why| {
                 (away, asked_at) = (servers_away(&mut link).unwrap_or_default(), Instant::now());
                 why_incomplete(&map, &away).unwrap_or(why)
             }),
         };
+        if let Some(verdict) = checked.as_mut().ok().filter(|verdict| repair && verdict.what.is_some()) {
+            verdict.repairs = repair_chunk(&mut link, &mut map, verdict);
+        }
         let _ = results.send((map, checked));
     }
 }
@@ -154,16 +237,16 @@ fn servers_away(link: &mut MdsLink) -> Outcome<BTreeSet<CsId>> {
     Ok(stat.cs.iter().filter(|cs| cs.status != CsStatus::Active).map(|cs| cs.cs).collect())
 }
 
-/// Says which replicas in sync are missing. Without them the others are not compared: they might be outvoted wrongly.
+/// Says which replicas in sync are missing. Without them the others are not compared: the missing ones may be the newest.
 fn why_incomplete(map: &ChunkMap, away: &BTreeSet<CsId>) -> Option<String> {
     let missing = map.grant.in_sync().filter(|replica| away.contains(&replica.cs));
     let names: Vec<String> = missing.map(|replica| format!("CS#{}", replica.cs)).collect();
     match names.len() {
         0 => None,
         all if all == map.grant.in_sync().count() => {
-            Some(format!("no replica can be reached (away: {})", names.join(", ")))
+            Some(format!("no replica can be reached (down: {})", names.join(", ")))
         }
-        _ => Some(format!("replicas are away: {}", names.join(", "))),
+        _ => Some(format!("replicas are down: {}", names.join(", "))),
     }
 }
 
@@ -172,13 +255,59 @@ fn tell(bar: &ProgressBar, map: &ChunkMap, what: &str) {
     bar.suspend(|| eprintln!("chunk {}: {what}", map.chunk));
 }
 
-/// Has bad replicas filled again from one that is right everywhere. Returns a message for each.
-fn have_filled(link: &mut MdsLink, map: &mut ChunkMap, bad: &BTreeSet<CsId>) -> Vec<String> {
+/// Repairs what is certain. Returns a message for each replica.
+fn repair_chunk(link: &mut MdsLink, map: &mut ChunkMap, verdict: &Verdict) -> Vec<String> {
+    let mut told = Vec::new();
+    let mut to_backfill = verdict.outdated.clone();
+    if link.stamp().level >= FeatureLevel::L2 {
+        for (cs, window) in verdict.damaged.iter().filter(|(cs, _)| !verdict.outdated.contains(cs)) {
+            told.push(repair_blocks(link, map, *cs, window).unwrap_or_else(|why| format!("CS#{cs}: {why}")));
+        }
+    } else if verdict.undecided.is_empty() {
+        to_backfill.extend(verdict.damaged.keys());
+    }
+    if !verdict.undecided.is_empty() {
+        told.push(
+            "their versions don't show which replica is right: nothing was changed there. Restore the file, or remove \
+             the server that you know to be wrong (rm-cs -f)"
+                .into(),
+        );
+    }
+    if !to_backfill.is_empty() {
+        told.extend(have_backfilled(link, map, &to_backfill));
+    }
+    told
+}
+
+/// Has a replica replace its damaged blocks with those of the others, and waits until these windows are whole.
+fn repair_blocks(link: &mut MdsLink, map: &ChunkMap, cs: CsId, windows: &[u32]) -> Outcome<String> {
+    let addr = map.grant.replicas.iter().find(|r| r.cs == cs).ok_or("it no longer holds the chunk")?.addr;
+    match link.ask_shard(addr, &map.repair_request())?.head.status {
+        Status::Ok => {}
+        refused => return Err(refused.to_string()),
+    }
+    for first in windows {
+        let began = Instant::now();
+        while link.ask_shard(addr, &map.checksums_request(*first..first + WINDOW))?.head.status != Status::Ok
+        {
+            if began.elapsed() > REPAIR_TIMEOUT {
+                return Err(
+                    "it is still damaged: the other replicas may lack these blocks too. See get-event".into(),
+                );
+            }
+            std::thread::sleep(RETRY_AFTER / 4);
+        }
+    }
+    Ok(format!("CS#{cs} was repaired from the other replicas"))
+}
+
+/// Has replicas backfilled whole from one that is right everywhere. Returns a message for each.
+fn have_backfilled(link: &mut MdsLink, map: &mut ChunkMap, bad: &BTreeSet<CsId>) -> Vec<String> {
     if map.grant.in_sync().all(|replica| bad.contains(&replica.cs)) {
-        let why = "no replica is right in all blocks: nothing was done. Copy what can be read of the file, or restore it";
+        let why = "no replica is right in all blocks: nothing was changed. Repair by blocks needs 'upgrade --finalize'";
         return vec![why.into()];
     }
-    // The primary last: a replica that is right takes its place, and fills the others.
+    // The primary last: a replica that is right takes its place, and backfills the others.
     let primary = map.grant.primary().map(|primary| primary.cs);
     let (last, first): (Vec<CsId>, Vec<CsId>) = bad.iter().partition(|cs| Some(**cs) == primary);
     let mut told = Vec::new();
@@ -189,8 +318,8 @@ fn have_filled(link: &mut MdsLink, map: &mut ChunkMap, bad: &BTreeSet<CsId>) -> 
                 if let Some(newer) = chunks.into_iter().find(|newer| newer.chunk == map.chunk) {
                     *map = newer;
                 }
-                match map.grant.in_sync().any(|replica| replica.cs == cs) {
-                    false => format!("CS#{cs} will be filled again"),
+                match is_in_sync(map, cs) {
+                    false => format!("CS#{cs} will be backfilled"),
                     true => format!(
                         "CS#{cs} stays as it is: the chunk needs it until other replicas are there. Run check again"
                     ),
@@ -203,16 +332,20 @@ fn have_filled(link: &mut MdsLink, map: &mut ChunkMap, bad: &BTreeSet<CsId>) -> 
     told
 }
 
+fn is_in_sync(map: &ChunkMap, cs: CsId) -> bool {
+    map.grant.in_sync().any(|replica| replica.cs == cs)
+}
+
 /// Updates `map` if the chunk's map has changed.
 fn check_chunk(link: &mut MdsLink, map: &mut ChunkMap) -> Outcome<Verdict> {
     let mut verdict = Verdict::default();
-    for first in (0..MOST_BLOCKS).step_by(WINDOW as usize) {
+    for first in (0..MAX_BLOCKS).step_by(WINDOW as usize) {
         let (mut before, mut now) = (None, look(link, map, first));
         for _ in 1..TRIES {
-            if now.as_ref().is_ok_and(|now| *now == Look::default()) {
+            if now.as_ref().is_ok_and(|now| now.damaged.is_empty() && now.differing.is_empty()) {
                 break;
             }
-            std::thread::sleep(Duration::from_millis(200));
+            std::thread::sleep(RETRY_AFTER);
             let after = wire::ChunkId(map.chunk.0 - 1);
             if let Ok(MdsReply::Maps { chunks }) = link.ask(&MdsRequest::ListChunks { after, limit: 1 }) {
                 match chunks.into_iter().next().filter(|m| m.chunk == map.chunk) {
@@ -220,7 +353,7 @@ fn check_chunk(link: &mut MdsLink, map: &mut ChunkMap) -> Outcome<Verdict> {
                     None => return Ok(Verdict::default()), // Deleted meanwhile.
                 }
             }
-            // The read makes the replicas equal; its answer does not matter. Not if there is damage, which it might
+            // The read has the replicas reconciled; its answer does not matter. Not if there is damage, which it might
             // have repaired before we report it.
             if now.as_ref().is_ok_and(|now| now.damaged.is_empty())
                 && let Some(primary) = map.grant.primary()
@@ -230,71 +363,90 @@ fn check_chunk(link: &mut MdsLink, map: &mut ChunkMap) -> Outcome<Verdict> {
             before = now.ok().or(before);
             now = look(link, map, first);
         }
-        let Look { damaged, differing } = now?;
-        if !damaged.is_empty() {
-            verdict.note(damaged, |bad| format!("data does not match its checksums on {bad:?}"));
-        }
-        if differing.is_empty() {
-            continue;
-        }
-        let before = before.ok_or("it could not be compared twice")?;
-        // Blocks that are being written to differ in another way each time.
-        let lasting: Vec<(&u32, &Sums)> =
-            differing.iter().filter(|(at, sums)| before.differing.get(*at) == Some(*sums)).collect();
-        verdict.in_use |= lasting.len() < differing.len();
-        if let Some((at, _)) = lasting.first() {
-            let primary = map.grant.primary().map(|primary| primary.cs);
-            let bad: BTreeSet<CsId> = lasting.iter().flat_map(|(_, sums)| outvoted(sums, primary)).collect();
-            verdict
-                .note(bad, |bad| format!("replicas on {bad:?} differ from the others, first at block {at}"));
-        }
+        verdict.add(first, before.as_ref(), &now?)?;
     }
     Ok(verdict)
 }
 
 /// Asks for the checksums of some blocks, which all replicas read from their disks.
 fn look(link: &mut MdsLink, map: &ChunkMap, first: u32) -> Outcome<Look> {
-    let mut damaged = Vec::new();
+    let mut look = Look::default();
     let mut all: Vec<(CsId, Vec<BlockCrc>)> = Vec::new();
     for replica in map.grant.in_sync() {
         let answer = link.ask_shard(replica.addr, &map.checksums_request(first..first + WINDOW))?;
-        let sums = wire::compare::checksums(&answer, WINDOW as usize)
-            .map_err(|why| format!("CS#{}: {why}", replica.cs))?;
-        match sums {
-            Some(mut sums) => {
-                sums.resize(WINDOW as usize, BlockCrc::HOLE);
-                all.push((replica.cs, sums));
-            }
-            None => damaged.push(replica.cs),
+        let sums = match answer.head.status {
+            Status::IoError => None,
+            _ => wire::compare::checksums(&answer, WINDOW as usize)
+                .map_err(|why| format!("CS#{}: {why}", replica.cs))?,
+        };
+        let Some(mut sums) = sums else {
+            look.damaged.push(replica.cs);
+            continue;
+        };
+        sums.resize(WINDOW as usize, BlockCrc::HOLE);
+        all.push((replica.cs, sums));
+        let version = match answer.head.status {
+            Status::UnknownChunk => Some(Version::default()),
+            // A server of release 0.1 tells zeros.
+            _ => DataMeta::decode(&answer.meta)
+                .ok()
+                .map(|meta| Version::told_by(&meta))
+                .filter(|v| *v != Version::default()),
+        };
+        look.versions.extend(version.map(|version| (replica.cs, version)));
+    }
+    for at in 0..WINDOW as usize {
+        if all.iter().any(|(_, sums)| sums[at] != all[0].1[at]) {
+            look.differing.insert(first + at as u32, all.iter().map(|(cs, sums)| (*cs, sums[at])).collect());
+        } else if all.first().is_some_and(|(_, sums)| sums[at] == BlockCrc::GONE) {
+            look.lost_blocks += 1;
         }
     }
-    let differs = |at: &usize| all.iter().any(|(_, sums)| sums[*at] != all[0].1[*at]);
-    let block = |at: usize| -> (u32, Sums) {
-        (first + at as u32, all.iter().map(|(cs, sums)| (*cs, sums[at])).collect())
-    };
-    Ok(Look { damaged, differing: (0..WINDOW as usize).filter(differs).map(block).collect() })
-}
-
-/// Replicas whose block differs from that of the majority; without a majority, from that of the primary.
-fn outvoted(sums: &[(CsId, BlockCrc)], primary: Option<CsId>) -> Vec<CsId> {
-    let votes = |sum: &BlockCrc| sums.iter().filter(|(_, other)| other == sum).count();
-    let best = sums.iter().max_by_key(|(cs, sum)| (votes(sum), Some(*cs) == primary)).map(|(_, sum)| *sum);
-    sums.iter().filter(|(_, sum)| Some(*sum) != best).map(|(cs, _)| *cs).collect()
+    Ok(look)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use wire::Sequence;
+
+    /// Replicas with these checksums of block 9, and these versions (0: not told).
+    fn look_at(replicas: &[(u32, u64)]) -> Look {
+        let numbered = || (1..).map(CsId).zip(replicas.iter().copied());
+        let version = |n| Version { last_sequence: Sequence(n), committed: Sequence(n) };
+        Look {
+            differing: [(9, numbered().map(|(cs, (sum, _))| (cs, BlockCrc(sum))).collect())].into(),
+            versions: numbered().filter(|(_, (_, n))| *n > 0).map(|(cs, (_, n))| (cs, version(n))).collect(),
+            ..Look::default()
+        }
+    }
+
+    /// The outdated replicas, and those of which nothing can be said.
+    fn judged(replicas: &[(u32, u64)]) -> (Vec<u32>, Vec<u32>) {
+        let mut verdict = Verdict::default();
+        verdict.add(0, Some(&look_at(replicas)), &look_at(replicas)).unwrap();
+        let numbers = |set: BTreeSet<CsId>| set.into_iter().map(|cs| cs.0).collect();
+        (numbers(verdict.outdated), numbers(verdict.undecided))
+    }
 
     #[test]
-    fn most_replicas_are_right_and_of_two_the_primary() {
-        let bad = |sums: &[u32], primary: u32| -> Vec<u32> {
-            let sums: Sums = (1..).map(CsId).zip(sums.iter().copied().map(BlockCrc)).collect();
-            outvoted(&sums, Some(CsId(primary))).into_iter().map(|cs| cs.0).collect()
-        };
-        assert_eq!(bad(&[7, 8], 1), [2]);
-        assert_eq!(bad(&[7, 8], 2), [1]);
-        assert_eq!(bad(&[7, 8, 8], 1), [1]);
-        assert_eq!(bad(&[7, 8, 9], 2), [1, 3]);
+    fn the_newest_replica_is_right_even_against_the_primary_and_the_majority() {
+        assert_eq!(judged(&[(7, 5), (8, 4)]), (vec![2], vec![]));
+        assert_eq!(judged(&[(7, 4), (8, 5)]), (vec![1], vec![]));
+        assert_eq!(judged(&[(7, 4), (7, 4), (8, 5)]), (vec![1, 2], vec![]));
+    }
+
+    #[test]
+    fn without_a_difference_of_versions_no_replica_is_blamed() {
+        assert_eq!(judged(&[(7, 5), (8, 5), (8, 5)]), (vec![], vec![1, 2, 3]));
+        assert_eq!(judged(&[(7, 0), (8, 5)]), (vec![], vec![1, 2]));
+        assert_eq!(judged(&[(7, 4), (8, 5), (9, 5)]), (vec![1], vec![2, 3]));
+    }
+
+    #[test]
+    fn a_replica_that_was_asked_first_is_not_outdated_by_later_writes() {
+        let mut verdict = Verdict::default();
+        verdict.add(0, Some(&look_at(&[(7, 4), (8, 5)])), &look_at(&[(7, 6), (8, 7)])).unwrap();
+        assert!(verdict.outdated.is_empty());
     }
 }
