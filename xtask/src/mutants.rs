@@ -4,9 +4,9 @@
 use crate::process::{Outcome, cargo, run};
 use std::process::{Command, Stdio};
 
-/// Seeds of the usual plans, then of the harsh ones.
-const BUDGET: [u32; 2] = [300, 5000];
-const QUICK_BUDGET: [u32; 2] = [40, 0];
+/// Seeds of the usual plans, then of those with bad replicas, then of the harsh ones.
+const BUDGET: [u32; 3] = [300, 500, 5000];
+const QUICK_BUDGET: [u32; 3] = [40, 0, 0];
 /// Mutants that one of the first few seeds finds.
 const QUICK: &[&str] = &[
     "ack-before-secondaries",
@@ -53,14 +53,15 @@ fn is_found(mutant: &str, output: &str) -> Outcome<bool> {
     }
 }
 
-fn search(mutant: &str, [usual, harsh]: [u32; 2]) -> Outcome<bool> {
-    for (seeds, plans) in
-        [(usual, &[][..]), (harsh, &["--harsh"])].into_iter().filter(|(seeds, _)| *seeds > 0)
+fn search(mutant: &str, [usual, bad, harsh]: [u32; 3]) -> Outcome<bool> {
+    for (seeds, plans) in [(usual, &[][..]), (bad, &["--bad-replicas"]), (harsh, &["--harsh"])]
+        .into_iter()
+        .filter(|(seeds, _)| *seeds > 0)
     {
         let output = simulate(mutant, &[&["--seeds", &seeds.to_string()], plans].concat())?;
         let is_found = is_found(mutant, &output)?;
         let result = output.lines().find(|line| line.starts_with(mutant)).unwrap_or_default();
-        println!("{}{result}", if plans.is_empty() { "" } else { "harsh plans: " });
+        println!("{}{result}", plans.first().map(|flag| format!("{flag}: ")).unwrap_or_default());
         if is_found {
             return Ok(true);
         }

@@ -37,6 +37,9 @@ struct Args {
     /// Plans with more kinds of faults.
     #[arg(long)]
     harsh: bool,
+    /// Plans in which one chunk server is put back in time or damaged at will, or all are damaged in different blocks.
+    #[arg(long, conflicts_with = "harsh")]
+    bad_replicas: bool,
     /// Threads. [default: all cores]
     #[arg(long)]
     jobs: Option<usize>,
@@ -95,14 +98,21 @@ fn options(args: &Args) -> Result<Options, String> {
     let as_it_is = args.no_shrink || args.trace || faults.is_some();
     Ok(Options {
         harsh: args.harsh,
+        bad_replicas: args.bad_replicas,
         chaos: Duration::from_secs(args.chaos_s),
         faults,
         shrink_runs: if as_it_is { 0 } else { SHRINK_RUNS },
         #[cfg(feature = "sabotage")]
-        sabotage: args.sabotage.as_deref().and_then(|name| name.parse().ok()),
+        sabotage: args.sabotage.as_deref().map(mutant_named).transpose()?,
         servers: args.servers.map(usize::from),
         trace: args.trace,
     })
+}
+
+#[cfg(feature = "sabotage")]
+fn mutant_named(name: &str) -> Result<shards::sabotage::Sabotage, String> {
+    let mut all = shards::sabotage::Sabotage::ALL.iter().copied();
+    all.find(|mutant| <&str>::from(*mutant) == name).ok_or(format!("--sabotage {name}: no such defect"))
 }
 
 fn one(seed: u64, options: &Options) -> Result<String, String> {
@@ -164,6 +174,7 @@ fn sabotage(name: &str, args: &Args) -> ExitCode {
     for (name, defect) in wanted {
         let options = Options {
             harsh: args.harsh,
+            bad_replicas: args.bad_replicas,
             sabotage: Some(defect),
             chaos: Duration::from_secs(args.chaos_s),
             ..Options::default()

@@ -112,8 +112,8 @@ fn run_once(seed: u64, options: &Options) -> Result<Report, Failure> {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no text");
         let faults = options.plan(seed).chosen(options);
-        let (harsh, servers) = (options.harsh, options.servers);
-        Err(Failure { seed, harsh, servers, why: format!("panicked: {text}"), faults })
+        let Options { harsh, bad_replicas, servers, .. } = *options;
+        Err(Failure { seed, harsh, bad_replicas, servers, why: format!("panicked: {text}"), faults })
     })
 }
 

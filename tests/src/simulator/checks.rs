@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, REPLICAS};
 use super::filler::{Fillers, Known};
-use super::plan::{BadDisk, Place};
+use super::plan::Place;
 use super::prober::{Probe, Prober};
 use super::workload::{CHUNK_BYTES, FILE_BYTES};
 use crate::registers::CELL_BYTES;
@@ -50,7 +50,7 @@ impl Cluster {
             // No more: within some ms the disks store what was answered too early, and `black_out` would not show it.
             self.step()?;
         }
-        let is_damaged = matches!(self.shape.bad_disk, Some((_, BadDisk::Lies | BadDisk::Decays)));
+        let is_damaged = self.shape.bad_disk.is_some_and(|(_, kind)| kind.is_silent());
         // Not in every run: with their memory servers lose what they should not have kept, and it would not be seen.
         if !is_damaged && self.world.rng().one_in(BLACK_OUTS) {
             self.black_out();
@@ -134,7 +134,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Does what `pstorage check --repair` does: reads all replicas, and has the bad ones filled again.
+    /// Does what `pstorage check --repair` does: reads all replicas, and has the damaged ones repair themselves.
     fn repair_damage(&mut self) -> Result<(), String> {
         for _ in 0..MOST_REPAIRS {
             let mut bad = Vec::new();
@@ -142,16 +142,17 @@ impl Cluster {
                 for replica in &map.grant.replicas {
                     if let Err(why) = self.checksums(&map, replica)? {
                         self.world.note(|_| format!("damage: {why}"));
-                        bad.push((map.chunk, map.epoch, replica.cs));
+                        bad.push((replica.addr, map.repair_request()));
                     }
                 }
             }
             if bad.is_empty() {
                 return Ok(());
             }
-            for (chunk, epoch, cs) in bad {
-                self.ask(MdsRequest::ReportBadReplica { chunk, epoch, cs })?;
+            for (addr, request) in bad {
+                let _ = self.ask_shard(addr, request)?; // The next round shows the result.
             }
+            self.run_for(Duration::from_secs(2))?;
             self.become_whole()?;
         }
         Err(format!("replicas are damaged after {MOST_REPAIRS} repairs of what was found"))
@@ -196,6 +197,7 @@ impl Cluster {
         self.nothing_left_over()?;
         self.caches_met_nothing_stale()?;
         self.no_damage_of_its_own()?;
+        self.nobody_is_outdated_in_vain()?;
         self.same_state_everywhere()?;
         self.revoked_leases_are_known()
     }
@@ -299,7 +301,7 @@ impl Cluster {
         }
     }
 
-    fn replicas_are_equal(&mut self) -> Result<(), String> {
+    pub(super) fn replicas_are_equal(&mut self) -> Result<(), String> {
         for mut map in self.maps()? {
             self.decide(&map)?;
             // Balance goes on meanwhile: it may have taken a chunk elsewhere since its map was read.
@@ -426,6 +428,7 @@ impl Cluster {
     fn caches_met_nothing_stale(&self) -> Result<(), String> {
         match self.cache_stats().map(|s| s.damaged).sum() {
             0 => Ok(()),
+            _ if self.untrusted().is_some() => Ok(()), // Its versions were used twice.
             n => Err(format!("{n} stale blocks were met in read caches")),
         }
     }
@@ -440,6 +443,20 @@ impl Cluster {
             Some(message) => Err(format!("damage on good disks: {message}")),
             None => Ok(()),
         }
+    }
+
+    /// Crashes never put a replica behind a watermark: only a disk that forgets does.
+    fn nobody_is_outdated_in_vain(&mut self) -> Result<(), String> {
+        if self.untrusted().is_some() {
+            return Ok(());
+        }
+        let blames = |message: &String| {
+            message.contains(wire::cs_api::BEHIND) || message.contains("have different data")
+        };
+        self.events()?
+            .into_iter()
+            .find(blames)
+            .map_or(Ok(()), |message| Err(format!("no disk forgot: {message}")))
     }
 
     /// Also to chunk servers that were away when the leases were revoked: their holders' writes may still arrive.

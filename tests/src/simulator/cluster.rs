@@ -300,7 +300,7 @@ impl Cluster {
             location: format!("room.row.{}", n % self.shape.racks),
             tier: 0,
             flags: "CD".into(),
-            accepts_loss: false,
+            accepts_loss: self.untrusted() == Some(Place::Cs(n)),
             store: StoreConfig {
                 dir: format!("shard{shard}"),
                 journal_path: format!("shard{shard}/journal"),
@@ -546,7 +546,7 @@ impl Cluster {
         self.workload.as_mut().expect("set up").strand(client, now, until);
     }
 
-    fn bad_hosts(&self) -> Vec<HostId> {
+    pub(super) fn bad_hosts(&self) -> Vec<HostId> {
         self.shape.bad_disk.map_or_else(Vec::new, |(n, _)| self.cs[n].hosts.clone())
     }
 
@@ -612,6 +612,10 @@ impl Cluster {
             return Ok(());
         }
         if let Some(n) = self.cs.iter().position(|cs| cs.hosts.contains(&host)) {
+            if self.untrusted() == Some(Place::Cs(n)) && why.contains("make-cs") {
+                self.lose(n);
+                return Ok(());
+            }
             let refuses = self.shape.bad_disk == Some((n, BadDisk::Refuses));
             let dropped = self.leaving_cs.contains(&n) && why.contains("no longer knows this chunk server");
             if refuses || dropped {

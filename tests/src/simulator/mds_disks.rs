@@ -19,7 +19,7 @@ use wire::{ClientId, LeaseId, ROOT};
 const MANY: usize = 1000;
 
 /// A cluster at rest, and which of its three metadata servers is the master.
-fn at_rest() -> Result<(Cluster, usize), String> {
+pub(super) fn at_rest() -> Result<(Cluster, usize), String> {
     let options = Options::default();
     let mut shape = Plan::of_seed(1, options.chaos).shape;
     (shape.mds, shape.cs, shape.shards, shape.files) = (3, 3, 1, 1);

@@ -9,6 +9,7 @@
 //! - the replicas of every chunk are equal, block by block, on their disks;
 //! - no server stopped by itself, no client hangs.
 
+mod bad_replicas;
 mod campaign;
 mod checks;
 mod cluster;
@@ -26,6 +27,7 @@ mod upgrade;
 mod watch;
 mod workload;
 
+pub use bad_replicas::scrub_meets_old_copy;
 pub use campaign::{Totals, all_cores, campaign, run_caught};
 use cluster::Cluster;
 pub use hosts::{extends_and_crashes, share_names};
@@ -48,6 +50,8 @@ pub struct Options {
     pub chaos: Duration,
     /// Plans of [`Plan::harsh`].
     pub harsh: bool,
+    /// Plans of [`Plan::with_bad_replicas`].
+    pub bad_replicas: bool,
     /// Only these faults of the plan. `None`: all.
     pub faults: Option<Vec<usize>>,
     /// Most runs spent on finding out which faults a failure needs. 0: none.
@@ -66,6 +70,7 @@ impl Default for Options {
         Options {
             chaos: Duration::from_secs(10),
             harsh: false,
+            bad_replicas: false,
             faults: None,
             shrink_runs: 0,
             #[cfg(feature = "sabotage")]
@@ -79,8 +84,11 @@ impl Default for Options {
 impl Options {
     /// What a seed means with these options.
     pub fn plan(&self, seed: u64) -> Plan {
-        let mut plan =
-            if self.harsh { Plan::harsh(seed, self.chaos) } else { Plan::of_seed(seed, self.chaos) };
+        let mut plan = match (self.bad_replicas, self.harsh) {
+            (true, _) => Plan::with_bad_replicas(seed, self.chaos),
+            (false, true) => Plan::harsh(seed, self.chaos),
+            (false, false) => Plan::of_seed(seed, self.chaos),
+        };
         plan.shape.cs = self.servers.map_or(plan.shape.cs, |servers| servers.max(plan.shape.cs));
         plan
     }
@@ -157,6 +165,8 @@ pub struct Failure {
     pub seed: u64,
     /// Of a plan of [`Plan::harsh`].
     pub harsh: bool,
+    /// Of a plan of [`Plan::with_bad_replicas`].
+    pub bad_replicas: bool,
     /// As [`Options::servers`].
     pub servers: Option<usize>,
     pub why: String,
@@ -169,9 +179,10 @@ impl Failure {
     pub fn command(&self) -> String {
         let numbers: Vec<String> = self.faults.iter().map(|(n, _)| n.to_string()).collect();
         format!(
-            "cargo run -p pstorage-tests --bin simulator -- --seed {}{}{} --faults {} --trace",
+            "cargo run -p pstorage-tests --bin simulator -- --seed {}{}{}{} --faults {} --trace",
             self.seed,
             if self.harsh { " --harsh" } else { "" },
+            if self.bad_replicas { " --bad-replicas" } else { "" },
             self.servers.map(|servers| format!(" --servers {servers}")).unwrap_or_default(),
             if numbers.is_empty() { "none".into() } else { numbers.join(",") }
         )
@@ -208,6 +219,7 @@ pub fn run_plan(plan: &Plan, options: &Options) -> Result<Report, Failure> {
     outcome.map_err(|why| Failure {
         seed: plan.seed,
         harsh: plan.shape.harsh,
+        bad_replicas: options.bad_replicas,
         servers: options.servers,
         why,
         faults: plan.chosen(options),

@@ -5,6 +5,7 @@
 //! that those it has meet more often.
 
 use super::Options;
+use super::bad_replicas::ReplicaFault;
 use shards::sim::Rng;
 use std::fmt;
 use std::time::Duration;
@@ -66,8 +67,7 @@ pub struct Shape {
     pub harsh: bool,
 }
 
-/// What is wrong with a bad disk. One thing only: a write that the disk said it had and a crash make a replica forget what
-/// it acknowledged, which nothing on it can tell (docs/formats.md).
+/// What is wrong with a bad disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BadDisk {
     /// Damages, loses and misdirects writes, and decays. Its server is never killed.
@@ -76,6 +76,17 @@ pub enum BadDisk {
     Refuses,
     /// Map pages of the chunk store decay while its server is down.
     Decays,
+    /// Anything (`bad_replicas.rs`). Its server starts with `--accept-loss`, so that only other replicas can tell.
+    Untrusted,
+    /// Data decays, as on all other disks (`bad_replicas.rs`).
+    RotsLikeAll,
+}
+
+impl BadDisk {
+    /// Whether it changes data without an error.
+    pub fn is_silent(self) -> bool {
+        self != BadDisk::Refuses
+    }
 }
 
 /// What a bad disk does.
@@ -150,6 +161,7 @@ pub enum What {
     LossForGood(usize),
     /// To the server with the bad disk.
     Disk(DiskFault),
+    Replica(ReplicaFault),
     /// A metadata server is added.
     AddMds,
     RemoveMds(usize),
@@ -171,7 +183,7 @@ pub enum What {
 impl What {
     /// Has the fault hit no chunk server but this one. Beside a disk that lies two of three replicas stay good so, and the
     /// bad one never is the last.
-    fn spare_all_but(&mut self, victim: usize) {
+    pub(super) fn spare_all_but(&mut self, victim: usize) {
         let moved = |place: Place| if let Place::Cs(_) = place { Place::Cs(victim) } else { place };
         match self {
             What::Kill(p) | What::PowerLoss(p) | What::Isolation(p) | What::Pause(p) => *p = moved(*p),
@@ -186,6 +198,7 @@ impl What {
             What::StrandedFill => *self = What::Isolation(Place::Cs(victim)),
             What::LossForGood(_)
             | What::Disk(_)
+            | What::Replica(_)
             | What::AddMds
             | What::RemoveMds(_)
             | What::Revoke(_)
@@ -224,6 +237,7 @@ impl What {
             What::Disk(DiskFault::WriteError) => "write error",
             What::Disk(DiskFault::Full) => "full disk",
             What::Disk(DiskFault::MapRot) => "decayed maps",
+            What::Replica(fault) => fault.name(),
             What::AddMds => "add-mds",
             What::RemoveMds(_) => "rm-mds",
             What::Revoke(_) => "revoke",
@@ -244,6 +258,7 @@ impl fmt::Display for What {
             }
             What::RackPowerLoss(rack) => write!(f, "{name}, rack {}", rack + 1),
             What::Blackout | What::StrandedFill | What::Disk(_) | What::AddMds => write!(f, "{name}"),
+            What::Replica(fault) => write!(f, "{name}: {fault:?}"),
             What::Cut(a, b) => write!(f, "{name} between {a} and {b}"),
             What::Island(places) => {
                 let places: Vec<String> = places.iter().map(Place::to_string).collect();
@@ -588,6 +603,7 @@ fn disk_fault(rng: &mut Rng, bad: BadDisk) -> DiskFault {
         (BadDisk::Refuses, 1..=2) => DiskFault::Full,
         (BadDisk::Refuses, _) => DiskFault::ReadError,
         (BadDisk::Decays, _) => DiskFault::MapRot,
+        (BadDisk::Untrusted | BadDisk::RotsLikeAll, _) => unreachable!("their faults are planned apart"),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Carries out a plan: its faults begin and end at their times, while clients work.
 
+use super::bad_replicas::{ReplicaFault, Snapshot};
 use super::cluster::Cluster;
 use super::plan::{DiskFault, Fault, Place, Plan, What};
 use super::{Options, Report};
@@ -43,6 +44,12 @@ enum Later {
         rest: Vec<Place>,
         at_latest: Timestamp,
     },
+    /// The untrusted server is killed, and one of the snapshots is put in place of its disk.
+    RollBack {
+        snapshot: usize,
+        file: Option<&'static str>,
+        blackout: bool,
+    },
     EndOfChaos,
 }
 
@@ -69,6 +76,7 @@ struct Player<'a> {
     /// By time; the number keeps the order of those at one time.
     agenda: BTreeMap<(Timestamp, u64), Later>,
     ordered: u64,
+    snapshots: Vec<Snapshot>,
 }
 
 /// Runs the faults that the options choose of the plan, heals everything, and checks.
@@ -76,7 +84,7 @@ pub fn play(cluster: &mut Cluster, plan: &Plan, options: &Options) -> Result<Rep
     cluster.set_up()?;
     let begin = cluster.world.now();
     let mut report = Report::default();
-    let mut player = Player { cluster, agenda: BTreeMap::new(), ordered: 0 };
+    let mut player = Player { cluster, agenda: BTreeMap::new(), ordered: 0, snapshots: Vec::new() };
     player.order(begin.after(options.chaos), Later::EndOfChaos);
     for (_, fault) in plan.chosen(options) {
         *report.faults.entry(fault.what.name()).or_default() += 1;
@@ -146,6 +154,7 @@ impl Player<'_> {
                 }
                 Later::StrandFill { lasts, look_until } => self.strand_fill(lasts, look_until),
                 Later::ComeBack { from, to, rest, at_latest } => self.come_back(from, to, rest, at_latest),
+                Later::RollBack { snapshot, file, blackout } => self.roll_back(snapshot, file, blackout),
                 Later::EndOfChaos => return Ok(()),
             }
         }
@@ -211,6 +220,7 @@ impl Player<'_> {
             What::StrandedFill => self.strand_fill(fault.lasts, then),
             What::LossForGood(cs) => self.cluster.lose(cs),
             What::Disk(fault) => self.disk(fault, then),
+            What::Replica(fault) => self.spoil_replicas(fault, then),
             What::AddMds => self.cluster.add_mds(),
             What::RemoveMds(n) => self.cluster.remove_mds(n),
             What::Revoke(file) => {
@@ -313,6 +323,36 @@ impl Player<'_> {
             DiskFault::WriteError => (FaultOn::Write, FaultEffect::Eio),
         };
         self.cluster.spoil_disk(on, effect);
+    }
+
+    fn spoil_replicas(&mut self, fault: ReplicaFault, then: Timestamp) {
+        let untrusted = self.cluster.untrusted();
+        match fault {
+            ReplicaFault::RollBack { file, blackout } => {
+                self.snapshots.push(self.cluster.snapshot_bad_disk());
+                self.order(then, Later::RollBack { snapshot: self.snapshots.len() - 1, file, blackout });
+            }
+            ReplicaFault::LostWrites(file) => {
+                self.cluster.lose_writes(file);
+                let what = What::Kill(untrusted.expect("only it loses writes"));
+                self.order(then, Later::Begin(Fault { at: Duration::ZERO, lasts: RESTART_APART, what }));
+            }
+            ReplicaFault::JournalRot => {
+                self.crash(untrusted, CrashKind::Process, self.cluster.world.now().after(RESTART_APART));
+                self.cluster.rot_journal();
+            }
+            ReplicaFault::RotEverywhere => self.cluster.rot_everywhere(),
+        }
+    }
+
+    fn roll_back(&mut self, snapshot: usize, file: Option<&str>, blackout: bool) {
+        self.cluster.world.note(|_| format!("fault: {} is put back", file.unwrap_or("the directory")));
+        let soon = self.cluster.world.now().after(RESTART_APART);
+        self.crash(self.cluster.untrusted(), CrashKind::Process, soon);
+        for place in self.cluster.places().into_iter().filter(|_| blackout) {
+            self.crash([place], CrashKind::Process, soon);
+        }
+        self.cluster.roll_back(self.snapshots[snapshot].clone(), file);
     }
 
     fn crash(&mut self, places: impl IntoIterator<Item = Place>, kind: CrashKind, then: Timestamp) {

@@ -3,8 +3,8 @@
 use pstorage_tests::simulator::{
     Fault, Options, Place, Plan, Totals, What, all_cores, begins_to_encrypt, campaign, disk_of_master_hangs,
     disk_of_master_is_slow, disks_are_full, in_turns, last_one_restarts, last_one_stalls,
-    last_writes_are_lost, one_dies, removed_one_is_needed, run, run_plan, snapshot_arrives_twice,
-    snapshots_decay,
+    last_writes_are_lost, one_dies, removed_one_is_needed, run, run_plan, scrub_meets_old_copy,
+    snapshot_arrives_twice, snapshots_decay,
 };
 use std::time::Duration;
 
@@ -13,6 +13,9 @@ const SEEDS: u64 = 200;
 
 /// Seeds for [`Plan::harsh`].
 const HARSH_SEEDS: u64 = 15;
+
+/// Seeds for [`Plan::with_bad_replicas`].
+const BAD_REPLICA_SEEDS: u64 = 4;
 
 fn hold(seeds: u64, options: &Options) -> Totals {
     let totals = campaign(1..seeds + 1, options, all_cores(), |t| t.failures.is_empty());
@@ -41,6 +44,14 @@ fn the_seeds_hold() {
 #[test]
 fn harsh_seeds_hold() {
     hold(HARSH_SEEDS, &Options { harsh: true, ..Options::default() });
+}
+
+#[test]
+fn seeds_with_bad_replicas_hold() {
+    let totals = hold(BAD_REPLICA_SEEDS, &Options { bad_replicas: true, ..Options::default() });
+    for fault in ["directory put back", "bit rot on all servers"] {
+        assert!(totals.sum.faults.contains_key(fault), "no {fault}: {totals}");
+    }
 }
 
 #[test]
@@ -180,6 +191,14 @@ fn no_replica_leaves_its_set_when_a_cluster_under_load_begins_to_encrypt() {
 fn writes_that_a_disk_loses_before_its_server_dies_are_on_the_others() {
     for server in 0..3 {
         last_writes_are_lost(server).unwrap_or_else(|why| panic!("server {server}: {why}"));
+    }
+}
+
+/// As the primary, and as each secondary.
+#[test]
+fn the_scrub_finds_an_old_copy_that_no_client_reads() {
+    for server in 0..3 {
+        scrub_meets_old_copy(server).unwrap_or_else(|why| panic!("server {server}: {why}"));
     }
 }
 
