@@ -1,4 +1,4 @@
-//! Checks all documents for dead links and for dates, and the table of contents from which mdBook makes a book of the guide.
+//! Checks all documents for dead links, stale paths and dates, and the table of contents from which mdBook makes a book of the guide.
 
 use super::guide;
 use pstorage_tests::guide::chapters;
@@ -72,6 +72,41 @@ fn links_lead_to_files_and_headings_that_are_there() {
         }
     }
     assert!(dead.is_empty(), "dead links:\n{}", dead.join("\n"));
+}
+
+/// Rust, shell and manifest files below `dir`, without build output.
+fn sources(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display())).flatten();
+    let mut found = Vec::new();
+    for entry in
+        entries.filter(|e| e.file_name() != "target" && !e.file_name().to_string_lossy().starts_with('.'))
+    {
+        let path = entry.path();
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            found.extend(sources(&path));
+        } else if path.extension().is_some_and(|e| e == "rs" || e == "sh" || e == "toml") {
+            found.push(path);
+        }
+    }
+    found
+}
+
+#[test]
+fn documents_and_sources_name_only_each_others_existing_files() {
+    let source_in_document =
+        Regex::new(r"`([\w-]+/(?:src|tests|lab)/[\w/.-]*|(?:perf|tests)/[\w-]+\.sh)[` ]");
+    let document_in_source = Regex::new(r"[\s(`](docs/[\w/-]+\.md)");
+    let mut stale = Vec::new();
+    for (files, pattern) in [(all_documents(), source_in_document), (sources(root()), document_in_source)] {
+        let pattern = pattern.expect("a pattern");
+        for file in files {
+            let text = fs::read_to_string(&file).unwrap_or_else(|e| panic!("{}: {e}", file.display()));
+            for found in pattern.captures_iter(&text).filter(|found| !root().join(&found[1]).exists()) {
+                stale.push(format!("{}: {}", file.display(), &found[1]));
+            }
+        }
+    }
+    assert!(stale.is_empty(), "stale paths:\n{}", stale.join("\n"));
 }
 
 /// Documents state the present. Only measurements and releases have dates, and so do commands and their output.
