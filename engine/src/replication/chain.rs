@@ -3,7 +3,7 @@
 //! the announcement, and answer the primary directly.
 //!
 //! A payload that was passed on is stored only together with its announcement, and a new activation makes all earlier
-//! announcements void. So a payload that comes late is never stored (docs/replication.md, "Chains").
+//! announcements void. So a payload that comes late is never stored (docs/internals/chains.md).
 
 use super::flights::{Flight, Peers};
 use super::{Action, Replication, secondaries};

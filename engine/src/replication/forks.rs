@@ -1,5 +1,5 @@
 //! Forks: new chunks that start as copies of existing ones, because a file is about to write to a chunk that it shares
-//! with clones (docs/replication.md, "Clones").
+//! with clones (docs/internals/clones.md).
 //!
 //! Invariant: a chunk is forked only when all its writes are known to be on all replicas. So its forks are the same on
 //! all servers, even if they are made at different times. (Sequences may differ between replicas, because reconciliation

@@ -1,4 +1,4 @@
-//! Blocks that are gone: damaged on the only replica in sync (docs/replication.md, "Damage on the last replica").
+//! Blocks that are gone: damaged on the only replica in sync (docs/internals/damage.md, "Damage on the last replica").
 //!
 //! Invariants:
 //! - only a primary that is the only replica in sync gives blocks up, when they must be copied to another replica, and

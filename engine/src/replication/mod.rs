@@ -1,4 +1,4 @@
-//! Replication of the chunks of one shard, following docs/architecture.md, "Replication". Sans-io: events in,
+//! Replication of the chunks of one shard, following docs/internals/replication.md. Sans-io: events in,
 //! [`Action`]s out; the [`Store`] (also sans-io) is the local storage.
 //!
 //! | file | subject |

@@ -143,7 +143,7 @@ impl Primary {
         Primary { activation, next_sequence: 1, queue: requests.into(), ..Primary::default() }
     }
 
-    /// The watermark to send to a peer: none for learners (docs/replication.md, invariant 6).
+    /// The watermark to send to a peer: none for learners (docs/internals/replication.md, invariant 6).
     pub fn watermark_for(&self, peer: &SocketAddr, committed: Sequence) -> Sequence {
         if self.learners.contains_key(peer) { Sequence(0) } else { committed }
     }

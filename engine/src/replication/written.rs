@@ -1,5 +1,5 @@
 //! Records what was written to chunks while a replica is missing, so that a returning replica is sent only that
-//! (docs/replication.md, "Catch-up").
+//! (docs/internals/catch-up.md, "Catch-up").
 //!
 //! Every in-sync replica of such a chunk has its own record, because each may have to lead next. A record has a bitmap
 //! of units for each epoch. It is only in memory, so it notes from which epoch on it is complete; a primary whose
