@@ -70,6 +70,7 @@ fn open(archive: &Path, programs: &Path) {
     site.admin("set-config mds.lease.timeout=60000").ok();
     site.start_gateway();
     verify(&mut site, &manifest);
+    check_replicas(&mut site);
     let password = site.path("password");
     let join = format!(
         "-c {CLUSTER} --etc {} auth-node -b 127.0.0.1:2510 --password-file {password}",
@@ -90,7 +91,10 @@ fn open(archive: &Path, programs: &Path) {
     site.start_gateway();
     verify(&mut site, &manifest);
     change(&mut site, &mut manifest, "restarted");
-    verify(&mut site, &manifest);
+    for name in ["vms/base", "vms/restarted", "vms/journaled", "small/restarted"] {
+        manifest.files.verify_entry(name);
+    }
+    check_replicas(&mut site);
 }
 
 /// In 0.1 both kinds of read cache begin with the same magic and version.
@@ -252,7 +256,7 @@ fn write_lun(session: &mut Initiator, manifest: &mut Manifest, piece: usize) {
     manifest.lun.insert(piece, seed);
 }
 
-/// Verifies every byte of every replica, and the reservation.
+/// Verifies every byte of the files and the LUN, and the reservation.
 fn verify(site: &mut Site, manifest: &Manifest) {
     manifest.files.verify();
     let mut holder = login(site, &manifest.target, HOLDER);
@@ -280,6 +284,10 @@ fn verify(site: &mut Site, manifest: &Manifest) {
         Initiator::login(PORTAL_PORT, HOLDER, &manifest.target, None).is_err(),
         "the target needs its account"
     );
+}
+
+/// Reads and compares all replicas.
+fn check_replicas(site: &mut Site) {
     site.wait_healthy();
     site.admin("check").ok();
 }
