@@ -127,7 +127,9 @@ impl Round {
     }
 
     fn walk(&self, client: usize, n: usize, freshness: Freshness) -> Call {
-        let (parent, name, path) = (self.directory.file, n.to_string(), vec![self.directory.clone()]);
+        // Without a path, as in the library, the client has to confirm an absent name by another request.
+        let path = if n == 0 { vec![self.directory.clone()] } else { Vec::new() };
+        let (parent, name) = (self.directory.file, n.to_string());
         Call::Walk { parent, name, path, freshness, done: self.done(client, Heard::Walked) }
     }
 
