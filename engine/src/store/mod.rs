@@ -691,8 +691,21 @@ impl Store {
     }
 
     fn migrate(&mut self, io: &mut dyn Io) {
-        let is_busy = self.is_pressed();
-        self.migration.step(parts!(self, io), is_busy);
+        let must_pause = !self.check_space_to_migrate(io) || self.is_pressed();
+        self.migration.step(parts!(self, io), must_pause);
+    }
+
+    /// The migration makes `checksums` grow, which must not take the space of owed writes. Returns whether to go on.
+    fn check_space_to_migrate(&mut self, io: &mut dyn Io) -> bool {
+        if self.chunks.index.unmigrated.is_empty() {
+            return true;
+        }
+        self.admission.refresh(io);
+        let has_space = !self.admission.is_disk_tight(&self.space, &self.chunks.backlog);
+        if self.chunks.index.set_space_to_migrate(has_space) {
+            self.writeback.mark_dirty(io);
+        }
+        has_space
     }
 
     // ---- the way of a request ----
@@ -947,6 +960,7 @@ impl Store {
         if self.gate != Gate::Open {
             self.gate = Gate::Asked;
         } else if !self.writeback.is_running() && !self.is_broken() {
+            self.check_space_to_migrate(io);
             let (cut, is_urgent) = (self.writes.applied_before(), self.requests_wait());
             let started = self.writeback.start(parts!(self, io), cut, is_urgent);
             self.check(started);

@@ -1,7 +1,8 @@
 //! Gives a CRC to the map pages that release 0.1 has left without one (checksums.rs), in the background.
 //!
-//! Loading a page gives it its CRC (cache.rs), and the next checkpoint stores that. So there is nothing to do but to
-//! read each such page once. After a crash or a restart, the pass finds the pages that are left.
+//! Loading a page gives it its CRC (cache.rs), and a checkpoint stores the CRCs of an index page once it has them all
+//! and the file system has space. So there is nothing to do but to read each such page once. After a crash or a
+//! restart, the pass finds the pages that are left.
 
 use super::cache::{PageId, Waiter};
 use super::checksums::PageCrc;
@@ -24,9 +25,9 @@ impl Migration {
         Migration { next: (ChunkId(0), 0), in_flight: 0 }
     }
 
-    /// Reads the next few pages, unless the disk `is_busy`. Sets a timer for the next step if there may be more.
-    pub fn step(&mut self, parts: &mut Parts, is_busy: bool) {
-        if self.in_flight == 0 && !is_busy {
+    /// Reads the next few pages, unless it `must_pause`. Sets a timer for the next step if there may be more.
+    pub fn step(&mut self, parts: &mut Parts, must_pause: bool) {
+        if self.in_flight == 0 && !must_pause {
             let pages = parts.chunks.starting_at(self.next.0).flat_map(|(id, chunk)| {
                 let lacks_crc =
                     |n: &u32| chunk.map_crcs.get(*n) == PageCrc::UNKNOWN && chunk.is_on_disk_only(*n);

@@ -107,6 +107,7 @@ fn load_index(
 ) -> Result<(), StoreError> {
     let part_crcs = pages::parts_of_index(body);
     parts.chunks.index.load_page(number as u32, written, part_crcs.len());
+    let has_parts = !part_crcs.is_empty();
     crcs.expect(number, written, part_crcs);
     let corrupt =
         |expected, found| parts.disk.corrupt(PageKind::Index, pages::offset(number, 0), expected, found);
@@ -119,6 +120,9 @@ fn load_index(
                 format!("writes within chunk {id}"),
                 format!("{block_count} blocks at {first_block}"),
             ));
+        }
+        if !has_parts && entry.pages != 0 {
+            parts.chunks.index.unmigrated.insert(number);
         }
         if let Err(other) = parts.chunks.load(slot, entry) {
             return Err(corrupt(

@@ -116,7 +116,12 @@ impl Admission {
     /// Whether new data may soon be refused.
     pub fn is_tight(&self, space: &Space, backlog: &Backlog) -> bool {
         u64::from(space.extents.free()) < backlog.extents as u64 + 4 * owed_extents(space)
-            || self.disk_free_bytes < backlog_bytes(space, backlog) + 4 * DISK_RESERVE_BYTES
+            || self.is_disk_tight(space, backlog)
+    }
+
+    /// Whether the file system is close to its reserve.
+    pub fn is_disk_tight(&self, space: &Space, backlog: &Backlog) -> bool {
+        self.disk_free_bytes < backlog_bytes(space, backlog) + 4 * DISK_RESERVE_BYTES
     }
 
     /// Free extents, minus those that small writes may need when they are written back.

@@ -327,6 +327,48 @@ fn a_store_of_0_1_gets_its_checksums_in_place_wherever_that_is_cut() {
     is_protected(&b);
 }
 
+/// A store of 0.1 whose replay reads only one of its map pages.
+fn store_of_0_1_with_one_record() -> (VirtualDisk, Model) {
+    let mut work = Work::new();
+    work.phase(0);
+    work.checkpoint();
+    work.put(1, 16, 1, 7);
+    (store_of_0_1(&work), work.model)
+}
+
+#[test]
+fn the_migration_waits_for_space_in_the_file_system() {
+    // Reads give CRCs to all map pages, which leaves nothing for the background pass to read.
+    for is_read in [true, false] {
+        let (mut disk, model) = store_of_0_1_with_one_record();
+        disk.set_capacity(disk.used_bytes() + DISK_RESERVE_BYTES);
+        let mut b = open(disk);
+        if is_read {
+            assert_eq!(read_all(&mut b, &model, "down to the reserve"), Fate::Harmless);
+        }
+        migrate(&mut b, |_| {});
+        assert_eq!(b.io.disk().pages_of(&path("checksums")).len(), 1, "only the witness");
+        b.io.disk().set_capacity(1 << 40);
+        migrate(&mut b, |_| {});
+        assert_eq!(b.io.disk().pages_of(&path("checksums")).len(), 3, "both places of the part");
+
+        // An index page that vouches goes on to do so, however little space there is.
+        b.io.disk().set_capacity(DISK_RESERVE_BYTES);
+        b.pass(LOOK_AT_DISK_EVERY);
+        b.put(1, 16, &[8], 100);
+        b.apply();
+        assert_eq!(open(b.io.crash_copy(CrashKind::Power, 1)).store.chunks.index.checksum_pages, [1]);
+    }
+}
+
+#[test]
+fn checksums_may_be_lost_during_the_migration() {
+    let (disk, model) = store_of_0_1_with_one_record();
+    let mut disk = open(disk).io.crash_copy(CrashKind::Power, 1);
+    disk.remove(&path("checksums"));
+    assert_eq!(judge(disk, &model, "no checksums"), Fate::Harmless);
+}
+
 #[test]
 fn what_0_1_has_written_meanwhile_is_not_taken_for_damage() {
     let mut work = Work::new();

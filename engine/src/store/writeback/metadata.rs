@@ -98,12 +98,24 @@ fn encode_index(
         let crcs = &chunks[entry.chunk].map_crcs;
         bits(entry.pages).map(|page| crcs.get(page))
     });
+    let mut map_crcs: Vec<_> = map_crcs.collect();
+    let is_first = chunks.index.unmigrated.contains(&number);
+    // A part with an unknown CRC could not be rebuilt from the map pages.
+    if is_first && (map_crcs.contains(&PageCrc::UNKNOWN) || !chunks.index.try_migrate(number)) {
+        map_crcs.clear();
+    }
     let mut part_crcs = PartCrcs::new();
-    for (part, crcs) in map_crcs.collect::<Vec<_>>().chunks(CRCS_PER_PAGE).enumerate() {
+    for (part, crcs) in map_crcs.chunks(CRCS_PER_PAGE).enumerate() {
         let part = Part { index_page: number, part };
         let bytes = part.encode(checkpoint, crcs);
         part_crcs.push(PageCrc::of(&bytes));
-        writes.push(page_write(PageKind::Checksums, part.number(), place, bytes));
+        let mut write = page_write(PageKind::Checksums, part.number(), place, bytes.clone());
+        if is_first {
+            // Both places, while the file system has space. The committed index page uses neither.
+            write.offset = pages::offset(part.number(), 0);
+            write.buffers.push(bytes);
+        }
+        writes.push(write);
     }
     chunks.index.checksum_pages.resize(chunks.index.pages.written.len(), 0);
     chunks.index.checksum_pages[number as usize] = part_crcs.len() as u8;
