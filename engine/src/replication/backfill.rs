@@ -1,7 +1,7 @@
 //! Backfill of learners. A returned replica gets what was written since it left, and the current contents of what it had
 //! not committed. Any other learner gets everything. docs/internals/catch-up.md explains why that is enough.
 //!
-//! Invariant: a block of a learner is only ever replaced by what the primary has there. Until then it may be the last good
+//! Invariant, from feature level 2 on: a block of a learner is only ever replaced by what the primary has there. Until then it may be the last good
 //! copy, which block repair can fetch.
 
 use super::flights::Peers;
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
 use wire::cs_api::CsRequest;
-use wire::{BLOCK_BYTES, ChunkId, CsId, Epoch, Prepared, Sequence};
+use wire::{BLOCK_BYTES, ChunkId, CsId, Epoch, FeatureLevel, Prepared, Sequence};
 
 /// How a learner is filled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,7 +26,7 @@ pub(super) enum BackfillKind {
     Reinstate,
     /// It may hold anything: all of it is overwritten.
     Overwrite,
-    /// It holds nothing. A discard of the whole chunk comes first: in its tail, that shows an incomplete backfill.
+    /// It holds nothing, or the feature level is 1. A discard of the whole chunk comes first: in its tail, that shows an incomplete backfill.
     Full,
 }
 
@@ -54,10 +54,14 @@ pub(super) fn was_emptied(learner: &Prepared) -> bool {
 }
 
 impl Plan {
+    fn emptied(allocated: &[Range<u32>]) -> Plan {
+        Plan { kind: BackfillKind::Full, clear: vec![EVERYTHING], copy: allocated.to_vec() }
+    }
+
     /// Replaces everything that the learner holds.
     fn whole(learner: &Prepared, allocated: &[Range<u32>]) -> Plan {
         if learner.last_sequence == Sequence(0) || on(Sabotage::EmptyBeforeBackfill) {
-            return Plan { kind: BackfillKind::Full, clear: vec![EVERYTHING], copy: allocated.to_vec() };
+            return Plan::emptied(allocated);
         }
         // Requests wait until the large holes are cleared. Those within a map page are found by the copies.
         let pages = |r: &Range<u32>| r.start / PAGE_BLOCKS * PAGE_BLOCKS..r.end.next_multiple_of(PAGE_BLOCKS);
@@ -119,7 +123,13 @@ impl Replication {
             let missed_nothing = left.is_some() && missed.contains(&replica.cs);
             let written = left.and_then(|(_, until)| self.written.after(chunk, *until));
             let written = written.or_else(|| missed_nothing.then(|| tails.to_vec()));
-            let Plan { kind, clear, copy } = Plan::new(written, missed_nothing, answer, allocated);
+            let Plan { kind, clear, copy } = match Plan::new(written, missed_nothing, answer, allocated) {
+                // A server of release 0.1 gets rid of an unreadable map page only by a discard of all its blocks.
+                Plan { kind: BackfillKind::Overwrite, .. } if self.level < FeatureLevel::L2 => {
+                    Plan::emptied(allocated)
+                }
+                plan => plan,
+            };
             tracing::debug!(
                 chunk = chunk.0,
                 cs = replica.cs.0,

@@ -64,7 +64,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 use traces::Traces;
-use version::Standing;
+use version::{Standing, proven_watermark};
 use wire::cs_api::{ChunkReport, ChunkSet, CsCommand, CsRequest, MOST_REVOKED};
 use wire::mds_api::Severity;
 use wire::{ChunkId, CsId, DataMeta, Epoch, FeatureLevel, Frame, Grant, Head, Kind, LeaseId, Role, Status};
@@ -140,6 +140,8 @@ enum Purpose {
         chunk: ChunkId,
         request: u64,
     },
+    /// A read whose result does not matter, before a discard of a backfill.
+    DropUnreadablePage,
     /// Reading blocks for the repair of another replica.
     Donate {
         conn: ConnId,
@@ -601,7 +603,7 @@ impl Replication {
         self.damaged.set_loss(chunk, Loss::NotAsked);
         self.repairs.wake(chunk);
         self.written.set_adopted(chunk, known, grant, self.me);
-        self.written.note_floors(chunk, grant, version_of(chunk, store).committed);
+        self.written.note_floors(chunk, grant, proven_watermark(version_of(chunk, store)));
         let leads = grant.primary().is_some_and(|p| p.cs == self.me);
         let old = self.chunks.remove(&chunk);
         // A replica that has left the set is compared anew, or backfilled.
@@ -841,6 +843,7 @@ impl Replication {
                 self.actions.push(Action::ToMds(CsRequest::Deleted { chunks: vec![chunk] }));
             }
             Purpose::Repair { chunk, request } => self.repair_step_done(chunk, request, result, store, io),
+            Purpose::DropUnreadablePage => {}
             Purpose::Donate { conn, head } => self.donate(conn, head, result, store),
             Purpose::Fork { to } => self.fork_made(to, result, store, io),
         }

@@ -5,7 +5,7 @@
 use super::backfill::{BackfillKind, EVERYTHING, Fill, was_emptied};
 use super::flights::{Flight, Peers};
 use super::primary::{BLOCK, Phase, Primary};
-use super::version::{Member, Part, Standing, Verdict, judge};
+use super::version::{Member, Part, Standing, Verdict, judge, proven_watermark};
 use super::{Action, Known, Purpose, Replication, secondaries, version_of};
 use crate::ranges::{merged, overlaps, pieces, runs_of_units, split_held};
 use crate::store::{Done, Stamp, Store, StoreError, WriteOp};
@@ -200,15 +200,23 @@ impl Replication {
                     let missed_nothing = left.is_some_and(|until| known.missed_nothing(until));
                     // Below the minimum the watermark stands still, so the present one is that of the learner's time.
                     let floor = left.and_then(|until| self.written.floor(chunk, cs, until));
-                    let floor = floor.or(missed_nothing.then_some(version.committed));
+                    let floor = floor.or(missed_nothing.then_some(proven_watermark(version)));
                     Part::Learner { floor, missed_nothing: missed_nothing && !was_emptied(answer) }
                 }
             };
             Some(Member { cs, version: version_in(answer), is_torn: answer.torn, part })
         };
         let others: Vec<Member> = secondaries(&known.grant, self.me).filter_map(member).collect();
-        let (cs, why) = match judge(&own, known.standing, &others) {
+        let (cs, why) = match judge(&own, known.standing, &others, self.level) {
             Verdict::Lead => return true,
+            Verdict::LeadInDoubt(cs) => {
+                let message = format!(
+                    "has the only replica in sync of chunk {chunk}, with a lower version than CS#{cs}. Unless release 0.1 \
+                     wrote that one, this server has lost writes: verify the file"
+                );
+                self.tell_event(Severity::Warn, message);
+                return true;
+            }
             Verdict::Yield(why) => (self.me, why),
             Verdict::Expel(cs, why) => (cs, why),
             Verdict::Promote(heir) => return self.halt(chunk, Some(heir)),
@@ -225,20 +233,20 @@ impl Replication {
     /// The only replica in sync is outdated: it serves nothing, and sends nothing to learners. Returns false.
     fn halt(&mut self, chunk: ChunkId, heir: Option<CsId>) -> bool {
         let known = self.chunks.get_mut(&chunk).expect("it leads");
-        let (epoch, is_news) = (known.epoch, known.standing != Standing::Behind);
+        let epoch = known.epoch;
         known.standing.advance(Standing::Behind);
         known.joined.extend(heir.filter(|cs| !known.joined.contains(cs)));
         let primary = known.primary.as_mut().expect("it leads");
         primary.enter(Phase::Idle);
-        primary.suspected = true; // Only a client's request or another set begins the next activation.
+        // Only a client's request or another set begins the next activation.
+        let is_news = !std::mem::replace(&mut primary.suspected, true);
         match heir {
             Some(cs) => self.actions.push(Action::ToMds(CsRequest::Joined { chunk, epoch, cs })),
             None if is_news => {
                 tracing::error!(chunk = chunk.0, "last_replica_outdated");
                 let message = format!(
                     "has the only replica in sync of chunk {chunk}, but another replica has later writes: the chunk is \
-                     not served. Start this server on its newest data; or, to accept the loss, remove the other \
-                     servers of the chunk (rm-cs -f) and restart this one"
+                     not served. Start the other servers of the chunk; or, to accept the loss, restart this one"
                 );
                 self.tell_event(Severity::Err, message);
             }

@@ -1,5 +1,6 @@
 //! A chunk server as secondary: stores what the primary forwards, and adopts epochs.
 
+use super::backfill::EVERYTHING;
 use super::primary::BLOCK;
 use super::version::Standing;
 use super::{Action, Known, Purpose, Replication};
@@ -78,6 +79,16 @@ impl Replication {
         }
         let ticket = self.ticket(Purpose::Forwarded { conn, head, began: io.now() });
         if head.kind == Kind::ForwardDiscard {
+            let is_valid = !blocks.is_empty() && blocks.end <= EVERYTHING.end;
+            if head.has(flags::FILL)
+                && is_valid
+                && self.damaged.contains(head.chunk)
+                && store.chunk(head.chunk).is_some()
+            {
+                // The discard of a part of an unreadable map page fails. A rescuing read replaces such a page first.
+                let rescue = self.ticket(Purpose::DropUnreadablePage);
+                store.copy(io, rescue, head.chunk, blocks.start..blocks.start + 1, true);
+            }
             let op = DiscardOp {
                 chunk: head.chunk,
                 stamp,

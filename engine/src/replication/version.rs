@@ -10,7 +10,7 @@
 use shards::sabotage::{Sabotage, on};
 use wire::compare::Version;
 use wire::cs_api::{BEHIND, EMPTY};
-use wire::{CsId, Sequence};
+use wire::{CsId, FeatureLevel, Sequence};
 
 /// What this process knows about its own replica of a chunk, beyond what its disk says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -72,20 +72,31 @@ pub(super) enum Part {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
     Lead,
+    /// The primary is alone in sync, and below the watermark of this learner, which may have missed writes. Either the
+    /// primary is outdated, or release 0.1 has backfilled the learner: so the chunk is served, and that is logged.
+    LeadInDoubt(CsId),
     /// Another replica in sync must lead, for this reason.
     Yield(&'static str),
     /// This replica, which may be the primary's own, must leave the set and be backfilled whole.
     Expel(CsId, &'static str),
     /// The primary is behind and alone in sync. This learner has every acknowledged write, and must take over.
     Promote(CsId),
-    /// The primary is behind and alone in sync, and no learner is known to be complete: the chunk is not served.
+    /// The primary was found behind, is alone in sync by now, and no learner is known to be complete: the chunk is not served.
     Halt,
 }
 
-/// Decides whether the primary `own` may reconcile the chunk from its data.
-pub(super) fn judge(own: &Member, standing: Standing, others: &[Member]) -> Verdict {
+/// The watermark that a replica vouches for. One above its last sequence stems from release 0.1, which raises watermarks
+/// over the sequences of a backfill in memory only: a complete replica may be below it.
+pub(super) fn proven_watermark(version: Version) -> Sequence {
+    version.committed.min(version.last_sequence)
+}
+
+/// Decides whether the primary `own` may reconcile the chunk from its data. Below feature level 2 no replica counts as
+/// outdated: servers of release 0.1 don't keep the first invariant, and its master can't expel a replica.
+pub(super) fn judge(own: &Member, standing: Standing, others: &[Member], level: FeatureLevel) -> Verdict {
     let in_sync = || others.iter().filter(|m| m.part == Part::InSync);
-    if !on(Sabotage::IgnoreVersions)
+    if level >= FeatureLevel::L2
+        && !on(Sabotage::IgnoreVersions)
         && let Some(verdict) = find_outdated(own, standing, others)
     {
         return verdict;
@@ -94,34 +105,44 @@ pub(super) fn judge(own: &Member, standing: Standing, others: &[Member]) -> Verd
         // The write may have been acknowledged. Our older data would replace it on the others.
         return Verdict::Yield("a large write is incomplete there");
     }
-    let rank = |m: &Member| (!m.is_torn, m.version.sequence());
-    let is_unchecked = standing == Standing::Unchecked && !on(Sabotage::OldestTailWins);
-    if is_unchecked && in_sync().any(|m| rank(m) > rank(own)) {
+    let is_unchecked =
+        matches!(standing, Standing::Unchecked | Standing::Refuted) && !on(Sabotage::OldestTailWins);
+    let own_rank = (!own.is_torn, sequence_of(own, standing));
+    if is_unchecked && in_sync().any(|m| (!m.is_torn, m.version.sequence()) > own_rank) {
         return Verdict::Yield("another replica has later writes");
     }
     Verdict::Lead
 }
 
-fn find_outdated(own: &Member, standing: Standing, others: &[Member]) -> Option<Verdict> {
-    let in_sync = || others.iter().filter(|m| m.part == Part::InSync);
-    let has = match standing {
+/// The primary's version, without its writes to a chunk that it took for new.
+fn sequence_of(own: &Member, standing: Standing) -> Sequence {
+    match standing {
         Standing::PresumedNew | Standing::Refuted => Sequence(0),
         _ => own.version.sequence(),
-    };
-    let is_behind = |m: &Member| m.version.committed > has;
+    }
+}
+
+fn find_outdated(own: &Member, standing: Standing, others: &[Member]) -> Option<Verdict> {
+    let in_sync = || others.iter().filter(|m| m.part == Part::InSync);
+    let has = sequence_of(own, standing);
+    let is_ahead = |m: &Member| proven_watermark(m.version) > has;
     if in_sync().next().is_none() {
         let complete =
             |m: &&Member| matches!(m.part, Part::Joined | Part::Learner { missed_nothing: true, .. });
-        if standing == Standing::Behind || others.iter().any(is_behind) {
-            let heir = others.iter().filter(complete).find(|m| is_behind(m));
-            return Some(heir.map_or(Verdict::Halt, |m| Verdict::Promote(m.cs)));
+        if let Some(heir) = others.iter().filter(complete).find(|m| is_ahead(m)) {
+            return Some(Verdict::Promote(heir.cs));
+        } else if standing == Standing::Behind {
+            return Some(Verdict::Halt);
+        } else if let Some(learner) = others.iter().find(|m| is_ahead(m)) {
+            return Some(Verdict::LeadInDoubt(learner.cs));
         }
-    } else if standing == Standing::Behind || in_sync().any(is_behind) {
+    } else if standing == Standing::Behind || in_sync().any(is_ahead) {
         return Some(Verdict::Expel(own.cs, BEHIND));
     } else if standing == Standing::Refuted && in_sync().any(|m| m.version.sequence() > has) {
         return Some(Verdict::Expel(own.cs, EMPTY));
     }
-    let watermark = in_sync().map(|m| m.version.committed).fold(own.version.committed, Sequence::max);
+    let watermark =
+        in_sync().map(|m| proven_watermark(m.version)).fold(proven_watermark(own.version), Sequence::max);
     let lacks_writes = |m: &&Member| match m.part {
         Part::InSync | Part::Joined => m.version.sequence() < watermark,
         // An empty learner is backfilled whole in any case.
@@ -136,6 +157,10 @@ fn find_outdated(own: &Member, standing: Standing, others: &[Member]) -> Option<
 mod tests {
     use super::*;
     use Standing::*;
+
+    fn judge(own: &Member, standing: Standing, others: &[Member]) -> Verdict {
+        super::judge(own, standing, others, FeatureLevel::L2)
+    }
 
     fn member(cs: u32, last: u64, committed: u64) -> Member {
         let version = Version { last_sequence: Sequence(last), committed: Sequence(committed) };
@@ -195,10 +220,10 @@ mod tests {
     }
 
     #[test]
-    fn a_last_replica_does_not_overwrite_a_learner_that_is_ahead() {
+    fn a_last_replica_hands_over_only_to_a_learner_that_is_ahead_and_complete() {
         let judged = |learner| judge(&member(1, 3, 3), Unchecked, &[learner]);
         assert_eq!(judged(learner(9, None, true)), Verdict::Promote(CsId(3)));
-        assert_eq!(judged(learner(9, None, false)), Verdict::Halt);
+        assert_eq!(judged(learner(9, None, false)), Verdict::LeadInDoubt(CsId(3)));
         assert_eq!(judge(&member(1, 3, 3), Behind, &[]), Verdict::Halt, "the learner has gone away again");
     }
 

@@ -123,7 +123,6 @@ fn blocks_whose_checksums_are_lost_come_from_a_replica_of_the_same_version_only(
 fn a_backfill_that_breaks_off_has_destroyed_nothing() {
     for frames in 0..20 {
         let mut b = each_damaged_elsewhere();
-        b.set_level(FeatureLevel::L1);
         b.set(&[(0, InSync), (1, Stale), (2, Stale)]);
         b.until.clear();
         b.frames_left = frames;
@@ -165,4 +164,26 @@ fn an_idle_server_scrubs_once_in_each_period() {
         }
     }
     assert_eq!(scrub.progress().passes, 3);
+}
+
+#[test]
+fn a_learner_with_an_unreadable_map_page_is_backfilled_although_the_page_begins_with_holes() {
+    for (level, tries) in [(FeatureLevel::L1, 1), (FeatureLevel::L2, 2)] {
+        let mut b = Bench::new(2);
+        b.set_level(level);
+        assert!(b.change(0..496, None));
+        b.tick();
+        b.restart(1);
+        b.restart(1); // Now no map page is in memory.
+        b.sides[1]
+            .io
+            .fault(FaultRule::next(FaultOn::Read, "shard-000/maps", FaultEffect::Eio).times(u32::MAX));
+        for _ in 0..tries {
+            b.set(&[(0, InSync), (1, Stale)]);
+            b.until.clear();
+            b.set(&[(0, InSync), (1, Learner)]);
+        }
+        assert_eq!(b.joined.last(), Some(&cs(1)), "at level {level}");
+        b.assert_equal();
+    }
 }

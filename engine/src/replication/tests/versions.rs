@@ -31,9 +31,8 @@ impl Bench {
 }
 
 /// Three replicas, of which one has lost the last two writes.
-fn with_old_copy(n: usize, level: FeatureLevel) -> Bench {
+fn with_old_copy(n: usize) -> Bench {
     let mut b = Bench::new(3);
-    b.set_level(level);
     let old = b.snapshot(n);
     b.write(16..32, 2);
     b.write(100..101, 2);
@@ -44,20 +43,18 @@ fn with_old_copy(n: usize, level: FeatureLevel) -> Bench {
 
 #[test]
 fn a_primary_that_is_behind_answers_no_read_and_is_backfilled() {
-    for level in [FeatureLevel::L1, FeatureLevel::L2] {
-        let mut b = with_old_copy(0, level);
-        assert_eq!((b.try_read(16), b.complaint()), (None, (cs(0), BEHIND)));
-        b.expel(0, &[(1, InSync), (2, InSync), (0, Stale)]);
-        copied_whole(b.bring_back(0, &[(1, InSync), (2, InSync), (0, Learner)]));
-        b.set(&[(0, InSync), (1, InSync), (2, InSync)]);
-        assert_eq!((b.read(16), b.read(100), b.suspected.len()), (Ok(2), Ok(2), 1));
-        b.assert_equal();
-    }
+    let mut b = with_old_copy(0);
+    assert_eq!((b.try_read(16), b.complaint()), (None, (cs(0), BEHIND)));
+    b.expel(0, &[(1, InSync), (2, InSync), (0, Stale)]);
+    copied_whole(b.bring_back(0, &[(1, InSync), (2, InSync), (0, Learner)]));
+    b.set(&[(0, InSync), (1, InSync), (2, InSync)]);
+    assert_eq!((b.read(16), b.read(100), b.suspected.len()), (Ok(2), Ok(2), 1));
+    b.assert_equal();
 }
 
 #[test]
 fn a_primary_that_is_behind_does_not_lead_when_the_others_are_lost() {
-    let mut b = with_old_copy(0, FeatureLevel::L2);
+    let mut b = with_old_copy(0);
     assert_eq!(b.try_read(16), None);
     b.set(&[(0, InSync), (1, Stale), (2, Stale)]);
     assert_eq!(b.try_read(16), None);
@@ -65,7 +62,7 @@ fn a_primary_that_is_behind_does_not_lead_when_the_others_are_lost() {
 
 #[test]
 fn a_primary_that_is_behind_is_no_source_of_a_backfill() {
-    let mut b = with_old_copy(0, FeatureLevel::L2);
+    let mut b = with_old_copy(0);
     b.sides.push(Side::open(3, TestIo::new(9)));
     b.sent = vec![0; 4];
     b.set(&[(0, InSync), (1, InSync), (2, InSync), (3, Learner)]);
@@ -74,7 +71,7 @@ fn a_primary_that_is_behind_is_no_source_of_a_backfill() {
 
 #[test]
 fn a_secondary_that_is_behind_leaves_before_a_write_hides_that() {
-    let mut b = with_old_copy(2, FeatureLevel::L2);
+    let mut b = with_old_copy(2);
     assert!(!b.change(200..201, Some(3)), "it waits for another set");
     assert_eq!((b.sides[2].contents()[200], b.complaint()), (1, (cs(2), BEHIND)));
 }
@@ -114,7 +111,7 @@ fn the_last_acknowledged_write_survives_a_primary_that_has_lost_it() {
 
 #[test]
 fn a_returned_replica_that_has_less_than_when_it_left_is_not_caught_up() {
-    let mut b = with_old_copy(2, FeatureLevel::L2);
+    let mut b = with_old_copy(2);
     b.set(&[(0, InSync), (1, InSync), (2, Stale)]);
     b.write(200..201, 3);
     b.set(&[(0, InSync), (1, InSync), (2, Learner)]);
@@ -159,5 +156,60 @@ fn a_replica_that_only_restarts_is_never_behind() {
         b.restart(restarts);
         b.set(&[(0, InSync), (1, InSync), (2, InSync)]);
         assert_eq!((b.read(16), b.suspected.len()), (Ok(2), 0), "replica {restarts} restarts at {level}");
+    }
+}
+
+impl Bench {
+    /// As release 0.1 leaves a replica that it has backfilled: with sequences that the others have not recorded.
+    fn inflate(&mut self, n: usize) {
+        self.store_alone(n, 0..1, 1);
+        self.sides[n].store.note_committed(CHUNK, Sequence(500));
+    }
+}
+
+#[test]
+fn at_level_1_no_replica_is_expelled_but_an_old_primary_yields() {
+    let mut b = Bench::new(3);
+    b.set_level(FeatureLevel::L1);
+    b.inflate(1);
+    b.set(&[(0, InSync), (1, InSync), (2, InSync)]);
+    assert_eq!((b.try_read(0), b.suspected.len()), (Some(Ok(1)), 0));
+    b.tick();
+    b.set_level(FeatureLevel::L2);
+    b.set(&[(0, InSync), (1, InSync), (2, InSync)]);
+    assert_eq!(
+        (b.try_read(0), b.suspected.len()),
+        (Some(Ok(1)), 0),
+        "the activation has evened the versions out"
+    );
+
+    let mut b = with_old_copy(0);
+    b.set_level(FeatureLevel::L1);
+    assert_eq!((b.try_read(16), b.complaint()), (None, (cs(0), "another replica has later writes")));
+}
+
+#[test]
+fn a_learner_that_release_0_1_has_backfilled_does_not_halt_its_chunk() {
+    for level in [FeatureLevel::L1, FeatureLevel::L2] {
+        let mut b = Bench::new(2);
+        b.set_level(level);
+        b.inflate(1);
+        b.set(&[(0, InSync), (1, Stale)]);
+        b.write(16..17, 2);
+        b.bring_back(1, &[(0, InSync), (1, Learner)]);
+        assert_eq!(b.read(16), Ok(2));
+        b.assert_equal();
+    }
+}
+
+#[test]
+fn a_watermark_that_release_0_1_has_raised_expels_no_learner() {
+    for level in [FeatureLevel::L1, FeatureLevel::L2] {
+        let mut b = Bench::new(2);
+        b.set_level(level);
+        b.min_replicas = 2;
+        b.sides[0].store.note_committed(CHUNK, Sequence(266));
+        b.set(&[(0, InSync), (1, Stale)]);
+        caught_up(b.bring_back(1, &[(0, InSync), (1, Learner)]));
     }
 }
