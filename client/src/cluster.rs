@@ -133,7 +133,7 @@ impl Cluster {
         let (path, freshness) = (Vec::new(), Freshness::Exact);
         match self.call(|done| Call::Walk { parent, name: name.to_string(), path, freshness, done })? {
             Walked::Found(attr) => Ok(attr),
-            Walked::Absent | Walked::Stale => Err(ClientError::refused(Status::NotFound, name)),
+            Walked::Absent | Walked::Stale => Err(ClientError::refused(Status::NotFound, "")),
         }
     }
 
