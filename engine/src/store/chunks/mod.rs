@@ -22,7 +22,8 @@ use wire::{ChunkId, Sequence};
 
 #[derive(Default)]
 pub struct Chunks {
-    by_id: BTreeMap<ChunkId, Chunk>,
+    /// Boxed, because ids arrive in ascending order and so leave the nodes of the tree half empty.
+    by_id: BTreeMap<ChunkId, Box<Chunk>>,
     dirty: BTreeSet<ChunkId>,
     /// Chunks that were created since the last [`Chunks::take_appeared`].
     appeared: BTreeSet<ChunkId>,
@@ -46,11 +47,11 @@ impl Chunks {
     }
 
     pub fn get(&self, id: ChunkId) -> Option<&Chunk> {
-        self.by_id.get(&id)
+        self.by_id.get(&id).map(Box::as_ref)
     }
 
     pub fn get_mut(&mut self, id: ChunkId) -> Option<&mut Chunk> {
-        self.by_id.get_mut(&id)
+        self.by_id.get_mut(&id).map(Box::as_mut)
     }
 
     /// A chunk that must exist, because a lock or the set of dirty chunks says so.
@@ -73,7 +74,7 @@ impl Chunks {
 
     /// The chunks with this id or a higher one, in order.
     pub fn starting_at(&self, from: ChunkId) -> impl Iterator<Item = (ChunkId, &Chunk)> {
-        self.by_id.range(from..).map(|(id, chunk)| (*id, chunk))
+        self.by_id.range(from..).map(|(id, chunk)| (*id, &**chunk))
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (ChunkId, &Chunk)> {
@@ -97,7 +98,7 @@ impl Chunks {
     pub fn create(&mut self, id: ChunkId) -> &mut Chunk {
         assert!(!self.by_id.contains_key(&id), "chunk {id} is created twice");
         self.appeared.insert(id);
-        self.by_id.entry(id).or_insert(Chunk { slot: self.index.take_slot(id), ..Chunk::default() })
+        self.by_id.entry(id).or_insert(Box::new(Chunk { slot: self.index.take_slot(id), ..Chunk::default() }))
     }
 
     /// During recovery: adds a chunk from the index. If it is there already, returns its other slot.
@@ -105,7 +106,7 @@ impl Chunks {
         let IndexEntry { chunk: id, info, pages: exists, places } = entry;
         self.index.set_owner(slot, id);
         let chunk = Chunk { slot, born: true, info, exists, places, ..Chunk::default() };
-        self.by_id.insert(id, chunk).map_or(Ok(()), |other| Err(other.slot))
+        self.by_id.insert(id, Box::new(chunk)).map_or(Ok(()), |other| Err(other.slot))
     }
 
     /// What the index says about the chunk in a slot.
@@ -123,7 +124,7 @@ impl Chunks {
     pub fn delete(&mut self, id: ChunkId) -> Option<Chunk> {
         self.highest_deleted = self.highest_deleted.max(id);
         self.dirty.remove(&id);
-        let mut chunk = self.by_id.remove(&id)?;
+        let mut chunk = *self.by_id.remove(&id)?;
         std::mem::take(&mut chunk.overlay).into_values().for_each(|block| self.backlog.remove(block));
         chunk.set_awaited(0, &mut self.backlog);
         self.index.retire_slot(chunk.slot);
@@ -141,7 +142,7 @@ impl Chunks {
 
     /// See [`super::Store::note_committed`].
     pub fn note_committed(&mut self, id: ChunkId, sequence: Sequence) {
-        if let Some(chunk) = self.by_id.get_mut(&id)
+        if let Some(chunk) = self.by_id.get_mut(&id).map(Box::as_mut)
             && sequence > chunk.info.committed
         {
             chunk.info.committed = sequence;
