@@ -1,8 +1,7 @@
 //! `cargo xtask test` and `quick`: the tests of `cargo test --workspace`, arranged so that no core is idle.
 //!
 //! Tests with real processes mostly wait, so several run at once, each in a process and in namespaces of its own. What
-//! only computes (the build of the unit tests, and the simulator) takes the CPU time that they leave, at the lowest
-//! priority.
+//! only computes (the build of the unit tests, and the simulator) runs beside them at a lower priority.
 
 mod job;
 mod programs;
@@ -32,15 +31,15 @@ pub fn all(filters: &[String]) -> Outcome {
     let tally = Tally::new();
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            if tally.run(Job::new("build of the unit tests", niced(19, unit_tests().arg("--no-run")))) {
-                tally.run(Job::new("unit tests", niced(5, unit_tests().arg("--").args(filters))));
+            if tally.run(Job::new("build of the unit tests", niced(unit_tests().arg("--no-run")))) {
+                tally.run(Job::new("unit tests", niced(unit_tests().arg("--").args(filters))));
             }
         });
         scope.spawn(|| {
-            tally.run(Job::new("simulator", niced(19, &simulator)));
+            tally.run(Job::new("simulator", niced(&simulator)));
             tally.run(Job::new(
                 "doc tests",
-                niced(19, cargo().args(["test", "--workspace", "--doc", "--"]).args(filters)),
+                niced(cargo().args(["test", "--workspace", "--doc", "--"]).args(filters)),
             ));
         });
         tally.run_all(waiting, (cores * WAITING_TESTS_PER_CORE).min(MAX_WAITING_TESTS));
@@ -64,10 +63,10 @@ fn unit_tests() -> Command {
     command
 }
 
-/// The same command at a lower priority.
-fn niced(by: u8, command: &Command) -> Command {
+/// The same command at a lower priority. Not at the lowest: the loads of tests take all the CPU time that they get.
+fn niced(command: &Command) -> Command {
     let mut nice = crate::process::command("nice");
-    nice.args(["-n", &by.to_string()]).arg(command.get_program()).args(command.get_args());
+    nice.args(["-n", "5"]).arg(command.get_program()).args(command.get_args());
     nice.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
     if let Some(dir) = command.get_current_dir() {
         nice.current_dir(dir);
