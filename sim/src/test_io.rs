@@ -2,8 +2,8 @@
 //! one by one in any order, advances the clock, and crashes the disk.
 //!
 //! ```
-//! use shards::sim::{CrashKind, TestIo};
-//! use shards::{Buf, Durability, Io, OpId, OpenHow};
+//! use base::{Buf, Durability, Io, OpId, OpenHow};
+//! use sim::{CrashKind, TestIo};
 //! let mut io = TestIo::new(7);
 //! let file = io.open("journal", OpenHow { create: true, ..OpenHow::default() }).unwrap();
 //! io.write(file, 0, vec![Buf::from_slice(b"hello")], Durability::Durable, OpId(1));
