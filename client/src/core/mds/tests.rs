@@ -58,6 +58,7 @@ fn with_master(io: &mut TestIo) -> (ClientCore, SocketAddr) {
     let master = SocketAddr::from(([10, 0, 0, 1], 2510));
     let mut core = ClientCore::new(ClientConfig::new("c", Credentials::Open, vec![master]));
     core.mds.link = Link::Ready { conn: io.connect(master), addr: master };
+    core.mds.version = wire::frame::VERSION;
     (core.mds.client, core.mds.lease_timeout) = (Some(ClientId(1)), Duration::from_secs(10));
     (core, master)
 }
@@ -1204,6 +1205,7 @@ fn a_master_that_vanishes_is_left_for_another_server_and_one_that_lets_wait_is_n
     let [master, other] = [1, 2].map(|n: u8| SocketAddr::from(([10, 0, 0, n], 2510)));
     let mut core = ClientCore::new(ClientConfig::new("c", Credentials::Open, vec![master, other]));
     core.mds.link = Link::Ready { conn: io.connect(master), addr: master };
+    core.mds.version = wire::frame::VERSION;
     (core.mds.client, core.mds.lease_timeout) = (Some(ClientId(1)), Duration::from_secs(10));
     core.mds.next = 1; // The master's turn would be next.
     core.mds_ask(&mut io, MdsRequest::StatFs, Box::new(|_, _, _| ()));
