@@ -5,6 +5,7 @@
 
 mod job;
 mod programs;
+pub mod unoptimised;
 
 use crate::process::{Outcome, cargo, run};
 use job::{Job, Tally};
@@ -59,6 +60,7 @@ pub fn quick(filters: &[String]) -> Outcome {
 /// `--workspace` gives every build the same features, so that none of them compiles a dependency again.
 fn unit_tests() -> Command {
     let mut command = cargo();
+    unoptimised::wrap(&mut command);
     command.args(["test", "--workspace", "--no-fail-fast", "--lib", "--bin", "pcs-lab", "--bin", "xtask"]);
     command
 }
