@@ -6,11 +6,11 @@
 
 use super::MdsConfig;
 use super::server::Server;
-use crate::consensus::Consensus;
-use crate::log_file::{self, JOURNAL, LogFile};
-use crate::raft_log::Replay;
-use crate::snapshot_file::{BadHead, FileReader, HEAD_BYTES, SnapshotHead, SnapshotMeta};
-use crate::snapshot_store::{self, FILES, SNAPSHOT_OP, SnapshotStore, Stored};
+use crate::raft::consensus::Consensus;
+use crate::raft::log::Replay;
+use crate::raft::log_file::{self, JOURNAL, LogFile};
+use crate::raft::snapshot::{BadHead, FileReader, HEAD_BYTES, SnapshotHead, SnapshotMeta};
+use crate::raft::snapshot_store::{self, FILES, SNAPSHOT_OP, SnapshotStore, Stored};
 use crate::state::State;
 use shards::journal::{Journal, Outcome, Position};
 use shards::{Buf, Event, FileHandle, Io, OpId, OpenHow};

@@ -10,8 +10,8 @@
 //! servers it can reach have stopped sending to it.
 
 use super::server::Server;
+use crate::raft::ConfChangeType;
 use crate::state::{Internal, no_such_mds};
-use raft::eraftpb::ConfChangeType;
 use shards::sabotage::{Sabotage, on};
 use shards::{ConnId, Io, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};

@@ -8,7 +8,7 @@ use super::master::{Parked, Patience, Read, Request, Waiter};
 use super::server::Server;
 use crate::cs_registry::GRACE;
 use crate::placement::{self, CsView};
-use crate::raft_log::MAX_COMMAND_BYTES;
+use crate::raft::log::MAX_COMMAND_BYTES;
 use crate::sets::leave_out;
 use crate::state::{
     ChunkView, Command, Internal, Liveness, Op, Placement, Reply, SetAction, SetChange, config,

@@ -9,14 +9,13 @@ use super::times::Times;
 use super::upgrade::{CONTROL_OP, Recorder};
 use super::usage::Usage;
 use super::{HAND_OVER, MdsConfig};
-use crate::consensus::{Batch, Consensus, HUNG_TICKS, TICK};
-use crate::log_file::{LogEvent, LogFile};
 use crate::net::{Net, NetEvent};
-use crate::snapshot_file::SnapshotMeta;
+use crate::raft::consensus::{Batch, Consensus, HUNG_TICKS, TICK};
+use crate::raft::log_file::{LogEvent, LogFile};
+use crate::raft::snapshot::SnapshotMeta;
+use crate::raft::transfer::{self, Inbox, Outbox, TRANSFER_OP};
+use crate::raft::{Entry, EntryType, Message, MessageType, Snapshot, codec};
 use crate::state::{Command, Effect, Internal, Op, Outcome, State, config};
-use crate::transfer::{self, Inbox, Outbox, TRANSFER_OP};
-use protobuf::Message as _;
-use raft::eraftpb::{Entry, EntryType, Message, MessageType, Snapshot};
 use shards::service::REMOVED;
 use shards::{Buf, ConnId, Event, Io, TimerId, Timestamp};
 use std::collections::BTreeSet;
@@ -356,7 +355,7 @@ impl Server {
             let sent = if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.send_snapshot(to, message, io)
             } else {
-                let meta = message.write_to_bytes().expect("a raft message always serialises");
+                let meta = codec::encode_message(&message);
                 self.net.send_to(to, &Frame::new(Head::new(Kind::Raft, 0), &meta, Buf::empty()), io)
             };
             if !sent {
@@ -572,7 +571,7 @@ impl Server {
     }
 
     fn on_raft(&mut self, from: MdsId, frame: &Frame, io: &mut dyn Io) -> Result<(), String> {
-        let message = Message::parse_from_bytes(&frame.meta).map_err(|e| format!("raft message: {e}"))?;
+        let message = codec::decode_message(&frame.meta).map_err(|e| format!("raft message: {e}"))?;
         self.peer_heard = io.now();
         self.step(from, message);
         Ok(())

@@ -1,7 +1,7 @@
 //! Three metadata servers in the simulated world, and scripted peers of both protocol versions.
 
 use crate::control::{MdsControl, MdsPeer};
-use crate::snapshot_store::FILES;
+use crate::raft::snapshot_store::FILES;
 use crate::{MdsConfig, MdsNode};
 use shards::sim::{CrashKind, HostId, World};
 use shards::{Buf, ConnId, Event, Io, Node};

@@ -19,7 +19,7 @@
 //! | 8..16, 16..24, 24..32 | hard state: term, vote, commit |
 //! | then per entry | length u32, the raft crate's protobuf `Entry` |
 
-use crate::snapshot_file::SnapshotMeta;
+use crate::raft::snapshot::SnapshotMeta;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};

@@ -10,7 +10,7 @@
 //! - the server's own snapshots never overwrite a file that is being sent to another server. (The master's may: a
 //!   server that receives one is not the master any more, and what it still sends is useless.)
 
-use crate::snapshot_file::{FileWriter, HEAD_BYTES, SnapshotHead, SnapshotMeta};
+use crate::raft::snapshot::{FileWriter, HEAD_BYTES, SnapshotHead, SnapshotMeta};
 use crate::state::StateWriter;
 use shards::{Buf, BufMut, Durability, FileHandle, Io, OpId, OpenHow};
 use std::collections::VecDeque;
@@ -236,7 +236,7 @@ impl SnapshotStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::snapshot_file::FileReader;
+    use crate::raft::snapshot::FileReader;
     use crate::state::{Command, Internal, State};
     use shards::sim::{CrashKind, TestIo};
 

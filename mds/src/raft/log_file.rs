@@ -6,8 +6,8 @@
 //!   record, which holds the hard state;
 //! - records after an installed snapshot are written only when its file is durable: else the log would have a gap.
 
-use crate::consensus::Persist;
-use crate::snapshot_store::{SNAPSHOT_OP, SnapshotStore, StoreEvent};
+use crate::raft::consensus::Persist;
+use crate::raft::snapshot_store::{SNAPSHOT_OP, SnapshotStore, StoreEvent};
 use shards::journal::{Journal, MAX_META_BYTES, Outcome, PayloadCheck, Position, Urgency};
 use shards::{Buf, Io, OpId, Timestamp};
 use std::collections::{BTreeMap, VecDeque};

@@ -9,8 +9,8 @@
 //! Invariants: the receiver takes pieces only in order and from one connection; what it hands to raft has passed the
 //! CRCs of the file. A broken transfer is reported to raft, which asks for another.
 
-use crate::snapshot_file::{FileReader, HEAD_BYTES, SnapshotMeta};
-use crate::snapshot_store::{SnapshotStore, Stored};
+use crate::raft::snapshot::{FileReader, HEAD_BYTES, SnapshotMeta};
+use crate::raft::snapshot_store::{SnapshotStore, Stored};
 use crate::state::State;
 use protobuf::Message as _;
 use raft::eraftpb::Message;
@@ -311,8 +311,8 @@ impl Inbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::snapshot_file::SnapshotHead;
-    use crate::snapshot_store;
+    use crate::raft::snapshot::SnapshotHead;
+    use crate::raft::snapshot_store;
     use shards::sim::TestIo;
 
     #[test]

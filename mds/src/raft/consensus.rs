@@ -14,8 +14,8 @@
 //! replaced in about 1 s, unless disks need longer to write the votes. The timer is set again after each tick, so a
 //! server that was suspended sees one tick, not many, and does not depose a healthy master.
 
-use crate::raft_log::{MAX_COMMAND_BYTES, RaftStore, encode_record};
-use crate::raft_logger;
+use crate::raft::log::{MAX_COMMAND_BYTES, RaftStore, encode_record};
+use crate::raft::logger;
 use protobuf::Message as _;
 use raft::eraftpb::{
     ConfChange, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType, Snapshot,
@@ -137,7 +137,7 @@ impl Consensus {
             max_committed_size_per_ready: APPLY_BYTES,
             ..Config::default()
         };
-        let node = RawNode::new(&config, store, &raft_logger::logger(me.0)).map_err(|e| e.to_string())?;
+        let node = RawNode::new(&config, store, &logger::logger(me.0)).map_err(|e| e.to_string())?;
         let durable_term = node.raft.term;
         Ok(Consensus {
             node,
@@ -468,8 +468,8 @@ fn mix(seed: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft_log::Replay;
-    use crate::snapshot_file::SnapshotMeta;
+    use crate::raft::log::Replay;
+    use crate::raft::snapshot::SnapshotMeta;
 
     fn alone() -> Consensus {
         member_of(vec![1])
