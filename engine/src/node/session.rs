@@ -15,7 +15,7 @@ const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
 /// Heartbeats within the time after which a silent shard counts as gone.
 const HEARTBEATS_IN_SILENCE: u32 = 3;
 /// After this long without an answer the next metadata server is tried: several heartbeats are unanswered by then. A
-/// new master is elected within about a second, and its grace period (mds/src/cs_registry.rs) ends two seconds later. A
+/// new master is elected within about a second, and its grace period (mds/src/master/registry.rs) ends two seconds later. A
 /// chunk server that has not found it by then counts as gone, and its replicas leave their sets.
 const REGISTER_PATIENCE: Duration = Duration::from_secs(2);
 /// The same while we look for the master: shorter, as one silent server may be tried before it.

@@ -5,12 +5,12 @@
 //! may be created again, even if a crash left half of one. The counter also numbers this server's connections.
 
 use super::MdsConfig;
-use super::server::Server;
 use crate::raft::consensus::Consensus;
 use crate::raft::log::Replay;
 use crate::raft::log_file::{self, JOURNAL, LogFile};
 use crate::raft::snapshot::{BadHead, FileReader, HEAD_BYTES, SnapshotHead, SnapshotMeta};
 use crate::raft::snapshot_store::{self, FILES, SNAPSHOT_OP, SnapshotStore, Stored};
+use crate::server::Server;
 use crate::state::State;
 use shards::journal::{Journal, Outcome, Position};
 use shards::{Buf, Event, FileHandle, Io, OpId, OpenHow};

@@ -1,39 +1,10 @@
-//! A metadata server as a node: raft, the state, clients and chunk servers.
-//!
-//! - [`boot`]: from the files on disk to a running server;
-//! - [`server`]: handles events, carries out raft's batches, applies committed commands to the state;
-//! - [`master`]: what only the master knows; [`outcomes`], [`duties`]: what it does after each command and regularly;
-//! - [`requests`], [`cs_requests`]: what clients and chunk servers ask;
-//! - [`delegations`]: directories delegated to clients;
-//! - [`nodes`]: nodes that join and leave the cluster; [`members`]: the quorum's members;
-//! - [`upgrade`]: the feature level and the cluster's identity;
-//! - [`stat`], [`explain`], [`license`]: what administrators see; [`usage`]: what the server tells the others for that.
-//!
-//! Path of a mutation: frame → `requests` → proposal → raft → journals of a majority → `server` applies it to the state
-//! → reply. Path of a read: frame → `reads` → the quorum confirms the master → reply from the state.
+//! A metadata server as a node for either driver: [`boot`] leads from the files on disk to a running `Server`.
 
 mod boot;
-mod cs_requests;
-mod delegations;
-mod duties;
-mod explain;
-mod license;
-mod master;
-mod members;
-mod metrics;
-mod nodes;
-mod outcomes;
-mod removal;
-mod requests;
-mod server;
-mod stat;
-mod times;
-mod upgrade;
-mod usage;
 
 use crate::control::MdsControl;
+use crate::server::Server;
 use boot::Boot;
-use server::Server;
 use shards::{Event, Io, Node};
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,7 +57,7 @@ impl MdsConfig {
 }
 
 /// How long a master that is asked to stop waits for another to take over.
-const HAND_OVER: Duration = Duration::from_millis(500);
+pub(crate) const HAND_OVER: Duration = Duration::from_millis(500);
 
 pub struct MdsNode {
     stage: Stage,

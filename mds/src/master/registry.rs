@@ -7,7 +7,7 @@
 //! - a CS is active when all its shards are registered;
 //! - the time a server is away counts from the loss of its first shard, at the earliest from when this master knew it.
 
-use crate::placement::CsView;
+use crate::master::placement::CsView;
 use crate::state::{CsRecord, Liveness};
 use shards::service::OLD_COPY;
 use shards::{ConnId, Timestamp};

@@ -1,7 +1,7 @@
-//! Answers `explain` and `get-attr`: finds what is asked about; [`crate::explain`] puts it into words.
+//! Answers `explain` and `get-attr`: finds what is asked about; [`crate::report::story`] puts it into words.
 
-use super::server::Server;
-use crate::explain::Teller;
+use crate::report::story::Teller;
+use crate::server::Server;
 use crate::state::{ChunkView, Refusal};
 use shards::Timestamp;
 use wire::mds_api::{ChunkCounts, EXPLAINED_CHUNKS, ExplainTarget, Explanation, FileKind, FileStory};
@@ -11,7 +11,7 @@ use wire::{ChunkId, CsId, FileId, Status};
 const MOST_COUNTED: usize = 100_000;
 
 impl Server {
-    pub(super) fn explain(&self, target: &ExplainTarget, now: Timestamp) -> Result<Explanation, Refusal> {
+    pub(crate) fn explain(&self, target: &ExplainTarget, now: Timestamp) -> Result<Explanation, Refusal> {
         match target {
             ExplainTarget::File { path, first } => self.explain_file(path, *first, now),
             ExplainTarget::Chunk(chunk) => self.explain_chunk(*chunk, now),
@@ -21,7 +21,7 @@ impl Server {
 
     /// Counts the chunks of a file by state. `total` is that of the whole file, the states may be those of its first
     /// chunks.
-    pub(super) fn file_chunks(&self, file: FileId, now: Timestamp) -> Result<ChunkCounts, Refusal> {
+    pub(crate) fn file_chunks(&self, file: FileId, now: Timestamp) -> Result<ChunkCounts, Refusal> {
         self.state.policy(file)?;
         let counts = self.count(self.state.chunks_of(file, 0).take(MOST_COUNTED), now);
         Ok(ChunkCounts { total: self.state.chunk_count_of(file), ..counts })
@@ -34,7 +34,9 @@ impl Server {
                 state: &self.state,
                 around,
                 away: &|cs| master.and_then(|m| m.registry.away(cs, now)),
-                addr: &|cs, chunk| master.map_or(crate::cs_registry::UNKNOWN_ADDR, |m| m.addr_of(cs, chunk)),
+                addr: &|cs, chunk| {
+                    master.map_or(crate::master::registry::UNKNOWN_ADDR, |m| m.addr_of(cs, chunk))
+                },
                 is_slow: &|cs| master.is_some_and(|m| m.registry.is_slow(cs, now)),
                 offline_after: self.offline_after(),
                 may_place: self.cluster_health(now).0 != "failure",

@@ -1,11 +1,11 @@
 //! What administrators see: space, services, chunks, the health of the cluster.
 
-use super::master::Master;
-use super::server::Server;
-use crate::chunk_state::{Condition, Surroundings};
-use crate::placement::{self, CsView};
-use crate::repair::Stage;
-use crate::space::{allocatable_bytes, user_bytes};
+use crate::master::Master;
+use crate::master::placement::{self, CsView};
+use crate::master::repair::Stage;
+use crate::report::chunk_state::{Condition, Surroundings};
+use crate::report::space::{allocatable_bytes, user_bytes};
+use crate::server::Server;
 use crate::state::config;
 use crate::state::{ChunkView, Liveness};
 use shards::Timestamp;
@@ -48,7 +48,7 @@ impl Counting {
 
 impl Server {
     /// Healthy, degraded, failure or unknown, and the sentence for the event log.
-    pub(super) fn cluster_health(&self, now: Timestamp) -> (&'static str, String) {
+    pub(crate) fn cluster_health(&self, now: Timestamp) -> (&'static str, String) {
         let (mut active, mut inactive, mut offline) = (0, 0, 0);
         let mut offline_hosts = BTreeSet::new();
         for (cs, record) in self.state.cs_list().filter(|(_, r)| !r.dropped && r.shards > 0) {
@@ -80,14 +80,14 @@ impl Server {
     }
 
     /// Chunk servers: all that were ever made, or without those dropped long ago.
-    pub(super) fn servers(&self, all: bool, now: Timestamp) -> Vec<CsInfo> {
+    pub(crate) fn servers(&self, all: bool, now: Timestamp) -> Vec<CsInfo> {
         let Some(master) = &self.master else { return Vec::new() };
         let is_news = |cs: &CsId| master.dropped_at.get(cs).is_some_and(|at| now.since(*at) < SHOW_DROPPED);
         let shown = self.state.cs_list().filter(|(cs, r)| all || !r.dropped || is_news(cs));
         shown.filter_map(|(cs, _)| self.server_info(cs, now)).collect()
     }
 
-    pub(super) fn server_info(&self, cs: CsId, now: Timestamp) -> Option<CsInfo> {
+    pub(crate) fn server_info(&self, cs: CsId, now: Timestamp) -> Option<CsInfo> {
         let (master, record) = (self.master.as_ref()?, self.state.cs(cs)?);
         // One that was made and never started has not been away since this master began.
         let liveness = if record.shards == 0 { Liveness::Inactive } else { self.liveness(cs, now) };
@@ -95,7 +95,7 @@ impl Server {
     }
 
     /// The space of all servers that are expected to be there, and what they hold.
-    pub(super) fn physical_space(&self, now: Timestamp) -> Space {
+    pub(crate) fn physical_space(&self, now: Timestamp) -> Space {
         let Some(master) = &self.master else { return Space::default() };
         // The data of an offline server is copied elsewhere: it would be counted twice.
         let is_there = |cs: &CsId| self.liveness(*cs, now) != Liveness::Offline;
@@ -103,7 +103,7 @@ impl Server {
         there.filter(is_there).map(|cs| master.registry.space(cs)).sum()
     }
 
-    pub(super) fn fs_stat(&self, now: Timestamp) -> FsStat {
+    pub(crate) fn fs_stat(&self, now: Timestamp) -> FsStat {
         let views = self.cs_views();
         let space = self.physical_space(now);
         let policy = self.state.root_policy();
@@ -122,7 +122,7 @@ impl Server {
     }
 
     /// Calls `of` with the current state of the servers and of repair.
-    pub(super) fn with_surroundings<T>(&self, now: Timestamp, of: impl FnOnce(&Surroundings<'_>) -> T) -> T {
+    pub(crate) fn with_surroundings<T>(&self, now: Timestamp, of: impl FnOnce(&Surroundings<'_>) -> T) -> T {
         let (master, servers) = (self.master.as_ref(), self.cs_views());
         of(&Surroundings {
             servers: &servers,
@@ -149,12 +149,12 @@ impl Server {
     }
 
     /// Whether all chunks have been counted under this master.
-    pub(super) fn has_counted(&self) -> bool {
+    pub(crate) fn has_counted(&self) -> bool {
         !self.counts_by_and_by() || self.master.as_ref().is_some_and(|m| m.counting.counts.is_some())
     }
 
     /// Counts the next chunks, in a cluster with too many to count at once.
-    pub(super) fn count_on(&mut self, now: Timestamp) {
+    pub(crate) fn count_on(&mut self, now: Timestamp) {
         // Chunks of servers that have not found a new master yet would count as offline.
         let is_due = |m: &&Master| {
             !m.registry.in_grace(now) && now >= m.counting.not_before && self.counts_by_and_by()
@@ -169,7 +169,7 @@ impl Server {
     }
 
     /// Counts chunks by state.
-    pub(super) fn count(&self, chunks: impl Iterator<Item = ChunkView>, now: Timestamp) -> ChunkCounts {
+    pub(crate) fn count(&self, chunks: impl Iterator<Item = ChunkView>, now: Timestamp) -> ChunkCounts {
         let mut counts = ChunkCounts::default();
         self.with_surroundings(now, |around| {
             for view in chunks {
@@ -180,7 +180,7 @@ impl Server {
     }
 
     /// With `all_servers` those dropped long ago are listed too.
-    pub(super) fn cluster_stat(&self, all_servers: bool, now: Timestamp) -> ClusterStat {
+    pub(crate) fn cluster_stat(&self, all_servers: bool, now: Timestamp) -> ClusterStat {
         let fs = self.fs_stat(now);
         ClusterStat {
             cluster: self.config.control.cluster.clone(),

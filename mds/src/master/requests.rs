@@ -4,12 +4,12 @@
 //! (a client could not use a chunk) is part of every fail-over: it only waits for its commit if the master has noticed
 //! the failure itself, and at most [`SECOND_LOOK`] longer if only the client has.
 
-use super::master::{Parked, Patience, Read, Request, Waiter};
-use super::server::Server;
-use crate::cs_registry::GRACE;
-use crate::placement::{self, CsView};
+use crate::master::placement::{self, CsView};
+use crate::master::registry::GRACE;
+use crate::master::sets::leave_out;
+use crate::master::{Parked, Patience, Read, Request, Waiter};
 use crate::raft::log::MAX_COMMAND_BYTES;
-use crate::sets::leave_out;
+use crate::server::Server;
 use crate::state::{
     ChunkView, Command, Internal, Liveness, Op, Placement, Reply, SetAction, SetChange, config,
 };
@@ -37,7 +37,7 @@ const SET_GROUP_ID: u32 = 0o2000;
 const MAX_REQUEST_BYTES: usize = MAX_COMMAND_BYTES / 2;
 
 impl Server {
-    pub(super) fn on_mds_frame(&mut self, conn: ConnId, frame: Frame, io: &mut dyn Io) -> Result<(), String> {
+    pub(crate) fn on_mds_frame(&mut self, conn: ConnId, frame: Frame, io: &mut dyn Io) -> Result<(), String> {
         let request = wire::decode!(MdsRequest, &frame.meta)?;
         if matches!(request, MdsRequest::AddNode(_)) {
             return Err("only a node that has just given the password can request a certificate".into());
@@ -58,7 +58,7 @@ impl Server {
         Ok(())
     }
 
-    pub(super) fn on_mds_request(
+    pub(crate) fn on_mds_request(
         &mut self,
         conn: ConnId,
         head: Head,
@@ -125,7 +125,7 @@ impl Server {
         }
     }
 
-    pub(super) fn heard(&mut self, client: ClientId, conn: ConnId, io: &mut dyn Io) {
+    pub(crate) fn heard(&mut self, client: ClientId, conn: ConnId, io: &mut dyn Io) {
         if let Some(master) = &mut self.master {
             master.sessions.heard(client, conn, io.now());
         }
@@ -189,7 +189,7 @@ impl Server {
         self.mutate(conn, head, &command, io);
     }
 
-    pub(super) fn mutate(&mut self, conn: ConnId, head: Head, command: &Command, io: &mut dyn Io) {
+    pub(crate) fn mutate(&mut self, conn: ConnId, head: Head, command: &Command, io: &mut dyn Io) {
         if let Command::Client { client, op, .. } = command {
             self.heard(*client, conn, io);
             // What was done already has its first answer.
@@ -202,7 +202,7 @@ impl Server {
         }
     }
 
-    pub(super) fn read(
+    pub(crate) fn read(
         &mut self,
         conn: ConnId,
         head: Head,
@@ -223,7 +223,7 @@ impl Server {
     }
 
     /// Answers the reads that the quorum has confirmed.
-    pub(super) fn serve_reads(&mut self, io: &mut dyn Io) {
+    pub(crate) fn serve_reads(&mut self, io: &mut dyn Io) {
         let Some(master) = &mut self.master else { return };
         for read in master.reads.take_ready(self.applied) {
             match &read.request {
@@ -330,7 +330,7 @@ impl Server {
         }
     }
 
-    pub(super) fn in_grace(&self, io: &mut dyn Io) -> bool {
+    pub(crate) fn in_grace(&self, io: &mut dyn Io) -> bool {
         self.master.as_ref().is_some_and(|m| m.registry.in_grace(io.now()))
     }
 
@@ -353,7 +353,7 @@ impl Server {
 // Requests that wait for chunk servers or for other clients.
 impl Server {
     /// A request that waits again keeps its deadline. `awaits`: the file or directory that others have to give back.
-    pub(super) fn park(
+    pub(crate) fn park(
         &mut self,
         conn: ConnId,
         head: Head,
@@ -373,7 +373,7 @@ impl Server {
     }
 
     /// Lets a request wait until all chunk servers have had time to find this new master: an earlier answer would be wrong.
-    pub(super) fn await_servers(
+    pub(crate) fn await_servers(
         &mut self,
         conn: ConnId,
         head: Head,
@@ -386,14 +386,14 @@ impl Server {
     }
 
     /// Retries requests that wait: after a chunk server came or went, and periodically.
-    pub(super) fn retry_parked(&mut self, io: &mut dyn Io) {
+    pub(crate) fn retry_parked(&mut self, io: &mut dyn Io) {
         let Some(master) = &mut self.master else { return };
         let parked = std::mem::take(&mut master.parked);
         self.retry(parked, io);
     }
 
     /// Retries requests that wait for this file or directory.
-    pub(super) fn retry_parked_for(&mut self, file: FileId, io: &mut dyn Io) {
+    pub(crate) fn retry_parked_for(&mut self, file: FileId, io: &mut dyn Io) {
         let Some(master) = &mut self.master else { return };
         let parked = master.parked.extract_if(.., |parked| parked.awaits == Some(file)).collect();
         self.retry(parked, io);
@@ -451,7 +451,7 @@ impl Server {
     }
 
     /// Whether too few metadata servers have room: the rest of the journals is for deletions.
-    pub(super) fn disks_are_full(&self) -> bool {
+    pub(crate) fn disks_are_full(&self) -> bool {
         let Some(master) = &self.master else { return false };
         if !master.stuck.values().any(|is_stuck| *is_stuck) {
             return false;
@@ -536,7 +536,7 @@ impl Server {
     }
 
     /// Adds where the first chunk lies to the answer for a client that opened a file.
-    pub(super) fn add_first_chunk(&self, reply: &mut MdsReply, io: &mut dyn Io) {
+    pub(crate) fn add_first_chunk(&self, reply: &mut MdsReply, io: &mut dyn Io) {
         let (MdsReply::Created { attr, lease: Some(_), first, .. } | MdsReply::Opened { attr, first, .. }) =
             reply
         else {
@@ -552,7 +552,7 @@ impl Server {
     }
 
     /// Chooses servers for each of the chunks. `None` if too few are available.
-    pub(super) fn place(&mut self, file: FileId, missing: &[u32], io: &mut dyn Io) -> Option<Vec<Placement>> {
+    pub(crate) fn place(&mut self, file: FileId, missing: &[u32], io: &mut dyn Io) -> Option<Vec<Placement>> {
         let policy = self.state.policy(file).unwrap_or_else(|_| self.state.root_policy());
         let (count, least) = (usize::from(policy.normal), usize::from(policy.minimum));
         let kept = self.master.as_mut().and_then(|m| m.registry.candidates.take());

@@ -6,8 +6,8 @@
 //! - a request that only reads waits at most [`LOOK_WITHIN`] for a client that is not connected, and then sees what has
 //!   been entered. Later requests don't wait at all until that client is heard from again.
 
-use super::master::Patience;
-use super::server::Server;
+use crate::master::Patience;
+use crate::server::Server;
 use crate::state::{Command, Op};
 use shards::{ConnId, Io};
 use std::time::Duration;
@@ -23,7 +23,7 @@ const MOST_FILES: u32 = 128;
 impl Server {
     /// Whether the request is about names in a directory that another client holds. If so, that client is asked to give
     /// it back, and the request waits.
-    pub(super) fn waits_for_delegate(
+    pub(crate) fn waits_for_delegate(
         &mut self,
         conn: ConnId,
         head: Head,
@@ -124,7 +124,7 @@ impl Server {
     }
 
     /// Delegates a directory to a client, with places for the first chunks of the files that it will make.
-    pub(super) fn delegate(
+    pub(crate) fn delegate(
         &mut self,
         conn: ConnId,
         head: Head,
@@ -154,7 +154,7 @@ impl Server {
     }
 
     /// Adds to the answer where the first chunks of the files lie.
-    pub(super) fn add_chunks_of_delegated(&self, reply: &mut MdsReply) {
+    pub(crate) fn add_chunks_of_delegated(&self, reply: &mut MdsReply) {
         let (MdsReply::Delegated(delegated), Some(master)) = (reply, &self.master) else { return };
         let files = (delegated.first_file.0..).take(delegated.files as usize).map(FileId);
         let views = files.flat_map(|file| self.state.map(file, 0, 1).unwrap_or_default());

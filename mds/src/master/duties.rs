@@ -1,12 +1,12 @@
 //! What the master does periodically: ends silent sessions, watches chunk servers, repairs, writes the event log,
 //! repeats deletions that were not confirmed.
 
-use super::master::Waiter;
 use super::outcomes::CHUNKS_PER_COMMAND;
-use super::server::Server;
-use crate::placement::{self, CsView};
-use crate::repair::{Action, Limits, World};
-use crate::space;
+use crate::master::Waiter;
+use crate::master::placement::{self, CsView};
+use crate::master::repair::{Action, Limits, World};
+use crate::report::space;
+use crate::server::Server;
 use crate::state::config;
 use crate::state::{Command, Internal, Liveness, SetChange};
 use shards::{ConnId, Io, Timestamp};
@@ -28,7 +28,7 @@ const LAGS_FOR: Duration = Duration::from_secs(10);
 const AVOIDED: u32 = 1 << 30;
 
 impl Server {
-    pub(super) fn master_tick(&mut self, io: &mut dyn Io) {
+    pub(crate) fn master_tick(&mut self, io: &mut dyn Io) {
         let Some(master) = self.master.as_mut().filter(|m| m.ready) else { return };
         master.registry.candidates = None;
         self.keep_silence_timeout(io);
@@ -120,11 +120,11 @@ impl Server {
         }
     }
 
-    pub(super) fn offline_after(&self) -> Duration {
+    pub(crate) fn offline_after(&self) -> Duration {
         Duration::from_millis(self.state.config_number(config::OFFLINE_TIMEOUT_MS))
     }
 
-    pub(super) fn liveness(&self, cs: CsId, now: Timestamp) -> Liveness {
+    pub(crate) fn liveness(&self, cs: CsId, now: Timestamp) -> Liveness {
         match &self.master {
             Some(master) => master.registry.liveness(cs, now, self.offline_after()),
             None => Liveness::Inactive,
@@ -132,12 +132,12 @@ impl Server {
     }
 
     /// Whether this state is known to be an old copy. If so, no chunks are allocated, moved or deleted.
-    pub(super) fn is_old_copy(&self) -> bool {
+    pub(crate) fn is_old_copy(&self) -> bool {
         self.master.as_ref().is_some_and(|m| !m.ahead.is_empty())
     }
 
     /// Chunk servers that may take new replicas.
-    pub(super) fn candidates(&self, now: Timestamp) -> Vec<CsView> {
+    pub(crate) fn candidates(&self, now: Timestamp) -> Vec<CsView> {
         let may_take_more = |v: &CsView| self.may_take_more(v, now);
         let mut candidates: Vec<CsView> = self.cs_views().into_values().filter(may_take_more).collect();
         // Without those that crash again and again there could be too few for new data.
@@ -156,7 +156,7 @@ impl Server {
     }
 
     /// All chunk servers that have ever registered and were not dropped.
-    pub(super) fn cs_views(&self) -> BTreeMap<CsId, CsView> {
+    pub(crate) fn cs_views(&self) -> BTreeMap<CsId, CsView> {
         let Some(master) = &self.master else { return BTreeMap::new() };
         let margin_percent = self.state.config_number(config::FILL_MARGIN_PERCENT);
         let margin_bytes = self.state.config_number(config::FREE_SPACE_MARGIN_MB) << 20;
@@ -340,7 +340,7 @@ impl Server {
     }
 
     /// Queues changes of sets; the asker is answered when they are applied.
-    pub(super) fn change_sets(
+    pub(crate) fn change_sets(
         &mut self,
         conn: ConnId,
         head: Head,

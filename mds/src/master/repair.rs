@@ -3,7 +3,7 @@
 //!
 //! Chunks are looked at when something about them changed (their set, one of their servers), and by a slow scan of all
 //! chunks, which finds what no event reported. A change of a server may concern millions of chunks: these are read a
-//! part at a time ([`round`]). The state says what a chunk needs ([`RepairStep`]), [`crate::placement`] where; this
+//! part at a time ([`round`]). The state says what a chunk needs ([`RepairStep`]), [`crate::master::placement`] where; this
 //! module decides when, in which order ([`queue`]) and how many at a time ([`slots`]).
 //!
 //! Invariants:
@@ -21,8 +21,8 @@ mod slots;
 
 pub use slots::Limits;
 
-use crate::cs_registry::CsRegistry;
-use crate::placement::{self, CsView, Deviation};
+use crate::master::placement::{self, CsView, Deviation};
+use crate::master::registry::CsRegistry;
 use crate::state::{ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind};
 use balance::Balance;
 use progress::Progress;

@@ -9,8 +9,8 @@
 //! goes on, and the others keep their connections to it. Raft need not tell it of its own removal; it notices that the
 //! servers it can reach have stopped sending to it.
 
-use super::server::Server;
 use crate::raft::ConfChangeType;
+use crate::server::Server;
 use crate::state::{Internal, no_such_mds};
 use shards::sabotage::{Sabotage, on};
 use shards::{ConnId, Io, Timestamp};
@@ -27,7 +27,7 @@ const NOT_NEEDED_AFTER: Duration = Duration::from_secs(5);
 impl Server {
     /// Updates where the other servers are: as the state says, and before it says anything, as in this server's control
     /// file.
-    pub(super) fn update_members(&mut self, io: &mut dyn Io) {
+    pub(crate) fn update_members(&mut self, io: &mut dyn Io) {
         let mut members: BTreeMap<MdsId, SocketAddr> =
             self.config.control.peers.iter().map(|p| (p.id, p.raft_addr)).collect();
         members.extend(self.state.mds_list().map(|(id, record)| (id, record.raft_addr)));
@@ -37,12 +37,12 @@ impl Server {
     }
 
     /// Whether a server has a vote as far as this one knows.
-    pub(super) fn votes(&self, id: MdsId) -> bool {
+    pub(crate) fn votes(&self, id: MdsId) -> bool {
         self.consensus.conf().voters.contains(&id.0)
     }
 
     /// Whether this server was removed and nobody needs its vote any more.
-    pub(super) fn may_leave(&self, now: Timestamp) -> bool {
+    pub(crate) fn may_leave(&self, now: Timestamp) -> bool {
         if !self.removed.contains(&self.me) || self.consensus.is_leader() {
             return false;
         }
@@ -59,13 +59,13 @@ impl Server {
     }
 
     /// The address of a server for clients.
-    pub(super) fn client_addr_of(&self, id: MdsId) -> Option<SocketAddr> {
+    pub(crate) fn client_addr_of(&self, id: MdsId) -> Option<SocketAddr> {
         let known = self.state.mds_list().find(|(known, _)| *known == id).map(|(_, record)| record.addr);
         known.or_else(|| self.config.control.peers.iter().find(|p| p.id == id).map(|p| p.addr))
     }
 
     /// Enters the servers of the first quorum into the state, and this server's address if it has changed.
-    pub(super) fn complete_first_quorum(&mut self, io: &mut dyn Io) {
+    pub(crate) fn complete_first_quorum(&mut self, io: &mut dyn Io) {
         let control = self.config.control.clone();
         let known: BTreeMap<MdsId, (SocketAddr, SocketAddr)> =
             self.state.mds_list().map(|(id, r)| (id, (r.addr, r.raft_addr))).collect();
@@ -85,7 +85,7 @@ impl Server {
     }
 
     /// Takes one step towards the members that the state lists.
-    pub(super) fn reconcile_members(&mut self) {
+    pub(crate) fn reconcile_members(&mut self) {
         if self.removed.contains(&self.me) && self.consensus.hand_over(|id| !self.removed.contains(&id)) {
             return;
         }
@@ -120,19 +120,19 @@ impl Server {
 
     /// Addresses of all servers. Clients and chunk servers learn them from the master, as those they were started with
     /// may have been removed.
-    pub(super) fn mds_addrs(&self) -> Vec<SocketAddr> {
+    pub(crate) fn mds_addrs(&self) -> Vec<SocketAddr> {
         self.state.mds_list().map(|(_, record)| record.addr).collect()
     }
 
     /// Whether the master hears from a server.
-    pub(super) fn hears(&self, id: MdsId) -> bool {
+    pub(crate) fn hears(&self, id: MdsId) -> bool {
         let members = self.consensus.members();
         let heard = members.iter().any(|(member, p)| *member == id && p.recently_heard);
         id == self.me || heard && self.net.way_to(id).is_some()
     }
 
     /// Refuses to remove a server if the remaining ones can't go on without it.
-    pub(super) fn refuse_mds_removal(
+    pub(crate) fn refuse_mds_removal(
         &mut self,
         conn: ConnId,
         head: Head,
@@ -144,7 +144,7 @@ impl Server {
         true
     }
 
-    pub(super) fn why_not_remove(&self, id: MdsId) -> Option<String> {
+    pub(crate) fn why_not_remove(&self, id: MdsId) -> Option<String> {
         let others: Vec<MdsId> = self.state.mds_list().map(|(other, _)| other).filter(|o| *o != id).collect();
         let known = self.state.mds_list().any(|(known, _)| known == id);
         if !known {

@@ -1,8 +1,8 @@
 //! Repair on synthetic clusters: real state and registry, simulated chunk servers that fill a learner in a few turns.
 
 use super::*;
-use crate::cs_registry::Registration;
-use crate::sets::leave_out;
+use crate::master::registry::Registration;
+use crate::master::sets::leave_out;
 use crate::state::tests::{create, created};
 use crate::state::{ChunkView, Command, Internal, Op, Outcome, Placement, Reply};
 use std::net::SocketAddr;

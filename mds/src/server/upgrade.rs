@@ -5,8 +5,8 @@
 //! - a server shows a stamp to its peers only if it is committed, or was given to it when it was created;
 //! - a master is ready only when the state's level is at least the one that its handshakes show.
 
-use super::master::Patience;
-use super::server::Server;
+use crate::master::Patience;
+use crate::server::Server;
 use crate::state::{Command, Internal, config};
 use shards::{ConnId, Io, OpId, Timestamp};
 use std::collections::BTreeSet;
@@ -15,13 +15,13 @@ use wire::level::needs_level;
 use wire::mds_api::{MdsRequest, Program, ProgramRole, Release, Versions};
 use wire::{ClusterId, ClusterStamp, CsId, FeatureLevel, Head, MdsId, Status};
 
-pub(super) const CONTROL_OP: OpId = OpId(0x04 << 56 | 2);
+pub(crate) const CONTROL_OP: OpId = OpId(0x04 << 56 | 2);
 /// Pause after the control file could not be written.
 const RECORD_RETRY: Duration = Duration::from_secs(5);
 
 /// Keeps the stamp in `control.json` equal to the state's. A program that is too old for it then refuses the directory
 /// before it reads anything else.
-pub(super) struct Recorder {
+pub(crate) struct Recorder {
     recorded: ClusterStamp,
     writing: Option<ClusterStamp>,
     not_before: Timestamp,
@@ -55,12 +55,12 @@ impl Recorder {
 
 impl Server {
     /// The directory's stamp is ahead of the state's in a new cluster, and while the log is applied after a start.
-    pub(super) fn stamp(&self) -> ClusterStamp {
+    pub(crate) fn stamp(&self) -> ClusterStamp {
         self.config.control.stamp().merge(self.state.stamp()).unwrap_or(self.config.control.stamp())
     }
 
     /// Records a new stamp in the directory. Fails if the state is of another cluster than the directory.
-    pub(super) fn watch_stamp(&mut self, io: &mut dyn Io) -> Result<(), String> {
+    pub(crate) fn watch_stamp(&mut self, io: &mut dyn Io) -> Result<(), String> {
         let (ours, state) = (self.config.control.stamp(), self.state.stamp());
         let Some(stamp) = ours.merge(state) else {
             return Err(format!(
@@ -82,7 +82,7 @@ impl Server {
     }
 
     /// Whether the state has yet to get the level that this server was created with. Proposes that once.
-    pub(super) fn awaits_first_level(&mut self, io: &mut dyn Io) -> bool {
+    pub(crate) fn awaits_first_level(&mut self, io: &mut dyn Io) -> bool {
         let ClusterStamp { level, id: Some(id) } = self.config.control.stamp() else { return false };
         if level <= self.state.level() {
             return false;
@@ -94,7 +94,7 @@ impl Server {
     }
 
     /// Refuses a request that needs a higher level than the cluster has.
-    pub(super) fn refuse_above_level(
+    pub(crate) fn refuse_above_level(
         &mut self,
         conn: ConnId,
         head: Head,
@@ -115,7 +115,7 @@ impl Server {
         needed > level
     }
 
-    pub(super) fn versions(&self) -> Versions {
+    pub(crate) fn versions(&self) -> Versions {
         let master = self.master.as_ref().expect("only the master answers requests");
         let release = |conn: ConnId| self.net.agreed(conn).map(|agreed| agreed.release.clone());
         // A removed server applies the log until the quorum has let it go.
@@ -156,7 +156,7 @@ impl Server {
         (shards > 0 && conns.len() == shards).then_some(conns)
     }
 
-    pub(super) fn finalize(
+    pub(crate) fn finalize(
         &mut self,
         conn: ConnId,
         head: Head,
@@ -189,7 +189,7 @@ impl Server {
     }
 
     /// Why a chunk server that shows no identity is not the one that has this number here.
-    pub(super) fn why_foreign(&self, conn: ConnId, cs: CsId) -> Option<String> {
+    pub(crate) fn why_foreign(&self, conn: ConnId, cs: CsId) -> Option<String> {
         let id = self.state.stamp().id?;
         let lacks_it = self.net.agreed(conn).is_some_and(|agreed| agreed.stamp.id.is_none());
         (lacks_it && !self.state.unstamped().contains(&cs)).then(|| {
@@ -202,7 +202,7 @@ impl Server {
     }
 
     /// From the moment that all its shards have recorded the identity, a chunk server has to show it.
-    pub(super) fn note_stamped(&mut self, io: &mut dyn Io) {
+    pub(crate) fn note_stamped(&mut self, io: &mut dyn Io) {
         let has_recorded = |cs: &CsId| {
             self.all_shards_of(*cs).is_some_and(|conns| conns.iter().all(|conn| self.net.has_recorded(*conn)))
         };

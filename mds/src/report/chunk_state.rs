@@ -4,8 +4,8 @@
 //! - every chunk is in exactly one [`ChunkState`], so their counts add up to the total;
 //! - a replica counts only if it is in sync and its server is up.
 
-use crate::placement::{CsView, Deviation};
-use crate::repair::Stage;
+use crate::master::placement::{CsView, Deviation};
+use crate::master::repair::Stage;
 use crate::state::{ChunkView, Liveness};
 use shards::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use wire::{ChunkId, CsId, Role};
 pub struct Surroundings<'a> {
     /// All servers that were not dropped, connected or not.
     pub servers: &'a BTreeMap<CsId, CsView>,
-    /// As [`crate::placement::tiers`] tells.
+    /// As [`crate::master::placement::tiers`] tells.
     pub tiers: BTreeSet<u8>,
     pub live: &'a dyn Fn(CsId) -> Liveness,
     pub stage: &'a dyn Fn(ChunkId) -> Stage,
@@ -184,7 +184,7 @@ mod tests {
         let servers: BTreeMap<CsId, CsView> = set.iter().map(|r| (r.0, server(r.0))).collect();
         let around = Surroundings {
             servers: &servers,
-            tiers: crate::placement::tiers(&servers),
+            tiers: crate::master::placement::tiers(&servers),
             live: &|cs| set.iter().find(|r| r.0 == cs).expect("one of the set").2,
             stage: &|_| stage,
             was_reported: &|_| true,

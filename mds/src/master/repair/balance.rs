@@ -21,7 +21,7 @@
 use super::queue::Urgency;
 use super::slots::Slots;
 use super::{World, source_of};
-use crate::placement::{CsView, Deviation};
+use crate::master::placement::{CsView, Deviation};
 use crate::state::{ChunkView, Liveness};
 use shards::Timestamp;
 use std::collections::BTreeMap;

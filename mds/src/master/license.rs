@@ -1,6 +1,6 @@
 //! The cluster's licence: loaded, watched, reported. An expired one only stops new chunks (`wire::license`).
 
-use super::server::Server;
+use crate::server::Server;
 use crate::state::{Command, Op};
 use shards::{ConnId, Io};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use wire::{ClientId, Head, Status};
 const CLOCK_DOUBTED: Duration = Duration::from_secs(3600);
 
 impl Server {
-    pub(super) fn load_license(
+    pub(crate) fn load_license(
         &mut self,
         conn: ConnId,
         head: Head,
@@ -60,7 +60,7 @@ impl Server {
         LicenseInfo { status, license, used_bytes }
     }
 
-    pub(super) fn get_license(&self, io: &mut dyn Io) -> MdsReply {
+    pub(crate) fn get_license(&self, io: &mut dyn Io) -> MdsReply {
         let mut info = self.license_info(io);
         // The same status as in `stat` (see `watch_license`).
         let is_graced = self.master.as_ref().is_some_and(|m| m.license == LicenseStatus::Graced);
@@ -71,7 +71,7 @@ impl Server {
     }
 
     /// Updates the status of the licence, and logs when it gets worse or recovers.
-    pub(super) fn watch_license(&mut self, io: &mut dyn Io) {
+    pub(crate) fn watch_license(&mut self, io: &mut dyn Io) {
         let mut status = match self.state.license() {
             None => LicenseStatus::Free,
             Some(_) => self.license_info(io).status,

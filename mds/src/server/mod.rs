@@ -3,18 +3,24 @@
 //! After every event [`Server::pump`] runs until raft has nothing more to do. A mutation is answered when its entry is
 //! applied; by then the entry is durable on a majority.
 
-use super::master::{Master, Waiter};
-use super::metrics::Requests;
-use super::times::Times;
-use super::upgrade::{CONTROL_OP, Recorder};
-use super::usage::Usage;
-use super::{HAND_OVER, MdsConfig};
+mod members;
+mod nodes;
+mod times;
+mod upgrade;
+mod usage;
+
+use self::times::Times;
+use self::upgrade::{CONTROL_OP, Recorder};
+use self::usage::Usage;
+use crate::master::{Master, Waiter};
 use crate::net::{Net, NetEvent};
+use crate::node::{HAND_OVER, MdsConfig};
 use crate::raft::consensus::{Batch, Consensus, HUNG_TICKS, TICK};
 use crate::raft::log_file::{LogEvent, LogFile};
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::transfer::{self, Inbox, Outbox, TRANSFER_OP};
 use crate::raft::{Entry, EntryType, Message, MessageType, Snapshot, codec};
+use crate::report::metrics::Requests;
 use crate::state::{Command, Effect, Internal, Op, Outcome, State, config};
 use shards::service::REMOVED;
 use shards::{Buf, ConnId, Event, Io, TimerId, Timestamp};
@@ -36,27 +42,27 @@ const STOOD_STILL: Duration = Duration::from_secs(1);
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(5);
 
 pub struct Server {
-    pub(super) config: MdsConfig,
-    pub(super) me: MdsId,
-    pub(super) consensus: Consensus,
-    pub(super) state: State,
+    pub(crate) config: MdsConfig,
+    pub(crate) me: MdsId,
+    pub(crate) consensus: Consensus,
+    pub(crate) state: State,
     /// Index of the last applied log entry, including raft's own entries, which the state does not see.
-    pub(super) applied: u64,
+    pub(crate) applied: u64,
     /// Servers removed from the cluster. Replicated like the state.
-    pub(super) removed: BTreeSet<MdsId>,
-    pub(super) net: Net,
-    pub(super) master: Option<Master>,
-    pub(super) requests: Requests,
-    pub(super) times: Times,
-    pub(super) usage: Usage,
-    pub(super) started_at: Timestamp,
+    pub(crate) removed: BTreeSet<MdsId>,
+    pub(crate) net: Net,
+    pub(crate) master: Option<Master>,
+    pub(crate) requests: Requests,
+    pub(crate) times: Times,
+    pub(crate) usage: Usage,
+    pub(crate) started_at: Timestamp,
     /// When another metadata server last sent a raft message or a ping.
-    pub(super) peer_heard: Timestamp,
+    pub(crate) peer_heard: Timestamp,
     ticked_at: Timestamp,
     /// What was committed at the last tick; in how many ticks this server, as the master, had not applied that, less those
     /// in which it had.
     held_up: (u64, u32),
-    pub(super) log: LogFile,
+    pub(crate) log: LogFile,
     outbox: Outbox,
     inbox: Inbox,
     /// Raft asked for a newer snapshot than the newest one, or the newest one is damaged.
@@ -65,8 +71,8 @@ pub struct Server {
     /// Not 0: the last snapshot could not be written.
     snapshot_not_before: Timestamp,
     /// When to retry storing this node's renewed certificate.
-    pub(super) renew_at: Timestamp,
-    pub(super) recorder: Recorder,
+    pub(crate) renew_at: Timestamp,
+    pub(crate) recorder: Recorder,
 }
 
 impl Server {
@@ -125,7 +131,7 @@ impl Server {
     }
 
     /// Bytes of the journal in use, and its size.
-    pub(super) fn journal_fill(&self) -> (u64, u64) {
+    pub(crate) fn journal_fill(&self) -> (u64, u64) {
         self.log.fill()
     }
 
@@ -140,7 +146,7 @@ impl Server {
     }
 
     /// An error means that the server can't go on.
-    pub fn handle(&mut self, event: Event<super::FiguresRequest>, io: &mut dyn Io) -> Result<(), String> {
+    pub fn handle(&mut self, event: Event<crate::FiguresRequest>, io: &mut dyn Io) -> Result<(), String> {
         match event {
             Event::Accepted { conn, peer } => self.net.accepted(conn, peer, io),
             Event::Frame { conn, frame } => {
@@ -225,7 +231,7 @@ impl Server {
         }
     }
 
-    pub(super) fn encrypts(&self) -> bool {
+    pub(crate) fn encrypts(&self) -> bool {
         self.state.config_number(config::ENCRYPT) != 0
     }
 
@@ -244,7 +250,7 @@ impl Server {
 
     /// Connections were closed as encryption, keys or removed nodes have changed. Most chunk servers come back at once: they
     /// get the grace time of a new master for that.
-    pub(super) fn on_new_terms(&mut self, events: Vec<NetEvent>, io: &mut dyn Io) {
+    pub(crate) fn on_new_terms(&mut self, events: Vec<NetEvent>, io: &mut dyn Io) {
         let is_cs = |event: &NetEvent| matches!(event, NetEvent::Gone { peer: Peer::CsShard { .. }, .. });
         if let Some(master) = self.master.as_mut().filter(|_| events.iter().any(is_cs)) {
             master.registry.stood_still(Duration::ZERO, io.now());
@@ -263,7 +269,7 @@ impl Server {
     }
 
     /// Works until raft has nothing more to do.
-    pub(super) fn pump(&mut self, io: &mut dyn Io) -> Result<(), String> {
+    pub(crate) fn pump(&mut self, io: &mut dyn Io) -> Result<(), String> {
         if let Some(entry) = self.consensus.lost_entry() {
             let (me, last, cluster) = (self.me, self.consensus.last_index(), &self.config.control.cluster);
             return Err(format!(
@@ -490,7 +496,7 @@ impl Server {
         }
     }
 
-    pub(super) fn on_net(&mut self, events: Vec<NetEvent>, io: &mut dyn Io) {
+    pub(crate) fn on_net(&mut self, events: Vec<NetEvent>, io: &mut dyn Io) {
         for event in events {
             match event {
                 NetEvent::LineDown { mds } => {
@@ -586,7 +592,7 @@ impl Server {
     }
 
     /// Proposes a command; `waiter` is answered when it is applied. Returns the waiter if raft refuses the proposal.
-    pub(super) fn propose(&mut self, command: &Command, waiter: Waiter) -> Result<(), Waiter> {
+    pub(crate) fn propose(&mut self, command: &Command, waiter: Waiter) -> Result<(), Waiter> {
         assert!(command.fits(self.state.level()), "{command:?} at feature level {}", self.state.level());
         let (Some(master), bytes) = (&mut self.master, command.encode()) else { return Err(waiter) };
         match self.consensus.propose(bytes) {

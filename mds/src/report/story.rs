@@ -1,8 +1,8 @@
 //! `explain`: says in plain words where a chunk or a server is, why, what is wrong and what happens next. Only the
-//! words are here: the facts come from [`Condition`], and what will be done from [`crate::repair::Stage`].
+//! words are here: the facts come from [`Condition`], and what will be done from [`crate::master::repair::Stage`].
 
-use crate::chunk_state::{Condition, Surroundings};
-use crate::repair::Stage;
+use crate::master::repair::Stage;
+use crate::report::chunk_state::{Condition, Surroundings};
 use crate::state::{ChunkView, Liveness, State};
 use shards::{plural, plural_as};
 use std::net::SocketAddr;
@@ -331,7 +331,7 @@ impl Teller<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::CsView;
+    use crate::master::placement::CsView;
     use std::collections::BTreeMap;
     use wire::mds_api::{FailureDomain, ReplicaPolicy};
     use wire::{Epoch, FileId};
@@ -363,7 +363,7 @@ mod tests {
                 state: &state,
                 around: &around,
                 away: &|cs| away.contains(&cs.0).then_some(Duration::from_secs(12)),
-                addr: &|_, _| crate::cs_registry::UNKNOWN_ADDR,
+                addr: &|_, _| crate::master::registry::UNKNOWN_ADDR,
                 is_slow: &|_| false,
                 offline_after: Duration::from_secs(300),
                 may_place: true,

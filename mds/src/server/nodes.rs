@@ -1,7 +1,7 @@
 //! Nodes of a cluster with a password: how they join and leave, their certificates, what administrators see.
 
-use super::master::Request;
-use super::server::Server;
+use crate::master::Request;
+use crate::server::Server;
 use crate::state::{Internal, KEYLESS};
 use shards::{ConnId, Io};
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ const WARN_AGAIN: Duration = Duration::from_secs(1);
 
 impl Server {
     /// A frame of a node that has proved to know the password: it may ask for its certificate and for nothing else.
-    pub(super) fn on_newcomer(&mut self, conn: ConnId, frame: Frame, io: &mut dyn Io) {
+    pub(crate) fn on_newcomer(&mut self, conn: ConnId, frame: Frame, io: &mut dyn Io) {
         let request = match frame.head.kind {
             Kind::MdsRequest => wire::decode!(MdsRequest, &frame.meta),
             kind => Err(format!("{kind:?}")),
@@ -36,7 +36,7 @@ impl Server {
     }
 
     /// Writes to the event log if this server is the master; one entry a second is enough.
-    pub(super) fn wrong_password(&mut self, from: SocketAddr, last: bool, io: &mut dyn Io) {
+    pub(crate) fn wrong_password(&mut self, from: SocketAddr, last: bool, io: &mut dyn Io) {
         let ip = from.ip();
         tracing::warn!(%ip, last, "wrong_password");
         let now = io.now();
@@ -48,7 +48,7 @@ impl Server {
     }
 
     /// The first master of a cluster with a password writes its keys and password to the state.
-    pub(super) fn complete_foundation(&mut self, io: &mut dyn Io) {
+    pub(crate) fn complete_foundation(&mut self, io: &mut dyn Io) {
         if let Some(foundation) = self.config.foundation.clone()
             && self.state.password().is_none()
         {
@@ -76,12 +76,12 @@ impl Server {
         })
     }
 
-    pub(super) fn list_nodes(&self) -> MdsReply {
+    pub(crate) fn list_nodes(&self) -> MdsReply {
         MdsReply::Nodes { nodes: self.nodes().collect() }
     }
 
     /// Renews this server's own certificate if the cluster's keys are newer.
-    pub(super) fn renew_own(&mut self, io: &mut dyn Io) {
+    pub(crate) fn renew_own(&mut self, io: &mut dyn Io) {
         if self.state.key_generation() <= self.config.credentials.generation() {
             return;
         }
@@ -115,7 +115,7 @@ impl Server {
     }
 
     /// Uses the certificate that another program of this host has stored, if it is newer.
-    pub(super) fn reload_own(&mut self, io: &mut dyn Io) {
+    pub(crate) fn reload_own(&mut self, io: &mut dyn Io) {
         if self.config.credentials.reload() {
             self.certificate_renewed(io);
         }
@@ -129,12 +129,12 @@ impl Server {
     }
 
     /// The current certificate of the node at the other end of a connection, if it has an older one.
-    pub(super) fn newer_certificate(&self, conn: ConnId) -> Option<Box<Certificate>> {
+    pub(crate) fn newer_certificate(&self, conn: ConnId) -> Option<Box<Certificate>> {
         let member = self.net.member_of(conn).filter(|m| m.generation < self.state.key_generation())?;
         self.state.certificate_of(member.node, &member.public_key).map(Box::new)
     }
 
-    pub(super) fn renew(&self, conn: ConnId) -> MdsReply {
+    pub(crate) fn renew(&self, conn: ConnId) -> MdsReply {
         let member = self.net.member_of(conn);
         match member.and_then(|m| self.state.certificate_of(m.node, &m.public_key)) {
             Some(certificate) => MdsReply::Admitted(Box::new(certificate)),
@@ -147,7 +147,7 @@ impl Server {
     }
 
     /// Records in the state which nodes have shown that they have their newest certificate.
-    pub(super) fn note_renewals(&mut self, io: &mut dyn Io) {
+    pub(crate) fn note_renewals(&mut self, io: &mut dyn Io) {
         let generation = self.state.key_generation();
         let mine = self.config.credentials.certificate().map(|c| (c.node, c.public_key, c.generation));
         let shown = self.net.take_shown().into_iter().map(|m| (m.node, m.public_key, m.generation));
@@ -164,7 +164,7 @@ impl Server {
     }
 
     /// Refuses to give up the old key while nodes without a certificate by the new one would be shut out.
-    pub(super) fn refuse_early_finish(&mut self, conn: ConnId, head: Head, io: &mut dyn Io) -> bool {
+    pub(crate) fn refuse_early_finish(&mut self, conn: ConnId, head: Head, io: &mut dyn Io) -> bool {
         if !self.state.key_changes() {
             return false; // The command itself refuses: no change of keys is under way.
         }
@@ -187,7 +187,7 @@ impl Server {
     }
 
     /// Refuses to take out the node that asks, and nodes that run a metadata server, which would be shut out, or may do so.
-    pub(super) fn refuse_taking_out(
+    pub(crate) fn refuse_taking_out(
         &mut self,
         conn: ConnId,
         head: Head,

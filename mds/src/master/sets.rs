@@ -3,8 +3,8 @@
 //! Changes requested while others are in flight go together into the next proposal: a dead CS with a thousand chunks in
 //! use costs two rounds of the quorum, not a thousand. A change requested while none is in flight is proposed at once.
 
-use crate::cs_registry::CsRegistry;
-use crate::placement::CsView;
+use crate::master::placement::CsView;
+use crate::master::registry::CsRegistry;
 use crate::state::{ChunkView, SetAction, SetChange, SetOutcome};
 use shards::{ConnId, Timestamp};
 use std::collections::BTreeMap;

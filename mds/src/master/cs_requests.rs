@@ -1,9 +1,9 @@
 //! Requests and reports of chunk servers' shards.
 
-use super::master::{Patience, Request, Waiter};
-use super::server::Server;
-use crate::cs_registry::{Registration, SlowVerdict};
-use crate::sets::{leave_out, leave_outdated};
+use crate::master::registry::{Registration, SlowVerdict};
+use crate::master::sets::{leave_out, leave_outdated};
+use crate::master::{Patience, Request, Waiter};
+use crate::server::Server;
 use crate::state::config;
 use crate::state::{ChunkView, Command, Internal, Liveness, SetAction, SetChange};
 use shards::sabotage::{Sabotage, on};
@@ -26,7 +26,7 @@ const REPORTS_WITHIN: Duration = Duration::from_secs(1);
 
 impl Server {
     /// `cs` and `shard` identify the sender, according to the handshake.
-    pub(super) fn on_cs_frame(
+    pub(crate) fn on_cs_frame(
         &mut self,
         conn: ConnId,
         cs: CsId,
@@ -47,7 +47,7 @@ impl Server {
         Ok(())
     }
 
-    pub(super) fn on_cs_request(&mut self, conn: ConnId, head: Head, request: CsRequest, io: &mut dyn Io) {
+    pub(crate) fn on_cs_request(&mut self, conn: ConnId, head: Head, request: CsRequest, io: &mut dyn Io) {
         if matches!(request, CsRequest::Register { .. }) {
             return self.register(conn, head, request, io);
         }
@@ -182,7 +182,7 @@ impl Server {
         }
     }
 
-    pub(super) fn finish_register(&mut self, conn: ConnId, head: Head, r: &Registration, io: &mut dyn Io) {
+    pub(crate) fn finish_register(&mut self, conn: ConnId, head: Head, r: &Registration, io: &mut dyn Io) {
         if self.net.addr_of(conn).is_none() {
             return; // it went away while the log was written
         }
@@ -234,7 +234,7 @@ impl Server {
     }
 
     /// A shard's connection is gone: its CS is inactive from this moment.
-    pub(super) fn cs_disconnected(&mut self, conn: ConnId, io: &mut dyn Io) {
+    pub(crate) fn cs_disconnected(&mut self, conn: ConnId, io: &mut dyn Io) {
         let Some(master) = &mut self.master else { return };
         if master.registry.disconnected(conn, io.now()).is_some() {
             master.journals_at = io.now(); // A later master has to know its position when it returns.
@@ -262,7 +262,7 @@ impl Server {
     }
 
     /// Processes some waiting reports: a new master gets those of all shards at once. An answered shard sends more.
-    pub(super) fn read_reports(&mut self, io: &mut dyn Io) {
+    pub(crate) fn read_reports(&mut self, io: &mut dyn Io) {
         let mut chunks_read = 0;
         while chunks_read < REPORTED_PER_TICK
             && let Some(master) = &mut self.master
@@ -490,7 +490,7 @@ impl Server {
 
     /// The current sets. The server deletes chunks that are missing in the answer, and makes empty copies of those that
     /// it lacks. So the request is refused if this state is an old copy: the chunks may have moved since.
-    pub(super) fn reply_sets(&mut self, conn: ConnId, head: Head, chunks: &[ChunkId], io: &mut dyn Io) {
+    pub(crate) fn reply_sets(&mut self, conn: ConnId, head: Head, chunks: &[ChunkId], io: &mut dyn Io) {
         let newest = self.state.newest_chunk();
         if self.is_old_copy() || chunks.iter().any(|chunk| *chunk > newest) {
             let why = "the metadata is older than the data".to_string();

@@ -1,7 +1,7 @@
 //! Metrics of a metadata server for Prometheus; only the master has those of the cluster. docs/admin-guide/metrics.md
 //! explains each.
 
-use super::server::Server;
+use crate::server::Server;
 use ::metrics::Figures;
 use shards::Timestamp;
 use std::collections::BTreeSet;
@@ -25,7 +25,7 @@ pub struct Requests {
 }
 
 impl Server {
-    pub(super) fn figures(&self, now: Timestamp) -> Figures {
+    pub(crate) fn figures(&self, now: Timestamp) -> Figures {
         let mut f = Figures::default();
         let is_master = self.is_ready_master();
         f.gauge("mds_is_master", "Whether this server is the master", &[], is_master.into());

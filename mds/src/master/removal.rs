@@ -1,9 +1,9 @@
 //! Removal of chunk servers: whether it is possible, its start and its end. The replicas are moved by repair
-//! ([`crate::placement::Deviation`]).
+//! ([`crate::master::placement::Deviation`]).
 
-use super::master::Patience;
-use super::server::Server;
-use crate::placement::{self, CsView};
+use crate::master::Patience;
+use crate::master::placement::{self, CsView};
+use crate::server::Server;
 use crate::state::{ChunkView, Command, Internal, Liveness, Refusal};
 use shards::{ConnId, Io, Timestamp, plural};
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use wire::mds_api::{FailureDomain, MdsReply, MdsRequest, RemovalStat};
 use wire::{ChunkId, CsId, Head, Status};
 
 impl Server {
-    pub(super) fn remove_cs(
+    pub(crate) fn remove_cs(
         &mut self,
         conn: ConnId,
         head: Head,
@@ -35,14 +35,14 @@ impl Server {
         self.propose_for(conn, head, op, io);
     }
 
-    pub(super) fn may_remove_cs(&self, cs: CsId, force: bool, now: Timestamp) -> Result<(), Refusal> {
+    pub(crate) fn may_remove_cs(&self, cs: CsId, force: bool, now: Timestamp) -> Result<(), Refusal> {
         match force {
             true => self.can_drop(cs, now),
             false => self.can_drain(cs, now),
         }
     }
 
-    pub(super) fn cancel_removal(&mut self, conn: ConnId, head: Head, cs: CsId, io: &mut dyn Io) {
+    pub(crate) fn cancel_removal(&mut self, conn: ConnId, head: Head, cs: CsId, io: &mut dyn Io) {
         let refusal = match self.state.cs(cs) {
             Some(r) if r.draining => {
                 return self.propose_for(conn, head, Internal::DrainCs { cs, draining: false }, io);
@@ -58,7 +58,7 @@ impl Server {
         self.mutate(conn, head, &Command::internal(io.wall_ms(), op), io);
     }
 
-    pub(super) fn removal_stat(&self, cs: CsId) -> MdsReply {
+    pub(crate) fn removal_stat(&self, cs: CsId) -> MdsReply {
         let (Some(record), Some(master)) = (self.state.cs(cs), &self.master) else {
             return Refusal { status: Status::NotFound, detail: no_such(cs) }.into();
         };
@@ -72,7 +72,7 @@ impl Server {
     }
 
     /// Drops servers that were to leave and hold nothing any more.
-    pub(super) fn drop_drained(&mut self, io: &mut dyn Io) {
+    pub(crate) fn drop_drained(&mut self, io: &mut dyn Io) {
         let empty = |(cs, r): (CsId, &crate::state::CsRecord)| {
             (r.draining && !r.dropped && self.state.replica_count(cs) == 0).then_some(cs)
         };

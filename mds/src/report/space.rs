@@ -1,6 +1,6 @@
 //! How much users can still store, and when to report that space gets short.
 
-use crate::placement::{CsView, domain_of};
+use crate::master::placement::{CsView, domain_of};
 use std::collections::BTreeMap;
 use wire::cs_api::Space;
 use wire::mds_api::{FailureDomain, ReplicaPolicy};

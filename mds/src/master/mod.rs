@@ -6,14 +6,28 @@
 //! When the server stops being master, everybody who waits is sent to the next one. Their proposals may still be
 //! committed: a client repeats its request under the same id and gets the first answer.
 
-use super::server::Server;
-use super::stat::Counting;
-use crate::cs_registry::{CsRegistry, GRACE_PER_SHARD, Registration};
-use crate::reads::Reads;
-use crate::repair::Repair;
-use crate::sessions::Sessions;
-use crate::sets::SetQueue;
-use crate::space::Filling;
+mod cs_requests;
+mod delegations;
+mod duties;
+mod license;
+mod outcomes;
+pub mod placement;
+pub mod reads;
+pub mod registry;
+mod removal;
+pub mod repair;
+mod requests;
+pub mod sessions;
+pub mod sets;
+
+use crate::master::reads::Reads;
+use crate::master::registry::{CsRegistry, GRACE_PER_SHARD, Registration};
+use crate::master::repair::Repair;
+use crate::master::sessions::Sessions;
+use crate::master::sets::SetQueue;
+use crate::report::space::Filling;
+use crate::report::stat::Counting;
+use crate::server::Server;
 use crate::state::{ChunkView, State};
 use roaring::RoaringTreemap;
 use shards::{Buf, ConnId, Io, Timestamp};
@@ -104,7 +118,7 @@ pub struct Master {
     pub repair: Repair,
     /// Chunks of which a server has reported data.
     pub reported: RoaringTreemap,
-    pub reports_due: crate::chunk_state::ReportsDue,
+    pub reports_due: crate::report::chunk_state::ReportsDue,
     /// Reports of chunk servers that have not been processed yet.
     pub reports: VecDeque<(ConnId, Head, Vec<ChunkReport>)>,
     /// Servers that hold chunks newer than this state: the state is an old copy (`is_old_copy`).
@@ -164,7 +178,7 @@ impl Master {
 
     /// The address of the shard that owns the chunk, as far as it is known.
     pub fn addr_of(&self, cs: CsId, chunk: ChunkId) -> SocketAddr {
-        self.registry.addr_for(cs, chunk).unwrap_or(crate::cs_registry::UNKNOWN_ADDR)
+        self.registry.addr_for(cs, chunk).unwrap_or(crate::master::registry::UNKNOWN_ADDR)
     }
 
     pub fn chunk_set(&self, view: &ChunkView, state: &State) -> ChunkSet {
@@ -181,7 +195,7 @@ impl Master {
 // Becoming and ceasing to be the master.
 impl Server {
     /// Reacts to a change of this server's role in raft.
-    pub(super) fn check_role(&mut self, io: &mut dyn Io) {
+    pub(crate) fn check_role(&mut self, io: &mut dyn Io) {
         let (leads, term) = (self.consensus.is_leader(), self.consensus.term());
         if self.master.as_ref().is_some_and(|m| !leads || m.term != term) {
             self.step_down(io);
@@ -217,7 +231,7 @@ impl Server {
         self.dispatch_early(io);
     }
 
-    pub(super) fn dispatch_early(&mut self, io: &mut dyn Io) {
+    pub(crate) fn dispatch_early(&mut self, io: &mut dyn Io) {
         let Some(master) = &mut self.master else { return };
         for (conn, head, request) in std::mem::take(&mut master.early) {
             self.dispatch(conn, head, request, io);
@@ -250,7 +264,7 @@ impl Server {
     }
 
     /// Redirects a client or chunk server to the master.
-    pub(super) fn not_master(&mut self, conn: ConnId, head: Head, io: &mut dyn Io) {
+    pub(crate) fn not_master(&mut self, conn: ConnId, head: Head, io: &mut dyn Io) {
         let leader = self.consensus.leader().filter(|id| *id != self.me);
         let master = leader.and_then(|id| self.client_addr_of(id));
         let detail = match (leader, master) {
@@ -262,7 +276,7 @@ impl Server {
     }
 
     /// Raft did not take a proposal: another server is the master, or too many proposals are in flight.
-    pub(super) fn refuse_waiter(&mut self, waiter: Waiter, io: &mut dyn Io) {
+    pub(crate) fn refuse_waiter(&mut self, waiter: Waiter, io: &mut dyn Io) {
         let (Waiter::Client { conn, head } | Waiter::Cs { conn, head, .. }) = waiter else { return };
         if self.consensus.is_leader() {
             let detail =
@@ -273,7 +287,7 @@ impl Server {
         }
     }
 
-    pub(super) fn refuse(
+    pub(crate) fn refuse(
         &mut self,
         conn: ConnId,
         head: Head,
@@ -300,7 +314,7 @@ impl Server {
         }
     }
 
-    pub(super) fn reply(&mut self, conn: ConnId, head: Head, reply: &MdsReply, io: &mut dyn Io) {
+    pub(crate) fn reply(&mut self, conn: ConnId, head: Head, reply: &MdsReply, io: &mut dyn Io) {
         let status = match reply {
             MdsReply::Failed { status, .. } => *status,
             _ => Status::Ok,
@@ -308,7 +322,7 @@ impl Server {
         self.send_reply(conn, head, head.reply(Kind::MdsReply, status), &wire::encode!(reply), io);
     }
 
-    pub(super) fn reply_cs(&mut self, conn: ConnId, head: Head, reply: &CsReply, io: &mut dyn Io) {
+    pub(crate) fn reply_cs(&mut self, conn: ConnId, head: Head, reply: &CsReply, io: &mut dyn Io) {
         let status = match reply {
             CsReply::Failed { status, .. } => *status,
             _ => Status::Ok,
@@ -325,13 +339,13 @@ impl Server {
         self.net.send(conn, &Frame::new(reply, meta, Buf::empty()), io);
     }
 
-    pub(super) fn command_cs(&mut self, conn: ConnId, command: &CsCommand, io: &mut dyn Io) {
+    pub(crate) fn command_cs(&mut self, conn: ConnId, command: &CsCommand, io: &mut dyn Io) {
         let head = self.net.unasked(Kind::CsCommand);
         self.net.send(conn, &Frame::new(head, &wire::encode!(command), Buf::empty()), io);
     }
 
     /// The same for all shards. Made once: its copies for thousands of them share the memory.
-    pub(super) fn command_all(&mut self, command: &CsCommand, io: &mut dyn Io) {
+    pub(crate) fn command_all(&mut self, command: &CsCommand, io: &mut dyn Io) {
         let Some(master) = &self.master else { return };
         let head = self.net.unasked(Kind::CsCommand);
         let frame = Frame::new(head, &wire::encode!(command), Buf::empty());
@@ -339,7 +353,7 @@ impl Server {
     }
 
     /// A request of an authenticated peer: refused, kept for later, or carried out.
-    pub(super) fn request(&mut self, conn: ConnId, head: Head, request: Request, io: &mut dyn Io) {
+    pub(crate) fn request(&mut self, conn: ConnId, head: Head, request: Request, io: &mut dyn Io) {
         if let (Request::Mds(request), Some(_)) = (&request, &self.master) {
             self.times.begins(conn, &head, request, io.now());
         }

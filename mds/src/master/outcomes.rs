@@ -1,8 +1,8 @@
 //! What the master does when a command has been applied: it answers those who wait, and carries out the effects.
 
-use super::master::Waiter;
-use super::server::Server;
-use crate::sets::{Group, leave_out};
+use crate::master::Waiter;
+use crate::master::sets::{Group, leave_out};
+use crate::server::Server;
 use crate::state::{ChunkView, Command, Effect, Internal, Outcome, Reply, SetOutcome, config};
 use shards::service::REMOVED;
 use shards::{Buf, ConnId, Io};
@@ -12,11 +12,11 @@ use wire::mds_api::{ClientNote, MdsReply, Severity};
 use wire::{ChunkId, ClientId, CsId, Frame, Kind, LeaseId, Status};
 
 /// Most chunks in one command to a CS.
-pub(super) const CHUNKS_PER_COMMAND: usize = 4096;
+pub(crate) const CHUNKS_PER_COMMAND: usize = 4096;
 
 impl Server {
     /// Proposes queued changes of sets, and asks the quorum to confirm the reads that wait.
-    pub(super) fn launch(&mut self, io: &mut dyn Io) {
+    pub(crate) fn launch(&mut self, io: &mut dyn Io) {
         let Some(master) = self.master.as_mut().filter(|m| m.ready) else { return };
         if let Some(number) = master.reads.launch(io.now()) {
             self.consensus.read_index(number);
@@ -40,7 +40,7 @@ impl Server {
     }
 
     /// A command of the log was applied. Only the master has anything to do then.
-    pub(super) fn master_applied(&mut self, index: u64, term: u64, outcome: Outcome, io: &mut dyn Io) {
+    pub(crate) fn master_applied(&mut self, index: u64, term: u64, outcome: Outcome, io: &mut dyn Io) {
         let Some(master) = &mut self.master else { return };
         master.delegating.remove(&index);
         let waiter = master.proposals.remove(&index).filter(|(t, _)| *t == term).map(|(_, w)| w);
@@ -112,7 +112,7 @@ impl Server {
     }
 
     /// Answers with the current sets of all chunks that were asked about.
-    pub(super) fn answer_group(&mut self, group: &Group, io: &mut dyn Io) {
+    pub(crate) fn answer_group(&mut self, group: &Group, io: &mut dyn Io) {
         if group.head.kind == Kind::CsRequest {
             return self.reply_sets(group.conn, group.head, &group.chunks, io);
         }
@@ -200,7 +200,7 @@ impl Server {
         }
     }
 
-    pub(super) fn tell_client(&mut self, client: ClientId, note: &ClientNote, io: &mut dyn Io) {
+    pub(crate) fn tell_client(&mut self, client: ClientId, note: &ClientNote, io: &mut dyn Io) {
         if let Some(conn) = self.master.as_ref().and_then(|master| master.sessions.conn_of(client)) {
             let head = self.net.unasked(Kind::ClientNote);
             self.net.send(conn, &Frame::new(head, &wire::encode!(note), Buf::empty()), io);
@@ -209,7 +209,7 @@ impl Server {
 
     /// Sends deletions to the shards that own the chunks. Shards that are not connected get them when they are back
     /// (`repeat_deletes`).
-    pub(super) fn delete_chunks(&mut self, cs: CsId, chunks: Vec<ChunkId>, io: &mut dyn Io) {
+    pub(crate) fn delete_chunks(&mut self, cs: CsId, chunks: Vec<ChunkId>, io: &mut dyn Io) {
         let Some(master) = self.master.as_ref().filter(|_| !self.is_old_copy()) else { return };
         let mut by_conn: BTreeMap<ConnId, Vec<ChunkId>> = BTreeMap::new();
         for chunk in chunks {
@@ -225,7 +225,7 @@ impl Server {
     }
 
     /// Sends a fork to the servers that have not made it yet, and to the primary of the original, which they wait for.
-    pub(super) fn ask_for_fork(&mut self, to: ChunkId, io: &mut dyn Io) {
+    pub(crate) fn ask_for_fork(&mut self, to: ChunkId, io: &mut dyn Io) {
         let Some(master) = self.master.as_ref().filter(|_| !self.is_old_copy()) else { return };
         let Some((from, missing)) = self.state.fork(to) else { return };
         let Some(view) = self.state.chunk(from) else { return };
@@ -258,7 +258,7 @@ impl Server {
         self.propose_own(Internal::ChangeSets { changes: vec![change] }, io);
     }
 
-    pub(super) fn expel(&mut self, cs: CsId, why: &str, io: &mut dyn Io) {
+    pub(crate) fn expel(&mut self, cs: CsId, why: &str, io: &mut dyn Io) {
         let Some(master) = &mut self.master else { return };
         let conns = master.registry.conns_of(cs);
         master.registry.forget(cs);
@@ -270,13 +270,13 @@ impl Server {
     }
 
     /// Proposes an entry of the event log.
-    pub(super) fn log_event(&mut self, system: &str, severity: Severity, message: String, io: &mut dyn Io) {
+    pub(crate) fn log_event(&mut self, system: &str, severity: Severity, message: String, io: &mut dyn Io) {
         let event = Internal::Event { system: system.into(), severity, message };
         self.propose_own(event, io);
     }
 
     /// Proposes a command nobody waits for. If it is lost, the next periodic check proposes it again.
-    pub(super) fn propose_own(&mut self, op: Internal, io: &mut dyn Io) {
+    pub(crate) fn propose_own(&mut self, op: Internal, io: &mut dyn Io) {
         let _ = self.propose(&Command::internal(io.wall_ms(), op), Waiter::Nobody);
     }
 }

@@ -1,6 +1,6 @@
 //! What this server uses. Each metadata server tells the others with its pings, so that the master can show all.
 
-use super::server::Server;
+use crate::server::Server;
 use shards::Timestamp;
 use std::time::Duration;
 use wire::mds_api::{MdsBusy, MdsLoad};
@@ -18,7 +18,7 @@ pub struct Usage {
 }
 
 impl Server {
-    pub(super) fn measure(&mut self, now: Timestamp) {
+    pub(crate) fn measure(&mut self, now: Timestamp) {
         let time = now.since(self.usage.at);
         if time < MEASURE_EVERY {
             return;
