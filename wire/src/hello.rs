@@ -715,7 +715,7 @@ mod tests {
     const NONE: ClusterStamp = ClusterStamp { level: FeatureLevel::L1, id: None };
 
     fn new_cluster(n: u8) -> ClusterStamp {
-        ClusterStamp::of_new_cluster([n; 16])
+        ClusterStamp { level: FeatureLevel::L2, ..ClusterStamp::of_new_cluster([n; 16]) }
     }
 
     fn upgraded(n: u8) -> ClusterStamp {
@@ -762,8 +762,8 @@ mod tests {
     #[test]
     fn both_sides_of_protocol_3_learn_release_and_stamp() {
         let ([here, there], _) = meet((Peer::Tool, VERSION, NONE), (MDS, VERSION, new_cluster(2))).unwrap();
-        assert_eq!(here, Agreed { version: 3, release: Release::of_this_program(), stamp: new_cluster(2) });
-        assert_eq!(there, Agreed { version: 3, release: Release::of_this_program(), stamp: NONE });
+        assert_eq!(here, Agreed { version: VERSION, release: Release::of_this_program(), stamp: new_cluster(2) });
+        assert_eq!(there, Agreed { version: VERSION, release: Release::of_this_program(), stamp: NONE });
     }
 
     #[test]
@@ -781,6 +781,15 @@ mod tests {
         let Ok(Step::Send(proof)) = i.on_frame(&challenge, SEALED) else { panic!("no proof") };
         let raised = Rules { stamp: upgraded(2), ..rules };
         assert_eq!(a.on_frame(&proof, SEALED, &raised).unwrap_err().status, Status::Version);
+    }
+
+    #[test]
+    fn a_peer_of_protocol_3_takes_part_until_level_3() {
+        let raised = ClusterStamp { level: FeatureLevel::L3, ..upgraded(2) };
+        let (agreed, versions) = meet((CS, 3, upgraded(2)), (MDS, VERSION, upgraded(2))).unwrap();
+        assert_eq!((agreed.map(|a| a.version), versions), ([3, 3], vec![2, 3, 3, 2]));
+        let refused = meet((CS, 3, upgraded(2)), (MDS, VERSION, raised)).unwrap_err();
+        assert!(refused.status == Status::Version && refused.reason.contains("feature level 3"));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! A cluster's level is part of the replicated state of its metadata servers, and only rises (`pstorage upgrade
 //! --finalize`). A sender checks the level before it uses a feature. A receiver never checks it: the sender may have
-//! learned of the new level first. Every message that release 0.1 does not have needs level 2, except those of the
+//! learned of the new level first. A message needs the level of the protocol that added it, except those of the
 //! handshake and of the upgrade itself, which need only a connection of protocol 3.
 
 use crate::mds_api::{MdsReply, MdsRequest};
@@ -30,10 +30,12 @@ pub struct FeatureLevel(pub u16);
 impl FeatureLevel {
     /// Release 0.1, protocol 2.
     pub const L1: FeatureLevel = FeatureLevel(1);
-    /// Protocol 3.
+    /// Release 0.2, protocol 3.
     pub const L2: FeatureLevel = FeatureLevel(2);
+    /// Protocol 4.
+    pub const L3: FeatureLevel = FeatureLevel(3);
     /// The highest level that this program supports. New clusters begin at it.
-    pub const NEWEST: FeatureLevel = FeatureLevel::L2;
+    pub const NEWEST: FeatureLevel = FeatureLevel::L3;
 
     pub fn is_first(&self) -> bool {
         *self == FeatureLevel::L1
@@ -42,6 +44,11 @@ impl FeatureLevel {
     /// The oldest protocol version that a peer may speak in a cluster at this level.
     pub const fn protocol(self) -> u16 {
         self.0.saturating_add(1)
+    }
+
+    /// The highest level at which a peer of this protocol version can take part.
+    pub const fn of_protocol(version: u16) -> FeatureLevel {
+        FeatureLevel(version.saturating_sub(1))
     }
 }
 
@@ -165,7 +172,8 @@ impl Kind {
     pub const fn protocol(self) -> u16 {
         match self as u16 {
             1..=23 | 26 | 27 | 32..=38 | 64 | 65 | 72..=75 | 80..=83 => 2,
-            _ => 3,
+            28..=30 | 39..=43 => 3,
+            _ => 4,
         }
     }
 }
@@ -175,7 +183,7 @@ impl MdsRequest {
     #[rustfmt::skip]
     pub fn protocol(&self) -> u16 {
         use MdsRequest::*;
-        // The requests of release 0.1. This list never changes.
+        // The lists of released protocols never change.
         match self {
             OpenSession { .. } | KeepAlive { .. } | CloseSession { .. } | Lookup { .. } | GetAttr { .. }
             | SetAttr { .. } | Create { .. } | Unlink { .. } | Rename { .. } | ReadDir { .. } | ReadLink { .. }
@@ -188,7 +196,9 @@ impl MdsRequest {
             | TakeOut { .. } | LoadLicense { .. } | GetLicense | Clone { .. } | MayRemoveCs { .. }
             | MayRemoveMds { .. } | Settle { .. } | EndAway { .. } | Delegate { .. } | Enter { .. } | Share { .. }
             | SetPolicyBelow { .. } | NewAuthority => 2,
-            _ => 3,
+            Versions | Finalize { .. } => 3,
+            #[allow(unreachable_patterns)]
+            _ => 4,
         }
     }
 
@@ -196,8 +206,7 @@ impl MdsRequest {
     pub fn level(&self) -> FeatureLevel {
         match self {
             MdsRequest::Versions | MdsRequest::Finalize { .. } => FeatureLevel::L1,
-            _ if self.protocol() == FeatureLevel::L1.protocol() => FeatureLevel::L1,
-            _ => FeatureLevel::L2,
+            _ => FeatureLevel::of_protocol(self.protocol()),
         }
     }
 
@@ -205,7 +214,8 @@ impl MdsRequest {
     pub fn refusal_by(&self, agreed_version: u16) -> Option<MdsReply> {
         (agreed_version < self.protocol()).then(|| {
             let what = format!("the request '{}'", <&str>::from(self));
-            let detail = needs_level(&what, self.level().max(FeatureLevel::L2), FeatureLevel::L1);
+            let [needed, level] = [self.protocol(), agreed_version].map(FeatureLevel::of_protocol);
+            let detail = needs_level(&what, needed, level);
             MdsReply::Failed { status: Status::NotSupported, detail, master: None }
         })
     }

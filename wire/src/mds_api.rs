@@ -332,6 +332,7 @@ pub enum MdsRequest {
     Finalize {
         level: FeatureLevel,
     },
+    // Protocol 4.
 }
 
 /// A lease that its holder gives back, for good or temporarily, with its size and mtime unless the MDS knows them.

@@ -318,7 +318,7 @@ impl ClientCore {
     fn mds_send(&mut self, io: &mut dyn Io, id: u64) {
         let (Link::Ready { conn, .. }, Some(client)) = (&self.mds.link, self.mds.client) else { return };
         let Some(pending) = self.mds.pending.get_mut(&id) else { return };
-        if self.level < wire::FeatureLevel::L2
+        if self.level.protocol() < pending.request.protocol()
             && let Some(refusal) = pending.request.refusal_by(self.mds.version)
         {
             return self.mds_reply(io, id, refusal);

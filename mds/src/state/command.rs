@@ -25,7 +25,7 @@ use wire::{
 };
 
 /// Newest version of the encoding. An entry carries the oldest version that has its variant: that of its level.
-pub const COMMAND_VERSION: u8 = 2;
+pub const COMMAND_VERSION: u8 = FeatureLevel::NEWEST.0 as u8;
 
 /// One entry of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -308,7 +308,9 @@ impl Command {
                 | I::BlocksGone { .. } | I::EndRevoked { .. } | I::Found(_) | I::Renewed { .. } | I::Forked { .. }
                 | I::JournalsAt { .. } | I::BelievedTimeout { .. }),
         };
-        if is_first { FeatureLevel::L1 } else { FeatureLevel::L2 }
+        // The variants of release 0.2.
+        let is_second = matches!(self, Command::Internal { op: I::RaiseLevel { .. } | I::Stamped { .. }, .. });
+        if is_first { FeatureLevel::L1 } else if is_second { FeatureLevel::L2 } else { FeatureLevel::L3 }
     }
 
     /// Whether the command may enter the log of a cluster at this level.

@@ -152,7 +152,7 @@ pub(super) fn find(name: &str) -> Option<&'static Key> {
 /// The lowest feature level at which a setting may be changed: a server that does not know it would refuse the log
 /// entry that the others apply. Names that no server knows are refused by all.
 pub fn level_of(name: &str) -> FeatureLevel {
-    // The settings of release 0.1. This list never changes.
+    // The settings of releases 0.1 and 0.2. This list never changes.
     const FIRST: [&str; 14] = [
         LEASE_TIMEOUT_MS,
         OFFLINE_TIMEOUT_MS,
@@ -169,7 +169,7 @@ pub fn level_of(name: &str) -> FeatureLevel {
         SILENCE_TIMEOUT_MS,
         SCRUB_PERIOD_HOURS,
     ];
-    if FIRST.contains(&name) || find(name).is_none() { FeatureLevel::L1 } else { FeatureLevel::L2 }
+    if FIRST.contains(&name) || find(name).is_none() { FeatureLevel::L1 } else { FeatureLevel::L3 }
 }
 
 /// Checks a new value, or says what is wrong.

@@ -8,3 +8,4 @@ mod format;
 mod golden;
 mod protocol_2;
 mod protocol_3;
+mod protocol_4;

@@ -13,6 +13,8 @@ use wire::hello::{Initiator, Peer, Step};
 use wire::mds_api::{MdsReply, MdsRequest};
 use wire::{ClusterStamp, CsId, FeatureLevel, Frame, Head, Kind, MdsId, ShardIndex, Status, decode, encode};
 
+use wire::frame::VERSION;
+
 const L2: FeatureLevel = FeatureLevel::L2;
 const SHARD: Peer = Peer::CsShard { cs: CsId(1), shard: ShardIndex(0), generation: 1 };
 
@@ -155,7 +157,7 @@ impl Quorum {
 
     /// The reason, if it is refused.
     fn finalize(&mut self) -> Result<(), String> {
-        let tool = self.tool(3);
+        let tool = self.tool(VERSION);
         match self.ask(tool, &MdsRequest::Finalize { level: L2 }) {
             MdsReply::Done => Ok(()),
             MdsReply::Failed { detail, .. } => Err(detail),
@@ -164,7 +166,7 @@ impl Quorum {
     }
 
     fn stamp(&mut self) -> ClusterStamp {
-        let tool = self.tool(3);
+        let tool = self.tool(VERSION);
         let MdsReply::Versions(versions) = self.ask(tool, &MdsRequest::Versions) else { panic!("refused") };
         versions.stamp
     }
