@@ -12,6 +12,7 @@ pub mod node;
 pub mod numbers;
 mod plural;
 pub mod sabotage;
+pub mod sorted;
 
 pub use buf::{BLOCK_BYTES, Buf, BufMut, is_zero, use_arena};
 pub use node::{

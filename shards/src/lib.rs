@@ -16,7 +16,7 @@ pub use ::host::{control, device, input, machine as host, output, tap, text};
 pub use base::{
     BLOCK_BYTES, BodyLength, Buf, BufMut, Channel, ConnId, Durability, Event, FileHandle, Framing,
     HEAD_BYTES, Io, Node, OpId, OpenHow, RawFrame, TimerId, Timestamp, count, fields, is_zero, node, numbers,
-    plural, plural_as, sabotage,
+    plural, plural_as, sabotage, sorted,
 };
 pub use journal;
 #[cfg(feature = "sim")]
