@@ -26,8 +26,9 @@ use crate::replication::{Action, Latencies, Replication, Settings, Stats, done_k
 use crate::scrub::{Comparison, Scrub};
 use crate::store::{Outcome, Store, StoreConfig, StoreError};
 use shards::numbers::ByNumber;
+use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
 use shards::{Channel, ConnId, Event, Io, Node, OpId, TimerId, Timestamp};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

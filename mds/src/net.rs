@@ -14,8 +14,8 @@
 //!   between metadata servers always use TLS, as the log holds the cluster's secrets;
 //! - from one address [`MOST_TRIES`] passwords can be tried per minute.
 
+use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
 use shards::{Buf, Channel, ConnId, Io, RawFrame, Timestamp};
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::auth::{Credentials, Member, PasswordDigest};

@@ -762,7 +762,10 @@ mod tests {
     #[test]
     fn both_sides_of_protocol_3_learn_release_and_stamp() {
         let ([here, there], _) = meet((Peer::Tool, VERSION, NONE), (MDS, VERSION, new_cluster(2))).unwrap();
-        assert_eq!(here, Agreed { version: VERSION, release: Release::of_this_program(), stamp: new_cluster(2) });
+        assert_eq!(
+            here,
+            Agreed { version: VERSION, release: Release::of_this_program(), stamp: new_cluster(2) }
+        );
         assert_eq!(there, Agreed { version: VERSION, release: Release::of_this_program(), stamp: NONE });
     }
 

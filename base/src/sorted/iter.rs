@@ -75,3 +75,42 @@ impl<K, V> Iterator for IntoIter<K, V> {
         self.front.next()
     }
 }
+
+/// Defines an iterator over one half of the entries of another.
+macro_rules! halves {
+    ($name:ident<$($life:lifetime)?>($entries:ident).$half:tt: $item:ty) => {
+        pub struct $name<$($life,)? K, V>(pub(super) $entries<$($life,)? K, V>);
+
+        impl<$($life,)? K, V> Iterator for $name<$($life,)? K, V> {
+            type Item = $item;
+
+            fn next(&mut self) -> Option<$item> {
+                Some(self.0.next()?.$half)
+            }
+        }
+    };
+}
+
+/// Like [`halves!`], for an [`Iter`], which also runs backwards and can be cloned.
+macro_rules! shared_halves {
+    ($name:ident<$life:lifetime>.$half:tt: $item:ty) => {
+        halves!($name<$life>(Iter).$half: $item);
+
+        impl<$life, K, V> DoubleEndedIterator for $name<$life, K, V> {
+            fn next_back(&mut self) -> Option<$item> {
+                Some(self.0.next_back()?.$half)
+            }
+        }
+
+        impl<K, V> Clone for $name<'_, K, V> {
+            fn clone(&self) -> Self {
+                $name(self.0.clone())
+            }
+        }
+    };
+}
+
+shared_halves!(Keys<'a>.0: &'a K);
+shared_halves!(Values<'a>.1: &'a V);
+halves!(ValuesMut<'a>(IterMut).1: &'a mut V);
+halves!(IntoKeys<>(IntoIter).0: K);

@@ -4,7 +4,7 @@
 //! - keys rise strictly, within a leaf and from leaf to leaf;
 //! - no leaf is empty, unless it is the only one: that one keeps its memory for the next entries.
 
-use super::iter::{IntoIter, Iter, IterMut};
+use super::iter::{IntoIter, IntoKeys, Iter, IterMut, Keys, Values, ValuesMut};
 use std::borrow::Borrow;
 use std::ops::{Bound, RangeBounds};
 
@@ -58,20 +58,20 @@ impl<K, V> SortedMap<K, V> {
         IterMut { front: [].iter_mut(), rest: self.leaves.iter_mut() }
     }
 
-    pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> + Clone {
-        self.iter().map(|(key, _)| key)
+    pub fn keys(&self) -> Keys<'_, K, V> {
+        Keys(self.iter())
     }
 
-    pub fn values(&self) -> impl DoubleEndedIterator<Item = &V> + Clone {
-        self.iter().map(|(_, value)| value)
+    pub fn values(&self) -> Values<'_, K, V> {
+        Values(self.iter())
     }
 
-    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
-        self.iter_mut().map(|(_, value)| value)
+    pub fn values_mut(&mut self) -> ValuesMut<'_, K, V> {
+        ValuesMut(self.iter_mut())
     }
 
-    pub fn into_keys(self) -> impl Iterator<Item = K> {
-        self.into_iter().map(|(key, _)| key)
+    pub fn into_keys(self) -> IntoKeys<K, V> {
+        IntoKeys(self.into_iter())
     }
 
     pub fn into_values(self) -> impl Iterator<Item = V> {
@@ -220,8 +220,15 @@ impl<K: Ord, V> SortedMap<K, V> {
     where
         K: Borrow<Q>,
     {
+        Some(self.remove_entry(key)?.1)
+    }
+
+    pub fn remove_entry<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<(K, V)>
+    where
+        K: Borrow<Q>,
+    {
         let (at, is_there) = self.find(key);
-        if is_there { Some(self.remove_at(at).1) } else { None }
+        if is_there { Some(self.remove_at(at)) } else { None }
     }
 
     pub fn entry(&mut self, key: K) -> Entry<'_, K, V> {

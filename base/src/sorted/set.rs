@@ -1,7 +1,7 @@
 //! [`SortedSet`]: a [`SortedMap`] without values.
 
 use super::SortedMap;
-use super::iter::{IntoIter, Iter};
+use super::iter::{IntoKeys, Keys};
 use std::borrow::Borrow;
 use std::ops::RangeBounds;
 
@@ -26,8 +26,8 @@ impl<T> SortedSet<T> {
         self.0.clear();
     }
 
-    pub fn iter(&self) -> Members<'_, T> {
-        Members(self.0.iter())
+    pub fn iter(&self) -> Keys<'_, T, ()> {
+        self.0.keys()
     }
 
     pub fn first(&self) -> Option<&T> {
@@ -70,8 +70,8 @@ impl<T: Ord> SortedSet<T> {
         self.0.remove(member).is_some()
     }
 
-    pub fn range(&self, range: impl RangeBounds<T>) -> Members<'_, T> {
-        Members(self.0.range(range))
+    pub fn range(&self, range: impl RangeBounds<T>) -> Keys<'_, T, ()> {
+        Keys(self.0.range(range))
     }
 
     pub fn split_off(&mut self, member: &T) -> Self {
@@ -84,38 +84,6 @@ impl<T: Ord> SortedSet<T> {
 
     pub fn is_subset(&self, other: &Self) -> bool {
         self.difference(other).next().is_none()
-    }
-}
-
-pub struct Members<'a, T>(Iter<'a, T, ()>);
-
-impl<T> Clone for Members<'_, T> {
-    fn clone(&self) -> Self {
-        Members(self.0.clone())
-    }
-}
-
-impl<'a, T> Iterator for Members<'a, T> {
-    type Item = &'a T;
-
-    fn next(&mut self) -> Option<&'a T> {
-        Some(self.0.next()?.0)
-    }
-}
-
-impl<T> DoubleEndedIterator for Members<'_, T> {
-    fn next_back(&mut self) -> Option<Self::Item> {
-        Some(self.0.next_back()?.0)
-    }
-}
-
-pub struct IntoMembers<T>(IntoIter<T, ()>);
-
-impl<T> Iterator for IntoMembers<T> {
-    type Item = T;
-
-    fn next(&mut self) -> Option<T> {
-        Some(self.0.next()?.0)
     }
 }
 
@@ -161,18 +129,18 @@ impl<T: Ord, const N: usize> From<[T; N]> for SortedSet<T> {
 
 impl<T> IntoIterator for SortedSet<T> {
     type Item = T;
-    type IntoIter = IntoMembers<T>;
+    type IntoIter = IntoKeys<T, ()>;
 
-    fn into_iter(self) -> IntoMembers<T> {
-        IntoMembers(self.0.into_iter())
+    fn into_iter(self) -> IntoKeys<T, ()> {
+        self.0.into_keys()
     }
 }
 
 impl<'a, T> IntoIterator for &'a SortedSet<T> {
     type Item = &'a T;
-    type IntoIter = Members<'a, T>;
+    type IntoIter = Keys<'a, T, ()>;
 
-    fn into_iter(self) -> Members<'a, T> {
+    fn into_iter(self) -> Keys<'a, T, ()> {
         self.iter()
     }
 }

@@ -39,7 +39,10 @@ fn a_map_does_what_a_btree_does() {
                     map.entry(key).and_modify(|value| value[0] += 1).or_default(),
                     model.entry(key).and_modify(|value| value[0] += 1).or_default()
                 ),
-                5 => assert_eq!((map.get(&key), map.contains_key(&key)), (model.get(&key), model.contains_key(&key))),
+                5 => assert_eq!(
+                    (map.get(&key), map.contains_key(&key)),
+                    (model.get(&key), model.contains_key(&key))
+                ),
                 6 => {
                     let range = (bound(below(3), key), bound(below(3), key + 1 + below(keys)));
                     let (mut ours, mut theirs) = (map.range(range), model.range(range));

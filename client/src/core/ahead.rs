@@ -9,7 +9,8 @@
 use super::recent::LIFE;
 use crate::error::Result;
 use shards::Timestamp;
-use std::collections::{BTreeMap, HashMap};
+use shards::sorted::SortedMap as BTreeMap;
+use std::collections::HashMap;
 use wire::FileId;
 use wire::mds_api::{DirEntry, FileAttr, MdsReply, MdsRequest, NameChange};
 

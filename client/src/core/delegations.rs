@@ -18,8 +18,9 @@ use super::{ClientCore, Then, wall_ns};
 use crate::call::{Dentry, OpenFile};
 use crate::error::{ClientError, Result};
 use shards::sabotage::{Sabotage, on};
+use shards::sorted::SortedMap as BTreeMap;
 use shards::{Io, Timestamp};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 use wire::mds_api::{
     AttrChange, ChunkMap, Delegated, FileAttr, FileKind, MdsReply, MdsRequest, NameChange, NewName,

@@ -11,7 +11,7 @@ use super::recent::LIFE;
 use crate::call::{Flocked, OpenFile};
 use crate::error::ClientError;
 use shards::Timestamp;
-use std::collections::{BTreeMap, BTreeSet};
+use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
 use wire::mds_api::{FileAttr, LeaseMode, ReleasedLease};
 use wire::{FileId, LeaseId};
 

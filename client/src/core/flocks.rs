@@ -17,7 +17,7 @@ use super::{ClientCore, Then};
 use crate::call::{Flocked, OpenFile};
 use crate::error::{ClientError, Result};
 use shards::Io;
-use std::collections::BTreeMap;
+use shards::sorted::SortedMap as BTreeMap;
 use std::time::Duration;
 use wire::mds_api::{LeaseMode, MdsReply, MdsRequest};
 use wire::{FileId, LeaseId, Status};

@@ -5,8 +5,8 @@
 //! - a waiter is held back only by extending writes that began before it and start below its end, so it can't starve;
 //! - overwrites within the committed size never appear here.
 
+use shards::sorted::SortedMap as BTreeMap;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 pub(super) struct Growth<W> {
     /// Extending writes in flight: their offsets, by ids that grow with time.

@@ -12,8 +12,8 @@
 use super::ClientCore;
 use super::parts::Place;
 use shards::numbers::ByNumber;
+use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
 use shards::{ConnId, Io, Timestamp};
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::auth::Member;

@@ -62,15 +62,17 @@ impl File {
 
     /// Forgets which of these chunks are holes, to save memory.
     pub(super) fn forget_holes(&mut self, indexes: RangeInclusive<u32>) {
-        self.slots
-            .extract_if(indexes, |_, s| s.map.is_none() && !s.busy && s.waiting.is_empty())
-            .for_each(drop);
+        let holes =
+            self.slots.range(indexes).filter(|(_, s)| s.map.is_none() && !s.busy && s.waiting.is_empty());
+        for index in holes.map(|(index, _)| *index).collect::<Vec<_>>() {
+            self.slots.remove(&index);
+        }
     }
 
     /// Forgets the maps of chunks from `first` on.
     pub(super) fn forget_maps(&mut self, first: u32) {
         self.maps_version += 1;
-        for slot in self.slots.range_mut(first..).map(|(_, s)| s) {
+        for (_, slot) in self.slots.iter_mut().filter(|(index, _)| **index >= first) {
             slot.known = false;
             slot.map = None;
         }

@@ -17,7 +17,7 @@ use super::delegations::MOST_CHANGES;
 use crate::error::{ClientError, Result};
 use shards::Timestamp;
 use shards::numbers::ByNumber;
-use std::collections::BTreeMap;
+use shards::sorted::SortedMap as BTreeMap;
 use std::time::Duration;
 use wire::mds_api::{ChangedDirectory, FileAttr, FileKind, MdsReply, MdsRequest, NO_XATTRS};
 use wire::{FileId, Status};
@@ -287,8 +287,9 @@ impl Recent {
             self.bare.clear();
         }
         if self.directories.len() > MOST {
-            let old = self.directories.extract_if(.., |_, d| !d.is_fresh(now));
-            self.names -= old.filter_map(|(_, d)| d.names).map(|names| names.len()).sum::<usize>();
+            let old = self.directories.values().filter(|d| !d.is_fresh(now));
+            self.names -= old.filter_map(|d| d.names.as_ref()).map(|names| names.len()).sum::<usize>();
+            self.directories.retain(|_, d| d.is_fresh(now));
         }
     }
 

@@ -15,7 +15,7 @@ use crate::call::{Dentry, Freshness, OpenFile, Walked};
 use crate::error::{ClientError, Result};
 use shards::Io;
 use shards::sabotage::{Sabotage, on};
-use std::collections::BTreeMap;
+use shards::sorted::SortedMap as BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use wire::mds_api::{FileAttr, FileKind, LeaseMode, MdsReply, MdsRequest};

@@ -1,7 +1,7 @@
 //! Pages in the kernel's cache that no longer match their files.
 
 use fuser::{INodeNo, Notifier};
-use std::collections::BTreeMap;
+use shards::sorted::SortedMap as BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use wire::FileId;
 

@@ -7,7 +7,7 @@
 use super::Version;
 use super::table::{Entry, PAGE_SLOTS};
 use shards::numbers::ByNumber;
-use std::collections::BTreeSet;
+use shards::sorted::SortedSet as BTreeSet;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SlotIndex(pub u32);

@@ -6,8 +6,8 @@
 
 use super::{Accepted, CsShard};
 use crate::control::{STAMP_FILE, parse_stamp, stamp_text};
+use shards::sorted::SortedSet as BTreeSet;
 use shards::{ConnId, Io, OpId};
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use wire::ClusterStamp;
 use wire::hello::check_protocol;

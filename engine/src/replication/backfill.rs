@@ -11,7 +11,7 @@ use crate::ranges::{count, merged, overlaps, pieces, split_held};
 use crate::store::{MOST_CHUNK_BYTES, PAGE_BLOCKS, Store};
 use shards::Io;
 use shards::sabotage::{Sabotage, on};
-use std::collections::{BTreeMap, BTreeSet};
+use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
 use wire::cs_api::CsRequest;

@@ -12,7 +12,7 @@
 //! | any | none | the replica is in sync again, or is deleted |
 
 use shards::Timestamp;
-use std::collections::BTreeMap;
+use shards::sorted::SortedMap as BTreeMap;
 use std::time::Duration;
 use wire::ChunkId;
 

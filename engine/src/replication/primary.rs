@@ -9,8 +9,8 @@ use super::{Action, Known, Purpose, Queue, Replication, done_kind, secondaries, 
 use crate::ranges::overlaps;
 use crate::store::{DiscardOp, Done, Stamp, Store, StoreError, WriteOp};
 use shards::sabotage::{Sabotage, on};
+use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
 use shards::{Buf, ConnId, Io, Timestamp};
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;

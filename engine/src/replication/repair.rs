@@ -13,8 +13,9 @@
 use crate::ranges::{merged, overlaps};
 use crate::store::LOST;
 use shards::sabotage::{Sabotage, on};
+use shards::sorted::SortedMap as BTreeMap;
 use shards::{Buf, Timestamp};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;

@@ -6,7 +6,7 @@ mod versions;
 use super::*;
 use crate::store::{DISK_RESERVE_BYTES, LOOK_AT_DISK_EVERY, StoreConfig, UNIT_BLOCKS};
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, TestIo, VirtualDisk};
-use std::collections::BTreeSet;
+use shards::sorted::SortedSet as BTreeSet;
 use std::net::Ipv4Addr;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -11,7 +11,7 @@ use super::*;
 use crate::cache::CacheConfig;
 use shards::Durability;
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, TestIo, VirtualDisk};
-use std::collections::{BTreeMap, BTreeSet};
+use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use wire::BlockCrc;
 use wire::data::block_crcs;

@@ -5,7 +5,7 @@
 //! - separate failure domains matter more than the tier: data on the wrong disks is slow, not lost;
 //! - a replica is moved only if the set comes closer to its policy ([`Deviation`]), so moves come to an end.
 
-use std::collections::{BTreeMap, BTreeSet};
+use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
 use wire::CsId;
 use wire::mds_api::{FailureDomain, ReplicaPolicy};
 

@@ -10,8 +10,8 @@
 use crate::master::placement::CsView;
 use crate::state::{CsRecord, Liveness};
 use shards::service::OLD_COPY;
+use shards::sorted::SortedMap as BTreeMap;
 use shards::{ConnId, Timestamp};
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use wire::cs_api::{LatencyStat, Load, Space};

@@ -5,8 +5,8 @@ use crate::master::Patience;
 use crate::master::placement::{self, CsView};
 use crate::server::Server;
 use crate::state::{ChunkView, Command, Internal, Liveness, Refusal};
+use shards::sorted::SortedMap as BTreeMap;
 use shards::{ConnId, Io, Timestamp, plural};
-use std::collections::BTreeMap;
 use wire::mds_api::{FailureDomain, MdsReply, MdsRequest, RemovalStat};
 use wire::{ChunkId, CsId, Head, Status};
 

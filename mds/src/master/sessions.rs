@@ -11,8 +11,8 @@
 //! that was away when the timeout was lowered uses the old one until it is told the new one: on each new connection,
 //! before it is told that it is alive. Until then the state remembers the old one, as another master may take over.
 
+use shards::sorted::SortedMap as BTreeMap;
 use shards::{ConnId, Timestamp};
-use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::ClientId;
 use wire::cs_api::LatencyStat;

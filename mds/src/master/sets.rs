@@ -6,8 +6,8 @@
 use crate::master::placement::CsView;
 use crate::master::registry::CsRegistry;
 use crate::state::{ChunkView, SetAction, SetChange, SetOutcome};
+use shards::sorted::SortedMap as BTreeMap;
 use shards::{ConnId, Timestamp};
-use std::collections::BTreeMap;
 use wire::{ChunkId, CsId, Epoch, Head, Role};
 
 /// Changes in one proposal.

@@ -22,7 +22,8 @@ use raft::eraftpb::{
     SnapshotMetadata,
 };
 use raft::{Config, ProgressState, RawNode, ReadOnlyOption, StateRole};
-use std::collections::{BTreeMap, VecDeque};
+use shards::sorted::SortedMap as BTreeMap;
+use std::collections::VecDeque;
 use std::time::Duration;
 use wire::MdsId;
 

@@ -9,8 +9,9 @@
 use crate::raft::consensus::Persist;
 use crate::raft::snapshot_store::{SNAPSHOT_OP, SnapshotStore, StoreEvent};
 use shards::journal::{Journal, MAX_META_BYTES, Outcome, PayloadCheck, Position, Urgency};
+use shards::sorted::SortedMap as BTreeMap;
 use shards::{Buf, Io, OpId, Timestamp};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 

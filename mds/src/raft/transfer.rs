@@ -14,8 +14,8 @@ use crate::raft::snapshot_store::{SnapshotStore, Stored};
 use crate::state::State;
 use protobuf::Message as _;
 use raft::eraftpb::Message;
+use shards::sorted::SortedMap as BTreeMap;
 use shards::{Buf, ConnId, FileHandle, Io, OpId, Timestamp};
-use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::{Frame, Head, Kind, MdsId, Status};
 

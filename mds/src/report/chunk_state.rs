@@ -8,7 +8,7 @@ use crate::master::placement::{CsView, Deviation};
 use crate::master::repair::Stage;
 use crate::state::{ChunkView, Liveness};
 use shards::Timestamp;
-use std::collections::{BTreeMap, BTreeSet};
+use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
 use std::time::Duration;
 use wire::mds_api::{ChunkCounts, ChunkState};
 use wire::{ChunkId, CsId, Role};

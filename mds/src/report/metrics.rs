@@ -4,7 +4,7 @@
 use crate::server::Server;
 use ::metrics::Figures;
 use shards::Timestamp;
-use std::collections::BTreeSet;
+use shards::sorted::SortedSet as BTreeSet;
 use wire::license::LicenseStatus;
 use wire::mds_api::{ClusterStat, CsStatus};
 

@@ -1,7 +1,7 @@
 //! How much users can still store, and when to report that space gets short.
 
 use crate::master::placement::{CsView, domain_of};
-use std::collections::BTreeMap;
+use shards::sorted::SortedMap as BTreeMap;
 use wire::cs_api::Space;
 use wire::mds_api::{FailureDomain, ReplicaPolicy};
 

@@ -9,7 +9,7 @@ use crate::server::Server;
 use crate::state::config;
 use crate::state::{ChunkView, Liveness};
 use shards::Timestamp;
-use std::collections::BTreeSet;
+use shards::sorted::SortedSet as BTreeSet;
 use std::time::Duration;
 use wire::cs_api::Space;
 use wire::license::{LicenseStatus, size_text};

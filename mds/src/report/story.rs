@@ -332,7 +332,7 @@ impl Teller<'_> {
 mod tests {
     use super::*;
     use crate::master::placement::CsView;
-    use std::collections::BTreeMap;
+    use shards::sorted::SortedMap as BTreeMap;
     use wire::mds_api::{FailureDomain, ReplicaPolicy};
     use wire::{Epoch, FileId};
 

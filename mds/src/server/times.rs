@@ -1,8 +1,8 @@
 //! How long the master takes to answer clients: for the metrics, and to log slow requests.
 
 use ::metrics::Histogram;
+use shards::sorted::SortedMap as BTreeMap;
 use shards::{ConnId, Timestamp};
-use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::mds_api::MdsRequest;
 use wire::trace::SlowLog;

@@ -8,8 +8,8 @@
 use crate::master::Patience;
 use crate::server::Server;
 use crate::state::{Command, Internal, config};
+use shards::sorted::SortedSet as BTreeSet;
 use shards::{ConnId, Io, OpId, Timestamp};
-use std::collections::BTreeSet;
 use std::time::Duration;
 use wire::level::needs_level;
 use wire::mds_api::{MdsRequest, Program, ProgramRole, Release, Versions};

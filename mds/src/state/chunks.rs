@@ -6,7 +6,7 @@ use super::runs::Runs;
 use super::{Liveness, Placement, RepairStep, SetAction, SetChange, State};
 use roaring::RoaringTreemap;
 use shards::sabotage::{Sabotage, on};
-use std::collections::BTreeMap;
+use shards::sorted::SortedMap as BTreeMap;
 use wire::data::MAX_REPLICAS;
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, Role, Status};
 

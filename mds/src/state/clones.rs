@@ -8,7 +8,7 @@
 use super::answer::{Effect, Refusal, refuse, refuse_name};
 use super::data::{Body, ChunkRecord, Extras, Fork, Inode, Replicas};
 use super::{State, files};
-use std::collections::BTreeSet;
+use shards::sorted::SortedSet as BTreeSet;
 use wire::mds_api::{ClientNote, LeaseMode, MdsReply, ReleasedLease, ReplicaPolicy};
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, ROOT, Role, Sequence, Status, shard_of};
 

@@ -6,7 +6,7 @@
 
 use super::State;
 use super::answer::Effect;
-use std::collections::BTreeSet;
+use shards::sorted::SortedSet as BTreeSet;
 use wire::mds_api::Severity;
 use wire::{ClusterId, ClusterStamp, CsId, FeatureLevel};
 

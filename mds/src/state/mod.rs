@@ -49,7 +49,7 @@ use answer::{refuse, refuse_name};
 use data::{Answer, Body, Data};
 use rkyv::{Archive, Deserialize, Serialize};
 use roaring::RoaringTreemap;
-use std::collections::BTreeMap;
+use shards::sorted::SortedMap as BTreeMap;
 use std::net::SocketAddr;
 use stored::Stored;
 use wire::license::SignedLicense;

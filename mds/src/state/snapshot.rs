@@ -8,8 +8,9 @@ use super::{DEFAULT_POLICY, FileId, ROOT, State, data};
 use imbl::{OrdMap, OrdSet};
 use rkyv::{Archive, Deserialize, Serialize};
 use roaring::RoaringTreemap;
+use shards::sorted::SortedMap as BTreeMap;
 use smol_str::SmolStr;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Bound::{Excluded, Unbounded};
 use wire::{ChunkId, ClientId, ClusterId, ClusterStamp, CsId, Epoch, FeatureLevel, LeaseId, ShardIndex};
 

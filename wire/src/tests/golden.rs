@@ -79,11 +79,13 @@ fn numbers() -> Vec<Sample> {
 }
 
 fn all_samples() -> Vec<Sample> {
-    [examples::samples(), protocol_2::samples(), numbers(), protocol_3::samples(), protocol_4::samples()].concat()
+    [examples::samples(), protocol_2::samples(), numbers(), protocol_3::samples(), protocol_4::samples()]
+        .concat()
 }
 
 /// The files with a line for each sample. New samples go to the last one.
-const FILES: [&str; 3] = ["tests/golden-0.1.txt", "tests/golden-protocol-3.txt", "tests/golden-protocol-4.txt"];
+const FILES: [&str; 3] =
+    ["tests/golden-0.1.txt", "tests/golden-protocol-3.txt", "tests/golden-protocol-4.txt"];
 
 #[test]
 fn messages_have_their_golden_bytes() {

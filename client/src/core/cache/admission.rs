@@ -1,6 +1,7 @@
 //! Which blocks are cached: those used several times within a window, and not by a long stream.
 
-use std::collections::{BTreeMap, VecDeque};
+use shards::sorted::SortedMap as BTreeMap;
+use std::collections::VecDeque;
 use std::ops::Range;
 use wire::FileId;
 

@@ -21,7 +21,7 @@ use admission::Admission;
 pub use admission::{ADMIT_AT_USES, BLOCK_BYTES};
 use format::Entry;
 use shards::sabotage::{Sabotage, on};
-use std::collections::BTreeMap;
+use shards::sorted::SortedMap as BTreeMap;
 use std::ops::Range;
 use wire::{BlockCrc, FileId, LeaseId};
 

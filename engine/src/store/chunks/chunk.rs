@@ -9,7 +9,7 @@ use crate::ranges::merged;
 use crate::store::pages::checksums::MapCrcs;
 use crate::store::pages::{self, MapPage};
 use crate::store::{ChunkInfo, EXTENT_BLOCKS, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Stamp, bits, pages_of};
-use std::collections::BTreeMap;
+use shards::sorted::SortedMap as BTreeMap;
 use std::ops::Range;
 use wire::{BlockCrc, Sequence, TailEntry};
 

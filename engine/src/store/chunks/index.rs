@@ -4,7 +4,7 @@
 //! read the chunk's map pages there.
 
 use crate::store::pages::{INDEX_ENTRIES, PageKind, PageSet, Written};
-use std::collections::BTreeSet;
+use shards::sorted::SortedSet as BTreeSet;
 use wire::ChunkId;
 
 #[derive(Default)]

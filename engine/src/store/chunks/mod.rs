@@ -17,7 +17,7 @@ use overlay::Backlog;
 
 use super::pages::IndexEntry;
 use super::request::Lock;
-use std::collections::{BTreeMap, BTreeSet};
+use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
 use wire::{ChunkId, Sequence};
 
 #[derive(Default)]

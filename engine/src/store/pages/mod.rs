@@ -19,8 +19,8 @@ use super::{ChunkInfo, EXTENT_BLOCKS, MAX_PAGES, PAGE_BLOCKS, PAGE_EXTENTS};
 use checksums::{MAX_PARTS, PageCrc, PartCrcs};
 use shards::fields::{crc_without, u32_at, u64_at};
 use shards::sabotage::{Sabotage, on};
+use shards::sorted::SortedSet as BTreeSet;
 use shards::{Buf, BufMut};
-use std::collections::BTreeSet;
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Epoch, LeaseId, Sequence, TailEntry};
 
 /// The file that a page belongs to, which determines its magic.

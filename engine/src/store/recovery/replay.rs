@@ -26,7 +26,7 @@ use crate::store::{
 };
 use shards::Buf;
 use shards::journal::Attempt;
-use std::collections::{BTreeMap, BTreeSet};
+use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
 use std::io;
 use std::ops::Range;
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Sequence};

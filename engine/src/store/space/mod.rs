@@ -21,7 +21,7 @@ use shares::Shares;
 use super::StoreError;
 use super::disk::Disk;
 use super::pages::{CheckpointId, PageKind};
-use std::collections::BTreeMap;
+use shards::sorted::SortedMap as BTreeMap;
 
 /// The extents that the running checkpoint depends on.
 enum Pinned {
@@ -147,11 +147,14 @@ impl Space {
     pub fn checkpoint_committed(&mut self, checkpoint: CheckpointId, oldest_read: u64) {
         self.pinned = Pinned::Only(Vec::new());
         let leaked = self.leaked.extract_if(.., |(found, _)| *found < checkpoint).map(|(_, extent)| extent);
-        let vacated = self.vacated.extract_if(.., |_, vacated| vacated.until <= oldest_read);
-        let vacated = vacated.filter(|(_, vacated)| vacated.is_unreferenced).map(|(extent, _)| extent);
-        for extent in std::mem::take(&mut self.free_after_checkpoint).into_iter().chain(leaked).chain(vacated)
-        {
+        for extent in std::mem::take(&mut self.free_after_checkpoint).into_iter().chain(leaked) {
             self.extents.release(extent);
         }
+        self.vacated.retain(|extent, vacated| {
+            if vacated.until <= oldest_read && vacated.is_unreferenced {
+                self.extents.release(*extent);
+            }
+            vacated.until > oldest_read
+        });
     }
 }

@@ -11,9 +11,9 @@ use crate::store::chunks::overlay::Held;
 use crate::store::disk::{File, Op};
 use crate::store::{Parts, StoreError};
 use shards::journal::Attempt;
+use shards::sorted::SortedMap as BTreeMap;
 use shards::{Buf, BufMut};
 use smallvec::SmallVec;
-use std::collections::BTreeMap;
 use std::io;
 use wire::BLOCK_BYTES;
 

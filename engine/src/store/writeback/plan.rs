@@ -12,9 +12,10 @@ use crate::store::{
     EXTENT_BLOCKS, EXTENT_BYTES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, offset_in_data,
 };
 use shards::sabotage::{Sabotage, on};
+use shards::sorted::Entry;
+use shards::sorted::SortedMap as BTreeMap;
 use smallvec::{SmallVec, smallvec};
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId};
 
 const MAX_RUN_BLOCKS: usize = 256;

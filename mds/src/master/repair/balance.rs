@@ -24,7 +24,7 @@ use super::{World, source_of};
 use crate::master::placement::{CsView, Deviation};
 use crate::state::{ChunkView, Liveness};
 use shards::Timestamp;
-use std::collections::BTreeMap;
+use shards::sorted::SortedMap as BTreeMap;
 use std::time::Duration;
 use wire::data::MAX_REPLICAS;
 use wire::{ChunkId, CsId};

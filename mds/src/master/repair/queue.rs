@@ -4,7 +4,7 @@
 //! that leads them. So a busy source delays only the chunks that need it, and of these the most endangered goes first,
 //! whenever it was queued.
 
-use std::collections::{BTreeMap, BTreeSet};
+use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
 use wire::{ChunkId, CsId, ShardIndex};
 
 /// The shard that leads a chunk, and therefore copies it.

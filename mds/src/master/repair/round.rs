@@ -37,7 +37,7 @@ impl Round {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeSet;
+    use shards::sorted::SortedSet as BTreeSet;
 
     #[test]
     fn each_chunk_has_its_turn_wherever_a_round_begins() {

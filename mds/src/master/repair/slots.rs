@@ -1,7 +1,7 @@
 //! Limits how many chunks are copied at a time: from each shard, and to each server.
 
 use super::queue::{Source, Urgency};
-use std::collections::BTreeMap;
+use shards::sorted::SortedMap as BTreeMap;
 use wire::CsId;
 
 /// Copies at a time, from the settings of the cluster.
