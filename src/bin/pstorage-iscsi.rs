@@ -1,5 +1,5 @@
 //! Manages iSCSI targets.
 
 fn main() -> std::process::ExitCode {
-    iscsi_gateway::programs::admin::main()
+    iscsi_admin::programs::admin::main()
 }

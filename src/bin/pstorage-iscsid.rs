@@ -1,5 +1,5 @@
 //! The iSCSI gateway.
 
 fn main() -> std::process::ExitCode {
-    iscsi_gateway::programs::daemon::main()
+    iscsi_admin::programs::daemon::main()
 }
