@@ -79,6 +79,12 @@ pub enum Sabotage {
     RepairOverNewer,
     /// A damaged replica is emptied before it is backfilled, and is no donor of blocks.
     EmptyBeforeBackfill,
+    /// A secondary answers reads with writes that not all replicas have.
+    DirtySecondaryReads,
+    /// A secondary answers reads although its version was not compared since it started.
+    TrustAnySecondary,
+    /// A client that reads from secondaries does not learn that its write was acknowledged without one of them.
+    AckAcrossEpochs,
 }
 
 impl Sabotage {

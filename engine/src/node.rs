@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `session` | the session with the master MDS |
 //! | `peers` | connections to other shards |
+//! | `relay` | requests of clients that can't reach another shard |
 //! | `scrubbing` | the scrub, and its comparison of replicas |
 //! | `stamp`, `level` | the feature level and identity of the cluster: learning them, and passing the level on |
 //!
@@ -16,6 +17,7 @@
 
 mod level;
 mod peers;
+mod relay;
 mod scrubbing;
 mod session;
 mod stamp;
@@ -223,6 +225,7 @@ pub struct CsShard {
     rules: Rules,
     links: BTreeMap<SocketAddr, Link>,
     link_of: ByNumber<ConnId, SocketAddr>,
+    relays: relay::Relays,
     session: Session,
     /// A peer with outstanding work that is silent for longer has failed.
     silence_timeout: Duration,
@@ -264,6 +267,7 @@ impl CsShard {
             rules: Rules::default(),
             links: BTreeMap::new(),
             link_of: ByNumber::default(),
+            relays: relay::Relays::default(),
             session: Session::default(),
             silence_timeout: wire::SILENCE_TIMEOUT,
             ticked_at: Timestamp(0),
@@ -438,7 +442,7 @@ impl CsShard {
     }
 
     fn is_admitted(&self, member: Option<&Member>) -> bool {
-        self.rules.admit(member).is_ok() && member.is_none_or(|m| self.config.credentials.trusts(m))
+        is_admitted(&self.rules, &self.config.credentials, member)
     }
 
     /// Closes connections that the rules now forbid. Peers that are still admitted get new ones.
@@ -570,6 +574,12 @@ impl CsShard {
         }
         let Some(store) = self.store.as_mut().filter(|s| s.is_ready()) else { return };
         match frame.head.kind {
+            _ if self.relays.serves(conn) => self.relays.on_client_frame(conn, frame, io),
+            Kind::Relay => {
+                if let Some(Accepted::Known { member, .. }) = self.accepted.get(&conn) {
+                    self.relays.open(conn, *member, &frame, &self.config, &self.rules, io);
+                }
+            }
             Kind::Ping => io.send(conn, Frame::bare(frame.head.reply(Kind::Pong, Status::Ok)).encode()),
             Kind::Traces => {
                 let traces = self.replication.traces(frame.head.trace);
@@ -682,6 +692,7 @@ impl CsShard {
 
     fn closed(&mut self, io: &mut dyn Io, conn: ConnId, why: &str) {
         self.accepted.remove(&conn);
+        self.relays.closed(conn, io);
         self.early.iter_mut().for_each(|early| early.retain(|(from, _)| *from != conn));
         if self.session.conn == Some(conn) {
             self.session_lost(io, why);
@@ -707,6 +718,7 @@ impl CsShard {
             self.report_deleted(io);
         }
         self.watch_accepted(io);
+        self.relays.watch(|member| is_admitted(&self.rules, &self.config.credentials, member), io);
         self.stop_when_quiet(io);
     }
 
@@ -739,6 +751,9 @@ impl Node for CsShard {
             Event::Message(request) => self.tell_figures(request, io),
             Event::Frame { conn, frame } => match Frame::decode(frame) {
                 Ok(frame) if self.session.conn == Some(conn) => self.session_frame(io, conn, frame),
+                Ok(frame) if self.relays.leads_to_target(conn) => {
+                    self.relays.on_target_frame(conn, frame, io)
+                }
                 Ok(frame) => match self.link_of.get(&conn).copied() {
                     Some(addr) => self.link_frame(io, addr, frame),
                     None => self.accepted_frame(io, conn, frame),
@@ -781,6 +796,10 @@ impl Node for CsShard {
             self.disk_waits.set(store.waits_for_disk(), io.now());
         }
     }
+}
+
+fn is_admitted(rules: &Rules, credentials: &Credentials, member: Option<&Member>) -> bool {
+    rules.admit(member).is_ok() && member.is_none_or(|m| credentials.trusts(m))
 }
 
 fn space(store: &mut Store, io: &mut dyn Io) -> Space {

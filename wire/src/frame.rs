@@ -56,6 +56,9 @@ pub mod flags {
     /// Forward: the payload travels along the replicas of the grant, in their order and without the primary. Each
     /// passes it on to the next as a Pass. A Forward without payload announces one that arrives that way.
     pub const CHAIN: u16 = 256;
+    /// Write, Read, Discard, from feature level 3 on: the client reads from secondaries too. The primary's answer has its
+    /// watermark as `committed`, or 0; a Read at a secondary repeats it.
+    pub const NEAR: u16 = 512;
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, strum::FromRepr)]
@@ -77,7 +80,8 @@ pub enum Kind {
     Discard = 20, DiscardDone = 21,
     /// Block checksums of a replica, for comparison.
     Sums = 22, SumsDone = 23,
-    // 24 and 25 are free.
+    /// Client to any shard: pass this connection's requests on to another shard ([`crate::relay`]).
+    Relay = 24, Relayed = 25,
     /// What a chunk server's shard remembers of the request with the header's trace; 0: of all requests (metadata:
     /// `Vec` of [`crate::RequestTrace`]).
     Traces = 26, TracesDone = 27,

@@ -23,6 +23,7 @@ pub mod join;
 pub mod level;
 pub mod license;
 pub mod mds_api;
+pub mod relay;
 pub mod status;
 pub mod trace;
 pub mod tries;

@@ -6,6 +6,7 @@
 //! | `primary` | a chunk led here: order of requests, acknowledgement |
 //! | `reconcile`, `version` | how a chunk led here becomes active, and which replicas are outdated |
 //! | `secondary` | a chunk led elsewhere |
+//! | `near` | reads at secondaries |
 //! | `flights` | writes in progress |
 //! | `chain` | large writes, passed from one secondary to the next |
 //! | `backfill`, `pace` | copies to learners, and their speed |
@@ -32,6 +33,7 @@ mod flights;
 mod forks;
 mod gone;
 mod heal;
+mod near;
 mod pace;
 mod primary;
 mod reconcile;
@@ -53,6 +55,7 @@ use chain::Chains;
 use damage::{Damaged, Loss};
 use forks::Fork;
 pub(crate) use heal::version_of;
+use near::Vouching;
 use pace::Pace;
 use primary::{BLOCK, Phase, Primary};
 use repair::Repairs;
@@ -68,7 +71,9 @@ use traces::Traces;
 use version::{Standing, proven_watermark};
 use wire::cs_api::{ChunkReport, ChunkSet, CsCommand, CsRequest, MOST_REVOKED};
 use wire::mds_api::Severity;
-use wire::{ChunkId, CsId, DataMeta, Epoch, FeatureLevel, Frame, Grant, Head, Kind, LeaseId, Role, Status};
+use wire::{
+    ChunkId, CsId, DataMeta, Epoch, FeatureLevel, Frame, Grant, Head, Kind, LeaseId, Role, Sequence, Status,
+};
 use written::Written;
 
 /// Messages that the node must send for the state machine.
@@ -94,9 +99,17 @@ enum Purpose {
     Read {
         conn: ConnId,
         head: Head,
-        chunk: ChunkId,
+        /// For the client's reads at secondaries.
+        watermark: Sequence,
         /// When the request arrived, and when the store was asked.
         since: Timestamp,
+        began: Timestamp,
+    },
+    /// As secondary: a client's read, with the watermark that the client knows.
+    SecondaryRead {
+        conn: ConnId,
+        head: Head,
+        watermark: Sequence,
         began: Timestamp,
     },
     /// Reading local data that will be sent to other replicas as a new write.
@@ -162,6 +175,7 @@ struct Known {
     joined: Vec<CsId>,
     primary: Option<Primary>,
     standing: Standing,
+    vouching: Vouching,
     /// The set came from the metadata service, not from a client or another primary.
     told: bool,
     /// The chunk is in `Replication::busy`.
@@ -532,6 +546,7 @@ impl Replication {
                     && head.epoch == self.epoch_of(head.chunk, store)
                 {
                     store.note_committed(head.chunk, meta.committed);
+                    self.watermark_came(&head, meta.committed);
                     self.advance_standing(head.chunk, Standing::Current);
                 }
             }
@@ -610,6 +625,7 @@ impl Replication {
         // A replica that has left the set is compared anew, or backfilled.
         let standing = old.as_ref().filter(|_| in_sync(grant)).map(|k| k.standing).unwrap_or_default();
         let carried = old.and_then(|k| k.primary).map(Primary::unanswered).unwrap_or_default();
+        let carried = self.refuse_marked(carried);
         let mut next = Known {
             epoch,
             grant: grant.clone(),
@@ -618,6 +634,7 @@ impl Replication {
             joined: Vec::new(),
             primary: None,
             standing,
+            vouching: Vouching::Unchecked,
             told: false,
             listed: false,
         };
@@ -801,13 +818,13 @@ impl Replication {
                 self.copy_read(chunk, activation, sequence, give_up, result, store, io)
             }
             Purpose::Adopt { chunk, activation } => self.adopted(chunk, activation, result, store, io),
-            Purpose::Read { conn, head, chunk, since, began } => {
-                let now = io.now();
-                self.latency.io_took(now.since(began), now);
-                self.latency.read_took(now.since(since), now);
-                let status = result.as_ref().map_or_else(status_of, |_| Status::Ok);
-                self.note_trace(&head, status, since, Some((began, &[(self.me, now.since(began))])), io);
-                self.read_done(conn, head, chunk, result, store);
+            Purpose::Read { conn, head, watermark, since, began } => {
+                self.time_read(&head, &result, since, began, io);
+                self.read_done(conn, head, watermark, result, store);
+            }
+            Purpose::SecondaryRead { conn, head, watermark, began } => {
+                self.time_read(&head, &result, began, began, io);
+                self.secondary_read_done(conn, head, watermark, result, store);
             }
             Purpose::Forwarded { conn, head, began } => {
                 let now = io.now();
@@ -850,21 +867,37 @@ impl Replication {
         }
     }
 
+    fn time_read(
+        &mut self,
+        head: &Head,
+        result: &Result<Done, StoreError>,
+        since: Timestamp,
+        began: Timestamp,
+        io: &mut dyn Io,
+    ) {
+        let now = io.now();
+        self.latency.io_took(now.since(began), now);
+        self.latency.read_took(now.since(since), now);
+        let status = result.as_ref().map_or_else(status_of, |_| Status::Ok);
+        self.note_trace(head, status, since, Some((began, &[(self.me, now.since(began))])), io);
+    }
+
     fn read_done(
         &mut self,
         conn: ConnId,
         head: Head,
-        chunk: ChunkId,
+        watermark: Sequence,
         result: Result<Done, StoreError>,
         store: &Store,
     ) {
+        let chunk = head.chunk;
         match result {
             Ok(Done::Read { data, crcs }) => {
                 self.stats.reads += 1;
                 self.stats.read_bytes += data.len() as u64;
                 let mut reply = head.reply(Kind::ReadDone, Status::Ok);
                 reply.length_bytes = data.len() as u32;
-                let meta = DataMeta { crcs, ..DataMeta::default() };
+                let meta = DataMeta { crcs, committed: watermark, ..DataMeta::default() };
                 self.actions.push(Action::Reply(conn, Frame::data(reply, &meta, data)));
             }
             Ok(Done::Sums { crcs }) => {

@@ -206,6 +206,12 @@ impl Primary {
         self.is_active() && self.load() == 0
     }
 
+    /// The lease of each client's write that waits or is in progress.
+    pub fn writing_leases(&self) -> impl Iterator<Item = LeaseId> {
+        let requests = self.flights.values().filter_map(|f| f.request.as_ref()).chain(&self.queue);
+        requests.filter(|request| request.writes()).map(|request| request.lease)
+    }
+
     pub fn clients_wait(&self) -> bool {
         !self.queue.is_empty() || self.flights.values().any(|f| f.request.is_some())
     }
@@ -292,7 +298,7 @@ impl Replication {
             return self.reply(conn, &head, done, Status::UnknownChunk);
         };
         let Some(primary) = &mut known.primary else {
-            return self.reply(conn, &head, done, Status::NotPrimary);
+            return self.on_client_at_secondary(conn, head, meta.committed, store, io);
         };
         if head.kind != Kind::Read && leases_are_unsure {
             return self.reply(conn, &head, done, Status::Busy);
@@ -382,8 +388,8 @@ impl Replication {
     }
 
     fn start_read(&mut self, chunk: ChunkId, request: ClientRequest, store: &mut Store, io: &mut dyn Io) {
-        let unproven = |k: &Known| k.primary.as_ref().is_some_and(|p| p.unproven);
-        if store.chunk(chunk).is_none() || self.chunks.get(&chunk).is_some_and(unproven) {
+        let primary = self.primary(chunk).expect("it leads");
+        if store.chunk(chunk).is_none() || primary.unproven {
             // The chunk was never written, or it was moved away and deleted here and the client has an old map. The
             // other replicas know which is true.
             if let Some(primary) = self.primary_mut(chunk) {
@@ -391,8 +397,9 @@ impl Replication {
             }
             return self.reprepare(chunk, store, io);
         }
-        let ClientRequest { conn, head, blocks, since, .. } = request;
-        let ticket = self.ticket(Purpose::Read { conn, head, chunk, since, began: io.now() });
+        let ClientRequest { conn, head, blocks, lease, since, .. } = request;
+        let watermark = primary.watermark_for_reads(&head, lease);
+        let ticket = self.ticket(Purpose::Read { conn, head, watermark, since, began: io.now() });
         // The store runs overlapping operations in the order of submission, so a later write waits for this read.
         let count = blocks.end - blocks.start;
         if head.has(flags::NO_DATA) {
@@ -602,11 +609,12 @@ impl Replication {
                 self.uncommitted_notes.insert(chunk);
             }
         }
+        let watermark = flight.request.as_ref().map(|r| primary.watermark_for_reads(&r.head, r.lease));
         if flight.is_stamp && self.level < FeatureLevel::L2 {
             // The others may not have been sent the stamp, and the next Prepare would find them behind.
             self.send_watermark(chunk);
         }
-        if let Some(request) = flight.request {
+        if let Some((request, watermark)) = flight.request.zip(watermark) {
             let (conn, head) = request.origin();
             let now = io.now();
             self.latency.write_took(now.since(request.since), now);
@@ -618,7 +626,7 @@ impl Replication {
                 let blocks = request.blocks.end - request.blocks.start;
                 self.stats.write_bytes += u64::from(blocks) * u64::from(BLOCK);
             }
-            self.reply(conn, &head, done_kind(head.kind), status);
+            self.acknowledge(conn, &head, status, watermark);
         }
         if flight.failed.is_some() {
             // The write may exist on some replicas only: reconcile.

@@ -42,6 +42,9 @@ impl Replication {
         if let Some(grant) = &meta.grant {
             self.adopt(head.chunk, head.epoch, grant, store, io);
         }
+        if head.has(flags::EXPECT_EMPTY) {
+            self.comparison_begins(head.chunk);
+        }
         if head.has(flags::CHAIN) && frame.payload.is_empty() {
             return self.on_announced(conn, head, meta, store, io);
         }
@@ -76,6 +79,7 @@ impl Replication {
         let is_of_client = meta.lease != LeaseId::default();
         if is_of_client {
             self.advance_standing(head.chunk, Standing::Current);
+            self.watermark_came(&head, meta.committed);
         }
         let ticket = self.ticket(Purpose::Forwarded { conn, head, began: io.now() });
         if head.kind == Kind::ForwardDiscard {
@@ -158,6 +162,7 @@ impl Replication {
         self.adopt(head.chunk, head.epoch, &grant, store, io);
         self.mistaken_for_new.remove(&head.chunk);
         self.advance_standing(head.chunk, Standing::Unchecked);
+        self.comparison_begins(head.chunk);
         let ticket = self.ticket(Purpose::Prepare { conn, head });
         store.set_epoch(io, ticket, head.chunk, head.epoch);
     }

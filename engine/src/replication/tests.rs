@@ -1,5 +1,6 @@
 //! Four replicas on virtual disks, without a metadata service: the test says which set holds.
 
+mod near;
 mod repairs;
 mod versions;
 
