@@ -68,7 +68,7 @@ fn status_errno(status: Status) -> i32 {
         Status::NameTooLong => libc::ENAMETOOLONG,
         Status::StaleHandle => libc::ESTALE,
         Status::ReadOnly => libc::EROFS,
-        Status::WrongPassword | Status::TakenOut => libc::EACCES,
+        Status::WrongPassword | Status::TakenOut | Status::Denied => libc::EACCES,
         _ => libc::EIO,
     }
 }

@@ -10,10 +10,13 @@
 //! *generation* of the cluster's keys. Nodes receive their new certificates with answers of the metadata service
 //! ([`Credentials::renew`]). Programs that were cut off meanwhile find them in the key file ([`Credentials::reload`]).
 //!
+//! A certificate also names the node's [`Rights`], unless it has all of them.
+//!
 //! The password is only needed to get a certificate ([`crate::join`]). Argon2id turns it into a [`PasswordDigest`],
 //! which the metadata service stores; the password itself is neither stored nor sent.
 
 use crate::NodeId;
+use crate::rights::Rights;
 use base::Timestamp;
 use ed25519_dalek::pkcs8::DecodePrivateKey;
 use ed25519_dalek::{Signature, Signer, SigningKey, VerifyingKey};
@@ -146,6 +149,14 @@ pub fn certify(
     Certificate { node, name: name.into(), public_key, generation, vouchers }
 }
 
+/// The name under which a host is certified with these rights.
+pub fn subject(host: &str, rights: &Rights) -> String {
+    match *rights == Rights::ALL {
+        true => host.into(),
+        false => format!("{host}{RIGHTS_FOLLOW}{}", rights.to_text()),
+    }
+}
+
 /// The public half of a secret key.
 pub fn public_key(secret: &[u8; 32]) -> [u8; 32] {
     SigningKey::from_bytes(secret).verifying_key().to_bytes()
@@ -164,7 +175,7 @@ pub struct Voucher {
 pub struct Certificate {
     /// Never reused.
     pub node: NodeId,
-    /// The host's name when it joined. For people only.
+    /// The [`subject`]: the host's name when it joined, which is for people only, and its rights.
     pub name: String,
     pub public_key: [u8; 32],
     /// Generation of the cluster's keys when the certificate was issued. Not signed.
@@ -173,9 +184,26 @@ pub struct Certificate {
     pub vouchers: Vec<Voucher>,
 }
 
+impl Certificate {
+    pub fn host(&self) -> &str {
+        self.name.split_once(RIGHTS_FOLLOW).map_or(&self.name, |(host, _)| host)
+    }
+
+    /// Rights that this program can't read are none.
+    pub fn rights(&self) -> Rights {
+        let named = self.name.split_once(RIGHTS_FOLLOW);
+        named.map_or(Rights::ALL, |(_, text)| Rights::from_text(text).unwrap_or(Rights::NONE))
+    }
+
+    /// Whether a node that has `older` should adopt this one: it is by newer keys, or has other rights.
+    fn follows(&self, older: &Certificate) -> bool {
+        self.generation > older.generation || self.generation == older.generation && self.name != older.name
+    }
+}
+
 impl fmt::Debug for Certificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Certificate(node {}, {}, generation {})", self.node, self.name, self.generation)
+        write!(f, "Certificate(node {}, {}, generation {})", self.node, self.host(), self.generation)
     }
 }
 
@@ -230,6 +258,8 @@ pub struct Member {
     pub authority: [u8; 32],
     /// The newest generation of the cluster's keys that the peer knows.
     pub generation: u32,
+    /// As its certificate names them. Servers ask [`crate::rights::Roster`].
+    pub rights: Rights,
 }
 
 /// Why a peer's proof is rejected.
@@ -246,10 +276,15 @@ pub enum NotBelieved {
 }
 
 const HEADING: &str = "pstorage-node-key 1";
-const KEY_FIELDS: [(&str, Field); 7] = [
+/// Of a key file that has the line `rights=`.
+const HEADING_WITH_RIGHTS: &str = "pstorage-node-key 2";
+/// Ends the host's name in a [`subject`]. No release has certified a host's name with a control character.
+const RIGHTS_FOLLOW: char = '\u{1f}';
+const KEY_FIELDS: [(&str, Field); 8] = [
     ("cluster", Field::Word),
     ("node", Field::Number),
     ("name", Field::Text),
+    ("rights", Field::Text),
     ("generation", Field::Number),
     ("authority", Field::Hex(64)),
     ("signature", Field::Hex(128)),
@@ -269,10 +304,15 @@ impl Credentials {
 
     /// For tests: credentials of a node of the cluster "pcs1". Each value of `cluster` gives another authority.
     pub fn for_test(cluster: u8, node: u32) -> Self {
+        Credentials::for_test_with(cluster, node, Rights::ALL)
+    }
+
+    pub fn for_test_with(cluster: u8, node: u32, rights: Rights) -> Self {
         let authority = Authority::new([cluster.max(1); 32]);
         let mut secret = [cluster; 32];
         secret[..4].copy_from_slice(&node.to_le_bytes());
-        let certificate = authority.certify("pcs1", NodeId(node), "test", public_key(&secret));
+        let certificate =
+            authority.certify("pcs1", NodeId(node), &subject("test", &rights), public_key(&secret));
         Credentials::node("pcs1", certificate, secret)
     }
 
@@ -293,6 +333,11 @@ impl Credentials {
         self.certificate().map(|c| c.node)
     }
 
+    /// What this node's certificate allows it. Without a password that is everything.
+    pub fn rights(&self) -> Rights {
+        self.certificate().map_or(Rights::ALL, Certificate::rights)
+    }
+
     /// Generation of the cluster's keys that this node knows; 0 without a password.
     pub fn generation(&self) -> u32 {
         self.certificate().map_or(0, |c| c.generation)
@@ -303,16 +348,16 @@ impl Credentials {
         self.certificate().is_none_or(|c| c.vouchers.iter().any(|v| v.authority == member.authority))
     }
 
-    /// Adopts this node's certificate of a newer generation and stores it in the key file. Returns false, and changes
+    /// Adopts this node's certificate of a newer generation, or with other rights, and stores it in the key file. Returns false, and changes
     /// nothing, if the certificate is not newer, or if another process is writing the file: then it has to be tried again.
     pub fn renew(&mut self, certificate: &Certificate) -> Result<bool, String> {
         let Credentials::Node(key) = self else { return Ok(false) };
         let mine = &key.certificate;
-        if certificate.generation <= mine.generation {
+        if !certificate.follows(mine) {
             return Ok(false);
         }
-        let is_mine = (certificate.node, &certificate.name, &certificate.public_key)
-            == (mine.node, &mine.name, &mine.public_key);
+        let is_mine = (certificate.node, certificate.host(), &certificate.public_key)
+            == (mine.node, mine.host(), &mine.public_key);
         if !is_mine || !key.is_whole(certificate) || key.voucher_of(certificate).is_none() {
             return Err(format!("{certificate:?} does not follow {mine:?}"));
         }
@@ -375,11 +420,12 @@ impl Credentials {
         let vouch =
             |v: &Voucher| format!("authority={}\nsignature={}\n", hex(&v.authority), hex(&v.signature));
         let vouchers: String = c.vouchers.iter().map(vouch).collect();
+        let heading = if c.name.contains(RIGHTS_FOLLOW) { HEADING_WITH_RIGHTS } else { HEADING };
         format!(
-            "{HEADING}\ncluster={}\nnode={}\nname={}\ngeneration={}\n{vouchers}secret={}\n",
+            "{heading}\ncluster={}\nnode={}\nname={}\ngeneration={}\n{vouchers}secret={}\n",
             key.cluster,
             c.node,
-            c.name,
+            c.name.replace(RIGHTS_FOLLOW, "\nrights="),
             c.generation,
             hex(&key.secret.to_bytes())
         )
@@ -388,13 +434,14 @@ impl Credentials {
     /// Reads a key file as it stands, or else as an editor or a mail program may have left it.
     fn from_file(file: &TextFile) -> Result<Self, String> {
         Self::from_text(&file.text()).or_else(|_| {
-            Self::from_text(&file.restored(HEADING, &KEY_FIELDS)?)
+            let with_rights = file.restored(HEADING_WITH_RIGHTS, &KEY_FIELDS);
+            Self::from_text(&with_rights.or_else(|_| file.restored(HEADING, &KEY_FIELDS))?)
                 .map_err(|why| format!("{}: {why}", file.name()))
         })
     }
 
     pub fn from_text(text: &str) -> Result<Self, String> {
-        if text.lines().next() != Some(HEADING) {
+        if !matches!(text.lines().next(), Some(HEADING | HEADING_WITH_RIGHTS)) {
             return Err(format!("the first line is not '{HEADING}'"));
         }
         let all = |name| text.lines().filter_map(move |l| l.strip_prefix(name)?.strip_prefix('='));
@@ -406,9 +453,10 @@ impl Credentials {
             })
         };
         let secret: [u8; 32] = unhex(field("secret")?).ok_or("secret: not 64 hexadecimal digits")?;
+        let rights = all("rights").next().map_or(String::new(), |text| format!("{RIGHTS_FOLLOW}{text}"));
         let certificate = Certificate {
             node: NodeId(field("node")?.parse().map_err(|e| format!("node: {e}"))?),
-            name: field("name")?.into(),
+            name: field("name")?.to_string() + &rights,
             public_key: public_key(&secret),
             generation: field("generation")?.parse().map_err(|e| format!("generation: {e}"))?,
             vouchers: all("authority").zip(all("signature")).map(voucher).collect::<Result<_, String>>()?,
@@ -444,8 +492,9 @@ impl Credentials {
                 let certificate = &proof.certificate;
                 let voucher = key.voucher_of(certificate).ok_or(NotBelieved::OtherAuthority)?;
                 let Certificate { node, public_key, generation, .. } = *certificate;
+                let (authority, rights) = (voucher.authority, certificate.rights());
                 match is_signed(&public_key, &listed(purpose, parts), &proof.signature) {
-                    true => Ok(Some(Member { node, public_key, authority: voucher.authority, generation })),
+                    true => Ok(Some(Member { node, public_key, authority, generation, rights })),
                     false => Err(NotBelieved::Forged),
                 }
             }
@@ -485,9 +534,9 @@ impl NodeKey {
         }
         let stored = TextFile::read_or_empty(path)?;
         let stands = Credentials::from_file(&stored)?;
-        if stands.node_id() != Some(self.certificate.node)
-            || stands.generation() >= self.certificate.generation
-        {
+        let is_outdated =
+            |stands: &Certificate| stands.node == self.certificate.node && self.certificate.follows(stands);
+        if !stands.certificate().is_some_and(is_outdated) {
             return Ok(true);
         }
         let mut text = Credentials::Node(Arc::new(self.clone())).to_text();
@@ -550,6 +599,40 @@ mod tests {
         let other = text.replace("node=4", "node=5");
         assert!(Credentials::from_text(&other).unwrap_err().contains("signature is wrong"));
         assert!(!format!("{read:?}").contains(text.lines().last().unwrap()), "no secret in logs");
+    }
+
+    #[test]
+    fn rights_are_signed_and_follow_the_node_through_its_key_file_and_renewals() {
+        use crate::rights::Roles;
+        let tenant = Rights { roles: Roles::CLIENT, root: crate::FileId(57), read_only: true };
+        let (server, mut node) = (Credentials::for_test(1, 1), Credentials::for_test_with(1, 2, tenant));
+        let seen = |proof: &Proof| server.believe("a", &[], Some(proof)).map(|member| member.unwrap().rights);
+        let mut proof = node.prove("a", &[]).unwrap();
+        assert_eq!((seen(&proof), server.rights()), (Ok(tenant), Rights::ALL));
+        proof.certificate.name = "test".into();
+        assert_eq!(seen(&proof), Err(NotBelieved::OtherAuthority));
+
+        let text = node.to_text();
+        assert!(
+            text.starts_with("pstorage-node-key 2\n") && text.contains("\nname=test\nrights=client 57 ro\n")
+        );
+        assert_eq!(Credentials::from_text(&text).unwrap().rights(), tenant);
+        for edited in [text.replace("57 ro", "57 rw"), text.replace("rights=client 57 ro\n", "")] {
+            assert!(Credentials::from_text(&edited).unwrap_err().contains("signature is wrong"));
+        }
+
+        let etc = std::env::temp_dir().join(format!("pstorage-rights-{}", std::process::id()));
+        let path = etc.join("clusters").join("pcs1").join(KEY_FILE);
+        host::replace::replace_secret(&path, text.replace('\n', " \r\n").as_bytes()).unwrap();
+        node = Credentials::load(&etc, "pcs1").unwrap();
+        let other = Credentials::for_test_with(1, 2, Rights::of(Roles::CS));
+        let other = other.certificate().unwrap();
+        assert_eq!((node.rights(), node.renew(other), node.renew(other)), (tenant, Ok(true), Ok(false)));
+        assert_eq!(Credentials::load(&etc, "pcs1").unwrap().rights(), Rights::of(Roles::CS));
+        std::fs::remove_dir_all(&etc).unwrap();
+
+        let unknown = Certificate { name: format!("host{RIGHTS_FOLLOW}auditor 1 rw"), ..other.clone() };
+        assert_eq!(unknown.rights(), Rights::NONE);
     }
 
     #[test]

@@ -102,6 +102,8 @@ pub enum Kind {
     Fetch = 40, Fetched = 41,
     /// Tool to a replica: verify all blocks of the chunk, and replace the damaged ones from other replicas.
     Repair = 42, RepairStarted = 43,
+    /// In place of Try, from a host that has a token ([`crate::token`]): the token's id, then the same message.
+    TokenTry = 56,
     // Client and tools to MDS ([`crate::mds_api`]).
     MdsRequest = 64, MdsReply = 65,
     // CS to MDS ([`crate::cs_api`]).

@@ -22,6 +22,7 @@
 use crate::auth::{Credentials, Member, NotBelieved, Proof};
 use crate::frame::{VERSION, VERSION_OLDEST};
 use crate::mds_api::Release;
+use crate::rights::{Rights, Roles};
 use crate::{
     ClientId, ClusterStamp, CsId, FeatureLevel, Frame, Head, Kind, MdsId, NodeId, ShardIndex, Status,
 };
@@ -276,6 +277,22 @@ impl Rules {
     }
 }
 
+/// Refuses a node that calls itself what its rights don't allow.
+pub fn check_claim(rights: &Rights, peer: &Peer) -> Result<(), HandshakeFailed> {
+    let what = match peer {
+        _ if rights.may_be(peer) => return Ok(()),
+        Peer::Client { .. } => "a client",
+        Peer::CsShard { .. } => "a chunk server",
+        Peer::Mds { .. } => "a metadata server",
+        Peer::Tool => "commands",
+    };
+    let roles = rights.roles;
+    Err(fail(
+        Status::Denied,
+        format!("a node with the role '{roles}' can't run {what}: set-role changes that"),
+    ))
+}
+
 /// What to do after a frame.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Step {
@@ -292,6 +309,8 @@ pub struct Initiator {
     credentials: Credentials,
     hello: Hello,
     stamp: ClusterStamp,
+    /// The other side's certificate must have one of these.
+    expected: Roles,
     accepted: Option<(Peer, Option<Member>, Agreed)>,
     met_foreign: bool,
 }
@@ -319,12 +338,27 @@ impl Initiator {
         };
         let frame = message(Kind::Hello, Status::Ok, &hello);
         let stamp = ClusterStamp::default();
-        (Initiator { credentials, hello, stamp, accepted: None, met_foreign: false }, frame)
+        (
+            Initiator {
+                credentials,
+                hello,
+                stamp,
+                expected: Roles::SERVER,
+                accepted: None,
+                met_foreign: false,
+            },
+            frame,
+        )
     }
 
     /// Sets what this side knows of its cluster. Without it, the name of the cluster alone decides.
     pub fn stamped(self, stamp: ClusterStamp) -> Initiator {
         Initiator { stamp, ..self }
+    }
+
+    /// Goes on only with a node that may run a metadata server. Without this, one that may run any server will do.
+    pub fn expecting_mds(self) -> Initiator {
+        Initiator { expected: Roles::MDS, ..self }
     }
 
     /// Whether the Challenge was accepted: requests may follow the Proof.
@@ -386,6 +420,15 @@ impl Initiator {
         transcript.add(theirs.as_ref());
         let member =
             self.credentials.believe(SERVER, &transcript.parts(), c.proof.as_ref()).map_err(not_believed)?;
+        if let Some(Member { node, rights, .. }) = member
+            && !(rights.has(self.expected) && rights.may_be(&c.peer))
+        {
+            let reason = format!(
+                "node {node} answers there, whose role '{}' is not that of this server",
+                rights.roles
+            );
+            return Err(fail(Status::Denied, reason));
+        }
         let ours = theirs.is_some().then(|| about(self.stamp));
         let agreed = Agreed::new(c.version, theirs);
         check_protocol(self.stamp.level, agreed.version)?;
@@ -821,6 +864,31 @@ mod tests {
         for (me, mine, peer, theirs, expected) in cases {
             let status = meet((me, 3, mine), (peer, 3, theirs)).map_or_else(|failed| failed.status, |_| Fine);
             assert_eq!(status, expected, "{me:?} with {mine:?} to {peer:?} with {theirs:?}");
+        }
+    }
+
+    #[test]
+    fn a_node_is_believed_to_be_a_server_only_if_it_has_that_role() {
+        for (roles, claims, wants_mds, is_believed) in [
+            (Roles::ADMIN, MDS, true, true),
+            (Roles::MDS, MDS, true, true),
+            (Roles::CS, CS, false, true),
+            (Roles::CS, CS, true, false),
+            (Roles::CS, MDS, false, false),
+            (Roles::MDS, CS, false, false),
+            (Roles::CLIENT, MDS, true, false),
+            (Roles::CLIENT, CS, false, false),
+            (Roles::CLIENT, Peer::Tool, false, false),
+        ] {
+            let (tool, hello) = Initiator::new(Credentials::for_test(7, 1), "pcs1", Peer::Tool, [1; 32]);
+            let mut tool = if wants_mds { tool.expecting_mds() } else { tool };
+            let key = Credentials::for_test_with(7, 2, Rights::of(roles));
+            let step =
+                Acceptor::new(key, "pcs1", claims, [2; 32]).on_frame(&hello, SEALED, &Rules::default());
+            let Ok(Step::Send(challenge)) = step else { panic!("no challenge") };
+            let refusal = tool.on_frame(&challenge, SEALED).err().map(|failed| failed.status);
+            assert_eq!(refusal, (!is_believed).then_some(Status::Denied), "{roles} as {claims:?}");
+            assert_eq!(tool.may_send(), is_believed);
         }
     }
 

@@ -11,11 +11,14 @@
 //!                                            ←  Right {confirmation}     (or Refused at any step)
 //!   MdsRequest AddNode {public key}          →  …
 //!
+//! A host with a token ([`crate::token`]) sends TokenTry in place of Try, and proves the token's digest in the same way.
+//!
 //! The exchange runs inside TLS, whose certificate is part of the proofs, so a man in the middle can't relay them.
 //! The node confirms first, so that the server notices a wrong guess and can count it.
 
 use crate::auth::{PasswordDigest, PasswordSalt};
 use crate::hello::{HandshakeFailed, message, refused};
+use crate::token::{Token, TokenDigest, TokenId};
 use crate::{Frame, Head, Kind, Status};
 use base::Channel;
 use hmac::{Hmac, Mac};
@@ -141,6 +144,17 @@ impl Joiner {
         Ok((Joiner { state: Some(state), shared: None }, bare(Kind::Try, &out)))
     }
 
+    /// The same for a host that has a token.
+    pub fn with_token(
+        token: &Token,
+        cluster: &str,
+        channel: Channel,
+        random: &mut dyn FnMut() -> u64,
+    ) -> Result<(Joiner, Frame), HandshakeFailed> {
+        let (joiner, first) = Joiner::new(&token.digest().as_password(), cluster, channel, random)?;
+        Ok((joiner, bare(Kind::TokenTry, &[&token.id.0.to_le_bytes()[..], &first.meta].concat())))
+    }
+
     /// The frame to send next, or `None` when the server has proved that it knows the password and admits the node.
     pub fn on_frame(&mut self, frame: &Frame) -> Result<Option<Frame>, HandshakeFailed> {
         match (frame.head.kind, self.state.take(), &self.shared) {
@@ -169,6 +183,8 @@ pub struct Gate {
     /// The salt was sent. It is sent only once.
     is_asked: bool,
     shared: Option<Shared>,
+    /// What the latest exchange proves, if not the password.
+    token: Option<TokenId>,
 }
 
 /// What to do after a frame.
@@ -181,7 +197,51 @@ pub enum GateStep {
 
 impl Gate {
     pub fn new(cluster: &str, digest: PasswordDigest) -> Gate {
-        Gate { cluster: cluster.into(), digest, is_asked: false, shared: None }
+        Gate { cluster: cluster.into(), digest, is_asked: false, shared: None, token: None }
+    }
+
+    /// Once the gate is open: the token that the node has proved. `None`: it has proved the password.
+    pub fn token(&self) -> Option<TokenId> {
+        self.token
+    }
+
+    /// Like [`Gate::on_frame`], and also admits hosts that have one of these tokens.
+    pub fn on_frame_with(
+        &mut self,
+        tokens: &[(TokenId, TokenDigest)],
+        frame: &Frame,
+        channel: Channel,
+        master: Option<SocketAddr>,
+        random: &mut dyn FnMut() -> u64,
+    ) -> Result<GateStep, HandshakeFailed> {
+        if frame.head.kind != Kind::TokenTry || self.shared.is_some() {
+            return self.on_frame(frame, channel, master, random);
+        }
+        let (id, message) =
+            frame.meta.split_first_chunk().ok_or_else(|| fail(Status::BadRequest, "no token is named"))?;
+        let id = TokenId(u32::from_le_bytes(*id));
+        let Some((_, digest)) = tokens.iter().find(|(known, _)| *known == id) else {
+            let reason = format!("token {id} was revoked, has expired, or is of another cluster");
+            return Err(fail(Status::WrongPassword, reason));
+        };
+        self.reply_to_try(Some(id), digest.0, message, &certificate(channel)?, random)
+    }
+
+    fn reply_to_try(
+        &mut self,
+        token: Option<TokenId>,
+        digest: [u8; 32],
+        message: &[u8],
+        certificate: &[u8; 32],
+        random: &mut dyn FnMut() -> u64,
+    ) -> Result<GateStep, HandshakeFailed> {
+        let (node, server) = identities(&self.cluster, certificate);
+        let (state, out) =
+            Spake2::<Ed25519Group>::start_b_with_rng(&Password::new(digest), &node, &server, Random(random));
+        let key =
+            state.finish(message).map_err(|e| fail(Status::BadRequest, format!("the node's part: {e:?}")))?;
+        (self.shared, self.token) = (Some(Shared(key)), token);
+        Ok(GateStep::Send(bare(Kind::TryReply, &out)))
     }
 
     /// `master` is sent with the salt.
@@ -203,20 +263,13 @@ impl Gate {
                 Ok(GateStep::Send(message(Kind::PasswordSaltReply, Status::Ok, &reply)))
             }
             (Kind::Try, None) => {
-                let (node, server) = identities(&self.cluster, &certificate);
-                let (state, out) = Spake2::<Ed25519Group>::start_b_with_rng(
-                    &Password::new(self.digest.digest),
-                    &node,
-                    &server,
-                    Random(random),
-                );
-                let key = state.finish(&frame.meta);
-                let key = key.map_err(|e| fail(Status::BadRequest, format!("the node's part: {e:?}")))?;
-                self.shared = Some(Shared(key));
-                Ok(GateStep::Send(bare(Kind::TryReply, &out)))
+                self.reply_to_try(None, self.digest.digest, &frame.meta, &certificate, random)
             }
             (Kind::JoinProof, Some(shared)) => match shared.is_confirmed(NODE, &frame.meta) {
                 true => Ok(GateStep::Open(bare(Kind::Right, &shared.confirm(SERVER)))),
+                false if self.token.is_some() => {
+                    Err(fail(Status::WrongPassword, "wrong token for this cluster"))
+                }
                 false => Err(fail(Status::WrongPassword, "wrong password for this cluster")),
             },
             (other, _) => Err(fail(Status::NotReady, format!("{other:?} before authentication"))),
@@ -271,6 +324,27 @@ mod tests {
         assert_eq!(found.status, Status::WrongPassword);
         let plain = join("secret", ["pcs1", "pcs1"], [Channel::Plain; 2]).unwrap_err();
         assert_eq!(plain.status, Status::NotEncrypted);
+    }
+
+    #[test]
+    fn a_token_opens_the_gate_for_itself_and_not_for_the_password() {
+        let (token, guess) = (Token::new([1; 4], [2; 16]), Token::new([1; 4], [3; 16]));
+        let tokens = [(token.id, token.digest())];
+        let opens = |(mut joiner, first): (Joiner, Frame)| {
+            let mut gate = Gate::new("pcs1", digest("secret"));
+            let mut step = |frame: &Frame| gate.on_frame_with(&tokens, frame, SEALED, None, &mut || 9);
+            let GateStep::Send(reply) = step(&first)? else { panic!("open too early") };
+            let GateStep::Open(right) = step(&joiner.on_frame(&reply)?.expect("a proof"))? else { panic!() };
+            joiner.on_frame(&right).map(|_| gate.token())
+        };
+        let with = |token| Joiner::with_token(token, "pcs1", SEALED, &mut || 3).unwrap();
+        let as_password = |digest| Joiner::new(&digest, "pcs1", SEALED, &mut || 3).unwrap();
+        assert_eq!(opens(with(&token)), Ok(Some(token.id)));
+        assert_eq!(opens(as_password(digest("secret"))), Ok(None));
+        let unknown = Token::new([4; 4], [2; 16]);
+        for wrong in [with(&guess), with(&unknown), as_password(token.digest().as_password())] {
+            assert_eq!(opens(wrong).unwrap_err().status, Status::WrongPassword);
+        }
     }
 
     #[test]

@@ -197,7 +197,6 @@ impl MdsRequest {
             | MayRemoveMds { .. } | Settle { .. } | EndAway { .. } | Delegate { .. } | Enter { .. } | Share { .. }
             | SetPolicyBelow { .. } | NewAuthority => 2,
             Versions | Finalize { .. } => 3,
-            #[allow(unreachable_patterns)]
             _ => 4,
         }
     }

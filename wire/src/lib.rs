@@ -4,6 +4,7 @@
 //! - [`data`]: the data path (client, primary, secondaries), in fixed layouts;
 //! - [`mds_api`], [`cs_api`]: requests to the metadata service, in rkyv;
 //! - [`hello`], [`auth`]: version negotiation and mutual authentication; [`join`]: how a node joins a cluster;
+//! - [`rights`]: what a node may do; [`token`]: what admits a node with limited rights;
 //! - [`level`]: feature levels, and the identity of a cluster;
 //! - [`identity`]: version and clock of a server; [`tries`]: limits how often passwords may be tried.
 
@@ -24,7 +25,9 @@ pub mod level;
 pub mod license;
 pub mod mds_api;
 pub mod relay;
+pub mod rights;
 pub mod status;
+pub mod token;
 pub mod trace;
 pub mod tries;
 

@@ -6,11 +6,13 @@
 
 mod explain;
 mod file;
+mod rights;
 mod stat;
 mod versions;
 
 pub use explain::*;
 pub use file::*;
+pub use rights::*;
 pub use stat::*;
 pub use versions::*;
 
@@ -332,7 +334,15 @@ pub enum MdsRequest {
     Finalize {
         level: FeatureLevel,
     },
+
     // Protocol 4.
+    /// Like Resolve, with `directory` in place of the root: `..` never leads above it.
+    ResolveFrom {
+        directory: FileId,
+        path: String,
+    },
+    /// Roles and tokens.
+    Rights(Box<RightsRequest>),
 }
 
 /// A lease that its holder gives back, for good or temporarily, with its size and mtime unless the MDS knows them.
@@ -517,6 +527,9 @@ pub enum MdsReply {
 
     // Protocol 3.
     Versions(Box<Versions>),
+
+    // Protocol 4.
+    Rights(Box<RightsList>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

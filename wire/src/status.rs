@@ -65,6 +65,8 @@ statuses! {
     /// The node was removed from the cluster.
     TakenOut = 69, "the node was revoked";
     TooManyTries = 70, "too many wrong passwords";
+    /// The rights of the node do not cover this. From a shard: fetch the map again, as the chunk may have left the file.
+    Denied = 71, "permission denied";
 }
 
 impl std::fmt::Display for Status {

@@ -1,8 +1,30 @@
 //! Golden samples of what protocol 4 adds, in the notation of `protocol_2.rs`.
 
 use super::golden::Sample;
+use crate::mds_api::*;
+use crate::rights::{Rights, Roles};
+use crate::token::{TokenDigest, TokenId};
 
 pub(super) fn samples() -> Vec<Sample> {
-    let lists: Vec<Vec<Sample>> = vec![];
+    let lists: Vec<Vec<Sample>> = vec![
+        variants!(MdsRequest: ResolveFrom { directory, path }, Rights(_)),
+        variants!(MdsReply: Rights(_)),
+        variants!(RightsRequest: Own, List, Change(_)),
+        variants!(RightsChange: MakeToken { id, digest, rights, lifetime_s, max_nodes }, RevokeToken { id },
+            SetNode { node, rights, cs, mds }, SetPassword { rights }),
+    ];
     lists.concat()
+}
+
+filled_with! {
+    RightsRequest = |_| RightsRequest::List;
+    RightsChange = |f| RightsChange::RevokeToken { id: f.fill() };
+}
+
+filled_structs! {
+    Roles(_) TokenId(_) TokenDigest(_)
+    Rights { roles, root, read_only }
+    RightsInfo { rights, path }
+    RightsList { nodes, tokens, password, mds }
+    TokenInfo { id, grants, expires_ms, is_expired, nodes, max_nodes }
 }

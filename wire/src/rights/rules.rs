@@ -1,0 +1,144 @@
+//! The rights that every kind of frame and every request to the metadata service needs.
+//!
+//! Neither match here has a wildcard, so a new frame or request does not compile until it has its rule. The master
+//! applies a [`Demand`] before it looks at the request (`mds/src/access.rs`), and a shard checks [`Kind::senders`]
+//! before it looks at a frame (`engine/src/node/access.rs`).
+
+#![deny(clippy::wildcard_enum_match_arm)]
+
+use super::Roles;
+use crate::mds_api::{LeaseMode, MdsRequest, RightsRequest};
+use crate::{ChunkId, ClientId, FileId, Kind};
+use smallvec::SmallVec;
+
+impl Kind {
+    /// The roles whose frames of this kind a server handles on a connection that it has accepted.
+    #[rustfmt::skip]
+    pub const fn senders(self) -> Roles {
+        use Kind::*;
+        match self {
+            // Each MdsRequest has its own rule.
+            Ping | Pong | Identify | Refused | MdsRequest => Roles::ANY,
+            // A confined client also needs a permit for the chunk. A chunk server relays these for clients.
+            Read | Write | Discard => Roles::CLIENT.with(Roles::CS),
+            Relay => Roles::CLIENT,
+            Sums | Forward | ForwardDiscard | Prepare | CommitNote | Pass | Stamp | Fetch | CsRequest
+            | ClusterStamp => Roles::CS,
+            Raft | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken => Roles::MDS,
+            Traces | Repair => Roles::ADMIN,
+            // The handshake is over.
+            Hello | Challenge | Challenge3 | Proof | Proof3 | Welcome | PasswordSalt | PasswordSaltReply | Try
+            | TokenTry | TryReply | JoinProof | Right => Roles::NONE,
+            // Only the side that has accepted the connection sends these.
+            Identity | WriteDone | ReadDone | DiscardDone | SumsDone | TracesDone | Stored | Prepared | Fetched
+            | RepairStarted | Relayed | MdsReply | CsReply | CsCommand | ClientNote => Roles::NONE,
+        }
+    }
+}
+
+/// What a request needs. It borrows the file ids in the request, so that a subtree's root can be put in their place.
+#[derive(Debug)]
+pub struct Demand<'a> {
+    /// The sender needs one of these.
+    pub roles: Roles,
+    /// It changes files, which a read-only node may not.
+    pub writes: bool,
+    /// It is made in this session, which must be the sender's own.
+    pub session: Option<ClientId>,
+    /// These must be in the sender's subtree.
+    pub files: SmallVec<[&'a mut FileId; 2]>,
+    /// The sender gives up leases on these, wherever the files are by now.
+    pub released: Vec<&'a mut FileId>,
+    /// A file in the sender's subtree must use this chunk.
+    pub chunk: Option<ChunkId>,
+}
+
+impl<'a> Demand<'a> {
+    fn of(roles: Roles) -> Demand<'a> {
+        Demand {
+            roles,
+            writes: false,
+            session: None,
+            files: SmallVec::new(),
+            released: Vec::new(),
+            chunk: None,
+        }
+    }
+
+    fn reads(file: &'a mut FileId) -> Demand<'a> {
+        Demand::of(Roles::CLIENT).and(file)
+    }
+
+    fn writes(file: &'a mut FileId) -> Demand<'a> {
+        Demand { writes: true, ..Demand::reads(file) }
+    }
+
+    fn and(mut self, file: &'a mut FileId) -> Demand<'a> {
+        self.files.push(file);
+        self
+    }
+
+    fn by(self, session: &ClientId) -> Demand<'a> {
+        Demand { session: Some(*session), ..self }
+    }
+}
+
+impl MdsRequest {
+    #[rustfmt::skip]
+    pub fn demand(&mut self) -> Demand<'_> {
+        use MdsRequest as R;
+        const CLIENT: Roles = Roles::CLIENT;
+        /// Reports on the whole cluster that name no file.
+        const STATUS: Roles = Roles::SERVER;
+        const ADMIN: Roles = Roles::ADMIN;
+        match self {
+            // The master resolves the path from the sender's root, and hides the counts of files and chunks.
+            R::OpenSession { .. } | R::Resolve { .. } | R::StatFs => Demand::of(CLIENT),
+            R::KeepAlive { client, .. } | R::CloseSession { client } => Demand::of(CLIENT).by(client),
+            R::Release { client, leases } => {
+                let released = leases.iter_mut().map(|lease| &mut lease.file).collect();
+                Demand { released, ..Demand::of(CLIENT).by(client) }
+            }
+
+            R::Lookup { parent: file, .. } | R::ResolveFrom { directory: file, .. } | R::GetAttr { file }
+            | R::ReadDir { directory: file, .. } | R::ReadLink { file } | R::GetXattr { file, .. }
+            | R::ListXattr { file } | R::Map { file, .. } | R::FileChunks { file }
+            | R::RevokeStat { file, .. } => Demand::reads(file),
+            R::Open { client, file, mode: LeaseMode::Read | LeaseMode::Look, .. }
+            | R::Share { client, file, .. } => Demand::reads(file).by(client),
+            R::Refresh { chunk, .. } => Demand { chunk: Some(*chunk), ..Demand::of(CLIENT) },
+
+            R::Open { client, file, mode: LeaseMode::Write, .. } | R::SetAttr { client, file, .. }
+            | R::Create { client, parent: file, .. } | R::Unlink { client, parent: file, .. }
+            | R::SetXattr { client, file, .. } | R::RemoveXattr { client, file, .. }
+            | R::Extend { client, file, .. } | R::Allocate { client, file, .. }
+            | R::Delegate { client, directory: file, .. }
+            | R::Enter { client, directory: file, .. } => Demand::writes(file).by(client),
+            R::Settle { client, lease } => Demand::writes(&mut lease.file).by(client),
+            R::Rename { client, from_parent: from, to_parent: to, .. }
+            | R::Clone { client, file: from, parent: to, .. } => Demand::writes(from).and(to).by(client),
+            R::SetPolicy { file, .. } | R::Revoke { file } | R::EndAway { file } => Demand::writes(file),
+            R::SetPolicyBelow { directories, .. } => {
+                Demand { writes: true, files: directories.iter_mut().collect(), ..Demand::of(CLIENT) }
+            }
+
+            R::Renew => Demand::of(Roles::ANY),
+            R::Rights(request) => Demand::of(match **request {
+                RightsRequest::Own => Roles::ANY,
+                RightsRequest::List | RightsRequest::Change(_) => ADMIN,
+            }),
+            R::NewCs { .. } => Demand::of(Roles::CS),
+            R::AddMds { .. } => Demand::of(Roles::MDS),
+            R::ClusterStat | R::ListServices | R::GetConfig | R::GetLicense | R::Versions
+            | R::RemovalStat { .. } | R::MayRemoveCs { .. } | R::MayRemoveMds { .. } => Demand::of(STATUS),
+
+            // These name files anywhere in the cluster.
+            R::Events { .. } | R::ListChunks { .. } | R::Explain { .. } => Demand::of(ADMIN),
+            R::ReportBadReplica { .. } | R::RemoveMds { .. } | R::SetConfig { .. } | R::RemoveCs { .. }
+            | R::CancelRemoval { .. } | R::SetPassword(_) | R::ChangeKey(_) | R::NewAuthority | R::ListNodes
+            | R::TakeOut { .. } | R::LoadLicense { .. } | R::Finalize { .. } => Demand::of(ADMIN),
+            // Only for a host that has just proved the password or a token, and is no node yet.
+            R::AddNode(_) => Demand::of(Roles::NONE),
+        }
+    }
+}
