@@ -15,11 +15,9 @@
 //! server that was suspended sees one tick, not many, and does not depose a healthy master.
 
 use crate::raft::log::{MAX_COMMAND_BYTES, RaftStore, encode_record};
-use crate::raft::logger;
-use protobuf::Message as _;
+use crate::raft::{codec, logger};
 use raft::eraftpb::{
-    ConfChange, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType, Snapshot,
-    SnapshotMetadata,
+    ConfChange, ConfChangeType, ConfState, Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata,
 };
 use raft::{Config, ProgressState, RawNode, ReadOnlyOption, StateRole};
 use shards::sorted::SortedMap as BTreeMap;
@@ -353,12 +351,9 @@ impl Consensus {
     /// Applies a committed change of membership. A change that raft refuses changes nothing on any server.
     pub fn apply_conf_change(&mut self, entry: &Entry) {
         let outcome = match entry.get_entry_type() {
-            EntryType::EntryConfChange => ConfChange::parse_from_bytes(entry.get_data())
-                .map_err(|e| e.to_string())
+            EntryType::EntryConfChange => codec::decode_conf_change(entry.get_data())
                 .and_then(|cc| self.node.apply_conf_change(&cc).map_err(|e| e.to_string())),
-            _ => ConfChangeV2::parse_from_bytes(entry.get_data())
-                .map_err(|e| e.to_string())
-                .and_then(|cc| self.node.apply_conf_change(&cc).map_err(|e| e.to_string())),
+            _ => Err("a joint change, which no server proposes".into()),
         };
         match outcome {
             Ok(conf) => {

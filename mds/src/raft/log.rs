@@ -19,6 +19,7 @@
 //! | 8..16, 16..24, 24..32 | hard state: term, vote, commit |
 //! | then per entry | length u32, the raft crate's protobuf `Entry` |
 
+use crate::raft::codec;
 use crate::raft::snapshot::SnapshotMeta;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
@@ -75,7 +76,7 @@ fn decode_record(bytes: &[u8]) -> Result<(HardState, Vec<Entry>), String> {
             return Err(format!("raft record ends within entry {number} of {count}"));
         }
         let (body, behind) = rest[4..].split_at(u32_at(rest, 0) as usize);
-        let entry = Entry::parse_from_bytes(body).map_err(|e| format!("raft entry {number}: {e}"))?;
+        let entry = codec::decode_entry(body).map_err(|e| format!("raft entry {number}: {e}"))?;
         if entries.last().is_some_and(|before| before.index + 1 != entry.index) || entry.index == 0 {
             return Err(format!("raft entry {number} has index {} out of order", entry.index));
         }

@@ -20,6 +20,7 @@
 //! Invariants: the head is written when everything behind it is durable, so a file with a head is complete; the CRC of
 //! a block covers the snapshot's index and the block's number, so remains of older snapshots are recognised.
 
+use crate::raft::codec;
 use crate::state::{State, StateReader, StateWriter};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, SnapshotMetadata};
@@ -90,7 +91,7 @@ impl SnapshotMeta {
             index: head.index,
             term: head.term,
             level: head.level,
-            conf: ConfState::parse_from_bytes(conf).map_err(|e| format!("its members: {e}"))?,
+            conf: codec::decode_conf_state(conf).map_err(|e| format!("its members: {e}"))?,
             removed: removed.as_chunks().0.iter().map(|id| MdsId(u64::from_le_bytes(*id))).collect(),
         })
     }

@@ -9,10 +9,10 @@
 //! Invariants: the receiver takes pieces only in order and from one connection; what it hands to raft has passed the
 //! CRCs of the file. A broken transfer is reported to raft, which asks for another.
 
+use crate::raft::codec;
 use crate::raft::snapshot::{FileReader, HEAD_BYTES, SnapshotMeta};
 use crate::raft::snapshot_store::{SnapshotStore, Stored};
 use crate::state::State;
-use protobuf::Message as _;
 use raft::eraftpb::Message;
 use shards::sorted::SortedMap as BTreeMap;
 use shards::{Buf, ConnId, FileHandle, Io, OpId, Timestamp};
@@ -87,7 +87,7 @@ impl Outbox {
         }
         if transfer.next_piece == transfer.pieces() {
             let head = Head::new(Kind::RaftSnapshotDone, transfer.index);
-            let meta = transfer.message.write_to_bytes().expect("a message always serialises");
+            let meta = codec::encode_message(&transfer.message);
             io.send(transfer.conn, Frame::new(head, &meta, Buf::empty()).encode());
             (transfer.all_sent, transfer.moved_at) = (true, io.now());
         } else if transfer.next_piece < transfer.taken_pieces.saturating_add(WINDOW_PIECES) {
@@ -267,7 +267,7 @@ impl Inbox {
             return Err(format!("snapshot ends after {} of {} pieces", arriving.next_piece, arriving.pieces));
         }
         let message =
-            Message::parse_from_bytes(&frame.meta).map_err(|e| format!("message of a snapshot: {e}"))?;
+            codec::decode_message(&frame.meta).map_err(|e| format!("message of a snapshot: {e}"))?;
         let (meta, state) = arriving.reader.finish().map_err(|why| format!("snapshot: {why}"))?;
         if message.get_snapshot().get_metadata() != &meta.for_raft() {
             return Err("the snapshot is not the one that its message announces".into());
