@@ -6,58 +6,89 @@
 //! - a request that only reads waits at most [`LOOK_WITHIN`] for a client that is not connected, and then sees what has
 //!   been entered. Later requests don't wait at all until that client is heard from again.
 
-use crate::master::Patience;
-use crate::server::Server;
-use crate::state::{Command, Op};
-use shards::{ConnId, Io};
+use super::registry::CsRegistry;
+use super::sessions::Sessions;
+use super::waiting::{Patience, Waiting};
+use crate::server::{Asker, Context};
+use crate::state::{ChunkView, State};
+use shards::sorted::SortedMap;
+use shards::{ConnId, Timestamp};
 use std::time::Duration;
 use wire::mds_api::{ClientNote, FileKind, MdsReply, MdsRequest};
-use wire::{ClientId, FileId, Head, LeaseId, ROOT, Status};
+use wire::{ClientId, FileId, LeaseId, ROOT, Status};
 
 const LOOK_WITHIN: Duration = Duration::from_secs(1);
 /// By then the session of a holder that does not answer has ended.
 const CHANGE_WITHIN: Duration = Duration::from_secs(60);
-/// Most new files in one answer.
-const MOST_FILES: u32 = 128;
+/// A client that does not give a directory back is asked again after this time.
+const RECALL_AGAIN: Duration = Duration::from_secs(1);
 
-impl Server {
+#[derive(Default)]
+pub struct Delegations {
+    /// Those that are proposed but not applied yet, by log index.
+    delegating: SortedMap<u64, (FileId, ClientId)>,
+    /// When clients were last asked to give directories back, by lease.
+    recalled: SortedMap<LeaseId, Timestamp>,
+}
+
+impl Delegations {
+    pub fn proposed(&mut self, index: u64, directory: FileId, client: ClientId) {
+        self.delegating.insert(index, (directory, client));
+    }
+
+    pub fn applied(&mut self, index: u64) {
+        self.delegating.remove(&index);
+    }
+
     /// Whether the request is about names in a directory that another client holds. If so, that client is asked to give
     /// it back, and the request waits.
-    pub(crate) fn waits_for_delegate(
+    pub fn holds_up(
         &mut self,
-        conn: ConnId,
-        head: Head,
+        asker: Asker,
         request: &MdsRequest,
         patience: Patience,
-        io: &mut dyn Io,
+        sessions: &mut Sessions,
+        waiting: &mut Waiting,
+        cx: &mut Context<'_>,
     ) -> bool {
-        let (directories, changes) = self.looks_into(request);
-        let Some((directory, holder, lease)) = directories.iter().find_map(|d| self.delegate_but(*d, conn))
+        let (directories, changes) = self.looks_into(request, cx.state);
+        let Some((directory, holder, lease)) =
+            directories.iter().find_map(|d| self.delegate_but(*d, asker.conn, sessions, cx.state))
         else {
             return false;
         };
-        let is_over = patience.is_over(io.now());
-        let Some(master) = &mut self.master else { return false };
-        if !changes && (is_over || master.sessions.is_silent(holder)) {
-            master.sessions.waited_in_vain(holder);
+        let is_over = patience.is_over(cx.now());
+        if !changes && (is_over || sessions.is_silent(holder)) {
+            sessions.waited_in_vain(holder);
             return false;
         }
         if is_over {
             let detail = format!("its directory is in use by client {holder}, which does not answer");
-            self.refuse(conn, head, Status::HolderAway, detail, io);
+            cx.refuse(asker, Status::HolderAway, detail);
             return true;
         }
-        let is_connected = !master.sessions.is_away(holder);
-        if let Some(lease) = lease.filter(|lease| is_connected && master.may_recall(*lease, io.now())) {
-            self.tell_client(holder, &ClientNote::Recall { directory, lease }, io);
+        let is_connected = !sessions.is_away(holder);
+        if let Some(lease) = lease.filter(|lease| is_connected && self.may_recall(*lease, cx.now())) {
+            sessions.tell(holder, &ClientNote::Recall { directory, lease }, cx);
         }
         let wait = if changes || is_connected { CHANGE_WITHIN } else { LOOK_WITHIN };
-        self.park(conn, head, request.clone(), patience, wait, Some(directory), io);
+        waiting.park(asker, request.clone(), patience, wait, Some(directory), cx);
         true
     }
 
+    /// Whether to recall this lease on a directory now. One recall serves all requests that wait.
+    fn may_recall(&mut self, lease: LeaseId, now: Timestamp) -> bool {
+        let is_late = |at: &Timestamp| now.since(*at) >= RECALL_AGAIN;
+        let may = self.recalled.get(&lease).is_none_or(is_late);
+        if may {
+            self.recalled.retain(|_, at| !is_late(at));
+            self.recalled.insert(lease, now);
+        }
+        may
+    }
+
     /// The directories whose names a request is about, and whether it may change them.
-    fn looks_into(&self, request: &MdsRequest) -> (Vec<FileId>, bool) {
+    fn looks_into(&self, request: &MdsRequest, state: &State) -> (Vec<FileId>, bool) {
         use MdsRequest as R;
         match request {
             R::Lookup { parent, .. } => (vec![*parent], false),
@@ -65,7 +96,7 @@ impl Server {
             R::Resolve { path } => {
                 let names = path.split('/').filter(|name| !name.is_empty() && *name != ".");
                 let below = names.scan(ROOT, |at, name| {
-                    *at = self.state.lookup(*at, name).ok()?.file;
+                    *at = state.lookup(*at, name).ok()?.file;
                     Some(*at)
                 });
                 (std::iter::once(ROOT).chain(below).collect(), false)
@@ -74,94 +105,64 @@ impl Server {
             R::SetAttr { file, .. } | R::Delegate { directory: file, .. } => (vec![*file], true),
             // What is removed or replaced may be a directory itself.
             R::Unlink { parent, name, directory, .. } => {
-                let removed = directory.then(|| self.state.lookup(*parent, name).ok()).flatten();
+                let removed = directory.then(|| state.lookup(*parent, name).ok()).flatten();
                 (std::iter::once(*parent).chain(removed.map(|attr| attr.file)).collect(), true)
             }
             R::Rename { from_parent, to_parent, to_name, .. } => {
-                let replaced = self.state.lookup(*to_parent, to_name).ok().map(|attr| attr.file);
-                let below = self.delegated_below(&self.moved_by(request));
+                let replaced = state.lookup(*to_parent, to_name).ok().map(|attr| attr.file);
+                let below = self.delegated_below(&moved_by(request, state), state);
                 ([*from_parent, *to_parent].into_iter().chain(replaced).chain(below).collect(), true)
             }
             _ => (Vec::new(), false),
         }
     }
 
-    /// The directories that a request gives another path.
-    fn moved_by(&self, request: &MdsRequest) -> Vec<FileId> {
-        let MdsRequest::Rename { from_parent, from_name, to_parent, to_name, exchange, .. } = request else {
-            return Vec::new();
-        };
-        let names = [Some((from_parent, from_name)), exchange.then_some((to_parent, to_name))];
-        let moved =
-            names.into_iter().flatten().filter_map(|(parent, name)| self.state.lookup(*parent, name).ok());
-        moved.filter(|attr| attr.kind == FileKind::Directory).map(|attr| attr.file).collect()
-    }
-
     /// The directories at or below these that are delegated, or about to be.
-    fn delegated_below(&self, moved: &[FileId]) -> Vec<FileId> {
-        let Some(master) = self.master.as_ref().filter(|_| !moved.is_empty()) else { return Vec::new() };
-        let begun = master.delegating.values().map(|(directory, _)| *directory);
-        begun
-            .filter(|begun| self.state.is_within(*begun, moved))
-            .chain(self.state.delegated_within(moved))
-            .collect()
-    }
-
-    /// Whether a rename waits to move the directory. A client that fills a tree must not keep it waiting for ever.
-    fn is_about_to_move(&self, directory: FileId) -> bool {
-        let mut parked = self.master.iter().flat_map(|master| &master.parked);
-        parked.any(|parked| self.state.is_within(directory, &self.moved_by(&parked.request)))
+    fn delegated_below(&self, moved: &[FileId], state: &State) -> Vec<FileId> {
+        if moved.is_empty() {
+            return Vec::new();
+        }
+        let begun = self.delegating.values().map(|(directory, _)| *directory);
+        begun.filter(|begun| state.is_within(*begun, moved)).chain(state.delegated_within(moved)).collect()
     }
 
     /// The client other than the asker that holds a directory, or is about to get it; with the lease once there is one.
-    fn delegate_but(&self, directory: FileId, asks: ConnId) -> Option<(FileId, ClientId, Option<LeaseId>)> {
-        let master = self.master.as_ref()?;
-        let stands = self.state.delegate_of(directory).map(|(client, lease)| (client, Some(lease)));
+    fn delegate_but(
+        &self,
+        directory: FileId,
+        asks: ConnId,
+        sessions: &Sessions,
+        state: &State,
+    ) -> Option<(FileId, ClientId, Option<LeaseId>)> {
+        let stands = state.delegate_of(directory).map(|(client, lease)| (client, Some(lease)));
         let begun =
-            || master.delegating.values().find(|(of, _)| *of == directory).map(|(_, client)| (*client, None));
+            || self.delegating.values().find(|(of, _)| *of == directory).map(|(_, client)| (*client, None));
         let (client, lease) = stands.or_else(begun)?;
-        (master.sessions.conn_of(client) != Some(asks)).then_some((directory, client, lease))
+        (sessions.conn_of(client) != Some(asks)).then_some((directory, client, lease))
     }
+}
 
-    /// Delegates a directory to a client, with places for the first chunks of the files that it will make.
-    pub(crate) fn delegate(
-        &mut self,
-        conn: ConnId,
-        head: Head,
-        (client, directory, files): (ClientId, FileId, u32),
-        io: &mut dyn Io,
-    ) {
-        self.heard(client, conn, io);
-        if self.is_about_to_move(directory) && !self.state.was_answered(client, head.request) {
-            return self.refuse(conn, head, Status::Busy, "another client is moving it".into(), io);
-        }
-        let files = files.min(MOST_FILES);
-        let may_grow = self.master.as_ref().is_some_and(|m| m.license.lets_grow()) && !self.disks_are_full();
-        // Without places no files are made, and the client gets only the directory, in which it can remove many files with
-        // one request. That is proposed all the same: a repeated request must find its first answer.
-        let places = may_grow.then(|| self.place(directory, &vec![0; files as usize], io)).flatten();
-        let places = places.unwrap_or_default();
-        let replicas = places.into_iter().map(|p| p.replicas).collect();
-        let op = Op::Delegate { directory, replicas };
-        let command = Command::Client { client, request: head.request, time_ms: io.wall_ms(), op };
-        self.mutate(conn, head, &command, io);
-        let index = self.consensus.last_index();
-        if let Some(master) = &mut self.master
-            && master.proposals.contains_key(&index)
-        {
-            master.delegating.insert(index, (directory, client));
-        }
-    }
+/// The directories that a request gives another path.
+fn moved_by(request: &MdsRequest, state: &State) -> Vec<FileId> {
+    let MdsRequest::Rename { from_parent, from_name, to_parent, to_name, exchange, .. } = request else {
+        return Vec::new();
+    };
+    let names = [Some((from_parent, from_name)), exchange.then_some((to_parent, to_name))];
+    let moved = names.into_iter().flatten().filter_map(|(parent, name)| state.lookup(*parent, name).ok());
+    moved.filter(|attr| attr.kind == FileKind::Directory).map(|attr| attr.file).collect()
+}
 
-    /// Adds to the answer where the first chunks of the files lie.
-    pub(crate) fn add_chunks_of_delegated(&self, reply: &mut MdsReply) {
-        let (MdsReply::Delegated(delegated), Some(master)) = (reply, &self.master) else { return };
-        let files = (delegated.first_file.0..).take(delegated.files as usize).map(FileId);
-        let views = files.flat_map(|file| self.state.map(file, 0, 1).unwrap_or_default());
-        let is_known = |view: &crate::state::ChunkView| {
-            view.in_sync().all(|cs| master.registry.addr_for(cs, view.chunk).is_some())
-        };
-        delegated.chunks =
-            views.filter(is_known).map(|view| view.to_map(&|cs, chunk| master.addr_of(cs, chunk))).collect();
-    }
+/// Whether a rename waits to move the directory. A client that fills a tree must not keep it waiting for ever.
+pub fn is_about_to_move(directory: FileId, waiting: &Waiting, state: &State) -> bool {
+    waiting.parked().iter().any(|parked| state.is_within(directory, &moved_by(&parked.request, state)))
+}
+
+/// Adds to the answer where the first chunks of the files lie.
+pub fn add_chunks_of_delegated(reply: &mut MdsReply, registry: &CsRegistry, state: &State) {
+    let MdsReply::Delegated(delegated) = reply else { return };
+    let files = (delegated.first_file.0..).take(delegated.files as usize).map(FileId);
+    let views = files.flat_map(|file| state.map(file, 0, 1).unwrap_or_default());
+    let is_known = |view: &ChunkView| view.in_sync().all(|cs| registry.addr_for(cs, view.chunk).is_some());
+    delegated.chunks =
+        views.filter(is_known).map(|view| view.to_map(&|cs, chunk| registry.addr_of(cs, chunk))).collect();
 }

@@ -8,13 +8,15 @@
 //! - the time a server is away counts from the loss of its first shard, at the earliest from when this master knew it.
 
 use crate::master::placement::CsView;
-use crate::state::{CsRecord, Liveness};
+use crate::master::servers::Servers;
+use crate::server::Context;
+use crate::state::{ChunkView, CsRecord, Liveness, State};
 use shards::service::OLD_COPY;
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Timestamp};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
-use wire::cs_api::{LatencyStat, Load, Space};
+use wire::cs_api::{ChunkSet, LatencyStat, Load, Space};
 use wire::mds_api::CsInfo;
 use wire::{ChunkId, CsId, ShardIndex, shard_of};
 
@@ -74,14 +76,14 @@ pub enum SlowVerdict {
 
 #[derive(Default)]
 struct Server {
-    shards: BTreeMap<ShardIndex, Session>,
-    addrs: BTreeMap<ShardIndex, SocketAddr>,
+    shards: SortedMap<ShardIndex, Session>,
+    addrs: SortedMap<ShardIndex, SocketAddr>,
     /// As last reported: a server that is away for a moment takes no space with it.
-    spaces: BTreeMap<ShardIndex, Space>,
+    spaces: SortedMap<ShardIndex, Space>,
     /// The last incarnation whose journal was accepted.
-    latest: BTreeMap<ShardIndex, u64>,
+    latest: SortedMap<ShardIndex, u64>,
     /// Journal positions in batches, as last reported.
-    journals: BTreeMap<ShardIndex, u64>,
+    journals: SortedMap<ShardIndex, u64>,
     shard_count: u16,
     flags: String,
     /// Since when not all shards are registered; `None` while active.
@@ -128,9 +130,9 @@ pub struct Registration {
 }
 
 pub struct CsRegistry {
-    servers: BTreeMap<CsId, Server>,
+    servers: SortedMap<CsId, Server>,
     /// Which shard each connection is.
-    by_conn: BTreeMap<ConnId, (CsId, ShardIndex)>,
+    by_conn: SortedMap<ConnId, (CsId, ShardIndex)>,
     since: Timestamp,
     /// [`GRACE`], and more in a large cluster.
     pub grace: Duration,
@@ -138,6 +140,10 @@ pub struct CsRegistry {
     pub silence_timeout: Duration,
     /// Servers that may take new replicas. Kept for the allocations of one tick at most.
     pub candidates: Option<Vec<CsView>>,
+    /// Servers that hold chunks newer than the state.
+    ahead: SortedSet<CsId>,
+    /// Servers that were dropped under this master.
+    dropped_at: SortedMap<CsId, Timestamp>,
 }
 
 /// A CS whose state changed, for the event log.
@@ -158,13 +164,39 @@ impl Default for CsRegistry {
 impl CsRegistry {
     pub fn new(now: Timestamp) -> CsRegistry {
         CsRegistry {
-            servers: BTreeMap::new(),
-            by_conn: BTreeMap::new(),
+            servers: SortedMap::new(),
+            by_conn: SortedMap::new(),
             since: now,
             grace: GRACE,
             silence_timeout: wire::SILENCE_TIMEOUT,
             candidates: None,
+            ahead: SortedSet::new(),
+            dropped_at: SortedMap::new(),
         }
+    }
+
+    /// The servers now, with their records in the state.
+    pub fn servers<'a, 'c: 'a>(&'a self, cx: &Context<'c>) -> Servers<'a> {
+        Servers { state: cx.state, registry: self, now: cx.now() }
+    }
+
+    /// A server holds a chunk that is newer than the state. Returns whether that is news.
+    pub fn found_ahead(&mut self, cs: CsId) -> bool {
+        self.candidates = None;
+        self.ahead.insert(cs)
+    }
+
+    /// Whether the state is known to be an old copy. If so, no chunks are allocated, moved or deleted.
+    pub fn is_old_copy(&self) -> bool {
+        !self.ahead.is_empty()
+    }
+
+    pub fn dropped(&mut self, cs: CsId, now: Timestamp) {
+        self.dropped_at.insert(cs, now);
+    }
+
+    pub fn dropped_at(&self, cs: CsId) -> Option<Timestamp> {
+        self.dropped_at.get(&cs).copied()
     }
 
     /// This process was suspended: the pause does not count, and all get the grace time of a new master.
@@ -323,6 +355,22 @@ impl CsRegistry {
     pub fn addr_for(&self, cs: CsId, chunk: ChunkId) -> Option<SocketAddr> {
         let server = self.servers.get(&cs)?;
         server.addrs.get(&shard_of(chunk, server.shard_count)).copied()
+    }
+
+    /// The address of the shard that owns the chunk, as far as it is known.
+    pub fn addr_of(&self, cs: CsId, chunk: ChunkId) -> SocketAddr {
+        self.addr_for(cs, chunk).unwrap_or(UNKNOWN_ADDR)
+    }
+
+    /// A replica set as chunk servers get it.
+    pub fn chunk_set(&self, view: &ChunkView, state: &State) -> ChunkSet {
+        ChunkSet {
+            chunk: view.chunk,
+            epoch: view.epoch,
+            grant: view.to_grant(&|cs, chunk| self.addr_of(cs, chunk)),
+            in_sync_until: view.in_sync_until.clone(),
+            below_minimum_since: state.below_minimum_since(view.chunk),
+        }
     }
 
     /// Whether the shard that owns `chunk` is gone: it has no session, or its heartbeats are late. During the grace

@@ -11,12 +11,13 @@
 //! that was away when the timeout was lowered uses the old one until it is told the new one: on each new connection,
 //! before it is told that it is alive. Until then the state remembers the old one, as another master may take over.
 
-use shards::sorted::SortedMap as BTreeMap;
-use shards::{ConnId, Timestamp};
+use crate::server::Context;
+use shards::sorted::SortedMap;
+use shards::{Buf, ConnId, Timestamp};
 use std::time::Duration;
-use wire::ClientId;
 use wire::cs_api::LatencyStat;
-use wire::mds_api::{ClientCounts, ClientLoad};
+use wire::mds_api::{ClientCounts, ClientLoad, ClientNote};
+use wire::{ClientId, Frame, Kind};
 
 /// A client that has said nothing for this long does not answer: it sends a KeepAlive at least every 2 s.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
@@ -49,7 +50,7 @@ impl Alive {
 
 #[derive(Default)]
 pub struct Sessions {
-    alive: BTreeMap<ClientId, Alive>,
+    alive: SortedMap<ClientId, Alive>,
 }
 
 impl Sessions {
@@ -133,6 +134,14 @@ impl Sessions {
     /// The connection of a client. (It may have opened it before it had a session.)
     pub fn conn_of(&self, client: ClientId) -> Option<ConnId> {
         self.alive.get(&client).and_then(|a| a.conn)
+    }
+
+    /// Sends a note to a client, if it is connected.
+    pub fn tell(&self, client: ClientId, note: &ClientNote, cx: &mut Context<'_>) {
+        if let Some(conn) = self.conn_of(client) {
+            let head = cx.net.unasked(Kind::ClientNote);
+            cx.net.send(conn, &Frame::new(head, &wire::encode!(note), Buf::empty()), cx.io);
+        }
     }
 
     /// Whether this client has no connection to this server.

@@ -5,10 +5,11 @@
 
 use crate::master::placement::CsView;
 use crate::master::registry::CsRegistry;
+use crate::server::Asker;
 use crate::state::{ChunkView, SetAction, SetChange, SetOutcome};
-use shards::sorted::SortedMap as BTreeMap;
-use shards::{ConnId, Timestamp};
-use wire::{ChunkId, CsId, Epoch, Head, Role};
+use shards::Timestamp;
+use shards::sorted::SortedMap;
+use wire::{ChunkId, CsId, Epoch, Role};
 
 /// Changes in one proposal.
 const MAX_BATCH: usize = 4096;
@@ -16,8 +17,7 @@ const MAX_BATCH: usize = 4096;
 /// Who gets an answer, and about which chunks.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Group {
-    pub conn: ConnId,
-    pub head: Head,
+    pub asker: Asker,
     /// All chunks it asked about, changed or not.
     pub chunks: Vec<ChunkId>,
     waiting: usize,
@@ -28,16 +28,16 @@ pub struct SetQueue {
     queued: Vec<(SetChange, Option<u64>)>,
     /// The groups that the changes in flight belong to, in their order.
     in_flight: Option<Vec<(ChunkId, Option<u64>)>>,
-    groups: BTreeMap<u64, Group>,
+    groups: SortedMap<u64, Group>,
     next_group: u64,
 }
 
 impl SetQueue {
     /// Queues changes for somebody who is answered when all are done. `changes` must not be empty.
-    pub fn ask(&mut self, conn: ConnId, head: Head, chunks: Vec<ChunkId>, changes: Vec<SetChange>) {
+    pub fn ask(&mut self, asker: Asker, chunks: Vec<ChunkId>, changes: Vec<SetChange>) {
         assert!(!changes.is_empty(), "an asker without changes is answered at once");
         self.next_group += 1;
-        let group = Group { conn, head, chunks, waiting: changes.len() };
+        let group = Group { asker, chunks, waiting: changes.len() };
         self.groups.insert(self.next_group, group);
         self.queued.extend(changes.into_iter().map(|c| (c, Some(self.next_group))));
     }
@@ -126,7 +126,8 @@ pub fn leave_outdated(view: &ChunkView, epoch: Epoch, primary: CsId, outdated: C
 #[cfg(test)]
 mod tests {
     use super::*;
-    use wire::Kind;
+    use shards::ConnId;
+    use wire::{Head, Kind};
 
     fn change(chunk: u64) -> SetChange {
         SetChange {
@@ -140,16 +141,16 @@ mod tests {
     fn changes_gather_while_others_are_in_flight() {
         let mut q = SetQueue::default();
         let head = Head::new(Kind::MdsRequest, 5);
-        q.ask(ConnId(1), head, vec![ChunkId(1)], vec![change(1)]);
+        q.ask(Asker { conn: ConnId(1), head }, vec![ChunkId(1)], vec![change(1)]);
         assert_eq!(q.launch().unwrap().len(), 1);
-        q.ask(ConnId(2), head, vec![ChunkId(2), ChunkId(3)], vec![change(2), change(3)]);
+        q.ask(Asker { conn: ConnId(2), head }, vec![ChunkId(2), ChunkId(3)], vec![change(2), change(3)]);
         q.push(change(4));
         assert!(q.launch().is_none());
         let (done, own) = q.applied(&[SetOutcome::Changed]);
         assert_eq!((done.len(), own.len()), (1, 0));
         assert_eq!(q.launch().unwrap(), [change(2), change(3), change(4)]);
         let (done, own) = q.applied(&[SetOutcome::Changed; 3]);
-        assert_eq!(done.iter().map(|g| g.conn).collect::<Vec<_>>(), [ConnId(2)]);
+        assert_eq!(done.iter().map(|g| g.asker.conn).collect::<Vec<_>>(), [ConnId(2)]);
         assert_eq!(own, [(ChunkId(4), SetOutcome::Changed)]);
     }
 }

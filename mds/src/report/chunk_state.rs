@@ -8,7 +8,7 @@ use crate::master::placement::{CsView, Deviation};
 use crate::master::repair::Stage;
 use crate::state::{ChunkView, Liveness};
 use shards::Timestamp;
-use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
+use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 use wire::mds_api::{ChunkCounts, ChunkState};
 use wire::{ChunkId, CsId, Role};
@@ -16,9 +16,9 @@ use wire::{ChunkId, CsId, Role};
 /// What the master knows of the servers and of repair.
 pub struct Surroundings<'a> {
     /// All servers that were not dropped, connected or not.
-    pub servers: &'a BTreeMap<CsId, CsView>,
+    pub servers: &'a SortedMap<CsId, CsView>,
     /// As [`crate::master::placement::tiers`] tells.
-    pub tiers: BTreeSet<u8>,
+    pub tiers: SortedSet<u8>,
     pub live: &'a dyn Fn(CsId) -> Liveness,
     pub stage: &'a dyn Fn(ChunkId) -> Stage,
     /// Whether a server has reported data of the chunk, or the report is not due yet.
@@ -181,7 +181,7 @@ mod tests {
             is_shared: false,
         };
         let server = |cs: CsId| CsView { cs, host_id: [cs.0 as u8 % 2; 16], ..CsView::default() };
-        let servers: BTreeMap<CsId, CsView> = set.iter().map(|r| (r.0, server(r.0))).collect();
+        let servers: SortedMap<CsId, CsView> = set.iter().map(|r| (r.0, server(r.0))).collect();
         let around = Surroundings {
             servers: &servers,
             tiers: crate::master::placement::tiers(&servers),

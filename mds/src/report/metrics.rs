@@ -1,12 +1,9 @@
-//! Metrics of a metadata server for Prometheus; only the master has those of the cluster. docs/admin-guide/metrics.md
-//! explains each.
+//! The cluster's metrics for Prometheus, which only the master has. docs/admin-guide/metrics.md explains each.
 
-use crate::server::Server;
+use super::Report;
 use ::metrics::Figures;
-use shards::Timestamp;
-use shards::sorted::SortedSet as BTreeSet;
-use wire::license::LicenseStatus;
-use wire::mds_api::{ClusterStat, CsStatus};
+use shards::sorted::SortedSet;
+use wire::mds_api::CsStatus;
 
 const HEALTH: [&str; 4] = ["healthy", "degraded", "failure", "unknown"];
 const LICENSE: [&str; 4] = ["active", "graced", "expired", "exceeded"];
@@ -17,57 +14,15 @@ const CS: [(&str, CsStatus); 4] = [
     ("dropped", CsStatus::Dropped),
 ];
 
-/// Requests taken as master since the start of the process.
-#[derive(Default)]
-pub struct Requests {
-    pub of_clients: u64,
-    pub of_cs: u64,
-}
-
-impl Server {
-    pub(crate) fn figures(&self, now: Timestamp) -> Figures {
-        let mut f = Figures::default();
-        let is_master = self.is_ready_master();
-        f.gauge("mds_is_master", "Whether this server is the master", &[], is_master.into());
-        f.seconds(
-            "mds_uptime_seconds",
-            "Time since the start of the server",
-            &[],
-            now.since(self.started_at),
-        );
-        f.gauge("mds_memory_bytes", "Memory of the process", &[], (self.config.memory_bytes)());
-        let raft = &self.consensus;
-        f.gauge("mds_raft_term", "Raft term", &[], raft.term());
-        f.gauge("mds_raft_last_index", "Last entry of the log", &[], raft.last_index());
-        f.gauge("mds_raft_commit_index", "Last entry known to be on a majority", &[], raft.commit());
-        f.gauge("mds_raft_applied_index", "Last entry applied here", &[], self.applied);
-        let (used, size) = self.journal_fill();
-        f.gauge("mds_journal_used_bytes", "Journal of the log in use", &[], used);
-        f.gauge("mds_journal_size_bytes", "Size of the journal", &[], size);
-        for (from, n) in [("client", self.requests.of_clients), ("cs", self.requests.of_cs)] {
-            f.counter("mds_requests", "Requests taken as master", &[("from", from)], n);
-        }
-        for (request, took) in &self.times.took {
-            f.times(
-                "mds_request_seconds",
-                "Requests of clients, to the answer",
-                &[("request", request)],
-                took,
-            );
-        }
-        if is_master {
-            self.cluster_figures(&self.cluster_stat(false, now), &mut f);
-        }
-        f
-    }
-
-    fn cluster_figures(&self, stat: &ClusterStat, f: &mut Figures) {
+impl Report<'_, '_> {
+    pub fn metrics(&self, f: &mut Figures) {
+        let stat = self.cluster_stat(false);
         f.state("cluster_health", "1 for the state of the cluster", "state", &HEALTH, &stat.status);
         let answering = stat.mds.iter().filter(|mds| mds.available).count();
         for (state, n) in [("available", answering), ("offline", stat.mds.len() - answering)] {
             f.gauge("cluster_mds", "Metadata servers", &[("state", state)], n as u64);
         }
-        let tiers: BTreeSet<u8> = stat.cs.iter().map(|cs| cs.tier).collect();
+        let tiers: SortedSet<u8> = stat.cs.iter().map(|cs| cs.tier).collect();
         for tier in tiers {
             for (state, status) in CS {
                 let n = stat.cs.iter().filter(|cs| (cs.status, cs.tier) == (status, tier)).count() as u64;
@@ -101,10 +56,9 @@ impl Server {
             &[],
             stat.fs.available_bytes,
         );
-        let status = self.master.as_ref().map_or(LicenseStatus::Free, |m| m.license);
-        let status = status.name().to_ascii_lowercase();
+        let status = self.license.status().name().to_ascii_lowercase();
         f.state("license_status", "1 for the status of the license", "status", &LICENSE, &status);
-        let capacity = self.state.license().map_or(0, |signed| signed.license.capacity_bytes);
+        let capacity = self.cx.state.license().map_or(0, |signed| signed.license.capacity_bytes);
         f.gauge("license_capacity_bytes", "Licensed users' data; 0: unlimited", &[], capacity);
     }
 }

@@ -1,8 +1,33 @@
 //! What administrators see. Nothing here changes the cluster.
 
 pub mod chunk_state;
+pub mod counting;
 mod explain;
-pub mod metrics;
+mod metrics;
 pub mod space;
-pub mod stat;
+mod stat;
 mod story;
+
+use crate::master::inventory::Inventory;
+use crate::master::license::LicenseWatch;
+use crate::master::quorum::Quorum;
+use crate::master::repair::Repair;
+use crate::master::servers::Servers;
+use crate::master::sessions::Sessions;
+use crate::server::Context;
+use counting::Counting;
+use shards::Timestamp;
+
+/// The parts of the master at one moment, to be read.
+pub struct Report<'a, 'c> {
+    pub cx: &'a Context<'c>,
+    /// When this server became the master.
+    pub since: Timestamp,
+    pub servers: Servers<'a>,
+    pub sessions: &'a Sessions,
+    pub inventory: &'a Inventory,
+    pub repair: &'a Repair,
+    pub quorum: &'a Quorum,
+    pub license: &'a LicenseWatch,
+    pub counting: &'a Counting,
+}

@@ -1,7 +1,7 @@
 //! How much users can still store, and when to report that space gets short.
 
 use crate::master::placement::{CsView, domain_of};
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use wire::cs_api::Space;
 use wire::mds_api::{FailureDomain, ReplicaPolicy};
 
@@ -14,7 +14,7 @@ pub const FULL_PERCENT: u64 = 80;
 /// failure domains. If there are fewer domains than replicas, replicas share domains, never servers.
 pub fn allocatable_bytes(servers: &[(&CsView, u64)], policy: &ReplicaPolicy) -> u64 {
     let rooms = |domain| {
-        let mut rooms: BTreeMap<_, u64> = BTreeMap::new();
+        let mut rooms: SortedMap<_, u64> = SortedMap::new();
         for (view, room) in servers {
             *rooms.entry(domain_of(view, domain)).or_default() += room;
         }

@@ -3,16 +3,24 @@
 //! After every event [`Server::pump`] runs until raft has nothing more to do. A mutation is answered when its entry is
 //! applied; by then the entry is durable on a majority.
 
+mod context;
+mod keys;
 mod members;
-mod nodes;
+mod metrics;
+mod proposals;
+mod requests;
 mod times;
 mod upgrade;
 mod usage;
 
+pub use context::{Asker, Context};
+pub use proposals::Waiter;
+
+use self::proposals::Proposals;
 use self::times::Times;
 use self::upgrade::{CONTROL_OP, Recorder};
 use self::usage::Usage;
-use crate::master::{Master, Waiter};
+use crate::master::Master;
 use crate::net::{Net, NetEvent};
 use crate::node::{HAND_OVER, MdsConfig};
 use crate::raft::consensus::{Batch, Consensus, HUNG_TICKS, TICK};
@@ -20,10 +28,10 @@ use crate::raft::log_file::{LogEvent, LogFile};
 use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::transfer::{self, Inbox, Outbox, TRANSFER_OP};
 use crate::raft::{Entry, EntryType, Message, MessageType, Snapshot, codec};
-use crate::report::metrics::Requests;
+
 use crate::state::{Command, Effect, Internal, Op, Outcome, State, config};
 use shards::service::REMOVED;
-use shards::sorted::SortedSet as BTreeSet;
+use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Event, Io, TimerId, Timestamp};
 use std::time::Duration;
 use wire::hello::{Peer, Rules};
@@ -42,27 +50,27 @@ const STOOD_STILL: Duration = Duration::from_secs(1);
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(5);
 
 pub struct Server {
-    pub(crate) config: MdsConfig,
-    pub(crate) me: MdsId,
-    pub(crate) consensus: Consensus,
-    pub(crate) state: State,
+    config: MdsConfig,
+    me: MdsId,
+    consensus: Consensus,
+    state: State,
     /// Index of the last applied log entry, including raft's own entries, which the state does not see.
-    pub(crate) applied: u64,
+    applied: u64,
     /// Servers removed from the cluster. Replicated like the state.
-    pub(crate) removed: BTreeSet<MdsId>,
-    pub(crate) net: Net,
-    pub(crate) master: Option<Master>,
-    pub(crate) requests: Requests,
-    pub(crate) times: Times,
-    pub(crate) usage: Usage,
-    pub(crate) started_at: Timestamp,
+    removed: SortedSet<MdsId>,
+    net: Net,
+    master: Option<Master>,
+    proposals: Proposals,
+    times: Times,
+    usage: Usage,
+    started_at: Timestamp,
     /// When another metadata server last sent a raft message or a ping.
-    pub(crate) peer_heard: Timestamp,
+    peer_heard: Timestamp,
     ticked_at: Timestamp,
     /// What was committed at the last tick; in how many ticks this server, as the master, had not applied that, less those
     /// in which it had.
     held_up: (u64, u32),
-    pub(crate) log: LogFile,
+    log: LogFile,
     outbox: Outbox,
     inbox: Inbox,
     /// Raft asked for a newer snapshot than the newest one, or the newest one is damaged.
@@ -71,8 +79,8 @@ pub struct Server {
     /// Not 0: the last snapshot could not be written.
     snapshot_not_before: Timestamp,
     /// When to retry storing this node's renewed certificate.
-    pub(crate) renew_at: Timestamp,
-    pub(crate) recorder: Recorder,
+    renew_at: Timestamp,
+    recorder: Recorder,
 }
 
 impl Server {
@@ -99,7 +107,7 @@ impl Server {
             removed: removed.into_iter().collect(),
             net,
             master: None,
-            requests: Requests::default(),
+            proposals: Proposals::default(),
             times,
             usage: Usage::default(),
             started_at: io.now(),
@@ -123,21 +131,57 @@ impl Server {
     }
 
     pub fn is_ready_master(&self) -> bool {
-        self.master.as_ref().is_some_and(|m| m.ready)
+        self.master.as_ref().is_some_and(|m| m.is_ready())
+    }
+
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// The master, if this server is it, and what the master works with.
+    fn lend<'a>(&'a mut self, io: &'a mut dyn Io) -> (&'a mut Option<Master>, Context<'a>) {
+        let cx = Context {
+            me: self.me,
+            config: &self.config,
+            state: &self.state,
+            removed: &self.removed,
+            load: self.usage.load,
+            consensus: &mut self.consensus,
+            proposals: &mut self.proposals,
+            net: &mut self.net,
+            times: &mut self.times,
+            io,
+        };
+        (&mut self.master, cx)
+    }
+
+    /// Reacts to a change of this server's role in raft.
+    fn check_role(&mut self, io: &mut dyn Io) {
+        let (leads, term) = (self.consensus.is_leader(), self.consensus.term());
+        if let Some(master) = self.master.take_if(|m| !leads || m.term() != term) {
+            master.step_down(&mut self.lend(io).1);
+            // Chunk servers look for the new master when their connection ends.
+            for conn in self.net.cs_conns() {
+                let events = self.net.drop_conn(conn, "not the master any more", io);
+                self.on_net(events, io);
+            }
+        }
+        if leads && self.master.is_none() {
+            tracing::info!(mds = self.me.0, term, "mds_leads");
+            self.master = Some(Master::new(term, io.now()));
+        }
+        if let (Some(master), mut cx) = self.lend(io) {
+            master.become_ready(&mut cx);
+        }
     }
 
     pub fn applied_digest(&self) -> (u64, u64) {
         (self.applied, self.state.digest())
     }
 
-    /// Bytes of the journal in use, and its size.
-    pub(crate) fn journal_fill(&self) -> (u64, u64) {
-        self.log.fill()
-    }
-
     /// Whether more than half of the journal is used, and snapshots that would shorten it can't be written.
     fn is_stuck(&self) -> bool {
-        let (used, size) = self.journal_fill();
+        let (used, size) = self.log.fill();
         self.snapshot_not_before > Timestamp(0) && used > size / 2
     }
 
@@ -178,7 +222,7 @@ impl Server {
             }
             Event::Shutdown => self.shutdown(io),
             Event::Start | Event::Connected { .. } | Event::Timer { .. } => {}
-            Event::Message(done) => done(self.figures(io.now())),
+            Event::Message(done) => done(self.figures(io)),
         }
         self.pump(io)
     }
@@ -188,9 +232,7 @@ impl Server {
         io.set_timer(now.after(TICK), TICK_TIMER);
         let pause = now.since(std::mem::replace(&mut self.ticked_at, now).after(TICK));
         if let Some(master) = self.master.as_mut().filter(|_| pause > STOOD_STILL) {
-            // Messages that arrived during the pause have not been read yet.
-            master.sessions.stood_still(pause, now);
-            master.registry.stood_still(pause, now);
+            master.stood_still(pause, now);
         }
         if let Some(since) = self.stopping
             && (!self.consensus.is_leader() || now.since(since) > HAND_OVER)
@@ -198,14 +240,16 @@ impl Server {
             io.stop(Ok(()));
         }
         // Before raft's tick, which may forget the servers it heard from: votes and hand-over depend on them.
-        self.master_tick(io);
+        if let (Some(master), mut cx) = self.lend(io) {
+            master.tick(&mut cx);
+        }
         self.leave_if_disk_is_slow();
         self.consensus.tick();
         self.watch_rules(io);
-        self.measure(now);
+        self.usage.measure(&self.config, &self.log, self.started_at, now);
         let is_stuck = self.is_stuck();
         if let Some(master) = &mut self.master {
-            master.stuck.insert(self.me, is_stuck);
+            master.quorum().heard(self.me, self.usage.load, is_stuck);
         }
         let events = self.net.tick(&self.usage.load, is_stuck, io);
         self.on_net(events, io);
@@ -231,18 +275,15 @@ impl Server {
         }
     }
 
-    pub(crate) fn encrypts(&self) -> bool {
-        self.state.config_number(config::ENCRYPT) != 0
-    }
-
     /// Applies changes of encryption, password, level and removed nodes in the state to the network layer.
     fn watch_rules(&mut self, io: &mut dyn Io) {
-        let master = self.consensus.leader().and_then(|id| self.client_addr_of(id));
+        let master =
+            self.consensus.leader().and_then(|id| members::client_addr_of(id, &self.state, &self.config));
         // Until the first master has written the password to the state, the one this server was made with applies.
         let foundation = self.config.foundation.as_ref().map(|f| &f.password);
         self.net.set_gate(self.state.password().or(foundation), master, self.consensus.is_leader(), io);
-        let rules =
-            Rules { encrypts: self.encrypts(), taken_out: self.state.taken_out(), stamp: self.stamp() };
+        let encrypts = self.state.config_number(config::ENCRYPT) != 0;
+        let rules = Rules { encrypts, taken_out: self.state.taken_out(), stamp: self.stamp() };
         let events = self.net.set_rules(rules, io);
         self.on_new_terms(events, io);
         self.renew_own(io);
@@ -250,10 +291,10 @@ impl Server {
 
     /// Connections were closed as encryption, keys or removed nodes have changed. Most chunk servers come back at once: they
     /// get the grace time of a new master for that.
-    pub(crate) fn on_new_terms(&mut self, events: Vec<NetEvent>, io: &mut dyn Io) {
+    fn on_new_terms(&mut self, events: Vec<NetEvent>, io: &mut dyn Io) {
         let is_cs = |event: &NetEvent| matches!(event, NetEvent::Gone { peer: Peer::CsShard { .. }, .. });
         if let Some(master) = self.master.as_mut().filter(|_| events.iter().any(is_cs)) {
-            master.registry.stood_still(Duration::ZERO, io.now());
+            master.expect_chunk_servers(io.now());
         }
         self.on_net(events, io);
     }
@@ -269,7 +310,7 @@ impl Server {
     }
 
     /// Works until raft has nothing more to do.
-    pub(crate) fn pump(&mut self, io: &mut dyn Io) -> Result<(), String> {
+    fn pump(&mut self, io: &mut dyn Io) -> Result<(), String> {
         if let Some(entry) = self.consensus.lost_entry() {
             let (me, last, cluster) = (self.me, self.consensus.last_index(), &self.config.control.cluster);
             return Err(format!(
@@ -280,11 +321,16 @@ impl Server {
         }
         loop {
             self.check_role(io);
-            self.launch(io);
+            if let (Some(master), mut cx) = self.lend(io) {
+                master.launch(&mut cx);
+            }
             let Some(batch) = self.consensus.next_batch() else { break };
             self.carry_out(batch, io)?;
         }
-        self.serve_reads(io);
+        let applied = self.applied;
+        if let (Some(master), mut cx) = self.lend(io) {
+            master.serve_reads(applied, &mut cx);
+        }
         // By now raft has installed the snapshot that arrived, or does not need it.
         self.inbox.settle(&mut self.log.snapshots, io);
         self.snapshots(io);
@@ -307,7 +353,7 @@ impl Server {
         }
         if let Some(master) = &mut self.master {
             for (number, index) in batch.reads {
-                master.reads.proved(number, index);
+                master.confirmed(number, index);
             }
         }
         Ok(())
@@ -477,7 +523,9 @@ impl Server {
         ) {
             self.watch_rules(io); // Now, not with the next tick.
         }
-        self.master_applied(entry.index, entry.term, outcome, io);
+        if let (Some(master), mut cx) = self.lend(io) {
+            master.applied(entry.index, entry.term, outcome, &mut cx);
+        }
         Ok(())
     }
 
@@ -496,7 +544,7 @@ impl Server {
         }
     }
 
-    pub(crate) fn on_net(&mut self, events: Vec<NetEvent>, io: &mut dyn Io) {
+    fn on_net(&mut self, events: Vec<NetEvent>, io: &mut dyn Io) {
         for event in events {
             match event {
                 NetEvent::LineDown { mds } => {
@@ -507,7 +555,12 @@ impl Server {
                 }
                 NetEvent::Distrust => self.reload_own(io),
                 NetEvent::Newcomer { conn, frame } => self.on_newcomer(conn, frame, io),
-                NetEvent::WrongPassword { from, last } => self.wrong_password(from, last, io),
+                NetEvent::WrongPassword { from, last } => {
+                    tracing::warn!(ip = %from.ip(), last, "wrong_password");
+                    if let (Some(master), mut cx) = self.lend(io) {
+                        master.wrong_password(from, last, &mut cx);
+                    }
+                }
                 NetEvent::Gone { conn, peer, why } => self.gone(conn, peer, &why, io),
                 NetEvent::Frame { conn, peer, frame } => self.on_frame(conn, peer, frame, io),
             }
@@ -517,14 +570,9 @@ impl Server {
     fn gone(&mut self, conn: ConnId, peer: Peer, why: &str, io: &mut dyn Io) {
         self.inbox.forget(conn);
         self.times.gone(conn);
-        if let Some(master) = &mut self.master {
-            master.sessions.disconnected(conn);
-            // A client that still wants an answer asks again.
-            master.parked.retain(|parked| parked.conn != conn);
-        }
-        if let Peer::CsShard { cs, shard, .. } = peer {
-            tracing::info!(cs = cs.0, shard = shard.0, why, "cs_shard_disconnected");
-            self.cs_disconnected(conn, io);
+        log_disconnection(peer, why);
+        if let (Some(master), mut cx) = self.lend(io) {
+            master.disconnected(conn, peer, &mut cx);
         }
     }
 
@@ -534,8 +582,7 @@ impl Server {
             (Kind::Ping, Peer::Mds { mds, .. }) => wire::decode!(MdsLoad, &frame.meta).map(|load| {
                 self.peer_heard = io.now();
                 if let Some(master) = &mut self.master {
-                    master.loads.insert(mds, load);
-                    master.stuck.insert(mds, frame.head.status == Status::NoSpace);
+                    master.quorum().heard(mds, load, frame.head.status == Status::NoSpace);
                 }
             }),
             // The last one could not be stored, or raft has it and waits until it is. The master, who hears nothing, tries
@@ -554,7 +601,9 @@ impl Server {
                 let is_newest = frame.head.request == self.log.snapshot_index();
                 if is_newest && frame.head.status != Status::Ok {
                     self.wants_newer = true;
-                    self.propose_own(Internal::Noop, io); // A newer snapshot needs a newer entry.
+                    if let (Some(_), mut cx) = self.lend(io) {
+                        cx.propose_own(Internal::Noop); // A newer snapshot needs a newer entry.
+                    }
                 }
                 self.outbox.taken(mds, &frame, io);
                 Ok(())
@@ -585,22 +634,15 @@ impl Server {
 
     fn step(&mut self, from: MdsId, message: Message) {
         // Messages of servers that have left the quorum are ignored.
-        let gone = self.removed.contains(&from) && !self.votes(from);
+        let gone = self.removed.contains(&from) && !members::votes(&self.consensus, from);
         if message.from == from.0 && message.to == self.me.0 && !gone {
             self.consensus.step(message);
         }
     }
+}
 
-    /// Proposes a command; `waiter` is answered when it is applied. Returns the waiter if raft refuses the proposal.
-    pub(crate) fn propose(&mut self, command: &Command, waiter: Waiter) -> Result<(), Waiter> {
-        assert!(command.fits(self.state.level()), "{command:?} at feature level {}", self.state.level());
-        let (Some(master), bytes) = (&mut self.master, command.encode()) else { return Err(waiter) };
-        match self.consensus.propose(bytes) {
-            Some(at) => {
-                master.proposals.insert(at.index, (at.term, waiter));
-                Ok(())
-            }
-            None => Err(waiter),
-        }
+pub fn log_disconnection(peer: Peer, why: &str) {
+    if let Peer::CsShard { cs, shard, .. } = peer {
+        tracing::info!(cs = cs.0, shard = shard.0, why, "cs_shard_disconnected");
     }
 }

@@ -1,7 +1,7 @@
-//! How long the master takes to answer clients: for the metrics, and to log slow requests.
+//! How many requests the master takes, and how long it takes to answer clients: for the metrics, and to log slow requests.
 
 use ::metrics::Histogram;
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
 use wire::mds_api::MdsRequest;
@@ -11,15 +11,25 @@ use wire::{Head, Status};
 pub struct Times {
     slow_over: Duration,
     /// Requests not answered yet: their kind, and since when they wait.
-    under_way: BTreeMap<(ConnId, u64), (&'static str, Timestamp)>,
+    under_way: SortedMap<(ConnId, u64), (&'static str, Timestamp)>,
     slow_log: SlowLog,
     /// Times of answered requests, by kind.
-    pub took: BTreeMap<&'static str, Histogram>,
+    pub took: SortedMap<&'static str, Histogram>,
+    /// Requests taken as master since the start of the process.
+    pub of_clients: u64,
+    pub of_cs: u64,
 }
 
 impl Times {
     pub fn new(slow_over: Duration) -> Times {
-        Times { slow_over, under_way: BTreeMap::new(), slow_log: SlowLog::default(), took: BTreeMap::new() }
+        Times {
+            slow_over,
+            under_way: SortedMap::new(),
+            slow_log: SlowLog::default(),
+            took: SortedMap::new(),
+            of_clients: 0,
+            of_cs: 0,
+        }
     }
 
     pub fn begins(&mut self, conn: ConnId, head: &Head, request: &MdsRequest, now: Timestamp) {
@@ -67,7 +77,7 @@ mod tests {
         let mut expected = Histogram::default();
         expected.took(Duration::from_millis(7));
         expected.took(Duration::from_millis(200));
-        assert_eq!(times.took, BTreeMap::from([("get_attr", expected)]));
+        assert_eq!(times.took, SortedMap::from([("get_attr", expected)]));
         assert!(times.under_way.is_empty());
     }
 }

@@ -1,0 +1,61 @@
+//! Places for new chunks, and what a client is told when there are none.
+
+use super::events::{COMPLAIN_AGAIN, Events};
+use super::placement::{self, CsView};
+use super::registry::CsRegistry;
+use crate::server::{Asker, Context};
+use crate::state::{Liveness, Placement};
+use wire::mds_api::Severity;
+use wire::{FileId, Status};
+
+/// Chooses servers for each of the chunks. `None` if too few are available.
+pub fn place(
+    registry: &mut CsRegistry,
+    file: FileId,
+    missing: &[u32],
+    cx: &mut Context<'_>,
+) -> Option<Vec<Placement>> {
+    let policy = cx.state.policy(file).unwrap_or_else(|_| cx.state.root_policy());
+    let (count, least) = (usize::from(policy.normal), usize::from(policy.minimum));
+    let kept = registry.candidates.take();
+    let mut candidates = kept.unwrap_or_else(|| registry.servers(cx).candidates());
+    let place_one = |&index: &u32| {
+        let views: Vec<&CsView> = candidates.iter().collect();
+        let chosen = placement::choose(&views, &policy, count, least, &[], &mut || cx.io.random())?;
+        for view in candidates.iter_mut().filter(|view| chosen.contains(&view.cs)) {
+            view.load += 1;
+        }
+        chosen.iter().for_each(|cs| registry.given(*cs));
+        Some(Placement { index, replicas: chosen })
+    };
+    let placements = missing.iter().map(place_one).collect();
+    // Also after a failure: in a full cluster all allocations fail.
+    registry.candidates = Some(candidates);
+    placements
+}
+
+pub fn refuse(registry: &CsRegistry, events: &mut Events, asker: Asker, file: FileId, cx: &mut Context<'_>) {
+    let now = cx.now();
+    let policy = cx.state.policy(file).unwrap_or_else(|_| cx.state.root_policy());
+    let registered = || cx.state.cs_list().filter(|(_, r)| !r.dropped && r.shards > 0);
+    let active =
+        registered().filter(|(cs, _)| registry.servers(cx).liveness(*cs) == Liveness::Active).count();
+    let registered = registered().count();
+    // `place` keeps those it has chosen among.
+    let candidates = registry.candidates.as_ref();
+    let (wanted, available) = (policy.normal, candidates.map_or(0, Vec::len));
+    let from = cx.net.addr_of(asker.conn).map_or_else(|| "?".into(), |a| a.ip().to_string());
+    let may_complain = events.may_log("allocations", COMPLAIN_AGAIN, now);
+    // Finding the path takes long in large directories.
+    let path = if may_complain { cx.state.path_of(file) } else { format!("file {file}") };
+    let message = format!(
+        "Failed to allocate {wanted} replicas for {path} by request from {from}: {available} out of {registered} \
+             chunk servers are available"
+    );
+    // The administrator has to know whether servers are full or missing.
+    let status = if active >= usize::from(policy.minimum) { Status::NoSpace } else { Status::TooFewServers };
+    if may_complain {
+        cx.log_event("MDS", Severity::Warn, message.clone());
+    }
+    cx.refuse(asker, status, message);
+}

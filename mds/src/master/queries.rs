@@ -1,0 +1,177 @@
+//! Requests that change nothing. They wait until the quorum has confirmed that this server is still the master.
+
+use super::registry::GRACE;
+use super::requests::MAX_CHUNKS;
+use super::waiting::{Patience, Read, Request};
+use super::{Master, leases, nodes, quorum, removal, upgrade};
+use crate::server::{Asker, Context};
+use crate::state::{ChunkView, Reply, config};
+use wire::cs_api::{CsReply, CsRequest};
+use wire::mds_api::{MdsReply, MdsRequest};
+use wire::{ChunkId, Status};
+
+/// Limits of list requests, so that an answer fits into a frame.
+const MAX_ENTRIES: u32 = 4096;
+const MAX_EVENTS: u32 = 1000;
+
+impl Master {
+    pub(super) fn read(&mut self, asker: Asker, request: Request, patience: Patience, cx: &mut Context<'_>) {
+        if let Request::Mds(MdsRequest::KeepAlive { client, generation, counts }) = &request {
+            self.sessions.heard(*client, asker.conn, cx.now());
+            cx.net.shows(asker.conn, *generation);
+            if let Some(counts) = counts {
+                self.sessions.reported(*client, counts, cx.now());
+            }
+        }
+        self.reads.push(Read { asker, request: limited(request), patience });
+    }
+
+    /// The quorum has confirmed this master for a batch of reads: everything up to `index` was committed before.
+    pub fn confirmed(&mut self, batch: u64, index: u64) {
+        self.reads.proved(batch, index);
+    }
+
+    /// Answers the reads that the quorum has confirmed.
+    pub fn serve_reads(&mut self, applied: u64, cx: &mut Context<'_>) {
+        for read in self.reads.take_ready(applied) {
+            match &read.request {
+                Request::Mds(request) => self.serve_read(&read, request, cx),
+                Request::Sets(chunks) => self.reply_sets(read.asker, chunks, cx),
+                Request::Cs(CsRequest::MayGiveUp { chunk, epoch }) => {
+                    let Some((cs, _)) = self.registry.shard_at(read.asker.conn) else { continue };
+                    let servers = self.registry.servers(cx);
+                    let verdict = cx.state.may_give_up(cs, *chunk, *epoch, &|cs| servers.liveness(cs));
+                    self.repair.may_give_up(*chunk, *epoch, verdict.is_ok());
+                    match verdict {
+                        Ok(()) => cx.reply_cs(read.asker, &CsReply::Done),
+                        Err(detail) => cx.refuse(read.asker, Status::Busy, detail),
+                    }
+                }
+                Request::Cs(_) => {}
+            }
+        }
+    }
+
+    fn serve_read(&mut self, read: &Read, request: &MdsRequest, cx: &mut Context<'_>) {
+        let reply = match request {
+            MdsRequest::KeepAlive { client, .. } if self.sessions.is_ending(*client) => {
+                failed(Status::NotReady, format!("session {client} is being ended"))
+            }
+            MdsRequest::KeepAlive { client, .. } if cx.state.session_exists(*client) => {
+                leases::tell_unheard_timeout(*client, read.asker.conn, &mut self.sessions, cx);
+                MdsReply::Alive {
+                    revoked: cx.state.revoked_of(*client),
+                    mds: cx.mds_addrs(),
+                    certificate: nodes::newer_certificate(read.asker.conn, cx),
+                    silence_timeout_ms: cx.state.config_number(config::SILENCE_TIMEOUT_MS) as u32,
+                    taken_out: cx.state.taken_out().into_iter().collect(),
+                }
+            }
+            MdsRequest::KeepAlive { client, .. } => {
+                failed(Status::StaleHandle, format!("session {client} has ended: open a new one"))
+            }
+            MdsRequest::StatFs if !read.patience.is_over(cx.now()) && self.awaits_space(cx) => {
+                return self.waiting.park(read.asker, request.clone(), read.patience, GRACE, None, cx);
+            }
+            MdsRequest::StatFs => MdsReply::Fs(self.registry.servers(cx).fs_stat()),
+            MdsRequest::ClusterStat => MdsReply::Stat(Box::new(self.report(cx).cluster_stat(false))),
+            MdsRequest::ListServices => MdsReply::Stat(Box::new(self.report(cx).cluster_stat(true))),
+            MdsRequest::FileChunks { file } => {
+                self.report(cx).file_chunks(*file).map_or_else(MdsReply::from, MdsReply::Chunks)
+            }
+            MdsRequest::Explain { target } => self
+                .report(cx)
+                .explain(target)
+                .map_or_else(MdsReply::from, |story| MdsReply::Explained(Box::new(story))),
+            MdsRequest::Versions => {
+                MdsReply::Versions(Box::new(upgrade::versions(&self.registry, &self.sessions, cx)))
+            }
+            MdsRequest::ListNodes => MdsReply::Nodes { nodes: nodes::list(cx) },
+            MdsRequest::Renew => nodes::renew(read.asker.conn, cx),
+            MdsRequest::GetLicense => {
+                MdsReply::License(Box::new(self.license.info(self.registry.servers(cx), cx.wall_ms())))
+            }
+            MdsRequest::RemovalStat { cs } => removal::stat(*cs, &self.repair, cx.state),
+            // A new master does not know yet which servers are up.
+            MdsRequest::MayRemoveCs { .. }
+                if self.registry.in_grace(cx.now()) && !read.patience.is_over(cx.now()) =>
+            {
+                return self.await_servers(read.asker, request.clone(), read.patience, cx);
+            }
+            MdsRequest::MayRemoveCs { cs, force } => {
+                removal::may_remove(*cs, *force, self.registry.servers(cx))
+                    .map_or_else(MdsReply::from, |()| MdsReply::Done)
+            }
+            MdsRequest::MayRemoveMds { id } => {
+                quorum::may_remove(*id, cx).map_or_else(MdsReply::from, |()| MdsReply::Done)
+            }
+            MdsRequest::Refresh { chunk, .. } => self.map_of(*chunk, cx),
+            request => match cx.state.query(request) {
+                Some(Reply::Maps(views))
+                    if !read.patience.is_over(cx.now()) && self.awaits_addresses(&views, cx) =>
+                {
+                    return self.waiting.park(read.asker, request.clone(), read.patience, GRACE, None, cx);
+                }
+                Some(reply) => reply.into_wire(&|cs, chunk| self.registry.addr_of(cs, chunk)),
+                None => failed(Status::NotSupported, "this server does not know the request".into()),
+            },
+        };
+        cx.reply(read.asker, &reply);
+    }
+
+    fn map_of(&self, chunk: ChunkId, cx: &Context<'_>) -> MdsReply {
+        match cx.state.chunk(chunk) {
+            Some(view) => {
+                MdsReply::Maps { chunks: vec![view.to_map(&|cs, chunk| self.registry.addr_of(cs, chunk))] }
+            }
+            None => failed(Status::UnknownChunk, format!("chunk {chunk} does not exist (any more)")),
+        }
+    }
+
+    /// Whether servers of these chunks may not have registered with this new master yet.
+    pub(super) fn awaits_addresses(&self, views: &[ChunkView], cx: &Context<'_>) -> bool {
+        self.registry.in_grace(cx.now())
+            && views.iter().any(|v| v.in_sync().any(|cs| self.registry.addr_for(cs, v.chunk).is_none()))
+    }
+
+    /// Whether chunk servers may not have told this new master yet how much space they have.
+    fn awaits_space(&self, cx: &Context<'_>) -> bool {
+        let now = cx.now();
+        self.registry.in_grace(now)
+            && self.registry.servers(cx).views().keys().any(|cs| self.registry.away(*cs, now).is_some())
+    }
+
+    /// The current sets. The server deletes chunks that are missing in the answer, and makes empty copies of those that
+    /// it lacks. So the request is refused if this state is an old copy: the chunks may have moved since.
+    pub(super) fn reply_sets(&mut self, asker: Asker, chunks: &[ChunkId], cx: &mut Context<'_>) {
+        let newest = cx.state.newest_chunk();
+        if self.registry.is_old_copy() || chunks.iter().any(|chunk| *chunk > newest) {
+            let why = "the metadata is older than the data".to_string();
+            return cx.refuse(asker, Status::NotFound, why);
+        }
+        if let Some(fork) = chunks.iter().find(|chunk| cx.state.fork(**chunk).is_some()) {
+            // It has no set yet, but this server will be in it.
+            return cx.refuse(asker, Status::NotFound, format!("fork {fork} is not complete"));
+        }
+        let views = chunks.iter().filter_map(|chunk| cx.state.chunk(*chunk));
+        let sets = views.map(|view| self.registry.chunk_set(&view, cx.state)).collect();
+        cx.reply_cs(asker, &CsReply::Sets { sets });
+    }
+}
+
+/// The request with its limits lowered to what fits into an answer.
+fn limited(request: Request) -> Request {
+    let Request::Mds(mut request) = request else { return request };
+    match &mut request {
+        MdsRequest::ReadDir { limit, .. } => *limit = (*limit).min(MAX_ENTRIES),
+        MdsRequest::Events { limit, .. } => *limit = (*limit).min(MAX_EVENTS),
+        MdsRequest::Map { count, .. } => *count = (*count).min(MAX_CHUNKS),
+        MdsRequest::ListChunks { limit, .. } => *limit = (*limit).min(MAX_CHUNKS),
+        _ => {}
+    }
+    Request::Mds(request)
+}
+
+fn failed(status: Status, detail: String) -> MdsReply {
+    MdsReply::Failed { status, detail, master: None }
+}

@@ -1,0 +1,137 @@
+//! The chunk servers at one moment: their records in the state together with what the registry has heard.
+
+use super::placement::CsView;
+use super::registry::CsRegistry;
+use crate::report::space::{allocatable_bytes, user_bytes};
+use crate::state::{Liveness, State, config};
+use shards::Timestamp;
+use shards::sorted::{SortedMap, SortedSet};
+use std::time::Duration;
+use wire::CsId;
+use wire::cs_api::Space;
+use wire::mds_api::{CsInfo, FsStat};
+
+/// The load of a server that hardly gets new chunks while others can take them.
+const AVOIDED: u32 = 1 << 30;
+
+#[derive(Clone, Copy)]
+pub struct Servers<'a> {
+    pub state: &'a State,
+    pub registry: &'a CsRegistry,
+    pub now: Timestamp,
+}
+
+impl Servers<'_> {
+    pub fn offline_after(&self) -> Duration {
+        Duration::from_millis(self.state.config_number(config::OFFLINE_TIMEOUT_MS))
+    }
+
+    pub fn liveness(&self, cs: CsId) -> Liveness {
+        self.registry.liveness(cs, self.now, self.offline_after())
+    }
+
+    /// All chunk servers that have ever registered and were not dropped.
+    pub fn views(&self) -> SortedMap<CsId, CsView> {
+        let margin_percent = self.state.config_number(config::FILL_MARGIN_PERCENT);
+        let margin_bytes = self.state.config_number(config::FREE_SPACE_MARGIN_MB) << 20;
+        let there = self.state.cs_list().filter(|(_, record)| !record.dropped && record.shards > 0);
+        there
+            .map(|(cs, record)| {
+                let mut view = self.registry.view(cs, record);
+                // The fixed margin is meant for large disks: it must not make a small server useless.
+                view.margin_bytes =
+                    margin_bytes.min(view.total_bytes / 4).max(view.total_bytes / 100 * margin_percent);
+                (cs, view)
+            })
+            .collect()
+    }
+
+    /// Chunk servers that may take new replicas.
+    pub fn candidates(&self) -> Vec<CsView> {
+        let may_take_more = |v: &CsView| self.may_take_more(v);
+        let mut candidates: Vec<CsView> = self.views().into_values().filter(may_take_more).collect();
+        // Without those that crash again and again there could be too few for new data.
+        candidates.iter_mut().filter(|v| !self.is_steady(v.cs)).for_each(|v| v.load = AVOIDED);
+        candidates
+    }
+
+    pub fn is_steady(&self, cs: CsId) -> bool {
+        self.registry.is_steady(cs, self.offline_after())
+    }
+
+    pub fn may_take_more(&self, v: &CsView) -> bool {
+        let is_slow = self.registry.is_slow(v.cs, self.now);
+        let is_well = !v.leaving && !is_slow && self.liveness(v.cs) == Liveness::Active;
+        is_well && !self.registry.is_old_copy() && v.room_bytes() > 0
+    }
+
+    /// Healthy, degraded, failure or unknown, and the sentence for the event log.
+    pub fn health(&self) -> (&'static str, String) {
+        let (mut active, mut inactive, mut offline) = (0, 0, 0);
+        let mut offline_hosts = SortedSet::new();
+        for (cs, record) in self.state.cs_list().filter(|(_, r)| !r.dropped && r.shards > 0) {
+            match self.liveness(cs) {
+                Liveness::Active => active += 1,
+                Liveness::Inactive => inactive += 1,
+                Liveness::Offline => {
+                    offline += 1;
+                    // Nobody misses a server that holds no replicas or is being removed.
+                    if !record.draining && self.state.replica_count(cs) > 0 {
+                        offline_hosts.insert(record.host_id);
+                    }
+                }
+            }
+        }
+        let limit = self.state.config_number(config::MAX_OFFLINE_CS_HOSTS);
+        let counts = format!("{active} active, {inactive} inactive, {offline} offline CS");
+        if active + inactive + offline == 0 {
+            ("unknown", "The cluster has no chunk servers yet".to_string())
+        } else if self.registry.in_grace(self.now) && inactive > 0 {
+            ("unknown", format!("The cluster's health is not known yet: {counts}"))
+        } else if limit > 0 && offline_hosts.len() as u64 > limit {
+            ("failure", format!("The cluster failed with {counts} (mds.wd.max_offline_cs_hosts={limit})"))
+        } else if inactive + offline > 0 {
+            ("degraded", format!("The cluster is degraded with {counts}"))
+        } else {
+            ("healthy", format!("The cluster is healthy with {active} active CS"))
+        }
+    }
+
+    /// False when too many hosts are offline: then an administrator decides what is copied.
+    pub fn may_place(&self) -> bool {
+        self.health().0 != "failure"
+    }
+
+    pub fn info(&self, cs: CsId) -> Option<CsInfo> {
+        let record = self.state.cs(cs)?;
+        // One that was made and never started has not been away since this master began.
+        let liveness = if record.shards == 0 { Liveness::Inactive } else { self.liveness(cs) };
+        Some(self.registry.info(cs, record, liveness, self.state.replica_count(cs)))
+    }
+
+    /// The space of all servers that are expected to be there, and what they hold.
+    pub fn physical_space(&self) -> Space {
+        // The data of an offline server is copied elsewhere: it would be counted twice.
+        let is_there = |cs: &CsId| self.liveness(*cs) != Liveness::Offline;
+        let there = self.state.cs_list().filter(|(_, record)| !record.dropped).map(|(cs, _)| cs);
+        there.filter(is_there).map(|cs| self.registry.space(cs)).sum()
+    }
+
+    pub fn fs_stat(&self) -> FsStat {
+        let views = self.views();
+        let space = self.physical_space();
+        let policy = self.state.root_policy();
+        // A server that is inactive is expected back soon.
+        let takes_data = |v: &&CsView| !v.leaving && self.liveness(v.cs) != Liveness::Offline;
+        let rooms: Vec<(&CsView, u64)> =
+            views.values().filter(takes_data).map(|v| (v, v.room_bytes())).collect();
+        FsStat {
+            total_bytes: space.total_bytes,
+            free_bytes: space.free_bytes,
+            used_bytes: user_bytes(&space, self.state.chunk_count()),
+            available_bytes: allocatable_bytes(&rooms, &policy),
+            files: self.state.file_count(),
+            chunks: self.state.chunk_count(),
+        }
+    }
+}

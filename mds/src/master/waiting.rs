@@ -1,0 +1,114 @@
+//! Requests that wait: for the master to be ready, for chunk servers, or for other clients.
+
+use crate::server::{Asker, Context};
+use shards::{ConnId, Timestamp};
+use std::time::Duration;
+use wire::cs_api::CsRequest;
+use wire::mds_api::MdsRequest;
+use wire::{ChunkId, FileId};
+
+/// How many requests may wait for a new master to be ready; more are refused.
+const MAX_EARLY: usize = 10_000;
+
+/// A decoded request, kept until it can be answered.
+#[derive(Clone)]
+pub enum Request {
+    Mds(MdsRequest),
+    Cs(CsRequest),
+    /// Answers a chunk server whose message changed no set with the current sets of these chunks.
+    Sets(Vec<ChunkId>),
+}
+
+/// A read that waits for the quorum to confirm the master.
+pub struct Read {
+    pub asker: Asker,
+    pub request: Request,
+    pub patience: Patience,
+}
+
+/// How long a request may wait for chunk servers or other clients.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Patience {
+    /// It has not waited yet.
+    Fresh,
+    /// It has waited, and is answered at this time at the latest.
+    Until(Timestamp),
+}
+
+impl Patience {
+    /// Whether it must be answered now, even if something is missing.
+    pub fn is_over(self, now: Timestamp) -> bool {
+        matches!(self, Patience::Until(end) if end <= now)
+    }
+}
+
+/// A request that waits for chunk servers, or until other clients have given back a file or directory.
+pub struct Parked {
+    pub until: Timestamp,
+    pub asker: Asker,
+    pub request: MdsRequest,
+    /// The file or directory that it waits for.
+    pub awaits: Option<FileId>,
+}
+
+#[derive(Default)]
+pub struct Waiting {
+    parked: Vec<Parked>,
+    /// What waits until this master is ready. Reports of damage wait until it also knows which chunk servers are up.
+    early: Vec<(Asker, Request)>,
+}
+
+impl Waiting {
+    /// A request that waits again keeps its deadline. `awaits`: the file or directory that others have to give back.
+    pub fn park(
+        &mut self,
+        asker: Asker,
+        request: MdsRequest,
+        patience: Patience,
+        wait: Duration,
+        awaits: Option<FileId>,
+        cx: &Context<'_>,
+    ) {
+        let until = match patience {
+            Patience::Fresh => cx.now().after(wait),
+            Patience::Until(end) => end,
+        };
+        self.parked.push(Parked { until, asker, request, awaits });
+    }
+
+    pub fn parked(&self) -> &[Parked] {
+        &self.parked
+    }
+
+    pub fn take_parked(&mut self) -> Vec<Parked> {
+        std::mem::take(&mut self.parked)
+    }
+
+    /// Takes the requests that wait for this file or directory.
+    pub fn take_parked_for(&mut self, file: FileId) -> Vec<Parked> {
+        self.parked.extract_if(.., |parked| parked.awaits == Some(file)).collect()
+    }
+
+    pub fn takes_early(&self) -> bool {
+        self.early.len() < MAX_EARLY
+    }
+
+    pub fn keep_early(&mut self, asker: Asker, request: Request) {
+        self.early.push((asker, request));
+    }
+
+    pub fn take_early(&mut self) -> Vec<(Asker, Request)> {
+        std::mem::take(&mut self.early)
+    }
+
+    /// A client that still wants an answer asks again.
+    pub fn disconnected(&mut self, conn: ConnId) {
+        self.parked.retain(|parked| parked.asker.conn != conn);
+    }
+
+    /// Sends all to the next master.
+    pub fn redirect(self, cx: &mut Context<'_>) {
+        self.parked.into_iter().for_each(|parked| cx.not_master(parked.asker));
+        self.early.into_iter().for_each(|(asker, _)| cx.not_master(asker));
+    }
+}

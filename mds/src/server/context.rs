@@ -1,0 +1,194 @@
+//! What a server lends to its master for one call: the state to read, raft to propose to, the network to answer on.
+
+use super::members;
+use super::proposals::{Proposals, Waiter};
+use super::times::Times;
+use crate::net::Net;
+use crate::node::MdsConfig;
+use crate::raft::consensus::Consensus;
+use crate::state::{Command, Internal, Refusal, State, config};
+use shards::sorted::SortedSet;
+use shards::{Buf, ConnId, Io, Timestamp};
+use std::net::SocketAddr;
+use wire::cs_api::{CsCommand, CsReply};
+use wire::frame::MAX_META_BYTES;
+use wire::mds_api::{MdsLoad, MdsReply, Severity};
+use wire::{Frame, Head, Kind, MdsId, Status};
+
+/// Where the answer to a request goes.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Asker {
+    pub conn: ConnId,
+    pub head: Head,
+}
+
+pub struct Context<'a> {
+    pub me: MdsId,
+    pub config: &'a MdsConfig,
+    pub state: &'a State,
+    /// Metadata servers that were removed from the cluster.
+    pub removed: &'a SortedSet<MdsId>,
+    /// What this server uses.
+    pub load: MdsLoad,
+    pub consensus: &'a mut Consensus,
+    pub proposals: &'a mut Proposals,
+    pub net: &'a mut Net,
+    pub times: &'a mut Times,
+    pub io: &'a mut dyn Io,
+}
+
+impl Context<'_> {
+    pub fn now(&self) -> Timestamp {
+        self.io.now()
+    }
+
+    pub fn wall_ms(&self) -> u64 {
+        self.io.wall_ms()
+    }
+
+    pub fn encrypts(&self) -> bool {
+        self.state.config_number(config::ENCRYPT) != 0
+    }
+
+    /// Whether a metadata server has a vote, as far as this one knows.
+    pub fn votes(&self, id: MdsId) -> bool {
+        members::votes(self.consensus, id)
+    }
+
+    /// The address of a metadata server for clients.
+    pub fn client_addr_of(&self, id: MdsId) -> Option<SocketAddr> {
+        members::client_addr_of(id, self.state, self.config)
+    }
+
+    /// Addresses of all servers. Clients and chunk servers learn them from the master, as those they were started with
+    /// may have been removed.
+    pub fn mds_addrs(&self) -> Vec<SocketAddr> {
+        self.state.mds_list().map(|(_, record)| record.addr).collect()
+    }
+
+    /// Whether the master hears from a server.
+    pub fn hears(&self, id: MdsId) -> bool {
+        let members = self.consensus.members();
+        let heard = members.iter().any(|(member, p)| *member == id && p.recently_heard);
+        id == self.me || heard && self.net.way_to(id).is_some()
+    }
+
+    /// Proposes a command; `waiter` is answered when it is applied. Returns the waiter if raft refuses the proposal.
+    pub fn propose(&mut self, command: &Command, waiter: Waiter) -> Result<(), Waiter> {
+        assert!(command.fits(self.state.level()), "{command:?} at feature level {}", self.state.level());
+        match self.consensus.propose(command.encode()) {
+            Some(at) => {
+                self.proposals.insert(at, waiter);
+                Ok(())
+            }
+            None => Err(waiter),
+        }
+    }
+
+    /// Proposes a command, or tells the waiter to try again.
+    pub fn propose_for(&mut self, command: &Command, waiter: Waiter) {
+        if let Err(waiter) = self.propose(command, waiter) {
+            self.refuse_waiter(waiter);
+        }
+    }
+
+    /// Proposes a command that an administrator has asked for.
+    pub fn propose_for_admin(&mut self, asker: Asker, op: Internal) {
+        self.propose_for(&Command::internal(self.wall_ms(), op), Waiter::Client(asker));
+    }
+
+    /// Proposes a command that a chunk server has asked for.
+    pub fn propose_for_cs(&mut self, asker: Asker, op: Internal) {
+        self.propose_for(&Command::internal(self.wall_ms(), op), Waiter::Cs { asker, registration: None });
+    }
+
+    /// Proposes a command nobody waits for. If it is lost, the next periodic check proposes it again.
+    pub fn propose_own(&mut self, op: Internal) {
+        let _ = self.propose(&Command::internal(self.wall_ms(), op), Waiter::Nobody);
+    }
+
+    /// Proposes an entry of the event log.
+    pub fn log_event(&mut self, system: &str, severity: Severity, message: String) {
+        self.propose_own(Internal::Event { system: system.into(), severity, message });
+    }
+
+    /// Redirects a client or chunk server to the master.
+    pub fn not_master(&mut self, asker: Asker) {
+        let leader = self.consensus.leader().filter(|id| *id != self.me);
+        let master = leader.and_then(|id| self.client_addr_of(id));
+        let detail = match (leader, master) {
+            (Some(id), Some(addr)) => format!("the master is MDS#{id} at {addr}"),
+            _ => "no master is elected: the metadata servers have no quorum, or an election is in progress"
+                .to_string(),
+        };
+        self.fail(asker, Status::NotMaster, detail, master);
+    }
+
+    /// Raft did not take a proposal: another server is the master, or too many proposals are in flight.
+    pub fn refuse_waiter(&mut self, waiter: Waiter) {
+        let (Waiter::Client(asker) | Waiter::Cs { asker, .. }) = waiter else { return };
+        if self.consensus.is_leader() {
+            let detail =
+                "the metadata servers are overloaded or are electing a master: try again".to_string();
+            self.refuse(asker, Status::NotReady, detail);
+        } else {
+            self.not_master(asker);
+        }
+    }
+
+    pub fn refuse(&mut self, asker: Asker, status: Status, detail: String) {
+        self.fail(asker, status, detail, None);
+    }
+
+    /// Passes a refusal on, if there is one. Returns whether there was.
+    pub fn refuses(&mut self, asker: Asker, verdict: Result<(), Refusal>) -> bool {
+        let Err(Refusal { status, detail }) = verdict else { return false };
+        self.refuse(asker, status, detail);
+        true
+    }
+
+    fn fail(&mut self, asker: Asker, status: Status, detail: String, master: Option<SocketAddr>) {
+        if asker.head.kind == Kind::CsRequest {
+            self.reply_cs(asker, &CsReply::Failed { status, detail, master });
+        } else {
+            self.reply(asker, &MdsReply::Failed { status, detail, master });
+        }
+    }
+
+    pub fn reply(&mut self, asker: Asker, reply: &MdsReply) {
+        let status = match reply {
+            MdsReply::Failed { status, .. } => *status,
+            _ => Status::Ok,
+        };
+        self.send_reply(asker, asker.head.reply(Kind::MdsReply, status), &wire::encode!(reply));
+    }
+
+    pub fn reply_cs(&mut self, asker: Asker, reply: &CsReply) {
+        let status = match reply {
+            CsReply::Failed { status, .. } => *status,
+            _ => Status::Ok,
+        };
+        self.send_reply(asker, asker.head.reply(Kind::CsReply, status), &wire::encode!(reply));
+    }
+
+    fn send_reply(&mut self, asker: Asker, reply: Head, meta: &[u8]) {
+        if meta.len() > MAX_META_BYTES {
+            let detail = format!("the answer of {} bytes is too long: request less at a time", meta.len());
+            return self.refuse(asker, Status::InvalidArgument, detail);
+        }
+        self.times.ended(asker.conn, &asker.head, reply.status, self.io.now());
+        self.net.send(asker.conn, &Frame::new(reply, meta, Buf::empty()), self.io);
+    }
+
+    pub fn command_cs(&mut self, conn: ConnId, command: &CsCommand) {
+        self.command_all(&mut std::iter::once(conn), command);
+    }
+
+    /// Encodes the command once: its copies for thousands of shards share the memory.
+    pub fn command_all(&mut self, conns: &mut dyn Iterator<Item = ConnId>, command: &CsCommand) {
+        let frame = Frame::new(self.net.unasked(Kind::CsCommand), &wire::encode!(command), Buf::empty());
+        for conn in conns {
+            self.net.send(conn, &frame, self.io);
+        }
+    }
+}
