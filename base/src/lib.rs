@@ -17,6 +17,6 @@ pub mod sorted;
 pub use buf::{BLOCK_BYTES, Buf, BufMut, is_zero, use_arena};
 pub use node::{
     BodyLength, Channel, ConnId, Durability, Event, FileHandle, Framing, HEAD_BYTES, Io, Node, OpId, OpenHow,
-    RawFrame, TLS_FIRST_BYTE, TimerId, Timestamp,
+    RawFrame, Segments, TLS_FIRST_BYTE, TimerId, Timestamp,
 };
 pub use plural::{plural, plural_as};

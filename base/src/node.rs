@@ -91,6 +91,24 @@ pub enum Durability {
     Buffered,
 }
 
+/// How a file is spread over several: segment `n` holds the `bytes` from `n * bytes` on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Segments {
+    /// A multiple of the block size.
+    pub bytes: u64,
+    pub count: u16,
+}
+
+impl Segments {
+    /// An ordinary file.
+    pub const ONE: Segments = Segments { bytes: u64::MAX, count: 1 };
+
+    /// The first segment has the file's own name, so an ordinary file can gain further ones.
+    pub fn path(file: &str, segment: u16) -> String {
+        if segment == 0 { file.into() } else { format!("{file}.{segment}") }
+    }
+}
+
 /// How to open a file of the node. Paths are relative to the node's directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OpenHow {
@@ -181,6 +199,12 @@ pub trait Io {
 
     /// Opens a file. Only while starting, because it blocks.
     fn open(&mut self, path: &str, how: OpenHow) -> io::Result<FileHandle>;
+    /// Opens a file that is stored in several, because it may outgrow the largest file of its file system. The handle
+    /// behaves as one file. Only while starting, because it blocks.
+    fn open_segmented(&mut self, path: &str, how: OpenHow, segments: Segments) -> io::Result<FileHandle> {
+        let _ = segments; // By default files have no limit.
+        self.open(path, how)
+    }
     /// Locks an open file against other processes. If this one is killed, the lock lasts until its last disk operation
     /// has ended. Only while starting, because it blocks: for a while if the file is locked.
     fn lock(&mut self, file: FileHandle) -> io::Result<()> {

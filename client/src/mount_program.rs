@@ -190,6 +190,7 @@ fn leave_login() {
 fn run(args: &Args) -> Result<(), String> {
     // Before any thread starts: threads inherit the mask, and only the one that waits gets the signal.
     shards::host::block_termination_signals();
+    shards::host::join_io_path();
     if args.daemon {
         leave_login();
     }

@@ -5,9 +5,11 @@ use crate::cache::CacheConfig;
 use crate::store::StoreConfig;
 use nix::fcntl::Flock;
 use serde::{Deserialize, Serialize};
+use shards::Segments;
 use shards::control::Kind;
 use std::fs::File;
 use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use wire::{ClusterId, ClusterStamp, CsId, FeatureLevel};
@@ -59,6 +61,12 @@ pub struct CsControl {
     pub ip: IpAddr,
     /// Space for chunks, for all shards together.
     pub capacity_bytes: u64,
+    /// The largest size that the file system has had, if the capacity grows with it (`capacity.rs`).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file_system_bytes: Option<u64>,
+    /// Bytes in each file of a shard's `data`, and the number of these files. `None`: one file. Needs level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_segments: Option<(u64, u16)>,
     /// Directory of the journals; `None`: the chunk server's own.
     pub journal_dir: Option<PathBuf>,
     /// Journal size of each shard.
@@ -93,8 +101,32 @@ impl CsControl {
         match self {
             CsControl { shards: 0, .. } => Err("no shards".into()),
             CsControl { tier: 4.., .. } => Err(format!("tier {}", self.tier)),
+            CsControl { data_segments: Some((bytes, count)), .. }
+                if *count == 0
+                    || *bytes == 0
+                    || bytes % wire::BLOCK_BYTES as u64 != 0
+                    || bytes.checked_mul((*count).into()).is_none() =>
+            {
+                Err(format!("data in {count} files of {bytes} bytes"))
+            }
             _ => Ok(()),
         }
+    }
+
+    pub fn segments(&self) -> Segments {
+        self.data_segments.map_or(Segments::ONE, |(bytes, count)| Segments { bytes, count })
+    }
+
+    /// The files of a shard's `data`, relative to the server's directory.
+    pub fn data_files(&self, shard: u16) -> impl Iterator<Item = String> {
+        let data = format!("{}/data", CsControl::shard_dir(shard));
+        (0..self.segments().count).map(move |segment| Segments::path(&data, segment))
+    }
+
+    /// Space that the chunks of the server in `dir` take in its file system.
+    pub fn taken_bytes(&self, dir: &Path) -> u64 {
+        let files = (0..self.shards).flat_map(|shard| self.data_files(shard));
+        files.filter_map(|file| dir.join(file).metadata().ok()).map(|file| file.blocks() * 512).sum()
     }
 
     /// Name of a shard's directory within the server's.
@@ -138,6 +170,7 @@ impl CsControl {
             journal_path: self.journal_path(shard),
             journal_bytes: self.journal_bytes,
             capacity_bytes: self.capacity_bytes / u64::from(self.shards),
+            data_segments: self.segments(),
             sharers: self.shards,
             map_cache_bytes: MAP_CACHE_BYTES / u64::from(self.shards),
             overlay_bytes: OVERLAY_BYTES / u64::from(self.shards),

@@ -60,6 +60,7 @@ pub fn main() -> ExitCode {
     }
     // Before any thread starts, so that all inherit it and only the thread that waits for SIGTERM gets it.
     shards::host::block_termination_signals();
+    shards::host::join_io_path();
     let args = Args::parse();
     match run(&args) {
         Ok(()) => ExitCode::SUCCESS,
@@ -81,6 +82,7 @@ fn run(args: &Args) -> Result<(), String> {
     let credentials = Credentials::load(&args.etc, &control.cluster)?;
     let location = control.location.clone().map_or_else(|| read_location(&args.etc), Ok)?;
     let mut made = check_made(&args.dir, &control)?;
+    crate::capacity::fit(&args.dir, &mut control)?;
     let incarnation = next_incarnation(&args.dir, args.accept_loss)?;
     tracing::info!(
         cs = control.id.0,

@@ -1,6 +1,7 @@
 //! The chunk server: chunk store on a journal, and the replication protocol.
 
 pub mod cache;
+pub mod capacity;
 pub mod control;
 pub mod daemon;
 pub mod journal_move;

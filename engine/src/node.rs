@@ -120,6 +120,7 @@ impl CsShardConfig {
                 journal_path: "shard-000/journal".into(),
                 journal_bytes: 64 << 20,
                 capacity_bytes: 1 << 30,
+                data_segments: shards::Segments::ONE,
                 sharers: 1,
                 map_cache_bytes: 64 << 20,
                 overlay_bytes: 64 << 20,

@@ -3,6 +3,8 @@
 pub mod control;
 pub mod device;
 pub mod input;
+#[allow(unsafe_code)]
+mod io_path;
 pub mod machine;
 pub mod output;
 pub mod replace;

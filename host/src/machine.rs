@@ -1,6 +1,7 @@
 //! Facts about this machine and process, and helpers for programs.
 
 pub use crate::input::addresses;
+pub use crate::io_path::{join_io_path, max_file_bytes};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use std::fs::{File, OpenOptions};

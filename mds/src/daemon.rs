@@ -52,6 +52,7 @@ pub fn main() -> ExitCode {
     }
     // First of all, so that all threads inherit it and SIGTERM reaches only the one that waits for it.
     shards::host::block_termination_signals();
+    shards::host::join_io_path();
     // The log and the snapshots hold the cluster's secrets.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
     let args = Args::parse();

@@ -15,8 +15,8 @@ pub mod tls;
 pub use ::host::{control, device, input, machine as host, output, tap, text};
 pub use base::{
     BLOCK_BYTES, BodyLength, Buf, BufMut, Channel, ConnId, Durability, Event, FileHandle, Framing,
-    HEAD_BYTES, Io, Node, OpId, OpenHow, RawFrame, TimerId, Timestamp, count, fields, is_zero, node, numbers,
-    plural, plural_as, sabotage, sorted,
+    HEAD_BYTES, Io, Node, OpId, OpenHow, RawFrame, Segments, TimerId, Timestamp, count, fields, is_zero,
+    node, numbers, plural, plural_as, sabotage, sorted,
 };
 pub use journal;
 #[cfg(feature = "sim")]

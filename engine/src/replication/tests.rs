@@ -43,6 +43,7 @@ impl Side {
             journal_path: "shard-000/journal".into(),
             journal_bytes: 8 << 20,
             capacity_bytes: 64 << 20,
+            data_segments: shards::Segments::ONE,
             sharers: 1,
             map_cache_bytes: 1 << 20,
             overlay_bytes: 1 << 20,

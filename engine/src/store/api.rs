@@ -19,6 +19,8 @@ pub struct StoreConfig {
     pub journal_bytes: u64,
     /// Space that the shard may use, in bytes.
     pub capacity_bytes: u64,
+    /// The files that hold `data`.
+    pub data_segments: shards::Segments,
     /// Shards of the server. They share the file system's free space above the reserve equally.
     pub sharers: u16,
     /// Memory for unchanged map pages, in bytes. Each page describes 2 MiB of a chunk.

@@ -10,7 +10,7 @@ use super::{NAMESPACE, StoreConfig, StoreError, record};
 use crate::cache::Cache;
 use shards::journal::Journal;
 use shards::numbers::ByNumber;
-use shards::{BLOCK_BYTES, Buf, Durability, FileHandle, Io, OpId, OpenHow};
+use shards::{BLOCK_BYTES, Buf, Durability, FileHandle, Io, OpId, OpenHow, Segments};
 use std::io;
 
 const MARK_NAME: &str = "pstorage chunk store ";
@@ -62,12 +62,12 @@ impl Disk {
         let exists =
             io.get_blob(&mark).map_err(failed)?.map(|bytes| check_mark(&mark, &bytes)).transpose()?;
         // Files of an existing store are never created again: an empty file in place of a lost one would read as holes.
-        let data = open_file(io, config, "data", exists.is_none())?;
+        let data = open_file(io, config, "data", config.data_segments, exists.is_none())?;
         let mut pages = [data; PageKind::ALL.len()];
         for kind in PageKind::ALL {
             // A store of release 0.1 has no `checksums`. If that file is lost, its contents are rebuilt.
             let create = exists.is_none() || kind == PageKind::Checksums;
-            pages[kind as usize] = open_file(io, config, kind.file(), create)?;
+            pages[kind as usize] = open_file(io, config, kind.file(), Segments::ONE, create)?;
         }
         let journal = if exists.is_some() {
             Journal::open(io, &config.journal_path, record::verify)?
@@ -194,11 +194,14 @@ fn open_file(
     io: &mut dyn Io,
     config: &StoreConfig,
     name: &str,
+    segments: Segments,
     create: bool,
 ) -> Result<FileHandle, StoreError> {
     let file = format!("{}/{name}", config.dir);
-    io.open(&file, OpenHow { create, direct: true, read_only: false }).map_err(|source| match source.kind() {
-        io::ErrorKind::NotFound if !create => StoreError::Missing { file },
+    let how = OpenHow { create, direct: true, read_only: false };
+    io.open_segmented(&file, how, segments).map_err(|source| match source.kind() {
+        // Of several segments, only the error names the one that is missing.
+        io::ErrorKind::NotFound if !create && segments.count == 1 => StoreError::Missing { file },
         _ => StoreError::Io { file, source },
     })
 }

@@ -22,6 +22,7 @@ fn config() -> StoreConfig {
         journal_path: "shard-000/journal".into(),
         journal_bytes: 4 << 20,
         capacity_bytes: 64 << 20,
+        data_segments: shards::Segments::ONE,
         sharers: 1,
         map_cache_bytes: 4 * MAP_PAGE_MEMORY,
         overlay_bytes: 256 << 10,

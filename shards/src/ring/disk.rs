@@ -1,23 +1,15 @@
-//! Files and disk operations of a loop.
+//! Disk operations of a loop. One that is done only in part, or spans segments of its file, is submitted again.
 
-use super::is_off;
-use super::read_batches::ReadBatches;
+use super::files::Target;
 use super::world::{BlobDone, Happening, Operation, World};
 use base::arena::Arena;
-use base::node::{Durability, FileHandle, OpId, OpenHow};
+use base::node::{Durability, FileHandle, OpId};
 use base::{BLOCK_BYTES, Buf, BufMut};
 use host::replace::replace_file;
-use io_uring::{Submitter, opcode, squeue, types};
-use nix::errno::Errno;
-use nix::sys::statfs::{TMPFS_MAGIC, statfs};
-use nix::unistd::Whence;
-use std::fs::{File, OpenOptions, TryLockError};
+use io_uring::{opcode, squeue, types};
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
 
 /// Index of the arena among the ring's registered buffers. It is the only one.
 const ARENA: u16 = 0;
@@ -27,139 +19,22 @@ const MOST_PARTS: usize = 1024;
 /// Larger reads keep the disk busy on their own.
 const SMALL_READ_BYTES: usize = 64 << 10;
 
-/// Maximum number of files to register with the ring, so that the kernel need not look them up for every operation.
-pub(super) const MOST_REGISTERED: u32 = 64;
-
-/// How long to wait for a locked file. If a server was killed, its last write still has to end: on a busy disk that
-/// takes many seconds.
-const UNLOCKED_WITHIN: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 30 });
-
-#[derive(Default)]
-pub(super) struct Files {
-    /// Each with the index of its disk.
-    open: Vec<(File, usize)>,
-    disks: Vec<Disk>,
-    /// Number of files, from the first on, that are registered with the ring, under the same numbers.
-    registered: usize,
-    /// The kernel refused to register files, so don't try again.
-    refused: bool,
-}
-
-/// A file system, identified by the device number of its files.
-struct Disk {
-    device: u64,
-    small_reads: ReadBatches<Box<DiskOp>>,
-}
-
-/// How operations refer to a file.
-#[derive(Clone, Copy)]
-pub(super) struct Target {
-    fd: RawFd,
-    registered: bool,
-    disk: usize,
-}
-
-impl Files {
-    pub fn open(&mut self, dir: &Path, path: &str, how: OpenHow) -> io::Result<FileHandle> {
-        let full = dir.join(path);
-        if how.create
-            && let Some(parent) = full.parent()
-        {
-            std::fs::create_dir_all(parent)?;
-        }
-        let mut options = OpenOptions::new();
-        options.read(true).write(!how.read_only).create(how.create && !how.read_only).truncate(false);
-        // On tmpfs nothing blocks, but io_uring would hand every operation to a kernel thread without O_NONBLOCK.
-        let system = statfs(full.parent().unwrap_or(dir));
-        let is_in_memory = system.is_ok_and(|system| system.filesystem_type() == TMPFS_MAGIC);
-        let direct = if how.direct { libc::O_DIRECT } else { 0 };
-        options.custom_flags(direct | if is_in_memory { libc::O_NONBLOCK } else { 0 });
-        options.mode(0o600); // The files contain user data.
-        let is_new = how.create && !full.exists();
-        let file = options.open(&full).map_err(|e| explain_open(e, &full, how.direct))?;
-        if let Some(parent) = full.parent().filter(|_| is_new) {
-            // Without its directory entry, data written durably to the file would be lost.
-            File::open(parent)?.sync_all()?;
-        }
-        let device = file.metadata()?.dev();
-        let disk = self.disks.iter().position(|disk| disk.device == device).unwrap_or_else(|| {
-            let small_reads = ReadBatches::new(is_off("PSTORAGE_READ_ROUNDS"));
-            self.disks.push(Disk { device, small_reads });
-            self.disks.len() - 1
-        });
-        self.open.push((file, disk));
-        Ok(FileHandle(self.open.len() as u32 - 1))
-    }
-
-    /// Registered files stay open, and so locked, until all operations of the ring have ended.
-    pub fn lock(&self, file: FileHandle) -> io::Result<()> {
-        let began = Instant::now();
-        while let Err(error) = self.open[file.0 as usize].0.try_lock() {
-            if let TryLockError::Error(error) = error {
-                return Err(error);
-            }
-            if began.elapsed() > UNLOCKED_WITHIN {
-                let why = "another process has locked it. Stop that process; if it was killed, its last writes are \
-                           still under way, so try again later";
-                return Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        Ok(())
-    }
-
-    pub fn len(&self, file: FileHandle) -> io::Result<u64> {
-        Ok(self.open[file.0 as usize].0.metadata()?.len())
-    }
-
-    pub fn next_data(&self, file: FileHandle, from: u64) -> io::Result<u64> {
-        match nix::unistd::lseek(&self.open[file.0 as usize].0, from as i64, Whence::SeekData) {
-            Ok(at) => Ok(at as u64),
-            Err(Errno::ENXIO) => Ok(u64::MAX),
-            Err(e) => Err(e.into()),
-        }
-    }
-
-    pub fn target(&self, file: FileHandle) -> Target {
-        let number = file.0 as usize;
-        let (file, disk) = &self.open[number];
-        let registered = number < self.registered;
-        Target { fd: if registered { number as RawFd } else { file.as_raw_fd() }, registered, disk: *disk }
-    }
-
-    /// Registers files that were opened since the last call. Files that the kernel refuses still work.
-    pub fn register(&mut self, submitter: &Submitter) {
-        while !self.refused && self.registered < self.open.len().min(MOST_REGISTERED as usize) {
-            let fd = self.open[self.registered].0.as_raw_fd();
-            self.refused = submitter.register_files_update(self.registered as u32, &[fd]).is_err();
-            self.registered += usize::from(!self.refused);
-        }
-    }
-}
-
-fn explain_open(error: io::Error, path: &Path, direct: bool) -> io::Error {
-    let hint = if direct && error.raw_os_error() == Some(libc::EINVAL) {
-        ": its file system does not support direct I/O (O_DIRECT); use a directory on ext4, XFS or a block device"
-    } else {
-        ""
-    };
-    io::Error::new(error.kind(), format!("{}: {error}{hint}", path.display()))
-}
-
 enum What {
     Read { buf: BufMut },
     Write { parts: Vec<Buf>, durable: bool },
     Sync,
-    Punch { len: u64 },
+    Punch,
 }
 
 pub(super) struct DiskOp {
-    file: Target,
+    file: FileHandle,
     op: OpId,
     offset: u64,
-    /// Bytes to transfer, and transferred so far.
+    /// Bytes to transfer or punch, and those done so far. A sync counts the segments that are done.
     total: usize,
     done: usize,
+    /// Bytes from the start of the last submission to the end of its segment.
+    segment_left: usize,
     what: What,
     /// Points into `what`. Rebuilt before each submission.
     iovecs: Vec<libc::iovec>,
@@ -204,15 +79,15 @@ impl Spares {
 }
 
 impl DiskOp {
-    fn new(file: Target, op: OpId, offset: u64, total: usize, what: What) -> DiskOp {
-        DiskOp { file, op, offset, total, done: 0, what, iovecs: Vec::new() }
+    fn new(file: FileHandle, op: OpId, offset: u64, total: usize, what: What) -> DiskOp {
+        DiskOp { file, op, offset, total, done: 0, segment_left: 0, what, iovecs: Vec::new() }
     }
 
-    pub fn read(file: Target, offset: u64, len: usize, op: OpId) -> DiskOp {
+    pub fn read(file: FileHandle, offset: u64, len: usize, op: OpId) -> DiskOp {
         DiskOp::new(file, op, offset, len, What::Read { buf: BufMut::for_disk(len) })
     }
 
-    pub fn write(file: Target, offset: u64, parts: Vec<Buf>, durability: Durability, op: OpId) -> DiskOp {
+    pub fn write(file: FileHandle, offset: u64, parts: Vec<Buf>, durability: Durability, op: OpId) -> DiskOp {
         let total = parts.iter().map(|p| p.len()).sum();
         DiskOp::new(
             file,
@@ -223,12 +98,12 @@ impl DiskOp {
         )
     }
 
-    pub fn sync(file: Target, op: OpId) -> DiskOp {
-        DiskOp::new(file, op, 0, 0, What::Sync)
+    pub fn sync(file: FileHandle, segments: usize, op: OpId) -> DiskOp {
+        DiskOp::new(file, op, 0, segments, What::Sync)
     }
 
-    pub fn punch(file: Target, offset: u64, len: u64, op: OpId) -> DiskOp {
-        DiskOp::new(file, op, offset, 0, What::Punch { len })
+    pub fn punch(file: FileHandle, offset: u64, len: u64, op: OpId) -> DiskOp {
+        DiskOp::new(file, op, offset, len as usize, What::Punch)
     }
 
     fn is_small_read(&self) -> bool {
@@ -239,34 +114,40 @@ impl DiskOp {
     fn gather(&mut self) {
         self.iovecs.clear();
         let What::Write { parts, .. } = &self.what else { return };
-        let mut skip = self.done;
+        let (mut skip, mut left) = (self.done, self.segment_left);
         for part in parts {
             if skip >= part.len() {
                 skip -= part.len();
                 continue;
             }
-            if self.iovecs.len() == MOST_PARTS {
+            if self.iovecs.len() == MOST_PARTS || left == 0 {
                 break;
             }
-            let rest = &part[skip..];
-            skip = 0;
+            let rest = &part[skip..][..left.min(part.len() - skip)];
+            (skip, left) = (0, left - rest.len());
             self.iovecs.push(libc::iovec { iov_base: rest.as_ptr() as *mut _, iov_len: rest.len() });
         }
     }
 
-    fn entry(&mut self, arena: Option<&Arena>) -> squeue::Entry {
-        let flags = if self.file.registered { squeue::Flags::FIXED_FILE } else { squeue::Flags::empty() };
-        self.operation(arena).flags(flags)
+    /// Bytes of a read or a punch that the last submission covers.
+    fn step_bytes(&self) -> usize {
+        self.segment_left.min(self.total - self.done)
     }
 
-    fn operation(&mut self, arena: Option<&Arena>) -> squeue::Entry {
+    fn entry(&mut self, target: Target, arena: Option<&Arena>) -> squeue::Entry {
+        let flags = if target.registered { squeue::Flags::FIXED_FILE } else { squeue::Flags::empty() };
+        self.operation(target, arena).flags(flags)
+    }
+
+    fn operation(&mut self, target: Target, arena: Option<&Arena>) -> squeue::Entry {
         let is_registered = |start: *const u8| arena.is_some_and(|a| a.contains(start));
-        let fd = types::Fd(self.file.fd);
-        let at = self.offset + self.done as u64;
+        let (fd, at) = (types::Fd(target.fd), target.offset);
+        self.segment_left = usize::try_from(target.bytes_left).unwrap_or(usize::MAX);
+        let step_bytes = self.step_bytes();
         self.gather();
         match &mut self.what {
             What::Read { buf } => {
-                let rest = &mut buf[self.done..];
+                let rest = &mut buf[self.done..][..step_bytes];
                 if is_registered(rest.as_ptr()) {
                     return opcode::ReadFixed::new(fd, rest.as_mut_ptr(), rest.len() as u32, ARENA)
                         .offset(at)
@@ -295,7 +176,7 @@ impl DiskOp {
                     .build()
             }
             What::Sync => opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build(),
-            What::Punch { len } => opcode::Fallocate::new(fd, *len)
+            What::Punch => opcode::Fallocate::new(fd, step_bytes as u64)
                 .offset(at)
                 .mode(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE)
                 .build(),
@@ -311,7 +192,7 @@ impl World {
         }
         let op = self.spares.take_op(op);
         let op = match op.is_small_read() {
-            true => self.files.disks[op.file.disk].small_reads.admit(op),
+            true => self.files.small_reads(op.file).admit(op),
             false => Some(op),
         };
         if let Some(op) = op {
@@ -334,24 +215,27 @@ impl World {
 
     pub fn disk_done(&mut self, mut op: Box<DiskOp>, result: i32) {
         if result < 0 {
-            let error = io::Error::from_raw_os_error(-result);
             if matches!(-result, libc::EINTR | libc::EAGAIN) {
                 return self.again(op);
             }
-            return self.disk_ended(op, Err(error));
+            return self.disk_ended(op, Err(error_of(-result)));
         }
-        op.done += result as usize;
-        let ended = match &op.what {
-            // At the end of the file, direct reads return whole sectors, so a partial block marks the end.
-            What::Read { .. } => op.done >= op.total || result == 0 || !op.done.is_multiple_of(BLOCK_BYTES),
+        let (result, step_end) = (result as usize, op.done + op.step_bytes());
+        match &mut op.what {
+            // At the end of a file, direct reads return whole sectors, so a partial block marks the end.
+            What::Read { buf } if result == 0 || !result.is_multiple_of(BLOCK_BYTES) => {
+                buf[op.done + result..step_end].fill(0);
+                op.done = step_end;
+            }
             What::Write { .. } if result == 0 => {
                 let error = io::Error::new(io::ErrorKind::WriteZero, "the disk accepted no data");
                 return self.disk_ended(op, Err(error));
             }
-            What::Write { .. } => op.done >= op.total,
-            _ => true,
-        };
-        if !ended {
+            What::Read { .. } | What::Write { .. } => op.done += result,
+            What::Punch => op.done = step_end,
+            What::Sync => op.done += 1,
+        }
+        if op.done < op.total {
             return self.again(op);
         }
         self.disk_ended(op, Ok(()));
@@ -359,14 +243,10 @@ impl World {
 
     fn disk_ended(&mut self, mut op: Box<DiskOp>, result: io::Result<()>) {
         if op.is_small_read() {
-            self.files.disks[op.file.disk].small_reads.ended();
+            self.files.small_reads(op.file).ended();
         }
-        let done = op.done;
         let data = match &mut op.what {
-            What::Read { buf } => {
-                buf[done..].fill(0);
-                std::mem::replace(buf, BufMut::scratch(0)).freeze()
-            }
+            What::Read { buf } => std::mem::replace(buf, BufMut::scratch(0)).freeze(),
             _ => Buf::empty(),
         };
         self.happenings.push_back(Happening::Disk { op: op.op, result: result.map(|()| data) });
@@ -375,8 +255,22 @@ impl World {
 
     fn again(&mut self, mut op: Box<DiskOp>) {
         self.gathered += 1;
-        let entry = op.entry(self.arena.as_deref());
+        let target = match op.what {
+            What::Sync => self.files.segment(op.file, op.done),
+            _ => self.files.target(op.file, op.offset + op.done as u64),
+        };
+        let entry = op.entry(target, self.arena.as_deref());
         self.submit(Operation::Disk(op), entry);
+    }
+}
+
+/// A quota and a limit on the size of files mean what a full file system means: nothing is damaged, and the write may
+/// succeed later.
+fn error_of(errno: i32) -> io::Error {
+    let error = io::Error::from_raw_os_error(errno);
+    match errno {
+        libc::EDQUOT | libc::EFBIG => io::Error::new(io::ErrorKind::StorageFull, error),
+        _ => error,
     }
 }
 

@@ -11,6 +11,7 @@
 //! - `Closed` is delivered exactly once per connection, after its last frame.
 
 mod disk;
+mod files;
 mod guest;
 mod huge_pages;
 mod local;
@@ -137,7 +138,7 @@ where
 fn run<N: Node>(config: RingConfig, node: N, shared: Arc<Shared<N::Message>>) -> Result<(), RunError> {
     let ring = build_ring().map_err(explain_no_ring)?;
     // If this fails, nothing can be registered, and operations use file descriptors.
-    if let Err(error) = ring.submitter().register_files_sparse(disk::MOST_REGISTERED) {
+    if let Err(error) = ring.submitter().register_files_sparse(files::MOST_REGISTERED) {
         tracing::debug!(%error, "files_not_registered");
     }
     let arena = register_arena(&ring, config.arena_bytes);

@@ -651,3 +651,41 @@ fn a_shard_may_have_more_connections_than_a_shell_allows() {
     assert!(soft >= hard.min(1 << 20), "{soft} of {hard}");
     shard.join().unwrap();
 }
+
+#[test]
+fn a_file_in_segments_behaves_as_one() {
+    const BLOCK: usize = crate::BLOCK_BYTES;
+    let at = |block: u64| block * BLOCK as u64;
+    let blocks = |fill: &[u8]| fill.iter().flat_map(|byte| [*byte; BLOCK]).collect::<Vec<u8>>();
+    let dir = directory("segments");
+    let (sender, results) = mpsc::channel();
+    let mut file = FileHandle(0);
+    let shard = start_with(RingConfig::new("segments", &dir, framing), move |event, io| match event {
+        Event::Start => {
+            let how = OpenHow { create: true, direct: false, read_only: false };
+            file = io.open_segmented("f", how, crate::Segments { bytes: at(3), count: 5 }).unwrap();
+            let parts = [&[1, 2][..], &[3, 4, 5]].map(|fill| Buf::from_slice(&blocks(fill))).to_vec();
+            io.write(file, at(2), parts, Durability::Buffered, OpId(1));
+        }
+        Event::Disk { op, result } => match (op.0, result.unwrap()) {
+            (1, _) => {
+                io.write(file, at(10), vec![Buf::from_slice(&blocks(&[6]))], Durability::Durable, OpId(2))
+            }
+            (2, _) => io.sync(file, OpId(3)),
+            (3, _) => io.punch(file, at(5), at(2), OpId(4)),
+            (4, _) => io.read(file, at(1), 13 * BLOCK, OpId(5)),
+            (_, data) => {
+                let found = [at(4), at(5), at(11)].map(|from| io.next_data(file, from).unwrap());
+                sender.send((data.to_vec(), io.file_len(file).unwrap(), found)).unwrap();
+                io.stop(Ok(()));
+            }
+        },
+        _ => {}
+    });
+    shard.join().unwrap();
+    let (data, len, found) = results.recv().unwrap();
+    assert!(data == blocks(&[0, 1, 2, 3, 0, 0, 0, 0, 0, 6, 0, 0, 0]));
+    assert_eq!((len, found), (at(11), [at(4), at(10), u64::MAX]));
+    let lengths = ["f", "f.1", "f.2", "f.3", "f.4"].map(|name| dir.join(name).metadata().unwrap().len());
+    assert_eq!(lengths, [3, 3, 1, 2, 0].map(at));
+}

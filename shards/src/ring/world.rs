@@ -1,10 +1,12 @@
 //! The state of a loop: operations in flight, connections, files, timers. Implements [`Io`].
 
 use super::RingConfig;
-use super::disk::{self, DiskOp, Files};
+use super::disk::{self, DiskOp};
+use super::files::Files;
 use super::net::{Connection, Listener, ReceiveOp, SendOp};
 use crate::Channel;
 use base::Buf;
+use base::Segments;
 use base::arena::Arena;
 use base::node::{ConnId, Durability, FileHandle, Framing, Io, OpId, OpenHow, RawFrame, TimerId, Timestamp};
 use base::numbers::ByNumber;
@@ -327,7 +329,11 @@ impl Io for World {
     }
 
     fn open(&mut self, path: &str, how: OpenHow) -> io::Result<FileHandle> {
-        self.files.open(&self.dir, path, how)
+        self.files.open(&self.dir, path, how, Segments::ONE)
+    }
+
+    fn open_segmented(&mut self, path: &str, how: OpenHow, segments: Segments) -> io::Result<FileHandle> {
+        self.files.open(&self.dir, path, how, segments)
     }
 
     fn lock(&mut self, file: FileHandle) -> io::Result<()> {
@@ -343,7 +349,7 @@ impl Io for World {
     }
 
     fn read(&mut self, file: FileHandle, offset: u64, len: usize, op: OpId) {
-        self.start_disk(DiskOp::read(self.files.target(file), offset, len, op));
+        self.start_disk(DiskOp::read(file, offset, len, op));
     }
 
     fn parts(&mut self) -> Vec<Buf> {
@@ -351,15 +357,15 @@ impl Io for World {
     }
 
     fn write(&mut self, file: FileHandle, offset: u64, parts: Vec<Buf>, durability: Durability, op: OpId) {
-        self.start_disk(DiskOp::write(self.files.target(file), offset, parts, durability, op));
+        self.start_disk(DiskOp::write(file, offset, parts, durability, op));
     }
 
     fn sync(&mut self, file: FileHandle, op: OpId) {
-        self.start_disk(DiskOp::sync(self.files.target(file), op));
+        self.start_disk(DiskOp::sync(file, self.files.segment_count(file), op));
     }
 
     fn punch(&mut self, file: FileHandle, offset: u64, len: u64, op: OpId) {
-        self.start_disk(DiskOp::punch(self.files.target(file), offset, len, op));
+        self.start_disk(DiskOp::punch(file, offset, len, op));
     }
 
     fn put_blob(&mut self, path: &str, bytes: Vec<u8>, op: OpId) {

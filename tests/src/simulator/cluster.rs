@@ -306,6 +306,7 @@ impl Cluster {
                 journal_path: format!("shard{shard}/journal"),
                 journal_bytes: 4 << 20,
                 capacity_bytes: 1 << 30,
+                data_segments: shards::Segments::ONE,
                 sharers: 1, // Each has a disk of its own.
                 map_cache_bytes: 20 << 10,
                 // Little, so that blocks wait in the journal alone.

@@ -6,6 +6,7 @@ mod common;
 
 mod acknowledged;
 mod balance;
+mod capacity;
 mod check_flush;
 mod clones;
 mod coherence;

@@ -24,6 +24,20 @@ const LOCK_WITHIN: Duration = Duration::from_secs(2);
 /// Space that stays free when journals move into the server's directory.
 const RESERVE_BYTES: u64 = 128 << 20;
 
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub enum Capacity {
+    Bytes(u64),
+    /// Nearly all of the file system, however it grows.
+    Auto,
+}
+
+fn parse_capacity(text: &str) -> Result<Capacity, String> {
+    match text.trim().eq_ignore_ascii_case("auto") {
+        true => Ok(Capacity::Auto),
+        false => parse_size(text, 1 << 20).map(Capacity::Bytes),
+    }
+}
+
 /// What to change.
 #[derive(Clone, PartialEq, Debug, Default, clap::Args)]
 pub struct Changes {
@@ -57,6 +71,10 @@ pub struct Changes {
     /// Removes the read cache.
     #[arg(long, conflicts_with_all = ["cache_dir", "cache_bytes"])]
     pub no_cache: bool,
+    /// Raises the space for chunks, such as to 500G (bare numbers: MB). 'auto': 95 % of the file system, also when it
+    /// grows.
+    #[arg(long, value_name = "SIZE", value_parser = parse_capacity, allow_hyphen_values = true)]
+    pub capacity: Option<Capacity>,
     /// Address to listen on.
     #[arg(short = 'a', long = "address", value_parser = shards::input::own_ip)]
     pub ip: Option<IpAddr>,
@@ -121,6 +139,9 @@ fn wanted(dir: &Path, now: &CsControl, changes: &Changes) -> Outcome<CsControl> 
         make::check_ip(ip)?;
         wanted.ip = ip;
     }
+    if let Some(capacity) = changes.capacity {
+        change_capacity(dir, &mut wanted, capacity)?;
+    }
     change_journal(dir, &mut wanted, changes)?;
     change_cache(&mut wanted, changes)?;
     if wanted.journal_tag != now.journal_tag && wanted.cache != now.cache {
@@ -129,6 +150,32 @@ fn wanted(dir: &Path, now: &CsControl, changes: &Changes) -> Outcome<CsControl> 
         make::check_both_fit(journal_dir, journals_bytes, wanted.cache.as_ref(), wanted.shards)?;
     }
     Ok(wanted)
+}
+
+fn change_capacity(dir: &Path, wanted: &mut CsControl, capacity: Capacity) -> Outcome {
+    let (total, free) = shards::host::space(dir).map_err(shards::text::at(&dir))?;
+    let (now, most) = (wanted.capacity_bytes, wanted.taken_bytes(dir) + free);
+    (wanted.capacity_bytes, wanted.file_system_bytes) = match capacity {
+        Capacity::Auto => (now.max(most / 100 * engine::capacity::DEFAULT_PERCENT), Some(total)),
+        // Chunks can be anywhere within the capacity, however little of it they use.
+        Capacity::Bytes(bytes) if bytes < now => {
+            return Err(format!(
+                "--capacity: the server has {} MB, and a capacity can only grow. To use less space, replace the \
+                 server (make-cs, rm-cs)",
+                now.div_ceil(1 << 20)
+            ));
+        }
+        Capacity::Bytes(bytes) if bytes > most.max(now) => {
+            return Err(format!(
+                "{}: the file system has space for {} MB of chunks, not for {} MB: grow it, or reduce --capacity",
+                dir.display(),
+                most >> 20,
+                bytes >> 20
+            ));
+        }
+        Capacity::Bytes(bytes) => (bytes, None),
+    };
+    Ok(())
 }
 
 fn change_journal(dir: &Path, wanted: &mut CsControl, changes: &Changes) -> Outcome {
@@ -262,6 +309,8 @@ fn show(context: &Context, dir: &Path, control: &CsControl) -> Outcome {
     println!("CS#{} of cluster '{}' in {}", control.id, control.cluster, dir.display());
     println!("tier {}, address {}, {}", control.tier, control.ip, plural(control.shards, "shard"));
     println!("location: {}", control.location.as_deref().unwrap_or("inherited from the host"));
+    let grows = if control.file_system_bytes.is_some() { ", grows with the file system" } else { "" };
+    println!("capacity: {}{grows}", human(control.capacity_bytes));
     println!("journals: {} in {}", human(control.journal_bytes * shards), journal_dir.display());
     match &control.cache {
         Some(cache) => println!("read cache: {} in {}", human(cache.bytes * shards), cache.dir.display()),
@@ -289,6 +338,8 @@ mod tests {
             shards: 1,
             ip: [127, 0, 0, 1].into(),
             capacity_bytes: 1 << 30,
+            file_system_bytes: None,
+            data_segments: None,
             journal_dir: None,
             journal_bytes: 4 << 20,
             journal_tag: journal_tag.map(String::from),

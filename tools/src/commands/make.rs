@@ -104,7 +104,8 @@ pub struct NewCs {
     /// Shards (threads); fixed for the life of the server. [default: cores]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=256), allow_negative_numbers = true)]
     pub shards: Option<u16>,
-    /// Space for chunks, such as 500G (bare numbers: MB). [default: 95 % of what is free]
+    /// Space for chunks, such as 500G (bare numbers: MB). [default: 95 % of what is free, and it grows with
+    /// the file system]
     #[arg(long = "capacity", alias = "capacity-mb", value_name = "SIZE", value_parser = |s: &str| parse_size(s, 1 << 20),
           allow_hyphen_values = true)]
     pub capacity_bytes: Option<u64>,
@@ -146,6 +147,7 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
     check_both_fit(journal_dir.as_deref().unwrap_or(&new.dir), journals_bytes, cache.as_ref(), shards)?;
     let journals_here = if new.journal_dir.is_none() { journals_bytes } else { 0 };
     let capacity_bytes = check_room(&new.dir, journals_here, new.capacity_bytes)?;
+    let (file_system_bytes, _) = shards::host::space(&new.dir).map_err(shards::text::at(&new.dir))?;
     let host_id = host_id(context)?;
     let found = context.find()?;
     let mut link = context.link_by(&found.addrs)?;
@@ -174,6 +176,8 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
             .or_else(|| client::setup::own_address(link.known()))
             .unwrap_or(IpAddr::from([127, 0, 0, 1])),
         capacity_bytes,
+        file_system_bytes: new.capacity_bytes.is_none().then_some(file_system_bytes),
+        data_segments: None,
         journal_tag: journal_dir.is_some().then(random_hex::<4>),
         journal_dir,
         journal_bytes,
@@ -292,7 +296,7 @@ pub fn free_bytes(dir: &Path) -> Outcome<u64> {
 /// The capacity of a new chunk server in `dir`: what was asked for, if it fits; by default nearly all free space.
 pub fn check_room(dir: &Path, journals_bytes: u64, asked: Option<u64>) -> Outcome<u64> {
     let free = free_bytes(dir)?;
-    let room = free.saturating_sub(journals_bytes) / 100 * 95;
+    let room = free.saturating_sub(journals_bytes) / 100 * engine::capacity::DEFAULT_PERCENT;
     let capacity = asked.unwrap_or(room);
     if capacity < LEAST_CAPACITY_BYTES && asked.is_some() {
         return Err(format!(

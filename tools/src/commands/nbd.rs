@@ -43,6 +43,7 @@ pub struct Arguments {
 pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
     // First of all, so that every thread inherits it.
     shards::host::block_termination_signals();
+    shards::host::join_io_path();
     let name = context.cluster()?;
     check_listening(arguments)?;
     shards::service::start_log(None, "warn")?;

@@ -39,6 +39,7 @@ struct Arguments {
 pub fn main() -> ExitCode {
     // First of all, so that every thread inherits it.
     shards::host::block_termination_signals();
+    shards::host::join_io_path();
     match run(Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -223,12 +223,7 @@ fn room(name: &str, uses: &[Use]) -> Vec<Finding> {
 /// What a chunk server may still take, by its capacity.
 fn still_promised(dir: &Path) -> u64 {
     let Ok(control) = engine::control::read(dir) else { return 0 };
-    let data = |shard| dir.join(engine::control::CsControl::shard_dir(shard)).join("data");
-    let taken: u64 = (0..control.shards)
-        .filter_map(|shard| std::fs::metadata(data(shard)).ok())
-        .map(|m| m.blocks() * 512)
-        .sum();
-    control.capacity_bytes.saturating_sub(taken)
+    control.capacity_bytes.saturating_sub(control.taken_bytes(dir))
 }
 
 /// `promised`: what each chunk server may still take.

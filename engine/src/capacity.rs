@@ -1,0 +1,146 @@
+//! Fits a chunk server to its file system at each start: the capacity grows with the file system, and `data` is spread over
+//! several files if one can't hold it (on ext4 a file ends at 16 TiB).
+//!
+//! Invariants:
+//! - the capacity and the number of segments only grow, and the size of a segment never changes;
+//! - a segment exists before `control.json` names it, so a missing one is an error, and is never read as a hole.
+
+use crate::control::CsControl;
+use shards::text::at;
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use wire::{BLOCK_BYTES, FeatureLevel};
+
+/// The part of a file system's space that a chunk server takes by default.
+pub const DEFAULT_PERCENT: u64 = 95;
+/// Each segment is an open file of each shard. A shard has at most 256 TiB.
+const MAX_SEGMENTS: u16 = 256;
+
+/// Updates `control` and its file. The caller holds the directory's lock.
+pub fn fit(dir: &Path, control: &mut CsControl) -> Result<(), String> {
+    let (total_bytes, _) = shards::host::space(dir).map_err(at(&dir))?;
+    let mut fitted = grown(control, total_bytes);
+    let limit = shards::host::max_file_bytes(&dir.join("lock")).map_err(at(&dir))?;
+    let longest = (0..control.shards).flat_map(|shard| control.data_files(shard).next());
+    let longest = longest.filter_map(|file| dir.join(file).metadata().ok()).map(|file| file.len()).max();
+    match segments(&fitted, limit, longest.unwrap_or(0)) {
+        Ok(segments) => fitted.data_segments = segments,
+        Err(why) => tracing::warn!(limit_bytes = limit, why, "capacity_exceeds_largest_file"),
+    }
+    if fitted == *control {
+        return Ok(());
+    }
+    // A full or read-only file system must not keep the server from serving what it has.
+    let made = create_segments(dir, &fitted, control.segments().count);
+    match made.and_then(|()| shards::control::write(dir, &fitted)) {
+        Ok(()) => {
+            tracing::info!(fitted.capacity_bytes, segments = fitted.segments().count, "capacity_fitted")
+        }
+        Err(why) => tracing::warn!(why, "capacity_not_fitted"),
+    }
+    // After a failure the file may have either contents.
+    *control = crate::control::read(dir)?;
+    Ok(())
+}
+
+fn grown(control: &CsControl, total_bytes: u64) -> CsControl {
+    let growth = control.file_system_bytes.map_or(0, |known| total_bytes.saturating_sub(known));
+    CsControl {
+        capacity_bytes: control.capacity_bytes.saturating_add(growth / 100 * DEFAULT_PERCENT),
+        file_system_bytes: control.file_system_bytes.map(|known| known + growth),
+        ..control.clone()
+    }
+}
+
+/// The segments that hold the capacity if files end at `limit` bytes. `longest`: the longest first segment so far.
+fn segments(control: &CsControl, limit: u64, longest: u64) -> Result<Option<(u64, u16)>, &'static str> {
+    let needed = control.capacity_bytes / u64::from(control.shards);
+    let whole_blocks = limit - limit % BLOCK_BYTES as u64;
+    let (bytes, count) = match control.data_segments {
+        Some(segments) => segments,
+        None if needed <= limit => return Ok(None),
+        None if control.feature_level < FeatureLevel::L3 => {
+            return Err(
+                "the rest is usable at feature level 3: run 'pstorage upgrade --finalize', and restart",
+            );
+        }
+        None if longest > whole_blocks || whole_blocks == 0 => return Err("raise the limit (ulimit -f)"),
+        None => (whole_blocks, 1),
+    };
+    match u16::try_from(needed.div_ceil(bytes)) {
+        Ok(needed @ ..=MAX_SEGMENTS) => Ok(Some((bytes, count.max(needed)))),
+        _ => Err("that would take too many files: raise the limit (ulimit -f)"),
+    }
+}
+
+/// Creates the segments from number `first` on. Those of an interrupted attempt are empty, and stay.
+fn create_segments(dir: &Path, control: &CsControl, first: u16) -> Result<(), String> {
+    for shard in 0..control.shards {
+        let shard_dir = dir.join(CsControl::shard_dir(shard));
+        // A shard that has never run creates all its files itself.
+        if !shard_dir.exists() {
+            continue;
+        }
+        for file in control.data_files(shard).skip(first.into()) {
+            let path = dir.join(file);
+            OpenOptions::new().append(true).create(true).mode(0o600).open(&path).map_err(at(&path))?;
+        }
+        File::open(&shard_dir).and_then(|dir| dir.sync_all()).map_err(at(&shard_dir))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIB: u64 = 1 << 40;
+    const EXT4: u64 = 16 * TIB - 4096;
+
+    fn control(feature_level: FeatureLevel, capacity_bytes: u64) -> CsControl {
+        CsControl {
+            format: crate::control::format_at(feature_level),
+            service: "cs".into(),
+            cluster: "c".into(),
+            feature_level,
+            cluster_id: None,
+            id: wire::CsId(1),
+            host_id: [0; 16],
+            tier: 0,
+            location: None,
+            shards: 2,
+            ip: [127, 0, 0, 1].into(),
+            capacity_bytes,
+            file_system_bytes: None,
+            data_segments: None,
+            journal_dir: None,
+            journal_bytes: 4 << 20,
+            journal_tag: None,
+            cache: None,
+        }
+    }
+
+    #[test]
+    fn only_a_default_capacity_grows_and_it_grows_once() {
+        let given = control(FeatureLevel::L3, 900);
+        assert_eq!(grown(&given, 3000), given);
+        let larger = grown(&CsControl { file_system_bytes: Some(1000), ..given }, 3000);
+        assert_eq!(larger.capacity_bytes, 2800);
+        // The size of a ZFS dataset changes with the others in its pool.
+        assert_eq!(grown(&grown(&larger, 2000), 3000), larger);
+    }
+
+    #[test]
+    fn segments_cover_the_capacity_and_keep_their_size() {
+        let large = control(FeatureLevel::L3, 48 * TIB);
+        assert_eq!(segments(&large, u64::MAX >> 1, 20 * TIB), Ok(None));
+        assert_eq!(segments(&control(FeatureLevel::L1, 30 * TIB), EXT4, 0), Ok(None));
+        assert_eq!(segments(&large, EXT4 + 4095, EXT4), Ok(Some((EXT4, 2))));
+        let split = CsControl { data_segments: Some((EXT4, 2)), capacity_bytes: 100 * TIB, ..large.clone() };
+        assert_eq!(segments(&split, u64::MAX >> 1, 0), Ok(Some((EXT4, 4))));
+        // Release 0.2 would not find the further files, and data behind the limit would be cut off.
+        assert!(segments(&control(FeatureLevel::L2, 48 * TIB), EXT4, 0).is_err());
+        assert!(segments(&large, EXT4, 20 * TIB).is_err() && segments(&large, 1 << 20, 0).is_err());
+    }
+}

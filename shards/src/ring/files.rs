@@ -1,0 +1,190 @@
+//! The open files of a loop, and their segments ([`Segments`]).
+
+use super::disk::DiskOp;
+use super::is_off;
+use super::read_batches::ReadBatches;
+use base::{BLOCK_BYTES, FileHandle, OpenHow, Segments};
+use io_uring::Submitter;
+use nix::errno::Errno;
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use nix::unistd::Whence;
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io;
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// Maximum number of files to register with the ring, so that the kernel need not look them up for every operation.
+pub(super) const MOST_REGISTERED: u32 = 64;
+
+/// How long to wait for a locked file. If a server was killed, its last write still has to end: on a busy disk that
+/// takes many seconds.
+const UNLOCKED_WITHIN: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 30 });
+
+#[derive(Default)]
+pub(super) struct Files {
+    /// The segments of a file follow each other. A handle is the index of the first.
+    open: Vec<Segment>,
+    pub disks: Vec<Disk>,
+    /// Number of files, from the first on, that are registered with the ring, under the same numbers.
+    registered: usize,
+    /// The kernel refused to register files, so don't try again.
+    refused: bool,
+}
+
+struct Segment {
+    file: File,
+    /// Index in [`Files::disks`].
+    disk: usize,
+    of: Segments,
+}
+
+/// A file system, identified by the device number of its files.
+pub(super) struct Disk {
+    device: u64,
+    pub small_reads: ReadBatches<Box<DiskOp>>,
+}
+
+/// How an operation refers to a position in a file.
+#[derive(Clone, Copy)]
+pub(super) struct Target {
+    pub fd: RawFd,
+    pub registered: bool,
+    /// The position within the segment, and the bytes from there to the segment's end.
+    pub offset: u64,
+    pub bytes_left: u64,
+}
+
+impl Files {
+    pub fn open(&mut self, dir: &Path, path: &str, how: OpenHow, of: Segments) -> io::Result<FileHandle> {
+        assert!(
+            of.count == 1 || of.count > 1 && of.bytes > 0 && of.bytes % BLOCK_BYTES as u64 == 0,
+            "{of:?}"
+        );
+        let mut segments = Vec::new();
+        for segment in 0..of.count {
+            segments.push(self.open_segment(dir, &Segments::path(path, segment), how, of)?);
+        }
+        let handle = FileHandle(self.open.len() as u32);
+        self.open.append(&mut segments);
+        Ok(handle)
+    }
+
+    fn open_segment(&mut self, dir: &Path, path: &str, how: OpenHow, of: Segments) -> io::Result<Segment> {
+        let full = dir.join(path);
+        if how.create
+            && let Some(parent) = full.parent()
+        {
+            std::fs::create_dir_all(parent)?;
+        }
+        let mut options = OpenOptions::new();
+        options.read(true).write(!how.read_only).create(how.create && !how.read_only).truncate(false);
+        // On tmpfs nothing blocks, but io_uring would hand every operation to a kernel thread without O_NONBLOCK.
+        let system = statfs(full.parent().unwrap_or(dir));
+        let is_in_memory = system.is_ok_and(|system| system.filesystem_type() == TMPFS_MAGIC);
+        let direct = if how.direct { libc::O_DIRECT } else { 0 };
+        options.custom_flags(direct | if is_in_memory { libc::O_NONBLOCK } else { 0 });
+        options.mode(0o600); // The files contain user data.
+        let is_new = how.create && !full.exists();
+        let file = options.open(&full).map_err(|e| explain_open(e, &full, how.direct))?;
+        if let Some(parent) = full.parent().filter(|_| is_new) {
+            // Without its directory entry, data written durably to the file would be lost.
+            File::open(parent)?.sync_all()?;
+        }
+        let device = file.metadata()?.dev();
+        let disk = self.disks.iter().position(|disk| disk.device == device).unwrap_or_else(|| {
+            let small_reads = ReadBatches::new(is_off("PSTORAGE_READ_ROUNDS"));
+            self.disks.push(Disk { device, small_reads });
+            self.disks.len() - 1
+        });
+        Ok(Segment { file, disk, of })
+    }
+
+    /// Registered files stay open, and so locked, until all operations of the ring have ended.
+    pub fn lock(&self, file: FileHandle) -> io::Result<()> {
+        let began = Instant::now();
+        while let Err(error) = self.open[file.0 as usize].file.try_lock() {
+            if let TryLockError::Error(error) = error {
+                return Err(error);
+            }
+            if began.elapsed() > UNLOCKED_WITHIN {
+                let why = "another process has locked it. Stop that process; if it was killed, its last writes are \
+                           still under way, so try again later";
+                return Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(())
+    }
+
+    pub fn segment_count(&self, file: FileHandle) -> usize {
+        self.open[file.0 as usize].of.count.into()
+    }
+
+    /// Each with the offset at which it begins.
+    fn segments(&self, file: FileHandle) -> impl Iterator<Item = (u64, &File)> {
+        let segments = &self.open[file.0 as usize..][..self.segment_count(file)];
+        (0..).zip(segments).map(|(number, segment)| (number * segment.of.bytes, &segment.file))
+    }
+
+    pub fn len(&self, file: FileHandle) -> io::Result<u64> {
+        let mut end = 0;
+        for (start, segment) in self.segments(file) {
+            let len = segment.metadata()?.len();
+            end = if len > 0 { start + len } else { end };
+        }
+        Ok(end)
+    }
+
+    pub fn next_data(&self, file: FileHandle, from: u64) -> io::Result<u64> {
+        for (start, segment) in self.segments(file) {
+            match nix::unistd::lseek(segment, from.saturating_sub(start) as i64, Whence::SeekData) {
+                Ok(at) => return Ok(start + at as u64),
+                Err(Errno::ENXIO) => {}
+                Err(e) => return Err(e.into()),
+            }
+        }
+        Ok(u64::MAX)
+    }
+
+    /// The last segment has no end.
+    pub fn target(&self, file: FileHandle, offset: u64) -> Target {
+        let Segments { bytes, count } = self.open[file.0 as usize].of;
+        let last = u64::from(count) - 1;
+        let segment = if last == 0 { 0 } else { last.min(offset / bytes) };
+        let offset = offset - segment * bytes;
+        let bytes_left = if segment == last { u64::MAX } else { bytes - offset };
+        Target { offset, bytes_left, ..self.segment(file, segment as usize) }
+    }
+
+    /// The whole of a segment.
+    pub fn segment(&self, file: FileHandle, segment: usize) -> Target {
+        let number = file.0 as usize + segment;
+        let registered = number < self.registered;
+        let fd = if registered { number as RawFd } else { self.open[number].file.as_raw_fd() };
+        Target { fd, registered, offset: 0, bytes_left: u64::MAX }
+    }
+
+    pub fn small_reads(&mut self, file: FileHandle) -> &mut ReadBatches<Box<DiskOp>> {
+        &mut self.disks[self.open[file.0 as usize].disk].small_reads
+    }
+
+    /// Registers files that were opened since the last call. Files that the kernel refuses still work.
+    pub fn register(&mut self, submitter: &Submitter) {
+        while !self.refused && self.registered < self.open.len().min(MOST_REGISTERED as usize) {
+            let fd = self.open[self.registered].file.as_raw_fd();
+            self.refused = submitter.register_files_update(self.registered as u32, &[fd]).is_err();
+            self.registered += usize::from(!self.refused);
+        }
+    }
+}
+
+fn explain_open(error: io::Error, path: &Path, direct: bool) -> io::Error {
+    let hint = if direct && error.raw_os_error() == Some(libc::EINVAL) {
+        ": its file system does not support direct I/O (O_DIRECT); use a directory on ext4, XFS or a block device"
+    } else {
+        ""
+    };
+    io::Error::new(error.kind(), format!("{}: {error}{hint}", path.display()))
+}

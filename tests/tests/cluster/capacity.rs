@@ -1,0 +1,117 @@
+//! A chunk server and the limits of its file system: one that grows, and one whose files are too small for a shard.
+
+use crate::common::{
+    Bare, Cluster, Running, pattern, programs, read, run_command, skipped, wait_until, write_synced,
+};
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+const MB: u64 = 1 << 20;
+const LONG: Duration = Duration::from_secs(60);
+
+fn capacity_mb(b: &Bare, cs: &str) -> u64 {
+    let running = Running::start("pstorage-csd", &["-r", cs, "--etc", &b.dir.path("etc")]);
+    let server = || {
+        serde_json::from_str::<serde_json::Value>(b.admin(&["--json", "stat"]).ok()).unwrap()["cs"][0].take()
+    };
+    wait_until("the server is active", LONG, || server()["status"] == "active");
+    let total_bytes = server()["total_bytes"].as_u64().unwrap();
+    drop(running);
+    wait_until("the server is missed", LONG, || server()["status"] != "active");
+    total_bytes / MB
+}
+
+#[test]
+fn a_grown_file_system_is_used() {
+    let b = Bare::new("grown").start();
+    let (disk, cs) = (b.dir.path("disk"), b.dir.path("disk/cs"));
+    fs::create_dir(&disk).unwrap();
+    let mount = |options: &str| {
+        run_command(Command::new("mount").args(["-t", "tmpfs", "-o", options, "none", &disk]))
+    };
+    if mount("size=400M").code != 0 || !shards::host::supports_direct_io(disk.as_ref()).unwrap() {
+        return skipped("no tmpfs with direct I/O here");
+    }
+    b.admin(&["make-cs", "-r", &cs, "--shards", "1", "--journal-size", "4M"]).ok();
+    assert!((360..400).contains(&capacity_mb(&b, &cs)));
+    mount("remount,size=5000M").ok();
+    assert!((4600..5000).contains(&capacity_mb(&b, &cs)));
+
+    let configure = |size: &str| b.admin(&["configure-cs", "-r", &cs, "--capacity", size]);
+    configure("1G").refused(&["can only grow"]);
+    configure("6G").refused(&["has space for", "not for 6144 MB"]);
+    configure("4800M").ok();
+    mount("remount,size=9000M").ok();
+    assert!((4750..=4800).contains(&capacity_mb(&b, &cs)), "a capacity that was given stays");
+    assert!(configure("auto").ok().contains("grows with the file system"));
+    assert!((8400..9000).contains(&capacity_mb(&b, &cs)));
+}
+
+/// `ulimit -f` gives the same error as the end of a file on ext4, at a size that a test can fill.
+fn start_with_limit(c: &Cluster, megabytes: u64) -> Running {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("ulimit -f {}; exec \"$@\"", megabytes * MB / 512), "-"]);
+    shell.arg(programs().join("pstorage-csd")).args(["-r", &c.dir.path("cs1"), "--etc", &c.dir.path("etc")]);
+    let running = Running(shell.stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    wait_until("the server is active", LONG, || c.json(&["stat"])["cs"][0]["status"] == "active");
+    running
+}
+
+#[test]
+fn a_shard_outgrows_the_largest_file_and_a_lower_limit_only_means_no_space() {
+    let c = Cluster::new("file-limit");
+    let up = || {
+        c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--replicas", "1:1", "--capacity", "256M"])
+    };
+    let missed =
+        || wait_until("the server is missed", LONG, || c.json(&["stat"])["cs"][0]["status"] != "active");
+    up();
+    let (first, second) = (pattern(1, 3 << 8), pattern(2, 20 << 8));
+    write_synced(&c.mnt("first"), &first);
+    c.kill("cs1");
+    c.admin(&["configure-cs", "-r", &c.dir.path("cs1"), "--journal-size", "4M"]);
+    missed();
+    let running = start_with_limit(&c, 8);
+    write_synced(&c.mnt("second"), &second);
+    assert_eq!(fs::metadata(c.dir.path("cs1/shard-000/data.1")).unwrap().len(), 8 * MB);
+    drop(running);
+    missed();
+
+    let mut running = start_with_limit(&c, 5);
+    let mut third = File::create(c.mnt("third")).unwrap();
+    let error = third.write_all(&second).and_then(|()| third.sync_all()).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
+    assert!(running.0.try_wait().unwrap().is_none(), "the server runs on");
+    drop((third, running));
+    c.down();
+
+    let segment = c.dir.path("cs1/shard-000/data.2");
+    fs::rename(&segment, c.dir.path("aside")).unwrap();
+    let line = ["-r", &c.dir.path("cs1"), "--etc", &c.dir.path("etc")];
+    crate::common::run("pstorage-csd", &line).refused(&["data.2"]);
+    fs::rename(c.dir.path("aside"), &segment).unwrap();
+    up();
+    assert!(read(&c.mnt("first")) == first && read(&c.mnt("second")) == second);
+}
+
+#[test]
+fn the_daemons_in_the_io_path_are_io_flushers() {
+    /// `PF_MEMALLOC_NOIO | PF_LOCAL_THROTTLE`.
+    const FLUSHER: u64 = 0x0018_0000;
+    let status = fs::read_to_string("/proc/self/status").unwrap();
+    let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:\t")).unwrap();
+    if u64::from_str_radix(capabilities, 16).unwrap() & 1 << 24 == 0 {
+        return skipped("no CAP_SYS_RESOURCE here");
+    }
+    let c = Cluster::new("flushers");
+    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--replicas", "1:1", "--capacity", "256M"]);
+    for daemon in ["mds1", "cs1", "mount"] {
+        for thread in fs::read_dir(format!("/proc/{}/task", c.pid(daemon))).unwrap() {
+            let Ok(stat) = fs::read_to_string(thread.unwrap().path().join("stat")) else { continue };
+            let flags: u64 = stat.rsplit_once(") ").unwrap().1.split(' ').nth(6).unwrap().parse().unwrap();
+            assert_eq!(flags & FLUSHER, FLUSHER, "{daemon}: {stat}");
+        }
+    }
+}
