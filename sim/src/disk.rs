@@ -14,6 +14,7 @@
 use super::faults::{FaultEffect, FaultOn, FaultRule, Faults, einval, eio, enospc};
 use super::image::{Image, PAGE_BYTES, pages_of};
 use super::rng::Rng;
+use base::numbers::ByNumber;
 use base::{BLOCK_BYTES, Buf, BufMut, Durability, OpenHow};
 use std::collections::BTreeMap;
 use std::io;
@@ -54,7 +55,7 @@ struct File {
     seen: Image,
     durable: Image,
     /// By page.
-    versions: BTreeMap<u64, Vec<Version>>,
+    versions: ByNumber<u64, Vec<Version>>,
 }
 
 #[derive(Clone, Debug)]
@@ -452,7 +453,7 @@ fn make_durable(durable: &mut Image, len_limit: u64, page: u64, bytes: Option<Bu
 
 fn lose_unsynced(file: &mut File, rng: &mut Rng) {
     let mode = rng.below(3); // nothing, everything, or any mix survives
-    for (page, mut list) in std::mem::take(&mut file.versions) {
+    for (page, mut list) in BTreeMap::from_iter(file.versions.drain()) {
         let kept = match mode {
             0 => continue,
             1 => list.pop().expect("no page has an empty list").bytes,

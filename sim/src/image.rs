@@ -1,14 +1,14 @@
 //! The bytes of a virtual file, sparse, in 4 KiB pages. A page is a view of the buffer it was written from, so that
 //! writing, keeping two states of a file and copying a disk only copy references.
 
+use super::pages::Pages;
 use base::{Buf, BufMut};
-use std::collections::BTreeMap;
 
 pub(super) const PAGE_BYTES: u64 = 4096;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Image {
-    pages: BTreeMap<u64, Buf>,
+    pages: Pages<Buf>,
     pub len: u64,
 }
 
@@ -36,7 +36,7 @@ impl Image {
     /// Fills `to`. Bytes that were never written, or are behind the end, read as zeros.
     pub fn read(&self, offset: u64, to: &mut [u8]) {
         for (page, inside, count, at) in pieces(offset, to.len() as u64) {
-            match self.pages.get(&page) {
+            match self.pages.get(page) {
                 Some(bytes) => to[at..at + count].copy_from_slice(&bytes[inside..inside + count]),
                 None => to[at..at + count].fill(0),
             }
@@ -58,7 +58,7 @@ impl Image {
     }
 
     fn change_page(&mut self, page: u64, change: impl FnOnce(&mut [u8])) {
-        let mut bytes = match self.pages.get(&page) {
+        let mut bytes = match self.pages.get(page) {
             Some(old) => BufMut::from_slice(old),
             None => BufMut::zeroed(PAGE_BYTES as usize),
         };
@@ -68,33 +68,33 @@ impl Image {
 
     /// Numbers of the pages with contents.
     pub fn pages(&self) -> impl Iterator<Item = u64> + '_ {
-        self.pages.keys().copied()
+        self.pages.numbers_from(0)
     }
 
     /// The first page with contents from this one on.
     pub fn next_page(&self, from: u64) -> Option<u64> {
-        self.pages.range(from..).next().map(|(page, _)| *page)
+        self.pages.numbers_from(from).next()
     }
 
     /// A page's contents; `None` is zeros.
     pub fn page(&self, page: u64) -> Option<Buf> {
-        self.pages.get(&page).cloned()
+        self.pages.get(page).cloned()
     }
 
     /// Replaces the contents of a page. The length does not change.
     pub fn set_page(&mut self, page: u64, bytes: Option<Buf>) {
         match bytes {
             Some(bytes) => self.pages.insert(page, bytes),
-            None => self.pages.remove(&page),
-        };
+            None => self.pages.remove(page),
+        }
     }
 
     /// Zeroes a range and frees whole pages in it. The length does not change.
     pub fn zero(&mut self, offset: u64, len: u64) {
         for (page, inside, count, _) in pieces(offset, len) {
             if count == PAGE_BYTES as usize {
-                self.pages.remove(&page);
-            } else if self.pages.contains_key(&page) {
+                self.pages.remove(page);
+            } else if self.pages.get(page).is_some() {
                 self.change_page(page, |bytes| bytes[inside..inside + count].fill(0));
             }
         }
@@ -107,7 +107,7 @@ impl Image {
     }
 
     pub fn used_bytes(&self) -> u64 {
-        self.pages.len() as u64 * PAGE_BYTES
+        self.pages.len() * PAGE_BYTES
     }
 }
 

@@ -9,6 +9,7 @@ mod faults;
 mod files;
 mod image;
 mod net;
+mod pages;
 mod rng;
 mod test_io;
 mod world;

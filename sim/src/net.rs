@@ -11,13 +11,14 @@
 //! connection, while the old one may still deliver frames to a node that is paused.
 
 use super::world::{HostId, Life};
+use base::numbers::ByNumber;
 use base::{Channel, ConnId, RawFrame, Timestamp};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// A connection, with both of its ends.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct Wire(pub u64);
 
 /// The end that connected, or the end that listened.
@@ -91,8 +92,8 @@ impl Connection {
 
 #[derive(Debug, Default)]
 pub(super) struct Net {
-    pub connections: BTreeMap<Wire, Connection>,
-    pub ends: BTreeMap<(HostId, ConnId), (Wire, Side)>,
+    pub connections: ByNumber<Wire, Connection>,
+    pub ends: ByNumber<(HostId, ConnId), (Wire, Side)>,
     pub listeners: BTreeMap<SocketAddr, (HostId, Life)>,
     /// Cut links by source and destination, with the generation of the cut.
     cuts: BTreeMap<(IpAddr, IpAddr), u64>,
@@ -156,13 +157,14 @@ impl Net {
         [(a, b), (b, a)].iter().any(|way| self.cuts.get(way) == Some(&generation))
     }
 
-    pub fn wires_between(&self, a: IpAddr, b: IpAddr) -> Vec<Wire> {
-        let between = |c: &&Wire| pair(self.connections[c].ips.0, self.connections[c].ips.1) == pair(a, b);
-        self.connections.keys().filter(between).copied().collect()
+    /// In order, like all that draws random numbers.
+    pub fn wires_between(&self, a: IpAddr, b: IpAddr) -> BTreeSet<Wire> {
+        let between = self.connections.iter().filter(|(_, c)| pair(c.ips.0, c.ips.1) == pair(a, b));
+        between.map(|(wire, _)| *wire).collect()
     }
 
-    pub fn wires_of(&self, host: HostId) -> Vec<(Wire, Side)> {
-        self.ends.range((host, ConnId(0))..=(host, ConnId(u64::MAX))).map(|(_, &at)| at).collect()
+    pub fn wires_of(&self, host: HostId) -> BTreeSet<(Wire, Side)> {
+        self.ends.iter().filter(|((at, _), _)| *at == host).map(|(_, &end)| end).collect()
     }
 
     /// Removes a connection if both of its ends are closed.

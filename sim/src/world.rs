@@ -87,8 +87,9 @@ impl<N: Node + 'static> AnyNode for N {
     }
 }
 
+/// Small, because the queue moves its entries.
 enum Due {
-    Event(HostId, Life, AnyEvent),
+    Event(HostId, Life, Box<AnyEvent>),
     Disk(HostId, Life, OpId, u64),
     /// A connection request reaches the listening host.
     Call(Wire),
@@ -131,8 +132,10 @@ struct Clock {
 
 impl Clock {
     fn shows(self, world: Timestamp) -> Timestamp {
-        let gained = i128::from(world.0) * i128::from(self.fast_ppm) / 1_000_000;
-        Timestamp((i128::from(world.0) + gained) as u64 + self.begin_ns)
+        // In two parts, so that no product overflows.
+        let (ms, ns) = ((world.0 / 1_000_000) as i64, (world.0 % 1_000_000) as i64);
+        let gained = ms * self.fast_ppm + ns * self.fast_ppm / 1_000_000;
+        Timestamp(world.0.saturating_add_signed(gained) + self.begin_ns)
     }
 
     /// The world's time at which the clock reaches `at`.
@@ -216,7 +219,7 @@ impl World {
         h.files = OpenFiles::default();
         h.stopped = None;
         let life = h.life;
-        self.push(Duration::ZERO, Due::Event(host, life, Event::Start));
+        self.push(Duration::ZERO, Due::Event(host, life, Box::new(Event::Start)));
     }
 
     /// Ends the node immediately, like kill -9 or a power loss, with the corresponding effect on its disk.
@@ -268,13 +271,13 @@ impl World {
     /// Sends a message to the node, like another thread of its process.
     pub fn message<N: Node + 'static>(&mut self, host: HostId, message: N::Message) {
         let life = self.hosts[host.0].life;
-        self.push(Duration::ZERO, Due::Event(host, life, Event::Message(Box::new(message))));
+        self.push(Duration::ZERO, Due::Event(host, life, Box::new(Event::Message(Box::new(message)))));
     }
 
     /// Asks the node to end, like SIGTERM.
     pub fn shutdown(&mut self, host: HostId) {
         let life = self.hosts[host.0].life;
-        self.push(Duration::ZERO, Due::Event(host, life, Event::Shutdown));
+        self.push(Duration::ZERO, Due::Event(host, life, Box::new(Event::Shutdown)));
     }
 
     /// Delays all events for the node, as if its process were stopped for this time.
@@ -492,7 +495,7 @@ impl World {
         match due {
             Due::Event(host, life, event) => {
                 if self.awake(host, life) {
-                    self.deliver(host, event);
+                    self.deliver(host, *event);
                 } else if self.hosts[host.0].life == life {
                     let until = self.hosts[host.0].paused_until;
                     self.queue.insert((until, seq), Due::Event(host, life, event));
@@ -528,7 +531,7 @@ impl World {
             self.deliver(host, event);
         } else if self.hosts[host.0].life == life {
             let wait = self.hosts[host.0].paused_until.since(self.now);
-            self.push(wait, Due::Event(host, life, event));
+            self.push(wait, Due::Event(host, life, Box::new(event)));
         }
     }
 
@@ -717,7 +720,10 @@ impl World {
                 self.push(wait, Due::Disk(host, life, op, ticket));
             }
             Asked::Refused(e) => {
-                self.push(Duration::ZERO, Due::Event(host, life, Event::Disk { op, result: Err(e) }));
+                self.push(
+                    Duration::ZERO,
+                    Due::Event(host, life, Box::new(Event::Disk { op, result: Err(e) })),
+                );
             }
         }
     }
@@ -905,7 +911,7 @@ impl Io for NodeIo<'_> {
     fn set_timer(&mut self, at: Timestamp, id: TimerId) {
         let (host, life) = (self.host, self.host().life);
         let wait = self.host().clock.world_time_of(at).since(self.world.now);
-        self.world.push(wait, Due::Event(host, life, Event::Timer { id }));
+        self.world.push(wait, Due::Event(host, life, Box::new(Event::Timer { id })));
     }
     fn more_follows(&self) -> bool {
         let turn_ends = Timestamp((self.world.now.0 / TURN_NS + 1) * TURN_NS);

@@ -18,19 +18,29 @@ pub const UNWRITTEN: u64 = 0;
 /// End of an operation whose outcome nobody knows (yet).
 const UNKNOWN: Timestamp = Timestamp(u64::MAX);
 
-/// The contents of a cell that holds `value`.
+/// What makes the words of a cell differ from each other.
+const PATTERN: [u64; CELL_BYTES / 8] = {
+    let (mut words, mut n) = ([0; CELL_BYTES / 8], 0);
+    while n < words.len() {
+        words[n] = (n as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        n += 1;
+    }
+    words
+};
+
+/// The contents of a cell that holds `value`. Every word but the first depends on the value, the file and the place.
 pub fn cell(value: u64, file: usize, at: u32) -> [u8; CELL_BYTES] {
     let mut bytes = [0; CELL_BYTES];
     if value == UNWRITTEN {
         return bytes;
     }
-    let mut word = value ^ u64::from(at) << 40 ^ (file as u64) << 56;
-    for (n, chunk) in bytes.chunks_mut(8).enumerate() {
-        if n > 0 {
-            word = (word ^ (word >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9).wrapping_add(n as u64);
-        }
-        chunk.copy_from_slice(&if n == 0 { value } else { word }.to_le_bytes());
+    let key = (value ^ u64::from(at) << 40 ^ (file as u64) << 56).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let (key, words) = (key ^ key >> 29, bytes.as_chunks_mut::<8>().0);
+    for n in 0..PATTERN.len() {
+        // A sum, because CRCs are linear in XOR: all cells would have related checksums.
+        words[n] = key.wrapping_add(PATTERN[n]).to_le_bytes();
     }
+    words[0] = value.to_le_bytes();
     bytes
 }
 

@@ -343,7 +343,8 @@ impl Workload {
 
     fn start_some(&mut self, world: &mut World, client: usize) {
         let user = &mut self.users[client];
-        let waiting_alone = user.busy.values().any(|op| matches!(op, Op::Open | Op::Close));
+        // An open or a close begins only when nothing else is in progress, and nothing begins beside it.
+        let waiting_alone = matches!(user.busy.first_key_value(), Some((_, Op::Open | Op::Close)));
         let files = self.files.len() as u64;
         let stranded = self.stranded.filter(|s| s.client == client).is_some();
         let wanted = self.stranded.map(|s| s.file);
@@ -447,14 +448,17 @@ impl Workload {
                 let cells = self.pick_cells(client);
                 self.next_value += 1;
                 let value = self.next_value;
-                let data: Vec<u8> = cells.clone().flat_map(|at| cell(value, file, at)).collect();
+                let mut data = shards::BufMut::scratch(cells.len() * CELL_BYTES);
+                for (bytes, at) in data.as_chunks_mut().0.iter_mut().zip(cells.clone()) {
+                    *bytes = cell(value, file, at);
+                }
                 self.histories[file].begin_write(value, cells.clone(), world.now());
                 let rng = &mut self.users[client].rng;
                 let how = WriteHow { sync: rng.one_in(10), may_wait: rng.one_in(3), ..WriteHow::default() };
                 let tag = self.tag(client, Op::Write { value, waits: how.may_wait && !how.sync });
                 let done = self.answers.done(tag, Answer::Unit);
                 let offset = u64::from(cells.start) * CELL_BYTES as u64;
-                let data = shards::Buf::from_slice(&data);
+                let data = data.freeze();
                 self.say(world, client, Call::Write { file: self.files[file], offset, data, how, done });
             }
         }
