@@ -1,5 +1,5 @@
-//! Deliberate defects, to prove that the simulator's checks can fail. They need the feature `sabotage`, which only the
-//! simulator enables; without it [`on`] is always false and compiles to nothing.
+//! Mutants: deliberate defects, to prove that the simulator's checks can fail. Only builds with debug assertions have
+//! them, and only the simulator selects one. In a release build [`on`] is always false and compiles to nothing.
 
 /// A defect. Each breaks a guarantee that docs/internals/ describes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, strum::IntoStaticStr, strum::VariantArray)]
@@ -91,7 +91,7 @@ impl Sabotage {
     pub const ALL: &'static [Sabotage] = <Sabotage as strum::VariantArray>::VARIANTS;
 }
 
-#[cfg(feature = "sabotage")]
+#[cfg(debug_assertions)]
 mod chosen {
     use super::Sabotage;
     use std::cell::Cell;
@@ -105,17 +105,25 @@ mod chosen {
         CHOSEN.set(defect);
     }
 
+    /// Whether this defect is active.
+    #[inline]
     pub fn on(defect: Sabotage) -> bool {
         CHOSEN.get() == Some(defect)
     }
 }
 
-#[cfg(feature = "sabotage")]
+#[cfg(debug_assertions)]
 pub use chosen::{choose, on};
 
 /// Whether this defect is active.
-#[cfg(not(feature = "sabotage"))]
+#[cfg(not(debug_assertions))]
 #[inline(always)]
 pub const fn on(_: Sabotage) -> bool {
     false
+}
+
+/// Panics if a defect is asked for: a search that finds none would look like a weak check.
+#[cfg(not(debug_assertions))]
+pub fn choose(defect: Option<Sabotage>) {
+    assert!(defect.is_none(), "a release build has no mutants");
 }

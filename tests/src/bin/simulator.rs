@@ -2,9 +2,14 @@
 //! result.
 
 use clap::Parser;
-use pstorage_tests::simulator::{Options, Totals, all_cores, campaign, run_caught};
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::time::TimeValLike;
+use pstorage_tests::simulator::{Options, Totals, all_cores, campaign, mutants, run_caught};
+use shards::sabotage::Sabotage;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// Runs a whole cluster in virtual time under random faults. One seed is one run.
@@ -22,9 +27,12 @@ struct Args {
     /// First seed of many.
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// How many seeds.
-    #[arg(long, default_value_t = 200)]
-    seeds: u64,
+    /// How many seeds. [default: 200; 20,000 with --campaign; 5,000 for each of --mutants]
+    #[arg(long)]
+    seeds: Option<u64>,
+    /// Run ten usual seeds for each harsh one, report as it goes, and go on after failures. Ctrl-C ends it with a result.
+    #[arg(long, conflicts_with_all = ["seed", "harsh"])]
+    campaign: bool,
     /// Stop starting new seeds after this many seconds.
     #[arg(long)]
     seconds: Option<u64>,
@@ -37,8 +45,8 @@ struct Args {
     /// Plans with more kinds of faults.
     #[arg(long)]
     harsh: bool,
-    /// Plans in which one chunk server is put back in time or damaged at will, or all are damaged in different blocks.
-    #[arg(long, conflicts_with = "harsh")]
+    /// Only plans in which one chunk server is put back in time or damaged at will, or all are damaged in different blocks.
+    #[arg(long)]
     bad_replicas: bool,
     /// Threads. [default: all cores]
     #[arg(long)]
@@ -46,10 +54,15 @@ struct Args {
     /// Do not look for the faults that a failure needs.
     #[arg(long)]
     no_shrink: bool,
-    /// Run with this deliberate defect; finding it is success. Needs `--features sabotage`. "list" shows all.
-    #[cfg(feature = "sabotage")]
+    /// Run with this mutant.
     #[arg(long)]
     sabotage: Option<String>,
+    /// Search for these mutants, or for all; finding them is success.
+    #[arg(long, num_args = 0.., value_name = "NAME", conflicts_with_all = ["seed", "campaign", "sabotage"])]
+    mutants: Option<Vec<String>>,
+    /// With --mutants: only those that a few seeds find.
+    #[arg(long, requires = "mutants")]
+    quick: bool,
     /// Go on after a failure.
     #[arg(long)]
     keep_going: bool,
@@ -57,21 +70,18 @@ struct Args {
 
 /// Runs spent on shrinking one failure.
 const SHRINK_RUNS: usize = 60;
+const USUAL_SEEDS: u64 = 200;
+const CAMPAIGN_SEEDS: u64 = 20_000;
 
 fn main() -> ExitCode {
     shards::host::end_with_readers();
     let args = Args::parse();
-    #[cfg(feature = "sabotage")]
-    if let Some(name) = args.sabotage.as_deref().filter(|_| args.seed.is_none()) {
-        return sabotage(name, &args);
-    }
-    let outcome = match options(&args) {
-        Err(why) => Err(why),
-        Ok(options) => match args.seed {
-            Some(seed) => one(seed, &options),
-            None => many(&args, &options),
-        },
-    };
+    let outcome = options(&args).and_then(|options| match (args.seed, &args.mutants) {
+        (Some(seed), _) => one(seed, &options),
+        (None, Some(names)) => find_mutants(names, &args),
+        (None, None) if args.campaign => long_campaign(&args, &options),
+        (None, None) => many(&args, &options),
+    });
     match outcome {
         Ok(text) => {
             println!("OK: {text}");
@@ -102,17 +112,10 @@ fn options(args: &Args) -> Result<Options, String> {
         chaos: Duration::from_secs(args.chaos_s),
         faults,
         shrink_runs: if as_it_is { 0 } else { SHRINK_RUNS },
-        #[cfg(feature = "sabotage")]
-        sabotage: args.sabotage.as_deref().map(mutant_named).transpose()?,
+        sabotage: args.sabotage.as_deref().map(mutants::named).transpose()?,
         servers: args.servers.map(usize::from),
         trace: args.trace,
     })
-}
-
-#[cfg(feature = "sabotage")]
-fn mutant_named(name: &str) -> Result<shards::sabotage::Sabotage, String> {
-    let mut all = shards::sabotage::Sabotage::ALL.iter().copied();
-    all.find(|mutant| <&str>::from(*mutant) == name).ok_or(format!("--sabotage {name}: no such defect"))
 }
 
 fn one(seed: u64, options: &Options) -> Result<String, String> {
@@ -153,58 +156,90 @@ fn many(args: &Args, options: &Options) -> Result<String, String> {
         !late && (args.keep_going || totals.failures.is_empty())
     };
     let jobs = args.jobs.unwrap_or_else(all_cores);
-    let totals = campaign(args.from..args.from + args.seeds, options, jobs, go_on);
+    let totals = campaign(args.from..args.from + args.seeds.unwrap_or(USUAL_SEEDS), options, jobs, go_on);
     go_on(&totals);
-    let text = format!("{totals}, in {:.1} s", begun.elapsed().as_secs_f64());
+    let text =
+        format!("{totals}, in {:.1} s ({:.1} core-seconds)", begun.elapsed().as_secs_f64(), cpu_seconds());
     if totals.failures.is_empty() { Ok(text) } else { Err(text) }
 }
 
-/// Inverted: finding the defect is success, and the seed that found it is printed.
-#[cfg(feature = "sabotage")]
-fn sabotage(name: &str, args: &Args) -> ExitCode {
-    use shards::sabotage::Sabotage;
-    let all = Sabotage::ALL.iter().map(|&defect| (<&str>::from(defect), defect));
-    let wanted: Vec<_> = all.clone().filter(|(n, _)| name == "all" || *n == name).collect();
+/// Runs ten usual seeds for each harsh one, until the seeds or the time are used up, or a signal arrives.
+fn long_campaign(args: &Args, options: &Options) -> Result<String, String> {
+    let (begun, is_stopped) = (Instant::now(), catch_signals());
+    let goes_on =
+        || !is_stopped.load(Ordering::Relaxed) && args.seconds.is_none_or(|s| begun.elapsed().as_secs() < s);
+    let jobs = args.jobs.unwrap_or_else(all_cores);
+    let (mut usual, mut harsh) = (Tally::default(), Tally::default());
+    let (wanted, mut text) = (args.seeds.unwrap_or(CAMPAIGN_SEEDS), String::new());
+    while usual.seeds < wanted && goes_on() {
+        let target = wanted.min(usual.seeds + 50 * jobs as u64);
+        for (tally, target, harsh) in [(&mut usual, target, false), (&mut harsh, target / 10, true)] {
+            let seeds = args.from + tally.seeds..args.from + target;
+            let totals = campaign(seeds, &Options { harsh, ..options.clone() }, jobs, |_| goes_on());
+            totals.failures.iter().for_each(|failure| println!("{failure}\n"));
+            tally.seeds += totals.seeds;
+            tally.failed.extend(totals.failed_seeds());
+        }
+        let cost = cpu_seconds() / (usual.seeds + harsh.seeds).max(1) as f64;
+        text =
+            format!("from seed {}: usual: {usual}; harsh: {harsh}; {cost:.2} core-seconds a seed", args.from);
+        println!("{text}");
+    }
+    if usual.failed.is_empty() && harsh.failed.is_empty() { Ok(text) } else { Err(text) }
+}
+
+/// The seeds of one kind that have run.
+#[derive(Default)]
+struct Tally {
+    seeds: u64,
+    failed: Vec<u64>,
+}
+
+impl std::fmt::Display for Tally {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let failed = self.failed.len() as u64;
+        write!(f, "{} passed, {failed} failed {:?}", self.seeds - failed, self.failed)
+    }
+}
+
+/// The first SIGINT or SIGTERM sets the result, and the second ends the program. Call it before any thread starts.
+fn catch_signals() -> Arc<AtomicBool> {
+    let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
+    signals.thread_block().expect("these signals can be blocked");
+    let is_stopped = Arc::new(AtomicBool::new(false));
+    let flag = is_stopped.clone();
+    std::thread::spawn(move || {
+        while signals.wait().is_ok() && !flag.swap(true, Ordering::Relaxed) {}
+        std::process::exit(1)
+    });
+    is_stopped
+}
+
+fn cpu_seconds() -> f64 {
+    let usage = getrusage(UsageWho::RUSAGE_SELF).expect("a process may ask about itself");
+    (usage.user_time() + usage.system_time()).num_milliseconds() as f64 / 1000.0
+}
+
+/// Searches for the mutants that are named, or for all.
+fn find_mutants(names: &[String], args: &Args) -> Result<String, String> {
+    let mut wanted = names.iter().map(|name| mutants::named(name)).collect::<Result<Vec<_>, _>>()?;
     if wanted.is_empty() {
-        let names: Vec<&str> = all.map(|(n, _)| n).collect();
-        println!("defects: all, {}", names.join(", "));
-        return ExitCode::FAILURE;
+        wanted = if args.quick { mutants::quick().collect() } else { Sabotage::ALL.to_vec() };
     }
+    let budget = args.seeds.unwrap_or(if args.quick { mutants::QUICK_BUDGET } else { mutants::BUDGET });
     let mut missed = Vec::new();
-    for (name, defect) in wanted {
-        let options = Options {
-            harsh: args.harsh,
-            bad_replicas: args.bad_replicas,
-            sabotage: Some(defect),
-            chaos: Duration::from_secs(args.chaos_s),
-            ..Options::default()
-        };
-        let begun = Instant::now();
-        let seeds = args.from..args.from + args.seeds;
-        let totals =
-            campaign(seeds, &options, args.jobs.unwrap_or_else(all_cores), |t| t.failures.is_empty());
-        let time = begun.elapsed().as_secs_f64();
-        match totals.failures.iter().min_by_key(|f| f.seed) {
-            Some(found) => println!(
-                "{name}: found after {} seeds, {time:.0} s, by seed {}: {}",
-                totals.seeds,
-                found.seed,
-                found.why.lines().next().unwrap_or("")
-            ),
-            None => println!("{name}: NOT found by {} seeds, {time:.0} s", totals.seeds),
-        }
-        if totals.failures.is_empty() {
-            missed.push(name);
+    for &mutant in &wanted {
+        let name = <&str>::from(mutant);
+        match mutants::search(mutant, budget, args.jobs.unwrap_or_else(all_cores)) {
+            Ok(found) => println!("{name}: {found}"),
+            Err(why) => {
+                println!("{name}: {why}");
+                missed.push(name);
+            }
         }
     }
-    match missed.is_empty() {
-        true => {
-            println!("OK: all defects were found");
-            ExitCode::SUCCESS
-        }
-        false => {
-            println!("FAILED: not found: {}", missed.join(", "));
-            ExitCode::FAILURE
-        }
+    match missed.len() {
+        0 => Ok(format!("all {} mutants were found", wanted.len())),
+        n => Err(format!("{n} of {} mutants were not found: {}", wanted.len(), missed.join(", "))),
     }
 }

@@ -1,11 +1,11 @@
-//! Plans in which replicas go wrong in ways that only other replicas can tell (`--bad-replicas`), and their faults.
+//! Plans in which replicas go wrong in ways that only other replicas can tell, and their faults.
 //!
 //! The rule that they check: while every block has one good current copy, nothing is lost; and with any one server
 //! arbitrarily stale or damaged, no read is wrong. That server may exit with a reason, and is replaced then.
 
 use super::cluster::Cluster;
 use super::mds_disks::at_rest;
-use super::plan::{BadDisk, DiskFault, Fault, Place, Plan, What};
+use super::plan::{self, BadDisk, CHAIN_FROM_BYTES, DiskFault, Fault, Place, Plan, Shape, What};
 use client::{Call, WriteHow};
 use shards::Buf;
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, Rng, VirtualDisk};
@@ -14,7 +14,7 @@ use wire::mds_api::MdsRequest;
 use wire::{BLOCK_BYTES, BlockCrc};
 
 /// The files of a shard that faults choose from.
-const FILES: [&str; 6] = ["data", "maps", "index", "units", "journal", "checksums"];
+const FILES: [&str; 7] = ["data", "maps", "index", "units", "shares", "journal", "checksums"];
 
 /// What happens to the disk of the untrusted server, or to all.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -22,10 +22,10 @@ pub enum ReplicaFault {
     /// When the fault ends, the server is killed and starts on what its disk held when the fault began: all of it, or one
     /// file. `blackout`: every other process is killed with it, so that nobody sees it go.
     RollBack { file: Option<&'static str>, blackout: bool },
-    /// The next writes to a file are lost, and the server is killed when the fault ends.
-    LostWrites(&'static str),
-    /// The server is killed, and bits of its journal turn.
-    JournalRot,
+    /// The next writes or syncs of a file go wrong without an error, and the server crashes when the fault ends.
+    Lies { file: &'static str, on: FaultOn, effect: FaultEffect, crash: CrashKind },
+    /// The server is killed, and bits of a file turn.
+    Rot(&'static str),
     /// Bits turn on every server, but no block is damaged on two of them.
     RotEverywhere,
 }
@@ -35,8 +35,9 @@ impl ReplicaFault {
         match self {
             ReplicaFault::RollBack { file: None, .. } => "directory put back",
             ReplicaFault::RollBack { .. } => "file put back",
-            ReplicaFault::LostWrites(_) => "lost writes and a crash",
-            ReplicaFault::JournalRot => "damaged journal",
+            ReplicaFault::Lies { .. } => "lying disk and a crash",
+            ReplicaFault::Rot("journal") => "damaged journal",
+            ReplicaFault::Rot(_) => "damaged file",
             ReplicaFault::RotEverywhere => "bit rot on all servers",
         }
     }
@@ -44,40 +45,64 @@ impl ReplicaFault {
 
 impl Plan {
     /// The plan of a seed with bad replicas. Its other faults hit one chunk server at most, and not the untrusted one.
-    pub fn with_bad_replicas(seed: u64, chaos: Duration) -> Plan {
-        let mut plan = Plan::of_seed(seed, chaos);
+    pub fn with_bad_replicas(seed: u64, chaos: Duration, harsh: bool) -> Plan {
         let mut rng = Rng::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x7265_706c);
-        let bad = rng.below(2) as usize;
-        let kind = if seed % 3 == 0 { BadDisk::RotsLikeAll } else { BadDisk::Untrusted };
-        (plan.shape.cs, plan.shape.bad_disk) = (rng.between(4, 5) as usize, Some((bad, kind)));
-        let is_kept = |fault: &Fault| {
-            !matches!(fault.what, What::Disk(_) | What::LossForGood(_) | What::RemoveCs { .. })
+        let mut shape = Shape {
+            cs: rng.between(4, 5) as usize,
+            bad_disk: None,
+            chain_from_bytes: CHAIN_FROM_BYTES[seed as usize % 3],
+            gives_up_early: seed % 4 == 0,
+            ..plan::shape(&mut rng, harsh)
         };
-        plan.faults.retain(is_kept);
-        plan.faults.iter_mut().for_each(|fault| fault.what.spare_all_but(bad + 1));
-        for _ in 0..rng.between(2, 5) {
-            let what = match kind {
+        let mut faults = plan::faults(seed, &mut rng, &shape, chaos);
+        let bad = rng.below(2) as usize;
+        let kind = if seed % 5 == 3 { BadDisk::RotsLikeAll } else { BadDisk::Untrusted };
+        shape.bad_disk = Some((bad, kind));
+        faults.retain(|fault| !matches!(fault.what, What::RemoveCs { .. }));
+        faults.iter_mut().for_each(|fault| fault.what.spare_all_but(bad + 1));
+        let mut added: Vec<What> = (0..rng.between(2, 5))
+            .map(|_| match kind {
                 BadDisk::RotsLikeAll => What::Replica(ReplicaFault::RotEverywhere),
-                _ => untrusted(&mut rng),
-            };
+                _ => untrusted(&mut rng, bad),
+            })
+            .collect();
+        if rng.one_in(3) {
+            added.push(What::Foreign(rng.below(shape.cs as u64) as usize));
+        }
+        for what in added {
             // From a few writes to seconds.
             let lasts = Duration::from_millis(rng.between(1, 14).pow(3));
             let at = Duration::from_millis(rng.below((chaos - lasts.min(chaos / 2)).as_millis() as u64));
-            plan.faults.push(Fault { at, lasts, what });
+            faults.push(Fault { at, lasts, what });
         }
-        plan.faults.sort_by_key(|fault| fault.at);
-        plan
+        faults.sort_by_key(|fault| fault.at);
+        Plan { seed, shape, faults }
     }
 }
 
-fn untrusted(rng: &mut Rng) -> What {
-    let blackout = rng.one_in(2);
-    What::Replica(match rng.below(10) {
-        0..=4 => ReplicaFault::RollBack { file: None, blackout },
-        5 => ReplicaFault::RollBack { file: Some(FILES[rng.below(FILES.len() as u64) as usize]), blackout },
-        6 => ReplicaFault::LostWrites("data"),
-        7 => ReplicaFault::LostWrites(FILES[rng.below(FILES.len() as u64) as usize]),
-        8 => ReplicaFault::JournalRot,
+fn untrusted(rng: &mut Rng, server: usize) -> What {
+    let (blackout, any) = (rng.one_in(2), *rng.pick(&FILES));
+    What::Replica(match rng.below(16) {
+        0..=5 => ReplicaFault::RollBack { file: None, blackout },
+        6..=7 => ReplicaFault::RollBack { file: Some(any), blackout },
+        8..=11 => {
+            let (on, effect) = match rng.below(6) {
+                0 => (FaultOn::Sync, FaultEffect::Lost),
+                1 => (FaultOn::Write, FaultEffect::Misdirected(rng.between(1, 16) * BLOCK_BYTES as u64)),
+                2 => (FaultOn::Write, FaultEffect::WriteFlip),
+                _ => (FaultOn::Write, FaultEffect::Lost),
+            };
+            let crash = *rng.pick(&[CrashKind::Process, CrashKind::Power]);
+            ReplicaFault::Lies {
+                file: ["data", "journal", any, any][rng.below(4) as usize],
+                on,
+                effect,
+                crash,
+            }
+        }
+        12 => ReplicaFault::Rot("journal"),
+        13 => ReplicaFault::Rot(any),
+        14 => return What::PowerLoss(Place::Cs(server)),
         _ => return What::Disk(*rng.pick(&[DiskFault::Rot(100), DiskFault::Misdirected, DiskFault::MapRot])),
     })
 }
@@ -118,22 +143,25 @@ impl Cluster {
         }
     }
 
-    pub fn lose_writes(&mut self, file: &str) {
+    /// The next operations of this kind on a file of the bad disk go wrong.
+    pub fn lie(&mut self, file: &str, on: FaultOn, effect: FaultEffect) {
         for host in self.bad_hosts() {
-            self.world
-                .disk(host)
-                .fault(FaultRule::next(FaultOn::Write, &format!("/{file}"), FaultEffect::Lost).times(3));
+            self.world.disk(host).fault(FaultRule::next(on, &format!("/{file}"), effect).times(3));
         }
     }
 
-    /// Damages about one in fifty pages of the journals on the bad disk.
-    pub fn rot_journal(&mut self) {
+    /// Damages one page of a file on the bad disk, and about one in fifty of the others. Most pages have a header, and
+    /// are not full.
+    pub fn rot_file(&mut self, file: &str) {
         let mut rng = self.world.rng().fork();
         for (shard, host) in self.bad_hosts().into_iter().enumerate() {
-            let (path, disk) = (format!("shard{shard}/journal"), self.world.disk(host));
-            for page in disk.pages_of(&path) {
-                if rng.one_in(50) {
-                    disk.flip_bit(&path, page * BLOCK_BYTES as u64 + rng.below(64), 3);
+            let (path, disk) = (format!("shard{shard}/{file}"), self.world.disk(host));
+            let pages = disk.pages_of(&path);
+            let certain = rng.below(pages.len() as u64) as usize;
+            for (n, page) in pages.into_iter().enumerate() {
+                if n == certain || rng.one_in(50) {
+                    let within = *rng.pick(&[64, BLOCK_BYTES as u64]);
+                    disk.flip_bit(&path, page * BLOCK_BYTES as u64 + rng.below(within), 3);
                 }
             }
         }

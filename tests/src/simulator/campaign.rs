@@ -3,6 +3,7 @@
 use super::shrink::shrink;
 use super::{Failure, Options, Report, run};
 use std::ops::Range;
+use std::panic::UnwindSafe;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -35,7 +36,7 @@ impl std::fmt::Display for Totals {
             f,
             "{} seeds, {} failed {:?}; {} operations ({} refused), {} faults {:?}, {} virtual seconds, {} events, \
              {} cache hits, {} files in a row ({} seen by others), \
-             {} files of killed clients taken over at once, {} looks, \
+             {} files of killed clients taken over at once, {} looks, {} operations on shared names, \
              {} catch-ups of {} KiB, {} full copies of {} KiB, {} rests of slow servers",
             self.seeds,
             self.failures.len(),
@@ -51,6 +52,7 @@ impl std::fmt::Display for Totals {
             sum.small_files_seen,
             sum.taken_over,
             sum.looks,
+            sum.shared_names,
             sum.filled.catch_ups,
             sum.filled.catch_up_bytes >> 10,
             sum.filled.full_copies,
@@ -108,12 +110,17 @@ pub fn run_caught(seed: u64, options: &Options) -> Result<Report, Failure> {
 }
 
 fn run_once(seed: u64, options: &Options) -> Result<Report, Failure> {
-    std::panic::catch_unwind(|| run(seed, options)).unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no text");
+    catch_panic(|| run(seed, options)).unwrap_or_else(|why| {
         let faults = options.plan(seed).chosen(options);
         let Options { harsh, bad_replicas, servers, .. } = *options;
-        Err(Failure { seed, harsh, bad_replicas, servers, why: format!("panicked: {text}"), faults })
+        Err(Failure { seed, harsh, bad_replicas, servers, why, faults })
+    })
+}
+
+pub(super) fn catch_panic<T>(run: impl FnOnce() -> T + UnwindSafe) -> Result<T, String> {
+    std::panic::catch_unwind(run).map_err(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        format!("panicked: {}", text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no text"))
     })
 }
 

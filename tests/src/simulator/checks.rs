@@ -4,6 +4,7 @@ use super::cluster::{Cluster, REPLICAS};
 use super::filler::{Fillers, Known};
 use super::plan::Place;
 use super::prober::{Probe, Prober};
+use super::sharers::Sharers;
 use super::workload::{CHUNK_BYTES, FILE_BYTES};
 use crate::registers::CELL_BYTES;
 use client::Call;
@@ -41,11 +42,19 @@ impl Cluster {
         self.run_for(Duration::from_millis(work_ms))?;
         self.workload.as_mut().expect("set up").stop();
         self.fillers.iter_mut().for_each(Fillers::stop);
+        self.sharers.iter_mut().for_each(Sharers::stop);
         let until = self.world.now().after(Duration::from_secs(90));
-        while !self.workload().idle() || self.fillers.as_ref().is_some_and(|fillers| !fillers.idle()) {
+        while !(self.workload().idle()
+            && self.fillers.iter().all(Fillers::idle)
+            && self.sharers.iter().all(|sharers| sharers.waiting().is_empty()))
+        {
             if self.world.now() > until {
                 let filling = self.fillers.iter().flat_map(Fillers::waiting).collect::<Vec<_>>();
-                return Err(format!("operations hang: {}; {filling:?}", self.workload().waiting()));
+                let sharing = self.sharers.as_ref().map(Sharers::waiting);
+                return Err(format!(
+                    "operations hang: {}; {filling:?}; {sharing:?}",
+                    self.workload().waiting()
+                ));
             }
             // No more: within some ms the disks store what was answered too early, and `black_out` would not show it.
             self.step()?;
@@ -135,7 +144,7 @@ impl Cluster {
     }
 
     /// Does what `pstorage check --repair` does: reads all replicas, and has the damaged ones repair themselves.
-    fn repair_damage(&mut self) -> Result<(), String> {
+    pub(super) fn repair_damage(&mut self) -> Result<(), String> {
         for _ in 0..MOST_REPAIRS {
             let mut bad = Vec::new();
             for map in self.maps()? {
@@ -174,7 +183,11 @@ impl Cluster {
         Ok(sums.map_err(|why| format!("{}: chunk {}: {why}", replica.addr, map.chunk)))
     }
 
-    fn ask_shard(&mut self, addr: SocketAddr, request: Frame) -> Result<Result<Frame, String>, String> {
+    pub(super) fn ask_shard(
+        &mut self,
+        addr: SocketAddr,
+        request: Frame,
+    ) -> Result<Result<Frame, String>, String> {
         let prober = self.prober;
         self.wait_for("answer of a shard", Duration::from_secs(10), |world, done| {
             world.message::<Prober>(prober, Probe { addr, request, done });
@@ -198,6 +211,7 @@ impl Cluster {
         self.caches_met_nothing_stale()?;
         self.no_damage_of_its_own()?;
         self.nobody_is_outdated_in_vain()?;
+        self.foreign_servers_stayed_out()?;
         self.same_state_everywhere()?;
         self.revoked_leases_are_known()
     }

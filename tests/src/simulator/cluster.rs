@@ -3,6 +3,7 @@
 use super::filler::Fillers;
 use super::plan::{BadDisk, DiskKind, NetKind, Place, Shape};
 use super::prober::Prober;
+use super::sharers::Sharers;
 use super::watch::Watch;
 use super::workload::{Answers, FILE_BYTES, Workload};
 use super::{Filled, Options};
@@ -46,11 +47,13 @@ pub struct Cluster {
     pub(super) cs: Vec<Cs>,
     pub(super) clients: Vec<HostId>,
     /// An administrator: a client on a host of its own that no fault hits.
-    admin: HostId,
+    pub(super) admin: HostId,
     pub(super) prober: HostId,
     pub(super) workload: Option<Workload>,
     /// In some runs.
     pub(super) fillers: Option<Fillers>,
+    /// In some runs.
+    pub(super) sharers: Option<Sharers>,
     /// Chunks of each file, by their place in it.
     chunks: Vec<Vec<ChunkId>>,
     /// What the administrator asked for and has no answer to yet.
@@ -145,6 +148,7 @@ impl Cluster {
             prober,
             workload: None,
             fillers: None,
+            sharers: None,
             chunks: Vec::new(),
             orders: Vec::new(),
             leaving: BTreeSet::new(),
@@ -226,6 +230,9 @@ impl Cluster {
             work.client_crashed(n);
             if let Some(fillers) = &mut self.fillers {
                 fillers.client_crashed(n);
+            }
+            if let Some(sharers) = &mut self.sharers {
+                sharers.client_crashed(n);
             }
         }
         ran
@@ -364,6 +371,9 @@ impl Cluster {
             if let Some(why) = &work.violation {
                 return Err(why.clone());
             }
+        }
+        if let Some(sharers) = &mut self.sharers {
+            sharers.turn(&mut self.world)?;
         }
         if let Some(fillers) = &mut self.fillers {
             fillers.turn(&mut self.world);

@@ -8,13 +8,13 @@ use crate::names::{self, Entry, NAMES, Op, Outcome};
 use client::call::{Dentry, Freshness, Walked};
 use client::{Call, ClientCore, ClientError, Done, OpenFile, WriteHow};
 use shards::Buf;
-use shards::sim::{CrashKind, Rng};
-use std::sync::mpsc::{Sender, channel};
+use shards::sim::{CrashKind, HostId, Rng};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 use wire::mds_api::{FileKind, LeaseMode, MdsRequest};
 use wire::{ClientId, FileId, ROOT, Status};
 
-const CLIENTS: usize = 3;
+pub(super) const CLIENTS: usize = 3;
 const ROUNDS: u64 = 6;
 const WRITES_IN_FLIGHT: u64 = 8;
 const OPS_PER_ROUND: u64 = 80;
@@ -29,14 +29,14 @@ fn quiet(seed: u64) -> Result<Cluster, String> {
     Ok(cluster)
 }
 
-fn mkdir(cluster: &mut Cluster, client: usize, name: &str) -> Result<FileId, String> {
+pub(super) fn mkdir(cluster: &mut Cluster, client: HostId, name: &str) -> Result<FileId, String> {
     let (parent, name, kind, target) = (ROOT, name.to_string(), FileKind::Directory, String::new());
     let make = |done| Call::Make { parent, name, kind, mode: 0o755, uid: 0, gid: 0, target, done };
-    Ok(cluster.client_does(cluster.clients[client], "mkdir", make)?.file)
+    Ok(cluster.client_does(client, "mkdir", make)?.file)
 }
 
-fn create(parent: FileId, name: String, done: Done<OpenFile>) -> Call {
-    Call::Create { parent, name, mode: 0o644, uid: 0, gid: 0, exclusive: true, may_wait: true, done }
+fn create(parent: FileId, name: String, may_wait: bool, done: Done<OpenFile>) -> Call {
+    Call::Create { parent, name, mode: 0o644, uid: 0, gid: 0, exclusive: true, may_wait, done }
 }
 
 /// A client extends a new file by concurrent writes, and crashes. Another one must find each that was acknowledged.
@@ -44,13 +44,15 @@ pub fn extends_and_crashes(seed: u64) -> Result<(), String> {
     let (mut cluster, mut rng) = (quiet(seed)?, Rng::new(seed));
     for round in 0..ROUNDS {
         let writer = cluster.clients[0];
-        let parent = mkdir(&mut cluster, 0, &format!("extended{round}"))?;
+        let parent = mkdir(&mut cluster, writer, &format!("extended{round}"))?;
         // After some files the directory is delegated, and the name of the last one is not durable either.
         let last = rng.below(12);
         let mut file = FileId(0);
         for n in 0..=last {
-            file =
-                cluster.client_does(writer, "create", |done| create(parent, n.to_string(), done))?.attr.file;
+            file = cluster
+                .client_does(writer, "create", |done| create(parent, n.to_string(), true, done))?
+                .attr
+                .file;
         }
         let (tell, hear) = channel();
         let (mut end, mut sent, mut acknowledged) = (0, 0, Vec::new());
@@ -95,14 +97,14 @@ pub fn extends_and_crashes(seed: u64) -> Result<(), String> {
 }
 
 /// What a client hears.
-enum Heard {
+pub(super) enum Heard {
     Ended(Outcome),
     Created(FileId),
     Walked(Walked),
     Valid(bool),
 }
 
-type Tell = Sender<(usize, Result<Heard, ClientError>)>;
+type Told = (usize, Result<Heard, ClientError>);
 
 /// A client that caches names as the kernel does, but for ever.
 #[derive(Default)]
@@ -113,14 +115,39 @@ struct Host {
 }
 
 /// One directory, and what the clients have done in it.
-struct Round {
+pub(super) struct Round {
     directory: Dentry,
+    /// New names may be acknowledged before they are durable.
+    may_wait: bool,
     hosts: [Host; CLIENTS],
-    history: Vec<Entry>,
-    tell: Tell,
+    pub history: Vec<Entry>,
+    tell: Sender<Told>,
+    pub told: Receiver<Told>,
 }
 
 impl Round {
+    pub fn new(directory: Dentry, may_wait: bool) -> Round {
+        let (tell, told) = channel();
+        Round { directory, may_wait, hosts: Default::default(), history: Vec::new(), tell, told }
+    }
+
+    pub fn doing(&self, client: usize) -> Option<Op> {
+        self.hosts[client].doing.map(|(op, _)| op)
+    }
+
+    /// The first request of a random operation, for a client that has none in progress.
+    pub fn begin(&mut self, client: usize, renames: bool, rng: &mut Rng, now_ns: u64) -> Call {
+        let n = rng.below(NAMES as u64) as usize;
+        let op = match rng.below(8) {
+            0 | 1 => Op::Make(n),
+            2 | 3 => Op::Remove(n),
+            4 if renames => Op::Move { from: n, to: (n + 1) % NAMES },
+            _ => Op::Look(n),
+        };
+        self.hosts[client].doing = Some((op, now_ns));
+        self.request(client, op)
+    }
+
     fn done<T: 'static>(&self, client: usize, heard: fn(T) -> Heard) -> Done<T> {
         let tell = self.tell.clone();
         Box::new(move |result| drop(tell.send((client, result.map(heard)))))
@@ -137,9 +164,12 @@ impl Round {
     fn request(&self, client: usize, op: Op) -> Call {
         let parent = self.directory.file;
         match op {
-            Op::Make(n) => {
-                create(parent, n.to_string(), self.done(client, |new| Heard::Created(new.attr.file)))
-            }
+            Op::Make(n) => create(
+                parent,
+                n.to_string(),
+                self.may_wait,
+                self.done(client, |new| Heard::Created(new.attr.file)),
+            ),
             Op::Remove(n) => {
                 let done = self.done(client, |()| Heard::Ended(Outcome::Done));
                 Call::Unlink { parent, name: n.to_string(), done }
@@ -168,7 +198,7 @@ impl Round {
     }
 
     /// Returns the client's next request, if there is one.
-    fn hear(
+    pub fn hear(
         &mut self,
         client: usize,
         heard: Result<Heard, ClientError>,
@@ -217,25 +247,19 @@ pub fn share_names(seed: u64) -> Result<(), String> {
     let (mut cluster, mut rng) = (quiet(seed)?, Rng::new(seed));
     for number in 0..ROUNDS {
         let (first, name) = (rng.below(CLIENTS as u64) as usize, format!("shared{number}"));
-        let directory = Dentry { parent: ROOT, file: mkdir(&mut cluster, first, &name)?, name: name.into() };
-        let (tell, hear) = channel();
-        let mut round = Round { directory, hosts: Default::default(), history: Vec::new(), tell };
+        let maker = cluster.clients[first];
+        let directory = Dentry { parent: ROOT, file: mkdir(&mut cluster, maker, &name)?, name: name.into() };
+        let mut round = Round::new(directory, true);
         let (alone, renames, mut begun) = (rng.below(40), rng.one_in(2), 0);
         while (round.history.len() as u64) < OPS_PER_ROUND {
             let client = if begun < alone { first } else { rng.below(CLIENTS as u64) as usize };
-            if begun < OPS_PER_ROUND && round.hosts[client].doing.is_none() {
-                let n = rng.below(NAMES as u64) as usize;
-                let op = match rng.below(8) {
-                    0 | 1 => Op::Make(n),
-                    2 | 3 => Op::Remove(n),
-                    4 if renames => Op::Move { from: n, to: (n + 1) % NAMES },
-                    _ => Op::Look(n),
-                };
-                (round.hosts[client].doing, begun) = (Some((op, cluster.world.now().0)), begun + 1);
-                cluster.world.message::<ClientCore>(cluster.clients[client], round.request(client, op));
+            if begun < OPS_PER_ROUND && round.doing(client).is_none() {
+                let call = round.begin(client, renames, &mut rng, cluster.world.now().0);
+                cluster.world.message::<ClientCore>(cluster.clients[client], call);
+                begun += 1;
             }
             cluster.run_for(Duration::from_micros(rng.between(1, 1000)))?;
-            for (client, heard) in hear.try_iter() {
+            while let Ok((client, heard)) = round.told.try_recv() {
                 if let Some(call) = round.hear(client, heard, cluster.world.now().0)? {
                     cluster.world.message::<ClientCore>(cluster.clients[client], call);
                 }
@@ -246,15 +270,4 @@ pub fn share_names(seed: u64) -> Result<(), String> {
         names::check(&round.history)?;
     }
     Ok(())
-}
-
-/// The scenario that finds a mutant, for those that the plans of seeds do not exercise.
-#[cfg(feature = "sabotage")]
-pub(super) fn scenario_of(mutant: shards::sabotage::Sabotage) -> Option<fn(u64) -> Result<(), String>> {
-    use shards::sabotage::Sabotage::{AckBeforeSize, TrustAbsentNames, TrustCachedPaths};
-    match mutant {
-        AckBeforeSize => Some(extends_and_crashes),
-        TrustAbsentNames | TrustCachedPaths => Some(share_names),
-        _ => None,
-    }
 }

@@ -1,6 +1,6 @@
 //! Metadata servers on disks that hang, decay or are full (the faults of a plan leave their disks alone), one that dies,
 //! one that dies while another is removed, and a cluster that begins to encrypt. A chunk server whose disk loses writes
-//! and that dies: plans don't kill such a server.
+//! and that dies.
 
 use super::Options;
 use super::cluster::Cluster;
@@ -20,11 +20,16 @@ const MANY: usize = 1000;
 
 /// A cluster at rest, and which of its three metadata servers is the master.
 pub(super) fn at_rest() -> Result<(Cluster, usize), String> {
+    at_rest_with(1)
+}
+
+/// As [`at_rest`], with the delays of another seed.
+pub(super) fn at_rest_with(seed: u64) -> Result<(Cluster, usize), String> {
     let options = Options::default();
     let mut shape = Plan::of_seed(1, options.chaos).shape;
     (shape.mds, shape.cs, shape.shards, shape.files) = (3, 3, 1, 1);
     (shape.disks, shape.bad_disk, shape.drift_ppm) = (DiskKind::Ssd, None, 0);
-    let mut cluster = Cluster::new(1, &shape, &options);
+    let mut cluster = Cluster::new(seed, &shape, &options);
     open_alone(&mut cluster)?;
     let leads = |n: &usize| cluster.world.node::<MdsNode>(cluster.mds[*n]).is_some_and(MdsNode::is_master);
     let master = (0..3).find(leads).ok_or("there is no master")?;

@@ -17,10 +17,13 @@ mod filler;
 mod hosts;
 mod looker;
 mod mds_disks;
+pub mod mutants;
 mod plan;
 mod play;
 mod prober;
+mod sharers;
 mod shrink;
+mod stale_copies;
 mod steady;
 mod turns;
 mod upgrade;
@@ -37,6 +40,9 @@ pub use mds_disks::{
     snapshots_decay,
 };
 pub use plan::{Fault, Place, Plan, Shape, What};
+pub use stale_copies::{
+    last_write_is_forgotten, map_pages_are_old, repair_meets_old_donor, repair_meets_writes,
+};
 use std::collections::BTreeMap;
 use std::time::Duration;
 pub use steady::{Request, steady};
@@ -50,14 +56,13 @@ pub struct Options {
     pub chaos: Duration,
     /// Plans of [`Plan::harsh`].
     pub harsh: bool,
-    /// Plans of [`Plan::with_bad_replicas`].
+    /// Every plan is one of [`Plan::with_bad_replicas`], and not only two of seven.
     pub bad_replicas: bool,
     /// Only these faults of the plan. `None`: all.
     pub faults: Option<Vec<usize>>,
     /// Most runs spent on finding out which faults a failure needs. 0: none.
     pub shrink_runs: usize,
     /// A deliberate defect, to see whether the checks find it.
-    #[cfg(feature = "sabotage")]
     pub sabotage: Option<shards::sabotage::Sabotage>,
     /// So many chunk servers instead of those of the plan.
     pub servers: Option<usize>,
@@ -73,7 +78,6 @@ impl Default for Options {
             bad_replicas: false,
             faults: None,
             shrink_runs: 0,
-            #[cfg(feature = "sabotage")]
             sabotage: None,
             servers: None,
             trace: false,
@@ -84,8 +88,9 @@ impl Default for Options {
 impl Options {
     /// What a seed means with these options.
     pub fn plan(&self, seed: u64) -> Plan {
-        let mut plan = match (self.bad_replicas, self.harsh) {
-            (true, _) => Plan::with_bad_replicas(seed, self.chaos),
+        // Seven shares no factor with the other numbers by which seeds are divided into kinds.
+        let mut plan = match (self.bad_replicas || matches!(seed % 7, 2 | 5), self.harsh) {
+            (true, harsh) => Plan::with_bad_replicas(seed, self.chaos, harsh),
             (false, true) => Plan::harsh(seed, self.chaos),
             (false, false) => Plan::of_seed(seed, self.chaos),
         };
@@ -119,6 +124,8 @@ pub struct Report {
     pub taken_over: u64,
     /// Reads by clients that only looked at a file.
     pub looks: u64,
+    /// Operations on names that several clients share, in rounds that were checked.
+    pub shared_names: u64,
 }
 
 /// `trace`, `errors` and `heal_ms`, which each run has for itself, stay as they are.
@@ -138,6 +145,7 @@ impl std::ops::AddAssign for Report {
         self.small_files_seen += more.small_files_seen;
         self.taken_over += more.taken_over;
         self.looks += more.looks;
+        self.shared_names += more.shared_names;
     }
 }
 
@@ -165,7 +173,7 @@ pub struct Failure {
     pub seed: u64,
     /// Of a plan of [`Plan::harsh`].
     pub harsh: bool,
-    /// Of a plan of [`Plan::with_bad_replicas`].
+    /// As [`Options::bad_replicas`].
     pub bad_replicas: bool,
     /// As [`Options::servers`].
     pub servers: Option<usize>,
@@ -201,18 +209,11 @@ impl std::fmt::Display for Failure {
 
 /// Runs one seed. A panic of the product is a panic here; see [`run_caught`].
 pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
-    #[cfg(feature = "sabotage")]
-    if let Some(scenario) = options.sabotage.and_then(hosts::scenario_of) {
-        shards::sabotage::choose(options.sabotage);
-        let failure = |why| Failure { seed, harsh: false, servers: None, why, faults: Vec::new() };
-        return scenario(seed).map(|()| Report::default()).map_err(failure);
-    }
     run_plan(&options.plan(seed), options)
 }
 
 /// Runs a plan that need not be a seed's.
 pub fn run_plan(plan: &Plan, options: &Options) -> Result<Report, Failure> {
-    #[cfg(feature = "sabotage")]
     shards::sabotage::choose(options.sabotage);
     let mut cluster = Cluster::new(plan.seed, &plan.shape, options);
     let outcome = play::play(&mut cluster, plan, options);

@@ -70,7 +70,7 @@ pub struct Shape {
 /// What is wrong with a bad disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BadDisk {
-    /// Damages, loses and misdirects writes, and decays. Its server is never killed.
+    /// Damages, loses and misdirects writes of data, and decays. Its server runs on, and must not exit.
     Lies,
     /// Returns errors, or is full. Its server may stop because of it.
     Refuses,
@@ -162,6 +162,8 @@ pub enum What {
     /// To the server with the bad disk.
     Disk(DiskFault),
     Replica(ReplicaFault),
+    /// A chunk server of another cluster of the same name claims to be this one.
+    Foreign(usize),
     /// A metadata server is added.
     AddMds,
     RemoveMds(usize),
@@ -199,6 +201,7 @@ impl What {
             What::LossForGood(_)
             | What::Disk(_)
             | What::Replica(_)
+            | What::Foreign(_)
             | What::AddMds
             | What::RemoveMds(_)
             | What::Revoke(_)
@@ -238,6 +241,7 @@ impl What {
             What::Disk(DiskFault::Full) => "full disk",
             What::Disk(DiskFault::MapRot) => "decayed maps",
             What::Replica(fault) => fault.name(),
+            What::Foreign(_) => "foreign server",
             What::AddMds => "add-mds",
             What::RemoveMds(_) => "rm-mds",
             What::Revoke(_) => "revoke",
@@ -286,6 +290,7 @@ impl fmt::Display for What {
                 write!(f, "{name} of {}{}", Place::Cs(*cs), if *force { ", at once" } else { "" })
             }
             What::KeepCs(n) | What::LossForGood(n) => write!(f, "{name} of {}", Place::Cs(*n)),
+            What::Foreign(n) => write!(f, "{name} as {}", Place::Cs(*n)),
             What::Configure(key, value) => write!(f, "{name} {key}={value}"),
             What::FailureDomain(domain) => write!(f, "{name} failure-domain={domain}"),
         }
@@ -340,7 +345,7 @@ enum Kind {
     Configure,
 }
 
-const CHAIN_FROM_BYTES: [usize; 3] = [4 << 10, 64 << 10, 256 << 10];
+pub(super) const CHAIN_FROM_BYTES: [usize; 3] = [4 << 10, 64 << 10, 256 << 10];
 
 /// Kinds and how often each is taken, against the others that a seed has.
 const KINDS: &[(Kind, u64)] = &[
@@ -414,7 +419,7 @@ impl Plan {
     }
 }
 
-fn shape(rng: &mut Rng, harsh: bool) -> Shape {
+pub(super) fn shape(rng: &mut Rng, harsh: bool) -> Shape {
     Shape {
         mds: rng.between(3, 5) as usize,
         cs: rng.between(5, 9) as usize,
@@ -438,7 +443,7 @@ fn shape(rng: &mut Rng, harsh: bool) -> Shape {
     }
 }
 
-fn faults(seed: u64, rng: &mut Rng, shape: &Shape, chaos: Duration) -> Vec<Fault> {
+pub(super) fn faults(seed: u64, rng: &mut Rng, shape: &Shape, chaos: Duration) -> Vec<Fault> {
     let mut kinds: Vec<(Kind, u64)> = KINDS.iter().copied().filter(|_| rng.one_in(2)).collect();
     kinds.retain(|(kind, _)| *kind != Kind::Disk || shape.bad_disk.is_some());
     if matches!(shape.bad_disk, Some((_, BadDisk::Decays))) {

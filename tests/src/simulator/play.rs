@@ -5,10 +5,11 @@ use super::cluster::Cluster;
 use super::plan::{DiskFault, Fault, Place, Plan, What};
 use super::{Options, Report};
 use shards::Timestamp;
-use shards::sim::{CrashKind, FaultEffect, FaultOn, Weather};
+use shards::sim::{CrashKind, FaultEffect, FaultOn, HostId, Weather};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
+use wire::ClusterId;
 use wire::mds_api::MdsRequest;
 
 /// Something ordered for later.
@@ -50,6 +51,8 @@ enum Later {
         file: Option<&'static str>,
         blackout: bool,
     },
+    /// A foreign server is killed.
+    Dismiss(HostId),
     EndOfChaos,
 }
 
@@ -62,6 +65,9 @@ const EARLY: Duration = Duration::from_millis(60);
 /// A client sends something within this time after a cut, and stands still so long after the cut's end.
 const SENDS: Duration = Duration::from_millis(15);
 const STILL: Duration = Duration::from_millis(500);
+
+/// A foreign server runs this much longer than its fault, so that it can find the master.
+const FOREIGN_STAYS: Duration = Duration::from_secs(1);
 
 /// So long a chunk server is drained until that is cancelled.
 const DRAINS: Duration = Duration::from_millis(100);
@@ -82,6 +88,7 @@ struct Player<'a> {
 /// Runs the faults that the options choose of the plan, heals everything, and checks.
 pub fn play(cluster: &mut Cluster, plan: &Plan, options: &Options) -> Result<Report, String> {
     cluster.set_up()?;
+    cluster.set_up_sharers()?;
     let begin = cluster.world.now();
     let mut report = Report::default();
     let mut player = Player { cluster, agenda: BTreeMap::new(), ordered: 0, snapshots: Vec::new() };
@@ -106,6 +113,7 @@ pub fn play(cluster: &mut Cluster, plan: &Plan, options: &Options) -> Result<Rep
     report.slow_rests = cluster.slow_rests()?;
     (report.small_files, report.small_files_seen) = cluster.small_files();
     (report.taken_over, report.looks) = (cluster.workload().taken_over, cluster.workload().looks);
+    report.shared_names = cluster.sharers.as_ref().map_or(0, |sharers| sharers.checked);
     report.events = cluster.world.events();
     report.virtual_ms = cluster.world.now().since(Timestamp(0)).as_millis() as u64;
     Ok(report)
@@ -155,6 +163,7 @@ impl Player<'_> {
                 Later::StrandFill { lasts, look_until } => self.strand_fill(lasts, look_until),
                 Later::ComeBack { from, to, rest, at_latest } => self.come_back(from, to, rest, at_latest),
                 Later::RollBack { snapshot, file, blackout } => self.roll_back(snapshot, file, blackout),
+                Later::Dismiss(host) => self.cluster.world.crash(host, CrashKind::Process),
                 Later::EndOfChaos => return Ok(()),
             }
         }
@@ -221,6 +230,10 @@ impl Player<'_> {
             What::LossForGood(cs) => self.cluster.lose(cs),
             What::Disk(fault) => self.disk(fault, then),
             What::Replica(fault) => self.spoil_replicas(fault, then),
+            What::Foreign(cs) => {
+                let host = self.cluster.start_foreign(cs, Some(ClusterId::of_new_cluster([4; 16])));
+                self.order(then.after(FOREIGN_STAYS), Later::Dismiss(host));
+            }
             What::AddMds => self.cluster.add_mds(),
             What::RemoveMds(n) => self.cluster.remove_mds(n),
             What::Revoke(file) => {
@@ -332,14 +345,15 @@ impl Player<'_> {
                 self.snapshots.push(self.cluster.snapshot_bad_disk());
                 self.order(then, Later::RollBack { snapshot: self.snapshots.len() - 1, file, blackout });
             }
-            ReplicaFault::LostWrites(file) => {
-                self.cluster.lose_writes(file);
-                let what = What::Kill(untrusted.expect("only it loses writes"));
+            ReplicaFault::Lies { file, on, effect, crash } => {
+                self.cluster.lie(file, on, effect);
+                let liar = untrusted.expect("only the untrusted server lies");
+                let what = if crash == CrashKind::Power { What::PowerLoss(liar) } else { What::Kill(liar) };
                 self.order(then, Later::Begin(Fault { at: Duration::ZERO, lasts: RESTART_APART, what }));
             }
-            ReplicaFault::JournalRot => {
+            ReplicaFault::Rot(file) => {
                 self.crash(untrusted, CrashKind::Process, self.cluster.world.now().after(RESTART_APART));
-                self.cluster.rot_journal();
+                self.cluster.rot_file(file);
             }
             ReplicaFault::RotEverywhere => self.cluster.rot_everywhere(),
         }

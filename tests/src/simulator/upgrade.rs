@@ -2,7 +2,7 @@
 //! name then tries to take the place of a real one.
 
 use super::cluster::Cluster;
-use super::{Options, play};
+use super::{Options, Plan, play};
 use engine::{CsShard, CsShardConfig};
 use shards::Timestamp;
 use shards::sim::HostId;
@@ -34,7 +34,7 @@ impl Default for Upgrade {
 /// identity, so that nothing protects against it and the run must fail.
 pub fn upgrades(seed: u64, has_identity: bool) -> Result<(), String> {
     let options = Options::default();
-    let plan = options.plan(seed);
+    let plan = Plan::of_seed(seed, options.chaos);
     let mut cluster = Cluster::new(seed, &plan.shape, &options);
     let wait = Duration::from_millis(cluster.world.rng().between(1000, 12_000));
     cluster.upgrade.stamp = ClusterStamp::default();
@@ -65,19 +65,31 @@ impl Cluster {
         }
     }
 
-    /// Starts an empty shard with the number of a real one and a later start. The real one must stay.
+    /// A foreign server claims to be one that runs. The real one must stay.
     fn intrude(&mut self, cluster_id: Option<ClusterId>) -> Result<(), String> {
         let is_up = |n: &usize| self.world.is_up(self.cs[*n].hosts[0]);
         let n = (0..self.cs.len()).rfind(is_up).ok_or("no chunk server runs")?;
+        self.start_foreign(n, cluster_id);
+        self.run_for(Duration::from_secs(5))?;
+        self.foreign_servers_stayed_out()
+    }
+
+    /// Starts an empty shard with the number of chunk server `n`, and a later start.
+    pub(super) fn start_foreign(&mut self, n: usize, cluster_id: Option<ClusterId>) -> HostId {
         let ip = IpAddr::from([10, 0, 5, self.upgrade.intruders.len() as u8 + 1]);
         let mut config = CsShardConfig { cluster_id, ip, incarnation: 1_000_000, ..self.cs_config(n, 0) };
         config.store.cache = None;
         let host = self.world.add_host("intruder", ip);
         self.upgrade.intruders.push(host);
         self.world.start(host, CsShard::new(config));
-        self.run_for(Duration::from_secs(5))?;
-        if self.world.disk(host).paths().iter().any(|path| path.ends_with("/cluster")) {
-            return Err("a foreign chunk server has taken the cluster's identity".into());
+        host
+    }
+
+    pub(super) fn foreign_servers_stayed_out(&mut self) -> Result<(), String> {
+        for &host in &self.upgrade.intruders {
+            if self.world.disk(host).paths().iter().any(|path| path.ends_with("/cluster")) {
+                return Err("a foreign chunk server has taken the cluster's identity".into());
+            }
         }
         Ok(())
     }

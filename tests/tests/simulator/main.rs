@@ -2,4 +2,6 @@
 
 mod hosts;
 mod instructions;
+mod mutants;
 mod seeds;
+mod stale_copies;

@@ -36,6 +36,12 @@ fn the_seeds_hold() {
         "the simulator does its work: {totals}"
     );
     assert!(sum.looks > SEEDS, "clients look at files: {totals}");
+    assert!(sum.shared_names > 10 * SEEDS, "clients share names: {totals}");
+    for fault in
+        ["directory put back", "file put back", "lying disk and a crash", "damaged journal", "foreign server"]
+    {
+        assert!(sum.faults.contains_key(fault), "no {fault}: {totals}");
+    }
     let filled = sum.filled;
     let rare = [sum.cache_hits, sum.taken_over, sum.slow_rests, filled.catch_ups, filled.full_copies];
     assert!(!rare.contains(&0), "cache hits, take-overs, rests, catch-ups and full copies occur: {totals}");

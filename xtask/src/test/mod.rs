@@ -9,7 +9,7 @@ pub mod unoptimised;
 
 use crate::process::{Outcome, cargo, run};
 use job::{Job, Tally};
-use programs::TestPrograms;
+pub use programs::TestPrograms;
 use std::process::Command;
 
 /// Tests with real processes that run at once, for each core.
@@ -19,7 +19,7 @@ const MAX_WAITING_TESTS: usize = 12;
 /// The longest test, which therefore starts first. It limits no stalls, so it runs beside the cluster tests.
 const GUIDE: &str = "guide::";
 /// The tests of the simulator that `quick` leaves out: each takes more than ten seconds of CPU time.
-const LONG_SIMULATIONS: [&str; 3] = ["the_seeds_hold", "harsh_seeds_hold", "instructions::"];
+const LONG_SIMULATIONS: [&str; 4] = ["the_seeds_hold", "mutants::", "harsh_seeds_hold", "instructions::"];
 
 /// All tests whose names contain one of `filters`; all if there is none.
 pub fn all(filters: &[String]) -> Outcome {

@@ -46,6 +46,11 @@ impl TestPrograms {
         command
     }
 
+    /// The command that starts a program that is no test.
+    pub fn program(&self, name: &str) -> Command {
+        as_cargo_starts(self.find(|path| path.ends_with(name)))
+    }
+
     fn test_program(&self, name: &str) -> &Path {
         self.find(|path| target_name(path) == name && !path.ends_with(name))
     }

@@ -1,0 +1,150 @@
+//! The search for mutants (base/src/sabotage.rs): the checks must fail with each, in a run that passes without it.
+//!
+//! The faults of a seed outlast changes of the product, but their timing does not. So the recorded seed is only where the
+//! search begins.
+
+use super::campaign::catch_panic;
+use super::{Options, hosts, run, stale_copies};
+use shards::sabotage::{Sabotage, Sabotage::*, choose};
+use std::fmt;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Runs for each mutant, at most.
+pub const BUDGET: u64 = 5000;
+pub const QUICK_BUDGET: u64 = 100;
+
+/// The runs in which a mutant is looked for.
+#[derive(Clone, Copy, Debug)]
+enum Runs {
+    Usual,
+    Harsh,
+    BadReplicas,
+    /// The three kinds of plans in turn.
+    Any,
+    Scenario(fn(u64) -> Result<(), String>),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Speed {
+    /// At least one run in ten finds it, so CI looks for it.
+    Quick,
+    Slow,
+}
+
+use Runs::*;
+use Speed::*;
+
+/// Where each mutant was found. One that has no line here is looked for in all kinds of plans, from seed 1 on.
+const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
+    (AckBeforeSecondaries, Quick, Usual, 1),
+    (AckBeforeDurable, Quick, Usual, 1),
+    (KeepStaleCache, Quick, Usual, 1),
+    (CacheIgnoresWrites, Quick, Usual, 1),
+    (WriteToShared, Quick, Usual, 1),
+    (KeepSharedUnits, Quick, Usual, 1),
+    (AckBeforeSize, Quick, Scenario(hosts::extends_and_crashes), 1),
+    (TrustAbsentNames, Quick, Scenario(hosts::share_names), 1),
+    (TrustCachedPaths, Quick, Scenario(hosts::share_names), 1),
+    (TrustOldMapPages, Quick, Scenario(stale_copies::map_pages_are_old), 1),
+    (OldestTailWins, Quick, Scenario(stale_copies::last_write_is_forgotten), 1),
+    (RepairFromAnybody, Quick, Scenario(stale_copies::repair_meets_old_donor), 1),
+    (RepairOverNewer, Quick, Scenario(stale_copies::repair_meets_writes), 1),
+    (IgnoreVersions, Slow, BadReplicas, 1),
+];
+
+pub fn named(name: &str) -> Result<Sabotage, String> {
+    let all = || Sabotage::ALL.iter().copied();
+    all().find(|mutant| <&str>::from(*mutant) == name).ok_or_else(|| {
+        format!(
+            "there is no mutant {name}; there are: {}",
+            all().map(<&str>::from).collect::<Vec<_>>().join(", ")
+        )
+    })
+}
+
+/// The mutants that CI looks for.
+pub fn quick() -> impl Iterator<Item = Sabotage> {
+    RECORDED.iter().filter(|(_, speed, ..)| *speed == Quick).map(|(mutant, ..)| *mutant)
+}
+
+/// A run that fails because of a mutant.
+#[derive(Debug)]
+pub struct Found {
+    runs: Runs,
+    seed: u64,
+    /// Runs that the search has made, this one included.
+    tries: u64,
+    why: String,
+}
+
+impl fmt::Display for Found {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Found { runs, seed, tries, why } = self;
+        let kind = if let Scenario(_) = runs { "Scenario".into() } else { format!("{runs:?}") };
+        write!(f, "found in run {tries}, by {kind} seed {seed}: {}", why.lines().next().unwrap_or(""))
+    }
+}
+
+/// Searches on `jobs` threads, in at most `budget` runs.
+pub fn search(mutant: Sabotage, budget: u64, jobs: usize) -> Result<Found, String> {
+    let recorded = RECORDED.iter().find(|(of, ..)| *of == mutant);
+    let (runs, first) = recorded.map_or((Any, 1), |(_, _, runs, seed)| (*runs, *seed));
+    search_from(runs, first, mutant, budget, jobs)
+}
+
+fn search_from(runs: Runs, first: u64, mutant: Sabotage, budget: u64, jobs: usize) -> Result<Found, String> {
+    let (next, found) = (AtomicU64::new(0), OnceLock::new());
+    let try_next = || {
+        let n = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|n| *n < budget)?;
+        let (runs, seed) = match runs {
+            // Two of seven usual and harsh plans have bad replicas as well.
+            Any => ([Usual, Harsh, Usual, Harsh, BadReplicas][n as usize % 5], first + n),
+            _ => (runs, first + n),
+        };
+        if let Err(why) = run_with(runs, seed, Some(mutant))
+            && run_with(runs, seed, None).is_ok()
+        {
+            found.get_or_init(|| Found { runs, seed, tries: n + 1, why });
+        }
+        found.get().is_none().then_some(())
+    };
+    // The recorded seed runs alone, as it mostly suffices.
+    if try_next().is_some() {
+        std::thread::scope(|scope| (0..jobs).for_each(|_| _ = scope.spawn(|| while try_next().is_some() {})));
+    }
+    found.into_inner().ok_or_else(|| format!("NOT found in {budget} runs"))
+}
+
+/// A panic of the product is a failure like others.
+fn run_with(runs: Runs, seed: u64, sabotage: Option<Sabotage>) -> Result<(), String> {
+    choose(sabotage);
+    let (harsh, bad_replicas) = (matches!(runs, Harsh), matches!(runs, BadReplicas));
+    let options = Options { harsh, bad_replicas, sabotage, ..Options::default() };
+    let outcome = catch_panic(|| match runs {
+        Scenario(scenario) => scenario(seed),
+        _ => run(seed, &options).map(drop).map_err(|failure| failure.why),
+    });
+    choose(None);
+    outcome?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use shards::sabotage::on;
+
+    #[test]
+    fn only_a_run_that_fails_because_of_the_mutant_finds_it() {
+        let search = |scenario| search_from(Scenario(scenario), 3, DirtyReads, 10, 2).map(|found| found.seed);
+        assert_eq!(
+            search(|seed| if on(DirtyReads) && seed == 7 { Err("lost".into()) } else { Ok(()) }),
+            Ok(7)
+        );
+        assert_eq!(search(|seed| Ok(assert!(!on(DirtyReads) || seed != 3))), Ok(3), "a panic counts");
+        assert!(search(|_| Ok(())).is_err());
+        assert!(search(|_| Err("it fails anyway".into())).is_err());
+        assert_eq!(named("dirty-reads"), Ok(DirtyReads));
+        assert!(named("dirty").is_err_and(|why| why.contains("dirty-reads")));
+    }
+}
