@@ -6,12 +6,14 @@
 
 mod explain;
 mod file;
+mod maintenance;
 mod rights;
 mod stat;
 mod versions;
 
 pub use explain::*;
 pub use file::*;
+pub use maintenance::*;
 pub use rights::*;
 pub use stat::*;
 pub use versions::*;
@@ -336,6 +338,7 @@ pub enum MdsRequest {
     },
 
     // Protocol 4.
+    Maintenance(Box<MaintenanceRequest>),
     /// Like Resolve, with `directory` in place of the root: `..` never leads above it.
     ResolveFrom {
         directory: FileId,
@@ -529,6 +532,9 @@ pub enum MdsReply {
     Versions(Box<Versions>),
 
     // Protocol 4.
+    Maintenance(Vec<HostMaintenance>),
+
+    // Protocol 4.
     Rights(Box<RightsList>),
 }
 
@@ -585,6 +591,12 @@ pub enum ClientNote {
     /// Another client waits to write to the file: a client that only looks at it gives back its lease.
     Wanted {
         file: FileId,
+    },
+
+    // Protocol 4.
+    /// The replicas of this server have left their sets, and it may be switched off: maps that name it are outdated.
+    Evacuated {
+        cs: CsId,
     },
 }
 

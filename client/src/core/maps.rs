@@ -91,6 +91,15 @@ fn fork_wait(questions: u32) -> Duration {
 }
 
 impl ClientCore {
+    /// A request to a server that is switched off would wait for the silence timeout before it asks for another map.
+    pub(super) fn forget_maps_naming(&mut self, cs: CsId) {
+        let names_it =
+            |slot: &Slot| slot.map.as_ref().is_some_and(|map| map.grant.in_sync().any(|r| r.cs == cs));
+        for file in self.files.values_mut().filter(|file| file.slots.values().any(names_it)) {
+            file.forget_maps(0);
+        }
+    }
+
     /// Ends the wait for a slot. Returns the parts that need no new chunk, and those that may.
     fn free_slot(&mut self, file: FileId, index: u32) -> (Vec<u64>, Vec<u64>) {
         let Some(slot) = self.files.get_mut(&file).and_then(|f| f.slots.get_mut(&index)) else {

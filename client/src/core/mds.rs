@@ -443,6 +443,7 @@ impl ClientCore {
                 Ok(ClientNote::GoOn { file }) => self.go_on(io, file),
                 Ok(ClientNote::Recall { directory, lease }) => self.recalled(io, directory, lease),
                 Ok(ClientNote::Wanted { file }) => self.make_way(io, file),
+                Ok(ClientNote::Evacuated { cs }) => self.forget_maps_naming(cs),
                 Ok(ClientNote::LeaseTimeout { timeout_ms }) => {
                     self.mds.lease_timeout = Duration::from_millis(timeout_ms.into());
                 }

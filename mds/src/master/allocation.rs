@@ -3,14 +3,16 @@
 use super::events::{COMPLAIN_AGAIN, Events};
 use super::placement::{self, CsView};
 use super::registry::CsRegistry;
+use super::servers::AVOIDED;
 use crate::server::{Asker, Context};
 use crate::state::{Liveness, Placement};
 use wire::mds_api::Severity;
-use wire::{FileId, Status};
+use wire::{ClientId, FileId, Status};
 
 /// Chooses servers for each of the chunks. `None` if too few are available.
 pub fn place(
     registry: &mut CsRegistry,
+    writer: ClientId,
     file: FileId,
     missing: &[u32],
     cx: &mut Context<'_>,
@@ -19,9 +21,20 @@ pub fn place(
     let (count, least) = (usize::from(policy.normal), usize::from(policy.minimum));
     let kept = registry.candidates.take();
     let mut candidates = kept.unwrap_or_else(|| registry.servers(cx).candidates());
+    let (state, host) = (cx.state, cx.state.host_of(writer));
+    let is_near =
+        |view: &CsView| view.load < AVOIDED && state.cs(view.cs).is_some_and(|cs| Some(&*cs.host) == host);
     let place_one = |&index: &u32| {
         let views: Vec<&CsView> = candidates.iter().collect();
-        let chosen = placement::choose(&views, &policy, count, least, &[], &mut || cx.io.random())?;
+        let random = &mut || cx.io.random();
+        let chosen = match placement::choose_near(&views, &policy, &is_near, random) {
+            Some(near) => {
+                let others =
+                    placement::choose(&views, &policy, count - 1, least.saturating_sub(1), &[near], random)?;
+                [vec![near.cs], others].concat()
+            }
+            None => placement::choose(&views, &policy, count, least, &[], random)?,
+        };
         for view in candidates.iter_mut().filter(|view| chosen.contains(&view.cs)) {
             view.load += 1;
         }

@@ -5,7 +5,7 @@ use super::placement::{self, CsView};
 use super::repair::{Action, Limits, World};
 use super::{Master, forks, nodes, quorum, removal, upgrade};
 use crate::server::Context;
-use crate::state::{Liveness, config};
+use crate::state::{CsRecord, Liveness, config};
 use std::time::Duration;
 use wire::CsId;
 use wire::cs_api::CsCommand;
@@ -22,6 +22,7 @@ impl Master {
         self.registry.candidates = None;
         self.keep_silence_timeout(cx);
         self.retry_parked(cx);
+        self.evacuations.tick(self.registry.servers(cx), &mut self.repair, &self.sessions, cx);
         self.repair(cx);
         self.inventory.read_reports(&self.registry, cx);
         if let Some(part) = self.report(cx).count_next() {
@@ -107,8 +108,9 @@ impl Master {
     /// Writes changes of chunk servers to the event log.
     fn tell_changes(&mut self, cx: &mut Context<'_>) {
         let (now, offline_after) = (cx.now(), self.registry.servers(cx).offline_after());
-        let known: Vec<CsId> =
-            cx.state.cs_list().filter(|(_, r)| !r.dropped && r.shards > 0).map(|(cs, _)| cs).collect();
+        let is_expected =
+            |(cs, r): &(CsId, &CsRecord)| !r.dropped && r.shards > 0 && !cx.state.in_maintenance(*cs);
+        let known: Vec<CsId> = cx.state.cs_list().filter(is_expected).map(|(cs, _)| cs).collect();
         let changes = self.registry.take_changes(known.into_iter(), now, offline_after);
         let is_new = now.since(self.since) < self.registry.grace;
         for change in changes {

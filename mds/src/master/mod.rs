@@ -22,6 +22,7 @@ mod forks;
 pub mod inventory;
 mod leases;
 pub mod license;
+mod maintenance;
 pub mod nodes;
 mod outcomes;
 pub mod placement;
@@ -48,6 +49,7 @@ use events::Events;
 use inventory::Inventory;
 use leases::Leases;
 use license::LicenseWatch;
+use maintenance::Evacuations;
 use quorum::Quorum;
 use reads::Reads;
 use registry::{CsRegistry, GRACE_PER_SHARD};
@@ -81,6 +83,7 @@ pub struct Master {
     inventory: Inventory,
     sets: SetQueue,
     repair: Repair,
+    evacuations: Evacuations,
     quorum: Quorum,
     license: LicenseWatch,
     counting: Counting,

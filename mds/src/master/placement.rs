@@ -11,6 +11,9 @@ use wire::mds_api::{FailureDomain, ReplicaPolicy};
 
 /// Candidates that are ranked first if there are many.
 const SAMPLE: usize = 64;
+/// A server on the writer's host is preferred until it is fuller than the average by this share of its space: half of the
+/// default of `mds.balance.margin`.
+const NEAR_MARGIN: f64 = 0.025;
 
 /// What the master knows about a CS.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -158,6 +161,30 @@ pub fn choose(
     Some(chosen)
 }
 
+/// The server for the first replica of a new chunk, among those on the writer's host: the writer then reads it, and
+/// reaches its primary, without the network. None that is on another tier or much fuller than the others, as rebalancing
+/// would only move the replica again; and none if all servers are on that host.
+pub fn choose_near<'a>(
+    candidates: &[&'a CsView],
+    policy: &ReplicaPolicy,
+    is_near: &dyn Fn(&CsView) -> bool,
+    random: &mut dyn FnMut() -> u64,
+) -> Option<&'a CsView> {
+    if !candidates.iter().any(|v| is_near(v)) {
+        return None;
+    }
+    let has_tier = candidates.iter().any(|v| v.tier == policy.tier);
+    let suitable: Vec<&CsView> =
+        candidates.iter().copied().filter(|v| !has_tier || v.tier == policy.tier).collect();
+    let free_share = |free: u64, total: u64| free as f64 / total.max(1) as f64;
+    let (free, total) = suitable.iter().fold((0, 0), |sum, v| (sum.0 + v.free_bytes, sum.1 + v.total_bytes));
+    let has_room =
+        |v: &CsView| free_share(v.free_bytes, v.total_bytes) + NEAR_MARGIN >= free_share(free, total);
+    let near: Vec<usize> = (0..suitable.len()).filter(|&at| is_near(suitable[at])).collect();
+    let among: Vec<usize> = near.iter().copied().filter(|&at| has_room(suitable[at])).collect();
+    (!among.is_empty() && near.len() < suitable.len()).then(|| suitable[pick(&suitable, &among, random)])
+}
+
 /// One of the candidates at random, weighted by free space and load.
 fn pick(pool: &[&CsView], among: &[usize], random: &mut dyn FnMut() -> u64) -> usize {
     let weight = |v: &CsView| (v.free_bytes >> 20).max(1) as u128 * 64 / (64 + u128::from(v.load));
@@ -283,6 +310,21 @@ mod tests {
         let one_host: Vec<CsView> = (0..3).map(|i| view(i, 1, 0, 50)).collect();
         let chosen = pick_some(&one_host, &POLICY, 3, 3, &mut r).unwrap();
         assert_eq!(deviation(&one_host, &chosen, &POLICY), Deviation { shared: 2, ..Deviation::default() });
+    }
+
+    #[test]
+    fn the_writers_host_is_preferred_while_it_is_suitable() {
+        let near = |all: &[CsView]| {
+            let all: Vec<&CsView> = all.iter().collect();
+            choose_near(&all, &POLICY, &|v| v.host_id == [1; 16], &mut random()).map(|v| v.cs.0)
+        };
+        let beside_others = |own: &[CsView]| near(&[own, &[view(8, 2, 0, 50), view(9, 3, 0, 50)]].concat());
+        assert_eq!(beside_others(&[view(1, 1, 0, 49)]), Some(1));
+        assert_eq!(beside_others(&[view(1, 1, 0, 30), view(2, 1, 1, 50), view(3, 1, 0, 50)]), Some(3));
+        assert_eq!(beside_others(&[view(1, 1, 0, 40)]), None, "it is too full");
+        assert_eq!(beside_others(&[view(1, 1, 1, 50)]), None, "it is on another tier");
+        assert_eq!(beside_others(&[]), None);
+        assert_eq!(near(&[view(1, 1, 0, 50), view(2, 1, 0, 50)]), None, "all are equally near");
     }
 
     #[test]

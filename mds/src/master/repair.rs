@@ -93,7 +93,22 @@ impl World<'_> {
     fn live(&self, cs: CsId) -> Liveness {
         let live = self.registry.repair_liveness(cs, self.now, self.offline_after);
         let is_away = self.registry.liveness(cs, self.now, self.offline_after) != Liveness::Active;
-        if self.is_leaving(cs) && is_away { Liveness::Offline } else { live }
+        match live {
+            _ if self.is_leaving(cs) && is_away => Liveness::Offline,
+            Liveness::Offline if self.state.in_maintenance(cs) => Liveness::Inactive,
+            live => live,
+        }
+    }
+
+    /// Whether a stale replica stays so, because its host is in maintenance and writes go on without it.
+    fn is_excused(&self, view: &ChunkView, cs: CsId) -> bool {
+        self.state.in_maintenance(cs)
+            && view.role_of(cs) == Some(Role::Stale)
+            && view.in_sync().count() >= usize::from(view.policy.minimum)
+    }
+
+    fn evacuation(&self, view: &ChunkView) -> Option<SetAction> {
+        evacuation(view, self.state, &|cs| self.live(cs) == Liveness::Active)
     }
 
     fn is_leaving(&self, cs: CsId) -> bool {
@@ -102,7 +117,11 @@ impl World<'_> {
 
     /// What a chunk needs next, apart from a new place that it may not get.
     fn step(&self, view: &ChunkView, live: &dyn Fn(CsId) -> Liveness) -> Option<RepairStep> {
-        self.state.repair_step(view, live).filter(|step| self.may_place || *step != RepairStep::Place)
+        let live = |cs| match live(cs) {
+            Liveness::Active if self.is_excused(view, cs) => Liveness::Inactive,
+            live => live,
+        };
+        self.state.repair_step(view, &live).filter(|step| self.may_place || *step != RepairStep::Place)
     }
 
     /// Whether a chunk needs something, now or when a server has rested.
@@ -110,6 +129,7 @@ impl World<'_> {
         !lost_learners(view, self).is_empty()
             || view.with_role(Role::Stale).any(|cs| self.registry.rests(cs, self.now))
             || self.slow_primary(view).is_some()
+            || self.evacuation(view).is_some()
             || self.step(view, &|cs| self.live(cs)).is_some()
             || self.reason_to_move(view).is_some()
     }
@@ -150,6 +170,7 @@ impl World<'_> {
         let is_well = self.is_steady(cs) && !self.registry.is_slow(cs, self.now);
         self.live(cs) == Liveness::Active
             && !is_unfillable(cs)
+            && !self.is_excused(view, cs)
             && (is_well || self.state.missed_nothing(view.chunk, cs))
     }
 
@@ -450,7 +471,7 @@ impl Repair {
     /// Moves replicas from full servers to empty ones while nothing else is to be done.
     fn balance(&mut self, world: &World<'_>, random: &mut dyn FnMut() -> u64, actions: &mut Vec<Action>) {
         let is_in_order = |v: &CsView| match world.live(v.cs) {
-            Liveness::Active => !v.leaving && world.is_steady(v.cs),
+            Liveness::Active => !v.leaving && world.is_steady(v.cs) && !world.state.in_maintenance(v.cs),
             Liveness::Inactive => false,
             // Its replicas were replaced elsewhere.
             Liveness::Offline => world.state.replica_count(v.cs) == 0,
@@ -632,7 +653,8 @@ impl Repair {
         let stays = |(cs, role): &(CsId, Role)| *role == Role::InSync && is_up(cs) && !world.is_leaving(*cs);
         let can_wait = view.replicas.iter().all(stays)
             && view.replicas.len() >= usize::from(view.policy.minimum)
-            && world.slow_primary(view).is_none();
+            && world.slow_primary(view).is_none()
+            && world.evacuation(view).is_none();
         if !can_wait || self.queue.ahead_of(urgency) < MOST_QUEUED {
             self.queue.look(view.chunk, urgency);
         }
@@ -658,6 +680,9 @@ impl Repair {
         let lost = lost_learners(&view, world);
         if !lost.is_empty() {
             return change(SetAction::Drop { cs: lost, force: false });
+        }
+        if let Some(action) = world.evacuation(&view) {
+            return change(action);
         }
         let failures = |cs| self.failures(&view, cs, world.now);
         let is_unfillable = |cs| failures(cs).is_some_and(|(_, ago)| ago < TRY_AGAIN_AFTER);
@@ -820,6 +845,23 @@ fn copy_to(target: CsId, view: &ChunkView, urgency: Urgency, world: &World<'_>) 
     let action = SetAction::AddLearner { cs: target };
     let change = SetChange { chunk: view.chunk, epoch: view.epoch, action };
     Plan::Copy { change, source, target, urgency }
+}
+
+/// The next change that frees a chunk from servers in maintenance. Their replicas become stale at once if the minimum
+/// remains: no request then waits for a host that is switched off, and the others record what is written meanwhile, for a
+/// catch-up. Otherwise they only give up the lead.
+pub fn evacuation(view: &ChunkView, state: &State, is_up: &dyn Fn(CsId) -> bool) -> Option<SetAction> {
+    let is_leaving = |cs: &CsId| state.in_maintenance(*cs);
+    let leaving: Vec<CsId> = view.in_sync().chain(view.with_role(Role::Learner)).filter(is_leaving).collect();
+    if leaving.is_empty() {
+        return None;
+    }
+    let others = view.in_sync().filter(|cs| !is_leaving(cs) && is_up(*cs)).count();
+    if others >= usize::from(view.policy.minimum.max(1)) {
+        return Some(SetAction::Drop { cs: leaving, force: false });
+    }
+    let primary = view.primary().filter(|cs| is_leaving(cs) && others > 0 && view.in_sync().all(is_up))?;
+    Some(SetAction::Yield { cs: primary })
 }
 
 /// Learners whose server went away. A complaint is not enough: it ends the copies of the primary that complained.

@@ -57,13 +57,16 @@ impl Master {
             }
             MdsRequest::LoadLicense { text, renew } => self.load_license(asker, &text, renew, cx),
             // A new master does not know yet which servers are up.
-            MdsRequest::RemoveCs { .. }
+            MdsRequest::RemoveCs { .. } | MdsRequest::Maintenance(_)
                 if self.registry.in_grace(cx.now()) && !patience.is_over(cx.now()) =>
             {
                 self.await_servers(asker, request, patience, cx);
             }
             MdsRequest::RemoveCs { cs, force } => {
                 removal::begin(asker, cs, force, self.registry.servers(cx), cx)
+            }
+            MdsRequest::Maintenance(request) => {
+                self.evacuations.on_request(asker, &request, self.registry.servers(cx), cx)
             }
             MdsRequest::CancelRemoval { cs } => removal::cancel(asker, cs, cx),
             MdsRequest::TakeOut { node } if cx.refuses(asker, nodes::may_take_out(asker.conn, node, cx)) => {}
@@ -293,7 +296,7 @@ impl Master {
             let detail = format!("the license is {}", license.explained());
             return cx.refuse(asker, Status::NoSpace, detail);
         }
-        match allocation::place(&mut self.registry, file, &missing, cx) {
+        match allocation::place(&mut self.registry, client, file, &missing, cx) {
             Some(placements) => {
                 let op = Op::Allocate { file, lease, first, count, placements };
                 let command =
@@ -314,8 +317,9 @@ impl Master {
         let Some(mut command) = Command::from_request(asker.head.request, cx.wall_ms(), request) else {
             return;
         };
-        if let Command::Client { op: Op::Create { parent, kind, mode, gid, open, first, .. }, .. } =
-            &mut command
+        if let Command::Client {
+            client, op: Op::Create { parent, kind, mode, gid, open, first, .. }, ..
+        } = &mut command
         {
             if let Ok(above) = cx.state.attr(*parent)
                 && above.mode & SET_GROUP_ID != 0
@@ -326,7 +330,7 @@ impl Master {
             if *open
                 && *kind == FileKind::File
                 && self.license.lets_grow()
-                && let Some(placements) = allocation::place(&mut self.registry, *parent, &[0], cx)
+                && let Some(placements) = allocation::place(&mut self.registry, *client, *parent, &[0], cx)
             {
                 *first = placements.into_iter().next().map_or_else(Vec::new, |p| p.replicas);
             }
@@ -352,7 +356,7 @@ impl Master {
         // Without places no files are made, and the client gets only the directory, in which it can remove many files with
         // one request. That is proposed all the same: a repeated request must find its first answer.
         let places = may_grow
-            .then(|| allocation::place(&mut self.registry, directory, &vec![0; files as usize], cx))
+            .then(|| allocation::place(&mut self.registry, client, directory, &vec![0; files as usize], cx))
             .flatten();
         let places = places.unwrap_or_default();
         let replicas = places.into_iter().map(|p| p.replicas).collect();

@@ -12,7 +12,7 @@ use wire::cs_api::Space;
 use wire::mds_api::{CsInfo, FsStat};
 
 /// The load of a server that hardly gets new chunks while others can take them.
-const AVOIDED: u32 = 1 << 30;
+pub const AVOIDED: u32 = 1 << 30;
 
 #[derive(Clone, Copy)]
 pub struct Servers<'a> {
@@ -27,7 +27,10 @@ impl Servers<'_> {
     }
 
     pub fn liveness(&self, cs: CsId) -> Liveness {
-        self.registry.liveness(cs, self.now, self.offline_after())
+        match self.registry.liveness(cs, self.now, self.offline_after()) {
+            Liveness::Offline if self.state.in_maintenance(cs) => Liveness::Inactive,
+            live => live,
+        }
     }
 
     /// All chunk servers that have ever registered and were not dropped.
@@ -62,7 +65,7 @@ impl Servers<'_> {
     pub fn may_take_more(&self, v: &CsView) -> bool {
         let is_slow = self.registry.is_slow(v.cs, self.now);
         let is_well = !v.leaving && !is_slow && self.liveness(v.cs) == Liveness::Active;
-        is_well && !self.registry.is_old_copy() && v.room_bytes() > 0
+        is_well && !self.state.in_maintenance(v.cs) && !self.registry.is_old_copy() && v.room_bytes() > 0
     }
 
     /// Healthy, degraded, failure or unknown, and the sentence for the event log.

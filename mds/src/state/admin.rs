@@ -293,6 +293,10 @@ impl State {
             Internal::RaiseLevel { level, id } => {
                 self.raise_level(now, wire::FeatureLevel(*level), wire::ClusterId(*id), effects);
             }
+            Internal::StartMaintenance(host) => self.start_maintenance(now, host, effects),
+            Internal::EndMaintenance { host, until_ms } => {
+                self.end_maintenance(now, host, *until_ms, effects)
+            }
             Internal::Stamped { cs } => self.data.level.unstamped.retain(|other| !cs.contains(other)),
         }
         Reply::Wire(MdsReply::Done)

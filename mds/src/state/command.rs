@@ -252,6 +252,12 @@ pub enum Internal {
     RaiseLevel { level: u16, id: [u8; 16] },
     /// These chunk servers have recorded the cluster's identity.
     Stamped { cs: Vec<CsId> },
+
+    // Level 3.
+    /// Replaces an earlier maintenance of the same host.
+    StartMaintenance(Box<super::Maintenance>),
+    /// Ends the host's maintenance if that still lasts until `until_ms`.
+    EndMaintenance { host: String, until_ms: u64 },
 }
 
 /// One change of a replica set, carried out only while the chunk is at `epoch`.

@@ -52,6 +52,7 @@ pub(super) struct Data {
     pub journals: OrdMap<(CsId, ShardIndex), u64>,
     pub small: Small,
     pub level: super::level::Level,
+    pub maintenance: Vec<super::Maintenance>,
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

@@ -28,6 +28,7 @@ mod data;
 mod delegations;
 mod files;
 mod level;
+mod maintenance;
 mod nodes;
 mod runs;
 mod sessions;
@@ -42,6 +43,7 @@ pub use admin::no_such_mds;
 pub use answer::{ChunkView, Effect, Outcome, Refusal, Reply, SetOutcome};
 pub use chunks::chunks_behind;
 pub use command::{COMMAND_VERSION, Command, Internal, Op, Placement, SetAction, SetChange};
+pub use maintenance::Maintenance;
 pub use nodes::{KEYLESS, NodeRecord};
 pub use snapshot::{StateReader, StateWriter};
 

@@ -250,6 +250,11 @@ impl State {
         self.data.sessions.get(&client).is_some_and(|session| session.answers.contains_key(&request))
     }
 
+    /// The name of a client's host, if it has told one.
+    pub fn host_of(&self, client: ClientId) -> Option<&str> {
+        self.data.sessions.get(&client).map(|session| &*session.host).filter(|host| !host.is_empty())
+    }
+
     pub fn clients(&self) -> Vec<ClientInfo> {
         let info = |(client, s): (&ClientId, &Session)| ClientInfo {
             client: *client,

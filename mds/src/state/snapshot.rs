@@ -48,6 +48,9 @@ pub(super) enum Block {
 
     // Level 2.
     Level(Box<LevelRow>),
+
+    // Level 3.
+    Maintenance(Vec<super::Maintenance>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -96,6 +99,7 @@ impl StateWriter {
             journals,
             small,
             level,
+            maintenance,
         } = data;
         let end = Block::End { inodes: inodes.len(), chunks: chunks.len() };
         let sections = [
@@ -116,6 +120,7 @@ impl StateWriter {
             of_map(forks, ROWS, |to, fork| (*to, fork.clone()), Block::Forks),
             of_table(inodes, Inode::long_bytes, Block::Inodes),
             of_table(chunks, |_| 0, Block::Chunks),
+            if maintenance.is_empty() { Box::new(|| None) } else { once(Block::Maintenance(maintenance)) },
             once(end),
         ];
         StateWriter { sections: sections.into() }
@@ -272,6 +277,7 @@ impl StateReader {
                 let stamp = ClusterStamp { level: FeatureLevel(row.level), id: Some(ClusterId(row.id)) };
                 data.level = Level { stamp, unstamped: row.unstamped.into_iter().collect() };
             }
+            Block::Maintenance(hosts) => data.maintenance = hosts,
             Block::Locks(rows) => {
                 data.locks.extend(rows.into_iter().map(|(lease, mode)| (lease, mode.load())))
             }

@@ -8,6 +8,7 @@ mod allocations;
 mod catch_up;
 mod failover;
 mod guide;
+mod maintenance;
 mod partitions;
 mod store_scale;
 

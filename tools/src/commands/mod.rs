@@ -14,6 +14,7 @@ pub mod doctor;
 pub mod explain;
 pub mod license;
 pub mod local;
+pub mod maintenance;
 pub mod make;
 pub mod make_mds;
 pub mod nbd;

@@ -2,8 +2,8 @@
 
 use crate::commands::{
     advise, attributes, auth, check, check_flush, clone, config, configure, dashboard, discover, doctor,
-    explain, license, local, make, make_mds, nbd, remove, report, revoke, services, stat, top, trace,
-    upgrade,
+    explain, license, local, maintenance, make, make_mds, nbd, remove, report, revoke, services, stat, top,
+    trace, upgrade,
 };
 use crate::conf::Conf;
 use crate::{Context, Outcome, Paths, on_mount, parse_id};
@@ -143,6 +143,11 @@ enum Command {
         #[arg(long)]
         finalize: bool,
     },
+    /// Takes a host out of service for a reboot or repairs, without a rebuild.
+    ///
+    /// Example: pstorage -c pcs1 maintenance start node3
+    #[command(subcommand)]
+    Maintenance(maintenance::Action),
     /// Creates a chunk server.
     ///
     /// Example: pstorage -c pcs1 make-cs -r /pstorage/pcs1-cs -t 1 --journal /ssd
@@ -495,6 +500,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         }
         Command::RmMds { id, dry_run } => make_mds::rm_mds(context, id, dry_run),
         Command::Upgrade { finalize } => upgrade::upgrade(context, finalize),
+        Command::Maintenance(action) => maintenance::maintenance(context, action),
         Command::MakeCs(new) => make::make_cs(context, &new),
         Command::RmCs(arguments) => remove::rm_cs(context, &arguments),
         Command::ConfigureCs { dir, changes } => configure::configure_cs(context, &dir, &changes),

@@ -2,6 +2,7 @@
 
 use super::golden::Sample;
 use crate::mds_api::*;
+use crate::relay::Relay;
 use crate::rights::{Rights, Roles};
 use crate::token::{TokenDigest, TokenId};
 
@@ -12,16 +13,25 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(RightsRequest: Own, List, Change(_)),
         variants!(RightsChange: MakeToken { id, digest, rights, lifetime_s, max_nodes }, RevokeToken { id },
             SetNode { node, rights, cs, mds }, SetPassword { rights }),
+        variants!(MdsRequest: Maintenance(_)),
+        variants!(MdsReply: Maintenance(_)),
+        variants!(MaintenanceRequest: List, Check { host, mds }, Start { host, mds, duration_s, force },
+            Stop { host, force }),
+        variants!(ClientNote: Evacuated { cs }),
+        wholes!(Relay),
     ];
     lists.concat()
 }
 
 filled_with! {
+    MaintenanceRequest = |_| MaintenanceRequest::List;
     RightsRequest = |_| RightsRequest::List;
     RightsChange = |f| RightsChange::RevokeToken { id: f.fill() };
 }
 
 filled_structs! {
+    HostMaintenance { host, cs, mds, seconds_left, is_ready, replicas_left, risks }
+    Relay { cs, addr, client }
     Roles(_) TokenId(_) TokenDigest(_)
     Rights { roles, root, read_only }
     RightsInfo { rights, path }

@@ -1,5 +1,7 @@
 //! Repair on synthetic clusters: real state and registry, simulated chunk servers that fill a learner in a few turns.
 
+mod maintenance;
+
 use super::*;
 use crate::master::registry::Registration;
 use crate::master::sets::leave_out;
@@ -211,7 +213,9 @@ impl Bench {
         self.heartbeats();
         let servers = self.servers();
         let is_active = |cs: CsId| self.registry.liveness(cs, self.now, OFFLINE_AFTER) == Liveness::Active;
-        let may_take_more = |v: &&CsView| is_active(v.cs) && !v.leaving && v.free_bytes > v.margin_bytes;
+        let may_take_more = |v: &&CsView| {
+            is_active(v.cs) && !v.leaving && v.free_bytes > v.margin_bytes && !self.state.in_maintenance(v.cs)
+        };
         let candidates: Vec<CsView> = servers.values().filter(may_take_more).cloned().collect();
         let world = World {
             state: &self.state,

@@ -187,6 +187,8 @@ fn internals() -> Vec<Internal> {
         Internal::BelievedTimeout { timeout_ms: 4 },
         Internal::RaiseLevel { level: 2, id: [5; 16] },
         Internal::Stamped { cs: vec![cs] },
+        Internal::StartMaintenance(Box::new(maintenance())),
+        Internal::EndMaintenance { host: "a long host name".into(), until_ms: 7 },
     ];
     ops.extend(actions.map(|action| Internal::ChangeSets { changes: vec![SetChange { chunk, epoch: Epoch(6), action }] }));
     ops.extend(SEVERITIES.map(|severity| Internal::Event { system: "CS".into(), severity, message: "a long message".into() }));
@@ -208,7 +210,8 @@ fn every_log_entry_has_its_golden_bytes() {
         | SetPolicyBelow);
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
-        | BelievedTimeout | RaiseLevel | Stamped));
+        | BelievedTimeout | RaiseLevel | Stamped
+        | StartMaintenance | EndMaintenance));
     let of_client = |op| Command::Client { client: ClientId(1), request: 2, time_ms: 3, op };
     let commands: Vec<Command> =
         ops.into_iter().map(of_client).chain(internals.into_iter().map(|op| Command::internal(3, op))).collect();
@@ -332,9 +335,19 @@ fn state_at_level_2() -> State {
 }
 
 /// Also has the records of level 3.
+fn maintenance() -> crate::state::Maintenance {
+    crate::state::Maintenance {
+        host: "a long host name".into(),
+        cs: vec![CsId(1)],
+        mds: vec![MdsId(2)],
+        until_ms: 7,
+    }
+}
+
 fn state_at_level_3() -> State {
     let mut state = state_at_level_2();
     state.raise_level(9, FeatureLevel::L3, wire::ClusterId([5; 16]), &mut Vec::new());
+    state.start_maintenance(3, &maintenance(), &mut Vec::new());
     state
 }
 
@@ -346,7 +359,8 @@ fn every_snapshot_record_has_its_golden_bytes() {
         states.iter().flat_map(|state| state.snapshot().map(|bytes| (state.level(), bytes))).collect();
     let blocks: Vec<Block> = written.iter().map(|(_, bytes)| wire::decode!(Block, bytes).unwrap()).collect();
     let names = covers!(&blocks, Block: Head | Inodes | Names | Chunks | InSyncUntil | BelowMinimumSince | PendingDeletes
-        | Gone | Sessions | Revoking | Events | End | Sharers | Forks | Journals | Locks | HadInSync | Level);
+        | Gone | Sessions | Revoking | Events | End | Sharers | Forks | Journals | Locks | HadInSync | Level
+        | Maintenance);
     let mut samples: Vec<_> = written.into_iter().zip(names).map(|((level, bytes), name)| (level, name, bytes)).collect();
     // A record's level is the lowest at which it is written.
     let mut seen = BTreeSet::new();
