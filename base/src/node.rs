@@ -158,6 +158,10 @@ pub enum Event<M> {
 pub trait Node {
     type Message: Send + 'static;
     fn handle(&mut self, event: Event<Self::Message>, io: &mut dyn Io);
+    /// The node, for other event loops on its thread that call it between events.
+    fn as_any(&mut self) -> Option<&mut dyn std::any::Any> {
+        None
+    }
 }
 
 /// What a node can do in the outside world.

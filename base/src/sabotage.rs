@@ -85,6 +85,12 @@ pub enum Sabotage {
     TrustAnySecondary,
     /// A client that reads from secondaries does not learn that its write was acknowledged without one of them.
     AckAcrossEpochs,
+    /// A lane goes on with a file after the control node has recalled its permit.
+    LaneIgnoresRecall,
+    /// A lane writes to blocks that another lane, or the control node, is changing.
+    LaneIgnoresClaims,
+    /// The control node repeats a lane's write while the first copy may still arrive.
+    LaneIsNotFenced,
 }
 
 impl Sabotage {

@@ -126,6 +126,21 @@ pub struct Stats {
     pub cache: Option<CacheStats>,
 }
 
+impl Stats {
+    /// Adds what a lane counts.
+    pub(crate) fn add_lane(&mut self, lane: &Stats) {
+        self.reads += lane.reads;
+        self.writes += lane.writes;
+        self.read_bytes += lane.read_bytes;
+        self.write_bytes += lane.write_bytes;
+        self.fsyncs += lane.fsyncs;
+        self.connects += lane.connects;
+        self.longest_us = self.longest_us.max(lane.longest_us);
+        self.read_times.add(&lane.read_times);
+        self.write_times.add(&lane.write_times);
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CacheState {
     Starting,
@@ -336,6 +351,8 @@ pub enum Call {
     DropCaches {
         done: Done<Vec<FileId>>,
     },
+    /// From a lane, or about one.
+    Lane(crate::data::LaneCall),
 }
 
 /// By default a write is answered when its data is durable, and so are the file's name and a size that includes it.
@@ -383,6 +400,7 @@ impl std::fmt::Debug for Call {
             Call::Revalidate { .. } => "Revalidate",
             Call::Unpin { .. } => "Unpin",
             Call::DropCaches { .. } => "DropCaches",
+            Call::Lane(_) => "Lane",
         };
         f.write_str(name)
     }

@@ -4,9 +4,12 @@
 use crate::call::{Call, Done, FileMap, Freshness, Handle, Stats, Walked, WriteHow};
 use crate::config::ClientConfig;
 use crate::core::{ClientCore, MAX_OPEN_RACES};
+use crate::data::request::ToControl;
+use crate::data::{LaneCall, LaneHandle, LaneMailbox, LaneMessage, LaneNode};
 use crate::error::{ClientError, Result};
 use shards::Buf;
 use shards::ring::{Mailbox, RingConfig, RunningShard};
+use std::cell::Cell;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -22,6 +25,31 @@ pub struct Cluster {
 struct Inner {
     mailbox: Mailbox<Call>,
     shard: Mutex<Option<RunningShard<Call>>>,
+    /// Lane 1 comes first.
+    lanes: Mutex<Vec<RunningShard<LaneMessage>>>,
+    /// Held while lanes are added.
+    adding: Mutex<()>,
+}
+
+thread_local! {
+    /// This thread runs a lane, so it can't wait for a client to end.
+    static IS_LANE: Cell<bool> = const { Cell::new(false) };
+}
+
+fn ring_config(name: String) -> RingConfig {
+    RingConfig { short_events: true, ..RingConfig::new(name, "/", wire::framing) }
+}
+
+fn io_error(error: impl ToString) -> ClientError {
+    ClientError::Io { detail: error.to_string() }
+}
+
+/// Lanes end last: the control node waits for their writes.
+fn stop(shard: RunningShard<Call>, lanes: Vec<RunningShard<LaneMessage>>) -> Result<()> {
+    shard.shutdown();
+    let ended = shard.join();
+    lanes.iter().for_each(RunningShard::shutdown);
+    lanes.into_iter().map(RunningShard::join).fold(ended, std::result::Result::and).map_err(io_error)
 }
 
 impl Inner {
@@ -33,8 +61,12 @@ impl Inner {
         // Held until the end: a second caller also returns only when everything is done.
         let mut held = self.shard.lock().expect("no panic under this lock");
         let Some(shard) = held.take() else { return Ok(()) };
-        shard.shutdown();
-        shard.join().map_err(|e| ClientError::Io { detail: e.to_string() })
+        let lanes = std::mem::take(&mut *self.lanes.lock().expect("no panic under this lock"));
+        if IS_LANE.get() {
+            // A front end has dropped the last handle.
+            return std::thread::Builder::new().spawn(move || stop(shard, lanes)).map(drop).map_err(io_error);
+        }
+        stop(shard, lanes)
     }
 }
 
@@ -60,16 +92,53 @@ impl Cluster {
         if config.mds.is_empty() {
             return Err(ClientError::Invalid("no metadata server is configured"));
         }
-        let ring = RingConfig { short_events: true, ..RingConfig::new("client", "/", wire::framing) };
-        let make = move || prepare(ClientCore::new(config));
-        let shard = shards::ring::spawn(ring, make).map_err(|e| ClientError::Io { detail: e.to_string() })?;
-        let cluster =
-            Cluster { inner: Arc::new(Inner { mailbox: shard.mailbox(), shard: Mutex::new(Some(shard)) }) };
+        let make = move || {
+            IS_LANE.set(true);
+            prepare(ClientCore::new(config))
+        };
+        let shard = shards::ring::spawn(ring_config("client".into()), make).map_err(io_error)?;
+        let (mailbox, shard) = (shard.mailbox(), Mutex::new(Some(shard)));
+        let cluster = Cluster {
+            inner: Arc::new(Inner { mailbox, shard, lanes: Mutex::default(), adding: Mutex::default() }),
+        };
         match cluster.call(|done| Call::Ready { done }) {
             Ok(_) => Ok(cluster),
             Err(ClientError::Closed(_)) => Err(cluster.inner.end().err().unwrap_or(STOPPED)),
             Err(why) => Err(why),
         }
+    }
+
+    /// The first `count` lanes, at most [`crate::MAX_LANES`]; starts those that are missing. Lane 0 runs on the thread
+    /// of the control node, and every other one on a thread of its own.
+    pub fn lanes(&self, count: usize) -> Result<Vec<LaneHandle>> {
+        if !(1..=crate::MAX_LANES).contains(&count) {
+            return Err(ClientError::Invalid("a client has 1 to 16 lanes"));
+        }
+        let _in_turn = self.inner.adding.lock().expect("no panic under this lock");
+        let lanes = || self.inner.lanes.lock().expect("no panic under this lock");
+        while lanes().len() + 1 < count {
+            let lane = self.call(|done| Call::Lane(LaneCall(ToControl::NewLane { done })))?;
+            let (config, control) = (ring_config(format!("lane-{}", lane.number())), self.mailbox());
+            let make = move || {
+                IS_LANE.set(true);
+                LaneNode::new(lane, Box::new(move |call| control.send(call)))
+            };
+            let shard = shards::ring::spawn_beside(&self.inner.mailbox, config, make).map_err(io_error)?;
+            // Its ring may be refused, for example for lack of memory.
+            while shard.pulse().turns == 0 {
+                if shard.is_finished() {
+                    return Err(shard.join().err().map_or(STOPPED, io_error));
+                }
+                std::thread::sleep(Duration::from_micros(200));
+            }
+            let mailbox = shard.mailbox();
+            let post = Box::new(move |message| mailbox.send(message));
+            self.submit(Call::Lane(LaneCall(ToControl::Started { post })));
+            lanes().push(shard);
+        }
+        let others: Vec<_> = lanes().iter().map(|lane| LaneMailbox::Own(lane.mailbox())).collect();
+        let all = std::iter::once(LaneMailbox::Control(self.mailbox())).chain(others);
+        Ok(all.take(count).map(LaneHandle).collect())
     }
 
     /// Submits a request; its completion runs on the client's thread and must not block.
@@ -152,7 +221,7 @@ impl Cluster {
 
     pub fn open(&self, path: &str, mode: LeaseMode) -> Result<File> {
         for _ in 0..MAX_OPEN_RACES {
-            match self.open_id(self.regular_file(path)?, mode) {
+            match self.open_id(self.regular_file(path)?.file, mode) {
                 // Another host has replaced the file since the lookup.
                 Err(error) if error.status() == Some(Status::NotFound) => {}
                 opened => return opened,
@@ -161,10 +230,10 @@ impl Cluster {
         Err(ClientError::refused(Status::Busy, "it is replaced faster than it can be opened"))
     }
 
-    fn regular_file(&self, path: &str) -> Result<FileId> {
+    pub(crate) fn regular_file(&self, path: &str) -> Result<FileAttr> {
         let attr = self.resolve(path)?;
         match attr.kind {
-            FileKind::File => Ok(attr.file),
+            FileKind::File => Ok(attr),
             FileKind::Directory => Err(ClientError::refused(Status::IsDirectory, "")),
             FileKind::Symlink => Err(ClientError::refused(Status::InvalidArgument, "is a symbolic link")),
             FileKind::Special(_) => {

@@ -1,7 +1,9 @@
 //! The file system client: everything between a program's read or write and the frames on the wire.
 //!
-//! - [`core::ClientCore`]: the state machine (a [`shards::Node`]): sessions, leases, chunk maps, data path;
+//! - [`core::ClientCore`]: the control node (a [`shards::Node`]): session, leases, names, chunk maps;
+//! - [`data`]: lanes, which move the data, and the front ends that run on their threads;
 //! - [`Cluster`]: the library for programs, blocking and with callbacks, around a core on its own thread;
+//! - [`Volume`]: a file as a block device;
 //! - [`fuse`]: the mount on top of it;
 //! - [`nbd`]: files as block devices, for qemu;
 //! - [`mount_helper`]: the arguments of mount(8) for a line of `/etc/fstab`;
@@ -35,6 +37,7 @@ pub mod call;
 pub mod cluster;
 pub mod config;
 pub mod core;
+pub mod data;
 pub mod error;
 pub mod fuse;
 mod metrics;
@@ -42,10 +45,13 @@ pub mod mount_helper;
 pub mod mount_program;
 pub mod nbd;
 pub mod setup;
+pub mod volume;
 
 pub use self::core::{CACHE_MAGIC, CacheCounts, ClientCore};
 pub use call::{CacheState, CacheStats, Call, Done, FileMap, OpenFile, Stats, WriteHow};
 pub use cluster::{Cluster, File};
 pub use config::{CacheConfig, ClientConfig};
+pub use data::{Completion, FrontEnd, LaneHandle, MAX_LANES, Outcome, Queue, Request};
 pub use error::{ClientError, Result};
 pub use metrics::figures;
+pub use volume::Volume;

@@ -23,6 +23,11 @@ impl Histogram {
         self.sum_us = self.sum_us.saturating_add(us);
     }
 
+    pub fn add(&mut self, other: &Histogram) {
+        self.counts.iter_mut().zip(other.counts).for_each(|(count, more)| *count += more);
+        self.sum_us = self.sum_us.saturating_add(other.sum_us);
+    }
+
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }

@@ -134,24 +134,13 @@ impl DataMeta {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<DataMeta, String> {
-        if bytes.len() < META_BYTES {
-            return Err(format!("{} bytes, at least {META_BYTES} expected", bytes.len()));
-        }
-        let (crc_count, grant_len) = (u32_at(bytes, 24) as usize, u32_at(bytes, 28) as usize);
-        let expected =
-            META_BYTES.checked_add(grant_len).and_then(|n| n.checked_add(crc_count.checked_mul(4)?));
-        if expected != Some(bytes.len()) {
-            return Err(format!(
-                "{crc_count} checksums and a grant of {grant_len} bytes in {} bytes",
-                bytes.len()
-            ));
-        }
+        let crcs = crcs_in(bytes)?.collect();
+        let grant_len = u32_at(bytes, 28) as usize;
         let grant = if grant_len == 0 {
             None
         } else {
             Some(decode_grant(&bytes[META_BYTES..META_BYTES + grant_len])?)
         };
-        let crcs = bytes[META_BYTES + grant_len..].chunks_exact(4).map(|c| BlockCrc(u32_at(c, 0))).collect();
         Ok(DataMeta {
             lease: LeaseId(u64_at(bytes, 0)),
             sequence: Sequence(u64_at(bytes, 8)),
@@ -160,6 +149,22 @@ impl DataMeta {
             crcs,
         })
     }
+}
+
+/// The checksums in an encoded [`DataMeta`], without an allocation.
+pub fn crcs_in(bytes: &[u8]) -> Result<impl ExactSizeIterator<Item = BlockCrc> + '_, String> {
+    if bytes.len() < META_BYTES {
+        return Err(format!("{} bytes, at least {META_BYTES} expected", bytes.len()));
+    }
+    let (crc_count, grant_len) = (u32_at(bytes, 24) as usize, u32_at(bytes, 28) as usize);
+    let expected = META_BYTES.checked_add(grant_len).and_then(|n| n.checked_add(crc_count.checked_mul(4)?));
+    if expected != Some(bytes.len()) {
+        return Err(format!(
+            "{crc_count} checksums and a grant of {grant_len} bytes in {} bytes",
+            bytes.len()
+        ));
+    }
+    Ok(bytes[META_BYTES + grant_len..].chunks_exact(4).map(|c| BlockCrc(u32_at(c, 0))))
 }
 
 fn encode_grant(grant: &Grant, out: &mut [u8]) {

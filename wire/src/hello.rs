@@ -50,12 +50,26 @@ pub enum Peer {
     Tool,
 }
 
+/// In the place of a lane's number: a connection of lane 0 that replaces the older ones of all lanes.
+pub const FENCING_LANE: u8 = u8::MAX;
+/// The top byte of a client's generation is the number of its lane. Below feature level 3 it is always 0.
+const LANE_SHIFT: u32 = 56;
+
 impl Peer {
+    /// One of a client's lanes, each of which has its own connection to a shard. All count one `generation`.
+    pub fn lane(client: ClientId, lane: u8, generation: u64) -> Peer {
+        Peer::Client { client, generation: u64::from(lane) << LANE_SHIFT | generation }
+    }
+
     /// Whether `self` is the same peer as `older` with a larger generation, so that connections of `older` must end.
     pub fn replaces(&self, older: &Peer) -> bool {
         match (self, older) {
             (Peer::Client { client: a, generation: g }, Peer::Client { client: b, generation: h }) => {
-                a == b && g > h
+                let [(lane, g), (older_lane, h)] =
+                    [g, h].map(|n| ((n >> LANE_SHIFT) as u8, n & ((1 << LANE_SHIFT) - 1)));
+                let covers =
+                    lane == FENCING_LANE || lane == older_lane || (lane, older_lane) == (0, FENCING_LANE);
+                a == b && g > h && covers
             }
             (
                 Peer::CsShard { cs: a, shard: s, generation: g },

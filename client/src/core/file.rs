@@ -5,8 +5,10 @@ use super::flocks::Flocks;
 use super::gather::Gathered;
 use super::growth::Growth;
 use super::leases::LOOK_AGAIN;
+use super::lending::Lending;
 use super::locks::RangeLocks;
 use super::maps::Slot;
+use super::names::PRIVILEGES;
 use super::recent::LIFE;
 use crate::call::{Flocked, OpenFile};
 use crate::error::ClientError;
@@ -17,10 +19,13 @@ use wire::{FileId, LeaseId};
 
 /// Marks data not sent yet; larger than any change id.
 pub(super) const NOT_BEGUN: u64 = u64::MAX;
+/// The id of the change that stands for all writes of lanes under recalled permits; smaller than any other.
+pub(super) const LANE_WRITES: u64 = 0;
 
 #[derive(Default)]
 pub(super) struct File {
     pub attr: FileAttr,
+    /// Changed only by [`File::set_lease`].
     pub lease: Option<(LeaseId, LeaseMode)>,
     pub lost: Option<String>,
     pub losses: u32,
@@ -70,6 +75,7 @@ pub(super) struct File {
     pub pages: Pages,
 
     pub locks: RangeLocks<Then<()>>,
+    pub lending: Lending,
     /// Locks of programs (flock).
     pub flocks: Flocks<Then<Flocked>>,
     /// An alarm is set to let other hosts read it ([`super::flocks`]).
@@ -120,6 +126,34 @@ impl File {
         File { size: attr.size_bytes, mtime_ns: attr.mtime_ns, attr, ..File::default() }
     }
 
+    /// Ends all permits of lanes. Their writes in progress count as one change from now on, so that whatever waits for
+    /// changes waits for them too.
+    pub fn recall_lanes(&mut self) {
+        if self.lending.close() {
+            self.active += 1;
+            self.changes.insert(LANE_WRITES);
+        }
+    }
+
+    /// Returns the lease that was held.
+    pub fn set_lease(&mut self, lease: Option<(LeaseId, LeaseMode)>) -> Option<(LeaseId, LeaseMode)> {
+        self.recall_lanes();
+        std::mem::replace(&mut self.lease, lease)
+    }
+
+    /// The changes in progress, up to the one with this id, may be those of a killed program.
+    pub fn may_have_orphans(&mut self, last_id: u64) {
+        self.orphans_until = last_id;
+        self.recall_lanes();
+        self.lending.note_orphans();
+    }
+
+    /// A write to this chunk is reported as failed, and a shard may still get it.
+    pub fn write_in_doubt(&mut self, index: u32, now: Timestamp) {
+        self.lending.doubt(index, now);
+        self.recall_lanes();
+    }
+
     pub fn is_open(&self) -> bool {
         self.lookers + self.readers + self.writers > 0
     }
@@ -158,7 +192,11 @@ impl File {
 
     /// Whether the file would have its name, and at least this size, if this client died now.
     pub fn is_committed_to(&self, end: u64) -> bool {
-        self.enters.is_none() && end <= if self.unrecorded() { self.committed_size } else { self.size }
+        self.enters.is_none() && end <= self.committed_size()
+    }
+
+    pub fn committed_size(&self) -> u64 {
+        if self.unrecorded() { self.committed_size } else { self.size }
     }
 
     /// The MDS has to be told the size. Call this before the size grows.
@@ -230,7 +268,8 @@ impl File {
         let (lease, _) = self.lease.filter(|(_, mode)| does && may(*mode))?;
         let told = self.handed_in(file, lease);
         self.size_set(self.size, self.mtime_ns);
-        (self.lease, self.looked) = (Some((LeaseId(0), LeaseMode::Look)), now);
+        self.set_lease(Some((LeaseId(0), LeaseMode::Look)));
+        self.looked = now;
         Some(told)
     }
 
@@ -303,6 +342,9 @@ impl File {
         }
         if self.mtime_unrecorded {
             attr.mtime_ns = self.mtime_ns;
+        }
+        if attr.size_bytes < self.size || (attr.mode ^ self.attr.mode) & PRIVILEGES != 0 {
+            self.recall_lanes();
         }
         self.size = attr.size_bytes;
         self.mtime_ns = attr.mtime_ns;

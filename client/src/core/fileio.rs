@@ -390,7 +390,7 @@ impl ClientCore {
                     (end < to).then(|| (last / BLOCK, Buf::from_slice(&whole[(last - from) as usize..])));
                 let keep: Then<Buf> = Box::new(move |core, io, result| {
                     if result.is_ok()
-                        && let Some(f) = core.files.get_mut(&file)
+                        && let Some(f) = core.files.get_mut(&file).filter(|f| !f.lending.lanes_may_write())
                     {
                         f.edge = tail; // The next write of a sequential writer begins in this block.
                     }

@@ -298,7 +298,7 @@ impl ClientCore {
             return self.record_size(io, file, told);
         }
         // From here on an `open` for writing asks the MDS.
-        f.lease = Some((lease, LeaseMode::Read));
+        f.set_lease(Some((lease, LeaseMode::Read)));
         let lock = f.flocks.all_held();
         self.share(io, file, lock);
     }

@@ -15,7 +15,7 @@
 //! - nothing is gathered while the file may shrink, or is cloned;
 //! - once a write has failed, every `fsync` and `close` of the file fails until its last `close`, and nothing is gathered.
 
-use super::file::{File, Pages};
+use super::file::{File, LANE_WRITES, Pages};
 use super::fileio::Durable;
 use super::{ClientCore, Then};
 use crate::error::{ClientError, Result};
@@ -89,6 +89,9 @@ impl ClientCore {
         data: Buf,
         then: Then<()>,
     ) {
+        if let Some(f) = self.files.get_mut(&file) {
+            f.recall_lanes(); // They would read past what is acknowledged here and not yet written.
+        }
         let Some(end) = self.may_gather(file, offset, data.len()) else {
             return self.write(io, file, offset, data, Durable::Data, then);
         };
@@ -105,6 +108,7 @@ impl ClientCore {
         let Some(f) = self.files.get_mut(&file) else {
             return then(self, io, Err(ClientError::Closed("the file is not open")));
         };
+        f.recall_lanes(); // What ended in `write_gathered` may have brought a lane a permit.
         f.grown_to(end, io.now(), io.wall_ms());
         match added {
             Some(grown) => {
@@ -202,7 +206,9 @@ impl ClientCore {
     /// the new ones later. That is so within the file only: what makes it longer is seen when it is written, and `sync`
     /// waits for that. `stat` does not, as a write may hang for hours.
     pub(super) fn has_orphans(&self, file: FileId) -> bool {
-        let may_be = |f: &File| f.changes.first().is_some_and(|oldest| *oldest <= f.orphans_until);
+        let oldest = |f: &File| f.changes.range(LANE_WRITES + 1..).next().copied();
+        let may_be =
+            |f: &File| f.lending.has_orphans() || oldest(f).is_some_and(|oldest| oldest <= f.orphans_until);
         self.files.get(&file).is_some_and(may_be)
     }
 

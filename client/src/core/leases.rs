@@ -99,7 +99,7 @@ impl ClientCore {
         for (mode, ..) in &ready {
             f.add(*mode);
             if *mode == LeaseMode::Write {
-                f.orphans_until = self.last_id; // With io_uring a killed program closes it only after its writes.
+                f.may_have_orphans(self.last_id); // With io_uring a killed program closes it only after its writes.
             }
         }
         let may_have_changed = !ready.is_empty() && std::mem::take(&mut f.may_have_changed);
@@ -225,12 +225,12 @@ impl ClientCore {
         if f.lost.take().is_some() {
             f.write_failed = None; // Handles from before the loss fail anyway, so the old write error is not needed.
         }
-        f.lease = None; // So that `refresh_attr` takes the size of the MDS, unless ours is unrecorded.
+        f.set_lease(None); // So that `refresh_attr` takes the size of the MDS, unless ours is unrecorded.
         f.mtime_unrecorded &= mode == LeaseMode::Write; // Another host may have written since.
         let theirs = attr.size_bytes;
         f.refresh_attr(attr);
         f.size = f.size.max(theirs);
-        f.lease = Some((lease, mode));
+        f.set_lease(Some((lease, mode)));
         let waiting = std::mem::take(&mut f.waiting_lease);
         for part in waiting {
             self.part_run(io, part);
@@ -291,7 +291,7 @@ impl ClientCore {
         }
         f.refresh_attr(attr);
         f.learn_first(first);
-        f.lease = Some((lease, LeaseMode::Write));
+        f.set_lease(Some((lease, LeaseMode::Write)));
         f.add(LeaseMode::Write);
         f.version = lease;
         f.pages = if is_new { Pages::Good } else { Pages::Unknown };
@@ -321,7 +321,7 @@ impl ClientCore {
         }
         *count -= 1;
         if mode == LeaseMode::Write {
-            f.orphans_until = self.last_id;
+            f.may_have_orphans(self.last_id);
         }
         // The kernel dropped its old pages when this program opened the file.
         if f.pages == Pages::Unknown && f.lost.is_none() && !f.is_looking() {
@@ -331,6 +331,7 @@ impl ClientCore {
             self.share_soon(io, file);
             return then(self, io, Ok(()));
         }
+        f.recall_lanes();
         f.on_closed.push(then);
         self.maybe_release(io, file);
     }
@@ -350,6 +351,7 @@ impl ClientCore {
         self.write_gathered(io, file);
         if let Some(f) = self.files.get_mut(&file) {
             (f.lookers, f.readers, f.writers) = (0, 0, 0);
+            f.recall_lanes();
             self.maybe_release(io, file);
         }
     }
@@ -447,7 +449,7 @@ impl ClientCore {
         if let Err(error) = &result {
             tracing::warn!(%file, %error, size = f.size, "release_failed");
         }
-        f.lease = None;
+        f.set_lease(None);
         f.unrecorded_since = None;
         f.mtime_unrecorded = false;
         if f.pages == Pages::Good && f.lost.is_none() {
@@ -568,7 +570,8 @@ impl ClientCore {
     /// Tells the MDS when nothing is in progress under a revoked lease any more: then others may have the file. Without
     /// this the MDS waits until this client can't take the lease for valid any more.
     fn tell_stopped(&mut self, io: &mut dyn Io, file: FileId, lease: LeaseId) {
-        if self.parts.values().any(|p| p.file == file && p.lease == lease) {
+        let lanes_write = self.files.get(&file).is_some_and(|f| f.lending.is_draining());
+        if lanes_write || self.parts.values().any(|p| p.file == file && p.lease == lease) {
             return self.after(io, ASK_AGAIN, Box::new(move |core, io| core.tell_stopped(io, file, lease)));
         }
         let Some(client) = self.mds.client() else { return };
@@ -587,7 +590,7 @@ impl ClientCore {
         let Some(f) = self.files.get_mut(&file) else { return };
         f.lost = Some(why.to_string());
         f.losses += 1;
-        f.lease = None;
+        f.set_lease(None);
         f.unrecorded_since = None;
         f.mtime_unrecorded = false;
         let mut waiting = std::mem::take(&mut f.waiting_lease);
@@ -611,7 +614,7 @@ impl ClientCore {
 
     pub(super) fn leases_lost_with_session(&mut self) {
         for f in self.files.values_mut() {
-            if let Some((lease, _)) = f.lease.take()
+            if let Some((lease, _)) = f.set_lease(None)
                 && !f.asking
             {
                 (f.asking, f.recover) = (true, Some(lease));

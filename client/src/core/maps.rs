@@ -5,7 +5,7 @@
 
 use super::file::File;
 use super::mds::unexpected;
-use super::parts::{Job, Place};
+use super::parts::Job;
 use super::{ClientCore, Then};
 use crate::call::FileMap;
 use crate::error::{ClientError, Result};
@@ -71,6 +71,7 @@ impl File {
 
     /// Forgets the maps of chunks from `first` on.
     pub(super) fn forget_maps(&mut self, first: u32) {
+        self.recall_lanes();
         self.maps_version += 1;
         for (_, slot) in self.slots.iter_mut().filter(|(index, _)| **index >= first) {
             slot.known = false;
@@ -156,6 +157,9 @@ impl ClientCore {
         maps: Vec<ChunkMap>,
     ) {
         let Some(f) = self.files.get_mut(&file).filter(|f| f.maps_version == version) else { return };
+        if f.slots.range(first..first + count).any(|(_, slot)| slot.map.is_some()) {
+            f.recall_lanes();
+        }
         for index in first..first + count {
             if let Some(slot) = f.slots.get_mut(&index) {
                 (slot.known, slot.map) = (holes, None);
@@ -358,6 +362,13 @@ impl ClientCore {
         };
         let Some(f) = self.files.get_mut(&file) else { return };
         let current = f.maps_version == version;
+        // With the old map a lane could read from a deposed primary, past what is written under the new one.
+        let is_old = |map: &ChunkMap| {
+            (map.epoch, &map.grant, map.belongs_to(file)) == (old.epoch, &old.grant, old.belongs_to(file))
+        };
+        if !current || !now.as_ref().is_some_and(is_old) {
+            f.recall_lanes();
+        }
         let Some(slot) = f.slots.get_mut(&index) else { return };
         let Some(mut map) = now.filter(|_| current) else {
             // The chunk is gone, or may be, or the file was truncated meanwhile: ask from the beginning.
@@ -383,8 +394,7 @@ impl ClientCore {
 
     /// A part can't go on with the map it has: waits for a better one.
     pub(super) fn part_refresh(&mut self, io: &mut dyn Io, part: u64, unreachable: Vec<CsId>) {
-        let Some(p) = self.parts.get_mut(&part) else { return };
-        p.place = Place::Waiting;
+        let Some(p) = self.parts.get(&part) else { return };
         let (file, index, epoch) = (p.file, p.index, p.epoch);
         let Some(slot) = self.files.get_mut(&file).and_then(|f| f.slots.get_mut(&index)) else {
             return self.part_run(io, part);

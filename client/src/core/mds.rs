@@ -122,9 +122,16 @@ impl Mds {
     /// Whether the leases of the session are certainly valid. After a pause of this process (or of the network) they
     /// may end before it hears of that. The clocks of client and master may run at different speeds.
     pub fn session_is_sure(&self, now: Timestamp) -> bool {
-        let trusted = self.lease_timeout - self.lease_timeout / DRIFT_PART;
-        let is_sure = self.client.is_some() && !self.has_slept && now < self.confirmed.after(trusted);
-        on(Sabotage::TrustOldLeases) || is_sure
+        now < self.valid_until()
+    }
+
+    /// The time from which the session is not sure any more.
+    pub fn valid_until(&self) -> Timestamp {
+        match self.client.is_some() && !self.has_slept {
+            _ if on(Sabotage::TrustOldLeases) => Timestamp(u64::MAX),
+            true => self.confirmed.after(self.lease_timeout - self.lease_timeout / DRIFT_PART),
+            false => Timestamp(0),
+        }
     }
 
     /// How long a session lives without being heard from.
@@ -403,7 +410,7 @@ impl ClientCore {
         if let Link::Handshake { conn, addr, machine, .. } = &mut self.mds.link {
             let (conn, addr) = (*conn, *addr);
             let step = machine.on_frame(&frame, io.channel(conn));
-            match step.and_then(|step| self.links.rules.admit(machine.member()).map(|()| step)) {
+            match step.and_then(|step| self.rules.admit(machine.member()).map(|()| step)) {
                 Ok(Step::Send(frame)) => io.send(conn, frame.encode()),
                 Ok(Step::Finished { .. }) => {
                     let offered = machine.agreed().map(|agreed| agreed.stamp).unwrap_or_default();
@@ -413,6 +420,7 @@ impl ClientCore {
                 }
                 Err(failed) => {
                     if failed.status == Status::NotEncrypted {
+                        self.encrypts = true;
                         io.encrypt(true);
                     }
                     if let Some(reply) = failed.reply {
@@ -513,19 +521,18 @@ impl ClientCore {
                 self.mds.lease_timeout = Duration::from_millis(lease_timeout_ms.into());
                 tracing::info!(%client, "session_open");
                 (self.mds.client, self.mds.lost_at) = (Some(client), None);
-                self.keep_out(io, taken_out);
+                self.rules.taken_out.extend(taken_out);
                 let renewed = self.mds.had_session;
                 self.mds.had_session = true;
                 self.mds_ready(io);
                 if renewed {
-                    self.links_renew(io);
                     self.leases_recover(io);
                     self.mds_end_late(io);
                 }
                 self.mds_send_unsent(io);
             }
             MdsReply::Alive { revoked, mds, certificate, silence_timeout_ms, taken_out } => {
-                self.keep_out(io, taken_out);
+                self.rules.taken_out.extend(taken_out);
                 if let Some(certificate) = certificate {
                     self.renew(io, &certificate);
                 }
@@ -564,7 +571,7 @@ impl ClientCore {
 
     fn certificate_renewed(&mut self, io: &mut dyn Io) {
         tracing::info!(generation = self.config.credentials.generation(), "certificate_renewed");
-        self.links_part(io);
+        self.update_lanes(io);
     }
 
     /// What this client knows of its cluster, for handshakes.
@@ -589,6 +596,7 @@ impl ClientCore {
         self.mds.tried_in_vain = 0;
         self.mds.failures.clear();
         (self.mds.confirmed, self.mds.has_slept) = (self.mds.last_alive, false);
+        self.update_lanes(io);
         for part in std::mem::take(&mut self.unsure_parts) {
             self.part_run(io, part);
         }

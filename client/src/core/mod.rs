@@ -1,11 +1,11 @@
-//! The client's state machine: one [`shards::Node`] that holds the session with the metadata service, the leases,
+//! The control node: one [`shards::Node`] that holds the session with the metadata service, the leases,
 //! the chunk maps and every request on its way.
 //!
 //! | file | subject |
 //! |---|---|
 //! | [`mds`] | session with the master MDS: finding it, requests executed exactly once |
-//! | [`links`] | connections to chunk server shards |
-//! | [`parts`] | the data path: one part = one frame to one chunk; retries |
+//! | [`lanes`], [`lending`] | what lanes forward and hand over; which files they may use by themselves |
+//! | [`parts`] | transfers through the node's own lane: one part = one frame to one chunk; retries |
 //! | [`maps`] | which chunk lies where: cache, allocation, refresh after failures |
 //! | [`file`] | what is known of an open file |
 //! | [`leases`] | opening and closing files: their leases |
@@ -42,8 +42,9 @@ mod fileio;
 mod flocks;
 mod gather;
 mod growth;
+mod lanes;
 mod leases;
-mod links;
+mod lending;
 mod locks;
 mod maps;
 mod mds;
@@ -53,10 +54,12 @@ mod recent;
 mod revalidate;
 mod settle;
 mod sync;
-mod traces;
+pub(crate) mod traces;
 
 use crate::call::{Call, Done, Flocked, Stats, WriteHow};
 use crate::config::{ClientConfig, TICK};
+use crate::data::LaneHost;
+use crate::data::request::ToControl;
 use crate::error::{ClientError, Result};
 use ahead::Ahead;
 pub use cache::{ADMIT_AT_USES, Counts as CacheCounts, format::MAGIC as CACHE_MAGIC};
@@ -65,7 +68,7 @@ pub use cached::check_cache_size;
 use delegations::Delegations;
 use file::{File, Pages};
 use fileio::Durable;
-use links::Links;
+use lanes::Lanes;
 use mds::Mds;
 use names::Unlisted;
 use parts::{Part, Transfer};
@@ -101,7 +104,11 @@ pub struct ClientCore {
     /// The cluster's feature level: decides what may be sent. Only rises.
     level: wire::FeatureLevel,
     mds: Mds,
-    links: Links,
+    /// Which nodes were revoked.
+    rules: wire::hello::Rules,
+    /// The cluster requires encryption.
+    encrypts: bool,
+    lanes: Lanes,
     files: BTreeMap<FileId, File>,
     transfers: ByNumber<u64, Transfer>,
     parts: ByNumber<u64, Part>,
@@ -145,10 +152,12 @@ impl ClientCore {
         let mds = Mds::new(&config.mds);
         let cached = config.cache.clone().and_then(Cached::new);
         ClientCore {
+            lanes: Lanes::new(&config),
             config,
             level: wire::FeatureLevel::L1,
             mds,
-            links: Links::default(),
+            rules: wire::hello::Rules::default(),
+            encrypts: false,
             files: BTreeMap::new(),
             transfers: ByNumber::default(),
             parts: ByNumber::default(),
@@ -217,7 +226,8 @@ impl ClientCore {
             self.stood_still(pause, now);
         }
         self.mds_tick(io);
-        self.links_tick(io);
+        self.lanes_tick(io);
+        self.deliver(io);
         self.parts_tick(io);
         self.gather_tick(io);
         self.cache_tick(io);
@@ -232,12 +242,16 @@ impl ClientCore {
     fn stood_still(&mut self, pause: Duration, now: Timestamp) {
         self.stood_still += pause;
         let parts = self.parts.values_mut().map(|part| &mut part.began);
-        for time in parts.chain(self.links.waits_since()).chain(self.mds.waits_since()) {
+        for time in parts.chain(self.mds.waits_since()) {
             *time = time.after(pause).min(now);
         }
     }
 
     fn on_frame(&mut self, io: &mut dyn Io, conn: ConnId, raw: shards::RawFrame) {
+        if self.mds.conn() != Some(conn) {
+            return self.lanes.own.on_frame(io, conn, raw);
+        }
+        self.note_lane_writes(io);
         let frame = match wire::Frame::decode(raw) {
             Ok(frame) => frame,
             Err(error) => {
@@ -247,23 +261,20 @@ impl ClientCore {
                 return self.on_closed(io, conn, why);
             }
         };
-        if self.mds.conn() == Some(conn) {
-            self.mds_frame(io, frame);
-        } else {
-            self.link_frame(io, conn, frame);
-        }
+        self.mds_frame(io, frame);
+        self.update_lanes(io);
     }
 
     fn on_closed(&mut self, io: &mut dyn Io, conn: ConnId, why: String) {
         if self.mds.conn() == Some(conn) {
             self.mds_lost(io, why);
         } else {
-            self.link_closed(io, conn, why);
+            self.lanes.own.on_closed(io, conn, why);
         }
     }
 
     fn on_call(&mut self, io: &mut dyn Io, call: Call) {
-        if self.stopping.is_some() && !matches!(call, Call::Close { .. }) {
+        if self.stopping.is_some() && !matches!(call, Call::Close { .. } | Call::Lane(_)) {
             return refuse(call, ClientError::Closed("the client is stopping"));
         }
         self.stats.fsyncs += u64::from(matches!(call, Call::Sync { .. } | Call::SyncNames { .. }));
@@ -280,7 +291,7 @@ impl ClientCore {
                     core.when_cache_settled(io, tell);
                 }),
             ),
-            Call::Stats { done } => done(Ok(Stats { cache: self.cache_stats(), ..self.stats })),
+            Call::Stats { done } => self.stats(io, done),
             // The MDS must hear of earlier writes first: they take capabilities away.
             Call::Mds { request: request @ MdsRequest::SetXattr { file, .. }, done } => {
                 let set: Then<()> = Box::new(move |core, io, _| core.mds_call(io, request, pass(done)));
@@ -348,6 +359,7 @@ impl ClientCore {
             }
             Call::Unpin { owner } => self.unpin(io, owner),
             Call::DropCaches { done } => done(Ok(self.drop_caches(io))),
+            Call::Lane(call) => self.on_lane(io, call.0),
         }
     }
 
@@ -463,6 +475,9 @@ impl Node for ClientCore {
     type Message = Call;
 
     fn handle(&mut self, event: Event<Call>, io: &mut dyn Io) {
+        if !matches!(event, Event::Frame { .. }) {
+            self.note_lane_writes(io);
+        }
         match event {
             Event::Start => {
                 io.set_timer(io.now().after(TICK), TICK_TIMER);
@@ -482,6 +497,11 @@ impl Node for ClientCore {
                 }
             }
         }
+        self.deliver(io);
+    }
+
+    fn as_any(&mut self) -> Option<&mut dyn std::any::Any> {
+        Some(self)
     }
 }
 
@@ -525,6 +545,11 @@ pub(crate) fn refuse(call: Call, why: ClientError) {
         Call::Walk { done, .. } => done(Err(why)),
         Call::Revalidate { done, .. } => done(Err(why)),
         Call::DropCaches { done } => done(Err(why)),
+        Call::Lane(call) => {
+            if let ToControl::Perform { done, .. } = call.0 {
+                done(Err(why));
+            }
+        }
         Call::Interrupt { .. } | Call::Unpin { .. } => {}
     }
 }

@@ -1,44 +1,26 @@
-//! The data path. A transfer moves one block-aligned range of a file in one direction; its parts are the frames it
+//! The control node's transfers, which go through its own lane. A transfer moves one block-aligned range of a file in one direction; its parts are the frames it
 //! takes: each within one chunk and at most [`MAX_IO_BYTES`] long.
 //!
-//! A part is repeated until a primary has carried it out or its deadline is over. Writes and discards are idempotent,
+//! A part is attempted ([`crate::data::attempt`]) until a primary has carried it out or its deadline is over. Writes and discards are idempotent,
 //! and overlapping changes of this client never run at the same time, so repeating one is harmless.
 
 use super::maps::back_off;
 use super::{ClientCore, Then};
+pub(super) use crate::data::attempt::Job;
+use crate::data::attempt::{Attempt, End, Loss, Owner, Report, Sent};
 use crate::error::{ClientError, Result};
 use shards::sabotage::{Sabotage, on};
 use shards::{BLOCK_BYTES, Buf, BufMut, Io, Timestamp};
 use smallvec::SmallVec;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use wire::data::{block_crcs, first_mismatch};
 use wire::mds_api::{ChunkMap, MdsReply, MdsRequest};
-use wire::{
-    BlockCrc, BlockCrcs, ChunkId, CsId, DataMeta, Epoch, FileId, Frame, Head, Kind, LeaseId, MAX_IO_BYTES,
-    Status, flags,
-};
+use wire::{ChunkId, CsId, Epoch, FileId, LeaseId, MAX_IO_BYTES, Status};
 
 /// The map of a chunk that stays busy is refreshed after this many answers.
 const REFRESH_WHEN_BUSY: u32 = 16;
 
 /// Most bytes for which a chunk server tells at once which blocks hold data.
 pub(super) const MAX_FIND_BYTES: u64 = 16 << 20;
-
-/// What to do with a range.
-pub(super) enum Job {
-    Read,
-    /// Which blocks hold data: a byte for each, 0 for a hole.
-    Find,
-    Write(Buf),
-    Zero,
-}
-
-impl Job {
-    fn is_read(&self) -> bool {
-        matches!(self, Job::Read | Job::Find)
-    }
-}
 
 /// Data read, by position in the range.
 pub(super) type Pieces = SmallVec<[(usize, Buf); 1]>;
@@ -52,14 +34,6 @@ pub(super) struct Transfer {
     then: Then<Buf>,
 }
 
-/// Where a part is.
-#[derive(Clone, Copy, PartialEq, Debug)]
-pub(super) enum Place {
-    /// For a slot, a lease or an alarm.
-    Waiting,
-    Link(SocketAddr),
-}
-
 pub(super) struct Part {
     pub(super) transfer: u64,
     pub file: FileId,
@@ -69,8 +43,8 @@ pub(super) struct Part {
     /// Position in the transfer's range.
     at: usize,
     pub(super) job: Job,
-    crcs: BlockCrcs,
-    pub place: Place,
+    /// The attempt in progress. Without one the part waits for a slot, a lease or an alarm.
+    pub attempt: Option<u64>,
     pub(super) began: Timestamp,
     /// When it was last sent.
     pub(super) sent: Option<Timestamp>,
@@ -85,6 +59,53 @@ pub(super) struct Part {
     pub(super) lease: LeaseId,
     busy: u32,
     bad_sums: u32,
+}
+
+impl Part {
+    /// `len` bytes from `offset` in chunk `index`, at the beginning of their transfer.
+    fn new(
+        transfer: u64,
+        file: FileId,
+        index: u32,
+        offset: u32,
+        len: u32,
+        job: Job,
+        began: Timestamp,
+    ) -> Part {
+        Part {
+            transfer,
+            file,
+            index,
+            offset,
+            len,
+            at: 0,
+            job,
+            attempt: None,
+            began,
+            sent: None,
+            tries: 0,
+            last_error: String::new(),
+            chunk: ChunkId(0),
+            epoch: Epoch(0),
+            map: None,
+            primary: CsId(0),
+            lease: LeaseId(0),
+            busy: 0,
+            bad_sums: 0,
+        }
+    }
+
+    fn aim(&mut self, map: &Arc<ChunkMap>, lease: LeaseId) {
+        (self.chunk, self.epoch, self.lease) = (map.chunk, map.epoch, lease);
+        self.primary = map.grant.primary().map_or(self.primary, |primary| primary.cs);
+        self.map = Some(map.clone());
+    }
+
+    fn note_sent(&mut self, sent: Option<Sent>) {
+        if let Some(sent) = sent {
+            (self.sent, self.tries) = (Some(sent.at), self.tries + 1);
+        }
+    }
 }
 
 impl ClientCore {
@@ -127,32 +148,9 @@ impl ClientCore {
                 Job::Zero => Job::Zero,
                 Job::Write(data) => Job::Write(data.slice(at as usize..(at + part_len) as usize)),
             };
-            let crcs = match &part_job {
-                Job::Write(data) => block_crcs(data).collect(),
-                _ => BlockCrcs::new(),
-            };
-            let part = Part {
-                transfer: id,
-                file,
-                index: u32::try_from(index).unwrap_or(u32::MAX),
-                offset: within as u32,
-                len: part_len as u32,
-                at: at as usize / scale,
-                job: part_job,
-                crcs,
-                place: Place::Waiting,
-                began,
-                sent: None,
-                tries: 0,
-                last_error: String::new(),
-                chunk: ChunkId(0),
-                epoch: Epoch(0),
-                map: None,
-                primary: CsId(0),
-                lease: LeaseId(0),
-                busy: 0,
-                bad_sums: 0,
-            };
+            let index = u32::try_from(index).unwrap_or(u32::MAX);
+            let part = Part::new(id, file, index, within as u32, part_len as u32, part_job, began);
+            let part = Part { at: at as usize / scale, ..part };
             let part_id = self.next_id();
             self.parts.insert(part_id, part);
             runs.push(part_id);
@@ -173,11 +171,35 @@ impl ClientCore {
         }
     }
 
+    /// Makes a transfer of a lane's request at `offset` of the open file, whose first attempt has ended with `report`.
+    pub(super) fn adopt(
+        &mut self,
+        io: &mut dyn Io,
+        file: FileId,
+        offset: u64,
+        began: Timestamp,
+        mut report: Report,
+        then: Then<Buf>,
+    ) {
+        let (transfer, id) = (self.next_id(), self.next_id());
+        let index = (offset / self.files[&file].chunk_bytes()) as u32;
+        let attempt = &mut report.attempt;
+        let mut part =
+            Part::new(transfer, file, index, attempt.offset, attempt.len, attempt.job.clone(), began);
+        part.aim(&attempt.map, attempt.lease);
+        (part.attempt, attempt.owner) = (Some(report.id), Owner::Part(id));
+        let (len, is_read) = (part.len as usize, part.job.is_read());
+        self.transfers
+            .insert(transfer, Transfer { len, left: 1, error: None, pieces: Pieces::new(), is_read, then });
+        self.parts.insert(id, part);
+        self.part_attempted(io, report);
+    }
+
     /// Takes the next step towards sending the part to its primary.
     pub(super) fn part_run(&mut self, io: &mut dyn Io, id: u64) {
         let Some(part) = self.parts.get_mut(&id) else { return };
         let (file, index) = (part.file, part.index);
-        part.place = Place::Waiting;
+        assert!(part.attempt.is_none(), "a part has one attempt at a time");
         let f = match self.files.get_mut(&file) {
             Some(f) if f.lost.is_none() => f,
             Some(f) => {
@@ -194,24 +216,16 @@ impl ClientCore {
         let may_use =
             |map: &&Arc<ChunkMap>| map.belongs_to(file) || part.job.is_read() || on(Sabotage::WriteToShared);
         if let Some(map) = slot.map.as_ref().filter(may_use) {
-            part.chunk = map.chunk;
-            part.epoch = map.epoch;
-            part.lease = lease;
-            match map.grant.primary().map(|p| (p.addr, p.cs)) {
-                Some((addr, cs)) => {
-                    part.map = Some(map.clone());
-                    part.primary = cs;
-                    let end = u64::from(part.offset) + u64::from(part.len);
-                    let writes = matches!(part.job, Job::Write(_));
-                    self.link_send(io, addr, cs, id);
-                    if writes {
-                        self.allocate_ahead_if_sequential(io, file, index, end);
-                    }
-                }
-                None => {
-                    part.last_error = format!("chunk {} has no replica that is in sync", map.chunk);
-                    self.part_refresh(io, id, Vec::new());
-                }
+            part.aim(map, lease);
+            let (job, map, offset, len, transfer) =
+                (part.job.clone(), map.clone(), part.offset, part.len, part.transfer);
+            let writes = matches!(job, Job::Write(_)) && map.grant.primary().is_some();
+            let (owner, trace, is_traced) = (Owner::Part(id), self.trace_id(transfer), self.is_tracing());
+            let attempt = Attempt { owner, job, map, lease, offset, len, trace, is_traced };
+            let attempt = self.lanes.own.start(io, attempt);
+            self.parts.get_mut(&id).expect("looked up above").attempt = Some(attempt);
+            if writes {
+                self.allocate_ahead_if_sequential(io, file, index, u64::from(offset) + u64::from(len));
             }
             return;
         }
@@ -247,54 +261,43 @@ impl ClientCore {
         }
     }
 
-    /// The frame that carries a part to its primary.
-    pub(super) fn part_frame(
-        &mut self,
-        id: u64,
-        request: u64,
-        with_grant: bool,
-    ) -> Option<(Frame, ChunkId, Epoch)> {
-        let part = self.parts.get(&id)?;
-        let (kind, payload) = match &part.job {
-            Job::Read | Job::Find => (Kind::Read, Buf::empty()),
-            Job::Write(data) => (Kind::Write, data.clone()),
-            Job::Zero => (Kind::Discard, Buf::empty()),
+    /// An attempt has ended. Its part may have ended before.
+    pub(super) fn part_attempted(&mut self, io: &mut dyn Io, report: Report) {
+        let Owner::Part(id) = report.attempt.owner else {
+            unreachable!("a lane keeps the reports of its requests")
         };
-        let meta = DataMeta {
-            lease: part.lease,
-            grant: part.map.as_ref().filter(|_| with_grant).map(|map| map.grant.clone()),
-            crcs: part.crcs.clone(),
-            ..DataMeta::default()
+        let Some(part) = self.parts.get_mut(&id).filter(|part| part.attempt == Some(report.id)) else {
+            return;
         };
-        let head = Head {
-            chunk: part.chunk,
-            epoch: part.epoch,
-            offset_bytes: part.offset,
-            length_bytes: part.len,
-            flags: if with_grant { flags::GRANT } else { 0 }
-                | if matches!(part.job, Job::Find) { flags::NO_DATA } else { 0 }
-                | if self.is_tracing() { flags::TRACE } else { 0 },
-            trace: self.trace_id(part.transfer),
-            ..Head::new(kind, request)
-        };
-        Some((Frame::data(head, &meta, payload), part.chunk, part.epoch))
-    }
-
-    /// The primary can't be reached: the MDS may name another one.
-    pub(super) fn part_unreachable(&mut self, io: &mut dyn Io, id: u64, cs: CsId, why: &str) {
-        if let Some(part) = self.parts.get_mut(&id) {
-            part.last_error = format!("chunk server {cs}: {why}");
-            self.part_refresh(io, id, vec![cs]);
+        part.attempt = None;
+        part.note_sent(report.sent);
+        part.primary = report.server.map_or(part.primary, |server| server.cs);
+        self.stats.retries += u64::from(matches!(report.end, End::Lost { .. }));
+        match report.end {
+            End::Done(data) => self.part_done(io, id, data),
+            End::Refused(status) => self.part_refused(io, id, status),
+            End::Damaged(why) => self.part_bad_sum(io, id, &why),
+            End::NoServer => {
+                part.last_error = format!("chunk {} has no replica that is in sync", part.chunk);
+                self.part_refresh(io, id, Vec::new());
+            }
+            End::Lost { why, link: Loss::Dropped } => {
+                part.last_error = format!("chunk server {}: {why}", part.primary);
+                self.part_run(io, id);
+            }
+            // The MDS may name another primary.
+            End::Lost { why, .. } | End::Down(why) => {
+                let cs = part.primary;
+                part.last_error = format!("chunk server {cs}: {why}");
+                self.part_refresh(io, id, vec![cs]);
+            }
+            End::Again => self.part_run(io, id),
+            End::Late => self.part_timed_out(io, id),
         }
     }
 
-    pub(super) fn part_reply(&mut self, io: &mut dyn Io, id: u64, frame: Frame) {
+    fn part_refused(&mut self, io: &mut dyn Io, id: u64, status: Status) {
         let Some(part) = self.parts.get_mut(&id) else { return };
-        part.place = Place::Waiting;
-        let status = frame.head.status;
-        if status == Status::Ok {
-            return self.part_done(io, id, frame);
-        }
         self.stats.retries += 1;
         part.last_error = format!("chunk server {}: {status}", part.primary);
         tracing::debug!(file = %part.file, chunk = %part.chunk, epoch = %part.epoch, ?status, "part_refused");
@@ -303,7 +306,7 @@ impl ClientCore {
             Status::Busy => self.part_busy(io, id),
             Status::LeaseLost => self.part_lease_lost(io, id),
             Status::Checksum => self.part_bad_sum(io, id, "the chunk server found a wrong checksum"),
-            Status::UnknownChunk => {
+            Status::UnknownChunk | Status::Denied => {
                 if let Some(slot) = self.files.get_mut(&part.file).and_then(|f| f.slots.get_mut(&part.index))
                 {
                     slot.failures += 1;
@@ -347,42 +350,22 @@ impl ClientCore {
         self.part_run(io, id); // Under the current lease; if the file is lost, this fails it.
     }
 
-    fn part_done(&mut self, io: &mut dyn Io, id: u64, frame: Frame) {
-        let Some(part) = self.parts.get_mut(&id) else { return };
-        if let Some(slot) = self.files.get_mut(&part.file).and_then(|f| f.slots.get_mut(&part.index)) {
-            slot.failures = 0;
-        }
-        let data = match &part.job {
-            Job::Write(_) | Job::Zero => Ok(Buf::empty()),
-            Job::Find => match DataMeta::decode(&frame.meta) {
-                Ok(meta) if meta.crcs.len() * BLOCK_BYTES == part.len as usize => {
-                    let mut found = BufMut::zeroed(meta.crcs.len());
-                    for (byte, crc) in found.iter_mut().zip(&meta.crcs) {
-                        *byte = u8::from(*crc != BlockCrc::HOLE);
-                    }
-                    Ok(found.freeze())
-                }
-                Ok(meta) => Err(format!("{} checksums came for {} bytes", meta.crcs.len(), part.len)),
-                Err(why) => Err(why),
-            },
-            Job::Read if frame.payload.len() != part.len as usize => {
-                Err(format!("{} bytes came for {} asked", frame.payload.len(), part.len))
-            }
-            Job::Read => match DataMeta::decode(&frame.meta) {
-                Ok(meta) => match first_mismatch(&frame.payload, &meta.crcs) {
-                    None => Ok(frame.payload),
-                    Some(block) => Err(format!("wrong checksum of block {block} of the data received")),
-                },
-                Err(why) => Err(why),
-            },
-        };
+    fn part_done(&mut self, io: &mut dyn Io, id: u64, data: Buf) {
+        let Some(part) = self.parts.get(&id) else { return };
         // A lease may have been given up since this was sent.
-        let had_lease =
-            part.lease != LeaseId(0) && self.files.get(&part.file).is_none_or(|f| !f.is_looking());
-        match data {
-            Ok(data) if !had_lease => self.part_confirm(io, id, data),
-            Ok(data) => self.part_end(io, id, Ok(data)),
-            Err(why) => self.part_bad_sum(io, id, &why),
+        let mut had_lease = part.lease != LeaseId(0);
+        if let Some(f) = self.files.get_mut(&part.file) {
+            had_lease &= !f.is_looking();
+            if let Some(slot) = f.slots.get_mut(&part.index) {
+                slot.failures = 0;
+            }
+            if let Some(sent) = part.sent.filter(|_| !part.job.is_read()) {
+                f.lending.written(part.index, sent);
+            }
+        }
+        match had_lease {
+            true => self.part_end(io, id, Ok(data)),
+            false => self.part_confirm(io, id, data),
         }
     }
 
@@ -416,10 +399,6 @@ impl ClientCore {
         part.bad_sums += 1;
         part.last_error = format!("chunk {} on chunk server {}: {why}", part.chunk, part.primary);
         tracing::warn!(file = %part.file, chunk = %part.chunk, cs = %part.primary, offset = part.offset, why, "checksum_error");
-        if let Job::Write(data) = &part.job {
-            // Damaged on its way, unless this machine's memory is bad: compute the checksums again.
-            part.crcs = block_crcs(data).collect();
-        }
         let wait = back_off(part.bad_sums);
         self.after(io, wait, Box::new(move |core, io| core.part_run(io, id)));
     }
@@ -427,15 +406,20 @@ impl ClientCore {
     /// The part has ended; the transfer ends with its last part.
     pub(super) fn part_end(&mut self, io: &mut dyn Io, id: u64, result: Result<Buf>) {
         let Some(part) = self.parts.get_mut(&id) else { return };
+        let flight = part.attempt.take().and_then(|attempt| self.lanes.own.links.cancel(attempt));
+        part.note_sent(flight.and_then(|flight| flight.sent));
         if part.job.is_read() && result.is_ok() && !self.mds.session_is_sure(io.now()) {
             // Another client may hold the file by now, and the answer may come from a primary that was deposed.
-            part.place = Place::Waiting;
             return self.unsure_parts.push(id);
         }
         let part = self.parts.remove(&id).expect("just seen");
         self.note_part(&part, io);
-        if let Place::Link(addr) = part.place {
-            self.links.forget(addr, id);
+        if result.is_err()
+            && !part.job.is_read()
+            && part.map.is_some()
+            && let Some(f) = self.files.get_mut(&part.file)
+        {
+            f.write_in_doubt(part.index, io.now());
         }
         let Some(transfer) = self.transfers.get_mut(&part.transfer) else { return };
         transfer.left -= 1;
@@ -468,19 +452,21 @@ impl ClientCore {
         let is_late = |p: &Part| p.began.after(self.config.io_timeout) <= now;
         let mut late: Vec<u64> = self.parts.iter().filter(|(_, p)| is_late(p)).map(|(id, _)| *id).collect();
         late.sort_unstable();
-        for id in late {
-            let Some(part) = self.parts.get(&id) else { continue };
-            let last = if part.last_error.is_empty() { "no answer" } else { &part.last_error };
-            let detail = format!(
-                "chunk {} of file {} at {} could not be used for {} s; last: {last}",
-                part.chunk,
-                part.file,
-                part.offset,
-                self.config.io_timeout.as_secs()
-            );
-            tracing::error!(detail, place = ?part.place, "part_timed_out");
-            self.part_end(io, id, Err(ClientError::Io { detail }));
-        }
+        late.into_iter().for_each(|id| self.part_timed_out(io, id));
+    }
+
+    fn part_timed_out(&mut self, io: &mut dyn Io, id: u64) {
+        let Some(part) = self.parts.get(&id) else { return };
+        let last = if part.last_error.is_empty() { "no answer" } else { &part.last_error };
+        let detail = format!(
+            "chunk {} of file {} at {} could not be used for {} s; last: {last}",
+            part.chunk,
+            part.file,
+            part.offset,
+            self.config.io_timeout.as_secs()
+        );
+        tracing::error!(detail, in_flight = part.attempt.is_some(), "part_timed_out");
+        self.part_end(io, id, Err(ClientError::Io { detail }));
     }
 }
 

@@ -72,7 +72,7 @@ impl ClientCore {
         if on(Sabotage::KeepMapsOfClone) {
             return self.end_settling(io, file);
         }
-        if let Some((lease, _)) = f.lease.take() {
+        if let Some((lease, _)) = f.set_lease(None) {
             let until = io.now().after(self.config.busy_wait);
             self.ask_lease(io, file, LeaseMode::Write, lease, until);
         }

@@ -59,14 +59,18 @@ impl ClientCore {
         let Some(f) = self.files.get_mut(&file) else {
             return then(self, io, Err(ClientError::Closed("the file is not open")));
         };
-        if let Some(then) = f.locks.lock(op, blocks, then) {
+        if !f.lending.keep_off(op, &blocks) {
+            f.recall_lanes();
+        }
+        if let Some(then) = f.locks.lock(op, blocks, then, &|blocks| f.lending.must_wait(blocks)) {
             then(self, io, Ok(()));
         }
     }
 
     pub(super) fn unlock(&mut self, io: &mut dyn Io, file: FileId, op: u64) {
         let Some(f) = self.files.get_mut(&file) else { return };
-        for then in f.locks.unlock(op) {
+        f.lending.withdraw(op);
+        for then in f.locks.unlock(op, &|blocks| f.lending.must_wait(blocks)) {
             then(self, io, Ok(()));
         }
     }

@@ -2,17 +2,17 @@
 
 use super::ClientCore;
 use super::mds::Pending;
-use super::parts::{Job, Part};
+use super::parts::Part;
 use shards::{Io, Timestamp};
 use std::time::Duration;
 use wire::trace::SlowLog;
-use wire::{ChunkId, ClientId, Grant, TraceId, Work};
+use wire::{ChunkId, ClientId, CsId, FileId, Grant, TraceId, Work};
 
 /// A request that has waited so long is logged before it ends: longer than a change of master or of primary takes.
-const WAITS_LONG: Duration = Duration::from_secs(3);
+pub(crate) const WAITS_LONG: Duration = Duration::from_secs(3);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The pause between two such lines of the log.
-const TELL_EVERY: Duration = Duration::from_secs(30);
+pub(crate) const TELL_EVERY: Duration = Duration::from_secs(30);
 
 /// A finished request to a chunk server.
 #[derive(Clone, Debug)]
@@ -32,6 +32,19 @@ pub struct PartTrace {
     pub tries: u32,
     /// Why the attempt before the last failed.
     pub last_error: String,
+}
+
+impl PartTrace {
+    /// `left_out`: how many slow requests before it were not logged.
+    pub(crate) fn log_slow(&self, file: FileId, cs: CsId, left_out: u32) {
+        let PartTrace { trace, work, chunk, waited, answered, tries, last_error, .. } = self;
+        let ms = |time: Duration| time.as_millis() as u64;
+        tracing::warn!(
+            %trace, %work, %file, %chunk, offset = self.offset_bytes, bytes = self.length_bytes, %cs,
+            total_ms = ms(*waited + *answered), waited_ms = ms(*waited), answered_ms = ms(*answered), tries,
+            last_error, left_out, "slow_request"
+        );
+    }
 }
 
 /// Called on the client's thread with every finished request to a chunk server.
@@ -69,11 +82,7 @@ impl ClientCore {
         }
         let trace = PartTrace {
             trace: self.trace_id(part.transfer),
-            work: match part.job {
-                Job::Read | Job::Find => Work::Read,
-                Job::Write(_) => Work::Write,
-                Job::Zero => Work::Discard,
-            },
+            work: part.job.work(),
             chunk: part.chunk,
             offset_bytes: part.offset,
             length_bytes: part.len,
@@ -84,12 +93,7 @@ impl ClientCore {
             last_error: part.last_error.clone(),
         };
         if let Some(left_out) = slow.then(|| self.traces.slow_log.admit(now)).flatten() {
-            let PartTrace { work, chunk, tries, last_error, .. } = &trace;
-            tracing::warn!(
-                trace = %trace.trace, %work, file = %part.file, %chunk, offset = part.offset, bytes = part.len,
-                cs = %part.primary, total_ms = total.as_millis() as u64, waited_ms = trace.waited.as_millis() as u64,
-                answered_ms = trace.answered.as_millis() as u64, tries, last_error, left_out, "slow_request"
-            );
+            trace.log_slow(part.file, part.primary, left_out);
         }
         if let Some(notify) = &mut self.traces.on_traced {
             notify(trace);
@@ -114,7 +118,8 @@ impl ClientCore {
         let data = self.parts.values().filter(|part| is_long(part.began)).min_by_key(|part| part.began).map(
             |part| {
                 let Part { file, index, primary, last_error, .. } = part;
-                let why = match part.sent {
+                let flight = part.attempt.and_then(|attempt| self.lanes.own.links.flight(attempt));
+                let why = match flight.and_then(|flight| flight.sent) {
                     _ if !last_error.is_empty() => last_error.clone(),
                     Some(_) => format!("chunk server {primary} has not answered"),
                     None => "not sent yet".into(),

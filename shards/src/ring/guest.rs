@@ -1,6 +1,8 @@
 //! Another event loop on a node's thread, such as that of a gateway whose clients' requests go to this node. The two
 //! can exchange messages without waking a thread.
 
+use base::node::Io;
+use std::any::Any;
 use std::os::fd::RawFd;
 
 /// The node waits during its turns, so they must be short and must never wait for the node.
@@ -19,4 +21,35 @@ pub trait Guest: Send {
     fn sleep(&self) -> bool;
     /// The thread is awake and will call `turn` in any case.
     fn awake(&self);
+}
+
+/// Like a [`Guest`], but it calls the node directly: each method gets what [`base::node::Node::as_any`] returns.
+pub trait Tenant: Send {
+    fn descriptor(&self) -> RawFd;
+    fn turn(&mut self, node: Option<&mut dyn Any>, io: &mut dyn Io, is_called: bool) -> bool;
+    fn linger(&mut self, node: Option<&mut dyn Any>, io: &mut dyn Io, is_idle: bool) -> bool;
+    fn sleep(&self, node: Option<&mut dyn Any>) -> bool;
+    fn awake(&self);
+}
+
+impl Tenant for Box<dyn Guest> {
+    fn descriptor(&self) -> RawFd {
+        (**self).descriptor()
+    }
+
+    fn turn(&mut self, _: Option<&mut dyn Any>, _: &mut dyn Io, is_called: bool) -> bool {
+        (**self).turn(is_called)
+    }
+
+    fn linger(&mut self, _: Option<&mut dyn Any>, _: &mut dyn Io, is_idle: bool) -> bool {
+        (**self).linger(is_idle)
+    }
+
+    fn sleep(&self, _: Option<&mut dyn Any>) -> bool {
+        (**self).sleep()
+    }
+
+    fn awake(&self) {
+        (**self).awake();
+    }
 }

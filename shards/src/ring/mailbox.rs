@@ -1,22 +1,25 @@
 //! Messages from other threads to a loop, and the loop's state as other threads see it.
 
 use crate::posts::Posts;
-use crate::ring::Guest;
+use crate::ring::{Guest, Tenant};
 use base::Buf;
 use base::node::OpId;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Instant;
 
 pub(super) enum Post<M> {
     Message(M),
-    Host(Box<dyn Guest>),
+    Host(Box<dyn Tenant>),
     Shutdown,
     Blob { op: OpId, result: io::Result<Buf> },
 }
 
 pub(super) struct Shared<M> {
     pub posts: Posts<Post<M>>,
+    /// Where the node's clock begins.
+    pub started: Instant,
     /// Written by the loop only.
     turns: AtomicU64,
     serves: AtomicBool,
@@ -32,8 +35,8 @@ pub struct Pulse {
 }
 
 impl<M> Shared<M> {
-    pub fn new() -> io::Result<Self> {
-        Ok(Shared { posts: Posts::new()?, turns: AtomicU64::new(0), serves: AtomicBool::new(false) })
+    pub fn new(started: Instant) -> io::Result<Self> {
+        Ok(Shared { posts: Posts::new()?, started, turns: AtomicU64::new(0), serves: AtomicBool::new(false) })
     }
 
     pub fn turned(&self, serves: bool) {
@@ -69,7 +72,16 @@ impl<M> Mailbox<M> {
 
     /// Runs another loop on the node's thread until one of them ends.
     pub fn host(&self, guest: Box<dyn Guest>) {
-        self.shared.posts.post(Post::Host(guest));
+        self.lodge(Box::new(guest));
+    }
+
+    /// The same for a loop that calls the node.
+    pub fn lodge(&self, tenant: Box<dyn Tenant>) {
+        self.shared.posts.post(Post::Host(tenant));
+    }
+
+    pub(super) fn started(&self) -> Instant {
+        self.shared.started
     }
 
     pub fn shutdown(&self) {

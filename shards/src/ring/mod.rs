@@ -20,7 +20,7 @@ mod net;
 mod read_batches;
 mod world;
 
-pub use guest::Guest;
+pub use guest::{Guest, Tenant};
 pub use host::replace::{replace_file, replace_secret};
 pub use mailbox::{Mailbox, Pulse};
 use mailbox::{Post, Shared};
@@ -117,6 +117,31 @@ where
     N: Node,
     F: FnOnce() -> N + Send + 'static,
 {
+    spawn_with_clock(Instant::now(), config, make)
+}
+
+/// Like [`spawn`], for a node that has the clock of `other`: the two can compare their timestamps.
+pub fn spawn_beside<M, N, F>(
+    other: &Mailbox<M>,
+    config: RingConfig,
+    make: F,
+) -> io::Result<RunningShard<N::Message>>
+where
+    N: Node,
+    F: FnOnce() -> N + Send + 'static,
+{
+    spawn_with_clock(other.started(), config, make)
+}
+
+fn spawn_with_clock<N, F>(
+    started: Instant,
+    config: RingConfig,
+    make: F,
+) -> io::Result<RunningShard<N::Message>>
+where
+    N: Node,
+    F: FnOnce() -> N + Send + 'static,
+{
     host::machine::allow_open_files();
     static PANICS_ARE_LOGGED: Once = Once::new();
     PANICS_ARE_LOGGED.call_once(|| {
@@ -126,7 +151,7 @@ where
             others(panic);
         }));
     });
-    let shared = Arc::new(Shared::new()?);
+    let shared = Arc::new(Shared::new(started)?);
     let mailbox = Mailbox::new(shared.clone());
     let name = config.name.clone();
     let thread = std::thread::Builder::new()
@@ -146,7 +171,7 @@ fn run<N: Node>(config: RingConfig, node: N, shared: Arc<Shared<N::Message>>) ->
     let waker = shared.clone();
     let mut world =
         World::new(&config, Box::new(move |op, result| waker.posts.post(Post::Blob { op, result })));
-    world.arena = arena;
+    (world.arena, world.started) = (arena, shared.started);
     let (guests, spare_posts) = (Vec::new(), VecDeque::new());
     Loop { config, ring, node, world, guests, shared, outcome: None, ended_at: None, spare_posts }.run()
 }
@@ -192,7 +217,7 @@ struct Loop<N: Node> {
     ring: IoUring,
     node: N,
     world: World,
-    guests: Vec<Box<dyn Guest>>,
+    guests: Vec<Box<dyn Tenant>>,
     shared: Arc<Shared<N::Message>>,
     outcome: Option<Result<(), String>>,
     ended_at: Option<Instant>,
@@ -274,7 +299,12 @@ impl<N: Node> Loop<N> {
     /// Lets guests look for more work.
     fn linger(&mut self) -> bool {
         let is_idle = self.world.wants_send.is_empty() && self.world.gathered == 0;
-        self.guests.iter_mut().any(|guest| guest.linger(is_idle))
+        let has_work =
+            self.guests.iter_mut().any(|guest| guest.linger(self.node.as_any(), &mut self.world, is_idle));
+        if has_work {
+            self.world.clock.set(None);
+        }
+        has_work
     }
 
     fn pass(&mut self) {
@@ -303,17 +333,20 @@ impl<N: Node> Loop<N> {
     }
 
     fn turn_guests(&mut self) {
-        let world = &mut self.world;
+        let (node, world) = (&mut self.node, &mut self.world);
         self.guests.retain_mut(|guest| {
             let fd = guest.descriptor();
             let is_called = world.calls.contains(&fd);
-            let goes_on = guest.turn(is_called);
-            if goes_on && is_called {
-                world.watch_guest(fd);
+            let goes_on = guest.turn(node.as_any(), world, is_called);
+            match (goes_on, is_called) {
+                (true, true) => world.watch_guest(fd),
+                (false, false) => world.unwatch_guest(fd),
+                _ => {}
             }
             goes_on
         });
         world.calls.clear();
+        world.clock.set(None);
     }
 
     fn deliver(&mut self, event: Event<N::Message>) {
@@ -338,7 +371,7 @@ impl<N: Node> Loop<N> {
         let small_sends = self.world.start_sends();
         self.world.backlog.append(&mut self.world.receives);
         let sleeps = !self.world.has_happenings()
-            && self.guests.iter().all(|guest| guest.sleep())
+            && self.guests.iter().all(|guest| guest.sleep(self.node.as_any()))
             && self.shared.posts.sleep();
         let until = self.world.next_timer();
         let sleeps = sleeps && until.is_none_or(|at| at > now);

@@ -91,7 +91,7 @@ pub(super) struct World {
     pub framing: Framing,
     /// Bytes of frames from all unauthenticated peers.
     pub of_strangers_bytes: usize,
-    started: Instant,
+    pub started: Instant,
     /// The time of the current event or of the turn's beginning, once it was read ([`RingConfig::short_events`]).
     pub clock: Cell<Option<Timestamp>>,
     short_events: bool,
@@ -191,6 +191,20 @@ impl World {
         let entry = opcode::PollAdd::new(types::Fd(fd), libc::POLLIN as u32).build();
         let user_data = self.operations.insert(Operation::Guest(fd));
         self.receives.push_back(entry.user_data(user_data));
+    }
+
+    /// The poll would keep the guest's file open, and call whoever gets its number next.
+    pub fn unwatch_guest(&mut self, fd: RawFd) {
+        let is_poll = |slot: &Option<Operation>| matches!(slot, Some(Operation::Guest(of)) if *of == fd);
+        let Some(poll) = self.operations.slots.iter().position(is_poll) else { return };
+        self.operations.slots[poll] = Some(Operation::Ignored);
+        match self.receives.iter().position(|entry| entry.get_user_data() == poll as u64) {
+            Some(unsubmitted) => {
+                self.receives.remove(unsubmitted);
+                self.operations.take(poll as u64);
+            }
+            None => self.submit(Operation::Ignored, opcode::PollRemove::new(poll as u64).build()),
+        }
     }
 
     pub fn complete(&mut self, user_data: u64, result: i32, flags: u32) {

@@ -7,7 +7,9 @@ use crate::core::file::Pages;
 use crate::core::fileio::Durable;
 use crate::core::names::{NewFile, NewName};
 use crate::core::parts::Job;
+use crate::data::LaneHost;
 use shards::sim::{NetAsk, TestIo};
+use shards::{Event, Node};
 use std::sync::mpsc::{Receiver, channel};
 use wire::auth::Credentials;
 use wire::data::block_crcs;
@@ -36,6 +38,14 @@ fn first_chunk() -> ChunkMap {
     let replica = Replica { cs: CsId(1), addr, role: Role::InSync };
     let grant = Grant { replicas: vec![replica], min_replicas: 1 };
     ChunkMap { index: 0, chunk: ChunkId(1), epoch: Epoch(1), grant, file: FILE, is_shared: false }
+}
+
+/// A shard answers the part's attempt.
+fn answer_part(core: &mut ClientCore, io: &mut TestIo, part: u64, answer: Frame) {
+    let id = core.parts[&part].attempt.unwrap();
+    let flight = core.lanes.own.links.cancel(id).unwrap();
+    let end = flight.attempt.check(answer);
+    core.part_attempted(io, flight.report(id, end));
 }
 
 /// What a caller hears: whether its request has succeeded.
@@ -265,7 +275,8 @@ fn a_request_waits_for_a_silent_chunk_server_once_and_asks_for_another_from_then
     let mut core = with_open_file(&mut io, LeaseMode::Read, opened_with_chunk(1));
     core.transfer(&mut io, FILE, 0, 4096, Job::Read, Box::new(|_, _, _| ()));
     io.advance(core.config.silence);
-    core.links_tick(&mut io);
+    core.lanes_tick(&mut io);
+    core.deliver(&mut io);
     assert_eq!(core.stats.refreshes, 1);
     // The metadata servers have not noticed yet, and their new master has never seen the server. It is tried again
     // meanwhile.
@@ -273,8 +284,9 @@ fn a_request_waits_for_a_silent_chunk_server_once_and_asks_for_another_from_then
     map.grant.replicas[0].addr.set_port(0);
     core.mds_finish(&mut io, core.mds.last_request, Ok(MdsReply::Maps { chunks: vec![map] }));
     for timer in io.advance(Duration::from_secs(1)) {
-        core.on_timer(&mut io, timer);
+        core.handle(Event::Timer { id: timer }, &mut io);
     }
+    core.count_own_lane();
     assert_eq!((core.stats.connects, core.stats.refreshes), (2, 2));
 }
 
@@ -286,7 +298,7 @@ fn a_chunk_that_two_other_files_share_by_now_is_not_read() {
     core.transfer(&mut io, FILE, 0, 4096, Job::Read, Box::new(|_, _, _| ()));
     let part = *core.parts.keys().next().unwrap();
     let refused = Head::new(Kind::Read, 0).reply(Kind::ReadDone, Status::OldEpoch);
-    core.part_reply(&mut io, part, Frame::bare(refused));
+    answer_part(&mut core, &mut io, part, Frame::bare(refused));
     let theirs = ChunkMap { epoch: Epoch(2), file: FileId(6), is_shared: true, ..first_chunk() };
     core.mds_finish(&mut io, core.mds.last_request, Ok(MdsReply::Maps { chunks: vec![theirs] }));
     let asked = &core.mds.pending[&core.mds.last_request].request;
@@ -301,7 +313,7 @@ fn a_write_that_is_refused_because_its_session_has_ended_goes_on_in_the_next_one
     core.transfer(&mut io, FILE, 0, 4096, Job::Write(data), Box::new(|_, _, _| ()));
     let part = *core.parts.keys().next().unwrap();
     let refused = Head::new(Kind::Write, 0).reply(Kind::WriteDone, Status::LeaseLost);
-    core.part_reply(&mut io, part, Frame::bare(refused));
+    answer_part(&mut core, &mut io, part, Frame::bare(refused));
     core.leases_lost_with_session();
     core.mds_ready(&mut io);
     core.leases_recover(&mut io);
@@ -401,7 +413,7 @@ fn a_read_is_not_answered_once_another_host_may_have_the_file() {
         let data = shards::Buf::from_slice(&[1; 4096]);
         let meta = DataMeta { crcs: block_crcs(&data).collect(), ..DataMeta::default() };
         let head = Head::new(Kind::Read, 0).reply(Kind::ReadDone, Status::Ok);
-        core.part_reply(&mut io, part, Frame::data(head, &meta, data));
+        answer_part(&mut core, &mut io, part, Frame::data(head, &meta, data));
         hear.try_recv() == Ok(true)
     };
     assert_eq!([1, 10].map(|s| is_answered_after(Duration::from_secs(s))), [true, false]);

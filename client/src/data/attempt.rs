@@ -1,0 +1,170 @@
+//! An attempt: one frame to one shard, within one chunk, and the check of its answer. A lane never repeats an attempt;
+//! it reports how the attempt ended, and the control node decides what follows.
+
+use shards::{BLOCK_BYTES, Buf, BufMut, ConnId, Timestamp};
+use std::sync::Arc;
+use wire::data::{block_crcs, crcs_in};
+use wire::mds_api::ChunkMap;
+use wire::{BlockCrc, DataMeta, Frame, Head, Kind, LeaseId, Replica, Status, TraceId, Work, flags};
+
+/// What to do with a range.
+#[derive(Clone)]
+pub(crate) enum Job {
+    Read,
+    /// Which blocks hold data: a byte for each, 0 for a hole.
+    Find,
+    Write(Buf),
+    Zero,
+}
+
+impl Job {
+    pub fn is_read(&self) -> bool {
+        matches!(self, Job::Read | Job::Find)
+    }
+
+    pub fn work(&self) -> Work {
+        match self {
+            Job::Read | Job::Find => Work::Read,
+            Job::Write(_) => Work::Write,
+            Job::Zero => Work::Discard,
+        }
+    }
+}
+
+/// Who gets the report.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Owner {
+    /// A part of the control node, by its id.
+    Part(u64),
+    /// A request in the lane's table.
+    Request(u64),
+}
+
+pub(crate) struct Attempt {
+    pub owner: Owner,
+    pub job: Job,
+    pub map: Arc<ChunkMap>,
+    pub lease: LeaseId,
+    /// Within the chunk.
+    pub offset: u32,
+    pub len: u32,
+    pub trace: TraceId,
+    pub is_traced: bool,
+}
+
+/// When and how an attempt went out.
+#[derive(Clone, Copy)]
+pub(crate) struct Sent {
+    pub at: Timestamp,
+    /// The shard knew the connection before the client had counted more generations than this. So a fencing connection
+    /// of a larger generation ends it.
+    pub known_by: u64,
+}
+
+/// An attempt that is queued on a connection, or sent through it.
+pub(crate) struct Flight {
+    pub attempt: Attempt,
+    pub server: Replica,
+    pub conn: ConnId,
+    pub sent: Option<Sent>,
+}
+
+pub(crate) enum End {
+    /// With the verified data of a read.
+    Done(Buf),
+    Refused(Status),
+    /// The answer is malformed, or has a wrong checksum.
+    Damaged(String),
+    /// No replica is in sync.
+    NoServer,
+    /// The shard could not be reached a moment ago, and was not tried.
+    Down(String),
+    /// The connection has ended without an answer.
+    Lost {
+        why: String,
+        link: Loss,
+    },
+    /// The server is not to blame: the attempt can be repeated as it is.
+    Again,
+    /// The request's time is over.
+    Late,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Loss {
+    /// The connection had worked: the shard may only have dropped it.
+    Dropped,
+    NeverWorked,
+    Silent,
+}
+
+pub(crate) struct Report {
+    pub id: u64,
+    pub attempt: Attempt,
+    pub server: Option<Replica>,
+    pub sent: Option<Sent>,
+    pub end: End,
+}
+
+impl Flight {
+    pub fn report(self, id: u64, end: End) -> Report {
+        Report { id, attempt: self.attempt, server: Some(self.server), sent: self.sent, end }
+    }
+}
+
+impl Attempt {
+    /// `meta` is overwritten: it keeps the memory for checksums from one frame to the next.
+    pub fn frame(&self, id: u64, with_grant: bool, meta: &mut DataMeta) -> Frame {
+        let (kind, payload) = match &self.job {
+            Job::Read | Job::Find => (Kind::Read, Buf::empty()),
+            Job::Write(data) => (Kind::Write, data.clone()),
+            Job::Zero => (Kind::Discard, Buf::empty()),
+        };
+        meta.lease = self.lease;
+        meta.grant = with_grant.then(|| self.map.grant.clone());
+        meta.crcs.clear();
+        meta.crcs.extend(block_crcs(&payload));
+        let head = Head {
+            chunk: self.map.chunk,
+            epoch: self.map.epoch,
+            offset_bytes: self.offset,
+            length_bytes: self.len,
+            flags: if with_grant { flags::GRANT } else { 0 }
+                | if matches!(self.job, Job::Find) { flags::NO_DATA } else { 0 }
+                | if self.is_traced { flags::TRACE } else { 0 },
+            trace: self.trace,
+            ..Head::new(kind, id)
+        };
+        Frame::data(head, meta, payload)
+    }
+
+    pub fn check(&self, answer: Frame) -> End {
+        match answer.head.status {
+            Status::Ok => self.verified(answer).map_or_else(End::Damaged, End::Done),
+            refusal => End::Refused(refusal),
+        }
+    }
+
+    fn verified(&self, answer: Frame) -> Result<Buf, String> {
+        if !self.job.is_read() {
+            return Ok(Buf::empty());
+        }
+        let (len, is_find) = (self.len as usize, matches!(self.job, Job::Find));
+        if !is_find && answer.payload.len() != len {
+            return Err(format!("{} bytes came for {len} asked", answer.payload.len()));
+        }
+        let crcs = crcs_in(&answer.meta)?;
+        if crcs.len() * BLOCK_BYTES != len {
+            return Err(format!("{} checksums came for {len} bytes", crcs.len()));
+        }
+        if is_find {
+            let mut found = BufMut::scratch(crcs.len());
+            found.iter_mut().zip(crcs).for_each(|(byte, crc)| *byte = u8::from(crc != BlockCrc::HOLE));
+            return Ok(found.freeze());
+        }
+        match answer.payload.chunks(BLOCK_BYTES).zip(crcs).position(|(block, crc)| !crc.matches(block)) {
+            None => Ok(answer.payload),
+            Some(block) => Err(format!("wrong checksum of block {block} of the data received")),
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Front ends, which run on a lane's thread and exchange requests with it by plain calls, and the node of a lane that
+//! has a thread of its own.
+
+use super::lane::{Lane, Port};
+use super::request::{Completion, LaneCall, LaneMessage, Op, Post, Request};
+use crate::call::{Call, Handle, WriteHow};
+use crate::config::TICK;
+use crate::{ClientCore, Volume};
+use shards::ring::{Mailbox, Tenant};
+use shards::{Event, Io, Node, TimerId};
+use std::any::Any;
+use std::os::fd::RawFd;
+
+/// An event loop on a lane's thread, such as a virtqueue. The lane waits during its turns, so they must be short and
+/// must never wait for the client.
+pub trait FrontEnd: Send {
+    /// Becomes readable when something arrives while the thread sleeps.
+    fn descriptor(&self) -> RawFd;
+    /// Does all pending work without waiting. Called after each batch of events, and at least ten times a second.
+    /// `is_called`: the descriptor was readable. False: the front end has ended, and is dropped; its requests go on.
+    fn turn(&mut self, queue: &mut Queue<'_>, is_called: bool) -> bool;
+    /// The thread has no more to do. If `is_idle`, nothing waits to be sent either, and the front end may look for work
+    /// for some microseconds. True: there was some.
+    fn linger(&mut self, _queue: &mut Queue<'_>, _is_idle: bool) -> bool {
+        false
+    }
+    /// The thread is about to sleep: from now on, whatever arrives makes the descriptor readable. False: something has
+    /// arrived already.
+    fn sleep(&self) -> bool {
+        true
+    }
+    /// The thread is awake and will call `turn` in any case.
+    fn awake(&self) {}
+}
+
+/// A node that runs a lane.
+pub trait LaneHost {
+    fn lane(&mut self) -> &mut Lane;
+    /// Delivers what the lane has for the control node.
+    fn deliver(&mut self, io: &mut dyn Io);
+}
+
+/// One front end's access to its lane.
+pub struct Queue<'a> {
+    host: &'a mut dyn LaneHost,
+    io: &'a mut dyn Io,
+    port: Port,
+}
+
+impl<'a> Queue<'a> {
+    /// `port` comes from [`Lane::open_port`].
+    pub fn new(host: &'a mut dyn LaneHost, io: &'a mut dyn Io, port: Port) -> Queue<'a> {
+        Queue { host, io, port }
+    }
+
+    /// Begins a request. Its completion has the same `tag`, and may be there at once.
+    pub fn submit(&mut self, volume: &Volume, tag: u64, request: Request) {
+        self.submit_op(tag, volume.op(request));
+    }
+
+    /// The same on any open file: a write may extend it, and a read at its end is short.
+    pub fn submit_to_file(&mut self, handle: Handle, tag: u64, request: Request, how: WriteHow) {
+        self.submit_op(tag, Ok(Op { handle, request, how, is_device: false }));
+    }
+
+    fn submit_op(&mut self, tag: u64, op: crate::Result<Op>) {
+        self.host.lane().submit(self.io, self.port, tag, op);
+        self.host.deliver(self.io);
+    }
+
+    pub fn completion(&mut self) -> Option<Completion> {
+        self.host.lane().completion(self.port)
+    }
+
+    /// Requests whose completions were not taken yet.
+    pub fn pending(&mut self) -> usize {
+        self.host.lane().pending(self.port)
+    }
+}
+
+/// A lane other than that of the control node.
+pub struct LaneNode {
+    lane: Lane,
+    to_control: Post<Call>,
+}
+
+impl LaneNode {
+    /// `lane` comes from [`ClientCore::new_lane`].
+    pub fn new(lane: Lane, to_control: Post<Call>) -> LaneNode {
+        LaneNode { lane, to_control }
+    }
+
+    /// The only timer that this node sets.
+    pub fn timer(&self) -> TimerId {
+        TimerId(0x08 << 56 | self.lane.number() as u64)
+    }
+}
+
+impl LaneHost for LaneNode {
+    fn lane(&mut self) -> &mut Lane {
+        &mut self.lane
+    }
+
+    fn deliver(&mut self, _: &mut dyn Io) {
+        while let Some(message) = self.lane.outbox.pop_front() {
+            (self.to_control)(Call::Lane(LaneCall(message)));
+        }
+    }
+}
+
+impl Node for LaneNode {
+    type Message = LaneMessage;
+
+    fn handle(&mut self, event: Event<LaneMessage>, io: &mut dyn Io) {
+        match event {
+            Event::Start | Event::Timer { .. } => {
+                self.lane.tick(io);
+                io.set_timer(io.now().after(TICK), self.timer());
+            }
+            Event::Frame { conn, frame } => self.lane.on_frame(io, conn, frame),
+            Event::Closed { conn, why } => self.lane.on_closed(io, conn, why),
+            Event::Message(message) => self.lane.on_message(io, message.0),
+            Event::Shutdown => {
+                self.lane.stop();
+                io.stop(Ok(()));
+            }
+            Event::Accepted { conn, .. } => io.close(conn),
+            Event::Connected { .. } | Event::Disk { .. } => {}
+        }
+        self.deliver(io);
+    }
+
+    fn as_any(&mut self) -> Option<&mut dyn Any> {
+        Some(self)
+    }
+}
+
+/// The way to a lane's thread ([`crate::Cluster::lanes`]).
+#[derive(Clone)]
+pub struct LaneHandle(pub(crate) LaneMailbox);
+
+#[derive(Clone)]
+pub(crate) enum LaneMailbox {
+    Control(Mailbox<Call>),
+    Own(Mailbox<LaneMessage>),
+}
+
+impl LaneHandle {
+    /// Runs a front end on the lane's thread until one of them ends.
+    pub fn host(&self, front: Box<dyn FrontEnd>) {
+        let tenant = Box::new(Hosted { front, port: None });
+        match &self.0 {
+            LaneMailbox::Control(mailbox) => mailbox.lodge(tenant),
+            LaneMailbox::Own(mailbox) => mailbox.lodge(tenant),
+        }
+    }
+}
+
+/// A front end as the ring sees it.
+struct Hosted {
+    front: Box<dyn FrontEnd>,
+    port: Option<Port>,
+}
+
+fn host_in(node: Option<&mut dyn Any>) -> &mut dyn LaneHost {
+    let node = node.expect("a node with a lane shows itself");
+    match node.is::<ClientCore>() {
+        true => node.downcast_mut::<ClientCore>().expect("just checked"),
+        false => node.downcast_mut::<LaneNode>().expect("the only other node with a lane"),
+    }
+}
+
+impl Hosted {
+    fn port(&mut self, host: &mut dyn LaneHost) -> Port {
+        *self.port.get_or_insert_with(|| host.lane().open_port())
+    }
+}
+
+impl Tenant for Hosted {
+    fn descriptor(&self) -> RawFd {
+        self.front.descriptor()
+    }
+
+    fn turn(&mut self, node: Option<&mut dyn Any>, io: &mut dyn Io, is_called: bool) -> bool {
+        let host = host_in(node);
+        let port = self.port(host);
+        let goes_on = self.front.turn(&mut Queue::new(host, io, port), is_called);
+        if !goes_on {
+            host.lane().close_port(port);
+        }
+        goes_on
+    }
+
+    fn linger(&mut self, node: Option<&mut dyn Any>, io: &mut dyn Io, is_idle: bool) -> bool {
+        let host = host_in(node);
+        let port = self.port(host);
+        host.lane().has_completions(port) || self.front.linger(&mut Queue::new(host, io, port), is_idle)
+    }
+
+    fn sleep(&self, node: Option<&mut dyn Any>) -> bool {
+        !self.port.is_some_and(|port| host_in(node).lane().has_completions(port)) && self.front.sleep()
+    }
+
+    fn awake(&self) {
+        self.front.awake();
+    }
+}

@@ -1,0 +1,443 @@
+//! A lane: a state machine that takes requests from front ends and sends them to shards.
+//!
+//! With a [`Permit`] for the file, a read or write of whole blocks within one chunk takes one attempt, and allocates
+//! nothing. Any other request is *forwarded* to the control node, which sends a permit with the result. If an attempt
+//! fails, the control node *resumes* the request: it alone repeats, refreshes maps and gives up.
+//!
+//! Invariants:
+//! - every request completes exactly once;
+//! - a read completes only if its permit and the session's leases are still valid when the data has arrived;
+//! - a write holds its claim from before it is sent until it completes.
+
+use super::attempt::{Attempt, End, Job, Owner, Report};
+use super::links::{Identity, Links};
+use super::permit::{Claim, Permit, Shared, Terms, Writer};
+use super::request::{Completion, Op, Outcome, Request, Ticket, ToControl, ToLane};
+use super::route;
+use crate::call::Stats;
+use crate::config::{ClientConfig, TICK};
+use crate::core::traces::{PartTrace, TELL_EVERY, WAITS_LONG};
+use crate::error::{ClientError, Result};
+use shards::numbers::ByNumber;
+use shards::{BLOCK_BYTES, Buf, ConnId, Io, RawFrame, Timestamp};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+use wire::mds_api::ChunkMap;
+use wire::trace::SlowLog;
+use wire::{FileId, MAX_IO_BYTES, TraceId};
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// Where one front end takes its completions.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct Port(u64);
+
+#[derive(Default)]
+struct Completions {
+    ready: VecDeque<Completion>,
+    /// Requests that were submitted, and whose completions were not taken yet.
+    pending: usize,
+}
+
+/// The lane's copy of a file's permit. Only this lane touches the reference counts.
+struct Lent {
+    terms: Arc<Terms>,
+    size: u64,
+    is_recorded: bool,
+    maps: ByNumber<u32, Arc<ChunkMap>>,
+}
+
+/// A request in the table.
+struct Pending {
+    port: Port,
+    tag: u64,
+    state: State,
+}
+
+enum State {
+    /// The control node does all of it.
+    Forwarded,
+    /// With the id of its attempt.
+    Sent(Begun, u64),
+    Resumed(Begun),
+}
+
+/// A read or write that this lane has begun.
+struct Begun {
+    terms: Arc<Terms>,
+    offset: u64,
+    len: u32,
+    /// Of a write.
+    claim: Option<Claim>,
+    began: Timestamp,
+}
+
+/// Why a lane does not begin a request.
+enum Unfit {
+    /// A permit, or a better one, would help.
+    NoPermit,
+    Otherwise,
+}
+
+pub struct Lane {
+    number: usize,
+    io_timeout: Duration,
+    slow_request: Duration,
+    shared: Arc<Shared>,
+    pub(crate) links: Links,
+    permits: ByNumber<FileId, Lent>,
+    requests: ByNumber<u64, Pending>,
+    ports: ByNumber<Port, Completions>,
+    last_id: u64,
+    /// Messages for the control node. Whoever runs the lane delivers them.
+    pub(crate) outbox: VecDeque<ToControl>,
+    /// Reports of the control node's own attempts.
+    pub(crate) part_reports: VecDeque<Report>,
+    /// Since the control node last took them. Forwarded requests are counted there.
+    stats: Stats,
+    ticked_at: Option<Timestamp>,
+    slow_log: SlowLog,
+    /// When the log may next tell of a request that waits long.
+    tell_at: Timestamp,
+}
+
+impl Lane {
+    pub(crate) fn new(number: usize, config: &ClientConfig, shared: Arc<Shared>) -> Lane {
+        assert!(number < super::MAX_LANES, "lane {number}");
+        Lane {
+            number,
+            io_timeout: config.io_timeout,
+            slow_request: config.slow_request,
+            links: Links::new(number as u8, Identity::of(config), shared.clone()),
+            shared,
+            permits: ByNumber::default(),
+            requests: ByNumber::default(),
+            ports: ByNumber::default(),
+            last_id: 0,
+            outbox: VecDeque::new(),
+            part_reports: VecDeque::new(),
+            stats: Stats::default(),
+            ticked_at: None,
+            slow_log: SlowLog::default(),
+            tell_at: Timestamp(0),
+        }
+    }
+
+    pub fn number(&self) -> usize {
+        self.number
+    }
+
+    pub fn owns(&self, conn: ConnId) -> bool {
+        self.links.owns(conn)
+    }
+
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    // Front ends.
+
+    pub fn open_port(&mut self) -> Port {
+        let port = Port(self.next_id());
+        self.ports.insert(port, Completions::default());
+        port
+    }
+
+    /// The port's requests go on, and their completions are dropped.
+    pub fn close_port(&mut self, port: Port) {
+        self.ports.remove(&port);
+    }
+
+    pub(super) fn completion(&mut self, port: Port) -> Option<Completion> {
+        let completions = self.ports.get_mut(&port)?;
+        let completion = completions.ready.pop_front()?;
+        completions.pending -= 1;
+        Some(completion)
+    }
+
+    pub(super) fn has_completions(&self, port: Port) -> bool {
+        self.ports.get(&port).is_some_and(|completions| !completions.ready.is_empty())
+    }
+
+    pub(super) fn pending(&self, port: Port) -> usize {
+        self.ports.get(&port).map_or(0, |completions| completions.pending)
+    }
+
+    /// `op`: the request, or why the front end refuses it.
+    pub(super) fn submit(&mut self, io: &mut dyn Io, port: Port, tag: u64, op: Result<Op>) {
+        self.ports.get_mut(&port).expect("a queue's port is open").pending += 1;
+        let op = match op {
+            Ok(op) => op,
+            Err(why) => return self.complete(port, tag, Err(why)),
+        };
+        // Completed writes are durable, and under a permit no write of this client has completed that is not.
+        if matches!(op.request, Request::Flush) && self.permit(&op).is_some() {
+            self.stats.fsyncs += 1;
+            return self.complete(port, tag, Ok(Outcome::Done));
+        }
+        let id = self.next_id();
+        let state = match self.admit(&op, io.now()) {
+            Ok((begun, map)) => {
+                let job = match op.request {
+                    Request::Write { data, .. } => Job::Write(data),
+                    _ => Job::Read,
+                };
+                let attempt = Attempt {
+                    owner: Owner::Request(id),
+                    job,
+                    map,
+                    lease: begun.terms.lease,
+                    offset: (begun.offset % begun.terms.chunk_bytes) as u32,
+                    len: begun.len,
+                    trace: TraceId::new(self.links.identity.client, id),
+                    is_traced: false,
+                };
+                State::Sent(begun, self.start(io, attempt))
+            }
+            Err(unfit) => {
+                let (ticket, wants_permit) = (self.ticket(id), matches!(unfit, Unfit::NoPermit));
+                self.outbox.push_back(ToControl::Forward { ticket, op, wants_permit });
+                State::Forwarded
+            }
+        };
+        self.requests.insert(id, Pending { port, tag, state });
+        self.take_reports(io);
+    }
+
+    fn ticket(&self, request: u64) -> Ticket {
+        Ticket { lane: self.number, request }
+    }
+
+    fn permit(&self, op: &Op) -> Option<&Lent> {
+        self.permits.get(&op.handle.file).filter(|lent| lent.terms.handle == op.handle && lent.terms.hold())
+    }
+
+    /// Decides whether this lane begins a request, and claims the blocks of a write.
+    fn admit(&mut self, op: &Op, now: Timestamp) -> std::result::Result<(Begun, Arc<ChunkMap>), Unfit> {
+        let is_write = match op.request {
+            Request::Read { .. } => false,
+            Request::Write { .. } if !op.how.may_wait => true,
+            _ => return Err(Unfit::Otherwise),
+        };
+        let bytes = op.request.bytes().ok_or(Unfit::Otherwise)?;
+        let (offset, len) = (bytes.start, bytes.end - bytes.start);
+        if len == 0 || len > MAX_IO_BYTES as u64 || !(offset | len).is_multiple_of(BLOCK) {
+            return Err(Unfit::Otherwise);
+        }
+        let lent = self.permit(op).ok_or(Unfit::NoPermit)?;
+        let index = offset / lent.terms.chunk_bytes;
+        if (bytes.end - 1) / lent.terms.chunk_bytes != index
+            || op.how.drops_privileges && lent.terms.has_privileges
+        {
+            return Err(Unfit::Otherwise);
+        }
+        if bytes.end > lent.size || op.how.sync && !lent.is_recorded {
+            return Err(Unfit::NoPermit);
+        }
+        let map = lent.maps.get(&(index as u32)).filter(|map| !is_write || map.belongs_to(op.handle.file));
+        let (map, terms) = (map.ok_or(Unfit::NoPermit)?.clone(), lent.terms.clone());
+        let mut begun = Begun { terms, offset, len: len as u32, claim: None, began: now };
+        if is_write {
+            let blocks = offset / BLOCK..bytes.end / BLOCK;
+            let claims = begun.terms.claims.as_ref().ok_or(Unfit::NoPermit)?;
+            let claim = claims.publish(Writer::lane(self.number), &blocks).ok_or(Unfit::Otherwise)?;
+            begun.claim = Some(claim);
+            // The gate comes last: the control node withdraws its own claims after it has closed the gate.
+            if claims.is_contested(claim, &blocks) || !begun.terms.hold() {
+                self.release(&begun);
+                return Err(Unfit::Otherwise);
+            }
+        }
+        Ok((begun, map))
+    }
+
+    fn release(&mut self, begun: &Begun) {
+        if let (Some(claims), Some(claim)) = (&begun.terms.claims, begun.claim)
+            && claims.release(claim)
+        {
+            self.outbox.push_back(ToControl::Released { file: begun.terms.handle.file });
+        }
+    }
+
+    fn complete(&mut self, port: Port, tag: u64, result: Result<Outcome>) {
+        if let Some(completions) = self.ports.get_mut(&port) {
+            completions.ready.push_back(Completion { tag, result });
+        }
+    }
+
+    // Attempts.
+
+    /// Sends an attempt, of a request or of the control node. Returns the id that its report will have.
+    pub(crate) fn start(&mut self, io: &mut dyn Io, attempt: Attempt) -> u64 {
+        let server = route::choose(&attempt);
+        self.links.start(io, attempt, server)
+    }
+
+    /// Hands the reports of attempts to their owners.
+    pub(crate) fn take_reports(&mut self, io: &mut dyn Io) {
+        while let Some(report) = self.links.reports.pop_front() {
+            match report.attempt.owner {
+                Owner::Part(_) => self.part_reports.push_back(report),
+                Owner::Request(id) => self.attempted(io, id, report),
+            }
+        }
+    }
+
+    fn attempted(&mut self, io: &mut dyn Io, id: u64, mut report: Report) {
+        let Some(Pending { port, tag, state: State::Sent(begun, _) }) = self.requests.remove(&id) else {
+            unreachable!("a request waits for the report of its attempt");
+        };
+        let now = io.now();
+        if let End::Done(data) = &mut report.end {
+            // Otherwise the data may come from a deposed primary, or from a chunk that has left the file.
+            if begun.claim.is_some() || begun.terms.hold() && self.shared.leases_are_valid(now) {
+                let data = std::mem::take(data);
+                self.log_if_slow(&begun, &report, now);
+                let result = self.finish(io, &begun, Ok(data));
+                return self.complete(port, tag, result);
+            }
+            report.end = End::Again;
+        }
+        let (ticket, Begun { offset, began, .. }) = (self.ticket(id), &begun);
+        let (handle, report) = (begun.terms.handle, Box::new(report));
+        self.outbox.push_back(ToControl::Resume { ticket, handle, offset: *offset, began: *began, report });
+        self.requests.insert(id, Pending { port, tag, state: State::Resumed(begun) });
+    }
+
+    /// Counts a request that this lane began, and releases its claim.
+    fn finish(&mut self, io: &mut dyn Io, begun: &Begun, result: Result<Buf>) -> Result<Outcome> {
+        let (stats, took) = (&mut self.stats, io.now().since(begun.began));
+        stats.longest_us = stats.longest_us.max(took.as_micros() as u64);
+        let (Some(claims), Some(claim)) = (&begun.terms.claims, begun.claim) else {
+            stats.reads += 1;
+            stats.read_bytes += u64::from(begun.len);
+            stats.read_times.took(took);
+            return result.map(Outcome::Data);
+        };
+        stats.writes += 1;
+        stats.write_bytes += u64::from(begun.len);
+        stats.write_times.took(took);
+        if result.is_ok() {
+            claims.note_written(claim, io.wall_ms(), &self.shared);
+        }
+        self.release(begun);
+        result.map(|_| Outcome::Done)
+    }
+
+    fn log_if_slow(&mut self, begun: &Begun, report: &Report, now: Timestamp) {
+        if now.since(begun.began) > self.slow_request
+            && let (Some(sent), Some(server)) = (report.sent, report.server)
+            && let Some(left_out) = self.slow_log.admit(now)
+        {
+            let attempt = &report.attempt;
+            let trace = PartTrace {
+                trace: attempt.trace,
+                work: attempt.job.work(),
+                chunk: attempt.map.chunk,
+                offset_bytes: attempt.offset,
+                length_bytes: attempt.len,
+                grant: attempt.map.grant.clone(),
+                waited: sent.at.since(begun.began),
+                answered: now.since(sent.at),
+                tries: 1,
+                last_error: String::new(),
+            };
+            trace.log_slow(begun.terms.handle.file, server.cs, left_out);
+        }
+    }
+
+    // Events.
+
+    pub(crate) fn on_frame(&mut self, io: &mut dyn Io, conn: ConnId, frame: RawFrame) {
+        self.links.on_frame(io, conn, frame);
+        self.take_reports(io);
+    }
+
+    pub(crate) fn on_closed(&mut self, io: &mut dyn Io, conn: ConnId, why: String) {
+        self.links.on_closed(io, conn, why);
+        self.take_reports(io);
+    }
+
+    pub(crate) fn on_message(&mut self, io: &mut dyn Io, message: ToLane) {
+        match message {
+            ToLane::Identity(identity) => {
+                self.links.set_identity(io, *identity);
+                self.take_reports(io);
+            }
+            ToLane::Permit(permit) => self.take_permit(*permit),
+            ToLane::Done { request, result } => self.done(io, request, result),
+            ToLane::Count { round } => {
+                let stats = Box::new(self.take_stats());
+                self.outbox.push_back(ToControl::Counted { round, stats });
+            }
+        }
+    }
+
+    pub(crate) fn take_stats(&mut self) -> Stats {
+        Stats { connects: std::mem::take(&mut self.links.connects), ..std::mem::take(&mut self.stats) }
+    }
+
+    fn take_permit(&mut self, Permit { terms, size, is_recorded, maps }: Permit) {
+        let file = terms.handle.file;
+        let known = self.permits.remove(&file).filter(|lent| lent.terms.are(&terms));
+        let mut known = known.map(|lent| lent.maps).unwrap_or_default();
+        known.extend(maps.into_iter().map(|(index, map)| (index, Arc::new(map))));
+        self.permits.insert(file, Lent { terms: Arc::new(terms), size, is_recorded, maps: known });
+    }
+
+    /// The control node has ended a request.
+    fn done(&mut self, io: &mut dyn Io, id: u64, result: Result<Outcome>) {
+        let Pending { port, tag, state } = self.requests.remove(&id).expect("a ticket is answered once");
+        let result = match (state, result) {
+            (State::Forwarded, result) => result,
+            (State::Resumed(begun), Ok(Outcome::Data(data))) => self.finish(io, &begun, Ok(data)),
+            (State::Resumed(begun), result) => self.finish(io, &begun, result.map(|_| Buf::empty())),
+            (State::Sent(..), _) => unreachable!("a request that is sent has no ticket"),
+        };
+        self.complete(port, tag, result);
+    }
+
+    /// Called every [`TICK`].
+    pub(crate) fn tick(&mut self, io: &mut dyn Io) {
+        let now = io.now();
+        let pause = self.ticked_at.replace(now).map_or(Duration::ZERO, |last| now.since(last.after(TICK)));
+        let pause = if pause > self.links.identity.silence / 4 { pause } else { Duration::ZERO };
+        self.links.paused(pause, now);
+        self.links.tick(io);
+        self.permits.retain(|_, lent| lent.terms.hold());
+        let mut late = Vec::new();
+        for pending in self.requests.values_mut() {
+            let State::Sent(begun, attempt) = &mut pending.state else { continue };
+            begun.began = begun.began.after(pause).min(now);
+            let waited = now.since(begun.began);
+            if waited >= self.io_timeout {
+                late.push(*attempt);
+            } else if waited >= WAITS_LONG
+                && now >= self.tell_at
+                && let Some(flight) = self.links.flight(*attempt)
+            {
+                self.tell_at = now.after(TELL_EVERY);
+                let (file, index) = (begun.terms.handle.file, begun.offset / begun.terms.chunk_bytes);
+                let cs = flight.server.cs;
+                let what =
+                    format!("data of file {file} in its chunk {index}: chunk server {cs} has not answered");
+                tracing::warn!(waited_s = waited.as_secs(), what, "still_waiting");
+            }
+        }
+        late.sort_unstable();
+        for id in late {
+            let report = self.links.cancel(id).map(|flight| flight.report(id, End::Late));
+            self.links.reports.extend(report);
+        }
+        self.take_reports(io);
+    }
+
+    /// The client has stopped: fails the requests that are left.
+    pub(crate) fn stop(&mut self) {
+        for (_, pending) in std::mem::take(&mut self.requests) {
+            self.complete(pending.port, pending.tag, Err(ClientError::Closed("the client has stopped")));
+        }
+    }
+}

@@ -1,0 +1,479 @@
+//! A lane's connections to chunk server shards, and the attempts on them: one connection per shard address, made on
+//! first use.
+//!
+//! Invariants:
+//! - each connection to a shard has a larger generation than the one before, so the shard drops what still lies in an
+//!   older socket of this lane before it handles repeated requests. A *fencing* connection does that to all lanes;
+//! - no connection outlasts a session: a shard would not know that a newer one, under the next id, replaces it;
+//! - every attempt is reported once, unless it is cancelled;
+//! - a shard that can't be reached is *down* for a while, in which attempts for it end at once;
+//! - no attempt waits for a shard that is known to be silent, even while the shard is tried again.
+
+use super::attempt::{Attempt, End, Flight, Loss, Report, Sent};
+use super::permit::Shared;
+use crate::config::ClientConfig;
+use shards::numbers::ByNumber;
+use shards::sabotage::{Sabotage, on};
+use shards::{ConnId, Io, RawFrame, Timestamp};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use wire::auth::{Credentials, Member};
+use wire::hello::{FENCING_LANE, Initiator, Peer, Rules, Step};
+use wire::{ChunkId, ClientId, ClusterStamp, CsId, DataMeta, Epoch, Frame, Head, Kind, Replica, Status};
+
+/// How long a shard that could not be reached is not tried again.
+const DOWN_FOR: Duration = Duration::from_millis(300);
+/// A connection that breaks sooner than this after its handshake counts as one that could not be made.
+const STABLE_AFTER: Duration = Duration::from_millis(50);
+/// A connection without work for this long is closed: in a large cluster a mount would keep thousands, with 32 KiB each.
+const IDLE_FOR: Duration = Duration::from_secs(300);
+const MAX_TOLD: usize = 1 << 16;
+
+/// Who the client is to shards, and whom it trusts. The control node sends every change to all lanes.
+#[derive(Clone)]
+pub(crate) struct Identity {
+    pub cluster: String,
+    /// Of the newest session.
+    pub client: ClientId,
+    pub credentials: Credentials,
+    pub stamp: ClusterStamp,
+    /// Which nodes were revoked.
+    pub rules: Rules,
+    /// The cluster requires encryption.
+    pub encrypts: bool,
+    /// A shard that owes answers and is silent this long counts as unreachable.
+    pub silence: Duration,
+}
+
+impl Identity {
+    /// Before the first session.
+    pub fn of(config: &ClientConfig) -> Identity {
+        Identity {
+            cluster: config.cluster.clone(),
+            client: ClientId(0),
+            credentials: config.credentials.clone(),
+            stamp: ClusterStamp::default(),
+            rules: Rules::default(),
+            encrypts: false,
+            silence: config.silence,
+        }
+    }
+}
+
+pub(crate) struct Links {
+    lane: u8,
+    pub identity: Identity,
+    shared: Arc<Shared>,
+    by_addr: BTreeMap<SocketAddr, ConnId>,
+    by_conn: BTreeMap<ConnId, Link>,
+    down: BTreeMap<SocketAddr, (Timestamp, String)>,
+    /// Shards that fell silent and have not answered since.
+    silent: BTreeSet<SocketAddr>,
+    /// Shards that may still get a write which another lane has given up.
+    unfenced: BTreeSet<SocketAddr>,
+    /// By the number of the request on the wire.
+    flights: ByNumber<u64, Flight>,
+    last_id: u64,
+    meta: DataMeta,
+    pub reports: VecDeque<Report>,
+    pub connects: u64,
+}
+
+struct Link {
+    addr: SocketAddr,
+    cs: CsId,
+    machine: Initiator,
+    /// The generation of a fencing connection.
+    fences: Option<u64>,
+    /// Requests may be sent: the other side has proved who it is.
+    ready: Option<Sent>,
+    welcomed: bool,
+    /// Attempts that were sent and not answered.
+    in_flight: usize,
+    /// Chunks whose replica set was sent to this shard on this connection.
+    told: ByNumber<ChunkId, Epoch>,
+    last_heard: Timestamp,
+    pinged: bool,
+}
+
+impl Links {
+    pub fn new(lane: u8, identity: Identity, shared: Arc<Shared>) -> Links {
+        Links {
+            lane,
+            identity,
+            shared,
+            by_addr: BTreeMap::new(),
+            by_conn: BTreeMap::new(),
+            down: BTreeMap::new(),
+            silent: BTreeSet::new(),
+            unfenced: BTreeSet::new(),
+            flights: ByNumber::default(),
+            last_id: 0,
+            meta: DataMeta::default(),
+            reports: VecDeque::new(),
+            connects: 0,
+        }
+    }
+
+    pub fn owns(&self, conn: ConnId) -> bool {
+        self.by_conn.contains_key(&conn)
+    }
+
+    pub fn flight(&self, id: u64) -> Option<&Flight> {
+        self.flights.get(&id)
+    }
+
+    /// Sends an attempt to a shard, connecting first if need be. Returns the id that its report will have.
+    pub fn start(&mut self, io: &mut dyn Io, attempt: Attempt, server: Option<Replica>) -> u64 {
+        self.last_id += 1;
+        let id = self.last_id;
+        let reached = server.ok_or(End::NoServer).and_then(|server| Ok((server, self.reach(io, &server)?)));
+        match reached {
+            Ok((server, conn)) => {
+                let mut flight = Flight { attempt, server, conn, sent: None };
+                let link = self.by_conn.get_mut(&conn).expect("just reached");
+                link.transmit(io, id, &mut flight, &mut self.meta);
+                self.flights.insert(id, flight);
+            }
+            Err(end) => self.reports.push_back(Report { id, attempt, server, sent: None, end }),
+        }
+        id
+    }
+
+    /// The attempt no longer waits for an answer. `None` if it has ended.
+    pub fn cancel(&mut self, id: u64) -> Option<Flight> {
+        let flight = self.flights.remove(&id)?;
+        let link = self.by_conn.get_mut(&flight.conn).expect("attempts end with their link");
+        link.in_flight -= usize::from(flight.sent.is_some());
+        Some(flight)
+    }
+
+    fn reach(&mut self, io: &mut dyn Io, server: &Replica) -> Result<ConnId, End> {
+        if let Some((until, why)) = self.down.get(&server.addr) {
+            if io.now() < *until {
+                return Err(End::Down(why.clone()));
+            }
+            self.down.remove(&server.addr);
+        }
+        let conn = self.by_addr.get(&server.addr).copied().unwrap_or_else(|| self.connect(io, server));
+        match self.silent.contains(&server.addr) {
+            true => Err(End::Down("silent, and tried again".into())),
+            false => Ok(conn),
+        }
+    }
+
+    fn connect(&mut self, io: &mut dyn Io, server: &Replica) -> ConnId {
+        self.connects += 1;
+        let generation = self.shared.next_generation();
+        let fences = self.unfenced.contains(&server.addr).then_some(generation);
+        let Identity { cluster, client, credentials, stamp, .. } = &self.identity;
+        let me = Peer::lane(*client, if fences.is_some() { FENCING_LANE } else { self.lane }, generation);
+        let (machine, hello) = Initiator::new(credentials.clone(), cluster, me, io.nonce());
+        let conn = io.connect(server.addr);
+        io.send(conn, hello.encode());
+        let link = Link {
+            addr: server.addr,
+            cs: server.cs,
+            machine: machine.stamped(*stamp),
+            fences,
+            ready: None,
+            welcomed: false,
+            in_flight: 0,
+            told: ByNumber::default(),
+            last_heard: io.now(),
+            pinged: false,
+        };
+        self.by_addr.insert(server.addr, conn);
+        self.by_conn.insert(conn, link);
+        conn
+    }
+
+    /// Another lane has `sent` a write to this shard and given it up. From now on the shard handles nothing from this
+    /// lane before it has dropped that lane's connection.
+    pub fn fence(&mut self, io: &mut dyn Io, addr: SocketAddr, sent: Sent) {
+        let conn = self.by_addr.get(&addr).copied();
+        let fences = conn.and_then(|conn| self.by_conn[&conn].fences);
+        if fences.is_some_and(|generation| generation > sent.known_by) || on(Sabotage::LaneIsNotFenced) {
+            return;
+        }
+        self.unfenced.insert(addr);
+        if let Some(conn) = conn {
+            self.start_anew(io, conn);
+        }
+    }
+
+    /// Another lane has found the shard silent.
+    pub fn suspect(&mut self, addr: SocketAddr) {
+        if self.by_addr.get(&addr).is_none_or(|conn| self.by_conn[conn].ready.is_none()) {
+            self.silent.insert(addr);
+        }
+    }
+
+    pub fn on_frame(&mut self, io: &mut dyn Io, conn: ConnId, raw: RawFrame) {
+        let Some(link) = self.by_conn.get_mut(&conn) else { return };
+        let frame = match Frame::decode(raw) {
+            Ok(frame) => frame,
+            Err(error) => {
+                tracing::warn!(?conn, %error, "bad_frame");
+                return self.give_up(io, conn, format!("sent a bad frame: {error}"));
+            }
+        };
+        link.last_heard = io.now();
+        link.pinged = false;
+        if !link.welcomed {
+            return self.handshake(io, conn, frame);
+        }
+        match frame.head.kind {
+            Kind::WriteDone | Kind::ReadDone | Kind::DiscardDone => {
+                let id = frame.head.request;
+                // A shard can only answer what it was asked.
+                if self.flights.get(&id).is_some_and(|flight| flight.conn == conn)
+                    && let Some(flight) = self.cancel(id)
+                {
+                    let end = flight.attempt.check(frame);
+                    self.reports.push_back(flight.report(id, end));
+                }
+            }
+            Kind::Ping => io.send(conn, Frame::bare(frame.head.reply(Kind::Pong, Status::Ok)).encode()),
+            Kind::Pong => {}
+            Kind::Refused => {
+                let refusal = link.machine.on_frame(&frame, io.channel(conn)).err();
+                self.give_up(
+                    io,
+                    conn,
+                    format!("refused: {}", refusal.map_or_else(String::new, |f| f.reason)),
+                );
+            }
+            other => self.give_up(io, conn, format!("unexpected {other:?}")),
+        }
+    }
+
+    fn handshake(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
+        let link = self.by_conn.get_mut(&conn).expect("the frame came through it");
+        let step = link.machine.on_frame(&frame, io.channel(conn));
+        match step.and_then(|step| self.identity.rules.admit(link.machine.member()).map(|()| step)) {
+            Ok(Step::Send(reply)) => {
+                io.send(conn, reply.encode());
+                if link.machine.may_send() {
+                    link.ready = Some(Sent { at: io.now(), known_by: self.shared.generation() });
+                    self.silent.remove(&link.addr);
+                    for id in flights_of(&self.flights, conn) {
+                        let flight = self.flights.get_mut(&id).expect("just listed");
+                        link.transmit(io, id, flight, &mut self.meta);
+                    }
+                }
+            }
+            Ok(Step::Finished { .. }) => {
+                link.welcomed = true;
+                if link.fences.is_some() {
+                    self.unfenced.remove(&link.addr);
+                }
+            }
+            Err(failed) if failed.status == Status::NotEncrypted => {
+                io.encrypt(true);
+                self.start_anew(io, conn);
+            }
+            Err(failed) => {
+                if let Some(reply) = failed.reply {
+                    io.send(conn, reply.encode());
+                }
+                self.give_up(io, conn, failed.reason);
+            }
+        }
+    }
+
+    /// Removes a link, and reports its attempts in the order in which they began.
+    fn remove(&mut self, conn: ConnId, end: &dyn Fn() -> End) -> usize {
+        let Some(link) = self.by_conn.remove(&conn) else { return 0 };
+        self.by_addr.remove(&link.addr);
+        let ids = flights_of(&self.flights, conn);
+        for &id in &ids {
+            let flight = self.flights.remove(&id).expect("just listed");
+            self.reports.push_back(flight.report(id, end()));
+        }
+        ids.len()
+    }
+
+    /// Closes a link whose server is not to blame.
+    fn start_anew(&mut self, io: &mut dyn Io, conn: ConnId) {
+        io.close(conn);
+        self.remove(conn, &|| End::Again);
+    }
+
+    fn give_up(&mut self, io: &mut dyn Io, conn: ConnId, why: String) {
+        io.close(conn);
+        self.on_closed(io, conn, why);
+    }
+
+    pub fn on_closed(&mut self, io: &mut dyn Io, conn: ConnId, why: String) {
+        let Some(link) = self.by_conn.get(&conn) else { return };
+        let is_stable = link.ready.is_some_and(|ready| io.now().since(ready.at) > STABLE_AFTER);
+        self.lose(io, conn, why, if link.welcomed && is_stable { Loss::Dropped } else { Loss::NeverWorked });
+    }
+
+    fn lose(&mut self, io: &mut dyn Io, conn: ConnId, why: String, loss: Loss) {
+        let Link { addr, cs, .. } = self.by_conn[&conn];
+        let parts = self.remove(conn, &|| End::Lost { why: why.clone(), link: loss });
+        let worked = loss == Loss::Dropped;
+        tracing::info!(%addr, %cs, why, parts, worked, lane = self.lane, "cs_connection_lost");
+        if loss == Loss::Silent {
+            self.silent.insert(addr);
+        }
+        if !worked {
+            self.down.insert(addr, (io.now().after(DOWN_FOR), why));
+        }
+    }
+
+    /// Closes the connections of an earlier session, those to revoked nodes, and those to servers that were trusted
+    /// because of a key that the cluster has given up.
+    pub fn set_identity(&mut self, io: &mut dyn Io, identity: Identity) {
+        let is_new_session = identity.client != self.identity.client;
+        if identity.encrypts {
+            io.encrypt(true);
+        }
+        self.identity = identity;
+        for conn in self.by_conn.keys().copied().collect::<Vec<_>>() {
+            let Identity { credentials, rules, .. } = &self.identity;
+            let stays = |member: &Member| credentials.trusts(member) && rules.admit(Some(member)).is_ok();
+            if !self.by_conn[&conn].machine.member().is_none_or(stays) {
+                self.give_up(io, conn, "its node was revoked, or the cluster's keys have changed".into());
+            } else if is_new_session {
+                self.start_anew(io, conn);
+            }
+        }
+    }
+
+    /// This process was paused: what arrived meanwhile has not been read yet, so no shard was silent.
+    pub fn paused(&mut self, pause: Duration, now: Timestamp) {
+        for link in self.by_conn.values_mut() {
+            link.last_heard = link.last_heard.after(pause).min(now);
+        }
+    }
+
+    /// Pings silent shards, then gives them up. Closes connections without work.
+    pub fn tick(&mut self, io: &mut dyn Io) {
+        let (now, limit) = (io.now(), self.identity.silence);
+        let (mut dead, mut idle) = (Vec::new(), Vec::new());
+        for (&conn, link) in &mut self.by_conn {
+            let owes = link.in_flight > 0 || !link.welcomed;
+            let silent = now.since(link.last_heard);
+            if owes && silent >= limit {
+                dead.push((conn, silent));
+            } else if owes && silent >= limit / 3 && link.welcomed && !link.pinged {
+                link.pinged = true;
+                io.send(conn, Frame::bare(Head::new(Kind::Ping, 0)).encode());
+            } else if !owes && silent >= IDLE_FOR {
+                idle.push(conn);
+            }
+        }
+        for conn in idle {
+            self.start_anew(io, conn);
+        }
+        for (conn, silent) in dead {
+            io.close(conn);
+            self.lose(io, conn, format!("silent for {} ms", silent.as_millis()), Loss::Silent);
+        }
+    }
+}
+
+/// The attempts on a connection, the oldest first.
+fn flights_of(flights: &ByNumber<u64, Flight>, conn: ConnId) -> Vec<u64> {
+    let mut ids: Vec<u64> = flights.iter().filter(|(_, f)| f.conn == conn).map(|(id, _)| *id).collect();
+    ids.sort_unstable();
+    ids
+}
+
+impl Link {
+    /// Sends an attempt, unless it is sent already or must wait for the handshake.
+    fn transmit(&mut self, io: &mut dyn Io, id: u64, flight: &mut Flight, meta: &mut DataMeta) {
+        let Some(ready) = self.ready.filter(|_| flight.sent.is_none()) else { return };
+        let now = io.now();
+        flight.sent = Some(Sent { at: now, ..ready });
+        if self.in_flight == 0 {
+            self.last_heard = now; // Silence counts from the first unanswered request.
+        }
+        self.in_flight += 1;
+        let map = &flight.attempt.map;
+        let is_told = self.told.get(&map.chunk) == Some(&map.epoch);
+        if !is_told {
+            if self.told.len() >= MAX_TOLD {
+                self.told.clear(); // The replica sets are sent again.
+            }
+            self.told.insert(map.chunk, map.epoch);
+        }
+        io.send(flight.conn, flight.attempt.frame(id, !is_told, meta).into_raw());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use shards::Channel;
+    use shards::sim::{NetAsk, TestIo};
+    use wire::hello::Acceptor;
+    use wire::{NodeId, Role, ShardIndex};
+
+    fn server() -> Replica {
+        Replica { cs: CsId(1), addr: SocketAddr::from(([10, 0, 0, 1], 20_000)), role: Role::InSync }
+    }
+
+    fn links(credentials: Credentials) -> Links {
+        Links::new(0, Identity::of(&ClientConfig::new("pcs1", credentials, Vec::new())), Arc::default())
+    }
+
+    #[test]
+    fn a_chunk_server_whose_node_was_taken_out_gets_no_requests() {
+        let mut io = TestIo::new(1);
+        let mut links = links(Credentials::for_test(7, 1));
+        let would_send = |links: &mut Links, io: &mut TestIo| {
+            assert!(links.reach(io, &server()).is_ok());
+            let sent = io.net.drain(..).rev().find_map(|ask| match ask {
+                NetAsk::Send(conn, hello) => Some((conn, Frame::decode(hello).unwrap())),
+                _ => None,
+            });
+            let (conn, hello) = sent.unwrap();
+            let server = Peer::CsShard { cs: CsId(1), shard: ShardIndex(0), generation: 1 };
+            let mut acceptor = Acceptor::new(Credentials::for_test(7, 2), "pcs1", server, [2; 32]);
+            let answer = acceptor.on_frame(&hello, Channel::Plain, &Rules::default());
+            let Ok(Step::Send(challenge)) = answer else { panic!("challenge expected") };
+            links.on_frame(io, conn, challenge.into_raw());
+            links.by_conn.get(&conn).is_some_and(|link| link.ready.is_some())
+        };
+        assert!(would_send(&mut links, &mut io));
+        let mut identity = links.identity.clone();
+        identity.rules.taken_out.extend([NodeId(2)]);
+        links.set_identity(&mut io, identity);
+        assert!(links.by_addr.is_empty(), "its connection ends");
+        io.advance(DOWN_FOR);
+        assert!(!would_send(&mut links, &mut io));
+    }
+
+    #[test]
+    fn a_connection_without_work_is_closed_after_a_while() {
+        let mut io = TestIo::new(1);
+        let mut links = links(Credentials::Open);
+        let conn = links.connect(&mut io, &server());
+        links.by_conn.get_mut(&conn).expect("just made").welcomed = true;
+        io.advance(IDLE_FOR / 2);
+        links.tick(&mut io);
+        assert_eq!(links.by_conn.len(), 1);
+        io.advance(IDLE_FOR / 2);
+        links.tick(&mut io);
+        assert!(links.by_conn.is_empty() && links.by_addr.is_empty());
+        assert!(matches!(io.net.last(), Some(NetAsk::Close(_))));
+    }
+
+    #[test]
+    fn one_fencing_connection_serves_for_all_that_the_shard_knew_before() {
+        let mut io = TestIo::new(1);
+        let mut links = links(Credentials::Open);
+        let mut fenced = |known_by| {
+            links.fence(&mut io, server().addr, Sent { at: Timestamp(0), known_by });
+            let conn = links.reach(&mut io, &server()).ok().unwrap();
+            links.by_conn[&conn].fences
+        };
+        assert_eq!([0, 0, 1, 1].map(&mut fenced), [1, 1, 2, 2].map(Some));
+    }
+}

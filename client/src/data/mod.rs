@@ -1,0 +1,31 @@
+//! The data path: lanes, which are the only parts of a client that talk to chunk servers.
+//!
+//! | file | subject |
+//! |---|---|
+//! | [`request`] | what front ends ask of a lane, and the messages between lanes and the control node |
+//! | [`lane`] | the state machine: its table of requests, and which of them need the control node |
+//! | [`permit`] | what lanes and control node share: the gate of a file, and claims on its blocks |
+//! | [`attempt`] | one frame to one shard, and the check of its answer |
+//! | [`route`] | which replica gets an attempt |
+//! | [`links`] | connections to shards |
+//! | [`front`] | front ends on a lane's thread, and the node that runs a lane |
+//!
+//! The control node ([`crate::ClientCore`]) owns lane 0; every other lane has a thread and a ring of its own.
+//! docs/internals/client.md explains why lanes stay coherent.
+
+pub(crate) mod attempt;
+mod front;
+mod lane;
+mod links;
+pub(crate) mod permit;
+pub(crate) mod request;
+mod route;
+
+pub(crate) use front::LaneMailbox;
+pub use front::{FrontEnd, LaneHandle, LaneHost, LaneNode, Queue};
+pub use lane::{Lane, Port};
+pub(crate) use links::Identity;
+pub use request::{Completion, LaneCall, LaneMessage, Outcome, Post, Request};
+
+/// Most lanes of one client, with that of the control node.
+pub const MAX_LANES: usize = 16;

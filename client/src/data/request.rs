@@ -1,0 +1,137 @@
+//! What front ends ask of a lane, and the messages between lanes and the control node.
+
+use super::attempt::Report;
+use super::permit::Permit;
+use super::{Identity, Lane};
+use crate::call::{Done, Handle, SeekFor, Stats, WriteHow};
+use crate::error::{ClientError, Result};
+use shards::{Buf, Timestamp};
+use std::ops::Range;
+use wire::FileId;
+
+/// A request to a [`crate::Volume`], at any alignment. A lane serves a read or write by itself if it covers whole
+/// blocks of one allocated chunk and is no longer than [`wire::MAX_IO_BYTES`].
+#[derive(Debug)]
+pub enum Request {
+    Read {
+        offset: u64,
+        len: usize,
+    },
+    /// Durable on all in-sync replicas when it completes.
+    Write {
+        offset: u64,
+        data: Buf,
+    },
+    Flush,
+    /// Discard, and write zeroes: the range reads as zeros, and its whole blocks take no space.
+    Zero {
+        offset: u64,
+        len: u64,
+    },
+    /// As [`crate::Call::Seek`].
+    Seek {
+        within: Range<u64>,
+        what: SeekFor,
+    },
+}
+
+impl Request {
+    /// The bytes that it reads or changes. `None` if their end has no number.
+    pub(crate) fn bytes(&self) -> Option<Range<u64>> {
+        let (offset, len) = match self {
+            Request::Read { offset, len } => (*offset, *len as u64),
+            Request::Write { offset, data } => (*offset, data.len() as u64),
+            Request::Zero { offset, len } => (*offset, *len),
+            Request::Flush | Request::Seek { .. } => (0, 0),
+        };
+        Some(offset..offset.checked_add(len)?)
+    }
+}
+
+#[derive(Debug, PartialEq)]
+pub enum Outcome {
+    Done,
+    /// Of [`Request::Read`].
+    Data(Buf),
+    /// Of [`Request::Seek`].
+    Found(Option<u64>),
+}
+
+#[derive(Debug)]
+pub struct Completion {
+    /// As submitted.
+    pub tag: u64,
+    pub result: Result<Outcome>,
+}
+
+/// A request on an open file.
+pub(crate) struct Op {
+    pub handle: Handle,
+    pub request: Request,
+    pub how: WriteHow,
+    /// A read that reaches beyond the end of the file fails, as on a disk. Otherwise it is short.
+    pub is_device: bool,
+}
+
+pub(crate) const BEYOND_END: ClientError = ClientError::Invalid("beyond the end of the volume");
+
+/// Sends a message to a node on another thread.
+pub type Post<M> = Box<dyn FnMut(M) + Send>;
+
+/// A message about lanes to the control node ([`crate::Call::Lane`]).
+pub struct LaneCall(pub(crate) ToControl);
+
+pub(crate) enum ToControl {
+    /// From the library: a lane for a new thread, which is [`ToControl::Started`] next.
+    NewLane {
+        done: Done<Lane>,
+    },
+    Started {
+        post: Post<LaneMessage>,
+    },
+    /// From the library: a request from a thread that runs no lane.
+    Perform {
+        op: Op,
+        done: Done<Outcome>,
+    },
+    /// A request that the lane has not begun. `wants_permit`: it could have with a permit and the chunk's map.
+    Forward {
+        ticket: Ticket,
+        op: Op,
+        wants_permit: bool,
+    },
+    /// A request whose attempt has failed. The lane keeps the claim of a write until it gets the result.
+    Resume {
+        ticket: Ticket,
+        handle: Handle,
+        offset: u64,
+        began: Timestamp,
+        report: Box<Report>,
+    },
+    /// A lane has released a claim while the control node was waiting for one.
+    Released {
+        file: FileId,
+    },
+    /// What a lane has done since it last answered [`ToLane::Count`].
+    Counted {
+        round: u64,
+        stats: Box<Stats>,
+    },
+}
+
+/// Names a request that its lane has handed to the control node.
+#[derive(Clone, Copy)]
+pub(crate) struct Ticket {
+    pub lane: usize,
+    pub request: u64,
+}
+
+/// A message from the control node to a lane.
+pub struct LaneMessage(pub(crate) ToLane);
+
+pub(crate) enum ToLane {
+    Identity(Box<Identity>),
+    Permit(Box<Permit>),
+    Done { request: u64, result: Result<Outcome> },
+    Count { round: u64 },
+}

@@ -1,0 +1,174 @@
+//! A file as a block device: the one type under vhost-user-blk, NBD and iSCSI.
+//!
+//! Requests go through a [`crate::Queue`] on a lane's thread, or through the control node from any other thread. The
+//! methods that return a [`Result`] wait for the client, except [`Volume::handle`]: a lane must not call them.
+
+use crate::call::{Call, Done, Handle, WriteHow};
+use crate::cluster::{Cluster, File};
+use crate::data::request::{BEYOND_END, Op, ToControl};
+use crate::data::{LaneCall, Outcome, Request};
+use crate::error::{ClientError, Result};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, Mutex, MutexGuard};
+use wire::mds_api::LeaseMode;
+use wire::{FileId, Status};
+
+/// Cheap to clone. Dropping the last clone releases the lease without waiting.
+#[derive(Clone)]
+pub struct Volume {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    cluster: Cluster,
+    file: FileId,
+    is_read_only: bool,
+    size: AtomicU64,
+    /// [`Handle::losses`] of `open`, for lanes, which take no lock; or [`RELEASED`].
+    losses: AtomicU64,
+    /// Holds the lease.
+    open: Mutex<Option<File>>,
+}
+
+const RELEASED: u64 = u64::MAX;
+const NOT_HELD: ClientError = ClientError::Closed("the volume's lease is released");
+
+impl Volume {
+    /// Opens a file with its lease: one writer or many readers.
+    pub fn open(cluster: &Cluster, path: &str, read_only: bool) -> Result<Volume> {
+        let volume = Volume::standby(cluster, path, read_only)?;
+        volume.acquire()?;
+        Ok(volume)
+    }
+
+    /// Creates a thin volume of `size` bytes. A file that exists keeps its size, unless it is empty: a creation may have
+    /// been interrupted.
+    pub fn create(cluster: &Cluster, path: &str, size: u64) -> Result<Volume> {
+        let file = cluster.create(path, 0o600, false)?;
+        let volume = Volume::released(cluster, file.handle().file, false, 0);
+        volume.hold(&mut volume.open_file(), file)?;
+        if volume.size() == 0 {
+            volume.resize(size)?;
+        }
+        Ok(volume)
+    }
+
+    /// Opens a file without its lease, as the target of a live migration does. Requests fail until [`Volume::acquire`].
+    pub fn standby(cluster: &Cluster, path: &str, read_only: bool) -> Result<Volume> {
+        let attr = cluster.regular_file(path)?;
+        Ok(Volume::released(cluster, attr.file, read_only, attr.size_bytes))
+    }
+
+    fn released(cluster: &Cluster, file: FileId, is_read_only: bool, size: u64) -> Volume {
+        let (size, losses, open) = (AtomicU64::new(size), AtomicU64::new(RELEASED), Mutex::new(None));
+        Volume { inner: Arc::new(Inner { cluster: cluster.clone(), file, is_read_only, size, losses, open }) }
+    }
+
+    fn open_file(&self) -> MutexGuard<'_, Option<File>> {
+        self.inner.open.lock().expect("no panic under this lock")
+    }
+
+    fn hold(&self, open: &mut Option<File>, file: File) -> Result<()> {
+        self.inner.size.store(file.attr()?.size_bytes, SeqCst);
+        self.inner.losses.store(file.handle().losses.into(), SeqCst);
+        *open = Some(file);
+        Ok(())
+    }
+
+    /// Takes the lease, also after it was lost, and learns the size. Waits for another holder as long as
+    /// [`crate::ClientConfig::busy_wait`] says.
+    pub fn acquire(&self) -> Result<()> {
+        let mut open = self.open_file();
+        let mode = if self.inner.is_read_only { LeaseMode::Read } else { LeaseMode::Write };
+        let file = self.inner.cluster.open_id(self.inner.file, mode)?;
+        self.hold(&mut open, file)
+    }
+
+    /// Waits for the writes in progress, and releases the lease unless the file is also open otherwise.
+    pub fn release(&self) -> Result<()> {
+        let mut open = self.open_file();
+        self.inner.losses.store(RELEASED, SeqCst);
+        open.take().map_or(Ok(()), File::close)
+    }
+
+    /// Like [`Volume::release`]; it affects all clones too.
+    pub fn close(self) -> Result<()> {
+        self.release()
+    }
+
+    /// Sets the size. Requests may be in progress.
+    pub fn resize(&self, size: u64) -> Result<()> {
+        let open = self.open_file();
+        if self.inner.is_read_only {
+            return Err(ClientError::refused(Status::ReadOnly, ""));
+        }
+        let file = open.as_ref().ok_or(NOT_HELD)?;
+        // Before it shrinks: a later write beyond the new end would extend the file again.
+        self.inner.size.fetch_min(size, SeqCst);
+        let resized = file.truncate(size);
+        let now = resized.clone().map(|()| size).or_else(|_| file.attr().map(|attr| attr.size_bytes))?;
+        self.inner.size.store(now, SeqCst);
+        resized
+    }
+
+    /// Learns the size, which others in this client can change, and other hosts while the lease is released.
+    pub fn refresh_size(&self) -> Result<u64> {
+        let _in_turn = self.open_file();
+        let size = self.inner.cluster.attr(self.inner.file)?.size_bytes;
+        self.inner.size.store(size, SeqCst);
+        Ok(size)
+    }
+
+    /// In bytes, as last learned.
+    pub fn size(&self) -> u64 {
+        self.inner.size.load(SeqCst)
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.inner.is_read_only
+    }
+
+    /// Whether the lease was acquired and not released. A lease that was lost shows in the errors of requests.
+    pub fn is_held(&self) -> bool {
+        self.handle().is_ok()
+    }
+
+    pub fn file(&self) -> FileId {
+        self.inner.file
+    }
+
+    pub fn cluster(&self) -> &Cluster {
+        &self.inner.cluster
+    }
+
+    /// For requests submitted with [`Cluster::submit`].
+    pub fn handle(&self) -> Result<Handle> {
+        let losses = u32::try_from(self.inner.losses.load(SeqCst)).map_err(|_| NOT_HELD)?;
+        Ok(Handle { file: self.inner.file, losses })
+    }
+
+    /// Checks a request.
+    pub(crate) fn op(&self, request: Request) -> Result<Op> {
+        if self.inner.is_read_only && matches!(request, Request::Write { .. } | Request::Zero { .. }) {
+            return Err(ClientError::refused(Status::ReadOnly, ""));
+        }
+        let handle = self.handle()?;
+        request.bytes().filter(|bytes| bytes.end <= self.size()).ok_or(BEYOND_END)?;
+        Ok(Op { handle, request, how: WriteHow::default(), is_device: true })
+    }
+
+    /// Begins a request from any thread. `done` runs on the control node's thread, or at once, and must not block.
+    pub fn submit(&self, request: Request, done: Done<Outcome>) {
+        match self.op(request) {
+            Ok(op) => self.inner.cluster.submit(Call::Lane(LaneCall(ToControl::Perform { op, done }))),
+            Err(why) => done(Err(why)),
+        }
+    }
+
+    /// Submits a request and waits for its result.
+    pub fn call(&self, request: Request) -> Result<Outcome> {
+        let op = self.op(request)?;
+        self.inner.cluster.call(|done| Call::Lane(LaneCall(ToControl::Perform { op, done })))
+    }
+}
