@@ -7,7 +7,7 @@ use crate::call::{Call, Handle, WriteHow};
 use crate::config::TICK;
 use crate::{ClientCore, Volume};
 use shards::ring::{Mailbox, Tenant};
-use shards::{Event, Io, Node, TimerId};
+use shards::{Event, Io, Node};
 use std::any::Any;
 use std::os::fd::RawFd;
 
@@ -89,11 +89,6 @@ impl LaneNode {
     pub fn new(lane: Lane, to_control: Post<Call>) -> LaneNode {
         LaneNode { lane, to_control }
     }
-
-    /// The only timer that this node sets.
-    pub fn timer(&self) -> TimerId {
-        TimerId(0x08 << 56 | self.lane.number() as u64)
-    }
 }
 
 impl LaneHost for LaneNode {
@@ -115,7 +110,7 @@ impl Node for LaneNode {
         match event {
             Event::Start | Event::Timer { .. } => {
                 self.lane.tick(io);
-                io.set_timer(io.now().after(TICK), self.timer());
+                io.set_timer(io.now().after(TICK), self.lane.timer(0));
             }
             Event::Frame { conn, frame } => self.lane.on_frame(io, conn, frame),
             Event::Closed { conn, why } => self.lane.on_closed(io, conn, why),

@@ -19,7 +19,7 @@ use crate::config::{ClientConfig, TICK};
 use crate::core::traces::{PartTrace, TELL_EVERY, WAITS_LONG};
 use crate::error::{ClientError, Result};
 use shards::numbers::ByNumber;
-use shards::{BLOCK_BYTES, Buf, ConnId, Io, RawFrame, Timestamp};
+use shards::{BLOCK_BYTES, Buf, ConnId, Io, RawFrame, TimerId, Timestamp};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +28,9 @@ use wire::trace::SlowLog;
 use wire::{FileId, MAX_IO_BYTES, TraceId};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// Timers of lanes carry this in their top byte.
+const TIMER_SPACE: u64 = 0x08 << 56;
 
 /// Where one front end takes its completions.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -96,7 +99,7 @@ pub struct Lane {
     pub(crate) part_reports: VecDeque<Report>,
     /// Since the control node last took them. Forwarded requests are counted there.
     stats: Stats,
-    ticked_at: Option<Timestamp>,
+    ticked_at: Timestamp,
     slow_log: SlowLog,
     /// When the log may next tell of a request that waits long.
     tell_at: Timestamp,
@@ -118,7 +121,7 @@ impl Lane {
             outbox: VecDeque::new(),
             part_reports: VecDeque::new(),
             stats: Stats::default(),
-            ticked_at: None,
+            ticked_at: Timestamp(0),
             slow_log: SlowLog::default(),
             tell_at: Timestamp(0),
         }
@@ -130,6 +133,15 @@ impl Lane {
 
     pub fn owns(&self, conn: ConnId) -> bool {
         self.links.owns(conn)
+    }
+
+    /// The timer with this number, among those of all lanes. The control node's tick serves for lane 0.
+    pub(super) fn timer(&self, number: u32) -> TimerId {
+        TimerId(TIMER_SPACE | (self.number as u64) << 32 | u64::from(number))
+    }
+
+    pub fn owns_timer(&self, id: TimerId) -> bool {
+        id.0 >> 32 == self.timer(0).0 >> 32
     }
 
     fn next_id(&mut self) -> u64 {
@@ -402,7 +414,7 @@ impl Lane {
     /// Called every [`TICK`].
     pub(crate) fn tick(&mut self, io: &mut dyn Io) {
         let now = io.now();
-        let pause = self.ticked_at.replace(now).map_or(Duration::ZERO, |last| now.since(last.after(TICK)));
+        let pause = now.since(std::mem::replace(&mut self.ticked_at, now).after(TICK));
         let pause = if pause > self.links.identity.silence / 4 { pause } else { Duration::ZERO };
         self.links.paused(pause, now);
         self.links.tick(io);

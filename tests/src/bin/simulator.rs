@@ -42,6 +42,9 @@ struct Args {
     /// Use this many chunk servers if the plan has fewer.
     #[arg(long, value_parser = clap::value_parser!(u16).range(..=10_000))]
     servers: Option<u16>,
+    /// Give the clients of every seed this many lanes.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=16))]
+    lanes: Option<u8>,
     /// Plans with more kinds of faults.
     #[arg(long)]
     harsh: bool,
@@ -113,6 +116,7 @@ fn options(args: &Args) -> Result<Options, String> {
         faults,
         shrink_runs: if as_it_is { 0 } else { SHRINK_RUNS },
         sabotage: args.sabotage.as_deref().map(mutants::named).transpose()?,
+        lanes: args.lanes.map(usize::from),
         servers: args.servers.map(usize::from),
         trace: args.trace,
     })

@@ -1,6 +1,7 @@
 //! The cluster in the world: where everything runs, how it is started again, how it is asked and checked.
 
 use super::filler::Fillers;
+use super::lanes::LanedClient;
 use super::plan::{BadDisk, DiskKind, NetKind, Place, Shape};
 use super::prober::Prober;
 use super::sharers::Sharers;
@@ -285,7 +286,10 @@ impl Cluster {
             }
             Place::Client(n) => {
                 let core = self.client(&format!("client{}", n + 1));
-                self.world.start(self.clients[n], core);
+                match self.shape.lanes {
+                    Some(lanes) => self.world.start(self.clients[n], LanedClient::new(core, lanes)),
+                    None => self.world.start(self.clients[n], core),
+                }
             }
         }
     }
@@ -339,7 +343,7 @@ impl Cluster {
         let mut config = ClientConfig::new(CLUSTER, Credentials::Open, self.mds_addrs());
         config.host = name.into();
         // Small, and taking everything: much comes and goes. The administrator sees what the servers have.
-        config.cache = (name != "admin").then(|| client::CacheConfig {
+        config.cache = (name != "admin" && self.shape.lanes.is_none()).then(|| client::CacheConfig {
             path: "cache".into(),
             bytes: 4 << 20,
             admit_at_uses: 1,

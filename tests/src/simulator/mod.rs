@@ -15,6 +15,7 @@ mod checks;
 mod cluster;
 mod filler;
 mod hosts;
+mod lanes;
 mod looker;
 mod mds_disks;
 pub mod mutants;
@@ -66,6 +67,8 @@ pub struct Options {
     pub sabotage: Option<shards::sabotage::Sabotage>,
     /// So many chunk servers instead of those of the plan.
     pub servers: Option<usize>,
+    /// Clients have so many lanes, whatever the plan says.
+    pub lanes: Option<usize>,
     /// Print everything that happens.
     pub trace: bool,
 }
@@ -80,6 +83,7 @@ impl Default for Options {
             shrink_runs: 0,
             sabotage: None,
             servers: None,
+            lanes: None,
             trace: false,
         }
     }
@@ -95,6 +99,7 @@ impl Options {
             (false, false) => Plan::of_seed(seed, self.chaos),
         };
         plan.shape.cs = self.servers.map_or(plan.shape.cs, |servers| servers.max(plan.shape.cs));
+        plan.shape.lanes = self.lanes.or(plan.shape.lanes);
         plan
     }
 }

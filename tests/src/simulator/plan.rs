@@ -50,6 +50,8 @@ pub struct Shape {
     /// Chunk server n stands in rack n modulo this.
     pub racks: usize,
     pub clients: usize,
+    /// Clients read and write through front ends on so many lanes, without a read cache. `None`: by calls, with one.
+    pub lanes: Option<usize>,
     pub files: usize,
     /// Clients open files for reading too, and share them.
     pub readers: bool,
@@ -399,6 +401,7 @@ impl Plan {
         let mut shape = Shape {
             chain_from_bytes: CHAIN_FROM_BYTES[seed as usize % 3],
             gives_up_early: seed % 4 == 0,
+            lanes: (seed % 5 == 2).then_some(3),
             ..shape(&mut rng, harsh)
         };
         let loses_one = seed % 16 == 11;
@@ -439,6 +442,7 @@ pub(super) fn shape(rng: &mut Rng, harsh: bool) -> Shape {
         },
         chain_from_bytes: CHAIN_FROM_BYTES[0],
         gives_up_early: false,
+        lanes: None,
         harsh,
     }
 }

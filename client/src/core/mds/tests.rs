@@ -275,7 +275,7 @@ fn a_request_waits_for_a_silent_chunk_server_once_and_asks_for_another_from_then
     let mut core = with_open_file(&mut io, LeaseMode::Read, opened_with_chunk(1));
     core.transfer(&mut io, FILE, 0, 4096, Job::Read, Box::new(|_, _, _| ()));
     io.advance(core.config.silence);
-    core.lanes_tick(&mut io);
+    core.lanes.own.links.tick(&mut io);
     core.deliver(&mut io);
     assert_eq!(core.stats.refreshes, 1);
     // The metadata servers have not noticed yet, and their new master has never seen the server. It is tried again
@@ -331,6 +331,8 @@ fn a_new_session_has_new_connections_to_chunk_servers() {
     let (client, taken_out) = (ClientId(2), Vec::new());
     core.mds_probed(&mut io, MdsReply::Session { client, lease_timeout_ms: 10_000, taken_out });
     core.mds_finish(&mut io, core.mds.last_request, opened_with_chunk(2));
+    core.deliver(&mut io);
+    core.count_own_lane();
     assert_eq!((core.stats.connects, core.stats.refreshes), (2, 0));
 }
 
