@@ -5,7 +5,8 @@
 //!   the password may ask for a certificate and for nothing else;
 //! - a node that was taken out of the cluster has no connection;
 //! - no peer is too old for the cluster's feature level, and clients and shards are told when that rises;
-//! - a peer has one connection: one of a newer generation ends the older ones before its first frame is handled;
+//! - a peer has one connection: one of a newer generation ends the older ones before its first frame is handled, except
+//!   that of a registered shard ([`Net::serves_shard`]);
 //! - each server sends raft messages on connections it opened itself and receives on those it accepted, so two servers
 //!   that connect to each other at the same time don't compete. The exception is a server that was added while this one
 //!   was away, and may be the master by now: it is answered on its own connection. Otherwise this server would never
@@ -62,6 +63,8 @@ struct Conn {
     agreed: Option<Agreed>,
     /// A shard has said that the cluster's stamp is on its disk.
     has_recorded: bool,
+    /// A shard has registered on it.
+    is_registered: bool,
 }
 
 impl Conn {
@@ -74,6 +77,7 @@ impl Conn {
             heard: now,
             agreed: None,
             has_recorded: false,
+            is_registered: false,
         }
     }
 
@@ -549,9 +553,18 @@ impl Net {
         }
     }
 
+    /// A shard has registered on this connection. Only a registration can replace it: a clone of the server may have the
+    /// newer generation.
+    pub fn serves_shard(&mut self, conn: ConnId) {
+        if let Some(entry) = self.conns.get_mut(&conn) {
+            entry.is_registered = true;
+        }
+    }
+
     /// Ends older connections of the same peer.
     fn end_older(&mut self, conn: ConnId, peer: &Peer, io: &mut dyn Io) -> Vec<NetEvent> {
-        let is_older = |c: &Conn| matches!(&c.role, Role::Peer(old) if peer.replaces(old));
+        let is_older =
+            |c: &Conn| !c.is_registered && matches!(&c.role, Role::Peer(old) if peer.replaces(old));
         let older: Vec<ConnId> =
             self.conns.iter().filter(|(id, c)| **id != conn && is_older(c)).map(|(id, _)| *id).collect();
         older.into_iter().flat_map(|id| self.drop_conn(id, "replaced by a newer connection", io)).collect()

@@ -1,7 +1,7 @@
 //! Requests and reports of chunk servers' shards.
 
 use super::complaints::Complaints;
-use super::registry::Registration;
+use super::registry::{NotAdmitted, Registration};
 use super::waiting::{Patience, Request};
 use super::{Master, nodes, upgrade};
 use crate::server::{Asker, Context, Waiter};
@@ -135,6 +135,9 @@ impl Master {
             && record.tier == tier
             && record.shards == shards;
         let registration = Registration { cs, shard, shards, addr, incarnation, space, flags };
+        if let Err(why) = self.registry.admit(&registration, cx.now()) {
+            return not_admitted(asker, why, cx);
+        }
         if same {
             return self.finish_register(asker, &registration, cx);
         }
@@ -151,8 +154,9 @@ impl Master {
         let now = cx.now();
         let replaced = match self.registry.register(asker.conn, r, now) {
             Ok(replaced) => replaced,
-            Err(why) => return turn_away(asker, Status::Exists, why, cx),
+            Err(why) => return not_admitted(asker, why, cx),
         };
+        cx.net.serves_shard(asker.conn);
         self.inventory.expect_reports(now);
         // The old one may come back: the new one could be an old copy, which its journal tells only later.
         if let Some(old) = replaced {
@@ -204,6 +208,13 @@ impl Master {
 fn turn_away(asker: Asker, status: Status, why: String, cx: &mut Context<'_>) {
     cx.command_cs(asker.conn, &CsCommand::Expelled { why: why.clone() });
     cx.refuse(asker, status, why);
+}
+
+fn not_admitted(asker: Asker, why: NotAdmitted, cx: &mut Context<'_>) {
+    match why {
+        NotAdmitted::Copy(why) => turn_away(asker, Status::Exists, why, cx),
+        NotAdmitted::Contested(why) => cx.refuse(asker, Status::Exists, why),
+    }
 }
 
 fn ids(chunks: &[ChunkReport]) -> Vec<ChunkId> {

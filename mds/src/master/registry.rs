@@ -35,6 +35,9 @@ const SLOW_SHARE: usize = 5;
 /// After a primary complained about a CS, it gets no repairs for this long.
 const SUSPECT_REST: Duration = Duration::from_secs(3);
 
+/// A server that is heard this long after another has claimed its number is alive: its last heartbeats are not just late.
+const PROVES_ALIVE: Duration = Duration::from_secs(2);
+
 /// Address of a shard that the master does not know (yet).
 pub const UNKNOWN_ADDR: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
@@ -92,6 +95,8 @@ struct Server {
     returned: (Timestamp, Duration),
     /// How long it was away before, if it is lost again and again: since it last stayed for `offline_after`.
     lost_before: Duration,
+    /// Since when a process at another address has claimed to be this server.
+    contested_since: Option<Timestamp>,
     suspected_at: Option<Timestamp>,
     slow: Option<SlowRest>,
     /// The state last written to the event log.
@@ -127,6 +132,15 @@ pub struct Registration {
     pub incarnation: u64,
     pub space: Space,
     pub flags: String,
+}
+
+/// Why a shard is not registered.
+#[derive(PartialEq, Eq, Debug)]
+pub enum NotAdmitted {
+    /// It runs on a copy of the server's directory, and must exit.
+    Copy(String),
+    /// The server is connected from another address. It may have moved, so the shard tries again.
+    Contested(String),
 }
 
 pub struct CsRegistry {
@@ -211,18 +225,9 @@ impl CsRegistry {
         now.since(self.since) < self.grace
     }
 
-    /// Registers a shard. Returns the connection it replaces, or why it is refused.
-    pub fn register(
-        &mut self,
-        conn: ConnId,
-        r: &Registration,
-        now: Timestamp,
-    ) -> Result<Option<ConnId>, String> {
-        // In the grace time all come, and allocations that fail are tried again with the next tick.
-        if !self.in_grace(now) {
-            self.candidates = None;
-        }
-        let server = self.servers.entry(r.cs).or_insert_with(|| Server::missing(now));
+    /// Whether a shard may register, and is not a copy of the server. This precedes any change of the server's record.
+    pub fn admit(&mut self, r: &Registration, now: Timestamp) -> Result<(), NotAdmitted> {
+        let Some(server) = self.servers.get_mut(&r.cs) else { return Ok(()) };
         let accepted = |shard: ShardIndex| server.latest.get(&shard).copied().unwrap_or(0);
         let latest = (0..r.shards).map(|shard| accepted(ShardIndex(shard))).min().unwrap_or(0);
         // Of two copies that have started equally often, the one that is here stays.
@@ -231,7 +236,7 @@ impl CsRegistry {
             && accepted(r.shard) == r.incarnation
             && server.addrs.get(&r.shard) != Some(&r.addr);
         if latest > r.incarnation || has_twin {
-            return Err(format!(
+            return Err(NotAdmitted::Copy(format!(
                 "a newer instance (start {}) of CS#{} has already registered, so shard {} at {} (start {}) is a \
                  duplicate or runs on {OLD_COPY}. Stop it, and create a new server with make-cs",
                 latest.max(r.incarnation),
@@ -239,8 +244,39 @@ impl CsRegistry {
                 r.shard,
                 r.addr,
                 r.incarnation
-            ));
+            )));
         }
+        // A copy that has been started more often looks like a restart, but the original does not fall silent.
+        let rival = server.shards.iter().find_map(|(shard, session)| {
+            let addr = server.addrs.get(shard).filter(|addr| addr.ip() != r.addr.ip())?;
+            (now.since(session.heard) <= self.silence_timeout).then_some((addr.ip(), session.heard))
+        });
+        let Some((ip, heard)) = rival else { return Ok(()) };
+        if heard <= server.contested_since.get_or_insert(now).after(PROVES_ALIVE) {
+            return Err(NotAdmitted::Contested(format!("CS#{} is still connected from {ip}", r.cs)));
+        }
+        server.contested_since = None;
+        Err(NotAdmitted::Copy(format!(
+            "CS#{} is running at {ip}, so shard {} at {} is a duplicate or runs on {OLD_COPY}. Stop it, and create a new \
+             server with make-cs",
+            r.cs, r.shard, r.addr
+        )))
+    }
+
+    /// Registers a shard. Returns the connection it replaces.
+    pub fn register(
+        &mut self,
+        conn: ConnId,
+        r: &Registration,
+        now: Timestamp,
+    ) -> Result<Option<ConnId>, NotAdmitted> {
+        self.admit(r, now)?;
+        // In the grace time all come, and allocations that fail are tried again with the next tick.
+        if !self.in_grace(now) {
+            self.candidates = None;
+        }
+        let server = self.servers.entry(r.cs).or_insert_with(|| Server::missing(now));
+        server.contested_since = None;
         let session = Session {
             conn,
             incarnation: r.incarnation,

@@ -1,6 +1,6 @@
 //! Servers that start on an old copy of their directory, with real processes.
 
-use crate::common::{Cluster, Running, pattern, read, run, run_command, wait_until, write_synced};
+use crate::common::{Bare, Cluster, Running, pattern, read, run, run_command, wait_until, write_synced};
 use std::fs::{self, File};
 use std::io::Write;
 use std::process::Command;
@@ -38,6 +38,43 @@ fn an_old_copy_of_a_chunk_server_is_refused_and_the_server_itself_is_not() {
     assert!(read(&c.mnt("file")) == new);
     c.check();
     drop(running);
+}
+
+#[test]
+fn a_clone_of_a_running_chunk_server_is_refused_and_leaves_no_trace() {
+    let b = Bare::new("clone").start();
+    let (server, clone, etc) = (b.dir.path("cs"), b.dir.path("clone"), b.dir.path("etc"));
+    let start = |dir: &str| Running::start("pstorage-csd", &["-r", dir, "--etc", &etc]);
+    let record = || {
+        let stat: serde_json::Value = serde_json::from_str(b.admin(&["--json", "stat"]).ok()).unwrap();
+        ["status", "tier", "location"].map(|key| stat["cs"][0].get(key).expect(key).clone())
+    };
+    drop(b.start_cs());
+    wait_until("it is missed", LONG, || record()[0] != "active");
+    run_command(Command::new("cp").args(["-a", &server, &clone])).ok();
+    b.admin(&["configure-cs", "-r", &clone, "-a", "127.0.0.2", "-t", "2", "--location", "far.far.away"]).ok();
+    let mut original = start(&server);
+    wait_until("it is back", LONG, || record()[0] == "active");
+    let before = record();
+    // The first time both have started equally often, and the second time the clone more often.
+    for _ in 0..2 {
+        b.daemon("pstorage-csd", "clone").refused(&["duplicate", "make-cs"]);
+        assert_eq!(record(), before);
+    }
+    assert!(original.0.try_wait().unwrap().is_none(), "the original runs on");
+
+    // A disk that was pulled from a host which hangs looks the same, until that host has been silent for long enough.
+    drop(original);
+    let stopped = start(&server);
+    wait_until("it is back", LONG, || record()[0] == "active");
+    stopped.signal("-STOP");
+    fs::remove_dir_all(&clone).unwrap();
+    run_command(Command::new("cp").args(["-a", &server, &clone])).ok();
+    b.admin(&["configure-cs", "-r", &clone, "-a", "127.0.0.2", "-t", "2"]).ok();
+    let _moved = start(&clone);
+    wait_until("the moved disk to be let in", LONG, || {
+        record()[..2] == [serde_json::json!("active"), 2.into()]
+    });
 }
 
 #[test]
