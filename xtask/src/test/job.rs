@@ -98,6 +98,11 @@ impl Tally {
         is_ok
     }
 
+    /// Records a failure of something other than a job.
+    pub fn fail(&self, name: &str, why: String) {
+        self.results().failures.push((name.into(), why));
+    }
+
     /// Runs jobs in their order, `at_once` at a time.
     pub fn run_all(&self, jobs: Vec<Job>, at_once: usize) {
         let queue = Mutex::new(jobs.into_iter());

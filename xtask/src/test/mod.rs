@@ -33,7 +33,12 @@ pub fn all(filters: &[String]) -> Outcome {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             if tally.run(Job::new("build of the unit tests", niced(unit_tests().arg("--no-run")))) {
-                tally.run(Job::new("unit tests", niced(unit_tests().arg("--").args(filters))));
+                match programs::unit_tests(unit_tests()) {
+                    Ok(units) => {
+                        tally.run_all(units.into_iter().map(|unit| unit_job(unit, filters)).collect(), cores)
+                    }
+                    Err(why) => tally.fail("list of the unit tests", why),
+                }
             }
         });
         scope.spawn(|| {
@@ -63,6 +68,11 @@ fn unit_tests() -> Command {
     unoptimised::wrap(&mut command);
     command.args(["test", "--workspace", "--no-fail-fast", "--lib", "--bin", "pcs-lab", "--bin", "xtask"]);
     command
+}
+
+/// Cargo would run the programs one after the other, and most have one long test that leaves the other cores idle.
+fn unit_job((name, mut command): (String, Command), filters: &[String]) -> Job {
+    Job::new(&format!("unit tests of {name}"), niced(command.args(filters)))
 }
 
 /// The same command at a lower priority. Not at the lowest: the loads of tests take all the CPU time that they get.

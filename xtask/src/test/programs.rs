@@ -60,6 +60,20 @@ impl TestPrograms {
     }
 }
 
+/// The name and command of each program that `cargo_test` would run. They are built already.
+pub fn unit_tests(mut cargo_test: Command) -> Outcome<Vec<(String, Command)>> {
+    let messages =
+        output(cargo_test.args(["--no-run", "--quiet", "--message-format=json-render-diagnostics"]))?;
+    let program = |message: &str| {
+        let (program, manifest) = (executable(message)?, path_in(message, "manifest_path", "target")?);
+        let mut command = command(&program);
+        command.current_dir(manifest.parent()?);
+        Some((target_name(&program).to_string(), command))
+    };
+    let programs: Vec<_> = messages.lines().filter_map(program).collect();
+    if programs.is_empty() { Err("cargo names no program".into()) } else { Ok(programs) }
+}
+
 fn as_cargo_starts(program: &Path) -> Command {
     let mut command = command(program);
     // A test that built the programs itself would wait for cargo's lock, which the build of the unit tests holds.
@@ -69,8 +83,13 @@ fn as_cargo_starts(program: &Path) -> Command {
 
 /// The executable that one of cargo's JSON messages names.
 fn executable(message: &str) -> Option<PathBuf> {
-    let (_, rest) = message.split_once(r#""executable":""#)?;
-    let (path, _) = rest.split_once(r#"","fresh":"#)?;
+    path_in(message, "executable", "fresh")
+}
+
+/// The value of `key`, which ends where the `next` key begins.
+fn path_in(message: &str, key: &str, next: &str) -> Option<PathBuf> {
+    let (_, rest) = message.split_once(&format!(r#""{key}":""#))?;
+    let (path, _) = rest.split_once(&format!(r#"","{next}":"#))?;
     Some(path.replace(r#"\""#, "\"").replace(r"\\", r"\").into())
 }
 
