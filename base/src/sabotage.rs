@@ -91,6 +91,12 @@ pub enum Sabotage {
     LaneIgnoresClaims,
     /// The control node repeats a lane's write while the first copy may still arrive.
     LaneIsNotFenced,
+    /// A journal may end before a batch that was durable at the last checkpoint.
+    TrustJournalEnd,
+    /// A replica is taken to have all writes below its highest sequence.
+    IgnoreGaps,
+    /// A restarted primary fetches no blocks that are newer on other replicas.
+    KeepOlderBlocks,
 }
 
 impl Sabotage {

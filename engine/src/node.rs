@@ -670,7 +670,7 @@ impl CsShard {
                         "has a full file system: free some space there, as writes wait for it".into();
                     self.ask_mds(io, CsRequest::Event { severity: Severity::Err, message });
                 }
-                Outcome::Mended(file) => {
+                Outcome::Repaired(file) => {
                     tracing::error!(file, "damage_mended");
                     self.scrub.count_damage();
                     let message = format!("has found damage in {file}: it is rewritten, nothing is lost");

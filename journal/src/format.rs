@@ -64,6 +64,8 @@ pub(super) struct Superblock {
     /// Where replay starts.
     pub start: Place,
     pub checkpoint: Checkpoint,
+    /// Replay must reach this batch: the owner's checkpoint may depend on it. 0 if release 0.1 or 0.2 wrote the block.
+    pub durable: u64,
 }
 
 /// State of the journal's owner. It changes in the same atomic write as the start of replay.
@@ -72,6 +74,7 @@ pub struct Checkpoint(pub [u64; CHECKPOINT_WORDS]);
 
 pub const CHECKPOINT_WORDS: usize = 5;
 const CHECKPOINT_AT: usize = 72;
+const DURABLE_AT: usize = CHECKPOINT_AT + 8 * CHECKPOINT_WORDS;
 
 impl Superblock {
     pub fn encode(&self) -> Buf {
@@ -87,6 +90,7 @@ impl Superblock {
         for (i, word) in self.checkpoint.0.iter().enumerate() {
             b[CHECKPOINT_AT + 8 * i..][..8].copy_from_slice(&word.to_le_bytes());
         }
+        b[DURABLE_AT..][..8].copy_from_slice(&self.durable.to_le_bytes());
         let crc = crc_without(&b, 12);
         b[12..16].copy_from_slice(&crc.to_le_bytes());
         b.freeze()
@@ -110,6 +114,7 @@ impl Superblock {
             ring_bytes: u64_at(b, 40),
             start: Place { position: u64_at(b, 48), sequence: u64_at(b, 56), previous_crc: u32_at(b, 64) },
             checkpoint: Checkpoint(std::array::from_fn(|i| u64_at(b, CHECKPOINT_AT + 8 * i))),
+            durable: u64_at(b, DURABLE_AT),
         };
         if block.ring_bytes == 0 || block.ring_bytes % BLOCK_BYTES as u64 != 0 {
             return damaged(format!("ring of {} bytes", block.ring_bytes));

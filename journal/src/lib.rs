@@ -11,8 +11,8 @@
 //!   another journal or in a wrong place is never mistaken for the next one;
 //! - space is only reused after a superblock on stable storage says that replay starts behind it;
 //! - every superblock is written to both places, one after the other, so one lost write never brings back an older one;
-//! - replay ends at the first incomplete batch. If a later batch says that this one was durable, acknowledged data is
-//!   corrupt: that is an error, never a silent end.
+//! - replay ends at the first incomplete batch. If a later batch or the superblock says that this one was durable,
+//!   acknowledged data is corrupt: that is an error, never a silent end.
 
 mod format;
 mod replay;
@@ -141,6 +141,8 @@ pub struct Journal {
     next: Place,
     /// All batches up to this sequence are durable.
     durable: u64,
+    /// The same for the superblock, without batches that were only replayed: a killed process may not have flushed them.
+    flushed: u64,
     /// Start of replay: as requested, and as on stable storage.
     trim: u64,
     trim_on_disk: u64,
@@ -217,6 +219,7 @@ impl Journal {
             places: VecDeque::new(),
             next: Place { sequence: 1, ..Place::default() },
             durable: 0,
+            flushed: 0,
             trim: 0,
             trim_on_disk: 0,
             superblock_generation: 0,
@@ -405,6 +408,7 @@ impl Journal {
             ring_bytes: self.ring_bytes,
             start: write.start,
             checkpoint: write.checkpoint,
+            durable: self.flushed,
         };
         self.superblock_in_flight = Some(write);
         let place = (self.superblock_generation % 2) as usize;
@@ -415,7 +419,7 @@ impl Journal {
 
     /// Compares both superblocks, read while none was being written, with what was written, and writes damaged ones
     /// again. A crash during that does no further harm. Returns whether any was damaged.
-    pub fn mend_superblocks(&mut self, io: &mut dyn Io, read: &[u8]) -> bool {
+    pub fn repair_superblocks(&mut self, io: &mut dyn Io, read: &[u8]) -> bool {
         let known = self.superblock_in_flight.is_none() && self.superblocks.iter().all(|b| !b.is_empty());
         let differs = |at: usize| self.superblocks[at][..] != read[at * BLOCK_BYTES..][..BLOCK_BYTES];
         let damaged = usize::from(!differs(0))..1 + usize::from(differs(1));
@@ -428,6 +432,11 @@ impl Journal {
             Some(SuperblockWrite { start, checkpoint: self.checkpoint_on_disk, is_first_copy: false });
         io.write(self.file, offset, parts, Durability::Durable, OpId(SUPERBLOCK_OP));
         true
+    }
+
+    #[deprecated = "use `repair_superblocks`"]
+    pub fn mend_superblocks(&mut self, io: &mut dyn Io, read: &[u8]) -> bool {
+        self.repair_superblocks(io, read)
     }
 
     fn superblock_done(&mut self, io: &mut dyn Io) {
@@ -548,7 +557,7 @@ impl Journal {
         }
         while self.in_flight.front().is_some_and(|b| b.done) {
             let mut batch = self.in_flight.pop_front().expect("looked at above");
-            self.durable = batch.sequence;
+            (self.durable, self.flushed) = (batch.sequence, batch.sequence);
             let position = Position(batch.position);
             let durable = |(token, at)| {
                 let payload_at = batch.payloads_at + u64::from(at);
@@ -574,7 +583,7 @@ impl Journal {
                 self.checkpoint = superblock.checkpoint;
                 self.checkpoint_on_disk = superblock.checkpoint;
                 self.next = replay.next;
-                self.durable = self.next.sequence - 1;
+                (self.durable, self.flushed) = (self.next.sequence - 1, superblock.durable);
                 self.places = std::mem::take(&mut replay.places);
                 self.unreadable_end = replay.unreadable_end;
                 self.phase = Phase::Running;

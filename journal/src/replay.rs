@@ -142,7 +142,21 @@ impl Replay {
             Stage::Done => Ok(None),
         }?;
         self.window = next.unwrap_or_default();
+        if next.is_none() {
+            self.check_end()?;
+        }
         Ok(next)
+    }
+
+    /// A checkpoint may hold some effects of the records behind it, such as their sequences, and lack their data.
+    fn check_end(&self) -> Result<(), JournalError> {
+        let durable = self.superblock.as_ref().map_or(0, |s| s.durable);
+        if durable < self.next.sequence || on(Sabotage::TrustJournalEnd) {
+            return Ok(());
+        }
+        let place = RING_START + self.next.position % self.ring_bytes();
+        let expected = format!("batch {} (the superblock says it was durable)", self.next.sequence);
+        Err(self.corrupt(place, expected, self.end_found.clone()))
     }
 
     fn ring_bytes(&self) -> u64 {

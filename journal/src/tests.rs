@@ -245,6 +245,23 @@ fn a_lost_write_of_a_superblock_does_not_bring_back_an_older_checkpoint() {
 }
 
 #[test]
+fn a_last_batch_that_is_lost_or_damaged_is_missed_once_a_checkpoint_has_followed() {
+    for effect in [FaultEffect::Lost, FaultEffect::WriteFlip] {
+        let (mut io, mut journal) = created();
+        io.fault(FaultRule::next(FaultOn::Write, PATH, effect));
+        append(&mut io, &mut journal, 1, 4096).unwrap();
+        settle(&mut io, &mut journal, &mut Seen::default());
+        journal.trim_with(&mut io, Position(0), Checkpoint([7; 5]));
+        settle(&mut io, &mut journal, &mut Seen::default());
+        let (_, seen) = reopened(&mut TestIo::with_disk(io.crash(CrashKind::Power, 1), 1));
+        assert!(
+            seen.broken.is_some_and(|error| error.contains("batch 1 (the superblock says")),
+            "{effect:?}"
+        );
+    }
+}
+
+#[test]
 fn a_truncated_journal_is_refused() {
     let (mut io, mut journal) = created();
     for token in 0..3 {
@@ -263,7 +280,14 @@ fn an_intact_superblock_with_impossible_numbers_is_refused() {
         let (mut io, journal) = created();
         let start = Place { position, sequence, previous_crc: 0 };
         let (uuid, ring_bytes) = (journal.uuid, journal.ring_bytes);
-        let block = Superblock { uuid, generation: 8, ring_bytes, start, checkpoint: Checkpoint::default() };
+        let block = Superblock {
+            uuid,
+            generation: 8,
+            ring_bytes,
+            start,
+            checkpoint: Checkpoint::default(),
+            durable: 0,
+        };
         io.disk().poke(PATH, 0, &block.encode());
         assert!(reopened(&mut io).1.broken.is_some_and(|error| error.contains("the start of replay")));
     }
@@ -329,10 +353,11 @@ fn golden_batch_header_and_superblock() {
         ring_bytes: 4096,
         start: Place { position: 3, sequence: 4, previous_crc: 5 },
         checkpoint: Checkpoint([6, 0, 0, 9, 0]),
+        durable: 11,
     };
     let bytes = block.encode();
     assert_eq!(&bytes[0..12], b"PSJSUPER\x01\0\0\0");
-    assert_eq!((bytes[64], bytes[72], bytes[96]), (5, 6, 9));
+    assert_eq!((bytes[64], bytes[72], bytes[96], bytes[112]), (5, 6, 9, 11));
     assert_eq!(u64::from_le_bytes(bytes[32..40].try_into().unwrap()), 2);
     assert_eq!(Superblock::decode(&bytes).unwrap(), block);
 }

@@ -20,6 +20,7 @@ use base::fields::{u32_at, u64_at};
 use base::{BLOCK_BYTES, Buf, BufMut, is_zero};
 use smallvec::SmallVec;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::ops::Range;
 
 /// The CRC of one block as stored and sent. 0 means "never written: zeros"; a computed CRC of 0 becomes 1.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -217,6 +218,16 @@ pub struct TailEntry {
     pub block_count: u32,
 }
 
+impl TailEntry {
+    pub fn new(sequence: Sequence, blocks: &Range<u32>) -> TailEntry {
+        TailEntry { sequence, first_block: blocks.start, block_count: blocks.end - blocks.start }
+    }
+
+    pub fn blocks(&self) -> Range<u32> {
+        self.first_block..self.first_block.saturating_add(self.block_count)
+    }
+}
+
 /// Metadata of Prepared (rkyv): the state of a replica.
 #[derive(Clone, PartialEq, Eq, Debug, Default, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub struct Prepared {
@@ -229,4 +240,30 @@ pub struct Prepared {
     pub tail: Vec<TailEntry>,
     /// A large write is incomplete here.
     pub torn: bool,
+}
+
+/// Which writes a replica has. Unlike its tail, this never claims too much.
+#[derive(Clone, PartialEq, Eq, Debug, Default, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Holdings {
+    /// The replica has every write up to this one, except those in `torn`.
+    pub complete: Sequence,
+    /// Stored writes above `complete`.
+    pub early: Vec<TailEntry>,
+    /// Large writes whose blocks may still have their previous contents.
+    pub torn: Vec<TailEntry>,
+}
+
+/// Metadata of Prepared with [`crate::flags::HOLDINGS`] (rkyv).
+#[derive(Clone, PartialEq, Eq, Debug, Default, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Prepared4 {
+    pub state: Prepared,
+    pub holdings: Holdings,
+}
+
+impl From<Prepared> for Prepared4 {
+    /// Below feature level 3, a replica is taken to have every write up to its highest sequence.
+    fn from(state: Prepared) -> Prepared4 {
+        let complete = state.last_sequence.max(state.committed);
+        Prepared4 { state, holdings: Holdings { complete, ..Holdings::default() } }
+    }
 }

@@ -59,6 +59,10 @@ pub mod flags {
     /// Write, Read, Discard, from feature level 3 on: the client reads from secondaries too. The primary's answer has its
     /// watermark as `committed`, or 0; a Read at a secondary repeats it.
     pub const NEAR: u16 = 512;
+    /// Forward, ForwardDiscard, Stamp: the receiver may lack earlier writes, so its version does not rise. Level 3.
+    pub const PARTIAL: u16 = 1 << 14;
+    /// Prepare: asks for a [`crate::data::Prepared4`]. Prepared: the metadata is one. Level 3.
+    pub const HOLDINGS: u16 = 1 << 15;
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, strum::FromRepr)]

@@ -1,6 +1,7 @@
 //! The cluster's feature level, as this shard knows it.
 
 use super::CsShard;
+use crate::replication::Doubt;
 use shards::Io;
 
 impl CsShard {
@@ -11,5 +12,8 @@ impl CsShard {
             store.set_level(self.level);
         }
         self.replication.set_level(self.level);
+        let never_ran_0_1 = self.rules.stamp.id.is_some_and(|id| !id.is_upgraded());
+        let halts = never_ran_0_1 && !self.config.accepts_loss;
+        self.replication.set_doubt(if halts { Doubt::Halts } else { Doubt::Leads });
     }
 }

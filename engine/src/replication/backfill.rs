@@ -117,7 +117,7 @@ impl Replication {
         }
         let (mut to_backfill, mut learners) = (Vec::new(), BTreeMap::new());
         for replica in known.grant.replicas.iter().filter(|r| primary.learners.contains_key(&r.addr)) {
-            let answer = &primary.prepared[&replica.addr];
+            let answer = &primary.prepared[&replica.addr].state;
             let left =
                 known.in_sync_until.iter().find(|(cs, until)| *cs == replica.cs && *until < known.epoch);
             let missed_nothing = left.is_some() && missed.contains(&replica.cs);
@@ -168,8 +168,8 @@ impl Replication {
                     _ if filling > 0 => {}
                     // The pieces have sequences that only the learners know, and a learner may have needed none.
                     None => {
-                        let stamp = self.start_stamp(chunk, store, io);
-                        self.primary_mut(chunk).expect("it leads").backfill_stamp = Some(stamp);
+                        primary.backfill_stamp = Some(primary.next_sequence);
+                        self.start_stamp(chunk, store, io);
                     }
                     Some(stamp) if primary.flights.get(stamp).is_none() => self.backfilled(chunk),
                     Some(_) => {}

@@ -79,6 +79,7 @@ impl Replication {
         store: &mut Store,
         io: &mut dyn Io,
     ) {
+        store.announce(head.chunk, meta.sequence);
         match self.chains.halves.remove(&name(&head)) {
             Some((Half::Payload(payload), _)) => self.join(conn, head, meta, payload, store, io),
             _ => {

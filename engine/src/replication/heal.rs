@@ -271,9 +271,10 @@ impl Replication {
             Ok(other) => unreachable!("a copy ends with {other:?}"),
             Err(error) => (status_of(&error), Buf::empty(), BlockCrcs::new()),
         };
-        // With a torn write, older data is in the place of what the version promises.
-        let is_torn = store.chunk(head.chunk).is_some_and(|info| info.is_torn());
-        let version = if is_torn { Version::default() } else { version_of(head.chunk, store) };
+        // With a torn or missing write, older data is in the place of what the last sequence promises.
+        let has_gap =
+            store.chunk(head.chunk).is_some_and(|info| info.is_torn() || info.version() < info.last_sequence);
+        let version = if has_gap { Version::default() } else { version_of(head.chunk, store) };
         let mut reply = head.reply(Kind::Fetched, status);
         reply.epoch = self.epoch_of(head.chunk, store);
         self.actions.push(Action::Reply(conn, Frame::data(reply, &version.tell(crcs), data)));

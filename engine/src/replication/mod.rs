@@ -34,6 +34,7 @@ mod forks;
 mod gone;
 mod heal;
 mod near;
+mod newest;
 mod pace;
 mod primary;
 mod reconcile;
@@ -68,6 +69,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 use traces::Traces;
+pub use version::Doubt;
 use version::{Standing, proven_watermark};
 use wire::cs_api::{ChunkReport, ChunkSet, CsCommand, CsRequest, MOST_REVOKED};
 use wire::mds_api::Severity;
@@ -122,6 +124,11 @@ enum Purpose {
     },
     /// Adopting an epoch as primary.
     Adopt {
+        chunk: ChunkId,
+        activation: u64,
+    },
+    /// Storing blocks that were newer on another replica.
+    Newer {
         chunk: ChunkId,
         activation: u64,
     },
@@ -213,6 +220,7 @@ impl Known {
 pub struct Replication {
     me: CsId,
     level: FeatureLevel,
+    doubt: Doubt,
     chunks: BTreeMap<ChunkId, Known>,
     /// Chunks led here that have work, and some whose work has just ended. Periodic checks only look at these, so that
     /// their cost does not grow with the number of chunks.
@@ -330,6 +338,7 @@ impl Replication {
         Replication {
             me,
             level: FeatureLevel::default(),
+            doubt: Doubt::default(),
             mistaken_for_new: BTreeSet::new(),
             chunks: BTreeMap::new(),
             busy: BTreeSet::new(),
@@ -366,6 +375,10 @@ impl Replication {
     /// Version stamps on other replicas and block repair need feature level 2.
     pub fn set_level(&mut self, level: FeatureLevel) {
         self.level = level;
+    }
+
+    pub fn set_doubt(&mut self, doubt: Doubt) {
+        self.doubt = doubt;
     }
 
     /// Returns the list of actions and leaves `empty` in its place, so that its memory is reused.
@@ -573,6 +586,9 @@ impl Replication {
         match frame.head.kind {
             Kind::Stored => self.on_stored(from, &frame.head, store, io),
             Kind::Prepared => self.on_prepared(from, &frame, store, io),
+            Kind::Fetched if frame.head.request & reconcile::OF_ACTIVATION != 0 => {
+                self.on_newer(from, frame, store, io)
+            }
             Kind::Fetched => self.on_fetched(from, frame, store, io),
             other => tracing::warn!(?other, %from, "unexpected answer of a chunk server"),
         }
@@ -818,6 +834,7 @@ impl Replication {
                 self.copy_read(chunk, activation, sequence, give_up, result, store, io)
             }
             Purpose::Adopt { chunk, activation } => self.adopted(chunk, activation, result, store, io),
+            Purpose::Newer { chunk, activation } => self.newer_stored(chunk, activation, result, store),
             Purpose::Read { conn, head, watermark, since, began } => {
                 self.time_read(&head, &result, since, began, io);
                 self.read_done(conn, head, watermark, result, store);

@@ -3,6 +3,7 @@
 
 use super::backfill::{BackfillKind, Fill};
 use super::flights::{Flight, Flights, Peers};
+use super::newest::Newer;
 use super::slow::Times;
 use super::version::Standing;
 use super::{Action, Known, Purpose, Queue, Replication, done_kind, secondaries, status_of};
@@ -15,10 +16,10 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 use wire::cs_api::{ChunkReport, CsRequest};
-use wire::data::first_mismatch;
+use wire::data::{Prepared4, first_mismatch};
 use wire::{
     BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId, DataMeta, Epoch, FeatureLevel, Frame, Head, Kind, LeaseId,
-    Prepared, Sequence, Status, flags,
+    Sequence, Status, flags,
 };
 
 /// A request that waits for longer is answered with Busy, so that the client can tell its user why it waits.
@@ -102,7 +103,11 @@ pub(super) struct Primary {
     pub(super) activation: u64,
     phase: Phase,
     pub(super) own_epoch_durable: bool,
-    pub(super) prepared: BTreeMap<SocketAddr, Prepared>,
+    pub(super) prepared: BTreeMap<SocketAddr, Prepared4>,
+    /// Blocks that are newer elsewhere, once that is known. The last piece is fetched next.
+    pub(super) to_fetch: Option<Vec<Newer>>,
+    /// Writes of fetched blocks in progress.
+    pub(super) storing: usize,
     pub(super) awaited: BTreeSet<SocketAddr>,
     /// When the activation or, if that was later, the last copy began.
     pub(super) went_on_at: Timestamp,
@@ -146,6 +151,11 @@ impl Primary {
     /// The watermark to send to a peer: none for learners (docs/internals/replication.md, invariant 6).
     pub fn watermark_for(&self, peer: &SocketAddr, committed: Sequence) -> Sequence {
         if self.learners.contains_key(peer) { Sequence(0) } else { committed }
+    }
+
+    /// Whether a peer lacks data that is older than the writes which it is sent now.
+    pub fn is_incomplete(&self, peer: &SocketAddr) -> bool {
+        self.learners.contains_key(peer) && self.backfill_stamp.is_none()
     }
 
     /// The last sequence that was assigned.
@@ -244,13 +254,16 @@ impl Primary {
     }
 
     pub fn waits_for_quiet(&self) -> bool {
-        self.phase == Phase::Preparing && self.own_epoch_durable && self.awaited.is_empty()
+        self.phase == Phase::Preparing
+            && self.own_epoch_durable
+            && self.awaited.is_empty()
+            && self.storing == 0
     }
 
     /// Frees the memory that only work needs, also that of empty lists: a server leads many chunks, most of them quiet.
     pub fn rest(&mut self) {
         (self.flights, self.queue) = (Flights::default(), Queue::new());
-        (self.prepared, self.awaited) = (BTreeMap::new(), BTreeSet::new());
+        (self.prepared, self.awaited, self.to_fetch) = (BTreeMap::new(), BTreeSet::new(), None);
         if self.expect_empty.is_empty() {
             self.expect_empty = BTreeSet::new();
         }
@@ -411,7 +424,7 @@ impl Replication {
 
     fn start_write(&mut self, chunk: ChunkId, request: ClientRequest, store: &mut Store, io: &mut dyn Io) {
         let me = self.me;
-        let is_last = self.has_damaged_last_copy(chunk);
+        let (is_last, partial) = (self.has_damaged_last_copy(chunk), self.partial_flag());
         let Some(known) = self.chunks.get_mut(&chunk) else { return };
         let epoch = known.epoch;
         let members: Peers = secondaries(&known.grant, me).map(|r| r.addr).collect();
@@ -439,6 +452,7 @@ impl Replication {
             sequence: Sequence(sequence),
             committed: Sequence(if on(Sabotage::EarlyWatermark) { sequence } else { primary.committed }),
             lease: request.lease,
+            is_partial: false,
         };
         self.written.note(chunk, epoch, &request.blocks);
         self.repairs.overwritten(chunk, &request.blocks);
@@ -462,6 +476,9 @@ impl Replication {
         for addr in members {
             let mut head = head;
             meta.committed = primary.watermark_for(&addr, stamp.committed);
+            if primary.is_incomplete(&addr) {
+                head.flags |= partial;
+            }
             if primary.expect_empty.remove(&addr) {
                 head.flags |= flags::EXPECT_EMPTY | flags::GRANT;
             }
@@ -478,7 +495,7 @@ impl Replication {
         if may_be_refused && let Some(flight) = primary.flights.get_mut(sequence) {
             // Store locally last: if a secondary refused the write later, reconciling would use reserved space.
             (flight.local, flight.last) = (true, Some(Box::new(own)));
-            return;
+            return store.announce(chunk, stamp.sequence);
         }
         let ticket = self.ticket(Purpose::Flight { chunk, activation, sequence });
         if head.kind == Kind::ForwardDiscard {
@@ -610,6 +627,9 @@ impl Replication {
             }
         }
         let watermark = flight.request.as_ref().map(|r| primary.watermark_for_reads(&r.head, r.lease));
+        if flight.failed.is_none() && flight.is_stamp && primary.phase == Phase::Reconciling {
+            primary.recorded_by_all = sequence;
+        }
         if flight.is_stamp && self.level < FeatureLevel::L2 {
             // The others may not have been sent the stamp, and the next Prepare would find them behind.
             self.send_watermark(chunk);

@@ -4,11 +4,12 @@
 
 use super::backfill::{BackfillKind, EVERYTHING, Fill, was_emptied};
 use super::flights::{Flight, Peers};
+use super::newest::{Newer, newer_elsewhere};
 use super::primary::{BLOCK, Phase, Primary};
-use super::version::{Member, Part, Standing, Verdict, judge, proven_watermark};
+use super::version::{Member, Part, Rules, Standing, Verdict, judge, proven_watermark};
 use super::{Action, Known, Purpose, Replication, secondaries, version_of};
 use crate::ranges::{merged, overlaps, pieces, runs_of_units, split_held};
-use crate::store::{Done, Stamp, Store, StoreError, WriteOp};
+use crate::store::{DiscardOp, Done, Stamp, Store, StoreError, WriteOp};
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedSet as BTreeSet;
 use shards::{Buf, Io, Timestamp};
@@ -17,14 +18,17 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use wire::compare::Version;
 use wire::cs_api::{BEHIND, CsRequest};
+use wire::data::{Prepared4, first_mismatch};
 use wire::mds_api::Severity;
 use wire::{
-    BlockCrc, ChunkId, CsId, DataMeta, Epoch, FeatureLevel, Frame, Head, Kind, LeaseId, Prepared, Role,
-    Sequence, Status, TailEntry, decode, flags,
+    BlockCrc, ChunkId, CsId, DataMeta, Epoch, FeatureLevel, Frame, Head, Kind, Prepared, Role, Sequence,
+    Status, TailEntry, decode, flags,
 };
 
 /// Copies under way at once in a chunk, for reconciliation and for learners.
 pub(super) const COPIES_AT_ONCE: usize = 4;
+/// Set in the request of a Fetch that an activation sends, and not a block repair.
+pub(super) const OF_ACTIVATION: u64 = 1 << 63;
 
 impl Replication {
     /// Starts (again) on the way to Active.
@@ -64,11 +68,29 @@ impl Replication {
             let mut head = Head::new(Kind::Prepare, activation);
             head.chunk = chunk;
             head.epoch = epoch;
-            head.flags = flags::GRANT;
+            head.flags = flags::GRANT | if self.knows_gaps() { flags::HOLDINGS } else { 0 };
             self.actions.push(Action::ToPeer(addr, Frame::new(head, &meta, Buf::empty())));
         }
         let ticket = self.ticket(Purpose::Adopt { chunk, activation });
         store.set_epoch(io, ticket, chunk, epoch);
+    }
+
+    /// Whether replicas tell exactly which writes they have.
+    fn knows_gaps(&self) -> bool {
+        self.level >= FeatureLevel::L3 && !on(Sabotage::IgnoreGaps)
+    }
+
+    /// The flag for a write to a replica that lacks older data.
+    pub(super) fn partial_flag(&self) -> u16 {
+        if self.knows_gaps() { flags::PARTIAL } else { 0 }
+    }
+
+    /// The sequence up to which the local replica is taken to have all writes.
+    fn own_complete(&self, chunk: ChunkId, store: &Store) -> Sequence {
+        match store.chunk(chunk) {
+            Some(info) if self.knows_gaps() => info.version(),
+            _ => version_of(chunk, store).sequence(),
+        }
     }
 
     pub(super) fn current(&mut self, chunk: ChunkId, activation: u64) -> Option<&mut Primary> {
@@ -104,7 +126,11 @@ impl Replication {
         if primary.phase() != Phase::Preparing {
             return;
         }
-        match (head.status, decode!(Prepared, &frame.meta)) {
+        let answer = match head.has(flags::HOLDINGS) {
+            true => decode!(Prepared4, &frame.meta),
+            false => decode!(Prepared, &frame.meta).map(Prepared4::from),
+        };
+        match (head.status, answer) {
             (Status::Ok, Ok(prepared)) => {
                 primary.awaited.remove(&from);
                 primary.prepared.insert(from, prepared);
@@ -121,10 +147,14 @@ impl Replication {
     /// All have answered and nothing is under way locally: reconcile the tails.
     pub(super) fn maybe_reconcile(&mut self, chunk: ChunkId, store: &mut Store, io: &mut dyn Io) {
         let is_ready = self.primary(chunk).is_some_and(Primary::waits_for_quiet) && store.is_quiet(chunk);
-        if !is_ready || !self.knows_its_learners(chunk, store) || !self.may_lead(chunk, store) {
+        if !is_ready
+            || !self.knows_its_learners(chunk, store)
+            || !self.may_lead(chunk, store)
+            || self.fetch_newer(chunk, store, io)
+        {
             return;
         }
-        let me = self.me;
+        let (me, own_complete) = (self.me, self.own_complete(chunk, store));
         let known = self.chunks.get_mut(&chunk).expect("it leads");
         known.standing.advance(Standing::Current);
         let grant = known.grant.clone();
@@ -136,14 +166,14 @@ impl Replication {
         // At feature level 1 a watermark may be all that a replica has recorded of some sequences.
         let takes_stamps = self.level >= FeatureLevel::L2;
         let recorded =
-            |version: Version| if takes_stamps { version.last_sequence } else { version.sequence() };
-        let (mut last, mut recorded_by_all) =
-            (version_of(chunk, store).sequence(), recorded(version_of(chunk, store)));
+            |last: Sequence, complete: Sequence| if takes_stamps { last.min(complete) } else { complete };
+        let mut last = own.last_sequence.max(own.version());
+        let mut recorded_by_all = recorded(own.last_sequence, own_complete);
         let mut tails = tail_blocks(&own.tail);
-        for (addr, prepared) in &primary.prepared {
-            last = last.max(version_in(prepared).sequence());
+        for (addr, Prepared4 { state: prepared, holdings }) in &primary.prepared {
+            last = last.max(prepared.last_sequence).max(holdings.complete);
             if complete.contains(addr) {
-                recorded_by_all = recorded_by_all.min(recorded(version_in(prepared)));
+                recorded_by_all = recorded_by_all.min(recorded(prepared.last_sequence, holdings.complete));
             }
             if complete.contains(addr) && !on(Sabotage::ForgetOthersTails) {
                 tails.extend(tail_blocks(&prepared.tail));
@@ -167,6 +197,103 @@ impl Replication {
         self.pump(chunk, store, io);
     }
 
+    /// After a restart, fetches the next blocks that are newer on another replica. Returns false when none are left.
+    fn fetch_newer(&mut self, chunk: ChunkId, store: &Store, io: &mut dyn Io) -> bool {
+        let knows_gaps = self.knows_gaps() && !on(Sabotage::KeepOlderBlocks);
+        let known = self.chunks.get_mut(&chunk).expect("it leads");
+        let Primary { to_fetch, prepared, learners, awaited, activation, went_on_at, .. } =
+            known.primary.as_mut().expect("it leads");
+        if !knows_gaps || known.standing != Standing::Unchecked {
+            return false;
+        }
+        let plan = || {
+            let complete = || prepared.iter().filter(|(addr, _)| !learners.contains_key(addr));
+            let own = store.chunk(chunk).into_iter().flat_map(|info| &info.tail);
+            let tails = own.chain(complete().flat_map(|(_, answer)| &answer.state.tail));
+            let others: Vec<_> = complete().map(|(addr, answer)| (*addr, &answer.holdings)).collect();
+            newer_elsewhere(&store.holdings(chunk), &others, &merged(tails.map(TailEntry::blocks).collect()))
+        };
+        let Some(Newer { blocks, from, .. }) = to_fetch.get_or_insert_with(plan).last() else { return false };
+        let mut head = Head::new(Kind::Fetch, OF_ACTIVATION | *activation);
+        (head.chunk, head.offset_bytes, head.length_bytes) =
+            (chunk, blocks.start * BLOCK, blocks.len() as u32 * BLOCK);
+        awaited.insert(*from);
+        *went_on_at = io.now();
+        self.actions.push(Action::ToPeer(*from, Frame::bare(head)));
+        true
+    }
+
+    /// Stores the blocks that [`Self::fetch_newer`] has asked for.
+    pub(super) fn on_newer(&mut self, from: SocketAddr, frame: Frame, store: &mut Store, io: &mut dyn Io) {
+        let Frame { head, meta, payload } = frame;
+        let (chunk, activation, epoch) =
+            (head.chunk, head.request & !OF_ACTIVATION, self.epoch_of(head.chunk, store));
+        let Some(primary) = self.current(chunk, activation).filter(|p| p.is_preparing()) else { return };
+        if head.epoch > epoch {
+            return self.actions.push(Action::ToMds(CsRequest::AskSet { chunk }));
+        }
+        let asked = primary.to_fetch.as_mut().filter(|_| primary.awaited.remove(&from)).and_then(Vec::pop);
+        let Some(Newer { blocks, sequence, .. }) = asked else { return };
+        // A replica that can't read them is the damaged one, so the others have what was acknowledged.
+        if head.status != Status::Ok {
+            return tracing::warn!(chunk = chunk.0, %from, status = %head.status, "newer_blocks_unreadable");
+        }
+        let crcs = DataMeta::decode(&meta).map(|meta| meta.crcs).unwrap_or_default();
+        if crcs.len() != blocks.len() || first_mismatch(&payload, &crcs).is_some() {
+            return self.lost_member(chunk, from, Status::Checksum.text());
+        }
+        let stamp = Stamp { epoch, sequence, is_partial: true, ..Stamp::default() };
+        let kind = |crc: &BlockCrc| [BlockCrc::HOLE, BlockCrc::GONE].contains(crc).then_some(*crc);
+        let mut at = 0;
+        for run in crcs.chunk_by(|a, b| kind(a) == kind(b)) {
+            let (first, count) = (blocks.start + at, run.len() as u32);
+            let payload = payload.slice((at * BLOCK) as usize..((at + count) * BLOCK) as usize);
+            at += count;
+            if run[0] == BlockCrc::GONE {
+                continue;
+            }
+            self.primary_mut(chunk).expect("it leads").storing += 1;
+            self.note_write(chunk, epoch, &(first..first + count));
+            let (ticket, offset_bytes) = (self.ticket(Purpose::Newer { chunk, activation }), first * BLOCK);
+            if run[0] == BlockCrc::HOLE {
+                store.discard(
+                    io,
+                    ticket,
+                    DiscardOp { chunk, stamp, offset_bytes, length_bytes: count * BLOCK },
+                );
+            } else {
+                let op = WriteOp {
+                    chunk,
+                    stamp,
+                    offset_bytes,
+                    payload,
+                    crcs: run.into(),
+                    is_owed: true,
+                    is_last: true,
+                };
+                store.write(io, ticket, op);
+            }
+        }
+    }
+
+    pub(super) fn newer_stored(
+        &mut self,
+        chunk: ChunkId,
+        activation: u64,
+        result: Result<Done, StoreError>,
+        store: &Store,
+    ) {
+        match (result, self.current(chunk, activation)) {
+            (_, None) => {}
+            (Ok(_), Some(primary)) => primary.storing -= 1,
+            (Err(error), Some(_)) if error.is_damage() => self.report_damaged_copy(chunk, &error, store),
+            (Err(_), Some(_)) => {
+                let own = self.chunks[&chunk].grant.primary().expect("it leads").addr;
+                self.lost_member(chunk, own, "it has no space for the later writes of another replica");
+            }
+        }
+    }
+
     /// Whether learners may be sent anything. A write would raise the version of one that is outdated, and only the
     /// metadata service knows which version it must have for a catch-up.
     fn knows_its_learners(&mut self, chunk: ChunkId, store: &Store) -> bool {
@@ -179,19 +306,21 @@ impl Replication {
         if !std::mem::replace(&mut primary.has_asked, true) {
             self.actions.push(Action::ToMds(CsRequest::AskSet { chunk }));
         }
-        let may_be_ahead = primary.prepared.values().any(|answer| answer.committed > own);
+        let may_be_ahead = primary.prepared.values().any(|answer| answer.state.committed > own);
         !self.written.is_usable_at(chunk, known.epoch) && !may_be_ahead
     }
 
     /// Compares the versions of all members. Unless the local replica may lead them, asks for another set.
     fn may_lead(&mut self, chunk: ChunkId, store: &Store) -> bool {
+        let complete = self.own_complete(chunk, store);
         let known = self.chunks.get_mut(&chunk).expect("it leads");
         let version = version_of(chunk, store);
         let is_torn = store.chunk(chunk).is_some_and(|info| info.is_torn());
-        let own = Member { cs: self.me, version, is_torn, part: Part::InSync };
+        let own = Member { cs: self.me, version, complete, is_torn, part: Part::InSync };
         let primary = known.primary.as_ref().expect("it leads");
         let member = |replica: &wire::Replica| {
-            let (cs, answer) = (replica.cs, primary.prepared.get(&replica.addr)?);
+            let (cs, Prepared4 { state: answer, holdings }) =
+                (replica.cs, primary.prepared.get(&replica.addr)?);
             let part = match replica.role {
                 Role::InSync => Part::InSync,
                 _ if known.joined.contains(&cs) => Part::Joined,
@@ -201,13 +330,26 @@ impl Replication {
                     // Below the minimum the watermark stands still, so the present one is that of the learner's time.
                     let floor = left.and_then(|until| self.written.floor(chunk, cs, until));
                     let floor = floor.or(missed_nothing.then_some(proven_watermark(version)));
+                    // One that was emptied is sent everything in any case.
+                    let floor = floor.filter(|_| !was_emptied(answer));
                     Part::Learner { floor, missed_nothing: missed_nothing && !was_emptied(answer) }
                 }
             };
-            Some(Member { cs, version: version_in(answer), is_torn: answer.torn, part })
+            Some(Member {
+                cs,
+                version: version_in(answer),
+                complete: holdings.complete,
+                is_torn: answer.torn,
+                part,
+            })
         };
         let others: Vec<Member> = secondaries(&known.grant, self.me).filter_map(member).collect();
-        let (cs, why) = match judge(&own, known.standing, &others, self.level) {
+        let (cs, why) = match judge(
+            &own,
+            known.standing,
+            &others,
+            Rules { level: self.level, doubt: self.doubt },
+        ) {
             Verdict::Lead => return true,
             Verdict::LeadInDoubt(cs) => {
                 let message = format!(
@@ -246,7 +388,8 @@ impl Replication {
                 tracing::error!(chunk = chunk.0, "last_replica_outdated");
                 let message = format!(
                     "has the only replica in sync of chunk {chunk}, but another replica has later writes: the chunk is \
-                     not served. Start the other servers of the chunk; or, to accept the loss, restart this one"
+                     not served. Start the other servers of the chunk; or, to accept the loss, restart this one with \
+                     --accept-loss"
                 );
                 self.tell_event(Severity::Err, message);
             }
@@ -256,8 +399,9 @@ impl Replication {
     }
 
     /// Has all members record the next sequence durably, so that the watermark may pass sequences that only some of them
-    /// were sent. Returns that sequence.
-    pub(super) fn start_stamp(&mut self, chunk: ChunkId, store: &mut Store, io: &mut dyn Io) -> u64 {
+    /// were sent.
+    pub(super) fn start_stamp(&mut self, chunk: ChunkId, store: &mut Store, io: &mut dyn Io) {
+        let partial = self.partial_flag();
         let known = self.chunks.get_mut(&chunk).expect("it leads");
         let primary = known.primary.as_mut().expect("it leads");
         let (epoch, activation, sequence) = (known.epoch, primary.activation, primary.take_sequence());
@@ -274,18 +418,20 @@ impl Replication {
         (head.chunk, head.epoch) = (chunk, epoch);
         (head.offset_bytes, head.length_bytes) = (blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
         let meta = DataMeta { sequence: Sequence(sequence), ..DataMeta::default() };
-        self.actions
-            .extend(waiting.iter().map(|addr| Action::ToPeer(*addr, Frame::data(head, &meta, Buf::empty()))));
+        for addr in &waiting {
+            head.flags = if primary.is_incomplete(addr) { partial } else { 0 };
+            self.actions.push(Action::ToPeer(*addr, Frame::data(head, &meta, Buf::empty())));
+        }
         primary.went_on_at = io.now();
         let flight = Flight { forward: head.request, blocks, is_stamp: true, waiting, ..Flight::default() };
         primary.flights.insert(sequence, flight);
         let ticket = self.ticket(Purpose::Flight { chunk, activation, sequence });
         store.stamp(io, ticket, chunk, Stamp { epoch, sequence: Sequence(sequence), ..Stamp::default() });
-        sequence
     }
 
     /// Discards blocks on these peers that are holes here.
     fn send_discard(&mut self, chunk: ChunkId, blocks: Range<u32>, targets: Peers, fill: Option<Timestamp>) {
+        let partial = self.partial_flag();
         let Some(known) = self.chunks.get_mut(&chunk) else { return };
         let Some(primary) = known.primary.as_mut() else { return };
         let sequence = primary.take_sequence();
@@ -300,7 +446,7 @@ impl Replication {
         head.epoch = known.epoch;
         head.offset_bytes = blocks.start * BLOCK;
         head.length_bytes = (blocks.end - blocks.start) * BLOCK;
-        head.flags = if fill.is_some() { flags::FILL } else { 0 };
+        head.flags = partial | if fill.is_some() { flags::FILL } else { 0 };
         let meta = DataMeta { sequence: Sequence(sequence), ..DataMeta::default() }.encode();
         for addr in targets {
             self.actions.push(Action::ToPeer(addr, Frame::new(head, &meta, Buf::empty())));
@@ -308,7 +454,7 @@ impl Replication {
     }
 
     pub(super) fn reconcile_more(&mut self, chunk: ChunkId, store: &mut Store, io: &mut dyn Io) {
-        let me = self.me;
+        let (me, knows_gaps) = (self.me, self.knows_gaps());
         let levels =
             |known: &&mut Known| known.primary.as_ref().is_some_and(|p| p.phase() == Phase::Reconciling);
         loop {
@@ -325,6 +471,10 @@ impl Replication {
             };
             let Some((range, targets, hole)) = next else {
                 if primary.flights.is_empty() {
+                    // What a client reads from now on must not depend on a copy that a disk could lose unnoticed.
+                    if knows_gaps && !lacks_minimum && primary.recorded_by_all < primary.last_sequence() {
+                        return self.start_stamp(chunk, store, io);
+                    }
                     primary.enter(Phase::Active);
                     if lacks_minimum {
                         return; // docs/internals/replication.md, invariant 8
@@ -395,6 +545,7 @@ impl Replication {
             }
         };
         let epoch = self.chunks.get(&chunk).map_or(Epoch(0), |k| k.epoch);
+        let partial = self.partial_flag();
         let Some(primary) = self.current(chunk, activation) else { return };
         // The first piece of reconciliation would end the tail of a replica whose disk has lost what it had confirmed.
         let is_reconciling = primary.phase() == Phase::Reconciling;
@@ -431,7 +582,7 @@ impl Replication {
         head.epoch = epoch;
         head.offset_bytes = flight.blocks.start * BLOCK;
         let (fill, blocks) = (flight.fill.is_some(), flight.blocks.clone());
-        head.flags = if fill { flags::FILL } else { 0 };
+        head.flags = partial | if fill { flags::FILL } else { 0 };
         let told =
             |addr| (addr, primary.watermark_for(&addr, committed), primary.learners.get(&addr).copied());
         let told: SmallVec<[_; 4]> = targets.into_iter().map(told).collect();
@@ -444,7 +595,13 @@ impl Replication {
             }
         }
         if gone {
-            let stamp = Stamp { epoch, sequence: Sequence(sequence), committed, lease: LeaseId::default() };
+            let stamp = Stamp {
+                epoch,
+                sequence: Sequence(sequence),
+                committed,
+                is_partial: true,
+                ..Stamp::default()
+            };
             let op = WriteOp {
                 chunk,
                 stamp,
@@ -483,5 +640,5 @@ fn version_in(answer: &Prepared) -> Version {
 }
 
 pub(super) fn tail_blocks(tail: &[TailEntry]) -> Vec<Range<u32>> {
-    tail.iter().map(|t| t.first_block..t.first_block + t.block_count).collect()
+    tail.iter().map(TailEntry::blocks).collect()
 }

@@ -9,7 +9,7 @@ use shards::sabotage::{Sabotage, on};
 use shards::{Buf, ConnId, Io, Timestamp};
 use std::time::Duration;
 use wire::cs_api::CsRequest;
-use wire::data::first_mismatch;
+use wire::data::{Prepared4, first_mismatch};
 use wire::{ChunkId, DataMeta, Epoch, Frame, Head, Kind, LeaseId, Prepared, Status, encode, flags};
 
 /// A Prepare waits this long for the metadata service. A new master is found sooner.
@@ -35,7 +35,12 @@ impl Replication {
             return self.reply(conn, &head, Kind::Stored, status);
         }
         if head.kind == Kind::Stamp {
-            let stamp = Stamp { epoch: head.epoch, sequence: meta.sequence, ..Stamp::default() };
+            let stamp = Stamp {
+                epoch: head.epoch,
+                sequence: meta.sequence,
+                is_partial: head.has(flags::PARTIAL),
+                ..Stamp::default()
+            };
             let ticket = self.ticket(Purpose::Forwarded { conn, head, began: io.now() });
             return store.stamp(io, ticket, head.chunk, stamp);
         }
@@ -72,6 +77,7 @@ impl Replication {
             sequence: meta.sequence,
             committed: meta.committed,
             lease: meta.lease,
+            is_partial: head.has(flags::PARTIAL),
         };
         let length = if head.kind == Kind::Forward { payload.len() as u32 } else { head.length_bytes };
         let blocks = head.offset_bytes / BLOCK..head.offset_bytes.saturating_add(length).div_ceil(BLOCK);
@@ -204,15 +210,20 @@ impl Replication {
             } else if self.epoch_of(head.chunk, store) != head.epoch {
                 self.reply(conn, &head, Kind::Prepared, Status::OldEpoch);
             } else {
-                let answer = store.chunk(head.chunk).map_or_else(Prepared::default, |info| Prepared {
+                let state = store.chunk(head.chunk).map_or_else(Prepared::default, |info| Prepared {
                     damaged: self.damaged.contains(head.chunk),
                     last_sequence: info.last_sequence,
                     committed: info.committed,
                     tail: info.tail.clone(),
                     torn: info.is_torn(),
                 });
-                let reply = head.reply(Kind::Prepared, Status::Ok);
-                self.actions.push(Action::Reply(conn, Frame::new(reply, &encode!(&answer), Buf::empty())));
+                let mut reply = head.reply(Kind::Prepared, Status::Ok);
+                reply.flags |= head.flags & flags::HOLDINGS;
+                let meta = match head.has(flags::HOLDINGS) {
+                    true => encode!(&Prepared4 { state, holdings: store.holdings(head.chunk) }),
+                    false => encode!(&state),
+                };
+                self.actions.push(Action::Reply(conn, Frame::new(reply, &meta, Buf::empty())));
             }
         }
     }

@@ -51,6 +51,8 @@ impl Standing {
 pub(super) struct Member {
     pub cs: CsId,
     pub version: Version,
+    /// It has all writes up to this one, though some may be torn.
+    pub complete: Sequence,
     /// A large write is incomplete there.
     pub is_torn: bool,
     pub part: Part,
@@ -73,7 +75,7 @@ pub(super) enum Part {
 pub(super) enum Verdict {
     Lead,
     /// The primary is alone in sync, and below the watermark of this learner, which may have missed writes. Either the
-    /// primary is outdated, or release 0.1 has backfilled the learner: so the chunk is served, and that is logged.
+    /// primary is outdated, or release 0.1 has backfilled the learner. By [`Doubt::Leads`] the chunk is served.
     LeadInDoubt(CsId),
     /// Another replica in sync must lead, for this reason.
     Yield(&'static str),
@@ -91,13 +93,28 @@ pub(super) fn proven_watermark(version: Version) -> Sequence {
     version.committed.min(version.last_sequence)
 }
 
+/// What the last replica in sync does if a learner that may have missed writes has a higher version.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Doubt {
+    /// It leads: the administrator accepts the loss, or release 0.1 may have raised that version.
+    #[default]
+    Leads,
+    Halts,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rules {
+    pub level: FeatureLevel,
+    pub doubt: Doubt,
+}
+
 /// Decides whether the primary `own` may reconcile the chunk from its data. Below feature level 2 no replica counts as
 /// outdated: servers of release 0.1 don't keep the first invariant, and its master can't expel a replica.
-pub(super) fn judge(own: &Member, standing: Standing, others: &[Member], level: FeatureLevel) -> Verdict {
+pub(super) fn judge(own: &Member, standing: Standing, others: &[Member], rules: Rules) -> Verdict {
     let in_sync = || others.iter().filter(|m| m.part == Part::InSync);
-    if level >= FeatureLevel::L2
+    if rules.level >= FeatureLevel::L2
         && !on(Sabotage::IgnoreVersions)
-        && let Some(verdict) = find_outdated(own, standing, others)
+        && let Some(verdict) = find_outdated(own, standing, others, rules.doubt)
     {
         return verdict;
     }
@@ -108,7 +125,7 @@ pub(super) fn judge(own: &Member, standing: Standing, others: &[Member], level: 
     let is_unchecked =
         matches!(standing, Standing::Unchecked | Standing::Refuted) && !on(Sabotage::OldestTailWins);
     let own_rank = (!own.is_torn, sequence_of(own, standing));
-    if is_unchecked && in_sync().any(|m| (!m.is_torn, m.version.sequence()) > own_rank) {
+    if is_unchecked && in_sync().any(|m| (!m.is_torn, m.complete) > own_rank) {
         return Verdict::Yield("another replica has later writes");
     }
     Verdict::Lead
@@ -118,11 +135,11 @@ pub(super) fn judge(own: &Member, standing: Standing, others: &[Member], level: 
 fn sequence_of(own: &Member, standing: Standing) -> Sequence {
     match standing {
         Standing::PresumedNew | Standing::Refuted => Sequence(0),
-        _ => own.version.sequence(),
+        _ => own.complete,
     }
 }
 
-fn find_outdated(own: &Member, standing: Standing, others: &[Member]) -> Option<Verdict> {
+fn find_outdated(own: &Member, standing: Standing, others: &[Member], doubt: Doubt) -> Option<Verdict> {
     let in_sync = || others.iter().filter(|m| m.part == Part::InSync);
     let has = sequence_of(own, standing);
     let is_ahead = |m: &Member| proven_watermark(m.version) > has;
@@ -134,7 +151,11 @@ fn find_outdated(own: &Member, standing: Standing, others: &[Member]) -> Option<
         } else if standing == Standing::Behind {
             return Some(Verdict::Halt);
         } else if let Some(learner) = others.iter().find(|m| is_ahead(m)) {
-            return Some(Verdict::LeadInDoubt(learner.cs));
+            return Some(if doubt == Doubt::Halts {
+                Verdict::Halt
+            } else {
+                Verdict::LeadInDoubt(learner.cs)
+            });
         }
     } else if standing == Standing::Behind || in_sync().any(is_ahead) {
         return Some(Verdict::Expel(own.cs, BEHIND));
@@ -144,10 +165,10 @@ fn find_outdated(own: &Member, standing: Standing, others: &[Member]) -> Option<
     let watermark =
         in_sync().map(|m| proven_watermark(m.version)).fold(proven_watermark(own.version), Sequence::max);
     let lacks_writes = |m: &&Member| match m.part {
-        Part::InSync | Part::Joined => m.version.sequence() < watermark,
+        Part::InSync | Part::Joined => m.complete < watermark,
         // An empty learner is backfilled whole in any case.
         Part::Learner { floor, .. } => {
-            m.version.last_sequence > Sequence(0) && floor.is_some_and(|floor| m.version.sequence() < floor)
+            m.version.last_sequence > Sequence(0) && floor.is_some_and(|floor| m.complete < floor)
         }
     };
     others.iter().find(lacks_writes).map(|m| Verdict::Expel(m.cs, BEHIND))
@@ -159,12 +180,12 @@ mod tests {
     use Standing::*;
 
     fn judge(own: &Member, standing: Standing, others: &[Member]) -> Verdict {
-        super::judge(own, standing, others, FeatureLevel::L2)
+        super::judge(own, standing, others, Rules { level: FeatureLevel::L2, doubt: Doubt::Leads })
     }
 
     fn member(cs: u32, last: u64, committed: u64) -> Member {
         let version = Version { last_sequence: Sequence(last), committed: Sequence(committed) };
-        Member { cs: CsId(cs), version, is_torn: false, part: Part::InSync }
+        Member { cs: CsId(cs), version, complete: version.sequence(), is_torn: false, part: Part::InSync }
     }
 
     fn learner(last: u64, floor: Option<u64>, missed_nothing: bool) -> Member {

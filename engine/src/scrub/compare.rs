@@ -13,10 +13,11 @@ use wire::compare::Version;
 use wire::cs_api::ChunkSet;
 use wire::mds_api::ChunkMap;
 use wire::{
-    BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId, CsId, DataMeta, FileId, Frame, Head, Kind, Sequence, Status,
+    BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId, CsId, DataMeta, FileId, Frame, Head, Kind, Replica, Sequence,
+    Status,
 };
 
-/// Without an answer by then, the rest of the chunk is not compared in this pass.
+/// Without the set by then, the rest of the chunk is not compared in this pass. A silent replica is passed over.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for writes in progress to end before a piece is compared again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -64,6 +65,8 @@ pub struct Comparison {
     set: Option<ChunkSet>,
     /// The rest of this chunk is left to the next pass.
     skipped: Option<ChunkId>,
+    /// Replicas of the chunk that have not answered. The next one in the ring takes the place of each.
+    silent: Vec<CsId>,
     work: Option<Work>,
     last_request: u64,
     steps: Vec<Step>,
@@ -71,7 +74,15 @@ pub struct Comparison {
 
 impl Comparison {
     pub fn new(me: CsId) -> Comparison {
-        Comparison { me, set: None, skipped: None, work: None, last_request: 0, steps: Vec::new() }
+        Comparison {
+            me,
+            set: None,
+            skipped: None,
+            silent: Vec::new(),
+            work: None,
+            last_request: 0,
+            steps: Vec::new(),
+        }
     }
 
     pub fn take_steps(&mut self) -> Vec<Step> {
@@ -85,7 +96,9 @@ impl Comparison {
 
     /// A pass has ended: the next one asks anew.
     pub fn forget_chunk(&mut self) {
+        assert!(!self.is_busy(), "a pass ends before its last comparison");
         (self.set, self.skipped) = (None, None);
+        self.silent.clear();
     }
 
     /// A piece was read: by the scrub, or for [`Step::Verify`]. `None`: it is damaged or deleted.
@@ -94,6 +107,9 @@ impl Comparison {
         let Some(own) = own.filter(|_| self.skipped != Some(piece.chunk)) else { return };
         self.work =
             Some(Work { piece, stage: Stage::AskingSet(own), since: now, tries: tries + 1, differed });
+        if self.set.as_ref().is_none_or(|set| set.chunk != piece.chunk) {
+            self.silent.clear();
+        }
         // A difference counts only between replicas that are still in sync.
         match self.set.take().filter(|set| set.chunk == piece.chunk && tries == 0) {
             Some(set) => self.set_told(vec![set], now),
@@ -105,10 +121,14 @@ impl Comparison {
     pub fn set_told(&mut self, sets: Vec<ChunkSet>, now: Timestamp) {
         let Some(Work { piece, stage: Stage::AskingSet(own), .. }) = &self.work else { return };
         let (piece, own) = (*piece, own.clone());
-        let Some(set) = sets.into_iter().find(|set| set.chunk == piece.chunk) else { return self.skip() };
+        let Some(set) = sets.into_iter().next() else { return self.skip() };
+        if set.chunk != piece.chunk {
+            return; // The answer about an earlier chunk, which has timed out.
+        }
         let ring = set.grant.in_sync().chain(set.grant.in_sync());
-        let next = ring.skip_while(|r| r.cs != self.me).nth(1).copied();
-        let Some(next) = next.filter(|r| r.cs != self.me && r.addr.port() != 0) else { return self.skip() };
+        let others = ring.skip_while(|r| r.cs != self.me).skip(1).take_while(|r| r.cs != self.me);
+        let is_reachable = |r: &Replica| r.addr.port() != 0 && !self.silent.contains(&r.cs);
+        let Some(next) = others.copied().find(is_reachable) else { return self.skip() };
         self.last_request += 1;
         let mut head = Head::new(Kind::Sums, self.last_request);
         (head.chunk, head.epoch) = (piece.chunk, set.epoch);
@@ -142,7 +162,16 @@ impl Comparison {
             pairs.filter(|(_, mine, theirs)| mine != theirs && *theirs != crate::store::LOST).collect();
         let (before, last_before) = &work.differed;
         let has_outlasted = own.version.committed.min(there.committed) >= *last_before;
-        if let Some(&(block, ..)) = differing.iter().find(|block| has_outlasted && before.contains(block)) {
+        // The two are not read at the same moment, and a client may write two values in turn. So while the chunk is being
+        // written, a difference must be there in every try.
+        let differing: Vec<_> = match work.tries {
+            1 => differing,
+            _ => differing.into_iter().filter(|block| before.contains(block)).collect(),
+        };
+        let is_at_rest =
+            own.version.committed.min(there.committed) >= own.version.sequence().max(there.sequence());
+        let is_certain = work.tries > 1 && has_outlasted && (is_at_rest || work.tries == MAX_TRIES);
+        if let Some(&(block, ..)) = differing.first().filter(|_| is_certain) {
             self.steps.push(Step::Diverged { chunk: work.piece.chunk, other: *other, block });
             return self.skip();
         }
@@ -162,7 +191,14 @@ impl Comparison {
                 self.steps.push(Step::Verify(*piece));
                 self.enter(Stage::Verifying, now);
             }
-            Stage::AskingSet(_) | Stage::AskingPeer(..) if now.since(*since) >= ANSWER_TIMEOUT => self.skip(),
+            Stage::AskingSet(_) if now.since(*since) >= ANSWER_TIMEOUT => self.skip(),
+            Stage::AskingPeer(_, other) if now.since(*since) >= ANSWER_TIMEOUT => {
+                self.silent.push(*other);
+                self.steps.push(Step::Verify(*piece));
+                let work = self.work.as_mut().expect("just seen");
+                (work.tries, work.differed) = Default::default();
+                self.enter(Stage::Verifying, now);
+            }
             _ => {}
         }
     }
@@ -190,12 +226,25 @@ impl Comparison {
 mod tests {
     use super::*;
     use shards::Buf;
-    use wire::{Epoch, Grant, Replica, Role};
+    use wire::{Epoch, Grant, Role};
 
     const PIECE: Piece = Piece { chunk: ChunkId(7), first_block: 16, blocks: 2 };
 
     fn version((last, committed): (u64, u64)) -> Version {
         Version { last_sequence: Sequence(last), committed: Sequence(committed) }
+    }
+
+    fn set() -> ChunkSet {
+        let replica =
+            |n: u16| Replica { cs: CsId(n.into()), addr: ([127, 0, 0, 1], n).into(), role: Role::InSync };
+        let grant = Grant { replicas: (1..=3).map(replica).collect(), min_replicas: 2 };
+        ChunkSet {
+            chunk: PIECE.chunk,
+            epoch: Epoch(1),
+            grant,
+            in_sync_until: Vec::new(),
+            below_minimum_since: None,
+        }
     }
 
     /// The last of three replicas, whose second block has the checksum 2, compares it with that of the first. Returns the
@@ -204,17 +253,7 @@ mod tests {
         let now = Timestamp(0);
         let crcs = |second| [BlockCrc(1), BlockCrc(second)].into_iter().collect();
         c.verified(PIECE, Some(Verified { crcs: crcs(2), version: version(own) }), now);
-        let replica =
-            |n: u16| Replica { cs: CsId(n.into()), addr: ([127, 0, 0, 1], n).into(), role: Role::InSync };
-        let grant = Grant { replicas: (1..=3).map(replica).collect(), min_replicas: 2 };
-        let set = ChunkSet {
-            chunk: PIECE.chunk,
-            epoch: Epoch(1),
-            grant,
-            in_sync_until: Vec::new(),
-            below_minimum_since: None,
-        };
-        c.set_told(vec![set], now);
+        c.set_told(vec![set()], now);
         let Some(Step::Send(to, asked)) = c.take_steps().pop() else { panic!("nothing is asked") };
         assert_eq!((to.port(), asked.head.kind), (1, Kind::Sums));
         let head = asked.head.reply(Kind::SumsDone, Status::Ok);
@@ -246,10 +285,41 @@ mod tests {
     #[test]
     fn a_block_that_is_written_all_the_time_is_not_reported() {
         let mut c = Comparison::new(CsId(3));
-        for n in 1..u64::from(MAX_TRIES) {
-            assert!(tries_again(&compare(&mut c, (n, n), (n + 1, n), 10 + n as u32)));
-        }
+        assert!(tries_again(&compare(&mut c, (1, 1), (2, 1), 10)));
         assert!(compare(&mut c, (9, 9), (10, 9), 30).is_empty() && !c.is_busy());
+    }
+
+    #[test]
+    fn a_block_that_is_written_with_two_values_in_turn_is_not_reported() {
+        let mut c = Comparison::new(CsId(3));
+        assert!(tries_again(&compare(&mut c, (1, 1), (2, 1), 9)));
+        assert!(tries_again(&compare(&mut c, (5, 5), (6, 5), 9)));
+        assert!(compare(&mut c, (9, 9), (9, 9), 2).is_empty() && !c.is_busy());
+    }
+
+    #[test]
+    fn a_difference_in_a_chunk_that_never_rests_is_reported() {
+        let mut c = Comparison::new(CsId(3));
+        for n in 1..u64::from(MAX_TRIES) {
+            assert!(tries_again(&compare(&mut c, (n, n), (n + 1, n), 9)));
+        }
+        assert!(matches!(compare(&mut c, (9, 9), (10, 9), 9)[..], [Step::Diverged { block: 17, .. }]));
+    }
+
+    #[test]
+    fn a_silent_replica_is_passed_over_and_a_late_set_is_ignored() {
+        let (mut c, now) = (Comparison::new(CsId(3)), Timestamp(0));
+        let own = || Some(Verified { crcs: BlockCrcs::new(), version: Version::default() });
+        c.verified(PIECE, own(), now);
+        c.set_told(vec![ChunkSet { chunk: ChunkId(6), ..set() }], now);
+        c.set_told(vec![set()], now);
+        for port in [1, 2] {
+            assert!(matches!(c.take_steps().pop(), Some(Step::Send(to, _)) if to.port() == port));
+            c.on_tick(now.after(ANSWER_TIMEOUT));
+            assert!(matches!(c.take_steps()[..], [Step::Verify(PIECE)]));
+            c.verified(PIECE, own(), now);
+        }
+        assert!(c.take_steps().is_empty() && !c.is_busy());
     }
 
     #[test]

@@ -38,6 +38,8 @@ pub struct Stamp {
     pub sequence: Sequence,
     pub committed: Sequence,
     pub lease: LeaseId,
+    /// The replica may lack earlier writes, so this one does not raise [`ChunkInfo::complete`].
+    pub is_partial: bool,
 }
 
 /// Whole blocks, already verified against their checksums.
@@ -68,6 +70,8 @@ pub struct DiscardOp {
 pub struct ChunkInfo {
     pub epoch: Epoch,
     pub last_sequence: Sequence,
+    /// No write up to this one is missing, although some may be torn. See also [`ChunkInfo::version`].
+    pub complete: Sequence,
     pub committed: Sequence,
     /// Stored writes above `committed`. May list too much, never too little.
     pub tail: Vec<TailEntry>,
@@ -77,6 +81,11 @@ pub struct ChunkInfo {
 }
 
 impl ChunkInfo {
+    /// The sequence up to which the replica is known to have all writes.
+    pub fn version(&self) -> Sequence {
+        self.complete.max(self.committed)
+    }
+
     /// Whether older data is in the place of a large write. Either a crash has cut it off, so that it was never
     /// acknowledged, or the disk has lost it: only other replicas can tell.
     pub fn is_torn(&self) -> bool {
@@ -160,7 +169,7 @@ pub enum Outcome {
     /// The file system is full, so a checkpoint waits for space. Reported once for each checkpoint.
     DiskFull,
     /// Damage was found in a file that is otherwise only read at a start. It is being rewritten from memory.
-    Mended(String),
+    Repaired(String),
     /// Data of a chunk, at this block, was lost without a request that fails because of it. Comes after `Ready`.
     Damaged {
         chunk: ChunkId,
@@ -170,4 +179,12 @@ pub enum Outcome {
         ticket: Ticket,
         result: Result<Done, StoreError>,
     },
+}
+
+impl Outcome {
+    #[deprecated = "use `Outcome::Repaired`"]
+    #[allow(non_snake_case)]
+    pub fn Mended(file: String) -> Outcome {
+        Outcome::Repaired(file)
+    }
 }

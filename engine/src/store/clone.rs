@@ -56,10 +56,12 @@ fn create(chunks: &mut Chunks, space: &mut Space, from: ChunkId, to: ChunkId) ->
     }
     original.extents().for_each(|extent| space.shares.add(extent));
     let (info, exists) = (original.info.clone(), original.exists);
+    let merged_entries = original.merged_entries;
     let pages = original.pages.iter().map(|(number, page)| (*number, page.for_clone())).collect();
     chunks.create(to);
     let (clone, _) = chunks.change(to);
     (clone.info, clone.born, clone.index_dirty) = (info, true, true);
+    clone.merged_entries = merged_entries;
     (clone.exists, clone.dirty, clone.pages) = (exists, exists, pages);
     Ok(())
 }

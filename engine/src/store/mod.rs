@@ -28,6 +28,7 @@
 //! | `pages` | formats of the metadata; loading of map pages, the metadata scrub, the migration from 0.1 |
 //! | `request` | requests that wait for map pages or free extents |
 //! | `read`, `write`, `clone` | requests in progress |
+//! | `order` | writes that later ones may overtake on their way to the journal |
 //! | `writeback` | checkpoints |
 //! | `recovery` | opening after a stop or a crash |
 //!
@@ -37,6 +38,7 @@ mod api;
 mod chunks;
 mod clone;
 mod disk;
+mod order;
 mod pages;
 mod parts;
 #[cfg(feature = "plant")]
@@ -77,6 +79,7 @@ use space::{Space, punch};
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
+use wire::data::Holdings;
 use wire::{BLOCK_BYTES, ChunkId, Epoch, FeatureLevel, Sequence};
 use write::Writes;
 use writeback::{Progress, Writeback};
@@ -221,18 +224,30 @@ impl Store {
     pub fn write(&mut self, io: &mut dyn Io, ticket: Ticket, op: WriteOp) {
         let bytes = op.payload.len();
         match blocks_at(op.offset_bytes, bytes as u64) {
-            Some(blocks) if blocks.len() == op.crcs.len() => self.submit(io, Request::Write(ticket, op)),
+            Some(blocks) if blocks.len() == op.crcs.len() => {
+                self.writes.order.submit(op.chunk, &op.stamp, ticket);
+                self.submit(io, Request::Write(ticket, op))
+            }
             _ => self.refuse(ticket, format!("write of {bytes} bytes at {}", op.offset_bytes)),
         }
     }
 
     pub fn discard(&mut self, io: &mut dyn Io, ticket: Ticket, op: DiscardOp) {
         match blocks_at(op.offset_bytes, op.length_bytes.into()) {
-            Some(_) => self.submit(io, Request::Discard(ticket, op)),
+            Some(_) => {
+                self.writes.order.submit(op.chunk, &op.stamp, ticket);
+                self.submit(io, Request::Discard(ticket, op))
+            }
             None => {
                 self.refuse(ticket, format!("discard of {} bytes at {}", op.length_bytes, op.offset_bytes))
             }
         }
+    }
+
+    /// The write with this sequence will be submitted later, perhaps after some with higher ones. Until then the chunk is
+    /// not complete beyond it. [`Store::set_epoch`] and [`Store::delete`] withdraw the announcement.
+    pub fn announce(&mut self, chunk: ChunkId, sequence: Sequence) {
+        self.writes.order.announce(chunk, sequence);
     }
 
     /// Reads whole blocks. The outcome is `Done::Read` with one contiguous buffer and its checksums.
@@ -286,16 +301,19 @@ impl Store {
 
     /// Records a chunk's epoch durably, creating an empty chunk if needed. Never lowers the epoch.
     pub fn set_epoch(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, epoch: Epoch) {
+        self.writes.order.withdraw(chunk);
         self.stamp(io, ticket, chunk, Stamp { epoch, ..Stamp::default() });
     }
 
     /// Like [`Store::set_epoch`], and records the stamp's sequence too, as a write of no blocks would.
     pub fn stamp(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, stamp: Stamp) {
+        self.writes.order.submit(chunk, &stamp, ticket);
         self.submit(io, Request::Stamp(ticket, chunk, stamp));
     }
 
     /// Forgets a chunk, and remembers that it was deleted.
     pub fn delete(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId) {
+        self.writes.order.withdraw(chunk);
         self.submit(io, Request::Delete(ticket, chunk));
     }
 
@@ -321,6 +339,11 @@ impl Store {
 
     pub fn chunk(&self, chunk: ChunkId) -> Option<&ChunkInfo> {
         self.chunks.get(chunk).map(|c| &c.info)
+    }
+
+    /// Which writes of a chunk are stored here.
+    pub fn holdings(&self, chunk: ChunkId) -> Holdings {
+        self.chunks.holdings(chunk)
     }
 
     /// Whether nothing is in flight on the chunk, so that its tail is complete.
@@ -572,7 +595,7 @@ impl Store {
             }
             Op::Scrub => {
                 let repaired = self.scrub.on_read(parts!(self, io), &mut self.writeback, result);
-                self.outcomes.extend(repaired.map(Outcome::Mended));
+                self.outcomes.extend(repaired.map(Outcome::Repaired));
             }
             Op::Recovery(op) => {
                 if self.phase.recovery().on_disk(parts!(self, io), op, result)? {
@@ -681,7 +704,7 @@ impl Store {
         let damaged = findings.damaged.iter().filter(|(chunk, _)| self.chunks.get(*chunk).is_some());
         self.outcomes.extend(damaged.map(|&(chunk, block)| Outcome::Damaged { chunk, block }));
         if findings.rebuilt_checksums {
-            self.outcomes.push(Outcome::Mended(self.disk.path(PageKind::Checksums)));
+            self.outcomes.push(Outcome::Repaired(self.disk.path(PageKind::Checksums)));
         }
         punch::start(io, &self.disk, &mut self.space.extents);
         self.migrate(io);
@@ -779,7 +802,7 @@ impl Store {
             }
             Request::Stamp(ticket, _, stamp) => {
                 let Chunk { born, info, .. } = &self.chunks[id];
-                if *born && info.epoch >= stamp.epoch && info.last_sequence >= stamp.sequence {
+                if *born && info.epoch >= stamp.epoch && stamp.sequence == Sequence(0) {
                     // It is durable, as after a restart. (A clone may not be yet, but its first epoch of use is
                     // higher.)
                     return self.finish(ticket, Ok(Done::Stored));
@@ -866,6 +889,9 @@ impl Store {
     }
 
     fn finish(&mut self, ticket: Ticket, result: Result<Done, StoreError>) {
+        if result.is_err() {
+            self.writes.order.remove(ticket);
+        }
         if !self.is_broken() {
             self.outcomes.push(Outcome::Finished { ticket, result });
         }

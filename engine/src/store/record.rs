@@ -3,7 +3,7 @@
 //! | bytes | field |
 //! |---|---|
 //! | 0 | kind: 1 write, 2 large write, 3 discard, 4 epoch, 5 delete, 6 failed |
-//! | 1..4 | 0 |
+//! | 1..4 | sequence minus [`Record::complete`], signed; the largest number: nothing is complete |
 //! | 4..8 | epoch |
 //! | 8..16 | chunk |
 //! | 16..24, 24..32, 32..40 | sequence, committed, lease |
@@ -18,6 +18,8 @@ use std::ops::Range;
 use wire::{BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId, Epoch, LeaseId, Sequence, data::first_mismatch};
 
 const HEAD_BYTES: usize = 48;
+/// The largest number that bytes 1..4 hold.
+const MAX_LAG: i64 = (1 << 23) - 1;
 
 /// Extents of `data` in one record of a large write.
 pub(super) type Places = SmallVec<[u32; 16]>;
@@ -44,11 +46,18 @@ pub(super) enum Kind {
 pub(super) struct Record {
     pub chunk: ChunkId,
     pub stamp: Stamp,
+    /// With this record, the journal has all writes of the chunk up to this one (order.rs).
+    pub complete: Sequence,
     pub blocks: Range<u32>,
     pub kind: Kind,
 }
 
 impl Record {
+    /// A record that completes nothing.
+    pub fn new(chunk: ChunkId, stamp: Stamp, blocks: Range<u32>, kind: Kind) -> Record {
+        Record { chunk, stamp, complete: Sequence(0), blocks, kind }
+    }
+
     pub fn encode(&self) -> RecordMeta {
         let number = match self.kind {
             Kind::Write { .. } => 1,
@@ -59,7 +68,8 @@ impl Record {
             Kind::Failed => 6,
         };
         let mut out = RecordMeta::new();
-        out.extend([number, 0, 0, 0]);
+        let lag = (self.stamp.sequence.0.wrapping_sub(self.complete.0) as i64).clamp(-MAX_LAG, MAX_LAG);
+        out.extend_from_slice(&((lag as i32) << 8 | number).to_le_bytes());
         out.extend_from_slice(&self.stamp.epoch.0.to_le_bytes());
         out.extend_from_slice(&self.chunk.0.to_le_bytes());
         out.extend_from_slice(&self.stamp.sequence.0.to_le_bytes());
@@ -117,13 +127,19 @@ impl Record {
             other => return Err(format!("record of kind {other}")),
         };
         let end = first.checked_add(count).ok_or("blocks beyond the end of any chunk")?;
+        let complete = match i64::from(u32_at(b, 0) as i32 >> 8) {
+            MAX_LAG => 0,
+            lag => u64_at(b, 16).saturating_add_signed(-lag),
+        };
         Ok(Record {
+            complete: Sequence(complete),
             chunk: ChunkId(u64_at(b, 8)),
             stamp: Stamp {
                 epoch: Epoch(u32_at(b, 4)),
                 sequence: Sequence(u64_at(b, 16)),
                 committed: Sequence(u64_at(b, 24)),
                 lease: LeaseId(u64_at(b, 32)),
+                is_partial: false,
             },
             blocks: first..end,
             kind,
@@ -150,8 +166,13 @@ mod tests {
 
     #[test]
     fn records_round_trip_and_are_pinned() {
-        let stamp =
-            Stamp { epoch: Epoch(2), sequence: Sequence(3), committed: Sequence(1), lease: LeaseId(9) };
+        let stamp = Stamp {
+            epoch: Epoch(2),
+            sequence: Sequence(3),
+            committed: Sequence(1),
+            lease: LeaseId(9),
+            is_partial: false,
+        };
         let kinds = [
             (Kind::Write { crcs: smallvec![BlockCrc(7)] }, 1),
             (Kind::LargeWrite { crcs: smallvec![BlockCrc(1); 16], places: smallvec![4] }, 16),
@@ -161,7 +182,7 @@ mod tests {
             (Kind::Failed, 16),
         ];
         for (kind, count) in kinds {
-            let record = Record { chunk: ChunkId(8), stamp, blocks: 16..16 + count, kind };
+            let record = Record::new(ChunkId(8), stamp, 16..16 + count, kind);
             let bytes = record.encode();
             assert_eq!(Record::decode(&bytes).unwrap(), record);
             for cut in 0..bytes.len() {
@@ -171,6 +192,7 @@ mod tests {
         let record = Record {
             chunk: ChunkId(8),
             stamp,
+            complete: Sequence(3),
             blocks: 16..17,
             kind: Kind::Write { crcs: smallvec![BlockCrc(7)] },
         };
@@ -184,5 +206,13 @@ mod tests {
         ]
         .concat();
         assert_eq!(record.encode()[..], golden[..]);
+        let far = 1 << 30;
+        for (sequence, complete, lag, read) in
+            [(3, 1, [2, 0, 0], 1), (3, 5, [0xfe, 0xff, 0xff], 5), (far, 7, [0xff, 0xff, 0x7f], 0)]
+        {
+            let stamp = Stamp { sequence: Sequence(sequence), ..stamp };
+            let bytes = Record { stamp, complete: Sequence(complete), ..record.clone() }.encode();
+            assert_eq!((&bytes[1..4], Record::decode(&bytes).unwrap().complete), (&lag[..], Sequence(read)));
+        }
     }
 }

@@ -43,7 +43,7 @@ struct Bench {
     io: TestIo,
     config: StoreConfig,
     cache_lost: Vec<String>,
-    mended: Vec<String>,
+    repaired: Vec<String>,
     /// How often the store said that the file system is full.
     told_full: u32,
     /// Chunks with damage that no request has met.
@@ -80,7 +80,7 @@ impl Bench {
             io,
             config: config.clone(),
             cache_lost: Vec::new(),
-            mended: Vec::new(),
+            repaired: Vec::new(),
             told_full: 0,
             damaged: Vec::new(),
             store,
@@ -97,7 +97,7 @@ impl Bench {
                 Outcome::Ready => {}
                 Outcome::CacheLost(why) => self.cache_lost.push(why),
                 Outcome::DiskFull => self.told_full += 1,
-                Outcome::Mended(file) => self.mended.push(file),
+                Outcome::Repaired(file) => self.repaired.push(file),
                 Outcome::Damaged { chunk, .. } => self.damaged.push(chunk),
                 Outcome::Broken(error) => self.broken = Some(error.to_string()),
                 Outcome::Finished { ticket, result } => self.finished.push((ticket.0, result)),
@@ -148,7 +148,7 @@ impl Bench {
         while self.store.read_back(&mut self.io) {
             self.settle();
         }
-        std::mem::take(&mut self.mended)
+        std::mem::take(&mut self.repaired)
     }
 
     fn space(&mut self) -> (u64, u64) {
@@ -175,6 +175,7 @@ impl Bench {
         let op = WriteOp {
             chunk: ChunkId(chunk),
             stamp: Stamp {
+                is_partial: false,
                 epoch: Epoch(1),
                 sequence: Sequence(sequence),
                 committed: self.committed,

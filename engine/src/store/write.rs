@@ -11,6 +11,7 @@
 use super::chunks::overlay::{Held, max_blocks_in_memory};
 use super::chunks::{Awaited, Chunks};
 use super::disk::{Disk, File, Op};
+use super::order::Order;
 use super::record::{Kind, Places, Record};
 use super::request::{Ended, Lock};
 use super::space::Extents;
@@ -23,7 +24,7 @@ use smallvec::{SmallVec, smallvec};
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
-use wire::{BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId};
+use wire::{BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId, Sequence};
 
 /// Maximum number of blocks in one record of a large write.
 const MAX_RECORD_BLOCKS: u32 = 256;
@@ -48,6 +49,8 @@ struct Write {
     ticket: Ticket,
     chunk: ChunkId,
     stamp: Stamp,
+    /// What its last record completes.
+    complete: Sequence,
     blocks: Range<u32>,
     /// Records that were not passed to the journal yet.
     to_append: Records,
@@ -93,6 +96,7 @@ struct SmallBlock {
 #[derive(Default)]
 pub(super) struct Writes {
     running: ByNumber<u64, Write>,
+    pub order: Order,
     /// Writes whose records did not fit into the journal, in order.
     stalled: VecDeque<u64>,
     /// Large writes that need the next sync, and whether one is running.
@@ -141,7 +145,7 @@ impl Writes {
                 BlockCrcs::from_slice(&op.crcs[from..to]),
             )
         };
-        let record = |blocks, kind| Record { chunk: op.chunk, stamp: op.stamp, blocks, kind };
+        let record = |blocks, kind| Record::new(op.chunk, op.stamp, blocks, kind);
         let mut records = Records::new();
         let mut small = SmallVec::new();
         for range in pieces(&blocks, &whole) {
@@ -192,18 +196,18 @@ impl Writes {
         stamp: Stamp,
         blocks: Range<u32>,
     ) {
-        let records = only(Record { chunk, stamp, blocks: blocks.clone(), kind: Kind::Discard });
+        let records = only(Record::new(chunk, stamp, blocks.clone(), Kind::Discard));
         self.begin(parts, ticket, chunk, stamp, blocks, records, Change::Discard, 0);
     }
 
     pub fn start_stamp(&mut self, parts: &mut Parts, ticket: Ticket, chunk: ChunkId, stamp: Stamp) {
-        let records = only(Record { chunk, stamp, blocks: 0..0, kind: Kind::Epoch });
+        let records = only(Record::new(chunk, stamp, 0..0, Kind::Epoch));
         self.begin(parts, ticket, chunk, stamp, 0..1, records, Change::Stamp, 0);
     }
 
     pub fn start_delete(&mut self, parts: &mut Parts, ticket: Ticket, chunk: ChunkId) {
         let stamp = Stamp::default();
-        let records = only(Record { chunk, stamp, blocks: 0..0, kind: Kind::Delete });
+        let records = only(Record::new(chunk, stamp, 0..0, Kind::Delete));
         self.begin(parts, ticket, chunk, stamp, Lock::ALL_BLOCKS, records, Change::Delete, 0);
     }
 
@@ -226,6 +230,7 @@ impl Writes {
             ticket,
             chunk,
             stamp,
+            complete: Sequence(0),
             blocks,
             parts_left: to_append.len() as u32 + u32::from(data_writes > 0),
             data_writes_left: data_writes,
@@ -247,8 +252,12 @@ impl Writes {
 
     /// Passes the records of a write to the journal. `Full`: the remaining ones must wait.
     fn append(&mut self, io: &mut dyn Io, disk: &mut Disk, chunks: &Chunks, id: u64) -> Result<(), Full> {
-        let write = self.get(id);
-        while let Some((record, payload)) = write.to_append.first() {
+        let write = self.running.get_mut(&id).expect("a write runs until all its parts are done");
+        while let [(record, payload), later @ ..] = &mut write.to_append[..] {
+            if later.is_empty() {
+                write.complete = self.order.complete_after(write.chunk, write.ticket);
+                record.complete = write.complete;
+            }
             let urgency = match record.kind {
                 // Only small writes need memory until a checkpoint. When they must wait for it, the journal still
                 // accepts other records.
@@ -261,6 +270,7 @@ impl Writes {
             disk.journal.append(io, &record.encode(), payload.clone(), PayloadCheck::Caller, id, urgency)?;
             write.to_append.remove(0);
         }
+        self.order.remove(write.ticket);
         Ok(())
     }
 
@@ -370,7 +380,7 @@ impl Writes {
     fn cancel(&mut self, parts: &mut Parts, id: u64) {
         let write = self.get(id);
         let (chunk, stamp, blocks) = (write.chunk, write.stamp, write.blocks.clone());
-        write.to_append = only(Record { chunk, stamp, blocks, kind: Kind::Failed });
+        write.to_append = only(Record::new(chunk, stamp, blocks, Kind::Failed));
         write.parts_left = 1;
         if self.append(parts.io, parts.disk, parts.chunks, id).is_err() {
             // First: others may wait for space that the journal gets only when this write has ended.
@@ -399,7 +409,7 @@ impl Write {
             _ => {}
         }
         let (chunk, backlog) = chunks.change(self.chunk);
-        chunk.stamp(&self.stamp);
+        chunk.stamp(&self.stamp, self.complete);
         if matches!(self.change, Change::Stamp) {
             return Vec::new();
         }

@@ -213,3 +213,171 @@ fn a_watermark_that_release_0_1_has_raised_expels_no_learner() {
         caught_up(b.bring_back(1, &[(0, InSync), (1, Learner)]));
     }
 }
+
+impl Bench {
+    /// The next write to the replica's journal, after `skipped` others, does not reach its disk.
+    fn lose_batch(&mut self, n: usize, skipped: u32) {
+        let lost = FaultRule::next(FaultOn::Write, "shard-000/journal", FaultEffect::Lost);
+        self.sides[n].io.fault(lost.skipping(skipped));
+    }
+
+    /// The process is killed and starts again.
+    fn crash(&mut self, n: usize) {
+        let disk = self.snapshot(n);
+        self.roll_back(n, disk);
+    }
+
+    /// Replica 2 stores a small write before a large one with a lower sequence, whose payload is late in its chain. Both
+    /// are acknowledged. Then it crashes, and has only the small one.
+    fn with_gap(is_watermark_sent: bool) -> Bench {
+        let mut b = Bench::new(3);
+        b.late_line = Some((1, 2));
+        assert!(!b.change(64..128, Some(2)));
+        b.write(5..6, 3);
+        b.lose_batch(2, 0);
+        b.arrive_late();
+        assert_eq!(b.replies.pop().map(|reply| reply.head.status), Some(Status::Ok));
+        if is_watermark_sent {
+            b.tick();
+        }
+        b.crash(2);
+        assert_eq!((b.sides[2].contents()[5], b.sides[2].contents()[64]), (3, 1));
+        b
+    }
+}
+
+#[test]
+fn a_replica_that_has_lost_a_write_and_kept_a_later_one_is_behind() {
+    for (restarts, roles) in [(0, [0, 1, 2]), (0, [2, 0, 1]), (1, [2, 0, 1])] {
+        let mut b = Bench::with_gap(true);
+        (0..restarts).for_each(|_| b.crash(2));
+        b.set(&roles.map(|n| (n, InSync)));
+        assert_eq!(b.try_read(64), None);
+        assert_eq!(b.complaint(), (cs(2), BEHIND));
+    }
+}
+
+#[test]
+fn a_replica_with_a_gap_does_not_lead_although_no_watermark_shows_it() {
+    let mut b = Bench::with_gap(false);
+    (0..2).for_each(|n| b.crash(n));
+    assert_eq!(b.read_from_any(&[2, 0, 1], 64), 2);
+    b.assert_equal();
+}
+
+#[test]
+fn a_last_replica_that_is_behind_any_learner_serves_nothing_unless_the_loss_is_accepted() {
+    let mut b = Bench::new(2);
+    let old = b.snapshot(0);
+    b.write(16..32, 2);
+    b.tick();
+    b.set(&[(0, InSync), (1, Stale)]);
+    b.write(0..1, 2);
+    b.roll_back(0, old);
+    b.sides[0].replication.set_doubt(Doubt::Halts);
+    b.set(&[(0, InSync), (1, Learner)]);
+    assert_eq!((b.try_read(16), b.sides[1].contents()[16]), (None, 2));
+    b.restart(0);
+    b.tell();
+    assert_eq!(b.read(16), Ok(1));
+}
+
+#[test]
+fn a_returned_replica_with_a_gap_is_not_caught_up() {
+    let mut b = Bench::with_gap(true);
+    b.set(&[(0, InSync), (1, InSync), (2, Stale)]);
+    b.set(&[(0, InSync), (1, InSync), (2, Learner)]);
+    assert_eq!(b.joined, []);
+    assert_eq!(b.complaint(), (cs(2), BEHIND));
+}
+
+#[test]
+fn a_replica_that_has_lost_the_last_record_of_a_write_is_behind() {
+    let mut b = Bench::new(2);
+    b.lose_batch(0, 1);
+    b.write(15..32, 2); // One record for a block, and one for an extent.
+    b.tick();
+    b.crash(0);
+    assert_eq!((b.sides[0].contents()[15], b.sides[0].contents()[16]), (2, 1));
+    assert_eq!(b.try_read(16), None);
+    assert_eq!(b.complaint(), (cs(0), BEHIND));
+}
+
+#[test]
+fn a_reconciliation_that_breaks_off_does_not_hide_a_lost_write() {
+    // Every frame is the last one once.
+    for frames in 0..12 {
+        let mut b = Bench::new(2);
+        b.lose_batch(1, 0);
+        b.write(100..101, 2);
+        b.crash(1);
+        b.store_alone(0, 300..301, 9);
+        b.crash(0); // Its watermark was only in memory.
+        b.frames_left = frames;
+        b.try_read(100);
+        b.frames_left = usize::MAX;
+        (0..2).for_each(|n| b.crash(n));
+        assert_eq!(b.read_from_any(&[1, 0], 100), 2, "after {frames} frames");
+    }
+}
+
+#[test]
+fn a_replica_that_has_lost_the_end_of_its_backfill_is_behind() {
+    let mut b = Bench::new(2);
+    b.set(&[(0, InSync), (1, Stale)]);
+    b.write(16..400, 2);
+    b.write(0..1, 2);
+    b.frames_left = 5; // The learner gets some pieces.
+    b.set(&[(0, InSync), (1, Learner)]);
+    let half_way = b.snapshot(1);
+    b.frames_left = usize::MAX;
+    b.bring_back(1, &[(0, InSync), (1, Learner)]);
+    b.crash(0);
+    b.roll_back(1, half_way);
+    b.set(&[(1, InSync), (0, InSync)]);
+    assert_eq!(b.try_read(399), None);
+    assert_eq!(b.complaint(), (cs(1), BEHIND));
+}
+
+#[test]
+fn a_lost_write_survives_although_every_replica_has_a_torn_one() {
+    for (order, restarts) in [([0, 1], 1), ([1, 0], 1), ([0, 1], 2)] {
+        let mut b = Bench::new(2);
+        b.write(656..672, 77);
+        b.damage(0, 77, 1);
+        (0..2).for_each(|n| b.store_alone(n, 704..720, 78));
+        b.damage(1, 78, 1);
+        (0..2 * restarts).for_each(|n| b.crash(n % 2));
+        assert_eq!(b.read_from_any(&order, 656), 77);
+        b.assert_equal();
+    }
+}
+
+#[test]
+fn a_lost_write_survives_although_the_others_have_it_only_beyond_a_gap() {
+    let mut b = Bench::new(3);
+    b.late_line = Some((1, 2));
+    assert!(!b.change(64..128, Some(2)));
+    b.lose_batch(0, 0);
+    b.write(5..6, 3);
+    b.late_line = None;
+    [0, 2].into_iter().for_each(|n| b.crash(n));
+    assert_eq!(b.read_from_any(&[0, 2], 5), 3);
+    b.assert_equal();
+}
+
+impl Bench {
+    /// Reads from the first of these replicas that does not yield the lead.
+    fn read_from_any(&mut self, order: &[usize], block: u32) -> u8 {
+        let mut roles: Vec<(usize, Role)> = order.iter().map(|n| (*n, InSync)).collect();
+        for _ in order {
+            self.set(&roles);
+            self.replies.clear();
+            match self.try_read(block) {
+                Some(read) => return read.unwrap(),
+                None => roles.rotate_left(1),
+            }
+        }
+        panic!("no replica leads: {}", self.reason)
+    }
+}

@@ -19,6 +19,8 @@ const MAX_TAIL: usize = 100;
 #[derive(Default)]
 pub struct Chunk {
     pub info: ChunkInfo,
+    /// So many entries at the start of the tail may have been merged, and name blocks that no write has touched.
+    pub merged_entries: u8,
     /// Position of the chunk in `index` and `maps`.
     pub slot: u32,
     /// False until its first write or epoch is stored.
@@ -165,26 +167,34 @@ impl Chunk {
     // ---- changes that the journal has ----
 
     /// Applies the epoch, sequence and lease of a request.
-    pub fn stamp(&mut self, stamp: &Stamp) {
+    pub fn stamp(&mut self, stamp: &Stamp, complete: Sequence) {
         let info = &mut self.info;
+        info.complete = info.complete.max(complete);
         info.epoch = info.epoch.max(stamp.epoch);
         info.last_sequence = info.last_sequence.max(stamp.sequence);
-        info.committed = info.committed.max(stamp.committed);
         info.largest_lease = info.largest_lease.max(stamp.lease);
-        let committed = info.committed;
-        info.tail.retain(|t| t.sequence > committed);
+        self.commit(stamp.committed);
         self.born = true;
         self.index_dirty = true;
+    }
+
+    /// Raises the watermark, which shortens the tail.
+    pub fn commit(&mut self, sequence: Sequence) {
+        let committed = self.info.committed.max(sequence);
+        let merged = &self.info.tail[..usize::from(self.merged_entries)];
+        self.merged_entries = merged.iter().filter(|t| t.sequence > committed).count() as u8;
+        self.info.tail.retain(|t| t.sequence > committed);
+        self.info.committed = committed;
     }
 
     pub fn add_to_tail(&mut self, sequence: Sequence, blocks: &Range<u32>) {
         if sequence <= self.info.committed {
             return;
         }
-        let entry = TailEntry { sequence, first_block: blocks.start, block_count: blocks.end - blocks.start };
-        self.info.tail.push(entry);
+        self.info.tail.push(TailEntry::new(sequence, blocks));
         if self.info.tail.len() > MAX_TAIL {
             self.info.tail = merged_to(&self.info.tail, MAX_TAIL / 2);
+            self.merged_entries = self.info.tail.len() as u8;
         }
     }
 

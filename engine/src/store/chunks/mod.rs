@@ -15,10 +15,11 @@ pub use chunk::{Awaited, Chunk, blocks_of, merged_to};
 use index::Index;
 use overlay::Backlog;
 
-use super::pages::IndexEntry;
+use super::pages::{IndexEntry, STORED_TAIL};
 use super::request::Lock;
 use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
-use wire::{ChunkId, Sequence};
+use wire::data::Holdings;
+use wire::{ChunkId, Sequence, TailEntry};
 
 #[derive(Default)]
 pub struct Chunks {
@@ -27,6 +28,8 @@ pub struct Chunks {
     dirty: BTreeSet<ChunkId>,
     /// Chunks that were created since the last [`Chunks::take_appeared`].
     appeared: BTreeSet<ChunkId>,
+    /// Large writes that recovery has found incomplete. Those that are committed by now were written again.
+    torn: Vec<(ChunkId, TailEntry)>,
     pub index: Index,
     pub backlog: Backlog,
     /// The highest id of all chunks deleted here.
@@ -105,8 +108,32 @@ impl Chunks {
     pub fn load(&mut self, slot: u32, entry: IndexEntry) -> Result<(), u32> {
         let IndexEntry { chunk: id, info, pages: exists, places } = entry;
         self.index.set_owner(slot, id);
-        let chunk = Chunk { slot, born: true, info, exists, places, ..Chunk::default() };
+        let merged_entries = if info.tail.len() < STORED_TAIL { 0 } else { STORED_TAIL as u8 };
+        if info.is_torn() {
+            // The index has only the last torn write. A merged entry has the highest of its sequences.
+            let is_exact = merged_entries == 0;
+            let may_be_torn = |t: &&TailEntry| t.sequence == info.torn || !is_exact && t.sequence > info.torn;
+            let torn = info.tail.iter().filter(may_be_torn);
+            self.torn.extend(torn.map(|t| (id, TailEntry { sequence: info.torn, ..*t })));
+        }
+        let chunk = Chunk { slot, born: true, info, merged_entries, exists, places, ..Chunk::default() };
         self.by_id.insert(id, Box::new(chunk)).map_or(Ok(()), |other| Err(other.slot))
+    }
+
+    /// During recovery: these blocks of a large write have their previous contents.
+    pub fn note_torn(&mut self, id: ChunkId, write: TailEntry) {
+        let info = &mut self.held(id).info;
+        info.torn = info.torn.max(write.sequence);
+        self.torn.push((id, write));
+    }
+
+    /// See [`super::Store::holdings`].
+    pub fn holdings(&self, id: ChunkId) -> Holdings {
+        let Some(Chunk { info, merged_entries, .. }) = self.get(id) else { return Holdings::default() };
+        let complete = info.version();
+        let early = info.tail[usize::from(*merged_entries)..].iter().filter(|t| t.sequence > complete);
+        let torn = self.torn.iter().filter(|(of, write)| *of == id && write.sequence > info.committed);
+        Holdings { complete, early: early.copied().collect(), torn: torn.map(|(_, write)| *write).collect() }
     }
 
     /// What the index says about the chunk in a slot.
@@ -124,6 +151,7 @@ impl Chunks {
     pub fn delete(&mut self, id: ChunkId) -> Option<Chunk> {
         self.highest_deleted = self.highest_deleted.max(id);
         self.dirty.remove(&id);
+        self.torn.retain(|(of, _)| *of != id);
         let mut chunk = *self.by_id.remove(&id)?;
         std::mem::take(&mut chunk.overlay).into_values().for_each(|block| self.backlog.remove(block));
         chunk.set_awaited(0, &mut self.backlog);
@@ -145,8 +173,7 @@ impl Chunks {
         if let Some(chunk) = self.by_id.get_mut(&id).map(Box::as_mut)
             && sequence > chunk.info.committed
         {
-            chunk.info.committed = sequence;
-            chunk.info.tail.retain(|t| t.sequence > sequence);
+            chunk.commit(sequence);
             if !std::mem::replace(&mut chunk.index_dirty, true) {
                 self.dirty.insert(id);
             }

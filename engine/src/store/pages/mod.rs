@@ -80,7 +80,7 @@ const ENTRY_BYTES: usize = 128;
 const PLACES_AT: usize = 56 + 16 * STORED_TAIL;
 const TORN_AT: usize = PLACES_AT + 16;
 /// Maximum number of tail entries of a chunk to store on disk. Further ones are merged into larger ranges.
-const STORED_TAIL: usize = 3;
+pub const STORED_TAIL: usize = 3;
 /// Extents in one page of `units`, with a bit for each.
 pub const EXTENTS_PER_PAGE: u32 = ((BLOCK_BYTES - BODY_AT) * 8) as u32;
 
@@ -387,6 +387,10 @@ fn put_entry(b: &mut [u8], entry: &IndexEntry) {
     b[8..12].copy_from_slice(&info.epoch.0.to_le_bytes());
     b[12] = 1;
     b[13] = tail.len() as u8;
+    if info.version() < info.last_sequence {
+        let above_watermark = u16::try_from(info.version().0 - info.committed.0 + 1).unwrap_or(u16::MAX);
+        b[14..16].copy_from_slice(&above_watermark.to_le_bytes());
+    }
     b[16..24].copy_from_slice(&info.last_sequence.0.to_le_bytes());
     b[24..32].copy_from_slice(&info.committed.0.to_le_bytes());
     b[32..40].copy_from_slice(&info.largest_lease.0.to_le_bytes());
@@ -411,11 +415,16 @@ pub fn decode_index(b: &[u8]) -> impl Iterator<Item = (u32, IndexEntry)> + '_ {
             first_block: u32_at(b, at + 8),
             block_count: u32_at(b, at + 12),
         });
+        let complete = match u16::from_le_bytes([b[14], b[15]]) {
+            0 => u64_at(b, 16),
+            above_watermark => u64_at(b, 24).saturating_add(u64::from(above_watermark) - 1),
+        };
         let entry = || IndexEntry {
             chunk: ChunkId(u64_at(b, 0)),
             info: ChunkInfo {
                 epoch: Epoch(u32_at(b, 8)),
                 last_sequence: Sequence(u64_at(b, 16)),
+                complete: Sequence(complete),
                 committed: Sequence(u64_at(b, 24)),
                 tail: tail.collect(),
                 largest_lease: LeaseId(u64_at(b, 32)),
@@ -477,6 +486,7 @@ mod tests {
             epoch: Epoch(2),
             tail,
             last_sequence: Sequence(5),
+            complete: Sequence(5),
             committed: Sequence(4),
             largest_lease: LeaseId(8),
             torn: Sequence(3),
@@ -490,7 +500,12 @@ mod tests {
         assert_eq!((bytes[at + 40], bytes[at + 55]), (1, 0x80));
         assert_eq!(bytes[at + 56..at + 72], [5, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0]);
         assert_eq!((bytes[at + 104], bytes[at + 119], bytes[at + 120]), (0, 0x40, 3));
-        assert_eq!(decode_index(&bytes).collect::<Vec<_>>(), [(1, entry)]);
+        assert_eq!(bytes[at + 14..at + 16], [0, 0]);
+        assert_eq!(decode_index(&bytes).collect::<Vec<_>>(), [(1, entry.clone())]);
+        let with_gap = IndexEntry { info: ChunkInfo { last_sequence: Sequence(9), ..entry.info }, ..entry };
+        let bytes = encode_index(0, CheckpointId(1), &[None, Some(with_gap.clone())], &[]);
+        assert_eq!(bytes[at + 14..at + 16], [2, 0]);
+        assert_eq!(decode_index(&bytes).collect::<Vec<_>>(), [(1, with_gap)]);
 
         let bytes = encode_extents(2, CheckpointId(1), &[1, u64::MAX]);
         assert_eq!((&bytes[..8], bytes[64], bytes[72], bytes[79]), (&b"PSUNITS2"[..], 1, 0xff, 0xff));

@@ -102,7 +102,7 @@ impl MetadataScrub {
         let read = result.unwrap_or_else(|_| BufMut::zeroed(bytes_of(&pages)).freeze());
         let kind = match target {
             Target::Superblocks => {
-                let is_damaged = parts.disk.journal.mend_superblocks(parts.io, &read);
+                let is_damaged = parts.disk.journal.repair_superblocks(parts.io, &read);
                 return is_damaged.then(|| parts.disk.path(File::Journal));
             }
             Target::Pages(kind) => kind,

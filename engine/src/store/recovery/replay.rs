@@ -29,7 +29,7 @@ use shards::journal::Attempt;
 use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
 use std::io;
 use std::ops::Range;
-use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Sequence};
+use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Sequence, TailEntry};
 
 /// An extent of a large write: index of the record, and number of the extent within it.
 type Written = (usize, u32);
@@ -241,13 +241,14 @@ fn apply_record(
 ) {
     if record.kind == Kind::Delete {
         chunks.delete(record.chunk);
+        torn.retain(|(of, _), _| *of != record.chunk);
         return;
     }
     if chunks.get(record.chunk).is_none() {
         chunks.create(record.chunk);
     }
     let (chunk, backlog) = chunks.change(record.chunk);
-    chunk.stamp(&record.stamp);
+    chunk.stamp(&record.stamp, record.complete);
     match record.kind {
         Kind::Write { crcs } => {
             for (number, (block, crc)) in record.blocks.clone().zip(crcs).enumerate() {
@@ -288,11 +289,8 @@ fn mark_torn(parts: &mut Parts, findings: &mut Findings, torn: &Torn) {
     }
     let references = references(parts.chunks);
     for (&(id, nth), &(sequence, generation)) in torn {
-        if parts.chunks.get(id).is_none() {
-            continue; // A later record has deleted it.
-        }
+        parts.chunks.note_torn(id, TailEntry::new(sequence, &blocks_of(nth)));
         let (chunk, backlog) = parts.chunks.with_backlog(id);
-        chunk.info.torn = chunk.info.torn.max(sequence);
         let is_reused = |extent: &u32| references[extent] > 1 + u32::from(parts.space.shares.of(*extent));
         if let Some(extent) = chunk.extent(nth).filter(is_reused) {
             let block = nth * EXTENT_BLOCKS;

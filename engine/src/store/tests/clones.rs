@@ -248,7 +248,7 @@ impl Work {
                     "seed {seed}: something never ended"
                 );
             }
-            assert!(self.b.mended.is_empty(), "seed {seed}: nothing was damaged in {:?}", self.b.mended);
+            assert!(self.b.repaired.is_empty(), "seed {seed}: nothing was damaged in {:?}", self.b.repaired);
             let stat = self.b.store.cache_stat();
             totals.hits += stat.hits;
             totals.damaged += stat.damaged;

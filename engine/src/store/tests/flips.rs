@@ -178,7 +178,7 @@ fn read_all(b: &mut Bench, base: &Base, before: Option<&BTreeMap<(u64, u32), u8>
 }
 
 #[test]
-fn what_only_a_start_reads_is_mended_while_the_store_runs() {
+fn what_only_a_start_reads_is_repaired_while_the_store_runs() {
     let mut b = Bench::open(TestIo::new(3), &small());
     for value in 1..=3u8 {
         // More chunks than one page of `index` can describe.

@@ -236,7 +236,7 @@ fn old_checksums_do_not_vouch_for_old_maps() {
     work.phase(1);
     work.checkpoint();
     let disk = replace(&work.crashed(), "checksums", &contents(&old, "checksums"));
-    assert_eq!(open(disk.clone()).mended, [path("checksums")]);
+    assert_eq!(open(disk.clone()).repaired, [path("checksums")]);
     let both = replace(&disk, "maps", &contents(&old, "maps"));
     assert_eq!(judge(both, &work.model, "both are old"), Fate::Refused);
 }
@@ -317,7 +317,7 @@ fn a_store_of_0_1_gets_its_checksums_in_place_wherever_that_is_cut() {
         if b.io.disk().take_changed() {
             cuts += 1;
             let mut again = open(b.io.crash_copy(CrashKind::Power, cuts));
-            assert_eq!((&again.broken, &again.mended), (&None, &Vec::new()), "cut {cuts}");
+            assert_eq!((&again.broken, &again.repaired), (&None, &Vec::new()), "cut {cuts}");
             migrate(&mut again, |_| {});
             is_protected(&again);
             assert_eq!(read_all(&mut again, &work.model, &format!("cut {cuts}")), Fate::Harmless);
@@ -381,7 +381,7 @@ fn what_0_1_has_written_meanwhile_is_not_taken_for_damage() {
     let mut disk = replace(&work.crashed(), "checksums", &checksums);
     written_by_0_1(&mut disk, since);
     let mut b = open(disk);
-    assert_eq!((read_all(&mut b, &work.model, "back from 0.1"), b.mended), (Fate::Harmless, Vec::new()));
+    assert_eq!((read_all(&mut b, &work.model, "back from 0.1"), b.repaired), (Fate::Harmless, Vec::new()));
 }
 
 #[test]
@@ -409,12 +409,12 @@ fn the_checksums_of_many_map_pages_are_loaded_scrubbed_and_rebuilt() {
     let second = pages::offset(checksums::Part { index_page: 0, part: 1 }.number(), 0);
     b.io.disk().poke(&path("checksums"), second, &[0; pages::PAIR_BYTES]);
     let rebuilt = restarted(b.io.crash_copy(CrashKind::Power, 1));
-    assert_eq!((crcs(&rebuilt), &rebuilt.mended), (crcs(&b), &vec![path("checksums")]));
+    assert_eq!((crcs(&rebuilt), &rebuilt.repaired), (crcs(&b), &vec![path("checksums")]));
     assert_eq!(b.read_back(), [path("checksums")]);
     b.apply();
     for repaired in [rebuilt, b] {
         let again = restarted(repaired.io.crash_copy(CrashKind::Power, 1));
-        assert_eq!((crcs(&again), again.mended), (crcs(&repaired), Vec::new()));
+        assert_eq!((crcs(&again), again.repaired), (crcs(&repaired), Vec::new()));
     }
 }
 
@@ -466,7 +466,7 @@ fn records_that_no_store_writes_are_refused() {
         [(write, 0..1), (large(0), 1..17), (large(0), far..far + 16), (large(u32::MAX), 0..16)]
     {
         let mut b = open(VirtualDisk::default());
-        let meta = record::Record { chunk: ChunkId(1), stamp: Stamp::default(), blocks, kind }.encode();
+        let meta = record::Record::new(ChunkId(1), Stamp::default(), blocks, kind).encode();
         let (check, urgency) = (shards::journal::PayloadCheck::Journal, shards::journal::Urgency::Usual);
         b.store.disk.journal.append(&mut b.io, &meta, Buf::empty(), check, 0, urgency).unwrap();
         b.io.complete_next().unwrap().1.unwrap();
