@@ -82,6 +82,7 @@ fn run(args: &Args) -> Result<(), String> {
     let credentials = Credentials::load(&args.etc, &control.cluster)?;
     let location = control.location.clone().map_or_else(|| read_location(&args.etc), Ok)?;
     let mut made = check_made(&args.dir, &control)?;
+    follow_host(args, &mut control);
     crate::capacity::fit(&args.dir, &mut control)?;
     let incarnation = next_incarnation(&args.dir, args.accept_loss)?;
     tracing::info!(
@@ -200,6 +201,25 @@ fn check_made(dir: &Path, control: &CsControl) -> Result<bool, String> {
             lost.display()
         )),
         None => Ok(made),
+    }
+}
+
+/// A disk may have been moved: the server takes the identity of the host that it runs on, so that the cluster sees
+/// which replicas share a host. `control.json` keeps the identity for a host that has lost its file.
+fn follow_host(args: &Args, control: &mut CsControl) {
+    let file = input::TextFile::read(&args.etc.join("host_id")).map_err(String::from);
+    match file.and_then(|file| file.map(|file| file.hex_key()).transpose()) {
+        Ok(Some(host_id)) if host_id != control.host_id => {
+            tracing::warn!(
+                "host_changed: this server was on another host; the cluster checks its failure domains"
+            );
+            control.host_id = host_id;
+            if let Err(why) = shards::control::write(&args.dir, control) {
+                tracing::warn!(why, "host_id_not_recorded");
+            }
+        }
+        Ok(_) => {}
+        Err(why) => tracing::error!(why, "host_id_unreadable: this server counts as on its last host"),
     }
 }
 

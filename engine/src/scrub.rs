@@ -136,6 +136,12 @@ impl Scrub {
         self.progress
     }
 
+    /// How long ago the last pass began, if that is more than two periods.
+    pub fn overdue(&self) -> Option<Duration> {
+        let age = Duration::from_millis(self.wall_ms.saturating_sub(self.began_ms?));
+        (!self.period().is_zero() && age > 2 * self.period()).then_some(age)
+    }
+
     /// Whether it is time for [`Store::start_reading_back`].
     pub fn is_read_back_due(&mut self, now: Timestamp) -> bool {
         // The start has just read this data.
@@ -239,6 +245,19 @@ fn held_bytes(store: &Store, piece: Piece) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pass_that_began_more_than_two_periods_ago_is_overdue() {
+        let overdue = |period_s, saved: &str, wall_ms| {
+            let mut scrub = Scrub::new(Duration::from_secs(period_s), Some(saved.as_bytes()));
+            scrub.pauses(wall_ms);
+            scrub.overdue().map(|age| age.as_secs())
+        };
+        let begun = "3 256 4096 0 began=5000";
+        assert_eq!([4000, 25_000, 26_000].map(|wall_ms| overdue(10, begun, wall_ms)), [None, None, Some(21)]);
+        assert_eq!(overdue(0, begun, 26_000), None, "the scrub is off");
+        assert_eq!(overdue(10, "0 0 0 0", 26_000), None, "there was nothing to verify");
+    }
 
     #[test]
     fn a_pass_goes_on_where_it_was_saved() {

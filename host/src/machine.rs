@@ -58,7 +58,12 @@ pub fn mount_of(path: &Path) -> Option<Mount> {
     mount_in(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo").ok()?), path)
 }
 
-fn mount_in(list: &str, path: &Path) -> Option<Mount> {
+/// All mounts, in the order in which they were made.
+pub fn mounts() -> Vec<Mount> {
+    mounts_in(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo").unwrap_or_default()))
+}
+
+fn mounts_in(list: &str) -> Vec<Mount> {
     // 36 35 98:0 / /srv rw,noatime shared:1 - ext4 /dev/sda1 rw,barrier=1
     let mount = |line: &str| {
         let (place, system) = line.split_once(" - ")?;
@@ -70,7 +75,11 @@ fn mount_in(list: &str, path: &Path) -> Option<Mount> {
         let (device, root, dir) = (place.next()?, place.next()?.into(), place.next()?.into());
         Some(Mount { kind: system.next()?, source: system.next()?, device, dir, root })
     };
-    let above = list.split('\n').filter_map(mount).filter(|mount| path.starts_with(&mount.dir));
+    list.split('\n').filter_map(mount).collect()
+}
+
+fn mount_in(list: &str, path: &Path) -> Option<Mount> {
+    let above = mounts_in(list).into_iter().filter(|mount| path.starts_with(&mount.dir));
     // Of several at the same place, the last one covers the others.
     above.max_by_key(|mount| mount.dir.as_os_str().len())
 }

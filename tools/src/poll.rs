@@ -2,11 +2,12 @@
 
 use crate::mds_link::MdsLink;
 use std::net::SocketAddr;
-use wire::mds_api::{ClusterStat, Event, MdsRequest, mds_to_try};
+use wire::mds_api::{ClusterStat, Event, Health, mds_to_try};
 
 /// What the metadata service said, or why it could not be asked.
 pub struct News {
     pub stat: Result<Box<ClusterStat>, String>,
+    pub health: Health,
     /// Those that are new, the oldest first.
     pub events: Vec<Event>,
 }
@@ -24,12 +25,20 @@ impl Watch {
     }
 
     pub fn look(&mut self) -> News {
-        let stat = self.link.stat(&MdsRequest::ClusterStat);
-        let Ok(stat) = stat else { return News { stat, events: Vec::new() } };
+        let (stat, health) = match crate::commands::health::ask_with_stat(&mut self.link) {
+            Ok(asked) => asked,
+            Err(why) => {
+                return News {
+                    health: health::without_master(why.clone()),
+                    stat: Err(why),
+                    events: Vec::new(),
+                };
+            }
+        };
         // This may run for weeks: the metadata servers can change.
         let told: Vec<SocketAddr> = stat.mds.iter().map(|m| m.addr).collect();
         self.link.know(mds_to_try(&told, &self.configured));
-        News { stat: Ok(stat), events: self.new_events() }
+        News { stat: Ok(stat), health, events: self.new_events() }
     }
 
     fn new_events(&mut self) -> Vec<Event> {

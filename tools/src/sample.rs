@@ -61,3 +61,14 @@ pub fn cluster(servers: u32) -> Box<ClusterStat> {
         license: "none".into(),
     })
 }
+
+/// The health that follows from a made-up cluster.
+pub fn health(stat: &ClusterStat) -> wire::mds_api::Health {
+    health::judge(stat, &health::Facts::default())
+}
+
+/// What a poll of a made-up cluster returns.
+pub fn news(stat: Result<Box<ClusterStat>, String>, events: Vec<wire::mds_api::Event>) -> crate::poll::News {
+    let health = stat.as_deref().map_or_else(|why| health::without_master(why.clone()), health);
+    crate::poll::News { stat, health, events }
+}

@@ -72,6 +72,9 @@ pub enum CsRequest {
     /// number has grown. Answered by Done; after the first answer the shard may serve. A shard that reports fewer
     /// than before has lost data and is expelled, unless it accepts the loss.
     Journal { batches: u64, accepts_loss: bool },
+    /// The last pass of this shard's scrub began so long ago, which is more than two periods. Repeated every 30
+    /// seconds. Answered by Done. Level 3.
+    ScrubOverdue { age_s: u64 },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]

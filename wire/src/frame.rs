@@ -118,6 +118,8 @@ pub enum Kind {
     ClientNote = 75,
     // MDS to MDS.
     Raft = 80, RaftSnapshot = 81, RaftSnapshotDone = 82, RaftSnapshotTaken = 83,
+    /// To the master: the [`crate::MdsId`]s of the servers to which the sender has no connection. Level 3.
+    PeersDown = 88,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -3,7 +3,7 @@
 //! A cluster's level is part of the replicated state of its metadata servers, and only rises (`pstorage upgrade
 //! --finalize`). A sender checks the level before it uses a feature. A receiver never checks it: the sender may have
 //! learned of the new level first. A message needs the level of the protocol that added it, except those of the
-//! handshake and of the upgrade itself, which need only a connection of protocol 3.
+//! handshake, of the upgrade itself and of the health report, which need only a connection of their protocol.
 
 use crate::mds_api::{MdsReply, MdsRequest};
 use crate::{Frame, Head, Kind, Status, flags};
@@ -204,7 +204,7 @@ impl MdsRequest {
     /// The lowest feature level at which a master carries out this request.
     pub fn level(&self) -> FeatureLevel {
         match self {
-            MdsRequest::Versions | MdsRequest::Finalize { .. } => FeatureLevel::L1,
+            MdsRequest::Versions | MdsRequest::Finalize { .. } | MdsRequest::Health => FeatureLevel::L1,
             _ => FeatureLevel::of_protocol(self.protocol()),
         }
     }

@@ -6,6 +6,7 @@
 
 mod explain;
 mod file;
+mod health;
 mod maintenance;
 mod rights;
 mod stat;
@@ -13,6 +14,7 @@ mod versions;
 
 pub use explain::*;
 pub use file::*;
+pub use health::*;
 pub use maintenance::*;
 pub use rights::*;
 pub use stat::*;
@@ -346,6 +348,14 @@ pub enum MdsRequest {
     },
     /// Roles and tokens.
     Rights(Box<RightsRequest>),
+    /// Answered by Health.
+    Health,
+    /// All chunk servers that this client fails to reach. It is repeated every five seconds, and sent once more when the
+    /// list is empty. Answered by Done; it changes no replica set.
+    Unreachable {
+        client: ClientId,
+        servers: Vec<CsId>,
+    },
 }
 
 /// A lease that its holder gives back, for good or temporarily, with its size and mtime unless the MDS knows them.
@@ -536,6 +546,7 @@ pub enum MdsReply {
 
     // Protocol 4.
     Rights(Box<RightsList>),
+    Health(Box<Health>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

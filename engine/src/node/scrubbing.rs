@@ -51,6 +51,11 @@ impl CsShard {
                 io.put_blob(&self.scrub_path(), place.clone(), SCRUB_OP);
                 self.scrub_saved.1 = place;
             }
+            if let Some(age) =
+                self.scrub.overdue().filter(|_| self.level >= FeatureLevel::L3 && self.session.registered)
+            {
+                self.ask_mds(io, wire::cs_api::CsRequest::ScrubOverdue { age_s: age.as_secs() });
+            }
         }
     }
 

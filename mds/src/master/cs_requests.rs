@@ -8,6 +8,7 @@ use crate::server::{Asker, Context, Waiter};
 use crate::state::{Command, Internal, Liveness, SetChange, config};
 use shards::plural;
 use shards::service::REMOVED;
+use std::time::Duration;
 use wire::cs_api::{ChunkReport, CsCommand, CsReply, CsRequest};
 use wire::{ChunkId, Status};
 
@@ -48,6 +49,7 @@ impl Master {
                 self.inventory.on_report(asker, cs, chunks, &mut self.registry, cx);
             }
             CsRequest::Suspect { chunks, cs: suspects, reason } => {
+                self.health.paths.complaint(cs, &suspects, &reason, cx.now());
                 let changes = self.complaints().suspect(cs, &chunks, &suspects, &reason, cx);
                 self.change_or_answer(asker, ids(&chunks), changes, cx);
             }
@@ -67,6 +69,7 @@ impl Master {
                 self.change_or_answer(asker, ids(&chunks), changes, cx);
             }
             CsRequest::Joined { chunk, epoch, cs: learner } => {
+                self.health.paths.works(cs, learner);
                 let change = super::complaints::joined(cs, ChunkReport { chunk, epoch }, learner, cx.state);
                 self.change_or_answer(asker, vec![chunk], change.into_iter().collect(), cx);
             }
@@ -79,6 +82,10 @@ impl Master {
             CsRequest::Gone { chunk, first_block, blocks } => {
                 tracing::error!(cs = cs.0, chunk = chunk.0, first_block, blocks, "blocks_gone");
                 cx.propose_for_cs(asker, Internal::BlocksGone { cs, chunk, first_block, blocks });
+            }
+            CsRequest::ScrubOverdue { age_s } => {
+                self.health.scrub_is_late(cs, Duration::from_secs(age_s), cx.now());
+                cx.reply_cs(asker, &CsReply::Done);
             }
             CsRequest::Event { severity, message } => {
                 let mut message = format!("CS#{cs} {message}");
@@ -158,6 +165,7 @@ impl Master {
         };
         cx.net.serves_shard(asker.conn);
         self.inventory.expect_reports(now);
+        self.server_changed(r.cs);
         // The old one may come back: the new one could be an old copy, which its journal tells only later.
         if let Some(old) = replaced {
             self.drop_shard(old, "replaced by a newer session", cx);

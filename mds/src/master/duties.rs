@@ -5,7 +5,7 @@ use super::placement::{self, CsView};
 use super::repair::{Action, Limits, World};
 use super::{Master, forks, nodes, quorum, removal, upgrade};
 use crate::server::Context;
-use crate::state::{CsRecord, Liveness, config};
+use crate::state::{CsRecord, Liveness, SetAction, config};
 use std::time::Duration;
 use wire::CsId;
 use wire::cs_api::CsCommand;
@@ -25,6 +25,7 @@ impl Master {
         self.evacuations.tick(self.registry.servers(cx), &mut self.repair, &self.sessions, cx);
         self.repair(cx);
         self.inventory.read_reports(&self.registry, cx);
+        self.health.policies.advance(cx.state);
         if let Some(part) = self.report(cx).count_next() {
             self.counting.add(part, cx.now());
         }
@@ -96,7 +97,12 @@ impl Master {
         };
         for action in self.repair.step(&world, &mut || cx.io.random()) {
             match action {
-                Action::Propose(change) => self.sets.push(change),
+                Action::Propose(change) => {
+                    if let SetAction::AddLearner { cs } = change.action {
+                        self.health.loops.copy_begins(change.chunk, cs, cx.now());
+                    }
+                    self.sets.push(change);
+                }
                 Action::Fill { conn, view } => {
                     cx.command_cs(conn, &CsCommand::Repair { set: self.registry.chunk_set(&view, state) });
                 }
@@ -134,10 +140,14 @@ impl Master {
 
     fn tell_health(&mut self, cx: &mut Context<'_>) {
         let servers = self.registry.servers(cx);
-        let (status, text) = servers.health();
-        if status != "unknown" {
-            self.events.tell_filling(servers.physical_space(), cx);
-            self.events.tell_health(status, text, cx);
+        if servers.tally().status == "unknown" {
+            return;
+        }
+        self.events.tell_filling(servers.physical_space(), cx);
+        if self.health.is_due(servers) {
+            self.survey(cx);
+            let health = self.report(cx).health(true);
+            self.health.log(&health, self.registry.servers(cx), cx);
         }
     }
 

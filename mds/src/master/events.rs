@@ -16,7 +16,7 @@ pub const COMPLAIN_AGAIN: Duration = Duration::from_secs(60);
 pub struct Events {
     /// When entries that would come again and again were last written, by what they are about.
     logged: SortedMap<&'static str, Timestamp>,
-    told_health: Option<String>,
+
     filling: Filling,
     /// Whether the last entry about replication says that it started.
     replicating: bool,
@@ -30,18 +30,6 @@ impl Events {
             self.logged.insert(what, now);
         }
         may
-    }
-
-    pub fn tell_health(&mut self, status: &str, text: String, cx: &mut Context<'_>) {
-        if self.told_health.as_ref() != Some(&text) {
-            self.told_health = Some(text.clone());
-            let severity = match status {
-                "healthy" => Severity::Info,
-                "degraded" => Severity::Warn,
-                _ => Severity::Err,
-            };
-            cx.log_event("MDS", severity, text);
-        }
     }
 
     /// Writes each further ten percent of space in use to the event log.

@@ -19,6 +19,7 @@ mod delegations;
 mod duties;
 mod events;
 mod forks;
+pub mod health;
 pub mod inventory;
 mod leases;
 pub mod license;
@@ -41,6 +42,7 @@ mod waiting;
 
 pub use waiting::Request;
 
+use self::health::HealthWatch;
 use crate::report::Report;
 use crate::report::counting::Counting;
 use crate::server::{Asker, Context};
@@ -60,9 +62,9 @@ use shards::{ConnId, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
 use waiting::{Patience, Read, Waiting};
-use wire::Status;
 use wire::hello::Peer;
 use wire::mds_api::Severity;
+use wire::{CsId, MdsId, Status};
 
 /// Pause between entries of the event log about wrong passwords.
 const WARN_AGAIN: Duration = Duration::from_secs(1);
@@ -88,6 +90,7 @@ pub struct Master {
     license: LicenseWatch,
     counting: Counting,
     events: Events,
+    health: HealthWatch,
 }
 
 impl Master {
@@ -120,6 +123,7 @@ impl Master {
             quorum: &self.quorum,
             license: &self.license,
             counting: &self.counting,
+            watch: &self.health,
         }
     }
 
@@ -207,10 +211,32 @@ impl Master {
     pub fn disconnected(&mut self, conn: ConnId, peer: Peer, cx: &mut Context<'_>) {
         self.sessions.disconnected(conn);
         self.waiting.disconnected(conn);
-        if matches!(peer, Peer::CsShard { .. }) && self.registry.disconnected(conn, cx.now()).is_some() {
+        if matches!(peer, Peer::CsShard { .. })
+            && let Some(cs) = self.registry.disconnected(conn, cx.now())
+        {
+            self.server_changed(cs);
             // A later master has to know the position of its journal when it returns.
             self.inventory.note_journals_soon(cx.now());
             self.retry_parked(cx);
+        }
+    }
+
+    /// A session of a chunk server began or ended.
+    fn server_changed(&mut self, cs: CsId) {
+        self.counting.upheaval();
+        self.health.forget_server(cs);
+    }
+
+    /// A metadata server reports all others to which it has no connection.
+    pub fn peers_down(&mut self, from: MdsId, down: &[MdsId], now: Timestamp) {
+        self.health.paths.mds_report(from, down, now);
+    }
+
+    /// Brings what [`Report::health`] reads up to date, as far as a few milliseconds of work can.
+    fn survey(&mut self, cx: &Context<'_>) {
+        self.health.policies.advance(cx.state);
+        if let Some(part) = self.report(cx).recount() {
+            self.counting.add(part, cx.now());
         }
     }
 

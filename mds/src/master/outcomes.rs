@@ -145,14 +145,18 @@ impl Master {
             }
             Effect::CsDropped { cs } => {
                 self.registry.dropped(cs, cx.now());
+                self.server_changed(cs);
                 self.repair.forget_server(cs);
                 self.expel(cs, &format!("the chunk server {REMOVED}"), cx);
             }
             Effect::PolicyChanged => {
+                self.counting.upheaval();
+                self.health.policies.changed();
                 self.repair.scan_anew(cx.state);
                 self.registry.candidates = None; // A server may be about to leave.
             }
             Effect::Logged { event } => {
+                self.counting.chunk_changed(); // It may be about lost blocks, or a server that has gone offline.
                 if let Some(event) = cx.state.event(event) {
                     tracing::info!(system = event.system, severity = ?event.severity, event.message, "event");
                 }
@@ -171,6 +175,7 @@ impl Master {
     /// once.
     fn set_changed(&mut self, view: &ChunkView, cx: &mut Context<'_>) {
         self.repair.look_at(view.chunk, cx.state);
+        self.counting.chunk_changed();
         let conn = view.primary().and_then(|p| self.registry.conn_for(p, view.chunk));
         if let Some(conn) = conn {
             self.repair.told(view, cx.state, &self.registry, conn, cx.now());

@@ -74,8 +74,16 @@ impl Master {
                 return self.waiting.park(read.asker, request.clone(), read.patience, GRACE, None, cx);
             }
             MdsRequest::StatFs => MdsReply::Fs(self.registry.servers(cx).fs_stat()),
-            MdsRequest::ClusterStat => MdsReply::Stat(Box::new(self.report(cx).cluster_stat(false))),
-            MdsRequest::ListServices => MdsReply::Stat(Box::new(self.report(cx).cluster_stat(true))),
+            MdsRequest::ClusterStat | MdsRequest::ListServices => {
+                self.health.policies.advance(cx.state);
+                MdsReply::Stat(Box::new(
+                    self.report(cx).cluster_stat(matches!(request, MdsRequest::ListServices)).0,
+                ))
+            }
+            MdsRequest::Health => {
+                self.survey(cx);
+                MdsReply::Health(Box::new(self.report(cx).health(true)))
+            }
             MdsRequest::FileChunks { file } => {
                 self.report(cx).file_chunks(*file).map_or_else(MdsReply::from, MdsReply::Chunks)
             }

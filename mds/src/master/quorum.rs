@@ -7,6 +7,7 @@
 //! one stopped.
 
 use crate::raft::ConfChangeType;
+use crate::raft::consensus::MemberProgress;
 use crate::server::Context;
 use crate::state::{Internal, MdsRecord, Refusal, no_such_mds};
 use shards::Timestamp;
@@ -37,6 +38,21 @@ impl Quorum {
     pub fn heard(&mut self, id: MdsId, load: MdsLoad, is_stuck: bool) {
         self.loads.insert(id, load);
         self.stuck.insert(id, is_stuck);
+    }
+
+    /// Servers that answer, and have been far behind for a while.
+    pub fn lagging(&self, cx: &Context<'_>) -> Vec<MdsId> {
+        let is_behind = |(id, progress): &(MdsId, MemberProgress)| {
+            matches!(self.lagging.get(id), Some(None))
+                && cx.hears(*id)
+                && progress.matched + LAG_ENTRIES < cx.consensus.commit()
+        };
+        cx.consensus.members().into_iter().filter(is_behind).map(|(id, _)| id).collect()
+    }
+
+    /// Servers whose journals fill up.
+    pub fn full(&self, cx: &Context<'_>) -> Vec<MdsId> {
+        self.stuck.iter().filter(|(id, is_stuck)| **is_stuck && cx.hears(**id)).map(|(id, _)| *id).collect()
     }
 
     /// Whether too few metadata servers have room: the rest of the journals is for deletions.

@@ -426,6 +426,12 @@ impl CsRegistry {
         self.conn_for(cs, chunk).is_some() && !self.is_gone(cs, chunk, now)
     }
 
+    /// Whether all its shards are registered, and no heartbeat is late.
+    pub fn is_heard(&self, cs: CsId, now: Timestamp) -> bool {
+        let is_punctual = |session: &Session| now.since(session.heard) <= self.silence_timeout;
+        self.servers.get(&cs).is_some_and(|s| s.missing_since.is_none() && s.shards.values().all(is_punctual))
+    }
+
     /// All connections of shards.
     pub fn conns(&self) -> impl Iterator<Item = ConnId> + '_ {
         self.by_conn.keys().copied()

@@ -11,7 +11,7 @@ use crate::server::{Asker, Context, Waiter};
 use crate::state::{Command, Internal, Op, SetAction, SetChange};
 use std::time::Duration;
 use wire::auth::Authority;
-use wire::mds_api::{ClientNote, FileKind, KeyStep, LeaseMode, MdsRequest, Severity};
+use wire::mds_api::{ClientNote, FileKind, KeyStep, LeaseMode, MdsReply, MdsRequest, Severity};
 use wire::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, Status};
 
 /// A client may notice the death of a CS a moment before this server does. Its complaint is checked again until then.
@@ -78,6 +78,10 @@ impl Master {
             }
             MdsRequest::RemoveMds { id } if cx.refuses(asker, quorum::may_remove(id, cx)) => {}
             MdsRequest::Finalize { level } => self.finalize(asker, level, patience, cx),
+            MdsRequest::Unreachable { client, servers } => {
+                self.health.paths.client_report(client, servers, self.registry.servers(cx));
+                cx.reply(asker, &MdsReply::Done);
+            }
             MdsRequest::EndAway { file } => self.end_away(asker, file, cx),
             MdsRequest::Open { client, file, mode: LeaseMode::Look, reclaim } => {
                 let open = MdsRequest::Open { client, file, mode: LeaseMode::Read, reclaim };

@@ -14,6 +14,15 @@ use wire::mds_api::{CsInfo, FsStat};
 /// The load of a server that hardly gets new chunks while others can take them.
 pub const AVOIDED: u32 = 1 << 30;
 
+/// How many chunk servers are in each state.
+pub struct Tally {
+    /// The cluster's status as far as it follows from these: healthy, degraded, failure or unknown.
+    pub status: &'static str,
+    pub active: u32,
+    pub inactive: u32,
+    pub offline: u32,
+}
+
 #[derive(Clone, Copy)]
 pub struct Servers<'a> {
     pub state: &'a State,
@@ -68,8 +77,7 @@ impl Servers<'_> {
         is_well && !self.state.in_maintenance(v.cs) && !self.registry.is_old_copy() && v.room_bytes() > 0
     }
 
-    /// Healthy, degraded, failure or unknown, and the sentence for the event log.
-    pub fn health(&self) -> (&'static str, String) {
+    pub fn tally(&self) -> Tally {
         let (mut active, mut inactive, mut offline) = (0, 0, 0);
         let mut offline_hosts = SortedSet::new();
         for (cs, record) in self.state.cs_list().filter(|(_, r)| !r.dropped && r.shards > 0) {
@@ -86,23 +94,21 @@ impl Servers<'_> {
             }
         }
         let limit = self.state.config_number(config::MAX_OFFLINE_CS_HOSTS);
-        let counts = format!("{active} active, {inactive} inactive, {offline} offline CS");
-        if active + inactive + offline == 0 {
-            ("unknown", "The cluster has no chunk servers yet".to_string())
-        } else if self.registry.in_grace(self.now) && inactive > 0 {
-            ("unknown", format!("The cluster's health is not known yet: {counts}"))
+        let status = if active + inactive + offline == 0 || self.registry.in_grace(self.now) && inactive > 0 {
+            "unknown"
         } else if limit > 0 && offline_hosts.len() as u64 > limit {
-            ("failure", format!("The cluster failed with {counts} (mds.wd.max_offline_cs_hosts={limit})"))
+            "failure"
         } else if inactive + offline > 0 {
-            ("degraded", format!("The cluster is degraded with {counts}"))
+            "degraded"
         } else {
-            ("healthy", format!("The cluster is healthy with {active} active CS"))
-        }
+            "healthy"
+        };
+        Tally { status, active, inactive, offline }
     }
 
     /// False when too many hosts are offline: then an administrator decides what is copied.
     pub fn may_place(&self) -> bool {
-        self.health().0 != "failure"
+        self.tally().status != "failure"
     }
 
     pub fn info(&self, cs: CsId) -> Option<CsInfo> {

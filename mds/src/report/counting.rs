@@ -1,4 +1,6 @@
 //! Counts of chunks by state.
+//!
+//! In a small cluster the counts are kept until something changes. A large one is counted in passes, a part at each tick.
 
 use super::Report;
 use super::chunk_state::{Condition, Surroundings};
@@ -14,32 +16,65 @@ use wire::mds_api::ChunkCounts;
 const COUNTED_AT_ONCE: u32 = 10_000;
 const COUNTING_PAUSE: Duration = Duration::from_secs(10);
 
-/// Counts of chunks, made over many ticks.
+#[derive(Clone, Copy, Default)]
+pub struct Counts {
+    pub states: ChunkCounts,
+    /// Chunks with several replicas in one failure domain.
+    pub sharing: u64,
+}
+
 #[derive(Default)]
 pub struct Counting {
     /// Of the last complete pass.
-    counts: Option<ChunkCounts>,
+    counts: Option<Counts>,
     /// Of this one so far, up to this chunk.
-    pass: ChunkCounts,
+    pass: Counts,
     after: ChunkId,
     not_before: Timestamp,
+    /// How often servers or policies have changed: by now, when this pass began, and when the last complete one did.
+    upheavals: u64,
+    upheavals_of_pass: u64,
+    upheavals_of_counts: u64,
+    /// The newest chunk when the last complete pass ended; `None` if a replica set has changed since.
+    valid_up_to: Option<ChunkId>,
 }
 
 /// The counts of some consecutive chunks.
 pub struct Part {
-    counts: ChunkCounts,
+    counts: Counts,
+    is_first: bool,
     /// The last chunk counted; `None` at the end of a pass.
     last: Option<ChunkId>,
+    newest: ChunkId,
 }
 
 impl Counting {
-    pub fn add(&mut self, Part { counts, last }: Part, now: Timestamp) {
-        self.pass.add(counts);
-        self.after = last.unwrap_or_default();
-        if last.is_none() {
-            self.counts = Some(std::mem::take(&mut self.pass));
+    pub fn add(&mut self, part: Part, now: Timestamp) {
+        if part.is_first {
+            (self.pass, self.upheavals_of_pass) = (Counts::default(), self.upheavals);
+        }
+        self.pass.states.add(part.counts.states);
+        self.pass.sharing += part.counts.sharing;
+        self.after = part.last.unwrap_or_default();
+        if part.last.is_none() {
+            (self.counts, self.upheavals_of_counts) = (Some(self.pass), self.upheavals_of_pass);
+            self.valid_up_to = Some(part.newest);
             self.not_before = now.after(COUNTING_PAUSE);
         }
+    }
+
+    /// A server came or went, or a policy changed: any number of chunks may be in another state.
+    pub fn upheaval(&mut self) {
+        self.upheavals += 1;
+    }
+
+    /// A single chunk may be in another state.
+    pub fn chunk_changed(&mut self) {
+        self.valid_up_to = None;
+    }
+
+    fn is_outdated(&self) -> bool {
+        self.counts.is_none() || self.upheavals_of_counts != self.upheavals
     }
 }
 
@@ -57,12 +92,13 @@ impl Report<'_, '_> {
         })
     }
 
-    pub(super) fn chunk_counts(&self) -> ChunkCounts {
-        let counts = match self.counts_by_and_by() {
-            true => self.counting.counts.unwrap_or(self.counting.pass),
-            false => self.count(&mut self.cx.state.all_chunks()),
-        };
-        ChunkCounts { deleting: self.cx.state.deleting(), ..counts }
+    /// The counts without counting anything.
+    pub(super) fn kept_counts(&self) -> Counts {
+        self.counting.counts.unwrap_or(self.counting.pass)
+    }
+
+    pub(super) fn newest_counts(&self) -> Counts {
+        if self.counts_by_and_by() { self.kept_counts() } else { self.count(&mut self.cx.state.all_chunks()) }
     }
 
     fn counts_by_and_by(&self) -> bool {
@@ -74,24 +110,49 @@ impl Report<'_, '_> {
         !self.counts_by_and_by() || self.counting.counts.is_some()
     }
 
+    /// Whether the counts are older than the last change of a server or policy.
+    pub(super) fn is_counting(&self) -> bool {
+        self.counts_by_and_by() && self.counting.is_outdated()
+    }
+
+    /// Counts the chunks of a small cluster again, if the kept counts may be wrong.
+    pub fn recount(&self) -> Option<Part> {
+        let (state, counting) = (self.cx.state, self.counting);
+        let newest = state.newest_chunk();
+        let is_valid = !counting.is_outdated()
+            && counting.valid_up_to == Some(newest)
+            && self.kept_counts().states.total == state.chunk_count()
+            && self.servers.now < counting.not_before;
+        (!is_valid && !self.counts_by_and_by()).then(|| Part {
+            counts: self.newest_counts(),
+            is_first: true,
+            last: None,
+            newest,
+        })
+    }
+
     /// Counts the next chunks, in a cluster with too many to count at once.
     pub fn count_next(&self) -> Option<Part> {
-        let now = self.servers.now;
+        let (state, counting, now) = (self.cx.state, self.counting, self.servers.now);
+        let pauses = now < counting.not_before && counting.after == ChunkId(0) && !counting.is_outdated();
         // Chunks of servers that have not found a new master yet would count as offline.
-        if self.servers.registry.in_grace(now) || now < self.counting.not_before || !self.counts_by_and_by() {
+        if self.servers.registry.in_grace(now) || pauses || !self.counts_by_and_by() {
             return None;
         }
-        let next = self.cx.state.list_chunks(self.counting.after, COUNTED_AT_ONCE);
+        let next = state.list_chunks(counting.after, COUNTED_AT_ONCE);
         let last = next.last().map(|view| view.chunk).filter(|_| next.len() == COUNTED_AT_ONCE as usize);
-        Some(Part { counts: self.count(&mut next.into_iter()), last })
+        let counts = self.count(&mut next.into_iter());
+        Some(Part { counts, is_first: counting.after == ChunkId(0), last, newest: state.newest_chunk() })
     }
 
     /// Counts chunks by state.
-    pub(super) fn count(&self, chunks: &mut dyn Iterator<Item = ChunkView>) -> ChunkCounts {
-        let mut counts = ChunkCounts::default();
+    pub(super) fn count(&self, chunks: &mut dyn Iterator<Item = ChunkView>) -> Counts {
+        let mut counts = Counts::default();
         self.with_surroundings(|around| {
             for view in chunks {
-                Condition::of(&view, around).count_in(&mut counts);
+                let condition = Condition::of(&view, around);
+                condition.count_in(&mut counts.states);
+                counts.sharing += u64::from(condition.deviation.shared > 0);
             }
         });
         counts

@@ -22,7 +22,7 @@ impl Report<'_, '_> {
     /// chunks.
     pub fn file_chunks(&self, file: FileId) -> Result<ChunkCounts, Refusal> {
         self.cx.state.policy(file)?;
-        let counts = self.count(&mut self.cx.state.chunks_of(file, 0).take(MOST_COUNTED));
+        let counts = self.count(&mut self.cx.state.chunks_of(file, 0).take(MOST_COUNTED)).states;
         Ok(ChunkCounts { total: self.cx.state.chunk_count_of(file), ..counts })
     }
 
@@ -85,7 +85,7 @@ impl Report<'_, '_> {
         };
         let held = || self.cx.state.chunks_on(cs, ChunkId(0)).filter_map(|c| self.cx.state.chunk(c));
         let (states, leads) =
-            (self.count(&mut held()), held().filter(|v| v.primary() == Some(cs)).count() as u64);
+            (self.count(&mut held()).states, held().filter(|v| v.primary() == Some(cs)).count() as u64);
         Ok(Explanation::Cs(self.with_teller(|t| t.server(info, states, leads))))
     }
 }

@@ -2,6 +2,7 @@
 
 use super::Report;
 use ::metrics::Figures;
+use health::Code;
 use shards::sorted::SortedSet;
 use wire::mds_api::CsStatus;
 
@@ -16,8 +17,13 @@ const CS: [(&str, CsStatus); 4] = [
 
 impl Report<'_, '_> {
     pub fn metrics(&self, f: &mut Figures) {
-        let stat = self.cluster_stat(false);
+        let (stat, health) = self.cluster_stat(false);
         f.state("cluster_health", "1 for the state of the cluster", "state", &HEALTH, &stat.status);
+        for code in Code::ALL.iter().filter(|code| **code != Code::NoMaster) {
+            let is_raised = health.conditions.iter().any(|condition| condition.code == code.name());
+            let labels = [("code", code.name()), ("severity", code.severity().name())];
+            f.gauge("cluster_health_condition", "1 while the condition is raised", &labels, is_raised.into());
+        }
         let answering = stat.mds.iter().filter(|mds| mds.available).count();
         for (state, n) in [("available", answering), ("offline", stat.mds.len() - answering)] {
             f.gauge("cluster_mds", "Metadata servers", &[("state", state)], n as u64);
@@ -33,7 +39,7 @@ impl Report<'_, '_> {
         f.gauge("cluster_files", "Files and directories", &[], stat.fs.files);
         f.gauge("cluster_chunks", "Chunks", &[], stat.fs.chunks);
         // While the health is unknown, servers are awaited whose chunks would count as offline.
-        if stat.status != "unknown" && self.has_counted() {
+        if self.servers.tally().status != "unknown" && self.has_counted() {
             let mut chunks = stat.chunks;
             for (state, n) in chunks.fields().into_iter().skip(1) {
                 f.gauge("cluster_chunk_states", "Chunks in a state", &[("state", state)], *n);

@@ -3,11 +3,13 @@
 pub mod chunk_state;
 pub mod counting;
 mod explain;
+mod health;
 mod metrics;
 pub mod space;
 mod stat;
 mod story;
 
+use crate::master::health::HealthWatch;
 use crate::master::inventory::Inventory;
 use crate::master::license::LicenseWatch;
 use crate::master::quorum::Quorum;
@@ -30,4 +32,5 @@ pub struct Report<'a, 'c> {
     pub quorum: &'a Quorum,
     pub license: &'a LicenseWatch,
     pub counting: &'a Counting,
+    pub watch: &'a HealthWatch,
 }

@@ -1,28 +1,38 @@
 //! The answer to `stat`: space, services, clients and chunks.
 
 use super::Report;
+use super::counting::Counts;
 use std::time::Duration;
 use wire::CsId;
 use wire::license::size_text;
-use wire::mds_api::{ClientInfo, ClusterStat, CsInfo};
+use wire::mds_api::{ChunkCounts, ClientInfo, ClusterStat, CsInfo, Health};
 
 /// A dropped server is listed for this long (by the same master).
 const SHOW_DROPPED: Duration = Duration::from_secs(600);
 
 impl Report<'_, '_> {
     /// With `all_servers` those dropped long ago are listed too.
-    pub fn cluster_stat(&self, all_servers: bool) -> ClusterStat {
+    pub fn cluster_stat(&self, all_servers: bool) -> (ClusterStat, Health) {
+        let counts = self.newest_counts();
+        let mut stat = self.raw_stat(all_servers, counts);
+        let health = self.judge(&stat, counts, false);
+        stat.status.clone_from(&health.status);
+        (stat, health)
+    }
+
+    /// With the status that the liveness of the chunk servers alone gives.
+    pub(super) fn raw_stat(&self, all_servers: bool, counts: Counts) -> ClusterStat {
         let (fs, now) = (self.servers.fs_stat(), self.servers.now);
         ClusterStat {
             cluster: self.cx.config.control.cluster.clone(),
-            status: self.servers.health().0.to_string(),
+            status: self.servers.tally().status.to_string(),
             license: self.license_line(fs.used_bytes),
             fs,
             default_policy: self.cx.state.root_policy(),
             mds: self.quorum.infos(self.cx),
             cs: self.cs_infos(all_servers),
             clients: self.client_infos(),
-            chunks: self.chunk_counts(),
+            chunks: ChunkCounts { deleting: self.cx.state.deleting(), ..counts.states },
             repair: self.repair.stat(now),
             epoch_uptime_ms: now.since(self.since).as_millis() as u64,
         }

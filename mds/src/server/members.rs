@@ -10,13 +10,14 @@ use crate::raft::consensus::Consensus;
 use crate::state::State;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::{SortedMap, SortedSet};
-use shards::{Io, Timestamp};
+use shards::{Buf, Io, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
-use wire::MdsId;
+use wire::{FeatureLevel, Frame, Head, Kind, MdsId};
 
 /// Silence after which a removed server leaves: several elections long.
 const NOT_NEEDED_AFTER: Duration = Duration::from_secs(5);
+const REPORT_PEERS_EVERY: Duration = Duration::from_secs(1);
 
 pub fn votes(consensus: &Consensus, id: MdsId) -> bool {
     consensus.conf().voters.contains(&id.0)
@@ -38,6 +39,22 @@ impl Server {
         let leaving: SortedSet<MdsId> =
             self.removed.iter().copied().filter(|id| votes(&self.consensus, *id)).collect();
         self.net.set_members(&members, &leaving, io);
+    }
+
+    /// Tells the master to which other servers this one has no connection: the master can't see that.
+    pub(super) fn report_peers_down(&mut self, io: &mut dyn Io) {
+        if io.now() < self.report_peers_at || self.state.level() < FeatureLevel::L3 {
+            return;
+        }
+        self.report_peers_at = io.now().after(REPORT_PEERS_EVERY);
+        let Some(master) = self.consensus.leader().filter(|id| *id != self.me) else { return };
+        let others = self.state.mds_list().map(|(id, _)| id).filter(|id| *id != self.me);
+        let down: Vec<MdsId> = others.filter(|id| self.net.line(*id).is_none()).collect();
+        // Only on its own connection: on one that the master has opened, the master expects raft's messages alone.
+        if let Some(conn) = self.net.line(master).filter(|_| !down.is_empty()) {
+            let frame = Frame::new(Head::new(Kind::PeersDown, 0), &wire::encode!(&down), Buf::empty());
+            self.net.send(conn, &frame, io);
+        }
     }
 
     /// Whether this server was removed and nobody needs its vote any more.

@@ -81,6 +81,7 @@ pub struct Server {
     /// When to retry storing this node's renewed certificate.
     renew_at: Timestamp,
     recorder: Recorder,
+    report_peers_at: Timestamp,
 }
 
 impl Server {
@@ -121,6 +122,7 @@ impl Server {
             stopping: None,
             snapshot_not_before: Timestamp(0),
             renew_at: Timestamp(0),
+            report_peers_at: Timestamp(0),
         };
         server.update_members(io);
         io.set_timer(io.now().after(TICK), TICK_TIMER);
@@ -258,6 +260,7 @@ impl Server {
             self.consensus.snapshot_failed(late);
         }
         self.inbox.sweep(io.now());
+        self.report_peers_down(io);
     }
 
     /// The others commit without this server, but it applies only what it has written: while it is the master, everybody
@@ -583,6 +586,11 @@ impl Server {
                 self.peer_heard = io.now();
                 if let Some(master) = &mut self.master {
                     master.quorum().heard(mds, load, frame.head.status == Status::NoSpace);
+                }
+            }),
+            (Kind::PeersDown, Peer::Mds { mds, .. }) => wire::decode!(Vec<MdsId>, &frame.meta).map(|down| {
+                if let Some(master) = &mut self.master {
+                    master.peers_down(mds, &down, io.now());
                 }
             }),
             // The last one could not be stored, or raft has it and waits until it is. The master, who hears nothing, tries

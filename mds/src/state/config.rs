@@ -17,6 +17,7 @@ pub const BALANCE_MARGIN_PERCENT: &str = "mds.balance.margin";
 pub const ENCRYPT: &str = "net.encrypt";
 pub const SILENCE_TIMEOUT_MS: &str = "net.silence.timeout";
 pub const SCRUB_PERIOD_HOURS: &str = "cs.scrub.period";
+pub const BACKUP_MAX_AGE_HOURS: &str = "mds.backup.max_age";
 
 pub(super) struct Key {
     pub name: &'static str,
@@ -68,6 +69,14 @@ pub(super) const KEYS: &[Key] = &[
         unit: "MB/s, 0 = no limit",
         meaning: "Limit on the rebuild and rebalance traffic that one chunk server sends. Client I/O always has \
         priority.",
+    },
+    Key {
+        name: BACKUP_MAX_AGE_HOURS,
+        default: 24,
+        least: 0,
+        most: 8760,
+        unit: "hours, 0 = off",
+        meaning: "The cluster is not healthy while the last backup of its metadata is older than this.",
     },
     Key {
         name: BALANCE_MARGIN_PERCENT,

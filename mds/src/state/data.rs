@@ -265,6 +265,11 @@ impl Inode {
         }
     }
 
+    /// False for a file that was unlinked while open, or whose name a client has yet to enter.
+    pub fn is_named(&self, file: FileId) -> bool {
+        file == ROOT || self.parent != FileId(0)
+    }
+
     pub fn leases(&self) -> &[LeaseRecord] {
         self.extras.as_ref().map_or(&[], |extras| &extras.leases)
     }

@@ -352,6 +352,17 @@ impl State {
         Ok(self.inode(file)?.policy)
     }
 
+    /// The policy of a file or directory that has a name.
+    pub fn named_policy(&self, file: FileId) -> Option<ReplicaPolicy> {
+        self.data.inodes.get(file).filter(|inode| inode.is_named(file)).map(|inode| inode.policy)
+    }
+
+    /// The policies of the files and directories that have names, from an id on.
+    pub fn policies_from(&self, first: FileId) -> impl Iterator<Item = (FileId, ReplicaPolicy)> + '_ {
+        let named = self.data.inodes.range(first).filter(|(file, inode)| inode.is_named(*file));
+        named.map(|(file, inode)| (file, inode.policy))
+    }
+
     pub fn root_policy(&self) -> ReplicaPolicy {
         self.policy(ROOT).unwrap_or(DEFAULT_POLICY)
     }

@@ -194,6 +194,14 @@ fn register_arena(ring: &IoUring, bytes: usize) -> Option<Arc<Arena>> {
     }
 }
 
+/// Sets up a ring as a node would, and runs one operation on it.
+pub fn try_ring() -> Result<(), RunError> {
+    let mut ring = build_ring().map_err(explain_no_ring)?;
+    // SAFETY: a Nop refers to no memory.
+    unsafe { ring.submission().push(&io_uring::opcode::Nop::new().build()) }.expect("a new ring has space");
+    ring.submit_and_wait(1).map(drop).map_err(explain_no_ring)
+}
+
 fn explain_no_ring(source: io::Error) -> RunError {
     match source.raw_os_error() {
         Some(libc::ENOSYS | libc::EPERM | libc::EACCES | libc::EINVAL) => {

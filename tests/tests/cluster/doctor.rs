@@ -1,7 +1,8 @@
 //! `doctor` on a host without a cluster, and on a cluster that loses servers.
 
-use crate::common::{Cluster, Dir, Ended, run, wait_until};
+use crate::common::{Cluster, Dir, Ended, programs, run, run_command, skipped, wait_until};
 use serde_json::Value;
+use std::process::Command;
 use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -47,6 +48,29 @@ fn a_host_without_a_cluster_is_looked_at() {
 }
 
 #[test]
+fn io_uring_is_tried_because_no_setting_shows_a_seccomp_filter() {
+    let dir = Dir::new("doctor-ring");
+    if Command::new("strace").arg("-V").output().is_err() {
+        return skipped("strace is not installed");
+    }
+    let mut strace = Command::new("strace");
+    strace.args([
+        "-f",
+        "-qq",
+        "-o",
+        "/dev/null",
+        "-e",
+        "trace=io_uring_setup",
+        "-e",
+        "inject=io_uring_setup:error=EPERM",
+    ]);
+    let ended =
+        run_command(strace.arg(programs().join("pstorage")).args(["--etc", &dir.path("etc"), "doctor"]));
+    assert!(ended.text.contains("[ERR ] io_uring: servers and mounts can't start"), "{}", ended.text);
+    assert_eq!(ended.code, 2);
+}
+
+#[test]
 fn what_a_cluster_loses_is_found_and_what_it_has_is_not_blamed() {
     let c = Cluster { dir: Dir::on_disk("doctor") }; // In memory, it would blame the file system.
     c.up();
@@ -68,6 +92,12 @@ fn what_a_cluster_loses_is_found_and_what_it_has_is_not_blamed() {
     assert_eq!(verdicts(&found, "host", "service"), ["ok"; 6], "{found:#}");
     assert_eq!(verdicts(&found, "host", "address"), ["warning"; 6], "127.0.0.1: {found:#}");
     assert_eq!(verdicts(&found, "host", "shared disk"), ["warning"], "{found:#}");
+
+    assert_eq!(verdicts(&found, "host", "mount"), ["ok"], "{found:#}");
+    assert_eq!(verdicts(&found, "cluster", "health"), ["ok"], "{found:#}");
+    c.kill("mount");
+    wait_until("the mount is dead", PATIENCE, || look().text.contains("dead: its pstorage-mount has exited"));
+    crate::common::unmount_below(&c.dir.0);
 
     c.kill("cs2");
     wait_until("it is missed", PATIENCE, || {

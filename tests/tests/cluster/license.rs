@@ -83,6 +83,8 @@ fn an_ended_licence_stops_new_data_and_nothing_else() {
     let (ended, _) = sign(&key, "ended", &["--number", "PS.1", "--expires", "2020-01-01"]);
     assert!(c.admin(&["update-license", "-f", &ended]).contains("nothing new can be stored"));
     wait_until("it has ended", PATIENCE, || c.admin(&["stat"]).contains("License: EXPIRED"));
+    let is_raised = |code: &str| crate::health::codes(&c).1.iter().any(|raised| raised == code);
+    assert!(is_raised("LICENSE_INVALID"));
     assert!(c.admin(&["stat-license"]).contains("nothing new can be stored"));
     wait_until("it is told", PATIENCE, || c.admin(&["get-event"]).contains("The license is EXPIRED"));
     assert_eq!(fs::read(c.mnt("stored")).unwrap(), stored);
@@ -115,11 +117,13 @@ fn an_ended_licence_stops_new_data_and_nothing_else() {
         sign(&key, "graced", &["--number", "PS.1", "--expires", "2020-01-01", "--grace-days", "99999"]);
     c.admin(&["update-license", "-f", &graced]);
     wait_until("grace", PATIENCE, || c.admin(&["stat"]).contains("License: GRACED"));
+    assert!(is_raised("LICENSE_GRACE") && !is_raised("LICENSE_INVALID"));
     fs::write(c.mnt("new"), &stored).unwrap();
     std::thread::sleep(Duration::from_millis(1100));
     let (small, _) = sign(&key, "small", &["--number", "PS.1", "--capacity", "1K"]);
     c.admin(&["update-license", "-f", &small]);
     wait_until("too much", PATIENCE, || c.admin(&["stat"]).contains("License: EXCEEDED"));
+    assert!(is_raised("LICENSE_INVALID") && !is_raised("LICENSE_GRACE"));
 
     // After renewal everything works again.
     std::thread::sleep(Duration::from_millis(1100));

@@ -21,6 +21,7 @@ mod explain;
 mod failure_domains;
 mod first_start;
 mod gateways;
+mod health;
 mod iscsi;
 mod license;
 mod local_cluster;

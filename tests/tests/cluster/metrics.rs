@@ -180,15 +180,21 @@ fn daemons_tell_prometheus_what_they_do_and_nobody_can_stop_them() {
         serde_json::from_str(&repository("packaging/grafana/pstorage.json")).unwrap();
     let shown: BTreeSet<String> = names_in(&dashboard.to_string()).iter().map(|name| name_of(name)).collect();
     assert!(shown.len() > 20 && shown.is_subset(&told), "{:?}", shown.difference(&told));
-    let in_rules: BTreeSet<String> =
-        guide.lines().filter(|l| l.contains("expr: ")).flat_map(names_in).collect();
-    assert!(in_rules.len() == 3 && in_rules.is_subset(&told), "{in_rules:?}");
+    let in_rules = names_in(&repository("packaging/prometheus/pstorage.rules.yml"));
+    assert!(in_rules.len() == 5 && in_rules.is_subset(&told), "{in_rules:?}");
+    // The labels that the rules select by. The unit tests of the crate `health` check their values.
+    let down = "code=\"CS_INACTIVE\",severity=\"warning\"";
+    let is_down = || sum(&scrape(mds), "pstorage_cluster_health_condition", down);
+    assert_eq!(is_down(), 0.0);
 
     for addr in all {
         bother(addr);
     }
     c.wait_healthy();
     assert!(started.iter().all(|s| std::path::Path::new(&format!("/proc/{}/exe", s.0.id())).exists()));
+    c.kill("cs2");
+    wait_until("the condition is raised", PATIENCE, || is_down() == 1.0);
+    assert_eq!(sum(&scrape(mds), "pstorage_cluster_health", "state=\"degraded\""), 1.0);
 }
 
 /// Sends nonsense and endless requests, and connects silent clients. Others must get answers meanwhile.

@@ -7,7 +7,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use shards::plural_as;
 use wire::FileId;
 use wire::attribute::Attribute;
-use wire::mds_api::{ChunkCounts, FileAttr, FileKind, MdsReply, MdsRequest, ReplicaPolicy};
+use wire::mds_api::{ChunkCounts, CsStatus, FileAttr, FileKind, MdsReply, MdsRequest, ReplicaPolicy};
 
 /// Most directories in one request that changes everything below them.
 const MOST_DIRECTORIES: usize = 256;
@@ -67,6 +67,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         let below =
             if arguments.recursive { " Everything below it would get the same attributes." } else { "" };
         println!("Dry run: nothing was changed.{below}");
+        warn_if_unmet(&mut link, &attr.replicas, &wanted.0);
         return Ok(());
     }
     for (name, value, differs) in attributes {
@@ -82,7 +83,24 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
             }
         }
     }
+    warn_if_unmet(&mut link, &attr.replicas, &wanted.0);
     Ok(())
+}
+
+/// It is no error: servers may be added afterwards, and are when a cluster is set up.
+fn warn_if_unmet(link: &mut MdsLink, before: &ReplicaPolicy, policy: &ReplicaPolicy) {
+    let Some(stat) = (before != policy).then(|| link.stat(&MdsRequest::ClusterStat).ok()).flatten() else {
+        return;
+    };
+    let Some(why) = health::why_unmet(policy, &stat.cs, &health::Facts::default()) else { return };
+    let servers = stat.cs.iter().filter(|cs| cs.status != CsStatus::Dropped && !cs.draining).count();
+    let effect = match servers < usize::from(policy.minimum) {
+        true => "No new data can be stored there",
+        false => "Data there is not placed as requested",
+    };
+    if servers > 0 {
+        eprintln!("pstorage: warning: {why}. {effect} until you add chunk servers");
+    }
 }
 
 /// Sets an attribute of everything below a directory, in small steps, so that requests of others are served in between.

@@ -113,6 +113,10 @@ pub fn configure_cs(context: &Context, dir: &Path, changes: &Changes) -> Outcome
     }
     remove_leftovers(dir, &now)?;
     let wanted = wanted(dir, &now, changes)?;
+    if changes.ip.is_some() && context.etc.join("clusters").join(&now.cluster).exists() {
+        // The disk may have come to a host that has no identity yet. The server takes it at its start.
+        make::host_id(context)?;
+    }
     if wanted != now {
         note_leftovers(dir, &now, &wanted)?;
         make_journals(dir, &now, &wanted)?;

@@ -320,7 +320,7 @@ pub fn check_room(dir: &Path, journals_bytes: u64, asked: Option<u64>) -> Outcom
 
 /// Identifies this host for failure domains; made once. If the file was lost with the old system, the chunk servers on
 /// kept disks still have it.
-fn host_id(context: &Context) -> Outcome<[u8; 16]> {
+pub(super) fn host_id(context: &Context) -> Outcome<[u8; 16]> {
     let _lock = context.lock()?;
     let path = context.etc.join("host_id");
     let fail = shards::text::at(&path);

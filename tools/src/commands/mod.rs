@@ -12,6 +12,7 @@ pub mod dashboard;
 pub mod discover;
 pub mod doctor;
 pub mod explain;
+pub mod health;
 pub mod license;
 pub mod local;
 pub mod maintenance;

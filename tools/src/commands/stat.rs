@@ -8,18 +8,18 @@ use serde::Serialize;
 use shards::output::{one_line, printable};
 use shards::plural;
 use std::time::Duration;
-use wire::mds_api::{ChunkCounts, ClusterStat, CsInfo, Event, MdsRequest};
+use wire::mds_api::{ChunkCounts, ClusterStat, CsInfo, Event, Health, MdsRequest};
 
 /// How often `get-event -f` looks for new events, and how long it waits after an error.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const TRY_AGAIN: Duration = Duration::from_secs(3);
 
 pub fn stat(context: &Context, conf: &Conf, xml: bool) -> Outcome {
-    let s = ask(context)?;
+    let (s, health) = super::health::ask_with_stat(&mut context.link()?)?;
     if context.json {
         return crate::print_json(&s);
     }
-    println!("{}", if xml { as_xml(&s)? } else { page(&s, conf)? });
+    println!("{}", if xml { as_xml(&s)? } else { page(&s, &health, conf)? });
     Ok(())
 }
 
@@ -28,7 +28,7 @@ pub fn ask(context: &Context) -> Outcome<Box<ClusterStat>> {
 }
 
 /// The output for people.
-pub fn page(s: &ClusterStat, conf: &Conf) -> Outcome<String> {
+pub fn page(s: &ClusterStat, health: &Health, conf: &Conf) -> Outcome<String> {
     let hosts = !conf.numeric_addrs;
     let mds = sorted(tables::mds(&s.mds), conf.mds_sort.as_deref())?;
     let cs = sorted(tables::cs_at_once(&s.cs, hosts), conf.cs_sort.as_deref())?;
@@ -57,6 +57,9 @@ pub fn page(s: &ClusterStat, conf: &Conf) -> Outcome<String> {
             r.done,
             r.chunks_per_s
         ));
+    }
+    if !health.conditions.is_empty() {
+        lines.push(format!("Health: {} ('pstorage health' explains)", super::health::codes(health)));
     }
     let mut tables = vec![printed(&mds), printed(&cs)];
     tables.extend(caches(&s.cs));
@@ -197,7 +200,7 @@ mod tests {
         let mut stat = crate::sample::cluster(1);
         stat.cs[0].host = "h\u{9b}<&".into();
         stat.clients[0].mount_point = "/m\x1b[2J\nFAKE\u{ffff}".into();
-        let page = super::page(&stat, &super::Conf::default()).unwrap();
+        let page = super::page(&stat, &crate::sample::health(&stat), &super::Conf::default()).unwrap();
         assert!(page.contains(r"h\u009b<&") && page.contains(r"/m\u001b[2J\nFAKE\uffff"), "{page}");
         let xml = super::as_xml(&stat).unwrap();
         assert!(xml.contains(r"h\u009b&lt;&amp;") && xml.contains(r"/m\u001b[2J"), "{xml}");

@@ -2,8 +2,8 @@
 
 use crate::commands::{
     advise, attributes, auth, check, check_flush, clone, config, configure, dashboard, discover, doctor,
-    explain, license, local, maintenance, make, make_mds, nbd, remove, report, revoke, services, stat, top,
-    trace, upgrade,
+    explain, health, license, local, maintenance, make, make_mds, nbd, remove, report, revoke, services,
+    stat, top, trace, upgrade,
 };
 use crate::conf::Conf;
 use crate::{Context, Outcome, Paths, on_mount, parse_id};
@@ -250,6 +250,11 @@ enum Command {
         #[arg(short, long)]
         verbose: bool,
     },
+    /// Lists what keeps the cluster from being healthy, with cause and remedy. Exit status: 0, healthy; 1, warnings; 2,
+    /// errors.
+    ///
+    /// Example: pstorage -c pcs1 health --ignore MIXED_VERSIONS
+    Health(health::Arguments),
     /// Shows the state of the cluster.
     ///
     /// Example: pstorage -c pcs1 stat -S free=inv
@@ -483,6 +488,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
     let done = match command {
         // Their exit status is the result.
         Command::CheckFlush(arguments) => return check_flush::check_flush(&arguments, context.json),
+        Command::Health(arguments) => return health::health(context, &arguments),
         Command::Doctor { dirs } => return doctor::doctor(context, &dirs),
         Command::MakeMds { init: true, new, password, password_file, authority } => {
             if authority.is_some() && !password && password_file.is_none() {

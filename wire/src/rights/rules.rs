@@ -24,7 +24,7 @@ impl Kind {
             Relay => Roles::CLIENT,
             Sums | Forward | ForwardDiscard | Prepare | CommitNote | Pass | Stamp | Fetch | CsRequest
             | ClusterStamp => Roles::CS,
-            Raft | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken => Roles::MDS,
+            Raft | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken | PeersDown => Roles::MDS,
             Traces | Repair => Roles::ADMIN,
             // The handshake is over.
             Hello | Challenge | Challenge3 | Proof | Proof3 | Welcome | PasswordSalt | PasswordSaltReply | Try
@@ -94,6 +94,7 @@ impl MdsRequest {
         match self {
             // The master resolves the path from the sender's root, and hides the counts of files and chunks.
             R::OpenSession { .. } | R::Resolve { .. } | R::StatFs => Demand::of(CLIENT),
+            R::Unreachable { client, .. } => Demand::of(CLIENT).by(client),
             R::KeepAlive { client, .. } | R::CloseSession { client } => Demand::of(CLIENT).by(client),
             R::Release { client, leases } => {
                 let released = leases.iter_mut().map(|lease| &mut lease.file).collect();
@@ -129,7 +130,7 @@ impl MdsRequest {
             }),
             R::NewCs { .. } => Demand::of(Roles::CS),
             R::AddMds { .. } => Demand::of(Roles::MDS),
-            R::ClusterStat | R::ListServices | R::GetConfig | R::GetLicense | R::Versions
+            R::ClusterStat | R::ListServices | R::GetConfig | R::GetLicense | R::Versions | R::Health
             | R::RemovalStat { .. } | R::MayRemoveCs { .. } | R::MayRemoveMds { .. } => Demand::of(STATUS),
 
             // These name files anywhere in the cluster.

@@ -1,6 +1,7 @@
 //! Golden samples of what protocol 4 adds, in the notation of `protocol_2.rs`.
 
 use super::golden::Sample;
+use crate::cs_api::CsRequest;
 use crate::mds_api::*;
 use crate::relay::Relay;
 use crate::rights::{Rights, Roles};
@@ -8,6 +9,11 @@ use crate::token::{TokenDigest, TokenId};
 
 pub(super) fn samples() -> Vec<Sample> {
     let lists: Vec<Vec<Sample>> = vec![
+        variants!(MdsRequest: Health, Unreachable { client, servers }),
+        variants!(MdsReply: Health(_)),
+        variants!(HealthSeverity: Warning, Error),
+        variants!(CsRequest: ScrubOverdue { age_s }),
+        vec![super::golden::sample("PeersDown", vec![crate::MdsId(2), crate::MdsId(3)])],
         variants!(MdsRequest: ResolveFrom { directory, path }, Rights(_)),
         variants!(MdsReply: Rights(_)),
         variants!(RightsRequest: Own, List, Change(_)),
@@ -25,6 +31,7 @@ pub(super) fn samples() -> Vec<Sample> {
 
 filled_with! {
     MaintenanceRequest = |_| MaintenanceRequest::List;
+    HealthSeverity = |_| HealthSeverity::Error;
     RightsRequest = |_| RightsRequest::List;
     RightsChange = |f| RightsChange::RevokeToken { id: f.fill() };
 }
@@ -32,6 +39,8 @@ filled_with! {
 filled_structs! {
     HostMaintenance { host, cs, mds, seconds_left, is_ready, replicas_left, risks }
     Relay { cs, addr, client }
+    Health { status, conditions }
+    HealthCondition { code, severity, cause, remedy }
     Roles(_) TokenId(_) TokenDigest(_)
     Rights { roles, root, read_only }
     RightsInfo { rights, path }

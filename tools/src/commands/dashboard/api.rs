@@ -9,7 +9,8 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use wire::mds_api::{
-    ChunkCounts, ClientInfo, ClusterStat, CsStatus, Event, FsStat, RepairStat, ReplicaPolicy, Severity,
+    ChunkCounts, ClientInfo, ClusterStat, CsStatus, Event, FsStat, HealthCondition, RepairStat,
+    ReplicaPolicy, Severity,
 };
 use wire::{CsId, MdsId};
 
@@ -32,6 +33,7 @@ struct Status<'a> {
     age_ms: Option<u64>,
     current: bool,
     trouble: Option<&'a str>,
+    conditions: &'a [HealthCondition],
     last_event: u64,
     last_sample: u64,
     #[serde(flatten)]
@@ -89,6 +91,7 @@ pub fn status(model: &Model, now: Moment) -> serde_json::Value {
         age_ms: model.age(now).map(|age| age.as_millis() as u64),
         current: model.is_current(now),
         trouble: model.trouble.as_deref(),
+        conditions: &model.conditions,
         last_event: model.events.back().map_or(0, |event| event.number),
         last_sample: model.samples.back().map_or(0, |sample| sample.number),
         told: model.stat.as_deref().map(|stat| told(stat, &model.findings)),
@@ -194,7 +197,6 @@ pub fn unescaped(value: &str) -> String {
 mod tests {
     use super::super::model::tests::{event, later, watched};
     use super::*;
-    use crate::poll::News;
 
     #[test]
     fn the_status_is_that_of_stat_and_its_age() {
@@ -212,8 +214,9 @@ mod tests {
         );
         // One of three metadata servers is away, chunks are blocked: the worst comes first.
         assert_eq!(told["findings"][0]["verdict"], "error");
+        assert_eq!(told["conditions"][0]["code"], "QUORUM_AT_RISK");
         assert!(!told["findings"][0]["todo"].as_str().unwrap().is_empty());
-        model.on_news(News { stat: Err("nobody".into()), events: Vec::new() }, later(now, 9));
+        model.on_news(crate::sample::news(Err("nobody".into()), Vec::new()), later(now, 9));
         let told = status(&model, later(now, 9));
         assert_eq!(
             (&told["current"], &told["trouble"], &told["fs"]),
@@ -225,12 +228,13 @@ mod tests {
     fn without_any_figures_the_status_says_why() {
         let now = Moment::now();
         let mut model = Model::new("pcs1", std::time::Duration::from_secs(1), now);
-        model.on_news(News { stat: Err("nobody".into()), events: Vec::new() }, now);
+        model.on_news(crate::sample::news(Err("nobody".into()), Vec::new()), now);
         let told = status(&model, now);
         assert_eq!(
             (&told["age_ms"], &told["trouble"], told.get("fs")),
             (&json!(null), &json!("nobody"), None)
         );
+        assert_eq!(told["conditions"][0]["code"], "NO_MASTER");
         assert_eq!(servers(&model, &Wish::default()), json!(null));
     }
 
@@ -242,7 +246,7 @@ mod tests {
         assert_eq!((numbers.len(), &all["read_bytes_per_s"][4]), (5, &json!(3 << 20)));
         assert_eq!(samples(&model, numbers[3].as_u64().unwrap())["number"], json!([numbers[4]]));
         let news = vec![event(100, Severity::Err), event(101, Severity::Warn), event(102, Severity::Info)];
-        model.on_news(News { stat: Err(String::new()), events: news }, now);
+        model.on_news(crate::sample::news(Err(String::new()), news), now);
         let told = events(&model, 2, Severity::Info);
         assert_eq!((&told["events"][0]["number"], &told["more"]), (&json!(102), &json!(true)));
         let told = events(&model, 9, Severity::Warn);

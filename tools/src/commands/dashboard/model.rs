@@ -6,7 +6,7 @@ use crate::poll::News;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 use wire::cs_api::LatencyStat;
-use wire::mds_api::{ClusterStat, Event};
+use wire::mds_api::{ClusterStat, Event, HealthCondition};
 
 /// How far back the curves go.
 pub const WINDOW: Duration = Duration::from_secs(600);
@@ -49,6 +49,8 @@ pub struct Model {
     pub stat: Option<Box<ClusterStat>>,
     /// Findings about these figures, the worst first.
     pub findings: Vec<Finding>,
+    /// Of the last poll, also if that failed.
+    pub conditions: Vec<HealthCondition>,
     pub heard: Option<Moment>,
     /// Why nobody answered the last time.
     pub trouble: Option<String>,
@@ -64,6 +66,7 @@ impl Model {
             refresh,
             stat: None,
             findings: Vec::new(),
+            conditions: Vec::new(),
             heard: None,
             trouble: None,
             events: VecDeque::new(),
@@ -77,6 +80,7 @@ impl Model {
         self.events.extend(news.events);
         let many = self.events.len().saturating_sub(MOST_EVENTS);
         self.events.drain(..many);
+        self.conditions.clone_from(&news.health.conditions);
         let stat = match news.stat {
             Ok(stat) => stat,
             Err(why) => return self.trouble = Some(why),
@@ -86,7 +90,7 @@ impl Model {
         // The clock may have been set back.
         self.samples.retain(|s| s.unix_ms <= now.unix_ms && s.unix_ms + window_ms > now.unix_ms);
         self.next_sample += 1;
-        self.findings = judge(&stat);
+        self.findings = judge(&stat, &news.health);
         self.findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
         (self.stat, self.heard, self.trouble) = (Some(stat), Some(now), None);
     }
@@ -146,7 +150,7 @@ pub mod tests {
         let mut model = Model::new("pcs1", Duration::from_secs(1), began);
         for second in 0..seconds {
             let events = vec![event(second, Severity::Info)];
-            model.on_news(News { stat: Ok(cluster(servers)), events }, later(began, second));
+            model.on_news(crate::sample::news(Ok(cluster(servers)), events), later(began, second));
         }
         (model, later(began, seconds - 1))
     }
@@ -165,19 +169,19 @@ pub mod tests {
     fn the_curves_begin_anew_when_the_clock_is_set_back() {
         let (mut model, now) = watched(3, 9);
         let earlier = Moment { unix_ms: now.unix_ms - 3_600_000, ..now };
-        model.on_news(News { stat: Ok(cluster(3)), events: Vec::new() }, earlier);
+        model.on_news(crate::sample::news(Ok(cluster(3)), Vec::new()), earlier);
         assert_eq!(model.samples.len(), 1);
     }
 
     #[test]
     fn silence_keeps_the_last_figures_and_is_noticed_after_a_while() {
         let (mut model, now) = watched(3, 2);
-        model.on_news(News { stat: Err("nobody".into()), events: Vec::new() }, later(now, 1));
+        model.on_news(crate::sample::news(Err("nobody".into()), Vec::new()), later(now, 1));
         assert!(model.is_current(later(now, 1)), "an election is no reason for alarm");
         assert!(!model.is_current(later(now, 5)));
         assert!(model.stat.is_some() && model.trouble.as_deref() == Some("nobody"));
         assert_eq!(model.age(later(now, 5)), Some(Duration::from_secs(5)));
-        model.on_news(News { stat: Ok(cluster(3)), events: Vec::new() }, later(now, 6));
+        model.on_news(crate::sample::news(Ok(cluster(3)), Vec::new()), later(now, 6));
         assert!(model.is_current(later(now, 6)) && model.trouble.is_none());
     }
 

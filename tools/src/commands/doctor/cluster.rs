@@ -3,13 +3,14 @@
 use super::finding::{Finding, Verdict};
 use super::servers;
 use crate::Context;
-use crate::commands::stat;
+use crate::commands::health::ask_with_stat;
 use crate::tables::human;
+use health::Code;
 use shards::plural;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use wire::auth::Credentials;
-use wire::mds_api::{ClusterStat, CsInfo, CsStatus, FailureDomain};
+use wire::mds_api::{ClusterStat, CsInfo, CsStatus, FailureDomain, Health, HealthCondition, HealthSeverity};
 
 /// Of the physical space. At this level the event log warns too.
 const FILLED_PERCENT: u64 = 80;
@@ -17,22 +18,20 @@ const FULL_PERCENT: u64 = 95;
 /// A disk is failing if it is so many times slower than the median one of its tier, and slow in itself.
 const SLOWER_TIMES: u32 = 10;
 const SLOW_US: u32 = 10_000;
-/// Servers that one finding names.
-const MOST_NAMES: usize = 10;
 
 pub fn look(context: &Context) -> Vec<Finding> {
-    let asked = stat::ask(context);
+    let asked = context.link().and_then(|mut link| ask_with_stat(&mut link));
     let credentials = context.cluster().and_then(|name| Credentials::load(&context.etc, name));
     match (asked, credentials) {
-        (Ok(stat), Ok(credentials)) => {
+        (Ok((stat, health)), Ok(credentials)) => {
             let mut findings = vec![Finding::ok("master", "", "answers"), password(&stat, &credentials)];
-            findings.extend(judge(&stat));
+            findings.extend(judge(&stat, &health));
             findings.extend(servers::judge(&servers::ask_all(&stat.cluster, &credentials, &stat)));
             findings
         }
         (Err(why), _) | (_, Err(why)) => {
             let todo = "see 'A command finds no cluster' in docs/admin-guide/troubleshooting.md";
-            vec![Finding::error("master", "", why, todo)]
+            vec![Finding::error("master", Code::NoMaster.name(), why, todo)]
         }
     }
 }
@@ -55,18 +54,70 @@ fn password(stat: &ClusterStat, credentials: &Credentials) -> Finding {
     )
 }
 
-/// Findings from the master's description.
-pub fn judge(stat: &ClusterStat) -> Vec<Finding> {
-    // Current problems first, then risks.
-    let mut findings = vec![metadata_servers(stat), chunk_servers(stat)];
-    findings.extend([chunks(stat), space(stat)].map(|finding| unless_too_early(finding, stat)));
+/// Findings from the master's description: the conditions of its health, then risks.
+pub fn judge(stat: &ClusterStat, health: &Health) -> Vec<Finding> {
+    let active = there(stat).filter(|cs| cs.status == CsStatus::Active).count();
+    let sound = [
+        metadata_servers(stat),
+        Finding::ok("chunk servers", "", format!("{active} of {} active", there(stat).count())),
+        Finding::ok("chunks", "", format!("{} of {} healthy", stat.chunks.healthy, stat.chunks.total)),
+        space(stat),
+        Finding::ok("license", "", stat.license.as_str()),
+    ];
+    let is_too_early = health.conditions.iter().any(|c| c.code == Code::HealthUnknown.name());
+    let mut findings = Vec::new();
+    for sound in sound {
+        let raised: Vec<&HealthCondition> =
+            health.conditions.iter().filter(|c| check_of(c) == sound.check).collect();
+        findings.push(match &raised[..] {
+            [] if is_too_early && ["chunk servers", "chunks", "free space"].contains(&sound.check) => {
+                Finding::unknown(sound.check, "", "not known yet", "try again in a few seconds")
+            }
+            [] => sound,
+            raised => of_conditions(sound.check, raised),
+        });
+    }
+    findings.extend(
+        health.conditions.iter().filter(|c| check_of(c) == "health").map(|c| of_conditions("health", &[c])),
+    );
+    if health.status == "healthy" {
+        findings.push(Finding::ok("health", "", "healthy"));
+    }
     findings.extend(bad_disks(&stat.cs));
-    findings.push(license(stat));
     findings.extend(one_host_of_mds(stat));
     findings.push(replicas(stat));
     findings.extend(domains(stat));
     findings.extend(room_for_repair(stat));
     findings
+}
+
+/// The check under which a condition is shown.
+fn check_of(condition: &HealthCondition) -> &'static str {
+    use Code::*;
+    match Code::named(&condition.code) {
+        Some(MdsDown | QuorumAtRisk) => "metadata servers",
+        Some(NoChunkServers | CsInactive | CsOffline | RebuildPaused) => "chunk servers",
+        Some(
+            ChunksOffline | ChunksBlocked | ChunksLossy | ChunksDegraded | FailureDomainShared
+            | ChunksMisplaced,
+        ) => "chunks",
+        Some(NoSpace) => "free space",
+        Some(LicenseGrace | LicenseInvalid) => "license",
+        _ => "health",
+    }
+}
+
+/// One finding for some conditions, of which the first is the worst.
+fn of_conditions(check: &'static str, conditions: &[&HealthCondition]) -> Finding {
+    let verdict = match conditions[0].severity {
+        _ if conditions[0].code == Code::HealthUnknown.name() => Verdict::Unknown,
+        HealthSeverity::Warning => Verdict::Warning,
+        HealthSeverity::Error => Verdict::Error,
+    };
+    let all = |part: fn(&HealthCondition) -> &str, between| {
+        conditions.iter().map(|c| part(c)).collect::<Vec<_>>().join(between)
+    };
+    Finding::new(verdict, check, all(|c| &c.code, ", "), all(|c| &c.cause, "; "), all(|c| &c.remedy, "; "))
 }
 
 fn there(stat: &ClusterStat) -> impl Iterator<Item = &CsInfo> {
@@ -79,17 +130,7 @@ fn metadata_servers(stat: &ClusterStat) -> Finding {
     let spare = up.saturating_sub(majority);
     let found = format!("{up} of {all} up; the quorum survives the loss of {spare} more");
     let name = "metadata servers";
-    if up < all {
-        let away: Vec<String> =
-            stat.mds.iter().filter(|m| !m.available).map(|m| format!("MDS#{} ({})", m.mds, m.addr)).collect();
-        let found = format!("{found}; down: {}", away.join(", "));
-        let todo = "start the servers that are down, or replace them: rm-mds, then add-mds";
-        return if spare == 0 {
-            Finding::error(name, "", found, todo)
-        } else {
-            Finding::warning(name, "", found, todo)
-        };
-    }
+
     if let Some(new) = stat.mds.iter().find(|m| !m.voter) {
         let found = format!("{found}; MDS#{} is still catching up", new.mds);
         return Finding::warning(name, "", found, "wait until stat shows it as avail");
@@ -130,89 +171,6 @@ fn one_host_of_mds(stat: &ClusterStat) -> Option<Finding> {
         found,
         "run one metadata server per host: add-mds on another one, then rm-mds",
     ))
-}
-
-fn chunk_servers(stat: &ClusterStat) -> Finding {
-    let name = "chunk servers";
-    let with = |status| there(stat).filter(move |cs| cs.status == status);
-    let list = |all: Vec<&CsInfo>| {
-        let names: Vec<String> = all
-            .iter()
-            .take(MOST_NAMES)
-            .map(|cs| format!("CS#{} ({})", cs.cs, shards::output::one_line(&cs.host)))
-            .collect();
-        match all.len().saturating_sub(MOST_NAMES) {
-            0 => names.join(", "),
-            more => format!("{} and {more} more", names.join(", ")),
-        }
-    };
-    let away: Vec<&CsInfo> = with(CsStatus::Offline).collect();
-    let inactive: Vec<&CsInfo> = with(CsStatus::Inactive).collect();
-    if there(stat).next().is_none() {
-        return Finding::error(
-            name,
-            "",
-            "the cluster has no chunk server: it can't store data",
-            "create one (make-cs), and start it (pstorage-csd)",
-        );
-    }
-    if !away.is_empty() {
-        let found = format!("offline: {}", list(away));
-        return Finding::error(
-            name,
-            "",
-            found,
-            "start these servers; if they are lost, remove them (rm-cs -f) and create new ones on good disks (make-cs)",
-        );
-    }
-    if !inactive.is_empty() {
-        let found = format!("inactive: {}", list(inactive));
-        let todo = "start these servers within mds.wd.offline_tout; after that the cluster rebuilds their \
-        replicas on other servers";
-        return Finding::warning(name, "", found, todo);
-    }
-    Finding::ok(name, "", format!("{0} of {0} active", there(stat).count()))
-}
-
-/// Chunk servers need a moment to find a new master, or to connect again. Until then their chunks and space are missing.
-fn unless_too_early(finding: Finding, stat: &ClusterStat) -> Finding {
-    let is_expected = there(stat).any(|cs| cs.replicas > 0 || cs.status == CsStatus::Active);
-    if stat.status != "unknown" || !is_expected || finding.verdict != Verdict::Error {
-        return finding;
-    }
-    Finding::unknown(
-        finding.check,
-        "",
-        "not all chunk servers have reported yet",
-        "try again in a few seconds",
-    )
-}
-
-fn chunks(stat: &ClusterStat) -> Finding {
-    let c = &stat.chunks;
-    let bad = [(c.blocked, "blocked"), (c.offline, "offline"), (c.lossy, "with lost blocks")];
-    let poor =
-        [(c.urgent, "urgent"), (c.degraded, "degraded"), (c.standby, "standby"), (c.misplaced, "misplaced")];
-    let list = |all: &[(u64, &str)]| {
-        let there: Vec<String> =
-            all.iter().filter(|(n, _)| *n > 0).map(|(n, word)| format!("{n} {word}")).collect();
-        (!there.is_empty()).then(|| there.join(", "))
-    };
-    if let Some(bad) = list(&bad) {
-        let found = format!("{bad}, of {}", c.total);
-        return Finding::error(
-            "chunks",
-            "",
-            found,
-            "'pstorage check' lists the chunks that can't be read, 'explain CHUNK' names the file",
-        );
-    }
-    if let Some(poor) = list(&poor) {
-        let found = format!("{poor}, of {}", c.total);
-        let todo = "wait for the rebuild (see stat); if chunks stay degraded, 'explain FILE' shows why";
-        return Finding::warning("chunks", "", found, todo);
-    }
-    Finding::ok("chunks", "", format!("{0} of {0} healthy", c.total))
 }
 
 fn replicas(stat: &ClusterStat) -> Finding {
@@ -312,9 +270,7 @@ fn space(stat: &ClusterStat) -> Finding {
         _ if fs.total_bytes == 0 => {
             Finding::unknown("free space", "", "no chunk server has reported its space", "")
         }
-        _ if fs.available_bytes == 0 => {
-            Finding::error("free space", "", format!("{found}: writes that need new space fail"), todo)
-        }
+
         FULL_PERCENT.. => Finding::error("free space", "", found, todo),
         FILLED_PERCENT.. => Finding::warning("free space", "", found, todo),
         _ => Finding::ok("free space", "", found),
@@ -378,21 +334,15 @@ fn bad_disks(all: &[CsInfo]) -> Vec<Finding> {
     findings
 }
 
-fn license(stat: &ClusterStat) -> Finding {
-    if stat.license.starts_with("ACTIVE") {
-        return Finding::ok("license", "", stat.license.as_str());
-    }
-    let todo = "install a valid license (load-license or update-license); 'stat-license' shows the details";
-    // When the grace is over, too, nothing new can be stored.
-    let verdict = if stat.license.starts_with("GRACED") { Verdict::Warning } else { Verdict::Error };
-    Finding::new(verdict, "license", "", stat.license.as_str(), todo)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::sample::cluster;
     use wire::mds_api::{ChunkCounts, ReplicaPolicy};
+
+    fn judge(stat: &ClusterStat) -> Vec<Finding> {
+        super::judge(stat, &crate::sample::health(stat))
+    }
 
     /// Three metadata servers, five chunk servers on hosts of their own, replicas 3:2.
     fn healthy() -> ClusterStat {
@@ -424,7 +374,7 @@ mod tests {
             ("metadata servers", Verdict::Error, |s| s.mds[1].available = false),
             ("metadata servers", Verdict::Warning, |s| s.mds[1].voter = false),
             ("single point of failure", Verdict::Warning, |s| s.mds[1].addr = s.mds[0].addr),
-            ("chunk servers", Verdict::Error, |s| s.cs.clear()),
+            ("chunk servers", Verdict::Error, |s| (s.cs, s.status) = (Vec::new(), "unknown".into())),
             ("chunk servers", Verdict::Error, |s| s.cs[4].status = CsStatus::Offline),
             ("chunk servers", Verdict::Warning, |s| s.cs[4].status = CsStatus::Inactive),
             ("chunks", Verdict::Error, |s| s.chunks.blocked = 1),

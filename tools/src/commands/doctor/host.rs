@@ -1,6 +1,6 @@
 //! The machine and what runs on it: kernel, clock, memory, rights, key files, services.
 
-use super::finding::Finding;
+use super::finding::{Finding, Verdict};
 use super::tree::Tree;
 use crate::commands::services::{self, Service};
 use crate::tables::human;
@@ -22,9 +22,42 @@ const LOCKED_BYTES: u64 = 64 << 20;
 /// The bit of a process's capabilities that frees it from the limit on locked memory.
 const CAP_IPC_LOCK: u64 = 1 << 14;
 
+/// What was tried on this host: settings don't show all that forbids something, such as a container's seccomp profile.
+pub struct Trials {
+    ring: Result<(), String>,
+    fuse: std::io::Result<()>,
+}
+
+impl Trials {
+    pub fn run() -> Trials {
+        let fuse = std::fs::File::options().read(true).write(true).open("/dev/fuse").map(drop);
+        Trials { ring: shards::ring::try_ring().map_err(|e| e.to_string()), fuse }
+    }
+}
+
 /// Checks that do not depend on servers.
-pub fn look(tree: &Tree) -> Vec<Finding> {
-    vec![kernel(tree), io_uring(tree), time_service(tree), clock_source(tree), fuse(tree)]
+pub fn look(tree: &Tree, trials: &Trials) -> Vec<Finding> {
+    let ring = match (io_uring(tree), &trials.ring) {
+        // If the setting forbids it, that explains the failure.
+        (by_setting, Err(why)) if by_setting.verdict != Verdict::Error => {
+            let todo = "allow io_uring for this user and, in a container, in its seccomp profile";
+            Finding::error("io_uring", "", format!("servers and mounts can't start: {why}"), todo)
+        }
+        (by_setting, _) => by_setting,
+    };
+    let fuse = match &trials.fuse {
+        Err(e) if tree.exists("dev/fuse") => {
+            let todo = "for mounts on this host: run as root, and in a container allow the device";
+            Finding::warning(
+                "fuse",
+                "",
+                format!("/dev/fuse can't be opened: {}", shards::text::cause(e)),
+                todo,
+            )
+        }
+        _ => fuse(tree),
+    };
+    vec![kernel(tree), ring, time_service(tree), clock_source(tree), fuse]
 }
 
 fn kernel(tree: &Tree) -> Finding {
@@ -101,7 +134,7 @@ fn clock_source(tree: &Tree) -> Finding {
 
 fn fuse(tree: &Tree) -> Finding {
     if tree.exists("dev/fuse") {
-        Finding::ok("fuse", "", "/dev/fuse exists")
+        Finding::ok("fuse", "", "/dev/fuse can be opened")
     } else {
         Finding::unknown("fuse", "", "there is no /dev/fuse", "for mounts on this host: modprobe fuse")
     }
@@ -239,7 +272,7 @@ fn memlock(tree: &Tree, pid: u32, name: String) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::Verdict;
+
     use super::super::tree::tests::Machine;
     use super::*;
 
@@ -262,7 +295,12 @@ mod tests {
     #[test]
     fn a_good_machine_is_found_good_and_each_fault_is_found() {
         let m = healthy();
-        assert_eq!(worst(&look(&m.tree)), Verdict::Ok, "{:?}", look(&m.tree));
+        let found = look(&m.tree, &Trials { ring: Ok(()), fuse: Ok(()) });
+        assert_eq!(worst(&found), Verdict::Ok, "{found:?}");
+        let denied =
+            Trials { ring: Err("refused".into()), fuse: Err(std::io::ErrorKind::PermissionDenied.into()) };
+        let found = look(&m.tree, &denied);
+        assert_eq!([found[1].verdict, found[4].verdict], [Verdict::Error, Verdict::Warning], "{found:?}");
         type Fault = (&'static str, &'static str, fn(&Tree) -> Finding, Verdict, &'static str);
         let faults: [Fault; 7] = [
             ("proc/sys/kernel/osrelease", "5.10.0-9", kernel, Verdict::Error, "too old"),

@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 mod disks;
 pub(crate) mod finding;
 mod host;
+mod mounts;
 mod network;
 mod servers;
 mod tree;
@@ -85,8 +86,9 @@ impl fmt::Display for Diagnosis {
 
 fn of_host(context: &Context, dirs: &[PathBuf]) -> Vec<Finding> {
     let tree = Tree::of_this_host();
-    let mut findings = host::look(&tree);
+    let mut findings = host::look(&tree, &host::Trials::run());
     findings.extend(host::keys(&context.etc));
+    findings.extend(mounts::look(&context.etc));
     // Of all clusters: they share the host.
     match services::of_host(&Context { cluster: None, ..context.clone() }) {
         Ok(mut services) => {

@@ -92,8 +92,8 @@ fn fill(mut archive: Archive, context: &Context) -> Outcome<u64> {
 }
 
 fn cluster(archive: &mut Archive, context: &Context) -> Outcome {
-    let asked = context.link().and_then(|mut link| Ok((link.stat(&MdsRequest::ClusterStat)?, link)));
-    let (stat, mut link) = match asked {
+    let asked = context.link().and_then(|mut link| Ok((super::health::ask_with_stat(&mut link)?, link)));
+    let ((stat, health), mut link) = match asked {
         Ok(asked) => asked,
         Err(why) => {
             // Don't try the other questions: each would take a while.
@@ -102,7 +102,8 @@ fn cluster(archive: &mut Archive, context: &Context) -> Outcome {
         }
     };
     archive.json("cluster/stat.json", &stat)?;
-    archive.text_or_note("cluster/stat.txt", page(&stat, &Conf::default()))?;
+    archive.text_or_note("cluster/stat.txt", page(&stat, &health, &Conf::default()))?;
+    archive.text_or_note("cluster/health.txt", Ok(super::health::page(&stat.cluster, &health)))?;
     archive.text_or_note("cluster/events.txt", events(&mut link))?;
     match config::settings(&mut link) {
         Ok(settings) => archive.json("cluster/config.json", &settings)?,

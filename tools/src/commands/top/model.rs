@@ -39,6 +39,8 @@ type Order = Vec<(&'static str, bool)>;
 pub struct Model {
     pub conf: Conf,
     pub stat: Option<Box<ClusterStat>>,
+    /// The codes of the conditions that keep the cluster from being healthy.
+    pub conditions: String,
     pub trouble: Option<String>,
     events: VecDeque<Event>,
     /// Bytes per second of all chunk servers, the newest last.
@@ -67,6 +69,7 @@ impl Model {
     pub fn new(conf: Conf) -> Result<Model, String> {
         let mut model = Model {
             stat: None,
+            conditions: String::new(),
             trouble: None,
             events: VecDeque::new(),
             reads: VecDeque::new(),
@@ -117,6 +120,7 @@ impl Model {
                 point(&mut self.reads, stat.cs.iter().map(|cs| cs.read_bytes_per_s).sum());
                 point(&mut self.writes, stat.cs.iter().map(|cs| cs.write_bytes_per_s).sum());
                 self.stat = Some(stat);
+                self.conditions = crate::commands::health::codes(&news.health);
                 self.trouble = None;
             }
             Err(why) => self.trouble = Some(why),

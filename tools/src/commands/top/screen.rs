@@ -100,6 +100,8 @@ fn header(stat: &ClusterStat, model: &Model) -> Vec<Line<'static>> {
         Line::from(vec![
             format!("Cluster '{}': ", stat.cluster).into(),
             Span::styled(stat.status.clone(), style(tables::cluster_mood(stat)).add_modifier(Modifier::BOLD)),
+            if model.conditions.is_empty() { String::new() } else { format!(" ({})", model.conditions) }
+                .into(),
         ]),
         Line::from(vec!["Space: ".into(), mark(has_space), format!(" {}", tables::space_line(stat)).into()]),
         Line::from(mds_line),

@@ -3,7 +3,6 @@
 use super::model::{Model, Pane};
 use super::screen;
 use crate::conf::Conf;
-use crate::poll::News;
 use crate::sample::cluster;
 use crossterm::event::KeyCode;
 use ratatui::Terminal;
@@ -20,7 +19,7 @@ fn model(servers: u32) -> Model {
         event(1, Severity::Info, "The cluster is healthy with 3 active CS"),
         event(2, Severity::Warn, "The cluster is degraded"),
     ];
-    model.on_news(News { stat: Ok(cluster(servers)), events });
+    model.on_news(crate::sample::news(Ok(cluster(servers)), events));
     model
 }
 
@@ -41,7 +40,7 @@ fn has(lines: &[String], text: &str) -> bool {
 fn all_of_a_small_cluster_stands_on_the_smallest_terminal() {
     let lines = picture(&model(3), 80, 24);
     for text in [
-        "Cluster 'pcs1': degraded",
+        "Cluster 'pcs1': degraded (QUORUM_AT_RISK, ",
         "Space: [!!] allocatable 600.0GB of 900.0GB, free 2.0TB of 3.0TB",
         "MDS nodes: 2 of 3, epoch uptime: 1h 2m",
         "CS nodes:  3 of 3 (3 avail, 0 inactive, 0 offline)",
@@ -123,13 +122,13 @@ fn keys_change_what_is_shown() {
 fn silence_of_the_metadata_servers_is_said_and_the_last_picture_stays() {
     let mut m = Model::new(Conf::default()).expect("a model");
     assert!(has(&picture(&m, 80, 24), "Connecting"));
-    m.on_news(News { stat: Err("no metadata server answers".into()), events: Vec::new() });
+    m.on_news(crate::sample::news(Err("no metadata server answers".into()), Vec::new()));
     assert!(has(&picture(&m, 80, 24), "no metadata server answers"));
     let mut m = model(3);
-    m.on_news(News { stat: Err("no metadata server\nanswers".into()), events: Vec::new() });
+    m.on_news(crate::sample::news(Err("no metadata server\nanswers".into()), Vec::new()));
     let lines = picture(&m, 80, 24);
     assert!(has(&lines, "NOT CURRENT: no metadata server answers") && has(&lines, "Cluster 'pcs1'"));
-    m.on_news(News { stat: Ok(cluster(3)), events: Vec::new() });
+    m.on_news(crate::sample::news(Ok(cluster(3)), Vec::new()));
     assert!(!has(&picture(&m, 80, 24), "NOT CURRENT"));
 }
 
@@ -138,7 +137,7 @@ fn servers_in_trouble_have_a_colour() {
     let mut stat = cluster(3);
     stat.cs[1].status = CsStatus::Offline;
     let mut m = model(3);
-    m.on_news(News { stat: Ok(stat), events: Vec::new() });
+    m.on_news(crate::sample::news(Ok(stat), Vec::new()));
     m.on_key(KeyCode::Char('c'));
     let mut terminal = Terminal::new(TestBackend::new(80, 24)).expect("a terminal");
     terminal.draw(|frame| screen::draw(frame, &m)).expect("draws");
@@ -171,7 +170,7 @@ fn no_number_is_cut_at_any_width() {
     (stat.cs[0].io_latency.mean_us, stat.cs[0].io_latency.max_us) = (23_500, 319_400);
     stat.cs[0].replicas = 1_234_567_890;
     let mut m = model(1);
-    m.on_news(News { stat: Ok(stat), events: Vec::new() });
+    m.on_news(crate::sample::news(Ok(stat), Vec::new()));
     for keys in ["m", "t", "x", "c", "i", "i", "i"] {
         keys.chars().for_each(|key| m.on_key(KeyCode::Char(key)));
         let words = |width| {
@@ -194,7 +193,7 @@ fn names_are_shown_as_text() {
     let mut stat = cluster(1);
     stat.clients[0].mount_point = "/m\x1b[2J\nx".into();
     let mut m = model(1);
-    m.on_news(News { stat: Ok(stat), events: Vec::new() });
+    m.on_news(crate::sample::news(Ok(stat), Vec::new()));
     for key in [KeyCode::Char('t'), KeyCode::Enter] {
         m.on_key(key);
         assert!(has(&picture(&m, 120, 40), r"/m\u001b[2J\nx"), "{}", picture(&m, 120, 40).join("\n"));

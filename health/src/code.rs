@@ -1,0 +1,153 @@
+//! The codes of health conditions. Scripts and alert rules rely on them: none is ever renamed or reused.
+//! docs/admin-guide/health.md lists them, and packaging/prometheus has their alerts.
+
+use wire::mds_api::{HealthCondition, HealthSeverity};
+
+macro_rules! codes {
+    ($($variant:ident $name:literal $severity:ident $remedy:literal;)*) => {
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub enum Code { $($variant),* }
+
+        impl Code {
+            pub const ALL: &[Code] = &[$(Code::$variant),*];
+
+            pub fn name(self) -> &'static str {
+                match self { $(Code::$variant => $name),* }
+            }
+
+            pub fn severity(self) -> HealthSeverity {
+                match self { $(Code::$variant => HealthSeverity::$severity),* }
+            }
+
+            pub fn remedy(self) -> &'static str {
+                match self { $(Code::$variant => $remedy),* }
+            }
+        }
+    };
+}
+
+codes! {
+    NoMaster "NO_MASTER" Error
+        "start a majority of the metadata servers; if a majority is lost for good, see recover-mds";
+    HealthUnknown "HEALTH_UNKNOWN" Warning
+        "try again: this takes seconds, or minutes with millions of chunks";
+    MdsDown "MDS_DOWN" Warning
+        "start the servers that are down, or replace them: rm-mds, then add-mds";
+    QuorumAtRisk "QUORUM_AT_RISK" Error
+        "bring the missing metadata servers back, or replace them, before any other work";
+    MdsLagging "MDS_LAGGING" Warning
+        "check the disks and the network of these servers";
+    MdsDiskFull "MDS_DISK_FULL" Warning
+        "free some space in the directories of these servers";
+    MetadataFull "METADATA_FULL" Error
+        "free some space in the directories of the metadata servers";
+    MetadataOutdated "METADATA_OUTDATED" Error
+        "stop the metadata servers, and start those with the newest state; if it is lost, see recover-mds";
+    MdsPathBroken "MDS_PATH_BROKEN" Warning
+        "check routes and firewalls between these servers: without the master they may elect no other";
+    NoChunkServers "NO_CHUNK_SERVERS" Error
+        "create one (make-cs), and start it (pstorage-csd)";
+    CsInactive "CS_INACTIVE" Warning
+        "start these servers within mds.wd.offline_tout; after that the cluster rebuilds their replicas on other servers";
+    CsOffline "CS_OFFLINE" Error
+        "start these servers; if they are lost, remove them (rm-cs -f) and create new ones on good disks (make-cs)";
+    RebuildPaused "REBUILD_PAUSED" Error
+        "bring the offline hosts back, or raise mds.wd.max_offline_cs_hosts to rebuild without them";
+    CsSlow "CS_SLOW" Warning
+        "check their disks and network (IOLAT in top); if it recurs, replace the disk: rm-cs --wait, then make-cs";
+    CsFull "CS_FULL" Error
+        "add chunk servers, or delete files; free the space that other programs use on these disks";
+    CsPathBroken "CS_PATH_BROKEN" Warning
+        "check routes, firewalls and MTU between these servers, and whether the disk of the second hangs";
+    ClientPathBroken "CLIENT_PATH_BROKEN" Warning
+        "check routes, firewalls and MTU between these hosts: 'pstorage doctor' on the client's host tries them";
+    HostIdShared "HOST_ID_SHARED" Warning
+        "on all of these hosts but one, write 32 new random hexadecimal digits to /etc/pstorage/host_id and restart the \
+         chunk servers; after renaming a host, only restart them";
+    ChunksOffline "CHUNKS_OFFLINE" Error
+        "start the chunk servers that are down; 'pstorage check' lists the chunks, 'explain CHUNK' names the file";
+    ChunksBlocked "CHUNKS_BLOCKED" Error
+        "start the chunk servers that are down, add more, or lower the minimum of replicas; 'explain FILE' shows why";
+    ChunksLossy "CHUNKS_LOSSY" Error
+        "restore the files that 'get-event' names from a backup, and delete the damaged ones";
+    ChunksDegraded "CHUNKS_DEGRADED" Warning
+        "wait for the rebuild (see stat); if chunks stay degraded, 'explain FILE' shows why";
+    FailureDomainShared "FAILURE_DOMAIN_SHARED" Warning
+        "wait until the replicas have moved; if they stay, add a chunk server in another failure domain";
+    ChunksMisplaced "CHUNKS_MISPLACED" Warning
+        "wait until the replicas have moved; if they stay, 'explain FILE' shows why";
+    RepairLoop "REPAIR_LOOP" Warning
+        "see the logs of the target and of the chunk's primary ('explain CHUNK'): a disk may be full or failing";
+    PolicyUnsatisfiable "POLICY_UNSATISFIABLE" Warning
+        "add chunk servers, or change the attributes (set-attr -R)";
+    NoSpace "NO_SPACE" Error
+        "start missing chunk servers, add more, or delete files; fstrim in virtual machines frees unused space";
+    NewDataRefused "NEW_DATA_REFUSED" Error
+        "start or add chunk servers, free space on them, or lower the minimum of replicas (set-attr)";
+    LicenseGrace "LICENSE_GRACE" Warning
+        "install a valid license (load-license or update-license); 'stat-license' shows the details";
+    LicenseInvalid "LICENSE_INVALID" Error
+        "install a valid license (load-license or update-license); 'stat-license' shows the details";
+    ScrubOverdue "SCRUB_OVERDUE" Warning
+        "check whether their disks are overloaded or slow, or raise cs.scrub.period";
+    BackupOverdue "BACKUP_OVERDUE" Warning
+        "run backup-metadata, and enable its timer; mds.backup.max_age=0 turns this check off";
+    MixedVersions "MIXED_VERSIONS" Warning
+        "finish the upgrade, one host after the other; 'pstorage upgrade' lists all programs";
+    HostInMaintenance "HOST_IN_MAINTENANCE" Warning
+        "when the work is done, run 'pstorage maintenance stop HOST'";
+}
+
+impl Code {
+    pub fn named(name: &str) -> Option<Code> {
+        Code::ALL.iter().copied().find(|code| code.name() == name)
+    }
+
+    pub fn raised(self, cause: String) -> HealthCondition {
+        HealthCondition {
+            code: self.name().into(),
+            severity: self.severity(),
+            cause,
+            remedy: self.remedy().into(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_guide_lists_every_code_with_its_severity_and_no_other() {
+        let guide = include_str!("../../docs/admin-guide/health.md");
+        let row = |line: &'static str| {
+            let (code, rest) = line.strip_prefix("| `")?.split_once("` | ")?;
+            let is_code = code.bytes().all(|b| b.is_ascii_uppercase() || b == b'_');
+            is_code.then_some((code, rest.split_once(" | ")?.0))
+        };
+        let listed: Vec<(&str, &str)> = guide.lines().filter_map(row).collect();
+        let all: Vec<(&str, &str)> = Code::ALL.iter().map(|c| (c.name(), c.severity().name())).collect();
+        assert_eq!(listed, all);
+    }
+
+    /// The values that the alert rules compare a label with.
+    fn matched(label: &str) -> Vec<&'static str> {
+        let rules = include_str!("../../packaging/prometheus/pstorage.rules.yml");
+        let selectors = rules.split("pstorage_cluster_health_condition{").skip(1);
+        let matchers = selectors.flat_map(|rest| rest.split('}').next().expect("closed").split(','));
+        let of_label = matchers.filter(|matcher| matcher.trim().starts_with(label));
+        of_label.flat_map(|matcher| matcher.split('"').nth(1).expect("quoted").split('|')).collect()
+    }
+
+    #[test]
+    fn the_alert_rules_name_only_codes_and_severities_that_exist_and_leave_no_code_out() {
+        let (codes, severities) = (matched("code"), matched("severity"));
+        assert!(!codes.is_empty());
+        for name in &codes {
+            assert!(Code::named(name).is_some(), "{name}");
+            // A code that one rule excludes has a rule of its own.
+            assert_eq!(codes.iter().filter(|other| *other == name).count(), 2, "{name}");
+        }
+        assert_eq!(severities, [HealthSeverity::Error.name(), HealthSeverity::Warning.name()]);
+    }
+}

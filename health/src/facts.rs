@@ -1,0 +1,67 @@
+//! What bears on a cluster's health and is not in its `stat`.
+
+use std::net::IpAddr;
+use std::time::Duration;
+use wire::mds_api::{ReplicaPolicy, Versions};
+use wire::{ChunkId, ClientId, CsId, MdsId};
+
+/// The default is that nothing is known beyond `stat`, as with a master of an older release.
+#[derive(Clone, Default, Debug)]
+pub struct Facts {
+    /// The counts of chunks are older than the last change of a server or policy.
+    pub is_counting: bool,
+    /// Metadata servers that answer, but stay far behind.
+    pub lagging_mds: Vec<MdsId>,
+    /// Metadata servers that can't write snapshots, and whose journals fill up.
+    pub full_mds: Vec<MdsId>,
+    /// So many of them are full that no file can be created.
+    pub refuses_metadata: bool,
+    /// Chunk servers hold chunks that are newer than the metadata.
+    pub is_old_copy: bool,
+    /// The first can't reach the second, though the master reaches both.
+    pub mds_paths: Vec<(MdsId, MdsId)>,
+    pub cs_paths: Vec<(CsId, CsId)>,
+    pub client_paths: Vec<(ClientId, CsId)>,
+    /// Where the chunk servers are, in the order of their numbers.
+    pub hosts: Vec<Placed>,
+    /// Chunk servers that are avoided because they are slow.
+    pub slow: Vec<CsId>,
+    /// Chunk servers whose scrub is overdue, and how long ago its last pass began.
+    pub late_scrubs: Vec<(CsId, Duration)>,
+    /// How many chunk servers take new chunks.
+    pub accepting: Option<usize>,
+    /// Each policy in use, with the path of a file or directory that has it. That of the root always counts.
+    pub policies: Vec<(ReplicaPolicy, String)>,
+    /// Of the misplaced chunks, those with replicas in one failure domain.
+    pub sharing_chunks: u64,
+    /// Chunks that were copied to the same server again and again, and how often.
+    pub repair_loops: Vec<(ChunkId, CsId, u32)>,
+    pub backup: Option<Backup>,
+    pub versions: Option<Versions>,
+    /// Names of the hosts in maintenance.
+    pub maintenance: Vec<String>,
+    pub mds_in_maintenance: Vec<MdsId>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Placed {
+    pub cs: CsId,
+    pub host_id: [u8; 16],
+    /// The address from which it is connected to the master.
+    pub source: Option<IpAddr>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Backup {
+    /// Of the last backup, or of the cluster if there is none.
+    pub age: Duration,
+    pub exists: bool,
+    /// Zero: any age will do.
+    pub max_age: Duration,
+}
+
+impl Facts {
+    pub(crate) fn placed(&self, cs: CsId) -> Option<&Placed> {
+        self.hosts.binary_search_by_key(&cs, |placed| placed.cs).ok().map(|at| &self.hosts[at])
+    }
+}

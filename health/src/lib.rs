@@ -1,0 +1,19 @@
+//! The health of a cluster: conditions with stable codes, each with its severity, cause and remedy.
+//!
+//! [`judge`] is the only place that decides what is healthy. The master calls it for `stat`, `health`, the event log and
+//! the metrics; the tools call it if the master is too old to do so. It is a pure function of what `stat` shows and of
+//! the [`Facts`] beyond that.
+//!
+//! A condition is a fault that exists now. A mere risk, such as a cluster with one metadata server, is left to `doctor`.
+
+mod code;
+mod facts;
+mod journal;
+mod policy;
+mod rules;
+
+pub use code::Code;
+pub use facts::{Backup, Facts, Placed};
+pub use journal::Journal;
+pub use policy::why_unmet;
+pub use rules::{judge, without_master};

@@ -1,0 +1,300 @@
+//! The rules that raise conditions, and the words for their causes.
+
+use crate::policy::{attributes, why_unmet};
+use crate::{Code, Facts};
+use base::plural;
+use host::output::one_line;
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::time::Duration;
+use wire::mds_api::{ClusterStat, CsInfo, CsStatus, Health, HealthCondition, Program};
+use wire::{CsId, MdsId};
+
+/// One cause names at most so many servers, paths or chunks.
+const MAX_NAMED: usize = 10;
+/// By this time after an election all running chunk servers have found the master.
+const FOUND_WITHIN_MS: u64 = 10_000;
+/// A chunk server with less than one part in so many free counts as full.
+const FULL_BELOW: u64 = 100;
+
+/// The health of a cluster whose master does not answer.
+pub fn without_master(why: String) -> Health {
+    Health { status: "unknown".into(), conditions: vec![Code::NoMaster.raised(why)] }
+}
+
+/// Judges a cluster. `stat.status` is what the chunk servers' liveness alone gives, as masters of all releases know it.
+pub fn judge(stat: &ClusterStat, facts: &Facts) -> Health {
+    let mut rules = Rules { stat, facts, raised: Vec::new() };
+    let knows_servers = stat.status != "unknown";
+    rules.metadata_servers();
+    if knows_servers {
+        rules.chunk_servers();
+        rules.paths();
+        rules.identities();
+        rules.chunks();
+        rules.new_data();
+    } else {
+        rules.unknown();
+    }
+    rules.upkeep();
+    let mut conditions = rules.raised;
+    conditions.sort_by_key(|condition| std::cmp::Reverse(condition.severity));
+    let status = match &conditions[..] {
+        _ if !knows_servers => "unknown",
+        _ if stat.status == "failure" => "failure",
+        [] => "healthy",
+        [only] if only.code == Code::HealthUnknown.name() => "unknown",
+        _ => "degraded",
+    };
+    Health { status: status.into(), conditions }
+}
+
+struct Rules<'a> {
+    stat: &'a ClusterStat,
+    facts: &'a Facts,
+    raised: Vec<HealthCondition>,
+}
+
+impl Rules<'_> {
+    fn raise(&mut self, code: Code, cause: &str) {
+        // Hosts and clients choose their own names.
+        self.raised.push(code.raised(one_line(cause).into()));
+    }
+
+    /// Raises a condition if there is something to name.
+    fn raise_for(&mut self, code: Code, lead: &str, names: Vec<String>) {
+        if !names.is_empty() {
+            self.raise(code, &format!("{lead}{}", listed(names)));
+        }
+    }
+
+    fn mds(&self, id: MdsId) -> String {
+        let info = self.stat.mds.iter().find(|m| m.mds == id);
+        info.map_or_else(|| format!("MDS#{id}"), |m| format!("MDS#{id} ({})", m.addr))
+    }
+
+    fn cs(&self, id: CsId) -> String {
+        self.stat.cs.iter().find(|cs| cs.cs == id).map_or_else(|| format!("CS#{id}"), name)
+    }
+
+    fn servers_that(&self, are_so: &dyn Fn(&CsInfo) -> bool) -> Vec<String> {
+        self.stat.cs.iter().filter(|cs| are_so(cs)).map(name).collect()
+    }
+
+    fn metadata_servers(&mut self) {
+        let (all, facts) = (&self.stat.mds, self.facts);
+        let down = all.iter().filter(|m| !m.available).map(|m| self.mds(m.mds)).collect();
+        let up = all.iter().filter(|m| m.available).count();
+        self.raise_for(
+            Code::MdsDown,
+            &format!("{up} of {} metadata servers are up; down: ", all.len()),
+            down,
+        );
+        let voters = all.iter().filter(|m| m.voter).count();
+        let voting = all.iter().filter(|m| m.voter && m.available).count();
+        // The administrator has accepted the risk of a maintenance.
+        let is_missed =
+            all.iter().any(|m| m.voter && !m.available && !facts.mds_in_maintenance.contains(&m.mds));
+        if is_missed && voting <= voters / 2 + 1 {
+            self.raise(Code::QuorumAtRisk, "if one more metadata server fails, the cluster stops");
+        }
+        let lagging = facts.lagging_mds.iter().map(|id| self.mds(*id)).collect();
+        self.raise_for(Code::MdsLagging, "far behind the master's log: ", lagging);
+        let full = facts.full_mds.iter().map(|id| self.mds(*id)).collect();
+        self.raise_for(Code::MdsDiskFull, "snapshots can't be written, and the journal fills up: ", full);
+        if facts.refuses_metadata {
+            let cause = "the disks of the metadata servers are full: no file can be created, or grow";
+            self.raise(Code::MetadataFull, cause);
+        }
+        if facts.is_old_copy {
+            let cause = "the metadata is older than the data: no chunk is allocated, repaired or deleted";
+            self.raise(Code::MetadataOutdated, cause);
+        }
+        let cut = |(from, to): &(MdsId, MdsId)| format!("{} can't reach {}", self.mds(*from), self.mds(*to));
+        self.raise_for(Code::MdsPathBroken, "", facts.mds_paths.iter().map(cut).collect());
+    }
+
+    fn unknown(&mut self) {
+        let mut made = self.stat.cs.iter().filter(|cs| cs.status != CsStatus::Dropped).peekable();
+        let has_waited = self.stat.epoch_uptime_ms > FOUND_WITHIN_MS;
+        if made.peek().is_none()
+            || made.all(|cs| has_waited && cs.status != CsStatus::Active && cs.replicas == 0)
+        {
+            self.raise(Code::NoChunkServers, "the cluster has no chunk server: it can't store data");
+        } else {
+            self.raise(Code::HealthUnknown, "not all chunk servers have reported to the master yet");
+        }
+    }
+
+    fn chunk_servers(&mut self) {
+        let facts = self.facts;
+        self.raise_for(Code::CsOffline, "offline: ", self.servers_that(&|cs| cs.status == CsStatus::Offline));
+        self.raise_for(
+            Code::CsInactive,
+            "inactive: ",
+            self.servers_that(&|cs| cs.status == CsStatus::Inactive),
+        );
+        if self.stat.status == "failure" {
+            let cause = "more hosts are offline than mds.wd.max_offline_cs_hosts allows: nothing is rebuilt";
+            self.raise(Code::RebuildPaused, cause);
+        }
+        let slow = facts.slow.iter().map(|cs| self.cs(*cs)).collect();
+        self.raise_for(Code::CsSlow, "much slower than the others, and avoided: ", slow);
+        let is_full =
+            |cs: &CsInfo| cs.status == CsStatus::Active && cs.free_bytes < cs.total_bytes / FULL_BELOW;
+        let lead = "less than 1% is free, so writes to existing chunks may fail on ";
+        self.raise_for(Code::CsFull, lead, self.servers_that(&is_full));
+        let late = |(cs, age): &(CsId, Duration)| format!("{} {} ago", self.cs(*cs), hours(*age));
+        let late = facts.late_scrubs.iter().map(late).collect();
+        self.raise_for(Code::ScrubOverdue, "the last scrub began more than two periods ago: ", late);
+    }
+
+    fn paths(&mut self) {
+        let (stat, facts) = (self.stat, self.facts);
+        // Only those that are named are looked up: a broken switch may cut thousands of paths.
+        let mut of_servers = vec![String::new(); facts.cs_paths.len()];
+        for (text, (from, to)) in of_servers.iter_mut().zip(&facts.cs_paths).take(MAX_NAMED) {
+            *text = format!("{} can't reach {}", self.cs(*from), self.cs(*to));
+        }
+        self.raise_for(Code::CsPathBroken, "", of_servers);
+        let mut of_clients = vec![String::new(); facts.client_paths.len()];
+        for (text, (client, to)) in of_clients.iter_mut().zip(&facts.client_paths).take(MAX_NAMED) {
+            let info = stat.clients.iter().find(|info| info.client == *client);
+            let place = info.map_or_else(String::new, |c| format!(" ({}:{})", c.host, c.mount_point));
+            *text = format!("client {client}{place} can't reach {}", self.cs(*to));
+        }
+        self.raise_for(Code::ClientPathBroken, "", of_clients);
+    }
+
+    /// The servers of one host have one host name, and reach the master from one address.
+    fn identities(&mut self) {
+        let mut first: HashMap<[u8; 16], (&CsInfo, Option<IpAddr>)> = HashMap::new();
+        let mut pairs = Vec::new();
+        for cs in self.stat.cs.iter().filter(|cs| cs.status == CsStatus::Active) {
+            let Some(placed) = self.facts.placed(cs.cs) else { continue };
+            let source = placed.source.filter(|ip| !ip.is_loopback());
+            let (other, other_source) = *first.entry(placed.host_id).or_insert((cs, source));
+            match source.zip(other_source) {
+                _ if cs.host != other.host => pairs.push(format!("{} and {}", name(other), name(cs))),
+                Some((ip, other_ip)) if ip != other_ip && ip.is_ipv4() == other_ip.is_ipv4() => {
+                    pairs.push(format!("{} at {other_ip} and {} at {ip}", name(other), name(cs)));
+                }
+                _ => {}
+            }
+        }
+        let lead = "different hosts have the same host_id, and count as one failure domain: ";
+        self.raise_for(Code::HostIdShared, lead, pairs);
+    }
+
+    fn chunks(&mut self) {
+        let (c, facts) = (&self.stat.chunks, self.facts);
+        for (code, count, what) in [
+            (Code::ChunksOffline, c.offline, "offline: no current replica is up, so reads and writes wait"),
+            (
+                Code::ChunksBlocked,
+                c.blocked,
+                "blocked: fewer replicas than the minimum are up, so writes wait",
+            ),
+            (Code::ChunksLossy, c.lossy, "lossy: some blocks were lost on all replicas"),
+            (Code::FailureDomainShared, facts.sharing_chunks, "with several replicas in one failure domain"),
+            (
+                Code::ChunksMisplaced,
+                c.misplaced.saturating_sub(facts.sharing_chunks),
+                "misplaced: not where their attributes want them",
+            ),
+        ] {
+            if count > 0 {
+                self.raise(code, &format!("{count} of {} {what}", plural(c.total, "chunk")));
+            }
+        }
+        let states = [(c.urgent, "urgent"), (c.degraded, "degraded"), (c.standby, "standby")];
+        let states = states.iter().filter(|(n, _)| *n > 0).map(|(n, state)| format!("{n} {state}"));
+        self.raise_for(Code::ChunksDegraded, &format!("of {}: ", plural(c.total, "chunk")), states.collect());
+        let loops =
+            facts.repair_loops.iter().map(|(chunk, cs, n)| format!("chunk {chunk} to CS#{cs} {n} times"));
+        self.raise_for(Code::RepairLoop, "repair keeps copying the same chunks: ", loops.collect());
+        if facts.is_counting {
+            self.raise(
+                Code::HealthUnknown,
+                "the master has not counted all chunks since the last change yet",
+            );
+        }
+    }
+
+    fn new_data(&mut self) {
+        let (stat, facts) = (self.stat, self.facts);
+        if stat.fs.total_bytes > 0 && stat.fs.available_bytes == 0 {
+            self.raise(
+                Code::NoSpace,
+                "no space is allocatable: new data gets too few replicas, or is refused",
+            );
+        }
+        let may_accept = |cs: &&CsInfo| cs.status == CsStatus::Active && !cs.draining && cs.free_bytes > 0;
+        let accepting = facts.accepting.unwrap_or_else(|| stat.cs.iter().filter(may_accept).count());
+        let root = (stat.default_policy, "/".to_string());
+        let others = facts.policies.iter().filter(|(policy, _)| *policy != root.0);
+        let (mut unmet, mut refused) = (Vec::new(), Vec::new());
+        for (policy, path) in std::iter::once(&root).chain(others) {
+            unmet.extend(why_unmet(policy, &stat.cs, facts).map(|why| format!("{path} has {why}")));
+            if accepting < usize::from(policy.minimum) {
+                refused.push(format!("{path} ({})", attributes(policy)));
+            }
+        }
+        self.raise_for(Code::PolicyUnsatisfiable, "", unmet);
+        let lead = format!("{} can take new chunks, too few for ", plural(accepting, "chunk server"));
+        self.raise_for(Code::NewDataRefused, &lead, refused);
+    }
+
+    fn upkeep(&mut self) {
+        let (license, facts) = (&self.stat.license, self.facts);
+        match license.split(' ').next() {
+            Some("GRACED") => self.raise(Code::LicenseGrace, &format!("the license is {license}")),
+            Some("EXPIRED" | "EXCEEDED") => {
+                self.raise(Code::LicenseInvalid, &format!("new data is refused: the license is {license}"));
+            }
+            _ => {}
+        }
+        if let Some(backup) = facts.backup.filter(|b| !b.max_age.is_zero() && b.age > b.max_age) {
+            let cause = match backup.exists {
+                true => format!("the last backup of the metadata is {} old", hours(backup.age)),
+                false => "the metadata has never been backed up".into(),
+            };
+            self.raise(Code::BackupOverdue, &cause);
+        }
+        let mut releases: Vec<(&str, Vec<&Program>)> = Vec::new();
+        for program in facts.versions.iter().flat_map(|versions| &versions.programs) {
+            let Some(release) = &program.release else { continue };
+            match releases.iter_mut().find(|(version, _)| *version == release.version) {
+                Some((_, programs)) => programs.push(program),
+                None => releases.push((&release.version, vec![program])),
+            }
+        }
+        if releases.len() > 1 {
+            let of = |(version, programs): &(&str, Vec<&Program>)| match programs.len() - 1 {
+                0 => format!("{version} ({})", programs[0].name()),
+                more => format!("{version} ({} and {more} more)", programs[0].name()),
+            };
+            self.raise_for(Code::MixedVersions, "several versions run: ", releases.iter().map(of).collect());
+        }
+        self.raise_for(Code::HostInMaintenance, "in maintenance: ", facts.maintenance.clone());
+    }
+}
+
+fn name(cs: &CsInfo) -> String {
+    format!("CS#{} ({})", cs.cs, cs.host)
+}
+
+fn hours(time: Duration) -> String {
+    plural(time.as_secs() / 3600, "hour")
+}
+
+fn listed(mut names: Vec<String>) -> String {
+    let more = names.len().saturating_sub(MAX_NAMED);
+    names.truncate(MAX_NAMED);
+    // The parts of a list of sentences may have commas of their own.
+    let between = if names.iter().any(|name| name.contains(',')) { "; " } else { ", " };
+    names.join(between) + &if more > 0 { format!(" and {more} more") } else { String::new() }
+}
+
+#[cfg(test)]
+mod tests;

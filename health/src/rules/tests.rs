@@ -1,0 +1,205 @@
+use super::*;
+use crate::{Backup, Placed};
+use wire::mds_api::{
+    ChunkCounts, FailureDomain, FsStat, HealthSeverity, MdsInfo, ProgramRole, Release, ReplicaPolicy,
+    Versions,
+};
+use wire::{ChunkId, ClientId};
+
+const HOUR: Duration = Duration::from_secs(3600);
+const POLICY: ReplicaPolicy = ReplicaPolicy { normal: 3, minimum: 2, tier: 0, domain: FailureDomain::Host };
+
+fn server(n: u8) -> CsInfo {
+    CsInfo {
+        cs: CsId(n.into()),
+        status: CsStatus::Active,
+        host: format!("host{n}"),
+        location: String::new(),
+        draining: false,
+        tier: 0,
+        total_bytes: 100 << 30,
+        free_bytes: 50 << 30,
+        replicas: 10,
+        shard_addrs: vec![([10, 0, 1, n], 20_000).into()],
+        io_latency: Default::default(),
+        request_latency: Default::default(),
+        io_wait_percent: 0,
+        queue_depth: 0,
+        flags: String::new(),
+        cache_hits: 0,
+        cache_misses: 0,
+        cached_bytes: 0,
+        cache_total_bytes: 0,
+        read_bytes_per_s: 0,
+        write_bytes_per_s: 0,
+        read_ops_per_s: 0,
+        write_ops_per_s: 0,
+        scrubbed_bytes: 0,
+        scrub_total_bytes: 0,
+        scrub_passes: 0,
+        scrub_damaged: 0,
+        catch_ups: 0,
+        catch_up_bytes: 0,
+        full_copies: 0,
+        full_copy_bytes: 0,
+    }
+}
+
+/// Five metadata servers, and four chunk servers on hosts of their own.
+fn healthy() -> (ClusterStat, Facts) {
+    let mds = |n: u8| MdsInfo {
+        mds: MdsId(n.into()),
+        addr: ([10, 0, 0, n], 2510).into(),
+        master: n == 1,
+        available: true,
+        voter: true,
+        commits: 1,
+        uptime_ms: 1,
+        memory_bytes: 1,
+        busy: Default::default(),
+    };
+    let stat = ClusterStat {
+        cluster: "c".into(),
+        status: "healthy".into(),
+        fs: FsStat { total_bytes: 400 << 30, available_bytes: 60 << 30, ..FsStat::default() },
+        default_policy: POLICY,
+        mds: (1..=5).map(mds).collect(),
+        cs: (1..=4).map(server).collect(),
+        clients: Vec::new(),
+        chunks: ChunkCounts { total: 13, healthy: 13, ..ChunkCounts::default() },
+        repair: Default::default(),
+        epoch_uptime_ms: 60_000,
+        license: "ACTIVE (free, without limits)".into(),
+    };
+    let placed = |n: u8| Placed { cs: CsId(n.into()), host_id: [n; 16], source: Some([10, 0, 1, n].into()) };
+    let program = |id| {
+        let release = Some(Release::of_this_program());
+        Program { role: ProgramRole::Cs, id, place: String::new(), release }
+    };
+    let facts = Facts {
+        hosts: (1..=4).map(placed).collect(),
+        accepting: Some(4),
+        backup: Some(Backup { age: 23 * HOUR, exists: false, max_age: 24 * HOUR }),
+        versions: Some(Versions { stamp: Default::default(), programs: (1..=4).map(program).collect() }),
+        ..Facts::default()
+    };
+    (stat, facts)
+}
+
+type Change = fn(&mut ClusterStat, &mut Facts);
+
+fn after(change: Change) -> Health {
+    let (mut stat, mut facts) = healthy();
+    change(&mut stat, &mut facts);
+    judge(&stat, &facts)
+}
+
+fn release(facts: &mut Facts) -> &mut Option<Release> {
+    &mut facts.versions.as_mut().unwrap().programs[2].release
+}
+
+#[test]
+fn each_fault_raises_its_condition_and_names_its_cause() {
+    use Code::*;
+    let faults: &[(Code, &str, &str, Change)] = &[
+        (HealthUnknown, "unknown", "reported", |s, _| (s.status, s.chunks.offline) = ("unknown".into(), 9)),
+        (HealthUnknown, "unknown", "counted", |_, f| f.is_counting = true),
+        (MdsDown, "degraded", "4 of 5 metadata servers are up; down: MDS#2 (10.0.0.2:2510)", |s, _| {
+            s.mds[1].available = false
+        }),
+        (QuorumAtRisk, "degraded", "one more", |s, _| {
+            s.mds[3..].iter_mut().for_each(|m| m.available = false)
+        }),
+        (MdsDown, "degraded", "2 of 3", |s, f| {
+            s.mds.truncate(3);
+            (s.mds[2].available, f.mds_in_maintenance) = (false, vec![MdsId(3)]);
+        }),
+        (MdsLagging, "degraded", "MDS#3", |_, f| f.lagging_mds = vec![MdsId(3)]),
+        (MdsDiskFull, "degraded", "MDS#3", |_, f| f.full_mds = vec![MdsId(3)]),
+        (MetadataFull, "degraded", "no file", |_, f| f.refuses_metadata = true),
+        (MetadataOutdated, "degraded", "older", |_, f| f.is_old_copy = true),
+        (MdsPathBroken, "degraded", ") can't reach MDS#3", |_, f| f.mds_paths = vec![(MdsId(2), MdsId(3))]),
+        (NoChunkServers, "unknown", "no chunk server", |s, _| (s.status, s.cs) = ("unknown".into(), vec![])),
+        (CsInactive, "degraded", "inactive: CS#4 (host4)", |s, _| s.cs[3].status = CsStatus::Inactive),
+        (CsOffline, "degraded", "offline: CS#4 (host4)", |s, _| s.cs[3].status = CsStatus::Offline),
+        (RebuildPaused, "failure", "nothing is rebuilt", |s, _| s.status = "failure".into()),
+        (CsSlow, "degraded", "CS#2", |_, f| f.slow = vec![CsId(2)]),
+        (CsFull, "degraded", "CS#1", |s, _| s.cs[0].free_bytes = 1 << 20),
+        (CsPathBroken, "degraded", "CS#1 (host1) can't reach CS#2 (host2) and 2 more", |_, f| {
+            f.cs_paths = vec![(CsId(1), CsId(2)); 12]
+        }),
+        (ClientPathBroken, "degraded", "client 7 can't reach CS#2", |_, f| {
+            f.client_paths = vec![(ClientId(7), CsId(2))]
+        }),
+        (HostIdShared, "degraded", "CS#1 (host1) and CS#4 (host4)", |_, f| f.hosts[3].host_id = [1; 16]),
+        (HostIdShared, "degraded", "CS#4 (host1) at 10.0.1.4", |s, f| {
+            (f.hosts[3].host_id, s.cs[3].host) = ([1; 16], "host1".into())
+        }),
+        (ChunksOffline, "degraded", "2 of 13 chunks", |s, _| s.chunks.offline = 2),
+        (ChunksBlocked, "degraded", "2 of 13 chunks", |s, _| s.chunks.blocked = 2),
+        (ChunksLossy, "degraded", "2 of 13 chunks", |s, _| s.chunks.lossy = 2),
+        (ChunksDegraded, "degraded", "1 urgent, 2 standby", |s, _| {
+            (s.chunks.urgent, s.chunks.standby) = (1, 2)
+        }),
+        (FailureDomainShared, "degraded", "3 of 13", |s, f| (s.chunks.misplaced, f.sharing_chunks) = (3, 3)),
+        (ChunksMisplaced, "degraded", "3 of 13", |s, _| s.chunks.misplaced = 3),
+        (RepairLoop, "degraded", "to CS#2 5 times", |_, f| f.repair_loops = vec![(ChunkId(9), CsId(2), 5)]),
+        (PolicyUnsatisfiable, "degraded", "has 4 chunk servers", |s, _| s.default_policy.normal = 5),
+        (PolicyUnsatisfiable, "degraded", "/a has replicas=3:2 failure-domain=rack, but", |_, f| {
+            f.policies = vec![(ReplicaPolicy { domain: FailureDomain::Rack, ..POLICY }, "/a".into())]
+        }),
+        (PolicyUnsatisfiable, "degraded", "tier 2 are in 0", |s, _| s.default_policy.tier = 2),
+        (PolicyUnsatisfiable, "degraded", "has 2 chunk", |s, _| {
+            s.cs[2..].iter_mut().for_each(|c| c.draining = true)
+        }),
+        (NoSpace, "degraded", "allocatable", |s, _| s.fs.available_bytes = 0),
+        (NewDataRefused, "degraded", "1 chunk server can take new chunks, too few for / (", |_, f| {
+            f.accepting = Some(1)
+        }),
+        (LicenseGrace, "degraded", "GRACED", |s, _| s.license = "GRACED (1 TB)".into()),
+        (LicenseInvalid, "degraded", "EXPIRED", |s, _| s.license = "EXPIRED (1 TB)".into()),
+        (LicenseInvalid, "degraded", "EXCEEDED", |s, _| s.license = "EXCEEDED (1 TB)".into()),
+        (ScrubOverdue, "degraded", "CS#2 (host2) 400 hours", |_, f| {
+            f.late_scrubs = vec![(CsId(2), 400 * HOUR)]
+        }),
+        (BackupOverdue, "degraded", "never", |_, f| f.backup.as_mut().unwrap().age = 25 * HOUR),
+        (BackupOverdue, "degraded", "2 hours old", |_, f| {
+            f.backup = Some(Backup { age: 2 * HOUR, exists: true, max_age: HOUR })
+        }),
+        (MixedVersions, "degraded", "(CS#1 and 2 more), 0.1 (CS#3)", |_, f| {
+            *release(f) = Some(Release::first())
+        }),
+        (HostInMaintenance, "degraded", r"a\nb", |_, f| f.maintenance = vec!["a\nb".into()]),
+    ];
+    for (code, status, cause, change) in faults {
+        let health = after(*change);
+        let expected = if *code == QuorumAtRisk { vec![*code, MdsDown] } else { vec![*code] };
+        let raised: Vec<Code> = health.conditions.iter().filter_map(|c| Code::named(&c.code)).collect();
+        assert_eq!((raised, &*health.status), (expected, *status), "{health:#?}");
+        assert!(health.conditions[0].cause.contains(cause), "{cause}: {health:#?}");
+    }
+    let untested = |code: &&Code| faults.iter().all(|(tested, ..)| tested != *code);
+    assert_eq!(Code::ALL.iter().filter(untested).collect::<Vec<_>>(), [&NoMaster]);
+    assert_eq!(without_master("nobody answers".into()).worst(), Some(HealthSeverity::Error));
+}
+
+#[test]
+fn what_is_no_fault_raises_nothing() {
+    let harmless: &[Change] = &[
+        |_, _| {},
+        |_, f| *f = Facts::default(),
+        |s, _| s.mds.truncate(1),
+        |s, _| s.mds[4].voter = false,
+        |s, _| s.cs[3].status = CsStatus::Dropped,
+        |s, _| s.cs[3].draining = true,
+        |s, _| s.cs.iter_mut().for_each(|cs| cs.tier = 1),
+        |s, _| s.cs.iter_mut().for_each(|cs| cs.host = "localhost".into()),
+        |s, f| (s.cs[3].host, f.hosts[3]) = ("host1".into(), Placed { cs: CsId(4), ..f.hosts[0] }),
+        |s, _| (s.chunks.overcommitted, s.chunks.void, s.chunks.deleting) = (1, 1, 1),
+        |_, f| f.backup = Some(Backup { age: 999 * HOUR, exists: false, max_age: Duration::ZERO }),
+        |_, f| *release(f) = None,
+    ];
+    for (n, change) in harmless.iter().enumerate() {
+        assert_eq!(after(*change), Health { status: "healthy".into(), conditions: Vec::new() }, "change {n}");
+    }
+}

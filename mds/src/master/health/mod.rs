@@ -1,0 +1,101 @@
+//! What the master keeps only to judge the cluster's health. [`crate::report`] collects the facts, and the crate
+//! `health` has the rules. All of it is volatile: a new master learns it from reports that are repeated.
+
+mod loops;
+mod paths;
+mod policies;
+
+use super::servers::Servers;
+use crate::server::Context;
+use health::Journal;
+use loops::Loops;
+use paths::Paths;
+use policies::Policies;
+use shards::Timestamp;
+use shards::sorted::SortedMap;
+use std::time::Duration;
+use wire::CsId;
+use wire::mds_api::{Health, Severity};
+
+/// How often the health is judged for the event log, and how much later for each chunk server, as the work grows.
+const JUDGE_EVERY: Duration = Duration::from_secs(1);
+const LATER_PER_SERVER: Duration = Duration::from_millis(5);
+/// A shard repeats every 30 seconds that its scrub is overdue.
+const SCRUB_REPORT_LASTS: Duration = Duration::from_secs(70);
+
+#[derive(Default)]
+pub struct HealthWatch {
+    pub paths: Paths,
+    pub loops: Loops,
+    pub policies: Policies,
+    /// When a server last reported an overdue scrub, and the age of its last pass then.
+    late_scrubs: SortedMap<CsId, (Timestamp, Duration)>,
+    journal: Journal,
+    judge_at: Timestamp,
+    /// The last sentence about the whole cluster in the event log.
+    told: String,
+}
+
+impl HealthWatch {
+    /// What is known of a server's earlier session says nothing of its next one.
+    pub fn forget_server(&mut self, cs: CsId) {
+        self.paths.forget_server(cs);
+        self.loops.forget_server(cs);
+        self.late_scrubs.remove(&cs);
+    }
+
+    pub fn scrub_is_late(&mut self, cs: CsId, age: Duration, now: Timestamp) {
+        self.late_scrubs.insert(cs, (now, age));
+    }
+
+    pub fn late_scrubs(&self, now: Timestamp) -> Vec<(CsId, Duration)> {
+        let current = self.late_scrubs.iter().filter(|(_, (at, _))| now.since(*at) < SCRUB_REPORT_LASTS);
+        current.map(|(cs, (_, age))| (*cs, *age)).collect()
+    }
+
+    /// Whether it is time to judge the health for the event log. If so, forgets what has expired.
+    pub fn is_due(&mut self, servers: Servers<'_>) -> bool {
+        if servers.now < self.judge_at {
+            return false;
+        }
+        let count = servers.state.cs_list().count() as u32;
+        self.judge_at = servers.now.after(JUDGE_EVERY + LATER_PER_SERVER * count);
+        self.paths.expire(servers.now);
+        self.loops.expire(servers.state, servers.now);
+        true
+    }
+
+    /// Logs the conditions that were raised or cleared, and a sentence about the whole cluster if that has changed.
+    pub fn log(&mut self, health: &Health, servers: Servers<'_>, cx: &mut Context<'_>) {
+        for (severity, message) in self.journal.update(health, servers.now.since(Timestamp(0))) {
+            cx.log_event("MDS", severity, message);
+        }
+        let tally = servers.tally();
+        let counts =
+            format!("{} active, {} inactive, {} offline CS", tally.active, tally.inactive, tally.offline);
+        let (severity, text) = match tally.status {
+            "failure" => {
+                let limit = cx.state.config_number(crate::state::config::MAX_OFFLINE_CS_HOSTS);
+                (
+                    Severity::Err,
+                    format!("The cluster failed with {counts} (mds.wd.max_offline_cs_hosts={limit})"),
+                )
+            }
+            status if status == "degraded" || self.journal.has_raised() => {
+                (Severity::Warn, format!("The cluster is degraded with {counts}"))
+            }
+            _ if health.conditions.is_empty() => {
+                (Severity::Info, format!("The cluster is healthy with {} active CS", tally.active))
+            }
+            // A condition that has just appeared may be gone in a moment.
+            _ => return,
+        };
+        if self.told != text {
+            self.told.clone_from(&text);
+            cx.log_event("MDS", severity, text);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

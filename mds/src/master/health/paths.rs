@@ -1,0 +1,120 @@
+//! Broken network paths: servers and clients report whom they fail to reach. A report counts only if the master itself
+//! hears both ends, as a server that is down is unreachable for all.
+
+use crate::master::servers::Servers;
+use crate::server::Context;
+use shards::Timestamp;
+use shards::sorted::SortedMap;
+use std::time::Duration;
+use wire::{ClientId, CsId, MdsId, Status};
+
+/// A path counts as broken once failures have gone on for this long: a connection that was reset is back sooner.
+const BROKEN_AFTER: Duration = Duration::from_secs(3);
+/// A chunk server complains only when it uses a path, and repair tries a broken one at least this often.
+const CS_REPORT_LASTS: Duration = Duration::from_secs(600);
+/// Complaints that are further apart are separate accidents, unless the path already counts as broken.
+const SAME_FAULT_WITHIN: Duration = Duration::from_secs(30);
+/// Clients repeat their reports every five seconds, and metadata servers theirs every second.
+const CLIENT_REPORT_LASTS: Duration = Duration::from_secs(15);
+const MDS_REPORT_LASTS: Duration = Duration::from_secs(3);
+
+/// The first and the last report of a fault.
+#[derive(Clone, Copy)]
+struct Seen {
+    first: Timestamp,
+    last: Timestamp,
+}
+
+impl Seen {
+    fn at(now: Timestamp) -> Seen {
+        Seen { first: now, last: now }
+    }
+
+    fn is_lasting(&self) -> bool {
+        self.last.since(self.first) >= BROKEN_AFTER
+    }
+}
+
+#[derive(Default)]
+pub struct Paths {
+    of_cs: SortedMap<(CsId, CsId), Seen>,
+    of_mds: SortedMap<(MdsId, MdsId), Seen>,
+    of_clients: SortedMap<ClientId, (Timestamp, Vec<CsId>)>,
+}
+
+impl Paths {
+    /// A primary complains about replicas. If the reason is a status, the replica has answered, so its path works.
+    pub fn complaint(&mut self, from: CsId, to: &[CsId], reason: &str, now: Timestamp) {
+        let mut statuses = (0..=u8::MAX).filter_map(|number| Status::from_repr(number.into()));
+        if [wire::cs_api::BEHIND, wire::cs_api::EMPTY].contains(&reason)
+            || statuses.any(|s| s.text() == reason)
+        {
+            return;
+        }
+        for to in to.iter().filter(|to| **to != from) {
+            let seen = self.of_cs.entry((from, *to)).or_insert(Seen::at(now));
+            if !seen.is_lasting() && now.since(seen.last) > SAME_FAULT_WITHIN {
+                seen.first = now;
+            }
+            seen.last = now;
+        }
+    }
+
+    /// A primary has backfilled a replica.
+    pub fn works(&mut self, from: CsId, to: CsId) {
+        self.of_cs.remove(&(from, to));
+        self.of_cs.remove(&(to, from));
+    }
+
+    pub(super) fn forget_server(&mut self, cs: CsId) {
+        self.of_cs.retain(|(from, to), _| *from != cs && *to != cs);
+    }
+
+    /// The whole list of metadata servers to which one of them has no connection.
+    pub fn mds_report(&mut self, from: MdsId, to: &[MdsId], now: Timestamp) {
+        self.of_mds.retain(|(of, other), _| *of != from || to.contains(other));
+        for to in to {
+            self.of_mds.entry((from, *to)).or_insert(Seen::at(now)).last = now;
+        }
+    }
+
+    /// The whole list of chunk servers that a client fails to reach.
+    pub fn client_report(&mut self, client: ClientId, mut to: Vec<CsId>, servers: Servers<'_>) {
+        to.retain(|cs| servers.registry.away(*cs, servers.now).is_none());
+        match to.is_empty() || !servers.state.session_exists(client) {
+            true => self.of_clients.remove(&client),
+            false => self.of_clients.insert(client, (servers.now, to)),
+        };
+    }
+
+    pub(super) fn expire(&mut self, now: Timestamp) {
+        self.of_cs.retain(|_, seen| now.since(seen.last) < CS_REPORT_LASTS);
+        self.of_mds.retain(|_, seen| now.since(seen.last) < MDS_REPORT_LASTS);
+        self.of_clients.retain(|_, (at, _)| now.since(*at) < CLIENT_REPORT_LASTS);
+    }
+
+    pub fn between_cs(&self, servers: Servers<'_>) -> Vec<(CsId, CsId)> {
+        let is_up = |cs: CsId| servers.registry.is_heard(cs, servers.now);
+        let broken =
+            self.of_cs.iter().filter(|((from, to), seen)| seen.is_lasting() && is_up(*from) && is_up(*to));
+        broken.map(|(path, _)| *path).collect()
+    }
+
+    pub fn between_mds(&self, cx: &Context<'_>) -> Vec<(MdsId, MdsId)> {
+        let broken = self
+            .of_mds
+            .iter()
+            .filter(|((from, to), seen)| seen.is_lasting() && cx.hears(*from) && cx.hears(*to));
+        broken.map(|(path, _)| *path).collect()
+    }
+
+    pub fn of_clients(&self, servers: Servers<'_>) -> Vec<(ClientId, CsId)> {
+        let mut broken = Vec::new();
+        for (client, (_, to)) in self.of_clients.iter().filter(|(c, _)| servers.state.session_exists(**c)) {
+            broken.extend(
+                to.iter().filter(|cs| servers.registry.is_heard(**cs, servers.now)).map(|cs| (*client, *cs)),
+            );
+        }
+        broken
+    }
+}

@@ -1,0 +1,66 @@
+//! Collects the facts on which the cluster's health is judged. The work grows with the number of servers and clients,
+//! not with that of chunks or files.
+
+use super::Report;
+use super::counting::Counts;
+use crate::master::upgrade;
+use crate::state::config;
+use health::{Backup, Facts, Placed};
+use std::time::Duration;
+use wire::FeatureLevel;
+use wire::mds_api::{ClusterStat, Health};
+
+impl Report<'_, '_> {
+    /// `shows_paths`: the asker may learn names of files.
+    pub fn health(&self, shows_paths: bool) -> Health {
+        let counts = self.kept_counts();
+        self.judge(&self.raw_stat(false, counts), counts, shows_paths)
+    }
+
+    pub(super) fn judge(&self, stat: &ClusterStat, counts: Counts, shows_paths: bool) -> Health {
+        let (cx, servers, watch) = (self.cx, self.servers, self.watch);
+        let (registry, now) = (servers.registry, servers.now);
+        let views = servers.views();
+        let placed = |view: &crate::master::placement::CsView| {
+            let source = registry.conns_of(view.cs).first().and_then(|conn| cx.net.addr_of(*conn));
+            Placed { cs: view.cs, host_id: view.host_id, source: source.map(|addr| addr.ip()) }
+        };
+        let facts = Facts {
+            is_counting: self.is_counting(),
+            lagging_mds: self.quorum.lagging(cx),
+            full_mds: self.quorum.full(cx),
+            refuses_metadata: self.quorum.disks_are_full(cx),
+            is_old_copy: registry.is_old_copy(),
+            mds_paths: watch.paths.between_mds(cx),
+            cs_paths: watch.paths.between_cs(servers),
+            client_paths: watch.paths.of_clients(servers),
+            hosts: views.values().map(placed).collect(),
+            slow: views.keys().copied().filter(|cs| registry.is_slow(*cs, now)).collect(),
+            late_scrubs: watch.late_scrubs(now),
+            accepting: Some(views.values().filter(|view| servers.may_take_more(view)).count()),
+            policies: watch.policies.in_use(cx.state, shows_paths),
+            sharing_chunks: counts.sharing,
+            repair_loops: watch.loops.found(),
+            backup: self.backup(),
+            versions: Some(upgrade::versions(registry, self.sessions, cx)),
+            maintenance: cx.state.maintenance().iter().map(|m| m.host.clone()).collect(),
+            mds_in_maintenance: cx.state.maintenance().iter().flat_map(|m| m.mds.iter().copied()).collect(),
+        };
+        health::judge(stat, &facts)
+    }
+
+    /// Backups are recorded from level 3 on. A cluster is at least as old as the oldest entry of its event log.
+    fn backup(&self) -> Option<Backup> {
+        let state = self.cx.state;
+        if state.level() < FeatureLevel::L3 {
+            return None;
+        }
+        let last_ms: Option<u64> = None;
+        let since_ms = last_ms.or_else(|| state.events(0, 1).0.first().map(|event| event.time_ms))?;
+        Some(Backup {
+            age: Duration::from_millis(self.cx.wall_ms().saturating_sub(since_ms)),
+            exists: last_ms.is_some(),
+            max_age: Duration::from_secs(state.config_number(config::BACKUP_MAX_AGE_HOURS) * 3600),
+        })
+    }
+}

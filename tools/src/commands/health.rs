@@ -1,0 +1,94 @@
+//! `health`: the conditions that keep the cluster from being healthy.
+
+use crate::mds_link::MdsLink;
+use crate::{Context, Outcome, unexpected_answer};
+use health::{Code, Facts};
+use shards::output::{one_line, printable};
+use std::process::ExitCode;
+use wire::mds_api::{ClusterStat, Health, HealthSeverity, MdsReply, MdsRequest};
+
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Conditions that do not count for the exit status, such as MIXED_VERSIONS during an upgrade.
+    #[arg(long, value_name = "CODE,…", value_delimiter = ',', value_parser = parse_code)]
+    ignore: Vec<Code>,
+}
+
+fn parse_code(text: &str) -> Outcome<Code> {
+    Code::named(&text.trim().to_ascii_uppercase()).ok_or_else(|| {
+        let names: Vec<&str> = Code::ALL.iter().map(|code| code.name()).collect();
+        format!("there is no such condition. The codes are {}", names.join(", "))
+    })
+}
+
+/// Exit status: 0, healthy; 1, there are warnings; 2, there are errors.
+pub fn health(context: &Context, arguments: &Arguments) -> Outcome<ExitCode> {
+    let cluster = context.cluster()?;
+    let health = context.link().and_then(|mut link| ask(&mut link)).unwrap_or_else(health::without_master);
+    let counted =
+        health.conditions.iter().filter(|c| arguments.ignore.iter().all(|code| code.name() != c.code));
+    let worst = counted.map(|condition| condition.severity).max();
+    if context.json {
+        crate::print_json(&serde_json::json!({
+            "cluster": cluster,
+            "status": health.status,
+            "severity": worst.map_or("ok", HealthSeverity::name),
+            "conditions": health.conditions,
+        }))?;
+    } else {
+        println!("{}", page(cluster, &health));
+    }
+    Ok(ExitCode::from(match worst {
+        None => 0,
+        Some(HealthSeverity::Warning) => 1,
+        Some(HealthSeverity::Error) => 2,
+    }))
+}
+
+/// The output for people.
+pub fn page(cluster: &str, health: &Health) -> String {
+    let mut text = format!("Cluster '{cluster}': {}", one_line(&health.status));
+    for condition in &health.conditions {
+        let mark = if condition.severity == HealthSeverity::Error { "[ERR ]" } else { "[WARN]" };
+        let cause = condition.cause.replace('\n', "\n         ");
+        text += &format!("\n  {mark} {}: {cause}\n         {}", condition.code, condition.remedy);
+    }
+    printable(&text).into()
+}
+
+/// The codes of all conditions, for a line of `stat` or `top`.
+pub fn codes(health: &Health) -> String {
+    one_line(&health.conditions.iter().map(|c| c.code.as_str()).collect::<Vec<_>>().join(", ")).into()
+}
+
+fn ask(link: &mut MdsLink) -> Outcome<Health> {
+    match link.ask(&MdsRequest::Health) {
+        Ok(MdsReply::Health(health)) => Ok(*health),
+        Ok(_) => unexpected_answer(),
+        Err(_) if link.master_is_older_than(&MdsRequest::Health) => Ok(ask_with_stat(link)?.1),
+        Err(why) => Err(why),
+    }
+}
+
+/// The state of the cluster and its health, which agree on the status.
+pub fn ask_with_stat(link: &mut MdsLink) -> Outcome<(Box<ClusterStat>, Health)> {
+    let mut stat = link.stat(&MdsRequest::ClusterStat)?;
+    let health = if link.master_is_older_than(&MdsRequest::Health) {
+        // Such a master judges by its chunk servers alone. That of release 0.1 knows no versions either.
+        let versions = match link.ask(&MdsRequest::Versions) {
+            Ok(MdsReply::Versions(versions)) => Some(*versions),
+            _ => None,
+        };
+        health::judge(&stat, &Facts { versions, ..Facts::default() })
+    } else if stat.status == "healthy" {
+        Health { status: stat.status.clone(), conditions: Vec::new() }
+    } else {
+        match link.ask(&MdsRequest::Health) {
+            Ok(MdsReply::Health(health)) => *health,
+            // The master has changed or gone meanwhile: what it said before still stands.
+            _ => Health { status: stat.status.clone(), conditions: Vec::new() },
+        }
+    };
+    stat.status.clone_from(&health.status);
+    Ok((stat, health))
+}
