@@ -1,10 +1,10 @@
 //! Ranges of blocks.
 
-use crate::store::UNIT_BLOCKS;
+use crate::store::EXTENT_BLOCKS;
 use std::ops::Range;
 use wire::BlockCrc;
 
-/// Maximum number of blocks to copy or level at once.
+/// Maximum number of blocks to copy at once.
 const COPY_BLOCKS: u32 = 64;
 
 pub(super) fn overlaps(a: &Range<u32>, b: &Range<u32>) -> bool {
@@ -54,14 +54,14 @@ pub(super) fn pieces(ranges: Vec<Range<u32>>) -> Vec<Range<u32>> {
     ranges.into_iter().flat_map(cut).collect()
 }
 
-/// Splits blocks that were read into runs of whole units that are holes (`true`) or contain data.
-pub(super) fn runs_of_units(blocks: &Range<u32>, crcs: &[BlockCrc]) -> Vec<(Range<u32>, bool)> {
+/// Splits blocks that were read into runs of whole extents that are holes (`true`) or contain data.
+pub(super) fn runs_of_extents(blocks: &Range<u32>, crcs: &[BlockCrc]) -> Vec<(Range<u32>, bool)> {
     let mut runs: Vec<(Range<u32>, bool)> = Vec::new();
     let mut at = blocks.start;
     while at < blocks.end {
-        let end = ((at / UNIT_BLOCKS + 1) * UNIT_BLOCKS).min(blocks.end);
-        let of_unit = &crcs[(at - blocks.start) as usize..(end - blocks.start) as usize];
-        let is_hole = of_unit.iter().all(|crc| *crc == BlockCrc::HOLE);
+        let end = ((at / EXTENT_BLOCKS + 1) * EXTENT_BLOCKS).min(blocks.end);
+        let of_extent = &crcs[(at - blocks.start) as usize..(end - blocks.start) as usize];
+        let is_hole = of_extent.iter().all(|crc| *crc == BlockCrc::HOLE);
         match runs.last_mut() {
             Some((run, was_hole)) if *was_hole == is_hole => run.end = end,
             _ => runs.push((at..end, is_hole)),
@@ -80,12 +80,12 @@ mod tests {
     fn units_are_holes_if_all_of_their_blocks_are() {
         let some = BlockCrc::of(&[1; wire::BLOCK_BYTES]);
         let mut crcs = vec![BlockCrc::HOLE; 64];
-        assert_eq!(runs_of_units(&(128..192), &crcs), [(128..192, true)]);
+        assert_eq!(runs_of_extents(&(128..192), &crcs), [(128..192, true)]);
         crcs[15] = some;
         crcs[40] = some;
-        let runs = runs_of_units(&(128..192), &crcs);
+        let runs = runs_of_extents(&(128..192), &crcs);
         assert_eq!(runs, [(128..144, false), (144..160, true), (160..176, false), (176..192, true)]);
-        assert_eq!(runs_of_units(&(10..20), &crcs[..10]), [(10..20, true)]);
+        assert_eq!(runs_of_extents(&(10..20), &crcs[..10]), [(10..20, true)]);
     }
 
     #[test]

@@ -1,23 +1,26 @@
 //! Backfill of learners. A returned replica gets what was written since it left, and the current contents of what it had
 //! not committed. Any other learner gets everything. docs/internals/catch-up.md explains why that is enough.
 //!
-//! Invariant, from feature level 2 on: a block of a learner is only ever replaced by what the primary has there. Until then it may be the last good
-//! copy, which block repair can fetch.
+//! Invariants:
+//! - from feature level 2 on, a block of a learner is only ever replaced by what the primary has there. Until then it may
+//!   be the last good copy, which block repair can fetch;
+//! - a learner's version rises only with the stamp that follows the last piece.
 
-use super::flights::Peers;
-use super::reconcile::{COPIES_AT_ONCE, tail_blocks};
-use super::{Action, Replication};
+use super::context::Context;
+use super::copy::{self, COPIES_AT_ONCE};
+use super::flights::{Cargo, CopyReason, Flight, Flights};
+use super::prepare::Preparation;
+use super::reconcile::Reconciliation;
+use super::set::ReplicaSet;
 use crate::ranges::{count, merged, overlaps, pieces, split_held};
-use crate::store::{MOST_CHUNK_BYTES, PAGE_BLOCKS, Store};
-use shards::Io;
+use crate::store::{MAX_CHUNK_BYTES, PAGE_BLOCKS};
 use shards::sabotage::{Sabotage, on};
-use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
+use smallvec::smallvec;
 use std::net::SocketAddr;
 use std::ops::Range;
-use wire::cs_api::CsRequest;
-use wire::{BLOCK_BYTES, ChunkId, CsId, Epoch, FeatureLevel, Prepared, Sequence};
+use wire::{BLOCK_BYTES, CsId, FeatureLevel, Prepared, Role, Sequence, TailEntry};
 
-/// How a learner is filled.
+/// How a learner is backfilled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum BackfillKind {
     /// It has everything up to the epoch at which it left.
@@ -31,9 +34,9 @@ pub(super) enum BackfillKind {
 }
 
 /// A piece that a learner lacks.
-pub(super) struct Fill {
-    pub blocks: Range<u32>,
-    pub to: SocketAddr,
+struct Piece {
+    blocks: Range<u32>,
+    to: SocketAddr,
 }
 
 /// What a learner must be sent.
@@ -46,11 +49,11 @@ struct Plan {
 }
 
 /// All blocks of the largest chunk.
-pub(super) const EVERYTHING: Range<u32> = 0..(MOST_CHUNK_BYTES / BLOCK_BYTES as u64) as u32;
+pub(super) const EVERYTHING: Range<u32> = 0..(MAX_CHUNK_BYTES / BLOCK_BYTES as u64) as u32;
 
 /// A learner that was emptied and not completely backfilled since has a tail that covers the whole chunk.
 pub(super) fn was_emptied(learner: &Prepared) -> bool {
-    tail_blocks(&learner.tail).iter().any(|t| t.start == 0 && t.end >= EVERYTHING.end)
+    learner.tail.iter().map(TailEntry::blocks).any(|t| t.start == 0 && t.end >= EVERYTHING.end)
 }
 
 impl Plan {
@@ -86,7 +89,7 @@ impl Plan {
             lacks.pop();
         }
         if !on(Sabotage::CatchUpIgnoresTail) {
-            lacks.extend(tail_blocks(&learner.tail));
+            lacks.extend(learner.tail.iter().map(TailEntry::blocks));
         }
         let (copy, clear) = split_held(&merged(lacks), allocated);
         if missed_nothing && !was_emptied(learner) {
@@ -99,123 +102,175 @@ impl Plan {
     }
 }
 
-impl Replication {
-    /// Decides what to send to each learner, after all have answered Prepare. What it must not hold is cleared before
-    /// the chunk becomes active, so that no client's write comes first. `tails`: of all replicas in sync.
-    pub(super) fn plan_backfills(&mut self, chunk: ChunkId, tails: &[Range<u32>], allocated: &[Range<u32>]) {
-        let Some(known) = self.chunks.get_mut(&chunk) else { return };
-        let missed_nothing = |until: Epoch| known.missed_nothing(until);
-        let missed: BTreeSet<CsId> = known
-            .in_sync_until
-            .iter()
-            .filter(|(_, until)| missed_nothing(*until))
-            .map(|(cs, _)| *cs)
-            .collect();
-        let Some(primary) = known.primary.as_mut() else { return };
-        if !known.told && !primary.learners.is_empty() {
-            return; // Only the metadata service knows what a learner has. It was asked (`knows_its_learners`).
+/// The learners of one activation that are not complete, and what they lack.
+#[derive(Default)]
+pub(super) struct Backfill {
+    learners: Vec<(SocketAddr, BackfillKind)>,
+    /// The last piece is sent next.
+    pieces: Vec<Piece>,
+    /// The next piece waits for overlapping writes in flight. New ones wait for it, as it might otherwise never start.
+    is_blocked: bool,
+    /// The sequence of the stamp that follows the last piece.
+    stamp: Option<u64>,
+}
+
+impl Backfill {
+    /// `joined`: the learners that are complete.
+    pub fn new(set: &ReplicaSet, joined: &[CsId]) -> Backfill {
+        let learners =
+            set.grant.replicas.iter().filter(|r| r.role == Role::Learner && !joined.contains(&r.cs));
+        Backfill { learners: learners.map(|r| (r.addr, BackfillKind::Full)).collect(), ..Backfill::default() }
+    }
+
+    pub fn is_done(&self) -> bool {
+        self.learners.is_empty()
+    }
+
+    pub fn learners(&self) -> impl Iterator<Item = SocketAddr> {
+        self.learners.iter().map(|(addr, _)| *addr)
+    }
+
+    pub fn kind_of(&self, peer: SocketAddr) -> Option<BackfillKind> {
+        self.learners.iter().find(|(addr, _)| *addr == peer).map(|(_, kind)| *kind)
+    }
+
+    pub fn has_learner(&self, peer: SocketAddr) -> bool {
+        self.kind_of(peer).is_some()
+    }
+
+    /// Whether a peer lacks data that is older than the writes which it is sent now.
+    pub fn is_incomplete(&self, peer: SocketAddr) -> bool {
+        self.has_learner(peer) && self.stamp.is_none()
+    }
+
+    /// A learner gets no watermark: if the backfill is interrupted, its tail must still cover everything that it may hold.
+    pub fn watermark_for(&self, peer: SocketAddr, committed: Sequence) -> Sequence {
+        if self.has_learner(peer) { Sequence(0) } else { committed }
+    }
+
+    /// Whether a write to these blocks must wait for the next piece.
+    pub fn goes_first(&self, blocks: &Range<u32>) -> bool {
+        self.is_blocked && self.pieces.last().is_some_and(|next| overlaps(&next.blocks, blocks))
+    }
+
+    pub fn explain(&self) -> String {
+        format!("learners {:?} to backfill {}", self.learners, self.pieces.len())
+    }
+
+    /// Decides what to send to each learner. What it must not hold is cleared with the reconciliation, so that no
+    /// client's write comes first. `tails`: of all replicas in sync.
+    pub fn plan(
+        &mut self,
+        cx: &mut Context,
+        set: &ReplicaSet,
+        answers: &Preparation,
+        tails: &[Range<u32>],
+        allocated: &[Range<u32>],
+        reconciliation: &mut Reconciliation,
+    ) {
+        if !set.is_from_mds {
+            return; // Only the metadata service knows what a learner has. Its answer begins another activation.
         }
-        let (mut to_backfill, mut learners) = (Vec::new(), BTreeMap::new());
-        for replica in known.grant.replicas.iter().filter(|r| primary.learners.contains_key(&r.addr)) {
-            let answer = &primary.prepared[&replica.addr].state;
-            let left =
-                known.in_sync_until.iter().find(|(cs, until)| *cs == replica.cs && *until < known.epoch);
-            let missed_nothing = left.is_some() && missed.contains(&replica.cs);
-            let written = left.and_then(|(_, until)| self.written.after(chunk, *until));
+        for (to, planned) in &mut self.learners {
+            let (to, cs) = (
+                *to,
+                set.secondaries(cx.rules.me).find(|r| r.addr == *to).expect("a learner is a member").cs,
+            );
+            let missed_nothing = set.missed_nothing(cs);
+            let written = set.left_at(cs).and_then(|until| cx.written.after(set.chunk, until));
             let written = written.or_else(|| missed_nothing.then(|| tails.to_vec()));
-            let Plan { kind, clear, copy } = match Plan::new(written, missed_nothing, answer, allocated) {
-                // A server of release 0.1 gets rid of an unreadable map page only by a discard of all its blocks.
-                Plan { kind: BackfillKind::Overwrite, .. } if self.level < FeatureLevel::L2 => {
-                    Plan::emptied(allocated)
-                }
-                plan => plan,
-            };
+            let Plan { kind, clear, copy } =
+                match Plan::new(written, missed_nothing, &answers.answer_of(to).state, allocated) {
+                    // A server of release 0.1 gets rid of an unreadable map page only by a discard of all its blocks.
+                    Plan { kind: BackfillKind::Overwrite, .. } if cx.rules.level < FeatureLevel::L2 => {
+                        Plan::emptied(allocated)
+                    }
+                    plan => plan,
+                };
             tracing::debug!(
-                chunk = chunk.0,
-                cs = replica.cs.0,
+                chunk = set.chunk.0,
+                cs = cs.0,
                 ?kind,
                 blocks = count(&copy),
                 "backfilling a learner"
             );
-            let targets: Peers = std::iter::once(replica.addr).collect();
-            primary.to_clear.extend(clear.into_iter().map(|blocks| (blocks, targets.clone())));
+            clear.into_iter().for_each(|blocks| reconciliation.clear(blocks, smallvec![to]));
             if !on(Sabotage::JoinUnfilled) {
-                to_backfill.extend(pieces(copy).into_iter().map(|blocks| Fill { blocks, to: replica.addr }));
+                self.pieces.extend(pieces(copy).into_iter().map(|blocks| Piece { blocks, to }));
             }
-            learners.insert(replica.addr, kind);
+            *planned = kind;
             match kind {
-                BackfillKind::CatchUp | BackfillKind::Reinstate => self.stats.catch_ups += 1,
-                BackfillKind::Overwrite | BackfillKind::Full => self.stats.full_copies += 1,
+                BackfillKind::CatchUp | BackfillKind::Reinstate => cx.stats.catch_ups += 1,
+                BackfillKind::Overwrite | BackfillKind::Full => cx.stats.full_copies += 1,
             }
         }
-        to_backfill.reverse();
-        (primary.to_backfill, primary.learners) = (to_backfill, learners);
+        self.pieces.reverse();
     }
 
-    pub(super) fn backfill_more(&mut self, chunk: ChunkId, store: &mut Store, io: &mut dyn Io) {
-        loop {
-            let Some(known) = self.chunks.get_mut(&chunk) else { return };
-            // Writes wait until one more replica is in sync.
-            let urgent = known.lacks_minimum();
-            let Some(primary) = known.primary.as_mut() else { return };
-            let can_fill = primary.is_active() && known.told && !primary.copy_failed;
-            if !can_fill || primary.learners.is_empty() {
-                return;
+    /// Starts the next pieces, and then the stamp. Returns whether the learners are complete.
+    pub fn advance(&mut self, cx: &mut Context, set: &ReplicaSet, flights: &mut Flights) -> bool {
+        let mut in_flight = flights.values().filter(|flight| flight.is_backfill()).count();
+        while let Some(next) = self.pieces.last().filter(|_| in_flight < COPIES_AT_ONCE) {
+            let now = cx.io.now();
+            // Below the minimum, writes wait until one more replica is in sync.
+            if !self.is_blocked && !cx.pace.may_copy(set.lacks_minimum(), now) {
+                cx.agenda.paced.insert(set.chunk);
+                return false;
             }
-            let filling = primary.flights.values().filter(|f| f.fill.is_some()).count();
-            let Some(next) = primary.to_backfill.last() else {
-                return match primary.backfill_stamp {
-                    _ if filling > 0 => {}
-                    // The pieces have sequences that only the learners know, and a learner may have needed none.
-                    None => {
-                        primary.backfill_stamp = Some(primary.next_sequence);
-                        self.start_stamp(chunk, store, io);
-                    }
-                    Some(stamp) if primary.flights.get(stamp).is_none() => self.backfilled(chunk),
-                    Some(_) => {}
-                };
-            };
-            if filling >= COPIES_AT_ONCE {
-                return;
+            self.is_blocked = flights.overlap(&next.blocks) && !on(Sabotage::FillWithoutLock);
+            if self.is_blocked {
+                return false;
             }
-            if !primary.backfill_waits && !self.pace.may_copy(urgent, io.now()) {
-                self.held_back.insert(chunk);
-                return;
+            assert!(self.stamp.is_none(), "a piece follows the stamp of its backfill");
+            let Piece { blocks, to } = self.pieces.pop().expect("just seen");
+            cx.pace.copied(blocks.len() as u64 * BLOCK_BYTES as u64, now);
+            copy::start(cx, set, flights, blocks, smallvec![to], CopyReason::Backfill { began: now });
+            in_flight += 1;
+        }
+        match self.stamp {
+            _ if in_flight > 0 => false,
+            Some(stamp) => !flights.contains(stamp),
+            // The pieces have sequences that only the learners know, and a learner may have needed none.
+            None => {
+                self.stamp = Some(flights.last_sequence() + 1);
+                copy::start_stamp(cx, set, flights, self);
+                false
             }
-            let blocked = primary.flights.values().any(|f| overlaps(&f.blocks, &next.blocks));
-            primary.backfill_waits = blocked && !on(Sabotage::FillWithoutLock);
-            if primary.backfill_waits {
-                return;
-            }
-            self.pace.copied(next.blocks.len() as u64 * BLOCK_BYTES as u64, io.now());
-            let Fill { blocks, to } = primary.to_backfill.pop().expect("just seen");
-            self.start_copy(chunk, blocks, std::iter::once(to).collect(), true, store, io);
         }
     }
 
-    /// The learners are complete: their tails need not cover everything any more, and the MDS may put them in sync.
-    fn backfilled(&mut self, chunk: ChunkId) {
-        let Some(known) = self.chunks.get_mut(&chunk) else { return };
-        let lacks_minimum = known.lacks_minimum();
-        let Some(primary) = known.primary.as_mut() else { return };
-        // Below the minimum our watermark does not advance, but the learners have everything.
-        let committed = if lacks_minimum { primary.last_sequence() } else { primary.committed };
-        let epoch = known.epoch;
-        let learners = std::mem::take(&mut primary.learners);
-        let done = known.grant.replicas.iter().filter(|r| learners.contains_key(&r.addr));
-        let done: Vec<(CsId, SocketAddr)> = done.map(|r| (r.cs, r.addr)).collect();
-        known.joined.extend(done.iter().map(|(cs, _)| *cs));
-        for (cs, addr) in done {
-            self.send_commit_note(chunk, epoch, committed, addr);
-            self.actions.push(Action::ToMds(CsRequest::Joined { chunk, epoch, cs }));
+    /// A piece has turned out to contain holes. `runs`: its parts, and whether each is a hole.
+    pub fn split(
+        &mut self,
+        cx: &mut Context,
+        set: &ReplicaSet,
+        flights: &mut Flights,
+        runs: Vec<(Range<u32>, bool)>,
+        to: SocketAddr,
+        reason: CopyReason,
+    ) {
+        match &runs[..] {
+            [_] if self.kind_of(to) == Some(BackfillKind::Full) => {} // The learner was emptied before.
+            [(hole, _)] => copy::send_holes(cx, set, flights, hole.clone(), smallvec![to], reason),
+            _ => self.pieces.extend(runs.into_iter().rev().map(|(blocks, _)| Piece { blocks, to })),
         }
     }
 
-    /// Reports complete learners again, because the MDS does not know yet that they are complete.
-    pub(super) fn repeat_joined(&mut self, chunk: ChunkId) {
-        let Some(known) = self.chunks.get(&chunk) else { return };
-        let joined = known.joined.iter().map(|&cs| CsRequest::Joined { chunk, epoch: known.epoch, cs });
-        self.actions.extend(joined.map(Action::ToMds));
+    /// A piece can't be read here. Returns whether the backfill goes on: for a learner that missed nothing, the piece is
+    /// repeated in smaller ones, down to single blocks. The learner keeps its own version of those, because nothing newer
+    /// was acknowledged.
+    pub fn piece_failed(&mut self, piece: Flight) -> bool {
+        let Cargo::Copy { to, .. } = &piece.cargo else { unreachable!("a piece is a copy") };
+        let (to, Range { start, end }) = (to[0], piece.blocks);
+        if self.kind_of(to) != Some(BackfillKind::Reinstate) {
+            self.is_blocked = false;
+            return false;
+        }
+        let middle = start.midpoint(end);
+        if middle > start {
+            self.pieces.extend([start..middle, middle..end].map(|blocks| Piece { blocks, to }));
+        }
+        true
     }
 }
 
@@ -223,7 +278,6 @@ impl Replication {
 #[allow(clippy::single_range_in_vec_init)] // These are really lists of ranges.
 mod tests {
     use super::*;
-    use wire::TailEntry;
 
     fn learner(tail: &[Range<u32>]) -> Prepared {
         let entry = |r: &Range<u32>| TailEntry {

@@ -5,16 +5,23 @@
 //! A payload that was passed on is stored only together with its announcement, and a new activation makes all earlier
 //! announcements void. So a payload that comes late is never stored (docs/internals/chains.md).
 
-use super::flights::{Flight, Peers};
-use super::{Action, Replication, secondaries};
-use crate::store::Store;
+use super::flights::{Flight, Flights, Peers};
+use super::outbox::Outbox;
+use super::set::secondaries;
 use shards::sabotage::{Sabotage, on};
-use shards::sorted::SortedMap as BTreeMap;
-use shards::{Buf, ConnId, Io, Timestamp};
+use shards::sorted::SortedMap;
+use shards::{Buf, ConnId, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
-use wire::data::first_mismatch;
-use wire::{ChunkId, DataMeta, Epoch, Frame, Head, Kind, Status, flags};
+use wire::{ChunkId, CsId, DataMeta, Epoch, Frame, Head, Kind, flags};
+
+/// A write from the primary, with its payload.
+pub(super) struct Forward {
+    pub conn: ConnId,
+    pub head: Head,
+    pub meta: DataMeta,
+    pub payload: Buf,
+}
 
 /// Chunk, epoch and request of a Forward. Together they are unique.
 type Name = (ChunkId, Epoch, u64);
@@ -33,21 +40,21 @@ pub(super) struct Chains {
     from_bytes: usize,
     /// After this time without an answer the primary sends a write again, to each secondary directly, so a lost payload
     /// only costs time. This is a tenth of the time after which a replica counts as slow.
-    patience: Duration,
+    timeout: Duration,
     /// For this long after that, large writes go to each secondary directly.
     rest: Duration,
     rests_until: Timestamp,
-    halves: BTreeMap<Name, (Half, Timestamp)>,
+    halves: SortedMap<Name, (Half, Timestamp)>,
 }
 
 impl Chains {
     pub fn new(from_bytes: usize, slow_after: Duration) -> Chains {
         Chains {
             from_bytes,
-            patience: slow_after / 10,
+            timeout: slow_after / 10,
             rest: slow_after * 6,
             rests_until: Timestamp(0),
-            halves: BTreeMap::new(),
+            halves: SortedMap::new(),
         }
     }
 
@@ -67,89 +74,55 @@ impl Chains {
             self.halves.retain(|(of, ..), _| *of != chunk);
         }
     }
+
+    /// Takes a Forward whose payload comes from another secondary. Returns the write if that has come.
+    pub fn announced(&mut self, conn: ConnId, head: Head, meta: DataMeta, now: Timestamp) -> Option<Forward> {
+        if let Some((Half::Payload(payload), _)) = self.halves.remove(&name(&head)) {
+            return Some(Forward { conn, head, meta, payload });
+        }
+        self.halves.insert(name(&head), (Half::Announced { conn, head, meta }, now));
+        None
+    }
+
+    /// Takes a payload from the previous secondary. Returns the write if it was announced.
+    pub fn passed(&mut self, Frame { head, payload, .. }: Frame, now: Timestamp) -> Option<Forward> {
+        if let Some((Half::Announced { conn, head, meta }, _)) = self.halves.remove(&name(&head)) {
+            return Some(Forward { conn, head, meta, payload });
+        }
+        self.halves.insert(name(&head), (Half::Payload(payload), now));
+        None
+    }
+
+    /// Forgets halves whose other half is lost, or whose primary is: a write that is still wanted is sent again.
+    pub fn expire(&mut self, now: Timestamp) {
+        self.halves.retain(|_, (_, since)| now.since(*since) < 2 * self.timeout);
+    }
+
+    /// Whether the first secondary of a chain has long stored a payload that another one lacks. Chains rest then.
+    pub fn give_up_if_late(&mut self, flights: &Flights, now: Timestamp) -> bool {
+        let is_late = |flight: &Flight| {
+            let chained = flight.client().and_then(|write| write.chain.zip(write.times.as_ref()));
+            chained.is_some_and(|(first, (began, _))| {
+                !flight.waiting.contains(&first)
+                    && !flight.waiting.is_empty()
+                    && now.since(*began) >= self.timeout
+            })
+        };
+        let is_late = flights.values().any(is_late);
+        if is_late {
+            self.rests_until = now.after(self.rest);
+        }
+        is_late
+    }
 }
 
-impl Replication {
-    /// A Forward whose payload comes from another secondary.
-    pub(super) fn on_announced(
-        &mut self,
-        conn: ConnId,
-        head: Head,
-        meta: DataMeta,
-        store: &mut Store,
-        io: &mut dyn Io,
-    ) {
-        store.announce(head.chunk, meta.sequence);
-        match self.chains.halves.remove(&name(&head)) {
-            Some((Half::Payload(payload), _)) => self.join(conn, head, meta, payload, store, io),
-            _ => {
-                let half = Half::Announced { conn, head, meta };
-                self.chains.halves.insert(name(&head), (half, io.now()));
-            }
-        }
-    }
-
-    /// A payload from the previous secondary in the chain.
-    pub(super) fn on_pass(&mut self, frame: Frame, store: &mut Store, io: &mut dyn Io) {
-        let Frame { head, payload, .. } = frame;
-        match self.chains.halves.remove(&name(&head)) {
-            Some((Half::Announced { conn, head, meta }, _)) => {
-                self.join(conn, head, meta, payload, store, io)
-            }
-            _ => {
-                self.chains.halves.insert(name(&head), (Half::Payload(payload), io.now()));
-            }
-        }
-    }
-
-    fn join(
-        &mut self,
-        conn: ConnId,
-        head: Head,
-        meta: DataMeta,
-        payload: Buf,
-        store: &mut Store,
-        io: &mut dyn Io,
-    ) {
-        if head.epoch != self.epoch_of(head.chunk, store) && !on(Sabotage::TakeLatePasses) {
-            return self.reply(conn, &head, Kind::Stored, Status::OldEpoch);
-        }
-        if first_mismatch(&payload, &meta.crcs).is_some() {
-            // The primary has it undamaged, and will send it again.
-            return tracing::warn!(chunk = head.chunk.0, "payload damaged on its way along a chain");
-        }
-        self.store_forward(conn, head, meta, payload, store, io);
-    }
-
-    /// Passes a payload on to the next secondary of the chain, if there is one.
-    pub(super) fn pass_on(&mut self, head: &Head, meta: &DataMeta, payload: &Buf) {
-        let Some((grant, primary)) = meta.grant.as_ref().and_then(|g| Some((g, g.primary()?))) else {
-            return;
-        };
-        let mut next = secondaries(grant, primary.cs).skip_while(|r| r.cs != self.me).skip(1);
-        if let Some(next) = next.next() {
-            let head = Head { kind: Kind::Pass, flags: flags::ONE_WAY, ..*head };
-            let frame = Frame { head, meta: Buf::empty(), payload: payload.clone() };
-            self.actions.push(Action::ToPeer(next.addr, frame));
-        }
-    }
-
-    /// Activates chunks again if a chain is late, and forgets halves whose other half did not arrive.
-    pub(super) fn review_chains(&mut self, now: Timestamp, store: &mut Store, io: &mut dyn Io) {
-        let patience = self.chains.patience;
-        // The other half is lost, or the primary is: if the write is still wanted, it is sent again.
-        self.chains.halves.retain(|_, (_, since)| now.since(*since) < 2 * patience);
-        // Late: the first secondary has stored the payload, and another one has not.
-        let is_late = |flight: &Flight| {
-            let has_it = flight.chain.is_some_and(|first| !flight.waiting.contains(&first));
-            let began = flight.times.as_ref().map(|(began, _)| *began);
-            has_it && !flight.waiting.is_empty() && began.is_some_and(|began| now.since(began) >= patience)
-        };
-        let late = self.busy_primaries().filter(|(_, _, p)| p.is_active() && p.flights.values().any(is_late));
-        for chunk in late.map(|(chunk, ..)| chunk).collect::<Vec<_>>() {
-            tracing::info!(%chunk, "a chain is late: sending again to each secondary");
-            self.chains.rests_until = now.after(self.chains.rest);
-            self.activate(chunk, store, io);
-        }
+/// Passes a payload on to the next secondary of its chain, if there is one.
+pub(super) fn pass_on(out: &mut Outbox, me: CsId, write: &Forward) {
+    if let Some(grant) = &write.meta.grant
+        && let Some(primary) = grant.primary()
+        && let Some(next) = secondaries(grant, primary.cs).skip_while(|r| r.cs != me).nth(1)
+    {
+        let head = Head { kind: Kind::Pass, flags: flags::ONE_WAY, ..write.head };
+        out.send(next.addr, Frame { head, meta: Buf::empty(), payload: write.payload.clone() });
     }
 }

@@ -5,116 +5,108 @@
 //! all servers, even if they are made at different times. (Sequences may differ between replicas, because reconciliation
 //! writes are sent only to those that need them.)
 
-use super::{Action, Purpose, Replication};
-use crate::store::{ChunkInfo, Done, Store, StoreError};
-use shards::Io;
+use super::chunk::Chunks;
+use super::context::Context;
+use super::outbox::Purpose;
+use crate::store::{ChunkInfo, StoreError};
+use shards::sorted::SortedMap;
 use wire::cs_api::CsRequest;
 use wire::{ChunkId, Epoch, Sequence};
 
 /// A fork that was requested but does not exist yet.
-pub(super) struct Fork {
+struct Fork {
     from: ChunkId,
     /// Of the original, when the fork was last asked for.
     epoch: Epoch,
-    /// The store is making it.
-    is_begun: bool,
-    /// It is to be deleted as soon as it is made.
-    is_dropped: bool,
+    stage: Stage,
 }
 
-impl Replication {
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stage {
+    /// For the original's writes to be committed.
+    Waiting,
+    /// The store is creating it.
+    Creating,
+    /// The same, and it is to be deleted afterwards.
+    Cancelled,
+}
+
+/// By their future ids.
+#[derive(Default)]
+pub(super) struct Forks(SortedMap<ChunkId, Fork>);
+
+impl Forks {
     /// Creates the chunk `to` from the chunk `from`. The metadata service repeats the request until this is confirmed.
-    pub(super) fn fork(
-        &mut self,
-        from: ChunkId,
-        epoch: Epoch,
-        to: ChunkId,
-        store: &mut Store,
-        io: &mut dyn Io,
-    ) {
-        match store.chunk(to).filter(|_| !self.forks.contains_key(&to)) {
-            Some(info) => self.tell_forked(to, is_reconciled(info).then_some(info.committed)),
-            None => {
-                let new = Fork { from, epoch, is_begun: false, is_dropped: false };
-                self.forks.entry(to).or_insert(new).epoch = epoch;
-            }
-        }
-        // The other replicas wait for the watermark, which the primary only knows while the chunk is active.
-        match self.chunks.get(&from).and_then(|known| known.primary.as_ref()) {
-            // It is only taken for new: the others may have stored a write that we know nothing of.
-            Some(primary) if primary.unproven => self.reprepare(from, store, io),
-            Some(primary) if primary.is_active() => {
-                self.uncommitted_notes.insert(from);
-            }
-            Some(primary) if !primary.is_busy() => self.activate(from, store, io),
-            _ => {}
+    pub fn request(&mut self, cx: &mut Context, from: ChunkId, epoch: Epoch, to: ChunkId) {
+        match cx.store.chunk(to).is_some() && !self.0.contains_key(&to) {
+            true => report(cx, to, true),
+            false => self.0.entry(to).or_insert(Fork { from, epoch, stage: Stage::Waiting }).epoch = epoch,
         }
     }
 
     /// Starts the forks whose originals have no writes that may be missing on other replicas.
-    pub(super) fn begin_forks(&mut self, store: &mut Store, io: &mut dyn Io) {
-        if self.forks.values().all(|fork| fork.is_begun) {
-            return;
-        }
-        let can_begin = |(_, fork): &(&ChunkId, &Fork)| {
-            !fork.is_begun && store.chunk(fork.from).is_none_or(is_reconciled)
-        };
-        let ready: Vec<(ChunkId, ChunkId, Epoch)> =
-            self.forks.iter().filter(can_begin).map(|(to, fork)| (*to, fork.from, fork.epoch)).collect();
-        for (to, from, epoch) in ready {
-            if self.epoch_of(from, store) > epoch {
+    pub fn start(&mut self, cx: &mut Context, chunks: &Chunks) {
+        self.0.retain(|&to, fork| {
+            let original = cx.store.chunk(fork.from);
+            if fork.stage != Stage::Waiting || !original.is_none_or(is_reconciled) {
+                return true;
+            }
+            if chunks.epoch(fork.from, cx.store) > fork.epoch {
                 // The fork may have been completed, and the original been written since. If not, it is asked for again.
-                self.forks.remove(&to);
-                continue;
+                return false;
             }
-            if store.chunk(from).is_none() {
+            if original.is_none() {
                 // The original was never written, so the fork is empty.
-                self.forks.remove(&to);
-                self.tell_forked(to, Some(Sequence(0)));
-                continue;
+                cx.out.tell_mds(CsRequest::Forked { to, sequence: Some(Sequence(0)) });
+                return false;
             }
-            self.forks.get_mut(&to).expect("just seen").is_begun = true;
-            let ticket = self.ticket(Purpose::Fork { to });
-            store.clone_chunk(io, ticket, from, to, self.has_damaged_last_copy(from));
-        }
+            fork.stage = Stage::Creating;
+            let is_last = chunks.set(fork.from).is_some_and(|set| cx.verify.is_last_and_damaged(set));
+            cx.store.clone_chunk(cx.io, cx.out.ticket(Purpose::Fork { to }), fork.from, to, is_last);
+            true
+        });
     }
 
-    pub(super) fn fork_made(
+    /// The store has created a fork, or has failed to. Returns whether the fork is still wanted.
+    pub fn created(
         &mut self,
+        cx: &mut Context,
+        chunks: &Chunks,
         to: ChunkId,
-        result: Result<Done, StoreError>,
-        store: &mut Store,
-        io: &mut dyn Io,
-    ) {
-        let Some(fork) = self.forks.remove(&to) else { return };
-        if let Err(error) = &result {
+        error: Option<StoreError>,
+    ) -> bool {
+        let fork = self.0.remove(&to).expect("a fork is listed while the store creates it");
+        if let Some(error) = &error {
             tracing::error!(chunk = to.0, from = fork.from.0, %error, "fork_failed");
             if error.is_damage() {
-                self.report_damaged_copy(fork.from, error, store); // Or all forks would wait for this replica.
+                cx.report_damaged(fork.from, chunks.set(fork.from), error); // Or all forks would wait for this replica.
             }
         }
-        if fork.is_dropped {
-            return self.delete(&[to], store, io);
+        match fork.stage {
+            Stage::Creating => report(cx, to, error.is_none()),
+            Stage::Cancelled => {}
+            Stage::Waiting => unreachable!("fork {to} ends before it has begun"),
         }
-        // A write may have arrived after the fork was started.
-        let made = store.chunk(to).filter(|info| result.is_ok() && is_reconciled(info));
-        // Only the metadata service knows whether what is there may be deleted: it may be in use by now.
-        self.tell_forked(to, made.map(|info| info.committed));
+        fork.stage == Stage::Creating
     }
 
-    /// Drops forks that are among these chunks or would be made from them. Returns the chunks that can be deleted now.
-    pub(super) fn drop_forks(&mut self, chunks: &[ChunkId]) -> Vec<ChunkId> {
-        self.forks.retain(|to, fork| {
-            let gone = chunks.contains(to) || chunks.contains(&fork.from);
-            fork.is_dropped |= chunks.contains(to);
-            !gone || fork.is_begun
+    /// Cancels forks that are among these chunks or would be made from them. Returns the chunks that can be deleted now.
+    pub fn cancel(&mut self, chunks: &[ChunkId]) -> Vec<ChunkId> {
+        self.0.retain(|to, fork| {
+            if fork.stage == Stage::Creating && chunks.contains(to) {
+                fork.stage = Stage::Cancelled;
+            }
+            fork.stage != Stage::Waiting || !(chunks.contains(to) || chunks.contains(&fork.from))
         });
-        chunks.iter().copied().filter(|chunk| !self.forks.contains_key(chunk)).collect()
+        chunks.iter().copied().filter(|chunk| !self.0.contains_key(chunk)).collect()
     }
+}
 
-    fn tell_forked(&mut self, to: ChunkId, sequence: Option<Sequence>) {
-        self.actions.push(Action::ToMds(CsRequest::Forked { to, sequence }));
-    }
+/// A write may have arrived since the fork was started. Only the metadata service knows whether what is there may be
+/// deleted: it may be in use by now.
+fn report(cx: &mut Context, to: ChunkId, is_created: bool) {
+    let created = cx.store.chunk(to).filter(|info| is_created && is_reconciled(info));
+    cx.out.tell_mds(CsRequest::Forked { to, sequence: created.map(|info| info.committed) });
 }
 
 /// Whether all writes are known to be on all replicas.

@@ -35,7 +35,7 @@ impl Pace {
         }
     }
 
-    pub fn fill(&mut self, now: Timestamp) {
+    pub fn refill(&mut self, now: Timestamp) {
         let time = self.filled_at.map_or(Duration::ZERO, |at| now.since(at));
         self.filled_at = Some(now);
         let bytes = |time: Duration| (time.as_secs_f64() * self.bytes_per_s as f64) as i64;
@@ -91,7 +91,7 @@ mod tests {
         let mut bytes = 0;
         for tick in 0..seconds * 50 {
             let now = Timestamp((tick + 1) * 20_000_000);
-            pace.fill(now);
+            pace.refill(now);
             let mut pieces = 0;
             while pace.may_copy(false, now) && pieces < 1000 {
                 pace.copied(256 << 10, now);

@@ -1,742 +1,877 @@
-//! A chunk server as primary: orders requests, sends writes to the replicas and acknowledges them. `reconcile.rs`
-//! makes a chunk active; `backfill.rs` backfills learners.
+//! A chunk that is led here: its phases, the order of its requests, and their acknowledgement.
+//!
+//! ```text
+//! Idle ──▶ Preparing ──▶ Reconciling ──▶ Active      any phase ──▶ Idle: a member is lost, or the next activation begins
+//!   └──────────── a new chunk ─────────────▲
+//! ```
+//!
+//! Invariants:
+//! - requests start, and the watermark rises, only in `Active`, which begins with nothing in flight;
+//! - a client's write is acknowledged only when the local store and every member have it, and starts only while the set
+//!   has its minimum;
+//! - writes in flight never overlap, and no read overlaps a client's write in flight.
 
-use super::backfill::{BackfillKind, Fill};
-use super::flights::{Flight, Flights, Peers};
-use super::newest::Newer;
+use super::backfill::Backfill;
+use super::context::Context;
+use super::flights::{Cargo, ClientWrite, CopyReason, Flight, Flights, Peers};
+use super::outbox::{PrimaryStep, Purpose};
+use super::prepare::Preparation;
+use super::reconcile::Reconciliation;
+use super::request::{Body, ClientRequest, done_kind};
+use super::set::ReplicaSet;
 use super::slow::Times;
-use super::version::Standing;
-use super::{Action, Known, Purpose, Queue, Replication, done_kind, secondaries, status_of};
-use crate::ranges::overlaps;
-use crate::store::{DiscardOp, Done, Stamp, Store, StoreError, WriteOp};
+use super::version::{Standing, Verdict};
+use super::{BLOCK, copy, status_of};
+use crate::ranges::{overlaps, runs_of_extents};
+use crate::store::{DiscardOp, Done, Stamp, StoreError, WriteOp};
 use shards::sabotage::{Sabotage, on};
-use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
-use shards::{Buf, ConnId, Io, Timestamp};
+use shards::{Buf, ConnId, Timestamp};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::time::Duration;
-use wire::cs_api::{ChunkReport, CsRequest};
-use wire::data::{Prepared4, first_mismatch};
+use wire::cs_api::{BEHIND, CsRequest};
+use wire::mds_api::Severity;
 use wire::{
-    BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId, DataMeta, Epoch, FeatureLevel, Frame, Head, Kind, LeaseId,
-    Sequence, Status, flags,
+    BlockCrc, BlockCrcs, CsId, DataMeta, Epoch, FeatureLevel, Frame, Head, Kind, LeaseId, Sequence, Status,
+    flags,
 };
 
 /// A request that waits for longer is answered with Busy, so that the client can tell its user why it waits.
-const PATIENCE: Duration = Duration::from_secs(2);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 /// For this long after a secondary ran out of space, it is not asked to store new data.
 const FULL_FOR: Duration = Duration::from_secs(3);
 /// For this long after a secondary ran out of space, new data is stored locally only after all secondaries have it.
-/// While learners are being filled, such writes are refused instead.
+/// While learners are being backfilled, such writes are refused instead.
 const WAS_FULL_FOR: Duration = Duration::from_secs(600);
-/// Maximum number of chunks in one complaint about a replica. The others follow in the next one.
-pub(super) const MOST_REPORTED: usize = 1000;
-pub(super) const BLOCK: u32 = BLOCK_BYTES as u32;
 
-/// A client's request that waits or is in progress.
-pub(super) struct ClientRequest {
-    conn: ConnId,
-    head: Head,
-    blocks: Range<u32>,
-    lease: LeaseId,
-    body: Body,
-    since: Timestamp,
-}
-
-#[derive(Clone)]
-enum Body {
-    Read,
-    Discard,
-    Write { payload: Buf, crcs: BlockCrcs },
-}
-
-impl ClientRequest {
-    pub fn origin(&self) -> (ConnId, Head) {
-        (self.conn, self.head)
-    }
-
-    fn writes(&self) -> bool {
-        !matches!(self.body, Body::Read)
-    }
-
-    /// The part of a forwarded write that is the same for all secondaries. The caller adds the watermark and the grant.
-    fn forward(&self, forward: u64, chunk: ChunkId, epoch: Epoch, sequence: u64) -> (Head, DataMeta, Buf) {
-        let (kind, payload, crcs) = match &self.body {
-            Body::Write { payload, crcs } => (Kind::Forward, payload.clone(), crcs.clone()),
-            _ => (Kind::ForwardDiscard, Buf::empty(), BlockCrcs::new()),
-        };
-        let mut head = Head::new(kind, forward);
-        (head.chunk, head.epoch, head.trace) = (chunk, epoch, self.head.trace);
-        head.offset_bytes = self.blocks.start * BLOCK;
-        head.length_bytes = (self.blocks.end - self.blocks.start) * BLOCK;
-        head.flags = self.head.flags & flags::TRACE;
-        let meta = DataMeta { lease: self.lease, sequence: Sequence(sequence), crcs, ..DataMeta::default() };
-        (head, meta, payload)
-    }
-}
-
-#[derive(PartialEq, Eq, Clone, Copy, Debug, Default)]
-pub(super) enum Phase {
+enum Phase {
     /// No Prepare was sent since the set or a connection has changed.
-    #[default]
     Idle,
-    /// Waiting for `Prepared` from other replicas, and for the local epoch to become durable.
-    Preparing,
-    /// Sending the blocks of the tails again.
-    Reconciling,
+    Preparing(Box<Preparation>),
+    Reconciling(Reconciliation),
     Active,
 }
 
 impl Phase {
-    /// The legal transitions. Every activation begins with a new [`Primary`], which is `Idle`.
-    fn may_become(self, next: Phase) -> bool {
-        use Phase::*;
-        matches!(
-            (self, next),
-            (_, Idle) | (Idle, Preparing | Active) | (Preparing, Reconciling) | (Reconciling, Active)
-        )
+    fn name(&self) -> &'static str {
+        match self {
+            Phase::Idle => "Idle",
+            Phase::Preparing(_) => "Preparing",
+            Phase::Reconciling(_) => "Reconciling",
+            Phase::Active => "Active",
+        }
     }
 }
 
-#[derive(Default)]
+/// A chunk that looks new skips the activation, although a secondary may know better.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Origin {
+    /// The first write carries EXPECT_EMPTY.
+    Unwritten,
+    /// Not all members have stored a write yet.
+    Unproven,
+    Proven,
+}
+
 pub(super) struct Primary {
-    pub(super) activation: u64,
-    phase: Phase,
-    pub(super) own_epoch_durable: bool,
-    pub(super) prepared: BTreeMap<SocketAddr, Prepared4>,
-    /// Blocks that are newer elsewhere, once that is known. The last piece is fetched next.
-    pub(super) to_fetch: Option<Vec<Newer>>,
-    /// Writes of fetched blocks in progress.
-    pub(super) storing: usize,
-    pub(super) awaited: BTreeSet<SocketAddr>,
-    /// When the activation or, if that was later, the last copy began.
-    pub(super) went_on_at: Timestamp,
-    pub(super) next_sequence: u64,
-    pub(super) committed: u64,
-    /// The highest sequence that every replica in sync has recorded. The watermark never passes it (`version.rs`).
-    pub(super) recorded_by_all: u64,
-    /// The stamp that follows the last piece of the backfill.
-    pub(super) backfill_stamp: Option<u64>,
-    /// This activation has asked the metadata service for the set.
-    pub(super) has_asked: bool,
-    pub(super) flights: Flights,
+    pub set: ReplicaSet,
+    pub standing: Standing,
+    /// Learners that were reported as complete. They are treated like members in sync.
+    joined: Vec<CsId>,
+    largest_lease: LeaseId,
+    /// A complaint about a member awaits its answer.
+    is_suspecting: bool,
+    /// The chunk is in `Agenda::busy`.
+    is_listed: bool,
     /// Requests that have not started, in the order of arrival.
-    queue: Queue<ClientRequest>,
-    /// Ranges to send again before becoming active.
-    pub(super) to_reconcile: Vec<Range<u32>>,
-    /// Ranges where this replica has holes but these peers may hold data: cleared before the chunk becomes active.
-    pub(super) to_clear: Vec<(Range<u32>, Peers)>,
-    /// What learners lack. The last piece is sent next.
-    pub(super) to_backfill: Vec<Fill>,
-    /// The next piece waits for overlapping writes in flight. New ones wait for it, as it might otherwise never start.
-    pub(super) backfill_waits: bool,
-    /// Learners that are not complete. They get no watermark, because if the fill is interrupted, their tail must still
-    /// cover everything they may hold.
-    pub(super) learners: BTreeMap<SocketAddr, BackfillKind>,
-    /// Secondaries whose first write must carry EXPECT_EMPTY.
-    pub(super) expect_empty: BTreeSet<SocketAddr>,
-    /// The chunk is assumed to be new until all members have stored a write, because a secondary may know better.
-    pub(super) unproven: bool,
-    pub suspected: bool,
+    queue: VecDeque<ClientRequest>,
+    // The rest belongs to one activation.
+    phase: Phase,
+    origin: Origin,
+    flights: Flights,
+    backfill: Backfill,
     /// A copy for another replica failed because of damage here.
-    pub(super) copy_failed: bool,
-    pub(super) largest_lease: LeaseId,
+    copy_failed: bool,
 }
 
 impl Primary {
-    pub fn new(activation: u64, requests: Vec<ClientRequest>) -> Self {
-        Primary { activation, next_sequence: 1, queue: requests.into(), ..Primary::default() }
+    /// [`Primary::activate`] must follow.
+    pub fn new(set: ReplicaSet, standing: Standing, requests: Vec<ClientRequest>) -> Primary {
+        Primary {
+            set,
+            standing,
+            joined: Vec::new(),
+            largest_lease: LeaseId(0),
+            is_suspecting: false,
+            is_listed: false,
+            queue: requests.into(),
+            phase: Phase::Idle,
+            origin: Origin::Proven,
+            flights: Flights::new(0, Timestamp(0)),
+            backfill: Backfill::default(),
+            copy_failed: false,
+        }
     }
 
-    /// The watermark to send to a peer: none for learners (docs/internals/replication.md, invariant 6).
-    pub fn watermark_for(&self, peer: &SocketAddr, committed: Sequence) -> Sequence {
-        if self.learners.contains_key(peer) { Sequence(0) } else { committed }
+    /// Returns the unanswered requests in order, those in flight first.
+    pub fn resign(self) -> Vec<ClientRequest> {
+        self.flights.into_requests().chain(self.queue).collect()
     }
 
-    /// Whether a peer lacks data that is older than the writes which it is sent now.
-    pub fn is_incomplete(&self, peer: &SocketAddr) -> bool {
-        self.learners.contains_key(peer) && self.backfill_stamp.is_none()
-    }
-
-    /// The last sequence that was assigned.
-    pub fn last_sequence(&self) -> u64 {
-        self.next_sequence - 1
-    }
-
-    pub fn phase(&self) -> Phase {
-        self.phase
-    }
-
-    pub fn enter(&mut self, next: Phase) {
-        assert!(self.phase.may_become(next), "a primary goes from {:?} to {next:?}", self.phase);
-        assert!(
-            next != Phase::Active || self.flights.is_empty(),
-            "a chunk is active before it is reconciled"
+    fn enter(&mut self, next: Phase) {
+        use Phase::*;
+        let is_legal = matches!(
+            (&self.phase, &next),
+            (_, Idle)
+                | (Idle, Preparing(_) | Active)
+                | (Preparing(_), Reconciling(_))
+                | (Reconciling(_), Active)
         );
+        assert!(is_legal, "a primary goes from {} to {}", self.phase.name(), next.name());
+        assert!(matches!(next, Idle) || self.flights.is_empty(), "a phase begins with writes in flight");
         self.phase = next;
     }
 
-    /// Assigns the next sequence.
-    pub fn take_sequence(&mut self) -> u64 {
-        self.next_sequence += 1;
-        self.next_sequence - 1
+    // ---- looking ----
+
+    pub fn activation(&self) -> u64 {
+        self.flights.activation
     }
 
-    /// Raises the watermark as far as all replicas in sync have all writes, and returns it.
-    pub fn raise_watermark(&mut self) -> Sequence {
-        assert!(self.is_active(), "the watermark rises while replicas may differ");
-        let oldest = self.flights.oldest().unwrap_or(self.next_sequence);
-        self.committed = self.committed.max(self.recorded_by_all.min(oldest - 1));
-        Sequence(self.committed)
+    pub fn flights(&self) -> &Flights {
+        &self.flights
+    }
+
+    pub fn learners(&self) -> impl Iterator<Item = SocketAddr> {
+        self.backfill.learners()
     }
 
     pub fn is_active(&self) -> bool {
-        self.phase == Phase::Active
+        matches!(self.phase, Phase::Active)
     }
 
-    pub fn explain(&self) -> String {
-        let waiting: Vec<_> = self.flights.iter().map(|(n, f)| (n, f.local, &f.waiting)).collect();
-        format!(
-            "primary {:?} suspected {} awaits {:?} flights {waiting:?} queued {} learners {:?} to backfill {}",
-            self.phase,
-            self.suspected,
-            self.awaited,
-            self.queue.len(),
-            self.learners,
-            self.to_backfill.len()
-        )
+    pub fn is_preparing(&self) -> bool {
+        matches!(self.phase, Phase::Preparing(_))
+    }
+
+    pub fn is_reconciling(&self) -> bool {
+        matches!(self.phase, Phase::Reconciling(_))
+    }
+
+    pub fn has_failed_copy(&self) -> bool {
+        self.copy_failed
+    }
+
+    /// Whether the time to plan the backfill has passed, which needs the set from the metadata service.
+    pub fn has_unplanned_learners(&self) -> bool {
+        !self.backfill.is_done() && (self.is_reconciling() || self.is_active())
     }
 
     pub fn load(&self) -> usize {
-        self.flights.len() + self.queue.len() + usize::from(!self.learners.is_empty())
-    }
-
-    /// Whether a read can start immediately because nothing else is waiting or in progress.
-    fn has_nothing_else(&self) -> bool {
-        self.is_active() && self.load() == 0
-    }
-
-    /// The lease of each client's write that waits or is in progress.
-    pub fn writing_leases(&self) -> impl Iterator<Item = LeaseId> {
-        let requests = self.flights.values().filter_map(|f| f.request.as_ref()).chain(&self.queue);
-        requests.filter(|request| request.writes()).map(|request| request.lease)
+        self.flights.len() + self.queue.len() + usize::from(!self.backfill.is_done())
     }
 
     pub fn clients_wait(&self) -> bool {
-        !self.queue.is_empty() || self.flights.values().any(|f| f.request.is_some())
+        !self.queue.is_empty() || self.flights.values().any(|flight| flight.client().is_some())
     }
 
     /// Whether something is waiting or in progress.
     pub fn is_busy(&self) -> bool {
-        self.load() > 0 || matches!(self.phase, Phase::Preparing | Phase::Reconciling)
+        self.load() > 0 || self.is_preparing() || self.is_reconciling()
+    }
+
+    fn unprepared(&self) -> &[SocketAddr] {
+        if let Phase::Preparing(preparation) = &self.phase { preparation.awaited() } else { &[] }
     }
 
     /// Peers whose answer is awaited, possibly with duplicates.
     pub fn awaited_peers(&self) -> impl Iterator<Item = SocketAddr> {
-        self.awaited.iter().chain(self.flights.values().flat_map(|f| &f.waiting)).copied()
+        self.unprepared().iter().chain(self.flights.values().flat_map(|flight| &flight.waiting)).copied()
     }
 
-    pub fn waits_for(&self, peer: SocketAddr) -> bool {
-        self.awaited_peers().any(|awaited| awaited == peer)
+    /// Requests in progress need every member in the end, including those whose answer is not awaited now.
+    pub fn needs(&self, me: CsId, peer: SocketAddr) -> bool {
+        self.awaited_peers().any(|awaited| awaited == peer) || self.load() > 0 && self.set.has_peer(me, peer)
     }
 
-    /// Peers that owe an answer to a Prepare or a copy, if nothing has gone on for this long.
-    pub fn late_peers(&self, patience: Duration, now: Timestamp) -> Peers {
-        if self.phase == Phase::Idle || now.since(self.went_on_at) < patience {
+    /// Peers that owe an answer to a Prepare or a copy, if there was no progress for this long.
+    pub fn late_peers(&self, timeout: Duration, now: Timestamp) -> Peers {
+        if matches!(self.phase, Phase::Idle) || now.since(self.flights.progressed_at) < timeout {
             return Peers::new();
         }
-        let copies = self.flights.values().filter(|f| f.request.is_none());
-        self.awaited.iter().chain(copies.flat_map(|f| &f.waiting)).copied().collect()
+        let copies = self.flights.values().filter(|flight| flight.client().is_none());
+        self.unprepared().iter().chain(copies.flat_map(|flight| &flight.waiting)).copied().collect()
     }
 
-    pub fn is_preparing(&self) -> bool {
-        self.phase == Phase::Preparing
+    pub fn explain(&self) -> String {
+        let flights: Vec<_> = self.flights.iter().map(|(n, f)| (n, f.awaits_store, &f.waiting)).collect();
+        format!(
+            "primary {} {:?} suspecting {} awaits {:?} flights {flights:?} queued {} {}",
+            self.phase.name(),
+            self.standing,
+            self.is_suspecting,
+            self.unprepared(),
+            self.queue.len(),
+            self.backfill.explain(),
+        )
     }
 
-    pub fn waits_for_quiet(&self) -> bool {
-        self.phase == Phase::Preparing
-            && self.own_epoch_durable
-            && self.awaited.is_empty()
-            && self.storing == 0
-    }
+    // ---- the agenda ----
 
-    /// Frees the memory that only work needs, also that of empty lists: a server leads many chunks, most of them quiet.
-    pub fn rest(&mut self) {
-        (self.flights, self.queue) = (Flights::default(), Queue::new());
-        (self.prepared, self.awaited, self.to_fetch) = (BTreeMap::new(), BTreeSet::new(), None);
-        if self.expect_empty.is_empty() {
-            self.expect_empty = BTreeSet::new();
+    fn mark_busy(&mut self, cx: &mut Context) {
+        if !std::mem::replace(&mut self.is_listed, true) {
+            cx.agenda.busy.insert(self.set.chunk);
         }
     }
 
-    /// Unanswered client requests in order, those in flight first.
-    pub fn unanswered(self) -> Vec<ClientRequest> {
-        self.flights.into_values().filter_map(|f| f.request).chain(self.queue).collect()
+    /// Otherwise frees the memory that only work needs: a server leads many chunks, most of them quiet.
+    pub fn stays_busy(&mut self) -> bool {
+        self.is_listed = self.is_busy();
+        if !self.is_listed {
+            self.flights.shrink_to_fit();
+            self.queue.shrink_to_fit();
+        }
+        self.is_listed
+    }
+
+    /// Answers requests that have waited too long, and activates the chunk again if it has work and nobody is down.
+    pub fn on_tick(&mut self, cx: &mut Context, now: Timestamp) {
+        let overdue =
+            self.queue.iter().take_while(|request| now.since(request.since) > QUEUE_TIMEOUT).count();
+        if overdue > 0 && self.set.lacks_minimum() {
+            cx.out.ask_set(self.set.chunk); // The minimum may have been lowered.
+        }
+        for request in self.queue.drain(..overdue) {
+            cx.traces.note(&request.head, Status::Busy, request.since, None, cx.io);
+            request.answer(cx.out, Status::Busy);
+        }
+        let is_reachable = self.set.secondaries(cx.rules.me).all(|r| !cx.peers.down.contains(&r.addr));
+        if matches!(self.phase, Phase::Idle) && !self.is_suspecting && self.load() > 0 && is_reachable {
+            self.activate(cx);
+        }
+    }
+
+    /// Answers that arrived during a pause of this process have not been read yet.
+    pub fn was_paused(&mut self, pause: Duration, now: Timestamp) {
+        self.flights.progressed_at = self.flights.progressed_at.after(pause).min(now);
+    }
+
+    // ---- activation ----
+
+    /// Begins the next activation. Requests in flight run again.
+    pub fn activate(&mut self, cx: &mut Context) {
+        self.mark_busy(cx);
+        let next = Flights::new(cx.out.next_activation(), cx.io.now());
+        let in_flight = std::mem::replace(&mut self.flights, next).into_requests();
+        self.queue = in_flight.chain(std::mem::take(&mut self.queue)).collect();
+        self.enter(Phase::Idle);
+        (self.origin, self.backfill, self.copy_failed) =
+            (Origin::Proven, Backfill::new(&self.set, &self.joined), false);
+        // If the local replica may have been deleted, those of the others probably may too: they would refuse a write
+        // that comes before a Prepare (`Chunks::must_ask`).
+        let ReplicaSet { chunk, epoch, .. } = self.set;
+        let is_new =
+            epoch == Epoch(1) && cx.store.chunk(chunk).is_none() && !cx.store.may_have_been_deleted(chunk);
+        if is_new && self.backfill.is_done() {
+            if self.set.secondaries(cx.rules.me).next().is_some() {
+                self.origin = Origin::Unwritten;
+            }
+            self.enter(Phase::Active);
+            return self.pump(cx);
+        }
+        self.enter(Phase::Preparing(Box::new(Preparation::start(cx, &self.set, &self.flights))));
+        cx.agenda.preparing.insert(chunk);
+    }
+
+    /// Like [`Primary::activate`], and never takes the chunk for new: it creates an empty replica first.
+    fn activate_with_prepare(&mut self, cx: &mut Context) {
+        if cx.store.chunk(self.set.chunk).is_none() {
+            let ticket = cx.out.ticket(Purpose::Preliminary);
+            cx.store.set_epoch(cx.io, ticket, self.set.chunk, self.set.epoch);
+        }
+        self.activate(cx);
     }
 
     /// The connection to a member broke, so it may lack data: the next request must activate the chunk again.
-    pub fn needs_activation(&mut self) {
-        if self.phase == Phase::Active && self.flights.is_empty() {
+    pub fn doubt_if_idle(&mut self) {
+        if self.is_active() && self.flights.is_empty() {
             self.enter(Phase::Idle);
         }
     }
-}
 
-impl Replication {
-    pub(super) fn on_client(&mut self, conn: ConnId, frame: Frame, store: &mut Store, io: &mut dyn Io) {
-        let head = frame.head;
-        self.pace.client_works_here(io.now());
-        let done = done_kind(head.kind);
-        let meta = match DataMeta::decode(&frame.meta) {
-            Ok(meta) => meta,
-            Err(why) => {
-                tracing::warn!(%why, "malformed request");
-                return self.reply(conn, &head, done, Status::BadRequest);
-            }
-        };
-        if self.must_ask(head.chunk, store) {
-            // The client's map may be older than our removal from the set: if we led the chunk, our holes would replace
-            // the data of the others.
-            self.actions.push(Action::ToMds(CsRequest::AskSet { chunk: head.chunk }));
-            return self.reply(conn, &head, done, Status::Busy);
+    /// Makes sure that the secondaries learn the final watermark, which a fork waits for.
+    pub fn quiesce(&mut self, cx: &mut Context) {
+        if self.origin != Origin::Proven {
+            self.activate_with_prepare(cx); // The others may have stored a write that is not known here.
+        } else if self.is_active() {
+            cx.agenda.watermarks.insert(self.set.chunk);
+        } else if !self.is_busy() {
+            self.activate(cx);
         }
-        if let Some(grant) = &meta.grant {
-            self.adopt(head.chunk, head.epoch, grant, store, io);
-        }
-        if head.epoch < self.epoch_of(head.chunk, store) {
-            return self.reply(conn, &head, done, Status::OldEpoch);
-        }
-        let leases_are_unsure = self.leases_are_unsure(io.now());
-        let Some(known) = self.chunks.get_mut(&head.chunk).filter(|k| k.epoch == head.epoch) else {
-            return self.reply(conn, &head, done, Status::UnknownChunk);
-        };
-        let Some(primary) = &mut known.primary else {
-            return self.on_client_at_secondary(conn, head, meta.committed, store, io);
-        };
-        if head.kind != Kind::Read && leases_are_unsure {
-            return self.reply(conn, &head, done, Status::Busy);
-        }
-        let length = if head.kind == Kind::Write { frame.payload.len() as u32 } else { head.length_bytes };
-        if length == 0
-            || (head.offset_bytes | length) % BLOCK != 0
-            || u64::from(head.offset_bytes) + u64::from(length) > crate::store::MOST_CHUNK_BYTES
-        {
-            return self.reply(conn, &head, done, Status::BadRequest);
-        }
-        if head.kind != Kind::Read {
-            let stored_lease = store.chunk(head.chunk).map_or(LeaseId(0), |c| c.largest_lease);
-            primary.largest_lease = primary.largest_lease.max(stored_lease);
-            let is_over = meta.lease < primary.largest_lease || self.revoked.contains(&meta.lease);
-            if is_over && !on(Sabotage::IgnoreRevocation) {
-                return self.reply(conn, &head, done, Status::LeaseLost);
-            }
-        }
-        let body = match head.kind {
-            Kind::Read => Body::Read,
-            Kind::Discard => Body::Discard,
-            _ if meta.crcs.contains(&BlockCrc::GONE) => {
-                return self.reply(conn, &head, done, Status::BadRequest);
-            }
-            _ if first_mismatch(&frame.payload, &meta.crcs).is_some() => {
-                return self.reply(conn, &head, done, Status::Checksum);
-            }
-            _ => Body::Write { payload: frame.payload, crcs: meta.crcs },
-        };
-        if head.kind != Kind::Read {
-            primary.largest_lease = primary.largest_lease.max(meta.lease);
-        }
-        let first = head.offset_bytes / BLOCK;
-        let blocks = first..first + length / BLOCK;
-        let request = ClientRequest { conn, head, blocks, lease: meta.lease, body, since: io.now() };
-        if !request.writes() && primary.has_nothing_else() {
-            // A shortcut: `pump` would do the same.
-            self.mark_busy(head.chunk);
-            return self.start_read(head.chunk, request, store, io);
-        }
-        primary.queue.push_back(request);
-        let idle = primary.phase == Phase::Idle;
-        self.mark_busy(head.chunk);
-        if idle {
-            self.activate(head.chunk, store, io);
-        }
-        self.pump(head.chunk, store, io);
     }
 
-    /// Starts whatever can start: reconciliation, then client requests in order, then filling.
-    pub(super) fn pump(&mut self, chunk: ChunkId, store: &mut Store, io: &mut dyn Io) {
-        self.reconcile_more(chunk, store, io);
-        while let Some(request) = self.next_request(chunk) {
+    /// Takes the answer to a Prepare, or to the Fetch of newer blocks.
+    pub fn on_preparation_answer(&mut self, cx: &mut Context, from: SocketAddr, frame: Frame) {
+        let Phase::Preparing(preparation) = &mut self.phase else {
+            return; // Another member was lost meanwhile.
+        };
+        let taken = match frame.head.kind {
+            Kind::Prepared => preparation.prepared(from, &frame),
+            _ => preparation.fetched(cx, &self.set, &self.flights, from, frame),
+        };
+        match taken {
+            Ok(()) => {}
+            Err(Status::OldEpoch) => cx.out.ask_set(self.set.chunk),
+            Err(status) => self.lost_member(cx, from, status.text()),
+        }
+    }
+
+    /// Goes from `Preparing` to `Reconciling` if everything is known, and the local replica may lead.
+    pub fn try_to_reconcile(&mut self, cx: &mut Context) {
+        let Phase::Preparing(preparation) = &mut self.phase else { unreachable!("the caller has looked") };
+        let (set, chunk) = (&self.set, self.set.chunk);
+        if preparation.waits()
+            || !cx.store.is_quiet(chunk)
+            || !preparation.knows_learners(cx, set, &self.backfill)
+        {
+            return;
+        }
+        let verdict = preparation.judge(cx, set, self.standing, &self.joined);
+        if !matches!(verdict, Verdict::Lead | Verdict::LeadInDoubt(_)) {
+            return self.step_back(cx, verdict);
+        }
+        if self.standing == Standing::Unchecked
+            && preparation.fetch_next(cx, set, &mut self.flights, &self.backfill)
+        {
+            return;
+        }
+        if let Verdict::LeadInDoubt(cs) = verdict {
+            let message = format!(
+                "has the only replica in sync of chunk {chunk}, with a lower version than CS#{cs}. Unless release 0.1 \
+                 wrote that one, this server has lost writes: verify the file"
+            );
+            cx.out.log_event(Severity::Warn, message);
+        }
+        self.standing.advance(Standing::Current);
+        preparation.resume_sequences(cx, set, &mut self.flights, &self.backfill);
+        let (tails, allocated) =
+            (preparation.tails(cx, set, &self.backfill), cx.store.allocated_ranges(chunk));
+        // Replicas that are missing now will lack these ranges.
+        tails.iter().for_each(|blocks| cx.written.note(chunk, set.epoch, blocks));
+        let mut reconciliation =
+            Reconciliation::new(&set.peers(cx.rules.me), &self.backfill, &tails, &allocated);
+        self.backfill.plan(cx, set, preparation, &tails, &allocated, &mut reconciliation);
+        self.enter(Phase::Reconciling(reconciliation));
+        self.pump(cx);
+    }
+
+    /// The chunk can't be served with this set: asks for another one.
+    fn step_back(&mut self, cx: &mut Context, verdict: Verdict) {
+        let me = cx.rules.me;
+        match verdict {
+            Verdict::Yield(why) => self.suspect(cx, me, why),
+            Verdict::Expel(cs, why) => {
+                if (cs, why) == (me, BEHIND) {
+                    self.standing.advance(Standing::Behind);
+                }
+                self.suspect(cx, cs, why)
+            }
+            Verdict::Promote(heir) => self.halt(cx, Some(heir)),
+            Verdict::Halt => self.halt(cx, None),
+            Verdict::Lead | Verdict::LeadInDoubt(_) => unreachable!("it leads"),
+        }
+    }
+
+    /// The only replica in sync is outdated: it serves nothing, and sends nothing to learners.
+    fn halt(&mut self, cx: &mut Context, heir: Option<CsId>) {
+        let ReplicaSet { chunk, epoch, .. } = self.set;
+        self.standing.advance(Standing::Behind);
+        self.joined.extend(heir.filter(|cs| !self.joined.contains(cs)));
+        self.enter(Phase::Idle);
+        // Only a client's request or another set begins the next activation.
+        let is_news = !std::mem::replace(&mut self.is_suspecting, true);
+        match heir {
+            Some(cs) => cx.out.tell_mds(CsRequest::Joined { chunk, epoch, cs }),
+            None if is_news => {
+                tracing::error!(chunk = chunk.0, "last_replica_outdated");
+                let message = format!(
+                    "has the only replica in sync of chunk {chunk}, but another replica has later writes: the chunk is \
+                     not served. Start the other servers of the chunk; or, to accept the loss, restart this one with \
+                     --accept-loss"
+                );
+                cx.out.log_event(Severity::Err, message);
+            }
+            None => {}
+        }
+    }
+
+    /// A member of the set can't be reached, or has failed for this chunk.
+    pub fn lost_member(&mut self, cx: &mut Context, peer: SocketAddr, why: &str) {
+        // An answer may come from the former address of a member.
+        if let Some(cs) = self.set.at(peer).map(|replica| replica.cs) {
+            self.suspect(cx, cs, why);
+        }
+    }
+
+    fn suspect(&mut self, cx: &mut Context, cs: CsId, why: &str) {
+        // The writes stay in flight: a new set takes over their requests, and the same set restarts them when the peer
+        // is back.
+        self.enter(Phase::Idle);
+        if !std::mem::replace(&mut self.is_suspecting, true) {
+            tracing::info!(chunk = self.set.chunk.0, cs = cs.0, why, "suspecting a replica");
+            cx.out.suspect(self.set.report(), cs, why);
+        }
+    }
+
+    /// The metadata service has answered, and has not changed the set: the suspects are needed, and are tried again.
+    pub fn complaint_answered(&mut self) {
+        self.is_suspecting = false;
+    }
+
+    /// Reports complete learners again, because the MDS does not know yet that they are complete.
+    pub fn repeat_joined(&self, cx: &mut Context) {
+        let ReplicaSet { chunk, epoch, .. } = self.set;
+        self.joined.iter().for_each(|&cs| cx.out.tell_mds(CsRequest::Joined { chunk, epoch, cs }));
+    }
+
+    // ---- requests ----
+
+    pub fn on_request(&mut self, cx: &mut Context, conn: ConnId, head: Head, meta: DataMeta, payload: Buf) {
+        if head.kind != Kind::Read {
+            let stored = cx.store.chunk(head.chunk).map_or(LeaseId(0), |info| info.largest_lease);
+            self.largest_lease = self.largest_lease.max(stored);
+        }
+        let request = match ClientRequest::admit(cx, conn, head, meta, payload, self.largest_lease) {
+            Ok(request) => request,
+            Err(status) => return cx.out.reply(conn, &head, done_kind(head.kind), status),
+        };
+        self.mark_busy(cx);
+        if request.writes() {
+            self.largest_lease = self.largest_lease.max(request.lease);
+        } else if self.is_active() && self.load() == 0 {
+            return self.start_read(cx, request); // A shortcut: `pump` would do the same.
+        }
+        self.queue.push_back(request);
+        if matches!(self.phase, Phase::Idle) {
+            self.activate(cx);
+        }
+        self.pump(cx);
+    }
+
+    /// Starts whatever can start: reconciliation, then client requests in order, then the backfill.
+    pub fn pump(&mut self, cx: &mut Context) {
+        if let Phase::Reconciling(reconciliation) = &mut self.phase
+            && reconciliation.advance(cx, &self.set, &mut self.flights)
+        {
+            self.reconciled(cx);
+        }
+        while let Some(request) = self.next_request() {
             match request.body {
-                Body::Read => self.start_read(chunk, request, store, io),
-                _ => self.start_write(chunk, request, store, io),
+                Body::Read => self.start_read(cx, request),
+                Body::Discard | Body::Write { .. } => self.start_write(cx, request),
             }
         }
-        self.backfill_more(chunk, store, io);
+        let may_backfill =
+            !self.backfill.is_done() && self.is_active() && self.set.is_from_mds && !self.copy_failed;
+        if may_backfill && self.backfill.advance(cx, &self.set, &mut self.flights) {
+            self.backfilled(cx);
+        }
+    }
+
+    fn reconciled(&mut self, cx: &mut Context) {
+        if self.set.lacks_minimum() {
+            return self.enter(Phase::Active); // docs/internals/replication.md, invariant 8
+        }
+        // What a client reads from now on must not depend on a copy that a disk could lose unnoticed.
+        let stamps_first = self.flights.needs_stamp() && cx.rules.knows_gaps();
+        if !stamps_first {
+            self.enter(Phase::Active);
+            self.raise_watermark(cx);
+        }
+        if self.flights.needs_stamp() {
+            copy::start_stamp(cx, &self.set, &mut self.flights, &self.backfill);
+        }
+    }
+
+    /// The learners are complete: their tails need not cover everything any more, and the MDS may put them in sync.
+    fn backfilled(&mut self, cx: &mut Context) {
+        // Below the minimum the watermark does not rise, but the learners have everything.
+        let committed = match self.set.lacks_minimum() {
+            true => Sequence(self.flights.last_sequence()),
+            false => self.flights.committed(),
+        };
+        let (done, ReplicaSet { chunk, epoch, .. }) = (std::mem::take(&mut self.backfill), &self.set);
+        for learner in self.set.grant.replicas.iter().filter(|r| done.has_learner(r.addr)) {
+            self.joined.push(learner.cs);
+            copy::send_watermark(cx.out, &self.set, committed, learner.addr);
+            cx.out.tell_mds(CsRequest::Joined { chunk: *chunk, epoch: *epoch, cs: learner.cs });
+        }
     }
 
     /// The first queued request that no earlier one and no write in flight blocks.
-    fn next_request(&mut self, chunk: ChunkId) -> Option<ClientRequest> {
-        let known = self.chunks.get_mut(&chunk)?;
-        let enough = !known.lacks_minimum();
-        let primary = known.primary.as_mut().filter(|p| p.is_active())?;
-        // A secondary may refuse the first write because the chunk is not new. Until then, don't return zeros.
-        let may_read = !primary.unproven || primary.flights.is_empty();
-        let next_fill = primary.to_backfill.last().filter(|_| primary.backfill_waits);
-        let at = (0..primary.queue.len()).find(|&at| {
-            let request = &primary.queue[at];
-            let held = primary.flights.values().any(|f| {
+    fn next_request(&mut self) -> Option<ClientRequest> {
+        if self.queue.is_empty() || !self.is_active() {
+            return None;
+        }
+        let may_write = !self.set.lacks_minimum();
+        // A secondary may refuse the first write because the chunk is not new. Until then, no zeros are returned.
+        let may_read = self.origin == Origin::Proven || self.flights.is_empty();
+        let can_start = |&at: &usize| {
+            let request = &self.queue[at];
+            let is_locked = self.flights.values().any(|flight| {
                 // A copy only reads local data, so reads may overtake it.
-                !(f.fill.is_some() && on(Sabotage::FillWithoutLock))
-                    && (request.writes() || (f.request.is_some() && !on(Sabotage::DirtyReads)))
-                    && overlaps(&f.blocks, &request.blocks)
+                !(flight.is_backfill() && on(Sabotage::FillWithoutLock))
+                    && (request.writes() || flight.client().is_some() && !on(Sabotage::DirtyReads))
+                    && overlaps(&flight.blocks, &request.blocks)
             });
-            let ahead = primary
-                .queue
-                .range(..at)
-                .any(|q| (q.writes() || request.writes()) && overlaps(&q.blocks, &request.blocks));
-            let fill_first = next_fill.is_some_and(|fill| overlaps(&fill.blocks, &request.blocks));
-            !held && !ahead && if request.writes() { enough && !fill_first } else { may_read }
-        })?;
-        primary.queue.remove(at)
+            let conflicts = |earlier: &ClientRequest| {
+                (earlier.writes() || request.writes()) && overlaps(&earlier.blocks, &request.blocks)
+            };
+            let may_start = if request.writes() {
+                may_write && !self.backfill.goes_first(&request.blocks)
+            } else {
+                may_read
+            };
+            may_start && !is_locked && !self.queue.range(..at).any(conflicts)
+        };
+        let at = (0..self.queue.len()).find(can_start)?;
+        self.queue.remove(at)
     }
 
-    fn start_read(&mut self, chunk: ChunkId, request: ClientRequest, store: &mut Store, io: &mut dyn Io) {
-        let primary = self.primary(chunk).expect("it leads");
-        if store.chunk(chunk).is_none() || primary.unproven {
+    /// The watermark for a client's reads at secondaries (`near.rs`), or 0. A write of an earlier holder of the file that
+    /// is still in progress may not have reached them: a block would change after the new holder has read it.
+    fn watermark_for_reads(&self, request: &ClientRequest) -> Sequence {
+        let is_safe = request.head.has(flags::NEAR) && self.is_active() && self.origin == Origin::Proven && {
+            let in_flight = self.flights.values().filter_map(Flight::client).map(|write| &write.request);
+            in_flight.chain(&self.queue).all(|other| !other.writes() || other.lease == request.lease)
+        };
+        if is_safe { self.flights.committed() } else { Sequence(0) }
+    }
+
+    fn start_read(&mut self, cx: &mut Context, request: ClientRequest) {
+        assert!(self.is_active(), "a chunk is read before it is reconciled");
+        let chunk = self.set.chunk;
+        if cx.store.chunk(chunk).is_none() || self.origin != Origin::Proven {
             // The chunk was never written, or it was moved away and deleted here and the client has an old map. The
             // other replicas know which is true.
-            if let Some(primary) = self.primary_mut(chunk) {
-                primary.queue.push_front(request);
-            }
-            return self.reprepare(chunk, store, io);
+            self.queue.push_front(request);
+            return self.activate_with_prepare(cx);
         }
-        let ClientRequest { conn, head, blocks, lease, since, .. } = request;
-        let watermark = primary.watermark_for_reads(&head, lease);
-        let ticket = self.ticket(Purpose::Read { conn, head, watermark, since, began: io.now() });
+        let watermark = self.watermark_for_reads(&request);
+        let ClientRequest { conn, head, blocks, since, .. } = request;
+        let ticket = cx.out.ticket(Purpose::Read { conn, head, watermark, since, began: cx.io.now() });
         // The store runs overlapping operations in the order of submission, so a later write waits for this read.
         let count = blocks.end - blocks.start;
-        if head.has(flags::NO_DATA) {
-            store.sums(io, ticket, chunk, blocks.start, count, false);
-        } else {
-            store.read(io, ticket, chunk, blocks.start * BLOCK, count * BLOCK);
+        match head.has(flags::NO_DATA) {
+            true => cx.store.sums(cx.io, ticket, chunk, blocks.start, count, false),
+            false => cx.store.read(cx.io, ticket, chunk, blocks.start * BLOCK, count * BLOCK),
         }
     }
 
-    fn start_write(&mut self, chunk: ChunkId, request: ClientRequest, store: &mut Store, io: &mut dyn Io) {
-        let me = self.me;
-        let (is_last, partial) = (self.has_damaged_last_copy(chunk), self.partial_flag());
-        let Some(known) = self.chunks.get_mut(&chunk) else { return };
-        let epoch = known.epoch;
-        let members: Peers = secondaries(&known.grant, me).map(|r| r.addr).collect();
-        let Some(primary) = known.primary.as_mut() else { return };
-        let now = io.now();
+    /// Whether the local write must wait for the secondaries, because one of them may refuse it: reconciling it afterwards
+    /// would use reserved space. `Err`: there is no space for it.
+    fn must_defer(&self, cx: &mut Context, request: &ClientRequest, peers: &Peers) -> Result<bool, Status> {
+        if !matches!(request.body, Body::Write { .. }) {
+            return Ok(false);
+        }
+        let now = cx.io.now();
         let was_full = |within: Duration| {
-            let refused = |addr: &SocketAddr| self.full.get(addr).is_some_and(|at| now.since(*at) < within);
-            members.iter().any(|addr| refused(addr) && !primary.learners.contains_key(addr))
+            let has_refused = |peer| cx.peers.full.get(peer).is_some_and(|at| now.since(*at) < within);
+            peers.iter().any(|peer| has_refused(peer) && !self.backfill.has_learner(*peer))
         };
-        let has_data = matches!(request.body, Body::Write { .. });
-        let may_be_refused = has_data && was_full(WAS_FULL_FOR) && store.needs_room(chunk, &request.blocks);
-        let not_asked_for = if primary.learners.is_empty() { FULL_FOR } else { WAS_FULL_FOR };
-        // If the local store is full, refuse the write before forwarding it; otherwise the replicas would differ.
-        let is_full_here = has_data && store.is_full_for(io, chunk, &request.blocks);
-        if is_full_here || may_be_refused && was_full(not_asked_for) {
-            let (conn, head) = request.origin();
-            return self.reply(conn, &head, done_kind(head.kind), Status::NoSpace);
+        let may_be_refused = was_full(WAS_FULL_FOR) && cx.store.needs_room(self.set.chunk, &request.blocks);
+        let is_refused =
+            may_be_refused && was_full(if self.backfill.is_done() { FULL_FOR } else { WAS_FULL_FOR });
+        // A write that only the local store refuses would leave the replicas different.
+        match cx.store.is_full_for(cx.io, self.set.chunk, &request.blocks) || is_refused {
+            true => Err(Status::NoSpace),
+            false => Ok(may_be_refused),
         }
-        let sequence = primary.take_sequence();
-        if primary.unproven {
-            known.standing.advance(Standing::PresumedNew);
-        }
-        let stamp = Stamp {
-            epoch,
-            sequence: Sequence(sequence),
-            committed: Sequence(if on(Sabotage::EarlyWatermark) { sequence } else { primary.committed }),
-            lease: request.lease,
-            is_partial: false,
+    }
+
+    fn start_write(&mut self, cx: &mut Context, request: ClientRequest) {
+        assert!(self.is_active() && !self.set.lacks_minimum(), "a chunk is written that must not be");
+        let (ReplicaSet { chunk, epoch, .. }, peers, now) =
+            (&self.set, self.set.peers(cx.rules.me), cx.io.now());
+        let (chunk, epoch) = (*chunk, *epoch);
+        let is_deferred = match self.must_defer(cx, &request, &peers) {
+            Ok(is_deferred) => is_deferred,
+            Err(status) => return request.answer(cx.out, status),
         };
-        self.written.note(chunk, epoch, &request.blocks);
-        self.repairs.overwritten(chunk, &request.blocks);
-        let activation = primary.activation;
-        self.last_forward += 1;
-        let forward = self.last_forward;
-        let (head, mut meta, payload) = request.forward(forward, chunk, epoch, sequence);
-        // Don't use a chain while learners are filled: a late chain restarts the activation, and with it the fill.
-        let chain =
-            self.chains.takes(payload.len(), &members, io.now()).filter(|_| primary.learners.is_empty());
-        let flight = Flight {
-            forward,
-            blocks: request.blocks.clone(),
-            request: Some(request),
-            waiting: members.clone(),
-            times: Some((io.now(), Times::new())),
-            chain,
-            ..Flight::default()
-        };
-        primary.flights.insert(sequence, flight);
-        for addr in members {
-            let mut head = head;
-            meta.committed = primary.watermark_for(&addr, stamp.committed);
-            if primary.is_incomplete(&addr) {
-                head.flags |= partial;
-            }
-            if primary.expect_empty.remove(&addr) {
+        let sequence = Sequence(self.flights.last_sequence() + 1);
+        let committed = if on(Sabotage::EarlyWatermark) { sequence } else { self.flights.committed() };
+        let (mut head, mut meta, payload) = request.forward(cx.out.next_forward(), &self.set, sequence);
+        if self.origin != Origin::Proven {
+            self.standing.advance(Standing::PresumedNew);
+            if std::mem::replace(&mut self.origin, Origin::Unproven) == Origin::Unwritten {
                 head.flags |= flags::EXPECT_EMPTY | flags::GRANT;
             }
-            if chain.is_some() {
-                head.flags |= flags::CHAIN | flags::GRANT;
-            }
-            meta.grant = head.has(flags::GRANT).then(|| known.grant.clone());
-            let comes_later = chain.is_some_and(|first| first != addr);
-            let payload = if comes_later { Buf::empty() } else { payload.clone() };
-            self.actions.push(Action::ToPeer(addr, Frame::data(head, &meta, payload)));
         }
-        let offset_bytes = head.offset_bytes;
+        // No chain is used during a backfill: a late one restarts the activation, and with it the backfill.
+        let chain = cx.chains.takes(payload.len(), &peers, now).filter(|_| self.backfill.is_done());
+        if chain.is_some() {
+            head.flags |= flags::CHAIN | flags::GRANT;
+        }
+        meta.grant = head.has(flags::GRANT).then(|| self.set.grant.clone());
+        for &peer in &peers {
+            let partial = if self.backfill.is_incomplete(peer) { cx.rules.partial_flag() } else { 0 };
+            meta.committed = self.backfill.watermark_for(peer, committed);
+            let payload =
+                if chain.is_some_and(|first| first != peer) { Buf::empty() } else { payload.clone() };
+            cx.out.send(peer, Frame::data(Head { flags: head.flags | partial, ..head }, &meta, payload));
+        }
+        cx.note_write(chunk, epoch, &request.blocks);
+        let stamp = Stamp { epoch, sequence, committed, lease: request.lease, is_partial: false };
+        let Head { offset_bytes, length_bytes, .. } = head;
+        let is_last = cx.verify.is_last_and_damaged(&self.set);
         let own = WriteOp { chunk, stamp, offset_bytes, payload, crcs: meta.crcs, is_owed: false, is_last };
-        if may_be_refused && let Some(flight) = primary.flights.get_mut(sequence) {
-            // Store locally last: if a secondary refused the write later, reconciling would use reserved space.
-            (flight.local, flight.last) = (true, Some(Box::new(own)));
-            return store.announce(chunk, stamp.sequence);
-        }
-        let ticket = self.ticket(Purpose::Flight { chunk, activation, sequence });
-        if head.kind == Kind::ForwardDiscard {
-            store.discard(
-                io,
-                ticket,
-                DiscardOp { chunk, stamp, offset_bytes, length_bytes: head.length_bytes },
-            );
+        let mut deferred = None;
+        if is_deferred {
+            cx.store.announce(chunk, sequence);
+            deferred = Some(Box::new(own));
         } else {
-            store.write(io, ticket, own);
+            let ticket = self.flights.ticket(cx.out, chunk, PrimaryStep::Store { sequence: sequence.0 });
+            match head.kind {
+                Kind::Forward => cx.store.write(cx.io, ticket, own),
+                _ => cx.store.discard(cx.io, ticket, DiscardOp { chunk, stamp, offset_bytes, length_bytes }),
+            }
+        }
+        let blocks = request.blocks.clone();
+        let cargo = Cargo::Client(ClientWrite { request, times: Some((now, Times::new())), chain, deferred });
+        let flight = Flight {
+            forward: head.request,
+            blocks,
+            cargo,
+            awaits_store: !is_deferred,
+            waiting: peers,
+            failed: None,
+        };
+        assert_eq!(self.flights.start(flight), sequence.0);
+    }
+
+    // ---- completions ----
+
+    /// The store has finished an operation of this activation.
+    pub fn on_store(&mut self, cx: &mut Context, step: PrimaryStep, result: Result<Done, StoreError>) {
+        match (step, result) {
+            (PrimaryStep::Store { sequence }, result) => self.stored_here(cx, sequence, result.err()),
+            (PrimaryStep::ReadCopy { sequence, give_up }, Ok(Done::Read { data, crcs })) => {
+                self.copy_read(cx, sequence, give_up, data, crcs)
+            }
+            (PrimaryStep::ReadCopy { .. }, Ok(other)) => unreachable!("a copy ends with {other:?}"),
+            (PrimaryStep::ReadCopy { sequence, .. }, Err(error)) => {
+                self.copy_met_damage(cx, sequence, &error)
+            }
+            (PrimaryStep::RecordEpoch | PrimaryStep::StoreNewer, Ok(_)) => {
+                // In any other phase, a member was lost meanwhile.
+                if let Phase::Preparing(preparation) = &mut self.phase {
+                    preparation.stored();
+                }
+            }
+            (PrimaryStep::StoreNewer, Err(StoreError::NoSpace)) => {
+                self.suspect(cx, cx.rules.me, "it has no space for the later writes of another replica")
+            }
+            (PrimaryStep::RecordEpoch | PrimaryStep::StoreNewer, Err(error)) => {
+                cx.report_damaged(self.set.chunk, Some(&self.set), &error)
+            }
         }
     }
 
-    pub(super) fn local_done(
-        &mut self,
-        chunk: ChunkId,
-        activation: u64,
-        sequence: u64,
-        result: Result<Done, StoreError>,
-        store: &mut Store,
-        io: &mut dyn Io,
-    ) {
-        let me = self.me;
-        let Some(primary) = self.current(chunk, activation) else { return };
-        let Some(flight) = primary.flights.get_mut(sequence) else { return };
-        flight.local = true;
-        let took = flight.times.as_mut().map(|(began, times)| {
-            let took = io.now().since(*began);
-            times.push((me, took));
-            took
-        });
-        if let Err(error) = result {
+    fn stored_here(&mut self, cx: &mut Context, sequence: u64, error: Option<StoreError>) {
+        let (flight, now) = (self.flights.get_mut(sequence), cx.io.now());
+        assert!(std::mem::take(&mut flight.awaits_store), "write {sequence} is stored twice");
+        if let Cargo::Client(ClientWrite { times: Some((began, times)), .. }) = &mut flight.cargo {
+            times.push((cx.rules.me, now.since(*began)));
+            cx.latency.io_took(now.since(*began), now);
+        }
+        if let Some(error) = error {
             flight.failed = Some(status_of(&error));
             if !matches!(error, StoreError::NoSpace | StoreError::BadRequest(_)) {
-                self.report_damaged_copy(chunk, &error, store);
+                cx.report_damaged(self.set.chunk, Some(&self.set), &error);
                 // Another replica takes over the requests in progress. If none can, the client gets the error.
-                if !self.damaged.is_kept(chunk) {
+                if !cx.verify.is_kept(self.set.chunk) {
                     return;
                 }
             }
         }
-        if let Some(took) = took {
-            self.latency.io_took(took, io.now());
-        }
-        self.finish_flight(chunk, sequence, store, io);
+        self.try_to_finish(cx, sequence);
     }
 
-    pub(super) fn on_stored(&mut self, from: SocketAddr, head: &Head, store: &mut Store, io: &mut dyn Io) {
-        if head.has(flags::CLIENTS_WORK) {
-            self.pace.client_works_there(io.now());
-        }
-        let known = self.chunks.get_mut(&head.chunk).filter(|k| k.epoch == head.epoch);
-        let Some(Known { grant, primary: Some(primary), standing, .. }) = known else { return };
-        let Some((sequence, flight)) = primary.flights.of_forward(head.request) else { return };
+    /// A secondary has answered a Forward.
+    pub fn on_stored(&mut self, cx: &mut Context, from: SocketAddr, head: &Head) {
+        let Some((sequence, flight)) = self.flights.of_forward(head.request) else {
+            return; // It is of an earlier activation.
+        };
         match head.status {
             Status::Ok => {
                 flight.has_stored(from);
-                if let Some((began, times)) = &mut flight.times
-                    && let Some(replica) = grant.replicas.iter().find(|r| r.addr == from)
+                if let Cargo::Client(ClientWrite { times: Some((began, times)), .. }) = &mut flight.cargo
+                    && let Some(replica) = self.set.at(from)
                 {
-                    times.push((replica.cs, io.now().since(*began)));
+                    times.push((replica.cs, cx.io.now().since(*began)));
                 }
-                self.finish_flight(head.chunk, sequence, store, io);
+                self.try_to_finish(cx, sequence);
             }
-            Status::OldEpoch => self.actions.push(Action::ToMds(CsRequest::AskSet { chunk: head.chunk })),
+            Status::OldEpoch => cx.out.ask_set(head.chunk),
             // It holds unexpected data, or has lost its data: reconcile, then send the write again.
             Status::NotEmpty => {
-                standing.advance(Standing::Refuted);
-                self.reprepare(head.chunk, store, io)
+                self.standing.advance(Standing::Refuted);
+                self.activate_with_prepare(cx)
             }
-            Status::UnknownChunk => self.reprepare(head.chunk, store, io),
-            // It has no room for data that the others hold, so the set must do without it for now.
-            Status::NoSpace if flight.request.is_none() || primary.learners.contains_key(&from) => {
-                self.lost_member(head.chunk, from, head.status.text())
-            }
-            Status::NoSpace => {
-                self.full.insert(from, io.now());
+            Status::UnknownChunk => self.activate_with_prepare(cx),
+            Status::NoSpace if flight.client().is_some() && !self.backfill.has_learner(from) => {
+                cx.peers.full.insert(from, cx.io.now());
                 flight.has_stored(from);
                 flight.failed = Some(Status::NoSpace);
-                self.finish_flight(head.chunk, sequence, store, io);
+                self.try_to_finish(cx, sequence);
             }
-            status => self.lost_member(head.chunk, from, status.text()),
+            // Also if it has no space for data that the others hold: the set must do without it for now.
+            status => self.lost_member(cx, from, status.text()),
         }
     }
 
-    /// Completes a write when all members have stored it.
-    pub(super) fn finish_flight(
-        &mut self,
-        chunk: ChunkId,
-        sequence: u64,
-        store: &mut Store,
-        io: &mut dyn Io,
-    ) {
-        let Some(known) = self.chunks.get_mut(&chunk) else { return };
-        let lacks_minimum = known.lacks_minimum();
-        let Some(primary) = known.primary.as_mut() else { return };
-        let all_have = |f: &Flight| f.waiting.is_empty() || on(Sabotage::AckBeforeSecondaries);
-        let done = primary.flights.get(sequence).is_some_and(|f| f.local && all_have(f));
-        if !done {
+    /// Completes a write if all members have stored it.
+    fn try_to_finish(&mut self, cx: &mut Context, sequence: u64) {
+        let (flight, chunk) = (self.flights.get_mut(sequence), self.set.chunk);
+        if flight.awaits_store || !flight.waiting.is_empty() && !on(Sabotage::AckBeforeSecondaries) {
             return;
         }
-        if let Some(flight) = primary.flights.get_mut(sequence)
-            && let Some(own) = flight.last.take().filter(|_| flight.failed.is_none())
+        if let Cargo::Client(write) = &mut flight.cargo
+            && let Some(own) = write.deferred.take().filter(|_| flight.failed.is_none())
         {
-            // All others had room, so store it here now. The time it takes is not comparable with theirs.
-            (flight.local, flight.times) = (false, None);
-            self.repairs.overwritten(chunk, &flight.blocks);
-            let activation = primary.activation;
-            let ticket = self.ticket(Purpose::Flight { chunk, activation, sequence });
-            return store.write(io, ticket, *own);
+            // All others had space. The time that the local write takes is not comparable with theirs.
+            (flight.awaits_store, write.times) = (true, None);
+            cx.verify.overwritten(chunk, &flight.blocks);
+            let ticket = self.flights.ticket(cx.out, chunk, PrimaryStep::Store { sequence });
+            return cx.store.write(cx.io, ticket, *own);
         }
-        let flight = primary.flights.remove(sequence).expect("just seen");
-        if let (Some((_, times)), None) = (&flight.times, flight.failed) {
-            self.slow.took(times);
-        }
-        if let Some(began) = flight.fill {
-            self.pace.took(io.now().since(began));
-        }
+        let Flight { cargo, failed, .. } = self.flights.remove(sequence);
         // A failed write may exist on some replicas only, so it must stay in the tail until it is reconciled.
-        if flight.failed.is_none() && primary.phase == Phase::Active {
-            primary.unproven = false;
-            known.standing.advance(Standing::Current);
-            if flight.request.is_some() || flight.is_stamp {
-                primary.recorded_by_all = primary.recorded_by_all.max(sequence);
+        if failed.is_none() && !matches!(self.phase, Phase::Idle) {
+            if !matches!(cargo, Cargo::Copy { .. }) {
+                self.flights.note_recorded(sequence);
             }
-            if !lacks_minimum {
-                store.note_committed(chunk, primary.raise_watermark());
-                self.uncommitted_notes.insert(chunk);
+            if self.is_active() {
+                self.origin = Origin::Proven;
+                self.standing.advance(Standing::Current);
+                self.raise_watermark(cx);
             }
         }
-        let watermark = flight.request.as_ref().map(|r| primary.watermark_for_reads(&r.head, r.lease));
-        if flight.failed.is_none() && flight.is_stamp && primary.phase == Phase::Reconciling {
-            primary.recorded_by_all = sequence;
-        }
-        if flight.is_stamp && self.level < FeatureLevel::L2 {
+        match cargo {
+            Cargo::Client(write) => self.acknowledge(cx, &write, failed.unwrap_or(Status::Ok)),
+            Cargo::Copy { reason: CopyReason::Backfill { began }, .. } => {
+                cx.pace.took(cx.io.now().since(began))
+            }
             // The others may not have been sent the stamp, and the next Prepare would find them behind.
-            self.send_watermark(chunk);
+            Cargo::Stamp if cx.rules.level < FeatureLevel::L2 => self.send_watermark(cx),
+            Cargo::Copy { .. } | Cargo::Stamp => {}
         }
-        if let Some((request, watermark)) = flight.request.zip(watermark) {
-            let (conn, head) = request.origin();
-            let now = io.now();
-            self.latency.write_took(now.since(request.since), now);
-            let status = flight.failed.unwrap_or(Status::Ok);
-            let times = flight.times.as_ref().map(|(began, times)| (*began, &times[..]));
-            self.note_trace(&head, status, request.since, times, io);
-            self.stats.writes += 1;
-            if head.kind == Kind::Write && status == Status::Ok {
-                let blocks = request.blocks.end - request.blocks.start;
-                self.stats.write_bytes += u64::from(blocks) * u64::from(BLOCK);
-            }
-            self.acknowledge(conn, &head, status, watermark);
-        }
-        if flight.failed.is_some() {
-            // The write may exist on some replicas only: reconcile.
-            return self.reprepare(chunk, store, io);
-        }
-        self.pump(chunk, store, io);
-    }
-
-    /// A member of the set can't be reached, or has failed for this chunk.
-    pub(super) fn lost_member(&mut self, chunk: ChunkId, peer: SocketAddr, why: &str) {
-        let Some(known) = self.chunks.get_mut(&chunk) else { return };
-        let Some(primary) = known.primary.as_mut() else { return };
-        let Some(replica) = known.grant.replicas.iter().find(|r| r.addr == peer) else { return };
-        if std::mem::replace(&mut primary.suspected, true) {
-            return;
-        }
-        // Keep the writes in flight: a new set takes over their requests, and the same set restarts them when the peer
-        // is back.
-        primary.enter(Phase::Idle);
-        tracing::info!(chunk = chunk.0, cs = replica.cs.0, why, "suspecting a replica");
-        let report = ChunkReport { chunk, epoch: known.epoch };
-        match self.actions.last_mut() {
-            // Add the chunk to the previous Suspect, so that a broken connection causes a single report.
-            Some(Action::ToMds(CsRequest::Suspect { chunks, cs, reason }))
-                if *cs == [replica.cs] && *reason == *why && chunks.len() < MOST_REPORTED =>
-            {
-                chunks.push(report)
-            }
-            _ => self.actions.push(Action::ToMds(CsRequest::Suspect {
-                chunks: vec![report],
-                cs: vec![replica.cs],
-                reason: why.to_string(),
-            })),
+        match failed {
+            Some(_) => self.activate_with_prepare(cx),
+            None => self.pump(cx),
         }
     }
 
-    pub(super) fn send_commit_notes(&mut self) {
-        for chunk in std::mem::take(&mut self.uncommitted_notes) {
-            if self.primary(chunk).is_some_and(|p| p.is_active() && !p.flights.is_empty()) {
-                self.uncommitted_notes.insert(chunk);
-            } else {
-                self.send_watermark(chunk);
-            }
+    fn acknowledge(
+        &self,
+        cx: &mut Context,
+        ClientWrite { request, times, .. }: &ClientWrite,
+        status: Status,
+    ) {
+        let now = cx.io.now();
+        if let (Some((_, times)), Status::Ok) = (times, status) {
+            cx.slow.took(times);
+        }
+        cx.latency.write_took(now.since(request.since), now);
+        let times = times.as_ref().map(|(began, times)| (*began, &times[..]));
+        cx.traces.note(&request.head, status, request.since, times, cx.io);
+        cx.stats.writes += 1;
+        if request.head.kind == Kind::Write && status == Status::Ok {
+            cx.stats.write_bytes += request.blocks.len() as u64 * u64::from(BLOCK);
+        }
+        request.acknowledge(cx.out, status, self.watermark_for_reads(request));
+    }
+
+    fn raise_watermark(&mut self, cx: &mut Context) {
+        assert!(self.is_active(), "the watermark rises while replicas may differ");
+        if !self.set.lacks_minimum() {
+            cx.store.note_committed(self.set.chunk, self.flights.raise_watermark());
+            cx.agenda.watermarks.insert(self.set.chunk);
         }
     }
 
-    fn send_watermark(&mut self, chunk: ChunkId) {
-        let Some(known) = self.chunks.get(&chunk) else { return };
-        let Some(primary) = known.primary.as_ref().filter(|p| p.is_active()) else { return };
-        let (epoch, committed) = (known.epoch, primary.committed);
-        let informed = |r: &&wire::Replica| !primary.learners.contains_key(&r.addr);
-        let peers: Peers = secondaries(&known.grant, self.me).filter(informed).map(|r| r.addr).collect();
-        peers.into_iter().for_each(|peer| self.send_commit_note(chunk, epoch, committed, peer));
+    /// Tells the secondaries the watermark, unless the chunk is not active.
+    pub fn send_watermark(&self, cx: &mut Context) {
+        for replica in self
+            .set
+            .secondaries(cx.rules.me)
+            .filter(|r| self.is_active() && !self.backfill.has_learner(r.addr))
+        {
+            copy::send_watermark(cx.out, &self.set, self.flights.committed(), replica.addr);
+        }
     }
 
-    pub(super) fn send_commit_note(&mut self, chunk: ChunkId, epoch: Epoch, committed: u64, to: SocketAddr) {
-        let mut head = Head::new(Kind::CommitNote, 0);
-        (head.chunk, head.epoch, head.flags) = (chunk, epoch, flags::ONE_WAY);
-        let meta = DataMeta { committed: Sequence(committed), ..DataMeta::default() }.encode();
-        self.actions.push(Action::ToPeer(to, Frame::new(head, &meta, Buf::empty())));
+    // ---- copies ----
+
+    fn copy_read(&mut self, cx: &mut Context, sequence: u64, give_up: bool, data: Buf, crcs: BlockCrcs) {
+        let committed = match self.phase {
+            Phase::Active => self.flights.committed(),
+            Phase::Reconciling(_) => Sequence(0),
+            Phase::Idle => return, // A member was lost meanwhile, so the next activation copies this again.
+            Phase::Preparing(_) => unreachable!("a copy is older than its activation"),
+        };
+        let flight = self.flights.get_mut(sequence);
+        // A range planned without its map page may contain holes: the others need no space for them.
+        let runs = runs_of_extents(&flight.blocks, &crcs);
+        if !matches!(runs[..], [(_, false)]) {
+            let Cargo::Copy { to, reason } = self.flights.remove(sequence).cargo else {
+                unreachable!("it is a copy")
+            };
+            match &mut self.phase {
+                Phase::Reconciling(reconciliation) => {
+                    runs.into_iter().for_each(|(blocks, is_hole)| match is_hole {
+                        true => reconciliation.clear(blocks, to.clone()),
+                        false => reconciliation.copy(blocks),
+                    })
+                }
+                _ => self.backfill.split(cx, &self.set, &mut self.flights, runs, to[0], reason),
+            }
+            return self.pump(cx);
+        }
+        let has_gone = give_up && crcs.contains(&BlockCrc::GONE);
+        let mut meta = DataMeta { sequence: Sequence(sequence), committed, crcs, ..DataMeta::default() };
+        copy::send(cx, &self.set, &self.backfill, flight, &mut meta, &data);
+        flight.awaits_store = has_gone;
+        let first = flight.blocks.start;
+        self.flights.progressed_at = cx.io.now();
+        if has_gone {
+            copy::store_as_gone(cx, &self.set, &self.flights, first, meta, data);
+        }
     }
 
-    /// Retries chunks whose requests make no progress, and answers clients after a while.
-    pub(super) fn review_stuck(&mut self, now: Timestamp, store: &mut Store, io: &mut dyn Io) {
-        let mut again = Vec::new();
-        let mut busy = Vec::new();
-        for &chunk in &self.busy {
-            let Some(known) = self.chunks.get_mut(&chunk) else { continue };
-            let lacks_minimum = known.lacks_minimum();
-            let Some(primary) = known.primary.as_mut() else { continue };
-            let before = busy.len();
-            while primary.queue.front().is_some_and(|q| now.since(q.since) > PATIENCE) {
-                busy.extend(primary.queue.pop_front());
-            }
-            if lacks_minimum && busy.len() > before {
-                // The minimum may have been lowered.
-                self.actions.push(Action::ToMds(CsRequest::AskSet { chunk }));
-            }
-            let reachable = secondaries(&known.grant, self.me).all(|r| !self.down.contains(&r.addr));
-            if primary.phase == Phase::Idle && !primary.suspected && primary.load() > 0 && reachable {
-                again.push(chunk);
-            }
+    /// Local data for a copy can't be read.
+    fn copy_met_damage(&mut self, cx: &mut Context, sequence: u64, error: &StoreError) {
+        let (flight, chunk) = (self.flights.get_mut(sequence), self.set.chunk);
+        // Repair can't help if not even the rescue of the readable blocks succeeds.
+        match error.is_damage() && !cx.verify.may_give_up(chunk) {
+            true => cx.met_damage(chunk, Some(&self.set), flight.blocks.clone(), error),
+            false => cx.report_damaged(chunk, Some(&self.set), error),
         }
-        for request in busy {
-            let (conn, head) = request.origin();
-            self.note_trace(&head, Status::Busy, request.since, None, io);
-            self.reply(conn, &head, done_kind(head.kind), Status::Busy);
+        // A backfill is planned again later, and must not delay writes until then. Reconciliation, in contrast, must be
+        // complete before any write.
+        let is_left_to_learner =
+            flight.is_backfill() && self.backfill.piece_failed(self.flights.remove(sequence));
+        if !is_left_to_learner {
+            self.copy_failed = true;
+            self.ask_to_give_up(cx);
         }
-        for chunk in again {
-            self.activate(chunk, store, io);
+        self.pump(cx);
+    }
+
+    /// Asks whether blocks may be given up, if a copy needs that and no other replica can lead.
+    pub fn ask_to_give_up(&self, cx: &mut Context) {
+        if self.copy_failed {
+            cx.verify.ask_to_give_up(cx.out, &self.set, cx.io.now());
         }
     }
 }

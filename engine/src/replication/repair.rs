@@ -1,5 +1,5 @@
 //! Block repair: a replica replaces its damaged blocks with those of other replicas, and stays in its set
-//! (docs/internals/damage.md, "Block repair"). [`Repairs`] decides; `heal.rs` carries out its [`Step`]s.
+//! (docs/internals/damage.md, "Block repair"). [`Repairs`] decides; `verify.rs` carries out its [`Step`]s.
 //!
 //! A job verifies a chunk piece by piece, first where the damage was met. For each piece it reads the recorded checksums,
 //! then the data, and asks one donor after the other for the blocks that are unreadable.

@@ -1,230 +1,278 @@
-//! A chunk server as secondary: stores what the primary forwards, and adopts epochs.
+//! This shard as a secondary of other primaries: it stores what they forward, and adopts their epochs.
+//!
+//! Invariants:
+//! - a write of an older epoch than the known one is refused, and so is one that no Prepare of its epoch has preceded,
+//!   except the first write of a new chunk;
+//! - a Prepare is answered only when its epoch is durable and nothing is in flight on the chunk, so that the tail is whole.
 
 use super::backfill::EVERYTHING;
-use super::primary::BLOCK;
+use super::chain::{Forward, pass_on};
+use super::chunk::Chunks;
+use super::context::Context;
+use super::outbox::Purpose;
 use super::version::Standing;
-use super::{Action, Known, Purpose, Replication};
-use crate::store::{DiscardOp, Stamp, Store, WriteOp};
+use super::{BLOCK, status_of};
+use crate::store::{DiscardOp, Stamp, StoreError, WriteOp};
 use shards::sabotage::{Sabotage, on};
-use shards::{Buf, ConnId, Io, Timestamp};
+use shards::sorted::SortedSet;
+use shards::{Buf, ConnId, Timestamp};
 use std::time::Duration;
-use wire::cs_api::CsRequest;
 use wire::data::{Prepared4, first_mismatch};
 use wire::{ChunkId, DataMeta, Epoch, Frame, Head, Kind, LeaseId, Prepared, Status, encode, flags};
 
 /// A Prepare waits this long for the metadata service. A new master is found sooner.
-const UNSURE_FOR: Duration = Duration::from_secs(5);
+const SET_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Replication {
-    pub(super) fn on_forward(&mut self, conn: ConnId, frame: Frame, store: &mut Store, io: &mut dyn Io) {
-        let head = frame.head;
+#[derive(Default)]
+pub(super) struct Follower {
+    /// Prepares that wait for the metadata service to tell the set (`Chunks::must_ask`), and since when.
+    awaiting_set: Vec<(Timestamp, ConnId, Frame)>,
+    /// Prepares whose epoch is durable, and which wait until nothing is in flight on the chunk.
+    awaiting_quiet: Vec<(ConnId, Head)>,
+    /// Chunks that a primary took for new although they are not. Its writes are refused until it sends a Prepare.
+    mistaken_for_new: SortedSet<ChunkId>,
+}
+
+impl Follower {
+    pub fn len(&self) -> usize {
+        self.awaiting_set.len() + self.awaiting_quiet.len()
+    }
+
+    pub fn forget(&mut self, chunk: ChunkId) {
+        self.mistaken_for_new.remove(&chunk);
+    }
+
+    // ---- writes ----
+
+    pub fn on_forward(&mut self, cx: &mut Context, chunks: &mut Chunks, conn: ConnId, frame: Frame) {
+        let Frame { head, meta, payload } = frame;
         if !head.has(flags::FILL) {
-            self.pace.client_works_here(io.now());
+            cx.pace.client_works_here(cx.io.now());
         }
-        let meta = match DataMeta::decode(&frame.meta) {
+        let meta = match DataMeta::decode(&meta) {
             Ok(meta) => meta,
             Err(why) => {
                 tracing::warn!(%why, "malformed forward");
-                return self.reply(conn, &head, Kind::Stored, Status::BadRequest);
+                return cx.out.reply(conn, &head, Kind::Stored, Status::BadRequest);
             }
         };
-        if let Err(status) = self.accepts_forward(&head, store) {
-            if status == Status::NotEmpty {
-                self.mistaken_for_new.insert(head.chunk);
-            }
-            return self.reply(conn, &head, Kind::Stored, status);
+        if let Err(status) = self.admit(cx, chunks, &head) {
+            return cx.out.reply(conn, &head, Kind::Stored, status);
         }
         if head.kind == Kind::Stamp {
-            let stamp = Stamp {
-                epoch: head.epoch,
-                sequence: meta.sequence,
-                is_partial: head.has(flags::PARTIAL),
-                ..Stamp::default()
-            };
-            let ticket = self.ticket(Purpose::Forwarded { conn, head, began: io.now() });
-            return store.stamp(io, ticket, head.chunk, stamp);
+            let is_partial = head.has(flags::PARTIAL);
+            let stamp = Stamp { epoch: head.epoch, sequence: meta.sequence, is_partial, ..Stamp::default() };
+            let ticket = cx.out.ticket(Purpose::Forwarded { conn, head, began: cx.io.now() });
+            return cx.store.stamp(cx.io, ticket, head.chunk, stamp);
         }
         if let Some(grant) = &meta.grant {
-            self.adopt(head.chunk, head.epoch, grant, store, io);
+            chunks.adopt(cx, head.chunk, head.epoch, grant);
         }
         if head.has(flags::EXPECT_EMPTY) {
-            self.comparison_begins(head.chunk);
+            comparison_begins(chunks, head.chunk);
         }
-        if head.has(flags::CHAIN) && frame.payload.is_empty() {
-            return self.on_announced(conn, head, meta, store, io);
-        }
-        if head.kind == Kind::Forward && first_mismatch(&frame.payload, &meta.crcs).is_some() {
-            return self.reply(conn, &head, Kind::Stored, Status::Checksum);
-        }
-        self.store_forward(conn, head, meta, frame.payload, store, io);
-    }
-
-    /// Stores a write from the primary, and passes it on if it came along a chain.
-    pub(super) fn store_forward(
-        &mut self,
-        conn: ConnId,
-        head: Head,
-        meta: DataMeta,
-        payload: Buf,
-        store: &mut Store,
-        io: &mut dyn Io,
-    ) {
-        if head.has(flags::CHAIN) {
-            self.pass_on(&head, &meta, &payload);
-        }
-        let stamp = Stamp {
-            epoch: head.epoch,
-            sequence: meta.sequence,
-            committed: meta.committed,
-            lease: meta.lease,
-            is_partial: head.has(flags::PARTIAL),
-        };
-        let length = if head.kind == Kind::Forward { payload.len() as u32 } else { head.length_bytes };
-        let blocks = head.offset_bytes / BLOCK..head.offset_bytes.saturating_add(length).div_ceil(BLOCK);
-        self.note_write(head.chunk, head.epoch, &blocks);
-        let is_of_client = meta.lease != LeaseId::default();
-        if is_of_client {
-            self.advance_standing(head.chunk, Standing::Current);
-            self.watermark_came(&head, meta.committed);
-        }
-        let ticket = self.ticket(Purpose::Forwarded { conn, head, began: io.now() });
-        if head.kind == Kind::ForwardDiscard {
-            let is_valid = !blocks.is_empty() && blocks.end <= EVERYTHING.end;
-            if head.has(flags::FILL)
-                && is_valid
-                && self.damaged.contains(head.chunk)
-                && store.chunk(head.chunk).is_some()
-            {
-                // The discard of a part of an unreadable map page fails. A rescuing read replaces such a page first.
-                let rescue = self.ticket(Purpose::DropUnreadablePage);
-                store.copy(io, rescue, head.chunk, blocks.start..blocks.start + 1, true);
+        if head.has(flags::CHAIN) && payload.is_empty() {
+            cx.store.announce(head.chunk, meta.sequence);
+            if let Some(whole) = cx.chains.announced(conn, head, meta, cx.io.now()) {
+                store_chained(cx, chunks, whole);
             }
-            let op = DiscardOp {
-                chunk: head.chunk,
-                stamp,
-                offset_bytes: head.offset_bytes,
-                length_bytes: head.length_bytes,
-            };
-            return store.discard(io, ticket, op);
+        } else if head.kind == Kind::Forward && first_mismatch(&payload, &meta.crcs).is_some() {
+            cx.out.reply(conn, &head, Kind::Stored, Status::Checksum);
+        } else {
+            store(cx, chunks, Forward { conn, head, meta, payload });
         }
-        let op = WriteOp {
-            chunk: head.chunk,
-            stamp,
-            offset_bytes: head.offset_bytes,
-            payload,
-            crcs: meta.crcs,
-            is_owed: !is_of_client && !head.has(flags::FILL),
-            // A backfill must replace an unreadable map page, or it would never end.
-            is_last: head.has(flags::FILL),
-        };
-        store.write(io, ticket, op);
     }
 
-    /// Like [`Self::must_ask`]. A set without this server does not count: another Delete may follow it. The answer to
-    /// the next question comes after that.
-    fn must_ask_to_follow(&self, chunk: ChunkId, store: &Store) -> bool {
-        let is_named = |k: &Known| k.told && k.grant.replicas.iter().any(|r| r.cs == self.me);
-        store.may_have_been_deleted(chunk) && !self.chunks.get(&chunk).is_some_and(is_named)
-    }
-
-    fn accepts_forward(&self, head: &Head, store: &Store) -> Result<(), Status> {
-        let known = self.epoch_of(head.chunk, store);
+    fn admit(&mut self, cx: &Context, chunks: &Chunks, head: &Head) -> Result<(), Status> {
+        let known = chunks.epoch(head.chunk, cx.store);
         if head.epoch < known && !on(Sabotage::SkipEpochCheck) {
             return Err(Status::OldEpoch);
         }
-        if self.must_ask_to_follow(head.chunk, store) {
+        if chunks.must_ask_to_follow(head.chunk, cx.rules.me, cx.store) {
             return Err(Status::UnknownChunk); // The primary sends a Prepare, which waits for the answer.
         }
-        let held = store.chunk(head.chunk).is_some() || self.chunks.contains_key(&head.chunk);
-        match (held, head.has(flags::EXPECT_EMPTY)) {
-            (true, true) => Err(Status::NotEmpty),
-            // The primary's next writes would reuse sequences of acknowledged ones.
-            _ if self.mistaken_for_new.contains(&head.chunk) => Err(Status::NotEmpty),
-            (false, true) => Ok(()),
-            // Any other write must be preceded by a Prepare of its epoch.
-            _ if head.epoch > known || known == Epoch(0) => Err(Status::UnknownChunk),
-            _ => Ok(()),
+        let expects_empty = head.has(flags::EXPECT_EMPTY);
+        if expects_empty && (cx.store.chunk(head.chunk).is_some() || chunks.get(head.chunk).is_some()) {
+            self.mistaken_for_new.insert(head.chunk);
         }
+        // The primary's next writes would reuse sequences of acknowledged ones.
+        if self.mistaken_for_new.contains(&head.chunk) {
+            return Err(Status::NotEmpty);
+        }
+        let is_prepared = head.epoch <= known && known != Epoch(0);
+        if expects_empty || is_prepared { Ok(()) } else { Err(Status::UnknownChunk) }
     }
 
-    pub(super) fn on_prepare(&mut self, conn: ConnId, frame: Frame, store: &mut Store, io: &mut dyn Io) {
-        let head = frame.head;
-        let known = self.epoch_of(head.chunk, store);
-        let meta = DataMeta::decode(&frame.meta);
-        let Ok(DataMeta { grant: Some(grant), .. }) = meta else {
-            return self.reply(conn, &head, Kind::Prepared, Status::BadRequest);
+    // ---- Prepare ----
+
+    pub fn on_prepare(&mut self, cx: &mut Context, chunks: &mut Chunks, conn: ConnId, frame: Frame) {
+        let (head, chunk) = (frame.head, frame.head.chunk);
+        let Ok(DataMeta { grant: Some(grant), .. }) = DataMeta::decode(&frame.meta) else {
+            return cx.out.reply(conn, &head, Kind::Prepared, Status::BadRequest);
         };
-        if head.epoch < known {
-            return self.reply(conn, &head, Kind::Prepared, Status::OldEpoch);
+        if head.epoch < chunks.epoch(chunk, cx.store) {
+            return cx.out.reply(conn, &head, Kind::Prepared, Status::OldEpoch);
         }
-        if self.must_ask_to_follow(head.chunk, store) {
-            self.actions.push(Action::ToMds(CsRequest::AskSet { chunk: head.chunk }));
-            return self.unsure.push((io.now(), conn, frame));
+        if chunks.must_ask_to_follow(chunk, cx.rules.me, cx.store) {
+            cx.out.ask_set(chunk);
+            return self.awaiting_set.push((cx.io.now(), conn, frame));
         }
         // The primary sends announced writes again, under new request ids: a late payload of an old one would overwrite
         // newer bytes.
-        self.chains.forget(head.chunk);
+        cx.chains.forget(chunk);
+        chunks.adopt(cx, chunk, head.epoch, &grant);
+        self.mistaken_for_new.remove(&chunk);
+        chunks.advance_standing(chunk, Standing::Unchecked);
+        comparison_begins(chunks, chunk);
         // If this server never had the chunk, it is created empty to record the epoch.
-        self.adopt(head.chunk, head.epoch, &grant, store, io);
-        self.mistaken_for_new.remove(&head.chunk);
-        self.advance_standing(head.chunk, Standing::Unchecked);
-        self.comparison_begins(head.chunk);
-        let ticket = self.ticket(Purpose::Prepare { conn, head });
-        store.set_epoch(io, ticket, head.chunk, head.epoch);
+        let ticket = cx.out.ticket(Purpose::Prepare { conn, head });
+        cx.store.set_epoch(cx.io, ticket, chunk, head.epoch);
+    }
+
+    pub fn epoch_recorded(&mut self, conn: ConnId, head: Head) {
+        self.awaiting_quiet.push((conn, head));
     }
 
     /// The metadata service has told the sets of the chunks `asked` for, except those that are `gone`.
-    pub(super) fn go_on_preparing(
-        &mut self,
-        asked: &[ChunkId],
-        gone: &[ChunkId],
-        store: &mut Store,
-        io: &mut dyn Io,
-    ) {
-        let told = self.unsure.extract_if(.., |(_, _, frame)| asked.contains(&frame.head.chunk));
+    pub fn sets_told(&mut self, cx: &mut Context, chunks: &mut Chunks, asked: &[ChunkId], gone: &[ChunkId]) {
+        let told = self.awaiting_set.extract_if(.., |(_, _, frame)| asked.contains(&frame.head.chunk));
         for (_, conn, frame) in told.collect::<Vec<_>>() {
             let Head { chunk, epoch, .. } = frame.head;
             // If the set that was told is older than the primary's, this asks again; if it is newer, it refuses.
-            let is_left_out = epoch == self.epoch_of(chunk, store) && self.must_ask_to_follow(chunk, store);
+            let is_left_out = epoch == chunks.epoch(chunk, cx.store)
+                && chunks.must_ask_to_follow(chunk, cx.rules.me, cx.store);
             match gone.contains(&chunk) || is_left_out {
-                true => self.reply(conn, &frame.head, Kind::Prepared, Status::OldEpoch),
-                false => self.on_prepare(conn, frame, store, io),
+                true => cx.out.reply(conn, &frame.head, Kind::Prepared, Status::OldEpoch),
+                false => self.on_prepare(cx, chunks, conn, frame),
             }
         }
     }
 
-    /// Without an answer of the metadata service the set must do without us: all its requests wait.
-    pub(super) fn refuse_unsure(&mut self, now: Timestamp) {
-        let late = self.unsure.extract_if(.., |(since, ..)| now.since(*since) >= UNSURE_FOR);
-        for (_, conn, frame) in late.collect::<Vec<_>>() {
-            self.reply(conn, &frame.head, Kind::Prepared, Status::Busy);
+    /// Without an answer of the metadata service the set must do without this replica: all its requests wait.
+    pub fn on_tick(&mut self, cx: &mut Context, now: Timestamp) {
+        for (_, conn, frame) in
+            self.awaiting_set.extract_if(.., |(since, ..)| now.since(*since) >= SET_TIMEOUT)
+        {
+            cx.out.reply(conn, &frame.head, Kind::Prepared, Status::Busy);
         }
     }
 
-    /// Answers Prepares whose chunks have fallen quiet: only then is the tail complete.
-    pub(super) fn answer_prepares(&mut self, store: &Store) {
-        let waiting = std::mem::take(&mut self.prepared);
-        for (conn, head) in waiting {
-            if !store.is_quiet(head.chunk) {
-                self.prepared.push((conn, head));
-            } else if self.epoch_of(head.chunk, store) != head.epoch {
-                self.reply(conn, &head, Kind::Prepared, Status::OldEpoch);
-            } else {
-                let state = store.chunk(head.chunk).map_or_else(Prepared::default, |info| Prepared {
-                    damaged: self.damaged.contains(head.chunk),
-                    last_sequence: info.last_sequence,
-                    committed: info.committed,
-                    tail: info.tail.clone(),
-                    torn: info.is_torn(),
-                });
-                let mut reply = head.reply(Kind::Prepared, Status::Ok);
-                reply.flags |= head.flags & flags::HOLDINGS;
-                let meta = match head.has(flags::HOLDINGS) {
-                    true => encode!(&Prepared4 { state, holdings: store.holdings(head.chunk) }),
-                    false => encode!(&state),
-                };
-                self.actions.push(Action::Reply(conn, Frame::new(reply, &meta, Buf::empty())));
+    /// Answers the Prepares whose chunks have fallen quiet.
+    pub fn answer_prepares(&mut self, cx: &mut Context, chunks: &Chunks) {
+        let store = &*cx.store;
+        for (conn, head) in self.awaiting_quiet.extract_if(.., |(_, head)| store.is_quiet(head.chunk)) {
+            if chunks.epoch(head.chunk, store) != head.epoch {
+                cx.out.reply(conn, &head, Kind::Prepared, Status::OldEpoch);
+                continue;
             }
+            let state = store.chunk(head.chunk).map_or_else(Prepared::default, |info| Prepared {
+                damaged: cx.verify.is_damaged(head.chunk),
+                last_sequence: info.last_sequence,
+                committed: info.committed,
+                tail: info.tail.clone(),
+                torn: info.is_torn(),
+            });
+            let mut reply = head.reply(Kind::Prepared, Status::Ok);
+            reply.flags |= head.flags & flags::HOLDINGS;
+            let meta = match head.has(flags::HOLDINGS) {
+                true => encode!(&Prepared4 { state, holdings: store.holdings(head.chunk) }),
+                false => encode!(&state),
+            };
+            cx.out.send_reply(conn, Frame::new(reply, &meta, Buf::empty()));
         }
     }
+}
+
+fn comparison_begins(chunks: &mut Chunks, chunk: ChunkId) {
+    if let Some(secondary) = chunks.secondary_mut(chunk) {
+        secondary.vouching.comparison_begins();
+    }
+}
+
+/// A message has come that only an active primary sends, so this replica has passed its comparison.
+fn primary_is_active(chunks: &mut Chunks, head: &Head, meta: &DataMeta) {
+    if let Some(secondary) =
+        chunks.secondary_mut(head.chunk).filter(|secondary| secondary.set.epoch == head.epoch)
+    {
+        secondary.standing.advance(Standing::Current);
+        secondary.vouching.watermark_came(meta.committed);
+    }
+}
+
+pub(super) fn on_commit_note(cx: &mut Context, chunks: &mut Chunks, frame: &Frame) {
+    // One that is late or malformed is dropped: it has no answer, and the next write carries the watermark too.
+    if let Ok(meta) = DataMeta::decode(&frame.meta)
+        && frame.head.epoch == chunks.epoch(frame.head.chunk, cx.store)
+    {
+        cx.store.note_committed(frame.head.chunk, meta.committed);
+        primary_is_active(chunks, &frame.head, &meta);
+    }
+}
+
+/// Stores a write whose announcement and payload have both come.
+pub(super) fn store_chained(cx: &mut Context, chunks: &mut Chunks, write: Forward) {
+    let Forward { conn, head, .. } = write;
+    if head.epoch != chunks.epoch(head.chunk, cx.store) && !on(Sabotage::TakeLatePasses) {
+        cx.out.reply(conn, &head, Kind::Stored, Status::OldEpoch);
+    } else if first_mismatch(&write.payload, &write.meta.crcs).is_some() {
+        // The primary has it undamaged, and will send it again.
+        tracing::warn!(chunk = head.chunk.0, "payload damaged on its way along a chain");
+    } else {
+        store(cx, chunks, write);
+    }
+}
+
+/// Stores a write from the primary, and passes it on if it came along a chain.
+fn store(cx: &mut Context, chunks: &mut Chunks, write: Forward) {
+    if write.head.has(flags::CHAIN) {
+        pass_on(cx.out, cx.rules.me, &write);
+    }
+    let Forward { conn, head, meta, payload } = write;
+    let Head { chunk, epoch, offset_bytes, .. } = head;
+    let DataMeta { sequence, committed, lease, .. } = meta;
+    let stamp = Stamp { epoch, sequence, committed, lease, is_partial: head.has(flags::PARTIAL) };
+    let length_bytes = if head.kind == Kind::Forward { payload.len() as u32 } else { head.length_bytes };
+    let blocks = offset_bytes / BLOCK..offset_bytes.saturating_add(length_bytes).div_ceil(BLOCK);
+    cx.note_write(chunk, epoch, &blocks);
+    let (is_of_client, is_backfill) = (lease != LeaseId::default(), head.has(flags::FILL));
+    if is_of_client {
+        primary_is_active(chunks, &head, &meta);
+    }
+    let ticket = cx.out.ticket(Purpose::Forwarded { conn, head, began: cx.io.now() });
+    if head.kind == Kind::Forward {
+        // A backfill must replace an unreadable map page, or it would never end.
+        let (is_owed, is_last) = (!is_of_client && !is_backfill, is_backfill);
+        let op = WriteOp { chunk, stamp, offset_bytes, payload, crcs: meta.crcs, is_owed, is_last };
+        return cx.store.write(cx.io, ticket, op);
+    }
+    let is_valid = !blocks.is_empty() && blocks.end <= EVERYTHING.end;
+    if is_backfill && is_valid && cx.verify.is_damaged(chunk) && cx.store.chunk(chunk).is_some() {
+        // The discard of a part of an unreadable map page fails. A rescuing read replaces such a page first.
+        let rescue = cx.out.ticket(Purpose::Preliminary);
+        cx.store.copy(cx.io, rescue, chunk, blocks.start..blocks.start + 1, true);
+    }
+    cx.store.discard(cx.io, ticket, DiscardOp { chunk, stamp, offset_bytes, length_bytes });
+}
+
+/// The store has finished a write from the primary.
+pub(super) fn stored(
+    cx: &mut Context,
+    chunks: &Chunks,
+    conn: ConnId,
+    head: Head,
+    began: Timestamp,
+    error: Option<StoreError>,
+) {
+    let now = cx.io.now();
+    cx.latency.io_took(now.since(began), now);
+    if let Some(error) = error.as_ref().filter(|error| error.is_damage()) {
+        cx.report_damaged(head.chunk, chunks.set(head.chunk), error);
+    }
+    let status = error.as_ref().map_or(Status::Ok, status_of);
+    cx.traces.note(&head, status, began, Some((began, &[(cx.rules.me, now.since(began))])), cx.io);
+    let mut reply = head.reply(Kind::Stored, status);
+    if head.has(flags::FILL) && cx.pace.clients_work_here(now) {
+        reply.flags |= flags::CLIENTS_WORK;
+    }
+    cx.out.send_reply(conn, Frame::bare(reply));
 }

@@ -5,13 +5,14 @@
 //! that was slow in [`WINDOWS`] consecutive windows is reported, and the metadata service decides. For a member that
 //! does not answer, the time since the start of the write counts.
 
-use super::primary::{MOST_REPORTED, Primary};
-use super::{Action, Known, Replication, secondaries};
+use super::chunk::Chunks;
+use super::context::Context;
+use super::outbox::MAX_REPORTED;
 use shards::Timestamp;
 use smallvec::SmallVec;
 use std::time::Duration;
 use wire::cs_api::{ChunkReport, CsRequest};
-use wire::{ChunkId, CsId, Replica, Role};
+use wire::{CsId, Replica, Role};
 
 /// Number of consecutive windows in which a member must be slow.
 const WINDOWS: u32 = 5;
@@ -119,69 +120,57 @@ impl SlowWatch {
     }
 }
 
-impl Replication {
-    /// Answers that arrived while this shard stood still have not been read yet.
-    pub fn stood_still(&mut self, pause: Duration, now: Timestamp) {
-        for chunk in &self.busy {
-            if let Some(primary) = self.chunks.get_mut(chunk).and_then(|known| known.primary.as_mut()) {
-                primary.went_on_at = primary.went_on_at.after(pause).min(now);
+/// At the end of each window, reports replicas that have been slow for long.
+pub(super) fn review(cx: &mut Context, chunks: &mut Chunks, now: Timestamp) {
+    if !cx.slow.is_due(now) {
+        return;
+    }
+    // Writes in flight that some replicas have stored and others have not.
+    for primary in chunks.busy(cx.agenda) {
+        for flight in primary.flights().values() {
+            if let Some((began, times)) = flight.client().and_then(|write| write.times.as_ref())
+                && !times.is_empty()
+                && now.since(*began) >= FLOOR
+            {
+                let waiting = primary.set.grant.replicas.iter().filter(|r| flight.waiting.contains(&r.addr));
+                let late = waiting.map(|r| r.cs).chain(flight.awaits_store.then_some(cx.rules.me));
+                cx.slow.took(&times.iter().copied().chain(late.map(|cs| (cs, now.since(*began)))).collect());
             }
         }
     }
+    let mut slow = cx.slow.end_window(now);
+    give_up_hanging(cx, chunks, now, &mut slow);
+    for Slow { cs, takes, others } in slow {
+        // Chunks that would fall below their minimum are left out, because the MDS would refuse the change.
+        let spared = chunks.busy(cx.agenda).filter(|primary| primary.set.can_spare(cs));
+        let chunks: Vec<ChunkReport> =
+            spared.map(|primary| primary.set.report()).take(MAX_REPORTED).collect();
+        if !chunks.is_empty() {
+            let (takes_us, others_us) = (takes.as_micros() as u64, others.as_micros() as u64);
+            cx.out.tell_mds(CsRequest::Slow { chunks, cs, takes_us, others_us });
+        }
+    }
+}
 
-    /// At the end of each window, reports replicas that have been slow for long.
-    pub(super) fn watch_slow(&mut self, now: Timestamp) {
-        if !self.slow.is_due(now) {
-            return;
-        }
-        // Writes in flight that some replicas have stored and others have not.
-        let mut under_way: Vec<Times> = Vec::new();
-        for (_, known, primary) in self.busy_primaries() {
-            for flight in primary.flights.values() {
-                let Some((began, times)) = &flight.times else { continue };
-                let age = now.since(*began);
-                if times.is_empty() || age < FLOOR {
-                    continue;
-                }
-                let waiting = known.grant.replicas.iter().filter(|r| flight.waiting.contains(&r.addr));
-                let late = waiting.map(|r| r.cs).chain((!flight.local).then_some(self.me));
-                under_way.push(times.iter().copied().chain(late.map(|cs| (cs, age))).collect());
+/// Gives up members that answer pings, but no Prepare and no copy, as if their disks hang: requests of the chunk wait for
+/// them. One in sync is reported as slow, so that it also rests, unless too many others do.
+fn give_up_hanging(cx: &mut Context, chunks: &mut Chunks, now: Timestamp, slow: &mut Vec<Slow>) {
+    let timeout = cx.slow.window * WINDOWS;
+    chunks.for_each_busy(cx, &mut |primary, cx| {
+        let late = primary.late_peers(timeout, now);
+        let is_spared =
+            |r: &Replica| late.contains(&r.addr) && (r.role == Role::Learner || primary.set.can_spare(r.cs));
+        let hanging = primary.set.secondaries(cx.rules.me).copied().find(is_spared);
+        match hanging {
+            Some(Replica { role: Role::Learner, addr, .. }) => {
+                primary.lost_member(cx, addr, "no answer for too long")
             }
-        }
-        under_way.iter().for_each(|times| self.slow.took(times));
-        let mut slow = self.slow.end_window(now);
-        self.give_up_hanging(now, &mut slow);
-        for Slow { cs, takes, others } in slow {
-            // Chunks that would fall below their minimum are left out, because the MDS would refuse the change.
-            let chunks = self.busy_primaries().filter(|(_, known, _)| known.can_spare(cs));
-            let chunks = chunks.map(|(chunk, known, _)| ChunkReport { chunk, epoch: known.epoch });
-            let chunks: Vec<ChunkReport> = chunks.take(MOST_REPORTED).collect();
-            if !chunks.is_empty() {
-                let (takes_us, others_us) = (takes.as_micros() as u64, others.as_micros() as u64);
-                self.actions.push(Action::ToMds(CsRequest::Slow { chunks, cs, takes_us, others_us }));
+            Some(Replica { cs, .. }) if slow.iter().all(|listed| listed.cs != cs) => {
+                slow.push(Slow { cs, takes: timeout, others: Duration::ZERO })
             }
+            _ => {}
         }
-    }
-
-    /// Gives up members that answer pings, but no Prepare and no copy, as if their disks hang: requests of the chunk wait
-    /// for them. One in sync is reported as slow, so that it also rests, unless too many others do.
-    fn give_up_hanging(&mut self, now: Timestamp, slow: &mut Vec<Slow>) {
-        let patience = self.slow.window * WINDOWS;
-        let hanging = |(chunk, known, primary): (ChunkId, &Known, &Primary)| {
-            let late = primary.late_peers(patience, now);
-            let is_spared =
-                |r: &&Replica| late.contains(&r.addr) && (r.role == Role::Learner || known.can_spare(r.cs));
-            secondaries(&known.grant, self.me).find(is_spared).map(|r| (chunk, *r))
-        };
-        let hanging: Vec<(ChunkId, Replica)> = self.busy_primaries().filter_map(hanging).collect();
-        for (chunk, member) in hanging {
-            if member.role == Role::Learner {
-                self.lost_member(chunk, member.addr, "no answer for too long");
-            } else if slow.iter().all(|s| s.cs != member.cs) {
-                slow.push(Slow { cs: member.cs, takes: patience, others: Duration::ZERO });
-            }
-        }
-    }
+    });
 }
 
 #[cfg(test)]

@@ -5,12 +5,15 @@ mod repairs;
 mod versions;
 
 use super::*;
+use crate::store::Ticket;
 use crate::store::{DISK_RESERVE_BYTES, LOOK_AT_DISK_EVERY, StoreConfig, UNIT_BLOCKS};
+use shards::Buf;
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, TestIo, VirtualDisk};
 use shards::sorted::SortedSet as BTreeSet;
 use std::net::Ipv4Addr;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
+use wire::Grant;
 use wire::data::block_crcs;
 use wire::{BLOCK_BYTES, Replica, Sequence, flags};
 
@@ -264,8 +267,8 @@ impl Bench {
             if frame.head.kind == Kind::Fetch {
                 // As when the connection fails.
                 let Side { replication, store, io } = &mut self.sides[from];
-                replication.repairs.skip_silent(Some(addr(to)), io.now());
-                replication.after(store, io);
+                replication.verify.peer_down(addr(to), io.now());
+                replication.follow_up(store, io);
             }
             return;
         }
@@ -418,7 +421,7 @@ impl Bench {
         let old = std::mem::replace(&mut self.sides[n], placeholder);
         let disk = old.io.crash(CrashKind::Process, 5);
         self.sides[n] = Side::open(n, TestIo::with_disk(disk, 6));
-        self.sides[n].replication.set_level(old.replication.level);
+        self.sides[n].replication.set_level(old.replication.rules.level);
     }
 
     /// Damage is reported at once, as it is when no other replica supplies the blocks.
@@ -528,8 +531,8 @@ fn a_quiet_chunk_keeps_nothing_of_its_work() {
     b.set(&[(0, InSync), (1, InSync)]);
     b.write(0..1, 2);
     b.tick();
-    let primary = b.sides[0].replication.chunks[&CHUNK].primary.as_ref().expect("it leads");
-    assert!(primary.is_active() && primary.prepared.is_empty());
+    let primary = b.sides[0].replication.chunks.primary(CHUNK).expect("it leads");
+    assert!(primary.is_active() && !primary.is_busy() && b.sides[0].replication.agenda.busy.is_empty());
     b.write(0..1, 3);
     b.assert_equal();
 }

@@ -1,6 +1,5 @@
 //! Records where the time of traced and slow requests went. Slow ones are also logged.
 
-use super::Replication;
 use shards::{Io, Timestamp};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,14 +9,15 @@ use wire::{CsId, Head, Kind, RequestTrace, Status, TraceId, Work, flags};
 const KEPT: usize = 256;
 
 pub(super) struct Traces {
+    me: CsId,
     slow_over: Duration,
     kept: VecDeque<RequestTrace>,
     slow_log: SlowLog,
 }
 
 impl Traces {
-    pub fn new(slow_over: Duration) -> Traces {
-        Traces { slow_over, kept: VecDeque::new(), slow_log: SlowLog::default() }
+    pub fn new(me: CsId, slow_over: Duration) -> Traces {
+        Traces { me, slow_over, kept: VecDeque::new(), slow_log: SlowLog::default() }
     }
 
     /// The traces of one request, or all of them, oldest first.
@@ -25,7 +25,7 @@ impl Traces {
         self.kept.iter().filter(|t| trace == TraceId(0) || t.trace == trace).cloned().collect()
     }
 
-    /// A fill is never slow, because nobody waits for it.
+    /// A backfill is never slow, because nobody waits for it.
     fn is_slow(&self, head: &Head, total: Duration) -> bool {
         total > self.slow_over && !head.has(flags::FILL)
     }
@@ -52,17 +52,10 @@ impl Traces {
             );
         }
     }
-}
-
-impl Replication {
-    /// The traces of one request; with trace 0, all traces.
-    pub fn traces(&self, trace: TraceId) -> Vec<RequestTrace> {
-        self.traces.of(trace)
-    }
 
     /// Records a request that is being answered, if it is traced or slow. `times`: when its work started, and how long
     /// each replica took, including this one; `None` if it never started.
-    pub(super) fn note_trace(
+    pub fn note(
         &mut self,
         head: &Head,
         status: Status,
@@ -72,7 +65,7 @@ impl Replication {
     ) {
         let now = io.now();
         let total = now.since(arrived);
-        let slow = self.traces.is_slow(head, total);
+        let slow = self.is_slow(head, total);
         if !slow && !head.has(flags::TRACE) {
             return;
         }
@@ -99,53 +92,46 @@ impl Replication {
             ended_ms: io.wall_ms(),
             slow,
         };
-        self.traces.keep(trace, now);
+        self.keep(trace, now);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::Settings;
     use super::*;
     use shards::sim::TestIo;
     use wire::ClientId;
 
     /// Records a request that ends now. Those of more than a second count as slow.
-    fn end(replication: &mut Replication, io: &TestIo, number: u64, took: Duration, flags: u16) {
+    fn end(traces: &mut Traces, io: &TestIo, number: u64, took: Duration, flags: u16) {
         let mut head = Head::new(Kind::Write, 0);
         (head.trace, head.flags) = (TraceId::new(ClientId(1), number), flags);
         let arrived = Timestamp(io.now().0 - took.as_nanos() as u64);
         let began = Timestamp(arrived.0 + 1_000_000);
         let times = [(CsId(2), took / 2), (CsId(1), took / 4)];
-        replication.note_trace(&head, Status::Ok, arrived, Some((began, &times)), io);
+        traces.note(&head, Status::Ok, arrived, Some((began, &times)), io);
     }
 
     #[test]
     fn slow_and_traced_requests_are_kept_up_to_a_number_and_others_are_not() {
         let mut io = TestIo::new(1);
         io.advance(Duration::from_secs(10));
-        let mut replication = Replication::new(Settings {
-            me: CsId(1),
-            incarnation: 1,
-            slow_after: Duration::from_secs(10),
-            slow_request: Duration::from_secs(1),
-            chain_from_bytes: 256 << 10,
-        });
-        end(&mut replication, &io, 1, Duration::from_secs(1), 0);
-        end(&mut replication, &io, 2, Duration::from_millis(4), flags::TRACE);
-        end(&mut replication, &io, 3, Duration::from_secs(5), flags::FILL);
-        end(&mut replication, &io, 4, Duration::from_secs(4), 0);
-        let kept = replication.traces(TraceId(0));
+        let mut traces = Traces::new(CsId(1), Duration::from_secs(1));
+        end(&mut traces, &io, 1, Duration::from_secs(1), 0);
+        end(&mut traces, &io, 2, Duration::from_millis(4), flags::TRACE);
+        end(&mut traces, &io, 3, Duration::from_secs(5), flags::FILL);
+        end(&mut traces, &io, 4, Duration::from_secs(4), 0);
+        let kept = traces.of(TraceId(0));
         let trace = |n| TraceId::new(ClientId(1), n);
         assert_eq!(kept.iter().map(|t| t.trace).collect::<Vec<_>>(), [trace(2), trace(4)]);
         let RequestTrace { waited_us, store_us, replicas_us, total_us, .. } = &kept[0];
         assert_eq!((*waited_us, *store_us, *total_us), (1000, 1000, 4000));
         assert_eq!(replicas_us[..], [(CsId(2), 2000)]);
-        assert_eq!(replication.traces(trace(4)), kept[1..]);
+        assert_eq!(traces.of(trace(4)), kept[1..]);
         for n in 0..2 * KEPT as u64 {
-            end(&mut replication, &io, 10 + n, Duration::from_millis(4), flags::TRACE);
+            end(&mut traces, &io, 10 + n, Duration::from_millis(4), flags::TRACE);
         }
-        let kept = replication.traces(TraceId(0));
+        let kept = traces.of(TraceId(0));
         assert_eq!((kept.len(), kept[KEPT - 1].trace), (KEPT, trace(9 + 2 * KEPT as u64)));
     }
 }

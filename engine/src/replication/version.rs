@@ -1,5 +1,5 @@
 //! Versions of replicas, and what a primary concludes from them before it serves a chunk (docs/internals/replication.md,
-//! "Versions"). Pure functions: `reconcile.rs` acts on the verdict.
+//! "Versions"). `primary.rs` acts on the verdict.
 //!
 //! Invariants:
 //! - a watermark never passes a sequence that a replica in sync has not recorded durably. So a replica whose version is
@@ -7,10 +7,12 @@
 //! - of the replicas in sync, the one with the highest version leads after a restart. Its tail may hold acknowledged
 //!   writes that no watermark covers yet.
 
+use super::context::Rules;
+use crate::store::{ChunkInfo, Store};
 use shards::sabotage::{Sabotage, on};
 use wire::compare::Version;
 use wire::cs_api::{BEHIND, EMPTY};
-use wire::{CsId, FeatureLevel, Sequence};
+use wire::{ChunkId, CsId, FeatureLevel, Sequence};
 
 /// What this process knows about its own replica of a chunk, beyond what its disk says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -87,6 +89,12 @@ pub(super) enum Verdict {
     Halt,
 }
 
+/// The version of the local replica; zero if there is none.
+pub(crate) fn version_of(chunk: ChunkId, store: &Store) -> Version {
+    let version = |info: &ChunkInfo| Version { last_sequence: info.last_sequence, committed: info.committed };
+    store.chunk(chunk).map(version).unwrap_or_default()
+}
+
 /// The watermark that a replica vouches for. One above its last sequence stems from release 0.1, which raises watermarks
 /// over the sequences of a backfill in memory only: a complete replica may be below it.
 pub(super) fn proven_watermark(version: Version) -> Sequence {
@@ -100,12 +108,6 @@ pub enum Doubt {
     #[default]
     Leads,
     Halts,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Rules {
-    pub level: FeatureLevel,
-    pub doubt: Doubt,
 }
 
 /// Decides whether the primary `own` may reconcile the chunk from its data. Below feature level 2 no replica counts as
@@ -180,7 +182,12 @@ mod tests {
     use Standing::*;
 
     fn judge(own: &Member, standing: Standing, others: &[Member]) -> Verdict {
-        super::judge(own, standing, others, Rules { level: FeatureLevel::L2, doubt: Doubt::Leads })
+        super::judge(
+            own,
+            standing,
+            others,
+            Rules { me: own.cs, level: FeatureLevel::L2, doubt: Doubt::Leads },
+        )
     }
 
     fn member(cs: u32, last: u64, committed: u64) -> Member {

@@ -2,61 +2,61 @@
 //! (docs/internals/catch-up.md, "Catch-up").
 //!
 //! Every in-sync replica of such a chunk has its own record, because each may have to lead next. A record has a bitmap
-//! of units for each epoch. It is only in memory, so it notes from which epoch on it is complete; a primary whose
+//! of extents for each epoch. It is only in memory, so it notes from which epoch on it is complete; a primary whose
 //! record starts too late makes a full copy.
 //!
 //! Invariants:
-//! - a record contains every unit that this replica was asked to change at an epoch of `complete_since` or later;
-//! - it may contain more: merging epochs moves units to the later one of two;
-//! - memory is bounded: by epochs per chunk, and by chunks with recorded units.
+//! - a record contains every extent that this replica was asked to change at an epoch of `complete_since` or later;
+//! - it may contain more: merging epochs moves extents to the later one of two;
+//! - memory is bounded: by epochs per chunk, and by chunks with recorded extents.
 
 use crate::ranges::merged;
-use crate::store::UNIT_BLOCKS;
+use crate::store::EXTENT_BLOCKS;
 use shards::numbers::ByNumber;
 use std::ops::Range;
 use wire::{ChunkId, CsId, Epoch, Grant, Role, Sequence};
 
-/// Maximum number of epochs per chunk. Older ones are merged, which may only add units to what a replica is sent.
-const MOST_EPOCHS: usize = 4;
-/// Maximum number of chunks with recorded units. A chunk of the default size needs 128 bytes per epoch. Quiet chunks do
+/// Maximum number of epochs per chunk. Older ones are merged, which may only add extents to what a replica is sent.
+const MAX_EPOCHS: usize = 4;
+/// Maximum number of chunks with recorded extents. A chunk of the default size needs 128 bytes per epoch. Quiet chunks do
 /// not count: their records take less than 100 bytes, and without one a returning replica is copied whole.
-const MOST_CHUNKS: usize = 32 << 10;
+const MAX_CHUNKS: usize = 32 << 10;
 
-/// A set of units of a chunk, with a bit for each.
+/// A set of extents of a chunk, with a bit for each.
 #[derive(Default)]
-struct Units(Vec<u64>);
+struct Extents(Vec<u64>);
 
-impl Units {
+impl Extents {
     fn add(&mut self, blocks: &Range<u32>) {
-        let units = blocks.start / UNIT_BLOCKS..blocks.end.div_ceil(UNIT_BLOCKS);
-        let words = units.end.div_ceil(64) as usize;
+        let extents = blocks.start / EXTENT_BLOCKS..blocks.end.div_ceil(EXTENT_BLOCKS);
+        let words = extents.end.div_ceil(64) as usize;
         if self.0.len() < words {
             self.0.resize(words, 0);
         }
-        for unit in units {
-            self.0[unit as usize / 64] |= 1 << (unit % 64);
+        for extent in extents {
+            self.0[extent as usize / 64] |= 1 << (extent % 64);
         }
     }
 
-    fn add_all(&mut self, other: &Units) {
+    fn add_all(&mut self, other: &Extents) {
         if self.0.len() < other.0.len() {
             self.0.resize(other.0.len(), 0);
         }
         self.0.iter_mut().zip(&other.0).for_each(|(mine, theirs)| *mine |= theirs);
     }
 
-    /// The units as sorted, disjoint ranges of blocks.
+    /// The extents as sorted, disjoint ranges of blocks.
     fn blocks(&self) -> Vec<Range<u32>> {
-        let held = |unit: &u32| self.0[*unit as usize / 64] >> (unit % 64) & 1 == 1;
-        let units = (0..self.0.len() as u32 * 64).filter(held);
-        merged(units.map(|unit| unit * UNIT_BLOCKS..(unit + 1) * UNIT_BLOCKS).collect())
+        let held = |extent: &u32| self.0[*extent as usize / 64] >> (extent % 64) & 1 == 1;
+        let extents = (0..self.0.len() as u32 * 64).filter(held);
+        merged(extents.map(|extent| extent * EXTENT_BLOCKS..(extent + 1) * EXTENT_BLOCKS).collect())
     }
 }
 
 struct Record {
     complete_since: Epoch,
     /// Oldest first.
-    by_epoch: Vec<(Epoch, Units)>,
+    by_epoch: Vec<(Epoch, Extents)>,
     /// For each missing replica, the watermark here when it left. Later writes are in the record; the replica must have
     /// the earlier ones.
     floors: Vec<(CsId, Sequence)>,
@@ -65,15 +65,15 @@ struct Record {
 impl Record {
     fn add(&mut self, epoch: Epoch, blocks: &Range<u32>) {
         if self.by_epoch.last().is_none_or(|(last, _)| *last < epoch) {
-            self.by_epoch.push((epoch, Units::default()));
+            self.by_epoch.push((epoch, Extents::default()));
         }
-        if self.by_epoch.len() > MOST_EPOCHS {
+        if self.by_epoch.len() > MAX_EPOCHS {
             let (_, oldest) = self.by_epoch.remove(0);
             self.by_epoch[0].1.add_all(&oldest);
         }
         // An older epoch than the last one is recorded too late, which is safe.
-        let (_, units) = self.by_epoch.last_mut().expect("just pushed");
-        units.add(blocks);
+        let (_, extents) = self.by_epoch.last_mut().expect("just pushed");
+        extents.add(blocks);
     }
 }
 
@@ -81,8 +81,8 @@ impl Record {
 #[derive(Default)]
 pub(super) struct Written {
     records: ByNumber<ChunkId, Record>,
-    /// How many of them have units.
-    with_units: usize,
+    /// How many of them have extents.
+    with_extents: usize,
 }
 
 impl Written {
@@ -131,25 +131,25 @@ impl Written {
             && let Some(record) = self.records.get_mut(&chunk)
         {
             let is_first = record.by_epoch.is_empty();
-            if is_first && self.with_units == MOST_CHUNKS {
+            if is_first && self.with_extents == MAX_CHUNKS {
                 self.records.remove(&chunk);
                 return;
             }
-            self.with_units += usize::from(is_first);
+            self.with_extents += usize::from(is_first);
             record.add(epoch, blocks);
         }
     }
 
     pub fn forget(&mut self, chunk: ChunkId) {
-        let had_units = self.records.remove(&chunk).is_some_and(|record| !record.by_epoch.is_empty());
-        self.with_units -= usize::from(had_units);
+        let had_extents = self.records.remove(&chunk).is_some_and(|record| !record.by_epoch.is_empty());
+        self.with_extents -= usize::from(had_extents);
     }
 
-    /// The blocks, in whole units, that may have changed at an epoch above `epoch`; `None` if unknown.
+    /// The blocks, in whole extents, that may have changed at an epoch above `epoch`; `None` if unknown.
     pub fn after(&self, chunk: ChunkId, epoch: Epoch) -> Option<Vec<Range<u32>>> {
         let record = self.complete_after(chunk, epoch)?;
-        let mut all = Units::default();
-        record.by_epoch.iter().filter(|(at, _)| *at > epoch).for_each(|(_, units)| all.add_all(units));
+        let mut all = Extents::default();
+        record.by_epoch.iter().filter(|(at, _)| *at > epoch).for_each(|(_, extents)| all.add_all(extents));
         Some(all.blocks())
     }
 }
@@ -194,16 +194,16 @@ mod tests {
         let mut written = Written::default();
         written.set_adopted(CHUNK, Epoch(0), &one_missing(), CsId(1));
         for epoch in 1..=20 {
-            written.note(CHUNK, Epoch(epoch), &((epoch - 1) * UNIT_BLOCKS..epoch * UNIT_BLOCKS));
+            written.note(CHUNK, Epoch(epoch), &((epoch - 1) * EXTENT_BLOCKS..epoch * EXTENT_BLOCKS));
         }
-        assert_eq!(written.records[&CHUNK].by_epoch.len(), MOST_EPOCHS);
+        assert_eq!(written.records[&CHUNK].by_epoch.len(), MAX_EPOCHS);
         for since in 0..20 {
             let found = written.after(CHUNK, Epoch(since)).unwrap();
-            let first = found[0].start / UNIT_BLOCKS;
-            assert_eq!((found.len(), found[0].end), (1, 20 * UNIT_BLOCKS));
-            assert!(first <= since, "after epoch {since}: units from {first} on");
+            let first = found[0].start / EXTENT_BLOCKS;
+            assert_eq!((found.len(), found[0].end), (1, 20 * EXTENT_BLOCKS));
+            assert!(first <= since, "after epoch {since}: extents from {first} on");
         }
-        assert_eq!(written.after(CHUNK, Epoch(18)).unwrap(), vec![18 * UNIT_BLOCKS..20 * UNIT_BLOCKS]);
+        assert_eq!(written.after(CHUNK, Epoch(18)).unwrap(), vec![18 * EXTENT_BLOCKS..20 * EXTENT_BLOCKS]);
     }
 
     #[test]
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn quiet_chunks_take_no_record_from_those_that_are_written() {
         let mut written = Written::default();
-        let last = ChunkId(MOST_CHUNKS as u64);
+        let last = ChunkId(MAX_CHUNKS as u64);
         let adopt =
             |written: &mut Written, chunk| written.set_adopted(chunk, Epoch(1), &one_missing(), CsId(1));
         (0..=last.0).for_each(|chunk| adopt(&mut written, ChunkId(chunk)));

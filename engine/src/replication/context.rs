@@ -1,0 +1,104 @@
+//! What the record of a chunk works with: the shard's store, and the parts that all chunks share, lent for one event.
+
+use super::chain::Chains;
+use super::leases::Leases;
+use super::outbox::Outbox;
+use super::pace::Pace;
+use super::set::ReplicaSet;
+use super::slow::SlowWatch;
+use super::stats::{Latencies, Stats};
+use super::traces::Traces;
+use super::verify::Verify;
+use super::version::Doubt;
+use super::written::Written;
+use crate::store::{Store, StoreError};
+use shards::sabotage::{Sabotage, on};
+use shards::sorted::{SortedMap, SortedSet};
+use shards::{Io, Timestamp};
+use std::net::SocketAddr;
+use std::ops::Range;
+use wire::{ChunkId, CsId, Epoch, FeatureLevel, flags};
+
+/// Who this server is, and what its cluster allows.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rules {
+    pub me: CsId,
+    pub level: FeatureLevel,
+    pub doubt: Doubt,
+}
+
+impl Rules {
+    /// Whether replicas tell exactly which writes they have.
+    pub fn knows_gaps(self) -> bool {
+        self.level >= FeatureLevel::L3 && !on(Sabotage::IgnoreGaps)
+    }
+
+    /// The flag for a write to a replica that lacks older data.
+    pub fn partial_flag(self) -> u16 {
+        if self.knows_gaps() { flags::PARTIAL } else { 0 }
+    }
+}
+
+/// The primaries that must be looked at later, so that the cost of an event does not grow with the number of chunks. A
+/// list may name chunks that no longer need it.
+#[derive(Default)]
+pub(super) struct Agenda {
+    /// At each tick: they have work.
+    pub busy: SortedSet<ChunkId>,
+    /// At the next tick: their secondaries were not sent the new watermark.
+    pub watermarks: SortedSet<ChunkId>,
+    /// After each event: their activation may wait for the store to fall quiet.
+    pub preparing: SortedSet<ChunkId>,
+    /// After each event: their backfill waits for the pace.
+    pub paced: SortedSet<ChunkId>,
+}
+
+/// What is known of other shards.
+#[derive(Default)]
+pub(super) struct PeerHealth {
+    pub down: SortedSet<SocketAddr>,
+    /// When each has last refused new data for lack of space.
+    pub full: SortedMap<SocketAddr, Timestamp>,
+}
+
+pub(super) struct Context<'a> {
+    pub rules: Rules,
+    pub store: &'a mut Store,
+    pub io: &'a mut dyn Io,
+    pub out: &'a mut Outbox,
+    pub agenda: &'a mut Agenda,
+    pub peers: &'a mut PeerHealth,
+    pub leases: &'a Leases,
+    pub verify: &'a mut Verify,
+    pub written: &'a mut Written,
+    pub chains: &'a mut Chains,
+    pub pace: &'a mut Pace,
+    pub slow: &'a mut SlowWatch,
+    pub traces: &'a mut Traces,
+    pub stats: &'a mut Stats,
+    pub latency: &'a mut Latencies,
+}
+
+impl Context<'_> {
+    /// These blocks are about to be written here at this epoch.
+    pub fn note_write(&mut self, chunk: ChunkId, epoch: Epoch, blocks: &Range<u32>) {
+        self.written.note(chunk, epoch, blocks);
+        self.verify.overwritten(chunk, blocks);
+    }
+
+    /// See [`Verify::met_damage`].
+    pub fn met_damage(
+        &mut self,
+        chunk: ChunkId,
+        set: Option<&ReplicaSet>,
+        blocks: Range<u32>,
+        error: &StoreError,
+    ) {
+        self.verify.met_damage(self.out, self.rules, (chunk, set), blocks, error, self.store);
+    }
+
+    /// See [`Verify::report_damaged`].
+    pub fn report_damaged(&mut self, chunk: ChunkId, set: Option<&ReplicaSet>, error: &StoreError) {
+        self.verify.report_damaged(self.out, (chunk, set), error, self.store);
+    }
+}

@@ -1,0 +1,46 @@
+//! The leases that the metadata service has revoked, and how old that knowledge is.
+
+use shards::Timestamp;
+use shards::sorted::SortedSet;
+use std::collections::VecDeque;
+use std::time::Duration;
+use wire::LeaseId;
+use wire::cs_api::MOST_REVOKED;
+
+#[derive(Default)]
+pub(super) struct Leases {
+    revoked: SortedSet<LeaseId>,
+    in_order: VecDeque<LeaseId>,
+    /// A client that is silent for longer loses its leases; 0: not known yet.
+    timeout: Duration,
+    /// All leases revoked before this time are known here.
+    known_at: Timestamp,
+}
+
+impl Leases {
+    pub fn revoke(&mut self, leases: &[LeaseId]) {
+        self.in_order.extend(leases.iter().filter(|lease| self.revoked.insert(**lease)));
+        // The lease that was revoked first is forgotten, not the smallest id: long-running VMs have old ids.
+        for lease in self.in_order.drain(..self.in_order.len().saturating_sub(MOST_REVOKED)) {
+            self.revoked.remove(&lease);
+        }
+    }
+
+    pub fn revoked(&self) -> &SortedSet<LeaseId> {
+        &self.revoked
+    }
+
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
+    }
+
+    pub fn were_known_at(&mut self, at: Timestamp) {
+        self.known_at = self.known_at.max(at);
+    }
+
+    /// Whether a lease may have been revoked without this server knowing. A late write of its former holder could then
+    /// arrive while others use the file.
+    pub fn are_outdated(&self, now: Timestamp) -> bool {
+        self.timeout > Duration::ZERO && now.since(self.known_at) > self.timeout / 2
+    }
+}

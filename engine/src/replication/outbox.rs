@@ -1,0 +1,191 @@
+//! What replication has asked of others: messages for the node to send, and the store's operations in progress.
+
+use crate::scrub::Piece;
+use crate::store::Ticket;
+use shards::numbers::ByNumber;
+use shards::{ConnId, Timestamp};
+use std::net::SocketAddr;
+use wire::cs_api::{ChunkReport, CsRequest};
+use wire::mds_api::Severity;
+use wire::{ChunkId, CsId, Frame, Head, Kind, Sequence, Status};
+
+/// Maximum number of chunks in one complaint about a replica. The others follow in the next one.
+pub(super) const MAX_REPORTED: usize = 1000;
+
+/// Messages that the node must send for the state machine.
+#[derive(Debug)]
+pub enum Action {
+    /// To the sender of the request on this connection.
+    Reply(ConnId, Frame),
+    /// To another chunk server's shard.
+    ToPeer(SocketAddr, Frame),
+    /// To the metadata service, repeated until it is answered.
+    ToMds(CsRequest),
+}
+
+/// Why an operation of the store was started.
+pub(super) enum Purpose {
+    /// It is late if the chunk was activated again since.
+    OfPrimary {
+        chunk: ChunkId,
+        activation: u64,
+        step: PrimaryStep,
+    },
+    /// A client's read at the primary.
+    Read {
+        conn: ConnId,
+        head: Head,
+        /// For the client's reads at secondaries.
+        watermark: Sequence,
+        /// When the request arrived, and when the store was asked.
+        since: Timestamp,
+        began: Timestamp,
+    },
+    /// A client's read at a secondary, with the watermark that the client knows.
+    SecondaryRead {
+        conn: ConnId,
+        head: Head,
+        watermark: Sequence,
+        began: Timestamp,
+    },
+    /// A write from the primary.
+    Forwarded {
+        conn: ConnId,
+        head: Head,
+        began: Timestamp,
+    },
+    /// Recording the epoch of a Prepare.
+    Prepare {
+        conn: ConnId,
+        head: Head,
+    },
+    Sums {
+        conn: ConnId,
+        head: Head,
+    },
+    Delete {
+        chunk: ChunkId,
+    },
+    Fork {
+        to: ChunkId,
+    },
+    Scrub {
+        piece: Piece,
+    },
+    /// An operation of a block repair here.
+    Repair {
+        chunk: ChunkId,
+        request: u64,
+    },
+    /// Reading blocks for another replica's Fetch.
+    Donate {
+        conn: ConnId,
+        head: Head,
+    },
+    /// Only its effect on the store matters, and the operation behind it meets the same errors.
+    Preliminary,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum PrimaryStep {
+    RecordEpoch,
+    /// Storing blocks that were newer on another replica.
+    StoreNewer,
+    /// The local part of a write.
+    Store {
+        sequence: u64,
+    },
+    /// Reading data for other replicas. `give_up`: unreadable blocks become [`wire::BlockCrc::GONE`].
+    ReadCopy {
+        sequence: u64,
+        give_up: bool,
+    },
+}
+
+pub(super) struct Outbox {
+    actions: Vec<Action>,
+    purposes: ByNumber<u64, Purpose>,
+    last_ticket: u64,
+    last_activation: u64,
+    last_forward: u64,
+}
+
+impl Outbox {
+    /// Forwards are numbered from `first_forward` on.
+    pub fn new(first_forward: u64) -> Outbox {
+        let (actions, purposes) = Default::default();
+        Outbox { actions, purposes, last_ticket: 1, last_activation: 1, last_forward: first_forward }
+    }
+
+    pub fn len(&self) -> usize {
+        self.actions.len() + self.purposes.len()
+    }
+
+    pub fn take_actions(&mut self, empty: Vec<Action>) -> Vec<Action> {
+        debug_assert!(empty.is_empty());
+        std::mem::replace(&mut self.actions, empty)
+    }
+
+    pub fn ticket(&mut self, purpose: Purpose) -> Ticket {
+        self.last_ticket += 1;
+        self.purposes.insert(self.last_ticket, purpose);
+        Ticket(self.last_ticket)
+    }
+
+    /// `None` for an operation that somebody else has asked the store for.
+    pub fn redeem(&mut self, ticket: Ticket) -> Option<Purpose> {
+        self.purposes.remove(&ticket.0)
+    }
+
+    pub fn next_activation(&mut self) -> u64 {
+        self.last_activation += 1;
+        self.last_activation
+    }
+
+    /// A request id that is unique among all writes of this server.
+    pub fn next_forward(&mut self) -> u64 {
+        self.last_forward += 1;
+        self.last_forward
+    }
+
+    pub fn send_reply(&mut self, conn: ConnId, frame: Frame) {
+        self.actions.push(Action::Reply(conn, frame));
+    }
+
+    pub fn reply(&mut self, conn: ConnId, head: &Head, kind: Kind, status: Status) {
+        self.send_reply(conn, Frame::bare(head.reply(kind, status)));
+    }
+
+    pub fn send(&mut self, peer: SocketAddr, frame: Frame) {
+        self.actions.push(Action::ToPeer(peer, frame));
+    }
+
+    pub fn tell_mds(&mut self, request: CsRequest) {
+        self.actions.push(Action::ToMds(request));
+    }
+
+    pub fn ask_set(&mut self, chunk: ChunkId) {
+        self.tell_mds(CsRequest::AskSet { chunk });
+    }
+
+    /// For the cluster's event log, which puts the server's name in front.
+    pub fn log_event(&mut self, severity: Severity, message: String) {
+        self.tell_mds(CsRequest::Event { severity, message });
+    }
+
+    /// Adds the chunk to the previous complaint if that is the same, so that a broken connection causes a single one.
+    pub fn suspect(&mut self, report: ChunkReport, suspect: CsId, why: &str) {
+        match self.actions.last_mut() {
+            Some(Action::ToMds(CsRequest::Suspect { chunks, cs, reason }))
+                if *cs == [suspect] && *reason == *why && chunks.len() < MAX_REPORTED =>
+            {
+                chunks.push(report)
+            }
+            _ => self.tell_mds(CsRequest::Suspect {
+                chunks: vec![report],
+                cs: vec![suspect],
+                reason: why.into(),
+            }),
+        }
+    }
+}

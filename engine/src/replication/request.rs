@@ -1,0 +1,145 @@
+//! A client's request at the primary: its checks, and the answers to it.
+
+use super::context::Context;
+use super::outbox::Outbox;
+use super::set::ReplicaSet;
+use super::{BLOCK, status_of};
+use crate::store::{Done, MAX_CHUNK_BYTES, StoreError};
+use shards::sabotage::{Sabotage, on};
+use shards::{Buf, ConnId, Timestamp};
+use std::ops::Range;
+use wire::data::first_mismatch;
+use wire::{BlockCrc, BlockCrcs, DataMeta, Frame, Head, Kind, LeaseId, Sequence, Status, flags};
+
+/// A client's request that waits or is in progress.
+pub(super) struct ClientRequest {
+    pub conn: ConnId,
+    pub head: Head,
+    pub blocks: Range<u32>,
+    pub lease: LeaseId,
+    pub body: Body,
+    pub since: Timestamp,
+}
+
+pub(super) enum Body {
+    Read,
+    Discard,
+    Write { payload: Buf, crcs: BlockCrcs },
+}
+
+impl ClientRequest {
+    /// Checks a request. `largest_lease`: of all writes that the chunk has been sent.
+    pub fn admit(
+        cx: &Context,
+        conn: ConnId,
+        head: Head,
+        meta: DataMeta,
+        payload: Buf,
+        largest_lease: LeaseId,
+    ) -> Result<ClientRequest, Status> {
+        let (now, writes) = (cx.io.now(), head.kind != Kind::Read);
+        if writes && cx.leases.are_outdated(now) {
+            return Err(Status::Busy);
+        }
+        let length = if head.kind == Kind::Write { payload.len() as u32 } else { head.length_bytes };
+        let blocks = whole_blocks(head.offset_bytes, length).ok_or(Status::BadRequest)?;
+        let is_over = || meta.lease < largest_lease || cx.leases.revoked().contains(&meta.lease);
+        if writes && is_over() && !on(Sabotage::IgnoreRevocation) {
+            return Err(Status::LeaseLost);
+        }
+        let body = match head.kind {
+            Kind::Read => Body::Read,
+            Kind::Discard => Body::Discard,
+            _ if meta.crcs.contains(&BlockCrc::GONE) => return Err(Status::BadRequest),
+            _ if first_mismatch(&payload, &meta.crcs).is_some() => return Err(Status::Checksum),
+            _ => Body::Write { payload, crcs: meta.crcs },
+        };
+        Ok(ClientRequest { conn, head, blocks, lease: meta.lease, body, since: now })
+    }
+
+    pub fn writes(&self) -> bool {
+        !matches!(self.body, Body::Read)
+    }
+
+    pub fn answer(&self, out: &mut Outbox, status: Status) {
+        out.reply(self.conn, &self.head, done_kind(self.head.kind), status);
+    }
+
+    /// Answers a write or discard that has ended on all replicas. `watermark`: for reads at secondaries, or 0.
+    pub fn acknowledge(&self, out: &mut Outbox, status: Status, watermark: Sequence) {
+        if status != Status::Ok || watermark == Sequence(0) {
+            return self.answer(out, status);
+        }
+        let meta = DataMeta { committed: watermark, ..DataMeta::default() };
+        out.send_reply(
+            self.conn,
+            Frame::data(self.head.reply(done_kind(self.head.kind), status), &meta, Buf::empty()),
+        );
+    }
+
+    /// The part of a forwarded write that is the same for all secondaries. The caller adds the watermark and the grant.
+    pub fn forward(&self, forward: u64, set: &ReplicaSet, sequence: Sequence) -> (Head, DataMeta, Buf) {
+        let (kind, payload, crcs) = match &self.body {
+            Body::Write { payload, crcs } => (Kind::Forward, payload.clone(), crcs.clone()),
+            Body::Discard => (Kind::ForwardDiscard, Buf::empty(), BlockCrcs::new()),
+            Body::Read => unreachable!("a read is forwarded"),
+        };
+        let mut head = head_for(kind, forward, set, &self.blocks);
+        (head.trace, head.flags) = (self.head.trace, self.head.flags & flags::TRACE);
+        (head, DataMeta { lease: self.lease, sequence, crcs, ..DataMeta::default() }, payload)
+    }
+}
+
+/// Answers a client's read with what the store has returned.
+pub(super) fn answer_read(
+    cx: &mut Context,
+    set: Option<&ReplicaSet>,
+    conn: ConnId,
+    head: Head,
+    watermark: Sequence,
+    result: Result<Done, StoreError>,
+) {
+    let mut reply = head.reply(Kind::ReadDone, Status::Ok);
+    let (meta, data) = match result {
+        Ok(Done::Read { data, crcs }) => {
+            cx.stats.reads += 1;
+            cx.stats.read_bytes += data.len() as u64;
+            reply.length_bytes = data.len() as u32;
+            (DataMeta { crcs, committed: watermark, ..DataMeta::default() }, data)
+        }
+        Ok(Done::Sums { crcs }) => (DataMeta { crcs, ..DataMeta::default() }, Buf::empty()),
+        Ok(Done::Stored) => unreachable!("a read has stored something"),
+        Err(error) if error.is_damage() => {
+            let is_helpless = set.is_some_and(|set| cx.verify.is_last_and_damaged(set));
+            let first = head.offset_bytes / BLOCK;
+            cx.met_damage(head.chunk, set, first..first + head.length_bytes / BLOCK, &error);
+            let status = if is_helpless { Status::Damaged } else { Status::Busy };
+            return cx.out.reply(conn, &head, Kind::ReadDone, status);
+        }
+        Err(error) => return cx.out.reply(conn, &head, Kind::ReadDone, status_of(&error)),
+    };
+    cx.out.send_reply(conn, Frame::data(reply, &meta, data));
+}
+
+/// The blocks of a range of bytes, if it consists of one or more whole blocks of a chunk.
+pub(super) fn whole_blocks(offset_bytes: u32, length_bytes: u32) -> Option<Range<u32>> {
+    let is_valid = length_bytes > 0
+        && (offset_bytes | length_bytes).is_multiple_of(BLOCK)
+        && u64::from(offset_bytes) + u64::from(length_bytes) <= MAX_CHUNK_BYTES;
+    is_valid.then(|| offset_bytes / BLOCK..(offset_bytes + length_bytes) / BLOCK)
+}
+
+/// The header of a primary's message about these blocks.
+pub(super) fn head_for(kind: Kind, request: u64, set: &ReplicaSet, blocks: &Range<u32>) -> Head {
+    let (offset_bytes, length_bytes) = (blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
+    Head { chunk: set.chunk, epoch: set.epoch, offset_bytes, length_bytes, ..Head::new(kind, request) }
+}
+
+/// The kind of the reply to a client's request.
+pub fn done_kind(kind: Kind) -> Kind {
+    match kind {
+        Kind::Write => Kind::WriteDone,
+        Kind::Read => Kind::ReadDone,
+        _ => Kind::DiscardDone,
+    }
+}
