@@ -3,11 +3,14 @@
 //! | file | subject |
 //! |---|---|
 //! | [`protocol`] | the protocol: bytes in, bytes and requests out; no socket |
-//! | [`server`] | connections, with one thread each that reads and one that writes, on top of [`crate::Cluster`] |
+//! | [`server`] | the export; negotiation, on the caller's thread |
+//! | `connection`, `intake` | requests and replies, on a data lane, through a [`crate::Volume`] |
 //!
 //! Writes are answered when they are durable on all in-sync replicas. So a flush has nothing to do, FUA changes nothing,
-//! and several connections to one export are safe. TRIM and WRITE_ZEROES free space.
+//! and several connections to one export are safe. TRIM frees space, and so does WRITE_ZEROES without NO_HOLE.
 
+mod connection;
+mod intake;
 pub mod protocol;
 pub mod server;
 

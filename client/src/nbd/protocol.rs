@@ -299,6 +299,11 @@ pub fn request(
     }
 }
 
+/// Whether a WRITE_ZEROES has the flag NO_HOLE: its range must stay allocated.
+pub(super) fn forbids_hole(bytes: &[u8; REQUEST_BYTES]) -> bool {
+    bytes[5] & 2 != 0
+}
+
 /// What an answer says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Answer {

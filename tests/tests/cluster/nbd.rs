@@ -3,6 +3,7 @@
 use crate::common::{Cluster, Ended, Running, pattern, programs, run_command, skipped, wait_until};
 use pstorage_tests::debian::{Debian, wait_for_process};
 use std::fs;
+use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -141,4 +142,36 @@ fn a_machines_disk_is_served_to_qemu() {
     let log = fs::read_to_string(b.c.dir.path("nbd.log")).expect("its log");
     assert!(log.contains("nbd_request_failed"), "{log}");
     b.c.check();
+}
+
+#[test]
+fn requests_before_a_disconnect_are_answered_and_no_hole_is_kept() {
+    const WRITES: u64 = 8;
+    let qemu = match Debian::with(&["qemu-utils"]) {
+        Ok(qemu) => qemu,
+        Err(why) => return skipped(&format!("qemu-utils can't be fetched: {why}")),
+    };
+    let b = Bench { c: Cluster::new("nbd-goodbye"), qemu };
+    b.c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--capacity", "1G"]);
+    let served = b.serve(&["/vm.raw", "--create", "64M"]);
+    b.io(&["write -z 1000k 2M", "read -P 0 0 4M"]).ok();
+    assert_eq!(b.data("vm.raw"), [(1000 << 10, 2 << 20)]);
+
+    let mut stream = UnixStream::connect(b.c.dir.path("sock")).expect("it listens");
+    stream.write_all(b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\0").expect("sent");
+    stream.read_exact(&mut [0; 18 + 10]).expect("the greeting and the export");
+    let mut send = |kind: u32, offset: u64, len: u32, payload: &[u8]| {
+        let words = [0x2560_9513, kind].map(u32::to_be_bytes);
+        let request = [words.as_flattened(), &[0; 8], &offset.to_be_bytes(), &len.to_be_bytes(), payload];
+        stream.write_all(&request.concat()).expect("sent");
+    };
+    // Two reads fill the window, so the writes still wait when the client says goodbye.
+    (0..2).for_each(|_| send(0, 32 << 20, 32 << 20, &[]));
+    (0..WRITES).for_each(|n| send(1, n * 4096, 4096, &[7; 4096]));
+    send(2, 0, 0, &[]);
+    stream.shutdown(std::net::Shutdown::Write).expect("it is connected");
+    let answered_bytes = std::io::copy(&mut stream, &mut std::io::sink()).expect("the replies");
+    assert_eq!(answered_bytes, (64 << 20) + (2 + WRITES) * 16);
+    assert!(!b.io(&["read -P 7 0 32k"]).ok().contains("verification failed"));
+    b.terminate(served);
 }

@@ -9,7 +9,7 @@ use shards::text::parse_size;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use wire::license::size_text;
@@ -46,10 +46,7 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
     shards::host::join_io_path();
     let name = context.cluster()?;
     check_listening(arguments)?;
-    shards::service::start_log(None, "warn")?;
-    let mut config = client::setup::load(&context.etc, name)?;
-    config.io_timeout = Duration::from_secs(arguments.timeout_s);
-    let cluster = Cluster::connect(config).map_err(|e| e.to_string())?;
+    let cluster = connect(context, arguments.timeout_s, "nbd")?;
     let path = arguments.file.trim_matches('/');
     if let Some(size) = arguments.create {
         if size == 0 {
@@ -72,6 +69,15 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
     closed.and_then(|()| cluster.close()).map_err(|e| format!("/{path}: {e}"))
 }
 
+/// Starts the log and the client of a command that serves a disk. `pstorage stat` shows its `name`.
+pub(super) fn connect(context: &Context, timeout_s: u64, name: &str) -> Outcome<Cluster> {
+    shards::service::start_log(None, "warn")?;
+    let mut config = client::setup::load(&context.etc, context.cluster()?)?;
+    config.io_timeout = Duration::from_secs(timeout_s);
+    config.mount_point = name.into();
+    Cluster::connect(config).map_err(|e| e.to_string())
+}
+
 fn create(cluster: &Cluster, path: &str, size: u64) -> client::Result<()> {
     match cluster.create(path, 0o600, true) {
         Ok(file) => file.truncate(size).and_then(|()| file.close()),
@@ -80,7 +86,7 @@ fn create(cluster: &Cluster, path: &str, size: u64) -> client::Result<()> {
     }
 }
 
-enum Listener {
+pub(super) enum Listener {
     Unix(UnixListener, PathBuf),
     Tcp(TcpListener),
 }
@@ -92,7 +98,10 @@ impl Listener {
                 .map_err(|e| format!("listening on {addr}: {}", shards::text::cause(&e)))?;
             return Ok(Listener::Tcp(listener));
         }
-        let path = arguments.socket.as_deref().ok_or("specify a --socket")?;
+        Listener::unix(arguments.socket.as_deref().ok_or("specify a --socket")?)
+    }
+
+    pub(super) fn unix(path: &Path) -> Outcome<Listener> {
         let failed = shards::text::at(path);
         let listener = UnixListener::bind(path).map_err(|e| match e.kind() {
             std::io::ErrorKind::AddrInUse => format!(
@@ -106,8 +115,11 @@ impl Listener {
     }
 
     fn uri(&self, file: &str) -> String {
+        let file = escaped(file.as_bytes());
         match self {
-            Listener::Unix(_, path) => format!("nbd+unix:///{file}?socket={}", path.display()),
+            Listener::Unix(_, path) => {
+                format!("nbd+unix:///{file}?socket={}", escaped(path.as_os_str().as_encoded_bytes()))
+            }
             Listener::Tcp(listener) => {
                 let addr = listener.local_addr().map_or_else(|_| "?".into(), |addr| addr.to_string());
                 format!("nbd://{addr}/{file}")
@@ -137,6 +149,14 @@ impl Listener {
     }
 }
 
+/// Percent-encodes a path for a URI (RFC 3986).
+fn escaped(path: &[u8]) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~".contains(&byte);
+    path.iter()
+        .map(|&byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") })
+        .collect()
+}
+
 impl Drop for Listener {
     fn drop(&mut self) {
         if let Listener::Unix(_, socket) = self {
@@ -151,16 +171,26 @@ fn accept<S: Stream>(
     connections: &Arc<Connections>,
 ) {
     let (export, connections) = (Arc::downgrade(export), connections.clone());
-    std::thread::spawn(move || {
-        let Ok(next) = next else { return };
-        loop {
-            let Ok(stream) = next() else {
-                // Perhaps too many open files. There may be room later.
-                std::thread::sleep(Duration::from_millis(100));
-                continue;
-            };
-            let Some(export) = export.upgrade() else { return };
+    let Ok(next) = next else { return };
+    serve_each(next, move |stream| {
+        if let Some(export) = export.upgrade() {
             connections.start(export, stream);
+        }
+    });
+}
+
+/// Accepts connections on a thread that ends with the process. `start` must not wait.
+pub(super) fn serve_each<S>(
+    accept: impl Fn() -> std::io::Result<S> + Send + 'static,
+    start: impl Fn(S) + Send + 'static,
+) {
+    std::thread::spawn(move || {
+        loop {
+            match accept() {
+                Ok(stream) => start(stream),
+                // Perhaps too many open files. Some may be closed later.
+                Err(_) => std::thread::sleep(Duration::from_millis(100)),
+            }
         }
     });
 }
@@ -181,10 +211,10 @@ impl Connections {
                 eprintln!("pstorage nbd: a connection ended: {error}");
             }
         });
-        all.push((Box::new(move || other.end()), thread));
+        all.push((Box::new(move || other.stop_reading()), thread));
     }
 
-    /// Ends all, and waits for what they have under way.
+    /// Ends all, and waits until the requests in progress are answered.
     fn end(&self) {
         let all = std::mem::take(&mut *self.all.lock().expect("no panic under this lock"));
         all.iter().for_each(|(end, _)| end());
@@ -201,5 +231,15 @@ fn check_listening(arguments: &Arguments) -> Outcome {
         )),
         (None, Some(socket)) => shards::host::remove_stale_socket(socket),
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_name_fits_into_a_uri() {
+        assert_eq!(escaped("a/vm #1?&%é.raw".as_bytes()), "a/vm%20%231%3F%26%25%C3%A9.raw");
     }
 }

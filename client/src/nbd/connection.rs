@@ -1,0 +1,340 @@
+//! A connection after its negotiation, on a data lane: the lane's thread reads a request, sends it to the chunk server
+//! and writes the reply. It never waits for the client. A read's data is sent from the buffer in which it arrived.
+
+use super::intake::{Intake, Item};
+use super::protocol::{self, Agreed, Answer, Command, Errno, Offer};
+use super::server::is_closed;
+use crate::call::SeekFor;
+use crate::{ClientError, Completion, FrontEnd, Outcome, Queue, Request, Volume};
+use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
+use nix::sys::socket::{MsgFlags, sendmsg, setsockopt, sockopt};
+use shards::{Buf, BufMut};
+use smallvec::SmallVec;
+use std::collections::VecDeque;
+use std::io::{self, IoSlice};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::time::{Duration, Instant};
+
+/// With this many bytes of unanswered requests, no further one is read.
+const WINDOW_BYTES: usize = 64 << 20;
+/// What a request counts for besides its payload.
+const REQUEST_COST_BYTES: usize = 4096;
+/// The most requests that are read in one turn: the lane has other work too.
+const MAX_REQUESTS_PER_TURN: usize = 64;
+const MAX_REPLIES_PER_SEND: usize = 32;
+/// Lets a large reply leave in one call.
+const SEND_BUFFER_BYTES: usize = 2 << 20;
+/// WRITE_ZEROES with NO_HOLE writes this much at a time.
+const ZEROS_BYTES: u64 = 1 << 20;
+/// A client that has sent its last request and takes no reply for this long gets none: later connections wait for it.
+const LAST_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a request in flight waits for.
+#[derive(Clone, Copy)]
+enum Waiting {
+    Result,
+    /// WRITE_ZEROES with NO_HOLE, whose next piece begins here.
+    Zeros {
+        next: u64,
+    },
+    /// BLOCK_STATUS: the first hole in its range and, if the range begins with one, the data behind that.
+    Hole,
+    Data,
+}
+
+struct Reply {
+    head: SmallVec<[u8; 32]>,
+    data: Buf,
+    cost_bytes: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Output {
+    Open,
+    /// The socket is full.
+    Blocked {
+        since: Instant,
+    },
+    /// Replies are dropped.
+    Broken,
+}
+
+pub struct Connection {
+    socket: OwnedFd,
+    /// Holds only the socket. The lane polls for input, and this turns "writable" into input too.
+    epoll: Epoll,
+    interest: EpollFlags,
+    volume: Volume,
+    agreed: Agreed,
+    intake: Intake,
+    /// The intake may have requests that the last turn did not take.
+    has_backlog: bool,
+    /// Requests in flight by their tags, and the unused tags.
+    requests: Vec<(protocol::Request, Waiting)>,
+    free_tags: Vec<usize>,
+    window_bytes: usize,
+    replies: VecDeque<Reply>,
+    /// How much of the first reply was sent.
+    sent_bytes: usize,
+    output: Output,
+    zeros: Buf,
+    outcome: io::Result<()>,
+    ended: SyncSender<io::Result<()>>,
+}
+
+impl Connection {
+    /// The receiver learns when the connection and all its requests have ended.
+    pub fn new(
+        socket: OwnedFd,
+        volume: Volume,
+        offer: Offer,
+        agreed: Agreed,
+    ) -> io::Result<(Connection, Receiver<io::Result<()>>)> {
+        // Only root may exceed net.core.wmem_max. A smaller buffer costs speed only.
+        let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER_BYTES)
+            .or_else(|_| setsockopt(&socket, sockopt::SndBuf, &SEND_BUFFER_BYTES));
+        let (ended, receiver) = sync_channel(1);
+        let connection = Connection {
+            intake: Intake::new(socket.as_raw_fd(), offer, agreed),
+            socket,
+            epoll: Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?,
+            interest: EpollFlags::empty(),
+            volume,
+            agreed,
+            has_backlog: true,
+            requests: Vec::new(),
+            free_tags: Vec::new(),
+            window_bytes: 0,
+            replies: VecDeque::new(),
+            sent_bytes: 0,
+            output: Output::Open,
+            zeros: Buf::empty(),
+            outcome: Ok(()),
+            ended,
+        };
+        Ok((connection, receiver))
+    }
+
+    fn has_window(&self) -> bool {
+        self.window_bytes < WINDOW_BYTES
+    }
+
+    fn take_requests(&mut self, lane: &mut Queue<'_>) {
+        self.has_backlog = true;
+        for _ in 0..MAX_REQUESTS_PER_TURN {
+            if !self.has_window() {
+                return;
+            }
+            match self.intake.next() {
+                Ok(Some(Item::Request { request, payload, forbids_hole })) => {
+                    self.begin(lane, request, payload, forbids_hole);
+                }
+                Ok(Some(Item::Refused { cookie, why })) => {
+                    // A client that agreed on structured replies needs one for a failed read too.
+                    let answer =
+                        if self.agreed.structured { Answer::NoData(why) } else { Answer::Failed(why) };
+                    self.window_bytes += REQUEST_COST_BYTES;
+                    self.reply(cookie, answer, Buf::empty(), REQUEST_COST_BYTES);
+                }
+                Ok(None) => return self.has_backlog = false,
+                Err(error) => self.outcome = Err(error),
+            }
+        }
+    }
+
+    fn begin(&mut self, lane: &mut Queue<'_>, request: protocol::Request, data: Buf, forbids_hole: bool) {
+        self.window_bytes += cost_bytes(request);
+        let (offset, len) = (request.offset_bytes, u64::from(request.length_bytes));
+        let (submitted, waiting) = match request.command {
+            // A flush has nothing to do: writes are durable when they are answered.
+            command if len == 0 || matches!(command, Command::Flush | Command::Disconnect) => {
+                return self.answer(request, Answer::Done, Buf::empty());
+            }
+            Command::Read => (Request::Read { offset, len: len as usize }, Waiting::Result),
+            Command::Write => (Request::Write { offset, data }, Waiting::Result),
+            Command::BlockStatus => (seek(request, SeekFor::Hole), Waiting::Hole),
+            Command::WriteZeroes if forbids_hole => self.write_zeros(offset, offset + len),
+            _ => (Request::Zero { offset, len }, Waiting::Result),
+        };
+        self.submit(lane, request, submitted, waiting);
+    }
+
+    fn write_zeros(&mut self, offset: u64, end: u64) -> (Request, Waiting) {
+        if self.zeros.is_empty() {
+            self.zeros = BufMut::zeroed(ZEROS_BYTES as usize).freeze();
+        }
+        let next = end.min((offset / ZEROS_BYTES + 1) * ZEROS_BYTES);
+        let waiting = if next == end { Waiting::Result } else { Waiting::Zeros { next } };
+        (Request::Write { offset, data: self.zeros.slice(0..(next - offset) as usize) }, waiting)
+    }
+
+    fn submit(
+        &mut self,
+        lane: &mut Queue<'_>,
+        request: protocol::Request,
+        submitted: Request,
+        waiting: Waiting,
+    ) {
+        let tag = self.free_tags.pop().unwrap_or(self.requests.len());
+        match self.requests.get_mut(tag) {
+            Some(entry) => *entry = (request, waiting),
+            None => self.requests.push((request, waiting)),
+        }
+        lane.submit(&self.volume, tag as u64, submitted);
+    }
+
+    fn complete(&mut self, lane: &mut Queue<'_>, Completion { tag, result }: Completion) {
+        let (request, waiting) = self.requests[tag as usize];
+        self.free_tags.push(tag as usize);
+        let protocol::Request { command, offset_bytes: offset, length_bytes, .. } = request;
+        let end = offset + u64::from(length_bytes);
+        let status = |until: Option<u64>, is_hole| Answer::Status {
+            length_bytes: (until.unwrap_or(end).min(end) - offset) as u32,
+            is_hole,
+        };
+        let is_structured =
+            command == Command::BlockStatus || command == Command::Read && self.agreed.structured;
+        let answer = match (waiting, result) {
+            (_, Err(error)) => {
+                tracing::warn!(?command, offset, length_bytes, %error, "nbd_request_failed");
+                if is_structured { Answer::NoData(errno(&error)) } else { Answer::Failed(errno(&error)) }
+            }
+            (_, Ok(Outcome::Data(data))) => {
+                let structured = Answer::Data { offset_bytes: offset, length_bytes };
+                return self.answer(request, if is_structured { structured } else { Answer::Done }, data);
+            }
+            (Waiting::Zeros { next }, _) => {
+                let (submitted, waiting) = self.write_zeros(next, end);
+                return self.submit(lane, request, submitted, waiting);
+            }
+            (Waiting::Hole, Ok(Outcome::Found(Some(hole)))) if hole > offset => status(Some(hole), false),
+            (Waiting::Hole, _) => {
+                return self.submit(lane, request, seek(request, SeekFor::Data), Waiting::Data);
+            }
+            // There was no hole, or a write has filled it since.
+            (_, Ok(Outcome::Found(Some(data)))) if data <= offset => status(None, false),
+            (_, Ok(Outcome::Found(data))) => status(data, true),
+            (_, Ok(Outcome::Done)) => Answer::Done,
+        };
+        self.answer(request, answer, Buf::empty());
+    }
+
+    fn answer(&mut self, request: protocol::Request, answer: Answer, data: Buf) {
+        self.reply(request.cookie, answer, data, cost_bytes(request));
+    }
+
+    fn reply(&mut self, cookie: u64, answer: Answer, data: Buf, cost_bytes: usize) {
+        self.replies.push_back(Reply { head: protocol::answer(cookie, answer), data, cost_bytes });
+    }
+
+    /// Sends replies until the socket is full.
+    fn send_replies(&mut self) {
+        while !self.replies.is_empty() && self.output != Output::Broken {
+            let mut parts = [IoSlice::new(&[]); 2 * MAX_REPLIES_PER_SEND];
+            let all = self.replies.iter().flat_map(|reply| [&reply.head[..], &reply.data[..]]);
+            let count = parts.iter_mut().zip(all).map(|(part, bytes)| *part = IoSlice::new(bytes)).count();
+            let mut parts = &mut parts[..count];
+            IoSlice::advance_slices(&mut parts, self.sent_bytes);
+            let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
+            match sendmsg::<()>(self.socket.as_raw_fd(), parts, &[], flags, None) {
+                Ok(count) => (self.sent_bytes, self.output) = (self.sent_bytes + count, Output::Open),
+                Err(nix::Error::EAGAIN | nix::Error::EINTR) if self.output != Output::Open => return,
+                Err(nix::Error::EAGAIN | nix::Error::EINTR) => {
+                    return self.output = Output::Blocked { since: Instant::now() };
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "nbd_client_gone");
+                    self.output = Output::Broken;
+                    self.intake.client_closed();
+                }
+            }
+            while let Some(first) = self.replies.front()
+                && let Some(rest) = self.sent_bytes.checked_sub(first.head.len() + first.data.len())
+            {
+                (self.sent_bytes, self.window_bytes) = (rest, self.window_bytes - first.cost_bytes);
+                self.replies.pop_front();
+            }
+        }
+        self.window_bytes -= self.replies.drain(..).map(|reply| reply.cost_bytes).sum::<usize>();
+    }
+
+    /// Polls only for what the next turn would act on: the socket stays readable while the window is full.
+    fn update_interest(&mut self) -> nix::Result<()> {
+        let mut interest = EpollFlags::empty();
+        if self.intake.is_open() {
+            interest |= if self.has_window() { EpollFlags::EPOLLIN } else { EpollFlags::EPOLLRDHUP };
+        }
+        interest.set(EpollFlags::EPOLLOUT, matches!(self.output, Output::Blocked { .. }));
+        let mut event = EpollEvent::new(interest, 0);
+        match std::mem::replace(&mut self.interest, interest) {
+            before if before == interest => Ok(()),
+            before if before.is_empty() => self.epoll.add(&self.socket, event),
+            // Epoll reports a hangup whatever the interest.
+            _ if interest.is_empty() => self.epoll.delete(&self.socket),
+            _ => self.epoll.modify(&self.socket, &mut event),
+        }
+    }
+}
+
+impl FrontEnd for Connection {
+    fn descriptor(&self) -> RawFd {
+        self.epoll.0.as_raw_fd()
+    }
+
+    fn turn(&mut self, lane: &mut Queue<'_>, is_called: bool) -> bool {
+        // Before the window opens again.
+        if !self.has_window() && self.intake.is_open() && is_called && is_closed(&self.socket) {
+            self.intake.client_closed();
+        }
+        while let Some(completion) = lane.completion() {
+            self.complete(lane, completion);
+        }
+        if is_called || self.has_backlog {
+            self.intake.wake();
+            self.take_requests(lane);
+        }
+        if let Output::Blocked { since } = self.output
+            && !self.intake.is_open()
+            && since.elapsed() > LAST_REPLY_TIMEOUT
+        {
+            self.output = Output::Broken;
+        }
+        if is_called || !matches!(self.output, Output::Blocked { .. }) {
+            self.send_replies();
+        }
+        if let Err(error) = self.update_interest() {
+            (self.outcome, self.output) = (Err(error.into()), Output::Broken);
+            self.intake.client_closed();
+        }
+        let has_ended = self.intake.has_ended() && self.window_bytes == 0;
+        if has_ended {
+            let _ = self.ended.send(std::mem::replace(&mut self.outcome, Ok(()))); // `serve` waits for it.
+        }
+        !has_ended
+    }
+
+    fn sleep(&self) -> bool {
+        !(self.has_backlog && self.has_window())
+    }
+}
+
+fn cost_bytes(request: protocol::Request) -> usize {
+    let carries = matches!(request.command, Command::Read | Command::Write);
+    REQUEST_COST_BYTES + if carries { request.length_bytes as usize } else { 0 }
+}
+
+fn seek(request: protocol::Request, what: SeekFor) -> Request {
+    Request::Seek {
+        within: request.offset_bytes..request.offset_bytes + u64::from(request.length_bytes),
+        what,
+    }
+}
+
+fn errno(error: &ClientError) -> Errno {
+    match error.errno() {
+        libc::ENOSPC => Errno::NoSpace,
+        libc::EINVAL => Errno::Invalid,
+        _ => Errno::Io,
+    }
+}
