@@ -6,7 +6,7 @@ use crate::store::{self, Store};
 use crate::worker::Place;
 use crate::{Error, Result};
 use client::call::SeekFor;
-use client::{Call, ClientError, Cluster, File, WriteHow};
+use client::{ClientError, Request, Volume};
 use iscsi::Nexus;
 use iscsi::scsi::inquiry::{Identity, Paths};
 use iscsi::scsi::provisioning::Room;
@@ -16,7 +16,6 @@ use shards::Buf;
 use shards::numbers::ByNumber;
 use std::sync::{Arc, Mutex, MutexGuard};
 use wire::Status;
-use wire::mds_api::LeaseMode;
 
 /// The product revision that initiators see.
 const REVISION: &str = "0001";
@@ -30,8 +29,7 @@ pub struct Unit {
     iqn: Arc<str>,
     lun: u16,
     store: Store,
-    cluster: Cluster,
-    file: File,
+    volume: Volume,
     reservation_file: ReservationFile,
     state: Mutex<State>,
     /// Held while the file grows: one command at a time.
@@ -49,8 +47,8 @@ impl Unit {
     pub fn open(store: &Store, target: &Target, lun: &Lun, paths: Paths) -> Result<Unit> {
         let path = store.lun_path(&target.iqn, lun.lun);
         // Even for a read-only LUN: whoever has the lease is the owner.
-        let file = store.cluster().open(&path, LeaseMode::Write).map_err(Error::cluster(&path))?;
-        let size_bytes = file.attr().map_err(Error::cluster(&path))?.size_bytes;
+        let volume = Volume::open(store.cluster(), &path, false).map_err(Error::cluster(&path))?;
+        let size_bytes = volume.size();
         let block = BlockSize::from_bytes(lun.block_bytes)
             .filter(|block| size_bytes >= block.bytes_u64())
             .ok_or_else(|| {
@@ -71,8 +69,7 @@ impl Unit {
             iqn: target.iqn.as_str().into(),
             lun: lun.lun,
             store: store.clone(),
-            cluster: store.cluster().clone(),
-            file,
+            volume,
             reservation_file,
             state: Mutex::new(State { device, waiting: ByNumber::default() }),
             growth: Mutex::default(),
@@ -114,7 +111,7 @@ impl Unit {
     /// Grows the file and tells initiators.
     pub fn grow(&self, size_bytes: u64) -> Result {
         let _one_at_a_time = self.growth.lock().expect("no panic under this lock");
-        store::grow(&self.file, &self.store.lun_path(&self.iqn, self.lun), size_bytes)?;
+        store::grow(&self.volume, &self.store.lun_path(&self.iqn, self.lun), size_bytes)?;
         self.state().device.resize(size_bytes);
         Ok(())
     }
@@ -139,60 +136,43 @@ impl Unit {
         places.into_iter().for_each(Place::go);
     }
 
-    /// Sends a request to the medium. `done` runs on another thread, and must not block.
+    /// Sends a request to the medium. `done` runs on another thread or at once, and must not block.
     pub fn submit(&self, medium: Medium, done: impl FnOnce(Outcome) + Send + 'static) {
-        let by = self.file.handle();
-        let file = by.file;
         let (iqn, lun) = (self.iqn.clone(), self.lun);
         let failed = move |error: ClientError| {
             tracing::warn!(iqn = &*iqn, lun, %error, "iscsi_medium_failed");
             failure(&error)
         };
-        self.cluster.submit(by.asks(match medium {
-            Medium::Read { offset_bytes: offset, length_bytes: len } => {
-                let whole = move |data: Buf| match data.len() == len {
-                    true => Ok(Answer::Data(data)),
-                    // Somebody has truncated the file.
-                    false => Err(Failure::Broken),
-                };
-                let done = move |read: client::Result<Buf>| done(read.map_err(failed).and_then(whole));
-                Call::Read { file, offset, len, done: Box::new(done) }
-            }
-            Medium::Write { offset_bytes: offset, data } => {
-                let done = Box::new(move |written: client::Result<()>| {
-                    done(written.map(|()| Answer::Done).map_err(failed))
-                });
-                Call::Write { file, offset, data, how: WriteHow::default(), done }
-            }
-            Medium::Zero { offset_bytes: offset, length_bytes: len } => {
-                let done = Box::new(move |zeroed: client::Result<()>| {
-                    done(zeroed.map(|()| Answer::Done).map_err(failed))
-                });
-                Call::Zero { file, offset, len, keep_size: true, done }
-            }
+        // Where a search ends before the end of the unit. The initiator continues from there.
+        let mut stops = None;
+        let request = match medium {
+            Medium::Read { offset_bytes: offset, length_bytes: len } => Request::Read { offset, len },
+            Medium::Write { offset_bytes: offset, data } => Request::Write { offset, data },
+            Medium::Zero { offset_bytes: offset, length_bytes: len } => Request::Zero { offset, len },
             Medium::Seek { offset_bytes: offset, hole } => {
-                let what = if hole { SeekFor::Hole } else { SeekFor::Data };
                 let end = offset + MOST_SOUGHT_BYTES;
-                // Search no further in one request: the initiator continues from there.
-                let stops = (end < self.size_bytes()).then_some(end);
-                let done = move |found: client::Result<Option<u64>>| {
-                    done(found.map(|at| Answer::Position(at.or(stops))).map_err(failed))
-                };
-                Call::Seek { file, within: offset..end, what, done: Box::new(done) }
+                stops = (end < self.size_bytes()).then_some(end);
+                Request::Seek { within: offset..end, what: if hole { SeekFor::Hole } else { SeekFor::Data } }
             }
             Medium::Keep(reservations) => {
                 // Never two at once for one unit, as their jobs wait for each other.
                 let done = move |kept: client::Result<()>| done(kept.map(|()| Answer::Done).map_err(failed));
-                return self.reservation_file.keep(&self.cluster, &reservations, Box::new(done));
+                return self.reservation_file.keep(self.volume.cluster(), &reservations, Box::new(done));
             }
-        }));
+        };
+        let answer = move |outcome| match outcome {
+            client::Outcome::Done => Answer::Done,
+            client::Outcome::Data(data) => Answer::Data(data),
+            client::Outcome::Found(at) => Answer::Position(at.or(stops)),
+        };
+        self.volume.submit(request, Box::new(move |result| done(result.map(answer).map_err(failed))));
     }
 
     /// Closes the files, which frees their leases.
     pub fn close(self) -> Result {
         let path = self.store.lun_path(&self.iqn, self.lun);
         // The reservations first, so that whoever gets the LUN can open them at once.
-        self.reservation_file.close().and(self.file.close().map_err(Error::cluster(&path)))
+        self.reservation_file.close().and(self.volume.close().map_err(Error::cluster(&path)))
     }
 }
 

@@ -19,12 +19,12 @@
 
 use crate::record::{AccountRecord, Lun, Owner, Target, check_iqn};
 use crate::{Error, Result};
-use client::{ClientError, Cluster, File};
+use client::{ClientError, Cluster, File, Volume};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::{Duration, Instant};
 use wire::license::size_text;
-use wire::mds_api::{DirEntry, FileKind, LeaseMode, MdsReply, MdsRequest};
+use wire::mds_api::{DirEntry, FileKind, MdsReply, MdsRequest};
 use wire::{ClientId, FileId};
 
 /// How the names of attributes with records begin.
@@ -76,13 +76,13 @@ impl Locked {
 }
 
 /// Grows a LUN's file. Never shrinks it: another command may have been faster.
-pub fn grow(file: &File, path: &str, size_bytes: u64) -> Result {
-    let now_bytes = file.attr().map_err(Error::cluster(path))?.size_bytes;
+pub fn grow(volume: &Volume, path: &str, size_bytes: u64) -> Result {
+    let now_bytes = volume.refresh_size().map_err(Error::cluster(path))?;
     if size_bytes < now_bytes {
         let now = size_text(now_bytes);
         return Error::refused(format!("{path} has already grown to {now}: it can only grow"));
     }
-    file.truncate(size_bytes).map_err(Error::cluster(path))
+    volume.resize(size_bytes).map_err(Error::cluster(path))
 }
 
 fn unexpected(path: String, reply: &MdsReply) -> Error {
@@ -289,9 +289,9 @@ impl Store {
     /// Grows a LUN that nobody serves.
     pub fn grow_lun(&self, iqn: &str, lun: u16, size_bytes: u64) -> Result {
         let path = self.lun_path(iqn, lun);
-        let file = self.cluster.open(&path, LeaseMode::Write).map_err(Error::cluster(&path))?;
-        grow(&file, &path, size_bytes)?;
-        file.close().map_err(Error::cluster(&path))
+        let volume = Volume::open(&self.cluster, &path, false).map_err(Error::cluster(&path))?;
+        grow(&volume, &path, size_bytes)?;
+        volume.close().map_err(Error::cluster(&path))
     }
 
     // Snapshots.
