@@ -1,13 +1,14 @@
-//! `pcs-bench cluster`: what a virtual machine would get, through the mount or through the client library, and what
-//! it costs each server in CPU time.
+//! `pcs-bench cluster`: what a virtual machine would get, through the mount, vhost-user-blk or the client library, and
+//! what it costs each server in CPU time.
 
 use crate::cpu::{Meter, Watched};
 use crate::drive::{Driver, Target, noise_blocks, whole_blocks};
-use crate::measure::{Case, Figures, Measurement, Operation, Pattern, Run};
+use crate::measure::{Case, Figures, Measurement, Offsets, Operation, Pattern, Run};
 use crate::progress::Progress;
 use crate::report::{Finding, Report};
 use crate::scratch::ScratchFile;
 use crate::text::{bytes, cpu_by_role, number, time_us};
+use crate::vhost::VhostDisk;
 use client::{Cluster, File};
 use shards::{BLOCK_BYTES, Buf, Timestamp};
 use std::path::{Path, PathBuf};
@@ -21,7 +22,11 @@ pub enum Way {
     Mount(PathBuf),
     /// The client library in this process, no FUSE.
     Library { cluster: String, etc: PathBuf },
+    /// The socket of a vhost-user-blk server.
+    VhostUser(PathBuf),
 }
+
+const VHOST_USER: &str = "vhost-user:";
 
 pub struct Settings {
     /// Measured one after the other, and compared.
@@ -29,6 +34,9 @@ pub struct Settings {
     pub size_bytes: u64,
     pub seconds: f64,
     pub watched: Vec<Watched>,
+    /// For vhost-user-blk: the number of queues, and the disk that may be written although it holds data.
+    pub queues: u16,
+    pub destroy: Option<String>,
 }
 
 const LARGE_BYTES: usize = 1 << 20;
@@ -51,8 +59,11 @@ fn cases() -> Vec<Case> {
     cases
 }
 
-/// Parses the positional argument of `pcs-bench cluster`: a directory, or the name of a cluster.
+/// Parses the positional argument of `pcs-bench cluster`: a directory, the name of a cluster, or a socket.
 pub fn way_of(target: &str, etc: &Path) -> Result<Way, String> {
+    if let Some(socket) = target.strip_prefix(VHOST_USER) {
+        return Ok(Way::VhostUser(socket.into()));
+    }
     if target.contains('/') || Path::new(target).is_dir() {
         return Ok(Way::Mount(target.into()));
     }
@@ -71,6 +82,7 @@ pub fn run(settings: &Settings, progress: &mut Progress) -> Result<Report, Strin
         match way {
             Way::Mount(dir) => part.mount(dir, progress)?,
             Way::Library { cluster, etc } => part.library(cluster, etc, progress)?,
+            Way::VhostUser(socket) => part.vhost_user(socket, progress)?,
         }
         first = false;
     }
@@ -84,6 +96,7 @@ impl Way {
         match self {
             Way::Mount(dir) => dir.display().to_string(),
             Way::Library { cluster, .. } => cluster.clone(),
+            Way::VhostUser(socket) => format!("{VHOST_USER}{}", socket.display()),
         }
     }
 
@@ -91,6 +104,7 @@ impl Way {
         match self {
             Way::Mount(_) => THROUGH_FUSE,
             Way::Library { .. } => "through the library",
+            Way::VhostUser(_) => "through vhost-user-blk",
         }
     }
 }
@@ -137,17 +151,43 @@ impl Part<'_> {
         let bar = progress.bytes("writing test data", size);
         driver.fill(|done| bar.set_position(done))?;
         bar.finish_and_clear();
-        self.measure(false, progress, |case, time, waiting| driver.run(case, time, waiting))
+        self.measure(cases(), false, progress, |case, time, waiting| driver.run(case, time, waiting))
+    }
+
+    fn vhost_user(&mut self, socket: &Path, progress: &mut Progress) -> Result<(), String> {
+        let mut disk = VhostDisk::connect(socket, self.settings.queues, self.settings.size_bytes)?;
+        let target = Way::VhostUser(socket.into()).target();
+        let mut cases = cases();
+        if disk.is_read_only() {
+            cases.retain(|case| case.operation == Operation::Read);
+        } else if self.settings.destroy.as_ref() != Some(&target) && disk.holds_data()? {
+            return Err(format!(
+                "the disk at {} holds data, and nothing was written: serve a new file, or add --destroy-data-on {target}",
+                socket.display()
+            ));
+        }
+        let queues = shards::plural(self.settings.queues, "queue");
+        self.fact(
+            "way",
+            format!("vhost-user-blk with {queues}, the first {} of the disk", bytes(disk.bytes)),
+        );
+        self.header(progress);
+        if !disk.is_read_only() {
+            let bar = progress.bytes("writing test data", disk.bytes);
+            disk.fill(|done| bar.set_position(done))?;
+            bar.finish_and_clear();
+        }
+        self.measure(cases, false, progress, |case, time, waiting| disk.run(case, time, waiting))
     }
 
     /// `counts_us`: this process is the client, so its CPU time counts as the client's.
     fn measure(
         &mut self,
+        cases: Vec<Case>,
         counts_us: bool,
         progress: &mut Progress,
         mut run: impl FnMut(Case, Duration, &mut dyn FnMut()) -> Result<Figures, String>,
     ) -> Result<(), String> {
-        let cases = cases();
         progress.begin(cases.len(), self.settings.seconds);
         for case in cases {
             progress.case(case);
@@ -188,7 +228,7 @@ impl Part<'_> {
         let bar = progress.bytes("writing test data", self.settings.size_bytes);
         file.fill(|done| bar.set_position(done))?;
         bar.finish_and_clear();
-        self.measure(true, progress, |case, time, waiting| file.run(case, time, waiting))?;
+        self.measure(cases(), true, progress, |case, time, waiting| file.run(case, time, waiting))?;
         let stats = file.cluster.stats().map_err(|e| e.to_string())?;
         if stats.retries > 0 {
             self.report.findings.push(Finding::warning(format!(
@@ -328,8 +368,7 @@ struct Job {
 
 struct State {
     run: Run,
-    next: u64,
-    random: u64,
+    offsets: Offsets,
     failed: Option<String>,
 }
 
@@ -366,8 +405,7 @@ impl Load {
         let (done, ended) = channel();
         let state = State {
             run: Run::new(case, Timestamp(0), time),
-            next: 0,
-            random: u64::from_le_bytes(shards::host::random_bytes()),
+            offsets: Offsets::new(case, self.bytes),
             failed: None,
         };
         let job = Arc::new(Job { load: self.clone(), began: Instant::now(), state: Mutex::new(state), done });
@@ -403,11 +441,7 @@ impl Job {
             }
             return;
         }
-        // A full-period generator; its high bits are random enough for places.
-        let random = state.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
-        state.random = random;
-        let case = state.run.case;
-        let at = case.place(self.load.bytes, &mut state.next, random >> 20);
+        let (case, at) = (state.run.case, state.offsets.take());
         drop(state);
         let job = self.clone();
         match case.operation {
@@ -445,6 +479,9 @@ mod tests {
         assert!(matches!(way_of("/mnt/pcs1", etc), Ok(Way::Mount(_))));
         assert!(matches!(way_of("./pcs1", etc), Ok(Way::Mount(_))));
         assert!(matches!(way_of("pcs1", etc), Ok(Way::Library { .. })));
+        assert!(
+            matches!(way_of("vhost-user:/s", etc), Ok(Way::VhostUser(socket)) if socket == Path::new("/s"))
+        );
         assert!(way_of("a b", etc).is_err_and(|why| why.contains("is no directory")));
     }
 }

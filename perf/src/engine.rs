@@ -87,7 +87,7 @@ pub fn whole_run(time: Duration) -> f64 {
 }
 
 /// Adds up the rates. Latencies are the mean over the clients, which all do the same work.
-fn together(runs: Vec<Figures>) -> Figures {
+pub(crate) fn together(runs: Vec<Figures>) -> Figures {
     let count = runs.len() as f64;
     let mut all = Figures::default();
     for run in &runs {

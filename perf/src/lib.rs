@@ -18,4 +18,5 @@ pub mod report;
 pub mod scratch;
 pub mod svg;
 pub mod text;
+pub mod vhost;
 pub mod worker;

@@ -76,6 +76,26 @@ impl Case {
     }
 }
 
+/// The offsets of a case's requests, for a load that has no random numbers of its own.
+pub struct Offsets {
+    case: Case,
+    bytes: u64,
+    next: u64,
+    random: u64,
+}
+
+impl Offsets {
+    pub fn new(case: Case, bytes: u64) -> Offsets {
+        Offsets { case, bytes, next: 0, random: u64::from_le_bytes(shards::host::random_bytes()) }
+    }
+
+    pub fn take(&mut self) -> u64 {
+        // A full-period generator; its high bits are random enough for offsets.
+        self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
+        self.case.place(self.bytes, &mut self.next, self.random >> 20)
+    }
+}
+
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}, depth {}", self.group(), self.depth)

@@ -24,6 +24,7 @@ use std::process::ExitCode;
   What a virtual machine would get:       pcs-bench cluster /mnt/pcs1
   The same without FUSE:                  pcs-bench cluster pcs1
   Both, compared:                         pcs-bench cluster /mnt/pcs1 pcs1
+  Through vhost-user-blk:                 pcs-bench cluster vhost-user:/run/test.sock
   With the CPU cost of every server:      pcs-bench cluster -c local --local /var/tmp/demo"
 )]
 struct Cli {
@@ -94,7 +95,8 @@ enum Command {
     /// Measures a cluster: 4 KiB random and 1 MiB sequential, writes and reads.
     Cluster {
         /// Directory in a mount of the cluster, or the cluster's name (measured through the client library, without
-        /// a mount). Both are measured one after the other, and compared.
+        /// a mount), or vhost-user:SOCKET (the disk of 'pstorage vhost-user-blk', driven as a guest would). Several are
+        /// measured one after the other, and compared.
         #[arg(required_unless_present = "cluster", value_name = "MOUNT|NAME")]
         targets: Vec<String>,
         /// Name of the cluster, as with the other commands.
@@ -109,6 +111,12 @@ enum Command {
         /// Length of each measurement.
         #[arg(long, default_value_t = 5.0, value_parser = shards::input::seconds_f64)]
         seconds: f64,
+        /// For vhost-user:SOCKET: the number of queues, which share the depth.
+        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=32))]
+        queues: u16,
+        /// For vhost-user:SOCKET: write to this disk although it holds data.
+        #[arg(long, value_name = "vhost-user:SOCKET")]
+        destroy_data_on: Option<String>,
         /// Show the CPU time of these processes per operation.
         #[arg(long, value_delimiter = ',', value_name = "NAME=PID")]
         pids: Vec<String>,
@@ -177,7 +185,18 @@ fn run(command: Command) -> Result<(), String> {
             let settings = journal::Settings { dir, journal, size_bytes: size, seconds, depths };
             show(&output, |progress| journal::run(&settings, progress))
         }
-        Command::Cluster { targets, cluster, etc, size, seconds, pids, local, output } => {
+        Command::Cluster {
+            targets,
+            cluster,
+            etc,
+            size,
+            seconds,
+            queues,
+            destroy_data_on,
+            pids,
+            local,
+            output,
+        } => {
             check_time(seconds)?;
             let mut watched = pids.iter().map(|p| Watched::parse(p)).collect::<Result<Vec<_>, _>>()?;
             if let Some(dir) = &local {
@@ -189,7 +208,8 @@ fn run(command: Command) -> Result<(), String> {
             let by_option = cluster.map(|cluster| Ok(cluster::Way::Library { cluster, etc: etc.clone() }));
             let ways = named.chain(by_option).collect::<Result<Vec<_>, String>>()?;
             let size_bytes = at_least_a_block(size)?;
-            let settings = cluster::Settings { ways, size_bytes, seconds, watched };
+            let settings =
+                cluster::Settings { ways, size_bytes, seconds, watched, queues, destroy: destroy_data_on };
             show(&output, |progress| cluster::run(&settings, progress))
         }
         Command::Net { listen: Some(at), .. } => {

@@ -7,9 +7,11 @@
 
 pub mod blocking;
 pub mod closer;
+pub mod descriptors;
 pub mod posts;
 pub mod ring;
 pub mod service;
+pub mod shared_memory;
 pub mod tls;
 
 pub use ::host::{control, device, input, machine as host, output, tap, text};

@@ -49,3 +49,5 @@ mod stale_files;
 mod tracing;
 mod typed_input;
 mod upgrade;
+mod vhost;
+mod vhost_guest;

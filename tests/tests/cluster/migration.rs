@@ -39,7 +39,7 @@ const GUEST: [u8; 82] = [
 ];
 
 /// A running qemu.
-struct Machine {
+pub struct Machine {
     process: Child,
     control: BufReader<UnixStream>,
     told: String,
@@ -47,14 +47,18 @@ struct Machine {
 
 impl Machine {
     fn start(c: &Cluster, qemu: &Debian, name: &str, disk: &Path, more: &str) -> Machine {
+        let options = format!("-m 16 -drive if=virtio,format=raw,cache=none,file={} {more}", disk.display());
+        Machine::with_options(c, qemu, name, &options)
+    }
+
+    pub fn with_options(c: &Cluster, qemu: &Debian, name: &str, options: &str) -> Machine {
         let program = qemu.command("qemu-system-x86_64");
         let [bios, firmware] =
             ["usr/share/seabios", "usr/share/qemu"].map(|dir| qemu.path(dir).display().to_string());
         let (socket, told) = (c.dir.path(&format!("{name}.qmp")), c.dir.path(&format!("{name}.told")));
         let line = format!(
-            "exec {program} -L {bios} -L {firmware} -accel tcg -m 16 -nodefaults -display none \
-             -drive if=virtio,format=raw,cache=none,file={} -debugcon file:{told} -qmp unix:{socket},server=on,wait=off {more}",
-            disk.display()
+            "exec {program} -L {bios} -L {firmware} -accel tcg -nodefaults -display none \
+             -debugcon file:{told} -qmp unix:{socket},server=on,wait=off {options}"
         );
         let process =
             Command::new("sh").args(["-c", &line]).stdin(Stdio::null()).spawn().expect("there is a shell");
@@ -81,7 +85,7 @@ impl Machine {
         }
     }
 
-    fn ask(&mut self, command: Value) -> Value {
+    pub fn ask(&mut self, command: Value) -> Value {
         writeln!(self.control.get_mut(), "{command}").expect("qemu listens");
         let answer = self.answer();
         assert!(answer.get("return").is_some(), "{command}: {answer}");

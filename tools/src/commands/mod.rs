@@ -27,3 +27,4 @@ pub mod stat;
 pub mod top;
 pub mod trace;
 pub mod upgrade;
+pub mod vhost;

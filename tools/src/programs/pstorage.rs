@@ -221,6 +221,10 @@ enum Command {
     ///
     /// Example: pstorage -c pcs1 nbd /vm1.raw --create 20G --socket /run/vm1.sock
     Nbd(nbd::Arguments),
+    /// Serves a file as a virtio disk (vhost-user-blk): the fastest way for a virtual machine.
+    ///
+    /// Example: pstorage -c pcs1 vhost-user-blk /vm1.raw --create 20G --socket /run/vm1.sock
+    VhostUserBlk(crate::commands::vhost::Arguments),
     /// Loads a license. It is optional: without one there are no limits.
     ///
     /// Example: pstorage -c pcs1 load-license -f license.txt
@@ -431,6 +435,7 @@ impl Command {
             Command::Clone { paths, from, to } => (paths, vec![from, to]),
             Command::Explain { paths, what } if explain::is_file(what) => (paths, vec![what]),
             Command::Trace(arguments) => (&mut arguments.paths, arguments.file.iter_mut().collect()),
+            Command::VhostUserBlk(arguments) => (&mut arguments.paths, vec![&mut arguments.file]),
             Command::Nbd(arguments) => (&mut arguments.paths, vec![&mut arguments.file]),
             _ => return Vec::new(),
         };
@@ -519,6 +524,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::ListNodes => auth::list_nodes(context),
         Command::DeauthNode { dry_run, id } => auth::deauth_node(context, id, dry_run),
         Command::Nbd(arguments) => nbd::nbd(context, &arguments),
+        Command::VhostUserBlk(arguments) => crate::commands::vhost::vhost_user_blk(context, &arguments),
         Command::LoadLicense { given } => license::load(context, &given, false),
         Command::UpdateLicense { given } => license::load(context, &given, true),
         Command::ViewLicense => license::view(context),

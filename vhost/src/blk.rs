@@ -1,0 +1,200 @@
+//! The virtio block device (virtio 1.2, section 5.2): its features, its configuration space and its requests.
+
+use crate::memory::{GuestMemory, Segment};
+use shards::{BLOCK_BYTES, Buf, BufMut};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+pub const SECTOR_BYTES: u64 = 512;
+pub const SERIAL_BYTES: usize = 20;
+/// Type, a reserved word, and the first sector.
+pub const HEADER_BYTES: usize = 16;
+/// The data of a discard or write-zeroes request: first sector, number of sectors, flags.
+pub const RANGE_BYTES: usize = 16;
+
+pub const T_IN: u32 = 0;
+pub const T_OUT: u32 = 1;
+pub const T_FLUSH: u32 = 4;
+pub const T_GET_ID: u32 = 8;
+pub const T_DISCARD: u32 = 11;
+pub const T_WRITE_ZEROES: u32 = 13;
+
+pub const S_OK: u8 = 0;
+pub const S_IOERR: u8 = 1;
+pub const S_UNSUPP: u8 = 2;
+
+const F_SIZE_MAX: u64 = 1 << 1;
+const F_SEG_MAX: u64 = 1 << 2;
+pub(crate) const F_RO: u64 = 1 << 5;
+const F_BLK_SIZE: u64 = 1 << 6;
+const F_FLUSH: u64 = 1 << 9;
+const F_TOPOLOGY: u64 = 1 << 10;
+const F_CONFIG_WCE: u64 = 1 << 11;
+const F_MQ: u64 = 1 << 12;
+const F_DISCARD: u64 = 1 << 13;
+const F_WRITE_ZEROES: u64 = 1 << 14;
+const F_INDIRECT_DESC: u64 = 1 << 28;
+pub(crate) const F_EVENT_IDX: u64 = 1 << 29;
+const F_VERSION_1: u64 = 1 << 32;
+
+/// With header and status, a request fits QEMU's default queue of 128 descriptors.
+const MAX_SEGMENTS: u32 = 126;
+const MAX_SEGMENT_BYTES: u32 = 256 << 10;
+/// The longest read or write. A driver that keeps to the two limits above stays below it.
+pub const MAX_TRANSFER_BYTES: u64 = 32 << 20;
+const MAX_ZERO_SECTORS: u32 = 1 << 21;
+const RANGE_F_UNMAP: u32 = 1;
+
+/// As much configuration space as a frontend may ask for.
+pub(crate) const CONFIG_BYTES: usize = 256;
+/// The offset of the only field that a guest may write: whether it sends flushes.
+pub(crate) const CONFIG_WRITEBACK: usize = 32;
+
+/// What all queues know about the disk.
+pub(crate) struct Disk {
+    /// Changes only with a resize, so the lanes share its cache line without contention.
+    pub size_bytes: AtomicU64,
+    pub read_only: bool,
+    pub serial: [u8; SERIAL_BYTES],
+    pub queues: u16,
+}
+
+#[derive(Debug)]
+pub(crate) enum Request {
+    Read {
+        offset: u64,
+        len: usize,
+    },
+    Write {
+        offset: u64,
+        data: Buf,
+    },
+    Zero {
+        offset: u64,
+        len: u64,
+    },
+    GetId,
+    /// A request without data, or a flush: completed writes are durable already.
+    Nothing,
+}
+
+/// The status for the guest, and the reason for the log.
+pub(crate) type Refusal = (u8, &'static str);
+
+impl Disk {
+    pub fn sectors(&self) -> u64 {
+        self.size_bytes.load(Ordering::Acquire) / SECTOR_BYTES
+    }
+
+    pub fn features(&self) -> u64 {
+        let access = if self.read_only { F_RO } else { F_DISCARD | F_WRITE_ZEROES };
+        let geometry = F_SIZE_MAX | F_SEG_MAX | F_BLK_SIZE | F_TOPOLOGY;
+        access | geometry | F_FLUSH | F_CONFIG_WCE | F_MQ | F_INDIRECT_DESC | F_EVENT_IDX | F_VERSION_1
+    }
+
+    pub fn config(&self, sectors: u64, writeback: u8) -> [u8; CONFIG_BYTES] {
+        let block_sectors = BLOCK_BYTES as u32 / SECTOR_BYTES as u32;
+        let fields: [(usize, &[u8]); 14] = [
+            (0, &sectors.to_le_bytes()),                 // capacity
+            (8, &MAX_SEGMENT_BYTES.to_le_bytes()),       // size_max
+            (12, &MAX_SEGMENTS.to_le_bytes()),           // seg_max
+            (20, &(SECTOR_BYTES as u32).to_le_bytes()),  // blk_size
+            (24, &[block_sectors.ilog2() as u8]),        // physical_block_exp
+            (26, &(block_sectors as u16).to_le_bytes()), // min_io_size
+            (CONFIG_WRITEBACK, &[writeback]),
+            (34, &self.queues.to_le_bytes()),      // num_queues
+            (36, &MAX_ZERO_SECTORS.to_le_bytes()), // max_discard_sectors
+            (40, &[1]),                            // max_discard_seg
+            (44, &block_sectors.to_le_bytes()),    // discard_sector_alignment
+            (48, &MAX_ZERO_SECTORS.to_le_bytes()), // max_write_zeroes_sectors
+            (52, &[1]),                            // max_write_zeroes_seg
+            (56, &[1]),                            // write_zeroes_may_unmap
+        ];
+        let mut config = [0; CONFIG_BYTES];
+        fields.iter().for_each(|(at, bytes)| config[*at..at + bytes.len()].copy_from_slice(bytes));
+        config
+    }
+
+    /// Checks a request. `writable` is without the status byte. The data of a write is copied here, so that its checksum
+    /// and what is stored agree even if the guest changes the buffer meanwhile.
+    pub fn request(
+        &self,
+        memory: &GuestMemory,
+        readable: &[Segment],
+        writable: &[Segment],
+    ) -> Result<Request, Refusal> {
+        let header = words(memory, readable, 0).ok_or((S_IOERR, "the header is too short"))?;
+        let (kind, sector) = (header as u32, (header >> 64) as u64);
+        let (data_in, data_out) = (total_bytes(readable) - HEADER_BYTES as u64, total_bytes(writable));
+        match kind {
+            T_OUT | T_DISCARD | T_WRITE_ZEROES if self.read_only => Err((S_IOERR, "the disk is read-only")),
+            T_IN if data_in > 0 => Err((S_IOERR, "a read has a readable buffer")),
+            T_OUT if data_out > 0 => Err((S_IOERR, "a write has a writable buffer")),
+            T_IN | T_OUT => {
+                let len = data_in + data_out;
+                if len % SECTOR_BYTES != 0 || len > MAX_TRANSFER_BYTES {
+                    return Err((S_IOERR, "the data is too long, or not whole sectors"));
+                }
+                let (offset, len) = (self.offset_of(sector, len / SECTOR_BYTES)?, len as usize);
+                if len == 0 {
+                    return Ok(Request::Nothing);
+                }
+                if kind == T_IN {
+                    return Ok(Request::Read { offset, len });
+                }
+                let mut data = BufMut::scratch(len);
+                gather(memory, readable, HEADER_BYTES, &mut data)
+                    .ok_or((S_IOERR, "the data is unreadable"))?;
+                Ok(Request::Write { offset, data: data.freeze() })
+            }
+            T_DISCARD | T_WRITE_ZEROES => {
+                let range =
+                    words(memory, readable, HEADER_BYTES).ok_or((S_IOERR, "the range is too short"))?;
+                let (sector, sectors, flags) = (range as u64, (range >> 64) as u32, (range >> 96) as u32);
+                let allowed = if kind == T_WRITE_ZEROES { RANGE_F_UNMAP } else { 0 };
+                if data_in != RANGE_BYTES as u64 || flags & !allowed != 0 {
+                    return Err((S_UNSUPP, "several ranges, or unknown flags"));
+                }
+                if sectors > MAX_ZERO_SECTORS {
+                    return Err((S_IOERR, "the range is too long"));
+                }
+                let (offset, len) =
+                    (self.offset_of(sector, sectors.into())?, u64::from(sectors) * SECTOR_BYTES);
+                Ok(if len == 0 { Request::Nothing } else { Request::Zero { offset, len } })
+            }
+            T_FLUSH => Ok(Request::Nothing),
+            T_GET_ID => Ok(Request::GetId),
+            _ => Err((S_UNSUPP, "the type of request is unknown")),
+        }
+    }
+
+    fn offset_of(&self, sector: u64, sectors: u64) -> Result<u64, Refusal> {
+        match sector.checked_add(sectors) {
+            Some(end) if end <= self.sectors() => Ok(sector * SECTOR_BYTES),
+            _ => Err((S_IOERR, "the request is beyond the end of the disk")),
+        }
+    }
+}
+
+fn total_bytes(segments: &[Segment]) -> u64 {
+    segments.iter().map(|segment| u64::from(segment.len)).sum()
+}
+
+/// The 16 bytes at `skip`, as one number.
+fn words(memory: &GuestMemory, segments: &[Segment], skip: usize) -> Option<u128> {
+    let mut bytes = [0; 16];
+    gather(memory, segments, skip, &mut bytes).map(|()| u128::from_le_bytes(bytes))
+}
+
+/// Fills `into` from the bytes of `segments` behind `skip`. A driver may cut a request into buffers anywhere.
+fn gather(memory: &GuestMemory, segments: &[Segment], mut skip: usize, mut into: &mut [u8]) -> Option<()> {
+    for segment in segments {
+        let skipped = skip.min(segment.len as usize);
+        let (part, rest) = into.split_at_mut(into.len().min(segment.len as usize - skipped));
+        memory.read(segment.address.checked_add(skipped as u64)?, part)?;
+        (skip, into) = (skip - skipped, rest);
+        if into.is_empty() {
+            return Some(());
+        }
+    }
+    None
+}

@@ -1,0 +1,30 @@
+//! A file of the cluster as a virtio disk of a virtual machine, over the vhost-user protocol
+//! (docs/internals/vhost-user.md).
+//!
+//! | module | subject | thread |
+//! |---|---|---|
+//! | `server` | the socket, one frontend at a time, resize | one for each connection |
+//! | `session`, `message` | the frontend's messages; starts and stops queues | the connection's |
+//! | `lease` | opens the file while a queue is started | the connection's |
+//! | `worker`, `queue` | a running queue: requests in, completions out | a data lane |
+//! | `virtqueue`, `blk`, `inflight`, `memory` | what lies in shared memory | a data lane |
+//! | [`driver`] | the other side, for tests and benchmarks | the caller's |
+//!
+//! The frontend (QEMU) is trusted, the guest is not. Whatever the guest can write is copied before it is checked or
+//! used, and never asserted.
+
+pub mod blk;
+pub mod driver;
+#[cfg(any(test, feature = "fuzz"))]
+pub mod fuzz;
+mod inflight;
+mod lease;
+mod memory;
+mod message;
+mod queue;
+mod server;
+mod session;
+mod virtqueue;
+mod worker;
+
+pub use server::{MAX_QUEUES, Server, resize};

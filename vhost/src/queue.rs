@@ -1,0 +1,273 @@
+//! A running queue: takes the guest's requests, submits them to the storage, and returns their results. It makes no
+//! system call and takes no lock, and it allocates only until its lists have grown.
+//!
+//! Invariant: each head that is taken from the available ring is returned in the used ring exactly once, also across
+//! restarts of the server if there is an [`Inflight`] record.
+
+use crate::blk::{Disk, Request, S_IOERR, S_OK};
+use crate::inflight::Inflight;
+use crate::memory::{DirtyLog, GuestMemory};
+use crate::virtqueue::{Chain, Virtqueue};
+use shards::Buf;
+use std::sync::Arc;
+
+/// Above this many bytes in flight no request is taken, so that a guest can't use up the host's memory.
+const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
+
+/// Where requests go. Each is answered once, under its head.
+pub trait Storage {
+    fn read(&mut self, head: u16, offset: u64, len: usize);
+    fn write(&mut self, head: u16, offset: u64, data: Buf);
+    fn zero(&mut self, head: u16, offset: u64, len: u64);
+    fn next_completion(&mut self) -> Option<(u16, client::Result<Buf>)>;
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum State {
+    #[default]
+    Free,
+    /// `bytes` count towards [`MAX_IN_FLIGHT_BYTES`].
+    Submitted { is_read: bool, bytes: usize },
+    /// In the used ring, but not yet published.
+    Returned,
+}
+
+/// The request whose chain begins at one descriptor.
+#[derive(Default)]
+struct Slot {
+    state: State,
+    /// Without the status byte.
+    chain: Chain,
+    status_address: Option<u64>,
+}
+
+pub struct Queue {
+    disk: Arc<Disk>,
+    memory: GuestMemory,
+    log: Option<Arc<DirtyLog>>,
+    ring: Virtqueue,
+    inflight: Option<Inflight>,
+    slots: Vec<Slot>,
+    /// Heads that an earlier server took, the oldest last.
+    replays: Vec<u16>,
+    /// Heads in the state [`State::Returned`].
+    batch: Vec<u16>,
+    in_flight: usize,
+    in_flight_bytes: usize,
+    wants_interrupt: bool,
+    refusals: Occurrences,
+    failures: Occurrences,
+}
+
+impl Queue {
+    pub fn new(
+        disk: Arc<Disk>,
+        memory: GuestMemory,
+        log: Option<Arc<DirtyLog>>,
+        mut ring: Virtqueue,
+        mut inflight: Option<Inflight>,
+    ) -> Queue {
+        Queue {
+            replays: inflight.as_mut().map_or_else(Vec::new, |inflight| inflight.recover(&mut ring)),
+            slots: (0..ring.size()).map(|_| Slot::default()).collect(),
+            batch: Vec::with_capacity(ring.size().into()),
+            disk,
+            memory,
+            log,
+            ring,
+            inflight,
+            in_flight: 0,
+            in_flight_bytes: 0,
+            // A killed server may have published results without an interrupt.
+            wants_interrupt: true,
+            refusals: Occurrences::default(),
+            failures: Occurrences::default(),
+        }
+    }
+
+    pub fn ring(&self) -> &Virtqueue {
+        &self.ring
+    }
+
+    /// Whether all requests that were taken have been returned.
+    pub fn is_drained(&self) -> bool {
+        self.in_flight == 0 && self.replays.is_empty()
+    }
+
+    /// Whether [`Self::take_requests`] would find something to do.
+    pub fn has_requests(&self) -> bool {
+        self.has_space() && (!self.replays.is_empty() || self.ring.pending().is_some_and(|count| count > 0))
+    }
+
+    fn has_space(&self) -> bool {
+        self.in_flight_bytes < MAX_IN_FLIGHT_BYTES
+    }
+
+    /// Whether the guest needs an interrupt for what was returned since the last call.
+    pub fn take_interrupt(&mut self) -> bool {
+        std::mem::take(&mut self.wants_interrupt)
+    }
+
+    /// Submits the requests that an earlier server left. A queue that stops does this too.
+    pub fn replay(&mut self, storage: &mut impl Storage) {
+        while self.has_space()
+            && let Some(head) = self.replays.pop()
+        {
+            self.begin(head, storage);
+        }
+        self.publish();
+    }
+
+    pub fn take_requests(&mut self, storage: &mut impl Storage) {
+        self.replay(storage);
+        let pending = self.ring.pending().unwrap_or_else(|| {
+            self.refused("the available index is beyond the ring");
+            0
+        });
+        for _ in 0..pending {
+            if !self.has_space() {
+                break;
+            }
+            let head = self.ring.pop();
+            if self.slots.get(usize::from(head)).is_some_and(|slot| slot.state == State::Free) {
+                if let Some(inflight) = &mut self.inflight {
+                    inflight.taken(head);
+                }
+                self.begin(head, storage);
+            } else {
+                // Such a head can't be marked as in flight, so it is returned before the next one is taken.
+                self.refused("a head is outside the table, or in use");
+                self.ring.push(head, 0);
+                self.publish_batch();
+            }
+        }
+        self.publish();
+    }
+
+    fn begin(&mut self, head: u16, storage: &mut impl Storage) {
+        let slot = &mut self.slots[usize::from(head)];
+        let walked = self.ring.walk(&self.memory, head, &mut slot.chain);
+        slot.status_address = slot.chain.writable.last_mut().and_then(|last| {
+            last.len -= 1;
+            last.address.checked_add(last.len.into())
+        });
+        let request = match (walked, slot.status_address) {
+            (Err(why), _) => Err((S_IOERR, why)),
+            (Ok(()), None) => Err((S_IOERR, "there is no buffer for the status")),
+            (Ok(()), Some(_)) => self.disk.request(&self.memory, &slot.chain.readable, &slot.chain.writable),
+        };
+        let (is_read, bytes) = match request {
+            Ok(Request::Read { offset, len }) => {
+                storage.read(head, offset, len);
+                (true, len)
+            }
+            Ok(Request::Write { offset, data }) => {
+                let len = data.len();
+                storage.write(head, offset, data);
+                (false, len)
+            }
+            Ok(Request::Zero { offset, len }) => {
+                storage.zero(head, offset, len);
+                (false, 0)
+            }
+            Ok(Request::GetId) => return self.finish(head, S_OK, &{ self.disk.serial }),
+            Ok(Request::Nothing) => return self.finish(head, S_OK, &[]),
+            Err((status, why)) => {
+                self.refused(why);
+                return self.finish(head, status, &[]);
+            }
+        };
+        slot.state = State::Submitted { is_read, bytes };
+        self.in_flight += 1;
+        self.in_flight_bytes += bytes;
+    }
+
+    /// Returns the results that the storage has, as one batch. False if there were none.
+    pub fn return_completions(&mut self, storage: &mut impl Storage) -> bool {
+        let before = self.in_flight;
+        while let Some((head, result)) = storage.next_completion() {
+            let State::Submitted { is_read, bytes } = self.slots[usize::from(head)].state else {
+                panic!("request {head} was completed but not submitted");
+            };
+            self.in_flight -= 1;
+            self.in_flight_bytes -= bytes;
+            match result {
+                Ok(_) if !is_read => self.finish(head, S_OK, &[]),
+                Ok(data) if data.len() == bytes => self.finish(head, S_OK, &data),
+                Ok(_) => self.fail(head, &"the file is shorter than the disk"),
+                Err(error) => self.fail(head, &error),
+            }
+        }
+        self.publish();
+        self.in_flight < before
+    }
+
+    #[cold]
+    fn fail(&mut self, head: u16, error: &dyn std::fmt::Display) {
+        if let Some(count) = self.failures.count() {
+            tracing::warn!(%error, count, "vhost_request_failed");
+        }
+        self.finish(head, S_IOERR, &[]);
+    }
+
+    #[cold]
+    fn refused(&mut self, why: &'static str) {
+        if let Some(count) = self.refusals.count() {
+            tracing::warn!(why, count, "vhost_request_refused");
+        }
+    }
+
+    fn finish(&mut self, head: u16, status: u8, mut data: &[u8]) {
+        let slot = &self.slots[usize::from(head)];
+        let mut written_bytes = 0;
+        for segment in &slot.chain.writable {
+            let (part, rest) = data.split_at(data.len().min(segment.len as usize));
+            written_bytes += self.write_to_guest(segment.address, part);
+            data = rest;
+        }
+        written_bytes += slot.status_address.map_or(0, |address| self.write_to_guest(address, &[status]));
+        self.ring.push(head, written_bytes);
+        self.slots[usize::from(head)].state = State::Returned;
+        self.batch.push(head);
+    }
+
+    /// Returns the number of bytes written. Only the status of a refused request can be outside the guest's memory.
+    fn write_to_guest(&self, address: u64, bytes: &[u8]) -> u32 {
+        if bytes.is_empty() || self.memory.write(address, bytes).is_none() {
+            return 0;
+        }
+        if let Some(log) = &self.log {
+            log.mark(address, bytes.len());
+        }
+        bytes.len() as u32
+    }
+
+    fn publish(&mut self) {
+        if !self.batch.is_empty() {
+            self.publish_batch();
+        }
+    }
+
+    fn publish_batch(&mut self) {
+        self.wants_interrupt |= self.ring.publish();
+        if let Some(inflight) = &self.inflight {
+            inflight.returned(&self.batch, self.ring.published());
+        }
+        self.batch.drain(..).for_each(|head| self.slots[usize::from(head)].state = State::Free);
+    }
+}
+
+/// Keeps a guest from filling the log.
+#[derive(Default)]
+struct Occurrences(u64);
+
+impl Occurrences {
+    /// Counts one. Returns the total for the first eight, and then for each power of two.
+    fn count(&mut self) -> Option<u64> {
+        self.0 += 1;
+        (self.0 <= 8 || self.0.is_power_of_two()).then_some(self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,238 @@
+//! A queue between the driver's ring and a disk in memory.
+
+use crate::blk::*;
+use crate::driver::{Descriptor, F_INDIRECT, F_NEXT, F_WRITE, GUEST_BASE, NO_STATUS, Used};
+use crate::fuzz::{DISK_BYTES, Rig, SLOTS, hostile_guest};
+use crate::inflight::BYTES_PER_QUEUE;
+use crate::memory::DirtyLog;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use shards::count;
+use shards::shared_memory::{Mapping, anonymous_file};
+use std::sync::Arc;
+
+#[global_allocator]
+static ALLOCATOR: count::CountingAllocator = count::CountingAllocator;
+
+fn statuses(used: Vec<Used>) -> Vec<u8> {
+    used.iter().map(|used| used.status).collect()
+}
+
+#[test]
+fn a_request_may_be_cut_into_buffers_anywhere() {
+    let mut rig = Rig::new();
+    let mut queue = rig.start(false, None);
+    let data: Vec<u8> = (0..1024).map(|n| (n % 251) as u8).collect();
+    rig.ring.fill(0, &data);
+    let [header, payload, status] = rig.ring.chain(0, T_OUT, 1536, 1024);
+    let part = |whole: Descriptor, skip: u32, len, next| Descriptor {
+        address: whole.address + u64::from(skip),
+        len,
+        next,
+        ..whole
+    };
+    let parts =
+        [part(header, 0, 5, 1), part(header, 5, 11, 2), part(payload, 0, 7, 3), part(payload, 7, 1017, 4)];
+    rig.ring.submit(0, &[&parts[..], &[status]].concat());
+    assert_eq!(rig.serve(&mut queue), [Used { slot: 0, status: S_OK, written_bytes: 1 }]);
+    assert_eq!(rig.storage.bytes[1536..2560], data);
+
+    // A direct chain, with the status at the end of the data's buffer.
+    let [header, payload, _] = rig.ring.chain(1, T_IN, 1536, 1024);
+    rig.ring.fill(1, &[NO_STATUS; 1025]);
+    rig.ring.set_descriptor(1, Descriptor { next: 99, ..header });
+    rig.ring.set_descriptor(99, Descriptor { len: 1025, flags: F_WRITE, ..payload });
+    rig.ring.submit_head(1);
+    assert_eq!(rig.serve(&mut queue)[0].written_bytes, 1025);
+    assert_eq!(rig.ring.data(1, 1025), [&data[..], &[S_OK]].concat());
+}
+
+#[test]
+fn a_write_stores_what_the_buffer_held_when_it_was_taken() {
+    let mut rig = Rig::new();
+    let mut queue = rig.start(false, None);
+    rig.ring.fill(0, &[1; 512]);
+    rig.ring.write(0, 0, 512);
+    rig.ring.publish();
+    queue.take_requests(&mut rig.storage);
+    rig.ring.fill(0, &[2; 512]);
+    assert_eq!(statuses(rig.serve(&mut queue)), [S_OK]);
+    assert_eq!(rig.storage.bytes[..512], [1; 512]);
+}
+
+#[test]
+fn each_kind_of_malformed_request_gets_an_error() {
+    let mut rig = Rig::new();
+    let mut queue = rig.start(false, None);
+    rig.ring.fill(0, &[1; 1024]);
+    let cases: [(fn(&mut [Descriptor; 3]), u8); 11] = [
+        (|chain| chain[0].len = 15, S_IOERR),
+        (|chain| chain[1].len = 1000, S_IOERR),
+        (|chain| chain[1].len = u32::MAX, S_IOERR),
+        (|chain| chain[1].address = GUEST_BASE - 1, S_IOERR),
+        (|chain| chain[1].address = u64::MAX, S_IOERR),
+        (|chain| chain[1].flags |= F_WRITE, S_IOERR),
+        (|chain| chain[2].flags |= F_NEXT, S_IOERR),
+        (|chain| chain[1].next = 3, NO_STATUS),
+        (|chain| chain[1].flags = F_INDIRECT, NO_STATUS),
+        (|chain| chain[2].flags = 0, NO_STATUS),
+        (|chain| chain[2].address = 0, NO_STATUS),
+    ];
+    for (number, (damage, status)) in cases.into_iter().enumerate() {
+        let mut chain = rig.ring.chain(0, T_OUT, 0, 1024);
+        damage(&mut chain);
+        rig.ring.submit(0, &chain);
+        assert_eq!(statuses(rig.serve(&mut queue)), [status], "case {number}");
+    }
+    rig.ring.write(0, DISK_BYTES as u64 - 512, 1024);
+    rig.ring.read(1, u64::MAX, 512);
+    rig.ring.zero(2, T_DISCARD, 512, DISK_BYTES as u64);
+    rig.ring.submit(3, &rig.ring.chain(3, 99, 0, 0));
+    rig.ring.submit_head(u16::MAX);
+    assert_eq!(statuses(rig.serve(&mut queue)), [S_IOERR, S_IOERR, S_IOERR, S_UNSUPP, NO_STATUS]);
+    assert!(shards::is_zero(&rig.storage.bytes));
+}
+
+#[test]
+fn a_failed_or_short_read_shows_no_data() {
+    let mut rig = Rig::new();
+    let mut queue = rig.start(false, None);
+    (0..2).for_each(|slot| rig.ring.read(slot, 0, 1024));
+    rig.ring.publish();
+    queue.take_requests(&mut rig.storage);
+    rig.storage.submitted.clear();
+    rig.storage.completed =
+        vec![(0, Err(client::ClientError::TooLarge)), (1, Ok(shards::Buf::from_slice(&[1; 512])))];
+    assert_eq!(statuses(rig.serve(&mut queue)), [S_IOERR; 2]);
+    assert_eq!(rig.ring.data(1, 1024), [0; 1024]);
+}
+
+#[test]
+fn notifications_are_sent_only_to_a_side_that_waits() {
+    let mut rig = Rig::new();
+    let mut queue = rig.start(false, None);
+    assert!(queue.take_interrupt(), "an earlier server may owe one");
+    // More than 2^16 requests, so that the indices wrap.
+    for _ in 0..33_000 {
+        queue.ring().enable_kicks();
+        assert!(!rig.ring.enable_interrupt());
+        for waits in [true, false] {
+            rig.ring.flush(0);
+            assert_eq!(rig.ring.publish(), waits);
+            assert_eq!(statuses(rig.serve(&mut queue)), [S_OK]);
+            assert_eq!(queue.take_interrupt(), waits);
+        }
+    }
+}
+
+#[test]
+fn a_warm_queue_allocates_nothing() {
+    let mut rig = Rig::new();
+    let mut queue = rig.start(false, None);
+    let mut round = || {
+        for slot in 0..SLOTS {
+            if slot % 2 == 0 { rig.ring.read(slot, 0, 4096) } else { rig.ring.write(slot, 0, 4096) }
+        }
+        rig.ring.publish();
+        queue.take_requests(&mut rig.storage);
+        (0..SLOTS).for_each(|_| rig.storage.complete(0));
+        queue.return_completions(&mut rig.storage);
+        assert_eq!(std::iter::from_fn(|| rig.ring.next_used()).count(), SLOTS.into());
+        count::allocations()
+    };
+    count::count_this_thread();
+    let warm = round();
+    assert!(warm > 0, "the allocator counts");
+    assert_eq!((0..100).map(|_| round()).max(), Some(warm));
+}
+
+#[test]
+fn the_dirty_log_has_each_page_that_was_written() {
+    let log = Arc::new(DirtyLog(Mapping::new(&anonymous_file("log", 64).unwrap(), 0, 64).unwrap()));
+    let mut rig = Rig::new();
+    let mut queue = rig.start(false, Some(log.clone()));
+    log.0.write(0, &[0; 64]);
+    rig.ring.read(0, 0, 4608);
+    rig.ring.write(1, 0, 4096);
+    rig.serve(&mut queue);
+    let mut bits = [0; 64];
+    log.0.read(0, &mut bits);
+    let pages: Vec<u64> = (0..512).filter(|page| bits[*page as usize / 8] >> (page % 8) & 1 == 1).collect();
+    let [read, written] = [0, 1].map(|slot| rig.ring.buffer_address(slot) / 4096);
+    // The status of a request is in the page before its buffer.
+    assert_eq!(pages, [rig.ring.used_address() / 4096, read - 1, read, read + 1, written - 1]);
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Submit,
+    Take,
+    Complete(usize),
+    Return,
+    Kill,
+    /// The server is killed after it has published a batch, and before it has cleared the marks.
+    KillInReturn,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        6 => Just(Step::Submit),
+        3 => Just(Step::Take),
+        5 => any::<usize>().prop_map(Step::Complete),
+        2 => Just(Step::Return),
+        1 => Just(Step::Kill),
+        1 => Just(Step::KillInReturn),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_hostile_guest_harms_nothing(input in proptest::collection::vec(any::<u8>(), 0..300)) {
+        hostile_guest(&input);
+    }
+
+    #[test]
+    fn each_request_is_returned_once_whenever_the_server_is_killed(steps in proptest::collection::vec(step(), 0..100)) {
+        let mut rig = Rig::new();
+        let mut queue = rig.start(false, None);
+        // Each write has its own sector and value. `waiting` is in the order of submission.
+        let (mut waiting, mut written) = (Vec::<u16>::new(), 0u8);
+        for step in steps {
+            match step {
+                Step::Submit => if let Some(slot) = (0..SLOTS).find(|slot| !waiting.contains(slot)) {
+                    written += 1;
+                    rig.ring.fill(slot, &[written; 512]);
+                    rig.ring.write(slot, 512 * u64::from(written), 512);
+                    rig.ring.publish();
+                    waiting.push(slot);
+                },
+                Step::Take => queue.take_requests(&mut rig.storage),
+                Step::Complete(choice) => if let Some(index) = choice.checked_rem(rig.storage.submitted.len()) {
+                    rig.storage.complete(index);
+                },
+                Step::Return => drop(queue.return_completions(&mut rig.storage)),
+                Step::Kill | Step::KillInReturn => {
+                    if matches!(step, Step::KillInReturn) {
+                        let mut record = [0; BYTES_PER_QUEUE];
+                        rig.inflight.read(0, &mut record);
+                        queue.return_completions(&mut rig.storage);
+                        rig.inflight.write(0, &record);
+                    }
+                    queue = rig.start(false, None);
+                }
+            }
+            while let Some(used) = rig.ring.next_used() {
+                prop_assert!(used.status == S_OK && waiting.contains(&used.slot), "{used:?}");
+                waiting.retain(|slot| *slot != used.slot);
+            }
+        }
+        queue = rig.start(false, None);
+        let returned: Vec<u16> = rig.serve(&mut queue).iter().map(|used| used.slot).collect();
+        prop_assert_eq!(returned, waiting);
+        for value in 1..=written {
+            prop_assert_eq!(&rig.storage.bytes[512 * usize::from(value)..][..512], &[value; 512]);
+        }
+    }
+}

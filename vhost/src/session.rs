@@ -1,0 +1,398 @@
+//! One connection of a frontend: answers its messages, and runs each queue that it has started on a lane.
+//!
+//! A running queue shares nothing that changes. To change its memory, log or eventfds, the session pauses it: the
+//! worker drains and ends. A new worker begins when the frontend has been silent for a moment.
+
+use crate::blk::{CONFIG_WRITEBACK, F_EVENT_IDX};
+use crate::inflight::{self, Inflight};
+use crate::lease::Lease;
+use crate::memory::{DirtyLog, GuestMemory, Region};
+use crate::message::{self, *};
+use crate::queue::Queue;
+use crate::virtqueue::{Addresses, Virtqueue};
+use crate::worker::{self, Notifiers, Running};
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use shards::shared_memory::{Mapping, anonymous_file};
+use std::fs::File;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+
+/// KVM's traditional limit. QEMU refuses to reconnect to a server with a lower one.
+const MAX_REGIONS: usize = 509;
+const REGION_BYTES: usize = 32;
+/// The silence after which queues resume, in ms.
+const RESUME_AFTER_MS: u8 = 1;
+/// QEMU replaces a region by removing it and adding others. In between, the guest's buffers would seem invalid.
+const RESUME_AFTER_REMOVAL_MS: u8 = 100;
+/// In `SET_VRING_KICK` and `SET_VRING_CALL`: the number of the queue, and "no file descriptor".
+const QUEUE_MASK: u64 = 0xff;
+const NO_FILE: u64 = 0x100;
+const VRING_F_LOG: u32 = 1;
+
+/// What the frontend has said about a queue.
+#[derive(Default)]
+struct Vring {
+    size: u16,
+    addresses: Addresses,
+    next_available: u16,
+    /// A queue is started from `SET_VRING_KICK` until `GET_VRING_BASE`.
+    kick: Option<Arc<File>>,
+    call: Option<Arc<File>>,
+    error: Option<File>,
+    /// Queues begin enabled: QEMU before 7.2 never enables those of a disk.
+    is_disabled: bool,
+    running: Option<Running>,
+}
+
+impl Vring {
+    fn pause(&mut self) -> Result<&mut Vring, String> {
+        if let Some(running) = self.running.take() {
+            self.next_available = running.stop().ok_or("the client has stopped")?;
+        }
+        Ok(self)
+    }
+}
+
+enum Reply {
+    /// Only acknowledged, if the frontend asks for that.
+    Done,
+    Payload(Vec<u8>),
+    WithFile(Vec<u8>, File),
+}
+
+fn number(value: u64) -> Reply {
+    Reply::Payload(value.to_ne_bytes().to_vec())
+}
+
+pub struct Session<'a> {
+    lanes: usize,
+    lease: &'a Lease,
+    socket: &'a UnixStream,
+    backend_channel: Option<UnixStream>,
+    features: u64,
+    memory: GuestMemory,
+    log: Option<Arc<DirtyLog>>,
+    inflight: Option<Arc<Mapping>>,
+    vrings: Vec<Vring>,
+    writeback: u8,
+    /// The capacity that the frontend has read, or was told to read.
+    announced_sectors: Option<u64>,
+}
+
+impl<'a> Session<'a> {
+    pub fn new(lanes: usize, lease: &'a Lease, socket: &'a UnixStream) -> Session<'a> {
+        Session {
+            lanes,
+            lease,
+            socket,
+            backend_channel: None,
+            features: 0,
+            memory: GuestMemory::default(),
+            log: None,
+            inflight: None,
+            vrings: (0..lease.disk.queues).map(|_| Vring::default()).collect(),
+            writeback: 0,
+            announced_sectors: None,
+        }
+    }
+
+    /// Serves until the connection ends. Then no request is in flight, and the lease is released.
+    pub fn run(mut self, first: Message) -> Result<(), String> {
+        let served = self.serve(first);
+        let paused = self.pause_all();
+        self.lease.release();
+        served.and(paused)
+    }
+
+    fn serve(&mut self, mut message: Message) -> Result<(), String> {
+        loop {
+            let silence_ms =
+                if message.request == REM_MEM_REG { RESUME_AFTER_REMOVAL_MS } else { RESUME_AFTER_MS };
+            self.answer(message)?;
+            if !is_readable(self.socket, silence_ms.into()) {
+                self.resume_until_message()?;
+            }
+            match Message::receive(self.socket).map_err(|error| error.to_string())? {
+                Some(next) => message = next,
+                None => return Ok(()),
+            }
+        }
+    }
+
+    fn resume_until_message(&mut self) -> Result<(), String> {
+        loop {
+            let _ = self.lease.news.read(); // It fails if there are none.
+            self.resume()?;
+            let mut both =
+                [self.socket.as_fd(), self.lease.news.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+            if poll(&mut both, PollTimeout::NONE).is_ok() && both[0].any() != Some(false) {
+                return Ok(());
+            }
+        }
+    }
+
+    fn answer(&mut self, mut message: Message) -> Result<(), String> {
+        let (request, wants_ack) = (message.request, message.flags & NEED_REPLY != 0);
+        let has_reply = matches!(request, GET_VRING_BASE | GET_CONFIG | GET_INFLIGHT_FD | SET_LOG_BASE);
+        let reply = |payload: &[u8], files: &[_]| message::send(self.socket, request, REPLY, payload, files);
+        let sent = match self.handle(&mut message) {
+            Ok(Reply::Done) if wants_ack => reply(&0u64.to_ne_bytes(), &[]),
+            Ok(Reply::Done) => Ok(()),
+            Ok(Reply::Payload(payload)) => reply(&payload, &[]),
+            Ok(Reply::WithFile(payload, file)) => reply(&payload, &[file.as_raw_fd()]),
+            Err(why) if wants_ack && !has_reply => {
+                tracing::warn!(request, why, "vhost_message_refused");
+                reply(&1u64.to_ne_bytes(), &[])
+            }
+            // Closing the connection is the only way to refuse this one.
+            Err(why) => return Err(format!("request {request}: {why}")),
+        };
+        sent.map_err(|error| error.to_string())
+    }
+
+    fn handle(&mut self, message: &mut Message) -> Result<Reply, String> {
+        let offered = self.lease.disk.features() | F_LOG_ALL | F_PROTOCOL_FEATURES;
+        match message.request {
+            GET_FEATURES => return Ok(number(offered)),
+            GET_PROTOCOL_FEATURES => return Ok(number(PROTOCOL_FEATURES)),
+            GET_QUEUE_NUM => return Ok(number(self.vrings.len() as u64)),
+            GET_MAX_MEM_SLOTS => return Ok(number(MAX_REGIONS as u64)),
+            GET_CONFIG => return self.get_config(message),
+            GET_VRING_BASE => return self.stop_queue(message.u32(0)?),
+            GET_INFLIGHT_FD => return self.create_inflight(message),
+            SET_OWNER | SET_PROTOCOL_FEATURES | SET_LOG_FD => {}
+            RESET_OWNER => {
+                self.pause_all()?;
+                self.vrings.fill_with(Vring::default);
+                self.inflight = None;
+                self.lease.release();
+            }
+            SET_FEATURES => {
+                let features = message.u64(0)?;
+                self.pause_all()?;
+                if self.features & !features & F_LOG_ALL != 0 {
+                    self.log = None;
+                }
+                self.features = features & offered;
+            }
+            SET_CONFIG => match (message.u32(0)? as usize, message.payload.get(CONFIG_HEADER_BYTES..)) {
+                (CONFIG_WRITEBACK, Some(&[writeback])) => self.writeback = writeback,
+                _ => return Err("only the field 'writeback' can be set".into()),
+            },
+            SET_BACKEND_REQ_FD => {
+                let channel = UnixStream::from(OwnedFd::from(message.take_file()?));
+                channel.set_nonblocking(true).map_err(|error| error.to_string())?;
+                self.backend_channel = Some(channel);
+            }
+            SET_MEM_TABLE => {
+                let mut memory = GuestMemory::default();
+                for index in 0..message.u32(0)? as usize {
+                    memory.add(region(message, index)?)?;
+                }
+                self.pause_all()?;
+                self.memory = memory;
+            }
+            ADD_MEM_REG if self.memory.region_count() >= MAX_REGIONS => return Err("too many regions".into()),
+            ADD_MEM_REG => {
+                self.pause_all()?;
+                self.memory.add(region(message, 0)?)?;
+            }
+            REM_MEM_REG => {
+                self.pause_all()?;
+                self.memory.remove(message.u64(8)?)?;
+            }
+            SET_LOG_BASE => {
+                let log = if message.u64(0)? == 0 { None } else { Some(sized_mapping(message)?) };
+                self.pause_all()?;
+                self.log = log.map(|mapping| Arc::new(DirtyLog(mapping)));
+                return Ok(number(0));
+            }
+            SET_INFLIGHT_FD => {
+                self.pause_all()?;
+                self.inflight = Some(Arc::new(sized_mapping(message)?));
+            }
+            SET_VRING_NUM | SET_VRING_ADDR | SET_VRING_BASE | SET_VRING_ENABLE => self.set_vring(message)?,
+            SET_VRING_KICK | SET_VRING_CALL | SET_VRING_ERR => self.set_eventfd(message)?,
+            _ => return Err("it is not supported".into()),
+        }
+        Ok(Reply::Done)
+    }
+
+    fn paused(&mut self, index: u32) -> Result<&mut Vring, String> {
+        self.vrings.get_mut(index as usize).ok_or_else(|| format!("there is no queue {index}"))?.pause()
+    }
+
+    fn pause_all(&mut self) -> Result<(), String> {
+        self.vrings.iter().flat_map(|vring| &vring.running).for_each(Running::begin_stop);
+        let mut paused = Ok(());
+        for vring in &mut self.vrings {
+            paused = vring.pause().and(paused);
+        }
+        paused
+    }
+
+    fn set_vring(&mut self, message: &Message) -> Result<(), String> {
+        let (vring, value) = (self.paused(message.u32(0)?)?, message.u32(4)?);
+        match message.request {
+            SET_VRING_NUM => {
+                let size = u16::try_from(value).ok().filter(|size| size.is_power_of_two());
+                vring.size = size.ok_or_else(|| format!("{value} is not a size of a queue"))?;
+            }
+            SET_VRING_ADDR => {
+                vring.addresses = Addresses {
+                    descriptors: message.u64(8)?,
+                    used: message.u64(16)?,
+                    available: message.u64(24)?,
+                    log: Some(message.u64(32)?).filter(|_| value & VRING_F_LOG != 0),
+                };
+            }
+            SET_VRING_BASE => vring.next_available = value as u16,
+            _ => vring.is_disabled = value == 0,
+        }
+        Ok(())
+    }
+
+    fn set_eventfd(&mut self, message: &mut Message) -> Result<(), String> {
+        let value = message.u64(0)?;
+        let file = if value & NO_FILE == 0 { Some(message.take_file()?) } else { None };
+        let vring = self.paused((value & QUEUE_MASK) as u32)?;
+        match message.request {
+            SET_VRING_KICK => {
+                let kick = file.ok_or("a queue without kicks is not supported")?;
+                fcntl(&kick, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map_err(|error| error.to_string())?;
+                vring.kick = Some(Arc::new(kick));
+            }
+            SET_VRING_CALL => vring.call = file.map(Arc::new),
+            _ => vring.error = file,
+        }
+        Ok(())
+    }
+
+    fn get_config(&mut self, message: &Message) -> Result<Reply, String> {
+        if self.announced_sectors.is_none() {
+            self.lease.refresh_size();
+        }
+        let (offset, len) = (message.u32(0)? as usize, message.u32(4)? as usize);
+        let sectors = self.lease.disk.sectors();
+        let config = self.lease.disk.config(sectors, self.writeback);
+        let (Some(header), Some(bytes)) =
+            (message.payload.get(..CONFIG_HEADER_BYTES), config.get(offset..offset + len))
+        else {
+            return Ok(Reply::Payload(Vec::new())); // The protocol's way to refuse.
+        };
+        if offset == 0 {
+            self.announced_sectors = Some(sectors);
+        }
+        Ok(Reply::Payload([header, bytes].concat()))
+    }
+
+    fn create_inflight(&self, message: &Message) -> Result<Reply, String> {
+        let bytes = u64::from(message.u16(16)?) * inflight::BYTES_PER_QUEUE as u64;
+        let file = anonymous_file("vhost-inflight", bytes).map_err(|error| error.to_string())?;
+        Ok(Reply::WithFile([&bytes.to_ne_bytes(), &[0; 8], &message.payload[16..]].concat(), file))
+    }
+
+    fn inflight_of(&self, index: usize) -> Result<Option<Inflight>, String> {
+        self.inflight
+            .clone()
+            .map(|mapping| Inflight::new(mapping, index, self.vrings[index].size))
+            .transpose()
+    }
+
+    /// Call this only with the lease, or to give up: until then an earlier server may still be draining the queue.
+    fn build_queue(&self, index: usize, kick: Arc<File>) -> Result<(Queue, Notifiers), String> {
+        let Vring { size, addresses, next_available, ref call, .. } = self.vrings[index];
+        let log = self.log.clone().filter(|_| self.features & F_LOG_ALL != 0);
+        let has_event_index = self.features & F_EVENT_IDX != 0;
+        let ring =
+            Virtqueue::new(&self.memory, size, addresses, next_available, has_event_index, log.clone())?;
+        let queue =
+            Queue::new(self.lease.disk.clone(), self.memory.clone(), log, ring, self.inflight_of(index)?);
+        Ok((queue, Notifiers { kick, call: call.clone() }))
+    }
+
+    fn run_on_lane(&self, index: usize, queue: Queue, notifiers: Notifiers) -> Result<Running, String> {
+        let lane = index % self.lanes;
+        let lanes = self.lease.volume.cluster().lanes(lane + 1).map_err(|error| error.to_string())?;
+        Ok(Running::start(&lanes[lane], self.lease.volume.clone(), queue, notifiers))
+    }
+
+    /// Runs each queue that is started and enabled, as soon as the lease is held.
+    fn resume(&mut self) -> Result<(), String> {
+        let lacks_log = self.features & F_LOG_ALL != 0 && self.log.is_none();
+        if self.vrings.iter().all(|vring| vring.kick.is_none()) || !self.lease.request() || lacks_log {
+            return Ok(());
+        }
+        for index in 0..self.vrings.len() {
+            let Vring { kick: Some(kick), is_disabled: false, running: None, error, .. } =
+                &self.vrings[index]
+            else {
+                continue;
+            };
+            match self.build_queue(index, kick.clone()) {
+                Ok((queue, notifiers)) => {
+                    self.vrings[index].running = Some(self.run_on_lane(index, queue, notifiers)?)
+                }
+                // The guest chooses where its rings are, so this concerns only the one queue.
+                Err(why) => {
+                    tracing::warn!(queue = index, why, "vhost_queue_not_started");
+                    error.iter().for_each(worker::signal);
+                }
+            }
+        }
+        // QEMU does not read the capacity again after a reconnection or a migration, so that is announced too.
+        let sectors = Some(self.lease.disk.sectors());
+        if self.announced_sectors != sectors
+            && let Some(channel) = &self.backend_channel
+            && message::send(channel, BACKEND_CONFIG_CHANGE, 0, &[], &[]).is_ok()
+        {
+            self.announced_sectors = sectors;
+        }
+        Ok(())
+    }
+
+    fn stop_queue(&mut self, index: u32) -> Result<Reply, String> {
+        let kick = self.paused(index)?.kick.take();
+        let at = index as usize;
+        // The inflight record does not migrate: what a killed server left in it must be returned before the reply.
+        if let Some(kick) = kick
+            && self.inflight_of(at).is_ok_and(|record| record.is_some_and(|record| record.has_marks()))
+        {
+            let is_held = self.lease.request() || self.lease.wait();
+            match self.build_queue(at, kick) {
+                Ok((queue, notifiers)) if is_held => {
+                    self.vrings[at].running = Some(self.run_on_lane(at, queue, notifiers)?);
+                }
+                Ok((queue, notifiers)) => {
+                    self.vrings[at].next_available = worker::fail_replays(queue, &notifiers)
+                }
+                Err(why) => tracing::warn!(queue = index, why, "vhost_queue_not_started"),
+            }
+        }
+        let next_available = self.paused(index)?.next_available;
+        if self.vrings.iter().all(|vring| vring.kick.is_none()) {
+            self.lease.release();
+        }
+        Ok(Reply::Payload(pair(index, next_available.into())))
+    }
+}
+
+fn is_readable(socket: &UnixStream, timeout: PollTimeout) -> bool {
+    poll(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)], timeout).is_ok_and(|count| count > 0)
+}
+
+/// Maps the message's next file as its region number `index`.
+fn region(message: &mut Message, index: usize) -> Result<Region, String> {
+    let file = message.take_file()?;
+    let field = |number: usize| message.u64(8 + index * REGION_BYTES + 8 * number);
+    let mapping =
+        Mapping::new(&file, field(3)?, field(1)?).map_err(|error| format!("mapping memory: {error}"))?;
+    Ok(Region { guest_address: field(0)?, user_address: field(2)?, mapping: Arc::new(mapping) })
+}
+
+/// Maps the file of a message whose payload begins with a size and an offset.
+fn sized_mapping(message: &mut Message) -> Result<Mapping, String> {
+    Mapping::new(&message.take_file()?, message.u64(8)?, message.u64(0)?).map_err(|error| error.to_string())
+}

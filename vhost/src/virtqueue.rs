@@ -1,0 +1,248 @@
+//! The device's side of a split virtqueue (virtio 1.2, section 2.7): descriptor table, available ring and used ring.
+
+use crate::memory::{Area, DirtyLog, GuestMemory, Segment};
+use std::sync::Arc;
+use std::sync::atomic::{Ordering, fence};
+
+pub const DESCRIPTOR_BYTES: usize = 16;
+pub const F_NEXT: u16 = 1;
+pub const F_WRITE: u16 = 2;
+pub const F_INDIRECT: u16 = 4;
+
+/// Both rings begin with flags and an index, and end with the other side's event index.
+pub const FLAGS: usize = 0;
+pub const INDEX: usize = 2;
+pub const ENTRIES: usize = 4;
+pub const AVAILABLE_ENTRY_BYTES: usize = 2;
+pub const USED_ENTRY_BYTES: usize = 8;
+/// In the flags of either ring: its writer wants no notifications.
+const F_QUIET: u16 = 1;
+
+/// The longest chain. It bounds the work for a chain that is a loop.
+const MAX_CHAIN: usize = 1024;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Descriptor {
+    pub address: u64,
+    pub len: u32,
+    pub flags: u16,
+    pub next: u16,
+}
+
+impl Descriptor {
+    fn from_bytes(bytes: [u8; DESCRIPTOR_BYTES]) -> Descriptor {
+        let bits = u128::from_le_bytes(bytes);
+        Descriptor {
+            address: bits as u64,
+            len: (bits >> 64) as u32,
+            flags: (bits >> 96) as u16,
+            next: (bits >> 112) as u16,
+        }
+    }
+
+    pub fn to_bytes(self) -> [u8; DESCRIPTOR_BYTES] {
+        let high = u64::from(self.len) | u64::from(self.flags) << 32 | u64::from(self.next) << 48;
+        (u128::from(self.address) | u128::from(high) << 64).to_le_bytes()
+    }
+}
+
+/// The buffers of one request. Reused, so that it allocates only while it grows.
+#[derive(Default)]
+pub struct Chain {
+    pub readable: Vec<Segment>,
+    pub writable: Vec<Segment>,
+}
+
+/// Where the frontend has put a queue, in its own address space.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Addresses {
+    pub descriptors: u64,
+    pub available: u64,
+    pub used: u64,
+    /// The guest address under which writes to the used ring are logged, if they are.
+    pub log: Option<u64>,
+}
+
+/// Whether an index that went from `old` to `new` has passed `event`.
+pub fn has_passed(event: u16, old: u16, new: u16) -> bool {
+    new.wrapping_sub(event).wrapping_sub(1) < new.wrapping_sub(old)
+}
+
+pub struct Virtqueue {
+    size: u16,
+    descriptors: Area,
+    available: Area,
+    used: Area,
+    has_event_index: bool,
+    log: Option<(Arc<DirtyLog>, u64)>,
+    /// The next entry to take from the available ring.
+    pub next_available: u16,
+    /// The next entry to fill in the used ring, and the index that the guest has been shown.
+    next_used: u16,
+    published: u16,
+}
+
+impl Virtqueue {
+    pub fn new(
+        memory: &GuestMemory,
+        size: u16,
+        addresses: Addresses,
+        next_available: u16,
+        has_event_index: bool,
+        log: Option<Arc<DirtyLog>>,
+    ) -> Result<Virtqueue, String> {
+        if !size.is_power_of_two() {
+            return Err(format!("its size, {size}, is not a power of two"));
+        }
+        let area = |name: &str, address, len, alignment| {
+            let found = memory.area(address, len, alignment);
+            found.ok_or_else(|| format!("its {name} is misaligned or outside the shared memory"))
+        };
+        let ring_bytes =
+            |entry_bytes| ENTRIES + entry_bytes * usize::from(size) + 2 * usize::from(has_event_index);
+        let mut queue = Virtqueue {
+            size,
+            descriptors: area("table", addresses.descriptors, DESCRIPTOR_BYTES * usize::from(size), 1)?,
+            available: area("available ring", addresses.available, ring_bytes(AVAILABLE_ENTRY_BYTES), 2)?,
+            used: area("used ring", addresses.used, ring_bytes(USED_ENTRY_BYTES), 2)?,
+            has_event_index,
+            log: log.zip(addresses.log),
+            next_available,
+            next_used: 0,
+            published: 0,
+        };
+        queue.published = load(&queue.used, INDEX);
+        queue.next_used = queue.published;
+        // A killed server may have written to the ring without logging it.
+        queue.log_used(0, ring_bytes(USED_ENTRY_BYTES));
+        Ok(queue)
+    }
+
+    pub fn size(&self) -> u16 {
+        self.size
+    }
+
+    pub fn published(&self) -> u16 {
+        self.published
+    }
+
+    fn slot(&self, index: u16) -> usize {
+        usize::from(index & (self.size - 1))
+    }
+
+    /// How many requests wait. `None`: the guest claims more than the ring holds.
+    pub fn pending(&self) -> Option<u16> {
+        Some(load(&self.available, INDEX).wrapping_sub(self.next_available))
+            .filter(|count| *count <= self.size)
+    }
+
+    /// Takes the head of one of the [`Self::pending`] requests. It may be any number.
+    pub fn pop(&mut self) -> u16 {
+        let head = load(&self.available, ENTRIES + AVAILABLE_ENTRY_BYTES * self.slot(self.next_available));
+        self.next_available = self.next_available.wrapping_add(1);
+        head
+    }
+
+    /// Copies the chain at `head`. After an error, `chain` has the buffers that were found until then.
+    pub fn walk(&self, memory: &GuestMemory, head: u16, chain: &mut Chain) -> Result<(), &'static str> {
+        chain.readable.clear();
+        chain.writable.clear();
+        let (mut indirect, mut table_len, mut index) =
+            (None::<u64>, usize::from(self.size), usize::from(head));
+        let mut verdict = Ok(());
+        for _ in 0..=MAX_CHAIN {
+            if index >= table_len {
+                return Err("a descriptor is outside its table");
+            }
+            let (mut bytes, offset) = ([0; DESCRIPTOR_BYTES], index * DESCRIPTOR_BYTES);
+            match indirect {
+                None => self.descriptors.mapping.read(self.descriptors.offset + offset, &mut bytes),
+                Some(table) => (table.checked_add(offset as u64).and_then(|at| memory.read(at, &mut bytes)))
+                    .ok_or("an indirect table is outside the guest's memory")?,
+            }
+            let Descriptor { address, len, flags, next } = Descriptor::from_bytes(bytes);
+            if flags & F_INDIRECT != 0 {
+                if indirect.is_some() || flags & F_NEXT != 0 || len as usize % DESCRIPTOR_BYTES != 0 {
+                    return Err("an indirect descriptor is nested, chained or of a wrong length");
+                }
+                (indirect, table_len, index) = (Some(address), len as usize / DESCRIPTOR_BYTES, 0);
+                continue;
+            }
+            // The walk continues after these two errors, to find the status byte.
+            let (segment, is_writable) = (Segment { address, len }, flags & F_WRITE != 0);
+            if !memory.contains(segment) {
+                verdict = Err("a buffer is outside the guest's memory");
+            } else if !is_writable && !chain.writable.is_empty() {
+                verdict = Err("a readable buffer follows a writable one");
+            }
+            if len > 0 {
+                if is_writable { &mut chain.writable } else { &mut chain.readable }.push(segment);
+            }
+            if flags & F_NEXT == 0 {
+                return verdict;
+            }
+            index = usize::from(next);
+        }
+        Err("a chain is a loop, or too long")
+    }
+
+    /// Returns a chain to the guest, which sees it after [`Self::publish`].
+    pub fn push(&mut self, head: u16, written_bytes: u32) {
+        let offset = ENTRIES + USED_ENTRY_BYTES * self.slot(self.next_used);
+        let entry = u64::from(head) | u64::from(written_bytes) << 32;
+        self.used.mapping.write(self.used.offset + offset, &entry.to_le_bytes());
+        self.log_used(offset, USED_ENTRY_BYTES);
+        self.next_used = self.next_used.wrapping_add(1);
+    }
+
+    /// The head in an entry of the used ring.
+    pub fn used_head(&self, index: u16) -> u16 {
+        load(&self.used, ENTRIES + USED_ENTRY_BYTES * self.slot(index))
+    }
+
+    /// Shows the pushed chains to the guest. Returns whether it wants an interrupt for them.
+    pub fn publish(&mut self) -> bool {
+        let old = std::mem::replace(&mut self.published, self.next_used);
+        self.store_used(INDEX, self.published);
+        // The guest asks for an interrupt and then reads the index: one side must see the other's write.
+        fence(Ordering::SeqCst);
+        if self.has_event_index {
+            let event = load(&self.available, ENTRIES + AVAILABLE_ENTRY_BYTES * usize::from(self.size));
+            has_passed(event, old, self.published)
+        } else {
+            load(&self.available, FLAGS) & F_QUIET == 0
+        }
+    }
+
+    /// Asks for a kick with the next request. Check [`Self::pending`] afterwards.
+    pub fn enable_kicks(&self) {
+        if self.has_event_index {
+            self.store_used(ENTRIES + USED_ENTRY_BYTES * usize::from(self.size), self.next_available);
+        } else {
+            self.store_used(FLAGS, 0);
+        }
+        fence(Ordering::SeqCst);
+    }
+
+    /// An event index needs no change: it causes one kick, and then lies behind.
+    pub fn disable_kicks(&self) {
+        if !self.has_event_index {
+            self.store_used(FLAGS, F_QUIET);
+        }
+    }
+
+    fn store_used(&self, offset: usize, value: u16) {
+        self.used.mapping.u16(self.used.offset + offset).store(value.to_le(), Ordering::Release);
+        self.log_used(offset, 2);
+    }
+
+    fn log_used(&self, offset: usize, len: usize) {
+        if let Some((log, address)) = &self.log {
+            log.mark(address.saturating_add(offset as u64), len);
+        }
+    }
+}
+
+fn load(ring: &Area, offset: usize) -> u16 {
+    u16::from_le(ring.mapping.u16(ring.offset + offset).load(Ordering::Acquire))
+}
