@@ -40,7 +40,7 @@ put 755 "$here/umount.fuse.pstorage" usr/sbin/umount.fuse.pstorage
 ln -s ../bin/pstorage-mount "$tree/usr/sbin/mount.fuse.pstorage"
 
 # Services.
-for unit in "$here"/systemd/*.service; do
+for unit in "$here"/systemd/*.service "$here"/systemd/*.timer; do
     put 644 "$unit" "usr/lib/systemd/system/$(basename "$unit")"
 done
 put 644 "$here/pstorage.sysusers" usr/lib/sysusers.d/pstorage.conf

@@ -97,6 +97,12 @@ pub enum Sabotage {
     IgnoreGaps,
     /// A restarted primary fetches no blocks that are newer on other replicas.
     KeepOlderBlocks,
+    /// Chunk servers and clients obey a quorum of metadata servers that a recovery has replaced.
+    ObeyLostQuorum,
+    /// A recovered master takes the replicas that its copy of the metadata names for current.
+    TrustRestoredSets,
+    /// A recovered master leaves chunks out of their files that these got after the copy was made.
+    ForgetBindings,
 }
 
 impl Sabotage {

@@ -15,6 +15,7 @@
 //! - a request to the metadata service that must not be lost (Suspect, Joined, Deleted …) is repeated to every new
 //!   master until it is answered.
 
+mod ledger;
 mod level;
 mod peers;
 mod relay;
@@ -209,6 +210,8 @@ struct Session {
     report_deleted_at: Timestamp,
     /// The last journal position that was sent to this metadata server.
     told_batches: Option<u64>,
+    /// The connection on which a recovered master waits for the inventory.
+    inventory_for: Option<ConnId>,
     /// When to try again to save a renewed certificate.
     renew_at: Timestamp,
 }
@@ -218,6 +221,7 @@ pub struct CsShard {
     /// Decides what may be sent and stored. Only rises.
     level: FeatureLevel,
     stamping: stamp::Stamping,
+    ledger: ledger::LedgerFile,
     store: Option<Store>,
     replication: Replication,
     accepted: ByNumber<ConnId, Accepted>,
@@ -261,6 +265,7 @@ impl CsShard {
             early: (!config.mds.is_empty()).then(Vec::new),
             level: config.level,
             stamping: stamp::Stamping::default(),
+            ledger: ledger::LedgerFile::default(),
             config,
             store: None,
             replication,
@@ -340,6 +345,7 @@ impl CsShard {
         if let Err(why) = self.load_stamp(io) {
             return io.stop(Err(why));
         }
+        self.ledger = ledger::LedgerFile::load(&self.config.store.dir, io);
         match Store::open(io, &self.config.store) {
             Ok(store) => self.store = Some(store),
             Err(error) => return io.stop(Err(self.last_words(&error))),
@@ -717,6 +723,8 @@ impl CsShard {
             self.scrub_on(io);
             self.report(io);
             self.report_deleted(io);
+            self.send_inventory(io);
+            self.ledger.tick(io);
         }
         self.watch_accepted(io);
         self.relays.watch(|member| is_admitted(&self.rules, &self.config.credentials, member), io);
@@ -772,6 +780,7 @@ impl Node for CsShard {
                     io.stop(Err(format!("{}: {error}", self.port_path())));
                 }
             }
+            Event::Disk { op: ledger::LEDGER_OP, result } => self.ledger.written(result.map(drop)),
             Event::Disk { op: stamp::STAMP_OP, result } => self.stamp_written(result.map(drop)),
             Event::Disk { op, result } if op == SCRUB_OP => {
                 if let Err(error) = result {

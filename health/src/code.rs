@@ -43,6 +43,8 @@ codes! {
         "free some space in the directories of the metadata servers";
     MetadataOutdated "METADATA_OUTDATED" Error
         "stop the metadata servers, and start those with the newest state; if it is lost, see recover-mds";
+    RecoveryWaiting "RECOVERY_WAITING" Error
+        "start the chunk servers that 'pstorage recovery' names as missing; remove one (rm-cs -f) only if it is lost";
     MdsPathBroken "MDS_PATH_BROKEN" Warning
         "check routes and firewalls between these servers: without the master they may elect no other";
     NoChunkServers "NO_CHUNK_SERVERS" Error

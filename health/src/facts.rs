@@ -37,6 +37,8 @@ pub struct Facts {
     /// Chunks that were copied to the same server again and again, and how often.
     pub repair_loops: Vec<(ChunkId, CsId, u32)>,
     pub backup: Option<Backup>,
+    /// A recovered master does not serve clients yet, or does not know where some chunks are.
+    pub recovery_waits: bool,
     pub versions: Option<Versions>,
     /// Names of the hosts in maintenance.
     pub maintenance: Vec<String>,

@@ -110,6 +110,12 @@ impl Rules<'_> {
             let cause = "the metadata is older than the data: no chunk is allocated, repaired or deleted";
             self.raise(Code::MetadataOutdated, cause);
         }
+        if facts.recovery_waits {
+            self.raise(
+                Code::RecoveryWaiting,
+                "the metadata was recovered, and not all chunks were found yet",
+            );
+        }
         let cut = |(from, to): &(MdsId, MdsId)| format!("{} can't reach {}", self.mds(*from), self.mds(*to));
         self.raise_for(Code::MdsPathBroken, "", facts.mds_paths.iter().map(cut).collect());
     }

@@ -4,6 +4,7 @@
 //! - [`node`]: the server around it, as a node for either driver;
 //! - [`raft`](crate::raft): the quorum, its log and its snapshots; `net`: the network;
 //! - `server`: what every metadata server does; `master`: what only the master does; `report`: what administrators see;
+//! - [`recovery`]: backups, and the way back after the loss of the quorum;
 //! - [`control`]: `control.json`, which says whose directory it is.
 
 pub mod control;
@@ -12,6 +13,7 @@ mod master;
 mod net;
 pub mod node;
 pub mod raft;
+pub mod recovery;
 mod report;
 mod server;
 pub mod state;

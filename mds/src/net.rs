@@ -133,6 +133,8 @@ pub enum NetEvent {
     },
     /// Another server and this one don't trust each other's certificates: one of them may have missed a change of keys.
     Distrust,
+    /// Another server has proved that the cluster was recovered without this one.
+    Superseded,
 }
 
 #[derive(Default)]
@@ -542,7 +544,12 @@ impl Net {
         if let Some(reply) = &failed.reply {
             io.send(conn, reply.encode());
         }
-        self.drop_conn(conn, &failed.reason, io)
+        let mut events = self.drop_conn(conn, &failed.reason, io);
+        // Without a reply it is only what the other side says, and that may not have proved who it is.
+        if failed.status == Status::Superseded && failed.reply.is_some() {
+            events.push(NetEvent::Superseded);
+        }
+        events
     }
 
     /// A session was opened on this connection, whose handshake could not name it yet. From now on the client's next

@@ -64,6 +64,16 @@ const KEPT_SHARDS: usize = 16;
 /// How long a connection is used: new keys of the cluster are only seen on a new one.
 const KEEP_LINE: Duration = Duration::from_secs(10);
 
+/// What is at the address of a metadata server.
+pub enum Standing {
+    Master,
+    /// With the address of the master, if it knows one.
+    Follower(Option<SocketAddr>),
+    /// A server of this name that does not admit this node, and why.
+    Refuses(String),
+    Silent,
+}
+
 /// A connection to a metadata server.
 struct Line {
     addr: SocketAddr,
@@ -150,6 +160,16 @@ impl MdsLink {
     /// What the metadata server or shard at this address runs; `None` if it can't be reached.
     pub fn release_at(&self, addr: SocketAddr) -> Option<Release> {
         self.connect(addr, false).ok().map(|(_, _, agreed)| agreed.release)
+    }
+
+    /// Asks one server, once.
+    pub fn standing_of(&mut self, addr: SocketAddr) -> Standing {
+        match self.ask_one(addr, &MdsRequest::GetConfig) {
+            Ok(MdsReply::Failed { status: Status::NotMaster, master, .. }) => Standing::Follower(master),
+            Ok(_) => Standing::Master,
+            Err(ConnectError { status: None | Some(Status::WrongCluster), .. }) => Standing::Silent,
+            Err(refused) => Standing::Refuses(refused.why),
+        }
     }
 
     /// Closes the connection until the next question.

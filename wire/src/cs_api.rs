@@ -3,6 +3,7 @@
 //! Shards share nothing, so each has its own session with the master MDS.
 
 use crate::auth::Certificate;
+use crate::recovery::{Binding, InventoryPage, Roster};
 use crate::{ChunkId, CsId, Epoch, Grant, LeaseId, NodeId, Sequence, ShardIndex, Status};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -75,6 +76,8 @@ pub enum CsRequest {
     /// The last pass of this shard's scrub began so long ago, which is more than two periods. Repeated every 30
     /// seconds. Answered by Done. Level 3.
     ScrubOverdue { age_s: u64 },
+    /// Level 3. The answer to [`CsCommand::TakeInventory`], all pages at once. Not answered.
+    Inventory(Box<InventoryPage>),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
@@ -262,4 +265,13 @@ pub enum CsCommand {
     SilenceTimeout {
         timeout_ms: u32,
     },
+    /// Level 3. To be recorded for a recovery of the metadata, like the next one.
+    Roster(Box<Roster>),
+    Bindings(Vec<Binding>),
+    /// Level 3. The metadata was recovered: refuse writes under leases below this one, and list all replicas.
+    TakeInventory {
+        first_lease: LeaseId,
+    },
+    /// Level 3. Report all chunks again.
+    ReportAll,
 }

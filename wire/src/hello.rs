@@ -26,6 +26,7 @@ use crate::rights::{Rights, Roles};
 use crate::{
     ClientId, ClusterStamp, CsId, FeatureLevel, Frame, Head, Kind, MdsId, NodeId, ShardIndex, Status,
 };
+use base::sabotage::{Sabotage, on};
 use base::{Channel, ConnId, Timestamp};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -156,6 +157,27 @@ pub fn check_protocol(level: FeatureLevel, version: u16) -> Result<(), Handshake
     Err(fail(Status::Version, reason))
 }
 
+/// Refuses a connection between programs that know different recoveries of their cluster. Only the recovered metadata
+/// servers admit those that lag, which learn the new identity from the master. [`Status::Superseded`] says that this side
+/// is a metadata server that must stop: another server has proved that the cluster went on without it.
+fn check_recovery(ours: (Peer, ClusterStamp), theirs: (Peer, ClusterStamp)) -> Result<(), HandshakeFailed> {
+    let (older, newer, is_ours_older) = match () {
+        _ if on(Sabotage::ObeyLostQuorum) => return Ok(()),
+        _ if ours.1.is_superseded_by(theirs.1) => (ours.0, theirs.0, true),
+        _ if theirs.1.is_superseded_by(ours.1) => (theirs.0, ours.0, false),
+        _ => return Ok(()),
+    };
+    let replaced = || "the metadata server belongs to a quorum that a recovery has replaced".to_string();
+    match (older, newer) {
+        (Peer::Mds { .. }, Peer::Mds { .. } | Peer::CsShard { .. }) if is_ours_older => {
+            Err(fail(Status::Superseded, replaced()))
+        }
+        (Peer::Mds { .. }, _) => Err(fail(Status::NotReady, replaced())),
+        (_, Peer::Mds { .. }) => Ok(()),
+        _ => Err(fail(Status::NotReady, "one side has not reached the recovered metadata server yet".into())),
+    }
+}
+
 /// Refuses a connection between two clusters of the same name. The same for both sides.
 fn check_identity(sides: [(Peer, ClusterStamp); 2]) -> Result<(), HandshakeFailed> {
     let foreign = |ids: String| {
@@ -165,7 +187,7 @@ fn check_identity(sides: [(Peer, ClusterStamp); 2]) -> Result<(), HandshakeFaile
         )
     };
     match sides.map(|(peer, stamp)| (peer, stamp.id)) {
-        [(_, Some(one)), (_, Some(other))] if one != other => {
+        [(_, Some(one)), (_, Some(other))] if one.compare(other).is_none() => {
             Err(foreign(format!("identities {one} and {other}")))
         }
         [(knows, Some(id)), (lacks, None)] | [(lacks, None), (knows, Some(id))] => match (knows, lacks) {
@@ -448,9 +470,16 @@ impl Initiator {
         check_protocol(self.stamp.level, agreed.version)?;
         check_identity([(self.hello.peer, self.stamp), (c.peer, agreed.stamp)])
             .inspect_err(|failed| self.met_foreign = failed.status == Status::WrongCluster)?;
+        // A replaced metadata server gets the proof that makes it stop, and no request.
+        let is_replaced = matches!(c.peer, Peer::Mds { .. }) && agreed.stamp.is_superseded_by(self.stamp);
+        let recovery = check_recovery((self.hello.peer, self.stamp), (c.peer, agreed.stamp));
+        let may_send = recovery.is_ok();
+        if !is_replaced {
+            recovery?;
+        }
         transcript.add(ours.as_ref());
         let proof = self.credentials.prove(CLIENT, &transcript.parts());
-        self.accepted = Some((c.peer, member, agreed));
+        self.accepted = may_send.then_some((c.peer, member, agreed));
         Ok(Step::Send(match ours {
             Some(about) => message(Kind::Proof3, Status::Ok, &Proof3 { proof, about }),
             None => message(Kind::Proof, Status::Ok, &proof),
@@ -547,6 +576,10 @@ impl Acceptor {
         // The level may have risen since the Hello.
         check_protocol(rules.stamp.level, agreed.version)?;
         check_identity([(peer, agreed.stamp), (self.me, rules.stamp)])?;
+        if let Some(member) = member.as_ref().filter(|_| rules.stamp.is_superseded_by(agreed.stamp)) {
+            check_claim(&member.rights, &peer)?; // Its word is about to stop a metadata server.
+        }
+        check_recovery((self.me, rules.stamp), (peer, agreed.stamp))?;
         self.agreed = Some(agreed);
         Ok(Step::Finished { send: Some(Frame::bare(Head::new(Kind::Welcome, 0))), peer, member })
     }
@@ -841,6 +874,30 @@ mod tests {
         let Ok(Step::Send(proof)) = i.on_frame(&challenge, SEALED) else { panic!("no proof") };
         let raised = Rules { stamp: upgraded(2), ..rules };
         assert_eq!(a.on_frame(&proof, SEALED, &raised).unwrap_err().status, Status::Version);
+    }
+
+    #[test]
+    fn after_a_recovery_only_the_recovered_quorum_is_obeyed_and_the_lost_one_learns_it_from_servers() {
+        let old = new_cluster(0xff); // Its counter wraps.
+        let new = ClusterStamp { id: old.id.map(|id| id.advanced(5)), ..old };
+        assert_eq!((old.merge(new), new.merge(old)), (Some(new), Some(new)));
+        let status = |(here, ours), (there, theirs)| {
+            meet((here, VERSION, ours), (there, VERSION, theirs)).map_or_else(|e| e.status, |_| Status::Ok)
+        };
+        for peer in [CS, MOUNT, Peer::Tool] {
+            assert_eq!(status((peer, old), (MDS, new)), Status::Ok);
+            assert_eq!(status((peer, old), (CS, new)), Status::NotReady);
+            assert_eq!(status((peer, new), (CS, old)), Status::NotReady);
+        }
+        assert_eq!(status((MOUNT, new), (MDS, old)), Status::NotReady, "a client can't stop a server");
+        for (here, there) in [((CS, new), (MDS, old)), ((MDS, new), (MDS, old)), ((MDS, old), (MDS, new))] {
+            assert_eq!(status(here, there), Status::Superseded);
+        }
+        // A lost server that does not stop commands nobody.
+        let (mut i, hello, mut a, rules) = sides((CS, VERSION, new), (MDS, VERSION, old));
+        let Ok(Step::Send(challenge)) = a.on_frame(&hello, SEALED, &rules) else { panic!("no challenge") };
+        assert!(i.on_frame(&challenge, SEALED).is_ok() && !i.may_send() && !i.met_foreign());
+        assert!(i.on_frame(&Frame::bare(Head::new(Kind::Welcome, 0)), SEALED).is_err());
     }
 
     #[test]

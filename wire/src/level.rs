@@ -67,6 +67,9 @@ impl std::fmt::Display for FeatureLevel {
 
 /// The random identity of a cluster, which tells it from an earlier or later one of the same name. A cluster has one
 /// from level 2 on.
+///
+/// Its first 8 bytes are a counter with a random start, which each recovery of the metadata advances. So the identity
+/// also tells the recovered quorum from the one that it replaces.
 #[derive(
     Clone, Copy, PartialEq, Eq, Hash, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
 )]
@@ -89,6 +92,17 @@ impl ClusterId {
     /// Whether the cluster has run without an identity, so that some of its own servers and clients may not know it yet.
     pub fn is_upgraded(self) -> bool {
         self.0[15] & 1 == 1
+    }
+
+    /// The identity after a recovery.
+    pub fn advanced(self, by: u64) -> ClusterId {
+        ClusterId(u128::from_be_bytes(self.0).wrapping_add(u128::from(by) << 64).to_be_bytes())
+    }
+
+    /// Whether this identity stems from an earlier or a later recovery than the other. `None` if they are of two clusters.
+    pub fn compare(self, other: ClusterId) -> Option<std::cmp::Ordering> {
+        let difference = u128::from_be_bytes(self.0).wrapping_sub(u128::from_be_bytes(other.0));
+        (difference as u64 == 0).then(|| ((difference >> 64) as i64).cmp(&0))
     }
 }
 
@@ -133,10 +147,21 @@ impl ClusterStamp {
         ClusterStamp { level: FeatureLevel::NEWEST, id: Some(ClusterId::of_new_cluster(random)) }
     }
 
-    /// Both together: the level never falls, and an identity is never replaced. `None` if they are of two clusters.
+    /// Both together: the level never falls, and an identity is replaced only by that of a later recovery. `None` if they
+    /// are of two clusters.
     pub fn merge(self, other: ClusterStamp) -> Option<ClusterStamp> {
-        let is_foreign = self.id.zip(other.id).is_some_and(|(ours, theirs)| ours != theirs);
-        (!is_foreign).then(|| ClusterStamp { level: self.level.max(other.level), id: self.id.or(other.id) })
+        let id = match self.id.zip(other.id) {
+            Some((ours, theirs)) if ours.compare(theirs)?.is_lt() => other.id,
+            _ => self.id.or(other.id),
+        };
+        Some(ClusterStamp { level: self.level.max(other.level), id })
+    }
+
+    /// Whether the other stamp is of a later recovery of the same cluster.
+    pub fn is_superseded_by(self, other: ClusterStamp) -> bool {
+        self.id
+            .zip(other.id)
+            .is_some_and(|(ours, theirs)| ours.compare(theirs).is_some_and(|order| order.is_lt()))
     }
 
     /// Checks a stamp that was read from a server's directory.
@@ -205,6 +230,8 @@ impl MdsRequest {
     pub fn level(&self) -> FeatureLevel {
         match self {
             MdsRequest::Versions | MdsRequest::Finalize { .. } | MdsRequest::Health => FeatureLevel::L1,
+            // A backup needs only the cluster's identity, and is most welcome before an upgrade is finalized.
+            MdsRequest::Backup { .. } | MdsRequest::Recovery { .. } => FeatureLevel::L2,
             _ => FeatureLevel::of_protocol(self.protocol()),
         }
     }

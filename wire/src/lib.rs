@@ -5,7 +5,7 @@
 //! - [`mds_api`], [`cs_api`]: requests to the metadata service, in rkyv;
 //! - [`hello`], [`auth`]: version negotiation and mutual authentication; [`join`]: how a node joins a cluster;
 //! - [`rights`]: what a node may do; [`token`]: what admits a node with limited rights;
-//! - [`level`]: feature levels, and the identity of a cluster;
+//! - [`level`]: feature levels, and the identity of a cluster; [`recovery`]: backups, and recovery from a disaster;
 //! - [`identity`]: version and clock of a server; [`tries`]: limits how often passwords may be tried.
 
 #[macro_use]
@@ -24,6 +24,7 @@ pub mod join;
 pub mod level;
 pub mod license;
 pub mod mds_api;
+pub mod recovery;
 pub mod relay;
 pub mod rights;
 pub mod status;

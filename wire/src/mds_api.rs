@@ -356,6 +356,22 @@ pub enum MdsRequest {
         client: ClientId,
         servers: Vec<CsId>,
     },
+    /// A piece of a backup of the metadata, counted from 0. Piece 0 begins the backup with this random `id`; the last
+    /// piece may be asked for again. Answered by BackupPiece.
+    Backup {
+        id: u64,
+        piece: u64,
+    },
+    /// The backup as of this time is stored and verified.
+    BackedUp {
+        time_ms: u64,
+    },
+    /// The state of an open recovery, with its changed files above `after`. Answered by Recovery.
+    Recovery {
+        after: FileId,
+    },
+    /// Closes a recovery: chunks that no file has are deleted.
+    FinishRecovery,
 }
 
 /// A lease that its holder gives back, for good or temporarily, with its size and mtime unless the MDS knows them.
@@ -547,6 +563,9 @@ pub enum MdsReply {
     // Protocol 4.
     Rights(Box<RightsList>),
     Health(Box<Health>),
+    BackupPiece(Box<crate::recovery::BackupPiece>),
+    /// `None`: no recovery is open.
+    Recovery(Option<Box<crate::recovery::RecoveryStat>>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

@@ -65,6 +65,8 @@ statuses! {
     /// The node was removed from the cluster.
     TakenOut = 69, "the node was revoked";
     TooManyTries = 70, "too many wrong passwords";
+    /// The metadata server belongs to the quorum that a recovery has replaced.
+    Superseded = 76, "the cluster was recovered without this metadata server";
     /// The rights of the node do not cover this. From a shard: fetch the map again, as the chunk may have left the file.
     Denied = 71, "permission denied";
 }

@@ -198,6 +198,13 @@ impl CsShard {
                 Ok(CsCommand::SilenceTimeout { timeout_ms }) => {
                     self.silence_timeout = Duration::from_millis(timeout_ms.into());
                 }
+                Ok(CsCommand::ReportAll) => self.report_anew(),
+                Ok(CsCommand::Roster(roster)) => self.ledger.add_roster(&roster),
+                Ok(CsCommand::Bindings(bindings)) => self.ledger.add_bindings(&bindings),
+                Ok(CsCommand::TakeInventory { first_lease }) => {
+                    self.replication.revoke_below(first_lease);
+                    self.session.inventory_for = Some(conn);
+                }
                 Ok(command) => match &mut self.early {
                     // Until our data is known to be current, it must not reach other replicas.
                     Some(early) if !matches!(command, CsCommand::Revoke { .. }) => early.push((conn, frame)),
@@ -386,6 +393,18 @@ impl CsShard {
         let chunks = session.unreported.split_off(left).into_iter().filter_map(report).collect();
         session.is_reporting = true;
         self.send_mds(io, REPORT_REQUEST, &CsRequest::Report { chunks, last: left == 0 });
+    }
+
+    /// Sends the inventory once this shard is known to be no old copy, and would refuse the lost master after a restart too.
+    pub(super) fn send_inventory(&mut self, io: &mut dyn Io) {
+        if self.session.inventory_for.is_none() || self.early.is_some() || !self.has_recorded_stamp() {
+            return;
+        }
+        let is_asked = self.session.inventory_for.take() == self.session.conn;
+        let Some(store) = self.store.as_ref().filter(|_| is_asked) else { return };
+        for page in self.ledger.inventory(&self.replication, store) {
+            self.send_mds(io, 0, &CsRequest::Inventory(Box::new(page)));
+        }
     }
 
     pub(super) fn report_deleted(&mut self, io: &mut dyn Io) {

@@ -57,8 +57,12 @@ impl CsShard {
         let stamp = merged.unwrap_or(self.rules.stamp);
         if stamp != self.rules.stamp {
             tracing::info!(level = %stamp.level, id = ?stamp.id, "feature_level_raised");
+            let is_recovered = self.rules.stamp.is_superseded_by(stamp);
             (self.level, self.rules.stamp) = (stamp.level, stamp);
             self.close_outdated(io);
+            if is_recovered {
+                self.close_all_peers(io);
+            }
             self.apply_level(io);
         }
         if stamp != self.stamping.recorded {
@@ -78,6 +82,25 @@ impl CsShard {
         match result {
             Ok(()) => (self.stamping.recorded, self.stamping.confirmed_on) = (stamp, None),
             Err(error) => tracing::warn!(%error, file = self.stamp_path(), "feature_level_not_recorded"),
+        }
+    }
+
+    pub(super) fn has_recorded_stamp(&self) -> bool {
+        self.stamping.recorded == self.rules.stamp
+    }
+
+    /// Clients and other shards may still obey the quorum that a recovery has replaced. The next handshake tells.
+    fn close_all_peers(&mut self, io: &mut dyn Io) {
+        self.accepted.retain(|conn, accepted| {
+            let is_known = matches!(accepted, Accepted::Known { .. });
+            if is_known {
+                io.close(*conn);
+            }
+            !is_known
+        });
+        let linked = self.links.iter().filter(|(_, link)| link.conn.is_some());
+        for addr in linked.map(|(addr, _)| *addr).collect::<Vec<_>>() {
+            self.reconnect(io, addr);
         }
     }
 

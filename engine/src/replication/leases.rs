@@ -11,6 +11,8 @@ use wire::cs_api::MOST_REVOKED;
 pub(super) struct Leases {
     revoked: SortedSet<LeaseId>,
     in_order: VecDeque<LeaseId>,
+    /// Leases below this one are of sessions that a recovery of the metadata has ended.
+    first: LeaseId,
     /// A client that is silent for longer loses its leases; 0: not known yet.
     timeout: Duration,
     /// All leases revoked before this time are known here.
@@ -24,6 +26,14 @@ impl Leases {
         for lease in self.in_order.drain(..self.in_order.len().saturating_sub(MOST_REVOKED)) {
             self.revoked.remove(&lease);
         }
+    }
+
+    pub fn revoke_below(&mut self, first: LeaseId) {
+        self.first = self.first.max(first);
+    }
+
+    pub fn is_revoked(&self, lease: LeaseId) -> bool {
+        lease < self.first || self.revoked.contains(&lease)
     }
 
     pub fn revoked(&self) -> &SortedSet<LeaseId> {

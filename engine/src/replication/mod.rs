@@ -191,6 +191,29 @@ impl Replication {
         self.leases.revoke(leases);
     }
 
+    pub fn revoke_below(&mut self, first: LeaseId) {
+        self.leases.revoke_below(first);
+    }
+
+    /// A replica here, for the inventory of a recovered master.
+    pub fn describe(&self, chunk: ChunkId, store: &Store) -> Option<wire::recovery::HeldReplica> {
+        let info = store.chunk(chunk).filter(|_| !store.may_have_been_deleted(chunk))?;
+        let epoch = self.chunks.epoch(chunk, store);
+        let set = self.chunks.set(chunk).filter(|set| set.epoch == epoch);
+        let covers_all =
+            |t: &wire::TailEntry| t.first_block == 0 && t.block_count >= backfill::EVERYTHING.end;
+        Some(wire::recovery::HeldReplica {
+            chunk,
+            epoch,
+            set: set.iter().flat_map(|set| &set.grant.replicas).map(|r| (r.cs, r.role)).collect(),
+            last_sequence: info.last_sequence,
+            version: info.version(),
+            watermark: version::proven_watermark(version_of(chunk, store)),
+            largest_lease: info.largest_lease,
+            is_emptied: info.tail.iter().any(covers_all),
+        })
+    }
+
     pub fn set_lease_timeout(&mut self, timeout: Duration) {
         self.leases.set_timeout(timeout);
     }

@@ -43,7 +43,7 @@ impl ClientRequest {
         }
         let length = if head.kind == Kind::Write { payload.len() as u32 } else { head.length_bytes };
         let blocks = whole_blocks(head.offset_bytes, length).ok_or(Status::BadRequest)?;
-        let is_over = || meta.lease < largest_lease || cx.leases.revoked().contains(&meta.lease);
+        let is_over = || meta.lease < largest_lease || cx.leases.is_revoked(meta.lease);
         if writes && is_over() && !on(Sabotage::IgnoreRevocation) {
             return Err(Status::LeaseLost);
         }

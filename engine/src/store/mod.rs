@@ -375,6 +375,12 @@ impl Store {
         self.chunks.may_have_been_deleted(id)
     }
 
+    /// The highest id of a chunk that was ever deleted here, or is being deleted.
+    pub fn highest_deleted(&self) -> ChunkId {
+        let deleting = self.chunks().filter(|id| self.may_have_been_deleted(*id));
+        deleting.fold(self.chunks.highest_deleted, ChunkId::max)
+    }
+
     /// Block ranges that may contain data and belong in a copy of the chunk: in extents if the map page is in memory,
     /// otherwise whole map pages. Lost blocks are included, so that the copy fails because of the damage instead of
     /// treating them as holes.

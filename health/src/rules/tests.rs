@@ -118,6 +118,7 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (MdsDiskFull, "degraded", "MDS#3", |_, f| f.full_mds = vec![MdsId(3)]),
         (MetadataFull, "degraded", "no file", |_, f| f.refuses_metadata = true),
         (MetadataOutdated, "degraded", "older", |_, f| f.is_old_copy = true),
+        (RecoveryWaiting, "degraded", "recovered", |_, f| f.recovery_waits = true),
         (MdsPathBroken, "degraded", ") can't reach MDS#3", |_, f| f.mds_paths = vec![(MdsId(2), MdsId(3))]),
         (NoChunkServers, "unknown", "no chunk server", |s, _| (s.status, s.cs) = ("unknown".into(), vec![])),
         (CsInactive, "degraded", "inactive: CS#4 (host4)", |s, _| s.cs[3].status = CsStatus::Inactive),

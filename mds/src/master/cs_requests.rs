@@ -28,6 +28,7 @@ impl Master {
         };
         match request {
             CsRequest::Register { .. } => {}
+            CsRequest::Inventory(page) => self.recovery.take_page(asker.conn, *page, &self.registry, cx),
             CsRequest::Heartbeat { space, load, generation } => {
                 cx.net.shows(asker.conn, generation);
                 self.registry.heartbeat(asker.conn, space, load, cx.now());
@@ -119,6 +120,7 @@ impl Master {
             return;
         };
         let Some(record) = cx.state.cs(cs) else {
+            self.recovery.meet_unknown(asker.conn, cs, cx);
             let why = format!("CS#{cs} is not known to this cluster: create a new server with make-cs");
             return cx.refuse(asker, Status::NotFound, why);
         };
@@ -174,6 +176,7 @@ impl Master {
         let revoked = cx.state.revoked();
         let silence_timeout_ms = cx.state.config_number(config::SILENCE_TIMEOUT_MS) as u32;
         cx.reply_cs(asker, &CsReply::Registered { silence_timeout_ms, revoked });
+        self.recovery.tell_roster(Some(asker.conn), &self.registry, cx);
         // In the grace time all servers register: the scan after it is enough.
         if self.registry.servers(cx).liveness(r.cs) == Liveness::Active && !self.registry.in_grace(now) {
             self.repair.forget_server(r.cs); // What kept it from being filled may be mended.

@@ -23,6 +23,7 @@ impl Master {
         self.keep_silence_timeout(cx);
         self.retry_parked(cx);
         self.evacuations.tick(self.registry.servers(cx), &mut self.repair, &self.sessions, cx);
+        self.recovery.tick(&self.registry, cx);
         self.repair(cx);
         self.inventory.read_reports(&self.registry, cx);
         self.health.policies.advance(cx.state);
@@ -43,6 +44,7 @@ impl Master {
             self.drop_shard(conn, "no heartbeat for too long", cx);
         }
         self.inventory.note_journals(&self.registry, cx);
+        self.recovery.tell_roster(None, &self.registry, cx);
         self.tell_changes(cx);
         self.tell_health(cx);
         self.tell_rested(cx);

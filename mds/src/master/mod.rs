@@ -30,6 +30,7 @@ pub mod placement;
 mod queries;
 pub mod quorum;
 pub mod reads;
+mod recovery;
 pub mod registry;
 mod removal;
 pub mod repair;
@@ -91,6 +92,7 @@ pub struct Master {
     counting: Counting,
     events: Events,
     health: HealthWatch,
+    recovery: recovery::Recovery,
 }
 
 impl Master {

@@ -135,6 +135,8 @@ impl Master {
             Effect::TellClient { client, note } => self.sessions.tell(client, &note, cx),
             Effect::SetChanged { view } => self.set_changed(&view, cx),
             Effect::ForkBegun { to } => forks::ask_for_fork(to, &self.registry, cx),
+            Effect::ChunkBound { chunk } => super::recovery::tell_binding(chunk, &self.registry, cx),
+            Effect::RecoveryFinished => cx.command_all(&mut self.registry.conns(), &CsCommand::ReportAll),
             Effect::SessionEnded { client } => {
                 self.sessions.ended(client);
                 self.retry_parked(cx);

@@ -94,6 +94,8 @@ impl Master {
             MdsRequest::Versions => {
                 MdsReply::Versions(Box::new(upgrade::versions(&self.registry, &self.sessions, cx)))
             }
+            MdsRequest::Backup { id, piece } => self.recovery.backup_piece(*id, *piece, cx),
+            MdsRequest::Recovery { after } => self.recovery.stat(*after, cx),
             MdsRequest::ListNodes => MdsReply::Nodes { nodes: nodes::list(cx) },
             MdsRequest::Renew => nodes::renew(read.asker.conn, cx),
             MdsRequest::GetLicense => {
@@ -156,6 +158,16 @@ impl Master {
         if self.registry.is_old_copy() || chunks.iter().any(|chunk| *chunk > newest) {
             let why = "the metadata is older than the data".to_string();
             return cx.refuse(asker, Status::NotFound, why);
+        }
+        let is_unresolved = |chunk: &&ChunkId| {
+            cx.state.is_waiting(**chunk) || cx.state.is_kept(**chunk) && !cx.state.has_chunk(**chunk)
+        };
+        if let Some(chunk) = chunks.iter().find(is_unresolved) {
+            return cx.refuse(
+                asker,
+                Status::NotFound,
+                format!("the recovery knows no replica set of chunk {chunk}"),
+            );
         }
         if let Some(fork) = chunks.iter().find(|chunk| cx.state.fork(**chunk).is_some()) {
             // It has no set yet, but this server will be in it.

@@ -8,7 +8,7 @@ use super::sets::leave_out;
 use super::waiting::{Parked, Patience, Request};
 use super::{Master, allocation, delegations, license, nodes, quorum, removal, upgrade};
 use crate::server::{Asker, Context, Waiter};
-use crate::state::{Command, Internal, Op, SetAction, SetChange};
+use crate::state::{Command, Internal, Op, RecoveryStep, SetAction, SetChange};
 use std::time::Duration;
 use wire::auth::Authority;
 use wire::mds_api::{ClientNote, FileKind, KeyStep, LeaseMode, MdsReply, MdsRequest, Severity};
@@ -81,6 +81,11 @@ impl Master {
             MdsRequest::Unreachable { client, servers } => {
                 self.health.paths.client_report(client, servers, self.registry.servers(cx));
                 cx.reply(asker, &MdsReply::Done);
+            }
+            MdsRequest::OpenSession { .. } if cx.refuses(asker, super::recovery::may_serve(cx)) => {}
+            MdsRequest::FinishRecovery => self.recovery.finish(asker, cx),
+            MdsRequest::BackedUp { time_ms } => {
+                cx.propose_for_admin(asker, Internal::Recovery(Box::new(RecoveryStep::BackedUp { time_ms })));
             }
             MdsRequest::EndAway { file } => self.end_away(asker, file, cx),
             MdsRequest::Open { client, file, mode: LeaseMode::Look, reclaim } => {

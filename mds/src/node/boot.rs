@@ -6,10 +6,11 @@
 
 use super::MdsConfig;
 use crate::raft::consensus::Consensus;
-use crate::raft::log::Replay;
+use crate::raft::log::{RaftStore, Replay};
 use crate::raft::log_file::{self, JOURNAL, LogFile};
 use crate::raft::snapshot::{BadHead, FileReader, HEAD_BYTES, SnapshotHead, SnapshotMeta};
 use crate::raft::snapshot_store::{self, FILES, SNAPSHOT_OP, SnapshotStore, Stored};
+use crate::recovery::{MetadataCopy, SUPERSEDED};
 use crate::server::Server;
 use crate::state::State;
 use shards::journal::{Journal, Outcome, Position};
@@ -31,6 +32,8 @@ pub struct Boot {
     replay: Replay,
     records: VecDeque<(Position, u64)>,
     starts: u64,
+    /// The files are only read, for a recovery.
+    is_read_only: bool,
 }
 
 enum Phase {
@@ -51,10 +54,14 @@ enum Phase {
 
 impl Boot {
     pub fn start(config: MdsConfig, io: &mut dyn Io) -> Result<Boot, String> {
+        if io.get_blob(SUPERSEDED).is_ok_and(|file| file.is_some()) {
+            return Err(crate::server::fence::last_words(config.control.id));
+        }
         for addr in [config.control.addr, config.control.raft_addr] {
             io.listen(addr).map_err(|e| match e.kind() {
                 ErrorKind::AddrNotAvailable => {
-                    format!("{e}. Restore this address of the host, or replace this server (add-mds, rm-mds)")
+                    format!("{e}. Restore this address of the host, or replace this server (add-mds, rm-mds). If the whole \
+                         cluster has moved to another network, use recover-mds -a")
                 }
                 _ => format!(
                     "{e}. Stop the program that uses the port ('ss -ltnp' shows which); {addr} is the address in \
@@ -62,6 +69,15 @@ impl Boot {
                 ),
             })?;
         }
+        Boot::begin(config, false, io)
+    }
+
+    /// Reads the files of a server that is not going to run; [`Boot::into_copy`] follows.
+    pub fn read_only(config: MdsConfig, io: &mut dyn Io) -> Result<Boot, String> {
+        Boot::begin(config, true, io)
+    }
+
+    fn begin(config: MdsConfig, is_read_only: bool, io: &mut dyn Io) -> Result<Boot, String> {
         let starts = match io.get_blob(STARTS).map_err(|e| format!("reading {STARTS}: {e}"))? {
             None if io.open(JOURNAL, OpenHow::default()).is_ok() => {
                 return Err(format!(
@@ -79,7 +95,7 @@ impl Boot {
         io.read(files[0], 0, HEAD_BYTES, READ_OP);
         let phase = Phase::Heads { slot: 0, newest: None };
         let (replay, records) = (Replay::default(), VecDeque::new());
-        Ok(Boot { config, files, phase, snapshot: None, replay, records, starts })
+        Ok(Boot { config, files, phase, snapshot: None, replay, records, starts, is_read_only })
     }
 
     /// True when the server can run.
@@ -96,11 +112,15 @@ impl Boot {
             Event::Disk { op, result } => match &mut self.phase {
                 Phase::Journal(journal) => {
                     journal.on_disk(io, op, result);
-                    self.take_outcomes(io)?;
+                    if self.take_outcomes(io)? && self.is_read_only {
+                        return Ok(true);
+                    }
                 }
                 Phase::Heads { slot, .. } | Phase::Snapshot { slot, .. } => {
                     let bytes = result.map_err(|e| format!("reading {}: {e}", FILES[*slot]))?;
-                    self.read(bytes, io)?;
+                    if self.read(bytes, io)? {
+                        return self.open_journal(io);
+                    }
                 }
             },
             // Connections and requests for metrics are refused until the log has been read.
@@ -111,8 +131,8 @@ impl Boot {
         Ok(false)
     }
 
-    /// A part of a snapshot file has been read.
-    fn read(&mut self, bytes: Buf, io: &mut dyn Io) -> Result<(), String> {
+    /// A part of a snapshot file has been read. True if it was the last.
+    fn read(&mut self, bytes: Buf, io: &mut dyn Io) -> Result<bool, String> {
         match &mut self.phase {
             Phase::Heads { slot, newest } => {
                 // A torn head is of a snapshot that a crash interrupted; another file holds the newest one.
@@ -131,7 +151,7 @@ impl Boot {
                 *slot += 1;
                 match (self.files.get(*slot).copied(), *newest) {
                     (Some(next), _) => io.read(next, 0, HEAD_BYTES, READ_OP),
-                    (None, None) => self.open_journal(io)?,
+                    (None, None) => return Ok(true),
                     (None, Some((slot, head))) => {
                         let reader = FileReader::default();
                         self.phase = Phase::Snapshot { slot, head, reader, at: 0 };
@@ -145,12 +165,12 @@ impl Boot {
                 *at += bytes.len() as u64;
                 if !self.read_on(io) {
                     self.restore()?;
-                    self.open_journal(io)?;
+                    return Ok(true);
                 }
             }
             Phase::Journal(_) => {}
         }
-        Ok(())
+        Ok(false)
     }
 
     /// Reads the next part of the snapshot. False at its end.
@@ -171,19 +191,21 @@ impl Boot {
         Ok(())
     }
 
-    fn open_journal(&mut self, io: &mut dyn Io) -> Result<(), String> {
-        if self.starts == 0 {
-            io.put_blob(STARTS, b"0\n".to_vec(), STARTS_OP); // The journal is created when this is durable.
-        } else {
+    /// True if there is nothing more to read.
+    fn open_journal(&mut self, io: &mut dyn Io) -> Result<bool, String> {
+        if self.starts > 0 {
             let journal = Journal::open(io, JOURNAL, |_, _| true);
             self.phase = Phase::Journal(journal.map_err(|e| e.to_string())?);
+        } else if !self.is_read_only {
+            io.put_blob(STARTS, b"0\n".to_vec(), STARTS_OP); // The journal is created when this is durable.
         }
-        Ok(())
+        Ok(self.starts == 0 && self.is_read_only)
     }
 
-    fn take_outcomes(&mut self, io: &mut dyn Io) -> Result<(), String> {
+    /// True when the journal is ready.
+    fn take_outcomes(&mut self, io: &mut dyn Io) -> Result<bool, String> {
         let mut ready = false;
-        let Phase::Journal(journal) = &mut self.phase else { return Ok(()) };
+        let Phase::Journal(journal) = &mut self.phase else { return Ok(false) };
         for outcome in journal.outcomes() {
             match outcome {
                 Outcome::Replayed { position, meta, payload, .. } => {
@@ -203,17 +225,18 @@ impl Boot {
                  to the 4096 bytes there. Its last changes may be lost then)"
             ));
         }
-        if ready {
+        if ready && !self.is_read_only {
             self.starts += 1;
             io.put_blob(STARTS, format!("{}\n", self.starts).into_bytes(), STARTS_OP);
         }
-        Ok(())
+        Ok(ready)
     }
 
-    pub fn finish(self, io: &mut dyn Io) -> Result<Server, String> {
+    /// The newest snapshot, what the log begins with, and the log behind that.
+    fn take_log(&mut self) -> Result<(Option<Stored>, State, SnapshotMeta, RaftStore), String> {
         let control = &self.config.control;
         let (stored, state) =
-            self.snapshot.map_or((None, State::new()), |(stored, state)| (Some(stored), state));
+            self.snapshot.take().map_or((None, State::new()), |(stored, state)| (Some(stored), state));
         let base = match &stored {
             Some(stored) => stored.meta.clone(),
             None if control.bootstrap => {
@@ -221,7 +244,19 @@ impl Boot {
             }
             None => SnapshotMeta::default(),
         };
-        let store = self.replay.finish(&base).map_err(|why| format!("{JOURNAL}: {why}"))?;
+        let store =
+            std::mem::take(&mut self.replay).finish(&base).map_err(|why| format!("{JOURNAL}: {why}"))?;
+        Ok((stored, state, base, store))
+    }
+
+    pub fn into_copy(mut self) -> Result<MetadataCopy, String> {
+        let (stored, state, base, store) = self.take_log()?;
+        MetadataCopy::of_snapshot(base, state, stored.map(|stored| stored.slot), 0).with_log(&store)
+    }
+
+    pub fn finish(mut self, io: &mut dyn Io) -> Result<Server, String> {
+        let (stored, state, base, store) = self.take_log()?;
+        let control = &self.config.control;
         let consensus = Consensus::new(control.id, store, base.index, io.random())?;
         let Phase::Journal(journal) = self.phase else { return Err(format!("{JOURNAL} is not open")) };
         let mut log = LogFile::new(journal, self.records, SnapshotStore::new(self.files, stored), base.index);

@@ -4,7 +4,7 @@ mod boot;
 
 use crate::control::MdsControl;
 use crate::server::Server;
-use boot::Boot;
+pub(crate) use boot::Boot;
 use shards::{Event, Io, Node};
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,6 +79,11 @@ impl MdsNode {
     /// Whether this server is the master and ready. For tests and the simulator.
     pub fn is_master(&self) -> bool {
         matches!(&self.stage, Stage::Running(server) if server.is_ready_master())
+    }
+
+    /// Whether a recovery is open. For the simulator.
+    pub fn is_recovering(&self) -> bool {
+        matches!(&self.stage, Stage::Running(server) if server.is_recovering())
     }
 
     /// Index of the last log entry applied and a digest of the state. For tests and the simulator: servers that have

@@ -119,6 +119,11 @@ impl RaftStore {
         self.before.0 + self.entries.len() as u64
     }
 
+    /// All entries in memory, in order.
+    pub fn held(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter()
+    }
+
     /// Appends entries, replacing those at the same indexes and after them.
     pub fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };

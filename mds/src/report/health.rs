@@ -42,6 +42,10 @@ impl Report<'_, '_> {
             sharing_chunks: counts.sharing,
             repair_loops: watch.loops.found(),
             backup: self.backup(),
+            recovery_waits: cx
+                .state
+                .recovery()
+                .is_some_and(|open| !open.is_serving || open.waiting_chunks > 0),
             versions: Some(upgrade::versions(registry, self.sessions, cx)),
             maintenance: cx.state.maintenance().iter().map(|m| m.host.clone()).collect(),
             mds_in_maintenance: cx.state.maintenance().iter().flat_map(|m| m.mds.iter().copied()).collect(),
@@ -55,7 +59,7 @@ impl Report<'_, '_> {
         if state.level() < FeatureLevel::L3 {
             return None;
         }
-        let last_ms: Option<u64> = None;
+        let last_ms = state.last_backup_ms();
         let since_ms = last_ms.or_else(|| state.events(0, 1).0.first().map(|event| event.time_ms))?;
         Some(Backup {
             age: Duration::from_millis(self.cx.wall_ms().saturating_sub(since_ms)),

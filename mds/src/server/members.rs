@@ -36,6 +36,7 @@ impl Server {
             self.config.control.peers.iter().map(|p| (p.id, p.raft_addr)).collect();
         members.extend(self.state.mds_list().map(|(id, record)| (id, record.raft_addr)));
         members.retain(|id, _| !self.removed.contains(id));
+        members.extend(super::fence::to_call(&self.state, io.wall_ms()));
         let leaving: SortedSet<MdsId> =
             self.removed.iter().copied().filter(|id| votes(&self.consensus, *id)).collect();
         self.net.set_members(&members, &leaving, io);

@@ -4,6 +4,7 @@
 //! applied; by then the entry is durable on a majority.
 
 mod context;
+pub mod fence;
 mod keys;
 mod members;
 mod metrics;
@@ -82,6 +83,7 @@ pub struct Server {
     renew_at: Timestamp,
     recorder: Recorder,
     report_peers_at: Timestamp,
+    fence: fence::Fence,
 }
 
 impl Server {
@@ -99,6 +101,7 @@ impl Server {
         let net = Net::new(&config.control.cluster, config.credentials.clone(), me, generation);
         let times = Times::new(config.slow_request);
         let mut server = Server {
+            fence: fence::Fence::default(),
             recorder: Recorder::new(config.control.stamp()),
             config,
             me,
@@ -177,6 +180,10 @@ impl Server {
         }
     }
 
+    pub fn is_recovering(&self) -> bool {
+        self.state.recovery().is_some()
+    }
+
     pub fn applied_digest(&self) -> (u64, u64) {
         (self.applied, self.state.digest())
     }
@@ -203,6 +210,7 @@ impl Server {
                 let events = self.net.on_closed(conn, &why, io.now());
                 self.on_net(events, io);
             }
+            Event::Disk { op: fence::SUPERSEDED_OP, .. } => return Err(fence::last_words(self.me)),
             Event::Disk { op: CONTROL_OP, result } => self.recorder.ended(result.map(drop), io.now()),
             Event::Disk { op, result } if op.0 >> 56 == TRANSFER_OP >> 56 => {
                 if let Some(broken) = self.outbox.on_disk(op, result, io) {
@@ -247,6 +255,7 @@ impl Server {
         }
         self.leave_if_disk_is_slow();
         self.consensus.tick();
+        fence::tell_lost(&self.state, &self.net, io);
         self.watch_rules(io);
         self.usage.measure(&self.config, &self.log, self.started_at, now);
         let is_stuck = self.is_stuck();
@@ -556,6 +565,7 @@ impl Server {
                         self.consensus.snapshot_failed(mds);
                     }
                 }
+                NetEvent::Superseded => self.fence.supersede(io),
                 NetEvent::Distrust => self.reload_own(io),
                 NetEvent::Newcomer { conn, frame } => self.on_newcomer(conn, frame, io),
                 NetEvent::WrongPassword { from, last } => {
@@ -581,6 +591,10 @@ impl Server {
 
     fn on_frame(&mut self, conn: ConnId, peer: Peer, frame: Frame, io: &mut dyn Io) {
         let outcome = match (frame.head.kind, peer) {
+            (Kind::Refused, Peer::Mds { .. }) if frame.head.status == Status::Superseded => {
+                self.fence.supersede(io);
+                Ok(())
+            }
             (Kind::Raft, Peer::Mds { mds, .. }) => self.on_raft(mds, &frame, io),
             (Kind::Ping, Peer::Mds { mds, .. }) => wire::decode!(MdsLoad, &frame.meta).map(|load| {
                 self.peer_heard = io.now();

@@ -19,6 +19,9 @@ impl Server {
         }
         let is_secret =
             matches!(request, MdsRequest::SetPassword(_) | MdsRequest::ChangeKey(KeyStep::Begin(_)));
+        // A backup holds the password's digest and the authority's key.
+        let is_secret =
+            is_secret || matches!(request, MdsRequest::Backup { .. }) && self.state.password().is_some();
         if is_secret && io.channel(conn) == Channel::Plain {
             let detail = "passwords and keys are changed through TLS only".to_string();
             self.lend(io).1.refuse(Asker { conn, head: frame.head }, Status::NotEncrypted, detail);

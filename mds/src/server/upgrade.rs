@@ -54,7 +54,7 @@ impl Server {
     /// Records a new stamp in the directory. Fails if the state is of another cluster than the directory.
     pub(super) fn watch_stamp(&mut self, io: &mut dyn Io) -> Result<(), String> {
         let (ours, state) = (self.config.control.stamp(), self.state.stamp());
-        let Some(stamp) = ours.merge(state) else {
+        let Some(stamp) = ours.merge(state).filter(|_| !state.is_superseded_by(ours)) else {
             return Err(format!(
                 "control.json names the cluster identity {}, but the log and snapshots here are of cluster {}: the \
                  files of two servers were mixed. Put back those of this server, or replace it (add-mds, rm-mds)",

@@ -241,6 +241,11 @@ impl State {
     pub(super) fn internal(&mut self, now: u64, op: &Internal, effects: &mut Vec<Effect>) -> Reply {
         match op {
             Internal::Noop => {}
+            Internal::Recovery(step) => {
+                if let Err(refusal) = self.recovery_step(now, step, effects) {
+                    return refusal.into();
+                }
+            }
             Internal::RegisterCs { cs, host_id, host, location, tier, shards } => {
                 let Some(record) = self.data.small.cs.get_mut(cs).filter(|r| !r.dropped) else {
                     let detail = format!("CS#{cs} was dropped or never created");
@@ -340,7 +345,11 @@ impl State {
     }
 
     /// Refused while the server holds in-sync replicas, or with `force` while it holds the only one of a chunk.
-    fn drop_cs(&mut self, now: u64, cs: CsId, force: bool, effects: &mut Vec<Effect>) -> Reply {
+    pub(super) fn drop_cs(&mut self, now: u64, cs: CsId, force: bool, effects: &mut Vec<Effect>) -> Reply {
+        if !force && self.recovery().is_some_and(|open| open.waiting_chunks > 0) {
+            let detail = format!("CS#{cs} may hold chunks that the recovery waits for; nothing was dropped");
+            return Refusal { status: Status::InvalidArgument, detail }.into();
+        }
         let there: Vec<ChunkId> = self.chunks_on(cs, ChunkId(0)).collect();
         let needed = there.iter().filter_map(|c| self.chunk(*c)).filter(|view| {
             let in_sync = |other: CsId| view.role_of(other) == Some(Role::InSync);
@@ -363,6 +372,7 @@ impl State {
             return Refusal { status: Status::NotFound, detail: format!("there is no CS#{cs}") }.into();
         };
         (record.dropped, record.draining) = (true, false);
+        self.note_lost(cs);
         for chunk in there {
             let Some(view) = self.chunk(chunk) else { continue };
             let action = super::SetAction::Remove { cs, force: true };
@@ -396,7 +406,9 @@ impl State {
 
     pub(super) fn is_stray(&self, cs: CsId, chunk: ChunkId) -> bool {
         let record = self.data.chunks.get(chunk);
-        record.is_none_or(|r| r.replicas.iter().all(|(on, _)| on != cs)) && !self.is_fork_of(cs, chunk)
+        record.is_none_or(|r| r.replicas.iter().all(|(on, _)| on != cs))
+            && !self.is_fork_of(cs, chunk)
+            && !self.is_kept(chunk)
     }
 
     /// Reported chunks that the CS must not hold; propose `Internal::DeleteStrays` for them.
@@ -406,7 +418,7 @@ impl State {
 
     /// Whether a reported chunk is newer than this state: the state is an old copy then, e.g. from a backup.
     pub fn is_behind(&self, report: &ChunkReport) -> bool {
-        let known = self.data.chunks.get(report.chunk);
+        let known = self.data.chunks.get(report.chunk).filter(|known| !known.replicas.is_waiting());
         report.chunk > self.newest_chunk() || known.is_some_and(|known| report.epoch > known.epoch)
     }
 

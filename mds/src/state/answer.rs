@@ -49,6 +49,12 @@ pub enum Effect {
     SetChanged {
         view: ChunkView,
     },
+    /// A file that existed before has got this chunk. Chunk servers record that (`CsCommand::Bindings`).
+    ChunkBound {
+        chunk: ChunkId,
+    },
+    /// Chunk servers have to report their chunks again, so that the unknown ones are deleted.
+    RecoveryFinished,
     SessionEnded {
         client: ClientId,
     },

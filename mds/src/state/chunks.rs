@@ -218,6 +218,9 @@ impl State {
         let mut by_cs: BTreeMap<CsId, Vec<ChunkId>> = BTreeMap::new();
         for chunk in chunks {
             let Some(record) = self.data.chunks.remove(*chunk) else { continue };
+            if record.replicas.is_waiting() {
+                self.one_less_waits();
+            }
             for (cs, _) in self.in_sync_until(*chunk) {
                 self.forget_in_sync_until(*chunk, cs);
             }
@@ -264,6 +267,9 @@ impl State {
         let Some(view) = self.chunk(change.chunk) else { return SetOutcome::Gone };
         if view.epoch != change.epoch && !on(Sabotage::StaleSetChanges) {
             return SetOutcome::OtherEpoch;
+        }
+        if view.primary().is_none() {
+            return SetOutcome::NoneWouldRemain; // It waits after a recovery.
         }
         let mut replicas = view.replicas.clone();
         let mut left = Vec::new();

@@ -130,7 +130,7 @@ impl State {
     /// Returns false if the file is the only one that has the chunk. If one other file remains, it may write to the
     /// chunk from now on. A fork would lack that: forks are cancelled. And nobody else may read it by a map from before:
     /// the epoch grows. The primary hears of that from the first writer, as most chunks are never written to again.
-    fn leave_chunk(&mut self, file: FileId, chunk: ChunkId, effects: &mut Vec<Effect>) -> bool {
+    pub(super) fn leave_chunk(&mut self, file: FileId, chunk: ChunkId, effects: &mut Vec<Effect>) -> bool {
         let Some(heir) = self.sharers(chunk).next() else { return false };
         let Some(record) = self.data.chunks.get_mut(chunk) else { return false };
         let leaves = if record.file == file { heir } else { file };
@@ -141,7 +141,7 @@ impl State {
         if !self.is_shared(chunk) {
             let forks = self.forks_where(|fork| fork.from == chunk);
             forks.into_iter().for_each(|to| self.cancel_fork(to, effects));
-            if let Some(record) = self.data.chunks.get_mut(chunk) {
+            if let Some(record) = self.data.chunks.get_mut(chunk).filter(|r| !r.replicas.is_waiting()) {
                 record.epoch = Epoch(record.epoch.0 + 1);
             }
         }
@@ -156,7 +156,11 @@ impl State {
         let Body::File { chunks, .. } = &self.data.inodes.get(file)?.body else { return None };
         let (_, chunk) = chunks.range(index, 1).next()?;
         let has_begun = || self.data.forks.values().any(|fork| fork.file == file && fork.index == index);
-        (self.is_shared(chunk) && !has_begun() && !self.awaits_whole_replica(file, chunk)).then_some(chunk)
+        (self.is_shared(chunk)
+            && !has_begun()
+            && !self.awaits_whole_replica(file, chunk)
+            && !self.is_waiting(chunk))
+        .then_some(chunk)
     }
 
     /// Whether the file's writes have to wait for more replicas, and one that has missed nothing is not back yet. A fork
@@ -257,6 +261,7 @@ impl State {
         }
         self.data.forks.remove(&to);
         self.leave_chunk(file, fork.from, effects);
+        effects.push(Effect::ChunkBound { chunk: to });
         effects.extend(self.chunk(to).map(|view| Effect::SetChanged { view }));
     }
 

@@ -209,18 +209,38 @@ pub enum Internal {
     /// Nothing; a new master proposes it to commit an entry of its own term.
     Noop,
     /// A CS has registered and described itself. Proposed only when [`super::State::cs`] differs.
-    RegisterCs { cs: CsId, host_id: [u8; 16], host: String, location: String, tier: u8, shards: u16 },
+    RegisterCs {
+        cs: CsId,
+        host_id: [u8; 16],
+        host: String,
+        location: String,
+        tier: u8,
+        shards: u16,
+    },
     /// A CS leaves the cluster. Refused while it holds in-sync replicas, or with `force` while it holds the only one of a
     /// chunk.
-    DropCs { cs: CsId, force: bool },
+    DropCs {
+        cs: CsId,
+        force: bool,
+    },
     /// Changes of replica sets (client's Refresh, CS's Suspect and Joined, repair), each by itself.
-    ChangeSets { changes: Vec<SetChange> },
+    ChangeSets {
+        changes: Vec<SetChange>,
+    },
     /// A CS has carried out deletions.
-    Deleted { cs: CsId, chunks: Vec<ChunkId> },
+    Deleted {
+        cs: CsId,
+        chunks: Vec<ChunkId>,
+    },
     /// A CS holds chunks it should not (see [`super::State::strays`]): they become pending deletions.
-    DeleteStrays { cs: CsId, chunks: Vec<ChunkId> },
+    DeleteStrays {
+        cs: CsId,
+        chunks: Vec<ChunkId>,
+    },
     /// Client sessions that were silent too long: their leases are revoked.
-    ExpireClients { clients: Vec<ClientId> },
+    ExpireClients {
+        clients: Vec<ClientId>,
+    },
     /// An entry for the event log that only the master knows of.
     Event {
         system: String,
@@ -229,35 +249,69 @@ pub enum Internal {
         message: String,
     },
     /// An MDS and its addresses (the first one at `make-mds -I`, or one that moved).
-    SetMds { id: MdsId, addr: SocketAddr, raft_addr: SocketAddr },
+    SetMds {
+        id: MdsId,
+        addr: SocketAddr,
+        raft_addr: SocketAddr,
+    },
     /// The administrator starts or cancels the removal of a CS that holds data.
-    DrainCs { cs: CsId, draining: bool },
+    DrainCs {
+        cs: CsId,
+        draining: bool,
+    },
     /// The last in-sync replica of a chunk, on this CS, can't read these blocks: no replica holds them any more.
-    BlocksGone { cs: CsId, chunk: ChunkId, first_block: u32, blocks: u32 },
+    BlocksGone {
+        cs: CsId,
+        chunk: ChunkId,
+        first_block: u32,
+        blocks: u32,
+    },
     /// Leases revoked so long ago that their holders can't take them for valid any more.
-    EndRevoked { leases: Vec<LeaseId> },
+    EndRevoked {
+        leases: Vec<LeaseId>,
+    },
     /// Keys and password of a new cluster.
     Found(#[rkyv(with = As<Box<stored::Foundation>>)] Box<Foundation>),
     /// These nodes have shown that they have their certificates of this generation of the cluster's keys.
-    Renewed { generation: u32, nodes: Vec<NodeId> },
+    Renewed {
+        generation: u32,
+        nodes: Vec<NodeId>,
+    },
     /// A CS has made its part of a fork, up to this sequence, or can't make it (`None`).
-    Forked { cs: CsId, to: ChunkId, sequence: Option<Sequence> },
+    Forked {
+        cs: CsId,
+        to: ChunkId,
+        sequence: Option<Sequence>,
+    },
     /// Journal positions of these shards.
-    JournalsAt { journals: Vec<(CsId, ShardIndex, u64)> },
+    JournalsAt {
+        journals: Vec<(CsId, ShardIndex, u64)>,
+    },
     /// All clients know that `mds.lease.timeout` is no longer than this.
-    BelievedTimeout { timeout_ms: u64 },
+    BelievedTimeout {
+        timeout_ms: u64,
+    },
 
     // Level 2.
     /// Raises the feature level. `id` becomes the cluster's identity unless it has one.
-    RaiseLevel { level: u16, id: [u8; 16] },
+    RaiseLevel {
+        level: u16,
+        id: [u8; 16],
+    },
     /// These chunk servers have recorded the cluster's identity.
-    Stamped { cs: Vec<CsId> },
+    Stamped {
+        cs: Vec<CsId>,
+    },
 
     // Level 3.
     /// Replaces an earlier maintenance of the same host.
     StartMaintenance(Box<super::Maintenance>),
     /// Ends the host's maintenance if that still lasts until `until_ms`.
-    EndMaintenance { host: String, until_ms: u64 },
+    EndMaintenance {
+        host: String,
+        until_ms: u64,
+    },
+    Recovery(Box<super::RecoveryStep>),
 }
 
 /// One change of a replica set, carried out only while the chunk is at `epoch`.

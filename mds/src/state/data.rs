@@ -53,6 +53,9 @@ pub(super) struct Data {
     pub small: Small,
     pub level: super::level::Level,
     pub maintenance: Vec<super::Maintenance>,
+    pub recoveries: super::recovery::Recoveries,
+    /// Files that an open recovery lists, with bits of [`wire::recovery::change`].
+    pub changed_files: OrdMap<FileId, u8>,
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]
@@ -165,7 +168,7 @@ pub(super) struct Fork {
 }
 
 /// Replicas of a chunk: in-sync ones first, then learners, then stale ones. Packed: the role in the upper two bits, the
-/// CS in the others.
+/// CS in the others. After a recovery, the role [`UNCONFIRMED`] is that of a replica that was in sync in the copy.
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]
 pub(super) enum Replicas {
     Few { count: u8, packed: [u32; FEW] },
@@ -176,6 +179,8 @@ pub(super) enum Replicas {
 const CAPABILITIES: &str = "security.capability";
 const FEW: usize = 3;
 const CS_BITS: u32 = 30;
+/// Counts as stale.
+const UNCONFIRMED: u32 = 3;
 /// All ids of chunk servers are below this.
 pub(super) const MOST_CS: u32 = 1 << CS_BITS;
 
@@ -200,18 +205,44 @@ impl Replicas {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (CsId, Role)> + '_ {
+        self.unpack(Role::Stale)
+    }
+
+    /// The replicas of a waiting chunk, with the roles that they had in the copy.
+    pub fn as_copied(&self) -> impl Iterator<Item = (CsId, Role)> + '_ {
+        self.unpack(Role::InSync)
+    }
+
+    fn unpack(&self, unconfirmed: Role) -> impl Iterator<Item = (CsId, Role)> + '_ {
         let (packed, count) = match self {
             Replicas::Few { count, packed } => (&packed[..], *count),
             Replicas::Many { count, packed } => (&packed[..], *count),
         };
-        packed.iter().take(usize::from(count)).map(|one| {
+        packed.iter().take(usize::from(count)).map(move |one| {
             let role = match one >> CS_BITS {
                 0 => Role::InSync,
                 1 => Role::Learner,
+                UNCONFIRMED => unconfirmed,
                 _ => Role::Stale,
             };
             (CsId(one & (MOST_CS - 1)), role)
         })
+    }
+
+    /// The same replicas, of which none is known to be in sync any more.
+    pub fn unconfirmed(&self) -> Replicas {
+        let mut replicas = self.clone();
+        let packed = match &mut replicas {
+            Replicas::Few { count, packed } => packed.iter_mut().take(usize::from(*count)),
+            Replicas::Many { count, packed } => packed.iter_mut().take(usize::from(*count)),
+        };
+        packed.filter(|one| **one >> CS_BITS == 0).for_each(|one| *one |= UNCONFIRMED << CS_BITS);
+        replicas
+    }
+
+    /// Whether none is in sync, which is so only after a recovery.
+    pub fn is_waiting(&self) -> bool {
+        self.iter().next().is_none_or(|(_, role)| role != Role::InSync)
     }
 }
 

@@ -269,6 +269,7 @@ impl State {
         if inode.last_writer != written_by {
             inode.change_extras(|extras| extras.reclaimed = reclaim);
         }
+        let written_by = self.data_version(written_by);
         Ok(MdsReply::Opened { attr: self.attr(file)?, lease, written_by, first: None })
     }
 

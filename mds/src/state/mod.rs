@@ -4,7 +4,7 @@
 //! - nothing here reads a clock or draws a random number; both come inside commands;
 //! - everything that is iterated has the same order on every server;
 //! - a repeated request of a session gets the remembered answer and is not executed again;
-//! - a chunk keeps at least one in-sync replica as long as it exists;
+//! - a chunk keeps at least one in-sync replica as long as it exists, unless it waits after a recovery;
 //! - a chunk's epoch grows by one with every change of its set, when a lower minimum lets its writes go on, and when only
 //!   one of several files that shared it is left.
 //!
@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `command` | log entries |
 //! | `files`, `chunks`, `sessions`, `clones`, `delegations`, `nodes`, `level`, `admin` | what the commands do |
+//! | `recovery` | the state after a disaster |
 //! | `config` | settings |
 //! | `data`, `table`, `runs` | storage |
 //! | `answer` | replies and effects |
@@ -30,6 +31,7 @@ mod files;
 mod level;
 mod maintenance;
 mod nodes;
+mod recovery;
 mod runs;
 mod sessions;
 mod snapshot;
@@ -45,6 +47,7 @@ pub use chunks::chunks_behind;
 pub use command::{COMMAND_VERSION, Command, Internal, Op, Placement, SetAction, SetChange};
 pub use maintenance::Maintenance;
 pub use nodes::{KEYLESS, NodeRecord};
+pub use recovery::{Rebirth, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS};
 pub use snapshot::{StateReader, StateWriter};
 
 use answer::{refuse, refuse_name};
@@ -201,8 +204,13 @@ impl State {
                 Ok(MdsReply::Done)
             }
             Op::Allocate { file, lease, first, count, placements } => {
+                let newest = self.newest_chunk();
                 match self.allocate(client, *file, *lease, *first, *count, placements, effects) {
-                    Ok(views) => return Reply::Maps(views),
+                    Ok(views) => {
+                        let new = views.iter().filter(|view| view.chunk > newest);
+                        effects.extend(new.map(|view| Effect::ChunkBound { chunk: view.chunk }));
+                        return Reply::Maps(views);
+                    }
                     Err(refusal) => Err(refusal),
                 }
             }
@@ -264,7 +272,7 @@ impl State {
             MdsRequest::Open { file, .. } => self.inode(*file).map(|inode| MdsReply::Opened {
                 attr: inode.attr(*file),
                 lease: LeaseId(0),
-                written_by: inode.last_writer,
+                written_by: self.data_version(inode.last_writer),
                 first: None,
             }),
             MdsRequest::RevokeStat { file, leases } => Ok(self.revoke_stat(*file, leases)),

@@ -85,6 +85,11 @@ impl State {
         Some(Credentials::node(&m.cluster, certificate, secret))
     }
 
+    /// Leaves numbers unused that nodes may have which this state does not know.
+    pub(super) fn skip_node_numbers(&mut self, count: u32) {
+        self.data.small.membership.iter_mut().for_each(|membership| membership.next_node += count);
+    }
+
     /// Nodes have shown certificates of this generation.
     pub(super) fn note_renewed(&mut self, generation: u32, nodes: &[NodeId]) {
         if let Some(membership) = self.data.small.membership.as_mut().filter(|m| m.generation == generation) {

@@ -136,6 +136,20 @@ impl Runs {
         self.set(runs);
     }
 
+    /// Makes a hole at `index`.
+    pub fn remove(&mut self, index: u32) {
+        let at = self.at(index);
+        let Some(old) = self.all().get(at).copied().filter(|run| run.first <= index) else { return };
+        let behind = (old.end() - u64::from(index) - 1) as u32;
+        let parts = [
+            Run { count: index - old.first, ..old },
+            Run { first: index.wrapping_add(1), count: behind, chunk: ChunkId(old.chunk_at(index).0 + 1) },
+        ];
+        let mut runs = self.all().to_vec();
+        runs.splice(at..=at, parts.into_iter().filter(|run| run.count > 0));
+        self.set(runs);
+    }
+
     /// Removes the chunks from `index` on.
     pub fn split_off(&mut self, index: u32) -> Vec<ChunkId> {
         let at = self.at(index);

@@ -3,6 +3,7 @@
 
 use super::data::{Body, ChunkRecord, Counters, Data, Fork, Inode, Session, Small};
 use super::level::Level;
+use super::recovery::Recoveries;
 use super::stored::{Event, LeaseMode, Stored};
 use super::{DEFAULT_POLICY, FileId, ROOT, State, data};
 use imbl::{OrdMap, OrdSet};
@@ -51,6 +52,8 @@ pub(super) enum Block {
 
     // Level 3.
     Maintenance(Vec<super::Maintenance>),
+    Recoveries(Box<Recoveries>),
+    ChangedFiles(Vec<(FileId, u8)>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -100,11 +103,15 @@ impl StateWriter {
             small,
             level,
             maintenance,
+            recoveries,
+            changed_files,
         } = data;
         let end = Block::End { inodes: inodes.len(), chunks: chunks.len() };
         let sections = [
             once(Block::Head(Box::new((counters, small)))),
             of_level(level),
+            of_recoveries(recoveries),
+            of_map(changed_files, ROWS, |file, changes| (*file, *changes), Block::ChangedFiles),
             of_map(names, ROWS, |(parent, name), file| (*parent, name.clone(), *file), Block::Names),
             of_map(in_sync_until, ROWS, |(chunk, cs), epoch| (*chunk, *cs, *epoch), Block::InSyncUntil),
             of_map(below_minimum_since, ROWS, |chunk, epoch| (*chunk, *epoch), Block::BelowMinimumSince),
@@ -154,6 +161,11 @@ fn of_level(Level { stamp, unstamped }: Level) -> Section {
         unstamped: unstamped.into_iter().collect(),
     };
     let mut block = stamp.id.map(|id| Block::Level(Box::new(row(id))));
+    Box::new(move || block.take())
+}
+
+fn of_recoveries(recoveries: Recoveries) -> Section {
+    let mut block = (recoveries != Recoveries::default()).then(|| Block::Recoveries(Box::new(recoveries)));
     Box::new(move || block.take())
 }
 
@@ -278,6 +290,8 @@ impl StateReader {
                 data.level = Level { stamp, unstamped: row.unstamped.into_iter().collect() };
             }
             Block::Maintenance(hosts) => data.maintenance = hosts,
+            Block::Recoveries(recoveries) => data.recoveries = *recoveries,
+            Block::ChangedFiles(rows) => data.changed_files.extend(rows),
             Block::Locks(rows) => {
                 data.locks.extend(rows.into_iter().map(|(lease, mode)| (lease, mode.load())))
             }

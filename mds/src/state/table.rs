@@ -38,7 +38,8 @@ impl Id for wire::FileId {
 
 #[derive(Clone)]
 pub struct Table<K, V> {
-    shelves: Vec<Option<Arc<Shelf<V>>>>,
+    /// With their numbers, in order. A recovery of the metadata skips far more numbers than there is memory.
+    shelves: Vec<(usize, Option<Arc<Shelf<V>>>)>,
     /// How many of them [`Table::forget_before`] has freed.
     forgotten: usize,
     len: u64,
@@ -90,9 +91,17 @@ impl<K: Id, V: Clone> Table<K, V> {
         self.len
     }
 
+    /// The index of a shelf, or where it would be inserted.
+    fn find(&self, shelf: usize) -> Result<usize, usize> {
+        match self.shelves.get(shelf) {
+            Some((number, _)) if *number == shelf => Ok(shelf),
+            _ => self.shelves.binary_search_by_key(&shelf, |(number, _)| *number),
+        }
+    }
+
     pub fn get(&self, id: K) -> Option<&V> {
         let (shelf, page, bit) = place(id.number());
-        let page = self.shelves.get(shelf)?.as_ref()?.pages[page].as_ref()?;
+        let page = self.shelves[self.find(shelf).ok()?].1.as_ref()?.pages[page].as_ref()?;
         page.at(bit).ok().map(|at| &page.values[at])
     }
 
@@ -104,17 +113,19 @@ impl<K: Id, V: Clone> Table<K, V> {
         // Nothing is copied for an id that is not there.
         self.get(id)?;
         let (shelf, page, bit) = place(id.number());
-        let shelf = Arc::make_mut(self.shelves[shelf].as_mut()?);
+        let shelf = self.find(shelf).ok()?;
+        let shelf = Arc::make_mut(self.shelves[shelf].1.as_mut()?);
         let page = Arc::make_mut(shelf.pages[page].as_mut()?);
         page.at(bit).ok().map(|at| &mut page.values[at])
     }
 
     pub fn insert(&mut self, id: K, value: V) -> Option<V> {
         let (shelf, page, bit) = place(id.number());
-        if shelf >= self.shelves.len() {
-            self.shelves.resize_with(shelf + 1, || None);
-        }
-        let shelf = Arc::make_mut(self.shelves[shelf].get_or_insert_with(|| Arc::new(Shelf::empty())));
+        let shelf = self.find(shelf).unwrap_or_else(|at| {
+            self.shelves.insert(at, (shelf, None));
+            at
+        });
+        let shelf = Arc::make_mut(self.shelves[shelf].1.get_or_insert_with(|| Arc::new(Shelf::empty())));
         let page = &mut shelf.pages[page];
         shelf.used_pages += usize::from(page.is_none());
         let page = page.get_or_insert_with(|| Arc::new(Page { present: 0, values: Vec::new() }));
@@ -132,8 +143,9 @@ impl<K: Id, V: Clone> Table<K, V> {
 
     pub fn remove(&mut self, id: K) -> Option<V> {
         self.get(id)?;
-        let (shelf_at, page_at, bit) = place(id.number());
-        let shelf = Arc::make_mut(self.shelves[shelf_at].as_mut()?);
+        let (shelf, page_at, bit) = place(id.number());
+        let shelf_at = self.find(shelf).ok()?;
+        let shelf = Arc::make_mut(self.shelves[shelf_at].1.as_mut()?);
         let page = Arc::make_mut(shelf.pages[page_at].as_mut()?);
         let value = page.values.remove(page.at(bit).ok()?);
         page.present &= !(1 << bit);
@@ -145,7 +157,7 @@ impl<K: Id, V: Clone> Table<K, V> {
             page.values.shrink_to_fit();
         }
         if shelf.used_pages == 0 {
-            self.shelves[shelf_at] = None;
+            self.shelves[shelf_at].1 = None;
         }
         Some(value)
     }
@@ -153,8 +165,8 @@ impl<K: Id, V: Clone> Table<K, V> {
     /// Frees the shelves that lie completely before `id`, as the table is not used there any more. Freeing all at once
     /// takes a tenth of a second for 100 million ids, if another copy has changed everywhere.
     pub fn forget_before(&mut self, id: K) {
-        let (shelf, ..) = place(id.number());
-        self.shelves.iter_mut().take(shelf).skip(self.forgotten).for_each(|shelf| *shelf = None);
+        let (Ok(shelf) | Err(shelf)) = self.find(place(id.number()).0);
+        self.shelves.iter_mut().take(shelf).skip(self.forgotten).for_each(|(_, shelf)| *shelf = None);
         self.forgotten = self.forgotten.max(shelf);
     }
 
@@ -162,9 +174,10 @@ impl<K: Id, V: Clone> Table<K, V> {
     pub fn range(&self, from: K) -> impl Iterator<Item = (K, &V)> + '_ {
         let from = from.number();
         let (first_shelf, first_page, _) = place(from);
-        let shelves = self.shelves.iter().enumerate().skip(first_shelf);
+        let (Ok(first) | Err(first)) = self.find(first_shelf);
+        let shelves = self.shelves[first..].iter();
         let pages =
-            shelves.filter_map(|(at, shelf)| Some((at, shelf.as_ref()?))).flat_map(move |(at, shelf)| {
+            shelves.filter_map(|(at, shelf)| Some((*at, shelf.as_ref()?))).flat_map(move |(at, shelf)| {
                 let skipped = if at == first_shelf { first_page } else { 0 };
                 let pages = shelf.pages.iter().enumerate().skip(skipped);
                 pages.filter_map(move |(page, held)| {
@@ -216,7 +229,12 @@ mod tests {
 
     fn steps() -> impl Strategy<Value = Vec<Step>> {
         // Near the borders of pages and shelves, and far away.
-        let id = prop_oneof![0..200u64, SHELF_IDS - 70..SHELF_IDS + 70, Just(5 * SHELF_IDS + 3)];
+        let id = prop_oneof![
+            0..200u64,
+            SHELF_IDS - 70..SHELF_IDS + 70,
+            Just(5 * SHELF_IDS + 3),
+            1 << 51..(1u64 << 51) + 3
+        ];
         let step = prop_oneof![
             4 => (id.clone(), any::<u32>()).prop_map(|(id, value)| Step::Insert(id, value)),
             2 => id.clone().prop_map(Step::Remove),

@@ -23,7 +23,7 @@ use wire::auth::Credentials;
 use wire::mds_api::{ChunkMap, ClusterStat, LeaseMode, MdsReply, MdsRequest};
 use wire::{BLOCK_BYTES, ChunkId, CsId, MdsId, ROOT, ShardIndex};
 
-const CLUSTER: &str = "sim";
+pub(super) const CLUSTER: &str = "sim";
 pub const REPLICAS: usize = 3;
 const LEASE_MS: u64 = 2000;
 const SLOW_MS: u64 = 3000;
@@ -68,6 +68,7 @@ pub struct Cluster {
     /// A chunk server that never comes back.
     pub(super) lost: Option<usize>,
     watch: Watch,
+    pub(super) disaster: super::disasters::Disaster,
     pub(super) upgrade: super::upgrade::Upgrade,
 }
 
@@ -157,6 +158,7 @@ impl Cluster {
             leaving_cs: BTreeSet::new(),
             lost: None,
             watch: Watch::default(),
+            disaster: Default::default(),
             upgrade: Default::default(),
         }
     }
@@ -259,8 +261,8 @@ impl Cluster {
         match place {
             Place::Mds(n) => {
                 let (me, uuid) = (self.peers[n], "00".repeat(16));
-                if me.id == MdsId(0) {
-                    return; // It has not been told its id.
+                if me.id == MdsId(0) || matches!(self.disaster, super::disasters::Disaster::Recovery(_)) {
+                    return; // It has not been told its id, or its quorum is lost.
                 }
                 let mut control = match n < self.shape.mds {
                     true => MdsControl::first_quorum(CLUSTER, uuid, me.id, &self.peers[..self.shape.mds]),
@@ -364,6 +366,7 @@ impl Cluster {
             self.stopped(host)?;
         }
         self.finalize_when_due();
+        self.strike_when_due()?;
         if !self.orders.is_empty() {
             self.take_answers();
         }

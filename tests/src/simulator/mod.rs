@@ -13,6 +13,7 @@ mod bad_replicas;
 mod campaign;
 mod checks;
 mod cluster;
+mod disasters;
 mod filler;
 mod hosts;
 mod lanes;
@@ -34,6 +35,7 @@ mod workload;
 pub use bad_replicas::scrub_meets_old_copy;
 pub use campaign::{Totals, all_cores, campaign, run_caught};
 use cluster::Cluster;
+pub use disasters::{forced_quorum, outdated_copy};
 pub use hosts::{extends_and_crashes, share_names};
 pub use mds_disks::{
     begins_to_encrypt, disk_of_master_hangs, disk_of_master_is_slow, disks_are_full, last_one_restarts,

@@ -4,7 +4,7 @@
 //! search begins.
 
 use super::campaign::catch_panic;
-use super::{Options, hosts, run, stale_copies};
+use super::{Options, disasters, hosts, run, stale_copies};
 use shards::sabotage::{Sabotage, Sabotage::*, choose};
 use std::fmt;
 use std::sync::OnceLock;
@@ -50,6 +50,9 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (OldestTailWins, Quick, Scenario(stale_copies::last_write_is_forgotten), 1),
     (RepairFromAnybody, Quick, Scenario(stale_copies::repair_meets_old_donor), 1),
     (RepairOverNewer, Quick, Scenario(stale_copies::repair_meets_writes), 1),
+    (TrustRestoredSets, Quick, Scenario(disasters::outdated_copy), 1),
+    (ForgetBindings, Quick, Scenario(disasters::outdated_copy), 1),
+    (ObeyLostQuorum, Quick, Scenario(disasters::outdated_copy), 1),
     (IgnoreVersions, Slow, BadReplicas, 1),
 ];
 

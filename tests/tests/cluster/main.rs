@@ -13,6 +13,7 @@ mod coherence;
 mod compat;
 mod damage;
 mod dashboard;
+mod disaster;
 mod discovery;
 mod doctor;
 mod encryption;

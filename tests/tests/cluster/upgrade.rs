@@ -13,7 +13,7 @@ fn control(dir: &str) -> Value {
 }
 
 /// Makes the control file of a server that was never started what release 0.1 would have written.
-fn as_in_0_1(dir: &str) {
+pub fn as_in_0_1(dir: &str) {
     let mut control = control(dir);
     let fields = control.as_object_mut().unwrap();
     assert!(fields.remove("feature_level").is_some() && fields.remove("cluster_id").is_some());

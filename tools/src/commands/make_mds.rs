@@ -193,7 +193,7 @@ fn ends_within(limit: Duration, addr: SocketAddr) -> bool {
 }
 
 /// Refuses ports that another server on this host has, perhaps one of another cluster.
-fn check_ports(addrs: [SocketAddr; 2]) -> Outcome {
+pub fn check_ports(addrs: [SocketAddr; 2]) -> Outcome {
     let in_use = |e: std::io::Error| e.kind() == ErrorKind::AddrInUse;
     match addrs.into_iter().find(|addr| TcpListener::bind(addr).is_err_and(in_use)) {
         Some(addr) => Err(format!(

@@ -3,6 +3,7 @@
 pub mod advise;
 pub mod attributes;
 pub mod auth;
+pub mod backup;
 pub mod check;
 pub mod check_flush;
 pub mod clone;
@@ -19,6 +20,8 @@ pub mod maintenance;
 pub mod make;
 pub mod make_mds;
 pub mod nbd;
+pub mod recover;
+pub mod recovery;
 pub mod remove;
 pub mod report;
 pub mod revoke;

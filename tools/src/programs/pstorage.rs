@@ -1,9 +1,9 @@
 //! `pstorage`: the command for administrators.
 
 use crate::commands::{
-    advise, attributes, auth, check, check_flush, clone, config, configure, dashboard, discover, doctor,
-    explain, health, license, local, maintenance, make, make_mds, nbd, remove, report, revoke, services,
-    stat, top, trace, upgrade,
+    advise, attributes, auth, backup, check, check_flush, clone, config, configure, dashboard, discover,
+    doctor, explain, health, license, local, maintenance, make, make_mds, nbd, recover, recovery, remove,
+    report, revoke, services, stat, top, trace, upgrade,
 };
 use crate::conf::Conf;
 use crate::{Context, Outcome, Paths, on_mount, parse_id};
@@ -134,6 +134,49 @@ enum Command {
         /// Number of the server, as stat shows it.
         #[arg(value_parser = |s: &str| parse_id("MDS", s), allow_negative_numbers = true)]
         id: u32,
+    },
+    /// Makes a stopped metadata server the only one, after the others were lost or to move the cluster to another
+    /// network. Without --force it only says how current its metadata is.
+    ///
+    /// Example: pstorage -c pcs1 recover-mds -r /pstorage/pcs1-mds --force
+    RecoverMds {
+        /// Directory of the server.
+        #[arg(short = 'r', long = "repository")]
+        dir: PathBuf,
+        /// Its new address: IP or IP:PORT (default port 2510; the next port is used too).
+        #[arg(short = 'a', long = "address", value_name = "HOST[:PORT]", value_parser = make_mds::parse_own_addr)]
+        address: Option<SocketAddr>,
+        /// Do it. The other metadata servers can never rejoin.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Writes the cluster's metadata to a file, while the cluster works. The file holds the cluster's keys.
+    ///
+    /// Example: pstorage -c pcs1 backup-metadata /var/backups/pcs1.metadata
+    BackupMetadata {
+        /// Replaced once the new backup is complete.
+        file: PathBuf,
+    },
+    /// Creates a metadata server from a backup, after all were lost.
+    ///
+    /// Example: pstorage -c pcs1 restore-metadata /var/backups/pcs1.metadata -r /pstorage/pcs1-mds -a 10.30.100.101
+    RestoreMetadata {
+        /// Written by backup-metadata.
+        file: PathBuf,
+        /// Directory of the new server.
+        #[arg(short = 'r', long = "repository")]
+        dir: PathBuf,
+        /// Address: IP or IP:PORT. Running chunk servers and mounts find the server at that of a lost one.
+        #[arg(short = 'a', long = "address", value_name = "HOST[:PORT]", value_parser = make_mds::parse_own_addr)]
+        address: SocketAddr,
+    },
+    /// After recover-mds or restore-metadata: shows what the cluster waits for, and the files that may have changed.
+    ///
+    /// Example: pstorage -c pcs1 recovery
+    Recovery {
+        /// End the recovery: delete the chunks that belong to no file, and forget the list.
+        #[arg(long)]
+        finish: bool,
     },
     /// Shows the version of every server and client, and the cluster's feature level.
     ///
@@ -509,6 +552,12 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::MakeMds { new, .. } | Command::AddMds { new } => {
             make_mds::add_mds(context, new.address, &new.dir, &new.bootstrap)
         }
+        Command::RecoverMds { dir, address, force } => recover::recover_mds(context, &dir, address, force),
+        Command::BackupMetadata { file } => backup::backup_metadata(context, &file),
+        Command::RestoreMetadata { file, dir, address } => {
+            recover::restore_metadata(context, &file, &dir, address)
+        }
+        Command::Recovery { finish } => recovery::recovery(context, finish),
         Command::RmMds { id, dry_run } => make_mds::rm_mds(context, id, dry_run),
         Command::Upgrade { finalize } => upgrade::upgrade(context, finalize),
         Command::Maintenance(action) => maintenance::maintenance(context, action),

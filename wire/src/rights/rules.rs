@@ -139,6 +139,7 @@ impl MdsRequest {
             | R::CancelRemoval { .. } | R::SetPassword(_) | R::ChangeKey(_) | R::NewAuthority | R::ListNodes
             | R::TakeOut { .. } | R::LoadLicense { .. } | R::Finalize { .. } => Demand::of(ADMIN),
             R::Maintenance(_) => Demand::of(ADMIN),
+            R::Backup { .. } | R::BackedUp { .. } | R::Recovery { .. } | R::FinishRecovery => Demand::of(ADMIN),
             // Only for a host that has just proved the password or a token, and is no node yet.
             R::AddNode(_) => Demand::of(Roles::NONE),
         }

@@ -1,8 +1,9 @@
 //! Golden samples of what protocol 4 adds, in the notation of `protocol_2.rs`.
 
 use super::golden::Sample;
-use crate::cs_api::CsRequest;
+use crate::cs_api::{CsCommand, CsRequest};
 use crate::mds_api::*;
+use crate::recovery::*;
 use crate::relay::Relay;
 use crate::rights::{Rights, Roles};
 use crate::token::{TokenDigest, TokenId};
@@ -25,6 +26,10 @@ pub(super) fn samples() -> Vec<Sample> {
             Stop { host, force }),
         variants!(ClientNote: Evacuated { cs }),
         wholes!(Relay),
+        variants!(MdsRequest: Backup { id, piece }, BackedUp { time_ms }, Recovery { after }, FinishRecovery),
+        variants!(MdsReply: BackupPiece(_), Recovery(_)),
+        variants!(CsRequest: Inventory(_)),
+        variants!(CsCommand: Roster(_), Bindings(_), TakeInventory { first_lease }, ReportAll),
     ];
     lists.concat()
 }
@@ -41,6 +46,14 @@ filled_structs! {
     Relay { cs, addr, client }
     Health { status, conditions }
     HealthCondition { code, severity, cause, remedy }
+    Roster { servers, removed }
+    Binding { chunk, file, index }
+    Ledger { roster, bindings }
+    HeldReplica { chunk, epoch, set, last_sequence, version, watermark, largest_lease, is_emptied }
+    InventoryPage { replicas, ledger, highest_deleted }
+    BackupPiece { bytes, index, term, level, time_ms }
+    ChangedFile { file, path, changes }
+    RecoveryStat { copy_time_ms, is_serving, missing, waiting_chunks, unknown_chunks, files, next }
     Roles(_) TokenId(_) TokenDigest(_)
     Rights { roles, root, read_only }
     RightsInfo { rights, path }

@@ -190,6 +190,14 @@ fn internals() -> Vec<Internal> {
         Internal::StartMaintenance(Box::new(maintenance())),
         Internal::EndMaintenance { host: "a long host name".into(), until_ms: 7 },
     ];
+    let resolution = Resolution { chunk, epoch: Epoch(6), in_sync: vec![cs], stale: vec![CsId(7)], lease: LeaseId(8), changes: 9 };
+    let steps = [
+        RecoveryStep::Servers { added: vec![cs], retired: vec![CsId(6)] }, RecoveryStep::Bind(vec![(chunk, FileId(6), 7); 2]),
+        RecoveryStep::Resolve(vec![resolution; 2]), RecoveryStep::Uncertain(vec![FileId(6)]), RecoveryStep::Serve,
+        RecoveryStep::Finish, RecoveryStep::BackedUp { time_ms: 6 },
+    ];
+    covers!(&steps, RecoveryStep: Servers | Bind | Resolve | Uncertain | Serve | Finish | BackedUp);
+    ops.extend(steps.map(|step| Internal::Recovery(Box::new(step))));
     ops.extend(actions.map(|action| Internal::ChangeSets { changes: vec![SetChange { chunk, epoch: Epoch(6), action }] }));
     ops.extend(SEVERITIES.map(|severity| Internal::Event { system: "CS".into(), severity, message: "a long message".into() }));
     ops
@@ -211,7 +219,7 @@ fn every_log_entry_has_its_golden_bytes() {
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
         | BelievedTimeout | RaiseLevel | Stamped
-        | StartMaintenance | EndMaintenance));
+        | StartMaintenance | EndMaintenance | Recovery));
     let of_client = |op| Command::Client { client: ClientId(1), request: 2, time_ms: 3, op };
     let commands: Vec<Command> =
         ops.into_iter().map(of_client).chain(internals.into_iter().map(|op| Command::internal(3, op))).collect();
@@ -348,6 +356,8 @@ fn state_at_level_3() -> State {
     let mut state = state_at_level_2();
     state.raise_level(9, FeatureLevel::L3, wire::ClusterId([5; 16]), &mut Vec::new());
     state.start_maintenance(3, &maintenance(), &mut Vec::new());
+    state.data.recoveries = crate::state::recovery::Recoveries::sample();
+    state.data.changed_files.extend([(FileId(6), 7u8), (FileId(8), 9)]);
     state
 }
 
@@ -360,7 +370,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
     let blocks: Vec<Block> = written.iter().map(|(_, bytes)| wire::decode!(Block, bytes).unwrap()).collect();
     let names = covers!(&blocks, Block: Head | Inodes | Names | Chunks | InSyncUntil | BelowMinimumSince | PendingDeletes
         | Gone | Sessions | Revoking | Events | End | Sharers | Forks | Journals | Locks | HadInSync | Level
-        | Maintenance);
+        | Maintenance | Recoveries | ChangedFiles);
     let mut samples: Vec<_> = written.into_iter().zip(names).map(|((level, bytes), name)| (level, name, bytes)).collect();
     // A record's level is the lowest at which it is written.
     let mut seen = BTreeSet::new();

@@ -1,0 +1,126 @@
+//! The master's part in backups and recoveries: it connects [`crate::recovery`] to the network and to the log.
+
+use super::registry::CsRegistry;
+use crate::recovery::{self, Backups, Survey};
+use crate::server::{Asker, Context, Waiter};
+use crate::state::{Command, Internal, RecoveryStep, Refusal};
+use shards::ConnId;
+use wire::cs_api::CsCommand;
+use wire::mds_api::MdsReply;
+use wire::recovery::{Binding, InventoryPage, Roster};
+use wire::{ChunkId, CsId, FeatureLevel, FileId, LeaseId, Status};
+
+#[derive(Default)]
+pub struct Recovery {
+    backups: Backups,
+    /// While a recovery is open.
+    survey: Option<Survey>,
+    /// The roster that all registered shards were sent.
+    told: Roster,
+}
+
+impl Recovery {
+    pub fn tick(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
+        self.backups.forget_idle(cx.now());
+        if cx.state.recovery().is_none() {
+            self.survey = None;
+            return;
+        }
+        let survey = self.survey.get_or_insert_default();
+        let asks =
+            |conn: &ConnId| registry.shard_at(*conn).is_some_and(|(cs, shard)| survey.asks(*conn, cs, shard));
+        let first_lease = LeaseId(cx.state.first_id_since_recovery());
+        cx.command_all(&mut registry.conns().filter(asks), &CsCommand::TakeInventory { first_lease });
+        if let Some(step) = survey.step(cx.state, cx.now()) {
+            let command = Command::internal(cx.wall_ms(), Internal::Recovery(Box::new(step)));
+            if cx.propose(&command, Waiter::Nobody).is_err() {
+                survey.step_refused();
+            }
+        }
+    }
+
+    /// Sends the roster to all shards if it has changed, and in any case to one that has just registered. A recovered
+    /// master's roster would pass for a complete one, so it first learns what the shards have recorded.
+    pub fn tell_roster(&mut self, newcomer: Option<ConnId>, registry: &CsRegistry, cx: &mut Context<'_>) {
+        if cx.state.level() < FeatureLevel::L3 || may_serve(cx).is_err() {
+            return;
+        }
+        let roster = recovery::roster(cx.state);
+        if roster != self.told {
+            self.told = roster.clone();
+            cx.command_all(&mut registry.conns(), &CsCommand::Roster(Box::new(roster)));
+        } else if let Some(conn) = newcomer {
+            cx.command_cs(conn, &CsCommand::Roster(Box::new(roster)));
+        }
+    }
+
+    /// A chunk server has tried to register whose number the state does not know.
+    pub fn meet_unknown(&mut self, conn: ConnId, cs: CsId, cx: &Context<'_>) {
+        // The handshake has compared the identity, if the server has shown one.
+        if cx.state.recovery().is_some()
+            && cx.net.agreed(conn).is_some_and(|agreed| agreed.stamp.id.is_some())
+        {
+            self.survey.get_or_insert_default().meet_unknown(cs, cx.now());
+        }
+    }
+
+    pub fn take_page(&mut self, conn: ConnId, page: InventoryPage, registry: &CsRegistry, cx: &Context<'_>) {
+        if let (Some(survey), Some((cs, shard))) = (&mut self.survey, registry.shard_at(conn)) {
+            survey.take_page(cs, shard, page, cx.now());
+        }
+    }
+
+    pub fn stat(&mut self, after: FileId, cx: &Context<'_>) -> MdsReply {
+        MdsReply::Recovery(self.survey.get_or_insert_default().stat(cx.state, after).map(Box::new))
+    }
+
+    /// Closes the recovery, unless a server may still bring chunks.
+    pub fn finish(&mut self, asker: Asker, cx: &mut Context<'_>) {
+        match self.survey.get_or_insert_default().missing(cx.state).first() {
+            Some(cs) => {
+                let why =
+                    format!("CS#{cs} has not listed its chunks: start it, or remove it (rm-cs -f {cs})");
+                cx.refuse(asker, Status::Busy, why);
+            }
+            None => cx.propose_for_admin(asker, Internal::Recovery(Box::new(RecoveryStep::Finish))),
+        }
+    }
+
+    pub fn backup_piece(&mut self, id: u64, piece: u64, cx: &Context<'_>) -> MdsReply {
+        if piece == 0 {
+            self.backups.begin(
+                id,
+                cx.state,
+                (cx.state.applied(), cx.consensus.term()),
+                cx.wall_ms(),
+                cx.now(),
+            );
+        }
+        match self.backups.piece(id, piece, cx.now()) {
+            Some(piece) => MdsReply::BackupPiece(Box::new(piece)),
+            None => {
+                Refusal { status: Status::StaleHandle, detail: "the master has given up this backup".into() }
+                    .into()
+            }
+        }
+    }
+}
+
+/// Refuses clients until a recovered master knows which chunks the files have.
+pub fn may_serve(cx: &Context<'_>) -> Result<(), Refusal> {
+    match cx.state.recovery() {
+        Some(open) if !open.is_serving => {
+            let detail = "the recovered cluster waits for its chunk servers: see 'pstorage recovery'".into();
+            Err(Refusal { status: Status::NotReady, detail })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Has chunk servers record which file a new chunk belongs to.
+pub fn tell_binding(chunk: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) {
+    let Some(view) = cx.state.chunk(chunk).filter(|_| cx.state.level() >= FeatureLevel::L3) else { return };
+    let witnesses = recovery::witnesses(&view, cx.state, &|cs| registry.conn_for(cs, chunk).is_some());
+    let command = CsCommand::Bindings(vec![Binding { chunk, file: view.file, index: view.index }]);
+    cx.command_all(&mut witnesses.into_iter().filter_map(|cs| registry.conn_for(cs, chunk)), &command);
+}

@@ -1,0 +1,160 @@
+//! A copy of the metadata, from a stopped server's directory or from a backup, and the files that make a quorum of one
+//! server from it.
+//!
+//! The recovered state is a snapshot one entry behind the end of the log, so it covers the whole journal. Storing that
+//! file is the one step that decides: before it the directory is unchanged, and after it only `control.json` lags.
+
+use crate::control::{MdsControl, MdsPeer};
+use crate::node::{Boot, FiguresRequest, MdsConfig};
+use crate::raft::EntryType;
+use crate::raft::log::RaftStore;
+use crate::raft::snapshot::{FileWriter, HEAD_BYTES, SnapshotHead, SnapshotMeta};
+use crate::raft::snapshot_store::FILES;
+use crate::state::{Command, Effect, Rebirth, State};
+use shards::{Event, Io, Node};
+use wire::MdsId;
+use wire::auth::Credentials;
+
+/// A file in the directory of a server that has learned of a recovery without it. That server does not start again.
+pub const SUPERSEDED: &str = "superseded";
+
+pub struct MetadataCopy {
+    pub state: State,
+    /// The last log entry and its term. Of two copies, the one with the higher term, or else the higher index, is newer.
+    pub index: u64,
+    pub term: u64,
+    /// The time of the last change.
+    pub time_ms: u64,
+    /// The state without the last entries, which the server does not know to be committed.
+    committed: State,
+    /// The newest term that the server has voted in.
+    voted_term: u64,
+    removed: Vec<MdsId>,
+    /// The file that holds the newest snapshot.
+    slot: Option<usize>,
+}
+
+/// What has to be stored, in this order.
+pub struct Recovered {
+    /// The name of a file in the directory, and its contents.
+    pub snapshot: (&'static str, Vec<u8>),
+    pub control: MdsControl,
+}
+
+impl MetadataCopy {
+    pub(crate) fn of_snapshot(
+        meta: SnapshotMeta,
+        state: State,
+        slot: Option<usize>,
+        time_ms: u64,
+    ) -> MetadataCopy {
+        let SnapshotMeta { index, term, removed, .. } = meta;
+        MetadataCopy {
+            committed: state.duplicate(),
+            state,
+            index,
+            term,
+            voted_term: term,
+            time_ms,
+            removed,
+            slot,
+        }
+    }
+
+    /// Applies the whole log. A server learns late what is committed, so its last entries are usually acknowledged ones.
+    pub(crate) fn with_log(mut self, log: &RaftStore) -> Result<MetadataCopy, String> {
+        let hard = log.hard_state();
+        self.voted_term = hard.term;
+        for entry in log.held() {
+            (self.index, self.term) = (entry.index, entry.term);
+            if entry.get_entry_type() == EntryType::EntryNormal && !entry.get_data().is_empty() {
+                let command = Command::decode(entry.get_data())
+                    .map_err(|why| format!("log entry {}: {why}", entry.index))?;
+                let (Command::Client { time_ms, .. } | Command::Internal { time_ms, .. }) = command;
+                self.time_ms = self.time_ms.max(time_ms);
+                for effect in self.state.apply(entry.index, &command).effects {
+                    if let Effect::MdsChanged { id, removed: true } = effect {
+                        self.removed.push(id);
+                    }
+                }
+            }
+            if entry.index == hard.commit {
+                self.committed = self.state.duplicate();
+            }
+        }
+        if self.state.mds_list().count() == 1 {
+            self.committed = self.state.duplicate(); // No other master can have replaced an entry.
+        }
+        let last_event = self.state.event(self.state.events(0, 0).1);
+        self.time_ms = self.time_ms.max(last_event.map_or(0, |event| event.time_ms));
+        Ok(self)
+    }
+
+    /// Makes the server of `control` the whole quorum, at the addresses given there. With `is_new` it gets a new number.
+    pub fn recover(mut self, control: MdsControl, is_new: bool, now_ms: u64, random: [u8; 16]) -> Recovered {
+        let MdsControl { id, addr, raft_addr, .. } = control;
+        let id = Some(id).filter(|_| !is_new);
+        let rebirth = Rebirth { id, addr, raft_addr, now_ms, copy_time_ms: self.time_ms, random };
+        let index = self.index + 1;
+        let me = self.state.recover(index, &rebirth, &self.committed);
+        let lost =
+            self.state.lost_mds().iter().map(|(id, ..)| *id).chain(control.peers.iter().map(|peer| peer.id));
+        let mut removed = Vec::new();
+        for id in self.removed.iter().copied().chain(lost).filter(|id| *id != me) {
+            if let Err(at) = removed.binary_search(&id) {
+                removed.insert(at, id);
+            }
+        }
+        let (term, level) = (self.voted_term + 1, self.state.level());
+        let meta = SnapshotMeta { index, term, removed, level, ..SnapshotMeta::first_quorum(vec![me.0]) };
+        let mut file = vec![0; HEAD_BYTES];
+        FileWriter::new(&meta, self.state.snapshot()).for_each(|piece| file.extend_from_slice(&piece));
+        let head = SnapshotHead { index, term, level, file_bytes: file.len() as u64 };
+        file[..HEAD_BYTES].copy_from_slice(&head.encode());
+        let peers = vec![MdsPeer { id: me, addr, raft_addr }];
+        Recovered {
+            snapshot: (FILES[self.slot.map_or(0, |slot| (slot + 1) % FILES.len())], file),
+            control: MdsControl { id: me, bootstrap: false, peers, ..control }.stamped(self.state.stamp()),
+        }
+    }
+}
+
+/// A node that reads the directory of a stopped server, and stops.
+pub struct Reader {
+    control: MdsControl,
+    boot: Option<Boot>,
+    done: Box<dyn FnMut(MetadataCopy)>,
+}
+
+impl Reader {
+    /// `done` gets the copy, unless the node stops with an error.
+    pub fn new(control: MdsControl, done: Box<dyn FnMut(MetadataCopy)>) -> Reader {
+        Reader { control, boot: None, done }
+    }
+
+    /// True at the end.
+    fn read(&mut self, event: Event<FiguresRequest>, io: &mut dyn Io) -> Result<bool, String> {
+        if let Event::Start = event {
+            self.boot = Some(Boot::read_only(MdsConfig::new(self.control.clone(), Credentials::Open), io)?);
+        } else if let Some(boot) = &mut self.boot
+            && boot.handle(event, io)?
+        {
+            let copy = self.boot.take().expect("it has just ended").into_copy()?;
+            (self.done)(copy);
+            return Ok(true);
+        }
+        Ok(false)
+    }
+}
+
+impl Node for Reader {
+    type Message = FiguresRequest;
+
+    fn handle(&mut self, event: Event<FiguresRequest>, io: &mut dyn Io) {
+        let outcome = self.read(event, io);
+        if outcome != Ok(false) {
+            self.boot = None;
+            io.stop(outcome.map(drop));
+        }
+    }
+}

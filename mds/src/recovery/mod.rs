@@ -1,0 +1,20 @@
+//! Recovery from the loss of the metadata quorum (docs/internals/recovery.md).
+//!
+//! - `copy`: the metadata in a stopped server's directory, and the snapshot that makes a quorum of one from it;
+//! - [`backup`]: the file format of a backup; `backups`: the backups that the master is sending;
+//! - `witness`: what the master has chunk servers record for a later recovery;
+//! - `survey`: how a recovered master learns from them where the chunks are; `verdict`: its decision about one chunk.
+
+pub mod backup;
+mod backups;
+mod copy;
+mod survey;
+#[cfg(test)]
+mod tests;
+mod verdict;
+mod witness;
+
+pub(crate) use backups::Backups;
+pub use copy::{MetadataCopy, Reader, Recovered, SUPERSEDED};
+pub(crate) use survey::Survey;
+pub(crate) use witness::{roster, witnesses};

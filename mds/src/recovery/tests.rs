@@ -1,0 +1,273 @@
+//! Recovery without a network: verdicts, surveys of a state, and the file of a backup.
+
+use super::verdict::{Evidence, Testimony, Verdict, judge};
+use super::{Backups, Survey, backup};
+use crate::control::{MdsControl, MdsPeer};
+use crate::raft::snapshot::FileReader;
+use crate::state::tests::create;
+use crate::state::{Command, Internal, Op, Placement, RecoveryStep, Reply, State};
+use proptest::prelude::*;
+use shards::Timestamp;
+use std::time::Duration;
+use wire::cs_api::ChunkReport;
+use wire::mds_api::{FileKind, MdsReply};
+use wire::recovery::{Binding, HeldReplica, InventoryPage, Ledger, Roster, change};
+use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, MdsId, ROOT, Role, Sequence, ShardIndex};
+
+const NOW_MS: u64 = 1_800_000_000_000;
+const CHUNK: ChunkId = ChunkId(1);
+const FILE: FileId = FileId(2);
+
+fn held(epoch: u32, last_sequence: u64, watermark: u64) -> HeldReplica {
+    let (last_sequence, watermark) = (Sequence(last_sequence), Sequence(watermark));
+    HeldReplica { chunk: CHUNK, epoch: Epoch(epoch), last_sequence, watermark, ..HeldReplica::default() }
+}
+
+fn in_sync(servers: &[u32]) -> Vec<(CsId, Role)> {
+    servers.iter().map(|cs| (CsId(*cs), Role::InSync)).collect()
+}
+
+/// The verdict on a chunk that the copy has on servers 1 and 2 at epoch 1. Servers that are not named lack it.
+fn verdict(holders: &[(u32, HeldReplica)], others: &[(u32, Testimony)], minimum: usize) -> Option<Verdict> {
+    let holders: Vec<(CsId, &HeldReplica)> = holders.iter().map(|(cs, held)| (CsId(*cs), held)).collect();
+    let testimony = |cs: CsId| match others.iter().find(|(other, _)| *other == cs.0) {
+        Some((_, testimony)) => *testimony,
+        None if holders.iter().any(|(holder, _)| *holder == cs) => Testimony::Holds,
+        None => Testimony::Lacks,
+    };
+    let count = |wanted| others.iter().filter(|(_, testimony)| *testimony == wanted).count();
+    let (missing, lost) = (count(Testimony::Missing), count(Testimony::Lost));
+    judge(&Evidence {
+        epoch: Epoch(1),
+        set: &in_sync(&[1, 2]),
+        holders: &holders,
+        testimony: &testimony,
+        minimum,
+        missing,
+        lost,
+    })
+}
+
+fn current(holders: &[(u32, HeldReplica)], others: &[(u32, Testimony)], minimum: usize) -> Option<Vec<u32>> {
+    verdict(holders, others, minimum).map(|verdict| verdict.current.iter().map(|cs| cs.0).collect())
+}
+
+#[test]
+fn neither_a_stale_replica_nor_a_learner_is_believed() {
+    let (stale, primary) = ((1, held(1, 12, 7)), (2, held(3, 10, 9)));
+    let learner = |watermark, is_emptied| (3, HeldReplica { is_emptied, ..held(3, 40, watermark) });
+    for learner in [learner(0, true), learner(7, false)] {
+        assert_eq!(current(&[stale.clone(), primary.clone(), learner], &[], 1), Some(vec![2]));
+    }
+    // The primary has lost power before it recorded a watermark, and the learner has only adopted the epoch.
+    assert_eq!(current(&[(2, held(2, 1, 0)), (3, held(3, 0, 0))], &[], 1), Some(vec![2]));
+    // Or the learner's catch-up has begun, and only the versions tell that it lacks a write.
+    let versioned =
+        |last_sequence, version| HeldReplica { version: Sequence(version), ..held(3, last_sequence, 7) };
+    assert_eq!(current(&[(2, versioned(8, 8)), (3, versioned(12, 7))], &[], 1), Some(vec![2, 3]));
+    // A remembered set decides, also for a member whose watermark lags.
+    let set = [in_sync(&[2, 4]), vec![(CsId(3), Role::Learner)]].concat();
+    let holders = [stale, (2, HeldReplica { set, ..primary.1 }), learner(7, false), (4, held(3, 10, 8))];
+    let verdict = verdict(&holders, &[], 1).unwrap();
+    assert_eq!((verdict.current, verdict.stale), (vec![CsId(2), CsId(4)], vec![CsId(1), CsId(3)]));
+    // The disk of the only member has lost writes.
+    assert_eq!(current(&[(2, held(1, 3, 3)), (3, held(1, 9, 9))], &[], 1), Some(vec![3]));
+}
+
+#[test]
+fn a_missing_server_is_waited_for_only_if_it_alone_may_have_acknowledged_writes() {
+    use Testimony::*;
+    let (one, two) = ((1, held(1, 5, 5)), (2, held(1, 5, 5)));
+    assert_eq!(current(&[one.clone()], &[(2, Missing)], 1), None);
+    assert_eq!(current(&[one.clone()], &[(2, Missing)], 2), Some(vec![1]));
+    assert_eq!(current(&[one.clone()], &[(2, Missing), (3, Missing)], 2), None);
+    assert_eq!(current(&[one.clone()], &[(3, Missing)], 1), None, "server 2 has deleted it, so it has moved");
+    assert_eq!(current(&[one.clone(), two], &[(3, Missing)], 1), Some(vec![1, 2]));
+    assert_eq!(current(&[], &[(1, NeverHeld), (2, NeverHeld), (3, Missing)], 1), Some(vec![]));
+    assert!(verdict(&[one], &[(2, Lost)], 1).unwrap().is_uncertain);
+    assert_eq!(current(&[(3, held(0, 2, 2))], &[(1, Lost), (2, Lost)], 1), None, "reads fail");
+    assert_eq!(current(&[(3, held(0, 2, 2))], &[], 1), Some(vec![]), "it was deleted");
+}
+
+fn apply(state: &mut State, op: Internal) -> Reply {
+    state.apply(state.applied() + 1, &Command::internal(NOW_MS, op)).reply
+}
+
+fn ask(state: &mut State, client: u64, op: Op) -> Reply {
+    state
+        .apply(
+            state.applied() + 1,
+            &Command::Client { client: ClientId(client), request: 0, time_ms: NOW_MS, op },
+        )
+        .reply
+}
+
+fn register(state: &mut State, cs: u32) {
+    let (host, location) = (String::new(), String::new());
+    apply(
+        state,
+        Internal::RegisterCs { cs: CsId(cs), host_id: [cs as u8; 16], host, location, tier: 0, shards: 1 },
+    );
+}
+
+/// Two chunk servers, and an open file whose only chunk is on the first.
+fn cluster() -> State {
+    let mut state = State::new();
+    apply(&mut state, Internal::RaiseLevel { level: 3, id: [6; 16] });
+    for cs in 1..=2 {
+        ask(&mut state, 0, Op::NewCs { nonce: [cs as u8; 16], host: String::new() });
+        register(&mut state, cs);
+    }
+    ask(&mut state, 0, Op::OpenSession { host: "h".into(), mount_point: "/m".into(), nonce: 1 });
+    ask(&mut state, 1, create(ROOT, "disk", FileKind::File));
+    let placements = vec![Placement { index: 0, replicas: vec![CsId(1)] }];
+    ask(&mut state, 1, Op::Allocate { file: FILE, lease: LeaseId(1), first: 0, count: 1, placements });
+    assert!(state.has_chunk(CHUNK));
+    state
+}
+
+fn backup_of(state: &State) -> Vec<u8> {
+    let mut backups = Backups::default();
+    backups.begin(7, state, (state.applied(), 1), NOW_MS, Timestamp(0));
+    let mut piece = |number| backups.piece(7, number, Timestamp(0));
+    let pieces = [0, 1].map(|number| piece(number).unwrap());
+    assert!(piece(1).is_some_and(|again| again.bytes.is_empty()) && piece(0).is_none() && piece(3).is_none());
+    backup::encode("pcs1", pieces.into())
+}
+
+fn restored(file: &[u8], now_ms: u64) -> State {
+    let me = MdsPeer::at(MdsId(1), "127.0.0.1:2510".parse().unwrap()).unwrap();
+    let control = MdsControl::joining("pcs1", String::new(), me, &[]);
+    let mut reader = FileReader::default();
+    reader.take(&backup::decode(file).unwrap().1.recover(control, true, now_ms, [0; 16]).snapshot.1).unwrap();
+    reader.finish().unwrap().1
+}
+
+#[derive(Default)]
+struct Master {
+    survey: Survey,
+    now: Timestamp,
+}
+
+impl Master {
+    fn hear(&mut self, cs: u32, replicas: Vec<HeldReplica>, servers: &[u32], bindings: Vec<Binding>) {
+        let roster = Roster { servers: servers.iter().copied().map(CsId).collect(), removed: Vec::new() };
+        let page = InventoryPage {
+            replicas,
+            ledger: Some(Ledger { roster, bindings }),
+            highest_deleted: ChunkId(9),
+        };
+        self.survey.take_page(CsId(cs), ShardIndex(0), page, self.now);
+    }
+
+    /// Ten seconds.
+    fn work(&mut self, state: &mut State) {
+        for _ in 0..200 {
+            self.now = self.now.after(Duration::from_millis(50));
+            if let Some(step) = self.survey.step(state, self.now) {
+                apply(state, Internal::Recovery(Box::new(step)));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_chunk_waits_for_a_server_that_only_the_rosters_know_and_nothing_is_deleted_until_the_end() {
+    let (mut state, mut master) = (restored(&backup_of(&cluster()), NOW_MS), Master::default());
+    master.work(&mut state);
+    assert!(!state.recovery().unwrap().is_serving, "nobody has answered");
+    let (bound, unknown) = (ChunkId(5), ChunkId(6));
+    let binding = Binding { chunk: bound, file: FILE, index: 3 };
+    master.hear(1, vec![held(2, 4, 4)], &[1, 2, 3], vec![binding]);
+    master.hear(2, vec![HeldReplica { chunk: unknown, ..held(1, 1, 1) }], &[1, 2], Vec::new());
+    master.work(&mut state);
+    let stat = master.survey.stat(&state, FileId(0)).unwrap();
+    assert_eq!(
+        (stat.is_serving, stat.missing, stat.waiting_chunks, stat.unknown_chunks),
+        (true, vec![CsId(3)], 2, 1)
+    );
+    assert_eq!(stat.files[0].changes, change::WAITING | change::REBOUND | change::WRITTEN);
+    assert!(state.chunks_of(FILE, 0).all(|view| view.primary().is_none()));
+    let finish = || Internal::Recovery(Box::new(RecoveryStep::Finish));
+    assert!(matches!(apply(&mut state, finish()), Reply::Wire(MdsReply::Failed { .. })));
+
+    register(&mut state, 3);
+    master.hear(
+        3,
+        vec![held(4, 9, 9), HeldReplica { chunk: bound, ..held(1, 1, 1) }],
+        &[1, 2, 3],
+        Vec::new(),
+    );
+    master.work(&mut state);
+    let sets: Vec<_> =
+        state.chunks_of(FILE, 0).map(|view| (view.index, view.epoch > Epoch(4), view.replicas)).collect();
+    let (current, stale) = ((CsId(3), Role::InSync), (CsId(1), Role::Stale));
+    assert_eq!(sets, [(0, true, vec![current, stale]), (3, true, vec![current])]);
+    let report = [ChunkReport { chunk: unknown, epoch: Epoch(1) }];
+    assert!(
+        state.strays(CsId(2), &report).is_empty() && !state.is_behind(&report[0]) && state.deleting() == 0
+    );
+    assert_eq!(apply(&mut state, finish()), Reply::Wire(MdsReply::Done));
+    assert_eq!(state.strays(CsId(2), &report), [unknown]);
+}
+
+#[test]
+fn a_second_restore_of_the_same_backup_gives_later_ids_than_the_first() {
+    let file = backup_of(&cluster());
+    let ids = |now_ms| {
+        let mut state = restored(&file, now_ms);
+        let session = Op::OpenSession { host: "h".into(), mount_point: "/m".into(), nonce: 1 };
+        let Reply::Wire(MdsReply::Session { client, .. }) = ask(&mut state, 0, session) else { panic!() };
+        let created = ask(&mut state, client.0, create(ROOT, "new", FileKind::File));
+        let Reply::Wire(MdsReply::Created { attr, lease: Some(lease), .. }) = created else { panic!() };
+        let Reply::Wire(MdsReply::NewCs { cs }) =
+            ask(&mut state, 0, Op::NewCs { nonce: [9; 16], host: String::new() })
+        else {
+            panic!()
+        };
+        let mds = state.mds_list().next().unwrap().0;
+        ([client.0, attr.file.0, lease.0, state.newest_chunk().0, cs.0.into(), mds.0], state.stamp())
+    };
+    let ((first, first_stamp), (second, second_stamp)) = (ids(NOW_MS), ids(NOW_MS + 600_000));
+    assert!(
+        first
+            .iter()
+            .zip(second)
+            .all(|(first, second)| *first > 1000 && second >= first + 10 && second < 1 << 53)
+    );
+    assert!(cluster().stamp().is_superseded_by(first_stamp) && first_stamp.is_superseded_by(second_stamp));
+}
+
+#[test]
+fn the_header_of_a_backup_is_pinned() {
+    let file = backup_of(&cluster());
+    assert_eq!(
+        (&file[..12], &file[32..37], &file[96..104]),
+        (&b"PSMDSBAK\x01\0\0\0"[..], &b"pcs1\0"[..], &b"PSMDSNAP"[..])
+    );
+    assert_eq!(
+        file[12..32],
+        [
+            &wire::crc(&file[16..]).to_le_bytes()[..],
+            &(file.len() as u64).to_le_bytes(),
+            &NOW_MS.to_le_bytes()
+        ]
+        .concat()
+    );
+    assert_eq!(
+        backup::decode(&file).map(|(name, copy)| (name, copy.state.digest())),
+        Ok(("pcs1".into(), cluster().digest()))
+    );
+}
+
+proptest! {
+    #[test]
+    fn a_backup_that_is_cut_longer_or_damaged_is_refused(at in prop_oneof![0..200usize, any::<usize>()], flip in 1..=255u8) {
+        let mut file = backup_of(&cluster());
+        let at = at % file.len();
+        prop_assert!(backup::decode(&file[..at]).is_err());
+        prop_assert!(backup::decode(&[&file[..], &[flip]].concat()).is_err());
+        file[at] ^= flip;
+        prop_assert!(backup::decode(&file).is_err());
+    }
+}

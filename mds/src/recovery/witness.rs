@@ -1,0 +1,44 @@
+//! What the master has the chunk servers record, so that a recovery can learn what its copy of the metadata lacks.
+
+use crate::state::{ChunkView, State};
+use wire::CsId;
+use wire::recovery::Roster;
+
+/// So many servers record each binding, on two hosts if there are two.
+pub(super) const WITNESSES: usize = 3;
+
+pub fn roster(state: &State) -> Roster {
+    let mut roster = Roster::default();
+    for (cs, record) in state.cs_list() {
+        match record.dropped {
+            true => roster.removed.push(cs),
+            false if record.shards > 0 => roster.servers.push(cs),
+            false => {}
+        }
+    }
+    roster
+}
+
+/// The servers that record which file a new chunk belongs to: those of its replicas, and others if these are too few.
+pub fn witnesses(view: &ChunkView, state: &State, is_up: &dyn Fn(CsId) -> bool) -> Vec<CsId> {
+    let mut chosen: Vec<CsId> = view.in_sync().filter(|cs| is_up(*cs)).collect();
+    let host = |cs: &CsId| state.cs(*cs).map(|record| record.host_id);
+    let first = view.primary().unwrap_or_default();
+    // From the primary on, so that the entries spread.
+    let servers = || state.cs_list().map(|(cs, _)| cs);
+    let others = || {
+        servers()
+            .filter(|cs| *cs > first)
+            .chain(servers().take_while(|cs| *cs < first))
+            .filter(|cs| is_up(*cs))
+    };
+    if chosen.iter().all(|cs| host(cs) == host(&first)) {
+        chosen.extend(others().find(|cs| host(cs) != host(&first)));
+    }
+    if chosen.len() < WITNESSES {
+        let more: Vec<CsId> =
+            others().filter(|cs| !chosen.contains(cs)).take(WITNESSES - chosen.len()).collect();
+        chosen.extend(more);
+    }
+    chosen
+}

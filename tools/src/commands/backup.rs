@@ -1,0 +1,81 @@
+//! `backup-metadata`.
+
+use super::recover::time_text;
+use crate::mds_link::MdsLink;
+use crate::{Context, Outcome, on_mount, unexpected_answer};
+use mds::recovery::backup;
+use shards::plural;
+use shards::text::at;
+use std::fs::File;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use wire::FeatureLevel;
+use wire::mds_api::{MdsReply, MdsRequest};
+use wire::recovery::BackupPiece;
+
+/// A new master does not continue the backup of the last one.
+const ATTEMPTS: usize = 3;
+
+pub fn backup_metadata(context: &Context, file: &Path) -> Outcome {
+    let cluster = context.cluster()?;
+    let target = check_target(cluster, file)?;
+    let dir = target.parent().expect("an absolute path of a file");
+    // Created with mode 0600, and first of all: a directory that can't be written must not cost the master a backup.
+    let mut aside = tempfile::Builder::new().prefix(".pstorage-backup-").tempfile_in(dir).map_err(at(dir))?;
+    let mut link = context.link()?.sealed();
+    let mut pieces = fetch(&mut link)?;
+    for _ in 1..ATTEMPTS {
+        pieces = if pieces.is_some() { break } else { fetch(&mut link)? };
+    }
+    let bytes =
+        backup::encode(cluster, pieces.ok_or("the master has changed during each attempt: try again later")?);
+    let (_, copy) = backup::decode(&bytes)
+        .map_err(|why| format!("the backup that the master sent is unusable: {why}"))?;
+    aside.write_all(&bytes).and_then(|()| aside.as_file().sync_all()).map_err(at(file))?;
+    aside.persist(&target).map_err(|failed| at(file)(failed.error))?;
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir))?;
+    if copy.state.level() >= FeatureLevel::L3
+        && let Err(why) = link.ask(&MdsRequest::BackedUp { time_ms: copy.time_ms })
+    {
+        eprintln!("pstorage: the backup is complete, but the cluster has not recorded its time: {why}");
+    }
+    let (files, chunks) = (copy.state.file_count(), copy.state.chunk_count());
+    let facts = serde_json::json!({
+        "cluster": cluster, "file": file, "bytes": bytes.len(), "time_ms": copy.time_ms, "files": files, "chunks": chunks,
+    });
+    let sentence = format!(
+        "The metadata of cluster '{cluster}' as of {} is in {}: {} and {}.",
+        time_text(copy.time_ms),
+        file.display(),
+        plural(files, "file"),
+        plural(chunks, "chunk")
+    );
+    context.tell(facts, &sentence)
+}
+
+/// The file to replace, with links resolved.
+fn check_target(cluster: &str, file: &Path) -> Outcome<PathBuf> {
+    let shown = file.display();
+    if on_mount(&file.to_string_lossy()).is_some_and(|mount| mount.cluster == cluster) {
+        return Err(format!("{shown} is in cluster '{cluster}' itself, and would be lost with its metadata"));
+    }
+    if file.metadata().is_ok_and(|found| !found.is_file()) || file.file_name().is_none() {
+        return Err(format!("{shown} is not a regular file: name the file to write"));
+    }
+    file.canonicalize().or_else(|_| std::path::absolute(file)).map_err(at(file))
+}
+
+/// All pieces of a backup; `None` if the master has changed meanwhile.
+fn fetch(link: &mut MdsLink) -> Outcome<Option<Vec<BackupPiece>>> {
+    let id = u64::from_le_bytes(shards::host::random_bytes());
+    let mut pieces: Vec<BackupPiece> = Vec::new();
+    while pieces.last().is_none_or(|last| !last.bytes.is_empty()) {
+        match link.ask(&MdsRequest::Backup { id, piece: pieces.len() as u64 }) {
+            Ok(MdsReply::BackupPiece(piece)) => pieces.push(*piece),
+            Ok(_) => return unexpected_answer(),
+            Err(why) if pieces.is_empty() => return Err(why),
+            Err(_) => return Ok(None),
+        }
+    }
+    Ok(Some(pieces))
+}

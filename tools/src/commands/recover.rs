@@ -1,0 +1,313 @@
+//! `recover-mds` and `restore-metadata`: a quorum of one server, from a stopped server's directory or from a backup.
+
+use super::make::{check_ip, check_mounted};
+use super::make_mds::check_ports;
+use super::services;
+use crate::mds_link::{MdsLink, Standing};
+use crate::{Context, Outcome};
+use mds::control::{KIND, MdsControl, MdsPeer};
+use mds::recovery::{MetadataCopy, Reader, Recovered, SUPERSEDED, backup};
+use nix::sys::stat::{Mode, umask};
+use serde_json::{Value, json};
+use shards::host::{random_bytes, random_hex, unix_ms};
+use shards::plural;
+use shards::ring::{self, RingConfig};
+use shards::text::{Civil, at, none_if_missing};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use wire::auth::Credentials;
+use wire::{ClusterId, FeatureLevel, MdsId};
+
+/// A killed server holds its lock a moment longer than it is visible.
+const LOCK_WITHIN: Duration = Duration::from_secs(2);
+/// Servers that run and know no master get so long to elect one.
+const ELECTION: Duration = Duration::from_secs(3);
+/// The clocks of two hosts may differ by this much.
+const CLOCK_SLACK_MS: u64 = 60_000;
+/// What an interrupted `restore-metadata` leaves in its directory.
+const LEFTOVERS: [&str; 2] = ["snapshot-0", "snapshot-0.new"];
+
+pub fn time_text(ms: u64) -> String {
+    let Civil { year, month, day, hour, minute, second } = Civil::from_unix_s(ms / 1000);
+    format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
+}
+
+fn age_text(ms: u64) -> String {
+    match unix_ms().saturating_sub(ms) / 1000 {
+        s @ ..120 => plural(s, "second"),
+        s @ ..7200 => plural(s / 60, "minute"),
+        s @ ..172_800 => plural(s / 3600, "hour"),
+        s => plural(s / 86_400, "day"),
+    }
+}
+
+pub fn recover_mds(context: &Context, dir: &Path, addr: Option<SocketAddr>, force: bool) -> Outcome {
+    let (cluster, shown) = (context.cluster()?, dir.display());
+    let control = MdsControl::load(dir)?;
+    if control.cluster != cluster {
+        return Err(format!("{shown} belongs to cluster '{}', not to '{cluster}'", control.cluster));
+    }
+    let me = MdsPeer { id: control.id, addr: control.addr, raft_addr: control.raft_addr };
+    let me = addr.filter(|addr| *addr != me.addr).map_or(Ok(me), |addr| MdsPeer::at(me.id, addr))?;
+    let lock = shards::host::open_lock(dir).map_err(at(dir))?;
+    let _lock = shards::host::lock_within(lock, LOCK_WITHIN)
+        .ok_or_else(|| format!("pstorage-mdsd is running in {shown}: stop it first. Nothing was changed"))?;
+    let copy = read_directory(dir, &control)?;
+    let others: Vec<(MdsId, SocketAddr)> =
+        copy.state.mds_list().filter(|(id, _)| *id != me.id).map(|(id, record)| (id, record.addr)).collect();
+    if copy.state.mds_list().next().is_none() {
+        return Err(format!(
+            "MDS#{} has never joined the quorum, so {shown} holds no metadata: use another server's directory, or a \
+             backup (restore-metadata)",
+            me.id
+        ));
+    }
+    let mut facts = facts_of(cluster, dir, &copy);
+    (facts["mds"], facts["lost_mds"]) = (json!(me.id), others.iter().map(|(id, _)| id.0).collect());
+    let mut report = vec![format!("MDS#{} in {shown} has {}.", me.id, contents(&copy))];
+    if dir.join(SUPERSEDED).exists() || copy.state.mds_list().all(|(id, _)| id != me.id) {
+        report.push("The cluster has gone on without this server, so its metadata is outdated.".into());
+    }
+    if !others.is_empty() {
+        let names: Vec<String> = others.iter().map(|(id, addr)| format!("MDS#{id} at {addr}")).collect();
+        report.push(format!(
+            "Later changes that only {} stored are lost: new files, names, sizes and attributes. If one of them has \
+             survived too, recover the server with the higher term, or else the higher log entry.",
+            names.join(" and ")
+        ));
+    }
+    report.extend(level_note(&copy));
+    if !context.json {
+        report.iter().for_each(|line| println!("{line}"));
+    }
+    refuse_running_cluster(context, &copy)?;
+    if !force {
+        if context.json {
+            crate::print_json(&facts)?;
+        }
+        return Err(format!(
+            "nothing was changed. With --force, MDS#{} becomes the only metadata server, for good",
+            me.id
+        ));
+    }
+    check_ip(me.addr.ip()).map_err(|why| format!("{why}. Name the server's new address with -a"))?;
+    check_ports([me.addr, me.raft_addr])?;
+    let gone: Vec<SocketAddr> = others.iter().map(|(_, addr)| *addr).chain([control.addr]).collect();
+    let control = MdsControl { addr: me.addr, raft_addr: me.raft_addr, ..control };
+    let recovered = recover(copy, control, false)?;
+    store(dir, &recovered)?;
+    none_if_missing(std::fs::remove_file(dir.join(SUPERSEDED))).map_err(at(dir))?;
+    conclude(context, dir, &recovered.control, &gone, facts)
+}
+
+pub fn restore_metadata(context: &Context, file: &Path, dir: &Path, addr: SocketAddr) -> Outcome {
+    let (cluster, shown) = (context.cluster()?, file.display());
+    let me = MdsPeer::at(MdsId(1), addr)?;
+    let unusable = |why: String| format!("{shown} can't be restored: {why}. Nothing was changed");
+    let (named, copy) = backup::decode(&read_backup(file)?).map_err(unusable)?;
+    if named != cluster {
+        return Err(unusable(format!("it is a backup of cluster '{named}', not of '{cluster}'")));
+    }
+    check_identity(context, &copy).map_err(unusable)?;
+    refuse_running_cluster(context, &copy)?;
+    check_ip(addr.ip())?;
+    check_mounted(dir)?;
+    check_ports([me.addr, me.raft_addr])?;
+    let mut facts = facts_of(cluster, dir, &copy);
+    let mut report = vec![format!("{shown} has {}.", contents(&copy))];
+    report.extend(level_note(&copy));
+    if copy.state.password().is_some() {
+        report.push("The password, the keys and the revoked nodes are those of that time.".into());
+    }
+    let gone: Vec<SocketAddr> = copy.state.mds_list().map(|(_, record)| record.addr).collect();
+    let recovered = recover(copy, MdsControl::joining(cluster, random_hex::<16>(), me, &[]), true)?;
+    remove_leftovers(dir)?;
+    KIND.make_ready(dir)?;
+    store(dir, &recovered)?;
+    if !context.json {
+        report.iter().for_each(|line| println!("{line}"));
+    }
+    facts["mds"] = json!(recovered.control.id);
+    conclude(context, dir, &recovered.control, &gone, facts)
+}
+
+/// Stops at the magic if that is wrong: the file may be a disk image, or a device without an end.
+fn read_backup(file: &Path) -> Outcome<Vec<u8>> {
+    use std::io::Read;
+    let (mut opened, mut bytes) = (std::fs::File::open(file).map_err(at(file))?, Vec::new());
+    opened.by_ref().take(backup::MAGIC.len() as u64).read_to_end(&mut bytes).map_err(at(file))?;
+    if bytes == backup::MAGIC {
+        opened.read_to_end(&mut bytes).map_err(at(file))?;
+    }
+    Ok(bytes)
+}
+
+fn read_directory(dir: &Path, control: &MdsControl) -> Outcome<MetadataCopy> {
+    let (found, copy) = std::sync::mpsc::channel();
+    let control = control.clone();
+    let reader = move || Reader::new(control, Box::new(move |copy| drop(found.send(copy))));
+    // A server that has never run gets its empty snapshot files here, which will hold secrets.
+    let usual = umask(Mode::from_bits_truncate(0o077));
+    let read =
+        ring::spawn(RingConfig::new("recover-mds", dir, wire::framing), reader).map(|reader| reader.join());
+    umask(usual);
+    read.map_err(at(dir))?.map_err(|why| {
+        format!(
+            "{}: {why}. Nothing was changed. If this persists, use another server's directory, or a backup \
+             (restore-metadata)",
+            dir.display()
+        )
+    })?;
+    Ok(copy.recv().expect("a reader that ends without an error has delivered"))
+}
+
+fn contents(copy: &MetadataCopy) -> String {
+    format!(
+        "the metadata as of {}, {} ago: {} and {} (term {}, log entry {})",
+        time_text(copy.time_ms),
+        age_text(copy.time_ms),
+        plural(copy.state.file_count(), "file"),
+        plural(copy.state.chunk_count(), "chunk"),
+        copy.term,
+        copy.index
+    )
+}
+
+fn facts_of(cluster: &str, dir: &Path, copy: &MetadataCopy) -> Value {
+    json!({
+        "cluster": cluster, "dir": dir, "time_ms": copy.time_ms, "term": copy.term, "index": copy.index,
+        "files": copy.state.file_count(), "chunks": copy.state.chunk_count(), "feature_level": copy.state.level(),
+        "recovered": false,
+    })
+}
+
+fn level_note(copy: &MetadataCopy) -> Option<String> {
+    let (level, needed) = (copy.state.level(), FeatureLevel::L3);
+    (level < needed).then(|| {
+        format!(
+            "The recovery raises the feature level from {level} to {needed}: all chunk servers and clients must run this \
+             release."
+        )
+    })
+}
+
+/// Refuses the backup of an earlier cluster of the same name, as far as the servers of this host tell.
+fn check_identity(context: &Context, copy: &MetadataCopy) -> Outcome {
+    let Some(ours) = copy.state.stamp().id else { return Err("it has no cluster identity".into()) };
+    let mut foreign = None;
+    for dir in services::noted(context)? {
+        let Some(control) = shards::control::peek(&dir)
+            .filter(|control| control["cluster"] == *context.cluster.as_deref().unwrap_or_default())
+        else {
+            continue;
+        };
+        match serde_json::from_value::<ClusterId>(control["cluster_id"].clone()) {
+            Ok(theirs) if theirs.compare(ours).is_some() => return Ok(()),
+            Ok(_) => foreign = Some(dir),
+            Err(_) => {}
+        }
+    }
+    foreign.map_or(Ok(()), |dir| {
+        Err(format!(
+            "it is a backup of another cluster of the same name than the one that {} belongs to",
+            dir.display()
+        ))
+    })
+}
+
+/// Asks every metadata server that the copy, bs.list or discovery knows.
+fn refuse_running_cluster(context: &Context, copy: &MetadataCopy) -> Outcome {
+    let cluster = context.cluster()?;
+    let mut addrs: Vec<SocketAddr> = copy.state.mds_list().map(|(_, record)| record.addr).collect();
+    addrs.extend(context.mds().or_else(|_| context.bs_list()).unwrap_or_default());
+    addrs.sort_unstable();
+    addrs.dedup();
+    let credentials = Credentials::load(&context.etc, cluster).unwrap_or(Credentials::Open);
+    let began = Instant::now();
+    let ask = |mut addr: SocketAddr| loop {
+        match MdsLink::new(cluster, credentials.clone(), &[]).hasty().standing_of(addr) {
+            Standing::Follower(master) if began.elapsed() < ELECTION => {
+                addr = master.filter(|master| !addrs.contains(master)).unwrap_or(addr);
+                std::thread::sleep(ELECTION / 10);
+            }
+            Standing::Master => {
+                return Err(format!(
+                    "cluster '{cluster}' has a master at {addr}, so there is nothing to recover. To replace a \
+                     lost server, use rm-mds and add-mds. Nothing was changed"
+                ));
+            }
+            Standing::Refuses(why) => {
+                return Err(format!(
+                    "a metadata server runs at {addr} and may be the master, but can't be asked: {why}. Stop it first. \
+                     Nothing was changed"
+                ));
+            }
+            Standing::Follower(_) | Standing::Silent => return Ok(()),
+        }
+    };
+    std::thread::scope(|scope| {
+        let asking: Vec<_> = addrs.iter().map(|addr| scope.spawn(|| ask(*addr))).collect();
+        asking.into_iter().try_for_each(|thread| thread.join().expect("asking does not panic"))
+    })
+}
+
+fn recover(copy: MetadataCopy, control: MdsControl, is_new: bool) -> Outcome<Recovered> {
+    let now_ms = unix_ms();
+    // New ids and the order of recoveries derive from the time.
+    if now_ms + CLOCK_SLACK_MS < copy.time_ms {
+        return Err(format!(
+            "this host's clock says {}, which is before the last change of the metadata: set the clock. Nothing was changed",
+            time_text(now_ms)
+        ));
+    }
+    Ok(copy.recover(control, is_new, now_ms, random_bytes()))
+}
+
+/// Removes what an interrupted restore has left, unless the directory holds anything else of a server.
+fn remove_leftovers(dir: &Path) -> Outcome {
+    if [shards::control::FILE, "raft-journal", "snapshot-1"].iter().any(|name| dir.join(name).exists())
+        || !dir.is_dir()
+    {
+        return Ok(());
+    }
+    LEFTOVERS
+        .iter()
+        .try_for_each(|name| none_if_missing(std::fs::remove_file(dir.join(name))).map(drop).map_err(at(dir)))
+}
+
+fn store(dir: &Path, recovered: &Recovered) -> Outcome {
+    let (name, bytes) = &recovered.snapshot;
+    let path = dir.join(name);
+    ring::replace_secret(&path, bytes).map_err(at(&path))?;
+    shards::control::write(dir, &recovered.control).map_err(|why| format!("{why}. Repeat this command"))
+}
+
+/// Makes the server known on this host in place of those at `gone`, and says what to do next.
+fn conclude(
+    context: &Context,
+    dir: &Path,
+    control: &MdsControl,
+    gone: &[SocketAddr],
+    mut facts: Value,
+) -> Outcome {
+    let MdsControl { cluster, id, addr, .. } = control;
+    services::register(context, dir)?;
+    if context.etc == Path::new("/etc/pstorage") {
+        services::link_unit("mds", dir);
+    }
+    context.add_to_bs_list(&[*addr])?;
+    gone.iter()
+        .filter(|gone| *gone != addr)
+        .try_for_each(|gone| context.remove_from_bs_list(*gone, &[*addr]))?;
+    let mut sentence = format!(
+        "MDS#{id} at {addr} is the only metadata server of cluster '{cluster}'. Start it: {}\nThen see 'pstorage -c \
+         {cluster} recovery', and add servers with add-mds.",
+        services::start_command("mds", dir)
+    );
+    if !gone.contains(addr) {
+        sentence += "\nThe address is new: put it into DNS or every bs.list, and restart the chunk servers and mounts.";
+    }
+    (facts["recovered"], facts["addr"]) = (json!(true), json!(addr));
+    context.tell(facts, &sentence)
+}

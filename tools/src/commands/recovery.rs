@@ -1,0 +1,92 @@
+//! `recovery`: what a recovered cluster waits for and which files may have changed; and the end of the recovery.
+
+use super::recover::time_text;
+use crate::mds_link::MdsLink;
+use crate::{Context, Outcome, print_json, unexpected_answer};
+use serde_json::json;
+use shards::plural;
+use wire::FileId;
+use wire::mds_api::{MdsReply, MdsRequest};
+use wire::recovery::{RecoveryStat, change};
+
+/// Each bit of [`change`], its word, and what that means.
+const CHANGES: [(u8, &str, &str); 6] = [
+    (change::WAITING, "waiting", "a chunk can't be read or written until a missing chunk server is back"),
+    (
+        change::UNCERTAIN,
+        "uncertain",
+        "a removed or late chunk server may have had newer data: verify the file",
+    ),
+    (
+        change::SHARED,
+        "shared",
+        "a chunk that it shared with a clone was written: it may hold the clone's data",
+    ),
+    (change::CHUNK_GONE, "gone", "a chunk was deleted or never written, and reads as zeros"),
+    (change::REBOUND, "extended", "it has got back chunks that were allocated or forked later"),
+    (change::WRITTEN, "written", "it has its newest data, but the size and the times of the copy"),
+];
+
+fn words(changes: u8) -> Vec<&'static str> {
+    CHANGES.iter().filter(|(bit, ..)| changes & bit != 0).map(|(_, word, _)| *word).collect()
+}
+
+/// With all its files.
+fn ask(link: &mut MdsLink) -> Outcome<Option<RecoveryStat>> {
+    let mut page = |after| match link.ask(&MdsRequest::Recovery { after })? {
+        MdsReply::Recovery(stat) => Ok(stat.map(|stat| *stat)),
+        _ => unexpected_answer(),
+    };
+    let Some(mut stat) = page(FileId(0))? else { return Ok(None) };
+    while let Some(after) = stat.next {
+        let Some(more) = page(after)? else { return Ok(None) };
+        stat.files.extend(more.files);
+        stat.next = more.next;
+    }
+    Ok(Some(stat))
+}
+
+pub fn recovery(context: &Context, finish: bool) -> Outcome {
+    let mut link = context.link()?;
+    let Some(stat) = ask(&mut link)? else {
+        return context.tell(json!({ "open": false }), "No recovery is in progress.");
+    };
+    let unknown = plural(stat.unknown_chunks, "unknown chunk");
+    if finish {
+        link.ask(&MdsRequest::FinishRecovery)?;
+        let facts = json!({ "open": false, "unknown_chunks": stat.unknown_chunks });
+        return context
+            .tell(facts, &format!("The recovery is finished: the chunk servers delete {unknown}."));
+    }
+    if context.json {
+        let files: Vec<_> =
+            stat.files.iter().map(|f| json!({ "path": f.path, "changes": words(f.changes) })).collect();
+        return print_json(&json!({
+            "open": true, "time_ms": stat.copy_time_ms, "serving": stat.is_serving, "missing_cs": stat.missing,
+            "waiting_chunks": stat.waiting_chunks, "unknown_chunks": stat.unknown_chunks, "files": files,
+        }));
+    }
+    println!("Recovered from the metadata of {}", time_text(stat.copy_time_ms));
+    println!(
+        "Clients: {}",
+        if stat.is_serving { "served" } else { "wait until the chunk servers have listed their chunks" }
+    );
+    if !stat.missing.is_empty() {
+        let names: Vec<String> = stat.missing.iter().map(|cs| format!("CS#{cs}")).collect();
+        println!(
+            "Missing: {}. Start them; remove one with 'rm-cs -f' only if it is lost for good",
+            names.join(", ")
+        );
+    }
+    println!("Waiting chunks: {}", stat.waiting_chunks);
+    println!("Unknown chunks: {}, which 'recovery --finish' deletes", stat.unknown_chunks);
+    println!("Files that may have changed: {}", stat.files.len());
+    for file in &stat.files {
+        println!("  {}: {}", file.path, words(file.changes).join(", "));
+    }
+    let all = stat.files.iter().fold(0, |all, file| all | file.changes);
+    for (_, word, meaning) in CHANGES.iter().filter(|(bit, ..)| all & bit != 0) {
+        println!("{word}: {meaning}");
+    }
+    Ok(())
+}
