@@ -3,9 +3,13 @@
 # of them and on the raw disk in turns, kills a server of each, prints a page, removes everything. Installs missing
 # packages with apt-get. Runs in its own namespaces (network, mounts, processes), which end what peers leave running.
 # Usage: perf/compare.sh [DIR on a disk] [options of compare]; as root. PEERS="glusterfs ceph" for these only.
-# With all peers it takes more than ten minutes.
+# All systems use TCP; PSTORAGE_LOCAL_SOCKETS=on lets this product use Unix sockets. --fio 'NAME=OPTIONS' adds a system that
+# runs outside. BASELINE=DIR, the programs of release 0.1, adds the table of goals (perf/goals.sh).
+# With all peers it takes about an hour.
 set -euo pipefail
+[ -z "${BASELINE:-}" ] || BASELINE=$(realpath "$BASELINE")
 cd "$(dirname "$0")/.."
+export PSTORAGE_LOCAL_SOCKETS=${PSTORAGE_LOCAL_SOCKETS:-off}
 # shellcheck disable=SC2086 # a list
 all="pstorage $(printf '%s\n' ${PEERS:-$(basename -s .sh perf/peers/*.sh)} | grep -vx pstorage || true)"
 if [ -z "${COMPARE_INSIDE:-}" ]; then
@@ -15,7 +19,12 @@ if [ -z "${COMPARE_INSIDE:-}" ]; then
     # It wants an empty directory for the files of tests; here there are none.
     # shellcheck disable=SC2086 # a list
     (dir=/nonexistent && . tests/common.sh && needs $packages)
-    COMPARE_INSIDE=1 exec unshare --net --mount --pid --fork --mount-proc --kill-child perf/compare.sh "$@"
+    # Descriptor 8 is the way back into this network, for --fio.
+    COMPARE_INSIDE=1 unshare --net --mount --pid --fork --mount-proc --kill-child perf/compare.sh "$@" 8< /proc/self/ns/net
+    [ -n "${BASELINE:-}" ] || exit 0
+    source perf/dir.sh
+    echo
+    NO_BUILD=1 exec perf/goals.sh "$dir" --baseline "$BASELINE"
 fi
 source perf/dir.sh
 work=$(mktemp -d "$dir/compare.XXXXXX")
@@ -42,4 +51,5 @@ for peer in $all; do
         echo "compare: $peer did not start, left out: $(tail -n 1 "$work/$peer/log")" >&2
     fi
 done
-target/release/pcs-lab compare "${systems[@]}" "$@"
+[ ! -S "$work/pstorage/vhost" ] || systems+=(--vhost-user "$work/pstorage/vhost")
+target/release/pcs-lab compare "${systems[@]}" --fio-network "/proc/$$/fd/8" "$@"

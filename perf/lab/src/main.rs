@@ -6,7 +6,9 @@ mod fio;
 mod flames;
 mod layers;
 mod names;
+mod nbd;
 mod path;
+mod testbed;
 mod turns;
 
 use clap::Parser;

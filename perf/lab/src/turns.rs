@@ -2,7 +2,8 @@
 
 use clap::Args;
 use perf::cpu;
-use std::time::Duration;
+use shards::device::Device;
+use std::time::{Duration, Instant};
 
 #[derive(Args, Clone, Copy, Debug)]
 pub struct Turns {
@@ -21,6 +22,27 @@ impl Turns {
     /// Length of each measurement.
     pub fn time(&self) -> Duration {
         Duration::from_secs_f64(self.seconds)
+    }
+
+    /// Waits until the system of the last turn has finished its work, in the kernel too, and has stopped writing to `disk`.
+    pub fn wait_until_idle(&self, disk: Option<&Device>) {
+        const SAMPLE: Duration = Duration::from_millis(300);
+        let limit = Duration::from_secs_f64(self.wait_s);
+        let deadline = Instant::now() + limit;
+        if let Some(disk) = disk.filter(|_| !limit.is_zero()) {
+            disk.settled_bytes(limit);
+        }
+        let busy = || cpu::MachineTime::now().map_or(Duration::ZERO, |time| time.busy);
+        while Instant::now() < deadline {
+            let before = busy();
+            std::thread::sleep(SAMPLE);
+            if busy() - before <= SAMPLE / 10 {
+                return;
+            }
+        }
+        if !limit.is_zero() {
+            eprintln!("pcs-lab: the machine is not idle after {} s (--wait-s)", self.wait_s);
+        }
     }
 
     pub fn wait_until_quiet(&self) {

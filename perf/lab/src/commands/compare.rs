@@ -1,6 +1,6 @@
-//! `pcs-lab compare --system NAME=DIR...`: the same work on this product, other file systems and the raw disk, in turns: fio on
-//! a file of each, and many small files. Measures CPU, memory and disk writes too, and how long a request waits when a
-//! server is killed. Prints tables with the product's goals, and draws plots; `perf/compare.sh` starts all systems.
+//! `pcs-lab compare --system NAME=DIR...`: the same work on this product, other systems and the raw disk, in turns: a large
+//! file or a block device of each, and many small files. Measures CPU, memory and disk writes too, and how long a request
+//! waits when a server is killed. Prints tables and draws plots; `perf/compare.sh` starts all systems.
 
 use crate::fio;
 use crate::names::{self, NameRates};
@@ -8,7 +8,7 @@ use crate::turns::Turns;
 use clap::Parser;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use perf::cpu::{Meter, Watched};
+use perf::cpu::{MachineTime, Meter, Watched};
 use perf::drive::{self, Driver, Target};
 use perf::engine::whole_run;
 use perf::measure::{Case, Operation, Pattern};
@@ -16,13 +16,16 @@ use perf::report::Machine;
 use perf::scratch::{self, ScratchFile};
 use perf::svg::{self, Bars};
 use perf::text::number;
+use perf::vhost::VhostDisk;
 use serde::Serialize;
 use shards::device::Device;
 use shards::text::parse_size;
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const OURS: &str = "pstorage";
+const OURS_BY_VHOST: &str = "pstorage, vhost-user-blk";
 const RAW: &str = "raw disk";
 
 /// Compares file systems by the same work in turns.
@@ -33,6 +36,19 @@ pub struct Args {
     /// killed), "version" and "durability" (what an acknowledged write means there).
     #[arg(long = "system", value_name = "NAME=DIR", required = true)]
     systems: Vec<String>,
+    /// The socket of 'pstorage vhost-user-blk', beside the directory of "pstorage". Its disk is overwritten.
+    #[arg(long, value_name = "SOCKET")]
+    vhost_user: Option<PathBuf>,
+    /// Any other running system, by the options with which fio reaches a device there, which is overwritten:
+    /// 'rbd=--ioengine=rbd --pool=p --rbdname=test'. Add --fsync=1 if its writes are not durable without.
+    #[arg(long, value_name = "NAME=OPTIONS")]
+    fio: Vec<String>,
+    /// The network namespace for --fio, such as /proc/1/ns/net.
+    #[arg(long, value_name = "PATH")]
+    fio_network: Option<PathBuf>,
+    /// Length of each turn of 4 KiB writes at depth 32, which must wrap the journals.
+    #[arg(long, default_value_t = 45.0)]
+    sustained_seconds: f64,
     /// Size of the file that fio works on.
     #[arg(long, default_value = "512M", value_parser = |s: &str| parse_size(s, 1))]
     size: u64,
@@ -55,10 +71,16 @@ pub struct Args {
 /// How long to wait, after the load has ended, for a system to write everything to the disk.
 const SETTLE: Duration = Duration::from_secs(15);
 
+/// How load is put on a system.
+enum Access {
+    Directory(PathBuf, ScratchFile),
+    Fio(fio::Device),
+    VhostUser(RefCell<VhostDisk>),
+}
+
 struct System {
     name: String,
-    dir: PathBuf,
-    file: ScratchFile,
+    access: Access,
     processes: Vec<Watched>,
     victim: Option<i32>,
     /// The disk below all systems.
@@ -76,9 +98,11 @@ struct Found {
     #[serde(skip_serializing_if = "Option::is_none")]
     p99_us: Option<f64>,
     /// CPU time of all processes of the system, without the load and the kernel's own threads.
-    cpu_us_per_op: f64,
+    cpu_us_per_op: Option<f64>,
+    /// CPU time of the whole machine.
+    machine_cpu_us_per_op: Option<f64>,
     /// Memory of all processes of the system, right after the measurement.
-    memory_mib: f64,
+    memory_mib: Option<f64>,
     /// Bytes written to the disk by any program until it was quiet, for each byte that the load wrote.
     #[serde(skip_serializing_if = "Option::is_none")]
     disk_bytes_per_byte: Option<f64>,
@@ -99,25 +123,9 @@ struct Stall {
 struct Row {
     work: String,
     rounds: Vec<Vec<Found>>,
-    #[serde(skip)]
-    goals: Goals,
 }
 
-/// What the product has to reach; 0 stands for no goal.
-#[derive(Default, Clone, Copy)]
-struct Goals {
-    /// The rate must be this many times that of the raw disk, of GlusterFS, and of the best other peer.
-    raw: f64,
-    glusterfs: f64,
-    others: f64,
-    /// The time of a request may be at most this many times theirs.
-    raw_latency: f64,
-    peer_latency: f64,
-    /// The CPU time may be at most this many times that of the best peer.
-    cpu: f64,
-}
-
-fn cases() -> Vec<(Case, Goals)> {
+fn cases() -> [Case; 6] {
     let case = |operation, pattern, block_bytes, depth| Case {
         operation,
         pattern,
@@ -127,19 +135,9 @@ fn cases() -> Vec<(Case, Goals)> {
     };
     let small = |operation, depth| case(operation, Pattern::Random, 4096, depth);
     let large = |operation| case(operation, Pattern::Sequential, 1 << 20, 8);
-    let cpu = 0.3;
-    let read = Goals { raw: 0.6, glusterfs: 2.0, others: 2.0, cpu, ..Goals::default() };
-    vec![
-        (small(Operation::Write, 1), Goals { raw_latency: 2.5, peer_latency: 0.5, cpu, ..Goals::default() }),
-        (
-            small(Operation::Write, 32),
-            Goals { raw: 0.25, glusterfs: 6.0, others: 3.0, cpu, ..Goals::default() },
-        ),
-        (small(Operation::Read, 1), read),
-        (small(Operation::Read, 32), read),
-        (large(Operation::Write), Goals { raw: 0.28, ..Goals::default() }),
-        (large(Operation::Read), Goals { raw: 0.9, ..Goals::default() }),
-    ]
+    // Reads come first: small writes stay in the memory of servers for a while.
+    let (read, write) = (Operation::Read, Operation::Write);
+    [small(read, 1), small(read, 32), large(read), small(write, 1), small(write, 32), large(write)]
 }
 
 pub fn main(args: Args) -> Result<(), String> {
@@ -147,32 +145,75 @@ pub fn main(args: Args) -> Result<(), String> {
     if !fio::is_installed() {
         return Err("fio is needed to put load on mounts: apt-get install fio".into());
     }
-    let systems: Vec<System> =
-        args.systems.iter().map(|text| prepare(text, args.size)).collect::<Result<_, _>>()?;
+    let systems = prepare_all(&args)?;
     let mut rows = Vec::new();
-    for (case, goals) in cases() {
+    for case in cases() {
         let work = format!("{}, depth {}", case.group(), case.depth);
         eprintln!("compare: {work}");
         let rounds = in_turns(&args, &systems, |system| measure_file(&args, system, case).map(|f| vec![f]))?;
-        rows.push(Row { work, rounds: by_system(&rounds, 0), goals });
+        rows.push(Row { work, rounds: by_system(&rounds, 0) });
     }
     eprintln!("compare: small files");
     let rounds = in_turns(&args, &systems, |system| measure_names(&args, system))?;
-    let goals = Goals { glusterfs: 10.0, others: 5.0, ..Goals::default() };
     for (i, work) in NameRates::WORK.iter().enumerate() {
-        rows.push(Row { work: format!("4 KiB files, {work}"), rounds: by_system(&rounds, i), goals });
+        rows.push(Row { work: format!("4 KiB files, {work}"), rounds: by_system(&rounds, i) });
     }
     eprintln!("compare: killing servers");
     let victims = systems.iter().filter(|_| args.kill_seconds > 0.0);
     let stalls: Vec<Stall> = victims.flat_map(|system| stalls_of(&args, system)).collect();
-    let missed = print_page(&args, &systems, &rows, &stalls);
+    print_page(&args, &systems, &rows, &stalls);
     if let Some(dir) = &args.plots {
         draw(dir, &systems, &rows, &stalls)?;
     }
     if let Some(path) = &args.json {
         write_json(path, &systems, &rows, &stalls)?;
     }
-    if missed == 0 { Ok(()) } else { Err(format!("{missed} goals missed")) }
+    Ok(())
+}
+
+fn prepare_all(args: &Args) -> Result<Vec<System>, String> {
+    let mut systems =
+        args.systems.iter().map(|text| prepare(text, args.size)).collect::<Result<Vec<_>, _>>()?;
+    let below = args.systems[0].split_once('=').map_or(Path::new("."), |(_, dir)| Path::new(dir));
+    let device = |name: &str, access, processes, version: &str, durability: &str| System {
+        name: name.into(),
+        access,
+        processes,
+        victim: None,
+        disk: Device::below(below.parent().unwrap_or(below)),
+        version: version.into(),
+        durability: durability.into(),
+    };
+    if let Some(socket) = &args.vhost_user {
+        let ours = systems
+            .iter()
+            .find(|system| system.name == OURS)
+            .ok_or("--vhost-user needs the system pstorage")?;
+        let mut disk = VhostDisk::connect(socket, 1, args.size)?;
+        disk.fill(|_| {})?;
+        let access = Access::VhostUser(disk.into());
+        systems.push(device(
+            OURS_BY_VHOST,
+            access,
+            ours.processes.clone(),
+            "the driver of pcs-bench",
+            &ours.durability,
+        ));
+    }
+    for text in &args.fio {
+        let (name, words) = text.split_once('=').ok_or(format!("'{text}' is not NAME=OPTIONS"))?;
+        let options = words.split_whitespace().map(String::from).collect();
+        let disk = fio::Device { options, bytes: args.size, network: args.fio_network.clone() };
+        disk.fill().map_err(|why| format!("{name}: {why}"))?;
+        systems.push(device(
+            name,
+            Access::Fio(disk),
+            Vec::new(),
+            &format!("fio {words}"),
+            "durable as it is set up",
+        ));
+    }
+    Ok(systems)
 }
 
 fn prepare(text: &str, size: u64) -> Result<System, String> {
@@ -187,13 +228,12 @@ fn prepare(text: &str, size: u64) -> Result<System, String> {
     let told = |file: &str| if name == RAW { String::new() } else { beside(file).trim().to_string() };
     Ok(System {
         name: name.into(),
-        file: drive::filled(&dir, "large", size)?,
+        access: Access::Directory(dir.clone(), drive::filled(&dir, "large", size)?),
         processes,
         victim,
         disk: Device::below(dir.parent().unwrap_or(&dir)),
         version: told("version"),
         durability: told("durability"),
-        dir,
     })
 }
 
@@ -205,7 +245,7 @@ fn in_turns(
 ) -> Result<Vec<Vec<Vec<Found>>>, String> {
     let round = |_| {
         let one = |system: &System| {
-            args.turns.wait_until_quiet();
+            args.turns.wait_until_idle(Some(&system.disk));
             measure(system).map_err(|why| format!("{}: {why}", system.name))
         };
         systems.iter().map(one).collect()
@@ -215,40 +255,50 @@ fn in_turns(
 
 fn by_system(rounds: &[Vec<Vec<Found>>], figure: usize) -> Vec<Vec<Found>> {
     let count = rounds.first().map_or(0, Vec::len);
-    (0..count).map(|system| rounds.iter().map(|round| round[system][figure].clone()).collect()).collect()
+    let of_system =
+        |system: usize| rounds.iter().filter_map(|round| round[system].get(figure).cloned()).collect();
+    (0..count).map(of_system).collect()
 }
 
 fn measure_file(args: &Args, system: &System, case: Case) -> Result<Found, String> {
-    let time = args.turns.time();
     let writes = case.operation == Operation::Write;
-    let written = || writes.then(|| system.disk.settled_bytes(SETTLE)).flatten();
-    let before = written();
-    let meter = Meter::start(&system.processes);
-    let figures = fio::run(system.file.path(), case, time)?;
-    let used = meter.stop();
-    let bytes = figures.ops as f64 * whole_run(time) * case.block_bytes as f64;
+    let is_sustained = writes && case.pattern == Pattern::Random && case.depth > 1;
+    let time = if is_sustained { Duration::from_secs_f64(args.sustained_seconds) } else { args.turns.time() };
+    let before = system.disk.written_bytes().filter(|_| writes);
+    let (meter, machine) = (Meter::start(&system.processes), MachineTime::now());
+    let figures = match &system.access {
+        Access::Directory(_, file) => fio::run(file.path(), case, time),
+        Access::Fio(device) => device.run(case, time),
+        Access::VhostUser(disk) => disk.borrow_mut().run(case, time, &mut || {}),
+    }?;
+    let busy = machine.zip(MachineTime::now()).map(|(before, after)| after.busy - before.busy);
+    let (used, ops) = (meter.stop(), figures.ops as f64 * whole_run(time));
+    let memory_mib = system.memory_mib();
+    let written = before.and_then(|before| Some(system.disk.settled_bytes(SETTLE)? - before));
     Ok(Found {
-        memory_mib: system.memory_mib(),
-        disk_bytes_per_byte: before.zip(written()).map(|(before, after)| (after - before) as f64 / bytes),
+        memory_mib,
+        disk_bytes_per_byte: written.map(|bytes| bytes as f64 / (ops * case.block_bytes as f64)),
         per_s: figures.ops_per_s,
         p50_us: Some(figures.latency_us.p50),
         p99_us: Some(figures.latency_us.p99),
-        cpu_us_per_op: used.of_watched().as_secs_f64() * 1e6 / (figures.ops as f64 * whole_run(time)),
-        strangers_percent: used.strangers_percent,
+        cpu_us_per_op: system.if_watched(used.of_watched().as_secs_f64() * 1e6 / ops),
+        machine_cpu_us_per_op: busy.map(|busy| busy.as_secs_f64() * 1e6 / ops),
+        // The processes of a system that only fio knows would count as strangers.
+        strangers_percent: system.if_watched(used.strangers_percent).unwrap_or(0.0),
     })
 }
 
 fn measure_names(args: &Args, system: &System) -> Result<Vec<Found>, String> {
-    let meter = Meter::start(&system.processes);
-    let rates = names::measure(&system.dir, args.files)?;
-    let used = meter.stop();
+    let Access::Directory(dir, _) = &system.access else { return Ok(Vec::new()) };
+    let rates = names::measure(dir, args.files, &system.processes)?;
     let memory_mib = system.memory_mib();
-    let all = rates.per_s.iter().map(|per_s| Found {
+    let all = rates.per_s.iter().zip(&rates.used).map(|(per_s, used)| Found {
         per_s: *per_s,
         p50_us: None,
         p99_us: None,
-        // For one file through all four kinds of work.
-        cpu_us_per_op: used.of_watched().as_secs_f64() * 1e6 / args.files as f64,
+        cpu_us_per_op: Some(used.of_watched().as_secs_f64() * 1e6 / args.files as f64),
+        // The machine's clock has ticks of 10 ms, too coarse for these short runs.
+        machine_cpu_us_per_op: None,
         memory_mib,
         disk_bytes_per_byte: None,
         strangers_percent: used.strangers_percent,
@@ -257,19 +307,25 @@ fn measure_names(args: &Args, system: &System) -> Result<Vec<Found>, String> {
 }
 
 impl System {
-    fn memory_mib(&self) -> f64 {
-        self.processes.iter().filter_map(Watched::memory_bytes).sum::<u64>() as f64 / f64::from(1 << 20)
+    fn if_watched(&self, value: f64) -> Option<f64> {
+        (!matches!(self.access, Access::Fio(_))).then_some(value)
+    }
+
+    fn memory_mib(&self) -> Option<f64> {
+        let bytes = self.processes.iter().filter_map(Watched::memory_bytes).sum::<u64>();
+        self.if_watched(bytes as f64 / f64::from(1 << 20))
     }
 }
 
 /// Kills a server of the system under two programs that read and write one block after the other.
 fn stalls_of(args: &Args, system: &System) -> Vec<Stall> {
-    let Some(victim) = system.victim else { return Vec::new() };
-    args.turns.wait_until_quiet();
+    let (Some(victim), Access::Directory(_, file)) = (system.victim, &system.access) else {
+        return Vec::new();
+    };
+    args.turns.wait_until_idle(Some(&system.disk));
     let time = Duration::from_secs_f64(args.kill_seconds);
     let longest_ms = |operation, waiting: &mut dyn FnMut()| {
-        let target =
-            Target { path: system.file.path().into(), bytes: args.size, writable: true, journal: None };
+        let target = Target { path: file.path().into(), bytes: args.size, writable: true, journal: None };
         let (pattern, flushed) = (Pattern::Random, operation == Operation::Write);
         let case = Case { operation, pattern, block_bytes: 4096, depth: 1, flushed };
         let figures = Driver::start(target)?.run(case, time, waiting)?;
@@ -297,41 +353,43 @@ fn stalls_of(args: &Args, system: &System) -> Vec<Stall> {
     found.map(stall).into()
 }
 
-fn median(rounds: &[Found], key: impl Fn(&Found) -> f64) -> f64 {
-    perf::engine::median(rounds.iter().map(key).collect(), |value| *value)
+/// `None` if the system has no such value.
+fn median(rounds: &[Found], key: impl Fn(&Found) -> Option<f64>) -> Option<f64> {
+    let values: Vec<f64> = rounds.iter().filter_map(key).collect();
+    (!values.is_empty()).then(|| perf::engine::median(values, |value| *value))
 }
 
-/// Prints the page. Returns how many goals are missed.
-fn print_page(args: &Args, systems: &[System], rows: &[Row], stalls: &[Stall]) -> usize {
+fn cell(rounds: &[Found], key: impl Fn(&Found) -> Option<f64>) -> String {
+    median(rounds, key).map_or_else(|| "-".into(), number)
+}
+
+fn print_page(args: &Args, systems: &[System], rows: &[Row], stalls: &[Stall]) {
     let machine = Machine::this();
     println!(
-        "Linux {}, {} cores; one file of {} MiB each, direct I/O, {} rounds of {} s in turns, the median counts; three replicas on the one disk.\n",
+        "Linux {}, {} cores; one file of {} MiB each, direct I/O, {} rounds of {} s in turns ({} s for small writes at depth 32), the median counts; three replicas on the one disk.\n",
         machine.kernel,
         machine.cores,
         args.size >> 20,
         args.turns.rounds,
-        args.turns.seconds
+        args.turns.seconds,
+        args.sustained_seconds
     );
     for system in systems.iter().filter(|system| system.name != RAW) {
         println!("- {}: {}; {}", system.name, system.version, system.durability);
     }
     let names: Vec<&str> = systems.iter().map(|system| &*system.name).collect();
-    println!("\n| per s (p50 / p99 us) | {} | of raw | of the best peer | goals |", names.join(" | "));
-    println!("|---|{}---|---|---|", "---|".repeat(names.len()));
-    let mut missed = 0;
+    println!("\n| per s (p50 / p99 us) | {} | best way: of raw | of the best peer |", names.join(" | "));
+    println!("|---|{}---|---|", "---|".repeat(names.len()));
     for row in rows {
-        let verdicts = verdicts(systems, row);
-        missed += verdicts.iter().filter(|verdict| !verdict.reached).count();
         let cells: Vec<String> = row.rounds.iter().map(|rounds| rate_cell(rounds)).collect();
-        let told: Vec<String> = verdicts.iter().map(Verdict::to_string).collect();
-        println!(
-            "| {} | {} | {} | {} | {} |",
-            row.work,
-            cells.join(" | "),
-            ratio_cell(rate_of(systems, row, OURS), rate_of(systems, row, RAW)),
-            ratio_cell(rate_of(systems, row, OURS), best_peer_rate(systems, row, |_| true)),
-            told.join("; ")
-        );
+        let best = |counts: fn(&str) -> bool| {
+            let named = names.iter().zip(&row.rounds).filter(|(name, _)| counts(name));
+            named.filter_map(|(_, rounds)| median(rounds, |f| Some(f.per_s))).reduce(f64::max)
+        };
+        let ours = best(|name| [OURS, OURS_BY_VHOST].contains(&name));
+        let of_raw = ratio_cell(ours, best(|name| name == RAW));
+        let of_peers = ratio_cell(ours, best(|name| ![OURS, OURS_BY_VHOST, RAW].contains(&name)));
+        println!("| {} | {} | {of_raw} | {of_peers} |", row.work, cells.join(" | "));
     }
     let table = |head: &str, rows: &[(&str, Vec<String>)]| {
         println!("\n| {head} | {} |\n|---|{}", names.join(" | "), "---|".repeat(names.len()));
@@ -339,12 +397,11 @@ fn print_page(args: &Args, systems: &[System], rows: &[Row], stalls: &[Stall]) -
     };
     let by_work = |key: fn(&Found) -> Option<f64>| -> Vec<(&str, Vec<String>)> {
         let told = rows.iter().filter(|row| row.rounds.iter().flatten().any(|f| key(f).is_some()));
-        let cell = |rounds: &Vec<Found>| number(median(rounds, |f| key(f).unwrap_or(f64::NAN)));
-        told.map(|row| (&*row.work, row.rounds.iter().map(cell).collect())).collect()
+        told.map(|row| (&*row.work, row.rounds.iter().map(|rounds| cell(rounds, key)).collect())).collect()
     };
-    // For 4 KiB files all lines have the same figure: the cost of a file through all kinds of work.
-    table("CPU us of all processes of the system, per operation", &by_work(|f| Some(f.cpu_us_per_op)));
-    table("Memory of all processes of the system after it, MiB", &by_work(|f| Some(f.memory_mib)));
+    table("CPU us of the whole machine, with the load, per operation", &by_work(|f| f.machine_cpu_us_per_op));
+    table("CPU us of all processes of the system, per operation", &by_work(|f| f.cpu_us_per_op));
+    table("Memory of all processes of the system after it, MiB", &by_work(|f| f.memory_mib));
     // Any program's writes count. At depth 1 little is written, so there the figure first shows disturbance by others.
     table(
         "Bytes written to the disk (by any program, until it was quiet) for each byte written",
@@ -372,12 +429,11 @@ fn print_page(args: &Args, systems: &[System], rows: &[Row], stalls: &[Stall]) -
         "\nAt most {:.0} % of the machine was taken by other programs during a measurement.",
         busiest.fold(0.0, f64::max)
     );
-    missed
 }
 
 fn rate_cell(rounds: &[Found]) -> String {
-    let rate = number(median(rounds, |f| f.per_s));
-    let latency = |key: fn(&Found) -> Option<f64>| number(median(rounds, |f| key(f).unwrap_or(0.0)));
+    let (rate, latency) =
+        (cell(rounds, |f| Some(f.per_s)), |key: fn(&Found) -> Option<f64>| cell(rounds, key));
     match rounds.first().and_then(|f| f.p50_us) {
         Some(_) => format!("{rate} ({} / {})", latency(|f| f.p50_us), latency(|f| f.p99_us)),
         None => rate,
@@ -391,79 +447,12 @@ fn ratio_cell(ours: Option<f64>, theirs: Option<f64>) -> String {
     }
 }
 
-fn value_of(systems: &[System], row: &Row, name: &str, key: impl Fn(&Found) -> f64) -> Option<f64> {
-    let at = systems.iter().position(|system| system.name == name)?;
-    Some(median(&row.rounds[at], key))
-}
-
-fn rate_of(systems: &[System], row: &Row, name: &str) -> Option<f64> {
-    value_of(systems, row, name, |f| f.per_s)
-}
-
-fn peers<'a>(systems: &'a [System], which: impl Fn(&str) -> bool + 'a) -> impl Iterator<Item = &'a str> {
-    let names = systems.iter().map(|system| &*system.name);
-    names.filter(move |name| *name != OURS && *name != RAW && which(name))
-}
-
-fn best_peer_rate(systems: &[System], row: &Row, which: impl Fn(&str) -> bool) -> Option<f64> {
-    peers(systems, which).filter_map(|name| rate_of(systems, row, name)).reduce(f64::max)
-}
-
-fn least_of_peers(systems: &[System], row: &Row, key: impl Fn(&Found) -> f64 + Copy) -> Option<f64> {
-    peers(systems, |_| true).filter_map(|name| value_of(systems, row, name, key)).reduce(f64::min)
-}
-
-/// Whether a goal is reached.
-struct Verdict {
-    of: String,
-    is: f64,
-    wanted: f64,
-    reached: bool,
-}
-
-impl std::fmt::Display for Verdict {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let missed = if self.reached { "" } else { " MISSED" };
-        write!(f, "{} {:.2} ({}){missed}", self.of, self.is, self.wanted)
-    }
-}
-
-fn verdicts(systems: &[System], row: &Row) -> Vec<Verdict> {
-    let goals = row.goals;
-    let mut all = Vec::new();
-    let mut judge = |of: &str, wanted: f64, ours: Option<f64>, theirs: Option<f64>, at_most: bool| {
-        let (Some(ours), Some(theirs)) = (ours, theirs) else { return };
-        if wanted > 0.0 && theirs > 0.0 {
-            let is = ours / theirs;
-            let reached = if at_most { is <= wanted } else { is >= wanted };
-            all.push(Verdict { of: of.into(), is, wanted, reached });
-        }
-    };
-    let rate = rate_of(systems, row, OURS);
-    judge("raw", goals.raw, rate, rate_of(systems, row, RAW), false);
-    judge("glusterfs", goals.glusterfs, rate, rate_of(systems, row, "glusterfs"), false);
-    judge("others", goals.others, rate, best_peer_rate(systems, row, |name| name != "glusterfs"), false);
-    let p50 = |f: &Found| f.p50_us.unwrap_or(0.0);
-    let latency = value_of(systems, row, OURS, p50);
-    judge("raw latency", goals.raw_latency, latency, value_of(systems, row, RAW, p50), true);
-    judge("peers' latency", goals.peer_latency, latency, least_of_peers(systems, row, p50), true);
-    let cpu = |f: &Found| f.cpu_us_per_op;
-    judge(
-        "peers' CPU",
-        goals.cpu,
-        value_of(systems, row, OURS, cpu),
-        least_of_peers(systems, row, cpu),
-        true,
-    );
-    all
-}
-
 /// Name of the file, heading, and what is in it.
 fn plots(systems: &[System], rows: &[Row], stalls: &[Stall]) -> Vec<(&'static str, &'static str, Vec<Bars>)> {
     let by_work = |key: fn(&Found) -> Option<f64>| -> Vec<Bars> {
         let told = rows.iter().filter(|row| row.rounds.iter().flatten().any(|f| key(f).is_some()));
         let bars = |row: &Row| {
-            let value = |rounds: &Vec<Found>| median(rounds, |f| key(f).unwrap_or_default());
+            let value = |rounds: &Vec<Found>| median(rounds, key).unwrap_or_default();
             let named = systems.iter().zip(&row.rounds);
             let values = named.map(|(system, rounds)| (system.name.clone(), value(rounds))).collect();
             Bars { title: row.work.clone(), values }
@@ -482,8 +471,9 @@ fn plots(systems: &[System], rows: &[Row], stalls: &[Stall]) -> Vec<(&'static st
     vec![
         ("rates", "Per second", by_work(|f| Some(f.per_s))),
         ("latency", "Median time of a request, us", by_work(|f| f.p50_us)),
-        ("cpu", "CPU us of all processes, per operation", by_work(|f| Some(f.cpu_us_per_op))),
-        ("memory", "Memory of all processes, MiB", by_work(|f| Some(f.memory_mib))),
+        ("p99", "99th percentile of the time of a request, us", by_work(|f| f.p99_us)),
+        ("cpu", "CPU us of all processes, per operation", by_work(|f| f.cpu_us_per_op)),
+        ("memory", "Memory of all processes, MiB", by_work(|f| f.memory_mib)),
         (
             "disk-writes",
             "Bytes written to the disk for each byte written",

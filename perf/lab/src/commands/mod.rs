@@ -6,6 +6,7 @@ mod engine_cores;
 mod engine_figures;
 mod engine_scale;
 mod fuse_figures;
+mod goals;
 mod guard;
 mod idle_costs;
 mod iscsi_figures;
@@ -32,6 +33,7 @@ pub enum Command {
     EngineFigures(engine_figures::Args),
     EngineScale(engine_scale::Args),
     FuseFigures(fuse_figures::Args),
+    Goals(goals::Args),
     Guard(guard::Args),
     IdleCosts(idle_costs::Args),
     IscsiFigures(iscsi_figures::Args),
@@ -58,6 +60,7 @@ impl Command {
             Command::EngineFigures(args) => engine_figures::main(args)?,
             Command::EngineScale(args) => engine_scale::main(args)?,
             Command::FuseFigures(args) => fuse_figures::main(args)?,
+            Command::Goals(args) => goals::main(args)?,
             Command::Guard(args) => guard::main(args)?,
             Command::IdleCosts(args) => idle_costs::main(args)?,
             Command::IscsiFigures(args) => iscsi_figures::main(args)?,
