@@ -11,9 +11,11 @@
 //!
 //! Buffers for disk transfers come from the thread's arena ([`crate::arena`]) while it has room.
 //!
-//! Short buffers for metadata are an exception: they are only aligned to cache lines.
+//! Short buffers for metadata are an exception: they are only aligned to cache lines. So is a [`Buf`] made from
+//! [`Bytes`]: it counts as unaligned, and never becomes writable.
 
 use crate::arena::{Arena, Piece};
+use bytes::Bytes;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -34,8 +36,16 @@ pub fn is_zero(bytes: &[u8]) -> bool {
 struct Slab {
     start: *mut u8,
     capacity_bytes: usize,
-    /// The arena that the memory belongs to; `None` if it was allocated.
-    arena: Option<Arc<Arena>>,
+    origin: Origin,
+}
+
+enum Origin {
+    Allocated,
+    Arena(Arc<Arena>),
+    /// Keeps a program's memory alive, which is never written to.
+    Foreign {
+        _owner: Bytes,
+    },
 }
 
 // SAFETY: a Slab is plain memory; exclusive access is enforced by BufMut (unique) and Buf (read-only).
@@ -54,6 +64,10 @@ impl Slab {
         Layout::from_size_align(capacity_bytes, alignment).expect("buffer size fits a layout")
     }
 
+    fn is_foreign(&self) -> bool {
+        matches!(self.origin, Origin::Foreign { .. })
+    }
+
     fn new(capacity_bytes: usize) -> Self {
         let layout = Self::layout(capacity_bytes);
         // SAFETY: the layout has a non-zero size (capacity is at least that of a small buffer).
@@ -61,16 +75,17 @@ impl Slab {
         if start.is_null() {
             handle_alloc_error(layout);
         }
-        Slab { start, capacity_bytes, arena: None }
+        Slab { start, capacity_bytes, origin: Origin::Allocated }
     }
 }
 
 impl Drop for Slab {
     fn drop(&mut self) {
-        match self.arena.take() {
-            Some(arena) => arena.give_back(Piece { start: self.start, bytes: self.capacity_bytes }),
+        match &self.origin {
+            Origin::Foreign { .. } => {}
+            Origin::Arena(arena) => arena.give_back(Piece { start: self.start, bytes: self.capacity_bytes }),
             // SAFETY: allocated in `new` with this same layout and freed only here.
-            None => unsafe { dealloc(self.start, Self::layout(self.capacity_bytes)) },
+            Origin::Allocated => unsafe { dealloc(self.start, Self::layout(self.capacity_bytes)) },
         }
     }
 }
@@ -151,8 +166,9 @@ impl Pool {
         if let Some(slab) = self.in_arena.list(size).pop() {
             return Some(slab);
         }
-        let slab =
-            |p: Piece| Arc::new(Slab { start: p.start, capacity_bytes: p.bytes, arena: Some(arena.clone()) });
+        let slab = |p: Piece| {
+            Arc::new(Slab { start: p.start, capacity_bytes: p.bytes, origin: Origin::Arena(arena.clone()) })
+        };
         if let Some(piece) = arena.cut(size) {
             return Some(slab(piece));
         }
@@ -164,12 +180,12 @@ impl Pool {
     }
 
     fn keep(&mut self, slab: Arc<Slab>) {
-        match (&slab.arena, &self.arena) {
-            (Some(theirs), Some(ours)) if Arc::ptr_eq(theirs, ours) => {
+        match (&slab.origin, &self.arena) {
+            (Origin::Arena(theirs), Some(ours)) if Arc::ptr_eq(theirs, ours) => {
                 self.in_arena.list(slab.capacity_bytes).push(slab);
             }
-            (Some(_), _) => {} // Dropping it returns it to its own thread.
-            (None, _) => self.free.keep(slab, |slab| spare().keep(slab, drop)),
+            (Origin::Arena(_) | Origin::Foreign { .. }, _) => {} // Dropping it returns it to its owner.
+            (Origin::Allocated, _) => self.free.keep(slab, |slab| spare().keep(slab, drop)),
         }
     }
 }
@@ -210,7 +226,8 @@ fn is_sole(slab: &Arc<Slab>) -> bool {
 /// ending. (If two threads drop the last two references at the same moment, neither sees itself as the last, and the
 /// memory is freed. That is harmless.)
 fn give_back(slab: Arc<Slab>) {
-    if !is_sole(&slab) {
+    // The owner of foreign memory may hold buffers itself, and must find the pool free when it is dropped.
+    if slab.is_foreign() || !is_sole(&slab) {
         return;
     }
     let _ = POOL.try_with(|pool| {
@@ -342,14 +359,14 @@ impl Buf {
 
     /// Whether the view starts at a block boundary, as O_DIRECT requires.
     pub fn is_aligned(&self) -> bool {
-        self.offset.is_multiple_of(BLOCK_BYTES)
-            && self.slab.as_ref().is_none_or(|slab| slab.capacity_bytes != SMALL_BYTES)
+        let may_be = |slab: &Arc<Slab>| slab.capacity_bytes != SMALL_BYTES && !slab.is_foreign();
+        self.offset.is_multiple_of(BLOCK_BYTES) && self.slab.as_ref().is_none_or(may_be)
     }
 
     /// Makes the memory writable again if this is its only view.
     pub fn try_into_mut(mut self) -> Result<BufMut, Buf> {
         match self.slab.take() {
-            Some(slab) if self.offset == 0 && is_sole(&slab) => {
+            Some(slab) if self.offset == 0 && !slab.is_foreign() && is_sole(&slab) => {
                 Ok(BufMut { slab: Some(slab), len: self.len })
             }
             slab => {
@@ -369,6 +386,28 @@ impl Deref for Buf {
             // BufMut to this memory exists while a Buf does.
             Some(slab) => unsafe { std::slice::from_raw_parts(slab.start.add(self.offset), self.len) },
         }
+    }
+}
+
+/// No copy.
+impl From<Bytes> for Buf {
+    fn from(bytes: Bytes) -> Buf {
+        let (start, len) = (bytes.as_ptr().cast_mut(), bytes.len());
+        let slab = Slab { start, capacity_bytes: len, origin: Origin::Foreign { _owner: bytes } };
+        Buf { slab: Some(Arc::new(slab)), offset: 0, len }
+    }
+}
+
+/// No copy: the memory returns to its pool when the last view of it is dropped.
+impl From<Buf> for Bytes {
+    fn from(buf: Buf) -> Bytes {
+        struct Owner(Buf);
+        impl AsRef<[u8]> for Owner {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+        Bytes::from_owner(Owner(buf))
     }
 }
 
@@ -418,6 +457,18 @@ mod tests {
         assert_eq!(tail[903], 7);
         assert!(whole.try_into_mut().is_err(), "a second view exists");
         assert!(tail.slice(1..2).len() == 1 && !tail.slice(1..2).is_aligned());
+    }
+
+    #[test]
+    fn bytes_become_buffers_and_back_without_a_copy_and_are_never_written_to() {
+        let bytes = Bytes::from(vec![7; 2 * BLOCK_BYTES]);
+        let buf = Buf::from(bytes.clone()).try_into_mut().expect_err("the memory is the program's");
+        assert!(buf.as_ptr() == bytes.as_ptr() && !buf.is_aligned());
+        let back = Bytes::from(buf.slice(5..9));
+        assert_eq!((back.as_ptr(), &back[..]), (bytes[5..].as_ptr(), &[7; 4][..]));
+        drop((buf, back));
+        assert!(bytes.is_unique(), "no pool has kept it");
+        assert!(Bytes::from(Buf::from(Bytes::new())).is_empty());
     }
 
     #[test]

@@ -15,6 +15,7 @@ pub mod sabotage;
 pub mod sorted;
 
 pub use buf::{BLOCK_BYTES, Buf, BufMut, is_zero, use_arena};
+pub use bytes::Bytes;
 pub use node::{
     BodyLength, Channel, ConnId, Durability, Event, FileHandle, Framing, HEAD_BYTES, Io, Node, OpId, OpenHow,
     RawFrame, Segments, TLS_FIRST_BYTE, TimerId, Timestamp,

@@ -1,5 +1,5 @@
 //! The library for programs: a [`ClientCore`] on a thread of its own, with blocking calls, and [`Cluster::submit`] for
-//! requests that complete with a closure. Payload is passed on, never copied: [`Buf`] in, [`Buf`] out.
+//! requests that complete with a closure. Payload is passed on, never copied: [`Buf`] or [`Bytes`], in and out.
 
 use crate::call::{Call, Done, FileMap, Freshness, Handle, Stats, Walked, WriteHow};
 use crate::config::ClientConfig;
@@ -7,8 +7,8 @@ use crate::core::{ClientCore, MAX_OPEN_RACES};
 use crate::data::request::ToControl;
 use crate::data::{LaneCall, LaneHandle, LaneMailbox, LaneMessage, LaneNode};
 use crate::error::{ClientError, Result};
-use shards::Buf;
 use shards::ring::{Mailbox, RingConfig, RunningShard};
+use shards::{Buf, Bytes};
 use std::cell::Cell;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex};
@@ -387,6 +387,16 @@ impl File {
     /// servers, which concurrent writes share.
     pub fn write_at(&self, offset: u64, data: Buf) -> Result<()> {
         self.call(|file, done| Call::Write { file, offset, data, how: WriteHow::default(), done })
+    }
+
+    /// [`File::read_at`] as [`Bytes`], without a copy.
+    pub fn read_bytes(&self, offset: u64, len: usize) -> Result<Bytes> {
+        self.read_at(offset, len).map(Bytes::from)
+    }
+
+    /// [`File::write_at`] from [`Bytes`]; whole blocks are sent without a copy. Elsewhere `into()` makes a [`Buf`] of them.
+    pub fn write_bytes(&self, offset: u64, data: Bytes) -> Result<()> {
+        self.write_at(offset, data.into())
     }
 
     /// Like [`File::read_at`]; `done` runs on the client's thread.

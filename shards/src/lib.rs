@@ -16,7 +16,7 @@ pub mod tls;
 
 pub use ::host::{control, device, input, machine as host, output, tap, text};
 pub use base::{
-    BLOCK_BYTES, BodyLength, Buf, BufMut, Channel, ConnId, Durability, Event, FileHandle, Framing,
+    BLOCK_BYTES, BodyLength, Buf, BufMut, Bytes, Channel, ConnId, Durability, Event, FileHandle, Framing,
     HEAD_BYTES, Io, Node, OpId, OpenHow, RawFrame, Segments, TimerId, Timestamp, count, fields, is_zero,
     node, numbers, plural, plural_as, sabotage, sorted,
 };
