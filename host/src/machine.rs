@@ -221,6 +221,20 @@ fn termination_signals() -> nix::sys::signal::SigSet {
     set
 }
 
+/// Another descriptor for the requests of a FUSE mount, with its own table of those in progress.
+#[allow(unsafe_code)]
+pub fn clone_fuse(mount: std::os::fd::BorrowedFd<'_>) -> std::io::Result<std::os::fd::OwnedFd> {
+    use std::os::fd::AsRawFd;
+    const FUSE_DEV_IOC_CLONE: u32 = 0x8004_e500;
+    let clone = std::fs::File::options().read(true).write(true).open("/dev/fuse")?;
+    let original = mount.as_raw_fd() as u32;
+    // SAFETY: the kernel reads one u32 through the pointer, which is valid during the call.
+    match unsafe { libc::ioctl(clone.as_raw_fd(), FUSE_DEV_IOC_CLONE as _, &raw const original) } {
+        0 => Ok(clone.into()),
+        _ => Err(std::io::Error::last_os_error()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

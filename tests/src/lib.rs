@@ -1,6 +1,7 @@
 //! Whole-system tests: the deterministic simulator, and real processes with a real mount.
 
 pub mod debian;
+pub mod front;
 pub mod guide;
 pub mod lossy_disk;
 pub mod names;

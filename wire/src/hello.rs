@@ -802,6 +802,20 @@ mod tests {
     const MDS: Peer = Peer::Mds { mds: MdsId(1), generation: 1 };
     const CS: Peer = Peer::CsShard { cs: CsId(1), shard: ShardIndex(0), generation: 1 };
     const MOUNT: Peer = Peer::Client { client: ClientId(1), generation: 1 };
+
+    #[test]
+    fn a_connection_replaces_those_of_its_lane_and_a_fencing_one_those_of_all() {
+        let replaces = |(lane, generation), (older_lane, older)| {
+            Peer::lane(ClientId(1), lane, generation).replaces(&Peer::lane(ClientId(1), older_lane, older))
+        };
+        for (lane, older, expected) in
+            [(0, 0, true), (2, 2, true), (2, 1, false), (0, 1, false), (1, 0, false)]
+        {
+            assert_eq!((replaces((lane, 5), (older, 4)), replaces((lane, 4), (older, 5))), (expected, false));
+        }
+        assert!(replaces((FENCING_LANE, 5), (3, 4)) && !replaces((FENCING_LANE, 4), (3, 5)));
+        assert!(replaces((0, 5), (FENCING_LANE, 4)) && !replaces((3, 5), (FENCING_LANE, 4)));
+    }
     const NONE: ClusterStamp = ClusterStamp { level: FeatureLevel::L1, id: None };
 
     fn new_cluster(n: u8) -> ClusterStamp {

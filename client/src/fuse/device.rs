@@ -1,28 +1,24 @@
 //! Requests of the kernel as read from `/dev/fuse`, and the answers to them (`linux/fuse.h`, protocol 7.40).
 //!
 //! The crate fuser mounts, does the handshake and notifies the kernel. Its event loops would only pass requests on to
-//! the client's thread, so that reads them itself (docs/decisions/013-fuse-on-the-clients-thread.md).
+//! the client's lanes, so these read them themselves (docs/decisions/013-fuse-on-the-clients-thread.md).
 //!
-//! Invariants:
-//! - each request is answered once: with EIO if nobody else answers it, for example because the client stops;
-//! - the payload of a write begins at a block boundary, and a large one is not copied.
+//! Invariant: each request is answered once: with EIO if nobody else answers it, for example because the client stops.
 
 use super::convert::Attr;
-use super::filesystem::{PstorageFs, TTL, by};
+use super::filesystem::TTL;
 use fuser::FopenFlags;
 use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use shards::numbers::ByNumber;
-use shards::ring::Guest;
-use shards::{BLOCK_BYTES, Buf, BufMut};
 use smallvec::SmallVec;
 use std::ffi::OsStr;
-use std::io::{self, IoSlice};
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::io::IoSlice;
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::mpsc::Sender;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use wire::FileId;
 
 /// Numbers of the operations.
@@ -67,24 +63,6 @@ pub mod op {
     pub const RENAME2: u32 = 45;
     pub const LSEEK: u32 = 46;
 }
-
-const HEAD_BYTES: usize = 40;
-const WRITE_BYTES: usize = 40;
-/// Where a request begins in the buffer, so that the payload of a write begins with the second block.
-const START: usize = BLOCK_BYTES - HEAD_BYTES - WRITE_BYTES;
-const BUFFER_BYTES: usize = BLOCK_BYTES + wire::MAX_IO_BYTES;
-/// A write of at least this size keeps the buffer that it came in. Smaller ones are copied into one of their own size.
-const LARGE_BYTES: usize = wire::MAX_IO_BYTES / 2;
-/// Requests handled in one turn: the thread has other work too.
-const MOST_REQUESTS: usize = 64;
-/// A program that was answered usually asks again sooner than the thread could sleep and wake up, so it looks for this
-/// long before it sleeps. After some vain looks, many are left out.
-const LINGER: Duration = Duration::from_micros(30);
-const MOST_IN_VAIN: u32 = 4;
-const LEFT_OUT: u32 = 256;
-/// How often interrupted programs are checked for being killed, and how many at once.
-const LOOK_AFTER: Duration = Duration::from_millis(100);
-const MOST_LOOKED_AT: usize = 64;
 
 /// A notification, in the place of an answer's error, and its flag.
 const NOTIFY_INVAL_ENTRY: i32 = 3;
@@ -137,7 +115,7 @@ impl<'a> Body<'a> {
         Some(OsStr::from_bytes(text))
     }
 
-    fn head(&mut self) -> Option<Head> {
+    pub fn head(&mut self) -> Option<Head> {
         let _len = self.u32()?;
         let op = self.u32()?;
         let (unique, node) = (self.u64()?, self.u64()?);
@@ -189,21 +167,49 @@ impl std::ops::Deref for Row {
     }
 }
 
-/// The mount's end of `/dev/fuse`.
-struct Device {
-    file: OwnedFd,
-    /// Threads that wait for an answer, by request.
+/// One lane's end of `/dev/fuse`. A request is answered through the end that it came from.
+pub struct Device {
+    pub file: OwnedFd,
+    /// Threads that wait for a [`Reply`], by request.
     askers: Mutex<ByNumber<u64, u32>>,
+    /// How many those are, for a look without the lock.
+    asked: AtomicUsize,
 }
 
 impl Device {
+    pub fn new(file: OwnedFd) -> Device {
+        Device { file, askers: Mutex::default(), asked: AtomicUsize::new(0) }
+    }
+
     fn askers(&self) -> MutexGuard<'_, ByNumber<u64, u32>> {
         self.askers.lock().expect("no panic under this lock")
     }
 
+    pub fn asked(&self) -> usize {
+        self.asked.load(Relaxed)
+    }
+
+    /// The thread that waits for the [`Reply`] to a request.
+    pub fn asker(&self, unique: u64) -> Option<u32> {
+        self.askers().get(&unique).copied()
+    }
+
+    pub fn reply_to(self: &Arc<Self>, head: Head) -> Reply {
+        // Nobody waits for a release, which is answered when the data is written.
+        if !matches!(head.op, op::INTERRUPT | op::FORGET | op::BATCH_FORGET | op::RELEASE) {
+            self.asked.fetch_add(usize::from(self.askers().insert(head.unique, head.pid).is_none()), Relaxed);
+        }
+        Reply { device: self.clone(), unique: head.unique }
+    }
+
     /// False if nobody waits for it.
-    fn answer(&self, unique: u64, errno: i32, data: &[u8]) -> bool {
-        self.askers().remove(&unique);
+    pub fn answer(&self, unique: u64, errno: i32, data: &[u8]) -> bool {
+        self.asked.fetch_sub(usize::from(self.askers().remove(&unique).is_some()), Relaxed);
+        self.write(unique, errno, data)
+    }
+
+    /// The same for a request that has no [`Reply`].
+    pub fn write(&self, unique: u64, errno: i32, data: &[u8]) -> bool {
         let mut head = Row::default();
         head.u32s(&[(16 + data.len()) as u32, -errno as u32]).u64s(&[unique]);
         let written = if data.len() <= head.0.capacity() - head.len() {
@@ -221,17 +227,6 @@ impl Device {
                 false
             }
         }
-    }
-
-    /// Answers a program that is being killed, so that it does not have to wait; the request goes on without it. False
-    /// if nobody waits for the answer any more.
-    fn keeps_waiting(&self, unique: u64) -> bool {
-        let asker = self.askers().get(&unique).copied();
-        let is_killed = asker.is_some_and(is_killed);
-        if is_killed {
-            self.answer(unique, libc::EINTR, &[]);
-        }
-        asker.is_some() && !is_killed
     }
 }
 
@@ -305,107 +300,7 @@ impl Drop for Reply {
     }
 }
 
-/// The mount, as a guest on the client's thread.
-pub struct Served {
-    device: Arc<Device>,
-    fs: PstorageFs,
-    buffer: BufMut,
-    /// The device was readable at the last turn: there may be more to read.
-    was_called: bool,
-    /// The last look for more than one request has found some.
-    found_more: bool,
-    /// Requests whose programs got a signal, and when these were last checked for being killed.
-    interrupted: Vec<u64>,
-    looked_at: Instant,
-    /// Told when the mount is gone; the receiver also notices when this is dropped.
-    ended: Sender<()>,
-    /// A request has come since the last look.
-    has_served: bool,
-    /// Looks in vain in a row, and those left out after them.
-    in_vain: u32,
-}
-
-impl Served {
-    /// `device`: of a mount whose handshake with the kernel is done.
-    pub fn new(device: BorrowedFd<'_>, fs: PstorageFs, ended: Sender<()>) -> io::Result<Served> {
-        fcntl(device, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-        Ok(Served {
-            device: Arc::new(Device { file: device.try_clone_to_owned()?, askers: Mutex::default() }),
-            fs,
-            buffer: BufMut::scratch(BUFFER_BYTES),
-            was_called: false,
-            found_more: false,
-            interrupted: Vec::new(),
-            looked_at: Instant::now(),
-            ended,
-            has_served: false,
-            in_vain: 0,
-        })
-    }
-
-    /// Takes a request from the kernel.
-    fn take(&mut self) -> nix::Result<()> {
-        let len = nix::unistd::read(&self.device.file, &mut self.buffer[START..])?;
-        self.has_served = true;
-        if self.request(len).is_none() {
-            tracing::warn!(len, "fuse_request_not_understood");
-        }
-        Ok(())
-    }
-
-    fn request(&mut self, len: usize) -> Option<()> {
-        let mut body = Body(&self.buffer[START..START + len]);
-        let head = body.head()?;
-        let reply = Reply { device: self.device.clone(), unique: head.unique };
-        // Nobody waits for a release, which is answered when the data is written.
-        if !matches!(head.op, op::INTERRUPT | op::FORGET | op::BATCH_FORGET | op::RELEASE) {
-            self.device.askers().insert(head.unique, head.pid);
-        }
-        match head.op {
-            op::WRITE => {
-                let (handle, offset, size, write_flags) =
-                    (body.u64()?, body.u64()?, body.u32()?, body.u32()?);
-                let (_owner, flags) = (body.u64()?, body.u32()?);
-                let data = self.payload(size as usize)?;
-                let by = by(FileId(head.node), handle);
-                self.fs.write(by, offset, data, write_flags, flags as i32, reply);
-            }
-            op::INTERRUPT => {
-                reply.none();
-                let unique = body.u64()?;
-                self.fs.interrupt(unique);
-                if self.device.keeps_waiting(unique) {
-                    self.interrupted.push(unique);
-                }
-            }
-            _ => self.fs.serve(head, body, reply)?,
-        }
-        Some(())
-    }
-
-    /// Checks interrupted programs again, in turns: the kernel only reports the first signal.
-    fn release_killed(&mut self) {
-        self.looked_at = Instant::now();
-        let device = &self.device;
-        self.interrupted.retain(|unique| device.askers().contains_key(unique));
-        let next = self.interrupted.len().min(MOST_LOOKED_AT);
-        let mut looked_at: Vec<u64> = self.interrupted.drain(..next).collect();
-        looked_at.retain(|unique| device.keeps_waiting(*unique));
-        self.interrupted.append(&mut looked_at);
-    }
-
-    /// The payload of a write.
-    fn payload(&mut self, len: usize) -> Option<Buf> {
-        let end = BLOCK_BYTES.checked_add(len).filter(|end| *end <= BUFFER_BYTES)?;
-        if len < LARGE_BYTES {
-            return Some(Buf::from_slice(&self.buffer[BLOCK_BYTES..end]));
-        }
-        let full = std::mem::replace(&mut self.buffer, BufMut::scratch(BUFFER_BYTES));
-        Some(full.freeze().slice(BLOCK_BYTES..end))
-    }
-}
-
-fn is_killed(pid: u32) -> bool {
+pub fn is_killed(pid: u32) -> bool {
     is_ending(&std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default())
 }
 
@@ -419,68 +314,6 @@ fn is_ending(status: &str) -> bool {
         u64::from_str_radix(signals.trim(), 16).is_ok_and(|signals| signals & 1 << (libc::SIGKILL - 1) != 0)
     };
     !status.is_empty() && !has_memory || pending.any(has_kill)
-}
-
-impl Guest for Served {
-    fn descriptor(&self) -> RawFd {
-        self.device.file.as_raw_fd()
-    }
-
-    fn turn(&mut self, is_called: bool) -> bool {
-        if !self.interrupted.is_empty() && self.looked_at.elapsed() >= LOOK_AFTER {
-            self.release_killed();
-        }
-        // The first request is handled before others are looked for. If there are probably none, the next poll has to
-        // tell.
-        let looks = std::mem::replace(&mut self.was_called, is_called)
-            && (std::mem::take(&mut self.found_more) || self.device.askers().len() > 1);
-        let most = if looks { MOST_REQUESTS } else { usize::from(is_called) };
-        for _ in 0..most {
-            match self.take() {
-                Ok(()) => self.found_more |= looks,
-                Err(Errno::EAGAIN) => break,
-                // The request was withdrawn meanwhile.
-                Err(Errno::EINTR | Errno::ENOENT) => {}
-                Err(error) => {
-                    if error != Errno::ENODEV {
-                        tracing::error!(%error, "fuse_failed");
-                    }
-                    let _ = self.ended.send(()); // Unmounted.
-                    return false;
-                }
-            }
-        }
-        true
-    }
-
-    fn linger(&mut self, is_idle: bool) -> bool {
-        // Only after requests that were answered at once: who waits for a server does not ask again, and the answer of
-        // the server should find a free core. A program that waits for a lock (SETLKW) turns this off.
-        let has_served = std::mem::take(&mut self.has_served);
-        if !is_idle || !has_served || !self.device.askers().is_empty() {
-            return false;
-        }
-        if self.in_vain >= MOST_IN_VAIN {
-            self.in_vain = (self.in_vain + 1) % (MOST_IN_VAIN + LEFT_OUT);
-            return false;
-        }
-        let began = Instant::now();
-        while began.elapsed() < LINGER {
-            if self.take().is_ok() {
-                self.found_more = true;
-                self.in_vain = 0;
-                return true;
-            }
-        }
-        self.in_vain += 1;
-        false
-    }
-
-    fn sleep(&self) -> bool {
-        true
-    }
-
-    fn awake(&self) {}
 }
 
 #[cfg(test)]

@@ -172,6 +172,16 @@ pub fn open_flags(flags: i32) -> FopenFlags {
     how
 }
 
+/// What a write with these flags of the request and of the open file asks for.
+pub fn write_how(write_flags: u32, flags: i32) -> WriteHow {
+    WriteHow {
+        sync: flags & (libc::O_SYNC | libc::O_DSYNC) != 0,
+        drops_privileges: write_flags & WRITE_KILLS_PRIVILEGES != 0,
+        // A program that bypasses the kernel's cache expects its data to be durable.
+        may_wait: flags & libc::O_DIRECT == 0,
+    }
+}
+
 /// Requests the features of the kernel that the mount uses.
 pub fn negotiate(config: &mut KernelConfig) {
     let wanted = [
@@ -211,7 +221,15 @@ impl PstorageFs {
         PstorageFs { mailbox, names, syncs_names, directories: OpenDirectories::default(), info, pages }
     }
 
-    /// Serves everything but writes. `None`: the request is too short; the reply is an error, sent when it is dropped.
+    pub fn is_info(&self, node: u64) -> bool {
+        self.info.has(node)
+    }
+
+    pub fn forget_pages(&self, file: FileId) {
+        self.pages.forget(file);
+    }
+
+    /// Serves everything but writes, and reads of stored files. `None`: the request is too short; the reply is an error, sent when it is dropped.
     pub fn serve(&self, head: Head, mut body: Body<'_>, reply: Reply) -> Option<()> {
         let file = FileId(head.node);
         match head.op {
@@ -255,7 +273,7 @@ impl PstorageFs {
             op::CREATE => self.create(head, body, reply)?,
             op::READ => {
                 let (handle, offset, len) = (body.u64()?, body.u64()?, body.u32()?);
-                self.read(file, handle, offset, len, reply);
+                self.info.read(handle, offset, len, reply);
             }
             op::FLUSH => self.flush(file, body.u64()?, reply),
             op::RELEASE => self.release(file, body, reply)?,
@@ -541,32 +559,9 @@ impl PstorageFs {
         Some(())
     }
 
-    fn read(&self, file: FileId, handle: u64, offset: u64, len: u32, reply: Reply) {
-        if self.info.has(file.0) {
-            return self.info.read(handle, offset, len, reply);
-        }
-        self.mailbox.send(by(file, handle).asks(Call::Read {
-            file,
-            offset,
-            len: len as usize,
-            done: Box::new(move |data: Result<Buf>| match data {
-                Ok(data) => {
-                    reply.data(&data);
-                }
-                Err(error) => reply.error(convert::errno(&error)),
-            }),
-        }));
-    }
-
-    pub fn write(&self, by: Handle, offset: u64, data: Buf, write_flags: u32, flags: i32, reply: Reply) {
+    /// A buffered write, or an append.
+    pub fn write(&self, by: Handle, offset: u64, data: Buf, how: WriteHow, appends: bool, reply: Reply) {
         let (file, len) = (by.file, data.len() as u32);
-        let has = |any: i32| flags & any != 0;
-        let how = WriteHow {
-            sync: has(libc::O_SYNC | libc::O_DSYNC),
-            drops_privileges: write_flags & WRITE_KILLS_PRIVILEGES != 0,
-            // A program that bypasses the kernel's cache expects its data to be durable.
-            may_wait: !has(libc::O_DIRECT),
-        };
         let pages = self.pages.clone();
         let done = move |at: Result<u64>| match at {
             Ok(at) => {
@@ -578,7 +573,7 @@ impl PstorageFs {
             Err(error) => reply.error(convert::errno(&error)),
         };
         // A write that the kernel sends in parts arrives in order.
-        let call = if has(libc::O_APPEND) {
+        let call = if appends {
             Call::Append { file, offset, data, how, done: Box::new(done) }
         } else {
             let done = Box::new(move |written: Result<()>| done(written.map(|()| offset)));

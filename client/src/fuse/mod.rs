@@ -3,6 +3,7 @@
 //! | file | subject |
 //! |---|---|
 //! | [`device`] | requests of the kernel and replies to them, in the format of `/dev/fuse` |
+//! | [`served`], [`lanes`] | the front end on each lane, which submits reads and direct writes; order among lanes |
 //! | [`filesystem`] | the operations; each hands one call to the core and returns |
 //! | [`create`] | `open` with `O_CREAT`, while other hosts create the same name |
 //! | [`convert`] | attributes, times and errors between the cluster and FUSE |
@@ -14,7 +15,7 @@
 //! | [`xattr`] | extended attributes, and the cluster's own as `user.pstorage.*` |
 //! | [`options`] | the options of `-o` |
 //!
-//! The client's own thread serves the kernel and never waits for it: a reply is sent when its call ends, so any number
+//! The client's lanes serve the kernel and never wait for it: a reply is sent when its call ends, so any number
 //! of requests can be in progress.
 //!
 //! Caching: a file opened with O_DIRECT bypasses the kernel's cache, with parallel writes. Others use it in
@@ -34,10 +35,12 @@ mod device;
 mod directory;
 mod filesystem;
 mod info;
+mod lanes;
 mod names;
 mod options;
 mod pages;
 mod retries;
+mod served;
 mod threads;
 mod xattr;
 
@@ -122,6 +125,7 @@ impl Mounted {
 
 /// Mounts the cluster at `dir`, an absolute path without links.
 pub fn mount(cluster: &Cluster, name: &str, dir: &Path, options: &MountOptions) -> io::Result<Mounted> {
+    let lanes = cluster.lanes(options.lane_count()).map_err(io::Error::other)?;
     let can_expire = Arc::new(AtomicBool::new(false));
     let greeter = Greeter { can_expire: can_expire.clone() };
     let session = Session::new(greeter, dir, &config(&format!("pstorage://{name}"), options))?;
@@ -131,7 +135,13 @@ pub fn mount(cluster: &Cluster, name: &str, dir: &Path, options: &MountOptions) 
     let names = names::Names::new(cluster.mailbox(), options.overrides, pages.clone(), can_expire);
     let fs = filesystem::PstorageFs::new(cluster.mailbox(), options, info, pages.clone(), names);
     let (tell, ended) = channel();
-    cluster.mailbox().host(Box::new(device::Served::new(session.as_fd(), fs, tell)?));
+    let (fs, mut tell) = (Arc::new(fs), Some(tell));
+    for (lane, peers) in lanes.iter().zip(lanes::Peers::all(lanes.len())) {
+        // Where `/dev/fuse` can't be opened, lanes share one descriptor, and with it a lock in the kernel.
+        let clone = tell.is_none().then(|| shards::host::clone_fuse(session.as_fd()).ok()).flatten();
+        let device = clone.map_or_else(|| session.as_fd().try_clone_to_owned(), Ok)?;
+        lane.host(Box::new(served::Served::new(device, fs.clone(), peers, tell.take())?));
+    }
     let place = MountPoint::at(dir);
     place.read_far_ahead();
     Ok(Mounted { session, pages, ended, place })

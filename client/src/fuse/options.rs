@@ -1,6 +1,7 @@
 //! The options of `-o`, and the owner and mode shown in place of the stored ones.
 
 pub use super::convert::Overrides;
+use crate::MAX_LANES;
 use crate::config::CacheConfig;
 use fuser::MountOption;
 use nix::mount::MsFlags;
@@ -21,6 +22,8 @@ pub struct MountOptions {
     pub timeout_s: Option<u64>,
     /// `slow=MS`: requests that take longer are logged.
     pub slow_request_ms: Option<u64>,
+    /// `lanes=N`: threads that serve the kernel; see [`MountOptions::lane_count`].
+    pub lanes: Option<usize>,
     /// `log=FILE`, `-l FILE`.
     pub log: Option<PathBuf>,
     /// `loglevel=LEVEL`: how much the log says.
@@ -35,7 +38,7 @@ pub struct MountOptions {
 
 const KNOWN: &str = "ro, rw, dev, nodev, suid, nosuid, exec, noexec, atime, noatime, sync, async, dirsync, \
                      remount, allow_other, only_owner, nonempty, timeout=SECONDS, slow=MS, log=FILE, \
-                     loglevel=LEVEL, cache=FILE, cachesize=MB, metrics=IP:PORT, metrics_open";
+                     loglevel=LEVEL, lanes=N, cache=FILE, cachesize=MB, metrics=IP:PORT, metrics_open";
 
 /// What the kernel decides: the word, the option for a new mount, and the flag that changes an existing one.
 static FLAGS: [(&str, MountOption, MsFlags, bool); 14] = [
@@ -81,6 +84,11 @@ impl MountOptions {
                 (_, Some(("slow", ms))) => {
                     self.slow_request_ms = Some(input::milliseconds(0..=u64::MAX)(ms).map_err(named)?);
                 }
+                (_, Some(("lanes", count))) => {
+                    let count =
+                        input::trim(count).parse().ok().filter(|count| (1..=MAX_LANES).contains(count));
+                    self.lanes = Some(count.ok_or_else(|| expected("a number from 1 to 16"))?);
+                }
                 (_, Some(("log", file))) => self.log = Some(file.into()),
                 (_, Some(("loglevel", said))) => {
                     let level = ["error", "warn", "info", "debug"]
@@ -124,6 +132,13 @@ impl MountOptions {
             }
         }
         flags
+    }
+
+    /// By default a lane for every eight cores, and at most four: each request wakes all idle lanes, and the cores
+    /// belong to virtual machines. With a read cache, one: the control node does all reads and writes then.
+    pub fn lane_count(&self) -> usize {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        self.lanes.unwrap_or(if self.cache.is_some() { 1 } else { (cores / 8).clamp(1, 4) })
     }
 
     /// `-o sync`, `-o dirsync`.
@@ -175,6 +190,11 @@ mod tests {
         assert!(options.nonempty && options.timeout_s == Some(5));
         assert!(options.add("bogus").unwrap_err().contains("known are"));
         assert!(options.add("timeout=0").is_err());
+        for bad in ["lanes=0", "lanes=17", "lanes=x"] {
+            assert!(options.add(bad).unwrap_err().contains("1 to 16"), "{bad}");
+        }
+        options.add("lanes=16").unwrap();
+        assert_eq!(options.lane_count(), 16);
         options.add("loglevel=debug").unwrap();
         assert_eq!(options.log_level, Some("debug"));
         assert!(options.add("loglevel=loud").unwrap_err().contains("warn, info"));

@@ -4,7 +4,7 @@
 //! search begins.
 
 use super::campaign::catch_panic;
-use super::{Options, disasters, hosts, run, stale_copies};
+use super::{Options, disasters, hosts, lane_races, run, stale_copies};
 use shards::sabotage::{Sabotage, Sabotage::*, choose};
 use std::fmt;
 use std::sync::OnceLock;
@@ -53,6 +53,9 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (TrustRestoredSets, Quick, Scenario(disasters::outdated_copy), 1),
     (ForgetBindings, Quick, Scenario(disasters::outdated_copy), 1),
     (ObeyLostQuorum, Quick, Scenario(disasters::outdated_copy), 1),
+    (LaneIgnoresRecall, Quick, Scenario(lane_races::permits_are_recalled), 1),
+    (LaneIgnoresClaims, Quick, Scenario(lane_races::sector_meets_block), 1),
+    (LaneIsNotFenced, Quick, Scenario(lane_races::write_arrives_late), 1),
     (IgnoreVersions, Slow, BadReplicas, 1),
 ];
 

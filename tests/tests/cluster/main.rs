@@ -24,6 +24,7 @@ mod first_start;
 mod gateways;
 mod health;
 mod iscsi;
+mod lanes;
 mod license;
 mod local_cluster;
 mod mds_disk;

@@ -3,6 +3,7 @@
 mod disasters;
 mod hosts;
 mod instructions;
+mod lanes;
 mod mutants;
 mod seeds;
 mod stale_copies;

@@ -137,3 +137,49 @@ fn requests_in_steady_state_allocate_nothing() {
     assert!(writes < 2.0, "writes of one block");
     assert!(large_writes < 16.0, "writes of 1 MiB, whose 256 checksums take memory of their own");
 }
+
+/// Batches of requests on one lane, and how many of them the lane's thread gets through without an allocation. Its timers
+/// allocate a little, whatever the load.
+fn clean_batches(lane: &client::LaneHandle, volume: &client::Volume, blocks: usize) -> u32 {
+    const WARM_UP: u32 = 20;
+    let (tell, hear) = std::sync::mpsc::channel();
+    let (mut batch, mut clean, mut before) = (0, 0, 0);
+    let batches = move |results: &[client::Result<client::Outcome>], next: &mut Vec<client::Request>| {
+        count_this_thread();
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+        clean += u32::from(batch > WARM_UP && allocations() == before);
+        (batch, before) = (batch + 1, allocations());
+        if batch > WARM_UP + 100 {
+            return tell.send(clean).unwrap();
+        }
+        for n in 0..4 {
+            let (offset, len) = ((n * blocks * BLOCK_BYTES) as u64, blocks * BLOCK_BYTES);
+            next.push(match (n as u32 + batch) % 2 {
+                0 => client::Request::Read { offset, len },
+                _ => client::Request::Write { offset, data: BufMut::zeroed(len).freeze() },
+            });
+        }
+    };
+    pstorage_tests::front::run_on(lane, volume, Box::new(batches));
+    hear.recv_timeout(6 * PATIENCE).unwrap()
+}
+
+#[test]
+fn reads_and_overwrites_on_a_lane_allocate_nothing() {
+    let _alone = crate::alone();
+    let c = crate::common::Cluster::new("lane-allocations");
+    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--replicas", "1"]);
+    let config = client::setup::load(c.dir.path("etc").as_ref(), "local").unwrap();
+    let cluster = client::Cluster::connect(config).unwrap();
+    let volume = client::Volume::create(&cluster, "disk", 1 << 20).unwrap();
+    // The control node's lane comes last: from then on its thread is counted too.
+    for (number, lane) in cluster.lanes(2).unwrap().iter().enumerate().rev() {
+        for blocks in [1, 16] {
+            let clean = clean_batches(lane, &volume, blocks);
+            println!("lane {number}, {blocks} blocks: {clean} of 100 batches without an allocation");
+            // An allocation for each request would leave none.
+            assert!(clean >= 25, "lane {number}, requests of {blocks} blocks");
+        }
+    }
+    cluster.close().unwrap();
+}

@@ -1,0 +1,293 @@
+//! The mount as a front end on one lane: it reads the kernel's requests, submits reads and direct writes to the lane,
+//! and hands all others to [`PstorageFs`].
+//!
+//! Invariant: the payload of a write begins at a block boundary, and a large one is not copied.
+
+use super::convert;
+use super::device::{Body, Device, Head, is_killed, op};
+use super::filesystem::{PstorageFs, by, write_how};
+use super::lanes::Peers;
+use crate::call::WriteHow;
+use crate::data::{Completion, FrontEnd, Outcome, Queue, Request};
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use shards::numbers::ByNumber;
+use shards::{BLOCK_BYTES, Buf, BufMut};
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+use std::time::{Duration, Instant};
+use wire::FileId;
+
+const HEAD_BYTES: usize = 40;
+const WRITE_BYTES: usize = 40;
+/// Where a request begins in the buffer, so that the payload of a write begins with the second block.
+const START: usize = BLOCK_BYTES - HEAD_BYTES - WRITE_BYTES;
+const BUFFER_BYTES: usize = BLOCK_BYTES + wire::MAX_IO_BYTES;
+/// A write of at least this size keeps the buffer that it came in. Smaller ones are copied into one of their own size.
+const LARGE_BYTES: usize = wire::MAX_IO_BYTES / 2;
+/// Requests handled in one turn: the thread has other work too.
+const MAX_REQUESTS: usize = 64;
+/// A program that was answered usually asks again sooner than the thread could sleep and wake up, so it looks for this
+/// long before it sleeps. After some vain looks, many are left out.
+const LINGER: Duration = Duration::from_micros(30);
+const MAX_IN_VAIN: u32 = 4;
+const LEFT_OUT: u32 = 256;
+/// How often interrupted programs are checked for being killed, and how many at once.
+const LOOK_AFTER: Duration = Duration::from_millis(100);
+const MAX_LOOKED_AT: usize = 64;
+
+/// A request that was submitted to the lane.
+struct Submitted {
+    file: FileId,
+    /// The thread that waits for it; `None` once that was killed.
+    asker: Option<u32>,
+    len: u32,
+}
+
+pub struct Served {
+    device: Arc<Device>,
+    fs: Arc<PstorageFs>,
+    peers: Peers,
+    buffer: BufMut,
+    /// By the kernel's number, which is also the tag.
+    submitted: ByNumber<u64, Submitted>,
+    /// The device was readable at the last turn: there may be more to read.
+    was_called: bool,
+    /// The last look for more than one request has found some.
+    found_more: bool,
+    /// Requests whose programs got a signal, and when these were last checked for being killed.
+    interrupted: Vec<u64>,
+    looked_at: Instant,
+    /// On the control node's lane: told when the mount is gone; the receiver also notices when this is dropped.
+    ended: Option<Sender<()>>,
+    /// A request has come since the last look.
+    has_served: bool,
+    /// Looks in vain in a row, and those left out after them.
+    in_vain: u32,
+}
+
+impl Served {
+    /// `device`: of a mount whose handshake with the kernel is done.
+    pub fn new(
+        device: OwnedFd,
+        fs: Arc<PstorageFs>,
+        peers: Peers,
+        ended: Option<Sender<()>>,
+    ) -> io::Result<Served> {
+        fcntl(&device, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+        Ok(Served {
+            device: Arc::new(Device::new(device)),
+            fs,
+            peers,
+            buffer: BufMut::scratch(BUFFER_BYTES),
+            submitted: ByNumber::default(),
+            was_called: false,
+            found_more: false,
+            interrupted: Vec::new(),
+            looked_at: Instant::now(),
+            ended,
+            has_served: false,
+            in_vain: 0,
+        })
+    }
+
+    /// Requests of this lane that programs wait for.
+    fn unanswered(&self) -> usize {
+        self.submitted.len() + self.device.asked()
+    }
+
+    /// Takes a request from the kernel.
+    fn take(&mut self, queue: &mut Queue<'_>) -> nix::Result<()> {
+        self.peers.begin_reading();
+        let read = nix::unistd::read(&self.device.file, &mut self.buffer[START..]);
+        if let Ok(len) = read {
+            self.has_served = true;
+            if self.request(queue, len).is_none() {
+                tracing::warn!(len, "fuse_request_not_understood");
+            }
+        }
+        self.peers.end();
+        read.map(drop)
+    }
+
+    fn request(&mut self, queue: &mut Queue<'_>, len: usize) -> Option<()> {
+        let mut body = Body(&self.buffer[START..START + len]);
+        let head = body.head()?;
+        self.peers.has_read(head.unique);
+        let is_taken = match head.op {
+            op::WRITE => self.write(queue, head, len),
+            op::READ if !self.fs.is_info(head.node) => self.read(queue, head, len),
+            op::INTERRUPT => {
+                let unique = body.u64()?;
+                self.peers.wait_for_turn(head.unique);
+                self.fs.interrupt(unique);
+                self.peers.interrupt(unique);
+                return Some(());
+            }
+            _ => {
+                self.peers.wait_for_turn(head.unique);
+                return self.fs.serve(head, body, self.device.reply_to(head));
+            }
+        };
+        if is_taken.is_none() {
+            self.device.write(head.unique, libc::EIO, &[]);
+        }
+        is_taken
+    }
+
+    fn read(&mut self, queue: &mut Queue<'_>, head: Head, len: usize) -> Option<()> {
+        let mut body = Body(&self.buffer[START + HEAD_BYTES..START + len]);
+        let (handle, offset, len) = (body.u64()?, body.u64()?, body.u32()?);
+        let file = FileId(head.node);
+        self.submitted.insert(head.unique, Submitted { file, asker: Some(head.pid), len });
+        let request = Request::Read { offset, len: len as usize };
+        queue.submit_to_file(by(file, handle), head.unique, request, WriteHow::default());
+        Some(())
+    }
+
+    fn write(&mut self, queue: &mut Queue<'_>, head: Head, len: usize) -> Option<()> {
+        let mut body = Body(&self.buffer[START + HEAD_BYTES..START + len]);
+        let (handle, offset, len, write_flags) = (body.u64()?, body.u64()?, body.u32()?, body.u32()?);
+        let (_owner, flags) = (body.u64()?, body.u32()? as i32);
+        let (file, data) = (FileId(head.node), self.payload(len as usize)?);
+        let (how, appends) = (write_how(write_flags, flags), flags & libc::O_APPEND != 0);
+        if how.may_wait || appends {
+            self.peers.wait_for_turn(head.unique);
+            self.fs.write(by(file, handle), offset, data, how, appends, self.device.reply_to(head));
+        } else {
+            self.submitted.insert(head.unique, Submitted { file, asker: Some(head.pid), len });
+            queue.submit_to_file(by(file, handle), head.unique, Request::Write { offset, data }, how);
+        }
+        Some(())
+    }
+
+    /// The payload of a write.
+    fn payload(&mut self, len: usize) -> Option<Buf> {
+        let end = BLOCK_BYTES.checked_add(len).filter(|end| *end <= BUFFER_BYTES)?;
+        if len < LARGE_BYTES {
+            return Some(Buf::from_slice(&self.buffer[BLOCK_BYTES..end]));
+        }
+        let full = std::mem::replace(&mut self.buffer, BufMut::scratch(BUFFER_BYTES));
+        Some(full.freeze().slice(BLOCK_BYTES..end))
+    }
+
+    fn answer_completed(&mut self, queue: &mut Queue<'_>) {
+        while let Some(Completion { tag, result }) = queue.completion() {
+            let Submitted { file, len, .. } = self.submitted.remove(&tag).expect("a request completes once");
+            match result {
+                Ok(Outcome::Data(data)) => _ = self.device.write(tag, 0, &data),
+                Ok(_) => {
+                    // Written, but the program was killed.
+                    if !self.device.write(tag, 0, [len, 0].map(u32::to_ne_bytes).as_flattened()) {
+                        self.fs.forget_pages(file);
+                    }
+                }
+                Err(error) => _ = self.device.write(tag, convert::errno(&error), &[]),
+            }
+        }
+    }
+
+    /// The thread that waits for a request of this lane.
+    fn asker(&self, unique: u64) -> Option<u32> {
+        self.submitted.get(&unique).map_or_else(|| self.device.asker(unique), |submitted| submitted.asker)
+    }
+
+    /// Answers a program that is being killed, so that it does not have to wait; the request goes on without it. False
+    /// if nobody waits for the answer any more.
+    fn keeps_waiting(&mut self, unique: u64) -> bool {
+        let Some(asker) = self.asker(unique) else { return false };
+        if !is_killed(asker) {
+            return true;
+        }
+        if let Some(submitted) = self.submitted.get_mut(&unique) {
+            submitted.asker = None;
+        }
+        self.device.answer(unique, libc::EINTR, &[]);
+        false
+    }
+
+    /// Checks interrupted programs at once, and then again in turns: the kernel only reports the first signal.
+    fn release_killed(&mut self) {
+        let mut due = self.peers.take_interrupts();
+        if !self.interrupted.is_empty() && self.looked_at.elapsed() >= LOOK_AFTER {
+            self.looked_at = Instant::now();
+            let mut interrupted = std::mem::take(&mut self.interrupted);
+            interrupted.retain(|unique| self.asker(*unique).is_some());
+            due.extend(interrupted.drain(..interrupted.len().min(MAX_LOOKED_AT)));
+            self.interrupted = interrupted;
+        }
+        for unique in due {
+            if self.keeps_waiting(unique) {
+                self.interrupted.push(unique);
+            }
+        }
+    }
+}
+
+impl FrontEnd for Served {
+    fn descriptor(&self) -> RawFd {
+        self.device.file.as_raw_fd()
+    }
+
+    fn turn(&mut self, queue: &mut Queue<'_>, is_called: bool) -> bool {
+        self.answer_completed(queue);
+        // The first request is handled before others are looked for. If there are probably none, the next poll has to
+        // tell.
+        let looks = std::mem::replace(&mut self.was_called, is_called)
+            && (std::mem::take(&mut self.found_more) || self.unanswered() > 1);
+        let most = if looks { MAX_REQUESTS } else { usize::from(is_called) };
+        for _ in 0..most {
+            match self.take(queue) {
+                Ok(()) => self.found_more |= looks,
+                Err(Errno::EAGAIN) => break,
+                // The request was withdrawn meanwhile.
+                Err(Errno::EINTR | Errno::ENOENT) => {}
+                Err(error) => {
+                    if error != Errno::ENODEV {
+                        tracing::error!(%error, "fuse_failed");
+                    }
+                    if let Some(ended) = &self.ended {
+                        let _ = ended.send(()); // Unmounted.
+                    }
+                    return false;
+                }
+            }
+        }
+        self.answer_completed(queue);
+        self.release_killed();
+        true
+    }
+
+    fn linger(&mut self, queue: &mut Queue<'_>, is_idle: bool) -> bool {
+        // Only after requests that the control node has answered at once: who waits for a server does not ask again,
+        // and the answer of the server should find a free core. A program that waits for a lock (SETLKW) turns this off.
+        let has_served = std::mem::take(&mut self.has_served);
+        if !is_idle || !has_served || self.unanswered() > 0 || self.ended.is_none() {
+            return false;
+        }
+        if self.in_vain >= MAX_IN_VAIN {
+            self.in_vain = (self.in_vain + 1) % (MAX_IN_VAIN + LEFT_OUT);
+            return false;
+        }
+        let began = Instant::now();
+        while began.elapsed() < LINGER {
+            if self.take(queue).is_ok() {
+                self.found_more = true;
+                self.in_vain = 0;
+                return true;
+            }
+        }
+        self.in_vain += 1;
+        false
+    }
+}
+
+impl Drop for Served {
+    fn drop(&mut self) {
+        for unique in self.submitted.keys() {
+            self.device.write(*unique, libc::EIO, &[]);
+        }
+    }
+}
