@@ -63,6 +63,8 @@ struct Conn {
     agreed: Option<Agreed>,
     /// A shard has said that the cluster's stamp is on its disk.
     has_recorded: bool,
+    /// The connecting side has said that it has the identity, which it lacked in the handshake.
+    has_confirmed_identity: bool,
     /// A shard has registered on it.
     is_registered: bool,
 }
@@ -77,8 +79,13 @@ impl Conn {
             heard: now,
             agreed: None,
             has_recorded: false,
+            has_confirmed_identity: false,
             is_registered: false,
         }
+    }
+
+    fn has_identity(&self) -> bool {
+        self.has_confirmed_identity || self.agreed.as_ref().is_some_and(|agreed| agreed.stamp.id.is_some())
     }
 
     /// Whether it is told of a new stamp. Other metadata servers have it in their logs.
@@ -394,7 +401,9 @@ impl Net {
                 }
                 Kind::Pong => Vec::new(),
                 Kind::ClusterStamp => {
-                    entry.has_recorded = wire::decode!(ClusterStamp, &frame.meta) == Ok(self.rules.stamp);
+                    let stamp = wire::decode!(ClusterStamp, &frame.meta);
+                    entry.has_recorded = stamp == Ok(self.rules.stamp);
+                    entry.has_confirmed_identity = stamp.is_ok_and(|stamp| stamp.id.is_some());
                     Vec::new()
                 }
                 Kind::Identify => {
@@ -662,6 +671,30 @@ impl Net {
     /// Whether the shard at the other end has the cluster's stamp on its disk.
     pub fn has_recorded(&self, conn: ConnId) -> bool {
         self.conns.get(&conn).is_some_and(|c| c.has_recorded)
+    }
+
+    /// Whether the client at the other end would show the cluster's identity in its next handshake.
+    pub fn has_identity(&self, conn: ConnId) -> bool {
+        self.conns.get(&conn).is_some_and(Conn::has_identity)
+    }
+
+    pub fn mds_has_identity(&self, id: MdsId) -> bool {
+        self.conns
+            .values()
+            .any(|c| matches!(c.role, Role::Peer(Peer::Mds { mds, .. }) if mds == id) && c.has_identity())
+    }
+
+    /// Tells each other metadata server once that this one has the identity on its disk.
+    pub fn confirm_identity(&mut self, recorded: ClusterStamp, io: &mut dyn Io) {
+        for conn in self.lines.values().filter(|line| line.peer.is_some()).filter_map(|line| line.conn) {
+            if self
+                .conns
+                .get_mut(&conn)
+                .is_some_and(|c| !std::mem::replace(&mut c.has_confirmed_identity, true))
+            {
+                io.send(conn, recorded.frame().into_raw());
+            }
+        }
     }
 
     /// The peer says that it knows this generation of the cluster's keys.

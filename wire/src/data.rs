@@ -8,7 +8,7 @@
 //! | bytes | field |
 //! |---|---|
 //! | 0..8 | lease of the file (fencing: a CS refuses one smaller than the largest it has seen for the chunk) |
-//! | 8..16 | sequence (Forward: of this write; Prepare: 0; replies: highest stored) |
+//! | 8..16 | sequence (Forward, WriteDone: of this write; a client's request: the last one acknowledged to it; replies: highest stored) |
 //! | 16..24 | committed: all sequences up to it are on all in-sync replicas |
 //! | 24..28 | number of block CRCs |
 //! | 28..32 | bytes of the grant in front of them |

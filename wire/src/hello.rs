@@ -186,6 +186,8 @@ fn check_identity(sides: [(Peer, ClusterStamp); 2]) -> Result<(), HandshakeFaile
             format!("the two sides belong to different clusters of the same name ({ids})"),
         )
     };
+    // Level 3 begins only when all metadata servers and clients have the identity.
+    let is_known_to_all = sides.iter().any(|(_, stamp)| stamp.level >= FeatureLevel::L3);
     match sides.map(|(peer, stamp)| (peer, stamp.id)) {
         [(_, Some(one)), (_, Some(other))] if one.compare(other).is_none() => {
             Err(foreign(format!("identities {one} and {other}")))
@@ -194,6 +196,9 @@ fn check_identity(sides: [(Peer, ClusterStamp); 2]) -> Result<(), HandshakeFaile
             // A command or a new client goes by the name.
             (_, Peer::Tool) => Ok(()),
             _ if !id.is_upgraded() => Err(foreign(format!("one has the identity {id}, the other none"))),
+            (Peer::Mds { .. }, Peer::Mds { .. }) | (_, Peer::Client { .. }) if is_known_to_all => {
+                Err(foreign(format!("one has the identity {id}, the other none")))
+            }
             // It learns the identity from the others' log.
             (Peer::Mds { .. }, Peer::Mds { .. }) => Ok(()),
             (_, Peer::Mds { .. }) => Err(fail(
@@ -921,6 +926,17 @@ mod tests {
         assert_eq!((agreed.map(|a| a.version), versions), ([3, 3], vec![2, 3, 3, 2]));
         let refused = meet((CS, 3, upgraded(2)), (MDS, VERSION, raised)).unwrap_err();
         assert!(refused.status == Status::Version && refused.reason.contains("feature level 3"));
+    }
+
+    #[test]
+    fn from_level_3_on_metadata_servers_and_clients_must_show_the_identity() {
+        let raised = ClusterStamp { level: FeatureLevel::L3, ..upgraded(2) };
+        for (lacks, knows) in [(MDS, MDS), (MOUNT, MDS), (MOUNT, CS)] {
+            assert!(meet((lacks, VERSION, NONE), (knows, VERSION, upgraded(2))).is_ok());
+            let status =
+                meet((lacks, VERSION, NONE), (knows, VERSION, raised)).map_err(|failed| failed.status);
+            assert_eq!(status.err(), Some(Status::WrongCluster), "{lacks:?} at {knows:?}");
+        }
     }
 
     #[test]

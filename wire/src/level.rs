@@ -164,6 +164,11 @@ impl ClusterStamp {
             .is_some_and(|(ours, theirs)| ours.compare(theirs).is_some_and(|order| order.is_lt()))
     }
 
+    /// Whether a metadata server or client that gets this stamp says so: the next level refuses those without it.
+    pub fn awaits_confirmation(&self) -> bool {
+        self.level == FeatureLevel::L2 && self.id.is_some_and(ClusterId::is_upgraded)
+    }
+
     /// Checks a stamp that was read from a server's directory.
     pub fn check(&self) -> Result<(), String> {
         match (FeatureLevel::L1..=FeatureLevel::NEWEST).contains(&self.level) {

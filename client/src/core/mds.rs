@@ -466,7 +466,8 @@ impl ClientCore {
             Kind::ClusterStamp => match wire::decode!(ClusterStamp, &frame.meta) {
                 Ok(stamp) => {
                     self.mds.offered = stamp;
-                    self.follow_stamp();
+                    self.follow_stamp(io);
+                    self.update_lanes(io);
                 }
                 Err(why) => self.mds_next(io, format!("sent a malformed stamp: {why}"), None, None),
             },
@@ -581,9 +582,12 @@ impl ClientCore {
 
     /// Takes level and identity from the master that holds the session. Any other server may be left over from an
     /// earlier cluster of the same name.
-    fn follow_stamp(&mut self) {
+    fn follow_stamp(&mut self, io: &mut dyn Io) {
         if let Some(stamp) = self.stamp().merge(self.mds.offered).filter(|_| self.mds.master().is_some()) {
             (self.level, self.mds.cluster_id) = (stamp.level, stamp.id);
+            if let Some(conn) = self.mds.conn().filter(|_| stamp.awaits_confirmation()) {
+                io.send(conn, stamp.frame().into_raw());
+            }
         }
     }
 
@@ -592,7 +596,7 @@ impl ClientCore {
             self.mds.link = Link::Ready { conn, addr };
             tracing::info!(%addr, "mds_ready");
         }
-        self.follow_stamp();
+        self.follow_stamp(io);
         self.mds.tried_in_vain = 0;
         self.mds.failures.clear();
         (self.mds.confirmed, self.mds.has_slept) = (self.mds.last_alive, false);

@@ -13,7 +13,10 @@ impl CsShard {
         }
         self.replication.set_level(self.level);
         let never_ran_0_1 = self.rules.stamp.id.is_some_and(|id| !id.is_upgraded());
-        let halts = never_ran_0_1 && !self.config.accepts_loss;
-        self.replication.set_doubt(if halts { Doubt::Halts } else { Doubt::Leads });
+        self.replication.set_doubt(match (self.config.accepts_loss, never_ran_0_1) {
+            (true, _) => Doubt::Leads,
+            (false, false) => Doubt::HaltsForClients,
+            (false, true) => Doubt::Halts,
+        });
     }
 }

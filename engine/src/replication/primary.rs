@@ -20,7 +20,7 @@ use super::reconcile::Reconciliation;
 use super::request::{Body, ClientRequest, done_kind};
 use super::set::ReplicaSet;
 use super::slow::Times;
-use super::version::{Standing, Verdict};
+use super::version::{Doubt, Standing, Verdict, version_of};
 use super::{BLOCK, copy, status_of};
 use crate::ranges::{overlaps, runs_of_extents};
 use crate::store::{DiscardOp, Done, Stamp, StoreError, WriteOp};
@@ -395,8 +395,8 @@ impl Primary {
             None if is_news => {
                 tracing::error!(chunk = chunk.0, "last_replica_outdated");
                 let message = format!(
-                    "has the only replica in sync of chunk {chunk}, but another replica has later writes: the chunk is \
-                     not served. Start the other servers of the chunk; or, to accept the loss, restart this one with \
+                    "has the only replica in sync of chunk {chunk}, but another replica or a client knows of later \
+                     writes: the chunk is not served. Start the other servers of the chunk; or, to accept the loss, restart this one with \
                      --accept-loss"
                 );
                 cx.out.log_event(Severity::Err, message);
@@ -441,6 +441,9 @@ impl Primary {
             let stored = cx.store.chunk(head.chunk).map_or(LeaseId(0), |info| info.largest_lease);
             self.largest_lease = self.largest_lease.max(stored);
         }
+        if meta.sequence.0 > self.flights.last_sequence() {
+            self.check_acknowledged(cx, meta.sequence);
+        }
         let request = match ClientRequest::admit(cx, conn, head, meta, payload, self.largest_lease) {
             Ok(request) => request,
             Err(status) => return cx.out.reply(conn, &head, done_kind(head.kind), status),
@@ -456,6 +459,16 @@ impl Primary {
             self.activate(cx);
         }
         self.pump(cx);
+    }
+
+    /// A client has had this write acknowledged. The last replica in sync has nobody else to compare itself with.
+    fn check_acknowledged(&mut self, cx: &mut Context, sequence: Sequence) {
+        let is_lost = version_of(self.set.chunk, cx.store).sequence() < sequence;
+        let is_news = is_lost && self.standing != Standing::Behind;
+        if is_news && self.set.grant.in_sync().count() == 1 && cx.rules.doubt != Doubt::Leads {
+            self.standing.advance(Standing::Behind);
+            self.activate_with_prepare(cx);
+        }
     }
 
     /// Starts whatever can start: reconciliation, then client requests in order, then the backfill.
@@ -758,7 +771,9 @@ impl Primary {
             }
         }
         match cargo {
-            Cargo::Client(write) => self.acknowledge(cx, &write, failed.unwrap_or(Status::Ok)),
+            Cargo::Client(write) => {
+                self.acknowledge(cx, Sequence(sequence), &write, failed.unwrap_or(Status::Ok))
+            }
             Cargo::Copy { reason: CopyReason::Backfill { began }, .. } => {
                 cx.pace.took(cx.io.now().since(began))
             }
@@ -775,6 +790,7 @@ impl Primary {
     fn acknowledge(
         &self,
         cx: &mut Context,
+        sequence: Sequence,
         ClientWrite { request, times, .. }: &ClientWrite,
         status: Status,
     ) {
@@ -789,7 +805,7 @@ impl Primary {
         if request.head.kind == Kind::Write && status == Status::Ok {
             cx.stats.write_bytes += request.blocks.len() as u64 * u64::from(BLOCK);
         }
-        request.acknowledge(cx.out, status, self.watermark_for_reads(request));
+        request.acknowledge(cx.out, status, sequence, self.watermark_for_reads(request));
     }
 
     fn raise_watermark(&mut self, cx: &mut Context) {

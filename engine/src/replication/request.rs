@@ -66,11 +66,11 @@ impl ClientRequest {
     }
 
     /// Answers a write or discard that has ended on all replicas. `watermark`: for reads at secondaries, or 0.
-    pub fn acknowledge(&self, out: &mut Outbox, status: Status, watermark: Sequence) {
-        if status != Status::Ok || watermark == Sequence(0) {
+    pub fn acknowledge(&self, out: &mut Outbox, status: Status, sequence: Sequence, watermark: Sequence) {
+        if status != Status::Ok || !self.head.has(flags::NEAR) {
             return self.answer(out, status);
         }
-        let meta = DataMeta { committed: watermark, ..DataMeta::default() };
+        let meta = DataMeta { sequence, committed: watermark, ..DataMeta::default() };
         out.send_reply(
             self.conn,
             Frame::data(self.head.reply(done_kind(self.head.kind), status), &meta, Buf::empty()),

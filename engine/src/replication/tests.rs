@@ -118,6 +118,8 @@ struct Bench {
     below_since: Option<Epoch>,
     /// Of the client.
     lease: LeaseId,
+    /// The sequence that the client's reads name as acknowledged.
+    acknowledged: Sequence,
     /// Nothing reaches these.
     away: BTreeSet<usize>,
     /// Frames that may still be delivered.
@@ -161,6 +163,7 @@ impl Bench {
             min_replicas: 1,
             below_since: None,
             lease: LeaseId(1),
+            acknowledged: Sequence(0),
             away: BTreeSet::new(),
             frames_left: usize::MAX,
             late_line: None,
@@ -346,7 +349,12 @@ impl Bench {
         let mut head = Head::new(Kind::Read, self.requests);
         (head.chunk, head.epoch, head.flags) = (CHUNK, self.epoch, flags::GRANT);
         (head.offset_bytes, head.length_bytes) = (block * BLOCK_BYTES as u32, BLOCK_BYTES as u32);
-        let meta = DataMeta { lease: self.lease, grant: Some(self.grant.clone()), ..DataMeta::default() };
+        let meta = DataMeta {
+            lease: self.lease,
+            sequence: self.acknowledged,
+            grant: Some(self.grant.clone()),
+            ..DataMeta::default()
+        };
         let primary = self.primary();
         let Side { replication, store, io } = &mut self.sides[primary];
         replication.on_request(CLIENT, Frame::data(head, &meta, Buf::empty()), store, io);

@@ -77,7 +77,7 @@ pub(super) enum Part {
 pub(super) enum Verdict {
     Lead,
     /// The primary is alone in sync, and below the watermark of this learner, which may have missed writes. Either the
-    /// primary is outdated, or release 0.1 has backfilled the learner. By [`Doubt::Leads`] the chunk is served.
+    /// primary is outdated, or release 0.1 has backfilled the learner. The chunk is served, and that is logged.
     LeadInDoubt(CsId),
     /// Another replica in sync must lead, for this reason.
     Yield(&'static str),
@@ -101,12 +101,14 @@ pub(super) fn proven_watermark(version: Version) -> Sequence {
     version.committed.min(version.last_sequence)
 }
 
-/// What the last replica in sync does if a learner that may have missed writes has a higher version.
+/// What the last replica in sync does if others know of later writes, and no complete learner can take over.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Doubt {
-    /// It leads: the administrator accepts the loss, or release 0.1 may have raised that version.
+    /// The administrator accepts the loss.
     #[default]
     Leads,
+    /// It ignores a learner's version, which release 0.1 may have raised, but not a client's acknowledged write.
+    HaltsForClients,
     Halts,
 }
 
@@ -148,7 +150,8 @@ fn find_outdated(own: &Member, standing: Standing, others: &[Member], doubt: Dou
     if in_sync().next().is_none() {
         let complete =
             |m: &&Member| matches!(m.part, Part::Joined | Part::Learner { missed_nothing: true, .. });
-        if let Some(heir) = others.iter().filter(complete).find(|m| is_ahead(m)) {
+        let has_more = |m: &&Member| is_ahead(m) || standing == Standing::Behind && m.complete > has;
+        if let Some(heir) = others.iter().filter(complete).find(has_more) {
             return Some(Verdict::Promote(heir.cs));
         } else if standing == Standing::Behind {
             return Some(Verdict::Halt);

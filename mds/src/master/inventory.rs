@@ -19,7 +19,7 @@ const REPORTED_PER_TICK: usize = 10_000;
 const REPORTS_WITHIN: Duration = Duration::from_secs(1);
 const REPEAT_DELETES: Duration = Duration::from_secs(30);
 /// How often the journal positions of chunk servers are recorded in the log; also done when one disconnects.
-const NOTE_JOURNALS: Duration = Duration::from_secs(60);
+const NOTE_JOURNALS: Duration = Duration::from_secs(5);
 /// Most chunks in one command to a CS.
 const CHUNKS_PER_COMMAND: usize = 4096;
 

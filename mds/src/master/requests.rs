@@ -200,7 +200,18 @@ impl Master {
                 self.await_servers(asker, MdsRequest::Finalize { level }, patience, cx);
             }
             Some(why) => cx.refuse(asker, Status::NotSupported, why),
-            None => upgrade::raise_level(asker, level, cx),
+            None => match upgrade::spread_identity(level, &self.sessions, cx) {
+                Ok(()) => upgrade::raise_level(asker, level, cx),
+                Err(why) if patience.is_over(cx.now()) => cx.refuse(asker, Status::NotSupported, why),
+                Err(_) => self.waiting.park(
+                    asker,
+                    MdsRequest::Finalize { level },
+                    patience,
+                    upgrade::IDENTITY_TIMEOUT,
+                    None,
+                    cx,
+                ),
+            },
         }
     }
 

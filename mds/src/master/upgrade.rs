@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - the level rises only while every server and every client with a session is connected and supports it;
+//! - level 3 begins only when every metadata server and client has the identity, which level 2 has brought;
 //! - a master is ready only when the state's level is at least the one that its handshakes show.
 
 use super::registry::CsRegistry;
@@ -10,9 +11,13 @@ use crate::server::{Asker, Context};
 use crate::state::{Internal, Refusal, config};
 use shards::ConnId;
 use shards::sorted::SortedSet;
+use std::time::Duration;
 use wire::level::needs_level;
 use wire::mds_api::{MdsRequest, Program, ProgramRole, Release, Versions};
 use wire::{ClusterId, ClusterStamp, CsId, FeatureLevel, MdsId, Status};
+
+/// `upgrade --finalize` waits this long for [`spread_identity`].
+pub const IDENTITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether the state has yet to get the level that this server was created with. Proposes that once.
 pub fn awaits_first_level(cx: &mut Context<'_>) -> bool {
@@ -87,9 +92,41 @@ pub fn raise_level(asker: Asker, level: FeatureLevel, cx: &mut Context<'_>) {
     if level < FeatureLevel::L2 {
         return cx.refuse(asker, Status::InvalidArgument, "the feature level can only rise".into());
     }
+    let entry = raise_entry(level, cx);
+    cx.propose_for_admin(asker, entry);
+}
+
+/// The identity counts only in the first such entry.
+fn raise_entry(level: FeatureLevel, cx: &mut Context<'_>) -> Internal {
     let random = u128::from(cx.io.random()) << 64 | u128::from(cx.io.random());
-    let id = ClusterId::of_upgraded_cluster(random.to_le_bytes());
-    cx.propose_for_admin(asker, Internal::RaiseLevel { level: level.0, id: id.0 });
+    Internal::RaiseLevel { level: level.0, id: ClusterId::of_upgraded_cluster(random.to_le_bytes()).0 }
+}
+
+/// Says who must still get the identity before the cluster can go to `level`. A cluster at level 1 is given one.
+pub fn spread_identity(level: FeatureLevel, sessions: &Sessions, cx: &mut Context<'_>) -> Result<(), String> {
+    let stamp = cx.state.stamp();
+    if level >= FeatureLevel::L3 && stamp.level.is_first() {
+        let entry = raise_entry(FeatureLevel::L2, cx);
+        cx.propose_own(entry);
+        return Err("the cluster's identity is not committed yet: repeat the command".into());
+    }
+    if level < FeatureLevel::L3 || !stamp.awaits_confirmation() {
+        return Ok(());
+    }
+    let servers =
+        cx.state.mds_list().map(|(id, _)| id).filter(|id| *id != cx.me && !cx.net.mds_has_identity(*id));
+    let clients = cx.state.clients().into_iter().map(|info| info.client);
+    let clients =
+        clients.filter(|client| !sessions.conn_of(*client).is_some_and(|conn| cx.net.has_identity(conn)));
+    let late: Vec<String> =
+        servers.map(|id| format!("MDS#{id}")).chain(clients.map(|id| format!("client {id}"))).collect();
+    match late.is_empty() {
+        true => Ok(()),
+        false => Err(format!(
+            "the cluster is at level 2, and its identity has not reached {}: repeat the command",
+            late.join(", ")
+        )),
+    }
 }
 
 /// Why a chunk server that shows no identity is not the one that has this number here.

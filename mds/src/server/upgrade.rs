@@ -63,6 +63,9 @@ impl Server {
             ));
         };
         stamp.check().map_err(|why| format!("the cluster is at {why}: start a newer pstorage-mdsd"))?;
+        if self.recorder.recorded.awaits_confirmation() {
+            self.net.confirm_identity(self.recorder.recorded, io);
+        }
         if self.recorder.begins(stamp, io.now()) {
             let control = self.config.control.clone().stamped(stamp);
             match (self.config.control_text)(&control) {

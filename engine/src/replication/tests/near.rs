@@ -6,7 +6,13 @@ const REFUSED: Result<u8, Status> = Err(Status::NotPrimary);
 
 impl Bench {
     /// A marked request for one block, to any replica. `None`: it waits.
-    fn ask_near(&mut self, n: usize, block: u32, value: Option<u8>, watermark: Sequence) -> Option<Frame> {
+    pub(super) fn ask_near(
+        &mut self,
+        n: usize,
+        block: u32,
+        value: Option<u8>,
+        watermark: Sequence,
+    ) -> Option<Frame> {
         let mut head = Head::new(if value.is_some() { Kind::Write } else { Kind::Read }, 1);
         (head.chunk, head.epoch, head.flags) = (CHUNK, self.epoch, flags::GRANT | flags::NEAR);
         (head.offset_bytes, head.length_bytes) = (block * BLOCK, BLOCK);

@@ -381,3 +381,41 @@ impl Bench {
         panic!("no replica leads: {}", self.reason)
     }
 }
+
+#[test]
+fn a_last_replica_that_lacks_what_a_client_had_acknowledged_serves_nothing() {
+    for (is_lost, is_new) in [(false, false), (true, false), (true, true)] {
+        let mut b = if is_new { Bench::unwritten(1) } else { Bench::new(1) };
+        let old = b.snapshot(0);
+        let reply = b.ask_near(0, 5, Some(2), Sequence(0)).expect("acknowledged");
+        b.acknowledged = DataMeta::decode(&reply.meta).unwrap().sequence;
+        if is_lost {
+            b.roll_back(0, old)
+        } else {
+            b.crash(0)
+        }
+        b.sides[0].replication.set_doubt(Doubt::HaltsForClients);
+        b.tell();
+        assert_eq!(b.try_read(5), (!is_lost).then_some(Ok(2)));
+        b.restart(0); // With --accept-loss.
+        assert_eq!(b.read(5) == Ok(2), !is_lost);
+    }
+}
+
+#[test]
+fn a_last_replica_that_a_client_exposes_hands_over_to_one_that_missed_nothing() {
+    let mut b = Bench::new(2);
+    b.min_replicas = 2;
+    let old = b.snapshot(0);
+    let reply = b.ask_near(0, 5, Some(2), Sequence(0)).expect("acknowledged");
+    b.acknowledged = DataMeta::decode(&reply.meta).unwrap().sequence;
+    b.roll_back(0, old);
+    b.sides[0].replication.set_doubt(Doubt::Halts);
+    b.set(&[(0, InSync), (1, Stale)]);
+    assert_eq!(b.try_read(5), None);
+    b.set(&[(0, InSync), (1, Learner)]);
+    b.set(&[(0, InSync), (1, InSync)]);
+    assert_eq!((&b.joined[..], b.complaint()), (&[cs(1)][..], (cs(0), BEHIND)));
+    b.expel(0, &[(1, InSync), (0, Stale)]);
+    assert_eq!(b.read(5), Ok(2));
+}

@@ -264,6 +264,34 @@ fn a_new_cluster_begins_at_the_newest_level_and_a_foreign_server_stays_outside_i
 }
 
 #[test]
+fn an_upgraded_cluster_reaches_level_3_when_all_have_its_identity_and_then_keeps_foreign_ones_out() {
+    let mut q = Quorum::new(ClusterStamp::default());
+    let (client, tool) = (q.open_session(VERSION), q.tool(VERSION));
+    q.send(tool, Kind::MdsRequest, &encode!(&MdsRequest::Finalize { level: FeatureLevel::L3 }));
+    q.world.run_for(Duration::from_secs(2));
+    let stamp = q.stamp();
+    assert_eq!((stamp.level, q.last(tool, Kind::MdsReply)), (L2, None), "the client would be locked out");
+    q.send(client, Kind::ClusterStamp, &encode!(&stamp));
+    q.world.run_for(Duration::from_secs(2));
+    assert_eq!(q.last(tool, Kind::MdsReply).map(|meta| decode!(MdsReply, &meta)), Some(Ok(MdsReply::Done)));
+    assert_eq!(q.stamp(), ClusterStamp { level: FeatureLevel::L3, ..stamp });
+
+    let mount = q.connect(
+        Peer::Client { client: wire::ClientId(1), generation: 9 },
+        VERSION,
+        ClusterStamp::default(),
+    );
+    assert_eq!(q.caller(mount).refused.as_ref().map(|(status, _)| *status), Some(Status::WrongCluster));
+    let other = (q.master() + 1) % 3;
+    q.world.crash(q.hosts[other], CrashKind::Process);
+    q.hosts[other] = q.world.add_host("foreign", q.peers[other].addr.ip());
+    q.start(other, ClusterStamp::default());
+    q.world.run_for(Duration::from_secs(5));
+    let applied = q.world.node::<MdsNode>(q.hosts[other]).and_then(MdsNode::applied_digest);
+    assert_eq!(applied.map(|(index, _)| index), Some(1), "it has got nothing of the log");
+}
+
+#[test]
 fn a_directory_with_the_state_of_another_cluster_is_refused() {
     let mut q = Quorum::new(ClusterStamp::of_new_cluster([2; 16]));
     q.world.crash(q.hosts[0], CrashKind::Process);
