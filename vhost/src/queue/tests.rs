@@ -137,7 +137,7 @@ fn a_warm_queue_allocates_nothing() {
         queue.take_requests(&mut rig.storage);
         (0..SLOTS).for_each(|_| rig.storage.complete(0));
         queue.return_completions(&mut rig.storage);
-        assert_eq!(std::iter::from_fn(|| rig.ring.next_used()).count(), SLOTS.into());
+        assert_eq!(std::iter::from_fn(|| rig.ring.next_used()).count(), usize::from(SLOTS));
         count::allocations()
     };
     count::count_this_thread();
