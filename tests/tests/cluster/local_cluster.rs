@@ -107,7 +107,10 @@ fn the_demo_shows_only_the_chunks_of_its_image_and_its_mount_needs_no_etc() {
             c.ok(&["set-attr", &root, "tier=2"]);
         }
         let said = c.ok(&["set-attr", "-R", &root, "tier=1"]);
-        assert_eq!(said.trim(), format!("tier=1 is set on / and everything below it ({changed} changed)."));
+        let (done, warning) = said.split_once('\n').unwrap();
+        assert_eq!(done, format!("tier=1 is set on / and everything below it ({changed} changed)."));
+        // No server has that tier.
+        assert_eq!(warning.contains("of tier 1 are in 0 failure domains"), changed != "0 entries", "{said}");
     }
 }
 
