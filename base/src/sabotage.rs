@@ -85,6 +85,8 @@ pub enum Sabotage {
     TrustAnySecondary,
     /// A client that reads from secondaries does not learn that its write was acknowledged without one of them.
     AckAcrossEpochs,
+    /// A shard keeps a confined client's permit for a chunk although the master has not renewed it.
+    KeepOldPermits,
     /// A lane goes on with a file after the control node has recalled its permit.
     LaneIgnoresRecall,
     /// A lane writes to blocks that another lane, or the control node, is changing.

@@ -49,13 +49,18 @@ pub fn words(all: &[OsString]) -> Result<Words, String> {
         }
     }
     let &[source, dir] = &places[..] else {
-        return Err("a source and a directory expected: pstorage://CLUSTER DIRECTORY [-o OPTIONS]".into());
+        return Err(
+            "a source and a directory expected: pstorage://CLUSTER[/PATH] DIRECTORY [-o OPTIONS]".into()
+        );
     };
-    let cluster = source.to_str().map(|text| text.strip_prefix("pstorage://").unwrap_or(text));
-    let cluster =
-        cluster.map(|name| name.trim_end_matches('/')).filter(|name| !name.is_empty() && !name.contains('/'));
-    let cluster = cluster
-        .ok_or_else(|| format!("'{}' names no cluster: pstorage://CLUSTER expected", source.display()))?;
+    let text = source.to_str().map_or("", |text| text.strip_prefix("pstorage://").unwrap_or(text));
+    let (cluster, path) = text.split_at(text.find('/').unwrap_or(text.len()));
+    if cluster.is_empty() {
+        return Err(format!("'{}' names no cluster: pstorage://CLUSTER[/PATH] expected", source.display()));
+    }
+    if !path.trim_matches('/').is_empty() {
+        mount.extend(["--subdir".into(), path.into()]);
+    }
     mount.extend(["-c".into(), cluster.into(), "--".into(), dir.clone()]);
     Ok(Words::Mount(mount))
 }
@@ -78,6 +83,7 @@ mod tests {
         );
         assert_eq!(said("mount.pstorage pcs1 /mnt -sv"), mount("-c pcs1 -- /mnt"));
         assert_eq!(said("mount.pstorage pstorage://pcs1/ /mnt"), mount("-c pcs1 -- /mnt"));
+        assert_eq!(said("mount.pstorage pstorage://pcs1/a/b /mnt"), mount("--subdir /a/b -c pcs1 -- /mnt"));
         assert_eq!(said("mount.pstorage pcs1 /mnt -fv"), Ok(Words::Fake));
     }
 
@@ -87,7 +93,7 @@ mod tests {
             ("mount.pstorage pcs1", "a directory expected"),
             ("mount.pstorage pcs1 /mnt more", "a directory expected"),
             ("mount.pstorage pstorage:// /mnt", "names no cluster"),
-            ("mount.pstorage pstorage://pcs1/dir /mnt", "names no cluster"),
+            ("mount.pstorage pstorage:///dir /mnt", "names no cluster"),
             ("mount.pstorage pcs1 /mnt -o", "expected after"),
             ("mount.pstorage pcs1 /mnt -x", "unknown flag -x"),
             ("mount.pstorage pcs1 /mnt -N 7", "namespace"),

@@ -35,8 +35,10 @@ use wire::{FileId, Status};
   pstorage-mount -c pcs1 /pstorage/pcs1
   pstorage-mount -c pcs1 /pstorage/pcs1 -C /ssd/pcs1.cache -R 20G      with a read cache on a local SSD
   pstorage-mount -c pcs1 /pstorage/pcs1 -o ro,log=/var/log/pcs1.log
+  pstorage-mount -c pcs1 /srv/vms --subdir /vms                        only that directory of the cluster
 In /etc/fstab:
-  pstorage://pcs1 /pstorage/pcs1 fuse.pstorage rw,nosuid,nodev,_netdev 0 0"
+  pstorage://pcs1 /pstorage/pcs1 fuse.pstorage rw,nosuid,nodev,_netdev 0 0
+  pstorage://pcs1/vms /srv/vms fuse.pstorage rw,nosuid,nodev,_netdev 0 0"
 )]
 struct Args {
     /// Name of the cluster.
@@ -44,6 +46,9 @@ struct Args {
     cluster: String,
     /// Where to mount: an empty directory.
     dir: PathBuf,
+    /// The directory of the cluster to mount; also '-o subdir=PATH'. [default: /]
+    #[arg(long, value_name = "PATH", value_parser = fuse::subdirectory)]
+    subdir: Option<String>,
     /// Directory of the configuration.
     #[arg(long, env = "PSTORAGE_ETC", default_value = "/etc/pstorage")]
     etc: PathBuf,
@@ -196,7 +201,7 @@ fn run(args: &Args) -> Result<(), String> {
     }
     // When memory runs out, others should end first, as with the servers. Without root rights this changes nothing.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-800");
-    let options = parse_options(args)?;
+    let mut options = parse_options(args)?;
     shards::service::start_log(options.log.as_deref(), options.log_level.unwrap_or("info"))?;
     let dir = check_mount_point(&args.dir, &options)?;
     // Locked while the cluster is being mounted: a signal finds nothing mounted, or a complete mount.
@@ -215,8 +220,14 @@ fn run(args: &Args) -> Result<(), String> {
     config.cache = options.cache.clone();
     let (lost, lost_files) = channel::<FileId>();
     let tell_lost = Box::new(move |file| lost.send(file).unwrap_or_default());
-    let cluster = Cluster::connect_with(config.clone(), move |core| core.on_lease_lost(tell_lost))
-        .map_err(|e| explain(&config, &e))?;
+    let root = find_root(&config, options.subdirectory.as_deref().unwrap_or(""))?;
+    let cluster =
+        Cluster::connect_with(config.clone(), move |core| core.on_lease_lost(tell_lost).with_root(root));
+    let cluster = cluster.map_err(|e| explain(&config, &e))?;
+    if config.credentials.rights().read_only {
+        options.mount_options.retain(|option| *option != fuser::MountOption::RW);
+        options.add("ro")?;
+    }
     let session = {
         let mut mounted = mounted.lock().expect("no panic under this lock");
         let session = fuse::mount(&cluster, &args.cluster, &dir, &options)
@@ -246,6 +257,28 @@ fn run(args: &Args) -> Result<(), String> {
     std::mem::forget(mounted.lock().expect("no panic under this lock"));
     tracing::info!(dir = %dir.display(), "unmounted");
     cluster.close().map_err(|e| e.to_string())
+}
+
+/// Finds the directory to mount, with a client of its own: that of the mount must never have seen another root.
+fn find_root(config: &ClientConfig, path: &str) -> Result<FileId, String> {
+    if path.is_empty() {
+        return Ok(wire::ROOT);
+    }
+    let cluster =
+        Cluster::connect(ClientConfig { cache: None, ..config.clone() }).map_err(|e| explain(config, &e))?;
+    let found = cluster.stat(path);
+    let _ = cluster.close(); // Nothing was written, and the session expires by itself.
+    let hint = match config.credentials.rights().root {
+        wire::ROOT => "",
+        _ => {
+            ". This node sees one directory of the cluster as /, and its paths begin there (pstorage show-role)"
+        }
+    };
+    match found {
+        Ok(attr) if attr.kind == wire::mds_api::FileKind::Directory => Ok(attr.file),
+        Ok(_) => Err(format!("{path} in cluster '{}' is not a directory", config.cluster)),
+        Err(why) => Err(format!("{path} in cluster '{}': {why}{hint}", config.cluster)),
+    }
 }
 
 /// Loads the configuration. A host that starts together with its servers may have to look for them more than once.
@@ -294,6 +327,7 @@ fn parse_options(args: &Args) -> Result<MountOptions, String> {
     for words in &args.options {
         options.add(words)?;
     }
+    options.subdirectory = args.subdir.clone().or(options.subdirectory);
     options.log = args.log.clone().or(options.log);
     options.cache_file = args.cache.clone().or(options.cache_file);
     options.cache_mb = args.cache_mb.or(options.cache_mb);

@@ -6,6 +6,7 @@
 //! | `session` | the session with the master MDS |
 //! | `peers` | connections to other shards |
 //! | `relay` | requests of clients that can't reach another shard |
+//! | `access`, `permits` | the rights of peers, and the chunks that confined clients may use |
 //! | `scrubbing` | the scrub, and its comparison of replicas |
 //! | `stamp`, `level` | the feature level and identity of the cluster: learning them, and passing the level on |
 //!
@@ -15,9 +16,11 @@
 //! - a request to the metadata service that must not be lost (Suspect, Joined, Deleted …) is repeated to every new
 //!   master until it is answered.
 
+mod access;
 mod ledger;
 mod level;
 mod peers;
+mod permits;
 mod relay;
 mod scrubbing;
 mod session;
@@ -37,9 +40,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use wire::auth::{Certificate, Credentials, Member};
 use wire::cs_api::{CsRequest, Load, Space};
-use wire::hello::{Acceptor, GREETING_TIMEOUT, Initiator, Peer, Rules, Step, refusal};
+use wire::hello::{Acceptor, GREETING_TIMEOUT, HandshakeFailed, Initiator, Peer, Rules, Step, refusal};
 use wire::mds_api::Severity;
-use wire::{ChunkId, CsId, FeatureLevel, Frame, Kind, ShardIndex, Status, encode};
+use wire::rights::Rights;
+use wire::{ChunkId, CsId, FeatureLevel, Frame, Kind, NodeId, ShardIndex, Status, encode};
 
 const TICK: TimerId = TimerId(0x04 << 56);
 const TICK_EVERY: Duration = Duration::from_millis(20);
@@ -145,8 +149,18 @@ pub struct Backlog {
 
 /// An accepted connection.
 enum Accepted {
-    Greeting { acceptor: Box<Acceptor>, since: Timestamp },
-    Known { peer: Peer, member: Option<Member>, version: u16 },
+    /// `replaced_by`: the nodes that have opened a newer connection as the peer that this one claims to be.
+    Greeting {
+        acceptor: Box<Acceptor>,
+        since: Timestamp,
+        replaced_by: Vec<Option<NodeId>>,
+    },
+    Known {
+        peer: Peer,
+        member: Option<Member>,
+        version: u16,
+        rights: Rights,
+    },
 }
 
 impl Accepted {
@@ -228,6 +242,7 @@ pub struct CsShard {
     /// Frames received before the MDS confirmed that our data is not an old copy. `None` afterwards.
     early: Option<Vec<(ConnId, Frame)>>,
     rules: Rules,
+    access: access::Access,
     links: BTreeMap<SocketAddr, Link>,
     link_of: ByNumber<ConnId, SocketAddr>,
     relays: relay::Relays,
@@ -271,6 +286,7 @@ impl CsShard {
             replication,
             accepted: ByNumber::default(),
             rules: Rules::default(),
+            access: access::Access::default(),
             links: BTreeMap::new(),
             link_of: ByNumber::default(),
             relays: relay::Relays::default(),
@@ -516,7 +532,10 @@ impl CsShard {
         }
         let me = self.me();
         let acceptor = Acceptor::new(self.config.credentials.clone(), &self.config.cluster, me, io.nonce());
-        self.accepted.insert(conn, Accepted::Greeting { acceptor: Box::new(acceptor), since: io.now() });
+        self.accepted.insert(
+            conn,
+            Accepted::Greeting { acceptor: Box::new(acceptor), since: io.now(), replaced_by: Vec::new() },
+        );
     }
 
     // ---- accepted connections ----
@@ -542,37 +561,36 @@ impl CsShard {
                         io.close(conn);
                     }
                     Ok(Step::Finished { send, peer, member, .. }) => {
-                        // Also those that still greet: a client sends its writes right behind its proof, and both
-                        // may arrive long after it has given that connection up.
-                        let older: Vec<ConnId> = self
-                            .accepted
-                            .iter()
-                            .filter(|(_, old)| old.peer().is_some_and(|old| peer.replaces(&old)))
-                            .map(|(c, _)| *c)
-                            .collect();
-                        for old in older {
-                            self.accepted.remove(&old);
-                            io.close(old);
-                        }
-                        self.accepted.insert(conn, Accepted::Known { peer, member, version });
+                        let rights = match self.let_in(io, conn, &peer, member.as_ref()) {
+                            Ok(rights) => rights,
+                            Err(failed) => return self.turn_away(io, conn, failed),
+                        };
+                        self.accepted.insert(conn, Accepted::Known { peer, member, version, rights });
                         io.trust(conn);
                         if let Some(welcome) = send {
                             io.send(conn, welcome.encode());
                         }
                     }
-                    Err(failed) => {
-                        tracing::debug!(reason = %failed.reason, "refused a connection");
-                        if let Some(reply) = failed.reply {
-                            io.send(conn, reply.encode());
-                        }
-                        self.accepted.remove(&conn);
-                        io.close(conn);
-                    }
+                    Err(failed) => self.turn_away(io, conn, failed),
                 }
+            }
+            Some(&mut Accepted::Known { rights, member: Some(Member { node, .. }), .. })
+                if !rights.is_admin() =>
+            {
+                self.limited_request(io, conn, node, rights, frame);
             }
             Some(Accepted::Known { .. }) => self.request(io, conn, frame),
             None => {}
         }
+    }
+
+    fn turn_away(&mut self, io: &mut dyn Io, conn: ConnId, failed: HandshakeFailed) {
+        tracing::debug!(reason = %failed.reason, "refused a connection");
+        if let Some(reply) = failed.reply {
+            io.send(conn, reply.encode());
+        }
+        self.accepted.remove(&conn);
+        io.close(conn);
     }
 
     fn request(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
@@ -727,6 +745,7 @@ impl CsShard {
             self.ledger.tick(io);
         }
         self.watch_accepted(io);
+        self.watch_permits(io);
         self.relays.watch(|member| is_admitted(&self.rules, &self.config.credentials, member), io);
         self.stop_when_quiet(io);
     }

@@ -4,6 +4,8 @@
 //! - until a peer has proved which node it is, only its handshake is read; a peer that has only proved that it knows
 //!   the password may ask for a certificate and for nothing else;
 //! - a node that was taken out of the cluster has no connection;
+//! - a peer is what its rights allow, sends only the frames that they allow, and ends no connection of another node
+//!   unless it is an administrator; shards are told the [`RightsRoster`] whenever it changes;
 //! - no peer is too old for the cluster's feature level, and clients and shards are told when that rises;
 //! - a peer has one connection: one of a newer generation ends the older ones before its first frame is handled, except
 //!   that of a registered shard ([`Net::serves_shard`]);
@@ -15,16 +17,21 @@
 //!   between metadata servers always use TLS, as the log holds the cluster's secrets;
 //! - from one address [`MOST_TRIES`] passwords can be tried per minute.
 
+use crate::master::access::{Caller, Sender};
 use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
 use shards::{Buf, Channel, ConnId, Io, RawFrame, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::auth::{Credentials, Member, PasswordDigest};
+use wire::cs_api::CsCommand;
 use wire::hello::{
-    Acceptor, Agreed, GREETING_TIMEOUT, HandshakeFailed, Initiator, Peer, Rules, Step, check_protocol,
+    Acceptor, Agreed, GREETING_TIMEOUT, HandshakeFailed, Initiator, Peer, Rules, Step, check_claim,
+    check_protocol,
 };
 use wire::join::{Gate, GateStep};
 use wire::mds_api::MdsLoad;
+use wire::rights::{Rights, RightsRoster};
+use wire::token::{TokenDigest, TokenId};
 use wire::tries::{MOST_TRIES, TRIES_WITHIN, Tries};
 use wire::{ClientId, ClusterStamp, Frame, Head, Kind, MdsId, NodeId, Status};
 
@@ -40,13 +47,24 @@ const LINE_DEAD: Duration = Duration::from_secs(3);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Most connections in the handshake: after a fail-over all shards and mounts of a large cluster come at once.
 const MAX_GREETING: usize = 4096;
+/// For this long a peer is sent its certificate with new rights. It does not say when it has stored it.
+const OFFER_CERTIFICATE_FOR: Duration = Duration::from_secs(30);
+
+/// What the replicated state says about the rights of peers.
+#[derive(Default, PartialEq, Debug)]
+pub struct Roll {
+    pub roster: RightsRoster,
+    pub tokens: Vec<(TokenId, TokenDigest)>,
+    /// The nodes to which metadata servers belong, where that is known.
+    pub mds: Vec<(MdsId, NodeId)>,
+}
 
 enum Role {
     Greeting(Box<Acceptor>),
     /// It wants to join the cluster by the password.
     AtTheGate(Box<Gate>),
-    /// It knew the password.
-    CameIn,
+    /// It knew the password, or this token.
+    CameIn(Option<TokenId>),
     Peer(Peer),
     /// Our own connection to another server.
     Line(MdsId, Box<Initiator>),
@@ -56,6 +74,9 @@ struct Conn {
     role: Role,
     /// The node that has proved to be at the other end.
     member: Option<Member>,
+    /// None until the handshake has finished.
+    rights: Rights,
+    rights_since: Timestamp,
     addr: Option<SocketAddr>,
     since: Timestamp,
     heard: Timestamp,
@@ -74,6 +95,8 @@ impl Conn {
         Conn {
             role,
             member: None,
+            rights: Rights::NONE,
+            rights_since: now,
             addr: Some(addr),
             since: now,
             heard: now,
@@ -157,6 +180,7 @@ pub struct Net {
     /// When a line, or an attempt to open one, last failed.
     line_lost_at: Timestamp,
     rules: Rules,
+    roll: Roll,
     /// Nodes that have connected or shown newer keys since [`Net::take_shown`].
     shown: BTreeMap<NodeId, Member>,
     /// Another server encrypts already: its log is ahead of this one's.
@@ -251,6 +275,37 @@ impl Net {
         broken.into_iter().flat_map(|(conn, why)| self.drop_conn(conn, &why, io)).collect()
     }
 
+    /// Applies new rights, to open connections too.
+    pub fn set_roll(&mut self, roll: Roll, io: &mut dyn Io) -> Vec<NetEvent> {
+        if self.roll == roll {
+            return Vec::new();
+        }
+        let old = std::mem::replace(&mut self.roll, roll);
+        if old.roster != self.roll.roster {
+            let frame = self.roster_frame();
+            self.cs_conns().into_iter().for_each(|conn| io.send(conn, frame.encode()));
+        }
+        let mut broken = Vec::new();
+        for (&conn, entry) in &mut self.conns {
+            let peer = match entry.role {
+                Role::Peer(peer) => peer,
+                Role::Line(mds, _) if entry.member.is_some() => Peer::Mds { mds, generation: 0 },
+                _ => continue,
+            };
+            match self.roll.rights_as(&peer, entry.member.as_ref()) {
+                Ok(rights) if rights == entry.rights => {}
+                Ok(rights) => (entry.rights, entry.rights_since) = (rights, io.now()),
+                Err(refused) => broken.push((conn, refused.reason)),
+            }
+        }
+        broken.into_iter().flat_map(|(conn, why)| self.drop_conn(conn, &why, io)).collect()
+    }
+
+    fn roster_frame(&mut self) -> Frame {
+        let command = CsCommand::Rights(self.roll.roster.clone());
+        Frame::new(self.unasked(Kind::CsCommand), &wire::encode!(&command), Buf::empty())
+    }
+
     fn admit(&self, member: Option<&Member>, agreed: Option<&Agreed>) -> Result<(), HandshakeFailed> {
         self.rules.admit(member)?;
         agreed.map_or(Ok(()), |agreed| check_protocol(self.rules.stamp.level, agreed.version))
@@ -284,7 +339,7 @@ impl Net {
             return;
         }
         self.password = password.cloned();
-        for conn in self.conns_that(|c| matches!(c.role, Role::AtTheGate(_) | Role::CameIn)) {
+        for conn in self.conns_that(|c| matches!(c.role, Role::AtTheGate(_) | Role::CameIn(_))) {
             self.drop_conn(conn, "the password has changed", io);
         }
     }
@@ -296,7 +351,7 @@ impl Net {
         let mut events = Vec::new();
         self.tries.forget_old(now);
         let overdue = |c: &Conn| match c.role {
-            Role::Greeting(_) | Role::AtTheGate(_) | Role::CameIn => now.since(c.since) > GREETING_TIMEOUT,
+            Role::Greeting(_) | Role::AtTheGate(_) | Role::CameIn(_) => now.since(c.since) > GREETING_TIMEOUT,
             Role::Line(..) => now.since(c.heard) > LINE_DEAD,
             Role::Peer(Peer::Client { .. } | Peer::Tool) => now.since(c.heard) > IDLE_TIMEOUT,
             Role::Peer(_) => false,
@@ -342,7 +397,7 @@ impl Net {
         line.conn = Some(conn);
         line.peer = None;
         let now = io.now();
-        let role = Role::Line(id, Box::new(initiator.stamped(self.rules.stamp)));
+        let role = Role::Line(id, Box::new(initiator.stamped(self.rules.stamp).expecting_mds()));
         self.conns.insert(conn, Conn::new(role, line.addr, now));
         io.send(conn, hello.encode());
     }
@@ -375,7 +430,7 @@ impl Net {
                 self.greeted(conn, step, io)
             }
             Role::AtTheGate(_) => self.at_the_gate(conn, &frame, io),
-            Role::CameIn => vec![NetEvent::Newcomer { conn, frame }],
+            Role::CameIn(_) => vec![NetEvent::Newcomer { conn, frame }],
             Role::Line(..) if frame.head.kind == Kind::Pong => Vec::new(),
             Role::Line(id, initiator) => match self.lines.get(id).and_then(|line| line.peer) {
                 // The other end does not know this server's address, and answers here.
@@ -392,6 +447,11 @@ impl Net {
                 }
             },
             Role::Peer(peer) => match frame.head.kind {
+                kind if !entry.rights.has(kind.senders()) => {
+                    let why = format!("{kind:?} from {peer:?}, which has the role '{}'", entry.rights.roles);
+                    tracing::warn!(why, "bad_request");
+                    self.drop_conn(conn, &why, io)
+                }
                 Kind::Ping => {
                     io.send(conn, Frame::bare(frame.head.reply(Kind::Pong, Status::Ok)).encode());
                     match peer {
@@ -433,9 +493,17 @@ impl Net {
                 self.refused(conn, HandshakeFailed::new(Status::NotEncrypted, detail.into()), io)
             }
             Ok(Step::Finished { send, peer, member, .. }) => {
-                let events = self.end_older(conn, &peer, io);
+                let rights = match self.roll.rights_as(&peer, member.as_ref()) {
+                    Ok(rights) => rights,
+                    Err(failed) => return self.refused(conn, failed, io),
+                };
+                let only_of = member.filter(|_| !rights.is_admin()).map(|member| member.node);
+                let events = self.end_older(conn, &peer, only_of, io);
                 if let Some(frame) = send {
                     io.send(conn, frame.encode());
+                }
+                if matches!(peer, Peer::CsShard { .. }) && self.roll.roster != RightsRoster::default() {
+                    io.send(conn, self.roster_frame().into_raw());
                 }
                 if let Some(entry) = self.conns.get_mut(&conn) {
                     if let Role::Greeting(acceptor) = std::mem::replace(&mut entry.role, Role::Peer(peer)) {
@@ -444,7 +512,7 @@ impl Net {
                             io.send(conn, self.rules.stamp.frame().into_raw());
                         }
                     }
-                    entry.member = member;
+                    (entry.member, entry.rights) = (member, rights);
                     self.strangers.remove(&(entry.since, conn));
                 }
                 io.trust(conn);
@@ -473,11 +541,13 @@ impl Net {
                     Some(Role::Line(_, initiator)) => initiator.agreed().cloned(),
                     _ => None,
                 };
-                if let Err(failed) = self.admit(member.as_ref(), agreed.as_ref()) {
-                    return self.refused(conn, failed, io);
-                }
+                let admitted = self.admit(member.as_ref(), agreed.as_ref());
+                let rights = match admitted.and_then(|()| self.roll.rights_as(&peer, member.as_ref())) {
+                    Ok(rights) => rights,
+                    Err(failed) => return self.refused(conn, failed, io),
+                };
                 if let Some(entry) = self.conns.get_mut(&conn) {
-                    (entry.member, entry.agreed) = (member, agreed);
+                    (entry.member, entry.agreed, entry.rights) = (member, agreed, rights);
                 }
                 self.shown.extend(member.map(|m| (m.node, m)));
                 let Some(line) = self.lines.get_mut(&id).filter(|l| l.conn == Some(conn)) else {
@@ -512,11 +582,12 @@ impl Net {
         };
         let (now, channel) = (io.now(), io.channel(conn));
         // Only the master counts the tries, and it knows the current password.
-        if frame.head.kind == Kind::Try && !self.is_master {
+        let is_try = matches!(frame.head.kind, Kind::Try | Kind::TokenTry);
+        if is_try && !self.is_master {
             let detail = "this server is not the master";
             return self.refused(conn, HandshakeFailed::new(Status::NotMaster, detail.into()), io);
         }
-        if frame.head.kind == Kind::Try && !self.tries.begin(addr.ip(), now) {
+        if is_try && !self.tries.begin(addr.ip(), now) {
             let detail = format!(
                 "{MOST_TRIES} wrong passwords within {} s from {}: wait that long before you try again",
                 TRIES_WITHIN.as_secs(),
@@ -524,15 +595,16 @@ impl Net {
             );
             return self.refused(conn, HandshakeFailed::new(Status::TooManyTries, detail), io);
         }
-        match gate.on_frame(frame, channel, self.master, &mut || io.random()) {
+        match gate.on_frame_with(&self.roll.tokens, frame, channel, self.master, &mut || io.random()) {
             Ok(GateStep::Send(reply)) => {
                 io.send(conn, reply.encode());
                 Vec::new()
             }
             Ok(GateStep::Open(reply)) => {
+                let token = gate.token();
                 self.tries.was_right(addr.ip());
                 if let Some(entry) = self.conns.get_mut(&conn) {
-                    entry.role = Role::CameIn;
+                    entry.role = Role::CameIn(token);
                 }
                 io.send(conn, reply.encode());
                 Vec::new()
@@ -577,10 +649,19 @@ impl Net {
         }
     }
 
-    /// Ends older connections of the same peer.
-    fn end_older(&mut self, conn: ConnId, peer: &Peer, io: &mut dyn Io) -> Vec<NetEvent> {
-        let is_older =
-            |c: &Conn| !c.is_registered && matches!(&c.role, Role::Peer(old) if peer.replaces(old));
+    /// Ends older connections of the same peer: those of one node, or all.
+    fn end_older(
+        &mut self,
+        conn: ConnId,
+        peer: &Peer,
+        only_of: Option<NodeId>,
+        io: &mut dyn Io,
+    ) -> Vec<NetEvent> {
+        let is_older = |c: &Conn| {
+            !c.is_registered
+                && matches!(&c.role, Role::Peer(old) if peer.replaces(old))
+                && only_of.is_none_or(|node| c.member.is_some_and(|member| member.node == node))
+        };
         let older: Vec<ConnId> =
             self.conns.iter().filter(|(id, c)| **id != conn && is_older(c)).map(|(id, _)| *id).collect();
         older.into_iter().flat_map(|id| self.drop_conn(id, "replaced by a newer connection", io)).collect()
@@ -601,7 +682,7 @@ impl Net {
         let Some(entry) = self.conns.remove(&conn) else { return Vec::new() };
         self.strangers.remove(&(entry.since, conn));
         match entry.role {
-            Role::Greeting(_) | Role::AtTheGate(_) | Role::CameIn => {
+            Role::Greeting(_) | Role::AtTheGate(_) | Role::CameIn(_) => {
                 tracing::debug!(from = ?entry.addr, why, "handshake_ended");
                 Vec::new()
             }
@@ -661,6 +742,28 @@ impl Net {
     /// The node at the other end of a connection.
     pub fn member_of(&self, conn: ConnId) -> Option<&Member> {
         self.conns.get(&conn).and_then(|c| c.member.as_ref())
+    }
+
+    /// Whose request came on this connection, which may have ended since.
+    pub fn sender(&self, conn: ConnId) -> Sender {
+        if self.credentials.is_open() && self.password.is_none() {
+            return Sender::Anybody;
+        }
+        match self.conns.get(&conn) {
+            Some(Conn { role: Role::CameIn(token), .. }) => Sender::Newcomer(*token),
+            Some(&Conn { member: Some(Member { node, .. }), rights, .. }) => {
+                Sender::Node(Caller { node, rights })
+            }
+            _ => Sender::Gone,
+        }
+    }
+
+    /// Whether the peer should be sent its certificate, as the one that it has shown names other rights than it has.
+    pub fn has_outdated_rights(&self, conn: ConnId) -> bool {
+        self.conns.get(&conn).is_some_and(|c| {
+            c.member.is_some_and(|member| member.rights != c.rights)
+                && c.heard.since(c.rights_since) < OFFER_CERTIFICATE_FOR
+        })
     }
 
     /// The protocol of a connection, and what its other end runs.
@@ -742,6 +845,24 @@ impl Net {
         head.flags = wire::flags::ONE_WAY;
         self.next_request += 1;
         head
+    }
+}
+
+impl Roll {
+    /// The rights of a node that calls itself `peer`, if it may.
+    fn rights_as(&self, peer: &Peer, member: Option<&Member>) -> Result<Rights, HandshakeFailed> {
+        let rights = self.roster.rights_of(member);
+        check_claim(&rights, peer)?;
+        if let (Peer::Mds { mds, .. }, Some(Member { node, .. })) = (peer, member)
+            && !rights.is_admin()
+            && self.mds.iter().any(|(known, owner)| known == mds && owner != node)
+        {
+            let remedy =
+                format!("if it runs there, run 'set-role {node} --role {} --mds {mds}'", rights.roles);
+            let why = format!("MDS#{mds} does not belong to node {node}: {remedy}");
+            return Err(HandshakeFailed::new(Status::Denied, why));
+        }
+        Ok(rights)
     }
 }
 

@@ -222,9 +222,12 @@ pub fn on_mount(path: &str) -> Option<OnMount> {
 
 fn inside_mount(plain: &Path) -> Option<OnMount> {
     let mount = shards::host::mount_of(plain)?;
-    let inside = mount.root.join(plain.strip_prefix(&mount.dir).ok()?);
-    let cluster = mount.source.strip_prefix("pstorage://")?.into();
-    Some(OnMount { cluster, inside: inside.to_str()?.into(), mount_point: mount.dir })
+    let source = mount.source.strip_prefix("pstorage://")?;
+    let (cluster, subdirectory) = source.split_once('/').unwrap_or((source, ""));
+    let parts =
+        [Path::new(subdirectory), mount.root.strip_prefix("/").ok()?, plain.strip_prefix(&mount.dir).ok()?];
+    let inside = parts.iter().fold(PathBuf::from("/"), |inside, part| inside.join(part));
+    Some(OnMount { cluster: cluster.into(), inside: inside.to_str()?.into(), mount_point: mount.dir })
 }
 
 /// How many replicas writes need if only the `normal` number was given: one server may be away.

@@ -40,6 +40,13 @@ impl From<String> for ConnectError {
 /// A connection, who is at its other end (`None` without a password), and what that runs.
 type Reached = (BlockingConn, Option<Member>, Agreed);
 
+/// What the node at the other end must be allowed to run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Server {
+    Mds,
+    Any,
+}
+
 pub fn connect_encrypted(to: SocketAddr, within: Duration) -> Outcome<BlockingConn> {
     BlockingConn::connect_encrypted(to, wire::framing, within).map_err(|e| match e.kind() {
         io::ErrorKind::ConnectionRefused => shards::text::cause(&e),
@@ -152,6 +159,23 @@ impl MdsLink {
         self.master.as_ref().map(|line| line.agreed.stamp).unwrap_or_default()
     }
 
+    /// Whether the master has answered the last request, and the cluster is below this level.
+    pub fn has_answered_below(&self, level: wire::FeatureLevel) -> bool {
+        self.master.is_some() && self.stamp().level < level
+    }
+
+    /// `None` in a cluster without a password.
+    pub fn node(&self) -> Option<NodeId> {
+        self.credentials.node_id()
+    }
+
+    /// Stores this node's current certificate, from the master that answered last.
+    pub fn fetch_certificate(&mut self) {
+        if let Some(master) = self.master.as_ref().map(|line| line.addr) {
+            self.renew(master);
+        }
+    }
+
     /// Whether the master that answered last speaks a protocol without this request.
     pub fn master_is_older_than(&self, request: &MdsRequest) -> bool {
         self.master.as_ref().is_some_and(|line| line.agreed.version < request.protocol())
@@ -159,7 +183,7 @@ impl MdsLink {
 
     /// What the metadata server or shard at this address runs; `None` if it can't be reached.
     pub fn release_at(&self, addr: SocketAddr) -> Option<Release> {
-        self.connect(addr, false).ok().map(|(_, _, agreed)| agreed.release)
+        self.connect(addr, Server::Any).ok().map(|(_, _, agreed)| agreed.release)
     }
 
     /// Asks one server, once.
@@ -177,23 +201,26 @@ impl MdsLink {
         self.master = None;
     }
 
-    /// Connects and authenticates: encrypted if it `seals`, or if the cluster requires it.
-    fn connect(&self, to: SocketAddr, seals: bool) -> Result<Reached, ConnectError> {
-        if !seals {
+    /// Connects and authenticates: encrypted if this link sends secrets there, or if the cluster requires it.
+    fn connect(&self, to: SocketAddr, server: Server) -> Result<Reached, ConnectError> {
+        if !self.seals || server == Server::Any {
             let plain =
                 BlockingConn::connect(to, wire::framing, CONNECT).map_err(|e| shards::text::cause(&e))?;
-            match self.authenticate(plain) {
+            match self.authenticate(plain, server) {
                 Err(ConnectError { status: Some(Status::NotEncrypted), .. }) => {}
                 outcome => return outcome,
             }
         }
-        self.authenticate(connect_encrypted(to, CONNECT)?)
+        self.authenticate(connect_encrypted(to, CONNECT)?, server)
     }
 
-    fn authenticate(&self, mut conn: BlockingConn) -> Result<Reached, ConnectError> {
+    fn authenticate(&self, mut conn: BlockingConn, server: Server) -> Result<Reached, ConnectError> {
         let random = shards::host::random_bytes();
         let (mut greeting, hello) =
             Initiator::new(self.credentials.clone(), &self.cluster, Peer::Tool, random);
+        if server == Server::Mds {
+            greeting = greeting.expecting_mds();
+        }
         conn.send(&hello.encode()).map_err(|e| e.to_string())?;
         loop {
             let frame = receive(&mut conn, CONNECT)?;
@@ -362,7 +389,7 @@ impl MdsLink {
         let mut line = match kept {
             Some(line) => line,
             None => {
-                let (conn, member, agreed) = self.connect(addr, self.seals)?;
+                let (conn, member, agreed) = self.connect(addr, Server::Mds)?;
                 self.newest_generation = member.map_or(0, |m| m.generation).max(self.newest_generation);
                 Line { addr, conn, since: Instant::now(), agreed }
             }
@@ -405,7 +432,7 @@ impl MdsLink {
                 if self.shards.len() == KEPT_SHARDS {
                     self.shards.clear();
                 }
-                self.connect(addr, false).map_err(|e| at(e.why))?.0
+                self.connect(addr, Server::Any).map_err(|e| at(e.why))?.0
             }
         };
         conn.send(&frame.encode()).map_err(|e| at(e.to_string()))?;

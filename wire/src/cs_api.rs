@@ -4,6 +4,7 @@
 
 use crate::auth::Certificate;
 use crate::recovery::{Binding, InventoryPage, Roster};
+use crate::rights::{Rights, RightsRoster};
 use crate::{ChunkId, CsId, Epoch, Grant, LeaseId, NodeId, Sequence, ShardIndex, Status};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -78,6 +79,22 @@ pub enum CsRequest {
     ScrubOverdue { age_s: u64 },
     /// Level 3. The answer to [`CsCommand::TakeInventory`], all pages at once. Not answered.
     Inventory(Box<InventoryPage>),
+    /// What may this confined client do with these chunks? Answered by Permits.
+    Permits { node: NodeId, rights: Rights, chunks: Vec<ChunkId> },
+}
+
+/// The most chunks in a [`CsRequest::Permits`].
+pub const MAX_PERMITS: usize = 1000;
+
+/// A confined client may read a chunk, as a file in its subtree uses it.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct Permit {
+    pub chunk: ChunkId,
+    /// The shard takes epoch and replica set from here, not from the client.
+    pub epoch: Epoch,
+    pub grant: Grant,
+    /// The lease under which it may write; 0 if it holds none. `None` if it is read-only, or the chunk is shared.
+    pub write_lease: Option<LeaseId>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
@@ -231,6 +248,12 @@ pub enum CsReply {
     Sets {
         sets: Vec<ChunkSet>,
     },
+
+    // Protocol 4.
+    /// A chunk that is missing here is denied.
+    Permits {
+        permits: Vec<Permit>,
+    },
 }
 
 /// How many revoked leases metadata and chunk servers remember, and so the most in a [`CsCommand::Revoke`]. Late writes
@@ -274,4 +297,6 @@ pub enum CsCommand {
     },
     /// Level 3. Report all chunks again.
     ReportAll,
+    /// Sent after the handshake unless it is empty, and whenever it changes. Only that of the master counts.
+    Rights(RightsRoster),
 }

@@ -134,6 +134,11 @@ impl DataMeta {
         out.freeze()
     }
 
+    /// The lease in encoded metadata, and whether there is a grant. Reads neither that nor the checksums.
+    pub fn peek(bytes: &[u8]) -> Option<(LeaseId, bool)> {
+        (bytes.len() >= META_BYTES).then(|| (LeaseId(u64_at(bytes, 0)), u32_at(bytes, 28) != 0))
+    }
+
     pub fn decode(bytes: &[u8]) -> Result<DataMeta, String> {
         let crcs = crcs_in(bytes)?.collect();
         let grant_len = u32_at(bytes, 28) as usize;

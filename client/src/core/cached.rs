@@ -188,7 +188,11 @@ impl ClientCore {
                     Err(_) => core.cache_off(io, "the cluster's identity is malformed"),
                 },
                 Err(e) if e.status() == Some(Status::NoAttribute) && may_make => core.cache_make_identity(io),
-                Err(e) => core.cache_off(io, &e.to_string()),
+                Err(e) => match core.stamp().id.filter(|_| e.status() == Some(Status::NoAttribute)) {
+                    // A read-only node can't make the attribute.
+                    Some(id) => core.cache_strike(io, id.0),
+                    None => core.cache_off(io, &e.to_string()),
+                },
                 Ok(_) => core.cache_off(io, "the metadata server sent an unexpected answer"),
             }),
         );

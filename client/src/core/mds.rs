@@ -29,6 +29,7 @@ use wire::hello::{Initiator, Peer, Step};
 use wire::mds_api::{
     ClientCounts, ClientNote, MdsReply, MdsRequest, NO_XATTRS, NameChange, ReleasedLease, mds_to_try,
 };
+use wire::rights::Subtree;
 use wire::{ClientId, ClusterId, ClusterStamp, FileId, Frame, Head, Kind, Status, encode};
 
 /// Pause after all servers were tried in vain.
@@ -85,6 +86,8 @@ pub(super) struct Mds {
     /// When this client last reported what it has done, and the longest time that a read or write has taken since.
     counts_sent_at: Timestamp,
     pub longest_us: u64,
+    /// The directory that this client shows as the root. Only the messages themselves have its real id.
+    pub subtree: Option<Subtree>,
 }
 
 struct Failure {
@@ -332,9 +335,21 @@ impl ClientCore {
         }
         set_client(&mut pending.request, client);
         pending.sent = Some(io.now());
-        let frame =
-            Frame::new(Head::new(Kind::MdsRequest, id), &encode!(&pending.request), shards::Buf::empty());
-        io.send(*conn, frame.into_raw());
+        let meta = match self.mds.subtree {
+            None => encode!(&pending.request),
+            Some(subtree) => {
+                let mut request = pending.request.clone();
+                subtree.translate_request(&mut request);
+                encode!(&request)
+            }
+        };
+        io.send(*conn, Frame::new(Head::new(Kind::MdsRequest, id), &meta, shards::Buf::empty()).into_raw());
+    }
+
+    /// Shows this directory as the root. Call it before the first request ([`crate::Cluster::connect_with`]).
+    pub fn with_root(mut self, directory: wire::FileId) -> ClientCore {
+        self.mds.subtree = Subtree::at(directory);
+        self
     }
 
     fn mds_connect(&mut self, io: &mut dyn Io) {
@@ -353,8 +368,12 @@ impl ClientCore {
         io.send(conn, hello.encode());
         self.stats.mds_connects += 1;
         self.mds.last_heard = io.now();
-        self.mds.link =
-            Link::Handshake { conn, addr, machine: Box::new(machine.stamped(self.stamp())), since: io.now() };
+        self.mds.link = Link::Handshake {
+            conn,
+            addr,
+            machine: Box::new(machine.stamped(self.stamp()).expecting_mds()),
+            since: io.now(),
+        };
     }
 
     /// The connection is useless: goes on to the server named as master, or to the next, or pauses.
@@ -442,14 +461,23 @@ impl ClientCore {
         match frame.head.kind {
             Kind::MdsReply => match wire::decode!(MdsReply, &frame.meta) {
                 Ok(reply) if frame.head.request == self.mds.probe => self.mds_probed(io, reply),
-                Ok(reply) => self.mds_reply(io, frame.head.request, reply),
+                Ok(mut reply) => {
+                    self.mds.subtree.inspect(|subtree| subtree.translate_reply(&mut reply));
+                    self.mds_reply(io, frame.head.request, reply);
+                }
                 Err(why) => self.mds_next(io, format!("sent a malformed reply: {why}"), None, None),
             },
             Kind::ClientNote => match wire::decode!(ClientNote, &frame.meta) {
                 Ok(ClientNote::Revoked { leases }) => self.leases_revoked(io, &leases),
                 Ok(ClientNote::Settle { file }) => self.settle(io, file),
                 Ok(ClientNote::GoOn { file }) => self.go_on(io, file),
-                Ok(ClientNote::Recall { directory, lease }) => self.recalled(io, directory, lease),
+                Ok(ClientNote::Recall { directory, lease }) => {
+                    self.recalled(
+                        io,
+                        self.mds.subtree.map_or(directory, |subtree| subtree.shown(directory)),
+                        lease,
+                    );
+                }
                 Ok(ClientNote::Wanted { file }) => self.make_way(io, file),
                 Ok(ClientNote::Evacuated { cs }) => self.forget_maps_naming(cs),
                 Ok(ClientNote::LeaseTimeout { timeout_ms }) => {
@@ -555,7 +583,7 @@ impl ClientCore {
             }
             MdsReply::Failed { status, detail, master } => {
                 let why = if detail.is_empty() { status.text().to_string() } else { detail };
-                self.mds_next(io, why, None, master);
+                self.mds_next(io, why, Some(status).filter(|status| *status == Status::Denied), master);
             }
             other => self.mds_next(io, format!("answered a session request with {other:?}"), None, None),
         }

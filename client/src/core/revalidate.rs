@@ -114,6 +114,7 @@ impl ClientCore {
         let unsure: Vec<usize> = (0..path.len()).filter(|at| !(is_sure && is_ours(&path[*at]))).collect();
         if let [deepest, _, ..] = unsure[..]
             && !self.delegations.holds(path[deepest].parent)
+            && (self.mds.subtree.is_none() || self.level >= FeatureLevel::L3)
             && let Some(absolute) = absolute(&path[deepest..])
         {
             return vec![(MdsRequest::Resolve { path: absolute }, path[deepest].file)];

@@ -25,7 +25,7 @@
 //! 6.9 on).
 //!
 //! Owners and modes are stored by the cluster and enforced by the kernel (`default_permissions`) on each mount;
-//! the cluster itself trusts whoever holds its key, as the original product does. Set-uid and set-gid bits
+//! the cluster itself knows only the rights of the node ([`wire::rights`]). Set-uid and set-gid bits
 //! are cleared by writes, truncation and changes of owner; the mount is `nosuid` unless asked otherwise.
 
 mod convert;
@@ -45,7 +45,7 @@ mod threads;
 mod xattr;
 
 pub use filesystem::{negotiate, open_flags};
-pub use options::{MountOptions, cache_mb};
+pub use options::{MountOptions, cache_mb, subdirectory};
 pub use pages::KernelPages;
 
 use crate::cluster::Cluster;
@@ -128,7 +128,8 @@ pub fn mount(cluster: &Cluster, name: &str, dir: &Path, options: &MountOptions) 
     let lanes = cluster.lanes(options.lane_count()).map_err(io::Error::other)?;
     let can_expire = Arc::new(AtomicBool::new(false));
     let greeter = Greeter { can_expire: can_expire.clone() };
-    let session = Session::new(greeter, dir, &config(&format!("pstorage://{name}"), options))?;
+    let source = format!("pstorage://{name}{}", options.subdirectory.as_deref().unwrap_or(""));
+    let session = Session::new(greeter, dir, &config(&source, options))?;
     let info = info::Info::new(options.cache.as_ref().map(|c| c.path.clone()));
     let pages = KernelPages::new(session.notifier());
     let can_expire = can_expire.load(Ordering::Relaxed);

@@ -12,6 +12,8 @@ use std::path::PathBuf;
 pub struct MountOptions {
     pub mount_options: Vec<MountOption>,
     pub overrides: Overrides,
+    /// `subdir=PATH`, `--subdir PATH`: the directory of the cluster that is mounted.
+    pub subdirectory: Option<String>,
     /// Mount over a directory that is not empty.
     pub nonempty: bool,
     /// Change the options of an existing mount.
@@ -37,8 +39,8 @@ pub struct MountOptions {
 }
 
 const KNOWN: &str = "ro, rw, dev, nodev, suid, nosuid, exec, noexec, atime, noatime, sync, async, dirsync, \
-                     remount, allow_other, only_owner, nonempty, timeout=SECONDS, slow=MS, log=FILE, \
-                     loglevel=LEVEL, lanes=N, cache=FILE, cachesize=MB, metrics=IP:PORT, metrics_open";
+                     remount, allow_other, only_owner, nonempty, subdir=PATH, timeout=SECONDS, slow=MS, \
+                     log=FILE, loglevel=LEVEL, lanes=N, cache=FILE, cachesize=MB, metrics=IP:PORT, metrics_open";
 
 /// What the kernel decides: the word, the option for a new mount, and the flag that changes an existing one.
 static FLAGS: [(&str, MountOption, MsFlags, bool); 14] = [
@@ -89,6 +91,7 @@ impl MountOptions {
                         input::trim(count).parse().ok().filter(|count| (1..=MAX_LANES).contains(count));
                     self.lanes = Some(count.ok_or_else(|| expected("a number from 1 to 16"))?);
                 }
+                (_, Some(("subdir", path))) => self.subdirectory = Some(subdirectory(path).map_err(named)?),
                 (_, Some(("log", file))) => self.log = Some(file.into()),
                 (_, Some(("loglevel", said))) => {
                     let level = ["error", "warn", "info", "debug"]
@@ -114,6 +117,15 @@ impl MountOptions {
             }
         }
         Ok(())
+    }
+}
+
+/// A path inside the cluster in its plain form: `/a/b`, and empty for the root.
+pub fn subdirectory(path: &str) -> Result<String, String> {
+    let names = path.split('/').filter(|name| !matches!(*name, "" | "."));
+    match names.clone().any(|name| name == "..") || path.is_empty() {
+        true => Err("a path inside the cluster without '..' is expected, such as /vms".into()),
+        false => Ok(names.flat_map(|name| ["/", name]).collect()),
     }
 }
 
@@ -195,6 +207,9 @@ mod tests {
         }
         options.add("lanes=16").unwrap();
         assert_eq!(options.lane_count(), 16);
+        options.add("subdir=VMs//a/./").unwrap();
+        assert_eq!(options.subdirectory.as_deref(), Some("/VMs/a"));
+        assert!(options.add("subdir=/a/..").is_err() && options.add("subdir=").is_err());
         options.add("loglevel=debug").unwrap();
         assert_eq!(options.log_level, Some("debug"));
         assert!(options.add("loglevel=loud").unwrap_err().contains("warn, info"));

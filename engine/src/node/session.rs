@@ -67,7 +67,7 @@ impl CsShard {
             // If it falls silent, the others are tried before it is tried again.
             self.session.next = known.iter().position(|addr| *addr == to).unwrap_or(self.session.next);
             let conn = io.connect(to);
-            let greeting = self.greet(io, conn);
+            let greeting = self.greet(io, conn).expecting_mds();
             (self.session.conn, self.session.addr) = (Some(conn), Some(to));
             self.session.greeting = Some(greeting);
             self.session.last_heard = now;
@@ -106,7 +106,7 @@ impl CsShard {
         }
     }
 
-    fn send_mds(&mut self, io: &mut dyn Io, id: u64, request: &CsRequest) {
+    pub(super) fn send_mds(&mut self, io: &mut dyn Io, id: u64, request: &CsRequest) {
         if let Some(conn) = self.session.conn {
             let frame = Frame::new(Head::new(Kind::CsRequest, id), &encode!(request), shards::Buf::empty());
             io.send(conn, frame.into_raw());
@@ -142,6 +142,7 @@ impl CsShard {
         self.session.conn = None;
         self.session.greeting = None;
         self.session.registered = false;
+        self.access.offered = Default::default();
         self.session.asked_at.clear();
         self.session.told_batches = None;
         self.session.refusals = 0;
@@ -205,6 +206,10 @@ impl CsShard {
                     self.replication.revoke_below(first_lease);
                     self.session.inventory_for = Some(conn);
                 }
+                Ok(CsCommand::Rights(roster)) => {
+                    self.access.offered = roster;
+                    self.follow_roster(io);
+                }
                 Ok(command) => match &mut self.early {
                     // Until our data is known to be current, it must not reach other replicas.
                     Some(early) if !matches!(command, CsCommand::Revoke { .. }) => early.push((conn, frame)),
@@ -260,6 +265,7 @@ impl CsShard {
             CsReply::Registered { silence_timeout_ms, revoked } => {
                 self.session.registered = true;
                 self.session.followed = None;
+                self.follow_roster(io);
                 self.follow_stamp(io);
                 self.silence_timeout = Duration::from_millis(silence_timeout_ms.into());
                 self.replication.revoke(&revoked);
@@ -337,6 +343,7 @@ impl CsShard {
                 self.comparison.set_told(sets, io.now());
                 self.compare_on(io);
             }
+            CsReply::Permits { permits } => self.permits_told(io, id, permits),
             CsReply::Sets { sets } => self.sets_told(io, id, sets),
         }
     }

@@ -75,7 +75,9 @@ impl Master {
                 self.change_or_answer(asker, vec![chunk], change.into_iter().collect(), cx);
             }
             CsRequest::AskSet { chunk } => self.change_or_answer(asker, vec![chunk], Vec::new(), cx),
-            CsRequest::MayGiveUp { .. } => self.read(asker, Request::Cs(request), Patience::Fresh, cx),
+            CsRequest::MayGiveUp { .. } | CsRequest::Permits { .. } => {
+                self.read(asker, Request::Cs(request), Patience::Fresh, cx)
+            }
             CsRequest::Deleted { chunks } => cx.propose_for_cs(asker, Internal::Deleted { cs, chunks }),
             CsRequest::Forked { to, sequence } => {
                 cx.propose_for_cs(asker, Internal::Forked { cs, to, sequence });
@@ -130,6 +132,9 @@ impl Master {
         }
         if let Some(why) = upgrade::why_foreign(asker.conn, cs, cx) {
             return turn_away(asker, Status::WrongCluster, why, cx);
+        }
+        if let Err(refusal) = cx.net.sender(asker.conn).may_run(cx.state, cs) {
+            return turn_away(asker, refusal.status, refusal.detail, cx);
         }
         if record.shards != 0 && record.shards != shards {
             let why = format!(

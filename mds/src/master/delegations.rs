@@ -69,6 +69,8 @@ impl Delegations {
         }
         let is_connected = !sessions.is_away(holder);
         if let Some(lease) = lease.filter(|lease| is_connected && self.may_recall(*lease, cx.now())) {
+            let subtree = sessions.conn_of(holder).and_then(|conn| cx.net.sender(conn).subtree());
+            let directory = subtree.map_or(directory, |subtree| subtree.shown(directory));
             sessions.tell(holder, &ClientNote::Recall { directory, lease }, cx);
         }
         let wait = if changes || is_connected { CHANGE_WITHIN } else { LOOK_WITHIN };
@@ -93,14 +95,8 @@ impl Delegations {
         match request {
             R::Lookup { parent, .. } => (vec![*parent], false),
             R::ReadDir { directory, .. } => (vec![*directory], false),
-            R::Resolve { path } => {
-                let names = path.split('/').filter(|name| !name.is_empty() && *name != ".");
-                let below = names.scan(ROOT, |at, name| {
-                    *at = state.lookup(*at, name).ok()?.file;
-                    Some(*at)
-                });
-                (std::iter::once(ROOT).chain(below).collect(), false)
-            }
+            R::Resolve { path } => (on_path(ROOT, path, state), false),
+            R::ResolveFrom { directory, path } => (on_path(*directory, path, state), false),
             R::Create { parent, .. } | R::Clone { parent, .. } => (vec![*parent], true),
             R::SetAttr { file, .. } | R::Delegate { directory: file, .. } => (vec![*file], true),
             // What is removed or replaced may be a directory itself.
@@ -140,6 +136,18 @@ impl Delegations {
         let (client, lease) = stands.or_else(begun)?;
         (sessions.conn_of(client) != Some(asks)).then_some((directory, client, lease))
     }
+}
+
+/// The files along a path, as far as it exists.
+fn on_path(root: FileId, path: &str, state: &State) -> Vec<FileId> {
+    let names = path.split('/').filter(|name| !name.is_empty() && *name != ".");
+    let below = names.scan(root, |at, name| {
+        if (*at, name) != (root, "..") {
+            *at = state.lookup(*at, name).ok()?.file;
+        }
+        Some(*at)
+    });
+    std::iter::once(root).chain(below).collect()
 }
 
 /// The directories that a request gives another path.

@@ -3,7 +3,7 @@
 
 use super::placement::{self, CsView};
 use super::repair::{Action, Limits, World};
-use super::{Master, forks, nodes, quorum, removal, upgrade};
+use super::{Master, access, forks, nodes, quorum, removal, upgrade};
 use crate::server::Context;
 use crate::state::{CsRecord, Liveness, SetAction, config};
 use std::time::Duration;
@@ -58,6 +58,7 @@ impl Master {
         removal::drop_drained(cx);
         self.license.watch(self.registry.servers(cx), cx);
         nodes::note_renewals(cx);
+        access::note_owners(&self.registry, &self.sessions, cx);
         upgrade::note_stamped(&self.registry, cx);
     }
 

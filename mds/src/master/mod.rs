@@ -12,6 +12,7 @@
 //! When the server stops being master, everybody who waits is sent to the next one. Their proposals may still be
 //! committed: a client repeats its request under the same id and gets the first answer.
 
+pub mod access;
 mod allocation;
 mod complaints;
 mod cs_requests;

@@ -42,10 +42,12 @@ pub fn list(cx: &Context<'_>) -> Vec<NodeInfo> {
         .collect()
 }
 
-/// The current certificate of the node at the other end of a connection, if it has an older one.
+/// The current certificate of the node at the other end of a connection, if it has an older one, or one with other
+/// rights.
 pub fn newer_certificate(conn: ConnId, cx: &Context<'_>) -> Option<Box<Certificate>> {
-    let member = cx.net.member_of(conn).filter(|m| m.generation < cx.state.key_generation())?;
-    cx.state.certificate_of(member.node, &member.public_key).map(Box::new)
+    let member = cx.net.member_of(conn)?;
+    let is_outdated = member.generation < cx.state.key_generation() || cx.net.has_outdated_rights(conn);
+    is_outdated.then(|| cx.state.certificate_of(member.node, &member.public_key))?.map(Box::new)
 }
 
 pub fn renew(conn: ConnId, cx: &Context<'_>) -> MdsReply {

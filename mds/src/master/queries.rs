@@ -3,7 +3,7 @@
 use super::registry::GRACE;
 use super::requests::MAX_CHUNKS;
 use super::waiting::{Patience, Read, Request};
-use super::{Master, leases, nodes, quorum, removal, upgrade};
+use super::{Master, access, leases, nodes, quorum, removal, upgrade};
 use crate::server::{Asker, Context};
 use crate::state::{ChunkView, Reply, config};
 use wire::cs_api::{CsReply, CsRequest};
@@ -47,6 +47,15 @@ impl Master {
                         Err(detail) => cx.refuse(read.asker, Status::Busy, detail),
                     }
                 }
+                &Request::Cs(CsRequest::Permits { node, rights, ref chunks }) => {
+                    access::reply_permits(
+                        read.asker,
+                        access::Caller { node, rights },
+                        chunks,
+                        &self.registry,
+                        cx,
+                    );
+                }
                 Request::Cs(_) => {}
             }
         }
@@ -82,7 +91,7 @@ impl Master {
             }
             MdsRequest::Health => {
                 self.survey(cx);
-                MdsReply::Health(Box::new(self.report(cx).health(true)))
+                MdsReply::Health(Box::new(self.report(cx).health(cx.net.sender(read.asker.conn).is_admin())))
             }
             MdsRequest::FileChunks { file } => {
                 self.report(cx).file_chunks(*file).map_or_else(MdsReply::from, MdsReply::Chunks)
@@ -97,6 +106,7 @@ impl Master {
             MdsRequest::Backup { id, piece } => self.recovery.backup_piece(*id, *piece, cx),
             MdsRequest::Recovery { after } => self.recovery.stat(*after, cx),
             MdsRequest::ListNodes => MdsReply::Nodes { nodes: nodes::list(cx) },
+            MdsRequest::Rights(request) => access::list(read.asker, request, cx),
             MdsRequest::Renew => nodes::renew(read.asker.conn, cx),
             MdsRequest::GetLicense => {
                 MdsReply::License(Box::new(self.license.info(self.registry.servers(cx), cx.wall_ms())))

@@ -6,7 +6,7 @@
 use super::events::COMPLAIN_AGAIN;
 use super::sets::leave_out;
 use super::waiting::{Parked, Patience, Request};
-use super::{Master, allocation, delegations, license, nodes, quorum, removal, upgrade};
+use super::{Master, access, allocation, delegations, license, nodes, quorum, removal, upgrade};
 use crate::server::{Asker, Context, Waiter};
 use crate::state::{Command, Internal, Op, RecoveryStep, SetAction, SetChange};
 use std::time::Duration;
@@ -28,14 +28,18 @@ impl Master {
     pub(super) fn on_mds_request(
         &mut self,
         asker: Asker,
-        request: MdsRequest,
+        mut request: MdsRequest,
         patience: Patience,
         cx: &mut Context<'_>,
     ) {
         if cx.refuses(asker, upgrade::check_level(&request, cx))
+            || cx.refuses(asker, cx.net.sender(asker.conn).admit(cx.state, &mut request))
             || self.delegations.holds_up(asker, &request, patience, &mut self.sessions, &mut self.waiting, cx)
         {
             return;
+        }
+        if matches!(request, MdsRequest::Rights(_)) {
+            access::note_owners(&self.registry, &self.sessions, cx); // Before a node loses rights.
         }
         match request {
             MdsRequest::Refresh { chunk, epoch, unreachable } => {
@@ -122,7 +126,8 @@ impl Master {
                 return self.refuse_as_full(asker, cx);
             }
         }
-        cx.propose_for(command, Waiter::Client(asker));
+        let attributed = cx.net.sender(asker.conn).attribute(cx.state, command);
+        cx.propose_for(attributed.as_ref().unwrap_or(command), Waiter::Client(asker));
     }
 
     /// Whether an open waits for clients that have the file open. If none of them answers, their sessions may end soon:

@@ -156,6 +156,8 @@ impl Context<'_> {
     }
 
     pub fn reply(&mut self, asker: Asker, reply: &MdsReply) {
+        let confined = self.net.sender(asker.conn).confine(reply);
+        let reply = confined.as_ref().unwrap_or(reply);
         let status = match reply {
             MdsReply::Failed { status, .. } => *status,
             _ => Status::Ok,

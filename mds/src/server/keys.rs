@@ -6,9 +6,15 @@ use shards::Io;
 use wire::auth::Voucher;
 
 impl Server {
-    /// Renews this server's own certificate if the cluster's keys are newer.
+    /// Renews this server's own certificate if the cluster's keys are newer, or its node has other rights.
     pub(super) fn renew_own(&mut self, io: &mut dyn Io) {
-        if self.state.key_generation() <= self.config.credentials.generation() {
+        let (state, credentials) = (&self.state, &self.config.credentials);
+        let has_other_rights =
+            |node| state.is_reassigned(node) && state.rights_of(node) != credentials.rights();
+        if state.key_generation() < credentials.generation()
+            || state.key_generation() == credentials.generation()
+                && !credentials.node_id().is_some_and(has_other_rights)
+        {
             return;
         }
         let Some(mine) = self.config.credentials.certificate().filter(|c| c.node != KEYLESS) else {

@@ -22,7 +22,7 @@ use self::times::Times;
 use self::upgrade::{CONTROL_OP, Recorder};
 use self::usage::Usage;
 use crate::master::Master;
-use crate::net::{Net, NetEvent};
+use crate::net::{Net, NetEvent, Roll};
 use crate::node::{HAND_OVER, MdsConfig};
 use crate::raft::consensus::{Batch, Consensus, HUNG_TICKS, TICK};
 use crate::raft::log_file::{LogEvent, LogFile};
@@ -30,7 +30,7 @@ use crate::raft::snapshot::SnapshotMeta;
 use crate::raft::transfer::{self, Inbox, Outbox, TRANSFER_OP};
 use crate::raft::{Entry, EntryType, Message, MessageType, Snapshot, codec};
 
-use crate::state::{Command, Effect, Internal, Op, Outcome, State, config};
+use crate::state::{Command, Effect, Internal, Op, Outcome, RightsOp, State, config};
 use shards::service::REMOVED;
 use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Event, Io, TimerId, Timestamp};
@@ -287,7 +287,7 @@ impl Server {
         }
     }
 
-    /// Applies changes of encryption, password, level and removed nodes in the state to the network layer.
+    /// Applies changes of encryption, password, rights, level and removed nodes in the state to the network layer.
     fn watch_rules(&mut self, io: &mut dyn Io) {
         let master =
             self.consensus.leader().and_then(|id| members::client_addr_of(id, &self.state, &self.config));
@@ -296,7 +296,10 @@ impl Server {
         self.net.set_gate(self.state.password().or(foundation), master, self.consensus.is_leader(), io);
         let encrypts = self.state.config_number(config::ENCRYPT) != 0;
         let rules = Rules { encrypts, taken_out: self.state.taken_out(), stamp: self.stamp() };
-        let events = self.net.set_rules(rules, io);
+        let mut events = self.net.set_rules(rules, io);
+        let tokens = self.state.token_digests(io.wall_ms());
+        let roll = Roll { roster: self.state.roster(), tokens, mds: self.state.nodes_of_mds() };
+        events.extend(self.net.set_roll(roll, io));
         self.on_new_terms(events, io);
         self.renew_own(io);
     }
@@ -532,7 +535,8 @@ impl Server {
             command,
             Command::Client { op: Op::TakeOut { .. }, .. }
                 | Command::Internal { op: Internal::RaiseLevel { .. }, .. }
-        ) {
+        ) || matches!(&command, Command::Client { op: Op::Rights(op), .. } if matches!(**op, RightsOp::Change(_)))
+        {
             self.watch_rules(io); // Now, not with the next tick.
         }
         if let (Some(master), mut cx) = self.lend(io) {

@@ -5,7 +5,7 @@ use crate::master::Request;
 use crate::raft::log::MAX_COMMAND_BYTES;
 use shards::{Channel, ConnId, Io};
 use wire::cs_api::CsRequest;
-use wire::mds_api::{KeyStep, MdsRequest};
+use wire::mds_api::{KeyStep, MdsRequest, RightsChange, RightsRequest};
 use wire::{CsId, Frame, Kind, ShardIndex, Status};
 
 /// Longest request that goes into the log; the rest of its command is small.
@@ -17,11 +17,16 @@ impl Server {
         if matches!(request, MdsRequest::AddNode(_)) {
             return Err("only a node that has just given the password can request a certificate".into());
         }
-        let is_secret =
-            matches!(request, MdsRequest::SetPassword(_) | MdsRequest::ChangeKey(KeyStep::Begin(_)));
-        // A backup holds the password's digest and the authority's key.
-        let is_secret =
-            is_secret || matches!(request, MdsRequest::Backup { .. }) && self.state.password().is_some();
+        let is_secret = match &request {
+            MdsRequest::Rights(request) => {
+                matches!(**request, RightsRequest::Change(RightsChange::MakeToken { .. }))
+            }
+            // A backup holds the password's digest and the authority's key.
+            MdsRequest::Backup { .. } => self.state.password().is_some(),
+            request => {
+                matches!(request, MdsRequest::SetPassword(_) | MdsRequest::ChangeKey(KeyStep::Begin(_)))
+            }
+        };
         if is_secret && io.channel(conn) == Channel::Plain {
             let detail = "passwords and keys are changed through TLS only".to_string();
             self.lend(io).1.refuse(Asker { conn, head: frame.head }, Status::NotEncrypted, detail);

@@ -12,13 +12,15 @@
 //! The operations mirror the wire's requests but are types of their own, so that a change of protocol does not
 //! silently change the log. Fields that have a type of `wire` are encoded as their counterparts in [`super::stored`].
 
+use super::RightsOp;
 use super::stored::{self, As};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::net::SocketAddr;
 use wire::auth::{Foundation, PasswordDigest};
 use wire::license::SignedLicense;
 use wire::mds_api::{
-    AttrChange, FileKind, KeyStep, LeaseMode, MdsRequest, NameChange, NewNode, ReleasedLease, Severity,
+    AttrChange, FileKind, KeyStep, LeaseMode, MdsRequest, NameChange, NewNode, ReleasedLease, RightsRequest,
+    Severity,
 };
 use wire::{
     ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, MdsId, NodeId, Sequence, ShardIndex,
@@ -194,6 +196,9 @@ pub enum Op {
         directories: Vec<FileId>,
         after: String,
     },
+
+    // Level 3.
+    Rights(Box<RightsOp>),
 }
 
 /// Servers for one new chunk.
@@ -466,6 +471,10 @@ impl Op {
             R::SetPassword(digest) => (nobody, Op::SetPassword(digest)),
             R::ChangeKey(step) => (nobody, Op::ChangeKey(step)),
             R::TakeOut { node } => (nobody, Op::TakeOut { node }),
+            R::Rights(request) => match *request {
+                RightsRequest::Change(change) => (nobody, Op::Rights(Box::new(RightsOp::Change(change)))),
+                RightsRequest::Own | RightsRequest::List => return None,
+            },
             _ => return None,
         })
     }

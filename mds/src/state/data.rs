@@ -56,6 +56,7 @@ pub(super) struct Data {
     pub recoveries: super::recovery::Recoveries,
     /// Files that an open recovery lists, with bits of [`wire::recovery::change`].
     pub changed_files: OrdMap<FileId, u8>,
+    pub rights: super::rights::RightsTable,
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

@@ -105,7 +105,7 @@ impl State {
         Ok(MdsReply::Entered { directory, refused })
     }
 
-    fn check_directory(&self, directory: FileId) -> Result<(), Refusal> {
+    pub(super) fn check_directory(&self, directory: FileId) -> Result<(), Refusal> {
         self.directory(directory)?;
         if directory != ROOT && self.inode(directory)?.parent == FileId(0) {
             return refuse(Status::NotFound, "the directory was removed");

@@ -11,7 +11,7 @@
 //! | file | subject |
 //! |---|---|
 //! | `command` | log entries |
-//! | `files`, `chunks`, `sessions`, `clones`, `delegations`, `nodes`, `level`, `admin` | what the commands do |
+//! | `files`, `chunks`, `sessions`, `clones`, `delegations`, `nodes`, `rights`, `level`, `admin` | what the commands do |
 //! | `recovery` | the state after a disaster |
 //! | `config` | settings |
 //! | `data`, `table`, `runs` | storage |
@@ -32,6 +32,7 @@ mod level;
 mod maintenance;
 mod nodes;
 mod recovery;
+mod rights;
 mod runs;
 mod sessions;
 mod snapshot;
@@ -48,6 +49,7 @@ pub use command::{COMMAND_VERSION, Command, Internal, Op, Placement, SetAction, 
 pub use maintenance::Maintenance;
 pub use nodes::{KEYLESS, NodeRecord};
 pub use recovery::{Rebirth, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS};
+pub use rights::{RightsOp, ServerId};
 pub use snapshot::{StateReader, StateWriter};
 
 use answer::{refuse, refuse_name};
@@ -195,10 +197,9 @@ impl State {
         let result = match op {
             Op::OpenSession { host, mount_point, nonce } => {
                 let client = self.open_session(host, mount_point, *nonce);
-                let lease_timeout_ms = self.config_number(config::LEASE_TIMEOUT_MS) as u32;
-                let taken_out = self.taken_out().into_iter().collect();
-                Ok(MdsReply::Session { client, lease_timeout_ms, taken_out })
+                Ok(self.session_reply(client))
             }
+            Op::Rights(op) => self.rights_op(now, op, effects),
             Op::CloseSession => {
                 self.end_session(client, false, effects);
                 Ok(MdsReply::Done)
@@ -229,7 +230,10 @@ impl State {
             _ => self.file_op(client, now, op, effects),
         };
         match result {
-            Ok(reply) => Reply::Wire(reply),
+            Ok(reply) => {
+                self.confine_leases(op, &reply, effects);
+                Reply::Wire(reply)
+            }
             Err(refusal) => refusal.into(),
         }
     }
@@ -241,6 +245,9 @@ impl State {
             MdsRequest::Lookup { parent, name } => self.lookup(*parent, name).map(MdsReply::Attr),
             MdsRequest::GetAttr { file } => self.attr(*file).map(MdsReply::Attr),
             MdsRequest::Resolve { path } => self.resolve(path).map(MdsReply::Attr),
+            MdsRequest::ResolveFrom { directory, path } => {
+                self.resolve_from(*directory, path).map(MdsReply::Attr)
+            }
             MdsRequest::ReadDir { directory, after, limit } => self
                 .read_dir(*directory, after, *limit)
                 .map(|(entries, more)| MdsReply::Entries { entries, more }),
@@ -302,9 +309,16 @@ impl State {
     }
 
     pub fn resolve(&self, path: &str) -> Result<FileAttr, Refusal> {
-        let mut at = ROOT;
+        self.resolve_from(ROOT, path)
+    }
+
+    /// Resolves a path as if `root` were the root.
+    fn resolve_from(&self, root: FileId, path: &str) -> Result<FileAttr, Refusal> {
+        let mut at = root;
         for name in path.split('/').filter(|n| !n.is_empty() && *n != ".") {
-            at = self.lookup(at, name)?.file;
+            if (at, name) != (root, "..") {
+                at = self.lookup(at, name)?.file;
+            }
         }
         self.attr(at)
     }

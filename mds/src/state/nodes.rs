@@ -7,8 +7,11 @@ use super::stored::{self, As};
 use super::{Op, State};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use wire::auth::{Authority, Certificate, Credentials, Foundation, PasswordDigest, certify, public_key};
+use wire::auth::{
+    Authority, Certificate, Credentials, Foundation, PasswordDigest, certify, public_key, subject,
+};
 use wire::mds_api::{KeyStep, MdsReply, NewNode, Severity};
+use wire::rights::Rights;
 use wire::{NodeId, Status};
 
 const LONGEST_NAME_BYTES: usize = 255;
@@ -74,7 +77,22 @@ impl State {
     pub fn certificate_of(&self, node: NodeId, public_key: &[u8; 32]) -> Option<Certificate> {
         let membership = self.data.small.membership.as_ref()?;
         let record = membership.nodes.get(&node).filter(|r| r.public_key == *public_key)?;
-        (!membership.taken_out.contains(&node)).then(|| membership.certify(node, record))
+        (!membership.taken_out.contains(&node))
+            .then(|| membership.certify(node, record, self.rights_of(node)))
+    }
+
+    /// The node that has joined with this key and name, unless it was taken out.
+    pub(super) fn node_with_key(&self, new: &NewNode) -> Option<NodeId> {
+        self.data.small.membership.as_ref()?.find(new)
+    }
+
+    /// The answer to a node that has joined.
+    pub(super) fn admitted(&mut self, node: NodeId, new: &NewNode) -> Result<MdsReply, Refusal> {
+        self.note_renewed(self.key_generation(), &[node]);
+        match self.certificate_of(node, &new.public_key) {
+            Some(certificate) => Ok(MdsReply::Admitted(Box::new(certificate))),
+            None => refuse(Status::NotFound, format!("there is no node {node}")),
+        }
     }
 
     /// A key with its certificate for a metadata server without a key file. `None` in a cluster without a password.
@@ -127,9 +145,8 @@ impl State {
         };
         let (reply, severity, message) = match op {
             Op::AddNode(new) => {
-                let (certificate, is_new) = membership.add(now, new)?;
-                let node = certificate.node;
-                let reply = MdsReply::Admitted(Box::new(certificate));
+                let (node, is_new) = membership.add(now, new)?;
+                let reply = self.admitted(node, new)?;
                 if !is_new {
                     return Ok(reply);
                 }
@@ -152,6 +169,7 @@ impl State {
                     return Ok(MdsReply::Done);
                 }
                 let message = format!("Node {node} ({}) was taken out of the cluster", record.name);
+                self.revoke_token_of(*node);
                 (MdsReply::Done, Severity::Warn, message)
             }
             other => return refuse(Status::BadRequest, format!("{other:?} is not about nodes")),
@@ -162,29 +180,34 @@ impl State {
 }
 
 impl Membership {
-    /// The node's certificate, and whether it is a new node: one that asks again with the same key is the same node.
-    fn add(&mut self, now: u64, new: &NewNode) -> Result<(Certificate, bool), Refusal> {
-        // The name is written to a line of the key file, and shown on terminals.
+    /// The node's number, and whether it is a new node: one that asks again with the same key is the same node.
+    fn add(&mut self, now: u64, new: &NewNode) -> Result<(NodeId, bool), Refusal> {
+        // The name is written to a line of the key file, and shown on terminals. In a certificate, rights follow a
+        // control character.
         let is_fit = !new.name.trim().is_empty() && !new.name.contains(char::is_control);
         if !is_fit || new.name.len() > LONGEST_NAME_BYTES {
             return refuse(Status::InvalidArgument, "a host name of 1 to 255 printable characters is needed");
         }
+        if let Some(node) = self.find(new) {
+            return Ok((node, false));
+        }
+        let node = NodeId(self.next_node);
+        self.nodes
+            .insert(node, NodeRecord { name: new.name.clone(), public_key: new.public_key, added_ms: now });
+        self.next_node += 1;
+        Ok((node, true))
+    }
+
+    fn find(&self, new: &NewNode) -> Option<NodeId> {
         let known = self.nodes.iter().find(|(node, record)| {
             record.public_key == new.public_key && record.name == new.name && !self.taken_out.contains(node)
         });
-        let (node, is_new) = known.map_or((NodeId(self.next_node), true), |(node, _)| (*node, false));
-        if is_new {
-            let record = NodeRecord { name: new.name.clone(), public_key: new.public_key, added_ms: now };
-            self.nodes.insert(node, record);
-            self.next_node += 1;
-        }
-        self.renewed.insert(node);
-        Ok((self.certify(node, &self.nodes[&node]), is_new))
+        known.map(|(node, _)| *node)
     }
 
-    fn certify(&self, node: NodeId, record: &NodeRecord) -> Certificate {
-        let (authorities, generation) = (&self.authorities, self.generation);
-        certify(authorities, generation, &self.cluster, node, &record.name, record.public_key)
+    fn certify(&self, node: NodeId, record: &NodeRecord, rights: Rights) -> Certificate {
+        let name = subject(&record.name, &rights);
+        certify(&self.authorities, self.generation, &self.cluster, node, &name, record.public_key)
     }
 
     fn changes(&self) -> bool {

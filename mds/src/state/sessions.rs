@@ -29,9 +29,15 @@ impl State {
         client
     }
 
+    pub(super) fn session_reply(&self, client: ClientId) -> MdsReply {
+        let lease_timeout_ms = self.config_number(super::config::LEASE_TIMEOUT_MS) as u32;
+        MdsReply::Session { client, lease_timeout_ms, taken_out: self.taken_out().into_iter().collect() }
+    }
+
     /// Ends a session; with `revoke` its leases are revoked (it may still be writing somewhere).
     pub(super) fn end_session(&mut self, client: ClientId, revoke: bool, effects: &mut Vec<Effect>) {
         let Some(session) = self.data.sessions.remove(&client) else { return };
+        self.forget_node_of(client);
         let mut ended = Vec::new();
         for file in session.files {
             let Some(inode) = self.data.inodes.get_mut(file) else { continue };
@@ -48,7 +54,7 @@ impl State {
         effects.push(Effect::SessionEnded { client });
     }
 
-    fn note_revoked(&mut self, leases: Vec<(LeaseId, ClientId)>, effects: &mut Vec<Effect>) {
+    pub(super) fn note_revoked(&mut self, leases: Vec<(LeaseId, ClientId)>, effects: &mut Vec<Effect>) {
         if leases.is_empty() {
             return;
         }

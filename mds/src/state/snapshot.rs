@@ -4,6 +4,7 @@
 use super::data::{Body, ChunkRecord, Counters, Data, Fork, Inode, Session, Small};
 use super::level::Level;
 use super::recovery::Recoveries;
+use super::rights::RightsTable;
 use super::stored::{Event, LeaseMode, Stored};
 use super::{DEFAULT_POLICY, FileId, ROOT, State, data};
 use imbl::{OrdMap, OrdSet};
@@ -54,6 +55,7 @@ pub(super) enum Block {
     Maintenance(Vec<super::Maintenance>),
     Recoveries(Box<Recoveries>),
     ChangedFiles(Vec<(FileId, u8)>),
+    Rights(Box<RightsTable>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -105,6 +107,7 @@ impl StateWriter {
             maintenance,
             recoveries,
             changed_files,
+            rights,
         } = data;
         let end = Block::End { inodes: inodes.len(), chunks: chunks.len() };
         let sections = [
@@ -112,6 +115,7 @@ impl StateWriter {
             of_level(level),
             of_recoveries(recoveries),
             of_map(changed_files, ROWS, |file, changes| (*file, *changes), Block::ChangedFiles),
+            of_rights(rights),
             of_map(names, ROWS, |(parent, name), file| (*parent, name.clone(), *file), Block::Names),
             of_map(in_sync_until, ROWS, |(chunk, cs), epoch| (*chunk, *cs, *epoch), Block::InSyncUntil),
             of_map(below_minimum_since, ROWS, |chunk, epoch| (*chunk, *epoch), Block::BelowMinimumSince),
@@ -166,6 +170,11 @@ fn of_level(Level { stamp, unstamped }: Level) -> Section {
 
 fn of_recoveries(recoveries: Recoveries) -> Section {
     let mut block = (recoveries != Recoveries::default()).then(|| Block::Recoveries(Box::new(recoveries)));
+    Box::new(move || block.take())
+}
+
+fn of_rights(rights: RightsTable) -> Section {
+    let mut block = (rights != RightsTable::default()).then(|| Block::Rights(Box::new(rights)));
     Box::new(move || block.take())
 }
 
@@ -292,6 +301,7 @@ impl StateReader {
             Block::Maintenance(hosts) => data.maintenance = hosts,
             Block::Recoveries(recoveries) => data.recoveries = *recoveries,
             Block::ChangedFiles(rows) => data.changed_files.extend(rows),
+            Block::Rights(rights) => data.rights = *rights,
             Block::Locks(rows) => {
                 data.locks.extend(rows.into_iter().map(|(lease, mode)| (lease, mode.load())))
             }

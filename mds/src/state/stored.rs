@@ -10,6 +10,8 @@ use rkyv::{Archive, Deserialize, Place, Serialize};
 use std::marker::PhantomData;
 use std::net::SocketAddr;
 use wire::mds_api::{self as api, MdsReply};
+use wire::rights::Roles;
+use wire::token::{TokenDigest, TokenId};
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, MdsId, NodeId, auth, license};
 
 /// The stored form of `Live`.
@@ -96,7 +98,7 @@ macro_rules! plain {
 }
 
 plain!(bool, u8, u32, u64, i64, [u8; 16], [u8; 32], [u8; 64], String, SocketAddr);
-plain!(ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, MdsId, NodeId);
+plain!(ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, MdsId, NodeId, Roles, TokenId, TokenDigest);
 
 /// Defines stored types, each with the live type that has fields or variants of the same names.
 macro_rules! stored {
@@ -181,6 +183,13 @@ stored! {
     struct License = license::License {
         key_number: String, product: String, owner: String, cluster: String, capacity_bytes: u64,
         grace_capacity_bytes: u64, issued_s: u64, expires_s: u64, grace_s: u64,
+    }
+    struct Rights = wire::rights::Rights { roles: Roles, root: FileId, read_only: bool }
+    enum RightsChange = api::RightsChange {
+        MakeToken { id: TokenId, digest: TokenDigest, rights: Rights, lifetime_s: u64, max_nodes: u32 },
+        RevokeToken { id: TokenId },
+        SetNode { node: NodeId, rights: Rights, cs: Vec<CsId>, mds: Vec<MdsId> },
+        SetPassword { rights: Rights },
     }
 
     // Parts of remembered replies.

@@ -57,6 +57,9 @@ struct Args {
     /// Do not look for the faults that a failure needs.
     #[arg(long)]
     no_shrink: bool,
+    /// The cluster has a password, and its clients are confined to a directory.
+    #[arg(long)]
+    tenants: bool,
     /// Run with this mutant.
     #[arg(long)]
     sabotage: Option<String>,
@@ -118,6 +121,7 @@ fn options(args: &Args) -> Result<Options, String> {
         sabotage: args.sabotage.as_deref().map(mutants::named).transpose()?,
         lanes: args.lanes.map(usize::from),
         servers: args.servers.map(usize::from),
+        tenants: args.tenants,
         trace: args.trace,
     })
 }

@@ -112,8 +112,8 @@ pub fn run_caught(seed: u64, options: &Options) -> Result<Report, Failure> {
 fn run_once(seed: u64, options: &Options) -> Result<Report, Failure> {
     catch_panic(|| run(seed, options)).unwrap_or_else(|why| {
         let faults = options.plan(seed).chosen(options);
-        let Options { harsh, bad_replicas, servers, .. } = *options;
-        Err(Failure { seed, harsh, bad_replicas, servers, why, faults })
+        let Options { harsh, bad_replicas, tenants, servers, .. } = *options;
+        Err(Failure { seed, harsh, bad_replicas, tenants, servers, why, faults })
     })
 }
 

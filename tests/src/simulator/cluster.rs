@@ -69,6 +69,8 @@ pub struct Cluster {
     pub(super) lost: Option<usize>,
     watch: Watch,
     pub(super) disaster: super::disasters::Disaster,
+    /// [`Options::tenants`]
+    pub(super) has_tenants: bool,
     pub(super) upgrade: super::upgrade::Upgrade,
 }
 
@@ -159,6 +161,7 @@ impl Cluster {
             lost: None,
             watch: Watch::default(),
             disaster: Default::default(),
+            has_tenants: options.tenants,
             upgrade: Default::default(),
         }
     }
@@ -273,7 +276,8 @@ impl Cluster {
                     }
                 };
                 control.journal_bytes = 1 << 20;
-                let mut config = MdsConfig::new(control.stamped(self.upgrade.stamp), Credentials::Open);
+                let mut config = MdsConfig::new(control.stamped(self.upgrade.stamp), self.admin_key());
+                config.foundation = self.foundation();
                 (config.snapshot_entries, config.keep_entries) = (300, 100);
                 self.world.start(self.mds[n], MdsNode::new(config));
             }
@@ -287,7 +291,7 @@ impl Cluster {
                 }
             }
             Place::Client(n) => {
-                let core = self.client(&format!("client{}", n + 1));
+                let core = self.client(&format!("client{}", n + 1), self.client_key(n));
                 match self.shape.lanes {
                     Some(lanes) => self.world.start(self.clients[n], LanedClient::new(core, lanes)),
                     None => self.world.start(self.clients[n], core),
@@ -301,7 +305,7 @@ impl Cluster {
             cluster: CLUSTER.into(),
             level: self.upgrade.stamp.level,
             cluster_id: self.upgrade.stamp.id,
-            credentials: Credentials::Open,
+            credentials: self.admin_key(),
             cs: self.cs[n].id,
             shard: ShardIndex(shard),
             shards: self.shape.shards,
@@ -341,8 +345,8 @@ impl Cluster {
         self.peers[..self.shape.mds].iter().map(|p| p.addr).collect()
     }
 
-    fn client(&self, name: &str) -> ClientCore {
-        let mut config = ClientConfig::new(CLUSTER, Credentials::Open, self.mds_addrs());
+    pub(super) fn client(&self, name: &str, key: Credentials) -> ClientCore {
+        let mut config = ClientConfig::new(CLUSTER, key, self.mds_addrs());
         config.host = name.into();
         // Small, and taking everything: much comes and goes. The administrator sees what the servers have.
         config.cache = (name != "admin" && self.shape.lanes.is_none()).then(|| client::CacheConfig {
@@ -652,10 +656,13 @@ impl Cluster {
         for n in 0..self.mds.len() {
             self.start(Place::Mds(n));
         }
-        let core = self.client("admin");
+        let core = self.client("admin", self.admin_key());
         self.world.start(self.admin, core);
-        self.world.start(self.prober, Prober::new(CLUSTER));
+        self.world.start(self.prober, Prober::new(CLUSTER, self.admin_key()));
         self.admin("first contact", |done| Call::Ready { done })?;
+        if self.has_tenants {
+            self.confine_clients()?;
+        }
         (0..self.cs.len()).try_for_each(|n| self.make_cs(n))?;
         for (key, value) in [
             ("mds.lease.timeout", LEASE_MS),

@@ -25,11 +25,14 @@ pub(super) fn at_rest() -> Result<(Cluster, usize), String> {
 
 /// As [`at_rest`], with the delays of another seed.
 pub(super) fn at_rest_with(seed: u64) -> Result<(Cluster, usize), String> {
-    let options = Options::default();
+    at_rest_in(seed, &Options::default())
+}
+
+pub(super) fn at_rest_in(seed: u64, options: &Options) -> Result<(Cluster, usize), String> {
     let mut shape = Plan::of_seed(1, options.chaos).shape;
     (shape.mds, shape.cs, shape.shards, shape.files) = (3, 3, 1, 1);
     (shape.disks, shape.bad_disk, shape.drift_ppm) = (DiskKind::Ssd, None, 0);
-    let mut cluster = Cluster::new(seed, &shape, &options);
+    let mut cluster = Cluster::new(seed, &shape, options);
     open_alone(&mut cluster)?;
     let leads = |n: &usize| cluster.world.node::<MdsNode>(cluster.mds[*n]).is_some_and(MdsNode::is_master);
     let master = (0..3).find(leads).ok_or("there is no master")?;

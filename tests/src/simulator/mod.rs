@@ -28,6 +28,7 @@ mod sharers;
 mod shrink;
 mod stale_copies;
 mod steady;
+mod tenants;
 mod turns;
 mod upgrade;
 mod watch;
@@ -51,6 +52,7 @@ pub use stale_copies::{
 use std::collections::BTreeMap;
 use std::time::Duration;
 pub use steady::{Request, steady};
+pub use tenants::file_leaves_subtree;
 pub use turns::in_turns;
 pub use upgrade::upgrades;
 
@@ -73,6 +75,8 @@ pub struct Options {
     pub servers: Option<usize>,
     /// Clients have so many lanes, whatever the plan says.
     pub lanes: Option<usize>,
+    /// The cluster has a password, and its clients are confined to a directory.
+    pub tenants: bool,
     /// Print everything that happens.
     pub trace: bool,
 }
@@ -88,6 +92,7 @@ impl Default for Options {
             sabotage: None,
             servers: None,
             lanes: None,
+            tenants: false,
             trace: false,
         }
     }
@@ -184,6 +189,8 @@ pub struct Failure {
     pub harsh: bool,
     /// As [`Options::bad_replicas`].
     pub bad_replicas: bool,
+    /// As [`Options::tenants`].
+    pub tenants: bool,
     /// As [`Options::servers`].
     pub servers: Option<usize>,
     pub why: String,
@@ -196,9 +203,10 @@ impl Failure {
     pub fn command(&self) -> String {
         let numbers: Vec<String> = self.faults.iter().map(|(n, _)| n.to_string()).collect();
         format!(
-            "cargo run -p pstorage-tests --bin simulator -- --seed {}{}{}{} --faults {} --trace",
+            "cargo run -p pstorage-tests --bin simulator -- --seed {}{}{}{}{} --faults {} --trace",
             self.seed,
             if self.harsh { " --harsh" } else { "" },
+            if self.tenants { " --tenants" } else { "" },
             if self.bad_replicas { " --bad-replicas" } else { "" },
             self.servers.map(|servers| format!(" --servers {servers}")).unwrap_or_default(),
             if numbers.is_empty() { "none".into() } else { numbers.join(",") }
@@ -229,6 +237,7 @@ pub fn run_plan(plan: &Plan, options: &Options) -> Result<Report, Failure> {
     outcome.map_err(|why| Failure {
         seed: plan.seed,
         harsh: plan.shape.harsh,
+        tenants: options.tenants,
         bad_replicas: options.bad_replicas,
         servers: options.servers,
         why,

@@ -56,6 +56,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (LaneIgnoresRecall, Quick, Scenario(lane_races::permits_are_recalled), 1),
     (LaneIgnoresClaims, Quick, Scenario(lane_races::sector_meets_block), 1),
     (LaneIsNotFenced, Quick, Scenario(lane_races::write_arrives_late), 1),
+    (KeepOldPermits, Quick, Scenario(super::file_leaves_subtree), 1),
     (IgnoreVersions, Slow, BadReplicas, 1),
 ];
 

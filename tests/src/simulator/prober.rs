@@ -18,12 +18,13 @@ pub struct Probe {
 
 pub struct Prober {
     cluster: String,
+    key: Credentials,
     asked: HashMap<ConnId, (Probe, Initiator)>,
 }
 
 impl Prober {
-    pub fn new(cluster: &str) -> Prober {
-        Prober { cluster: cluster.into(), asked: HashMap::new() }
+    pub fn new(cluster: &str, key: Credentials) -> Prober {
+        Prober { cluster: cluster.into(), key, asked: HashMap::new() }
     }
 }
 
@@ -36,7 +37,7 @@ impl Node for Prober {
                 let conn = io.connect(probe.addr);
                 let mut nonce = [0; 32];
                 nonce.chunks_mut(8).for_each(|part| part.copy_from_slice(&io.random().to_le_bytes()));
-                let (greeting, hello) = Initiator::new(Credentials::Open, &self.cluster, Peer::Tool, nonce);
+                let (greeting, hello) = Initiator::new(self.key.clone(), &self.cluster, Peer::Tool, nonce);
                 io.send(conn, hello.encode());
                 self.asked.insert(conn, (probe, greeting));
             }

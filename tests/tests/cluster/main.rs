@@ -42,6 +42,7 @@ mod pcs_bench;
 mod power_loss;
 mod read_cache;
 mod report;
+mod rights;
 mod rm_cs;
 mod semantics;
 mod small_files;

@@ -53,6 +53,13 @@ fn harsh_seeds_hold() {
 }
 
 #[test]
+fn seeds_with_confined_clients_hold() {
+    let totals = hold(3, &Options { tenants: true, ..Options::default() });
+    assert!(totals.sum.done_ops > 1000, "the tenants work: {totals}");
+    (1..=2).for_each(|seed| pstorage_tests::simulator::file_leaves_subtree(seed).unwrap());
+}
+
+#[test]
 fn seeds_with_bad_replicas_hold() {
     let totals = hold(BAD_REPLICA_SEEDS, &Options { bad_replicas: true, ..Options::default() });
     for fault in ["directory put back", "bit rot on all servers"] {

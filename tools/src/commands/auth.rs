@@ -1,5 +1,6 @@
 //! Who belongs to the cluster: `auth-node`, `passwd`, `rotate-key`, `list-nodes`, `deauth-node`.
 
+use super::roles;
 use crate::mds_link::{connect_encrypted, receive};
 use crate::tables::{table, time};
 use crate::{Context, Outcome, unexpected_answer};
@@ -7,19 +8,21 @@ use shards::blocking::BlockingConn;
 use shards::input::{Password, TextFile};
 use shards::output::one_line;
 use shards::plural;
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Read};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use wire::auth::{Authority, Credentials, Foundation, KEY_FILE, PasswordDigest, PasswordSalt, public_key};
 use wire::hello::HandshakeFailed;
 use wire::join::{self, Joiner};
-use wire::mds_api::{KeyStep, MdsReply, MdsRequest, NewNode, NodeInfo};
+use wire::mds_api::{KeyStep, MdsReply, MdsRequest, NewNode, NodeInfo, RightsRequest};
+use wire::token::Token;
 use wire::{Frame, Head, Kind, NodeId, Status, decode, encode};
 
 const ANSWER: Duration = Duration::from_secs(2);
 /// How long to look for the master, and to wait for it to take the node in.
 const PATIENCE: Duration = Duration::from_secs(10);
+const MAX_TOKEN_INPUT_BYTES: u64 = 4096;
 
 /// Reads a password from the first line of a file or of standard input, or from the terminal.
 pub fn ask_password(prompt: &str, file: Option<&Path>) -> Outcome<Password> {
@@ -99,7 +102,8 @@ enum Refused {
     Perhaps(String),
     /// The cluster has no password.
     Open,
-    WrongPassword,
+    /// With the words of the server.
+    WrongPassword(String),
     For(String),
 }
 
@@ -107,49 +111,92 @@ impl From<HandshakeFailed> for Refused {
     fn from(failed: HandshakeFailed) -> Refused {
         match failed.status {
             Status::NotSupported => Refused::Open,
-            Status::WrongPassword => Refused::WrongPassword,
+            Status::WrongPassword => Refused::WrongPassword(failed.reason),
             Status::NotReady | Status::NotMaster | Status::BadRequest => Refused::Perhaps(failed.reason),
             _ => Refused::For(failed.reason),
         }
     }
 }
 
-/// Proves to the master that this node knows the password, and stores the certificate that the master returns.
-pub fn auth_node(context: &Context, password_file: Option<&Path>, bootstrap: &[SocketAddr]) -> Outcome {
-    let cluster = context.cluster()?;
+#[derive(clap::Args)]
+pub struct AuthNode {
+    /// Read the password from a file.
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// Join with a token of make-token. Without a value, or with '-', it is asked for, or read from standard input if
+    /// piped: other users of this host can see a command line.
+    #[arg(long, value_name = "TOKEN", num_args = 0..=1, default_missing_value = "-", conflicts_with = "password_file")]
+    token: Option<String>,
+    /// Read the token from a file.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["token", "password_file"])]
+    token_file: Option<PathBuf>,
+    /// A running metadata server, where discovery is not set up.
+    #[arg(short = 'b', long = "bootstrap", value_name = "HOST[:PORT]", value_parser = super::make_mds::parse_addr)]
+    bootstrap: Vec<SocketAddr>,
+}
+
+impl AuthNode {
+    fn token(&self) -> Outcome<Option<Token>> {
+        let of_file = |file: TextFile| {
+            Token::parse(&file.entries().map(|line| line.content()).collect::<String>())
+                .map_err(|why| format!("{}: {why}", file.name()))
+        };
+        let token = match (self.token.as_deref(), &self.token_file) {
+            (_, Some(path)) => of_file(TextFile::read_argument(path)?),
+            (Some("-"), _) if std::io::stdin().is_terminal() => {
+                let typed = rpassword::prompt_password("Please enter the token: ");
+                Token::parse(&typed.map_err(|e| format!("reading the token: {e}"))?)
+            }
+            (Some("-"), _) => {
+                let mut bytes = Vec::new();
+                let read = std::io::stdin().take(MAX_TOKEN_INPUT_BYTES).read_to_end(&mut bytes);
+                read.map_err(|e| format!("reading the token: {e}"))?;
+                of_file(TextFile::from_bytes("standard input", bytes)?)
+            }
+            (Some(text), _) => Token::parse(text),
+            (None, None) => return Ok(None),
+        };
+        token.map(Some)
+    }
+}
+
+/// Proves to the master that this node knows the password or a token, and stores the certificate that the master returns.
+pub fn auth_node(context: &Context, arguments: &AuthNode) -> Outcome {
+    let (cluster, bootstrap, token) = (context.cluster()?, &arguments.bootstrap[..], arguments.token()?);
     let known = context.mds_by(bootstrap)?;
     let before = Credentials::load(&context.etc, cluster).ok().and_then(|c| c.node_id());
     // Find the cluster before asking for its password. The connection is not kept: typing takes too long.
-    let Some(gate) = find_master(cluster, &known, |gate| Ok(gate.salt))? else {
+    let Some(salt) = find_master(cluster, &known, |gate| Ok(gate.salt))? else {
+        if token.is_some() {
+            return Err(format!("cluster '{cluster}' has no password, so the token is of another cluster"));
+        }
         save_members(context, bootstrap)?;
         println!("Cluster '{cluster}' has no password: this node needs no authentication.");
         return Ok(());
     };
-    let password = ask_password("Please enter password for cluster: ", password_file)?;
-    let mut readings = password.readings().iter();
-    let mut reading = readings.next().expect("a password has a reading");
-    let mut digest = PasswordDigest::new(reading, gate)?;
     // The same for all attempts: if the answer to one is lost, the next one adds no second node.
     let secret = shards::host::random_bytes();
-    let admitted = loop {
-        let mut is_wrong = false;
-        let admitted = find_master(cluster, &known, |gate| {
-            if gate.salt != digest.salt {
-                digest = PasswordDigest::new(reading, gate.salt).map_err(Refused::For)?;
-            }
-            gate.enter(cluster, &digest, secret)
-                .inspect_err(|why| is_wrong = matches!(why, Refused::WrongPassword))
-        });
-        let Some(next) = readings.next().filter(|_| is_wrong) else { break admitted? };
-        (reading, digest) = (next, PasswordDigest::new(next, digest.salt)?);
+    let admitted = match &token {
+        Some(token) => join_with_token(cluster, &known, token, secret)?,
+        None => {
+            let password =
+                ask_password("Please enter password for cluster: ", arguments.password_file.as_deref())?;
+            join_with_password(cluster, &known, &password, salt, secret)?
+        }
     };
     let Some(credentials) = admitted else {
         return Err(format!("cluster '{cluster}' no longer has a password. Nothing was stored"));
     };
     store_key(context, &credentials)?;
     save_members(context, bootstrap)?;
-    let node = credentials.node_id().map_or(0, |n| n.0);
+    let node = credentials.node_id().unwrap_or_default();
     println!("This node is authenticated in cluster '{cluster}' as node {node}.");
+    if !credentials.rights().is_admin()
+        && let Ok(Some(list)) =
+            context.link().and_then(|mut link| roles::ask_list(&mut link, RightsRequest::Own))
+    {
+        println!("Its role: {}", roles::in_words(&roles::of_node(Some(&list), node)));
+    }
     if let Some(before) = before {
         println!(
             "Its previous node number was {before}. Running services and mounts keep that number until restarted; \
@@ -160,15 +207,62 @@ pub fn auth_node(context: &Context, password_file: Option<&Path>, bootstrap: &[S
     Ok(())
 }
 
+fn join_with_password(
+    cluster: &str,
+    known: &[SocketAddr],
+    password: &Password,
+    salt: PasswordSalt,
+    secret: [u8; 32],
+) -> Outcome<Option<Credentials>> {
+    let mut readings = password.readings().iter();
+    let mut reading = readings.next().expect("a password has a reading");
+    let mut digest = PasswordDigest::new(reading, salt)?;
+    loop {
+        let mut is_wrong = false;
+        let admitted = find_master(cluster, known, |gate| {
+            if gate.salt != digest.salt {
+                digest = PasswordDigest::new(reading, gate.salt).map_err(Refused::For)?;
+            }
+            let joining = Joiner::new(&digest, cluster, gate.conn.channel(), &mut random)?;
+            gate.enter(cluster, joining, secret)
+                .inspect_err(|why| is_wrong = matches!(why, Refused::WrongPassword(_)))
+        });
+        let Some(next) = readings.next().filter(|_| is_wrong) else { return admitted };
+        (reading, digest) = (next, PasswordDigest::new(next, digest.salt)?);
+    }
+}
+
+fn join_with_token(
+    cluster: &str,
+    known: &[SocketAddr],
+    token: &Token,
+    secret: [u8; 32],
+) -> Outcome<Option<Credentials>> {
+    find_master(cluster, known, |gate| {
+        let joining = Joiner::with_token(token, cluster, gate.conn.channel(), &mut random)?;
+        gate.enter(cluster, joining, secret).map_err(|refused| match refused {
+            Refused::WrongPassword(why) => Refused::For(why),
+            other => other,
+        })
+    })
+}
+
+fn random() -> u64 {
+    u64::from_le_bytes(shards::host::random_bytes())
+}
+
 /// Saves the metadata servers that the administrator `named`, and with them all others: those named may be away when
 /// this host starts again.
 fn save_members(context: &Context, named: &[SocketAddr]) -> Outcome {
     if named.is_empty() {
         return Ok(()); // Discovery tells where they are.
     }
-    let members = context.link_by(named).and_then(|mut link| link.members());
-    let others = members.unwrap_or_default().into_iter().map(|member| member.addr);
-    context.add_to_bs_list(&named.iter().copied().chain(others).collect::<Vec<_>>())
+    let others =
+        context.link_by(named).and_then(|mut link| match roles::ask_list(&mut link, RightsRequest::Own)? {
+            Some(list) => Ok(list.mds),
+            None => Ok(link.members()?.iter().map(|member| member.addr).collect()),
+        });
+    context.add_to_bs_list(&[named, &others.unwrap_or_default()].concat())
 }
 
 /// A master that waits for a password.
@@ -208,7 +302,7 @@ fn find_master<T>(
             match outcome {
                 Ok(done) => return Ok(Some(done)),
                 Err(Refused::Open) => return Ok(None),
-                Err(Refused::WrongPassword) => {
+                Err(Refused::WrongPassword(_)) => {
                     return Err(format!(
                         "wrong password: {addr} of cluster '{cluster}' does not accept it. Nothing was stored; try again"
                     ));
@@ -241,11 +335,14 @@ fn ask(conn: &mut BlockingConn, frame: &Frame, within: Duration) -> Result<Frame
 }
 
 impl AtGate {
-    /// Proves the password and asks for a certificate for this key.
-    fn enter(self, cluster: &str, digest: &PasswordDigest, secret: [u8; 32]) -> Result<Credentials, Refused> {
+    /// Proves the password or token, and asks for a certificate for this key.
+    fn enter(
+        self,
+        cluster: &str,
+        (mut joiner, mut next): (Joiner, Frame),
+        secret: [u8; 32],
+    ) -> Result<Credentials, Refused> {
         let mut conn = self.conn;
-        let mut random = || u64::from_le_bytes(shards::host::random_bytes());
-        let (mut joiner, mut next) = Joiner::new(digest, cluster, conn.channel(), &mut random)?;
         loop {
             let answer = ask(&mut conn, &next, ANSWER)?;
             match joiner.on_frame(&answer)? {
@@ -290,16 +387,21 @@ fn nodes(link: &mut crate::mds_link::MdsLink) -> Outcome<Vec<NodeInfo>> {
 }
 
 pub fn list_nodes(context: &Context) -> Outcome {
-    let nodes = nodes(&mut context.link()?)?;
+    let mut link = context.link()?;
+    let nodes = nodes(&mut link)?;
+    let list = roles::ask_list(&mut link, RightsRequest::List)?;
+    let rights_of = |n: &NodeInfo| roles::of_node(list.as_deref(), n.node);
     if context.json {
-        return crate::print_json(&nodes);
+        let objects: Vec<_> =
+            nodes.iter().map(|n| roles::with_rights(serde_json::json!(n), &rights_of(n))).collect();
+        return crate::print_json(&objects);
     }
     if nodes.is_empty() {
         println!("Cluster '{}' has no password: every node belongs to it.", context.cluster()?);
         return Ok(());
     }
     let me = Credentials::load(&context.etc, context.cluster()?)?.node_id();
-    let mut rows = table(&["NODE", "NAME", "STATE", "CONNECTIONS", "ADDED"]);
+    let mut rows = table(&["NODE", "NAME", "STATE", "CONNECTIONS", "ADDED", "ROLE"]);
     for n in &nodes {
         let state = match (n.taken_out, n.connections, n.renewed) {
             (true, ..) => "revoked",
@@ -316,11 +418,15 @@ pub fn list_nodes(context: &Context) -> Outcome {
             state.into(),
             n.connections.to_string(),
             time(n.added_ms),
+            roles::in_words(&rights_of(n)),
         ]);
     }
     println!("{rows}");
     if me.is_some() {
         println!("* this node");
+    }
+    if let Some(granted) = list.and_then(|list| list.password).filter(|info| !info.rights.is_admin()) {
+        println!("The password grants this role: {}", roles::in_words(&granted));
     }
     Ok(())
 }
@@ -359,7 +465,7 @@ pub fn rotate_key(context: &Context, arguments: &RotateKey) -> Outcome {
         (_, true) => println!("Cluster '{cluster}' keeps its current key."),
         _ => println!(
             "Cluster '{cluster}' has a new key in addition to the old one. Nodes with running services or mounts \
-             renew their certificates automatically; on other nodes, run 'pstorage -c {cluster} list-nodes' once. \
+             renew their certificates automatically; on other nodes, run 'pstorage -c {cluster} show-role' once. \
              When list-nodes no longer shows an old key, run: pstorage -c {cluster} rotate-key --finish"
         ),
     }

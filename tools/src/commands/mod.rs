@@ -25,6 +25,7 @@ pub mod recovery;
 pub mod remove;
 pub mod report;
 pub mod revoke;
+pub mod roles;
 pub mod services;
 pub mod stat;
 pub mod top;

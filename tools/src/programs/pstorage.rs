@@ -3,7 +3,7 @@
 use crate::commands::{
     advise, attributes, auth, backup, check, check_flush, clone, config, configure, dashboard, discover,
     doctor, explain, health, license, local, maintenance, make, make_mds, nbd, recover, recovery, remove,
-    report, revoke, services, stat, top, trace, upgrade,
+    report, revoke, roles, services, stat, top, trace, upgrade,
 };
 use crate::conf::Conf;
 use crate::{Context, Outcome, Paths, on_mount, parse_id};
@@ -221,17 +221,31 @@ enum Command {
         #[arg(long = "cs", value_name = "DIR", required = true, num_args = 1..)]
         servers: Vec<PathBuf>,
     },
-    /// Authenticates this node with the cluster's password, which it asks for, or reads from standard input if piped.
+    /// Authenticates this node with the cluster's password, which it asks for, or reads from standard input if piped;
+    /// or with a token.
     ///
-    /// Examples: pstorage -c pcs1 auth-node; pstorage -c pcs1 auth-node -b 10.30.100.101 --password-file /root/password
-    AuthNode {
-        /// Read the password from a file.
-        #[arg(long, value_name = "FILE")]
-        password_file: Option<PathBuf>,
-        /// A running metadata server, where discovery is not set up.
-        #[arg(short = 'b', long = "bootstrap", value_name = "HOST[:PORT]", value_parser = make_mds::parse_addr)]
-        bootstrap: Vec<SocketAddr>,
+    /// Examples: pstorage -c pcs1 auth-node; pstorage -c pcs1 auth-node -b 10.30.100.101 --password-file /root/password;
+    /// pstorage -c pcs1 auth-node --token-file /root/token
+    AuthNode(auth::AuthNode),
+    /// Creates a token with which hosts join in a role (auth-node --token), and prints it.
+    ///
+    /// Example: pstorage -c pcs1 make-token --role client --path /tenants/a --expires 1h
+    MakeToken(roles::MakeToken),
+    /// Lists the tokens, without their secrets.
+    ListTokens,
+    /// Revokes a token. The nodes that it has admitted stay.
+    ///
+    /// Example: pstorage -c pcs1 revoke-token 0a1b2c3d
+    RevokeToken {
+        /// The token's id (list-tokens shows it).
+        id: String,
     },
+    /// Changes the role of a node while it runs, or the role that the password grants.
+    ///
+    /// Examples: pstorage -c pcs1 set-role 7 --role cs,client; pstorage -c pcs1 set-role password --role client
+    SetRole(roles::SetRole),
+    /// Shows the number and the role of this node.
+    ShowRole,
     /// Changes the cluster's password. Authenticated nodes stay authenticated.
     ///
     /// Example: pstorage -c pcs1 passwd
@@ -479,6 +493,10 @@ impl Command {
             Command::Explain { paths, what } if explain::is_file(what) => (paths, vec![what]),
             Command::Trace(arguments) => (&mut arguments.paths, arguments.file.iter_mut().collect()),
             Command::VhostUserBlk(arguments) => (&mut arguments.paths, vec![&mut arguments.file]),
+            Command::MakeToken(roles::MakeToken { granted, .. })
+            | Command::SetRole(roles::SetRole { granted, .. }) => {
+                (&mut granted.paths, granted.path.iter_mut().collect())
+            }
             Command::Nbd(arguments) => (&mut arguments.paths, vec![&mut arguments.file]),
             _ => return Vec::new(),
         };
@@ -565,9 +583,12 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::RmCs(arguments) => remove::rm_cs(context, &arguments),
         Command::ConfigureCs { dir, changes } => configure::configure_cs(context, &dir, &changes),
         Command::AdviseConfiguration { ssd, servers } => advise::advise(context, &ssd, &servers),
-        Command::AuthNode { password_file, bootstrap } => {
-            auth::auth_node(context, password_file.as_deref(), &bootstrap)
-        }
+        Command::AuthNode(arguments) => auth::auth_node(context, &arguments),
+        Command::MakeToken(arguments) => roles::make_token(context, &arguments),
+        Command::ListTokens => roles::list_tokens(context),
+        Command::RevokeToken { id } => roles::revoke_token(context, &id),
+        Command::SetRole(arguments) => roles::set_role(context, &arguments),
+        Command::ShowRole => roles::show_role(context),
         Command::Passwd { password_file } => auth::passwd(context, password_file.as_deref()),
         Command::RotateKey(arguments) => auth::rotate_key(context, &arguments),
         Command::ListNodes => auth::list_nodes(context),

@@ -2,7 +2,7 @@
 //! subdirectory: requests that name [`ROOT`] go to the directory, and replies call the directory [`ROOT`].
 
 use super::rules::Demand;
-use crate::mds_api::{ClientNote, MdsReply, MdsRequest};
+use crate::mds_api::{MdsReply, MdsRequest};
 use crate::{FileId, ROOT};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,15 +46,12 @@ impl Subtree {
         }
     }
 
-    pub fn translate_note(self, note: &mut ClientNote) {
-        if let ClientNote::Recall { directory, .. } = note {
-            self.hide(directory);
-        }
+    /// The id by which the subtree knows a file.
+    pub fn shown(self, file: FileId) -> FileId {
+        if file == self.0 { ROOT } else { file }
     }
 
     fn hide(self, file: &mut FileId) {
-        if *file == self.0 {
-            *file = ROOT;
-        }
+        *file = self.shown(*file);
     }
 }

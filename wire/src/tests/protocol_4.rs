@@ -1,11 +1,11 @@
 //! Golden samples of what protocol 4 adds, in the notation of `protocol_2.rs`.
 
 use super::golden::Sample;
-use crate::cs_api::{CsCommand, CsRequest};
+use crate::cs_api::*;
 use crate::mds_api::*;
 use crate::recovery::*;
 use crate::relay::Relay;
-use crate::rights::{Rights, Roles};
+use crate::rights::{Rights, RightsRoster, Roles};
 use crate::token::{TokenDigest, TokenId};
 
 pub(super) fn samples() -> Vec<Sample> {
@@ -17,6 +17,9 @@ pub(super) fn samples() -> Vec<Sample> {
         vec![super::golden::sample("PeersDown", vec![crate::MdsId(2), crate::MdsId(3)])],
         variants!(MdsRequest: ResolveFrom { directory, path }, Rights(_)),
         variants!(MdsReply: Rights(_)),
+        variants!(CsRequest: Permits { node, rights, chunks }),
+        variants!(CsReply: Permits { permits }),
+        variants!(CsCommand: Rights(_)),
         variants!(RightsRequest: Own, List, Change(_)),
         variants!(RightsChange: MakeToken { id, digest, rights, lifetime_s, max_nodes }, RevokeToken { id },
             SetNode { node, rights, cs, mds }, SetPassword { rights }),
@@ -56,6 +59,8 @@ filled_structs! {
     RecoveryStat { copy_time_ms, is_serving, missing, waiting_chunks, unknown_chunks, files, next }
     Roles(_) TokenId(_) TokenDigest(_)
     Rights { roles, root, read_only }
+    RightsRoster { reassigned, sessions }
+    Permit { chunk, epoch, grant, write_lease }
     RightsInfo { rights, path }
     RightsList { nodes, tokens, password, mds }
     TokenInfo { id, grants, expires_ms, is_expired, nodes, max_nodes }

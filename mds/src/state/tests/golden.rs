@@ -11,7 +11,9 @@ use crate::state::snapshot::Block;
 use shards::sorted::SortedSet as BTreeSet;
 use shards::text::unhex;
 use wire::auth::{Authority, Foundation, PasswordDigest, PasswordSalt, public_key};
-use wire::mds_api::{ChunkMap, Delegated, KeyStep, NewNode, RefusedName, Severity, Special};
+use wire::mds_api::{ChunkMap, Delegated, KeyStep, NewNode, RefusedName, RightsChange, Severity, Special};
+use wire::rights::{Rights, Roles};
+use wire::token::{TokenDigest, TokenId};
 use wire::{FeatureLevel, Grant, NodeId, Replica, Sequence};
 
 /// Fails unless the values have each of the variants, which must be all of the enum. Returns the name of each value's.
@@ -154,6 +156,32 @@ fn ops() -> Vec<Op> {
         parent, name: name(), kind, mode: 7, uid: 8, gid: 9, symlink_target: value(), exclusive: true, open: false,
         first: vec![CsId(10)],
     }));
+    ops.extend(rights_ops().into_iter().map(|op| Op::Rights(Box::new(op))));
+    ops
+}
+
+/// They succeed in this order on a state with a password and an MDS#1, and then fill every part of the table of rights.
+#[rustfmt::skip]
+fn rights_ops() -> Vec<RightsOp> {
+    let (node, host, id) = (NodeId(1), || "a name that is long".to_string(), TokenId(7));
+    let rights = Rights { roles: Roles::CLIENT, root: ROOT, read_only: true };
+    let changes = [
+        RightsChange::MakeToken { id, digest: TokenDigest([8; 32]), rights, lifetime_s: 9, max_nodes: 10 },
+        RightsChange::RevokeToken { id: TokenId(8) },
+        RightsChange::SetNode { node, rights: Rights::of(Roles::ANY), cs: vec![CsId(4)], mds: vec![MdsId(1)] },
+        RightsChange::SetPassword { rights },
+    ];
+    covers!(&changes, RightsChange: MakeToken | RevokeToken | SetNode | SetPassword);
+    let servers = [ServerId::Cs(CsId(4)), ServerId::Mds(MdsId(1))];
+    covers!(&servers, ServerId: Cs | Mds);
+    let mut ops = changes.map(RightsOp::Change).to_vec();
+    ops.extend([
+        RightsOp::OpenSession { node, host: "h".into(), mount_point: "/m".into(), nonce: 8 },
+        RightsOp::NewCs { node, nonce: [4; 16], host: host() },
+        RightsOp::AddNode { new: NewNode { name: host(), public_key: [4; 32] }, token: Some(id) },
+        RightsOp::Owners { servers: servers.map(|server| (server, node)).to_vec(), sessions: vec![(ClientId(1), node)] },
+    ]);
+    covers!(&ops, RightsOp: OpenSession | NewCs | AddNode | Change | Owners);
     ops
 }
 
@@ -215,7 +243,7 @@ fn every_log_entry_has_its_golden_bytes() {
     let mut names = covers!(&ops, Op: OpenSession | CloseSession | SetAttr | Create | Unlink | Rename | SetXattr
         | RemoveXattr | Open | Release | Extend | Allocate | NewCs | SetPolicy | AddMds | RemoveMds | Revoke | SetConfig
         | AddNode | SetPassword | ChangeKey | TakeOut | LoadLicense | Clone | Settle | Delegate | Enter | Share
-        | SetPolicyBelow);
+        | SetPolicyBelow | Rights);
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
         | BelievedTimeout | RaiseLevel | Stamped
@@ -358,6 +386,7 @@ fn state_at_level_3() -> State {
     state.start_maintenance(3, &maintenance(), &mut Vec::new());
     state.data.recoveries = crate::state::recovery::Recoveries::sample();
     state.data.changed_files.extend([(FileId(6), 7u8), (FileId(8), 9)]);
+    rights_ops().iter().for_each(|op| drop(state.rights_op(9, op, &mut Vec::new()).unwrap()));
     state
 }
 
@@ -370,7 +399,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
     let blocks: Vec<Block> = written.iter().map(|(_, bytes)| wire::decode!(Block, bytes).unwrap()).collect();
     let names = covers!(&blocks, Block: Head | Inodes | Names | Chunks | InSyncUntil | BelowMinimumSince | PendingDeletes
         | Gone | Sessions | Revoking | Events | End | Sharers | Forks | Journals | Locks | HadInSync | Level
-        | Maintenance | Recoveries | ChangedFiles);
+        | Maintenance | Recoveries | ChangedFiles | Rights);
     let mut samples: Vec<_> = written.into_iter().zip(names).map(|((level, bytes), name)| (level, name, bytes)).collect();
     // A record's level is the lowest at which it is written.
     let mut seen = BTreeSet::new();

@@ -1,0 +1,273 @@
+//! The rights of accepted connections ([`wire::rights`]): what a peer may call itself, whose connections it replaces,
+//! and which frames it may send. An administrator's node, and every peer in a cluster without a password, passes none of
+//! this after its handshake.
+
+use super::permits::{Permits, Verdict};
+use super::{Accepted, CsShard};
+use crate::replication::done_kind;
+use shards::{ConnId, Io};
+use wire::auth::Member;
+use wire::cs_api::Permit;
+use wire::hello::{HandshakeFailed, Peer, check_claim, refusal};
+use wire::relay::Relay;
+use wire::rights::{Rights, RightsRoster, Roles};
+use wire::{Frame, Kind, NodeId, Status, decode};
+
+#[derive(Default)]
+pub(super) struct Access {
+    roster: RightsRoster,
+    /// The roster of the metadata server at the other end of the session, which may not be the master.
+    pub offered: RightsRoster,
+    permits: Permits,
+}
+
+impl CsShard {
+    /// Ends the handshake of an accepted connection: closes those that it replaces, and returns its rights.
+    pub(super) fn let_in(
+        &mut self,
+        io: &mut dyn Io,
+        conn: ConnId,
+        peer: &Peer,
+        member: Option<&Member>,
+    ) -> Result<Rights, HandshakeFailed> {
+        let (roster, node) = (&self.access.roster, member.map(|member| member.node));
+        let rights = roster.rights_of(member);
+        check_claim(&rights, peer)?;
+        if let Some(Accepted::Greeting { replaced_by, .. }) = self.accepted.get(&conn)
+            && replaced_by.contains(&node)
+        {
+            return Err(HandshakeFailed::new(Status::Busy, "replaced by a newer connection".into()));
+        }
+        // A client's connection may come from its own node or through a relay. Any other claim counts only against the
+        // node's own connections.
+        let is_proved = rights.is_admin()
+            || rights.has(Roles::CS) && matches!(peer, Peer::Client { .. })
+            || node.is_some_and(|node| roster.is_session_of(node, peer));
+        // Also those that still greet: a client sends its writes right behind its proof, and both may arrive long after
+        // it has given that connection up.
+        self.accepted.retain(|old_conn, old| {
+            let ends = old.peer().is_some_and(|old| peer.replaces(&old))
+                && match old {
+                    _ if is_proved => true,
+                    Accepted::Known { member, .. } => member.map(|member| member.node) == node,
+                    Accepted::Greeting { replaced_by, .. } => {
+                        replaced_by.retain(|known| *known != node);
+                        replaced_by.push(node);
+                        false
+                    }
+                };
+            if ends {
+                io.close(*old_conn);
+            }
+            !ends
+        });
+        Ok(rights)
+    }
+
+    /// A frame of a node that is no administrator.
+    pub(super) fn limited_request(
+        &mut self,
+        io: &mut dyn Io,
+        conn: ConnId,
+        node: NodeId,
+        rights: Rights,
+        frame: Frame,
+    ) {
+        let kind = frame.head.kind;
+        if !rights.has(kind.senders()) {
+            let why =
+                format!("permission denied: node {node} has the role '{}', and sent {kind:?}", rights.roles);
+            return self.shut_out(io, conn, why);
+        }
+        match kind {
+            Kind::Read | Kind::Write | Kind::Discard if rights.is_confined() => {
+                match self.access.permits.check(node, rights, conn, frame, io.now()) {
+                    Some(verdict) => self.carry_out(io, verdict),
+                    None => self.ask_for_permits(io, node),
+                }
+            }
+            Kind::Relay
+                if !decode!(Relay, &frame.meta)
+                    .is_ok_and(|relay| self.access.roster.is_session_of(node, &relay.client)) =>
+            {
+                self.shut_out(
+                    io,
+                    conn,
+                    format!("permission denied: this is no known session of node {node}"),
+                );
+            }
+            _ => self.request(io, conn, frame),
+        }
+    }
+
+    fn shut_out(&mut self, io: &mut dyn Io, conn: ConnId, why: String) {
+        tracing::warn!(why, "access_denied");
+        io.send(conn, refusal(Status::Denied, why).into_raw());
+        self.accepted.remove(&conn);
+        io.close(conn);
+    }
+
+    fn carry_out(&mut self, io: &mut dyn Io, verdict: Verdict) {
+        match verdict {
+            // While the request waited, a newer connection of its client may have replaced this one.
+            Verdict::Pass(conn, _) if !self.accepted.contains_key(&conn) => {}
+            Verdict::Pass(conn, frame) => self.request(io, conn, frame),
+            Verdict::Refuse(conn, head, status) => {
+                io.send(conn, Frame::bare(head.reply(done_kind(head.kind), status)).into_raw());
+            }
+        }
+    }
+
+    /// Without a master the question is lost, and times out.
+    fn ask_for_permits(&mut self, io: &mut dyn Io, node: NodeId) {
+        if let Some((id, question)) = self.access.permits.next_question(node, io.now())
+            && self.session.registered
+        {
+            self.send_mds(io, id, &question);
+        }
+    }
+
+    pub(super) fn permits_told(&mut self, io: &mut dyn Io, id: u64, permits: Vec<Permit>) {
+        let mut verdicts = Vec::new();
+        let Some(node) = self.access.permits.answered(id, permits, io.now(), &mut verdicts) else { return };
+        verdicts.into_iter().for_each(|verdict| self.carry_out(io, verdict));
+        self.ask_for_permits(io, node);
+    }
+
+    pub(super) fn watch_permits(&mut self, io: &mut dyn Io) {
+        let mut verdicts = Vec::new();
+        for node in self.access.permits.tick(io.now(), &mut verdicts) {
+            self.ask_for_permits(io, node);
+        }
+        verdicts.into_iter().for_each(|verdict| self.carry_out(io, verdict));
+    }
+
+    /// Adopts the roster of the master, also for connections that are open.
+    pub(super) fn follow_roster(&mut self, io: &mut dyn Io) {
+        if !self.session.registered || self.access.roster == self.access.offered {
+            return;
+        }
+        let Access { roster, offered, permits } = &mut self.access;
+        roster.clone_from(offered);
+        let mut verdicts = Vec::new();
+        for (node, rights) in &roster.reassigned {
+            permits.reassign(*node, *rights, &mut verdicts);
+        }
+        for accepted in self.accepted.values_mut() {
+            if let Accepted::Known { member, rights, .. } = accepted {
+                *rights = roster.rights_of(member.as_ref());
+            }
+        }
+        verdicts.into_iter().for_each(|verdict| self.carry_out(io, verdict));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::CsShardConfig;
+    use shards::Channel;
+    use shards::sim::{NetAsk, TestIo};
+    use wire::auth::Credentials;
+    use wire::hello::{Initiator, Step};
+    use wire::{ClientId, CsId, FileId, Head};
+
+    const TENANT: Rights = Rights { roles: Roles::CLIENT, root: FileId(5), read_only: false };
+
+    fn shard() -> (CsShard, TestIo) {
+        let config = CsShardConfig { credentials: Credentials::for_test(1, 1), ..CsShardConfig::for_test() };
+        let mut shard = CsShard::new(config);
+        shard.access.roster.sessions = vec![(ClientId(1), NodeId(2))];
+        (shard, TestIo::new(1))
+    }
+
+    fn session(generation: u64) -> Peer {
+        Peer::Client { client: ClientId(1), generation }
+    }
+
+    /// A new connection, and the proof that would end its handshake.
+    fn greet(shard: &mut CsShard, io: &mut TestIo, node: u32, rights: Rights, peer: Peer) -> (ConnId, Frame) {
+        let conn = io.new_conn();
+        shard.accept(io, conn);
+        let (mut caller, hello) =
+            Initiator::new(Credentials::for_test_with(1, node, rights), "test", peer, [1; 32]);
+        shard.accepted_frame(io, conn, hello);
+        let Some(NetAsk::Send(_, challenge)) = io.net.pop() else { panic!("no challenge") };
+        let step = caller.on_frame(&Frame::decode(challenge).expect("a frame"), Channel::Plain);
+        let Ok(Step::Send(proof)) = step else { panic!("no proof") };
+        (conn, proof)
+    }
+
+    fn connect(shard: &mut CsShard, io: &mut TestIo, node: u32, rights: Rights, peer: Peer) -> ConnId {
+        let (conn, proof) = greet(shard, io, node, rights, peer);
+        shard.accepted_frame(io, conn, proof);
+        conn
+    }
+
+    #[test]
+    fn every_kind_of_frame_is_tried_with_every_role() {
+        use Kind::*;
+        let of_all = [Ping, Pong, Identify, Refused, MdsRequest];
+        let of_client = [Read, Write, Discard];
+        for (rights, allowed) in
+            [(TENANT, &of_client[..]), (Rights::of(Roles::CLIENT), &of_client)].into_iter().chain([
+                (Rights::of(Roles::MDS), &[Raft, RaftSnapshot, RaftSnapshotDone, RaftSnapshotTaken][..]),
+                (Rights::of(Roles::CS), &[]),
+            ])
+        {
+            let (mut shard, mut io) = shard();
+            for kind in (0..=u16::MAX).filter_map(Kind::from_repr) {
+                let conn = connect(&mut shard, &mut io, 2, rights, Peer::Tool);
+                shard.accepted_frame(&mut io, conn, Frame::bare(Head::new(kind, 1)));
+                let expected = match rights.roles {
+                    Roles::CS => rights.has(kind.senders()) && !matches!(kind, Traces | Repair | Raft),
+                    _ => of_all.contains(&kind) || allowed.contains(&kind),
+                };
+                assert_eq!(
+                    shard.accepted.remove(&conn).is_some(),
+                    expected,
+                    "{kind:?} from {}",
+                    rights.roles
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_node_with_that_role_is_let_in_as_a_chunk_server() {
+        let (mut shard, mut io) = shard();
+        let server = Peer::CsShard { cs: CsId(2), shard: wire::ShardIndex(0), generation: 1 };
+        for roles in [Roles::CLIENT, Roles::MDS, Roles::CS] {
+            let conn = connect(&mut shard, &mut io, 2, Rights::of(roles), server);
+            assert_eq!(shard.accepted.contains_key(&conn), roles == Roles::CS);
+        }
+    }
+
+    #[test]
+    fn a_node_that_claims_the_session_of_another_one_ends_none_of_its_connections() {
+        let (mut shard, mut io) = shard();
+        let open = connect(&mut shard, &mut io, 2, TENANT, session(1));
+        let (greeting, proof) = greet(&mut shard, &mut io, 2, TENANT, session(2));
+        let (own_old, own_proof) = greet(&mut shard, &mut io, 3, TENANT, session(3));
+        connect(&mut shard, &mut io, 3, TENANT, session(9));
+        assert!(shard.accepted.contains_key(&open));
+        shard.accepted_frame(&mut io, greeting, proof);
+        shard.accepted_frame(&mut io, own_old, own_proof);
+        assert_eq!(
+            [open, greeting, own_old].map(|conn| shard.accepted.contains_key(&conn)),
+            [false, true, false]
+        );
+
+        // Nor through a relay. The session's own node replaces a relayed connection, and is replaced by one.
+        for (node, may_relay) in [(3, false), (2, true)] {
+            let conn = connect(&mut shard, &mut io, node, TENANT, Peer::Tool);
+            let relay = Relay { cs: CsId(2), addr: ([127, 0, 0, 1], 20_000).into(), client: session(10) };
+            shard.accepted_frame(&mut io, conn, relay.frame());
+            assert_eq!(shard.accepted.contains_key(&conn), may_relay);
+        }
+        let relayed = connect(&mut shard, &mut io, 4, Rights::of(Roles::CS), session(10));
+        assert!(!shard.accepted.contains_key(&greeting));
+        connect(&mut shard, &mut io, 2, TENANT, session(11));
+        assert!(!shard.accepted.contains_key(&relayed));
+    }
+}

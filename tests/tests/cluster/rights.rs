@@ -1,0 +1,328 @@
+//! Roles, tokens and subtrees, on real processes. Each host is a directory with an `etc` of its own.
+
+use crate::common::*;
+use client::Cluster as Library;
+use shards::blocking::BlockingConn;
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::os::unix::fs::{FileExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+use wire::auth::Credentials;
+use wire::hello::{Initiator, Peer, Step};
+use wire::mds_api::{ChunkMap, MdsReply, MdsRequest};
+use wire::{DataMeta, Epoch, Frame, Head, Kind, LeaseId, Status};
+
+const SOON: Duration = Duration::from_secs(30);
+
+/// A cluster with a password, whose administrator has the host "". Its two chunk servers have joined with a token.
+struct Site {
+    running: Vec<Running>,
+    bare: Bare,
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        kill_below(&self.bare.dir.0);
+        unmount_below(&self.bare.dir.0);
+    }
+}
+
+impl Site {
+    fn new(name: &str) -> Site {
+        let mut site = Site { running: Vec::new(), bare: Bare::new(name).start() };
+        for host in ["cs1", "cs2"] {
+            site.join(host, &["--role", "cs"]);
+            let dir = site.path(host, "cs");
+            site.on(host, &["make-cs", "-r", &dir, "--shards", "1", "--capacity", "256M", "-s", "4M"]).ok();
+            site.running
+                .push(Running::start("pstorage-csd", &["-r", &dir, "--etc", &site.path(host, "etc")]));
+        }
+        wait_until("two chunk servers", SOON, || {
+            site.on("", &["--json", "stat"]).text.matches("\"active\"").count() == 2
+        });
+        site.on("", &["set-attr", "/", "replicas=2:2", "failure-domain=disk", "chunk-size=1M"]).ok();
+        site
+    }
+
+    fn path(&self, host: &str, name: &str) -> String {
+        self.bare.dir.0.join(host).join(name).to_str().expect("plain").into()
+    }
+
+    fn on(&self, host: &str, args: &[&str]) -> Ended {
+        run("pstorage", &[&["-c", "bare", "--etc", &self.path(host, "etc")], args].concat())
+    }
+
+    fn auth(&self, host: &str, how: &[&str]) -> Ended {
+        self.on(host, &[&["auth-node", "-b", &format!("127.0.0.1:{}", self.bare.port)], how].concat())
+    }
+
+    fn token(&self, granted: &[&str]) -> String {
+        self.on("", &[&["make-token"], granted].concat()).ok().trim().into()
+    }
+
+    fn join(&self, host: &str, granted: &[&str]) -> String {
+        let file = self.path("", "token");
+        fs::write(&file, self.token(granted) + "\n").unwrap();
+        self.auth(host, &["--token-file", &file]).ok().into()
+    }
+
+    fn key(&self, host: &str) -> Credentials {
+        Credentials::load(self.path(host, "etc").as_ref(), "bare").unwrap()
+    }
+
+    fn node(&self, host: &str) -> String {
+        self.key(host).node_id().unwrap().to_string()
+    }
+
+    fn mount(&mut self, host: &str) -> PathBuf {
+        let (mnt, etc, log) = (self.path(host, "mnt"), self.path(host, "etc"), self.path(host, "mount.log"));
+        fs::create_dir_all(&mnt).unwrap();
+        self.running
+            .push(Running::start("pstorage-mount", &["-c", "bare", &mnt, "--etc", &etc, "-l", &log, "-f"]));
+        wait_until("a mount", SOON, || {
+            shards::host::mount_of(mnt.as_ref()).is_some_and(|m| m.dir == Path::new(&mnt))
+        });
+        mnt.into()
+    }
+
+    /// Where the first chunk of a file is, as the administrator sees it.
+    fn map(&self, path: &str) -> ChunkMap {
+        let config = client::setup::load(self.path("", "etc").as_ref(), "bare").unwrap();
+        let admin = Library::connect(config).unwrap();
+        let reply = admin.mds(MdsRequest::Map { file: admin.stat(path).unwrap().file, first: 0, count: 1 });
+        admin.close().unwrap();
+        let Ok(MdsReply::Maps { mut chunks }) = reply else { panic!("{reply:?}") };
+        chunks.remove(0)
+    }
+}
+
+/// A connection to the primary of a chunk, past the client and the metadata server.
+struct Shard(BlockingConn);
+
+impl Shard {
+    fn of(map: &ChunkMap, key: &Credentials) -> Shard {
+        let mut shard =
+            Shard(BlockingConn::connect(map.grant.primary().unwrap().addr, wire::framing, SOON).unwrap());
+        let (mut greeting, mut frame) = Initiator::new(key.clone(), "bare", Peer::Tool, [1; 32]);
+        loop {
+            let answer = shard.ask(&frame).expect("an answer");
+            if let Step::Send(next) = greeting.on_frame(&answer, shard.0.channel()).unwrap() {
+                frame = next;
+                continue;
+            }
+            return shard;
+        }
+    }
+
+    fn ask(&mut self, frame: &Frame) -> Option<Frame> {
+        self.0.send(&frame.encode()).ok()?;
+        Some(Frame::decode(self.0.receive(SOON).ok()?).unwrap())
+    }
+
+    /// Sends a request for the first block, again while the shard is busy. `None`: the connection has ended.
+    fn status(&mut self, kind: Kind, map: &ChunkMap) -> Option<Status> {
+        let head = Head { chunk: map.chunk, epoch: map.epoch, length_bytes: 4096, ..Head::new(kind, 1) };
+        let meta =
+            DataMeta { lease: LeaseId(u64::MAX), grant: Some(map.grant.clone()), ..DataMeta::default() };
+        let frame = Frame::data(head, &meta, shards::Buf::empty());
+        let mut status = None;
+        wait_until("an answer", SOON, || {
+            status = self.ask(&frame).map(|answer| answer.head.status);
+            status != Some(Status::Busy)
+        });
+        status
+    }
+}
+
+fn names(dir: &Path) -> Vec<String> {
+    let mut names: Vec<_> =
+        fs::read_dir(dir).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
+    names.retain(|name| !name.starts_with('.'));
+    names.sort();
+    names
+}
+
+#[test]
+fn a_host_with_a_token_works_in_its_subtree_and_is_refused_the_rest() {
+    let mut site = Site::new("rights-tenant");
+    let all = site.mount("");
+    fs::create_dir_all(all.join("tenants/a")).unwrap();
+    write_synced(&all.join("golden"), &pattern(1, 300));
+    site.on("", &["clone", "/golden", "/tenants/a/vm"]).ok();
+    write_synced(&all.join("secret"), &pattern(2, 1));
+    assert!(
+        site.join("a", &["--role", "client", "--path", "/tenants/a"]).contains("Its role: client /tenants/a")
+    );
+
+    // It works: a clone that it writes to, new chunks, and enough small files for a delegation of its root.
+    let own = site.mount("a");
+    assert_eq!((names(&own), read(&own.join("vm"))), (vec!["vm".to_string()], pattern(1, 300)));
+    let vm = File::options().write(true).open(own.join("vm")).unwrap();
+    vm.write_all_at(&pattern(3, 600), 0).and_then(|()| vm.sync_all()).unwrap();
+    drop(vm);
+    (0..40).for_each(|n| fs::write(own.join(format!("small{n}")), pattern(n, 1)).unwrap());
+    assert_eq!(names(&all.join("tenants/a")).len(), 41);
+    assert_eq!(
+        (read(&all.join("tenants/a/vm")), read(&all.join("golden"))),
+        (pattern(3, 600), pattern(1, 300))
+    );
+    assert_eq!(read(&all.join("tenants/a/small39")), pattern(39, 1));
+    site.on("a", &["set-attr", own.join("vm").to_str().unwrap(), "replicas=2:1"]).ok();
+    site.on("a", &["clone", "/vm", "/../vm2"]).ok();
+    fs::remove_file(all.join("tenants/a/vm2")).unwrap();
+
+    site.on("a", &["clone", "/../../secret", "/mine"]).refused(&["no such file"]);
+    let (addr, dir) = (format!("127.0.0.1:{}", free_ports()), site.path("a", "server"));
+    for command in [
+        &["add-mds", "-a", &addr, "-r", &dir][..],
+        &["make-cs", "-r", &dir, "--shards", "1", "--capacity", "256M", "-s", "4M"],
+        &["make-token", "--role", "admin"],
+        &["set-role", &site.node("a"), "--role", "admin"],
+        &["passwd"],
+        &["rotate-key"],
+        &["stat"],
+        &["get-event"],
+        &["list-nodes"],
+        &["explain", "/vm"],
+    ] {
+        site.on("a", command).refused(&["permission denied", "has the role 'client'"]);
+    }
+    site.on("cs1", &["get-attr", "/secret"]).refused(&["permission denied", "has the role 'cs'"]);
+    site.on("cs1", &["add-mds", "-a", &addr, "-r", &dir]).refused(&["permission denied"]);
+
+    // The chunk server itself refuses it.
+    site.on("", &["clone", "/golden", "/tenants/a/shared"]).ok();
+    let [secret, vm, shared] = ["/secret", "/tenants/a/vm", "/tenants/a/shared"].map(|path| site.map(path));
+    let shard = |map: &ChunkMap, host: &str| Shard::of(map, &site.key(host));
+    assert_eq!(shard(&secret, "").status(Kind::Read, &secret), Some(Status::Ok));
+    for (kind, map, expected) in [
+        (Kind::Read, &secret, Status::Denied),
+        (Kind::Discard, &secret, Status::Denied),
+        (Kind::Sums, &secret, Status::Denied),
+        (Kind::Fetch, &secret, Status::Denied),
+        (Kind::ForwardDiscard, &secret, Status::Denied),
+        (Kind::Read, &vm, Status::Ok),
+        (Kind::Discard, &vm, Status::LeaseLost),
+        (Kind::Read, &ChunkMap { epoch: Epoch(u32::MAX), ..vm.clone() }, Status::OldEpoch),
+        (Kind::Read, &shared, Status::Ok),
+        (Kind::Discard, &shared, Status::Denied),
+    ] {
+        assert_eq!(shard(map, "a").status(kind, map), Some(expected), "{kind:?} of {map:?}");
+    }
+    assert_eq!((read(&all.join("secret")), read(&own.join("vm"))), (pattern(2, 1), pattern(3, 600)));
+
+    // Access ends on a connection that is open: when the file leaves the subtree, and when the node is revoked.
+    let (mut leaves, mut stays) = (shard(&vm, "a"), shard(&shared, "a"));
+    fs::rename(all.join("tenants/a/vm"), all.join("vm")).unwrap();
+    wait_until("the permit to end", SOON, || leaves.status(Kind::Read, &vm) == Some(Status::Denied));
+    assert_eq!(stays.status(Kind::Read, &shared), Some(Status::Ok));
+    site.on("", &["deauth-node", &site.node("a")]).ok();
+    wait_until("the connection to end", SOON, || stays.status(Kind::Read, &shared).is_none());
+    site.on("", &["check"]).ok();
+}
+
+#[test]
+fn roles_are_given_by_tokens_changed_by_the_administrator_and_kept_by_new_keys() {
+    let mut site = Site::new("rights-roles");
+    let all = site.mount("");
+    fs::create_dir(all.join("a")).unwrap();
+    write_synced(&all.join("a/file"), &pattern(1, 1));
+    write_synced(&all.join("secret"), &pattern(2, 1));
+    site.on("", &["make-token", "--role", "cs", "--path", "/a"]).refused(&["role client alone"]);
+    site.on("", &["make-token", "--role", "client", "--path", "/secret"]).refused(&["not a directory"]);
+    site.on("", &["make-token", "--role", "root"]).refused(&["admin, mds, cs or client"]);
+
+    // A token comes from standard input, and admits nobody once it is revoked.
+    let token = site.token(&["--role", "client", "--read-only"]);
+    site.auth("reader", &["--token", &token[..50]]).refused(&["incomplete"]);
+    let line = "echo \"$1\" | \"$0\" -c bare --etc \"$2\" auth-node -b \"127.0.0.1:$3\" --token";
+    let mut shell = Command::new("sh");
+    shell.args(["-c", line]).arg(programs().join("pstorage"));
+    run_command(shell.args([&token, &site.path("reader", "etc"), &site.bare.port.to_string()])).ok();
+    let listed = site.on("", &["list-tokens"]).ok().to_string();
+    assert!(listed.contains(&token[5..13]) && !listed.contains(&token[14..30]), "{listed}");
+    site.on("", &["revoke-token", &token[5..13]]).ok();
+    site.auth("late", &["--token", &token]).refused(&["was revoked", "Nothing was stored"]);
+
+    let reader = site.mount("reader");
+    assert_eq!(read(&reader.join("secret")), pattern(2, 1));
+    assert_eq!(fs::write(reader.join("secret"), "x").unwrap_err().kind(), ErrorKind::ReadOnlyFilesystem);
+    site.on("reader", &["clone", "/secret", "/copy"]).refused(&["is read-only"]);
+    let [secret, file] = ["/secret", "/a/file"].map(|path| site.map(path));
+    let mut shard = Shard::of(&secret, &site.key("reader"));
+    assert_eq!(shard.status(Kind::Discard, &secret), Some(Status::ReadOnly));
+
+    // A node that came with the password is restricted while it writes, and its old certificate does not help it.
+    site.auth("old", &["--password-file", &site.path("", "password")]).ok();
+    let (old_key, old) = (site.key("old"), site.mount("old"));
+    let mut shard = Shard::of(&secret, &old_key);
+    let open = File::options().write(true).open(old.join("a/file")).unwrap();
+    site.on("", &["set-role", &site.node("old"), "--role", "client", "--path", "/a"]).ok();
+    wait_until("the shard to know", SOON, || shard.status(Kind::Read, &secret) == Some(Status::Denied));
+    assert_eq!(Shard::of(&file, &old_key).status(Kind::Read, &file), Some(Status::Ok));
+    open.write_all_at(&pattern(3, 1), 0).and_then(|()| open.sync_all()).unwrap();
+    drop(open);
+    assert_eq!(read(&all.join("a/file")), pattern(3, 1));
+    wait_until("its new certificate", SOON, || site.key("old").rights().is_confined());
+    site.on("", &["set-role", &site.node("cs1"), "--role", "client"]).refused(&["CS#1 runs on node"]);
+
+    site.join("mds2", &["--role", "mds"]);
+    let (addr, dir) = (format!("127.0.0.1:{}", free_ports()), site.path("mds2", "mds"));
+    site.on("mds2", &["add-mds", "-a", &addr, "-r", &dir]).ok();
+    shrink_journal(&dir);
+    site.running.push(Running::start("pstorage-mdsd", &["-r", &dir, "--etc", &site.path("mds2", "etc")]));
+    let hosts = ["cs1", "reader", "old", "mds2"];
+    let before = hosts.map(|host| site.key(host).rights());
+    site.on("", &["rotate-key"]).ok();
+    wait_until("new certificates", SOON, || hosts.iter().all(|host| site.key(host).generation() == 2));
+    assert_eq!(hosts.map(|host| site.key(host).rights()), before);
+    let listed = site.on("", &["list-nodes"]).ok().to_string();
+    for role in ["admin", "cs", "client read-only", "client /a", "mds"] {
+        assert!(
+            listed.lines().any(|line| line.trim_end().ends_with(&format!(" {role}"))),
+            "{role}:\n{listed}"
+        );
+    }
+    assert!(site.on("old", &["show-role"]).ok().contains("client /a"));
+}
+
+#[test]
+fn a_subdirectory_is_mounted_in_a_cluster_without_a_password() {
+    let bare = Bare { dir: Dir::new("rights-subdirectory"), port: free_ports(), mds: None };
+    bare.admin(&["make-mds", "-I", "-a", &format!("127.0.0.1:{}", bare.port), "-r", &bare.dir.path("mds")])
+        .ok();
+    shrink_journal(&bare.dir.path("mds"));
+    let bare = bare.start();
+    let mut site = Site { running: vec![bare.start_cs()], bare };
+    site.on("", &["make-token", "--role", "client"]).refused(&["has no password"]);
+    let all = site.mount("");
+    fs::create_dir_all(all.join("vms/a/below")).unwrap();
+    write_synced(&all.join("vms/a/below/disk"), &pattern(1, 2));
+    let (dir, etc, log) = (site.bare.dir.0.join("part"), site.path("", "etc"), site.path("", "part.log"));
+    fs::create_dir(&dir).unwrap();
+    for (path, why) in
+        [("/none", "no such file"), ("/vms/a/below/disk", "not a directory"), ("/vms/..", "'..'")]
+    {
+        let args = ["-c", "bare", "--etc", &etc, "-l", &log, "--subdir", path, dir.to_str().unwrap()];
+        run("pstorage-mount", &args).refused(&[why]);
+    }
+    // As mount(8) calls it for a line of /etc/fstab.
+    let helper = site.bare.dir.0.join("mount.fuse.pstorage");
+    symlink(programs().join("pstorage-mount"), &helper).unwrap();
+    let mut mount = Command::new("env");
+    mount.arg(format!("PSTORAGE_ETC={etc}")).arg(helper).arg("pstorage://bare/vms/a").arg(&dir);
+    run_command(mount.args(["-o", &format!("rw,log={log}")])).ok();
+    assert_eq!(shards::host::mount_of(&dir).unwrap().source, "pstorage://bare/vms/a");
+    assert_eq!((names(&dir), read(&dir.join("below/disk"))), (vec!["below".to_string()], pattern(1, 2)));
+    (0..40).for_each(|n| fs::write(dir.join(format!("small{n}")), "x").unwrap());
+    assert_eq!(names(&all.join("vms/a")).len(), 41);
+    site.on("", &["clone", dir.join("below/disk").to_str().unwrap(), dir.join("copy").to_str().unwrap()])
+        .ok();
+    assert_eq!(read(&all.join("vms/a/copy")), pattern(1, 2));
+    // The mount stays with its directory.
+    fs::rename(all.join("vms/a"), all.join("moved")).unwrap();
+    write_synced(&dir.join("below/disk"), &pattern(2, 2));
+    assert_eq!(read(&all.join("moved/below/disk")), pattern(2, 2));
+}
