@@ -209,20 +209,21 @@ mod tests {
         use Kind::*;
         let of_all = [Ping, Pong, Identify, Refused, MdsRequest];
         let of_client = [Read, Write, Discard];
-        for (rights, allowed) in
-            [(TENANT, &of_client[..]), (Rights::of(Roles::CLIENT), &of_client)].into_iter().chain([
-                (Rights::of(Roles::MDS), &[Raft, RaftSnapshot, RaftSnapshotDone, RaftSnapshotTaken][..]),
-                (Rights::of(Roles::CS), &[]),
-            ])
-        {
+        let of_mds = [Raft, RaftSnapshot, RaftSnapshotDone, RaftSnapshotTaken, PeersDown];
+        let of_peer = [Sums, Forward, ForwardDiscard, Prepare, CommitNote, Pass, Stamp, Fetch];
+        let of_cs = [&of_client[..], &of_peer, &[CsRequest, ClusterStamp]].concat();
+        // Relay is in no list: this one names no session.
+        for (rights, allowed) in [
+            (TENANT, &of_client[..]),
+            (Rights::of(Roles::CLIENT), &of_client),
+            (Rights::of(Roles::MDS), &of_mds),
+            (Rights::of(Roles::CS), &of_cs),
+        ] {
             let (mut shard, mut io) = shard();
             for kind in (0..=u16::MAX).filter_map(Kind::from_repr) {
                 let conn = connect(&mut shard, &mut io, 2, rights, Peer::Tool);
                 shard.accepted_frame(&mut io, conn, Frame::bare(Head::new(kind, 1)));
-                let expected = match rights.roles {
-                    Roles::CS => rights.has(kind.senders()) && !matches!(kind, Traces | Repair | Raft),
-                    _ => of_all.contains(&kind) || allowed.contains(&kind),
-                };
+                let expected = of_all.contains(&kind) || allowed.contains(&kind);
                 assert_eq!(
                     shard.accepted.remove(&conn).is_some(),
                     expected,
