@@ -14,7 +14,7 @@
 
 use crate::buf::Buf;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// A connection, unique for the life of the node.
@@ -184,6 +184,10 @@ pub trait Io {
     fn listen(&mut self, at: SocketAddr) -> io::Result<SocketAddr>;
     /// Starts to connect; `Connected` or `Closed` follows.
     fn connect(&mut self, to: SocketAddr) -> ConnId;
+    /// Whether the address is one of this host. It may take system calls, so callers remember the answer.
+    fn is_local(&self, ip: IpAddr) -> bool {
+        ip.is_loopback()
+    }
     /// Queues a frame. Never blocks; order is kept.
     fn send(&mut self, conn: ConnId, frame: RawFrame);
     /// Bytes that are queued and not yet accepted by the kernel, for back-pressure.

@@ -397,6 +397,10 @@ impl World {
         std::mem::take(&mut self.new_stops)
     }
 
+    pub fn ip_of(&self, host: HostId) -> IpAddr {
+        self.hosts[host.0].ip
+    }
+
     pub fn name(&self, host: HostId) -> &str {
         &self.hosts[host.0].name
     }
@@ -793,6 +797,13 @@ impl Io for NodeIo<'_> {
         let life = self.world.hosts[self.host.0].life;
         self.world.net.listeners.insert(at, (self.host, life));
         Ok(at)
+    }
+    /// Addresses that end in the same byte count as one machine, so that clients read from secondaries too.
+    fn is_local(&self, ip: IpAddr) -> bool {
+        match (ip, self.world.hosts[self.host.0].ip) {
+            (IpAddr::V4(other), IpAddr::V4(own)) => other.octets()[3] == own.octets()[3],
+            (other, own) => other == own,
+        }
     }
     fn connect(&mut self, to: SocketAddr) -> ConnId {
         let host = self.host;

@@ -56,8 +56,8 @@ pub mod flags {
     /// Forward: the payload travels along the replicas of the grant, in their order and without the primary. Each
     /// passes it on to the next as a Pass. A Forward without payload announces one that arrives that way.
     pub const CHAIN: u16 = 256;
-    /// Write, Read, Discard, from feature level 3 on: the client reads from secondaries too. The primary's answer has its
-    /// watermark as `committed`, or 0; a Read at a secondary repeats it.
+    /// Write, Read, Discard: the client may read from secondaries, which it does from feature level 3 on. The primary's
+    /// answer has its watermark as `committed`, or 0; a Read at a secondary repeats it. Older servers ignore the flag.
     pub const NEAR: u16 = 512;
     /// Forward, ForwardDiscard, Stamp: the receiver may lack earlier writes, so its version does not rise. Level 3.
     pub const PARTIAL: u16 = 1 << 14;

@@ -3,6 +3,7 @@
 
 use super::file::{File, LANE_WRITES, Pages};
 use super::names::PRIVILEGES;
+use super::unreachable::Unreachable;
 use super::{ClientCore, Then};
 use crate::call::{Done, Handle, Stats};
 use crate::config::ClientConfig;
@@ -15,7 +16,7 @@ use shards::{Buf, Io, Timestamp};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use wire::mds_api::LeaseMode;
+use wire::mds_api::{LeaseMode, MdsRequest};
 use wire::{FeatureLevel, FileId};
 
 /// A permit brings the known maps among this many chunks around the one that a lane has missed.
@@ -32,6 +33,7 @@ pub(super) struct Lanes {
     shared: Arc<Shared>,
     /// Files whose gate has been open since the last tick.
     lent: Vec<FileId>,
+    unreachable: Unreachable,
     counted_at: Timestamp,
     last_round: u64,
     /// Callers of `Stats`: the round, and how many lanes have not answered it.
@@ -46,6 +48,7 @@ impl Lanes {
             others: Vec::new(),
             shared,
             lent: Vec::new(),
+            unreachable: Unreachable::default(),
             counted_at: Timestamp(0),
             last_round: 0,
             counting: Vec::new(),
@@ -127,6 +130,7 @@ impl ClientCore {
                 }
                 self.unlock(io, file, NO_CHANGE);
             }
+            ToControl::Unreachable { cs } => self.lanes.unreachable.note(cs, io.now()),
             ToControl::Counted { round, stats } => self.counted(round, &stats),
         }
     }
@@ -307,6 +311,11 @@ impl ClientCore {
     pub(super) fn lanes_tick(&mut self, io: &mut dyn Io) {
         self.update_lanes(io);
         self.lanes.own.tick(io);
+        if let Some(client) = self.mds.client()
+            && let Some(servers) = self.lanes.unreachable.due(io.now())
+        {
+            self.mds_call(io, MdsRequest::Unreachable { client, servers }, Box::new(|_, _, _| {}));
+        }
         let files = &self.files;
         self.lanes.lent.retain(|file| {
             let Some(f) = files.get(file) else { return false };

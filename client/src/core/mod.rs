@@ -55,6 +55,7 @@ mod revalidate;
 mod settle;
 mod sync;
 pub(crate) mod traces;
+mod unreachable;
 
 use crate::call::{Call, Done, Flocked, Stats, WriteHow};
 use crate::config::{ClientConfig, TICK};
@@ -487,6 +488,7 @@ impl Node for ClientCore {
             Event::Message(call) => self.on_call(io, call),
             Event::Frame { conn, frame } => self.on_frame(io, conn, frame),
             Event::Closed { conn, why } => self.on_closed(io, conn, why),
+            Event::Timer { id } if self.lanes.own.on_hedge_timer(io, id) => {}
             Event::Timer { id } => self.on_timer(io, id),
             Event::Shutdown => self.shutdown(io),
             Event::Connected { .. } => {}

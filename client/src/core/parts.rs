@@ -7,13 +7,13 @@
 use super::maps::back_off;
 use super::{ClientCore, Then};
 pub(super) use crate::data::attempt::Job;
-use crate::data::attempt::{Attempt, End, Loss, Owner, Report, Sent};
+use crate::data::attempt::{Attempt, End, Loss, Owner, Report, Route, Sent};
 use crate::error::{ClientError, Result};
 use shards::sabotage::{Sabotage, on};
 use shards::{BLOCK_BYTES, Buf, BufMut, Io, Timestamp};
 use smallvec::SmallVec;
 use std::sync::Arc;
-use wire::mds_api::{ChunkMap, MdsReply, MdsRequest};
+use wire::mds_api::{ChunkMap, LeaseMode, MdsReply, MdsRequest};
 use wire::{ChunkId, CsId, Epoch, FileId, LeaseId, MAX_IO_BYTES, Status};
 
 /// The map of a chunk that stays busy is refreshed after this many answers.
@@ -208,7 +208,7 @@ impl ClientCore {
             }
             None => return self.part_end(io, id, Err(ClientError::Closed("the file is not open"))),
         };
-        let Some((lease, _)) = f.lease else { return f.waiting_lease.push(id) };
+        let Some((lease, mode)) = f.lease else { return f.waiting_lease.push(id) };
         let slot = f.slots.entry(index).or_default();
         if slot.busy {
             return slot.waiting.push(id);
@@ -221,7 +221,9 @@ impl ClientCore {
                 (part.job.clone(), map.clone(), part.offset, part.len, part.transfer);
             let writes = matches!(job, Job::Write(_)) && map.grant.primary().is_some();
             let (owner, trace, is_traced) = (Owner::Part(id), self.trace_id(transfer), self.is_tracing());
-            let attempt = Attempt { owner, job, map, lease, offset, len, trace, is_traced };
+            let (is_read_only, route) = (mode != LeaseMode::Write, Route::default());
+            let attempt =
+                Attempt { owner, job, map, lease, offset, len, trace, is_traced, is_read_only, route };
             let attempt = self.lanes.own.start(io, attempt);
             self.parts.get_mut(&id).expect("looked up above").attempt = Some(attempt);
             if writes {

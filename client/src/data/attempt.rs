@@ -5,7 +5,7 @@ use shards::{BLOCK_BYTES, Buf, BufMut, ConnId, Timestamp};
 use std::sync::Arc;
 use wire::data::{block_crcs, crcs_in};
 use wire::mds_api::ChunkMap;
-use wire::{BlockCrc, DataMeta, Frame, Head, Kind, LeaseId, Replica, Status, TraceId, Work, flags};
+use wire::{BlockCrc, DataMeta, Frame, Head, Kind, LeaseId, Replica, Sequence, Status, TraceId, Work, flags};
 
 /// What to do with a range.
 #[derive(Clone)]
@@ -40,6 +40,16 @@ pub(crate) enum Owner {
     Request(u64),
 }
 
+/// How a read is routed. The default is that of all other attempts: to the primary alone.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Route {
+    /// As the primary has told it, if the read goes to a secondary.
+    pub watermark: Sequence,
+    /// When another replica is asked too; `None` from then on.
+    pub hedge_at: Option<Timestamp>,
+}
+
+#[derive(Clone)]
 pub(crate) struct Attempt {
     pub owner: Owner,
     pub job: Job,
@@ -50,6 +60,9 @@ pub(crate) struct Attempt {
     pub len: u32,
     pub trace: TraceId,
     pub is_traced: bool,
+    /// The lease allows only reads, so other hosts may read the file too.
+    pub is_read_only: bool,
+    pub route: Route,
 }
 
 /// When and how an attempt went out.
@@ -104,11 +117,20 @@ pub(crate) struct Report {
     pub server: Option<Replica>,
     pub sent: Option<Sent>,
     pub end: End,
+    /// In the answer of a primary; else 0.
+    pub watermark: Sequence,
 }
 
 impl Flight {
     pub fn report(self, id: u64, end: End) -> Report {
-        Report { id, attempt: self.attempt, server: Some(self.server), sent: self.sent, end }
+        Report {
+            id,
+            attempt: self.attempt,
+            server: Some(self.server),
+            sent: self.sent,
+            end,
+            watermark: Sequence(0),
+        }
     }
 }
 
@@ -120,7 +142,7 @@ impl Attempt {
             Job::Write(data) => (Kind::Write, data.clone()),
             Job::Zero => (Kind::Discard, Buf::empty()),
         };
-        meta.lease = self.lease;
+        (meta.lease, meta.committed) = (self.lease, self.route.watermark);
         meta.grant = with_grant.then(|| self.map.grant.clone());
         meta.crcs.clear();
         meta.crcs.extend(block_crcs(&payload));
@@ -131,6 +153,7 @@ impl Attempt {
             length_bytes: self.len,
             flags: if with_grant { flags::GRANT } else { 0 }
                 | if matches!(self.job, Job::Find) { flags::NO_DATA } else { 0 }
+                | if self.lease == LeaseId(0) { 0 } else { flags::NEAR }
                 | if self.is_traced { flags::TRACE } else { 0 },
             trace: self.trace,
             ..Head::new(kind, id)

@@ -108,6 +108,7 @@ impl Node for LaneNode {
 
     fn handle(&mut self, event: Event<LaneMessage>, io: &mut dyn Io) {
         match event {
+            Event::Timer { id } if self.lane.on_hedge_timer(io, id) => {}
             Event::Start | Event::Timer { .. } => {
                 self.lane.tick(io);
                 io.set_timer(io.now().after(TICK), self.lane.timer(0));

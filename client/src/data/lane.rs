@@ -9,11 +9,11 @@
 //! - a read completes only if its permit and the session's leases are still valid when the data has arrived;
 //! - a write holds its claim from before it is sent until it completes.
 
-use super::attempt::{Attempt, End, Job, Owner, Report};
+use super::attempt::{Attempt, End, Job, Owner, Report, Route};
 use super::links::{Identity, Links};
 use super::permit::{Claim, Permit, Shared, Terms, Writer};
 use super::request::{Completion, Op, Outcome, Request, Ticket, ToControl, ToLane};
-use super::route;
+use super::route::Router;
 use crate::call::Stats;
 use crate::config::{ClientConfig, TICK};
 use crate::core::traces::{PartTrace, TELL_EVERY, WAITS_LONG};
@@ -31,6 +31,11 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 
 /// Timers of lanes carry this in their top byte.
 const TIMER_SPACE: u64 = 0x08 << 56;
+const HEDGE_TIMER: u32 = 1;
+
+fn timer(lane: usize, number: u32) -> TimerId {
+    TimerId(TIMER_SPACE | (lane as u64) << 32 | u64::from(number))
+}
 
 /// Where one front end takes its completions.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -89,6 +94,7 @@ pub struct Lane {
     slow_request: Duration,
     shared: Arc<Shared>,
     pub(crate) links: Links,
+    router: Router,
     permits: ByNumber<FileId, Lent>,
     requests: ByNumber<u64, Pending>,
     ports: ByNumber<Port, Completions>,
@@ -114,6 +120,7 @@ impl Lane {
             slow_request: config.slow_request,
             links: Links::new(number as u8, Identity::of(config), shared.clone()),
             shared,
+            router: Router::new(timer(number, HEDGE_TIMER)),
             permits: ByNumber::default(),
             requests: ByNumber::default(),
             ports: ByNumber::default(),
@@ -137,7 +144,7 @@ impl Lane {
 
     /// The timer with this number, among those of all lanes. The control node's tick serves for lane 0.
     pub(super) fn timer(&self, number: u32) -> TimerId {
-        TimerId(TIMER_SPACE | (self.number as u64) << 32 | u64::from(number))
+        timer(self.number, number)
     }
 
     pub fn owns_timer(&self, id: TimerId) -> bool {
@@ -205,6 +212,8 @@ impl Lane {
                     len: begun.len,
                     trace: TraceId::new(self.links.identity.client, id),
                     is_traced: false,
+                    is_read_only: begun.terms.claims.is_none(),
+                    route: Route::default(),
                 };
                 State::Sent(begun, self.start(io, attempt))
             }
@@ -283,13 +292,12 @@ impl Lane {
 
     /// Sends an attempt, of a request or of the control node. Returns the id that its report will have.
     pub(crate) fn start(&mut self, io: &mut dyn Io, attempt: Attempt) -> u64 {
-        let server = route::choose(&attempt);
-        self.links.start(io, attempt, server)
+        self.router.start(io, &mut self.links, attempt)
     }
 
     /// Hands the reports of attempts to their owners.
     pub(crate) fn take_reports(&mut self, io: &mut dyn Io) {
-        while let Some(report) = self.links.reports.pop_front() {
+        while let Some(report) = self.router.next_report(io, &mut self.links) {
             match report.attempt.owner {
                 Owner::Part(_) => self.part_reports.push_back(report),
                 Owner::Request(id) => self.attempted(io, id, report),
@@ -362,6 +370,16 @@ impl Lane {
 
     // Events.
 
+    /// Returns whether the timer was that for hedged reads.
+    pub(crate) fn on_hedge_timer(&mut self, io: &mut dyn Io, id: TimerId) -> bool {
+        let is_own = id == self.timer(HEDGE_TIMER);
+        if is_own {
+            self.router.on_timer(io, &mut self.links);
+            self.take_reports(io);
+        }
+        is_own
+    }
+
     pub(crate) fn on_frame(&mut self, io: &mut dyn Io, conn: ConnId, frame: RawFrame) {
         self.links.on_frame(io, conn, frame);
         self.take_reports(io);
@@ -418,6 +436,7 @@ impl Lane {
         let pause = if pause > self.links.identity.silence / 4 { pause } else { Duration::ZERO };
         self.links.paused(pause, now);
         self.links.tick(io);
+        self.outbox.extend(self.links.unreachable.drain(..).map(|cs| ToControl::Unreachable { cs }));
         self.permits.retain(|_, lent| lent.terms.hold());
         let mut late = Vec::new();
         for pending in self.requests.values_mut() {

@@ -7,9 +7,12 @@
 //! - no connection outlasts a session: a shard would not know that a newer one, under the next id, replaces it;
 //! - every attempt is reported once, unless it is cancelled;
 //! - a shard that can't be reached is *down* for a while, in which attempts for it end at once;
-//! - no attempt waits for a shard that is known to be silent, even while the shard is tried again.
+//! - no attempt waits for a shard that is known to be silent, even while the shard is tried again;
+//! - attempts use one connection to a shard. When a spare one is ready first, it takes that place and the other is closed,
+//!   so the connection that carries requests is always the newest that the shard has accepted.
 
 use super::attempt::{Attempt, End, Flight, Loss, Report, Sent};
+use super::detours::Detours;
 use super::permit::Shared;
 use crate::config::ClientConfig;
 use shards::numbers::ByNumber;
@@ -20,8 +23,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::auth::{Credentials, Member};
+use wire::data::watermark_in;
 use wire::hello::{FENCING_LANE, Initiator, Peer, Rules, Step};
-use wire::{ChunkId, ClientId, ClusterStamp, CsId, DataMeta, Epoch, Frame, Head, Kind, Replica, Status};
+use wire::mds_api::ChunkMap;
+use wire::relay::Relay;
+use wire::{
+    ChunkId, ClientId, ClusterStamp, CsId, DataMeta, Epoch, FeatureLevel, Frame, Head, Kind, Replica,
+    Sequence, Status,
+};
 
 /// How long a shard that could not be reached is not tried again.
 const DOWN_FOR: Duration = Duration::from_millis(300);
@@ -30,6 +39,8 @@ const STABLE_AFTER: Duration = Duration::from_millis(50);
 /// A connection without work for this long is closed: in a large cluster a mount would keep thousands, with 32 KiB each.
 const IDLE_FOR: Duration = Duration::from_secs(300);
 const MAX_TOLD: usize = 1 << 16;
+/// Set in the id of the second flight of a hedged read, which is otherwise that of the first.
+pub(super) const TWIN: u64 = 1 << 63;
 
 /// Who the client is to shards, and whom it trusts. The control node sends every change to all lanes.
 #[derive(Clone)]
@@ -73,11 +84,14 @@ pub(crate) struct Links {
     silent: BTreeSet<SocketAddr>,
     /// Shards that may still get a write which another lane has given up.
     unfenced: BTreeSet<SocketAddr>,
+    detours: Detours,
     /// By the number of the request on the wire.
     flights: ByNumber<u64, Flight>,
     last_id: u64,
     meta: DataMeta,
     pub reports: VecDeque<Report>,
+    /// Servers that a relay reaches, and that a direct connection has just failed to.
+    pub unreachable: Vec<CsId>,
     pub connects: u64,
 }
 
@@ -85,6 +99,8 @@ struct Link {
     addr: SocketAddr,
     cs: CsId,
     machine: Initiator,
+    /// Set if the connection leads to another shard, which is asked to relay it.
+    relay: Option<Relay>,
     /// The generation of a fencing connection.
     fences: Option<u64>,
     /// Requests may be sent: the other side has proved who it is.
@@ -96,6 +112,8 @@ struct Link {
     told: ByNumber<ChunkId, Epoch>,
     last_heard: Timestamp,
     pinged: bool,
+    /// A read was given up here, and nothing has come since.
+    is_doubted: bool,
 }
 
 impl Links {
@@ -113,6 +131,8 @@ impl Links {
             last_id: 0,
             meta: DataMeta::default(),
             reports: VecDeque::new(),
+            detours: Detours::default(),
+            unreachable: Vec::new(),
             connects: 0,
         }
     }
@@ -125,10 +145,16 @@ impl Links {
         self.flights.get(&id)
     }
 
-    /// Sends an attempt to a shard, connecting first if need be. Returns the id that its report will have.
-    pub fn start(&mut self, io: &mut dyn Io, attempt: Attempt, server: Option<Replica>) -> u64 {
+    pub fn next_id(&mut self) -> u64 {
         self.last_id += 1;
-        let id = self.last_id;
+        self.last_id
+    }
+
+    /// Sends an attempt to a shard, connecting first if need be. Its report will have this id.
+    pub fn start(&mut self, io: &mut dyn Io, id: u64, attempt: Attempt, server: Option<Replica>) {
+        if let Some(server) = &server {
+            self.try_relay(io, server, &attempt.map);
+        }
         let reached = server.ok_or(End::NoServer).and_then(|server| Ok((server, self.reach(io, &server)?)));
         match reached {
             Ok((server, conn)) => {
@@ -137,13 +163,53 @@ impl Links {
                 link.transmit(io, id, &mut flight, &mut self.meta);
                 self.flights.insert(id, flight);
             }
-            Err(end) => self.reports.push_back(Report { id, attempt, server, sent: None, end }),
+            Err(end) => self.reports.push_back(Report {
+                id,
+                attempt,
+                server,
+                sent: None,
+                end,
+                watermark: Sequence(0),
+            }),
         }
-        id
+    }
+
+    /// False if an attempt would end at once. The shard is tried again as it would be for that attempt.
+    pub fn is_reachable(&mut self, io: &mut dyn Io, server: &Replica, map: &ChunkMap) -> bool {
+        if self.down.is_empty() && self.silent.is_empty() {
+            return true;
+        }
+        self.try_relay(io, server, map);
+        self.reach(io, server).is_ok()
+    }
+
+    pub fn is_relayed(&self, addr: SocketAddr) -> bool {
+        self.detours.is_relayed(addr)
+    }
+
+    /// Adds the reads whose time for a hedge has come to `late`, each only once. Returns the time of the next one.
+    pub fn take_late_reads(&mut self, now: Timestamp, late: &mut Vec<u64>) -> Option<Timestamp> {
+        for (id, flight) in &mut self.flights {
+            late.extend(flight.attempt.route.hedge_at.take_if(|at| *at <= now).map(|_| *id));
+        }
+        late.sort_unstable();
+        self.flights.values().filter_map(|flight| flight.attempt.route.hedge_at).min()
     }
 
     /// The attempt no longer waits for an answer. `None` if it has ended.
     pub fn cancel(&mut self, id: u64) -> Option<Flight> {
+        self.take_flight(id | TWIN);
+        self.take_flight(id)
+    }
+
+    /// Cancels one flight of a hedged read. The shard must still show that it is there.
+    pub fn abandon(&mut self, id: u64) -> Option<Flight> {
+        let flight = self.take_flight(id)?;
+        self.by_conn.get_mut(&flight.conn).expect("attempts end with their link").is_doubted = true;
+        Some(flight)
+    }
+
+    fn take_flight(&mut self, id: u64) -> Option<Flight> {
         let flight = self.flights.remove(&id)?;
         let link = self.by_conn.get_mut(&flight.conn).expect("attempts end with their link");
         link.in_flight -= usize::from(flight.sent.is_some());
@@ -164,18 +230,45 @@ impl Links {
         }
     }
 
+    /// If the shard was not reached directly, tries to reach it through another replica of the chunk, or any other server.
+    fn try_relay(&mut self, io: &mut dyn Io, server: &Replica, map: &ChunkMap) {
+        if self.detours.is_empty() || self.identity.stamp.level < FeatureLevel::L3 || server.addr.port() == 0
+        {
+            return;
+        }
+        let Some(tries) = self.detours.relay_is_due(server.addr, io.now()) else { return };
+        let replicas = map.grant.in_sync().map(|replica| (replica.cs, replica.addr));
+        let connected = self.by_conn.values().filter(|link| link.welcomed).map(|link| (link.cs, link.addr));
+        let may_relay =
+            |&(cs, addr): &(CsId, SocketAddr)| cs != server.cs && addr.port() != 0 && !self.detours.has(addr);
+        let candidates: Vec<_> = replicas.chain(connected).filter(may_relay).collect();
+        if let Some(&(_, via)) = candidates.get(tries % candidates.len().max(1)) {
+            let conn = self.open(io, server.cs, server.addr, Some(via));
+            self.detours.spare_began(server.addr, conn);
+        }
+    }
+
     fn connect(&mut self, io: &mut dyn Io, server: &Replica) -> ConnId {
+        let conn = self.open(io, server.cs, server.addr, None);
+        self.by_addr.insert(server.addr, conn);
+        conn
+    }
+
+    fn open(&mut self, io: &mut dyn Io, cs: CsId, addr: SocketAddr, via: Option<SocketAddr>) -> ConnId {
         self.connects += 1;
         let generation = self.shared.next_generation();
-        let fences = self.unfenced.contains(&server.addr).then_some(generation);
+        let fences = self.unfenced.contains(&addr).then_some(generation);
         let Identity { cluster, client, credentials, stamp, .. } = &self.identity;
         let me = Peer::lane(*client, if fences.is_some() { FENCING_LANE } else { self.lane }, generation);
+        let relay = via.map(|_| Relay { cs, addr, client: me });
+        let me = if via.is_some() { Peer::Tool } else { me };
         let (machine, hello) = Initiator::new(credentials.clone(), cluster, me, io.nonce());
-        let conn = io.connect(server.addr);
+        let conn = io.connect(via.unwrap_or(addr));
         io.send(conn, hello.encode());
         let link = Link {
-            addr: server.addr,
-            cs: server.cs,
+            addr,
+            cs,
+            relay,
             machine: machine.stamped(*stamp),
             fences,
             ready: None,
@@ -184,8 +277,8 @@ impl Links {
             told: ByNumber::default(),
             last_heard: io.now(),
             pinged: false,
+            is_doubted: false,
         };
-        self.by_addr.insert(server.addr, conn);
         self.by_conn.insert(conn, link);
         conn
     }
@@ -193,21 +286,21 @@ impl Links {
     /// Another lane has `sent` a write to this shard and given it up. From now on the shard handles nothing from this
     /// lane before it has dropped that lane's connection.
     pub fn fence(&mut self, io: &mut dyn Io, addr: SocketAddr, sent: Sent) {
-        let conn = self.by_addr.get(&addr).copied();
-        let fences = conn.and_then(|conn| self.by_conn[&conn].fences);
-        if fences.is_some_and(|generation| generation > sent.known_by) || on(Sabotage::LaneIsNotFenced) {
+        let conns = [self.by_addr.get(&addr).copied(), self.detours.spare(addr)];
+        let fences =
+            |conn: &ConnId| self.by_conn[conn].fences.is_some_and(|generation| generation > sent.known_by);
+        if conns[0].is_some() && conns.iter().flatten().all(fences) || on(Sabotage::LaneIsNotFenced) {
             return;
         }
         self.unfenced.insert(addr);
-        if let Some(conn) = conn {
-            self.start_anew(io, conn);
-        }
+        conns.into_iter().flatten().for_each(|conn| self.start_anew(io, conn));
     }
 
     /// Another lane has found the shard silent.
     pub fn suspect(&mut self, addr: SocketAddr) {
         if self.by_addr.get(&addr).is_none_or(|conn| self.by_conn[conn].ready.is_none()) {
             self.silent.insert(addr);
+            self.detours.failed(addr);
         }
     }
 
@@ -221,7 +314,7 @@ impl Links {
             }
         };
         link.last_heard = io.now();
-        link.pinged = false;
+        (link.pinged, link.is_doubted) = (false, false);
         if !link.welcomed {
             return self.handshake(io, conn, frame);
         }
@@ -230,11 +323,16 @@ impl Links {
                 let id = frame.head.request;
                 // A shard can only answer what it was asked.
                 if self.flights.get(&id).is_some_and(|flight| flight.conn == conn)
-                    && let Some(flight) = self.cancel(id)
+                    && let Some(flight) = self.take_flight(id)
                 {
+                    let watermark = watermark_in(&frame.meta);
                     let end = flight.attempt.check(frame);
-                    self.reports.push_back(flight.report(id, end));
+                    self.reports.push_back(Report { watermark, ..flight.report(id, end) });
                 }
+            }
+            Kind::Relayed if link.relay.is_some() && link.ready.is_none() => {
+                self.make_ready(io, conn);
+                self.note_accepted(conn);
             }
             Kind::Ping => io.send(conn, Frame::bare(frame.head.reply(Kind::Pong, Status::Ok)).encode()),
             Kind::Pong => {}
@@ -256,19 +354,16 @@ impl Links {
         match step.and_then(|step| self.identity.rules.admit(link.machine.member()).map(|()| step)) {
             Ok(Step::Send(reply)) => {
                 io.send(conn, reply.encode());
-                if link.machine.may_send() {
-                    link.ready = Some(Sent { at: io.now(), known_by: self.shared.generation() });
-                    self.silent.remove(&link.addr);
-                    for id in flights_of(&self.flights, conn) {
-                        let flight = self.flights.get_mut(&id).expect("just listed");
-                        link.transmit(io, id, flight, &mut self.meta);
-                    }
+                match link.relay {
+                    _ if !link.machine.may_send() => {}
+                    Some(relay) => io.send(conn, relay.frame().into_raw()),
+                    None => self.make_ready(io, conn),
                 }
             }
             Ok(Step::Finished { .. }) => {
                 link.welcomed = true;
-                if link.fences.is_some() {
-                    self.unfenced.remove(&link.addr);
+                if link.relay.is_none() {
+                    self.note_accepted(conn);
                 }
             }
             Err(failed) if failed.status == Status::NotEncrypted => {
@@ -284,10 +379,48 @@ impl Links {
         }
     }
 
+    /// Requests may be sent: from now on this is the only connection to its shard.
+    fn make_ready(&mut self, io: &mut dyn Io, conn: ConnId) {
+        let addr = self.by_conn[&conn].addr;
+        let others = [self.by_addr.get(&addr).copied(), self.detours.spare(addr)];
+        others
+            .into_iter()
+            .flatten()
+            .filter(|other| *other != conn)
+            .for_each(|other| self.start_anew(io, other));
+        let link = self.by_conn.get_mut(&conn).expect("the frame came through it");
+        link.ready = Some(Sent { at: io.now(), known_by: self.shared.generation() });
+        self.by_addr.insert(addr, conn);
+        self.detours.reached(addr, link.relay.is_some(), io.now());
+        self.silent.remove(&addr);
+        self.down.remove(&addr);
+        for id in flights_of(&self.flights, conn) {
+            let flight = self.flights.get_mut(&id).expect("just listed");
+            link.transmit(io, id, flight, &mut self.meta);
+        }
+    }
+
+    /// The shard has closed the connections that this one replaces.
+    fn note_accepted(&mut self, conn: ConnId) {
+        let link = &self.by_conn[&conn];
+        if link.fences.is_some() {
+            self.unfenced.remove(&link.addr);
+        }
+    }
+
     /// Removes a link, and reports its attempts in the order in which they began.
-    fn remove(&mut self, conn: ConnId, end: &dyn Fn() -> End) -> usize {
+    fn remove(&mut self, conn: ConnId, now: Timestamp, end: &dyn Fn() -> End) -> usize {
         let Some(link) = self.by_conn.remove(&conn) else { return 0 };
+        if self.detours.spare(link.addr) == Some(conn) {
+            self.detours.spare_ended(link.addr, now);
+            return 0;
+        }
         self.by_addr.remove(&link.addr);
+        if link.relay.is_some() {
+            // The direct path has not worked since, so no attempt waits for it.
+            self.silent.insert(link.addr);
+            self.detours.failed(link.addr);
+        }
         let ids = flights_of(&self.flights, conn);
         for &id in &ids {
             let flight = self.flights.remove(&id).expect("just listed");
@@ -299,7 +432,7 @@ impl Links {
     /// Closes a link whose server is not to blame.
     fn start_anew(&mut self, io: &mut dyn Io, conn: ConnId) {
         io.close(conn);
-        self.remove(conn, &|| End::Again);
+        self.remove(conn, io.now(), &|| End::Again);
     }
 
     fn give_up(&mut self, io: &mut dyn Io, conn: ConnId, why: String) {
@@ -315,13 +448,20 @@ impl Links {
 
     fn lose(&mut self, io: &mut dyn Io, conn: ConnId, why: String, loss: Loss) {
         let Link { addr, cs, .. } = self.by_conn[&conn];
-        let parts = self.remove(conn, &|| End::Lost { why: why.clone(), link: loss });
+        if self.detours.spare(addr) == Some(conn) {
+            tracing::debug!(%addr, %cs, why, lane = self.lane, "spare_connection_lost");
+            self.unreachable.extend(self.detours.is_relayed(addr).then_some(cs));
+            self.remove(conn, io.now(), &|| End::Again);
+            return;
+        }
+        let parts = self.remove(conn, io.now(), &|| End::Lost { why: why.clone(), link: loss });
         let worked = loss == Loss::Dropped;
         tracing::info!(%addr, %cs, why, parts, worked, lane = self.lane, "cs_connection_lost");
         if loss == Loss::Silent {
             self.silent.insert(addr);
         }
         if !worked {
+            self.detours.failed(addr);
             self.down.insert(addr, (io.now().after(DOWN_FOR), why));
         }
     }
@@ -357,11 +497,14 @@ impl Links {
         let (now, limit) = (io.now(), self.identity.silence);
         let (mut dead, mut idle) = (Vec::new(), Vec::new());
         for (&conn, link) in &mut self.by_conn {
-            let owes = link.in_flight > 0 || !link.welcomed;
+            let owes = link.in_flight > 0
+                || !link.welcomed
+                || link.is_doubted
+                || link.relay.is_some() && link.ready.is_none();
             let silent = now.since(link.last_heard);
             if owes && silent >= limit {
                 dead.push((conn, silent));
-            } else if owes && silent >= limit / 3 && link.welcomed && !link.pinged {
+            } else if owes && silent >= limit / 3 && link.welcomed && link.ready.is_some() && !link.pinged {
                 link.pinged = true;
                 io.send(conn, Frame::bare(Head::new(Kind::Ping, 0)).encode());
             } else if !owes && silent >= IDLE_FOR {
@@ -374,6 +517,10 @@ impl Links {
         for (conn, silent) in dead {
             io.close(conn);
             self.lose(io, conn, format!("silent for {} ms", silent.as_millis()), Loss::Silent);
+        }
+        while let Some(addr) = self.detours.direct_is_due(now) {
+            let conn = self.open(io, self.by_conn[&self.by_addr[&addr]].cs, addr, None);
+            self.detours.spare_began(addr, conn);
         }
     }
 }
@@ -391,12 +538,14 @@ impl Link {
         let Some(ready) = self.ready.filter(|_| flight.sent.is_none()) else { return };
         let now = io.now();
         flight.sent = Some(Sent { at: now, ..ready });
-        if self.in_flight == 0 {
+        if self.in_flight == 0 && !self.is_doubted {
             self.last_heard = now; // Silence counts from the first unanswered request.
         }
         self.in_flight += 1;
         let map = &flight.attempt.map;
-        let is_told = self.told.get(&map.chunk) == Some(&map.epoch);
+        // A secondary that does not know the replica set may not answer anyway.
+        let is_told =
+            flight.attempt.route.watermark > Sequence(0) || self.told.get(&map.chunk) == Some(&map.epoch);
         if !is_told {
             if self.told.len() >= MAX_TOLD {
                 self.told.clear(); // The replica sets are sent again.

@@ -6,17 +6,19 @@
 //! | [`lane`] | the state machine: its table of requests, and which of them need the control node |
 //! | [`permit`] | what lanes and control node share: the gate of a file, and claims on its blocks |
 //! | [`attempt`] | one frame to one shard, and the check of its answer |
-//! | [`route`] | which replica gets an attempt |
-//! | [`links`] | connections to shards |
+//! | [`route`], [`nearest`] | which replica gets an attempt; hedged reads |
+//! | [`links`], [`detours`] | connections to shards, direct or through another one |
 //! | [`front`] | front ends on a lane's thread, and the node that runs a lane |
 //!
 //! The control node ([`crate::ClientCore`]) owns lane 0; every other lane has a thread and a ring of its own.
 //! docs/internals/client.md explains why lanes stay coherent.
 
 pub(crate) mod attempt;
+mod detours;
 mod front;
 mod lane;
 mod links;
+mod nearest;
 pub(crate) mod permit;
 pub(crate) mod request;
 mod route;

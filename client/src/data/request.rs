@@ -7,7 +7,7 @@ use crate::call::{Done, Handle, SeekFor, Stats, WriteHow};
 use crate::error::{ClientError, Result};
 use shards::{Buf, Timestamp};
 use std::ops::Range;
-use wire::FileId;
+use wire::{CsId, FileId};
 
 /// A request to a [`crate::Volume`], at any alignment. A lane serves a read or write by itself if it covers whole
 /// blocks of one allocated chunk and is no longer than [`wire::MAX_IO_BYTES`].
@@ -111,6 +111,10 @@ pub(crate) enum ToControl {
     /// A lane has released a claim while the control node was waiting for one.
     Released {
         file: FileId,
+    },
+    /// A lane reaches this chunk server through another one, and has just failed to reach it directly.
+    Unreachable {
+        cs: CsId,
     },
     /// What a lane has done since it last answered [`ToLane::Count`].
     Counted {

@@ -1,9 +1,157 @@
-//! Which replica gets an attempt.
+//! Which replica gets an attempt. All but reads go to the primary. A read goes where [`Nearest`] says; if it is late, a
+//! *twin* goes to another replica, and the first answer counts.
+//!
+//! Invariants:
+//! - the owner of an attempt gets one report, under the id that it was given;
+//! - what a secondary refuses or does not answer goes to the primary, so only the primary's failures reach the control
+//!   node, besides damaged answers and outdated maps.
 
-use super::attempt::Attempt;
-use wire::Replica;
+use super::attempt::{Attempt, End, Job, Report, Route};
+use super::links::{Links, TWIN};
+use super::nearest::{Choice, Nearest, Read};
+use shards::sabotage::{Sabotage, on};
+use shards::{Io, TimerId, Timestamp};
+use wire::{CsId, FeatureLevel, LeaseId, Sequence, Status};
 
-/// `None` if no replica can serve it.
-pub(super) fn choose(attempt: &Attempt) -> Option<Replica> {
-    attempt.map.grant.primary().copied()
+pub(super) struct Router {
+    nearest: Nearest,
+    timer: TimerId,
+    /// When the timer fires next.
+    armed: Option<Timestamp>,
+    /// Empty; kept to reuse its memory.
+    late: Vec<u64>,
+}
+
+impl Router {
+    pub fn new(timer: TimerId) -> Router {
+        Router { nearest: Nearest::default(), timer, armed: None, late: Vec::new() }
+    }
+
+    /// Returns the id that the attempt's report will have.
+    pub fn start(&mut self, io: &mut dyn Io, links: &mut Links, mut attempt: Attempt) -> u64 {
+        let mut choice = self.choose(io, links, &attempt, None);
+        if let Some(Choice { server, .. }) = choice
+            && !links.is_reachable(io, &server, &attempt.map)
+        {
+            self.nearest.strike(server.cs, io.now());
+            choice = self.choose(io, links, &attempt, Some(server.cs));
+        }
+        let server = choice.map(|choice| choice.server).or(attempt.map.grant.primary().copied());
+        if let Some(Choice { watermark, hedge_at, .. }) = choice {
+            attempt.route = Route { watermark, hedge_at: Some(hedge_at) };
+            self.arm(io, hedge_at);
+        }
+        let id = links.next_id();
+        links.start(io, id, attempt, server);
+        id
+    }
+
+    fn choose(
+        &mut self,
+        io: &dyn Io,
+        links: &Links,
+        attempt: &Attempt,
+        except: Option<CsId>,
+    ) -> Option<Choice> {
+        // `pstorage trace` asks the primary where the time went.
+        if !matches!(attempt.job, Job::Read)
+            || attempt.is_traced
+            || links.identity.stamp.level < FeatureLevel::L3
+        {
+            return None;
+        }
+        let spread = (attempt.is_read_only || attempt.map.is_shared).then_some(links.identity.client.0);
+        let read = Read { map: &attempt.map, lease: attempt.lease, len: attempt.len, spread };
+        self.nearest.choose(read, except, io.now(), &|ip| io.is_local(ip))
+    }
+
+    fn arm(&mut self, io: &mut dyn Io, at: Timestamp) {
+        if self.armed.is_none_or(|armed| at < armed) {
+            self.armed = Some(at);
+            io.set_timer(at, self.timer);
+        }
+    }
+
+    /// Sends twins of the reads that are late.
+    pub fn on_timer(&mut self, io: &mut dyn Io, links: &mut Links) {
+        let now = io.now();
+        self.armed = self.armed.filter(|armed| *armed > now);
+        let mut late = std::mem::take(&mut self.late);
+        if let Some(next) = links.take_late_reads(now, &mut late) {
+            self.arm(io, next);
+        }
+        for id in late.drain(..) {
+            let flight = links.flight(id).expect("just listed");
+            if !self.nearest.may_hedge() {
+                self.nearest.strike(flight.server.cs, now);
+            } else if let Some(choice) = self.choose(io, links, &flight.attempt, Some(flight.server.cs)) {
+                let route = Route { watermark: choice.watermark, hedge_at: None };
+                let twin = Attempt { route, ..flight.attempt.clone() };
+                links.start(io, id | TWIN, twin, Some(choice.server));
+            }
+        }
+        self.late = late;
+    }
+
+    /// The next report for an owner.
+    pub fn next_report(&mut self, io: &mut dyn Io, links: &mut Links) -> Option<Report> {
+        loop {
+            let report = links.reports.pop_front()?;
+            if let Some(report) = self.review(io, links, report) {
+                return Some(report);
+            }
+        }
+    }
+
+    fn review(&mut self, io: &mut dyn Io, links: &mut Links, mut report: Report) -> Option<Report> {
+        let Some(server) = report.server else { return Some(report) };
+        let (now, attempt, is_twin) = (io.now(), &report.attempt, report.id & TWIN != 0);
+        let is_done = matches!(report.end, End::Done(_));
+        // The mutant's lane knows as little as one that has not made the write.
+        let is_ignored = on(Sabotage::AckAcrossEpochs) && !attempt.job.is_read();
+        if is_done && attempt.lease != LeaseId(0) && !is_ignored {
+            self.nearest.told(&attempt.map, attempt.lease, report.watermark);
+        }
+        if !matches!(attempt.job, Job::Read) {
+            return Some(report);
+        }
+        let is_secondary = attempt.route.watermark > Sequence(0);
+        match (&report.end, report.sent) {
+            (End::Done(_), _) if links.is_relayed(server.addr) => self.nearest.strike(server.cs, now),
+            (End::Done(_), Some(sent)) => {
+                self.nearest.answered(
+                    server.cs,
+                    now.since(sent.at),
+                    is_twin || attempt.route.hedge_at.is_some(),
+                );
+            }
+            (End::Down(_) | End::Lost { .. } | End::Damaged(_), _) => self.nearest.strike(server.cs, now),
+            (End::Refused(_), _) if is_secondary => self.nearest.refused(attempt.map.chunk, now),
+            _ => {}
+        }
+        if is_twin && !is_done {
+            return None;
+        }
+        match links.abandon(report.id ^ TWIN) {
+            Some(other) if is_twin => self.nearest.strike(other.server.cs, now),
+            Some(other) => other
+                .sent
+                .iter()
+                .for_each(|sent| self.nearest.unanswered(other.server.cs, now.since(sent.at))),
+            None if is_twin => return None, // The read has failed meanwhile, and has its own report.
+            None => {}
+        }
+        report.id &= !TWIN;
+        let asks_primary = match report.end {
+            End::Refused(status) => is_secondary && status != Status::OldEpoch,
+            End::Down(_) | End::Lost { .. } => is_secondary,
+            _ => false,
+        };
+        if !asks_primary {
+            return Some(report);
+        }
+        let primary = report.attempt.map.grant.primary().copied();
+        links.start(io, report.id, Attempt { route: Route::default(), ..report.attempt }, primary);
+        None
+    }
 }

@@ -60,7 +60,7 @@ pub(super) fn tune(fd: RawFd) {
     super::net::set_option(fd, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, BUFFER_BYTES as i32);
 }
 
-fn is_of_this_host(ip: IpAddr) -> bool {
+pub(super) fn is_of_this_host(ip: IpAddr) -> bool {
     let has = |interface: InterfaceAddress| {
         let address = interface.address?;
         let v4 = address.as_sockaddr_in().map(|at| IpAddr::from(at.ip()));

@@ -324,6 +324,10 @@ impl Io for World {
         self.connections.get(&conn).map_or(0, |c| c.unsent_bytes)
     }
 
+    fn is_local(&self, ip: std::net::IpAddr) -> bool {
+        super::local::is_of_this_host(ip)
+    }
+
     fn close(&mut self, conn: ConnId) {
         self.start_closing(conn);
     }

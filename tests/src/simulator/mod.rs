@@ -21,6 +21,7 @@ mod lanes;
 mod looker;
 mod mds_disks;
 pub mod mutants;
+pub mod near;
 mod plan;
 mod play;
 mod prober;

@@ -4,7 +4,7 @@
 //! search begins.
 
 use super::campaign::catch_panic;
-use super::{Options, disasters, hosts, lane_races, run, stale_copies};
+use super::{Options, disasters, hosts, lane_races, near, run, stale_copies};
 use shards::sabotage::{Sabotage, Sabotage::*, choose};
 use std::fmt;
 use std::sync::OnceLock;
@@ -57,6 +57,9 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (LaneIgnoresClaims, Quick, Scenario(lane_races::sector_meets_block), 1),
     (LaneIsNotFenced, Quick, Scenario(lane_races::write_arrives_late), 1),
     (KeepOldPermits, Quick, Scenario(super::file_leaves_subtree), 1),
+    (DirtySecondaryReads, Quick, Scenario(near::a_write_reaches_one_secondary), 1),
+    (TrustAnySecondary, Quick, Scenario(near::a_secondary_is_an_old_copy), 1),
+    (AckAcrossEpochs, Quick, Scenario(near::a_secondary_is_dropped_during_a_write), 1),
     (IgnoreVersions, Slow, BadReplicas, 1),
 ];
 

@@ -5,5 +5,6 @@ mod hosts;
 mod instructions;
 mod lanes;
 mod mutants;
+mod near;
 mod seeds;
 mod stale_copies;

@@ -111,6 +111,20 @@ fn lines_cut_between_some_hosts_only_stop_nobody() {
     heal_and_check(&c, load);
 }
 
+#[test]
+fn a_client_that_is_cut_from_one_chunk_server_goes_on_and_is_reported() {
+    let _alone = alone();
+    let (c, load) = begin("relay", Shape { mds: 1, cs: 3, clients: 1, ..Shape::default() });
+    let chunks = || c.json(&["explain", "/f0"])["chunks"].clone();
+    let before = chunks();
+    let primary = format!("cs{}", before[0]["primary"]);
+    c.line("client1", &primary, Line { cut: true, ..Line::default() });
+    wait_until("the path to be reported", SOON, || c.admin(&["health"]).text.contains("CLIENT_PATH_BROKEN"));
+    assert!(load.progresses(600, SOON), "requests don't go on{}", c.logs());
+    assert_eq!(chunks()[0]["epoch"], before[0]["epoch"], "the replica set stays as it is");
+    heal_and_check(&c, load);
+}
+
 /// Its session ends after 30 s, but nobody else opens its files for writing, so it may go on with them.
 #[test]
 #[ignore = "takes eleven minutes: cargo test -p pstorage-tests --test partitions -- --ignored --nocapture"]

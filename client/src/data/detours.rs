@@ -1,0 +1,84 @@
+//! Shards that a lane fails to reach directly, and the *spare* connection that it tries for each in the background: one
+//! through another shard ([`wire::relay`]), or a direct one while that is in use (docs/internals/reads.md, "A broken
+//! path"). Decisions only: `links.rs` makes the connections.
+
+use shards::sorted::SortedMap;
+use shards::{ConnId, Timestamp};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// Pause after a relay that did not work. The shard is most likely down, and the MDS will name another one.
+const NEXT_RELAY_AFTER: Duration = Duration::from_millis(300);
+/// Pause between tries of the direct path while a relay is in use.
+const NEXT_DIRECT_AFTER: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+struct Detour {
+    spare: Option<ConnId>,
+    retry_at: Timestamp,
+    /// Relays that were tried: the candidates take turns.
+    tries: usize,
+    /// The lane's connection to the shard goes through a relay.
+    is_relayed: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Detours {
+    by_addr: SortedMap<SocketAddr, Detour>,
+}
+
+impl Detours {
+    pub fn is_empty(&self) -> bool {
+        self.by_addr.is_empty()
+    }
+
+    /// Whether the last direct connection to the shard has failed.
+    pub fn has(&self, addr: SocketAddr) -> bool {
+        self.by_addr.contains_key(&addr)
+    }
+
+    pub fn is_relayed(&self, addr: SocketAddr) -> bool {
+        self.by_addr.get(&addr).is_some_and(|detour| detour.is_relayed)
+    }
+
+    pub fn spare(&self, addr: SocketAddr) -> Option<ConnId> {
+        self.by_addr.get(&addr)?.spare
+    }
+
+    /// The lane has no working connection to the shard, and a direct one may not work either.
+    pub fn failed(&mut self, addr: SocketAddr) {
+        self.by_addr.entry(addr).or_default().is_relayed = false;
+    }
+
+    /// If a relay is to be tried now: how many were before.
+    pub fn relay_is_due(&self, addr: SocketAddr, now: Timestamp) -> Option<usize> {
+        let detour = self.by_addr.get(&addr)?;
+        (!detour.is_relayed && detour.spare.is_none() && now >= detour.retry_at).then_some(detour.tries)
+    }
+
+    /// A relayed shard whose direct path is to be tried now.
+    pub fn direct_is_due(&self, now: Timestamp) -> Option<SocketAddr> {
+        let is_due = |detour: &Detour| detour.is_relayed && detour.spare.is_none() && now >= detour.retry_at;
+        self.by_addr.iter().find(|(_, detour)| is_due(detour)).map(|(addr, _)| *addr)
+    }
+
+    pub fn spare_began(&mut self, addr: SocketAddr, conn: ConnId) {
+        let detour = self.by_addr.get_mut(&addr).expect("a spare was due");
+        assert!(detour.spare.replace(conn).is_none(), "a shard has one spare connection at a time");
+        detour.tries += usize::from(!detour.is_relayed);
+    }
+
+    pub fn spare_ended(&mut self, addr: SocketAddr, now: Timestamp) {
+        let detour = self.by_addr.get_mut(&addr).expect("it had a spare");
+        detour.spare = None;
+        detour.retry_at = now.after(if detour.is_relayed { NEXT_DIRECT_AFTER } else { NEXT_RELAY_AFTER });
+    }
+
+    /// A connection to the shard works, and it is the only one.
+    pub fn reached(&mut self, addr: SocketAddr, is_relayed: bool, now: Timestamp) {
+        if let Some(old) = self.by_addr.remove(&addr).filter(|_| is_relayed) {
+            let retry_at = now.after(NEXT_DIRECT_AFTER);
+            self.by_addr.insert(addr, Detour { spare: None, retry_at, tries: old.tries, is_relayed });
+        }
+    }
+}

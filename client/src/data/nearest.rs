@@ -1,0 +1,289 @@
+//! Which replica a lane reads from, and when it asks a second one (docs/internals/reads.md). Decisions only: `route.rs`
+//! sends the reads.
+//!
+//! Invariants:
+//! - a secondary is named only together with a watermark that the primary has told at the map's epoch and under the
+//!   read's lease;
+//! - second reads are a bounded share of all reads, so they can't overload a cluster that is slow everywhere;
+//! - a server that is avoided gets one read for each period, so its recovery is noticed.
+
+use shards::Timestamp;
+use shards::numbers::ByNumber;
+use std::net::IpAddr;
+use std::time::Duration;
+use wire::mds_api::ChunkMap;
+use wire::{ChunkId, CsId, Epoch, LeaseId, Replica, Sequence};
+
+/// A read is hedged after this time at the earliest. A timer of this period runs while a lane reads.
+const MIN_HEDGE_AFTER: Duration = Duration::from_millis(5);
+/// And later by the time of its payload at 100 MB/s.
+const HEDGE_NS_PER_BYTE: u64 = 10;
+/// And by this many times what another replica usually takes, or this one if that is less.
+const HEDGE_FACTOR: u32 = 4;
+/// So many reads pay for one hedge.
+const READS_PER_HEDGE: u32 = 16;
+const MAX_HEDGES_SAVED: u32 = 128;
+/// A server that was slow or unreachable is avoided for this long, and twice as long each time that it still is.
+const AVOID_FOR: Duration = Duration::from_millis(200);
+const MAX_DOUBLINGS: u32 = 4;
+/// After a secondary has refused a read, the chunk is read from its primary for this long: two `CommitNote`s.
+const REFUSED_FOR: Duration = Duration::from_millis(40);
+const MAX_CHUNKS: usize = 1 << 16;
+
+/// What the primary has told of a chunk.
+struct Told {
+    epoch: Epoch,
+    lease: LeaseId,
+    watermark: Sequence,
+    refused_until: Timestamp,
+}
+
+#[derive(Default)]
+struct Server {
+    is_local: bool,
+    /// Moving average of its reads; zero until it has answered one.
+    usual: Duration,
+    /// The same over hundreds of reads.
+    long_term: Duration,
+    /// Its last read was late. One alone is a hiccup, such as any disk has.
+    was_late: bool,
+    /// In how many periods in a row it was slow or unreachable.
+    strikes: u32,
+    struck_at: Timestamp,
+    avoided_until: Timestamp,
+}
+
+impl Server {
+    fn avoid(&mut self, now: Timestamp) {
+        self.avoided_until = now.after(AVOID_FOR * (1 << (self.strikes - 1).min(MAX_DOUBLINGS)));
+    }
+}
+
+/// A read of one chunk.
+#[derive(Clone, Copy)]
+pub(super) struct Read<'a> {
+    pub map: &'a ChunkMap,
+    pub lease: LeaseId,
+    pub len: u32,
+    /// Set if many hosts may read the chunk: a number that differs between them.
+    pub spread: Option<u64>,
+}
+
+/// Where a read goes.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(super) struct Choice {
+    pub server: Replica,
+    /// To be sent with the read: 0 for the primary.
+    pub watermark: Sequence,
+    /// When another replica is asked too.
+    pub hedge_at: Timestamp,
+}
+
+#[derive(Default)]
+pub(super) struct Nearest {
+    chunks: ByNumber<ChunkId, Told>,
+    servers: ByNumber<CsId, Server>,
+    /// How many more reads must pay for the hedges so far.
+    debt: u32,
+}
+
+impl Nearest {
+    /// The primary has answered a request with this watermark, which is 0 if secondaries must not be read yet.
+    pub fn told(&mut self, map: &ChunkMap, lease: LeaseId, watermark: Sequence) {
+        match self.chunks.get_mut(&map.chunk) {
+            _ if watermark == Sequence(0) => {}
+            Some(told) if (told.epoch, told.lease) == (map.epoch, lease) => {
+                told.watermark = told.watermark.max(watermark)
+            }
+            _ if map.grant.in_sync().count() < 2 => {}
+            _ => {
+                if self.chunks.len() >= MAX_CHUNKS {
+                    self.chunks.clear(); // The primaries tell them again.
+                }
+                self.chunks.insert(
+                    map.chunk,
+                    Told { epoch: map.epoch, lease, watermark, refused_until: Timestamp(0) },
+                );
+            }
+        }
+    }
+
+    /// The best replica, other than `except`. `None`: only the primary may be read, or no other replica is left.
+    pub fn choose(
+        &mut self,
+        read: Read<'_>,
+        except: Option<CsId>,
+        now: Timestamp,
+        is_local: &dyn Fn(IpAddr) -> bool,
+    ) -> Option<Choice> {
+        let Read { map, lease, len, spread } = read;
+        let is_valid = |told: &&Told| (told.epoch, told.lease) == (map.epoch, lease);
+        let told = self.chunks.get(&map.chunk).filter(is_valid)?;
+        let count = map.grant.in_sync().count().max(1);
+        let first = spread.map_or(0, |client| (client.wrapping_add(map.chunk.0) % count as u64) as usize);
+        let mut best: Option<(_, usize, &Replica)> = None;
+        let mut fastest = [Duration::MAX; 2];
+        for (at, replica) in map.grant.in_sync().enumerate() {
+            if Some(replica.cs) == except || replica.addr.port() == 0 {
+                continue;
+            }
+            let new = || Server { is_local: is_local(replica.addr.ip()), ..Server::default() };
+            let server = self.servers.entry(replica.cs).or_insert_with(new);
+            let turn = if server.is_local { at } else { (at + count - first) % count };
+            let avoided = (now < server.avoided_until).then_some((server.strikes, server.usual));
+            let rank = (avoided, at > 0 && now < told.refused_until, !server.is_local, turn);
+            if best.is_none_or(|(best, ..)| rank < best) {
+                best = Some((rank, at, replica));
+            }
+            fastest = [fastest[0].min(server.usual), fastest[1].min(server.usual.max(fastest[0]))];
+        }
+        let (_, at, replica) = best?;
+        let server = self.servers.get_mut(&replica.cs).expect("it was ranked");
+        if server.strikes > 0 && now >= server.avoided_until {
+            server.avoid(now); // This read finds out whether it has recovered.
+        }
+        let other = fastest[usize::from(server.usual == fastest[0])].min(wire::SILENCE_TIMEOUT);
+        // What is known of the others may be old, as they are not read while this one is.
+        let other = other.min(server.long_term);
+        let wait =
+            MIN_HEDGE_AFTER + other * HEDGE_FACTOR + Duration::from_nanos(u64::from(len) * HEDGE_NS_PER_BYTE);
+        self.debt = self.debt.saturating_sub(1);
+        let watermark = if at == 0 { Sequence(0) } else { told.watermark };
+        Some(Choice { server: *replica, watermark, hedge_at: now.after(wait) })
+    }
+
+    /// Whether one more read may be hedged. If so, it is counted.
+    pub fn may_hedge(&mut self) -> bool {
+        let may = self.debt < MAX_HEDGES_SAVED * READS_PER_HEDGE;
+        self.debt += if may { READS_PER_HEDGE + 1 } else { 0 };
+        may
+    }
+
+    /// A server has answered a read. `in_time`: before the read's `hedge_at`.
+    pub fn answered(&mut self, cs: CsId, took: Duration, in_time: bool) {
+        let Some(server) = self.servers.get_mut(&cs) else { return };
+        server.usual = if server.usual.is_zero() { took } else { (server.usual * 7 + took) / 8 };
+        server.long_term =
+            if server.long_term.is_zero() { took } else { (server.long_term * 255 + took) / 256 };
+        if in_time {
+            (server.was_late, server.strikes, server.avoided_until) = (false, 0, Timestamp(0));
+        }
+    }
+
+    /// A read was cancelled after this time, so the server takes at least as long.
+    pub fn unanswered(&mut self, cs: CsId, waited: Duration) {
+        if self.servers.get(&cs).is_some_and(|server| server.usual < waited) {
+            self.answered(cs, waited, false);
+        }
+    }
+
+    /// A server can't be reached directly, or a replica that was asked later has answered first, or none could be asked.
+    pub fn strike(&mut self, cs: CsId, now: Timestamp) {
+        if let Some(server) = self.servers.get_mut(&cs)
+            && std::mem::replace(&mut server.was_late, true)
+        {
+            // Reads that fail together count once, or a deep queue would reach the longest time at once.
+            if server.strikes == 0 || now.since(server.struck_at) >= AVOID_FOR {
+                (server.strikes, server.struck_at) = (server.strikes.saturating_add(1), now);
+                server.avoid(now);
+            }
+        }
+    }
+
+    /// A secondary does not answer reads of the chunk now.
+    pub fn refused(&mut self, chunk: ChunkId, now: Timestamp) {
+        if let Some(told) = self.chunks.get_mut(&chunk) {
+            told.refused_until = now.after(REFUSED_FOR);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use wire::{FileId, Grant, Role};
+
+    const LEASE: LeaseId = LeaseId(3);
+    const START: Timestamp = Timestamp(1_000_000_000);
+    const MS: Duration = Duration::from_millis(1);
+
+    /// Servers 1 to 3 are in sync, and 4 is a learner. Each has its number as the last byte of its address.
+    fn map() -> ChunkMap {
+        let replica = |n: u8| Replica {
+            cs: CsId(n.into()),
+            addr: ([10, 0, 0, n], 20_000).into(),
+            role: if n < 4 { Role::InSync } else { Role::Learner },
+        };
+        let grant = Grant { replicas: (1..=4).map(replica).collect(), min_replicas: 2 };
+        ChunkMap { index: 0, chunk: ChunkId(7), epoch: Epoch(2), grant, file: FileId(5), is_shared: false }
+    }
+
+    fn told() -> Nearest {
+        let mut nearest = Nearest::default();
+        nearest.told(&map(), LEASE, Sequence(9));
+        nearest
+    }
+
+    /// On the host of server `local`.
+    fn choice(nearest: &mut Nearest, local: u8, spread: Option<u64>, now: Timestamp) -> Choice {
+        let read = Read { map: &map(), lease: LEASE, len: 0, spread };
+        nearest.choose(read, None, now, &|ip| ip == IpAddr::from([10, 0, 0, local])).expect("it was told")
+    }
+
+    #[test]
+    fn no_secondary_is_read_without_a_watermark_of_this_epoch_and_lease() {
+        let may = |nearest: &mut Nearest, epoch, lease| {
+            let read = Read { map: &ChunkMap { epoch, ..map() }, lease, len: 0, spread: None };
+            nearest.choose(read, None, START, &|_| false).is_some()
+        };
+        let mut nearest = Nearest::default();
+        nearest.told(&map(), LEASE, Sequence(0));
+        assert!(!may(&mut nearest, Epoch(2), LEASE));
+        let mut nearest = told();
+        assert!(may(&mut nearest, Epoch(2), LEASE));
+        assert!(!may(&mut nearest, Epoch(3), LEASE) && !may(&mut nearest, Epoch(2), LeaseId(4)));
+    }
+
+    #[test]
+    fn this_host_comes_first_then_the_primary_unless_reads_are_spread() {
+        let server = |local, spread| choice(&mut told(), local, spread, START).server.cs.0;
+        assert_eq!([1, 2, 3, 4, 9].map(|local| server(local, None)), [1, 2, 3, 1, 1]);
+        assert_eq!([0, 1, 2].map(|client| server(9, Some(client))), [2, 3, 1]);
+        assert_eq!([0, 1, 2].map(|client| server(3, Some(client))), [3, 3, 3]);
+        assert_eq!([1, 2].map(|local| choice(&mut told(), local, None, START).watermark.0), [0, 9]);
+    }
+
+    #[test]
+    fn a_slow_server_gets_one_read_in_each_period_until_it_answers_in_time() {
+        let mut nearest = told();
+        let twice = |nearest: &mut Nearest, now| [(); 2].map(|()| choice(nearest, 2, None, now).server.cs.0);
+        assert_eq!(twice(&mut nearest, START), [2, 2]);
+        nearest.strike(CsId(2), START);
+        assert_eq!(twice(&mut nearest, START), [2, 2], "a hiccup");
+        (0..32).for_each(|_| nearest.strike(CsId(2), START));
+        assert_eq!(twice(&mut nearest, START), [1, 1]);
+        let mut now = START.after(AVOID_FOR);
+        assert_eq!(twice(&mut nearest, now), [2, 1]);
+        nearest.strike(CsId(2), now.after(6 * MS));
+        now = now.after(AVOID_FOR * 3 / 2);
+        assert_eq!(twice(&mut nearest, now), [1, 1], "the period has doubled");
+        nearest.answered(CsId(2), MS, true);
+        assert_eq!(twice(&mut nearest, now), [2, 2]);
+        nearest.refused(ChunkId(7), now);
+        assert_eq!([now, now.after(REFUSED_FOR)].map(|now| twice(&mut nearest, now)), [[1, 1], [2, 2]]);
+    }
+
+    #[test]
+    fn the_wait_for_a_hedge_follows_the_other_replicas_and_hedges_are_few() {
+        let mut nearest = told();
+        let wait = |nearest: &mut Nearest| choice(nearest, 1, None, START).hedge_at.since(START);
+        wait(&mut nearest);
+        nearest.answered(CsId(1), 50 * MS, false);
+        assert_eq!(wait(&mut nearest), MIN_HEDGE_AFTER);
+        nearest.unanswered(CsId(2), 10 * MS);
+        nearest.unanswered(CsId(3), 20 * MS);
+        assert_eq!(wait(&mut nearest), MIN_HEDGE_AFTER + 10 * MS * HEDGE_FACTOR);
+        let hedges = (0..10_000).filter(|_| wait(&mut nearest) > MS && nearest.may_hedge()).count() as u32;
+        assert!((500..=10_000 / READS_PER_HEDGE + MAX_HEDGES_SAVED).contains(&hedges), "{hedges}");
+    }
+}
