@@ -173,6 +173,11 @@ pub fn crcs_in(bytes: &[u8]) -> Result<impl ExactSizeIterator<Item = BlockCrc> +
     Ok(bytes[META_BYTES + grant_len..].chunks_exact(4).map(|c| BlockCrc(u32_at(c, 0))))
 }
 
+/// The sequence in an encoded [`DataMeta`]; 0 if there is none.
+pub fn sequence_in(bytes: &[u8]) -> Sequence {
+    Sequence(if bytes.len() < META_BYTES { 0 } else { u64_at(bytes, 8) })
+}
+
 /// The watermark in an encoded [`DataMeta`]; 0 if there is none.
 pub fn watermark_in(bytes: &[u8]) -> Sequence {
     Sequence(if bytes.len() < META_BYTES { 0 } else { u64_at(bytes, 16) })

@@ -11,6 +11,7 @@
 //! - attempts use one connection to a shard. When a spare one is ready first, it takes that place and the other is closed,
 //!   so the connection that carries requests is always the newest that the shard has accepted.
 
+use super::acknowledged::Acknowledged;
 use super::attempt::{Attempt, End, Flight, Loss, Report, Sent};
 use super::detours::Detours;
 use super::permit::Shared;
@@ -89,6 +90,7 @@ pub(crate) struct Links {
     flights: ByNumber<u64, Flight>,
     last_id: u64,
     meta: DataMeta,
+    acknowledged: Acknowledged,
     pub reports: VecDeque<Report>,
     /// Servers that a relay reaches, and that a direct connection has just failed to.
     pub unreachable: Vec<CsId>,
@@ -130,6 +132,7 @@ impl Links {
             flights: ByNumber::default(),
             last_id: 0,
             meta: DataMeta::default(),
+            acknowledged: Acknowledged::default(),
             reports: VecDeque::new(),
             detours: Detours::default(),
             unreachable: Vec::new(),
@@ -160,7 +163,7 @@ impl Links {
             Ok((server, conn)) => {
                 let mut flight = Flight { attempt, server, conn, sent: None };
                 let link = self.by_conn.get_mut(&conn).expect("just reached");
-                link.transmit(io, id, &mut flight, &mut self.meta);
+                link.transmit(io, id, &mut flight, &mut self.meta, &self.acknowledged);
                 self.flights.insert(id, flight);
             }
             Err(end) => self.reports.push_back(Report {
@@ -326,6 +329,10 @@ impl Links {
                     && let Some(flight) = self.take_flight(id)
                 {
                     let watermark = watermark_in(&frame.meta);
+                    if frame.head.kind != Kind::ReadDone {
+                        let sequence = wire::data::sequence_in(&frame.meta);
+                        self.acknowledged.note(flight.attempt.map.chunk, flight.attempt.lease, sequence);
+                    }
                     let end = flight.attempt.check(frame);
                     self.reports.push_back(Report { watermark, ..flight.report(id, end) });
                 }
@@ -396,7 +403,7 @@ impl Links {
         self.down.remove(&addr);
         for id in flights_of(&self.flights, conn) {
             let flight = self.flights.get_mut(&id).expect("just listed");
-            link.transmit(io, id, flight, &mut self.meta);
+            link.transmit(io, id, flight, &mut self.meta, &self.acknowledged);
         }
     }
 
@@ -534,7 +541,14 @@ fn flights_of(flights: &ByNumber<u64, Flight>, conn: ConnId) -> Vec<u64> {
 
 impl Link {
     /// Sends an attempt, unless it is sent already or must wait for the handshake.
-    fn transmit(&mut self, io: &mut dyn Io, id: u64, flight: &mut Flight, meta: &mut DataMeta) {
+    fn transmit(
+        &mut self,
+        io: &mut dyn Io,
+        id: u64,
+        flight: &mut Flight,
+        meta: &mut DataMeta,
+        acknowledged: &Acknowledged,
+    ) {
         let Some(ready) = self.ready.filter(|_| flight.sent.is_none()) else { return };
         let now = io.now();
         flight.sent = Some(Sent { at: now, ..ready });
@@ -552,6 +566,7 @@ impl Link {
             }
             self.told.insert(map.chunk, map.epoch);
         }
+        meta.sequence = acknowledged.last(map.chunk, flight.attempt.lease);
         io.send(flight.conn, flight.attempt.frame(id, !is_told, meta).into_raw());
     }
 }

@@ -13,6 +13,7 @@
 //! The control node ([`crate::ClientCore`]) owns lane 0; every other lane has a thread and a ring of its own.
 //! docs/internals/client.md explains why lanes stay coherent.
 
+mod acknowledged;
 pub(crate) mod attempt;
 mod detours;
 mod front;

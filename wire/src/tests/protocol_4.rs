@@ -2,6 +2,7 @@
 
 use super::golden::Sample;
 use crate::cs_api::*;
+use crate::data::{Holdings, Prepared4};
 use crate::mds_api::*;
 use crate::recovery::*;
 use crate::relay::Relay;
@@ -29,6 +30,7 @@ pub(super) fn samples() -> Vec<Sample> {
             Stop { host, force }),
         variants!(ClientNote: Evacuated { cs }),
         wholes!(Relay),
+        wholes!(Prepared4),
         variants!(MdsRequest: Backup { id, piece }, BackedUp { time_ms }, Recovery { after }, FinishRecovery),
         variants!(MdsReply: BackupPiece(_), Recovery(_)),
         variants!(CsRequest: Inventory(_)),
@@ -47,6 +49,8 @@ filled_with! {
 filled_structs! {
     HostMaintenance { host, cs, mds, seconds_left, is_ready, replicas_left, risks }
     Relay { cs, addr, client }
+    Prepared4 { state, holdings }
+    Holdings { complete, early, torn }
     Health { status, conditions }
     HealthCondition { code, severity, cause, remedy }
     Roster { servers, removed }
