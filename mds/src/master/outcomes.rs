@@ -150,6 +150,7 @@ impl Master {
                 self.server_changed(cs);
                 self.repair.forget_server(cs);
                 self.expel(cs, &format!("the chunk server {REMOVED}"), cx);
+                self.recovery.tell_roster(None, &self.registry, cx);
             }
             Effect::PolicyChanged => {
                 self.counting.upheaval();
