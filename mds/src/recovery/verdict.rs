@@ -50,8 +50,8 @@ pub(super) fn judge(evidence: &Evidence<'_>) -> Option<Verdict> {
     let Evidence { holders, testimony, minimum, missing, lost, .. } = *evidence;
     let epoch = holders.iter().map(|(_, held)| held.epoch).fold(evidence.epoch, Epoch::max);
     let remembered = holders.iter().find(|(_, held)| held.epoch == epoch && !held.set.is_empty());
-    let copied = if epoch == evidence.epoch || on(Sabotage::TrustRestoredSets) { evidence.set } else { &[] };
-    let set = remembered.filter(|_| !on(Sabotage::TrustRestoredSets)).map_or(copied, |(_, held)| &held.set);
+    let copied = if epoch == evidence.epoch { evidence.set } else { &[] };
+    let set = remembered.map_or(copied, |(_, held)| &held.set);
     let in_sync = || set.iter().filter(|(_, role)| *role == Role::InSync).map(|(cs, _)| *cs);
 
     // No later set has acknowledged a write unless one of these has adopted its epoch. A learner may have joined.
@@ -66,9 +66,14 @@ pub(super) fn judge(evidence: &Evidence<'_>) -> Option<Verdict> {
     let reaches_watermark =
         |(cs, held): &(CsId, &HeldReplica)| current.contains(cs) && held.last_sequence >= watermark;
     let is_outdated = !current.is_empty() && !holders.iter().any(reaches_watermark);
-    if set.is_empty() || is_outdated && !on(Sabotage::TrustRestoredSets) {
+    if set.is_empty() || is_outdated {
         let (newest, is_contested) = newest_by_version(holders);
         (current, is_uncertain) = (newest, is_uncertain || is_contested);
+    }
+    if on(Sabotage::TrustRestoredSets)
+        && let Some((primary, _)) = evidence.set.first().filter(|(cs, _)| testimony(*cs) == Testimony::Holds)
+    {
+        current = vec![*primary];
     }
     if current.is_empty() {
         // Reads must fail, and not return zeros, if the only servers that could have the data can't tell.
