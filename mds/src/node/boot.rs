@@ -23,6 +23,9 @@ const STARTS_OP: OpId = OpId(0x04 << 56 | 1);
 const READ_OP: OpId = OpId(SNAPSHOT_OP | 1);
 /// Bytes of a snapshot read at a time.
 const READ_BYTES: u64 = 1 << 20;
+/// The remedy for damaged files.
+const REPLACE: &str =
+    "Replace this server: remove it (rm-mds), and create another in an empty directory (add-mds)";
 
 pub struct Boot {
     config: MdsConfig,
@@ -89,7 +92,9 @@ impl Boot {
             Some(text) => std::str::from_utf8(&text)
                 .ok()
                 .and_then(|t| t.trim().parse().ok())
-                .ok_or_else(|| format!("file {STARTS} is corrupt: a number is expected"))?,
+                .ok_or_else(|| {
+                    format!("file {STARTS} is corrupt: a number is expected. {REPLACE} (If the cluster has no other, write 1000000 into that file)")
+                })?,
         };
         let files = snapshot_store::open(io).map_err(|e| format!("opening {}: {e}", FILES.join(", ")))?;
         io.read(files[0], 0, HEAD_BYTES, READ_OP);
@@ -210,7 +215,7 @@ impl Boot {
             match outcome {
                 Outcome::Replayed { position, meta, payload, .. } => {
                     let bytes = log_file::join(meta.into_vec(), &payload);
-                    let at = |why| format!("{JOURNAL}: record at position {}: {why}", position.0);
+                    let at = |why| format!("{JOURNAL}: record at position {}: {why}. {REPLACE}", position.0);
                     self.records.push_back((position, self.replay.record(&bytes).map_err(at)?));
                 }
                 Outcome::Ready => ready = true,
@@ -245,7 +250,7 @@ impl Boot {
             None => SnapshotMeta::default(),
         };
         let store =
-            std::mem::take(&mut self.replay).finish(&base).map_err(|why| format!("{JOURNAL}: {why}"))?;
+            std::mem::take(&mut self.replay).finish(&base).map_err(|why| format!("{JOURNAL}: {why}. {REPLACE}"))?;
         Ok((stored, state, base, store))
     }
 
@@ -278,7 +283,7 @@ impl Boot {
 }
 
 fn corrupt(slot: usize, why: &str) -> String {
-    format!("file {} is corrupt: {why}; remove this MDS from the cluster and add a new one", FILES[slot])
+    format!("file {} is corrupt: {why}. {REPLACE}", FILES[slot])
 }
 
 #[cfg(test)]

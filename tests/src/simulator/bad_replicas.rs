@@ -3,12 +3,13 @@
 //! The rule that they check: while every block has one good current copy, nothing is lost; and with any one server
 //! arbitrarily stale or damaged, no read is wrong. That server may exit with a reason, and is replaced then.
 
+use super::bad_mds;
 use super::cluster::Cluster;
 use super::mds_disks::at_rest;
 use super::plan::{self, BadDisk, CHAIN_FROM_BYTES, DiskFault, Fault, Place, Plan, Shape, What};
 use client::{Call, WriteHow};
-use shards::Buf;
-use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, Rng, VirtualDisk};
+use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, HostId, Rng, VirtualDisk};
+use shards::{Buf, OpenHow};
 use std::time::Duration;
 use wire::mds_api::MdsRequest;
 use wire::{BLOCK_BYTES, BlockCrc};
@@ -26,6 +27,10 @@ pub enum ReplicaFault {
     Lies { file: &'static str, on: FaultOn, effect: FaultEffect, crash: CrashKind },
     /// The server is killed, and bits of a file turn.
     Rot(&'static str),
+    /// The server is killed, and a file holds only zeros.
+    Zeroed(&'static str),
+    /// The server is killed, and a file loses its end.
+    Truncated(&'static str),
     /// Bits turn on every server, but no block is damaged on two of them.
     RotEverywhere,
 }
@@ -36,8 +41,9 @@ impl ReplicaFault {
             ReplicaFault::RollBack { file: None, .. } => "directory put back",
             ReplicaFault::RollBack { .. } => "file put back",
             ReplicaFault::Lies { .. } => "lying disk and a crash",
-            ReplicaFault::Rot("journal") => "damaged journal",
+            ReplicaFault::Rot("journal" | "raft-journal") => "damaged journal",
             ReplicaFault::Rot(_) => "damaged file",
+            ReplicaFault::Zeroed(_) | ReplicaFault::Truncated(_) => "zeroed or truncated file",
             ReplicaFault::RotEverywhere => "bit rot on all servers",
         }
     }
@@ -55,17 +61,26 @@ impl Plan {
             ..plan::shape(&mut rng, harsh)
         };
         let mut faults = plan::faults(seed, &mut rng, &shape, chaos);
-        let bad = rng.below(2) as usize;
-        let kind = if seed % 5 == 3 { BadDisk::RotsLikeAll } else { BadDisk::Untrusted };
-        shape.bad_disk = Some((bad, kind));
+        let (bad, count) = (rng.below(2) as usize, rng.between(2, 5));
+        let mut added: Vec<What> = match seed % 5 {
+            1 => {
+                shape.bad_mds = Some(bad);
+                faults.retain_mut(|fault| fault.what.spare_other_mds(bad));
+                (0..count).map(|_| What::Replica(bad_mds::fault(&mut rng))).collect()
+            }
+            3 => {
+                shape.bad_disk = Some((bad, BadDisk::RotsLikeAll));
+                (0..count).map(|_| What::Replica(ReplicaFault::RotEverywhere)).collect()
+            }
+            _ => {
+                shape.bad_disk = Some((bad, BadDisk::Untrusted));
+                (0..count).map(|_| untrusted(&mut rng, bad)).collect()
+            }
+        };
         faults.retain(|fault| !matches!(fault.what, What::RemoveCs { .. }));
-        faults.iter_mut().for_each(|fault| fault.what.spare_all_but(bad + 1));
-        let mut added: Vec<What> = (0..rng.between(2, 5))
-            .map(|_| match kind {
-                BadDisk::RotsLikeAll => What::Replica(ReplicaFault::RotEverywhere),
-                _ => untrusted(&mut rng, bad),
-            })
-            .collect();
+        if shape.bad_disk.is_some() {
+            faults.iter_mut().for_each(|fault| fault.what.spare_all_but(bad + 1));
+        }
         if rng.one_in(3) {
             added.push(What::Foreign(rng.below(shape.cs as u64) as usize));
         }
@@ -85,26 +100,22 @@ fn untrusted(rng: &mut Rng, server: usize) -> What {
     What::Replica(match rng.below(16) {
         0..=5 => ReplicaFault::RollBack { file: None, blackout },
         6..=7 => ReplicaFault::RollBack { file: Some(any), blackout },
-        8..=11 => {
-            let (on, effect) = match rng.below(6) {
-                0 => (FaultOn::Sync, FaultEffect::Lost),
-                1 => (FaultOn::Write, FaultEffect::Misdirected(rng.between(1, 16) * BLOCK_BYTES as u64)),
-                2 => (FaultOn::Write, FaultEffect::WriteFlip),
-                _ => (FaultOn::Write, FaultEffect::Lost),
-            };
-            let crash = *rng.pick(&[CrashKind::Process, CrashKind::Power]);
-            ReplicaFault::Lies {
-                file: ["data", "journal", any, any][rng.below(4) as usize],
-                on,
-                effect,
-                crash,
-            }
-        }
+        8..=11 => lie(["data", "journal", any, any][rng.below(4) as usize], rng),
         12 => ReplicaFault::Rot("journal"),
-        13 => ReplicaFault::Rot(any),
+        13 => *rng.pick(&[ReplicaFault::Rot(any), ReplicaFault::Zeroed(any), ReplicaFault::Truncated(any)]),
         14 => return What::PowerLoss(Place::Cs(server)),
         _ => return What::Disk(*rng.pick(&[DiskFault::Rot(100), DiskFault::Misdirected, DiskFault::MapRot])),
     })
+}
+
+pub(super) fn lie(file: &'static str, rng: &mut Rng) -> ReplicaFault {
+    let (on, effect) = match rng.below(6) {
+        0 => (FaultOn::Sync, FaultEffect::Lost),
+        1 => (FaultOn::Write, FaultEffect::Misdirected(rng.between(1, 16) * BLOCK_BYTES as u64)),
+        2 => (FaultOn::Write, FaultEffect::WriteFlip),
+        _ => (FaultOn::Write, FaultEffect::Lost),
+    };
+    ReplicaFault::Lies { file, on, effect, crash: *rng.pick(&[CrashKind::Process, CrashKind::Power]) }
 }
 
 /// What the disks of a server's shards would hold after a loss of power.
@@ -112,26 +123,33 @@ fn untrusted(rng: &mut Rng, server: usize) -> What {
 pub struct Snapshot(Vec<VirtualDisk>);
 
 impl Cluster {
+    /// The hosts of the server with the bad disk, and the path of this file on each.
+    fn bad_files(&self, file: &str) -> Vec<(HostId, String)> {
+        let path =
+            |shard| if self.shape.bad_mds.is_some() { file.into() } else { format!("shard{shard}/{file}") };
+        self.bad_hosts().into_iter().enumerate().map(|(shard, host)| (host, path(shard))).collect()
+    }
+
     pub fn snapshot_bad_disk(&mut self) -> Snapshot {
         let mut rng = self.world.rng().fork();
+        let hosts = self.bad_hosts();
         let of_host = |host| {
             let mut disk = self.world.disk(host).clone();
             disk.crash(CrashKind::Power, &mut rng);
             disk.clear_faults();
             disk
         };
-        let hosts = self.shape.bad_disk.map_or_else(Vec::new, |(n, _)| self.cs[n].hosts.clone());
         Snapshot(hosts.into_iter().map(of_host).collect())
     }
 
     /// Its server must be down.
     pub fn roll_back(&mut self, Snapshot(old): Snapshot, file: Option<&str>) {
-        for (shard, (host, old)) in self.bad_hosts().into_iter().zip(old).enumerate() {
+        for ((host, path), old) in self.bad_files(file.unwrap_or_default()).into_iter().zip(old) {
             let disk = self.world.disk(host);
-            let Some(path) = file.map(|file| format!("shard{shard}/{file}")) else {
+            if file.is_none() {
                 *disk = old;
                 continue;
-            };
+            }
             for page in disk.pages_of(&path).into_iter().chain(old.pages_of(&path)) {
                 let offset = page * BLOCK_BYTES as u64;
                 disk.poke(
@@ -145,8 +163,23 @@ impl Cluster {
 
     /// The next operations of this kind on a file of the bad disk go wrong.
     pub fn lie(&mut self, file: &str, on: FaultOn, effect: FaultEffect) {
-        for host in self.bad_hosts() {
-            self.world.disk(host).fault(FaultRule::next(on, &format!("/{file}"), effect).times(3));
+        for (host, path) in self.bad_files(file) {
+            self.world.disk(host).fault(FaultRule::next(on, &path, effect).times(3));
+        }
+    }
+
+    /// Cuts a file of the bad disk off at a random page, or makes zeros of all of it.
+    pub fn wipe_file(&mut self, file: &str, keeps_length: bool) {
+        let mut rng = self.world.rng().fork();
+        for (host, path) in self.bad_files(file) {
+            let disk = self.world.disk(host);
+            let Ok(file) = disk.open(&path, OpenHow::default()) else { continue };
+            let len = disk.file_len(file);
+            let cut_at = rng.below(len / BLOCK_BYTES as u64) * BLOCK_BYTES as u64;
+            disk.set_len(file, if keeps_length { 0 } else { cut_at });
+            if keeps_length {
+                disk.set_len(file, len);
+            }
         }
     }
 
@@ -154,8 +187,8 @@ impl Cluster {
     /// are not full.
     pub fn rot_file(&mut self, file: &str) {
         let mut rng = self.world.rng().fork();
-        for (shard, host) in self.bad_hosts().into_iter().enumerate() {
-            let (path, disk) = (format!("shard{shard}/{file}"), self.world.disk(host));
+        for (host, path) in self.bad_files(file) {
+            let disk = self.world.disk(host);
             let pages = disk.pages_of(&path);
             let certain = rng.below(pages.len() as u64) as usize;
             for (n, page) in pages.into_iter().enumerate() {
@@ -183,7 +216,7 @@ impl Cluster {
         }
     }
 
-    /// The server whose disk may do anything.
+    /// The chunk server whose disk may do anything.
     pub fn untrusted(&self) -> Option<Place> {
         self.shape.bad_disk.filter(|(_, kind)| *kind == BadDisk::Untrusted).map(|(n, _)| Place::Cs(n))
     }

@@ -61,9 +61,10 @@ impl Cluster {
         }
         let is_damaged = self.shape.bad_disk.is_some_and(|(_, kind)| kind.is_silent());
         // Not in every run: with their memory servers lose what they should not have kept, and it would not be seen.
-        if !is_damaged && self.world.rng().one_in(BLACK_OUTS) {
+        if !is_damaged && self.shape.bad_mds.is_none() && self.world.rng().one_in(BLACK_OUTS) {
             self.black_out();
         }
+        self.remove_bad_mds()?;
         self.start_added()?;
         self.replace_lost()?;
         // There may be too few racks for it: the cluster would not be healthy for ever.

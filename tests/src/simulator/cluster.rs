@@ -559,7 +559,7 @@ impl Cluster {
     }
 
     pub fn bad_disk(&self) -> Option<Place> {
-        self.shape.bad_disk.map(|(n, _)| Place::Cs(n))
+        self.shape.bad_disk.map(|(n, _)| Place::Cs(n)).or(self.shape.bad_mds.map(Place::Mds))
     }
 
     /// A client and those that lead the chunks of its file are cut off from the others.
@@ -569,7 +569,7 @@ impl Cluster {
     }
 
     pub(super) fn bad_hosts(&self) -> Vec<HostId> {
-        self.shape.bad_disk.map_or_else(Vec::new, |(n, _)| self.cs[n].hosts.clone())
+        self.bad_disk().map_or_else(Vec::new, |place| self.hosts(place))
     }
 
     /// Turns bits of what the bad disk holds of chunks.
@@ -624,7 +624,7 @@ impl Cluster {
     /// A node has stopped by itself: some have good reasons.
     fn stopped(&mut self, host: HostId) -> Result<(), String> {
         let why = format!("{:?}", self.world.stopped(host));
-        if self.upgrade.intruders.contains(&host) {
+        if self.upgrade.intruders.contains(&host) || self.is_bad_mds_that_explains(host, &why) {
             return Ok(());
         }
         if let Some(n) = self.mds.iter().position(|h| *h == host)

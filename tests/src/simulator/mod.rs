@@ -9,6 +9,7 @@
 //! - the replicas of every chunk are equal, block by block, on their disks;
 //! - no server stopped by itself, no client hangs.
 
+mod bad_mds;
 mod bad_replicas;
 mod campaign;
 mod checks;

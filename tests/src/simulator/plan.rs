@@ -61,6 +61,8 @@ pub struct Shape {
     pub drift_ppm: u64,
     /// The only chunk server whose disk damages or refuses something: one failure is within what replicas promise.
     pub bad_disk: Option<(usize, BadDisk)>,
+    /// The only metadata server whose disk may do anything (`bad_mds.rs`).
+    pub bad_mds: Option<usize>,
     /// Writes of so many bytes and more go along chains: all, the larger ones, or hardly any.
     pub chain_from_bytes: usize,
     /// Connections are given up within some seconds of silence, as a cut may last, and not only after 8 and more.
@@ -440,6 +442,7 @@ pub(super) fn shape(rng: &mut Rng, harsh: bool) -> Shape {
             2 if harsh => Some((rng.below(5) as usize, BadDisk::Decays)),
             _ => None,
         },
+        bad_mds: None,
         chain_from_bytes: CHAIN_FROM_BYTES[0],
         gives_up_early: false,
         lanes: None,

@@ -339,7 +339,7 @@ impl Player<'_> {
     }
 
     fn spoil_replicas(&mut self, fault: ReplicaFault, then: Timestamp) {
-        let untrusted = self.cluster.untrusted();
+        let untrusted = self.cluster.bad_disk();
         match fault {
             ReplicaFault::RollBack { file, blackout } => {
                 self.snapshots.push(self.cluster.snapshot_bad_disk());
@@ -355,6 +355,10 @@ impl Player<'_> {
                 self.crash(untrusted, CrashKind::Process, self.cluster.world.now().after(RESTART_APART));
                 self.cluster.rot_file(file);
             }
+            ReplicaFault::Zeroed(file) | ReplicaFault::Truncated(file) => {
+                self.crash(untrusted, CrashKind::Process, self.cluster.world.now().after(RESTART_APART));
+                self.cluster.wipe_file(file, matches!(fault, ReplicaFault::Zeroed(_)));
+            }
             ReplicaFault::RotEverywhere => self.cluster.rot_everywhere(),
         }
     }
@@ -362,7 +366,7 @@ impl Player<'_> {
     fn roll_back(&mut self, snapshot: usize, file: Option<&str>, blackout: bool) {
         self.cluster.world.note(|_| format!("fault: {} is put back", file.unwrap_or("the directory")));
         let soon = self.cluster.world.now().after(RESTART_APART);
-        self.crash(self.cluster.untrusted(), CrashKind::Process, soon);
+        self.crash(self.cluster.bad_disk(), CrashKind::Process, soon);
         for place in self.cluster.places().into_iter().filter(|_| blackout) {
             self.crash([place], CrashKind::Process, soon);
         }
