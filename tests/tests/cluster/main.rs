@@ -49,6 +49,7 @@ mod small_files;
 mod space;
 mod ssd;
 mod stale_files;
+mod stale_mds_files;
 mod tracing;
 mod typed_input;
 mod upgrade;

@@ -16,14 +16,25 @@ const LONG: Duration = Duration::from_secs(60);
 const MIB: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug)]
-enum Fault {
+pub enum Fault {
     Zeroed,
     Truncated,
     Old,
 }
 
+impl Fault {
+    /// What becomes of a file with these contents, which had `old` ones a few seconds ago.
+    pub fn spoil(self, whole: &[u8], old: &[u8]) -> Vec<u8> {
+        match self {
+            Fault::Zeroed => vec![0; whole.len()],
+            Fault::Truncated => whole[..whole.len() / 3].to_vec(),
+            Fault::Old => old.to_vec(),
+        }
+    }
+}
+
 #[derive(PartialEq, Debug)]
-enum Fate {
+pub enum Fate {
     Healed,
     Exited,
 }
@@ -66,12 +77,7 @@ fn survive(name: &str, fault: Fault) -> Fate {
     wait_until("the server to stop", LONG, || !is_running(pid as i32));
 
     let whole = fs::read(&path).unwrap_or_default();
-    let spoiled = match fault {
-        Fault::Zeroed => vec![0; whole.len()],
-        Fault::Truncated => whole[..whole.len() / 3].to_vec(),
-        Fault::Old => old,
-    };
-    fs::write(&path, spoiled).unwrap();
+    fs::write(&path, fault.spoil(&whole, &old)).unwrap();
     // Started by hand, for its output and its exit code.
     let said = c.dir.path("cs1.out");
     let server = Command::new(programs().join("pstorage-csd"))
