@@ -249,8 +249,9 @@ impl Boot {
             }
             None => SnapshotMeta::default(),
         };
-        let store =
-            std::mem::take(&mut self.replay).finish(&base).map_err(|why| format!("{JOURNAL}: {why}. {REPLACE}"))?;
+        let store = std::mem::take(&mut self.replay)
+            .finish(&base)
+            .map_err(|why| format!("{JOURNAL}: {why}. {REPLACE}"))?;
         Ok((stored, state, base, store))
     }
 

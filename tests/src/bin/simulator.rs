@@ -5,7 +5,7 @@ use clap::Parser;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::time::TimeValLike;
-use pstorage_tests::simulator::{Options, Totals, all_cores, campaign, mutants, run_caught};
+use pstorage_tests::simulator::{Options, Totals, all_cores, campaign, mutants, run_caught, scenarios};
 use shards::sabotage::Sabotage;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ struct Args {
     /// First seed of many.
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// How many seeds. [default: 200; 20,000 with --campaign; 5,000 for each of --mutants]
+    /// How many seeds. [default: 200; 20,000 with --campaign; 5,000 for each of --mutants; 12 for each of --scenarios]
     #[arg(long)]
     seeds: Option<u64>,
     /// Run ten usual seeds for each harsh one, report as it goes, and go on after failures. Ctrl-C ends it with a result.
@@ -66,6 +66,9 @@ struct Args {
     /// Search for these mutants, or for all; finding them is success.
     #[arg(long, num_args = 0.., value_name = "NAME", conflicts_with_all = ["seed", "campaign", "sabotage"])]
     mutants: Option<Vec<String>>,
+    /// Run these scenarios, or all, in place of plans.
+    #[arg(long, num_args = 0.., value_name = "NAME", conflicts_with_all = ["campaign", "mutants"])]
+    scenarios: Option<Vec<String>>,
     /// With --mutants: only those that a few seeds find.
     #[arg(long, requires = "mutants")]
     quick: bool,
@@ -83,6 +86,7 @@ fn main() -> ExitCode {
     shards::host::end_with_readers();
     let args = Args::parse();
     let outcome = options(&args).and_then(|options| match (args.seed, &args.mutants) {
+        _ if args.scenarios.is_some() => play_scenarios(&args, &options),
         (Some(seed), _) => one(seed, &options),
         (None, Some(names)) => find_mutants(names, &args),
         (None, None) if args.campaign => long_campaign(&args, &options),
@@ -126,7 +130,7 @@ fn options(args: &Args) -> Result<Options, String> {
     })
 }
 
-fn one(seed: u64, options: &Options) -> Result<String, String> {
+fn show_logs(options: &Options) {
     if options.trace {
         // A second call is refused; the first one holds.
         let _ = tracing_subscriber::fmt()
@@ -137,6 +141,34 @@ fn one(seed: u64, options: &Options) -> Result<String, String> {
             .with_ansi(false)
             .try_init();
     }
+}
+
+fn play_scenarios(args: &Args, options: &Options) -> Result<String, String> {
+    show_logs(options);
+    let names = args.scenarios.as_deref().unwrap_or_default();
+    let known: Vec<&str> = scenarios::ALL.iter().map(|(name, _)| *name).collect();
+    if let Some(unknown) = names.iter().find(|name| !known.contains(&name.as_str())) {
+        return Err(format!("there is no scenario {unknown}; there are: {}", known.join(", ")));
+    }
+    let many = args.from..args.from + args.seeds.unwrap_or(scenarios::VARIANTS);
+    let (mut runs, mut failed) = (0, 0);
+    for (name, scenario) in
+        scenarios::ALL.iter().filter(|(name, _)| names.is_empty() || names.contains(&name.to_string()))
+    {
+        for seed in args.seed.map_or(many.clone(), |seed| seed..seed + 1) {
+            runs += 1;
+            if let Err(why) = scenarios::run(*scenario, seed, options.sabotage) {
+                println!("{name}, seed {seed}: {why}");
+                failed += 1;
+            }
+        }
+    }
+    let text = format!("{runs} runs, {failed} failed ({:.1} core-seconds)", cpu_seconds());
+    if failed == 0 { Ok(text) } else { Err(text) }
+}
+
+fn one(seed: u64, options: &Options) -> Result<String, String> {
+    show_logs(options);
     let plan = options.plan(seed);
     println!("{:?}", plan.shape);
     for (n, fault) in plan.chosen(options) {

@@ -20,7 +20,7 @@ pub(super) fn fault(rng: &mut Rng) -> ReplicaFault {
     match rng.below(10) {
         0..=2 => ReplicaFault::RollBack { file: None, blackout: false },
         3..=4 => ReplicaFault::RollBack { file: Some(file), blackout: false },
-        5..=6 => lie(file, rng),
+        5..=6 => lie(file, false, rng),
         7 => ReplicaFault::Rot(file),
         8 => ReplicaFault::Zeroed(file),
         _ => ReplicaFault::Truncated(file),

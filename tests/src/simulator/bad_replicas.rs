@@ -23,8 +23,9 @@ pub enum ReplicaFault {
     /// When the fault ends, the server is killed and starts on what its disk held when the fault began: all of it, or one
     /// file. `blackout`: every other process is killed with it, so that nobody sees it go.
     RollBack { file: Option<&'static str>, blackout: bool },
-    /// The next writes or syncs of a file go wrong without an error, and the server crashes when the fault ends.
-    Lies { file: &'static str, on: FaultOn, effect: FaultEffect, crash: CrashKind },
+    /// The next writes or syncs of a file go wrong without an error, and the server crashes when the fault ends:
+    /// alone, or with every other process.
+    Lies { file: &'static str, on: FaultOn, effect: FaultEffect, crash: CrashKind, blackout: bool },
     /// The server is killed, and bits of a file turn.
     Rot(&'static str),
     /// The server is killed, and a file holds only zeros.
@@ -58,6 +59,7 @@ impl Plan {
             bad_disk: None,
             chain_from_bytes: CHAIN_FROM_BYTES[seed as usize % 3],
             gives_up_early: seed % 4 == 0,
+            lanes: (seed % 11 < 3).then_some(3),
             ..plan::shape(&mut rng, harsh)
         };
         let mut faults = plan::faults(seed, &mut rng, &shape, chaos);
@@ -100,7 +102,7 @@ fn untrusted(rng: &mut Rng, server: usize) -> What {
     What::Replica(match rng.below(16) {
         0..=5 => ReplicaFault::RollBack { file: None, blackout },
         6..=7 => ReplicaFault::RollBack { file: Some(any), blackout },
-        8..=11 => lie(["data", "journal", any, any][rng.below(4) as usize], rng),
+        8..=11 => lie(["data", "journal", any, any][rng.below(4) as usize], blackout, rng),
         12 => ReplicaFault::Rot("journal"),
         13 => *rng.pick(&[ReplicaFault::Rot(any), ReplicaFault::Zeroed(any), ReplicaFault::Truncated(any)]),
         14 => return What::PowerLoss(Place::Cs(server)),
@@ -108,14 +110,20 @@ fn untrusted(rng: &mut Rng, server: usize) -> What {
     })
 }
 
-pub(super) fn lie(file: &'static str, rng: &mut Rng) -> ReplicaFault {
+pub(super) fn lie(file: &'static str, blackout: bool, rng: &mut Rng) -> ReplicaFault {
     let (on, effect) = match rng.below(6) {
         0 => (FaultOn::Sync, FaultEffect::Lost),
         1 => (FaultOn::Write, FaultEffect::Misdirected(rng.between(1, 16) * BLOCK_BYTES as u64)),
         2 => (FaultOn::Write, FaultEffect::WriteFlip),
         _ => (FaultOn::Write, FaultEffect::Lost),
     };
-    ReplicaFault::Lies { file, on, effect, crash: *rng.pick(&[CrashKind::Process, CrashKind::Power]) }
+    ReplicaFault::Lies {
+        file,
+        on,
+        effect,
+        blackout,
+        crash: *rng.pick(&[CrashKind::Process, CrashKind::Power]),
+    }
 }
 
 /// What the disks of a server's shards would hold after a loss of power.

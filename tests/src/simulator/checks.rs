@@ -90,7 +90,7 @@ impl Cluster {
     }
 
     /// All chunks must go on without a lost chunk server. Then a new one takes its place.
-    fn replace_lost(&mut self) -> Result<(), String> {
+    pub(super) fn replace_lost(&mut self) -> Result<(), String> {
         let Some(n) = self.lost.take() else { return Ok(()) };
         self.until("chunks to go on without a lost server", HEAL_WITHIN, |stat| {
             stat.chunks.blocked + stat.chunks.offline == 0
@@ -450,7 +450,7 @@ impl Cluster {
 
     /// Disks that do nothing wrong hold no damage: not even after a loss of power does a server trust what it was about to
     /// write.
-    fn no_damage_of_its_own(&mut self) -> Result<(), String> {
+    pub(super) fn no_damage_of_its_own(&mut self) -> Result<(), String> {
         if self.shape.bad_disk.is_some() {
             return Ok(());
         }
@@ -461,7 +461,7 @@ impl Cluster {
     }
 
     /// Crashes never put a replica behind a watermark: only a disk that forgets does.
-    fn nobody_is_outdated_in_vain(&mut self) -> Result<(), String> {
+    pub(super) fn nobody_is_outdated_in_vain(&mut self) -> Result<(), String> {
         if self.untrusted().is_some() {
             return Ok(());
         }

@@ -186,6 +186,10 @@ impl Cluster {
         }
     }
 
+    pub(super) fn admin_ip(&self) -> IpAddr {
+        ip(4, 0)
+    }
+
     fn hosts(&self, place: Place) -> Vec<HostId> {
         match place {
             Place::Mds(n) => vec![self.mds[n]],

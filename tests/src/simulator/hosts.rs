@@ -35,7 +35,7 @@ pub(super) fn mkdir(cluster: &mut Cluster, client: HostId, name: &str) -> Result
     Ok(cluster.client_does(client, "mkdir", make)?.file)
 }
 
-fn create(parent: FileId, name: String, may_wait: bool, done: Done<OpenFile>) -> Call {
+pub(super) fn create(parent: FileId, name: String, may_wait: bool, done: Done<OpenFile>) -> Call {
     Call::Create { parent, name, mode: 0o644, uid: 0, gid: 0, exclusive: true, may_wait, done }
 }
 

@@ -12,6 +12,7 @@ use mds::MdsNode;
 use shards::Buf;
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule};
 use std::time::Duration;
+use tracing_subscriber::filter::LevelFilter;
 use wire::mds_api::{AttrChange, LeaseMode, MdsReply, MdsRequest};
 use wire::{ClientId, LeaseId, ROOT};
 
@@ -25,7 +26,9 @@ pub(super) fn at_rest() -> Result<(Cluster, usize), String> {
 
 /// As [`at_rest`], with the delays of another seed.
 pub(super) fn at_rest_with(seed: u64) -> Result<(Cluster, usize), String> {
-    at_rest_in(seed, &Options::default())
+    // Only `simulator --trace` shows the servers' logs.
+    let options = Options { trace: LevelFilter::current() != LevelFilter::OFF, ..Options::default() };
+    at_rest_in(seed, &options)
 }
 
 pub(super) fn at_rest_in(seed: u64, options: &Options) -> Result<(Cluster, usize), String> {

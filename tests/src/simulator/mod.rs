@@ -19,6 +19,7 @@ mod filler;
 mod hosts;
 mod lane_races;
 mod lanes;
+mod late_writes;
 mod looker;
 mod mds_disks;
 pub mod mutants;
@@ -26,8 +27,10 @@ pub mod near;
 mod plan;
 mod play;
 mod prober;
+pub mod scenarios;
 mod sharers;
 mod shrink;
+mod stage;
 mod stale_copies;
 mod steady;
 mod tenants;
@@ -48,9 +51,6 @@ pub use mds_disks::{
     snapshots_decay,
 };
 pub use plan::{Fault, Place, Plan, Shape, What};
-pub use stale_copies::{
-    last_write_is_forgotten, map_pages_are_old, repair_meets_old_donor, repair_meets_writes,
-};
 use std::collections::BTreeMap;
 use std::time::Duration;
 pub use steady::{Request, steady};

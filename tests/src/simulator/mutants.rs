@@ -3,9 +3,10 @@
 //! The faults of a seed outlast changes of the product, but their timing does not. So the recorded seed is only where the
 //! search begins.
 
-use super::campaign::catch_panic;
-use super::{Options, disasters, hosts, lane_races, near, run, stale_copies};
-use shards::sabotage::{Sabotage, Sabotage::*, choose};
+use super::late_writes::*;
+use super::stale_copies::*;
+use super::{Options, disasters, hosts, lane_races, mds_disks, near, run_caught, scenarios};
+use shards::sabotage::{Sabotage, Sabotage::*};
 use std::fmt;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,7 +23,7 @@ enum Runs {
     BadReplicas,
     /// The three kinds of plans in turn.
     Any,
-    Scenario(fn(u64) -> Result<(), String>),
+    Scenario(scenarios::Scenario),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,10 +47,37 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (AckBeforeSize, Quick, Scenario(hosts::extends_and_crashes), 1),
     (TrustAbsentNames, Quick, Scenario(hosts::share_names), 1),
     (TrustCachedPaths, Quick, Scenario(hosts::share_names), 1),
-    (TrustOldMapPages, Quick, Scenario(stale_copies::map_pages_are_old), 1),
-    (OldestTailWins, Quick, Scenario(stale_copies::last_write_is_forgotten), 1),
-    (RepairFromAnybody, Quick, Scenario(stale_copies::repair_meets_old_donor), 1),
-    (RepairOverNewer, Quick, Scenario(stale_copies::repair_meets_writes), 1),
+    (TrustOldMapPages, Quick, Scenario(map_pages_are_old), 1),
+    (OldestTailWins, Quick, Scenario(last_write_is_forgotten), 1),
+    (RepairFromAnybody, Quick, Scenario(repair_meets_old_donor), 2),
+    (RepairOverNewer, Quick, Scenario(repair_meets_writes), 1),
+    (IgnoreVersions, Quick, Scenario(directory_is_old), 1),
+    (TrustDisk, Quick, Scenario(all_replicas_are_damaged), 1),
+    (EmptyBeforeBackfill, Quick, Scenario(all_replicas_are_damaged), 1),
+    (LostBlocksAreHoles, Quick, Scenario(map_pages_are_old), 9),
+    (LeaveAtOnce, Quick, Scenario(|_| mds_disks::removed_one_is_needed()), 1),
+    (SkipEpochCheck, Quick, Scenario(primary_fails_amid_a_write), 4),
+    (ForgetReconciliation, Quick, Scenario(primary_fails_amid_a_write), 1),
+    (ForgetOthersTails, Quick, Scenario(primary_fails_amid_a_write), 1),
+    (EarlyWatermark, Quick, Scenario(primary_fails_amid_a_write), 1),
+    (CatchUpIgnoresTail, Quick, Scenario(primary_fails_amid_a_write), 3),
+    (CatchUpForgetsUnit, Quick, Scenario(primary_fails_amid_a_write), 1),
+    (JoinUnfilled, Quick, Scenario(primary_fails_amid_a_write), 1),
+    (DirtyReads, Quick, Scenario(read_meets_an_uncommitted_write), 1),
+    (TakeLatePasses, Quick, Scenario(chain_delivers_late), 3),
+    (FillWithoutLock, Quick, Scenario(backfill_meets_writes), 1),
+    (StaleSetChanges, Quick, Scenario(backfill_is_reported_late), 2),
+    (ReplayTornRecords, Quick, Scenario(power_fails_amid_journal_writes), 1),
+    (IgnoreRevocation, Quick, Scenario(writer_is_heard_late), 1),
+    (KeepSilentLeases, Quick, Scenario(writer_is_heard_late), 1),
+    (ReclaimAnyway, Quick, Scenario(writer_is_heard_late), 2),
+    (TrustOldLeases, Quick, Scenario(reader_outlives_its_lease), 1),
+    (SyncLeavesGathered, Quick, Scenario(client_dies_after_a_sync), 1),
+    (SyncNamesAtOnce, Quick, Scenario(client_dies_after_a_sync_of_names), 1),
+    (IgnoreGaps, Quick, Scenario(copy_has_a_gap), 1),
+    (KeepOlderBlocks, Quick, Scenario(write_above_a_gap_is_forgotten), 3),
+    (TrustJournalEnd, Quick, Scenario(journal_loses_its_end), 1),
+    (KeepMapsOfClone, Slow, Harsh, 4),
     (TrustRestoredSets, Quick, Scenario(disasters::outdated_copy), 1),
     (ForgetBindings, Quick, Scenario(disasters::outdated_copy), 1),
     (ObeyLostQuorum, Quick, Scenario(disasters::outdated_copy), 1),
@@ -60,7 +88,6 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (DirtySecondaryReads, Quick, Scenario(near::a_write_reaches_one_secondary), 1),
     (TrustAnySecondary, Quick, Scenario(near::a_secondary_is_an_old_copy), 1),
     (AckAcrossEpochs, Quick, Scenario(near::a_secondary_is_dropped_during_a_write), 1),
-    (IgnoreVersions, Slow, BadReplicas, 1),
 ];
 
 pub fn named(name: &str) -> Result<Sabotage, String> {
@@ -128,15 +155,12 @@ fn search_from(runs: Runs, first: u64, mutant: Sabotage, budget: u64, jobs: usiz
 
 /// A panic of the product is a failure like others.
 fn run_with(runs: Runs, seed: u64, sabotage: Option<Sabotage>) -> Result<(), String> {
-    choose(sabotage);
+    if let Scenario(scenario) = runs {
+        return scenarios::run(scenario, seed, sabotage);
+    }
     let (harsh, bad_replicas) = (matches!(runs, Harsh), matches!(runs, BadReplicas));
     let options = Options { harsh, bad_replicas, sabotage, ..Options::default() };
-    let outcome = catch_panic(|| match runs {
-        Scenario(scenario) => scenario(seed),
-        _ => run(seed, &options).map(drop).map_err(|failure| failure.why),
-    });
-    choose(None);
-    outcome?
+    run_caught(seed, &options).map(drop).map_err(|failure| failure.why)
 }
 
 #[cfg(test)]

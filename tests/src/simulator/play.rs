@@ -51,6 +51,10 @@ enum Later {
         file: Option<&'static str>,
         blackout: bool,
     },
+    CrashLiar {
+        crash: CrashKind,
+        blackout: bool,
+    },
     /// A foreign server is killed.
     Dismiss(HostId),
     EndOfChaos,
@@ -163,6 +167,7 @@ impl Player<'_> {
                 Later::StrandFill { lasts, look_until } => self.strand_fill(lasts, look_until),
                 Later::ComeBack { from, to, rest, at_latest } => self.come_back(from, to, rest, at_latest),
                 Later::RollBack { snapshot, file, blackout } => self.roll_back(snapshot, file, blackout),
+                Later::CrashLiar { crash, blackout } => self.crash_bad_server(crash, blackout),
                 Later::Dismiss(host) => self.cluster.world.crash(host, CrashKind::Process),
                 Later::EndOfChaos => return Ok(()),
             }
@@ -345,11 +350,9 @@ impl Player<'_> {
                 self.snapshots.push(self.cluster.snapshot_bad_disk());
                 self.order(then, Later::RollBack { snapshot: self.snapshots.len() - 1, file, blackout });
             }
-            ReplicaFault::Lies { file, on, effect, crash } => {
+            ReplicaFault::Lies { file, on, effect, crash, blackout } => {
                 self.cluster.lie(file, on, effect);
-                let liar = untrusted.expect("only the untrusted server lies");
-                let what = if crash == CrashKind::Power { What::PowerLoss(liar) } else { What::Kill(liar) };
-                self.order(then, Later::Begin(Fault { at: Duration::ZERO, lasts: RESTART_APART, what }));
+                self.order(then, Later::CrashLiar { crash, blackout });
             }
             ReplicaFault::Rot(file) => {
                 self.crash(untrusted, CrashKind::Process, self.cluster.world.now().after(RESTART_APART));
@@ -365,12 +368,17 @@ impl Player<'_> {
 
     fn roll_back(&mut self, snapshot: usize, file: Option<&str>, blackout: bool) {
         self.cluster.world.note(|_| format!("fault: {} is put back", file.unwrap_or("the directory")));
-        let soon = self.cluster.world.now().after(RESTART_APART);
-        self.crash(self.cluster.bad_disk(), CrashKind::Process, soon);
-        for place in self.cluster.places().into_iter().filter(|_| blackout) {
-            self.crash([place], CrashKind::Process, soon);
-        }
+        self.crash_bad_server(CrashKind::Process, blackout);
         self.cluster.roll_back(self.snapshots[snapshot].clone(), file);
+    }
+
+    /// With `blackout` every other process crashes too, and all start again at the same time.
+    fn crash_bad_server(&mut self, kind: CrashKind, blackout: bool) {
+        let soon = self.cluster.world.now().after(RESTART_APART);
+        self.crash(self.cluster.bad_disk(), kind, soon);
+        for place in self.cluster.places().into_iter().filter(|_| blackout) {
+            self.crash([place], kind, soon);
+        }
     }
 
     fn crash(&mut self, places: impl IntoIterator<Item = Place>, kind: CrashKind, then: Timestamp) {

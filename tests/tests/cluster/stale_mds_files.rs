@@ -6,9 +6,10 @@ use crate::stale_files::{Fate, Fault};
 use rustix::fs::{XattrFlags, setxattr};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 const LONG: Duration = Duration::from_secs(120);
 const SERVERS: [u64; 3] = [1, 2, 3];
@@ -118,22 +119,25 @@ impl Quorum {
         }
     }
 
-    /// The snapshot files of a server, the newest first.
-    fn snapshots(&self, n: u64) -> Vec<(SystemTime, PathBuf)> {
+    /// The snapshot files of a server with the last entries that they cover, the newest first.
+    fn snapshots(&self, n: u64) -> Vec<(u64, PathBuf)> {
+        let last_entry = |path: &PathBuf| {
+            let mut index = [0; 8];
+            File::open(path).unwrap().read_exact_at(&mut index, 16).map_or(0, |()| u64::from_le_bytes(index))
+        };
         let paths = (0..3).map(|slot| self.c.dir.0.join(format!("mds{n}/snapshot-{slot}")));
-        let mut files: Vec<_> =
-            paths.map(|path| (path.metadata().unwrap().modified().unwrap(), path)).collect();
+        let mut files: Vec<_> = paths.map(|path| (last_entry(&path), path)).collect();
         files.sort_by(|a, b| b.cmp(a));
         files
     }
 
     /// Fills the journal of a server until it has written another snapshot.
     fn force_snapshot(&self, n: u64) {
-        let (before, value) = (self.snapshots(n), vec![1; 60 << 10]);
-        while self.snapshots(n) == before {
+        let (before, value) = (self.snapshots(n)[0].0, vec![1; 60 << 10]);
+        while self.snapshots(n)[0].0 <= before {
             setxattr(self.c.mnt("files"), "user.ballast", &value, XattrFlags::empty()).unwrap();
         }
-        std::thread::sleep(Duration::from_secs(1)); // It ends the snapshot, and cuts its journal.
+        std::thread::sleep(Duration::from_secs(1)); // It cuts its journal.
     }
 
     fn survive(&mut self, part: Part, fault: Fault, role: Role) -> Fate {
@@ -215,8 +219,6 @@ fn a_metadata_server_with_an_old_journal_catches_up_or_says_why_not() {
 #[ignore = "takes minutes: cargo test -p pstorage-tests --test cluster stale_mds_files -- --ignored"]
 fn no_zeroed_truncated_or_old_file_of_a_metadata_server_leads_to_a_wrong_byte() {
     let mut quorum = Quorum::new("stale-mds-all");
-    quorum.wait_for_all();
-    quorum.force_snapshot(1);
     let named = ["raft-journal", "starts", "control.json", "foundation"].map(Part::Named);
     for part in [Part::Snapshot(0), Part::Snapshot(1)].into_iter().chain(named) {
         for fault in [Fault::Old, Fault::Zeroed, Fault::Truncated] {

@@ -6,5 +6,5 @@ mod instructions;
 mod lanes;
 mod mutants;
 mod near;
+mod scenarios;
 mod seeds;
-mod stale_copies;

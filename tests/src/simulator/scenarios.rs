@@ -1,0 +1,50 @@
+//! The scenarios by name. A scenario is a short run that arranges one interleaving, where a plan leaves that to chance.
+
+use super::campaign::catch_panic;
+use super::{disasters, hosts, lane_races, late_writes, mds_disks, stale_copies};
+use shards::sabotage::{Sabotage, choose};
+
+pub type Scenario = fn(u64) -> Result<(), String>;
+
+/// So many seeds from 1 on cover the variants of every scenario.
+pub const VARIANTS: u64 = 12;
+
+/// So many scenarios at the head of [`ALL`] have tests of their own.
+pub const TESTED_ELSEWHERE: usize = 7;
+
+pub const ALL: &[(&str, Scenario)] = &[
+    ("outdated-metadata", disasters::outdated_copy),
+    ("permits-are-recalled", lane_races::permits_are_recalled),
+    ("sector-meets-block", lane_races::sector_meets_block),
+    ("lane-write-arrives-late", lane_races::write_arrives_late),
+    ("extends-and-crashes", hosts::extends_and_crashes),
+    ("share-names", hosts::share_names),
+    ("removed-mds-is-needed", |_| mds_disks::removed_one_is_needed()),
+    ("primary-fails-amid-a-write", late_writes::primary_fails_amid_a_write),
+    ("read-meets-an-uncommitted-write", late_writes::read_meets_an_uncommitted_write),
+    ("chain-delivers-late", late_writes::chain_delivers_late),
+    ("backfill-meets-writes", late_writes::backfill_meets_writes),
+    ("backfill-is-reported-late", late_writes::backfill_is_reported_late),
+    ("power-fails-amid-journal-writes", late_writes::power_fails_amid_journal_writes),
+    ("writer-is-heard-late", late_writes::writer_is_heard_late),
+    ("reader-outlives-its-lease", late_writes::reader_outlives_its_lease),
+    ("client-dies-after-a-sync", late_writes::client_dies_after_a_sync),
+    ("client-dies-after-a-sync-of-names", late_writes::client_dies_after_a_sync_of_names),
+    ("directory-is-old", stale_copies::directory_is_old),
+    ("all-replicas-are-damaged", stale_copies::all_replicas_are_damaged),
+    ("repair-meets-old-donor", stale_copies::repair_meets_old_donor),
+    ("repair-meets-writes", stale_copies::repair_meets_writes),
+    ("last-write-is-forgotten", stale_copies::last_write_is_forgotten),
+    ("map-pages-are-old", stale_copies::map_pages_are_old),
+    ("copy-has-a-gap", stale_copies::copy_has_a_gap),
+    ("write-above-a-gap-is-forgotten", stale_copies::write_above_a_gap_is_forgotten),
+    ("journal-loses-its-end", stale_copies::journal_loses_its_end),
+];
+
+/// Runs a scenario, with or without a mutant. A panic of the product is a failure like others.
+pub fn run(scenario: Scenario, seed: u64, mutant: Option<Sabotage>) -> Result<(), String> {
+    choose(mutant);
+    let outcome = catch_panic(|| scenario(seed));
+    choose(None);
+    outcome?
+}
