@@ -70,6 +70,7 @@ fn with_master(io: &mut TestIo) -> (ClientCore, SocketAddr) {
     core.mds.link = Link::Ready { conn: io.connect(master), addr: master };
     core.mds.version = wire::frame::VERSION;
     (core.mds.client, core.mds.lease_timeout) = (Some(ClientId(1)), Duration::from_secs(10));
+    core.update_lanes(io);
     (core, master)
 }
 
