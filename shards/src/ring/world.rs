@@ -46,13 +46,13 @@ pub(super) enum Operation {
     Send(Box<SendOp>),
     Disk(Box<DiskOp>),
     Mailbox {
-        _counter: Box<[u8; 8]>,
+        counter: Box<[u8; 8]>,
     },
     /// Waits until a guest's descriptor is readable.
     Guest(RawFd),
     Alarm {
         at: Timestamp,
-        _wait: Box<types::Timespec>,
+        wait: Box<types::Timespec>,
     },
     /// A completion that nobody waits for (link timeouts).
     Ignored,
@@ -125,6 +125,8 @@ pub(super) struct World {
     next_timer: u64,
     /// The earliest alarm in flight ([`World::wake_at`]).
     alarm: Option<Timestamp>,
+    /// The memory of the last alarm that fired.
+    spare_wait: Option<Box<types::Timespec>>,
     mailbox_fd: RawFd,
     /// Guests' descriptors that became readable.
     pub calls: Vec<RawFd>,
@@ -162,6 +164,7 @@ impl World {
             timers: BinaryHeap::new(),
             next_timer: 0,
             alarm: None,
+            spare_wait: None,
             mailbox_fd: -1,
             calls: Vec::new(),
             blobs: disk::BlobWriter::new(blob_done),
@@ -182,9 +185,12 @@ impl World {
 
     pub fn watch_mailbox(&mut self, eventfd: RawFd) {
         self.mailbox_fd = eventfd;
-        let mut counter = Box::new([0u8; 8]);
-        let entry = opcode::Read::new(types::Fd(eventfd), counter.as_mut_ptr(), 8).build();
-        self.submit(Operation::Mailbox { _counter: counter }, entry);
+        self.read_mailbox(Box::new([0; 8]));
+    }
+
+    fn read_mailbox(&mut self, mut counter: Box<[u8; 8]>) {
+        let entry = opcode::Read::new(types::Fd(self.mailbox_fd), counter.as_mut_ptr(), 8).build();
+        self.submit(Operation::Mailbox { counter }, entry);
     }
 
     pub fn watch_guest(&mut self, fd: RawFd) {
@@ -216,9 +222,10 @@ impl World {
             Operation::Receive(receive) => self.received(receive, result, flags),
             Operation::Send(send) => self.sent(send, result),
             Operation::Disk(op) => self.disk_done(op, result),
-            Operation::Mailbox { .. } => self.watch_mailbox(self.mailbox_fd),
+            Operation::Mailbox { counter } => self.read_mailbox(counter),
             Operation::Guest(fd) => self.calls.push(fd),
-            Operation::Alarm { at, .. } => {
+            Operation::Alarm { at, wait } => {
+                self.spare_wait = Some(wait);
                 self.alarm.take_if(|next| *next == at);
             }
             Operation::Ignored => {}
@@ -260,10 +267,11 @@ impl World {
             return;
         }
         self.alarm = Some(at);
-        let wait = at.since(self.now());
-        let wait = Box::new(types::Timespec::new().sec(wait.as_secs()).nsec(wait.subsec_nanos()));
+        let left = at.since(self.now());
+        let mut wait = self.spare_wait.take().unwrap_or_default();
+        *wait = types::Timespec::new().sec(left.as_secs()).nsec(left.subsec_nanos());
         let entry = opcode::Timeout::new(&*wait).build();
-        self.submit(Operation::Alarm { at, _wait: wait }, entry);
+        self.submit(Operation::Alarm { at, wait }, entry);
     }
 
     pub fn take_stop(&mut self) -> Option<Result<(), String>> {
