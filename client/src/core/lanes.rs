@@ -2,7 +2,7 @@
 //! them files, and keeps their identity current. Lane 0 is its own, and is called directly.
 
 use super::file::{File, LANE_WRITES, Pages};
-use super::names::PRIVILEGES;
+use super::namespace::PRIVILEGES;
 use super::unreachable::Unreachable;
 use super::{ClientCore, Then};
 use crate::call::{Done, Handle, Stats};

@@ -13,9 +13,9 @@
 //!   only callers that wait for it fail at their deadline;
 //! - after a session was lost, its leases are requested again before requests of the new session are sent.
 
-use super::delegations::First;
-use super::leases::ASK_AGAIN;
-use super::recent::Known;
+use super::file::lease::ASK_AGAIN;
+use super::namespace::delegations::First;
+use super::namespace::recent::Known;
 use super::{ClientCore, Then};
 use crate::config::KEEP_ALIVE;
 use crate::error::ClientError;

@@ -4,56 +4,31 @@
 //! | file | subject |
 //! |---|---|
 //! | [`mds`] | session with the master MDS: finding it, requests executed exactly once |
-//! | [`lanes`], [`lending`] | what lanes forward and hand over; which files they may use by themselves |
+//! | [`lanes`] | what lanes forward and hand over; their permits |
 //! | [`parts`] | transfers through the node's own lane: one part = one frame to one chunk; retries |
 //! | [`maps`] | which chunk lies where: cache, allocation, refresh after failures |
-//! | [`file`] | what is known of an open file |
-//! | [`leases`] | opening and closing files: their leases |
-//! | [`sync`] | when data is durable and the MDS knows the size |
-//! | [`fileio`] | read, write, zero, truncate on bytes; edges of blocks |
-//! | [`growth`] | order between concurrent writes that extend a file |
-//! | [`gather`] | writes that programs do not wait for |
+//! | [`file`] | an open file: lease, size, bytes, write-back, locks |
 //! | [`cache`], [`cached`] | the read cache on a local SSD: what it holds; moving its bytes |
-//! | [`locks`] | order between overlapping changes of a file |
-//! | [`flocks`] | locks of programs (flock), among all hosts |
-//! | [`settle`] | pausing changes of a file while it is cloned |
-//! | [`names`] | directories and attributes |
-//! | [`delegations`] | directories delegated to this client: names that are told to the MDS later |
-//! | [`recent`] | what recent answers of the MDS say besides what was asked |
-//! | [`ahead`] | names that are looked up in order: the next ones are fetched ahead |
-//! | [`revalidate`] | exact lookups, and checks of cached paths |
+//! | [`namespace`] | directories and attributes; delegations; cached names |
 //! | [`traces`] | where the time of requests went: tracing, and the log of slow ones |
 //!
 //! Steps that follow one another are closures ([`Then`]) that get the core back when the step before has ended.
 //!
 //! Invariants:
 //! - every `Call` completes exactly once;
-//! - two changes of a file that touch the same block never run at the same time ([`locks`]), so a
+//! - two changes of a file that touch the same block never run at the same time ([`file::locks`]), so a
 //!   read-modify-write of a block's part can't undo another write;
 //! - bytes of a file behind its size are zero, or the file's tail is not yet known to be clean
 //!   (`File::tail_clean`), in which case it is cleaned before the size grows over it.
 
-mod ahead;
 mod cache;
 mod cached;
-mod delegations;
 mod file;
-mod fileio;
-mod flocks;
-mod gather;
-mod growth;
 mod lanes;
-mod leases;
-mod lending;
-mod locks;
 mod maps;
 mod mds;
-mod names;
+mod namespace;
 mod parts;
-mod recent;
-mod revalidate;
-mod settle;
-mod sync;
 pub(crate) mod traces;
 mod unreachable;
 
@@ -62,21 +37,21 @@ use crate::config::{ClientConfig, TICK};
 use crate::data::LaneHost;
 use crate::data::request::ToControl;
 use crate::error::{ClientError, Result};
-use ahead::Ahead;
 pub use cache::{ADMIT_AT_USES, Counts as CacheCounts, format::MAGIC as CACHE_MAGIC};
 use cached::Cached;
 pub use cached::check_cache_size;
-use delegations::Delegations;
+use file::io::Durable;
 use file::{File, Pages};
-use fileio::Durable;
 use lanes::Lanes;
 use mds::Mds;
-use names::Unlisted;
+use namespace::Unlisted;
+use namespace::ahead::Ahead;
+use namespace::delegations::Delegations;
+pub use namespace::recent::LIFE as ATTRIBUTES_KEPT;
+use namespace::recent::Recent;
+pub(crate) use namespace::revalidate::MAX_OPEN_RACES;
+use namespace::revalidate::{Checked, Pins};
 use parts::{Part, Transfer};
-pub use recent::LIFE as ATTRIBUTES_KEPT;
-use recent::Recent;
-pub(crate) use revalidate::MAX_OPEN_RACES;
-use revalidate::{Checked, Pins};
 use shards::numbers::ByNumber;
 use shards::sorted::SortedMap as BTreeMap;
 use shards::{ConnId, Event, Io, Node, TimerId, Timestamp};
@@ -315,12 +290,12 @@ impl ClientCore {
             }
             Call::Open { file, mode, done } => self.open(io, file, mode, pass(done)),
             Call::Create { parent, name, mode, uid, gid, exclusive, may_wait, done } => {
-                let new = names::NewFile { parent, name, mode, uid, gid, exclusive, may_wait };
+                let new = namespace::NewFile { parent, name, mode, uid, gid, exclusive, may_wait };
                 self.create(io, new, pass(done))
             }
             Call::Unlink { parent, name, done } => self.unlink(io, parent, name, pass(done)),
             Call::Make { parent, name, kind, mode, uid, gid, target, done } => {
-                self.make(io, names::NewName { parent, name, kind, mode, uid, gid, target }, pass(done))
+                self.make(io, namespace::NewName { parent, name, kind, mode, uid, gid, target }, pass(done))
             }
             Call::Close { file, mode, done } => self.close(io, file, mode, pass(done)),
             Call::Read { file, offset, len, done } => self.read(io, file, offset, len, pass(done)),

@@ -204,7 +204,7 @@ impl Claims {
                 let end = first + (word & ((1 << COUNT_BITS) - 1));
                 first < blocks.end
                     && blocks.start < end
-                    && !except.is_some_and(|own| (own.row, own.slot) == (at, slot))
+                    && except.is_none_or(|own| (own.row, own.slot) != (at, slot))
             })
         })
     }

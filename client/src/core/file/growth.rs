@@ -8,7 +8,7 @@
 use shards::sorted::SortedMap as BTreeMap;
 use std::cmp::Reverse;
 
-pub(super) struct Growth<W> {
+pub(in crate::core) struct Growth<W> {
     /// Extending writes in flight: their offsets, by ids that grow with time.
     in_flight: BTreeMap<u64, u64>,
     /// Writes whose data is durable: id, end and waiter.

@@ -15,11 +15,11 @@
 //!   again. If it is closed again within that moment, the lease is given back at once: a program that keeps opening a
 //!   file must not keep other hosts from it.
 
-use super::file::{File, Pages};
-use super::mds::unexpected;
-use super::{Alarm, ClientCore, Then};
+use super::{File, Pages};
 use crate::call::{Handle, OpenFile};
 use crate::config::{EXTEND_AFTER, TELL_TIMES_EVERY};
+use crate::core::mds::unexpected;
+use crate::core::{Alarm, ClientCore, Then};
 use crate::error::{ClientError, Result};
 use shards::{Io, Timestamp};
 use std::time::Duration;
@@ -27,13 +27,13 @@ use wire::mds_api::{ChunkMap, FileAttr, FileKind, LeaseMode, MdsReply, MdsReques
 use wire::{FileId, LeaseId, Status};
 
 /// Pause before asking again for something another client or a recovery holds.
-pub(super) const ASK_AGAIN: Duration = Duration::from_millis(50);
+pub(in crate::core) const ASK_AGAIN: Duration = Duration::from_millis(50);
 /// How long a lease that nobody uses may keep other hosts from the file. They ask again every [`ASK_AGAIN`].
 const KEEP_UNUSED: Duration = Duration::from_millis(20);
 /// How long an `open` that only looks waits for a lease: the writer may just have closed the file, or only read it now.
 const LOOK_AFTER: Duration = Duration::from_millis(400);
 /// While another host writes to a file, what is known of it is valid for this long.
-pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(1);
+pub(in crate::core) const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// Most closed files for which the version that the kernel has cached is remembered.
 const MOST_SEEN: usize = 100_000;
 /// Leases given back by one request.
@@ -44,7 +44,7 @@ const HOLDER_TIMEOUTS: u32 = 3;
 
 impl ClientCore {
     /// The file if it is open and usable.
-    pub(super) fn open_file(&mut self, file: FileId) -> Result<&mut File> {
+    pub(in crate::core) fn open_file(&mut self, file: FileId) -> Result<&mut File> {
         match self.files.get_mut(&file) {
             Some(f) if f.lost.is_some() => {
                 Err(ClientError::LeaseLost { detail: f.lost.clone().unwrap_or_default() })
@@ -55,12 +55,12 @@ impl ClientCore {
     }
 
     /// The handle for a program that opens the file now.
-    pub(super) fn handle_of(&self, file: FileId) -> Handle {
+    pub(in crate::core) fn handle_of(&self, file: FileId) -> Handle {
         Handle { file, losses: self.files.get(&file).map_or(0, |f| f.losses) }
     }
 
     /// Refuses a handle from before the last loss of the file, even if the file was opened again since.
-    pub(super) fn check_handle(&self, handle: Handle) -> Result<()> {
+    pub(in crate::core) fn check_handle(&self, handle: Handle) -> Result<()> {
         match self.files.get(&handle.file) {
             Some(f) if f.losses != handle.losses => {
                 let anew = || "another program has opened it since".to_string();
@@ -70,7 +70,13 @@ impl ClientCore {
         }
     }
 
-    pub(super) fn open(&mut self, io: &mut dyn Io, file: FileId, mode: LeaseMode, then: Then<OpenFile>) {
+    pub(in crate::core) fn open(
+        &mut self,
+        io: &mut dyn Io,
+        file: FileId,
+        mode: LeaseMode,
+        then: Then<OpenFile>,
+    ) {
         if !self.files.contains_key(&file) {
             let unknown = FileAttr::unknown(file, FileKind::File);
             self.files.insert(file, File::new(unknown));
@@ -83,7 +89,7 @@ impl ClientCore {
     }
 
     /// Completes the opens the lease allows; asks for a stronger lease for the others.
-    pub(super) fn serve_opening(&mut self, io: &mut dyn Io, file: FileId) {
+    pub(in crate::core) fn serve_opening(&mut self, io: &mut dyn Io, file: FileId) {
         let Some(f) = self.files.get_mut(&file) else { return };
         let (ready, waiting): (Vec<_>, Vec<_>) =
             std::mem::take(&mut f.opening).into_iter().partition(|(mode, since, _)| f.covers(*mode, *since));
@@ -126,7 +132,7 @@ impl ClientCore {
         }
     }
 
-    pub(super) fn ask_lease(
+    pub(in crate::core) fn ask_lease(
         &mut self,
         io: &mut dyn Io,
         file: FileId,
@@ -269,7 +275,7 @@ impl ClientCore {
     }
 
     /// `create` has opened a file, with its write lease: a new file or an existing one.
-    pub(super) fn created_open(
+    pub(in crate::core) fn created_open(
         &mut self,
         io: &mut dyn Io,
         attr: FileAttr,
@@ -304,7 +310,7 @@ impl ClientCore {
         opened
     }
 
-    pub(super) fn close(&mut self, io: &mut dyn Io, file: FileId, mode: LeaseMode, then: Then<()>) {
+    pub(in crate::core) fn close(&mut self, io: &mut dyn Io, file: FileId, mode: LeaseMode, then: Then<()>) {
         if !self.unwritten.contains(&file) {
             self.write_gathered(io, file);
         }
@@ -338,7 +344,7 @@ impl ClientCore {
 
     /// Closes a file opened by the core, not by a program: the kernel dropped no pages for it, unless a program has the
     /// file open too, for example with `O_TRUNC`.
-    pub(super) fn close_unseen(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
+    pub(in crate::core) fn close_unseen(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
         let is_unseen = |f: &&mut File| f.pages == Pages::Unknown && f.lookers + f.readers + f.writers == 1;
         if let Some(f) = self.files.get_mut(&file).filter(is_unseen) {
             f.pages = Pages::PassedBy;
@@ -347,7 +353,7 @@ impl ClientCore {
     }
 
     /// The client stops: programs that still have the file open lose it.
-    pub(super) fn close_all(&mut self, io: &mut dyn Io, file: FileId) {
+    pub(in crate::core) fn close_all(&mut self, io: &mut dyn Io, file: FileId) {
         self.write_gathered(io, file);
         if let Some(f) = self.files.get_mut(&file) {
             (f.lookers, f.readers, f.writers) = (0, 0, 0);
@@ -357,7 +363,7 @@ impl ClientCore {
     }
 
     /// Gives the lease back once nobody needs it.
-    pub(super) fn maybe_release(&mut self, io: &mut dyn Io, file: FileId) {
+    pub(in crate::core) fn maybe_release(&mut self, io: &mut dyn Io, file: FileId) {
         let Some(f) = self.files.get_mut(&file) else { return };
         if !f.is_unused() {
             return;
@@ -398,7 +404,7 @@ impl ClientCore {
         }
     }
 
-    pub(super) fn release_unused(&mut self, io: &mut dyn Io) {
+    pub(in crate::core) fn release_unused(&mut self, io: &mut dyn Io) {
         let mut unused = std::mem::take(&mut self.unused);
         unused.retain(|file| {
             self.files.get_mut(file).is_some_and(|f| {
@@ -436,7 +442,13 @@ impl ClientCore {
         );
     }
 
-    pub(super) fn released(&mut self, io: &mut dyn Io, file: FileId, lease: LeaseId, result: Result<()>) {
+    pub(in crate::core) fn released(
+        &mut self,
+        io: &mut dyn Io,
+        file: FileId,
+        lease: LeaseId,
+        result: Result<()>,
+    ) {
         let Some(f) = self.files.get_mut(&file) else { return };
         f.releasing = false;
         if f.lease.is_none_or(|(now, _)| now != lease) && f.lost.is_none() {
@@ -472,7 +484,7 @@ impl ClientCore {
 
     /// No metadata server has answered for too long: fails those who wait until the MDS knows of a file, or of changes
     /// in a directory. The MDS is still told as soon as it answers.
-    pub(super) fn waited_in_vain(&mut self, io: &mut dyn Io, file: FileId, why: &ClientError) {
+    pub(in crate::core) fn waited_in_vain(&mut self, io: &mut dyn Io, file: FileId, why: &ClientError) {
         let (mut waiting, mut opening) = (self.delegations.take_waiting(file), Vec::new());
         if let Some(f) = self.files.get_mut(&file) {
             opening.append(&mut f.opening);
@@ -491,7 +503,7 @@ impl ClientCore {
         }
     }
 
-    pub(super) fn leases_tick(&mut self, io: &mut dyn Io) {
+    pub(in crate::core) fn leases_tick(&mut self, io: &mut dyn Io) {
         let now = io.now();
         let tells_times = now.since(self.told_times) >= TELL_TIMES_EVERY;
         if tells_times {
@@ -551,7 +563,7 @@ impl ClientCore {
         }
     }
 
-    pub(super) fn leases_revoked(&mut self, io: &mut dyn Io, leases: &[LeaseId]) {
+    pub(in crate::core) fn leases_revoked(&mut self, io: &mut dyn Io, leases: &[LeaseId]) {
         let hit: Vec<FileId> = self
             .files
             .iter()
@@ -580,7 +592,7 @@ impl ClientCore {
     }
 
     /// All requests on the file fail from now on; caches are notified.
-    pub(super) fn file_lost(&mut self, io: &mut dyn Io, file: FileId, why: &str) {
+    pub(in crate::core) fn file_lost(&mut self, io: &mut dyn Io, file: FileId, why: &str) {
         let Some(f) = self.files.get_mut(&file) else { return };
         if f.lost.is_some() {
             return;
@@ -612,7 +624,7 @@ impl ClientCore {
         self.maybe_release(io, file);
     }
 
-    pub(super) fn leases_lost_with_session(&mut self) {
+    pub(in crate::core) fn leases_lost_with_session(&mut self) {
         for f in self.files.values_mut() {
             if let Some((lease, _)) = f.set_lease(None)
                 && !f.asking
@@ -624,7 +636,7 @@ impl ClientCore {
 
     /// A new session: asks for the leases of all open files again. If others could write to a file meanwhile,
     /// unfinished writes of this client must not be repeated: the file is lost.
-    pub(super) fn leases_recover(&mut self, io: &mut dyn Io) {
+    pub(in crate::core) fn leases_recover(&mut self, io: &mut dyn Io) {
         self.delegations_lost(io);
         let locked = self.files.iter_mut().filter(|(_, f)| f.lease.is_none() && f.flocks.is_held());
         let locked: Vec<FileId> = locked

@@ -5,9 +5,9 @@
 //! - unless its caller asks for less, a change is acknowledged only when the MDS has committed the file's name and a
 //!   size that includes the change.
 
-use super::file::{File, NOT_BEGUN};
-use super::leases::ASK_AGAIN;
-use super::{ClientCore, Then};
+use super::lease::ASK_AGAIN;
+use super::{File, NOT_BEGUN};
+use crate::core::{ClientCore, Then};
 use crate::error::{ClientError, Result};
 use shards::Io;
 use shards::sabotage::{Sabotage, on};
@@ -22,7 +22,7 @@ const WRITE_AT: usize = 32;
 
 impl ClientCore {
     /// Begins a request of a program on an open file. `change`: whether `sync` waits for it.
-    pub(super) fn op_begin(&mut self, file: FileId, change: bool) -> Result<u64> {
+    pub(in crate::core) fn op_begin(&mut self, file: FileId, change: bool) -> Result<u64> {
         let id = self.next_id();
         let f = self.open_file(file)?;
         f.active += 1;
@@ -32,7 +32,7 @@ impl ClientCore {
         Ok(id)
     }
 
-    pub(super) fn op_end(&mut self, io: &mut dyn Io, file: FileId, op: u64) {
+    pub(in crate::core) fn op_end(&mut self, io: &mut dyn Io, file: FileId, op: u64) {
         let Some(f) = self.files.get_mut(&file) else { return };
         f.active -= 1;
         if f.changes.remove(&op) {
@@ -48,7 +48,7 @@ impl ClientCore {
     }
 
     /// Locks `blocks` of the file for `op`, then goes on.
-    pub(super) fn lock(
+    pub(in crate::core) fn lock(
         &mut self,
         io: &mut dyn Io,
         file: FileId,
@@ -67,7 +67,7 @@ impl ClientCore {
         }
     }
 
-    pub(super) fn unlock(&mut self, io: &mut dyn Io, file: FileId, op: u64) {
+    pub(in crate::core) fn unlock(&mut self, io: &mut dyn Io, file: FileId, op: u64) {
         let Some(f) = self.files.get_mut(&file) else { return };
         f.lending.withdraw(op);
         for then in f.locks.unlock(op, &|blocks| f.lending.must_wait(blocks)) {
@@ -77,7 +77,7 @@ impl ClientCore {
 
     /// A program closes a file, which others may still have open. It need not wait if the MDS does not know the file
     /// yet: other hosts see the file only when it is complete.
-    pub(super) fn flush(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
+    pub(in crate::core) fn flush(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
         let now = io.now();
         // Otherwise a file that is closed again and again would never be complete.
         let may_wait =
@@ -101,7 +101,7 @@ impl ClientCore {
     }
 
     /// Writes closed new files that were held back to be written together.
-    pub(super) fn write_closed(&mut self, io: &mut dyn Io) {
+    pub(in crate::core) fn write_closed(&mut self, io: &mut dyn Io) {
         for file in std::mem::take(&mut self.unwritten) {
             self.write_gathered(io, file);
             let last = self.next_id();
@@ -114,7 +114,7 @@ impl ClientCore {
 
     /// Goes on when everything that was answered before is durable, and the size is recorded. Nobody else waits for the
     /// writes of killed programs, so this does too.
-    pub(super) fn sync(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
+    pub(in crate::core) fn sync(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
         // Direct writes are answered when they are durable. During a flush the kernel begins no others, so it must not
         // wait for one that may take hours, as its chunk has too few replicas.
         let waits = self.has_written_behind(file) || self.has_orphans(file);
@@ -123,7 +123,13 @@ impl ClientCore {
 
     /// The same. `waits`: for all changes begun before, answered or not. The size comes last: other hosts may read the
     /// file, and must not find zeros in place of data that is still on its way.
-    pub(super) fn sync_changes(&mut self, io: &mut dyn Io, file: FileId, waits: bool, then: Then<()>) {
+    pub(in crate::core) fn sync_changes(
+        &mut self,
+        io: &mut dyn Io,
+        file: FileId,
+        waits: bool,
+        then: Then<()>,
+    ) {
         if !on(Sabotage::SyncLeavesGathered) {
             self.write_gathered(io, file);
         }
@@ -152,7 +158,7 @@ impl ClientCore {
     }
 
     /// Goes on when the MDS knows of everything that was written.
-    pub(super) fn tell_written(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
+    pub(in crate::core) fn tell_written(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
         let now = io.now();
         let written = self.files.get_mut(&file).filter(|f| f.lost.is_none() && !f.releasing);
         match written.is_some_and(|f| f.tell_mtime(now)) {
@@ -163,7 +169,14 @@ impl ClientCore {
 
     /// The data of change `id` is durable up to `end`. `then` runs when it would be found after a crash of this client;
     /// [`Self::end_growth`] must follow.
-    pub(super) fn commit_end(&mut self, io: &mut dyn Io, file: FileId, id: u64, end: u64, then: Then<()>) {
+    pub(in crate::core) fn commit_end(
+        &mut self,
+        io: &mut dyn Io,
+        file: FileId,
+        id: u64,
+        end: u64,
+        then: Then<()>,
+    ) {
         // The file keeps its lease meanwhile, even if it is closed.
         let op = match self.op_begin(file, false) {
             Ok(op) => op,
@@ -177,7 +190,7 @@ impl ClientCore {
     }
 
     /// Change `id` has ended: commits the sizes that no earlier write holds back any more.
-    pub(super) fn end_growth(&mut self, io: &mut dyn Io, file: FileId, id: u64) {
+    pub(in crate::core) fn end_growth(&mut self, io: &mut dyn Io, file: FileId, id: u64) {
         let Some(f) = self.files.get_mut(&file) else { return };
         for (end, then) in f.growth.end(id) {
             if self.has_written_behind(file) {
@@ -191,7 +204,7 @@ impl ClientCore {
     }
 
     /// Makes the MDS know the current size, once all data within it is durable.
-    pub(super) fn record_size(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
+    pub(in crate::core) fn record_size(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
         if self.has_written_behind(file) {
             return self.sync(io, file, then);
         }
@@ -200,7 +213,13 @@ impl ClientCore {
     }
 
     /// Makes the MDS know that the file has reached this size.
-    pub(super) fn record_reached(&mut self, io: &mut dyn Io, file: FileId, size: u64, then: Then<()>) {
+    pub(in crate::core) fn record_reached(
+        &mut self,
+        io: &mut dyn Io,
+        file: FileId,
+        size: u64,
+        then: Then<()>,
+    ) {
         let f = match self.open_file(file) {
             Ok(f) => f,
             Err(e) => return then(self, io, Err(e)),
@@ -219,7 +238,7 @@ impl ClientCore {
         self.start_record(io, file, size);
     }
 
-    pub(super) fn start_record(&mut self, io: &mut dyn Io, file: FileId, size: u64) {
+    pub(in crate::core) fn start_record(&mut self, io: &mut dyn Io, file: FileId, size: u64) {
         let Some(f) = self.files.get_mut(&file) else { return };
         if f.recording {
             return;
@@ -260,7 +279,7 @@ impl ClientCore {
         );
     }
 
-    pub(super) fn recorded(&mut self, io: &mut dyn Io, file: FileId, size: u64, result: Result<()>) {
+    pub(in crate::core) fn recorded(&mut self, io: &mut dyn Io, file: FileId, size: u64, result: Result<()>) {
         let Some(f) = self.files.get_mut(&file) else { return };
         if result.is_ok() {
             f.size_committed(size);
@@ -290,7 +309,7 @@ impl ClientCore {
     }
 
     /// Keeps all others from telling the MDS a size until [`Self::end_size_change`].
-    pub(super) fn begin_size_change(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
+    pub(in crate::core) fn begin_size_change(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
         let Some(f) = self.files.get_mut(&file) else {
             return then(self, io, Err(ClientError::Closed("the file is not open")));
         };
@@ -303,7 +322,7 @@ impl ClientCore {
         }
     }
 
-    pub(super) fn end_size_change(&mut self, io: &mut dyn Io, file: FileId) {
+    pub(in crate::core) fn end_size_change(&mut self, io: &mut dyn Io, file: FileId) {
         let Some(f) = self.files.get_mut(&file) else { return };
         f.recording = false;
         let size = if f.unrecorded() { 0 } else { f.size };

@@ -26,7 +26,7 @@ enum Phase {
 }
 
 #[derive(Default)]
-pub(super) struct Lending {
+pub(in crate::core) struct Lending {
     phase: Phase,
     forwards: u8,
     gate: Option<Arc<Gate>>,

@@ -11,10 +11,10 @@
 //! - locks end with the session, and none is granted while the session is not sure; a program that had one must open
 //!   the file again, as others may have had it since.
 
-use super::file::File;
-use super::leases::ASK_AGAIN;
-use super::{ClientCore, Then};
+use super::File;
+use super::lease::ASK_AGAIN;
 use crate::call::{Flocked, OpenFile};
+use crate::core::{ClientCore, Then};
 use crate::error::{ClientError, Result};
 use shards::Io;
 use shards::sorted::SortedMap as BTreeMap;
@@ -37,7 +37,7 @@ struct Wish<W> {
 }
 
 /// The locks of one file.
-pub(super) struct Flocks<W> {
+pub(in crate::core) struct Flocks<W> {
     held: BTreeMap<u64, LeaseMode>,
     wishes: Vec<Wish<W>>,
     /// Programs that gave up their locks, and are answered when other hosts can have them.
@@ -151,7 +151,7 @@ impl<W> Flocks<W> {
 }
 
 impl ClientCore {
-    pub(super) fn flock(
+    pub(in crate::core) fn flock(
         &mut self,
         io: &mut dyn Io,
         file: FileId,
@@ -178,7 +178,7 @@ impl ClientCore {
         self.flocks_settle(io, file);
     }
 
-    pub(super) fn flocks_settle(&mut self, io: &mut dyn Io, file: FileId) {
+    pub(in crate::core) fn flocks_settle(&mut self, io: &mut dyn Io, file: FileId) {
         let Some(f) = self.files.get_mut(&file) else { return };
         let Some((_, mode)) = f.lease else { return };
         if !self.mds.session_is_sure(io.now()) {
@@ -253,7 +253,7 @@ impl ClientCore {
     }
 
     /// The file has another lease, under which the MDS knows of no locks.
-    pub(super) fn flocks_forgotten(&mut self, io: &mut dyn Io, file: FileId) {
+    pub(in crate::core) fn flocks_forgotten(&mut self, io: &mut dyn Io, file: FileId) {
         if let Some(f) = self.files.get_mut(&file) {
             f.flocks.told = Some(None);
         }
@@ -261,25 +261,25 @@ impl ClientCore {
     }
 
     /// No metadata server has answered for too long.
-    pub(super) fn flocks_in_vain(&mut self, io: &mut dyn Io, file: FileId, why: &ClientError) {
+    pub(in crate::core) fn flocks_in_vain(&mut self, io: &mut dyn Io, file: FileId, why: &ClientError) {
         let waiters = self.files.get_mut(&file).map_or_else(Vec::new, |f| f.flocks.waiters());
         waiters.into_iter().for_each(|then| then(self, io, Err(why.clone())));
     }
 
-    pub(super) fn flocks_lost(&mut self, io: &mut dyn Io, file: FileId, why: &ClientError) {
+    pub(in crate::core) fn flocks_lost(&mut self, io: &mut dyn Io, file: FileId, why: &ClientError) {
         let Some(f) = self.files.get_mut(&file) else { return };
         let waiters = std::mem::take(&mut f.flocks).waiters();
         waiters.into_iter().for_each(|then| then(self, io, Err(why.clone())));
     }
 
-    pub(super) fn interrupt(&mut self, io: &mut dyn Io, waits: u64) {
+    pub(in crate::core) fn interrupt(&mut self, io: &mut dyn Io, waits: u64) {
         if let Some(then) = self.files.values_mut().find_map(|f| f.flocks.interrupt(waits)) {
             then(self, io, Ok(Flocked::Interrupted));
         }
     }
 
     /// Soon lets other hosts read a file that was written here, and is only open for reading now.
-    pub(super) fn share_soon(&mut self, io: &mut dyn Io, file: FileId) {
+    pub(in crate::core) fn share_soon(&mut self, io: &mut dyn Io, file: FileId) {
         let unwritten = self.files.get_mut(&file).filter(|f| f.unwritten_lease().is_some());
         if unwritten.is_some_and(|f| !std::mem::replace(&mut f.shares_soon, true)) {
             self.after(io, SHARE_AFTER, Box::new(move |core, io| core.share_unwritten(io, file)));
@@ -304,7 +304,7 @@ impl ClientCore {
     }
 
     /// Another host waits to write to a file: gives up the lease if the file is only looked at here, and not locked.
-    pub(super) fn make_way(&mut self, io: &mut dyn Io, file: FileId) {
+    pub(in crate::core) fn make_way(&mut self, io: &mut dyn Io, file: FileId) {
         let unlocked = self.files.get_mut(&file).filter(|f| !f.flocks.is_held() && !f.flocks.has_waiters());
         let Some(lease) = unlocked.and_then(|f| f.let_go(file, io.now())) else { return };
         self.cache_closed(file);

@@ -5,11 +5,11 @@
 //! Invariants:
 //! - between Settle and the new lease no change is in progress: the lock on all blocks of the file keeps them waiting,
 //!   or, if the MDS is away for long, the missing lease;
-//! - no write is acknowledged before it is durable: nothing is gathered meanwhile ([`super::gather`]);
+//! - no write is acknowledged before it is durable: nothing is gathered meanwhile ([`super::writeback`]);
 //! - `settling` ends with a new lease, with the loss of the file, or after a long wait for either, whatever happens to
 //!   the session; or earlier, if a change in progress does not end.
 
-use super::{Alarm, ClientCore};
+use crate::core::{Alarm, ClientCore};
 use shards::Io;
 use shards::sabotage::{Sabotage, on};
 use std::time::Duration;
@@ -22,8 +22,8 @@ const STAND_STILL: Duration = Duration::from_millis(300);
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
 impl ClientCore {
-    pub(super) fn settle(&mut self, io: &mut dyn Io, file: FileId) {
-        let may = |f: &super::File| !f.is_settling() && matches!(f.lease, Some((_, LeaseMode::Write)));
+    pub(in crate::core) fn settle(&mut self, io: &mut dyn Io, file: FileId) {
+        let may = |f: &crate::core::File| !f.is_settling() && matches!(f.lease, Some((_, LeaseMode::Write)));
         if !self.files.get(&file).is_some_and(may) {
             return;
         }
@@ -67,7 +67,7 @@ impl ClientCore {
     }
 
     /// The clone was made, or nobody wants it any more.
-    pub(super) fn go_on(&mut self, io: &mut dyn Io, file: FileId) {
+    pub(in crate::core) fn go_on(&mut self, io: &mut dyn Io, file: FileId) {
         let Some(f) = self.files.get_mut(&file).filter(|f| f.is_settling() && !f.asking) else { return };
         if on(Sabotage::KeepMapsOfClone) {
             return self.end_settling(io, file);
@@ -78,7 +78,7 @@ impl ClientCore {
         }
     }
 
-    pub(super) fn end_settling(&mut self, io: &mut dyn Io, file: FileId) {
+    pub(in crate::core) fn end_settling(&mut self, io: &mut dyn Io, file: FileId) {
         let Some(op) = self.files.get_mut(&file).and_then(|f| f.settling.take()) else { return };
         self.unlock(io, file, op);
         self.op_end(io, file, op);

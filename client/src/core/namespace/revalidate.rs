@@ -8,10 +8,10 @@
 //!   on) moves a directory above it;
 //! - a pinned file is open, so it stays if its name is replaced. The pin ends by [`PIN_TIMEOUT`] at the latest.
 
-use super::file::Pages;
-use super::mds::unexpected;
-use super::{ClientCore, Then};
 use crate::call::{Dentry, Freshness, OpenFile, Walked};
+use crate::core::file::Pages;
+use crate::core::mds::unexpected;
+use crate::core::{ClientCore, Then};
 use crate::error::{ClientError, Result};
 use shards::Io;
 use shards::sabotage::{Sabotage, on};
@@ -26,10 +26,10 @@ const PIN_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const MAX_OPEN_RACES: u32 = 200;
 
 /// The pinned file of each owner, and the number of the pin.
-pub(super) type Pins = BTreeMap<u64, (FileId, u64)>;
+pub(in crate::core) type Pins = BTreeMap<u64, (FileId, u64)>;
 
 /// The result of checking a path.
-pub(super) struct Checked {
+pub(in crate::core) struct Checked {
     pub is_valid: bool,
     /// The attributes of the file at its end, if the MDS has just sent them.
     end: Option<FileAttr>,
@@ -55,7 +55,7 @@ fn is_missing(error: &ClientError) -> bool {
 
 impl ClientCore {
     /// Checks that each of the dentries, the deepest first, still names its file.
-    pub(super) fn revalidate(&mut self, io: &mut dyn Io, path: Vec<Dentry>, then: Then<Checked>) {
+    pub(in crate::core) fn revalidate(&mut self, io: &mut dyn Io, path: Vec<Dentry>, then: Then<Checked>) {
         let requests = self.checks_for(io, &path);
         let valid = Ok(Checked { is_valid: true, end: None });
         if requests.is_empty() || on(Sabotage::TrustCachedPaths) {
@@ -126,7 +126,7 @@ impl ClientCore {
     }
 
     /// Looks up a name in `parent`, which the caller has reached by the cached `path`.
-    pub(super) fn walk(
+    pub(in crate::core) fn walk(
         &mut self,
         io: &mut dyn Io,
         parent: FileId,
@@ -257,7 +257,7 @@ impl ClientCore {
         );
     }
 
-    pub(super) fn unpin(&mut self, io: &mut dyn Io, owner: u64) {
+    pub(in crate::core) fn unpin(&mut self, io: &mut dyn Io, owner: u64) {
         let Some((file, _)) = self.pins.remove(&owner) else { return };
         let were_unknown = self.files.get(&file).is_some_and(|f| f.pages == Pages::Unknown);
         self.close(io, file, LeaseMode::Look, Box::new(|_, _, _| ()));
@@ -268,7 +268,7 @@ impl ClientCore {
     }
 
     /// Drops what is cached of names and attributes. Returns the open files that other hosts may have written to.
-    pub(super) fn drop_caches(&mut self, io: &dyn Io) -> Vec<FileId> {
+    pub(in crate::core) fn drop_caches(&mut self, io: &dyn Io) -> Vec<FileId> {
         let now = io.now();
         self.caches_dropped = now;
         self.recent.doubt_all(now);

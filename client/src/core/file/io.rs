@@ -3,12 +3,12 @@
 //! A change holds the locks of its blocks from before it reads an edge until its last part is durable. The steps of
 //! a write that does not cover whole blocks: lock, read the edges, write, unlock, answer.
 
-use super::file::File;
-use super::leases::ASK_AGAIN;
-use super::mds::unexpected;
-use super::parts::{Job, MAX_FIND_BYTES};
-use super::{Alarm, ClientCore, Then, wall_ns};
+use super::File;
+use super::lease::ASK_AGAIN;
 use crate::call::SeekFor;
+use crate::core::mds::unexpected;
+use crate::core::parts::{Job, MAX_FIND_BYTES};
+use crate::core::{Alarm, ClientCore, Then, wall_ns};
 use crate::error::{ClientError, Result};
 use shards::sabotage::{Sabotage, on};
 use shards::{BLOCK_BYTES, Buf, BufMut, Io, Timestamp};
@@ -39,7 +39,7 @@ struct Change {
 
 /// What is durable when a write is acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Durable {
+pub(in crate::core) enum Durable {
     /// Its blocks. For buffered writes that can't be coalesced.
     Data,
     /// All that is needed to read it after a crash: its blocks, the file's name and a size that includes it.
@@ -52,7 +52,7 @@ pub(super) enum Durable {
 type Finish = Box<dyn FnOnce(&mut ClientCore, &mut dyn Io, Option<Change>, Result<()>) + Send>;
 
 impl File {
-    pub(super) fn max_bytes(&self) -> u64 {
+    pub(in crate::core) fn max_bytes(&self) -> u64 {
         self.chunk_bytes() * u64::from(u32::MAX)
     }
 
@@ -71,7 +71,14 @@ impl File {
 impl ClientCore {
     // Reading.
 
-    pub(super) fn read(&mut self, io: &mut dyn Io, file: FileId, offset: u64, len: usize, then: Then<Buf>) {
+    pub(in crate::core) fn read(
+        &mut self,
+        io: &mut dyn Io,
+        file: FileId,
+        offset: u64,
+        len: usize,
+        then: Then<Buf>,
+    ) {
         let now = io.now();
         let is_outdated = |f: &File| f.is_outdated(now) || f.is_looking() && f.looked < self.caches_dropped;
         if !self.files.get(&file).is_some_and(is_outdated) {
@@ -211,7 +218,7 @@ impl ClientCore {
         );
     }
 
-    pub(super) fn check_change(&mut self, file: FileId, to: u64) -> Result<()> {
+    pub(in crate::core) fn check_change(&mut self, file: FileId, to: u64) -> Result<()> {
         let f = self.open_file(file)?;
         if f.lease.is_some_and(|(_, mode)| mode != LeaseMode::Write) {
             return Err(ClientError::Closed("the file is not open for writing"));
@@ -240,7 +247,7 @@ impl ClientCore {
         self.op_end(io, change.file, change.op);
     }
 
-    pub(super) fn write(
+    pub(in crate::core) fn write(
         &mut self,
         io: &mut dyn Io,
         file: FileId,
@@ -308,7 +315,7 @@ impl ClientCore {
 
     /// Writes acknowledged data: size, time and statistics are updated already. `then` runs before those who wait for
     /// the change.
-    pub(super) fn write_noted(
+    pub(in crate::core) fn write_noted(
         &mut self,
         io: &mut dyn Io,
         file: FileId,
@@ -511,7 +518,7 @@ impl ClientCore {
         self.transfer(io, file, from, next - from, Job::Zero, go_on);
     }
 
-    pub(super) fn zero(
+    pub(in crate::core) fn zero(
         &mut self,
         io: &mut dyn Io,
         file: FileId,
@@ -564,7 +571,14 @@ impl ClientCore {
         );
     }
 
-    pub(super) fn reserve(&mut self, io: &mut dyn Io, file: FileId, offset: u64, len: u64, then: Then<()>) {
+    pub(in crate::core) fn reserve(
+        &mut self,
+        io: &mut dyn Io,
+        file: FileId,
+        offset: u64,
+        len: u64,
+        then: Then<()>,
+    ) {
         self.write_gathered(io, file);
         let Some(end) = offset.checked_add(len) else {
             return then(self, io, Err(ClientError::Invalid("range")));
@@ -729,7 +743,7 @@ impl ClientCore {
     }
 
     /// Sets the size (and other attributes with it); opens the file for this if necessary.
-    pub(super) fn truncate(
+    pub(in crate::core) fn truncate(
         &mut self,
         io: &mut dyn Io,
         file: FileId,
@@ -802,7 +816,7 @@ impl ClientCore {
 
     // Holes.
 
-    pub(super) fn seek(
+    pub(in crate::core) fn seek(
         &mut self,
         io: &mut dyn Io,
         file: FileId,

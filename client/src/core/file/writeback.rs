@@ -15,9 +15,9 @@
 //! - nothing is gathered while the file may shrink, or is cloned;
 //! - once a write has failed, every `fsync` and `close` of the file fails until its last `close`, and nothing is gathered.
 
-use super::file::{File, LANE_WRITES, Pages};
-use super::fileio::Durable;
-use super::{ClientCore, Then};
+use super::io::Durable;
+use super::{File, LANE_WRITES, Pages};
+use crate::core::{ClientCore, Then};
 use crate::error::{ClientError, Result};
 use shards::{Buf, BufMut, Io, Timestamp};
 use std::ops::Range;
@@ -33,7 +33,7 @@ const MOST_WAITING_BYTES: usize = 64 << 20;
 const MOST_BEHIND: usize = 1024;
 
 /// Consecutive bytes that have not been written yet.
-pub(super) struct Gathered {
+pub(in crate::core) struct Gathered {
     start: u64,
     bytes: Buf,
     /// How many there may be in the end: as many as the last time.
@@ -81,7 +81,7 @@ impl Gathered {
 
 impl ClientCore {
     /// A write that a program does not need to be durable before its next `fsync` or `close`.
-    pub(super) fn write_soon(
+    pub(in crate::core) fn write_soon(
         &mut self,
         io: &mut dyn Io,
         file: FileId,
@@ -146,7 +146,7 @@ impl ClientCore {
 
     /// Writes what was gathered for a file. From now on this is a change in progress: whoever locks its blocks, or
     /// waits for changes, comes after it.
-    pub(super) fn write_gathered(&mut self, io: &mut dyn Io, file: FileId) {
+    pub(in crate::core) fn write_gathered(&mut self, io: &mut dyn Io, file: FileId) {
         let Some(f) = self.files.get_mut(&file) else { return };
         let Some(gathered) = f.gathered.take() else { return };
         f.last_gathered = gathered.bytes.len();
@@ -174,7 +174,7 @@ impl ClientCore {
     }
 
     /// Runs `then` as soon as a read of `range` sees everything that was written before.
-    pub(super) fn behind_writes(
+    pub(in crate::core) fn behind_writes(
         &mut self,
         io: &mut dyn Io,
         file: FileId,
@@ -198,14 +198,14 @@ impl ClientCore {
     }
 
     /// Whether acknowledged bytes of the file are not durable yet.
-    pub(super) fn has_written_behind(&self, file: FileId) -> bool {
+    pub(in crate::core) fn has_written_behind(&self, file: FileId) -> bool {
         self.files.get(&file).is_some_and(|f| f.gathered.is_some() || f.behind > 0)
     }
 
     /// Whether writes of killed programs may be under way. Who recovers the file must not find the old bytes first, and
     /// the new ones later. That is so within the file only: what makes it longer is seen when it is written, and `sync`
     /// waits for that. `stat` does not, as a write may hang for hours.
-    pub(super) fn has_orphans(&self, file: FileId) -> bool {
+    pub(in crate::core) fn has_orphans(&self, file: FileId) -> bool {
         let oldest = |f: &File| f.changes.range(LANE_WRITES + 1..).next().copied();
         let may_be =
             |f: &File| f.lending.has_orphans() || oldest(f).is_some_and(|oldest| oldest <= f.orphans_until);
@@ -213,7 +213,7 @@ impl ClientCore {
     }
 
     /// Writes what has waited long enough.
-    pub(super) fn gather_tick(&mut self, io: &mut dyn Io) {
+    pub(in crate::core) fn gather_tick(&mut self, io: &mut dyn Io) {
         let now = io.now();
         let is_due = |g: &Gathered| now.since(g.since) >= LONGEST_WAIT;
         let due: Vec<FileId> = self
@@ -228,7 +228,7 @@ impl ClientCore {
     }
 
     /// The lease is lost: what was gathered can't be written any more.
-    pub(super) fn drop_gathered(&mut self, file: FileId) {
+    pub(in crate::core) fn drop_gathered(&mut self, file: FileId) {
         if let Some(gathered) = self.files.get_mut(&file).and_then(|f| f.gathered.take()) {
             self.waiting_bytes -= gathered.bytes.len();
             tracing::error!(%file, bytes = gathered.bytes.len(), "writes_lost_with_lease");

@@ -11,11 +11,11 @@
 //! - requests that depend on changes not entered yet wait until they are ([`ClientCore::first_enter`]);
 //! - so does `fsync`, and so does a recall, after which the directory is given back.
 
-use super::mds::unexpected;
-use super::names::{NewFile, PRIVILEGES};
 use super::recent::LIFE;
-use super::{ClientCore, Then, wall_ns};
+use super::{NewFile, PRIVILEGES};
 use crate::call::{Dentry, OpenFile};
+use crate::core::mds::unexpected;
+use crate::core::{ClientCore, Then, wall_ns};
 use crate::error::{ClientError, Result};
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap as BTreeMap;
@@ -39,7 +39,7 @@ const ENTER_AGAIN: Duration = Duration::from_millis(2);
 const ENTER_AT: usize = 64;
 const MOST_IN_ONE: usize = 256;
 /// Changes that may wait. Beyond that, or when the MDS does not answer within this time, programs wait too.
-pub(super) const MOST_CHANGES: usize = 1024;
+pub(in crate::core) const MOST_CHANGES: usize = 1024;
 const ANSWER_WITHIN: Duration = Duration::from_millis(200);
 /// Spare files to request: twice as many each time when half of the last ones are used.
 const FIRST_SPARE: u32 = 16;
@@ -60,7 +60,7 @@ const MOST_ROWS: usize = 256;
 const MOST_HELD: usize = 64;
 
 #[derive(Default)]
-pub(super) struct Delegations {
+pub(in crate::core) struct Delegations {
     held: BTreeMap<FileId, Held>,
     /// Those with the oldest chunks are used first: a chunk server takes a client's word that a chunk is new only if it
     /// has deleted no newer one.
@@ -201,7 +201,7 @@ impl Held {
 
 impl ClientCore {
     /// Makes a file in a directory delegated to this client, without asking the MDS.
-    pub(super) fn create_here(&mut self, io: &mut dyn Io, new: &NewFile) -> Option<OpenFile> {
+    pub(in crate::core) fn create_here(&mut self, io: &mut dyn Io, new: &NewFile) -> Option<OpenFile> {
         let now = io.now();
         let held = self.delegations.held.get_mut(&new.parent).filter(|held| held.takes_more(now))?;
         let above = self.recent.delegated(new.parent)?;
@@ -234,7 +234,7 @@ impl ClientCore {
     }
 
     /// Removes a file's name from a directory delegated to this client.
-    pub(super) fn unlink_here(&mut self, io: &mut dyn Io, parent: FileId, name: &str) -> bool {
+    pub(in crate::core) fn unlink_here(&mut self, io: &mut dyn Io, parent: FileId, name: &str) -> bool {
         let now = io.now();
         let Some(held) = self.delegations.held.get_mut(&parent).filter(|held| held.takes_more(now)) else {
             return false;
@@ -255,7 +255,7 @@ impl ClientCore {
     }
 
     /// The MDS has changed a name in a directory: after a few in a row the directory is requested.
-    pub(super) fn changed_in(&mut self, io: &mut dyn Io, directory: FileId) {
+    pub(in crate::core) fn changed_in(&mut self, io: &mut dyn Io, directory: FileId) {
         let now = io.now();
         let rows = &mut self.delegations.rows;
         if rows.len() >= MOST_ROWS && !rows.contains_key(&directory) {
@@ -274,7 +274,7 @@ impl ClientCore {
 
     /// Whether files are being made in a row, and go on in this directory, which is not held yet. Most directories of a
     /// tree have few files: if each needed a row of its own, most files would be made by the MDS.
-    pub(super) fn row_goes_on_in(&self, directory: FileId, now: Timestamp) -> bool {
+    pub(in crate::core) fn row_goes_on_in(&self, directory: FileId, now: Timestamp) -> bool {
         let this = &self.delegations;
         this.was_used_within(ROW_PAUSE, now)
             && this.held.len() < MOST_HELD
@@ -284,7 +284,7 @@ impl ClientCore {
     }
 
     /// Requests a directory that this client does not hold, and spare files if there are few. A refusal is no error.
-    pub(super) fn ask_for(&mut self, io: &mut dyn Io, directory: FileId, then: Then<()>) {
+    pub(in crate::core) fn ask_for(&mut self, io: &mut dyn Io, directory: FileId, then: Then<()>) {
         let this = &mut self.delegations;
         let above = self.recent.delegated(directory);
         let spare = this.spare.iter().filter(|spare| above.is_none_or(|above| spare.fits(above))).count();
@@ -356,7 +356,7 @@ impl ClientCore {
         }
     }
 
-    pub(super) fn end_leases(&mut self, io: &mut dyn Io, leases: Vec<ReleasedLease>) {
+    pub(in crate::core) fn end_leases(&mut self, io: &mut dyn Io, leases: Vec<ReleasedLease>) {
         let client = self.mds.client().unwrap_or_default();
         self.mds_call(io, MdsRequest::Release { client, leases }, Box::new(|_, _, _| ()));
     }
@@ -382,7 +382,7 @@ impl ClientCore {
     }
 
     /// A file of the directory is complete: it is entered if somebody waits, or with many others.
-    pub(super) fn enter_if_due(&mut self, io: &mut dyn Io, directory: FileId) {
+    pub(in crate::core) fn enter_if_due(&mut self, io: &mut dyn Io, directory: FileId) {
         let Some(held) = self.delegations.held.get(&directory) else { return };
         if held.is_urgent() || held.changes.len() >= ENTER_AT || self.stopping.is_some() {
             self.enter(io, directory);
@@ -584,7 +584,7 @@ impl ClientCore {
     }
 
     /// Runs `then` when all that was done in the directory until now is entered.
-    pub(super) fn when_entered(&mut self, io: &mut dyn Io, directory: FileId, then: Then<()>) {
+    pub(in crate::core) fn when_entered(&mut self, io: &mut dyn Io, directory: FileId, then: Then<()>) {
         let held = self.delegations.held.get_mut(&directory);
         let last = held.as_ref().and_then(|held| held.changes.keys().next_back().copied());
         match (held, last) {
@@ -598,7 +598,7 @@ impl ClientCore {
     }
 
     /// Like `when_entered`, but also reports names that could not be entered.
-    pub(super) fn sync_names(&mut self, io: &mut dyn Io, directory: FileId, then: Then<()>) {
+    pub(in crate::core) fn sync_names(&mut self, io: &mut dyn Io, directory: FileId, then: Then<()>) {
         if on(Sabotage::SyncNamesAtOnce) {
             return then(self, io, Ok(()));
         }
@@ -614,7 +614,7 @@ impl ClientCore {
 
     /// Gives the directory back as soon as everything is entered: somebody else looks into it, a request needs that, or
     /// nothing happens there.
-    pub(super) fn recall(&mut self, io: &mut dyn Io, directory: FileId, then: Then<()>) {
+    pub(in crate::core) fn recall(&mut self, io: &mut dyn Io, directory: FileId, then: Then<()>) {
         if let Some(held) = self.delegations.held.get_mut(&directory) {
             held.is_recalled = true;
         }
@@ -623,7 +623,7 @@ impl ClientCore {
     }
 
     /// The MDS wants a directory back.
-    pub(super) fn recalled(&mut self, io: &mut dyn Io, directory: FileId, lease: LeaseId) {
+    pub(in crate::core) fn recalled(&mut self, io: &mut dyn Io, directory: FileId, lease: LeaseId) {
         self.not_again(io, directory);
         if let Some(held) = self.delegations.held.get(&directory) {
             // The MDS repeats this until the directory is back.
@@ -639,7 +639,7 @@ impl ClientCore {
     }
 
     /// Answers requests about files that the MDS does not know yet.
-    pub(super) fn answer_here(&self, request: &MdsRequest) -> Option<Result<MdsReply>> {
+    pub(in crate::core) fn answer_here(&self, request: &MdsRequest) -> Option<Result<MdsReply>> {
         let entering =
             |file: &FileId| self.files.get(file).filter(|f| f.enters.is_some() && f.lost.is_none());
         let attr = |file: &FileId| entering(file).map(|f| Ok(MdsReply::Attr(f.attr_here())));
@@ -663,7 +663,7 @@ impl ClientCore {
     }
 
     /// Changes attributes of a file that the MDS does not know yet.
-    pub(super) fn set_attr_here(
+    pub(in crate::core) fn set_attr_here(
         &mut self,
         io: &mut dyn Io,
         file: FileId,
@@ -687,7 +687,7 @@ impl ClientCore {
     }
 
     /// What must be entered, or which directory must be given back, before the MDS can answer a request.
-    pub(super) fn first_enter(&self, request: &MdsRequest) -> Option<First> {
+    pub(in crate::core) fn first_enter(&self, request: &MdsRequest) -> Option<First> {
         use MdsRequest as R;
         let held = &self.delegations.held;
         if held.is_empty() {
@@ -722,7 +722,7 @@ impl ClientCore {
     }
 
     /// A request needs all directories back: no new ones are taken meanwhile.
-    pub(super) fn give_way(&mut self, io: &mut dyn Io, request: &MdsRequest) {
+    pub(in crate::core) fn give_way(&mut self, io: &mut dyn Io, request: &MdsRequest) {
         self.delegations.not_before = self.delegations.not_before.max(io.now().after(GIVE_WAY));
         // Some programs rename each file that they have made: the directory would be given back each time.
         if let MdsRequest::Rename { from_parent, to_parent, .. } = request {
@@ -732,7 +732,7 @@ impl ClientCore {
     }
 
     /// The client stops: everything is entered.
-    pub(super) fn delegations_stop(&mut self, io: &mut dyn Io) {
+    pub(in crate::core) fn delegations_stop(&mut self, io: &mut dyn Io) {
         let held: Vec<FileId> = self.delegations.held.keys().copied().collect();
         for directory in held {
             self.recall(io, directory, Box::new(|_, _, _| ()));
@@ -740,12 +740,12 @@ impl ClientCore {
     }
 
     /// Whether the MDS knows of all names.
-    pub(super) fn all_entered(&self) -> bool {
+    pub(in crate::core) fn all_entered(&self) -> bool {
         self.delegations.held.values().all(|held| held.changes.is_empty())
     }
 
     /// Gives back directories and spare files that are not used any more.
-    pub(super) fn delegations_tick(&mut self, io: &mut dyn Io) {
+    pub(in crate::core) fn delegations_tick(&mut self, io: &mut dyn Io) {
         let now = io.now();
         let idle = self.delegations.held.iter().filter(|(_, held)| now.since(held.used) >= IDLE);
         let idle: Vec<FileId> = idle.map(|(directory, _)| *directory).collect();
@@ -763,7 +763,7 @@ impl ClientCore {
     }
 
     /// The session is gone, and with it all delegated directories.
-    pub(super) fn delegations_lost(&mut self, io: &mut dyn Io) {
+    pub(in crate::core) fn delegations_lost(&mut self, io: &mut dyn Io) {
         self.delegations.spare.clear();
         for (directory, held) in std::mem::take(&mut self.delegations.held) {
             let why = ClientError::refused(Status::LeaseLost, "the session has ended");
@@ -793,7 +793,7 @@ impl ClientCore {
 }
 
 /// What has to happen before a request is sent.
-pub(super) enum First {
+pub(in crate::core) enum First {
     Enter(FileId),
     /// Only this directory: `tar` and `cp -a` change each one when they have filled it.
     GiveBack(FileId),

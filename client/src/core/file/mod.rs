@@ -1,15 +1,37 @@
 //! What this client knows of an open file.
+//!
+//! | file | subject |
+//! |---|---|
+//! | [`lease`] | opening and closing files: their leases |
+//! | [`size`] | when data is durable and the MDS knows the size |
+//! | [`io`] | read, write, zero, truncate on bytes; edges of blocks |
+//! | [`growth`] | order between concurrent writes that extend a file |
+//! | [`writeback`] | writes that programs do not wait for |
+//! | [`locks`] | order between overlapping changes |
+//! | [`lending`] | whether lanes may use the file by themselves |
+//! | [`flocks`] | locks of programs (flock), among all hosts |
+//! | [`quiesce`] | pausing changes while the file is cloned |
 
+pub(super) mod flocks;
+pub(super) mod growth;
+pub(super) mod io;
+pub(super) mod lease;
+pub(super) mod lending;
+pub(super) mod locks;
+pub(super) mod quiesce;
+pub(super) mod size;
+pub(super) mod writeback;
+
+use self::flocks::Flocks;
+use self::growth::Growth;
+use self::lease::LOOK_AGAIN;
+use self::lending::Lending;
+use self::locks::RangeLocks;
+use self::writeback::Gathered;
 use super::Then;
-use super::flocks::Flocks;
-use super::gather::Gathered;
-use super::growth::Growth;
-use super::leases::LOOK_AGAIN;
-use super::lending::Lending;
-use super::locks::RangeLocks;
 use super::maps::Slot;
-use super::names::PRIVILEGES;
-use super::recent::LIFE;
+use super::namespace::PRIVILEGES;
+use super::namespace::recent::LIFE;
 use crate::call::{Flocked, OpenFile};
 use crate::error::ClientError;
 use shards::Timestamp;
@@ -42,7 +64,7 @@ pub(super) struct File {
     pub settling: Option<u64>,
     /// Listed in `ClientCore::unused`.
     pub kept_unused: bool,
-    /// The delegated directory of a new file that the MDS does not know yet ([`super::delegations`]).
+    /// The delegated directory of a new file that the MDS does not know yet ([`super::namespace::delegations`]).
     pub enters: Option<FileId>,
     pub is_entering: bool,
     /// A program was told that the file is closed before its changes were durable: the id of the last change (or
@@ -78,7 +100,7 @@ pub(super) struct File {
     pub lending: Lending,
     /// Locks of programs (flock).
     pub flocks: Flocks<Then<Flocked>>,
-    /// An alarm is set to let other hosts read it ([`super::flocks`]).
+    /// An alarm is set to let other hosts read it ([`self::flocks`]).
     pub shares_soon: bool,
     /// Requests of programs under way.
     pub active: u32,

@@ -7,12 +7,12 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 /// Blocks of a file.
-pub(super) type Blocks = Range<u64>;
+pub(in crate::core) type Blocks = Range<u64>;
 
 /// Whether a lane writes to some of these blocks.
-pub(super) type InLanes<'a> = &'a dyn Fn(&Blocks) -> bool;
+pub(in crate::core) type InLanes<'a> = &'a dyn Fn(&Blocks) -> bool;
 
-pub(super) struct RangeLocks<W> {
+pub(in crate::core) struct RangeLocks<W> {
     held: Vec<(u64, Blocks)>,
     waiting: VecDeque<(u64, Blocks, W)>,
 }

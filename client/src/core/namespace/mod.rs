@@ -1,9 +1,21 @@
 //! Directories and attributes: requests to the MDS, and what only this client knows (sizes of files it writes).
+//!
+//! | file | subject |
+//! |---|---|
+//! | [`delegations`] | directories delegated to this client: names that are told to the MDS later |
+//! | [`recent`] | what recent answers of the MDS say besides what was asked |
+//! | [`ahead`] | names that are looked up in order: the next ones are fetched ahead |
+//! | [`revalidate`] | exact lookups, and checks of cached paths |
 
-use super::ahead::Look;
+pub(super) mod ahead;
+pub(super) mod delegations;
+pub(super) mod recent;
+pub(super) mod revalidate;
+
+use self::ahead::Look;
+use self::recent::LIFE;
 use super::file::File;
 use super::mds::unexpected;
-use super::recent::LIFE;
 use super::{ClientCore, Then};
 use crate::call::OpenFile;
 use crate::error::ClientError;
