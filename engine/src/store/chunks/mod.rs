@@ -112,9 +112,11 @@ impl Chunks {
         if info.is_torn() {
             // The index has only the last torn write. A merged entry has the highest of its sequences.
             let is_exact = merged_entries == 0;
-            let may_be_torn = |t: &&TailEntry| t.sequence == info.torn || !is_exact && t.sequence > info.torn;
-            let torn = info.tail.iter().filter(may_be_torn);
-            self.torn.extend(torn.map(|t| (id, TailEntry { sequence: info.torn, ..*t })));
+            let may_be_torn = info.tail.iter().filter(|t| t.sequence <= info.torn || !is_exact);
+            // An earlier write may be torn or whole. Its blocks claim its own sequence: that replaces the write on no
+            // replica that has it, and still supplies it to one that lacks it.
+            let first_lacked = |t: &TailEntry| info.torn.min(Sequence(t.sequence.0.saturating_add(1)));
+            self.torn.extend(may_be_torn.map(|t| (id, TailEntry { sequence: first_lacked(t), ..*t })));
         }
         let chunk = Chunk { slot, born: true, info, merged_entries, exists, places, ..Chunk::default() };
         self.by_id.insert(id, Box::new(chunk)).map_or(Ok(()), |other| Err(other.slot))
@@ -139,12 +141,12 @@ impl Chunks {
     /// What the index says about the chunk in a slot.
     pub fn entry(&self, owner: Option<ChunkId>) -> Option<IndexEntry> {
         let chunk = self.get(owner?).filter(|c| c.born)?;
-        Some(IndexEntry {
-            chunk: owner?,
-            info: chunk.info.clone(),
-            pages: chunk.exists,
-            places: chunk.places,
-        })
+        let mut info = chunk.info.clone();
+        // Only its full length tells `load` that a tail has merged entries.
+        if chunk.merged_entries > 0 && info.tail.len() < STORED_TAIL {
+            info.tail.resize(STORED_TAIL, info.tail[0]);
+        }
+        Some(IndexEntry { chunk: owner?, info, pages: chunk.exists, places: chunk.places })
     }
 
     /// Removes a chunk, according to a durable record. Returns it without its overlay.
@@ -183,5 +185,77 @@ impl Chunks {
     /// See [`super::Store::may_have_been_deleted`].
     pub fn may_have_been_deleted(&self, id: ChunkId) -> bool {
         self.get(id).map_or(id <= self.highest_deleted, |chunk| chunk.locks.all().any(Lock::deletes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::ChunkInfo;
+    use std::ops::Range;
+
+    const ID: ChunkId = ChunkId(7);
+
+    fn write(sequence: u64, blocks: Range<u32>) -> TailEntry {
+        TailEntry::new(Sequence(sequence), &blocks)
+    }
+
+    fn with_writes(complete: u64, writes: &[TailEntry]) -> Chunks {
+        let mut chunks = Chunks::default();
+        let chunk = chunks.create(ID);
+        (chunk.born, chunk.info) = (true, ChunkInfo { complete: Sequence(complete), ..ChunkInfo::default() });
+        writes.iter().for_each(|write| chunk.add_to_tail(write.sequence, &write.blocks()));
+        chunks
+    }
+
+    /// After a checkpoint and a crash.
+    fn restarted(chunks: &Chunks) -> Chunks {
+        let mut entry = chunks.entry(Some(ID)).unwrap();
+        entry.info.tail = merged_to(&entry.info.tail, STORED_TAIL);
+        let mut loaded = Chunks::default();
+        let slot = loaded.index.take_slot(ID);
+        loaded.index.free_slot(slot);
+        loaded.load(slot, entry).unwrap();
+        loaded
+    }
+
+    #[test]
+    fn a_merged_entry_never_counts_as_one_write() {
+        let writes = [write(3, 100..101), write(4, 200..201), write(5, 0..1), write(9, 8..9)];
+        for (committed, left) in [(3, vec![write(9, 0..9), write(4, 200..201)]), (4, vec![write(9, 0..9)])] {
+            let mut chunks = restarted(&with_writes(1, &writes));
+            chunks.note_committed(ID, Sequence(committed));
+            for _ in 0..2 {
+                chunks = restarted(&chunks);
+                assert_eq!(chunks.holdings(ID).early, [], "blocks 1 to 7 are not of write 9");
+                let mut tail = chunks[ID].info.tail.clone();
+                tail.dedup();
+                assert_eq!(tail, left);
+            }
+            chunks.note_committed(ID, Sequence(9));
+            assert_eq!(restarted(&chunks)[ID].info.tail, []);
+        }
+    }
+
+    #[test]
+    fn a_short_tail_stays_exact() {
+        let writes = [write(5, 0..1), write(9, 8..9)];
+        assert_eq!(restarted(&restarted(&with_writes(1, &writes))).holdings(ID).early, writes);
+    }
+
+    #[test]
+    fn the_blocks_of_a_write_that_may_be_torn_claim_no_later_version() {
+        let writes = [write(6, 0..16), write(9, 32..48)];
+        let mut chunks = with_writes(9, &writes);
+        writes.iter().for_each(|write| chunks.note_torn(ID, *write));
+        // Blocks have at most the version before their torn write.
+        assert_eq!(restarted(&chunks).holdings(ID).torn, [write(7, 0..16), write(9, 32..48)]);
+    }
+
+    #[test]
+    fn a_write_after_the_last_torn_one_is_intact() {
+        let mut chunks = with_writes(9, &[write(6, 0..16), write(9, 32..48)]);
+        chunks.note_torn(ID, write(6, 0..16));
+        assert_eq!(restarted(&chunks).holdings(ID).torn, [write(6, 0..16)]);
     }
 }
