@@ -15,6 +15,7 @@ pub(super) const LEDGER_OP: OpId = OpId(0x04 << 56 | 0x180);
 const MAGIC: [u8; 8] = *b"PSLEDGR1";
 /// 320 KiB in the file, for 1 TiB of chunks of the default size.
 const MAX_BINDINGS: usize = 16_384;
+const REPEATED_BINDINGS: usize = 1024;
 /// The file is replaced whole, so not for each binding.
 const WRITE_EVERY: Duration = Duration::from_secs(1);
 const INVENTORY_PAGE: usize = 4096;
@@ -69,8 +70,14 @@ impl LedgerFile {
     }
 
     pub fn add_bindings(&mut self, bindings: &[Binding]) {
-        self.ledger.bindings.extend_from_slice(bindings);
-        self.is_dirty = true;
+        // Each master repeats the newest ones.
+        let known = self.ledger.bindings.len();
+        for binding in bindings {
+            if !self.ledger.bindings[known.saturating_sub(REPEATED_BINDINGS)..known].contains(binding) {
+                self.ledger.bindings.push(*binding);
+                self.is_dirty = true;
+            }
+        }
     }
 
     /// Writes the file if that is due.

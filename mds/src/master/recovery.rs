@@ -39,11 +39,18 @@ impl Recovery {
         }
     }
 
-    /// Sends the roster to all shards if it has changed, and in any case to one that has just registered. A recovered
-    /// master's roster would pass for a complete one, so it first learns what the shards have recorded.
+    /// Sends the roster to all shards if it has changed, and in any case to one that has just registered, with its newest
+    /// bindings. A recovered master's roster would pass for a complete one, so it first learns what the shards have recorded.
     pub fn tell_roster(&mut self, newcomer: Option<ConnId>, registry: &CsRegistry, cx: &mut Context<'_>) {
         if cx.state.level() < FeatureLevel::L3 || may_serve(cx).is_err() {
             return;
+        }
+        if let Some((conn, (cs, _))) = newcomer.and_then(|conn| Some((conn, registry.shard_at(conn)?))) {
+            let is_here = |binding: &Binding| registry.conn_for(cs, binding.chunk) == Some(conn);
+            let bindings: Vec<Binding> = recovery::newest_bindings(cx.state, cs).filter(is_here).collect();
+            if !bindings.is_empty() {
+                cx.command_cs(conn, &CsCommand::Bindings(bindings));
+            }
         }
         let roster = recovery::roster(cx.state);
         if roster != self.told {

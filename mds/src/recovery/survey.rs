@@ -190,7 +190,9 @@ impl Survey {
         let is_news = |chunk| !open.is_serving || !self.holders(chunk, state, open).is_empty();
         let mut places = self.bindings.range(from..).map(|((file, index), chunk)| (*chunk, *file, *index));
         let lacks = |(chunk, file, index): &(ChunkId, FileId, u32)| {
-            state.lacks_binding(*chunk, *file, *index) && is_news(*chunk) && !on(Sabotage::ForgetBindings)
+            (state.lacks_binding(*chunk, *file, *index) || state.contradicts_binding(*chunk, *file, *index))
+                && is_news(*chunk)
+                && !on(Sabotage::ForgetBindings)
         };
         let bindings: Vec<_> = places.by_ref().take(CHUNKS_PER_STEP).filter(lacks).collect();
         self.pass =
@@ -248,6 +250,7 @@ impl Survey {
             minimum: if set.is_empty() { minimum } else { minimum.min(in_sync) },
             missing: missing.len(),
             lost: open.lost.len(),
+            retired: open.retired.len(),
         })?;
         let lease = holders.iter().map(|(_, held)| held.largest_lease).max().unwrap_or_default();
         let has_data = holders.iter().any(|(_, held)| held.last_sequence > Sequence(0));

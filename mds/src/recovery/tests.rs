@@ -5,12 +5,12 @@ use super::{Backups, Survey, backup};
 use crate::control::{MdsControl, MdsPeer};
 use crate::raft::snapshot::FileReader;
 use crate::state::tests::create;
-use crate::state::{Command, Internal, Op, Placement, RecoveryStep, Reply, State};
+use crate::state::{Command, Internal, Op, Placement, Rebirth, RecoveryStep, Reply, State};
 use proptest::prelude::*;
 use shards::Timestamp;
 use std::time::Duration;
 use wire::cs_api::ChunkReport;
-use wire::mds_api::{FileKind, MdsReply};
+use wire::mds_api::{FileKind, LeaseMode, MdsReply, ReleasedLease};
 use wire::recovery::{Binding, HeldReplica, InventoryPage, Ledger, Roster, change};
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, MdsId, ROOT, Role, Sequence, ShardIndex};
 
@@ -45,6 +45,7 @@ fn verdict(holders: &[(u32, HeldReplica)], others: &[(u32, Testimony)], minimum:
         minimum,
         missing,
         lost,
+        retired: count(Testimony::Lacks),
     })
 }
 
@@ -80,6 +81,7 @@ fn a_missing_server_is_waited_for_only_if_it_alone_may_have_acknowledged_writes(
     let (one, two) = ((1, held(1, 5, 5)), (2, held(1, 5, 5)));
     assert_eq!(current(&[one.clone()], &[(2, Missing)], 1), None);
     assert_eq!(current(&[one.clone()], &[(2, Missing)], 2), Some(vec![1]));
+    assert_eq!(current(&[one.clone()], &[(2, Missing), (3, Lacks)], 2), None, "server 3 was removed");
     assert_eq!(current(&[one.clone()], &[(2, Missing), (3, Missing)], 2), None);
     assert_eq!(current(&[one.clone()], &[(3, Missing)], 1), None, "server 2 has deleted it, so it has moved");
     assert_eq!(current(&[one.clone(), two], &[(3, Missing)], 1), Some(vec![1, 2]));
@@ -209,6 +211,45 @@ fn a_chunk_waits_for_a_server_that_only_the_rosters_know_and_nothing_is_deleted_
     );
     assert_eq!(apply(&mut state, finish()), Reply::Wire(MdsReply::Done));
     assert_eq!(state.strays(CsId(2), &report), [unknown]);
+}
+
+#[test]
+fn a_chunk_that_an_uncommitted_entry_gave_to_another_place_goes_to_its_own_and_outlives_a_close() {
+    let committed = cluster();
+    let (mut state, chunk) = (committed.duplicate(), ChunkId(2));
+    let placements = vec![Placement { index: 1, replicas: vec![CsId(1)] }];
+    ask(&mut state, 1, Op::Allocate { file: FILE, lease: LeaseId(1), first: 1, count: 1, placements });
+    let places = |state: &State| {
+        super::newest_bindings(state, CsId(1)).map(|b| (b.chunk, b.index)).collect::<Vec<_>>()
+    };
+    assert_eq!(places(&state), [(CHUNK, 0), (chunk, 1)]);
+    let addr = "127.0.0.1:2510".parse().unwrap();
+    let rebirth =
+        Rebirth { id: None, addr, raft_addr: addr, now_ms: NOW_MS, copy_time_ms: NOW_MS, random: [0; 16] };
+    state.recover(100, &rebirth, &committed);
+    let first = state.recovery().cloned().unwrap();
+    state.recover(101, &rebirth, &state.duplicate());
+    let again = state.recovery().unwrap();
+    assert_eq!(
+        (again.first_lost_file, again.first_lost_lease),
+        (first.first_lost_file, first.first_lost_lease)
+    );
+
+    let (mut master, replicas) =
+        (Master::default(), vec![held(1, 1, 1), HeldReplica { chunk, ..held(1, 1, 1) }]);
+    master.hear(1, replicas, &[1, 2], vec![Binding { chunk, file: FILE, index: 7 }]);
+    master.hear(2, Vec::new(), &[1, 2], Vec::new());
+    master.work(&mut state);
+    let session = Op::OpenSession { host: "h".into(), mount_point: "/m".into(), nonce: 2 };
+    let Reply::Wire(MdsReply::Session { client, .. }) = ask(&mut state, 0, session) else { panic!() };
+    let open = Op::Open { file: FILE, mode: LeaseMode::Write, reclaim: LeaseId(0) };
+    let Reply::Wire(MdsReply::Opened { lease, .. }) = ask(&mut state, client.0, open) else { panic!() };
+    ask(&mut state, client.0, Op::Release { leases: vec![ReleasedLease::unchanged(FILE, lease)] });
+    assert_eq!(
+        state.chunks_of(FILE, 0).map(|view| (view.chunk, view.index)).collect::<Vec<_>>(),
+        [(CHUNK, 0), (chunk, 7)]
+    );
+    assert_eq!(state.deleting(), 0);
 }
 
 #[test]

@@ -29,6 +29,8 @@ pub(super) struct Evidence<'a> {
     /// How many servers of the whole cluster are missing, and how many are lost.
     pub missing: usize,
     pub lost: usize,
+    /// Servers that were removed before the disaster, perhaps by force and so with replicas that counted.
+    pub retired: usize,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -47,7 +49,7 @@ pub(super) struct Verdict {
 
 /// `None` while a server that has not answered may hold newer data.
 pub(super) fn judge(evidence: &Evidence<'_>) -> Option<Verdict> {
-    let Evidence { holders, testimony, minimum, missing, lost, .. } = *evidence;
+    let Evidence { holders, testimony, minimum, missing, lost, retired, .. } = *evidence;
     let epoch = holders.iter().map(|(_, held)| held.epoch).fold(evidence.epoch, Epoch::max);
     let remembered = holders.iter().find(|(_, held)| held.epoch == epoch && !held.set.is_empty());
     let copied = if epoch == evidence.epoch { evidence.set } else { &[] };
@@ -57,7 +59,7 @@ pub(super) fn judge(evidence: &Evidence<'_>) -> Option<Verdict> {
     // No later set has acknowledged a write unless one of these has adopted its epoch. A learner may have joined.
     let is_witness = |cs| matches!(testimony(cs), Testimony::Holds | Testimony::NeverHeld);
     let is_proven = !set.is_empty() && set.iter().all(|(cs, role)| *role == Role::Stale || is_witness(*cs));
-    if !is_proven && missing > 0 && missing + lost >= minimum {
+    if !is_proven && missing > 0 && missing + lost + retired >= minimum {
         return None;
     }
     let mut is_uncertain = !is_proven && lost >= minimum;

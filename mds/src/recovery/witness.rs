@@ -1,8 +1,8 @@
 //! What the master has the chunk servers record, so that a recovery can learn what its copy of the metadata lacks.
 
 use crate::state::{ChunkView, State};
-use wire::CsId;
-use wire::recovery::Roster;
+use wire::recovery::{Binding, Roster};
+use wire::{ChunkId, CsId};
 
 /// So many servers record each binding, on two hosts if there are two.
 pub(super) const WITNESSES: usize = 3;
@@ -41,4 +41,13 @@ pub fn witnesses(view: &ChunkView, state: &State, is_up: &dyn Fn(CsId) -> bool) 
         chosen.extend(more);
     }
     chosen
+}
+
+/// The bindings of the newest chunks on a server. A master may have died before it sent them, and a server that was away
+/// has missed them.
+pub fn newest_bindings(state: &State, cs: CsId) -> impl Iterator<Item = Binding> + '_ {
+    const IDS: u64 = 1024;
+    let newest = state.chunks_on(cs, ChunkId(state.newest_chunk().0.saturating_sub(IDS)));
+    let views = newest.filter_map(|chunk| state.chunk(chunk)).filter(|view| view.primary().is_some());
+    views.map(|view| Binding { chunk: view.chunk, file: view.file, index: view.index })
 }

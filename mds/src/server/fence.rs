@@ -3,7 +3,6 @@
 //! The recovered servers keep connecting to their addresses. A lost server learns from the handshake that the cluster's
 //! identity has advanced, records that in its directory, and stops for good.
 
-use crate::net::Net;
 use crate::recovery::SUPERSEDED;
 use crate::state::State;
 use shards::service::REMOVED;
@@ -21,13 +20,6 @@ pub(super) fn to_call(state: &State, now_ms: u64) -> impl Iterator<Item = (MdsId
     let lost = state.lost_mds().iter();
     lost.filter(move |(_, addr, since_ms)| now_ms < since_ms + CALL_FOR_MS && is_free(addr))
         .map(|(id, addr, _)| (*id, *addr))
-}
-
-/// A lost server at feature level 1 has no identity to compare, so its handshake succeeds. It is told afterwards.
-pub(super) fn tell_lost(state: &State, net: &Net, io: &mut dyn Io) {
-    for conn in state.lost_mds().iter().filter_map(|(id, ..)| net.line(*id)) {
-        net.send(conn, &wire::hello::refusal(Status::Superseded, Status::Superseded.text()), io);
-    }
 }
 
 #[derive(Default)]

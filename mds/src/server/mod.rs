@@ -255,7 +255,6 @@ impl Server {
         }
         self.leave_if_disk_is_slow();
         self.consensus.tick();
-        fence::tell_lost(&self.state, &self.net, io);
         self.watch_rules(io);
         self.usage.measure(&self.config, &self.log, self.started_at, now);
         let is_stuck = self.is_stuck();
@@ -595,10 +594,6 @@ impl Server {
 
     fn on_frame(&mut self, conn: ConnId, peer: Peer, frame: Frame, io: &mut dyn Io) {
         let outcome = match (frame.head.kind, peer) {
-            (Kind::Refused, Peer::Mds { .. }) if frame.head.status == Status::Superseded => {
-                self.fence.supersede(io);
-                Ok(())
-            }
             (Kind::Raft, Peer::Mds { mds, .. }) => self.on_raft(mds, &frame, io),
             (Kind::Ping, Peer::Mds { mds, .. }) => wire::decode!(MdsLoad, &frame.meta).map(|load| {
                 self.peer_heard = io.now();

@@ -293,6 +293,10 @@ impl State {
             // and may have written more than it has reported.
             if was_writer && let Some(inode) = self.data.inodes.get_mut(*file) {
                 inode.change_extras(|extras| extras.reclaimed = LeaseId(0));
+                // A recovered file may have data behind the size that its copy knew.
+                if self.changes_of(*file) != 0 {
+                    continue;
+                }
                 self.drop_unwritten(*file, effects);
                 // The size that comes with a revoked lease is ignored. A server of 0.1 would keep the chunks.
                 if is_valid && self.level() >= wire::FeatureLevel::L2 {

@@ -51,6 +51,7 @@ impl Recoveries {
             first_lost_file: FileId(4),
             first_lost_chunk: ChunkId(5),
             first_lost_lease: LeaseId(6),
+            first_uncommitted_chunk: ChunkId(15),
             first_new_cs: CsId(7),
             added: vec![CsId(8)],
             retired: vec![CsId(9)],
@@ -75,6 +76,8 @@ pub struct Recovery {
     pub first_lost_file: FileId,
     pub first_lost_chunk: ChunkId,
     pub first_lost_lease: LeaseId,
+    /// Chunks from this one on stem from log entries that may not have been committed.
+    pub first_uncommitted_chunk: ChunkId,
     /// Chunk servers from this number on were created after the recovery.
     pub first_new_cs: CsId,
     /// Chunk servers that joined after the copy was made.
@@ -153,11 +156,17 @@ impl State {
         let known = &committed.data.counters;
         // A fork that was in progress may have been completed.
         let lost_chunks = self.forks().chain(earlier.as_ref().map(|open| open.first_lost_chunk));
+        // A recovery that is repeated before it has served anybody knows no more than the first.
+        let repeated = earlier.as_ref().filter(|open| !open.is_serving);
         let mut open = Recovery {
+            first_uncommitted_chunk: repeated
+                .map_or(ChunkId(known.next_chunk), |open| open.first_uncommitted_chunk),
             copy_time_ms: earlier.as_ref().map_or(copy_time_ms, |open| open.copy_time_ms),
-            first_lost_file: FileId(known.next_file),
+            first_lost_file: repeated.map_or(FileId(known.next_file), |open| open.first_lost_file),
             first_lost_chunk: lost_chunks.fold(ChunkId(known.next_chunk), ChunkId::min),
-            first_lost_lease: LeaseId(known.next_lease),
+            first_lost_lease: earlier
+                .as_ref()
+                .map_or(LeaseId(known.next_lease), |open| open.first_lost_lease),
             is_serving: false,
             ..earlier.unwrap_or_default()
         };
@@ -329,9 +338,33 @@ impl State {
         is_lost && is_newer && file < open.first_lost_file && index < u32::MAX
     }
 
+    /// Whether an entry that was never committed has given this chunk's id to another place.
+    pub fn contradicts_binding(&self, chunk: ChunkId, file: FileId, index: u32) -> bool {
+        let is_uncommitted = self.recovery().is_some_and(|open| chunk >= open.first_uncommitted_chunk);
+        // A chunk that a binding has put in its place has epoch 0.
+        let is_elsewhere = |r: &ChunkRecord| r.epoch > Epoch(0) && (r.file, r.index) != (file, index);
+        is_uncommitted && self.is_waiting(chunk) && self.data.chunks.get(chunk).is_some_and(is_elsewhere)
+    }
+
+    /// Makes a hole of a chunk in all its files.
+    fn unbind(&mut self, chunk: ChunkId, changes: u8) {
+        let Some(index) = self.data.chunks.get(chunk).map(|record| record.index) else { return };
+        for file in self.files_of(chunk) {
+            if let Ok(Body::File { chunks, .. }) = self.inode_mut(file).map(|inode| &mut inode.body) {
+                chunks.remove(index);
+            }
+            self.data.sharers.remove(&(chunk, file));
+            self.note_change(file, changes);
+        }
+        self.forget_chunk(chunk);
+    }
+
     fn bind(&mut self, bindings: &[(ChunkId, FileId, u32)], effects: &mut Vec<Effect>) {
         let mut bound = Vec::new();
         for &(chunk, file, index) in bindings {
+            if self.contradicts_binding(chunk, file, index) {
+                self.unbind(chunk, change::UNCERTAIN);
+            }
             if !self.lacks_binding(chunk, file, index) {
                 continue;
             }
@@ -392,13 +425,7 @@ impl State {
         let files = self.files_of(chunk);
         files.iter().for_each(|file| self.note_change(*file, changes));
         if in_sync == 0 {
-            for file in files {
-                if let Ok(Body::File { chunks, .. }) = self.inode_mut(file).map(|inode| &mut inode.body) {
-                    chunks.remove(record.index);
-                }
-                self.data.sharers.remove(&(chunk, file));
-            }
-            return self.forget_chunk(chunk);
+            return self.unbind(chunk, 0);
         }
         // Of two clients that both held a lease once, only the later one may repeat its writes.
         if let ([file], true) = (&files[..], self.predates_recovery(lease.0))

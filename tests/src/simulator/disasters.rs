@@ -227,8 +227,8 @@ impl Images {
         Ok(())
     }
 
-    /// A server is down until repair has replaced it, or is removed, or misses a few writes.
-    fn move_chunks(&mut self, n: usize) -> Result<(), String> {
+    /// A server is down until repair has replaced it, or is removed, or misses a few writes. True if it was removed.
+    fn move_chunks(&mut self, n: usize) -> Result<bool, String> {
         let kind = self.rng.below(4);
         match kind {
             0 => {
@@ -239,7 +239,7 @@ impl Images {
         }
         self.write(10)?;
         self.cluster.run_for(if kind == 1 { Duration::ZERO } else { OFFLINE })?;
-        self.write(10)
+        self.write(10).map(|()| kind == 0)
     }
 }
 
@@ -256,7 +256,7 @@ pub fn outdated_copy(seed: u64) -> Result<(), String> {
     }
     let servers = images.cluster.cs.len();
     let moved = images.rng.below(servers as u64) as usize;
-    images.move_chunks(moved)?;
+    let is_removed = images.move_chunks(moved)?;
     // The disaster may meet its backfill.
     images.cluster.start(Place::Cs(moved));
     images.cluster.run_for(Duration::from_millis(images.rng.below(1500)))?;
@@ -265,6 +265,8 @@ pub fn outdated_copy(seed: u64) -> Result<(), String> {
 
     let late = (moved + 1 + images.rng.below(servers as u64 - 1) as usize) % servers;
     let (forgets_sets, is_late) = (images.rng.one_in(2), images.rng.one_in(2));
+    // With one server removed and another one missing, chunks rightly wait.
+    let is_late = is_late && !is_removed;
     for n in (0..servers).filter(|n| forgets_sets || is_late && *n == late) {
         if images.cluster.crash(Place::Cs(n), CrashKind::Power) && !(is_late && n == late) {
             images.cluster.start(Place::Cs(n));

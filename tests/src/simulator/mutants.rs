@@ -78,7 +78,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (KeepOlderBlocks, Quick, Scenario(write_above_a_gap_is_forgotten), 3),
     (TrustJournalEnd, Quick, Scenario(journal_loses_its_end), 1),
     (KeepMapsOfClone, Slow, Harsh, 4),
-    (TrustRestoredSets, Quick, Scenario(disasters::outdated_copy), 1),
+    (TrustRestoredSets, Quick, Scenario(disasters::outdated_copy), 12),
     (ForgetBindings, Quick, Scenario(disasters::outdated_copy), 1),
     (ObeyLostQuorum, Quick, Scenario(disasters::outdated_copy), 1),
     (LaneIgnoresRecall, Quick, Scenario(lane_races::permits_are_recalled), 1),
