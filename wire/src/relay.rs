@@ -5,7 +5,7 @@
 //! reached, or is lost later, the relay closes the connection.
 
 use crate::hello::Peer;
-use crate::{CsId, Frame, Kind, Status};
+use crate::{ChunkId, CsId, Frame, Kind, Status};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::net::SocketAddr;
 
@@ -20,7 +20,10 @@ pub struct Relay {
 }
 
 impl Relay {
-    pub fn frame(&self) -> Frame {
-        crate::hello::message(Kind::Relay, Status::Ok, self)
+    /// `chunk` has a replica at the target. For a client that is no administrator, the relay has the master confirm that.
+    pub fn frame(&self, chunk: ChunkId) -> Frame {
+        let mut frame = crate::hello::message(Kind::Relay, Status::Ok, self);
+        frame.head.chunk = chunk;
+        frame
     }
 }

@@ -101,8 +101,8 @@ struct Link {
     addr: SocketAddr,
     cs: CsId,
     machine: Initiator,
-    /// Set if the connection leads to another shard, which is asked to relay it.
-    relay: Option<Relay>,
+    /// Set if the connection leads to another shard, which is asked to relay it for the sake of this chunk.
+    relay: Option<(Relay, ChunkId)>,
     /// The generation of a fencing connection.
     fences: Option<u64>,
     /// Requests may be sent: the other side has proved who it is.
@@ -246,7 +246,7 @@ impl Links {
             |&(cs, addr): &(CsId, SocketAddr)| cs != server.cs && addr.port() != 0 && !self.detours.has(addr);
         let candidates: Vec<_> = replicas.chain(connected).filter(may_relay).collect();
         if let Some(&(_, via)) = candidates.get(tries % candidates.len().max(1)) {
-            let conn = self.open(io, server.cs, server.addr, Some(via));
+            let conn = self.open(io, server.cs, server.addr, Some((via, map.chunk)));
             self.detours.spare_began(server.addr, conn);
         }
     }
@@ -257,16 +257,22 @@ impl Links {
         conn
     }
 
-    fn open(&mut self, io: &mut dyn Io, cs: CsId, addr: SocketAddr, via: Option<SocketAddr>) -> ConnId {
+    fn open(
+        &mut self,
+        io: &mut dyn Io,
+        cs: CsId,
+        addr: SocketAddr,
+        via: Option<(SocketAddr, ChunkId)>,
+    ) -> ConnId {
         self.connects += 1;
         let generation = self.shared.next_generation();
         let fences = self.unfenced.contains(&addr).then_some(generation);
         let Identity { cluster, client, credentials, stamp, .. } = &self.identity;
         let me = Peer::lane(*client, if fences.is_some() { FENCING_LANE } else { self.lane }, generation);
-        let relay = via.map(|_| Relay { cs, addr, client: me });
+        let relay = via.map(|(_, chunk)| (Relay { cs, addr, client: me }, chunk));
         let me = if via.is_some() { Peer::Tool } else { me };
         let (machine, hello) = Initiator::new(credentials.clone(), cluster, me, io.nonce());
-        let conn = io.connect(via.unwrap_or(addr));
+        let conn = io.connect(via.map_or(addr, |(via, _)| via));
         io.send(conn, hello.encode());
         let link = Link {
             addr,
@@ -363,7 +369,7 @@ impl Links {
                 io.send(conn, reply.encode());
                 match link.relay {
                     _ if !link.machine.may_send() => {}
-                    Some(relay) => io.send(conn, relay.frame().into_raw()),
+                    Some((relay, chunk)) => io.send(conn, relay.frame(chunk).into_raw()),
                     None => self.make_ready(io, conn),
                 }
             }

@@ -80,12 +80,6 @@ impl CsShard {
             return self.shut_out(io, conn, why);
         }
         match kind {
-            Kind::Read | Kind::Write | Kind::Discard if rights.is_confined() => {
-                match self.access.permits.check(node, rights, conn, frame, io.now()) {
-                    Some(verdict) => self.carry_out(io, verdict),
-                    None => self.ask_for_permits(io, node),
-                }
-            }
             Kind::Relay
                 if !decode!(Relay, &frame.meta)
                     .is_ok_and(|relay| self.access.roster.is_session_of(node, &relay.client)) =>
@@ -95,6 +89,14 @@ impl CsShard {
                     conn,
                     format!("permission denied: this is no known session of node {node}"),
                 );
+            }
+            Kind::Read | Kind::Write | Kind::Discard | Kind::Relay
+                if rights.is_confined() || kind == Kind::Relay =>
+            {
+                match self.access.permits.check(node, rights, conn, frame, io.now()) {
+                    Some(verdict) => self.carry_out(io, verdict),
+                    None => self.ask_for_permits(io, node),
+                }
             }
             _ => self.request(io, conn, frame),
         }
@@ -112,6 +114,13 @@ impl CsShard {
             // While the request waited, a newer connection of its client may have replaced this one.
             Verdict::Pass(conn, _) if !self.accepted.contains_key(&conn) => {}
             Verdict::Pass(conn, frame) => self.request(io, conn, frame),
+            // As for a target that can't be reached: the client tries another relay.
+            Verdict::Refuse(conn, head, status) if head.kind == Kind::Relay => {
+                tracing::warn!(%status, chunk = head.chunk.0, "relay_without_permit");
+                self.accepted.remove(&conn);
+                self.relays.closed(conn, io);
+                io.close(conn);
+            }
             Verdict::Refuse(conn, head, status) => {
                 io.send(conn, Frame::bare(head.reply(done_kind(head.kind), status)).into_raw());
             }
@@ -235,6 +244,34 @@ mod tests {
     }
 
     #[test]
+    fn a_relay_leads_only_to_a_replica_that_the_master_names() {
+        let [replica, elsewhere] =
+            [20_000, 20_001].map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], port)));
+        let replicas = vec![wire::Replica { cs: CsId(2), addr: replica, role: wire::Role::InSync }];
+        let grant = wire::Grant { replicas, min_replicas: 1 };
+        let permit = Permit { chunk: wire::ChunkId(8), epoch: wire::Epoch(3), grant, write_lease: None };
+        for rights in [TENANT, Rights { read_only: true, ..TENANT }, Rights::of(Roles::CLIENT)] {
+            for (cs, addr, chunk, is_allowed) in [
+                (2, elsewhere, 8, false),
+                (3, replica, 8, false),
+                (2, replica, 9, false),
+                (2, replica, 8, true),
+            ] {
+                let (mut shard, mut io) = shard();
+                let conn = connect(&mut shard, &mut io, 2, rights, Peer::Tool);
+                let frame = Relay { cs: CsId(cs), addr, client: session(10) }.frame(wire::ChunkId(chunk));
+                shard.accepted_frame(&mut io, conn, frame);
+                shard.permits_told(&mut io, 1 << 62, vec![permit.clone()]);
+                assert_eq!(
+                    shard.accepted.contains_key(&conn),
+                    is_allowed,
+                    "CS#{cs} at {addr}, chunk {chunk}"
+                );
+            }
+        }
+    }
+
+    #[test]
     fn only_a_node_with_that_role_is_let_in_as_a_chunk_server() {
         let (mut shard, mut io) = shard();
         let server = Peer::CsShard { cs: CsId(2), shard: wire::ShardIndex(0), generation: 1 };
@@ -263,7 +300,7 @@ mod tests {
         for (node, may_relay) in [(3, false), (2, true)] {
             let conn = connect(&mut shard, &mut io, node, TENANT, Peer::Tool);
             let relay = Relay { cs: CsId(2), addr: ([127, 0, 0, 1], 20_000).into(), client: session(10) };
-            shard.accepted_frame(&mut io, conn, relay.frame());
+            shard.accepted_frame(&mut io, conn, relay.frame(wire::ChunkId(8)));
             assert_eq!(shard.accepted.contains_key(&conn), may_relay);
         }
         let relayed = connect(&mut shard, &mut io, 4, Rights::of(Roles::CS), session(10));

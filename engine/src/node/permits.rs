@@ -8,15 +8,19 @@
 //! - a request is denied only by an answer that was asked for after the request had arrived;
 //! - a node's requests for a chunk are passed on in the order of their arrival;
 //! - epoch, replica set and lease of a request are those that the master knows: made up, they could lock others out
-//!   of the chunk, or make a stale replica its primary.
+//!   of the chunk, or make a stale replica its primary;
+//! - only a chunk's writer can say that a write was acknowledged: a primary that lacks that write stops serving;
+//! - the relay of a client that is no administrator, confined or not, leads to a replica in a permit. A listener of the
+//!   client's own could pass the handshake on, and so get a connection with the rights of this shard's node.
 
 use shards::numbers::ByNumber;
 use shards::sabotage::{Sabotage, on};
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
 use wire::cs_api::{CsRequest, MAX_PERMITS, Permit};
+use wire::relay::Relay;
 use wire::rights::Rights;
-use wire::{ChunkId, DataMeta, Frame, Kind, NodeId, Status};
+use wire::{ChunkId, DataMeta, Frame, Kind, NodeId, Sequence, Status, decode};
 
 const VALID_FOR: Duration = Duration::from_secs(10);
 const RENEW_AFTER: Duration = Duration::from_secs(4);
@@ -62,7 +66,7 @@ struct Question {
     chunks: Vec<ChunkId>,
 }
 
-/// A confined node.
+/// A confined node, or one that has asked for a relay.
 struct Tenant {
     node: NodeId,
     rights: Rights,
@@ -81,7 +85,7 @@ pub(super) struct Permits {
 }
 
 impl Permits {
-    /// Decides on a Read, Write or Discard. `None`: it waits, and [`Permits::next_question`] has to be sent.
+    /// Decides on a Read, Write, Discard or Relay. `None`: it waits, and [`Permits::next_question`] has to be sent.
     pub fn check(
         &mut self,
         node: NodeId,
@@ -90,7 +94,7 @@ impl Permits {
         frame: Frame,
         now: Timestamp,
     ) -> Option<Verdict> {
-        if rights.read_only && frame.head.kind != Kind::Read {
+        if rights.read_only && !matches!(frame.head.kind, Kind::Read | Kind::Relay) {
             return Some(Verdict::Refuse(conn, frame.head, Status::ReadOnly));
         }
         let tenant = self.tenants.entry(node).or_insert_with(|| Tenant::new(node, rights));
@@ -212,10 +216,16 @@ impl Tenant {
         None
     }
 
-    /// Whether a permit covers the request, and the metadata that it gets in place of its own if that has a replica set.
+    /// Whether a permit covers the request, and the metadata that it gets in place of its own if that claims too much.
     fn judge(&mut self, frame: &Frame, now: Timestamp) -> Result<Option<DataMeta>, Status> {
         let held = self.permits.get_mut(&frame.head.chunk).filter(|held| held.is_valid(now));
         let Held { permit, is_used, .. } = held.ok_or(Status::Denied)?;
+        if frame.head.kind == Kind::Relay {
+            let Relay { cs, addr, .. } = decode!(Relay, &frame.meta).map_err(|_| Status::BadRequest)?;
+            let is_named =
+                permit.grant.replicas.iter().any(|replica| (replica.cs, replica.addr) == (cs, addr));
+            return if is_named { Ok(None) } else { Err(Status::Denied) };
+        }
         if frame.head.epoch != permit.epoch {
             return Err(Status::OldEpoch);
         }
@@ -227,11 +237,14 @@ impl Tenant {
             }
         }
         *is_used = true;
-        if !has_grant {
+        let claimed = wire::data::sequence_in(&frame.meta);
+        let is_writer = permit.write_lease.is_some_and(|held| held.0 != 0);
+        let sequence = if is_writer { claimed } else { Sequence(0) };
+        if !has_grant && sequence == claimed {
             return Ok(None);
         }
         let meta = DataMeta::decode(&frame.meta).map_err(|_| Status::BadRequest)?;
-        Ok(Some(DataMeta { grant: Some(permit.grant.clone()), ..meta }))
+        Ok(Some(DataMeta { grant: has_grant.then(|| permit.grant.clone()), sequence, ..meta }))
     }
 }
 
@@ -344,6 +357,18 @@ mod tests {
             panic!("refused")
         };
         assert_eq!(DataMeta::decode(&passed.meta).unwrap().grant, Some(grant(1)));
+    }
+
+    #[test]
+    fn only_the_writer_of_a_chunk_can_claim_that_a_write_was_acknowledged() {
+        for (write_lease, expected) in [(None, 0), (Some(0), 0), (Some(9), u64::MAX)] {
+            let claim = DataMeta { lease: LeaseId(9), sequence: Sequence(u64::MAX), ..DataMeta::default() };
+            let frame = Frame { meta: claim.encode(), ..request(Kind::Read, 1, 3, 9) };
+            let Verdict::Pass(_, passed) = Bench::default().decide(frame, &[permit(1, write_lease)]) else {
+                panic!("refused")
+            };
+            assert_eq!(DataMeta::decode(&passed.meta).unwrap().sequence.0, expected, "{write_lease:?}");
+        }
     }
 
     #[test]

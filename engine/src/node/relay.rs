@@ -159,7 +159,14 @@ mod tests {
 
     fn ask(relays: &mut Relays, io: &mut TestIo, conn: ConnId, client: Peer) {
         let relay = Relay { cs: CsId(2), addr: ([127, 0, 0, 1], 20_000).into(), client };
-        relays.open(conn, None, &relay.frame(), &CsShardConfig::for_test(), &Rules::default(), io);
+        relays.open(
+            conn,
+            None,
+            &relay.frame(wire::ChunkId(8)),
+            &CsShardConfig::for_test(),
+            &Rules::default(),
+            io,
+        );
     }
 
     fn last_sent(io: &mut TestIo) -> (ConnId, Frame) {

@@ -108,6 +108,12 @@ impl Sender {
         if let MdsReply::Fs(fs) = &mut reply {
             (fs.total_bytes, fs.used_bytes, fs.files, fs.chunks) = (fs.free_bytes, 0, 0, 0);
         }
+        // The state names the file by its path from the cluster's root.
+        if let MdsReply::Failed { status: Status::NotDirectory, detail, .. } = &mut reply
+            && detail.starts_with('/')
+        {
+            *detail = "the file is not a directory".into();
+        }
         Some(reply)
     }
 }
@@ -128,6 +134,13 @@ impl Caller {
             let has = rights.roles;
             let why =
                 format!("permission denied: node {node} has the role '{has}', and '{name}' needs '{needed}'");
+            return refuse(Status::Denied, why);
+        }
+        // The state would take it for an administrator, and never revoke its leases.
+        if demand.roles == Roles::CLIENT && state.has_forgotten(node) {
+            let why = format!(
+                "permission denied: node {node} is newer than the recovered metadata: run 'auth-node' on its host, and mount again"
+            );
             return refuse(Status::Denied, why);
         }
         if demand.writes && rights.read_only {

@@ -60,15 +60,19 @@ pub fn refuse(registry: &CsRegistry, events: &mut Events, asker: Asker, file: Fi
     let from = cx.net.addr_of(asker.conn).map_or_else(|| "?".into(), |a| a.ip().to_string());
     let may_complain = events.may_log("allocations", COMPLAIN_AGAIN, now);
     // Finding the path takes long in large directories.
-    let path = if may_complain { cx.state.path_of(file) } else { format!("file {file}") };
-    let message = format!(
-        "Failed to allocate {wanted} replicas for {path} by request from {from}: {available} out of {registered} \
+    let path = may_complain.then(|| cx.state.path_of(file));
+    let message = |path: &str| {
+        format!(
+            "Failed to allocate {wanted} replicas for {path} by request from {from}: {available} out of {registered} \
              chunk servers are available"
-    );
+        )
+    };
     // The administrator has to know whether servers are full or missing.
     let status = if active >= usize::from(policy.minimum) { Status::NoSpace } else { Status::TooFewServers };
-    if may_complain {
-        cx.log_event("MDS", Severity::Warn, message.clone());
+    if let Some(path) = &path {
+        cx.log_event("MDS", Severity::Warn, message(path));
     }
-    cx.refuse(asker, status, message);
+    // The path begins above the root of a node with a subtree.
+    let path = path.filter(|_| cx.net.sender(asker.conn).subtree().is_none());
+    cx.refuse(asker, status, message(&path.unwrap_or_else(|| format!("file {file}"))));
 }

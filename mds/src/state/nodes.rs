@@ -108,6 +108,12 @@ impl State {
         self.data.small.membership.iter_mut().for_each(|membership| membership.next_node += count);
     }
 
+    /// Whether the node has one of the numbers that a recovery has skipped: it joined after the state's copy was made.
+    pub fn has_forgotten(&self, node: NodeId) -> bool {
+        let is_skipped = |m: &Membership| node.0 < m.next_node && !m.nodes.contains_key(&node);
+        node != KEYLESS && self.data.small.membership.as_ref().is_some_and(is_skipped)
+    }
+
     /// Nodes have shown certificates of this generation.
     pub(super) fn note_renewed(&mut self, generation: u32, nodes: &[NodeId]) {
         if let Some(membership) = self.data.small.membership.as_mut().filter(|m| m.generation == generation) {

@@ -131,10 +131,10 @@ impl MdsRequest {
             R::NewCs { .. } => Demand::of(Roles::CS),
             R::AddMds { .. } => Demand::of(Roles::MDS),
             R::ClusterStat | R::ListServices | R::GetConfig | R::GetLicense | R::Versions | R::Health
-            | R::RemovalStat { .. } | R::MayRemoveCs { .. } | R::MayRemoveMds { .. } => Demand::of(STATUS),
+            | R::RemovalStat { .. } | R::MayRemoveMds { .. } => Demand::of(STATUS),
 
             // These name files anywhere in the cluster.
-            R::Events { .. } | R::ListChunks { .. } | R::Explain { .. } => Demand::of(ADMIN),
+            R::Events { .. } | R::ListChunks { .. } | R::Explain { .. } | R::MayRemoveCs { .. } => Demand::of(ADMIN),
             R::ReportBadReplica { .. } | R::RemoveMds { .. } | R::SetConfig { .. } | R::RemoveCs { .. }
             | R::CancelRemoval { .. } | R::SetPassword(_) | R::ChangeKey(_) | R::NewAuthority | R::ListNodes
             | R::TakeOut { .. } | R::LoadLicense { .. } | R::Finalize { .. } => Demand::of(ADMIN),

@@ -114,7 +114,11 @@ impl Bench {
     }
 
     fn at(level: FeatureLevel) -> Bench {
-        let (mut world, key) = (World::new(1), Credentials::for_test(1, 1));
+        Bench::founded_by(1, level)
+    }
+
+    fn founded_by(node: u32, level: FeatureLevel) -> Bench {
+        let (mut world, key) = (World::new(1), Credentials::for_test(1, node));
         let (host, peer) = (world.add_host("mds", MDS.ip()), MdsPeer::at(MdsId(1), MDS).unwrap());
         let mut control = MdsControl::first_quorum("pcs1", "00".repeat(16), peer.id, &[peer]);
         control.journal_bytes = 4 << 20;
@@ -325,7 +329,7 @@ const OF_READER: &str = "open_session keep_alive close_session lookup get_attr r
     release map refresh stat_fs resolve resolve_from file_chunks revoke_stat share renew unreachable";
 const OF_WRITER: &str = "set_attr create unlink rename set_xattr remove_xattr open extend allocate set_policy revoke \
     clone settle end_away delegate enter set_policy_below";
-const OF_SERVER: &str = "cluster_stat list_services get_config get_license versions removal_stat may_remove_cs \
+const OF_SERVER: &str = "cluster_stat list_services get_config get_license versions removal_stat \
     may_remove_mds renew health";
 
 /// The golden files have a sample of every request.
@@ -517,6 +521,50 @@ fn permits_and_leases_end_when_a_file_leaves_the_subtree() {
         let found = [b.status(line, MdsRequest::GetAttr { file }), b.status(line, refresh)];
         assert_eq!(found, if is_seen { [Status::Ok; 2] } else { [Status::NotFound, Status::UnknownChunk] });
     }
+}
+
+#[test]
+fn a_refusal_names_nothing_above_the_subtree() {
+    let mut b = Bench::new();
+    let own = b.mkdir(ROOT, "secret");
+    let key = b.node(client_of(own, false));
+    let Client { line, id } = b.client(&key);
+    let MdsReply::Created { attr, lease: Some(lease), .. } =
+        b.ask(line, create(id, ROOT, "f", FileKind::File))
+    else {
+        panic!()
+    };
+    let list = MdsRequest::ReadDir { directory: attr.file, after: String::new(), limit: 9 };
+    let allocate = MdsRequest::Allocate { client: id, file: attr.file, lease, first: 0, count: 1 };
+    let refusals = [(line, allocate), (line, list.clone()), (b.admin, list)].map(|(line, request)| {
+        let MdsReply::Failed { status, detail, .. } = b.ask(line, request) else { panic!("not refused") };
+        (status, detail.contains("secret"))
+    });
+    assert_eq!(
+        refusals,
+        [(Status::TooFewServers, false), (Status::NotDirectory, false), (Status::NotDirectory, true)]
+    );
+}
+
+/// The numbers below the founder's are skipped, like those of nodes that are newer than a restored backup.
+#[test]
+fn a_limited_node_that_is_not_listed_is_told_to_join_again() {
+    let mut b = Bench::founded_by(100, FeatureLevel::NEWEST);
+    let open = MdsRequest::OpenSession { host: "h".into(), mount_point: String::new(), nonce: 1 };
+    let unlisted = |rights| Credentials::for_test_with(1, 77, rights);
+    let rights = client_of(ROOT, true);
+    let line = b.connect(&unlisted(rights), Peer::Tool).unwrap();
+    let reply = b.ask(line, open.clone());
+    assert!(
+        matches!(&reply, MdsReply::Failed { status: Status::Denied, detail, .. } if detail.contains("auth-node")),
+        "{reply:?}"
+    );
+    let token = b.token(rights, 0);
+    let key = b.join_as(Some(&token), "host", [8; 32]).unwrap();
+    b.client(&key);
+    // The state is right about an administrator, who may be the only one left.
+    let line = b.connect(&unlisted(Rights::ALL), Peer::Tool).unwrap();
+    assert_eq!(b.status(line, open), Status::Ok);
 }
 
 #[test]
