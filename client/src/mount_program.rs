@@ -7,7 +7,7 @@
 //!
 //! Called `mount.fuse.pstorage` it is the helper of mount(8) for lines of `/etc/fstab`.
 
-use crate::fuse::{self, MountOptions, MountPoint};
+use crate::fuse::{self, MountExtras, MountOptions, MountPoint};
 use crate::mount_helper::{self, Words};
 use crate::{CacheConfig, Call, ClientConfig, ClientError, Cluster};
 use clap::Parser;
@@ -104,7 +104,7 @@ pub fn main() -> ExitCode {
     }
     let args = Args::parse_from(&words);
     match parse_options(&args) {
-        Ok(options) if options.remount => {
+        Ok((options, _)) if options.remount => {
             return remount(&args.dir, &options).map_or_else(|why| fail(&why), |()| ExitCode::SUCCESS);
         }
         Ok(_) => {}
@@ -152,7 +152,7 @@ fn open_default_log(cluster: &str, at: &Path) -> Option<File> {
 
 /// Starts the daemon with the same arguments and waits for its result.
 fn start_daemon(args: &Args, words: &[OsString]) -> Result<(), String> {
-    let options = parse_options(args)?;
+    let (options, _) = parse_options(args)?;
     let at = check_mount_point(&args.dir, &options)?;
     let log = if options.log.is_none() { open_default_log(&args.cluster, &at) } else { None };
     let program = std::env::current_exe().map_err(|e| format!("can't find my own program file: {e}"))?;
@@ -201,7 +201,7 @@ fn run(args: &Args) -> Result<(), String> {
     }
     // When memory runs out, others should end first, as with the servers. Without root rights this changes nothing.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-800");
-    let mut options = parse_options(args)?;
+    let (mut options, extras) = parse_options(args)?;
     shards::service::start_log(options.log.as_deref(), options.log_level.unwrap_or("info"))?;
     let dir = check_mount_point(&args.dir, &options)?;
     // Locked while the cluster is being mounted: a signal finds nothing mounted, or a complete mount.
@@ -220,7 +220,7 @@ fn run(args: &Args) -> Result<(), String> {
     config.cache = options.cache.clone();
     let (lost, lost_files) = channel::<FileId>();
     let tell_lost = Box::new(move |file| lost.send(file).unwrap_or_default());
-    let root = find_root(&config, options.subdirectory.as_deref().unwrap_or(""))?;
+    let root = find_root(&config, extras.subdirectory.as_deref().unwrap_or(""))?;
     let cluster =
         Cluster::connect_with(config.clone(), move |core| core.on_lease_lost(tell_lost).with_root(root));
     let cluster = cluster.map_err(|e| explain(&config, &e))?;
@@ -230,7 +230,7 @@ fn run(args: &Args) -> Result<(), String> {
     }
     let session = {
         let mut mounted = mounted.lock().expect("no panic under this lock");
-        let session = fuse::mount(&cluster, &args.cluster, &dir, &options)
+        let session = fuse::mount_with(&cluster, &args.cluster, &dir, &options, &extras)
             .map_err(|e| fuse::explain_mount_error(&e, &dir))?;
         *mounted = Some((cluster.clone(), session.place.clone()));
         session
@@ -322,12 +322,12 @@ fn unmount_on_signal(dir: &Path, mounted: &Mutex<Option<(Cluster, MountPoint)>>)
     std::process::exit(1);
 }
 
-fn parse_options(args: &Args) -> Result<MountOptions, String> {
-    let mut options = MountOptions::default();
+fn parse_options(args: &Args) -> Result<(MountOptions, MountExtras), String> {
+    let (mut options, mut extras) = (MountOptions::default(), MountExtras::default());
     for words in &args.options {
-        options.add(words)?;
+        options.add_with(words, &mut extras)?;
     }
-    options.subdirectory = args.subdir.clone().or(options.subdirectory);
+    extras.subdirectory = args.subdir.clone().or(extras.subdirectory);
     options.log = args.log.clone().or(options.log);
     options.cache_file = args.cache.clone().or(options.cache_file);
     options.cache_mb = args.cache_mb.or(options.cache_mb);
@@ -356,7 +356,7 @@ fn parse_options(args: &Args) -> Result<MountOptions, String> {
         let bits = u32::from_str_radix(mode, 8).ok().filter(|m| *m <= 0o7777);
         overrides.mode = Some(bits.ok_or(format!("-m {mode}: octal permission bits expected, such as 644"))?);
     }
-    Ok(options)
+    Ok((options, extras))
 }
 
 /// Makes the cache file with all its space, or takes an existing one. It is locked against other mounts, and readable

@@ -45,7 +45,7 @@ mod threads;
 mod xattr;
 
 pub use filesystem::{negotiate, open_flags};
-pub use options::{MountOptions, cache_mb, subdirectory};
+pub use options::{MountExtras, MountOptions, cache_mb, subdirectory};
 pub use pages::KernelPages;
 
 use crate::cluster::Cluster;
@@ -125,10 +125,21 @@ impl Mounted {
 
 /// Mounts the cluster at `dir`, an absolute path without links.
 pub fn mount(cluster: &Cluster, name: &str, dir: &Path, options: &MountOptions) -> io::Result<Mounted> {
-    let lanes = cluster.lanes(options.lane_count()).map_err(io::Error::other)?;
+    mount_with(cluster, name, dir, options, &MountExtras::default())
+}
+
+/// [`mount`] with further options.
+pub fn mount_with(
+    cluster: &Cluster,
+    name: &str,
+    dir: &Path,
+    options: &MountOptions,
+    extras: &MountExtras,
+) -> io::Result<Mounted> {
+    let lanes = cluster.lanes(extras.lane_count(options)).map_err(io::Error::other)?;
     let can_expire = Arc::new(AtomicBool::new(false));
     let greeter = Greeter { can_expire: can_expire.clone() };
-    let source = format!("pstorage://{name}{}", options.subdirectory.as_deref().unwrap_or(""));
+    let source = format!("pstorage://{name}{}", extras.subdirectory.as_deref().unwrap_or(""));
     let session = Session::new(greeter, dir, &config(&source, options))?;
     let info = info::Info::new(options.cache.as_ref().map(|c| c.path.clone()));
     let pages = KernelPages::new(session.notifier());

@@ -8,12 +8,11 @@ use nix::mount::MsFlags;
 use shards::input;
 use std::path::PathBuf;
 
+/// Programs build this with struct literals, so its fields are fixed: further options belong in [`MountExtras`].
 #[derive(Clone, Debug, Default)]
 pub struct MountOptions {
     pub mount_options: Vec<MountOption>,
     pub overrides: Overrides,
-    /// `subdir=PATH`, `--subdir PATH`: the directory of the cluster that is mounted.
-    pub subdirectory: Option<String>,
     /// Mount over a directory that is not empty.
     pub nonempty: bool,
     /// Change the options of an existing mount.
@@ -24,8 +23,6 @@ pub struct MountOptions {
     pub timeout_s: Option<u64>,
     /// `slow=MS`: requests that take longer are logged.
     pub slow_request_ms: Option<u64>,
-    /// `lanes=N`: threads that serve the kernel; see [`MountOptions::lane_count`].
-    pub lanes: Option<usize>,
     /// `log=FILE`, `-l FILE`.
     pub log: Option<PathBuf>,
     /// `loglevel=LEVEL`: how much the log says.
@@ -36,6 +33,26 @@ pub struct MountOptions {
     pub cache: Option<CacheConfig>,
     /// `metrics=IP:PORT,metrics_open`
     pub metrics: ::metrics::Options,
+}
+
+/// The options that only [`super::mount_with`] takes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MountExtras {
+    /// `subdir=PATH`, `--subdir PATH`: the directory of the cluster that is mounted. It only names the mount's source;
+    /// [`crate::ClientCore::with_root`] confines the client to it.
+    pub subdirectory: Option<String>,
+    /// `lanes=N`: threads that serve the kernel; see [`MountExtras::lane_count`].
+    pub lanes: Option<usize>,
+}
+
+impl MountExtras {
+    /// By default a lane for every eight cores, and at most four: each request wakes all idle lanes, and the cores
+    /// belong to virtual machines. With a read cache, one: the control node does all reads and writes then.
+    pub fn lane_count(&self, options: &MountOptions) -> usize {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        self.lanes.unwrap_or(if options.cache.is_some() { 1 } else { (cores / 8).clamp(1, 4) })
+    }
 }
 
 const KNOWN: &str = "ro, rw, dev, nodev, suid, nosuid, exec, noexec, atime, noatime, sync, async, dirsync, \
@@ -61,8 +78,18 @@ static FLAGS: [(&str, MountOption, MsFlags, bool); 14] = [
 ];
 
 impl MountOptions {
-    /// Adds the options of one `-o`.
+    /// Adds the options of one `-o`, and refuses those of [`MountExtras`].
     pub fn add(&mut self, words: &str) -> Result<(), String> {
+        let mut extras = MountExtras::default();
+        self.add_with(words, &mut extras)?;
+        if extras != MountExtras::default() {
+            return Err(format!("-o {words}: subdir and lanes need MountOptions::add_with"));
+        }
+        Ok(())
+    }
+
+    /// Adds the options of one `-o`, each here or to `extras`.
+    pub fn add_with(&mut self, words: &str, extras: &mut MountExtras) -> Result<(), String> {
         for word in words.split(',').map(input::trim).filter(|w| !w.is_empty()) {
             let expected = |what: &str| format!("-o {word}: {what} expected");
             let named = |why: String| format!("-o {word}: {why}");
@@ -89,9 +116,9 @@ impl MountOptions {
                 (_, Some(("lanes", count))) => {
                     let count =
                         input::trim(count).parse().ok().filter(|count| (1..=MAX_LANES).contains(count));
-                    self.lanes = Some(count.ok_or_else(|| expected("a number from 1 to 16"))?);
+                    extras.lanes = Some(count.ok_or_else(|| expected("a number from 1 to 16"))?);
                 }
-                (_, Some(("subdir", path))) => self.subdirectory = Some(subdirectory(path).map_err(named)?),
+                (_, Some(("subdir", path))) => extras.subdirectory = Some(subdirectory(path).map_err(named)?),
                 (_, Some(("log", file))) => self.log = Some(file.into()),
                 (_, Some(("loglevel", said))) => {
                     let level = ["error", "warn", "info", "debug"]
@@ -146,13 +173,6 @@ impl MountOptions {
         flags
     }
 
-    /// By default a lane for every eight cores, and at most four: each request wakes all idle lanes, and the cores
-    /// belong to virtual machines. With a read cache, one: the control node does all reads and writes then.
-    pub fn lane_count(&self) -> usize {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        self.lanes.unwrap_or(if self.cache.is_some() { 1 } else { (cores / 8).clamp(1, 4) })
-    }
-
     /// `-o sync`, `-o dirsync`.
     pub fn syncs_names(&self) -> bool {
         self.remount_flags().intersects(MsFlags::MS_SYNCHRONOUS | MsFlags::MS_DIRSYNC)
@@ -205,11 +225,16 @@ mod tests {
         for bad in ["lanes=0", "lanes=17", "lanes=x"] {
             assert!(options.add(bad).unwrap_err().contains("1 to 16"), "{bad}");
         }
-        options.add("lanes=16").unwrap();
-        assert_eq!(options.lane_count(), 16);
-        options.add("subdir=VMs//a/./").unwrap();
-        assert_eq!(options.subdirectory.as_deref(), Some("/VMs/a"));
-        assert!(options.add("subdir=/a/..").is_err() && options.add("subdir=").is_err());
+        let mut extras = MountExtras::default();
+        options.add_with("lanes=16,subdir=VMs//a/./", &mut extras).unwrap();
+        assert_eq!(extras.lane_count(&options), 16);
+        assert_eq!(extras.subdirectory.as_deref(), Some("/VMs/a"));
+        for bad in ["subdir=/a/..", "subdir="] {
+            assert!(options.add_with(bad, &mut extras).is_err(), "{bad}");
+        }
+        for extra in ["lanes=2", "subdir=/a"] {
+            assert!(options.add(extra).unwrap_err().contains("add_with"), "{extra}");
+        }
         options.add("loglevel=debug").unwrap();
         assert_eq!(options.log_level, Some("debug"));
         assert!(options.add("loglevel=loud").unwrap_err().contains("warn, info"));
@@ -218,6 +243,26 @@ mod tests {
         options.add("metrics_open").unwrap();
         assert!(options.metrics.check().is_ok());
         assert!(options.add("metrics=host").unwrap_err().contains("IP:PORT"));
+    }
+
+    #[test]
+    fn a_complete_literal_of_release_0_2_compiles() {
+        let options = MountOptions {
+            mount_options: Vec::new(),
+            overrides: Overrides::default(),
+            nonempty: false,
+            remount: false,
+            only_owner: false,
+            timeout_s: None,
+            slow_request_ms: None,
+            log: None,
+            log_level: None,
+            cache_file: None,
+            cache_mb: None,
+            cache: Some(CacheConfig::new("/ssd/c", 64 << 20)),
+            metrics: ::metrics::Options { metrics: None, metrics_open: false },
+        };
+        assert_eq!(MountExtras::default().lane_count(&options), 1);
     }
 
     #[test]
