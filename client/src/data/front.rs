@@ -63,6 +63,11 @@ impl<'a> Queue<'a> {
         self.submit_op(tag, Ok(Op { handle, request, how, is_device: false }));
     }
 
+    /// Whether the lane's permit shows a committed size of at least `end`. If not, a write up to there may extend the file.
+    pub(crate) fn is_known_to_reach(&mut self, handle: Handle, end: u64) -> bool {
+        self.host.lane().is_known_to_reach(handle, end)
+    }
+
     fn submit_op(&mut self, tag: u64, op: crate::Result<Op>) {
         self.host.lane().submit(self.io, self.port, tag, op);
         self.host.deliver(self.io);

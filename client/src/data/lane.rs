@@ -14,7 +14,7 @@ use super::links::{Identity, Links};
 use super::permit::{Claim, Permit, Shared, Terms, Writer};
 use super::request::{Completion, Op, Outcome, Request, Ticket, ToControl, ToLane};
 use super::route::Router;
-use crate::call::Stats;
+use crate::call::{Handle, Stats};
 use crate::config::{ClientConfig, TICK};
 use crate::core::traces::{PartTrace, TELL_EVERY, WAITS_LONG};
 use crate::error::{ClientError, Result};
@@ -192,7 +192,7 @@ impl Lane {
             Err(why) => return self.complete(port, tag, Err(why)),
         };
         // Completed writes are durable, and under a permit no write of this client has completed that is not.
-        if matches!(op.request, Request::Flush) && self.permit(&op).is_some() {
+        if matches!(op.request, Request::Flush) && self.permit(op.handle).is_some() {
             self.stats.fsyncs += 1;
             return self.complete(port, tag, Ok(Outcome::Done));
         }
@@ -231,8 +231,12 @@ impl Lane {
         Ticket { lane: self.number, request }
     }
 
-    fn permit(&self, op: &Op) -> Option<&Lent> {
-        self.permits.get(&op.handle.file).filter(|lent| lent.terms.handle == op.handle && lent.terms.hold())
+    fn permit(&self, handle: Handle) -> Option<&Lent> {
+        self.permits.get(&handle.file).filter(|lent| lent.terms.handle == handle && lent.terms.hold())
+    }
+
+    pub(super) fn is_known_to_reach(&self, handle: Handle, end: u64) -> bool {
+        self.permit(handle).is_some_and(|lent| end <= lent.size)
     }
 
     /// Decides whether this lane begins a request, and claims the blocks of a write.
@@ -247,7 +251,7 @@ impl Lane {
         if len == 0 || len > MAX_IO_BYTES as u64 || !(offset | len).is_multiple_of(BLOCK) {
             return Err(Unfit::Otherwise);
         }
-        let lent = self.permit(op).ok_or(Unfit::NoPermit)?;
+        let lent = self.permit(op.handle).ok_or(Unfit::NoPermit)?;
         let index = offset / lent.terms.chunk_bytes;
         if (bytes.end - 1) / lent.terms.chunk_bytes != index
             || op.how.drops_privileges && lent.terms.has_privileges

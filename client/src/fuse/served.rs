@@ -157,6 +157,10 @@ impl Served {
             self.peers.wait_for_turn(head.unique);
             self.fs.write(by(file, handle), offset, data, how, appends, self.device.reply_to(head));
         } else {
+            // The kernel sends a large write in parts, and the size must not pass one that the control node has not seen.
+            if !queue.is_known_to_reach(by(file, handle), offset.saturating_add(u64::from(len))) {
+                self.peers.wait_for_turn(head.unique);
+            }
             self.submitted.insert(head.unique, Submitted { file, asker: Some(head.pid), len });
             queue.submit_to_file(by(file, handle), head.unique, Request::Write { offset, data }, how);
         }
