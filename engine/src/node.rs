@@ -40,7 +40,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use wire::auth::{Certificate, Credentials, Member};
 use wire::cs_api::{CsRequest, Load, Space};
-use wire::hello::{Acceptor, GREETING_TIMEOUT, HandshakeFailed, Initiator, Peer, Rules, Step, refusal};
+use wire::dialer::{Callee, Caller, Dialer};
+use wire::hello::{Acceptor, GREETING_TIMEOUT, HandshakeFailed, Peer, Rules, Step, refusal};
 use wire::mds_api::Severity;
 use wire::rights::Rights;
 use wire::{ChunkId, CsId, FeatureLevel, Frame, Kind, NodeId, ShardIndex, Status, encode};
@@ -176,27 +177,35 @@ impl Accepted {
 /// A connection to another shard.
 #[derive(Default)]
 struct Link {
-    conn: Option<ConnId>,
-    /// The node at the other end, as its handshake proved.
-    member: Option<Member>,
-    greeting: Option<Initiator>,
-    ready: bool,
+    dialer: Option<Dialer>,
     waiting: Vec<Frame>,
-    last_heard: Timestamp,
-    last_ping: Timestamp,
     retry_at: Timestamp,
     was_down: bool,
     /// It fell silent. Until this time it is tried in the background, and nothing waits for it.
     silent_until: Timestamp,
 }
 
+impl Link {
+    fn conn(&self) -> Option<ConnId> {
+        self.dialer.as_ref().map(Dialer::conn)
+    }
+
+    fn is_open(&self) -> bool {
+        self.dialer.as_ref().is_some_and(Dialer::is_open)
+    }
+
+    /// The node at the other end, as its handshake proved.
+    fn member(&self) -> Option<&Member> {
+        self.dialer.as_ref().filter(|dialer| dialer.is_open())?.member()
+    }
+}
+
 /// The session with the master.
 #[derive(Default)]
 struct Session {
-    conn: Option<ConnId>,
-    /// Where `conn` leads.
+    dialer: Option<Dialer>,
+    /// Where `dialer` leads.
     addr: Option<SocketAddr>,
-    greeting: Option<Initiator>,
     registered: bool,
     /// Metadata servers as the master last named them; empty before it did.
     servers: Vec<SocketAddr>,
@@ -208,7 +217,6 @@ struct Session {
     refusals: u32,
     retry_at: Timestamp,
     last_heartbeat: Timestamp,
-    last_heard: Timestamp,
     next_request: u64,
     /// Unanswered, by request id.
     pending: BTreeMap<u64, CsRequest>,
@@ -228,6 +236,12 @@ struct Session {
     inventory_for: Option<ConnId>,
     /// When to try again to save a renewed certificate.
     renew_at: Timestamp,
+}
+
+impl Session {
+    fn conn(&self) -> Option<ConnId> {
+        self.dialer.as_ref().map(Dialer::conn)
+    }
 }
 
 pub struct CsShard {
@@ -428,12 +442,10 @@ impl CsShard {
         Peer::CsShard { cs: self.config.cs, shard: self.config.shard, generation: self.generation }
     }
 
-    fn greet(&mut self, io: &mut dyn Io, conn: ConnId) -> Initiator {
-        let me = self.me();
-        let (greeting, hello) =
-            Initiator::new(self.config.credentials.clone(), &self.config.cluster, me, io.nonce());
-        io.send(conn, hello.encode());
-        greeting.stamped(self.rules.stamp)
+    fn dial(&mut self, io: &mut dyn Io, addr: SocketAddr, callee: Callee) -> Dialer {
+        let peer = self.me();
+        let CsShardConfig { credentials, cluster, .. } = &self.config;
+        Dialer::dial(io, addr, Caller { credentials, cluster, stamp: self.rules.stamp, peer }, callee)
     }
 
     /// Applies new rules, to open connections too.
@@ -492,15 +504,15 @@ impl CsShard {
             }
             io.close(conn);
         }
-        let is_outside = |link: &Link| !self.is_admitted(link.member.as_ref());
+        let is_outside = |link: &Link| !self.is_admitted(link.member());
         let outside: Vec<SocketAddr> =
             self.links.iter().filter(|(_, link)| is_outside(link)).map(|(addr, _)| *addr).collect();
         for addr in outside {
-            let Some(Link { conn: Some(conn), member, .. }) = self.links.get(&addr) else { continue };
-            if self.rules.admit(member.as_ref()).is_ok() {
+            let Some(Link { dialer: Some(dialer), .. }) = self.links.get(&addr) else { continue };
+            if self.rules.admit(dialer.member()).is_ok() {
                 self.reconnect(io, addr); // It may have the new keys too.
             } else {
-                io.close(*conn);
+                io.close(dialer.conn());
                 self.link_lost(io, addr, "its node was revoked");
             }
         }
@@ -719,7 +731,7 @@ impl CsShard {
         self.accepted.remove(&conn);
         self.relays.closed(conn, io);
         self.early.iter_mut().for_each(|early| early.retain(|(from, _)| *from != conn));
-        if self.session.conn == Some(conn) {
+        if self.session.conn() == Some(conn) {
             self.session_lost(io, why);
         } else if let Some(addr) = self.link_of.get(&conn).copied() {
             self.link_lost(io, addr, why);
@@ -772,15 +784,15 @@ impl Node for CsShard {
             Event::Start => self.start(io),
             Event::Accepted { conn, .. } => self.accept(io, conn),
             Event::Connected { conn } => {
-                if self.session.conn == Some(conn) {
-                    self.session.last_heard = io.now();
+                if let Some(dialer) = self.session.dialer.as_mut().filter(|dialer| dialer.conn() == conn) {
+                    dialer.restart_silence(io.now());
                 }
             }
             Event::Message(request) => self.tell_figures(request, io),
             Event::Frame { conn, frame } => match Frame::decode(frame) {
-                Ok(frame) if self.session.conn == Some(conn) => self.session_frame(io, conn, frame),
+                Ok(frame) if self.session.conn() == Some(conn) => self.session_frame(io, conn, frame),
                 Ok(frame) if self.relays.leads_to_target(conn) => {
-                    self.relays.on_target_frame(conn, frame, io)
+                    self.relays.on_target_frame(conn, frame, &self.rules, io)
                 }
                 Ok(frame) => match self.link_of.get(&conn).copied() {
                     Some(addr) => self.link_frame(io, addr, frame),
@@ -887,7 +899,7 @@ mod tests {
     fn greeting(shard: &mut CsShard, io: &mut TestIo, peer: Peer) -> (ConnId, Frame) {
         let conn = io.new_conn();
         shard.accept(io, conn);
-        let (mut caller, hello) = Initiator::new(Credentials::for_test(1, 2), "test", peer, io.nonce());
+        let (mut caller, hello) = wire::hello::Initiator::new(Credentials::for_test(1, 2), "test", peer, io.nonce());
         shard.accepted_frame(io, conn, hello);
         let Some(NetAsk::Send(_, challenge)) = io.net.pop() else { panic!("no challenge") };
         let challenge = Frame::decode(challenge).expect("a frame");

@@ -24,9 +24,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use wire::auth::{Credentials, Member, PasswordDigest};
 use wire::cs_api::CsCommand;
+use wire::dialer::{self, Callee, Dialed, Dialer};
 use wire::hello::{
-    Acceptor, Agreed, GREETING_TIMEOUT, HandshakeFailed, Initiator, Peer, Rules, Step, check_claim,
-    check_protocol,
+    Acceptor, Agreed, GREETING_TIMEOUT, HandshakeFailed, Peer, Rules, Step, check_claim, check_protocol,
 };
 use wire::join::{Gate, GateStep};
 use wire::mds_api::MdsLoad;
@@ -67,7 +67,7 @@ enum Role {
     CameIn(Option<TokenId>),
     Peer(Peer),
     /// Our own connection to another server.
-    Line(MdsId, Box<Initiator>),
+    Line(MdsId, Dialer),
 }
 
 struct Conn {
@@ -389,17 +389,18 @@ impl Net {
 
     fn connect(&mut self, id: MdsId, io: &mut dyn Io) {
         self.generation += 1;
-        let (initiator, hello) =
-            Initiator::new(self.credentials.clone(), &self.cluster, self.identity(), io.nonce());
+        let peer = self.identity();
+        let caller = dialer::Caller {
+            credentials: &self.credentials,
+            cluster: &self.cluster,
+            stamp: self.rules.stamp,
+            peer,
+        };
         let line = self.lines.get_mut(&id).expect("only known servers are connected to");
         io.encrypt(self.rules.encrypts || self.others_encrypt || !self.credentials.is_open());
-        let conn = io.connect(line.addr);
-        line.conn = Some(conn);
-        line.peer = None;
-        let now = io.now();
-        let role = Role::Line(id, Box::new(initiator.stamped(self.rules.stamp).expecting_mds()));
-        self.conns.insert(conn, Conn::new(role, line.addr, now));
-        io.send(conn, hello.encode());
+        let dialer = Dialer::dial(io, line.addr, caller, Callee::Mds);
+        (line.conn, line.peer) = (Some(dialer.conn()), None);
+        self.conns.insert(dialer.conn(), Conn::new(Role::Line(id, dialer), line.addr, io.now()));
     }
 
     /// Handles a frame; returns what the node has to handle.
@@ -431,21 +432,10 @@ impl Net {
             }
             Role::AtTheGate(_) => self.at_the_gate(conn, &frame, io),
             Role::CameIn(_) => vec![NetEvent::Newcomer { conn, frame }],
-            Role::Line(..) if frame.head.kind == Kind::Pong => Vec::new(),
-            Role::Line(id, initiator) => match self.lines.get(id).and_then(|line| line.peer) {
-                // The other end does not know this server's address, and answers here.
-                Some(peer) if matches!(frame.head.kind, Kind::Raft | Kind::RaftSnapshotTaken) => {
-                    vec![NetEvent::Frame { conn, peer, frame }]
-                }
-                _ => {
-                    let id = *id;
-                    let step = initiator.on_frame(&frame, io.channel(conn));
-                    if step.as_ref().is_err_and(|failed| failed.status == Status::NotEncrypted) {
-                        self.others_encrypt = true;
-                    }
-                    self.line_frame(conn, id, step, io)
-                }
-            },
+            Role::Line(id, dialer) => {
+                let (id, dialed) = (*id, dialer.on_frame(io, frame, &self.rules));
+                self.line_frame(conn, id, dialed, io)
+            }
             Role::Peer(peer) => match frame.head.kind {
                 kind if !entry.rights.has(kind.senders()) => {
                     let why = format!("{kind:?} from {peer:?}, which has the role '{}'", entry.rights.roles);
@@ -524,23 +514,17 @@ impl Net {
         }
     }
 
-    fn line_frame(
-        &mut self,
-        conn: ConnId,
-        id: MdsId,
-        step: Result<Step, HandshakeFailed>,
-        io: &mut dyn Io,
-    ) -> Vec<NetEvent> {
-        match step {
-            Ok(Step::Send(frame)) => {
-                io.send(conn, frame.encode());
-                Vec::new()
-            }
-            Ok(Step::Finished { peer: peer @ Peer::Mds { mds, .. }, member, .. }) if mds == id => {
-                let agreed = match self.conns.get(&conn).map(|entry| &entry.role) {
-                    Some(Role::Line(_, initiator)) => initiator.agreed().cloned(),
-                    _ => None,
-                };
+    fn line_frame(&mut self, conn: ConnId, id: MdsId, dialed: Dialed, io: &mut dyn Io) -> Vec<NetEvent> {
+        match dialed {
+            Dialed::Nothing | Dialed::Proved => Vec::new(),
+            Dialed::Frame(frame) => match (self.lines.get(&id).and_then(|line| line.peer), frame.head.kind) {
+                // The other end does not know this server's address, and answers here.
+                (Some(peer), Kind::Raft | Kind::RaftSnapshotTaken) => vec![NetEvent::Frame { conn, peer, frame }],
+                (_, kind) => self.drop_conn(conn, &format!("unexpected {kind:?}"), io),
+            },
+            Dialed::Open(peer @ Peer::Mds { mds, .. }) if mds == id => {
+                let Role::Line(_, dialer) = &self.conns[&conn].role else { unreachable!("it was dialled") };
+                let (member, agreed) = (dialer.member().copied(), dialer.agreed().cloned());
                 let admitted = self.admit(member.as_ref(), agreed.as_ref());
                 let rights = match admitted.and_then(|()| self.roll.rights_as(&peer, member.as_ref())) {
                     Ok(rights) => rights,
@@ -559,13 +543,13 @@ impl Net {
                 tracing::info!(mds = id.0, addr = %line.addr, "mds_reached");
                 Vec::new()
             }
-            Ok(Step::Finished { peer, .. }) => {
+            Dialed::Open(peer) => {
                 self.drop_conn(conn, &format!("{peer:?} answered instead of MDS#{id}"), io)
             }
-            Err(failed) => {
-                let is_distrust = failed.status == Status::WrongPassword;
-                let mut events = self.refused(conn, failed, io);
-                if is_distrust {
+            Dialed::Failed(failed) => {
+                self.others_encrypt |= failed.status == Status::NotEncrypted;
+                let mut events = self.drop_conn(conn, &failed.reason, io);
+                if failed.status == Status::WrongPassword {
                     events.push(NetEvent::Distrust);
                 }
                 events
@@ -898,7 +882,7 @@ mod tests {
     fn greet_as(peer: Peer, net: &mut Net, key: Credentials, io: &mut TestIo) -> (ConnId, Frame) {
         let conn = io.new_conn();
         net.accepted(conn, SocketAddr::from(([10, 0, 0, 1], 2510)), io);
-        let (mut caller, hello) = Initiator::new(key, "c", peer, io.nonce());
+        let (mut caller, hello) = wire::hello::Initiator::new(key, "c", peer, io.nonce());
         net.on_frame(conn, hello.encode(), io);
         let Some(NetAsk::Send(_, challenge)) = io.net.pop() else { panic!("no challenge") };
         let challenge = Frame::decode(challenge).expect("a frame");

@@ -16,6 +16,7 @@ pub mod cache_file;
 pub mod compare;
 pub mod cs_api;
 pub mod data;
+pub mod dialer;
 pub mod frame;
 pub mod hello;
 pub mod identity;

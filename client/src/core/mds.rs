@@ -25,7 +25,8 @@ use shards::{ConnId, Io, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::auth::Certificate;
-use wire::hello::{Initiator, Peer, Step};
+use wire::dialer::{Callee, Caller, Dialed, Dialer};
+use wire::hello::{Peer};
 use wire::mds_api::{
     ClientCounts, ClientNote, MdsReply, MdsRequest, NO_XATTRS, NameChange, ReleasedLease, mds_to_try,
 };
@@ -55,7 +56,7 @@ pub(super) struct Mds {
     hint: Option<SocketAddr>,
     /// Servers tried since one could be used.
     tried_in_vain: usize,
-    link: Link,
+    link: Option<Link>,
     /// The protocol version of `link`, and the stamp that its server has shown.
     version: u16,
     offered: ClusterStamp,
@@ -71,7 +72,6 @@ pub(super) struct Mds {
     probe: u64,
     pending: BTreeMap<u64, Pending>,
     waiting_ready: Vec<(Timestamp, Then<ClientId>)>,
-    last_heard: Timestamp,
     last_alive: Timestamp,
     /// The session's leases end when the service has not heard from it for this long.
     lease_timeout: Duration,
@@ -96,16 +96,21 @@ struct Failure {
     fatal: Option<Status>,
 }
 
-#[derive(Default)]
-enum Link {
-    #[default]
-    Down,
+/// The connection to a metadata server.
+struct Link {
+    dialer: Dialer,
+    addr: SocketAddr,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
     /// Both sides prove who they are.
-    Handshake { conn: ConnId, addr: SocketAddr, machine: Box<Initiator>, since: Timestamp },
+    Handshake { since: Timestamp },
     /// It is not known yet whether this is the master and the session alive.
-    Probing { conn: ConnId, addr: SocketAddr },
+    Probing,
     /// Requests are sent.
-    Ready { conn: ConnId, addr: SocketAddr },
+    Ready,
 }
 
 pub(super) struct Pending {
@@ -151,21 +156,27 @@ impl Mds {
     }
 
     pub fn conn(&self) -> Option<ConnId> {
-        match &self.link {
-            Link::Down => None,
-            Link::Handshake { conn, .. } | Link::Probing { conn, .. } | Link::Ready { conn, .. } => {
-                Some(*conn)
-            }
-        }
+        self.link.as_ref().map(|link| link.dialer.conn())
     }
 
     fn addr(&self) -> Option<SocketAddr> {
-        match &self.link {
-            Link::Down => None,
-            Link::Handshake { addr, .. } | Link::Probing { addr, .. } | Link::Ready { addr, .. } => {
-                Some(*addr)
-            }
-        }
+        self.link.as_ref().map(|link| link.addr)
+    }
+
+    fn phase(&self) -> Option<Phase> {
+        self.link.as_ref().map(|link| link.phase)
+    }
+
+    /// The connection, if requests may be sent on it.
+    fn ready_conn(&self) -> Option<ConnId> {
+        self.conn().filter(|_| self.phase() == Some(Phase::Ready))
+    }
+
+    /// Moves the link to the phase `to` if it is in `from`. Returns its address then.
+    fn change_phase(&mut self, from: Phase, to: Phase) -> Option<SocketAddr> {
+        let link = self.link.as_mut().filter(|link| link.phase == from)?;
+        link.phase = to;
+        Some(link.addr)
     }
 
     pub fn client(&self) -> Option<ClientId> {
@@ -205,13 +216,14 @@ impl Mds {
     fn silence(&self, now: Timestamp) -> Duration {
         let probe = (self.probe != 0).then_some(self.last_alive);
         let oldest = self.pending.values().filter_map(|p| p.sent).chain(probe).min();
-        oldest.map_or(Duration::ZERO, |sent| now.since(sent.max(self.last_heard)))
+        let silence = |(sent, link): (Timestamp, &Link)| now.since(sent).min(link.dialer.silent_for(now));
+        oldest.zip(self.link.as_ref()).map_or(Duration::ZERO, silence)
     }
 
     /// Since when the server is silent, and callers wait.
     pub fn waits_since(&mut self) -> impl Iterator<Item = &mut Timestamp> {
         let pending = self.pending.values_mut().map(|pending| &mut pending.began);
-        pending.chain(&mut self.lost_at).chain([&mut self.last_heard])
+        pending.chain(&mut self.lost_at).chain(self.link.as_mut().map(|link| link.dialer.silence_began()))
     }
 
     /// The request that has waited longest.
@@ -221,7 +233,7 @@ impl Mds {
 
     /// The master, if requests can be sent to it.
     pub fn master(&self) -> Option<SocketAddr> {
-        self.addr().filter(|_| matches!(self.link, Link::Ready { .. }))
+        self.addr().filter(|_| self.phase() == Some(Phase::Ready))
     }
 
     fn next_request(&mut self) -> u64 {
@@ -245,8 +257,8 @@ impl ClientCore {
 
     /// Completes when there is a session.
     pub(super) fn when_ready(&mut self, io: &mut dyn Io, then: Then<ClientId>) {
-        match (&self.mds.link, self.mds.client) {
-            (Link::Ready { .. }, Some(client)) => then(self, io, Ok(client)),
+        match (self.mds.phase(), self.mds.client) {
+            (Some(Phase::Ready), Some(client)) => then(self, io, Ok(client)),
             _ => {
                 let deadline = io.now().after(self.config.start_timeout);
                 self.mds.waiting_ready.push((deadline, then));
@@ -326,7 +338,7 @@ impl ClientCore {
     }
 
     fn mds_send(&mut self, io: &mut dyn Io, id: u64) {
-        let (Link::Ready { conn, .. }, Some(client)) = (&self.mds.link, self.mds.client) else { return };
+        let (Some(conn), Some(client)) = (self.mds.ready_conn(), self.mds.client) else { return };
         let Some(pending) = self.mds.pending.get_mut(&id) else { return };
         if self.level.protocol() < pending.request.protocol()
             && let Some(refusal) = pending.request.refusal_by(self.mds.version)
@@ -343,7 +355,7 @@ impl ClientCore {
                 encode!(&request)
             }
         };
-        io.send(*conn, Frame::new(Head::new(Kind::MdsRequest, id), &meta, shards::Buf::empty()).into_raw());
+        io.send(conn, Frame::new(Head::new(Kind::MdsRequest, id), &meta, shards::Buf::empty()).into_raw());
     }
 
     /// Shows this directory as the root. Call it before the first request ([`crate::Cluster::connect_with`]).
@@ -362,18 +374,10 @@ impl ClientCore {
             Some(client) => Peer::Client { client, generation: self.mds.generation },
             None => Peer::Tool,
         };
-        let (machine, hello) =
-            Initiator::new(self.config.credentials.clone(), &self.config.cluster, me, io.nonce());
-        let conn = io.connect(addr);
-        io.send(conn, hello.encode());
+        let (credentials, cluster) = (&self.config.credentials, &self.config.cluster);
+        let dialer = Dialer::dial(io, addr, Caller { credentials, cluster, stamp: self.stamp(), peer: me }, Callee::Mds);
         self.stats.mds_connects += 1;
-        self.mds.last_heard = io.now();
-        self.mds.link = Link::Handshake {
-            conn,
-            addr,
-            machine: Box::new(machine.stamped(self.stamp()).expecting_mds()),
-            since: io.now(),
-        };
+        self.mds.link = Some(Link { dialer, addr, phase: Phase::Handshake { since: io.now() } });
     }
 
     /// The connection is useless: goes on to the server named as master, or to the next, or pauses.
@@ -398,7 +402,7 @@ impl ClientCore {
         if let Some(conn) = self.mds.conn() {
             io.close(conn);
         }
-        self.mds.link = Link::Down;
+        self.mds.link = None;
         for pending in self.mds.pending.values_mut() {
             pending.may_be_done |= pending.sent.take().is_some();
         }
@@ -425,39 +429,29 @@ impl ClientCore {
     }
 
     pub(super) fn mds_frame(&mut self, io: &mut dyn Io, frame: Frame) {
-        self.mds.last_heard = io.now();
-        if let Link::Handshake { conn, addr, machine, .. } = &mut self.mds.link {
-            let (conn, addr) = (*conn, *addr);
-            let step = machine.on_frame(&frame, io.channel(conn));
-            match step.and_then(|step| self.rules.admit(machine.member()).map(|()| step)) {
-                Ok(Step::Send(frame)) => io.send(conn, frame.encode()),
-                Ok(Step::Finished { .. }) => {
-                    let offered = machine.agreed().map(|agreed| agreed.stamp).unwrap_or_default();
-                    (self.mds.version, self.mds.offered) = (machine.version(), offered);
-                    self.mds.link = Link::Probing { conn, addr };
-                    self.mds_probe(io);
-                }
-                Err(failed) => {
-                    if failed.status == Status::NotEncrypted {
-                        self.encrypts = true;
-                        io.encrypt(true);
-                    }
-                    if let Some(reply) = failed.reply {
-                        io.send(conn, reply.encode());
-                    }
-                    if failed.status == Status::WrongPassword && self.config.credentials.reload() {
-                        self.certificate_renewed(io);
-                        return self.mds_next(io, failed.reason, None, None);
-                    }
-                    let fatal = matches!(
-                        failed.status,
-                        Status::WrongPassword | Status::TakenOut | Status::WrongCluster | Status::Version
-                    );
-                    self.mds_next(io, failed.reason, fatal.then_some(failed.status), None);
-                }
+        let Some(link) = &mut self.mds.link else { return };
+        let frame = match link.dialer.on_frame(io, frame, &self.rules) {
+            Dialed::Frame(frame) => frame,
+            Dialed::Nothing | Dialed::Proved => return,
+            Dialed::Open(_) => {
+                let agreed = link.dialer.agreed().expect("the handshake has finished");
+                (self.mds.version, self.mds.offered, link.phase) = (agreed.version, agreed.stamp, Phase::Probing);
+                return self.mds_probe(io);
             }
-            return;
-        }
+            Dialed::Failed(failed) if link.dialer.is_open() => return self.mds_lost(io, failed.reason),
+            Dialed::Failed(failed) => {
+                self.encrypts |= failed.status == Status::NotEncrypted;
+                if failed.status == Status::WrongPassword && self.config.credentials.reload() {
+                    self.certificate_renewed(io);
+                    return self.mds_lost(io, failed.reason);
+                }
+                let fatal = matches!(
+                    failed.status,
+                    Status::WrongPassword | Status::TakenOut | Status::WrongCluster | Status::Version
+                );
+                return self.mds_next(io, failed.reason, fatal.then_some(failed.status), None);
+            }
+        };
         match frame.head.kind {
             Kind::MdsReply => match wire::decode!(MdsReply, &frame.meta) {
                 Ok(reply) if frame.head.request == self.mds.probe => self.mds_probed(io, reply),
@@ -486,11 +480,6 @@ impl ClientCore {
                 // Perhaps of a later version: another server would send the same.
                 Err(why) => tracing::warn!(why, "note_not_understood"),
             },
-            Kind::Ping => {
-                if let Some(conn) = self.mds.conn() {
-                    io.send(conn, Frame::bare(frame.head.reply(Kind::Pong, Status::Ok)).encode());
-                }
-            }
             Kind::ClusterStamp => match wire::decode!(ClusterStamp, &frame.meta) {
                 Ok(stamp) => {
                     self.mds.offered = stamp;
@@ -499,7 +488,6 @@ impl ClientCore {
                 }
                 Err(why) => self.mds_next(io, format!("sent a malformed stamp: {why}"), None, None),
             },
-            Kind::Pong => {}
             other => self.mds_next(io, format!("sent an unexpected {other:?}"), None, None),
         }
     }
@@ -576,9 +564,7 @@ impl ClientCore {
                 (self.mds.client, self.mds.lost_at) = (None, Some(io.now()));
                 self.mds.nonce = io.random();
                 self.leases_lost_with_session();
-                if let Link::Ready { conn, addr } = self.mds.link {
-                    self.mds.link = Link::Probing { conn, addr };
-                }
+                self.mds.change_phase(Phase::Ready, Phase::Probing);
                 self.mds_probe(io);
             }
             MdsReply::Failed { status, detail, master } => {
@@ -620,8 +606,7 @@ impl ClientCore {
     }
 
     fn mds_ready(&mut self, io: &mut dyn Io) {
-        if let Link::Probing { conn, addr } = self.mds.link {
-            self.mds.link = Link::Ready { conn, addr };
+        if let Some(addr) = self.mds.change_phase(Phase::Probing, Phase::Ready) {
             tracing::info!(%addr, "mds_ready");
         }
         self.follow_stamp(io);
@@ -691,8 +676,7 @@ impl ClientCore {
                 // The session may be gone: ask, then repeat the request.
                 pending.doubted = true;
                 pending.sent = None;
-                if let Link::Ready { conn, addr } = self.mds.link {
-                    self.mds.link = Link::Probing { conn, addr };
+                if self.mds.change_phase(Phase::Ready, Phase::Probing).is_some() {
                     self.mds_probe(io);
                 }
             }
@@ -723,7 +707,7 @@ impl ClientCore {
         let before = self.mds.wall_ahead_ms.replace(ahead_ms);
         if before.is_some_and(|before| ahead_ms > before + SLEPT_MS) {
             self.mds.has_slept = true;
-            if matches!(self.mds.link, Link::Probing { .. } | Link::Ready { .. }) {
+            if matches!(self.mds.phase(), Some(Phase::Probing | Phase::Ready)) {
                 self.mds_probe(io); // An answer to an older probe may be from before.
             }
         }
@@ -732,11 +716,11 @@ impl ClientCore {
     pub(super) fn mds_tick(&mut self, io: &mut dyn Io) {
         self.mds_notice_sleep(io);
         let now = io.now();
-        match self.mds.link {
-            Link::Handshake { since, .. } if now.since(since) > CONNECT_WITHIN => {
+        match self.mds.phase().zip(self.mds.addr()) {
+            Some((Phase::Handshake { since }, _)) if now.since(since) > CONNECT_WITHIN => {
                 self.mds_next(io, format!("no answer within {} ms", CONNECT_WITHIN.as_millis()), None, None);
             }
-            Link::Probing { conn, addr } | Link::Ready { conn, addr } => {
+            Some((Phase::Probing | Phase::Ready, addr)) => {
                 let (silence, limit) = (self.mds.silence(now), self.config.silence);
                 if silence > limit {
                     self.mds.silent = Some((addr, now));
@@ -744,9 +728,9 @@ impl ClientCore {
                 } else if self.mds.probe == 0 && now.since(self.mds.last_alive) >= self.mds.keep_alive_every()
                 {
                     self.mds_probe(io);
-                } else if silence >= limit / 3 {
+                } else if let Some(link) = self.mds.link.as_mut().filter(|_| silence >= limit / 3) {
                     // It may be busy, or delay a request on purpose: then it answers this at once.
-                    io.send(conn, Frame::bare(Head::new(Kind::Ping, 0)).encode());
+                    link.dialer.ping_if_silent(io, limit / 6);
                 }
             }
             _ => {}
@@ -821,14 +805,14 @@ impl ClientCore {
 
     /// Ends the session of a stopping client, so that its leases are free at once.
     pub(super) fn mds_bye(&mut self, io: &mut dyn Io) {
-        if let (Link::Ready { conn, .. }, Some(client)) = (&self.mds.link, self.mds.client) {
+        if let (Some(conn), Some(client)) = (self.mds.ready_conn(), self.mds.client) {
             let id = self.mds.last_request + 1;
             let frame = Frame::new(
                 Head::new(Kind::MdsRequest, id),
                 &encode!(&MdsRequest::CloseSession { client }),
                 shards::Buf::empty(),
             );
-            io.send(*conn, frame.encode());
+            io.send(conn, frame.encode());
         }
     }
 }

@@ -25,11 +25,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use wire::auth::{Credentials, Member};
 use wire::data::watermark_in;
-use wire::hello::{FENCING_LANE, Initiator, Peer, Rules, Step};
+use wire::dialer::{Callee, Caller, Dialed, Dialer};
+use wire::hello::{FENCING_LANE, Peer, Rules};
 use wire::mds_api::ChunkMap;
 use wire::relay::Relay;
 use wire::{
-    ChunkId, ClientId, ClusterStamp, CsId, DataMeta, Epoch, FeatureLevel, Frame, Head, Kind, Replica,
+    ChunkId, ClientId, ClusterStamp, CsId, DataMeta, Epoch, FeatureLevel, Frame, Kind, Replica,
     Sequence, Status,
 };
 
@@ -100,20 +101,17 @@ pub(crate) struct Links {
 struct Link {
     addr: SocketAddr,
     cs: CsId,
-    machine: Initiator,
+    dialer: Dialer,
     /// Set if the connection leads to another shard, which is asked to relay it for the sake of this chunk.
     relay: Option<(Relay, ChunkId)>,
     /// The generation of a fencing connection.
     fences: Option<u64>,
     /// Requests may be sent: the other side has proved who it is.
     ready: Option<Sent>,
-    welcomed: bool,
     /// Attempts that were sent and not answered.
     in_flight: usize,
     /// Chunks whose replica set was sent to this shard on this connection.
     told: ByNumber<ChunkId, Epoch>,
-    last_heard: Timestamp,
-    pinged: bool,
     /// A read was given up here, and nothing has come since.
     is_doubted: bool,
 }
@@ -241,7 +239,7 @@ impl Links {
         }
         let Some(tries) = self.detours.relay_is_due(server.addr, io.now()) else { return };
         let replicas = map.grant.in_sync().map(|replica| (replica.cs, replica.addr));
-        let connected = self.by_conn.values().filter(|link| link.welcomed).map(|link| (link.cs, link.addr));
+        let connected = self.by_conn.values().filter(|link| link.dialer.is_open()).map(|link| (link.cs, link.addr));
         let may_relay =
             |&(cs, addr): &(CsId, SocketAddr)| cs != server.cs && addr.port() != 0 && !self.detours.has(addr);
         let candidates: Vec<_> = replicas.chain(connected).filter(may_relay).collect();
@@ -271,21 +269,18 @@ impl Links {
         let me = Peer::lane(*client, if fences.is_some() { FENCING_LANE } else { self.lane }, generation);
         let relay = via.map(|(_, chunk)| (Relay { cs, addr, client: me }, chunk));
         let me = if via.is_some() { Peer::Tool } else { me };
-        let (machine, hello) = Initiator::new(credentials.clone(), cluster, me, io.nonce());
-        let conn = io.connect(via.map_or(addr, |(via, _)| via));
-        io.send(conn, hello.encode());
+        let caller = Caller { credentials, cluster, stamp: *stamp, peer: me };
+        let dialer = Dialer::dial(io, via.map_or(addr, |(via, _)| via), caller, Callee::AnyServer);
+        let conn = dialer.conn();
         let link = Link {
             addr,
             cs,
             relay,
-            machine: machine.stamped(*stamp),
+            dialer,
             fences,
             ready: None,
-            welcomed: false,
             in_flight: 0,
             told: ByNumber::default(),
-            last_heard: io.now(),
-            pinged: false,
             is_doubted: false,
         };
         self.by_conn.insert(conn, link);
@@ -322,11 +317,23 @@ impl Links {
                 return self.give_up(io, conn, format!("sent a bad frame: {error}"));
             }
         };
-        link.last_heard = io.now();
-        (link.pinged, link.is_doubted) = (false, false);
-        if !link.welcomed {
-            return self.handshake(io, conn, frame);
-        }
+        link.is_doubted = false;
+        let frame = match link.dialer.on_frame(io, frame, &self.identity.rules) {
+            Dialed::Frame(frame) => frame,
+            Dialed::Proved => {
+                return match link.relay {
+                    Some((relay, chunk)) => io.send(conn, relay.frame(chunk).into_raw()),
+                    None => self.make_ready(io, conn),
+                };
+            }
+            Dialed::Open(_) if link.relay.is_none() => return self.note_accepted(conn),
+            Dialed::Open(_) | Dialed::Nothing => return,
+            Dialed::Failed(failed) if link.dialer.is_open() => {
+                return self.give_up(io, conn, format!("refused: {}", failed.reason));
+            }
+            Dialed::Failed(failed) if failed.status == Status::NotEncrypted => return self.start_anew(io, conn),
+            Dialed::Failed(failed) => return self.give_up(io, conn, failed.reason),
+        };
         match frame.head.kind {
             Kind::WriteDone | Kind::ReadDone | Kind::DiscardDone => {
                 let id = frame.head.request;
@@ -347,48 +354,7 @@ impl Links {
                 self.make_ready(io, conn);
                 self.note_accepted(conn);
             }
-            Kind::Ping => io.send(conn, Frame::bare(frame.head.reply(Kind::Pong, Status::Ok)).encode()),
-            Kind::Pong => {}
-            Kind::Refused => {
-                let refusal = link.machine.on_frame(&frame, io.channel(conn)).err();
-                self.give_up(
-                    io,
-                    conn,
-                    format!("refused: {}", refusal.map_or_else(String::new, |f| f.reason)),
-                );
-            }
             other => self.give_up(io, conn, format!("unexpected {other:?}")),
-        }
-    }
-
-    fn handshake(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
-        let link = self.by_conn.get_mut(&conn).expect("the frame came through it");
-        let step = link.machine.on_frame(&frame, io.channel(conn));
-        match step.and_then(|step| self.identity.rules.admit(link.machine.member()).map(|()| step)) {
-            Ok(Step::Send(reply)) => {
-                io.send(conn, reply.encode());
-                match link.relay {
-                    _ if !link.machine.may_send() => {}
-                    Some((relay, chunk)) => io.send(conn, relay.frame(chunk).into_raw()),
-                    None => self.make_ready(io, conn),
-                }
-            }
-            Ok(Step::Finished { .. }) => {
-                link.welcomed = true;
-                if link.relay.is_none() {
-                    self.note_accepted(conn);
-                }
-            }
-            Err(failed) if failed.status == Status::NotEncrypted => {
-                io.encrypt(true);
-                self.start_anew(io, conn);
-            }
-            Err(failed) => {
-                if let Some(reply) = failed.reply {
-                    io.send(conn, reply.encode());
-                }
-                self.give_up(io, conn, failed.reason);
-            }
         }
     }
 
@@ -456,7 +422,7 @@ impl Links {
     pub fn on_closed(&mut self, io: &mut dyn Io, conn: ConnId, why: String) {
         let Some(link) = self.by_conn.get(&conn) else { return };
         let is_stable = link.ready.is_some_and(|ready| io.now().since(ready.at) > STABLE_AFTER);
-        self.lose(io, conn, why, if link.welcomed && is_stable { Loss::Dropped } else { Loss::NeverWorked });
+        self.lose(io, conn, why, if link.dialer.is_open() && is_stable { Loss::Dropped } else { Loss::NeverWorked });
     }
 
     fn lose(&mut self, io: &mut dyn Io, conn: ConnId, why: String, loss: Loss) {
@@ -490,7 +456,7 @@ impl Links {
         for conn in self.by_conn.keys().copied().collect::<Vec<_>>() {
             let Identity { credentials, rules, .. } = &self.identity;
             let stays = |member: &Member| credentials.trusts(member) && rules.admit(Some(member)).is_ok();
-            if !self.by_conn[&conn].machine.member().is_none_or(stays) {
+            if !self.by_conn[&conn].dialer.member().is_none_or(stays) {
                 self.give_up(io, conn, "its node was revoked, or the cluster's keys have changed".into());
             } else if is_new_session {
                 self.start_anew(io, conn);
@@ -501,7 +467,7 @@ impl Links {
     /// This process was paused: what arrived meanwhile has not been read yet, so no shard was silent.
     pub fn paused(&mut self, pause: Duration, now: Timestamp) {
         for link in self.by_conn.values_mut() {
-            link.last_heard = link.last_heard.after(pause).min(now);
+            link.dialer.paused(pause, now);
         }
     }
 
@@ -511,15 +477,14 @@ impl Links {
         let (mut dead, mut idle) = (Vec::new(), Vec::new());
         for (&conn, link) in &mut self.by_conn {
             let owes = link.in_flight > 0
-                || !link.welcomed
+                || !link.dialer.is_open()
                 || link.is_doubted
                 || link.relay.is_some() && link.ready.is_none();
-            let silent = now.since(link.last_heard);
+            let silent = link.dialer.silent_for(now);
             if owes && silent >= limit {
                 dead.push((conn, silent));
-            } else if owes && silent >= limit / 3 && link.welcomed && link.ready.is_some() && !link.pinged {
-                link.pinged = true;
-                io.send(conn, Frame::bare(Head::new(Kind::Ping, 0)).encode());
+            } else if owes && link.ready.is_some() {
+                link.dialer.ping_if_silent(io, limit / 3);
             } else if !owes && silent >= IDLE_FOR {
                 idle.push(conn);
             }
@@ -559,7 +524,7 @@ impl Link {
         let now = io.now();
         flight.sent = Some(Sent { at: now, ..ready });
         if self.in_flight == 0 && !self.is_doubted {
-            self.last_heard = now; // Silence counts from the first unanswered request.
+            self.dialer.restart_silence(now); // Silence counts from the first unanswered request.
         }
         self.in_flight += 1;
         let map = &flight.attempt.map;
@@ -582,7 +547,7 @@ mod tests {
     use super::*;
     use shards::Channel;
     use shards::sim::{NetAsk, TestIo};
-    use wire::hello::Acceptor;
+    use wire::hello::{Acceptor, Step};
     use wire::{NodeId, Role, ShardIndex};
 
     fn server() -> Replica {
@@ -625,7 +590,7 @@ mod tests {
         let mut io = TestIo::new(1);
         let mut links = links(Credentials::Open);
         let conn = links.connect(&mut io, &server());
-        links.by_conn.get_mut(&conn).expect("just made").welcomed = true;
+        links.by_conn.get_mut(&conn).expect("just made").dialer = Dialer::open_for_test(&mut io, server().addr);
         io.advance(IDLE_FOR / 2);
         links.tick(&mut io);
         assert_eq!(links.by_conn.len(), 1);

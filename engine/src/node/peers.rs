@@ -1,12 +1,12 @@
 //! Connections to other shards: opened when there is something to send, and monitored while an answer is awaited.
 
 use super::{CsShard, RETRY_EVERY};
-use shards::{Channel, Io, Timestamp};
+use shards::{Channel, ConnId, Io, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::cs_api::ChunkSet;
-use wire::hello::Step;
-use wire::{Frame, Head, Kind, Role, Status};
+use wire::dialer::{Callee, Dialed};
+use wire::{Frame, Kind, Role, Status};
 
 /// A silent peer is tried in the background for this long: the most that `mds.wd.offline_tout` may be, after which others
 /// have its replicas.
@@ -15,8 +15,8 @@ const TRY_SILENT_FOR: Duration = Duration::from_secs(24 * 3600);
 impl CsShard {
     pub(super) fn send_peer(&mut self, io: &mut dyn Io, addr: SocketAddr, frame: Frame) {
         let link = self.links.entry(addr).or_default();
-        match link.conn {
-            Some(conn) if link.ready => io.send(conn, frame.into_raw()),
+        match link.conn() {
+            Some(conn) if link.is_open() => io.send(conn, frame.into_raw()),
             // A CommitNote is not worth opening a connection for.
             _ if frame.head.kind == Kind::CommitNote => {}
             // The metadata service drops it from the set, if the others are enough.
@@ -25,7 +25,7 @@ impl CsShard {
             None => {
                 link.waiting.push(frame);
                 if io.now() >= link.retry_at {
-                    self.dial(io, addr);
+                    self.dial_peer(io, addr);
                 } else {
                     // The last attempt failed a moment ago: report the same without trying again.
                     self.link_lost(io, addr, "not reachable");
@@ -35,25 +35,19 @@ impl CsShard {
     }
 
     /// Opens a connection, in place of the one that there may be.
-    fn dial(&mut self, io: &mut dyn Io, addr: SocketAddr) {
-        let conn = io.connect(addr);
-        let greeting = self.greet(io, conn);
-        let link = self.links.entry(addr).or_default();
-        if let Some(old) = link.conn.replace(conn) {
-            self.link_of.remove(&old);
-            io.close(old);
+    fn dial_peer(&mut self, io: &mut dyn Io, addr: SocketAddr) {
+        let dialer = self.dial(io, addr, Callee::AnyServer);
+        self.link_of.insert(dialer.conn(), addr);
+        if let Some(old) = self.links.entry(addr).or_default().dialer.replace(dialer) {
+            self.link_of.remove(&old.conn());
+            io.close(old.conn());
         }
-        link.member = None;
-        link.greeting = Some(greeting);
-        link.ready = false;
-        link.last_heard = io.now();
-        self.link_of.insert(conn, addr);
     }
 
     /// The rules of this side or of the other no longer allow the connection. That is no failure, unless a new one is
     /// not allowed either.
     pub(super) fn reconnect(&mut self, io: &mut dyn Io, addr: SocketAddr) {
-        self.dial(io, addr);
+        self.dial_peer(io, addr);
         if let Some(store) = self.store.as_mut() {
             self.replication.peer_reconnects(addr, store, io);
         }
@@ -61,51 +55,25 @@ impl CsShard {
     }
 
     pub(super) fn link_frame(&mut self, io: &mut dyn Io, addr: SocketAddr, frame: Frame) {
-        let Some(link) = self.links.get_mut(&addr) else { return };
-        let Some(conn) = link.conn else { return };
-        link.last_heard = io.now();
-        if let Some(greeting) = link.greeting.as_mut() {
-            match greeting.on_frame(&frame, io.channel(conn)) {
-                Ok(Step::Send(proof)) => io.send(conn, proof.encode()),
-                // The keys may have changed since it was dialled.
-                Ok(Step::Finished { member, .. }) if !self.is_admitted(member.as_ref()) => {
-                    tracing::warn!(%addr, ?member, "the chunk server's node was revoked, or has an old key");
-                    io.close(conn);
-                }
-                Ok(Step::Finished { member, .. }) => {
-                    let link = self.links.get_mut(&addr).expect("just seen");
-                    link.member = member;
-                    link.greeting = None;
-                    link.ready = true;
-                    link.was_down = false;
-                    link.silent_until = io.now();
-                    for frame in std::mem::take(&mut link.waiting) {
-                        io.send(conn, frame.into_raw());
-                    }
-                    if let Some(store) = self.store.as_mut() {
-                        self.replication.peer_up(addr, store, io);
-                    }
-                    self.act(io);
-                }
-                Err(failed)
-                    if failed.status == Status::NotEncrypted && io.channel(conn) == Channel::Plain =>
-                {
-                    // The peer already requires encryption: reconnect with TLS.
-                    io.encrypt(true);
-                    self.dial(io, addr);
-                }
-                Err(failed) => {
-                    tracing::warn!(%addr, reason = %failed.reason, "a chunk server refused us");
-                    io.close(conn);
-                }
+        let Some(dialer) = self.links.get_mut(&addr).and_then(|link| link.dialer.as_mut()) else { return };
+        let conn = dialer.conn();
+        let frame = match dialer.on_frame(io, frame, &self.rules) {
+            Dialed::Frame(frame) => frame,
+            Dialed::Nothing | Dialed::Proved => return,
+            Dialed::Open(_) => return self.link_opened(io, addr, conn),
+            Dialed::Failed(_) if dialer.is_open() => return self.reconnect(io, addr),
+            Dialed::Failed(failed) if failed.status == Status::NotEncrypted && io.channel(conn) == Channel::Plain => {
+                return self.dial_peer(io, addr);
             }
-            return;
-        }
+            Dialed::Failed(failed) => {
+                tracing::warn!(%addr, reason = %failed.reason, "a chunk server refused us");
+                return io.close(conn);
+            }
+        };
         match (frame.head.kind, self.store.as_mut()) {
-            (Kind::Refused, _) => self.reconnect(io, addr),
             (Kind::SumsDone, _) => self.checksums_told(io, &frame),
             // The scrub reads only to have a chunk reconciled.
-            (Kind::Pong | Kind::ReadDone, _) | (_, None) => {}
+            (Kind::ReadDone, _) | (_, None) => {}
             (_, Some(store)) => {
                 self.replication.on_peer(addr, frame, store, io);
                 self.act(io);
@@ -113,14 +81,30 @@ impl CsShard {
         }
     }
 
+    fn link_opened(&mut self, io: &mut dyn Io, addr: SocketAddr, conn: ConnId) {
+        // The keys may have changed since it was dialled.
+        if !self.is_admitted(self.links[&addr].member()) {
+            tracing::warn!(%addr, member = ?self.links[&addr].member(), "the chunk server's node has an old key");
+            io.close(conn);
+            return self.link_lost(io, addr, "its node has an old key");
+        }
+        let link = self.links.get_mut(&addr).expect("the frame came through it");
+        (link.was_down, link.silent_until) = (false, io.now());
+        for frame in std::mem::take(&mut link.waiting) {
+            io.send(conn, frame.into_raw());
+        }
+        if let Some(store) = self.store.as_mut() {
+            self.replication.peer_up(addr, store, io);
+        }
+        self.act(io);
+    }
+
     pub(super) fn link_lost(&mut self, io: &mut dyn Io, addr: SocketAddr, why: &str) {
         let Some(link) = self.links.get_mut(&addr) else { return };
-        if let Some(conn) = link.conn.take() {
+        if let Some(conn) = link.dialer.take().map(|dialer| dialer.conn()) {
             self.link_of.remove(&conn);
             link.retry_at = io.now().after(RETRY_EVERY);
         }
-        link.ready = false;
-        link.greeting = None;
         link.waiting.clear();
         link.was_down = true;
         self.peer_down(io, addr, why);
@@ -138,9 +122,9 @@ impl CsShard {
         let now = io.now();
         for replica in set.grant.replicas.iter().filter(|r| r.role == Role::Learner) {
             let link = self.links.get_mut(&replica.addr);
-            let Some(link) = link.filter(|l| !l.ready && now < l.silent_until) else { continue };
+            let Some(link) = link.filter(|l| !l.is_open() && now < l.silent_until) else { continue };
             (link.silent_until, link.retry_at) = (now, now);
-            if let Some(conn) = link.conn.take() {
+            if let Some(conn) = link.dialer.take().map(|dialer| dialer.conn()) {
                 self.link_of.remove(&conn);
                 io.close(conn);
             }
@@ -149,10 +133,8 @@ impl CsShard {
 
     /// What arrived while this shard stood still has not been read yet, so nobody was silent.
     pub(super) fn stood_still(&mut self, pause: Duration, now: Timestamp) {
-        let peers = self.links.values_mut().map(|link| &mut link.last_heard);
-        for heard in peers.chain([&mut self.session.last_heard]) {
-            *heard = heard.after(pause).min(now);
-        }
+        let dialers = self.links.values_mut().map(|link| &mut link.dialer).chain([&mut self.session.dialer]);
+        dialers.flatten().for_each(|dialer| dialer.paused(pause, now));
         self.replication.stood_still(pause, now);
     }
 
@@ -161,20 +143,17 @@ impl CsShard {
         let awaited = self.replication.awaited_peers();
         let mut silent = Vec::new();
         for (&addr, link) in &mut self.links {
-            let Some(conn) = link.conn else { continue };
-            if !awaited.contains(&addr) && link.ready {
-                link.last_heard = now;
-                continue;
-            }
-            if now.since(link.last_heard) > limit {
+            let Some(dialer) = &mut link.dialer else { continue };
+            if !awaited.contains(&addr) && dialer.is_open() {
+                dialer.restart_silence(now);
+            } else if dialer.silent_for(now) > limit {
                 // Attempts in the background don't make it longer.
-                if now >= link.silent_until && (link.ready || !link.waiting.is_empty()) {
+                if now >= link.silent_until && (dialer.is_open() || !link.waiting.is_empty()) {
                     link.silent_until = now.after(TRY_SILENT_FOR);
                 }
-                silent.push((addr, conn));
-            } else if link.ready && now.since(link.last_heard.max(link.last_ping)) > limit / 4 {
-                link.last_ping = now;
-                io.send(conn, Frame::bare(Head::new(Kind::Ping, 0)).encode());
+                silent.push((addr, dialer.conn()));
+            } else {
+                dialer.ping_if_silent(io, limit / 4);
             }
         }
         for (addr, conn) in silent {
@@ -182,11 +161,11 @@ impl CsShard {
             self.link_lost(io, addr, "silent for too long");
         }
         let wanted = self.replication.wanted_peers();
-        let lost = self.links.iter().filter(|(_, l)| l.conn.is_none() && l.was_down && now >= l.retry_at);
+        let lost = self.links.iter().filter(|(_, l)| l.conn().is_none() && l.was_down && now >= l.retry_at);
         // Also one that fell silent: if it came back unnoticed, it would leave the sets that are used next.
         let again = lost.filter(|(addr, l)| now < l.silent_until || wanted.contains(*addr));
         let again: Vec<SocketAddr> = again.map(|(addr, _)| *addr).collect();
-        again.into_iter().for_each(|addr| self.dial(io, addr));
+        again.into_iter().for_each(|addr| self.dial_peer(io, addr));
     }
 }
 
@@ -196,7 +175,8 @@ mod tests {
     use crate::CsShardConfig;
     use shards::sim::{NetAsk, TestIo};
     use wire::auth::Credentials;
-    use wire::hello::{Acceptor, Peer, Rules};
+    use wire::Head;
+    use wire::hello::{Acceptor, Peer, Rules, Step};
 
     #[test]
     fn nothing_waits_for_a_silent_peer_and_all_for_one_that_restarts() {
@@ -213,7 +193,7 @@ mod tests {
         shard.link_lost(&mut io, restarts, "closed");
         io.advance(RETRY_EVERY);
         shard.watch_links(&mut io);
-        assert!(shard.links[&silent].conn.is_some(), "it is tried again");
+        assert!(shard.links[&silent].conn().is_some(), "it is tried again");
         assert_eq!([silent, restarts].map(|addr| waiting(&mut shard, &mut io, addr)), [0, 1]);
     }
 
@@ -234,6 +214,6 @@ mod tests {
             };
             shard.link_frame(&mut io, addr, answer);
         }
-        assert!(!shard.links[&addr].ready);
+        assert!(!shard.links[&addr].is_open());
     }
 }

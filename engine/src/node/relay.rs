@@ -11,7 +11,8 @@ use crate::replication::done_kind;
 use shards::numbers::ByNumber;
 use shards::{ConnId, Io, Timestamp};
 use wire::auth::Member;
-use wire::hello::{GREETING_TIMEOUT, Initiator, Peer, Rules, Step};
+use wire::dialer::{Callee, Caller, Dialed, Dialer};
+use wire::hello::{GREETING_TIMEOUT, Peer, Rules};
 use wire::relay::Relay;
 use wire::{CsId, Frame, Head, Kind, Status, decode};
 
@@ -22,7 +23,7 @@ const MAX_RELAYS_OF_NODE: usize = 256;
 const MAX_UNSENT_BYTES: usize = 32 << 20;
 
 enum Onward {
-    Greeting { initiator: Box<Initiator>, cs: CsId, request: Head, since: Timestamp },
+    Greeting { dialer: Dialer, cs: CsId, request: Head, since: Timestamp },
     Open { target: Option<Member> },
 }
 
@@ -71,12 +72,11 @@ impl Relays {
             }
         };
         tracing::info!(client = ?relay.client, cs = relay.cs.0, addr = %relay.addr, "relay_opened");
-        let (initiator, hello) =
-            Initiator::new(config.credentials.clone(), &config.cluster, relay.client, io.nonce());
-        let conn = io.connect(relay.addr);
-        io.send(conn, hello.into_raw());
-        let initiator = Box::new(initiator.stamped(rules.stamp));
-        let onward = Onward::Greeting { initiator, cs: relay.cs, request: frame.head, since: io.now() };
+        let CsShardConfig { credentials, cluster, .. } = config;
+        let caller = Caller { credentials, cluster, stamp: rules.stamp, peer: relay.client };
+        let dialer = Dialer::dial(io, relay.addr, caller, Callee::AnyServer);
+        let conn = dialer.conn();
+        let onward = Onward::Greeting { dialer, cs: relay.cs, request: frame.head, since: io.now() };
         self.pairs.insert(conn, Pair { client, member, onward });
         self.onward_of.insert(client, conn);
     }
@@ -96,9 +96,9 @@ impl Relays {
         }
     }
 
-    pub fn on_target_frame(&mut self, conn: ConnId, frame: Frame, io: &mut dyn Io) {
+    pub fn on_target_frame(&mut self, conn: ConnId, frame: Frame, rules: &Rules, io: &mut dyn Io) {
         let pair = self.pairs.get_mut(&conn).expect("the connection leads to a target");
-        let Onward::Greeting { initiator, cs, request, .. } = &mut pair.onward else {
+        let Onward::Greeting { dialer, cs, request, .. } = &mut pair.onward else {
             return match frame.head.kind {
                 Kind::WriteDone | Kind::ReadDone | Kind::DiscardDone | Kind::Pong => {
                     io.send(pair.client, frame.into_raw())
@@ -106,11 +106,11 @@ impl Relays {
                 _ => self.end(conn, io),
             };
         };
-        match initiator.on_frame(&frame, io.channel(conn)) {
-            Ok(Step::Send(proof)) => io.send(conn, proof.into_raw()),
-            Ok(Step::Finished { peer: Peer::CsShard { cs: found, .. }, member, .. }) if found == *cs => {
+        match dialer.on_frame(io, frame, rules) {
+            Dialed::Proved => {}
+            Dialed::Open(Peer::CsShard { cs: found, .. }) if found == *cs => {
                 io.send(pair.client, Frame::bare(request.reply(Kind::Relayed, Status::Ok)).into_raw());
-                pair.onward = Onward::Open { target: member };
+                pair.onward = Onward::Open { target: dialer.member().copied() };
             }
             _ => self.end(conn, io),
         }
@@ -150,7 +150,7 @@ mod tests {
     use shards::Channel;
     use shards::sim::{NetAsk, TestIo};
     use wire::auth::Credentials;
-    use wire::hello::Acceptor;
+    use wire::hello::{Acceptor, Step};
     use wire::{ClientId, ShardIndex};
 
     const CLIENT: ConnId = ConnId(1000);
@@ -182,10 +182,10 @@ mod tests {
         loop {
             let (conn, frame) = last_sent(&mut io);
             match acceptor.on_frame(&frame, Channel::Plain, &Rules::default()).expect("a handshake") {
-                Step::Send(challenge) => relays.on_target_frame(conn, challenge, &mut io),
+                Step::Send(challenge) => relays.on_target_frame(conn, challenge, &Rules::default(), &mut io),
                 Step::Finished { send, peer, .. } => {
                     assert_eq!(peer, WHO, "the target closes the client's older connections");
-                    relays.on_target_frame(conn, send.expect("a welcome"), &mut io);
+                    relays.on_target_frame(conn, send.expect("a welcome"), &Rules::default(), &mut io);
                     return (relays, io, conn);
                 }
             }
@@ -204,7 +204,7 @@ mod tests {
             let [write, done] = [Kind::Write, Kind::WriteDone].map(|kind| Frame::bare(Head::new(kind, 7)));
             relays.on_client_frame(CLIENT, write.clone(), &mut io);
             assert_eq!(last_sent(&mut io), (onward, write));
-            relays.on_target_frame(onward, done.clone(), &mut io);
+            relays.on_target_frame(onward, done.clone(), &Rules::default(), &mut io);
             assert_eq!(last_sent(&mut io), (CLIENT, done));
             relays.closed(if loses_client { CLIENT } else { onward }, &mut io);
             assert!(has_closed_client(&relays, &io) && !relays.leads_to_target(onward));

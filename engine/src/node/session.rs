@@ -6,7 +6,8 @@ use crate::store::Store;
 use shards::{ConnId, Io};
 use std::time::Duration;
 use wire::cs_api::{ChunkReport, ChunkSet, CsCommand, CsReply, CsRequest};
-use wire::hello::{Rules, Step};
+use wire::dialer::{Callee, Dialed};
+use wire::hello::{Rules};
 use wire::mds_api::mds_to_try;
 use wire::{ChunkId, Frame, Head, Kind, Status, decode, encode};
 
@@ -40,18 +41,17 @@ impl CsShard {
     pub(super) fn watch_session(&mut self, io: &mut dyn Io) {
         let now = io.now();
         let heartbeat_every = HEARTBEAT_EVERY.min(self.silence_timeout / HEARTBEATS_IN_SILENCE);
-        if let Some(conn) = self.session.conn {
+        if let Some(dialer) = &self.session.dialer {
             let patience = if self.session.registered { REGISTER_PATIENCE } else { FIND_PATIENCE };
-            let silent = now.since(self.session.last_heard) > patience;
-            if silent {
-                io.close(conn);
+            if dialer.silent_for(now) > patience {
+                io.close(dialer.conn());
                 self.session_lost(io, "no answer");
                 self.session.retry_at = now; // No further wait.
             } else if self.session.registered {
                 if now.since(self.session.last_heartbeat) >= heartbeat_every {
                     self.heartbeat(io);
                 }
-            } else if self.session.greeting.is_none()
+            } else if dialer.is_open()
                 && self.session.asked_at.is_empty()
                 && now >= self.session.retry_at
             {
@@ -66,11 +66,7 @@ impl CsShard {
             let to = self.session.redirect.take().unwrap_or(known[self.session.next % known.len()]);
             // If it falls silent, the others are tried before it is tried again.
             self.session.next = known.iter().position(|addr| *addr == to).unwrap_or(self.session.next);
-            let conn = io.connect(to);
-            let greeting = self.greet(io, conn).expecting_mds();
-            (self.session.conn, self.session.addr) = (Some(conn), Some(to));
-            self.session.greeting = Some(greeting);
-            self.session.last_heard = now;
+            (self.session.dialer, self.session.addr) = (Some(self.dial(io, to, Callee::Mds)), Some(to));
         }
     }
 
@@ -99,15 +95,15 @@ impl CsShard {
     /// The MDS confirmed that our journal is not behind what it knows: start serving, first the frames in `early`.
     fn start_serving(&mut self, io: &mut dyn Io) {
         for (conn, frame) in self.early.take().unwrap_or_default() {
-            match self.session.conn == Some(conn) {
-                true => self.session_frame(io, conn, frame),
+            match self.session.conn() == Some(conn) {
+                true => self.master_frame(io, conn, frame),
                 false => self.accepted_frame(io, conn, frame),
             }
         }
     }
 
     pub(super) fn send_mds(&mut self, io: &mut dyn Io, id: u64, request: &CsRequest) {
-        if let Some(conn) = self.session.conn {
+        if let Some(conn) = self.session.conn() {
             let frame = Frame::new(Head::new(Kind::CsRequest, id), &encode!(request), shards::Buf::empty());
             io.send(conn, frame.into_raw());
         }
@@ -139,8 +135,7 @@ impl CsShard {
         if self.session.registered {
             tracing::info!(why, "lost the metadata server");
         }
-        self.session.conn = None;
-        self.session.greeting = None;
+        self.session.dialer = None;
         self.session.registered = false;
         self.access.offered = Default::default();
         self.session.asked_at.clear();
@@ -152,40 +147,35 @@ impl CsShard {
     }
 
     pub(super) fn session_frame(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
-        self.session.last_heard = io.now();
-        if let Some(greeting) = self.session.greeting.as_mut() {
-            match greeting.on_frame(&frame, io.channel(conn)) {
-                Ok(Step::Send(proof)) => io.send(conn, proof.encode()),
-                Ok(Step::Finished { member, .. }) if self.rules.admit(member.as_ref()).is_err() => {
-                    tracing::error!(?member, "the metadata server's node was revoked");
-                    io.close(conn);
+        let Some(dialer) = &mut self.session.dialer else { return };
+        match dialer.on_frame(io, frame, &self.rules) {
+            Dialed::Frame(frame) => self.master_frame(io, conn, frame),
+            Dialed::Nothing | Dialed::Proved => {}
+            Dialed::Open(_) => {
+                self.stamping.offered = dialer.agreed().expect("the handshake has finished").stamp;
+                self.register(io);
+            }
+            Dialed::Failed(failed) if dialer.is_open() || failed.status == Status::NotEncrypted => io.close(conn),
+            // The server has proved to belong to the cluster, and it is the server that refuses: it gets no reply.
+            Dialed::Failed(failed)
+                if failed.status == Status::TakenOut && dialer.agreed().is_some() && failed.reply.is_none() =>
+            {
+                io.stop(Err(failed.reason));
+            }
+            Dialed::Failed(failed) => {
+                tracing::error!(reason = %failed.reason, "the metadata server refused us");
+                io.close(conn);
+                if let Some(addr) = self.session.addr.filter(|_| dialer.met_foreign()) {
+                    self.met_foreign(io, addr, &failed.reason);
                 }
-                Ok(Step::Finished { .. }) => {
-                    self.stamping.offered = greeting.agreed().map(|agreed| agreed.stamp).unwrap_or_default();
-                    self.session.greeting = None;
-                    self.register(io);
-                }
-                Err(failed) if failed.status == Status::NotEncrypted => {
-                    io.encrypt(true);
-                    io.close(conn);
-                }
-                // The server proved to belong to the cluster before it said so.
-                Err(failed) if failed.status == Status::TakenOut && greeting.may_send() => {
-                    io.stop(Err(failed.reason));
-                }
-                Err(failed) => {
-                    tracing::error!(reason = %failed.reason, "the metadata server refused us");
-                    io.close(conn);
-                    if let Some(addr) = self.session.addr.filter(|_| greeting.met_foreign()) {
-                        self.met_foreign(io, addr, &failed.reason);
-                    }
-                    if failed.status == Status::WrongPassword && self.config.credentials.reload() {
-                        self.certificate_renewed(io);
-                    }
+                if failed.status == Status::WrongPassword && self.config.credentials.reload() {
+                    self.certificate_renewed(io);
                 }
             }
-            return;
         }
+    }
+
+    fn master_frame(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
         match frame.head.kind {
             Kind::CsReply => match decode!(CsReply, &frame.meta) {
                 Ok(reply) => self.mds_reply(io, conn, frame.head.request, reply),
@@ -232,7 +222,6 @@ impl CsShard {
                 }
                 Err(why) => tracing::error!(%why, "unreadable stamp of the metadata server"),
             },
-            Kind::Ping => io.send(conn, Frame::bare(frame.head.reply(Kind::Pong, Status::Ok)).encode()),
             _ => {}
         }
     }
@@ -407,7 +396,7 @@ impl CsShard {
         if self.session.inventory_for.is_none() || self.early.is_some() || !self.has_recorded_stamp() {
             return;
         }
-        let is_asked = self.session.inventory_for.take() == self.session.conn;
+        let is_asked = self.session.inventory_for.take() == self.session.conn();
         let Some(store) = self.store.as_ref().filter(|_| is_asked) else { return };
         for page in self.ledger.inventory(&self.replication, store) {
             self.send_mds(io, 0, &CsRequest::Inventory(Box::new(page)));
@@ -454,11 +443,13 @@ mod tests {
                 shard.session_lost(&mut io, "refused");
                 continue;
             }
-            if shard.session.greeting.take().is_some() {
+            if shard.session.dialer.as_ref().is_some_and(|dialer| !dialer.is_open()) {
+                shard.session.dialer = Some(wire::dialer::Dialer::open_for_test(&mut io, other));
+                io.net.clear();
                 shard.register(&mut io);
             }
             assert!(!shard.session.asked_at.is_empty(), "it waits for an answer");
-            let conn = shard.session.conn.expect("connected");
+            let conn = shard.session.conn().expect("connected");
             let (status, detail) = (Status::NotMaster, String::new());
             shard.mds_reply(&mut io, conn, 0, CsReply::Failed { status, detail, master: Some(lost) });
         }

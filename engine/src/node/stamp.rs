@@ -51,7 +51,7 @@ impl CsShard {
     /// Takes the stamp that the master has shown, records it, and tells the master when that is done. A write that has
     /// failed is repeated by the next call.
     pub(super) fn follow_stamp(&mut self, io: &mut dyn Io) {
-        let Some(session) = self.session.conn.filter(|_| self.session.registered) else { return };
+        let Some(session) = self.session.conn().filter(|_| self.session.registered) else { return };
         self.stamping.foreign.clear();
         let merged = self.rules.stamp.merge(self.stamping.offered).filter(|stamp| stamp.check().is_ok());
         let stamp = merged.unwrap_or(self.rules.stamp);
@@ -98,7 +98,7 @@ impl CsShard {
             }
             !is_known
         });
-        let linked = self.links.iter().filter(|(_, link)| link.conn.is_some());
+        let linked = self.links.iter().filter(|(_, link)| link.conn().is_some());
         for addr in linked.map(|(addr, _)| *addr).collect::<Vec<_>>() {
             self.reconnect(io, addr);
         }

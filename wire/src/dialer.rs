@@ -1,0 +1,157 @@
+//! The connecting side of a connection between nodes: it connects, shakes hands, answers pings and measures silence.
+//! The owner decides whom to dial, how long to wait, and when to dial again.
+//!
+//! Invariants:
+//! - nothing but the handshake is sent before the other side has proved to be a node that the [`Rules`] admit;
+//! - the owner gets no frame before the other side has accepted this one.
+
+use crate::auth::{Credentials, Member};
+use crate::hello::{Agreed, HandshakeFailed, Initiator, Peer, Rules, Step};
+use crate::{ClusterStamp, Frame, Head, Kind, Status};
+use base::{ConnId, Io, Timestamp};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// What a node shows of itself in a handshake.
+#[derive(Clone, Copy)]
+pub struct Caller<'a> {
+    pub credentials: &'a Credentials,
+    pub cluster: &'a str,
+    pub stamp: ClusterStamp,
+    pub peer: Peer,
+}
+
+/// The role that the other side must have.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Callee {
+    Mds,
+    AnyServer,
+}
+
+/// What a frame means to the owner of a [`Dialer`].
+#[derive(Debug)]
+pub enum Dialed {
+    Nothing,
+    /// The other side has proved who it is. Requests may follow this side's proof, which is sent.
+    Proved,
+    /// The other side, which is this peer, has accepted the proof.
+    Open(Peer),
+    Frame(Frame),
+    /// The owner must close the connection. After [`Status::NotEncrypted`] the node's next connections use TLS.
+    Failed(HandshakeFailed),
+}
+
+#[derive(Debug)]
+pub struct Dialer {
+    conn: ConnId,
+    initiator: Box<Initiator>,
+    is_open: bool,
+    /// Silence counts from here.
+    heard: Timestamp,
+    pinged: Timestamp,
+}
+
+impl Dialer {
+    pub fn dial(io: &mut dyn Io, addr: SocketAddr, caller: Caller<'_>, callee: Callee) -> Dialer {
+        let (initiator, hello) = Initiator::new(caller.credentials.clone(), caller.cluster, caller.peer, io.nonce());
+        let initiator = if callee == Callee::Mds { initiator.expecting_mds() } else { initiator };
+        let (conn, now) = (io.connect(addr), io.now());
+        io.send(conn, hello.into_raw());
+        Dialer { conn, initiator: Box::new(initiator.stamped(caller.stamp)), is_open: false, heard: now, pinged: now }
+    }
+
+    /// A connection that counts as open without a handshake, for tests of its owner.
+    #[doc(hidden)]
+    pub fn open_for_test(io: &mut dyn Io, addr: SocketAddr) -> Dialer {
+        let (initiator, _) = Initiator::new(Credentials::Open, "test", Peer::Tool, [0; 32]);
+        let (conn, now) = (io.connect(addr), io.now());
+        Dialer { conn, initiator: Box::new(initiator), is_open: true, heard: now, pinged: now }
+    }
+
+    pub fn conn(&self) -> ConnId {
+        self.conn
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.is_open
+    }
+
+    /// The node at the other end, from [`Dialed::Proved`] on. `None` without a password.
+    pub fn member(&self) -> Option<&Member> {
+        self.initiator.member()
+    }
+
+    /// Known from [`Dialed::Proved`] on.
+    pub fn agreed(&self) -> Option<&Agreed> {
+        self.initiator.agreed()
+    }
+
+    /// Whether the other side has proved to belong to another cluster of the same name.
+    pub fn met_foreign(&self) -> bool {
+        self.initiator.met_foreign()
+    }
+
+    pub fn on_frame(&mut self, io: &mut dyn Io, frame: Frame, rules: &Rules) -> Dialed {
+        self.heard = io.now();
+        match frame.head.kind {
+            Kind::Ping if self.is_open => {
+                io.send(self.conn, Frame::bare(frame.head.reply(Kind::Pong, Status::Ok)).into_raw());
+                Dialed::Nothing
+            }
+            Kind::Pong if self.is_open => Dialed::Nothing,
+            kind if self.is_open && kind != Kind::Refused => Dialed::Frame(frame),
+            _ => self.shake_hands(io, &frame, rules),
+        }
+    }
+
+    fn shake_hands(&mut self, io: &mut dyn Io, frame: &Frame, rules: &Rules) -> Dialed {
+        let step = self.initiator.on_frame(frame, io.channel(self.conn));
+        match step.and_then(|step| rules.admit(self.member()).map(|()| step)) {
+            Ok(Step::Send(proof)) => {
+                io.send(self.conn, proof.into_raw());
+                Dialed::Proved
+            }
+            Ok(Step::Finished { peer, .. }) => {
+                self.is_open = true;
+                Dialed::Open(peer)
+            }
+            Err(failed) => {
+                if failed.status == Status::NotEncrypted {
+                    io.encrypt(true);
+                }
+                if let Some(reply) = &failed.reply {
+                    io.send(self.conn, reply.encode());
+                }
+                Dialed::Failed(failed)
+            }
+        }
+    }
+
+    pub fn silent_for(&self, now: Timestamp) -> Duration {
+        now.since(self.heard)
+    }
+
+    /// For an owner that shifts all its times after a pause of the process, in place of [`Dialer::paused`].
+    pub fn silence_began(&mut self) -> &mut Timestamp {
+        &mut self.heard
+    }
+
+    /// The other side has owed no answer until now, so it has not been silent.
+    pub fn restart_silence(&mut self, now: Timestamp) {
+        self.heard = now;
+    }
+
+    /// This process was paused. What arrived meanwhile has not been read yet, so the pause is no silence.
+    pub fn paused(&mut self, pause: Duration, now: Timestamp) {
+        self.heard = self.heard.after(pause).min(now);
+    }
+
+    /// Asks an open connection for a sign of life after each `interval` of silence.
+    pub fn ping_if_silent(&mut self, io: &mut dyn Io, interval: Duration) {
+        let now = io.now();
+        if self.is_open && now.since(self.heard.max(self.pinged)) >= interval {
+            self.pinged = now;
+            io.send(self.conn, Frame::bare(Head::new(Kind::Ping, 0)).into_raw());
+        }
+    }
+}
