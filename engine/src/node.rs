@@ -899,7 +899,8 @@ mod tests {
     fn greeting(shard: &mut CsShard, io: &mut TestIo, peer: Peer) -> (ConnId, Frame) {
         let conn = io.new_conn();
         shard.accept(io, conn);
-        let (mut caller, hello) = wire::hello::Initiator::new(Credentials::for_test(1, 2), "test", peer, io.nonce());
+        let (mut caller, hello) =
+            wire::hello::Initiator::new(Credentials::for_test(1, 2), "test", peer, io.nonce());
         shard.accepted_frame(io, conn, hello);
         let Some(NetAsk::Send(_, challenge)) = io.net.pop() else { panic!("no challenge") };
         let challenge = Frame::decode(challenge).expect("a frame");

@@ -519,7 +519,9 @@ impl Net {
             Dialed::Nothing | Dialed::Proved => Vec::new(),
             Dialed::Frame(frame) => match (self.lines.get(&id).and_then(|line| line.peer), frame.head.kind) {
                 // The other end does not know this server's address, and answers here.
-                (Some(peer), Kind::Raft | Kind::RaftSnapshotTaken) => vec![NetEvent::Frame { conn, peer, frame }],
+                (Some(peer), Kind::Raft | Kind::RaftSnapshotTaken) => {
+                    vec![NetEvent::Frame { conn, peer, frame }]
+                }
                 (_, kind) => self.drop_conn(conn, &format!("unexpected {kind:?}"), io),
             },
             Dialed::Open(peer @ Peer::Mds { mds, .. }) if mds == id => {
@@ -543,9 +545,7 @@ impl Net {
                 tracing::info!(mds = id.0, addr = %line.addr, "mds_reached");
                 Vec::new()
             }
-            Dialed::Open(peer) => {
-                self.drop_conn(conn, &format!("{peer:?} answered instead of MDS#{id}"), io)
-            }
+            Dialed::Open(peer) => self.drop_conn(conn, &format!("{peer:?} answered instead of MDS#{id}"), io),
             Dialed::Failed(failed) => {
                 self.others_encrypt |= failed.status == Status::NotEncrypted;
                 let mut events = self.drop_conn(conn, &failed.reason, io);

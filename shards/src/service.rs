@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 /// Reason why a server stops after the cluster has removed it.
 pub const REMOVED: &str = "was removed from the cluster";
@@ -33,17 +35,19 @@ pub fn ended(program: &str, dir: &Path, why: &str) -> ExitCode {
 
 /// Starts the log of this process: in a file, or else on standard error. PSTORAGE_LOG replaces `level`.
 pub fn start_log(path: Option<&Path>, level: &str) -> Result<(), String> {
-    let filter = EnvFilter::try_from_env("PSTORAGE_LOG").unwrap_or_else(|_| EnvFilter::new(level));
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
+    let given = std::env::var("PSTORAGE_LOG").ok().and_then(|filter| filter.parse().ok());
+    let filter: Targets =
+        given.map_or_else(|| level.parse(), Ok).map_err(|e| format!("the log level: {e}"))?;
+    let builder = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE).with_ansi(false);
     // It would report a log that can't be written on standard error, and panic if that is the log.
     let builder = builder.log_internal_errors(false);
     let Some(path) = path else {
-        builder.with_writer(|| LogWriter(std::io::stderr())).init();
+        builder.with_writer(|| LogWriter(std::io::stderr())).finish().with(filter).init();
         return Ok(());
     };
     let file = File::options().create(true).append(true).open(path);
     let file = file.map_err(|e| format!("the log {}", at(path)(e)))?;
-    builder.with_writer(Mutex::new(LogWriter(file))).init();
+    builder.with_writer(Mutex::new(LogWriter(file))).finish().with(filter).init();
     Ok(())
 }
 

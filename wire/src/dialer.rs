@@ -53,11 +53,18 @@ pub struct Dialer {
 
 impl Dialer {
     pub fn dial(io: &mut dyn Io, addr: SocketAddr, caller: Caller<'_>, callee: Callee) -> Dialer {
-        let (initiator, hello) = Initiator::new(caller.credentials.clone(), caller.cluster, caller.peer, io.nonce());
+        let (initiator, hello) =
+            Initiator::new(caller.credentials.clone(), caller.cluster, caller.peer, io.nonce());
         let initiator = if callee == Callee::Mds { initiator.expecting_mds() } else { initiator };
         let (conn, now) = (io.connect(addr), io.now());
         io.send(conn, hello.into_raw());
-        Dialer { conn, initiator: Box::new(initiator.stamped(caller.stamp)), is_open: false, heard: now, pinged: now }
+        Dialer {
+            conn,
+            initiator: Box::new(initiator.stamped(caller.stamp)),
+            is_open: false,
+            heard: now,
+            pinged: now,
+        }
     }
 
     /// A connection that counts as open without a handshake, for tests of its owner.

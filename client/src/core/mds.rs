@@ -26,7 +26,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use wire::auth::Certificate;
 use wire::dialer::{Callee, Caller, Dialed, Dialer};
-use wire::hello::{Peer};
+use wire::hello::Peer;
 use wire::mds_api::{
     ClientCounts, ClientNote, MdsReply, MdsRequest, NO_XATTRS, NameChange, ReleasedLease, mds_to_try,
 };
@@ -375,7 +375,12 @@ impl ClientCore {
             None => Peer::Tool,
         };
         let (credentials, cluster) = (&self.config.credentials, &self.config.cluster);
-        let dialer = Dialer::dial(io, addr, Caller { credentials, cluster, stamp: self.stamp(), peer: me }, Callee::Mds);
+        let dialer = Dialer::dial(
+            io,
+            addr,
+            Caller { credentials, cluster, stamp: self.stamp(), peer: me },
+            Callee::Mds,
+        );
         self.stats.mds_connects += 1;
         self.mds.link = Some(Link { dialer, addr, phase: Phase::Handshake { since: io.now() } });
     }
@@ -435,7 +440,8 @@ impl ClientCore {
             Dialed::Nothing | Dialed::Proved => return,
             Dialed::Open(_) => {
                 let agreed = link.dialer.agreed().expect("the handshake has finished");
-                (self.mds.version, self.mds.offered, link.phase) = (agreed.version, agreed.stamp, Phase::Probing);
+                (self.mds.version, self.mds.offered, link.phase) =
+                    (agreed.version, agreed.stamp, Phase::Probing);
                 return self.mds_probe(io);
             }
             Dialed::Failed(failed) if link.dialer.is_open() => return self.mds_lost(io, failed.reason),

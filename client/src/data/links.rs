@@ -30,8 +30,8 @@ use wire::hello::{FENCING_LANE, Peer, Rules};
 use wire::mds_api::ChunkMap;
 use wire::relay::Relay;
 use wire::{
-    ChunkId, ClientId, ClusterStamp, CsId, DataMeta, Epoch, FeatureLevel, Frame, Kind, Replica,
-    Sequence, Status,
+    ChunkId, ClientId, ClusterStamp, CsId, DataMeta, Epoch, FeatureLevel, Frame, Kind, Replica, Sequence,
+    Status,
 };
 
 /// How long a shard that could not be reached is not tried again.
@@ -239,7 +239,8 @@ impl Links {
         }
         let Some(tries) = self.detours.relay_is_due(server.addr, io.now()) else { return };
         let replicas = map.grant.in_sync().map(|replica| (replica.cs, replica.addr));
-        let connected = self.by_conn.values().filter(|link| link.dialer.is_open()).map(|link| (link.cs, link.addr));
+        let connected =
+            self.by_conn.values().filter(|link| link.dialer.is_open()).map(|link| (link.cs, link.addr));
         let may_relay =
             |&(cs, addr): &(CsId, SocketAddr)| cs != server.cs && addr.port() != 0 && !self.detours.has(addr);
         let candidates: Vec<_> = replicas.chain(connected).filter(may_relay).collect();
@@ -331,7 +332,9 @@ impl Links {
             Dialed::Failed(failed) if link.dialer.is_open() => {
                 return self.give_up(io, conn, format!("refused: {}", failed.reason));
             }
-            Dialed::Failed(failed) if failed.status == Status::NotEncrypted => return self.start_anew(io, conn),
+            Dialed::Failed(failed) if failed.status == Status::NotEncrypted => {
+                return self.start_anew(io, conn);
+            }
             Dialed::Failed(failed) => return self.give_up(io, conn, failed.reason),
         };
         match frame.head.kind {
@@ -422,7 +425,12 @@ impl Links {
     pub fn on_closed(&mut self, io: &mut dyn Io, conn: ConnId, why: String) {
         let Some(link) = self.by_conn.get(&conn) else { return };
         let is_stable = link.ready.is_some_and(|ready| io.now().since(ready.at) > STABLE_AFTER);
-        self.lose(io, conn, why, if link.dialer.is_open() && is_stable { Loss::Dropped } else { Loss::NeverWorked });
+        self.lose(
+            io,
+            conn,
+            why,
+            if link.dialer.is_open() && is_stable { Loss::Dropped } else { Loss::NeverWorked },
+        );
     }
 
     fn lose(&mut self, io: &mut dyn Io, conn: ConnId, why: String, loss: Loss) {
@@ -590,7 +598,8 @@ mod tests {
         let mut io = TestIo::new(1);
         let mut links = links(Credentials::Open);
         let conn = links.connect(&mut io, &server());
-        links.by_conn.get_mut(&conn).expect("just made").dialer = Dialer::open_for_test(&mut io, server().addr);
+        links.by_conn.get_mut(&conn).expect("just made").dialer =
+            Dialer::open_for_test(&mut io, server().addr);
         io.advance(IDLE_FOR / 2);
         links.tick(&mut io);
         assert_eq!(links.by_conn.len(), 1);

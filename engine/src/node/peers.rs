@@ -62,7 +62,9 @@ impl CsShard {
             Dialed::Nothing | Dialed::Proved => return,
             Dialed::Open(_) => return self.link_opened(io, addr, conn),
             Dialed::Failed(_) if dialer.is_open() => return self.reconnect(io, addr),
-            Dialed::Failed(failed) if failed.status == Status::NotEncrypted && io.channel(conn) == Channel::Plain => {
+            Dialed::Failed(failed)
+                if failed.status == Status::NotEncrypted && io.channel(conn) == Channel::Plain =>
+            {
                 return self.dial_peer(io, addr);
             }
             Dialed::Failed(failed) => {
@@ -174,8 +176,8 @@ mod tests {
     use super::*;
     use crate::CsShardConfig;
     use shards::sim::{NetAsk, TestIo};
-    use wire::auth::Credentials;
     use wire::Head;
+    use wire::auth::Credentials;
     use wire::hello::{Acceptor, Peer, Rules, Step};
 
     #[test]

@@ -7,7 +7,7 @@ use shards::{ConnId, Io};
 use std::time::Duration;
 use wire::cs_api::{ChunkReport, ChunkSet, CsCommand, CsReply, CsRequest};
 use wire::dialer::{Callee, Dialed};
-use wire::hello::{Rules};
+use wire::hello::Rules;
 use wire::mds_api::mds_to_try;
 use wire::{ChunkId, Frame, Head, Kind, Status, decode, encode};
 
@@ -51,10 +51,7 @@ impl CsShard {
                 if now.since(self.session.last_heartbeat) >= heartbeat_every {
                     self.heartbeat(io);
                 }
-            } else if dialer.is_open()
-                && self.session.asked_at.is_empty()
-                && now >= self.session.retry_at
-            {
+            } else if dialer.is_open() && self.session.asked_at.is_empty() && now >= self.session.retry_at {
                 self.register(io);
             }
         } else if now >= self.session.retry_at && self.addr.is_some() && self.stopping_since.is_none() {
@@ -155,10 +152,14 @@ impl CsShard {
                 self.stamping.offered = dialer.agreed().expect("the handshake has finished").stamp;
                 self.register(io);
             }
-            Dialed::Failed(failed) if dialer.is_open() || failed.status == Status::NotEncrypted => io.close(conn),
+            Dialed::Failed(failed) if dialer.is_open() || failed.status == Status::NotEncrypted => {
+                io.close(conn)
+            }
             // The server has proved to belong to the cluster, and it is the server that refuses: it gets no reply.
             Dialed::Failed(failed)
-                if failed.status == Status::TakenOut && dialer.agreed().is_some() && failed.reply.is_none() =>
+                if failed.status == Status::TakenOut
+                    && dialer.agreed().is_some()
+                    && failed.reply.is_none() =>
             {
                 io.stop(Err(failed.reason));
             }

@@ -263,7 +263,8 @@ fn what_may_have_been_done_before_a_session_ended_is_not_done_again_in_the_next_
     ask(&mut core, &mut io, MdsRequest::StatFs);
     core.mds_lost(&mut io, String::new());
     ask(&mut core, &mut io, unlink("b"));
-    core.mds.link = Some(Link { dialer: Dialer::open_for_test(&mut io, master), addr: master, phase: Phase::Probing });
+    core.mds.link =
+        Some(Link { dialer: Dialer::open_for_test(&mut io, master), addr: master, phase: Phase::Probing });
     let (client, taken_out) = (ClientId(2), Vec::new());
     core.mds_probed(&mut io, MdsReply::Session { client, lease_timeout_ms: 10_000, taken_out });
     assert_eq!(hear.try_iter().collect::<Vec<_>>(), [true], "whether a is gone is not known");
@@ -1220,7 +1221,8 @@ fn a_master_that_vanishes_is_left_for_another_server_and_one_that_lets_wait_is_n
     let mut io = TestIo::new(1);
     let [master, other] = [1, 2].map(|n: u8| SocketAddr::from(([10, 0, 0, n], 2510)));
     let mut core = ClientCore::new(ClientConfig::new("c", Credentials::Open, vec![master, other]));
-    core.mds.link = Some(Link { dialer: Dialer::open_for_test(&mut io, master), addr: master, phase: Phase::Ready });
+    core.mds.link =
+        Some(Link { dialer: Dialer::open_for_test(&mut io, master), addr: master, phase: Phase::Ready });
     core.mds.version = wire::frame::VERSION;
     (core.mds.client, core.mds.lease_timeout) = (Some(ClientId(1)), Duration::from_secs(10));
     core.mds.next = 1; // The master's turn would be next.
