@@ -5,7 +5,7 @@
 //! while it waits for a reply.
 
 use crate::blk::{Disk, SECTOR_BYTES};
-use client::Volume;
+use client::{ClientError, Request, Volume};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use std::io;
 use std::sync::atomic::Ordering;
@@ -31,6 +31,8 @@ struct State {
     is_wanted: bool,
     is_held: bool,
     is_closed: bool,
+    /// Another host may have written since, so this frontend's guest must not write from its cache again.
+    was_lost: bool,
     failed_attempts: u64,
 }
 
@@ -73,6 +75,11 @@ impl Lease {
             let _in_call = lock(&self.in_call);
             self.release_volume();
         }
+    }
+
+    /// A new frontend may have the lease, even if the last one has lost it.
+    pub fn frontend_came(&self) {
+        lock(&self.state).was_lost = false;
     }
 
     /// Ends the thread.
@@ -144,6 +151,9 @@ impl Lease {
 
     fn attempt(&self) -> client::Result<()> {
         let _in_call = lock(&self.in_call);
+        if lock(&self.state).was_lost {
+            return Err(ClientError::Closed("the lease was lost while the guest ran: restart QEMU"));
+        }
         self.volume.acquire()?;
         let mut state = lock(&self.state);
         if !state.is_wanted {
@@ -162,6 +172,10 @@ impl Lease {
     }
 
     fn release_volume(&self) {
+        // Closing a file succeeds without a lease, and a flush does not.
+        if matches!(self.volume.call(Request::Flush), Err(ClientError::LeaseLost { .. })) {
+            lock(&self.state).was_lost = true;
+        }
         if let Err(error) = self.volume.release() {
             tracing::warn!(%error, "vhost_release_failed");
         }

@@ -71,6 +71,7 @@ impl Server {
         }
         frontend.socket = Some(socket.clone());
         drop(frontend);
+        self.lease.frontend_came();
         let served = Session::new(self.lanes, &self.lease, &socket).run(first);
         self.frontend().socket = None;
         self.frontend_left.notify_all();

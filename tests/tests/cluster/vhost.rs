@@ -243,3 +243,24 @@ fn requests_in_flight_survive_a_kill_an_upgrade_and_a_migration() {
     assert_eq!(status(&mut second.queues[0]), S_OK);
     c.check();
 }
+
+#[test]
+fn a_guest_whose_lease_was_revoked_does_not_get_it_back_by_a_pause() {
+    let c = cluster("vhost-revoked");
+    let server = Server::start(&c, "sock", &["--create", "16M", "--queues", "2"]);
+    let (mut driver, data) = (server.connect(), pattern(1, 1));
+    let pause = |driver: &mut Driver| driver.stop().and_then(|bases| driver.resume(&bases)).unwrap();
+    pause(&mut driver);
+    assert_eq!(write(&mut driver.queues[0], 0, &data), S_OK);
+    c.admin(&["revoke", "/disk"]);
+    assert_eq!(write(&mut driver.queues[0], 0, &pattern(2, 1)), S_IOERR);
+    pause(&mut driver);
+    driver.queues[0].ring.write(0, 0, 4096);
+    driver.queues[0].kick();
+    wait_until("the server says why the guest waits", TIMEOUT, || {
+        fs::read_to_string(c.dir.path("sock.log")).unwrap().contains("the lease was lost")
+    });
+    assert_eq!(driver.queues[0].ring.next_used(), None);
+    drop(driver);
+    assert!(read(&mut server.connect().queues[0], 0, data.len()) == data, "a new machine gets the disk");
+}

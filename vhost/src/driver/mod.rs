@@ -207,6 +207,17 @@ impl Driver {
         (0..self.queues.len() as u32).map(stop).collect()
     }
 
+    /// Starts the queues again after [`Driver::stop`], as when a paused guest continues.
+    pub fn resume(&mut self, bases: &[u16]) -> io::Result<()> {
+        for ((index, queue), base) in (0..).zip(&self.queues).zip(bases) {
+            self.connection.set(SET_VRING_BASE, &pair(index, (*base).into()), &[])?;
+            self.connection.set(SET_VRING_CALL, &numbers(&[index.into()]), &[queue.call.as_raw_fd()])?;
+            self.connection.set(SET_VRING_KICK, &numbers(&[index.into()]), &[queue.kick.as_raw_fd()])?;
+            self.connection.set(SET_VRING_ENABLE, &pair(index, 1), &[])?;
+        }
+        Ok(())
+    }
+
     fn start(&mut self, bases: Option<&[u16]>) -> io::Result<()> {
         let (connection, count) = (&self.connection, self.queues.len() as u16);
         let offered = if connection.has(P_MQ) { connection.number(GET_QUEUE_NUM)? } else { 1 };
