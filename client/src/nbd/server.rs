@@ -60,6 +60,10 @@ pub trait Stream: Read + Write + AsFd + Send + Sized + 'static {
     fn try_clone(&self) -> io::Result<Self>;
     /// Ends both directions, for all clones too.
     fn end(&self);
+    /// Whether `Read` and `Write` do nothing but read and write the descriptor. A lane then uses it directly.
+    fn is_plain(&self) -> bool {
+        false
+    }
     /// Makes [`serve`] return when it has answered the requests that have arrived.
     fn stop_reading(&self) {
         // It may be gone already.
@@ -71,6 +75,9 @@ impl Stream for std::os::unix::net::UnixStream {
     fn try_clone(&self) -> io::Result<Self> {
         self.try_clone()
     }
+    fn is_plain(&self) -> bool {
+        true
+    }
     fn end(&self) {
         let _ = self.shutdown(std::net::Shutdown::Both); // It may be gone already.
     }
@@ -79,6 +86,9 @@ impl Stream for std::os::unix::net::UnixStream {
 impl Stream for std::net::TcpStream {
     fn try_clone(&self) -> io::Result<Self> {
         self.try_clone()
+    }
+    fn is_plain(&self) -> bool {
+        true
     }
     fn end(&self) {
         let _ = self.shutdown(std::net::Shutdown::Both); // It may be gone already.
@@ -124,12 +134,37 @@ pub fn serve<S: Stream>(export: &Arc<Export>, mut stream: S) -> io::Result<()> {
     let socket = stream.as_fd().try_clone_to_owned()?;
     // Readers leave nothing behind that others must find.
     let own = (!export.offer.read_only).then(|| export.connections.enter(&stream)).transpose()?;
-    let outcome = export.serve_on_lane(socket, agreed);
+    let outcome = match stream.is_plain() {
+        true => export.serve_on_lane(socket, agreed),
+        false => through_socket_pair(&mut stream, |socket| export.serve_on_lane(socket, agreed)),
+    };
     stream.end();
     if let Some(own) = own {
         export.connections.leave(own);
     }
     outcome
+}
+
+/// Gives `serve` a plain socket, and copies between that and a stream that buffers or encrypts.
+fn through_socket_pair(
+    stream: &mut impl Stream,
+    serve: impl FnOnce(OwnedFd) -> io::Result<()>,
+) -> io::Result<()> {
+    let ((served, own), mut replies) = (std::os::unix::net::UnixStream::pair()?, stream.try_clone()?);
+    let own = &own;
+    std::thread::scope(|threads| {
+        // `serve` sees an error of either direction as the end of its socket.
+        threads.spawn(move || {
+            let _ = io::copy(stream, &mut &*own);
+            let _ = own.shutdown(std::net::Shutdown::Write);
+        });
+        threads.spawn(move || {
+            let _ = io::copy(&mut &*own, &mut replies);
+            replies.end();
+            own.end();
+        });
+        serve(served.into())
+    })
 }
 
 pub(super) fn invalid(why: String) -> io::Error {
@@ -174,6 +209,58 @@ fn negotiate(export: &Export, stream: &mut impl Stream) -> io::Result<Option<Agr
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Inverts each byte, in both directions.
+    struct Inverting(std::os::unix::net::UnixStream);
+
+    impl Read for Inverting {
+        fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+            let count = self.0.read(into)?;
+            into[..count].iter_mut().for_each(|byte| *byte = !*byte);
+            Ok(count)
+        }
+    }
+
+    impl Write for Inverting {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0.write(&bytes.iter().map(|byte| !byte).collect::<Vec<u8>>())
+        }
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    impl AsFd for Inverting {
+        fn as_fd(&self) -> std::os::fd::BorrowedFd<'_> {
+            self.0.as_fd()
+        }
+    }
+
+    impl Stream for Inverting {
+        fn try_clone(&self) -> io::Result<Self> {
+            self.0.try_clone().map(Inverting)
+        }
+        fn end(&self) {
+            self.0.end();
+        }
+    }
+
+    #[test]
+    fn a_stream_that_is_not_plain_is_used_through_its_methods() {
+        let (mut client, server) = std::os::unix::net::UnixStream::pair().unwrap();
+        client.write_all(&[!1, !2]).unwrap();
+        let mut stream = Inverting(server);
+        assert!(!stream.is_plain());
+        let answer = |socket: OwnedFd| {
+            let (mut socket, mut request) = (std::fs::File::from(socket), [0; 2]);
+            socket.read_exact(&mut request)?;
+            socket.write_all(&[request[0] + request[1]])
+        };
+        through_socket_pair(&mut stream, answer).unwrap();
+        let mut reply = Vec::new();
+        client.read_to_end(&mut reply).unwrap();
+        assert_eq!(reply, [!3]);
+    }
     use std::os::unix::net::UnixStream;
     use std::time::Duration;
 
