@@ -79,11 +79,19 @@ fn neither_a_stale_replica_nor_a_learner_is_believed() {
 fn a_missing_server_is_waited_for_only_if_it_alone_may_have_acknowledged_writes() {
     use Testimony::*;
     let (one, two) = ((1, held(1, 5, 5)), (2, held(1, 5, 5)));
-    assert_eq!(current(&[one.clone()], &[(2, Missing)], 1), None);
-    assert_eq!(current(&[one.clone()], &[(2, Missing)], 2), Some(vec![1]));
-    assert_eq!(current(&[one.clone()], &[(2, Missing), (3, Lacks)], 2), None, "server 3 was removed");
-    assert_eq!(current(&[one.clone()], &[(2, Missing), (3, Missing)], 2), None);
-    assert_eq!(current(&[one.clone()], &[(3, Missing)], 1), None, "server 2 has deleted it, so it has moved");
+    assert_eq!(current(std::slice::from_ref(&one), &[(2, Missing)], 1), None);
+    assert_eq!(current(std::slice::from_ref(&one), &[(2, Missing)], 2), Some(vec![1]));
+    assert_eq!(
+        current(std::slice::from_ref(&one), &[(2, Missing), (3, Lacks)], 2),
+        None,
+        "server 3 was removed"
+    );
+    assert_eq!(current(std::slice::from_ref(&one), &[(2, Missing), (3, Missing)], 2), None);
+    assert_eq!(
+        current(std::slice::from_ref(&one), &[(3, Missing)], 1),
+        None,
+        "server 2 has deleted it, so it has moved"
+    );
     assert_eq!(current(&[one.clone(), two], &[(3, Missing)], 1), Some(vec![1, 2]));
     assert_eq!(current(&[], &[(1, NeverHeld), (2, NeverHeld), (3, Missing)], 1), Some(vec![]));
     assert!(verdict(&[one], &[(2, Lost)], 1).unwrap().is_uncertain);
