@@ -32,7 +32,7 @@ use crate::replication::{Action, Latencies, Replication, Settings, Stats, done_k
 use crate::scrub::{Comparison, Scrub};
 use crate::store::{Outcome, Store, StoreConfig, StoreError};
 use shards::numbers::ByNumber;
-use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
+use shards::sorted::{SortedMap, SortedSet};
 use shards::{Channel, ConnId, Event, Io, Node, OpId, TimerId, Timestamp};
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -219,7 +219,7 @@ struct Session {
     last_heartbeat: Timestamp,
     next_request: u64,
     /// Unanswered, by request id.
-    pending: BTreeMap<u64, CsRequest>,
+    pending: SortedMap<u64, CsRequest>,
     /// When the registrations and heartbeats without an answer were sent.
     asked_at: VecDeque<Timestamp>,
     /// Chunks that are yet to be reported, and whether the last report has no answer yet.
@@ -257,7 +257,7 @@ pub struct CsShard {
     early: Option<Vec<(ConnId, Frame)>>,
     rules: Rules,
     access: access::Access,
-    links: BTreeMap<SocketAddr, Link>,
+    links: SortedMap<SocketAddr, Link>,
     link_of: ByNumber<ConnId, SocketAddr>,
     relays: relay::Relays,
     session: Session,
@@ -301,7 +301,7 @@ impl CsShard {
             accepted: ByNumber::default(),
             rules: Rules::default(),
             access: access::Access::default(),
-            links: BTreeMap::new(),
+            links: SortedMap::new(),
             link_of: ByNumber::default(),
             relays: relay::Relays::default(),
             session: Session::default(),
@@ -335,7 +335,7 @@ impl CsShard {
     }
 
     /// Leases under which no more writes are taken; for checkers in tests.
-    pub fn revoked(&self) -> &BTreeSet<wire::LeaseId> {
+    pub fn revoked(&self) -> &SortedSet<wire::LeaseId> {
         self.replication.revoked()
     }
 

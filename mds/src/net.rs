@@ -18,7 +18,7 @@
 //! - from one address [`MOST_TRIES`] passwords can be tried per minute.
 
 use crate::master::access::{Caller, Sender};
-use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
+use shards::sorted::{SortedMap, SortedSet};
 use shards::{Buf, Channel, ConnId, Io, RawFrame, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -173,16 +173,16 @@ pub struct Net {
     credentials: Credentials,
     me: MdsId,
     generation: u64,
-    conns: BTreeMap<ConnId, Conn>,
+    conns: SortedMap<ConnId, Conn>,
     /// Accepted connections whose other end still has to prove who it is, the oldest first.
-    strangers: BTreeSet<(Timestamp, ConnId)>,
-    lines: BTreeMap<MdsId, Line>,
+    strangers: SortedSet<(Timestamp, ConnId)>,
+    lines: SortedMap<MdsId, Line>,
     /// When a line, or an attempt to open one, last failed.
     line_lost_at: Timestamp,
     rules: Rules,
     roll: Roll,
     /// Nodes that have connected or shown newer keys since [`Net::take_shown`].
-    shown: BTreeMap<NodeId, Member>,
+    shown: SortedMap<NodeId, Member>,
     /// Another server encrypts already: its log is ahead of this one's.
     others_encrypt: bool,
     /// The password with which nodes join.
@@ -223,8 +223,8 @@ impl Net {
     /// those that are `leaving`.
     pub fn set_members(
         &mut self,
-        members: &BTreeMap<MdsId, SocketAddr>,
-        leaving: &BTreeSet<MdsId>,
+        members: &SortedMap<MdsId, SocketAddr>,
+        leaving: &SortedSet<MdsId>,
         io: &mut dyn Io,
     ) {
         let wanted = |id: &MdsId, line: &Line| members.get(id) == Some(&line.addr) || leaving.contains(id);
@@ -805,8 +805,8 @@ impl Net {
     }
 
     /// The number of connections of each node, and the oldest generation of keys that one of them knows.
-    pub fn connections(&self) -> BTreeMap<NodeId, (u32, u32)> {
-        let mut nodes = BTreeMap::new();
+    pub fn connections(&self) -> SortedMap<NodeId, (u32, u32)> {
+        let mut nodes = SortedMap::new();
         for member in self.conns.values().filter_map(|c| c.member) {
             let (count, oldest) = nodes.entry(member.node).or_insert((0, member.generation));
             (*count, *oldest) = (*count + 1, member.generation.min(*oldest));

@@ -11,7 +11,7 @@ use super::{ClientCore, Then};
 use crate::call::{CacheState, CacheStats};
 use crate::config::CacheConfig;
 use crate::error::{ClientError, Result};
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use shards::{Buf, Durability, FileHandle, Io, OpId, OpenHow, Timestamp};
 use std::ops::Range;
 use std::time::Duration;
@@ -73,8 +73,8 @@ pub(super) struct Cached {
     cache: ReadCache,
     cluster: ClusterIdentity,
     generation: u64,
-    ops: BTreeMap<u64, Op>,
-    reads: BTreeMap<u64, CachedRead>,
+    ops: SortedMap<u64, Op>,
+    reads: SortedMap<u64, CachedRead>,
     /// Called when the cache is in use, or off.
     waiting: Vec<Then<()>>,
     io_errors: u64,
@@ -93,8 +93,8 @@ impl Cached {
             config,
             cluster: [0; 16],
             generation: 0,
-            ops: BTreeMap::new(),
-            reads: BTreeMap::new(),
+            ops: SortedMap::new(),
+            reads: SortedMap::new(),
             waiting: Vec::new(),
             io_errors: 0,
             hangs: false,

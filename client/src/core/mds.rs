@@ -20,7 +20,7 @@ use super::{ClientCore, Then};
 use crate::config::KEEP_ALIVE;
 use crate::error::ClientError;
 use shards::sabotage::{Sabotage, on};
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use shards::{ConnId, Io, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -48,7 +48,7 @@ const SLEPT_MS: u64 = 1000;
 pub(super) struct Mds {
     addrs: Vec<SocketAddr>,
     /// Why each server could not be used when last tried.
-    failures: BTreeMap<SocketAddr, Failure>,
+    failures: SortedMap<SocketAddr, Failure>,
     next: usize,
     /// The server that was left because of its silence, and when.
     silent: Option<(SocketAddr, Timestamp)>,
@@ -70,7 +70,7 @@ pub(super) struct Mds {
     generation: u64,
     last_request: u64,
     probe: u64,
-    pending: BTreeMap<u64, Pending>,
+    pending: SortedMap<u64, Pending>,
     waiting_ready: Vec<(Timestamp, Then<ClientId>)>,
     last_alive: Timestamp,
     /// The session's leases end when the service has not heard from it for this long.

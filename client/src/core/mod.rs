@@ -53,7 +53,7 @@ pub(crate) use namespace::revalidate::MAX_OPEN_RACES;
 use namespace::revalidate::{Checked, Pins};
 use parts::{Part, Transfer};
 use shards::numbers::ByNumber;
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use shards::{ConnId, Event, Io, Node, TimerId, Timestamp};
 use std::time::Duration;
 use traces::Traces;
@@ -85,7 +85,7 @@ pub struct ClientCore {
     /// The cluster requires encryption.
     encrypts: bool,
     lanes: Lanes,
-    files: BTreeMap<FileId, File>,
+    files: SortedMap<FileId, File>,
     transfers: ByNumber<u64, Transfer>,
     parts: ByNumber<u64, Part>,
     /// Reads that were answered, and writes that were refused, while the session was not sure: repeated once it is.
@@ -102,8 +102,8 @@ pub struct ClientCore {
     /// New files that were closed. Their data is written in a moment.
     unwritten: Vec<FileId>,
     /// Closed files: the version of which the kernel may have pages, and its size if the tail is clean.
-    seen: BTreeMap<FileId, (LeaseId, Option<u64>)>,
-    alarms: BTreeMap<u64, Alarm>,
+    seen: SortedMap<FileId, (LeaseId, Option<u64>)>,
+    alarms: SortedMap<u64, Alarm>,
     cached: Option<Box<Cached>>,
     last_id: u64,
     /// Bytes of programs that were answered and are not yet durable.
@@ -134,7 +134,7 @@ impl ClientCore {
             mds,
             rules: wire::hello::Rules::default(),
             encrypts: false,
-            files: BTreeMap::new(),
+            files: SortedMap::new(),
             transfers: ByNumber::default(),
             parts: ByNumber::default(),
             unsure_parts: Vec::new(),
@@ -146,8 +146,8 @@ impl ClientCore {
             delegations: Delegations::default(),
             unused: Vec::new(),
             unwritten: Vec::new(),
-            seen: BTreeMap::new(),
-            alarms: BTreeMap::new(),
+            seen: SortedMap::new(),
+            alarms: SortedMap::new(),
             cached,
             last_id: 0,
             waiting_bytes: 0,

@@ -18,8 +18,9 @@ use super::permit::Shared;
 use crate::config::ClientConfig;
 use shards::numbers::ByNumber;
 use shards::sabotage::{Sabotage, on};
+use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Io, RawFrame, Timestamp};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,13 +80,13 @@ pub(crate) struct Links {
     lane: u8,
     pub identity: Identity,
     shared: Arc<Shared>,
-    by_addr: BTreeMap<SocketAddr, ConnId>,
-    by_conn: BTreeMap<ConnId, Link>,
-    down: BTreeMap<SocketAddr, (Timestamp, String)>,
+    by_addr: SortedMap<SocketAddr, ConnId>,
+    by_conn: SortedMap<ConnId, Link>,
+    down: SortedMap<SocketAddr, (Timestamp, String)>,
     /// Shards that fell silent and have not answered since.
-    silent: BTreeSet<SocketAddr>,
+    silent: SortedSet<SocketAddr>,
     /// Shards that may still get a write which another lane has given up.
-    unfenced: BTreeSet<SocketAddr>,
+    unfenced: SortedSet<SocketAddr>,
     detours: Detours,
     /// By the number of the request on the wire.
     flights: ByNumber<u64, Flight>,
@@ -122,11 +123,11 @@ impl Links {
             lane,
             identity,
             shared,
-            by_addr: BTreeMap::new(),
-            by_conn: BTreeMap::new(),
-            down: BTreeMap::new(),
-            silent: BTreeSet::new(),
-            unfenced: BTreeSet::new(),
+            by_addr: SortedMap::new(),
+            by_conn: SortedMap::new(),
+            down: SortedMap::new(),
+            silent: SortedSet::new(),
+            unfenced: SortedSet::new(),
             flights: ByNumber::default(),
             last_id: 0,
             meta: DataMeta::default(),

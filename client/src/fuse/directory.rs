@@ -9,7 +9,7 @@ use crate::call::Call;
 use crate::error::{ClientError, Result};
 use shards::BufMut;
 use shards::ring::Mailbox;
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use wire::FileId;
@@ -32,7 +32,7 @@ pub struct OpenDirectories {
 #[derive(Default)]
 struct Handles {
     last: u64,
-    places: BTreeMap<u64, Places>,
+    places: SortedMap<u64, Places>,
     /// Those closed before they had come to the end, the oldest first. An NFS server opens the directory anew for each
     /// answer, and clients remove files in between, so that counting would pass others over.
     left: VecDeque<u64>,
@@ -45,7 +45,7 @@ struct Places {
     /// Entries were read, but not all up to the end.
     is_within: bool,
     /// The last name of each answer, by the offset behind it.
-    names: BTreeMap<u64, String>,
+    names: SortedMap<u64, String>,
     /// The last answer, and how many entries are before it. A program with a small buffer goes on from within it, and
     /// may have removed files meanwhile, so that counting would lead elsewhere.
     last: (u64, Vec<DirEntry>),

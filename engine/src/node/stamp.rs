@@ -6,7 +6,7 @@
 
 use super::{Accepted, CsShard};
 use crate::control::{STAMP_FILE, parse_stamp, stamp_text};
-use shards::sorted::SortedSet as BTreeSet;
+use shards::sorted::SortedSet;
 use shards::{ConnId, Io, OpId};
 use std::net::SocketAddr;
 use wire::ClusterStamp;
@@ -23,7 +23,7 @@ pub(super) struct Stamping {
     /// The session on which the master was told of `recorded`.
     confirmed_on: Option<ConnId>,
     /// Metadata servers that have proved to be of another cluster of the same name.
-    foreign: BTreeSet<SocketAddr>,
+    foreign: SortedSet<SocketAddr>,
 }
 
 impl CsShard {

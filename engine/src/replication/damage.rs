@@ -12,7 +12,7 @@
 //! | any | none | the replica is in sync again, or is deleted |
 
 use shards::Timestamp;
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use std::time::Duration;
 use wire::ChunkId;
 
@@ -49,7 +49,7 @@ pub(super) enum Report {
 
 #[derive(Default)]
 pub(super) struct Damaged {
-    chunks: BTreeMap<ChunkId, Damage>,
+    chunks: SortedMap<ChunkId, Damage>,
     /// The start of the current period, in which each kept replica is reported once at most.
     period: Timestamp,
 }

@@ -13,7 +13,7 @@
 use crate::ranges::{merged, overlaps};
 use crate::store::LOST;
 use shards::sabotage::{Sabotage, on};
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use shards::{Buf, Timestamp};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -115,7 +115,7 @@ pub(super) trait Surroundings {
 
 #[derive(Default)]
 pub(super) struct Repairs {
-    jobs: BTreeMap<ChunkId, Job>,
+    jobs: SortedMap<ChunkId, Job>,
     /// Jobs that wait for their turn. An entry whose job has ended or is running is skipped.
     urgent: VecDeque<ChunkId>,
     scans: VecDeque<ChunkId>,

@@ -9,7 +9,7 @@ use crate::store::Ticket;
 use crate::store::{DISK_RESERVE_BYTES, LOOK_AT_DISK_EVERY, StoreConfig, UNIT_BLOCKS};
 use shards::Buf;
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, TestIo, VirtualDisk};
-use shards::sorted::SortedSet as BTreeSet;
+use shards::sorted::SortedSet;
 use std::net::Ipv4Addr;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -121,7 +121,7 @@ struct Bench {
     /// The sequence that the client's reads name as acknowledged.
     acknowledged: Sequence,
     /// Nothing reaches these.
-    away: BTreeSet<usize>,
+    away: SortedSet<usize>,
     /// Frames that may still be delivered.
     frames_left: usize,
     /// What goes from the first to the second stays on its way.
@@ -164,7 +164,7 @@ impl Bench {
             below_since: None,
             lease: LeaseId(1),
             acknowledged: Sequence(0),
-            away: BTreeSet::new(),
+            away: SortedSet::new(),
             frames_left: usize::MAX,
             late_line: None,
             on_the_way: Vec::new(),

@@ -11,7 +11,7 @@ use super::*;
 use crate::cache::CacheConfig;
 use shards::Durability;
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, TestIo, VirtualDisk};
-use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
+use shards::sorted::{SortedMap, SortedSet};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use wire::BlockCrc;
 use wire::data::block_crcs;
@@ -254,7 +254,7 @@ impl Bench {
 
     /// Checks that map pages name exactly the taken extents, as often as `shares` says. (Nothing is in flight.)
     fn check_extents(&mut self, seed: u64) {
-        let mut named: BTreeMap<u32, u16> = BTreeMap::new();
+        let mut named: SortedMap<u32, u16> = SortedMap::new();
         for (id, chunk) in self.store.chunks.iter() {
             for number in bits(chunk.exists) {
                 let in_file = pages::map_number(chunk.slot, number);

@@ -5,7 +5,7 @@
 //! - separate failure domains matter more than the tier: data on the wrong disks is slow, not lost;
 //! - a replica is moved only if the set comes closer to its policy ([`Deviation`]), so moves come to an end.
 
-use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
+use shards::sorted::{SortedMap, SortedSet};
 use wire::CsId;
 use wire::mds_api::{FailureDomain, ReplicaPolicy};
 
@@ -62,7 +62,7 @@ impl Deviation {
     }
 
     /// The same without the wrong tier if there is no right one: new files are on tier 0, and perhaps no server is.
-    pub fn within(self, tiers: &BTreeSet<u8>, policy: &ReplicaPolicy) -> Deviation {
+    pub fn within(self, tiers: &SortedSet<u8>, policy: &ReplicaPolicy) -> Deviation {
         if tiers.contains(&policy.tier) { self } else { self.on_any_tier() }
     }
 
@@ -97,13 +97,13 @@ fn are_together(a: &CsView, b: &CsView, domain: FailureDomain) -> bool {
 }
 
 /// The tiers of all servers that stay.
-pub fn tiers(servers: &BTreeMap<CsId, CsView>) -> BTreeSet<u8> {
+pub fn tiers(servers: &SortedMap<CsId, CsView>) -> SortedSet<u8> {
     servers.values().filter(|v| !v.leaving).map(|v| v.tier).collect()
 }
 
 /// How many failure domains the servers are in.
 pub fn domains(servers: &[CsView], domain: FailureDomain) -> usize {
-    servers.iter().map(|view| domain_of(view, domain)).collect::<BTreeSet<_>>().len()
+    servers.iter().map(|view| domain_of(view, domain)).collect::<SortedSet<_>>().len()
 }
 
 /// How bad a place beside others is: neighbours in the policy's domain, then a wrong tier, then neighbours in smaller
@@ -304,7 +304,7 @@ mod tests {
         let mut r = random();
         for _ in 0..200 {
             let chosen = pick_some(&all, &POLICY, 3, 3, &mut r).unwrap();
-            let hosts: BTreeSet<u32> = chosen.iter().map(|c| c.0 / 3).collect();
+            let hosts: SortedSet<u32> = chosen.iter().map(|c| c.0 / 3).collect();
             assert_eq!((hosts.len(), deviation(&all, &chosen, &POLICY)), (3, Deviation::default()));
         }
         let one_host: Vec<CsView> = (0..3).map(|i| view(i, 1, 0, 50)).collect();
@@ -336,7 +336,7 @@ mod tests {
         let mut r = random();
         for _ in 0..200 {
             let chosen = pick_some(&all, &policy, 3, 3, &mut r).unwrap();
-            let hosts: BTreeSet<[u8; 16]> = views(&all, &chosen).iter().map(|v| v.host_id).collect();
+            let hosts: SortedSet<[u8; 16]> = views(&all, &chosen).iter().map(|v| v.host_id).collect();
             assert_eq!((hosts.len(), deviation(&all, &chosen, &policy).shared), (3, 1));
         }
     }
@@ -475,7 +475,7 @@ mod tests {
             all in any_cluster(), policy in any_policy(), seed in any::<u64>()
         ) {
             let chosen = pick_some(&all, &policy, policy.normal.into(), 1, &mut seeded(seed)).unwrap();
-            let distinct: BTreeSet<CsId> = chosen.iter().copied().collect();
+            let distinct: SortedSet<CsId> = chosen.iter().copied().collect();
             prop_assert_eq!(distinct.len(), chosen.len());
             prop_assert_eq!(chosen.len(), all.len().min(policy.normal.into()));
             let mut domains: Vec<&CsView> = Vec::new();

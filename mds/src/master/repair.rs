@@ -29,7 +29,7 @@ use progress::Progress;
 use queue::{Queue, Source, Urgency};
 use roaring::RoaringTreemap;
 use round::Round;
-use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
+use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Timestamp};
 use slots::Slots;
 use std::collections::VecDeque;
@@ -70,9 +70,9 @@ pub struct World<'a> {
     pub state: &'a State,
     pub registry: &'a CsRegistry,
     /// All servers, connected or not.
-    pub servers: &'a BTreeMap<CsId, CsView>,
+    pub servers: &'a SortedMap<CsId, CsView>,
     /// As [`placement::tiers`] tells.
-    pub tiers: BTreeSet<u8>,
+    pub tiers: SortedSet<u8>,
     /// Those that may take new replicas.
     pub candidates: &'a [CsView],
     pub now: Timestamp,
@@ -273,9 +273,9 @@ struct Fill {
 #[derive(Default)]
 pub struct Repair {
     queue: Queue,
-    fills: BTreeMap<ChunkId, Fill>,
+    fills: SortedMap<ChunkId, Fill>,
     /// Changes in flight; those that add a learner with the slots they take.
-    proposed: BTreeMap<ChunkId, Option<(Source, CsId)>>,
+    proposed: SortedMap<ChunkId, Option<(Source, CsId)>>,
     /// Chunks for which no (better) place was found: all, if more replicas are wanted than there are servers.
     homeless: RoaringTreemap,
     /// Goes through them when they are to be tried again.
@@ -292,9 +292,9 @@ pub struct Repair {
     /// When the next scan begins, if none is under way.
     scan_at: Timestamp,
     /// How often in a row the first server failed to fill the second, and when last: that one is unreachable, or full.
-    unfilled: BTreeMap<(CsId, CsId), (u8, Timestamp)>,
+    unfilled: SortedMap<(CsId, CsId), (u8, Timestamp)>,
     /// Chunks with a replica that can be filled once its server has rested after a complaint.
-    resting: BTreeMap<CsId, BTreeSet<ChunkId>>,
+    resting: SortedMap<CsId, SortedSet<ChunkId>>,
 }
 
 enum Plan {

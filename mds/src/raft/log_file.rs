@@ -9,7 +9,7 @@
 use crate::raft::consensus::Persist;
 use crate::raft::snapshot_store::{SNAPSHOT_OP, SnapshotStore, StoreEvent};
 use shards::journal::{Journal, MAX_META_BYTES, Outcome, PayloadCheck, Position, Urgency};
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use shards::{Buf, Io, OpId, Timestamp};
 use std::collections::VecDeque;
 use std::io;
@@ -36,7 +36,7 @@ pub struct LogFile {
     /// Records that wait for room in the journal.
     backlog: VecDeque<Persist>,
     /// Last entry of each record that is being written, by number.
-    under_way: BTreeMap<u64, u64>,
+    under_way: SortedMap<u64, u64>,
     /// Since when there are any, and for how long there were some before.
     writing_since: Option<Timestamp>,
     wrote_for: Duration,
@@ -63,7 +63,7 @@ impl LogFile {
         LogFile {
             journal,
             backlog: VecDeque::new(),
-            under_way: BTreeMap::new(),
+            under_way: SortedMap::new(),
             writing_since: None,
             wrote_for: Duration::ZERO,
             records,

@@ -14,7 +14,7 @@ use crate::raft::snapshot::{FileReader, HEAD_BYTES, SnapshotMeta};
 use crate::raft::snapshot_store::{SnapshotStore, Stored};
 use crate::state::State;
 use raft::eraftpb::Message;
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use shards::{Buf, ConnId, FileHandle, Io, OpId, Timestamp};
 use std::time::Duration;
 use wire::{Frame, Head, Kind, MdsId, Status};
@@ -45,7 +45,7 @@ struct Outgoing {
 
 #[derive(Default)]
 pub struct Outbox {
-    transfers: BTreeMap<MdsId, Outgoing>,
+    transfers: SortedMap<MdsId, Outgoing>,
     next_op: u64,
 }
 

@@ -332,7 +332,7 @@ impl Teller<'_> {
 mod tests {
     use super::*;
     use crate::master::placement::CsView;
-    use shards::sorted::SortedMap as BTreeMap;
+    use shards::sorted::SortedMap;
     use wire::mds_api::{FailureDomain, ReplicaPolicy};
     use wire::{Epoch, FileId};
 
@@ -349,7 +349,7 @@ mod tests {
             policy: ReplicaPolicy { normal: 2, minimum: 2, tier: 0, domain: FailureDomain::Disk },
             is_shared: false,
         };
-        let servers = BTreeMap::<CsId, CsView>::new();
+        let servers = SortedMap::<CsId, CsView>::new();
         let tell = |view: &ChunkView, stage: Stage, away: &[u32]| {
             let around = Surroundings {
                 servers: &servers,

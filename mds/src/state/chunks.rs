@@ -6,7 +6,7 @@ use super::runs::Runs;
 use super::{Liveness, Placement, RepairStep, SetAction, SetChange, State};
 use roaring::RoaringTreemap;
 use shards::sabotage::{Sabotage, on};
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use wire::data::MAX_REPLICAS;
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, Role, Status};
 
@@ -190,7 +190,7 @@ impl State {
         let stays = |cs: &CsId| self.data.small.cs.get(cs).is_none_or(|record| !record.dropped);
         let there = |p: &Placement| p.replicas.iter().copied().filter(stays).collect::<Vec<CsId>>();
         let is_enough = |p: &&Placement| p.replicas.iter().all(stays) || there(p).len() >= minimum;
-        let placed: BTreeMap<u32, Vec<CsId>> =
+        let placed: SortedMap<u32, Vec<CsId>> =
             placements.iter().filter(is_enough).map(|p| (p.index, there(p))).collect();
         if let Some(index) = missing.iter().find(|index| placed.get(index).is_none_or(|r| r.is_empty())) {
             // Or the file was truncated in between: the client asks again.
@@ -215,7 +215,7 @@ impl State {
 
     /// Removes chunks from the map; every CS with a replica has to delete it.
     pub(super) fn delete_chunks(&mut self, chunks: &[ChunkId], effects: &mut Vec<Effect>) {
-        let mut by_cs: BTreeMap<CsId, Vec<ChunkId>> = BTreeMap::new();
+        let mut by_cs: SortedMap<CsId, Vec<ChunkId>> = SortedMap::new();
         for chunk in chunks {
             let Some(record) = self.data.chunks.remove(*chunk) else { continue };
             if record.replicas.is_waiting() {

@@ -8,7 +8,7 @@
 use super::answer::{Effect, Refusal, refuse, refuse_name};
 use super::data::{Body, ChunkRecord, Extras, Fork, Inode, Replicas};
 use super::{State, files};
-use shards::sorted::SortedSet as BTreeSet;
+use shards::sorted::SortedSet;
 use wire::mds_api::{ClientNote, LeaseMode, MdsReply, ReleasedLease, ReplicaPolicy};
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, ROOT, Role, Sequence, Status, shard_of};
 
@@ -183,7 +183,7 @@ impl State {
 
     /// A new id that belongs to the same shard as `chunk` on each of the servers.
     fn id_beside(&self, chunk: ChunkId, servers: &[CsId]) -> Option<ChunkId> {
-        let shards: BTreeSet<u16> =
+        let shards: SortedSet<u16> =
             servers.iter().filter_map(|cs| self.cs(*cs)).map(|cs| cs.shards).collect();
         let first = self.data.counters.next_chunk;
         let mut ids = (first..first + MOST_IDS).map(ChunkId);
@@ -235,7 +235,7 @@ impl State {
             self.must_delete(*cs, vec![to], effects);
         }
         let of = |cs: &CsId| fork.done.iter().find(|(known, _)| known == cs).map(|(_, sequence)| *sequence);
-        let sequences: BTreeSet<Option<Sequence>> = servers.iter().map(of).collect();
+        let sequences: SortedSet<Option<Sequence>> = servers.iter().map(of).collect();
         if servers.is_empty() || sequences.len() > 1 && !sequences.contains(&None) {
             // A late write has reached one of them in between, or no server is left: the fork begins anew.
             return self.cancel_fork(to, effects);

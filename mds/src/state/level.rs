@@ -6,7 +6,7 @@
 
 use super::State;
 use super::answer::Effect;
-use shards::sorted::SortedSet as BTreeSet;
+use shards::sorted::SortedSet;
 use wire::mds_api::Severity;
 use wire::{ClusterId, ClusterStamp, CsId, FeatureLevel};
 
@@ -15,7 +15,7 @@ pub(super) struct Level {
     pub stamp: ClusterStamp,
     /// Chunk servers from before the cluster had an identity that have not recorded it yet. Any other chunk server
     /// without the identity is of another cluster.
-    pub unstamped: BTreeSet<CsId>,
+    pub unstamped: SortedSet<CsId>,
 }
 
 impl State {
@@ -29,7 +29,7 @@ impl State {
     }
 
     /// Chunk servers that may register without showing the cluster's identity.
-    pub fn unstamped(&self) -> &BTreeSet<CsId> {
+    pub fn unstamped(&self) -> &SortedSet<CsId> {
         &self.data.level.unstamped
     }
 

@@ -56,7 +56,7 @@ use answer::{refuse, refuse_name};
 use data::{Answer, Body, Data};
 use rkyv::{Archive, Deserialize, Serialize};
 use roaring::RoaringTreemap;
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use std::net::SocketAddr;
 use stored::Stored;
 use wire::license::SignedLicense;
@@ -130,7 +130,7 @@ pub enum RepairStep {
 pub struct State {
     data: Data,
     /// Derived: which chunks have a replica on a CS.
-    on_cs: BTreeMap<CsId, RoaringTreemap>,
+    on_cs: SortedMap<CsId, RoaringTreemap>,
 }
 
 impl Default for State {

@@ -10,7 +10,7 @@ use super::{DEFAULT_POLICY, FileId, ROOT, State, data};
 use imbl::{OrdMap, OrdSet};
 use rkyv::{Archive, Deserialize, Serialize};
 use roaring::RoaringTreemap;
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use smol_str::SmolStr;
 use std::collections::VecDeque;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -261,7 +261,7 @@ impl StateReader {
             let Block::Head(head) = block else { return Err("the first block is not the head".into()) };
             let (counters, small) = *head;
             self.state =
-                Some(State { data: Data { counters, small, ..Data::default() }, on_cs: BTreeMap::new() });
+                Some(State { data: Data { counters, small, ..Data::default() }, on_cs: SortedMap::new() });
             return Ok(());
         };
         let data = &mut state.data;
@@ -349,7 +349,7 @@ impl State {
         let mut data = Data::default();
         let root = Body::Directory { entries: 0, subdirectories: 0 };
         data.inodes.insert(ROOT, Inode::new(root, DEFAULT_POLICY, wire::DEFAULT_CHUNK_BYTES, FileId(0)));
-        State { data, on_cs: BTreeMap::<CsId, RoaringTreemap>::new() }
+        State { data, on_cs: SortedMap::<CsId, RoaringTreemap>::new() }
     }
 
     /// A copy of the current state, to be written while the state goes on.

@@ -21,7 +21,7 @@ use admission::Admission;
 pub use admission::{ADMIT_AT_USES, BLOCK_BYTES};
 use format::Entry;
 use shards::sabotage::{Sabotage, on};
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use std::ops::Range;
 use wire::{BlockCrc, FileId, LeaseId};
 
@@ -32,9 +32,9 @@ pub struct ReadCache {
     slots: Vec<Slot>,
     free: Vec<u32>,
     hand: usize,
-    files: BTreeMap<FileId, CachedFile>,
+    files: SortedMap<FileId, CachedFile>,
     admission: Admission,
-    fills: BTreeMap<u64, Fill>,
+    fills: SortedMap<u64, Fill>,
     last_id: u64,
     pub counts: Counts,
 }
@@ -72,9 +72,9 @@ struct CachedFile {
     version: LeaseId,
     /// 0 while no lease is held.
     lease: LeaseId,
-    blocks: BTreeMap<u64, u32>,
+    blocks: SortedMap<u64, u32>,
     /// Bytes that are being changed, by change.
-    changing: BTreeMap<u64, Range<u64>>,
+    changing: SortedMap<u64, Range<u64>>,
     /// Under this lease something was written whose outcome is unknown: it may still happen.
     doubted: Option<LeaseId>,
 }
@@ -110,9 +110,9 @@ impl ReadCache {
             slots: (0..slots).map(|_| Slot::default()).collect(),
             free: (0..slots).rev().collect(),
             hand: 0,
-            files: BTreeMap::new(),
+            files: SortedMap::new(),
             admission: Admission::new(slots, admit_at),
-            fills: BTreeMap::new(),
+            fills: SortedMap::new(),
             last_id: 0,
             counts: Counts::default(),
         }

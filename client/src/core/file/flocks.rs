@@ -17,7 +17,7 @@ use crate::call::{Flocked, OpenFile};
 use crate::core::{ClientCore, Then};
 use crate::error::{ClientError, Result};
 use shards::Io;
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use std::time::Duration;
 use wire::mds_api::{LeaseMode, MdsReply, MdsRequest};
 use wire::{FileId, LeaseId, Status};
@@ -38,7 +38,7 @@ struct Wish<W> {
 
 /// The locks of one file.
 pub(in crate::core) struct Flocks<W> {
-    held: BTreeMap<u64, LeaseMode>,
+    held: SortedMap<u64, LeaseMode>,
     wishes: Vec<Wish<W>>,
     /// Programs that gave up their locks, and are answered when other hosts can have them.
     freed: Vec<W>,
@@ -50,7 +50,7 @@ pub(in crate::core) struct Flocks<W> {
 
 impl<W> Default for Flocks<W> {
     fn default() -> Self {
-        let (held, wishes, freed) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let (held, wishes, freed) = (SortedMap::new(), Vec::new(), Vec::new());
         Flocks { held, wishes, freed, told: Some(None), telling: false }
     }
 }

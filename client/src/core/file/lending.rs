@@ -8,7 +8,7 @@
 use super::locks::{Blocks, RangeLocks};
 use crate::data::permit::{Claim, Claims, Gate, Writer};
 use shards::Timestamp;
-use std::collections::BTreeMap;
+use shards::sorted::SortedMap;
 use std::sync::Arc;
 
 /// A file is lent from this many forwarded requests on: a permit for a file that is read once is wasted.
@@ -37,7 +37,7 @@ pub(in crate::core) struct Lending {
     held: Vec<(u64, Claim)>,
     /// Chunks for which a shard may still get a write that was reported as failed, with the time of the failure. Only
     /// the control node's connections are ordered behind that write, so lanes don't get these maps.
-    doubtful: BTreeMap<u32, Timestamp>,
+    doubtful: SortedMap<u32, Timestamp>,
 }
 
 impl Lending {

@@ -35,7 +35,7 @@ use super::namespace::recent::LIFE;
 use crate::call::{Flocked, OpenFile};
 use crate::error::ClientError;
 use shards::Timestamp;
-use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
+use shards::sorted::{SortedMap, SortedSet};
 use wire::mds_api::{FileAttr, LeaseMode, ReleasedLease};
 use wire::{FileId, LeaseId};
 
@@ -105,12 +105,12 @@ pub(super) struct File {
     /// Requests of programs under way.
     pub active: u32,
     /// Ids of the changes under way, the oldest first; `sync` waits for them if programs may not wait for some.
-    pub changes: BTreeSet<u64>,
+    pub changes: SortedSet<u64>,
     /// Changes up to this one may be those of killed programs, which go on without them.
     pub orphans_until: u64,
     pub syncs: Vec<(u64, Then<()>)>,
 
-    pub slots: BTreeMap<u32, Slot>,
+    pub slots: SortedMap<u32, Slot>,
     /// Grows when cached maps are dropped, so that answers to older requests are dropped too.
     pub maps_version: u64,
     /// Where the last write ended: sequential writers get their next chunks ahead.

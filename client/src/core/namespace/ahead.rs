@@ -9,7 +9,7 @@
 use super::recent::LIFE;
 use crate::error::Result;
 use shards::Timestamp;
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use std::collections::HashMap;
 use wire::FileId;
 use wire::mds_api::{DirEntry, FileAttr, MdsReply, MdsRequest, NameChange};
@@ -29,8 +29,8 @@ const MOST_CHANGES: usize = 4096;
 pub struct Ahead {
     walks: HashMap<FileId, Walk>,
     /// When this client changed a file, or a name in a directory.
-    files: BTreeMap<FileId, Timestamp>,
-    names: BTreeMap<(FileId, Box<str>), Timestamp>,
+    files: SortedMap<FileId, Timestamp>,
+    names: SortedMap<(FileId, Box<str>), Timestamp>,
     /// When it last did something that may have changed anything.
     all: Timestamp,
 }

@@ -18,7 +18,7 @@ use crate::core::mds::unexpected;
 use crate::core::{ClientCore, Then, wall_ns};
 use crate::error::{ClientError, Result};
 use shards::sabotage::{Sabotage, on};
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use shards::{Io, Timestamp};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -61,7 +61,7 @@ const MOST_HELD: usize = 64;
 
 #[derive(Default)]
 pub(in crate::core) struct Delegations {
-    held: BTreeMap<FileId, Held>,
+    held: SortedMap<FileId, Held>,
     /// Those with the oldest chunks are used first: a chunk server takes a client's word that a chunk is new only if it
     /// has deleted no newer one.
     spare: VecDeque<Spare>,
@@ -72,11 +72,11 @@ pub(in crate::core) struct Delegations {
     used: Option<Timestamp>,
     /// Directory leases that have ended while an answer that may still grant them is on its way.
     ended: Vec<LeaseId>,
-    rows: BTreeMap<FileId, Row>,
+    rows: SortedMap<FileId, Row>,
     /// Until then no directory is requested, and the MDS makes new files even in those held.
     not_before: Timestamp,
     /// Directories with names that could not be entered: why, and when.
-    failed: BTreeMap<FileId, (ClientError, Timestamp)>,
+    failed: SortedMap<FileId, (ClientError, Timestamp)>,
     last_change: u64,
 }
 
@@ -85,7 +85,7 @@ pub(in crate::core) struct Delegations {
 struct Held {
     lease: LeaseId,
     /// Changes that are not entered yet, in order.
-    changes: BTreeMap<u64, Change>,
+    changes: SortedMap<u64, Change>,
     /// Since when a request with some of them is in flight.
     entering: Option<Timestamp>,
     /// Callers that wait until everything up to a change is entered.
@@ -327,7 +327,7 @@ impl ClientCore {
     fn delegated(&mut self, io: &mut dyn Io, delegated: Delegated) {
         let spare = delegated.spare();
         let Delegated { directory, lease, chunks, .. } = delegated;
-        let mut chunks: BTreeMap<FileId, ChunkMap> = chunks.into_iter().map(|map| (map.file, map)).collect();
+        let mut chunks: SortedMap<FileId, ChunkMap> = chunks.into_iter().map(|map| (map.file, map)).collect();
         let mut useless = Vec::new();
         for (file, lease) in spare {
             let attr = FileAttr {
@@ -399,7 +399,7 @@ impl ClientCore {
         let Some(held) = self.delegations.held.get_mut(&directory).filter(|h| h.entering.is_none()) else {
             return;
         };
-        let (mut changes, mut told, mut unwritten) = (Vec::new(), BTreeMap::new(), Vec::new());
+        let (mut changes, mut told, mut unwritten) = (Vec::new(), SortedMap::new(), Vec::new());
         let is_urgent = held.is_urgent() || is_stopping;
         for (number, change) in &held.changes {
             let name = change.name.clone();
@@ -501,12 +501,12 @@ impl ClientCore {
         &mut self,
         io: &mut dyn Io,
         directory: FileId,
-        told: BTreeMap<u64, Option<Told>>,
+        told: SortedMap<u64, Option<Told>>,
         reply: Result<MdsReply>,
     ) {
         let Some(held) = self.delegations.held.get_mut(&directory) else { return };
         held.entering = None;
-        let mut names = BTreeMap::new();
+        let mut names = SortedMap::new();
         for (number, told) in told {
             let change = held.changes.remove(&number);
             names.extend(change.zip(told).map(|(change, told)| (change.name, told)));

@@ -17,7 +17,7 @@ use super::delegations::MOST_CHANGES;
 use crate::error::{ClientError, Result};
 use shards::Timestamp;
 use shards::numbers::ByNumber;
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use std::time::Duration;
 use wire::mds_api::{ChangedDirectory, FileAttr, FileKind, MdsReply, MdsRequest, NO_XATTRS};
 use wire::{FileId, Status};
@@ -34,7 +34,7 @@ const MOST_NAMES: usize = 1 << 18;
 
 #[derive(Default)]
 pub struct Recent {
-    directories: BTreeMap<FileId, Directory>,
+    directories: SortedMap<FileId, Directory>,
     /// The number of names in all directories.
     names: usize,
     /// Files without extended attributes, when the request was sent that told this, and whether it made the file.
@@ -60,7 +60,7 @@ struct Directory {
 }
 
 /// Names, and whether each is known to be a file's.
-type Names = BTreeMap<Box<str>, bool>;
+type Names = SortedMap<Box<str>, bool>;
 
 impl Directory {
     fn new(attr: FileAttr, told: Timestamp, names: Option<Names>) -> Directory {

@@ -15,7 +15,7 @@ use crate::core::{ClientCore, Then};
 use crate::error::{ClientError, Result};
 use shards::Io;
 use shards::sabotage::{Sabotage, on};
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use wire::mds_api::{FileAttr, FileKind, LeaseMode, MdsReply, MdsRequest};
@@ -26,7 +26,7 @@ const PIN_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const MAX_OPEN_RACES: u32 = 200;
 
 /// The pinned file of each owner, and the number of the pin.
-pub(in crate::core) type Pins = BTreeMap<u64, (FileId, u64)>;
+pub(in crate::core) type Pins = SortedMap<u64, (FileId, u64)>;
 
 /// The result of checking a path.
 pub(in crate::core) struct Checked {

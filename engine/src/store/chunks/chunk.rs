@@ -9,7 +9,7 @@ use crate::ranges::merged;
 use crate::store::pages::checksums::MapCrcs;
 use crate::store::pages::{self, MapPage};
 use crate::store::{ChunkInfo, EXTENT_BLOCKS, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Stamp, bits, pages_of};
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use std::ops::Range;
 use wire::{BlockCrc, Sequence, TailEntry};
 
@@ -31,8 +31,8 @@ pub struct Chunk {
     /// Bit mask: the place to which each map page was last written.
     pub places: u128,
     pub map_crcs: MapCrcs,
-    pub pages: BTreeMap<u32, MapPage>,
-    pub overlay: BTreeMap<u32, OverlayBlock>,
+    pub pages: SortedMap<u32, MapPage>,
+    pub overlay: SortedMap<u32, OverlayBlock>,
     /// Bit mask: map pages of the blocks in `overlay`, and of those that left it since the last checkpoint.
     pub awaited: u128,
     pub index_dirty: bool,
@@ -156,9 +156,9 @@ impl Chunk {
         if !self.pages.is_empty() {
             return;
         }
-        self.pages = BTreeMap::new();
+        self.pages = SortedMap::new();
         if self.overlay.is_empty() {
-            self.overlay = BTreeMap::new();
+            self.overlay = SortedMap::new();
         }
         self.locks.shrink_to_fit();
         self.info.tail.shrink_to_fit();

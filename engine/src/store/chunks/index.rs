@@ -4,7 +4,7 @@
 //! read the chunk's map pages there.
 
 use crate::store::pages::{INDEX_ENTRIES, PageKind, PageSet, Written};
-use shards::sorted::SortedSet as BTreeSet;
+use shards::sorted::SortedSet;
 use wire::ChunkId;
 
 #[derive(Default)]
@@ -20,9 +20,9 @@ pub struct Index {
     pub checksum_pages: Vec<u8>,
     /// Pages that have map pages but no pages of `checksums`, as release 0.1 leaves them. Only recovery adds to these,
     /// so a page that vouches never stops doing so.
-    pub unmigrated: BTreeSet<u64>,
+    pub unmigrated: SortedSet<u64>,
     /// Those of them that have all CRCs, and wait for space in the file system.
-    postponed: BTreeSet<u64>,
+    postponed: SortedSet<u64>,
     has_space_to_migrate: bool,
 }
 

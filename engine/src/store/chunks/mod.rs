@@ -17,17 +17,17 @@ use overlay::Backlog;
 
 use super::pages::{IndexEntry, STORED_TAIL};
 use super::request::Lock;
-use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
+use shards::sorted::{SortedMap, SortedSet};
 use wire::data::Holdings;
 use wire::{ChunkId, Sequence, TailEntry};
 
 #[derive(Default)]
 pub struct Chunks {
     /// Boxed, because ids arrive in ascending order and so leave the nodes of the tree half empty.
-    by_id: BTreeMap<ChunkId, Box<Chunk>>,
-    dirty: BTreeSet<ChunkId>,
+    by_id: SortedMap<ChunkId, Box<Chunk>>,
+    dirty: SortedSet<ChunkId>,
     /// Chunks that were created since the last [`Chunks::take_appeared`].
-    appeared: BTreeSet<ChunkId>,
+    appeared: SortedSet<ChunkId>,
     /// Large writes that recovery has found incomplete. Those that are committed by now were written again.
     torn: Vec<(ChunkId, TailEntry)>,
     pub index: Index,
@@ -88,7 +88,7 @@ impl Chunks {
         self.dirty.iter().copied()
     }
 
-    pub fn take_dirty(&mut self) -> BTreeSet<ChunkId> {
+    pub fn take_dirty(&mut self) -> SortedSet<ChunkId> {
         std::mem::take(&mut self.dirty)
     }
 

@@ -19,7 +19,7 @@ use super::{ChunkInfo, EXTENT_BLOCKS, MAX_PAGES, PAGE_BLOCKS, PAGE_EXTENTS};
 use checksums::{MAX_PARTS, PageCrc, PartCrcs};
 use shards::fields::{crc_without, u32_at, u64_at};
 use shards::sabotage::{Sabotage, on};
-use shards::sorted::SortedSet as BTreeSet;
+use shards::sorted::SortedSet;
 use shards::{Buf, BufMut};
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Epoch, LeaseId, Sequence, TailEntry};
 
@@ -127,7 +127,7 @@ pub struct PageSet {
     /// The current place of each.
     pub written: Vec<Written>,
     /// Those that the next checkpoint writes.
-    changed: BTreeSet<u32>,
+    changed: SortedSet<u32>,
     /// Their contribution to the checkpoint's sum.
     pub sum: u64,
 }

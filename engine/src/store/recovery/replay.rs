@@ -26,7 +26,7 @@ use crate::store::{
 };
 use shards::Buf;
 use shards::journal::Attempt;
-use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
+use shards::sorted::{SortedMap, SortedSet};
 use std::io;
 use std::ops::Range;
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Sequence, TailEntry};
@@ -39,10 +39,10 @@ pub struct Check(Written, Attempt);
 
 /// Extents of chunks whose newest large write is incomplete: its sequence, and the generation of the last small write
 /// before it.
-type Torn = BTreeMap<(ChunkId, u32), (Sequence, u64)>;
+type Torn = SortedMap<(ChunkId, u32), (Sequence, u64)>;
 
 /// Extents of `data`, with the number of map pages in memory that name each.
-type References = BTreeMap<u32, u32>;
+type References = SortedMap<u32, u32>;
 
 /// Its methods return whether the replay is complete.
 #[derive(Default)]
@@ -53,7 +53,7 @@ pub struct Replay {
     to_load: Vec<PageId>,
     to_check: Vec<Written>,
     in_flight: usize,
-    accepted: BTreeSet<Written>,
+    accepted: SortedSet<Written>,
 }
 
 impl Replay {
@@ -71,7 +71,7 @@ impl Replay {
     /// Determines which map pages the records touch, and starts to read them.
     pub fn start(&mut self, parts: &mut Parts, findings: &mut Findings) -> Result<bool, StoreError> {
         self.forget_failed();
-        let mut touched: BTreeMap<ChunkId, u128> = BTreeMap::new();
+        let mut touched: SortedMap<ChunkId, u128> = SortedMap::new();
         for (record, _) in &self.records {
             let pages = if record.kind == Kind::Delete { u128::MAX } else { pages_of(&record.blocks) };
             *touched.entry(record.chunk).or_default() |= pages;
@@ -131,7 +131,7 @@ impl Replay {
     /// Determines which extents must be checked: those of writes that may not have been acknowledged.
     fn find_unconfirmed(&mut self, chunks: &Chunks) {
         // What the checkpoint and later records say.
-        let mut committed: BTreeMap<ChunkId, Sequence> = BTreeMap::new();
+        let mut committed: SortedMap<ChunkId, Sequence> = SortedMap::new();
         for (index, (record, _)) in self.records.iter().enumerate().rev() {
             let in_checkpoint = || chunks.get(record.chunk).map_or(Sequence(0), |c| c.info.committed);
             let committed = committed.entry(record.chunk).or_insert_with(in_checkpoint);

@@ -21,7 +21,7 @@ use shares::Shares;
 use super::StoreError;
 use super::disk::Disk;
 use super::pages::{CheckpointId, PageKind};
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 
 /// The extents that the running checkpoint depends on.
 enum Pinned {
@@ -45,7 +45,7 @@ pub struct Space {
     pinned: Pinned,
     /// Pinned extents without a reference.
     free_after_checkpoint: Vec<u32>,
-    vacated: BTreeMap<u32, Vacated>,
+    vacated: SortedMap<u32, Vacated>,
     /// With the last checkpoint that had begun when they were found.
     leaked: Vec<(CheckpointId, u32)>,
 }
@@ -57,7 +57,7 @@ impl Space {
             shares: Shares::default(),
             pinned: Pinned::Only(Vec::new()),
             free_after_checkpoint: Vec::new(),
-            vacated: BTreeMap::new(),
+            vacated: SortedMap::new(),
             leaked: Vec::new(),
         }
     }

@@ -11,7 +11,7 @@ use crate::store::chunks::overlay::Held;
 use crate::store::disk::{File, Op};
 use crate::store::{Parts, StoreError};
 use shards::journal::Attempt;
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use shards::{Buf, BufMut};
 use smallvec::SmallVec;
 use std::io;
@@ -54,7 +54,7 @@ impl Gather {
 #[derive(Default)]
 pub struct Gatherer {
     /// By offset: writes that lack blocks, and their reads in flight.
-    incomplete: BTreeMap<u64, (FileWrite, usize)>,
+    incomplete: SortedMap<u64, (FileWrite, usize)>,
 }
 
 impl Gatherer {

@@ -13,7 +13,7 @@ use crate::store::{
 };
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::Entry;
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use smallvec::{SmallVec, smallvec};
 use std::collections::VecDeque;
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId};
@@ -50,7 +50,7 @@ pub struct Plan {
     /// In the order of chunks and blocks.
     blocks: Vec<Block>,
     /// By chunk, and the number of the extent within it.
-    copies: BTreeMap<(ChunkId, u32), CopyOnWrite>,
+    copies: SortedMap<(ChunkId, u32), CopyOnWrite>,
 }
 
 impl Plan {

@@ -24,7 +24,7 @@ use super::{World, source_of};
 use crate::master::placement::{CsView, Deviation};
 use crate::state::{ChunkView, Liveness};
 use shards::Timestamp;
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use std::time::Duration;
 use wire::data::MAX_REPLICAS;
 use wire::{ChunkId, CsId};
@@ -94,11 +94,11 @@ impl Level {
 
 #[derive(Default)]
 pub struct Balance {
-    moves: BTreeMap<ChunkId, Move>,
+    moves: SortedMap<ChunkId, Move>,
     /// Tiers that are being balanced.
-    active: BTreeMap<u8, bool>,
+    active: SortedMap<u8, bool>,
     /// Servers without a chunk that could move: failed tries, and until when they are left alone.
-    vain: BTreeMap<CsId, (usize, Timestamp)>,
+    vain: SortedMap<CsId, (usize, Timestamp)>,
 }
 
 impl Balance {
@@ -135,7 +135,7 @@ impl Balance {
         random: &mut dyn FnMut() -> u64,
     ) -> Vec<(ChunkId, CsId)> {
         self.moves.retain(|_, m| m.ended.is_none_or(|at| world.now.since(at) < SETTLE));
-        let mut tiers: BTreeMap<u8, Vec<&CsView>> = BTreeMap::new();
+        let mut tiers: SortedMap<u8, Vec<&CsView>> = SortedMap::new();
         // Servers that are away hold nothing, or there would be no balance now.
         let there = world.servers.values().filter(|v| world.live(v.cs) == Liveness::Active);
         there.for_each(|v| tiers.entry(v.tier).or_default().push(v));

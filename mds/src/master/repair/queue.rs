@@ -4,7 +4,7 @@
 //! that leads them. So a busy source delays only the chunks that need it, and of these the most endangered goes first,
 //! whenever it was queued.
 
-use shards::sorted::{SortedMap as BTreeMap, SortedSet as BTreeSet};
+use shards::sorted::{SortedMap, SortedSet};
 use wire::{ChunkId, CsId, ShardIndex};
 
 /// The shard that leads a chunk, and therefore copies it.
@@ -32,7 +32,7 @@ impl Urgency {
     }
 }
 
-type Ordered = BTreeSet<(Urgency, ChunkId)>;
+type Ordered = SortedSet<(Urgency, ChunkId)>;
 
 /// Chunks that wait for a slot of one shard.
 #[derive(Default)]
@@ -45,10 +45,10 @@ struct Waiting {
 #[derive(Default)]
 pub struct Queue {
     looks: Ordered,
-    waiting: BTreeMap<Source, Waiting>,
+    waiting: SortedMap<Source, Waiting>,
     /// Where each chunk is queued.
-    at: BTreeMap<ChunkId, (Option<Source>, Urgency)>,
-    counts: BTreeMap<Urgency, usize>,
+    at: SortedMap<ChunkId, (Option<Source>, Urgency)>,
+    counts: SortedMap<Urgency, usize>,
 }
 
 impl Queue {

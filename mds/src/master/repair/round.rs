@@ -37,11 +37,11 @@ impl Round {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use shards::sorted::SortedSet as BTreeSet;
+    use shards::sorted::SortedSet;
 
     #[test]
     fn each_chunk_has_its_turn_wherever_a_round_begins() {
-        let chunks = BTreeSet::from([1, 3, 4, 7, 9].map(ChunkId));
+        let chunks = SortedSet::from([1, 3, 4, 7, 9].map(ChunkId));
         let behind = |after: ChunkId| chunks.range(ChunkId(after.0 + 1)..).copied();
         let mut round = Round::default();
         round.begin(5);

@@ -1,7 +1,7 @@
 //! Limits how many chunks are copied at a time: from each shard, and to each server.
 
 use super::queue::{Source, Urgency};
-use shards::sorted::SortedMap as BTreeMap;
+use shards::sorted::SortedMap;
 use wire::CsId;
 
 /// Copies at a time, from the settings of the cluster.
@@ -28,8 +28,8 @@ impl Limits {
 /// Copies in progress.
 #[derive(Default)]
 pub struct Slots {
-    from: BTreeMap<Source, usize>,
-    to: BTreeMap<CsId, usize>,
+    from: SortedMap<Source, usize>,
+    to: SortedMap<CsId, usize>,
 }
 
 impl Slots {

@@ -8,7 +8,7 @@ use super::*;
 use crate::state::data::{Body, Inode, Replicas, Session};
 use crate::state::runs::Runs;
 use crate::state::snapshot::Block;
-use shards::sorted::SortedSet as BTreeSet;
+use shards::sorted::SortedSet;
 use shards::text::unhex;
 use wire::auth::{Authority, Foundation, PasswordDigest, PasswordSalt, public_key};
 use wire::mds_api::{ChunkMap, Delegated, KeyStep, NewNode, RefusedName, RightsChange, Severity, Special};
@@ -402,7 +402,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Maintenance | Recoveries | ChangedFiles | Rights);
     let mut samples: Vec<_> = written.into_iter().zip(names).map(|((level, bytes), name)| (level, name, bytes)).collect();
     // A record's level is the lowest at which it is written.
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     samples.retain(|(_, name, _)| seen.insert(*name));
     check("record", samples);
     for state in states {
