@@ -162,3 +162,60 @@ impl Dialer {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::NodeId;
+    use crate::hello::Acceptor;
+    use base::Channel;
+    use sim::{NetAsk, TestIo};
+
+    fn sent(io: &mut TestIo) -> Vec<Frame> {
+        let frame = |ask| if let NetAsk::Send(_, raw) = ask { Frame::decode(raw).ok() } else { None };
+        io.net.drain(..).filter_map(frame).collect()
+    }
+
+    /// Dials node 2, and passes frames until neither side sends any. Returns what the dialer said of each.
+    fn shake_hands(io: &mut TestIo, rules: &Rules) -> (Dialer, Vec<Dialed>) {
+        let (credentials, stamp) = (&Credentials::for_test(7, 1), ClusterStamp::default());
+        let caller = Caller { credentials, cluster: "c", stamp, peer: Peer::Tool };
+        let mut dialer = Dialer::dial(io, ([10, 0, 0, 1], 2510).into(), caller, Callee::AnyServer);
+        let mut acceptor = Acceptor::new(Credentials::for_test(7, 2), "c", Peer::Tool, [2; 32]);
+        let mut said = Vec::new();
+        while let Some(frame) = sent(io).pop()
+            && let Ok(Step::Send(answer) | Step::Finished { send: Some(answer), .. }) =
+                acceptor.on_frame(&frame, Channel::Plain, &Rules::default())
+        {
+            said.push(dialer.on_frame(io, answer, rules));
+        }
+        (dialer, said)
+    }
+
+    #[test]
+    fn a_revoked_node_gets_no_proof() {
+        let rules = Rules { taken_out: [NodeId(2)].into(), ..Rules::default() };
+        let (dialer, said) = shake_hands(&mut TestIo::new(1), &rules);
+        assert!(matches!(&said[..], [Dialed::Failed(why)] if why.status == Status::TakenOut), "{said:?}");
+        assert!(!dialer.is_open());
+    }
+
+    #[test]
+    fn an_open_connection_answers_pings_and_is_pinged_after_each_silence() {
+        let (mut io, rules, interval) = (TestIo::new(1), Rules::default(), Duration::from_secs(1));
+        let (mut dialer, said) = shake_hands(&mut io, &rules);
+        assert!(matches!(said[..], [Dialed::Proved, Dialed::Open(Peer::Tool)]), "{said:?}");
+        let frame = |kind| Frame::bare(Head::new(kind, 5));
+        assert!(matches!(dialer.on_frame(&mut io, frame(Kind::Ping), &rules), Dialed::Nothing));
+        assert_eq!(sent(&mut io), [frame(Kind::Pong)]);
+        assert!(matches!(dialer.on_frame(&mut io, frame(Kind::ReadDone), &rules), Dialed::Frame(_)));
+        let pings = [(); 4].map(|()| {
+            io.advance(interval / 2);
+            dialer.ping_if_silent(&mut io, interval);
+            sent(&mut io).len()
+        });
+        assert_eq!(pings, [0, 1, 0, 1]);
+        dialer.paused(interval / 2, io.now());
+        assert_eq!(dialer.silent_for(io.now()), interval * 3 / 2);
+    }
+}
