@@ -17,6 +17,8 @@ use wire::auth::Credentials;
 
 /// Memory for disk transfers of all shards together.
 const ARENA_BYTES: usize = 64 << 20;
+/// A server that the cluster refuses exits sooner than this, and must leave its control file as it is.
+const ADMITTED_AFTER: Duration = Duration::from_secs(60);
 /// Pause after the control file could not be written.
 const RECORD_RETRY: Duration = Duration::from_secs(5);
 
@@ -82,8 +84,8 @@ fn run(args: &Args) -> Result<(), String> {
     let credentials = Credentials::load(&args.etc, &control.cluster)?;
     let location = control.location.clone().map_or_else(|| read_location(&args.etc), Ok)?;
     let mut made = check_made(&args.dir, &control)?;
-    follow_host(args, &mut control);
     crate::capacity::fit(&args.dir, &mut control)?;
+    let mut record_host_at = follow_host(args, &mut control).then(|| Instant::now() + ADMITTED_AFTER);
     let incarnation = next_incarnation(&args.dir, args.accept_loss)?;
     tracing::info!(
         cs = control.id.0,
@@ -121,6 +123,11 @@ fn run(args: &Args) -> Result<(), String> {
         {
             tracing::warn!(why, "feature_level_not_recorded");
             record_at = Instant::now() + RECORD_RETRY;
+        }
+        if record_host_at.take_if(|at| Instant::now() >= *at).is_some()
+            && let Err(why) = shards::control::write(&args.dir, &control)
+        {
+            tracing::warn!(why, "host_id_not_recorded");
         }
         manager.look(&running.iter().map(RunningShard::pulse).collect::<Vec<_>>());
         if !made && shard_marks(&args.dir, &control).all(|mark| mark.exists()) {
@@ -206,7 +213,8 @@ fn check_made(dir: &Path, control: &CsControl) -> Result<bool, String> {
 
 /// A disk may have been moved: the server takes the identity of the host that it runs on, so that the cluster sees
 /// which replicas share a host. `control.json` keeps the identity for a host that has lost its file.
-fn follow_host(args: &Args, control: &mut CsControl) {
+/// Returns whether `control` has changed.
+fn follow_host(args: &Args, control: &mut CsControl) -> bool {
     let file = input::TextFile::read(&args.etc.join("host_id")).map_err(String::from);
     match file.and_then(|file| file.map(|file| file.hex_key()).transpose()) {
         Ok(Some(host_id)) if host_id != control.host_id => {
@@ -214,13 +222,12 @@ fn follow_host(args: &Args, control: &mut CsControl) {
                 "host_changed: this server was on another host; the cluster checks its failure domains"
             );
             control.host_id = host_id;
-            if let Err(why) = shards::control::write(&args.dir, control) {
-                tracing::warn!(why, "host_id_not_recorded");
-            }
+            return true;
         }
         Ok(_) => {}
         Err(why) => tracing::error!(why, "host_id_unreadable: this server counts as on its last host"),
     }
+    false
 }
 
 /// Location of this host for failure domains; empty if not configured.
