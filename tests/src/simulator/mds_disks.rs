@@ -14,7 +14,7 @@ use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule};
 use std::time::Duration;
 use tracing_subscriber::filter::LevelFilter;
 use wire::mds_api::{AttrChange, LeaseMode, MdsReply, MdsRequest};
-use wire::{ClientId, LeaseId, ROOT};
+use wire::{ClientId, FeatureLevel, LeaseId, ROOT};
 
 /// More log entries than the simulator's metadata servers keep, and than a server may lag behind unnoticed.
 const MANY: usize = 1000;
@@ -26,16 +26,26 @@ pub(super) fn at_rest() -> Result<(Cluster, usize), String> {
 
 /// As [`at_rest`], with the delays of another seed.
 pub(super) fn at_rest_with(seed: u64) -> Result<(Cluster, usize), String> {
+    at_rest_at_level(seed, FeatureLevel::NEWEST)
+}
+
+/// As [`at_rest_with`], at a feature level from 2 on: the cluster has an identity.
+pub(super) fn at_rest_at_level(seed: u64, level: FeatureLevel) -> Result<(Cluster, usize), String> {
     // Only `simulator --trace` shows the servers' logs.
     let options = Options { trace: LevelFilter::current() != LevelFilter::OFF, ..Options::default() };
-    at_rest_in(seed, &options)
+    bring_to_rest(seed, &options, level)
 }
 
 pub(super) fn at_rest_in(seed: u64, options: &Options) -> Result<(Cluster, usize), String> {
+    bring_to_rest(seed, options, FeatureLevel::NEWEST)
+}
+
+fn bring_to_rest(seed: u64, options: &Options, level: FeatureLevel) -> Result<(Cluster, usize), String> {
     let mut shape = Plan::of_seed(1, options.chaos).shape;
     (shape.mds, shape.cs, shape.shards, shape.files) = (3, 3, 1, 1);
     (shape.disks, shape.bad_disk, shape.drift_ppm) = (DiskKind::Ssd, None, 0);
     let mut cluster = Cluster::new(seed, &shape, options);
+    cluster.upgrade.stamp.level = level;
     open_alone(&mut cluster)?;
     let leads = |n: &usize| cluster.world.node::<MdsNode>(cluster.mds[*n]).is_some_and(MdsNode::is_master);
     let master = (0..3).find(leads).ok_or("there is no master")?;

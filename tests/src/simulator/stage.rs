@@ -2,7 +2,7 @@
 //! file is filled with one byte, and the stage knows which.
 
 use super::cluster::Cluster;
-use super::mds_disks::at_rest_with;
+use super::mds_disks::at_rest_at_level;
 use super::plan::Place;
 use super::workload::{CHUNK_BYTES, FILE_BYTES};
 use client::{Call, ClientCore, WriteHow};
@@ -11,7 +11,7 @@ use shards::sim::{FaultEffect, FaultOn, FaultRule, HostId, VirtualDisk};
 use std::ops::Range;
 use std::time::Duration;
 use wire::mds_api::{LeaseMode, MdsReply, MdsRequest};
-use wire::{BLOCK_BYTES, FileId};
+use wire::{BLOCK_BYTES, FeatureLevel, FileId};
 
 pub(super) const SERVERS: usize = 3;
 /// Blocks at the start of a chunk that scenarios use.
@@ -31,7 +31,12 @@ pub(super) struct Stage {
 
 impl Stage {
     pub fn with_all_chunks(seed: u64) -> Result<Stage, String> {
-        let cluster = at_rest_with(seed)?.0;
+        Stage::at_level(seed, FeatureLevel::NEWEST)
+    }
+
+    /// As [`Stage::with_all_chunks`], in a cluster that stays at this feature level.
+    pub fn at_level(seed: u64, level: FeatureLevel) -> Result<Stage, String> {
+        let cluster = at_rest_at_level(seed, level)?.0;
         let (file, user) = (cluster.workload().files[0], cluster.admin);
         Ok(Stage { cluster, file, user, chunks: FILE_BYTES / CHUNK_BYTES, expected: [0; BLOCKS] })
     }

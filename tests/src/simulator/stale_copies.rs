@@ -5,7 +5,7 @@ use super::plan::{BadDisk, Place};
 use super::stage::{BLOCKS, SERVERS, Stage, WRITE_BACK_MS};
 use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule};
 use std::ops::Range;
-use wire::BLOCK_BYTES;
+use wire::{BLOCK_BYTES, FeatureLevel};
 
 const DATA: &str = "shard0/data";
 /// The journal's superblocks lie before this offset, and its batches behind it.
@@ -15,7 +15,11 @@ const LARGE: Range<usize> = 32..BLOCKS;
 
 /// A stage whose first blocks hold ones on disk, and its untrusted server. That leads some chunks and follows in others.
 fn stage(seed: u64, blocks: usize) -> Result<(Stage, usize), String> {
-    let (mut stage, bad) = (Stage::with_all_chunks(seed)?, seed as usize % SERVERS);
+    stage_at_level(seed, blocks, FeatureLevel::NEWEST)
+}
+
+fn stage_at_level(seed: u64, blocks: usize, level: FeatureLevel) -> Result<(Stage, usize), String> {
+    let (mut stage, bad) = (Stage::at_level(seed, level)?, seed as usize % SERVERS);
     stage.cluster.shape.bad_disk = Some((bad, BadDisk::Untrusted));
     write_to_disk(&mut stage, 0..blocks, 1)?;
     Ok((stage, bad))
@@ -103,8 +107,10 @@ pub fn repair_meets_writes(seed: u64) -> Result<(), String> {
 }
 
 /// All chunk servers are killed just after a write, which no watermark covers yet, and one of them forgets that write.
+/// Odd seeds run at feature level 2, where only a primary that yields saves the write: from level 3 on it could fetch it.
 pub fn last_write_is_forgotten(seed: u64) -> Result<(), String> {
-    let (mut stage, _) = stage(seed, 1)?;
+    let level = if seed % 2 == 1 { FeatureLevel::L2 } else { FeatureLevel::NEWEST };
+    let (mut stage, _) = stage_at_level(seed, 1, level)?;
     forget(&mut stage, None, 0..SERVERS, |stage| stage.write(0..1, 2))?;
     stage.finish()
 }

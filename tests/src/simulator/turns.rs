@@ -85,7 +85,8 @@ pub fn in_turns(seed: u64, count: u64) -> Result<(), String> {
                 looker.all_is_stored(&cluster.world);
                 cluster.run_for(Duration::from_millis(*rng.pick(&[0, 30, 2500])))?;
                 looker.turn(&mut cluster.world, &model)?;
-                if rng.one_in(3) {
+                let other_dies = rng.one_in(3);
+                if other_dies {
                     // Another client dies before it has told the new size: the file is as before. Who looks may see what
                     // it wrote for a moment, if it has not heard yet that the file was cut.
                     let (other, offset) = (cluster.clients[1], model.len() as u64);
@@ -102,8 +103,13 @@ pub fn in_turns(seed: u64, count: u64) -> Result<(), String> {
                     looker.all_is_stored(&cluster.world);
                     cluster.start(Place::Client(1));
                 }
-                cluster.admin("open again", |done| Call::Open { file, mode, done })?;
-                true
+                let size =
+                    cluster.admin("open again", |done| Call::Open { file, mode, done })?.attr.size_bytes;
+                // A write through a lane's front end is not buffered: it is answered when the size is durable too.
+                if other_dies && shape.lanes.is_some() && size > model.len() as u64 {
+                    model.extend(bytes);
+                }
+                size == model.len() as u64
             }
             5..=7 => {
                 let data = Buf::from_slice(&bytes);

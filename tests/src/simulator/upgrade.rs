@@ -2,10 +2,11 @@
 //! name then tries to take the place of a real one.
 
 use super::cluster::Cluster;
+use super::plan::Place;
 use super::{Options, Plan, play};
 use engine::{CsShard, CsShardConfig};
 use shards::Timestamp;
-use shards::sim::HostId;
+use shards::sim::{CrashKind, HostId};
 use std::net::IpAddr;
 use std::time::Duration;
 use wire::mds_api::{MdsReply, MdsRequest};
@@ -65,12 +66,20 @@ impl Cluster {
         }
     }
 
-    /// A foreign server claims to be one that runs. The real one must stay.
+    /// A foreign server claims to be one that is down, so that only the identity keeps it out: the master refuses any
+    /// rival of a server that it hears. The real one must be able to return.
     fn intrude(&mut self, cluster_id: Option<ClusterId>) -> Result<(), String> {
-        let is_up = |n: &usize| self.world.is_up(self.cs[*n].hosts[0]);
-        let n = (0..self.cs.len()).rfind(is_up).ok_or("no chunk server runs")?;
+        // A server with a bad disk may stop without failing the run.
+        let bad = self.bad_disk();
+        let is_sound = |n: &usize| self.world.is_up(self.cs[*n].hosts[0]) && bad != Some(Place::Cs(*n));
+        let n = (0..self.cs.len()).rfind(is_sound).ok_or("no chunk server runs")?;
+        self.crash(Place::Cs(n), CrashKind::Process);
+        // Longer than the silence timeout.
+        self.run_for(Duration::from_millis(1500))?;
         self.start_foreign(n, cluster_id);
-        self.run_for(Duration::from_secs(5))?;
+        self.run_for(Duration::from_secs(3))?;
+        self.start(Place::Cs(n));
+        self.run_for(Duration::from_secs(8))?;
         self.foreign_servers_stayed_out()
     }
 
