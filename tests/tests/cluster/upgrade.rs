@@ -17,7 +17,8 @@ pub fn as_in_0_1(dir: &str) {
     let mut control = control(dir);
     let fields = control.as_object_mut().unwrap();
     assert!(fields.remove("feature_level").is_some() && fields.remove("cluster_id").is_some());
-    fields["format"] = (fields["format"].as_u64().unwrap() - 1).into();
+    let levels_above_first = u64::from(wire::FeatureLevel::NEWEST.0) - 1;
+    fields["format"] = (fields["format"].as_u64().unwrap() - levels_above_first).into();
     fs::write(format!("{dir}/control.json"), control.to_string()).unwrap();
 }
 

@@ -195,7 +195,7 @@ fn seeds() -> u64 {
 }
 
 /// Blocks of a chunk with their possible values.
-type Content = BTreeMap<u32, BTreeSet<u8>>;
+type Content = SortedMap<u32, SortedSet<u8>>;
 
 /// Random work on a store, and what its chunks may contain.
 struct Work {
@@ -206,11 +206,11 @@ struct Work {
     chunks: Vec<u64>,
     next_chunk: u64,
     /// The possible values of each block: the last acknowledged one, and all unacknowledged ones since.
-    model: BTreeMap<(u64, u32), BTreeSet<u8>>,
+    model: SortedMap<(u64, u32), SortedSet<u8>>,
     /// Operations in flight by ticket: chunk, first block, values (0 = discard).
-    under_way: BTreeMap<u64, (u64, u32, Vec<u8>)>,
+    under_way: SortedMap<u64, (u64, u32, Vec<u8>)>,
     /// Clones in flight by ticket.
-    cloning: BTreeMap<u64, (u64, Content)>,
+    cloning: SortedMap<u64, (u64, Content)>,
     clones_made: u64,
 }
 
@@ -223,9 +223,9 @@ impl Work {
             sequence: 0,
             chunks: vec![0, 1, 2],
             next_chunk: 10,
-            model: BTreeMap::new(),
-            under_way: BTreeMap::new(),
-            cloning: BTreeMap::new(),
+            model: SortedMap::new(),
+            under_way: SortedMap::new(),
+            cloning: SortedMap::new(),
             clones_made: 0,
         }
     }
@@ -360,7 +360,7 @@ impl Work {
             let (chunk, first, values) = self.under_way.remove(&ticket).expect("asked for");
             for (block, v) in (first..).zip(values) {
                 // Overlapping later operations are still possible values; earlier ones are not.
-                let mut possible = BTreeSet::from([v]);
+                let mut possible = SortedSet::from([v]);
                 for (c, f, vs) in self.under_way.values() {
                     if *c == chunk && (*f..*f + vs.len() as u32).contains(&block) {
                         possible.insert(vs[(block - f) as usize]);

@@ -23,7 +23,7 @@ pub(super) struct Bench {
     pub repair: Repair,
     pub now: Timestamp,
     /// Fills that were ordered, and how many turns they still take.
-    fills: BTreeMap<ChunkId, (Epoch, u32)>,
+    fills: SortedMap<ChunkId, (Epoch, u32)>,
     /// Turns a fill takes.
     pub fill_turns: u32,
     pub limits: Limits,
@@ -32,12 +32,12 @@ pub(super) struct Bench {
     /// Bytes of a replica on a server of 100 GB; `None`: half of the space is used whatever it holds.
     pub replica_bytes: Option<u64>,
     /// Servers whose replicas are clones: they share this many bytes each with the first one.
-    pub shared_bytes: BTreeMap<CsId, u64>,
+    pub shared_bytes: SortedMap<CsId, u64>,
     /// Learners made, by server.
-    pub copies_to: BTreeMap<CsId, u64>,
+    pub copies_to: SortedMap<CsId, u64>,
     /// Most fills under way at a time, by primary and by learner.
-    pub most_from: BTreeMap<CsId, usize>,
-    pub most_to: BTreeMap<CsId, usize>,
+    pub most_from: SortedMap<CsId, usize>,
+    pub most_to: SortedMap<CsId, usize>,
     request: u64,
     random: u64,
 }
@@ -49,16 +49,16 @@ impl Bench {
             registry: CsRegistry::new(Timestamp(0)),
             repair: Repair::default(),
             now: Timestamp(0),
-            fills: BTreeMap::new(),
+            fills: SortedMap::new(),
             fill_turns: 3,
             limits: Limits { from_shard: 8, to_server: 16, moves: 4 },
             balance_margin: 0.05,
             may_place: true,
             replica_bytes: None,
-            shared_bytes: BTreeMap::new(),
-            copies_to: BTreeMap::new(),
-            most_from: BTreeMap::new(),
-            most_to: BTreeMap::new(),
+            shared_bytes: SortedMap::new(),
+            copies_to: SortedMap::new(),
+            most_from: SortedMap::new(),
+            most_to: SortedMap::new(),
             request: 0,
             random: 7,
         };
@@ -160,7 +160,7 @@ impl Bench {
         self.state.list_chunks(ChunkId(0), u32::MAX)
     }
 
-    fn servers(&self) -> BTreeMap<CsId, CsView> {
+    fn servers(&self) -> SortedMap<CsId, CsView> {
         let there = self.state.cs_list().filter(|(_, record)| !record.dropped);
         there
             .map(|(cs, record)| (cs, CsView { margin_bytes: 5 * GB, ..self.registry.view(cs, record) }))
@@ -261,7 +261,7 @@ impl Bench {
     }
 
     fn note_fills(&mut self) {
-        let (mut from, mut to): (BTreeMap<CsId, usize>, BTreeMap<CsId, usize>) = Default::default();
+        let (mut from, mut to): (SortedMap<CsId, usize>, SortedMap<CsId, usize>) = Default::default();
         for (chunk, (epoch, _)) in &self.fills {
             let Some(view) = self.state.chunk(*chunk).filter(|v| v.epoch == *epoch) else { continue };
             *from.entry(view.primary().unwrap()).or_default() += 1;
@@ -359,7 +359,7 @@ fn a_shared_domain_is_mended_when_a_choice_appears() {
     let new = b.server(3, "");
     assert_eq!(b.repair.stat(b.now).without_place, 20, "until they have one");
     b.run_until(2000, |b| b.misplaced() == 0 && b.is_whole());
-    assert_eq!(b.copies_to, BTreeMap::from([(new, 20)]));
+    assert_eq!(b.copies_to, SortedMap::from([(new, 20)]));
 }
 
 #[test]
@@ -377,7 +377,7 @@ fn a_host_that_returns_is_caught_up_though_others_had_to_share_one_meanwhile() {
     b.turns(100);
     assert_eq!(b.copies(), 20, "it rests after a complaint");
     b.run_until(2000, |b| b.misplaced() == 0 && b.is_whole());
-    assert_eq!(b.copies_to, BTreeMap::from([(cs[1], 20), (cs[3], 20)]));
+    assert_eq!(b.copies_to, SortedMap::from([(cs[1], 20), (cs[3], 20)]));
     b.disconnect(cs[3]);
     b.run_until(2000, |b| b.misplaced() == 20);
     b.now = b.now.after(KEEP);
@@ -476,7 +476,7 @@ fn a_server_stays_where_its_domain_is_needed() {
     assert_eq!((b.copies(), b.repair.without_place(cs[0], &b.state)), (0, 10));
     let new = b.server(7, "");
     b.run_until(500, |b| b.state.replica_count(cs[0]) == 0);
-    assert_eq!(b.copies_to, BTreeMap::from([(new, 10)]));
+    assert_eq!(b.copies_to, SortedMap::from([(new, 10)]));
 }
 
 #[test]
@@ -688,7 +688,7 @@ fn a_server_that_crashes_again_and_again_is_replaced_once() {
         b.connect(cs[2]);
         b.turns(25);
     }
-    assert_eq!((&b.copies_to, b.state.replica_count(cs[2])), (&BTreeMap::from([(cs[3], 20)]), 0));
+    assert_eq!((&b.copies_to, b.state.replica_count(cs[2])), (&SortedMap::from([(cs[3], 20)]), 0));
 }
 
 #[test]
