@@ -3,9 +3,12 @@
 //!
 //! Invariants:
 //! - the capacity and the number of segments only grow, and the size of a segment never changes;
+//! - the capacity is never raised above what the files can hold, because small writes are acknowledged before they are
+//!   written there;
 //! - a segment exists before `control.json` names it, so a missing one is an error, and is never read as a hole.
 
 use crate::control::CsControl;
+use crate::store::EXTENT_BYTES;
 use shards::text::at;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
@@ -26,7 +29,11 @@ pub fn fit(dir: &Path, control: &mut CsControl) -> Result<(), String> {
     let longest = longest.filter_map(|file| dir.join(file).metadata().ok()).map(|file| file.len()).max();
     match segments(&fitted, limit, longest.unwrap_or(0)) {
         Ok(segments) => fitted.data_segments = segments,
-        Err(why) => tracing::warn!(limit_bytes = limit, why, "capacity_exceeds_largest_file"),
+        Err(why) => {
+            tracing::warn!(limit_bytes = limit, why, "capacity_exceeds_largest_file");
+            let wanted = std::mem::replace(&mut fitted.capacity_bytes, control.capacity_bytes);
+            raise(&mut fitted, wanted, limit);
+        }
     }
     if fitted == *control {
         return Ok(());
@@ -44,10 +51,21 @@ pub fn fit(dir: &Path, control: &mut CsControl) -> Result<(), String> {
     Ok(())
 }
 
+/// Raises the capacity towards `wanted`, as far as the present files hold it if each ends at `limit` bytes. The rest is
+/// left to the next start.
+pub fn raise(control: &mut CsControl, wanted: u64, limit: u64) {
+    let per_shard = control.data_segments.map_or(limit, |(bytes, count)| bytes * u64::from(count));
+    let held = (per_shard - per_shard % EXTENT_BYTES).saturating_mul(control.shards.into());
+    control.capacity_bytes = control.capacity_bytes.max(wanted.min(held));
+    control.pending_capacity_bytes = (wanted > control.capacity_bytes).then_some(wanted);
+}
+
+/// `control` with all the capacity that it should have.
 fn grown(control: &CsControl, total_bytes: u64) -> CsControl {
     let growth = control.file_system_bytes.map_or(0, |known| total_bytes.saturating_sub(known));
     CsControl {
-        capacity_bytes: control.capacity_bytes.saturating_add(growth / 100 * DEFAULT_PERCENT),
+        capacity_bytes: control.wanted_capacity_bytes().saturating_add(growth / 100 * DEFAULT_PERCENT),
+        pending_capacity_bytes: None,
         file_system_bytes: control.file_system_bytes.map(|known| known + growth),
         ..control.clone()
     }
@@ -112,6 +130,7 @@ mod tests {
             shards: 2,
             ip: [127, 0, 0, 1].into(),
             capacity_bytes,
+            pending_capacity_bytes: None,
             file_system_bytes: None,
             data_segments: None,
             journal_dir: None,
@@ -129,6 +148,19 @@ mod tests {
         assert_eq!(larger.capacity_bytes, 2800);
         // The size of a ZFS dataset changes with the others in its pool.
         assert_eq!(grown(&grown(&larger, 2000), 3000), larger);
+    }
+
+    #[test]
+    fn a_capacity_waits_for_the_files_that_hold_it() {
+        let mut new = control(FeatureLevel::L2, 0);
+        raise(&mut new, TIB, EXT4);
+        assert_eq!((new.capacity_bytes, new.pending_capacity_bytes), (TIB, None));
+        raise(&mut new, 48 * TIB, EXT4);
+        assert_eq!(new.capacity_bytes, 2 * (16 * TIB - EXTENT_BYTES));
+        assert_eq!(grown(&new, 0), control(FeatureLevel::L2, 48 * TIB));
+        new.data_segments = Some((EXT4, 2));
+        raise(&mut new, 48 * TIB, EXT4);
+        assert_eq!((new.capacity_bytes, new.pending_capacity_bytes), (48 * TIB, None));
     }
 
     #[test]

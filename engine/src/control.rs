@@ -61,6 +61,9 @@ pub struct CsControl {
     pub ip: IpAddr,
     /// Space for chunks, for all shards together.
     pub capacity_bytes: u64,
+    /// A larger capacity, which takes effect when the server has the files for it (`capacity.rs`).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending_capacity_bytes: Option<u64>,
     /// The largest size that the file system has had, if the capacity grows with it (`capacity.rs`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file_system_bytes: Option<u64>,
@@ -111,6 +114,10 @@ impl CsControl {
             }
             _ => Ok(()),
         }
+    }
+
+    pub fn wanted_capacity_bytes(&self) -> u64 {
+        self.pending_capacity_bytes.unwrap_or(0).max(self.capacity_bytes)
     }
 
     pub fn segments(&self) -> Segments {

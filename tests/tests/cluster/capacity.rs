@@ -50,10 +50,17 @@ fn a_grown_file_system_is_used() {
 }
 
 /// `ulimit -f` gives the same error as the end of a file on ext4, at a size that a test can fill.
-fn start_with_limit(c: &Cluster, megabytes: u64) -> Running {
+fn limited(program: &str, megabytes: u64) -> Command {
     let mut shell = Command::new("sh");
-    shell.args(["-c", &format!("ulimit -f {}; exec \"$@\"", megabytes * MB / 512), "-"]);
-    shell.arg(programs().join("pstorage-csd")).args(["-r", &c.dir.path("cs1"), "--etc", &c.dir.path("etc")]);
+    shell
+        .args(["-c", &format!("ulimit -f {}; exec \"$@\"", megabytes * MB / 512), "-"])
+        .arg(programs().join(program));
+    shell
+}
+
+fn start_with_limit(c: &Cluster, megabytes: u64) -> Running {
+    let mut shell = limited("pstorage-csd", megabytes);
+    shell.args(["-r", &c.dir.path("cs1"), "--etc", &c.dir.path("etc")]);
     let running = Running(shell.stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
     wait_until("the server is active", LONG, || c.json(&["stat"])["cs"][0]["status"] == "active");
     running
@@ -94,6 +101,35 @@ fn a_shard_outgrows_the_largest_file_and_a_lower_limit_only_means_no_space() {
     fs::rename(c.dir.path("aside"), &segment).unwrap();
     up();
     assert!(read(&c.mnt("first")) == first && read(&c.mnt("second")) == second);
+}
+
+#[test]
+fn a_new_server_has_only_the_capacity_that_its_files_hold_until_it_has_started() {
+    let b = Bare::new("pending-capacity").start();
+    let (cs, etc) = (b.dir.path("cs"), b.dir.path("etc"));
+    let make = [
+        "-c",
+        "bare",
+        "--etc",
+        &etc,
+        "make-cs",
+        "-r",
+        &cs,
+        "--shards",
+        "1",
+        "-s",
+        "4M",
+        "--capacity",
+        "512M",
+    ];
+    run_command(limited("pstorage", 300).args(make)).ok();
+    let capacity_bytes = || engine::control::read(cs.as_ref()).unwrap().capacity_bytes;
+    assert_eq!(capacity_bytes(), 300 * MB);
+    let _running = Running(limited("pstorage-csd", 300).args(["-r", &cs, "--etc", &etc]).spawn().unwrap());
+    wait_until("the server has a second file", LONG, || {
+        fs::exists(format!("{cs}/shard-000/data.1")).unwrap()
+    });
+    assert_eq!(capacity_bytes(), 512 * MB);
 }
 
 #[test]

@@ -159,7 +159,7 @@ fn wanted(dir: &Path, now: &CsControl, changes: &Changes) -> Outcome<CsControl> 
 fn change_capacity(dir: &Path, wanted: &mut CsControl, capacity: Capacity) -> Outcome {
     let (total, free) = shards::host::space(dir).map_err(shards::text::at(&dir))?;
     let (now, most) = (wanted.capacity_bytes, wanted.taken_bytes(dir) + free);
-    (wanted.capacity_bytes, wanted.file_system_bytes) = match capacity {
+    let (bytes, file_system_bytes) = match capacity {
         Capacity::Auto => (now.max(most / 100 * engine::capacity::DEFAULT_PERCENT), Some(total)),
         // Chunks can be anywhere within the capacity, however little of it they use.
         Capacity::Bytes(bytes) if bytes < now => {
@@ -179,6 +179,8 @@ fn change_capacity(dir: &Path, wanted: &mut CsControl, capacity: Capacity) -> Ou
         }
         Capacity::Bytes(bytes) => (bytes, None),
     };
+    wanted.file_system_bytes = file_system_bytes;
+    engine::capacity::raise(wanted, bytes, make::max_file_bytes(dir)?);
     Ok(())
 }
 
@@ -314,7 +316,7 @@ fn show(context: &Context, dir: &Path, control: &CsControl) -> Outcome {
     println!("tier {}, address {}, {}", control.tier, control.ip, plural(control.shards, "shard"));
     println!("location: {}", control.location.as_deref().unwrap_or("inherited from the host"));
     let grows = if control.file_system_bytes.is_some() { ", grows with the file system" } else { "" };
-    println!("capacity: {}{grows}", human(control.capacity_bytes));
+    println!("capacity: {}{grows}", human(control.wanted_capacity_bytes()));
     println!("journals: {} in {}", human(control.journal_bytes * shards), journal_dir.display());
     match &control.cache {
         Some(cache) => println!("read cache: {} in {}", human(cache.bytes * shards), cache.dir.display()),
@@ -342,6 +344,7 @@ mod tests {
             shards: 1,
             ip: [127, 0, 0, 1].into(),
             capacity_bytes: 1 << 30,
+            pending_capacity_bytes: None,
             file_system_bytes: None,
             data_segments: None,
             journal_dir: None,

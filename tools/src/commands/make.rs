@@ -148,6 +148,7 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
     let journals_here = if new.journal_dir.is_none() { journals_bytes } else { 0 };
     let capacity_bytes = check_room(&new.dir, journals_here, new.capacity_bytes)?;
     let (file_system_bytes, _) = shards::host::space(&new.dir).map_err(shards::text::at(&new.dir))?;
+    let file_limit = max_file_bytes(&new.dir)?;
     let host_id = host_id(context)?;
     let found = context.find()?;
     let mut link = context.link_by(&found.addrs)?;
@@ -160,7 +161,7 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
     let nonce = shards::host::random_bytes();
     let reply = link.ask(&MdsRequest::NewCs { host: shards::host::host_name(), nonce })?;
     let MdsReply::NewCs { cs } = reply else { return unexpected_answer() };
-    let control = CsControl {
+    let mut control = CsControl {
         format: engine::control::format_at(link.stamp().level),
         service: "cs".into(),
         cluster: cluster.into(),
@@ -175,7 +176,8 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
             .ip
             .or_else(|| client::setup::own_address(link.known()))
             .unwrap_or(IpAddr::from([127, 0, 0, 1])),
-        capacity_bytes,
+        capacity_bytes: 0,
+        pending_capacity_bytes: None,
         file_system_bytes: new.capacity_bytes.is_none().then_some(file_system_bytes),
         data_segments: None,
         journal_tag: journal_dir.is_some().then(random_hex::<4>),
@@ -183,6 +185,7 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
         journal_bytes,
         cache,
     };
+    engine::capacity::raise(&mut control, capacity_bytes, file_limit);
     let made = make_cache_files(&control).and_then(|()| engine::control::create(&new.dir, &control));
     if let Err(why) = made {
         for path in cache_files(&control) {
@@ -287,6 +290,12 @@ pub fn make_cache_files(control: &CsControl) -> Outcome {
         file.sync_all().map_err(fail)?;
     }
     std::fs::File::open(&cache.dir).and_then(|d| d.sync_all()).map_err(shards::text::at(&cache.dir))
+}
+
+/// The size of the largest file in `dir`.
+pub fn max_file_bytes(dir: &Path) -> Outcome<u64> {
+    let probe = tempfile::NamedTempFile::new_in(dir).map_err(shards::text::at(&dir))?;
+    shards::host::max_file_bytes(probe.path()).map_err(shards::text::at(&dir))
 }
 
 pub fn free_bytes(dir: &Path) -> Outcome<u64> {

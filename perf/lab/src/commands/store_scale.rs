@@ -142,6 +142,7 @@ fn plant_all(args: &Args, cs: &Path) -> Result<(), String> {
         shards: args.shards,
         ip: IpAddr::V4(Ipv4Addr::LOCALHOST),
         capacity_bytes: args.capacity,
+        pending_capacity_bytes: None,
         file_system_bytes: None,
         data_segments: None,
         journal_dir: None,
