@@ -38,6 +38,23 @@ enum Run {
 
 const MEASUREMENTS: &[Measurement] = &[
     Measurement {
+        name: "goals",
+        title: "The data path of a virtual machine",
+        about: "vhost-user-blk, the mount and NBD are compared with the mount of release 0.1, whose programs are in the directory `BASELINE`. A server is\n\
+                slowed by stopping it for 50 of every 52 ms.",
+        run: Run::Script(
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows read-1,read-32,write-1,1m-,two-lanes,p99 --seconds 1.5 --rounds 3 --wait-s 2"#,
+        ),
+    },
+    Measurement {
+        name: "goals-sustained",
+        title: "Sustained small writes",
+        about: "The same comparison runs for long enough to wrap the journals.",
+        run: Run::Script(
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows vhost-write-32 --rounds 1 --wait-s 2"#,
+        ),
+    },
+    Measurement {
         name: "compare",
         title: "Other systems",
         about: "Each system keeps three replicas, is mounted through FUSE with default settings, and is driven by fio with direct I/O. MooseFS\n\
