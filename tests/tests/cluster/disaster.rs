@@ -63,14 +63,22 @@ fn a_backup_from_before_chunks_moved_brings_back_all_acknowledged_data() {
     let restore = ["restore-metadata", &backup, "-r", &c.dir.path("other"), "-a", &addr];
     c.try_admin(&restore).refused(&["has a master", "Nothing was changed"]);
 
-    let is_over = AtomicBool::new(false);
+    load.close();
+    let (is_over, (opened, is_open)) = (AtomicBool::new(false), std::sync::mpsc::channel());
     let restored = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
+            // A command that inherited the file would close it when it starts, and that waits for a metadata server.
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_FILES).unwrap();
+            load.reopen(&disk);
+            load.step();
+            opened.send(()).unwrap();
             while !is_over.load(Ordering::Relaxed) {
                 load.step();
             }
             (0..8).for_each(|_| load.step());
+            load.close();
         });
+        is_open.recv_timeout(LONG).expect("the writer has the file open");
         let restored = std::panic::catch_unwind(|| {
             c.kill("mds1");
             fs::remove_dir_all(&mds).unwrap();
@@ -84,7 +92,6 @@ fn a_backup_from_before_chunks_moved_brings_back_all_acknowledged_data() {
         writer.join().expect("a running mount goes on");
         restored.unwrap()
     });
-    load.close();
     write_synced(&c.mnt("new"), &pattern(6, 300));
     assert!(fs::metadata(c.mnt("new")).unwrap().ino() > lost_inode);
 
