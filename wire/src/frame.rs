@@ -28,8 +28,9 @@ use base::{BodyLength, Buf, HEAD_BYTES, RawFrame};
 pub const MAGIC: [u8; 4] = *b"PSF1";
 // The accepting side distinguishes frames from TLS by the first byte.
 const _: () = assert!(MAGIC[0] != base::TLS_FIRST_BYTE);
-/// Newest protocol version spoken. Hello negotiates the highest common one. Release 0.1 speaks 2, and 0.2 speaks 3.
-pub const VERSION: u16 = 4;
+/// Newest protocol version spoken. Hello negotiates the highest common one. Release 0.1 speaks 2, 0.2 speaks 3, and
+/// 0.3 speaks 4.
+pub const VERSION: u16 = 5;
 /// Oldest protocol version still understood.
 pub const VERSION_OLDEST: u16 = 2;
 pub const MAX_META_BYTES: usize = 4 << 20;

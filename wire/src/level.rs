@@ -32,10 +32,12 @@ impl FeatureLevel {
     pub const L1: FeatureLevel = FeatureLevel(1);
     /// Release 0.2, protocol 3.
     pub const L2: FeatureLevel = FeatureLevel(2);
-    /// Protocol 4.
+    /// Release 0.3, protocol 4.
     pub const L3: FeatureLevel = FeatureLevel(3);
+    /// Protocol 5.
+    pub const L4: FeatureLevel = FeatureLevel(4);
     /// The highest level that this program supports. New clusters begin at it.
-    pub const NEWEST: FeatureLevel = FeatureLevel::L3;
+    pub const NEWEST: FeatureLevel = FeatureLevel::L4;
 
     pub fn is_first(&self) -> bool {
         *self == FeatureLevel::L1
@@ -203,7 +205,8 @@ impl Kind {
         match self as u16 {
             1..=23 | 26 | 27 | 32..=38 | 64 | 65 | 72..=75 | 80..=83 => 2,
             28..=30 | 39..=43 => 3,
-            _ => 4,
+            24 | 25 | 56 | 88 => 4,
+            _ => 5,
         }
     }
 }
@@ -227,7 +230,10 @@ impl MdsRequest {
             | MayRemoveMds { .. } | Settle { .. } | EndAway { .. } | Delegate { .. } | Enter { .. } | Share { .. }
             | SetPolicyBelow { .. } | NewAuthority => 2,
             Versions | Finalize { .. } => 3,
-            _ => 4,
+            Maintenance(_) | ResolveFrom { .. } | Rights(_) | Health | Unreachable { .. } | Backup { .. }
+            | BackedUp { .. } | Recovery { .. } | FinishRecovery => 4,
+            #[allow(unreachable_patterns)]
+            _ => 5,
         }
     }
 

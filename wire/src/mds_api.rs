@@ -372,6 +372,7 @@ pub enum MdsRequest {
     },
     /// Closes a recovery: chunks that no file has are deleted.
     FinishRecovery,
+    // Protocol 5.
 }
 
 /// A lease that its holder gives back, for good or temporarily, with its size and mtime unless the MDS knows them.

@@ -375,7 +375,15 @@ impl Command {
         };
         // The variants of release 0.2.
         let is_second = matches!(self, Command::Internal { op: I::RaiseLevel { .. } | I::Stamped { .. }, .. });
-        if is_first { FeatureLevel::L1 } else if is_second { FeatureLevel::L2 } else { FeatureLevel::L3 }
+        // The variants of release 0.3.
+        let is_third = matches!(self, Command::Client { op: O::Rights(_), .. }
+            | Command::Internal { op: I::StartMaintenance(_) | I::EndMaintenance { .. } | I::Recovery(_), .. });
+        match (is_first, is_second, is_third) {
+            (true, ..) => FeatureLevel::L1,
+            (_, true, _) => FeatureLevel::L2,
+            (.., true) => FeatureLevel::L3,
+            _ => FeatureLevel::L4,
+        }
     }
 
     /// Whether the command may enter the log of a cluster at this level.

@@ -178,7 +178,11 @@ pub fn level_of(name: &str) -> FeatureLevel {
         SILENCE_TIMEOUT_MS,
         SCRUB_PERIOD_HOURS,
     ];
-    if FIRST.contains(&name) || find(name).is_none() { FeatureLevel::L1 } else { FeatureLevel::L3 }
+    match name {
+        _ if FIRST.contains(&name) || find(name).is_none() => FeatureLevel::L1,
+        BACKUP_MAX_AGE_HOURS => FeatureLevel::L3,
+        _ => FeatureLevel::L4,
+    }
 }
 
 /// Checks a new value, or says what is wrong.

@@ -9,3 +9,4 @@ mod golden;
 mod protocol_2;
 mod protocol_3;
 mod protocol_4;
+mod protocol_5;

@@ -259,6 +259,7 @@ fn every_log_entry_has_its_golden_bytes() {
         assert_eq!(u16::from(bytes[0]), command.level().0);
         assert_eq!(command.fits(FeatureLevel::L1), bytes[0] == 1 || name == "RaiseLevel", "{name}");
         assert_eq!(command.fits(FeatureLevel::L2), bytes[0] <= 2, "{name}");
+        assert_eq!(command.fits(FeatureLevel::L3), bytes[0] <= 3, "{name}");
         (command.level(), name, bytes)
     };
     check("entry", commands.iter().zip(names).map(sample).collect());
@@ -390,10 +391,17 @@ fn state_at_level_3() -> State {
     state
 }
 
+/// Also has the records of level 4.
+fn state_at_level_4() -> State {
+    let mut state = state_at_level_3();
+    state.raise_level(9, FeatureLevel::L4, wire::ClusterId([5; 16]), &mut Vec::new());
+    state
+}
+
 #[test]
 #[rustfmt::skip]
 fn every_snapshot_record_has_its_golden_bytes() {
-    let states = [state_at_level_1(), state_at_level_2(), state_at_level_3()];
+    let states = [state_at_level_1(), state_at_level_2(), state_at_level_3(), state_at_level_4()];
     let written: Vec<(FeatureLevel, Vec<u8>)> =
         states.iter().flat_map(|state| state.snapshot().map(|bytes| (state.level(), bytes))).collect();
     let blocks: Vec<Block> = written.iter().map(|(_, bytes)| wire::decode!(Block, bytes).unwrap()).collect();

@@ -1,0 +1,9 @@
+//! Golden samples of what protocol 5 adds, in the notation of `protocol_2.rs`.
+
+use super::golden::Sample;
+
+pub(super) fn samples() -> Vec<Sample> {
+    let mut all = Vec::new();
+    all.shrink_to_fit();
+    all
+}
