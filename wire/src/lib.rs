@@ -25,6 +25,7 @@ pub mod join;
 pub mod level;
 pub mod license;
 pub mod mds_api;
+pub mod property;
 pub mod recovery;
 pub mod relay;
 pub mod rights;

@@ -373,6 +373,7 @@ pub enum MdsRequest {
     /// Closes a recovery: chunks that no file has are deleted.
     FinishRecovery,
     // Protocol 5.
+    Properties(Box<crate::property::PropertyRequest>),
 }
 
 /// A lease that its holder gives back, for good or temporarily, with its size and mtime unless the MDS knows them.
@@ -567,6 +568,9 @@ pub enum MdsReply {
     BackupPiece(Box<crate::recovery::BackupPiece>),
     /// `None`: no recovery is open.
     Recovery(Option<Box<crate::recovery::RecoveryStat>>),
+
+    // Protocol 5.
+    Properties(Vec<crate::property::Property>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

@@ -28,6 +28,7 @@ mod maintenance;
 pub mod nodes;
 mod outcomes;
 pub mod placement;
+mod properties;
 mod queries;
 pub mod quorum;
 pub mod reads;

@@ -107,6 +107,7 @@ impl Master {
             MdsRequest::Recovery { after } => self.recovery.stat(*after, cx),
             MdsRequest::ListNodes => MdsReply::Nodes { nodes: nodes::list(cx) },
             MdsRequest::Rights(request) => access::list(read.asker, request, cx),
+            MdsRequest::Properties(request) => super::properties::answer(request, cx.state),
             MdsRequest::Renew => nodes::renew(read.asker.conn, cx),
             MdsRequest::GetLicense => {
                 MdsReply::License(Box::new(self.license.info(self.registry.servers(cx), cx.wall_ms())))

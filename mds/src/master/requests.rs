@@ -38,6 +38,11 @@ impl Master {
         {
             return;
         }
+        if let MdsRequest::Properties(request) = &mut request
+            && cx.refuses(asker, super::properties::check(request, cx.net.sender(asker.conn), cx.state))
+        {
+            return;
+        }
         if matches!(request, MdsRequest::Rights(_)) {
             access::note_owners(&self.registry, &self.sessions, cx); // Before a node loses rights.
         }

@@ -199,6 +199,9 @@ pub enum Op {
 
     // Level 3.
     Rights(Box<RightsOp>),
+
+    // Level 4.
+    SetProperty(Box<super::SetProperty>),
 }
 
 /// Servers for one new chunk.
@@ -483,6 +486,12 @@ impl Op {
                 RightsRequest::Change(change) => (nobody, Op::Rights(Box::new(RightsOp::Change(change)))),
                 RightsRequest::Own | RightsRequest::List => return None,
             },
+            R::Properties(request) => {
+                let wire::property::PropertyRequest::Set { file, name, value, recursive } = *request else {
+                    return None;
+                };
+                (nobody, Op::SetProperty(Box::new(super::SetProperty { file, name, value, recursive })))
+            }
             _ => return None,
         })
     }

@@ -57,6 +57,7 @@ pub(super) struct Data {
     /// Files that an open recovery lists, with bits of [`wire::recovery::change`].
     pub changed_files: OrdMap<FileId, u8>,
     pub rights: super::rights::RightsTable,
+    pub properties: OrdMap<(FileId, SmolStr), SmolStr>,
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

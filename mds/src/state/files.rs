@@ -423,6 +423,7 @@ impl State {
         if !unused || file == ROOT {
             return;
         }
+        self.forget_properties(file);
         if let Some(Inode { body: Body::File { chunks, .. }, .. }) = self.data.inodes.remove(file) {
             let all: Vec<ChunkId> = chunks.chunks().collect();
             self.give_up_chunks(file, &all, effects);

@@ -13,6 +13,7 @@
 //! | `command` | log entries |
 //! | `files`, `chunks`, `sessions`, `clones`, `delegations`, `nodes`, `rights`, `level`, `admin` | what the commands do |
 //! | `recovery` | the state after a disaster |
+//! | `properties` | attributes that are inherited from above |
 //! | `config` | settings |
 //! | `data`, `table`, `runs` | storage |
 //! | `answer` | replies and effects |
@@ -31,6 +32,7 @@ mod files;
 mod level;
 mod maintenance;
 mod nodes;
+mod properties;
 mod recovery;
 mod rights;
 mod runs;
@@ -48,6 +50,7 @@ pub use chunks::chunks_behind;
 pub use command::{COMMAND_VERSION, Command, Internal, Op, Placement, SetAction, SetChange};
 pub use maintenance::Maintenance;
 pub use nodes::{KEYLESS, NodeRecord};
+pub use properties::SetProperty;
 pub use recovery::{Rebirth, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS};
 pub use rights::{RightsOp, ServerId};
 pub use snapshot::{StateReader, StateWriter};
@@ -200,6 +203,7 @@ impl State {
                 Ok(self.session_reply(client))
             }
             Op::Rights(op) => self.rights_op(now, op, effects),
+            Op::SetProperty(set) => self.set_property(set),
             Op::CloseSession => {
                 self.end_session(client, false, effects);
                 Ok(MdsReply::Done)

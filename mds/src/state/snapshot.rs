@@ -56,6 +56,9 @@ pub(super) enum Block {
     Recoveries(Box<Recoveries>),
     ChangedFiles(Vec<(FileId, u8)>),
     Rights(Box<RightsTable>),
+
+    // Level 4.
+    Properties(Vec<(FileId, SmolStr, SmolStr)>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -108,6 +111,7 @@ impl StateWriter {
             recoveries,
             changed_files,
             rights,
+            properties,
         } = data;
         let end = Block::End { inodes: inodes.len(), chunks: chunks.len() };
         let sections = [
@@ -116,6 +120,12 @@ impl StateWriter {
             of_recoveries(recoveries),
             of_map(changed_files, ROWS, |file, changes| (*file, *changes), Block::ChangedFiles),
             of_rights(rights),
+            of_map(
+                properties,
+                ROWS,
+                |(file, name), value| (*file, name.clone(), value.clone()),
+                Block::Properties,
+            ),
             of_map(names, ROWS, |(parent, name), file| (*parent, name.clone(), *file), Block::Names),
             of_map(in_sync_until, ROWS, |(chunk, cs), epoch| (*chunk, *cs, *epoch), Block::InSyncUntil),
             of_map(below_minimum_since, ROWS, |chunk, epoch| (*chunk, *epoch), Block::BelowMinimumSince),
@@ -302,6 +312,9 @@ impl StateReader {
             Block::Recoveries(recoveries) => data.recoveries = *recoveries,
             Block::ChangedFiles(rows) => data.changed_files.extend(rows),
             Block::Rights(rights) => data.rights = *rights,
+            Block::Properties(rows) => {
+                data.properties.extend(rows.into_iter().map(|(file, name, value)| ((file, name), value)))
+            }
             Block::Locks(rows) => {
                 data.locks.extend(rows.into_iter().map(|(lease, mode)| (lease, mode.load())))
             }

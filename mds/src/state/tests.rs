@@ -1,6 +1,7 @@
 //! Names, leases, sets, exactly-once, snapshots.
 
 mod golden;
+mod properties;
 
 use super::*;
 use shards::text::hex;

@@ -1,6 +1,7 @@
 //! `set-attr`, `get-attr`. Paths are those inside the cluster.
 
 use super::explain::states;
+use super::properties;
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, Paths, unexpected_answer};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -36,10 +37,18 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     // All are checked before the first is set: a mistake in one leaves everything as it was.
     let mut wanted = (attr.replicas, attr.chunk_bytes);
     let mut attributes = Vec::new();
+    let mut changes = Vec::new();
     for assignment in &arguments.assignments {
         let (name, value) = assignment
             .split_once('=')
             .ok_or(format!("'{assignment}' is not NAME=VALUE, such as replicas=3:2. Nothing was changed"))?;
+        let refused = |why| format!("{path}: {why}. Nothing was changed");
+        if let Some(change) =
+            properties::Change::parse(name, value, &attr, arguments.recursive).map_err(refused)?
+        {
+            changes.push(change);
+            continue;
+        }
         let (name, value) = Attribute::canonical(name, value);
         let value = match (&*name, value.parse::<u8>()) {
             // The metadata servers would keep the present minimum, which is 1 in a new cluster.
@@ -47,7 +56,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
             _ => value,
         };
         let attribute =
-            Attribute::parse(&name, &value).map_err(|why| format!("{path}: {why}. Nothing was changed"))?;
+            Attribute::parse(&name, &value).map_err(properties::name_them_too).map_err(refused)?;
         let before = wanted;
         attribute.change(&mut wanted.0);
         if let Attribute::ChunkBytes(bytes) = attribute {
@@ -64,11 +73,16 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         for (now, then) in now.iter().zip(attribute_lines(wanted.0, wanted.1)) {
             println!("{path}: {now}{}", if *now == then { String::new() } else { format!(" -> {then}") });
         }
+        properties::show_changes(&mut link, path, attr.file, &changes)?;
         let below =
             if arguments.recursive { " Everything below it would get the same attributes." } else { "" };
         println!("Dry run: nothing was changed.{below}");
         warn_if_unmet(&mut link, &attr.replicas, &wanted.0);
         return Ok(());
+    }
+    // First, because they may be refused for the cluster's level or the node's rights.
+    for change in changes {
+        change.make(&mut link, attr.file, arguments.recursive).map_err(|e| format!("{path}: {e}"))?;
     }
     for (name, value, differs) in attributes {
         let (file, recursive) = (attr.file, false);
@@ -147,6 +161,7 @@ pub fn get_attr(context: &Context, path: &str) -> Outcome {
     let mut link = context.link()?;
     let a = link.resolve(path)?;
     let chunks = chunks_of(&mut link, &a)?;
+    let properties = properties::of(&mut link, a.file)?;
     if context.json {
         let mut attributes = serde_json::json!({
             "path": path, "replicas": format!("{}:{}", a.replicas.normal, a.replicas.minimum),
@@ -155,9 +170,11 @@ pub fn get_attr(context: &Context, path: &str) -> Outcome {
         if let Some(counts) = chunks {
             attributes["chunks"] = serde_json::to_value(counts).map_err(|e| e.to_string())?;
         }
+        properties.iter().for_each(|property| attributes[&property.name] = properties::json(property));
         crate::print_json(&attributes)?;
     } else {
         attribute_lines(a.replicas, a.chunk_bytes).iter().for_each(|line| println!("{line}"));
+        properties.iter().for_each(|property| println!("{}", properties::line(property)));
         if let Some(counts) = chunks {
             println!("chunks={} ({})", counts.total, states(&counts));
         }

@@ -20,6 +20,7 @@ pub mod maintenance;
 pub mod make;
 pub mod make_mds;
 pub mod nbd;
+pub mod properties;
 pub mod recover;
 pub mod recovery;
 pub mod remove;

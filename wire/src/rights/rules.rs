@@ -8,6 +8,7 @@
 
 use super::Roles;
 use crate::mds_api::{LeaseMode, MdsRequest, RightsRequest};
+use crate::property::PropertyRequest;
 use crate::{ChunkId, ClientId, FileId, Kind};
 use smallvec::SmallVec;
 
@@ -122,6 +123,10 @@ impl MdsRequest {
             R::SetPolicyBelow { directories, .. } => {
                 Demand { writes: true, files: directories.iter_mut().collect(), ..Demand::of(CLIENT) }
             }
+            R::Properties(request) => match &mut **request {
+                PropertyRequest::Get { file } => Demand::reads(file),
+                PropertyRequest::Set { file, .. } => Demand::writes(file),
+            },
 
             R::Renew => Demand::of(Roles::ANY),
             R::Rights(request) => Demand::of(match **request {

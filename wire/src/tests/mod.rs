@@ -6,6 +6,7 @@ mod filled;
 mod examples;
 mod format;
 mod golden;
+mod properties;
 mod protocol_2;
 mod protocol_3;
 mod protocol_4;

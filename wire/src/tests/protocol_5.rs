@@ -4,6 +4,7 @@ use super::golden::Sample;
 
 pub(super) fn samples() -> Vec<Sample> {
     let mut all = Vec::new();
+    all.extend(super::properties::samples());
     all.shrink_to_fit();
     all
 }

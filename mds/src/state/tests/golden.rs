@@ -157,6 +157,7 @@ fn ops() -> Vec<Op> {
         first: vec![CsId(10)],
     }));
     ops.extend(rights_ops().into_iter().map(|op| Op::Rights(Box::new(op))));
+    ops.push(Op::SetProperty(Box::new(SetProperty { file, name: name(), value: Some(value()), recursive: true })));
     ops
 }
 
@@ -243,7 +244,9 @@ fn every_log_entry_has_its_golden_bytes() {
     let mut names = covers!(&ops, Op: OpenSession | CloseSession | SetAttr | Create | Unlink | Rename | SetXattr
         | RemoveXattr | Open | Release | Extend | Allocate | NewCs | SetPolicy | AddMds | RemoveMds | Revoke | SetConfig
         | AddNode | SetPassword | ChangeKey | TakeOut | LoadLicense | Clone | Settle | Delegate | Enter | Share
-        | SetPolicyBelow | Rights);
+        | SetPolicyBelow | Rights
+        | SetProperty
+        );
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
         | BelievedTimeout | RaiseLevel | Stamped
@@ -395,6 +398,7 @@ fn state_at_level_3() -> State {
 fn state_at_level_4() -> State {
     let mut state = state_at_level_3();
     state.raise_level(9, FeatureLevel::L4, wire::ClusterId([5; 16]), &mut Vec::new());
+    state.put_property(FileId(6), "a name", Some("a value"));
     state
 }
 
@@ -407,7 +411,9 @@ fn every_snapshot_record_has_its_golden_bytes() {
     let blocks: Vec<Block> = written.iter().map(|(_, bytes)| wire::decode!(Block, bytes).unwrap()).collect();
     let names = covers!(&blocks, Block: Head | Inodes | Names | Chunks | InSyncUntil | BelowMinimumSince | PendingDeletes
         | Gone | Sessions | Revoking | Events | End | Sharers | Forks | Journals | Locks | HadInSync | Level
-        | Maintenance | Recoveries | ChangedFiles | Rights);
+        | Maintenance | Recoveries | ChangedFiles | Rights
+        | Properties
+        );
     let mut samples: Vec<_> = written.into_iter().zip(names).map(|((level, bytes), name)| (level, name, bytes)).collect();
     // A record's level is the lowest at which it is written.
     let mut seen = SortedSet::new();

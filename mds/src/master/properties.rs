@@ -1,0 +1,33 @@
+//! Requests about properties ([`wire::property`]). The master checks a value, so that the state need not: what is
+//! accepted may differ between releases.
+
+use super::access::Sender;
+use crate::state::{Refusal, State};
+use wire::Status;
+use wire::mds_api::{FileKind, MdsReply};
+use wire::property::{self, PropertyRequest};
+
+/// Refuses a change that the sender may not make, and brings its value into the stored form.
+pub(super) fn check(request: &mut PropertyRequest, sender: Sender, state: &State) -> Result<(), Refusal> {
+    let PropertyRequest::Set { file, name, value, .. } = request else { return Ok(()) };
+    let refusal = |status, detail| Refusal { status, detail };
+    let unknown = || refusal(Status::InvalidArgument, format!("the attribute '{name}' is unknown"));
+    let known = property::known(name).ok_or_else(unknown)?;
+    if known.restrains && sender.subtree().is_some() {
+        let why = format!("permission denied: a node that is confined to a directory can't change {name}");
+        return Err(refusal(Status::Denied, why));
+    }
+    if known.directories_only && state.attr(*file)?.kind != FileKind::Directory {
+        return Err(refusal(Status::NotDirectory, format!("only a directory can have {name}")));
+    }
+    if let Some(typed) = value {
+        *value = known.stored(typed).map_err(|why| refusal(Status::InvalidArgument, why))?;
+    }
+    Ok(())
+}
+
+/// The answer to a request that changes nothing.
+pub(super) fn answer(request: &PropertyRequest, state: &State) -> MdsReply {
+    let (PropertyRequest::Get { file } | PropertyRequest::Set { file, .. }) = request;
+    state.properties_of(*file).map_or_else(MdsReply::from, MdsReply::Properties)
+}

@@ -1,0 +1,156 @@
+//! Properties: the attributes of `set-attr` that few files have. The metadata servers keep them in a table of their
+//! own, as text. Unlike a [`crate::attribute::Attribute`], a property is not copied to new files: a file without a value
+//! of its own has that of the nearest directory above it.
+
+use crate::FileId;
+use host::input;
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// Reads, writes and discards per second of each file. 0: unlimited.
+pub const IOPS_LIMIT: &str = "iops-limit";
+/// Bytes per second of each file. 0: unlimited.
+pub const BANDWIDTH_LIMIT: &str = "bandwidth-limit";
+/// Operations that an idle file saves up.
+pub const IOPS_BURST: &str = "iops-burst";
+/// Bytes that an idle file saves up.
+pub const BANDWIDTH_BURST: &str = "bandwidth-burst";
+/// Bytes of all files below a directory.
+pub const QUOTA: &str = "quota";
+/// Seconds for which deleted files are kept. 0: they are not.
+pub const TRASH: &str = "trash";
+
+/// What one types to remove a property.
+pub const NONE: &str = "none";
+const MAX_VALUE_BYTES: usize = 1024;
+
+/// A property that `set-attr` and `get-attr` know.
+pub struct Known {
+    pub name: &'static str,
+    pub directories_only: bool,
+    /// Whether it holds for what lies below the directory that has it.
+    pub is_inherited: bool,
+    /// It restrains a tenant, so a node that is confined to a subtree may not change it.
+    pub restrains: bool,
+    /// From typed text to stored text. It must accept its own results: the master calls it again.
+    pub parse: fn(&str) -> Result<String, String>,
+    /// From stored text to text for people, which `parse` accepts.
+    pub show: fn(&str) -> String,
+}
+
+const fn limit(
+    name: &'static str,
+    parse: fn(&str) -> Result<String, String>,
+    show: fn(&str) -> String,
+) -> Known {
+    Known { name, directories_only: false, is_inherited: true, restrains: true, parse, show }
+}
+
+pub const KNOWN: &[Known] = &[
+    limit(IOPS_LIMIT, parse_count, str::to_string),
+    limit(IOPS_BURST, parse_count, str::to_string),
+    limit(BANDWIDTH_LIMIT, parse_bytes, show_bytes),
+    limit(BANDWIDTH_BURST, parse_bytes, show_bytes),
+    Known { directories_only: true, is_inherited: false, ..limit(QUOTA, parse_quota, show_bytes) },
+    Known { directories_only: true, restrains: false, ..limit(TRASH, parse_seconds, show_seconds) },
+];
+
+pub fn known(name: &str) -> Option<&'static Known> {
+    KNOWN.iter().find(|known| known.name == name)
+}
+
+impl Known {
+    /// The text to store for a typed value; `None` removes the property.
+    ///
+    /// # Errors
+    /// A sentence for the administrator.
+    pub fn stored(&self, typed: &str) -> Result<Option<String>, String> {
+        let stored = match typed {
+            _ if input::keyword(typed) == NONE => return Ok(None),
+            _ if typed.len() > MAX_VALUE_BYTES => Err("the value is too long".into()),
+            _ => (self.parse)(typed),
+        };
+        stored.map(Some).map_err(|why| format!("{}: {why}", self.name))
+    }
+}
+
+fn parse_count(text: &str) -> Result<String, String> {
+    match input::number(text)? {
+        count @ ..=1_000_000_000 => Ok(count.to_string()),
+        _ => Err("at most 1000000000".into()),
+    }
+}
+
+fn parse_bytes(text: &str) -> Result<String, String> {
+    match input::size(text, 1)? {
+        bytes @ 1..4096 => Err(format!("{bytes} bytes are less than a block: give a unit, as in 100M")),
+        bytes => Ok(bytes.to_string()),
+    }
+}
+
+fn parse_quota(text: &str) -> Result<String, String> {
+    match parse_bytes(text)? {
+        bytes if bytes == "0" => Err("a quota can't be 0; quota=none removes it".into()),
+        bytes => Ok(bytes),
+    }
+}
+
+fn parse_seconds(text: &str) -> Result<String, String> {
+    input::duration_in(text, input::SECOND, 0..=3650 * 86_400).map(|seconds| seconds.to_string())
+}
+
+fn show_bytes(stored: &str) -> String {
+    show_in(stored, &[(1 << 50, "P"), (1 << 40, "T"), (1 << 30, "G"), (1 << 20, "M"), (1 << 10, "K")])
+}
+
+fn show_seconds(stored: &str) -> String {
+    show_in(stored, &[(86_400, "d"), (3600, "h"), (60, "m"), (1, "s")])
+}
+
+/// A number in the first of the units that divides it.
+fn show_in(stored: &str, units: &[(u64, &str)]) -> String {
+    let number: u64 = stored.parse().unwrap_or(0);
+    let unit = units.iter().find(|(unit, _)| number > 0 && number.is_multiple_of(*unit));
+    unit.map_or_else(|| stored.to_string(), |(unit, letter)| format!("{}{letter}", number / unit))
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum PropertyRequest {
+    /// The known properties that hold for a file. Answered by Properties.
+    Get { file: FileId },
+    /// Without a value, removes the file's own. `recursive` also removes the values of everything below.
+    Set { file: FileId, name: String, value: Option<String>, recursive: bool },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct Property {
+    pub name: String,
+    pub value: String,
+    /// The value is that of a directory above.
+    pub inherited: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn typed_values_are_stored_and_shown_without_loss() {
+        for (name, typed, stored, shown) in [
+            (IOPS_LIMIT, " 0500", "500", "500"),
+            (BANDWIDTH_LIMIT, "1.5 GiB", "1610612736", "1536M"),
+            (BANDWIDTH_LIMIT, "0", "0", "0"),
+            (QUOTA, "4097", "4097", "4097"),
+            (TRASH, "1w", "604800", "7d"),
+        ] {
+            let known = known(name).unwrap();
+            assert_eq!((known.show)(stored), shown);
+            for text in [typed, stored, shown] {
+                assert_eq!(known.stored(text), Ok(Some(stored.into())), "{name}={text}");
+            }
+            assert_eq!(known.stored("None"), Ok(None));
+        }
+        for (name, typed) in [(IOPS_LIMIT, "-1"), (BANDWIDTH_LIMIT, "100"), (QUOTA, "0"), (TRASH, "soon")] {
+            assert!(known(name).unwrap().stored(typed).unwrap_err().starts_with(name));
+        }
+    }
+}
