@@ -105,6 +105,14 @@ pub enum Sabotage {
     TrustRestoredSets,
     /// A recovered master leaves chunks out of their files that these got after the copy was made.
     ForgetBindings,
+    /// A snapshot is taken while files other than the first are still being written.
+    SnapshotAwaitsOneWriter,
+    /// The master lets a tree change while its snapshot is being copied.
+    ChangesPassSnapshot,
+    /// A rollback leaves caches valid, and lets a writer that was cut off continue.
+    RollbackKeepsVersion,
+    /// A snapshot does not count as a user of its chunks.
+    SnapshotSharesNothing,
 }
 
 impl Sabotage {

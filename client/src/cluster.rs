@@ -187,7 +187,12 @@ impl Cluster {
         let mut parts = parts(path);
         let Some(name) = parts.pop() else { return self.attr(ROOT) };
         let parent = self.directory(&parts)?;
-        self.call(|done| Call::Lookup { parent, name: name.to_string(), done })
+        match self.call(|done| Call::Lookup { parent, name: name.to_string(), done }) {
+            Err(error) if error.status() == Some(Status::NotFound) && name.contains('@') => {
+                self.lookup_snapshot(parent, name)
+            }
+            found => found,
+        }
     }
 
     pub fn attr(&self, file: FileId) -> Result<FileAttr> {
@@ -202,12 +207,12 @@ impl Cluster {
         let (path, freshness) = (Vec::new(), Freshness::Exact);
         match self.call(|done| Call::Walk { parent, name: name.to_string(), path, freshness, done })? {
             Walked::Found(attr) => Ok(attr),
-            Walked::Absent | Walked::Stale => Err(ClientError::refused(Status::NotFound, "")),
+            Walked::Absent | Walked::Stale => self.lookup_snapshot(parent, name),
         }
     }
 
     /// Like [`Cluster::stat`], without stat-ahead.
-    fn resolve(&self, path: &str) -> Result<FileAttr> {
+    pub(crate) fn resolve(&self, path: &str) -> Result<FileAttr> {
         let mut parts = parts(path);
         let Some(name) = parts.pop() else { return self.attr(ROOT) };
         self.lookup(self.directory(&parts)?, name)

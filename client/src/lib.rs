@@ -45,6 +45,7 @@ pub mod mount_helper;
 pub mod mount_program;
 pub mod nbd;
 pub mod setup;
+mod snapshots;
 pub mod volume;
 
 pub use self::core::{CACHE_MAGIC, CacheCounts, ClientCore};

@@ -9,6 +9,7 @@ mod file;
 mod health;
 mod maintenance;
 mod rights;
+mod snapshots;
 mod stat;
 mod versions;
 
@@ -17,6 +18,7 @@ pub use file::*;
 pub use health::*;
 pub use maintenance::*;
 pub use rights::*;
+pub use snapshots::*;
 pub use stat::*;
 pub use versions::*;
 
@@ -374,6 +376,8 @@ pub enum MdsRequest {
     FinishRecovery,
     // Protocol 5.
     Properties(Box<crate::property::PropertyRequest>),
+    /// Snapshots of files and directories.
+    Snapshot(Box<SnapshotRequest>),
 }
 
 /// A lease that its holder gives back, for good or temporarily, with its size and mtime unless the MDS knows them.
@@ -571,6 +575,7 @@ pub enum MdsReply {
 
     // Protocol 5.
     Properties(Vec<crate::property::Property>),
+    Snapshot(Box<SnapshotReply>),
 }
 
 /// A directory delegated to a client, and new files to use in it.
@@ -632,6 +637,10 @@ pub enum ClientNote {
     /// The replicas of this server have left their sets, and it may be switched off: maps that name it are outdated.
     Evacuated {
         cs: CsId,
+    },
+    /// The file may have been rolled back: a client that looks at it without a lease drops what it has cached.
+    LookAgain {
+        file: FileId,
     },
 }
 

@@ -478,6 +478,7 @@ impl ClientCore {
                         lease,
                     );
                 }
+                Ok(ClientNote::LookAgain { file }) => self.may_be_rolled_back(io, file),
                 Ok(ClientNote::Wanted { file }) => self.make_way(io, file),
                 Ok(ClientNote::Evacuated { cs }) => self.forget_maps_naming(cs),
                 Ok(ClientNote::LeaseTimeout { timeout_ms }) => {
@@ -850,6 +851,7 @@ fn may_undo(request: &MdsRequest) -> bool {
     use MdsRequest as R;
     match request {
         R::Unlink { .. } | R::Rename { .. } | R::SetXattr { .. } | R::RemoveXattr { .. } => true,
+        R::Snapshot(request) => matches!(**request, wire::mds_api::SnapshotRequest::Rollback { .. }),
         R::SetAttr { change, .. } => change.mode.is_some() || change.uid.is_some() || change.gid.is_some(),
         _ => false,
     }
@@ -892,6 +894,7 @@ fn client_field(request: &mut MdsRequest) -> Option<&mut ClientId> {
         | R::Settle { client, .. }
         | R::Share { client, .. }
         | R::Allocate { client, .. } => Some(client),
+        R::Snapshot(request) => request.client_mut(),
         _ => None,
     }
 }

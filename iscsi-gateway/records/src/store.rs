@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! /iscsi/IQN/lun0            blocks
-//! /iscsi/IQN/lun0@NAME       a snapshot of it: a clone, which shares its data until either is written to
+//! /iscsi/IQN/lun0@NAME       a snapshot of it: one of the cluster's, or a clone if it was taken below feature level 4
 //! /iscsi/IQN/reservations0   persistent reservations of LUN 0 (crate::reservation_file)
 //! ```
 //! Records are JSON in extended attributes of these directories, which root can see in a mount: a change replaces one as
@@ -24,8 +24,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::{Duration, Instant};
 use wire::license::size_text;
-use wire::mds_api::{DirEntry, FileKind, MdsReply, MdsRequest};
-use wire::{ClientId, FileId};
+use wire::mds_api::{DirEntry, FileKind, MdsReply, MdsRequest, SnapshotInfo};
+use wire::{ClientId, FileId, Status};
 
 /// How the names of attributes with records begin.
 const RECORD: &str = "trusted.iscsi.";
@@ -33,7 +33,7 @@ const ACCOUNTS: &str = "accounts";
 /// How long to wait for a record that somebody else is changing.
 const LOCK_TIME: Duration = Duration::from_secs(15);
 
-/// How long a clone waits for the writer of the file to pause.
+/// How long a snapshot waits for the writer of the file to pause.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 
@@ -83,6 +83,17 @@ pub fn grow(volume: &Volume, path: &str, size_bytes: u64) -> Result {
         return Error::refused(format!("{path} has already grown to {now}: it can only grow"));
     }
     volume.resize(size_bytes).map_err(Error::cluster(path))
+}
+
+/// Repeats a request about a file while its holder has yet to pause, or to give it back.
+fn while_busy(path: &str, request: impl Fn() -> client::Result<()>) -> Result {
+    let began = Instant::now();
+    loop {
+        match request().map_err(Error::cluster(path)) {
+            Err(error) if error.is_busy() && began.elapsed() < SETTLE_TIME => std::thread::sleep(ASK_AGAIN),
+            other => return other,
+        }
+    }
 }
 
 fn unexpected(path: String, reply: &MdsReply) -> Error {
@@ -159,8 +170,11 @@ impl Store {
         self.ask(directory, record, |file, name| MdsRequest::RemoveXattr { client, file, name }).map(drop)
     }
 
-    /// Removes a file, if it is there.
+    /// Removes a file with its snapshots, if it is there.
     fn unlink(&self, path: &str) -> Result {
+        for snapshot in self.snapshots_of(path)? {
+            self.cluster.snapshot_delete(path, &snapshot.name).map_err(Error::cluster(path))?;
+        }
         match self.cluster.unlink(path).map_err(Error::cluster(path)) {
             Err(error) if !error.is_missing() => Err(error),
             _ => Ok(()),
@@ -300,6 +314,22 @@ impl Store {
         self.path(iqn, &format!("lun{lun}@{name}"))
     }
 
+    /// The cluster's snapshots of a file. There are none below feature level 4.
+    fn snapshots_of(&self, path: &str) -> Result<Vec<SnapshotInfo>> {
+        match self.cluster.snapshots(path) {
+            Err(error) if matches!(error.status(), Some(Status::NotSupported | Status::NotFound)) => {
+                Ok(Vec::new())
+            }
+            all => all.map_err(Error::cluster(path)),
+        }
+    }
+
+    /// Whether a LUN's snapshot is a clone from below feature level 4.
+    fn is_clone(&self, iqn: &str, lun: u16, name: &str) -> Result<bool> {
+        let names = self.names(&format!("/{}/{iqn}", self.root))?;
+        Ok(names.iter().any(|(entry, _)| *entry == format!("lun{lun}@{name}")))
+    }
+
     pub fn snapshots(&self, iqn: &str) -> Result<Vec<Snapshot>> {
         let directory = format!("/{}/{iqn}", self.root);
         let entries = self.cluster.list(&directory).map_err(Error::cluster(&directory))?;
@@ -310,47 +340,65 @@ impl Store {
             Some(Snapshot { lun: lun.parse().ok()?, name: name.into(), size_bytes: attr.size_bytes, made_at })
         };
         let mut all: Vec<Snapshot> = entries.iter().filter_map(snapshot).collect();
+        for lun in entries.iter().filter_map(|entry| entry.name.strip_prefix("lun")?.parse().ok()) {
+            all.extend(self.snapshots_of(&self.lun_path(iqn, lun))?.into_iter().map(|snapshot| Snapshot {
+                lun,
+                name: snapshot.name,
+                size_bytes: snapshot.size_bytes,
+                made_at: (snapshot.created_ms / 1000) as i64,
+            }));
+        }
         all.sort_by(|a, b| (a.lun, a.made_at, &a.name).cmp(&(b.lun, b.made_at, &b.name)));
         Ok(all)
     }
 
     /// Makes a snapshot of a LUN. If the LUN is served, its gateway pauses for a moment.
     pub fn create_snapshot(&self, iqn: &str, lun: u16, name: &str) -> Result {
-        self.clone_file(iqn, &self.lun_path(iqn, lun), &format!("lun{lun}@{name}"))
+        let path = self.lun_path(iqn, lun);
+        match while_busy(&path, || self.cluster.snapshot_create(&path, name).map(drop)) {
+            Err(Error::Cluster { source, .. }) if source.status() == Some(Status::NotSupported) => {
+                self.clone_file(iqn, &path, &format!("lun{lun}@{name}"))
+            }
+            created => created,
+        }
     }
 
     /// Restores a LUN that nobody serves from a snapshot, which stays.
     pub fn restore_snapshot(&self, iqn: &str, lun: u16, name: &str) -> Result {
+        let lun_path = self.lun_path(iqn, lun);
+        if !self.is_clone(iqn, lun, name)? {
+            return while_busy(&lun_path, || self.cluster.snapshot_rollback(&lun_path, name));
+        }
         let restored = format!("lun{lun}.restored");
         let path = self.path(iqn, &restored);
         // There is such a file if an earlier restoration was interrupted.
         self.unlink(&path)?;
         self.clone_file(iqn, &self.snapshot_path(iqn, lun, name), &restored)?;
-        self.cluster.rename(&path, &self.lun_path(iqn, lun)).map_err(Error::cluster(&path))
+        if self.snapshots_of(&lun_path)?.is_empty() {
+            return self.cluster.rename(&path, &lun_path).map_err(Error::cluster(&path));
+        }
+        // A file with snapshots can't be replaced, and takes contents only from a snapshot.
+        self.cluster.snapshot_create(&path, "now").map_err(Error::cluster(&path))?;
+        while_busy(&lun_path, || self.cluster.restore(&lun_path, &format!("{path}@now")))?;
+        self.unlink(&path)
     }
 
     pub fn delete_snapshot(&self, iqn: &str, lun: u16, name: &str) -> Result {
-        let path = self.snapshot_path(iqn, lun, name);
-        self.cluster.unlink(&path).map_err(Error::cluster(&path))
+        let path = self.lun_path(iqn, lun);
+        match self.is_clone(iqn, lun, name)? {
+            true => self.unlink(&self.snapshot_path(iqn, lun, name)),
+            false => self.cluster.snapshot_delete(&path, name).map_err(Error::cluster(&path)),
+        }
     }
 
     /// Clones a file to `name` in the directory of the target.
     fn clone_file(&self, iqn: &str, from: &str, name: &str) -> Result {
-        let began = Instant::now();
-        let clone = || {
+        while_busy(from, || {
             let (file, parent) =
                 (self.cluster.stat(from)?.file, self.cluster.stat(&format!("/{}/{iqn}", self.root))?.file);
             let client = ClientId::default();
-            self.cluster.mds(MdsRequest::Clone { client, file, parent, name: name.into() })
-        };
-        loop {
-            match clone().map_err(Error::cluster(from)) {
-                Err(error) if error.is_busy() && began.elapsed() < SETTLE_TIME => {
-                    std::thread::sleep(ASK_AGAIN)
-                }
-                other => return other.map(drop),
-            }
-        }
+            self.cluster.mds(MdsRequest::Clone { client, file, parent, name: name.into() }).map(drop)
+        })
     }
 
     /// Revokes the leases of the LUNs' files. By the time others can write, the previous holder can't any more.

@@ -20,6 +20,7 @@ mod delegations;
 mod duties;
 mod events;
 mod forks;
+mod freezes;
 pub mod health;
 pub mod inventory;
 mod leases;
@@ -84,6 +85,7 @@ pub struct Master {
     sessions: Sessions,
     leases: Leases,
     delegations: Delegations,
+    freezes: freezes::Freezes,
     registry: CsRegistry,
     inventory: Inventory,
     sets: SetQueue,
@@ -163,6 +165,7 @@ impl Master {
         for read in self.reads.drain() {
             cx.not_master(read.asker);
         }
+        self.freezes.redirect(cx);
         self.waiting.redirect(cx);
     }
 
@@ -215,6 +218,7 @@ impl Master {
     pub fn disconnected(&mut self, conn: ConnId, peer: Peer, cx: &mut Context<'_>) {
         self.sessions.disconnected(conn);
         self.waiting.disconnected(conn);
+        self.freezes.disconnected(conn);
         if matches!(peer, Peer::CsShard { .. })
             && let Some(cs) = self.registry.disconnected(conn, cx.now())
         {

@@ -68,6 +68,7 @@ impl Master {
         for (cs, chunks) in deleted {
             inventory::delete_chunks(cs, chunks, &self.registry, cx);
         }
+        self.advance_freezes(super::freezes::Occasion::Entry, cx);
     }
 
     fn answer(&mut self, waiter: Waiter, reply: Reply, cx: &mut Context<'_>) {

@@ -11,6 +11,7 @@ use crate::server::{Asker, Context, Waiter};
 use crate::state::{Command, Internal, Op, RecoveryStep, SetAction, SetChange};
 use std::time::Duration;
 use wire::auth::Authority;
+use wire::mds_api::SnapshotRequest;
 use wire::mds_api::{ClientNote, FileKind, KeyStep, LeaseMode, MdsReply, MdsRequest, Severity};
 use wire::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, Status};
 
@@ -34,6 +35,8 @@ impl Master {
     ) {
         if cx.refuses(asker, upgrade::check_level(&request, cx))
             || cx.refuses(asker, cx.net.sender(asker.conn).admit(cx.state, &mut request))
+            || cx.refuses(asker, cx.state.check_frozen(&mut request))
+            || self.freezes.holds_back(asker, &mut request, patience, cx.state)
             || self.delegations.holds_up(asker, &request, patience, &mut self.sessions, &mut self.waiting, cx)
         {
             return;
@@ -63,6 +66,15 @@ impl Master {
             MdsRequest::Create { .. } => self.create(asker, &request, cx),
             MdsRequest::Delegate { client, directory, files } => {
                 self.delegate(asker, (client, directory, files), cx);
+            }
+            MdsRequest::Snapshot(ref request) if matches!(**request, SnapshotRequest::Create { .. }) => {
+                match self.quorum.disks_are_full(cx) {
+                    true => self.refuse_as_full(asker, cx),
+                    false => self.freeze(asker, request, cx),
+                }
+            }
+            MdsRequest::Snapshot(ref request) if matches!(**request, SnapshotRequest::Rollback { .. }) => {
+                self.freeze(asker, request, cx)
             }
             MdsRequest::LoadLicense { text, renew } => self.load_license(asker, &text, renew, cx),
             // A new master does not know yet which servers are up.
@@ -376,10 +388,11 @@ impl Master {
         cx: &mut Context<'_>,
     ) {
         self.sessions.heard(client, asker.conn, cx.now());
-        if delegations::is_about_to_move(directory, &self.waiting, cx.state)
+        if (delegations::is_about_to_move(directory, &self.waiting, cx.state)
+            || self.freezes.forbids_delegation(directory, cx.state))
             && !cx.state.was_answered(client, asker.head.request)
         {
-            return cx.refuse(asker, Status::Busy, "another client is moving it".into());
+            return cx.refuse(asker, Status::Busy, "another client is moving it, or it has snapshots".into());
         }
         let files = files.min(MOST_FILES);
         let may_grow = self.license.lets_grow() && !self.quorum.disks_are_full(cx);

@@ -37,7 +37,8 @@ impl State {
 
     /// The policy for a chunk: the most careful one that its files' policies add up to.
     pub(super) fn chunk_policy(&self, chunk: ChunkId, file: FileId) -> ReplicaPolicy {
-        let policy = |file| self.data.inodes.get(file).map_or(super::DEFAULT_POLICY, |i| i.policy);
+        let policy =
+            |file| self.data.inodes.get(self.placed_like(file)).map_or(super::DEFAULT_POLICY, |i| i.policy);
         self.sharers(chunk).map(policy).fold(policy(file), |most, other| match other.normal > most.normal {
             true => ReplicaPolicy { minimum: most.minimum.max(other.minimum), ..other },
             false => ReplicaPolicy { minimum: most.minimum.max(other.minimum), ..most },

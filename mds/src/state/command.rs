@@ -202,6 +202,8 @@ pub enum Op {
 
     // Level 4.
     SetProperty(Box<super::SetProperty>),
+    /// Snapshots of files and directories.
+    Frozen(Box<super::FrozenOp>),
 }
 
 /// Servers for one new chunk.
@@ -434,6 +436,7 @@ impl Op {
     /// The session and the operation of a request that changes the state.
     pub fn from_request(request: &MdsRequest) -> Option<(ClientId, Op)> {
         use MdsRequest as R;
+        use {super::FrozenOp, wire::mds_api::SnapshotRequest};
         let nobody = ClientId(0);
         Some(match request.clone() {
             R::OpenSession { host, mount_point, nonce } => {
@@ -492,6 +495,15 @@ impl Op {
                 };
                 (nobody, Op::SetProperty(Box::new(super::SetProperty { file, name, value, recursive })))
             }
+            R::Snapshot(request) => match *request {
+                SnapshotRequest::Rollback { client, file, to } => {
+                    (client, Op::Frozen(Box::new(FrozenOp::Rollback { file, to })))
+                }
+                SnapshotRequest::Delete { client, file, id } => {
+                    (client, Op::Frozen(Box::new(FrozenOp::Delete { file, id: id.0 })))
+                }
+                _ => return None,
+            },
             _ => return None,
         })
     }

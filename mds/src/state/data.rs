@@ -58,6 +58,7 @@ pub(super) struct Data {
     pub changed_files: OrdMap<FileId, u8>,
     pub rights: super::rights::RightsTable,
     pub properties: OrdMap<(FileId, SmolStr), SmolStr>,
+    pub frozen: super::frozen::Frozen,
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

@@ -404,13 +404,14 @@ impl State {
             }
             _ => {}
         }
+        self.check_removable(file, name)?;
         let ctime_was_ns = self.enter(parent, name, None, kind == FileKind::Directory, now);
         self.unlinked(file, now, effects);
         Ok(MdsReply::Removed(self.changed_directory(parent, ctime_was_ns)?))
     }
 
     /// The last name is gone, and so is the inode, unless somebody has it open.
-    fn unlinked(&mut self, file: FileId, now: i64, effects: &mut Vec<Effect>) {
+    pub(super) fn unlinked(&mut self, file: FileId, now: i64, effects: &mut Vec<Effect>) {
         let Some(inode) = self.data.inodes.get_mut(file) else { return };
         inode.parent = FileId(0);
         inode.changed(now);
@@ -424,6 +425,7 @@ impl State {
             return;
         }
         self.forget_properties(file);
+        self.data.frozen.origins.remove(&file);
         if let Some(Inode { body: Body::File { chunks, .. }, .. }) = self.data.inodes.remove(file) {
             let all: Vec<ChunkId> = chunks.chunks().collect();
             self.give_up_chunks(file, &all, effects);
@@ -481,6 +483,7 @@ impl State {
                 }
                 _ => {}
             }
+            self.check_removable(over, to.1)?;
             self.enter(to.0, to.1, None, over_is_dir, now);
             self.unlinked(over, now, effects);
         }

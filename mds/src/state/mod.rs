@@ -17,7 +17,8 @@
 //! | `config` | settings |
 //! | `data`, `table`, `runs` | storage |
 //! | `answer` | replies and effects |
-//! | `snapshot` | snapshots |
+//! | `frozen` | snapshots of files and directories |
+//! | `snapshot` | raft's snapshots of the whole state |
 //! | `stored` | the disk format of the types that the state shares with messages |
 
 mod admin;
@@ -29,6 +30,7 @@ pub mod config;
 mod data;
 mod delegations;
 mod files;
+mod frozen;
 mod level;
 mod maintenance;
 mod nodes;
@@ -48,6 +50,8 @@ pub use admin::no_such_mds;
 pub use answer::{ChunkView, Effect, Outcome, Refusal, Reply, SetOutcome};
 pub use chunks::chunks_behind;
 pub use command::{COMMAND_VERSION, Command, Internal, Op, Placement, SetAction, SetChange};
+pub use data::LeaseRecord;
+pub use frozen::{FrozenOp, NewSnapshot, changed_by};
 pub use maintenance::Maintenance;
 pub use nodes::{KEYLESS, NodeRecord};
 pub use properties::SetProperty;
@@ -204,6 +208,7 @@ impl State {
             }
             Op::Rights(op) => self.rights_op(now, op, effects),
             Op::SetProperty(set) => self.set_property(set),
+            Op::Frozen(op) => self.frozen_op(now, op, effects),
             Op::CloseSession => {
                 self.end_session(client, false, effects);
                 Ok(MdsReply::Done)
@@ -245,6 +250,9 @@ impl State {
     /// Answers requests that only read the state (Lookup, GetAttr, ReadDir, ReadLink, GetXattr, ListXattr, Map,
     /// Resolve, Events, ListChunks, GetConfig). `None` for all others.
     pub fn query(&self, request: &MdsRequest) -> Option<Reply> {
+        if let Some(result) = self.query_view(request) {
+            return Some(result.map_or_else(Reply::from, Reply::Wire));
+        }
         let result = match request {
             MdsRequest::Lookup { parent, name } => self.lookup(*parent, name).map(MdsReply::Attr),
             MdsRequest::GetAttr { file } => self.attr(*file).map(MdsReply::Attr),
@@ -302,6 +310,9 @@ impl State {
     }
 
     pub fn lookup(&self, parent: FileId, name: &str) -> Result<FileAttr, Refusal> {
+        if let Some(found) = self.lookup_by_view(parent, name) {
+            return found;
+        }
         if name == ".." {
             let above = self.inode(parent)?.parent;
             return self.attr(if parent == ROOT { ROOT } else { above });
@@ -321,10 +332,10 @@ impl State {
         let mut at = root;
         for name in path.split('/').filter(|n| !n.is_empty() && *n != ".") {
             if (at, name) != (root, "..") {
-                at = self.lookup(at, name)?.file;
+                at = self.lookup(at, name).or_else(|missing| self.at_snapshot(at, name).ok_or(missing))?.file;
             }
         }
-        self.attr(at)
+        self.shown_attr(at)
     }
 
     pub fn read_dir(
@@ -364,7 +375,9 @@ impl State {
             if !self.data.inodes.contains(parent) {
                 return format!("file {file} (unlinked)");
             }
-            let name = self.entries(parent, "").find(|(_, child)| *child == at).map_or("?", |(name, _)| name);
+            let entry =
+                || self.entries(parent, "").find(|(_, child)| *child == at).map(|(name, _)| name.to_string());
+            let name = self.label_of_root(at, parent).or_else(entry).unwrap_or("?".into());
             bytes += name.len() + 1;
             names.push(name.replace(char::is_control, "?"));
             at = parent;
@@ -386,7 +399,7 @@ impl State {
     /// The policies of the files and directories that have names, from an id on.
     pub fn policies_from(&self, first: FileId) -> impl Iterator<Item = (FileId, ReplicaPolicy)> + '_ {
         let named = self.data.inodes.range(first).filter(|(file, inode)| inode.is_named(*file));
-        named.map(|(file, inode)| (file, inode.policy))
+        named.filter(|(file, _)| self.placed_like(*file) == *file).map(|(file, inode)| (file, inode.policy))
     }
 
     pub fn root_policy(&self) -> ReplicaPolicy {

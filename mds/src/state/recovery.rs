@@ -146,6 +146,7 @@ impl State {
         let Rebirth { addr, raft_addr, now_ms, copy_time_ms, .. } = *rebirth;
         let effects = &mut Vec::new();
         self.data.counters.applied = index;
+        self.complete_snapshot(now_ms);
         self.raise_level(now_ms, FeatureLevel::L3, ClusterId::of_upgraded_cluster(rebirth.random), effects);
         let before = self.data.recoveries.generation_ms;
         let generation_ms = now_ms.max(before + 1);

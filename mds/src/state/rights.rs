@@ -181,6 +181,7 @@ impl State {
     /// Whether a node whose root is `root` may see an existing file: it is in the subtree, or it has no name and the
     /// node holds a valid lease on it (it was removed while open, or came with a delegation).
     pub fn is_visible(&self, file: FileId, node: NodeId, root: FileId) -> bool {
+        let file = super::frozen::behind_view(file);
         let Some(inode) = self.data.inodes.get(file) else { return false };
         let is_held = || self.valid_leases(file, node).next().is_some();
         root == ROOT || self.lies_in(file, root) || inode.parent == FileId(0) && is_held()

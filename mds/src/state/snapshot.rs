@@ -2,6 +2,7 @@
 //! a time, and read block by block.
 
 use super::data::{Body, ChunkRecord, Counters, Data, Fork, Inode, Session, Small};
+use super::frozen::FrozenRows;
 use super::level::Level;
 use super::recovery::Recoveries;
 use super::rights::RightsTable;
@@ -59,6 +60,7 @@ pub(super) enum Block {
 
     // Level 4.
     Properties(Vec<(FileId, SmolStr, SmolStr)>),
+    Frozen(Box<FrozenRows>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -112,6 +114,7 @@ impl StateWriter {
             changed_files,
             rights,
             properties,
+            frozen,
         } = data;
         let end = Block::End { inodes: inodes.len(), chunks: chunks.len() };
         let sections = [
@@ -137,6 +140,28 @@ impl StateWriter {
             of_map(events, FEW_ROWS, |_, event| Event::store(event), Block::Events),
             of_map(journals, ROWS, |(cs, shard), batches| (*cs, *shard, *batches), Block::Journals),
             of_set(pending_deletes, Block::PendingDeletes),
+            of_map(
+                frozen.origins,
+                ROWS,
+                |a, b| (*a, *b),
+                |rows| Block::Frozen(Box::new(FrozenRows::Origins(rows))),
+            ),
+            of_map(
+                frozen.copies,
+                ROWS,
+                |a, b| (*a, *b),
+                |rows| Block::Frozen(Box::new(FrozenRows::Copies(rows))),
+            ),
+            of_map(
+                frozen.taken,
+                FEW_ROWS,
+                |a, b| (*a, b.clone()),
+                |rows| Block::Frozen(Box::new(FrozenRows::Taken(rows))),
+            ),
+            match frozen.work == Default::default() {
+                true => Box::new(|| None),
+                false => once(Block::Frozen(Box::new(FrozenRows::Work(frozen.work)))),
+            },
             of_set(sharers, Block::Sharers),
             of_map(forks, ROWS, |to, fork| (*to, fork.clone()), Block::Forks),
             of_table(inodes, Inode::long_bytes, Block::Inodes),
@@ -293,6 +318,7 @@ impl StateReader {
             Block::BelowMinimumSince(rows) => data.below_minimum_since.extend(rows),
             Block::HadInSync(rows) => data.had_in_sync.extend(rows),
             Block::PendingDeletes(rows) => data.pending_deletes.extend(rows),
+            Block::Frozen(rows) => data.frozen.take(*rows),
             Block::Sharers(rows) => data.sharers.extend(rows),
             Block::Forks(rows) => data.forks.extend(rows),
             Block::Gone(rows) => {

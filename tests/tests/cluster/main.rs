@@ -46,6 +46,7 @@ mod rights;
 mod rm_cs;
 mod semantics;
 mod small_files;
+mod snapshots;
 mod space;
 mod ssd;
 mod stale_files;

@@ -28,6 +28,7 @@ pub mod report;
 pub mod revoke;
 pub mod roles;
 pub mod services;
+pub mod snapshot;
 pub mod stat;
 pub mod top;
 pub mod trace;

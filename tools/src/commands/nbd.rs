@@ -48,15 +48,17 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
     check_listening(arguments)?;
     let cluster = connect(context, arguments.timeout_s, "nbd")?;
     let path = arguments.file.trim_matches('/');
-    if let Some(size) = arguments.create {
+    let is_snapshot = cluster.is_in_snapshot(path).map_err(|e| format!("/{path}: {e}"))?;
+    let read_only = arguments.read_only || is_snapshot;
+    if let Some(size) = arguments.create.filter(|_| !is_snapshot) {
         if size == 0 {
             return Err("--create 0: a device can't be empty; specify its size, such as 20G".into());
         }
         create(&cluster, path, size).map_err(|e| format!("/{path}: {e}"))?;
     }
-    let export = Export::open(&cluster, path, arguments.read_only).map_err(|e| format!("/{path}: {e}"))?;
+    let export = Export::open(&cluster, path, read_only).map_err(|e| format!("/{path}: {e}"))?;
     let (export, listener) = (Arc::new(export), Listener::new(arguments)?);
-    let how = if arguments.read_only { ", read only" } else { "" };
+    let how = if read_only { ", read only" } else { "" };
     let size = size_text(export.offer().size_bytes);
     println!("Serving /{path} of cluster '{name}' ({size}{how}) at {}", listener.uri(path));
     let connections = Arc::new(Connections::default());

@@ -66,13 +66,14 @@ pub fn vhost_user_blk(context: &Context, arguments: &Arguments) -> Outcome {
     shards::host::remove_stale_socket(socket)?;
     let cluster = connect(context, arguments.timeout_s, "vhost-user-blk")?;
     let failed = |error: client::ClientError| format!("/{path}: {error}");
+    let read_only = arguments.read_only || cluster.is_in_snapshot(path).map_err(failed)?;
     // The lease is taken when the guest starts a queue: until then another host may be writing the file.
-    let standby = Volume::standby(&cluster, path, arguments.read_only);
+    let standby = Volume::standby(&cluster, path, read_only);
     let is_new = match &standby {
         Ok(volume) => volume.size() == 0,
         Err(error) => error.status() == Some(wire::Status::NotFound),
     };
-    let volume = match arguments.create.filter(|_| is_new) {
+    let volume = match arguments.create.filter(|_| is_new && !read_only) {
         Some(size) => {
             Volume::create(&cluster, path, size).and_then(|volume| volume.release().map(|()| volume))
         }
@@ -85,7 +86,7 @@ pub fn vhost_user_blk(context: &Context, arguments: &Arguments) -> Outcome {
     if owner.is_some() {
         std::os::unix::fs::lchown(socket, owner, None).map_err(at(socket))?;
     }
-    let how = if arguments.read_only { ", read only" } else { "" };
+    let how = if read_only { ", read only" } else { "" };
     println!("Serving /{path} of cluster '{name}' ({size}{how}) at {}", socket.display());
     let Listener::Unix(sockets, _) = &listener else { unreachable!("it was made so") };
     let (sockets, serving) = (sockets.try_clone().map_err(at(socket))?, server.clone());

@@ -445,11 +445,16 @@ enum Command {
     Clone {
         #[command(flatten)]
         paths: Paths,
-        /// The existing file.
+        /// The existing file, or a snapshot of a file or directory: PATH@SNAPSHOT.
         from: String,
         /// The new file.
         to: String,
     },
+    /// Takes, lists, rolls back and deletes read-only snapshots of files and directories.
+    ///
+    /// Example: pstorage -c pcs1 snapshot create /vms/web1 before-upgrade
+    #[command(subcommand)]
+    Snapshot(crate::commands::snapshot::Snapshot),
     /// Revokes the leases of a file (on a mount, or its path inside the cluster): programs that use it get I/O
     /// errors. Returns when they have stopped. The leases of a dead host expire after mds.lease.timeout; this
     /// command does not shorten that time.
@@ -490,6 +495,7 @@ impl Command {
             Command::GetAttr { paths, path } | Command::Revoke { paths, path, .. } => (paths, vec![path]),
             Command::SetAttr(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
             Command::Clone { paths, from, to } => (paths, vec![from, to]),
+            Command::Snapshot(command) => command.paths(),
             Command::Explain { paths, what } if explain::is_file(what) => (paths, vec![what]),
             Command::Trace(arguments) => (&mut arguments.paths, arguments.file.iter_mut().collect()),
             Command::VhostUserBlk(arguments) => (&mut arguments.paths, vec![&mut arguments.file]),
@@ -618,6 +624,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::GetConfig { verbose, keys } => config::get_config(context, &keys, verbose),
         Command::SetConfig { assignments } => config::set_config(context, &assignments),
         Command::Clone { from, to, .. } => clone::clone(context, &from, &to),
+        Command::Snapshot(command) => crate::commands::snapshot::snapshot(context, command),
         Command::Revoke { recursive, path, .. } => revoke::revoke(context, &path, recursive),
         Command::Local(Local::Up(shape)) => local::up(&shape),
         Command::Local(Local::Status { dir }) => local::status(&dir, context.json),

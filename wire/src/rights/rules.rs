@@ -7,6 +7,7 @@
 #![deny(clippy::wildcard_enum_match_arm)]
 
 use super::Roles;
+use crate::mds_api::SnapshotRequest;
 use crate::mds_api::{LeaseMode, MdsRequest, RightsRequest};
 use crate::property::PropertyRequest;
 use crate::{ChunkId, ClientId, FileId, Kind};
@@ -126,6 +127,14 @@ impl MdsRequest {
             R::Properties(request) => match &mut **request {
                 PropertyRequest::Get { file } => Demand::reads(file),
                 PropertyRequest::Set { file, .. } => Demand::writes(file),
+            },
+
+            R::Snapshot(request) => match &mut **request {
+                SnapshotRequest::List { file } | SnapshotRequest::Unshared { root: file, .. } => Demand::reads(file),
+                SnapshotRequest::Origins { files } => Demand { files: files.iter_mut().collect(), ..Demand::of(CLIENT) },
+                SnapshotRequest::Create { file, source, .. } => Demand::writes(file).and(source),
+                SnapshotRequest::Rollback { client, file, to } => Demand::writes(file).and(to).by(client),
+                SnapshotRequest::Delete { client, file, .. } => Demand::writes(file).by(client),
             },
 
             R::Renew => Demand::of(Roles::ANY),

@@ -11,3 +11,4 @@ mod protocol_2;
 mod protocol_3;
 mod protocol_4;
 mod protocol_5;
+mod snapshots;

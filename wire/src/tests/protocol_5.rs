@@ -5,6 +5,7 @@ use super::golden::Sample;
 pub(super) fn samples() -> Vec<Sample> {
     let mut all = Vec::new();
     all.extend(super::properties::samples());
+    all.extend(super::snapshots::samples());
     all.shrink_to_fit();
     all
 }

@@ -551,7 +551,7 @@ impl ClientCore {
     }
 
     /// What is known of a file that is only looked at is too old.
-    fn look_again(&mut self, io: &mut dyn Io, file: FileId, now: Timestamp) {
+    pub(super) fn look_again(&mut self, io: &mut dyn Io, file: FileId, now: Timestamp) {
         let Some(f) = self.files.get_mut(&file) else { return };
         if !f.asking {
             return self.ask_lease(io, file, LeaseMode::Look, LeaseId(0), now);

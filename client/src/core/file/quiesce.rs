@@ -1,4 +1,4 @@
-//! Pauses changes of a file while it is cloned. The MDS asks the client that writes to the file to settle: the client
+//! Pauses changes of a file for a clone or a snapshot. The MDS asks the client that writes to the file to settle: the client
 //! ends the changes in progress, reports that, and begins no others until the clone is made or a moment has passed.
 //! Then it asks for its lease again and forgets the file's chunks, as they may be shared now.
 //!
@@ -76,6 +76,19 @@ impl ClientCore {
             let until = io.now().after(self.config.busy_wait);
             self.ask_lease(io, file, LeaseMode::Write, lease, until);
         }
+    }
+
+    /// This client has given up its lease on a file for a rollback, which has ended.
+    pub(in crate::core) fn may_be_rolled_back(&mut self, io: &mut dyn Io, file: FileId) {
+        self.drop_caches(io);
+        if !self.files.get(&file).is_some_and(|f| f.is_looking() && !f.releasing) {
+            return;
+        }
+        if let Some(notify) = &mut self.on_lease_lost {
+            notify(file);
+        }
+        let now = io.now();
+        self.look_again(io, file, now);
     }
 
     pub(in crate::core) fn end_settling(&mut self, io: &mut dyn Io, file: FileId) {

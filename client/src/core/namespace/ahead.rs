@@ -141,6 +141,7 @@ impl Ahead {
                 }
             }
             R::Settle { .. }
+            | R::Snapshot(_)
             | R::Rename { .. }
             | R::Clone { .. }
             | R::SetPolicy { .. }

@@ -278,6 +278,7 @@ impl Recent {
                 | MdsRequest::RemoveXattr { file, .. },
                 _,
             ) => self.doubt(*file, now),
+            (MdsRequest::Snapshot(_), _) => self.doubt_all(now),
             (MdsRequest::Rename { .. } | MdsRequest::Clone { .. } | MdsRequest::SetPolicy { .. }, _) => {
                 self.directories.values_mut().for_each(|d| d.doubted = now);
             }

@@ -156,6 +156,7 @@ fn ops() -> Vec<Op> {
         parent, name: name(), kind, mode: 7, uid: 8, gid: 9, symlink_target: value(), exclusive: true, open: false,
         first: vec![CsId(10)],
     }));
+    ops.extend(super::frozen::golden_ops());
     ops.extend(rights_ops().into_iter().map(|op| Op::Rights(Box::new(op))));
     ops.push(Op::SetProperty(Box::new(SetProperty { file, name: name(), value: Some(value()), recursive: true })));
     ops
@@ -246,6 +247,7 @@ fn every_log_entry_has_its_golden_bytes() {
         | AddNode | SetPassword | ChangeKey | TakeOut | LoadLicense | Clone | Settle | Delegate | Enter | Share
         | SetPolicyBelow | Rights
         | SetProperty
+        | Frozen
         );
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
@@ -399,6 +401,7 @@ fn state_at_level_4() -> State {
     let mut state = state_at_level_3();
     state.raise_level(9, FeatureLevel::L4, wire::ClusterId([5; 16]), &mut Vec::new());
     state.put_property(FileId(6), "a name", Some("a value"));
+    state.data.frozen = crate::state::frozen::Frozen::sample();
     state
 }
 
@@ -413,11 +416,12 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Gone | Sessions | Revoking | Events | End | Sharers | Forks | Journals | Locks | HadInSync | Level
         | Maintenance | Recoveries | ChangedFiles | Rights
         | Properties
+        | Frozen
         );
     let mut samples: Vec<_> = written.into_iter().zip(names).map(|((level, bytes), name)| (level, name, bytes)).collect();
     // A record's level is the lowest at which it is written.
     let mut seen = SortedSet::new();
-    samples.retain(|(_, name, _)| seen.insert(*name));
+    samples.retain(|(_, name, _)| seen.insert(*name) || *name == "Frozen");
     check("record", samples);
     for state in states {
         let again = restored(&state);

@@ -1,0 +1,178 @@
+//! Snapshots of files and directories, for programs. They need feature level 4.
+//!
+//! A snapshot is a read-only tree of ordinary files. Every path may name one as `PATH@SNAPSHOT` or `DIR@SNAPSHOT/FILE`,
+//! and [`SnapshotInfo::root`] opens or lists it by id.
+
+use crate::cluster::Cluster;
+use crate::error::{ClientError, Result};
+use wire::mds_api::{
+    ChunkMap, FileAttr, MdsReply, MdsRequest, SnapshotId, SnapshotInfo, SnapshotReply, SnapshotRequest,
+};
+use wire::{ClientId, FileId, Status};
+
+/// Files in one request for their origins.
+const ORIGINS_AT_ONCE: usize = 4096;
+
+fn unexpected<T>(reply: impl std::fmt::Debug) -> Result<T> {
+    Err(ClientError::Io { detail: format!("unexpected answer {reply:?}") })
+}
+
+impl Cluster {
+    /// Takes a snapshot of a file, or of a directory with all below it at one moment. Writers on all hosts pause briefly.
+    pub fn snapshot_create(&self, path: &str, name: &str) -> Result<SnapshotInfo> {
+        let file = self.resolve(path)?.file;
+        self.create_snapshot(file, file, name, SnapshotId(shards::host::random_bytes()), None)
+    }
+
+    /// Makes the contents of `staged` a snapshot of `path`, with the identity that it has in another cluster. Neither
+    /// changes. It may be repeated.
+    pub fn snapshot_import(
+        &self,
+        path: &str,
+        staged: &str,
+        name: &str,
+        id: SnapshotId,
+        created_ms: u64,
+    ) -> Result<SnapshotInfo> {
+        self.create_snapshot(self.resolve(path)?.file, self.resolve(staged)?.file, name, id, Some(created_ms))
+    }
+
+    fn create_snapshot(
+        &self,
+        file: FileId,
+        source: FileId,
+        name: &str,
+        id: SnapshotId,
+        created_ms: Option<u64>,
+    ) -> Result<SnapshotInfo> {
+        match self.query_snapshots(SnapshotRequest::Create {
+            file,
+            source,
+            name: name.into(),
+            id,
+            created_ms,
+        })? {
+            SnapshotReply::List(mut one) if one.len() == 1 => Ok(one.remove(0)),
+            other => unexpected(other),
+        }
+    }
+
+    /// In the order in which they were created in this cluster.
+    pub fn snapshots(&self, path: &str) -> Result<Vec<SnapshotInfo>> {
+        self.snapshots_of(self.resolve(path)?.file)
+    }
+
+    fn snapshots_of(&self, file: FileId) -> Result<Vec<SnapshotInfo>> {
+        match self.query_snapshots(SnapshotRequest::List { file })? {
+            SnapshotReply::List(all) => Ok(all),
+            other => unexpected(other),
+        }
+    }
+
+    pub fn snapshot(&self, path: &str, name: &str) -> Result<SnapshotInfo> {
+        Ok(self.owner_and_snapshot(path, name)?.1)
+    }
+
+    fn owner_and_snapshot(&self, path: &str, name: &str) -> Result<(FileId, SnapshotInfo)> {
+        let file = self.resolve(path)?.file;
+        let found = self.snapshots_of(file)?.into_iter().find(|snapshot| snapshot.name == name);
+        let missing = || ClientError::refused(Status::NotFound, format!("it has no snapshot '{name}'"));
+        Ok((file, found.ok_or_else(missing)?))
+    }
+
+    /// Returns a file or directory to one of its snapshots; all of them stay. Refused with [`Status::FileBusy`] while a file
+    /// in it is open for writing, locked, or open with [`wire::mds_api::LeaseMode::Read`].
+    pub fn snapshot_rollback(&self, path: &str, name: &str) -> Result<()> {
+        let (file, snapshot) = self.owner_and_snapshot(path, name)?;
+        self.change_snapshots(SnapshotRequest::Rollback { client: ClientId(0), file, to: snapshot.root })
+    }
+
+    /// Like a rollback, to any file or directory in any snapshot.
+    pub fn restore(&self, path: &str, from: &str) -> Result<()> {
+        let (file, to) = (self.resolve(path)?.file, self.resolve(from)?.file);
+        self.change_snapshots(SnapshotRequest::Rollback { client: ClientId(0), file, to })
+    }
+
+    /// Its files that are open can be read until they are closed.
+    pub fn snapshot_delete(&self, path: &str, name: &str) -> Result<()> {
+        let (file, snapshot) = self.owner_and_snapshot(path, name)?;
+        self.change_snapshots(SnapshotRequest::Delete { client: ClientId(0), file, id: snapshot.id })
+    }
+
+    /// For each file in a snapshot, the file that it was taken of; `None` for a file that is in none.
+    pub fn snapshot_origins(&self, files: &[FileId]) -> Result<Vec<Option<FileId>>> {
+        let mut all = Vec::with_capacity(files.len());
+        for files in files.chunks(ORIGINS_AT_ONCE) {
+            match self.query_snapshots(SnapshotRequest::Origins { files: files.to_vec() })? {
+                SnapshotReply::Origins(origins) => all.extend(origins),
+                other => return unexpected(other),
+            }
+        }
+        Ok(all)
+    }
+
+    /// Whether the path leads into a snapshot. False if it leads nowhere, and below feature level 4.
+    pub fn is_in_snapshot(&self, path: &str) -> Result<bool> {
+        match self.resolve(path).and_then(|attr| self.snapshot_origins(&[attr.file])) {
+            Ok(origins) => Ok(origins.iter().any(Option::is_some)),
+            Err(error) if matches!(error.status(), Some(Status::NotFound | Status::NotSupported)) => {
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The chunks that would be deleted with this snapshot. Forks of them may still share extents.
+    pub fn snapshot_chunks(&self, snapshot: &SnapshotInfo) -> Result<Vec<ChunkMap>> {
+        let (root, mut all) = (snapshot.root, Vec::new());
+        let mut position = Some((root, 0));
+        while let Some(from) = position {
+            match self.query_snapshots(SnapshotRequest::Unshared { root, from })? {
+                SnapshotReply::Unshared { chunks, next } => {
+                    all.extend(chunks);
+                    position = next;
+                }
+                other => return unexpected(other),
+            }
+        }
+        Ok(all)
+    }
+
+    /// The space that deleting this snapshot would free, for one replica. An upper bound: whole chunks.
+    pub fn snapshot_exclusive_bytes(&self, snapshot: &SnapshotInfo) -> Result<u64> {
+        let mut bytes = 0;
+        for chunk in self.snapshot_chunks(snapshot)? {
+            let attr = self.attr(chunk.file)?;
+            let before = u64::from(chunk.index) * u64::from(attr.chunk_bytes);
+            bytes += attr.size_bytes.saturating_sub(before).min(attr.chunk_bytes.into());
+        }
+        Ok(bytes)
+    }
+
+    /// What a name that `parent` does not have means as `ENTRY@SNAPSHOT`.
+    pub(crate) fn lookup_snapshot(&self, parent: FileId, name: &str) -> Result<FileAttr> {
+        let missing = ClientError::refused(Status::NotFound, "");
+        if !name.contains('@') {
+            return Err(missing);
+        }
+        match self.mds(MdsRequest::ResolveFrom { directory: parent, path: name.into() }) {
+            Ok(MdsReply::Attr(attr)) => Ok(attr),
+            Ok(other) => unexpected(other),
+            Err(error) if matches!(error.status(), Some(Status::NotFound | Status::NotSupported)) => {
+                Err(missing)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn query_snapshots(&self, request: SnapshotRequest) -> Result<SnapshotReply> {
+        match self.mds(MdsRequest::Snapshot(Box::new(request)))? {
+            MdsReply::Snapshot(reply) => Ok(*reply),
+            other => unexpected(other),
+        }
+    }
+
+    fn change_snapshots(&self, request: SnapshotRequest) -> Result<()> {
+        self.mds(MdsRequest::Snapshot(Box::new(request))).map(drop)
+    }
+}

@@ -1,0 +1,387 @@
+//! Brings a tree to rest for a snapshot or a rollback (docs/internals/snapshots.md).
+//!
+//! An attempt first waits, pausing nobody, until its directories are not delegated and all lease holders can answer. Then
+//! comes a *round*: new changes in the tree are held back, and all holders are asked at once to settle (for a snapshot) or
+//! to give up their leases (for a rollback). A round that is not complete soon is called off, and the next one begins only
+//! when its laggards are ready. So one slow writer does not stop the others for long.
+//!
+//! Invariant: from before the entry of a snapshot is proposed until the snapshot is whole, no change of its source is
+//! proposed, except of the files that are open for writing. A new master goes on with that, as the state names the source.
+
+use super::Master;
+use super::sessions::Sessions;
+use super::waiting::{Patience, Request};
+use crate::server::{Asker, Context, Waiter};
+use crate::state::{Command, FrozenOp, LeaseRecord, NewSnapshot, Op, State, changed_by};
+use shards::sabotage::{Sabotage, on};
+use shards::{ConnId, Timestamp};
+use std::time::Duration;
+use wire::mds_api::{ClientNote, LeaseMode, MdsReply, MdsRequest, SnapshotReply, SnapshotRequest};
+use wire::{ClientId, FileId, Status};
+
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(8);
+/// A file that was closed a moment ago still has its lease.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Each round may take twice as long as the one before. A writer resumes by itself after the longest.
+const FIRST_ROUND: Duration = Duration::from_millis(40);
+const LONGEST_ROUND: Duration = Duration::from_millis(300);
+const MAX_ATTEMPTS: usize = 1024;
+
+#[derive(Default)]
+pub struct Freezes {
+    attempts: Vec<Attempt>,
+    held: Vec<Held>,
+    /// The log index of the last [`FrozenOp::Step`].
+    step: u64,
+}
+
+/// A request that waits until the tree below `top` may change again.
+struct Held {
+    top: FileId,
+    asker: Asker,
+    request: MdsRequest,
+    patience: Patience,
+}
+
+enum Goal {
+    Snapshot(NewSnapshot),
+    Rollback { file: FileId, to: FileId },
+}
+
+struct Attempt {
+    goal: Goal,
+    /// `None` for a schedule, and after the asker has disconnected.
+    asker: Option<(Asker, MdsRequest)>,
+    until: Timestamp,
+    phase: Phase,
+    round: Duration,
+    /// Files whose holders were not ready when the last round ended.
+    laggards: Vec<FileId>,
+    /// Readers that were asked to give up their leases.
+    readers: Vec<(ClientId, FileId)>,
+}
+
+enum Phase {
+    Preparing,
+    /// Entries up to `drained` were proposed before the round, and may still change the tree.
+    Round {
+        until: Timestamp,
+        drained: u64,
+        awaited: Vec<FileId>,
+    },
+    Proposed {
+        index: u64,
+    },
+}
+
+/// Why attempts are looked at. Only the cheap checks run after every entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Occasion {
+    Entry,
+    Tick,
+}
+
+/// Proposes an entry that no client waits for. Returns its index.
+pub(super) fn propose(op: FrozenOp, cx: &mut Context<'_>) -> Option<u64> {
+    let op = Op::Frozen(Box::new(op));
+    let command = Command::Client { client: ClientId(0), request: 0, time_ms: cx.wall_ms(), op };
+    cx.propose(&command, Waiter::Nobody).ok().map(|()| cx.consensus.last_index())
+}
+
+impl Goal {
+    fn top(&self) -> FileId {
+        match self {
+            Goal::Snapshot(new) => new.source,
+            Goal::Rollback { file, .. } => *file,
+        }
+    }
+
+    fn is_in_the_way(&self, lease: &LeaseRecord) -> bool {
+        matches!(self, Goal::Rollback { .. }) || lease.mode == LeaseMode::Write && !lease.settled
+    }
+
+    fn obstacles(&self, state: &State) -> Vec<(FileId, LeaseRecord)> {
+        match self {
+            Goal::Snapshot(new) => state.against_snapshot(new),
+            Goal::Rollback { file, .. } => state.leases_within(*file),
+        }
+    }
+}
+
+impl Attempt {
+    fn new(goal: Goal, asker: Option<(Asker, MdsRequest)>, now: Timestamp) -> Attempt {
+        let timeout = if matches!(goal, Goal::Snapshot(_)) { SNAPSHOT_TIMEOUT } else { ROLLBACK_TIMEOUT };
+        let (until, phase, round) = (now.after(timeout), Phase::Preparing, FIRST_ROUND);
+        Attempt { goal, asker, until, phase, round, laggards: Vec::new(), readers: Vec::new() }
+    }
+
+    /// Returns whether the attempt has ended.
+    fn advance(&mut self, occasion: Occasion, sessions: &Sessions, cx: &mut Context<'_>) -> bool {
+        let (state, now) = (cx.state, cx.now());
+        match &mut self.phase {
+            Phase::Proposed { index } if state.applied() < *index => return false,
+            Phase::Proposed { .. } => {
+                let Goal::Snapshot(new) = &self.goal else { return true };
+                if state.being_created() == Some(new) {
+                    return false;
+                }
+                if state.snapshots_of(new.owner).iter().any(|taken| taken.id == new.id) {
+                    return true;
+                }
+                self.call_off(sessions, cx);
+            }
+            Phase::Preparing if occasion == Occasion::Entry => return false,
+            Phase::Preparing => return self.prepare(sessions, cx),
+            Phase::Round { until, drained, awaited } => {
+                let is_ready =
+                    |file: &FileId| !state.leases_of_file(*file).iter().any(|l| self.goal.is_in_the_way(l));
+                while awaited.last().is_some_and(is_ready) {
+                    awaited.pop();
+                }
+                let is_late = now >= *until;
+                if awaited.is_empty() && state.applied() >= *drained && self.conclude(is_late, sessions, cx) {
+                    return false;
+                }
+                if is_late {
+                    self.laggards = self.goal.obstacles(state).into_iter().map(|(file, _)| file).collect();
+                    self.round = LONGEST_ROUND.min(2 * self.round);
+                    self.call_off(sessions, cx);
+                }
+            }
+        }
+        false
+    }
+
+    /// Begins a round if that can succeed. Returns whether the attempt has ended.
+    fn prepare(&mut self, sessions: &Sessions, cx: &mut Context<'_>) -> bool {
+        let (state, now) = (cx.state, cx.now());
+        let is_hopeless = match &self.goal {
+            // An earlier master has begun it.
+            Goal::Snapshot(new) if state.being_created() == Some(new) => return false,
+            Goal::Snapshot(new) => state.check_new_snapshot(new).is_err(),
+            Goal::Rollback { file, to } => state.check_rollback(*file, *to).is_err(),
+        };
+        if is_hopeless || now >= self.until {
+            // The state has the last word, and says why it refuses.
+            return matches!(self.goal, Goal::Snapshot(_)) || !self.commit(cx);
+        }
+        if state.being_created().is_some() {
+            return false;
+        }
+        let obstacles = self.goal.obstacles(state);
+        let is_rollback = matches!(self.goal, Goal::Rollback { .. });
+        self.laggards.retain(|laggard| obstacles.iter().any(|(file, _)| file == laggard));
+        let is_first = |(file, lease): &&(FileId, LeaseRecord)| {
+            state.delegate_of(*file).is_some()
+                || self.laggards.contains(file)
+                || sessions.is_unheard(lease.client, now)
+                || is_rollback && lease.mode == LeaseMode::Write
+        };
+        let first: Vec<_> = obstacles.iter().filter(is_first).copied().collect();
+        if !first.is_empty() {
+            self.ask(&first, sessions, cx);
+            return false;
+        }
+        self.ask(&obstacles, sessions, cx);
+        let awaited = obstacles.into_iter().map(|(file, _)| file).collect();
+        self.phase =
+            Phase::Round { until: now.after(self.round), drained: cx.consensus.last_index(), awaited };
+        self.advance(Occasion::Entry, sessions, cx)
+    }
+
+    /// All who were asked are ready. Proposes the entry unless others have come meanwhile; returns whether it did.
+    fn conclude(&mut self, is_late: bool, sessions: &Sessions, cx: &mut Context<'_>) -> bool {
+        let obstacles = self.goal.obstacles(cx.state);
+        if obstacles.is_empty() {
+            return self.commit(cx);
+        }
+        if !is_late {
+            self.ask(&obstacles, sessions, cx);
+        }
+        if let Phase::Round { awaited, .. } = &mut self.phase {
+            awaited.extend(obstacles.into_iter().map(|(file, _)| file));
+        }
+        false
+    }
+
+    /// Returns whether the entry was proposed.
+    fn commit(&mut self, cx: &mut Context<'_>) -> bool {
+        let index = match &self.goal {
+            Goal::Snapshot(new) => propose(FrozenOp::Create(new.clone()), cx),
+            Goal::Rollback { .. } => self.asker.as_ref().and_then(|(asker, request)| {
+                let command = Command::from_request(asker.head.request, cx.wall_ms(), request)?;
+                cx.propose(&command, Waiter::Client(*asker)).ok().map(|()| cx.consensus.last_index())
+            }),
+        };
+        let Some(index) = index else { return false };
+        if matches!(self.goal, Goal::Rollback { .. }) {
+            self.asker = None; // It is answered when the entry is applied.
+        }
+        self.phase = Phase::Proposed { index };
+        true
+    }
+
+    fn ask(&mut self, obstacles: &[(FileId, LeaseRecord)], sessions: &Sessions, cx: &mut Context<'_>) {
+        for &(file, LeaseRecord { id, client, .. }) in obstacles {
+            let note = if cx.state.delegate_of(file).is_some() {
+                let subtree = sessions.conn_of(client).and_then(|conn| cx.net.sender(conn).subtree());
+                ClientNote::Recall {
+                    directory: subtree.map_or(file, |subtree| subtree.shown(file)),
+                    lease: id,
+                }
+            } else if matches!(self.goal, Goal::Snapshot(_)) {
+                ClientNote::Settle { file }
+            } else {
+                if !self.readers.contains(&(client, file)) {
+                    self.readers.push((client, file));
+                }
+                ClientNote::Wanted { file }
+            };
+            sessions.tell(client, &note, cx);
+        }
+    }
+
+    /// Ends a round that has not led to the goal: the writers that have settled resume.
+    fn call_off(&mut self, sessions: &Sessions, cx: &mut Context<'_>) {
+        self.phase = Phase::Preparing;
+        for (file, lease) in cx.state.leases_within(self.goal.top()) {
+            if lease.settled && lease.mode == LeaseMode::Write {
+                sessions.tell(lease.client, &ClientNote::GoOn { file }, cx);
+            }
+        }
+    }
+}
+
+impl Freezes {
+    /// The trees in which nothing may change now, and whether no file may be opened there either.
+    fn barriers<'a>(&'a self, state: &'a State) -> impl Iterator<Item = (FileId, bool)> + 'a {
+        let begun = self.attempts.iter().filter(|attempt| !matches!(attempt.phase, Phase::Preparing));
+        let begun = begun.map(|attempt| (attempt.goal.top(), matches!(attempt.goal, Goal::Rollback { .. })));
+        let copied = state.being_created().map(|new| (new.source, false));
+        begun.chain(copied).filter(|_| !on(Sabotage::ChangesPassSnapshot))
+    }
+
+    /// Whether the request has to wait for a snapshot or a rollback. It is kept then.
+    pub fn holds_back(
+        &mut self,
+        asker: Asker,
+        request: &mut MdsRequest,
+        patience: Patience,
+        state: &State,
+    ) -> bool {
+        if self.barriers(state).next().is_none() || matches!(request, MdsRequest::Snapshot(_)) {
+            return false;
+        }
+        let mut changed = changed_by(request);
+        let opened = match &*request {
+            MdsRequest::Open { file, .. } => Some(*file),
+            MdsRequest::Create { parent, name, .. } => {
+                changed.extend(state.lookup(*parent, name).ok().map(|attr| attr.file));
+                None
+            }
+            _ => None,
+        };
+        // Their holders have to finish their work, and the snapshot's first entry copies them.
+        changed.retain(|file| state.leases_of_file(*file).iter().all(|lease| lease.mode != LeaseMode::Write));
+        let barrier = self.barriers(state).find(|&(top, bars_readers)| {
+            let opened = opened.filter(|_| bars_readers);
+            changed.iter().copied().chain(opened).any(|file| state.is_live_within(file, top))
+        });
+        let Some((top, _)) = barrier else { return false };
+        self.held.push(Held { top, asker, request: request.clone(), patience });
+        true
+    }
+
+    /// Whether a directory must not be delegated: its holder would keep an attempt waiting, or acknowledge the removal of a
+    /// file that has snapshots.
+    pub fn forbids_delegation(&self, directory: FileId, state: &State) -> bool {
+        self.attempts.iter().any(|attempt| state.is_live_within(directory, attempt.goal.top()))
+            || state.has_view(directory)
+    }
+
+    /// A client that still wants an answer asks again.
+    pub fn disconnected(&mut self, conn: ConnId) {
+        self.held.retain(|held| held.asker.conn != conn);
+        for attempt in &mut self.attempts {
+            if attempt.asker.take_if(|(asker, _)| asker.conn == conn).is_some() {
+                attempt.until = Timestamp(0);
+            }
+        }
+    }
+
+    /// Sends all to the next master.
+    pub fn redirect(self, cx: &mut Context<'_>) {
+        self.held.into_iter().for_each(|held| cx.not_master(held.asker));
+        self.attempts
+            .into_iter()
+            .filter_map(|attempt| attempt.asker)
+            .for_each(|(asker, _)| cx.not_master(asker));
+    }
+}
+
+impl Master {
+    /// A request to create a snapshot, or to roll back.
+    pub(super) fn freeze(&mut self, asker: Asker, request: &SnapshotRequest, cx: &mut Context<'_>) {
+        let goal = match (NewSnapshot::of_request(request), request) {
+            (Some(new), _) => Goal::Snapshot(new),
+            (None, &SnapshotRequest::Rollback { file, to, .. }) => Goal::Rollback { file, to },
+            _ => unreachable!("other requests need no tree at rest"),
+        };
+        if self.freezes.attempts.len() >= MAX_ATTEMPTS {
+            return cx.refuse(asker, Status::FileBusy, "too many snapshots are waiting: try again".into());
+        }
+        let request = MdsRequest::Snapshot(Box::new(request.clone()));
+        let mut attempt = Attempt::new(goal, Some((asker, request)), cx.now());
+        match attempt.advance(Occasion::Tick, &self.sessions, cx) {
+            true => self.end_attempt(attempt, cx),
+            false => self.freezes.attempts.push(attempt),
+        }
+    }
+
+    pub(super) fn advance_freezes(&mut self, occasion: Occasion, cx: &mut Context<'_>) {
+        if !self.ready {
+            return;
+        }
+        if cx.state.snapshots_need_step() && cx.state.applied() >= self.freezes.step {
+            self.freezes.step = propose(FrozenOp::Step, cx).unwrap_or(0);
+        }
+        for mut attempt in std::mem::take(&mut self.freezes.attempts) {
+            match attempt.advance(occasion, &self.sessions, cx) {
+                true => self.end_attempt(attempt, cx),
+                false => self.freezes.attempts.push(attempt),
+            }
+        }
+        if self.freezes.held.is_empty() {
+            return;
+        }
+        let barred: Vec<FileId> = self.freezes.barriers(cx.state).map(|(top, _)| top).collect();
+        let free: Vec<Held> = self.freezes.held.extract_if(.., |held| !barred.contains(&held.top)).collect();
+        for Held { asker, request, patience, .. } in free {
+            self.on_mds_request(asker, request, patience, cx);
+        }
+    }
+
+    fn end_attempt(&mut self, attempt: Attempt, cx: &mut Context<'_>) {
+        for (client, file) in attempt.readers {
+            self.sessions.tell(client, &ClientNote::LookAgain { file }, cx);
+        }
+        match (attempt.goal, attempt.asker) {
+            // The state tells what has become of it, once the quorum has confirmed this master.
+            (Goal::Snapshot(_), Some((asker, request))) => {
+                self.read(asker, Request::Mds(request), Patience::Fresh, cx)
+            }
+            (Goal::Rollback { .. }, Some((asker, _))) => cx.refuse_waiter(Waiter::Client(asker)),
+            (_, None) => {}
+        }
+    }
+
+    pub(super) fn query_snapshots(&self, request: &SnapshotRequest, state: &State) -> MdsReply {
+        let &SnapshotRequest::Unshared { root, from } = request else {
+            return state.query_snapshots(request).unwrap_or_else(MdsReply::from);
+        };
+        state.unshared_chunks(root, from).map_or_else(MdsReply::from, |(views, next)| {
+            let chunks = views.iter().map(|view| view.to_map(&|cs, chunk| self.registry.addr_of(cs, chunk)));
+            MdsReply::Snapshot(Box::new(SnapshotReply::Unshared { chunks: chunks.collect(), next }))
+        })
+    }
+}

@@ -1,0 +1,249 @@
+//! Creates and deletes snapshots in steps, so that neither a writer nor the master stands still for a large tree.
+//!
+//! The first entry is the snapshot's moment. It copies the files that are open for writing, and their writers resume.
+//! Later entries walk the tree and copy the rest, which the master keeps from changing meanwhile.
+
+use super::{NewSnapshot, Taken};
+use crate::state::State;
+use crate::state::answer::{Effect, Refusal, refuse};
+use crate::state::data::{Body, Extras, Inode};
+use rkyv::{Archive, Deserialize, Serialize};
+use shards::sabotage::{Sabotage, on};
+use smol_str::SmolStr;
+use wire::mds_api::{ClientNote, FileKind, LeaseMode};
+use wire::{FileId, LeaseId, Status};
+
+/// Files and chunks that one entry copies or deletes: a few ms of work. Never change it: it decides what an entry does.
+const STEP: usize = 2048;
+
+#[derive(Clone, Default, PartialEq, Debug, Archive, Serialize, Deserialize)]
+pub(in crate::state) struct Work {
+    copying: Option<Copying>,
+    /// Frozen inodes that are to be deleted with all that lies below them, the last one first.
+    doomed: Vec<FileId>,
+}
+
+#[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]
+struct Copying {
+    new: NewSnapshot,
+    taken: Taken,
+    /// The directories whose entries are still to be copied, each with its copy. The last one is done up to `after`.
+    directories: Vec<(FileId, FileId)>,
+    after: String,
+}
+
+#[cfg(test)]
+impl super::Frozen {
+    /// Has rows of each kind, and each field has another value.
+    pub fn sample() -> super::Frozen {
+        let (name, root, last) = ("a long name".to_string(), FileId(21), FileId(22));
+        let taken = Taken {
+            name: name.clone(),
+            id: [1; 16],
+            created_ms: 2,
+            every_s: 3,
+            root,
+            last,
+            files: 4,
+            size_bytes: 5,
+        };
+        let new = NewSnapshot {
+            owner: FileId(6),
+            source: FileId(7),
+            name,
+            id: [8; 16],
+            created_ms: Some(9),
+            every_s: 10,
+        };
+        let copying =
+            Copying { new, taken: taken.clone(), directories: vec![(root, last); 2], after: "a".into() };
+        let mut frozen = super::Frozen::default();
+        frozen.origins.extend([(root, FileId(11)), (last, FileId(12))]);
+        frozen.copies.extend([(FileId(13), root), (FileId(14), last)]);
+        frozen.taken.extend([(FileId(15), vec![taken.clone(); 2]), (FileId(16), vec![taken])]);
+        frozen.work = Work { copying: Some(copying), doomed: vec![FileId(17)] };
+        frozen
+    }
+}
+
+impl State {
+    /// The snapshot whose moment has passed, and which is not whole yet.
+    pub fn being_created(&self) -> Option<&NewSnapshot> {
+        self.data.frozen.work.copying.as_ref().map(|copying| &copying.new)
+    }
+
+    pub(super) fn is_deleting_snapshots(&self) -> bool {
+        !self.data.frozen.work.doomed.is_empty()
+    }
+
+    /// Whether a [`super::FrozenOp::Step`] has anything to do.
+    pub fn snapshots_need_step(&self) -> bool {
+        self.being_created().is_some() || self.is_deleting_snapshots()
+    }
+
+    pub(super) fn begin_snapshot(
+        &mut self,
+        new: &NewSnapshot,
+        now_ms: u64,
+        now: i64,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.check_snapshot_now(new)?;
+        let mut writers = self.leases_within(new.source);
+        writers.retain(|(_, lease)| lease.mode == LeaseMode::Write);
+        let mut taken = Taken {
+            name: new.name.clone(),
+            id: new.id,
+            created_ms: new.created_ms.unwrap_or(now_ms),
+            every_s: new.every_s,
+            root: FileId(0),
+            last: FileId(0),
+            files: 0,
+            size_bytes: 0,
+        };
+        taken.root = self.freeze(new.source, new.owner, &mut taken);
+        for (file, lease) in writers {
+            if file != new.source {
+                let copy = self.freeze(file, FileId(0), &mut taken);
+                self.data.frozen.copies.insert(file, copy);
+            }
+            effects.push(Effect::TellClient { client: lease.client, note: ClientNote::GoOn { file } });
+        }
+        let directories = vec![(new.source, taken.root)];
+        self.data.frozen.work.copying =
+            Some(Copying { new: new.clone(), taken, directories, after: String::new() });
+        self.step_snapshots(now, effects);
+        Ok(())
+    }
+
+    /// Makes a frozen copy of one inode, without a name. That of a directory is empty.
+    fn freeze(&mut self, file: FileId, parent: FileId, taken: &mut Taken) -> FileId {
+        let original = self.data.inodes.get(file).expect("it has a name or a lease");
+        let xattrs = original.extras.as_ref().map(|extras| extras.xattrs.clone()).unwrap_or_default();
+        let extras = (!xattrs.is_empty()).then(|| Box::new(Extras { xattrs, ..Extras::default() }));
+        let mut inode = Inode { parent, last_writer: LeaseId(0), extras, ..original.clone() };
+        let copy = FileId(self.data.counters.next_file);
+        self.data.counters.next_file += 1;
+        match &mut inode.body {
+            Body::File { size_bytes, chunks } => {
+                // What a writer has allocated ahead stays its own.
+                if let Ok(unused) = u32::try_from(size_bytes.div_ceil(u64::from(inode.chunk_bytes))) {
+                    chunks.split_off(unused);
+                }
+                if !on(Sabotage::SnapshotSharesNothing) {
+                    self.data.sharers.extend(chunks.chunks().map(|chunk| (chunk, copy)));
+                }
+                taken.files += 1;
+                taken.size_bytes = taken.size_bytes.saturating_add(*size_bytes);
+            }
+            Body::Directory { entries, subdirectories } => (*entries, *subdirectories) = (0, 0),
+            Body::Symlink { .. } | Body::Special(_) => {}
+        }
+        self.data.inodes.insert(copy, inode);
+        self.data.frozen.origins.insert(copy, file);
+        taken.last = copy;
+        copy
+    }
+
+    /// Enters a frozen inode into a frozen directory, whose times stay.
+    fn name_frozen(&mut self, directory: FileId, name: SmolStr, copy: FileId) {
+        let inode = self.data.inodes.get_mut(copy).expect("it was copied");
+        inode.parent = directory;
+        let is_directory = inode.kind() == FileKind::Directory;
+        self.data.names.insert((directory, name), copy);
+        if let Some(Inode { body: Body::Directory { entries, subdirectories }, .. }) =
+            self.data.inodes.get_mut(directory)
+        {
+            *entries += 1;
+            *subdirectories += u32::from(is_directory);
+        }
+    }
+
+    pub(super) fn step_snapshots(&mut self, now: i64, effects: &mut Vec<Effect>) {
+        let Some(mut copying) = self.data.frozen.work.copying.take() else { return self.sweep(effects) };
+        let mut budget = STEP;
+        while let Some((directory, copy)) = copying.directories.last().copied() {
+            if budget == 0 {
+                self.data.frozen.work.copying = Some(copying);
+                return;
+            }
+            budget -= 1;
+            let next =
+                self.entries(directory, &copying.after).next().map(|(name, file)| (name.clone(), file));
+            let Some((name, file)) = next else {
+                copying.directories.pop();
+                copying.after.clear();
+                continue;
+            };
+            copying.after = name.to_string();
+            let child = match self.data.frozen.copies.get(&file).copied() {
+                Some(child) => child,
+                None => {
+                    budget = budget.saturating_sub(self.chunk_count_of(file) as usize);
+                    self.freeze(file, copy, &mut copying.taken)
+                }
+            };
+            self.name_frozen(copy, name, child);
+            if self.directory(child).is_ok() {
+                copying.directories.insert(copying.directories.len() - 1, (file, child));
+            }
+        }
+        for (_, copy) in std::mem::take(&mut self.data.frozen.copies) {
+            self.drop_if_unused(copy, effects);
+        }
+        // A client that knows all names of the directory learns from its ctime that there is one more.
+        if let Ok(directory) = self.inode_mut(self.shown_in(copying.new.owner)) {
+            directory.changed(now);
+        }
+        self.data.frozen.taken.entry(copying.new.owner).or_default().push(copying.taken);
+    }
+
+    /// The files of a snapshot that are open stay until they are closed, like all removed files.
+    pub(super) fn delete_snapshot(
+        &mut self,
+        owner: FileId,
+        id: [u8; 16],
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        let Some(at) = self.snapshots_of(owner).iter().position(|taken| taken.id == id) else {
+            return refuse(Status::NotFound, "it has no such snapshot");
+        };
+        let all = self.data.frozen.taken.get_mut(&owner).expect("looked at above");
+        let root = all.remove(at).root;
+        if all.is_empty() {
+            self.data.frozen.taken.remove(&owner);
+        }
+        self.inode_mut(root)?.parent = FileId(0);
+        self.data.frozen.work.doomed.push(root);
+        self.sweep(effects);
+        Ok(())
+    }
+
+    fn sweep(&mut self, effects: &mut Vec<Effect>) {
+        let mut budget = STEP;
+        while budget > 0
+            && let Some(file) = self.data.frozen.work.doomed.last().copied()
+        {
+            budget -= 1;
+            let first = self.entries(file, "").next().map(|(name, child)| (name.clone(), child));
+            if let Some((name, child)) = first {
+                self.data.names.remove(&(file, name));
+                self.data.frozen.work.doomed.push(child);
+                continue;
+            }
+            self.data.frozen.work.doomed.pop();
+            budget = budget.saturating_sub(self.chunk_count_of(file) as usize);
+            if let Some(inode) = self.data.inodes.get_mut(file) {
+                inode.parent = FileId(0);
+                self.drop_if_unused(file, effects);
+            }
+        }
+    }
+
+    /// Completes the snapshot that is being created, before a recovery changes the files that it has yet to copy.
+    pub(in crate::state) fn complete_snapshot(&mut self, now_ms: u64) {
+        while self.being_created().is_some() {
+            self.step_snapshots((now_ms as i64).saturating_mul(1_000_000), &mut Vec::new());
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! Snapshots of files and directories, through the command, two mounts and the library.
+
+use crate::common::{Cluster, Running, pattern, read, wait_until, write_synced};
+use crate::read_cache::Mount;
+use crate::semantics::small;
+use crate::small_files::other;
+use shards::Buf;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+use wire::mds_api::{LeaseMode, MdsRequest};
+use wire::{ClientId, Status};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn names(directory: &Path) -> Vec<String> {
+    let entries = fs::read_dir(directory).unwrap_or_else(|e| panic!("{}: {e}", directory.display()));
+    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+}
+
+fn text(path: &Path) -> String {
+    String::from_utf8(read(path)).unwrap()
+}
+
+fn errno<T>(result: io::Result<T>) -> Option<i32> {
+    result.err()?.raw_os_error()
+}
+
+fn listed(c: &Cluster, path: &str) -> Vec<serde_json::Value> {
+    c.json(&["snapshot", "list", path])["snapshots"].as_array().unwrap().clone()
+}
+
+#[test]
+fn a_snapshot_outlasts_all_that_a_mount_can_do_and_a_rollback_is_seen_everywhere() {
+    let c = small("snapshots");
+    let second = Mount::new(&c, "second", &["-C", &c.dir.path("second.cache"), "-R", "16"]);
+    fs::create_dir_all(c.mnt("d/many")).unwrap();
+    write_synced(&c.mnt("d/disk"), &pattern(1, 256));
+    symlink("disk", c.mnt("d/link")).unwrap();
+    (0..40).for_each(|n| fs::write(c.mnt(&format!("d/many/{n}")), n.to_string()).unwrap());
+    let made = c.json(&["snapshot", "create", "/d", "one"]);
+    assert_eq!((&made["files"], &made["kind"]), (&41.into(), &"directory".into()), "{made}");
+    c.try_admin(&["snapshot", "create", "/d", "one"]).refused(&["/d", "already has a snapshot 'one'"]);
+    c.try_admin(&["snapshot", "create", "/none", "one"]).refused(&["/none", "no such"]);
+    c.try_admin(&["snapshot", "rollback", "/d", "none"]).refused(&["has no snapshot 'none'"]);
+    assert_eq!(names(&c.mnt("d")), ["disk", "link", "many"]);
+    assert_eq!(names(&c.mnt("d/.snapshots")), ["one"]);
+
+    let frozen = |name: &str| c.mnt(&format!("d/.snapshots/one/{name}"));
+    let refusals = [
+        errno(OpenOptions::new().write(true).open(frozen("disk"))),
+        errno(File::create(frozen("new"))),
+        errno(fs::create_dir(c.mnt("d/.snapshots/two"))),
+        errno(fs::remove_file(frozen("disk"))),
+        errno(fs::remove_dir(c.mnt("d/.snapshots/one"))),
+        errno(fs::rename(frozen("disk"), c.mnt("d/out"))),
+        errno(fs::rename(c.mnt("d/disk"), frozen("disk"))),
+        errno(fs::set_permissions(frozen("disk"), fs::Permissions::from_mode(0o777))),
+        errno(nix::unistd::truncate(&frozen("disk"), 0).map_err(io::Error::from)),
+    ];
+    assert_eq!(refusals, [Some(libc::EROFS); 9]);
+    c.try_admin(&["set-attr", "/d@one/disk", "tier=1"]).refused(&["read-only"]);
+    let library = other(&c);
+    let (file, name) = (library.stat("/d@one/disk").unwrap().file, "user.a".to_string());
+    let request = MdsRequest::RemoveXattr { client: ClientId(0), file, name };
+    assert_eq!(library.mds(request).unwrap_err().status(), Some(Status::ReadOnly));
+
+    // A reader on the other host has the changed file open and cached.
+    let writer = OpenOptions::new().write(true).open(c.mnt("d/disk")).unwrap();
+    writer.write_all_at(&pattern(2, 16), 0).unwrap();
+    writer.sync_all().unwrap();
+    c.try_admin(&["snapshot", "rollback", "/d", "one"]).refused(&["'disk' is open for writing"]);
+    drop(writer);
+    let space = listed(&c, "/d")[0]["exclusive_bytes"].as_u64().unwrap();
+    assert!((64 << 10..=1 << 20).contains(&space), "{space}");
+    let (reader, mut block) = (File::open(second.file("d/disk")).unwrap(), vec![0; 4096]);
+    reader.read_exact_at(&mut block, 0).unwrap();
+    assert!(block == pattern(2, 1));
+    c.admin(&["snapshot", "rollback", "/d", "one"]);
+    wait_until("the reader to see the rollback", PATIENCE, || {
+        reader.read_exact_at(&mut block, 0).unwrap();
+        block == pattern(1, 1)
+    });
+    drop(reader);
+    assert!(read(&c.mnt("d/disk")) == pattern(1, 256) && read(&second.file("d/disk")) == pattern(1, 256));
+
+    assert_eq!(errno(fs::remove_dir_all(c.mnt("d"))), Some(libc::ENOTEMPTY));
+    assert!(names(&c.mnt("d")).is_empty());
+    assert_eq!(text(&second.file("d/.snapshots/one/many/39")), "39");
+    c.admin(&["snapshot", "rollback", "/d", "one"]);
+    assert!(read(&c.mnt("d/link")) == pattern(1, 256));
+    assert_eq!(names(&second.file("d/many")).len(), 40);
+
+    c.admin(&["clone", "/d@one", "/copy"]);
+    c.admin(&["clone", "/d@one/many/7", "/seven"]);
+    fs::write(c.mnt("copy/many/7"), "changed").unwrap();
+    assert_eq!([text(&c.mnt("seven")), text(&frozen("many/7"))], ["7", "7"]);
+
+    c.admin(&["snapshot", "create", "/seven", "s"]);
+    assert_eq!(errno(fs::remove_file(c.mnt("seven"))), Some(libc::EACCES));
+    fs::rename(c.mnt("seven"), c.mnt("copy/moved")).unwrap();
+    assert_eq!(text(&second.file("copy/.snapshots/moved@s")), "7");
+
+    // The greeting of NBD's old way to choose an export ends with its size and its flags.
+    let (etc, socket) = (c.dir.path("etc"), c.dir.path("sock"));
+    let _nbd = Running::start(
+        "pstorage",
+        &["-c", "local", "--etc", &etc, "nbd", "/d@one/disk", "--socket", &socket],
+    );
+    wait_until("the socket", PATIENCE, || UnixStream::connect(&socket).is_ok());
+    let (mut stream, mut answer) = (UnixStream::connect(&socket).unwrap(), [0; 28]);
+    io::Write::write_all(&mut stream, b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\0").unwrap();
+    stream.read_exact(&mut answer).unwrap();
+    assert_eq!((&answer[18..26], answer[27] & 2), (&(1u64 << 20).to_be_bytes()[..], 2), "read-only");
+
+    c.admin(&["snapshot", "delete", "/d", "one"]);
+    assert!(listed(&c, "/d").is_empty());
+    fs::remove_dir_all(c.mnt("d")).unwrap();
+}
+
+#[test]
+fn a_directory_is_taken_at_one_moment_while_two_hosts_write_and_create_files() {
+    let c = small("snapshots-moment");
+    let second = Mount::new(&c, "second", &[]);
+    fs::create_dir_all(c.mnt("d/new")).unwrap();
+    let open = |path: &Path| {
+        write_synced(path, &[0; 8]);
+        OpenOptions::new().write(true).custom_flags(libc::O_DSYNC).open(path).unwrap()
+    };
+    let files = [open(&c.mnt("d/a")), open(&second.file("d/b"))];
+    let (done, stop, library) = (AtomicU64::new(0), AtomicBool::new(false), other(&c));
+    let taken: Vec<_> = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for n in (1u64..).take_while(|_| !stop.load(SeqCst)) {
+                files.iter().for_each(|file| file.write_all_at(&n.to_le_bytes(), 0).unwrap());
+                File::create(c.mnt(&format!("d/new/{n}"))).unwrap().sync_all().unwrap();
+                done.store(n, SeqCst);
+            }
+        });
+        let take = |n: u64| {
+            let (began, before) = (Instant::now(), done.load(SeqCst));
+            while done.load(SeqCst) < before + 3 && began.elapsed() < PATIENCE {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            (done.load(SeqCst), library.snapshot_create("/d", &n.to_string()))
+        };
+        let taken = (0..8).map(take).collect();
+        stop.store(true, SeqCst);
+        taken
+    });
+    for (before, snapshot) in taken {
+        let root = c.mnt(&format!("d/.snapshots/{}", snapshot.unwrap().name));
+        let [a, b] = ["a", "b"].map(|name| u64::from_le_bytes(read(&root.join(name)).try_into().unwrap()));
+        let created = names(&root.join("new")).len() as u64;
+        assert!(
+            a >= b && b >= created && created + 1 >= a && created >= before,
+            "{a} {b} {created} {before}"
+        );
+    }
+}
+
+/// Prints the pause of a writer, the first write after a snapshot, and the speed with 100 snapshots.
+#[test]
+#[ignore = "a measurement"]
+fn figures() {
+    const CHUNK: u64 = 64 << 20;
+    let number = |name, usual: u64| std::env::var(name).map_or(usual, |text| text.parse().unwrap());
+    let (chunks, files, count) = (number("CHUNKS", 1024), number("FILES", 10_000), number("SNAPSHOTS", 100));
+    let c = Cluster { dir: crate::common::Dir::on_disk("snapshots-figures") };
+    c.up_with(&["--mds", "3", "--cs", "3", "--replicas", "3:2", "--capacity", "4G"]);
+    c.wait_healthy();
+    let (writer, admin) = (other(&c), other(&c));
+    let timed = |work: &mut dyn FnMut()| {
+        let began = Instant::now();
+        work();
+        began.elapsed()
+    };
+    let median = |mut times: Vec<Duration>| {
+        times.sort();
+        times[times.len() / 2]
+    };
+    let block = Buf::from_slice(&pattern(1, 1));
+    let write = |file: &client::File, at: u64| timed(&mut || file.write_at(at, block.clone()).unwrap());
+
+    // A large disk among many files.
+    writer.mkdir("/d", 0o755).unwrap();
+    let disk = writer.create("/d/disk", 0o600, true).unwrap();
+    disk.truncate((chunks + 1) * CHUNK).unwrap();
+    (0..chunks).for_each(|n| _ = write(&disk, n * CHUNK));
+    fs::create_dir(c.mnt("d/many")).unwrap();
+    (0..files).for_each(|n| fs::write(c.mnt(&format!("d/many/{n}")), "").unwrap());
+    let (mut pauses, mut commands) = (Vec::new(), Vec::new());
+    for n in 0..9 {
+        std::thread::scope(|scope| {
+            let taking =
+                scope.spawn(|| timed(&mut || _ = admin.snapshot_create("/d", &n.to_string()).unwrap()));
+            let mut longest = write(&disk, 0);
+            while !taking.is_finished() {
+                longest = longest.max(write(&disk, 0));
+            }
+            pauses.push(longest);
+            commands.push(taking.join().unwrap());
+        });
+        write(&disk, 0);
+    }
+    let (worst, pause, command) = (*pauses.iter().max().unwrap(), median(pauses), median(commands));
+    println!(
+        "{chunks} chunks, {files} files: longest write during a snapshot, with its fork: median {pause:?}, worst {worst:?}"
+    );
+    println!("a snapshot takes {command:?}");
+
+    // Two files of 32 MiB that get the same writes; only one has snapshots.
+    let [plain, taken] = ["/plain", "/taken"].map(|path| {
+        let file = writer.create(path, 0o600, true).unwrap();
+        (0..32).for_each(|n| file.write_at(n << 20, Buf::from_slice(&pattern(n, 256))).unwrap());
+        file
+    });
+    let place = |n: u64| n * 7919 % 8192 * 4096;
+    let (mut usual, mut first) = (Vec::new(), Vec::new());
+    for n in 0..count {
+        admin.snapshot_create("/taken", &n.to_string()).unwrap();
+        std::thread::sleep(Duration::from_millis(50));
+        usual.push(write(&plain, place(n)));
+        first.push(write(&taken, place(n)));
+    }
+    let compare = |what: &str, without: Vec<Duration>, with: Vec<Duration>| {
+        let (without, with) = (median(without), median(with));
+        println!("{what}: {with:?} against {without:?}, ratio {:.2}", with.div_duration_f64(without));
+    };
+    compare("first write after a snapshot", usual, first);
+    let read = |file: &client::File, at: u64| timed(&mut || _ = file.read_at(at, 4096).unwrap());
+    let (without, with) = (0..2000).map(|n| (read(&plain, place(n)), read(&taken, place(n)))).unzip();
+    compare(&format!("reads with {count} snapshots"), without, with);
+    (0..512).for_each(|extent| _ = (write(&plain, extent << 16), write(&taken, extent << 16)));
+    let (without, with) = (0..2000).map(|n| (write(&plain, place(n)), write(&taken, place(n)))).unzip();
+    compare(&format!("later writes with {count} snapshots"), without, with);
+    let oldest = admin.open("/taken@0", LeaseMode::Read).unwrap();
+    assert!(oldest.read_at(0, 4096).unwrap()[..] == pattern(0, 1));
+}

@@ -1,0 +1,188 @@
+//! `snapshot`: read-only states of files and directories. Paths are those inside the cluster.
+
+use crate::{Context, Outcome, Paths, tables};
+use clap::{Args, Subcommand};
+use client::Cluster;
+use serde_json::{Value, json};
+use shards::text::Civil;
+use std::io::IsTerminal;
+use std::time::SystemTime;
+use wire::mds_api::{SnapshotInfo, check_snapshot_name};
+
+#[derive(Subcommand)]
+pub enum Snapshot {
+    /// Takes a snapshot of a file, or of a directory with all below it at one moment. Writers pause briefly.
+    ///
+    /// Example: pstorage -c pcs1 snapshot create /vms/web1 before-upgrade
+    Create {
+        #[command(flatten)]
+        of: Of,
+        /// Up to 128 letters, digits and any of ._:+- [default: the time in UTC]
+        #[arg(value_name = "SNAPSHOT", value_parser = |s: &str| check_snapshot_name(s).map(|()| s.to_string()))]
+        name: Option<String>,
+    },
+    /// Lists the snapshots of a file or directory, with the space that each alone holds.
+    ///
+    /// Example: pstorage -c pcs1 snapshot list /vms/web1
+    List {
+        #[command(flatten)]
+        of: Of,
+        /// Do not ask the chunk servers for the space.
+        #[arg(long)]
+        no_space: bool,
+    },
+    /// Returns a file or directory to a snapshot. What was written since is lost; all snapshots stay. Refused while a
+    /// file in it is open for writing.
+    ///
+    /// Example: pstorage -c pcs1 snapshot rollback /vms/web1 before-upgrade
+    Rollback(Existing),
+    /// Deletes a snapshot.
+    ///
+    /// Example: pstorage -c pcs1 snapshot delete /vms/web1 before-upgrade
+    Delete(Existing),
+}
+
+#[derive(Args)]
+pub struct Of {
+    #[command(flatten)]
+    pub paths: Paths,
+    /// The file or directory: on a mount, or its path inside the cluster.
+    pub path: String,
+}
+
+#[derive(Args)]
+pub struct Existing {
+    #[command(flatten)]
+    of: Of,
+    /// Its name, as 'snapshot list' shows it.
+    #[arg(value_name = "SNAPSHOT")]
+    name: String,
+    /// Do not ask. Without a terminal nothing is asked either.
+    #[arg(short = 'y', long)]
+    yes: bool,
+}
+
+impl Snapshot {
+    /// The names of files that may be paths on a mount, and the option that says they are not.
+    pub fn paths(&mut self) -> (&mut Paths, Vec<&mut String>) {
+        match self {
+            Snapshot::Create { of, .. }
+            | Snapshot::List { of, .. }
+            | Snapshot::Rollback(Existing { of, .. })
+            | Snapshot::Delete(Existing { of, .. }) => (&mut of.paths, vec![&mut of.path]),
+        }
+    }
+}
+
+pub fn snapshot(context: &Context, command: Snapshot) -> Outcome {
+    match command {
+        Snapshot::Create { of: Of { path, .. }, name } => {
+            let name = name.unwrap_or_else(name_by_time);
+            let made = with_cluster(context, &path, |cluster| cluster.snapshot_create(&path, &name))?;
+            context.tell(facts(&path, &made), &format!("Snapshot {} was created.", at(&path, &name)))
+        }
+        Snapshot::List { of, no_space } => list(context, &of.path, no_space),
+        Snapshot::Rollback(Existing { of: Of { path, .. }, name, yes }) => {
+            confirm(yes, &format!("Roll {path} back to '{name}'? All changes since are lost."))?;
+            with_cluster(context, &path, |cluster| cluster.snapshot_rollback(&path, &name))?;
+            context
+                .tell(json!({ "path": path, "name": name }), &format!("{path} was rolled back to '{name}'."))
+        }
+        Snapshot::Delete(Existing { of: Of { path, .. }, name, yes }) => {
+            confirm(yes, &format!("Delete snapshot {}?", at(&path, &name)))?;
+            with_cluster(context, &path, |cluster| cluster.snapshot_delete(&path, &name))?;
+            context.tell(
+                json!({ "path": path, "name": name }),
+                &format!("Snapshot {} was deleted.", at(&path, &name)),
+            )
+        }
+    }
+}
+
+/// Works in a session, in which a change is made exactly once. Errors are said to be about `path`.
+pub(crate) fn with_cluster<T>(
+    context: &Context,
+    path: &str,
+    work: impl FnOnce(&Cluster) -> client::Result<T>,
+) -> Outcome<T> {
+    let mut link = context.link()?;
+    link.resolve(path)?;
+    if link.stamp().level < wire::FeatureLevel::L4 {
+        return Err(wire::level::needs_level("a snapshot", wire::FeatureLevel::L4, link.stamp().level));
+    }
+    let mut config = client::setup::load(&context.etc, context.cluster()?)?;
+    config.mount_point = "snapshot".into();
+    let cluster = Cluster::connect(config).map_err(|error| error.to_string())?;
+    work(&cluster).map_err(|error| format!("{path}: {error}"))
+}
+
+fn at(path: &str, name: &str) -> String {
+    match path.trim_end_matches('/') {
+        "" => format!("/@{name}"),
+        path => format!("{path}@{name}"),
+    }
+}
+
+fn name_by_time() -> String {
+    let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
+    let Civil { year, month, day, hour, minute, second } = Civil::from_unix_s(now);
+    format!("{year}{month:02}{day:02}-{hour:02}{minute:02}{second:02}")
+}
+
+fn confirm(yes: bool, question: &str) -> Outcome {
+    let stdin = std::io::stdin();
+    if yes || !stdin.is_terminal() {
+        return Ok(());
+    }
+    eprint!("{} yes or no: ", shards::output::printable(question));
+    let mut answer = String::new();
+    stdin.read_line(&mut answer).map_err(|error| format!("reading the answer: {error}"))?;
+    match &*shards::input::keyword(&answer) {
+        "yes" | "y" => Ok(()),
+        _ => Err("nothing was changed".into()),
+    }
+}
+
+pub(crate) fn facts(path: &str, snapshot: &SnapshotInfo) -> Value {
+    json!({
+        "path": path,
+        "name": snapshot.name,
+        "id": snapshot.id.to_string(),
+        "created": snapshot.created_ms / 1000,
+        "created_ms": snapshot.created_ms,
+        "kind": if snapshot.is_directory { "directory" } else { "file" },
+        "files": snapshot.files,
+        "size": snapshot.size_bytes,
+        "schedule": (snapshot.every_s != 0).then_some(snapshot.every_s),
+    })
+}
+
+fn list(context: &Context, path: &str, no_space: bool) -> Outcome {
+    let all = with_cluster(context, path, |cluster| {
+        let with_space = |snapshot: SnapshotInfo| {
+            let space = (!no_space).then(|| cluster.snapshot_exclusive_bytes(&snapshot)).transpose();
+            let unknown =
+                |error| eprintln!("pstorage: the space of '{}' is not known: {error}", snapshot.name);
+            let space = space.map_err(unknown).ok().flatten();
+            (snapshot, space)
+        };
+        Ok(cluster.snapshots(path)?.into_iter().map(with_space).collect::<Vec<_>>())
+    })?;
+    let mut table = tables::table(&["SNAPSHOT", "CREATED", "FILES", "SIZE", "EXCLUSIVE"]);
+    let mut listed = Vec::new();
+    for (snapshot, space) in &all {
+        let Civil { year, month, day, hour, minute, second } = Civil::from_unix_s(snapshot.created_ms / 1000);
+        table.add_row([
+            snapshot.name.clone(),
+            format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}"),
+            snapshot.files.to_string(),
+            tables::human(snapshot.size_bytes),
+            space.map_or("-".into(), tables::human),
+        ]);
+        let mut facts = facts(path, snapshot);
+        facts["exclusive_bytes"] = json!(space);
+        listed.push(facts);
+    }
+    let text = if all.is_empty() { format!("{path} has no snapshots.") } else { table.to_string() };
+    context.tell(json!({ "path": path, "snapshots": listed }), &text)
+}
