@@ -50,6 +50,7 @@ done
 put 644 "$here/logrotate" etc/logrotate.d/pstorage
 # Contains keys, so only root and the servers may read it.
 install -d -m 750 "$tree/etc/pstorage"
+install -d -m 755 "$tree/etc/pstorage/clusters" # OpenStack copies into it, and does not create it.
 
 # Manual pages: pstorage writes those of its commands, the other programs' are made from their help.
 man=$tree/usr/share/man/man1

@@ -52,9 +52,12 @@ struct Args {
     /// Directory of the configuration.
     #[arg(long, env = "PSTORAGE_ETC", default_value = "/etc/pstorage")]
     etc: PathBuf,
-    /// Log file. [default: /var/log/pstorage/mount-CLUSTER-DIR.log; in the foreground, standard error]
+    /// Log file; its directory is created. [default: /var/log/pstorage/mount-CLUSTER-DIR.log; in the foreground, standard error]
     #[arg(short = 'l', long = "log")]
     log: Option<PathBuf>,
+    /// Log more: the same as '-o loglevel=debug'.
+    #[arg(short = 'v', long, action = clap::ArgAction::Count)]
+    verbose: u8,
     /// Owner to show for all files instead of the stored one.
     #[arg(short = 'u', long = "user")]
     user: Option<String>,
@@ -65,10 +68,11 @@ struct Args {
     #[arg(short = 'm', long = "mode")]
     mode: Option<String>,
     /// Read cache: a file on a local SSD, created if it does not exist.
-    #[arg(short = 'C', long = "cache", value_name = "FILE", requires = "cache_mb")]
+    #[arg(short = 'C', long = "cache", value_name = "FILE")]
     cache: Option<PathBuf>,
-    /// Size of the read cache in MB, or with a unit such as 20G.
-    #[arg(short = 'R', long = "cache-size", value_name = "SIZE_MB", value_parser = fuse::cache_mb, requires = "cache")]
+    /// Size of the read cache in MB, or with a unit such as 20G. [default: as it is; for a new cache, half of the free
+    /// space and at most 10G]
+    #[arg(short = 'R', long = "cache-size", value_name = "SIZE_MB", value_parser = fuse::cache_mb)]
     cache_mb: Option<u64>,
     /// Log requests that take longer than this many milliseconds, with a latency breakdown; also '-o slow=MS'.
     #[arg(long, value_name = "MS", env = "PSTORAGE_SLOW_REQUEST_MS", default_value_t = 1000,
@@ -106,6 +110,9 @@ pub fn main() -> ExitCode {
     match parse_options(&args) {
         Ok((options, _)) if options.remount => {
             return remount(&args.dir, &options).map_or_else(|why| fail(&why), |()| ExitCode::SUCCESS);
+        }
+        Ok((options, _)) if args.cache_mb.is_some() && options.cache.is_none() && !args.daemon => {
+            eprintln!("pstorage-mount: warning: -R without -C FILE: this mount has no read cache");
         }
         Ok(_) => {}
         Err(why) => return fail(&why),
@@ -202,6 +209,9 @@ fn run(args: &Args) -> Result<(), String> {
     // When memory runs out, others should end first, as with the servers. Without root rights this changes nothing.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-800");
     let (mut options, extras) = parse_options(args)?;
+    if let Some(dir) = options.log.as_deref().and_then(Path::parent) {
+        let _ = std::fs::create_dir_all(dir); // If this fails, so does opening the log, which says why.
+    }
     shards::service::start_log(options.log.as_deref(), options.log_level.unwrap_or("info"))?;
     let dir = check_mount_point(&args.dir, &options)?;
     // Locked while the cluster is being mounted: a signal finds nothing mounted, or a complete mount.
@@ -330,7 +340,10 @@ fn parse_options(args: &Args) -> Result<(MountOptions, MountExtras), String> {
     extras.subdirectory = args.subdir.clone().or(extras.subdirectory);
     options.log = args.log.clone().or(options.log);
     options.cache_file = args.cache.clone().or(options.cache_file);
-    options.cache_mb = args.cache_mb.or(options.cache_mb);
+    // OpenStack gives -C and -R each without the other.
+    options.cache_mb = args.cache_mb.filter(|_| options.cache_file.is_some()).or(options.cache_mb);
+    options.cache_mb = options.cache_mb.or_else(|| args.cache.as_deref().map(default_cache_mb));
+    options.log_level = options.log_level.or((args.verbose > 0).then_some("debug"));
     options.settle_cache()?;
     options.metrics.check().map_err(|e| e.to_string())?;
     let overrides = &mut options.overrides;
@@ -357,6 +370,18 @@ fn parse_options(args: &Args) -> Result<(MountOptions, MountExtras), String> {
         overrides.mode = Some(bits.ok_or(format!("-m {mode}: octal permission bits expected, such as 644"))?);
     }
     Ok((options, extras))
+}
+
+/// The size of a cache that was given none. One that exists keeps its size, and with it its content.
+fn default_cache_mb(file: &Path) -> u64 {
+    const MAX_MB: u64 = 10 << 10;
+    match std::fs::metadata(file).map_or(0, |found| found.len() >> 20) {
+        0 => {
+            let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+            shards::host::space(dir).map_or(MAX_MB, |(_, free)| ((free / 2) >> 20).clamp(1, MAX_MB))
+        }
+        existing => existing,
+    }
 }
 
 /// Makes the cache file with all its space, or takes an existing one. It is locked against other mounts, and readable

@@ -1,4 +1,5 @@
 //! `ETC/clusters/NAME/bs.list`: addresses of metadata servers, written by the administrator or by make-mds and auth-node.
+//! OpenStack writes the same to `bs_list`, which is read too, and never changed.
 
 use crate::DEFAULT_MDS_PORT;
 use shards::input::{self, Address, FileError, Host, Line, TextFile};
@@ -15,12 +16,25 @@ pub fn path(etc: &Path, cluster: &str) -> PathBuf {
     etc.join("clusters").join(cluster).join("bs.list")
 }
 
-/// The addresses in bs.list of `cluster`; empty without the file.
+/// The addresses in bs.list of `cluster`, then those in bs_list; empty without the files.
 ///
 /// An entry that is mistyped, or a name that can't be resolved, is reported as a warning and skipped, because the other
 /// servers are as good as before. It is an error if no address is left.
 pub fn read(etc: &Path, cluster: &str) -> Result<Vec<SocketAddr>, String> {
-    addresses(&TextFile::read_or_empty(&path(etc, cluster))?)
+    let own = path(etc, cluster);
+    let of = |path: &Path| addresses(&TextFile::read_or_empty(path)?);
+    match (of(&own), of(&own.with_file_name("bs_list"))) {
+        (Ok(mut addrs), Ok(mut more)) => {
+            more.retain(|addr| !addrs.contains(addr));
+            addrs.extend(more);
+            Ok(addrs)
+        }
+        (Ok(addrs), Err(why)) | (Err(why), Ok(addrs)) if !addrs.is_empty() => {
+            why.lines().for_each(|problem| input::warn(&format!("{problem}; skipped")));
+            Ok(addrs)
+        }
+        (Err(why), _) | (_, Err(why)) => Err(why),
+    }
 }
 
 /// The same for a text.
@@ -169,6 +183,22 @@ mod tests {
         }
         assert_eq!(clusters(etc.path()).unwrap(), ["pcs1"]);
         assert!(read(etc.path(), "none").unwrap().is_empty());
+    }
+
+    #[test]
+    fn the_list_that_openstack_writes_adds_to_ours() {
+        let etc = tempfile::tempdir().unwrap();
+        let (own, theirs) = (path(etc.path(), "pcs1"), etc.path().join("clusters/pcs1/bs_list"));
+        std::fs::create_dir_all(own.parent().unwrap()).unwrap();
+        std::fs::write(&theirs, "10.0.0.1\n10.0.0.2:2510\n").unwrap();
+        assert_eq!(read(etc.path(), "pcs1"), parse("10.0.0.1 10.0.0.2"));
+        assert_eq!(clusters(etc.path()).unwrap(), ["pcs1"]);
+        std::fs::write(&own, "10.0.0.3\n10.0.0.2\n").unwrap();
+        assert_eq!(read(etc.path(), "pcs1"), parse("10.0.0.3 10.0.0.2 10.0.0.1"));
+        std::fs::write(&theirs, "here!:x\n").unwrap();
+        assert_eq!(read(etc.path(), "pcs1"), parse("10.0.0.3 10.0.0.2"));
+        std::fs::remove_file(&own).unwrap();
+        assert!(read(etc.path(), "pcs1").unwrap_err().contains("bs_list"));
     }
 
     /// The addresses and the messages, with a resolver that knows only `mds1`.

@@ -37,6 +37,7 @@ mod monitoring;
 mod nbd;
 mod nodes;
 mod old_copies;
+mod openstack;
 mod package;
 mod pcs_bench;
 mod power_loss;

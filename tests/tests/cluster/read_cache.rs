@@ -312,7 +312,8 @@ fn what_cannot_be_a_cache_is_refused_and_explained() {
     fs::write(&precious, &image).unwrap();
     mount(&["-C", &precious, "-R", "16"]).refused(&["is not a read cache"]);
     assert_eq!(fs::read(&precious).unwrap(), image);
-    mount(&["-C", &precious]).refused(&["cache-size"]);
+    mount(&["-C", &precious]).refused(&["is not a read cache"]);
+    assert_eq!(fs::read(&precious).unwrap(), image);
     mount(&["-o", &format!("cache={precious}")]).refused(&["-R SIZE_MB"]);
     mount(&["-o", "cachesize=16"]).refused(&["-C FILE"]);
     mount(&["-C", "/nowhere/cache", "-R", "16"]).refused(&["/nowhere/cache"]);

@@ -123,6 +123,10 @@ pub struct AuthNode {
     /// Read the password from a file.
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
+    /// Read the password from standard input, and keep this node's key if the cluster still accepts it: for programs
+    /// that authenticate before each mount, as OpenStack does.
+    #[arg(short = 'P', conflicts_with_all = ["password_file", "token", "token_file"])]
+    piped: bool,
     /// Join with a token of make-token. Without a value, or with '-', it is asked for, or read from standard input if
     /// piped: other users of this host can see a command line.
     #[arg(long, value_name = "TOKEN", num_args = 0..=1, default_missing_value = "-", conflicts_with = "password_file")]
@@ -176,18 +180,21 @@ pub fn auth_node(context: &Context, arguments: &AuthNode) -> Outcome {
     };
     // The same for all attempts: if the answer to one is lost, the next one adds no second node.
     let secret = shards::host::random_bytes();
+    let kept = if arguments.piped { accepted_key(context, bootstrap) } else { None };
     let admitted = match &token {
         Some(token) => join_with_token(cluster, &known, token, secret)?,
         None => {
             let password =
                 ask_password("Please enter password for cluster: ", arguments.password_file.as_deref())?;
-            join_with_password(cluster, &known, &password, salt, secret)?
+            join_with_password(cluster, &known, &password, salt, secret, kept.as_ref())?
         }
     };
     let Some(credentials) = admitted else {
         return Err(format!("cluster '{cluster}' no longer has a password. Nothing was stored"));
     };
-    store_key(context, &credentials)?;
+    if kept.is_none() {
+        store_key(context, &credentials)?;
+    }
     save_members(context, bootstrap)?;
     let node = credentials.node_id().unwrap_or_default();
     println!("This node is authenticated in cluster '{cluster}' as node {node}.");
@@ -197,7 +204,7 @@ pub fn auth_node(context: &Context, arguments: &AuthNode) -> Outcome {
     {
         println!("Its role: {}", roles::in_words(&roles::of_node(Some(&list), node)));
     }
-    if let Some(before) = before {
+    if let Some(before) = before.filter(|_| kept.is_none()) {
         println!(
             "Its previous node number was {before}. Running services and mounts keep that number until restarted; \
              then remove \
@@ -207,12 +214,22 @@ pub fn auth_node(context: &Context, arguments: &AuthNode) -> Outcome {
     Ok(())
 }
 
+/// This node's key, if the cluster answers a request that is made with it.
+fn accepted_key(context: &Context, bootstrap: &[SocketAddr]) -> Option<Credentials> {
+    let load = || Credentials::load(&context.etc, context.cluster().ok()?).ok().filter(|key| !key.is_open());
+    load()?;
+    roles::ask_list(&mut context.link_by(bootstrap).ok()?, RightsRequest::Own).ok()?;
+    load() // The certificate may have been renewed on the way.
+}
+
+/// With a key that is `kept`, only proves the password: no node is added.
 fn join_with_password(
     cluster: &str,
     known: &[SocketAddr],
     password: &Password,
     salt: PasswordSalt,
     secret: [u8; 32],
+    kept: Option<&Credentials>,
 ) -> Outcome<Option<Credentials>> {
     let mut readings = password.readings().iter();
     let mut reading = readings.next().expect("a password has a reading");
@@ -224,8 +241,11 @@ fn join_with_password(
                 digest = PasswordDigest::new(reading, gate.salt).map_err(Refused::For)?;
             }
             let joining = Joiner::new(&digest, cluster, gate.conn.channel(), &mut random)?;
-            gate.enter(cluster, joining, secret)
-                .inspect_err(|why| is_wrong = matches!(why, Refused::WrongPassword(_)))
+            let entered = match kept {
+                Some(key) => gate.prove(joining).map(|_| key.clone()),
+                None => gate.enter(cluster, joining, secret),
+            };
+            entered.inspect_err(|why| is_wrong = matches!(why, Refused::WrongPassword(_)))
         });
         let Some(next) = readings.next().filter(|_| is_wrong) else { return admitted };
         (reading, digest) = (next, PasswordDigest::new(next, digest.salt)?);
@@ -335,21 +355,26 @@ fn ask(conn: &mut BlockingConn, frame: &Frame, within: Duration) -> Result<Frame
 }
 
 impl AtGate {
-    /// Proves the password or token, and asks for a certificate for this key.
-    fn enter(
-        self,
-        cluster: &str,
-        (mut joiner, mut next): (Joiner, Frame),
-        secret: [u8; 32],
-    ) -> Result<Credentials, Refused> {
+    /// Proves the password or token.
+    fn prove(self, (mut joiner, mut next): (Joiner, Frame)) -> Result<BlockingConn, Refused> {
         let mut conn = self.conn;
         loop {
             let answer = ask(&mut conn, &next, ANSWER)?;
             match joiner.on_frame(&answer)? {
                 Some(frame) => next = frame,
-                None => break,
+                None => return Ok(conn),
             }
         }
+    }
+
+    /// Proves the password or token, and asks for a certificate for this key.
+    fn enter(
+        self,
+        cluster: &str,
+        joining: (Joiner, Frame),
+        secret: [u8; 32],
+    ) -> Result<Credentials, Refused> {
+        let mut conn = self.prove(joining)?;
         let new = NewNode { name: name_of_host(), public_key: public_key(&secret) };
         let meta = encode!(&MdsRequest::AddNode(Box::new(new)));
         let request = Frame::new(Head::new(Kind::MdsRequest, 1), &meta, shards::Buf::empty());
