@@ -113,6 +113,16 @@ pub enum Sabotage {
     RollbackKeepsVersion,
     /// A snapshot does not count as a user of its chunks.
     SnapshotSharesNothing,
+    /// The MDS grants a lock although another host has a delegation for it.
+    IgnoreLockDelegations,
+    /// A client grants locks under a delegation although its session may have ended.
+    TrustOldLockDelegations,
+    /// A client tells the MDS that an exclusive lock has ended while data that was written under it is still buffered.
+    UnlockBeforeSync,
+    /// A client takes its locks into a new session although another host has written to the file.
+    ReclaimLocksAnyway,
+    /// A client that reads a file without a lease does not keep it from being deleted.
+    DropFilesOfReaders,
 }
 
 impl Sabotage {

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::FileId;
-use wire::mds_api::{AttrChange, ChunkMap, FileAttr, FileKind, LeaseMode, MdsReply, MdsRequest};
+use wire::mds_api::{AttrChange, ChunkMap, FileAttr, FileKind, LeaseMode, MdsReply, MdsRequest, RangeLock};
 
 /// Called exactly once with the outcome.
 pub type Done<T> = Box<dyn FnOnce(Result<T>) + Send>;
@@ -88,6 +88,67 @@ pub enum Flocked {
     /// [`Call::Interrupt`] came before the lock could be had.
     Interrupted,
 }
+
+/// Locks on ranges of bytes of open files, as `fcntl` has them. They hold among all hosts from feature level 4 on, and
+/// end when the file is closed for the last time.
+pub enum LockCall {
+    /// Replaces what the lock's owner has in its range. `waits`: until the range is free, under this number
+    /// ([`Call::Interrupt`]).
+    Lock { file: FileId, lock: RangeLock, waits: Option<u64>, done: Done<Locked> },
+    /// Done when other hosts can have the ranges, and would read what was written under an exclusive lock.
+    Unlock { file: FileId, which: Unlock, done: Done<()> },
+    /// Finds a lock that excludes this one. That of another host has no owner, handle and pid.
+    Test { file: FileId, lock: RangeLock, done: Done<Option<RangeLock>> },
+    /// Done when the MDS knows of all locks, so that another process can adopt the session.
+    Publish { done: Done<()> },
+    /// Takes over the locks of an adopted session, once its files are open again. Returns the files and handles that
+    /// have locks. A file is lost if the last process had not published its locks.
+    Restore { done: Done<Vec<(FileId, u64)>> },
+}
+
+impl LockCall {
+    pub(crate) fn refuse(self, why: crate::ClientError) {
+        match self {
+            LockCall::Lock { done, .. } => done(Err(why)),
+            LockCall::Unlock { done, .. } | LockCall::Publish { done } => done(Err(why)),
+            LockCall::Test { done, .. } => done(Err(why)),
+            LockCall::Restore { done } => done(Err(why)),
+        }
+    }
+}
+
+/// Which locks of a file end.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Unlock {
+    /// What the owner has in the bytes `first..=last`.
+    Range {
+        owner: u64,
+        first: u64,
+        last: u64,
+    },
+    /// Those that were taken through this handle.
+    Handle(u64),
+    All,
+}
+
+/// The result of [`LockCall::Lock`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Locked {
+    /// Later calls see all that other hosts have finished under their locks. A caller with caches of its own drops them
+    /// unless it has done so since it was told this `epoch`, or a higher one.
+    Yes {
+        epoch: u64,
+    },
+    Busy,
+    Interrupted,
+    /// The owner would wait for one on this host that waits for it.
+    Deadlock,
+    /// This host has [`wire::mds_api::MAX_LOCKS`] in the file.
+    TooMany,
+}
+
+/// Tells whether the program that opens a file has it open already. It is called only if another host waits.
+pub type IsNested = Box<dyn FnOnce() -> bool + Send>;
 
 /// Data or hole, for [`Call::Seek`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -353,6 +414,13 @@ pub enum Call {
     },
     /// From a lane, or about one.
     Lane(crate::data::LaneCall),
+    Locks(LockCall),
+    /// `Open` for writing. If another host waits for the file, that one gets it first, unless `is_nested`.
+    OpenInTurn {
+        file: FileId,
+        is_nested: IsNested,
+        done: Done<OpenFile>,
+    },
 }
 
 /// By default a write is answered when its data is durable, and so are the file's name and a size that includes it.
@@ -401,6 +469,8 @@ impl std::fmt::Debug for Call {
             Call::Unpin { .. } => "Unpin",
             Call::DropCaches { .. } => "DropCaches",
             Call::Lane(_) => "Lane",
+            Call::Locks(_) => "Locks",
+            Call::OpenInTurn { .. } => "OpenInTurn",
         };
         f.write_str(name)
     }

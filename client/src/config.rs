@@ -68,4 +68,6 @@ pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// How long a size reached by writes may stay unknown to the MDS.
 pub(crate) const EXTEND_AFTER: Duration = Duration::from_secs(1);
 /// How long the time of the last write may, if the file has not grown.
-pub(crate) const TELL_TIMES_EVERY: Duration = Duration::from_secs(60);
+pub(crate) const TELL_TIMES_EVERY: Duration = Duration::from_secs(10);
+/// The same after a flush. Guests flush all the time, and each report is a commit of the metadata servers.
+pub(crate) const TELL_FLUSHED_EVERY: Duration = Duration::from_secs(1);

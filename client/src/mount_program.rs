@@ -231,8 +231,10 @@ fn run(args: &Args) -> Result<(), String> {
     let (lost, lost_files) = channel::<FileId>();
     let tell_lost = Box::new(move |file| lost.send(file).unwrap_or_default());
     let root = find_root(&config, extras.subdirectory.as_deref().unwrap_or(""))?;
-    let cluster =
-        Cluster::connect_with(config.clone(), move |core| core.on_lease_lost(tell_lost).with_root(root));
+    let open_wait = extras.open_wait();
+    let cluster = Cluster::connect_with(config.clone(), move |core| {
+        core.on_lease_lost(tell_lost).with_root(root).with_open_wait(open_wait)
+    });
     let cluster = cluster.map_err(|e| explain(&config, &e))?;
     if config.credentials.rights().read_only {
         options.mount_options.retain(|option| *option != fuser::MountOption::RW);

@@ -7,19 +7,23 @@
 mod explain;
 mod file;
 mod health;
+mod locks;
 mod maintenance;
 mod rights;
 mod snapshots;
 mod stat;
+mod trash;
 mod versions;
 
 pub use explain::*;
 pub use file::*;
 pub use health::*;
+pub use locks::*;
 pub use maintenance::*;
 pub use rights::*;
 pub use snapshots::*;
 pub use stat::*;
+pub use trash::*;
 pub use versions::*;
 
 use crate::auth::{Authority, Certificate, PasswordDigest};
@@ -378,6 +382,9 @@ pub enum MdsRequest {
     Properties(Box<crate::property::PropertyRequest>),
     /// Snapshots of files and directories.
     Snapshot(Box<SnapshotRequest>),
+    /// Locks on ranges of bytes.
+    Locks(Box<LockRequest>),
+    Trash(Box<TrashRequest>),
 }
 
 /// A lease that its holder gives back, for good or temporarily, with its size and mtime unless the MDS knows them.
@@ -576,6 +583,8 @@ pub enum MdsReply {
     // Protocol 5.
     Properties(Vec<crate::property::Property>),
     Snapshot(Box<SnapshotReply>),
+    Locks(Vec<(FileId, Holding)>),
+    Trash(Box<TrashPage>),
 }
 
 /// A directory delegated to a client, and new files to use in it.
@@ -640,6 +649,10 @@ pub enum ClientNote {
     },
     /// The file may have been rolled back: a client that looks at it without a lease drops what it has cached.
     LookAgain {
+        file: FileId,
+    },
+    /// Another host asks about the locks of a file: the client replaces its [`Holding::Delegation`] by its locks.
+    RecallLocks {
         file: FileId,
     },
 }

@@ -28,7 +28,8 @@ use wire::auth::Certificate;
 use wire::dialer::{Callee, Caller, Dialed, Dialer};
 use wire::hello::Peer;
 use wire::mds_api::{
-    ClientCounts, ClientNote, MdsReply, MdsRequest, NO_XATTRS, NameChange, ReleasedLease, mds_to_try,
+    ClientCounts, ClientNote, LockRequest, MdsReply, MdsRequest, NO_XATTRS, NameChange, ReleasedLease,
+    mds_to_try,
 };
 use wire::rights::Subtree;
 use wire::{ClientId, ClusterId, ClusterStamp, FileId, Frame, Head, Kind, Status, encode};
@@ -480,6 +481,7 @@ impl ClientCore {
                 }
                 Ok(ClientNote::LookAgain { file }) => self.may_be_rolled_back(io, file),
                 Ok(ClientNote::Wanted { file }) => self.make_way(io, file),
+                Ok(ClientNote::RecallLocks { file }) => self.locks_recalled(io, file),
                 Ok(ClientNote::Evacuated { cs }) => self.forget_maps_naming(cs),
                 Ok(ClientNote::LeaseTimeout { timeout_ms }) => {
                     self.mds.lease_timeout = Duration::from_millis(timeout_ms.into());
@@ -833,6 +835,10 @@ fn must_arrive(request: &MdsRequest) -> Option<Vec<FileId>> {
     };
     match request {
         MdsRequest::Open { file, .. } => Some(vec![*file]),
+        MdsRequest::Locks(request) => match **request {
+            LockRequest::Set { file, .. } | LockRequest::Drop { file, .. } => Some(vec![file]),
+            LockRequest::Test { .. } | LockRequest::List { .. } => None,
+        },
         MdsRequest::Release { leases, .. } => Some(leases.iter().map(|lease| lease.file).collect()),
         MdsRequest::Enter { directory, changes, .. } => {
             Some(changes.iter().filter_map(made).chain([*directory]).collect())
@@ -895,6 +901,7 @@ fn client_field(request: &mut MdsRequest) -> Option<&mut ClientId> {
         | R::Share { client, .. }
         | R::Allocate { client, .. } => Some(client),
         R::Snapshot(request) => request.client_mut(),
+        R::Locks(request) => Some(request.client()),
         _ => None,
     }
 }

@@ -8,6 +8,7 @@
 //! | [`parts`] | transfers through the node's own lane: one part = one frame to one chunk; retries |
 //! | [`maps`] | which chunk lies where: cache, allocation, refresh after failures |
 //! | [`file`] | an open file: lease, size, bytes, write-back, locks |
+//! | [`locks`] | locks on ranges of bytes among all hosts; files that are kept without a lease |
 //! | [`cache`], [`cached`] | the read cache on a local SSD: what it holds; moving its bytes |
 //! | [`namespace`] | directories and attributes; delegations; cached names |
 //! | [`traces`] | where the time of requests went: tracing, and the log of slow ones |
@@ -25,6 +26,7 @@ mod cache;
 mod cached;
 mod file;
 mod lanes;
+mod locks;
 mod maps;
 mod mds;
 mod namespace;
@@ -96,6 +98,9 @@ pub struct ClientCore {
     /// What other hosts had finished by then must be seen: a lock was granted.
     caches_dropped: Timestamp,
     pins: Pins,
+    locks: locks::Locks,
+    /// How long an `open` for writing waits for its turn.
+    open_wait: Duration,
     delegations: Delegations,
     /// Files that nobody here uses any more. Their leases are given back in a moment.
     unused: Vec<FileId>,
@@ -129,6 +134,8 @@ impl ClientCore {
         let cached = config.cache.clone().and_then(Cached::new);
         ClientCore {
             lanes: Lanes::new(&config),
+            locks: locks::Locks::default(),
+            open_wait: config.busy_wait,
             config,
             level: wire::FeatureLevel::L1,
             mds,
@@ -208,6 +215,7 @@ impl ClientCore {
         self.gather_tick(io);
         self.cache_tick(io);
         self.leases_tick(io);
+        self.locks_tick(io);
         self.delegations_tick(io);
         self.traces_tick(now);
         self.stop_if_done(io);
@@ -336,6 +344,8 @@ impl ClientCore {
             Call::Unpin { owner } => self.unpin(io, owner),
             Call::DropCaches { done } => done(Ok(self.drop_caches(io))),
             Call::Lane(call) => self.on_lane(io, call.0),
+            Call::Locks(call) => self.on_lock_call(io, call),
+            Call::OpenInTurn { file, is_nested, done } => self.open_in_turn(io, file, is_nested, pass(done)),
         }
     }
 
@@ -519,6 +529,8 @@ pub(crate) fn refuse(call: Call, why: ClientError) {
         Call::Seek { done, .. } => done(Err(why)),
         Call::Map { done, .. } => done(Err(why)),
         Call::Flock { done, .. } => done(Err(why)),
+        Call::Locks(call) => call.refuse(why),
+        Call::OpenInTurn { done, .. } => done(Err(why)),
         Call::Walk { done, .. } => done(Err(why)),
         Call::Revalidate { done, .. } => done(Err(why)),
         Call::DropCaches { done } => done(Err(why)),

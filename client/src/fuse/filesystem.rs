@@ -7,11 +7,12 @@ use super::dentries::Key;
 use super::device::{Body, Head, Lifetime, Reply, Row, op};
 use super::directory::{Listing, OpenDirectories, text};
 use super::info::Info;
+use super::locks::{self, Locks};
 use super::names::Names;
 use super::options::MountOptions;
 use super::pages::KernelPages;
 use super::retries::Purpose;
-use super::xattr;
+use super::{threads, xattr};
 use crate::call::{Call, Flocked, Handle, OpenFile, SeekFor, WriteHow};
 use crate::core::refuse;
 use crate::error::Result;
@@ -56,6 +57,7 @@ pub struct PstorageFs {
     directories: OpenDirectories,
     info: Info,
     pages: KernelPages,
+    pub(super) locks: Locks,
 }
 
 /// Replies only whether the call succeeded.
@@ -166,9 +168,7 @@ pub fn open_flags(flags: i32) -> FopenFlags {
     if flags & libc::O_DIRECT != 0 {
         how |= FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
     }
-    if lease_mode(flags) == LeaseMode::Look {
-        how |= FopenFlags::FOPEN_NOFLUSH; // There is nothing to write when it is closed.
-    }
+    // Not FOPEN_NOFLUSH, even for reading: only a flush tells which process has closed the file and loses its locks.
     how
 }
 
@@ -194,8 +194,9 @@ pub fn negotiate(config: &mut KernelConfig) {
         InitFlags::FUSE_EXPORT_SUPPORT,
         // The target of a symbolic link never changes.
         InitFlags::FUSE_CACHE_SYMLINKS,
-        // These are decided among all hosts; locks of ranges are the kernel's own.
+        // These are decided among all hosts.
         InitFlags::FUSE_FLOCK_LOCKS,
+        InitFlags::FUSE_POSIX_LOCKS,
     ];
     // Shared mappings of files that are open with O_DIRECT. Before Linux 6.9 they exclude parallel direct writes, which
     // matter more; some kernels crash with both.
@@ -218,7 +219,16 @@ impl PstorageFs {
         names: Names,
     ) -> Self {
         let syncs_names = options.syncs_names();
-        PstorageFs { mailbox, names, syncs_names, directories: OpenDirectories::default(), info, pages }
+        let locks = Locks::new(names.clone());
+        PstorageFs {
+            mailbox,
+            names,
+            syncs_names,
+            directories: OpenDirectories::default(),
+            info,
+            pages,
+            locks,
+        }
     }
 
     pub fn is_info(&self, node: u64) -> bool {
@@ -275,7 +285,7 @@ impl PstorageFs {
                 let (handle, offset, len) = (body.u64()?, body.u64()?, body.u32()?);
                 self.info.read(handle, offset, len, reply);
             }
-            op::FLUSH => self.flush(file, body.u64()?, reply),
+            op::FLUSH => self.flush(file, body, reply)?,
             op::RELEASE => self.release(file, body, reply)?,
             op::FSYNC => {
                 let by = by(file, body.u64()?);
@@ -311,7 +321,9 @@ impl PstorageFs {
             }
             op::LISTXATTR => xattr::list(&self.mailbox, file, body.u32()?, reply),
             op::REMOVEXATTR => xattr::remove(&self.mailbox, file, body.text()?, reply),
-            op::SETLK | op::SETLKW => self.lock(head, body, reply)?,
+            op::GETLK | op::SETLK | op::SETLKW if self.info.has(head.node) => locks::grant_all(head, reply),
+            op::SETLK | op::SETLKW if locks::is_flock(&body) => self.lock(head, body, reply)?,
+            op::GETLK | op::SETLK | op::SETLKW => self.locks.serve(head, body, reply)?,
             op::FALLOCATE => self.allocate(head, body, reply)?,
             op::LSEEK => self.seek(file, body, reply)?,
             // The kernel checks permissions itself (`default_permissions`).
@@ -529,10 +541,19 @@ impl PstorageFs {
                 }
                 match opened {
                     Ok(opened) => reply_opened(kernel, mailbox, opened, flags, reply),
+                    Err(error) if error.errno() == libc::EBUSY && threads::sets_up_loops(head.pid) => {
+                        reply.error(libc::ETXTBSY);
+                    }
                     Err(error) => again.reply_error(reply, head.pid, &error),
                 }
             });
-            names.send(Call::Open { file, mode: lease_mode(flags), done });
+            names.send(match lease_mode(flags) {
+                LeaseMode::Write => {
+                    let is_nested = Box::new(move || threads::has_open(head.pid, file.0));
+                    Call::OpenInTurn { file, is_nested, done }
+                }
+                mode => Call::Open { file, mode, done },
+            });
         });
     }
 
@@ -582,14 +603,23 @@ impl PstorageFs {
         self.mailbox.send(by.asks(call));
     }
 
-    fn flush(&self, file: FileId, handle: u64, reply: Reply) {
-        if self.info.has(file.0) || mode_of(handle) == LeaseMode::Look {
-            return reply.ok();
-        }
+    fn flush(&self, file: FileId, mut body: Body<'_>, reply: Reply) -> Option<()> {
+        let (handle, _, owner) = (body.u64()?, body.u64()?, body.u64()?);
+        let writes = !self.info.has(file.0) && mode_of(handle) == LeaseMode::Write;
+        let mailbox = self.mailbox.clone();
         // The size too, before `close` returns: the kernel of another host believes what it sees for a second, so it
         // must not see an incomplete file.
-        let done = finish(reply, convert::errno);
-        self.mailbox.send(by(file, handle).asks(Call::Flush { file, done }));
+        let flush = move || match writes {
+            true => {
+                mailbox.send(by(file, handle).asks(Call::Flush { file, done: finish(reply, convert::errno) }))
+            }
+            false => reply.ok(),
+        };
+        match self.locks.may_be_locked(file) {
+            true => self.locks.flush(file, owner, flush),
+            false => flush(),
+        }
+        Some(())
     }
 
     fn release(&self, file: FileId, mut body: Body<'_>, reply: Reply) -> Option<()> {
@@ -599,6 +629,7 @@ impl PstorageFs {
             reply.ok();
             return Some(());
         }
+        self.locks.release(file, handle);
         if release_flags & RELEASE_UNLOCKS != 0 {
             let done = Box::new(|_| ());
             self.mailbox.send(Call::Flock { file, owner: handle, lock: None, waits: None, done });
@@ -608,7 +639,7 @@ impl PstorageFs {
         Some(())
     }
 
-    /// Locks whole files only (`negotiate`). The handle is the owner: the kernel may reuse its own number of an owner
+    /// flock(2). The handle is the owner: the kernel may reuse its own number of an owner
     /// for the next `open` before we hear of the release.
     fn lock(&self, head: Head, mut body: Body<'_>, reply: Reply) -> Option<()> {
         let (handle, _owner, _start, _end, kind) =

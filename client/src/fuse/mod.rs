@@ -10,6 +10,7 @@
 //! | [`directory`] | reading directories page by page |
 //! | [`names`] | checks the kernel's cached names before they are acted on; expires them at a lock |
 //! | [`dentries`], [`retries`], [`threads`] | for that: the kernel's names; system calls that got `ESTALE`; `/proc` |
+//! | [`locks`] | locks on ranges of bytes (`fcntl`) |
 //! | [`info`] | `.pstorage.info/`: statistics of this mount |
 //! | [`pages`] | makes the kernel drop outdated pages |
 //! | [`xattr`] | extended attributes, and the cluster's own as `user.pstorage.*` |
@@ -36,6 +37,7 @@ mod directory;
 mod filesystem;
 mod info;
 mod lanes;
+mod locks;
 mod names;
 mod options;
 mod pages;

@@ -44,9 +44,17 @@ pub struct MountExtras {
     pub subdirectory: Option<String>,
     /// `lanes=N`: threads that serve the kernel; see [`MountExtras::lane_count`].
     pub lanes: Option<usize>,
+    /// `open_wait=SECONDS`: see [`MountExtras::open_wait`].
+    pub open_wait_s: Option<u64>,
 }
 
 impl MountExtras {
+    /// How long an `open` for writing waits for its turn while other hosts write to the file; for
+    /// [`crate::ClientCore::with_open_wait`].
+    pub fn open_wait(&self) -> std::time::Duration {
+        std::time::Duration::from_secs(self.open_wait_s.unwrap_or(10))
+    }
+
     /// By default a lane for every eight cores, and at most four: each request wakes all idle lanes, and the cores
     /// belong to virtual machines. With a read cache, one: the control node does all reads and writes then.
     pub fn lane_count(&self, options: &MountOptions) -> usize {
@@ -57,7 +65,8 @@ impl MountExtras {
 
 const KNOWN: &str = "ro, rw, dev, nodev, suid, nosuid, exec, noexec, atime, noatime, sync, async, dirsync, \
                      remount, allow_other, only_owner, nonempty, subdir=PATH, timeout=SECONDS, slow=MS, \
-                     log=FILE, loglevel=LEVEL, lanes=N, cache=FILE, cachesize=MB, metrics=IP:PORT, metrics_open";
+                     open_wait=SECONDS, log=FILE, loglevel=LEVEL, lanes=N, cache=FILE, cachesize=MB, \
+                     metrics=IP:PORT, metrics_open";
 
 /// What the kernel decides: the word, the option for a new mount, and the flag that changes an existing one.
 static FLAGS: [(&str, MountOption, MsFlags, bool); 14] = [
@@ -83,7 +92,7 @@ impl MountOptions {
         let mut extras = MountExtras::default();
         self.add_with(words, &mut extras)?;
         if extras != MountExtras::default() {
-            return Err(format!("-o {words}: subdir and lanes need MountOptions::add_with"));
+            return Err(format!("-o {words}: subdir, lanes and open_wait need MountOptions::add_with"));
         }
         Ok(())
     }
@@ -109,6 +118,9 @@ impl MountOptions {
                 ("default_permissions", _) | (_, Some(("user_id" | "group_id" | "max_read", _))) => {}
                 (_, Some(("timeout", seconds))) => {
                     self.timeout_s = Some(input::seconds(1..=86_400)(seconds).map_err(named)?);
+                }
+                (_, Some(("open_wait" | "open-wait", seconds))) => {
+                    extras.open_wait_s = Some(input::seconds(0..=86_400)(seconds).map_err(named)?);
                 }
                 (_, Some(("slow", ms))) => {
                     self.slow_request_ms = Some(input::milliseconds(0..=u64::MAX)(ms).map_err(named)?);

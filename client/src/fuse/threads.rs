@@ -21,3 +21,22 @@ pub fn is_renaming(pid: u32) -> bool {
         .and_then(|number| number.parse().ok())
         .is_some_and(|number| CALLS.contains(&number))
 }
+
+/// Whether the thread is the only one of its process, and has a file with this inode number open: a shell that writes to
+/// the file which it has locked, or a child of that shell. Linux shows the number from 5.14 on.
+pub fn has_open(pid: u32, inode: u64) -> bool {
+    const MAX_DESCRIPTORS: usize = 256;
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let Ok(descriptors) = std::fs::read_dir(format!("/proc/{pid}/fdinfo")) else { return false };
+    let wanted = format!("\nino:\t{inode}\n");
+    let mut infos =
+        descriptors.flatten().take(MAX_DESCRIPTORS).map(|entry| std::fs::read_to_string(entry.path()));
+    status.contains("\nThreads:\t1\n") && infos.any(|info| info.is_ok_and(|info| info.contains(&wanted)))
+}
+
+/// Whether the program sets up loop devices. It takes `EBUSY` to mean that another one has taken the device, and tries
+/// the next one for ever.
+pub fn sets_up_loops(pid: u32) -> bool {
+    let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    matches!(name.trim_end(), "mount" | "losetup")
+}

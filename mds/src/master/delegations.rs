@@ -14,7 +14,7 @@ use crate::state::{ChunkView, State};
 use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
-use wire::mds_api::{ClientNote, FileKind, MdsReply, MdsRequest};
+use wire::mds_api::{ClientNote, FileKind, MdsReply, MdsRequest, TrashRequest};
 use wire::{ClientId, FileId, LeaseId, ROOT, Status};
 
 const LOOK_WITHIN: Duration = Duration::from_secs(1);
@@ -99,6 +99,12 @@ impl Delegations {
             R::ResolveFrom { directory, path } => (on_path(*directory, path, state), false),
             R::Create { parent, .. } | R::Clone { parent, .. } => (vec![*parent], true),
             R::SetAttr { file, .. } | R::Delegate { directory: file, .. } => (vec![*file], true),
+            R::Trash(request) => match &**request {
+                TrashRequest::Restore(entries) => {
+                    (entries.iter().map(|entry| entry.directory).collect(), true)
+                }
+                _ => (Vec::new(), false),
+            },
             // What is removed or replaced may be a directory itself.
             R::Unlink { parent, name, directory, .. } => {
                 let removed = directory.then(|| state.lookup(*parent, name).ok()).flatten();

@@ -57,6 +57,7 @@ impl Master {
             self.dispatch_early(cx);
         }
         removal::drop_drained(cx);
+        super::trash::expire(cx);
         self.license.watch(self.registry.servers(cx), cx);
         nodes::note_renewals(cx);
         access::note_owners(&self.registry, &self.sessions, cx);

@@ -25,6 +25,7 @@ pub mod health;
 pub mod inventory;
 mod leases;
 pub mod license;
+mod locks;
 mod maintenance;
 pub mod nodes;
 mod outcomes;
@@ -41,6 +42,8 @@ mod requests;
 pub mod servers;
 pub mod sessions;
 pub mod sets;
+mod trash;
+mod turns;
 pub mod upgrade;
 mod waiting;
 
@@ -84,6 +87,7 @@ pub struct Master {
     waiting: Waiting,
     sessions: Sessions,
     leases: Leases,
+    turns: turns::Turns,
     delegations: Delegations,
     freezes: freezes::Freezes,
     registry: CsRegistry,

@@ -108,6 +108,7 @@ impl Master {
             MdsRequest::BackedUp { time_ms } => {
                 cx.propose_for_admin(asker, Internal::Recovery(Box::new(RecoveryStep::BackedUp { time_ms })));
             }
+            MdsRequest::Locks(request) => self.on_lock_request(asker, request, patience, cx),
             MdsRequest::EndAway { file } => self.end_away(asker, file, cx),
             MdsRequest::Open { client, file, mode: LeaseMode::Look, reclaim } => {
                 let open = MdsRequest::Open { client, file, mode: LeaseMode::Read, reclaim };
@@ -132,7 +133,7 @@ impl Master {
         }
     }
 
-    fn mutate(&mut self, asker: Asker, command: &Command, cx: &mut Context<'_>) {
+    pub(super) fn mutate(&mut self, asker: Asker, command: &Command, cx: &mut Context<'_>) {
         if let Command::Client { client, op, .. } = command {
             self.sessions.heard(*client, asker.conn, cx.now());
             // What was done already has its first answer.
@@ -149,7 +150,7 @@ impl Master {
 
     /// Whether an open waits for clients that have the file open. If none of them answers, their sessions may end soon:
     /// the asker is told so, and can wait. Otherwise those that only look at the file are asked to make way for a
-    /// writer. (If one stays, the refusal of the command names it.)
+    /// writer, and writers take turns. (If a holder stays, the refusal of the command names it.)
     fn waits_for_holders(
         &mut self,
         asker: Asker,
@@ -157,14 +158,27 @@ impl Master {
         patience: Patience,
         cx: &mut Context<'_>,
     ) -> bool {
-        let MdsRequest::Open { client, file, mode, .. } = open else {
+        let MdsRequest::Open { client, file, mode, reclaim } = open else {
             return false;
         };
         let holders: Vec<ClientId> = cx.state.holders_against(*client, *file, *mode).collect();
-        if holders.is_empty() {
-            return false;
-        }
         let now = cx.now();
+        let queues = *mode == LeaseMode::Write && *reclaim == LeaseId(0);
+        let is_next = !queues || self.turns.ask(*client, *file, holders.is_empty(), cx.state.applied(), now);
+        if holders.is_empty() {
+            // Those ahead of a client that has a lease are waiting for that client.
+            if is_next || cx.state.leases_of_file(*file).iter().any(|lease| lease.client == *client) {
+                if queues {
+                    self.turns.granted(*client, *file, cx.consensus.last_index() + 1);
+                }
+                return false;
+            }
+            match patience.is_over(now) {
+                true => cx.refuse(asker, Status::FileBusy, "another host is next to write to it".into()),
+                false => self.waiting.park(asker, open.clone(), patience, MAKE_WAY, Some(*file), cx),
+            }
+            return true;
+        }
         if holders.iter().all(|holder| self.sessions.is_unheard(*holder, now)) {
             let detail =
                 "the client that has the file open is unreachable; its lease expires soon".to_string();
@@ -304,7 +318,7 @@ impl Master {
         is_old
     }
 
-    fn refuse_as_full(&mut self, asker: Asker, cx: &mut Context<'_>) {
+    pub(super) fn refuse_as_full(&mut self, asker: Asker, cx: &mut Context<'_>) {
         let detail = "The disks of the metadata servers are full: free some space there".to_string();
         if self.events.may_log("full disks", COMPLAIN_AGAIN, cx.now()) {
             cx.log_event("MDS", Severity::Err, detail.clone());

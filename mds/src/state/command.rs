@@ -204,6 +204,8 @@ pub enum Op {
     SetProperty(Box<super::SetProperty>),
     /// Snapshots of files and directories.
     Frozen(Box<super::FrozenOp>),
+    Locks(Box<super::LockOp>),
+    Trash(Box<super::TrashOp>),
 }
 
 /// Servers for one new chunk.
@@ -485,6 +487,10 @@ impl Op {
             R::SetPassword(digest) => (nobody, Op::SetPassword(digest)),
             R::ChangeKey(step) => (nobody, Op::ChangeKey(step)),
             R::TakeOut { node } => (nobody, Op::TakeOut { node }),
+            R::Trash(request) => (nobody, Op::Trash(Box::new(super::TrashOp::from_request(*request)?))),
+            R::Locks(request) => {
+                super::LockOp::from_request(*request).map(|(client, op)| (client, Op::Locks(Box::new(op))))?
+            }
             R::Rights(request) => match *request {
                 RightsRequest::Change(change) => (nobody, Op::Rights(Box::new(RightsOp::Change(change)))),
                 RightsRequest::Own | RightsRequest::List => return None,

@@ -47,6 +47,9 @@ pub(super) struct Data {
     pub revoking: OrdMap<LeaseId, FileId>,
     /// Files that programs have locked (flock), by the lease of their host: `Write` stands for exclusive locks.
     pub locks: OrdMap<LeaseId, LeaseMode>,
+    /// The sessions that have locked ranges of a file, or keep it open without a lease.
+    pub holders: OrdMap<FileId, Vec<super::locks::Holder>>,
+    pub trash: super::trash::Trash,
     pub events: OrdMap<u64, Event>,
     /// Journal positions of chunk servers: batches on stable storage, as last recorded.
     pub journals: OrdMap<(CsId, ShardIndex), u64>,

@@ -405,6 +405,7 @@ impl State {
             _ => {}
         }
         self.check_removable(file, name)?;
+        self.keep_in_trash(file, parent, name, now);
         let ctime_was_ns = self.enter(parent, name, None, kind == FileKind::Directory, now);
         self.unlinked(file, now, effects);
         Ok(MdsReply::Removed(self.changed_directory(parent, ctime_was_ns)?))
@@ -421,7 +422,7 @@ impl State {
     pub(super) fn drop_if_unused(&mut self, file: FileId, effects: &mut Vec<Effect>) {
         let unused =
             self.data.inodes.get(file).is_some_and(|i| i.parent == FileId(0) && i.leases().is_empty());
-        if !unused || file == ROOT {
+        if !unused || file == ROOT || self.data.holders.contains_key(&file) || self.is_in_trash(file) {
             return;
         }
         self.forget_properties(file);
@@ -484,6 +485,7 @@ impl State {
                 _ => {}
             }
             self.check_removable(over, to.1)?;
+            self.keep_in_trash(over, to.0, to.1, now);
             self.enter(to.0, to.1, None, over_is_dir, now);
             self.unlinked(over, now, effects);
         }

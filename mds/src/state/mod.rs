@@ -11,9 +11,10 @@
 //! | file | subject |
 //! |---|---|
 //! | `command` | log entries |
-//! | `files`, `chunks`, `sessions`, `clones`, `delegations`, `nodes`, `rights`, `level`, `admin` | what the commands do |
+//! | `files`, `chunks`, `sessions`, `locks`, `clones`, `delegations`, `nodes`, `rights`, `level`, `admin` | what the commands do |
 //! | `recovery` | the state after a disaster |
 //! | `properties` | attributes that are inherited from above |
+//! | `trash` | removed files that are kept for a time |
 //! | `config` | settings |
 //! | `data`, `table`, `runs` | storage |
 //! | `answer` | replies and effects |
@@ -32,6 +33,7 @@ mod delegations;
 mod files;
 mod frozen;
 mod level;
+mod locks;
 mod maintenance;
 mod nodes;
 mod properties;
@@ -42,6 +44,7 @@ mod sessions;
 mod snapshot;
 mod stored;
 mod table;
+mod trash;
 
 #[cfg(test)]
 pub mod tests;
@@ -52,12 +55,14 @@ pub use chunks::chunks_behind;
 pub use command::{COMMAND_VERSION, Command, Internal, Op, Placement, SetAction, SetChange};
 pub use data::LeaseRecord;
 pub use frozen::{FrozenOp, NewSnapshot, changed_by};
+pub use locks::{LockOp, Obstacle};
 pub use maintenance::Maintenance;
 pub use nodes::{KEYLESS, NodeRecord};
 pub use properties::SetProperty;
 pub use recovery::{Rebirth, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS};
 pub use rights::{RightsOp, ServerId};
 pub use snapshot::{StateReader, StateWriter};
+pub use trash::TrashOp;
 
 use answer::{refuse, refuse_name};
 use data::{Answer, Body, Data};
@@ -224,6 +229,8 @@ impl State {
                     Err(refusal) => Err(refusal),
                 }
             }
+            Op::Locks(op) => self.lock_op(client, op, effects),
+            Op::Trash(op) => self.trash_op(now, op, effects),
             Op::Revoke { file } => self.revoke(*file, effects),
             Op::Share { file, lease, lock } => self.share(client, *file, *lease, *lock),
             Op::NewCs { .. }
@@ -295,6 +302,8 @@ impl State {
                 first: None,
             }),
             MdsRequest::RevokeStat { file, leases } => Ok(self.revoke_stat(*file, leases)),
+            MdsRequest::Locks(request) => self.lock_query(request),
+            MdsRequest::Trash(request) => self.trash_query(request),
             MdsRequest::GetConfig => Ok(MdsReply::Config { settings: self.settings() }),
             _ => return None,
         };

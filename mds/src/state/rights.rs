@@ -183,8 +183,9 @@ impl State {
     pub fn is_visible(&self, file: FileId, node: NodeId, root: FileId) -> bool {
         let file = super::frozen::behind_view(file);
         let Some(inode) = self.data.inodes.get(file) else { return false };
-        let is_held = || self.valid_leases(file, node).next().is_some();
-        root == ROOT || self.lies_in(file, root) || inode.parent == FileId(0) && is_held()
+        let is_held = || self.valid_leases(file, node).next().is_some() || self.is_kept_by(file, node);
+        let was_inside = || self.trash_anchor(file).is_some_and(|directory| self.lies_in(directory, root));
+        root == ROOT || self.lies_in(file, root) || inode.parent == FileId(0) && (is_held() || was_inside())
     }
 
     /// The leases on a file that sessions of this node hold, and that were not revoked.
@@ -412,6 +413,7 @@ impl State {
             (_, MdsReply::Opened { attr, .. } | MdsReply::Created { attr, lease: Some(_), .. }) => {
                 self.revoke_out_of_reach(Some(attr.file), effects);
             }
+            (Op::Locks(op), _) => self.end_holdings_out_of_reach(Some(op.file()), effects),
             (Op::Delegate { directory, .. }, _) => self.revoke_out_of_reach(Some(*directory), effects),
             _ => {}
         }
@@ -419,6 +421,7 @@ impl State {
 
     /// Revokes the leases that their holders' rights don't cover: on one file, or on all.
     fn revoke_out_of_reach(&mut self, only: Option<FileId>, effects: &mut Vec<Effect>) {
+        self.end_holdings_out_of_reach(only, effects);
         let rights_in =
             |client| self.node_of_session(client).map_or(Rights::ALL, |node| self.rights_of(node));
         let limited = self.data.sessions.iter().filter(|(client, _)| !rights_in(**client).is_admin());

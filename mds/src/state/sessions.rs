@@ -38,6 +38,7 @@ impl State {
     pub(super) fn end_session(&mut self, client: ClientId, revoke: bool, effects: &mut Vec<Effect>) {
         let Some(session) = self.data.sessions.remove(&client) else { return };
         self.forget_node_of(client);
+        self.end_holdings(client, effects);
         let mut ended = Vec::new();
         for file in session.files {
             let Some(inode) = self.data.inodes.get_mut(file) else { continue };

@@ -61,6 +61,8 @@ pub(super) enum Block {
     // Level 4.
     Properties(Vec<(FileId, SmolStr, SmolStr)>),
     Frozen(Box<FrozenRows>),
+    Holders(Vec<(FileId, Vec<super::locks::Holder>)>),
+    Trash(Vec<(FileId, super::trash::Trashed)>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -105,6 +107,8 @@ impl StateWriter {
             sessions,
             revoking,
             locks,
+            holders,
+            trash,
             events,
             journals,
             small,
@@ -137,6 +141,8 @@ impl StateWriter {
             of_map(sessions, FEW_ROWS, session_row, Block::Sessions),
             of_map(revoking, ROWS, |lease, file| (*lease, *file), Block::Revoking),
             of_map(locks, ROWS, |lease, mode| (*lease, LeaseMode::store(mode)), Block::Locks),
+            of_map(holders, FEW_ROWS, |file, holders| (*file, holders.clone()), Block::Holders),
+            of_map(trash.records, ROWS, |file, record| (*file, record.clone()), Block::Trash),
             of_map(events, FEW_ROWS, |_, event| Event::store(event), Block::Events),
             of_map(journals, ROWS, |(cs, shard), batches| (*cs, *shard, *batches), Block::Journals),
             of_set(pending_deletes, Block::PendingDeletes),
@@ -341,6 +347,8 @@ impl StateReader {
             Block::Properties(rows) => {
                 data.properties.extend(rows.into_iter().map(|(file, name, value)| ((file, name), value)))
             }
+            Block::Holders(rows) => data.holders.extend(rows),
+            Block::Trash(rows) => rows.into_iter().for_each(|(file, record)| data.trash.insert(file, record)),
             Block::Locks(rows) => {
                 data.locks.extend(rows.into_iter().map(|(lease, mode)| (lease, mode.load())))
             }

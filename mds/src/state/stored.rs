@@ -191,6 +191,9 @@ stored! {
         SetNode { node: NodeId, rights: Rights, cs: Vec<CsId>, mds: Vec<MdsId> },
         SetPassword { rights: Rights },
     }
+    enum LockKind = api::LockKind { Shared, Exclusive }
+    struct RangeLock = api::RangeLock { first: u64, last: u64, kind: LockKind, owner: u64, handle: u64, pid: u32 }
+    enum Holding = api::Holding { Locks(locks: Vec<RangeLock>), Delegation(kind: LockKind) }
 
     // Parts of remembered replies.
     struct FileAttr = api::FileAttr {

@@ -2,7 +2,9 @@
 
 mod frozen;
 mod golden;
+mod locks;
 mod properties;
+mod trash;
 
 use super::*;
 use shards::text::hex;

@@ -20,7 +20,7 @@ const WRITES_IN_FLIGHT: u64 = 8;
 const OPS_PER_ROUND: u64 = 80;
 
 /// A cluster in which nothing happens by itself.
-fn quiet(seed: u64) -> Result<Cluster, String> {
+pub(super) fn quiet(seed: u64) -> Result<Cluster, String> {
     let options = Options::default();
     let mut shape = Plan::of_seed(seed, options.chaos).shape;
     (shape.bad_disk, shape.clients) = (None, CLIENTS);

@@ -20,6 +20,7 @@ mod hosts;
 mod lane_races;
 mod lanes;
 mod late_writes;
+mod locks;
 mod looker;
 mod mds_disks;
 pub mod mutants;

@@ -5,7 +5,7 @@
 
 use super::late_writes::*;
 use super::stale_copies::*;
-use super::{Options, disasters, hosts, lane_races, mds_disks, near, run_caught, scenarios};
+use super::{Options, disasters, hosts, lane_races, locks, mds_disks, near, run_caught, scenarios};
 use shards::sabotage::{Sabotage, Sabotage::*};
 use std::fmt;
 use std::sync::OnceLock;
@@ -88,6 +88,11 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (DirtySecondaryReads, Quick, Scenario(near::a_write_reaches_one_secondary), 1),
     (TrustAnySecondary, Quick, Scenario(near::a_secondary_is_an_old_copy), 1),
     (AckAcrossEpochs, Quick, Scenario(near::a_secondary_is_dropped_during_a_write), 1),
+    (IgnoreLockDelegations, Quick, Scenario(locks::hosts_lock_ranges), 1),
+    (TrustOldLockDelegations, Quick, Scenario(locks::delegate_is_cut_off), 1),
+    (UnlockBeforeSync, Quick, Scenario(locks::locks_order_data), 1),
+    (ReclaimLocksAnyway, Quick, Scenario(locks::lock_outlasts_its_session), 1),
+    (DropFilesOfReaders, Quick, Scenario(locks::reader_keeps_a_removed_file), 1),
 ];
 
 pub fn named(name: &str) -> Result<Sabotage, String> {

@@ -1,7 +1,7 @@
 //! The scenarios by name. A scenario is a short run that arranges one interleaving, where a plan leaves that to chance.
 
 use super::campaign::catch_panic;
-use super::{disasters, hosts, lane_races, late_writes, mds_disks, stale_copies};
+use super::{disasters, hosts, lane_races, late_writes, locks, mds_disks, stale_copies};
 use shards::sabotage::{Sabotage, choose};
 
 pub type Scenario = fn(u64) -> Result<(), String>;
@@ -39,6 +39,11 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("copy-has-a-gap", stale_copies::copy_has_a_gap),
     ("write-above-a-gap-is-forgotten", stale_copies::write_above_a_gap_is_forgotten),
     ("journal-loses-its-end", stale_copies::journal_loses_its_end),
+    ("hosts-lock-ranges", locks::hosts_lock_ranges),
+    ("delegate-is-cut-off", locks::delegate_is_cut_off),
+    ("locks-order-data", locks::locks_order_data),
+    ("lock-outlasts-its-session", locks::lock_outlasts_its_session),
+    ("reader-keeps-a-removed-file", locks::reader_keeps_a_removed_file),
 ];
 
 /// Runs a scenario, with or without a mutant. A panic of the product is a failure like others.

@@ -224,6 +224,31 @@ fn a_host_with_a_token_works_in_its_subtree_and_is_refused_the_rest() {
 }
 
 #[test]
+fn a_node_reaches_only_the_trash_of_its_subtree_and_a_read_only_one_changes_none() {
+    let mut site = Site::new("rights-trash");
+    let all = site.mount("");
+    site.on("", &["set-attr", "/", "trash=1d"]).ok();
+    for name in ["a/sub/own", "b/secret"] {
+        fs::create_dir_all(all.join(name).parent().unwrap()).unwrap();
+        write_synced(&all.join(name), b"x");
+    }
+    ["a/sub", "b"].iter().for_each(|name| fs::remove_dir_all(all.join(name)).unwrap());
+    site.join("a", &["--role", "client", "--path", "/a"]);
+    site.join("reader", &["--role", "client", "--read-only"]);
+    let listed = site.on("a", &["trash", "list"]).ok().to_string();
+    assert!(listed.contains(" /sub/own") && listed.contains("2 files"), "{listed}");
+    site.on("a", &["trash", "restore", "/b/secret"]).refused(&["the trash has no"]);
+    assert!(site.on("reader", &["trash", "list"]).ok().contains("4 files"));
+    site.on("reader", &["trash", "restore", "/b"]).refused(&["read-only"]);
+    site.on("reader", &["trash", "empty"]).refused(&["read-only"]);
+    site.on("a", &["trash", "restore", "/sub"]).ok();
+    assert_eq!(read(&all.join("a/sub/own")), b"x");
+    fs::remove_file(all.join("a/sub/own")).unwrap();
+    assert!(site.on("a", &["trash", "empty"]).ok().contains("1 file,"));
+    assert!(site.on("", &["stat"]).ok().contains("Trash: 2 files"));
+}
+
+#[test]
 fn roles_are_given_by_tokens_changed_by_the_administrator_and_kept_by_new_keys() {
     let mut site = Site::new("rights-roles");
     let all = site.mount("");

@@ -282,7 +282,7 @@ fn who_opens_a_file_finds_the_end_that_another_host_gave_it() {
 #[test]
 fn a_file_is_one_hosts_until_it_is_revoked() {
     let c = small("revoke");
-    let second = Mount::new(&c, "second", &[]);
+    let second = Mount::new(&c, "second", &["-o", "open_wait=1"]);
     write_synced(&c.mnt("f"), &[1; 4096]);
     let open = |path: &Path| File::options().read(true).write(true).open(path);
     let put = |file: &File, byte: u8| file.write_all_at(&[byte; 4096], 0).and_then(|()| file.sync_all());
@@ -446,7 +446,9 @@ fn programs_of_all_hosts_lock_each_other_out() {
     assert!(a.try_lock_shared().is_ok() && b.try_lock_shared().is_ok() && is_busy(b.try_lock()));
     // Like the kernel, that took the weaker lock away first.
     assert!(b.try_lock_shared().is_ok());
-    let refused = OpenOptions::new().write(true).open(&here).expect_err("it is locked on the other host");
+    let third = Mount::new(&c, "third", &["-o", "open_wait=1"]);
+    let refused =
+        OpenOptions::new().write(true).open(third.file("lock")).expect_err("it is locked on other hosts");
     assert_eq!(refused.raw_os_error(), Some(nix::libc::EBUSY));
 }
 
@@ -474,7 +476,7 @@ fn a_file_that_is_not_written_to_any_more_can_be_read_on_all_hosts() {
 #[test]
 fn an_image_moves_to_another_host_while_it_is_in_use() {
     let c = small("moves");
-    let second = Mount::new(&c, "second", &[]);
+    let second = Mount::new(&c, "second", &["-o", "open_wait=1"]);
     let (here, there) = (c.mnt("disk"), second.file("disk"));
     write_synced(&here, &[1; 8192]);
     for flags in [0, nix::libc::O_DIRECT] {

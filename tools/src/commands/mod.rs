@@ -32,5 +32,6 @@ pub mod snapshot;
 pub mod stat;
 pub mod top;
 pub mod trace;
+pub mod trash;
 pub mod upgrade;
 pub mod vhost;

@@ -8,19 +8,31 @@ use serde::Serialize;
 use shards::output::{one_line, printable};
 use shards::plural;
 use std::time::Duration;
-use wire::mds_api::{ChunkCounts, ClusterStat, CsInfo, Event, Health, MdsRequest};
+use wire::mds_api::{ChunkCounts, ClusterStat, CsInfo, Event, Health, MdsRequest, TrashTotals};
 
 /// How often `get-event -f` looks for new events, and how long it waits after an error.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const TRY_AGAIN: Duration = Duration::from_secs(3);
 
 pub fn stat(context: &Context, conf: &Conf, xml: bool) -> Outcome {
-    let (s, health) = super::health::ask_with_stat(&mut context.link()?)?;
-    if context.json {
-        return crate::print_json(&s);
+    let mut link = context.link()?;
+    let (s, health) = super::health::ask_with_stat(&mut link)?;
+    let trash = super::trash::totals(&mut link);
+    match trash.map(|trash| WithTrash { stat: &s, trash }) {
+        Some(all) if context.json => return crate::print_json(&all),
+        None if context.json => return crate::print_json(&s),
+        Some(all) if xml => println!("{}", as_xml(&all)?),
+        None if xml => println!("{}", as_xml(&s)?),
+        _ => println!("{}", page_with(&s, &health, conf, trash)?),
     }
-    println!("{}", if xml { as_xml(&s)? } else { page(&s, &health, conf)? });
     Ok(())
+}
+
+#[derive(Serialize)]
+struct WithTrash<'a> {
+    #[serde(flatten)]
+    stat: &'a ClusterStat,
+    trash: TrashTotals,
 }
 
 pub fn ask(context: &Context) -> Outcome<Box<ClusterStat>> {
@@ -29,6 +41,10 @@ pub fn ask(context: &Context) -> Outcome<Box<ClusterStat>> {
 
 /// The output for people.
 pub fn page(s: &ClusterStat, health: &Health, conf: &Conf) -> Outcome<String> {
+    page_with(s, health, conf, None)
+}
+
+fn page_with(s: &ClusterStat, health: &Health, conf: &Conf, trash: Option<TrashTotals>) -> Outcome<String> {
     let hosts = !conf.numeric_addrs;
     let mds = sorted(tables::mds(&s.mds), conf.mds_sort.as_deref())?;
     let cs = sorted(tables::cs_at_once(&s.cs, hosts), conf.cs_sort.as_deref())?;
@@ -46,6 +62,7 @@ pub fn page(s: &ClusterStat, health: &Health, conf: &Conf) -> Outcome<String> {
         fs_line,
         io_line,
     ];
+    lines.extend(trash.map(|trash| format!("Trash: {}", super::trash::describe(trash))));
     let r = &s.repair;
     if r.waiting + r.copying + r.without_place > 0 {
         let left = r.seconds_left.map_or("-".into(), |s| format!("{s} s"));
@@ -87,7 +104,7 @@ fn sorted(mut grid: Grid, wish: Option<&str>) -> Result<Grid, String> {
 }
 
 /// The same names and values as with `--json`.
-fn as_xml(stat: &ClusterStat) -> Result<String, String> {
+fn as_xml(stat: &impl Serialize) -> Result<String, String> {
     let mut text = String::from("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n");
     let mut to =
         quick_xml::se::Serializer::with_root(&mut text, Some("pstorage_stat")).map_err(|e| e.to_string())?;

@@ -472,6 +472,11 @@ enum Command {
         /// The file.
         path: String,
     },
+    /// Lists, restores and deletes what was removed below directories with the attribute trash.
+    ///
+    /// Example: pstorage -c pcs1 set-attr /vm trash=7d, later pstorage -c pcs1 trash restore /vm/web1.raw
+    #[command(subcommand)]
+    Trash(crate::commands::trash::Action),
     /// A whole cluster on this machine, for evaluation.
     ///
     /// Example: pstorage local up /var/tmp/demo, then pstorage local down /var/tmp/demo
@@ -503,6 +508,7 @@ impl Command {
             | Command::SetRole(roles::SetRole { granted, .. }) => {
                 (&mut granted.paths, granted.path.iter_mut().collect())
             }
+            Command::Trash(action) => action.paths(),
             Command::Nbd(arguments) => (&mut arguments.paths, vec![&mut arguments.file]),
             _ => return Vec::new(),
         };
@@ -626,6 +632,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::Clone { from, to, .. } => clone::clone(context, &from, &to),
         Command::Snapshot(command) => crate::commands::snapshot::snapshot(context, command),
         Command::Revoke { recursive, path, .. } => revoke::revoke(context, &path, recursive),
+        Command::Trash(action) => crate::commands::trash::trash(context, action),
         Command::Local(Local::Up(shape)) => local::up(&shape),
         Command::Local(Local::Status { dir }) => local::status(&dir, context.json),
         Command::Local(Local::Down { dir }) => local::down(&dir),

@@ -9,6 +9,7 @@
 use super::Roles;
 use crate::mds_api::SnapshotRequest;
 use crate::mds_api::{LeaseMode, MdsRequest, RightsRequest};
+use crate::mds_api::{LockKind, LockRequest, TrashRequest};
 use crate::property::PropertyRequest;
 use crate::{ChunkId, ClientId, FileId, Kind};
 use smallvec::SmallVec;
@@ -135,6 +136,26 @@ impl MdsRequest {
                 SnapshotRequest::Create { file, source, .. } => Demand::writes(file).and(source),
                 SnapshotRequest::Rollback { client, file, to } => Demand::writes(file).and(to).by(client),
                 SnapshotRequest::Delete { client, file, .. } => Demand::writes(file).by(client),
+            },
+            R::Trash(request) => match &mut **request {
+                TrashRequest::Totals => Demand::of(STATUS),
+                TrashRequest::List { root, .. } => Demand::reads(root),
+                TrashRequest::Restore(entries) => {
+                    let files = entries.iter_mut().flat_map(|entry| [&mut entry.file, &mut entry.directory]).collect();
+                    Demand { writes: true, files, ..Demand::of(CLIENT) }
+                }
+                TrashRequest::Purge(files) => {
+                    Demand { writes: true, files: files.iter_mut().collect(), ..Demand::of(CLIENT) }
+                }
+            },
+            R::Locks(request) => match &mut **request {
+                LockRequest::Set { client, file, holding } => {
+                    let writes = holding.strongest() == Some(LockKind::Exclusive);
+                    Demand { writes, ..Demand::reads(file).by(client) }
+                }
+                LockRequest::Test { client, file, .. } => Demand::reads(file).by(client),
+                LockRequest::Drop { client, file } => Demand { released: vec![file], ..Demand::of(CLIENT).by(client) },
+                LockRequest::List { client, .. } => Demand::of(CLIENT).by(client),
             },
 
             R::Renew => Demand::of(Roles::ANY),

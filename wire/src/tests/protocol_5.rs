@@ -6,6 +6,8 @@ pub(super) fn samples() -> Vec<Sample> {
     let mut all = Vec::new();
     all.extend(super::properties::samples());
     all.extend(super::snapshots::samples());
+    all.extend(super::locks::samples());
+    all.extend(super::trash::samples());
     all.shrink_to_fit();
     all
 }

@@ -2,8 +2,7 @@
 //!
 //! Under a write lease no other host has the file open, so locks are decided here, among the programs of this host. If
 //! other hosts read the file too, the MDS is told the strongest lock of this host ([`MdsRequest::Share`]). Locks of
-//! ranges (fcntl) are left to the kernel: a lock for writing needs the file open for writing, which excludes
-//! writers on other hosts.
+//! ranges (fcntl) are independent of these, and of leases ([`crate::core::locks`]).
 //!
 //! Invariants:
 //! - the MDS knows of a lock at least as strong as those held here, unless the write lease excludes other hosts anyway;
@@ -13,6 +12,7 @@
 
 use super::File;
 use super::lease::ASK_AGAIN;
+use super::turns::WANTED_FOR;
 use crate::call::{Flocked, OpenFile};
 use crate::core::{ClientCore, Then};
 use crate::error::{ClientError, Result};
@@ -276,6 +276,7 @@ impl ClientCore {
         if let Some(then) = self.files.values_mut().find_map(|f| f.flocks.interrupt(waits)) {
             then(self, io, Ok(Flocked::Interrupted));
         }
+        self.interrupt_lock(io, waits);
     }
 
     /// Soon lets other hosts read a file that was written here, and is only open for reading now.
@@ -303,12 +304,34 @@ impl ClientCore {
         self.share(io, file, lock);
     }
 
-    /// Another host waits to write to a file: gives up the lease if the file is only looked at here, and not locked.
+    /// Another host waits to write to a file.
     pub(in crate::core) fn make_way(&mut self, io: &mut dyn Io, file: FileId) {
-        let unlocked = self.files.get_mut(&file).filter(|f| !f.flocks.is_held() && !f.flocks.has_waiters());
-        let Some(lease) = unlocked.and_then(|f| f.let_go(file, io.now())) else { return };
-        self.cache_closed(file);
-        self.end_leases(io, vec![lease]);
+        let Some(f) = self.files.get_mut(&file) else { return };
+        f.wanted_until = io.now().after(WANTED_FOR);
+        if f.kept_unused {
+            self.release_unused(io);
+        }
+        self.stop_leasing(io, file);
+    }
+
+    /// Gives up the lease if the file is only looked at here, and has no `flock`.
+    pub(super) fn stop_leasing(&mut self, io: &mut dyn Io, file: FileId) {
+        let may = |f: &File| {
+            let only_looks =
+                f.lookers > 0 && f.readers + f.writers == 0 && f.lease.is_some() && !f.is_looking();
+            only_looks && !f.flocks.is_held() && !f.flocks.has_waiters()
+        };
+        if !self.files.get(&file).is_some_and(may) {
+            return;
+        }
+        // If the file can't be kept, the writer still goes first.
+        let kept: Then<()> = Box::new(move |core, io, _| {
+            let unlocked = core.files.get_mut(&file).filter(|f| may(f));
+            let Some(lease) = unlocked.and_then(|f| f.let_go(file, io.now())) else { return };
+            core.cache_closed(file);
+            core.end_leases(io, vec![lease]);
+        });
+        self.keep(io, file, kept);
     }
 }
 

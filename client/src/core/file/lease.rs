@@ -10,14 +10,14 @@
 //! - nothing that began before a loss goes on under the next lease;
 //! - a file that is only looked at ([`LeaseMode::Look`]) has no lease while another host writes to it. What is known of
 //!   it, and what the kernel has read, is then valid for a second. Then the MDS is asked again, also for a lease. If it
-//!   does not answer, reads soon wait for it;
+//!   does not answer, reads soon wait for it. From feature level 4 on the MDS keeps such a file if it is removed;
 //! - a lease that nobody uses any more is given back a moment later, together with others, unless the file is opened
 //!   again. If it is closed again within that moment, the lease is given back at once: a program that keeps opening a
 //!   file must not keep other hosts from it.
 
 use super::{File, Pages};
 use crate::call::{Handle, OpenFile};
-use crate::config::{EXTEND_AFTER, TELL_TIMES_EVERY};
+use crate::config::{EXTEND_AFTER, TELL_FLUSHED_EVERY, TELL_TIMES_EVERY};
 use crate::core::mds::unexpected;
 use crate::core::{Alarm, ClientCore, Then};
 use crate::error::{ClientError, Result};
@@ -40,7 +40,7 @@ const MOST_SEEN: usize = 100_000;
 const MOST_UNUSED: usize = 64;
 /// How many lease timeouts it takes until the session of an absent client has certainly ended: one, two if the master
 /// changes meanwhile, and one more for the election.
-const HOLDER_TIMEOUTS: u32 = 3;
+pub(super) const HOLDER_TIMEOUTS: u32 = 3;
 
 impl ClientCore {
     /// The file if it is open and usable.
@@ -157,12 +157,36 @@ impl ClientCore {
                     core.after(io, ASK_AGAIN, again);
                 }
                 Ok(MdsReply::Opened { attr, lease, written_by, first }) => {
-                    if let Some(f) = core.files.get_mut(&file) {
-                        f.looked = asked;
+                    if !core.locks_survive(file, lease, written_by, reclaim != LeaseId(0)) {
+                        core.file_lost(io, file, "another host could write to it when its locks had ended");
+                        return core.after(io, ASK_AGAIN, again);
                     }
                     let got_lease = mode == LeaseMode::Look && lease != LeaseId(0);
                     let mode = if got_lease { LeaseMode::Read } else { mode };
-                    core.lease_granted(io, file, mode, (lease, first), attr, written_by);
+                    let granted: Then<()> = Box::new(move |core, io, kept| match kept {
+                        Err(why) if why.status() == Some(Status::NotFound) => {
+                            core.lease_refused(io, file, mode, why);
+                        }
+                        _ if core.files.get(&file).is_some_and(File::is_ending) => {
+                            core.after(io, ASK_AGAIN, again);
+                        }
+                        _ => {
+                            if let Some(f) = core.files.get_mut(&file) {
+                                f.looked = asked;
+                            }
+                            core.lease_granted(io, file, mode, (lease, first), attr, written_by);
+                        }
+                    });
+                    match lease {
+                        LeaseId(0) => core.keep(io, file, granted),
+                        _ => granted(core, io, Ok(())),
+                    }
+                }
+                Err(e)
+                    if (mode, reclaim) == (LeaseMode::Write, LeaseId(0))
+                        && matches!(e.status(), Some(Status::FileBusy | Status::HolderAway)) =>
+                {
+                    core.wait_for_turn(io, file, e);
                 }
                 // Another host has just begun to write.
                 Err(e) if mode == LeaseMode::Look && e.status() == Some(Status::FileBusy) => {
@@ -206,7 +230,7 @@ impl ClientCore {
             let leases = vec![ReleasedLease::unchanged(file, lease)];
             return self.mds_call(io, MdsRequest::Release { client, leases }, Box::new(|_, _, _| ()));
         };
-        f.asking = false;
+        (f.asking, f.wanted_until) = (false, Timestamp(0));
         let has_looked = f.is_looking();
         let fresh = f.lease.is_none() || f.lost.is_some() || has_looked;
         if fresh {
@@ -247,10 +271,11 @@ impl ClientCore {
         self.end_settling(io, file);
         self.serve_opening(io, file);
         self.flocks_forgotten(io, file);
+        self.settle_locks(io, file);
         self.maybe_release(io, file);
     }
 
-    fn lease_refused(&mut self, io: &mut dyn Io, file: FileId, mode: LeaseMode, why: ClientError) {
+    pub(super) fn lease_refused(&mut self, io: &mut dyn Io, file: FileId, mode: LeaseMode, why: ClientError) {
         let Some(f) = self.files.get_mut(&file) else { return };
         f.asking = false;
         // Programs get only EBUSY, without the name of the host that has the file.
@@ -334,11 +359,15 @@ impl ClientCore {
             f.pages = Pages::Good;
         }
         if f.is_open() {
+            if f.is_wanted(io.now()) {
+                self.stop_leasing(io, file);
+            }
             self.share_soon(io, file);
             return then(self, io, Ok(()));
         }
         f.recall_lanes();
         f.on_closed.push(then);
+        self.locks_closed(io, file);
         self.maybe_release(io, file);
     }
 
@@ -387,7 +416,7 @@ impl ClientCore {
             return self.enter_if_due(io, directory);
         }
         // Closing a file waits until its size is recorded.
-        if f.unrecorded() || f.kept_unused || self.stopping.is_some() {
+        if f.unrecorded() || f.kept_unused || f.is_wanted(io.now()) || self.stopping.is_some() {
             return self.release(io, &[file]);
         }
         f.kept_unused = true;
@@ -498,6 +527,7 @@ impl ClientCore {
             then(self, io, Err(why.clone()));
         }
         self.flocks_in_vain(io, file, why);
+        self.locks_in_vain(io, file, why);
         if self.files.get(&file).is_some_and(|f| f.lease.is_none()) {
             self.end_settling(io, file); // Its changes now wait for the lease, and no longer than other requests.
         }
@@ -512,13 +542,17 @@ impl ClientCore {
         let has_grown = |f: &File| {
             f.syncs.is_empty() && f.unrecorded_since.is_some_and(|since| now.since(since) >= EXTEND_AFTER)
         };
+        let has_new_time = |f: &File| {
+            let is_flushed = f.is_time_flushed && now.since(f.told_time) >= TELL_FLUSHED_EVERY;
+            f.mtime_unrecorded && f.syncs.is_empty() && (tells_times || is_flushed)
+        };
         let due = |f: &File| {
             !f.recording
                 && !f.releasing
                 && f.enters.is_none()
                 && f.lease.is_some()
                 && f.lost.is_none()
-                && (has_grown(f) || tells_times && f.mtime_unrecorded)
+                && (has_grown(f) || has_new_time(f))
         };
         let is_old = |f: &File| {
             let may_ask = !f.asking && now.since(f.looked) >= LOOK_AGAIN;
@@ -531,8 +565,10 @@ impl ClientCore {
             match is_looking {
                 true => self.look_again(io, file, now),
                 false => {
+                    let timed = self.files.get_mut(&file).filter(|f| has_new_time(f));
+                    let tells_time = timed.map(|f| (f.is_time_flushed, f.told_time) = (false, now)).is_some();
                     let synced: Then<()> = Box::new(move |core, io, _| {
-                        if tells_times && core.files.get(&file).is_some_and(|f| f.mtime_unrecorded) {
+                        if tells_time && core.files.get(&file).is_some_and(|f| f.mtime_unrecorded) {
                             core.start_record(io, file, 0); // Not by `sync`: no `fsync` waits for this.
                         }
                     });
@@ -581,7 +617,7 @@ impl ClientCore {
 
     /// Tells the MDS when nothing is in progress under a revoked lease any more: then others may have the file. Without
     /// this the MDS waits until this client can't take the lease for valid any more.
-    fn tell_stopped(&mut self, io: &mut dyn Io, file: FileId, lease: LeaseId) {
+    pub(in crate::core) fn tell_stopped(&mut self, io: &mut dyn Io, file: FileId, lease: LeaseId) {
         let lanes_write = self.files.get(&file).is_some_and(|f| f.lending.is_draining());
         if lanes_write || self.parts.values().any(|p| p.file == file && p.lease == lease) {
             return self.after(io, ASK_AGAIN, Box::new(move |core, io| core.tell_stopped(io, file, lease)));
@@ -621,10 +657,12 @@ impl ClientCore {
         }
         self.end_settling(io, file);
         self.flocks_lost(io, file, &lost);
+        self.locks_lost(io, file, &lost);
         self.maybe_release(io, file);
     }
 
     pub(in crate::core) fn leases_lost_with_session(&mut self) {
+        self.locks_lost_with_session();
         for f in self.files.values_mut() {
             if let Some((lease, _)) = f.set_lease(None)
                 && !f.asking

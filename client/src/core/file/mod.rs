@@ -10,6 +10,7 @@
 //! | [`locks`] | order between overlapping changes |
 //! | [`lending`] | whether lanes may use the file by themselves |
 //! | [`flocks`] | locks of programs (flock), among all hosts |
+//! | [`turns`] | hosts take turns to write |
 //! | [`quiesce`] | pausing changes while the file is cloned |
 
 pub(super) mod flocks;
@@ -20,6 +21,7 @@ pub(super) mod lending;
 pub(super) mod locks;
 pub(super) mod quiesce;
 pub(super) mod size;
+pub(super) mod turns;
 pub(super) mod writeback;
 
 use self::flocks::Flocks;
@@ -86,6 +88,10 @@ pub(super) struct File {
     committed_size: u64,
     pub growth: Growth<Then<()>>,
     pub mtime_unrecorded: bool,
+    /// A program has flushed writes whose time the MDS does not know.
+    pub is_time_flushed: bool,
+    /// When the MDS was last told the time for its own sake.
+    pub told_time: Timestamp,
     pub recording: bool,
     /// Callers that wait until the MDS knows a size, with this size.
     pub after_record: Vec<(u64, Then<()>)>,
@@ -102,6 +108,8 @@ pub(super) struct File {
     pub flocks: Flocks<Then<Flocked>>,
     /// An alarm is set to let other hosts read it ([`self::flocks`]).
     pub shares_soon: bool,
+    /// Until then another host is taken to wait for the write lease.
+    pub wanted_until: Timestamp,
     /// Requests of programs under way.
     pub active: u32,
     /// Ids of the changes under way, the oldest first; `sync` waits for them if programs may not wait for some.

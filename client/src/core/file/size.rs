@@ -118,6 +118,10 @@ impl ClientCore {
         // Direct writes are answered when they are durable. During a flush the kernel begins no others, so it must not
         // wait for one that may take hours, as its chunk has too few replicas.
         let waits = self.has_written_behind(file) || self.has_orphans(file);
+        // No flush waits for the time: that of a virtual machine must not depend on the metadata servers.
+        if let Some(f) = self.files.get_mut(&file) {
+            f.is_time_flushed |= f.mtime_unrecorded;
+        }
         self.sync_changes(io, file, waits, then);
     }
 
@@ -263,7 +267,8 @@ impl ClientCore {
                 let Some(f) = core.files.get_mut(&file) else { return };
                 f.recording = false;
                 if reply.is_ok() && f.mtime_ns == mtime_ns {
-                    f.mtime_unrecorded = false;
+                    f.attr.ctime_ns = f.current_attr().ctime_ns; // As at the MDS.
+                    (f.mtime_unrecorded, f.is_time_flushed) = (false, false);
                 }
                 let stale = reply
                     .as_ref()

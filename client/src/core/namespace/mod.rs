@@ -70,14 +70,14 @@ pub(super) struct NewName {
 }
 
 impl ClientCore {
-    /// Attributes of the MDS, updated with what this client knows of an open file.
+    /// Attributes of the MDS, updated with what this client knows of an open file, or of a directory that it changes.
     fn overlay(&mut self, attr: FileAttr) -> FileAttr {
         match self.files.get_mut(&attr.file) {
             Some(f) => {
                 f.refresh_attr(attr);
                 f.current_attr()
             }
-            None => attr,
+            None => self.recent.newest(attr),
         }
     }
 
@@ -106,7 +106,8 @@ impl ClientCore {
         match self.ahead.look(parent, &name, now) {
             // A link is followed without a further request that could find it outdated.
             Look::Known(attr) if !self.files.contains_key(&attr.file) && attr.kind != FileKind::Symlink => {
-                then(self, io, Ok(*attr))
+                let attr = self.recent.newest(*attr);
+                then(self, io, Ok(attr))
             }
             Look::After(before, limit) => self.look_ahead(io, parent, name, before, limit, then),
             Look::Known(_) | Look::Alone => self.attr_call(io, request, then),

@@ -117,6 +117,13 @@ impl Recent {
         }
     }
 
+    /// The attributes, or those of the same directory after later changes by this client. The MDS may not know of these
+    /// yet, and the times would move when it learns of them.
+    pub fn newest(&self, attr: FileAttr) -> FileAttr {
+        let known = self.directories.get(&attr.file).map(Directory::current_attr);
+        known.filter(|known| known.ctime_ns > attr.ctime_ns).unwrap_or(attr)
+    }
+
     fn is_bare(&self, file: FileId, now: Timestamp) -> bool {
         self.bare.get(&file).is_some_and(|(since, _)| now.since(*since) < BARE_LIFE)
     }

@@ -327,6 +327,7 @@ impl Bench {
 /// The requests of each role besides the administrator. All others are denied to them.
 const OF_READER: &str = "properties open_session keep_alive close_session lookup get_attr read_dir read_link get_xattr list_xattr \
     release map refresh stat_fs resolve resolve_from file_chunks revoke_stat share renew unreachable \
+    locks trash \
     snapshot";
 const OF_WRITER: &str = "set_attr create unlink rename set_xattr remove_xattr open extend allocate set_policy revoke \
     clone settle end_away delegate enter set_policy_below";
@@ -521,6 +522,29 @@ fn permits_and_leases_end_when_a_file_leaves_the_subtree() {
         let refresh = MdsRequest::Refresh { chunk, epoch: Epoch(0), unreachable: Vec::new() };
         let found = [b.status(line, MdsRequest::GetAttr { file }), b.status(line, refresh)];
         assert_eq!(found, if is_seen { [Status::Ok; 2] } else { [Status::NotFound, Status::UnknownChunk] });
+    }
+}
+
+#[test]
+fn a_node_keeps_a_removed_file_without_a_lease_unless_it_has_left_the_subtree() {
+    let mut b = Bench::new();
+    let [own, other] = ["own", "other"].map(|name| b.mkdir(ROOT, name));
+    let key = b.node(client_of(own, true));
+    let Client { line, id: client } = b.client(&key);
+    for (name, parent, expected) in [("stays", own, Status::Ok), ("moves", other, Status::NotFound)] {
+        let mut make = create(NOBODY, own, name, FileKind::File);
+        if let MdsRequest::Create { open, .. } = &mut make {
+            *open = false;
+        }
+        let file = b.file(b.admin, make);
+        let set = |holding| MdsRequest::Locks(Box::new(LockRequest::Set { client, file, holding }));
+        assert_eq!(b.status(line, set(Holding::Delegation(LockKind::Exclusive))), Status::ReadOnly);
+        assert_eq!(b.status(line, set(Holding::Locks(Vec::new()))), Status::Ok);
+        let unlink = MdsRequest::Unlink { client: NOBODY, parent, name: name.into(), directory: false };
+        for request in [rename(NOBODY, (own, name), (parent, name)), unlink] {
+            assert_eq!(b.status(b.admin, request), Status::Ok);
+        }
+        assert_eq!(b.status(line, MdsRequest::GetAttr { file }), expected, "{name}");
     }
 }
 

@@ -159,6 +159,8 @@ fn ops() -> Vec<Op> {
     ops.extend(super::frozen::golden_ops());
     ops.extend(rights_ops().into_iter().map(|op| Op::Rights(Box::new(op))));
     ops.push(Op::SetProperty(Box::new(SetProperty { file, name: name(), value: Some(value()), recursive: true })));
+    ops.extend(super::locks::samples());
+    ops.extend(super::trash::samples());
     ops
 }
 
@@ -248,6 +250,8 @@ fn every_log_entry_has_its_golden_bytes() {
         | SetPolicyBelow | Rights
         | SetProperty
         | Frozen
+        | Locks
+        | Trash
         );
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
@@ -402,6 +406,8 @@ fn state_at_level_4() -> State {
     state.raise_level(9, FeatureLevel::L4, wire::ClusterId([5; 16]), &mut Vec::new());
     state.put_property(FileId(6), "a name", Some("a value"));
     state.data.frozen = crate::state::frozen::Frozen::sample();
+    super::locks::add_records(&mut state);
+    super::trash::add_records(&mut state);
     state
 }
 
@@ -417,6 +423,8 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Maintenance | Recoveries | ChangedFiles | Rights
         | Properties
         | Frozen
+        | Holders
+        | Trash
         );
     let mut samples: Vec<_> = written.into_iter().zip(names).map(|((level, bytes), name)| (level, name, bytes)).collect();
     // A record's level is the lowest at which it is written.

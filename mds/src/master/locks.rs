@@ -1,0 +1,53 @@
+//! Requests about locks on ranges of bytes: recalls the delegations that are in their way, and keeps refusals out of
+//! the log, since a host that waits for a lock repeats its request often.
+
+use super::Master;
+use super::waiting::{Patience, Request};
+use crate::server::{Asker, Context};
+use crate::state::{Command, Obstacle};
+use std::time::Duration;
+use wire::mds_api::{ClientNote, Holding, LockRequest, MdsRequest};
+
+/// How long a request waits for recalled delegations. Then its sender is told to ask again.
+const RECALL_WITHIN: Duration = Duration::from_millis(200);
+
+impl Master {
+    pub(super) fn on_lock_request(
+        &mut self,
+        asker: Asker,
+        mut request: Box<LockRequest>,
+        patience: Patience,
+        cx: &mut Context<'_>,
+    ) {
+        let client = *request.client();
+        self.sessions.heard(client, asker.conn, cx.now());
+        let wanted = match &*request {
+            LockRequest::Set { file, holding: Holding::Locks(locks), .. } => Some((*file, &locks[..])),
+            LockRequest::Test { file, lock, .. } => Some((*file, std::slice::from_ref(lock))),
+            _ => None,
+        };
+        if let Some((file, wanted)) = wanted.filter(|_| !patience.is_over(cx.now()))
+            && let Some(Obstacle::Delegations(holders)) = cx.state.obstacle(client, file, wanted)
+        {
+            for holder in holders {
+                self.sessions.tell(holder, &ClientNote::RecallLocks { file }, cx);
+            }
+            let request = MdsRequest::Locks(request);
+            return self.waiting.park(asker, request, patience, RECALL_WITHIN, Some(file), cx);
+        }
+        if let LockRequest::Set { file, holding, .. } = &*request {
+            if cx.refuses(asker, cx.state.may_hold(client, *file, holding)) {
+                return;
+            }
+            // A host that has locks already must be able to give them up.
+            if self.quorum.disks_are_full(cx) && !cx.state.has_holding(client, *file) {
+                return self.refuse_as_full(asker, cx);
+            }
+        }
+        let request = MdsRequest::Locks(request);
+        match Command::from_request(asker.head.request, cx.wall_ms(), &request) {
+            Some(command) => self.mutate(asker, &command, cx),
+            None => self.read(asker, Request::Mds(request), patience, cx),
+        }
+    }
+}

@@ -1,0 +1,389 @@
+//! `trash`: lists, restores and deletes what was removed below directories with the attribute `trash`.
+
+use crate::mds_link::MdsLink;
+use crate::{Context, Outcome, Paths, tables, unexpected_answer};
+use serde_json::{Value, json};
+use shards::{input, plural};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal;
+use std::time::{SystemTime, UNIX_EPOCH};
+use wire::mds_api::{
+    FileKind, LOST_DIRECTORY, MAX_TRASH_BATCH, MdsReply, MdsRequest, Restored, TrashEntry, TrashRequest,
+    TrashTotals, lies_below,
+};
+use wire::{FeatureLevel, FileId, ROOT};
+
+#[derive(clap::Subcommand)]
+pub enum Action {
+    /// Lists what was removed at a path or below it.
+    ///
+    /// Example: pstorage -c pcs1 trash list /vm --since 2h
+    List {
+        #[command(flatten)]
+        paths: Paths,
+        /// A file or directory, which need not exist any more.
+        path: Option<String>,
+        /// Only what was removed within this time.
+        #[arg(long, value_name = "DURATION", value_parser = input::seconds(0..=u64::MAX / 1000))]
+        since: Option<u64>,
+    },
+    /// Brings back a file, or a directory with all that was removed from it. Never replaces anything.
+    ///
+    /// Example: pstorage -c pcs1 trash restore /vm/web1.raw
+    Restore {
+        #[command(flatten)]
+        paths: Paths,
+        /// Where it was. If that is a directory that exists, what is missing in it comes back.
+        path: String,
+        /// Restore it under this path.
+        #[arg(long, value_name = "PATH")]
+        to: Option<String>,
+        /// This version, by its ID in the list, in place of the last one.
+        #[arg(long)]
+        id: Option<u64>,
+        /// Only what was removed within this time.
+        #[arg(long, value_name = "DURATION", value_parser = input::seconds(0..=u64::MAX / 1000))]
+        since: Option<u64>,
+    },
+    /// Deletes what was removed at a path or below it, for good.
+    ///
+    /// Example: pstorage -c pcs1 trash empty /vm --older-than 1d
+    Empty {
+        #[command(flatten)]
+        paths: Paths,
+        /// A file or directory, which need not exist any more.
+        path: Option<String>,
+        /// Only what was removed at least this long ago.
+        #[arg(long, value_name = "DURATION", value_parser = input::seconds(0..=u64::MAX / 1000))]
+        older_than: Option<u64>,
+        /// Don't ask.
+        #[arg(short = 'y', long)]
+        yes: bool,
+    },
+}
+
+impl Action {
+    /// The names that may be paths on a mount.
+    pub fn paths(&mut self) -> (&mut Paths, Vec<&mut String>) {
+        match self {
+            Action::List { paths, path, .. } | Action::Empty { paths, path, .. } => {
+                (paths, path.iter_mut().collect())
+            }
+            Action::Restore { paths, path, to, .. } => (paths, std::iter::once(path).chain(to).collect()),
+        }
+    }
+}
+
+pub fn trash(context: &Context, action: Action) -> Outcome {
+    let mut link = context.link()?;
+    match action {
+        Action::List { path, since, .. } => {
+            let top = plain(&path.unwrap_or_default())?;
+            let from_ms = since.map_or(0, ago_ms);
+            let mut entries = entries_around(&mut link, &top)?;
+            entries.retain(|entry| lies_below(&entry.path, &top) && entry.removed_ms >= from_ms);
+            let TrashTotals { files, used_bytes } = totals_of(&entries);
+            let listed: Vec<Value> = entries.iter().map(facts).collect();
+            context.tell(
+                json!({ "entries": listed, "files": files, "used_bytes": used_bytes }),
+                &table(&entries),
+            )
+        }
+        Action::Restore { path, to, id, since, .. } => {
+            let to = to.as_deref().map(plain).transpose()?;
+            restore(context, &mut link, &plain(&path)?, to, id.map(FileId), since.map_or(0, ago_ms))
+        }
+        Action::Empty { path, older_than, yes, .. } => empty(
+            context,
+            &mut link,
+            &plain(&path.unwrap_or_default())?,
+            older_than.map_or(u64::MAX, ago_ms),
+            yes,
+        ),
+    }
+}
+
+/// For `stat`: what the trash holds, unless that is nothing.
+pub fn totals(link: &mut MdsLink) -> Option<TrashTotals> {
+    if link.stamp().level < FeatureLevel::L4 {
+        return None;
+    }
+    match ask(link, TrashRequest::Totals) {
+        Ok(MdsReply::Trash(page)) => Some(page.totals).filter(|totals| totals.files > 0),
+        _ => None,
+    }
+}
+
+pub fn describe(totals: TrashTotals) -> String {
+    format!("{}, {}", plural(totals.files, "file"), tables::human(totals.used_bytes))
+}
+
+fn ask(link: &mut MdsLink, request: TrashRequest) -> Outcome<MdsReply> {
+    link.ask(&MdsRequest::Trash(Box::new(request)))
+}
+
+fn ago_ms(seconds: u64) -> u64 {
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
+    now_ms.saturating_sub(seconds * 1000)
+}
+
+/// `/a/b`, and empty for the root.
+fn plain(path: &str) -> Outcome<String> {
+    let names = path.split('/').filter(|name| !matches!(*name, "" | "."));
+    match names.clone().any(|name| name == "..") {
+        true => Err(format!("{path}: give the path without '..'")),
+        false => Ok(names.flat_map(|name| ["/", name]).collect()),
+    }
+}
+
+fn shown(path: &str) -> String {
+    if path.is_empty() { "/".into() } else { path.replace(char::is_control, "?") }
+}
+
+/// The entries below a path and on the way to it, by their paths, and the oldest of one path first.
+fn entries_around(link: &mut MdsLink, path: &str) -> Outcome<Vec<TrashEntry>> {
+    let (mut entries, mut next) = (Vec::new(), Some(FileId(0)));
+    while let Some(after) = next {
+        let MdsReply::Trash(page) = ask(link, TrashRequest::List { root: ROOT, path: path.into(), after })?
+        else {
+            return unexpected_answer();
+        };
+        entries.extend(page.entries);
+        next = page.next;
+    }
+    entries.sort_by(|a, b| (&a.path, a.removed_ms, a.file).cmp(&(&b.path, b.removed_ms, b.file)));
+    Ok(entries)
+}
+
+fn totals_of(entries: &[TrashEntry]) -> TrashTotals {
+    TrashTotals {
+        files: entries.len() as u64,
+        used_bytes: entries.iter().map(|entry| entry.used_bytes).sum(),
+    }
+}
+
+fn facts(entry: &TrashEntry) -> Value {
+    let kind = match entry.kind {
+        FileKind::File => "file",
+        FileKind::Directory => "directory",
+        FileKind::Symlink => "symlink",
+        FileKind::Special(_) => "special",
+    };
+    json!({
+        "id": entry.file.0, "path": entry.path, "kind": kind, "size_bytes": entry.size_bytes,
+        "used_bytes": entry.used_bytes, "removed_ms": entry.removed_ms, "expires_ms": entry.expires_ms,
+    })
+}
+
+fn table(entries: &[TrashEntry]) -> String {
+    if entries.is_empty() {
+        return "The trash has nothing there.".into();
+    }
+    let (mut table, now_ms) = (tables::table(&["ID", "REMOVED", "EXPIRES_IN", "SIZE", "PATH"]), ago_ms(0));
+    for entry in entries {
+        let (size, slash) = match entry.kind {
+            FileKind::Directory => ("-".into(), "/"),
+            _ => (tables::human(entry.size_bytes), ""),
+        };
+        let left = tables::duration(entry.expires_ms.saturating_sub(now_ms) / 1000);
+        table.add_row([
+            entry.file.0.to_string(),
+            tables::time(entry.removed_ms),
+            left,
+            size,
+            shown(&entry.path) + slash,
+        ]);
+    }
+    format!("{table}\n{}", describe(totals_of(entries)))
+}
+
+fn empty(context: &Context, link: &mut MdsLink, top: &str, until_ms: u64, yes: bool) -> Outcome {
+    let mut entries = entries_around(link, top)?;
+    // What was in a directory comes before it. The directory stays as long as any of that.
+    entries.reverse();
+    let mut needed = BTreeSet::new();
+    entries.retain(|entry| {
+        let goes =
+            lies_below(&entry.path, top) && entry.removed_ms <= until_ms && !needed.contains(&entry.file);
+        if !goes {
+            needed.insert(entry.directory);
+        }
+        goes
+    });
+    let totals = totals_of(&entries);
+    if !entries.is_empty() && !yes && std::io::stdin().is_terminal() {
+        eprintln!("Delete {} from the trash of {} for good? yes or no: ", describe(totals), shown(top));
+        let mut answer = String::new();
+        std::io::stdin().read_line(&mut answer).map_err(|error| format!("reading the answer: {error}"))?;
+        if !matches!(&*input::keyword(&answer), "yes" | "y") {
+            return Err("nothing was changed".into());
+        }
+    }
+    for batch in entries.chunks(MAX_TRASH_BATCH) {
+        ask(link, TrashRequest::Purge(batch.iter().map(|entry| entry.file).collect()))?;
+    }
+    context.tell(json!(totals), &format!("Deleted from the trash: {}.", describe(totals)))
+}
+
+fn restore(
+    context: &Context,
+    link: &mut MdsLink,
+    path: &str,
+    to: Option<String>,
+    id: Option<FileId>,
+    from_ms: u64,
+) -> Outcome {
+    let entries = entries_around(link, path)?;
+    let mut plan = Plan::new(link, &entries, from_ms);
+    let is_meant = |entry: &&TrashEntry| {
+        entry.path == path && id.map_or(entry.removed_ms >= from_ms, |id| entry.file == id)
+    };
+    let chosen = entries.iter().rfind(is_meant);
+    // What is missing in directories that exist comes first: it was removed after any earlier directory of their paths.
+    if to.is_none() && id.is_none() {
+        let below = entries.iter().rev().filter(|entry| entry.path != path && lies_below(&entry.path, path));
+        for entry in
+            below.filter(|entry| entry.removed_ms >= from_ms && !entry.path.starts_with(LOST_DIRECTORY))
+        {
+            if !plan.by_id.contains_key(&entry.directory) {
+                plan.add_tree(entry, entry.directory, name_of(&entry.path))?;
+            }
+        }
+    }
+    match chosen {
+        Some(entry) => {
+            let target = to.as_deref().unwrap_or(path);
+            let directory = match to.as_deref().map(|to| to.rsplit_once('/')) {
+                Some(None) => return Err("--to needs the new path with its last name".into()),
+                Some(Some((above, _))) => plan.link.resolve(&format!("{above}/"))?.file,
+                None if path.starts_with(LOST_DIRECTORY) => return Err(format!("{}: use --to", shown(path))),
+                None => plan.add_way_to(entry)?,
+            };
+            if !plan.add_tree(entry, directory, name_of(target))? && plan.restored.is_empty() {
+                return Err(format!("{} exists: restore it under another path with --to", shown(target)));
+            }
+        }
+        None if plan.restored.is_empty() && plan.skipped.is_empty() => {
+            let with_id = id.map_or(String::new(), |id| format!(" with the ID {id}"));
+            return Err(format!("the trash has no {}{with_id}: 'trash list' shows what it has", shown(path)));
+        }
+        None => {}
+    }
+    let Plan { link, restored, skipped, .. } = plan;
+    for (number, batch) in restored.chunks(MAX_TRASH_BATCH).enumerate() {
+        ask(link, TrashRequest::Restore(batch.to_vec())).map_err(|why| {
+            match number == 0 && batch.len() == 1 {
+                true => why,
+                false => format!("{why}. Some files may be back: run the command again for the others"),
+            }
+        })?;
+    }
+    let target = to.as_deref().unwrap_or(path);
+    let mut text = format!("Restored {} at {}.", plural(restored.len() as u64, "file"), shown(target));
+    if !skipped.is_empty() {
+        text += &format!(
+            " Left in the trash, as their names are taken: {}.",
+            plural(skipped.len() as u64, "file")
+        );
+    }
+    let skipped: Vec<Value> = skipped.into_iter().map(facts).collect();
+    let target = if target.is_empty() { "/" } else { target };
+    context.tell(json!({ "path": target, "restored": restored.len(), "skipped": skipped }), &text)
+}
+
+fn name_of(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
+}
+
+/// The names of a directory, and for those of directories, their ids.
+type Names = BTreeMap<String, Option<FileId>>;
+
+/// Decides what gets which name. Of several entries for one name the last removed one wins, and a directory whose name
+/// another directory has is merged into that.
+struct Plan<'a> {
+    link: &'a mut MdsLink,
+    by_id: BTreeMap<FileId, &'a TrashEntry>,
+    /// What was removed from each directory since the time that was asked for, the last of a name first.
+    by_directory: BTreeMap<FileId, Vec<&'a TrashEntry>>,
+    /// As they will be.
+    names: BTreeMap<FileId, Names>,
+    /// Directories come before what they hold.
+    restored: Vec<Restored>,
+    skipped: Vec<&'a TrashEntry>,
+}
+
+impl<'a> Plan<'a> {
+    fn new(link: &'a mut MdsLink, entries: &'a [TrashEntry], from_ms: u64) -> Plan<'a> {
+        let mut by_directory: BTreeMap<FileId, Vec<&TrashEntry>> = BTreeMap::new();
+        for entry in entries.iter().rev().filter(|entry| entry.removed_ms >= from_ms) {
+            by_directory.entry(entry.directory).or_default().push(entry);
+        }
+        let by_id = entries.iter().map(|entry| (entry.file, entry)).collect();
+        Plan { link, by_id, by_directory, names: BTreeMap::new(), restored: Vec::new(), skipped: Vec::new() }
+    }
+
+    fn names_in(&mut self, directory: FileId) -> Outcome<&mut Names> {
+        let is_known = self.names.contains_key(&directory) || self.by_id.contains_key(&directory);
+        let names = self.names.entry(directory).or_default();
+        let mut next = (!is_known).then(String::new);
+        while let Some(after) = next {
+            let request = MdsRequest::ReadDir { directory, after, limit: 1000 };
+            let MdsReply::Entries { entries, more } = self.link.ask(&request)? else {
+                return unexpected_answer();
+            };
+            next = entries.last().filter(|_| more).map(|last| last.name.clone());
+            names.extend(
+                entries
+                    .into_iter()
+                    .map(|e| (e.name, (e.attr.kind == FileKind::Directory).then_some(e.attr.file))),
+            );
+        }
+        Ok(names)
+    }
+
+    /// Gives one entry a name. Returns what stands for it from then on, unless the name is taken.
+    fn add(&mut self, entry: &'a TrashEntry, directory: FileId, name: &str) -> Outcome<Option<FileId>> {
+        let (file, is_directory) = (entry.file, entry.kind == FileKind::Directory);
+        let names = self.names_in(directory)?;
+        if let Some(there) = names.get(name) {
+            return Ok(there.filter(|_| is_directory));
+        }
+        names.insert(name.into(), is_directory.then_some(file));
+        self.restored.push(Restored { file, directory, name: name.into() });
+        Ok(Some(file))
+    }
+
+    /// The same with all that was removed from it. False if its own name is taken.
+    fn add_tree(&mut self, top: &'a TrashEntry, directory: FileId, name: &str) -> Outcome<bool> {
+        let mut left = vec![(top, directory, name)];
+        while let Some((entry, directory, name)) = left.pop() {
+            match self.add(entry, directory, name)? {
+                // Not into a later directory of the same path that this plan restores: that one never had these files.
+                Some(place) if place == entry.file || !self.by_id.contains_key(&place) => {
+                    let below = self.by_directory.get(&entry.file).into_iter().flatten().rev();
+                    left.extend(below.map(|below| (*below, place, name_of(&below.path))));
+                }
+                _ => {
+                    self.skipped.push(entry);
+                    if entry.file == top.file {
+                        return Ok(false);
+                    }
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Restores the removed directories above an entry, empty. Returns the one that it belongs into.
+    fn add_way_to(&mut self, entry: &'a TrashEntry) -> Outcome<FileId> {
+        let way: Vec<&TrashEntry> =
+            std::iter::successors(Some(entry), |below| self.by_id.get(&below.directory).copied()).collect();
+        let mut directory = way[way.len() - 1].directory;
+        for above in way.into_iter().skip(1).rev() {
+            let taken =
+                || format!("{} is a file by now: restore to another path with --to", shown(&above.path));
+            directory = self.add(above, directory, name_of(&above.path))?.ok_or_else(taken)?;
+        }
+        Ok(directory)
+    }
+}
