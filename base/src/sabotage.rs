@@ -123,6 +123,8 @@ pub enum Sabotage {
     ReclaimLocksAnyway,
     /// A client that reads a file without a lease does not keep it from being deleted.
     DropFilesOfReaders,
+    /// A lane takes nothing from the token buckets of a limited file.
+    LaneIgnoresLimits,
 }
 
 impl Sabotage {

@@ -56,6 +56,7 @@ impl ClientError {
 fn status_errno(status: Status) -> i32 {
     match status {
         Status::NoSpace | Status::TooFewServers => libc::ENOSPC,
+        Status::QuotaExceeded => libc::EDQUOT,
         Status::NotFound => libc::ENOENT,
         Status::Exists => libc::EEXIST,
         Status::NotDirectory => libc::ENOTDIR,

@@ -7,6 +7,7 @@
 //! | `peers` | connections to other shards |
 //! | `relay` | requests of clients that can't reach another shard |
 //! | `access`, `permits` | the rights of peers, and the chunks that confined clients may use |
+//! | `fairness` | the shares of clients that compete |
 //! | `scrubbing` | the scrub, and its comparison of replicas |
 //! | `stamp`, `level` | the feature level and identity of the cluster: learning them, and passing the level on |
 //!
@@ -17,6 +18,7 @@
 //!   master until it is answered.
 
 mod access;
+mod fairness;
 mod ledger;
 mod level;
 mod peers;
@@ -257,6 +259,7 @@ pub struct CsShard {
     early: Option<Vec<(ConnId, Frame)>>,
     rules: Rules,
     access: access::Access,
+    fairness: fairness::Fairness,
     links: SortedMap<SocketAddr, Link>,
     link_of: ByNumber<ConnId, SocketAddr>,
     relays: relay::Relays,
@@ -301,6 +304,7 @@ impl CsShard {
             accepted: ByNumber::default(),
             rules: Rules::default(),
             access: access::Access::default(),
+            fairness: fairness::Fairness::default(),
             links: SortedMap::new(),
             link_of: ByNumber::default(),
             relays: relay::Relays::default(),
@@ -353,7 +357,7 @@ impl CsShard {
     pub fn backlog(&self) -> Backlog {
         let frames: usize = self.links.values().map(|l| l.waiting.len()).sum();
         Backlog {
-            requests: self.replication.queue_depth(),
+            requests: self.replication.queue_depth() + self.fairness.waiting(),
             remembered: self.replication.remembered()
                 + frames
                 + self.session.pending.len()
@@ -628,6 +632,16 @@ impl CsShard {
                 let busy = frame.head.reply(done_kind(frame.head.kind), Status::Busy);
                 io.send(conn, Frame::bare(busy).encode());
             }
+            Kind::Write | Kind::Read | Kind::Discard => {
+                let passed = match self.accepted.get(&conn) {
+                    Some(Accepted::Known { peer: Peer::Client { client, .. }, .. }) => {
+                        self.fairness.arrive(*client, conn, frame, io.now())
+                    }
+                    _ => Some(frame),
+                };
+                passed.into_iter().for_each(|frame| self.replication.on_request(conn, frame, store, io));
+                self.act(io);
+            }
             _ => {
                 self.replication.on_request(conn, frame, store, io);
                 self.act(io);
@@ -655,6 +669,7 @@ impl CsShard {
     /// Carries out the actions of replication until there are none left.
     fn act(&mut self, io: &mut dyn Io) {
         loop {
+            self.serve_in_turn(io);
             let empty = std::mem::take(&mut self.spare_actions);
             let mut actions = self.replication.take_actions(empty);
             if actions.is_empty() {
@@ -663,13 +678,29 @@ impl CsShard {
             }
             for action in actions.drain(..) {
                 match action {
-                    Action::Reply(conn, frame) => io.send(conn, frame.into_raw()),
+                    Action::Reply(conn, frame) => {
+                        self.fairness.ended(conn, &frame.head, io.now());
+                        io.send(conn, frame.into_raw());
+                    }
                     Action::ToPeer(addr, frame) => self.send_peer(io, addr, frame),
                     Action::ToMds(CsRequest::Deleted { chunks }) => self.session.deleted.extend(chunks),
                     Action::ToMds(request) => self.ask_mds(io, request),
                 }
             }
             self.spare_actions = actions;
+        }
+    }
+
+    /// Begins the requests that have waited for their client's share.
+    fn serve_in_turn(&mut self, io: &mut dyn Io) {
+        while let Some((conn, frame)) = self.fairness.next() {
+            match self.store.as_mut() {
+                Some(store) if self.accepted.contains_key(&conn) => {
+                    self.replication.on_request(conn, frame, store, io)
+                }
+                // A newer connection may have fenced this one meanwhile.
+                _ => self.fairness.ended(conn, &frame.head, io.now()),
+            }
         }
     }
 
@@ -746,6 +777,7 @@ impl CsShard {
             self.stood_still(pause, now);
         }
         if let Some(store) = self.store.as_mut().filter(|s| s.is_ready()) {
+            self.fairness.tick(now, self.stopping_since.is_some());
             self.replication.on_tick(io.now(), store, io);
             self.act(io);
             self.watch_links(io);

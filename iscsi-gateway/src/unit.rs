@@ -182,7 +182,7 @@ fn failure(error: &ClientError) -> Failure {
         ClientError::MdsUnreachable { .. } | ClientError::Io { .. } => Failure::Away,
         _ => match error.status() {
             Some(Status::LeaseLost) => Failure::Lost,
-            Some(Status::NoSpace) => Failure::NoSpace,
+            Some(Status::NoSpace | Status::QuotaExceeded) => Failure::NoSpace,
             Some(Status::TooFewServers) => Failure::Away,
             _ => Failure::Broken,
         },

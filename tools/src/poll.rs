@@ -2,7 +2,8 @@
 
 use crate::mds_link::MdsLink;
 use std::net::SocketAddr;
-use wire::mds_api::{ClusterStat, Event, Health, mds_to_try};
+use wire::mds_api::{ClusterStat, Event, Health, MdsReply, MdsRequest, mds_to_try};
+use wire::usage::{BusyFile, UsageReply, UsageRequest};
 
 /// What the metadata service said, or why it could not be asked.
 pub struct News {
@@ -10,6 +11,7 @@ pub struct News {
     pub health: Health,
     /// Those that are new, the oldest first.
     pub events: Vec<Event>,
+    pub files: Vec<BusyFile>,
 }
 
 pub struct Watch {
@@ -32,13 +34,28 @@ impl Watch {
                     health: health::without_master(why.clone()),
                     stat: Err(why),
                     events: Vec::new(),
+                    files: Vec::new(),
                 };
             }
         };
         // This may run for weeks: the metadata servers can change.
         let told: Vec<SocketAddr> = stat.mds.iter().map(|m| m.addr).collect();
         self.link.know(mds_to_try(&told, &self.configured));
-        News { stat: Ok(stat), health, events: self.new_events() }
+        News { stat: Ok(stat), health, events: self.new_events(), files: Vec::new() }
+    }
+
+    /// The same with the busiest files. There are none below feature level 4, or for a node that is no administrator.
+    pub fn look_at_files_too(&mut self) -> News {
+        let mut news = self.look();
+        if news.stat.is_ok()
+            && !self.link.has_answered_below(wire::FeatureLevel::L4)
+            && let Ok(MdsReply::Usage(reply)) =
+                self.link.ask(&MdsRequest::Usage(Box::new(UsageRequest::BusiestFiles)))
+            && let UsageReply::BusiestFiles(files) = *reply
+        {
+            news.files = files;
+        }
+        news
     }
 
     fn new_events(&mut self) -> Vec<Event> {

@@ -398,6 +398,29 @@ pub fn clients(all: &[ClientInfo], hosts: bool) -> Grid {
     }
 }
 
+pub fn busy_files(all: &[wire::usage::BusyFile], hosts: bool) -> Grid {
+    let row = |f: &wire::usage::BusyFile| {
+        let limit =
+            |per_s: u64, cell: fn(u64) -> Cell| if per_s == 0 { Cell::unknown() } else { cell(per_s) };
+        let cells = vec![
+            Cell::text(&*f.path),
+            Cell::rate(f.per_s.read_bytes),
+            Cell::rate(f.per_s.write_bytes),
+            Cell::number(f.per_s.reads),
+            Cell::number(f.per_s.writes),
+            limit(f.limits.operations.per_s, Cell::number),
+            limit(f.limits.bytes.per_s, Cell::rate),
+            Cell::number(f.client.0),
+            host(&f.host, hosts),
+        ];
+        Row { cells, mood: Mood::Plain, id: f.file.0 }
+    };
+    Grid {
+        heads: vec!["FILE", "READ", "WRITE", "RD_OPS", "WR_OPS", "IOPS_MAX", "BW_MAX", "CLID", "HOST"],
+        rows: all.iter().map(row).collect(),
+    }
+}
+
 /// The newest first. Messages of severity info are left out unless `verbose`.
 pub fn events<'a>(all: impl DoubleEndedIterator<Item = &'a Event>, verbose: bool) -> Grid {
     let row = |e: &Event| Row {

@@ -33,6 +33,7 @@ pub mod status;
 pub mod token;
 pub mod trace;
 pub mod tries;
+pub mod usage;
 
 pub use data::{BlockCrc, BlockCrcs, DataMeta, Grant, Prepared, Replica, Role, TailEntry};
 pub use frame::{Frame, FrameError, Head, Kind, flags, framing};

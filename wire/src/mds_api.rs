@@ -385,6 +385,8 @@ pub enum MdsRequest {
     /// Locks on ranges of bytes.
     Locks(Box<LockRequest>),
     Trash(Box<TrashRequest>),
+    /// Limits, quotas, and the load of files.
+    Usage(Box<crate::usage::UsageRequest>),
 }
 
 /// A lease that its holder gives back, for good or temporarily, with its size and mtime unless the MDS knows them.
@@ -585,6 +587,7 @@ pub enum MdsReply {
     Snapshot(Box<SnapshotReply>),
     Locks(Vec<(FileId, Holding)>),
     Trash(Box<TrashPage>),
+    Usage(Box<crate::usage::UsageReply>),
 }
 
 /// A directory delegated to a client, and new files to use in it.
@@ -655,6 +658,8 @@ pub enum ClientNote {
     RecallLocks {
         file: FileId,
     },
+    /// The limits of these files from now on.
+    Limits(Vec<(FileId, crate::usage::Limits)>),
 }
 
 /// The metadata servers to try, each once: those that the cluster has reported, then those that were configured.

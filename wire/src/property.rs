@@ -16,6 +16,8 @@ pub const IOPS_BURST: &str = "iops-burst";
 pub const BANDWIDTH_BURST: &str = "bandwidth-burst";
 /// Bytes of all files below a directory.
 pub const QUOTA: &str = "quota";
+/// Not a property: what a directory with a quota uses, in the answer to [`PropertyRequest::Get`].
+pub const QUOTA_USED: &str = "quota-used";
 /// Seconds for which deleted files are kept. 0: they are not.
 pub const TRASH: &str = "trash";
 

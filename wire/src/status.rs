@@ -69,6 +69,7 @@ statuses! {
     Superseded = 76, "the cluster was recovered without this metadata server";
     /// The rights of the node do not cover this. From a shard: fetch the map again, as the chunk may have left the file.
     Denied = 71, "permission denied";
+    QuotaExceeded = 56, "disk quota exceeded";
 }
 
 impl std::fmt::Display for Status {

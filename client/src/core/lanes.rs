@@ -131,7 +131,10 @@ impl ClientCore {
                 self.unlock(io, file, NO_CHANGE);
             }
             ToControl::Unreachable { cs } => self.lanes.unreachable.note(cs, io.now()),
-            ToControl::Counted { round, stats } => self.counted(round, &stats),
+            ToControl::Counted { round, stats, loads } => {
+                self.throttles.loads.add(loads);
+                self.counted(round, &stats);
+            }
         }
     }
 
@@ -153,7 +156,7 @@ impl ClientCore {
                     true => Err(BEYOND_END),
                     false => Ok(Outcome::Data(data)),
                 };
-                self.read(
+                self.read_in_turn(
                     io,
                     file,
                     offset,
@@ -161,12 +164,18 @@ impl ClientCore {
                     Box::new(move |core, io, read| then(core, io, read.and_then(whole))),
                 );
             }
-            Request::Write { offset, data } => self.write_as(io, file, offset, data, how, done(then)),
+            Request::Write { offset, data } => {
+                let then = self.answer_in_turn(file, data.len(), done(then));
+                self.write_as(io, file, offset, data, how, then);
+            }
             Request::Flush => {
                 self.stats.fsyncs += 1;
                 self.sync(io, file, done(then));
             }
-            Request::Zero { offset, len } => self.zero(io, file, offset, len, true, done(then)),
+            Request::Zero { offset, len } => {
+                let then = self.answer_in_turn(file, 0, done(then));
+                self.zero(io, file, offset, len, true, then);
+            }
             Request::Seek { within, what } => {
                 let found: Then<Option<u64>> =
                     Box::new(move |core, io, found| then(core, io, found.map(Outcome::Found)));
@@ -224,7 +233,8 @@ impl ClientCore {
             self.lanes.lent.push(handle.file);
         }
         let (chunk_bytes, has_privileges) = (f.chunk_bytes(), f.attr.mode & PRIVILEGES != 0);
-        let terms = Terms { handle, gate, version, lease, chunk_bytes, claims, has_privileges };
+        let meter = self.throttles.meter(handle.file).cloned();
+        let terms = Terms { handle, gate, version, lease, chunk_bytes, claims, has_privileges, meter };
         Some(Permit { terms, size: f.committed_size(), is_recorded: !f.unrecorded(), maps })
     }
 
@@ -324,6 +334,7 @@ impl ClientCore {
         });
         self.count_own_lane();
         if io.now().since(self.lanes.counted_at) >= COUNT_EVERY {
+            self.report_loads(io);
             self.lanes.ask_for_counts(io.now());
         }
     }

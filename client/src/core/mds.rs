@@ -338,6 +338,14 @@ impl ClientCore {
         self.mds_send(io, id);
     }
 
+    /// Sends a request once, if there is a connection, and ignores the answer.
+    pub(super) fn mds_tell(&mut self, io: &mut dyn Io, request: &MdsRequest) {
+        if let Some(conn) = self.mds.ready_conn() {
+            let head = Head::new(Kind::MdsRequest, self.mds.next_request());
+            io.send(conn, Frame::new(head, &encode!(request), shards::Buf::empty()).into_raw());
+        }
+    }
+
     fn mds_send(&mut self, io: &mut dyn Io, id: u64) {
         let (Some(conn), Some(client)) = (self.mds.ready_conn(), self.mds.client) else { return };
         let Some(pending) = self.mds.pending.get_mut(&id) else { return };
@@ -482,6 +490,7 @@ impl ClientCore {
                 Ok(ClientNote::LookAgain { file }) => self.may_be_rolled_back(io, file),
                 Ok(ClientNote::Wanted { file }) => self.make_way(io, file),
                 Ok(ClientNote::RecallLocks { file }) => self.locks_recalled(io, file),
+                Ok(ClientNote::Limits(told)) => self.limits_told(io, told),
                 Ok(ClientNote::Evacuated { cs }) => self.forget_maps_naming(cs),
                 Ok(ClientNote::LeaseTimeout { timeout_ms }) => {
                     self.mds.lease_timeout = Duration::from_millis(timeout_ms.into());

@@ -11,6 +11,7 @@
 //! | [`locks`] | locks on ranges of bytes among all hosts; files that are kept without a lease |
 //! | [`cache`], [`cached`] | the read cache on a local SSD: what it holds; moving its bytes |
 //! | [`namespace`] | directories and attributes; delegations; cached names |
+//! | [`throttle`] | limits and quotas of files |
 //! | [`traces`] | where the time of requests went: tracing, and the log of slow ones |
 //!
 //! Steps that follow one another are closures ([`Then`]) that get the core back when the step before has ended.
@@ -31,6 +32,7 @@ mod maps;
 mod mds;
 mod namespace;
 mod parts;
+mod throttle;
 pub(crate) mod traces;
 mod unreachable;
 
@@ -123,6 +125,7 @@ pub struct ClientCore {
     /// When the MDS was last told the times of writes to files that have not grown.
     told_times: Timestamp,
     traces: Traces,
+    throttles: throttle::Throttles,
     /// When the client began to stop.
     stopping: Option<Timestamp>,
     stop_said: bool,
@@ -165,6 +168,7 @@ impl ClientCore {
             was_sure: false,
             told_times: Timestamp(0),
             traces: Traces::default(),
+            throttles: Default::default(),
             stopping: None,
             stop_said: false,
         }
@@ -289,6 +293,12 @@ impl ClientCore {
                 self.release_unused(io);
                 self.on_call(io, call);
             }
+            Call::Mds { request: MdsRequest::Usage(usage), done }
+                if self.level < wire::FeatureLevel::L4
+                    && matches!(*usage, wire::usage::UsageRequest::Space { .. }) =>
+            {
+                self.mds_call(io, MdsRequest::StatFs, pass(done))
+            }
             Call::Mds { request, done } => self.mds_call(io, request, pass(done)),
             Call::Lookup { parent, name, done } => self.lookup(io, parent, name, pass(done)),
             Call::GetAttr { file, done } => self.get_attr(io, file, pass(done)),
@@ -306,18 +316,21 @@ impl ClientCore {
                 self.make(io, namespace::NewName { parent, name, kind, mode, uid, gid, target }, pass(done))
             }
             Call::Close { file, mode, done } => self.close(io, file, mode, pass(done)),
-            Call::Read { file, offset, len, done } => self.read(io, file, offset, len, pass(done)),
+            Call::Read { file, offset, len, done } => self.read_in_turn(io, file, offset, len, pass(done)),
             Call::Write { file, offset, data, how, done } => {
-                self.write_as(io, file, offset, data, how, pass(done))
+                let then = self.answer_in_turn(file, data.len(), pass(done));
+                self.write_as(io, file, offset, data, how, then)
             }
             Call::Append { file, offset, data, how, done } => {
-                self.append(io, file, offset, data, how, pass(done))
+                let then = self.answer_in_turn(file, data.len(), pass(done));
+                self.append(io, file, offset, data, how, then)
             }
             Call::Flush { file, done } => self.flush(io, file, pass(done)),
             Call::Sync { file, done } => self.sync(io, file, pass(done)),
             Call::SyncNames { directory, done } => self.sync_names(io, directory, pass(done)),
             Call::Zero { file, offset, len, keep_size, done } => {
-                self.zero(io, file, offset, len, keep_size, pass(done))
+                let then = self.answer_in_turn(file, 0, pass(done));
+                self.zero(io, file, offset, len, keep_size, then)
             }
             Call::Reserve { file, offset, len, done } => self.reserve(io, file, offset, len, pass(done)),
             Call::DropPrivileges { file, done } => self.drop_privileges(io, file, pass(done)),
@@ -418,6 +431,7 @@ impl ClientCore {
         if self.stopping.is_none() {
             tracing::info!(open_files = self.files.len(), parts = self.parts.len(), "client_stopping");
             self.stopping = Some(io.now());
+            self.end_throttles(io);
             let files: Vec<FileId> = self.files.keys().copied().collect();
             for file in files {
                 self.close_all(io, file);

@@ -105,6 +105,7 @@ pub struct Lane {
     pub(crate) part_reports: VecDeque<Report>,
     /// Since the control node last took them. Forwarded requests are counted there.
     stats: Stats,
+    pub(crate) loads: super::meter::Loads,
     ticked_at: Timestamp,
     slow_log: SlowLog,
     /// When the log may next tell of a request that waits long.
@@ -128,6 +129,7 @@ impl Lane {
             outbox: VecDeque::new(),
             part_reports: VecDeque::new(),
             stats: Stats::default(),
+            loads: Default::default(),
             ticked_at: Timestamp(0),
             slow_log: SlowLog::default(),
             tell_at: Timestamp(0),
@@ -275,6 +277,11 @@ impl Lane {
                 return Err(Unfit::Otherwise);
             }
         }
+        if begun.terms.meter.as_ref().is_some_and(|meter| !meter.take_if_first(now, len)) {
+            self.release(&begun);
+            return Err(Unfit::Otherwise);
+        }
+        self.loads.count(op.handle.file, is_write, len);
         Ok((begun, map))
     }
 
@@ -404,7 +411,7 @@ impl Lane {
             ToLane::Done { request, result } => self.done(io, request, result),
             ToLane::Count { round } => {
                 let stats = Box::new(self.take_stats());
-                self.outbox.push_back(ToControl::Counted { round, stats });
+                self.outbox.push_back(ToControl::Counted { round, stats, loads: self.loads.take() });
             }
         }
     }

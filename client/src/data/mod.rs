@@ -5,6 +5,7 @@
 //! | [`request`] | what front ends ask of a lane, and the messages between lanes and the control node |
 //! | [`lane`] | the state machine: its table of requests, and which of them need the control node |
 //! | [`permit`] | what lanes and control node share: the gate of a file, and claims on its blocks |
+//! | [`meter`] | the token buckets of limited files; the load of each file |
 //! | [`attempt`] | one frame to one shard, and the check of its answer |
 //! | [`route`], [`nearest`] | which replica gets an attempt; hedged reads |
 //! | [`links`], [`detours`] | connections to shards, direct or through another one |
@@ -19,6 +20,7 @@ mod detours;
 mod front;
 mod lane;
 mod links;
+pub(crate) mod meter;
 mod nearest;
 pub(crate) mod permit;
 pub(crate) mod request;

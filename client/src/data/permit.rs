@@ -91,6 +91,8 @@ pub(crate) struct Terms {
     pub claims: Option<Arc<Claims>>,
     /// The file has a set-uid or set-gid bit, which some writes must clear first.
     pub has_privileges: bool,
+    /// Of a file with limits.
+    pub meter: Option<Arc<super::meter::Meter>>,
 }
 
 impl Terms {

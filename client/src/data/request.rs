@@ -120,6 +120,7 @@ pub(crate) enum ToControl {
     Counted {
         round: u64,
         stats: Box<Stats>,
+        loads: Vec<(FileId, wire::usage::FileCounts)>,
     },
 }
 

@@ -23,6 +23,7 @@ use std::ffi::OsStr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use wire::mds_api::{AttrChange, FileAttr, FileKind, FsStat, LeaseMode, MdsReply, MdsRequest, Special};
+use wire::usage::{UsageReply, UsageRequest};
 use wire::{ClientId, FileId, Status};
 
 /// How long the kernel uses names and attributes without asking: `stat` shows changes of other hosts within a second.
@@ -308,7 +309,7 @@ impl PstorageFs {
             op::FSYNCDIR => {
                 self.mailbox.send(Call::SyncNames { directory: file, done: finish(reply, convert::errno) });
             }
-            op::STATFS => self.stat_fs(reply),
+            op::STATFS => self.stat_fs(if self.info.has(head.node) { wire::ROOT } else { file }, reply),
             op::SETXATTR => {
                 let (len, flags) = (body.u32()? as usize, body.u32()? as i32);
                 let name = body.text()?;
@@ -507,20 +508,20 @@ impl PstorageFs {
         Some(())
     }
 
-    fn stat_fs(&self, reply: Reply) {
+    fn stat_fs(&self, file: FileId, reply: Reply) {
         self.mailbox.send(Call::Mds {
-            request: MdsRequest::StatFs,
-            done: Box::new(move |answer| match answer {
-                Ok(MdsReply::Fs(fs)) => {
-                    let (total, free) = logical_space(&fs);
+            request: MdsRequest::Usage(Box::new(UsageRequest::Space { file })),
+            done: Box::new(move |answer| match answer.as_ref().map(logical_space) {
+                Ok(Some((bytes, files))) => {
+                    let [total, free, available] = bytes.map(|bytes| bytes / 4096);
                     let most_files = u64::MAX >> 1;
-                    let blocks = [total / 4096, free / 4096, free / 4096, most_files, most_files - fs.files];
+                    let blocks = [total, free, available, most_files, most_files - files];
                     // Length of a block, of a name, of a fragment; the rest is spare.
                     let lengths = [4096, 255, 4096, 0, 0, 0, 0, 0, 0, 0];
                     reply.data(Row::default().u64s(&blocks).u32s(&lengths));
                 }
-                Ok(_) => reply.error(libc::EIO),
-                Err(error) => reply.error(convert::errno(&error)),
+                Ok(None) => reply.error(libc::EIO),
+                Err(error) => reply.error(convert::errno(error)),
             }),
         });
     }
@@ -756,9 +757,20 @@ fn special(mode: u32, device: u32) -> Option<FileKind> {
     })
 }
 
-/// Space as a program sees it, without replicas: total and available.
-fn logical_space(fs: &FsStat) -> (u64, u64) {
-    (fs.used_bytes + fs.available_bytes, fs.available_bytes)
+/// Space as a program sees it, without replicas: total, free and available bytes; and the number of files.
+fn logical_space(reply: &MdsReply) -> Option<([u64; 3], u64)> {
+    match reply {
+        MdsReply::Fs(FsStat { used_bytes, available_bytes, files, .. }) => {
+            Some(([used_bytes + available_bytes, *available_bytes, *available_bytes], *files))
+        }
+        MdsReply::Usage(usage) => match **usage {
+            UsageReply::Quota { quota_bytes, used_bytes, available_bytes } => {
+                Some(([quota_bytes, quota_bytes.saturating_sub(used_bytes), available_bytes], 0))
+            }
+            UsageReply::BusiestFiles(_) => None,
+        },
+        _ => None,
+    }
 }
 
 #[cfg(test)]

@@ -333,7 +333,7 @@ fn seek(request: protocol::Request, what: SeekFor) -> Request {
 
 fn errno(error: &ClientError) -> Errno {
     match error.errno() {
-        libc::ENOSPC => Errno::NoSpace,
+        libc::ENOSPC | libc::EDQUOT => Errno::NoSpace,
         libc::EINVAL => Errno::Invalid,
         _ => Errno::Io,
     }

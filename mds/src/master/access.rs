@@ -94,6 +94,13 @@ impl Sender {
         matches!(self, Sender::Anybody) || matches!(self, Sender::Node(caller) if caller.rights.is_admin())
     }
 
+    pub fn sees(self, state: &State, file: FileId) -> bool {
+        match self {
+            Sender::Node(caller) => caller.sees(state, file),
+            _ => self.is_admin() && state.attr(file).is_ok(),
+        }
+    }
+
     pub fn subtree(self) -> Option<Subtree> {
         let Sender::Node(caller) = self else { return None };
         Subtree::at(caller.rights.root)

@@ -26,6 +26,7 @@ pub mod inventory;
 mod leases;
 pub mod license;
 mod locks;
+pub mod limits;
 mod maintenance;
 pub mod nodes;
 mod outcomes;
@@ -97,6 +98,7 @@ pub struct Master {
     evacuations: Evacuations,
     quorum: Quorum,
     license: LicenseWatch,
+    limits: limits::LimitWatch,
     counting: Counting,
     events: Events,
     health: HealthWatch,

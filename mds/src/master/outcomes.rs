@@ -50,6 +50,8 @@ impl Master {
                 cx.net.serves_session(conn, *client);
             }
         }
+        let asker = if let Waiter::Client(asker) = &waiter { Some(*asker) } else { None };
+        self.limits.applied(index, asker, &outcome, &self.sessions, cx);
         self.answer(waiter, outcome.reply, cx);
         // In one go: when a network fails, the sessions of many clients end at once.
         let revoked = outcome.effects.iter().filter_map(|effect| match effect {
@@ -169,6 +171,7 @@ impl Master {
                 leases::tell_lease_timeout(&mut self.sessions, cx)
             }
             Effect::RevokeLeases { .. }
+            | Effect::LimitsChanged { .. }
             | Effect::DeleteChunks { .. }
             | Effect::ConfigChanged { .. }
             | Effect::MdsChanged { .. } => {}

@@ -8,6 +8,7 @@ use crate::server::{Asker, Context};
 use crate::state::{ChunkView, Reply, config};
 use wire::cs_api::{CsReply, CsRequest};
 use wire::mds_api::{MdsReply, MdsRequest};
+use wire::usage::UsageRequest;
 use wire::{ChunkId, Status};
 
 /// Limits of list requests, so that an answer fits into a frame.
@@ -83,6 +84,16 @@ impl Master {
                 return self.waiting.park(read.asker, request.clone(), read.patience, GRACE, None, cx);
             }
             MdsRequest::StatFs => MdsReply::Fs(self.registry.servers(cx).fs_stat()),
+            MdsRequest::Usage(usage) => match **usage {
+                UsageRequest::Space { .. } if !read.patience.is_over(cx.now()) && self.awaits_space(cx) => {
+                    return self.waiting.park(read.asker, request.clone(), read.patience, GRACE, None, cx);
+                }
+                UsageRequest::Space { file } => {
+                    self.limits.space(file, self.registry.servers(cx).fs_stat(), cx.state)
+                }
+                UsageRequest::BusiestFiles => self.limits.busiest_files(cx),
+                UsageRequest::Report { .. } => unreachable!("a report is answered at once"),
+            },
             MdsRequest::ClusterStat | MdsRequest::ListServices => {
                 self.health.policies.advance(cx.state);
                 MdsReply::Stat(Box::new(

@@ -6,13 +6,14 @@
 use super::events::COMPLAIN_AGAIN;
 use super::sets::leave_out;
 use super::waiting::{Parked, Patience, Request};
-use super::{Master, access, allocation, delegations, license, nodes, quorum, removal, upgrade};
+use super::{Master, access, allocation, delegations, license, limits, nodes, quorum, removal, upgrade};
 use crate::server::{Asker, Context, Waiter};
 use crate::state::{Command, Internal, Op, RecoveryStep, SetAction, SetChange};
 use std::time::Duration;
 use wire::auth::Authority;
 use wire::mds_api::SnapshotRequest;
 use wire::mds_api::{ClientNote, FileKind, KeyStep, LeaseMode, MdsReply, MdsRequest, Severity};
+use wire::usage::UsageRequest;
 use wire::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, Status};
 
 /// A client may notice the death of a CS a moment before this server does. Its complaint is checked again until then.
@@ -109,11 +110,18 @@ impl Master {
                 cx.propose_for_admin(asker, Internal::Recovery(Box::new(RecoveryStep::BackedUp { time_ms })));
             }
             MdsRequest::Locks(request) => self.on_lock_request(asker, request, patience, cx),
+            MdsRequest::Usage(usage) => match *usage {
+                UsageRequest::Report { client, interval_ms, files } => {
+                    self.limits.reported(asker, client, interval_ms, files, cx)
+                }
+                _ => self.read(asker, Request::Mds(MdsRequest::Usage(usage)), patience, cx),
+            },
             MdsRequest::EndAway { file } => self.end_away(asker, file, cx),
             MdsRequest::Open { client, file, mode: LeaseMode::Look, reclaim } => {
                 let open = MdsRequest::Open { client, file, mode: LeaseMode::Read, reclaim };
                 if self.looks_without_lease(client, file, cx) {
                     self.sessions.heard(client, asker.conn, cx.now());
+                    self.limits.tell(asker.conn, &[file], cx);
                     return self.read(asker, Request::Mds(open), patience, cx);
                 }
                 self.on_mds_request(asker, open, patience, cx);
@@ -134,6 +142,7 @@ impl Master {
     }
 
     pub(super) fn mutate(&mut self, asker: Asker, command: &Command, cx: &mut Context<'_>) {
+        let mut growth = None;
         if let Command::Client { client, op, .. } = command {
             self.sessions.heard(*client, asker.conn, cx.now());
             // What was done already has its first answer.
@@ -143,9 +152,18 @@ impl Master {
             {
                 return self.refuse_as_full(asker, cx);
             }
+            match self.limits.admit(op, cx.state) {
+                Ok(admitted) => growth = admitted,
+                Err(_) if cx.state.was_answered(*client, asker.head.request) => {}
+                Err(refusal) => return cx.refuse(asker, refusal.status, refusal.detail),
+            }
         }
         let attributed = cx.net.sender(asker.conn).attribute(cx.state, command);
         cx.propose_for(attributed.as_ref().unwrap_or(command), Waiter::Client(asker));
+        let index = cx.consensus.last_index();
+        if let Some(growth) = growth.filter(|_| cx.proposals.contains(index)) {
+            self.limits.proposed(index, growth);
+        }
     }
 
     /// Whether an open waits for clients that have the file open. If none of them answers, their sessions may end soon:
@@ -328,7 +346,8 @@ impl Master {
 
     fn allocate(&mut self, asker: Asker, asked: Asked, patience: Patience, cx: &mut Context<'_>) {
         let Asked { client, file, lease, first, count } = asked;
-        let count = count.min(MAX_CHUNKS);
+        // Chunks allocated ahead would count towards a quota.
+        let count = count.min(if limits::has_quota(cx.state, file) { 1 } else { MAX_CHUNKS });
         let missing = match cx.state.missing_chunks(client, file, lease, first, count) {
             Ok(missing) => missing,
             Err(refusal) => return cx.refuse(asker, refusal.status, refusal.detail),
@@ -386,6 +405,7 @@ impl Master {
             if *open
                 && *kind == FileKind::File
                 && self.license.lets_grow()
+                && !limits::has_quota(cx.state, *parent)
                 && let Some(placements) = allocation::place(&mut self.registry, *client, *parent, &[0], cx)
             {
                 *first = placements.into_iter().next().map_or_else(Vec::new, |p| p.replicas);
@@ -409,7 +429,10 @@ impl Master {
             return cx.refuse(asker, Status::Busy, "another client is moving it, or it has snapshots".into());
         }
         let files = files.min(MOST_FILES);
-        let may_grow = self.license.lets_grow() && !self.quorum.disks_are_full(cx);
+        // A file has no limits until it has a name.
+        let may_grow = self.license.lets_grow()
+            && !self.quorum.disks_are_full(cx)
+            && !limits::restrains(cx.state, directory);
         // Without places no files are made, and the client gets only the directory, in which it can remove many files with
         // one request. That is proposed all the same: a repeated request must find its first answer.
         let places = may_grow

@@ -68,6 +68,10 @@ pub enum Effect {
     },
     /// The policy of files changed: chunks may have to move.
     PolicyChanged,
+    /// A limit or quota of this file or directory was set or removed.
+    LimitsChanged {
+        below: FileId,
+    },
     /// A configuration key has a new value.
     ConfigChanged {
         key: String,

@@ -13,8 +13,8 @@
 //! | `command` | log entries |
 //! | `files`, `chunks`, `sessions`, `locks`, `clones`, `delegations`, `nodes`, `rights`, `level`, `admin` | what the commands do |
 //! | `recovery` | the state after a disaster |
-//! | `properties` | attributes that are inherited from above |
 //! | `trash` | removed files that are kept for a time |
+//! | `properties`, `quotas` | attributes that are inherited from above; what directories with a quota use |
 //! | `config` | settings |
 //! | `data`, `table`, `runs` | storage |
 //! | `answer` | replies and effects |
@@ -37,6 +37,7 @@ mod locks;
 mod maintenance;
 mod nodes;
 mod properties;
+mod quotas;
 mod recovery;
 mod rights;
 mod runs;
@@ -59,6 +60,7 @@ pub use locks::{LockOp, Obstacle};
 pub use maintenance::Maintenance;
 pub use nodes::{KEYLESS, NodeRecord};
 pub use properties::SetProperty;
+pub use quotas::{Footprint, Quota};
 pub use recovery::{Rebirth, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS};
 pub use rights::{RightsOp, ServerId};
 pub use snapshot::{StateReader, StateWriter};
@@ -143,6 +145,8 @@ pub struct State {
     data: Data,
     /// Derived: which chunks have a replica on a CS.
     on_cs: SortedMap<CsId, RoaringTreemap>,
+    /// Derived too.
+    quotas: quotas::Quotas,
 }
 
 impl Default for State {
@@ -161,6 +165,7 @@ impl State {
             }
             Command::Internal { time_ms, op } => self.internal(*time_ms, op, &mut effects),
         };
+        self.update_accounts();
         Outcome { reply, effects }
     }
 
@@ -212,8 +217,8 @@ impl State {
                 Ok(self.session_reply(client))
             }
             Op::Rights(op) => self.rights_op(now, op, effects),
-            Op::SetProperty(set) => self.set_property(set),
             Op::Frozen(op) => self.frozen_op(now, op, effects),
+            Op::SetProperty(set) => self.set_property(set, effects),
             Op::CloseSession => {
                 self.end_session(client, false, effects);
                 Ok(MdsReply::Done)

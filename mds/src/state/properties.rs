@@ -1,12 +1,12 @@
 //! The table of properties ([`wire::property`]): values by file and name. A file's rows go with its inode.
 
 use super::State;
-use super::answer::{Refusal, refuse};
+use super::answer::{Effect, Refusal, refuse};
 use rkyv::{Archive, Deserialize, Serialize};
 use smol_str::SmolStr;
 use wire::mds_api::MdsReply;
-use wire::property::{KNOWN, Property};
-use wire::{FileId, Status};
+use wire::property::{self, KNOWN, Property, QUOTA, QUOTA_USED};
+use wire::{ClientId, FileId, Status};
 
 /// Stored in log entries. The master has checked name and value.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -20,6 +20,18 @@ pub struct SetProperty {
 }
 
 impl State {
+    pub fn has_properties(&self) -> bool {
+        !self.data.properties.is_empty()
+    }
+
+    /// The files at or below `top` on which each client has a lease.
+    pub fn leased_below(&self, top: FileId) -> Vec<(ClientId, Vec<FileId>)> {
+        let sessions = self.data.sessions.iter().map(|(client, session)| {
+            (*client, session.files.iter().copied().filter(|file| self.lies_in(*file, top)).collect())
+        });
+        sessions.collect()
+    }
+
     pub fn own_property(&self, file: FileId, name: &str) -> Option<&str> {
         self.data.properties.get(&(file, SmolStr::new(name))).map(SmolStr::as_str)
     }
@@ -49,6 +61,9 @@ impl State {
     }
 
     pub(super) fn put_property(&mut self, file: FileId, name: &str, value: Option<&str>) {
+        if name == QUOTA {
+            self.keep_account(file, value.is_some());
+        }
         let key = (file, SmolStr::new(name));
         match value {
             Some(value) => self.data.properties.insert(key, value.into()),
@@ -56,7 +71,11 @@ impl State {
         };
     }
 
-    pub(super) fn set_property(&mut self, set: &SetProperty) -> Result<MdsReply, Refusal> {
+    pub(super) fn set_property(
+        &mut self,
+        set: &SetProperty,
+        effects: &mut Vec<Effect>,
+    ) -> Result<MdsReply, Refusal> {
         let SetProperty { file, ref name, ref value, recursive } = *set;
         if !self.inode(file)?.is_named(file) {
             return refuse(Status::NotFound, format!("file {file} was removed"));
@@ -67,6 +86,9 @@ impl State {
             below.into_iter().for_each(|setter| self.put_property(setter, name, None));
         }
         self.put_property(file, name, value.as_deref());
+        if property::known(name).is_some_and(|known| known.restrains) {
+            effects.push(Effect::LimitsChanged { below: file });
+        }
         Ok(MdsReply::Done)
     }
 
@@ -88,6 +110,12 @@ impl State {
                 Property { name: known.name.into(), value: value.into(), inherited: setter != file };
             (known.is_inherited || !property.inherited).then_some(property)
         });
-        Ok(found.collect())
+        let own_quota = self.quotas_over(file).next().filter(|quota| quota.directory == file);
+        let used = own_quota.map(|quota| Property {
+            name: QUOTA_USED.into(),
+            value: quota.used_bytes.to_string(),
+            inherited: false,
+        });
+        Ok(found.chain(used).collect())
     }
 }

@@ -530,7 +530,7 @@ impl State {
 
     /// Another state with the same contents, at next to no cost for its files and chunks.
     pub fn duplicate(&self) -> State {
-        State { data: self.data.clone(), on_cs: self.on_cs.clone() }
+        State { data: self.data.clone(), on_cs: self.on_cs.clone(), quotas: self.quotas.clone() }
     }
 }
 

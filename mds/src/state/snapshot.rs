@@ -301,8 +301,11 @@ impl StateReader {
         let Some(state) = &mut self.state else {
             let Block::Head(head) = block else { return Err("the first block is not the head".into()) };
             let (counters, small) = *head;
-            self.state =
-                Some(State { data: Data { counters, small, ..Data::default() }, on_cs: SortedMap::new() });
+            self.state = Some(State {
+                data: Data { counters, small, ..Data::default() },
+                on_cs: SortedMap::new(),
+                quotas: Default::default(),
+            });
             return Ok(());
         };
         let data = &mut state.data;
@@ -366,6 +369,7 @@ impl StateReader {
                         found.0, found.1
                     ));
                 }
+                state.open_accounts();
                 self.is_whole = true;
             }
         }
@@ -396,7 +400,7 @@ impl State {
         let mut data = Data::default();
         let root = Body::Directory { entries: 0, subdirectories: 0 };
         data.inodes.insert(ROOT, Inode::new(root, DEFAULT_POLICY, wire::DEFAULT_CHUNK_BYTES, FileId(0)));
-        State { data, on_cs: SortedMap::<CsId, RoaringTreemap>::new() }
+        State { data, on_cs: SortedMap::<CsId, RoaringTreemap>::new(), quotas: Default::default() }
     }
 
     /// A copy of the current state, to be written while the state goes on.

@@ -43,6 +43,8 @@ pub struct Table<K, V> {
     /// How many of them [`Table::forget_before`] has freed.
     forgotten: usize,
     len: u64,
+    /// The ids that may have changed, if somebody wants to know.
+    touched: Option<Vec<u64>>,
     key: PhantomData<K>,
 }
 
@@ -82,13 +84,28 @@ impl<V> Shelf<V> {
 
 impl<K, V> Default for Table<K, V> {
     fn default() -> Self {
-        Table { shelves: Vec::new(), forgotten: 0, len: 0, key: PhantomData }
+        Table { shelves: Vec::new(), forgotten: 0, len: 0, touched: None, key: PhantomData }
     }
 }
 
 impl<K: Id, V: Clone> Table<K, V> {
     pub fn len(&self) -> u64 {
         self.len
+    }
+
+    /// Whether to note the ids that are inserted, removed or lent for a change, for [`Table::take_touched`].
+    pub fn note_touches(&mut self, notes: bool) {
+        self.touched = notes.then(|| self.touched.take().unwrap_or_default());
+    }
+
+    pub fn take_touched(&mut self) -> impl Iterator<Item = K> {
+        self.touched.iter_mut().flat_map(|touched| touched.drain(..)).map(K::of)
+    }
+
+    fn touch(&mut self, id: K) {
+        if let Some(touched) = &mut self.touched {
+            touched.push(id.number());
+        }
     }
 
     /// The index of a shelf, or where it would be inserted.
@@ -112,6 +129,7 @@ impl<K: Id, V: Clone> Table<K, V> {
     pub fn get_mut(&mut self, id: K) -> Option<&mut V> {
         // Nothing is copied for an id that is not there.
         self.get(id)?;
+        self.touch(id);
         let (shelf, page, bit) = place(id.number());
         let shelf = self.find(shelf).ok()?;
         let shelf = Arc::make_mut(self.shelves[shelf].1.as_mut()?);
@@ -120,6 +138,7 @@ impl<K: Id, V: Clone> Table<K, V> {
     }
 
     pub fn insert(&mut self, id: K, value: V) -> Option<V> {
+        self.touch(id);
         let (shelf, page, bit) = place(id.number());
         let shelf = self.find(shelf).unwrap_or_else(|at| {
             self.shelves.insert(at, (shelf, None));
@@ -143,6 +162,7 @@ impl<K: Id, V: Clone> Table<K, V> {
 
     pub fn remove(&mut self, id: K) -> Option<V> {
         self.get(id)?;
+        self.touch(id);
         let (shelf, page_at, bit) = place(id.number());
         let shelf_at = self.find(shelf).ok()?;
         let shelf = Arc::make_mut(self.shelves[shelf_at].1.as_mut()?);

@@ -21,6 +21,7 @@ mod lane_races;
 mod lanes;
 mod late_writes;
 mod locks;
+mod limits;
 mod looker;
 mod mds_disks;
 pub mod mutants;
@@ -46,6 +47,7 @@ use cluster::Cluster;
 pub use disasters::{forced_quorum, outdated_copy};
 pub use hosts::{extends_and_crashes, share_names};
 pub use lane_races::{permits_are_recalled, sector_meets_block, write_arrives_late};
+pub use limits::limits_are_held;
 pub use mds_disks::{
     begins_to_encrypt, disk_of_master_hangs, disk_of_master_is_slow, disks_are_full, last_one_restarts,
     last_one_stalls, last_writes_are_lost, one_dies, removed_one_is_needed, snapshot_arrives_twice,

@@ -45,6 +45,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (WriteToShared, Quick, Usual, 1),
     (KeepSharedUnits, Quick, Usual, 1),
     (AckBeforeSize, Quick, Scenario(hosts::extends_and_crashes), 1),
+    (LaneIgnoresLimits, Quick, Scenario(super::limits_are_held), 1),
     (TrustAbsentNames, Quick, Scenario(hosts::share_names), 1),
     (TrustCachedPaths, Quick, Scenario(hosts::share_names), 1),
     (TrustOldMapPages, Quick, Scenario(map_pages_are_old), 1),

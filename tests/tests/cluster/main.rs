@@ -27,6 +27,7 @@ mod hosts;
 mod iscsi;
 mod lanes;
 mod license;
+mod limits;
 mod local_cluster;
 mod mds_disk;
 mod membership;

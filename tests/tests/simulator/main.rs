@@ -4,6 +4,7 @@ mod disasters;
 mod hosts;
 mod instructions;
 mod lanes;
+mod limits;
 mod mutants;
 mod near;
 mod scenarios;

@@ -11,6 +11,7 @@ use crate::mds_api::SnapshotRequest;
 use crate::mds_api::{LeaseMode, MdsRequest, RightsRequest};
 use crate::mds_api::{LockKind, LockRequest, TrashRequest};
 use crate::property::PropertyRequest;
+use crate::usage::UsageRequest;
 use crate::{ChunkId, ClientId, FileId, Kind};
 use smallvec::SmallVec;
 
@@ -125,6 +126,12 @@ impl MdsRequest {
             R::SetPolicyBelow { directories, .. } => {
                 Demand { writes: true, files: directories.iter_mut().collect(), ..Demand::of(CLIENT) }
             }
+            R::Usage(request) => match &mut **request {
+                // The master leaves out the files that the sender does not see.
+                UsageRequest::Report { client, .. } => Demand::of(CLIENT).by(client),
+                UsageRequest::Space { file } => Demand::reads(file),
+                UsageRequest::BusiestFiles => Demand::of(ADMIN),
+            },
             R::Properties(request) => match &mut **request {
                 PropertyRequest::Get { file } => Demand::reads(file),
                 PropertyRequest::Set { file, .. } => Demand::writes(file),

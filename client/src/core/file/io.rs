@@ -226,7 +226,8 @@ impl ClientCore {
         if to > f.max_bytes() {
             return Err(ClientError::TooLarge);
         }
-        Ok(())
+        let size = f.size;
+        self.throttles.check_growth(file, size, to)
     }
 
     fn abandon(

@@ -325,7 +325,7 @@ impl Bench {
 }
 
 /// The requests of each role besides the administrator. All others are denied to them.
-const OF_READER: &str = "properties open_session keep_alive close_session lookup get_attr read_dir read_link get_xattr list_xattr \
+const OF_READER: &str = "properties usage open_session keep_alive close_session lookup get_attr read_dir read_link get_xattr list_xattr \
     release map refresh stat_fs resolve resolve_from file_chunks revoke_stat share renew unreachable \
     locks trash \
     snapshot";

@@ -30,7 +30,7 @@ pub fn top(context: &Context, conf: Conf) -> Outcome {
     let refresh = Duration::from_millis(model.conf.refresh_ms);
     let mut watch = Watch::new(link);
     std::thread::spawn(move || {
-        while to_model.send(watch.look()).is_ok()
+        while to_model.send(watch.look_at_files_too()).is_ok()
             && ended.recv_timeout(refresh) == Err(RecvTimeoutError::Timeout)
         {}
     });

@@ -17,6 +17,7 @@ pub enum Pane {
     Mds,
     Cs,
     Clients,
+    Files,
     Chunks,
     Events,
 }
@@ -27,6 +28,7 @@ impl Pane {
             Pane::Mds => "Metadata servers",
             Pane::Cs => "Chunk servers",
             Pane::Clients => "Clients",
+            Pane::Files => "Busiest files",
             Pane::Chunks => "Chunks",
             Pane::Events => "Events",
         }
@@ -43,6 +45,7 @@ pub struct Model {
     pub conditions: String,
     pub trouble: Option<String>,
     events: VecDeque<Event>,
+    files: Vec<wire::usage::BusyFile>,
     /// Bytes per second of all chunk servers, the newest last.
     pub reads: VecDeque<u64>,
     pub writes: VecDeque<u64>,
@@ -72,6 +75,7 @@ impl Model {
             conditions: String::new(),
             trouble: None,
             events: VecDeque::new(),
+            files: Vec::new(),
             reads: VecDeque::new(),
             writes: VecDeque::new(),
             only: None,
@@ -120,6 +124,10 @@ impl Model {
                 point(&mut self.reads, stat.cs.iter().map(|cs| cs.read_bytes_per_s).sum());
                 point(&mut self.writes, stat.cs.iter().map(|cs| cs.write_bytes_per_s).sum());
                 self.stat = Some(stat);
+                self.files = news.files;
+                if !self.panes().contains(&self.focus) {
+                    self.focus = Pane::Cs;
+                }
                 self.conditions = crate::commands::health::codes(&news.health);
                 self.trouble = None;
             }
@@ -150,6 +158,7 @@ impl Model {
             KeyCode::Char('m') => self.show(Some(Pane::Mds), Pane::Mds),
             KeyCode::Char('c') => self.show(Some(Pane::Cs), Pane::Cs),
             KeyCode::Char('t') => self.show(Some(Pane::Clients), Pane::Clients),
+            KeyCode::Char('f') => self.show(Some(Pane::Files), Pane::Files),
             KeyCode::Char('x') => self.show(Some(Pane::Chunks), Pane::Chunks),
             KeyCode::Char('e') => self.show(Some(Pane::Events), Pane::Events),
             KeyCode::Char('i') => {
@@ -185,11 +194,13 @@ impl Model {
 
     /// The visible tables, from top to bottom.
     pub fn panes(&self) -> Vec<Pane> {
-        match self.only {
-            Some(pane) => vec![pane],
-            None if self.messages => vec![Pane::Mds, Pane::Cs, Pane::Clients, Pane::Events],
-            None => vec![Pane::Mds, Pane::Cs, Pane::Clients],
-        }
+        let is_shown = |pane: &Pane| match pane {
+            Pane::Files => !self.files.is_empty(),
+            Pane::Events => self.messages,
+            _ => true,
+        };
+        let all = [Pane::Mds, Pane::Cs, Pane::Clients, Pane::Files, Pane::Events];
+        self.only.map_or_else(|| all.into_iter().filter(is_shown).collect(), |pane| vec![pane])
     }
 
     /// A table, filtered and sorted.
@@ -213,6 +224,7 @@ impl Model {
             Pane::Mds => tables::mds(stat.map_or(&[], |s| &s.mds)),
             Pane::Cs => tables::cs(stat.map_or(&[], |s| &s.cs), self.cs_view, hosts),
             Pane::Clients => tables::clients(stat.map_or(&[], |s| &s.clients), hosts),
+            Pane::Files => tables::busy_files(&self.files, hosts),
             Pane::Chunks => tables::chunks(&stat.map(|s| s.chunks).unwrap_or_default()),
             Pane::Events => tables::events(self.events.iter(), self.verbose),
         }
@@ -240,7 +252,7 @@ impl Model {
             Pane::Mds => stat.mds.iter().find(|m| m.mds.0 == row.id).map(serde_json::to_value),
             Pane::Cs => stat.cs.iter().find(|c| u64::from(c.cs.0) == row.id).map(serde_json::to_value),
             Pane::Clients => stat.clients.iter().find(|c| c.client.0 == row.id).map(serde_json::to_value),
-            Pane::Chunks | Pane::Events => None,
+            Pane::Files | Pane::Chunks | Pane::Events => None,
         };
         match value {
             Some(Ok(serde_json::Value::Object(fields))) => {

@@ -11,12 +11,14 @@ use ratatui::widgets::{Cell, Clear, Paragraph, Row, Sparkline, Table, TableState
 use shards::output::one_line;
 use wire::mds_api::ClusterStat;
 
-const KEYS: &str = "h help  q quit  a all  m MDS  c CS  i views  t clients  x chunks  e events  / filter";
+const KEYS: &str =
+    "h help  q quit  a all  m MDS  c CS  i views  t clients  f files  x chunks  e events  / filter";
 
 const HELP: &str = "\
 a  all tables                        m  metadata servers
 c  chunk servers                     i  next view of the chunk servers
 t  clients                           x  chunks by state
+f  busiest files
 e  events                            v  events: all, or warnings and errors
 g  events below the other tables     n  host names
 Tab      the next table              Arrows, PgUp, PgDn, Home, End: move

@@ -217,3 +217,27 @@ fn the_help_and_the_guide_give_each_flag_the_same_meaning() {
         assert!(help.contains(flag) && guide.contains(flag), "{flag}: {help}");
     }
 }
+
+#[test]
+fn the_busiest_files_are_shown_while_there_are_some() {
+    use wire::usage::{BusyFile, FileCounts, Limits, Rate};
+    let mut m = model(3);
+    assert!(!has(&picture(&m, 100, 40), "Busiest files"));
+    let file = BusyFile {
+        file: wire::FileId(7),
+        path: "/vms/web.img".into(),
+        client: wire::ClientId(1),
+        host: "vmhost".into(),
+        per_s: FileCounts { writes: 4321, write_bytes: 17 << 20, ..FileCounts::default() },
+        limits: Limits { operations: Rate { per_s: 5000, burst: 0 }, ..Limits::default() },
+    };
+    m.on_news(crate::poll::News { files: vec![file], ..crate::sample::news(Ok(cluster(3)), Vec::new()) });
+    for key in ['a', 'f'] {
+        m.on_key(KeyCode::Char(key));
+        let lines = picture(&m, 100, 40);
+        let is_row = |line: &String| {
+            ["/vms/web.img", "17.0MB/s", "4321", "5000"].iter().all(|part| line.contains(part))
+        };
+        assert!(lines.iter().any(is_row), "{}", lines.join("\n"));
+    }
+}

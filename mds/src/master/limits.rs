@@ -1,0 +1,264 @@
+//! Limits and quotas at the master: it tells clients the limits of their files, refuses what would exceed a quota, and
+//! knows the busiest files (docs/internals/limits.md).
+//!
+//! A note with a file's limits precedes the answer that opens the file, gives it a chunk, or ends `set-attr`. Notes get
+//! lost with a connection, so each report of a client is answered with one too.
+
+use super::sessions::Sessions;
+use crate::server::{Asker, Context};
+use crate::state::{Effect, Footprint, FrozenOp, Op, Outcome, Quota, Refusal, Reply, State};
+use shards::numbers::ByNumber;
+use shards::{Buf, ConnId, Timestamp};
+use std::time::Duration;
+use wire::mds_api::{ClientNote, FsStat, MdsReply};
+use wire::property::{BANDWIDTH_BURST, BANDWIDTH_LIMIT, IOPS_BURST, IOPS_LIMIT};
+use wire::usage::{BusyFile, FileCounts, Limits, MAX_FILES, Rate, UsageReply};
+use wire::{BLOCK_BYTES, ClientId, FileId, Frame, Kind, Status};
+
+/// A client reports every second, unless it is idle.
+const REPORT_LASTS: Duration = Duration::from_millis(2500);
+const BUSIEST_FILES: usize = 20;
+
+#[derive(Default)]
+pub struct LimitWatch {
+    /// What proposals will add to a file or directory once they are applied, with their log indexes.
+    promised: Vec<(u64, Growth)>,
+    /// Files that were told a largest size. They hear at once when a quota gets space back.
+    bounded: ByNumber<FileId, ConnId>,
+    releases: u64,
+    /// A client may remember a limit that no property holds any more.
+    has_changed: bool,
+    /// Counts per second.
+    reports: ByNumber<ClientId, (Timestamp, Vec<(FileId, FileCounts)>)>,
+}
+
+#[derive(Clone, Copy)]
+pub struct Growth {
+    at: FileId,
+    bytes: u64,
+}
+
+/// Whether a limit or quota holds for what is created in a directory.
+pub fn restrains(state: &State, directory: FileId) -> bool {
+    let is_set = |name| state.property_number(directory, name).is_some_and(|limit| limit > 0);
+    is_set(IOPS_LIMIT) || is_set(BANDWIDTH_LIMIT) || has_quota(state, directory)
+}
+
+pub fn has_quota(state: &State, file: FileId) -> bool {
+    state.quotas_over(file).next().is_some()
+}
+
+impl LimitWatch {
+    fn room_in(&self, quota: Quota, state: &State) -> u64 {
+        let is_inside =
+            |growth: &Growth| state.quotas_over(growth.at).any(|q| q.directory == quota.directory);
+        let promised = self.promised.iter().filter(|(_, growth)| is_inside(growth));
+        promised.fold(quota.quota_bytes.saturating_sub(quota.used_bytes), |room, (_, growth)| {
+            room.saturating_sub(growth.bytes)
+        })
+    }
+
+    /// What the tightest quota over a file leaves.
+    fn room(&self, file: FileId, state: &State) -> Option<u64> {
+        state.quotas_over(file).map(|quota| self.room_in(quota, state)).min()
+    }
+
+    fn limits_of(&self, file: FileId, state: &State) -> Limits {
+        let rate = |limit, burst| match state.property_number(file, limit).unwrap_or(0) {
+            0 => Rate::default(),
+            per_s => Rate { per_s, burst: state.property_number(file, burst).unwrap_or(0) },
+        };
+        let footprint = state.footprint(file);
+        let max_size = self.room(file, state).map(|room| footprint.bytes().saturating_add(room));
+        Limits {
+            operations: rate(IOPS_LIMIT, IOPS_BURST),
+            bytes: rate(BANDWIDTH_LIMIT, BANDWIDTH_BURST),
+            max_size: max_size.filter(|max_size| *max_size < footprint.chunks_bytes),
+        }
+    }
+
+    /// Refuses an operation that would exceed a quota. Otherwise returns what it adds below one.
+    pub fn admit(&self, op: &Op, state: &State) -> Result<Option<Growth>, Refusal> {
+        match op {
+            // Without placements it only forks a chunk that a clone or snapshot shares: that is an overwrite.
+            Op::Allocate { file, placements, .. } if !placements.is_empty() => {
+                self.fit(*file, None, state, || {
+                    let chunk_bytes = state.attr(*file).map_or(0, |attr| u64::from(attr.chunk_bytes));
+                    let last =
+                        placements.iter().map(|placement| u64::from(placement.index)).max().unwrap_or(0);
+                    let before = state.footprint(*file);
+                    let after = Footprint {
+                        size_bytes: before.size_bytes.max(last * chunk_bytes + BLOCK_BYTES as u64),
+                        chunks_bytes: before.chunks_bytes + placements.len() as u64 * chunk_bytes,
+                    };
+                    after.bytes() - before.bytes()
+                })
+            }
+            Op::Frozen(op) => match **op {
+                FrozenOp::Rollback { file, to } => {
+                    self.fit(file, None, state, || state.bytes_below(to).saturating_sub(state.bytes_below(file)))
+                }
+                _ => Ok(None),
+            },
+            Op::Clone { file, parent, .. } => self.fit(*parent, None, state, || state.bytes_below(*file)),
+            Op::Rename { from_parent, from_name, to_parent, to_name, exchange, .. }
+                if from_parent != to_parent =>
+            {
+                let bytes = |parent: &FileId, name| {
+                    state.lookup(*parent, name).map_or(0, |attr| state.bytes_below(attr.file))
+                };
+                let (moved, other) = (|| bytes(from_parent, from_name), || bytes(to_parent, to_name));
+                let there =
+                    self.fit(*to_parent, Some(*from_parent), state, || moved().saturating_sub(other()))?;
+                if !exchange || there.is_some() {
+                    return Ok(there);
+                }
+                self.fit(*from_parent, Some(*to_parent), state, || other().saturating_sub(moved()))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Checks the quotas over `at` that do not count the bytes already, as those over `from` do.
+    fn fit(
+        &self,
+        at: FileId,
+        from: Option<FileId>,
+        state: &State,
+        bytes: impl FnOnce() -> u64,
+    ) -> Result<Option<Growth>, Refusal> {
+        let is_new = |quota: &Quota| from.is_none_or(|from| state.quotas_over(from).all(|q| q != *quota));
+        let room = state.quotas_over(at).filter(is_new).map(|quota| self.room_in(quota, state)).min();
+        let Some(room) = room else { return Ok(None) };
+        match bytes() {
+            0 => Ok(None),
+            bytes if bytes <= room => Ok(Some(Growth { at, bytes })),
+            bytes => {
+                let detail = format!("disk quota exceeded: {bytes} bytes are needed, and {room} are left");
+                Err(Refusal { status: Status::QuotaExceeded, detail })
+            }
+        }
+    }
+
+    pub fn proposed(&mut self, index: u64, growth: Growth) {
+        self.promised.push((index, growth));
+    }
+
+    /// A command was applied, and `asker` is about to get its answer.
+    pub fn applied(
+        &mut self,
+        index: u64,
+        asker: Option<Asker>,
+        outcome: &Outcome,
+        sessions: &Sessions,
+        cx: &mut Context<'_>,
+    ) {
+        let state = cx.state;
+        self.promised.retain(|(promised_at, _)| *promised_at > index);
+        for effect in &outcome.effects {
+            match effect {
+                Effect::LimitsChanged { below } => {
+                    self.has_changed = true;
+                    for (client, files) in state.leased_below(*below) {
+                        sessions.conn_of(client).into_iter().for_each(|conn| self.tell(conn, &files, cx));
+                    }
+                }
+                Effect::SessionEnded { client } => drop(self.reports.remove(client)),
+                _ => {}
+            }
+        }
+        if std::mem::replace(&mut self.releases, state.quota_releases()) != self.releases {
+            let mut files: Vec<FileId> = self.bounded.keys().copied().collect();
+            files.sort_unstable();
+            for file in files {
+                let conn = self.bounded.remove(&file).filter(|_| !state.leases_of_file(file).is_empty());
+                conn.into_iter().for_each(|conn| self.tell(conn, &[file], cx));
+            }
+        }
+        let file = match &outcome.reply {
+            Reply::Wire(MdsReply::Opened { attr, .. } | MdsReply::Created { attr, lease: Some(_), .. }) => {
+                Some(attr.file)
+            }
+            Reply::Maps(views) => views.first().map(|view| view.file).filter(|file| has_quota(state, *file)),
+            _ => None,
+        };
+        asker.zip(file).into_iter().for_each(|(asker, file)| self.tell(asker.conn, &[file], cx));
+    }
+
+    /// Sends the limits of these files, unless the cluster has none.
+    pub fn tell(&mut self, conn: ConnId, files: &[FileId], cx: &mut Context<'_>) {
+        let state = cx.state;
+        if !self.has_changed && !state.has_properties() {
+            return;
+        }
+        for files in files.chunks(MAX_FILES) {
+            self.send(conn, files, cx);
+        }
+    }
+
+    fn send(&mut self, conn: ConnId, files: &[FileId], cx: &mut Context<'_>) {
+        let state = cx.state;
+        let mut told = Vec::with_capacity(files.len());
+        for &file in files {
+            let limits = self.limits_of(file, state);
+            match limits.max_size {
+                Some(_) if !state.leases_of_file(file).is_empty() => self.bounded.insert(file, conn),
+                _ => self.bounded.remove(&file),
+            };
+            told.push((file, limits));
+        }
+        let head = cx.net.unasked(Kind::ClientNote);
+        cx.net.send(conn, &Frame::new(head, &wire::encode!(&ClientNote::Limits(told)), Buf::empty()), cx.io);
+    }
+
+    pub fn reported(
+        &mut self,
+        asker: Asker,
+        client: ClientId,
+        interval_ms: u32,
+        mut files: Vec<(FileId, FileCounts)>,
+        cx: &mut Context<'_>,
+    ) {
+        let (state, sender) = (cx.state, cx.net.sender(asker.conn));
+        files.truncate(MAX_FILES);
+        files.retain(|(file, _)| sender.sees(state, *file));
+        let per_s = |count: &mut u64| *count = count.saturating_mul(1000).div_ceil(interval_ms.max(1).into());
+        for (_, FileCounts { reads, writes, read_bytes, write_bytes }) in &mut files {
+            [reads, writes, read_bytes, write_bytes].into_iter().for_each(per_s);
+        }
+        // Whatever this master knows of: the last limit may have been removed under another one.
+        self.send(asker.conn, &files.iter().map(|(file, _)| *file).collect::<Vec<_>>(), cx);
+        if state.session_exists(client) {
+            files.truncate(BUSIEST_FILES);
+            self.reports.insert(client, (cx.now(), files));
+        }
+        cx.reply(asker, &MdsReply::Done);
+    }
+
+    pub fn busiest_files(&self, cx: &Context<'_>) -> MdsReply {
+        let state = cx.state;
+        let current = self.reports.iter().filter(|(_, (at, _))| cx.now().since(*at) < REPORT_LASTS);
+        let mut all: Vec<(ClientId, FileId, FileCounts)> = Vec::new();
+        for (client, (_, files)) in current {
+            all.extend(files.iter().map(|(file, counts)| (*client, *file, *counts)));
+        }
+        let mut busiest = Vec::new();
+        while busiest.len() < BUSIEST_FILES
+            && let Some(at) = (0..all.len()).max_by_key(|at| (all[*at].2.weight(), all[*at].1))
+        {
+            let (client, file, per_s) = all.swap_remove(at);
+            let (path, host) = (state.path_of(file), state.host_of(client).unwrap_or_default().into());
+            busiest.push(BusyFile { file, path, client, host, per_s, limits: self.limits_of(file, state) });
+        }
+        MdsReply::Usage(Box::new(UsageReply::BusiestFiles(busiest)))
+    }
+
+    /// What `df` shows for a file; `fs` is the whole cluster's.
+    pub fn space(&self, file: FileId, fs: FsStat, state: &State) -> MdsReply {
+        let Some(Quota { quota_bytes, used_bytes, .. }) = state.quotas_over(file).next() else {
+            return MdsReply::Fs(fs);
+        };
+        let available_bytes = self.room(file, state).unwrap_or(0).min(fs.available_bytes);
+        MdsReply::Usage(Box::new(UsageReply::Quota { quota_bytes, used_bytes, available_bytes }))
+    }
+}
