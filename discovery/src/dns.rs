@@ -126,11 +126,8 @@ impl Resolver {
             }
             let servers = names::order(servers, || u32::from_le_bytes(shards::host::random_bytes()));
             let hosts = servers.iter().map(|s| s.host.as_str()).collect::<Vec<_>>().join(", ");
-            let addrs = servers.iter().flat_map(|server| {
-                let ips = self.addresses(&server.host, &answer.additional);
-                ips.into_iter().map(|ip| SocketAddr::new(ip, server.port))
-            });
-            let addrs: Vec<SocketAddr> = addrs.collect();
+            let hosts_and_ports: Vec<_> = servers.iter().map(|server| (&*server.host, server.port)).collect();
+            let addrs = self.addresses(&hosts_and_ports, &answer.additional);
             return if addrs.is_empty() {
                 Err(DnsError::NoAddress { name: owner, hosts })
             } else {
@@ -172,21 +169,26 @@ impl Resolver {
         Err(DnsError::Nothing { servers, what, name })
     }
 
-    /// Addresses of a host, taken from the additional records if they are there.
-    fn addresses(&self, host: &str, known: &[Record]) -> Vec<IpAddr> {
-        let of = |records: &[Record]| -> Vec<IpAddr> {
-            let address = |r: &Record| if let Data::Address(ip) = r.data { Some(ip) } else { None };
-            records.iter().filter_map(address).collect()
-        };
-        let along: Vec<Record> =
-            known.iter().filter(|r| r.owner.eq_ignore_ascii_case(host)).cloned().collect();
-        let mut found = of(&along);
+    /// The addresses of both families, host by host; from the additional records where these have some of a family. All
+    /// IPv4 addresses are asked for first, because some name servers never answer a question for AAAA.
+    fn addresses(&self, hosts: &[(&str, u16)], known: &[Record]) -> Vec<SocketAddr> {
+        let mut found = vec![Vec::new(); hosts.len()];
         for ask in [Ask::A, Ask::Aaaa] {
-            if found.is_empty() {
-                found = self.ask(host, ask).map(|answer| of(&answer.records)).unwrap_or_default();
+            for (&(host, port), found) in hosts.iter().zip(&mut found) {
+                let address = |record: &Record| match record.data {
+                    Data::Address(ip) if ip.is_ipv4() == (ask == Ask::A) => Some(SocketAddr::new(ip, port)),
+                    _ => None,
+                };
+                let before = found.len();
+                found.extend(known.iter().filter(|r| r.owner.eq_ignore_ascii_case(host)).filter_map(address));
+                if found.len() == before
+                    && let Ok(answer) = self.ask(host, ask)
+                {
+                    found.extend(answer.records.iter().filter_map(address));
+                }
             }
         }
-        found
+        found.concat()
     }
 
     /// The zone that contains `domain`, according to the name servers.
@@ -199,13 +201,11 @@ impl Resolver {
     /// All records of a zone, from one of its own name servers or of this machine's.
     fn transfer(&self, zone: &str) -> Result<Vec<Record>> {
         let answer = self.ask(zone, Ask::Ns)?;
-        let mut servers = Vec::new();
-        for record in &answer.records {
-            if let Data::NameServer(host) = &record.data {
-                let ips = self.addresses(host, &answer.additional);
-                servers.extend(ips.into_iter().map(|ip| SocketAddr::new(ip, DNS_PORT)));
-            }
-        }
+        let hosts = answer.records.iter().filter_map(|record| match &record.data {
+            Data::NameServer(host) => Some((host.as_str(), DNS_PORT)),
+            _ => None,
+        });
+        let mut servers = self.addresses(&hosts.collect::<Vec<_>>(), &answer.additional);
         servers.extend(&self.servers);
         servers.dedup();
         let mut tried = Tried::default();
@@ -416,6 +416,44 @@ mod tests {
         let began = Instant::now();
         resolver.ask("b.test", Ask::A).unwrap();
         assert!(began.elapsed() < TRY);
+    }
+
+    /// One SRV record, and one address of each family.
+    fn zone(question: &[u8]) -> Vec<u8> {
+        let kind = question[question.len() - 3];
+        let data = match kind {
+            33 => b"\0\0\0\0\x09\xce\x02s1\x04test\0".to_vec(),
+            1 => vec![127, 0, 0, 9],
+            _ => Ipv6Addr::LOCALHOST.octets().to_vec(),
+        };
+        let mut answer =
+            [question, &[0xc0, 12, 0, kind, 0, 1, 0, 0, 0, 60, 0, data.len() as u8], &data].concat();
+        (answer[2], answer[7]) = (0x81, 1);
+        answer
+    }
+
+    #[test]
+    fn answers_cut_within_a_record_are_asked_for_over_tcp_and_both_families_are_found() {
+        let bind = |_| {
+            let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
+            Some((UdpSocket::bind(tcp.local_addr().unwrap()).ok()?, tcp))
+        };
+        let (udp, tcp) = (0..10).find_map(bind).unwrap();
+        let resolver = asking(vec![tcp.local_addr().unwrap()]);
+        std::thread::spawn(move || {
+            let mut bytes = [0; 512];
+            while let Ok((len, from)) = udp.recv_from(&mut bytes) {
+                let mut cut = zone(&bytes[..len]);
+                cut[2] |= 0x02;
+                udp.send_to(&cut[..cut.len() - 3], from).unwrap();
+                let (mut stream, _) = tcp.accept().unwrap();
+                stream.read_exact(&mut bytes[..2 + len]).unwrap();
+                let whole = zone(&bytes[2..2 + len]);
+                stream.write_all(&[&[0, whole.len() as u8], &whole[..]].concat()).unwrap();
+            }
+        });
+        let found: Vec<String> = resolver.mds_of("pcs1").unwrap().iter().map(SocketAddr::to_string).collect();
+        assert_eq!(found, ["127.0.0.9:2510", "[::1]:2510"]);
     }
 
     #[test]

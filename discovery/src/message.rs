@@ -96,7 +96,14 @@ pub fn question(id: u16, name: &str, ask: Ask) -> Result<Vec<u8>, MessageError> 
 
 /// Parses the answer to a question. The messages of a zone transfer after the first may omit the question.
 pub fn answer(bytes: &[u8], id: u16, name: &str, ask: Ask) -> Result<Answer, MessageError> {
-    let packet = Packet::parse(bytes).map_err(|_| MessageError::Malformed)?;
+    let start;
+    let packet = match Packet::parse(bytes) {
+        Ok(packet) => packet,
+        Err(_) => {
+            start = without_records(bytes).ok_or(MessageError::Malformed)?;
+            Packet::parse(&start).map_err(|_| MessageError::Malformed)?
+        }
+    };
     if packet.id() != id || !packet.has_flags(PacketFlag::RESPONSE) {
         return Err(MessageError::OtherQuestion);
     }
@@ -105,6 +112,9 @@ pub fn answer(bytes: &[u8], id: u16, name: &str, ask: Ask) -> Result<Answer, Mes
     match packet.questions.first() {
         Some(question) if ours(question) => {}
         None if ask == Ask::Transfer => {}
+        // Servers may leave the question out of an answer that tells nothing about the name.
+        None if packet.has_flags(PacketFlag::TRUNCATION)
+            || !matches!(packet.rcode(), RCODE::NoError | RCODE::NameError) => {}
         _ => return Err(MessageError::OtherQuestion),
     }
     let verdict = match packet.rcode() {
@@ -121,6 +131,13 @@ pub fn answer(bytes: &[u8], id: u16, name: &str, ask: Ask) -> Result<Answer, Mes
         authority: read(&packet.name_servers),
         additional: read(&packet.additional_records),
     })
+}
+
+/// A truncated message, declared to have no records: it may end within one (RFC 2181, 9). `None` if it is not truncated.
+fn without_records(bytes: &[u8]) -> Option<Vec<u8>> {
+    let mut start = bytes.to_vec();
+    start.get_mut(6..12)?.fill(0);
+    (start[2] & 0x02 != 0).then_some(start)
 }
 
 fn record(record: &ResourceRecord) -> Record {
@@ -183,6 +200,19 @@ mod tests {
         let read = answer(&bytes, 7, owner, Ask::Srv).unwrap();
         let server = Server { priority: 1, weight: 2, port: 2510, host: "s1.pcs.test".into() };
         assert_eq!(read.records, [Record { owner: owner.into(), data: Data::Srv(server) }]);
+    }
+
+    #[test]
+    fn an_answer_that_is_cut_anywhere_in_its_records_is_known_as_truncated() {
+        let txt = || at("x.test", RData::TXT(TXT::new().with_string("cluster").unwrap()));
+        let mut bytes = reply(7, "x.test", Ask::Txt, vec![txt(), txt()]);
+        let records_at = question(7, "x.test", Ask::Txt).unwrap().len();
+        assert_eq!(answer(&bytes[..bytes.len() - 1], 7, "x.test", Ask::Txt), Err(MessageError::Malformed));
+        bytes[2] |= 0x02;
+        for end in records_at..bytes.len() {
+            assert!(answer(&bytes[..end], 7, "x.test", Ask::Txt).unwrap().truncated, "cut at {end}");
+            assert!(answer(&bytes[..end], 7, "y.test", Ask::Txt).is_err());
+        }
     }
 
     #[test]

@@ -8,7 +8,7 @@ use crate::unit::Unit;
 use crate::worker::{Mailbox, Message, Place, Worker};
 use crate::{Error, Result};
 use client::{Call, Cluster};
-use iscsi::login::{Account, Catalog, TargetInfo};
+use iscsi::login::{Account, Catalog, LoggedIn, TargetInfo};
 use iscsi::scsi::inquiry::Paths;
 use iscsi::scsi::provisioning::Room;
 use iscsi::scsi::{BlockSize, Failure, Medium};
@@ -128,6 +128,8 @@ struct SessionEntry {
     iqn: String,
     nexus: Nexus,
     place: Place,
+    tsih: u16,
+    cid: u16,
     user: Option<String>,
     peer: SocketAddr,
     since: Instant,
@@ -151,6 +153,8 @@ struct State {
     portals: Vec<SocketAddr>,
     /// All targets are started again that were when the previous gateway of this host ended.
     is_whole: bool,
+    /// The targets of the cluster, as last listed.
+    known: Vec<String>,
     /// The gateway is ending: no more targets are started.
     ending: bool,
 }
@@ -184,6 +188,8 @@ pub struct Gateway {
     store: Store,
     /// How other gateways know us.
     identity: Owner,
+    /// A command that the medium has not completed by then is answered with BUSY.
+    pub timeout: Duration,
     workers: Vec<Arc<Mailbox>>,
     /// One per worker. Each of its connections has a clone, so that they can be counted.
     seats: Vec<Arc<()>>,
@@ -262,6 +268,7 @@ impl Gateway {
         host: String,
         listener: TcpListener,
         threads: usize,
+        timeout: Duration,
     ) -> std::io::Result<RunningGateway> {
         let workers =
             (0..threads.max(1)).map(|_| Mailbox::new().map(Arc::new)).collect::<std::io::Result<Vec<_>>>()?;
@@ -270,6 +277,7 @@ impl Gateway {
         let gateway = Arc::new(Gateway {
             store,
             identity: Owner { host, address: listener.local_addr()?, token },
+            timeout,
             workers: workers.clone(),
             seats: workers.iter().map(|_| Arc::new(())).collect(),
             // Random, so that numbers from before a restart are not reused soon.
@@ -363,6 +371,13 @@ impl Gateway {
         is_done
     }
 
+    /// Learns which targets exist, so that a login to one that is stopped is told to try again.
+    pub fn list_targets(&self) {
+        if let Ok(iqns) = self.store.iqns() {
+            self.state().known = iqns;
+        }
+    }
+
     /// Whether a target that is missing may be served soon, here or by the next gateway process.
     pub fn is_changing(&self) -> bool {
         let state = self.state();
@@ -423,6 +438,10 @@ impl Gateway {
                 "{iqn} has no LUN: create one with 'pstorage-iscsi lun-add -t {iqn} -l 0 -s SIZE'"
             ));
         }
+        // Earlier releases have let LUNs share a serial number. Refusing them now would take disks away.
+        if let Err(error) = target.luns.iter().try_for_each(|lun| target.check_serial(iqn, lun)) {
+            tracing::warn!(iqn, %error, "iscsi_serial_not_unique");
+        }
         let info = self.info(&target)?;
         let listening: Result = way.portals.iter().try_for_each(|portal| self.listen(*portal));
         if listening.is_err() {
@@ -439,6 +458,7 @@ impl Gateway {
 
     pub fn stop_target(&self, iqn: &str) -> Result {
         self.note_started(iqn, false)?;
+        self.list_targets();
         self.end(iqn)
     }
 
@@ -671,16 +691,23 @@ impl Gateway {
     pub fn session_began(
         &self,
         iqn: &str,
-        nexus: &Nexus,
-        user: Option<String>,
+        login: &LoggedIn,
         peer: SocketAddr,
         place: &Place,
     ) -> Option<(Arc<Running>, Vec<Place>)> {
         let mut state = self.state();
         let running = state.targets.get(iqn).filter(|running| !self.is_cut_off(running))?.clone();
-        let (iqn, nexus, place) = (iqn.to_string(), nexus.clone(), place.clone());
-        let new = SessionEntry { iqn, nexus, place, user, peer, since: Instant::now(), is_over: false };
+        let LoggedIn { nexus, user, tsih, cid, .. } = login.clone();
+        let (iqn, place, since) = (iqn.to_string(), place.clone(), Instant::now());
+        let new = SessionEntry { iqn, nexus, place, tsih, cid, user, peer, since, is_over: false };
         Some((running, state.begin_session(new)))
+    }
+
+    /// The sessions of a target, with those that have ended and still have work under way.
+    pub fn other_sessions(&self, running: &Running, own: &Place) -> Vec<Place> {
+        let state = self.state();
+        let others = state.sessions.iter().filter(|entry| entry.iqn == running.iqn && !entry.is_at(own));
+        others.map(|entry| entry.place.clone()).collect()
     }
 
     /// Called when the connection of a session has ended.
@@ -711,7 +738,7 @@ impl Gateway {
             let mut sessions: Vec<SessionState> = state
                 .sessions_of(iqn)
                 .map(|entry| SessionState {
-                    initiator: entry.nexus.initiator.clone(),
+                    initiator: entry.nexus.initiator.to_string(),
                     address: entry.peer,
                     user: entry.user.clone(),
                     seconds: entry.since.elapsed().as_secs(),
@@ -789,6 +816,19 @@ impl Catalog for View<'_> {
         drop(state);
         names.iter().filter_map(|name| self.target(name)).collect()
     }
+
+    fn is_stopped(&self, name: &str) -> bool {
+        let state = self.gateway.state();
+        !state.started.contains_key(name) && state.known.iter().any(|known| known == name)
+    }
+
+    fn connection_of(&self, target: &str, nexus: &Nexus, tsih: u16) -> Option<u16> {
+        let state = self.gateway.state();
+        state
+            .sessions_of(target)
+            .find(|entry| entry.nexus == *nexus && entry.tsih == tsih)
+            .map(|entry| entry.cid)
+    }
 }
 
 #[cfg(test)]
@@ -798,7 +838,7 @@ mod tests {
     #[test]
     fn an_initiator_waits_for_the_sessions_that_it_has_left() {
         let mailbox = Arc::new(Mailbox::new().expect("a mailbox"));
-        let place = |link| Place { mailbox: mailbox.clone(), link, task: 0 };
+        let place = |link| Place { mailbox: mailbox.clone(), link, job: 0 };
         let nexus = |initiator: &str, isid| {
             let group = PortalGroup::default();
             Nexus { initiator: initiator.into(), isid: [isid; 6], group }
@@ -807,7 +847,17 @@ mod tests {
         let waits_for = |state: &mut State, link, nexus: &Nexus| -> Vec<u64> {
             let (iqn, nexus, place, user) = ("t".to_string(), nexus.clone(), place(link), None);
             let peer = SocketAddr::from(([10, 0, 0, 1], 1));
-            let new = SessionEntry { iqn, nexus, place, user, peer, since: Instant::now(), is_over: false };
+            let new = SessionEntry {
+                iqn,
+                nexus,
+                place,
+                tsih: 1,
+                cid: 0,
+                user,
+                peer,
+                since: Instant::now(),
+                is_over: false,
+            };
             state.begin_session(new).iter().map(|earlier| earlier.link).collect()
         };
         assert!(waits_for(&mut state, 1, &nexus("a", 1)).is_empty());

@@ -23,6 +23,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 const PLACE_BYTES: u64 = 1 << 20;
 const HEAD_BYTES: usize = 16;
+/// So much of each place is written when the file is opened first: enough for some hundred registrations.
+const RESERVED_BYTES: usize = 64 << 10;
 
 pub struct ReservationFile {
     path: String,
@@ -43,8 +45,28 @@ impl ReservationFile {
         let (file, places) = read().map_err(Error::cluster(path))?;
         let (number, reservations) =
             newest(&places).map_err(|source| Error::Record { path: path.into(), source })?;
-        let number = Arc::new(AtomicU64::new(number));
-        Ok((ReservationFile { path: path.into(), file, number }, reservations))
+        let opened = ReservationFile { path: path.into(), file, number: Arc::new(AtomicU64::new(number)) };
+        // The LUN is served without the space too: reservations then fail while the cluster is full.
+        if places.iter().any(|place| place.get(RESERVED_BYTES - 1).is_none_or(|byte| *byte == 0))
+            && let Err(error) = opened.reserve_space(&reservations)
+        {
+            tracing::warn!(path, %error, "iscsi_reservations_have_no_space");
+        }
+        Ok((opened, reservations))
+    }
+
+    /// Writes the record to both places with padding, so that later ones only overwrite: fencing must work on a full cluster.
+    fn reserve_space(&self, reservations: &Reservations) -> client::Result<()> {
+        let text = serde_json::to_vec(reservations).expect("plain values");
+        for _ in 0..2 {
+            let number = self.number.load(Relaxed) + 1;
+            let mut record = encode(number, &text);
+            record.resize(record.len().max(RESERVED_BYTES), b' ');
+            self.file.write_at(number % 2 * PLACE_BYTES, Buf::from_slice(&record))?;
+            self.file.fsync()?;
+            self.number.store(number, Relaxed);
+        }
+        Ok(())
     }
 
     /// Stores reservations; calls `done` when they are durable. Must not be called before the previous call is done.

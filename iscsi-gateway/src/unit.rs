@@ -80,6 +80,10 @@ impl Unit {
         self.state.lock().expect("no panic under this lock")
     }
 
+    pub fn lun(&self) -> u16 {
+        self.lun
+    }
+
     pub fn connect(&self, nexus: &Nexus) {
         self.state().device.connect(nexus);
     }

@@ -4,10 +4,11 @@
 use crate::gateway::{Arrival, Entrance, Gateway, Running};
 use crate::peers;
 use crate::unit::{Outcome, Unit};
-use iscsi::connection::WINDOW_BYTES;
+use iscsi::connection::{WINDOW_BYTES, WINDOW_COMMANDS};
 use iscsi::login::{self, Challenge, LoggedIn, Refusal, Wanted};
 use iscsi::pdu::ManageResult;
-use iscsi::scsi::{self, Begun, Failure, Job, MAX_TRANSFER_BYTES, Medium, Reply, Step, lun_number};
+use iscsi::scsi::sense::{Attention, Sense};
+use iscsi::scsi::{self, Begun, Failure, Job, MAX_TRANSFER_BYTES, Medium, Reply, Status, Step, lun_number};
 use iscsi::{Action, Connection, ConnectionError, Nexus, Outgoing, Reset, Task};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use shards::Buf;
@@ -58,13 +59,13 @@ pub enum Message {
     Accept(Arrival, Arc<()>),
     Answer {
         link: u64,
-        task: u32,
+        job: u64,
         outcome: Outcome,
     },
     /// A job that waited may go on.
     Go {
         link: u64,
-        task: u32,
+        job: u64,
     },
     /// Ends a link. `then` is resumed when nothing of it runs any more.
     End {
@@ -74,6 +75,17 @@ pub enum Message {
     /// An earlier session has ended.
     Resume {
         link: u64,
+    },
+    /// Another session resets a unit, or all, or clears its task set. `then` is told when no earlier command runs any more.
+    Clear {
+        link: u64,
+        lun: Option<u16>,
+        why: Attention,
+        then: Place,
+    },
+    Cleared {
+        link: u64,
+        job: u64,
     },
     Quit,
 }
@@ -86,16 +98,21 @@ pub type Mailbox = Posts<Message>;
 pub struct Place {
     pub mailbox: Arc<Mailbox>,
     pub link: u64,
-    pub task: u32,
+    /// A key of [`Link::jobs`] or [`Link::resets`].
+    pub job: u64,
 }
 
 impl Place {
     pub fn go(self) {
-        self.mailbox.post(Message::Go { link: self.link, task: self.task });
+        self.mailbox.post(Message::Go { link: self.link, job: self.job });
     }
 
     pub fn end(self, then: Option<Place>) {
         self.mailbox.post(Message::End { link: self.link, then });
+    }
+
+    fn cleared(self) {
+        self.mailbox.post(Message::Cleared { link: self.link, job: self.job });
     }
 
     fn resume(self) {
@@ -107,6 +124,9 @@ impl Place {
 struct Work {
     job: Job,
     unit: Arc<Unit>,
+    /// The initiator's tag. `None`: the command was overdue and has its answer, and the medium still works on it.
+    task: Option<u32>,
+    since: Instant,
     /// How many conditions it still waits for: its turn, and a confirmation of its session.
     awaits: u8,
 }
@@ -116,8 +136,22 @@ struct Work {
 struct Proof {
     asked_at: Option<Instant>,
     /// Commands that wait for the answer, and those that came after the question and wait for the next one.
-    waiting: Vec<u32>,
-    next: Vec<u32>,
+    waiting: Vec<u64>,
+    next: Vec<u64>,
+}
+
+/// A reset that waits for the commands of all sessions.
+struct Resetting {
+    task: u32,
+    what: Reset,
+    sessions_left: usize,
+}
+
+/// A reset that waits for the jobs of this link up to `until`.
+struct Clearing {
+    lun: Option<u16>,
+    until: u64,
+    then: Place,
 }
 
 struct Session {
@@ -149,8 +183,11 @@ struct Link {
     logged_in: bool,
     /// How many earlier sessions of the same initiator still have work under way. This one pauses until then.
     awaited: usize,
-    /// By the tag that the initiator chose. Its window limits how many there are.
-    jobs: ByNumber<u32, Work>,
+    /// By numbers that are never used again, unlike the initiator's tags.
+    jobs: ByNumber<u64, Work>,
+    last_job: u64,
+    resets: ByNumber<u64, Resetting>,
+    clearings: Vec<Clearing>,
     proof: Proof,
     /// Close it when everything is sent.
     ending: bool,
@@ -274,6 +311,7 @@ impl Worker {
                     tracing::warn!(peer = %link.peer, "iscsi_session_given_up: the cluster does not answer");
                     link.dead = true;
                 }
+                worker.answer_overdue(link);
                 if link.awaited > 0 {
                     // Nothing is read from it until earlier sessions have ended.
                     link.heard = Instant::now();
@@ -317,16 +355,16 @@ impl Worker {
             Message::Listen(listener, portal) => self.listen(listener, portal),
             Message::Unlisten(portal) => self.listeners.retain(|_, (_, at)| *at != portal),
             Message::Accept(arrival, seat) => self.welcome(arrival, seat),
-            Message::Answer { link: id, task, outcome } => {
+            Message::Answer { link: id, job, outcome } => {
                 if let Some(mut link) = self.links.remove(&id) {
-                    self.answered(id, &mut link, task, outcome);
+                    self.answered(id, &mut link, job, outcome);
                     self.links.insert(id, link);
                     touched.push(id);
                 }
             }
-            Message::Go { link: id, task } => {
+            Message::Go { link: id, job } => {
                 if let Some(mut link) = self.links.remove(&id) {
-                    self.go(id, &mut link, task);
+                    self.go(id, &mut link, job);
                     self.links.insert(id, link);
                     touched.push(id);
                 }
@@ -345,6 +383,14 @@ impl Worker {
                     link.connect_units();
                 }
             }),
+            Message::Clear { link: id, then, .. } if !self.links.contains_key(&id) => then.cleared(),
+            Message::Clear { link: id, lun, why, then } => self.with_link(id, |worker, link| {
+                worker.clear(link, lun, why);
+                link.clearings.push(Clearing { lun, until: link.last_job, then });
+            }),
+            Message::Cleared { link: id, job } => {
+                self.with_link(id, |worker, link| worker.cleared(id, link, job))
+            }
             Message::Quit => {
                 self.quits = true;
                 self.listeners.clear();
@@ -433,6 +479,9 @@ impl Worker {
             logged_in: false,
             awaited: 0,
             jobs: ByNumber::default(),
+            last_job: 0,
+            resets: ByNumber::default(),
+            clearings: Vec::new(),
             proof: Proof::default(),
             ending: false,
             dead: false,
@@ -453,6 +502,7 @@ impl Worker {
         link.connection.window_bytes = part_bytes.clamp(MAX_TRANSFER_BYTES, WINDOW_BYTES);
         work(self, &mut link);
         self.act_and_send(id, &mut link);
+        link.end_clearings();
         if link.dead || (link.ending && link.out.is_empty()) {
             return self.bury(id, link);
         }
@@ -489,7 +539,8 @@ impl Worker {
         }
         // The session can't be confirmed any more: drop the commands that wait for that.
         let unproven = std::mem::take(&mut link.proof);
-        unproven.waiting.into_iter().chain(unproven.next).for_each(|task| self.finish(&mut link, task, None));
+        unproven.waiting.into_iter().chain(unproven.next).for_each(|job| self.finish(&mut link, job, None));
+        link.end_clearings();
         // A link that waits for an earlier session must not end before it: a third session may wait for both.
         if !link.jobs.is_empty() || link.awaited > 0 {
             self.links.insert(id, link);
@@ -498,13 +549,13 @@ impl Worker {
         if let Some(session) = link.session.take() {
             let place = self.place(id, 0);
             self.gateway.session_ended(&session.running, &session.nexus, &place);
-            tracing::info!(initiator = session.nexus.initiator, peer = %link.peer, "iscsi_session_ended");
+            tracing::info!(initiator = %session.nexus.initiator, peer = %link.peer, "iscsi_session_ended");
         }
         link.successors.into_iter().for_each(Place::resume);
     }
 
-    fn place(&self, link: u64, task: u32) -> Place {
-        Place { mailbox: self.mailbox.clone(), link, task }
+    fn place(&self, link: u64, job: u64) -> Place {
+        Place { mailbox: self.mailbox.clone(), link, job }
     }
 
     // Reading.
@@ -646,17 +697,16 @@ impl Worker {
     }
 
     fn logged_in(&mut self, id: u64, link: &mut Link, done: LoggedIn) {
-        let LoggedIn { nexus, target, user, .. } = done;
-        let Some(target) = target else { return };
+        let (nexus, Some(target)) = (done.nexus.clone(), &done.target) else { return };
         link.logged_in = true;
         // If we hung, the initiator may have given this connection up. It must not end a newer session then.
         if matches!(link.stream.peek(&mut [0]), Ok(0)) {
             link.dead = true;
             return;
         }
-        tracing::info!(initiator = nexus.initiator, iqn = target.name, peer = %link.peer, "iscsi_session_began");
+        tracing::info!(initiator = %nexus.initiator, iqn = target.name, peer = %link.peer, "iscsi_session_began");
         let place = self.place(id, 0);
-        match self.gateway.session_began(&target.name, &nexus, user, link.peer, &place) {
+        match self.gateway.session_began(&target.name, &done, link.peer, &place) {
             // The target was stopped meanwhile, or we are cut off: the initiator tries again.
             None => link.dead = true,
             Some((running, earlier)) => {
@@ -682,13 +732,27 @@ impl Worker {
         let Some(unit) = lun_number(lun).and_then(|lun| units.get(&lun)) else {
             return link.connection.complete(task, scsi::no_unit(&cdb));
         };
+        // Those that are overdue keep their data, and no window counts them.
+        if link.jobs.len() >= link.connection.tasks() + WINDOW_COMMANDS as usize {
+            return link.connection.complete(task, Reply::busy());
+        }
         let unit = unit.clone();
-        self.begin(id, link, task, unit, &cdb, data);
+        self.begin(id, link, (task, Instant::now()), unit, &cdb, data);
     }
 
-    fn begin(&mut self, id: u64, link: &mut Link, task: u32, unit: Arc<Unit>, cdb: &[u8; 16], data: Buf) {
+    fn begin(
+        &mut self,
+        id: u64,
+        link: &mut Link,
+        (task, since): (u32, Instant),
+        unit: Arc<Unit>,
+        cdb: &[u8; 16],
+        data: Buf,
+    ) {
         let Some(session) = &link.session else { return };
-        let (job, has_turn) = match unit.begin(&session.nexus, cdb, data, || self.place(id, task)) {
+        link.last_job += 1;
+        let number = link.last_job;
+        let (job, has_turn) = match unit.begin(&session.nexus, cdb, data, || self.place(id, number)) {
             Begun::Done(reply) => return link.connection.complete(task, reply),
             Begun::Wait(job) => (job, false),
             Begun::Run(job) => (job, true),
@@ -696,115 +760,192 @@ impl Worker {
         let needs_proof = job.proof.is_some();
         // One more, which the call of `go` below takes away.
         let awaits = 1 + u8::from(!has_turn) + u8::from(needs_proof);
-        link.jobs.insert(task, Work { job, unit, awaits });
+        link.jobs.insert(number, Work { job, unit, task: Some(task), since, awaits });
         if needs_proof {
-            link.proof.next.push(task);
+            link.proof.next.push(number);
             link.ask();
         }
-        self.go(id, link, task);
+        self.go(id, link, number);
     }
 
     /// One of the conditions that a command waits for is met.
-    fn go(&mut self, id: u64, link: &mut Link, task: u32) {
-        let Some(work) = link.jobs.get_mut(&task) else { return };
+    fn go(&mut self, id: u64, link: &mut Link, job: u64) {
+        let Some(work) = link.jobs.get_mut(&job) else { return };
         work.awaits -= 1;
         if work.awaits == 0 {
             let step = work.job.start();
-            self.step(id, link, task, step);
+            self.step(id, link, job, step);
         }
     }
 
     /// The initiator has confirmed its session.
     fn stands(&mut self, id: u64, link: &mut Link) {
         link.proof.asked_at = None;
-        for task in std::mem::take(&mut link.proof.waiting) {
+        for job in std::mem::take(&mut link.proof.waiting) {
             if let (Some(Work { job: Job { proof: Some(at), .. }, unit, .. }), Some(session)) =
-                (link.jobs.get(&task), &link.session)
+                (link.jobs.get(&job), &link.session)
             {
                 unit.stands(&session.nexus, *at);
             }
-            self.go(id, link, task);
+            self.go(id, link, job);
         }
         link.ask();
     }
 
-    fn answered(&mut self, id: u64, link: &mut Link, task: u32, outcome: Outcome) {
-        let Some(work) = link.jobs.get_mut(&task) else { return };
+    fn answered(&mut self, id: u64, link: &mut Link, job: u64, outcome: Outcome) {
+        let Some(work) = link.jobs.get_mut(&job) else { return };
         if outcome == Err(Failure::Lost)
             && let Some(session) = &link.session
         {
             self.gateway.lost(&session.running);
             // Send no answer: the initiator logs in again, at the new owner, and repeats the command.
             link.dead = true;
-            return self.finish(link, task, None);
+            return self.finish(link, job, None);
         }
         let step = work.job.answered(outcome);
-        self.step(id, link, task, step);
+        self.step(id, link, job, step);
     }
 
-    fn step(&mut self, id: u64, link: &mut Link, task: u32, step: Step) {
-        let Some(Work { unit, .. }) = link.jobs.get(&task) else { return };
-        match step {
-            // The connection is gone: only reservations, which are in effect already, are still stored.
-            Step::Do(ref medium) if link.dead && !matches!(medium, Medium::Keep(_)) => {
-                self.finish(link, task, None)
-            }
-            Step::Do(medium) => {
+    fn step(&mut self, id: u64, link: &mut Link, job: u64, step: Step) {
+        let Some(Work { unit, task, since, .. }) = link.jobs.get(&job) else { return };
+        match (step, task.filter(|_| !link.dead)) {
+            // Nobody waits for it any more: only reservations, which are in effect already, are still stored.
+            (Step::Do(medium), None) if !matches!(medium, Medium::Keep(_)) => self.finish(link, job, None),
+            (Step::Do(medium), _) => {
                 if let Some(session) = &link.session {
                     session.running.counts.count(&medium);
                 }
-                let place = self.place(id, task);
+                let place = self.place(id, job);
                 unit.submit(medium, move |outcome| {
-                    let Place { mailbox, link, task } = place;
-                    mailbox.post(Message::Answer { link, task, outcome });
+                    let Place { mailbox, link, job } = place;
+                    mailbox.post(Message::Answer { link, job, outcome });
                 });
             }
-            Step::Done(reply) => self.finish(link, task, Some(reply)),
-            Step::Again { .. } if link.dead => self.finish(link, task, None),
-            Step::Again { cdb, data } => {
-                let unit = unit.clone();
-                link.jobs.remove(&task);
-                self.begin(id, link, task, unit, &cdb, data);
+            (Step::Done(reply), _) => self.finish(link, job, Some(reply)),
+            (Step::Again { .. }, None) => self.finish(link, job, None),
+            (Step::Again { cdb, data }, Some(task)) => {
+                let (unit, since) = (unit.clone(), *since);
+                self.finish(link, job, None);
+                self.begin(id, link, (task, since), unit, &cdb, data);
             }
         }
     }
 
-    fn finish(&mut self, link: &mut Link, task: u32, reply: Option<Reply>) {
-        let Some(Work { job, unit, .. }) = link.jobs.remove(&task) else { return };
+    fn finish(&mut self, link: &mut Link, job: u64, reply: Option<Reply>) {
+        let Some(Work { job, unit, task, .. }) = link.jobs.remove(&job) else { return };
         if job.claims {
             unit.end(&job);
         }
-        if let Some(reply) = reply {
-            link.connection.complete(task, reply);
+        if let Some((task, reply)) = task.zip(reply) {
+            link.answer(task, reply);
         }
     }
+
+    /// Answers the commands that have waited for the timeout, whatever they wait for: an initiator that hears nothing for
+    /// much longer drops its session. A request that the medium has keeps its claim, so nothing overtakes it.
+    fn answer_overdue(&mut self, link: &mut Link) {
+        let timeout = self.gateway.timeout;
+        for job in link.jobs_where(|work| work.task.is_some() && work.since.elapsed() >= timeout) {
+            let Some(work) = link.jobs.get_mut(&job) else { continue };
+            let reply = work.job.overdue();
+            if work.may_be_dropped() {
+                self.finish(link, job, Some(reply));
+            } else if let Some(task) = work.task.take() {
+                link.answer(task, reply);
+            }
+        }
+    }
+
+    // Resets.
 
     fn reset(&mut self, id: u64, link: &mut Link, task: u32, what: Reset) {
         let Some(session) = &link.session else { return };
         let units = &session.running.units;
-        let result = match what {
-            Reset::Lun(lun) => match lun_number(lun).and_then(|lun| units.get(&lun)) {
-                Some(unit) => {
-                    unit.reset();
-                    ManageResult::Done
+        let lun = match what {
+            Reset::Lun(lun) | Reset::TaskSet(lun) => {
+                match lun_number(lun).filter(|lun| units.contains_key(lun)) {
+                    None => return link.connection.reset_done(task, ManageResult::NoSuchLun),
+                    lun => lun,
                 }
-                None => ManageResult::NoSuchLun,
-            },
-            Reset::Target | Reset::TargetCold => {
-                units.values().for_each(|unit| unit.reset());
-                ManageResult::Done
             }
+            Reset::Target | Reset::TargetCold => None,
         };
-        link.connection.reset_done(task, result);
-        if what == Reset::TargetCold {
-            let own = self.place(id, 0);
-            self.gateway.end_sessions(&session.running, Some(&own));
+        let why =
+            if matches!(what, Reset::TaskSet(_)) { Attention::CommandsCleared } else { Attention::Reset };
+        if why == Attention::Reset {
+            units
+                .values()
+                .filter(|unit| lun.is_none_or(|lun| unit.lun() == lun))
+                .for_each(|unit| unit.reset());
+        }
+        link.last_job += 1;
+        let own = self.place(id, link.last_job);
+        let others = self.gateway.other_sessions(&session.running, &own);
+        link.resets.insert(own.job, Resetting { task, what, sessions_left: others.len() + 1 });
+        for other in others {
+            other.mailbox.post(Message::Clear { link: other.link, lun, why, then: own.clone() });
+        }
+        // The connection has waited for its own commands, but not for those that were overdue.
+        link.clearings.push(Clearing { lun, until: own.job, then: own });
+    }
+
+    /// Ends the commands of a link that have not begun, because of another session's reset.
+    fn clear(&mut self, link: &mut Link, lun: Option<u16>, why: Attention) {
+        link.connection.clear(lun, why);
+        for job in link.jobs_where(|work| work.is_for(lun) && work.may_be_dropped()) {
+            self.finish(link, job, Some(Reply::check(Sense::attention(why), false)));
+        }
+    }
+
+    /// One more session has no earlier command left.
+    fn cleared(&mut self, id: u64, link: &mut Link, job: u64) {
+        let Some(reset) = link.resets.get_mut(&job) else { return };
+        reset.sessions_left -= 1;
+        let Resetting { task, what, sessions_left: 0 } = *reset else { return };
+        link.resets.remove(&job);
+        link.connection.reset_done(task, ManageResult::Done);
+        if let (Reset::TargetCold, Some(session)) = (what, &link.session) {
+            self.gateway.end_sessions(&session.running, Some(&self.place(id, 0)));
             link.ending = true;
         }
     }
 }
 
+impl Work {
+    fn is_for(&self, lun: Option<u16>) -> bool {
+        lun.is_none_or(|lun| self.unit.lun() == lun)
+    }
+
+    /// Whether it has done nothing yet.
+    fn may_be_dropped(&self) -> bool {
+        self.awaits > 0 && !self.job.has_effect
+    }
+}
+
 impl Link {
+    /// In the order of their arrival.
+    fn jobs_where(&self, holds: impl Fn(&Work) -> bool) -> Vec<u64> {
+        let mut jobs: Vec<u64> =
+            self.jobs.iter().filter(|(_, work)| holds(work)).map(|(job, _)| *job).collect();
+        jobs.sort_unstable();
+        jobs
+    }
+
+    fn answer(&mut self, task: u32, reply: Reply) {
+        if reply.status == Status::Busy {
+            self.connection.refuse_waiting();
+        }
+        self.connection.complete(task, reply);
+    }
+
+    /// Tells the resets for which nothing runs here any more.
+    fn end_clearings(&mut self) {
+        let jobs = &self.jobs;
+        let is_over =
+            |c: &mut Clearing| !jobs.iter().any(|(job, work)| *job <= c.until && work.is_for(c.lun));
+        self.clearings.extract_if(.., is_over).for_each(|clearing| clearing.then.cleared());
+    }
+
     /// Whether an earlier session must end, or the initiator must take answers, before we go on.
     fn is_held(&self) -> bool {
         let most_bytes = if self.logged_in { self.connection.window_bytes } else { MAX_STRANGER_OUT_BYTES };

@@ -8,17 +8,17 @@
 //! - the window never shrinks, and at most [`WINDOW_COMMANDS`] commands are under way;
 //! - the payload of commands under way takes at most [`Connection::window_bytes`]; further commands wait;
 //! - a command is executed once all its data has arrived, and gets one answer, or none if it was aborted;
-//! - an abort, a reset or a logout is answered after all commands that it ends have stopped running.
+//! - an abort, a reset or a logout is answered after the driver has completed all commands that it ends.
 
 use crate::assembler::{Assembler, AssemblyError, Digests, Land, Piece};
 use crate::login::{
-    Catalog, Challenge, LoggedIn, Login, MAX_RECEIVE_BYTES, Parameters, Refusal, Step, TargetInfo,
+    self, Catalog, Challenge, LoggedIn, Login, MAX_RECEIVE_BYTES, Parameters, Refusal, Step, TargetInfo,
 };
 use crate::pdu::{
     Command, DataOut, HEAD_BYTES, Head, LogoutReason, Manage, ManageResult, NO_TAG, Numbers, Order,
     RejectReason, Request, Residual, Response, TaskAttribute, is_before, padding_bytes,
 };
-use crate::scsi::sense::Sense;
+use crate::scsi::sense::{Attention, Sense};
 use crate::scsi::{BlockSize, MAX_TRANSFER_BYTES, Reply, Status, blocks_read, lun_number};
 use crate::text::{self, MAX_TEXT_BYTES, Text};
 use base::numbers::ByNumber;
@@ -39,6 +39,9 @@ const TEXT_TRANSFER: u32 = 1;
 const PING_TRANSFER: u32 = 2;
 /// Transfer tag of [`Connection::probe`].
 const PROBE_TRANSFER: u32 = 3;
+/// Takes the CmdSN of a command that was aborted before its turn.
+const NOTHING: Request =
+    Request::Nop { order: Order { immediate: false, cmd_sn: 0 }, task: NO_TAG, lun: 0, transfer: NO_TAG };
 
 /// Why a connection must be closed. The initiator then logs in again.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -78,6 +81,8 @@ pub struct Task {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reset {
+    /// CLEAR TASK SET: only ends the commands of all initiators.
+    TaskSet(u64),
     Lun(u64),
     Target,
     /// Also closes all connections to the target.
@@ -92,7 +97,8 @@ pub enum Action {
     /// The session begins. An older session of the same nexus must end.
     LoggedIn(LoggedIn),
     Execute(Task),
-    /// Reset units, then call [`Connection::reset_done`].
+    /// Reset units, and end the commands of other sessions ([`Connection::clear`]). When none of them runs any more, call
+    /// [`Connection::reset_done`].
     Reset {
         task: u32,
         what: Reset,
@@ -125,6 +131,8 @@ struct TaskState {
     command: Command,
     stage: Stage,
     aborted: bool,
+    /// Another initiator has ended it. Once its data is here, it gets this answer in place of running.
+    cleared: Option<Attention>,
     /// What it counts against [`Connection::window_bytes`]; 0 while it waits.
     cost_bytes: usize,
     /// Data received so far. `None` while the next part is being received into it.
@@ -150,6 +158,7 @@ enum After {
 /// The full feature phase, which follows the login.
 struct Session {
     parameters: Parameters,
+    cid: u16,
     /// `None`: a discovery session.
     target: Option<Arc<TargetInfo>>,
     /// Requests that arrived before one with a lower CmdSN. They have no data.
@@ -283,13 +292,18 @@ impl Connection {
         let request = Request::decode(&self.head);
         match &mut self.phase {
             Phase::Ended => Ok(()),
-            Phase::Login(_) => match request {
+            Phase::Login(login) => match request {
                 Ok(Request::Login(head)) => {
                     let text = land.as_ref().map_or(&[][..], |land| &land.buf);
                     self.login(&head, text, catalog);
                     Ok(())
                 }
-                _ => Err(Protocol("something else than a login comes first")),
+                _ => {
+                    let refused =
+                        login.interrupted().ok_or(Protocol("something else than a login comes first"))?;
+                    self.login_step(refused);
+                    Ok(())
+                }
             },
             Phase::Full(session) => match request {
                 Err(reason) => {
@@ -320,7 +334,12 @@ impl Connection {
         // A login does not use up its number: the first command that is not immediate has it again.
         self.numbers.exp_cmd_sn = head.cmd_sn;
         self.numbers.max_cmd_sn = head.cmd_sn.wrapping_add(WINDOW_COMMANDS - 1);
-        match login.request(head, text, catalog) {
+        let step = login.request(head, text, catalog);
+        self.login_step(step);
+    }
+
+    fn login_step(&mut self, step: Step) {
+        match step {
             Step::Answer(response, text) => self.send(response, Buf::metadata(&text)),
             Step::Refuse(response, refusal) => {
                 self.send(response, Buf::empty());
@@ -347,7 +366,8 @@ impl Connection {
     ) -> Result<(), ConnectionError> {
         let Order { immediate, cmd_sn } = order_of(&request);
         if immediate {
-            return self.request(request, land, catalog);
+            self.request(request, land, catalog)?;
+            return self.release_held(catalog);
         }
         let Numbers { exp_cmd_sn, max_cmd_sn, .. } = self.numbers;
         if is_before(cmd_sn, exp_cmd_sn) || is_before(max_cmd_sn, cmd_sn) {
@@ -366,6 +386,11 @@ impl Connection {
         }
         self.numbers.exp_cmd_sn = exp_cmd_sn.wrapping_add(1);
         self.request(request, land, catalog)?;
+        self.release_held(catalog)
+    }
+
+    /// Handles the requests that came early, as far as their turn has come.
+    fn release_held(&mut self, catalog: &dyn Catalog) -> Result<(), ConnectionError> {
         while let Phase::Full(session) = &mut self.phase
             && let Some(next) = session.held.remove(&self.numbers.exp_cmd_sn)
         {
@@ -408,8 +433,8 @@ impl Connection {
                 Ok(())
             }
             Request::Command(command) => self.command(command, land),
-            Request::Manage { task, lun, what, .. } => {
-                self.manage(task, lun, what);
+            Request::Manage { task, lun, what, order } => {
+                self.manage(task, lun, what, order.cmd_sn);
                 Ok(())
             }
             Request::Text { task, transfer, more, .. } => {
@@ -418,7 +443,10 @@ impl Connection {
             }
             Request::Logout { task, reason, .. } => {
                 match reason {
-                    LogoutReason::Session | LogoutReason::Connection => {
+                    LogoutReason::Connection { cid } if cid != session.cid => {
+                        self.send(Response::Logout { task, result: 1 }, Buf::empty());
+                    }
+                    LogoutReason::Session | LogoutReason::Connection { .. } => {
                         let waits_for = session.abort(|_| true);
                         self.defer(waits_for, After::Logout { task });
                     }
@@ -461,6 +489,7 @@ impl Connection {
             command,
             stage: Stage::Waiting,
             aborted: false,
+            cleared: None,
             cost_bytes: 0,
             data: land.map(|land| land.buf).filter(|_| command.writes),
             received_bytes,
@@ -581,6 +610,9 @@ impl Connection {
         let Phase::Full(session) = &mut self.phase else { return };
         let Some(state) = session.tasks.get_mut(&task) else { return };
         state.stage = Stage::Running;
+        if let Some(why) = state.cleared {
+            return self.complete(task, Reply::check(Sense::attention(why), false));
+        }
         let data = state.data.take().map_or(Buf::empty(), BufMut::freeze);
         let Command { lun, cdb, .. } = state.command;
         self.actions.push_back(Action::Execute(Task { task, lun, cdb, data }));
@@ -642,30 +674,72 @@ impl Connection {
 
     // Task management, and the end.
 
-    fn manage(&mut self, task: u32, lun: u64, what: Manage) {
+    /// `own_sn`: the CmdSN of this request.
+    fn manage(&mut self, task: u32, lun: u64, what: Manage, own_sn: u32) {
         let Phase::Full(session) = &mut self.phase else { return };
+        let has_unit =
+            lun_number(lun).zip(session.target.as_ref()).is_some_and(|(n, t)| t.blocks.contains_key(&n));
+        let of_unit = |command: &Command| is_same_lun(command.lun, lun);
         let (waits_for, then) = match what {
-            Manage::AbortTask { task: other } if !session.tasks.contains_key(&other) => {
-                return self.managed(task, ManageResult::NoSuchTask);
+            Manage::AbortTask { task: other, cmd_sn } if !session.tasks.contains_key(&other) => {
+                // A command that has yet to come, or to get its turn, counts as received (RFC 7143, 11.6.1).
+                let Numbers { exp_cmd_sn, max_cmd_sn, .. } = self.numbers;
+                if is_before(cmd_sn, exp_cmd_sn)
+                    || is_before(max_cmd_sn, cmd_sn)
+                    || !is_before(cmd_sn, own_sn)
+                {
+                    return self.managed(task, ManageResult::NoSuchTask);
+                }
+                session.held.insert(cmd_sn, NOTHING);
+                return self.managed(task, ManageResult::Done);
             }
-            Manage::AbortTask { task: other } => {
-                (session.abort(|state| state.command.task == other), After::Managed { task })
+            Manage::AbortTask { task: other, .. } => {
+                (session.abort(|command| command.task == other), After::Managed { task })
             }
-            Manage::AbortTaskSet | Manage::ClearTaskSet => {
-                (session.abort(|state| state.command.lun == lun), After::Managed { task })
+            Manage::AbortTaskSet | Manage::ClearTaskSet | Manage::ResetLun if !has_unit => {
+                return self.managed(task, ManageResult::NoSuchLun);
             }
-            Manage::ResetLun => {
-                let what = Reset::Lun(lun);
-                (session.abort(|state| state.command.lun == lun), After::Reset { task, what })
+            Manage::AbortTaskSet => (session.abort(of_unit), After::Managed { task }),
+            Manage::ClearTaskSet => {
+                (session.abort(of_unit), After::Reset { task, what: Reset::TaskSet(lun) })
             }
+            Manage::ResetLun => (session.abort(of_unit), After::Reset { task, what: Reset::Lun(lun) }),
             Manage::ResetTarget => (session.abort(|_| true), After::Reset { task, what: Reset::Target }),
             Manage::ResetTargetCold => {
                 (session.abort(|_| true), After::Reset { task, what: Reset::TargetCold })
             }
+            Manage::Reassign => return self.managed(task, ManageResult::NoReassignment),
             Manage::Unsupported => return self.managed(task, ManageResult::Unsupported),
         };
         self.defer(waits_for, then);
         self.admit();
+    }
+
+    /// Another session has reset this unit, or all, or cleared its task set. The commands that the driver has not got yet
+    /// will not run. They are answered with the attention, so that their initiator need not wait for a timeout.
+    pub fn clear(&mut self, lun: Option<u16>, why: Attention) {
+        let Phase::Full(session) = &mut self.phase else { return };
+        let is_meant = |field: u64| lun.is_none() || lun_number(field) == lun;
+        for state in session.tasks.values_mut().filter(|state| is_meant(state.command.lun)) {
+            state.cleared = Some(why);
+        }
+        let mut unbegun = Vec::new();
+        self.actions.retain(|action| match action {
+            Action::Execute(task) if is_meant(task.lun) => {
+                unbegun.push(task.task);
+                false
+            }
+            _ => true,
+        });
+        unbegun.into_iter().for_each(|task| self.complete(task, Reply::check(Sense::attention(why), false)));
+    }
+
+    /// The medium does not answer: the commands that wait behind those that do run get BUSY, and not a timeout of their own.
+    pub fn refuse_waiting(&mut self) {
+        let Phase::Full(session) = &mut self.phase else { return };
+        for task in std::mem::take(&mut session.waiting) {
+            self.complete(task, Reply::busy());
+        }
     }
 
     fn managed(&mut self, task: u32, result: ManageResult) {
@@ -740,8 +814,12 @@ impl Connection {
                     // Answer it once only: the list may be long.
                     "SendTargets" if std::mem::replace(&mut is_told, true) => {}
                     "SendTargets" => session.send_targets(value, catalog, &mut out),
-                    // It can't be changed after the login.
-                    "MaxRecvDataSegmentLength" => {}
+                    "MaxRecvDataSegmentLength" => match login::segment_bytes(value) {
+                        Some(bytes) => session.parameters.max_send_bytes = bytes,
+                        None => out.add(key, "Reject"),
+                    },
+                    "InitiatorAlias" => {}
+                    _ if login::is_parameter(key) => out.add(key, "Reject"),
                     _ => out.add(key, "NotUnderstood"),
                 }
             }
@@ -790,6 +868,11 @@ impl Connection {
     }
 }
 
+/// A unit has several addresses.
+fn is_same_lun(one: u64, other: u64) -> bool {
+    one == other || lun_number(one).is_some_and(|number| lun_number(other) == Some(number))
+}
+
 fn order_of(request: &Request) -> Order {
     match request {
         Request::Nop { order, .. }
@@ -817,6 +900,7 @@ impl Session {
     fn new(done: &LoggedIn) -> Session {
         Session {
             parameters: done.parameters.clone(),
+            cid: done.cid,
             target: done.target.clone(),
             held: ByNumber::default(),
             tasks: ByNumber::default(),
@@ -846,9 +930,12 @@ impl Session {
     }
 
     /// Aborts commands. Returns those that are running and must be waited for.
-    fn abort(&mut self, is_meant: impl Fn(&TaskState) -> bool) -> HashSet<u32> {
+    fn abort(&mut self, is_meant: impl Fn(&Command) -> bool) -> HashSet<u32> {
+        let is_early =
+            |request: &&mut Request| matches!(&**request, Request::Command(command) if is_meant(command));
+        self.held.values_mut().filter(is_early).for_each(|request| *request = NOTHING);
         let meant: Vec<u32> =
-            self.tasks.iter().filter(|(_, state)| is_meant(state)).map(|(task, _)| *task).collect();
+            self.tasks.iter().filter(|(_, state)| is_meant(&state.command)).map(|(task, _)| *task).collect();
         let mut running = HashSet::new();
         for task in meant {
             match self.tasks.get_mut(&task) {
@@ -868,7 +955,7 @@ impl Session {
         let is_meant = |name: &str| match wanted {
             "All" => ours.is_none(),
             "" => ours == Some(name),
-            one => name == one,
+            one => name.eq_ignore_ascii_case(one),
         };
         for target in all.iter().filter(|target| is_meant(&target.name)) {
             out.add("TargetName", &target.name);

@@ -19,12 +19,14 @@ pub mod assembler;
 pub mod chap;
 pub mod connection;
 pub mod login;
+mod name;
 pub mod pdu;
 pub mod scsi;
 pub mod text;
 
 pub use connection::{Action, Connection, ConnectionError, Outgoing, Reset, Task};
 pub use login::{Account, Catalog, TargetInfo};
+pub use name::Name;
 
 /// The gateway through which an initiator reaches a target: all addresses of a host are one portal group and one port.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize)]
@@ -46,7 +48,7 @@ impl std::fmt::Display for PortalGroup {
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Nexus {
     /// Name of the initiator.
-    pub initiator: String,
+    pub initiator: Name,
     /// The part of the session identifier that the initiator chooses.
     pub isid: [u8; 6],
     pub group: PortalGroup,

@@ -26,6 +26,22 @@ const LOGIN_OPCODE: u8 = 0x03;
 const SECURITY: u8 = 0;
 const OPERATIONAL: u8 = 1;
 const FULL_FEATURE: u8 = 3;
+/// An initiator may offer each of these once (RFC 7143, 6.3).
+const PARAMETERS: [&str; 13] = [
+    "HeaderDigest",
+    "DataDigest",
+    "MaxBurstLength",
+    "FirstBurstLength",
+    "ImmediateData",
+    "InitialR2T",
+    "DataPDUInOrder",
+    "DataSequenceInOrder",
+    "MaxOutstandingR2T",
+    "MaxConnections",
+    "ErrorRecoveryLevel",
+    "DefaultTime2Retain",
+    "DefaultTime2Wait",
+];
 
 /// A name and its secret.
 #[derive(Clone, PartialEq, Eq)]
@@ -58,10 +74,18 @@ pub struct TargetInfo {
     pub blocks: BTreeMap<u16, BlockSize>,
 }
 
-/// The targets that are served at present.
+/// The targets that are served at present. Their names are in lower case, here and in questions.
 pub trait Catalog {
     fn target(&self, name: &str) -> Option<Arc<TargetInfo>>;
     fn targets(&self) -> Vec<Arc<TargetInfo>>;
+    /// Whether a target that is not served here exists, and may be served later.
+    fn is_stopped(&self, _name: &str) -> bool {
+        false
+    }
+    /// The number of the connection of this session, if there is such a session.
+    fn connection_of(&self, _target: &str, _nexus: &Nexus, _tsih: u16) -> Option<u16> {
+        None
+    }
 }
 
 /// What was negotiated.
@@ -104,6 +128,16 @@ pub enum Refusal {
     TooManyConnections = 0x0206,
     #[error("the login does not name the initiator or the target")]
     MissingParameter = 0x0207,
+    #[error("the session is neither a normal one nor for discovery")]
+    SessionType = 0x0209,
+    #[error("the session that the initiator wants to continue does not exist")]
+    NoSuchSession = 0x020a,
+    #[error("the initiator has sent another request during its login")]
+    InvalidRequest = 0x020b,
+    #[error("the target is not started here")]
+    Unavailable = 0x0301,
+    #[error("the answer to the initiator's keys does not fit a PDU")]
+    OutOfResources = 0x0302,
 }
 
 /// The result of a successful login.
@@ -114,6 +148,9 @@ pub struct LoggedIn {
     pub target: Option<Arc<TargetInfo>>,
     pub user: Option<String>,
     pub parameters: Parameters,
+    /// The numbers of the session and of its connection.
+    pub tsih: u16,
+    pub cid: u16,
 }
 
 pub enum Step {
@@ -158,6 +195,12 @@ pub struct Login {
     /// Whether we have sent our MaxRecvDataSegmentLength.
     declared: bool,
     told_group: bool,
+    /// The first request. Later ones must be of the same session and connection.
+    first: Option<LoginHead>,
+    /// The stage that was agreed on.
+    stage: u8,
+    /// The parameters that were negotiated, each a bit by its place in [`PARAMETERS`].
+    settled: u32,
 }
 
 impl Login {
@@ -174,6 +217,9 @@ impl Login {
             parameters: Parameters::default(),
             declared: false,
             told_group: false,
+            first: None,
+            stage: SECURITY,
+            settled: 0,
         }
     }
 
@@ -182,6 +228,12 @@ impl Login {
             Ok(step) => step,
             Err(refusal) => Step::Refuse(self.response(head, false, refusal as u16), refusal),
         }
+    }
+
+    /// The answer to a request that is no login. `None` if the login has not begun: the connection just ends.
+    pub fn interrupted(&self) -> Option<Step> {
+        let refusal = Refusal::InvalidRequest;
+        self.first.map(|head| Step::Refuse(self.response(&head, false, refusal as u16), refusal))
     }
 
     fn response(&self, head: &LoginHead, transit: bool, status: u16) -> Response {
@@ -202,9 +254,12 @@ impl Login {
         if head.version_min != 0 {
             return Err(Refusal::Version);
         }
-        if head.tsih != 0 {
-            // A TSIH asks to join or to resume a session, which recovery level 0 and one connection don't allow.
-            return Err(Refusal::TooManyConnections);
+        if self.first.is_none() {
+            self.stage = head.stage;
+        }
+        let first = *self.first.get_or_insert(*head);
+        if (head.isid, head.tsih, head.cid, head.stage) != (first.isid, first.tsih, first.cid, self.stage) {
+            return Err(Refusal::InitiatorError);
         }
         if !matches!(head.stage, SECURITY | OPERATIONAL) || (head.more && head.transit) {
             return Err(Refusal::InitiatorError);
@@ -220,6 +275,10 @@ impl Login {
         let pairs = text::parse(&text).map_err(|_| Refusal::InitiatorError)?;
         if self.initiator.is_none() {
             self.identify(&pairs, catalog)?;
+            self.reinstate(head, catalog)?;
+        }
+        if pairs.iter().any(|(key, value)| self.is_renamed(key, value)) {
+            return Err(Refusal::InitiatorError);
         }
         let mut out = Text::default();
         if !self.discovery && !self.told_group {
@@ -231,7 +290,7 @@ impl Login {
         if head.stage == OPERATIONAL && !secure {
             return Err(Refusal::Authentication);
         }
-        self.negotiate(&pairs, &mut out);
+        self.negotiate(&pairs, &mut out)?;
         if head.stage == OPERATIONAL && !self.declared {
             self.declared = true;
             out.add("MaxRecvDataSegmentLength", MAX_RECEIVE_BYTES);
@@ -243,20 +302,59 @@ impl Login {
         // An initiator that began a proof must complete it, even if none is needed.
         let transit = wanted && secure && matches!(self.proof, Proof::NotAsked | Proof::Done);
         let response = self.response(head, transit, 0);
-        if !transit || head.next_stage != FULL_FEATURE {
-            return Ok(Step::Answer(response, out.into_bytes()));
+        let out = out.into_bytes();
+        if out.len() > DEFAULT_SEND_BYTES as usize {
+            return Err(Refusal::OutOfResources);
         }
+        self.stage = if transit { head.next_stage } else { head.stage };
+        if self.stage != FULL_FEATURE {
+            return Ok(Step::Answer(response, out));
+        }
+        let mut parameters = self.parameters.clone();
+        parameters.first_burst_bytes = parameters.first_burst_bytes.min(parameters.max_burst_bytes);
         let logged_in = LoggedIn {
-            nexus: Nexus {
-                initiator: self.initiator.clone().unwrap_or_default(),
-                isid: head.isid,
-                group: self.group(),
-            },
+            nexus: self.nexus(head),
             target: self.target.clone(),
             user: self.user.clone(),
-            parameters: self.parameters.clone(),
+            parameters,
+            tsih: self.tsih,
+            cid: head.cid,
         };
-        Ok(Step::Finish(response, out.into_bytes(), logged_in))
+        Ok(Step::Finish(response, out, logged_in))
+    }
+
+    fn nexus(&self, head: &LoginHead) -> Nexus {
+        Nexus {
+            initiator: self.initiator.clone().unwrap_or_default().into(),
+            isid: head.isid,
+            group: self.group(),
+        }
+    }
+
+    /// A TSIH names a session that exists (RFC 7143, 6.3.1). Its one connection can be replaced. At error recovery level 0
+    /// that ends its commands, as a new session of the same nexus does.
+    fn reinstate(&mut self, head: &LoginHead, catalog: &dyn Catalog) -> Result<(), Refusal> {
+        if head.tsih == 0 {
+            return Ok(());
+        }
+        let target = self.target.as_ref().ok_or(Refusal::NoSuchSession)?;
+        match catalog.connection_of(&target.name, &self.nexus(head), head.tsih) {
+            None => return Err(Refusal::NoSuchSession),
+            Some(cid) if cid != head.cid => return Err(Refusal::TooManyConnections),
+            Some(_) => self.tsih = head.tsih,
+        }
+        Ok(())
+    }
+
+    /// Whether a key contradicts the names of the first request.
+    fn is_renamed(&self, key: &str, value: &str) -> bool {
+        let known = match key {
+            "InitiatorName" => self.initiator.as_deref(),
+            "TargetName" => self.target.as_ref().map(|target| &*target.name),
+            "SessionType" => Some(if self.discovery { "Discovery" } else { "Normal" }),
+            _ => None,
+        };
+        known.is_some_and(|known| !known.eq_ignore_ascii_case(value))
     }
 
     /// Takes the names and the kind of session from the first request.
@@ -265,11 +363,18 @@ impl Login {
         // Administrators see it on their terminals.
         let is_name = |name: &&str| (1..=223).contains(&name.len()) && !name.contains(char::is_control);
         let initiator = value("InitiatorName").filter(is_name).ok_or(Refusal::MissingParameter)?;
-        self.discovery = value("SessionType") == Some("Discovery");
+        self.discovery = match value("SessionType") {
+            None | Some("Normal") => false,
+            Some("Discovery") => true,
+            Some(_) => return Err(Refusal::SessionType),
+        };
         if !self.discovery {
-            let name = value("TargetName").ok_or(Refusal::MissingParameter)?;
-            let target = catalog.target(name).ok_or(Refusal::NotFound)?;
-            if !target.initiators.is_empty() && !target.initiators.iter().any(|i| i == initiator) {
+            let name = value("TargetName").ok_or(Refusal::MissingParameter)?.to_ascii_lowercase();
+            let missing = || if catalog.is_stopped(&name) { Refusal::Unavailable } else { Refusal::NotFound };
+            let target = catalog.target(&name).ok_or_else(missing)?;
+            if !target.initiators.is_empty()
+                && !target.initiators.iter().any(|i| i.eq_ignore_ascii_case(initiator))
+            {
                 return Err(Refusal::Forbidden);
             }
             self.target = Some(target);
@@ -367,15 +472,34 @@ impl Login {
         Ok(())
     }
 
-    fn negotiate(&mut self, pairs: &[(&str, &str)], out: &mut Text) {
-        for (key, value) in pairs {
-            match *key {
+    fn negotiate(&mut self, pairs: &[(&str, &str)], out: &mut Text) -> Result<(), Refusal> {
+        // The first burst is no longer than any other, so it comes last.
+        let (last, others): (Vec<_>, Vec<_>) =
+            pairs.iter().copied().partition(|(key, _)| *key == "FirstBurstLength");
+        for (key, value) in others.into_iter().chain(last) {
+            let bit = PARAMETERS.iter().position(|known| *known == key).map_or(0, |at| 1 << at);
+            if self.settled & bit != 0 {
+                return Err(Refusal::InitiatorError);
+            }
+            self.settled |= bit;
+            match key {
                 "InitiatorName" | "SessionType" | "TargetName" | "InitiatorAlias" | "AuthMethod" => {}
                 key if key.starts_with("CHAP_") => {}
                 _ => negotiate(&mut self.parameters, key, value, out),
             }
         }
+        Ok(())
     }
+}
+
+/// Whether only a login can negotiate this key.
+pub(crate) fn is_parameter(key: &str) -> bool {
+    PARAMETERS.contains(&key)
+}
+
+/// The value of a MaxRecvDataSegmentLength.
+pub(crate) fn segment_bytes(value: &str) -> Option<u32> {
+    text::number(value).filter(|bytes| (512..=MOST_BYTES).contains(bytes))
 }
 
 /// Which target an initiator wants, according to the first bytes of its connection.
@@ -400,7 +524,7 @@ pub fn wanted(bytes: &[u8]) -> Wanted {
     let Some(text) = bytes.get(text_at..text_at + head.data_bytes()) else { return Wanted::Unknown };
     let pairs = text::parse(text).unwrap_or_default();
     let target = pairs.iter().find(|(key, _)| *key == "TargetName");
-    target.map_or(Wanted::Nobody, |(_, name)| Wanted::Target(name.to_string()))
+    target.map_or(Wanted::Nobody, |(_, name)| Wanted::Target(name.to_ascii_lowercase()))
 }
 
 /// Negotiates one parameter and adds the answer.
@@ -426,7 +550,7 @@ fn negotiate(parameters: &mut Parameters, key: &str, value: &str, out: &mut Text
             out.add(key, choice);
         }
         // Declared, not negotiated.
-        "MaxRecvDataSegmentLength" => match text::number(value).filter(|b| (512..=MOST_BYTES).contains(b)) {
+        "MaxRecvDataSegmentLength" => match segment_bytes(value) {
             Some(bytes) => parameters.max_send_bytes = bytes,
             None => out.add(key, "Reject"),
         },
@@ -436,9 +560,14 @@ fn negotiate(parameters: &mut Parameters, key: &str, value: &str, out: &mut Text
             settle(out, bytes);
         }
         "FirstBurstLength" => {
-            let bytes = length(FIRST_BURST_BYTES);
+            let bytes = length(FIRST_BURST_BYTES.min(parameters.max_burst_bytes));
             parameters.first_burst_bytes = bytes.unwrap_or(parameters.first_burst_bytes);
             settle(out, bytes);
+        }
+        "ImmediateData" | "InitialR2T" | "DataPDUInOrder" | "DataSequenceInOrder"
+            if !is_yes && value != "No" =>
+        {
+            out.add(key, "Reject");
         }
         "ImmediateData" => {
             parameters.immediate_data = is_yes;
@@ -449,11 +578,11 @@ fn negotiate(parameters: &mut Parameters, key: &str, value: &str, out: &mut Text
         "MaxOutstandingR2T" | "MaxConnections" => settle(out, least(1).filter(|n| *n > 0)),
         "ErrorRecoveryLevel" | "DefaultTime2Retain" => out.add(key, 0),
         "DefaultTime2Wait" => settle(out, text::number(value).filter(|s| *s <= 3600).map(|s| s.max(2))),
-        "TaskReporting" => out.add(key, "RFC3720"),
+        "TaskReporting" if value.split(',').any(|offer| offer == "RFC3720") => out.add(key, "RFC3720"),
         "iSCSIProtocolLevel" => settle(out, least(1)),
         // Obsolete keys of RFC 3720.
         "IFMarker" | "OFMarker" => out.add(key, "No"),
-        "IFMarkInt" | "OFMarkInt" => out.add(key, "Reject"),
+        "IFMarkInt" | "OFMarkInt" | "TaskReporting" => out.add(key, "Reject"),
         _ => out.add(key, "NotUnderstood"),
     }
 }
@@ -470,6 +599,12 @@ mod tests {
         }
         fn targets(&self) -> Vec<Arc<TargetInfo>> {
             vec![Arc::new(self.0.clone())]
+        }
+        fn is_stopped(&self, name: &str) -> bool {
+            name == "iqn.stopped"
+        }
+        fn connection_of(&self, _: &str, _: &Nexus, tsih: u16) -> Option<u16> {
+            (tsih == 5).then_some(0)
         }
     }
 
@@ -499,6 +634,7 @@ mod tests {
             version_min: 0,
             isid: [1, 2, 3, 4, 5, 6],
             tsih: 0,
+            cid: 0,
             cmd_sn: 1,
         }
     }
@@ -591,6 +727,58 @@ mod tests {
         assert_eq!(refusal(login().request(&head(0, Some(1)), NAMES.as_bytes(), &few)), Refusal::Forbidden);
         let old = LoginHead { version_min: 1, ..head(0, None) };
         assert_eq!(refusal(login().request(&old, NAMES.as_bytes(), &open())), Refusal::Version);
+    }
+
+    #[test]
+    fn each_mistake_has_its_status() {
+        let ask = |head: LoginHead, text: &str| login().request(&head, text.as_bytes(), &open());
+        let whole = head(1, Some(3));
+        assert_eq!(
+            refusal(ask(whole, "InitiatorName=iqn.i\0TargetName=IQN.Stopped\0")),
+            Refusal::Unavailable
+        );
+        assert_eq!(refusal(ask(whole, &format!("{NAMES}SessionType=Other\0"))), Refusal::SessionType);
+        assert_eq!(
+            refusal(ask(whole, &format!("{NAMES}{}", "X-a=1\0".repeat(999)))),
+            Refusal::OutOfResources
+        );
+        assert_eq!(refusal(ask(LoginHead { tsih: 6, ..whole }, NAMES)), Refusal::NoSuchSession);
+        assert_eq!(refusal(ask(LoginHead { tsih: 5, cid: 1, ..whole }, NAMES)), Refusal::TooManyConnections);
+        let again = ask(LoginHead { tsih: 5, ..whole }, NAMES);
+        assert!(matches!(again, Step::Finish(Response::Login { tsih: 5, .. }, ..)));
+        for (second, text) in [
+            (head(0, None), ""),
+            (LoginHead { isid: [9; 6], ..whole }, ""),
+            (whole, "InitiatorName=iqn.other\0"),
+            (whole, "ImmediateData=No\0"),
+        ] {
+            let mut l = login();
+            assert!(l.interrupted().is_none());
+            answer(l.request(&head(1, None), format!("{NAMES}ImmediateData=Yes\0").as_bytes(), &open()));
+            assert_eq!(refusal(l.interrupted().unwrap()), Refusal::InvalidRequest);
+            assert_eq!(
+                refusal(l.request(&second, text.as_bytes(), &open())),
+                Refusal::InitiatorError,
+                "{text}"
+            );
+        }
+        let keys = format!("{NAMES}FirstBurstLength=8192\0MaxBurstLength=4096\0ImmediateData=yes\0");
+        let text = answer(ask(head(1, None), &keys)).1;
+        assert!(text.contains("FirstBurstLength=4096") && text.contains("ImmediateData=Reject"), "{text}");
+    }
+
+    #[test]
+    fn letter_case_means_nothing_in_names() {
+        let few = One(TargetInfo { initiators: vec!["eui.02004567a425678d".into()], ..open().0 });
+        let names = b"InitiatorName=eui.02004567A425678D\0TargetName=IQN.T\0";
+        let Step::Finish(.., done) = login().request(&head(1, Some(3)), names, &few) else {
+            panic!("refused")
+        };
+        let lower = Nexus { initiator: "eui.02004567a425678d".into(), ..done.nexus.clone() };
+        assert!(std::collections::HashSet::from([lower]).contains(&done.nexus));
+        assert!(
+            serde_json::to_string(&done.nexus).unwrap().contains(r#""initiator":"eui.02004567A425678D""#)
+        );
     }
 
     /// Logs in with CHAP; returns the last step.

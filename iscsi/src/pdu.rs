@@ -107,13 +107,15 @@ pub struct Command {
 pub enum Manage {
     AbortTask {
         task: u32,
+        cmd_sn: u32,
     },
     AbortTaskSet,
     ClearTaskSet,
     ResetLun,
     ResetTarget,
     ResetTargetCold,
-    /// Functions of higher recovery levels, and unknown ones.
+    /// Needs error recovery level 2.
+    Reassign,
     Unsupported,
 }
 
@@ -129,6 +131,8 @@ pub struct LoginHead {
     pub version_min: u8,
     pub isid: [u8; 6],
     pub tsih: u16,
+    /// The number of the connection in its session.
+    pub cid: u16,
     pub cmd_sn: u32,
 }
 
@@ -144,7 +148,7 @@ pub struct DataOut {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogoutReason {
     Session,
-    Connection,
+    Connection { cid: u16 },
     Recovery,
 }
 
@@ -223,12 +227,13 @@ impl Request {
             }
             0x02 => {
                 let what = match head.byte(1) & 0x7f {
-                    1 => Manage::AbortTask { task: head.word(20) },
+                    1 => Manage::AbortTask { task: head.word(20), cmd_sn: head.word(32) },
                     2 => Manage::AbortTaskSet,
                     4 => Manage::ClearTaskSet,
                     5 => Manage::ResetLun,
                     6 => Manage::ResetTarget,
                     7 => Manage::ResetTargetCold,
+                    8 => Manage::Reassign,
                     _ => Manage::Unsupported,
                 };
                 Request::Manage { order, task, lun, what }
@@ -242,6 +247,7 @@ impl Request {
                 version_min: head.byte(3),
                 isid: head.0[8..14].try_into().expect("6 bytes"),
                 tsih: head.short(14),
+                cid: head.short(20),
                 cmd_sn: order.cmd_sn,
             }),
             0x04 => Request::Text { order, task, transfer: head.word(20), more: head.has(CONTINUE) },
@@ -255,7 +261,7 @@ impl Request {
             0x06 => {
                 let reason = match head.byte(1) & 0x7f {
                     0 => LogoutReason::Session,
-                    1 => LogoutReason::Connection,
+                    1 => LogoutReason::Connection { cid: head.short(20) },
                     2 => LogoutReason::Recovery,
                     _ => return Err(RejectReason::InvalidField),
                 };
@@ -309,6 +315,7 @@ pub enum ManageResult {
     Done = 0,
     NoSuchTask = 1,
     NoSuchLun = 2,
+    NoReassignment = 4,
     Unsupported = 5,
 }
 
@@ -508,7 +515,7 @@ mod tests {
 
         let abort = head("42810000 00000000 0000000000000000 00000008 00000007 00000009 00000005");
         let Request::Manage { what, order, .. } = Request::decode(&abort).unwrap() else { panic!("a TMF") };
-        assert_eq!((what, order.immediate), (Manage::AbortTask { task: 7 }, true));
+        assert_eq!((what, order.immediate), (Manage::AbortTask { task: 7, cmd_sn: 0 }, true));
 
         assert_eq!(Request::decode(&head("10")), Err(RejectReason::SnackReject));
         assert_eq!(Request::decode(&head("3e")), Err(RejectReason::NotSupported));

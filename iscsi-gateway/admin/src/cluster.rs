@@ -29,6 +29,10 @@ impl Options {
         settings::load(&self.etc)
     }
 
+    pub fn timeout(&self) -> Duration {
+        Duration::from_secs(self.timeout_s)
+    }
+
     pub fn socket(&self) -> PathBuf {
         self.socket.clone().unwrap_or_else(|| control::default_socket(&self.cluster))
     }
@@ -38,7 +42,7 @@ impl Options {
         let mut config = client::setup::load(&self.etc, &self.cluster).map_err(Error::Refused)?;
         config.mount_point = program.into();
         config.busy_wait = busy_wait;
-        config.io_timeout = Duration::from_secs(self.timeout_s);
+        config.io_timeout = self.timeout();
         Cluster::connect(config).map_err(Error::cluster(&self.name()))
     }
 

@@ -33,6 +33,7 @@ impl Context {
     }
 
     fn full_name(&self, name: &str) -> Result<String> {
+        let name = &name.to_ascii_lowercase();
         let is_whole = ["iqn.", "eui.", "naa."].iter().any(|kind| name.starts_with(kind));
         let iqn = if is_whole { name.to_string() } else { format!("{}:{name}", self.iqn_prefix) };
         check_iqn(&iqn).map(|()| iqn)
@@ -183,21 +184,26 @@ fn check_size(new: &NewLun) -> Result<u64> {
     Error::refused(format!("--size: a LUN has at least 1 MB, and whole blocks of {} bytes", new.block_size))
 }
 
-fn new_lun(lun: u16, new: NewLun) -> Lun {
-    Lun {
+fn new_lun(store: &Store, iqn: &str, lun: u16, new: NewLun) -> Result<Lun> {
+    let is_chosen = new.serial.is_some();
+    let lun = Lun {
         lun,
         block_bytes: new.block_size,
         vendor: new.vendor,
         product: new.product,
         serial: new.serial.unwrap_or_else(shards::host::random_hex::<12>),
         read_only: false,
+    };
+    if is_chosen {
+        store.targets()?.iter().try_for_each(|target| target.check_serial(iqn, &lun))?;
     }
+    Ok(lun)
 }
 
 fn create(context: &Context, store: &Store, name: &str, portals: Vec<SocketAddr>, lun: NewLun) -> Result {
     let iqn = context.full_name(name)?;
     let size_bytes = check_size(&lun)?;
-    let mut target = Target { luns: vec![new_lun(0, lun)], ..Target::new(&iqn) };
+    let mut target = Target { luns: vec![new_lun(store, &iqn, 0, lun)?], ..Target::new(&iqn) };
     target.add_way(&context.host(), portals);
     store.create(&target)?;
     if let Err(error) = store.create_lun(&iqn, 0, size_bytes) {
@@ -322,6 +328,7 @@ fn set(context: &Context, store: &Store, changes: Changes) -> Result {
     let iqn = context.iqn(&of)?;
     let accounts: Vec<String> = users.iter().chain(&mutual_user).cloned().collect();
     accounts.iter().try_for_each(|user| store.account(user).map(drop))?;
+    let initiators: Vec<String> = initiators.iter().map(|name| name.to_ascii_lowercase()).collect();
     initiators.iter().try_for_each(|name| check_iqn(name))?;
     let mut locked = store.lock(&iqn)?;
     let target = &mut locked.target;
@@ -360,10 +367,11 @@ fn add_lun(context: &Context, store: &Store, iqn: &str, lun: Option<u16>, new: N
         return Error::refused(format!("{taken}LUN numbers go from 0 to {}, each used once", MAX_LUNS - 1));
     };
     let size_bytes = check_size(&new)?;
+    let new = new_lun(store, iqn, number, new)?;
     // An interrupted command may have left a file that is in no record.
     store.delete_lun(iqn, number)?;
     store.create_lun(iqn, number, size_bytes)?;
-    target.luns.push(new_lun(number, new));
+    target.luns.push(new);
     target.luns.sort_by_key(|l| l.lun);
     locked.save()?;
     context.say(json!({"iqn": iqn, "lun": number}), || format!("LUN {number}"));

@@ -115,6 +115,22 @@ impl Target {
         }
     }
 
+    /// Fails if another LUN of this target has the vendor and serial number of `lun`, which is of the target `iqn`.
+    pub fn check_serial(&self, iqn: &str, lun: &Lun) -> Result {
+        let is_other = |other: &&Lun| self.iqn != iqn || other.lun != lun.lun;
+        // Initiators ignore the blanks around both.
+        let is_alike = |other: &&Lun| {
+            other.vendor.trim() == lun.vendor.trim() && other.serial.trim() == lun.serial.trim()
+        };
+        match self.luns.iter().filter(is_other).find(is_alike) {
+            None => Ok(()),
+            Some(other) => Error::refused(format!(
+                "LUN {} of {} has the serial number '{}' too: initiators would take both for one disk",
+                other.lun, self.iqn, lun.serial
+            )),
+        }
+    }
+
     /// Fails if any host serves the target.
     pub fn check_stopped(&self) -> Result {
         let hosts: Vec<&str> = self.ways.iter().filter(|way| way.started).map(|way| &*way.host).collect();

@@ -380,6 +380,8 @@ fn what_is_aborted_has_no_answer() {
     b.feed(manage(1, 2), &[]).unwrap();
     assert_eq!(b.got().2[2], 1, "no such task");
     b.feed(manage(8, 2), &[]).unwrap();
+    assert_eq!(b.got().2[2], 4, "no reassignment at recovery level 0");
+    b.feed(manage(3, 2), &[]).unwrap();
     assert_eq!(b.got().2[2], 5);
     b.nothing();
     b.command(READ, 3, 512, &[0x28], &[]).unwrap();
@@ -391,6 +393,54 @@ fn what_is_aborted_has_no_answer() {
     b.connection.reset_done(50, ManageResult::Done);
     assert_eq!(b.got().2[2], 0);
     assert_eq!(b.connection.tasks(), 0);
+}
+
+#[test]
+fn a_command_that_is_aborted_before_its_turn_never_runs() {
+    let mut b = Bench::normal("");
+    let manage = |what: u8, lun: u8, cmd_sn: u32| {
+        head(&[
+            (0, &[0x42, 0x80 | what]),
+            (9, &[lun]),
+            (16, &word(50)),
+            (20, &word(7)),
+            (24, &word(3)),
+            (32, &word(cmd_sn)),
+        ])
+    };
+    b.cmd_sn = 2;
+    b.command(READ, 8, 512, &[0x28], &[]).unwrap();
+    for (request, result) in
+        [(manage(2, 1, 0), 2), (manage(2, 0, 0), 0), (manage(1, 0, 3), 1), (manage(1, 0, 1), 0)]
+    {
+        b.feed(request, &[]).unwrap();
+        assert_eq!(b.got().2[2], result);
+    }
+    b.nothing();
+    b.command(READ, 9, 512, &[0x28], &[]).unwrap();
+    assert_eq!(b.task().task, 9, "the numbers before it are used up");
+    b.feed(head(&[(0, &[0x46, 0x81]), (16, &word(51)), (20, &[0, 9])]), &[]).unwrap();
+    assert_eq!(b.got().2[2], 1, "there is no such connection to log out");
+}
+
+#[test]
+fn commands_that_another_session_has_cleared_get_an_attention_and_do_not_run() {
+    let mut b = Bench::normal("");
+    b.command(WRITE, 1, 512, &[0x2a], &[]).unwrap();
+    let transfer = number(&b.got().2, 20);
+    b.command(WRITE, 2, 512, &[0x2a], &[0; 512]).unwrap();
+    b.connection.clear(Some(0), Attention::CommandsCleared);
+    b.data_out(0x80, 1, transfer, 0, 0, &[0; 512]).unwrap();
+    for task in [2, 1] {
+        let (_, _, head, sense) = b.got();
+        assert_eq!((number(&head, 16), head[3], sense[4], sense[14]), (task, 2, 6, 0x2f));
+    }
+    b.command(READ + 1, 3, 512, &[0x28], &[]).unwrap();
+    b.command(READ, 4, 512, &[0x28], &[]).unwrap();
+    assert_eq!(b.task().task, 3);
+    b.connection.refuse_waiting();
+    let (_, _, head, _) = b.got();
+    assert_eq!((number(&head, 16), head[3], b.connection.tasks()), (4, 8, 1), "BUSY");
 }
 
 #[test]

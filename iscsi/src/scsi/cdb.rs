@@ -281,6 +281,16 @@ impl Cdb<'_> {
         }
     }
 
+    /// The last byte.
+    fn control(&self) -> u8 {
+        self.0[match self.0[0] >> 5 {
+            0 => 5,
+            1 | 2 => 9,
+            5 => 11,
+            _ => 15,
+        }]
+    }
+
     fn compare(&self) -> Result<Compare, Sense> {
         match self.0[1] >> 1 & 3 {
             0 => Ok(Compare::Nothing),
@@ -340,7 +350,7 @@ impl Command {
     pub fn parse(cdb: &[u8; 16]) -> Result<Command, Sense> {
         let c = Cdb(cdb);
         let (opcode, blocks) = (cdb[0], c.blocks());
-        Ok(match opcode {
+        let command = match opcode {
             0x00 => Command::TestUnitReady,
             0x03 => Command::RequestSense { descriptors: c.has(1, 1), room_bytes: cdb[4].into() },
             0x12 => {
@@ -352,6 +362,8 @@ impl Command {
             }
             0x15 => c.mode_select(ModeHeader::Six, cdb[4].into())?,
             0x55 => c.mode_select(ModeHeader::Ten, c.short(7))?,
+            // Neither for a third party nor of an extent.
+            0x16 | 0x56 | 0x17 | 0x57 if c.has(1, 0x11) => return Err(Sense::INVALID_FIELD),
             0x16 | 0x56 => Command::Reserve,
             0x17 | 0x57 => Command::Release,
             0x1a => c.mode_sense(ModeHeader::Six, cdb[4].into()),
@@ -431,7 +443,9 @@ impl Command {
                 _ => return Err(Sense::INVALID_FIELD),
             },
             _ => return Err(Sense::INVALID_OPCODE),
-        })
+        };
+        // Neither ACA (NACA) nor linked commands are supported.
+        if c.control() & 0x05 != 0 { Err(Sense::INVALID_FIELD) } else { Ok(command) }
     }
 }
 

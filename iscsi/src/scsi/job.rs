@@ -94,6 +94,10 @@ pub struct Job {
     pub claims: bool,
     /// Don't start it before its session was confirmed after this moment ([`super::LogicalUnit::stands`]).
     pub proof: Option<Moment>,
+    /// It has changed reservations, so it can't be dropped although it has not started.
+    pub has_effect: bool,
+    /// The medium has refused a request for lack of space.
+    pub(super) lacks_space: bool,
     /// The command, if it must be begun again.
     pub(super) unread: Option<([u8; 16], Buf)>,
     pub(super) ops: VecDeque<(Medium, Then)>,
@@ -109,6 +113,15 @@ pub struct Job {
 impl Job {
     fn fail(&self, sense: Sense) -> Step {
         Step::Done(Reply::check(sense, self.descriptor_sense))
+    }
+
+    /// The reply if the medium takes too long. The request under way may still take effect.
+    pub fn overdue(&self) -> Reply {
+        let next = self.ops.front().map(|(_, then)| then).filter(|_| self.has_effect);
+        match self.current.as_ref().or(next) {
+            Some(Then::NextOnce) => Reply::check(Sense::WRITE_FAILED, self.descriptor_sense),
+            _ => Reply::busy(),
+        }
     }
 
     /// The first step.
@@ -133,7 +146,10 @@ impl Job {
     pub fn answered(&mut self, outcome: Result<Answer, Failure>) -> Step {
         let answer = match outcome {
             Ok(answer) => answer,
-            Err(Failure::NoSpace) => return self.fail(Sense::NO_SPACE),
+            Err(Failure::NoSpace) => {
+                self.lacks_space = true;
+                return self.fail(Sense::NO_SPACE);
+            }
             // BUSY instead of an error: initiators repeat the command, and programs notice nothing.
             Err(Failure::Lost | Failure::Away) if !matches!(self.current, Some(Then::NextOnce)) => {
                 return Step::Done(Reply::busy());

@@ -28,7 +28,7 @@ use job::Then;
 use locks::{Claim, Locks};
 use mode::Modes;
 use provisioning::Room;
-use reservation::{Access, Refused, Reservations};
+use reservation::{Access, Refused, Reservations, Told};
 use sense::{Attention, Sense};
 use std::collections::{HashMap, VecDeque};
 use turns::{Moment, Turns};
@@ -137,7 +137,7 @@ impl Reply {
         }
     }
 
-    fn busy() -> Reply {
+    pub fn busy() -> Reply {
         Reply { status: Status::Busy, ..Reply::good(Buf::empty()) }
     }
 
@@ -162,6 +162,14 @@ struct Work {
     is_write: bool,
     taken_bytes: u64,
     room_bytes: usize,
+    undo: Option<Box<Undo>>,
+}
+
+/// What takes back a change of reservations for which there is no space.
+struct Undo {
+    before: Reservations,
+    was_stored: bool,
+    told: Told,
 }
 
 impl Work {
@@ -173,6 +181,7 @@ impl Work {
 enum Outcome {
     Data(Vec<u8>),
     Work(Work),
+    Conflict,
 }
 
 /// The properties of a unit.
@@ -192,17 +201,16 @@ pub struct LogicalUnit {
     /// Holder of the old kind of reservation (SPC-2), which ends with its session or a reset.
     reserved_by: Option<Nexus>,
     reservations: Reservations,
-    /// The newest job that stores them, until it has succeeded.
-    unstored: Option<JobId>,
+    is_stored: bool,
+    /// The job that stores them. Other commands about them begin when it has ended, so that none builds on a change that
+    /// is taken back.
+    storing: Option<(JobId, Option<Box<Undo>>)>,
     /// Sessions, and the unit attentions that they have yet to get.
     sessions: HashMap<Nexus, VecDeque<Attention>>,
     locks: Locks,
     turns: Turns,
     next_job: u64,
 }
-
-/// Most pending attentions of one session.
-const MAX_ATTENTIONS: usize = 8;
 
 impl LogicalUnit {
     pub fn new(config: UnitConfig, paths: Paths, reservations: Reservations) -> LogicalUnit {
@@ -213,7 +221,8 @@ impl LogicalUnit {
             modes: Modes::default(),
             reserved_by: None,
             reservations,
-            unstored: None,
+            is_stored: true,
+            storing: None,
             sessions: HashMap::new(),
             locks: Locks::default(),
             turns: Turns::default(),
@@ -287,7 +296,6 @@ impl LogicalUnit {
     fn tell(&mut self, nexus: &Nexus, what: Attention) {
         if let Some(attentions) = self.sessions.get_mut(nexus)
             && !attentions.contains(&what)
-            && attentions.len() < MAX_ATTENTIONS
         {
             attentions.push_back(what);
         }
@@ -323,6 +331,12 @@ impl LogicalUnit {
         {
             return Begun::Done(self.check(Sense::attention(what)));
         }
+        if self.storing.is_some() && is_persistent(&command) {
+            let job = Job { claims: true, unread: Some((*cdb, data)), ..self.new_job(Work::default()) };
+            let holds = self.locks.claim(job.id, Claim::ALL);
+            assert!(!holds, "the job that stores reservations has a claim");
+            return Begun::Wait(job);
+        }
         if changes_settings(&command)
             && let Some(proof) = self.turns.set(nexus)
         {
@@ -338,6 +352,7 @@ impl LogicalUnit {
                 Begun::Done(Reply::good(Buf::metadata(&data)))
             }
             Ok(Outcome::Work(work)) => self.job(nexus, work, changes_medium(&command)),
+            Ok(Outcome::Conflict) => Begun::Done(Reply::conflict()),
             Err(sense) => Begun::Done(self.check(sense)),
         }
     }
@@ -348,6 +363,8 @@ impl LogicalUnit {
             id: JobId(self.next_job),
             claims: false,
             proof: None,
+            has_effect: false,
+            lacks_space: false,
             unread: None,
             ops: work.ops,
             current: None,
@@ -362,11 +379,11 @@ impl LogicalUnit {
         if work.ops.is_empty() && work.claim.is_none() {
             return Begun::Done(Reply { taken_bytes: work.taken_bytes, ..Reply::good(Buf::empty()) });
         }
-        let mut claim = work.claim.take();
+        let (mut claim, undo) = (work.claim.take(), work.undo.take());
         let mut job = self.new_job(work);
-        job.claims = claim.is_some();
+        (job.claims, job.has_effect) = (claim.is_some(), claim == Some(Claim::ALL));
         if matches!(job.ops.front(), Some((Medium::Keep(_), _))) {
-            self.unstored = Some(job.id);
+            self.storing = Some((job.id, undo));
         }
         if let Some(claim) = claim.as_mut().filter(|_| changes) {
             let care = self.turns.change(nexus, &claim.blocks);
@@ -381,8 +398,19 @@ impl LogicalUnit {
 
     /// Ends a job. Returns the waiting jobs that may run now.
     pub fn end(&mut self, job: &Job) -> Vec<JobId> {
-        if self.unstored == Some(job.id) && job.ops.is_empty() && job.current.is_none() {
-            self.unstored = None;
+        match self.storing.take_if(|(storing, _)| *storing == job.id) {
+            Some(_) if job.ops.is_empty() && job.current.is_none() => self.is_stored = true,
+            // After any other failure the change may have been stored, so it stays.
+            Some((_, Some(undo))) if job.lacks_space => {
+                (self.reservations, self.is_stored) = (undo.before, undo.was_stored);
+                for (nexus, what) in undo.told {
+                    self.sessions
+                        .get_mut(&nexus)
+                        .into_iter()
+                        .for_each(|pending| pending.retain(|known| *known != what));
+                }
+            }
+            _ => {}
         }
         self.locks.release(job.id)
     }
@@ -390,12 +418,15 @@ impl LogicalUnit {
     /// Whether reservations allow this command to the initiator.
     fn may(&self, nexus: &Nexus, command: &Command) -> bool {
         let access = access_of(command);
-        if let Some(holder) = &self.reserved_by
-            && holder != nexus
-        {
+        if let Some(holder) = &self.reserved_by {
+            // The two kinds of reservations exclude each other, also for the holder (SPC-2, 5.5.1).
+            if is_persistent(command) {
+                return false;
+            }
             // Others may send RELEASE, which then changes nothing.
-            return access == Access::Free
-                && !matches!(command, Command::PersistentIn { .. } | Command::PersistentOut { .. });
+            if holder != nexus {
+                return access == Access::Free && *command != Command::TestUnitReady;
+            }
         }
         if matches!(command, Command::Reserve | Command::Release) {
             return self.reservations.registrants.is_empty();
@@ -495,7 +526,7 @@ impl LogicalUnit {
                     PersistentIn::Capabilities => self.reservations.capabilities(),
                     PersistentIn::FullStatus => self.reservations.full_status(),
                 };
-                if self.unstored.is_none() {
+                if self.is_stored {
                     return Ok(Outcome::Data(told));
                 }
                 // Whoever sees that a node is shut out relies on it, also when another gateway takes over.
@@ -684,22 +715,30 @@ impl LogicalUnit {
         list: &[u8],
         list_bytes: usize,
     ) -> Result<Outcome, Sense> {
-        let then = match self.reservations.change(nexus, what, scope_and_kind, list, list_bytes) {
-            Ok(told) => {
-                told.iter().for_each(|(nexus, what)| self.tell(nexus, *what));
-                match what {
-                    PersistentOut::Reserve | PersistentOut::Release | PersistentOut::RegisterAndIgnore => {
-                        Then::Next
-                    }
-                    // The change is in effect already, so the repeated command would get a conflict.
-                    _ => Then::NextOnce,
+        let before = self.reservations.clone();
+        let (then, told) = match self.reservations.change(nexus, what, scope_and_kind, list, list_bytes) {
+            Ok(told) => match what {
+                PersistentOut::Reserve | PersistentOut::Release | PersistentOut::RegisterAndIgnore => {
+                    (Then::Next, told)
                 }
-            }
-            Err(Refused::Conflict) => Then::Conflict,
+                // The change is in effect already, so the repeated command would get a conflict.
+                _ => (Then::NextOnce, told),
+            },
+            Err(Refused::Conflict) if self.is_stored => return Ok(Outcome::Conflict),
+            Err(Refused::Conflict) => (Then::Conflict, Told::new()),
             Err(Refused::Sense(sense)) => return Err(sense),
         };
-        // Store them also if nothing changed or the command was refused: storing may have failed the last time.
-        Ok(Outcome::Work(Work { taken_bytes: list_bytes as u64, is_write: true, ..self.store(then) }))
+        told.iter().for_each(|(nexus, what)| self.tell(nexus, *what));
+        let was_stored = self.is_stored;
+        self.is_stored &= before == self.reservations;
+        // Also if nothing has changed now: storing may have failed the last time.
+        let work = if self.is_stored {
+            Work { claim: Some(Claim::ALL), ..Work::default() }
+        } else {
+            self.store(then)
+        };
+        let undo = Some(Box::new(Undo { before, was_stored, told }));
+        Ok(Outcome::Work(Work { taken_bytes: list_bytes as u64, is_write: true, undo, ..work }))
     }
 
     /// Stores the reservations, then does this.
@@ -724,6 +763,10 @@ fn room_of(command: &Command) -> usize {
         | Command::ReportPortGroups { room_bytes, .. } => room_bytes,
         _ => usize::MAX,
     }
+}
+
+fn is_persistent(command: &Command) -> bool {
+    matches!(command, Command::PersistentIn { .. } | Command::PersistentOut { .. })
 }
 
 /// Whether it changes reservations or modes.

@@ -99,13 +99,13 @@ const PARAMETER_BYTES: usize = 24;
 const MOST_REGISTRANTS: usize = 256;
 
 impl Parameters {
-    fn parse(list: &[u8], list_bytes: usize) -> Result<Parameters, Sense> {
+    fn parse(list: &[u8], list_bytes: usize, registers: bool) -> Result<Parameters, Sense> {
         if list_bytes != PARAMETER_BYTES || list.len() < PARAMETER_BYTES {
             return Err(Sense::LIST_LENGTH);
         }
         let long = |at: usize| u64::from_be_bytes(list[at..at + 8].try_into().expect("8 bytes"));
-        // SPEC_I_PT and ALL_TG_PT, which register other ports, are not supported.
-        if list[20] & 0x0c != 0 {
+        // SPEC_I_PT and ALL_TG_PT, which register other ports, are not supported. Other actions ignore the second.
+        if list[20] & if registers { 0x0c } else { 0x08 } != 0 {
             return Err(Sense::INVALID_PARAMETER);
         }
         Ok(Parameters { key: long(0), action_key: long(8), through_power_loss: list[20] & 1 != 0 })
@@ -143,16 +143,15 @@ impl Reservations {
         list: &[u8],
         list_bytes: usize,
     ) -> Result<Told, Refused> {
-        let parameters = Parameters::parse(list, list_bytes).map_err(Refused::Sense)?;
+        let registers = matches!(what, PersistentOut::Register | PersistentOut::RegisterAndIgnore);
+        let parameters = Parameters::parse(list, list_bytes, registers).map_err(Refused::Sense)?;
         let kind = || {
             // The scope must be the whole unit.
             let kind = (scope_and_kind >> 4 == 0).then(|| Kind::from_number(scope_and_kind & 0x0f)).flatten();
             kind.ok_or(Refused::Sense(Sense::INVALID_FIELD))
         };
         let mut told = Vec::new();
-        if !matches!(what, PersistentOut::Register | PersistentOut::RegisterAndIgnore)
-            && self.key_of(nexus) != Some(parameters.key)
-        {
+        if !registers && self.key_of(nexus) != Some(parameters.key) {
             return Err(Refused::Conflict);
         }
         match what {
@@ -354,7 +353,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn nexus(n: u8) -> Nexus {
-        Nexus { initiator: format!("iqn.{n}"), isid: [n; 6], group: PortalGroup::default() }
+        Nexus { initiator: format!("iqn.{n}").into(), isid: [n; 6], group: PortalGroup::default() }
     }
 
     fn list(key: u64, action_key: u64) -> Vec<u8> {

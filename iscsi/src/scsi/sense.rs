@@ -22,6 +22,8 @@ pub enum Attention {
     /// Gateways came or went.
     PathsChanged = 0x2a06,
     CapacityChanged = 0x2a09,
+    /// COMMANDS CLEARED BY ANOTHER INITIATOR.
+    CommandsCleared = 0x2f00,
     /// THIN PROVISIONING SOFT THRESHOLD REACHED.
     RoomIsLow = 0x3807,
 }

@@ -15,7 +15,7 @@ struct Disk {
 }
 
 fn nexus(n: u8) -> Nexus {
-    Nexus { initiator: format!("iqn.{n}"), isid: [n; 6], group: PortalGroup::default() }
+    Nexus { initiator: format!("iqn.{n}").into(), isid: [n; 6], group: PortalGroup::default() }
 }
 
 fn disk() -> Disk {
@@ -373,6 +373,40 @@ fn nobody_is_told_of_reservations_that_are_still_to_be_stored() {
     let read_keys = cdb(&[0x5e, 0, 0, 0, 0, 0, 0, 0, 12, 0]);
     let Begun::Wait(second) = d.unit.begin(&nexus(2), &read_keys, Buf::empty()) else { panic!() };
     assert_eq!(d.unit.end(&first), [second.id]);
+}
+
+#[test]
+fn a_change_of_reservations_without_space_changes_nothing() {
+    let mut d = disk();
+    let list = |key: u8, action_key: u8| {
+        [[0, 0, 0, 0, 0, 0, 0, key], [0, 0, 0, 0, 0, 0, 0, action_key], [0; 8]].concat()
+    };
+    let out = |action: u8| [0x5f, action, 3, 0, 0, 0, 0, 0, 24, 0];
+    for n in [1, 2] {
+        assert_eq!(d.run(n, &out(0), &list(0, n)).status, Status::Good);
+    }
+    let before = d.unit.reservations().clone();
+    d.broken = Some(Failure::NoSpace);
+    for (action, list) in [(1, list(1, 0)), (3, list(1, 0)), (4, list(1, 2)), (6, list(0, 9))] {
+        assert_eq!(d.sense(1, &out(action), &list), (7, 0x2707));
+        assert_eq!((d.unit.reservations(), d.run(2, &[0x00], &[]).status), (&before, Status::Good));
+    }
+    // What stores nothing needs no space.
+    assert_eq!(d.run(3, &out(1), &list(3, 0)).status, Status::ReservationConflict);
+    d.ok(&out(2), &list(1, 0));
+    assert_eq!(d.ok(&[0x5e, 0, 0, 0, 0, 0, 0, 0, 64, 0], &[]).len(), 8 + 16);
+}
+
+#[test]
+fn what_the_standards_forbid_is_refused() {
+    let mut d = disk();
+    for naca_or_third_party in [&[0x00, 0, 0, 0, 0, 4][..], &[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 4], &[0x56, 0x10]]
+    {
+        assert_eq!(d.sense(1, naca_or_third_party, &[]), INVALID_FIELD);
+    }
+    d.ok(&[0x16], &[]);
+    assert_eq!(d.run(1, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 8, 0], &[]).status, Status::ReservationConflict);
+    assert_eq!(d.run(2, &[0x00], &[]).status, Status::ReservationConflict);
 }
 
 #[test]

@@ -13,7 +13,7 @@
 //!
 //! Commands that change reservations or modes need the same proof before they are looked at.
 
-use crate::Nexus;
+use crate::{Name, Nexus};
 use std::collections::HashMap;
 use std::ops::Range;
 
@@ -62,7 +62,7 @@ struct Initiator {
 
 #[derive(Default)]
 pub struct Turns {
-    initiators: HashMap<String, Initiator>,
+    initiators: HashMap<Name, Initiator>,
     now: Moment,
 }
 

@@ -44,7 +44,7 @@ fn login(port: u16, name: &str, iqn: &str) -> Initiator {
 }
 
 /// Runs a command, and repeats it while it only reports unit attentions.
-fn told(initiator: &mut Initiator, cdb: &[u8], out: &[u8], room: usize) -> Ending {
+pub fn told(initiator: &mut Initiator, cdb: &[u8], out: &[u8], room: usize) -> Ending {
     loop {
         let ending = initiator.command(cdb, out, room);
         if (ending.status, ending.sense_key) != (2, 6) {

@@ -28,12 +28,17 @@ pub struct Gateway<'a> {
 
 impl<'a> Gateway<'a> {
     pub fn start(c: &'a Cluster, host: &'static str) -> Gateway<'a> {
+        Gateway::start_with(c, host, &[])
+    }
+
+    pub fn start_with(c: &'a Cluster, host: &'static str, more: &[&str]) -> Gateway<'a> {
         let (etc, socket) = (c.dir.path("etc"), c.dir.path(host));
         let args = ["-c", "local", "--etc", &etc, "--socket", &socket, "--host", host];
         let log =
             File::options().create(true).append(true).open(log_of(c, host)).expect("a log can be written");
         let mut command = Command::new(pstorage_tests::processes::programs().join("pstorage-iscsid"));
-        let started = command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
+        let started =
+            command.args(args).args(more).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
         let process = Running(started.expect("it starts"));
         let gateway = Gateway { c, host, process };
         wait_until("the gateway", PATIENCE, || gateway.try_admin(&["state"]).code == 0);
@@ -245,6 +250,22 @@ impl Initiator {
                 other => panic!("opcode {other:#x}"),
             }
         }
+    }
+
+    /// Sends a task management function for LUN 0. Returns its result.
+    pub fn manage(&mut self, function: u8) -> u8 {
+        self.task += 1;
+        let mut head = self.head(0x42, 0x80 | function);
+        head[20..24].fill(0xff);
+        self.send(head, &[]);
+        let (head, _) = self.try_receive().expect("the gateway answers");
+        assert_eq!(head[0], 0x22);
+        head[2]
+    }
+
+    /// Waits until something has come, and leaves it unread.
+    pub fn wait_for_input(&self) {
+        self.stream.peek(&mut [0]).expect("the gateway sends");
     }
 
     pub fn command(&mut self, cdb: &[u8], out: &[u8], room: usize) -> Ending {

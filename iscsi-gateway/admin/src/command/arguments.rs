@@ -26,7 +26,7 @@ pub struct NewLun {
     /// Product that initiators see: at most 16 characters.
     #[arg(long, default_value = "LUN", value_parser = |s: &str| words(s, 16))]
     pub(super) product: String,
-    /// Serial number, by which initiators recognize the LUN. [default: random]
+    /// Serial number, by which initiators recognize the LUN: no other LUN may have it. [default: random]
     #[arg(long, value_parser = |s: &str| words(s, 36))]
     pub(super) serial: Option<String>,
 }

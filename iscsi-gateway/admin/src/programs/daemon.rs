@@ -65,14 +65,16 @@ fn run(arguments: Arguments) -> Result {
     let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
     let threads = threads.map_or(cores, usize::from);
     let host = host.unwrap_or_else(shards::host::host_name);
-    let started = Gateway::start(Store::new(&cluster, &settings.root), host, peers, threads)
-        .map_err(|e| Error::Refused(format!("starting threads: {e}")))?;
+    let started =
+        Gateway::start(Store::new(&cluster, &settings.root), host, peers, threads, options.timeout())
+            .map_err(|e| Error::Refused(format!("starting threads: {e}")))?;
     listener.serve(&started.gateway)?;
     // Starting targets may wait for files of an earlier gateway, which must not delay the handling of signals.
     let gateway = std::sync::Arc::downgrade(&started.gateway);
     std::thread::spawn(move || {
         let (mut told, mut is_whole) = (HashMap::new(), false);
         while let Some(gateway) = gateway.upgrade() {
+            gateway.list_targets();
             is_whole = is_whole || gateway.start_all(&mut told);
             // If the client has ended by itself, only a new process can serve again: systemd starts it.
             let cluster = gateway.store().cluster().clone();

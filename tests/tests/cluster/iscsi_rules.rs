@@ -1,0 +1,84 @@
+//! What RFC 7143, SAM and SPC ask of a gateway with several initiators, on a full cluster, and during an outage.
+
+use crate::common::{free_ports, halt};
+use crate::gateways::told;
+use crate::iscsi::{Gateway, Initiator, blocks};
+use crate::semantics::small;
+use std::time::Duration;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const BUSY: u8 = 8;
+
+/// Returns the port and the name of a started target.
+fn serve(gateway: &Gateway, size: &str) -> (u16, String) {
+    let port = free_ports();
+    let iqn = gateway.admin(&[
+        "create",
+        "-n",
+        "T",
+        "-s",
+        size,
+        "-a",
+        &format!("127.0.0.1:{port}"),
+        "--serial",
+        "one",
+    ]);
+    gateway.admin(&["start", "-t", iqn.trim()]);
+    (port, iqn.trim().into())
+}
+
+#[test]
+fn resets_end_the_commands_of_all_initiators_and_names_are_what_the_standards_say() {
+    let c = small("iscsi-reset");
+    let gateway = Gateway::start(&c, "a");
+    let (port, iqn) = serve(&gateway, "16M");
+    let login = |isid, name: &str| Initiator::login_as(isid, PATIENCE, port, name, &iqn.to_uppercase(), None);
+    let [mut first, mut second, mut other] =
+        [(1, "iqn.2026-11.test:a"), (2, "IQN.2026-11.Test:A"), (1, "iqn.2026-11.test:b")]
+            .map(|(isid, name)| login(isid, name).expect("let in"));
+    // CLEAR TASK SET, LUN RESET and TARGET WARM RESET.
+    for (function, attention) in [(4, 0x2f), (5, 0x29), (6, 0x29)] {
+        told(&mut second, &[0x00], &[], 0).ok();
+        told(&mut first, &blocks(0x2a, 0, 512), &[1; 512], 0).ok();
+        // This write waits until its initiator answers the gateway's question.
+        second.begin(&blocks(0x2a, 0, 512), &[2; 512], 0);
+        second.wait_for_input();
+        assert_eq!(other.manage(function), 0);
+        let (head, sense) = second.try_receive().expect("answered");
+        assert_eq!((head[3], sense.get(14)), (2, Some(&attention)), "function {function}");
+        assert_eq!(told(&mut other, &blocks(0x28, 0, 512), &[], 512).ok(), [1; 512]);
+    }
+
+    gateway.admin(&["stop", "-t", &iqn]);
+    gateway.refused(&["lun-add", "-t", &iqn, "-s", "16M", "--serial", "one"], &["LUN 0", "serial"]);
+    let create = ["create", "-n", "u", "-s", "16M", "-a", &format!("127.0.0.1:{port}"), "--serial"];
+    gateway.refused(&[&create[..], &["one"]].concat(), &[&iqn, "serial"]);
+    gateway.admin(&[&create[..], &["two"]].concat());
+    gateway.admin(&["start", "-t", "u"]);
+    assert_eq!(login(1, "iqn.2026-11.test:a").err(), Some(0x0301), "it is stopped");
+    assert_eq!(
+        Initiator::login(port, "iqn.2026-11.test:a", "iqn.2026-11.test:none", None).err(),
+        Some(0x0203)
+    );
+}
+
+#[test]
+fn writes_that_wait_for_each_other_in_an_outage_share_one_timeout() {
+    let c = small("iscsi-busy");
+    let gateway = Gateway::start_with(&c, "a", &["--timeout", "3"]);
+    let (port, iqn) = serve(&gateway, "16M");
+    let mut i = Initiator::login(port, "iqn.2026-11.test:a", &iqn, None).expect("let in");
+    told(&mut i, &blocks(0x2a, 0, 4096), &[1; 4096], 0).ok();
+    halt(c.pid("cs1"));
+    i.begin(&blocks(0x2a, 0, 512), &[2; 512], 0);
+    std::thread::sleep(Duration::from_millis(500));
+    // Each of these would begin its own timeout when the one before it has failed.
+    let compare_and_write = [0x89, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0];
+    (0..30).for_each(|_| i.begin(&compare_and_write, &[3; 1024], 0));
+    let began = std::time::Instant::now();
+    (0..31).for_each(|_| assert_eq!(i.try_receive().expect("answered").0[3], BUSY));
+    assert!(began.elapsed() < Duration::from_secs(30), "{:?}", began.elapsed());
+    c.signal("cs1", "-CONT");
+    while i.write(0, &[4; 512]).expect("answered").status == BUSY {}
+    assert_eq!(i.read(0, 1024), [[4; 512], [1; 512]].concat());
+}
