@@ -389,7 +389,7 @@ fn a_change_of_reservations_without_space_changes_nothing() {
     d.broken = Some(Failure::NoSpace);
     for (action, list) in [(1, list(1, 0)), (3, list(1, 0)), (4, list(1, 2)), (6, list(0, 9))] {
         assert_eq!(d.sense(1, &out(action), &list), (7, 0x2707));
-        assert_eq!((d.unit.reservations(), d.run(2, &[0x00], &[]).status), (&before, Status::Good));
+        assert_eq!((d.run(2, &[0x00], &[]).status, d.unit.reservations()), (Status::Good, &before));
     }
     // What stores nothing needs no space.
     assert_eq!(d.run(3, &out(1), &list(3, 0)).status, Status::ReservationConflict);

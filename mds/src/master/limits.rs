@@ -6,11 +6,11 @@
 
 use super::sessions::Sessions;
 use crate::server::{Asker, Context};
-use crate::state::{Effect, Footprint, FrozenOp, Op, Outcome, Quota, Refusal, Reply, State};
+use crate::state::{Effect, Footprint, Op, Outcome, Quota, Refusal, Reply, State};
 use shards::numbers::ByNumber;
 use shards::{Buf, ConnId, Timestamp};
 use std::time::Duration;
-use wire::mds_api::{ClientNote, FsStat, MdsReply};
+use wire::mds_api::{ClientNote, FsStat, MdsReply, SnapshotRequest};
 use wire::property::{BANDWIDTH_BURST, BANDWIDTH_LIMIT, IOPS_BURST, IOPS_LIMIT};
 use wire::usage::{BusyFile, FileCounts, Limits, MAX_FILES, Rate, UsageReply};
 use wire::{BLOCK_BYTES, ClientId, FileId, Frame, Kind, Status};
@@ -94,12 +94,6 @@ impl LimitWatch {
                     after.bytes() - before.bytes()
                 })
             }
-            Op::Frozen(op) => match **op {
-                FrozenOp::Rollback { file, to } => {
-                    self.fit(file, None, state, || state.bytes_below(to).saturating_sub(state.bytes_below(file)))
-                }
-                _ => Ok(None),
-            },
             Op::Clone { file, parent, .. } => self.fit(*parent, None, state, || state.bytes_below(*file)),
             Op::Rename { from_parent, from_name, to_parent, to_name, exchange, .. }
                 if from_parent != to_parent =>
@@ -117,6 +111,13 @@ impl LimitWatch {
             }
             _ => Ok(None),
         }
+    }
+
+    /// Refuses a rollback that would exceed a quota.
+    pub fn admit_rollback(&self, request: &SnapshotRequest, state: &State) -> Result<(), Refusal> {
+        let SnapshotRequest::Rollback { file, to, .. } = *request else { return Ok(()) };
+        self.fit(file, None, state, || state.bytes_below(to).saturating_sub(state.bytes_below(file)))
+            .map(drop)
     }
 
     /// Checks the quotas over `at` that do not count the bytes already, as those over `from` do.

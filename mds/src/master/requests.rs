@@ -68,6 +68,8 @@ impl Master {
             MdsRequest::Delegate { client, directory, files } => {
                 self.delegate(asker, (client, directory, files), cx);
             }
+            MdsRequest::Snapshot(ref request)
+                if cx.refuses(asker, self.limits.admit_rollback(request, cx.state)) => {}
             MdsRequest::Snapshot(ref request) if matches!(**request, SnapshotRequest::Create { .. }) => {
                 match self.quorum.disks_are_full(cx) {
                     true => self.refuse_as_full(asker, cx),
