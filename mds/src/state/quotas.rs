@@ -73,7 +73,7 @@ impl State {
         let Quotas { accounts, charges, .. } = &self.quotas;
         let nearest =
             if accounts.contains_key(&file) { Some(file) } else { charges.get(file).map(|c| c.directory) };
-        nearest.into_iter().flat_map(|nearest| self.upwards(nearest)).filter_map(|directory| {
+        nearest.into_iter().flat_map(|nearest| self.counted_upwards(nearest)).filter_map(|directory| {
             let used_bytes = accounts.get(&directory)?.total;
             let quota_bytes = self.own_property(directory, QUOTA)?.parse().ok()?;
             Some(Quota { directory, quota_bytes, used_bytes })
@@ -102,9 +102,20 @@ impl State {
         self.quotas.releases
     }
 
+    /// The directory of a file; for an entry of the trash, the one that it was removed from.
+    fn counted_in(&self, file: FileId) -> Option<FileId> {
+        let parent = Some(self.data.inodes.get(file)?.parent).filter(|parent| *parent != FileId(0));
+        parent.or_else(|| Some(self.data.trash.records.get(&file)?.directory))
+    }
+
+    fn counted_upwards(&self, file: FileId) -> impl Iterator<Item = FileId> {
+        std::iter::successors(Some(file), |at| self.counted_in(*at))
+    }
+
     fn push_children(&self, file: FileId, list: &mut Vec<FileId>) {
         if self.data.inodes.get(file).is_some_and(|inode| matches!(inode.body, Body::Directory { .. })) {
             list.extend(self.entries(file, "").map(|(_, child)| child));
+            list.extend(self.data.trash.files_removed_from(file));
         }
     }
 
@@ -121,6 +132,7 @@ impl State {
             self.quotas.accounts.remove(&directory);
             // Files that were removed while open are in no directory.
             outdated.extend(self.data.sessions.values().flat_map(|session| session.files.iter().copied()));
+            outdated.extend(self.data.holders.keys().copied());
         }
         self.push_children(directory, &mut outdated);
         (self.quotas.outdated, self.quotas.are_rearranged) = (outdated, true);
@@ -156,10 +168,10 @@ impl State {
         let Quotas { accounts, charges, .. } = &self.quotas;
         let (old, inode) = (charges.get(file).copied(), self.data.inodes.get(file));
         let new = inode.filter(|_| !self.is_frozen(file)).and_then(|inode| {
-            let directory = match inode.parent {
-                FileId(0) => old?.directory,
-                parent if accounts.contains_key(&parent) => parent,
-                parent => charges.get(parent)?.directory,
+            let directory = match self.counted_in(file) {
+                None => old?.directory,
+                Some(parent) if accounts.contains_key(&parent) => parent,
+                Some(parent) => charges.get(parent)?.directory,
             };
             accounts
                 .contains_key(&directory)
@@ -198,7 +210,7 @@ impl State {
     /// `change` is in two's complement.
     fn add_to_totals(&mut self, directory: FileId, change: u64) {
         let mut accounts = std::mem::take(&mut self.quotas.accounts);
-        for above in self.upwards(directory) {
+        for above in self.counted_upwards(directory) {
             accounts.entry(above).and_modify(|account| account.total = account.total.wrapping_add(change));
         }
         self.quotas.accounts = accounts;

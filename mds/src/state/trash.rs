@@ -82,6 +82,12 @@ impl Trash {
         Some(record)
     }
 
+    pub fn files_removed_from(&self, directory: FileId) -> impl Iterator<Item = FileId> {
+        self.by_directory
+            .range((directory.0, FileId(0))..=(directory.0, FileId(u64::MAX)))
+            .map(|(_, file)| *file)
+    }
+
     fn removed_from(&self, directory: FileId) -> impl Iterator<Item = &Trashed> {
         let rows = self.by_directory.range((directory.0, FileId(0))..=(directory.0, FileId(u64::MAX)));
         rows.map(|(_, file)| &self.records[file])
