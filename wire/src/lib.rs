@@ -29,6 +29,7 @@ pub mod property;
 pub mod recovery;
 pub mod relay;
 pub mod rights;
+pub mod schedule;
 pub mod status;
 pub mod token;
 pub mod trace;

@@ -54,6 +54,11 @@ pub const KNOWN: &[Known] = &[
     limit(BANDWIDTH_BURST, parse_bytes, show_bytes),
     Known { directories_only: true, is_inherited: false, ..limit(QUOTA, parse_quota, show_bytes) },
     Known { directories_only: true, restrains: false, ..limit(TRASH, parse_seconds, show_seconds) },
+    Known {
+        is_inherited: false,
+        restrains: false,
+        ..limit(crate::schedule::SNAPSHOT_SCHEDULE, crate::schedule::canonical, str::to_string)
+    },
 ];
 
 pub fn known(name: &str) -> Option<&'static Known> {
@@ -104,7 +109,7 @@ fn show_bytes(stored: &str) -> String {
     show_in(stored, &[(1 << 50, "P"), (1 << 40, "T"), (1 << 30, "G"), (1 << 20, "M"), (1 << 10, "K")])
 }
 
-fn show_seconds(stored: &str) -> String {
+pub(crate) fn show_seconds(stored: &str) -> String {
     show_in(stored, &[(86_400, "d"), (3600, "h"), (60, "m"), (1, "s")])
 }
 

@@ -58,6 +58,7 @@ impl Master {
         }
         removal::drop_drained(cx);
         super::trash::expire(cx);
+        self.follow_schedules(cx);
         self.license.watch(self.registry.servers(cx), cx);
         nodes::note_renewals(cx);
         access::note_owners(&self.registry, &self.sessions, cx);

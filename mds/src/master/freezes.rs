@@ -299,6 +299,11 @@ impl Freezes {
             || state.has_view(directory)
     }
 
+    /// The files and directories that attempts are about.
+    pub fn owners(&self) -> impl Iterator<Item = FileId> {
+        self.attempts.iter().map(|attempt| attempt.goal.top())
+    }
+
     /// A client that still wants an answer asks again.
     pub fn disconnected(&mut self, conn: ConnId) {
         self.held.retain(|held| held.asker.conn != conn);
@@ -331,8 +336,15 @@ impl Master {
             return cx.refuse(asker, Status::FileBusy, "too many snapshots are waiting: try again".into());
         }
         let request = MdsRequest::Snapshot(Box::new(request.clone()));
-        let mut attempt = Attempt::new(goal, Some((asker, request)), cx.now());
-        match attempt.advance(Occasion::Tick, &self.sessions, cx) {
+        self.advance_attempt(Attempt::new(goal, Some((asker, request)), cx.now()), Occasion::Tick, cx);
+    }
+
+    pub(super) fn begin_scheduled(&mut self, new: NewSnapshot, cx: &mut Context<'_>) {
+        self.advance_attempt(Attempt::new(Goal::Snapshot(new), None, cx.now()), Occasion::Tick, cx);
+    }
+
+    fn advance_attempt(&mut self, mut attempt: Attempt, occasion: Occasion, cx: &mut Context<'_>) {
+        match attempt.advance(occasion, &self.sessions, cx) {
             true => self.end_attempt(attempt, cx),
             false => self.freezes.attempts.push(attempt),
         }
@@ -345,11 +357,8 @@ impl Master {
         if cx.state.snapshots_need_step() && cx.state.applied() >= self.freezes.step {
             self.freezes.step = propose(FrozenOp::Step, cx).unwrap_or(0);
         }
-        for mut attempt in std::mem::take(&mut self.freezes.attempts) {
-            match attempt.advance(occasion, &self.sessions, cx) {
-                true => self.end_attempt(attempt, cx),
-                false => self.freezes.attempts.push(attempt),
-            }
+        for attempt in std::mem::take(&mut self.freezes.attempts) {
+            self.advance_attempt(attempt, occasion, cx);
         }
         if self.freezes.held.is_empty() {
             return;
@@ -371,6 +380,7 @@ impl Master {
                 self.read(asker, Request::Mds(request), Patience::Fresh, cx)
             }
             (Goal::Rollback { .. }, Some((asker, _))) => cx.refuse_waiter(Waiter::Client(asker)),
+            (Goal::Snapshot(new), None) if new.every_s != 0 => self.scheduled_ended(&new, cx),
             (_, None) => {}
         }
     }

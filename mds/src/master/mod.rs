@@ -40,6 +40,7 @@ pub mod registry;
 mod removal;
 pub mod repair;
 mod requests;
+mod schedules;
 pub mod servers;
 pub mod sessions;
 pub mod sets;
@@ -91,6 +92,7 @@ pub struct Master {
     turns: turns::Turns,
     delegations: Delegations,
     freezes: freezes::Freezes,
+    schedules: schedules::Schedules,
     registry: CsRegistry,
     inventory: Inventory,
     sets: SetQueue,

@@ -40,6 +40,7 @@ impl Cluster {
         // A little ordinary work, so that some repairs meet it; then let all operations end.
         let work_ms = self.world.rng().between(2500, 5000);
         self.run_for(Duration::from_millis(work_ms))?;
+        self.stop_snapshots()?;
         self.workload.as_mut().expect("set up").stop();
         self.fillers.iter_mut().for_each(Fillers::stop);
         self.sharers.iter_mut().for_each(Sharers::stop);
@@ -203,6 +204,7 @@ impl Cluster {
         self.read_everything()?;
         self.check_listing()?;
         self.check_filled()?;
+        self.check_snapshots()?;
         for history in &self.workload().histories {
             history.check()?;
         }

@@ -55,6 +55,8 @@ pub struct Cluster {
     pub(super) fillers: Option<Fillers>,
     /// In some runs.
     pub(super) sharers: Option<Sharers>,
+    /// In some runs.
+    pub(super) snapshots: Option<super::snapshots::Snapshots>,
     /// Chunks of each file, by their place in it.
     chunks: Vec<Vec<ChunkId>>,
     /// What the administrator asked for and has no answer to yet.
@@ -153,6 +155,7 @@ impl Cluster {
             workload: None,
             fillers: None,
             sharers: None,
+            snapshots: None,
             chunks: Vec::new(),
             orders: Vec::new(),
             leaving: BTreeSet::new(),
@@ -389,6 +392,9 @@ impl Cluster {
         }
         if let Some(sharers) = &mut self.sharers {
             sharers.turn(&mut self.world)?;
+        }
+        if let Some(snapshots) = &mut self.snapshots {
+            snapshots.turn(&mut self.world)?;
         }
         if let Some(fillers) = &mut self.fillers {
             fillers.turn(&mut self.world);

@@ -32,6 +32,7 @@ mod prober;
 pub mod scenarios;
 mod sharers;
 mod shrink;
+mod snapshots;
 mod stage;
 mod stale_copies;
 mod steady;
@@ -145,6 +146,8 @@ pub struct Report {
     pub looks: u64,
     /// Operations on names that several clients share, in rounds that were checked.
     pub shared_names: u64,
+    /// Comparisons of snapshots, and of directories that were rolled back, with what they must hold.
+    pub snapshot_checks: u64,
 }
 
 /// `trace`, `errors` and `heal_ms`, which each run has for itself, stay as they are.
@@ -165,6 +168,7 @@ impl std::ops::AddAssign for Report {
         self.taken_over += more.taken_over;
         self.looks += more.looks;
         self.shared_names += more.shared_names;
+        self.snapshot_checks += more.snapshot_checks;
     }
 }
 

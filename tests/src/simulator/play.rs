@@ -93,6 +93,7 @@ struct Player<'a> {
 pub fn play(cluster: &mut Cluster, plan: &Plan, options: &Options) -> Result<Report, String> {
     cluster.set_up()?;
     cluster.set_up_sharers()?;
+    cluster.set_up_snapshots(plan.seed)?;
     let begin = cluster.world.now();
     let mut report = Report::default();
     let mut player = Player { cluster, agenda: BTreeMap::new(), ordered: 0, snapshots: Vec::new() };
@@ -118,6 +119,7 @@ pub fn play(cluster: &mut Cluster, plan: &Plan, options: &Options) -> Result<Rep
     (report.small_files, report.small_files_seen) = cluster.small_files();
     (report.taken_over, report.looks) = (cluster.workload().taken_over, cluster.workload().looks);
     report.shared_names = cluster.sharers.as_ref().map_or(0, |sharers| sharers.checked);
+    report.snapshot_checks = cluster.snapshots.as_ref().map_or(0, |snapshots| snapshots.checked());
     report.events = cluster.world.events();
     report.virtual_ms = cluster.world.now().since(Timestamp(0)).as_millis() as u64;
     Ok(report)

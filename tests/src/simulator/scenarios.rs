@@ -30,6 +30,8 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("reader-outlives-its-lease", late_writes::reader_outlives_its_lease),
     ("client-dies-after-a-sync", late_writes::client_dies_after_a_sync),
     ("client-dies-after-a-sync-of-names", late_writes::client_dies_after_a_sync_of_names),
+    ("snapshots-meet-writers", super::snapshots::snapshots_meet_writers),
+    ("rollback-meets-a-lost-writer", super::snapshots::rollback_meets_a_lost_writer),
     ("directory-is-old", stale_copies::directory_is_old),
     ("all-replicas-are-damaged", stale_copies::all_replicas_are_damaged),
     ("repair-meets-old-donor", stale_copies::repair_meets_old_donor),

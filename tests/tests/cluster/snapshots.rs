@@ -163,6 +163,24 @@ fn a_directory_is_taken_at_one_moment_while_two_hosts_write_and_create_files() {
     }
 }
 
+#[test]
+fn a_schedule_keeps_its_count_and_no_mount_can_change_it() {
+    let c = small("snapshots-schedule");
+    fs::create_dir(c.mnt("d")).unwrap();
+    c.admin(&["snapshot", "create", "/d", "by-hand"]);
+    c.try_admin(&["set-attr", "/d", "snapshot-schedule=24:7"]).refused(&["unit"]);
+    c.admin(&["set-attr", "/d", "snapshot-schedule=1s:2"]);
+    let flags = rustix::fs::XattrFlags::empty();
+    assert!(rustix::fs::setxattr(c.mnt("d"), "user.pstorage.snapshot-schedule", b"1s:1", flags).is_err());
+    assert!(c.admin(&["get-attr", "/d"]).contains("snapshot-schedule=1s:2"));
+    let mut seen = std::collections::BTreeSet::new();
+    wait_until("the first scheduled snapshot to be deleted", PATIENCE, || {
+        let now = names(&c.mnt("d/.snapshots"));
+        seen.extend(now.clone());
+        seen.len() > 3 && now.len() == 3 && now[0].starts_with("auto-1s-") && now[2] == "by-hand"
+    });
+}
+
 /// Prints the pause of a writer, the first write after a snapshot, and the speed with 100 snapshots.
 #[test]
 #[ignore = "a measurement"]

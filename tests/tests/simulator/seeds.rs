@@ -35,6 +35,7 @@ fn the_seeds_hold() {
         sum.done_ops > 500 * SEEDS && sum.faults.len() >= 9 && sum.small_files_seen > SEEDS / 4,
         "the simulator does its work: {totals}"
     );
+    assert!(sum.snapshot_checks > SEEDS / 2, "snapshots are taken and compared: {totals}");
     assert!(sum.looks > SEEDS, "clients look at files: {totals}");
     assert!(sum.shared_names > 10 * SEEDS, "clients share names: {totals}");
     for fault in

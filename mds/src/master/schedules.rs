@@ -1,0 +1,83 @@
+//! Takes the snapshots that `snapshot-schedule` asks for, and deletes those beyond its counts.
+//!
+//! All that matters is in the state, so a new master goes on where the last one stopped. A rule deletes only by count, never
+//! by age: while no snapshot can be taken, or the clock is wrong, the old ones stay.
+
+use super::Master;
+use super::events::COMPLAIN_AGAIN;
+use super::freezes::propose;
+use crate::server::Context;
+use crate::state::{FrozenOp, NewSnapshot};
+use shards::Timestamp;
+use std::time::Duration;
+use wire::FileId;
+use wire::mds_api::Severity;
+use wire::schedule::{SNAPSHOT_SCHEDULE, rules};
+
+/// No further snapshot is begun while so many are in progress.
+const AT_ONCE: usize = 16;
+/// Each attempt may pause the other writers of a directory.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub struct Schedules {
+    /// Files whose last snapshot has failed, and when.
+    failed: Vec<(FileId, Timestamp)>,
+}
+
+impl Master {
+    pub(super) fn follow_schedules(&mut self, cx: &mut Context<'_>) {
+        let (state, now, now_s) = (cx.state, cx.now(), cx.wall_ms() / 1000);
+        // Files may still get their newest chunks back, and old snapshots may be all that is left of them.
+        if state.recovery().is_some() || self.registry.is_old_copy() {
+            return;
+        }
+        self.schedules.failed.retain(|(_, at)| now.since(*at) < RETRY_AFTER);
+        for (owner, text) in state.files_with_property(SNAPSHOT_SCHEDULE) {
+            for rule in rules(text).unwrap_or_default() {
+                let own = || state.snapshots_of(owner).iter().filter(|taken| taken.every_s == rule.every_s);
+                if let Some(oldest) = own().next().filter(|_| own().count() as u64 > rule.keep) {
+                    propose(FrozenOp::Delete { file: owner, id: oldest.id }, cx);
+                }
+                let is_due =
+                    own().all(|taken| taken.created_ms / 1000 / rule.every_s != now_s / rule.every_s);
+                if is_due && self.may_begin(owner, cx) {
+                    let new = NewSnapshot {
+                        owner,
+                        source: owner,
+                        name: rule.name_at(now_s),
+                        id: (u128::from(cx.io.random()) << 64 | u128::from(cx.io.random())).to_be_bytes(),
+                        created_ms: Some(cx.wall_ms()),
+                        every_s: rule.every_s,
+                    };
+                    self.begin_scheduled(new, cx);
+                }
+            }
+        }
+    }
+
+    fn may_begin(&self, owner: FileId, cx: &Context<'_>) -> bool {
+        self.freezes.owners().count() < AT_ONCE
+            && self.freezes.owners().all(|other| other != owner)
+            && cx.state.being_created().is_none()
+            && self.schedules.failed.iter().all(|(file, _)| *file != owner)
+            && cx.state.named_policy(owner).is_some()
+            && !self.quorum.disks_are_full(cx)
+    }
+
+    /// The attempt of a schedule has ended.
+    pub(super) fn scheduled_ended(&mut self, new: &NewSnapshot, cx: &mut Context<'_>) {
+        if cx.state.snapshots_of(new.owner).iter().any(|taken| taken.id == new.id) {
+            return;
+        }
+        self.schedules.failed.push((new.owner, cx.now()));
+        if self.events.may_log("scheduled snapshots", COMPLAIN_AGAIN, cx.now()) {
+            let refusal = cx.state.check_snapshot_now(new).err();
+            let why =
+                refusal.map_or("its writers did not all pause at one time".into(), |refusal| refusal.detail);
+            let message =
+                format!("The scheduled snapshot of {} has failed: {why}", cx.state.path_of(new.owner));
+            cx.log_event("MDS", Severity::Warn, message);
+        }
+    }
+}
