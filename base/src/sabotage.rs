@@ -125,6 +125,10 @@ pub enum Sabotage {
     DropFilesOfReaders,
     /// A lane takes nothing from the token buckets of a limited file.
     LaneIgnoresLimits,
+    /// Extents of two chunks count as the same if the checksums of their blocks are.
+    TrustEqualChecksums,
+    /// A learner takes extents from a related chunk whatever its version.
+    ShareFromAnyVersion,
 }
 
 impl Sabotage {

@@ -421,6 +421,13 @@ pub enum Call {
         is_nested: IsNested,
         done: Done<OpenFile>,
     },
+    /// The extents of an open file's chunk, and which of them it shares with another chunk. Needs feature level 4.
+    Extents {
+        file: FileId,
+        index: u32,
+        relative: Option<wire::ChunkId>,
+        done: Done<wire::extents::Listing>,
+    },
 }
 
 /// By default a write is answered when its data is durable, and so are the file's name and a size that includes it.
@@ -471,6 +478,7 @@ impl std::fmt::Debug for Call {
             Call::Lane(_) => "Lane",
             Call::Locks(_) => "Locks",
             Call::OpenInTurn { .. } => "OpenInTurn",
+            Call::Extents { .. } => "Extents",
         };
         f.write_str(name)
     }

@@ -363,7 +363,7 @@ fn parts(path: &str) -> Vec<&str> {
 
 /// An open file. Dropping it closes it without waiting; [`File::close`] says whether all was recorded.
 pub struct File {
-    cluster: Cluster,
+    pub(crate) cluster: Cluster,
     handle: Handle,
     mode: LeaseMode,
     open: bool,

@@ -3,6 +3,7 @@
 //! - [`core::ClientCore`]: the control node (a [`shards::Node`]): session, leases, names, chunk maps;
 //! - [`data`]: lanes, which move the data, and the front ends that run on their threads;
 //! - [`Cluster`]: the library for programs, blocking and with callbacks, around a core on its own thread;
+//! - [`changes`]: what differs between clones or snapshots, and the space that a file takes;
 //! - [`Volume`]: a file as a block device;
 //! - [`fuse`]: the mount on top of it;
 //! - [`nbd`]: files as block devices, for qemu;
@@ -34,6 +35,7 @@
 //! ```
 
 pub mod call;
+pub mod changes;
 pub mod cluster;
 pub mod config;
 pub mod core;

@@ -60,6 +60,8 @@ pub mod flags {
     /// Write, Read, Discard: the client may read from secondaries, which it does from feature level 3 on. The primary's
     /// answer has its watermark as `committed`, or 0; a Read at a secondary repeats it. Older servers ignore the flag.
     pub const NEAR: u16 = 512;
+    /// Read, with NO_DATA: request and answer have a [`crate::extents::Listing`] of the whole chunk. Level 4.
+    pub const EXTENTS: u16 = 1024;
     /// Forward, ForwardDiscard, Stamp: the receiver may lack earlier writes, so its version does not rise. Level 3.
     pub const PARTIAL: u16 = 1 << 14;
     /// Prepare: asks for a [`crate::data::Prepared4`]. Prepared: the metadata is one. Level 3.
@@ -107,6 +109,9 @@ pub enum Kind {
     Fetch = 40, Fetched = 41,
     /// Tool to a replica: verify all blocks of the chunk, and replace the damaged ones from other replicas.
     Repair = 42, RepairStarted = 43,
+    /// Primary to learner: a [`crate::extents::Listing`] of the extents that it may take from its related chunks. Shared
+    /// marks those that it has taken; Stored refuses. Level 4.
+    Share = 44, Shared = 45,
     /// In place of Try, from a host that has a token ([`crate::token`]): the token's id, then the same message.
     TokenTry = 56,
     // Client and tools to MDS ([`crate::mds_api`]).

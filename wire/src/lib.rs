@@ -17,6 +17,7 @@ pub mod compare;
 pub mod cs_api;
 pub mod data;
 pub mod dialer;
+pub mod extents;
 pub mod frame;
 pub mod hello;
 pub mod identity;

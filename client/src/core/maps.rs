@@ -38,9 +38,9 @@ impl Slot {
     /// Whether the job may need a new chunk. A discard does if the chunk is shared with a clone.
     fn allocates_for(&self, job: &Job) -> bool {
         match job {
-            Job::Read | Job::Find => false,
+            Job::Read | Job::Find | Job::Extents(_) => false,
             Job::Write(_) => true,
-            Job::Zero => self.map.is_some(),
+            Job::Zero | Job::Fork => self.map.is_some(),
         }
     }
 }
@@ -86,9 +86,9 @@ pub(super) fn back_off(failures: u32) -> Duration {
     Duration::from_millis((5u64 << failures.min(7)).min(500))
 }
 
-/// The wait before asking again for a fork, which takes a few milliseconds.
+/// The wait before asking again for a fork, which takes a few milliseconds: about a quarter of the time so far.
 fn fork_wait(questions: u32) -> Duration {
-    Duration::from_millis((2u64 << questions.min(6)).min(100))
+    Duration::from_millis((1u64 << (questions / 4).min(7)).min(100))
 }
 
 impl ClientCore {

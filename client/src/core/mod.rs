@@ -335,6 +335,9 @@ impl ClientCore {
             Call::Reserve { file, offset, len, done } => self.reserve(io, file, offset, len, pass(done)),
             Call::DropPrivileges { file, done } => self.drop_privileges(io, file, pass(done)),
             Call::Seek { file, within, what, done } => self.seek(io, file, within, what, pass(done)),
+            Call::Extents { file, index, relative, done } => {
+                self.list_extents(io, file, index, relative, pass(done))
+            }
             Call::Map { file, done } => self.file_map(io, file, pass(done)),
             Call::Flock { file, owner, lock, waits, done } => {
                 let answered: Then<Flocked> = Box::new(move |core, io, locked| {
@@ -541,6 +544,7 @@ pub(crate) fn refuse(call: Call, why: ClientError) {
         | Call::DropPrivileges { done, .. } => done(Err(why)),
         Call::Append { done, .. } => done(Err(why)),
         Call::Seek { done, .. } => done(Err(why)),
+        Call::Extents { done, .. } => done(Err(why)),
         Call::Map { done, .. } => done(Err(why)),
         Call::Flock { done, .. } => done(Err(why)),
         Call::Locks(call) => call.refuse(why),

@@ -19,6 +19,9 @@ use wire::{ChunkId, CsId, Epoch, FileId, LeaseId, MAX_IO_BYTES, Status};
 /// The map of a chunk that stays busy is refreshed after this many answers.
 const REFRESH_WHEN_BUSY: u32 = 16;
 
+/// A fork that no write needs yet is given up after this time: reads of its chunk wait whenever it is asked for.
+const FORK_AHEAD_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+
 /// Most bytes for which a chunk server tells at once which blocks hold data.
 pub(super) const MAX_FIND_BYTES: u64 = 16 << 20;
 
@@ -137,16 +140,14 @@ impl ClientCore {
         while at < len {
             let (index, within) = ((offset + at) / chunk_bytes, (offset + at) % chunk_bytes);
             let limit = match job {
-                Job::Zero => u64::MAX,
+                Job::Zero | Job::Extents(_) | Job::Fork => u64::MAX,
                 Job::Find => MAX_FIND_BYTES,
                 Job::Read | Job::Write(_) => MAX_IO_BYTES as u64,
             };
             let part_len = (len - at).min(chunk_bytes - within).min(limit);
             let part_job = match &job {
-                Job::Read => Job::Read,
-                Job::Find => Job::Find,
-                Job::Zero => Job::Zero,
                 Job::Write(data) => Job::Write(data.slice(at as usize..(at + part_len) as usize)),
+                other => other.clone(),
             };
             let index = u32::try_from(index).unwrap_or(u32::MAX);
             let part = Part::new(id, file, index, within as u32, part_len as u32, part_job, began);
@@ -208,13 +209,18 @@ impl ClientCore {
             }
             None => return self.part_end(io, id, Err(ClientError::Closed("the file is not open"))),
         };
+        if matches!(part.job, Job::Fork) && io.now().since(part.began) > FORK_AHEAD_TIMEOUT {
+            return self.part_end(io, id, Ok(Buf::empty()));
+        }
         let Some((lease, mode)) = f.lease else { return f.waiting_lease.push(id) };
         let slot = f.slots.entry(index).or_default();
         if slot.busy {
             return slot.waiting.push(id);
         }
-        let may_use =
-            |map: &&Arc<ChunkMap>| map.belongs_to(file) || part.job.is_read() || on(Sabotage::WriteToShared);
+        let forks = matches!(part.job, Job::Fork) && mode == LeaseMode::Write;
+        let may_use = |map: &&Arc<ChunkMap>| {
+            map.belongs_to(file) || part.job.is_read() && !forks || on(Sabotage::WriteToShared)
+        };
         if let Some(map) = slot.map.as_ref().filter(may_use) {
             part.aim(map, lease);
             let (job, map, offset, len, transfer) =
@@ -240,12 +246,13 @@ impl ClientCore {
                 let holes = BufMut::zeroed(part.len as usize / BLOCK_BYTES).freeze();
                 self.part_end(io, id, Ok(holes));
             }
-            (Job::Zero, true) if slot.map.is_none() => self.part_end(io, id, Ok(Buf::empty())),
-            (Job::Read | Job::Find | Job::Zero, false) => {
+            (Job::Extents(_), true) => self.part_end(io, id, Ok(Buf::empty())),
+            (Job::Zero | Job::Fork, true) if slot.map.is_none() => self.part_end(io, id, Ok(Buf::empty())),
+            (Job::Read | Job::Find | Job::Zero | Job::Extents(_) | Job::Fork, false) => {
                 slot.waiting.push(id);
                 self.fetch_maps(io, file, index);
             }
-            (Job::Write(_) | Job::Zero, _) => {
+            (Job::Write(_) | Job::Zero | Job::Fork, _) => {
                 slot.waiting.push(id);
                 self.allocate(io, file, index);
             }
@@ -363,6 +370,7 @@ impl ClientCore {
             }
             if let Some(sent) = part.sent.filter(|_| !part.job.is_read()) {
                 f.lending.written(part.index, sent);
+                f.fork_ahead.note_written(part.index);
             }
         }
         match had_lease {

@@ -15,16 +15,20 @@ pub(crate) enum Job {
     Find,
     Write(Buf),
     Zero,
+    /// The encoded list of a whole chunk's extents, compared with those of this relative.
+    Extents(Option<wire::ChunkId>),
+    /// Like `Find`, in a chunk that the file has for itself: it is forked if needed, and its primary activates it.
+    Fork,
 }
 
 impl Job {
     pub fn is_read(&self) -> bool {
-        matches!(self, Job::Read | Job::Find)
+        !matches!(self, Job::Write(_) | Job::Zero)
     }
 
     pub fn work(&self) -> Work {
         match self {
-            Job::Read | Job::Find => Work::Read,
+            Job::Read | Job::Find | Job::Extents(_) | Job::Fork => Work::Read,
             Job::Write(_) => Work::Write,
             Job::Zero => Work::Discard,
         }
@@ -138,7 +142,7 @@ impl Attempt {
     /// `meta` is overwritten: it keeps the memory for checksums from one frame to the next.
     pub fn frame(&self, id: u64, with_grant: bool, meta: &mut DataMeta) -> Frame {
         let (kind, payload) = match &self.job {
-            Job::Read | Job::Find => (Kind::Read, Buf::empty()),
+            Job::Read | Job::Find | Job::Extents(_) | Job::Fork => (Kind::Read, Buf::empty()),
             Job::Write(data) => (Kind::Write, data.clone()),
             Job::Zero => (Kind::Discard, Buf::empty()),
         };
@@ -146,13 +150,21 @@ impl Attempt {
         meta.grant = with_grant.then(|| self.map.grant.clone());
         meta.crcs.clear();
         meta.crcs.extend(block_crcs(&payload));
+        let answer = match self.job {
+            Job::Find | Job::Fork => flags::NO_DATA,
+            Job::Extents(relative) => {
+                meta.crcs.extend(wire::extents::Listing::question(relative).encode());
+                flags::NO_DATA | flags::EXTENTS
+            }
+            Job::Read | Job::Write(_) | Job::Zero => 0,
+        };
         let head = Head {
             chunk: self.map.chunk,
             epoch: self.map.epoch,
             offset_bytes: self.offset,
             length_bytes: self.len,
             flags: if with_grant { flags::GRANT } else { 0 }
-                | if matches!(self.job, Job::Find) { flags::NO_DATA } else { 0 }
+                | answer
                 | if self.lease == LeaseId(0) { 0 } else { flags::NEAR }
                 | if self.is_traced { flags::TRACE } else { 0 },
             trace: self.trace,
@@ -169,8 +181,10 @@ impl Attempt {
     }
 
     fn verified(&self, answer: Frame) -> Result<Buf, String> {
-        if !self.job.is_read() {
-            return Ok(Buf::empty());
+        match self.job {
+            Job::Read | Job::Find => {}
+            Job::Extents(_) => return crcs_in(&answer.meta).map(|_| answer.meta.clone()),
+            Job::Write(_) | Job::Zero | Job::Fork => return Ok(Buf::empty()),
         }
         let (len, is_find) = (self.len as usize, matches!(self.job, Job::Find));
         if !is_find && answer.payload.len() != len {

@@ -352,6 +352,7 @@ impl Lane {
         stats.write_times.took(took);
         if result.is_ok() {
             claims.note_written(claim, io.wall_ms(), &self.shared);
+            claims.note_chunk((begun.offset / begun.terms.chunk_bytes) as u32);
         }
         self.release(begun);
         result.map(|_| Outcome::Done)

@@ -119,6 +119,8 @@ pub(crate) struct Permit {
 const SLOTS: usize = 126;
 /// A claim is the first block and, in this many lower bits, the number of blocks. 0 is a free slot.
 const COUNT_BITS: u32 = 14;
+/// Enough for 1 TiB in chunks of the default size.
+const CHUNK_WORDS: usize = 256;
 
 #[repr(align(64))]
 struct Row {
@@ -154,6 +156,8 @@ pub(crate) struct Claims {
     writers: AtomicUsize,
     /// The control node wants to hear of the next claim that a lane releases.
     control_waits: AtomicBool,
+    /// A bit for each chunk that a lane has written. The chunks of a larger file share bits.
+    chunks: [AtomicU64; CHUNK_WORDS],
 }
 
 impl Default for Claims {
@@ -167,6 +171,7 @@ impl Default for Claims {
             rows: std::array::from_fn(row),
             writers: AtomicUsize::new(1),
             control_waits: AtomicBool::new(false),
+            chunks: [const { AtomicU64::new(0) }; CHUNK_WORDS],
         }
     }
 }
@@ -243,6 +248,20 @@ impl Claims {
         if !shared.is_written.load(SeqCst) {
             shared.is_written.store(true, SeqCst);
         }
+    }
+
+    pub fn note_chunk(&self, index: u32) {
+        if !self.has_written_chunk(index) {
+            self.chunks[index as usize / 64 % CHUNK_WORDS].fetch_or(1 << (index % 64), SeqCst);
+        }
+    }
+
+    pub fn has_written_chunk(&self, index: u32) -> bool {
+        self.chunks[index as usize / 64 % CHUNK_WORDS].load(SeqCst) >> (index % 64) & 1 == 1
+    }
+
+    pub fn forget_chunks(&self) {
+        self.chunks.iter().for_each(|word| word.store(0, SeqCst));
     }
 
     /// Unix time of the last write of a lane, if there was one since this was last asked.

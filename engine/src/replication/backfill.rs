@@ -12,13 +12,14 @@ use super::flights::{Cargo, CopyReason, Flight, Flights};
 use super::prepare::Preparation;
 use super::reconcile::Reconciliation;
 use super::set::ReplicaSet;
+use super::sharing::Offer;
 use crate::ranges::{count, merged, overlaps, pieces, split_held};
 use crate::store::{MAX_CHUNK_BYTES, PAGE_BLOCKS};
 use shards::sabotage::{Sabotage, on};
 use smallvec::smallvec;
 use std::net::SocketAddr;
 use std::ops::Range;
-use wire::{BLOCK_BYTES, CsId, FeatureLevel, Prepared, Role, Sequence, TailEntry};
+use wire::{BLOCK_BYTES, ChunkId, CsId, FeatureLevel, Prepared, Role, Sequence, TailEntry};
 
 /// How a learner is backfilled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -106,6 +107,8 @@ impl Plan {
 #[derive(Default)]
 pub(super) struct Backfill {
     learners: Vec<(SocketAddr, BackfillKind)>,
+    /// It comes before the pieces.
+    offer: Option<Box<Offer>>,
     /// The last piece is sent next.
     pieces: Vec<Piece>,
     /// The next piece waits for overlapping writes in flight. New ones wait for it, as it might otherwise never start.
@@ -150,7 +153,8 @@ impl Backfill {
 
     /// Whether a write to these blocks must wait for the next piece.
     pub fn goes_first(&self, blocks: &Range<u32>) -> bool {
-        self.is_blocked && self.pieces.last().is_some_and(|next| overlaps(&next.blocks, blocks))
+        self.is_blocked
+            && (self.offer.is_some() || self.pieces.last().is_some_and(|next| overlaps(&next.blocks, blocks)))
     }
 
     pub fn explain(&self) -> String {
@@ -207,8 +211,35 @@ impl Backfill {
         self.pieces.reverse();
     }
 
-    /// Starts the next pieces, and then the stamp. Returns whether the learners are complete.
+    /// Follows [`Backfill::plan`]: a learner that is sent everything may find extents in these relatives.
+    pub fn plan_offer(&mut self, relatives: &[ChunkId], answers: &Preparation) {
+        if let [(to, BackfillKind::Full | BackfillKind::Overwrite)] = self.learners[..]
+            && !relatives.is_empty()
+            && !self.pieces.is_empty()
+            && !answers.answer_of(to).state.damaged
+        {
+            self.offer = Some(Box::new(Offer { to, relatives: relatives.to_vec() }));
+        }
+    }
+
+    /// A learner has taken these blocks from its relatives.
+    pub fn skip(&mut self, learner: SocketAddr, taken: &[Range<u32>]) {
+        for Piece { blocks, to } in std::mem::take(&mut self.pieces) {
+            let (_, left) = split_held(&[blocks], if to == learner { taken } else { &[] });
+            self.pieces.extend(left.into_iter().rev().map(|blocks| Piece { blocks, to }));
+        }
+    }
+
+    /// Starts the offer, the next pieces, and then the stamp. Returns whether the learners are complete.
     pub fn advance(&mut self, cx: &mut Context, set: &ReplicaSet, flights: &mut Flights) -> bool {
+        if self.offer.is_some() {
+            self.is_blocked = !flights.is_empty();
+            self.offer
+                .take_if(|_| flights.is_empty())
+                .into_iter()
+                .for_each(|offer| offer.start(cx, set, flights));
+            return false;
+        }
         let mut in_flight = flights.values().filter(|flight| flight.is_backfill()).count();
         while let Some(next) = self.pieces.last().filter(|_| in_flight < COPIES_AT_ONCE) {
             let now = cx.io.now();

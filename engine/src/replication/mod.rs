@@ -13,7 +13,7 @@
 //! | `backfill`, `written`, `pace` | copies to learners, what a missing replica lacks, and the speed of copies |
 //! | `secondary`, `chain`, `near` | messages of other primaries, large writes passed along, and reads at secondaries |
 //! | `verify`, `repair`, `damage` | the scrub's reads, block repair, and damage that was reported |
-//! | `forks` | clones |
+//! | `forks`, `sharing` | clones, and their shared extents in a backfill |
 //! | `outbox`, `leases` | messages and store operations in progress; revoked leases |
 //! | `slow`, `traces`, `stats` | slow replicas, slow requests, metrics |
 //!
@@ -49,6 +49,7 @@ mod repair;
 mod request;
 mod secondary;
 mod set;
+mod sharing;
 mod slow;
 mod stats;
 #[cfg(test)]
@@ -309,7 +310,7 @@ impl Replication {
         let (cx, chunks, head) = (context!(self, store, io), &mut self.chunks, frame.head);
         match head.kind {
             Kind::Write | Kind::Read | Kind::Discard => on_client(cx, chunks, conn, frame),
-            Kind::Forward | Kind::ForwardDiscard | Kind::Stamp => {
+            Kind::Forward | Kind::ForwardDiscard | Kind::Stamp | Kind::Share => {
                 self.follower.on_forward(cx, chunks, conn, frame)
             }
             Kind::Pass => {
@@ -341,6 +342,11 @@ impl Replication {
                 }
                 if let Some(primary) = chunks.primary_mut(head.chunk).filter(|p| p.set.epoch == head.epoch) {
                     primary.on_stored(cx, from, &head);
+                }
+            }
+            Kind::Shared => {
+                if let Some(primary) = chunks.primary_mut(head.chunk).filter(|p| p.set.epoch == head.epoch) {
+                    primary.on_shared(cx, from, &frame);
                 }
             }
             Kind::Fetched if head.request & OF_ACTIVATION == 0 => {
@@ -484,6 +490,11 @@ impl Replication {
                     primary.quiesce(cx);
                 }
             }
+            CsCommand::Relatives { chunk, epoch, relatives } => {
+                if let Some(primary) = self.chunks.primary_mut(chunk).filter(|p| p.set.epoch == epoch) {
+                    primary.relatives = relatives;
+                }
+            }
             CsCommand::Delete { chunks } => self.delete(&chunks, store, io),
             CsCommand::Revoke { leases } => self.revoke(&leases),
             _ => {} // The others concern the session.
@@ -590,6 +601,7 @@ impl Replication {
                     self.delete(&[to], store, io);
                 }
             }
+            Purpose::Share { conn, head } => sharing::answer(cx, conn, head, result),
             Purpose::Preliminary => {}
         }
     }

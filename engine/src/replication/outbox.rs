@@ -69,6 +69,11 @@ pub(super) enum Purpose {
     Fork {
         to: ChunkId,
     },
+    /// A primary's offer of shared extents.
+    Share {
+        conn: ConnId,
+        head: Head,
+    },
     Scrub {
         piece: Piece,
     },
@@ -99,6 +104,10 @@ pub(super) enum PrimaryStep {
     ReadCopy {
         sequence: u64,
         give_up: bool,
+    },
+    /// Finding the extents to offer to a learner.
+    ListExtents {
+        sequence: u64,
     },
 }
 

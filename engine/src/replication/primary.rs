@@ -21,7 +21,7 @@ use super::request::{Body, ClientRequest, done_kind};
 use super::set::ReplicaSet;
 use super::slow::Times;
 use super::version::{Doubt, Standing, Verdict, version_of};
-use super::{BLOCK, copy, status_of};
+use super::{BLOCK, copy, sharing, status_of};
 use crate::ranges::{overlaps, runs_of_extents};
 use crate::store::{DiscardOp, Done, Stamp, StoreError, WriteOp};
 use shards::sabotage::{Sabotage, on};
@@ -32,8 +32,8 @@ use std::time::Duration;
 use wire::cs_api::{BEHIND, CsRequest};
 use wire::mds_api::Severity;
 use wire::{
-    BlockCrc, BlockCrcs, CsId, DataMeta, Epoch, FeatureLevel, Frame, Head, Kind, LeaseId, Sequence, Status,
-    flags,
+    BlockCrc, BlockCrcs, ChunkId, CsId, DataMeta, Epoch, FeatureLevel, Frame, Head, Kind, LeaseId, Sequence,
+    Status, flags,
 };
 
 /// A request that waits for longer is answered with Busy, so that the client can tell its user why it waits.
@@ -76,6 +76,8 @@ enum Origin {
 pub(super) struct Primary {
     pub set: ReplicaSet,
     pub standing: Standing,
+    /// Chunks that the learner has, and that may share extents with this one.
+    pub relatives: Vec<ChunkId>,
     /// Learners that were reported as complete. They are treated like members in sync.
     joined: Vec<CsId>,
     largest_lease: LeaseId,
@@ -100,6 +102,7 @@ impl Primary {
         Primary {
             set,
             standing,
+            relatives: Vec::new(),
             joined: Vec::new(),
             largest_lease: LeaseId(0),
             is_suspecting: false,
@@ -304,7 +307,7 @@ impl Primary {
         if self.origin != Origin::Proven {
             self.activate_with_prepare(cx); // The others may have stored a write that is not known here.
         } else if self.is_active() {
-            cx.agenda.watermarks.insert(self.set.chunk);
+            self.send_watermark(cx);
         } else if !self.is_busy() {
             self.activate(cx);
         }
@@ -361,6 +364,7 @@ impl Primary {
         let mut reconciliation =
             Reconciliation::new(&set.peers(cx.rules.me), &self.backfill, &tails, &allocated);
         self.backfill.plan(cx, set, preparation, &tails, &allocated, &mut reconciliation);
+        self.backfill.plan_offer(&self.relatives, preparation);
         self.enter(Phase::Reconciling(reconciliation));
         self.pump(cx);
     }
@@ -480,7 +484,7 @@ impl Primary {
         }
         while let Some(request) = self.next_request() {
             match request.body {
-                Body::Read => self.start_read(cx, request),
+                Body::Read | Body::List(_) => self.start_read(cx, request),
                 Body::Discard | Body::Write { .. } => self.start_write(cx, request),
             }
         }
@@ -518,6 +522,10 @@ impl Primary {
             self.joined.push(learner.cs);
             copy::send_watermark(cx.out, &self.set, committed, learner.addr);
             cx.out.tell_mds(CsRequest::Joined { chunk: *chunk, epoch: *epoch, cs: learner.cs });
+        }
+        // The backfill of a relative may follow at once, and be led by another member.
+        if !self.relatives.is_empty() || cx.store.shared_bytes() > 0 {
+            self.send_watermark(cx);
         }
     }
 
@@ -571,13 +579,14 @@ impl Primary {
             return self.activate_with_prepare(cx);
         }
         let watermark = self.watermark_for_reads(&request);
-        let ClientRequest { conn, head, blocks, since, .. } = request;
+        let ClientRequest { conn, head, blocks, since, body, .. } = request;
         let ticket = cx.out.ticket(Purpose::Read { conn, head, watermark, since, began: cx.io.now() });
         // The store runs overlapping operations in the order of submission, so a later write waits for this read.
         let count = blocks.end - blocks.start;
-        match head.has(flags::NO_DATA) {
-            true => cx.store.sums(cx.io, ticket, chunk, blocks.start, count, false),
-            false => cx.store.read(cx.io, ticket, chunk, blocks.start * BLOCK, count * BLOCK),
+        match body {
+            Body::List(relatives) => cx.store.list_extents(cx.io, ticket, chunk, relatives),
+            _ if head.has(flags::NO_DATA) => cx.store.sums(cx.io, ticket, chunk, blocks.start, count, false),
+            _ => cx.store.read(cx.io, ticket, chunk, blocks.start * BLOCK, count * BLOCK),
         }
     }
 
@@ -675,6 +684,12 @@ impl Primary {
             (PrimaryStep::ReadCopy { sequence, .. }, Err(error)) => {
                 self.copy_met_damage(cx, sequence, &error)
             }
+            // A member was lost meanwhile, so the next activation lists them again.
+            (PrimaryStep::ListExtents { .. }, _) if !self.is_active() => {}
+            (PrimaryStep::ListExtents { sequence }, listed) => {
+                sharing::send(cx, &self.set, &mut self.flights, sequence, listed);
+                self.pump(cx);
+            }
             (PrimaryStep::RecordEpoch | PrimaryStep::StoreNewer, Ok(_)) => {
                 // In any other phase, a member was lost meanwhile.
                 if let Phase::Preparing(preparation) = &mut self.phase {
@@ -740,6 +755,14 @@ impl Primary {
             }
             // Also if it has no space for data that the others hold: the set must do without it for now.
             status => self.lost_member(cx, from, status.text()),
+        }
+    }
+
+    /// A learner has answered an offer of shared extents.
+    pub fn on_shared(&mut self, cx: &mut Context, from: SocketAddr, answer: &Frame) {
+        if self.flights.of_forward(answer.head.request).is_some() {
+            self.backfill.skip(from, &sharing::taken(answer));
+            self.on_stored(cx, from, &answer.head);
         }
     }
 

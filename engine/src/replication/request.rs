@@ -1,5 +1,6 @@
 //! A client's request at the primary: its checks, and the answers to it.
 
+use super::backfill::EVERYTHING;
 use super::context::Context;
 use super::outbox::Outbox;
 use super::set::ReplicaSet;
@@ -9,6 +10,7 @@ use shards::sabotage::{Sabotage, on};
 use shards::{Buf, ConnId, Timestamp};
 use std::ops::Range;
 use wire::data::first_mismatch;
+use wire::extents::{Listing, Version};
 use wire::{BlockCrc, BlockCrcs, DataMeta, Frame, Head, Kind, LeaseId, Sequence, Status, flags};
 
 /// A client's request that waits or is in progress.
@@ -23,8 +25,13 @@ pub(super) struct ClientRequest {
 
 pub(super) enum Body {
     Read,
+    /// The extents of the chunk, compared with those of these relatives.
+    List(Vec<Version>),
     Discard,
-    Write { payload: Buf, crcs: BlockCrcs },
+    Write {
+        payload: Buf,
+        crcs: BlockCrcs,
+    },
 }
 
 impl ClientRequest {
@@ -42,12 +49,16 @@ impl ClientRequest {
             return Err(Status::Busy);
         }
         let length = if head.kind == Kind::Write { payload.len() as u32 } else { head.length_bytes };
-        let blocks = whole_blocks(head.offset_bytes, length).ok_or(Status::BadRequest)?;
+        let mut blocks = whole_blocks(head.offset_bytes, length).ok_or(Status::BadRequest)?;
         let is_over = || meta.lease < largest_lease || cx.leases.is_revoked(meta.lease);
         if writes && is_over() && !on(Sabotage::IgnoreRevocation) {
             return Err(Status::LeaseLost);
         }
         let body = match head.kind {
+            Kind::Read if head.has(flags::EXTENTS) => {
+                blocks = EVERYTHING;
+                Body::List(Listing::decode(&meta.crcs).map_err(|_| Status::BadRequest)?.relatives)
+            }
             Kind::Read => Body::Read,
             Kind::Discard => Body::Discard,
             _ if meta.crcs.contains(&BlockCrc::GONE) => return Err(Status::BadRequest),
@@ -58,7 +69,7 @@ impl ClientRequest {
     }
 
     pub fn writes(&self) -> bool {
-        !matches!(self.body, Body::Read)
+        !matches!(self.body, Body::Read | Body::List(_))
     }
 
     pub fn answer(&self, out: &mut Outbox, status: Status) {
@@ -82,7 +93,7 @@ impl ClientRequest {
         let (kind, payload, crcs) = match &self.body {
             Body::Write { payload, crcs } => (Kind::Forward, payload.clone(), crcs.clone()),
             Body::Discard => (Kind::ForwardDiscard, Buf::empty(), BlockCrcs::new()),
-            Body::Read => unreachable!("a read is forwarded"),
+            Body::Read | Body::List(_) => unreachable!("a read is forwarded"),
         };
         let mut head = head_for(kind, forward, set, &self.blocks);
         (head.trace, head.flags) = (self.head.trace, self.head.flags & flags::TRACE);
@@ -108,6 +119,9 @@ pub(super) fn answer_read(
             (DataMeta { crcs, committed: watermark, ..DataMeta::default() }, data)
         }
         Ok(Done::Sums { crcs }) => (DataMeta { crcs, ..DataMeta::default() }, Buf::empty()),
+        Ok(Done::Extents(listing)) => {
+            (DataMeta { crcs: listing.encode(), ..DataMeta::default() }, Buf::empty())
+        }
         Ok(Done::Stored) => unreachable!("a read has stored something"),
         Err(error) if error.is_damage() => {
             let is_helpless = set.is_some_and(|set| cx.verify.is_last_and_damaged(set));

@@ -11,7 +11,7 @@ use super::chunk::Chunks;
 use super::context::Context;
 use super::outbox::Purpose;
 use super::version::Standing;
-use super::{BLOCK, status_of};
+use super::{BLOCK, sharing, status_of};
 use crate::store::{DiscardOp, Stamp, StoreError, WriteOp};
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedSet;
@@ -58,6 +58,9 @@ impl Follower {
         };
         if let Err(status) = self.admit(cx, chunks, &head) {
             return cx.out.reply(conn, &head, Kind::Stored, status);
+        }
+        if head.kind == Kind::Share {
+            return sharing::on_offer(cx, conn, head, &meta);
         }
         if head.kind == Kind::Stamp {
             let is_partial = head.has(flags::PARTIAL);

@@ -363,7 +363,7 @@ impl Verify {
     ) {
         let crcs = result.map_err(|error| error.to_string()).map(|done| match done {
             Done::Read { crcs, .. } | Done::Sums { crcs } => crcs,
-            Done::Stored => BlockCrcs::new(),
+            Done::Stored | Done::Extents(_) => BlockCrcs::new(),
         });
         self.repairs.local_done(chunk, request, crcs, now);
     }

@@ -98,6 +98,7 @@ pub enum Done {
     Stored,
     Read { data: Buf, crcs: BlockCrcs },
     Sums { crcs: BlockCrcs },
+    Extents(Box<wire::extents::Listing>),
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -10,32 +10,53 @@
 use super::chunks::Chunks;
 use super::request::Ended;
 use super::space::Space;
-use super::{Done, StoreError, Ticket};
+use super::{Done, Parts, Stamp, StoreError, Ticket, relatives};
 use shards::journal::Position;
 use wire::ChunkId;
+use wire::extents::Listing;
 
-/// A clone that waits for its checkpoint, or for the end of it.
+/// A request that waits for its checkpoint, or for the end of it.
 pub(super) struct Cloning {
     pub ticket: Ticket,
-    pub from: ChunkId,
-    pub to: ChunkId,
-    /// Id of the lock that holds back writes to the original.
+    pub chunk: ChunkId,
+    /// Id of the lock that holds back writes to the chunk.
     pub id: u64,
-    /// All records of the original are before this position.
+    /// All records of the chunk are before this position.
     pub behind: Position,
-    pub failed: Option<StoreError>,
+    pub work: Work,
+}
+
+pub(super) enum Work {
+    /// The chunk is the original of this one.
+    Clone(ChunkId),
+    /// The chunk takes extents of its relatives (relatives.rs).
+    Share(Stamp, Box<Listing>),
+    Failed(StoreError),
 }
 
 impl Cloning {
-    /// The original's blocks are in `data` and its map pages in memory: creates the clone with the same extents.
-    pub fn create(&mut self, chunks: &mut Chunks, space: &mut Space) {
-        self.failed = create(chunks, space, self.from, self.to).err();
+    /// The chunk's blocks are in `data` and its map pages in memory. The checkpoint trims the journal up to `cut`.
+    pub fn take_effect(&mut self, parts: &mut Parts, cut: Position) -> Result<(), StoreError> {
+        match &mut self.work {
+            Work::Clone(to) => {
+                if let Err(error) = create(parts.chunks, parts.space, self.chunk, *to) {
+                    self.work = Work::Failed(error);
+                }
+                Ok(())
+            }
+            Work::Share(stamp, offer) => relatives::take(parts, self.chunk, stamp, offer, cut),
+            Work::Failed(_) => unreachable!("a clone takes effect twice"),
+        }
     }
 
     /// The checkpoint is committed.
     pub fn end(self) -> Ended {
-        let result = self.failed.map_or(Ok(Done::Stored), Err);
-        Ended { ticket: self.ticket, chunk: self.from, id: self.id, result }
+        let result = match self.work {
+            Work::Clone(_) => Ok(Done::Stored),
+            Work::Share(_, taken) => Ok(Done::Extents(taken)),
+            Work::Failed(error) => Err(error),
+        };
+        Ended { ticket: self.ticket, chunk: self.chunk, id: self.id, result }
     }
 }
 

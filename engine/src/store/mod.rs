@@ -28,6 +28,7 @@
 //! | `pages` | formats of the metadata; loading of map pages, the metadata scrub, the migration from 0.1 |
 //! | `request` | requests that wait for map pages or free extents |
 //! | `read`, `write`, `clone` | requests in progress |
+//! | `relatives` | nothing: it compares chunks, and shares extents among them |
 //! | `order` | writes that later ones may overtake on their way to the journal |
 //! | `writeback` | checkpoints |
 //! | `recovery` | opening after a stop or a crash |
@@ -46,6 +47,7 @@ mod plant;
 mod read;
 mod record;
 mod recovery;
+mod relatives;
 mod request;
 mod space;
 mod write;
@@ -58,7 +60,7 @@ use crate::cache::{Cache, CacheStat};
 pub use api::*;
 use chunks::overlay::max_blocks_in_memory;
 use chunks::{Chunk, Chunks};
-use clone::Cloning;
+use clone::{Cloning, Work};
 use disk::{Disk, Op};
 pub(crate) use pages::LOST;
 use pages::PageKind;
@@ -80,6 +82,7 @@ use std::io;
 use std::ops::Range;
 use std::time::Duration;
 use wire::data::Holdings;
+use wire::extents::{Listing, Version};
 use wire::{BLOCK_BYTES, ChunkId, Epoch, FeatureLevel, Sequence};
 use write::Writes;
 use writeback::{Progress, Writeback};
@@ -328,6 +331,17 @@ impl Store {
         is_last: bool,
     ) {
         self.submit(io, Request::Clone { ticket, from, to, is_last });
+    }
+
+    /// Lists a chunk's extents, and which of them it shares with these chunks. The outcome is `Done::Extents`.
+    pub fn list_extents(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, relatives: Vec<Version>) {
+        self.submit(io, Request::List(ticket, chunk, relatives));
+    }
+
+    /// Gives a chunk the extents that another server's listing marks as shared, where the relative here has the same
+    /// watermark as there. Requests of the chunk wait meanwhile. `Done::Extents` marks those that it has got.
+    pub fn share(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, stamp: Stamp, offer: Listing) {
+        self.submit(io, Request::Share(ticket, chunk, stamp, Box::new(offer)));
     }
 
     /// All sequences up to `sequence` are on all replicas. Stored in memory, and written with the next checkpoint.
@@ -763,6 +777,12 @@ impl Store {
     /// Starts a request once the map pages it needs are in memory.
     fn start(&mut self, io: &mut dyn Io, request: Request) {
         let (id, Lock { blocks, .. }) = request.lock();
+        if let Some(others) = request.relatives() {
+            return match &relatives::missing_pages(&mut self.chunks, id, others)[..] {
+                [] => self.dispatch(io, request),
+                missing => self.suspended.wait_for_relatives(parts!(self, io), request, missing),
+            };
+        }
         let needed = match request {
             // Small writes only go to memory. But when space is short, the map pages tell whether a write is new data.
             Request::Write(..) if !self.admission.is_tight(&self.space, &self.chunks.backlog) => {
@@ -813,10 +833,25 @@ impl Store {
                     // higher.)
                     return self.finish(ticket, Ok(Done::Stored));
                 }
+                // A new replica's tail names all its blocks until its watermark is durable. After a crash they would all
+                // be reconciled, and no longer be shared on any secondary.
+                let committed = if self.space.shares.any() { info.committed } else { Sequence(0) };
+                let stamp = Stamp { committed: committed.max(stamp.committed), ..stamp };
                 self.writes.start_stamp(parts!(self, io), ticket, id, stamp);
             }
             Request::Delete(ticket, _) => self.writes.start_delete(parts!(self, io), ticket, id),
             Request::Clone { ticket, from, to, .. } => self.start_clone(io, ticket, from, to),
+            Request::List(ticket, _, others) => {
+                let listing = relatives::list(parts!(self, io), id, others);
+                self.finish(ticket, Ok(Done::Extents(Box::new(listing))));
+            }
+            Request::Share(ticket, _, stamp, offer) => self.await_checkpoint(
+                io,
+                ticket,
+                id,
+                Lock { blocks, writes: true },
+                Work::Share(stamp, offer),
+            ),
         }
     }
 
@@ -842,13 +877,24 @@ impl Store {
         if let Err(error) = clone::check_target(&self.chunks, to) {
             return self.finish(ticket, Err(error));
         }
+        self.await_checkpoint(
+            io,
+            ticket,
+            from,
+            Lock { blocks: Lock::ALL_BLOCKS, writes: false },
+            Work::Clone(to),
+        );
+    }
+
+    /// Locks a chunk until a checkpoint has done the work.
+    fn await_checkpoint(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, lock: Lock, work: Work) {
         let id = self.disk.fresh_id();
-        if !self.chunks[from].born {
-            return self.fail(io, ticket, from, StoreError::UnknownChunk(from));
+        if !self.chunks[chunk].born {
+            return self.fail(io, ticket, chunk, StoreError::UnknownChunk(chunk));
         }
-        self.chunks.held(from).locks.hold(id, Lock { blocks: Lock::ALL_BLOCKS, writes: false });
+        self.chunks.held(chunk).locks.hold(id, lock);
         let behind = self.writes.durable_before();
-        self.writeback.add_clone(io, Cloning { ticket, from, to, id, behind, failed: None });
+        self.writeback.add_clone(io, Cloning { ticket, chunk, id, behind, work });
         self.start_checkpoint(io);
     }
 

@@ -1,12 +1,13 @@
 //! Requests that have not started yet, and the table of those that wait for map pages or for free extents.
 
 use super::chunks::Chunks;
-use super::pages::cache::Waiter;
+use super::pages::cache::{PageId, Waiter};
 use super::read::Want;
-use super::{DiscardOp, Done, PAGE_BLOCKS, Parts, Stamp, StoreError, Ticket, WriteOp, bits};
+use super::{DiscardOp, Done, MAX_BLOCKS, PAGE_BLOCKS, Parts, Stamp, StoreError, Ticket, WriteOp, bits};
 use shards::numbers::ByNumber;
 use std::collections::VecDeque;
 use std::ops::Range;
+use wire::extents::{Listing, Version};
 use wire::{BLOCK_BYTES, ChunkId};
 
 /// While so many map pages are being read for deletes, no further delete reads any. The metadata service deletes
@@ -28,6 +29,9 @@ pub(super) enum Request {
         to: ChunkId,
         is_last: bool,
     },
+    /// The extents, compared with those of these relatives.
+    List(Ticket, ChunkId, Vec<Version>),
+    Share(Ticket, ChunkId, Stamp, Box<Listing>),
 }
 
 /// A lock on blocks of a chunk.
@@ -78,7 +82,10 @@ impl Request {
             }
             Request::Stamp(_, chunk, _) => (*chunk, 0..1, true),
             Request::Delete(_, chunk) => (*chunk, Lock::ALL_BLOCKS, true),
-            Request::Clone { from, .. } => (*from, Lock::ALL_BLOCKS, false),
+            Request::Clone { from: chunk, .. } | Request::List(_, chunk, _) => {
+                (*chunk, Lock::ALL_BLOCKS, false)
+            }
+            Request::Share(_, chunk, ..) => (*chunk, 0..MAX_BLOCKS, true),
         };
         (chunk, Lock { blocks, writes })
     }
@@ -91,7 +98,18 @@ impl Request {
             | Request::Sums(ticket, ..)
             | Request::Stamp(ticket, ..)
             | Request::Delete(ticket, _)
+            | Request::List(ticket, ..)
+            | Request::Share(ticket, ..)
             | Request::Clone { ticket, .. } => *ticket,
+        }
+    }
+
+    /// The other chunks whose map pages the request looks at. Such a request does without a page that is unreadable.
+    pub fn relatives(&self) -> Option<&[Version]> {
+        match self {
+            Request::List(_, _, relatives) => Some(relatives),
+            Request::Share(.., offer) => Some(&offer.relatives),
+            _ => None,
         }
     }
 
@@ -160,6 +178,14 @@ impl Suspended {
             .for_each(|number| parts.read_page(chunk, number, Waiter::Request { id, is_last_resort }));
     }
 
+    /// Like [`Suspended::wait_for_pages`], for pages of several chunks.
+    pub fn wait_for_relatives(&mut self, parts: &mut Parts, request: Request, missing: &[PageId]) {
+        let id = self.add(parts, request, missing.len() as u32);
+        for &(chunk, number) in missing {
+            parts.read_page(chunk, number, Waiter::Request { id, is_last_resort: false });
+        }
+    }
+
     fn read_for_deletes(&mut self, parts: &mut Parts) {
         while self.delete_reads < MAX_DELETE_READS
             && let Some((id, chunk, missing)) = self.deletes.pop_front()
@@ -176,6 +202,7 @@ impl Suspended {
         entry.pages_left -= 1;
         let mut give_up = None;
         match failed {
+            Some(_) if entry.request.relatives().is_some() => {}
             Some(error) if entry.request.drops_page(number) => give_up = Some(error),
             Some(error) => entry.failed = Some(error),
             None => {}

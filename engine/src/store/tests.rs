@@ -3,6 +3,7 @@
 mod clones;
 mod cuts;
 mod flips;
+mod relatives;
 mod stale;
 
 use super::chunks::overlay;

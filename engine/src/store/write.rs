@@ -369,7 +369,7 @@ impl Writes {
         } else {
             Ok(Done::Stored)
         };
-        for extent in write.take_effect(parts) {
+        for extent in write.take_effect(parts, self.durable_before) {
             parts.space.drop_reference(parts.disk, extent)?;
         }
         Ok(Some(Ended { ticket, chunk, id, result }))
@@ -391,7 +391,7 @@ impl Writes {
 
 impl Write {
     /// Applies the durable mutation to memory. Returns the extents that the chunk no longer names.
-    fn take_effect(self, parts: &mut Parts) -> Vec<u32> {
+    fn take_effect(self, parts: &mut Parts, durable_before: Position) -> Vec<u32> {
         let Parts { chunks, space, disk, .. } = parts;
         match &self.change {
             Change::Failed(placed) => {
@@ -413,6 +413,7 @@ impl Write {
         if matches!(self.change, Change::Stamp) {
             return Vec::new();
         }
+        chunk.written_before = durable_before;
         chunk.add_to_tail(self.stamp.sequence, &self.blocks);
         let Change::Data(Data { small, placed, crcs, .. }) = self.change else {
             return chunk.discard(&self.blocks, Awaited::Kept, backlog);

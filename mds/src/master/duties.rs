@@ -111,6 +111,7 @@ impl Master {
                 }
                 Action::Fill { conn, view } => {
                     cx.command_cs(conn, &CsCommand::Repair { set: self.registry.chunk_set(&view, state) });
+                    super::forks::tell_relatives(&view, conn, cx);
                 }
             }
         }

@@ -6,7 +6,7 @@ use crate::server::Context;
 use crate::state::{ChunkView, Internal};
 use shards::ConnId;
 use wire::cs_api::CsCommand;
-use wire::{ChunkId, CsId};
+use wire::{ChunkId, CsId, Role};
 
 /// Repeats requests for unfinished forks: servers may have been away, or connected to another master.
 pub fn repeat_forks(registry: &CsRegistry, cx: &mut Context<'_>) {
@@ -26,6 +26,15 @@ pub fn ask_for_fork(to: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) {
     let conns: Vec<ConnId> = asked.filter_map(|cs| registry.conn_for(cs, from)).collect();
     conns.into_iter().for_each(|conn| cx.command_cs(conn, &command));
     leave_out_who_is_gone(&view, &missing, registry, cx);
+}
+
+/// Follows a Repair: tells the primary from which chunks its learner may take extents.
+pub fn tell_relatives(view: &ChunkView, conn: ConnId, cx: &mut Context<'_>) {
+    let Some((primary, learner)) = view.primary().zip(view.with_role(Role::Learner).next()) else { return };
+    let relatives = cx.state.lenders(view.chunk, primary, learner);
+    if !relatives.is_empty() {
+        cx.command_cs(conn, &CsCommand::Relatives { chunk: view.chunk, epoch: view.epoch, relatives });
+    }
 }
 
 /// Neither a fork nor a write waits for a server that is gone: the server is dropped from the set of the original

@@ -188,6 +188,7 @@ impl Master {
             self.repair.told(view, cx.state, &self.registry, conn, cx.now());
             let command = CsCommand::Repair { set: self.registry.chunk_set(view, cx.state) };
             cx.command_cs(conn, &command);
+            super::forks::tell_relatives(view, conn, cx);
         }
     }
 

@@ -117,6 +117,11 @@ fn rank(view: &CsView, policy: &ReplicaPolicy, taken: &[&CsView]) -> Rank {
     (neighbours(policy.domain), view.tier != policy.tier, smaller)
 }
 
+/// Whether a place beside `taken` is no worse than another one.
+pub fn is_as_good(place: &CsView, other: &CsView, policy: &ReplicaPolicy, taken: &[&CsView]) -> bool {
+    rank(place, policy, taken) <= rank(other, policy, taken)
+}
+
 /// The best of these places in the pool, and their rank.
 fn best_of(
     pool: &[&CsView],

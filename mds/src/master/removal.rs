@@ -144,12 +144,15 @@ fn has_room(servers: Servers<'_>, cs: CsId, others: &[CsView]) -> Result<(), Ref
     Err(Refusal { status: Status::NoSpace, detail })
 }
 
-/// The bytes that the replicas on a server still fill, and those that clones among them save by sharing. A dead
-/// server does not report that it holds less and less.
+/// The bytes that the replicas on a server still fill, and those that clones among them save by sharing and would take
+/// elsewhere, because their relatives are unknown. A dead server does not report that it holds less and less.
 fn bytes_to_move(servers: Servers<'_>, cs: CsId) -> (u64, u64) {
     let (space, chunks) = (servers.registry.space(cs), servers.state.replica_count(cs));
-    let left = |bytes: u64| bytes / space.chunks.max(chunks).max(1) * chunks;
-    (left(space.used_bytes()), left(space.shared_bytes))
+    let of = |bytes: u64, some: u64| bytes / space.chunks.max(chunks).max(1) * some;
+    let unrelated =
+        servers.state.chunks_on(cs, ChunkId(0)).take_while(|c| !servers.state.knows_relatives(*c));
+    let unrelated = if space.shared_bytes == 0 { 0 } else { unrelated.count() as u64 };
+    (of(space.used_bytes(), chunks), of(space.shared_bytes, unrelated))
 }
 
 /// Whether the others are in as many failure domains as its chunks need, or at least as many as there are now.

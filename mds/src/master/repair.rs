@@ -14,6 +14,7 @@
 //! - a primary is told again to fill a learner when it, its connection or the epoch changed, and every [`REMIND`].
 
 mod balance;
+mod families;
 mod progress;
 mod queue;
 mod round;
@@ -25,6 +26,7 @@ use crate::master::placement::{self, CsView, Deviation};
 use crate::master::registry::CsRegistry;
 use crate::state::{ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind};
 use balance::Balance;
+use families::{Busy, Turns};
 use progress::Progress;
 use queue::{Queue, Source, Urgency};
 use roaring::RoaringTreemap;
@@ -265,6 +267,7 @@ struct Fill {
     learners: Vec<CsId>,
     epoch: Epoch,
     conn: ConnId,
+    began: Timestamp,
     told_at: Timestamp,
     /// The primary can't read some blocks, and waits for another replica that has them. Others use the slots meanwhile.
     is_held_up: bool,
@@ -286,6 +289,7 @@ pub struct Repair {
     last_source: Option<Source>,
     progress: Progress,
     balance: Balance,
+    turns: Turns,
     /// All chunks have been looked at since this mastership began.
     scanned: bool,
     scan_round: Round,
@@ -378,6 +382,7 @@ impl Repair {
         self.fills.remove(&chunk);
         self.homeless.remove(chunk.0);
         self.balance.forget(chunk);
+        self.turns.forget(chunk);
     }
 
     /// A change proposed from here was applied or refused.
@@ -476,15 +481,16 @@ impl Repair {
             // Its replicas were replaced elsewhere.
             Liveness::Offline => world.state.replica_count(v.cs) == 0,
         };
+        self.balance.expire(world.now);
         let all_there = || world.servers.values().all(is_in_order);
         let calm = self.scanned && self.mending() == 0 && self.has_settled();
         if world.balance_margin <= 0.0 || !calm || !world.may_place || !all_there() {
             return;
         }
-        let mut slots = self.slots();
+        let (mut slots, mut busy) = (self.slots(), self.busy_families(world));
         let (fills, proposed) = (&self.fills, &self.proposed);
         let is_free = |chunk: ChunkId| !fills.contains_key(&chunk) && !proposed.contains_key(&chunk);
-        let moves = self.balance.step(world, &mut slots, &is_free, random);
+        let moves = self.balance.step(world, &mut slots, &mut busy, &is_free, random);
         for (chunk, to) in moves {
             let Some(view) = world.state.chunk(chunk) else { continue };
             if let Plan::Copy { change, source, target, .. } = copy_to(to, &view, Urgency::Balance, world) {
@@ -500,6 +506,38 @@ impl Repair {
         self.fills.values().filter(|f| !f.is_held_up).for_each(|f| slots.take(f.source, &f.learners));
         self.proposed.values().flatten().for_each(|(source, target)| slots.take(*source, &[*target]));
         slots
+    }
+
+    fn busy_families(&self, world: &World<'_>) -> Busy {
+        let mut busy = Busy::default();
+        let goes_on = |fill: &Fill| !fill.is_held_up && world.now.since(fill.began) < families::MAX_COPY;
+        self.fills
+            .iter()
+            .filter(|(_, fill)| goes_on(fill))
+            .for_each(|(chunk, _)| busy.add(*chunk, world.state));
+        self.proposed
+            .iter()
+            .filter(|(_, slots)| slots.is_some())
+            .for_each(|(chunk, _)| busy.add(*chunk, world.state));
+        busy
+    }
+
+    /// Whether an action takes a replica from a server that leads a neighbour which is yet to be copied.
+    fn takes_a_lender(&self, chunk: ChunkId, action: &SetAction, world: &World<'_>) -> bool {
+        let leaver = match action {
+            SetAction::Drop { cs, .. } => cs.first().copied(),
+            SetAction::Remove { cs, .. } => Some(*cs),
+            _ => None,
+        };
+        let will_move = |view: &ChunkView| {
+            self.fills.contains_key(&view.chunk)
+                || self.proposed.get(&view.chunk).is_some_and(Option::is_some)
+                || self.balance.is_planned(view.chunk)
+                || world.reason_to_move(view).is_some() && !self.homeless.contains(view.chunk.0)
+        };
+        let mut neighbours =
+            families::neighbours(chunk, world.state).filter_map(|chunk| world.state.chunk(chunk));
+        neighbours.any(|view| view.primary() == leaver && will_move(&view))
     }
 
     /// Begins what needs no slot; a copy waits for one.
@@ -539,6 +577,7 @@ impl Repair {
     /// A chunk has no learner any more, or needs something else: its slots are free.
     fn end_fill(&mut self, chunk: ChunkId, state: &State, now: Timestamp) {
         let Some(fill) = self.fills.remove(&chunk) else { return };
+        families::neighbours(chunk, state).for_each(|neighbour| self.look_at(neighbour, state));
         let joined = |cs: &CsId| state.chunk(chunk).is_some_and(|v| v.role_of(*cs) == Some(Role::InSync));
         for cs in fill.learners.iter().filter(|cs| joined(cs)) {
             self.progress.copied(now);
@@ -553,7 +592,7 @@ impl Repair {
         random: &mut dyn FnMut() -> u64,
         actions: &mut Vec<Action>,
     ) {
-        let mut slots = self.slots();
+        let (mut slots, mut busy) = (self.slots(), self.busy_families(world));
         let mut sources = self.queue.sources();
         let next = sources.partition_point(|source| Some(*source) <= self.last_source);
         sources.rotate_left(next);
@@ -563,22 +602,33 @@ impl Repair {
                 break;
             }
             self.last_source = Some(source);
-            for (urgency, chunk) in self.queue.next_waiting(source, TRIES_PER_SOURCE.min(tries)) {
+            for (urgency, next) in self.queue.next_waiting(source, TRIES_PER_SOURCE.min(tries)) {
                 if !slots.may_send(source, urgency, &world.limits) {
                     break; // and none that is less urgent
                 }
                 tries -= 1;
+                let is_changing = |chunk| self.proposed.contains_key(&chunk);
+                let may_go = self.queue.is_waiting(next) && !busy.holds_up(next, world.state);
+                let turn = may_go.then(|| {
+                    self.turns.take(next, (source, urgency), &self.queue, &is_changing, world.state)
+                });
+                let Some(chunk) = turn.flatten() else {
+                    self.queue.pass_over(source, next);
+                    continue;
+                };
                 match self.plan(chunk, world, random) {
                     Plan::Copy { change, source: from, target, urgency: now }
                         if (from, now) == (source, urgency) =>
                     {
                         if slots.may_receive(target, urgency, &world.limits) {
                             slots.take(source, &[target]);
+                            busy.add(chunk, world.state);
+                            self.turns.forget(chunk);
                             self.queue.remove(chunk);
                             self.proposed.insert(chunk, Some((source, target)));
                             actions.push(Action::Propose(change));
                         } else {
-                            self.queue.pass_over(source, chunk);
+                            self.queue.pass_over(source, next);
                         }
                     }
                     _ => self.look_at(chunk, world.state), // it has changed
@@ -703,7 +753,11 @@ impl Repair {
             None => move_closer(&view, world, is_unfillable, random),
             Some(RepairStep::Filling) => Plan::Fill(view),
             Some(RepairStep::Surplus) => {
-                world.dismiss(&view, self.balance.leaver(chunk)).map_or(Plan::Nothing, change)
+                let action = world.dismiss(&view, self.balance.leaver(chunk));
+                // It is looked at again when the neighbour has been copied.
+                action
+                    .filter(|action| !self.takes_a_lender(chunk, action, world))
+                    .map_or(Plan::Nothing, change)
             }
             Some(RepairStep::Change(SetChange { action: SetAction::AddLearner { cs }, .. })) => {
                 let is_needed = world.state.missed_nothing(chunk, cs);
@@ -736,6 +790,7 @@ impl Repair {
                 }
             }
             Some(RepairStep::Change(c)) => Plan::Change(c),
+            Some(RepairStep::Place) if families::awaits_servers(&view, world) => Plan::Nothing,
             Some(RepairStep::Place) => match new_place(&view, world, random) {
                 Some(cs) => copy_to(cs, &view, missing(&view), world),
                 None => Plan::Homeless,
@@ -777,7 +832,8 @@ impl Repair {
         } else if let Some(source) = source_of(view, registry) {
             let (chunk, epoch) = (view.chunk, view.epoch);
             let is_held_up = self.fills.get(&chunk).is_some_and(|f| f.epoch == epoch && f.is_held_up);
-            self.fills.insert(chunk, Fill { source, learners, epoch, conn, told_at: now, is_held_up });
+            let began = self.fills.get(&chunk).map_or(now, |fill| fill.began);
+            self.fills.insert(chunk, Fill { source, learners, epoch, conn, began, told_at: now, is_held_up });
         }
     }
 }
@@ -808,7 +864,7 @@ fn new_place(view: &ChunkView, world: &World<'_>, random: &mut dyn FnMut() -> u6
     let beside = world.views(view.replicas.iter().filter(remains).map(|r| r.0));
     let candidates: Vec<&CsView> = world.candidates.iter().filter(|c| view.role_of(c.cs).is_none()).collect();
     let chosen = placement::choose(&candidates, &view.policy, 1, 1, &beside, random)?;
-    chosen.first().copied()
+    Some(families::place(view, *chosen.first()?, &candidates, &beside, world.state))
 }
 
 /// Brings a chunk with all its replicas closer to its policy: first a replica is added, then the surplus one leaves. If
@@ -835,7 +891,10 @@ fn move_closer(
         });
     }
     match placement::improve(&set, &candidates, &view.policy, random) {
-        Some((_, to)) => copy_to(to, view, urgency, world),
+        Some((from, to)) => {
+            let beside: Vec<&CsView> = set.iter().copied().filter(|v| v.cs != from).collect();
+            copy_to(families::place(view, to, &candidates, &beside, world.state), view, urgency, world)
+        }
         None => Plan::Homeless,
     }
 }

@@ -226,6 +226,7 @@ impl State {
             }
             self.data.below_minimum_since.remove(chunk);
             self.data.had_in_sync.remove(chunk);
+            self.data.families.remove(*chunk);
             let gone: Vec<u32> = self.gone_blocks(*chunk).map(|(first, _)| first).collect();
             gone.into_iter().for_each(|first| {
                 self.data.gone.remove(&(*chunk, first));

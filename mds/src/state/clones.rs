@@ -10,7 +10,7 @@ use super::data::{Body, ChunkRecord, Extras, Fork, Inode, Replicas};
 use super::{State, files};
 use shards::sorted::SortedSet;
 use wire::mds_api::{ClientNote, LeaseMode, MdsReply, ReleasedLease, ReplicaPolicy};
-use wire::{ChunkId, ClientId, CsId, Epoch, FileId, ROOT, Role, Sequence, Status, shard_of};
+use wire::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, ROOT, Role, Sequence, Status, shard_of};
 
 /// Ids tried to find one that belongs to the right shards.
 const MOST_IDS: u64 = 1_000_000;
@@ -184,8 +184,10 @@ impl State {
 
     /// A new id that belongs to the same shard as `chunk` on each of the servers.
     fn id_beside(&self, chunk: ChunkId, servers: &[CsId]) -> Option<ChunkId> {
-        let shards: SortedSet<u16> =
-            servers.iter().filter_map(|cs| self.cs(*cs)).map(|cs| cs.shards).collect();
+        let shards: SortedSet<u16> = match self.common_shards(servers) {
+            Some(common) if self.level() >= FeatureLevel::L4 => [common].into(),
+            _ => servers.iter().filter_map(|cs| self.cs(*cs)).map(|cs| cs.shards).collect(),
+        };
         let first = self.data.counters.next_chunk;
         let mut ids = (first..first + MOST_IDS).map(ChunkId);
         ids.find(|id| shards.iter().all(|shards| shard_of(*id, *shards) == shard_of(chunk, *shards)))
@@ -261,6 +263,9 @@ impl State {
             chunks.replace(index, to);
         }
         self.data.forks.remove(&to);
+        if self.level() >= FeatureLevel::L4 {
+            self.data.families.add(fork.from, to);
+        }
         self.leave_chunk(file, fork.from, effects);
         effects.push(Effect::ChunkBound { chunk: to });
         effects.extend(self.chunk(to).map(|view| Effect::SetChanged { view }));

@@ -39,6 +39,7 @@ pub(super) struct Data {
     pub sharers: OrdSet<(ChunkId, FileId)>,
     /// Forks of such chunks that are being made, by their future ids.
     pub forks: OrdMap<ChunkId, Fork>,
+    pub families: super::families::Families,
     /// Blocks that were missing on all replicas when they were to be copied: chunk and first block, number of blocks.
     /// They may have been written since.
     pub gone: OrdMap<(ChunkId, u32), u32>,

@@ -48,6 +48,9 @@ impl State {
             self.data.level.unstamped = unstamped;
             self.data.level.stamp.id = Some(id);
         }
+        if self.level() < FeatureLevel::L4 && level >= FeatureLevel::L4 && self.data.counters.next_chunk > 1 {
+            self.data.families.listed_from = wire::ChunkId(self.data.counters.next_chunk);
+        }
         self.data.level.stamp.level = level;
         // A new cluster has no servers yet, and its first level is no event.
         if !self.data.small.mds.is_empty() {

@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `command` | log entries |
 //! | `files`, `chunks`, `sessions`, `locks`, `clones`, `delegations`, `nodes`, `rights`, `level`, `admin` | what the commands do |
+//! | `families` | which chunks may share extents |
 //! | `recovery` | the state after a disaster |
 //! | `trash` | removed files that are kept for a time |
 //! | `properties`, `quotas` | attributes that are inherited from above; what directories with a quota use |
@@ -30,6 +31,7 @@ mod command;
 pub mod config;
 mod data;
 mod delegations;
+mod families;
 mod files;
 mod frozen;
 mod level;

@@ -63,6 +63,8 @@ pub(super) enum Block {
     Frozen(Box<FrozenRows>),
     Holders(Vec<(FileId, Vec<super::locks::Holder>)>),
     Trash(Vec<(FileId, super::trash::Trashed)>),
+    Families(Vec<(ChunkId, super::families::Member)>),
+    FamiliesFrom(ChunkId),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -103,6 +105,7 @@ impl StateWriter {
             pending_deletes,
             sharers,
             forks,
+            families,
             gone,
             sessions,
             revoking,
@@ -170,6 +173,12 @@ impl StateWriter {
             },
             of_set(sharers, Block::Sharers),
             of_map(forks, ROWS, |to, fork| (*to, fork.clone()), Block::Forks),
+            of_map(families.members, ROWS, |chunk, member| (*chunk, *member), Block::Families),
+            if families.listed_from.0 == 0 {
+                Box::new(|| None)
+            } else {
+                once(Block::FamiliesFrom(families.listed_from))
+            },
             of_table(inodes, Inode::long_bytes, Block::Inodes),
             of_table(chunks, |_| 0, Block::Chunks),
             if maintenance.is_empty() { Box::new(|| None) } else { once(Block::Maintenance(maintenance)) },
@@ -330,6 +339,8 @@ impl StateReader {
             Block::Frozen(rows) => data.frozen.take(*rows),
             Block::Sharers(rows) => data.sharers.extend(rows),
             Block::Forks(rows) => data.forks.extend(rows),
+            Block::Families(rows) => data.families.members.extend(rows),
+            Block::FamiliesFrom(chunk) => data.families.listed_from = chunk,
             Block::Gone(rows) => {
                 data.gone.extend(rows.into_iter().map(|(chunk, first, blocks)| ((chunk, first), blocks)))
             }

@@ -29,6 +29,7 @@ pub mod near;
 mod plan;
 mod play;
 mod prober;
+mod relatives;
 pub mod scenarios;
 mod sharers;
 mod shrink;

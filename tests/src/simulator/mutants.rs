@@ -82,6 +82,8 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (SnapshotSharesNothing, Quick, Scenario(super::snapshots::snapshots_meet_writers), 3),
     (ChangesPassSnapshot, Quick, Scenario(super::snapshots::snapshots_meet_writers), 1),
     (RollbackKeepsVersion, Quick, Scenario(super::snapshots::rollback_meets_a_lost_writer), 1),
+    (TrustEqualChecksums, Quick, Scenario(super::relatives::chunks_are_forked_ahead), 1),
+    (ShareFromAnyVersion, Quick, Scenario(super::relatives::lender_is_written), 1),
     (KeepMapsOfClone, Slow, Harsh, 4),
     (TrustRestoredSets, Quick, Scenario(disasters::outdated_copy), 12),
     (ForgetBindings, Quick, Scenario(disasters::outdated_copy), 1),

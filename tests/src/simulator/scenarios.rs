@@ -46,6 +46,9 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("locks-order-data", locks::locks_order_data),
     ("lock-outlasts-its-session", locks::lock_outlasts_its_session),
     ("reader-keeps-a-removed-file", locks::reader_keeps_a_removed_file),
+    ("clones-are-repaired", super::relatives::clones_are_repaired),
+    ("lender-is-written", super::relatives::lender_is_written),
+    ("chunks-are-forked-ahead", super::relatives::chunks_are_forked_ahead),
 ];
 
 /// Runs a scenario, with or without a mutant. A panic of the product is a failure like others.

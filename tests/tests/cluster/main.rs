@@ -49,6 +49,7 @@ mod report;
 mod rights;
 mod rm_cs;
 mod semantics;
+mod sharing;
 mod small_files;
 mod snapshots;
 mod space;

@@ -27,7 +27,7 @@ impl Kind {
             Read | Write | Discard => Roles::CLIENT.with(Roles::CS),
             Relay => Roles::CLIENT,
             Sums | Forward | ForwardDiscard | Prepare | CommitNote | Pass | Stamp | Fetch | CsRequest
-            | ClusterStamp => Roles::CS,
+            | ClusterStamp | Share => Roles::CS,
             Raft | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken | PeersDown => Roles::MDS,
             Traces | Repair => Roles::ADMIN,
             // The handshake is over.
@@ -35,7 +35,7 @@ impl Kind {
             | TokenTry | TryReply | JoinProof | Right => Roles::NONE,
             // Only the side that has accepted the connection sends these.
             Identity | WriteDone | ReadDone | DiscardDone | SumsDone | TracesDone | Stored | Prepared | Fetched
-            | RepairStarted | Relayed | MdsReply | CsReply | CsCommand | ClientNote => Roles::NONE,
+            | RepairStarted | Shared | Relayed | MdsReply | CsReply | CsCommand | ClientNote => Roles::NONE,
         }
     }
 }

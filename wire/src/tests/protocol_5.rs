@@ -1,6 +1,7 @@
 //! Golden samples of what protocol 5 adds, in the notation of `protocol_2.rs`.
 
 use super::golden::Sample;
+use crate::cs_api::CsCommand;
 
 pub(super) fn samples() -> Vec<Sample> {
     let mut all = Vec::new();
@@ -8,6 +9,7 @@ pub(super) fn samples() -> Vec<Sample> {
     all.extend(super::snapshots::samples());
     all.extend(super::locks::samples());
     all.extend(super::trash::samples());
+    all.extend(variants!(CsCommand: Relatives { chunk, epoch, relatives }));
     all.shrink_to_fit();
     all
 }

@@ -247,6 +247,9 @@ impl ClientCore {
             }
         }
         f.version = version;
+        if f.is_settling() {
+            f.plan_forks();
+        }
         // Others may have written to the file meanwhile, or cloned it.
         if fresh || f.lease.is_some_and(|(held, _)| held != lease) {
             f.forget_maps(0);
@@ -269,6 +272,7 @@ impl ClientCore {
             notify(file);
         }
         self.end_settling(io, file);
+        self.fork_ahead(io, file);
         self.serve_opening(io, file);
         self.flocks_forgotten(io, file);
         self.settle_locks(io, file);

@@ -12,6 +12,7 @@
 //! | [`flocks`] | locks of programs (flock), among all hosts |
 //! | [`turns`] | hosts take turns to write |
 //! | [`quiesce`] | pausing changes while the file is cloned |
+//! | [`shared`] | chunks of clones: their extents, and forks ahead of the writer |
 
 pub(super) mod flocks;
 pub(super) mod growth;
@@ -20,6 +21,7 @@ pub(super) mod lease;
 pub(super) mod lending;
 pub(super) mod locks;
 pub(super) mod quiesce;
+pub(super) mod shared;
 pub(super) mod size;
 pub(super) mod turns;
 pub(super) mod writeback;
@@ -104,6 +106,7 @@ pub(super) struct File {
 
     pub locks: RangeLocks<Then<()>>,
     pub lending: Lending,
+    pub fork_ahead: shared::ForkAhead,
     /// Locks of programs (flock).
     pub flocks: Flocks<Then<Flocked>>,
     /// An alarm is set to let other hosts read it ([`self::flocks`]).

@@ -9,6 +9,7 @@ use crate::ranges::merged;
 use crate::store::pages::checksums::MapCrcs;
 use crate::store::pages::{self, MapPage};
 use crate::store::{ChunkInfo, EXTENT_BLOCKS, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Stamp, bits, pages_of};
+use shards::journal::Position;
 use shards::sorted::SortedMap;
 use std::ops::Range;
 use wire::{BlockCrc, Sequence, TailEntry};
@@ -36,6 +37,8 @@ pub struct Chunk {
     /// Bit mask: map pages of the blocks in `overlay`, and of those that left it since the last checkpoint.
     pub awaited: u128,
     pub index_dirty: bool,
+    /// The records of all writes and discards that have taken effect are before this position of the journal.
+    pub written_before: Position,
     pub locks: Locks,
 }
 

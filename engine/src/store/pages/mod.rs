@@ -251,6 +251,8 @@ pub struct MapPage {
     /// `used`: accessed since the last sweep of the page cache. `listed`: known to that cache.
     pub used: bool,
     pub listed: bool,
+    /// It names extents of another chunk. Most such pages are never written again.
+    pub is_of_clone: bool,
 }
 
 impl Default for MapPage {
@@ -261,6 +263,7 @@ impl Default for MapPage {
             checkpoint: CheckpointId(0),
             used: true,
             listed: false,
+            is_of_clone: false,
         }
     }
 }
@@ -273,7 +276,7 @@ impl MapPage {
 
     /// A copy for another chunk, not on disk yet.
     pub fn for_clone(&self) -> MapPage {
-        MapPage { extents: self.extents, crcs: self.crcs.clone(), ..MapPage::default() }
+        MapPage { extents: self.extents, crcs: self.crcs.clone(), is_of_clone: true, ..MapPage::default() }
     }
 
     pub fn extent(&self, extent: u32) -> Option<u32> {

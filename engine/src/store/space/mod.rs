@@ -6,7 +6,7 @@
 //! | state | why it is not free yet | free when |
 //! |---|---|---|
 //! | pinned | the running checkpoint writes to it or copies from it | that checkpoint is committed |
-//! | vacated | it was copied on write, and earlier reads may still be on their way to it | a checkpoint is committed after these reads |
+//! | vacated | it was copied on write or replaced in a checkpoint, and earlier reads may still be on their way to it | a checkpoint is committed after these reads |
 //! | leaked | a leak scan has found it, and no record of the journal tells that | a checkpoint that began later is committed |
 
 pub mod admission;
@@ -101,8 +101,13 @@ impl Space {
     /// A map page names the copy `to` instead of the shared extent `from`.
     pub fn copied(&mut self, disk: &mut Disk, from: u32, to: u32) -> Result<(), StoreError> {
         self.extents.refer(to);
-        let is_unreferenced = self.unrefer(disk, from)?;
-        self.vacated.insert(from, Vacated { until: disk.fresh_id(), is_unreferenced });
+        self.vacate(disk, from)
+    }
+
+    /// A map page no longer names an extent, and only the running checkpoint records that.
+    pub fn vacate(&mut self, disk: &mut Disk, extent: u32) -> Result<(), StoreError> {
+        let is_unreferenced = self.unrefer(disk, extent)?;
+        self.vacated.insert(extent, Vacated { until: disk.fresh_id(), is_unreferenced });
         Ok(())
     }
 

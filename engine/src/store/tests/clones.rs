@@ -211,6 +211,8 @@ struct Work {
     under_way: SortedMap<u64, (u64, u32, Vec<u8>)>,
     /// Clones in flight by ticket.
     cloning: SortedMap<u64, (u64, Content)>,
+    /// Offers in flight by ticket: the chunk that may take the extents, and their contents.
+    sharing: SortedMap<u64, (u64, Content)>,
     clones_made: u64,
 }
 
@@ -226,6 +228,7 @@ impl Work {
             model: SortedMap::new(),
             under_way: SortedMap::new(),
             cloning: SortedMap::new(),
+            sharing: SortedMap::new(),
             clones_made: 0,
         }
     }
@@ -244,7 +247,7 @@ impl Work {
                 self.b.settle();
                 self.acknowledge();
                 assert!(
-                    self.under_way.is_empty() && self.cloning.is_empty(),
+                    self.under_way.is_empty() && self.cloning.is_empty() && self.sharing.is_empty(),
                     "seed {seed}: something never ended"
                 );
             }
@@ -256,6 +259,7 @@ impl Work {
             assert_eq!(self.b.broken, None, "seed {seed}");
             self.b.check_extents(seed);
             self.under_way.clear();
+            self.sharing.clear();
             // An unacknowledged clone exists completely or not at all.
             for (clone, content) in std::mem::take(&mut self.cloning).into_values() {
                 if self.b.store.chunk(ChunkId(clone)).is_some() {
@@ -269,8 +273,10 @@ impl Work {
 
     fn do_something(&mut self) {
         let chunk = *self.random.pick(&self.chunks);
-        let is_quiet = self.under_way.values().all(|(c, ..)| *c != chunk);
-        match self.random.below(12) {
+        let is_quiet = self.under_way.values().all(|(c, ..)| *c != chunk)
+            && self.sharing.values().all(|(c, _)| *c != chunk);
+        match self.random.below(14) {
+            12 | 13 if is_quiet && self.b.store.chunk(ChunkId(chunk)).is_some() => self.lend(chunk),
             0..5 => self.change(chunk),
             5 | 6 if is_quiet && self.b.store.chunk(ChunkId(chunk)).is_some() => {
                 let of_it = self.model.range((chunk, 0)..(chunk + 1, 0));
@@ -307,6 +313,41 @@ impl Work {
             self.model.entry((chunk, block)).or_insert([0].into()).insert(v);
         }
         self.under_way.insert(ticket, (chunk, first, values));
+    }
+
+    /// Offers the extents of a quiet chunk to another one, which may be busy.
+    fn lend(&mut self, lender: u64) {
+        let chunk = *self.random.pick(&self.chunks);
+        let is_born = self.b.store.chunks.get(ChunkId(chunk)).is_some_and(|chunk| chunk.born);
+        if chunk == lender || !is_born || self.sharing.values().any(|(c, _)| *c == chunk) {
+            return;
+        }
+        self.sequence += 2;
+        self.b.store.note_committed(ChunkId(lender), Sequence(self.sequence - 1));
+        let offer = self.b.offer_of(lender);
+        let offered = (0..).zip(&offer.extents).filter(|(_, extent)| extent.same_as != 0);
+        let blocks = offered.flat_map(|(nth, _)| nth * EXTENT_BLOCKS..(nth + 1) * EXTENT_BLOCKS);
+        let content: Content = blocks
+            .map(|block| (block, self.model.get(&(lender, block)).cloned().unwrap_or([0].into())))
+            .collect();
+        for (block, values) in &content {
+            self.model.entry((chunk, *block)).or_insert([0].into()).extend(values.iter().copied());
+        }
+        let ticket = self.b.share(chunk, offer, self.sequence);
+        self.sharing.insert(ticket, (chunk, content));
+    }
+
+    /// Blocks have got these values. Operations that are still in flight may change them; earlier ones may not.
+    fn have_got(&mut self, chunk: u64, block: u32, mut possible: SortedSet<u8>) {
+        for (c, f, vs) in self.under_way.values() {
+            if *c == chunk && (*f..*f + vs.len() as u32).contains(&block) {
+                possible.insert(vs[(block - f) as usize]);
+            }
+        }
+        for (_, content) in self.sharing.values().filter(|(c, _)| *c == chunk) {
+            possible.extend(content.get(&block).into_iter().flatten().copied());
+        }
+        self.model.insert((chunk, block), possible);
     }
 
     fn delete(&mut self, chunk: u64) {
@@ -357,16 +398,17 @@ impl Work {
                 self.clones_made += 1;
                 continue;
             }
+            if let Some((chunk, content)) = self.sharing.remove(&ticket) {
+                let Ok(Done::Extents(listing)) = result else { panic!("no listing") };
+                let is_taken = |block: &u32| listing.extents[(block / EXTENT_BLOCKS) as usize].same_as != 0;
+                for (block, values) in content.into_iter().filter(|(block, _)| is_taken(block)) {
+                    self.have_got(chunk, block, values);
+                }
+                continue;
+            }
             let (chunk, first, values) = self.under_way.remove(&ticket).expect("asked for");
             for (block, v) in (first..).zip(values) {
-                // Overlapping later operations are still possible values; earlier ones are not.
-                let mut possible = SortedSet::from([v]);
-                for (c, f, vs) in self.under_way.values() {
-                    if *c == chunk && (*f..*f + vs.len() as u32).contains(&block) {
-                        possible.insert(vs[(block - f) as usize]);
-                    }
-                }
-                self.model.insert((chunk, block), possible);
+                self.have_got(chunk, block, [v].into());
             }
         }
     }

@@ -64,8 +64,9 @@ fn encode_maps(parts: &mut Parts, id: ChunkId, checkpoint: CheckpointId, writes:
         let bytes = page.encode(id, in_file, checkpoint);
         chunk.map_crcs.set(number, PageCrc::of(&bytes));
         let mut write = page_write(PageKind::Map, in_file, (chunk.places >> number & 1) as u8, bytes.clone());
-        if is_first {
-            // Both places: an overwrite must find space for its map page when the file system is full.
+        if is_first && !page.is_of_clone {
+            // Both places: an overwrite must find space for its map page when the file system is full. A write to a
+            // shared extent is refused long before that.
             write.offset = pages::offset(in_file, 0);
             write.buffers.push(bytes);
         }

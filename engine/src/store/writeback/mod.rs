@@ -332,7 +332,7 @@ impl Checkpoint {
     fn encode_pages(&mut self, parts: &mut Parts, plan: Plan) -> Result<Step, StoreError> {
         let wrote_data = !plan.is_empty();
         plan.take_effect(parts)?;
-        self.clones.iter_mut().for_each(|clone| clone.create(parts.chunks, parts.space));
+        self.clones.iter_mut().try_for_each(|clone| clone.take_effect(parts, self.cut))?;
         let (writes, root) = metadata::encode(parts, self.id);
         let files = PageKind::ALL.into_iter().map(File::from);
         let files = files.filter(|file| writes.iter().any(|write| write.file == *file)).collect();

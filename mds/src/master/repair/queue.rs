@@ -96,6 +96,11 @@ impl Queue {
         self.at.get(&chunk).is_some_and(|(source, _)| source.is_some())
     }
 
+    /// The shard whose slot it waits for, and how urgently.
+    pub fn waits_for(&self, chunk: ChunkId) -> Option<(Source, Urgency)> {
+        self.at.get(&chunk).and_then(|(source, urgency)| Some(((*source)?, *urgency)))
+    }
+
     pub fn next_look(&mut self) -> Option<ChunkId> {
         let (_, chunk) = *self.looks.first()?;
         self.remove(chunk);

@@ -1,5 +1,6 @@
 //! Repair on synthetic clusters: real state and registry, simulated chunk servers that fill a learner in a few turns.
 
+mod families;
 mod maintenance;
 
 use super::*;

@@ -408,6 +408,8 @@ fn state_at_level_4() -> State {
     state.data.frozen = crate::state::frozen::Frozen::sample();
     super::locks::add_records(&mut state);
     super::trash::add_records(&mut state);
+    state.data.families.add(ChunkId(8), ChunkId(9));
+    state.data.families.listed_from = ChunkId(7);
     state
 }
 
@@ -425,6 +427,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Frozen
         | Holders
         | Trash
+        | Families | FamiliesFrom
         );
     let mut samples: Vec<_> = written.into_iter().zip(names).map(|((level, bytes), name)| (level, name, bytes)).collect();
     // A record's level is the lowest at which it is written.

@@ -1,0 +1,261 @@
+//! What differs between two files that stem from one another, and the space that a file takes. Chunk servers answer
+//! from their maps, and read no data (docs/internals/clones.md, "Changed blocks"). Needs feature level 4.
+//!
+//! Invariant: an extent counts as unchanged only if both files name one chunk there, or one server names one place for
+//! both chunks and has every write of both. Whatever can't be proved so counts as changed.
+
+use crate::call::{Call, FileMap};
+use crate::cluster::{Cluster, File};
+use crate::error::{ClientError, Result};
+use std::ops::Range;
+use std::sync::mpsc::channel;
+use std::time::Duration;
+use wire::ChunkId;
+use wire::extents::{EXTENT_BYTES, Listing};
+use wire::mds_api::{ChunkMap, LeaseMode};
+
+/// Chunks that are asked about at once.
+const AT_ONCE: usize = 32;
+/// A secondary learns the watermark of a chunk a moment after its last write or activation.
+const LAG: Duration = Duration::from_millis(30);
+const TRIES: u32 = 5;
+
+/// Bits of what is known of an extent.
+const IN_OLD: u8 = 1;
+const IN_NEW: u8 = 2;
+const SAME: u8 = 4;
+
+/// Bytes that may differ.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Change {
+    pub range: Range<u64>,
+    /// They are zeros now, and take no space.
+    pub is_hole: bool,
+}
+
+/// The space of one replica of a file, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Usage {
+    /// Blocks of 4 KiB that hold data.
+    pub data_bytes: u64,
+    /// Extents of 64 KiB that no other file shares: removing the file frees them.
+    pub exclusive_bytes: u64,
+}
+
+/// Whether the extents that a listing marks as shared are those of the relative as `other` lists it.
+pub fn proves(listing: &Listing, other: &Listing) -> bool {
+    let version = other.version;
+    listing.relatives.first().is_some_and(|r| r.chunk == version.chunk && r.sequence >= version.sequence)
+}
+
+/// A file, and its chunks.
+struct Side<'a> {
+    file: &'a File,
+    map: FileMap,
+}
+
+impl<'a> Side<'a> {
+    fn of(file: &'a File) -> Result<Side<'a>> {
+        // Writes that wait here may go to chunks that don't exist yet, or are still shared.
+        file.fsync()?;
+        Ok(Side { file, map: file.map()? })
+    }
+
+    fn chunk_bytes(&self) -> u64 {
+        u64::from(self.map.attr.chunk_bytes).max(EXTENT_BYTES)
+    }
+
+    fn start_of(&self, index: u32) -> u64 {
+        u64::from(index) * self.chunk_bytes()
+    }
+
+    fn chunk(&self, index: u32) -> Option<ChunkId> {
+        self.map.chunks.binary_search_by_key(&index, |map| map.index).ok().map(|at| self.map.chunks[at].chunk)
+    }
+
+    /// The indexes of the chunks that exist in a range of bytes.
+    fn indexes(&self, bytes: &Range<u64>) -> impl Iterator<Item = u32> {
+        let first = self
+            .map
+            .chunks
+            .partition_point(|map| self.start_of(map.index) + self.chunk_bytes() <= bytes.start);
+        self.map.chunks[first..]
+            .iter()
+            .map(|map| map.index)
+            .take_while(|index| self.start_of(*index) < bytes.end)
+    }
+}
+
+impl File {
+    /// The ranges in which this file may differ from `old`, in order; without `old`, those that hold data. They are
+    /// aligned to 64 KiB and end at this file's size at the latest. `old` counts as zeros behind its size.
+    ///
+    /// It may report too much, never too little: between files that are no clones or snapshots of one another, all data
+    /// differs. A write during the call may or may not be reported.
+    pub fn changes(&self, old: Option<&File>) -> Result<Vec<Change>> {
+        self.changes_in(old, 0..u64::MAX)
+    }
+
+    /// [`File::changes`], cut to a range of bytes.
+    pub fn changes_in(&self, old: Option<&File>, within: Range<u64>) -> Result<Vec<Change>> {
+        let (new, old) = (Side::of(self)?, old.map(Side::of).transpose()?);
+        let end = within.end.min(new.map.attr.size_bytes);
+        let span = AT_ONCE as u64 * new.chunk_bytes().max(old.as_ref().map_or(0, Side::chunk_bytes));
+        let mut changes: Vec<Change> = Vec::new();
+        let mut at = within.start;
+        while at < end {
+            let window = at..(at / span + 1).saturating_mul(span).min(end);
+            for (nth, known) in (at / EXTENT_BYTES..).zip(compare(&new, old.as_ref(), &window)?) {
+                if known & SAME != 0 || known == 0 {
+                    continue;
+                }
+                let range = (nth * EXTENT_BYTES).max(at)..((nth + 1) * EXTENT_BYTES).min(end);
+                let is_hole = known & IN_NEW == 0;
+                match changes.last_mut() {
+                    Some(last) if (last.range.end, last.is_hole) == (range.start, is_hole) => {
+                        last.range.end = range.end
+                    }
+                    _ => changes.push(Change { range, is_hole }),
+                }
+            }
+            at = window.end;
+        }
+        Ok(changes)
+    }
+
+    pub fn usage(&self) -> Result<Usage> {
+        let chunks = Side::of(self)?.map.chunks;
+        let mut usage = Usage::default();
+        for maps in chunks.chunks(AT_ONCE) {
+            let questions: Vec<_> = maps.iter().map(|map| (map.index, None)).collect();
+            for (map, listing) in maps.iter().zip(self.list(&questions)?) {
+                usage.data_bytes += listing.data_bytes();
+                usage.exclusive_bytes += if map.is_shared { 0 } else { listing.exclusive_bytes() };
+            }
+        }
+        Ok(usage)
+    }
+
+    /// Lists chunks by their indexes, each compared with a relative.
+    fn list(&self, questions: &[(u32, Option<ChunkId>)]) -> Result<Vec<Listing>> {
+        let mut listings = Vec::new();
+        for questions in questions.chunks(AT_ONCE) {
+            let mut answers = Vec::new();
+            for &(index, relative) in questions {
+                let (tell, hear) = channel();
+                let done = Box::new(move |listing| drop(tell.send(listing)));
+                let handle = self.handle();
+                self.cluster.submit(handle.asks(Call::Extents { file: handle.file, index, relative, done }));
+                answers.push(hear);
+            }
+            // The client completes or drops every call that it has got before this one.
+            self.cluster.stats()?;
+            for answer in answers {
+                listings.push(answer.recv().map_err(|_| ClientError::Closed("the client has stopped"))??);
+            }
+        }
+        Ok(listings)
+    }
+}
+
+impl Cluster {
+    /// Bytes of one replica of these chunks, in extents that no other chunk shares.
+    pub fn exclusive_bytes(&self, chunks: &[ChunkMap]) -> Result<u64> {
+        let mut bytes = 0;
+        for maps in chunks.chunk_by(|a, b| a.file == b.file) {
+            let file = self.open_id(maps[0].file, LeaseMode::Look)?;
+            for maps in maps.chunks(AT_ONCE) {
+                let questions: Vec<_> = maps.iter().map(|map| (map.index, None)).collect();
+                bytes += file.list(&questions)?.iter().map(Listing::exclusive_bytes).sum::<u64>();
+            }
+        }
+        Ok(bytes)
+    }
+}
+
+/// What is known of each extent that a window touches. Empty if both files have the same chunks there.
+fn compare(new: &Side, old: Option<&Side>, window: &Range<u64>) -> Result<Vec<u8>> {
+    let old_size = old.map_or(0, |old| old.map.attr.size_bytes);
+    // A chunk may hold anything behind the size of its file, where that file counts as zeros.
+    let same_until =
+        if new.map.attr.size_bytes <= old_size { u64::MAX } else { old_size / EXTENT_BYTES * EXTENT_BYTES };
+    let related = old.filter(|old| old.chunk_bytes() == new.chunk_bytes());
+    let differs = |index: &u32| {
+        related.is_none_or(|old| {
+            old.chunk(*index) != new.chunk(*index) || new.start_of(*index) + new.chunk_bytes() > same_until
+        })
+    };
+    let of_old: Vec<_> =
+        old.iter().flat_map(|old| old.indexes(window)).filter(differs).map(|index| (index, None)).collect();
+    let old_listings = old.map_or(Ok(Vec::new()), |old| old.file.list(&of_old))?;
+    let old_listing = |index: u32| {
+        related.and(of_old.iter().position(|asked| asked.0 == index)).map(|at| &old_listings[at])
+    };
+    let relative = |index| old_listing(index).map(|listing| listing.version.chunk);
+    let of_new: Vec<_> = new.indexes(window).filter(differs).map(|index| (index, relative(index))).collect();
+    if of_old.is_empty() && of_new.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let first = window.start / EXTENT_BYTES;
+    let mut known = vec![0; (window.end.div_ceil(EXTENT_BYTES) - first) as usize];
+    let mut mark = |start: u64, until: u64, listing: &Listing, bit: u8| {
+        for (nth, extent) in (start / EXTENT_BYTES..).zip(&listing.extents) {
+            let applies = if bit == SAME { extent.same_as != 0 } else { extent.blocks != 0 };
+            if let Some(known) = nth.checked_sub(first).and_then(|at| known.get_mut(at as usize))
+                && applies
+                && nth * EXTENT_BYTES < until
+            {
+                *known |= bit;
+            }
+        }
+    };
+    if let Some(old) = old {
+        for ((index, _), listing) in of_old.iter().zip(&old_listings) {
+            mark(
+                old.start_of(*index),
+                old_size.min(old.start_of(*index) + old.chunk_bytes()),
+                listing,
+                IN_OLD,
+            );
+        }
+    }
+    for (&(index, _), listing) in of_new.iter().zip(new.file.list(&of_new)?) {
+        let start = new.start_of(index);
+        mark(start, start + new.chunk_bytes(), &listing, IN_NEW);
+        if let Some((old, of_old)) = related.zip(old_listing(index))
+            && let Some(proof) = find_proof(new.file, old.file, index, listing, of_old)?
+        {
+            mark(start, same_until.min(start + new.chunk_bytes()), &proof, SAME);
+        }
+    }
+    Ok(known)
+}
+
+/// A listing of either chunk whose shared extents are the same in both, if a primary has both.
+fn find_proof(
+    new: &File,
+    old: &File,
+    index: u32,
+    mut of_new: Listing,
+    of_old: &Listing,
+) -> Result<Option<Listing>> {
+    for _ in 0..TRIES {
+        if of_new.shares_any() && proves(&of_new, of_old) {
+            return Ok(Some(of_new));
+        }
+        if of_new.data_bytes() == 0 || of_old.data_bytes() == 0 {
+            break;
+        }
+        let reverse = old.list(&[(index, Some(of_new.version.chunk))])?.remove(0);
+        if reverse.shares_any() && proves(&reverse, &of_new) {
+            return Ok(Some(reverse));
+        }
+        if !of_new.shares_any() && !reverse.shares_any() {
+            break;
+        }
+        std::thread::sleep(LAG);
+        of_new = new.list(&[(index, Some(of_old.version.chunk))])?.remove(0);
+    }
+    Ok(None)
+}

@@ -1,0 +1,132 @@
+//! What related chunks have in common: lists the extents that they share, and lets a chunk take extents of its relatives
+//! (docs/internals/clones.md).
+//!
+//! Equal checksums never count as equal contents. Two extents are the same if both map pages name one place, with the
+//! same holes and no small write waiting. An extent of a relative is that of its watermark if its tail does not touch it.
+//!
+//! Extents are taken in a checkpoint, without a record, as a clone is created (clone.rs). Only the chunk that takes them
+//! is locked, so each extent of a relative is checked at that moment. A map page that is not in memory shares nothing.
+
+use super::chunks::{Chunk, Chunks, blocks_of};
+use super::pages::cache::PageId;
+use super::{EXTENT_BLOCKS, EXTENT_BYTES, LOST, MAX_PAGES, PAGE_EXTENTS, Parts, Stamp, StoreError, bits};
+use crate::ranges::{merged, overlaps};
+use shards::journal::Position;
+use shards::sabotage::{Sabotage, on};
+use wire::extents::{Extent, Listing, MAX_EXTENTS, Version};
+use wire::{BlockCrc, ChunkId, Sequence};
+
+const _: () = assert!(wire::extents::EXTENT_BYTES == EXTENT_BYTES);
+const _: () = assert!(MAX_EXTENTS == (MAX_PAGES * PAGE_EXTENTS) as usize);
+
+type Crcs = [BlockCrc; EXTENT_BLOCKS as usize];
+
+/// The map pages of a chunk and its relatives that must be read.
+pub(super) fn missing_pages(chunks: &mut Chunks, chunk: ChunkId, relatives: &[Version]) -> Vec<PageId> {
+    let mut missing = Vec::new();
+    for id in relatives.iter().map(|relative| relative.chunk).chain([chunk]) {
+        let pages = chunks.get_mut(id).map_or(0, |chunk| chunk.missing_pages(u128::MAX));
+        missing.extend(bits(pages).map(|number| (id, number)));
+    }
+    missing
+}
+
+/// `None` if the map page is not in memory.
+fn crcs_of(chunk: &Chunk, nth: u32) -> Option<Crcs> {
+    let crc = |n: usize| chunk.crc(nth * EXTENT_BLOCKS + n as u32);
+    (!chunk.is_on_disk_only(nth / PAGE_EXTENTS)).then(|| std::array::from_fn(crc))
+}
+
+fn digest(crcs: &Crcs) -> u32 {
+    wire::crc(crcs.map(|crc| crc.0.to_le_bytes()).as_flattened())
+}
+
+/// The place and checksums of an extent whose contents are all in that place, and none of them known to be lost.
+fn at_rest(chunk: &Chunk, nth: u32) -> Option<(u32, Crcs)> {
+    let place = chunk.extent(nth).filter(|_| chunk.overlay.range(blocks_of(nth)).next().is_none())?;
+    crcs_of(chunk, nth)
+        .filter(|crcs| !crcs.contains(&LOST) && !crcs.contains(&BlockCrc::GONE))
+        .map(|crcs| (place, crcs))
+}
+
+/// Like [`at_rest`], if these are the contents as of the chunk's watermark.
+fn committed(chunk: &Chunk, nth: u32) -> Option<(u32, Crcs)> {
+    let is_in_tail = || chunk.info.tail.iter().any(|write| overlaps(&write.blocks(), &blocks_of(nth)));
+    at_rest(chunk, nth).filter(|_| !chunk.info.is_torn() && !is_in_tail())
+}
+
+/// Lists the extents of a chunk, and marks those that it shares with the relatives.
+pub(super) fn list(parts: &Parts, id: ChunkId, mut relatives: Vec<Version>) -> Listing {
+    let chunk = &parts.chunks[id];
+    let others: Vec<Option<&Chunk>> =
+        relatives.iter().map(|relative| parts.chunks.get(relative.chunk)).collect();
+    let describe = |nth: u32| {
+        let Some(crcs) = crcs_of(chunk, nth) else { return Extent { blocks: u16::MAX, ..Extent::default() } };
+        let blocks = crcs.iter().rev().fold(0, |mask, crc| mask << 1 | u16::from(*crc != BlockCrc::HOLE));
+        let Some((place, _)) = at_rest(chunk, nth) else { return Extent { blocks, ..Extent::default() } };
+        let is_same = |other: &Option<&Chunk>| {
+            other.and_then(|other| committed(other, nth)).is_some_and(|(theirs, their_crcs)| {
+                their_crcs == crcs && (theirs == place || on(Sabotage::TrustEqualChecksums))
+            })
+        };
+        let same_as = others.iter().rev().fold(0, |mask, other| mask << 1 | u8::from(is_same(other)));
+        Extent { blocks, same_as, is_shared: parts.space.shares.of(place) > 0, digest: digest(&crcs) }
+    };
+    let mut extents = Vec::new();
+    for number in bits(chunk.exists | chunk.awaited) {
+        extents.resize((number * PAGE_EXTENTS) as usize, Extent::default());
+        extents.extend((number * PAGE_EXTENTS..(number + 1) * PAGE_EXTENTS).map(describe));
+    }
+    // A client learns nothing of a chunk that is no relative.
+    let shared_with = extents.iter().fold(0, |mask, extent| mask | extent.same_as);
+    for (n, (relative, other)) in relatives.iter_mut().zip(others).enumerate() {
+        relative.sequence =
+            other.filter(|_| shared_with >> n & 1 == 1).map_or(Sequence(0), |o| o.info.committed);
+    }
+    Listing { version: Version { chunk: id, sequence: chunk.info.last_sequence }, relatives, extents }
+}
+
+/// An extent of a relative that has provably the contents which the offer means, and that may be shared in a checkpoint
+/// which trims the journal up to `cut`.
+fn lent(parts: &Parts, relative: Version, nth: u32, offered: &Extent, cut: Position) -> Option<(u32, Crcs)> {
+    let lender = parts.chunks.get(relative.chunk).filter(|lender| lender.written_before <= cut)?;
+    let is_same_version = lender.info.committed == relative.sequence || on(Sabotage::ShareFromAnyVersion);
+    // A write in progress was admitted as one that needs no new extent.
+    let is_written = lender.locks.all().any(|lock| lock.writes && overlaps(&lock.blocks, &blocks_of(nth)));
+    let (place, crcs) = committed(lender, nth).filter(|_| is_same_version && !is_written)?;
+    (digest(&crcs) == offered.digest && parts.space.shares.can_add(place)).then_some((place, crcs))
+}
+
+/// Makes the chunk `id` name the offered extents of its relatives. Leaves only those marked in the offer that it took.
+pub(super) fn take(
+    parts: &mut Parts,
+    id: ChunkId,
+    stamp: &Stamp,
+    offer: &mut Listing,
+    cut: Position,
+) -> Result<(), StoreError> {
+    let mut taken = Vec::new();
+    for (nth, offered) in (0..).zip(&mut offer.extents) {
+        let (marked, number) = (std::mem::take(&mut offered.same_as), nth / PAGE_EXTENTS);
+        let lend = |n: u32| Some((n, lent(parts, *offer.relatives.get(n as usize)?, nth, offered, cut)?));
+        let found = bits(marked.into()).find_map(lend).filter(|_| !parts.chunks[id].is_on_disk_only(number));
+        let Some((n, (place, crcs))) = found else { continue };
+        offered.same_as = 1 << n;
+        taken.push(blocks_of(nth));
+        let (chunk, backlog) = parts.chunks.change(id);
+        chunk.page(nth).is_of_clone = true;
+        let before = chunk.replace_extent(nth, place, &crcs, backlog);
+        if before != Some(place) {
+            parts.space.shares.add(place);
+            // A leak scan may have passed this chunk, and never see the relative's page.
+            parts.space.extents.clear(place);
+            before.map(|extent| parts.space.vacate(parts.disk, extent)).transpose()?;
+        }
+    }
+    for blocks in merged(taken) {
+        let (chunk, _) = parts.chunks.change(id);
+        chunk.stamp(stamp, Sequence(0));
+        chunk.add_to_tail(stamp.sequence, &blocks);
+    }
+    Ok(())
+}

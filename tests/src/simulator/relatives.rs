@@ -1,0 +1,187 @@
+//! Scenarios with clones whose chunks share extents: changed blocks, and backfill from relatives
+//! (docs/internals/clones.md). All blocks here have the same CRC, so no checksum can stand in for a proof.
+
+use super::plan::Place::Cs;
+use super::stage::{Stage, WRITE_BACK_MS};
+use client::changes::proves;
+use client::{Call, WriteHow};
+use shards::Buf;
+use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule};
+use std::time::Duration;
+use wire::extents::{EXTENT_BYTES, Listing};
+use wire::mds_api::{LeaseMode, MdsReply, MdsRequest};
+use wire::{BLOCK_BYTES, ChunkId, ClientId, FileId, ROOT};
+
+const EXTENTS: usize = 8;
+
+/// The first extents of a file, each named by the byte that fills its blocks.
+type Contents = [u8; EXTENTS];
+
+/// Blocks that end in their own CRC.
+fn colliding(byte: u8, bytes: usize) -> Vec<u8> {
+    let body = [byte; BLOCK_BYTES - 4];
+    [&body[..], &wire::crc(&body).to_le_bytes()].concat().repeat(bytes / BLOCK_BYTES)
+}
+
+/// A file, and the clones that were made of it.
+struct Family {
+    stage: Stage,
+    contents: Contents,
+    clones: Vec<(FileId, Contents)>,
+}
+
+impl Family {
+    fn new(seed: u64) -> Result<Family, String> {
+        let mut family =
+            Family { stage: Stage::with_all_chunks(seed)?, contents: [0; EXTENTS], clones: Vec::new() };
+        (0..EXTENTS).try_for_each(|nth| family.write(nth, 1))?;
+        Ok(family)
+    }
+
+    fn write(&mut self, nth: usize, byte: u8) -> Result<(), String> {
+        let (file, offset, how) = (self.stage.file, nth as u64 * EXTENT_BYTES, WriteHow::default());
+        let data = Buf::from_slice(&colliding(byte, EXTENT_BYTES as usize));
+        self.contents[nth] = byte;
+        self.stage.cluster.admin("write", |done| Call::Write { file, offset, data, how, done })
+    }
+
+    fn clone_file(&mut self) -> Result<FileId, String> {
+        for _ in 0..50 {
+            let (file, name) = (self.stage.file, format!("clone{}", self.clones.len()));
+            let request = MdsRequest::Clone { client: ClientId::default(), file, parent: ROOT, name };
+            if let Ok(MdsReply::Attr(attr)) = self.stage.cluster.ask(request) {
+                let (file, mode) = (attr.file, LeaseMode::Read);
+                self.clones.push((file, self.contents));
+                return self
+                    .stage
+                    .cluster
+                    .admin("open", |done| Call::Open { file, mode, done })
+                    .map(|_| file);
+            }
+            self.stage.wait_ms(20)?;
+        }
+        Err("no clone is made".into())
+    }
+
+    fn set_replicas(&mut self, file: FileId, value: &str) -> Result<(), String> {
+        let (name, value) = ("replicas".to_string(), value.to_string());
+        self.stage.cluster.ask(MdsRequest::SetPolicy { file, name, value, recursive: true }).map(drop)
+    }
+
+    fn list(&mut self, file: FileId, relative: Option<ChunkId>) -> Result<Listing, String> {
+        self.stage.cluster.admin("list", |done| Call::Extents { file, index: 0, relative, done })
+    }
+
+    fn all(&self) -> Vec<(FileId, Contents)> {
+        self.clones.iter().copied().chain([(self.stage.file, self.contents)]).collect()
+    }
+
+    /// Every file reads as it should, and between any two no change is missed. If `is_exact`, nothing else is reported.
+    fn verify(&mut self, is_exact: bool) -> Result<(), String> {
+        let all = self.all();
+        for (n, &(file, contents)) in all.iter().enumerate() {
+            let len = EXTENTS * EXTENT_BYTES as usize;
+            let read = self.stage.cluster.admin("read", |done| Call::Read { file, offset: 0, len, done })?;
+            if read[..] != contents.map(|byte| colliding(byte, EXTENT_BYTES as usize)).concat() {
+                let found: Vec<u8> = read.iter().copied().step_by(EXTENT_BYTES as usize).collect();
+                return Err(format!("file {file} holds {found:?} in the place of {contents:?}"));
+            }
+            for &(older, before) in &all[..n] {
+                let old = self.list(older, None)?;
+                self.stage.wait_ms(50)?;
+                let new = self.list(file, Some(old.version.chunk))?;
+                for nth in 0..EXTENTS {
+                    let is_same = proves(&new, &old) && new.extents[nth].same_as != 0;
+                    if is_same != (contents[nth] == before[nth]) && (is_same || is_exact) {
+                        return Err(format!(
+                            "extent {nth} of {contents:?} and {before:?} counts as the same: {is_same}"
+                        ));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Verifies the replicas of the third server too: checksums can't tell them from others.
+    fn verify_on(&mut self, server: usize, is_exact: bool) -> Result<(), String> {
+        self.set_replicas(ROOT, "3:1")?;
+        for other in (0..3).filter(|other| *other != server) {
+            self.stage.cluster.crash(Cs(other), CrashKind::Process);
+            self.verify(is_exact)?;
+        }
+        Ok(())
+    }
+
+    fn await_backfill(&mut self) -> Result<(), String> {
+        for _ in 0..30_000 {
+            if self.stage.cluster.fills_under_way().next().is_some() {
+                return Ok(());
+            }
+            self.stage.wait_ms(1)?;
+        }
+        Err("no backfill begins".into())
+    }
+}
+
+/// A server is lost, and a new one gets a file with its clones. With some seeds that one loses power meanwhile.
+pub fn clones_are_repaired(seed: u64) -> Result<(), String> {
+    let mut family = Family::new(seed)?;
+    for nth in 0..3 {
+        family.clone_file()?;
+        family.write(nth, 2)?;
+    }
+    family.verify(true)?;
+    let (lost, is_disturbed) = (seed as usize % 3, seed.is_multiple_of(2));
+    family.stage.cluster.lose(lost);
+    family.stage.cluster.replace_lost()?;
+    if is_disturbed {
+        family.await_backfill()?;
+        let wait_ms = family.stage.cluster.world.rng().between(0, 300);
+        family.stage.wait_ms(wait_ms)?;
+        family.stage.cluster.crash(Cs(lost), CrashKind::Power);
+        family.stage.cluster.start(Cs(lost));
+    }
+    family.stage.cluster.become_whole()?;
+    family.verify_on(lost, !is_disturbed)
+}
+
+/// A learner is offered extents of a file that is written before the learner can take them.
+pub fn lender_is_written(seed: u64) -> Result<(), String> {
+    let mut family = Family::new(seed)?;
+    let clone = family.clone_file()?;
+    family.write(0, 2)?;
+    family.set_replicas(clone, "2:1")?;
+    family.stage.wait_ms(WRITE_BACK_MS)?;
+    let maps = family.stage.cluster.maps()?;
+    let map = maps.iter().find(|map| (map.file, map.index) == (clone, 0)).ok_or("the clone has no chunk")?;
+    let is_member = |n: &usize| map.grant.replicas.iter().any(|r| r.cs == family.stage.cluster.cs[*n].id);
+    let learner = (0..3).find(|n| !is_member(n)).ok_or("the clone has kept its replicas")?;
+    // The checkpoint of this write holds up that of the offer.
+    let stall = FaultEffect::Stall(Duration::from_millis(900));
+    family.stage.disk(learner).fault(FaultRule::next(FaultOn::Write, "/index", stall));
+    family.write(1, 2)?;
+    family.stage.wait_ms(2050)?;
+    family.set_replicas(clone, "3:2")?;
+    family.await_backfill()?;
+    family.stage.wait_ms(100)?;
+    family.write(2, 2)?;
+    family.stage.cluster.become_whole()?;
+    family.verify_on(learner, false)
+}
+
+/// The chunks that a writer has used are forked after a clone before it writes again, and no others.
+pub fn chunks_are_forked_ahead(seed: u64) -> Result<(), String> {
+    let mut family = Family::new(seed)?;
+    for expected in [1, 0] {
+        let before = family.stage.cluster.maps()?.len();
+        family.clone_file()?;
+        family.stage.wait_ms(1000)?;
+        let forks = family.stage.cluster.maps()?.len() - before;
+        if forks != expected {
+            return Err(format!("{forks} chunks were forked ahead in the place of {expected}"));
+        }
+    }
+    family.write(0, 2)?;
+    family.verify(true)
+}
