@@ -44,6 +44,7 @@ END
     done
     echo "%files"
     echo "%dir %attr(750,root,root) /etc/pstorage"
+    echo "%dir /etc/pstorage/clusters"
     (cd "$tree" && find . \( -type f -o -type l \) -printf '/%P\n' | LC_ALL=C sort | sed 's|^/etc/|%config(noreplace) &|')
 } >"$work/pstorage.spec"
 rpmbuild -bb --quiet --buildroot "$work/root" --define "_topdir $work" --define "_rpmdir $work/out" \

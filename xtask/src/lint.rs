@@ -33,31 +33,35 @@ impl Language {
         by_extension.or_else(|| first_line.strip_prefix("#!")?.split(['/', ' ', '\n']).find_map(by_name))
     }
 
-    /// The linter, and the type checker if there is one. Installs those that are missing.
-    fn checkers(self) -> Outcome<(Command, Option<Command>)> {
-        let with = |program: PathBuf, args: &[&str]| {
-            let mut checker = command(program);
-            checker.args(args);
-            checker
-        };
+    /// The linter; it is installed if it is missing.
+    fn linter(self) -> Outcome<Command> {
         Ok(match self {
-            Language::Shell => {
-                (with(from_debian("shellcheck", "shellcheck")?, &["--external-sources"]), None)
+            Language::Shell => with(from_debian("shellcheck", "shellcheck")?, &["--external-sources"]),
+            Language::Perl => {
+                with(from_debian("perlcritic", "libperl-critic-perl")?, &["--noprofile", "--quiet"])
             }
-            Language::Perl => (with(from_debian("perlcritic", "libperl-critic-perl")?, &[]), None),
-            Language::Python => (
-                with(from_pypi("ruff")?, &["check", "--no-cache"]),
-                Some(with(from_pypi("mypy")?, &["--strict", "--cache-dir=/dev/null"])),
-            ),
-            Language::JavaScript => (
-                with(from_npm("oxlint", "oxlint@1")?, &["--deny-warnings"]),
-                Some(with(
-                    from_npm("tsc", "typescript@5")?,
-                    &["--allowJs", "--checkJs", "--noEmit", "--strict", "--target", "es2022"],
-                )),
-            ),
+            Language::Python => with(from_pypi("ruff")?, &["check", "--no-cache", "--quiet"]),
+            Language::JavaScript => with(from_npm("oxlint", "oxlint@1")?, &["--deny-warnings"]),
         })
     }
+
+    /// The same for the type checker, if the language has one.
+    fn type_checker(self) -> Outcome<Option<Command>> {
+        Ok(match self {
+            Language::Shell | Language::Perl => None,
+            Language::Python => Some(with(from_pypi("mypy")?, &["--strict", "--cache-dir=/dev/null"])),
+            Language::JavaScript => Some(with(
+                from_npm("tsc", "typescript@5")?,
+                &["--allowJs", "--checkJs", "--noEmit", "--strict", "--target", "es2022"],
+            )),
+        })
+    }
+}
+
+fn with(program: PathBuf, args: &[&str]) -> Command {
+    let mut checker = command(program);
+    checker.args(args);
+    checker
 }
 
 fn tools_dir() -> PathBuf {
@@ -66,17 +70,31 @@ fn tools_dir() -> PathBuf {
 
 fn from_debian(program: &str, package: &str) -> Outcome<PathBuf> {
     if command(program).arg("--version").output().is_err() {
-        run(command("apt-get").args(["-qq", "update"]))?;
-        run(command("apt-get").args(["-qq", "install", "-y", "--no-install-recommends", package]))?;
+        install(package)?;
     }
     Ok(program.into())
+}
+
+fn install(package: &str) -> Outcome {
+    run(command("apt-get").args(["-qq", "update"]))?;
+    let mut apt = command("apt-get");
+    apt.env("DEBIAN_FRONTEND", "noninteractive");
+    run(apt.args(["-qq", "install", "-y", "--no-install-recommends", package]))
 }
 
 fn from_pypi(program: &str) -> Outcome<PathBuf> {
     let bin = tools_dir().join("python/bin");
     if !bin.join(program).exists() {
+        // Debian's Python can create environments only with another package.
+        if !command("python3")
+            .args(["-c", "import ensurepip"])
+            .output()
+            .is_ok_and(|ended| ended.status.success())
+        {
+            install("python3-venv")?;
+        }
         run(command("python3").args(["-m", "venv"]).arg(tools_dir().join("python")))?;
-        run(command(bin.join("pip")).args(["install", "--quiet", program]))?;
+        run(command(bin.join("pip")).args(["install", "--quiet", "--disable-pip-version-check", program]))?;
     }
     Ok(bin.join(program))
 }
@@ -109,11 +127,12 @@ pub fn scripts() -> Outcome {
         if paths.is_empty() {
             continue;
         }
-        let (mut linter, type_checker) = language.checkers()?;
-        run(linter.args(&paths))?;
+        run(language.linter()?.args(&paths))?;
         let source: Vec<_> =
             paths.iter().filter(|path| !path.split('/').any(|part| part == "tests")).collect();
-        if let Some(mut type_checker) = type_checker.filter(|_| !source.is_empty()) {
+        if !source.is_empty()
+            && let Some(mut type_checker) = language.type_checker()?
+        {
             run(type_checker.args(source))?;
         }
     }

@@ -1,6 +1,7 @@
 //! `cargo xtask`: the developers' commands. This program has no dependencies, so that it starts at once.
 
 mod bench;
+mod csi;
 mod lint;
 mod mutants;
 mod process;
@@ -16,15 +17,20 @@ Usage: cargo xtask COMMAND
   quick          the format, the unit tests and the short simulations: quick [FILTER...]
   test           every test, or those whose names contain a FILTER: test [FILTER...]
   upgrade-test   a rolling upgrade from the last release and back, under load: upgrade-test [--old DIR] [--new DIR]
+  csi-test       the lints and tests of the Kubernetes driver: csi-test [FILTER...], or csi-test --manifests
   lint-scripts   the linters and type checkers of shell, Python, Perl and JavaScript
   mutants        the simulator must find each deliberate defect: mutants [--quick] [NAME...]
   bench          measure, and regenerate docs/benchmarks.md: bench [NAME...], or bench --render
-  package        the .deb or .rpm package: package [deb|rpm] [OPTIONS of packaging/deb.sh]";
+  package        the .deb or .rpm package: package [deb|rpm] [OPTIONS of packaging/deb.sh];
+                 the .deb of the Proxmox VE plugin: package proxmox [-o DIR]";
 
 fn package(args: &[String]) -> Outcome {
     match args.split_first() {
         Some((kind, options)) if kind == "deb" || kind == "rpm" => {
             run(script(&format!("packaging/{kind}.sh")).args(options))
+        }
+        Some((kind, options)) if kind == "proxmox" => {
+            run(script("integrations/proxmox/deb.sh").args(options))
         }
         _ => run(script("packaging/deb.sh").args(args)),
     }
@@ -38,6 +44,7 @@ fn main() -> ExitCode {
         "quick" => test::quick(args),
         "test" => test::all(args),
         "upgrade-test" => upgrade::upgrade_test(args),
+        "csi-test" => csi::test(args),
         "lint-scripts" => lint::scripts(),
         "mutants" => mutants::mutants(args),
         "bench" => bench::bench(args),

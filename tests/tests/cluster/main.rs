@@ -44,6 +44,7 @@ mod openstack;
 mod package;
 mod pcs_bench;
 mod power_loss;
+mod proxmox;
 mod read_cache;
 mod report;
 mod rights;

@@ -1,0 +1,105 @@
+//! What the mount can't do, by the `pstorage` command. Paths are on the mount, from which the command knows the cluster.
+
+use crate::catalog::{Item, Kind};
+use crate::messages::Parameters;
+use crate::{Outcome, internal, tool};
+use serde::Deserialize;
+use std::path::Path;
+use std::process::Command;
+use tonic::Status;
+
+/// Begins the name of a snapshot that exists only while a directory is cloned.
+const TEMPORARY: &str = "csi-clone-";
+
+fn pstorage(words: &[&str], path: &Path) -> Command {
+    let mut command = Command::new("pstorage");
+    command.arg("--json").args(words).arg(path);
+    command
+}
+
+/// Sets attributes of a volume. They are on the directory above its data, out of the pods' reach, and its data inherits
+/// them.
+pub fn set_attributes(volume: &Item, attributes: &Parameters) -> Outcome {
+    let (placement, limits): (Vec<_>, Vec<_>) = attributes
+        .iter()
+        .partition(|(name, _)| ["replicas", "tier", "failure-domain"].contains(&name.as_str()));
+    let set = |words: &[&str], attributes: &[(&String, &String)]| {
+        let assignments = attributes.iter().map(|(name, value)| format!("{name}={value}"));
+        if attributes.is_empty() {
+            return Ok(());
+        }
+        tool::run(pstorage(words, volume.path()).args(assignments)).map(drop).map_err(|status| {
+            match status.message().contains("Nothing was changed") {
+                true => Status::invalid_argument(status.message()),
+                false => status,
+            }
+        })
+    };
+    // A mistake in one value must change none.
+    set(&["set-attr", "--dry-run"], &[&placement[..], &limits].concat())?;
+    // Each file has its own placement, while limits apply from above.
+    set(&["set-attr", "-R"], &placement)?;
+    set(&["set-attr"], &limits)
+}
+
+pub fn set_quota(volume: &Item) -> Outcome {
+    let quota = format!("quota={}K", volume.record.capacity_bytes >> 10);
+    tool::run(pstorage(&["set-attr"], volume.path()).arg(quota)).map(drop)
+}
+
+/// Gives `to` the data that `from` has at one moment. Neither depends on the other afterwards.
+pub fn clone(from: &Item, to: &Item) -> Outcome {
+    to.sync()?;
+    let data = from.data();
+    if from.record.kind == Kind::Image {
+        return tool::run(pstorage(&["clone"], &data).arg(to.data())).map(drop);
+    }
+    let draft = to.path().file_name().expect("an item is a directory below the root");
+    let name = format!("{TEMPORARY}{}", draft.display());
+    if snapshots(&data)?.contains(&name) {
+        delete_snapshot(&data, &name)?;
+    }
+    tool::run(pstorage(&["snapshot", "create"], &data).arg(&name))?;
+    let frozen = data.with_file_name(format!("data@{name}"));
+    let cloned = tool::run(pstorage(&["clone"], &frozen).arg(to.data()));
+    cloned.and(delete_snapshot(&data, &name))
+}
+
+fn snapshots(path: &Path) -> Outcome<Vec<String>> {
+    #[derive(Deserialize)]
+    struct List {
+        snapshots: Vec<Named>,
+    }
+    #[derive(Deserialize)]
+    struct Named {
+        name: String,
+    }
+    let text = tool::run(&mut pstorage(&["snapshot", "list", "--no-space"], path))?;
+    let list: List = serde_json::from_str(&text).map_err(internal)?;
+    Ok(list.snapshots.into_iter().map(|snapshot| snapshot.name).collect())
+}
+
+fn delete_snapshot(path: &Path, name: &str) -> Outcome {
+    tool::run(pstorage(&["snapshot", "delete", "-y"], path).arg(name)).map(drop)
+}
+
+/// Deletes the snapshots that killed calls have left on an item. Those of an administrator keep it from being deleted.
+pub fn prepare_deletion(item: &Item) -> Outcome {
+    for path in [item.path(), &item.data()] {
+        for name in snapshots(path)? {
+            if !name.starts_with(TEMPORARY) {
+                let path = path.display();
+                return Err(Status::failed_precondition(format!(
+                    "{path} has the snapshot {name}: delete it with 'pstorage snapshot delete'"
+                )));
+            }
+            delete_snapshot(path, &name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns when no host can write to the volume through a descriptor that is open now.
+pub fn revoke(volume: &Item) -> Outcome {
+    tool::run(&mut pstorage(&["revoke", "-R", "--force"], volume.path())).map(drop)
+}

@@ -1,0 +1,336 @@
+//! A cluster with a controller and nodes, and the requests that an orchestrator sends them.
+
+use prost::Message;
+use pstorage_csi::Outcome;
+use pstorage_csi::grpc::RawCodec;
+use pstorage_csi::messages::*;
+use rustix::process::{Pid, Signal, kill_process_group};
+use std::fs;
+use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+use tonic::transport::Endpoint;
+use tonic::{Code, Status};
+
+pub const MIB: i64 = 1 << 20;
+
+pub fn run(command: &mut Command) -> String {
+    let ended = command.output().unwrap_or_else(|why| panic!("{command:?}: {why}"));
+    assert!(ended.status.success(), "{command:?}: {}", String::from_utf8_lossy(&ended.stderr));
+    String::from_utf8(ended.stdout).unwrap()
+}
+
+pub fn wait_until(what: &str, mut is_ready: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !is_ready() {
+        assert!(began.elapsed() < Duration::from_secs(240), "waited in vain for {what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+pub fn write_synced(path: &Path, text: &str) -> std::io::Result<()> {
+    let mut file = fs::File::options().write(true).create(true).truncate(false).open(path)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()
+}
+
+#[track_caller]
+pub fn refused<T: std::fmt::Debug>(outcome: Outcome<T>, code: Code) -> String {
+    let status = outcome.expect_err("the call must fail");
+    assert_eq!(status.code(), code, "{}", status.message());
+    status.message().into()
+}
+
+/// Tests are in `deps/`, beside the program.
+pub fn driver_program() -> String {
+    let test = std::env::current_exe().unwrap();
+    format!("{}/pstorage-csi", test.ancestors().nth(2).unwrap().display())
+}
+
+/// A command that finds our programs and the cluster's configuration.
+fn command(program: &str, dir: &Path) -> Command {
+    let programs = std::env::var("PSTORAGE_PROGRAMS").expect("run this by 'cargo xtask csi-test'");
+    let mut command = Command::new(program);
+    command
+        .env("PATH", format!("{programs}:/usr/sbin:/usr/bin:/sbin:/bin"))
+        .env("PSTORAGE_ETC", dir.join("etc"));
+    command
+}
+
+/// A process of the driver.
+pub struct Plugin {
+    pub name: String,
+    dir: PathBuf,
+    arguments: Vec<String>,
+    process: Mutex<Option<Child>>,
+}
+
+impl Plugin {
+    pub fn new(dir: &Path, name: &str, arguments: &[&str]) -> Plugin {
+        let arguments = arguments.iter().map(|word| word.to_string()).collect();
+        let plugin = Plugin { name: name.into(), dir: dir.into(), arguments, process: Mutex::new(None) };
+        plugin.restart();
+        plugin
+    }
+
+    fn socket(&self) -> String {
+        format!("{}/{}.sock", self.dir.display(), self.name)
+    }
+
+    /// With the programs that it has started, as when its container ends.
+    fn kill(&self) {
+        if let Some(mut process) = self.process.lock().unwrap().take() {
+            kill_process_group(Pid::from_child(&process), Signal::KILL).unwrap();
+            process.wait().unwrap();
+        }
+    }
+
+    pub fn restart(&self) {
+        self.kill();
+        let mut driver = command(&driver_program(), &self.dir);
+        driver.arg(format!("--endpoint=unix://{}", self.socket())).args(&self.arguments).process_group(0);
+        *self.process.lock().unwrap() = Some(driver.spawn().unwrap());
+        wait_until("the driver", || std::os::unix::net::UnixStream::connect(self.socket()).is_ok());
+    }
+
+    pub fn call<A: Message + Default>(&self, method: &str, request: &impl Message) -> Outcome<A> {
+        let service = match method {
+            "Probe" | "GetPluginInfo" | "GetPluginCapabilities" => "Identity",
+            _ if method.starts_with("Node") => "Node",
+            _ => "Controller",
+        };
+        let bytes = self.call_raw(&format!("/csi.v1.{service}/{method}"), request.encode_to_vec())?;
+        Ok(A::decode(&bytes[..]).unwrap())
+    }
+
+    pub fn call_raw(&self, path: &str, request: Vec<u8>) -> Outcome<Vec<u8>> {
+        let lost = |why: tonic::transport::Error| Status::unavailable(why.to_string());
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+            let endpoint = Endpoint::from_shared(format!("unix://{}", self.socket())).unwrap();
+            let mut client = tonic::client::Grpc::new(endpoint.connect().await.map_err(lost)?);
+            client.ready().await.map_err(lost)?;
+            Ok(client
+                .unary(tonic::Request::new(request), path.parse().unwrap(), RawCodec)
+                .await?
+                .into_inner())
+        })
+    }
+
+    /// A call whose answer has no fields.
+    pub fn act(&self, method: &str, request: &impl Message) -> Outcome {
+        self.call::<Empty>(method, request).map(drop)
+    }
+
+    /// A call that must succeed, and give the same answer again.
+    #[track_caller]
+    pub fn twice<A: Message + Default + PartialEq + std::fmt::Debug>(
+        &self,
+        method: &str,
+        request: &impl Message,
+    ) -> A {
+        let first = self.call(method, request).expect(method);
+        assert_eq!(self.call::<A>(method, request).expect(method), first);
+        first
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.join(&self.name).join(name)
+    }
+
+    fn text(&self, name: &str) -> String {
+        self.path(name).to_str().unwrap().into()
+    }
+
+    pub fn attaching(&self, id: &str, capability: &VolumeCapability) -> ControllerPublishRequest {
+        let (node_id, volume_capability) = (self.name.clone(), Some(capability.clone()));
+        ControllerPublishRequest { volume_id: id.into(), node_id, volume_capability, readonly: false }
+    }
+
+    pub fn detaching(&self, id: &str) -> ControllerUnpublishRequest {
+        ControllerUnpublishRequest { volume_id: id.into(), node_id: self.name.clone() }
+    }
+
+    /// At `staging ID`: the blank is escaped in the table of mounts.
+    pub fn staging(&self, id: &str, capability: &VolumeCapability) -> StageRequest {
+        let (staging_target_path, volume_capability) =
+            (self.text(&format!("staging {id}")), Some(capability.clone()));
+        StageRequest { volume_id: id.into(), staging_target_path, volume_capability }
+    }
+
+    pub fn unstaging(&self, id: &str) -> VolumeAtPath {
+        self.at(id, &format!("staging {id}"))
+    }
+
+    pub fn publishing(&self, id: &str, capability: &VolumeCapability, target: &str) -> NodePublishRequest {
+        let StageRequest { volume_id, staging_target_path, volume_capability } = self.staging(id, capability);
+        let target_path = self.text(target);
+        NodePublishRequest { volume_id, staging_target_path, target_path, volume_capability, readonly: false }
+    }
+
+    pub fn at(&self, id: &str, target: &str) -> VolumeAtPath {
+        VolumeAtPath { volume_id: id.into(), path: self.text(target) }
+    }
+
+    pub fn stats(&self, id: &str) -> VolumeStats {
+        self.call("NodeGetVolumeStats", &self.at(id, id)).unwrap()
+    }
+}
+
+impl Drop for Plugin {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// Removes the cluster, its mounts and its loop devices, also after a failure.
+pub struct Cluster(tempfile::TempDir);
+
+impl Cluster {
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    pub fn pstorage(&self, words: &[&str]) -> String {
+        run(command("pstorage", self.0.path()).args(["-c", "local"]).args(words))
+    }
+
+    /// Mounts below the nodes' directories, and loop devices over the nodes' mounts.
+    pub fn in_use(&self) -> Vec<String> {
+        let top = self.0.path().to_str().unwrap();
+        let table = fs::read_to_string("/proc/self/mounts").unwrap();
+        let points = table.lines().rev().map(|line| line.split(' ').nth(1).unwrap().replace("\\040", " "));
+        let devices =
+            run(command("losetup", self.0.path()).args(["--noheadings", "--raw", "--output=NAME,BACK-FILE"]));
+        let devices =
+            devices.lines().filter(|line| line.contains(top)).map(|line| line.split(' ').next().unwrap());
+        points
+            .filter(|point| point.starts_with(&format!("{top}/node")))
+            .chain(devices.map(String::from))
+            .collect()
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        let attempt = |program, words: &[&str], path: &Path| {
+            drop(command(program, self.0.path()).args(words).arg(path).output());
+        };
+        for used in self.in_use() {
+            match used.starts_with("/dev/loop") {
+                true => attempt("losetup", &["--detach"], used.as_ref()),
+                false => attempt("umount", &["--lazy"], used.as_ref()),
+            }
+        }
+        for node in NODES {
+            attempt("umount", &["--lazy"], &self.path(&format!("mount-{node}")));
+        }
+        attempt("pstorage", &["local", "down"], self.0.path());
+    }
+}
+
+const NODES: [&str; 2] = ["node1", "node2"];
+
+pub struct Site {
+    pub controller: Plugin,
+    pub nodes: [Plugin; 2],
+    pub cluster: Cluster,
+}
+
+impl Site {
+    pub fn new() -> Site {
+        let cluster = Cluster(tempfile::Builder::new().prefix("csi").tempdir_in("/var/tmp").unwrap());
+        let dir = cluster.0.path();
+        run(command("pstorage", dir)
+            .args(["local", "up", "--mds", "1", "--cs", "2", "--capacity", "2G"])
+            .arg(dir));
+        fs::create_dir(dir.join("mnt/kubernetes")).unwrap();
+        let nodes = NODES.map(|node| {
+            let mount = format!("{}/mount-{node}", dir.display());
+            fs::create_dir(&mount).unwrap();
+            fs::create_dir(dir.join(node)).unwrap();
+            let options = ["-c", "local", "--subdir", "/kubernetes", "-l", &format!("{mount}.log"), &mount];
+            run(command("pstorage-mount", dir).args(options));
+            let state = format!("{}/{node}/state", dir.display());
+            let plugin = Plugin::new(dir, node, &["--root", &mount, "--node-id", node, "--state", &state]);
+            assert_eq!(plugin.twice::<NodeInfo>("NodeGetInfo", &Empty {}).node_id, node);
+            plugin
+        });
+        let controller =
+            Plugin::new(dir, "controller", &["--root", &format!("{}/mnt/kubernetes", dir.display())]);
+        Site { controller, nodes, cluster }
+    }
+
+    #[track_caller]
+    pub fn create(&self, request: &CreateVolumeRequest) -> Volume {
+        self.controller.twice::<VolumeEntry>("CreateVolume", request).volume.unwrap()
+    }
+
+    /// Attaches, stages and publishes a volume. Returns its path for a pod, which ends with its id.
+    #[track_caller]
+    pub fn start_pod(&self, node: &Plugin, id: &str, capability: &VolumeCapability) -> PathBuf {
+        self.controller.twice::<Empty>("ControllerPublishVolume", &node.attaching(id, capability));
+        node.twice::<Empty>("NodeStageVolume", &node.staging(id, capability));
+        node.twice::<Empty>("NodePublishVolume", &node.publishing(id, capability, id));
+        node.path(id)
+    }
+
+    #[track_caller]
+    pub fn stop_pod(&self, node: &Plugin, id: &str) {
+        node.twice::<Empty>("NodeUnpublishVolume", &node.at(id, id));
+        assert!(!node.path(id).exists());
+        node.twice::<Empty>("NodeUnstageVolume", &node.unstaging(id));
+        self.controller.twice::<Empty>("ControllerUnpublishVolume", &node.detaching(id));
+    }
+}
+
+pub fn block(mode: i32) -> VolumeCapability {
+    VolumeCapability { block: Some(Empty {}), mount: None, access_mode: Some(AccessMode { mode }) }
+}
+
+pub fn mounted(fs_type: &str, mode: i32) -> VolumeCapability {
+    let mount = Some(MountVolume { fs_type: fs_type.into(), mount_flags: vec!["noexec".into()] });
+    VolumeCapability { block: None, mount, access_mode: Some(AccessMode { mode }) }
+}
+
+pub fn at_least(mib: i64) -> Option<CapacityRange> {
+    Some(CapacityRange { required_bytes: mib * MIB, limit_bytes: 0 })
+}
+
+pub fn creating(name: &str, mib: i64, capability: &VolumeCapability) -> CreateVolumeRequest {
+    let volume_capabilities = vec![capability.clone()];
+    CreateVolumeRequest {
+        name: name.into(),
+        capacity_range: at_least(mib),
+        volume_capabilities,
+        ..Default::default()
+    }
+}
+
+pub fn by_id(id: &str) -> ById {
+    ById { id: id.into() }
+}
+
+pub fn from_snapshot(id: &str, request: CreateVolumeRequest) -> CreateVolumeRequest {
+    let source = ContentSource { snapshot: Some(by_id(id)), volume: None };
+    CreateVolumeRequest { volume_content_source: Some(source), ..request }
+}
+
+pub fn from_volume(id: &str, request: CreateVolumeRequest) -> CreateVolumeRequest {
+    let source = ContentSource { snapshot: None, volume: Some(by_id(id)) };
+    CreateVolumeRequest { volume_content_source: Some(source), ..request }
+}
+
+pub fn snapshotting(volume: &str, name: &str) -> CreateSnapshotRequest {
+    CreateSnapshotRequest { source_volume_id: volume.into(), name: name.into(), ..Default::default() }
+}
+
+pub fn expanding(id: &str, mib: i64) -> ControllerExpandRequest {
+    ControllerExpandRequest { volume_id: id.into(), capacity_range: at_least(mib), volume_capability: None }
+}
+
+pub fn parameters(pairs: &[(&str, &str)]) -> Parameters {
+    pairs.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect()
+}

@@ -1,0 +1,317 @@
+# The storage type 'pstorage' of Proxmox VE: raw images on a mount of the cluster, with the cluster's snapshots and clones.
+# The base class allocates, lists, resizes and renames the files. Proxmox runs this in taint mode, so each value that
+# reaches a command or a path passes through checked().
+package PVE::Storage::Custom::PStoragePlugin;
+
+use strict;
+use warnings;
+
+use Cwd            qw(abs_path);
+use Fcntl          qw(:flock);
+use File::Basename qw(dirname);
+use File::Path     qw(make_path);
+use IPC::Open3     qw(open3);
+use JSON::PP       qw(decode_json);
+use List::Util     qw(min);
+
+use base qw(PVE::Storage::Plugin);
+
+our $SEARCH_PATH = '/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin';
+
+my $NEWEST_API = 15;
+
+# Requests wait through an outage for a day: an I/O error would turn the guests' file systems read-only.
+my $DEFAULT_OPTIONS = 'timeout=86400';
+
+# pvestatd activates all storages in turn, so none may hang.
+my $ANSWER_SECONDS = 5;
+
+my %PATTERNS = (
+    'cluster name'  => qr/[A-Za-z0-9_][A-Za-z0-9_.-]*/x,
+    'guest ID'      => qr/[0-9]+/x,
+    'mount options' => qr/[[:print:]]+/x,
+    'path'          => qr{/[^\0\n]*}x,
+    'snapshot name' => qr/[A-Za-z0-9._:+-]+/x,
+);
+
+# The states of a raw image that have each feature.
+my %FEATURES = (
+    snapshot   => [qw(current snapshot)],
+    clone      => [qw(base snapshot)],
+    copy       => [qw(current base snapshot)],
+    template   => [qw(current)],
+    sparseinit => [qw(current base)],
+    rename     => [qw(current)],
+);
+
+# Returns the value untainted, or dies.
+sub checked {
+    my ($kind, $value) = @_;
+    my ($clean) = ($value // '') =~ /\A($PATTERNS{$kind})\z/x or die "invalid $kind '" . ($value // '') . "'\n";
+    return $clean;
+}
+
+# Runs a program without a shell. Returns whether it succeeded, its output and its errors.
+sub try_run {
+    my @words = @_;
+    local @ENV{qw(PATH LC_ALL)} = ($SEARCH_PATH, 'C');
+    delete local @ENV{qw(IFS CDPATH ENV BASH_ENV)};
+
+    # Files, not pipes: a daemon that the program starts could keep a pipe open.
+    open(my $input,  '<',  '/dev/null') or die "/dev/null: $!\n";
+    open(my $output, '+>', undef)       or die "a temporary file: $!\n";
+    open(my $errors, '+>', undef)       or die "a temporary file: $!\n";
+    my $pid = eval { open3('<&' . fileno($input), '>&' . fileno($output), '>&' . fileno($errors), @words) }
+        or die "can't run $words[0]: $!\n";
+    my $succeeded = waitpid($pid, 0) == $pid && $? == 0;
+    local $/ = undef;
+    return ($succeeded, map { seek($_, 0, 0); readline($_) // '' } $output, $errors);
+}
+
+sub run {
+    my @words = @_;
+    my ($succeeded, $output, $errors) = try_run(@words);
+    die(($errors =~ s/\s+\z//xr || "$words[0] failed") . "\n") if !$succeeded;
+    return $output;
+}
+
+# Runs the pstorage command. It takes paths on the mount.
+sub pstorage {
+    my ($scfg, @words) = @_;
+    my $cluster = checked('cluster name', $scfg->{'pstorage-cluster'});
+    die "cluster '$cluster' is not mounted at $scfg->{path}\n" if !is_mounted($scfg);
+    return decode_json(run('pstorage', '-c', $cluster, '--json', @words));
+}
+
+# The mount point as the kernel names it. Its last part is not touched: the mount there may hang.
+sub mount_point {
+    my ($scfg) = @_;
+    my ($parent, $name) = checked('path', $scfg->{path}) =~ m{\A(.*/)([^/]+)/*\z}x or die "invalid path '$scfg->{path}'\n";
+    return checked('path', (abs_path($parent) // $parent) =~ s{/*\z}{/$name}xr);
+}
+
+# Dies if something else is mounted there: images would seem lost, and new ones would land in the wrong place.
+sub is_mounted {
+    my ($scfg) = @_;
+    my $point = mount_point($scfg);
+    open(my $table, '<', '/proc/self/mounts') or die "/proc/self/mounts: $!\n";
+    my @mounts = map { [map { s/\\([0-7]{3})/chr(oct($1))/gexr } split(/[ ]/x)] } readline($table);
+    close($table);
+    my ($found) = grep { $_->[1] eq $point } reverse(@mounts) or return 0;
+    my @below  = grep { length && $_ ne '.' } split(m{/}x, $scfg->{subdir} // '');
+    my $source = join('/', "pstorage://$scfg->{'pstorage-cluster'}", @below);
+    die "$found->[0] is mounted at $point, not $source\n" if $found->[0] ne $source;
+    return 1;
+}
+
+sub mount_command {
+    my ($scfg) = @_;
+    my @words = ('pstorage-mount', '-c', checked('cluster name', $scfg->{'pstorage-cluster'}), '-o', $DEFAULT_OPTIONS);
+    push(@words, '-o',       checked('mount options', $scfg->{options})) if $scfg->{options};
+    push(@words, '--subdir', checked('path',          $scfg->{subdir}))  if $scfg->{subdir};
+    push(@words, mount_point($scfg));
+    return @words if !-d '/run/systemd/system';
+
+    # In the caller's unit, a restart of pvestatd would end the mount. At a shutdown, this scope stops after the guests,
+    # and before the network and this host's servers.
+    my @order = ('Before=pve-guests.service pve-ha-lrm.service', 'After=network-online.target remote-fs-pre.target');
+    return ('systemd-run', '--scope', '--quiet', '--collect', (map { "--property=$_" } @order), '--', @words);
+}
+
+# Whether the mount's process has exited. Dies if the cluster does not answer.
+sub is_dead {
+    my ($point) = @_;
+    my ($answered, undef, $errors) = try_run('timeout', '--signal=KILL', $ANSWER_SECONDS, 'stat', '--file-system', $point);
+    return 0 if $answered;
+    return 1 if $errors =~ /not[ ]connected/x;
+    die "the cluster at $point does not answer: see 'pstorage health'\n";
+}
+
+# Claiming more than the host has would keep the plugin from loading.
+sub api {
+    my $host = PVE::Storage->can('APIVER');
+    return $host ? min($host->(), $NEWEST_API) : $NEWEST_API;
+}
+
+sub type {
+    return 'pstorage';
+}
+
+sub plugindata {
+    my %content = map { $_ => 1 } qw(images rootdir vztmpl iso backup snippets);
+    return {
+        content                => [\%content,    { images => 1, rootdir => 1 }],
+        format                 => [{ raw => 1 }, 'raw'],
+        'sensitive-properties' => {},
+    };
+}
+
+# All plugins share one namespace of properties, hence the prefix.
+sub properties {
+    return { 'pstorage-cluster' => { description => 'Name of the pstorage cluster.', type => 'string' } };
+}
+
+sub options {
+    my @optional = qw(nodes disable shared content content-dirs create-subdirs format options bwlimit prune-backups
+        max-protected-backups);
+    return {
+        'pstorage-cluster' => { fixed => 1 },
+        path               => { fixed => 1 },
+        subdir             => { fixed => 1, optional => 1 },
+        map { $_ => { optional => 1 } } @optional,
+    };
+}
+
+sub check_config {
+    my ($class, $storeid, $config, $create, @rest) = @_;
+    if ($create) {
+        $config->{path}   //= "/mnt/pve/$storeid";
+        $config->{shared} //= 1;
+    }
+    return $class->SUPER::check_config($storeid, $config, $create, @rest);
+}
+
+sub activate_storage {
+    my ($class, $storeid, $scfg, $cache) = @_;
+    if (!is_mounted($scfg) || is_dead(mount_point($scfg))) {
+        my $parent = dirname(mount_point($scfg));
+        make_path($parent);
+
+        # Several daemons activate storages at once.
+        open(my $lock, '<', $parent) or die "$parent: $!\n";
+        flock($lock, LOCK_EX)        or die "$parent: $!\n";
+        my $point = mount_point($scfg);
+        run('umount', '--lazy', '--no-canonicalize', $point) if is_mounted($scfg) && is_dead($point);
+        if (!is_mounted($scfg)) {
+            make_path($point);
+            run(mount_command($scfg));
+        }
+        close($lock);
+    }
+    return $class->SUPER::activate_storage($storeid, $scfg, $cache);
+}
+
+sub deactivate_storage {
+    my ($class, $storeid, $scfg) = @_;
+    run('umount', '--no-canonicalize', mount_point($scfg)) if is_mounted($scfg);
+    return;
+}
+
+sub status {
+    my ($class, $storeid, $scfg, $cache) = @_;
+    return if !is_mounted($scfg);
+    return $class->SUPER::status($storeid, $scfg, $cache);
+}
+
+# The mount shows the snapshots of DIR/FILE as DIR/.snapshots/FILE@NAME.
+sub filesystem_path {
+    my ($class, $scfg, $volname, $snapshot) = @_;
+    my ($path, @rest) = $class->SUPER::filesystem_path($scfg, $volname);
+    $path = checked('path', $path);
+    if (length($snapshot)) {
+        my $name = checked('snapshot name', $snapshot);
+        $path =~ s{([^/]+)\z}{.snapshots/$1\@$name}x;
+    }
+    return wantarray ? ($path, @rest) : $path;
+}
+
+# A clone does not depend on its origin, so its name has no base, and the template can be removed before it.
+sub clone_image {
+    my ($class, $scfg, $storeid, $volname, $vmid, $snapshot) = @_;
+    my ($vtype, $is_base, $format) = ($class->parse_volname($volname))[0, 5, 6];
+    die "'$volname' is not a raw image\n"                  if $vtype ne 'images' || $format ne 'raw';
+    die "only a template or a snapshot can be cloned\n" if !$is_base && !length($snapshot);
+    my $from = $class->filesystem_path($scfg, $volname);
+    $from .= '@' . checked('snapshot name', $snapshot) if length($snapshot);
+
+    $vmid = checked('guest ID', $vmid);
+    my $clone = "$vmid/" . $class->find_free_diskname($storeid, $scfg, $vmid, 'raw', 1);
+    my $to    = $class->filesystem_path($scfg, $clone);
+    make_path(dirname($to));
+    pstorage($scfg, 'clone', $from, $to);
+
+    # A template is read-only, and a clone has its mode.
+    chmod(oct(640), $to) or die "$to: $!\n";
+    return $clone;
+}
+
+# The cluster refuses to remove a file that has snapshots.
+sub free_image {
+    my ($class, $storeid, $scfg, $volname, @rest) = @_;
+    if (($class->parse_volname($volname))[0] eq 'images') {
+        my $snapshots = $class->volume_snapshot_info($scfg, $storeid, $volname);
+        $class->volume_snapshot_delete($scfg, $storeid, $volname, $_) for sort keys %$snapshots;
+    }
+    return $class->SUPER::free_image($storeid, $scfg, $volname, @rest);
+}
+
+sub change_snapshot {
+    my ($class, $scfg, $volname, $snapshot, @command) = @_;
+    my $path = $class->filesystem_path($scfg, $volname);
+    pstorage($scfg, 'snapshot', @command, '--', $path, checked('snapshot name', $snapshot));
+    return;
+}
+
+sub volume_snapshot {
+    my ($class, $scfg, $storeid, $volname, $snapshot) = @_;
+    return $class->change_snapshot($scfg, $volname, $snapshot, 'create');
+}
+
+sub volume_snapshot_rollback {
+    my ($class, $scfg, $storeid, $volname, $snapshot) = @_;
+    return $class->change_snapshot($scfg, $volname, $snapshot, 'rollback', '-y');
+}
+
+sub volume_snapshot_delete {
+    my ($class, $scfg, $storeid, $volname, $snapshot) = @_;
+    return $class->change_snapshot($scfg, $volname, $snapshot, 'delete', '-y');
+}
+
+# Proxmox asks this of all disks of a guest before it rolls back the first.
+sub volume_rollback_is_possible {
+    my ($class, $scfg, $storeid, $volname, $snapshot) = @_;
+    my $snapshots = $class->volume_snapshot_info($scfg, $storeid, $volname);
+    die "can't roll back: '$volname' has no snapshot '$snapshot'\n" if !$snapshots->{$snapshot};
+    return 1;
+}
+
+sub volume_snapshot_info {
+    my ($class, $scfg, $storeid, $volname) = @_;
+    my $path = $class->filesystem_path($scfg, $volname);
+    return {} if !-e $path;
+    my %info = map { $_->{name} => { id => $_->{id}, timestamp => $_->{created}, 'virtual-size' => $_->{size} } }
+        @{ pstorage($scfg, 'snapshot', 'list', '--no-space', $path)->{snapshots} };
+    return \%info;
+}
+
+sub rename_snapshot {
+    die "snapshots of pstorage can't be renamed\n";
+}
+
+# A container's file system is mounted by the host, whose cache a snapshot does not hold.
+sub volume_snapshot_needs_fsfreeze {
+    return 1;
+}
+
+sub volume_has_feature {
+    my ($class, $scfg, $feature, $storeid, $volname, $snapshot, $running, $options) = @_;
+    my ($vtype, $is_base, $format) = ($class->parse_volname($volname))[0, 5, 6];
+    return 0 if $vtype ne 'images' || $format ne 'raw';
+    my $formats = $options && $options->{valid_target_formats};
+    return 0 if $feature eq 'clone' && $formats && !grep { $_ eq 'raw' } @$formats;
+    my $state = length($snapshot) ? 'snapshot' : $is_base ? 'base' : 'current';
+    return scalar grep { $_ eq $state } @{ $FEATURES{$feature} // [] };
+}
+
+# Notes and protection of backups are files beside them, as on a storage of type 'dir'.
+sub get_volume_attribute {
+    my @arguments = @_;
+    return PVE::Storage::DirPlugin::get_volume_attribute(@arguments);
+}
+
+sub update_volume_attribute {
+    my @arguments = @_;
+    return PVE::Storage::DirPlugin::update_volume_attribute(@arguments);
+}
+
+1;
