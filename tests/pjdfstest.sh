@@ -3,7 +3,7 @@
 #
 #   tests/pjdfstest.sh DIR SUITE           DIR for all that is made; SUITE: the directory of a pjdfstest that is built already
 #
-# As root. Prints the tests that fail, and ends with 1 if one of them is not known to fail. Installs missing packages with
+# As root. Prints the tests that fail, and ends with 1 if there is one. Installs missing packages with
 # apt-get. BIN is where the programs of pstorage are (target/release, built first unless NO_BUILD is set).
 set -euo pipefail
 
@@ -12,8 +12,6 @@ dir=${1:?the first argument is a directory for all that is made}
 . "$here/tests/common.sh"
 suite=$(cd "${2:?the second argument is the directory of a built pjdfstest}" && pwd)
 bin=${BIN:-$here/target/release}
-# These tests make hard links, which are not supported (docs/testing.md).
-known="link/00 link/02 link/03 link/06 link/07 link/09 rename/00 rename/23 unlink/00"
 
 finish() {
     status=$?
@@ -35,5 +33,4 @@ grep -q '^Files=[1-9]' "$dir/prove" || fail "prove: $(tail -n 5 "$dir/prove")"
 # The summary also names files in which tests passed that were expected to fail.
 failed=$(awk '/\(Wstat:/ { file = $1 } /^  (Failed|Parse|Non-zero)/ { print file }' "$dir/prove" | sed 's|.*/tests/||; s|\.t$||' | sort -u)
 say "$(sed -n 's/^Files=\([0-9]*\), Tests=\([0-9]*\),.*/\1 files with \2 tests/p' "$dir/prove"), $(wc -w <<< "$failed") failed: ${failed//$'\n'/ }"
-new=$(comm -23 <(echo "$failed") <(tr ' ' '\n' <<< "$known") | grep . || true)
-[ -z "$new" ] || fail "not known to fail: ${new//$'\n'/ }"
+[ -z "$failed" ] || fail "see $dir/prove"

@@ -428,6 +428,7 @@ pub enum Call {
         relative: Option<wire::ChunkId>,
         done: Done<wire::extents::Listing>,
     },
+    Posix(crate::posix::PosixCall),
 }
 
 /// By default a write is answered when its data is durable, and so are the file's name and a size that includes it.
@@ -479,6 +480,7 @@ impl std::fmt::Debug for Call {
             Call::Locks(_) => "Locks",
             Call::OpenInTurn { .. } => "OpenInTurn",
             Call::Extents { .. } => "Extents",
+            Call::Posix(_) => "Posix",
         };
         f.write_str(name)
     }

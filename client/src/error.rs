@@ -68,6 +68,8 @@ fn status_errno(status: Status) -> i32 {
         Status::NotSupported => libc::EOPNOTSUPP,
         Status::NameTooLong => libc::ENAMETOOLONG,
         Status::StaleHandle => libc::ESTALE,
+        Status::NotPermitted => libc::EPERM,
+        Status::TooManyLinks => libc::EMLINK,
         Status::ReadOnly => libc::EROFS,
         Status::WrongPassword | Status::TakenOut | Status::Denied => libc::EACCES,
         _ => libc::EIO,

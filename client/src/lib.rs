@@ -46,6 +46,7 @@ mod metrics;
 pub mod mount_helper;
 pub mod mount_program;
 pub mod nbd;
+pub mod posix;
 pub mod setup;
 mod snapshots;
 pub mod volume;

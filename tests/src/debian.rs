@@ -93,12 +93,18 @@ fn fetch(packages: &[&str], archives: &Path) -> Result<(), String> {
 
 /// A test may run in a network namespace of its own, from which the mirror can't be reached.
 fn apt_get() -> Command {
+    let mut command = with_mirror(120);
+    command.args(["apt-get", "-qq"]);
+    command
+}
+
+/// The start of a command that reaches the mirror, and is ended after this time.
+pub fn with_mirror(timeout_s: u32) -> Command {
     let mut command = Command::new("timeout");
-    command.arg("120");
+    command.arg(timeout_s.to_string());
     if let Ok(namespace) = std::env::var(OUTER_NETWORK) {
         command.args(["nsenter", &format!("--net={namespace}")]);
     }
-    command.args(["apt-get", "-qq"]);
     command
 }
 

@@ -26,6 +26,7 @@ pub mod join;
 pub mod level;
 pub mod license;
 pub mod mds_api;
+pub mod name;
 pub mod property;
 pub mod recovery;
 pub mod relay;

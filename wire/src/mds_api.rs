@@ -9,6 +9,7 @@ mod file;
 mod health;
 mod locks;
 mod maintenance;
+mod posix;
 mod rights;
 mod snapshots;
 mod stat;
@@ -20,6 +21,7 @@ pub use file::*;
 pub use health::*;
 pub use locks::*;
 pub use maintenance::*;
+pub use posix::*;
 pub use rights::*;
 pub use snapshots::*;
 pub use stat::*;
@@ -387,6 +389,7 @@ pub enum MdsRequest {
     Trash(Box<TrashRequest>),
     /// Limits, quotas, and the load of files.
     Usage(Box<crate::usage::UsageRequest>),
+    Posix(Box<PosixRequest>),
 }
 
 /// A lease that its holder gives back, for good or temporarily, with its size and mtime unless the MDS knows them.

@@ -55,6 +55,9 @@ statuses! {
     ReadOnly = 45, "read-only";
     /// Another client holds a conflicting lease but has no connection. Repeat until it returns or its session ends.
     HolderAway = 46, "the file is in use by a client that does not answer";
+    /// The file is immutable, or a directory was to get a second name.
+    NotPermitted = 50, "operation not permitted";
+    TooManyLinks = 51, "too many links";
     // Handshake.
     WrongPassword = 64, "wrong password or key";
     WrongCluster = 65, "the server belongs to another cluster";

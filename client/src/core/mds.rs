@@ -859,6 +859,7 @@ fn must_arrive(request: &MdsRequest) -> Option<Vec<FileId>> {
 /// Whether its answer may bring leases of files that the client knows nothing of before.
 fn grants_leases(request: &MdsRequest) -> bool {
     matches!(request, MdsRequest::Create { open: true, .. } | MdsRequest::Delegate { .. })
+        || matches!(request, MdsRequest::Posix(posix) if matches!(posix.change, wire::mds_api::PosixChange::CreateUnnamed { .. }))
 }
 
 /// Whether the request, done late or again, could undo what others have done since.
@@ -867,6 +868,7 @@ fn may_undo(request: &MdsRequest) -> bool {
     match request {
         R::Unlink { .. } | R::Rename { .. } | R::SetXattr { .. } | R::RemoveXattr { .. } => true,
         R::Snapshot(request) => matches!(**request, wire::mds_api::SnapshotRequest::Rollback { .. }),
+        R::Posix(posix) => posix.change.is_about_names(),
         R::SetAttr { change, .. } => change.mode.is_some() || change.uid.is_some() || change.gid.is_some(),
         _ => false,
     }
@@ -892,6 +894,7 @@ fn names_client(request: &MdsRequest) -> bool {
 fn client_field(request: &mut MdsRequest) -> Option<&mut ClientId> {
     use MdsRequest as R;
     match request {
+        R::Posix(posix) => Some(&mut posix.client),
         R::KeepAlive { client, .. }
         | R::CloseSession { client }
         | R::SetAttr { client, .. }

@@ -51,6 +51,7 @@ use mds::Mds;
 use namespace::Unlisted;
 use namespace::ahead::Ahead;
 use namespace::delegations::Delegations;
+pub(crate) use namespace::is_linked;
 pub use namespace::recent::LIFE as ATTRIBUTES_KEPT;
 use namespace::recent::Recent;
 pub(crate) use namespace::revalidate::MAX_OPEN_RACES;
@@ -221,6 +222,7 @@ impl ClientCore {
         self.leases_tick(io);
         self.locks_tick(io);
         self.delegations_tick(io);
+        self.usage_tick(io);
         self.traces_tick(now);
         self.stop_if_done(io);
     }
@@ -280,6 +282,11 @@ impl ClientCore {
                 }),
             ),
             Call::Stats { done } => self.stats(io, done),
+            Call::Mds { request: MdsRequest::SetXattr { ref name, .. }, .. }
+                if self.level < wire::FeatureLevel::L4 && wire::mds_api::is_acl(name) =>
+            {
+                refuse(call, self.lacks_level("an ACL"));
+            }
             // The MDS must hear of earlier writes first: they take capabilities away.
             Call::Mds { request: request @ MdsRequest::SetXattr { file, .. }, done } => {
                 let set: Then<()> = Box::new(move |core, io, _| core.mds_call(io, request, pass(done)));
@@ -300,6 +307,7 @@ impl ClientCore {
                 self.mds_call(io, MdsRequest::StatFs, pass(done))
             }
             Call::Mds { request, done } => self.mds_call(io, request, pass(done)),
+            Call::Posix(call) => self.on_posix(io, call),
             Call::Lookup { parent, name, done } => self.lookup(io, parent, name, pass(done)),
             Call::GetAttr { file, done } => self.get_attr(io, file, pass(done)),
             Call::SetAttr { file, change, done } => self.set_attr(io, file, change, pass(done)),
@@ -315,6 +323,12 @@ impl ClientCore {
             Call::Make { parent, name, kind, mode, uid, gid, target, done } => {
                 self.make(io, namespace::NewName { parent, name, kind, mode, uid, gid, target }, pass(done))
             }
+            Call::Close { file, mode: mode @ wire::mds_api::LeaseMode::Write, done }
+                if self.owes_account(file) =>
+            {
+                let close: Then<()> = Box::new(move |core, io, _| core.close(io, file, mode, pass(done)));
+                self.account_space(file, close)(self, io, Ok(()));
+            }
             Call::Close { file, mode, done } => self.close(io, file, mode, pass(done)),
             Call::Read { file, offset, len, done } => self.read_in_turn(io, file, offset, len, pass(done)),
             Call::Write { file, offset, data, how, done } => {
@@ -325,7 +339,7 @@ impl ClientCore {
                 let then = self.answer_in_turn(file, data.len(), pass(done));
                 self.append(io, file, offset, data, how, then)
             }
-            Call::Flush { file, done } => self.flush(io, file, pass(done)),
+            Call::Flush { file, done } => self.flush(io, file, self.account_space(file, pass(done))),
             Call::Sync { file, done } => self.sync(io, file, pass(done)),
             Call::SyncNames { directory, done } => self.sync_names(io, directory, pass(done)),
             Call::Zero { file, offset, len, keep_size, done } => {
@@ -385,6 +399,7 @@ impl ClientCore {
                 });
             return self.drop_privileges(io, file, write);
         }
+        self.note_holes_before(file, offset);
         if !how.may_wait {
             self.pages_passed_by(file);
         }
@@ -545,6 +560,7 @@ pub(crate) fn refuse(call: Call, why: ClientError) {
         Call::Append { done, .. } => done(Err(why)),
         Call::Seek { done, .. } => done(Err(why)),
         Call::Extents { done, .. } => done(Err(why)),
+        Call::Posix(call) => call.refuse(why),
         Call::Map { done, .. } => done(Err(why)),
         Call::Flock { done, .. } => done(Err(why)),
         Call::Locks(call) => call.refuse(why),

@@ -1,4 +1,5 @@
-//! `open` with `O_CREAT` of a name that the kernel has found absent. Another host may create it in between.
+//! `open` with `O_CREAT` of a name that the kernel has found absent: another host may create it in between. And `open`
+//! with `O_TMPFILE`.
 //!
 //! Invariant: an existing file is opened here only if its mode certainly allows that. The kernel checks no permissions
 //! for a file that it believes to be new.
@@ -10,7 +11,8 @@ use super::names::Names;
 use crate::call::{Call, Freshness, OpenFile, Walked};
 use crate::core::MAX_OPEN_RACES;
 use crate::error::{ClientError, Result};
-use wire::mds_api::{AttrChange, FileAttr, FileKind, LeaseMode};
+use crate::posix::PosixCall;
+use wire::mds_api::{AttrChange, FileAttr, FileKind, LeaseMode, mode_bits};
 use wire::{FileId, Status};
 
 pub struct Create {
@@ -84,6 +86,7 @@ impl Create {
         self.call(walk, |this, walked| match walked {
             Ok(Walked::Found(attr))
                 if attr.kind == FileKind::File
+                    && (attr.mode & mode_bits::ACCESS_ACL == 0 || [0, attr.uid].contains(&this.head.uid))
                     && may_open(&this.names.convert(&attr), this.head.uid, this.flags) =>
             {
                 this.open(attr.file);
@@ -134,6 +137,25 @@ impl Create {
     fn fail(self, error: &ClientError) {
         self.reply.error(convert::errno(error));
     }
+}
+
+/// `O_TMPFILE`, which the kernel allows only for writing.
+pub fn unnamed(names: &Names, head: Head, flags: i32, mode: u32, reply: Reply) {
+    names.end_walk(head.pid);
+    let (again, epoch) = (names.clone(), names.epoch());
+    let done = Box::new(move |opened: Result<OpenFile>| {
+        let OpenFile { attr, handle, .. } = match opened {
+            Ok(opened) => opened,
+            Err(error) => return reply.error(convert::errno(&error)),
+        };
+        let (handle, lifetime) = (new_handle(LeaseMode::Write, handle), again.lifetime(epoch, &attr));
+        match reply.created(&again.convert(&attr), lifetime, handle, open_flags(flags)) {
+            true => again.given(None, &attr, lifetime),
+            false => close(&again, attr.file, LeaseMode::Write),
+        }
+    });
+    let (parent, uid, gid) = (FileId(head.node), head.uid, head.gid);
+    names.send(Call::Posix(PosixCall::CreateUnnamed { parent, mode, uid, gid, done }));
 }
 
 fn close(names: &Names, file: FileId, mode: LeaseMode) {

@@ -39,8 +39,12 @@ pub struct Dentries {
 #[derive(Default)]
 struct Node {
     lookups: u64,
-    /// The newest last. There are several after another host has renamed the file.
+    /// The newest last. There are several for hard links, and after another host has renamed the file.
     names: SmallVec<[Name; 1]>,
+    is_linked: bool,
+    is_set_gid: bool,
+    /// Attributes that the kernel uses until this time, and in this epoch, say that it has no ACL.
+    lacks_acls: Option<(Instant, u64)>,
 }
 
 struct Name {
@@ -49,6 +53,8 @@ struct Name {
     trusted_until: Instant,
     /// Until then a request may have come by this name without a lookup.
     checked_until: Instant,
+    /// A name of a file with several: the kernel looks it up in each walk, so only the path above it is checked.
+    is_hard_link: bool,
 }
 
 /// What the kernel has to ask for again.
@@ -98,13 +104,63 @@ impl Dentries {
         let by_name = &self.by_name;
         node.names.retain(|name| now < name.checked_until || by_name.get(&name.key) == Some(&file));
         let trusted_until = now + ttl;
-        node.names.push(Name { key: key.clone(), trusted_until, checked_until: trusted_until + SLOW_WALK });
+        let checked_until = trusted_until + SLOW_WALK;
+        node.names.push(Name { key: key.clone(), trusted_until, checked_until, is_hard_link: false });
         self.by_name.insert(key, file);
         for old in moved {
             if self.by_name.get(&old) == Some(&file) {
                 self.supersede(&old, now);
             }
         }
+    }
+
+    /// The name that the node was just given with is one of several, and is not cached.
+    pub fn given_as_hard_link(&mut self, file: FileId) {
+        if let Some(name) = self.nodes.get_mut(&file).and_then(|node| node.names.last_mut()) {
+            name.is_hard_link = true;
+        }
+    }
+
+    /// What the attributes that the kernel was given say of a node. `lacks_acls_until`: `None` if it has some.
+    pub fn describe(
+        &mut self,
+        file: FileId,
+        is_linked: bool,
+        is_set_gid: bool,
+        lacks_acls_until: Option<Instant>,
+    ) {
+        // The kernel has the root without a lookup.
+        if file == wire::ROOT {
+            self.nodes.entry(file).or_default();
+        }
+        if let Some(node) = self.nodes.get_mut(&file) {
+            node.is_set_gid = is_set_gid;
+            (node.is_linked, node.lacks_acls) =
+                (is_linked, lacks_acls_until.map(|until| (until, self.epoch)));
+        }
+    }
+
+    pub fn lacks_acls(&self, file: FileId, now: Instant) -> bool {
+        let known = self.nodes.get(&file).and_then(|node| node.lacks_acls);
+        known.is_some_and(|(until, epoch)| now < until && epoch == self.epoch)
+    }
+
+    pub fn is_set_gid(&self, file: FileId) -> bool {
+        self.nodes.get(&file).is_some_and(|node| node.is_set_gid)
+    }
+
+    pub fn doubt_acls(&mut self, file: FileId) {
+        self.nodes.get_mut(&file).into_iter().for_each(|node| node.lacks_acls = None);
+    }
+
+    /// Whether the file with this name has other names.
+    pub fn is_linked(&self, key: &Key) -> bool {
+        self.by_name.get(key).is_some_and(|file| self.nodes[file].is_linked)
+    }
+
+    /// The directory in which the kernel has found a directory.
+    pub fn parent(&self, directory: FileId) -> Option<FileId> {
+        self.nodes.get(&directory)?.names.last().map(|name| name.key.0)
     }
 
     /// The kernel has forgotten so many lookups of a node.
@@ -178,9 +234,12 @@ impl Dentries {
             next += 1;
             let names = self.nodes.get(&file).map_or(&[][..], |node| &node.names);
             let is_exempt = is_exempt(file);
-            let names = names.iter().rev().take(if is_exempt { 1 } else { usize::MAX });
-            for Name { key: (parent, name), .. } in names.filter(|name| now < name.checked_until) {
-                if !is_exempt {
+            let names = names.iter().rev().take(if is_exempt { 1 } else { usize::MAX }).enumerate();
+            // Of hard links, the walk has looked up the newest.
+            let names =
+                names.filter(|(age, name)| now < name.checked_until && (*age == 0 || !name.is_hard_link));
+            for (_, Name { key: (parent, name), is_hard_link, .. }) in names {
+                if !is_exempt && !is_hard_link {
                     path.push(Dentry { parent: *parent, name: name.clone(), file });
                 }
                 if !reached.contains(parent) {

@@ -63,6 +63,9 @@ pub mod op {
     pub const READDIRPLUS: u32 = 44;
     pub const RENAME2: u32 = 45;
     pub const LSEEK: u32 = 46;
+    pub const COPY_FILE_RANGE: u32 = 47;
+    pub const TMPFILE: u32 = 51;
+    pub const COPY_FILE_RANGE_64: u32 = 53;
 }
 
 /// A notification, in the place of an answer's error, and its flag.
@@ -265,9 +268,9 @@ impl Reply {
     /// Before the answer: makes the kernel look a name up again when it is next used. Waits for the lock of the
     /// directory, so the client's thread must not call this.
     pub fn expire_entry(&self, parent: FileId, name: &str) {
-        let mut notice = Row::default();
+        let (name, mut notice) = (wire::name::to_bytes(name), Row::default());
         notice.u64s(&[parent.0]).u32s(&[name.len() as u32, EXPIRE_ONLY]);
-        notice.0.extend_from_slice(name.as_bytes());
+        notice.0.extend_from_slice(&name);
         notice.0.push(0);
         self.device.answer(0, -NOTIFY_INVAL_ENTRY, &notice); // False if the kernel does not have the name.
     }

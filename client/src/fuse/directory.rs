@@ -148,11 +148,30 @@ impl OpenDirectories {
         }
     }
 
-    pub fn read(&self, mailbox: &Mailbox<Call>, dir: FileId, handle: u64, offset: u64, mut listing: Listing) {
-        let dots = FileAttr::unknown(dir, FileKind::Directory);
+    pub fn read(&self, mailbox: &Mailbox<Call>, dir: FileId, handle: u64, offset: u64, listing: Listing) {
+        if let Some(parent) = if offset < DOTS { listing.names.parent(dir) } else { Some(dir) } {
+            return self.read_below(mailbox, (parent, dir), handle, offset, listing);
+        }
+        let (this, again) = (self.clone(), mailbox.clone());
+        let done = Box::new(move |parent: Result<FileAttr>| match parent {
+            Ok(parent) => this.read_below(&again, (parent.file, dir), handle, offset, listing),
+            Err(error) => listing.reply.error(convert::errno(&error)),
+        });
+        mailbox.send(Call::Lookup { parent: dir, name: "..".into(), done });
+    }
+
+    fn read_below(
+        &self,
+        mailbox: &Mailbox<Call>,
+        (parent, dir): (FileId, FileId),
+        handle: u64,
+        offset: u64,
+        mut listing: Listing,
+    ) {
         for at in offset..DOTS {
-            // The kernel uses only the type of these two.
-            if !listing.add(at + 1, if at == 0 { "." } else { ".." }, &dots) {
+            // The kernel uses only the type and the number of these two.
+            let (name, file) = if at == 0 { (".", dir) } else { ("..", parent) };
+            if !listing.add(at + 1, name, &FileAttr::unknown(file, FileKind::Directory)) {
                 return listing.end();
             }
         }
@@ -231,7 +250,7 @@ impl Listing {
     }
 
     pub fn add_as(&mut self, next: u64, name: &str, attr: &convert::Attr, lifetime: Lifetime) -> bool {
-        let mut numbers = Row::default();
+        let (name, mut numbers) = (wire::name::to_bytes(name), Row::default());
         if self.plus {
             numbers.entry(attr, lifetime);
         }
@@ -246,7 +265,7 @@ impl Listing {
         }
         self.entries.set_len(end);
         self.entries[before..name_at].copy_from_slice(&numbers);
-        self.entries[name_at..name_end].copy_from_slice(name.as_bytes());
+        self.entries[name_at..name_end].copy_from_slice(&name);
         self.entries[name_end..].fill(0);
         true
     }
@@ -260,13 +279,12 @@ impl Listing {
     }
 }
 
-/// Name as text: the cluster stores names in UTF-8.
+/// A name as the cluster stores it.
 pub fn text(name: &std::ffi::OsStr) -> Result<String> {
-    let name = name.to_str().ok_or(ClientError::Invalid("names must be UTF-8"))?;
-    if name.len() > 255 {
+    if name.len() > wire::name::MAX_BYTES {
         return Err(ClientError::refused(wire::Status::NameTooLong, ""));
     }
-    Ok(name.to_string())
+    Ok(wire::name::from_bytes(name.as_encoded_bytes()).into_owned())
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! reply to the kernel.
 
 use super::convert;
-use super::create::Create;
+use super::create::{self, Create};
 use super::dentries::Key;
 use super::device::{Body, Head, Lifetime, Reply, Row, op};
 use super::directory::{Listing, OpenDirectories, text};
@@ -11,18 +11,21 @@ use super::locks::{self, Locks};
 use super::names::Names;
 use super::options::MountOptions;
 use super::pages::KernelPages;
+use super::ranges::{self, Seek};
 use super::retries::Purpose;
-use super::{threads, xattr};
-use crate::call::{Call, Flocked, Handle, OpenFile, SeekFor, WriteHow};
-use crate::core::refuse;
+use super::{flags, privileges, threads, xattr};
+use crate::call::{Call, Flocked, Handle, OpenFile, WriteHow};
 use crate::error::Result;
+use crate::posix::PosixCall;
 use fuser::{FopenFlags, INodeNo, InitFlags, KernelConfig, Notifier, Version};
 use shards::Buf;
 use shards::ring::Mailbox;
 use std::ffi::OsStr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use wire::mds_api::{AttrChange, FileAttr, FileKind, FsStat, LeaseMode, MdsReply, MdsRequest, Special};
+use wire::mds_api::{
+    AttrChange, FileAttr, FileKind, FsStat, LeaseMode, MdsReply, MdsRequest, PosixChange, Special, mode_bits,
+};
 use wire::usage::{UsageReply, UsageRequest};
 use wire::{ClientId, FileId, Status};
 
@@ -34,8 +37,6 @@ const MAX_WRITE_BYTES: u32 = wire::MAX_IO_BYTES as u32;
 /// chunk without enough replicas may wait for hours, and beyond this number those of all other files wait with them. So
 /// there is room for many virtual machines, although each waiting write may take 1 MiB.
 const MAX_BACKGROUND: u16 = 1024;
-/// While a hole is searched for, the kernel blocks all writers of the file: one search goes no further than this.
-const MOST_SOUGHT_BYTES: u64 = 16 << 30;
 
 // Constants of `linux/fuse.h`.
 const SET_MODE: u32 = 1;
@@ -47,6 +48,7 @@ const SET_MTIME: u32 = 1 << 5;
 const HAS_HANDLE: u32 = 1 << 6;
 const SET_ATIME_NOW: u32 = 1 << 7;
 const SET_MTIME_NOW: u32 = 1 << 8;
+const SET_KILLS_PRIVILEGES: u32 = 1 << 11;
 const WRITE_KILLS_PRIVILEGES: u32 = 1 << 2;
 const RELEASE_UNLOCKS: u32 = 1 << 1;
 
@@ -193,6 +195,10 @@ pub fn negotiate(config: &mut KernelConfig) {
         InitFlags::FUSE_HANDLE_KILLPRIV_V2,
         // File handles (open_by_handle_at, NFS servers): the kernel looks up "." and ".." of what it has forgotten.
         InitFlags::FUSE_EXPORT_SUPPORT,
+        // The kernel enforces ACLs. A default ACL replaces the umask, and setting an ACL can clear the set-gid bit.
+        InitFlags::FUSE_POSIX_ACL,
+        InitFlags::FUSE_DONT_MASK,
+        InitFlags::FUSE_SETXATTR_EXT,
         // The target of a symbolic link never changes.
         InitFlags::FUSE_CACHE_SYMLINKS,
         // These are decided among all hosts.
@@ -254,22 +260,22 @@ impl PstorageFs {
             op::SETATTR => self.set_attr(head, body, reply)?,
             op::READLINK => self.read_link(file, reply),
             op::MKNOD => {
-                let (mode, device, _umask, _) = (body.u32()?, body.u32()?, body.u32()?, body.u32()?);
+                let (mode, device, umask, _) = (body.u32()?, body.u32()?, body.u32()?, body.u32()?);
                 match special(mode, device) {
-                    Some(kind) => self.make(head, body.text()?, kind, mode, String::new(), reply),
+                    Some(kind) => {
+                        self.make(head, body.text()?, kind, new_mode(mode, umask), String::new(), reply)
+                    }
                     None => reply.error(libc::EINVAL),
                 }
             }
             op::MKDIR => {
-                let (mode, _umask) = (body.u32()?, body.u32()?);
+                let mode = new_mode(body.u32()?, body.u32()?);
                 self.make(head, body.text()?, FileKind::Directory, mode, String::new(), reply);
             }
             op::SYMLINK => {
                 let (name, target) = (body.text()?, body.text()?);
-                match target.to_str() {
-                    Some(to) => self.make(head, name, FileKind::Symlink, 0o777, to.to_string(), reply),
-                    None => reply.error(libc::EINVAL),
-                }
+                let target = wire::name::from_bytes(target.as_encoded_bytes()).into_owned();
+                self.make(head, name, FileKind::Symlink, 0o777, target, reply);
             }
             op::UNLINK => self.remove(head, body.text()?, false, reply),
             op::RMDIR => self.remove(head, body.text()?, true, reply),
@@ -278,8 +284,11 @@ impl PstorageFs {
                 let (to, flags, _) = (FileId(body.u64()?), body.u32()?, body.u32()?);
                 self.rename(head, to, flags, body.text()?, body.text()?, reply);
             }
-            // Hard links do not exist in this file system.
-            op::LINK => reply.error(libc::EPERM),
+            op::LINK => self.link(head, FileId(body.u64()?), body.text()?, reply),
+            op::TMPFILE => {
+                let (flags, mode) = (body.u32()? as i32, new_mode(body.u32()?, body.u32()?));
+                create::unnamed(&self.names, head, flags, mode, reply);
+            }
             op::OPEN => self.open(head, body.u32()? as i32, reply),
             op::CREATE => self.create(head, body, reply)?,
             op::READ => {
@@ -310,15 +319,13 @@ impl PstorageFs {
                 self.mailbox.send(Call::SyncNames { directory: file, done: finish(reply, convert::errno) });
             }
             op::STATFS => self.stat_fs(if self.info.has(head.node) { wire::ROOT } else { file }, reply),
-            op::SETXATTR => {
-                let (len, flags) = (body.u32()? as usize, body.u32()? as i32);
-                let name = body.text()?;
-                xattr::set(&self.mailbox, head, name, body.0.get(..len)?, flags, reply);
-            }
-            op::GETXATTR | op::LISTXATTR if self.info.has(head.node) => reply.error(libc::EOPNOTSUPP),
+            op::SETXATTR => xattr::set(&self.names, head, body, reply)?,
+            // Any other error for an ACL would deny access.
+            op::GETXATTR if self.info.has(head.node) => reply.error(libc::ENODATA),
+            op::LISTXATTR if self.info.has(head.node) => reply.error(libc::EOPNOTSUPP),
             op::GETXATTR => {
                 let (len, _) = (body.u32()?, body.u32()?);
-                xattr::get(&self.mailbox, file, body.text()?, len, reply);
+                xattr::get(&self.names, file, body.text()?, len, reply);
             }
             op::LISTXATTR => xattr::list(&self.mailbox, file, body.u32()?, reply),
             op::REMOVEXATTR => xattr::remove(&self.mailbox, file, body.text()?, reply),
@@ -326,11 +333,17 @@ impl PstorageFs {
             op::SETLK | op::SETLKW if locks::is_flock(&body) => self.lock(head, body, reply)?,
             op::GETLK | op::SETLK | op::SETLKW => self.locks.serve(head, body, reply)?,
             op::FALLOCATE => self.allocate(head, body, reply)?,
-            op::LSEEK => self.seek(file, body, reply)?,
+            op::LSEEK => Seek::begin(&self.names, &self.pages, file, body, reply)?,
+            op::COPY_FILE_RANGE | op::COPY_FILE_RANGE_64 if self.info.has(head.node) => {
+                reply.error(libc::EOPNOTSUPP)
+            }
+            op::COPY_FILE_RANGE | op::COPY_FILE_RANGE_64 => {
+                ranges::copy(&self.names, &self.pages, head, body, reply)?
+            }
             // The kernel checks permissions itself (`default_permissions`).
             op::ACCESS | op::DESTROY => reply.ok(),
-            // There are none, but many programs ask whether a file is a terminal.
-            op::IOCTL => reply.error(libc::ENOTTY),
+            op::IOCTL if self.info.has(head.node) => reply.error(libc::ENOTTY),
+            op::IOCTL => flags::ioctl(&self.names, head, body, reply)?,
             op::FORGET => {
                 reply.none();
                 self.names.forget(file, body.u64()?);
@@ -379,9 +392,32 @@ impl PstorageFs {
             Err(error) => return reply.error(convert::errno(&error)),
         };
         self.names.end_walk(head.pid);
-        let (parent, mode, uid, gid) = (FileId(head.node), mode & 0o7777, head.uid, head.gid);
+        let (parent, uid, gid) = (FileId(head.node), head.uid, head.gid);
         let done = self.entry(reply, Some((parent, name.as_str().into())));
         self.mailbox.send(Call::Make { parent, name, kind, mode, uid, gid, target, done });
+    }
+
+    fn link(&self, head: Head, file: FileId, name: &OsStr, reply: Reply) {
+        let name = match text(name) {
+            Ok(name) => name,
+            Err(error) => return reply.error(convert::errno(&error)),
+        };
+        let (parent, is_retry) = (FileId(head.node), self.names.end_walk(head.pid));
+        let link = move |names: &Names, reply: Reply, _| {
+            let (again, epoch, key) = (names.clone(), names.epoch(), (parent, name.as_str().into()));
+            let done = Box::new(move |linked: Result<FileAttr>| match linked {
+                Ok(attr) => again.reply_entry(reply, Some(key), &attr, again.lifetime(epoch, &attr)),
+                // Below feature level 4: the error by which programs know a file system without hard links.
+                Err(error) if error.status() == Some(Status::NotSupported) => reply.error(libc::EPERM),
+                Err(error) => reply.error(convert::errno(&error)),
+            });
+            names.send(Call::Posix(PosixCall::Link { file, parent, name, done }));
+        };
+        // The lookup of the new name has checked its path. A second walk has found the file itself.
+        match is_retry {
+            true => link(&self.names, reply, false),
+            false => self.names.check(head.pid, &[file], Purpose::ChangesName, reply, link),
+        }
     }
 
     fn remove(&self, head: Head, name: &OsStr, directory: bool, reply: Reply) {
@@ -389,7 +425,10 @@ impl PstorageFs {
             Ok(name) => name,
             Err(error) => return reply.error(convert::errno(&error)),
         };
-        let (parent, is_durable) = (FileId(head.node), directory || self.syncs_names);
+        let parent = FileId(head.node);
+        // Only the MDS counts the names of a file.
+        let is_durable =
+            directory || self.syncs_names || self.names.is_linked(&(parent, name.as_str().into()));
         self.names.check(head.pid, &[parent], Purpose::ChangesName, reply, move |names, reply, _| {
             let (again, key) = (names.clone(), (parent, name.as_str().into()));
             let removed = move |result: Result<()>| match result {
@@ -423,9 +462,6 @@ impl PstorageFs {
         new_name: &OsStr,
         reply: Reply,
     ) {
-        if flags & libc::RENAME_WHITEOUT != 0 {
-            return reply.error(libc::EINVAL);
-        }
         let (from_name, to_name) = match (text(name), text(new_name)) {
             (Ok(from), Ok(to)) => (from, to),
             (Err(error), _) | (_, Err(error)) => return reply.error(convert::errno(&error)),
@@ -434,8 +470,13 @@ impl PstorageFs {
         let (from, to) = ((from_parent, from_name.as_str().into()), (to_parent, to_name.as_str().into()));
         let (no_replace, exchange) =
             (flags & libc::RENAME_NOREPLACE != 0, flags & libc::RENAME_EXCHANGE != 0);
-        let request =
-            MdsRequest::Rename { client, from_parent, from_name, to_parent, to_name, no_replace, exchange };
+        let request = if flags & libc::RENAME_WHITEOUT == 0 {
+            MdsRequest::Rename { client, from_parent, from_name, to_parent, to_name, no_replace, exchange }
+        } else {
+            let Head { uid, gid, .. } = head;
+            PosixChange::RenameWhiteout { from_parent, from_name, to_parent, to_name, no_replace, uid, gid }
+                .request()
+        };
         let parents = [from_parent, to_parent];
         self.names.check(head.pid, &parents, Purpose::ChangesName, reply, move |names, reply, _| {
             let again = names.clone();
@@ -444,6 +485,8 @@ impl PstorageFs {
                     again.renamed(from, to, exchange);
                     reply.ok();
                 }
+                // A whiteout below feature level 4: the error for an unknown flag.
+                Err(error) if error.status() == Some(Status::NotSupported) => reply.error(libc::EINVAL),
                 Err(error) => reply.error(convert::errno(&error)),
             });
             names.send(Call::Mds { request, done });
@@ -455,7 +498,7 @@ impl PstorageFs {
             request: MdsRequest::ReadLink { file },
             done: Box::new(move |answer| match answer {
                 Ok(MdsReply::Link { target }) => {
-                    reply.data(target.as_bytes());
+                    reply.data(&wire::name::to_bytes(&target));
                 }
                 Ok(_) => reply.error(libc::EIO),
                 Err(error) => reply.error(convert::inode_errno(&error)),
@@ -486,23 +529,28 @@ impl PstorageFs {
             gid: has(SET_GID).then_some(gid),
             size_bytes: has(SET_SIZE).then_some(size),
             // The kernel leaves clearing set-uid bits to us (FUSE_HANDLE_KILLPRIV_V2).
-            drops_privileges: has(SET_UID | SET_GID) || has(SET_SIZE) && head.uid != 0,
+            drops_privileges: has(SET_UID | SET_GID | SET_KILLS_PRIVILEGES),
             atime_ns: has(SET_ATIME).then(|| time(SET_ATIME_NOW, atime, atime_rest)),
             mtime_ns: has(SET_MTIME).then(|| time(SET_MTIME_NOW, mtime, mtime_rest)),
         };
         let (file, pid, pages) = (FileId(head.node), head.pid, self.pages.clone());
         let by = has(HAS_HANDLE).then(|| by(file, handle));
+        let is_unprivileged_cut = has(SET_SIZE) && has(SET_KILLS_PRIVILEGES);
         let set = move |names: &Names, reply: Reply, _| {
             let done = attr_reply(names, pid, reply, change.size_bytes.map(|_| pages));
-            names.send(match by {
+            let call = match by {
                 _ if change == AttrChange::default() => Call::GetAttr { file, done },
                 Some(by) => by.asks(Call::SetAttr { file, change, done }),
                 None => Call::SetAttr { file, change, done },
-            });
+            };
+            match is_unprivileged_cut {
+                true => privileges::drop_foreign_group_before(names, head, file, call),
+                false => names.send(call),
+            }
         };
         // Only `truncate` is known to come by a path: `fchmod` and others send no handle either, and are not retried.
         match has(SET_SIZE) && by.is_none() {
-            true => self.names.check(pid, &[file], Purpose::MayOpen, reply, set),
+            true => self.names.check(pid, &[file], Purpose::Truncates, reply, set),
             false => set(&self.names, reply, false),
         }
         Some(())
@@ -569,12 +617,12 @@ impl PstorageFs {
     }
 
     fn create(&self, head: Head, mut body: Body<'_>, reply: Reply) -> Option<()> {
-        let (flags, mode, _umask, _) = (body.u32()? as i32, body.u32()?, body.u32()?, body.u32()?);
+        let (flags, mode, _) = (body.u32()? as i32, new_mode(body.u32()?, body.u32()?), body.u32()?);
         match text(body.text()?) {
             Ok(name) => {
                 let may_wait =
                     !self.syncs_names && flags & (libc::O_SYNC | libc::O_DSYNC | libc::O_DIRECT) == 0;
-                Create::begin(&self.names, head, name, flags, mode & 0o7777, may_wait, reply);
+                Create::begin(&self.names, head, name, flags, mode, may_wait, reply);
             }
             Err(error) => reply.error(convert::errno(&error)),
         }
@@ -699,45 +747,14 @@ impl PstorageFs {
                 return Some(());
             }
         });
-        if head.uid == 0 {
-            self.mailbox.send(call);
-            return Some(());
-        }
-        // Clears set-uid bits, as for a write. (For writes the kernel says when.)
-        let mailbox = self.mailbox.clone();
-        let done = Box::new(move |dropped| match dropped {
-            Ok(()) => mailbox.send(call),
-            Err(error) => refuse(call, error),
-        });
-        self.mailbox.send(by.asks(Call::DropPrivileges { file, done }));
+        privileges::drop_before(&self.names, head, by, call);
         Some(())
     }
+}
 
-    fn seek(&self, file: FileId, mut body: Body<'_>, reply: Reply) -> Option<()> {
-        let (handle, offset, whence) = (body.u64()?, body.u64()?, body.u32()? as i32);
-        let (what, end) = match whence {
-            libc::SEEK_DATA => (SeekFor::Data, u64::MAX),
-            // Searches a limited range: its end is reported as a hole, and a program continuing there finds data again.
-            libc::SEEK_HOLE => (SeekFor::Hole, offset.saturating_add(MOST_SOUGHT_BYTES)),
-            _ => {
-                reply.error(libc::EINVAL);
-                return Some(());
-            }
-        };
-        self.mailbox.send(by(file, handle).asks(Call::Seek {
-            file,
-            within: offset..end,
-            what,
-            done: Box::new(move |found: Result<Option<u64>>| match found {
-                Ok(Some(at)) => {
-                    reply.data(Row::default().u64s(&[at]));
-                }
-                Ok(None) => reply.error(libc::ENXIO),
-                Err(error) => reply.error(convert::errno(&error)),
-            }),
-        }));
-        Some(())
-    }
+/// The mode for a new file. The kernel leaves the umask to the file system (`FUSE_DONT_MASK`).
+fn new_mode(mode: u32, umask: u32) -> u32 {
+    mode_bits::with_umask(mode & 0o7777, umask)
 }
 
 /// Closes a file that no program will close.

@@ -14,6 +14,8 @@
 //! | [`info`] | `.pstorage.info/`: statistics of this mount |
 //! | [`pages`] | makes the kernel drop outdated pages |
 //! | [`xattr`] | extended attributes, and the cluster's own as `user.pstorage.*` |
+//! | [`flags`], [`ranges`] | `chattr`; `copy_file_range` and `lseek` |
+//! | [`privileges`] | clears set-ID bits |
 //! | [`options`] | the options of `-o` |
 //!
 //! The client's lanes serve the kernel and never wait for it: a reply is sent when its call ends, so any number
@@ -35,12 +37,15 @@ mod dentries;
 mod device;
 mod directory;
 mod filesystem;
+mod flags;
 mod info;
 mod lanes;
 mod locks;
 mod names;
 mod options;
 mod pages;
+mod privileges;
+mod ranges;
 mod retries;
 mod served;
 mod threads;

@@ -15,12 +15,13 @@ use super::pages::KernelPages;
 use super::retries::{Purpose, Retries, Step};
 use super::threads;
 use crate::call::{Call, Dentry, Freshness, Walked};
+use crate::core::is_linked;
 use crate::error::{ClientError, Result};
 use fuser::INodeNo;
 use shards::ring::Mailbox;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
-use wire::mds_api::{FileAttr, FileKind};
+use wire::mds_api::{FileAttr, FileKind, mode_bits};
 use wire::{FileId, Status};
 
 #[derive(Clone)]
@@ -56,6 +57,23 @@ struct Lookup {
     freshness: Freshness,
 }
 
+fn describe(dentries: &mut Dentries, attr: &FileAttr, valid_until: Instant) {
+    let lacks_acls = attr.mode & (mode_bits::ACCESS_ACL | mode_bits::DEFAULT_ACL) == 0;
+    dentries.describe(
+        attr.file,
+        is_linked(attr),
+        attr.mode & libc::S_ISGID != 0,
+        lacks_acls.then_some(valid_until),
+    );
+}
+
+/// Whether `ESTALE` makes the thread walk its path again. The truncation of an `open` follows a check of the same path, which
+/// may have used up the one retry for another, outdated name of the file.
+fn walks_again(pid: u32, purpose: Purpose) -> bool {
+    let was_checked = purpose == Purpose::Truncates && threads::is_opening(pid);
+    !(was_checked || threads::is_kernel(pid) || threads::is_in_ioctl(pid))
+}
+
 impl Names {
     pub fn new(mailbox: Mailbox<Call>, over: Overrides, pages: KernelPages, can_expire: bool) -> Names {
         Names(Arc::new(Shared { mailbox, over, pages, can_expire, state: Mutex::default() }))
@@ -83,14 +101,25 @@ impl Names {
     /// How long the kernel may use an answer that was requested in this epoch.
     pub fn lifetime(&self, epoch: u64, attr: &FileAttr) -> Lifetime {
         let ttl = if epoch == self.epoch() { TTL } else { Duration::ZERO };
-        // The kernel follows a link by itself, and no later request shows that it did.
-        Lifetime { name: if attr.kind == FileKind::Symlink { Duration::ZERO } else { ttl }, attr: ttl }
+        // The kernel follows a symbolic link by itself, and no later request shows that it did. Nor does one show by which
+        // hard link it came.
+        let is_unchecked = attr.kind == FileKind::Symlink || is_linked(attr);
+        // The kernel does not hear that a direct write or `fallocate` has cleared a set-ID bit.
+        let is_set_id = attr.kind == FileKind::File && attr.mode & 0o6000 != 0;
+        let unless = |is_uncached| if is_uncached { Duration::ZERO } else { ttl };
+        Lifetime { name: unless(is_unchecked), attr: unless(is_set_id) }
     }
 
     /// The kernel has accepted an entry.
     pub fn given(&self, key: Option<Key>, attr: &FileAttr, lifetime: Lifetime) {
         let is_directory = attr.kind == FileKind::Directory;
-        self.state().dentries.entry_given(key, attr.file, is_directory, lifetime.name, Instant::now());
+        let (dentries, now) = (&mut self.state().dentries, Instant::now());
+        let is_hard_link = key.is_some() && is_linked(attr);
+        dentries.entry_given(key, attr.file, is_directory, lifetime.name, now);
+        if is_hard_link {
+            dentries.given_as_hard_link(attr.file);
+        }
+        describe(dentries, attr, now + lifetime.attr);
     }
 
     pub fn reply_entry(&self, reply: Reply, key: Option<Key>, attr: &FileAttr, lifetime: Lifetime) {
@@ -101,8 +130,36 @@ impl Names {
 
     /// False if nobody waits for it any more.
     pub fn reply_attr(&self, reply: Reply, attr: &FileAttr, epoch: u64) -> bool {
-        self.state().dentries.attr_given(attr.file, Instant::now());
-        reply.attr(&self.convert(attr), self.lifetime(epoch, attr).attr)
+        let (ttl, now) = (self.lifetime(epoch, attr).attr, Instant::now());
+        let mut state = self.state();
+        state.dentries.attr_given(attr.file, now);
+        describe(&mut state.dentries, attr, now + ttl);
+        drop(state);
+        reply.attr(&self.convert(attr), ttl)
+    }
+
+    /// Whether the kernel's attributes of a node say that it has no ACL. The kernel asks for one whenever it has read
+    /// attributes and checks the permissions of somebody else than the owner. A mode from `-m` replaces ACLs too.
+    pub fn lacks_acls(&self, file: FileId) -> bool {
+        self.0.over.mode.is_some() || self.state().dentries.lacks_acls(file, Instant::now())
+    }
+
+    /// This host may have given the node an ACL.
+    pub fn doubt_acls(&self, file: FileId) {
+        self.state().dentries.doubt_acls(file);
+    }
+
+    pub fn is_set_gid(&self, file: FileId) -> bool {
+        self.state().dentries.is_set_gid(file)
+    }
+
+    pub fn is_linked(&self, key: &Key) -> bool {
+        self.state().dentries.is_linked(key)
+    }
+
+    /// The directory above a directory, if the kernel came from there.
+    pub fn parent(&self, directory: FileId) -> Option<FileId> {
+        if directory == wire::ROOT { Some(directory) } else { self.state().dentries.parent(directory) }
     }
 
     /// Fails a request about a node. If the node is gone, another host may have given its name to another one.
@@ -236,9 +293,9 @@ impl Names {
             return go(self, reply, is_retry);
         }
         let (this, checked) = (self.clone(), path.clone());
-        let refused = (purpose == Purpose::MayOpen).then_some(files[0]);
+        let refused = (purpose != Purpose::ChangesName).then_some(files[0]);
         let done = Box::new(move |is_valid: Result<bool>| match is_valid {
-            Ok(false) if !threads::is_kernel(pid) => {
+            Ok(false) if walks_again(pid, purpose) => {
                 this.state().retries.begin(pid, purpose, refused, &checked, Instant::now());
                 reply.error(libc::ESTALE);
             }

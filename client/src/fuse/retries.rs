@@ -26,6 +26,7 @@ pub struct Retries(ByNumber<u32, Retry>);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     MayOpen,
+    Truncates,
     ChangesName,
 }
 
@@ -86,7 +87,7 @@ impl Retries {
     pub fn lookup(&mut self, pid: u32, now: Instant) -> (Option<&Retry>, Option<Freshness>) {
         let Some(mut retry) = self.end(pid, now) else { return (None, None) };
         let freshness = (retry.lookups_left > 0).then_some(match retry.purpose {
-            Purpose::MayOpen => Freshness::Pinned { owner: pid.into() },
+            Purpose::MayOpen | Purpose::Truncates => Freshness::Pinned { owner: pid.into() },
             Purpose::ChangesName => Freshness::Exact,
         });
         retry.last = None;

@@ -15,11 +15,35 @@ pub fn is_renaming(pid: u32) -> bool {
     const CALLS: &[libc::c_long] = &[38, libc::SYS_renameat2];
     #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     const CALLS: &[libc::c_long] = &[libc::SYS_renameat2];
+    is_in(pid, CALLS)
+}
+
+pub fn is_opening(pid: u32) -> bool {
+    #[cfg(target_arch = "x86_64")]
+    const CALLS: &[libc::c_long] = &[libc::SYS_open, libc::SYS_creat, libc::SYS_openat, libc::SYS_openat2];
+    #[cfg(not(target_arch = "x86_64"))]
+    const CALLS: &[libc::c_long] = &[libc::SYS_openat, libc::SYS_openat2];
+    is_in(pid, CALLS)
+}
+
+/// Whether a group is among the thread's supplementary ones, which FUSE does not tell. True if that is not known.
+pub fn may_be_in_group(pid: u32, gid: u32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let groups = status.lines().find_map(|line| line.strip_prefix("Groups:"));
+    groups.is_none_or(|groups| groups.split_whitespace().any(|group| group.parse() == Ok(gid)))
+}
+
+/// The kernel opens a file once more for `lsattr` and `chattr`, and has no path to walk again.
+pub fn is_in_ioctl(pid: u32) -> bool {
+    is_in(pid, &[libc::SYS_ioctl])
+}
+
+fn is_in(pid: u32, calls: &[libc::c_long]) -> bool {
     let call = std::fs::read_to_string(format!("/proc/{pid}/syscall")).unwrap_or_default();
     call.split(' ')
         .next()
         .and_then(|number| number.parse().ok())
-        .is_some_and(|number| CALLS.contains(&number))
+        .is_some_and(|number| calls.contains(&number))
 }
 
 /// Whether the thread is the only one of its process, and has a file with this inode number open: a shell that writes to

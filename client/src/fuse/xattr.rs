@@ -1,31 +1,33 @@
-//! Extended attributes: `user.*` are stored; the cluster's own attributes are shown and set as `user.pstorage.*`
+//! Extended attributes: `user.*`, `trusted.*`, `security.*` and ACLs are stored;
+//! the cluster's own attributes are shown and set as `user.pstorage.*`
 //! (replicas, tier, failure-domain, chunk-size) but not listed, so that copying tools leave them alone.
 
 use super::convert;
-use super::device::{Head, Reply};
+use super::device::{Body, Head, Reply};
 use super::filesystem::finish;
+use super::names::Names;
 use crate::call::Call;
 use crate::error::{ClientError, Result};
 use shards::ring::Mailbox;
-use wire::mds_api::{FileAttr, MdsReply, MdsRequest};
-use wire::{ClientId, FileId};
+use wire::mds_api::{FileAttr, MdsReply, MdsRequest, is_acl};
+use wire::{ClientId, FileId, Status};
 
 const OWN: &str = "user.pstorage.";
 const MAX_VALUE_BYTES: usize = 64 << 10;
+/// `FUSE_SETXATTR_ACL_KILL_SGID`: the caller is not in the file's group.
+const ACL_KILLS_SET_GID: u32 = 1;
 
 /// How an attribute is treated, by its name.
 enum Name {
     Stored(String),
     Own(String),
-    /// Answered as not supported, not as missing: `ls -l` then stops asking for labels and access lists of files.
     Unsupported,
 }
 
 fn classify(name: &std::ffi::OsStr) -> Name {
     match name.to_str() {
         Some(name) if name.starts_with(OWN) => Name::Own(name[OWN.len()..].to_string()),
-        // A host's labels mean nothing on another host.
-        Some("security.selinux") => Name::Unsupported,
+        Some(name) if is_acl(name) => Name::Stored(name.to_string()),
         Some(name) if ["user.", "trusted.", "security."].iter().any(|of| name.starts_with(of)) => {
             Name::Stored(name.to_string())
         }
@@ -58,10 +60,10 @@ fn unexpected(reply: &MdsReply) -> ClientError {
     ClientError::Io { detail: format!("unexpected answer {reply:?}") }
 }
 
-pub fn get(mailbox: &Mailbox<Call>, file: FileId, name: &std::ffi::OsStr, size: u32, reply: Reply) {
+pub fn get(names: &Names, file: FileId, name: &std::ffi::OsStr, size: u32, reply: Reply) {
     match classify(name) {
         Name::Unsupported => reply.error(libc::EOPNOTSUPP),
-        Name::Own(name) => mailbox.send(Call::GetAttr {
+        Name::Own(name) => names.send(Call::GetAttr {
             file,
             done: Box::new(move |attr| match attr.map(|a| own_value(&a, &name)) {
                 Ok(Some(value)) => give(reply, size, Ok(value.into_bytes())),
@@ -69,16 +71,20 @@ pub fn get(mailbox: &Mailbox<Call>, file: FileId, name: &std::ffi::OsStr, size: 
                 Err(error) => reply.error(convert::inode_errno(&error)),
             }),
         }),
-        Name::Stored(name) => mailbox.send(Call::Mds {
-            request: MdsRequest::GetXattr { file, name },
-            done: Box::new(move |answer| {
-                let value = answer.and_then(|a| match a {
-                    MdsReply::Xattr { value } => Ok(value),
-                    other => Err(unexpected(&other)),
-                });
-                give(reply, size, value);
-            }),
-        }),
+        Name::Stored(name) if is_acl(&name) && names.lacks_acls(file) => reply.error(libc::ENODATA),
+        Name::Stored(name) => {
+            let is_acl = is_acl(&name);
+            let done = Box::new(move |answer: Result<MdsReply>| match answer {
+                Ok(MdsReply::Xattr { value }) => give(reply, size, Ok(value)),
+                Ok(other) => give(reply, size, Err(unexpected(&other))),
+                // A permission check must not fail for it: the request that follows makes the kernel walk the path again.
+                Err(error) if is_acl && error.status() == Some(Status::NotFound) => {
+                    reply.error(libc::ENODATA)
+                }
+                Err(error) => give(reply, size, Err(error)),
+            });
+            names.send(Call::Mds { request: MdsRequest::GetXattr { file, name }, done });
+        }
     }
 }
 
@@ -99,12 +105,23 @@ pub fn list(mailbox: &Mailbox<Call>, file: FileId, size: u32, reply: Reply) {
     });
 }
 
-pub fn set(
-    mailbox: &Mailbox<Call>,
+/// `None`: the request is too short.
+pub fn set(names: &Names, head: Head, mut body: Body<'_>, reply: Reply) -> Option<()> {
+    let (len, flags) = (body.u32()? as usize, body.u32()? as i32);
+    // With `FUSE_SETXATTR_EXT` two more numbers come before the name. They contain zeros, and a name does not.
+    let before_value = body.0.get(..body.0.len().checked_sub(len + 1)?)?;
+    let (more_flags, _) = if before_value.contains(&0) { (body.u32()?, body.u32()?) } else { (0, 0) };
+    let name = body.text()?;
+    set_as(names, head, name, body.0.get(..len)?, (flags, more_flags), reply);
+    Some(())
+}
+
+fn set_as(
+    names: &Names,
     head: Head,
     name: &std::ffi::OsStr,
     value: &[u8],
-    flags: i32,
+    (flags, more_flags): (i32, u32),
     reply: Reply,
 ) {
     if value.len() > MAX_VALUE_BYTES {
@@ -128,16 +145,32 @@ pub fn set(
             replace_only: flags & libc::XATTR_REPLACE != 0,
         },
     };
-    mailbox.send(Call::Mds { request, done: finish(reply, convert::inode_errno) });
+    let (again, answer) = (names.clone(), finish(reply, convert::inode_errno));
+    let done = Box::new(move |result: Result<MdsReply>| {
+        again.doubt_acls(file);
+        answer(result);
+    });
+    match more_flags & ACL_KILLS_SET_GID {
+        0 => names.send(Call::Mds { request, done }),
+        _ => super::privileges::clear_set_gid_before(names, file, |_| true, Call::Mds { request, done }),
+    }
 }
 
 pub fn remove(mailbox: &Mailbox<Call>, file: FileId, name: &std::ffi::OsStr, reply: Reply) {
     match classify(name) {
         Name::Unsupported => reply.error(libc::EOPNOTSUPP),
         Name::Own(_) => reply.error(libc::EPERM),
-        Name::Stored(name) => mailbox.send(Call::Mds {
-            request: MdsRequest::RemoveXattr { client: ClientId(0), file, name },
-            done: finish(reply, convert::inode_errno),
-        }),
+        Name::Stored(name) => {
+            let (is_acl, answer) = (is_acl(&name), finish(reply, convert::inode_errno));
+            let done = Box::new(move |result: Result<MdsReply>| match result {
+                // As on a local file system: an ACL that is not there equals the mode.
+                Err(error) if is_acl && error.status() == Some(Status::NoAttribute) => answer(Ok(())),
+                result => answer(result.map(drop)),
+            });
+            mailbox.send(Call::Mds {
+                request: MdsRequest::RemoveXattr { client: ClientId(0), file, name },
+                done,
+            });
+        }
     }
 }

@@ -14,7 +14,9 @@ use crate::state::{ChunkView, State};
 use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
-use wire::mds_api::{ClientNote, FileKind, MdsReply, MdsRequest, TrashRequest};
+use wire::mds_api::{
+    ClientNote, DEFAULT_ACL_XATTR, FileKind, MdsReply, MdsRequest, PosixChange, TrashRequest,
+};
 use wire::{ClientId, FileId, LeaseId, ROOT, Status};
 
 const LOOK_WITHIN: Duration = Duration::from_secs(1);
@@ -115,6 +117,17 @@ impl Delegations {
                 let below = self.delegated_below(&moved_by(request, state), state);
                 ([*from_parent, *to_parent].into_iter().chain(replaced).chain(below).collect(), true)
             }
+            // The holder would make files without the ACL.
+            R::SetXattr { file, name, .. } if name == DEFAULT_ACL_XATTR => (vec![*file], true),
+            R::Posix(posix) => match posix.change {
+                PosixChange::Link { parent, .. } => (vec![parent], true),
+                PosixChange::SetImmutable { file, .. } => {
+                    (state.directories_of(file).chain([file]).collect(), true)
+                }
+                ref change => change
+                    .as_rename(posix.client)
+                    .map_or_else(Default::default, |r| self.looks_into(&r, state)),
+            },
             _ => (Vec::new(), false),
         }
     }
@@ -158,6 +171,9 @@ fn on_path(root: FileId, path: &str, state: &State) -> Vec<FileId> {
 
 /// The directories that a request gives another path.
 fn moved_by(request: &MdsRequest, state: &State) -> Vec<FileId> {
+    if let MdsRequest::Posix(posix) = request {
+        return posix.change.as_rename(posix.client).map_or_else(Vec::new, |rename| moved_by(&rename, state));
+    }
     let MdsRequest::Rename { from_parent, from_name, to_parent, to_name, exchange, .. } = request else {
         return Vec::new();
     };

@@ -10,7 +10,7 @@ use crate::state::{Effect, Footprint, Op, Outcome, Quota, Refusal, Reply, State}
 use shards::numbers::ByNumber;
 use shards::{Buf, ConnId, Timestamp};
 use std::time::Duration;
-use wire::mds_api::{ClientNote, FsStat, MdsReply, SnapshotRequest};
+use wire::mds_api::{ClientNote, FsStat, MAX_SHARED_CHUNKS, MdsReply, PosixChange, SnapshotRequest};
 use wire::property::{BANDWIDTH_BURST, BANDWIDTH_LIMIT, IOPS_BURST, IOPS_LIMIT};
 use wire::usage::{BusyFile, FileCounts, Limits, MAX_FILES, Rate, UsageReply};
 use wire::{BLOCK_BYTES, ClientId, FileId, Frame, Kind, Status};
@@ -109,7 +109,40 @@ impl LimitWatch {
                 }
                 self.fit(*from_parent, Some(*to_parent), state, || other().saturating_sub(moved()))
             }
+            Op::Posix(change) => self.admit_posix(change, state),
             _ => Ok(None),
+        }
+    }
+
+    fn admit_posix(&self, change: &PosixChange, state: &State) -> Result<Option<Growth>, Refusal> {
+        match *change {
+            // The charge moves here when the other names are removed.
+            PosixChange::Link { file, parent, .. } => {
+                self.fit(parent, Some(file), state, || state.footprint(file).bytes())
+            }
+            PosixChange::CreateUnnamed { parent, .. } if restrains(state, parent) => {
+                let detail = "a file without a name would have no quota and no limits".into();
+                Err(Refusal { status: Status::NotSupported, detail })
+            }
+            PosixChange::ShareChunks { from, to, offset, end, .. } => self.fit(to, None, state, || {
+                let Ok(chunk_bytes) = state.attr(to).map(|attr| u64::from(attr.chunk_bytes)) else {
+                    return 0;
+                };
+                let first = offset / chunk_bytes;
+                let count = end.div_ceil(chunk_bytes).saturating_sub(first).min(MAX_SHARED_CHUNKS) as u32;
+                let within = |file| {
+                    state.map(file, first as u32, count).map_or(0, |views| views.len() as u64 * chunk_bytes)
+                };
+                let before = state.footprint(to);
+                let chunks_bytes = before.chunks_bytes - within(to) + within(from);
+                Footprint { size_bytes: before.size_bytes.max(end), chunks_bytes }
+                    .bytes()
+                    .saturating_sub(before.bytes())
+            }),
+            _ => match change.as_rename(ClientId(0)).as_ref().and_then(Op::from_request) {
+                Some((_, rename)) => self.admit(&rename, state),
+                None => Ok(None),
+            },
         }
     }
 

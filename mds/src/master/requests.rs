@@ -467,6 +467,7 @@ fn needs_room(op: &Op) -> bool {
         op,
         Op::Create { .. }
             | Op::Clone { .. }
+            | Op::Posix(_)
             | Op::SetXattr { .. }
             | Op::Allocate { .. }
             | Op::SetAttr { .. }

@@ -206,6 +206,7 @@ pub enum Op {
     Frozen(Box<super::FrozenOp>),
     Locks(Box<super::LockOp>),
     Trash(Box<super::TrashOp>),
+    Posix(#[rkyv(with = As<Box<stored::PosixChange>>)] Box<wire::mds_api::PosixChange>),
 }
 
 /// Servers for one new chunk.
@@ -472,6 +473,7 @@ impl Op {
             R::Extend { client, file, lease, size_bytes, mtime_ns } => {
                 (client, Op::Extend { file, lease, size_bytes, mtime_ns })
             }
+            R::Posix(request) => (request.client, Op::Posix(Box::new(request.change))),
             R::NewCs { host, nonce } => (nobody, Op::NewCs { nonce, host }),
             R::SetPolicy { file, name, value, recursive } => {
                 (nobody, Op::SetPolicy { file, name, value, recursive })

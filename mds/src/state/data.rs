@@ -54,6 +54,10 @@ pub(super) struct Data {
     pub events: OrdMap<u64, Event>,
     /// Journal positions of chunk servers: batches on stable storage, as last recorded.
     pub journals: OrdMap<(CsId, ShardIndex), u64>,
+    /// For files with several names: how many of them each directory has (links.rs).
+    pub links: OrdMap<(FileId, FileId), u32>,
+    /// Flags of `chattr` (immutable.rs).
+    pub flags: OrdMap<FileId, u8>,
     pub small: Small,
     pub level: super::level::Level,
     pub maintenance: Vec<super::Maintenance>,
@@ -120,7 +124,7 @@ pub(super) struct Inode {
     pub atime_ns: i64,
     pub mtime_ns: i64,
     pub ctime_ns: i64,
-    /// Its directory; 0 once unlinked.
+    /// A directory that has a name of it; 0 once unlinked.
     pub parent: FileId,
     /// The newest write lease ever granted.
     pub last_writer: LeaseId,

@@ -9,7 +9,7 @@
 use super::answer::{Effect, Refusal, refuse, refuse_name};
 use super::data::{Body, Inode};
 use super::runs::Runs;
-use super::{Placement, State, files};
+use super::{Placement, State};
 use wire::mds_api::{Delegated, FileKind, LeaseMode, MdsReply, NameChange, NewName, RefusedName};
 use wire::{ClientId, CsId, FileId, LeaseId, ROOT, Status};
 
@@ -121,7 +121,7 @@ impl State {
         now: i64,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
-        files::check_name(&new.name)?;
+        self.check_new_name(&new.name)?;
         let (file, lease) = (new.lease.file, new.lease.lease);
         if !self.holds(client, file, lease) || self.inode(file)?.parent != FileId(0) {
             return refuse(Status::LeaseLost, format!("lease {lease} of file {file}"));

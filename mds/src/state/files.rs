@@ -2,8 +2,9 @@
 
 use super::answer::{Effect, Refusal, name_refusal, refuse, refuse_name};
 use super::data::{Body, Inode, LeaseRecord};
+use super::posix::FILL_XATTR;
 use super::runs::Runs;
-use super::{Op, Placement, State};
+use super::{Op, Placement, State, acl};
 use smol_str::SmolStr;
 use std::ops::Bound::{Excluded, Unbounded};
 use wire::mds_api::{AttrChange, ChangedDirectory, FileAttr, FileKind, LeaseMode, MdsReply, ReleasedLease};
@@ -83,11 +84,13 @@ impl State {
                 self.data.names.insert((parent, SmolStr::new(name)), child);
                 *entries += 1;
                 *subdirectories += u32::from(is_directory);
+                self.count_name(child, parent, true);
             }
             None => {
-                self.data.names.remove(&(parent, SmolStr::new(name)));
+                let child = self.data.names.remove(&(parent, SmolStr::new(name))).expect("looked at before");
                 *entries -= 1;
                 *subdirectories -= u32::from(is_directory);
+                self.count_name(child, parent, false);
             }
         }
         ctime_was_ns
@@ -166,7 +169,7 @@ impl State {
         now: i64,
         effects: &mut Vec<Effect>,
     ) -> Answered {
-        check_name(name)?;
+        self.check_new_name(name)?;
         if let Some(existing) = self.entry(parent, name)? {
             let is_file = self.inode(existing)?.kind() == FileKind::File && kind == FileKind::File;
             if exclusive || !is_file {
@@ -187,9 +190,7 @@ impl State {
             FileKind::Symlink => Body::Symlink { target: symlink_target.into() },
             FileKind::Special(special) => Body::Special(special),
         };
-        let file = FileId(self.data.counters.next_file);
-        self.data.counters.next_file += 1;
-        let inode = Inode {
+        let mut inode = Inode {
             mode,
             uid,
             gid,
@@ -198,6 +199,11 @@ impl State {
             ctime_ns: now,
             ..Inode::new(body, policy, chunk_bytes, parent)
         };
+        if self.has_posix() {
+            acl::inherit(above, &mut inode);
+        }
+        let file = FileId(self.data.counters.next_file);
+        self.data.counters.next_file += 1;
         self.data.inodes.insert(file, inode);
         let ctime_was_ns = self.enter(parent, name, Some(file), kind == FileKind::Directory, now);
         let lease = if open && kind == FileKind::File {
@@ -227,6 +233,7 @@ impl State {
         if value.len() > MOST_XATTR_BYTES || name.len() > 255 {
             return refuse(Status::InvalidArgument, "attributes have at most 64 KiB, names 255 bytes");
         }
+        let is_acl = self.has_posix() && wire::mds_api::is_acl(name);
         let inode = self.inode_mut(file)?;
         let old = inode.xattr(name);
         match (old.is_some(), create_only, replace_only) {
@@ -239,7 +246,10 @@ impl State {
         if all_bytes > MOST_XATTRS_BYTES {
             return refuse(Status::NoSpace, "all attributes of a file together have at most 1 MiB");
         }
-        inode.change_extras(|extras| extras.xattrs.insert(name.into(), value.into()));
+        match is_acl {
+            true => acl::set(inode, name, value)?,
+            false => _ = inode.change_extras(|extras| extras.xattrs.insert(name.into(), value.into())),
+        }
         inode.changed(now);
         Ok(MdsReply::Done)
     }
@@ -353,6 +363,7 @@ impl State {
         now: i64,
         effects: &mut Vec<Effect>,
     ) -> Answered {
+        let has_posix = self.has_posix();
         let inode = self.inode_mut(file)?;
         if change.size_bytes.is_some() && inode.kind() != FileKind::File {
             let status = if inode.kind() == FileKind::Directory {
@@ -366,6 +377,12 @@ impl State {
         let written_ns = change.size_bytes.and(change.mtime_ns).unwrap_or(now);
         inode.changed(now.max(written_ns));
         inode.mode = change.mode.unwrap_or(inode.mode);
+        if has_posix && change.mode.is_some() {
+            acl::follow_mode(inode);
+        }
+        if has_posix && change.size_bytes == Some(0) {
+            inode.change_extras(|extras| extras.xattrs.remove(FILL_XATTR));
+        }
         if change.drops_privileges && inode.kind() != FileKind::Directory {
             inode.drop_privileges(change.mode.is_some());
         }
@@ -393,6 +410,7 @@ impl State {
         effects: &mut Vec<Effect>,
     ) -> Answered {
         let file = self.child(parent, name)?;
+        self.check_not_immutable(file)?; // For names that are removed in a delegated directory.
         let kind = self.inode(file)?.kind();
         match (kind, directory) {
             (FileKind::Directory, false) => return refuse_name(Status::IsDirectory, name),
@@ -411,12 +429,16 @@ impl State {
         Ok(MdsReply::Removed(self.changed_directory(parent, ctime_was_ns)?))
     }
 
-    /// The last name is gone, and so is the inode, unless somebody has it open.
+    /// A name is gone. With the last one goes the inode, unless somebody has it open.
     pub(super) fn unlinked(&mut self, file: FileId, now: i64, effects: &mut Vec<Effect>) {
+        let remaining = self.remaining_directory(file);
         let Some(inode) = self.data.inodes.get_mut(file) else { return };
-        inode.parent = FileId(0);
+        inode.parent = remaining.unwrap_or(FileId(0));
         inode.changed(now);
-        self.drop_if_unused(file, effects);
+        match remaining {
+            Some(_) => self.confine_leases_of(file, effects),
+            None => self.drop_if_unused(file, effects),
+        }
     }
 
     pub(super) fn drop_if_unused(&mut self, file: FileId, effects: &mut Vec<Effect>) {
@@ -427,6 +449,7 @@ impl State {
         }
         self.forget_properties(file);
         self.data.frozen.origins.remove(&file);
+        self.data.flags.remove(&file);
         if let Some(Inode { body: Body::File { chunks, .. }, .. }) = self.data.inodes.remove(file) {
             let all: Vec<ChunkId> = chunks.chunks().collect();
             self.give_up_chunks(file, &all, effects);
@@ -442,7 +465,7 @@ impl State {
         now: i64,
         effects: &mut Vec<Effect>,
     ) -> Answered {
-        check_name(to.1)?;
+        self.check_new_name(to.1)?;
         let file = self.child(from.0, from.1)?;
         let is_dir = self.inode(file)?.kind() == FileKind::Directory;
         let over = self.entry(to.0, to.1)?;
@@ -502,8 +525,11 @@ impl State {
         Ok(MdsReply::Renamed { from: self.changed_directory(from, ctime_was_ns.0)?, to })
     }
 
-    /// Whether `directory` is `ancestor` or lies below it.
+    /// Whether `directory` is `ancestor` or lies below it. For a file: by any of its names.
     pub(super) fn lies_in(&self, mut directory: FileId, ancestor: FileId) -> bool {
+        if directory != ancestor && self.is_linked(directory) {
+            return self.directories_of(directory).any(|above| self.lies_in(above, ancestor));
+        }
         loop {
             if directory == ancestor {
                 return true;
@@ -521,11 +547,11 @@ impl State {
     }
 
     /// Whether a client holds the write lease of a file.
-    fn writes(&self, client: ClientId, file: FileId) -> bool {
+    pub(super) fn writes(&self, client: ClientId, file: FileId) -> bool {
         self.leases_of_file(file).iter().any(|l| l.mode == LeaseMode::Write && self.holds(client, file, l.id))
     }
 
     pub fn attr(&self, file: FileId) -> Result<FileAttr, Refusal> {
-        Ok(self.inode(file)?.attr(file))
+        Ok(self.attr_of(file, self.inode(file)?))
     }
 }

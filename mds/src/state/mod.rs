@@ -13,6 +13,7 @@
 //! | `command` | log entries |
 //! | `files`, `chunks`, `sessions`, `locks`, `clones`, `delegations`, `nodes`, `rights`, `level`, `admin` | what the commands do |
 //! | `families` | which chunks may share extents |
+//! | `posix`, `links`, `acl`, `immutable`, `ranges` | hard links, ACLs, `chattr +i`, ranges that files share |
 //! | `recovery` | the state after a disaster |
 //! | `trash` | removed files that are kept for a time |
 //! | `properties`, `quotas` | attributes that are inherited from above; what directories with a quota use |
@@ -23,6 +24,7 @@
 //! | `snapshot` | raft's snapshots of the whole state |
 //! | `stored` | the disk format of the types that the state shares with messages |
 
+mod acl;
 mod admin;
 mod answer;
 mod chunks;
@@ -34,12 +36,16 @@ mod delegations;
 mod families;
 mod files;
 mod frozen;
+mod immutable;
 mod level;
+mod links;
 mod locks;
 mod maintenance;
 mod nodes;
+mod posix;
 mod properties;
 mod quotas;
+mod ranges;
 mod recovery;
 mod rights;
 mod runs;
@@ -213,6 +219,9 @@ impl State {
     }
 
     fn run(&mut self, client: ClientId, now: u64, op: &Op, effects: &mut Vec<Effect>) -> Reply {
+        if let Err(refusal) = self.check_mutable(client, op) {
+            return refusal.into();
+        }
         let result = match op {
             Op::OpenSession { host, mount_point, nonce } => {
                 let client = self.open_session(host, mount_point, *nonce);
@@ -221,6 +230,7 @@ impl State {
             Op::Rights(op) => self.rights_op(now, op, effects),
             Op::Frozen(op) => self.frozen_op(now, op, effects),
             Op::SetProperty(set) => self.set_property(set, effects),
+            Op::Posix(change) => self.posix_op(client, now, change, effects),
             Op::CloseSession => {
                 self.end_session(client, false, effects);
                 Ok(MdsReply::Done)
@@ -303,7 +313,7 @@ impl State {
             }
             // Opened only to look, without a lease, because another client writes to the file.
             MdsRequest::Open { file, .. } => self.inode(*file).map(|inode| MdsReply::Opened {
-                attr: inode.attr(*file),
+                attr: self.attr_of(*file, inode),
                 lease: LeaseId(0),
                 written_by: self.data_version(inode.last_writer),
                 first: None,
@@ -365,7 +375,7 @@ impl State {
         let mut entries = Vec::new();
         for (name, file) in rest.by_ref().take(limit.clamp(1, 10_000) as usize) {
             let inode = self.inode(file)?;
-            let mut attr = inode.attr(file);
+            let mut attr = self.attr_of(file, inode);
             attr.mode &= !NO_XATTRS; // Clients can set any bit.
             if inode.xattr_names().next().is_none() {
                 attr.mode |= NO_XATTRS;
@@ -395,7 +405,8 @@ impl State {
                 || self.entries(parent, "").find(|(_, child)| *child == at).map(|(name, _)| name.to_string());
             let name = self.label_of_root(at, parent).or_else(entry).unwrap_or("?".into());
             bytes += name.len() + 1;
-            names.push(name.replace(char::is_control, "?"));
+            let shown = if wire::name::is_escaped(&name) { name.replace('\0', "\\x") } else { name };
+            names.push(shown.replace(char::is_control, "?"));
             at = parent;
         }
         names.reverse();

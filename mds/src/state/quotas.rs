@@ -61,7 +61,7 @@ impl Footprint {
         Footprint { size_bytes: *size_bytes, chunks_bytes: chunks.len() * u64::from(inode.chunk_bytes) }
     }
 
-    /// As `du` shows it.
+    /// As `du` shows it for a file whose holes were not measured: a client reports those.
     pub fn bytes(self) -> u64 {
         self.size_bytes.min(self.chunks_bytes).next_multiple_of(BLOCK_BYTES as u64)
     }

@@ -419,6 +419,13 @@ impl State {
         }
     }
 
+    /// Keeps the invariant on leases after a file has gained or lost one of its names.
+    pub(super) fn confine_leases_of(&mut self, file: FileId, effects: &mut Vec<Effect>) {
+        if !self.data.rights.nodes.is_empty() {
+            self.revoke_out_of_reach(Some(file), effects);
+        }
+    }
+
     /// Revokes the leases that their holders' rights don't cover: on one file, or on all.
     fn revoke_out_of_reach(&mut self, only: Option<FileId>, effects: &mut Vec<Effect>) {
         self.end_holdings_out_of_reach(only, effects);

@@ -65,6 +65,8 @@ pub(super) enum Block {
     Trash(Vec<(FileId, super::trash::Trashed)>),
     Families(Vec<(ChunkId, super::families::Member)>),
     FamiliesFrom(ChunkId),
+    Links(Vec<(FileId, FileId, u32)>),
+    Flags(Vec<(FileId, u8)>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -114,6 +116,8 @@ impl StateWriter {
             trash,
             events,
             journals,
+            links,
+            flags,
             small,
             level,
             maintenance,
@@ -148,6 +152,8 @@ impl StateWriter {
             of_map(trash.records, ROWS, |file, record| (*file, record.clone()), Block::Trash),
             of_map(events, FEW_ROWS, |_, event| Event::store(event), Block::Events),
             of_map(journals, ROWS, |(cs, shard), batches| (*cs, *shard, *batches), Block::Journals),
+            of_map(links, ROWS, |(file, directory), names| (*file, *directory, *names), Block::Links),
+            of_map(flags, ROWS, |file, flags| (*file, *flags), Block::Flags),
             of_set(pending_deletes, Block::PendingDeletes),
             of_map(
                 frozen.origins,
@@ -366,6 +372,10 @@ impl StateReader {
             Block::Locks(rows) => {
                 data.locks.extend(rows.into_iter().map(|(lease, mode)| (lease, mode.load())))
             }
+            Block::Links(rows) => {
+                data.links.extend(rows.into_iter().map(|(file, directory, names)| ((file, directory), names)))
+            }
+            Block::Flags(rows) => data.flags.extend(rows),
             Block::Journals(rows) => {
                 data.journals.extend(rows.into_iter().map(|(cs, shard, batches)| ((cs, shard), batches)))
             }

@@ -195,6 +195,17 @@ stored! {
     struct RangeLock = api::RangeLock { first: u64, last: u64, kind: LockKind, owner: u64, handle: u64, pid: u32 }
     enum Holding = api::Holding { Locks(locks: Vec<RangeLock>), Delegation(kind: LockKind) }
 
+    enum PosixChange = api::PosixChange {
+        Link { file: FileId, parent: FileId, name: String },
+        CreateUnnamed { parent: FileId, mode: u32, uid: u32, gid: u32 },
+        RenameWhiteout {
+            from_parent: FileId, from_name: String, to_parent: FileId, to_name: String, no_replace: bool, uid: u32, gid: u32
+        },
+        SetImmutable { file: FileId, is_immutable: bool },
+        SetFill { file: FileId, lease: LeaseId, fill: u32 },
+        ShareChunks { from: FileId, to: FileId, lease: LeaseId, size_bytes: u64, offset: u64, end: u64 },
+    }
+
     // Parts of remembered replies.
     struct FileAttr = api::FileAttr {
         file: FileId, kind: FileKind, mode: u32, size_bytes: u64, allocated_bytes: u64, atime_ns: i64, mtime_ns: i64,

@@ -3,6 +3,7 @@
 mod frozen;
 mod golden;
 mod locks;
+mod posix;
 mod properties;
 mod trash;
 

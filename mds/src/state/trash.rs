@@ -178,7 +178,8 @@ impl State {
         name: &str,
         now: i64,
     ) -> Result<(), Refusal> {
-        super::files::check_name(name)?;
+        self.check_new_name(name)?;
+        self.check_not_immutable(directory)?;
         match self.entry(directory, name)? {
             // Commands have no session that would remember the answer to a repeated request.
             Some(there) if there == file => return Ok(()),

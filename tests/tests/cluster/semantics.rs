@@ -166,9 +166,8 @@ fn a_stranger_who_punches_a_hole_takes_the_set_user_id_bit() {
     assert_eq!((punch(0), punch(65534)), (0o6000, 0));
 }
 
-/// `ls -l` asks for a label and an access list of every file, unless the first answer says that they are not supported.
 #[test]
-fn labels_and_access_lists_are_not_supported_and_other_attributes_are() {
+fn labels_and_other_attributes_are_stored_unless_their_namespace_is_unknown() {
     use rustix::fs::{XattrFlags, fsetxattr, getxattr, listxattr, removexattr, setxattr};
     use rustix::io::Errno;
     let c = small("xattrs");
@@ -176,12 +175,13 @@ fn labels_and_access_lists_are_not_supported_and_other_attributes_are() {
     fs::write(&path, "x").expect("written");
     let mut value = [0; 64];
     for name in ["security.selinux", "system.posix_acl_access", "system.posix_acl_default"] {
-        assert_eq!(getxattr(&path, name, &mut value), Err(Errno::NOTSUP), "{name}");
+        assert_eq!(getxattr(&path, name, &mut value), Err(Errno::NODATA), "{name}");
     }
-    let label = "security.selinux";
-    assert_eq!(setxattr(&path, label, b"v", XattrFlags::empty()), Err(Errno::NOTSUP));
-    assert_eq!(removexattr(&path, label), Err(Errno::NOTSUP));
-    for name in ["user.any", "trusted.any", "security.any"] {
+    let unknown = "pstorage.fill";
+    assert_eq!(getxattr(&path, unknown, &mut value), Err(Errno::NOTSUP));
+    assert_eq!(setxattr(&path, unknown, b"v", XattrFlags::empty()), Err(Errno::NOTSUP));
+    assert_eq!(removexattr(&path, unknown), Err(Errno::NOTSUP));
+    for name in ["user.any", "trusted.any", "security.any", "security.selinux"] {
         assert_eq!(getxattr(&path, name, &mut value), Err(Errno::NODATA), "{name}");
         setxattr(&path, name, b"v", XattrFlags::CREATE).expect(name);
         assert_eq!((getxattr(&path, name, &mut value), value[0]), (Ok(1), b'v'), "{name}");

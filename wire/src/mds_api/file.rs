@@ -30,15 +30,16 @@ pub enum Special {
 pub struct FileAttr {
     pub file: FileId,
     pub kind: FileKind,
+    /// From feature level 4 on with [`mode_bits`](super::mode_bits) for ACLs and the immutable flag.
     pub mode: u32,
     pub size_bytes: u64,
-    /// Upper bound: the number of existing chunks times the chunk size. Only chunk servers know the real usage.
+    /// The size of the existing chunks, less the holes that a writer has measured in them. 0 only without any data.
     pub allocated_bytes: u64,
     /// Time of creation, or as set explicitly. Reading does not change it.
     pub atime_ns: i64,
     pub mtime_ns: i64,
     pub ctime_ns: i64,
-    /// Directories: number of subdirectories + 2; others: 1, or 0 once unlinked and still open.
+    /// Directories: number of subdirectories + 2; others: the number of names, 0 once unlinked and still open.
     pub links: u32,
     pub chunk_bytes: u32,
     pub replicas: ReplicaPolicy,

@@ -8,7 +8,7 @@
 
 use super::Roles;
 use crate::mds_api::SnapshotRequest;
-use crate::mds_api::{LeaseMode, MdsRequest, RightsRequest};
+use crate::mds_api::{LeaseMode, MdsRequest, PosixChange, RightsRequest};
 use crate::mds_api::{LockKind, LockRequest, TrashRequest};
 use crate::property::PropertyRequest;
 use crate::usage::UsageRequest;
@@ -122,6 +122,12 @@ impl MdsRequest {
             R::Settle { client, lease } => Demand::writes(&mut lease.file).by(client),
             R::Rename { client, from_parent: from, to_parent: to, .. }
             | R::Clone { client, file: from, parent: to, .. } => Demand::writes(from).and(to).by(client),
+            R::Posix(request) => match &mut request.change {
+                PosixChange::Link { file: from, parent: to, .. } | PosixChange::ShareChunks { from, to, .. }
+                | PosixChange::RenameWhiteout { from_parent: from, to_parent: to, .. } => Demand::writes(from).and(to),
+                PosixChange::CreateUnnamed { parent: file, .. } | PosixChange::SetImmutable { file, .. }
+                | PosixChange::SetFill { file, .. } => Demand::writes(file),
+            }.by(&request.client),
             R::SetPolicy { file, .. } | R::Revoke { file } | R::EndAway { file } => Demand::writes(file),
             R::SetPolicyBelow { directories, .. } => {
                 Demand { writes: true, files: directories.iter_mut().collect(), ..Demand::of(CLIENT) }

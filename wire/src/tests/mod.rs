@@ -7,6 +7,7 @@ mod examples;
 mod format;
 mod golden;
 mod locks;
+mod posix;
 mod properties;
 mod protocol_2;
 mod protocol_3;

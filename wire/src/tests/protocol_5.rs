@@ -10,6 +10,7 @@ pub(super) fn samples() -> Vec<Sample> {
     all.extend(super::locks::samples());
     all.extend(super::trash::samples());
     all.extend(variants!(CsCommand: Relatives { chunk, epoch, relatives }));
+    all.extend(super::posix::samples());
     all.shrink_to_fit();
     all
 }

@@ -464,7 +464,7 @@ impl ClientCore {
     }
 
     /// Zeroes `from..to`, whose blocks are locked: rewrites the edges, and frees the space of whole blocks.
-    fn zero_locked(&mut self, io: &mut dyn Io, file: FileId, from: u64, to: u64, then: Then<()>) {
+    pub(super) fn zero_locked(&mut self, io: &mut dyn Io, file: FileId, from: u64, to: u64, then: Then<()>) {
         if let Some(f) = self.files.get_mut(&file) {
             f.edge = None;
         }
@@ -532,6 +532,7 @@ impl ClientCore {
         let Some(mut end) = offset.checked_add(len) else {
             return then(self, io, Err(ClientError::Invalid("range")));
         };
+        self.note_holes_before(file, u64::MAX);
         if keep_size {
             end = end.min(self.files.get(&file).map_or(0, |f| f.size));
         }
@@ -589,6 +590,7 @@ impl ClientCore {
             return then(self, io, open);
         }
         let size = self.files.get(&file).map_or(0, |f| f.size);
+        self.note_holes_before(file, end);
         if end <= size {
             // The size may have been reached by writes that are not durable yet.
             let id = self.next_id();
@@ -777,6 +779,7 @@ impl ClientCore {
     fn truncate_open(&mut self, io: &mut dyn Io, file: FileId, change: AttrChange, then: Then<FileAttr>) {
         self.write_gathered(io, file);
         let new = change.size_bytes.unwrap_or(0);
+        self.note_holes_before(file, new);
         let op = match self.check_change(file, new).and_then(|()| self.op_begin(file, true)) {
             Ok(op) => op,
             Err(e) => return then(self, io, Err(e)),

@@ -77,6 +77,9 @@ impl ClientCore {
         mode: LeaseMode,
         then: Then<OpenFile>,
     ) {
+        if let Err(why) = self.check_mutable(file, mode) {
+            return then(self, io, Err(why));
+        }
         if !self.files.contains_key(&file) {
             let unknown = FileAttr::unknown(file, FileKind::File);
             self.files.insert(file, File::new(unknown));

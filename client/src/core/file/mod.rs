@@ -11,6 +11,7 @@
 //! | [`lending`] | whether lanes may use the file by themselves |
 //! | [`flocks`] | locks of programs (flock), among all hosts |
 //! | [`turns`] | hosts take turns to write |
+//! | [`ranges`], [`usage`] | copies that share chunks; the space that a thin file takes |
 //! | [`quiesce`] | pausing changes while the file is cloned |
 //! | [`shared`] | chunks of clones: their extents, and forks ahead of the writer |
 
@@ -21,9 +22,11 @@ pub(super) mod lease;
 pub(super) mod lending;
 pub(super) mod locks;
 pub(super) mod quiesce;
+pub(super) mod ranges;
 pub(super) mod shared;
 pub(super) mod size;
 pub(super) mod turns;
+pub(super) mod usage;
 pub(super) mod writeback;
 
 use self::flocks::Flocks;
@@ -99,6 +102,7 @@ pub(super) struct File {
     pub after_record: Vec<(u64, Then<()>)>,
     /// All bytes behind the size are known to be zero.
     pub tail_clean: bool,
+    pub usage: usage::Usage,
 
     /// The write lease under which the data was last changed.
     pub version: LeaseId,
@@ -368,6 +372,7 @@ impl File {
 
     /// Takes over fresh attributes of the MDS, but keeps what the MDS has not been told yet.
     pub fn refresh_attr(&mut self, mut attr: FileAttr) {
+        self.usage.note_attr(&attr);
         if self.lease.is_some_and(|(_, m)| m == LeaseMode::Write) || self.unrecorded() || self.recording {
             attr.size_bytes = self.size;
         } else if self.is_looking() && attr.size_bytes != self.size {

@@ -144,6 +144,7 @@ impl Ahead {
             | R::Snapshot(_)
             | R::Rename { .. }
             | R::Clone { .. }
+            | R::Posix(_)
             | R::SetPolicy { .. }
             | R::Revoke { .. } => {
                 self.all = now;

@@ -24,7 +24,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use wire::mds_api::{
     AttrChange, ChunkMap, Delegated, FileAttr, FileKind, MdsReply, MdsRequest, NameChange, NewName,
-    ReleasedLease,
+    ReleasedLease, mode_bits,
 };
 use wire::{FeatureLevel, FileId, LeaseId, Status};
 
@@ -207,7 +207,9 @@ impl ClientCore {
         let above = self.recent.delegated(new.parent)?;
         let is_free = self.recent.name(new.parent, &new.name).is_none();
         let may = now >= self.delegations.not_before && self.mds.session_is_sure(now);
-        if !is_free || !is_name(&new.name) || !may {
+        // The MDS refuses other names, and passes ACLs on.
+        let is_plain = is_name(&new.name, self.level) && above.mode & mode_bits::DEFAULT_ACL == 0;
+        if !is_free || !is_plain || !may {
             return None;
         }
         let at = self.delegations.spare.iter().position(|spare| spare.fits(above))?;
@@ -216,8 +218,8 @@ impl ClientCore {
         // As the MDS does in a directory that passes its group on.
         let gid = if above.mode & 0o2000 == 0 { new.gid } else { above.gid };
         let (atime_ns, mtime_ns, ctime_ns) = (made_ns, made_ns, made_ns);
-        let attr =
-            FileAttr { mode: new.mode, uid: new.uid, gid, atime_ns, mtime_ns, ctime_ns, links: 1, ..attr };
+        let mode = mode_bits::apply_umask(new.mode);
+        let attr = FileAttr { mode, uid: new.uid, gid, atime_ns, mtime_ns, ctime_ns, links: 1, ..attr };
         let file = attr.file;
         (held.used, self.delegations.used) = (now, Some(now));
         self.delegations.last_change += 1;
@@ -675,7 +677,7 @@ impl ClientCore {
         if change.size_bytes.is_some() || (f.attr.mode | change.mode.unwrap_or(0)) & PRIVILEGES != 0 {
             return None;
         }
-        f.attr.mode = change.mode.unwrap_or(f.attr.mode);
+        f.attr.mode = change.mode.unwrap_or(f.attr.mode) & mode_bits::STORED;
         f.attr.uid = change.uid.unwrap_or(f.attr.uid);
         f.attr.gid = change.gid.unwrap_or(f.attr.gid);
         f.attr.atime_ns = change.atime_ns.unwrap_or(f.attr.atime_ns);
@@ -712,6 +714,9 @@ impl ClientCore {
                 if held.contains_key(of) =>
             {
                 Some(First::GiveBack(*of))
+            }
+            R::Posix(posix) if posix.change.is_about_names() => {
+                held.keys().next().copied().map(First::GiveBackAll)
             }
             R::Clone { file: of, parent, .. } => file(of).or_else(|| waits(parent, &|_| true)),
             R::SetAttr { file: of, .. } | R::SetXattr { file: of, .. } | R::RemoveXattr { file: of, .. } => {
@@ -801,9 +806,9 @@ pub(in crate::core) enum First {
     GiveBackAll(FileId),
 }
 
-/// Whether the MDS accepts the name. Files with other names are left to it, and it refuses them.
-fn is_name(name: &str) -> bool {
-    !matches!(name, "" | "." | "..") && name.len() <= 255 && !name.contains(['/', '\0'])
+/// Whether the MDS accepts the name.
+fn is_name(name: &str, level: FeatureLevel) -> bool {
+    wire::name::is_valid(name) && (level >= FeatureLevel::L4 || !name.contains('\0'))
 }
 
 #[cfg(test)]

@@ -5,10 +5,12 @@
 //! | [`delegations`] | directories delegated to this client: names that are told to the MDS later |
 //! | [`recent`] | what recent answers of the MDS say besides what was asked |
 //! | [`ahead`] | names that are looked up in order: the next ones are fetched ahead |
+//! | [`posix`] | hard links, unnamed files, the immutable flag |
 //! | [`revalidate`] | exact lookups, and checks of cached paths |
 
 pub(super) mod ahead;
 pub(super) mod delegations;
+mod posix;
 pub(super) mod recent;
 pub(super) mod revalidate;
 
@@ -69,6 +71,11 @@ pub(super) struct NewName {
     pub target: String,
 }
 
+/// Whether a file has several names.
+pub(crate) fn is_linked(attr: &FileAttr) -> bool {
+    attr.links > 1 && attr.kind != FileKind::Directory
+}
+
 impl ClientCore {
     /// Attributes of the MDS, updated with what this client knows of an open file, or of a directory that it changes.
     fn overlay(&mut self, attr: FileAttr) -> FileAttr {
@@ -81,7 +88,7 @@ impl ClientCore {
         }
     }
 
-    fn attr_call(&mut self, io: &mut dyn Io, request: MdsRequest, then: Then<FileAttr>) {
+    pub(super) fn attr_call(&mut self, io: &mut dyn Io, request: MdsRequest, then: Then<FileAttr>) {
         self.mds_call(
             io,
             request,
@@ -104,8 +111,13 @@ impl ClientCore {
             return self.attr_call(io, request, then);
         }
         match self.ahead.look(parent, &name, now) {
-            // A link is followed without a further request that could find it outdated.
-            Look::Known(attr) if !self.files.contains_key(&attr.file) && attr.kind != FileKind::Symlink => {
+            // A symbolic link is followed without a further request that could find it outdated, and the removal of one
+            // hard link changes the attributes of the others.
+            Look::Known(attr)
+                if !self.files.contains_key(&attr.file)
+                    && attr.kind != FileKind::Symlink
+                    && !is_linked(&attr) =>
+            {
                 let attr = self.recent.newest(*attr);
                 then(self, io, Ok(attr))
             }
@@ -249,7 +261,8 @@ impl ClientCore {
         let has_changed = |file: FileId| self.ahead.may_have_changed(file, kept.asked);
         let is_old = |entry: &DirEntry| {
             let file = entry.attr.file;
-            has_changed(file) || self.files.get(&file).is_some_and(File::is_looking)
+            let may_have_lost_name = is_linked(&entry.attr) && self.recent.touched >= kept.asked;
+            has_changed(file) || may_have_lost_name || self.files.get(&file).is_some_and(File::is_looking)
         };
         has_changed(kept.directory) || kept.entries.iter().take(limit).any(is_old)
     }
@@ -282,7 +295,7 @@ impl ClientCore {
             parent,
             name,
             kind: FileKind::File,
-            mode,
+            mode: self.mode_to_send(mode),
             uid,
             gid,
             symlink_target: String::new(),
@@ -357,13 +370,21 @@ impl ClientCore {
         if name.is_empty() {
             return then(self, io, Err(ClientError::Invalid("empty name")));
         }
+        // An older MDS would store the escapes, and older mounts would show them.
+        if self.level < wire::FeatureLevel::L4 && wire::name::is_escaped(&target) {
+            return then(
+                self,
+                io,
+                Err(ClientError::Invalid("link targets must be UTF-8 below feature level 4")),
+            );
+        }
         let client = self.mds.client().unwrap_or_default();
         let request = MdsRequest::Create {
             client,
             parent,
             name,
             kind,
-            mode,
+            mode: self.mode_to_send(mode),
             uid,
             gid,
             symlink_target: target,

@@ -19,7 +19,9 @@ use shards::Timestamp;
 use shards::numbers::ByNumber;
 use shards::sorted::SortedMap;
 use std::time::Duration;
-use wire::mds_api::{ChangedDirectory, FileAttr, FileKind, MdsReply, MdsRequest, NO_XATTRS};
+use wire::mds_api::{
+    ChangedDirectory, FileAttr, FileKind, MdsReply, MdsRequest, NO_XATTRS, PosixChange, is_acl, mode_bits,
+};
 use wire::{FileId, Status};
 
 /// The kernel keeps attributes for this much less than a second ([`crate::fuse`]), so that the sum is one second.
@@ -105,6 +107,8 @@ impl Recent {
                     false => Known::IfUnchanged(*parent),
                 })
             }
+            // The kernel enforces an ACL together with the mode that it has just read, so this must be as new.
+            MdsRequest::GetXattr { name, .. } if is_acl(name) => None,
             MdsRequest::GetXattr { file, name }
                 if self.is_new(*file, now) || name != CAPABILITIES && self.is_bare(*file, now) =>
             {
@@ -228,6 +232,7 @@ impl Recent {
                 | MdsRequest::RemoveXattr { .. }
                 | MdsRequest::SetPolicy { .. }
                 | MdsRequest::Extend { .. }
+                | MdsRequest::Posix(_)
         ) {
             self.touched = now;
         }
@@ -239,6 +244,7 @@ impl Recent {
                 self.changed(directory, &[(name, Some(attr.kind != FileKind::Directory))], asked);
                 match attr.kind {
                     FileKind::Directory => self.made(attr, asked),
+                    _ if attr.mode & mode_bits::ACCESS_ACL != 0 => {}
                     _ => drop(self.bare.insert(attr.file, (asked, true))),
                 }
             }
@@ -268,6 +274,19 @@ impl Recent {
             {
                 self.changed(directory, &[], asked);
             }
+            (MdsRequest::Posix(posix), answer) => match (&posix.change, answer) {
+                // Not as a file's name: the MDS removes it, since that changes the count of the other names.
+                (
+                    PosixChange::Link { name, .. },
+                    Ok(MdsReply::Created { directory: Some(directory), .. }),
+                ) => {
+                    self.changed(directory, &[(name, Some(false))], asked);
+                }
+                (change, _) if change.is_about_names() => {
+                    self.directories.values_mut().for_each(|d| d.doubted = now)
+                }
+                _ => {}
+            },
             (MdsRequest::Enter { directory, .. }, _) => self.forget(*directory),
             (MdsRequest::GetAttr { file }, answer) => self.told(*file, answer, asked),
             (MdsRequest::ReadDir { .. }, Ok(MdsReply::Entries { entries, .. })) if asked > self.dressed => {

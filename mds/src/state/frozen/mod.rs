@@ -128,6 +128,11 @@ pub fn changed_by(request: &mut MdsRequest) -> Vec<FileId> {
                 return vec![file];
             }
         }
+        MdsRequest::Posix(posix) => {
+            if let wire::mds_api::PosixChange::ShareChunks { to, .. } = posix.change {
+                return vec![to];
+            }
+        }
         // These only end leases.
         MdsRequest::Revoke { .. } | MdsRequest::EndAway { .. } => return Vec::new(),
         _ => {}
@@ -296,7 +301,7 @@ impl State {
         format!("{} is open for {how} on {host} (client {})", self.path_below(file, top), lease.client)
     }
 
-    fn path_below(&self, file: FileId, top: FileId) -> String {
+    pub(super) fn path_below(&self, file: FileId, top: FileId) -> String {
         let (path, above) = (self.path_of(file), self.path_of(top));
         match path.strip_prefix(&above).map(|rest| rest.trim_start_matches('/')) {
             Some("") => "it".into(),

@@ -20,6 +20,7 @@ impl State {
         if !self.is_frozen(to) || self.snapshot_around(to).is_none() {
             return refuse(Status::InvalidArgument, "the source is not in a snapshot");
         }
+        self.check_none_immutable(file)?;
         self.check_alike(file, to)
     }
 

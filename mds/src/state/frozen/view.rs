@@ -6,7 +6,7 @@
 
 use crate::state::State;
 use crate::state::answer::{Refusal, refuse, refuse_name};
-use wire::mds_api::{DirEntry, FileAttr, MdsReply, MdsRequest, SNAPSHOTS_DIRECTORY};
+use wire::mds_api::{ACCESS_ACL_XATTR, DirEntry, FileAttr, MdsReply, MdsRequest, SNAPSHOTS_DIRECTORY};
 use wire::{FileId, Status};
 
 /// Ids of inodes stay below 2^53, and a mount's own files begin at 2^63.
@@ -42,8 +42,9 @@ impl State {
         }
         self.directory(behind_view(file))?;
         let directory = self.attr(behind_view(file))?;
+        let mode = directory.mode & (0o555 | wire::mds_api::mode_bits::ACCESS_ACL);
         // One link tells `find` that the number of subdirectories is not known.
-        Ok(FileAttr { file, mode: directory.mode & 0o555, size_bytes: 0, links: 1, ..directory })
+        Ok(FileAttr { file, mode, size_bytes: 0, links: 1, ..directory })
     }
 
     fn snapshot_named(&self, owner: FileId, name: &str) -> Option<FileAttr> {
@@ -100,7 +101,12 @@ impl State {
         Some(match request {
             MdsRequest::GetAttr { file } if is_view(*file) => self.shown_attr(*file).map(MdsReply::Attr),
             MdsRequest::GetXattr { file, name } if is_view(*file) => {
-                refuse(Status::NoAttribute, name.clone())
+                // Whoever may read a directory may read its view.
+                let directory = self.data.inodes.get(behind_view(*file));
+                match directory.and_then(|d| d.xattr(name)).filter(|_| name == ACCESS_ACL_XATTR) {
+                    Some(acl) => Ok(MdsReply::Xattr { value: acl.clone() }),
+                    None => refuse(Status::NoAttribute, name.clone()),
+                }
             }
             MdsRequest::ListXattr { file } if is_view(*file) => {
                 Ok(MdsReply::XattrNames { names: Vec::new() })

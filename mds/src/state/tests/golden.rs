@@ -151,6 +151,7 @@ fn ops() -> Vec<Op> {
         Op::SetPolicyBelow { name: name(), value: value(), directories: vec![file, parent], after: "a".into() },
     ];
     ops.extend(steps.map(Op::ChangeKey));
+    ops.extend(super::posix::golden_ops());
     ops.extend(MODES.map(|mode| Op::Open { file, mode, reclaim: lease }));
     ops.extend(KINDS.map(|kind| Op::Create {
         parent, name: name(), kind, mode: 7, uid: 8, gid: 9, symlink_target: value(), exclusive: true, open: false,
@@ -252,6 +253,7 @@ fn every_log_entry_has_its_golden_bytes() {
         | Frozen
         | Locks
         | Trash
+        | Posix
         );
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
@@ -410,6 +412,7 @@ fn state_at_level_4() -> State {
     super::trash::add_records(&mut state);
     state.data.families.add(ChunkId(8), ChunkId(9));
     state.data.families.listed_from = ChunkId(7);
+    super::posix::add_golden_records(&mut state);
     state
 }
 
@@ -428,6 +431,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Holders
         | Trash
         | Families | FamiliesFrom
+        | Links | Flags
         );
     let mut samples: Vec<_> = written.into_iter().zip(names).map(|((level, bytes), name)| (level, name, bytes)).collect();
     // A record's level is the lowest at which it is written.

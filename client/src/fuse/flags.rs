@@ -1,0 +1,70 @@
+//! The ioctls behind `lsattr` and `chattr`. The only flag is `i`, which the MDS enforces for all hosts.
+
+use super::convert;
+use super::device::{Body, Head, Reply, Row};
+use super::names::Names;
+use crate::call::Call;
+use crate::error::Result;
+use crate::posix::PosixCall;
+use wire::FileId;
+use wire::mds_api::{FileAttr, mode_bits};
+
+// Constants of `linux/fs.h`. The kernel checks permissions for exactly these numbers, and passes all others on unchecked.
+const GET_FLAGS: u32 = libc::FS_IOC_GETFLAGS as u32;
+const SET_FLAGS: u32 = libc::FS_IOC_SETFLAGS as u32;
+const GET_FSXATTR: u32 = libc::_IOR::<[u8; FSXATTR_BYTES]>(b'X' as u32, 31) as u32;
+const SET_FSXATTR: u32 = libc::_IOW::<[u8; FSXATTR_BYTES]>(b'X' as u32, 32) as u32;
+const FSXATTR_BYTES: usize = 28;
+const IMMUTABLE_FLAG: u32 = 0x10;
+const IMMUTABLE_XFLAG: u32 = 0x08;
+
+/// `None`: the request is too short.
+pub fn ioctl(names: &Names, head: Head, mut body: Body<'_>, reply: Reply) -> Option<()> {
+    let (_handle, _flags, command) = (body.u64()?, body.u32()?, body.u32()?);
+    let (_argument, _in_bytes, out_bytes) = (body.u64()?, body.u32()?, body.u32()? as usize);
+    let (bit, wanted) = match command {
+        GET_FLAGS => (IMMUTABLE_FLAG, None),
+        GET_FSXATTR => (IMMUTABLE_XFLAG, None),
+        SET_FLAGS => (IMMUTABLE_FLAG, Some(body.u32()?)),
+        SET_FSXATTR => (IMMUTABLE_XFLAG, Some(body.u32()?)),
+        // Many programs ask whether a file is a terminal.
+        _ => {
+            reply.error(libc::ENOTTY);
+            return Some(());
+        }
+    };
+    // The rest of `fsxattr` is for projects and extent sizes.
+    if wanted.is_some_and(|wanted| wanted & !bit != 0 || body.0.iter().any(|byte| *byte != 0)) {
+        reply.error(libc::EOPNOTSUPP);
+        return Some(());
+    }
+    let (file, again) = (FileId(head.node), names.clone());
+    let done = Box::new(move |attr: Result<FileAttr>| {
+        let has = match attr {
+            Ok(attr) => bit * u32::from(attr.mode & mode_bits::IMMUTABLE != 0),
+            Err(error) => return reply.error(convert::inode_errno(&error)),
+        };
+        match wanted {
+            None => answer(reply, has, out_bytes),
+            Some(wanted) if wanted == has => answer(reply, 0, 0),
+            // Before Linux 5.13 the kernel leaves this check to the file system.
+            Some(_) if head.uid != 0 => reply.error(libc::EPERM),
+            Some(wanted) => {
+                let done = Box::new(move |set: Result<FileAttr>| match set {
+                    Ok(_) => answer(reply, 0, 0),
+                    Err(error) => reply.error(convert::inode_errno(&error)),
+                });
+                again.send(Call::Posix(PosixCall::SetImmutable { file, is_immutable: wanted != 0, done }));
+            }
+        }
+    });
+    names.send(Call::GetAttr { file, done });
+    Some(())
+}
+
+/// The result 0, and so many bytes of a structure that begins with the flags.
+fn answer(reply: Reply, flags: u32, bytes: usize) {
+    let mut row = Row::default();
+    row.u32s(&[0; 4]).u32s(&[flags, 0, 0, 0, 0, 0, 0]);
+    reply.data(&row[..16 + bytes.min(FSXATTR_BYTES)]);
+}
