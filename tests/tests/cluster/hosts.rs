@@ -190,6 +190,16 @@ fn hosts_take_turns_to_write() {
     );
     assert_eq!(fs::read_to_string(&here).expect("read"), "2\n");
 
+    // As `flock FILE COMMAND` does it: open for reading only.
+    let mut first = count(&here, "2");
+    first.stdout.as_mut().expect("a pipe").read_exact(&mut [0; 6]).expect("it has the lock");
+    let mut reader = File::open(&there).expect("opened");
+    reader.lock().expect("it waits for the writer");
+    let mut seen = String::new();
+    reader.read_to_string(&mut seen).expect("read");
+    assert!(seen == "3\n" && first.wait().expect("it ends").success(), "{seen}");
+    drop(reader);
+
     // Here the file is always open, by one thread or another.
     let is_over = AtomicBool::new(false);
     let opened = scope(|scope| {

@@ -16,8 +16,8 @@ use super::turns::WANTED_FOR;
 use crate::call::{Flocked, OpenFile};
 use crate::core::{ClientCore, Then};
 use crate::error::{ClientError, Result};
-use shards::Io;
 use shards::sorted::SortedMap;
+use shards::{Io, Timestamp};
 use std::time::Duration;
 use wire::mds_api::{LeaseMode, MdsReply, MdsRequest};
 use wire::{FileId, LeaseId, Status};
@@ -46,12 +46,14 @@ pub(in crate::core) struct Flocks<W> {
     told: Option<Lock>,
     /// The MDS is being told of a lock, has just refused one, or can't be reached.
     telling: bool,
+    /// The numbers of the requests that wait for a lease before they can wait for their locks.
+    unleased: Vec<u64>,
 }
 
 impl<W> Default for Flocks<W> {
     fn default() -> Self {
         let (held, wishes, freed) = (SortedMap::new(), Vec::new(), Vec::new());
-        Flocks { held, wishes, freed, told: Some(None), telling: false }
+        Flocks { held, wishes, freed, told: Some(None), telling: false, unleased: Vec::new() }
     }
 }
 
@@ -145,6 +147,7 @@ impl<W> Flocks<W> {
     }
 
     fn interrupt(&mut self, waits: u64) -> Option<W> {
+        self.unleased.retain(|other| *other != waits);
         let at = self.wishes.iter().position(|wish| wish.waits == Some(waits))?;
         Some(self.wishes.remove(at).waiter)
     }
@@ -162,20 +165,44 @@ impl ClientCore {
     ) {
         // Locks need a lease, which a file that is only looked at may not have.
         if lock.is_some() && self.files.get(&file).is_some_and(File::is_looking) {
-            let leased: Then<OpenFile> = Box::new(move |core, io, opened| match opened {
-                Ok(_) => {
-                    core.flock(io, file, owner, lock, waits, then);
-                    core.close(io, file, LeaseMode::Read, Box::new(|_, _, _| ()));
-                }
-                Err(error) => then(core, io, Err(error)),
-            });
-            return self.open(io, file, LeaseMode::Read, leased);
+            let until = io.now().after(self.open_wait);
+            return self.flock_with_lease(io, file, (owner, lock, waits), until, then);
         }
         match self.open_file(file) {
             Ok(f) => f.flocks.ask(owner, lock, waits, then),
             Err(error) => return then(self, io, Err(error)),
         }
         self.flocks_settle(io, file);
+    }
+
+    /// A request that waits for its lock also waits until `until` for another host to stop writing.
+    fn flock_with_lease(
+        &mut self,
+        io: &mut dyn Io,
+        file: FileId,
+        (owner, lock, waits): (u64, Lock, Option<u64>),
+        until: Timestamp,
+        then: Then<Flocked>,
+    ) {
+        if let Some(f) = self.files.get_mut(&file) {
+            f.flocks.unleased.extend(waits);
+        }
+        let leased: Then<OpenFile> = Box::new(move |core, io, opened| {
+            let unleased = core.files.get_mut(&file).map(|f| &mut f.flocks.unleased);
+            let goes_on = unleased.is_some_and(|all| all.extract_if(.., |w| Some(*w) == waits).count() > 0);
+            match &opened {
+                _ if waits.is_some() && !goes_on => then(core, io, Ok(Flocked::Interrupted)),
+                Ok(_) => core.flock(io, file, owner, lock, waits, then),
+                Err(why) if goes_on && why.status() == Some(Status::FileBusy) && io.now() < until => {
+                    core.flock_with_lease(io, file, (owner, lock, waits), until, then);
+                }
+                Err(why) => then(core, io, Err(why.clone())),
+            }
+            if opened.is_ok() {
+                core.close(io, file, LeaseMode::Read, Box::new(|_, _, _| ()));
+            }
+        });
+        self.open(io, file, LeaseMode::Read, leased);
     }
 
     pub(in crate::core) fn flocks_settle(&mut self, io: &mut dyn Io, file: FileId) {

@@ -23,9 +23,10 @@ use std::time::Duration;
 use wire::mds_api::{Holding, LeaseMode, LockKind, LockRequest, MAX_LOCKS, MdsReply, MdsRequest, RangeLock};
 use wire::{ClientId, ClusterId, FeatureLevel, FileId, LeaseId, Status};
 
-/// A delegation is requested once the MDS has granted this many locks of the file.
-const DELEGATE_AFTER: u32 = 2;
-/// An unused delegation is given back: only locks that the MDS knows of survive a crash of this process.
+/// A delegation is requested once a lock of the file has come and gone, or this many are held. Locks that a program takes
+/// and keeps go to the MDS at once, where they survive a crash of this process.
+const DELEGATE_AT_LOCKS: usize = 16;
+/// An unused delegation is given back after this time.
 const IDLE: Duration = Duration::from_secs(1);
 /// Pause in requesting a delegation that another host was in the way of.
 const NOT_AGAIN: Duration = Duration::from_secs(2);
@@ -56,7 +57,7 @@ struct FileLocks {
     claim: Claim,
     /// See [`Locked::Yes`].
     epoch: u64,
-    grants: u32,
+    has_unlocked: bool,
     used: Timestamp,
     no_delegation_until: Timestamp,
 }
@@ -111,6 +112,11 @@ impl FileLocks {
 
     fn note(&mut self, given_up: GivenUp) {
         self.owes_sync |= given_up == Some(LockKind::Exclusive);
+        self.has_unlocked |= given_up.is_some();
+    }
+
+    fn wants_delegation(&self, now: Timestamp) -> bool {
+        (self.has_unlocked || self.held.0.len() >= DELEGATE_AT_LOCKS) && now >= self.no_delegation_until
     }
 
     fn give_back(&mut self) {
@@ -370,9 +376,7 @@ impl ClientCore {
         let writes = f.is_some_and(|f| matches!(f.lease, Some((_, LeaseMode::Write))));
         let holding = Holding::Locks(wanted.0);
         let holding = match holding.strongest() {
-            Some(kind)
-                if wish.is_some() && locks.grants >= DELEGATE_AFTER && now >= locks.no_delegation_until =>
-            {
+            Some(kind) if wish.is_some() && locks.wants_delegation(now) => {
                 Some(Holding::Delegation(if writes { LockKind::Exclusive } else { kind }))
             }
             None if !locks.is_kept => None,
@@ -426,7 +430,7 @@ impl ClientCore {
                 match at.filter(|_| is_sure) {
                     Some(at) => {
                         let Wish { lock, then, .. } = locks.wishes.remove(at);
-                        (locks.grants, locks.used) = (locks.grants.saturating_add(1), now);
+                        locks.used = now;
                         locks.held.lock(lock);
                         answer = Some((then, Ok(Locked::Yes { epoch })));
                     }
