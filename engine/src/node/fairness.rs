@@ -60,7 +60,7 @@ struct Flight {
 
 #[derive(Default)]
 struct Window {
-    /// Above [`MIN_WINDOW`]. It begins there, so that the first latencies are those of short queues.
+    /// Above [`MIN_WINDOW`]. It outlasts a pause of the other clients: one that is nearly idle must not narrow it again and again.
     extra: u32,
     /// The latency of reads and of writes with short queues; 0 if unknown.
     base_ns: [u64; 2],
@@ -74,12 +74,16 @@ impl Window {
 
     fn probed(&mut self, is_write: bool, took: Duration, now: Timestamp) {
         let (base, took) = (&mut self.base_ns[usize::from(is_write)], took.as_nanos() as u64);
+        self.probed_at = now;
+        // The first latency must be that of short queues.
+        if *base == 0 && std::mem::take(&mut self.extra) > 0 {
+            return;
+        }
         if *base == 0 || took < *base {
             *base = took.max(1);
         } else if self.extra == 0 {
             *base += (took - *base) / 256;
         }
-        self.probed_at = now;
         self.extra = match took > SHORT_NS.max(2 * *base) {
             true => self.extra / 2,
             false => (self.extra + 1).min(MAX_WINDOW - MIN_WINDOW),
@@ -101,7 +105,7 @@ impl Fairness {
             let other = last.filter(|(other, at)| *other != client && now.since(*at) < PRESENT_FOR);
             let Some((other, heard)) = other else { return Some(frame) };
             self.shares.insert(other, Share { heard, ..Share::default() });
-            (self.window.extra, self.window.probed_at) = (0, now);
+            self.window.probed_at = now;
         }
         let (share, cost) = (self.shares.entry(client).or_default(), cost_of(&frame));
         share.heard = now;
@@ -276,6 +280,17 @@ mod tests {
     fn a_device_that_is_slow_at_any_depth_keeps_a_deep_queue() {
         let b = Bench::run([100, 1], 1000, STEP * 20);
         assert!(b.took[GREEDY as usize].len() > 95 * 3000, "{}", b.took[GREEDY as usize].len());
+    }
+
+    #[test]
+    fn a_client_that_returns_from_a_pause_does_not_narrow_the_window() {
+        let mut b = Bench::run([100, 1], 1000, STEP * 20);
+        b.now = b.now.after(PRESENT_FOR);
+        b.fairness.tick(b.now, false);
+        b.queue.clear();
+        b.send(MODEST);
+        (0..100).for_each(|_| b.send(GREEDY));
+        assert_eq!(b.queue.len(), 101);
     }
 
     #[test]
