@@ -172,6 +172,8 @@ impl ClientCore {
                 self.stats.fsyncs += 1;
                 self.sync(io, file, done(then));
             }
+            // With this a gateway asks whether it still has the file, which is no load.
+            Request::Zero { offset, len: 0 } => self.zero(io, file, offset, 0, true, done(then)),
             Request::Zero { offset, len } => {
                 let then = self.answer_in_turn(file, 0, done(then));
                 self.zero(io, file, offset, len, true, then);
