@@ -1,13 +1,14 @@
 //! What RFC 7143, SAM and SPC ask of a gateway with several initiators, on a full cluster, and during an outage.
 
-use crate::common::{free_ports, halt};
+use crate::common::{Cluster, free_ports, halt, pattern};
 use crate::gateways::told;
-use crate::iscsi::{Gateway, Initiator, blocks};
+use crate::iscsi::{Gateway, Initiator, blocks, keys, reserve_out};
 use crate::semantics::small;
 use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const BUSY: u8 = 8;
+const CONFLICT: u8 = 0x18;
 
 /// Returns the port and the name of a started target.
 fn serve(gateway: &Gateway, size: &str) -> (u16, String) {
@@ -81,4 +82,25 @@ fn writes_that_wait_for_each_other_in_an_outage_share_one_timeout() {
     c.signal("cs1", "-CONT");
     while i.write(0, &[4; 512]).expect("answered").status == BUSY {}
     assert_eq!(i.read(0, 1024), [[4; 512], [1; 512]].concat());
+}
+
+#[test]
+fn reservations_work_on_a_full_cluster() {
+    let c = Cluster::new("iscsi-full");
+    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--capacity", "256M", "--journal-size", "16M"]);
+    let gateway = Gateway::start(&c, "a");
+    let (port, iqn) = serve(&gateway, "1G");
+    let login = |name| Initiator::login(port, name, &iqn, None).expect("let in");
+    let mut b = login("iqn.2026-11.test:b");
+    // The chunks first, so that it is the chunk server that refuses in the end. Then each write takes an extent.
+    let (data, mut lba) = (pattern(1, 1), 0);
+    (0..8).for_each(|chunk| drop(told(&mut b, &blocks(0x2a, chunk << 17, data.len()), &data, 0)));
+    while told(&mut b, &blocks(0x2a, lba, data.len()), &data, 0).sense_code != 0x2707 {
+        lba += 128;
+        assert!(lba < 512 << 11, "the cluster does not fill up");
+    }
+    let mut a = login("iqn.2026-11.test:a");
+    told(&mut a, &reserve_out(6, 0), &keys(0, 1), 0).ok();
+    told(&mut a, &reserve_out(1, 3), &keys(1, 0), 0).ok();
+    assert_eq!(told(&mut b, &blocks(0x28, 0, 512), &[], 512).status, CONFLICT);
 }

@@ -25,6 +25,7 @@ mod gateways;
 mod health;
 mod hosts;
 mod iscsi;
+mod iscsi_guest;
 mod iscsi_rules;
 mod lanes;
 mod license;

@@ -549,6 +549,26 @@ fn a_node_keeps_a_removed_file_without_a_lease_unless_it_has_left_the_subtree() 
 }
 
 #[test]
+fn a_confined_node_changes_no_limit_or_quota() {
+    let mut b = Bench::new();
+    let own = b.mkdir(ROOT, "own");
+    let key = b.node(client_of(own, false));
+    let tenant = b.client(&key);
+    for (name, expected) in [("iops-limit", Status::Denied), ("quota", Status::Denied), ("trash", Status::Ok)]
+    {
+        for value in [Some("8192".to_string()), None] {
+            let set = wire::property::PropertyRequest::Set {
+                file: ROOT,
+                name: name.into(),
+                value,
+                recursive: false,
+            };
+            assert_eq!(b.status(tenant.line, MdsRequest::Properties(Box::new(set))), expected, "{name}");
+        }
+    }
+}
+
+#[test]
 fn a_refusal_names_nothing_above_the_subtree() {
     let mut b = Bench::new();
     let own = b.mkdir(ROOT, "secret");

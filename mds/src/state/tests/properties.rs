@@ -41,6 +41,27 @@ fn a_property_is_that_of_the_nearest_directory_and_ends_with_its_file() {
 }
 
 #[test]
+fn the_trash_counts_until_it_is_emptied() {
+    let mut b = Bench::new();
+    let top = b.directory_in(ROOT, "top");
+    let low = b.directory_in(top, "low");
+    for (file, name) in [(top, "quota"), (low, "quota"), (top, "trash")] {
+        b.put(file, name, Some("8192"), false);
+    }
+    let (file, lease) = created(b.create(low, "f", FileKind::File));
+    let placements = vec![Placement { index: 0, replicas: vec![CsId(1)] }];
+    b.ask(ClientId(1), Op::Allocate { file, lease, first: 0, count: 1, placements });
+    b.release(ClientId(1), file, lease, Some(1));
+    b.ask(ClientId(1), Op::Unlink { parent: low, name: "f".into(), directory: false });
+    b.ask(ClientId(1), Op::Unlink { parent: top, name: "low".into(), directory: true });
+    let used =
+        |b: &Bench| [&b.state, &restored(&b.state)].map(|s| s.quotas_over(top).next().unwrap().used_bytes);
+    assert_eq!(used(&b), [4096; 2]);
+    b.ask(ClientId(0), Op::Trash(Box::new(TrashOp::Expire { until_ms: u64::MAX })));
+    assert_eq!(used(&b), [0; 2]);
+}
+
+#[test]
 fn accounts_follow_random_changes_and_equal_those_of_a_restored_state() {
     use wire::property::QUOTA;
     for seed in 0..20 {
