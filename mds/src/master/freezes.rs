@@ -165,11 +165,11 @@ impl Attempt {
             // The state has the last word, and says why it refuses.
             return matches!(self.goal, Goal::Snapshot(_)) || !self.commit(cx);
         }
-        if state.being_created().is_some() {
+        let is_rollback = matches!(self.goal, Goal::Rollback { .. });
+        if state.being_created().is_some() || is_rollback && state.locked_within(self.goal.top()).is_some() {
             return false;
         }
         let obstacles = self.goal.obstacles(state);
-        let is_rollback = matches!(self.goal, Goal::Rollback { .. });
         self.laggards.retain(|laggard| obstacles.iter().any(|(file, _)| file == laggard));
         let is_first = |(file, lease): &&(FileId, LeaseRecord)| {
             state.delegate_of(*file).is_some()

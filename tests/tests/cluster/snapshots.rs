@@ -164,6 +164,40 @@ fn a_directory_is_taken_at_one_moment_while_two_hosts_write_and_create_files() {
 }
 
 #[test]
+fn hard_links_come_back_as_they_were_and_a_locked_file_is_not_rolled_back() {
+    use std::os::unix::fs::MetadataExt;
+    let c = small("snapshots-links");
+    fs::create_dir_all(c.mnt("d/sub")).unwrap();
+    ["d/a", "d/alone", "outside"].into_iter().for_each(|name| write_synced(&c.mnt(name), name.as_bytes()));
+    ["d/b", "d/sub/c"].into_iter().for_each(|name| fs::hard_link(c.mnt("d/a"), c.mnt(name)).unwrap());
+    let (library, facts) =
+        (other(&c), |name: &str| fs::metadata(c.mnt(name)).map(|m| (m.ino(), m.nlink())).unwrap());
+    assert_eq!(library.snapshot_create("/d", "s").unwrap().files, 2);
+    let frozen = facts("d/.snapshots/s/a");
+    assert_eq!((frozen.1, facts("d/.snapshots/s/sub/c")), (3, frozen));
+    assert_eq!(errno(fs::hard_link(c.mnt("d/.snapshots/s/a"), c.mnt("thawed"))), Some(libc::EROFS));
+
+    // One name becomes a file of its own, one goes, and one becomes a name of a file outside.
+    ["d/a", "d/sub/c", "d/alone"].into_iter().for_each(|name| fs::remove_file(c.mnt(name)).unwrap());
+    write_synced(&c.mnt("d/a"), b"new");
+    fs::hard_link(c.mnt("outside"), c.mnt("d/alone")).unwrap();
+    let locked = File::open(c.mnt("d/b")).unwrap();
+    rustix::fs::fcntl_lock(&locked, rustix::fs::FlockOperation::NonBlockingLockShared).unwrap();
+    c.try_admin(&["snapshot", "rollback", "/d", "s"]).refused(&["'b' is locked"]);
+    drop(locked);
+    library.snapshot_rollback("/d", "s").unwrap();
+    library.snapshot_delete("/d", "s").unwrap();
+    let links = |path: &str| library.stat(path).map(|attr| (attr.file, attr.links)).unwrap();
+    let a = links("/d/a");
+    assert_eq!((a.1, links("/d/b"), links("/d/sub/c"), links("/outside").1), (3, a, a, 1));
+    assert_eq!(
+        ["d/sub/c", "d/alone", "outside"].map(|name| text(&c.mnt(name))),
+        ["d/a", "d/alone", "outside"]
+    );
+    assert_eq!(library.statfs().unwrap().files, 6, "nothing is left of the snapshot");
+}
+
+#[test]
 fn a_schedule_keeps_its_count_and_no_mount_can_change_it() {
     let c = small("snapshots-schedule");
     fs::create_dir(c.mnt("d")).unwrap();

@@ -9,7 +9,6 @@ use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::data::{Body, Extras, Inode};
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::sabotage::{Sabotage, on};
-use smol_str::SmolStr;
 use wire::mds_api::{ClientNote, FileKind, LeaseMode};
 use wire::{FileId, LeaseId, Status};
 
@@ -145,22 +144,27 @@ impl State {
         copy
     }
 
-    /// Enters a frozen inode into a frozen directory, whose times stay.
-    fn name_frozen(&mut self, directory: FileId, name: SmolStr, copy: FileId) {
-        let inode = self.data.inodes.get_mut(copy).expect("it was copied");
-        inode.parent = directory;
-        let is_directory = inode.kind() == FileKind::Directory;
-        self.data.names.insert((directory, name), copy);
-        if let Some(Inode { body: Body::Directory { entries, subdirectories }, .. }) =
-            self.data.inodes.get_mut(directory)
-        {
-            *entries += 1;
-            *subdirectories += u32::from(is_directory);
-        }
+    /// Gives a frozen inode a name in a frozen directory, whose times stay.
+    fn name_frozen(&mut self, directory: FileId, name: &str, copy: FileId) {
+        let &Inode { mtime_ns, ctime_ns, .. } = self.data.inodes.get(directory).expect("it was copied");
+        self.give_name(copy, directory, name, 0);
+        let inode = self.data.inodes.get_mut(directory).expect("it was copied");
+        (inode.mtime_ns, inode.ctime_ns) = (mtime_ns, ctime_ns);
+    }
+
+    /// Enters a new inode of any kind, or a further name of a file.
+    pub(super) fn give_name(&mut self, file: FileId, directory: FileId, name: &str, now: i64) {
+        match self.data.inodes.get_mut(file).filter(|inode| inode.kind() == FileKind::Directory) {
+            Some(inode) => {
+                inode.parent = directory;
+                self.enter(directory, name, Some(file), true, now)
+            }
+            None => self.link_into(file, directory, name, now),
+        };
     }
 
     pub(super) fn step_snapshots(&mut self, now: i64, effects: &mut Vec<Effect>) {
-        let Some(mut copying) = self.data.frozen.work.copying.take() else { return self.sweep(effects) };
+        let Some(mut copying) = self.data.frozen.work.copying.take() else { return self.sweep(now, effects) };
         let mut budget = STEP;
         while let Some((directory, copy)) = copying.directories.last().copied() {
             if budget == 0 {
@@ -180,10 +184,14 @@ impl State {
                 Some(child) => child,
                 None => {
                     budget = budget.saturating_sub(self.chunk_count_of(file) as usize);
-                    self.freeze(file, copy, &mut copying.taken)
+                    let child = self.freeze(file, FileId(0), &mut copying.taken);
+                    if self.is_linked(file) {
+                        self.data.frozen.copies.insert(file, child);
+                    }
+                    child
                 }
             };
-            self.name_frozen(copy, name, child);
+            self.name_frozen(copy, &name, child);
             if self.directory(child).is_ok() {
                 copying.directories.insert(copying.directories.len() - 1, (file, child));
             }
@@ -203,6 +211,7 @@ impl State {
         &mut self,
         owner: FileId,
         id: [u8; 16],
+        now: i64,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
         let Some(at) = self.snapshots_of(owner).iter().position(|taken| taken.id == id) else {
@@ -215,11 +224,11 @@ impl State {
         }
         self.inode_mut(root)?.parent = FileId(0);
         self.data.frozen.work.doomed.push(root);
-        self.sweep(effects);
+        self.sweep(now, effects);
         Ok(())
     }
 
-    fn sweep(&mut self, effects: &mut Vec<Effect>) {
+    fn sweep(&mut self, now: i64, effects: &mut Vec<Effect>) {
         let mut budget = STEP;
         while budget > 0
             && let Some(file) = self.data.frozen.work.doomed.last().copied()
@@ -227,8 +236,14 @@ impl State {
             budget -= 1;
             let first = self.entries(file, "").next().map(|(name, child)| (name.clone(), child));
             if let Some((name, child)) = first {
-                self.data.names.remove(&(file, name));
-                self.data.frozen.work.doomed.push(child);
+                let is_directory = self.directory(child).is_ok();
+                self.enter(file, &name, None, is_directory, now);
+                if is_directory {
+                    self.data.frozen.work.doomed.push(child);
+                } else {
+                    budget = budget.saturating_sub(self.chunk_count_of(child) as usize);
+                    self.unlinked(child, now, effects);
+                }
                 continue;
             }
             self.data.frozen.work.doomed.pop();

@@ -153,7 +153,7 @@ impl State {
             FrozenOp::Create(new) => self.begin_snapshot(new, now_ms, now, effects)?,
             FrozenOp::Step => self.step_snapshots(now, effects),
             FrozenOp::Rollback { file, to } => self.roll_back(*file, *to, now, effects)?,
-            FrozenOp::Delete { file, id } => self.delete_snapshot(*file, *id, effects)?,
+            FrozenOp::Delete { file, id } => self.delete_snapshot(*file, *id, now, effects)?,
         }
         Ok(MdsReply::Done)
     }

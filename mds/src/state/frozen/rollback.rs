@@ -11,7 +11,7 @@ use imbl::OrdMap;
 use shards::sabotage::{Sabotage, on};
 use smol_str::SmolStr;
 use wire::mds_api::FileKind;
-use wire::{ChunkId, FileId, LeaseId, Status};
+use wire::{ChunkId, ClientId, FileId, LeaseId, Status};
 
 impl State {
     /// Refuses a rollback for which it is of no use to wait.
@@ -37,11 +37,16 @@ impl State {
         }
         let leases = self.leases_within(top);
         let writer = leases.iter().find(|(_, lease)| lease.mode == wire::mds_api::LeaseMode::Write);
+        if let Some((file, client)) = self.locked_within(top).filter(|_| writer.is_none()) {
+            let (path, host) = (self.path_below(file, top), self.host_of(client).unwrap_or("a host"));
+            let why = format!("{path} is locked on {host} (client {client}): stop the program that uses it");
+            return refuse(Status::FileBusy, why);
+        }
         if let Some((file, lease)) = writer.or(leases.first()) {
             let why = format!("{}: stop the program that uses it", self.describe_lease(*file, lease, top));
             return refuse(Status::FileBusy, why);
         }
-        let kept = self.kept_by_rollback(top, to);
+        let (kept, mut restored) = self.kept_by_rollback(top, to);
         let is_lost = |owner: &&FileId| !kept.contains_key(*owner) && self.is_live_within(**owner, top);
         if let Some(owner) = self.data.frozen.taken.keys().find(is_lost) {
             let why = format!(
@@ -61,8 +66,12 @@ impl State {
                 }
             }
             for (name, child) in self.all_entries(frozen) {
-                let there = self.entry(live, &name)?;
-                pairs.push((there.unwrap_or_else(|| self.create_like(child, live, &name, now)), child));
+                let file = restored.get(&child).copied().unwrap_or_else(|| self.create_like(child, now));
+                restored.insert(child, file);
+                if self.entry(live, &name)?.is_none() {
+                    self.give_name(file, live, &name, now);
+                }
+                pairs.push((file, child));
             }
             self.restore(live, frozen, version, now, effects);
         }
@@ -73,22 +82,39 @@ impl State {
         self.entries(directory, "").map(|(name, file)| (name.clone(), file)).collect()
     }
 
-    /// The inodes that stay, each with the frozen one whose contents it gets.
-    fn kept_by_rollback(&self, top: FileId, to: FileId) -> OrdMap<FileId, FileId> {
-        let (mut kept, mut pairs) = (OrdMap::new(), vec![(top, to)]);
+    /// A file at or below `top` in which a host has locked a range, as qemu does in a backing file.
+    pub fn locked_within(&self, top: FileId) -> Option<(FileId, ClientId)> {
+        let mut within = self.data.holders.iter().filter(|(file, _)| self.is_live_within(**file, top));
+        within.find_map(|(file, holders)| {
+            holders
+                .iter()
+                .find(|holder| holder.holding.strongest().is_some())
+                .map(|holder| (*file, holder.client))
+        })
+    }
+
+    /// The inodes that stay, each with the frozen one whose contents it gets; and the same pairs the other way round.
+    fn kept_by_rollback(&self, top: FileId, to: FileId) -> (OrdMap<FileId, FileId>, OrdMap<FileId, FileId>) {
+        let (mut kept, mut restored, mut pairs) =
+            (OrdMap::unit(top, to), OrdMap::unit(to, top), vec![(top, to)]);
         while let Some((live, frozen)) = pairs.pop() {
-            kept.insert(live, frozen);
             for (name, child) in self.entries(live, "") {
                 let Ok(Some(like)) = self.entry(frozen, name) else { continue };
                 let (Ok(ours), Ok(theirs)) = (self.inode(child), self.inode(like)) else { continue };
                 // Kernels cache the target of a symbolic link for as long as its inode lives.
                 let is_other_link = ours.kind() == FileKind::Symlink && ours.body != theirs.body;
-                if ours.kind() == theirs.kind() && !is_other_link {
+                // Its other names may lie outside the tree, and must not get the contents of another file.
+                let is_other_file =
+                    self.is_linked(child) && self.data.frozen.origins.get(&like) != Some(&child);
+                let is_paired = kept.contains_key(&child) || restored.contains_key(&like);
+                if ours.kind() == theirs.kind() && !is_other_link && !is_other_file && !is_paired {
+                    kept.insert(child, like);
+                    restored.insert(like, child);
                     pairs.push((child, like));
                 }
             }
         }
-        kept
+        (kept, restored)
     }
 
     fn remove_tree(
@@ -103,6 +129,7 @@ impl State {
         while let Some((parent, name, file)) = doomed.pop() {
             let below = self.all_entries(file);
             if below.is_empty() {
+                self.keep_in_trash(file, parent, &name, now);
                 self.enter(parent, &name, None, self.directory(file).is_ok(), now);
                 self.unlinked(file, now, effects);
             } else {
@@ -112,20 +139,18 @@ impl State {
         }
     }
 
-    /// Creates an empty inode of the kind of a frozen one.
-    fn create_like(&mut self, frozen: FileId, parent: FileId, name: &str, now: i64) -> FileId {
+    /// Creates an empty inode of the kind of a frozen one, without a name.
+    fn create_like(&mut self, frozen: FileId, now: i64) -> FileId {
         let like = self.data.inodes.get(frozen).expect("it has a name");
         let body = match &like.body {
             Body::File { .. } => Body::File { size_bytes: 0, chunks: Runs::default() },
             Body::Directory { .. } => Body::Directory { entries: 0, subdirectories: 0 },
             other => other.clone(),
         };
-        let is_directory = like.kind() == FileKind::Directory;
-        let inode = Inode { ctime_ns: now, ..Inode::new(body, like.policy, like.chunk_bytes, parent) };
+        let inode = Inode { ctime_ns: now, ..Inode::new(body, like.policy, like.chunk_bytes, FileId(0)) };
         let file = FileId(self.data.counters.next_file);
         self.data.counters.next_file += 1;
         self.data.inodes.insert(file, inode);
-        self.enter(parent, name, Some(file), is_directory, now);
         file
     }
 

@@ -32,7 +32,10 @@ impl State {
 
     /// Whether a directory, or a file in it, has snapshots.
     pub fn has_view(&self, directory: FileId) -> bool {
-        self.data.frozen.taken.keys().any(|owner| self.shown_in(*owner) == directory)
+        self.data.frozen.taken.keys().any(|&owner| match self.is_linked(owner) {
+            true => self.directories_of(owner).any(|above| above == directory),
+            false => self.shown_in(owner) == directory,
+        })
     }
 
     /// The attributes of an inode or a view.
