@@ -138,15 +138,9 @@ impl Cluster {
         Ok(all)
     }
 
-    /// The space that deleting this snapshot would free, for one replica. An upper bound: whole chunks.
+    /// The space that deleting this snapshot would free, for one replica. Chunk servers answer from their maps.
     pub fn snapshot_exclusive_bytes(&self, snapshot: &SnapshotInfo) -> Result<u64> {
-        let mut bytes = 0;
-        for chunk in self.snapshot_chunks(snapshot)? {
-            let attr = self.attr(chunk.file)?;
-            let before = u64::from(chunk.index) * u64::from(attr.chunk_bytes);
-            bytes += attr.size_bytes.saturating_sub(before).min(attr.chunk_bytes.into());
-        }
-        Ok(bytes)
+        self.exclusive_bytes(&self.snapshot_chunks(snapshot)?)
     }
 
     /// What a name that `parent` does not have means as `ENTRY@SNAPSHOT`.

@@ -75,8 +75,9 @@ fn a_snapshot_outlasts_all_that_a_mount_can_do_and_a_rollback_is_seen_everywhere
     writer.sync_all().unwrap();
     c.try_admin(&["snapshot", "rollback", "/d", "one"]).refused(&["'disk' is open for writing"]);
     drop(writer);
-    let space = listed(&c, "/d")[0]["exclusive_bytes"].as_u64().unwrap();
-    assert!((64 << 10..=1 << 20).contains(&space), "{space}");
+    wait_until("one extent to be the snapshot's alone", PATIENCE, || {
+        listed(&c, "/d")[0]["exclusive_bytes"] == 64 << 10
+    });
     let (reader, mut block) = (File::open(second.file("d/disk")).unwrap(), vec![0; 4096]);
     reader.read_exact_at(&mut block, 0).unwrap();
     assert!(block == pattern(2, 1));
