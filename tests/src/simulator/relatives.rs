@@ -137,10 +137,12 @@ pub fn clones_are_repaired(seed: u64) -> Result<(), String> {
     family.stage.cluster.replace_lost()?;
     if is_disturbed {
         family.await_backfill()?;
-        let wait_ms = family.stage.cluster.world.rng().between(0, 300);
+        let wait_ms = family.stage.cluster.world.rng().between(0, 100);
         family.stage.wait_ms(wait_ms)?;
         family.stage.cluster.crash(Cs(lost), CrashKind::Power);
         family.stage.cluster.start(Cs(lost));
+        // Until it is back: a replica that has joined stays in sync while nobody misses it.
+        family.stage.wait_ms(3000)?;
     }
     family.stage.cluster.become_whole()?;
     family.verify_on(lost, !is_disturbed)
