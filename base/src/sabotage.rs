@@ -129,6 +129,10 @@ pub enum Sabotage {
     TrustEqualChecksums,
     /// A learner takes extents from a related chunk whatever its version.
     ShareFromAnyVersion,
+    /// A process that adopts a session goes on under the write leases of its predecessor.
+    PredecessorIsNotFenced,
+    /// It carries out again what its predecessor had asked of the metadata servers.
+    ForgetFirstAnswers,
 }
 
 impl Sabotage {

@@ -99,20 +99,14 @@ pub enum LockCall {
     Unlock { file: FileId, which: Unlock, done: Done<()> },
     /// Finds a lock that excludes this one. That of another host has no owner, handle and pid.
     Test { file: FileId, lock: RangeLock, done: Done<Option<RangeLock>> },
-    /// Done when the MDS knows of all locks, so that another process can adopt the session.
-    Publish { done: Done<()> },
-    /// Takes over the locks of an adopted session, once its files are open again. Returns the files and handles that
-    /// have locks. A file is lost if the last process had not published its locks.
-    Restore { done: Done<Vec<(FileId, u64)>> },
 }
 
 impl LockCall {
     pub(crate) fn refuse(self, why: crate::ClientError) {
         match self {
             LockCall::Lock { done, .. } => done(Err(why)),
-            LockCall::Unlock { done, .. } | LockCall::Publish { done } => done(Err(why)),
+            LockCall::Unlock { done, .. } => done(Err(why)),
             LockCall::Test { done, .. } => done(Err(why)),
-            LockCall::Restore { done } => done(Err(why)),
         }
     }
 }
@@ -429,6 +423,19 @@ pub enum Call {
         done: Done<wire::extents::Listing>,
     },
     Posix(crate::posix::PosixCall),
+    Takeover(Takeover),
+}
+
+/// A step in replacing the process of a client that keeps a ledger ([`crate::ClientCore::with_ledger`]).
+pub enum Takeover {
+    /// Continues the predecessor's session, with its open files and locks. Waits for the metadata servers without a limit.
+    Adopt { done: Done<()> },
+    /// All calls that the predecessor had not answered were made again. Later ones are new, even if they look the same.
+    EndResends,
+    /// Makes all that was acknowledged durable. The caller starts no change meanwhile.
+    Save { within: Duration, done: Done<()> },
+    /// Saves the read cache for the successor. No file may be changed afterwards.
+    SaveCache { done: Done<()> },
 }
 
 /// By default a write is answered when its data is durable, and so are the file's name and a size that includes it.
@@ -481,6 +488,7 @@ impl std::fmt::Debug for Call {
             Call::OpenInTurn { .. } => "OpenInTurn",
             Call::Extents { .. } => "Extents",
             Call::Posix(_) => "Posix",
+            Call::Takeover(_) => "Takeover",
         };
         f.write_str(name)
     }

@@ -6,6 +6,7 @@
 //! - [`changes`]: what differs between clones or snapshots, and the space that a file takes;
 //! - [`Volume`]: a file as a block device;
 //! - [`fuse`]: the mount on top of it;
+//! - [`ledger`]: what the process of a mount leaves to its successor;
 //! - [`nbd`]: files as block devices, for qemu;
 //! - [`mount_helper`]: the arguments of mount(8) for a line of `/etc/fstab`;
 //! - [`setup`]: finds a cluster and reads its key.
@@ -42,6 +43,7 @@ pub mod core;
 pub mod data;
 pub mod error;
 pub mod fuse;
+pub mod ledger;
 mod metrics;
 pub mod mount_helper;
 pub mod mount_program;

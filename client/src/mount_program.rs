@@ -5,22 +5,27 @@
 //! mount is ready, else the reason on standard error. The daemon ends when the mount is unmounted by whatever means,
 //! after saving everything; SIGTERM unmounts.
 //!
+//! The daemon, or with `-f` the program itself, is the mount's supervisor ([`shards::supervisor`]). It starts the
+//! processes that serve the mount ([`serving`]).
+//!
 //! Called `mount.fuse.pstorage` it is the helper of mount(8) for lines of `/etc/fstab`.
 
-use crate::fuse::{self, MountExtras, MountOptions, MountPoint};
+mod serving;
+
+use crate::fuse::{self, MountExtras, MountOption, MountOptions, MountPoint};
+use crate::ledger::Ledger;
 use crate::mount_helper::{self, Words};
-use crate::{CacheConfig, Call, ClientConfig, ClientError, Cluster};
+use crate::{CacheConfig, ClientConfig, ClientError, Cluster};
 use clap::Parser;
 use nix::fcntl::Flock;
-use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{SigSet, Signal};
+use shards::supervisor::{self, Link, READY};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
-use std::sync::mpsc::{SyncSender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use wire::{FileId, Status};
@@ -36,13 +41,17 @@ use wire::{FileId, Status};
   pstorage-mount -c pcs1 /pstorage/pcs1 -C /ssd/pcs1.cache -R 20G      with a read cache on a local SSD
   pstorage-mount -c pcs1 /pstorage/pcs1 -o ro,log=/var/log/pcs1.log
   pstorage-mount -c pcs1 /srv/vms --subdir /vms                        only that directory of the cluster
+  pstorage-mount -c pcs1 /pstorage/pcs1 -o writeback                   faster buffered writes and new files; a crash loses
+                                                                       the last ones, even after sync(1), unless fsync'd
+  pstorage-mount --upgrade /pstorage/pcs1                              serve that mount with this program from now on
 In /etc/fstab:
   pstorage://pcs1 /pstorage/pcs1 fuse.pstorage rw,nosuid,nodev,_netdev 0 0
   pstorage://pcs1/vms /srv/vms fuse.pstorage rw,nosuid,nodev,_netdev 0 0"
 )]
 struct Args {
     /// Name of the cluster.
-    #[arg(short = 'c', long = "cluster", env = "PSTORAGE_NAME", value_parser = wire::parse_cluster_name)]
+    #[arg(short = 'c', long = "cluster", env = "PSTORAGE_NAME", value_parser = wire::parse_cluster_name,
+          required = false, required_unless_present = "upgrade", default_value_if("upgrade", "true", "any"))]
     cluster: String,
     /// Where to mount: an empty directory.
     dir: PathBuf,
@@ -84,6 +93,9 @@ struct Args {
     /// Stay in the foreground.
     #[arg(short = 'f', long)]
     foreground: bool,
+    /// Replace the process that serves the mount at DIR by this program. Open files stay open, and the options stay.
+    #[arg(long, conflicts_with_all = ["options", "foreground", "subdir", "log", "user", "group", "mode", "cache", "cache_mb"])]
+    upgrade: bool,
     /// Used by the program itself: report on standard output, then detach.
     #[arg(long, hide = true)]
     daemon: bool,
@@ -94,12 +106,17 @@ struct Args {
 
 /// How long mount(8) waits for the cluster; systemd waits 90 s for a mount.
 const PATIENCE: Duration = Duration::from_secs(75);
-const READY: &str = "ready";
 /// Where daemons write that were given no log.
 const LOG_DIR: &str = "/var/log/pstorage";
 
+/// What is being served. Locked while that begins: a signal finds nothing served, or a complete mount.
+type Mounted = Arc<Mutex<Option<(Cluster, MountPoint)>>>;
+
 pub fn main() -> ExitCode {
     let mut words: Vec<OsString> = std::env::args_os().collect();
+    if words.len() == 2 && words[1] == supervisor::SERVE {
+        return serving::main();
+    }
     match mount_helper::words(&words) {
         Ok(Words::Own) => {}
         Ok(Words::Mount(told)) => drop(words.splice(1.., std::iter::once("--patient".into()).chain(told))),
@@ -107,6 +124,19 @@ pub fn main() -> ExitCode {
         Err(why) => return fail(&why),
     }
     let args = Args::parse_from(&words);
+    if args.upgrade {
+        return supervisor::upgrade(&args.dir).map_or_else(
+            |why| fail(&why),
+            |pid| {
+                println!(
+                    "{} is served by version {} (process {pid})",
+                    args.dir.display(),
+                    env!("CARGO_PKG_VERSION")
+                );
+                ExitCode::SUCCESS
+            },
+        );
+    }
     match parse_options(&args) {
         Ok((options, _)) if options.remount => {
             return remount(&args.dir, &options).map_or_else(|why| fail(&why), |()| ExitCode::SUCCESS);
@@ -123,16 +153,17 @@ pub fn main() -> ExitCode {
             Err(why) => fail(&why),
         };
     }
-    match run(&args) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(why) if args.daemon => {
-            // The parent passes it on; if the mount was ready already, the log has it.
-            let _ = writeln!(std::io::stdout(), "{why}");
-            tracing::error!(why, "mount_failed");
-            ExitCode::FAILURE
-        }
-        Err(why) => fail(&why),
+    supervise(&args, &words).unwrap_or_else(|why| fail_mount(args.daemon, &why))
+}
+
+fn fail_mount(is_daemon: bool, why: &str) -> ExitCode {
+    if !is_daemon {
+        return fail(why);
     }
+    // The parent passes it on; if the mount was ready already, the log has it.
+    let _ = writeln!(std::io::stdout(), "{why}");
+    tracing::error!(why, "mount_failed");
+    ExitCode::FAILURE
 }
 
 fn fail(why: &str) -> ExitCode {
@@ -160,6 +191,9 @@ fn open_default_log(cluster: &str, at: &Path) -> Option<File> {
 /// Starts the daemon with the same arguments and waits for its result.
 fn start_daemon(args: &Args, words: &[OsString]) -> Result<(), String> {
     let (options, _) = parse_options(args)?;
+    if let Some(dir) = options.log.as_deref().and_then(Path::parent) {
+        let _ = std::fs::create_dir_all(dir); // If this fails, so does opening the log, which says why.
+    }
     let at = check_mount_point(&args.dir, &options)?;
     let log = if options.log.is_none() { open_default_log(&args.cluster, &at) } else { None };
     let program = std::env::current_exe().map_err(|e| format!("can't find my own program file: {e}"))?;
@@ -199,76 +233,54 @@ fn leave_login() {
     }
 }
 
-fn run(args: &Args) -> Result<(), String> {
-    // Before any thread starts: threads inherit the mask, and only the one that waits gets the signal.
+/// Serving processes inherit all that this sets up.
+fn supervise(args: &Args, words: &[OsString]) -> Result<ExitCode, String> {
     shards::host::block_termination_signals();
     shards::host::join_io_path();
     if args.daemon {
         leave_login();
     }
-    // When memory runs out, others should end first, as with the servers. Without root rights this changes nothing.
-    let _ = std::fs::write("/proc/self/oom_score_adj", "-800");
+    // When memory runs out, the serving process should end first. Without root rights this changes nothing.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "-900");
+    let (options, _) = parse_options(args)?;
+    shards::service::start_log(options.log.as_deref(), options.log_level.unwrap_or("info"))?;
+    supervisor::run(words, args.daemon)
+}
+
+/// The first serving process.
+fn run(args: &Args, link: &Arc<Link>) -> Result<(), String> {
     let (mut options, extras) = parse_options(args)?;
-    if let Some(dir) = options.log.as_deref().and_then(Path::parent) {
-        let _ = std::fs::create_dir_all(dir); // If this fails, so does opening the log, which says why.
-    }
     shards::service::start_log(options.log.as_deref(), options.log_level.unwrap_or("info"))?;
     let dir = check_mount_point(&args.dir, &options)?;
-    // Locked while the cluster is being mounted: a signal finds nothing mounted, or a complete mount.
-    let mounted = Arc::new(Mutex::new(None));
-    let (at, shared) = (dir.clone(), mounted.clone());
-    std::thread::spawn(move || unmount_on_signal(&at, &shared));
+    let mounted = serving::watch_signals(&dir, None);
     let door = options.metrics.listen().map_err(|e| e.to_string())?;
     let mut config = load_config(args)?;
-    config.mount_point = dir.display().to_string();
-    if let Some(seconds) = options.timeout_s {
-        config.io_timeout = Duration::from_secs(seconds);
-    }
-    config.slow_request = Duration::from_millis(options.slow_request_ms.unwrap_or(args.slow_request_ms));
+    serving::configure(&mut config, args, &options, &dir);
     // Held until the end: two mounts with one cache file would ruin it.
-    let _cache_file = options.cache.as_ref().map(claim_cache).transpose()?;
-    config.cache = options.cache.clone();
-    let (lost, lost_files) = channel::<FileId>();
-    let tell_lost = Box::new(move |file| lost.send(file).unwrap_or_default());
+    let cache_file = options.cache.as_ref().map(claim_cache).transpose()?;
     let root = find_root(&config, extras.subdirectory.as_deref().unwrap_or(""))?;
-    let open_wait = extras.open_wait();
-    let cluster = Cluster::connect_with(config.clone(), move |core| {
-        core.on_lease_lost(tell_lost).with_root(root).with_open_wait(open_wait)
-    });
-    let cluster = cluster.map_err(|e| explain(&config, &e))?;
+    let ledger = Ledger::new().map_err(|e| format!("can't keep the state of the mount: {e}"))?;
+    let client = serving::connect(&config, &extras, root, Arc::new(ledger))?;
     if config.credentials.rights().read_only {
-        options.mount_options.retain(|option| *option != fuser::MountOption::RW);
-        options.add("ro")?;
+        options.mount_options.push(MountOption::RO);
     }
     let session = {
         let mut mounted = mounted.lock().expect("no panic under this lock");
-        let session = fuse::mount_with(&cluster, &args.cluster, &dir, &options, &extras)
-            .map_err(|e| fuse::explain_mount_error(&e, &dir))?;
-        *mounted = Some((cluster.clone(), session.place.clone()));
-        session
+        let explained = |error: std::io::Error| fuse::explain_mount_error(&error, &dir);
+        let connection =
+            fuse::connect(&client.cluster, &args.cluster, &dir, &options, &extras).map_err(explained)?;
+        connection.keep_in(&client.ledger, root);
+        serving::leave_with_supervisor(link, &client.ledger, &connection, cache_file.as_deref())
+            .and_then(|()| serving::start(&client, connection, &options, &extras, &mut mounted))
+            .inspect_err(|_| shards::fuse::detach(&dir))
+            .map_err(explained)?
     };
-    if let Some(door) = door {
-        let labels = vec![("cluster", args.cluster.clone()), ("mount", dir.display().to_string())];
-        let client = cluster.clone();
-        let ask = move |done: SyncSender<_>| {
-            client.submit(Call::Stats { done: Box::new(move |stats| drop(done.send(stats))) });
-        };
-        door.open(
-            labels,
-            Box::new(move |patience| Some(crate::figures(&metrics::asking(patience, &ask)?.ok()?))),
-        );
-    }
-    let pages = session.pages();
-    std::thread::spawn(move || lost_files.iter().for_each(|file| pages.forget(file)));
-    tracing::info!(dir = %dir.display(), cluster = args.cluster, "mounted");
+    serving::serve_metrics(door, &args.cluster, &dir, &client.cluster);
+    tracing::info!(dir = %dir.display(), cluster = args.cluster, writeback = extras.writes_back, "mounted");
     if args.daemon {
-        say_ready_and_detach()?;
+        supervisor::detach(false);
     }
-    session.wait();
-    // Locked for good: a signal must not unmount what is mounted there next.
-    std::mem::forget(mounted.lock().expect("no panic under this lock"));
-    tracing::info!(dir = %dir.display(), "unmounted");
-    cluster.close().map_err(|e| e.to_string())
+    serving::serve(client, session, &mounted, link)
 }
 
 /// Finds the directory to mount, with a client of its own: that of the mount must never have seen another root.
@@ -307,31 +319,6 @@ fn load_config(args: &Args) -> Result<ClientConfig, String> {
             other => return other,
         }
     }
-}
-
-/// On SIGTERM and SIGINT: unmounts. If files are still open, detaches the mount and gives their programs some time.
-fn unmount_on_signal(dir: &Path, mounted: &Mutex<Option<(Cluster, MountPoint)>>) {
-    shards::host::wait_for_termination();
-    tracing::info!(dir = %dir.display(), "signal_received");
-    // If nothing is mounted yet, this is held until the end, so that nothing will be.
-    let mut mounted = mounted.lock().expect("no panic under this lock");
-    let Some((cluster, place)) = mounted.take() else {
-        let _ = writeln!(std::io::stdout(), "a signal stopped the program before the cluster was mounted");
-        std::process::exit(1);
-    };
-    let is_ours = place.is_ours();
-    if is_ours && umount2(dir, MntFlags::empty()).is_ok() {
-        return;
-    }
-    if is_ours && umount2(dir, MntFlags::MNT_DETACH).is_err() {
-        // Without root rights: the helper that mounted it.
-        let _ = Command::new("fusermount3").arg("-uz").arg("--").arg(dir).status();
-    }
-    drop(mounted); // `run` ends when the programs have closed their files.
-    std::thread::sleep(Duration::from_secs(5));
-    let closed = cluster.close();
-    tracing::warn!(dir = %dir.display(), ?closed, "still_busy_ending_anyway");
-    std::process::exit(1);
 }
 
 fn parse_options(args: &Args) -> Result<(MountOptions, MountExtras), String> {
@@ -508,18 +495,4 @@ fn explain(config: &ClientConfig, error: &ClientError) -> String {
         }
         other => format!("cluster '{name}': {other}"),
     }
-}
-
-/// Leaves the session of the waiting parent, reports to it, then closes its pipe and leaves the directory.
-fn say_ready_and_detach() -> Result<(), String> {
-    // Only now: until the cluster is mounted at the directory of an automount, the kernel stops everybody there who is
-    // not in systemd's process group.
-    let _ = nix::unistd::setsid();
-    let mut out = std::io::stdout();
-    writeln!(out, "{READY}").and_then(|()| out.flush()).map_err(|e| format!("can't report: {e}"))?;
-    let null =
-        std::fs::OpenOptions::new().write(true).open("/dev/null").map_err(|e| format!("/dev/null: {e}"))?;
-    nix::unistd::dup2_stdout(&null).map_err(|e| format!("/dev/null: {e}"))?;
-    let _ = std::env::set_current_dir("/");
-    Ok(())
 }

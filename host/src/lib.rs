@@ -1,13 +1,17 @@
 //! What programs need from the machine that they run on, outside their event loops. The calls of this crate block.
 
 pub mod control;
+#[allow(unsafe_code)]
+pub mod descriptors;
 pub mod device;
+pub mod fuse;
 pub mod input;
 #[allow(unsafe_code)]
 mod io_path;
 pub mod machine;
 pub mod output;
 pub mod replace;
+pub mod supervisor;
 #[allow(unsafe_code)]
 pub mod tap;
 pub mod text;

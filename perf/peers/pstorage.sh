@@ -5,7 +5,7 @@ set -euo pipefail
 bin=$(dirname "$0")/../../target/release
 case $1 in
     up)
-        $bin/pstorage local up "$2/cluster" --replicas 3 --capacity-gb 8 --journal-size 256M
+        $bin/pstorage local up "$2/cluster" --replicas 3 --capacity-gb 8 --journal-size 256M --writeback
         mkdir -p "$2/mnt"
         mount --bind "$2/cluster/mnt" "$2/mnt"
         $bin/pstorage -c local --etc "$2/cluster/etc" vhost-user-blk /vhost --create 4G --socket "$2/vhost" &

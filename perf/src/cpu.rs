@@ -140,7 +140,11 @@ fn running(pid_file: &Path, dir: &Path) -> Option<Watched> {
     let name = pid_file.file_name()?.to_str()?.strip_suffix(".pid")?.to_string();
     let pid = std::fs::read_to_string(pid_file).ok()?.trim().parse().ok()?;
     let command = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-    String::from_utf8_lossy(&command).contains(&*dir.to_string_lossy()).then_some(Watched { name, pid })
+    String::from_utf8_lossy(&command).contains(&*dir.to_string_lossy()).then_some(())?;
+    // The pid file of a mount names its supervisor, if it has one.
+    let serving = || std::fs::read_to_string(dir.join("mnt/.pstorage.info/pid")).ok()?.trim().parse().ok();
+    let pid = if name == "mount" { serving().unwrap_or(pid) } else { pid };
+    Some(Watched { name, pid })
 }
 
 fn command_name(pid: i32) -> String {

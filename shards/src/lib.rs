@@ -7,14 +7,13 @@
 
 pub mod blocking;
 pub mod closer;
-pub mod descriptors;
 pub mod posts;
 pub mod ring;
 pub mod service;
 pub mod shared_memory;
 pub mod tls;
 
-pub use ::host::{control, device, input, machine as host, output, tap, text};
+pub use ::host::{control, descriptors, device, fuse, input, machine as host, output, supervisor, tap, text};
 pub use base::{
     BLOCK_BYTES, BodyLength, Buf, BufMut, Bytes, Channel, ConnId, Durability, Event, FileHandle, Framing,
     HEAD_BYTES, Io, Node, OpId, OpenHow, RawFrame, Segments, TimerId, Timestamp, count, fields, is_zero,

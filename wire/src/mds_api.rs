@@ -390,6 +390,21 @@ pub enum MdsRequest {
     /// Limits, quotas, and the load of files.
     Usage(Box<crate::usage::UsageRequest>),
     Posix(Box<PosixRequest>),
+    /// A new process continues the session of one that has exited. The session's leases end, except on the files to
+    /// `keep`. No write lease is valid at chunk servers any more, but those kept still exclude other clients, and Open
+    /// replaces them. Answered by Done.
+    Adopt {
+        client: ClientId,
+        keep: Vec<FileId>,
+    },
+}
+
+impl MdsRequest {
+    /// Not generic, so that the programs share one copy of the validator.
+    #[inline(never)]
+    pub fn decode(bytes: &[u8]) -> Result<MdsRequest, String> {
+        crate::decode!(MdsRequest, bytes)
+    }
 }
 
 /// A lease that its holder gives back, for good or temporarily, with its size and mtime unless the MDS knows them.

@@ -55,6 +55,11 @@ impl Lanes {
         }
     }
 
+    /// Connections to shards get larger generations than this.
+    pub fn begin_generations_at(&self, generation: u64) {
+        self.shared.skip_generations(generation);
+    }
+
     fn send(&mut self, io: &mut dyn Io, lane: usize, message: ToLane) {
         match lane.checked_sub(1) {
             None => self.own.on_message(io, message),

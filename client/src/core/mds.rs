@@ -124,7 +124,16 @@ pub(super) struct Pending {
     doubted: bool,
     /// Its caller has given up. Only the leases in the answer still matter.
     is_abandoned: bool,
+    /// The ledger has it ([`super::adoption`]).
+    is_kept: bool,
     then: Then<MdsReply>,
+}
+
+impl Pending {
+    fn new(request: MdsRequest, began: Timestamp, then: Then<MdsReply>) -> Pending {
+        let (may_be_done, doubted, is_abandoned, is_kept) = (false, false, false, false);
+        Pending { request, began, sent: None, may_be_done, doubted, is_abandoned, is_kept, then }
+    }
 }
 
 impl Mds {
@@ -148,12 +157,35 @@ impl Mds {
         self.lease_timeout
     }
 
+    pub fn set_lease_timeout(&mut self, timeout: Duration) {
+        self.lease_timeout = timeout;
+    }
+
     fn keep_alive_every(&self) -> Duration {
         KEEP_ALIVE.min(self.lease_timeout / 4)
     }
 
     pub fn new(addrs: &[SocketAddr]) -> Self {
         Mds { addrs: addrs.to_vec(), ..Mds::default() }
+    }
+
+    /// Goes on in the session of a predecessor, whose ids and generations were all below these. The first address is
+    /// that of its master.
+    pub fn resume(&mut self, client: ClientId, stamp: ClusterStamp, first_request: u64, generation: u64) {
+        (self.client, self.cluster_id, self.had_session) = (Some(client), stamp.id, true);
+        (self.last_request, self.generation, self.hint) =
+            (first_request, generation, self.addrs.first().copied());
+    }
+
+    /// Queues a request of the predecessor under its own id, before the first connection.
+    pub fn repeat(&mut self, id: u64, request: MdsRequest, now: Timestamp, then: Then<MdsReply>) {
+        self.pending
+            .insert(id, Pending { may_be_done: true, is_kept: true, ..Pending::new(request, now, then) });
+    }
+
+    /// The known servers, the master first.
+    pub fn servers(&self) -> Vec<SocketAddr> {
+        mds_to_try(self.master().as_slice(), &self.addrs)
     }
 
     pub fn conn(&self) -> Option<ConnId> {
@@ -270,6 +302,10 @@ impl ClientCore {
     /// Answers a request from what is known here, if possible. Otherwise enters the names it depends on, sends it when
     /// there is a session, and repeats it until it is answered or its time is over.
     pub(super) fn mds_call(&mut self, io: &mut dyn Io, request: MdsRequest, then: Then<MdsReply>) {
+        if let Some((id, answer)) = self.first_answer(&request) {
+            then(self, io, answer);
+            return self.request_ended(id);
+        }
         if let Some(answer) = self.answer_here(&request) {
             return then(self, io, answer);
         }
@@ -331,10 +367,7 @@ impl ClientCore {
     pub(super) fn mds_ask(&mut self, io: &mut dyn Io, request: MdsRequest, then: Then<MdsReply>) {
         let id = self.mds.next_request();
         self.stats.mds_requests += 1;
-        let (sent, began) = (None, io.now());
-        let pending =
-            Pending { request, began, sent, may_be_done: false, doubted: false, is_abandoned: false, then };
-        self.mds.pending.insert(id, pending);
+        self.mds.pending.insert(id, Pending::new(request, io.now(), then));
         self.mds_send(io, id);
     }
 
@@ -356,6 +389,9 @@ impl ClientCore {
         }
         set_client(&mut pending.request, client);
         pending.sent = Some(io.now());
+        if !pending.is_kept && !pending.is_abandoned {
+            pending.is_kept = self.adoption.keep_request(id, &pending.request);
+        }
         let meta = match self.mds.subtree {
             None => encode!(&pending.request),
             Some(subtree) => {
@@ -493,7 +529,8 @@ impl ClientCore {
                 Ok(ClientNote::Limits(told)) => self.limits_told(io, told),
                 Ok(ClientNote::Evacuated { cs }) => self.forget_maps_naming(cs),
                 Ok(ClientNote::LeaseTimeout { timeout_ms }) => {
-                    self.mds.lease_timeout = Duration::from_millis(timeout_ms.into());
+                    self.mds.set_lease_timeout(Duration::from_millis(timeout_ms.into()));
+                    self.keep_session();
                 }
                 // Perhaps of a later version: another server would send the same.
                 Err(why) => tracing::warn!(why, "note_not_understood"),
@@ -503,6 +540,7 @@ impl ClientCore {
                     self.mds.offered = stamp;
                     self.follow_stamp(io);
                     self.update_lanes(io);
+                    self.keep_session();
                 }
                 Err(why) => self.mds_next(io, format!("sent a malformed stamp: {why}"), None, None),
             },
@@ -591,6 +629,7 @@ impl ClientCore {
             }
             other => self.mds_next(io, format!("answered a session request with {other:?}"), None, None),
         }
+        self.keep_session();
     }
 
     /// Stores this node's certificate by newer keys.
@@ -716,6 +755,9 @@ impl ClientCore {
             self.ahead.forget(&pending.request, &result, now);
             self.note_metadata(id, &pending, io);
             (pending.then)(self, io, result);
+            if pending.is_kept {
+                self.request_ended(id);
+            }
         }
     }
 
@@ -788,6 +830,7 @@ impl ClientCore {
                     let then = std::mem::replace(&mut pending.then, Box::new(Self::give_back_late));
                     self.mds_send(io, id);
                     then(self, io, Err(why.clone()));
+                    self.request_ended(id);
                 }
                 None => self.mds_finish(io, id, Err(why.clone())),
             }
@@ -881,7 +924,7 @@ fn ends_with(request: &MdsRequest, why: &ClientError) -> bool {
 }
 
 /// Writes the session into a request that names its client.
-fn set_client(request: &mut MdsRequest, to: ClientId) {
+pub(super) fn set_client(request: &mut MdsRequest, to: ClientId) {
     if let Some(client) = client_field(request) {
         *client = to;
     }
@@ -897,6 +940,7 @@ fn client_field(request: &mut MdsRequest) -> Option<&mut ClientId> {
         R::Posix(posix) => Some(&mut posix.client),
         R::KeepAlive { client, .. }
         | R::CloseSession { client }
+        | R::Adopt { client, .. }
         | R::SetAttr { client, .. }
         | R::Create { client, .. }
         | R::Clone { client, .. }

@@ -12,6 +12,7 @@
 //! | [`cache`], [`cached`] | the read cache on a local SSD: what it holds; moving its bytes |
 //! | [`namespace`] | directories and attributes; delegations; cached names |
 //! | [`throttle`] | limits and quotas of files |
+//! | [`adoption`] | what a successor of this process needs; continuing the session of a predecessor |
 //! | [`traces`] | where the time of requests went: tracing, and the log of slow ones |
 //!
 //! Steps that follow one another are closures ([`Then`]) that get the core back when the step before has ended.
@@ -23,6 +24,7 @@
 //! - bytes of a file behind its size are zero, or the file's tail is not yet known to be clean
 //!   (`File::tail_clean`), in which case it is cleaned before the size grows over it.
 
+mod adoption;
 mod cache;
 mod cached;
 mod file;
@@ -36,11 +38,13 @@ mod throttle;
 pub(crate) mod traces;
 mod unreachable;
 
-use crate::call::{Call, Done, Flocked, Stats, WriteHow};
+use crate::call::{Call, Done, Flocked, Stats, Takeover, WriteHow};
 use crate::config::{ClientConfig, TICK};
 use crate::data::LaneHost;
 use crate::data::request::ToControl;
 use crate::error::{ClientError, Result};
+use adoption::Adoption;
+pub(crate) use adoption::{check_level, known_servers};
 pub use cache::{ADMIT_AT_USES, Counts as CacheCounts, format::MAGIC as CACHE_MAGIC};
 use cached::Cached;
 pub use cached::check_cache_size;
@@ -90,6 +94,7 @@ pub struct ClientCore {
     /// The cluster requires encryption.
     encrypts: bool,
     lanes: Lanes,
+    adoption: Adoption,
     files: SortedMap<FileId, File>,
     transfers: ByNumber<u64, Transfer>,
     parts: ByNumber<u64, Part>,
@@ -140,6 +145,7 @@ impl ClientCore {
             lanes: Lanes::new(&config),
             locks: locks::Locks::default(),
             open_wait: config.busy_wait,
+            adoption: Adoption::default(),
             config,
             level: wire::FeatureLevel::L1,
             mds,
@@ -223,6 +229,7 @@ impl ClientCore {
         self.locks_tick(io);
         self.delegations_tick(io);
         self.usage_tick(io);
+        self.keep_all();
         self.traces_tick(now);
         self.stop_if_done(io);
     }
@@ -376,6 +383,7 @@ impl ClientCore {
             Call::Lane(call) => self.on_lane(io, call.0),
             Call::Locks(call) => self.on_lock_call(io, call),
             Call::OpenInTurn { file, is_nested, done } => self.open_in_turn(io, file, is_nested, pass(done)),
+            Call::Takeover(step) => self.on_takeover(io, step),
         }
     }
 
@@ -421,9 +429,10 @@ impl ClientCore {
         then: Then<u64>,
     ) {
         let offset = self.files.get(&file).map_or(believed, |f| f.size.max(f.append_end));
+        let (offset, key) = self.begin_append(file, believed, data.len() as u64, offset);
         let end = offset.saturating_add(data.len() as u64);
         if let Some(f) = self.files.get_mut(&file) {
-            f.append_end = end;
+            f.append_end = f.append_end.max(end);
         }
         if offset != believed {
             self.pages_passed_by(file);
@@ -433,6 +442,7 @@ impl ClientCore {
                 f.append_end = 0;
             }
             then(core, io, result.map(|()| offset));
+            core.append_ended(key);
         });
         self.write_as(io, file, offset, data, how, ended);
     }
@@ -499,6 +509,7 @@ impl Node for ClientCore {
         match event {
             Event::Start => {
                 io.set_timer(io.now().after(TICK), TICK_TIMER);
+                self.adoption_start(io);
                 self.mds_start(io);
                 self.cache_start(io);
             }
@@ -573,6 +584,10 @@ pub(crate) fn refuse(call: Call, why: ClientError) {
                 done(Err(why));
             }
         }
+        Call::Takeover(
+            Takeover::Adopt { done } | Takeover::Save { done, .. } | Takeover::SaveCache { done },
+        ) => done(Err(why)),
+        Call::Takeover(Takeover::EndResends) => {}
         Call::Interrupt { .. } | Call::Unpin { .. } => {}
     }
 }

@@ -48,6 +48,10 @@ impl Shared {
         self.generation.fetch_add(1, SeqCst) + 1
     }
 
+    pub fn skip_generations(&self, count: u64) {
+        self.generation.fetch_add(count, SeqCst);
+    }
+
     pub fn generation(&self) -> u64 {
         self.generation.load(SeqCst)
     }

@@ -264,6 +264,31 @@ impl Dentries {
         Expiry { attributes, names, serial: self.last_serial }
     }
 
+    /// For a successor: each node whose attributes the kernel may trust, without lookups, and each node with its lookups,
+    /// once alone and once with every name that a walk may still use.
+    pub fn list(&self, now: Instant, each: &mut dyn FnMut(FileId, u64, Option<&Key>)) {
+        for (.., file) in self.trusted.iter().filter(|(_, since, _)| now < *since + TTL + WAKE_UP) {
+            each(*file, 0, None);
+        }
+        for (file, node) in &self.nodes {
+            each(*file, node.lookups, None);
+            let is_used =
+                |name: &&Name| now < name.checked_until && self.by_name.get(&name.key) == Some(file);
+            node.names.iter().filter(is_used).for_each(|name| each(*file, node.lookups, Some(&name.key)));
+        }
+    }
+
+    /// Takes over an item of a predecessor's [`Dentries::list`].
+    pub fn restore(&mut self, file: FileId, lookups: u64, key: Option<Key>, now: Instant) {
+        if lookups == 0 {
+            return self.attr_given(file, now);
+        }
+        if key.is_some() {
+            self.entry_given(key, file, false, TTL, now);
+        }
+        self.nodes.entry(file).or_default().lookups = lookups;
+    }
+
     pub fn end_expiry(&mut self, serial: u64) {
         let expired = self.trusted.partition_point(|(given, ..)| *given <= serial);
         self.trusted.drain(..expired);
@@ -312,6 +337,20 @@ mod tests {
         dentries.removed(&key(DIRECTORY, "f"));
         dentries.renamed(key(DIRECTORY, "g"), key(ROOT, "h"), false);
         assert_eq!(names(&dentries, now), ["h"]);
+    }
+
+    #[test]
+    fn a_successor_knows_the_paths_and_the_lookups() {
+        let now = Instant::now();
+        let (mut old, mut new) = (filled(now), Dentries::default());
+        old.entry_given(None, FILE, false, TTL, now);
+        old.attr_given(ROOT, now);
+        old.list(now, &mut |file, lookups, key| new.restore(file, lookups, key.cloned(), now));
+        assert_eq!(new.begin_expiry(now).attributes, [ROOT, DIRECTORY, FILE]);
+        new.forget(FILE, 1);
+        assert_eq!(names(&new, now), ["f", "d"]);
+        new.forget(FILE, 1);
+        assert!(names(&new, now).is_empty());
     }
 
     #[test]

@@ -1,13 +1,15 @@
 //! Requests of the kernel as read from `/dev/fuse`, and the answers to them (`linux/fuse.h`, protocol 7.40).
 //!
-//! The crate fuser mounts, does the handshake and notifies the kernel. Its event loops would only pass requests on to
-//! the client's lanes, so these read them themselves (docs/decisions/013-fuse-on-the-clients-thread.md).
+//! The client's lanes read the requests themselves (docs/decisions/013-fuse-on-the-clients-thread.md).
 //!
 //! Invariant: each request is answered once: with EIO if nobody else answers it, for example because the client stops.
+//! Only a successor answers those that are left at a handover ([`super::takeover`]).
 
 use super::convert::Attr;
-use super::filesystem::TTL;
-use fuser::FopenFlags;
+use super::filesystem::{TTL, mode_of};
+use super::kernel::FopenFlags;
+use super::takeover::RESENT;
+use crate::ledger::{Kind, Ledger};
 use nix::errno::Errno;
 use shards::numbers::ByNumber;
 use smallvec::SmallVec;
@@ -15,8 +17,8 @@ use std::ffi::OsStr;
 use std::io::IoSlice;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use wire::FileId;
@@ -174,19 +176,53 @@ impl std::ops::Deref for Row {
 /// One lane's end of `/dev/fuse`. A request is answered through the end that it came from.
 pub struct Device {
     pub file: OwnedFd,
-    /// Threads that wait for a [`Reply`], by request.
-    askers: Mutex<ByNumber<u64, u32>>,
-    /// How many those are, for a look without the lock.
+    ledger: Option<Arc<Ledger>>,
+    unanswered: Mutex<Unanswered>,
+    /// How many of those a thread waits for, for a look without the lock.
     asked: AtomicUsize,
+    /// The last pause in which the lane has stopped reading, and has answered all its own reads and writes.
+    idle_in: AtomicU64,
+}
+
+/// The requests that have a [`Reply`].
+#[derive(Default)]
+struct Unanswered {
+    by_number: ByNumber<u64, Asked>,
+    /// They were left to a successor.
+    is_frozen: bool,
+}
+
+enum Asked {
+    /// By this thread.
+    Call { pid: u32 },
+    /// The same for an `open` or a lock. It can wait for other programs, and can be served twice: here are its bytes.
+    Parkable { pid: u32, request: SmallVec<[u8; 88]> },
+    /// Nobody waits for a release, which is answered when the data is written.
+    Release { handle: Option<u64> },
+}
+
+impl Asked {
+    fn pid(&self) -> Option<u32> {
+        match self {
+            Asked::Call { pid } | Asked::Parkable { pid, .. } => Some(*pid),
+            Asked::Release { .. } => None,
+        }
+    }
 }
 
 impl Device {
-    pub fn new(file: OwnedFd) -> Device {
-        Device { file, askers: Mutex::default(), asked: AtomicUsize::new(0) }
+    pub fn new(file: OwnedFd, ledger: Option<Arc<Ledger>>) -> Device {
+        Device {
+            file,
+            ledger,
+            unanswered: Mutex::default(),
+            asked: AtomicUsize::new(0),
+            idle_in: AtomicU64::new(0),
+        }
     }
 
-    fn askers(&self) -> MutexGuard<'_, ByNumber<u64, u32>> {
-        self.askers.lock().expect("no panic under this lock")
+    fn unanswered(&self) -> MutexGuard<'_, Unanswered> {
+        self.unanswered.lock().expect("no panic under this lock")
     }
 
     pub fn asked(&self) -> usize {
@@ -195,21 +231,72 @@ impl Device {
 
     /// The thread that waits for the [`Reply`] to a request.
     pub fn asker(&self, unique: u64) -> Option<u32> {
-        self.askers().get(&unique).copied()
+        self.unanswered().by_number.get(&unique)?.pid()
     }
 
-    pub fn reply_to(self: &Arc<Self>, head: Head) -> Reply {
-        // Nobody waits for a release, which is answered when the data is written.
-        if !matches!(head.op, op::INTERRUPT | op::FORGET | op::BATCH_FORGET | op::RELEASE) {
-            self.asked.fetch_add(usize::from(self.askers().insert(head.unique, head.pid).is_none()), Relaxed);
+    /// `request`: all its bytes; they may be left out for a write.
+    pub fn reply_to(self: &Arc<Self>, head: Head, request: &[u8]) -> Reply {
+        let is_of_file = !super::info::is_info(head.node);
+        let asked = match head.op {
+            op::INTERRUPT | op::FORGET | op::BATCH_FORGET => None,
+            op::RELEASE => {
+                let mut body = Body(request);
+                Some(Asked::Release { handle: body.head().and_then(|_| body.u64()).filter(|_| is_of_file) })
+            }
+            op::OPEN | op::SETLK | op::SETLKW => {
+                Some(Asked::Parkable { pid: head.pid, request: request.into() })
+            }
+            _ => Some(Asked::Call { pid: head.pid }),
+        };
+        if let Some(asked) = asked {
+            let is_awaited = asked.pid().is_some();
+            let is_new = self.unanswered().by_number.insert(head.unique, asked).is_none();
+            self.asked.fetch_add(usize::from(is_awaited && is_new), Relaxed);
         }
-        Reply { device: self.clone(), unique: head.unique }
+        let opens = (head.op == op::OPEN && is_of_file).then_some(FileId(head.node));
+        Reply { device: self.clone(), unique: head.unique, opens }
     }
 
     /// False if nobody waits for it.
     pub fn answer(&self, unique: u64, errno: i32, data: &[u8]) -> bool {
-        self.asked.fetch_sub(usize::from(self.askers().remove(&unique).is_some()), Relaxed);
+        // Held until the kernel has the answer: at a handover a request is either answered or listed.
+        let mut unanswered = self.unanswered();
+        if unanswered.is_frozen {
+            return true;
+        }
+        match unanswered.by_number.remove(&unique) {
+            Some(Asked::Release { handle }) => {
+                handle.into_iter().for_each(|handle| self.forget_handle(handle))
+            }
+            Some(_) => _ = self.asked.fetch_sub(1, Relaxed),
+            None => {}
+        }
         self.write(unique, errno, data)
+    }
+
+    fn forget_handle(&self, handle: u64) {
+        self.ledger.iter().for_each(|ledger| ledger.remove(Kind::Handle, handle));
+    }
+
+    pub fn note_idle(&self, pause: u64) {
+        self.idle_in.store(pause, SeqCst);
+    }
+
+    /// Whether the lane reads nothing in this pause, and all requests are answered. `may_park`: or can be served twice.
+    pub fn is_drained(&self, pause: u64, may_park: bool) -> bool {
+        let may_stay = |asked: &Asked| may_park && matches!(asked, Asked::Parkable { .. });
+        self.idle_in.load(SeqCst) == pause && self.unanswered().by_number.values().all(may_stay)
+    }
+
+    /// No answer is sent any more. Returns the requests that lack one, of a device that is drained.
+    pub fn freeze(&self) -> Vec<(u64, Vec<u8>)> {
+        let mut unanswered = self.unanswered();
+        unanswered.is_frozen = true;
+        let parked = |(unique, asked): (&u64, &Asked)| match asked {
+            Asked::Parkable { request, .. } => (*unique, request.to_vec()),
+            _ => unreachable!("a drained device reads no request"),
+        };
+        unanswered.by_number.iter().map(parked).collect()
     }
 
     /// The same for a request that has no [`Reply`].
@@ -239,9 +326,29 @@ pub struct Reply {
     device: Arc<Device>,
     /// 0 once it is answered.
     unique: u64,
+    /// The file of an `open`.
+    opens: Option<FileId>,
 }
 
 impl Reply {
+    /// Whether a predecessor of this process had read the request before it died.
+    pub fn is_resent(&self) -> bool {
+        self.unique & RESENT != 0
+    }
+
+    /// Answers with a handle of a file, which the ledger has from now on.
+    fn with_handle(mut self, file: FileId, handle: u64, data: &[u8]) -> bool {
+        let unique = std::mem::take(&mut self.unique);
+        if let Some(ledger) = &self.device.ledger {
+            ledger.opened(handle, file, mode_of(handle), unique & !RESENT);
+        }
+        let is_taken = self.device.answer(unique, 0, data);
+        if !is_taken {
+            self.device.forget_handle(handle);
+        }
+        is_taken
+    }
+
     /// False if nobody waits for it any more.
     pub fn data(mut self, data: &[u8]) -> bool {
         self.device.answer(std::mem::take(&mut self.unique), 0, data)
@@ -272,7 +379,7 @@ impl Reply {
         notice.u64s(&[parent.0]).u32s(&[name.len() as u32, EXPIRE_ONLY]);
         notice.0.extend_from_slice(&name);
         notice.0.push(0);
-        self.device.answer(0, -NOTIFY_INVAL_ENTRY, &notice); // False if the kernel does not have the name.
+        self.device.write(0, -NOTIFY_INVAL_ENTRY, &notice); // False if the kernel does not have the name.
     }
 
     /// False: see [`Reply::data`].
@@ -282,12 +389,19 @@ impl Reply {
 
     /// False if the program is gone and will not close it.
     pub fn opened(self, handle: u64, flags: FopenFlags) -> bool {
-        self.data(Row::default().opened(handle, flags))
+        match self.opens {
+            Some(file) => self.with_handle(file, handle, Row::default().opened(handle, flags)),
+            None => self.data(Row::default().opened(handle, flags)),
+        }
     }
 
     /// Like [`Reply::opened`].
     pub fn created(self, attr: &Attr, lifetime: Lifetime, handle: u64, flags: FopenFlags) -> bool {
-        self.data(Row::default().entry(attr, lifetime).opened(handle, flags))
+        self.with_handle(
+            FileId(attr.inode),
+            handle,
+            Row::default().entry(attr, lifetime).opened(handle, flags),
+        )
     }
 
     /// A number of bytes: written, or of an extended attribute. False: see [`Reply::data`].

@@ -7,6 +7,7 @@ use super::device::{Lifetime, Reply, Row};
 use super::names::Names;
 use crate::call::Call;
 use crate::error::{ClientError, Result};
+use crate::ledger::{Kind, Ledger};
 use shards::BufMut;
 use shards::ring::Mailbox;
 use shards::sorted::SortedMap;
@@ -36,6 +37,8 @@ struct Handles {
     /// Those closed before they had come to the end, the oldest first. An NFS server opens the directory anew for each
     /// answer, and clients remove files in between, so that counting would pass others over.
     left: VecDeque<u64>,
+    /// It has the names of each open handle's last answer, and the one before them.
+    ledger: Option<Arc<Ledger>>,
 }
 
 /// Known positions in a directory that is being read.
@@ -90,16 +93,35 @@ impl OpenDirectories {
         self.all.lock().expect("no panic under this lock")
     }
 
+    /// Takes over the handles of a predecessor, and records all from now on.
+    pub fn keep_in(&self, ledger: Arc<Ledger>) {
+        let mut all = self.all();
+        for listing in ledger.records(Kind::Listing) {
+            let mut places = Places { directory: FileId(listing.word(0)), ..Places::default() };
+            let names = (listing.word(1)..).zip(listing.bytes_after(2).split(|byte| *byte == b'/'));
+            for (offset, name) in names.filter(|(_, name)| !name.is_empty()) {
+                places.names.insert(offset, String::from_utf8_lossy(name).into_owned());
+            }
+            all.last = all.last.max(listing.key);
+            all.places.insert(listing.key, places);
+        }
+        // The kernel may send the release of a handle again that the predecessor has closed.
+        all.last += 1 << 32;
+        all.ledger = Some(ledger);
+    }
+
     pub fn open(&self) -> u64 {
         let mut all = self.all();
         all.last += 1;
         let handle = all.last;
         all.places.insert(handle, Places::default());
+        all.ledger.iter().for_each(|ledger| ledger.put(Kind::Listing, handle, &[], &[]));
         handle
     }
 
     pub fn close(&self, handle: u64) {
         let mut all = self.all();
+        all.ledger.iter().for_each(|ledger| ledger.remove(Kind::Listing, handle));
         if all.places.get(&handle).is_none_or(|places| !places.is_within) {
             all.places.remove(&handle);
             return;
@@ -140,7 +162,13 @@ impl OpenDirectories {
     }
 
     fn note(&self, handle: u64, offset: u64, name: &str, is_end: bool, answer: (u64, Vec<DirEntry>)) {
-        if let Some(places) = self.all().places.get_mut(&handle) {
+        let Handles { places, ledger, .. } = &mut *self.all();
+        if let Some(places) = places.get_mut(&handle) {
+            if let Some(ledger) = ledger {
+                let mut names = places.name_before(answer.0).cloned().unwrap_or_default();
+                answer.1.iter().for_each(|entry| names.extend(["/", &entry.name]));
+                ledger.put(Kind::Listing, handle, &[places.directory.0, answer.0], names.as_bytes());
+            }
             places.is_within = true;
             places.names.insert(offset, name.to_string());
             places.last = answer;

@@ -7,6 +7,7 @@ use super::dentries::Key;
 use super::device::{Body, Head, Lifetime, Reply, Row, op};
 use super::directory::{Listing, OpenDirectories, text};
 use super::info::Info;
+use super::kernel::{FopenFlags, INodeNo, InitFlags, KernelConfig, Notifier, Version};
 use super::locks::{self, Locks};
 use super::names::Names;
 use super::options::MountOptions;
@@ -17,7 +18,6 @@ use super::{flags, privileges, threads, xattr};
 use crate::call::{Call, Flocked, Handle, OpenFile, WriteHow};
 use crate::error::Result;
 use crate::posix::PosixCall;
-use fuser::{FopenFlags, INodeNo, InitFlags, KernelConfig, Notifier, Version};
 use shards::Buf;
 use shards::ring::Mailbox;
 use std::ffi::OsStr;
@@ -75,15 +75,17 @@ pub fn lease_mode(flags: i32) -> LeaseMode {
     if flags & libc::O_ACCMODE == libc::O_RDONLY { LeaseMode::Look } else { LeaseMode::Write }
 }
 
+/// The number of the next handle.
+pub(super) static OPENS: AtomicU32 = AtomicU32::new(0);
+
 /// The kernel's handle of one `open`: how often the file had been lost, a unique number, and the lease mode, so that
 /// release closes the file in the right mode.
 pub fn new_handle(mode: LeaseMode, of: Handle) -> u64 {
-    static OPENS: AtomicU32 = AtomicU32::new(0);
     let number = OPENS.fetch_add(1, Ordering::Relaxed) << 1;
     u64::from(of.losses) << 32 | u64::from(number) | u64::from(mode == LeaseMode::Write)
 }
 
-fn mode_of(handle: u64) -> LeaseMode {
+pub(super) fn mode_of(handle: u64) -> LeaseMode {
     if handle % 2 == 0 { LeaseMode::Look } else { LeaseMode::Write }
 }
 
@@ -213,8 +215,8 @@ pub fn negotiate(config: &mut KernelConfig) {
             tracing::debug!(?flag, "fuse_capability_missing");
         }
     }
-    let _ = config.set_max_write(MAX_WRITE_BYTES);
-    let _ = config.set_max_background(MAX_BACKGROUND);
+    config.set_max_write(MAX_WRITE_BYTES);
+    config.set_max_background(MAX_BACKGROUND);
 }
 
 impl PstorageFs {
@@ -236,6 +238,10 @@ impl PstorageFs {
             pages,
             locks,
         }
+    }
+
+    pub fn directories(&self) -> &OpenDirectories {
+        &self.directories
     }
 
     pub fn is_info(&self, node: u64) -> bool {

@@ -4,9 +4,10 @@
 use super::convert::{self, Attr};
 use super::device::{Lifetime, Reply};
 use super::directory::Listing;
+use super::kernel::FopenFlags;
 use crate::call::{CacheState, Call, Stats};
 use crate::error::Result;
-use fuser::FopenFlags;
+use crate::ledger::{Kind, Ledger};
 use shards::ring::Mailbox;
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -17,22 +18,34 @@ use wire::ROOT;
 const NAME: &str = ".pstorage.info";
 /// Above all inode numbers of files.
 const DIRECTORY: u64 = 1 << 63;
-const FILES: [(u64, &str); 2] = [(DIRECTORY | 1, "read_cache"), (DIRECTORY | 2, "statistics")];
+const FILES: [(u64, &str); 3] = [(DIRECTORY | 1, "read_cache"), (DIRECTORY | 2, "statistics"), (PID, "pid")];
+/// The number of the serving process.
+const PID: u64 = DIRECTORY | 3;
+
+pub fn is_info(inode: u64) -> bool {
+    inode >= DIRECTORY
+}
 
 #[derive(Clone)]
 pub struct Info {
     cache_path: Option<String>,
+    ledger: Option<Arc<Ledger>>,
     /// Texts of open files, by handle.
     open: Arc<Mutex<(u64, HashMap<u64, String>)>>,
 }
 
 impl Info {
-    pub fn new(cache_path: Option<String>) -> Info {
-        Info { cache_path, open: Arc::new(Mutex::new((0, HashMap::new()))) }
+    pub fn new(cache_path: Option<String>, ledger: Option<Arc<Ledger>>) -> Info {
+        let (mut last, mut open) = (0, HashMap::new());
+        for text in ledger.iter().flat_map(|ledger| ledger.records(Kind::InfoText)) {
+            last = text.key.max(last);
+            open.insert(text.key, String::from_utf8_lossy(text.bytes_after(0)).into_owned());
+        }
+        Info { cache_path, ledger, open: Arc::new(Mutex::new((last, open))) }
     }
 
     pub fn has(&self, inode: u64) -> bool {
-        inode >= DIRECTORY
+        is_info(inode)
     }
 
     pub fn lookup(&self, parent: u64, name: &OsStr) -> Option<Attr> {
@@ -57,10 +70,17 @@ impl Info {
         let this = self.clone();
         let done = Box::new(move |stats: Result<Stats>| match stats {
             Ok(stats) => {
-                let text = if inode == FILES[0].0 { this.read_cache(&stats) } else { statistics(&stats) };
+                let text = match inode {
+                    PID => format!("{}\n", std::process::id()),
+                    _ if inode == FILES[0].0 => this.read_cache(&stats),
+                    _ => statistics(&stats),
+                };
                 let mut open = this.open.lock().expect("no panic under this lock");
                 open.0 += 1;
                 let handle = open.0;
+                this.ledger
+                    .iter()
+                    .for_each(|ledger| ledger.put(Kind::InfoText, handle, &[], text.as_bytes()));
                 open.1.insert(handle, text);
                 reply.opened(handle, FopenFlags::FOPEN_DIRECT_IO);
             }
@@ -78,6 +98,7 @@ impl Info {
 
     pub fn release(&self, handle: u64) {
         self.open.lock().expect("no panic under this lock").1.remove(&handle);
+        self.ledger.iter().for_each(|ledger| ledger.remove(Kind::InfoText, handle));
     }
 
     pub fn list(&self, offset: u64, mut listing: Listing) {

@@ -5,6 +5,7 @@
 //! parts of a large write that extends a file depend on that, and so do an interrupt and the release of a killed
 //! program's file.
 
+use super::takeover::RESENT;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -56,7 +57,7 @@ impl Peers {
     }
 
     pub fn has_read(&self, unique: u64) {
-        self.show(unique);
+        self.show(unique & !RESENT);
     }
 
     /// The request was handed on, or there was none.
@@ -67,7 +68,7 @@ impl Peers {
     /// Waits until the other lanes have handed on all earlier requests, which takes them microseconds.
     pub fn wait_for_turn(&self, unique: u64) {
         for (_, slot) in self.slots.iter().enumerate().filter(|(lane, _)| *lane != self.own) {
-            while slot.request.load(SeqCst) < unique {
+            while slot.request.load(SeqCst) < unique & !RESENT {
                 std::thread::yield_now();
             }
         }

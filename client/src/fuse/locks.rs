@@ -71,7 +71,8 @@ impl Locks {
         self.0.handles.lock().expect("no panic under this lock")
     }
 
-    fn note(&self, file: FileId, handle: u64) {
+    /// The handle may have locks.
+    pub fn note(&self, file: FileId, handle: u64) {
         let mut handles = self.handles();
         let of_file = handles.entry(file).or_default();
         if !of_file.contains(&handle) {
@@ -167,17 +168,5 @@ impl Locks {
         }
         drop(handles);
         self.unlock(file, Unlock::Handle(handle), Box::new(drop));
-    }
-
-    /// Takes over the locks of the process whose session this one has adopted ([`LockCall::Restore`]).
-    #[allow(dead_code)]
-    pub fn restore(&self, done: Done<()>) {
-        let this = self.clone();
-        let done = Box::new(move |handles: Result<Vec<(FileId, u64)>>| {
-            done(
-                handles.map(|handles| handles.into_iter().for_each(|(file, handle)| this.note(file, handle))),
-            );
-        });
-        self.0.names.send(Call::Locks(LockCall::Restore { done }));
     }
 }

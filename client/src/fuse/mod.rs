@@ -2,6 +2,8 @@
 //!
 //! | file | subject |
 //! |---|---|
+//! | [`kernel`] | mounting, the handshake, notifications |
+//! | [`takeover`] | what a process leaves to its successor, and takes over from its predecessor |
 //! | [`device`] | requests of the kernel and replies to them, in the format of `/dev/fuse` |
 //! | [`served`], [`lanes`] | the front end on each lane, which submits reads and direct writes; order among lanes |
 //! | [`filesystem`] | the operations; each hands one call to the core and returns |
@@ -22,7 +24,7 @@
 //! of requests can be in progress.
 //!
 //! Caching: a file opened with O_DIRECT bypasses the kernel's cache, with parallel writes. Others use it in
-//! write-through mode (writes that are delayed wait in the core, [`crate::core`]). Pages are kept as long as nobody
+//! write-through mode (with `-o writeback`, delayed writes wait in the core, [`crate::core`]). Pages are kept as long as nobody
 //! else has written to the file, as its leases tell. They are dropped at the next open, when a lease is lost and, while
 //! another host may write to the file, every second. Shared mappings work in both modes (with O_DIRECT from Linux
 //! 6.9 on).
@@ -39,6 +41,7 @@ mod directory;
 mod filesystem;
 mod flags;
 mod info;
+mod kernel;
 mod lanes;
 mod locks;
 mod names;
@@ -48,48 +51,37 @@ mod privileges;
 mod ranges;
 mod retries;
 mod served;
+mod takeover;
 mod threads;
 mod xattr;
 
 pub use filesystem::{negotiate, open_flags};
-pub use options::{MountExtras, MountOptions, cache_mb, subdirectory};
+pub(crate) use kernel::Connection;
+pub use kernel::{FopenFlags, InitFlags, KernelConfig, Version};
+pub use options::{MountExtras, MountOption, MountOptions, cache_mb, subdirectory};
 pub use pages::KernelPages;
 
 use crate::cluster::Cluster;
-use fuser::{Config, Filesystem, KernelConfig, MountOption, Request, Session, SessionACL, Version};
+use crate::ledger::Ledger;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::io;
-use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, channel};
-
-/// What fuser does for us: it mounts, does the handshake with the kernel, and unmounts.
-struct Greeter {
-    /// Set if the kernel knows `FUSE_EXPIRE_ONLY` (Linux 6.2).
-    can_expire: Arc<AtomicBool>,
-}
-
-impl Filesystem for Greeter {
-    fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        negotiate(config);
-        self.can_expire.store(config.kernel_abi() >= Version(7, 38), Ordering::Relaxed);
-        Ok(())
-    }
-}
+use takeover::{Handover, Succession};
 
 /// A mount that is being served. Dropping it unmounts.
 pub struct Mounted {
-    session: Session<Greeter>,
-    pages: KernelPages,
+    handover: Handover,
     ended: Receiver<()>,
+    is_unmounted: bool,
     pub place: MountPoint,
 }
 
 /// Where a mount was made.
 #[derive(Clone)]
 pub struct MountPoint {
-    dir: PathBuf,
+    pub(crate) dir: PathBuf,
     /// `MAJOR:MINOR` of what is mounted there.
     device: Option<String>,
 }
@@ -98,6 +90,10 @@ impl MountPoint {
     fn at(dir: &Path) -> MountPoint {
         let mount = shards::host::mount_of(dir).filter(|mount| mount.dir == dir);
         MountPoint { dir: dir.into(), device: mount.map(|mount| mount.device) }
+    }
+
+    pub(crate) fn device(&self) -> &str {
+        self.device.as_deref().unwrap_or_default()
     }
 
     /// After `umount -l` a mount is served on while files are open, and another one may take its place.
@@ -118,19 +114,29 @@ impl MountPoint {
 impl Mounted {
     /// The pages that the kernel has of files, to be dropped when others may have changed these.
     pub fn pages(&self) -> KernelPages {
-        self.pages.clone()
+        self.handover.pages.clone()
+    }
+
+    pub(crate) fn handover(&self) -> Handover {
+        self.handover.clone()
     }
 
     /// Returns when it is unmounted, or its client has ended.
-    pub fn wait(self) {
-        if self.ended.recv().is_ok() || !self.place.is_ours() {
-            // Dropped, it would unmount whatever is mounted there by now.
-            std::mem::forget(self.session);
+    pub fn wait(mut self) {
+        self.is_unmounted = self.ended.recv().is_ok();
+    }
+}
+
+impl Drop for Mounted {
+    fn drop(&mut self) {
+        // A later mount at the same place may have got the same device number.
+        if !self.is_unmounted && self.place.is_ours() {
+            shards::fuse::unmount(&self.place.dir);
         }
     }
 }
 
-/// Mounts the cluster at `dir`, an absolute path without links.
+/// Mounts the cluster at `dir`, an absolute path without links. The mount ends with this process.
 pub fn mount(cluster: &Cluster, name: &str, dir: &Path, options: &MountOptions) -> io::Result<Mounted> {
     mount_with(cluster, name, dir, options, &MountExtras::default())
 }
@@ -143,39 +149,59 @@ pub fn mount_with(
     options: &MountOptions,
     extras: &MountExtras,
 ) -> io::Result<Mounted> {
-    let lanes = cluster.lanes(extras.lane_count(options)).map_err(io::Error::other)?;
-    let can_expire = Arc::new(AtomicBool::new(false));
-    let greeter = Greeter { can_expire: can_expire.clone() };
-    let source = format!("pstorage://{name}{}", extras.subdirectory.as_deref().unwrap_or(""));
-    let session = Session::new(greeter, dir, &config(&source, options))?;
-    let info = info::Info::new(options.cache.as_ref().map(|c| c.path.clone()));
-    let pages = KernelPages::new(session.notifier());
-    let can_expire = can_expire.load(Ordering::Relaxed);
-    let names = names::Names::new(cluster.mailbox(), options.overrides, pages.clone(), can_expire);
-    let fs = filesystem::PstorageFs::new(cluster.mailbox(), options, info, pages.clone(), names);
-    let (tell, ended) = channel();
-    let (fs, mut tell) = (Arc::new(fs), Some(tell));
-    for (lane, peers) in lanes.iter().zip(lanes::Peers::all(lanes.len())) {
-        // Where `/dev/fuse` can't be opened, lanes share one descriptor, and with it a lock in the kernel.
-        let clone = tell.is_none().then(|| shards::host::clone_fuse(session.as_fd()).ok()).flatten();
-        let device = clone.map_or_else(|| session.as_fd().try_clone_to_owned(), Ok)?;
-        lane.host(Box::new(served::Served::new(device, fs.clone(), peers, tell.take())?));
-    }
-    let place = MountPoint::at(dir);
-    place.read_far_ahead();
-    Ok(Mounted { session, pages, ended, place })
+    let connection = connect(cluster, name, dir, options, extras)?;
+    serve(cluster, connection, options, extras, None).inspect_err(|_| shards::fuse::detach(dir))
 }
 
-/// The configuration for a mount of `source`; `perf` also uses it, for a mount with nothing behind it.
-pub fn config(source: &str, options: &MountOptions) -> Config {
-    let mut config = Config::default();
-    config.mount_options = options.mount_options.clone();
-    config.mount_options.push(MountOption::FSName(source.into()));
-    // With `Subtype` the kernel would not learn the type, and `mount -o remount` would find no helper.
-    config.mount_options.push(MountOption::CUSTOM("subtype=pstorage".into()));
-    config.mount_options.push(MountOption::DefaultPermissions);
-    config.acl = if options.only_owner { SessionACL::Owner } else { SessionACL::All };
-    config
+/// Mounts; requests wait for [`serve`].
+pub(crate) fn connect(
+    cluster: &Cluster,
+    name: &str,
+    dir: &Path,
+    options: &MountOptions,
+    extras: &MountExtras,
+) -> io::Result<Connection> {
+    let lanes = cluster.lanes(extras.lane_count(options)).map_err(io::Error::other)?;
+    let source = format!("pstorage://{name}{}", extras.subdirectory.as_deref().unwrap_or(""));
+    Connection::mount(&source, dir, options, lanes.len())
+}
+
+/// Serves each device on a lane. `ledger`: the one that the cluster's client keeps.
+pub(crate) fn serve(
+    cluster: &Cluster,
+    connection: Connection,
+    options: &MountOptions,
+    extras: &MountExtras,
+    ledger: Option<Arc<Ledger>>,
+) -> io::Result<Mounted> {
+    let lanes = cluster.lanes(connection.devices.len()).map_err(io::Error::other)?;
+    let pages = KernelPages::new(connection.notifier()?);
+    for device in &connection.devices {
+        fcntl(device, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+    }
+    // `sync` and `syncfs` can rely only on names that are durable already.
+    let mut options = options.clone();
+    options.mount_options.extend((!extras.writes_back).then_some(MountOption::DirSync));
+    let info = info::Info::new(options.cache.as_ref().map(|c| c.path.clone()), ledger.clone());
+    // `FUSE_EXPIRE_ONLY` (Linux 6.2).
+    let can_expire = connection.config.kernel_abi() >= Version(7, 38);
+    let names = names::Names::new(cluster.mailbox(), options.overrides, pages.clone(), can_expire);
+    let fs = filesystem::PstorageFs::new(cluster.mailbox(), &options, info, pages.clone(), names.clone());
+    let (fs, succession) = (Arc::new(fs), Arc::new(Succession::new(cluster.mailbox(), ledger.clone())));
+    let mut parked = takeover::restore(&succession, &fs, &names, &pages);
+    let device = |file| Arc::new(device::Device::new(file, ledger.clone()));
+    let devices: Vec<_> = connection.devices.into_iter().map(device).collect();
+    let (tell, ended) = channel();
+    let mut tell = Some(tell);
+    for (number, peers) in lanes::Peers::all(lanes.len()).enumerate() {
+        let parked = parked.extract_if(.., |(lane, _)| *lane == number).map(|(_, request)| request).collect();
+        let (device, fs, succession) = (devices[number].clone(), fs.clone(), succession.clone());
+        let served =
+            served::Served::new(device, fs, succession, parked, extras.writes_back, peers, tell.take());
+        lanes[number].host(Box::new(served));
+    }
+    let handover = Handover { succession, devices, names, pages };
+    Ok(Mounted { handover, ended, is_unmounted: false, place: connection.place })
 }
 
 /// Checks whether the kernel's FUSE device can be used; the error says what to do.

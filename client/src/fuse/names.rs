@@ -11,13 +11,13 @@ use super::convert::{self, Attr, Overrides};
 use super::dentries::{Dentries, Key};
 use super::device::{Lifetime, Reply};
 use super::filesystem::TTL;
+use super::kernel::INodeNo;
 use super::pages::KernelPages;
 use super::retries::{Purpose, Retries, Step};
 use super::threads;
 use crate::call::{Call, Dentry, Freshness, Walked};
 use crate::core::is_linked;
 use crate::error::{ClientError, Result};
-use fuser::INodeNo;
 use shards::ring::Mailbox;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -40,6 +40,8 @@ struct Shared {
 struct State {
     dentries: Dentries,
     retries: Retries,
+    /// Until then the kernel may use what a predecessor has given it, which `dentries` lacks.
+    blind_until: Option<Instant>,
 }
 
 /// A lookup in progress.
@@ -190,12 +192,27 @@ impl Names {
         self.state().dentries.renamed(from, to, exchange);
     }
 
+    // Takeover.
+
+    pub fn list(&self, each: &mut dyn FnMut(FileId, u64, Option<&Key>)) {
+        self.state().dentries.list(Instant::now(), each);
+    }
+
+    pub fn restore(&self, file: FileId, lookups: u64, key: Option<Key>) {
+        self.state().dentries.restore(file, lookups, key, Instant::now());
+    }
+
+    /// The predecessor has died with its mirror: what the kernel has cached can't be expired, only waited out.
+    pub fn begin_blind(&self) {
+        self.state().blind_until = Some(Instant::now() + TTL);
+    }
+
     // Checks.
 
     pub fn lookup(&self, pid: u32, key: Key, reply: Reply) {
         let now = Instant::now();
         let mut state = self.state();
-        let State { dentries, retries } = &mut *state;
+        let State { dentries, retries, .. } = &mut *state;
         let (retry, second_walk) = retries.lookup(pid, now);
         let path = dentries.path(&[key.0], |file| retry.is_some_and(|retry| retry.is_exempt(file)), now);
         let (cached, was_refused) = (dentries.cached(&key, now), retry.is_some());
@@ -289,7 +306,8 @@ impl Names {
         let path = state.dentries.path(files, |file| retry.as_ref().is_some_and(|r| r.is_exempt(file)), now);
         drop(state);
         let is_retry = retry.is_some();
-        if path.is_empty() {
+        // The predecessor may have carried the request out, and so have changed the path.
+        if path.is_empty() || reply.is_resent() {
             return go(self, reply, is_retry);
         }
         let (this, checked) = (self.clone(), path.clone());
@@ -313,12 +331,15 @@ impl Names {
             let Ok(mut written) = unleased else { return go(None) };
             written.extend(this.0.pages.being_dropped());
             let expiry = this.state().dentries.begin_expiry(Instant::now());
-            if written.is_empty() && expiry.attributes.is_empty() {
+            let blind =
+                this.state().blind_until.map_or(Duration::ZERO, |until| until.duration_since(Instant::now()));
+            if written.is_empty() && expiry.attributes.is_empty() && blind.is_zero() {
                 return go(Some(reply));
             }
             // Not on the client's thread: the kernel waits for directories and pages that wait for this thread.
             let failed = go.clone();
             let expiring = std::thread::Builder::new().spawn(move || {
+                std::thread::sleep(blind);
                 for (parent, name) in expiry.names.iter().filter(|_| this.0.can_expire) {
                     reply.expire_entry(*parent, name);
                 }

@@ -3,10 +3,27 @@
 pub use super::convert::Overrides;
 use crate::MAX_LANES;
 use crate::config::CacheConfig;
-use fuser::MountOption;
 use nix::mount::MsFlags;
 use shards::input;
 use std::path::PathBuf;
+
+/// An option that the kernel carries out.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub enum MountOption {
+    RO,
+    RW,
+    Dev,
+    NoDev,
+    Suid,
+    NoSuid,
+    Exec,
+    NoExec,
+    Atime,
+    NoAtime,
+    Sync,
+    Async,
+    DirSync,
+}
 
 /// Programs build this with struct literals, so its fields are fixed: further options belong in [`MountExtras`].
 #[derive(Clone, Debug, Default)]
@@ -42,6 +59,9 @@ pub struct MountExtras {
     /// `subdir=PATH`, `--subdir PATH`: the directory of the cluster that is mounted. It only names the mount's source;
     /// [`crate::ClientCore::with_root`] confines the client to it.
     pub subdirectory: Option<String>,
+    /// `writeback`: buffered writes, new files and removals are acknowledged before they are durable, and `sync` and
+    /// `syncfs` do not wait for them.
+    pub writes_back: bool,
     /// `lanes=N`: threads that serve the kernel; see [`MountExtras::lane_count`].
     pub lanes: Option<usize>,
     /// `open_wait=SECONDS`: see [`MountExtras::open_wait`].
@@ -64,7 +84,7 @@ impl MountExtras {
 }
 
 const KNOWN: &str = "ro, rw, dev, nodev, suid, nosuid, exec, noexec, atime, noatime, sync, async, dirsync, \
-                     remount, allow_other, only_owner, nonempty, subdir=PATH, timeout=SECONDS, slow=MS, \
+                     writeback, remount, allow_other, only_owner, nonempty, subdir=PATH, timeout=SECONDS, slow=MS, \
                      open_wait=SECONDS, log=FILE, loglevel=LEVEL, lanes=N, cache=FILE, cachesize=MB, \
                      metrics=IP:PORT, metrics_open";
 
@@ -92,7 +112,9 @@ impl MountOptions {
         let mut extras = MountExtras::default();
         self.add_with(words, &mut extras)?;
         if extras != MountExtras::default() {
-            return Err(format!("-o {words}: subdir, lanes and open_wait need MountOptions::add_with"));
+            return Err(format!(
+                "-o {words}: subdir, lanes, open_wait and writeback need MountOptions::add_with"
+            ));
         }
         Ok(())
     }
@@ -107,6 +129,7 @@ impl MountOptions {
             let (name, lower) = (input::keyword(name), word.to_ascii_lowercase());
             match (&*lower, value.map(|value| (&*name, value))) {
                 ("remount", _) => self.remount = true,
+                ("writeback", _) => extras.writes_back = true,
                 ("nonempty", _) => self.nonempty = true,
                 ("allow_other", _) => self.only_owner = false,
                 ("only_owner", _) => self.only_owner = true,
@@ -244,7 +267,7 @@ mod tests {
         for bad in ["subdir=/a/..", "subdir="] {
             assert!(options.add_with(bad, &mut extras).is_err(), "{bad}");
         }
-        for extra in ["lanes=2", "subdir=/a"] {
+        for extra in ["lanes=2", "subdir=/a", "writeback"] {
             assert!(options.add(extra).unwrap_err().contains("add_with"), "{extra}");
         }
         options.add("loglevel=debug").unwrap();

@@ -1,6 +1,6 @@
 //! Pages in the kernel's cache that no longer match their files.
 
-use fuser::{INodeNo, Notifier};
+use super::kernel::{INodeNo, Notifier};
 use shards::sorted::SortedMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use wire::FileId;

@@ -3,12 +3,12 @@
 use super::convert;
 use super::device::{Body, Head, Reply, Row, op};
 use super::filesystem::by;
+use super::kernel::INodeNo;
 use super::names::Names;
 use super::pages::KernelPages;
 use crate::call::{Call, Handle, SeekFor};
 use crate::error::Result;
 use crate::posix::PosixCall;
-use fuser::INodeNo;
 use wire::FileId;
 
 /// While a hole is searched for, the kernel blocks all writers of the file: one search goes no further than this.

@@ -7,14 +7,13 @@ use super::convert;
 use super::device::{Body, Device, Head, is_killed, op};
 use super::filesystem::{PstorageFs, by, write_how};
 use super::lanes::Peers;
+use super::takeover::{RESENT, Succession};
 use crate::call::WriteHow;
 use crate::data::{Completion, FrontEnd, Outcome, Queue, Request};
 use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use shards::numbers::ByNumber;
 use shards::{BLOCK_BYTES, Buf, BufMut};
-use std::io;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
@@ -49,6 +48,11 @@ struct Submitted {
 pub struct Served {
     device: Arc<Device>,
     fs: Arc<PstorageFs>,
+    succession: Arc<Succession>,
+    /// Requests that the predecessor had read from this lane's device, and has left unanswered.
+    parked: Vec<Vec<u8>>,
+    /// Whether buffered writes are acknowledged before they are durable.
+    writes_back: bool,
     peers: Peers,
     buffer: BufMut,
     /// By the kernel's number, which is also the tag.
@@ -69,17 +73,22 @@ pub struct Served {
 }
 
 impl Served {
-    /// `device`: of a mount whose handshake with the kernel is done.
+    /// `device`: of a mount whose handshake with the kernel is done. Reading it must not block.
     pub fn new(
-        device: OwnedFd,
+        device: Arc<Device>,
         fs: Arc<PstorageFs>,
+        succession: Arc<Succession>,
+        parked: Vec<Vec<u8>>,
+        writes_back: bool,
         peers: Peers,
         ended: Option<Sender<()>>,
-    ) -> io::Result<Served> {
-        fcntl(&device, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-        Ok(Served {
-            device: Arc::new(Device::new(device)),
+    ) -> Served {
+        Served {
+            device,
             fs,
+            succession,
+            parked,
+            writes_back,
             peers,
             buffer: BufMut::scratch(BUFFER_BYTES),
             submitted: ByNumber::default(),
@@ -90,7 +99,7 @@ impl Served {
             ended,
             has_served: false,
             in_vain: 0,
-        })
+        }
     }
 
     /// Requests of this lane that programs wait for.
@@ -104,7 +113,7 @@ impl Served {
         let read = nix::unistd::read(&self.device.file, &mut self.buffer[START..]);
         if let Ok(len) = read {
             self.has_served = true;
-            if self.request(queue, len).is_none() {
+            if self.request(queue, len, false).is_none() {
                 tracing::warn!(len, "fuse_request_not_understood");
             }
         }
@@ -112,10 +121,24 @@ impl Served {
         read.map(drop)
     }
 
-    fn request(&mut self, queue: &mut Queue<'_>, len: usize) -> Option<()> {
-        let mut body = Body(&self.buffer[START..START + len]);
+    #[cold]
+    fn serve_parked(&mut self, queue: &mut Queue<'_>) {
+        for request in std::mem::take(&mut self.parked) {
+            self.buffer[START..][..request.len()].copy_from_slice(&request);
+            self.request(queue, request.len(), true);
+            self.peers.end();
+        }
+    }
+
+    fn request(&mut self, queue: &mut Queue<'_>, len: usize, was_parked: bool) -> Option<()> {
+        let request = &self.buffer[START..START + len];
+        let mut body = Body(request);
         let head = body.head()?;
         self.peers.has_read(head.unique);
+        if self.succession.follows_resends(head) {
+            self.peers.wait_for_turn(head.unique);
+            self.succession.end_resends();
+        }
         let is_taken = match head.op {
             op::WRITE => self.write(queue, head, len),
             op::READ if !self.fs.is_info(head.node) => self.read(queue, head, len),
@@ -128,7 +151,20 @@ impl Served {
             }
             _ => {
                 self.peers.wait_for_turn(head.unique);
-                return self.fs.serve(head, body, self.device.reply_to(head));
+                let (reply, is_repeated) =
+                    (self.device.reply_to(head, request), was_parked || head.unique & RESENT != 0);
+                if is_repeated
+                    && !self.fs.is_info(head.node)
+                    && self.succession.is_released(head, Body(body.0))
+                {
+                    reply.ok();
+                    return Some(());
+                }
+                let served = self.fs.serve(head, body, reply);
+                if is_repeated {
+                    self.succession.close_unanswered(head);
+                }
+                return served;
             }
         };
         if is_taken.is_none() {
@@ -152,10 +188,12 @@ impl Served {
         let (handle, offset, len, write_flags) = (body.u64()?, body.u64()?, body.u32()?, body.u32()?);
         let (_owner, flags) = (body.u64()?, body.u32()? as i32);
         let (file, data) = (FileId(head.node), self.payload(len as usize)?);
-        let (how, appends) = (write_how(write_flags, flags), flags & libc::O_APPEND != 0);
+        let (mut how, appends) = (write_how(write_flags, flags), flags & libc::O_APPEND != 0);
+        // The kernel tells the mount nothing of `sync` and `syncfs`, so they can rely only on what is durable already.
+        how.sync |= how.may_wait && !self.writes_back;
         if how.may_wait || appends {
             self.peers.wait_for_turn(head.unique);
-            self.fs.write(by(file, handle), offset, data, how, appends, self.device.reply_to(head));
+            self.fs.write(by(file, handle), offset, data, how, appends, self.device.reply_to(head, &[]));
         } else {
             // The kernel sends a large write in parts, and the size must not pass one that the control node has not seen.
             if !queue.is_known_to_reach(by(file, handle), offset.saturating_add(u64::from(len))) {
@@ -237,6 +275,16 @@ impl FrontEnd for Served {
 
     fn turn(&mut self, queue: &mut Queue<'_>, is_called: bool) -> bool {
         self.answer_completed(queue);
+        if !self.parked.is_empty() {
+            self.serve_parked(queue);
+        }
+        if let pause @ 1.. = self.succession.pause() {
+            if self.submitted.is_empty() {
+                self.device.note_idle(pause);
+            }
+            (self.was_called, self.found_more) = (true, true); // Requests wait when the pause ends.
+            return true;
+        }
         // The first request is handled before others are looked for. If there are probably none, the next poll has to
         // tell.
         let looks = std::mem::replace(&mut self.was_called, is_called)
@@ -268,7 +316,12 @@ impl FrontEnd for Served {
         // Only after requests that the control node has answered at once: who waits for a server does not ask again,
         // and the answer of the server should find a free core. A program that waits for a lock (SETLKW) turns this off.
         let has_served = std::mem::take(&mut self.has_served);
-        if !is_idle || !has_served || self.unanswered() > 0 || self.ended.is_none() {
+        if !is_idle
+            || !has_served
+            || self.succession.pause() != 0
+            || self.unanswered() > 0
+            || self.ended.is_none()
+        {
             return false;
         }
         if self.in_vain >= MAX_IN_VAIN {

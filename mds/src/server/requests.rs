@@ -13,7 +13,7 @@ const MAX_REQUEST_BYTES: usize = MAX_COMMAND_BYTES / 2;
 
 impl Server {
     pub(super) fn on_mds_frame(&mut self, conn: ConnId, frame: Frame, io: &mut dyn Io) -> Result<(), String> {
-        let request = wire::decode!(MdsRequest, &frame.meta)?;
+        let request = MdsRequest::decode(&frame.meta)?;
         if matches!(request, MdsRequest::AddNode(_)) {
             return Err("only a node that has just given the password can request a certificate".into());
         }
@@ -66,7 +66,7 @@ impl Server {
     /// A frame of a node that has proved to know the password: it may ask for its certificate and for nothing else.
     pub(super) fn on_newcomer(&mut self, conn: ConnId, frame: Frame, io: &mut dyn Io) {
         let request = match frame.head.kind {
-            Kind::MdsRequest => wire::decode!(MdsRequest, &frame.meta),
+            Kind::MdsRequest => MdsRequest::decode(&frame.meta),
             kind => Err(format!("{kind:?}")),
         };
         match request {

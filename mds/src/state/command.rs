@@ -207,6 +207,10 @@ pub enum Op {
     Locks(Box<super::LockOp>),
     Trash(Box<super::TrashOp>),
     Posix(#[rkyv(with = As<Box<stored::PosixChange>>)] Box<wire::mds_api::PosixChange>),
+    /// A new process continues the session ([`MdsRequest::Adopt`]).
+    Adopt {
+        keep: Vec<FileId>,
+    },
 }
 
 /// Servers for one new chunk.
@@ -468,6 +472,7 @@ impl Op {
             R::Enter { client, directory, changes, times_ns } => {
                 (client, Op::Enter { directory, changes, times_ns })
             }
+            R::Adopt { client, keep } => (client, Op::Adopt { keep }),
             R::Release { client, leases } => (client, Op::Release { leases }),
             R::Share { client, file, lease, lock } => (client, Op::Share { file, lease, lock }),
             R::Extend { client, file, lease, size_bytes, mtime_ns } => {

@@ -26,6 +26,7 @@
 
 mod acl;
 mod admin;
+mod adoption;
 mod answer;
 mod chunks;
 mod clones;
@@ -248,6 +249,7 @@ impl State {
             }
             Op::Locks(op) => self.lock_op(client, op, effects),
             Op::Trash(op) => self.trash_op(now, op, effects),
+            Op::Adopt { keep } => self.adopt(client, keep, effects),
             Op::Revoke { file } => self.revoke(*file, effects),
             Op::Share { file, lease, lock } => self.share(client, *file, *lease, *lock),
             Op::NewCs { .. }

@@ -37,6 +37,7 @@ mod snapshots;
 mod stage;
 mod stale_copies;
 mod steady;
+mod takeover;
 mod tenants;
 mod turns;
 mod upgrade;

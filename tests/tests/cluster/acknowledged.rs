@@ -83,7 +83,7 @@ fn the_metadata_servers_have_the_size_when_a_change_is_acknowledged() {
 
 #[test]
 fn direct_writes_outlive_the_mount_and_overwrites_need_no_metadata_server() {
-    let c = small("ack-kill");
+    let c = crate::semantics::small_with_writeback("ack-kill");
     c.admin(&["set-config", "mds.lease.timeout=3000"]); // The killed mount keeps its files for that long.
     let image = create(&c, "image", libc::O_DIRECT);
     (0..20).for_each(|n| write(&image, n * BLOCK));

@@ -143,8 +143,8 @@ fn the_daemons_in_the_io_path_are_io_flushers() {
     }
     let c = Cluster::new("flushers");
     c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--replicas", "1:1", "--capacity", "256M"]);
-    for daemon in ["mds1", "cs1", "mount"] {
-        for thread in fs::read_dir(format!("/proc/{}/task", c.pid(daemon))).unwrap() {
+    for (daemon, pid) in [("mds1", c.pid("mds1")), ("cs1", c.pid("cs1")), ("mount", c.serving_pid())] {
+        for thread in fs::read_dir(format!("/proc/{pid}/task")).unwrap() {
             let Ok(stat) = fs::read_to_string(thread.unwrap().path().join("stat")) else { continue };
             let flags: u64 = stat.rsplit_once(") ").unwrap().1.split(' ').nth(6).unwrap().parse().unwrap();
             assert_eq!(flags & FLUSHER, FLUSHER, "{daemon}: {stat}");

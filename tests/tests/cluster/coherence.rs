@@ -292,7 +292,7 @@ fn under_a_lock_attributes_names_and_open_files_are_current() {
 
 #[test]
 fn a_delegated_directory_that_another_host_moves_is_not_filled_by_its_old_path() {
-    let c = small("cto-delegated");
+    let c = crate::semantics::small_with_writeback("cto-delegated");
     let second = Mount::new(&c, "second", &[]);
     for (top, moved) in [("a", "a/d"), ("b", "b")] {
         fs::create_dir_all(c.mnt(top).join("d")).expect("created");

@@ -151,7 +151,7 @@ fn overwrite_in_parallel(c: &Cluster, mount: &Mount) -> File {
 #[test]
 fn a_mount_with_four_lanes_is_coherent_and_lets_killed_programs_go() {
     let c = small("lanes-mount");
-    let mount = Mount::new(&c, "laned", &["-o", "lanes=4"]);
+    let mount = Mount::new(&c, "laned", &["-o", "lanes=4,writeback"]);
     let image = overwrite_in_parallel(&c, &mount);
     let statistics = fs::read_to_string(mount.file(".pstorage.info/statistics")).expect("read");
     assert!(statistics.lines().any(|line| line == "writes: 641"), "{statistics}");

@@ -59,6 +59,8 @@ mod space;
 mod ssd;
 mod stale_files;
 mod stale_mds_files;
+mod sync;
+mod takeover;
 mod thin;
 mod tracing;
 mod trash;

@@ -274,12 +274,31 @@ fn services_have_all_the_rights_they_need_and_tell_systemd_how_they_are() {
 }
 
 #[test]
+fn an_upgrade_hands_each_mount_over_once_and_goes_on_after_a_refusal() {
+    let dir = Dir::new("hand-over");
+    // Nothing is upgraded: the script gets these instead of the programs.
+    fs::write(dir.path("pstorage-mount"), "#!/bin/sh\necho \"$1 <$2>\"; exit 1\n").unwrap();
+    let script = format!(
+        r#"chmod +x {dir}/pstorage-mount; PATH={dir}:$PATH
+        findmnt() {{ printf '  0:41 /mnt/a b\n  0:42 /mnt/c\n  0:41 /srv/bound\n'; }}
+        systemctl() {{ :; }}
+        . {script}"#,
+        dir = dir.0.display(),
+        script = packaging().join("restart-servers").display()
+    );
+    let told = |kinds| run_command(Command::new("sh").args(["-c", &script]).env("PSTORAGE_RESTART", kinds));
+    assert_eq!(told("").ok(), "--upgrade </mnt/a b>\n--upgrade </mnt/c>\n");
+    assert_eq!(told("mds").ok(), "");
+}
+
+#[test]
 fn an_upgrade_waits_a_minute_for_a_server_however_long_each_look_takes() {
     let dir = Dir::new("restart");
     fs::write(dir.path("looks"), "").unwrap();
     // Nothing is restarted: the script gets these instead of the programs. Each look takes ten seconds.
     let script = format!(
         r#"sleep() {{ :; }}
+        findmnt() {{ :; }}
         date() {{ echo $(($(wc -l <{looks}) * 10)); }}
         systemctl() {{ case "$*" in *active*mds*) echo first; echo second ;; esac; }}
         pstorage() {{ echo look >>{looks}; echo '"status": "running"'; echo '"in_cluster": "unknown"'; }}

@@ -2,7 +2,7 @@
 
 use crate::common::{Cluster, read, run_command, wait_until};
 use crate::read_cache::Mount;
-use crate::semantics::{figure, small};
+use crate::semantics::{figure, small, small_with_writeback};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use pstorage_tests::debian::{Debian, with_mirror};
@@ -45,7 +45,7 @@ fn shell(directory: &Path, script: &str) -> String {
 
 #[test]
 fn hard_links_are_counted_on_all_hosts_and_the_last_one_keeps_the_data() {
-    let c = small("links");
+    let c = small_with_writeback("links");
     let other = Mount::new(&c, "other", &[]);
     // In a row, so that the directory is delegated when the links are made and removed.
     fs::create_dir(c.mnt("d")).expect("made");
@@ -152,7 +152,7 @@ fn as_user<T: Send>(user: u32, group: u32, run: impl FnOnce() -> T + Send) -> T 
 
 #[test]
 fn acls_decide_on_all_hosts_and_default_ones_replace_the_umask() {
-    let c = small("acl");
+    let c = small_with_writeback("acl");
     let other = Mount::new(&c, "other", &[]);
     // Not every user can reach the mount points.
     let (here, there) = (File::open(c.mnt("")).expect("opened"), File::open(other.file("")).expect("opened"));

@@ -280,7 +280,7 @@ fn a_cache_device_that_hangs_holds_up_no_reads() {
     let a = Mount::new(&c, "a", &["-C", cache.to_str().unwrap(), "-R", "16"]);
     let image = open_direct(&a.file("image"));
     warm(&a, &image, 0);
-    let halted = device.pid();
+    let halted = crate::common::serving_pid(&device.dir);
     halt(halted);
     let reader = std::thread::spawn(move || read_4k(&image, 0));
     let is_answered = (0..200).any(|_| {

@@ -79,8 +79,9 @@ impl Site {
     fn mount(&mut self, host: &str) -> PathBuf {
         let (mnt, etc, log) = (self.path(host, "mnt"), self.path(host, "etc"), self.path(host, "mount.log"));
         fs::create_dir_all(&mnt).unwrap();
-        self.running
-            .push(Running::start("pstorage-mount", &["-c", "bare", &mnt, "--etc", &etc, "-l", &log, "-f"]));
+        // With delegated directories, which need rights of their own.
+        let args = ["-c", "bare", &mnt, "--etc", &etc, "-l", &log, "-f", "-o", "writeback"];
+        self.running.push(Running::start("pstorage-mount", &args));
         wait_until("a mount", SOON, || {
             shards::host::mount_of(mnt.as_ref()).is_some_and(|m| m.dir == Path::new(&mnt))
         });

@@ -20,6 +20,13 @@ pub fn small(name: &str) -> Cluster {
     c
 }
 
+/// Its mount acknowledges buffered writes before they are durable.
+pub fn small_with_writeback(name: &str) -> Cluster {
+    let c = Cluster::new(name);
+    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--replicas", "1", "--writeback"]);
+    c
+}
+
 /// A counter of the mount.
 pub fn figure(c: &Cluster, name: &str) -> u64 {
     let figures = fs::read_to_string(c.mnt(".pstorage.info/statistics")).expect("figures");
@@ -311,7 +318,7 @@ fn a_file_is_one_hosts_until_it_is_revoked() {
 fn a_write_that_failed_is_told_until_the_last_close() {
     let c = small("failed");
     write_synced(&c.mnt("f"), &[1; 4096]);
-    let brief = Mount::new(&c, "brief", &["-o", "timeout=5"]);
+    let brief = Mount::new(&c, "brief", &["-o", "timeout=5,writeback"]);
     let file = File::options().write(true).open(brief.file("f")).expect("opened");
     let put = |byte: u8| file.write_all_at(&[byte; 4096], 0);
     let sync = || file.sync_all().map_err(|error| error.raw_os_error());
@@ -329,7 +336,7 @@ fn a_write_that_failed_is_told_until_the_last_close() {
 
 #[test]
 fn what_is_to_be_durable_waits_for_the_server() {
-    let c = small("durable");
+    let c = small_with_writeback("durable");
     let ways = [("dsync", nix::libc::O_DSYNC), ("direct", nix::libc::O_DIRECT), ("closed", 0)];
     let files = ways.map(|(name, flags)| {
         write_synced(&c.mnt(name), &[1; 4096]);
@@ -355,7 +362,7 @@ fn what_is_to_be_durable_waits_for_the_server() {
 
 #[test]
 fn an_append_goes_behind_that_of_a_program_that_was_killed() {
-    let c = small("appends");
+    let c = small_with_writeback("appends");
     let (log, line) = (c.mnt("log"), c.dir.path("line"));
     write_synced(&log, b"first\n");
     fs::write(&line, "killed\n").expect("written");
@@ -388,7 +395,7 @@ fn an_append_goes_behind_that_of_a_program_that_was_killed() {
 /// What they have written is still stored.
 #[test]
 fn programs_that_are_ended_do_not_wait_for_servers_as_they_close_their_files() {
-    let c = small("ended");
+    let c = small_with_writeback("ended");
     let path = c.mnt("f");
     write_synced(&path, &[1; 4096]);
     // It never closes the file before its end, as a shell does after each redirection.
@@ -514,7 +521,7 @@ fn an_image_moves_to_another_host_while_it_is_in_use() {
 /// For example because its host had no memory left. Its session ends meanwhile.
 #[test]
 fn a_mount_that_stood_still_loses_only_files_that_another_host_has_written_to() {
-    let c = small("stood");
+    let c = small_with_writeback("stood");
     c.admin(&["set-config", "mds.lease.timeout=2000"]);
     let second = Mount::new(&c, "second", &[]);
     let put =
@@ -525,7 +532,7 @@ fn a_mount_that_stood_still_loses_only_files_that_another_host_has_written_to() 
         file
     });
     kept.write_all_at(&[2; 4096], 0).expect("taken");
-    let mount = halt(c.pid("mount"));
+    let mount = halt(c.serving_pid());
     let there = second.file("lost");
     let is_free = || fs::write(&there, [9; 4096]).is_ok();
     wait_until("another host can write to the file", Duration::from_secs(20), is_free);

@@ -1,4 +1,4 @@
-//! Many small files in a row: the mount answers before it has told the metadata servers, and nobody may notice.
+//! Many small files in a row: with `-o writeback` the mount answers before it has told the metadata servers, and nobody may notice.
 
 use crate::common::{Cluster, wait_until};
 use client::config::ClientConfig;
@@ -48,7 +48,7 @@ fn make_in_a_row(c: &Cluster, prefix: &str) -> Vec<String> {
 #[test]
 fn new_files_are_whole_for_others_as_soon_as_they_are_closed() {
     let c = Cluster::new("row");
-    c.up_with(&["--mds", "3", "--cs", "3", "--shards", "1", "--capacity", "2G"]);
+    c.up_with(&["--mds", "3", "--cs", "3", "--shards", "1", "--capacity", "2G", "--writeback"]);
     let other = other(&c);
     fs::create_dir(c.mnt("d")).expect("made");
     let mut made = make_in_a_row(&c, "d/a");
@@ -91,7 +91,7 @@ fn new_files_are_whole_for_others_as_soon_as_they_are_closed() {
 #[test]
 fn what_was_synced_outlives_the_mount_and_nothing_is_there_in_part() {
     let c = Cluster::new("row-killed");
-    c.up_with(&["--mds", "3", "--cs", "3", "--shards", "1", "--capacity", "2G"]);
+    c.up_with(&["--mds", "3", "--cs", "3", "--shards", "1", "--capacity", "2G", "--writeback"]);
     c.admin(&["set-config", "mds.lease.timeout=4000"]); // The killed mount has its files for that long.
     fs::create_dir(c.mnt("d")).expect("made");
     let closed = make_in_a_row(&c, "d/a");
@@ -120,7 +120,19 @@ fn what_was_synced_outlives_the_mount_and_nothing_is_there_in_part() {
 fn files_of_a_tree_are_made_without_asking_though_its_directories_are_small() {
     const DIRECTORIES: u64 = 20;
     let c = Cluster::new("tree");
-    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--replicas", "1", "--capacity", "2G"]);
+    c.up_with(&[
+        "--mds",
+        "1",
+        "--cs",
+        "1",
+        "--shards",
+        "1",
+        "--replicas",
+        "1",
+        "--capacity",
+        "2G",
+        "--writeback",
+    ]);
     let (mut made, mut number) = (Vec::new(), 0);
     wait_until("a directory of five files to need fewer than 8 requests", LONG, || {
         let before = requests(&c);

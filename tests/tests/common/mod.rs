@@ -73,6 +73,11 @@ impl Cluster {
         text.trim().parse().expect("a process number")
     }
 
+    /// The process that serves the mount. `pid("mount")` is its supervisor, whose death ends the mount.
+    pub fn serving_pid(&self) -> u32 {
+        serving_pid(&self.mnt(""))
+    }
+
     /// Sends a service started by `local up` a signal such as `-9`.
     pub fn signal(&self, name: &str, signal: &str) {
         send(signal, self.pid(name));
@@ -84,8 +89,12 @@ impl Cluster {
 
     /// Returns when they have ended.
     pub fn kill_all(&self, names: &[impl AsRef<str>]) {
-        let pids: Vec<u32> = names.iter().map(|name| self.pid(name.as_ref())).collect();
+        let mut pids: Vec<u32> = names.iter().map(|name| self.pid(name.as_ref())).collect();
+        // A mount's serving process dies with its supervisor.
+        let children = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).ok();
+        let children = pids.iter().filter_map(children).collect::<Vec<_>>().join(" ");
         pids.iter().for_each(|pid| send("-9", *pid));
+        pids.extend(children.split_whitespace().filter_map(|pid| pid.parse::<u32>().ok()));
         wait_until("the killed to end", Duration::from_secs(60), || {
             !pids.iter().any(|pid| is_running(*pid as i32))
         });
@@ -145,6 +154,12 @@ impl Drop for Cluster {
         kill_below(&self.dir.0);
         run("pstorage", &["local", "down", self.root()]);
     }
+}
+
+/// The process that serves the mount at `dir`.
+pub fn serving_pid(dir: &Path) -> u32 {
+    let text = fs::read_to_string(dir.join(".pstorage.info/pid")).expect("the mount answers");
+    text.trim().parse().expect("a process number")
 }
 
 /// A cluster of one metadata server, made by hand, without a mount.

@@ -59,6 +59,9 @@ pub struct Shape {
     #[arg(long = "journal-size", value_name = "SIZE", value_parser = |s: &str| parse_size(s, 1 << 20),
           allow_hyphen_values = true)]
     pub journal_bytes: Option<u64>,
+    /// Mount with '-o writeback': faster buffered writes and new files, which sync(1) does not make durable.
+    #[arg(long)]
+    pub writeback: bool,
 }
 
 const MDS: u32 = 3;
@@ -510,7 +513,10 @@ fn start_all(c: &Cluster, shape: &Shape) -> Outcome {
         Ok(c.stat()?.cs.iter().filter(|s| s.status == CsStatus::Active).count() >= cs.len())
     })?;
     println!("{:>6.2}s  {} registered", began.elapsed().as_secs_f64(), plural(cs.len(), "chunk server"));
-    let mount = [c.mount()];
+    let mut mount = [c.mount()];
+    if shape.writeback {
+        mount[0].args.extend(["-o".into(), "writeback".into()]);
+    }
     let mount = c.start_each(&mount)?;
     c.wait(
         "the mount was not ready",

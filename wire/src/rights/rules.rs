@@ -100,6 +100,8 @@ impl MdsRequest {
             R::OpenSession { .. } | R::Resolve { .. } | R::StatFs => Demand::of(CLIENT),
             R::Unreachable { client, .. } => Demand::of(CLIENT).by(client),
             R::KeepAlive { client, .. } | R::CloseSession { client } => Demand::of(CLIENT).by(client),
+            // It grants nothing, so the files may be anywhere.
+            R::Adopt { client, .. } => Demand::of(CLIENT).by(client),
             R::Release { client, leases } => {
                 let released = leases.iter_mut().map(|lease| &mut lease.file).collect();
                 Demand { released, ..Demand::of(CLIENT).by(client) }

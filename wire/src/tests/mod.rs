@@ -14,4 +14,5 @@ mod protocol_3;
 mod protocol_4;
 mod protocol_5;
 mod snapshots;
+mod takeover;
 mod trash;

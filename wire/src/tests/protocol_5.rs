@@ -11,6 +11,7 @@ pub(super) fn samples() -> Vec<Sample> {
     all.extend(super::trash::samples());
     all.extend(variants!(CsCommand: Relatives { chunk, epoch, relatives }));
     all.extend(super::posix::samples());
+    all.extend(super::takeover::samples());
     all.shrink_to_fit();
     all
 }

@@ -70,6 +70,21 @@ impl<W> Flocks<W> {
         !self.held.is_empty()
     }
 
+    /// The owners and their locks.
+    pub fn held(&self) -> impl Iterator<Item = (u64, LeaseMode)> {
+        self.held.iter().map(|(owner, lock)| (*owner, *lock))
+    }
+
+    /// A lock that the predecessor of this process has granted.
+    pub fn restore(&mut self, owner: u64, lock: LeaseMode) {
+        self.held.insert(owner, lock);
+    }
+
+    /// It is not known what the MDS was told last.
+    pub fn doubt(&mut self) {
+        self.told = None;
+    }
+
     /// The strongest lock held here.
     fn all_held(&self) -> Lock {
         self.held.values().copied().max_by_key(|lock| strength(Some(*lock)))
@@ -229,6 +244,7 @@ impl ClientCore {
         {
             self.share(io, file, lock);
         }
+        self.keep_file(file);
         for (then, outcome) in answers {
             then(self, io, Ok(outcome));
         }
@@ -239,6 +255,7 @@ impl ClientCore {
         let Some(f) = self.files.get_mut(&file) else { return };
         let Some((lease, _)) = f.lease else { return };
         f.flocks.telling = true;
+        self.keep_file(file);
         let client = self.mds.client().unwrap_or_default();
         let request = MdsRequest::Share { client, file, lease, lock };
         self.mds_call(
@@ -355,6 +372,7 @@ impl ClientCore {
         let kept: Then<()> = Box::new(move |core, io, _| {
             let unlocked = core.files.get_mut(&file).filter(|f| may(f));
             let Some(lease) = unlocked.and_then(|f| f.let_go(file, io.now())) else { return };
+            core.keep_file(file);
             core.cache_closed(file);
             core.end_leases(io, vec![lease]);
         });

@@ -268,6 +268,7 @@ impl ClientCore {
         f.size = f.size.max(theirs);
         f.set_lease(Some((lease, mode)));
         let waiting = std::mem::take(&mut f.waiting_lease);
+        self.keep_file(file);
         for part in waiting {
             self.part_run(io, part);
         }
@@ -339,6 +340,7 @@ impl ClientCore {
         if !f.asking && !f.releasing {
             self.serve_opening(io, file);
         }
+        self.keep_file(file);
         opened
     }
 
@@ -408,7 +410,7 @@ impl ClientCore {
             let on_closed = std::mem::take(&mut f.on_closed);
             let lost = f.lost.take().map(|detail| ClientError::LeaseLost { detail });
             let failed = lost.or(f.write_failed.take());
-            self.files.remove(&file);
+            self.forget_file(file);
             for then in on_closed {
                 then(self, io, failed.clone().map_or(Ok(()), Err));
             }
@@ -509,7 +511,7 @@ impl ClientCore {
         let on_closed = std::mem::take(&mut f.on_closed);
         let result = result.and_then(|()| f.write_failed.take().map_or(Ok(()), Err));
         if f.opening.is_empty() {
-            self.files.remove(&file);
+            self.forget_file(file);
         } else {
             self.serve_opening(io, file);
         }
@@ -648,6 +650,8 @@ impl ClientCore {
         f.set_lease(None);
         f.unrecorded_since = None;
         f.mtime_unrecorded = false;
+        self.keep_file(file);
+        let Some(f) = self.files.get_mut(&file) else { return };
         let mut waiting = std::mem::take(&mut f.waiting_lease);
         waiting.extend(f.slots.values_mut().flat_map(|s| std::mem::take(&mut s.waiting)));
         let lost = ClientError::LeaseLost { detail: why.to_string() };

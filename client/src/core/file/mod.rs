@@ -144,6 +144,7 @@ pub(super) struct File {
     pub may_be_cut: bool,
     /// Number and contents of the block that the last write filled only in part.
     pub edge: Option<(u64, shards::Buf)>,
+    pub kept: super::adoption::Kept,
 }
 
 /// State of the pages that the kernel has cached of a file.

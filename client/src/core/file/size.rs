@@ -149,6 +149,7 @@ impl ClientCore {
                 file,
                 size,
                 Box::new(move |core, io, result| {
+                    core.keep_file(file);
                     let failed = core.files.get(&file).and_then(|f| f.write_failed.clone());
                     then(core, io, result.and_then(|()| failed.map_or(Ok(()), Err)));
                     core.op_end(io, file, op);

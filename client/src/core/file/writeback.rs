@@ -93,7 +93,11 @@ impl ClientCore {
             f.recall_lanes(); // They would read past what is acknowledged here and not yet written.
         }
         let Some(end) = self.may_gather(file, offset, data.len()) else {
-            return self.write(io, file, offset, data, Durable::Data, then);
+            let written: Then<()> = Box::new(move |core, io, written| {
+                core.keep_unsynced(file); // Its size is not durable.
+                then(core, io, written);
+            });
+            return self.write(io, file, offset, data, Durable::Data, written);
         };
         let added = self
             .files
@@ -124,6 +128,7 @@ impl ClientCore {
                 f.gathered = Some(Gathered { start: offset, bytes: data, expected, since });
             }
         }
+        self.keep_unsynced(file);
         then(self, io, Ok(()));
     }
 

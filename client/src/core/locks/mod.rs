@@ -8,6 +8,7 @@
 //! - what was written under an exclusive lock is durable before the MDS hears of its end;
 //! - locks outlast a session only if no other host can have written to the file since. Otherwise the file is lost.
 
+mod kept;
 mod table;
 
 use self::table::{GivenUp, Table};
@@ -16,6 +17,7 @@ use super::mds::unexpected;
 use super::{Alarm, ClientCore, Then, pass};
 use crate::call::{LockCall, Locked, Unlock};
 use crate::error::{ClientError, Result};
+use crate::ledger::Kind;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap;
 use shards::{Io, Timestamp};
@@ -24,7 +26,7 @@ use wire::mds_api::{Holding, LeaseMode, LockKind, LockRequest, MAX_LOCKS, MdsRep
 use wire::{ClientId, ClusterId, FeatureLevel, FileId, LeaseId, Status};
 
 /// A delegation is requested once a lock of the file has come and gone, or this many are held. Locks that a program takes
-/// and keeps go to the MDS at once, where they survive a crash of this process.
+/// and keeps go to the MDS at once.
 const DELEGATE_AT_LOCKS: usize = 16;
 /// An unused delegation is given back after this time.
 const IDLE: Duration = Duration::from_secs(1);
@@ -60,6 +62,8 @@ struct FileLocks {
     has_unlocked: bool,
     used: Timestamp,
     no_delegation_until: Timestamp,
+    /// The ledger's record ([`kept`]).
+    words: Vec<u64>,
 }
 
 /// What the MDS has recorded.
@@ -207,10 +211,6 @@ impl ClientCore {
                 let now = io.now();
                 self.test_range(io, file, lock, now, pass(done));
             }
-            LockCall::Publish { done } => {
-                self.publish_locks(io, self.locks.files.keys().copied().collect(), pass(done));
-            }
-            LockCall::Restore { done } => self.restore_locks(io, FileId(0), Vec::new(), pass(done)),
         }
     }
 
@@ -347,6 +347,7 @@ impl ClientCore {
             _ => None,
         };
         let answers = locks.settle(decides);
+        locks.keep_in(self.adoption.ledger(), file);
         let mut ended = Vec::new();
         if !shares {
             locks.is_stale = true; // For the time when the level rises.
@@ -466,6 +467,7 @@ impl ClientCore {
         if locks.is_stale {
             locks.give_back();
         }
+        locks.keep_in(self.adoption.ledger(), file);
         // A request that asks for more and is refused has reported nothing.
         let (sent, has_reported) = (locks.sent, result.is_ok() || asked.wish.is_none());
         let ended: Vec<_> =
@@ -547,6 +549,7 @@ impl ClientCore {
                     Claim::Valid | Claim::Reclaimed => Claim::InDoubt(cluster),
                     doubted => doubted,
                 };
+                locks.keep_in(self.adoption.ledger(), *file);
             }
         }
     }
@@ -579,7 +582,7 @@ impl ClientCore {
     /// Gives back what is not used any more, and tells the MDS what it has missed.
     pub(super) fn locks_tick(&mut self, io: &mut dyn Io) {
         let (now, shares, open) = (io.now(), self.shares_locks(), &self.files);
-        let mut due = Vec::new();
+        let (mut due, ledger) = (Vec::new(), self.adoption.ledger());
         self.locks.files.retain(|file, locks| {
             let is_open = open.contains_key(file);
             if !is_open && (std::mem::take(&mut locks.is_kept) || !locks.held.is_empty()) {
@@ -593,69 +596,12 @@ impl ClientCore {
             if shares && !locks.is_busy && (locks.is_stale || !locks.wishes.is_empty()) {
                 due.push(*file);
             }
-            is_open || !locks.is_unused()
+            let stays = is_open || !locks.is_unused();
+            if let Some(ledger) = ledger.filter(|_| !stays) {
+                ledger.remove(Kind::RangeLocks, file.0);
+            }
+            stays
         });
         due.into_iter().for_each(|file| self.settle_locks(io, file));
-    }
-
-    fn publish_locks(&mut self, io: &mut dyn Io, mut files: Vec<FileId>, then: Then<()>) {
-        let shares = self.shares_locks();
-        while let Some(file) = files.pop().filter(|_| shares) {
-            let Some(locks) = self.locks.files.get_mut(&file) else { continue };
-            locks.no_delegation_until = io.now().after(self.config.io_timeout);
-            locks.give_back();
-            if locks.is_stale || locks.is_busy {
-                let go_on: Then<()> = Box::new(move |core, io, published| match published {
-                    Ok(()) => core.publish_locks(io, files, then),
-                    Err(why) => then(core, io, Err(why)),
-                });
-                locks.is_stale = true;
-                locks.waiting.push((locks.sent, go_on));
-                return self.settle_locks(io, file);
-            }
-        }
-        then(self, io, Ok(()));
-    }
-
-    /// `handles`: those through which the locks of the files up to `after` were taken.
-    fn restore_locks(
-        &mut self,
-        io: &mut dyn Io,
-        after: FileId,
-        mut handles: Vec<(FileId, u64)>,
-        then: Then<Vec<(FileId, u64)>>,
-    ) {
-        if !self.shares_locks() {
-            return then(self, io, Ok(handles));
-        }
-        let listed: Then<MdsReply> = Box::new(move |core, io, reply| {
-            let page = match reply {
-                Ok(MdsReply::Locks(page)) => page,
-                Ok(other) => return then(core, io, Err(unexpected(&other))),
-                Err(why) => return then(core, io, Err(why)),
-            };
-            let Some(&(last, _)) = page.last() else { return then(core, io, Ok(handles)) };
-            for (file, holding) in page {
-                let is_looking = core.files.get(&file).is_none_or(|f| f.is_looking());
-                let locks = core.locks.files.entry(file).or_default();
-                (locks.told, locks.is_stale) = (Told::Locks, true);
-                locks.is_kept |= is_looking;
-                match holding {
-                    Holding::Locks(held) => {
-                        handles.extend(held.iter().map(|lock| (file, lock.handle)));
-                        locks.held = Table(held);
-                    }
-                    Holding::Delegation(_) => {
-                        core.lose_locked_file(
-                            io,
-                            file,
-                            "its locks were known only to a process that has died",
-                        );
-                    }
-                }
-            }
-            core.restore_locks(io, last, handles, then);
-        });
-        self.mds_call(io, request(LockRequest::List { client: ClientId(0), after }), listed);
     }
 }

@@ -144,6 +144,17 @@ impl Delegations {
         now >= self.not_before && self.rows.get(&directory).is_none_or(|row| now >= row.not_before)
     }
 
+    /// Whether acknowledged changes of the directory are not durable, or were lost.
+    pub fn is_unsynced(&self, directory: FileId) -> bool {
+        self.held.get(&directory).is_some_and(|held| !held.changes.is_empty())
+            || self.failed.contains_key(&directory)
+    }
+
+    /// Acknowledged changes of the directory are lost: syncs of it fail.
+    pub fn note_failed(&mut self, directory: FileId, why: ClientError, now: Timestamp) {
+        self.failed.insert(directory, (why, now));
+    }
+
     pub fn holds(&self, directory: FileId) -> bool {
         self.held.contains_key(&directory)
     }
@@ -230,6 +241,7 @@ impl ClientCore {
         if let Some(f) = self.files.get_mut(&file) {
             f.enters = Some(new.parent);
         }
+        self.keep_file(file);
         self.ask_for(io, new.parent, Box::new(|_, _, _| ()));
         self.enter_soon(io, new.parent);
         Some(opened)
@@ -364,6 +376,7 @@ impl ClientCore {
     }
 
     fn enter_soon(&mut self, io: &mut dyn Io, directory: FileId) {
+        self.keep_directory(directory);
         let Some(held) = self.delegations.held.get_mut(&directory) else { return };
         if held.is_watched || held.changes.is_empty() {
             return;
@@ -558,6 +571,7 @@ impl ClientCore {
         if closed {
             return self.released(io, file, lease, Ok(()));
         }
+        self.keep_file(file);
         match size_bytes {
             Some(size) => self.recorded(io, file, size, Ok(())),
             None => self.maybe_release(io, file),
@@ -580,6 +594,7 @@ impl ClientCore {
             self.recent.give_back(directory, io.now());
             self.end_leases(io, vec![ReleasedLease::unchanged(directory, lease)]);
         }
+        self.keep_directory(directory);
         for (_, then) in done {
             then(self, io, Ok(()));
         }

@@ -162,6 +162,7 @@ fn ops() -> Vec<Op> {
     ops.push(Op::SetProperty(Box::new(SetProperty { file, name: name(), value: Some(value()), recursive: true })));
     ops.extend(super::locks::samples());
     ops.extend(super::trash::samples());
+    ops.push(Op::Adopt { keep: vec![file, parent] });
     ops
 }
 
@@ -254,6 +255,7 @@ fn every_log_entry_has_its_golden_bytes() {
         | Locks
         | Trash
         | Posix
+        | Adopt
         );
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt

@@ -2,8 +2,9 @@
 //! the kernel's requests on through a Unix socket, another one answers them from FILE. There are no chunks, checksums or
 //! leases. So it shows what a machine allows any such mount at best (`perf/fuse.sh`). It only serves reads of 4 KiB.
 
+use super::null_fuse;
 use clap::Parser;
-use client::fuse::{self, MountOptions};
+use client::fuse;
 use fuser::{Filesystem, KernelConfig, Request, Session};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -45,7 +46,7 @@ struct Greeter;
 
 impl Filesystem for Greeter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        fuse::negotiate(config);
+        null_fuse::negotiate(config);
         Ok(())
     }
 }
@@ -55,7 +56,7 @@ pub fn main(args: Args) -> io::Result<()> {
     let size_bytes = file.metadata()?.len();
     let (near, far) = UnixStream::pair()?;
     std::thread::spawn(move || serve(far, &file));
-    let session = Session::new(Greeter, args.dir, &fuse::config("relay", &MountOptions::default()))?;
+    let session = Session::new(Greeter, args.dir, &null_fuse::config("relay"))?;
     fcntl(session.as_fd(), FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     match relay(&File::from(session.as_fd().try_clone_to_owned()?), &near, size_bytes) {
         Err(unmounted) if unmounted.raw_os_error() == Some(libc::ENODEV) => Ok(()),
