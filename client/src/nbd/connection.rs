@@ -1,11 +1,13 @@
 //! A connection after its negotiation, on a data lane: the lane's thread reads a request, sends it to the chunk server
 //! and writes the reply. It never waits for the client. A read's data is sent from the buffer in which it arrived.
 
+use super::bitmap::{Bitmap, Selected};
 use super::intake::{Intake, Item};
 use super::protocol::{self, Agreed, Answer, Command, Errno, Offer};
+use super::resize::Resizer;
 use super::server::is_closed;
 use crate::call::SeekFor;
-use crate::{ClientError, Completion, FrontEnd, Outcome, Queue, Request, Volume};
+use crate::{Completion, FrontEnd, Outcome, Queue, Request, Volume};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 use nix::sys::socket::{MsgFlags, sendmsg, setsockopt, sockopt};
 use shards::{Buf, BufMut};
@@ -13,7 +15,8 @@ use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
 /// With this many bytes of unanswered requests, no further one is read.
@@ -60,6 +63,14 @@ enum Output {
     Broken,
 }
 
+/// What a negotiation has led to.
+pub struct Terms {
+    pub offer: Offer,
+    pub agreed: Agreed,
+    pub bitmaps: Arc<Vec<Bitmap>>,
+    pub selected: Selected,
+}
+
 pub struct Connection {
     socket: OwnedFd,
     /// Holds only the socket. The lane polls for input, and this turns "writable" into input too.
@@ -67,6 +78,11 @@ pub struct Connection {
     interest: EpollFlags,
     volume: Volume,
     agreed: Agreed,
+    bitmaps: Arc<Vec<Bitmap>>,
+    selected: Selected,
+    resizer: Resizer,
+    /// A RESIZE in progress. Later requests wait for it, because they may use the new size.
+    resizing: Option<(protocol::Request, Receiver<Result<(), Errno>>)>,
     intake: Intake,
     /// The intake may have requests that the last turn did not take.
     has_backlog: bool,
@@ -88,20 +104,26 @@ impl Connection {
     pub fn new(
         socket: OwnedFd,
         volume: Volume,
-        offer: Offer,
-        agreed: Agreed,
+        resizer: Resizer,
+        Terms { offer, agreed, bitmaps, selected }: Terms,
     ) -> io::Result<(Connection, Receiver<io::Result<()>>)> {
         // Only root may exceed net.core.wmem_max. A smaller buffer costs speed only.
         let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER_BYTES)
             .or_else(|_| setsockopt(&socket, sockopt::SndBuf, &SEND_BUFFER_BYTES));
         let (ended, receiver) = sync_channel(1);
+        // Any context permits BLOCK_STATUS.
+        let permitted = Agreed { allocation: agreed.allocation || selected != 0, ..agreed };
         let connection = Connection {
-            intake: Intake::new(socket.as_raw_fd(), offer, agreed),
+            intake: Intake::new(socket.as_raw_fd(), offer, permitted),
             socket,
             epoll: Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?,
             interest: EpollFlags::empty(),
             volume,
             agreed,
+            bitmaps,
+            selected,
+            resizer,
+            resizing: None,
             has_backlog: true,
             requests: Vec::new(),
             free_tags: Vec::new(),
@@ -117,17 +139,21 @@ impl Connection {
     }
 
     fn has_window(&self) -> bool {
-        self.window_bytes < WINDOW_BYTES
+        self.window_bytes < WINDOW_BYTES && self.resizing.is_none()
     }
 
     fn take_requests(&mut self, lane: &mut Queue<'_>) {
         self.has_backlog = true;
+        self.intake.resized(self.volume.size());
         for _ in 0..MAX_REQUESTS_PER_TURN {
             if !self.has_window() {
                 return;
             }
             match self.intake.next() {
-                Ok(Some(Item::Request { request, payload, forbids_hole })) => {
+                Ok(Some(Item::Request { request, payload, forbids_hole, wants_one })) => {
+                    if request.command == Command::BlockStatus {
+                        self.tell_bitmaps(request, wants_one);
+                    }
                     self.begin(lane, request, payload, forbids_hole);
                 }
                 Ok(Some(Item::Refused { cookie, why })) => {
@@ -147,6 +173,9 @@ impl Connection {
         self.window_bytes += cost_bytes(request);
         let (offset, len) = (request.offset_bytes, u64::from(request.length_bytes));
         let (submitted, waiting) = match request.command {
+            Command::Resize => return self.resizing = Some((request, self.resizer.begin(&self.volume, offset))),
+            // The last bitmap has ended the reply.
+            Command::BlockStatus if !self.agreed.allocation => return self.window_bytes -= cost_bytes(request),
             // A flush has nothing to do: writes are durable when they are answered.
             command if len == 0 || matches!(command, Command::Flush | Command::Disconnect) => {
                 return self.answer(request, Answer::Done, Buf::empty());
@@ -158,6 +187,30 @@ impl Connection {
             _ => (Request::Zero { offset, len }, Waiting::Result),
         };
         self.submit(lane, request, submitted, waiting);
+    }
+
+    /// Sends a piece of the reply for each selected bitmap. The piece about allocation follows, if that is selected.
+    fn tell_bitmaps(&mut self, request: protocol::Request, wants_one: bool) {
+        for (index, bitmap) in self.bitmaps.iter().enumerate().filter(|(n, _)| self.selected >> n & 1 == 1) {
+            let extents = bitmap.extents(request.offset_bytes, request.length_bytes, wants_one);
+            let is_last = self.selected >> index == 1 && !self.agreed.allocation;
+            let data = Buf::from_slice(&protocol::bitmap_status(request.cookie, index, &extents, is_last));
+            let cost_bytes = REQUEST_COST_BYTES + data.len();
+            self.window_bytes += cost_bytes;
+            self.replies.push_back(Reply { head: SmallVec::new(), data, cost_bytes });
+        }
+    }
+
+    fn finish_resize(&mut self) {
+        let Some((request, result)) = &self.resizing else { return };
+        let answer = match result.try_recv() {
+            Err(TryRecvError::Empty) => return,
+            Ok(Ok(())) => Answer::Done,
+            Ok(Err(why)) => Answer::Failed(why),
+            Err(TryRecvError::Disconnected) => Answer::Failed(Errno::Io),
+        };
+        self.answer(*request, answer, Buf::empty());
+        self.resizing = None;
     }
 
     fn write_zeros(&mut self, offset: u64, end: u64) -> (Request, Waiting) {
@@ -198,7 +251,7 @@ impl Connection {
         let answer = match (waiting, result) {
             (_, Err(error)) => {
                 tracing::warn!(?command, offset, length_bytes, %error, "nbd_request_failed");
-                if is_structured { Answer::NoData(errno(&error)) } else { Answer::Failed(errno(&error)) }
+                if is_structured { Answer::NoData(Errno::of(&error)) } else { Answer::Failed(Errno::of(&error)) }
             }
             (_, Ok(Outcome::Data(data))) => {
                 let structured = Answer::Data { offset_bytes: offset, length_bytes };
@@ -290,6 +343,7 @@ impl FrontEnd for Connection {
         while let Some(completion) = lane.completion() {
             self.complete(lane, completion);
         }
+        self.finish_resize();
         if is_called || self.has_backlog {
             self.intake.wake();
             self.take_requests(lane);
@@ -328,13 +382,5 @@ fn seek(request: protocol::Request, what: SeekFor) -> Request {
     Request::Seek {
         within: request.offset_bytes..request.offset_bytes + u64::from(request.length_bytes),
         what,
-    }
-}
-
-fn errno(error: &ClientError) -> Errno {
-    match error.errno() {
-        libc::ENOSPC | libc::EDQUOT => Errno::NoSpace,
-        libc::EINVAL => Errno::Invalid,
-        _ => Errno::Io,
     }
 }

@@ -14,7 +14,7 @@ const DIRECT_BYTES: usize = 32 << 10;
 
 #[derive(Debug, PartialEq)]
 pub enum Item {
-    Request { request: Request, payload: Buf, forbids_hole: bool },
+    Request { request: Request, payload: Buf, forbids_hole: bool, wants_one: bool },
     Refused { cookie: u64, why: Errno },
 }
 
@@ -45,6 +45,8 @@ pub struct Intake {
     source: Source,
     /// The last payload was large, so the next probably is too: its header is read alone.
     expects_large: bool,
+    /// The connection was shut without NBD_CMD_DISC: the requests that are left are refused.
+    is_refusing: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -75,7 +77,12 @@ impl Source {
 impl Intake {
     pub fn new(socket: RawFd, offer: Offer, agreed: Agreed) -> Intake {
         let (state, buffer, source) = (State::Header, vec![0; BUFFER_BYTES], Source::Readable);
-        Intake { socket, offer, agreed, state, buffer, unread: 0..0, source, expects_large: false }
+        Intake { socket, offer, agreed, state, buffer, unread: 0..0, source, expects_large: false, is_refusing: false }
+    }
+
+    /// The export has grown to this size.
+    pub fn resized(&mut self, size_bytes: u64) {
+        self.offer.size_bytes = size_bytes;
     }
 
     pub fn has_ended(&self) -> bool {
@@ -94,9 +101,9 @@ impl Intake {
         }
     }
 
-    /// The client has closed the connection while requests wait. If its last one is NBD_CMD_DISC, they are all carried
-    /// out. Otherwise they are dropped: the client may have sent them again through another connection, and written
-    /// newer data since.
+    /// The client, or a server that stops, has shut the connection while requests wait. If the last one is
+    /// NBD_CMD_DISC, they are all carried out. Otherwise they get NBD_ESHUTDOWN: the client may have sent them again
+    /// through another connection, and written newer data since.
     pub fn client_closed(&mut self) {
         while self.source != Source::Closed {
             self.source = Source::Readable;
@@ -108,13 +115,21 @@ impl Intake {
         }
         let last = self.buffer[self.unread.clone()].last_chunk();
         let last = last.and_then(|bytes| protocol::request(&self.offer, self.agreed, bytes).ok()?.ok());
-        if last.is_none_or(|request| request.command != Command::Disconnect) {
-            self.state = State::Ended;
-        }
+        self.is_refusing |= last.is_none_or(|request| request.command != Command::Disconnect);
     }
 
     /// The next complete request, if there is one. After an error the intake has ended.
     pub fn next(&mut self) -> io::Result<Option<Item>> {
+        match self.cut() {
+            Ok(Some(Item::Request { request, .. })) if self.is_refusing => {
+                Ok(Some(Item::Refused { cookie: request.cookie, why: Errno::Shutdown }))
+            }
+            Err(_) if self.is_refusing => Ok(None),
+            other => other,
+        }
+    }
+
+    fn cut(&mut self) -> io::Result<Option<Item>> {
         loop {
             let unread = &self.buffer[self.unread.clone()];
             match &mut self.state {
@@ -146,7 +161,7 @@ impl Intake {
                     }
                     if *filled == payload.len() {
                         let payload = std::mem::replace(payload, BufMut::scratch(0)).freeze();
-                        let item = Item::Request { request: *request, payload, forbids_hole: false };
+                        let item = Item::Request { request: *request, payload, forbids_hole: false, wants_one: false };
                         self.state = State::Header;
                         return Ok(Some(item));
                     }
@@ -170,8 +185,8 @@ impl Intake {
             }
             Ok(request) => {
                 self.state = State::Header;
-                let forbids_hole = protocol::forbids_hole(header);
-                return Ok(Some(Item::Request { request, payload: Buf::empty(), forbids_hole }));
+                let (forbids_hole, wants_one) = (protocol::forbids_hole(header), protocol::wants_one(header));
+                return Ok(Some(Item::Request { request, payload: Buf::empty(), forbids_hole, wants_one }));
             }
         };
         Ok(None)
@@ -249,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_waits_is_dropped_when_its_client_has_gone() {
+    fn a_request_that_waits_is_refused_when_its_client_has_gone() {
         for says_goodbye in [false, true] {
             let (mut intake, _server, mut client) = connected();
             client.write_all(&write(0, 4096)).unwrap();
@@ -258,7 +273,9 @@ mod tests {
             }
             drop(client);
             intake.client_closed();
-            assert_eq!(intake.next().unwrap().is_some(), says_goodbye);
+            let item = intake.next().unwrap().unwrap();
+            assert_eq!(matches!(item, Item::Request { .. }), says_goodbye);
+            assert_eq!(item == Item::Refused { cookie: 7, why: Errno::Shutdown }, !says_goodbye);
             assert!(intake.next().unwrap().is_none() && intake.has_ended());
         }
     }

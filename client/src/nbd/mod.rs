@@ -5,13 +5,18 @@
 //! | [`protocol`] | the protocol: bytes in, bytes and requests out; no socket |
 //! | [`server`] | the export; negotiation, on the caller's thread |
 //! | `connection`, `intake` | requests and replies, on a data lane, through a [`crate::Volume`] |
+//! | `bitmap`, `resize` | dirty bitmaps; growing an export while it is served |
 //!
 //! Writes are answered when they are durable on all in-sync replicas. So a flush has nothing to do, FUA changes nothing,
 //! and several connections to one export are safe. TRIM frees space, and so does WRITE_ZEROES without NO_HOLE.
 
+mod bitmap;
 mod connection;
 mod intake;
 pub mod protocol;
+mod resize;
 pub mod server;
 
+pub use bitmap::MAX_BITMAPS;
+pub use resize::resize;
 pub use server::{Export, serve};

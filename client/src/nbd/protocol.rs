@@ -1,6 +1,8 @@
 //! The server's side of the NBD protocol ("fixed newstyle" negotiation, simple and structured replies, block status),
 //! after the specification of the NBD project. Big endian. No I/O: bytes in, bytes and requests out.
 
+use super::bitmap::{self, Bitmap, Selected};
+use crate::ClientError;
 use smallvec::SmallVec;
 
 /// The server's greeting: two magic numbers, and its flags (fixed newstyle, no zeroes).
@@ -10,6 +12,8 @@ pub const OPTION_HEAD_BYTES: usize = 16;
 pub const REQUEST_BYTES: usize = 28;
 /// Longest data of an option: a name and a list of requests.
 pub const MAX_OPTION_BYTES: u32 = 64 << 10;
+/// Longer data of an option is skipped, up to this much. Beyond that the connection ends.
+const MAX_SKIPPED_BYTES: u32 = 32 << 20;
 /// Longest read or write.
 pub const MAX_PAYLOAD_BYTES: u32 = 32 << 20;
 
@@ -29,19 +33,30 @@ const REP_META_CONTEXT: u32 = 4;
 const REP_ERR_UNSUPPORTED: u32 = 1 << 31 | 1;
 const REP_ERR_INVALID: u32 = 1 << 31 | 3;
 const REP_ERR_UNKNOWN: u32 = 1 << 31 | 6;
+const REP_ERR_TOO_BIG: u32 = 1 << 31 | 9;
 
 const INFO_EXPORT: u16 = 0;
 const INFO_BLOCK_SIZE: u16 = 3;
 
 const HAS_FLAGS: u16 = 1;
-const READ_ONLY: u16 = 2;
+pub(super) const READ_ONLY: u16 = 2;
 const SEND_FLUSH: u16 = 4;
 const SEND_FUA: u16 = 8;
 const SEND_TRIM: u16 = 32;
 const SEND_WRITE_ZEROES: u16 = 64;
+const SEND_DF: u16 = 128;
 const CAN_MULTI_CONN: u16 = 256;
+pub(super) const SEND_RESIZE: u16 = 512;
+const SEND_FAST_ZERO: u16 = 2048;
 
-/// The only metadata context: which parts hold data. And its number.
+/// Flags of a request.
+const FUA: u16 = 1;
+const NO_HOLE: u16 = 2;
+const DONT_FRAGMENT: u16 = 4;
+const REQ_ONE: u16 = 8;
+const FAST_ZERO: u16 = 16;
+
+/// The metadata context that says which parts hold data, and its number. The numbers of dirty bitmaps follow.
 const ALLOCATION: &[u8] = b"base:allocation";
 const ALLOCATION_ID: u32 = 1;
 /// Flags of an extent in [`ALLOCATION`]: it takes no space, and reads as zeros.
@@ -71,9 +86,12 @@ pub struct Offer {
 }
 
 impl Offer {
-    fn flags(&self) -> u16 {
-        let access = if self.read_only { READ_ONLY } else { SEND_TRIM | SEND_WRITE_ZEROES };
-        HAS_FLAGS | SEND_FLUSH | SEND_FUA | CAN_MULTI_CONN | access
+    fn flags(&self, agreed: Agreed) -> u16 {
+        let changes = SEND_TRIM | SEND_WRITE_ZEROES | SEND_FAST_ZERO | SEND_RESIZE;
+        let access = if self.read_only { READ_ONLY } else { changes };
+        // No read is ever fragmented.
+        let whole_reads = if agreed.structured { SEND_DF } else { 0 };
+        HAS_FLAGS | SEND_FLUSH | SEND_FUA | CAN_MULTI_CONN | access | whole_reads
     }
 
     /// Clients that give no name mean this one.
@@ -96,21 +114,31 @@ pub enum Next {
 /// Checks the client's flags; returns whether it expects the zeroes of the old protocol.
 pub fn client_flags(bytes: [u8; CLIENT_FLAGS_BYTES]) -> Result<bool, String> {
     let flags = u32::from_be_bytes(bytes);
-    if flags & !(FIXED_NEWSTYLE | NO_ZEROES) != 0 || flags & FIXED_NEWSTYLE == 0 {
-        return Err(format!("client flags {flags:#x}: fixed newstyle negotiation is needed"));
+    // A client without FIXED_NEWSTYLE sends only EXPORT_NAME, which is the same in both styles.
+    if flags & !(FIXED_NEWSTYLE | NO_ZEROES) != 0 {
+        return Err(format!("unknown client flags {flags:#x}"));
     }
     Ok(flags & NO_ZEROES == 0)
 }
 
 /// Number of an option, and the length of its data.
 pub fn option_head(bytes: &[u8; OPTION_HEAD_BYTES]) -> Result<(u32, u32), String> {
+    head_within(bytes, MAX_OPTION_BYTES)
+}
+
+/// Like [`option_head`], but the data may be too long: it is then skipped, and the answer is [`too_long`].
+pub(super) fn any_option_head(bytes: &[u8; OPTION_HEAD_BYTES]) -> Result<(u32, u32), String> {
+    head_within(bytes, MAX_SKIPPED_BYTES)
+}
+
+fn head_within(bytes: &[u8; OPTION_HEAD_BYTES], max_bytes: u32) -> Result<(u32, u32), String> {
     let magic = u64::from_be_bytes(bytes[..8].try_into().expect("8 bytes"));
     if magic != OPTION_MAGIC {
         return Err(format!("an option begins with {magic:#x}"));
     }
     let word = |at: usize| u32::from_be_bytes(bytes[at..at + 4].try_into().expect("4 bytes"));
     let (option, length) = (word(8), word(12));
-    if length > MAX_OPTION_BYTES {
+    if length > max_bytes {
         return Err(format!("option {option} with {length} bytes of data"));
     }
     Ok((option, length))
@@ -151,8 +179,18 @@ fn wanted_contexts(data: &[u8]) -> Option<(&[u8], Vec<&[u8]>)> {
     rest.is_empty().then_some((name, queries))
 }
 
-fn contexts(offer: &Offer, agreed: &mut Agreed, option: u32, data: &[u8]) -> Vec<u8> {
-    const LIST: u32 = 9;
+/// Answers LIST_META_CONTEXT and SET_META_CONTEXT.
+fn contexts(
+    (offer, bitmaps): (&Offer, &[Bitmap]),
+    (agreed, selected): (&mut Agreed, &mut Selected),
+    option: u32,
+    data: &[u8],
+) -> Vec<u8> {
+    let is_list = option == 9;
+    if !is_list {
+        // Also if the option fails.
+        (agreed.allocation, *selected) = (false, 0);
+    }
     if !agreed.structured {
         return reply(option, REP_ERR_INVALID, b"structured replies come first");
     }
@@ -162,24 +200,59 @@ fn contexts(offer: &Offer, agreed: &mut Agreed, option: u32, data: &[u8]) -> Vec
     if !offer.is_meant(name) {
         return reply(option, REP_ERR_UNKNOWN, b"there is no export of this name");
     }
-    let is_listed = option == LIST && (queries.is_empty() || queries.contains(&&b"base:"[..]));
-    let is_wanted = is_listed || queries.contains(&ALLOCATION);
-    if option != LIST {
-        agreed.allocation = is_wanted;
+    let wildcards: [&[u8]; 3] = [b"base:", b"qemu:", bitmap::PREFIX.as_bytes()];
+    let offered = std::iter::once(ALLOCATION).chain(bitmaps.iter().map(|bitmap| bitmap.context.as_bytes()));
+    let mut out = Vec::new();
+    for (id, context) in (ALLOCATION_ID..).zip(offered) {
+        let covers = |query: &&[u8]| wildcards.contains(query) && context.starts_with(query);
+        let is_listed = is_list && (queries.is_empty() || queries.iter().any(covers));
+        if !is_listed && !queries.contains(&context) {
+            continue;
+        }
+        match id {
+            _ if is_list => {}
+            ALLOCATION_ID => agreed.allocation = true,
+            _ => *selected |= 1 << (id - ALLOCATION_ID - 1),
+        }
+        let id = if is_list { 0 } else { id };
+        out.extend(reply(option, REP_META_CONTEXT, &[&id.to_be_bytes()[..], context].concat()));
     }
-    let context = [&ALLOCATION_ID.to_be_bytes()[..], ALLOCATION].concat();
-    let told = if is_wanted { reply(option, REP_META_CONTEXT, &context) } else { Vec::new() };
-    [told, reply(option, REP_ACK, &[])].concat()
+    out.extend(reply(option, REP_ACK, &[]));
+    out
+}
+
+/// Answers an option whose data was longer than [`MAX_OPTION_BYTES`].
+pub(super) fn too_long((agreed, selected): (&mut Agreed, &mut Selected), option: u32) -> (Vec<u8>, Next) {
+    if option == 10 {
+        (agreed.allocation, *selected) = (false, 0);
+    }
+    match option {
+        1 => (Vec::new(), Next::End),
+        2 => (reply(option, REP_ACK, &[]), Next::End),
+        3 | 6..=10 => (reply(option, REP_ERR_TOO_BIG, b"an option has at most 64 KiB of data"), Next::Option),
+        _ => (reply(option, REP_ERR_UNSUPPORTED, &[]), Next::Option),
+    }
 }
 
 /// Answers an option. `zeroes`: what [`client_flags`] said.
 pub fn option(offer: &Offer, agreed: &mut Agreed, option: u32, data: &[u8], zeroes: bool) -> (Vec<u8>, Next) {
+    option_with_bitmaps((offer, &[]), (agreed, &mut 0), option, data, zeroes)
+}
+
+/// [`option`] for an export with dirty bitmaps.
+pub(super) fn option_with_bitmaps(
+    (offer, bitmaps): (&Offer, &[Bitmap]),
+    (agreed, selected): (&mut Agreed, &mut Selected),
+    option: u32,
+    data: &[u8],
+    zeroes: bool,
+) -> (Vec<u8>, Next) {
     match option {
         // EXPORT_NAME, used by old clients: the only way to refuse it is to end the connection.
         1 if !offer.is_meant(data) => (Vec::new(), Next::End),
         1 => {
             let mut out = offer.size_bytes.to_be_bytes().to_vec();
-            out.extend(offer.flags().to_be_bytes());
+            out.extend(offer.flags(*agreed).to_be_bytes());
             out.resize(out.len() + if zeroes { 124 } else { 0 }, 0);
             (out, Next::Requests)
         }
@@ -201,7 +274,7 @@ pub fn option(offer: &Offer, agreed: &mut Agreed, option: u32, data: &[u8], zero
             Some(_) => {
                 let mut export = INFO_EXPORT.to_be_bytes().to_vec();
                 export.extend(offer.size_bytes.to_be_bytes());
-                export.extend(offer.flags().to_be_bytes());
+                export.extend(offer.flags(*agreed).to_be_bytes());
                 let mut sizes = INFO_BLOCK_SIZE.to_be_bytes().to_vec();
                 [1, 4096, MAX_PAYLOAD_BYTES].iter().for_each(|size| sizes.extend(size.to_be_bytes()));
                 let replies = [(REP_INFO, export), (REP_INFO, sizes), (REP_ACK, Vec::new())];
@@ -218,7 +291,7 @@ pub fn option(offer: &Offer, agreed: &mut Agreed, option: u32, data: &[u8], zero
             (reply(option, REP_ACK, &[]), Next::Option)
         }
         // LIST_META_CONTEXT and SET_META_CONTEXT
-        9 | 10 => (contexts(offer, agreed, option, data), Next::Option),
+        9 | 10 => (contexts((offer, bitmaps), (agreed, selected), option, data), Next::Option),
         _ => (reply(option, REP_ERR_UNSUPPORTED, &[]), Next::Option),
     }
 }
@@ -233,6 +306,8 @@ pub enum Command {
     Trim,
     WriteZeroes,
     BlockStatus,
+    /// The request's offset is the new size.
+    Resize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -250,6 +325,19 @@ pub enum Errno {
     Io = 5,
     Invalid = 22,
     NoSpace = 28,
+    NotSupported = 95,
+    Shutdown = 108,
+}
+
+impl Errno {
+    pub(super) fn of(error: &ClientError) -> Errno {
+        match error.errno() {
+            libc::ENOSPC | libc::EDQUOT | libc::EFBIG => Errno::NoSpace,
+            libc::EROFS | libc::EACCES => Errno::NotPermitted,
+            libc::EINVAL => Errno::Invalid,
+            _ => Errno::Io,
+        }
+    }
 }
 
 /// Reads a request. `Ok(Err)`: it is answered with an error. `Err`: the connection has to end.
@@ -275,6 +363,7 @@ pub fn request(
         4 => Command::Trim,
         6 => Command::WriteZeroes,
         7 if agreed.allocation => Command::BlockStatus,
+        8 => Command::Resize,
         _ => return Ok(Err((cookie, Errno::Invalid, 0))),
     };
     // The payload must be read even if the request is refused; one that is too long may not be a payload at all.
@@ -286,14 +375,29 @@ pub fn request(
     let changes = matches!(command, Command::Write | Command::Trim | Command::WriteZeroes);
     let has_range = changes || matches!(command, Command::Read | Command::BlockStatus);
     let end = offset_bytes.checked_add(u64::from(length_bytes));
+    let known_flags = match command {
+        Command::Read if agreed.structured => FUA | DONT_FRAGMENT,
+        Command::WriteZeroes => FUA | NO_HOLE | FAST_ZERO,
+        Command::BlockStatus => FUA | REQ_ONE,
+        // It has no reply that could carry an error.
+        Command::Disconnect => u16::MAX,
+        _ => FUA,
+    };
     match command {
-        _ if changes && offer.read_only => refuse(Errno::NotPermitted),
+        _ if (changes || command == Command::Resize) && offer.read_only => refuse(Errno::NotPermitted),
+        _ if flags(bytes) & !known_flags != 0 => refuse(Errno::Invalid),
+        Command::Resize if length_bytes != 0 => refuse(Errno::Invalid),
         Command::Read if length_bytes > MAX_PAYLOAD_BYTES => refuse(Errno::Invalid),
         // There is no structured reply without data.
         Command::Read if length_bytes == 0 && agreed.structured => refuse(Errno::Invalid),
         Command::BlockStatus if length_bytes == 0 => refuse(Errno::Invalid),
         _ if has_range && end.is_none_or(|end| end > offer.size_bytes) => {
-            refuse(if command == Command::Write { Errno::NoSpace } else { Errno::Invalid })
+            let writes = matches!(command, Command::Write | Command::WriteZeroes);
+            refuse(if writes { Errno::NoSpace } else { Errno::Invalid })
+        }
+        // Zeroes that stay allocated are written like data.
+        Command::WriteZeroes if forbids_hole(bytes) && flags(bytes) & FAST_ZERO != 0 => {
+            refuse(Errno::NotSupported)
         }
         _ => Ok(Ok(Request { command, cookie, offset_bytes, length_bytes })),
     }
@@ -301,7 +405,42 @@ pub fn request(
 
 /// Whether a WRITE_ZEROES has the flag NO_HOLE: its range must stay allocated.
 pub(super) fn forbids_hole(bytes: &[u8; REQUEST_BYTES]) -> bool {
-    bytes[5] & 2 != 0
+    flags(bytes) & NO_HOLE != 0
+}
+
+/// Whether a BLOCK_STATUS has the flag REQ_ONE: each context answers with one extent.
+pub(super) fn wants_one(bytes: &[u8; REQUEST_BYTES]) -> bool {
+    flags(bytes) & REQ_ONE != 0
+}
+
+fn flags(bytes: &[u8; REQUEST_BYTES]) -> u16 {
+    u16::from_be_bytes([bytes[4], bytes[5]])
+}
+
+/// The piece of a reply to BLOCK_STATUS for the export's bitmap `index`.
+pub(super) fn bitmap_status(cookie: u64, index: usize, extents: &[[u32; 2]], is_last: bool) -> Vec<u8> {
+    let mut out = STRUCTURED_REPLY_MAGIC.to_be_bytes().to_vec();
+    out.extend(if is_last { DONE } else { 0 }.to_be_bytes());
+    out.extend(PIECE_STATUS.to_be_bytes());
+    out.extend(cookie.to_be_bytes());
+    let head = [4 + 8 * extents.len() as u32, ALLOCATION_ID + 1 + index as u32];
+    head.iter().chain(extents.as_flattened()).for_each(|word| out.extend(word.to_be_bytes()));
+    out
+}
+
+/// What a client answers to the greeting to get the export `name`, without the zeroes.
+pub(super) fn choose_export(name: &str) -> Vec<u8> {
+    let (flags, option) = (FIXED_NEWSTYLE | NO_ZEROES, [1, name.len() as u32].map(u32::to_be_bytes));
+    [&flags.to_be_bytes()[..], &OPTION_MAGIC.to_be_bytes(), option.as_flattened(), name.as_bytes()].concat()
+}
+
+/// A client's RESIZE, and then its DISC.
+pub(super) fn resize_and_disconnect(size: u64) -> Vec<u8> {
+    let request = |kind: u32, offset: u64| {
+        let head = [REQUEST_MAGIC, kind, 0, 0].map(u32::to_be_bytes);
+        [head.as_flattened(), &offset.to_be_bytes(), &[0; 4]].concat()
+    };
+    [request(8, size), request(2, 0)].concat()
 }
 
 /// What an answer says.
@@ -406,7 +545,8 @@ mod tests {
             [&head([0, 5], 12)[..], &[0, 0, 0, 1, 0, 0, 0, 5, 0, 0, 0, 3]].concat()[..]
         );
         assert!(client_flags([0, 0, 0, 1]).unwrap() && !client_flags([0, 0, 0, 3]).unwrap());
-        assert!(client_flags([0, 0, 0, 2]).is_err() && client_flags([0, 0, 0, 9]).is_err());
+        assert!(client_flags([0, 0, 0, 0]).unwrap() && !client_flags([0, 0, 0, 2]).unwrap());
+        assert!(client_flags([0, 0, 0, 9]).is_err());
     }
 
     #[test]
@@ -441,13 +581,48 @@ mod tests {
         option(&offer(read_only), &mut Agreed::default(), number, data, true)
     }
 
+    fn queries(name: &[u8], queries: &[&[u8]]) -> Vec<u8> {
+        let text = |text: &[u8]| [&(text.len() as u32).to_be_bytes()[..], text].concat();
+        let all: Vec<u8> = queries.iter().flat_map(|q| text(q)).collect();
+        [text(name), (queries.len() as u32).to_be_bytes().to_vec(), all].concat()
+    }
+
+    #[test]
+    fn bitmaps_are_listed_by_wildcards_and_selected_by_their_names() {
+        let bitmaps = ["monday", "tuesday"].map(|name| Bitmap::new(name, &[]).unwrap());
+        let ask = |option, wanted: &[&[u8]]| {
+            let (mut agreed, mut selected) = (Agreed { structured: true, allocation: false }, 0);
+            let (export, data) = ((&offer(true), &bitmaps[..]), queries(b"", wanted));
+            let (out, _) = option_with_bitmaps(export, (&mut agreed, &mut selected), option, &data, false);
+            let text = String::from_utf8_lossy(&out).into_owned();
+            (["allocation", "monday", "tuesday"].map(|name| text.contains(name)), selected)
+        };
+        assert_eq!(ask(9, &[]), ([true; 3], 0));
+        assert_eq!(ask(9, &[b"qemu:"]), ([false, true, true], 0));
+        assert_eq!(ask(9, &[b"qemu:dirty-bitmap:"]), ([false, true, true], 0));
+        assert_eq!(ask(10, &[b"qemu:dirty-bitmap:", b"qemu:dirty-bitmap:mon"]), ([false; 3], 0));
+        assert_eq!(ask(10, &[b"qemu:dirty-bitmap:tuesday"]), ([false, false, true], 2));
+    }
+
+    #[test]
+    fn a_flag_is_refused_unless_it_belongs_to_the_command() {
+        let ask = |structured, kind, flags: u16| {
+            let mut bytes = raw(kind, 0, 512);
+            bytes[4..6].copy_from_slice(&flags.to_be_bytes());
+            let agreed = Agreed { structured, allocation: structured };
+            request(&offer(false), agreed, &bytes).unwrap().err().map(|(_, why, skipped)| (why, skipped))
+        };
+        for (kind, flags) in [(0, DONT_FRAGMENT), (6, NO_HOLE), (6, FAST_ZERO), (7, REQ_ONE), (2, 1 << 9)] {
+            assert_eq!(ask(true, kind, flags | FUA), None, "{kind}");
+        }
+        assert_eq!(ask(false, 0, DONT_FRAGMENT), Some((Errno::Invalid, 0)));
+        assert_eq!(ask(true, 1, NO_HOLE), Some((Errno::Invalid, 512)));
+        assert_eq!(ask(true, 4, 1 << 15), Some((Errno::Invalid, 0)));
+        assert_eq!(ask(true, 6, NO_HOLE | FAST_ZERO), Some((Errno::NotSupported, 0)));
+    }
+
     #[test]
     fn allocation_is_told_to_who_asks_for_it_by_its_name() {
-        let queries = |name: &[u8], queries: &[&[u8]]| {
-            let text = |text: &[u8]| [&(text.len() as u32).to_be_bytes()[..], text].concat();
-            let all: Vec<u8> = queries.iter().flat_map(|q| text(q)).collect();
-            [text(name), (queries.len() as u32).to_be_bytes().to_vec(), all].concat()
-        };
         let mut agreed = Agreed::default();
         let wanted = queries(b"image", &[b"qemu:dirty-bitmap:", b"base:allocation"]);
         let kind = |out: &[u8]| u32::from_be_bytes(out[12..16].try_into().unwrap());
@@ -463,13 +638,15 @@ mod tests {
         assert_eq!(out[20..39], [&[0, 0, 0, 1][..], b"base:allocation"].concat());
         let (out, _) = option(&offer(false), &mut agreed, 9, &queries(b"", &[]), false);
         assert_eq!(kind(&out), REP_META_CONTEXT, "all there are");
+        assert_eq!((&out[20..24], agreed.allocation), (&[0; 4][..], true), "a list has no numbers");
         for cut in 0..wanted.len() {
             let (out, _) = option(&offer(false), &mut agreed, 10, &wanted[..cut], false);
             assert_eq!(kind(&out), REP_ERR_INVALID, "cut at {cut}");
         }
-        assert!(agreed.allocation);
+        assert!(!agreed.allocation, "an option that fails selects nothing");
         let (out, _) = option(&offer(false), &mut agreed, 10, &queries(b"x", &[]), false);
         assert_eq!(kind(&out), REP_ERR_UNKNOWN);
+        option(&offer(false), &mut agreed, 10, &wanted, false);
         let status = raw(7, 4096, 8192);
         let asked = request(&offer(false), agreed, &status).unwrap().unwrap();
         assert_eq!((asked.command, asked.length_bytes), (Command::BlockStatus, 8192));
@@ -487,6 +664,7 @@ mod tests {
         assert_eq!((read.command, read.cookie, read.length_bytes), (Command::Read, 7, 4096));
         assert_eq!(ask(0, size - 4095, 4096), Err((7, Errno::Invalid, 0)));
         assert_eq!(ask(1, size, 4096), Err((7, Errno::NoSpace, 4096)), "its payload has to be skipped");
+        assert_eq!(ask(6, size, 4096), Err((7, Errno::NoSpace, 0)));
         assert_eq!(ask(4, u64::MAX, 2), Err((7, Errno::Invalid, 0)));
         assert_eq!(ask(9, 0, 0), Err((7, Errno::Invalid, 0)));
         assert!(ask(3, u64::MAX, 0).is_ok() && ask(6, 0, 1 << 20).is_ok());
@@ -508,7 +686,7 @@ mod tests {
             let mut agreed = Agreed { structured: true, allocation: true };
             for bytes in [head, with_magic] {
                 if let Ok(Ok(request)) = request(&offer(false), agreed, &bytes)
-                    && !matches!(request.command, Command::Flush | Command::Disconnect)
+                    && !matches!(request.command, Command::Flush | Command::Disconnect | Command::Resize)
                 {
                     prop_assert!(request.offset_bytes + u64::from(request.length_bytes) <= 1 << 20);
                 }

@@ -1,11 +1,14 @@
 //! An export and its clients. The thread that calls [`serve`] negotiates, and then waits while a data lane serves the
 //! connection ([`super::connection`]).
 
-use super::connection::Connection;
-use super::protocol::{self, Agreed, CLIENT_FLAGS_BYTES, GREETING, Next, OPTION_HEAD_BYTES, Offer};
-use crate::{Cluster, Volume};
+use super::bitmap::{Bitmap, MAX_BITMAPS};
+use super::connection::{Connection, Terms};
+use super::protocol::{self, Agreed, CLIENT_FLAGS_BYTES, GREETING, MAX_OPTION_BYTES, Next, OPTION_HEAD_BYTES, Offer};
+use super::resize::Resizer;
+use crate::{ClientError, Cluster, Volume};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::io::{self, Read, Write};
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
@@ -17,6 +20,8 @@ const MAX_LANES: usize = 4;
 pub struct Export {
     volume: Volume,
     offer: Offer,
+    bitmaps: Arc<Vec<Bitmap>>,
+    resizer: Resizer,
     connections: Connections,
     /// How many connections each lane serves.
     lane_loads: Vec<AtomicUsize>,
@@ -29,9 +34,24 @@ impl Export {
         let offer = Offer { name: path.trim_matches('/').to_string(), size_bytes: volume.size(), read_only };
         let lanes = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_LANES);
         let lane_loads = (0..lanes).map(|_| AtomicUsize::new(0)).collect();
-        Ok(Export { volume, offer, connections: Connections::default(), lane_loads })
+        let (bitmaps, resizer) = (Arc::default(), Resizer::default());
+        Ok(Export { volume, offer, bitmaps, resizer, connections: Connections::default(), lane_loads })
     }
 
+    /// Offers these ranges, which are in order, as the dirty ones of the context `qemu:dirty-bitmap:NAME`. A bitmap
+    /// does not follow writes, so the export must be read-only.
+    pub fn add_bitmap(&mut self, name: &str, dirty: &[Range<u64>]) -> crate::Result<()> {
+        let bitmap = Bitmap::new(name, dirty).ok_or(ClientError::Invalid("the ranges are not in order"))?;
+        if !self.offer.read_only {
+            return Err(ClientError::Invalid("only a read-only export has bitmaps"));
+        }
+        if self.bitmaps.len() == MAX_BITMAPS || self.bitmaps.iter().any(|b| b.context == bitmap.context) {
+            return Err(ClientError::Invalid("an export has at most 32 bitmaps, with different names"));
+        }
+        Ok(Arc::make_mut(&mut self.bitmaps).push(bitmap))
+    }
+
+    /// With the size that the file had when it was opened.
     pub fn offer(&self) -> &Offer {
         &self.offer
     }
@@ -42,11 +62,11 @@ impl Export {
     }
 
     /// Serves the requests of a connection on the lane with the fewest, and returns when all have ended.
-    fn serve_on_lane(&self, socket: OwnedFd, agreed: Agreed) -> io::Result<()> {
+    fn serve_on_lane(&self, socket: OwnedFd, terms: Terms) -> io::Result<()> {
         let loads = self.lane_loads.iter().enumerate();
         let (lane, load) =
             loads.min_by_key(|(_, load)| load.load(Ordering::Relaxed)).expect("there is a lane");
-        let (connection, ended) = Connection::new(socket, self.volume.clone(), self.offer.clone(), agreed)?;
+        let (connection, ended) = Connection::new(socket, self.volume.clone(), self.resizer.clone(), terms)?;
         self.volume.cluster().lanes(lane + 1).map_err(io::Error::other)?[lane].host(Box::new(connection));
         load.fetch_add(1, Ordering::Relaxed);
         let outcome = ended.recv().unwrap_or_else(|_| Err(io::Error::other("the client has stopped")));
@@ -130,13 +150,13 @@ pub(super) fn is_closed(stream: &impl AsFd) -> bool {
 
 /// Serves one connection until it and all its requests have ended. Errors concern only the connection.
 pub fn serve<S: Stream>(export: &Arc<Export>, mut stream: S) -> io::Result<()> {
-    let Some(agreed) = negotiate(export, &mut stream)? else { return Ok(()) };
+    let Some(terms) = negotiate(export, &mut stream)? else { return Ok(()) };
     let socket = stream.as_fd().try_clone_to_owned()?;
     // Readers leave nothing behind that others must find.
     let own = (!export.offer.read_only).then(|| export.connections.enter(&stream)).transpose()?;
     let outcome = match stream.is_plain() {
-        true => export.serve_on_lane(socket, agreed),
-        false => through_socket_pair(&mut stream, |socket| export.serve_on_lane(socket, agreed)),
+        true => export.serve_on_lane(socket, terms),
+        false => through_socket_pair(&mut stream, |socket| export.serve_on_lane(socket, terms)),
     };
     stream.end();
     if let Some(own) = own {
@@ -180,27 +200,36 @@ fn read_or_end(stream: &mut impl Read, into: &mut [u8]) -> io::Result<bool> {
 }
 
 /// `None` if the client has ended the connection.
-fn negotiate(export: &Export, stream: &mut impl Stream) -> io::Result<Option<Agreed>> {
+fn negotiate(export: &Export, stream: &mut impl Stream) -> io::Result<Option<Terms>> {
     stream.write_all(&GREETING)?;
     let mut flags = [0; CLIENT_FLAGS_BYTES];
     if !read_or_end(stream, &mut flags)? {
         return Ok(None);
     }
     let zeroes = protocol::client_flags(flags).map_err(invalid)?;
-    let mut agreed = Agreed::default();
+    // One size for the whole negotiation: GO must say the same as an INFO before it.
+    let offer = Offer { size_bytes: export.volume.size(), ..export.offer.clone() };
+    let (mut agreed, mut selected, bitmaps) = (Agreed::default(), 0, export.bitmaps.clone());
     loop {
         let mut head = [0; OPTION_HEAD_BYTES];
         if !read_or_end(stream, &mut head)? {
             return Ok(None);
         }
-        let (option, length) = protocol::option_head(&head).map_err(invalid)?;
-        let mut data = vec![0; length as usize];
-        stream.read_exact(&mut data)?;
-        let (reply, next) = protocol::option(&export.offer, &mut agreed, option, &data, zeroes);
-        stream.write_all(&reply)?;
+        let (option, length) = protocol::any_option_head(&head).map_err(invalid)?;
+        let mut data = vec![0; length.min(MAX_OPTION_BYTES) as usize];
+        for at in (0..length).step_by(MAX_OPTION_BYTES as usize) {
+            stream.read_exact(&mut data[..(length - at).min(MAX_OPTION_BYTES) as usize])?;
+        }
+        let chosen = (&mut agreed, &mut selected);
+        let (reply, next) = match length > MAX_OPTION_BYTES {
+            true => protocol::too_long(chosen, option),
+            false => protocol::option_with_bitmaps((&offer, &bitmaps), chosen, option, &data, zeroes),
+        };
+        let sent = stream.write_all(&reply);
         match next {
-            Next::Option => {}
-            Next::Requests => return Ok(Some(agreed)),
+            Next::Option => sent?,
+            Next::Requests => return sent.map(|()| Some(Terms { offer, agreed, bitmaps, selected })),
+            // A client need not wait for the reply to ABORT.
             Next::End => return Ok(None),
         }
     }

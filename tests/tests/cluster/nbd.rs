@@ -175,3 +175,73 @@ fn requests_before_a_disconnect_are_answered_and_no_hole_is_kept() {
     assert!(!b.io(&["read -P 7 0 32k"]).ok().contains("verification failed"));
     b.terminate(served);
 }
+
+/// A client that speaks the protocol by hand.
+struct Raw(UnixStream);
+
+impl Raw {
+    /// Returns the size of the export too.
+    fn connect(socket: &str) -> (Raw, u64) {
+        let mut stream = UnixStream::connect(socket).expect("it listens");
+        // An unknown option with much data is skipped.
+        let unknown = [&b"\0\0\0\x03IHAVEOPT\0\0\0\x63\0\x02\0\x01"[..], &[0; 0x2_0001]].concat();
+        stream.write_all(&[&unknown[..], b"IHAVEOPT\0\0\0\x01\0\0\0\0"].concat()).expect("sent");
+        let mut told = [0; 18 + 20 + 10];
+        stream.read_exact(&mut told).expect("the greeting, a refusal and the export");
+        assert_eq!(told[30..34], [0x80, 0, 0, 1], "unsupported");
+        (Raw(stream), u64::from_be_bytes(told[38..46].try_into().expect("8 bytes")))
+    }
+
+    fn send(&mut self, kind: u32, offset: u64, len: u32, payload: &[u8]) {
+        let words = [0x2560_9513, kind, 0, kind].map(u32::to_be_bytes);
+        let request = [words.as_flattened(), &offset.to_be_bytes(), &len.to_be_bytes(), payload];
+        self.0.write_all(&request.concat()).expect("sent");
+    }
+
+    /// The kind of the request, and the error.
+    fn reply(&mut self) -> (u8, u8) {
+        let mut reply = [0; 16];
+        self.0.read_exact(&mut reply).expect("a reply");
+        (reply[15], reply[7])
+    }
+}
+
+#[test]
+fn a_served_file_grows_and_a_server_that_stops_answers_every_request() {
+    let c = Cluster::new("nbd-resize");
+    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--capacity", "1G"]);
+    let (etc, socket) = (c.dir.path("etc"), c.dir.path("sock"));
+    let nbd = ["-c", "local", "--etc", &etc, "nbd", "/vm.raw", "--socket", &socket, "--create", "32M"];
+    let served = Running::start("pstorage", &nbd);
+    wait_until("the socket", PATIENCE, || UnixStream::connect(&socket).is_ok());
+    let resize = |file, size| c.try_admin(&["nbd", file, "--socket", &socket, "--resize", size]);
+    let (mut old, size) = Raw::connect(&socket);
+    old.send(1, size, 512, &[7; 512]);
+    assert_eq!((size, old.reply()), (32 << 20, (1, 28)));
+    resize("/vm.raw", "48M").ok();
+    resize("/vm.raw", "40M").refused(&["can only grow"]);
+    resize("/other.raw", "1G").refused(&["another file"]);
+    old.send(8, 1 << 20, 0, &[]);
+    assert_eq!(old.reply(), (8, 1), "the server itself refuses to shrink");
+    old.send(1, size, 512, &[7; 512]);
+    assert_eq!((old.reply(), Raw::connect(&socket).1), ((1, 0), 48 << 20));
+
+    // Two reads fill the window, so the write still waits when the server stops.
+    (0..2).for_each(|_| old.send(0, 0, 32 << 20, &[]));
+    old.send(1, 0, 512, &[9; 512]);
+    let mut replies = vec![old.reply()];
+    served.signal("-TERM");
+    wait_until("the server stops reading", PATIENCE, || old.0.write(&[]).is_err());
+    old.0.read_exact(&mut vec![0; 32 << 20]).expect("the data");
+    for _ in 0..2 {
+        replies.push(old.reply());
+        if replies.last() == Some(&(0, 0)) {
+            old.0.read_exact(&mut vec![0; 32 << 20]).expect("the data");
+        }
+    }
+    replies.sort();
+    assert_eq!(replies, [(0, 0), (0, 0), (1, 108)]);
+    wait_until("the file is released", PATIENCE, || fs::File::open(c.mnt("vm.raw")).is_ok());
+    let bytes = fs::read(c.mnt("vm.raw")).expect("it is free again");
+    assert_eq!((bytes.len(), bytes[0], bytes[32 << 20]), (48 << 20, 0, 7));
+}

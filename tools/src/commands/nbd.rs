@@ -6,9 +6,9 @@ use client::Cluster;
 use client::nbd::server::Stream;
 use client::nbd::{Export, serve};
 use shards::text::parse_size;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -37,10 +37,17 @@ pub struct Arguments {
     #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 60,
           value_parser = shards::input::seconds(1..=86_400))]
     timeout_s: u64,
+    /// Do not serve: ask the server at the socket or address to grow the file to this size.
+    #[arg(long, value_name = "SIZE", value_parser = |s: &str| parse_size(s, 1), allow_hyphen_values = true,
+          conflicts_with_all = ["create", "read_only"])]
+    resize: Option<u64>,
 }
 
 /// Serves until SIGTERM or SIGINT.
 pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
+    if let Some(size) = arguments.resize {
+        return resize(context, arguments, size);
+    }
     // First of all, so that every thread inherits it.
     shards::host::block_termination_signals();
     shards::host::join_io_path();
@@ -69,6 +76,27 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
     let export = Arc::into_inner(export);
     let closed = export.map_or(Ok(()), Export::close);
     closed.and_then(|()| cluster.close()).map_err(|e| format!("/{path}: {e}"))
+}
+
+fn resize(context: &Context, arguments: &Arguments, size: u64) -> Outcome {
+    let path = arguments.file.trim_matches('/');
+    if path.is_empty() {
+        return Err("/ is a directory: specify the file that is served".into());
+    }
+    let (place, resized) = match (arguments.listen, &arguments.socket) {
+        (Some(addr), _) => {
+            check_listening(arguments)?;
+            (addr.to_string(), TcpStream::connect(addr).and_then(|to| client::nbd::resize(to, path, size)))
+        }
+        (None, socket) => {
+            let socket = socket.as_deref().ok_or("specify a --socket")?;
+            let resized = UnixStream::connect(socket).and_then(|to| client::nbd::resize(to, path, size));
+            (socket.display().to_string(), resized)
+        }
+    };
+    resized.map_err(|e| format!("resizing /{path} at {place}: {}", shards::text::cause(&e)))?;
+    let facts = serde_json::json!({ "path": format!("/{path}"), "size_bytes": size });
+    context.tell(facts, &format!("/{path} has {}.", size_text(size)))
 }
 
 /// Starts the log and the client of a command that serves a disk. `pstorage stat` shows its `name`.
