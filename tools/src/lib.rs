@@ -25,6 +25,7 @@ pub mod programs;
 #[cfg(test)]
 mod sample;
 pub mod tables;
+pub mod transfer;
 mod typed;
 
 use discovery::{Found, System};

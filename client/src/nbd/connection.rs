@@ -173,9 +173,13 @@ impl Connection {
         self.window_bytes += cost_bytes(request);
         let (offset, len) = (request.offset_bytes, u64::from(request.length_bytes));
         let (submitted, waiting) = match request.command {
-            Command::Resize => return self.resizing = Some((request, self.resizer.begin(&self.volume, offset))),
+            Command::Resize => {
+                return self.resizing = Some((request, self.resizer.begin(&self.volume, offset)));
+            }
             // The last bitmap has ended the reply.
-            Command::BlockStatus if !self.agreed.allocation => return self.window_bytes -= cost_bytes(request),
+            Command::BlockStatus if !self.agreed.allocation => {
+                return self.window_bytes -= cost_bytes(request);
+            }
             // A flush has nothing to do: writes are durable when they are answered.
             command if len == 0 || matches!(command, Command::Flush | Command::Disconnect) => {
                 return self.answer(request, Answer::Done, Buf::empty());
@@ -251,7 +255,11 @@ impl Connection {
         let answer = match (waiting, result) {
             (_, Err(error)) => {
                 tracing::warn!(?command, offset, length_bytes, %error, "nbd_request_failed");
-                if is_structured { Answer::NoData(Errno::of(&error)) } else { Answer::Failed(Errno::of(&error)) }
+                if is_structured {
+                    Answer::NoData(Errno::of(&error))
+                } else {
+                    Answer::Failed(Errno::of(&error))
+                }
             }
             (_, Ok(Outcome::Data(data))) => {
                 let structured = Answer::Data { offset_bytes: offset, length_bytes };

@@ -77,7 +77,17 @@ impl Source {
 impl Intake {
     pub fn new(socket: RawFd, offer: Offer, agreed: Agreed) -> Intake {
         let (state, buffer, source) = (State::Header, vec![0; BUFFER_BYTES], Source::Readable);
-        Intake { socket, offer, agreed, state, buffer, unread: 0..0, source, expects_large: false, is_refusing: false }
+        Intake {
+            socket,
+            offer,
+            agreed,
+            state,
+            buffer,
+            unread: 0..0,
+            source,
+            expects_large: false,
+            is_refusing: false,
+        }
     }
 
     /// The export has grown to this size.
@@ -161,7 +171,12 @@ impl Intake {
                     }
                     if *filled == payload.len() {
                         let payload = std::mem::replace(payload, BufMut::scratch(0)).freeze();
-                        let item = Item::Request { request: *request, payload, forbids_hole: false, wants_one: false };
+                        let item = Item::Request {
+                            request: *request,
+                            payload,
+                            forbids_hole: false,
+                            wants_one: false,
+                        };
                         self.state = State::Header;
                         return Ok(Some(item));
                     }

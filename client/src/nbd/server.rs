@@ -3,7 +3,9 @@
 
 use super::bitmap::{Bitmap, MAX_BITMAPS};
 use super::connection::{Connection, Terms};
-use super::protocol::{self, Agreed, CLIENT_FLAGS_BYTES, GREETING, MAX_OPTION_BYTES, Next, OPTION_HEAD_BYTES, Offer};
+use super::protocol::{
+    self, Agreed, CLIENT_FLAGS_BYTES, GREETING, MAX_OPTION_BYTES, Next, OPTION_HEAD_BYTES, Offer,
+};
 use super::resize::Resizer;
 use crate::{ClientError, Cluster, Volume};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
