@@ -152,7 +152,14 @@ pub(super) fn is_closed(stream: &impl AsFd) -> bool {
 
 /// Serves one connection until it and all its requests have ended. Errors concern only the connection.
 pub fn serve<S: Stream>(export: &Arc<Export>, mut stream: S) -> io::Result<()> {
-    let Some(terms) = negotiate(export, &mut stream)? else { return Ok(()) };
+    let terms = match negotiate(export, &mut stream) {
+        Ok(Some(terms)) => terms,
+        ended => {
+            // The caller may hold a clone, which would keep the client waiting.
+            stream.end();
+            return ended.map(drop);
+        }
+    };
     let socket = stream.as_fd().try_clone_to_owned()?;
     // Readers leave nothing behind that others must find.
     let own = (!export.offer.read_only).then(|| export.connections.enter(&stream)).transpose()?;
