@@ -94,6 +94,8 @@ codes! {
         "check whether their disks are overloaded or slow, or raise cs.scrub.period";
     BackupOverdue "BACKUP_OVERDUE" Warning
         "run backup-metadata, and enable its timer; mds.backup.max_age=0 turns this check off";
+    MirrorLagging "MIRROR_LAGGING" Warning
+        "check that 'mirror run' is running and reaches both clusters, or raise its --limit; 'mirror forget' ends a mirror";
     MixedVersions "MIXED_VERSIONS" Warning
         "finish the upgrade, one host after the other; 'pstorage upgrade' lists all programs";
     HostInMaintenance "HOST_IN_MAINTENANCE" Warning

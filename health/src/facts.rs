@@ -37,6 +37,8 @@ pub struct Facts {
     /// Chunks that were copied to the same server again and again, and how often.
     pub repair_loops: Vec<(ChunkId, CsId, u32)>,
     pub backup: Option<Backup>,
+    /// Mirrors whose copies are older than they may be: the path, if it may be shown, and the lag.
+    pub late_mirrors: Vec<(String, Duration)>,
     /// A recovered master does not serve clients yet, or does not know where some chunks are.
     pub recovery_waits: bool,
     pub versions: Option<Versions>,

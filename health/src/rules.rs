@@ -267,6 +267,15 @@ impl Rules<'_> {
             };
             self.raise(Code::BackupOverdue, &cause);
         }
+        if !facts.late_mirrors.is_empty() {
+            let late = |(path, lag): &(String, Duration)| match lag.as_secs() {
+                seconds @ ..120 => format!("{path} by {}", plural(seconds, "second")),
+                seconds @ ..7200 => format!("{path} by {}", plural(seconds / 60, "minute")),
+                _ => format!("{path} by {}", hours(*lag)),
+            };
+            let cause = format!("the mirror lags: {}", listed(facts.late_mirrors.iter().map(late).collect()));
+            self.raise(Code::MirrorLagging, &cause);
+        }
         let mut releases: Vec<(&str, Vec<&Program>)> = Vec::new();
         for program in facts.versions.iter().flat_map(|versions| &versions.programs) {
             let Some(release) = &program.release else { continue };

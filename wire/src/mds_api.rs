@@ -9,6 +9,7 @@ mod file;
 mod health;
 mod locks;
 mod maintenance;
+mod mirrors;
 mod posix;
 mod rights;
 mod snapshots;
@@ -21,6 +22,7 @@ pub use file::*;
 pub use health::*;
 pub use locks::*;
 pub use maintenance::*;
+pub use mirrors::*;
 pub use posix::*;
 pub use rights::*;
 pub use snapshots::*;
@@ -397,6 +399,8 @@ pub enum MdsRequest {
         client: ClientId,
         keep: Vec<FileId>,
     },
+    /// Mirrored directories, and staging directories.
+    Mirror(Box<MirrorRequest>),
 }
 
 impl MdsRequest {
@@ -606,6 +610,7 @@ pub enum MdsReply {
     Locks(Vec<(FileId, Holding)>),
     Trash(Box<TrashPage>),
     Usage(Box<crate::usage::UsageReply>),
+    Mirrors(Vec<MirrorInfo>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

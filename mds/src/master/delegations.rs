@@ -15,7 +15,7 @@ use shards::sorted::SortedMap;
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
 use wire::mds_api::{
-    ClientNote, DEFAULT_ACL_XATTR, FileKind, MdsReply, MdsRequest, PosixChange, TrashRequest,
+    ClientNote, DEFAULT_ACL_XATTR, FileKind, MdsReply, MdsRequest, MirrorRequest, PosixChange, TrashRequest,
 };
 use wire::{ClientId, FileId, LeaseId, ROOT, Status};
 
@@ -100,6 +100,15 @@ impl Delegations {
             R::Resolve { path } => (on_path(ROOT, path, state), false),
             R::ResolveFrom { directory, path } => (on_path(*directory, path, state), false),
             R::Create { parent, .. } | R::Clone { parent, .. } => (vec![*parent], true),
+            R::Mirror(request) => match **request {
+                MirrorRequest::Stage { parent, .. } | MirrorRequest::Discard { parent, .. } => {
+                    (vec![parent], true)
+                }
+                MirrorRequest::Set { directory, contents: None, .. } => {
+                    (self.delegated_below(&[directory], state), true)
+                }
+                _ => (Vec::new(), false),
+            },
             R::SetAttr { file, .. } | R::Delegate { directory: file, .. } => (vec![*file], true),
             R::Trash(request) => match &**request {
                 TrashRequest::Restore(entries) => {

@@ -16,7 +16,9 @@ use crate::state::{Command, FrozenOp, LeaseRecord, NewSnapshot, Op, State, chang
 use shards::sabotage::{Sabotage, on};
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
-use wire::mds_api::{ClientNote, LeaseMode, MdsReply, MdsRequest, SnapshotReply, SnapshotRequest};
+use wire::mds_api::{
+    ClientNote, LeaseMode, MdsReply, MdsRequest, MirrorRequest, SnapshotReply, SnapshotRequest,
+};
 use wire::{ClientId, FileId, Status};
 
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -332,10 +334,24 @@ impl Master {
             (None, &SnapshotRequest::Rollback { file, to, .. }) => Goal::Rollback { file, to },
             _ => unreachable!("other requests need no tree at rest"),
         };
+        self.begin_attempt(goal, asker, MdsRequest::Snapshot(Box::new(request.clone())), cx);
+    }
+
+    /// A request that gives a mirror's copy new contents, which is a rollback too.
+    pub(super) fn publish(&mut self, asker: Asker, request: &MirrorRequest, cx: &mut Context<'_>) {
+        let &MirrorRequest::Set { directory: file, contents: Some(to), .. } = request else {
+            unreachable!("other requests need no tree at rest");
+        };
+        let rollback = SnapshotRequest::Rollback { client: ClientId(0), file, to };
+        if !cx.refuses(asker, self.limits.admit_rollback(&rollback, cx.state)) {
+            self.begin_attempt(Goal::Rollback { file, to }, asker, request.clone().into(), cx);
+        }
+    }
+
+    fn begin_attempt(&mut self, goal: Goal, asker: Asker, request: MdsRequest, cx: &mut Context<'_>) {
         if self.freezes.attempts.len() >= MAX_ATTEMPTS {
             return cx.refuse(asker, Status::FileBusy, "too many snapshots are waiting: try again".into());
         }
-        let request = MdsRequest::Snapshot(Box::new(request.clone()));
         self.advance_attempt(Attempt::new(goal, Some((asker, request)), cx.now()), Occasion::Tick, cx);
     }
 

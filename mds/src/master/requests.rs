@@ -11,8 +11,8 @@ use crate::server::{Asker, Context, Waiter};
 use crate::state::{Command, Internal, Op, RecoveryStep, SetAction, SetChange};
 use std::time::Duration;
 use wire::auth::Authority;
-use wire::mds_api::SnapshotRequest;
 use wire::mds_api::{ClientNote, FileKind, KeyStep, LeaseMode, MdsReply, MdsRequest, Severity};
+use wire::mds_api::{MirrorRequest, SnapshotRequest};
 use wire::usage::UsageRequest;
 use wire::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, Status};
 
@@ -37,6 +37,7 @@ impl Master {
         if cx.refuses(asker, upgrade::check_level(&request, cx))
             || cx.refuses(asker, cx.net.sender(asker.conn).admit(cx.state, &mut request))
             || cx.refuses(asker, cx.state.check_frozen(&mut request))
+            || cx.refuses(asker, cx.state.check_mirrors(&mut request))
             || self.freezes.holds_back(asker, &mut request, patience, cx.state)
             || self.delegations.holds_up(asker, &request, patience, &mut self.sessions, &mut self.waiting, cx)
         {
@@ -78,6 +79,9 @@ impl Master {
             }
             MdsRequest::Snapshot(ref request) if matches!(**request, SnapshotRequest::Rollback { .. }) => {
                 self.freeze(asker, request, cx)
+            }
+            MdsRequest::Mirror(ref set) if matches!(**set, MirrorRequest::Set { contents: Some(_), .. }) => {
+                self.publish(asker, set, cx)
             }
             MdsRequest::LoadLicense { text, renew } => self.load_license(asker, &text, renew, cx),
             // A new master does not know yet which servers are up.

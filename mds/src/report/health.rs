@@ -42,6 +42,7 @@ impl Report<'_, '_> {
             sharing_chunks: counts.sharing,
             repair_loops: watch.loops.found(),
             backup: self.backup(),
+            late_mirrors: self.late_mirrors(shows_paths),
             recovery_waits: cx
                 .state
                 .recovery()
@@ -51,6 +52,19 @@ impl Report<'_, '_> {
             mds_in_maintenance: cx.state.maintenance().iter().flat_map(|m| m.mds.iter().copied()).collect(),
         };
         health::judge(stat, &facts)
+    }
+
+    fn late_mirrors(&self, shows_paths: bool) -> Vec<(String, Duration)> {
+        let (state, mut late) = (self.cx.state, Vec::new());
+        for (directory, mirror) in state.mirrors() {
+            let lag_s = mirror.lag_s(self.cx.wall_ms());
+            if mirror.max_lag_s != 0 && lag_s > mirror.max_lag_s {
+                let path =
+                    if shows_paths { state.path_of(directory) } else { format!("directory {directory}") };
+                late.push((path, Duration::from_secs(lag_s)));
+            }
+        }
+        late
     }
 
     /// Backups are recorded from level 3 on. A cluster is at least as old as the oldest entry of its event log.

@@ -62,6 +62,13 @@ impl Report<'_, '_> {
             &[],
             stat.fs.available_bytes,
         );
+        let mirrors = self.cx.state.mirrors();
+        for role in wire::mds_api::MirrorRole::ALL {
+            let lags =
+                mirrors.iter().filter(|(_, m)| m.role == role).map(|(_, m)| m.lag_s(self.cx.wall_ms()));
+            let labels = [("role", role.name())];
+            f.gauge("cluster_mirror_lag_seconds", "Age of the oldest copy", &labels, lags.max().unwrap_or(0));
+        }
         let status = self.license.status().name().to_ascii_lowercase();
         f.state("license_status", "1 for the status of the license", "status", &LICENSE, &status);
         let capacity = self.cx.state.license().map_or(0, |signed| signed.license.capacity_bytes);

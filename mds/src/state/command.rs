@@ -211,6 +211,7 @@ pub enum Op {
     Adopt {
         keep: Vec<FileId>,
     },
+    Mirror(Box<super::MirrorOp>),
 }
 
 /// Servers for one new chunk.
@@ -507,6 +508,10 @@ impl Op {
                     return None;
                 };
                 (nobody, Op::SetProperty(Box::new(super::SetProperty { file, name, value, recursive })))
+            }
+            R::Mirror(request) => {
+                let (client, op) = super::MirrorOp::of_request(*request)?;
+                (client, Op::Mirror(Box::new(op)))
             }
             R::Snapshot(request) => match *request {
                 SnapshotRequest::Rollback { client, file, to } => {

@@ -64,7 +64,7 @@ pub use answer::{ChunkView, Effect, Outcome, Refusal, Reply, SetOutcome};
 pub use chunks::chunks_behind;
 pub use command::{COMMAND_VERSION, Command, Internal, Op, Placement, SetAction, SetChange};
 pub use data::LeaseRecord;
-pub use frozen::{FrozenOp, NewSnapshot, changed_by};
+pub use frozen::{FrozenOp, MirrorOp, NewSnapshot, changed_by};
 pub use locks::{LockOp, Obstacle};
 pub use maintenance::Maintenance;
 pub use nodes::{KEYLESS, NodeRecord};
@@ -232,6 +232,7 @@ impl State {
             Op::Frozen(op) => self.frozen_op(now, op, effects),
             Op::SetProperty(set) => self.set_property(set, effects),
             Op::Posix(change) => self.posix_op(client, now, change, effects),
+            Op::Mirror(op) => self.mirror_op(client, now, op, effects),
             Op::CloseSession => {
                 self.end_session(client, false, effects);
                 Ok(MdsReply::Done)

@@ -52,6 +52,7 @@ impl State {
         if revoke && !on(Sabotage::KeepSilentLeases) {
             self.note_revoked(ended, effects);
         }
+        self.discard_abandoned(effects);
         effects.push(Effect::SessionEnded { client });
     }
 
@@ -74,6 +75,9 @@ impl State {
     ) -> Result<LeaseId, Refusal> {
         if !self.data.sessions.contains_key(&client) {
             return refuse(Status::StaleHandle, format!("session {client} has ended"));
+        }
+        if mode == LeaseMode::Write {
+            self.check_not_mirror_copy(file)?;
         }
         let leases = self.inode(file)?.leases();
         let is_revoked = |l: &&LeaseRecord| self.data.revoking.contains_key(&l.id);

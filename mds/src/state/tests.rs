@@ -3,6 +3,7 @@
 mod frozen;
 mod golden;
 mod locks;
+mod mirrors;
 mod posix;
 mod properties;
 mod trash;

@@ -10,6 +10,7 @@ mod failover;
 mod guide;
 mod maintenance;
 mod partitions;
+mod second_site;
 mod store_scale;
 
 use std::sync::{Mutex, MutexGuard};

@@ -19,6 +19,7 @@ pub mod local;
 pub mod maintenance;
 pub mod make;
 pub mod make_mds;
+pub mod mirror;
 pub mod nbd;
 pub mod properties;
 pub mod recover;

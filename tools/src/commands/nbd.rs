@@ -7,6 +7,7 @@ use client::nbd::server::Stream;
 use client::nbd::{Export, serve};
 use shards::text::parse_size;
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
@@ -37,6 +38,10 @@ pub struct Arguments {
     #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 60,
           value_parser = shards::input::seconds(1..=86_400))]
     timeout_s: u64,
+    /// With a snapshot as the file: offer its changes since this earlier snapshot as the dirty bitmap
+    /// qemu:dirty-bitmap:SNAPSHOT. May be repeated.
+    #[arg(long = "bitmap", value_name = "SNAPSHOT", conflicts_with_all = ["create", "resize"])]
+    bitmaps: Vec<String>,
     /// Do not serve: ask the server at the socket or address to grow the file to this size.
     #[arg(long, value_name = "SIZE", value_parser = |s: &str| parse_size(s, 1), allow_hyphen_values = true,
           conflicts_with_all = ["create", "read_only"])]
@@ -63,7 +68,14 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
         }
         create(&cluster, path, size).map_err(|e| format!("/{path}: {e}"))?;
     }
-    let export = Export::open(&cluster, path, read_only).map_err(|e| format!("/{path}: {e}"))?;
+    if !is_snapshot && !arguments.bitmaps.is_empty() {
+        return Err(format!("/{path} is in no snapshot: --bitmap needs PATH@SNAPSHOT or DIR@SNAPSHOT/FILE"));
+    }
+    let mut export = Export::open(&cluster, path, read_only).map_err(|e| format!("/{path}: {e}"))?;
+    for old in &arguments.bitmaps {
+        let added = dirty_ranges(&cluster, path, old).and_then(|dirty| export.add_bitmap(old, &dirty));
+        added.map_err(|e| format!("--bitmap {old}: {e}"))?;
+    }
     let (export, listener) = (Arc::new(export), Listener::new(arguments)?);
     let how = if read_only { ", read only" } else { "" };
     let size = size_text(export.offer().size_bytes);
@@ -76,6 +88,27 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
     let export = Arc::into_inner(export);
     let closed = export.map_or(Ok(()), Export::close);
     closed.and_then(|()| cluster.close()).map_err(|e| format!("/{path}: {e}"))
+}
+
+/// What differs between the file at `path`, which leads through a snapshot, and the same file in the snapshot `old`.
+fn dirty_ranges(cluster: &Cluster, path: &str, old: &str) -> client::Result<Vec<Range<u64>>> {
+    let mut names: Vec<String> = path.split('/').map(String::from).collect();
+    // Names may have an @ of their own, so the cluster is asked where the snapshot begins.
+    for at in 0..names.len() {
+        if cluster.is_in_snapshot(&names[..=at].join("/"))? {
+            // In `.snapshots`, that of the directory itself has no @.
+            names[at] = names[at].rsplit_once('@').map_or(old.into(), |(owner, _)| format!("{owner}@{old}"));
+            break;
+        }
+    }
+    let old_path = names.join("/");
+    if wire::mds_api::check_snapshot_name(old).is_err() || !cluster.is_in_snapshot(&old_path)? {
+        let detail = format!("/{old_path} is in no snapshot");
+        return Err(client::ClientError::Refused { status: wire::Status::NotFound, detail });
+    }
+    let open = |path: &str| cluster.open(path, wire::mds_api::LeaseMode::Read);
+    let (new, old) = (open(path)?, open(&old_path)?);
+    Ok(new.changes(Some(&old))?.into_iter().map(|change| change.range).collect())
 }
 
 fn resize(context: &Context, arguments: &Arguments, size: u64) -> Outcome {

@@ -450,11 +450,16 @@ enum Command {
         /// The new file.
         to: String,
     },
-    /// Takes, lists, rolls back and deletes read-only snapshots of files and directories.
+    /// Takes, lists, rolls back, deletes, sends and receives read-only snapshots of files and directories.
     ///
     /// Example: pstorage -c pcs1 snapshot create /vms/web1 before-upgrade
     #[command(subcommand)]
     Snapshot(crate::commands::snapshot::Snapshot),
+    /// Keeps a directory copied to another cluster, and switches between the two.
+    ///
+    /// Example: pstorage -c pcs1 mirror run /vms --to pcs2
+    #[command(subcommand)]
+    Mirror(crate::commands::mirror::Action),
     /// Revokes the leases of a file (on a mount, or its path inside the cluster): programs that use it get I/O
     /// errors. Returns when they have stopped. The leases of a dead host expire after mds.lease.timeout; this
     /// command does not shorten that time.
@@ -501,6 +506,7 @@ impl Command {
             Command::SetAttr(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
             Command::Clone { paths, from, to } => (paths, vec![from, to]),
             Command::Snapshot(command) => command.paths(),
+            Command::Mirror(action) => action.paths(),
             Command::Explain { paths, what } if explain::is_file(what) => (paths, vec![what]),
             Command::Trace(arguments) => (&mut arguments.paths, arguments.file.iter_mut().collect()),
             Command::VhostUserBlk(arguments) => (&mut arguments.paths, vec![&mut arguments.file]),
@@ -517,6 +523,9 @@ impl Command {
 
     /// Whether it is about one cluster, which must be named.
     fn is_of_a_cluster(&self) -> bool {
+        if let Command::Snapshot(command) = self {
+            return command.is_of_a_cluster();
+        }
         !matches!(
             self,
             Command::ConfigureCs { .. }
@@ -631,6 +640,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::SetConfig { assignments } => config::set_config(context, &assignments),
         Command::Clone { from, to, .. } => clone::clone(context, &from, &to),
         Command::Snapshot(command) => crate::commands::snapshot::snapshot(context, command),
+        Command::Mirror(action) => crate::commands::mirror::mirror(context, action),
         Command::Revoke { recursive, path, .. } => revoke::revoke(context, &path, recursive),
         Command::Trash(action) => crate::commands::trash::trash(context, action),
         Command::Local(Local::Up(shape)) => local::up(&shape),

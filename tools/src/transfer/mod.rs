@@ -3,9 +3,30 @@
 //! | file | subject |
 //! |---|---|
 //! | [`stream`] | the records, and their bytes |
+//! | [`site`] | a cluster, whose files are named by their ids |
+//! | [`plan`] | what differs between two trees |
+//! | [`send`] | a plan as records |
+//! | [`apply`] | records into a staging directory |
 //! | [`to_file`] | records into a plain file |
 //!
 //! This crate is built without optimisation, so nothing here loops over the bytes of a file.
 
+pub mod apply;
+pub mod plan;
+pub mod send;
+pub mod site;
 pub mod stream;
 pub mod to_file;
+
+use indicatif::{ProgressBar, ProgressStyle};
+
+/// Requests for data that are in flight at once, and their bytes. That fills a line of 1 Gbit/s with 250 ms of delay.
+const MAX_REQUESTS: usize = 128;
+const MAX_BYTES: u64 = 32 << 20;
+
+/// It shows only if standard error is a terminal.
+pub fn progress_bar(total_bytes: u64) -> ProgressBar {
+    let style = ProgressStyle::with_template("{bar:40} {bytes}/{total_bytes} {bytes_per_sec} {eta}");
+    let bar = ProgressBar::new(total_bytes).with_style(style.expect("a valid template"));
+    bar.with_finish(indicatif::ProgressFinish::AndClear)
+}

@@ -8,6 +8,7 @@ use shards::{Buf, BufMut};
 use std::io::{self, ErrorKind, Read, Write};
 use std::ops::Range;
 use wire::mds_api::Special;
+use wire::name::is_valid as is_name;
 
 const MAGIC: &[u8; 8] = b"PSSTREAM";
 const VERSION: u32 = 1;
@@ -15,7 +16,6 @@ const VERSION: u32 = 1;
 const MAX_BODY_BYTES: usize = 4 << 20;
 /// The most data in a record that this release writes.
 pub const PIECE_BYTES: u64 = 1 << 20;
-const MAX_NAME_BYTES: usize = 255;
 
 const BEGIN: u32 = 1;
 const REMOVE: u32 = 2;
@@ -67,6 +67,12 @@ pub enum Record {
         path: String,
         attributes: Attributes,
     },
+}
+
+impl Record {
+    pub fn data_bytes(&self) -> u64 {
+        if let Record::Data { data, .. } = self { data.len() as u64 } else { 0 }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -233,7 +239,7 @@ impl Fields<'_> {
     }
 
     fn text(&mut self) -> Option<String> {
-        String::from_utf8(self.bytes()?).ok().filter(|text| !text.contains('\0'))
+        String::from_utf8(self.bytes()?).ok()
     }
 
     fn identity(&mut self) -> Option<Identity> {
@@ -285,10 +291,6 @@ impl Fields<'_> {
         };
         self.0.is_empty().then_some(record)
     }
-}
-
-fn is_name(name: &str) -> bool {
-    !matches!(name, "" | "." | "..") && name.len() <= MAX_NAME_BYTES && !name.contains('/')
 }
 
 /// Which records may come next.

@@ -168,7 +168,7 @@ impl Target {
         let mut spool = Writer::begin(BufWriter::new(&self.incoming), &header).map_err(failed)?;
         while let Some(record) = reader.record()? {
             spool.write(&record).map_err(failed)?;
-            bar.inc(if let Record::Data { data, .. } = &record { data.len() as u64 } else { 0 });
+            bar.inc(record.data_bytes());
         }
         spool.end().and_then(|_| self.incoming.sync_all()).map_err(failed)?;
         if is_repeated {

@@ -7,6 +7,7 @@
 #![deny(clippy::wildcard_enum_match_arm)]
 
 use super::Roles;
+use crate::mds_api::MirrorRequest;
 use crate::mds_api::SnapshotRequest;
 use crate::mds_api::{LeaseMode, MdsRequest, PosixChange, RightsRequest};
 use crate::mds_api::{LockKind, LockRequest, TrashRequest};
@@ -171,6 +172,15 @@ impl MdsRequest {
                 LockRequest::Test { client, file, .. } => Demand::reads(file).by(client),
                 LockRequest::Drop { client, file } => Demand { released: vec![file], ..Demand::of(CLIENT).by(client) },
                 LockRequest::List { client, .. } => Demand::of(CLIENT).by(client),
+            },
+
+            R::Mirror(request) => match &mut **request {
+                MirrorRequest::List { directory } => Demand::reads(directory),
+                MirrorRequest::Set { client, directory, contents, .. } => {
+                    contents.iter_mut().fold(Demand::writes(directory), Demand::and).by(client)
+                }
+                MirrorRequest::Stage { client, parent, like, .. } => Demand::writes(parent).and(like).by(client),
+                MirrorRequest::Discard { client, parent, .. } => Demand::writes(parent).by(client),
             },
 
             R::Renew => Demand::of(Roles::ANY),

@@ -7,6 +7,7 @@ mod examples;
 mod format;
 mod golden;
 mod locks;
+mod mirrors;
 mod posix;
 mod properties;
 mod protocol_2;

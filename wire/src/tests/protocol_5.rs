@@ -12,6 +12,7 @@ pub(super) fn samples() -> Vec<Sample> {
     all.extend(variants!(CsCommand: Relatives { chunk, epoch, relatives }));
     all.extend(super::posix::samples());
     all.extend(super::takeover::samples());
+    all.extend(super::mirrors::samples());
     all.shrink_to_fit();
     all
 }

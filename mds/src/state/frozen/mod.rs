@@ -13,12 +13,15 @@
 //! |---|---|
 //! | `copy` | creation and deletion, in steps |
 //! | `rollback` | giving files the contents of frozen ones |
+//! | `mirrors` | directories that receive the snapshots of another cluster |
 //! | `view` | `PATH@SNAPSHOT` and `.snapshots` |
 
 mod copy;
+mod mirrors;
 mod rollback;
 mod view;
 
+pub use mirrors::MirrorOp;
 pub(super) use view::behind_view;
 
 use super::State;
@@ -123,6 +126,12 @@ impl NewSnapshot {
 pub fn changed_by(request: &mut MdsRequest) -> Vec<FileId> {
     match request {
         MdsRequest::Clone { parent, .. } => return vec![*parent],
+        MdsRequest::Mirror(request) => {
+            use wire::mds_api::MirrorRequest as M;
+            if let M::Set { directory: file, .. } | M::Stage { parent: file, .. } = **request {
+                return vec![file];
+            }
+        }
         MdsRequest::Snapshot(request) => {
             if let SnapshotRequest::Rollback { file, .. } | SnapshotRequest::Create { file, .. } = **request {
                 return vec![file];

@@ -117,7 +117,7 @@ impl State {
         (kept, restored)
     }
 
-    fn remove_tree(
+    pub(super) fn remove_tree(
         &mut self,
         parent: FileId,
         name: SmolStr,

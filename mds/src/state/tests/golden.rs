@@ -158,6 +158,7 @@ fn ops() -> Vec<Op> {
         first: vec![CsId(10)],
     }));
     ops.extend(super::frozen::golden_ops());
+    ops.extend(super::mirrors::golden_ops());
     ops.extend(rights_ops().into_iter().map(|op| Op::Rights(Box::new(op))));
     ops.push(Op::SetProperty(Box::new(SetProperty { file, name: name(), value: Some(value()), recursive: true })));
     ops.extend(super::locks::samples());
@@ -251,6 +252,7 @@ fn every_log_entry_has_its_golden_bytes() {
         | AddNode | SetPassword | ChangeKey | TakeOut | LoadLicense | Clone | Settle | Delegate | Enter | Share
         | SetPolicyBelow | Rights
         | SetProperty
+        | Mirror
         | Frozen
         | Locks
         | Trash

@@ -1,5 +1,8 @@
 //! `snapshot`: read-only states of files and directories. Paths are those inside the cluster.
 
+mod export;
+mod import;
+
 use crate::{Context, Outcome, Paths, tables};
 use clap::{Args, Subcommand};
 use client::Cluster;
@@ -40,6 +43,19 @@ pub enum Snapshot {
     ///
     /// Example: pstorage -c pcs1 snapshot delete /vms/web1 before-upgrade
     Delete(Existing),
+    /// Lists what has changed between two snapshots, to 64 KiB, without reading data.
+    ///
+    /// Example: pstorage -c pcs1 snapshot diff /vms/web1/disk.raw monday tuesday
+    Diff(export::Diff),
+    /// Writes a snapshot, or its changes since another one, to standard output.
+    ///
+    /// Example: pstorage -c pcs1 snapshot send /vms/web1 tuesday --from monday >web1-tuesday
+    Send(export::Send),
+    /// Reads a stream of 'snapshot send' from standard input, into a cluster or a plain file. A stream that is cut,
+    /// damaged, or for another base changes nothing.
+    ///
+    /// Examples: pstorage -c pcs2 snapshot receive /vms/web1 <web1-tuesday; pstorage snapshot receive --to-file disk.raw
+    Receive(import::Receive),
 }
 
 #[derive(Args)]
@@ -63,10 +79,17 @@ pub struct Existing {
 }
 
 impl Snapshot {
+    pub fn is_of_a_cluster(&self) -> bool {
+        !matches!(self, Snapshot::Receive(import::Receive { to_file: Some(_), .. }))
+    }
+
     /// The names of files that may be paths on a mount, and the option that says they are not.
     pub fn paths(&mut self) -> (&mut Paths, Vec<&mut String>) {
         match self {
+            Snapshot::Receive(receive) => (&mut receive.paths, receive.path.iter_mut().collect()),
             Snapshot::Create { of, .. }
+            | Snapshot::Diff(export::Diff { of, .. })
+            | Snapshot::Send(export::Send { of, .. })
             | Snapshot::List { of, .. }
             | Snapshot::Rollback(Existing { of, .. })
             | Snapshot::Delete(Existing { of, .. }) => (&mut of.paths, vec![&mut of.path]),
@@ -81,6 +104,9 @@ pub fn snapshot(context: &Context, command: Snapshot) -> Outcome {
             let made = with_cluster(context, &path, |cluster| cluster.snapshot_create(&path, &name))?;
             context.tell(facts(&path, &made), &format!("Snapshot {} was created.", at(&path, &name)))
         }
+        Snapshot::Diff(arguments) => export::diff(context, &arguments),
+        Snapshot::Send(arguments) => export::send(context, &arguments),
+        Snapshot::Receive(arguments) => import::receive(context, &arguments),
         Snapshot::List { of, no_space } => list(context, &of.path, no_space),
         Snapshot::Rollback(Existing { of: Of { path, .. }, name, yes }) => {
             confirm(yes, &format!("Roll {path} back to '{name}'? All changes since are lost."))?;

@@ -1,0 +1,135 @@
+//! The rules of a mirror's roles. No I/O.
+//!
+//! Invariant: a side is replaced only if it is read-only, and only by contents that have been through at least as many
+//! promotions of the same pair. So a forgotten `mirror run` from the old primary, or one from a rebuilt and empty
+//! cluster, changes nothing.
+
+use crate::Outcome;
+use wire::mds_api::{Mirror, MirrorRole};
+
+/// One side, as a round finds it.
+pub struct Found<'a> {
+    /// `CLUSTER:PATH`.
+    pub place: &'a str,
+    pub mirror: Option<&'a Mirror>,
+}
+
+/// Whether `source` may be sent to `target`. `is_unused`: the target has neither entries nor snapshots.
+pub fn check(source: &Found, target: &Found, is_unused: bool) -> Outcome {
+    let (from, to) = (source.place, target.place);
+    match source.mirror {
+        Some(source) if source.role == MirrorRole::Copy || source.epoch == 0 => {
+            return Err(format!("{from} is not the primary: promote it, or mirror in the other direction"));
+        }
+        Some(source) if source.peer != to && !source.peer.is_empty() => {
+            return Err(format!("{from} is mirrored to {}: 'mirror forget' ends that", source.peer));
+        }
+        _ => {}
+    }
+    let Some(target) = target.mirror else {
+        let in_use = format!("{to} is in use: 'mirror demote' there allows its contents to be replaced");
+        return if is_unused { Ok(()) } else { Err(in_use) };
+    };
+    let epoch = source.mirror.filter(|source| source.pair == target.pair).map(|source| source.epoch);
+    let is_newer =
+        epoch.map(|epoch| epoch > target.epoch || epoch == target.epoch && target.role == MirrorRole::Copy);
+    let discard = "'mirror demote --discard' there allows its contents to be replaced";
+    match (target.role, is_newer) {
+        (MirrorRole::Primary, _) => {
+            Err(format!("{to} is a primary too: demote the side whose changes may be replaced"))
+        }
+        _ if target.epoch == 0 => Ok(()),
+        (_, Some(true)) => Ok(()),
+        (_, Some(false)) => {
+            Err(format!("{to} was promoted after {from}: mirror in the other direction, or {discard}"))
+        }
+        (_, None) => Err(format!("{to} belongs to another mirror, with {}: {discard}", target.peer)),
+    }
+}
+
+/// The errors continue a sentence that begins with the path.
+pub fn promoted(was: Option<&Mirror>) -> Outcome<Mirror> {
+    let was = was.ok_or("is not mirrored")?;
+    if was.role == MirrorRole::Copy && !was.has_synced {
+        return Err(
+            "has not received a complete snapshot yet; 'mirror forget' makes it writable as it is".into()
+        );
+    }
+    // A demoted side that is promoted again has received nothing meanwhile.
+    let epoch = (was.epoch + u64::from(was.role == MirrorRole::Copy)).max(1);
+    Ok(Mirror { role: MirrorRole::Primary, epoch, ..was.clone() })
+}
+
+pub fn demoted(was: Option<&Mirror>, discards: bool, now_ms: u64) -> Mirror {
+    match was.cloned() {
+        None => Mirror { role: MirrorRole::Demoted, epoch: 0, ..first_primary("", now_ms) },
+        // What it holds may have gone to the other side, or come from there, under this pair: no more.
+        Some(was) if discards => Mirror { role: MirrorRole::Demoted, epoch: 0, pair: new_pair(), ..was },
+        Some(was) if was.role == MirrorRole::Copy => was,
+        Some(was) => Mirror { role: MirrorRole::Demoted, ..was },
+    }
+}
+
+fn new_pair() -> u64 {
+    u64::from_le_bytes(shards::host::random_bytes())
+}
+
+pub fn first_primary(peer: &str, now_ms: u64) -> Mirror {
+    let (role, pair, peer) = (MirrorRole::Primary, new_pair(), peer.into());
+    Mirror { role, pair, epoch: 1, has_synced: false, synced_ms: now_ms, max_lag_s: 0, peer }
+}
+
+/// The state of the side that `source` is sent to.
+pub fn copy_of(source: &Mirror, peer: &str) -> Mirror {
+    Mirror { role: MirrorRole::Copy, peer: peer.into(), ..source.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether a may be sent to b, and b to a.
+    fn allowed(a: &Mirror, b: &Mirror) -> (bool, bool) {
+        let (a, b) = (Found { place: "a", mirror: Some(a) }, Found { place: "b", mirror: Some(b) });
+        (check(&a, &b, false).is_ok(), check(&b, &a, false).is_ok())
+    }
+
+    fn pair() -> (Mirror, Mirror) {
+        let a = Mirror { has_synced: true, ..first_primary("b", 0) };
+        let b = copy_of(&a, "a");
+        (a, b)
+    }
+
+    #[test]
+    fn through_a_disaster_and_back_only_the_newer_side_is_ever_sent() {
+        let (mut a, mut b) = pair();
+        assert_eq!(allowed(&a, &b), (true, false));
+        b = promoted(Some(&b)).unwrap();
+        assert_eq!(allowed(&a, &b), (false, false));
+        a = demoted(Some(&a), false, 0);
+        assert_eq!(allowed(&a, &b), (false, true));
+        b = demoted(Some(&b), false, 0);
+        assert_eq!(allowed(&a, &b), (false, true));
+        a = copy_of(&b, "b");
+        assert_eq!(allowed(&a, &b), (false, true));
+        a = promoted(Some(&a)).unwrap();
+        assert_eq!(allowed(&a, &b), (true, false));
+        assert_eq!(Mirror::from_text(&a.to_text()), Some(a));
+    }
+
+    #[test]
+    fn a_drill_or_a_stranger_needs_a_word_from_the_administrator() {
+        let (a, b) = pair();
+        let drilled = promoted(Some(&b)).unwrap();
+        assert_eq!(allowed(&a, &demoted(Some(&drilled), false, 0)), (false, false));
+        assert_eq!(allowed(&a, &demoted(Some(&drilled), true, 0)), (true, false));
+        assert_eq!(allowed(&first_primary("b", 0), &b), (false, false));
+        let found = |place, mirror| Found { place, mirror };
+        assert!(
+            check(&found("a", None), &found("b", Some(&b)), false).unwrap_err().contains("another mirror")
+        );
+        assert!(check(&found("a", Some(&a)), &found("c", None), true).unwrap_err().contains("mirrored to b"));
+        assert!(check(&found("a", None), &found("b", None), false).unwrap_err().contains("in use"));
+        assert!(promoted(Some(&Mirror { has_synced: false, ..b })).is_err());
+    }
+}

@@ -1,0 +1,160 @@
+//! `snapshot diff` and `snapshot send`: what a snapshot holds, or what has changed since another one.
+
+use super::Of;
+use crate::transfer::plan::Plan;
+use crate::transfer::progress_bar;
+use crate::transfer::send::{Position, send as send_plan};
+use crate::transfer::site::{Site, about, identity, if_found, plain_path};
+use crate::transfer::stream::{Header, Identity, Node, Record, Writer};
+use crate::{Context, Outcome, tables};
+use clap::Args;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use std::io::{BufWriter, IsTerminal};
+use std::os::fd::AsFd;
+use std::time::Duration;
+use wire::FileId;
+use wire::mds_api::{FileKind, MdsRequest};
+
+/// How long requests wait during an outage.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Args)]
+pub struct Diff {
+    #[command(flatten)]
+    pub of: Of,
+    /// The earlier snapshot.
+    old: String,
+    /// The later snapshot.
+    new: String,
+}
+
+#[derive(Args)]
+pub struct Send {
+    #[command(flatten)]
+    pub of: Of,
+    /// A snapshot of the path, or of a directory above it.
+    #[arg(value_name = "SNAPSHOT")]
+    name: String,
+    /// Send only what has changed since this snapshot, which the receiver must have.
+    #[arg(long, value_name = "OLD")]
+    from: Option<String>,
+}
+
+/// A file or directory in a snapshot.
+struct Found {
+    identity: Identity,
+    created_ms: u64,
+    root: FileId,
+    is_directory: bool,
+}
+
+/// Takes the snapshot of `path` itself, or else of the nearest directory above it that has one of this name.
+fn find(site: &Site, path: &str, name: &str) -> Outcome<Found> {
+    let plain = plain_path(path)?;
+    let ends = [plain.len()].into_iter().chain(plain.rmatch_indices('/').map(|(at, _)| at));
+    for (owner, below) in ends.map(|end| (&plain[..end], plain[end..].trim_start_matches('/'))) {
+        // What has been removed since is still in the snapshot of a directory above it.
+        let Some(attr) = if_found(site.resolve(owner)).map_err(about(path))? else { continue };
+        let all = site.snapshots(attr.file).map_err(about(path))?;
+        let Some(snapshot) = all.into_iter().find(|snapshot| snapshot.name == name) else { continue };
+        let attr = site.walk(snapshot.root, below).and_then(|file| site.attr(MdsRequest::GetAttr { file }));
+        let attr = attr.map_err(|error| format!("{path} in snapshot '{name}': {error}"))?;
+        if !matches!(attr.kind, FileKind::File | FileKind::Directory) {
+            return Err(format!("{path} is neither a regular file nor a directory in snapshot '{name}'"));
+        }
+        let mut identity = identity(&snapshot);
+        if !below.is_empty() {
+            // The changes of one file must not pass for those of its neighbour.
+            let digest = Sha256::new().chain_update(identity.id).chain_update(below).finalize();
+            identity.id.copy_from_slice(&digest[..16]);
+        }
+        let is_directory = attr.kind == FileKind::Directory;
+        return Ok(Found { identity, created_ms: snapshot.created_ms, root: attr.file, is_directory });
+    }
+    site.resolve(path).map_err(about(path))?;
+    Err(format!("{path} has no snapshot '{name}'"))
+}
+
+fn plan(site: &Site, path: &str, old: Option<&str>, new: &str) -> Outcome<(Header, Plan)> {
+    let (old, new) = (old.map(|old| find(site, path, old)).transpose()?, find(site, path, new)?);
+    if old.as_ref().is_some_and(|old| old.is_directory != new.is_directory) {
+        return Err(format!("{path} is a directory in only one of the two snapshots"));
+    }
+    let plan = Plan::between(site, old.as_ref().map(|old| old.root), new.root)
+        .map_err(|why| format!("{path}: {why}"))?;
+    let Found { identity, created_ms, is_directory, .. } = new;
+    let (base, data_bytes) = (old.map(|old| old.identity), plan.data_bytes());
+    Ok((Header { snapshot: identity, created_ms, base, is_directory, data_bytes }, plan))
+}
+
+pub fn send(context: &Context, arguments: &Send) -> Outcome {
+    let stdout = std::io::stdout();
+    if stdout.is_terminal() {
+        return Err(
+            "the stream is not for a terminal: redirect it into a file, or pipe it into a command".into()
+        );
+    }
+    let failed = |error| format!("writing the stream: {}", shards::text::cause(&error));
+    // The standard library's handle would search each byte for the end of a line.
+    let out = std::fs::File::from(stdout.as_fd().try_clone_to_owned().map_err(failed)?);
+    let site = Site::connect(context, "snapshot send", TIMEOUT)?;
+    let (header, plan) = plan(&site, &arguments.of.path, arguments.from.as_deref(), &arguments.name)?;
+    let (mut writer, bar) =
+        (Writer::begin(BufWriter::new(&out), &header).map_err(failed)?, progress_bar(header.data_bytes));
+    send_plan(&site, &plan, Position::default(), &mut |record, _| {
+        bar.inc(record.data_bytes());
+        writer.write(&record).map_err(failed)
+    })?;
+    writer.end().map_err(failed)?;
+    // A backup that is reported done survives a power cut.
+    if out.metadata().is_ok_and(|found| found.is_file()) { out.sync_all().map_err(failed) } else { Ok(()) }
+}
+
+pub fn diff(context: &Context, arguments: &Diff) -> Outcome {
+    let Diff { of: Of { path, .. }, old, new } = arguments;
+    let site = Site::connect(context, "snapshot diff", TIMEOUT)?;
+    let (header, plan) = plan(&site, path, Some(old), new)?;
+    let (mut files, mut lines) = (Vec::new(), Vec::new());
+    for step in &plan.steps {
+        let (name, change, mut facts) = match &step.record {
+            Record::Remove { path } => (path, "removed", json!({})),
+            Record::Make { path, node } => {
+                let range = |change: &client::changes::Change| {
+                    let (offset, length) = (change.range.start, change.range.end - change.range.start);
+                    json!({ "offset": offset, "length": length, "hole": change.is_hole })
+                };
+                let ranges: Vec<Value> = step.changes().iter().map(range).collect();
+                let facts = match node {
+                    Node::File { size, from } => json!({ "size": size, "from": from, "ranges": ranges }),
+                    _ => json!({}),
+                };
+                (path, if step.existed { "changed" } else { "added" }, facts)
+            }
+            _ => continue,
+        };
+        if header.is_directory {
+            let from =
+                facts["from"].as_str().filter(|from| from != name).map(|from| format!(" (from {from})"));
+            let (bytes, name) = (tables::human(step.data_bytes_from(0)), shards::output::one_line(name));
+            lines.push(format!("{change:<8} {bytes:>8}  {name}{}", from.unwrap_or_default()));
+        } else {
+            lines.push(format!("{:>14} {:>14}  NOW", "OFFSET", "LENGTH"));
+            lines.extend(step.changes().iter().map(|change| {
+                let (offset, length) = (change.range.start, change.range.end - change.range.start);
+                format!("{offset:>14} {length:>14}  {}", if change.is_hole { "hole" } else { "data" })
+            }));
+        }
+        (facts["path"], facts["change"]) = (json!(name), json!(change));
+        files.push(facts);
+    }
+    lines.push(format!("{} of new data.", tables::human(header.data_bytes)));
+    let mut facts = json!({ "path": path, "old": old, "new": new, "data_bytes": header.data_bytes });
+    match files.first_mut() {
+        Some(file) if !header.is_directory => {
+            (facts["size"], facts["ranges"]) = (file["size"].take(), file["ranges"].take())
+        }
+        _ => facts["files"] = json!(files),
+    }
+    context.tell(facts, &lines.join("\n"))
+}
