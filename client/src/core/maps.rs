@@ -265,6 +265,10 @@ impl ClientCore {
         for index in first..first + count {
             match &why {
                 None => self.wake_slot(io, file, index),
+                // A quota refuses only the first chunk. The others may exist, and a write to them is an overwrite.
+                Some(why) if index > first && why.status() == Some(Status::QuotaExceeded) => {
+                    self.wake_slot(io, file, index)
+                }
                 Some(why) => self.fail_writes(io, file, index, why),
             }
         }
