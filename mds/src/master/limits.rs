@@ -6,7 +6,7 @@
 
 use super::sessions::Sessions;
 use crate::server::{Asker, Context};
-use crate::state::{Effect, Footprint, Op, Outcome, Quota, Refusal, Reply, State};
+use crate::state::{Effect, Footprint, Op, Outcome, Quota, Refusal, Reply, State, TrashOp};
 use shards::numbers::ByNumber;
 use shards::{Buf, ConnId, Timestamp};
 use std::time::Duration;
@@ -110,6 +110,16 @@ impl LimitWatch {
                 self.fit(*from_parent, Some(*to_parent), state, || other().saturating_sub(moved()))
             }
             Op::Posix(change) => self.admit_posix(change, state),
+            // An entry counts where it was removed, so only one that comes back elsewhere needs room.
+            Op::Trash(op) => {
+                let TrashOp::Restore(entries) = &**op else { return Ok(None) };
+                let mut growth = None;
+                for (file, directory, _) in entries {
+                    let added = self.fit(*directory, Some(*file), state, || state.bytes_below(*file))?;
+                    growth = growth.or(added);
+                }
+                Ok(growth)
+            }
             _ => Ok(None),
         }
     }
