@@ -140,7 +140,7 @@ impl State {
             TrashOp::Restore(entries) => {
                 let now = (now_ms as i64).saturating_mul(1_000_000);
                 for (file, directory, name) in entries {
-                    self.restore_entry(*file, *directory, name, now)?;
+                    self.restore_entry(*file, *directory, name, now, effects)?;
                 }
             }
             TrashOp::Purge(files) => {
@@ -177,6 +177,7 @@ impl State {
         directory: FileId,
         name: &str,
         now: i64,
+        effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
         self.check_new_name(name)?;
         self.check_not_immutable(directory)?;
@@ -195,6 +196,8 @@ impl State {
         let inode = self.inode_mut(file)?;
         inode.parent = directory;
         inode.changed(now);
+        // Without a name the file was within reach of all who had it open.
+        self.confine_leases_of(file, effects);
         Ok(())
     }
 
