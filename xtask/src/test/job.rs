@@ -93,6 +93,10 @@ impl Tally {
             .filter_map(|line| Some(&line[line.find("SKIPPED: ")?..]))
             .for_each(|line| println!("{line}"));
         if !is_ok {
+            // The report at the end can be a quarter of an hour away.
+            if std::fs::write(&log, &output).is_ok() {
+                println!("        its output is in {}", log.display());
+            }
             results.failures.push((job.name, output));
         }
         is_ok
