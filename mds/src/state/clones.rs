@@ -5,9 +5,9 @@
 //! the original in the file when all of them have reported it, at the same sequence. Its id belongs to the same shard
 //! as the original's on each of these servers.
 
+use super::State;
 use super::answer::{Effect, Refusal, refuse, refuse_name};
 use super::data::{Body, ChunkRecord, Extras, Fork, Inode, Replicas};
-use super::{State, files};
 use shards::sorted::SortedSet;
 use wire::mds_api::{ClientNote, LeaseMode, MdsReply, ReleasedLease, ReplicaPolicy};
 use wire::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, ROOT, Role, Sequence, Status, shard_of};
@@ -54,7 +54,7 @@ impl State {
         now: i64,
         effects: &mut Vec<Effect>,
     ) -> Result<MdsReply, Refusal> {
-        files::check_name(name)?;
+        self.check_new_name(name)?;
         if self.entry(parent, name)?.is_some() {
             return refuse_name(Status::Exists, name);
         }

@@ -209,6 +209,15 @@ fn below_level_4_escapes_acls_and_high_bits_mean_what_they_did() {
 }
 
 #[test]
+fn a_clone_takes_an_escaped_name_from_level_4_on() {
+    for (mut b, is_taken) in [(Bench::new(), false), (Bench::at_level_4(), true)] {
+        let file = b.make(ROOT, "f", FileKind::File, 0o644).file;
+        let cloned = b.ask(ClientId(1), Op::Clone { file, parent: ROOT, name: "caf\0e9".into() });
+        assert_eq!(is_done(&cloned), is_taken);
+    }
+}
+
+#[test]
 fn acls_follow_the_mode_and_default_ones_replace_the_umask() {
     // Owner, user 33, owning group, mask, others.
     let acl = |permissions: [u8; 5]| -> Vec<u8> {
