@@ -14,11 +14,10 @@ use std::process::{Command, Stdio};
 const HELPER: &str = "fusermount3";
 
 /// Mounts a file system of the type `fuse.pstorage`, whose permissions the kernel checks. Returns the descriptor from
-/// which its requests are read. `is_shared`: other users than the present one may enter it.
-pub fn mount(source: &str, dir: &Path, flags: MsFlags, is_shared: bool) -> io::Result<OwnedFd> {
+/// which its requests are read. `words`: further options, such as `allow_other`.
+pub fn mount(source: &str, dir: &Path, flags: MsFlags, words: &[&str]) -> io::Result<OwnedFd> {
     let device = File::options().read(true).write(true).open("/dev/fuse")?;
-    let options =
-        format!("default_permissions,subtype=pstorage{}", if is_shared { ",allow_other" } else { "" });
+    let options = [&["default_permissions", "subtype=pstorage"], words].concat().join(",");
     let (number, uid, gid) = (device.as_raw_fd(), nix::unistd::getuid(), nix::unistd::getgid());
     let all = format!("fd={number},rootmode=40755,user_id={uid},group_id={gid},{options}");
     match nix::mount::mount(Some(source), dir, Some("fuse"), flags, Some(&*all)) {

@@ -2,7 +2,7 @@
 
 use super::MountPoint;
 use super::device::{Body, Device, Row};
-use super::options::MountOptions;
+use super::options::{MountOption, MountOptions};
 use nix::errno::Errno;
 use nix::mount::MsFlags;
 use std::io::{self, IoSlice};
@@ -97,7 +97,7 @@ impl KernelConfig {
             | InitFlags::FUSE_MAX_PAGES
             | InitFlags::FUSE_INIT_EXT;
         let mut config = KernelConfig::new(version, InitFlags(offered), InitFlags(always.0 & offered));
-        super::negotiate(&mut config);
+        super::filesystem::negotiate(&mut config);
         config
     }
 
@@ -159,7 +159,12 @@ pub(crate) struct Connection {
 impl Connection {
     pub fn mount(source: &str, dir: &Path, options: &MountOptions, lanes: usize) -> io::Result<Connection> {
         let flags = options.remount_flags() - MsFlags::MS_REMOUNT;
-        let first = Device::new(shards::fuse::mount(source, dir, flags, !options.only_owner)?, None);
+        let custom = options.mount_options.iter().filter_map(|option| match option {
+            MountOption::CUSTOM(word) => Some(word.as_str()),
+            _ => None,
+        });
+        let words: Vec<&str> = custom.chain((!options.only_owner).then_some("allow_other")).collect();
+        let first = Device::new(shards::fuse::mount(source, dir, flags, &words)?, None);
         let place = MountPoint::at(dir);
         let connect = || {
             let config = shake_hands(&first)?;

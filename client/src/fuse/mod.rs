@@ -40,6 +40,7 @@ mod device;
 mod directory;
 mod filesystem;
 mod flags;
+mod for_fuser;
 mod info;
 mod kernel;
 mod lanes;
@@ -55,9 +56,8 @@ mod takeover;
 mod threads;
 mod xattr;
 
-pub use filesystem::{negotiate, open_flags};
+pub use for_fuser::{config, negotiate, open_flags};
 pub(crate) use kernel::Connection;
-pub use kernel::{FopenFlags, InitFlags, KernelConfig, Version};
 pub use options::{MountExtras, MountOption, MountOptions, cache_mb, subdirectory};
 pub use pages::KernelPages;
 
@@ -184,7 +184,7 @@ pub(crate) fn serve(
     options.mount_options.extend((!extras.writes_back).then_some(MountOption::DirSync));
     let info = info::Info::new(options.cache.as_ref().map(|c| c.path.clone()), ledger.clone());
     // `FUSE_EXPIRE_ONLY` (Linux 6.2).
-    let can_expire = connection.config.kernel_abi() >= Version(7, 38);
+    let can_expire = connection.config.kernel_abi() >= kernel::Version(7, 38);
     let names = names::Names::new(cluster.mailbox(), options.overrides, pages.clone(), can_expire);
     let fs = filesystem::PstorageFs::new(cluster.mailbox(), &options, info, pages.clone(), names.clone());
     let (fs, succession) = (Arc::new(fs), Arc::new(Succession::new(cluster.mailbox(), ledger.clone())));

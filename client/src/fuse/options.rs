@@ -3,27 +3,10 @@
 pub use super::convert::Overrides;
 use crate::MAX_LANES;
 use crate::config::CacheConfig;
+pub use fuser::MountOption;
 use nix::mount::MsFlags;
 use shards::input;
 use std::path::PathBuf;
-
-/// An option that the kernel carries out.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum MountOption {
-    RO,
-    RW,
-    Dev,
-    NoDev,
-    Suid,
-    NoSuid,
-    Exec,
-    NoExec,
-    Atime,
-    NoAtime,
-    Sync,
-    Async,
-    DirSync,
-}
 
 /// Programs build this with struct literals, so its fields are fixed: further options belong in [`MountExtras`].
 #[derive(Clone, Debug, Default)]

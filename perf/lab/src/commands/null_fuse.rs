@@ -2,7 +2,7 @@
 //! in memory, writes are dropped. So it shows what FUSE and the crate fuser cost alone (`perf/fuse.sh`).
 
 use clap::Parser;
-use client::fuse;
+use client::fuse::{self, MountOptions};
 use fuser::{
     Errno, FileAttr, FileHandle, FileType, Filesystem, Generation, INodeNo, KernelConfig, LockOwner,
     OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyWrite, Request, Session,
@@ -34,28 +34,10 @@ struct Null {
 
 pub fn main(args: Args) -> io::Result<()> {
     let null = Null { size: args.size, data: vec![0x5a; wire::MAX_IO_BYTES] };
-    let mut config = config("null");
+    let mut config = fuse::config("null", &MountOptions::default());
     // Two event loops halve the latency of single requests.
     (config.n_threads, config.clone_fd) = (Some(2), true);
     Session::new(null, args.dir, &config)?.run()
-}
-
-/// Mounts as `pstorage-mount` does.
-pub fn config(source: &str) -> fuser::Config {
-    let mut config = fuser::Config::default();
-    config.mount_options =
-        vec![fuser::MountOption::FSName(source.into()), fuser::MountOption::DefaultPermissions];
-    config.acl = fuser::SessionACL::All;
-    config
-}
-
-/// Asks the kernel for the features that `pstorage-mount` uses.
-pub fn negotiate(config: &mut KernelConfig) {
-    let fuser::Version(major, minor) = config.kernel_abi();
-    let ours = fuse::KernelConfig::negotiated(fuse::Version(major, minor), config.capabilities().bits());
-    let _ = config.add_capabilities(fuser::InitFlags::from_bits_retain(ours.flags().bits()));
-    let (write_bytes, background) = ours.limits();
-    let _ = (config.set_max_write(write_bytes), config.set_max_background(background));
 }
 
 impl Null {
@@ -83,7 +65,7 @@ impl Null {
 
 impl Filesystem for Null {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        negotiate(config);
+        fuse::negotiate(config);
         Ok(())
     }
 
@@ -99,7 +81,7 @@ impl Filesystem for Null {
     }
 
     fn open(&self, _req: &Request, _ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        reply.opened(FileHandle(0), fuser::FopenFlags::from_bits_retain(fuse::open_flags(flags.0).bits()));
+        reply.opened(FileHandle(0), fuse::open_flags(flags.0));
     }
 
     fn read(

@@ -2,9 +2,8 @@
 //! the kernel's requests on through a Unix socket, another one answers them from FILE. There are no chunks, checksums or
 //! leases. So it shows what a machine allows any such mount at best (`perf/fuse.sh`). It only serves reads of 4 KiB.
 
-use super::null_fuse;
 use clap::Parser;
-use client::fuse;
+use client::fuse::{self, MountOptions};
 use fuser::{Filesystem, KernelConfig, Request, Session};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -46,7 +45,7 @@ struct Greeter;
 
 impl Filesystem for Greeter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        null_fuse::negotiate(config);
+        fuse::negotiate(config);
         Ok(())
     }
 }
@@ -56,7 +55,7 @@ pub fn main(args: Args) -> io::Result<()> {
     let size_bytes = file.metadata()?.len();
     let (near, far) = UnixStream::pair()?;
     std::thread::spawn(move || serve(far, &file));
-    let session = Session::new(Greeter, args.dir, &null_fuse::config("relay"))?;
+    let session = Session::new(Greeter, args.dir, &fuse::config("relay", &MountOptions::default()))?;
     fcntl(session.as_fd(), FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     match relay(&File::from(session.as_fd().try_clone_to_owned()?), &near, size_bytes) {
         Err(unmounted) if unmounted.raw_os_error() == Some(libc::ENODEV) => Ok(()),
