@@ -138,11 +138,6 @@ impl Dialer {
         now.since(self.heard)
     }
 
-    /// For an owner that shifts all its times after a pause of the process, in place of [`Dialer::paused`].
-    pub fn silence_began(&mut self) -> &mut Timestamp {
-        &mut self.heard
-    }
-
     /// The other side has owed no answer until now, so it has not been silent.
     pub fn restart_silence(&mut self, now: Timestamp) {
         self.heard = now;

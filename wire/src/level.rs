@@ -232,7 +232,6 @@ impl MdsRequest {
             Versions | Finalize { .. } => 3,
             Maintenance(_) | ResolveFrom { .. } | Rights(_) | Health | Unreachable { .. } | Backup { .. }
             | BackedUp { .. } | Recovery { .. } | FinishRecovery => 4,
-            #[allow(unreachable_patterns)]
             _ => 5,
         }
     }

@@ -253,10 +253,14 @@ impl Mds {
         oldest.zip(self.link.as_ref()).map_or(Duration::ZERO, silence)
     }
 
-    /// Since when the server is silent, and callers wait.
-    pub fn waits_since(&mut self) -> impl Iterator<Item = &mut Timestamp> {
-        let pending = self.pending.values_mut().map(|pending| &mut pending.began);
-        pending.chain(&mut self.lost_at).chain(self.link.as_mut().map(|link| link.dialer.silence_began()))
+    /// This process was paused: the server was not silent meanwhile, and no caller has waited.
+    pub fn paused(&mut self, pause: Duration, now: Timestamp) {
+        for time in self.pending.values_mut().map(|pending| &mut pending.began).chain(&mut self.lost_at) {
+            *time = time.after(pause).min(now);
+        }
+        if let Some(link) = &mut self.link {
+            link.dialer.paused(pause, now);
+        }
     }
 
     /// The request that has waited longest.
@@ -889,7 +893,7 @@ fn must_arrive(request: &MdsRequest) -> Option<Vec<FileId>> {
         MdsRequest::Open { file, .. } => Some(vec![*file]),
         MdsRequest::Locks(request) => match **request {
             LockRequest::Set { file, .. } | LockRequest::Drop { file, .. } => Some(vec![file]),
-            LockRequest::Test { .. } | LockRequest::List { .. } => None,
+            LockRequest::Test { .. } => None,
         },
         MdsRequest::Release { leases, .. } => Some(leases.iter().map(|lease| lease.file).collect()),
         MdsRequest::Enter { directory, changes, .. } => {

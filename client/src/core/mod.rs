@@ -238,10 +238,10 @@ impl ClientCore {
     /// waited for that long. The session may have ended all the same.
     fn stood_still(&mut self, pause: Duration, now: Timestamp) {
         self.stood_still += pause;
-        let parts = self.parts.values_mut().map(|part| &mut part.began);
-        for time in parts.chain(self.mds.waits_since()) {
-            *time = time.after(pause).min(now);
+        for part in self.parts.values_mut() {
+            part.began = part.began.after(pause).min(now);
         }
+        self.mds.paused(pause, now);
     }
 
     fn on_frame(&mut self, io: &mut dyn Io, conn: ConnId, raw: shards::RawFrame) {

@@ -181,11 +181,3 @@ pub enum Outcome {
         result: Result<Done, StoreError>,
     },
 }
-
-impl Outcome {
-    #[deprecated = "use `Outcome::Repaired`"]
-    #[allow(non_snake_case)]
-    pub fn Mended(file: String) -> Outcome {
-        Outcome::Repaired(file)
-    }
-}

@@ -842,7 +842,7 @@ impl Store {
             Request::Delete(ticket, _) => self.writes.start_delete(parts!(self, io), ticket, id),
             Request::Clone { ticket, from, to, .. } => self.start_clone(io, ticket, from, to),
             Request::List(ticket, _, others) => {
-                let listing = relatives::list(parts!(self, io), id, others);
+                let listing = relatives::list(&*parts!(self, io), id, others);
                 self.finish(ticket, Ok(Done::Extents(Box::new(listing))));
             }
             Request::Share(ticket, _, stamp, offer) => self.await_checkpoint(

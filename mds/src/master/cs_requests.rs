@@ -184,7 +184,7 @@ impl Master {
         self.recovery.tell_roster(Some(asker.conn), &self.registry, cx);
         // In the grace time all servers register: the scan after it is enough.
         if self.registry.servers(cx).liveness(r.cs) == Liveness::Active && !self.registry.in_grace(now) {
-            self.repair.forget_server(r.cs); // What kept it from being filled may be mended.
+            self.repair.forget_server(r.cs); // What kept it from being backfilled may be repaired.
             self.repair.look_at_server(r.cs, cx.state);
         }
         self.retry_parked(cx);

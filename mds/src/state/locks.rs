@@ -36,7 +36,7 @@ impl LockOp {
         match request {
             LockRequest::Set { client, file, holding } => Some((client, LockOp::Set { file, holding })),
             LockRequest::Drop { client, file } => Some((client, LockOp::Drop { file })),
-            LockRequest::Test { .. } | LockRequest::List { .. } => None,
+            LockRequest::Test { .. } => None,
         }
     }
 }
@@ -165,7 +165,13 @@ impl State {
 
     /// The session has ended.
     pub(super) fn end_holdings(&mut self, client: ClientId, effects: &mut Vec<Effect>) {
-        let files: Vec<FileId> = self.holdings_of(client, FileId(0)).map(|(file, _)| file).collect();
+        let files: Vec<FileId> = self
+            .data
+            .holders
+            .iter()
+            .filter(|(_, holders)| holders.iter().any(|holder| holder.client == client))
+            .map(|(file, _)| *file)
+            .collect();
         for file in files {
             self.put_holding(client, file, None, effects);
         }
@@ -188,12 +194,6 @@ impl State {
         ended.into_iter().for_each(|(client, file)| self.put_holding(client, file, None, effects));
     }
 
-    fn holdings_of(&self, client: ClientId, after: FileId) -> impl Iterator<Item = (FileId, &Holding)> {
-        self.data.holders.range(FileId(after.0.saturating_add(1))..).filter_map(move |(file, holders)| {
-            holders.iter().find(|holder| holder.client == client).map(|holder| (*file, &holder.holding))
-        })
-    }
-
     /// Answers the requests that change nothing.
     pub(super) fn lock_query(&self, request: &LockRequest) -> Result<MdsReply, Refusal> {
         match *request {
@@ -205,15 +205,6 @@ impl State {
                 }
                 Some(delegations) => Err(self.refusal_for(&delegations)),
             },
-            LockRequest::List { client, after } => {
-                let mut rows = 0;
-                let page = self.holdings_of(client, after).take_while(|(_, holding)| {
-                    let fits = rows < MAX_LOCKS;
-                    rows += 1 + if let Holding::Locks(locks) = holding { locks.len() } else { 0 };
-                    fits
-                });
-                Ok(MdsReply::Locks(page.map(|(file, holding)| (file, holding.clone())).collect()))
-            }
             LockRequest::Set { .. } | LockRequest::Drop { .. } => refuse(Status::BadRequest, "not a query"),
         }
     }

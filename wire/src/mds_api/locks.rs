@@ -73,16 +73,11 @@ pub enum LockRequest {
     /// Answered by Locks: with the range and kind of another host's lock that excludes this one, or empty. Refused with
     /// HolderAway as Set is.
     Test { client: ClientId, file: FileId, lock: RangeLock },
-    /// What the session has of the files above `after`. Answered by Locks: with the next ones, and empty at the end.
-    List { client: ClientId, after: FileId },
 }
 
 impl LockRequest {
     pub fn client(&mut self) -> &mut ClientId {
-        let (Self::Set { client, .. }
-        | Self::Drop { client, .. }
-        | Self::Test { client, .. }
-        | Self::List { client, .. }) = self;
+        let (Self::Set { client, .. } | Self::Drop { client, .. } | Self::Test { client, .. }) = self;
         client
     }
 }

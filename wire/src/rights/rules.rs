@@ -171,7 +171,6 @@ impl MdsRequest {
                 }
                 LockRequest::Test { client, file, .. } => Demand::reads(file).by(client),
                 LockRequest::Drop { client, file } => Demand { released: vec![file], ..Demand::of(CLIENT).by(client) },
-                LockRequest::List { client, .. } => Demand::of(CLIENT).by(client),
             },
 
             R::Mirror(request) => match &mut **request {

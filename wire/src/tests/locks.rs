@@ -8,8 +8,7 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(MdsRequest: Locks(_)),
         variants!(MdsReply: Locks(_)),
         variants!(ClientNote: RecallLocks { file }),
-        variants!(LockRequest: Set { client, file, holding }, Drop { client, file }, Test { client, file, lock },
-            List { client, after }),
+        variants!(LockRequest: Set { client, file, holding }, Drop { client, file }, Test { client, file, lock }),
         variants!(Holding: Locks(_), Delegation(_)),
         variants!(LockKind: Shared, Exclusive),
     ];

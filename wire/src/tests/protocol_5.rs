@@ -13,6 +13,5 @@ pub(super) fn samples() -> Vec<Sample> {
     all.extend(super::posix::samples());
     all.extend(super::takeover::samples());
     all.extend(super::mirrors::samples());
-    all.shrink_to_fit();
     all
 }

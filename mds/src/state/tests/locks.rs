@@ -44,7 +44,7 @@ fn locks_of_sessions_exclude_each_other_survive_a_snapshot_and_end_with_the_sess
     let (file, _) = b.file("f");
     let locks = |ranges: &[RangeLock]| set(file, Holding::Locks(ranges.to_vec()));
     let [mine, delegation] = holdings();
-    assert_eq!(b.ask(A, set(file, mine.clone())), Reply::Wire(MdsReply::Done));
+    assert_eq!(b.ask(A, set(file, mine)), Reply::Wire(MdsReply::Done));
     b.state = restored(&b.state);
     assert_eq!(b.ask(B, locks(&[range(0, 4, Shared), range(7, 9, Exclusive)])), Reply::Wire(MdsReply::Done));
     for refused in [
@@ -65,16 +65,13 @@ fn locks_of_sessions_exclude_each_other_survive_a_snapshot_and_end_with_the_sess
     let anonymous = RangeLock { owner: 0, handle: 0, pid: 0, ..range(5, 6, Exclusive) };
     let found = |holding| Reply::Wire(MdsReply::Locks(vec![(file, holding)]));
     assert_eq!(query(&b.state, test.clone()), found(Holding::Locks(vec![anonymous])));
-    assert_eq!(query(&b.state, LockRequest::List { client: A, after: FileId(0) }), found(mine));
-    let none = Reply::Wire(MdsReply::Locks(Vec::new()));
-    assert_eq!(query(&b.state, LockRequest::List { client: A, after: file }), none);
 
     b.ask(B, locks(&[]));
     assert_eq!(b.ask(A, set(file, delegation)), Reply::Wire(MdsReply::Done));
     assert_eq!(status(&b.ask(B, locks(&[range(99, 99, Shared)]))), Status::HolderAway);
     assert_eq!(status(&query(&b.state, test.clone())), Status::HolderAway);
     b.apply(Command::internal(1, Internal::ExpireClients { clients: vec![A] }));
-    assert_eq!(query(&b.state, test), none);
+    assert_eq!(query(&b.state, test), Reply::Wire(MdsReply::Locks(Vec::new())));
 }
 
 #[test]
