@@ -128,6 +128,11 @@ impl Served {
             self.request(queue, request.len(), true);
             self.peers.end();
         }
+        // Another lane may have read their interrupts already, when the control node did not know these requests.
+        for unique in self.peers.take_interrupts() {
+            self.fs.interrupt(unique);
+            self.interrupted.push(unique);
+        }
     }
 
     fn request(&mut self, queue: &mut Queue<'_>, len: usize, was_parked: bool) -> Option<()> {
@@ -145,8 +150,8 @@ impl Served {
             op::INTERRUPT => {
                 let unique = body.u64()?;
                 self.peers.wait_for_turn(head.unique);
+                self.peers.interrupt(unique); // First, so that `serve_parked` misses none.
                 self.fs.interrupt(unique);
-                self.peers.interrupt(unique);
                 return Some(());
             }
             _ => {
