@@ -160,4 +160,6 @@ fn logs_of_mounts_are_in_the_report() {
     let files = unpacked(&out, &dir);
     let log = files.iter().find(|(name, _)| name.starts_with("mounts/") && name.ends_with("/mount.log"));
     assert!(log.is_some_and(|(_, text)| text.contains("mounted")), "{:?}", files.keys());
+    let serving = format!("/serving-{}/process.txt", c.serving_pid());
+    assert!(files.keys().any(|name| name.ends_with(&serving)), "{:?}", files.keys());
 }

@@ -231,6 +231,11 @@ pub fn mounts(archive: &mut Archive, context: &Context) -> Outcome {
         }
         let top = format!("mounts/{pid}");
         process(archive, &top, pid)?;
+        // This is the supervisor, whose child does the work.
+        let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
+        for child in children.split_whitespace().filter_map(|child| child.parse::<u32>().ok()) {
+            process(archive, &format!("{top}/serving-{child}"), child)?;
+        }
         // Without an option for a log, standard error may go to one.
         let said = || fs::read_link(format!("/proc/{pid}/fd/2")).ok().filter(|path| path.is_file());
         if let Some(log) = log_of(&words).or_else(said) {
