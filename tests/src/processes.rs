@@ -269,6 +269,12 @@ pub fn send(signal: &str, pid: u32) {
     assert!(sent.success(), "kill {signal} {pid}");
 }
 
+/// What the main thread of a process has started. For a mount's supervisor that is the serving process.
+pub fn children_of(pid: u32) -> Vec<Pid> {
+    let listed = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
+    listed.split_whitespace().filter_map(|child| child.parse().ok()).map(Pid::from_raw).collect()
+}
+
 /// Stops all threads of a process; SIGCONT continues them. Does not use a child process, which would also have the
 /// test's files open, and close them.
 pub fn halt(pid: u32) -> Pid {

@@ -3,7 +3,8 @@
 use super::host::is_running;
 use super::{Disk, Host, Line, Port, Switch};
 use crate::processes::{
-    Dir, Ended, disk_dir, is_healthy, log_tail, master_of, shrink_journal, unmount_below, wait_until,
+    Dir, Ended, children_of, disk_dir, is_healthy, log_tail, master_of, shrink_journal, unmount_below,
+    wait_until,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -262,14 +263,24 @@ impl Cluster {
         Pid::from_raw(*running.get(name).unwrap_or_else(|| panic!("{name} was not started")))
     }
 
+    /// Both processes of a mount are stopped and continued.
     pub fn signal(&self, name: &str, signal: Signal) {
+        if name.starts_with("client") && matches!(signal, Signal::SIGSTOP | Signal::SIGCONT) {
+            for serving in children_of(self.pid(name).as_raw() as u32) {
+                kill(serving, signal).unwrap_or_else(|e| panic!("{signal} to the child of {name}: {e}"));
+            }
+        }
         kill(self.pid(name), signal).unwrap_or_else(|e| panic!("{signal} to {name}: {e}"));
     }
 
     /// Kills with -9. Detaches the mount point of a client, so that it can be mounted again.
     pub fn kill(&self, name: &str) {
+        let children = children_of(self.pid(name).as_raw() as u32);
         self.signal(name, Signal::SIGKILL);
         self.wait_ended(name, START);
+        wait_until(&format!("the children of {name} to end"), START, || {
+            !children.iter().any(|child| is_running(child.as_raw()))
+        });
         if name.starts_with("client") {
             unmount_below(&self.host(name).dir);
         }

@@ -251,7 +251,11 @@ fn a_damaged_or_killed_cache_loses_nothing() {
     assert_eq!((a.figure("checksum_errors"), a.figure("hits"), a.figure("misses")), (8, 0, 8));
     (0..8).for_each(|block| warm(&a, &image, block));
     // Killed: the table was never saved, so the cache starts empty.
+    let serving = crate::common::serving_pid(&a.dir) as i32;
     send("-9", a.pid());
+    wait_until("the serving process dies with its supervisor", Duration::from_secs(20), || {
+        !pstorage_tests::real::is_running(serving)
+    });
     drop(image);
     drop(a);
     let a = Mount::cached(&c, "a");

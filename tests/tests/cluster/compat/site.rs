@@ -1,7 +1,9 @@
 //! A cluster in a network namespace of its own, in which each process can be the program of another release. The
 //! namespace makes fixed ports safe: metadata servers keep their addresses in their log.
 
-use crate::common::{Dir, Ended, Running, is_healthy, kill_below, log_tail, run_command, unmount_below};
+use crate::common::{
+    Dir, Ended, Running, children_of, is_healthy, kill_below, log_tail, run_command, unmount_below,
+};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -202,6 +204,10 @@ impl Site {
     /// Kills processes, all at the same moment.
     pub fn kill(&mut self, names: &[&str]) {
         names.iter().for_each(|name| self.signal(name, Signal::SIGSTOP));
+        // A mount's serving process would go on until its supervisor has died.
+        for serving in names.iter().flat_map(|name| children_of(self.running[*name].0.id())) {
+            kill(serving, Signal::SIGSTOP).expect("its parent stands still");
+        }
         names.iter().for_each(|name| self.signal(name, Signal::SIGKILL));
         names.iter().for_each(|name| drop(self.running.remove(*name)));
     }
