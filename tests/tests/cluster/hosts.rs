@@ -2,7 +2,7 @@
 
 use crate::common::{Cluster, skipped, wait_until, write_synced};
 use crate::read_cache::Mount;
-use crate::semantics::{figure, small};
+use crate::semantics::{figure, small, small_with_writeback};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc::{self, F_RDLCK, F_UNLCK, F_WRLCK};
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 const SOON: Duration = Duration::from_secs(20);
 
 fn two_hosts(name: &str) -> (Cluster, Mount) {
-    let c = small(name);
+    let c = small_with_writeback(name);
     let second = Mount::new(&c, "second", &[]);
     (c, second)
 }

@@ -1,7 +1,7 @@
 //! Limits and quotas with real processes. The simulator measures rates exactly; here a limit only has to slow down.
 
 use crate::common::{Cluster, wait_until};
-use crate::semantics::small;
+use crate::semantics::{small, small_with_writeback};
 use crate::small_files::other;
 use client::{Request, Volume};
 use nix::libc;
@@ -29,7 +29,7 @@ fn df(c: &Cluster, directory: &str) -> [u64; 2] {
 
 #[test]
 fn a_quota_stops_growth_and_never_an_overwrite() {
-    let c = small("quota");
+    let c = small_with_writeback("quota");
     fs::create_dir_all(c.mnt("tenant/inner")).expect("made");
     fs::write(c.mnt("tenant/inner/old"), vec![1; 2 * MIB as usize]).expect("written");
     fs::write(c.mnt("outside"), vec![1; MIB as usize]).expect("written");

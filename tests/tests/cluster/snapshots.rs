@@ -2,7 +2,7 @@
 
 use crate::common::{Cluster, Running, pattern, read, wait_until, write_synced};
 use crate::read_cache::Mount;
-use crate::semantics::small;
+use crate::semantics::{small, small_with_writeback};
 use crate::small_files::other;
 use shards::Buf;
 use std::fs::{self, File, OpenOptions};
@@ -36,7 +36,7 @@ fn listed(c: &Cluster, path: &str) -> Vec<serde_json::Value> {
 
 #[test]
 fn a_snapshot_outlasts_all_that_a_mount_can_do_and_a_rollback_is_seen_everywhere() {
-    let c = small("snapshots");
+    let c = small_with_writeback("snapshots");
     let second = Mount::new(&c, "second", &["-C", &c.dir.path("second.cache"), "-R", "16"]);
     fs::create_dir_all(c.mnt("d/many")).unwrap();
     write_synced(&c.mnt("d/disk"), &pattern(1, 256));
@@ -125,7 +125,7 @@ fn a_snapshot_outlasts_all_that_a_mount_can_do_and_a_rollback_is_seen_everywhere
 
 #[test]
 fn a_directory_is_taken_at_one_moment_while_two_hosts_write_and_create_files() {
-    let c = small("snapshots-moment");
+    let c = small_with_writeback("snapshots-moment");
     let second = Mount::new(&c, "second", &[]);
     fs::create_dir_all(c.mnt("d/new")).unwrap();
     let open = |path: &Path| {

@@ -2,7 +2,7 @@
 
 use crate::common::{Cluster, pattern, read, run_command, skipped};
 use crate::read_cache::Mount;
-use crate::semantics::{figure, small};
+use crate::semantics::{figure, small, small_with_writeback};
 use pstorage_tests::debian::Debian;
 use rustix::fs::{FallocateFlags, SeekFrom, copy_file_range, fallocate, seek};
 use shards::sim::Rng;
@@ -47,7 +47,7 @@ fn copy_extents(from: &Path, to: &Path) {
 
 /// With chunks of 1 MiB.
 fn with_small_chunks(name: &str) -> Cluster {
-    let c = small(name);
+    let c = small_with_writeback(name);
     c.admin(&["set-attr", "/", "chunk-size=1M"]);
     c
 }

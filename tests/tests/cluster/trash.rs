@@ -1,7 +1,7 @@
 //! The trash, through a mount and the command. `rights.rs` has what a confined node may do with it.
 
 use crate::common::{Cluster, wait_until};
-use crate::semantics::small;
+use crate::semantics::small_with_writeback;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::time::Duration;
@@ -13,7 +13,7 @@ fn listed(c: &Cluster, path: &str) -> Vec<String> {
 
 #[test]
 fn what_is_removed_or_replaced_comes_back_until_it_is_deleted_or_expires() {
-    let c = small("trash");
+    let c = small_with_writeback("trash");
     let put = |name: &str, text: &str| fs::write(c.mnt(name), text).expect("written");
     let get = |name: &str| fs::read_to_string(c.mnt(name)).expect("it is back");
     let refused = |args: &[&str], why: &str| {
