@@ -26,16 +26,8 @@ macro_rules! flags {
         impl $name {
             $(pub const $flag: $name = $name(1 << $bit);)+
 
-            pub const fn empty() -> $name {
-                $name(0)
-            }
-
             pub const fn bits(self) -> $bits {
                 self.0
-            }
-
-            pub const fn contains(self, other: $name) -> bool {
-                self.0 & other.0 == other.0
             }
         }
 
@@ -56,16 +48,28 @@ macro_rules! flags {
 
 flags! {
     /// Features that the kernel offers, and that the mount uses.
-    InitFlags(u64): FUSE_ASYNC_READ = 0, FUSE_POSIX_LOCKS = 1, FUSE_ATOMIC_O_TRUNC = 3, FUSE_EXPORT_SUPPORT = 4,
-    FUSE_BIG_WRITES = 5, FUSE_DONT_MASK = 6, FUSE_FLOCK_LOCKS = 10, FUSE_HAS_IOCTL_DIR = 11, FUSE_DO_READDIRPLUS = 13,
+    InitFlags(u64): FUSE_ASYNC_READ = 0, FUSE_POSIX_LOCKS = 1, FUSE_EXPORT_SUPPORT = 4,
+    FUSE_BIG_WRITES = 5, FUSE_DONT_MASK = 6, FUSE_FLOCK_LOCKS = 10, FUSE_DO_READDIRPLUS = 13,
     FUSE_ASYNC_DIO = 15, FUSE_PARALLEL_DIROPS = 18, FUSE_POSIX_ACL = 20, FUSE_MAX_PAGES = 22, FUSE_CACHE_SYMLINKS = 23,
-    FUSE_HANDLE_KILLPRIV_V2 = 28, FUSE_SETXATTR_EXT = 29, FUSE_INIT_EXT = 30, FUSE_SECURITY_CTX = 32,
-    FUSE_CREATE_SUPP_GROUP = 34, FUSE_DIRECT_IO_ALLOW_MMAP = 36, FUSE_HAS_RESEND = 39
+    FUSE_HANDLE_KILLPRIV_V2 = 28, FUSE_SETXATTR_EXT = 29, FUSE_INIT_EXT = 30,
+    FUSE_DIRECT_IO_ALLOW_MMAP = 36, FUSE_HAS_RESEND = 39
 }
 
 flags! {
     /// How the kernel treats an open file.
-    FopenFlags(u32): FOPEN_DIRECT_IO = 0, FOPEN_KEEP_CACHE = 1, FOPEN_NOFLUSH = 5, FOPEN_PARALLEL_DIRECT_WRITES = 6
+    FopenFlags(u32): FOPEN_DIRECT_IO = 0, FOPEN_KEEP_CACHE = 1, FOPEN_PARALLEL_DIRECT_WRITES = 6
+}
+
+impl InitFlags {
+    pub const fn contains(self, other: InitFlags) -> bool {
+        self.0 & other.0 == other.0
+    }
+}
+
+impl FopenFlags {
+    pub const fn empty() -> FopenFlags {
+        FopenFlags(0)
+    }
 }
 
 /// Of the protocol: major and minor.

@@ -134,8 +134,7 @@ fn take_over(
     }
     let client = connect(&config, &extras, root, ledger)?;
     let adopted = client.cluster.call(|done| Call::Takeover(Takeover::Adopt { done }));
-    let (cluster, dir, metrics) =
-        (client.cluster.clone(), connection.place.dir.clone(), options.metrics.clone());
+    let (cluster, dir, metrics) = (client.cluster.clone(), connection.place.dir.clone(), options.metrics);
     let session = adopted.map_err(|why| why.to_string()).and_then(|()| {
         let mut mounted = mounted.lock().expect("no panic under this lock");
         start(&client, connection, &options, &extras, &mut mounted).map_err(|why| why.to_string())

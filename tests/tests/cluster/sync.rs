@@ -20,7 +20,7 @@ fn what_was_written_before_syncfs_outlives_the_host() {
     log.write_all(&[7; 5000]).expect("written");
     nix::unistd::syncfs(&log).expect("synced");
     // Not through a child process, which would close the file.
-    for pid in [c.serving_pid(), c.pid("mount")].map(|pid| crate::common::halt(pid)).into_iter().rev() {
+    for pid in [c.serving_pid(), c.pid("mount")].map(crate::common::halt).into_iter().rev() {
         let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL);
     }
     let stored =
