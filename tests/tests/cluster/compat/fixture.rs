@@ -2,7 +2,7 @@
 
 use super::model::{Attributes, Model, assert_same_bytes, content};
 use super::site::{CLUSTER, GATEWAY, PORTAL_PORT, SERVERS, Site, isolated};
-use super::{fixtures, programs_from};
+use super::{fixtures, level_4, programs_from};
 use crate::common::{programs, run_command};
 use crate::iscsi::{Initiator, keys, reserve_out};
 use serde::{Deserialize, Serialize};
@@ -40,6 +40,9 @@ struct Manifest {
     lun: BTreeMap<usize, u64>,
     /// Commands, and the JSON that they printed.
     answers: BTreeMap<String, Value>,
+    /// The directories of [`level_4`]; none in a fixture of a lower level. The archive has the streams of the first.
+    #[serde(default)]
+    level_4: Vec<String>,
 }
 
 #[test]
@@ -93,6 +96,11 @@ fn open(archive: &Path, programs: &Path) {
     change(&mut site, &mut manifest, "restarted");
     for name in ["vms/base", "vms/restarted", "vms/journaled", "small/restarted"] {
         manifest.files.verify_entry(name);
+    }
+    let mount = site.dir.0.join("mnt");
+    manifest.level_4.iter().for_each(|name| level_4::restore(&mut site, &mount, name));
+    if !manifest.level_4.is_empty() {
+        level_4::receive(&mut site, &mount);
     }
     check_replicas(&mut site);
 }
@@ -259,6 +267,9 @@ fn write_lun(session: &mut Initiator, manifest: &mut Manifest, piece: usize) {
 /// Verifies every byte of the files and the LUN, and the reservation.
 fn verify(site: &mut Site, manifest: &Manifest) {
     manifest.files.verify();
+    for name in &manifest.level_4 {
+        level_4::verify(site, &site.dir.0.join("mnt"), name);
+    }
     let mut holder = login(site, &manifest.target, HOLDER);
     for piece in 0..LUN_BYTES / LUN_PIECE_BYTES {
         let expected =
@@ -332,6 +343,11 @@ fn generate() {
         manifest.files.root = site.mount("writer", "").join("data");
         fs::create_dir(&manifest.files.root).expect("created");
         create_files(&site, &mut manifest.files);
+        if level_4::is_reached(&site) {
+            level_4::create(&site, &site.dir.0.join("writer"), "early");
+            level_4::send(&site, "early");
+            manifest.level_4.push("early".into());
+        }
         create_target(&mut site, &mut manifest);
         site.admin("load-license -f license.txt").ok();
         fill_read_caches(&mut site, &manifest.files);
@@ -343,6 +359,9 @@ fn generate() {
             .arg(&archive)
             .arg("-C")
             .arg(&site.dir.0);
+        if !manifest.level_4.is_empty() {
+            tar.args(level_4::STREAMS);
+        }
         run_command(tar.args([MANIFEST, "password", "etc", "ssd"]).args(SERVERS)).ok();
     });
 }
@@ -452,6 +471,10 @@ fn crash(site: &mut Site, manifest: &mut Manifest) {
     files.remove("small/3");
     files.set_xattr("tail/new", "user.in-the-log", b"only");
     clone(site, files, "vms/sparse", "tail/clone");
+    if !manifest.level_4.is_empty() {
+        level_4::create(site, &site.dir.0.join("writer"), "late");
+        manifest.level_4.push("late".into());
+    }
     // A short timeout spares the test the wait for the leases of the killed clients.
     site.admin("set-config mds.lease.timeout=4000 mds.repl.max_rate=123").ok();
     for command in ["get-config mds.lease.timeout mds.repl.max_rate", "get-attr /data/vms", "view-license"] {

@@ -1,6 +1,7 @@
 //! What a release has promised: its stored data opens, its programs' interfaces stay, and it can be upgraded while it runs.
 
 mod fixture;
+mod level_4;
 mod library;
 mod model;
 mod pins;
