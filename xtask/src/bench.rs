@@ -57,7 +57,7 @@ const MEASUREMENTS: &[Measurement] = &[
     Measurement {
         name: "compare",
         title: "Other systems",
-        about: "Each system keeps three replicas, is mounted through FUSE with default settings, and is driven by fio with direct I/O. MooseFS\n\
+        about: "Each system keeps three replicas, is mounted through FUSE with default settings (pstorage with `-o writeback`), and is driven by fio with direct I/O. MooseFS\n\
                 acknowledges writes from memory, so its write rates are not comparable. The peers use TCP while pstorage uses Unix sockets, small files\n\
                 are counted before they are durable, and the runs are too short to show sustained write rates.",
         run: Run::Script(

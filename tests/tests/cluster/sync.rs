@@ -64,7 +64,7 @@ fn measure(dir: &Path) -> [f64; 4] {
 
 /// `cargo test --release -p pstorage-tests --test cluster -- --ignored --nocapture what_writeback_gains`
 #[test]
-#[ignore = "a measurement for docs/benchmarks.md"]
+#[ignore = "a measurement"]
 fn what_writeback_gains() {
     let c = Cluster { dir: crate::common::Dir::on_disk("writeback") };
     c.up_with(&["--mds", "3", "--cs", "3", "--shards", "1", "--capacity", "2G"]);
