@@ -263,8 +263,16 @@ impl Item {
         Ok(self.dir.get(FORMATTING)?.unwrap_or(false))
     }
 
+    /// Once false, it stays false. No lease guards an attribute, so the mark of a node that has lost the volume can arrive
+    /// when the next node has filled it.
     pub fn set_formatting(&self, is_formatting: bool) -> Outcome {
-        if is_formatting { self.dir.set(FORMATTING, &true) } else { self.dir.remove(FORMATTING) }
+        if !is_formatting {
+            return self.dir.set(FORMATTING, &false);
+        }
+        match rustix::fs::fsetxattr(&self.dir.dir, FORMATTING, b"true", XattrFlags::CREATE) {
+            Ok(()) | Err(Errno::EXIST) => Ok(()),
+            Err(error) => Err(at(self.path())(error)),
+        }
     }
 }
 
