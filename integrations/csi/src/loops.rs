@@ -46,6 +46,8 @@ pub fn attach(
         losetup.arg("--direct-io=on").args(is_read_only.then_some("--read-only")).arg(&device).arg(image);
         match tool::run(&mut losetup) {
             Ok(_) => return Ok(device),
+            // "Text file busy" is about the image, for which the mount has waited already.
+            Err(status) if status.message().contains("Text file busy") => return Err(status),
             Err(status) if attempts == ATTEMPTS || !status.message().contains("busy") => return Err(status),
             Err(_) => attempts += 1,
         }
