@@ -12,7 +12,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use smol_str::SmolStr;
 use wire::mds_api::{
     FileKind, LeaseMode, MAX_PEER_BYTES, MdsReply, MdsRequest, Mirror, MirrorInfo, MirrorRequest, MirrorRole,
-    Severity, SnapshotRequest,
+    PosixChange, Severity, SnapshotRequest,
 };
 use wire::{ClientId, FileId, Status};
 
@@ -98,6 +98,10 @@ impl State {
             }
             MdsRequest::Snapshot(request) => !matches!(**request, SnapshotRequest::Rollback { .. }),
             MdsRequest::Mirror(request) => matches!(**request, MirrorRequest::Set { .. }),
+            // The flag is not mirrored, and keeps a demoted side from being replaced.
+            MdsRequest::Posix(request) => {
+                matches!(request.change, PosixChange::SetImmutable { is_immutable: false, .. })
+            }
             _ => false,
         };
         if keeps_contents || self.data.properties.is_empty() {

@@ -41,6 +41,10 @@ fn what_was_on_its_way_changes_neither_a_promoted_nor_a_demoted_directory() {
     b.release(ClientId(1), file, lease, None);
     assert_eq!(set(&mut b, None, state("copy")), None);
     assert_eq!(refusal(b.ask(ClientId(1), open.clone())), Some(Status::ReadOnly));
+    for is_immutable in [false, true] {
+        let mut chattr = wire::mds_api::PosixChange::SetImmutable { file, is_immutable }.request();
+        assert_eq!(b.state.check_mirrors(&mut chattr).is_err(), is_immutable);
+    }
     assert_eq!(restored(&b.state).mirrors()[0].1.peer, "pcs1:/a b");
     assert_eq!(set(&mut b, state("copy"), state("primary")), None);
     assert_eq!(set(&mut b, state("copy"), state("copy")), Some(Status::Exists));
