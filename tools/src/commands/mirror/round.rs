@@ -104,7 +104,10 @@ impl Job<'_> {
             self.transfer(&source, &target, &staged, &plan, &snapshot, base.map(|(_, copy)| copy))?;
 
         if theirs.role == MirrorRole::Demoted {
-            keep_diverged(&target, base.map(|(_, copy)| copy))?;
+            // A snapshot that had arrived at the source, but was not published when that was promoted, is not part of
+            // its contents, and is about to be pruned on both sides.
+            let published = base.map(|(_, copy)| copy).filter(|copy| copy.created_ms <= ours.synced_ms);
+            keep_diverged(&target, published)?;
         }
         let arrived = there
             .freeze(target.directory, tree, &identity(&snapshot), Some(snapshot.created_ms))
