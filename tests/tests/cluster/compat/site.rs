@@ -205,7 +205,8 @@ impl Site {
     pub fn kill(&mut self, names: &[&str]) {
         names.iter().for_each(|name| self.signal(name, Signal::SIGSTOP));
         // A mount's serving process would go on until its supervisor has died.
-        for serving in names.iter().flat_map(|name| children_of(self.running[*name].0.id())) {
+        let mounts = names.iter().filter(|name| !SERVERS.contains(name));
+        for serving in mounts.flat_map(|name| children_of(self.running[*name].0.id())) {
             kill(serving, Signal::SIGSTOP).expect("its parent stands still");
         }
         names.iter().for_each(|name| self.signal(name, Signal::SIGKILL));
