@@ -170,6 +170,9 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (MixedVersions, "degraded", "(CS#1 and 2 more), 0.1 (CS#3)", |_, f| {
             *release(f) = Some(Release::first())
         }),
+        (MirrorLagging, "degraded", "/vms by 2 hours", |_, f| {
+            f.late_mirrors = vec![("/vms".into(), 2 * HOUR)]
+        }),
         (HostInMaintenance, "degraded", r"a\nb", |_, f| f.maintenance = vec!["a\nb".into()]),
     ];
     for (code, status, cause, change) in faults {

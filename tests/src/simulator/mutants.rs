@@ -75,7 +75,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (TrustOldLeases, Quick, Scenario(reader_outlives_its_lease), 1),
     (SyncLeavesGathered, Quick, Scenario(client_dies_after_a_sync), 1),
     (SyncNamesAtOnce, Quick, Scenario(client_dies_after_a_sync_of_names), 1),
-    (PredecessorIsNotFenced, Quick, Scenario(super::takeover::predecessor_is_heard_late), 1),
+    (PredecessorIsNotFenced, Quick, Scenario(super::takeover::predecessor_is_heard_after_a_reader), 1),
     (ForgetFirstAnswers, Quick, Scenario(super::takeover::requests_are_sent_again), 1),
     (IgnoreGaps, Quick, Scenario(copy_has_a_gap), 1),
     (KeepOlderBlocks, Quick, Scenario(write_above_a_gap_is_forgotten), 3),

@@ -33,6 +33,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("snapshots-meet-writers", super::snapshots::snapshots_meet_writers),
     ("rollback-meets-a-lost-writer", super::snapshots::rollback_meets_a_lost_writer),
     ("predecessor-is-heard-late", super::takeover::predecessor_is_heard_late),
+    ("predecessor-is-heard-after-a-reader", super::takeover::predecessor_is_heard_after_a_reader),
     ("requests-are-sent-again", super::takeover::requests_are_sent_again),
     ("successor-keeps-promises", super::takeover::successor_keeps_promises),
     ("directory-is-old", stale_copies::directory_is_old),

@@ -106,6 +106,25 @@ pub fn predecessor_is_heard_late(seed: u64) -> Result<(), String> {
     mount.stage.finish()
 }
 
+/// The stuck write arrives after the successor has closed the file and another host has read the block. The successor
+/// sends nothing to a chunk server, so only the revocation of the lease stands in the write's way.
+pub fn predecessor_is_heard_after_a_reader(seed: u64) -> Result<(), String> {
+    let mut mount = Mount::new(seed, 1, LeaseMode::Write)?;
+    mount.stage.write(0..1, 1)?;
+    let cluster = &mut mount.stage.cluster;
+    for server in 0..SERVERS {
+        let (from, to) = (cluster.ip(Client(0)), cluster.ip(Cs(server)));
+        cluster.world.cut_one_way(from, to);
+    }
+    mount.stage.begin_write(0..1, 2)?;
+    mount.crash();
+    mount.take_over()?;
+    mount.stage.close(LeaseMode::Write)?;
+    mount.stage.open(mount.stage.cluster.admin, LeaseMode::Read)?;
+    mount.stage.verify()?;
+    mount.stage.finish()
+}
+
 /// The process dies with changes of names and an append in progress, at a moment that the seed chooses. The kernel sends
 /// them again: each succeeds, and is carried out once. What the process had open without a handle is released.
 pub fn requests_are_sent_again(seed: u64) -> Result<(), String> {
