@@ -243,7 +243,10 @@ fn a_program_that_fails_to_start_changes_nothing_and_the_supervisor_takes_the_mo
     let serving = c.serving_pid();
     c.kill("mount");
     wait_until("the serving process has ended", PATIENCE, || !is_running(serving as i32));
-    assert_eq!(fs::read_dir(c.mnt("")).err().and_then(|error| error.raw_os_error()), Some(ENOTCONN));
+    // Its last threads may still hold the device: a call that they leave unanswered gets ECONNABORTED.
+    wait_until("the mount is disconnected", PATIENCE, || {
+        fs::read_dir(c.mnt("")).expect_err("nothing serves the mount").raw_os_error() == Some(ENOTCONN)
+    });
     try_upgrade(&c.mnt("")).refused(&["has no supervisor"]);
     nix::mount::umount(&c.mnt("")).expect("unmounted");
 }
