@@ -11,6 +11,8 @@ pub mod posts;
 pub mod ring;
 pub mod service;
 pub mod shared_memory;
+#[cfg(feature = "sim")]
+pub mod sim_heap;
 pub mod tls;
 
 pub use ::host::{control, descriptors, device, fuse, input, machine as host, output, supervisor, tap, text};

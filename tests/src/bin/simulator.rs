@@ -7,10 +7,14 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::time::TimeValLike;
 use pstorage_tests::simulator::{Options, Totals, all_cores, campaign, mutants, run_caught, scenarios};
 use shards::sabotage::Sabotage;
+use shards::sim_heap::SimAllocator;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+
+#[global_allocator]
+static ALLOCATOR: SimAllocator = SimAllocator;
 
 /// Runs a whole cluster in virtual time under random faults. One seed is one run.
 #[derive(Parser)]

@@ -118,6 +118,7 @@ fn run_once(seed: u64, options: &Options) -> Result<Report, Failure> {
 }
 
 pub(super) fn catch_panic<T>(run: impl FnOnce() -> T + UnwindSafe) -> Result<T, String> {
+    let _heap = shards::sim_heap::lease();
     std::panic::catch_unwind(run).map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         format!("panicked: {}", text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no text"))

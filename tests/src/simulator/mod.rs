@@ -242,6 +242,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Failure> {
 
 /// Runs a plan that need not be a seed's.
 pub fn run_plan(plan: &Plan, options: &Options) -> Result<Report, Failure> {
+    let _heap = shards::sim_heap::lease();
     shards::sabotage::choose(options.sabotage);
     let mut cluster = Cluster::new(plan.seed, &plan.shape, options);
     let outcome = play::play(&mut cluster, plan, options);

@@ -1,6 +1,7 @@
 //! The simulator in `cargo test`. These tests only compute, so nothing else on the machine can disturb them.
 
 mod disasters;
+mod heap;
 mod hosts;
 mod instructions;
 mod lanes;
