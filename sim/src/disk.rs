@@ -12,11 +12,12 @@
 //! power loss unless a sync followed.
 
 use super::faults::{FaultEffect, FaultOn, FaultRule, Faults, einval, eio, enospc};
-use super::image::{Image, PAGE_BYTES, pages_of};
+use super::image::{Image, PAGE_BYTES, contents, pages_of};
 use super::rng::Rng;
 use base::numbers::ByNumber;
 use base::{BLOCK_BYTES, Buf, BufMut, Durability, OpenHow};
 use std::collections::BTreeMap;
+use std::collections::hash_map::Entry;
 use std::io;
 use std::time::Duration;
 
@@ -49,13 +50,21 @@ struct Version {
     bytes: Option<Buf>,
 }
 
+/// The versions of a page. Most pages have one, which needs no allocation.
+#[derive(Clone, Debug)]
+struct Versions {
+    /// Oldest first.
+    older: Vec<Version>,
+    newest: Version,
+}
+
 #[derive(Clone, Debug, Default)]
 struct File {
     path: String,
     seen: Image,
     durable: Image,
     /// By page.
-    versions: ByNumber<u64, Vec<Version>>,
+    versions: ByNumber<u64, Versions>,
 }
 
 #[derive(Clone, Debug)]
@@ -71,7 +80,7 @@ struct InFlight {
 pub struct VirtualDisk {
     files: Vec<File>,
     blobs: BTreeMap<String, Vec<u8>>,
-    in_flight: BTreeMap<u64, InFlight>,
+    in_flight: ByNumber<u64, InFlight>,
     next_ticket: u64,
     last_version: u64,
     /// A write or sync has started or completed since [`VirtualDisk::take_changed`].
@@ -85,7 +94,7 @@ impl Default for VirtualDisk {
         VirtualDisk {
             files: Vec::new(),
             blobs: BTreeMap::new(),
-            in_flight: BTreeMap::new(),
+            in_flight: ByNumber::default(),
             next_ticket: 1,
             last_version: 0,
             changed: false,
@@ -123,9 +132,10 @@ impl VirtualDisk {
         let Some(file) = self.files.iter_mut().find(|f| f.path == path) else { return false };
         file.seen.flip_bit(offset, bit);
         file.durable.flip_bit(offset, bit);
-        for version in file.versions.get_mut(&(offset / PAGE_BYTES)).into_iter().flatten() {
+        let Some(versions) = file.versions.get_mut(&(offset / PAGE_BYTES)) else { return true };
+        for version in versions.older.iter_mut().chain([&mut versions.newest]) {
             let mut page = BufMut::zeroed(PAGE_BYTES as usize);
-            if let Some(bytes) = &version.bytes {
+            if let Some(bytes) = contents(version.bytes.as_ref()) {
                 page.copy_from_slice(bytes);
             }
             page[(offset % PAGE_BYTES) as usize] ^= 1 << (bit % 8);
@@ -306,12 +316,13 @@ impl VirtualDisk {
                 Ok(Buf::empty())
             }
             (DiskOp::Read { file, offset, len }, effect) => {
-                let mut bytes = BufMut::scratch(len);
-                self.files[file].seen.read(offset, &mut bytes);
+                let bytes = self.files[file].seen.buffer(offset, len);
                 if effect == Some(FaultEffect::ReadFlip) && len > 0 {
-                    bytes[len / 2] ^= 0x10;
+                    let mut flipped = BufMut::from_slice(&bytes);
+                    flipped[len / 2] ^= 0x10;
+                    return Ok(flipped.freeze());
                 }
-                Ok(bytes.freeze())
+                Ok(bytes)
             }
             (op, _) => self.apply(op, covers).map(|()| Buf::empty()),
         }
@@ -323,7 +334,7 @@ impl VirtualDisk {
             DiskOp::Write { file, offset, parts, durability } => {
                 let len = len_of(&parts);
                 let grows = (offset + len).saturating_sub(self.files[file].seen.len);
-                if grows > self.space().1 {
+                if grows > 0 && grows > self.space().1 {
                     return Err(enospc());
                 }
                 let mut at = offset;
@@ -372,18 +383,28 @@ impl VirtualDisk {
         let File { versions, seen, .. } = &mut self.files[file];
         for page in pages_of(offset, len) {
             let version = Version { number: self.last_version, bytes: seen.page(page) };
-            versions.entry(page).or_default().push(version);
+            match versions.entry(page) {
+                Entry::Vacant(entry) => _ = entry.insert(Versions { older: Vec::new(), newest: version }),
+                Entry::Occupied(entry) => {
+                    let Versions { older, newest } = entry.into_mut();
+                    older.push(std::mem::replace(newest, version));
+                }
+            }
         }
     }
 
     fn sync(&mut self, file: usize, covers: u64) {
         let File { versions, durable, seen, .. } = &mut self.files[file];
-        versions.retain(|page, list| {
-            let done = list.partition_point(|v| v.number <= covers);
-            if let Some(last) = list.drain(..done).next_back() {
+        versions.retain(|page, Versions { older, newest }| {
+            if newest.number <= covers {
+                make_durable(durable, seen.len, *page, newest.bytes.take());
+                return false;
+            }
+            let done = older.partition_point(|v| v.number <= covers);
+            if let Some(last) = older.drain(..done).next_back() {
                 make_durable(durable, seen.len, *page, last.bytes);
             }
-            !list.is_empty()
+            true
         });
         durable.len = durable.len.max(if versions.is_empty() { seen.len } else { durable.len });
     }
@@ -395,7 +416,7 @@ impl VirtualDisk {
                 lose_unsynced(file, rng);
             }
         }
-        for (_, in_flight) in std::mem::take(&mut self.in_flight) {
+        for (_, in_flight) in BTreeMap::from_iter(std::mem::take(&mut self.in_flight)) {
             if !matches!(in_flight.effect, None | Some(FaultEffect::Stall(_))) {
                 continue;
             }
@@ -453,11 +474,14 @@ fn make_durable(durable: &mut Image, len_limit: u64, page: u64, bytes: Option<Bu
 
 fn lose_unsynced(file: &mut File, rng: &mut Rng) {
     let mode = rng.below(3); // nothing, everything, or any mix survives
-    for (page, mut list) in BTreeMap::from_iter(file.versions.drain()) {
+    for (page, Versions { mut older, newest }) in BTreeMap::from_iter(file.versions.drain()) {
         let kept = match mode {
             0 => continue,
-            1 => list.pop().expect("no page has an empty list").bytes,
-            _ => Some(mix(file.durable.page(page), &list, rng)),
+            1 => newest.bytes,
+            _ => {
+                older.push(newest);
+                Some(mix(file.durable.page(page), &older, rng))
+            }
         };
         make_durable(&mut file.durable, file.seen.len, page, kept);
     }
@@ -472,7 +496,7 @@ fn mix(durable: Option<Buf>, versions: &[Version], rng: &mut Rng) -> Buf {
             0 => &durable,
             version => &versions[version - 1].bytes,
         };
-        if let Some(bytes) = from {
+        if let Some(bytes) = contents(from.as_ref()) {
             sector.copy_from_slice(&bytes[n * SECTOR_BYTES as usize..][..SECTOR_BYTES as usize]);
         }
     }

@@ -1,8 +1,10 @@
 //! The bytes of a virtual file, sparse, in 4 KiB pages. A page is a view of the buffer it was written from, so that
-//! writing, keeping two states of a file and copying a disk only copy references.
+//! writing, keeping two states of a file and copying a disk only copy references. The view goes on to the end of that
+//! buffer, so that a read of what one buffer has written needs no copy either. A page that was written with a buffer of
+//! zeros, as all of a new journal is, is an empty view: it takes space on the disk, but no memory.
 
 use super::pages::Pages;
-use base::{Buf, BufMut};
+use base::{Buf, BufMut, is_zero};
 
 pub(super) const PAGE_BYTES: u64 = 4096;
 
@@ -32,33 +34,66 @@ pub(super) fn pages_of(offset: u64, len: u64) -> std::ops::Range<u64> {
     if len == 0 { 0..0 } else { offset / PAGE_BYTES..(offset + len - 1) / PAGE_BYTES + 1 }
 }
 
+/// The bytes of a page, unless it is known to hold zeros.
+#[inline]
+pub(super) fn contents(page: Option<&Buf>) -> Option<&[u8]> {
+    page?.get(..PAGE_BYTES as usize)
+}
+
 impl Image {
     /// Fills `to`. Bytes that were never written, or are behind the end, read as zeros.
     pub fn read(&self, offset: u64, to: &mut [u8]) {
         for (page, inside, count, at) in pieces(offset, to.len() as u64) {
-            match self.pages.get(page) {
+            match contents(self.pages.get(page)) {
                 Some(bytes) => to[at..at + count].copy_from_slice(&bytes[inside..inside + count]),
                 None => to[at..at + count].fill(0),
             }
         }
     }
 
+    /// Like [`Image::read`], into an aligned buffer.
+    pub fn buffer(&self, offset: u64, len: usize) -> Buf {
+        self.view(offset, len).unwrap_or_else(|| {
+            let mut bytes = BufMut::scratch(len);
+            self.read(offset, &mut bytes);
+            bytes.freeze()
+        })
+    }
+
+    /// The range without a copy, if it still lies in the buffer that it was written from.
+    fn view(&self, offset: u64, len: usize) -> Option<Buf> {
+        let first = self.pages.get(offset / PAGE_BYTES)?;
+        let is_in_first = |(page, _, _, at)| {
+            contents(self.pages.get(page)).is_some_and(|bytes| bytes.as_ptr() == first[at..].as_ptr())
+        };
+        let fits = offset % PAGE_BYTES == 0 && first.len() >= len && first.is_aligned();
+        (fits && pieces(offset, len as u64).all(is_in_first)).then(|| first.slice(0..len))
+    }
+
     /// Writes a buffer; whole pages share its memory.
     pub fn write(&mut self, offset: u64, from: &Buf) {
-        for (page, inside, count, at) in pieces(offset, from.len() as u64) {
-            if count == PAGE_BYTES as usize {
-                self.pages.insert(page, from.slice(at..at + count));
-            } else {
-                self.change_page(page, |bytes| {
-                    bytes[inside..inside + count].copy_from_slice(&from[at..at + count])
+        let end = offset + from.len() as u64;
+        let whole_start = offset.next_multiple_of(PAGE_BYTES).min(end);
+        let whole_end = (end - end % PAGE_BYTES).max(whole_start);
+        let are_zeros = is_zero(from);
+        self.pages.insert_all(whole_start / PAGE_BYTES..whole_end / PAGE_BYTES, |page| {
+            let at = (page * PAGE_BYTES - offset) as usize;
+            if are_zeros { Buf::empty() } else { from.slice(at..from.len()) }
+        });
+        for (start, end) in [(offset, whole_start), (whole_end, end)] {
+            if start < end {
+                let part = &from[(start - offset) as usize..(end - offset) as usize];
+                let inside = (start % PAGE_BYTES) as usize;
+                self.change_page(start / PAGE_BYTES, |bytes| {
+                    bytes[inside..][..part.len()].copy_from_slice(part)
                 });
             }
         }
-        self.len = self.len.max(offset + from.len() as u64);
+        self.len = self.len.max(end);
     }
 
     fn change_page(&mut self, page: u64, change: impl FnOnce(&mut [u8])) {
-        let mut bytes = match self.pages.get(page) {
+        let mut bytes = match contents(self.pages.get(page)) {
             Some(old) => BufMut::from_slice(old),
             None => BufMut::zeroed(PAGE_BYTES as usize),
         };
@@ -76,7 +111,7 @@ impl Image {
         self.pages.numbers_from(from).next()
     }
 
-    /// A page's contents; `None` is zeros.
+    /// A page as it is kept; see [`contents`].
     pub fn page(&self, page: u64) -> Option<Buf> {
         self.pages.get(page).cloned()
     }
@@ -114,6 +149,34 @@ impl Image {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn written_zeros_take_space_and_can_be_changed() {
+        let mut image = Image::default();
+        image.write(0, &Buf::from_slice(&[7; 3 * 4096]));
+        image.write(100, &BufMut::zeroed(4 * 4096).freeze());
+        image.flip_bit(5000, 1);
+        let (mut back, mut expected) = ([9; 5 * 4096], [0; 5 * 4096]);
+        image.read(0, &mut back);
+        expected[..100].fill(7);
+        expected[5000] = 2;
+        assert_eq!((back, image.used_bytes()), (expected, 5 * 4096));
+    }
+
+    #[test]
+    fn a_read_shares_memory_only_while_no_page_of_it_has_changed() {
+        let (mut image, written) = (Image::default(), Buf::from_slice(&[7; 4 * 4096]));
+        image.write(4096, &written);
+        assert_eq!(image.buffer(8192, 8192).as_ptr(), written[4096..].as_ptr());
+        image.flip_bit(3 * 4096, 0);
+        image.zero(4 * 4096, 4096);
+        for (offset, len) in [(0, 8192), (4096, 8192), (4100, 10), (8192, 4097), (3 * 4096, 3 * 4096)] {
+            let mut expected = vec![9; len];
+            image.read(offset, &mut expected);
+            let buffer = image.buffer(offset, len);
+            assert!(buffer[..] == expected && buffer.is_aligned(), "{len} bytes at {offset}");
+        }
+    }
 
     #[test]
     fn sparse_reads_writes_and_holes() {

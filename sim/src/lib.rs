@@ -10,6 +10,7 @@ mod files;
 mod image;
 mod net;
 mod pages;
+mod queue;
 mod rng;
 mod test_io;
 mod world;

@@ -145,7 +145,7 @@ impl Net {
     }
 
     pub fn is_cut(&self, from: IpAddr, to: IpAddr) -> bool {
-        self.cuts.contains_key(&(from, to))
+        !self.cuts.is_empty() && self.cuts.contains_key(&(from, to))
     }
 
     pub fn is_cut_either_way(&self, (a, b): (IpAddr, IpAddr)) -> bool {

@@ -7,13 +7,14 @@
 use super::disk::{CrashKind, DiskOp, VirtualDisk};
 use super::files::{Asked, OpenFiles, submit};
 use super::net::{Connection, End, Net, Packet, Side, Weather, Wire};
+use super::queue::Queue;
 use super::rng::Rng;
 use base::{
     Buf, Channel, ConnId, Durability, Event, FileHandle, Io, Node, OpId, OpenHow, RawFrame, TimerId,
     Timestamp,
 };
 use std::any::Any;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -87,7 +88,7 @@ impl<N: Node + 'static> AnyNode for N {
     }
 }
 
-/// Small, because the queue moves its entries.
+/// Small, so that the queue stays in the processor's cache.
 enum Due {
     Event(HostId, Life, Box<AnyEvent>),
     Disk(HostId, Life, OpId, u64),
@@ -132,6 +133,9 @@ struct Clock {
 
 impl Clock {
     fn shows(self, world: Timestamp) -> Timestamp {
+        if self.fast_ppm == 0 {
+            return Timestamp(world.0 + self.begin_ns);
+        }
         // In two parts, so that no product overflows.
         let (ms, ns) = ((world.0 / 1_000_000) as i64, (world.0 % 1_000_000) as i64);
         let gained = ms * self.fast_ppm + ns * self.fast_ppm / 1_000_000;
@@ -149,7 +153,7 @@ impl Clock {
 pub struct World {
     now: Timestamp,
     rng: Rng,
-    queue: BTreeMap<(Timestamp, u64), Due>,
+    queue: Queue<Due>,
     next_seq: u64,
     hosts: Vec<Host>,
     net: Net,
@@ -173,7 +177,7 @@ impl World {
         World {
             now: Timestamp(1_000_000_000),
             rng: Rng::new(seed),
-            queue: BTreeMap::new(),
+            queue: Queue::new(),
             next_seq: 0,
             hosts: Vec::new(),
             net: Net::new(),
@@ -285,9 +289,7 @@ impl World {
         let until = self.now.after(wait);
         let before = std::mem::replace(&mut self.hosts[host.0].paused_until, until);
         // Events that are already waiting stay ahead of new ones.
-        let waits = |_: &(Timestamp, u64), due: &mut Due| matches!(due, Due::Event(at, ..) if *at == host);
-        let waiting: Vec<_> = self.queue.extract_if((before, 0)..=(before, u64::MAX), waits).collect();
-        self.queue.extend(waiting.into_iter().map(|((_, seq), due)| ((until, seq), due)));
+        self.queue.reschedule(before, until, |due| matches!(due, Due::Event(at, ..) if *at == host));
     }
 
     /// Makes the disk of a host slower by this factor.
@@ -338,7 +340,11 @@ impl World {
 
     /// Sets the network problems of a host.
     pub fn set_weather(&mut self, ip: IpAddr, weather: Weather) {
-        self.net.weather.insert(ip, weather);
+        if weather == Weather::default() {
+            self.net.weather.remove(&ip);
+        } else {
+            self.net.weather.insert(ip, weather);
+        }
         self.net.card_free_at.remove(&ip);
     }
 
@@ -383,6 +389,7 @@ impl World {
         }
     }
 
+    #[inline]
     pub fn is_up(&self, host: HostId) -> bool {
         self.hosts[host.0].node.is_some()
     }
@@ -393,6 +400,7 @@ impl World {
     }
 
     /// Hosts whose nodes have stopped by themselves since the last call.
+    #[inline]
     pub fn take_stops(&mut self) -> Vec<HostId> {
         std::mem::take(&mut self.new_stops)
     }
@@ -415,6 +423,7 @@ impl World {
         node.downcast_ref()
     }
 
+    #[inline]
     pub fn now(&self) -> Timestamp {
         self.now
     }
@@ -424,6 +433,7 @@ impl World {
         self.trace
     }
 
+    #[inline]
     pub fn events(&self) -> u64 {
         self.events
     }
@@ -475,15 +485,16 @@ impl World {
     /// Runs the world for this time.
     pub fn run_for(&mut self, wait: Duration) {
         let until = self.now.after(wait);
-        while self.queue.first_key_value().is_some_and(|((at, _), _)| *at <= until) {
+        while self.next_at().is_some_and(|at| at <= until) {
             self.step();
         }
         self.now = until;
     }
 
     /// Time of the next event.
+    #[inline]
     pub fn next_at(&self) -> Option<Timestamp> {
-        self.queue.first_key_value().map(|((at, _), _)| *at)
+        self.queue.next_at()
     }
 
     /// Advances the clock to `to`, before which nothing may be due.
@@ -494,7 +505,7 @@ impl World {
 
     /// Handles the next event. `false` if there is none.
     pub fn step(&mut self) -> bool {
-        let Some(((at, seq), due)) = self.queue.pop_first() else { return false };
+        let Some(((at, seq), due)) = self.queue.pop() else { return false };
         self.now = self.now.max(at);
         match due {
             Due::Event(host, life, event) => {
@@ -502,7 +513,7 @@ impl World {
                     self.deliver(host, *event);
                 } else if self.hosts[host.0].life == life {
                     let until = self.hosts[host.0].paused_until;
-                    self.queue.insert((until, seq), Due::Event(host, life, event));
+                    self.queue.push((until, seq), Due::Event(host, life, event));
                 }
             }
             Due::Disk(host, life, op, ticket) => {
@@ -542,7 +553,9 @@ impl World {
     fn deliver(&mut self, host: HostId, event: AnyEvent) {
         let Some(mut node) = self.hosts[host.0].node.take() else { return };
         self.events += 1;
-        self.print_event(host, &event);
+        if self.describe.is_some() {
+            self.print_event(host, &event);
+        }
         let mark = mark_of(&event);
         for word in [self.now.0, host.0 as u64, mark.0, mark.1] {
             self.trace = (self.trace ^ word).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(29);
@@ -561,7 +574,7 @@ impl World {
 
     fn push(&mut self, wait: Duration, due: Due) {
         self.next_seq += 1;
-        self.queue.insert((self.now.after(wait), self.next_seq), due);
+        self.queue.push((self.now.after(wait), self.next_seq), due);
     }
 
     fn rng_between(&mut self, (low, high): (Duration, Duration)) -> Duration {
@@ -928,7 +941,7 @@ impl Io for NodeIo<'_> {
         let turn_ends = Timestamp((self.world.now.0 / TURN_NS + 1) * TURN_NS);
         let me = (self.host, self.world.hosts[self.host.0].life);
         // Packets do not count: they may never arrive.
-        self.world.queue.range(..(turn_ends, 0)).any(|(_, due)| match due {
+        self.world.queue.any_before(turn_ends, |due| match due {
             Due::Event(host, life, _) | Due::Disk(host, life, ..) => (*host, *life) == me,
             _ => false,
         })

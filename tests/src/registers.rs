@@ -172,8 +172,13 @@ impl History {
         for read in &self.reads {
             let end = read.first as usize + read.values.len();
             cells.resize_with(cells.len().max(end), Vec::new);
+            // The last value, and its write. Neighbouring cells mostly have the same.
+            let mut last = (UNWRITTEN, None);
             for (at, &value) in (read.first..).zip(&read.values) {
-                let (start, end) = self.written(at, value, read.end)?;
+                if value != last.0 {
+                    last = (value, self.writes.get(&value));
+                }
+                let (start, end) = Self::written(last.1, at, value, read.end)?;
                 let zones = &mut cells[at as usize];
                 // Most reads see what was seen last.
                 let place = zones.iter().rposition(|z| z.value == value).unwrap_or_else(|| {
@@ -189,8 +194,13 @@ impl History {
     }
 
     /// When a value was written, from start to end, that a read found in a cell.
-    fn written(&self, at: u32, value: u64, read_end: Timestamp) -> Result<(Timestamp, Timestamp), String> {
-        let (start, end) = match self.writes.get(&value) {
+    fn written(
+        write: Option<&Write>,
+        at: u32,
+        value: u64,
+        read_end: Timestamp,
+    ) -> Result<(Timestamp, Timestamp), String> {
+        let (start, end) = match write {
             _ if value == UNWRITTEN => (Timestamp(0), Timestamp(0)),
             Some(w) if w.cells.contains(&at) => (w.start, w.end),
             _ => return Err(format!("cell {at} holds value {value}, which was never written to it")),
@@ -212,7 +222,7 @@ impl History {
             }
         }
         for ((at, &value), overwritten) in cells.zip(&look.values).zip(overwritten) {
-            let (_, end) = self.written(at, value, look.end)?;
+            let (_, end) = Self::written(self.writes.get(&value), at, value, look.end)?;
             if end < overwritten {
                 return Err(format!(
                     "cell {at}: value {value} was seen by who only looks, at {}, and was overwritten before {}",

@@ -3,6 +3,7 @@
 
 use engine::CsShard;
 use shards::Timestamp;
+use shards::numbers::ByNumber;
 use shards::sim::World;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +24,9 @@ const MOST_QUEUED: usize = 20_000;
 pub struct Watch {
     next: Timestamp,
     /// Which chunk server was active as primary of a chunk at an epoch.
-    primaries: BTreeMap<(ChunkId, Epoch), usize>,
+    primaries: ByNumber<(ChunkId, Epoch), usize>,
+    /// The highest of those epochs.
+    newest: ByNumber<ChunkId, Epoch>,
     /// The last write that a primary had begun when one of a newer epoch was seen. Earlier ones may still be answered.
     last_writes: BTreeMap<(ChunkId, Epoch), u64>,
 }
@@ -49,8 +52,9 @@ impl Watch {
                     n + 1
                 ));
             }
-            let newer = (chunk, Epoch(epoch.0 + 1))..=(chunk, Epoch(u32::MAX));
-            if self.primaries.range(newer).next().is_some()
+            let newest = self.newest.entry(chunk).or_insert(epoch);
+            *newest = epoch.max(*newest);
+            if *newest > epoch
                 && let Some((committed, last)) = shard.progress(chunk)
                 && committed > *self.last_writes.entry((chunk, epoch)).or_insert(last)
             {

@@ -62,13 +62,12 @@ impl Chunk {
 
     /// Checksum of a block, including small writes that are not in `data` yet.
     pub fn crc(&self, block: u32) -> BlockCrc {
-        debug_assert!(self.overlay.contains_key(&block) || !self.is_on_disk_only(block / PAGE_BLOCKS));
-        match self.overlay.get(&block) {
-            Some(newer) => newer.crc,
-            None => {
-                self.pages.get(&(block / PAGE_BLOCKS)).map_or(BlockCrc::HOLE, |p| p.crc(block % PAGE_BLOCKS))
-            }
+        if let Some(newer) = self.overlay.get(&block) {
+            return newer.crc;
         }
+        let page = self.pages.get(&(block / PAGE_BLOCKS));
+        debug_assert!(page.is_some() || !self.is_on_disk_only(block / PAGE_BLOCKS));
+        page.map_or(BlockCrc::HOLE, |page| page.crc(block % PAGE_BLOCKS))
     }
 
     /// Whether a map page exists and is not in memory.
