@@ -8,6 +8,7 @@ pub mod arena;
 mod buf;
 pub mod count;
 pub mod fields;
+pub mod gf256;
 pub mod node;
 pub mod numbers;
 mod plural;
