@@ -8,6 +8,8 @@ pub mod fuse;
 pub mod input;
 #[allow(unsafe_code)]
 mod io_path;
+#[allow(unsafe_code)]
+pub mod isal;
 pub mod machine;
 pub mod output;
 pub mod replace;
