@@ -24,6 +24,7 @@ mod first_start;
 mod gateways;
 mod health;
 mod hosts;
+mod isal;
 mod iscsi;
 mod iscsi_guest;
 mod iscsi_rules;
