@@ -1,7 +1,7 @@
 //! Arithmetic in GF(2^8) with the polynomial 0x11d, and the kernels that multiply byte strings by a matrix. The crate
 //! `erasure` builds its code on them (docs/decisions/021-reed-solomon.md). Addition in this field is XOR.
 
-#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+#[cfg(target_arch = "x86_64")]
 mod vector;
 
 /// The number of elements other than zero. Logarithms are taken modulo this number.
@@ -88,9 +88,6 @@ impl Kernel {
             #[cfg(target_arch = "x86_64")]
             is_x86_feature_detected!("ssse3")
                 .then_some(Kernel { name: "ssse3", run: vector::ssse3::multiply }),
-            #[cfg(target_arch = "aarch64")]
-            std::arch::is_aarch64_feature_detected!("neon")
-                .then_some(Kernel { name: "neon", run: vector::neon::multiply }),
             Some(Kernel { name: "portable", run: portable }),
         ];
         kernels.into_iter().flatten()

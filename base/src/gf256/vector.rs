@@ -73,7 +73,6 @@ macro_rules! kernel {
     };
 }
 
-#[cfg(target_arch = "x86_64")]
 pub mod avx2 {
     use std::arch::x86_64::{__m256i as Vector, *};
 
@@ -100,7 +99,6 @@ pub mod avx2 {
     }
 }
 
-#[cfg(target_arch = "x86_64")]
 pub mod ssse3 {
     use std::arch::x86_64::{__m128i as Vector, *};
 
@@ -122,29 +120,5 @@ pub mod ssse3 {
     #[target_feature(enable = "ssse3")]
     fn add_product(sum: Vector, tables: [Vector; 2], [low, high]: [Vector; 2]) -> Vector {
         _mm_xor_si128(sum, _mm_xor_si128(_mm_shuffle_epi8(tables[0], low), _mm_shuffle_epi8(tables[1], high)))
-    }
-}
-
-#[cfg(target_arch = "aarch64")]
-pub mod neon {
-    use std::arch::aarch64::{uint8x16_t as Vector, *};
-
-    kernel!("neon");
-
-    fn table(products: [u8; 16]) -> Vector {
-        // SAFETY: the sizes are equal, and any bits are a valid vector.
-        unsafe { transmute(products) }
-    }
-
-    #[inline]
-    #[target_feature(enable = "neon")]
-    fn nibbles(bytes: Vector) -> [Vector; 2] {
-        [vandq_u8(bytes, vdupq_n_u8(15)), vshrq_n_u8(bytes, 4)]
-    }
-
-    #[inline]
-    #[target_feature(enable = "neon")]
-    fn add_product(sum: Vector, tables: [Vector; 2], [low, high]: [Vector; 2]) -> Vector {
-        veorq_u8(sum, veorq_u8(vqtbl1q_u8(tables[0], low), vqtbl1q_u8(tables[1], high)))
     }
 }
