@@ -133,6 +133,18 @@ pub enum Sabotage {
     PredecessorIsNotFenced,
     /// It carries out again what its predecessor had asked of the metadata servers.
     ForgetFirstAnswers,
+    /// A discard in a coded chunk leaves the base's blocks visible.
+    DiscardUncoversBase,
+    /// Attaching and thawing change blocks that a client has written since they were looked at.
+    ConvertOverWrites,
+    /// Attaching discards blocks of the overlay without comparing them with the base.
+    TrimUnequal,
+    /// Blocks of a fragment are not compared with the table of the base.
+    TrustAnyFragment,
+    /// A secondary answers a read of an overlay's holes with zeros.
+    SecondaryReturnsHoles,
+    /// A client reads blocks from the base that it has written since.
+    ReadBaseAfterWrite,
 }
 
 impl Sabotage {

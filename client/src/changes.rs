@@ -1,8 +1,9 @@
 //! What differs between two files that stem from one another, and the space that a file takes. Chunk servers answer
 //! from their maps, and read no data (docs/internals/clones.md, "Changed blocks"). Needs feature level 4.
 //!
-//! Invariant: an extent counts as unchanged only if both files name one chunk there, or one server names one place for
-//! both chunks and has every write of both. Whatever can't be proved so counts as changed.
+//! Invariant: an extent counts as unchanged only if both files name one chunk there; or one server names one place for
+//! both chunks and has every write of both; or both show the same blocks of one base. Whatever can't be proved so counts
+//! as changed.
 
 use crate::call::{Call, FileMap};
 use crate::cluster::{Cluster, File};
@@ -11,7 +12,7 @@ use std::ops::Range;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 use wire::ChunkId;
-use wire::extents::{EXTENT_BYTES, Listing};
+use wire::extents::{EXTENT_BYTES, Extent, Listing, Version};
 use wire::mds_api::{ChunkMap, LeaseMode};
 
 /// Chunks that are asked about at once.
@@ -45,7 +46,24 @@ pub struct Usage {
 /// Whether the extents that a listing marks as shared are those of the relative as `other` lists it.
 pub fn proves(listing: &Listing, other: &Listing) -> bool {
     let version = other.version;
-    listing.relatives.first().is_some_and(|r| r.chunk == version.chunk && r.sequence >= version.sequence)
+    // A later version of a coded chunk may have another base.
+    let is_current = |r: &Version| {
+        r.sequence == version.sequence || r.sequence > version.sequence && other.base().is_none()
+    };
+    listing.relatives.first().is_some_and(|r| r.chunk == version.chunk && is_current(r))
+}
+
+/// For each extent, whether it is the same in two chunks. `proof`: a listing of one that [`proves`] what they share.
+fn same_extents(old: &Listing, new: &Listing, proof: Option<&Listing>) -> Vec<bool> {
+    let [(old_base, of_old), (new_base, of_new)] =
+        [old, new].map(|listing| listing.base().unwrap_or_default());
+    let is_same = |(nth, (old, new)): (usize, (&Extent, &Extent))| {
+        let is_shared =
+            proof.and_then(|proof| proof.extents.get(nth)).is_some_and(|extent| extent.same_as & 1 != 0);
+        let is_of_base = old.same_as & of_old != 0 && new.same_as & of_new != 0;
+        old_base == new_base && old.blocks == new.blocks && (is_shared || is_of_base)
+    };
+    old.extents.iter().zip(&new.extents).enumerate().map(is_same).collect()
 }
 
 /// A file, and its chunks.
@@ -199,9 +217,9 @@ fn compare(new: &Side, old: Option<&Side>, window: &Range<u64>) -> Result<Vec<u8
 
     let first = window.start / EXTENT_BYTES;
     let mut known = vec![0; (window.end.div_ceil(EXTENT_BYTES) - first) as usize];
-    let mut mark = |start: u64, until: u64, listing: &Listing, bit: u8| {
-        for (nth, extent) in (start / EXTENT_BYTES..).zip(&listing.extents) {
-            let applies = if bit == SAME { extent.same_as != 0 } else { extent.blocks != 0 };
+    let held = |listing: &Listing| listing.extents.iter().map(|extent| extent.blocks != 0).collect();
+    let mut mark = |start: u64, until: u64, extents: Vec<bool>, bit: u8| {
+        for (nth, applies) in (start / EXTENT_BYTES..).zip(extents) {
             if let Some(known) = nth.checked_sub(first).and_then(|at| known.get_mut(at as usize))
                 && applies
                 && nth * EXTENT_BYTES < until
@@ -215,41 +233,34 @@ fn compare(new: &Side, old: Option<&Side>, window: &Range<u64>) -> Result<Vec<u8
             mark(
                 old.start_of(*index),
                 old_size.min(old.start_of(*index) + old.chunk_bytes()),
-                listing,
+                held(listing),
                 IN_OLD,
             );
         }
     }
     for (&(index, _), listing) in of_new.iter().zip(new.file.list(&of_new)?) {
         let start = new.start_of(index);
-        mark(start, start + new.chunk_bytes(), &listing, IN_NEW);
-        if let Some((old, of_old)) = related.zip(old_listing(index))
-            && let Some(proof) = find_proof(new.file, old.file, index, listing, of_old)?
-        {
-            mark(start, same_until.min(start + new.chunk_bytes()), &proof, SAME);
+        mark(start, start + new.chunk_bytes(), held(&listing), IN_NEW);
+        if let Some((old, of_old)) = related.zip(old_listing(index)) {
+            let same = find_same(new.file, old.file, index, listing, of_old)?;
+            mark(start, same_until.min(start + new.chunk_bytes()), same, SAME);
         }
     }
     Ok(known)
 }
 
-/// A listing of either chunk whose shared extents are the same in both, if a primary has both.
-fn find_proof(
-    new: &File,
-    old: &File,
-    index: u32,
-    mut of_new: Listing,
-    of_old: &Listing,
-) -> Result<Option<Listing>> {
+/// The extents that are the same in two chunks, as far as a primary that has both, or their base, shows.
+fn find_same(new: &File, old: &File, index: u32, mut of_new: Listing, of_old: &Listing) -> Result<Vec<bool>> {
     for _ in 0..TRIES {
         if of_new.shares_any() && proves(&of_new, of_old) {
-            return Ok(Some(of_new));
+            return Ok(same_extents(of_old, &of_new, Some(&of_new)));
         }
         if of_new.data_bytes() == 0 || of_old.data_bytes() == 0 {
             break;
         }
         let reverse = old.list(&[(index, Some(of_new.version.chunk))])?.remove(0);
         if reverse.shares_any() && proves(&reverse, &of_new) {
-            return Ok(Some(reverse));
+            return Ok(same_extents(&reverse, &of_new, Some(&reverse)));
         }
         if !of_new.shares_any() && !reverse.shares_any() {
             break;
@@ -257,5 +268,5 @@ fn find_proof(
         std::thread::sleep(LAG);
         of_new = new.list(&[(index, Some(of_old.version.chunk))])?.remove(0);
     }
-    Ok(None)
+    Ok(same_extents(of_old, &of_new, None))
 }

@@ -2,6 +2,7 @@
 
 pub mod cache;
 pub mod capacity;
+mod coding;
 pub mod control;
 pub mod daemon;
 pub mod journal_move;

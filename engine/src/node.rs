@@ -8,6 +8,7 @@
 //! | `relay` | requests of clients that can't reach another shard |
 //! | `access`, `permits` | the rights of peers, and the chunks that confined clients may use |
 //! | `fairness` | the shares of clients that compete |
+//! | `coding` | the way through the layer of erasure coding |
 //! | `scrubbing` | the scrub, and its comparison of replicas |
 //! | `stamp`, `level` | the feature level and identity of the cluster: learning them, and passing the level on |
 //!
@@ -18,6 +19,7 @@
 //!   master until it is answered.
 
 mod access;
+mod coding;
 mod fairness;
 mod ledger;
 mod level;
@@ -28,6 +30,7 @@ mod scrubbing;
 mod session;
 mod stamp;
 
+use crate::coding::{Coding, OWN};
 use crate::latency::IoWait;
 use crate::metrics::ShardFigures;
 use crate::replication::{Action, Latencies, Replication, Settings, Stats, done_kind};
@@ -254,6 +257,7 @@ pub struct CsShard {
     ledger: ledger::LedgerFile,
     store: Option<Store>,
     replication: Replication,
+    coding: Coding,
     accepted: ByNumber<ConnId, Accepted>,
     /// Frames received before the MDS confirmed that our data is not an old copy. `None` afterwards.
     early: Option<Vec<(ConnId, Frame)>>,
@@ -301,6 +305,7 @@ impl CsShard {
             config,
             store: None,
             replication,
+            coding: Coding::default(),
             accepted: ByNumber::default(),
             rules: Rules::default(),
             access: access::Access::default(),
@@ -359,6 +364,7 @@ impl CsShard {
         Backlog {
             requests: self.replication.queue_depth() + self.fairness.waiting(),
             remembered: self.replication.remembered()
+                + self.coding.remembered()
                 + frames
                 + self.session.pending.len()
                 + self.session.deleted.len(),
@@ -412,6 +418,7 @@ impl CsShard {
         match bound {
             Ok(addr) => {
                 self.addr = Some(addr);
+                self.coding.set_address(addr);
                 if kept != Some(addr.port()) {
                     let path = self.port_path();
                     io.put_blob(&path, addr.port().to_string().into_bytes(), PORT_OP);
@@ -639,7 +646,7 @@ impl CsShard {
                     }
                     _ => Some(frame),
                 };
-                passed.into_iter().for_each(|frame| self.replication.on_request(conn, frame, store, io));
+                passed.into_iter().for_each(|frame| self.serve(io, conn, frame));
                 self.act(io);
             }
             _ => {
@@ -669,6 +676,7 @@ impl CsShard {
     /// Carries out the actions of replication until there are none left.
     fn act(&mut self, io: &mut dyn Io) {
         loop {
+            self.act_for_coding(io);
             self.serve_in_turn(io);
             let empty = std::mem::take(&mut self.spare_actions);
             let mut actions = self.replication.take_actions(empty);
@@ -678,10 +686,8 @@ impl CsShard {
             }
             for action in actions.drain(..) {
                 match action {
-                    Action::Reply(conn, frame) => {
-                        self.fairness.ended(conn, &frame.head, io.now());
-                        io.send(conn, frame.into_raw());
-                    }
+                    Action::Reply(OWN, frame) => _ = self.coding.on_answer(None, frame, io.now()),
+                    Action::Reply(conn, frame) => self.reply(io, conn, frame),
                     Action::ToPeer(addr, frame) => self.send_peer(io, addr, frame),
                     Action::ToMds(CsRequest::Deleted { chunks }) => self.session.deleted.extend(chunks),
                     Action::ToMds(request) => self.ask_mds(io, request),
@@ -691,16 +697,20 @@ impl CsShard {
         }
     }
 
+    fn reply(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
+        self.fairness.ended(conn, &frame.head, io.now());
+        io.send(conn, frame.into_raw());
+    }
+
     /// Begins the requests that have waited for their client's share.
     fn serve_in_turn(&mut self, io: &mut dyn Io) {
         while let Some((conn, frame)) = self.fairness.next() {
-            match self.store.as_mut() {
-                Some(store) if self.accepted.contains_key(&conn) => {
-                    self.replication.on_request(conn, frame, store, io)
-                }
-                // A newer connection may have fenced this one meanwhile.
-                _ => self.fairness.ended(conn, &frame.head, io.now()),
+            match self.accepted.contains_key(&conn) {
+                true => self.serve(io, conn, frame),
+                // A newer connection has fenced this one meanwhile.
+                false => self.fairness.ended(conn, &frame.head, io.now()),
             }
+            self.act_for_coding(io); // Its replies may admit further requests.
         }
     }
 
@@ -779,6 +789,7 @@ impl CsShard {
         if let Some(store) = self.store.as_mut().filter(|s| s.is_ready()) {
             self.fairness.tick(now, self.stopping_since.is_some());
             self.replication.on_tick(io.now(), store, io);
+            self.coding.on_tick(self.replication.clients_work(now), now);
             self.act(io);
             self.watch_links(io);
             self.watch_session(io);

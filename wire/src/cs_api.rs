@@ -3,6 +3,7 @@
 //! Shards share nothing, so each has its own session with the master MDS.
 
 use crate::auth::Certificate;
+use crate::coding::{CodingCommand, CodingReport, PlacedBase};
 use crate::recovery::{Binding, InventoryPage, Roster};
 use crate::rights::{Rights, RightsRoster};
 use crate::{ChunkId, CsId, Epoch, Grant, LeaseId, NodeId, Sequence, ShardIndex, Status};
@@ -81,6 +82,8 @@ pub enum CsRequest {
     Inventory(Box<InventoryPage>),
     /// What may this confined client do with these chunks? Answered by Permits.
     Permits { node: NodeId, rights: Rights, chunks: Vec<ChunkId> },
+    /// Level 5. Answered by Done, unless the report says otherwise.
+    Coding(Box<CodingReport>),
 }
 
 /// The most chunks in a [`CsRequest::Permits`].
@@ -254,6 +257,10 @@ pub enum CsReply {
     Permits {
         permits: Vec<Permit>,
     },
+
+    // Protocol 6.
+    /// `None`: the chunk has no base, or none that is known yet.
+    Base(Option<Box<PlacedBase>>),
 }
 
 /// How many revoked leases metadata and chunk servers remember, and so the most in a [`CsCommand::Revoke`]. Late writes
@@ -305,4 +312,6 @@ pub enum CsCommand {
         epoch: Epoch,
         relatives: Vec<ChunkId>,
     },
+    /// Level 5.
+    Coding(Box<CodingCommand>),
 }

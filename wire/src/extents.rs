@@ -25,6 +25,13 @@ pub struct Version {
     pub sequence: Sequence,
 }
 
+impl Version {
+    /// A [base](crate::coding) as the last relative. The extents that are the same there have nothing in the overlay.
+    pub fn of_base(base: ChunkId) -> Version {
+        Version { chunk: base, sequence: Sequence(u64::MAX) }
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Extent {
     /// A bit for each block that may hold data.
@@ -65,8 +72,16 @@ impl Listing {
             * EXTENT_BYTES
     }
 
+    /// The base of a coded chunk, and its bit in [`Extent::same_as`].
+    pub fn base(&self) -> Option<(ChunkId, u8)> {
+        let last = self.relatives.last().filter(|last| **last == Version::of_base(last.chunk))?;
+        Some((last.chunk, 1 << (self.relatives.len() - 1)))
+    }
+
+    /// Whether some extent is in the same place as that of a related chunk.
     pub fn shares_any(&self) -> bool {
-        self.extents.iter().any(|extent| extent.same_as != 0)
+        let of_base = self.base().map_or(0, |(_, bit)| bit);
+        self.extents.iter().any(|extent| extent.same_as & !of_base != 0)
     }
 
     pub fn encode(&self) -> BlockCrcs {

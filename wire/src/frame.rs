@@ -28,9 +28,9 @@ use base::{BodyLength, Buf, HEAD_BYTES, RawFrame};
 pub const MAGIC: [u8; 4] = *b"PSF1";
 // The accepting side distinguishes frames from TLS by the first byte.
 const _: () = assert!(MAGIC[0] != base::TLS_FIRST_BYTE);
-/// Newest protocol version spoken. Hello negotiates the highest common one. Release 0.1 speaks 2, 0.2 speaks 3, and
-/// 0.3 speaks 4.
-pub const VERSION: u16 = 5;
+/// Newest protocol version spoken. Hello negotiates the highest common one. Release 0.1 speaks 2, and each later
+/// one the next.
+pub const VERSION: u16 = 6;
 /// Oldest protocol version still understood.
 pub const VERSION_OLDEST: u16 = 2;
 pub const MAX_META_BYTES: usize = 4 << 20;
@@ -62,6 +62,8 @@ pub mod flags {
     pub const NEAR: u16 = 512;
     /// Read, with NO_DATA: request and answer have a [`crate::extents::Listing`] of the whole chunk. Level 4.
     pub const EXTENTS: u16 = 1024;
+    /// Read, with EXTENTS: the answer is a [`crate::coding::BaseMap`], with one CRC for all of it. Level 5.
+    pub const BASE_MAP: u16 = 2048;
     /// Forward, ForwardDiscard, Stamp: the receiver may lack earlier writes, so its version does not rise. Level 3.
     pub const PARTIAL: u16 = 1 << 14;
     /// Prepare: asks for a [`crate::data::Prepared4`]. Prepared: the metadata is one. Level 3.
@@ -112,6 +114,9 @@ pub enum Kind {
     /// Primary to learner: a [`crate::extents::Listing`] of the extents that it may take from its related chunks. Shared
     /// marks those that it has taken; Stored refuses. Level 4.
     Share = 44, Shared = 45,
+    /// Shard to shard: blocks of a fragment ([`crate::coding`]); without a payload, holes. With [`flags::FILL`] they may
+    /// use reserved space. Answered by Stored. Shards read fragments with Fetch, and clients with Read. Level 5.
+    PutFragment = 46,
     /// In place of Try, from a host that has a token ([`crate::token`]): the token's id, then the same message.
     TokenTry = 56,
     // Client and tools to MDS ([`crate::mds_api`]).

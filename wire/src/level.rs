@@ -34,10 +34,12 @@ impl FeatureLevel {
     pub const L2: FeatureLevel = FeatureLevel(2);
     /// Release 0.3, protocol 4.
     pub const L3: FeatureLevel = FeatureLevel(3);
-    /// Protocol 5.
+    /// Release 0.4, protocol 5.
     pub const L4: FeatureLevel = FeatureLevel(4);
+    /// Protocol 6.
+    pub const L5: FeatureLevel = FeatureLevel(5);
     /// The highest level that this program supports. New clusters begin at it.
-    pub const NEWEST: FeatureLevel = FeatureLevel::L4;
+    pub const NEWEST: FeatureLevel = FeatureLevel::L5;
 
     pub fn is_first(&self) -> bool {
         *self == FeatureLevel::L1
@@ -206,7 +208,8 @@ impl Kind {
             1..=23 | 26 | 27 | 32..=38 | 64 | 65 | 72..=75 | 80..=83 => 2,
             28..=30 | 39..=43 => 3,
             24 | 25 | 56 | 88 => 4,
-            _ => 5,
+            44 | 45 => 5,
+            _ => 6,
         }
     }
 }
@@ -232,7 +235,8 @@ impl MdsRequest {
             Versions | Finalize { .. } => 3,
             Maintenance(_) | ResolveFrom { .. } | Rights(_) | Health | Unreachable { .. } | Backup { .. }
             | BackedUp { .. } | Recovery { .. } | FinishRecovery => 4,
-            _ => 5,
+            Properties(_) | Snapshot(_) | Locks(_) | Trash(_) | Usage(_) | Posix(_) | Adopt { .. } | Mirror(_) => 5,
+            _ => 6,
         }
     }
 

@@ -13,6 +13,7 @@ mod codec;
 pub mod attribute;
 pub mod auth;
 pub mod cache_file;
+pub mod coding;
 pub mod compare;
 pub mod cs_api;
 pub mod data;

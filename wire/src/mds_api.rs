@@ -401,6 +401,9 @@ pub enum MdsRequest {
     },
     /// Mirrored directories, and staging directories.
     Mirror(Box<MirrorRequest>),
+
+    // Protocol 6.
+    Coding(Box<crate::coding::CodingRequest>),
 }
 
 impl MdsRequest {
@@ -611,6 +614,9 @@ pub enum MdsReply {
     Trash(Box<TrashPage>),
     Usage(Box<crate::usage::UsageReply>),
     Mirrors(Vec<MirrorInfo>),
+
+    // Protocol 6.
+    Coding(Box<crate::coding::CodingReply>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

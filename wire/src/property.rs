@@ -20,8 +20,10 @@ pub const QUOTA: &str = "quota";
 pub const QUOTA_USED: &str = "quota-used";
 /// Seconds for which deleted files are kept. 0: they are not.
 pub const TRASH: &str = "trash";
+/// `K+M` for [erasure coding](crate::coding), or [`NONE`]. Level 5.
+pub const ENCODING: &str = "encoding";
 
-/// What one types to remove a property.
+/// What one types to remove a property. For [`ENCODING`] it is a value, which overrides that of a directory above.
 pub const NONE: &str = "none";
 const MAX_VALUE_BYTES: usize = 1024;
 
@@ -59,6 +61,7 @@ pub const KNOWN: &[Known] = &[
         restrains: false,
         ..limit(crate::schedule::SNAPSHOT_SCHEDULE, crate::schedule::canonical, str::to_string)
     },
+    Known { restrains: false, ..limit(ENCODING, parse_encoding, str::to_string) },
 ];
 
 pub fn known(name: &str) -> Option<&'static Known> {
@@ -72,7 +75,7 @@ impl Known {
     /// A sentence for the administrator.
     pub fn stored(&self, typed: &str) -> Result<Option<String>, String> {
         let stored = match typed {
-            _ if input::keyword(typed) == NONE => return Ok(None),
+            _ if input::keyword(typed) == NONE => return Ok((self.name == ENCODING).then(|| NONE.into())),
             _ if typed.len() > MAX_VALUE_BYTES => Err("the value is too long".into()),
             _ => (self.parse)(typed),
         };
@@ -99,6 +102,10 @@ fn parse_quota(text: &str) -> Result<String, String> {
         bytes if bytes == "0" => Err("a quota can't be 0; quota=none removes it".into()),
         bytes => Ok(bytes),
     }
+}
+
+fn parse_encoding(text: &str) -> Result<String, String> {
+    crate::coding::Encoding::parse(text).map(|encoding| encoding.to_string())
 }
 
 fn parse_seconds(text: &str) -> Result<String, String> {

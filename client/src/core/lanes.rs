@@ -16,7 +16,7 @@ use shards::{Buf, Io, Timestamp};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use wire::mds_api::{LeaseMode, MdsRequest};
+use wire::mds_api::{ChunkMap, LeaseMode, MdsRequest};
 use wire::{FeatureLevel, FileId};
 
 /// A permit brings the known maps among this many chunks around the one that a lane has missed.
@@ -225,7 +225,8 @@ impl ClientCore {
         if !maps.clone().any(|(known, _)| known == index) {
             return None;
         }
-        let maps = maps.map(|(index, map)| (index, map.clone())).collect();
+        let with_written = |(index, map): (u32, &ChunkMap)| (index, map.clone(), f.written.of(map));
+        let maps = maps.map(with_written).collect();
         if !f.lending.is_in_demand() {
             return None;
         }

@@ -223,13 +223,25 @@ impl ClientCore {
         };
         if let Some(map) = slot.map.as_ref().filter(may_use) {
             part.aim(map, lease);
+            let written = f.written.of(map);
             let (job, map, offset, len, transfer) =
                 (part.job.clone(), map.clone(), part.offset, part.len, part.transfer);
             let writes = matches!(job, Job::Write(_)) && map.grant.primary().is_some();
             let (owner, trace, is_traced) = (Owner::Part(id), self.trace_id(transfer), self.is_tracing());
             let (is_read_only, route) = (mode != LeaseMode::Write, Route::default());
-            let attempt =
-                Attempt { owner, job, map, lease, offset, len, trace, is_traced, is_read_only, route };
+            let attempt = Attempt {
+                owner,
+                job,
+                map,
+                written,
+                lease,
+                offset,
+                len,
+                trace,
+                is_traced,
+                is_read_only,
+                route,
+            };
             let attempt = self.lanes.own.start(io, attempt);
             self.parts.get_mut(&id).expect("looked up above").attempt = Some(attempt);
             if writes {

@@ -1,11 +1,16 @@
 //! An attempt: one frame to one shard, within one chunk, and the check of its answer. A lane never repeats an attempt;
 //! it reports how the attempt ended, and the control node decides what follows.
 
+use super::bases::Written;
+use shards::sabotage::{Sabotage, on};
 use shards::{BLOCK_BYTES, Buf, BufMut, ConnId, Timestamp};
 use std::sync::Arc;
 use wire::data::{block_crcs, crcs_in};
 use wire::mds_api::ChunkMap;
-use wire::{BlockCrc, DataMeta, Frame, Head, Kind, LeaseId, Replica, Sequence, Status, TraceId, Work, flags};
+use wire::{
+    BlockCrc, ChunkId, DataMeta, Epoch, Frame, Head, Kind, LeaseId, Replica, Sequence, Status, TraceId, Work,
+    flags,
+};
 
 /// What to do with a range.
 #[derive(Clone)]
@@ -16,7 +21,7 @@ pub(crate) enum Job {
     Write(Buf),
     Zero,
     /// The encoded list of a whole chunk's extents, compared with those of this relative.
-    Extents(Option<wire::ChunkId>),
+    Extents(Option<ChunkId>),
     /// Like `Find`, in a chunk that the file has for itself: it is forked if needed, and its primary activates it.
     Fork,
 }
@@ -44,13 +49,31 @@ pub(crate) enum Owner {
     Request(u64),
 }
 
+/// What a read asks for.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Target {
+    #[default]
+    Chunk,
+    /// The same blocks in a fragment of the chunk's base.
+    Fragment { id: ChunkId, offset: u32 },
+    /// The encoded [`wire::coding::BaseMap`], or nothing if the chunk has no base.
+    BaseMap,
+}
+
 /// How a read is routed. The default is that of all other attempts: to the primary alone.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Route {
+    pub target: Target,
     /// As the primary has told it, if the read goes to a secondary.
     pub watermark: Sequence,
     /// When another replica is asked too; `None` from then on.
     pub hedge_at: Option<Timestamp>,
+}
+
+impl Route {
+    pub fn is_to_fragment(&self) -> bool {
+        matches!(self.target, Target::Fragment { .. })
+    }
 }
 
 #[derive(Clone)]
@@ -58,6 +81,8 @@ pub(crate) struct Attempt {
     pub owner: Owner,
     pub job: Job,
     pub map: Arc<ChunkMap>,
+    /// If the chunk may have a base.
+    pub written: Option<Arc<Written>>,
     pub lease: LeaseId,
     /// Within the chunk.
     pub offset: u32,
@@ -170,6 +195,13 @@ impl Attempt {
             trace: self.trace,
             ..Head::new(kind, id)
         };
+        let head = match self.route.target {
+            Target::Chunk => head,
+            Target::Fragment { id, offset } => {
+                Head { chunk: id, epoch: Epoch::OF_FRAGMENTS, offset_bytes: offset, ..head }
+            }
+            Target::BaseMap => Head { flags: head.flags | flags::BASE_MAP, ..head },
+        };
         Frame::data(head, meta, payload)
     }
 
@@ -183,6 +215,15 @@ impl Attempt {
     fn verified(&self, answer: Frame) -> Result<Buf, String> {
         match self.job {
             Job::Read | Job::Find => {}
+            Job::Extents(_) if self.route.target == Target::BaseMap => {
+                let is_intact =
+                    answer.payload.is_empty() || crcs_in(&answer.meta)?.eq([BlockCrc::of(&answer.payload)]);
+                return if is_intact {
+                    Ok(answer.payload)
+                } else {
+                    Err("wrong checksum of the map of a base".into())
+                };
+            }
             Job::Extents(_) => return crcs_in(&answer.meta).map(|_| answer.meta.clone()),
             Job::Write(_) | Job::Zero | Job::Fork => return Ok(Buf::empty()),
         }
@@ -199,7 +240,16 @@ impl Attempt {
             found.iter_mut().zip(crcs).for_each(|(byte, crc)| *byte = u8::from(crc != BlockCrc::HOLE));
             return Ok(found.freeze());
         }
-        match answer.payload.chunks(BLOCK_BYTES).zip(crcs).position(|(block, crc)| !crc.matches(block)) {
+        // A fragment is asked only for data, so a hole there is a block that its server has lost.
+        let is_lost = |crc| {
+            crc == BlockCrc::HOLE && self.route.target != Target::Chunk && !on(Sabotage::TrustAnyFragment)
+        };
+        match answer
+            .payload
+            .chunks(BLOCK_BYTES)
+            .zip(crcs)
+            .position(|(block, crc)| is_lost(crc) || !crc.matches(block))
+        {
             None => Ok(answer.payload),
             Some(block) => Err(format!("wrong checksum of block {block} of the data received")),
         }

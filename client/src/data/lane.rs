@@ -10,6 +10,7 @@
 //! - a write holds its claim from before it is sent until it completes.
 
 use super::attempt::{Attempt, End, Job, Owner, Report, Route};
+use super::bases::Written;
 use super::links::{Identity, Links};
 use super::permit::{Claim, Permit, Shared, Terms, Writer};
 use super::request::{Completion, Op, Outcome, Request, Ticket, ToControl, ToLane};
@@ -53,8 +54,10 @@ struct Lent {
     terms: Arc<Terms>,
     size: u64,
     is_recorded: bool,
-    maps: ByNumber<u32, Arc<ChunkMap>>,
+    maps: ByNumber<u32, LentMap>,
 }
+
+type LentMap = (Arc<ChunkMap>, Option<Arc<Written>>);
 
 /// A request in the table.
 struct Pending {
@@ -200,7 +203,7 @@ impl Lane {
         }
         let id = self.next_id();
         let state = match self.admit(&op, io.now()) {
-            Ok((begun, map)) => {
+            Ok((begun, (map, written))) => {
                 let job = match op.request {
                     Request::Write { data, .. } => Job::Write(data),
                     _ => Job::Read,
@@ -209,6 +212,7 @@ impl Lane {
                     owner: Owner::Request(id),
                     job,
                     map,
+                    written,
                     lease: begun.terms.lease,
                     offset: (begun.offset % begun.terms.chunk_bytes) as u32,
                     len: begun.len,
@@ -242,7 +246,7 @@ impl Lane {
     }
 
     /// Decides whether this lane begins a request, and claims the blocks of a write.
-    fn admit(&mut self, op: &Op, now: Timestamp) -> std::result::Result<(Begun, Arc<ChunkMap>), Unfit> {
+    fn admit(&mut self, op: &Op, now: Timestamp) -> std::result::Result<(Begun, LentMap), Unfit> {
         let is_write = match op.request {
             Request::Read { .. } => false,
             Request::Write { .. } if !op.how.may_wait => true,
@@ -263,7 +267,8 @@ impl Lane {
         if bytes.end > lent.size || op.how.sync && !lent.is_recorded {
             return Err(Unfit::NoPermit);
         }
-        let map = lent.maps.get(&(index as u32)).filter(|map| !is_write || map.belongs_to(op.handle.file));
+        let map =
+            lent.maps.get(&(index as u32)).filter(|(map, _)| !is_write || map.belongs_to(op.handle.file));
         let (map, terms) = (map.ok_or(Unfit::NoPermit)?.clone(), lent.terms.clone());
         let mut begun = Begun { terms, offset, len: len as u32, claim: None, began: now };
         if is_write {
@@ -425,7 +430,7 @@ impl Lane {
         let file = terms.handle.file;
         let known = self.permits.remove(&file).filter(|lent| lent.terms.are(&terms));
         let mut known = known.map(|lent| lent.maps).unwrap_or_default();
-        known.extend(maps.into_iter().map(|(index, map)| (index, Arc::new(map))));
+        known.extend(maps.into_iter().map(|(index, map, written)| (index, (Arc::new(map), written))));
         self.permits.insert(file, Lent { terms: Arc::new(terms), size, is_recorded, maps: known });
     }
 

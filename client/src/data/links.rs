@@ -154,7 +154,7 @@ impl Links {
 
     /// Sends an attempt to a shard, connecting first if need be. Its report will have this id.
     pub fn start(&mut self, io: &mut dyn Io, id: u64, attempt: Attempt, server: Option<Replica>) {
-        if let Some(server) = &server {
+        if let Some(server) = server.as_ref().filter(|_| !attempt.route.is_to_fragment()) {
             self.try_relay(io, server, &attempt.map);
         }
         let reached = server.ok_or(End::NoServer).and_then(|server| Ok((server, self.reach(io, &server)?)));
@@ -538,8 +538,9 @@ impl Link {
         self.in_flight += 1;
         let map = &flight.attempt.map;
         // A secondary that does not know the replica set may not answer anyway.
-        let is_told =
-            flight.attempt.route.watermark > Sequence(0) || self.told.get(&map.chunk) == Some(&map.epoch);
+        let is_told = flight.attempt.route.is_to_fragment()
+            || flight.attempt.route.watermark > Sequence(0)
+            || self.told.get(&map.chunk) == Some(&map.epoch);
         if !is_told {
             if self.told.len() >= MAX_TOLD {
                 self.told.clear(); // The replica sets are sent again.

@@ -8,6 +8,7 @@
 //! | [`meter`] | the token buckets of limited files; the load of each file |
 //! | [`attempt`] | one frame to one shard, and the check of its answer |
 //! | [`route`], [`nearest`] | which replica gets an attempt; hedged reads |
+//! | [`bases`] | which reads go straight to a fragment of a coded chunk |
 //! | [`links`], [`detours`] | connections to shards, direct or through another one |
 //! | [`front`] | front ends on a lane's thread, and the node that runs a lane |
 //!
@@ -16,6 +17,7 @@
 
 mod acknowledged;
 pub(crate) mod attempt;
+pub(crate) mod bases;
 mod detours;
 mod front;
 mod lane;

@@ -30,6 +30,12 @@ const MAX_DOUBLINGS: u32 = 4;
 const REFUSED_FOR: Duration = Duration::from_millis(40);
 const MAX_CHUNKS: usize = 1 << 16;
 
+fn hedge_at(now: Timestamp, usual: Duration, len: u32) -> Timestamp {
+    now.after(
+        MIN_HEDGE_AFTER + usual * HEDGE_FACTOR + Duration::from_nanos(u64::from(len) * HEDGE_NS_PER_BYTE),
+    )
+}
+
 /// What the primary has told of a chunk.
 struct Told {
     epoch: Epoch,
@@ -145,11 +151,31 @@ impl Nearest {
         let other = fastest[usize::from(server.usual == fastest[0])].min(wire::SILENCE_TIMEOUT);
         // What is known of the others may be old, as they are not read while this one is.
         let other = other.min(server.long_term);
-        let wait =
-            MIN_HEDGE_AFTER + other * HEDGE_FACTOR + Duration::from_nanos(u64::from(len) * HEDGE_NS_PER_BYTE);
         self.debt = self.debt.saturating_sub(1);
         let watermark = if at == 0 { Sequence(0) } else { told.watermark };
-        Some(Choice { server: *replica, watermark, hedge_at: now.after(wait) })
+        Some(Choice { server: *replica, watermark, hedge_at: hedge_at(now, other, len) })
+    }
+
+    /// For a read that only this server can answer alone: when it is hedged. `None`: the server is avoided.
+    pub fn try_alone(
+        &mut self,
+        only: &Replica,
+        len: u32,
+        now: Timestamp,
+        is_local: &dyn Fn(IpAddr) -> bool,
+    ) -> Option<Timestamp> {
+        let new = || Server { is_local: is_local(only.addr.ip()), ..Server::default() };
+        let server = Some(only)
+            .filter(|only| only.addr.port() != 0)
+            .map(|only| self.servers.entry(only.cs).or_insert_with(new))?;
+        if now < server.avoided_until {
+            return None;
+        }
+        if server.strikes > 0 {
+            server.avoid(now); // This read finds out whether it has recovered.
+        }
+        self.debt = self.debt.saturating_sub(1);
+        Some(hedge_at(now, server.long_term.min(wire::SILENCE_TIMEOUT), len))
     }
 
     /// Whether one more read may be hedged. If so, it is counted.

@@ -14,6 +14,7 @@
 //! - a row has one writer.
 
 use super::MAX_LANES;
+use super::bases::Written;
 use crate::call::Handle;
 use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
@@ -116,7 +117,7 @@ pub(crate) struct Permit {
     /// The MDS has committed the whole size, so a write with `O_SYNC` needs no more than any other.
     pub is_recorded: bool,
     /// By the index of the chunk.
-    pub maps: Vec<(u32, ChunkMap)>,
+    pub maps: Vec<(u32, ChunkMap, Option<Arc<Written>>)>,
 }
 
 /// Claims in one row, which then fills 1 KiB. Further writes of a lane go to the control node.

@@ -1,20 +1,22 @@
-//! Which replica gets an attempt. All but reads go to the primary. A read goes where [`Nearest`] says; if it is late, a
-//! *twin* goes to another replica, and the first answer counts.
+//! Which replica gets an attempt. All but reads go to the primary. A read goes to a fragment if [`Bases`] knows one, or
+//! else where [`Nearest`] says. If it is late, a *twin* goes to another replica, and the first answer counts.
 //!
 //! Invariants:
 //! - the owner of an attempt gets one report, under the id that it was given;
-//! - what a secondary refuses or does not answer goes to the primary, so only the primary's failures reach the control
-//!   node, besides damaged answers and outdated maps.
+//! - what a secondary or a fragment refuses or does not answer goes to the primary, so only the primary's failures reach
+//!   the control node, besides damaged answers and outdated maps.
 
-use super::attempt::{Attempt, End, Job, Report, Route};
+use super::attempt::{Attempt, End, Job, Report, Route, Target};
+use super::bases::{self, Bases};
 use super::links::{Links, TWIN};
 use super::nearest::{Choice, Nearest, Read};
 use shards::sabotage::{Sabotage, on};
 use shards::{Io, TimerId, Timestamp};
-use wire::{CsId, FeatureLevel, LeaseId, Sequence, Status};
+use wire::{CsId, FeatureLevel, LeaseId, Replica, Sequence, Status};
 
 pub(super) struct Router {
     nearest: Nearest,
+    bases: Bases,
     timer: TimerId,
     /// When the timer fires next.
     armed: Option<Timestamp>,
@@ -24,11 +26,18 @@ pub(super) struct Router {
 
 impl Router {
     pub fn new(timer: TimerId) -> Router {
-        Router { nearest: Nearest::default(), timer, armed: None, late: Vec::new() }
+        Router { nearest: Nearest::default(), bases: Bases::default(), timer, armed: None, late: Vec::new() }
     }
 
     /// Returns the id that the attempt's report will have.
     pub fn start(&mut self, io: &mut dyn Io, links: &mut Links, mut attempt: Attempt) -> u64 {
+        if let Some(server) =
+            attempt.written.is_some().then(|| self.route_to_base(io, links, &mut attempt)).flatten()
+        {
+            let id = links.next_id();
+            links.start(io, id, attempt, Some(server));
+            return id;
+        }
         let mut choice = self.choose(io, links, &attempt, None);
         if let Some(Choice { server, .. }) = choice
             && !links.is_reachable(io, &server, &attempt.map)
@@ -38,12 +47,45 @@ impl Router {
         }
         let server = choice.map(|choice| choice.server).or(attempt.map.grant.primary().copied());
         if let Some(Choice { watermark, hedge_at, .. }) = choice {
-            attempt.route = Route { watermark, hedge_at: Some(hedge_at) };
+            attempt.route = Route { watermark, hedge_at: Some(hedge_at), ..Route::default() };
             self.arm(io, hedge_at);
         }
         let id = links.next_id();
         links.start(io, id, attempt, server);
         id
+    }
+
+    /// For an attempt on a chunk that may have a base. Returns the server of a fragment that has all of a read.
+    fn route_to_base(
+        &mut self,
+        io: &mut dyn Io,
+        links: &mut Links,
+        attempt: &mut Attempt,
+    ) -> Option<Replica> {
+        match attempt.job {
+            Job::Write(_) | Job::Zero => bases::note_write(attempt),
+            Job::Read if !attempt.is_traced => return self.route_read(io, links, attempt),
+            _ => {}
+        }
+        None
+    }
+
+    fn route_read(&mut self, io: &mut dyn Io, links: &mut Links, read: &mut Attempt) -> Option<Replica> {
+        let now = io.now();
+        if self.bases.must_ask(read, now) {
+            let route = Route { target: Target::BaseMap, ..Route::default() };
+            let (id, question) =
+                (links.next_id(), Attempt { job: Job::Extents(None), route, ..read.clone() });
+            links.start(io, id, question, read.map.grant.primary().copied());
+        }
+        let (server, target) = self.bases.fragment_for(read)?;
+        let Some(hedge_at) = self.nearest.try_alone(&server, read.len, now, &|ip| io.is_local(ip)) else {
+            self.bases.failed(read.map.chunk, None, now);
+            return None;
+        };
+        read.route = Route { target, hedge_at: Some(hedge_at), ..Route::default() };
+        self.arm(io, hedge_at);
+        Some(server)
     }
 
     fn choose(
@@ -84,8 +126,12 @@ impl Router {
             let flight = links.flight(id).expect("just listed");
             if !self.nearest.may_hedge() {
                 self.nearest.strike(flight.server.cs, now);
+            } else if flight.attempt.route.is_to_fragment() {
+                let twin = Attempt { route: Route::default(), ..flight.attempt.clone() };
+                let primary = twin.map.grant.primary().copied();
+                links.start(io, id | TWIN, twin, primary);
             } else if let Some(choice) = self.choose(io, links, &flight.attempt, Some(flight.server.cs)) {
-                let route = Route { watermark: choice.watermark, hedge_at: None };
+                let route = Route { watermark: choice.watermark, ..Route::default() };
                 let twin = Attempt { route, ..flight.attempt.clone() };
                 links.start(io, id | TWIN, twin, Some(choice.server));
             }
@@ -104,7 +150,11 @@ impl Router {
     }
 
     fn review(&mut self, io: &mut dyn Io, links: &mut Links, mut report: Report) -> Option<Report> {
-        let Some(server) = report.server else { return Some(report) };
+        if report.attempt.route.target == Target::BaseMap {
+            self.bases.told(&report.attempt, &report.end, io.now());
+            return None;
+        }
+        let Some(server) = report.server else { return (report.id & TWIN == 0).then_some(report) };
         let (now, attempt, is_twin) = (io.now(), &report.attempt, report.id & TWIN != 0);
         let is_done = matches!(report.end, End::Done(_));
         // The mutant's lane knows as little as one that has not made the write.
@@ -143,6 +193,11 @@ impl Router {
         }
         report.id &= !TWIN;
         let asks_primary = match report.end {
+            End::Done(_) | End::Late => false,
+            _ if report.attempt.route.is_to_fragment() => {
+                self.bases.failed(report.attempt.map.chunk, Some(&report.end), now);
+                true
+            }
             End::Refused(status) => is_secondary && status != Status::OldEpoch,
             End::Down(_) | End::Lost { .. } => is_secondary,
             _ => false,

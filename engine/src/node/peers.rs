@@ -48,6 +48,7 @@ impl CsShard {
     /// not allowed either.
     pub(super) fn reconnect(&mut self, io: &mut dyn Io, addr: SocketAddr) {
         self.dial_peer(io, addr);
+        self.coding.peer_down(addr, io.now());
         if let Some(store) = self.store.as_mut() {
             self.replication.peer_reconnects(addr, store, io);
         }
@@ -72,6 +73,7 @@ impl CsShard {
                 return io.close(conn);
             }
         };
+        let Some(frame) = self.coding.on_answer(Some(addr), frame, io.now()) else { return self.act(io) };
         match (frame.head.kind, self.store.as_mut()) {
             (Kind::SumsDone, _) => self.checksums_told(io, &frame),
             // The scrub reads only to have a chunk reconciled.
@@ -113,6 +115,7 @@ impl CsShard {
     }
 
     fn peer_down(&mut self, io: &mut dyn Io, addr: SocketAddr, why: &str) {
+        self.coding.peer_down(addr, io.now());
         if let Some(store) = self.store.as_mut() {
             self.replication.peer_down(addr, why, store, io);
         }
@@ -142,7 +145,8 @@ impl CsShard {
 
     pub(super) fn watch_links(&mut self, io: &mut dyn Io) {
         let (now, limit) = (io.now(), self.silence_timeout);
-        let awaited = self.replication.awaited_peers();
+        let mut awaited = self.replication.awaited_peers();
+        awaited.extend(self.coding.awaited_peers());
         let mut silent = Vec::new();
         for (&addr, link) in &mut self.links {
             let Some(dialer) = &mut link.dialer else { continue };

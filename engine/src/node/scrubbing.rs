@@ -1,7 +1,7 @@
 //! Runs the scrub of a shard: its pieces, their comparison with other replicas, and the file that keeps its position.
 
 use super::{CsShard, SCRUB_OP};
-use crate::replication::version_of;
+use crate::replication::{is_fragment, version_of};
 use crate::scrub::{Scrubbed, Step};
 use shards::Io;
 use std::time::Duration;
@@ -27,7 +27,8 @@ impl CsShard {
                 self.scrub.done(piece, matches!(scrubbed, Scrubbed::Damaged));
             }
             let own = if let Scrubbed::Intact(own) = scrubbed { Some(own) } else { None };
-            self.comparison.verified(piece, own.filter(|_| compares), now);
+            let is_replica = self.store.as_ref().is_some_and(|store| !is_fragment(piece.chunk, store));
+            self.comparison.verified(piece, own.filter(|_| compares && is_replica), now);
         }
         self.comparison.on_tick(now);
         self.compare_on(io);

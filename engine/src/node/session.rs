@@ -5,6 +5,7 @@ use super::{CsShard, RETRY_EVERY, load, space};
 use crate::store::Store;
 use shards::{ConnId, Io};
 use std::time::Duration;
+use wire::coding::CodingReport;
 use wire::cs_api::{ChunkReport, ChunkSet, CsCommand, CsReply, CsRequest};
 use wire::dialer::{Callee, Dialed};
 use wire::hello::Rules;
@@ -132,6 +133,7 @@ impl CsShard {
         if self.session.registered {
             tracing::info!(why, "lost the metadata server");
         }
+        self.coding.session_lost();
         self.session.dialer = None;
         self.session.registered = false;
         self.access.offered = Default::default();
@@ -208,7 +210,9 @@ impl CsShard {
                         if let CsCommand::Repair { set } = &command {
                             self.expect_learners(io, set);
                         }
-                        if let Some(store) = self.store.as_mut() {
+                        if let Some((command, store)) =
+                            self.command_coding(io, command).zip(self.store.as_mut())
+                        {
                             self.replication.on_command(command, store, io);
                         }
                         self.act(io);
@@ -327,11 +331,20 @@ impl CsShard {
                 self.session.servers = mds_to_try(&mds, &self.config.mds);
                 let share = copy_bytes_per_s.div_ceil(u64::from(self.config.shards));
                 self.replication.set_copy_rate(share);
+                self.coding.set_copy_rate(share);
                 self.scrub.set_period(Duration::from_secs(scrub_period_s));
             }
             CsReply::Sets { sets } if id == COMPARE_REQUEST => {
                 self.comparison.set_told(sets, io.now());
                 self.compare_on(io);
+            }
+            CsReply::Base(placed) => {
+                if let Some(CsRequest::Coding(report)) = self.session.pending.remove(&id)
+                    && let CodingReport::Locate { chunk } = *report
+                {
+                    self.coding.located(chunk, placed.map(|placed| *placed), io.now());
+                    self.act(io);
+                }
             }
             CsReply::Permits { permits } => self.permits_told(io, id, permits),
             CsReply::Sets { sets } => self.sets_told(io, id, sets),

@@ -14,6 +14,7 @@
 //! | `secondary`, `chain`, `near` | messages of other primaries, large writes passed along, and reads at secondaries |
 //! | `verify`, `repair`, `damage` | the scrub's reads, block repair, and damage that was reported |
 //! | `forks`, `sharing` | clones, and their shared extents in a backfill |
+//! | `fragments` | nothing: reads and writes of the fragments of coded chunks |
 //! | `outbox`, `leases` | messages and store operations in progress; revoked leases |
 //! | `slow`, `traces`, `stats` | slow replicas, slow requests, metrics |
 //!
@@ -37,6 +38,7 @@ mod copy;
 mod damage;
 mod flights;
 mod forks;
+mod fragments;
 mod leases;
 mod near;
 mod newest;
@@ -59,6 +61,7 @@ mod verify;
 mod version;
 mod written;
 
+pub(crate) use fragments::is_fragment;
 pub use outbox::Action;
 pub use request::done_kind;
 pub use stats::{Latencies, Stats};
@@ -269,6 +272,11 @@ impl Replication {
         self.chunks.busy(&self.agenda).any(Primary::clients_wait)
     }
 
+    /// Whether a client has used this shard a moment ago.
+    pub fn clients_work(&self, now: Timestamp) -> bool {
+        self.pace.clients_work_here(now)
+    }
+
     /// Peers whose answer is awaited. They are monitored more closely.
     pub fn awaited_peers(&self) -> SortedSet<SocketAddr> {
         self.chunks.busy(&self.agenda).flat_map(Primary::awaited_peers).collect()
@@ -309,6 +317,10 @@ impl Replication {
     pub fn on_request(&mut self, conn: ConnId, frame: Frame, store: &mut Store, io: &mut dyn Io) {
         let (cx, chunks, head) = (context!(self, store, io), &mut self.chunks, frame.head);
         match head.kind {
+            Kind::PutFragment => fragments::on_request(cx, conn, frame),
+            _ if head.epoch == Epoch::OF_FRAGMENTS && !matches!(head.kind, Kind::Sums | Kind::Repair) => {
+                fragments::on_request(cx, conn, frame)
+            }
             Kind::Write | Kind::Read | Kind::Discard => on_client(cx, chunks, conn, frame),
             Kind::Forward | Kind::ForwardDiscard | Kind::Stamp | Kind::Share => {
                 self.follower.on_forward(cx, chunks, conn, frame)
@@ -330,6 +342,17 @@ impl Replication {
             other => tracing::warn!(?other, "unexpected request"),
         }
         self.follow_up(store, io);
+    }
+
+    /// Adopts the replica set that a client's request may carry, and tells whether its chunk is led here at its epoch.
+    pub fn leads(&mut self, request: &Frame, store: &mut Store, io: &mut dyn Io) -> bool {
+        let Head { chunk, epoch, .. } = request.head;
+        if let Ok(DataMeta { grant: Some(grant), .. }) = DataMeta::decode(&request.meta)
+            && !self.chunks.must_ask(chunk, store)
+        {
+            self.chunks.adopt(context!(self, store, io), chunk, epoch, &grant);
+        }
+        self.chunks.primary(chunk).is_some_and(|primary| primary.set.epoch == epoch)
     }
 
     /// The answer of another shard. It is late if the chunk has another epoch or activation by now.
@@ -602,6 +625,7 @@ impl Replication {
                 }
             }
             Purpose::Share { conn, head } => sharing::answer(cx, conn, head, result),
+            Purpose::Fragment { conn, head, began } => fragments::done(cx, conn, head, began, result),
             Purpose::Preliminary => {}
         }
     }
@@ -683,7 +707,9 @@ impl Replication {
 
 /// Finds the record that a client's request belongs to.
 fn on_client(cx: &mut Context, chunks: &mut Chunks, conn: ConnId, Frame { head, meta, payload }: Frame) {
-    cx.pace.client_works_here(cx.io.now());
+    if !request::is_of_job(conn, &meta) {
+        cx.pace.client_works_here(cx.io.now());
+    }
     let refuse = |cx: &mut Context, status| cx.out.reply(conn, &head, done_kind(head.kind), status);
     let meta = match DataMeta::decode(&meta) {
         Ok(meta) => meta,

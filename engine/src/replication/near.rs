@@ -17,7 +17,7 @@ use crate::ranges::overlaps;
 use crate::store::{Done, StoreError};
 use shards::ConnId;
 use shards::sabotage::{Sabotage, on};
-use wire::{Head, Kind, Sequence, Status, TailEntry, flags};
+use wire::{BlockCrc, Head, Kind, Sequence, Status, TailEntry, flags};
 
 /// Whether a secondary may answer reads. Kept in memory only, and for one epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -82,7 +82,11 @@ pub(super) fn read_done(
 ) {
     let is_current =
         matches!(record, Some(Chunk::Secondary(secondary)) if may_answer(cx, secondary, &head, watermark));
-    match result.is_ok() && !is_current {
+    // Only the primary knows whether a hole stands for a block of a base.
+    let may_hide_base = head.epoch.may_have_base()
+        && matches!(&result, Ok(Done::Read { crcs, .. }) if crcs.contains(&BlockCrc::HOLE))
+        && !on(Sabotage::SecondaryReturnsHoles);
+    match result.is_ok() && !is_current || may_hide_base {
         true => cx.out.reply(conn, &head, Kind::ReadDone, Status::NotPrimary),
         false => answer_read(cx, record.map(Chunk::set), conn, head, Sequence(0), result),
     }

@@ -87,6 +87,12 @@ pub(super) enum Purpose {
         conn: ConnId,
         head: Head,
     },
+    /// A request for a fragment.
+    Fragment {
+        conn: ConnId,
+        head: Head,
+        began: Timestamp,
+    },
     /// Only its effect on the store matters, and the operation behind it meets the same errors.
     Preliminary,
 }

@@ -13,6 +13,13 @@ use wire::data::first_mismatch;
 use wire::extents::{Listing, Version};
 use wire::{BlockCrc, BlockCrcs, DataMeta, Frame, Head, Kind, LeaseId, Sequence, Status, flags};
 
+/// The connection and lease of the jobs of erasure coding. They change nothing that clients read, so no lease fences them.
+const OF_JOBS: (ConnId, LeaseId) = (crate::coding::OWN, LeaseId(0));
+
+pub(super) fn is_of_job(conn: ConnId, meta: &[u8]) -> bool {
+    conn == OF_JOBS.0 && DataMeta::peek(meta).is_some_and(|(lease, _)| lease == OF_JOBS.1)
+}
+
 /// A client's request that waits or is in progress.
 pub(super) struct ClientRequest {
     pub conn: ConnId,
@@ -51,7 +58,7 @@ impl ClientRequest {
         let length = if head.kind == Kind::Write { payload.len() as u32 } else { head.length_bytes };
         let mut blocks = whole_blocks(head.offset_bytes, length).ok_or(Status::BadRequest)?;
         let is_over = || meta.lease < largest_lease || cx.leases.is_revoked(meta.lease);
-        if writes && is_over() && !on(Sabotage::IgnoreRevocation) {
+        if writes && is_over() && (conn, meta.lease) != OF_JOBS && !on(Sabotage::IgnoreRevocation) {
             return Err(Status::LeaseLost);
         }
         let body = match head.kind {

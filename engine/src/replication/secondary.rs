@@ -46,7 +46,10 @@ impl Follower {
 
     pub fn on_forward(&mut self, cx: &mut Context, chunks: &mut Chunks, conn: ConnId, frame: Frame) {
         let Frame { head, meta, payload } = frame;
-        if !head.has(flags::FILL) {
+        // The jobs of erasure coding write without a lease, and must not make each other yield.
+        let is_of_job =
+            head.epoch.may_have_base() && DataMeta::peek(&meta).is_some_and(|(lease, _)| lease.0 == 0);
+        if !head.has(flags::FILL) && !is_of_job {
             cx.pace.client_works_here(cx.io.now());
         }
         let meta = match DataMeta::decode(&meta) {

@@ -8,6 +8,7 @@
 use super::chunk::{Chunks, known_epoch};
 use super::context::Rules;
 use super::damage::{Damaged, Loss, Report};
+use super::fragments::{is_fragment, report_damage};
 use super::outbox::{Outbox, Purpose};
 use super::repair::{Donation, PIECE_BLOCKS, Repairs, Step, Surroundings};
 use super::request::whole_blocks;
@@ -113,7 +114,10 @@ impl Verify {
             StoreError::Checksum { block, .. } => *block..block + 1,
             _ => blocks,
         };
-        if !may_repair(rules, set) {
+        if is_fragment(chunk, store) {
+            log_hard_error(out, chunk, error);
+            report_damage(out, chunk);
+        } else if !may_repair(rules, set) {
             self.report_damaged(out, subject, error, store);
         } else if self.damaged.contains(chunk) {
             // A donor that was missing may be back.
@@ -227,7 +231,9 @@ impl Verify {
         store: &Store,
     ) {
         let status = if store.chunk(head.chunk).is_some() { Status::Ok } else { Status::UnknownChunk };
-        if status == Status::Ok && !self.repairs.contains(head.chunk) {
+        if is_fragment(head.chunk, store) {
+            report_damage(out, head.chunk);
+        } else if status == Status::Ok && !self.repairs.contains(head.chunk) {
             self.scan(out, (head.chunk, set));
         }
         out.reply(conn, &head, Kind::RepairStarted, status);

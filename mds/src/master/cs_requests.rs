@@ -47,6 +47,7 @@ impl Master {
             }
             CsRequest::Journal { batches, accepts_loss } => self.journal_at(asker, batches, accepts_loss, cx),
             CsRequest::Report { chunks, .. } => {
+                self.coding.on_inventory(cs, &chunks, cx.state);
                 self.inventory.on_report(asker, cs, chunks, &mut self.registry, cx);
             }
             CsRequest::Suspect { chunks, cs: suspects, reason } => {
@@ -78,6 +79,7 @@ impl Master {
             CsRequest::MayGiveUp { .. } | CsRequest::Permits { .. } => {
                 self.read(asker, Request::Cs(request), Patience::Fresh, cx)
             }
+            CsRequest::Coding(report) => self.coding.on_report(asker, *report, &self.registry, cx),
             CsRequest::Deleted { chunks } => cx.propose_for_cs(asker, Internal::Deleted { cs, chunks }),
             CsRequest::Forked { to, sequence } => {
                 cx.propose_for_cs(asker, Internal::Forked { cs, to, sequence });
@@ -186,6 +188,7 @@ impl Master {
         if self.registry.servers(cx).liveness(r.cs) == Liveness::Active && !self.registry.in_grace(now) {
             self.repair.forget_server(r.cs); // What kept it from being backfilled may be repaired.
             self.repair.look_at_server(r.cs, cx.state);
+            self.coding.doubt_server(r.cs, false, cx.state);
         }
         self.retry_parked(cx);
     }
@@ -200,6 +203,7 @@ impl Master {
         if batches < noted {
             // Records the accepted loss, so that the next start needs no flag.
             self.inventory.note_journals_soon(cx.now());
+            self.coding.doubt_server(cs, true, cx.state);
         }
         cx.reply_cs(asker, &CsReply::Done);
     }

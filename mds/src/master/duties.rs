@@ -26,6 +26,7 @@ impl Master {
         self.evacuations.tick(self.registry.servers(cx), &mut self.repair, &self.sessions, cx);
         self.recovery.tick(&self.registry, cx);
         self.repair(cx);
+        self.coding.tick(&self.registry, self.repair.mending() == 0, cx);
         self.inventory.read_reports(&self.registry, cx);
         self.health.policies.advance(cx.state);
         if let Some(part) = self.report(cx).count_next() {

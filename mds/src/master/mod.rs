@@ -14,6 +14,7 @@
 
 pub mod access;
 mod allocation;
+pub mod coding;
 mod complaints;
 mod cs_requests;
 mod delegations;
@@ -97,6 +98,7 @@ pub struct Master {
     inventory: Inventory,
     sets: SetQueue,
     repair: Repair,
+    coding: coding::Coding,
     evacuations: Evacuations,
     quorum: Quorum,
     license: LicenseWatch,
@@ -241,6 +243,7 @@ impl Master {
     fn server_changed(&mut self, cs: CsId) {
         self.counting.upheaval();
         self.health.forget_server(cs);
+        self.coding.servers_changed();
     }
 
     /// A metadata server reports all others to which it has no connection.

@@ -137,6 +137,10 @@ impl Master {
         match effect {
             Effect::TellClient { client, note } => self.sessions.tell(client, &note, cx),
             Effect::SetChanged { view } => self.set_changed(&view, cx),
+            Effect::BaseChanged { base } => {
+                self.coding.base_changed(base);
+                self.counting.chunk_changed();
+            }
             Effect::ForkBegun { to } => forks::ask_for_fork(to, &self.registry, cx),
             Effect::ChunkBound { chunk } => super::recovery::tell_binding(chunk, &self.registry, cx),
             Effect::RecoveryFinished => cx.command_all(&mut self.registry.conns(), &CsCommand::ReportAll),
@@ -158,6 +162,7 @@ impl Master {
             Effect::PolicyChanged => {
                 self.counting.upheaval();
                 self.health.policies.changed();
+                self.coding.servers_changed();
                 self.repair.scan_anew(cx.state);
                 self.registry.candidates = None; // A server may be about to leave.
             }

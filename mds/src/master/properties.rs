@@ -2,13 +2,19 @@
 //! accepted may differ between releases.
 
 use super::access::Sender;
+use super::servers::Servers;
 use crate::state::{Refusal, State};
 use wire::Status;
 use wire::mds_api::{FileKind, MdsReply};
 use wire::property::{self, PropertyRequest};
 
 /// Refuses a change that the sender may not make, and brings its value into the stored form.
-pub(super) fn check(request: &mut PropertyRequest, sender: Sender, state: &State) -> Result<(), Refusal> {
+pub(super) fn check(
+    request: &mut PropertyRequest,
+    sender: Sender,
+    servers: Servers<'_>,
+) -> Result<(), Refusal> {
+    let state = servers.state;
     let PropertyRequest::Set { file, name, value, .. } = request else { return Ok(()) };
     let refusal = |status, detail| Refusal { status, detail };
     let unknown = || refusal(Status::InvalidArgument, format!("the attribute '{name}' is unknown"));
@@ -23,7 +29,15 @@ pub(super) fn check(request: &mut PropertyRequest, sender: Sender, state: &State
     if let Some(typed) = value {
         *value = known.stored(typed).map_err(|why| refusal(Status::InvalidArgument, why))?;
     }
-    Ok(())
+    match value {
+        Some(value) if name == property::ENCODING => super::coding::check_encoding(*file, value, servers),
+        _ => Ok(()),
+    }
+}
+
+/// Whether the check needs to know which chunk servers are up.
+pub(super) fn sets_encoding(request: &PropertyRequest) -> bool {
+    matches!(request, PropertyRequest::Set { name, .. } if name == property::ENCODING)
 }
 
 /// The answer to a request that changes nothing.

@@ -137,6 +137,9 @@ impl Master {
             MdsRequest::MayRemoveMds { id } => {
                 quorum::may_remove(*id, cx).map_or_else(MdsReply::from, |()| MdsReply::Done)
             }
+            MdsRequest::Coding(request) => {
+                self.coding.on_request(request, self.registry.servers(cx)).unwrap_or_else(MdsReply::from)
+            }
             MdsRequest::Mirror(request) => cx.state.query_mirrors(request, cx.wall_ms()),
             MdsRequest::Snapshot(request) => self.query_snapshots(request, cx.state),
             MdsRequest::Refresh { chunk, .. } => self.map_of(*chunk, cx),

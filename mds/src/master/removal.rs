@@ -26,7 +26,8 @@ pub fn may_remove(cs: CsId, force: bool, servers: Servers<'_>) -> Result<(), Ref
     match force {
         true => can_drop(servers, cs),
         false => can_drain(servers, cs),
-    }
+    }?;
+    super::coding::check_removal(cs, force, servers)
 }
 
 pub fn cancel(asker: Asker, cs: CsId, cx: &mut Context<'_>) {

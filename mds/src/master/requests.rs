@@ -43,8 +43,16 @@ impl Master {
         {
             return;
         }
+        let needs_servers =
+            matches!(&request, MdsRequest::Properties(set) if super::properties::sets_encoding(set));
+        if needs_servers && self.registry.in_grace(cx.now()) && !patience.is_over(cx.now()) {
+            return self.await_servers(asker, request, patience, cx);
+        }
         if let MdsRequest::Properties(request) = &mut request
-            && cx.refuses(asker, super::properties::check(request, cx.net.sender(asker.conn), cx.state))
+            && cx.refuses(
+                asker,
+                super::properties::check(request, cx.net.sender(asker.conn), self.registry.servers(cx)),
+            )
         {
             return;
         }

@@ -2,7 +2,7 @@
 
 use super::placement::CsView;
 use super::registry::CsRegistry;
-use crate::report::space::{allocatable_bytes, user_bytes};
+use crate::report::space::{allocatable_bytes, coded_user_bytes};
 use crate::state::{Liveness, State, config};
 use shards::Timestamp;
 use shards::sorted::{SortedMap, SortedSet};
@@ -137,7 +137,7 @@ impl Servers<'_> {
         FsStat {
             total_bytes: space.total_bytes,
             free_bytes: space.free_bytes,
-            used_bytes: user_bytes(&space, self.state.chunk_count()),
+            used_bytes: coded_user_bytes(space, self.state.chunk_count(), self.state.coded_totals()),
             available_bytes: allocatable_bytes(&rooms, &policy),
             files: self.state.file_count(),
             chunks: self.state.chunk_count(),

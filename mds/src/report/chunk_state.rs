@@ -4,9 +4,10 @@
 //! - every chunk is in exactly one [`ChunkState`], so their counts add up to the total;
 //! - a replica counts only if it is in sync and its server is up.
 
+use super::base_state::{BaseCondition, worse};
 use crate::master::placement::{CsView, Deviation};
 use crate::master::repair::Stage;
-use crate::state::{ChunkView, Liveness};
+use crate::state::{BaseRecord, ChunkView, Liveness};
 use shards::Timestamp;
 use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
@@ -25,6 +26,8 @@ pub struct Surroundings<'a> {
     pub was_reported: &'a dyn Fn(ChunkId) -> bool,
     /// Whether blocks of the chunk were missing on all replicas.
     pub has_gone: &'a dyn Fn(ChunkId) -> bool,
+    /// The base that a coded chunk is read from. `Some(None)`: a recovery has not found it yet.
+    pub base: &'a dyn Fn(ChunkId) -> Option<Option<BaseRecord>>,
 }
 
 /// Chunk servers report new chunks every ten seconds.
@@ -68,6 +71,23 @@ pub struct Condition {
 
 impl Condition {
     pub fn of(view: &ChunkView, around: &Surroundings<'_>) -> Condition {
+        let own = Condition::of_replicas(view, around);
+        match (around.base)(view.chunk).map(|record| Some(BaseCondition::of(&record?, &view.policy, around)))
+        {
+            None => own,
+            Some(None) => Condition { state: ChunkState::Offline, ..own },
+            Some(Some(base)) => Condition {
+                state: worse(own.state, base.state),
+                deviation: own.deviation.max(base.deviation),
+                replicating: own.replicating || base.is_rebuilding,
+                lossy: own.lossy || base.is_lossy,
+                misplaced: own.misplaced || base.deviation.breaks_policy(),
+                ..own
+            },
+        }
+    }
+
+    fn of_replicas(view: &ChunkView, around: &Surroundings<'_>) -> Condition {
         let is_there = |cs: &CsId| (around.live)(*cs) == Liveness::Active;
         let (normal, minimum) = (usize::from(view.policy.normal), usize::from(view.policy.minimum));
         let in_sync = view.in_sync().count();
@@ -189,6 +209,7 @@ mod tests {
             stage: &|_| stage,
             was_reported: &|_| true,
             has_gone: &|_| false,
+            base: &|_| None,
         };
         Condition::of(&view, &around)
     }

@@ -88,6 +88,14 @@ impl Report<'_, '_> {
             live: &|cs| self.servers.liveness(cs),
             stage: &|chunk| self.repair.stage(chunk),
             has_gone: &|chunk| self.cx.state.gone_blocks(chunk).next().is_some(),
+            base: &|chunk| {
+                let link = self
+                    .cx
+                    .state
+                    .base_link(chunk)
+                    .filter(|link| link.stage != crate::state::Stage::Sealing)?;
+                Some(self.cx.state.base(link.base).cloned())
+            },
             was_reported: &|chunk| self.inventory.was_reported(chunk),
         })
     }

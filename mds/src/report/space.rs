@@ -1,8 +1,10 @@
 //! How much users can still store, and when to report that space gets short.
 
 use crate::master::placement::{CsView, domain_of};
+use crate::state::Totals;
 use shards::sorted::SortedMap;
 use wire::cs_api::Space;
+use wire::extents::EXTENT_BYTES;
 use wire::mds_api::{FailureDomain, ReplicaPolicy};
 
 /// Used space is reported from the first of these on, at each step of the second, and as a warning from the third on.
@@ -34,6 +36,16 @@ pub fn allocatable_bytes(servers: &[(&CsView, u64)], policy: &ReplicaPolicy) -> 
 pub fn user_bytes(space: &Space, chunks: u64) -> u64 {
     // Chunks that were never written have no replicas.
     space.used_bytes() / space.chunks.max(chunks).max(1) * chunks
+}
+
+/// [`user_bytes`] in a cluster with coded chunks, whose sizes the master knows.
+pub fn coded_user_bytes(space: Space, chunks: u64, coded: Totals) -> u64 {
+    let of_replicas = Space {
+        free_bytes: space.free_bytes + coded.stored_extents * EXTENT_BYTES,
+        chunks: space.chunks.saturating_sub(coded.fragments),
+        ..space
+    };
+    coded.data_extents * EXTENT_BYTES + user_bytes(&of_replicas, chunks)
 }
 
 /// How much can be stored if each byte takes room in `replicas` different ones of `rooms`.

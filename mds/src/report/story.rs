@@ -358,6 +358,7 @@ mod tests {
                 stage: &|_| stage,
                 was_reported: &|_| true,
                 has_gone: &|_| false,
+                base: &|_| None,
             };
             let teller = Teller {
                 state: &state,

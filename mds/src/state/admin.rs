@@ -241,6 +241,7 @@ impl State {
     pub(super) fn internal(&mut self, now: u64, op: &Internal, effects: &mut Vec<Effect>) -> Reply {
         match op {
             Internal::Noop => {}
+            Internal::Coding(op) => self.coding_op(op, effects),
             Internal::Recovery(step) => {
                 if let Err(refusal) = self.recovery_step(now, step, effects) {
                     return refusal.into();
@@ -368,11 +369,21 @@ impl State {
             };
             return Refusal { status: Status::InvalidArgument, detail }.into();
         }
+        let bases =
+            if force { self.bases_that_need(cs, &|_| true).len() as u64 } else { self.fragment_count(cs) };
+        if bases > 0 {
+            let detail = format!(
+                "CS#{cs} holds needed fragments of {}; nothing was dropped",
+                plural(bases, "coded chunk")
+            );
+            return Refusal { status: Status::InvalidArgument, detail }.into();
+        }
         let Some(record) = self.data.small.cs.get_mut(&cs) else {
             return Refusal { status: Status::NotFound, detail: format!("there is no CS#{cs}") }.into();
         };
         (record.dropped, record.draining) = (true, false);
         self.note_lost(cs);
+        self.lose_fragments(cs, effects);
         for chunk in there {
             let Some(view) = self.chunk(chunk) else { continue };
             let action = super::SetAction::Remove { cs, force: true };
@@ -408,6 +419,7 @@ impl State {
         let record = self.data.chunks.get(chunk);
         record.is_none_or(|r| r.replicas.iter().all(|(on, _)| on != cs))
             && !self.is_fork_of(cs, chunk)
+            && !self.has_fragment(cs, chunk)
             && !self.is_kept(chunk)
     }
 

@@ -49,6 +49,10 @@ pub enum Effect {
     SetChanged {
         view: ChunkView,
     },
+    /// A base was made or deleted, or one of its fragments or overlays has changed.
+    BaseChanged {
+        base: ChunkId,
+    },
     /// A file that existed before has got this chunk. Chunk servers record that (`CsCommand::Bindings`).
     ChunkBound {
         chunk: ChunkId,

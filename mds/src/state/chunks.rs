@@ -227,6 +227,7 @@ impl State {
             self.data.below_minimum_since.remove(chunk);
             self.data.had_in_sync.remove(chunk);
             self.data.families.remove(*chunk);
+            self.release_base(*chunk, effects);
             let gone: Vec<u32> = self.gone_blocks(*chunk).map(|(first, _)| first).collect();
             gone.into_iter().for_each(|first| {
                 self.data.gone.remove(&(*chunk, first));
@@ -397,8 +398,9 @@ impl State {
         Box::new(self.on_cs.get(&cs).into_iter().flat_map(move |chunks| chunks_behind(chunks, after)))
     }
 
+    /// With the fragments of coded chunks.
     pub fn replica_count(&self, cs: CsId) -> u64 {
-        self.on_cs.get(&cs).map_or(0, RoaringTreemap::len)
+        self.on_cs.get(&cs).map_or(0, RoaringTreemap::len) + self.fragment_count(cs)
     }
 
     /// What repair should do next for a chunk.

@@ -39,10 +39,17 @@ impl State {
     pub(super) fn chunk_policy(&self, chunk: ChunkId, file: FileId) -> ReplicaPolicy {
         let policy =
             |file| self.data.inodes.get(self.placed_like(file)).map_or(super::DEFAULT_POLICY, |i| i.policy);
-        self.sharers(chunk).map(policy).fold(policy(file), |most, other| match other.normal > most.normal {
+        let own = policy(file);
+        let own = ReplicaPolicy { normal: own.normal.max(self.overlay_replicas(chunk)), ..own };
+        self.sharers(chunk).map(policy).fold(own, |most, other| match other.normal > most.normal {
             true => ReplicaPolicy { minimum: most.minimum.max(other.minimum), ..other },
             false => ReplicaPolicy { minimum: most.minimum.max(other.minimum), ..most },
         })
+    }
+
+    /// Whether a client has the file open for writing.
+    pub fn is_written(&self, file: FileId) -> bool {
+        self.inode(file).is_ok_and(|inode| inode.leases().iter().any(|lease| lease.mode == LeaseMode::Write))
     }
 
     /// Makes a file with the current contents of another one.
@@ -140,8 +147,7 @@ impl State {
         }
         self.data.sharers.remove(&(chunk, leaves));
         if !self.is_shared(chunk) {
-            let forks = self.forks_where(|fork| fork.from == chunk);
-            forks.into_iter().for_each(|to| self.cancel_fork(to, effects));
+            self.cancel_forks_of(chunk, effects);
             if let Some(record) = self.data.chunks.get_mut(chunk).filter(|r| !r.replicas.is_waiting()) {
                 record.epoch = Epoch(record.epoch.0 + 1);
             }
@@ -263,12 +269,18 @@ impl State {
             chunks.replace(index, to);
         }
         self.data.forks.remove(&to);
+        self.inherit_base(fork.from, to);
         if self.level() >= FeatureLevel::L4 {
             self.data.families.add(fork.from, to);
         }
         self.leave_chunk(file, fork.from, effects);
         effects.push(Effect::ChunkBound { chunk: to });
         effects.extend(self.chunk(to).map(|view| Effect::SetChanged { view }));
+    }
+
+    pub(super) fn cancel_forks_of(&mut self, chunk: ChunkId, effects: &mut Vec<Effect>) {
+        let forks = self.forks_where(|fork| fork.from == chunk);
+        forks.into_iter().for_each(|to| self.cancel_fork(to, effects));
     }
 
     fn cancel_fork(&mut self, to: ChunkId, effects: &mut Vec<Effect>) {

@@ -330,6 +330,9 @@ pub enum Internal {
         until_ms: u64,
     },
     Recovery(Box<super::RecoveryStep>),
+
+    // Level 5.
+    Coding(Box<super::CodingOp>),
 }
 
 /// One change of a replica set, carried out only while the chunk is at `epoch`.
@@ -391,12 +394,11 @@ impl Command {
         // The variants of release 0.3.
         let is_third = matches!(self, Command::Client { op: O::Rights(_), .. }
             | Command::Internal { op: I::StartMaintenance(_) | I::EndMaintenance { .. } | I::Recovery(_), .. });
-        match (is_first, is_second, is_third) {
-            (true, ..) => FeatureLevel::L1,
-            (_, true, _) => FeatureLevel::L2,
-            (.., true) => FeatureLevel::L3,
-            _ => FeatureLevel::L4,
-        }
+        // The variants of release 0.4.
+        let is_fourth = matches!(self, Command::Client { op: O::SetProperty(_) | O::Frozen(_) | O::Locks(_) | O::Trash(_)
+            | O::Posix(_) | O::Adopt { .. } | O::Mirror(_), .. });
+        let first_with_it = [is_first, is_second, is_third, is_fourth].iter().position(|has_it| *has_it);
+        first_with_it.map_or(FeatureLevel::L5, |nth| FeatureLevel(nth as u16 + 1))
     }
 
     /// Whether the command may enter the log of a cluster at this level.

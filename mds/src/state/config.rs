@@ -18,6 +18,8 @@ pub const ENCRYPT: &str = "net.encrypt";
 pub const SILENCE_TIMEOUT_MS: &str = "net.silence.timeout";
 pub const SCRUB_PERIOD_HOURS: &str = "cs.scrub.period";
 pub const BACKUP_MAX_AGE_HOURS: &str = "mds.backup.max_age";
+pub const ENCODE_AFTER_S: &str = "mds.encode.after";
+pub const ENCODE_MIN_SIZE_MB: &str = "mds.encode.min_size";
 
 pub(super) struct Key {
     pub name: &'static str,
@@ -85,6 +87,22 @@ pub(super) const KEYS: &[Key] = &[
         most: 100,
         unit: "percent, 0 = off",
         meaning: "The cluster rebalances when one chunk server is fuller than another by more than this.",
+    },
+    Key {
+        name: ENCODE_AFTER_S,
+        default: 86_400,
+        least: 0,
+        most: 31_536_000,
+        unit: "seconds",
+        meaning: "A chunk of a file with an encoding is sealed when nothing was written to it for this long.",
+    },
+    Key {
+        name: ENCODE_MIN_SIZE_MB,
+        default: 1,
+        least: 0,
+        most: 128,
+        unit: "MB",
+        meaning: "A chunk with less data stays replicated: its fragments would save no space.",
     },
     Key {
         name: COPIES_FROM_SHARD,
@@ -181,7 +199,7 @@ pub fn level_of(name: &str) -> FeatureLevel {
     match name {
         _ if FIRST.contains(&name) || find(name).is_none() => FeatureLevel::L1,
         BACKUP_MAX_AGE_HOURS => FeatureLevel::L3,
-        _ => FeatureLevel::L4,
+        _ => FeatureLevel::L5,
     }
 }
 

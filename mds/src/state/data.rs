@@ -67,6 +67,7 @@ pub(super) struct Data {
     pub rights: super::rights::RightsTable,
     pub properties: OrdMap<(FileId, SmolStr), SmolStr>,
     pub frozen: super::frozen::Frozen,
+    pub coded: super::coding::Coded,
 }
 
 #[derive(Clone, PartialEq, Debug, Archive, Serialize, Deserialize)]

@@ -6,12 +6,13 @@
 //! - a repeated request of a session gets the remembered answer and is not executed again;
 //! - a chunk keeps at least one in-sync replica as long as it exists, unless it waits after a recovery;
 //! - a chunk's epoch grows by one with every change of its set, when a lower minimum lets its writes go on, and when only
-//!   one of several files that shared it is left.
+//!   one of several files that shared it is left. It also grows with each stage of erasure coding.
 //!
 //! | file | subject |
 //! |---|---|
 //! | `command` | log entries |
 //! | `files`, `chunks`, `sessions`, `locks`, `clones`, `delegations`, `nodes`, `rights`, `level`, `admin` | what the commands do |
+//! | `coding` | the bases of coded chunks, and their fragments |
 //! | `families` | which chunks may share extents |
 //! | `posix`, `links`, `acl`, `immutable`, `ranges` | hard links, ACLs, `chattr +i`, ranges that files share |
 //! | `recovery` | the state after a disaster |
@@ -30,6 +31,7 @@ mod adoption;
 mod answer;
 mod chunks;
 mod clones;
+mod coding;
 mod command;
 pub mod config;
 mod data;
@@ -62,6 +64,10 @@ pub mod tests;
 pub use admin::no_such_mds;
 pub use answer::{ChunkView, Effect, Outcome, Refusal, Reply, SetOutcome};
 pub use chunks::chunks_behind;
+pub use coding::{
+    BaseRecord, ChunkStep, CodingOp, Fragment, FragmentStep, Link, NO_SERVER, Outgrown, Sealed, Stage,
+    Totals, Usage, Wish,
+};
 pub use command::{COMMAND_VERSION, Command, Internal, Op, Placement, SetAction, SetChange};
 pub use data::LeaseRecord;
 pub use frozen::{FrozenOp, MirrorOp, NewSnapshot, changed_by};

@@ -171,6 +171,7 @@ impl State {
             is_serving: false,
             ..earlier.unwrap_or_default()
         };
+        self.forget_bases();
         self.unconfirm_chunks(committed);
         self.end_all_sessions();
         self.data.maintenance.clear();
@@ -255,6 +256,7 @@ impl State {
         step: &RecoveryStep,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
+        let lacks_bases = *step == RecoveryStep::Finish && self.chunks_without_base().next().is_some();
         let recoveries = &mut self.data.recoveries;
         if let RecoveryStep::BackedUp { time_ms } = step {
             recoveries.last_backup_ms = recoveries.last_backup_ms.max(Some(now.min(*time_ms)));
@@ -272,7 +274,7 @@ impl State {
             }
             RecoveryStep::Bind(bindings) => self.bind(bindings, effects),
             RecoveryStep::Resolve(resolutions) => {
-                resolutions.iter().for_each(|r| self.resolve_chunk(r, effects))
+                resolutions.iter().for_each(|r| self.resolve_chunk(now, r, effects))
             }
             RecoveryStep::Uncertain(files) => {
                 files.iter().for_each(|file| self.note_change(*file, change::UNCERTAIN));
@@ -293,7 +295,7 @@ impl State {
                 };
                 self.log(now, "MDS", Severity::Info, message, effects);
             }
-            RecoveryStep::Finish if open.waiting_chunks > 0 || !open.is_serving => {
+            RecoveryStep::Finish if open.waiting_chunks > 0 || lacks_bases || !open.is_serving => {
                 let why = "chunks wait for their servers: start these, or delete the files that 'recovery' lists as \
                            waiting";
                 return refuse(Status::Busy, why);
@@ -407,7 +409,7 @@ impl State {
         self.data.pending_deletes = deletes;
     }
 
-    fn resolve_chunk(&mut self, resolution: &Resolution, effects: &mut Vec<Effect>) {
+    fn resolve_chunk(&mut self, now: u64, resolution: &Resolution, effects: &mut Vec<Effect>) {
         let Resolution { chunk, epoch, lease, changes, .. } = *resolution;
         let Some(record) = self.data.chunks.get(chunk).filter(|r| r.replicas.is_waiting()).cloned() else {
             return;
@@ -448,6 +450,12 @@ impl State {
         move_replicas(&mut self.on_cs, chunk, &record.replicas, &replicas);
         self.data.chunks.insert(chunk, ChunkRecord { epoch, replicas, ..record });
         self.one_less_waits();
+        if epoch.may_have_base() {
+            // The copy may be older than the cluster's level.
+            let id = self.stamp().id.expect("a recovered cluster has an identity");
+            self.raise_level(now, FeatureLevel::L5, id, effects);
+            self.doubt_base(chunk);
+        }
         if in_sync < usize::from(policy.normal) || in_sync < set.len() {
             effects.extend(self.chunk(chunk).map(|view| Effect::SetChanged { view }));
         }

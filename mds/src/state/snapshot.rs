@@ -1,6 +1,7 @@
 //! The whole state as blocks, for snapshots. They are made from a copy while the state goes on, a few thousand rows at
 //! a time, and read block by block.
 
+use super::coding::CodedRows;
 use super::data::{Body, ChunkRecord, Counters, Data, Fork, Inode, Session, Small};
 use super::frozen::FrozenRows;
 use super::level::Level;
@@ -67,6 +68,9 @@ pub(super) enum Block {
     FamiliesFrom(ChunkId),
     Links(Vec<(FileId, FileId, u32)>),
     Flags(Vec<(FileId, u8)>),
+
+    // Level 5.
+    Coded(Box<CodedRows>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -126,6 +130,7 @@ impl StateWriter {
             rights,
             properties,
             frozen,
+            coded,
         } = data;
         let end = Block::End { inodes: inodes.len(), chunks: chunks.len() };
         let sections = [
@@ -177,6 +182,19 @@ impl StateWriter {
                 true => Box::new(|| None),
                 false => once(Block::Frozen(Box::new(FrozenRows::Work(frozen.work)))),
             },
+            of_map(
+                coded.bases,
+                ROWS,
+                |a, b| (*a, b.clone()),
+                |rows| Block::Coded(Box::new(CodedRows::Bases(rows))),
+            ),
+            of_map(coded.links, ROWS, |a, b| (*a, *b), |rows| Block::Coded(Box::new(CodedRows::Links(rows)))),
+            of_map(
+                coded.outgrown,
+                ROWS,
+                |a, b| (*a, *b),
+                |rows| Block::Coded(Box::new(CodedRows::Outgrown(rows))),
+            ),
             of_set(sharers, Block::Sharers),
             of_map(forks, ROWS, |to, fork| (*to, fork.clone()), Block::Forks),
             of_map(families.members, ROWS, |chunk, member| (*chunk, *member), Block::Families),
@@ -343,6 +361,7 @@ impl StateReader {
             Block::HadInSync(rows) => data.had_in_sync.extend(rows),
             Block::PendingDeletes(rows) => data.pending_deletes.extend(rows),
             Block::Frozen(rows) => data.frozen.take(*rows),
+            Block::Coded(rows) => data.coded.take(*rows),
             Block::Sharers(rows) => data.sharers.extend(rows),
             Block::Forks(rows) => data.forks.extend(rows),
             Block::Families(rows) => data.families.members.extend(rows),

@@ -7,6 +7,7 @@
 #![deny(clippy::wildcard_enum_match_arm)]
 
 use super::Roles;
+use crate::coding::CodingRequest;
 use crate::mds_api::MirrorRequest;
 use crate::mds_api::SnapshotRequest;
 use crate::mds_api::{LeaseMode, MdsRequest, PosixChange, RightsRequest};
@@ -28,7 +29,7 @@ impl Kind {
             Read | Write | Discard => Roles::CLIENT.with(Roles::CS),
             Relay => Roles::CLIENT,
             Sums | Forward | ForwardDiscard | Prepare | CommitNote | Pass | Stamp | Fetch | CsRequest
-            | ClusterStamp | Share => Roles::CS,
+            | ClusterStamp | Share | PutFragment => Roles::CS,
             Raft | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken | PeersDown => Roles::MDS,
             Traces | Repair => Roles::ADMIN,
             // The handshake is over.
@@ -180,6 +181,11 @@ impl MdsRequest {
                 }
                 MirrorRequest::Stage { client, parent, like, .. } => Demand::writes(parent).and(like).by(client),
                 MirrorRequest::Discard { client, parent, .. } => Demand::writes(parent).by(client),
+            },
+
+            R::Coding(request) => match &mut **request {
+                CodingRequest::Encode { file } => Demand::writes(file),
+                CodingRequest::Progress { file } => Demand::reads(file),
             },
 
             R::Renew => Demand::of(Roles::ANY),

@@ -2,10 +2,10 @@
 //! read and send a released message byte for byte. An rkyv enum is as long as its longest variant, so a longer variant
 //! changes all others: what is long stands in a box, and variants are added at the end.
 //!
-//! A new variant needs a sample in `protocol_5.rs`. `PSTORAGE_WRITE_GOLDEN=1 cargo test -p wire --lib golden` appends the
+//! A new variant needs a sample in `protocol_6.rs`. `PSTORAGE_WRITE_GOLDEN=1 cargo test -p wire --lib golden` appends the
 //! samples that a file lacks; it never changes a line.
 
-use super::{examples, protocol_2, protocol_3, protocol_4, protocol_5};
+use super::{examples, protocol_2, protocol_3, protocol_4, protocol_5, protocol_6};
 use crate::{Kind, Status};
 use host::text::hex;
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
@@ -86,16 +86,18 @@ fn all_samples() -> Vec<Sample> {
         protocol_3::samples(),
         protocol_4::samples(),
         protocol_5::samples(),
+        protocol_6::samples(),
     ]
     .concat()
 }
 
 /// The files with a line for each sample. New samples go to the last one.
-const FILES: [&str; 4] = [
+const FILES: [&str; 5] = [
     "tests/golden-0.1.txt",
     "tests/golden-protocol-3.txt",
     "tests/golden-protocol-4.txt",
     "tests/golden-protocol-5.txt",
+    "tests/golden-protocol-6.txt",
 ];
 
 #[test]
@@ -155,7 +157,7 @@ fn every_variant_has_a_golden_sample() {
     let archived: Vec<Archived> = all_samples().into_iter().filter_map(|sample| sample.archived).collect();
     for name in enums {
         let samples: Vec<&Archived> = archived.iter().filter(|sample| sample.type_name == name).collect();
-        assert!(!samples.is_empty(), "enum {name} has no samples: add them to protocol_5.rs");
+        assert!(!samples.is_empty(), "enum {name} has no samples: add them to protocol_6.rs");
         let has_variant = samples[0].has_variant;
         assert!(
             has_variant(samples[0].tag) && !has_variant(u8::MAX),
@@ -166,7 +168,7 @@ fn every_variant_has_a_golden_sample() {
             .collect();
         assert!(
             missing.is_empty(),
-            "variants {missing:?} (from 0) of {name} have no sample: add them to protocol_5.rs"
+            "variants {missing:?} (from 0) of {name} have no sample: add them to protocol_6.rs"
         );
     }
 }

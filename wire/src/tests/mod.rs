@@ -14,6 +14,7 @@ mod protocol_2;
 mod protocol_3;
 mod protocol_4;
 mod protocol_5;
+mod protocol_6;
 mod snapshots;
 mod takeover;
 mod trash;

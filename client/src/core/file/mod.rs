@@ -110,6 +110,7 @@ pub(super) struct File {
 
     pub locks: RangeLocks<Then<()>>,
     pub lending: Lending,
+    pub written: crate::data::bases::WrittenChunks,
     pub fork_ahead: shared::ForkAhead,
     /// Locks of programs (flock).
     pub flocks: Flocks<Then<Flocked>>,

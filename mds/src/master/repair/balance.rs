@@ -366,7 +366,9 @@ fn with_relatives(chunk: ChunkId, from: CsId, to: &CsView, world: &World<'_>) ->
 fn may_move(view: &ChunkView, from: CsId, to: &CsView, world: &World<'_>) -> bool {
     let now = world.views(view.in_sync());
     let moved: Vec<&CsView> = now.iter().copied().filter(|v| v.cs != from).chain([to]).collect();
-    view.role_of(to.cs).is_none()
+    // An overlay is far smaller than the replica that a move is expected to free.
+    world.state.base_link(view.chunk).is_none()
+        && view.role_of(to.cs).is_none()
         && view.role_of(from) == Some(Role::InSync)
         && now.len() == view.replicas.len()
         && now.len() < MAX_REPLICAS

@@ -275,6 +275,7 @@ fn every_log_entry_has_its_golden_bytes() {
         assert_eq!(command.fits(FeatureLevel::L1), bytes[0] == 1 || name == "RaiseLevel", "{name}");
         assert_eq!(command.fits(FeatureLevel::L2), bytes[0] <= 2, "{name}");
         assert_eq!(command.fits(FeatureLevel::L3), bytes[0] <= 3, "{name}");
+        assert_eq!(command.fits(FeatureLevel::L4), bytes[0] <= 4, "{name}");
         (command.level(), name, bytes)
     };
     check("entry", commands.iter().zip(names).map(sample).collect());

@@ -1,0 +1,166 @@
+//! Which reads of coded chunks a lane sends straight to a fragment (docs/internals/erasure-coding.md). Decisions only:
+//! `route.rs` sends them. All other reads, and those that a fragment fails, go to the overlay's primary, which can answer
+//! any.
+//!
+//! The primary tells which blocks have the contents of the base. That stays true under a lease, except for what this
+//! client writes.
+//!
+//! Invariants:
+//! - a write or discard is noted in [`Written`] before it is sent, by whichever lane sends it;
+//! - a map of the base is used only under the lease, and with the `Written`, under which it was asked for.
+
+use super::attempt::{Attempt, End, Target};
+use shards::numbers::ByNumber;
+use shards::sabotage::{Sabotage, on};
+use shards::{BLOCK_BYTES, Timestamp};
+use std::ops::Range;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use wire::coding::{BaseMap, MAX_CODED_BLOCKS};
+use wire::mds_api::ChunkMap;
+use wire::{ChunkId, Epoch, LeaseId, Replica, Role, Status};
+
+/// A map takes 2 KiB.
+const MAX_MAPS: usize = 1 << 14;
+/// A question that has failed is repeated after this time, and so is one whose places have failed.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+
+/// The blocks of a chunk that this client has sent writes or discards for at one epoch. A write of an earlier epoch has
+/// taken effect before the primary answers at this one, or never does.
+pub(crate) struct Written {
+    of: (ChunkId, Epoch),
+    /// Allocated by the first write.
+    words: OnceLock<Box<[AtomicU64]>>,
+}
+
+/// For each chunk of an open file that may have a base, by its index. It outlasts leases and maps.
+#[derive(Default)]
+pub(crate) struct WrittenChunks(ByNumber<u32, Arc<Written>>);
+
+impl WrittenChunks {
+    /// `None` if the chunk can have no base.
+    pub fn of(&mut self, map: &ChunkMap) -> Option<Arc<Written>> {
+        let of = map.epoch.may_have_base().then_some((map.chunk, map.epoch))?;
+        if self.0.get(&map.index).is_none_or(|known| known.of != of) {
+            self.0.insert(map.index, Arc::new(Written { of, words: OnceLock::new() }));
+        }
+        self.0.get(&map.index).cloned()
+    }
+}
+
+impl Written {
+    fn note(&self, blocks: Range<u32>) {
+        let words =
+            self.words.get_or_init(|| (0..MAX_CODED_BLOCKS / 64).map(|_| AtomicU64::new(0)).collect());
+        for block in blocks.take_while(|block| *block < MAX_CODED_BLOCKS) {
+            let (word, bit) = (&words[block as usize / 64], 1 << (block % 64));
+            if word.load(SeqCst) & bit == 0 {
+                word.fetch_or(bit, SeqCst);
+            }
+        }
+    }
+
+    fn contains(&self, block: u32) -> bool {
+        let word = self.words.get().and_then(|words| words.get(block as usize / 64));
+        word.is_some_and(|word| word.load(SeqCst) >> (block % 64) & 1 == 1)
+    }
+}
+
+struct Known {
+    written: Arc<Written>,
+    lease: LeaseId,
+    /// `None`: the primary has not told one, or the chunk has no base.
+    map: Option<BaseMap>,
+    /// When the primary is asked, if it has to be.
+    ask_at: Option<Timestamp>,
+}
+
+impl Known {
+    fn is_for(&self, attempt: &Attempt) -> bool {
+        self.lease == attempt.lease
+            && attempt.written.as_ref().is_some_and(|written| Arc::ptr_eq(written, &self.written))
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Bases {
+    known: ByNumber<ChunkId, Known>,
+    /// A confined client gets no permit for fragments: a base can hold blocks of other tenants' clones.
+    is_denied: bool,
+}
+
+fn blocks_of(attempt: &Attempt) -> Range<u32> {
+    attempt.offset / BLOCK_BYTES as u32..(attempt.offset + attempt.len) / BLOCK_BYTES as u32
+}
+
+pub(super) fn note_write(attempt: &Attempt) {
+    if let Some(written) = attempt.written.as_ref().filter(|_| !on(Sabotage::ReadBaseAfterWrite)) {
+        written.note(blocks_of(attempt));
+    }
+}
+
+impl Bases {
+    /// Whether the primary is to be asked for the map of the base, beside this read.
+    pub fn must_ask(&mut self, read: &Attempt, now: Timestamp) -> bool {
+        let Some(written) = read.written.as_ref().filter(|_| read.lease != LeaseId(0) && !self.is_denied)
+        else {
+            return false;
+        };
+        match self.known.get_mut(&read.map.chunk).filter(|known| known.is_for(read)) {
+            Some(known) => known.ask_at.take_if(|at| *at <= now).is_some(),
+            None => {
+                if self.known.len() >= MAX_MAPS {
+                    self.known.clear(); // The primaries tell them again.
+                }
+                let known = Known { written: written.clone(), lease: read.lease, map: None, ask_at: None };
+                self.known.insert(read.map.chunk, known);
+                true
+            }
+        }
+    }
+
+    pub fn told(&mut self, question: &Attempt, end: &End, now: Timestamp) {
+        let Some(known) = self.known.get_mut(&question.map.chunk).filter(|known| known.is_for(question))
+        else {
+            return; // The lease or the epoch has changed since.
+        };
+        let map = match end {
+            End::Done(map) if map.is_empty() => Some(None),
+            End::Done(map) => BaseMap::decode(map).ok().map(Some),
+            _ => None,
+        };
+        match map {
+            Some(map) => known.map = map,
+            None => known.ask_at = Some(now.after(ASK_AGAIN)),
+        }
+    }
+
+    /// The server and the place of a read's blocks, if one fragment has them all.
+    pub fn fragment_for(&self, read: &Attempt) -> Option<(Replica, Target)> {
+        let known = self.known.get(&read.map.chunk).filter(|known| known.is_for(read))?;
+        let (BaseMap { placed, blocks: of_base }, blocks) = (known.map.as_ref()?, blocks_of(read));
+        let span = placed.base.geometry.locate(&blocks);
+        let is_of_base = |block| of_base.contains(block) && !known.written.contains(block);
+        (span.blocks.len() == blocks.len() && blocks.clone().all(is_of_base)).then(|| {
+            let place = placed.places[span.fragment];
+            let target = Target::Fragment {
+                id: placed.base.fragment(span.fragment),
+                offset: span.blocks.start * BLOCK_BYTES as u32,
+            };
+            (Replica { cs: place.cs, addr: place.addr, role: Role::InSync }, target)
+        })
+    }
+
+    /// A fragment has failed a read, or can't be tried. It may have moved, or its base may be gone.
+    pub fn failed(&mut self, chunk: ChunkId, end: Option<&End>, now: Timestamp) {
+        if matches!(end, Some(End::Refused(Status::Denied))) {
+            self.is_denied = true;
+            self.known.clear();
+        }
+        if let Some(known) = self.known.get_mut(&chunk) {
+            known.ask_at.get_or_insert(now.after(ASK_AGAIN));
+        }
+    }
+}

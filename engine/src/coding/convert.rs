@@ -1,0 +1,262 @@
+//! Moves blocks between an overlay that is led here and its base, while clients use the chunk. Each job can be repeated
+//! after an interruption at any step.
+//!
+//! | job | steps |
+//! |---|---|
+//! | attach | make the blocks visible that both have; name the base in the header; discard the blocks that are equal |
+//! | thaw | copy the visible blocks that the overlay lacks; remove the header |
+//!
+//! Both end with a measurement of the overlay.
+
+use super::calls::{Answer, Blocks, crcs_of, runs};
+use super::jobs::{MAX_SUMS, Next, Step, within};
+use super::overlay::{Layer, TOUCHED};
+use super::reads::{held, listing_of};
+use super::table::Table;
+use shards::sabotage::{Sabotage, on};
+use std::ops::Range;
+use std::sync::Arc;
+use wire::coding::{BlockSet, JobEnd, OverlayUsage, PlacedBase};
+use wire::{BlockCrc, Status};
+
+const PIECE_BLOCKS: u32 = 256;
+/// An attach leaves a piece as it is if clients have touched it so often. For a thaw, each touch is progress.
+const MAX_TRIMS: u32 = 3;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Attach,
+    Thaw,
+}
+
+enum Stage {
+    Begin,
+    Opened,
+    Sampled,
+    /// The stages of each piece.
+    Look,
+    Looked,
+    /// With what the overlay has, and the part of the piece that the base was asked for.
+    Gathered(Blocks, Range<usize>),
+    Changed,
+    Measure,
+    Measured,
+}
+
+struct Goal {
+    direction: Direction,
+    placed: Arc<PlacedBase>,
+    /// A thaw needs none if all that is visible was overwritten.
+    table: Result<Arc<Table>, Status>,
+}
+
+pub(super) struct Convert {
+    /// `None`: it only measures.
+    goal: Option<Goal>,
+    /// The first block of the current piece, and how often that was tried.
+    at: u32,
+    tries: u32,
+    stage: Stage,
+}
+
+impl Convert {
+    pub fn measure() -> Convert {
+        Convert { goal: None, at: 0, tries: 0, stage: Stage::Measure }
+    }
+
+    pub fn attach(placed: PlacedBase) -> Option<Convert> {
+        Convert::new(Direction::Attach, placed)
+    }
+
+    pub fn thaw(placed: PlacedBase) -> Option<Convert> {
+        Convert::new(Direction::Thaw, placed)
+    }
+
+    fn new(direction: Direction, placed: PlacedBase) -> Option<Convert> {
+        let goal = placed.is_valid().then(|| Goal {
+            direction,
+            placed: Arc::new(placed),
+            table: Err(Status::Busy),
+        })?;
+        Some(Convert { goal: Some(goal), stage: Stage::Begin, ..Convert::measure() })
+    }
+
+    pub fn step(&mut self, step: &mut Step, mut answers: Vec<Answer>) -> Result<Next, Status> {
+        match std::mem::replace(&mut self.stage, Stage::Measured) {
+            Stage::Measure => {
+                all_done(&answers)?;
+                step.list_extents();
+                Ok(Next::Wait)
+            }
+            Stage::Measured => {
+                let (held, layer) = (held(&listing_of(&answers.remove(0)?)?), step.layer()?);
+                let mut of_base = layer.map_or_else(BlockSet::default, |layer| layer.visible.clone());
+                of_base.subtract(&held);
+                let extents = held.extents().filter(|blocks| *blocks != 0).count() as u32;
+                let usage = OverlayUsage { extents, base_blocks: of_base.count() };
+                Ok(Next::End(JobEnd::Measured { base: layer.map(|layer| layer.base.clone()), usage }))
+            }
+            Stage::Changed => {
+                let was_touched = answers.contains(&Err(TOUCHED));
+                answers.retain(|answer| *answer != Err(TOUCHED));
+                all_done(&answers)?;
+                let goal = self.goal.as_ref().expect("only a goal changes blocks");
+                self.tries += 1;
+                if !was_touched || goal.direction == Direction::Attach && self.tries >= MAX_TRIMS {
+                    (self.at, self.tries) = (goal.piece(self.at).end, 0);
+                }
+                self.stage = Stage::Look;
+                Ok(Next::Rest)
+            }
+            stage => {
+                let goal = self.goal.as_mut().expect("a measurement has no other stages");
+                self.stage = goal.advance(step, stage, &mut self.at, answers)?;
+                Ok(Next::Wait)
+            }
+        }
+    }
+}
+
+fn all_done(answers: &[Answer]) -> Result<(), Status> {
+    answers.iter().find_map(|answer| answer.as_ref().err()).map_or(Ok(()), |status| Err(*status))
+}
+
+impl Goal {
+    fn piece(&self, at: u32) -> Range<u32> {
+        let geometry = self.placed.base.geometry;
+        at..geometry.piece(at, PIECE_BLOCKS).end.min(geometry.blocks)
+    }
+
+    fn samples(&self) -> impl Iterator<Item = Range<u32>> + use<> {
+        let end = self.placed.base.geometry.blocks;
+        (0..end).step_by(MAX_SUMS as usize).map(move |first| first..end.min(first + MAX_SUMS))
+    }
+
+    fn visible<'a>(&self, step: &'a Step) -> Result<&'a BlockSet, Status> {
+        let layer = step.layer()?.filter(|layer| layer.base == self.placed.base);
+        layer.map(|layer| &layer.visible).ok_or(Status::NotFound)
+    }
+
+    /// The positions in a piece that have to move: blocks of the overlay for an attach, and its holes for a thaw.
+    fn candidates(&self, step: &Step, piece: &Range<u32>, overlay: &Blocks) -> Result<Vec<bool>, Status> {
+        let (visible, wants_holes) = (self.visible(step)?, self.direction == Direction::Thaw);
+        let is_candidate = |(block, crc): (u32, &BlockCrc)| {
+            visible.contains(block) && (*crc == BlockCrc::HOLE) == wants_holes
+        };
+        Ok(piece.clone().zip(&overlay.crcs).map(is_candidate).collect())
+    }
+
+    fn advance(
+        &mut self,
+        step: &mut Step,
+        stage: Stage,
+        at: &mut u32,
+        mut answers: Vec<Answer>,
+    ) -> Result<Stage, Status> {
+        let (piece, is_attach) = (self.piece(*at), self.direction == Direction::Attach);
+        Ok(match stage {
+            Stage::Begin => {
+                step.read_table(&self.placed);
+                Stage::Opened
+            }
+            Stage::Opened => {
+                let parse = |table: wire::Frame| {
+                    Table::parse(&self.placed.base, &table.payload).ok_or(Status::Checksum)
+                };
+                self.table = answers.remove(0).and_then(parse).map(Arc::new);
+                self.samples().for_each(|blocks| step.look(&blocks, false));
+                Stage::Sampled
+            }
+            Stage::Sampled => {
+                all_done(&answers)?;
+                match step.layer()? {
+                    Some(layer) if layer.base == self.placed.base => Stage::Look,
+                    None if is_attach => {
+                        step.attach(Layer {
+                            base: self.placed.base.clone(),
+                            visible: self.common_blocks(answers)?,
+                        });
+                        Stage::Look
+                    }
+                    _ => Stage::Measure,
+                }
+            }
+            Stage::Look => {
+                all_done(&answers)?;
+                if !piece.is_empty() {
+                    step.look(&piece, is_attach);
+                    return Ok(Stage::Looked);
+                }
+                if !is_attach {
+                    step.detach();
+                }
+                Stage::Measure
+            }
+            Stage::Looked => {
+                let frame = answers.remove(0)?;
+                let overlay = Blocks { crcs: crcs_of(&frame)?, data: frame.payload };
+                assert_eq!(overlay.crcs.len(), piece.len(), "replication has read other blocks");
+                let candidates = self.candidates(step, &piece, &overlay)?;
+                let (Some(first), Some(last)) =
+                    (candidates.iter().position(|is| *is), candidates.iter().rposition(|is| *is))
+                else {
+                    *at = piece.end;
+                    return Ok(Stage::Look);
+                };
+                let span = self.placed.base.geometry.locate(&within(&piece, &(first..last + 1)));
+                step.gather(&self.placed, self.table.as_ref().map_err(|status| *status)?, span);
+                Stage::Gathered(overlay, first..last + 1)
+            }
+            Stage::Gathered(overlay, part) => {
+                let base = Blocks::of_answer(answers.remove(0), part.len())?;
+                self.change(step, &piece, &overlay, &part, &base)?;
+                Stage::Changed
+            }
+            Stage::Changed | Stage::Measure | Stage::Measured => unreachable!("these need no goal"),
+        })
+    }
+
+    /// The blocks that hold data in both. A hole of the overlay must go on reading as zeros.
+    fn common_blocks(&self, samples: Vec<Answer>) -> Result<BlockSet, Status> {
+        let mut common = self.table.as_ref().map_err(|status| *status)?.data_blocks();
+        for (blocks, sample) in self.samples().zip(samples) {
+            let crcs = crcs_of(&sample?)?;
+            assert_eq!(crcs.len(), blocks.len(), "replication has read other blocks");
+            runs(crcs.len(), &|nth| crcs[nth] == BlockCrc::HOLE)
+                .iter()
+                .for_each(|run| common.remove(&within(&blocks, run)));
+        }
+        Ok(common)
+    }
+
+    fn change(
+        &self,
+        step: &mut Step,
+        piece: &Range<u32>,
+        overlay: &Blocks,
+        part: &Range<usize>,
+        base: &Blocks,
+    ) -> Result<(), Status> {
+        let (candidates, blocks) =
+            (&self.candidates(step, piece, overlay)?[part.clone()], within(piece, part));
+        let is_gone = |nth: usize| base.crcs[nth] == BlockCrc::GONE;
+        match self.direction {
+            Direction::Attach => {
+                // Equal checksums prove nothing, because a guest can choose them.
+                let is_equal =
+                    |nth| overlay.block(part.start + nth) == base.block(nth) || on(Sabotage::TrimUnequal);
+                let equal = runs(part.len(), &|nth| candidates[nth] && !is_gone(nth) && is_equal(nth));
+                equal.iter().for_each(|run| step.change(&within(&blocks, run), None));
+            }
+            Direction::Thaw if (0..part.len()).any(|nth| candidates[nth] && is_gone(nth)) => {
+                return Err(Status::Damaged);
+            }
+            Direction::Thaw => {
+                for run in runs(part.len(), &|nth| candidates[nth] && base.crcs[nth] != BlockCrc::HOLE) {
+                    step.change(&within(&blocks, &run), Some(base.slice(&run)));
+                }
+            }
+        }
+        Ok(())
+    }
+}

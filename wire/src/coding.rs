@@ -1,0 +1,32 @@
+//! Erasure coding (docs/internals/erasure-coding.md). Level 5.
+//!
+//! A coded chunk is an ordinary replicated chunk, the *overlay*, over a *base* that never changes. The base is stored as
+//! fragments, which are chunks of their own with one replica each and the epoch [`Epoch::OF_FRAGMENTS`].
+//!
+//! | file | subject |
+//! |---|---|
+//! | `layout` | encodings, and the place of each block in the fragments |
+//! | `header` | the two blocks with which an overlay names its base |
+//! | `messages` | what metadata servers, chunk servers and clients say about bases |
+
+mod header;
+mod layout;
+mod messages;
+
+pub use header::*;
+pub use layout::*;
+pub use messages::*;
+
+use crate::Epoch;
+
+impl Epoch {
+    /// The epoch of every fragment. No replica set reaches it, so a fragment refuses all requests of replication.
+    pub const OF_FRAGMENTS: Epoch = Epoch(u32::MAX);
+    /// The epoch of a chunk jumps to this one before the chunk first gets a base.
+    pub const FIRST_OF_OVERLAYS: Epoch = Epoch(1 << 31);
+
+    /// Whether a hole in the chunk may stand for a block of a base. Only the chunk's header tells whether it does.
+    pub fn may_have_base(self) -> bool {
+        (Epoch::FIRST_OF_OVERLAYS..Epoch::OF_FRAGMENTS).contains(&self)
+    }
+}

@@ -1,0 +1,150 @@
+//! What metadata servers, chunk servers and clients say about bases (rkyv, validated before use).
+
+use super::{Base, BlockSet, Encoding};
+use crate::cs_api::ChunkSet;
+use crate::{ChunkId, CsId, FileId, Sequence};
+use rkyv::{Archive, Deserialize, Serialize};
+use std::net::SocketAddr;
+
+/// The shard that holds a fragment. Port 0: the master has no connection to it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct Place {
+    pub cs: CsId,
+    pub addr: SocketAddr,
+}
+
+/// A base, and the place of each fragment. Places are hints: a fragment is the same wherever it is found.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct PlacedBase {
+    pub base: Base,
+    pub places: Vec<Place>,
+}
+
+impl PlacedBase {
+    pub fn is_valid(&self) -> bool {
+        self.base.is_valid() && self.places.len() == self.base.digests.len()
+    }
+}
+
+/// The payload of the answer to a read with [`crate::flags::BASE_MAP`], unless the chunk has no base.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct BaseMap {
+    pub placed: PlacedBase,
+    /// These blocks of the chunk have the contents of the base.
+    pub blocks: BlockSet,
+}
+
+impl BaseMap {
+    pub fn decode(bytes: &[u8]) -> Result<BaseMap, String> {
+        let map = crate::decode!(BaseMap, bytes)?;
+        if map.placed.is_valid() { Ok(map) } else { Err("a malformed base".into()) }
+    }
+}
+
+/// From the master to a shard.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum CodingCommand {
+    /// Answered by [`CodingReport::Surveyed`].
+    Survey(Vec<ChunkId>),
+    /// To a primary. It replaces an earlier job for the chunk. Answered by [`CodingReport::Ended`], like the next one.
+    Convert { job: u64, set: ChunkSet, conversion: Conversion },
+    /// Make this shard's copy of a fragment complete. Unless `is_deep`, blocks with the right checksums are not read.
+    /// `is_urgent`: the base can lose no further fragment, so the job does not yield to clients.
+    Rebuild { job: u64, placed: PlacedBase, fragment: u8, is_deep: bool, is_urgent: bool },
+}
+
+/// What a primary does with its chunk. None of it changes what clients read.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum Conversion {
+    /// Write the fragments of a new base, unless the chunk has fewer blocks of data. A base is tried only once.
+    Seal {
+        base: ChunkId,
+        encoding: Encoding,
+        places: Vec<Place>,
+        min_blocks: u32,
+    },
+    /// Name the base in the header, and discard the blocks that are the same there.
+    Attach(PlacedBase),
+    /// Copy the blocks that are read from the base, and remove the header.
+    Thaw(PlacedBase),
+    Measure,
+}
+
+/// How far a chunk has moved away from its base.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct OverlayUsage {
+    /// Extents of the overlay that hold data.
+    pub extents: u32,
+    /// Blocks that are read from the base.
+    pub base_blocks: u32,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum JobEnd {
+    Sealed(Base),
+    TooSmall,
+    /// The end of every other conversion. `base`: as the chunk's header says.
+    Measured {
+        base: Option<Base>,
+        usage: OverlayUsage,
+    },
+    /// The fragment is complete and verified. `blocks` were missing or damaged.
+    Rebuilt {
+        blocks: u32,
+    },
+    /// The fragment lacks blocks that the others can't supply.
+    Incomplete,
+    Failed(String),
+}
+
+/// From a shard to the master.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum CodingReport {
+    /// The last sequence of each chunk; 0 if the shard has none of it.
+    Surveyed(Vec<(ChunkId, Sequence)>),
+    Ended {
+        job: u64,
+        end: JobEnd,
+    },
+    /// This fragment has blocks that are missing or damaged, or it is not where the master has said.
+    Suspect {
+        fragment: ChunkId,
+    },
+    /// Asks for the base of a chunk. Answered by [`crate::cs_api::CsReply::Base`].
+    Locate {
+        chunk: ChunkId,
+    },
+}
+
+/// From a tool to the master.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum CodingRequest {
+    /// Seals the chunks of a file without waiting for them to be idle. Answered by Progress.
+    Encode {
+        file: FileId,
+    },
+    Progress {
+        file: FileId,
+    },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum CodingReply {
+    Progress(Progress),
+}
+
+/// How far the chunks of a file follow its `encoding`.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct Progress {
+    /// `None`: the file is to be replicated.
+    pub encoding: Option<Encoding>,
+    pub chunks: u64,
+    /// Chunks that have a base.
+    pub coded: u64,
+    /// Chunks that stay replicated, because they hold less than `mds.encode.min_size`.
+    pub small: u64,
+    /// Chunks that are being sealed or thawed, or wait for that. A new master forgets what Encode has asked for.
+    pub pending: u64,
+    /// Why no chunk can be sealed at present.
+    pub obstacle: Option<String>,
+}
