@@ -29,12 +29,19 @@ pub(super) struct Slot {
     pub known: bool,
     pub map: Option<Arc<ChunkMap>>,
     pub busy: bool,
+    /// The request in flight is for a fork. The MDS answers when that is complete.
+    forks: bool,
     pub waiting: Vec<u64>,
     /// Refreshes in a row that did not help.
     pub failures: u32,
 }
 
 impl Slot {
+    /// Whether the job waits for the request in flight. A shared chunk can be read until the file has its fork.
+    pub fn holds_up(&self, job: &Job) -> bool {
+        self.busy && !(self.forks && self.map.is_some() && !self.allocates_for(job))
+    }
+
     /// Whether the job may need a new chunk. A discard does if the chunk is shared with a clone.
     fn allocates_for(&self, job: &Job) -> bool {
         match job {
@@ -106,7 +113,7 @@ impl ClientCore {
         let Some(slot) = self.files.get_mut(&file).and_then(|f| f.slots.get_mut(&index)) else {
             return Default::default();
         };
-        slot.busy = false;
+        (slot.busy, slot.forks) = (false, false);
         let waiting = std::mem::take(&mut slot.waiting).into_iter();
         waiting.partition(|id| self.parts.get(id).is_none_or(|part| !slot.allocates_for(&part.job)))
     }
@@ -141,7 +148,7 @@ impl ClientCore {
             if slot.busy || (slot.known && !(to_write && lacks)) {
                 break;
             }
-            slot.busy = true;
+            (slot.busy, slot.forks) = (true, to_write && slot.map.is_some());
             claimed += 1;
         }
         (f.maps_version, claimed)

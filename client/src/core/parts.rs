@@ -19,7 +19,7 @@ use wire::{ChunkId, CsId, Epoch, FileId, LeaseId, MAX_IO_BYTES, Status};
 /// The map of a chunk that stays busy is refreshed after this many answers.
 const REFRESH_WHEN_BUSY: u32 = 16;
 
-/// A fork that no write needs yet is given up after this time: reads of its chunk wait whenever it is asked for.
+/// A fork that no write needs yet is given up after this time, so that other chunks get their turn.
 const FORK_AHEAD_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Most bytes for which a chunk server tells at once which blocks hold data.
@@ -214,7 +214,7 @@ impl ClientCore {
         }
         let Some((lease, mode)) = f.lease else { return f.waiting_lease.push(id) };
         let slot = f.slots.entry(index).or_default();
-        if slot.busy {
+        if slot.holds_up(&part.job) {
             return slot.waiting.push(id);
         }
         let forks = matches!(part.job, Job::Fork) && mode == LeaseMode::Write;
@@ -375,19 +375,23 @@ impl ClientCore {
         let Some(part) = self.parts.get(&id) else { return };
         // A lease may have been given up since this was sent.
         let mut had_lease = part.lease != LeaseId(0);
-        if let Some(f) = self.files.get_mut(&part.file) {
+        let (file, mut has_resumed) = (part.file, false);
+        if let Some(f) = self.files.get_mut(&file) {
             had_lease &= !f.is_looking();
             if let Some(slot) = f.slots.get_mut(&part.index) {
                 slot.failures = 0;
             }
             if let Some(sent) = part.sent.filter(|_| !part.job.is_read()) {
                 f.lending.written(part.index, sent);
-                f.fork_ahead.note_written(part.index);
+                has_resumed = f.fork_ahead.note_written(part.index);
             }
         }
         match had_lease {
             true => self.part_end(io, id, Ok(data)),
             false => self.part_confirm(io, id, data),
+        }
+        if has_resumed {
+            self.fork_ahead(io, file);
         }
     }
 

@@ -62,7 +62,9 @@ impl Forks {
             }
             fork.stage = Stage::Creating;
             let is_last = chunks.set(fork.from).is_some_and(|set| cx.verify.is_last_and_damaged(set));
-            cx.store.clone_chunk(cx.io, cx.out.ticket(Purpose::Fork { to }), fork.from, to, is_last);
+            // The fork's first set has at least this epoch. With that recorded, its activation waits for no disk.
+            let (ticket, first_epoch) = (cx.out.ticket(Purpose::Fork { to }), Epoch(fork.epoch.0 + 1));
+            cx.store.clone_chunk(cx.io, ticket, fork.from, to, first_epoch, is_last);
             true
         });
     }

@@ -12,8 +12,8 @@ use super::request::Ended;
 use super::space::Space;
 use super::{Done, Parts, Stamp, StoreError, Ticket, relatives};
 use shards::journal::Position;
-use wire::ChunkId;
 use wire::extents::Listing;
+use wire::{ChunkId, Epoch};
 
 /// A request that waits for its checkpoint, or for the end of it.
 pub(super) struct Cloning {
@@ -27,8 +27,8 @@ pub(super) struct Cloning {
 }
 
 pub(super) enum Work {
-    /// The chunk is the original of this one.
-    Clone(ChunkId),
+    /// The chunk is the original of this one, which begins at this epoch or at the original's, whichever is higher.
+    Clone(ChunkId, Epoch),
     /// The chunk takes extents of its relatives (relatives.rs).
     Share(Stamp, Box<Listing>),
     Failed(StoreError),
@@ -38,8 +38,8 @@ impl Cloning {
     /// The chunk's blocks are in `data` and its map pages in memory. The checkpoint trims the journal up to `cut`.
     pub fn take_effect(&mut self, parts: &mut Parts, cut: Position) -> Result<(), StoreError> {
         match &mut self.work {
-            Work::Clone(to) => {
-                if let Err(error) = create(parts.chunks, parts.space, self.chunk, *to) {
+            Work::Clone(to, epoch) => {
+                if let Err(error) = create(parts.chunks, parts.space, self.chunk, *to, *epoch) {
                     self.work = Work::Failed(error);
                 }
                 Ok(())
@@ -52,7 +52,7 @@ impl Cloning {
     /// The checkpoint is committed.
     pub fn end(self) -> Ended {
         let result = match self.work {
-            Work::Clone(_) => Ok(Done::Stored),
+            Work::Clone(..) => Ok(Done::Stored),
             Work::Share(_, taken) => Ok(Done::Extents(taken)),
             Work::Failed(error) => Err(error),
         };
@@ -67,7 +67,13 @@ pub(super) fn check_target(chunks: &Chunks, to: ChunkId) -> Result<(), StoreErro
     }
 }
 
-fn create(chunks: &mut Chunks, space: &mut Space, from: ChunkId, to: ChunkId) -> Result<(), StoreError> {
+fn create(
+    chunks: &mut Chunks,
+    space: &mut Space,
+    from: ChunkId,
+    to: ChunkId,
+    epoch: Epoch,
+) -> Result<(), StoreError> {
     check_target(chunks, to)?;
     let original = &chunks[from];
     assert!(original.overlay.is_empty(), "chunk {from} was written while it was locked");
@@ -82,6 +88,7 @@ fn create(chunks: &mut Chunks, space: &mut Space, from: ChunkId, to: ChunkId) ->
     chunks.create(to);
     let (clone, _) = chunks.change(to);
     (clone.info, clone.born, clone.index_dirty) = (info, true, true);
+    clone.info.epoch = clone.info.epoch.max(epoch);
     clone.merged_entries = merged_entries;
     (clone.exists, clone.dirty, clone.pages) = (exists, exists, pages);
     Ok(())

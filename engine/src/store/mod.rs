@@ -321,16 +321,18 @@ impl Store {
     }
 
     /// Creates a copy of a chunk that shares its data. Writes to the original wait meanwhile. Fails if `to` exists or
-    /// `from` does not. If that `is_last`, map pages that can't be read are lost in both.
+    /// `from` does not. If that `is_last`, map pages that can't be read are lost in both. The copy records `epoch`
+    /// as [`Store::set_epoch`] would.
     pub fn clone_chunk(
         &mut self,
         io: &mut dyn Io,
         ticket: Ticket,
         from: ChunkId,
         to: ChunkId,
+        epoch: Epoch,
         is_last: bool,
     ) {
-        self.submit(io, Request::Clone { ticket, from, to, is_last });
+        self.submit(io, Request::Clone { ticket, from, to, epoch, is_last });
     }
 
     /// Lists a chunk's extents, and which of them it shares with these chunks. The outcome is `Done::Extents`.
@@ -828,9 +830,9 @@ impl Store {
             }
             Request::Stamp(ticket, _, stamp) => {
                 let Chunk { born, info, .. } = &self.chunks[id];
-                if *born && info.epoch >= stamp.epoch && stamp.sequence == Sequence(0) {
-                    // It is durable, as after a restart. (A clone may not be yet, but its first epoch of use is
-                    // higher.)
+                let is_recorded = *born && info.epoch >= stamp.epoch && stamp.sequence == Sequence(0);
+                if is_recorded && !self.writeback.is_cloning_to(id) {
+                    // It is durable, as after a restart.
                     return self.finish(ticket, Ok(Done::Stored));
                 }
                 // A new replica's tail names all its blocks until its watermark is durable. After a crash they would all
@@ -840,7 +842,7 @@ impl Store {
                 self.writes.start_stamp(parts!(self, io), ticket, id, stamp);
             }
             Request::Delete(ticket, _) => self.writes.start_delete(parts!(self, io), ticket, id),
-            Request::Clone { ticket, from, to, .. } => self.start_clone(io, ticket, from, to),
+            Request::Clone { ticket, from, to, epoch, .. } => self.start_clone(io, ticket, from, to, epoch),
             Request::List(ticket, _, others) => {
                 let listing = relatives::list(&*parts!(self, io), id, others);
                 self.finish(ticket, Ok(Done::Extents(Box::new(listing))));
@@ -873,7 +875,7 @@ impl Store {
         }
     }
 
-    fn start_clone(&mut self, io: &mut dyn Io, ticket: Ticket, from: ChunkId, to: ChunkId) {
+    fn start_clone(&mut self, io: &mut dyn Io, ticket: Ticket, from: ChunkId, to: ChunkId, epoch: Epoch) {
         if let Err(error) = clone::check_target(&self.chunks, to) {
             return self.finish(ticket, Err(error));
         }
@@ -882,7 +884,7 @@ impl Store {
             ticket,
             from,
             Lock { blocks: Lock::ALL_BLOCKS, writes: false },
-            Work::Clone(to),
+            Work::Clone(to, epoch),
         );
     }
 

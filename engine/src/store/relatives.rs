@@ -9,7 +9,9 @@
 
 use super::chunks::{Chunk, Chunks, blocks_of};
 use super::pages::cache::PageId;
-use super::{EXTENT_BLOCKS, EXTENT_BYTES, LOST, MAX_PAGES, PAGE_EXTENTS, Parts, Stamp, StoreError, bits};
+use super::{
+    EXTENT_BLOCKS, EXTENT_BYTES, LOST, MAX_PAGES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, Stamp, StoreError, bits,
+};
 use crate::ranges::{merged, overlaps};
 use shards::journal::Position;
 use shards::sabotage::{Sabotage, on};
@@ -33,8 +35,17 @@ pub(super) fn missing_pages(chunks: &mut Chunks, chunk: ChunkId, relatives: &[Ve
 
 /// `None` if the map page is not in memory.
 fn crcs_of(chunk: &Chunk, nth: u32) -> Option<Crcs> {
-    let crc = |n: usize| chunk.crc(nth * EXTENT_BLOCKS + n as u32);
-    (!chunk.is_on_disk_only(nth / PAGE_EXTENTS)).then(|| std::array::from_fn(crc))
+    let first = nth * EXTENT_BLOCKS;
+    // One search of each table for the whole extent: a listing of an image asks for millions of blocks.
+    let mut crcs = match chunk.pages.get(&(nth / PAGE_EXTENTS)) {
+        Some(page) => std::array::from_fn(|n| page.crc(first % PAGE_BLOCKS + n as u32)),
+        None if chunk.is_on_disk_only(nth / PAGE_EXTENTS) => return None,
+        None => [BlockCrc::HOLE; EXTENT_BLOCKS as usize],
+    };
+    for (block, newer) in chunk.overlay.range(blocks_of(nth)) {
+        crcs[(block - first) as usize] = newer.crc;
+    }
+    Some(crcs)
 }
 
 fn digest(crcs: &Crcs) -> u32 {
@@ -43,10 +54,13 @@ fn digest(crcs: &Crcs) -> u32 {
 
 /// The place and checksums of an extent whose contents are all in that place, and none of them known to be lost.
 fn at_rest(chunk: &Chunk, nth: u32) -> Option<(u32, Crcs)> {
-    let place = chunk.extent(nth).filter(|_| chunk.overlay.range(blocks_of(nth)).next().is_none())?;
-    crcs_of(chunk, nth)
-        .filter(|crcs| !crcs.contains(&LOST) && !crcs.contains(&BlockCrc::GONE))
-        .map(|crcs| (place, crcs))
+    let crcs = crcs_of(chunk, nth)?;
+    Some((place_at_rest(chunk, nth, &crcs)?, crcs))
+}
+
+fn place_at_rest(chunk: &Chunk, nth: u32, crcs: &Crcs) -> Option<u32> {
+    let is_whole = crcs.iter().all(|crc| *crc != LOST && *crc != BlockCrc::GONE);
+    chunk.extent(nth).filter(|_| is_whole && chunk.overlay.range(blocks_of(nth)).next().is_none())
 }
 
 /// Like [`at_rest`], if these are the contents as of the chunk's watermark.
@@ -63,7 +77,9 @@ pub(super) fn list(parts: &Parts, id: ChunkId, mut relatives: Vec<Version>) -> L
     let describe = |nth: u32| {
         let Some(crcs) = crcs_of(chunk, nth) else { return Extent { blocks: u16::MAX, ..Extent::default() } };
         let blocks = crcs.iter().rev().fold(0, |mask, crc| mask << 1 | u16::from(*crc != BlockCrc::HOLE));
-        let Some((place, _)) = at_rest(chunk, nth) else { return Extent { blocks, ..Extent::default() } };
+        let Some(place) = place_at_rest(chunk, nth, &crcs) else {
+            return Extent { blocks, ..Extent::default() };
+        };
         let is_same = |other: &Option<&Chunk>| {
             other.and_then(|other| committed(other, nth)).is_some_and(|(theirs, their_crcs)| {
                 their_crcs == crcs && (theirs == place || on(Sabotage::TrustEqualChecksums))

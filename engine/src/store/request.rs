@@ -8,7 +8,7 @@ use shards::numbers::ByNumber;
 use std::collections::VecDeque;
 use std::ops::Range;
 use wire::extents::{Listing, Version};
-use wire::{BLOCK_BYTES, ChunkId};
+use wire::{BLOCK_BYTES, ChunkId, Epoch};
 
 /// While so many map pages are being read for deletes, no further delete reads any. The metadata service deletes
 /// thousands of chunks at once, whose pages would hold up the reads of clients.
@@ -27,6 +27,7 @@ pub(super) enum Request {
         ticket: Ticket,
         from: ChunkId,
         to: ChunkId,
+        epoch: Epoch,
         is_last: bool,
     },
     /// The extents, compared with those of these relatives.

@@ -248,7 +248,7 @@ impl Bench {
     /// Creates the chunk `to` as a clone of the chunk `from`.
     fn clone_chunk(&mut self, from: u64, to: u64) -> u64 {
         self.next += 1;
-        self.store.clone_chunk(&mut self.io, Ticket(self.next), ChunkId(from), ChunkId(to), false);
+        self.store.clone_chunk(&mut self.io, Ticket(self.next), ChunkId(from), ChunkId(to), Epoch(0), false);
         self.gather();
         self.next
     }

@@ -82,7 +82,7 @@ impl Master {
             CsRequest::Coding(report) => self.coding.on_report(asker, *report, &self.registry, cx),
             CsRequest::Deleted { chunks } => cx.propose_for_cs(asker, Internal::Deleted { cs, chunks }),
             CsRequest::Forked { to, sequence } => {
-                cx.propose_for_cs(asker, Internal::Forked { cs, to, sequence });
+                self.forks.reported(to, super::forks::Report { asker, cs, sequence }, cx);
             }
             CsRequest::Gone { chunk, first_block, blocks } => {
                 tracing::error!(cs = cs.0, chunk = chunk.0, first_block, blocks, "blocks_gone");

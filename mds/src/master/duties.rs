@@ -22,6 +22,7 @@ impl Master {
         self.registry.candidates = None;
         self.keep_silence_timeout(cx);
         self.retry_parked(cx);
+        self.forks.release_late(&self.registry, cx);
         self.advance_freezes(super::freezes::Occasion::Tick, cx);
         self.evacuations.tick(self.registry.servers(cx), &mut self.repair, &self.sessions, cx);
         self.recovery.tick(&self.registry, cx);

@@ -1,12 +1,91 @@
 //! Forks: chunk servers copy a chunk that clones share before one of the clones writes to it.
+//!
+//! A writer waits for each fork. So the master answers its Allocate when the fork is complete, and proposes the reports
+//! of all servers together, which takes one flush of the log. Both only delay messages, for a bounded time.
 
 use super::registry::CsRegistry;
 use super::sets::leave_out;
-use crate::server::Context;
-use crate::state::{ChunkView, Internal};
-use shards::ConnId;
+use crate::server::{Asker, Context};
+use crate::state::{ChunkView, Internal, Reply};
+use shards::sorted::SortedMap;
+use shards::{ConnId, Timestamp};
+use std::time::Duration;
 use wire::cs_api::CsCommand;
-use wire::{ChunkId, CsId, Role};
+use wire::{ChunkId, CsId, Role, Sequence};
+
+/// After this time the writer gets the map of the shared chunk, and asks again. The reports that have come are proposed:
+/// the state must show who is late.
+const HOLD: Duration = Duration::from_millis(100);
+
+/// The forks that have just begun, by their future ids.
+#[derive(Default)]
+pub struct Forks(SortedMap<ChunkId, Begun>);
+
+struct Begun {
+    writer: Asker,
+    /// The answer to the writer's Allocate, as of the beginning.
+    shared: ChunkView,
+    reports: Vec<Report>,
+    until: Timestamp,
+}
+
+pub struct Report {
+    pub asker: Asker,
+    pub cs: CsId,
+    pub sequence: Option<Sequence>,
+}
+
+impl Report {
+    fn propose(self, to: ChunkId, cx: &mut Context<'_>) {
+        cx.propose_for_cs(self.asker, Internal::Forked { cs: self.cs, to, sequence: self.sequence });
+    }
+}
+
+impl Forks {
+    /// The Allocate of `writer` has begun a fork of this chunk.
+    pub fn hold_answer(&mut self, to: ChunkId, writer: Asker, shared: ChunkView, now: Timestamp) {
+        self.0.insert(to, Begun { writer, shared, reports: Vec::new(), until: now.after(HOLD) });
+    }
+
+    /// A chunk server has made its part of a fork, or can't.
+    pub fn reported(&mut self, to: ChunkId, report: Report, cx: &mut Context<'_>) {
+        let (Some(begun), Some((_, missing))) = (self.0.get_mut(&to), cx.state.fork(to)) else {
+            return report.propose(to, cx);
+        };
+        let has_failed = report.sequence.is_none();
+        begun.reports.push(report);
+        if has_failed || missing.iter().all(|cs| begun.reports.iter().any(|report| report.cs == *cs)) {
+            begun.reports.drain(..).for_each(|report| report.propose(to, cx));
+        }
+    }
+
+    /// Releases what is held for a fork that is complete or late, or that a server has to delete. Other chunks are
+    /// ignored.
+    pub fn release(&mut self, to: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) {
+        let Some(Begun { writer, shared, reports, .. }) = self.0.remove(&to) else { return };
+        reports.into_iter().for_each(|report| report.propose(to, cx));
+        let view = cx.state.chunk(to).unwrap_or(shared);
+        cx.reply(writer, &Reply::Maps(vec![view]).into_wire(&|cs, chunk| registry.addr_of(cs, chunk)));
+    }
+
+    pub fn release_late(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
+        let late = self.0.iter().filter(|(_, begun)| begun.until <= cx.now()).map(|(to, _)| *to);
+        late.collect::<Vec<_>>().into_iter().for_each(|to| self.release(to, registry, cx));
+    }
+
+    /// A chunk server reports again when it is back, if it still has the fork.
+    pub fn disconnected(&mut self, conn: ConnId) {
+        self.0.values_mut().for_each(|begun| begun.reports.retain(|report| report.asker.conn != conn));
+    }
+
+    /// Sends all to the next master.
+    pub fn redirect(self, cx: &mut Context<'_>) {
+        for begun in self.0.values() {
+            cx.not_master(begun.writer);
+            begun.reports.iter().for_each(|report| cx.not_master(report.asker));
+        }
+    }
+}
 
 /// Repeats requests for unfinished forks: servers may have been away, or connected to another master.
 pub fn repeat_forks(registry: &CsRegistry, cx: &mut Context<'_>) {

@@ -19,7 +19,7 @@ use std::time::Duration;
 use wire::mds_api::{
     ClientNote, LeaseMode, MdsReply, MdsRequest, MirrorRequest, SnapshotReply, SnapshotRequest,
 };
-use wire::{ClientId, FileId, Status};
+use wire::{ClientId, FeatureLevel, FileId, Status};
 
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(8);
 /// A file that was closed a moment ago still has its lease.
@@ -27,6 +27,9 @@ const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Each round may take twice as long as the one before. A writer resumes by itself after the longest.
 const FIRST_ROUND: Duration = Duration::from_millis(40);
 const LONGEST_ROUND: Duration = Duration::from_millis(300);
+/// The rest of a tree is copied this long after its writers were told to resume, or at the tick that follows. They need
+/// several log entries for their leases and forks, and each would wait for a step.
+const HEAD_START: Duration = Duration::from_millis(25);
 const MAX_ATTEMPTS: usize = 1024;
 
 #[derive(Default)]
@@ -35,6 +38,8 @@ pub struct Freezes {
     held: Vec<Held>,
     /// The log index of the last [`FrozenOp::Step`].
     step: u64,
+    /// The last snapshot that needed steps, and when they may begin.
+    steps_from: ([u8; 16], Timestamp),
 }
 
 /// A request that waits until the tree below `top` may change again.
@@ -209,6 +214,9 @@ impl Attempt {
     /// Returns whether the entry was proposed.
     fn commit(&mut self, cx: &mut Context<'_>) -> bool {
         let index = match &self.goal {
+            Goal::Snapshot(new) if cx.state.level() >= FeatureLevel::L5 => {
+                propose(FrozenOp::Begin(new.clone()), cx)
+            }
             Goal::Snapshot(new) => propose(FrozenOp::Create(new.clone()), cx),
             Goal::Rollback { .. } => self.asker.as_ref().and_then(|(asker, request)| {
                 let command = Command::from_request(asker.head.request, cx.wall_ms(), request)?;
@@ -261,6 +269,14 @@ impl Freezes {
         let begun = begun.map(|attempt| (attempt.goal.top(), matches!(attempt.goal, Goal::Rollback { .. })));
         let copied = state.being_created().map(|new| (new.source, false));
         begun.chain(copied).filter(|_| !on(Sabotage::ChangesPassSnapshot))
+    }
+
+    fn is_step_due(&mut self, state: &State, now: Timestamp) -> bool {
+        if let Some(new) = state.being_created().filter(|new| new.id != self.steps_from.0) {
+            let has_paused = state.leases_within(new.source).iter().any(|(_, lease)| lease.settled);
+            self.steps_from = (new.id, if has_paused { now.after(HEAD_START) } else { now });
+        }
+        state.snapshots_need_step() && state.applied() >= self.step && now >= self.steps_from.1
     }
 
     /// Whether the request has to wait for a snapshot or a rollback. It is kept then.
@@ -370,7 +386,7 @@ impl Master {
         if !self.ready {
             return;
         }
-        if cx.state.snapshots_need_step() && cx.state.applied() >= self.freezes.step {
+        if self.freezes.is_step_due(cx.state, cx.now()) {
             self.freezes.step = propose(FrozenOp::Step, cx).unwrap_or(0);
         }
         for attempt in std::mem::take(&mut self.freezes.attempts) {

@@ -92,6 +92,7 @@ pub struct Master {
     leases: Leases,
     turns: turns::Turns,
     delegations: Delegations,
+    forks: forks::Forks,
     freezes: freezes::Freezes,
     schedules: schedules::Schedules,
     registry: CsRegistry,
@@ -175,6 +176,7 @@ impl Master {
         for read in self.reads.drain() {
             cx.not_master(read.asker);
         }
+        self.forks.redirect(cx);
         self.freezes.redirect(cx);
         self.waiting.redirect(cx);
     }
@@ -228,6 +230,7 @@ impl Master {
     pub fn disconnected(&mut self, conn: ConnId, peer: Peer, cx: &mut Context<'_>) {
         self.sessions.disconnected(conn);
         self.waiting.disconnected(conn);
+        self.forks.disconnected(conn);
         self.freezes.disconnected(conn);
         if matches!(peer, Peer::CsShard { .. })
             && let Some(cs) = self.registry.disconnected(conn, cx.now())

@@ -52,7 +52,14 @@ impl Master {
         }
         let asker = if let Waiter::Client(asker) = &waiter { Some(*asker) } else { None };
         self.limits.applied(index, asker, &outcome, &self.sessions, cx);
-        self.answer(waiter, outcome.reply, cx);
+        match (waiter, outcome.reply, &outcome.effects[..]) {
+            (Waiter::Client(writer), Reply::Maps(mut views), [Effect::ForkBegun { to }])
+                if views.len() == 1 =>
+            {
+                self.forks.hold_answer(*to, writer, views.remove(0), cx.now())
+            }
+            (waiter, reply, _) => self.answer(waiter, reply, cx),
+        }
         // In one go: when a network fails, the sessions of many clients end at once.
         let revoked = outcome.effects.iter().filter_map(|effect| match effect {
             Effect::RevokeLeases { leases } => Some(leases),
@@ -68,6 +75,7 @@ impl Master {
             }
         }
         for (cs, chunks) in deleted {
+            chunks.iter().for_each(|cancelled| self.forks.release(*cancelled, &self.registry, cx));
             inventory::delete_chunks(cs, chunks, &self.registry, cx);
         }
         self.advance_freezes(super::freezes::Occasion::Entry, cx);
@@ -142,7 +150,10 @@ impl Master {
                 self.counting.chunk_changed();
             }
             Effect::ForkBegun { to } => forks::ask_for_fork(to, &self.registry, cx),
-            Effect::ChunkBound { chunk } => super::recovery::tell_binding(chunk, &self.registry, cx),
+            Effect::ChunkBound { chunk } => {
+                super::recovery::tell_binding(chunk, &self.registry, cx);
+                self.forks.release(chunk, &self.registry, cx);
+            }
             Effect::RecoveryFinished => cx.command_all(&mut self.registry.conns(), &CsCommand::ReportAll),
             Effect::SessionEnded { client } => {
                 self.sessions.ended(client);

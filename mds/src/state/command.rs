@@ -369,7 +369,7 @@ impl Command {
     /// The lowest feature level at which all metadata servers can apply this command.
     #[rustfmt::skip]
     pub fn level(&self) -> FeatureLevel {
-        use {Internal as I, Op as O, SetAction as S};
+        use {super::FrozenOp as F, Internal as I, Op as O, SetAction as S};
         // The variants of release 0.1. These lists never change.
         let is_first = match self {
             Command::Client { op: O::SetConfig { key, .. }, .. } => return super::config::level_of(key),
@@ -395,8 +395,10 @@ impl Command {
         let is_third = matches!(self, Command::Client { op: O::Rights(_), .. }
             | Command::Internal { op: I::StartMaintenance(_) | I::EndMaintenance { .. } | I::Recovery(_), .. });
         // The variants of release 0.4.
-        let is_fourth = matches!(self, Command::Client { op: O::SetProperty(_) | O::Frozen(_) | O::Locks(_) | O::Trash(_)
-            | O::Posix(_) | O::Adopt { .. } | O::Mirror(_), .. });
+        let is_fourth = matches!(self, Command::Client { op: O::SetProperty(_) | O::Locks(_) | O::Trash(_)
+            | O::Posix(_) | O::Adopt { .. } | O::Mirror(_), .. })
+            || matches!(self, Command::Client { op: O::Frozen(op), .. }
+                if matches!(**op, F::Create(_) | F::Step | F::Rollback { .. } | F::Delete { .. }));
         let first_with_it = [is_first, is_second, is_third, is_fourth].iter().position(|has_it| *has_it);
         first_with_it.map_or(FeatureLevel::L5, |nth| FeatureLevel(nth as u16 + 1))
     }

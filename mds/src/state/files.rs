@@ -38,7 +38,12 @@ impl State {
         self.data.inodes.get_mut(file).ok_or_else(|| Refusal { status: Status::NotFound, detail: gone(file) })
     }
 
-    /// The number of names in a directory.
+    pub(super) fn is_directory(&self, file: FileId) -> bool {
+        self.data.inodes.get(file).is_some_and(|inode| inode.kind() == FileKind::Directory)
+    }
+
+    /// The number of names in a directory. The refusal searches for the path, which takes long in a large directory:
+    /// [`State::is_directory`] only asks.
     pub(super) fn directory(&self, file: FileId) -> Result<u32, Refusal> {
         match self.inode(file)?.body {
             Body::Directory { entries, .. } => Ok(entries),

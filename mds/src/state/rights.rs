@@ -406,7 +406,7 @@ impl State {
                 // After an exchange both names have moved.
                 for (parent, name) in [(from_parent, from_name), (to_parent, to_name)] {
                     let Ok(Some(moved)) = self.entry(*parent, name) else { continue };
-                    self.revoke_out_of_reach(self.directory(moved).is_err().then_some(moved), effects);
+                    self.revoke_out_of_reach((!self.is_directory(moved)).then_some(moved), effects);
                 }
             }
             // The master has checked the request before a command that was ahead of it in the log.

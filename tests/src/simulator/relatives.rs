@@ -187,3 +187,28 @@ pub fn chunks_are_forked_ahead(seed: u64) -> Result<(), String> {
     family.write(0, 2)?;
     family.verify(true)
 }
+
+/// A secondary takes long for a fork. The master holds its answer to the writer meanwhile, which must delay no read.
+pub fn fork_is_late(seed: u64) -> Result<(), String> {
+    let mut family = Family::new(seed)?;
+    family.stage.wait_ms(WRITE_BACK_MS)?;
+    let (file, late) = (family.stage.file, family.stage.replicas()?[1]);
+    let stall = FaultEffect::Stall(Duration::from_millis(400));
+    family.stage.disk(late).fault(FaultRule::next(FaultOn::Write, "/index", stall));
+    let before = family.stage.cluster.maps()?.len();
+    family.clone_file()?;
+    for _ in 0..10 {
+        family.stage.wait_ms(5)?;
+        let began = family.stage.cluster.world.now();
+        family.stage.cluster.admin("read", |done| Call::Read { file, offset: 0, len: BLOCK_BYTES, done })?;
+        let took = family.stage.cluster.world.now().since(began);
+        if took > Duration::from_millis(50) {
+            return Err(format!("a read has waited {took:?} for a fork"));
+        }
+    }
+    if family.stage.cluster.maps()?.len() != before {
+        return Err("the fork has not waited for the secondary".into());
+    }
+    family.write(0, 2)?;
+    family.verify_on(late, false)
+}

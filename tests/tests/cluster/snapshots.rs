@@ -164,6 +164,31 @@ fn a_directory_is_taken_at_one_moment_while_two_hosts_write_and_create_files() {
     }
 }
 
+/// The entry that the writer waits for has room neither for the chunks of `big` nor for all names.
+#[test]
+fn what_is_copied_after_the_writer_has_resumed_is_of_the_same_moment() {
+    let c = small("snapshots-steps");
+    c.admin(&["set-attr", "/", "chunk-size=1M"]);
+    let (writer, admin) = (other(&c), other(&c));
+    let block = |n: u64| Buf::from_slice(&pattern(n, 1));
+    writer.mkdir("/d", 0o755).unwrap();
+    let big = writer.create("/d/big", 0o600, true).unwrap();
+    (0..130).for_each(|n| big.write_at(n << 20, block(n)).unwrap());
+    big.close().unwrap();
+    (0..140).for_each(|n| _ = writer.mkdir(&format!("/d/{}{n}", ["a", "c"][n % 2]), 0o755).unwrap());
+    let disk = writer.create("/d/disk", 0o600, true).unwrap();
+    disk.write_at(0, block(1)).unwrap();
+    assert_eq!(admin.snapshot_create("/d", "s").unwrap().files, 2);
+    disk.write_at(0, block(2)).unwrap();
+    writer.open("/d/big", LeaseMode::Write).unwrap().write_at(129 << 20, block(3)).unwrap();
+
+    assert_eq!(names(&c.mnt("d/.snapshots/s")), names(&c.mnt("d")));
+    for (path, at, n) in [("/d@s/disk", 0, 1), ("/d@s/big", 0, 0), ("/d@s/big", 129 << 20, 129)] {
+        let frozen = admin.open(path, LeaseMode::Read).unwrap();
+        assert!(frozen.read_at(at, 4096).unwrap()[..] == pattern(n, 1), "{path} at {at}");
+    }
+}
+
 #[test]
 fn hard_links_come_back_as_they_were_and_a_locked_file_is_not_rolled_back() {
     use std::os::unix::fs::MetadataExt;

@@ -3,6 +3,9 @@
 //! After a writer has paused for a clone, its first write to each chunk would wait for a fork. So the chunks that it has
 //! written since its previous pause are forked in the background. The others stay shared: a fork costs map pages, and
 //! makes the chunk differ from that of the snapshot.
+//!
+//! The writes that the pause has held up go first. Their forks would otherwise share log entries and checkpoints with
+//! those that nobody waits for.
 
 use super::File;
 use crate::core::parts::Job;
@@ -25,18 +28,23 @@ pub(in crate::core) struct ForkAhead {
     /// Chunks whose fork has not begun.
     waiting: SortedSet<u32>,
     running: u8,
+    /// No write has been done since the last pause, and some may still wait for their forks.
+    is_resuming: bool,
 }
 
 impl ForkAhead {
-    pub fn note_written(&mut self, index: u32) {
+    /// Returns whether [`ClientCore::fork_ahead`] has yielded to this write.
+    pub fn note_written(&mut self, index: u32) -> bool {
         self.written.insert(index);
+        std::mem::take(&mut self.is_resuming)
     }
 }
 
 impl File {
     /// A pause ends, and the maps from before it are still known.
     pub(super) fn plan_forks(&mut self) {
-        let ForkAhead { written, waiting, .. } = &mut self.fork_ahead;
+        let ForkAhead { written, waiting, is_resuming, .. } = &mut self.fork_ahead;
+        *is_resuming = true;
         waiting.extend(std::mem::take(written));
         if let Some(claims) = self.lending.claims() {
             waiting.extend(self.slots.keys().copied().filter(|index| claims.has_written_chunk(*index)));
@@ -46,7 +54,14 @@ impl File {
 }
 
 impl ClientCore {
-    pub(super) fn fork_ahead(&mut self, io: &mut dyn Io, file: FileId) {
+    pub(in crate::core) fn fork_ahead(&mut self, io: &mut dyn Io, file: FileId) {
+        if let Some(f) = self.files.get_mut(&file).filter(|f| f.fork_ahead.is_resuming) {
+            let is_write = |id: &u64| self.parts.get(id).is_some_and(|part| !part.job.is_read());
+            if f.slots.values().flat_map(|slot| &slot.waiting).any(is_write) {
+                return;
+            }
+            f.fork_ahead.is_resuming = false;
+        }
         while let Some(f) = self.files.get_mut(&file).filter(|f| f.fork_ahead.running < MAX_RUNNING) {
             if f.writers == 0 || f.lost.is_some() {
                 f.fork_ahead.waiting = SortedSet::new();

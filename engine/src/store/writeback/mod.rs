@@ -10,7 +10,7 @@ mod metadata;
 mod plan;
 
 use super::chunks::overlay::max_blocks_in_memory;
-use super::clone::Cloning;
+use super::clone::{Cloning, Work};
 use super::disk::{File, Op};
 use super::pages::cache::{PageId, Waiter};
 use super::pages::checksums::Witness;
@@ -156,6 +156,12 @@ impl Writeback {
     pub fn add_clone(&mut self, io: &mut dyn Io, clone: Cloning) {
         self.clones.push(clone);
         self.mark_dirty(io);
+    }
+
+    /// Whether the running checkpoint creates this chunk, which may be in memory before it is durable.
+    pub fn is_cloning_to(&self, id: ChunkId) -> bool {
+        let mut clones = self.running.iter().flat_map(|checkpoint| &checkpoint.clones);
+        clones.any(|clone| matches!(clone.work, Work::Clone(to, _) if to == id))
     }
 
     pub fn clones_wait(&self) -> bool {

@@ -14,6 +14,17 @@ use wire::{FileId, LeaseId, Status};
 
 /// Files and chunks that one entry copies or deletes: a few ms of work. Never change it: it decides what an entry does.
 const STEP: usize = 2048;
+/// The most that [`super::FrozenOp::Begin`] copies besides the files that are open for writing. Never change it either.
+const SHORT_STEP: usize = 128;
+
+/// How far an entry walks the tree.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Stride {
+    /// Until [`STEP`] is used up. The last file may exceed it by any number of chunks.
+    Full,
+    /// Within [`SHORT_STEP`], because writers wait for the entry.
+    Short,
+}
 
 #[derive(Clone, Default, PartialEq, Debug, Archive, Serialize, Deserialize)]
 pub(in crate::state) struct Work {
@@ -83,6 +94,7 @@ impl State {
     pub(super) fn begin_snapshot(
         &mut self,
         new: &NewSnapshot,
+        stride: Stride,
         now_ms: u64,
         now: i64,
         effects: &mut Vec<Effect>,
@@ -111,7 +123,7 @@ impl State {
         let directories = vec![(new.source, taken.root)];
         self.data.frozen.work.copying =
             Some(Copying { new: new.clone(), taken, directories, after: String::new() });
-        self.step_snapshots(now, effects);
+        self.step_snapshots(stride, now, effects);
         Ok(())
     }
 
@@ -163,9 +175,9 @@ impl State {
         };
     }
 
-    pub(super) fn step_snapshots(&mut self, now: i64, effects: &mut Vec<Effect>) {
+    pub(super) fn step_snapshots(&mut self, stride: Stride, now: i64, effects: &mut Vec<Effect>) {
         let Some(mut copying) = self.data.frozen.work.copying.take() else { return self.sweep(now, effects) };
-        let mut budget = STEP;
+        let mut budget = if stride == Stride::Short { SHORT_STEP } else { STEP };
         while let Some((directory, copy)) = copying.directories.last().copied() {
             if budget == 0 {
                 self.data.frozen.work.copying = Some(copying);
@@ -179,8 +191,13 @@ impl State {
                 copying.after.clear();
                 continue;
             };
+            let copied = self.data.frozen.copies.get(&file).copied();
+            if stride == Stride::Short && copied.is_none() && self.chunk_count_of(file) > budget as u64 {
+                budget = 0;
+                continue;
+            }
             copying.after = name.to_string();
-            let child = match self.data.frozen.copies.get(&file).copied() {
+            let child = match copied {
                 Some(child) => child,
                 None => {
                     budget = budget.saturating_sub(self.chunk_count_of(file) as usize);
@@ -192,7 +209,7 @@ impl State {
                 }
             };
             self.name_frozen(copy, &name, child);
-            if self.directory(child).is_ok() {
+            if self.is_directory(child) {
                 copying.directories.insert(copying.directories.len() - 1, (file, child));
             }
         }
@@ -236,7 +253,7 @@ impl State {
             budget -= 1;
             let first = self.entries(file, "").next().map(|(name, child)| (name.clone(), child));
             if let Some((name, child)) = first {
-                let is_directory = self.directory(child).is_ok();
+                let is_directory = self.is_directory(child);
                 self.enter(file, &name, None, is_directory, now);
                 if is_directory {
                     self.data.frozen.work.doomed.push(child);
@@ -258,7 +275,7 @@ impl State {
     /// Completes the snapshot that is being created, before a recovery changes the files that it has yet to copy.
     pub(in crate::state) fn complete_snapshot(&mut self, now_ms: u64) {
         while self.being_created().is_some() {
-            self.step_snapshots((now_ms as i64).saturating_mul(1_000_000), &mut Vec::new());
+            self.step_snapshots(Stride::Full, (now_ms as i64).saturating_mul(1_000_000), &mut Vec::new());
         }
     }
 }

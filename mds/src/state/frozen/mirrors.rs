@@ -217,7 +217,7 @@ impl State {
     fn discard(&mut self, parent: FileId, name: SmolStr, file: FileId, now: i64, effects: &mut Vec<Effect>) {
         // A snapshot that is being created may have yet to copy these files.
         while self.being_created().is_some() {
-            self.step_snapshots(now, effects);
+            self.step_snapshots(super::Stride::Full, now, effects);
         }
         let mut doomed = Vec::new();
         for (owner, all) in &self.data.frozen.taken {

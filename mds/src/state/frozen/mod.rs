@@ -27,6 +27,7 @@ pub(super) use view::behind_view;
 use super::State;
 use super::answer::{ChunkView, Effect, Refusal, refuse};
 use super::data::{Body, LeaseRecord};
+use copy::Stride;
 use imbl::OrdMap;
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::sabotage::{Sabotage, on};
@@ -55,6 +56,8 @@ pub enum FrozenOp {
         file: FileId,
         id: [u8; 16],
     },
+    /// Like `Create`, but leaves all except a small tree to the steps. Level 5.
+    Begin(NewSnapshot),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -159,8 +162,9 @@ impl State {
     ) -> Result<MdsReply, Refusal> {
         let now = (now_ms as i64).saturating_mul(1_000_000);
         match op {
-            FrozenOp::Create(new) => self.begin_snapshot(new, now_ms, now, effects)?,
-            FrozenOp::Step => self.step_snapshots(now, effects),
+            FrozenOp::Create(new) => self.begin_snapshot(new, Stride::Full, now_ms, now, effects)?,
+            FrozenOp::Begin(new) => self.begin_snapshot(new, Stride::Short, now_ms, now, effects)?,
+            FrozenOp::Step => self.step_snapshots(Stride::Full, now, effects),
             FrozenOp::Rollback { file, to } => self.roll_back(*file, *to, now, effects)?,
             FrozenOp::Delete { file, id } => self.delete_snapshot(*file, *id, now, effects)?,
         }
@@ -228,7 +232,7 @@ impl State {
 
     /// The leases on `top` and on what lies below it, delegations included.
     pub fn leases_within(&self, top: FileId) -> Vec<(FileId, LeaseRecord)> {
-        if self.directory(top).is_err() {
+        if !self.is_directory(top) {
             return self.leases_of_file(top).iter().map(|lease| (top, *lease)).collect();
         }
         let mut found = Vec::new();
@@ -321,7 +325,7 @@ impl State {
 
     fn describe_snapshot(&self, taken: &Taken) -> SnapshotInfo {
         let &Taken { ref name, id, created_ms, every_s, root, files, size_bytes, .. } = taken;
-        let (name, id, is_directory) = (name.clone(), SnapshotId(id), self.directory(root).is_ok());
+        let (name, id, is_directory) = (name.clone(), SnapshotId(id), self.is_directory(root));
         SnapshotInfo { name, id, created_ms, root, is_directory, files, size_bytes, every_s }
     }
 

@@ -130,7 +130,7 @@ impl State {
             let below = self.all_entries(file);
             if below.is_empty() {
                 self.keep_in_trash(file, parent, &name, now);
-                self.enter(parent, &name, None, self.directory(file).is_ok(), now);
+                self.enter(parent, &name, None, self.is_directory(file), now);
                 self.unlinked(file, now, effects);
             } else {
                 doomed.push((parent, name, file));

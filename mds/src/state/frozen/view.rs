@@ -25,7 +25,7 @@ impl State {
     /// The directory whose view shows the snapshots of this owner.
     pub(super) fn shown_in(&self, owner: FileId) -> FileId {
         match self.data.inodes.get(owner) {
-            Some(inode) if self.directory(owner).is_err() => inode.parent,
+            Some(inode) if !self.is_directory(owner) => inode.parent,
             _ => owner,
         }
     }
@@ -81,9 +81,7 @@ impl State {
             let found = match name.rsplit_once('@') {
                 _ if name == ".." => return Some(self.attr(directory)),
                 None => self.snapshot_named(directory, name),
-                Some(_) => {
-                    self.at_snapshot(directory, name).filter(|attr| self.directory(attr.file).is_err())
-                }
+                Some(_) => self.at_snapshot(directory, name).filter(|attr| !self.is_directory(attr.file)),
             };
             return Some(found.map_or_else(|| refuse_name(Status::NotFound, name), Ok));
         }
@@ -133,7 +131,7 @@ impl State {
         let own = self.snapshots_of(directory).iter().map(|taken| (taken.name.clone(), taken.root));
         let mut all: Vec<(String, FileId)> = own.collect();
         for (name, file) in self.entries(directory, "") {
-            let of_file = self.snapshots_of(file).iter().filter(|_| self.directory(file).is_err());
+            let of_file = self.snapshots_of(file).iter().filter(|_| !self.is_directory(file));
             all.extend(of_file.map(|taken| (format!("{name}@{}", taken.name), taken.root)));
         }
         all.retain(|(name, _)| name.as_str() > after && name.len() <= 255);

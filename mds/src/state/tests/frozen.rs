@@ -9,10 +9,11 @@ pub(super) fn golden_ops() -> Vec<Op> {
     let (file, to, name) = (FileId(4), FileId(5), "a name that is long".to_string());
     let new = NewSnapshot { owner: file, source: to, name, id: [6; 16], created_ms: Some(7), every_s: 8 };
     let ops = [
-        FrozenOp::Create(new),
+        FrozenOp::Create(new.clone()),
         FrozenOp::Step,
         FrozenOp::Rollback { file, to },
         FrozenOp::Delete { file, id: [6; 16] },
+        FrozenOp::Begin(new),
     ];
     ops.map(|op| Op::Frozen(Box::new(op))).to_vec()
 }
