@@ -5,6 +5,7 @@
 
 use crate::cluster::Cluster;
 use crate::error::{ClientError, Result};
+use wire::coding::{CodingReply, CodingRequest};
 use wire::mds_api::{
     ChunkMap, FileAttr, MdsReply, MdsRequest, SnapshotId, SnapshotInfo, SnapshotReply, SnapshotRequest,
 };
@@ -140,7 +141,20 @@ impl Cluster {
 
     /// The space that deleting this snapshot would free, for one replica. Chunk servers answer from their maps.
     pub fn snapshot_exclusive_bytes(&self, snapshot: &SnapshotInfo) -> Result<u64> {
-        self.exclusive_bytes(&self.snapshot_chunks(snapshot)?)
+        let (root, chunks) = (snapshot.root, self.snapshot_chunks(snapshot)?);
+        let mut sum = self.exclusive_bytes(&chunks)?;
+        // Only the master knows which chunks share a base.
+        let mut position = chunks.iter().any(|map| map.epoch.may_have_base()).then_some((root, 0));
+        while let Some(from) = position {
+            match self.mds(MdsRequest::Coding(Box::new(CodingRequest::Unshared { root, from })))? {
+                MdsReply::Coding(reply) => match *reply {
+                    CodingReply::Unshared { bytes, next } => (sum, position) = (sum + bytes, next),
+                    other => return unexpected(other),
+                },
+                other => return unexpected(other),
+            }
+        }
+        Ok(sum)
     }
 
     /// What a name that `parent` does not have means as `ENTRY@SNAPSHOT`.

@@ -72,6 +72,8 @@ codes! {
         "start the chunk servers that are down, add more, or lower the minimum of replicas; 'explain FILE' shows why";
     ChunksLossy "CHUNKS_LOSSY" Error
         "restore the files that 'get-event' names from a backup, and delete the damaged ones";
+    FragmentsLost "FRAGMENTS_LOST" Error
+        "start the chunk servers that are down; if they are lost, restore these files from a backup. 'pstorage check' lists all";
     ChunksDegraded "CHUNKS_DEGRADED" Warning
         "wait for the rebuild (see stat); if chunks stay degraded, 'explain FILE' shows why";
     FailureDomainShared "FAILURE_DOMAIN_SHARED" Warning
@@ -82,6 +84,8 @@ codes! {
         "see the logs of the target and of the chunk's primary ('explain CHUNK'): a disk may be full or failing";
     PolicyUnsatisfiable "POLICY_UNSATISFIABLE" Warning
         "add chunk servers, or change the attributes (set-attr -R)";
+    EncodingUnsatisfiable "ENCODING_UNSATISFIABLE" Warning
+        "add chunk servers in other failure domains, or set a narrower encoding (set-attr -R)";
     NoSpace "NO_SPACE" Error
         "start missing chunk servers, add more, or delete files; fstrim in virtual machines frees unused space";
     NewDataRefused "NEW_DATA_REFUSED" Error

@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 use std::time::Duration;
-use wire::mds_api::{ReplicaPolicy, Versions};
+use wire::coding::Encoding;
+use wire::mds_api::{FailureDomain, ReplicaPolicy, Versions};
 use wire::{ChunkId, ClientId, CsId, MdsId};
 
 /// The default is that nothing is known beyond `stat`, as with a master of an older release.
@@ -32,6 +33,11 @@ pub struct Facts {
     pub accepting: Option<usize>,
     /// Each policy in use, with the path of a file or directory that has it. That of the root always counts.
     pub policies: Vec<(ReplicaPolicy, String)>,
+    /// Each encoding that is set, with the failure domain and the path of a file or directory that has it.
+    pub encodings: Vec<(Encoding, FailureDomain, String)>,
+    /// Coded chunks with too few fragments that are up and whole, and the paths of some of their files.
+    pub chunks_lacking_fragments: u64,
+    pub files_lacking_fragments: Vec<String>,
     /// Of the misplaced chunks, those with replicas in one failure domain.
     pub sharing_chunks: u64,
     /// Chunks that were copied to the same server again and again, and how often.

@@ -3,6 +3,7 @@
 use crate::Facts;
 use base::plural;
 use std::collections::HashSet;
+use wire::coding::Encoding;
 use wire::mds_api::{CsInfo, CsStatus, FailureDomain, ReplicaPolicy};
 
 /// The attributes as `set-attr` takes them.
@@ -35,6 +36,23 @@ pub fn why_unmet(policy: &ReplicaPolicy, servers: &[CsInfo], facts: &Facts) -> O
         () => return None,
     };
     Some(format!("{}, but {has}", attributes(policy)))
+}
+
+/// Why the servers can't keep each fragment in a failure domain of its own, if they can't.
+pub(crate) fn why_uncodable(
+    encoding: Encoding,
+    domain: FailureDomain,
+    servers: &[CsInfo],
+    facts: &Facts,
+) -> Option<String> {
+    let staying = servers.iter().filter(|cs| cs.status != CsStatus::Dropped && !cs.draining);
+    let domains = staying.map(|cs| domain_of(cs, domain, facts)).collect::<HashSet<String>>().len();
+    (domains < encoding.fragments()).then(|| {
+        format!(
+            "encoding={encoding}, which needs {} failure domains ({domain}), but the chunk servers are in {domains}",
+            encoding.fragments()
+        )
+    })
 }
 
 /// Servers without a location count as standing together. Without their identities, hosts count as different unless both

@@ -1,6 +1,6 @@
 //! The rules that raise conditions, and the words for their causes.
 
-use crate::policy::{attributes, why_unmet};
+use crate::policy::{attributes, why_uncodable, why_unmet};
 use crate::{Code, Facts};
 use base::plural;
 use host::output::one_line;
@@ -194,8 +194,25 @@ impl Rules<'_> {
 
     fn chunks(&mut self) {
         let (c, facts) = (&self.stat.chunks, self.facts);
+        let lacking = facts.chunks_lacking_fragments;
+        if lacking > 0 {
+            // The master knows only some of the files.
+            let (named, more) =
+                facts.files_lacking_fragments.split_at(facts.files_lacking_fragments.len().min(MAX_NAMED));
+            let cause = format!(
+                "too few fragments are up and whole to read all of {}, in {}{}",
+                plural(lacking, "coded chunk"),
+                listed(named.to_vec()),
+                if more.is_empty() { "" } else { " and more" }
+            );
+            self.raise(Code::FragmentsLost, &cause);
+        }
+        let offline = match lacking {
+            0 => "offline: no current replica is up, so reads and writes wait",
+            _ => "offline: no current replica is up, or too few fragments are",
+        };
         for (code, count, what) in [
-            (Code::ChunksOffline, c.offline, "offline: no current replica is up, so reads and writes wait"),
+            (Code::ChunksOffline, c.offline, offline),
             (
                 Code::ChunksBlocked,
                 c.blocked,
@@ -247,6 +264,10 @@ impl Rules<'_> {
             }
         }
         self.raise_for(Code::PolicyUnsatisfiable, "", unmet);
+        let uncodable = facts.encodings.iter().filter_map(|(encoding, domain, path)| {
+            Some(format!("{path} has {}", why_uncodable(*encoding, *domain, &stat.cs, facts)?))
+        });
+        self.raise_for(Code::EncodingUnsatisfiable, "", uncodable.collect());
         let lead = format!("{} can take new chunks, too few for ", plural(accepting, "chunk server"));
         self.raise_for(Code::NewDataRefused, &lead, refused);
     }

@@ -21,3 +21,4 @@ pub mod state;
 pub use crate::raft::snapshot as snapshot_file;
 pub use master::placement;
 pub use node::{FiguresRequest, MdsConfig, MdsNode};
+pub use report::epoch_text;

@@ -8,14 +8,17 @@
 //! | `layout` | encodings, and the place of each block in the fragments |
 //! | `header` | the two blocks with which an overlay names its base |
 //! | `messages` | what metadata servers, chunk servers and clients say about bases |
+//! | `reports` | what administrators see of coded chunks |
 
 mod header;
 mod layout;
 mod messages;
+mod reports;
 
 pub use header::*;
 pub use layout::*;
 pub use messages::*;
+pub use reports::*;
 
 use crate::Epoch;
 

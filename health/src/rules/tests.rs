@@ -1,5 +1,6 @@
 use super::*;
 use crate::{Backup, Placed};
+use wire::coding::Encoding;
 use wire::mds_api::{
     ChunkCounts, FailureDomain, FsStat, HealthSeverity, MdsInfo, ProgramRole, Release, ReplicaPolicy,
     Versions,
@@ -139,6 +140,18 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (ChunksOffline, "degraded", "2 of 13 chunks", |s, _| s.chunks.offline = 2),
         (ChunksBlocked, "degraded", "2 of 13 chunks", |s, _| s.chunks.blocked = 2),
         (ChunksLossy, "degraded", "2 of 13 chunks", |s, _| s.chunks.lossy = 2),
+        (FragmentsLost, "degraded", "3 coded chunks, in /a, /b", |_, f| {
+            (f.chunks_lacking_fragments, f.files_lacking_fragments) = (3, vec!["/a".into(), "/b".into()])
+        }),
+        (FragmentsLost, "degraded", "/a, /a and more", |_, f| {
+            (f.chunks_lacking_fragments, f.files_lacking_fragments) = (30, vec!["/a".into(); 11])
+        }),
+        (
+            EncodingUnsatisfiable,
+            "degraded",
+            "/a has encoding=3+2, which needs 5 failure domains (host), but",
+            |_, f| f.encodings = vec![(Encoding { data: 3, parity: 2 }, FailureDomain::Host, "/a".into())],
+        ),
         (ChunksDegraded, "degraded", "1 urgent, 2 standby", |s, _| {
             (s.chunks.urgent, s.chunks.standby) = (1, 2)
         }),
@@ -202,6 +215,7 @@ fn what_is_no_fault_raises_nothing() {
         |s, _| (s.chunks.overcommitted, s.chunks.void, s.chunks.deleting) = (1, 1, 1),
         |_, f| f.backup = Some(Backup { age: 999 * HOUR, exists: false, max_age: Duration::ZERO }),
         |_, f| *release(f) = None,
+        |_, f| f.encodings = vec![(Encoding { data: 2, parity: 2 }, FailureDomain::Host, "/a".into())],
     ];
     for (n, change) in harmless.iter().enumerate() {
         assert_eq!(after(*change), Health { status: "healthy".into(), conditions: Vec::new() }, "change {n}");

@@ -6,6 +6,7 @@
 //! - a host is reported ready only after each of its replicas has left its set or was found to be needed, and after
 //!   the clients were told.
 
+use super::coding::needs::unreadable_without;
 use super::repair::{Repair, evacuation};
 use super::servers::Servers;
 use super::sessions::Sessions;
@@ -80,7 +81,7 @@ impl Evacuations {
             state.maintenance().iter().flat_map(|host| host.cs.iter().map(|cs| (*cs, host.until_ms)))
         {
             if self.servers.iter().all(|server| server.cs != cs) {
-                let left = state.replica_count(cs);
+                let left = state.replica_count(cs) - state.fragment_count(cs);
                 self.servers.push(Evacuation { cs, until_ms, after: Some(ChunkId(0)), left, needed: 0 });
                 repair.look_at_server(cs, state);
             }
@@ -181,7 +182,9 @@ impl Evacuations {
             replicas_left: host
                 .cs
                 .iter()
-                .map(|cs| of(cs).map_or(cx.state.replica_count(*cs), |s| s.left))
+                .map(|cs| {
+                    of(cs).map_or(cx.state.replica_count(*cs) - cx.state.fragment_count(*cs), |s| s.left)
+                })
                 .sum(),
             risks,
         }
@@ -200,6 +203,10 @@ impl Evacuation {
         let mut chunks = state.chunks_on(self.cs, self.after.expect("it is not finished"));
         for _ in 0..CHECKED_PER_TICK {
             let Some(view) = chunks.next().and_then(|chunk| state.chunk(chunk)) else {
+                // Fragments stay where they are.
+                for host in state.maintenance().iter().filter(|host| host.cs.contains(&self.cs)) {
+                    self.needed += unreadable_without(self.cs, &host.cs, servers).count() as u64;
+                }
                 (self.after, self.left) = (None, 0);
                 return true;
             };
@@ -271,9 +278,14 @@ fn risks(host: &Maintenance, servers: Servers<'_>, cx: &Context<'_>) -> Vec<Stri
     let remains = |cs: &CsId| {
         !host.cs.contains(cs) && !state.in_maintenance(*cs) && servers.liveness(*cs) == Liveness::Active
     };
-    // Chunks that could not be read, and those that could not be written, each with the first of them.
-    let mut blocked: [(u64, Option<ChunkView>); 2] = Default::default();
+    // Chunks that could not be read, and those that could not be written or decoded, each with the first of them.
+    let mut blocked: [(u64, Option<ChunkView>); 3] = Default::default();
     for &cs in &host.cs {
+        for chunk in unreadable_without(cs, &host.cs, servers) {
+            let (count, example) = &mut blocked[2];
+            *count += 1;
+            *example = example.take().or_else(|| state.chunk(chunk));
+        }
         for view in state.chunks_on(cs, ChunkId(0)).filter_map(|chunk| state.chunk(chunk)) {
             let is_first_here = view.in_sync().find(|other| host.cs.contains(other)) == Some(cs);
             let left = view.in_sync().filter(remains).count();
@@ -287,7 +299,11 @@ fn risks(host: &Maintenance, servers: Servers<'_>, cx: &Context<'_>) -> Vec<Stri
     let describe = |((count, example), fate): ((u64, Option<ChunkView>), &str)| {
         Some(format!("{} {fate} (one is in {})", plural(count, "chunk"), state.path_of(example?.file)))
     };
-    let fates = ["would have no replica in sync", "would have too few replicas in sync for writes"];
+    let fates = [
+        "would have no replica in sync",
+        "would have too few replicas in sync for writes",
+        "would have too few fragments to be read",
+    ];
     blocked.into_iter().zip(fates).filter_map(describe).chain(quorum_risk(host, cx)).collect()
 }
 

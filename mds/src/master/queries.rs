@@ -123,7 +123,7 @@ impl Master {
             MdsRequest::GetLicense => {
                 MdsReply::License(Box::new(self.license.info(self.registry.servers(cx), cx.wall_ms())))
             }
-            MdsRequest::RemovalStat { cs } => removal::stat(*cs, &self.repair, cx.state),
+            MdsRequest::RemovalStat { cs } => removal::stat(*cs, &self.repair, self.registry.servers(cx)),
             // A new master does not know yet which servers are up.
             MdsRequest::MayRemoveCs { .. }
                 if self.registry.in_grace(cx.now()) && !read.patience.is_over(cx.now()) =>
@@ -138,7 +138,7 @@ impl Master {
                 quorum::may_remove(*id, cx).map_or_else(MdsReply::from, |()| MdsReply::Done)
             }
             MdsRequest::Coding(request) => {
-                self.coding.on_request(request, self.registry.servers(cx)).unwrap_or_else(MdsReply::from)
+                super::coding::requests::answer(request, self, cx).unwrap_or_else(MdsReply::from)
             }
             MdsRequest::Mirror(request) => cx.state.query_mirrors(request, cx.wall_ms()),
             MdsRequest::Snapshot(request) => self.query_snapshots(request, cx.state),

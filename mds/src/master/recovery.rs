@@ -4,7 +4,7 @@ use super::registry::CsRegistry;
 use crate::recovery::{self, Backups, Survey};
 use crate::server::{Asker, Context, Waiter};
 use crate::state::{Command, Internal, RecoveryStep, Refusal};
-use shards::ConnId;
+use shards::{ConnId, plural};
 use wire::cs_api::CsCommand;
 use wire::mds_api::MdsReply;
 use wire::recovery::{Binding, InventoryPage, Roster};
@@ -87,6 +87,14 @@ impl Recovery {
             Some(cs) => {
                 let why =
                     format!("CS#{cs} has not listed its chunks: start it, or remove it (rm-cs -f {cs})");
+                cx.refuse(asker, Status::Busy, why);
+            }
+            None if cx.state.chunks_without_base().next().is_some() => {
+                let why = format!(
+                    "the base, or enough of its fragments, has not been found for {}: start all chunk servers, or \
+                     delete the files that 'recovery' lists as waiting",
+                    plural(cx.state.chunks_without_base().count(), "coded chunk")
+                );
                 cx.refuse(asker, Status::Busy, why);
             }
             None => cx.propose_for_admin(asker, Internal::Recovery(Box::new(RecoveryStep::Finish))),

@@ -5,7 +5,7 @@ use super::placement::{self, CsView};
 use super::repair::Repair;
 use super::servers::Servers;
 use crate::server::{Asker, Context};
-use crate::state::{ChunkView, CsRecord, Internal, Liveness, Refusal, State};
+use crate::state::{ChunkView, CsRecord, Internal, Liveness, Refusal};
 use shards::plural;
 use shards::sorted::SortedMap;
 use wire::mds_api::{FailureDomain, MdsReply, RemovalStat};
@@ -42,16 +42,18 @@ pub fn cancel(asker: Asker, cs: CsId, cx: &mut Context<'_>) {
     cx.refuse(asker, Status::InvalidArgument, refusal);
 }
 
-pub fn stat(cs: CsId, repair: &Repair, state: &State) -> MdsReply {
+pub fn stat(cs: CsId, repair: &Repair, servers: Servers<'_>) -> MdsReply {
+    let state = servers.state;
     let Some(record) = state.cs(cs) else {
         return Refusal { status: Status::NotFound, detail: no_such(cs) }.into();
     };
+    let of_fragments = if record.draining { super::coding::needs::without_place(cs, servers) } else { 0 };
     MdsReply::Removal(RemovalStat {
         cs,
         draining: record.draining,
         dropped: record.dropped,
         replicas_left: state.replica_count(cs),
-        without_place: repair.without_place(cs, state),
+        without_place: repair.without_place(cs, state) + of_fragments,
     })
 }
 

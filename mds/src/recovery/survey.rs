@@ -285,6 +285,13 @@ impl Survey {
                 files.insert(file, state.changes_of(file) | change::WAITING);
             }
         }
+        let mut waiting_chunks = open.waiting_chunks;
+        for chunk in state.chunks_without_base().filter(|chunk| !state.is_waiting(*chunk)) {
+            waiting_chunks += 1;
+            for file in state.files_of(chunk).into_iter().filter(|file| *file > after) {
+                files.insert(file, state.changes_of(file) | change::WAITING);
+            }
+        }
         let listed = |(file, changes): (&FileId, &u8)| ChangedFile {
             file: *file,
             path: state.path_of(*file),
@@ -296,6 +303,7 @@ impl Survey {
             if *chunk != last
                 && state.is_kept(*chunk)
                 && !state.has_chunk(*chunk)
+                && state.base_with(*chunk).is_none()
                 && !state.is_to_delete(*cs, *chunk)
             {
                 (unknown_chunks, last) = (unknown_chunks + 1, *chunk);
@@ -305,7 +313,7 @@ impl Survey {
             copy_time_ms: open.copy_time_ms,
             is_serving: open.is_serving,
             missing: self.missing(state),
-            waiting_chunks: open.waiting_chunks,
+            waiting_chunks,
             unknown_chunks,
             next: page.last().map(|last| last.file).filter(|_| files.len() > FILES_PER_PAGE),
             files: page,

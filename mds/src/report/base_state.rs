@@ -14,6 +14,8 @@ pub struct BaseCondition {
     pub is_rebuilding: bool,
     /// Enough fragments are there, but too few of them are undamaged.
     pub is_lossy: bool,
+    /// More fragments are down, lost or damaged than the base has parity.
+    pub is_short: bool,
 }
 
 impl BaseCondition {
@@ -36,7 +38,7 @@ impl BaseCondition {
             () => ChunkState::Degraded,
         };
         let is_rebuilding = record.fragments.iter().any(|fragment| fragment.next.is_some());
-        BaseCondition { state, deviation, is_rebuilding, is_lossy: up >= 0 && good < 0 }
+        BaseCondition { state, deviation, is_rebuilding, is_lossy: up >= 0 && good < 0, is_short: good < 0 }
     }
 }
 

@@ -67,6 +67,8 @@ pub struct Condition {
     pub unique: bool,
     pub lossy: bool,
     pub misplaced: bool,
+    /// Its base has too few fragments to be decoded.
+    pub lacks_fragments: bool,
 }
 
 impl Condition {
@@ -82,12 +84,14 @@ impl Condition {
                 replicating: own.replicating || base.is_rebuilding,
                 lossy: own.lossy || base.is_lossy,
                 misplaced: own.misplaced || base.deviation.breaks_policy(),
+                lacks_fragments: base.is_short,
                 ..own
             },
         }
     }
 
-    fn of_replicas(view: &ChunkView, around: &Surroundings<'_>) -> Condition {
+    /// Without regard to the base of a coded chunk.
+    pub(super) fn of_replicas(view: &ChunkView, around: &Surroundings<'_>) -> Condition {
         let is_there = |cs: &CsId| (around.live)(*cs) == Liveness::Active;
         let (normal, minimum) = (usize::from(view.policy.normal), usize::from(view.policy.minimum));
         let in_sync = view.in_sync().count();
@@ -119,6 +123,7 @@ impl Condition {
             unique: in_sync == 1,
             lossy: (around.has_gone)(view.chunk),
             misplaced: deviation.breaks_policy(),
+            lacks_fragments: false,
         }
     }
 

@@ -8,19 +8,35 @@ use crate::master::placement;
 use crate::state::ChunkView;
 use shards::Timestamp;
 use std::time::Duration;
-use wire::ChunkId;
+use wire::coding::CodingStat;
 use wire::mds_api::ChunkCounts;
+use wire::{ChunkId, FileId};
 
 /// Up to this many chunks are counted when somebody asks: 5 ms. If there are more, this many are counted at each tick,
 /// and the counts are one pass old: 40 s with 8 million.
 const COUNTED_AT_ONCE: u32 = 10_000;
 const COUNTING_PAUSE: Duration = Duration::from_secs(10);
+/// One more than a health condition names, so that it can tell that there are more.
+const NAMED_FILES: usize = 11;
 
 #[derive(Clone, Copy, Default)]
 pub struct Counts {
     pub states: ChunkCounts,
     /// Chunks with several replicas in one failure domain.
     pub sharing: u64,
+    pub coding: CodingStat,
+    /// Chunks whose bases have too few fragments, and the first of their files.
+    pub lacking_fragments: u64,
+    pub lacking_files: [Option<FileId>; NAMED_FILES],
+}
+
+impl Counts {
+    fn name_lacking(&mut self, file: FileId) {
+        if let Some(slot) = self.lacking_files.iter_mut().find(|slot| slot.is_none_or(|named| named == file))
+        {
+            *slot = Some(file);
+        }
+    }
 }
 
 #[derive(Default)]
@@ -55,6 +71,9 @@ impl Counting {
         }
         self.pass.states.add(part.counts.states);
         self.pass.sharing += part.counts.sharing;
+        self.pass.coding.add(part.counts.coding);
+        self.pass.lacking_fragments += part.counts.lacking_fragments;
+        part.counts.lacking_files.into_iter().flatten().for_each(|file| self.pass.name_lacking(file));
         self.after = part.last.unwrap_or_default();
         if part.last.is_none() {
             (self.counts, self.upheavals_of_counts) = (Some(self.pass), self.upheavals_of_pass);
@@ -161,6 +180,11 @@ impl Report<'_, '_> {
                 let condition = Condition::of(&view, around);
                 condition.count_in(&mut counts.states);
                 counts.sharing += u64::from(condition.deviation.shared > 0);
+                counts.coding.add(super::coding::share_of_cluster(&view, self.cx.state));
+                if condition.lacks_fragments {
+                    counts.lacking_fragments += 1;
+                    self.cx.state.files_of(view.chunk).into_iter().for_each(|file| counts.name_lacking(file));
+                }
             }
         });
         counts

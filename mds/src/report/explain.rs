@@ -3,7 +3,9 @@
 use super::Report;
 use super::story::Teller;
 use crate::state::{ChunkView, Refusal};
-use wire::mds_api::{ChunkCounts, EXPLAINED_CHUNKS, ExplainTarget, Explanation, FileKind, FileStory};
+use wire::mds_api::{
+    ChunkCounts, EXPLAINED_CHUNKS, ExplainTarget, Explanation, FileKind, FileStory, ReplicaPolicy,
+};
 use wire::{ChunkId, CsId, FileId, Status};
 
 /// Chunks of a file that are counted by state: takes 50 ms, and others wait meanwhile.
@@ -50,7 +52,10 @@ impl Report<'_, '_> {
         }
         let mut rest = self.cx.state.chunks_of(attr.file, first);
         // Of shared chunks it tells what this file needs.
-        let as_of_it = |view: ChunkView| ChunkView { policy: attr.replicas, ..view };
+        let as_of_it = |view: ChunkView| {
+            let normal = attr.replicas.normal.max(self.cx.state.overlay_replicas(view.chunk));
+            ChunkView { policy: ReplicaPolicy { normal, ..attr.replicas }, ..view }
+        };
         let page: Vec<ChunkView> = rest.by_ref().take(EXPLAINED_CHUNKS).map(as_of_it).collect();
         let next_first = rest.next().map(|v| v.index);
         let tell = |t: &Teller<'_>| page.iter().map(|v| t.chunk(v, String::new())).collect();
@@ -66,7 +71,9 @@ impl Report<'_, '_> {
     }
 
     fn explain_chunk(&self, chunk: ChunkId) -> Result<Explanation, Refusal> {
-        let Some(view) = self.cx.state.chunk(chunk) else {
+        let state = self.cx.state;
+        let of_fragment = state.base_with(chunk).and_then(|(base, ..)| state.users_of(base).next());
+        let Some(view) = state.chunk(of_fragment.unwrap_or(chunk)) else {
             let detail = if chunk.0 > 0 && chunk <= self.cx.state.newest_chunk() {
                 format!("chunk {chunk} was deleted, with its file or by a truncation")
             } else {
@@ -75,7 +82,11 @@ impl Report<'_, '_> {
             return Err(Refusal { status: Status::UnknownChunk, detail });
         };
         let path = self.cx.state.path_of(view.file);
-        Ok(Explanation::Chunk(self.with_teller(|t| t.chunk(&view, path))))
+        let mut story = self.with_teller(|t| t.chunk(&view, path));
+        if of_fragment.is_some() {
+            story.why.insert(0, format!("{chunk} is a fragment of the base of chunk {}.", view.chunk));
+        }
+        Ok(Explanation::Chunk(story))
     }
 
     fn explain_cs(&self, cs: CsId) -> Result<Explanation, Refusal> {
@@ -84,8 +95,14 @@ impl Report<'_, '_> {
             return Err(Refusal { status: Status::NotFound, detail });
         };
         let held = || self.cx.state.chunks_on(cs, ChunkId(0)).filter_map(|c| self.cx.state.chunk(c));
-        let (states, leads) =
-            (self.count(&mut held()).states, held().filter(|v| v.primary() == Some(cs)).count() as u64);
+        let state = self.cx.state;
+        let bases = state.fragments_on(cs).filter_map(|fragment| state.base_with(fragment));
+        let users = bases.flat_map(|(base, ..)| state.users_of(base)).filter_map(|chunk| state.chunk(chunk));
+        let coded = users.filter(|view| view.replicas.iter().all(|(other, _)| *other != cs));
+        let (states, leads) = (
+            self.count(&mut held().chain(coded)).states,
+            held().filter(|v| v.primary() == Some(cs)).count() as u64,
+        );
         Ok(Explanation::Cs(self.with_teller(|t| t.server(info, states, leads))))
     }
 }

@@ -1,5 +1,5 @@
-//! Collects the facts on which the cluster's health is judged. The work grows with the number of servers and clients,
-//! not with that of chunks or files.
+//! Collects the facts on which the cluster's health is judged. The work grows with the number of servers, clients and
+//! properties, not with that of chunks or files.
 
 use super::Report;
 use super::counting::Counts;
@@ -7,8 +7,10 @@ use crate::master::upgrade;
 use crate::state::config;
 use health::{Backup, Facts, Placed};
 use std::time::Duration;
-use wire::FeatureLevel;
-use wire::mds_api::{ClusterStat, Health};
+use wire::coding::Encoding;
+use wire::mds_api::{ClusterStat, FailureDomain, Health};
+use wire::property::ENCODING;
+use wire::{FeatureLevel, FileId};
 
 impl Report<'_, '_> {
     /// `shows_paths`: the asker may learn names of files.
@@ -43,15 +45,39 @@ impl Report<'_, '_> {
             repair_loops: watch.loops.found(),
             backup: self.backup(),
             late_mirrors: self.late_mirrors(shows_paths),
-            recovery_waits: cx
-                .state
-                .recovery()
-                .is_some_and(|open| !open.is_serving || open.waiting_chunks > 0),
+            recovery_waits: cx.state.recovery().is_some_and(|open| {
+                !open.is_serving || open.waiting_chunks > 0 || cx.state.chunks_without_base().next().is_some()
+            }),
+            chunks_lacking_fragments: counts.lacking_fragments,
+            files_lacking_fragments: counts
+                .lacking_files
+                .iter()
+                .flatten()
+                .map(|file| self.name(*file, shows_paths))
+                .collect(),
+            encodings: self.encodings(shows_paths),
             versions: Some(upgrade::versions(registry, self.sessions, cx)),
             maintenance: cx.state.maintenance().iter().map(|m| m.host.clone()).collect(),
             mds_in_maintenance: cx.state.maintenance().iter().flat_map(|m| m.mds.iter().copied()).collect(),
         };
         health::judge(stat, &facts)
+    }
+
+    fn name(&self, file: FileId, shows_paths: bool) -> String {
+        if shows_paths { self.cx.state.path_of(file) } else { format!("file {file}") }
+    }
+
+    /// Each pair of an encoding and a failure domain that is set, with an example.
+    fn encodings(&self, shows_paths: bool) -> Vec<(Encoding, FailureDomain, String)> {
+        let (state, mut found) = (self.cx.state, Vec::new());
+        for (file, value) in state.files_with_property(ENCODING).filter(|(file, _)| !state.is_frozen(*file)) {
+            if let (Ok(encoding), Some(policy)) = (Encoding::parse(value), state.named_policy(file))
+                && found.iter().all(|(known, domain, _)| (*known, *domain) != (encoding, policy.domain))
+            {
+                found.push((encoding, policy.domain, self.name(file, shows_paths)));
+            }
+        }
+        found
     }
 
     fn late_mirrors(&self, shows_paths: bool) -> Vec<(String, Duration)> {

@@ -62,6 +62,23 @@ impl Report<'_, '_> {
             &[],
             stat.fs.available_bytes,
         );
+        let coding = self.coding_stat();
+        for (stage, n) in [("sealing", coding.sealing), ("coded", coding.coded), ("thawing", coding.thawing)]
+        {
+            f.gauge("cluster_coded_chunks", "Chunks in a stage of erasure coding", &[("stage", stage)], n);
+        }
+        for (name, help, bytes) in [
+            ("cluster_coded_data_bytes", "Users' data in coded chunks", coding.data_bytes),
+            ("cluster_coded_stored_bytes", "All fragments of coded chunks", coding.stored_bytes),
+            ("cluster_coded_overlay_bytes", "One replica of all overlays", coding.overlay_bytes),
+            (
+                "cluster_coded_saved_bytes",
+                "Space saved, compared with replicas",
+                coding.saved_bytes.max(0) as u64,
+            ),
+        ] {
+            f.gauge(name, help, &[], bytes);
+        }
         let mirrors = self.cx.state.mirrors();
         for role in wire::mds_api::MirrorRole::ALL {
             let lags =

@@ -2,6 +2,8 @@
 
 mod base_state;
 pub mod chunk_state;
+mod coded_story;
+mod coding;
 pub mod counting;
 mod explain;
 mod health;
@@ -9,6 +11,8 @@ mod metrics;
 pub mod space;
 mod stat;
 mod story;
+
+pub use coded_story::epoch_text;
 
 use crate::master::health::HealthWatch;
 use crate::master::inventory::Inventory;

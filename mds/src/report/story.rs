@@ -3,6 +3,7 @@
 
 use crate::master::repair::Stage;
 use crate::report::chunk_state::{Condition, Surroundings};
+use crate::report::coded_story::{self, epoch_text};
 use crate::state::{ChunkView, Liveness, State};
 use shards::{plural, plural_as};
 use std::net::SocketAddr;
@@ -25,7 +26,7 @@ pub struct Teller<'a> {
     pub waiting: u64,
 }
 
-fn list(servers: &[CsId]) -> String {
+pub(super) fn list(servers: &[CsId]) -> String {
     let names: Vec<String> = servers.iter().map(|cs| format!("CS#{cs}")).collect();
     names.join(", ")
 }
@@ -51,6 +52,7 @@ impl Teller<'_> {
     /// Explains a chunk; `path` is that of its file, or empty if the reader knows it.
     pub fn chunk(&self, view: &ChunkView, path: String) -> ChunkStory {
         let condition = Condition::of(view, self.around);
+        let (own, coded) = (Condition::of_replicas(view, self.around), coded_story::of_chunk(view, self));
         ChunkStory {
             chunk: view.chunk,
             index: view.index,
@@ -59,15 +61,16 @@ impl Teller<'_> {
             also: condition.also(),
             primary: view.primary(),
             replicas: view.replicas.iter().map(|(cs, role)| self.replica(view, *cs, *role)).collect(),
-            why: if path.is_empty() { Vec::new() } else { self.why(view, &condition, &path) },
-            wrong: self.wrong(view, &condition),
-            next: self.next(view, &condition),
+            why: if path.is_empty() { Vec::new() } else { [self.why(view, &own, &path), coded.why].concat() },
+            wrong: [self.wrong(view, &own), coded.wrong].concat(),
+            next: [self.next(view, &own), coded.next].concat(),
             path,
         }
     }
 
     fn replica(&self, view: &ChunkView, cs: CsId, role: Role) -> ReplicaStory {
-        let until = view.in_sync_until.iter().find(|(known, _)| *known == cs).map(|(_, epoch)| *epoch);
+        let until =
+            view.in_sync_until.iter().find(|(known, _)| *known == cs).map(|(_, epoch)| epoch_text(*epoch));
         let mut says = match (role, until) {
             (Role::InSync, _) if view.primary() == Some(cs) => {
                 "is in sync, and is the primary: it serves reads and orders writes".to_string()
@@ -106,9 +109,11 @@ impl Teller<'_> {
 
     fn why(&self, view: &ChunkView, c: &Condition, path: &str) -> Vec<String> {
         let mut why = vec![format!("This is chunk {} of {path}.", view.index)];
+        let of_file =
+            self.state.policy(view.file).ok().filter(|_| self.state.overlay_replicas(view.chunk) > 0);
         why.push(format!(
             "The file's policy is {} (minimum {}), failure domain {}, tier {}.",
-            plural(view.policy.normal, "replica"),
+            plural(of_file.unwrap_or(view.policy).normal, "replica"),
             view.policy.minimum,
             view.policy.domain,
             view.policy.tier
@@ -249,18 +254,21 @@ impl Teller<'_> {
         next
     }
 
-    /// Explains a server; `states` counts the chunks it holds replicas of, `leads` those it leads.
+    /// Explains a server; `states` counts the chunks it holds replicas or fragments of, `leads` those it leads.
     pub fn server(&self, server: CsInfo, states: ChunkCounts, leads: u64) -> CsStory {
-        let cs = server.cs;
+        let (cs, fragments) = (server.cs, self.state.fragment_count(server.cs));
         let location = if server.location.is_empty() { "no location" } else { &server.location };
         let mut why =
             vec![format!("The server is on host {} ({location}), on tier {}.", server.host, server.tier)];
         why.push(format!(
             "It holds {}, and is the \
         primary of {}.",
-            plural(server.replicas, "replica"),
+            plural(server.replicas - fragments, "replica"),
             plural(leads, "chunk")
         ));
+        if fragments > 0 {
+            why.push(format!("It also holds {} of coded chunks.", plural(fragments, "fragment")));
+        }
         let (mut wrong, mut next) = (Vec::new(), Vec::new());
         let away = (self.away)(cs).map_or_else(String::new, |t| format!(" for {} s", t.as_secs()));
         let tout = self.offline_after.as_secs();
@@ -297,7 +305,12 @@ impl Teller<'_> {
         if server.draining {
             next.push(format!(
                 "The server is being drained: {} left to move. 'rm-cs --cancel' stops this.",
-                plural(server.replicas, "replica")
+                plural(server.replicas - fragments, "replica")
+                    + &if fragments > 0 {
+                        format!(" and {}", plural(fragments, "fragment"))
+                    } else {
+                        String::new()
+                    }
             ));
         }
         if server.scrub_damaged > 0 {

@@ -1,6 +1,6 @@
 //! What metadata servers, chunk servers and clients say about bases (rkyv, validated before use).
 
-use super::{Base, BlockSet, Encoding};
+use super::{Base, BlockSet, CodedChunk, CodingStat, Encoding};
 use crate::cs_api::ChunkSet;
 use crate::{ChunkId, CsId, FileId, Sequence};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -126,11 +126,31 @@ pub enum CodingRequest {
     Progress {
         file: FileId,
     },
+    /// Of the whole cluster. Answered by Stat.
+    Stat,
+    /// Answered by Chunks, without those that are only replicated. See [`super::DESCRIBED_CHUNKS`].
+    Chunks(Vec<ChunkId>),
+    /// Has a fragment read, and what it lacks rebuilt. Answered by Done, before that begins.
+    Verify {
+        fragment: ChunkId,
+    },
+    /// Like [`crate::mds_api::SnapshotRequest::Unshared`], for the bases. Answered by Unshared.
+    Unshared {
+        root: FileId,
+        from: (FileId, u32),
+    },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub enum CodingReply {
     Progress(Progress),
+    Stat(CodingStat),
+    Chunks(Vec<CodedChunk>),
+    /// Users' data in the bases that only the snapshot has.
+    Unshared {
+        bytes: u64,
+        next: Option<(FileId, u32)>,
+    },
 }
 
 /// How far the chunks of a file follow its `encoding`.
@@ -147,4 +167,9 @@ pub struct Progress {
     pub pending: u64,
     /// Why no chunk can be sealed at present.
     pub obstacle: Option<String>,
+    /// Chunks with which the master has not finished since Encode. Unlike `pending`, no writer makes them more.
+    pub requested: u64,
+    /// The master's term in raft. Encode has to be repeated when it changes.
+    pub term: u64,
+    pub space: CodingStat,
 }

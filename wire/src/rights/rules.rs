@@ -185,7 +185,9 @@ impl MdsRequest {
 
             R::Coding(request) => match &mut **request {
                 CodingRequest::Encode { file } => Demand::writes(file),
-                CodingRequest::Progress { file } => Demand::reads(file),
+                CodingRequest::Progress { file } | CodingRequest::Unshared { root: file, .. } => Demand::reads(file),
+                CodingRequest::Stat => Demand::of(STATUS),
+                CodingRequest::Chunks(_) | CodingRequest::Verify { .. } => Demand::of(ADMIN),
             },
 
             R::Renew => Demand::of(Roles::ANY),

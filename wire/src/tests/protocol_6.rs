@@ -12,8 +12,12 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(CsRequest: Coding(_)),
         variants!(CsReply: Base(_)),
         variants!(CsCommand: Coding(_)),
-        variants!(CodingRequest: Encode { file }, Progress { file }),
-        variants!(CodingReply: Progress(_)),
+        variants!(CodingRequest: Encode { file }, Progress { file }, Stat, Chunks(_), Verify { fragment },
+            Unshared { root, from }),
+        variants!(CodingReply: Progress(_), Stat(_), Chunks(_), Unshared { bytes, next }),
+        variants!(CodingStage: Sealing, Attaching, Coded, Thawing, Unconfirmed),
+        variants!(FragmentState: Ok, Writing, Damaged, Down, Lost),
+        wholes!(BaseMap),
         variants!(CodingCommand: Survey(_), Convert { job, set, conversion },
             Rebuild { job, placed, fragment, is_deep, is_urgent }),
         variants!(Conversion: Seal { base, encoding, places, min_blocks }, Attach(_), Thaw(_), Measure),
@@ -30,6 +34,8 @@ filled_with! {
     CodingReport = |f| CodingReport::Locate { chunk: f.fill() };
     Conversion = |_f| Conversion::Measure;
     JobEnd = |_f| JobEnd::TooSmall;
+    CodingStage = |_f| CodingStage::Thawing;
+    FragmentState = |_f| FragmentState::Damaged;
 }
 
 filled_structs! {
@@ -39,5 +45,10 @@ filled_structs! {
     Place { cs, addr }
     PlacedBase { base, places }
     OverlayUsage { extents, base_blocks }
-    Progress { encoding, chunks, coded, small, pending, obstacle }
+    Progress { encoding, chunks, coded, small, pending, obstacle, requested, term, space }
+    BaseMap { placed, blocks }
+    BlockSet(_)
+    CodingStat { coded, sealing, thawing, data_bytes, stored_bytes, overlay_bytes, saved_bytes }
+    FragmentInfo { fragment, is_parity, state, cs, host, addr, moving_to }
+    CodedChunk { chunk, stage, encoding, base, fragments, users, data_bytes, stored_bytes, overlay_bytes }
 }

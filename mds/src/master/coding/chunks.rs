@@ -206,6 +206,7 @@ impl Converter {
             let is_small =
                 || is_unfit(&view, state) || self.seen.get(&chunk).is_some_and(|seen| seen.is_settled);
             progress.chunks += 1;
+            progress.requested += u64::from(self.hurried.contains(&chunk));
             match link {
                 _ if link.is_some_and(changes) => progress.pending += 1,
                 Some(_) => progress.coded += 1,

@@ -7,11 +7,14 @@
 //! | `chunks` | which chunks are idle, and which are sealed, attached, measured or thawed next |
 //! | `fragments` | which fragments are verified, rebuilt or moved next |
 //! | `balance` | the space that moves of fragments will free and take |
+//! | `needs`, `requests` | nothing: they answer administrators |
 
 mod balance;
 mod chunks;
 mod fragments;
 mod jobs;
+pub mod needs;
+pub mod requests;
 
 use super::placement::{self, CsView};
 use super::registry::CsRegistry;
@@ -23,11 +26,9 @@ use fragments::Rebuilder;
 use jobs::{Jobs, Task};
 use shards::plural;
 use shards::sorted::SortedMap;
-use wire::coding::{
-    CodingReply, CodingReport, CodingRequest, Encoding, MAX_CODED_CHUNK_BYTES, Place, PlacedBase,
-};
+use wire::coding::{CodingReport, Encoding, MAX_CODED_CHUNK_BYTES, Place, PlacedBase};
 use wire::cs_api::{ChunkReport, CsReply};
-use wire::mds_api::{FailureDomain, MdsReply};
+use wire::mds_api::FailureDomain;
 use wire::{ChunkId, CsId, Epoch, FeatureLevel, FileId, Status};
 
 /// The chunk servers at one moment.
@@ -213,14 +214,6 @@ impl Coding {
             },
         }
         cx.reply_cs(asker, &CsReply::Done);
-    }
-
-    pub fn on_request(&mut self, request: &CodingRequest, servers: Servers<'_>) -> Result<MdsReply, Refusal> {
-        let (CodingRequest::Encode { file } | CodingRequest::Progress { file }) = *request;
-        if matches!(request, CodingRequest::Encode { .. }) {
-            self.converter.hurry(file, servers.state);
-        }
-        Ok(MdsReply::Coding(Box::new(CodingReply::Progress(self.converter.progress(file, servers)?))))
     }
 }
 

@@ -160,7 +160,7 @@ impl State {
     }
 
     /// An overlay survives as many failures as its base. It gets its further replicas when it is nearly empty.
-    pub(super) fn overlay_replicas(&self, chunk: ChunkId) -> u8 {
+    pub fn overlay_replicas(&self, chunk: ChunkId) -> u8 {
         let Some(link) = self.base_link(chunk) else { return 0 };
         match link.stage {
             Stage::Sealing | Stage::Attaching => 0,

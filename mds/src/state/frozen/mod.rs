@@ -186,6 +186,11 @@ impl State {
         self.data.frozen.taken.get(&owner).map_or(&[], Vec::as_slice)
     }
 
+    /// The root of the listed snapshot that a file belongs to.
+    pub fn snapshot_root_of(&self, file: FileId) -> Option<FileId> {
+        self.snapshot_around(file).map(|taken| taken.root)
+    }
+
     /// The listed snapshot that a frozen file belongs to.
     fn snapshot_around(&self, mut file: FileId) -> Option<&Taken> {
         loop {

@@ -1,0 +1,38 @@
+//! The requests of tools about erasure coding.
+
+use crate::master::Master;
+use crate::server::Context;
+use crate::state::Refusal;
+use wire::Status;
+use wire::coding::{CodingReply, CodingRequest, DESCRIBED_CHUNKS, Progress};
+use wire::mds_api::MdsReply;
+
+pub fn answer(request: &CodingRequest, master: &mut Master, cx: &Context<'_>) -> Result<MdsReply, Refusal> {
+    let reply = match *request {
+        CodingRequest::Encode { file } | CodingRequest::Progress { file } => {
+            if matches!(request, CodingRequest::Encode { .. }) {
+                master.coding.converter.hurry(file, cx.state);
+            }
+            let progress = master.coding.converter.progress(file, master.registry.servers(cx))?;
+            let space = master.report(cx).coding_stat_of(file);
+            CodingReply::Progress(Progress { term: master.term(), space, ..progress })
+        }
+        CodingRequest::Stat => CodingReply::Stat(master.report(cx).coding_stat()),
+        CodingRequest::Chunks(ref chunks) => {
+            let (report, asked) = (master.report(cx), chunks.iter().take(DESCRIBED_CHUNKS));
+            CodingReply::Chunks(asked.filter_map(|chunk| report.coded_chunk(*chunk)).collect())
+        }
+        CodingRequest::Verify { fragment } => {
+            if cx.state.base_with(fragment).is_none() {
+                return Err(Refusal {
+                    status: Status::UnknownChunk,
+                    detail: format!("there is no fragment {fragment}"),
+                });
+            }
+            master.coding.rebuilder.suspect(fragment, &master.coding.jobs, cx.state);
+            return Ok(MdsReply::Done);
+        }
+        CodingRequest::Unshared { root, from } => master.report(cx).unshared_bases(root, from)?,
+    };
+    Ok(MdsReply::Coding(Box::new(reply)))
+}
