@@ -24,7 +24,7 @@ pub use slots::Limits;
 
 use crate::master::placement::{self, CsView, Deviation};
 use crate::master::registry::CsRegistry;
-use crate::state::{ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind};
+use crate::state::{self, ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind};
 use balance::Balance;
 use families::{Busy, Turns};
 use progress::Progress;
@@ -862,7 +862,19 @@ fn new_place(view: &ChunkView, world: &World<'_>, random: &mut dyn FnMut() -> u6
     // Stale replicas on offline servers don't occupy a failure domain: they may never come back.
     let remains = |&&(cs, role): &&(CsId, Role)| role != Role::Stale || world.live(cs) != Liveness::Offline;
     let beside = world.views(view.replicas.iter().filter(remains).map(|r| r.0));
-    let candidates: Vec<&CsView> = world.candidates.iter().filter(|c| view.role_of(c.cs).is_none()).collect();
+    let is_new = |c: &&CsView| view.role_of(c.cs).is_none();
+    let mut candidates: Vec<&CsView> = world.candidates.iter().filter(is_new).collect();
+    if let Some(link) = world
+        .state
+        .base_link(view.chunk)
+        .filter(|link| link.stage == state::Stage::Coded && candidates.is_empty())
+    {
+        // A small overlay guards a whole base, so it may use the margin of free space, as a lost fragment does.
+        let bytes = (u64::from(link.usage.extents) + 1) * wire::extents::EXTENT_BYTES;
+        let has_space =
+            |c: &&CsView| c.free_bytes > 2 * bytes && !c.leaving && world.live(c.cs) == Liveness::Active;
+        candidates.extend(world.servers.values().filter(is_new).filter(has_space));
+    }
     let chosen = placement::choose(&candidates, &view.policy, 1, 1, &beside, random)?;
     Some(families::place(view, *chosen.first()?, &candidates, &beside, world.state))
 }

@@ -9,6 +9,7 @@ mod balance;
 mod capacity;
 mod check_flush;
 mod clones;
+mod coding;
 mod coherence;
 mod compat;
 mod damage;

@@ -330,7 +330,11 @@ impl Converter {
             Some(base) => ChunkStep::Share { base },
             None if !self.is_idle(view, cx) => return Outlook::Done,
             // A base of its own would store again what the two have in common.
-            None if relatives().any(|relative| jobs.is_busy(relative)) => return Outlook::Again,
+            None if relatives()
+                .any(|relative| jobs.is_busy(relative) || self.proposed.contains_key(&relative)) =>
+            {
+                return Outlook::Again;
+            }
             None if !self.has_slot(conn, false, jobs) => return Outlook::Again,
             None => match place(view, encoding, world, cx) {
                 Some(servers) => ChunkStep::Seal { parity: encoding.parity, servers },
