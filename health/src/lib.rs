@@ -15,5 +15,5 @@ mod rules;
 pub use code::Code;
 pub use facts::{Backup, Facts, Placed};
 pub use journal::Journal;
-pub use policy::why_unmet;
+pub use policy::{why_uncodable, why_unmet};
 pub use rules::{judge, without_master};

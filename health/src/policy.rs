@@ -39,7 +39,7 @@ pub fn why_unmet(policy: &ReplicaPolicy, servers: &[CsInfo], facts: &Facts) -> O
 }
 
 /// Why the servers can't keep each fragment in a failure domain of its own, if they can't.
-pub(crate) fn why_uncodable(
+pub fn why_uncodable(
     encoding: Encoding,
     domain: FailureDomain,
     servers: &[CsInfo],
@@ -49,7 +49,7 @@ pub(crate) fn why_uncodable(
     let domains = staying.map(|cs| domain_of(cs, domain, facts)).collect::<HashSet<String>>().len();
     (domains < encoding.fragments()).then(|| {
         format!(
-            "encoding={encoding}, which needs {} failure domains ({domain}), but the chunk servers are in {domains}",
+            "encoding={encoding} needs {} failure domains ({domain}), and the cluster has {domains}",
             encoding.fragments()
         )
     })

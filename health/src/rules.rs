@@ -265,7 +265,7 @@ impl Rules<'_> {
         }
         self.raise_for(Code::PolicyUnsatisfiable, "", unmet);
         let uncodable = facts.encodings.iter().filter_map(|(encoding, domain, path)| {
-            Some(format!("{path} has {}", why_uncodable(*encoding, *domain, &stat.cs, facts)?))
+            Some(format!("{path}: {}", why_uncodable(*encoding, *domain, &stat.cs, facts)?))
         });
         self.raise_for(Code::EncodingUnsatisfiable, "", uncodable.collect());
         let lead = format!("{} can take new chunks, too few for ", plural(accepting, "chunk server"));

@@ -275,6 +275,14 @@ impl MdsLink {
         }
     }
 
+    /// The current map of a chunk; `None` if it was deleted.
+    pub fn chunk_map(&mut self, chunk: ChunkId) -> Outcome<Option<ChunkMap>> {
+        match self.ask(&MdsRequest::ListChunks { after: ChunkId(chunk.0 - 1), limit: 1 })? {
+            MdsReply::Maps { chunks } => Ok(chunks.into_iter().find(|map| map.chunk == chunk)),
+            _ => unexpected_answer(),
+        }
+    }
+
     /// Some of the events behind number `after`, the oldest first, and the number of the last one there is.
     pub fn events_after(&mut self, after: u64) -> Outcome<(Vec<Event>, u64)> {
         match self.ask(&MdsRequest::Events { after, limit: 1000 })? {

@@ -2,6 +2,7 @@
 
 use crate::mds_link::MdsLink;
 use std::net::SocketAddr;
+use wire::coding::CodingStat;
 use wire::mds_api::{ClusterStat, Event, Health, MdsReply, MdsRequest, mds_to_try};
 use wire::usage::{BusyFile, UsageReply, UsageRequest};
 
@@ -12,6 +13,8 @@ pub struct News {
     /// Those that are new, the oldest first.
     pub events: Vec<Event>,
     pub files: Vec<BusyFile>,
+    /// `None` if no chunk is coded.
+    pub coding: Option<CodingStat>,
 }
 
 pub struct Watch {
@@ -35,13 +38,15 @@ impl Watch {
                     stat: Err(why),
                     events: Vec::new(),
                     files: Vec::new(),
+                    coding: None,
                 };
             }
         };
         // This may run for weeks: the metadata servers can change.
         let told: Vec<SocketAddr> = stat.mds.iter().map(|m| m.addr).collect();
         self.link.know(mds_to_try(&told, &self.configured));
-        News { stat: Ok(stat), health, events: self.new_events(), files: Vec::new() }
+        let coding = crate::commands::coding::stat(&mut self.link);
+        News { stat: Ok(stat), health, events: self.new_events(), files: Vec::new(), coding }
     }
 
     /// The same with the busiest files. There are none below feature level 4, or for a node that is no administrator.

@@ -149,7 +149,7 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (
             EncodingUnsatisfiable,
             "degraded",
-            "/a has encoding=3+2, which needs 5 failure domains (host), but",
+            "/a: encoding=3+2 needs 5 failure domains (host), and the cluster has 4",
             |_, f| f.encodings = vec![(Encoding { data: 3, parity: 2 }, FailureDomain::Host, "/a".into())],
         ),
         (ChunksDegraded, "degraded", "1 urgent, 2 standby", |s, _| {

@@ -137,6 +137,14 @@ impl Master {
             MdsRequest::MayRemoveMds { id } => {
                 quorum::may_remove(*id, cx).map_or_else(MdsReply::from, |()| MdsReply::Done)
             }
+            // A new master would find too few servers for an encoding.
+            MdsRequest::Coding(coding)
+                if **coding != wire::coding::CodingRequest::Stat
+                    && !read.patience.is_over(cx.now())
+                    && self.awaits_space(cx) =>
+            {
+                return self.waiting.park(read.asker, request.clone(), read.patience, GRACE, None, cx);
+            }
             MdsRequest::Coding(request) => {
                 super::coding::requests::answer(request, self, cx).unwrap_or_else(MdsReply::from)
             }

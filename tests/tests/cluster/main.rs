@@ -17,6 +17,7 @@ mod dashboard;
 mod disaster;
 mod discovery;
 mod doctor;
+mod encode;
 mod encryption;
 mod errors;
 mod explain;

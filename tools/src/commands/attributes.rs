@@ -1,14 +1,16 @@
 //! `set-attr`, `get-attr`. Paths are those inside the cluster.
 
 use super::explain::states;
-use super::properties;
+use super::{coding, properties};
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, Paths, unexpected_answer};
 use indicatif::{ProgressBar, ProgressStyle};
 use shards::plural_as;
-use wire::FileId;
 use wire::attribute::Attribute;
+use wire::coding::{CodingRequest, CodingStat, Encoding};
 use wire::mds_api::{ChunkCounts, CsStatus, FileAttr, FileKind, MdsReply, MdsRequest, ReplicaPolicy};
+use wire::property::ENCODING;
+use wire::{FeatureLevel, FileId};
 
 /// Most directories in one request that changes everything below them.
 const MOST_DIRECTORIES: usize = 256;
@@ -25,7 +27,7 @@ pub struct SetAttr {
     dry_run: bool,
     /// The file or directory.
     pub path: String,
-    /// What to set, such as replicas=3:2.
+    /// What to set, such as replicas=3:2 or encoding=4+2.
     #[arg(required = true, value_name = "NAME=VALUE")]
     assignments: Vec<String>,
 }
@@ -68,6 +70,21 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     if wanted.1 != attr.chunk_bytes && chunks_of(&mut link, &attr)?.is_some_and(has_data) {
         return Err(format!("{path}: the chunk size of a file with data can't change. Nothing was changed"));
     }
+    let typed = changes.iter().rev().find_map(properties::Change::encoding).map(str::to_string);
+    if typed.is_some() && link.has_answered_below(FeatureLevel::L5) {
+        return Err(wire::level::needs_level("erasure coding", FeatureLevel::L5, link.stamp().level));
+    }
+    let encoding = match &typed {
+        Some(typed) => Encoding::parse(typed).ok(),
+        None if wanted != (attr.replicas, attr.chunk_bytes) => encoding_of(&mut link, attr.file)?,
+        None => None,
+    };
+    // An encoding that is set alone is left to the master, which knows the servers better.
+    let is_alone = typed.is_some() && arguments.assignments.len() == 1 && !arguments.dry_run;
+    if let Some(encoding) = encoding.filter(|_| !is_alone) {
+        check_encoding(&mut link, encoding, wanted, typed.is_some())
+            .map_err(|why| format!("{path}: {why}. Nothing was changed"))?;
+    }
     if arguments.dry_run {
         let now = attribute_lines(attr.replicas, attr.chunk_bytes);
         for (now, then) in now.iter().zip(attribute_lines(wanted.0, wanted.1)) {
@@ -78,12 +95,18 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
             if arguments.recursive { " Everything below it would get the same attributes." } else { "" };
         println!("Dry run: nothing was changed.{below}");
         warn_if_unmet(&mut link, &attr.replicas, &wanted.0);
+        note_hot_data(encoding, &wanted.0);
         return Ok(());
     }
-    // First, because they may be refused for the cluster's level or the node's rights.
+    // First, because they may be refused for the cluster's level or the node's rights. But the master judges an encoding
+    // by the failure domain and the chunk size that the file has then.
+    let (encodings, changes): (Vec<_>, Vec<_>) =
+        changes.into_iter().partition(|change| change.encoding().is_some());
     for change in changes {
         change.make(&mut link, attr.file, arguments.recursive).map_err(|e| format!("{path}: {e}"))?;
     }
+    let others_are_set =
+        if encodings.len() < arguments.assignments.len() { ". The other attributes are set" } else { "" };
     for (name, value, differs) in attributes {
         let (file, recursive) = (attr.file, false);
         let request = MdsRequest::SetPolicy { file, name: name.clone(), value: value.clone(), recursive };
@@ -97,8 +120,66 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
             }
         }
     }
+    for change in encodings {
+        change
+            .make(&mut link, attr.file, arguments.recursive)
+            .map_err(|e| format!("{path}: {e}{others_are_set}"))?;
+    }
+    if let Some(typed) =
+        typed.filter(|_| arguments.recursive && attr.kind == FileKind::Directory && !context.json)
+    {
+        println!("{ENCODING}={typed} is set on {path} and everything below it.");
+    }
     warn_if_unmet(&mut link, &attr.replicas, &wanted.0);
+    note_hot_data(encoding, &wanted.0);
     Ok(())
+}
+
+fn encoding_of(link: &mut MdsLink, file: FileId) -> Outcome<Option<Encoding>> {
+    let found = properties::of(link, file)?.into_iter().find(|property| property.name == ENCODING);
+    Ok(found.and_then(|property| Encoding::parse(&property.value).ok()))
+}
+
+/// Refuses what the master would refuse, as far as that can be told before any attribute is set. An encoding that the file
+/// has already is no reason to refuse other attributes: it gets a warning.
+fn check_encoding(
+    link: &mut MdsLink,
+    encoding: Encoding,
+    (policy, chunk_bytes): (ReplicaPolicy, u32),
+    is_new: bool,
+) -> Outcome {
+    let most = wire::coding::MAX_CODED_CHUNK_BYTES;
+    let why = match link.stat(&MdsRequest::ClusterStat) {
+        _ if chunk_bytes > most => {
+            Some(format!("encoding={encoding} needs a chunk-size of at most {}M", most >> 20))
+        }
+        Ok(stat) => {
+            health::why_uncodable(encoding, policy.domain, &stat.cs, &health::Facts::default()).map(|why| {
+                format!("{why}: add chunk servers, or choose a narrower encoding or a smaller failure-domain")
+            })
+        }
+        Err(_) => None, // A client's node may not ask.
+    };
+    match why {
+        Some(why) if is_new => return Err(why),
+        Some(why) => eprintln!("pstorage: warning: no more chunks are coded: {why}"),
+        None => {}
+    }
+    Ok(())
+}
+
+/// An overlay gets as many replicas as its base needs. A chunk without a base does not.
+fn note_hot_data(encoding: Option<Encoding>, policy: &ReplicaPolicy) {
+    if let Some(encoding) = encoding.filter(|encoding| policy.normal <= encoding.parity) {
+        eprintln!(
+            "pstorage: note: encoding={encoding} survives {}, but new and hot data has {} and survives {}. \
+             replicas={} protects both alike",
+            plural_as(encoding.parity, "failure", "failures"),
+            plural_as(policy.normal, "replica", "replicas"),
+            policy.normal - 1,
+            encoding.parity + 1
+        );
+    }
 }
 
 /// It is no error: servers may be added afterwards, and are when a cluster is set up.
@@ -162,6 +243,7 @@ pub fn get_attr(context: &Context, path: &str) -> Outcome {
     let a = link.resolve(path)?;
     let chunks = chunks_of(&mut link, &a)?;
     let properties = properties::of(&mut link, a.file)?;
+    let coded = coded_of(&mut link, &a)?;
     if context.json {
         let mut attributes = serde_json::json!({
             "path": path, "replicas": format!("{}:{}", a.replicas.normal, a.replicas.minimum),
@@ -169,6 +251,9 @@ pub fn get_attr(context: &Context, path: &str) -> Outcome {
         });
         if let Some(counts) = chunks {
             attributes["chunks"] = serde_json::to_value(counts).map_err(|e| e.to_string())?;
+        }
+        if let Some(coded) = coded {
+            attributes["coding"] = serde_json::json!(coded);
         }
         properties.iter().for_each(|property| attributes[&property.name] = properties::json(property));
         crate::print_json(&attributes)?;
@@ -178,8 +263,20 @@ pub fn get_attr(context: &Context, path: &str) -> Outcome {
         if let Some(counts) = chunks {
             println!("chunks={} ({})", counts.total, states(&counts));
         }
+        if let Some(coded) = coded {
+            println!("coding={}", coding::line(&coded));
+        }
     }
     Ok(())
+}
+
+/// `None` unless it is a regular file with coded chunks.
+fn coded_of(link: &mut MdsLink, attr: &FileAttr) -> Outcome<Option<CodingStat>> {
+    if attr.kind != FileKind::File || link.has_answered_below(FeatureLevel::L5) {
+        return Ok(None);
+    }
+    let space = coding::progress(link, CodingRequest::Progress { file: attr.file })?.space;
+    Ok(Some(space).filter(|space| !space.is_empty()))
 }
 
 /// States of the chunks of a regular file.

@@ -1,18 +1,21 @@
-//! `check [--repair]`: compares all in-sync replicas of all chunks, block by block, reading the data.
+//! `check [--repair]`: compares all in-sync replicas of all chunks, block by block, reading the data. The bases of
+//! coded chunks are left to [`super::check_coded`].
 //!
 //! Invariant: a replica is overwritten only if its own checksums or its version show it to be wrong. Neither a majority nor
 //! the primary decides.
 
+use super::check_coded::{BaseVerdict, Bases};
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
 use indicatif::{ProgressBar, ProgressStyle};
+use shards::output::one_line;
 use shards::plural;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 use wire::compare::Version;
-use wire::mds_api::{ChunkMap, CsStatus, MdsReply, MdsRequest};
+use wire::mds_api::{ChunkMap, CsStatus, ExplainTarget, Explanation, MdsReply, MdsRequest};
 use wire::{BlockCrc, CsId, DataMeta, FeatureLevel, Status};
 
 /// Blocks asked for at once.
@@ -133,16 +136,19 @@ pub fn check(context: &Context, repair: bool) -> Outcome {
     );
     let (mut wrong, mut unreadable, mut in_use, mut lossy) = (0, 0, 0, 0);
     let mut findings: Vec<serde_json::Value> = Vec::new();
-    let next = AtomicUsize::new(0);
+    let (mut coded, mut bad_bases) = (0, 0);
+    let (next, bases) = (AtomicUsize::new(0), Bases::default());
     std::thread::scope(|scope| {
         let (results, checked) = channel();
         for _ in 0..threads {
             let (link, results, away) = (link.another(), results.clone(), away.clone());
-            let (chunks, next) = (&chunks, &next);
-            scope.spawn(move || check_next(link, chunks, next, away, repair, results));
+            let (chunks, next, bases) = (&chunks, &next, &bases);
+            scope.spawn(move || check_next(link, chunks, next, bases, away, repair, results));
         }
         drop(results); // The threads have theirs.
-        for (map, checked) in checked {
+        for (map, checked, of_base) in checked {
+            // Each chunk counts once for each kind of trouble.
+            let (was_unreadable, was_lossy) = (unreadable, lossy);
             match checked {
                 Ok(verdict) => {
                     in_use += u32::from(verdict.in_use);
@@ -168,6 +174,31 @@ pub fn check(context: &Context, repair: bool) -> Outcome {
                     findings.push(serde_json::json!({"chunk": map.chunk, "unchecked": why}));
                 }
             }
+            match of_base {
+                Ok(None) => {}
+                Ok(Some(verdict)) => {
+                    coded += 1;
+                    if let Some(mut what) = verdict.what() {
+                        let path = verdict.lacks_fragments().then(|| path_of(&mut link, &map)).flatten();
+                        what.extend(path.iter().map(|path| format!(", and is in {}", one_line(path))));
+                        [&what].into_iter().chain(&verdict.repairs).for_each(|line| tell(&bar, &map, line));
+                        match verdict.is_damaged() {
+                            true => bad_bases += 1,
+                            false => unreadable = was_unreadable + 1,
+                        }
+                        lossy = lossy.max(was_lossy + u32::from(verdict.is_lost()));
+                        findings.push(serde_json::json!({
+                            "chunk": map.chunk, "bad": verdict.servers(), "what": what,
+                            "fragments": verdict.fragments(), "path": path,
+                        }));
+                    }
+                }
+                Err(why) => {
+                    unreadable = was_unreadable + 1;
+                    tell(&bar, &map, &format!("its base could not be checked: {why}"));
+                    findings.push(serde_json::json!({"chunk": map.chunk, "unchecked": why}));
+                }
+            }
             bar.inc(1);
         }
     });
@@ -177,7 +208,7 @@ pub fn check(context: &Context, repair: bool) -> Outcome {
     if context.json {
         crate::print_json(&serde_json::json!({
             "chunks": chunks.len(), "damaged": wrong, "unchecked": unreadable, "in_use": in_use, "behind": behind,
-            "lossy": lossy, "findings": findings,
+            "lossy": lossy, "coded": coded, "damaged_bases": bad_bases, "findings": findings,
         }))?;
     } else {
         println!(
@@ -186,12 +217,21 @@ pub fn check(context: &Context, repair: bool) -> Outcome {
              data",
             plural(chunks.len(), "chunk")
         );
+        if coded > 0 {
+            println!("{coded} of them coded: {bad_bases} with missing or damaged fragments");
+        }
     }
     match (wrong, unreadable) {
         (0, _) if lossy > 0 => {
             Err("data is lost: 'explain CHUNK' names the file and the bytes. Write them again, or \
                                     restore or delete the file"
                 .into())
+        }
+        (0, _) if bad_bases > 0 && !repair => {
+            Err("damage was found; 'check --repair' rebuilds it from the other fragments".into())
+        }
+        (0, _) if bad_bases > 0 => {
+            Err("damage was found; run check again when the cluster is healthy".into())
         }
         (0, 0) => Ok(()),
         (0, _) => {
@@ -202,14 +242,25 @@ pub fn check(context: &Context, repair: bool) -> Outcome {
     }
 }
 
+fn path_of(link: &mut MdsLink, map: &ChunkMap) -> Option<String> {
+    match super::explain::ask(link, ExplainTarget::Chunk(map.chunk)) {
+        Ok(Explanation::Chunk(story)) => Some(story.path),
+        _ => None,
+    }
+}
+
+/// A chunk, with the results for its replicas and for its base.
+type Checked = (ChunkMap, Outcome<Verdict>, Outcome<Option<BaseVerdict>>);
+
 /// Checks chunks that no other thread has taken, until there are none left.
 fn check_next(
     mut link: MdsLink,
     chunks: &[ChunkMap],
     next: &AtomicUsize,
+    bases: &Bases,
     mut away: BTreeSet<CsId>,
     repair: bool,
-    results: Sender<(ChunkMap, Outcome<Verdict>)>,
+    results: Sender<Checked>,
 ) {
     let mut asked_at = Instant::now();
     while let Some(map) = chunks.get(next.fetch_add(1, Ordering::Relaxed)) {
@@ -228,7 +279,8 @@ fn check_next(
         if let Some(verdict) = checked.as_mut().ok().filter(|verdict| repair && verdict.what.is_some()) {
             verdict.repairs = repair_chunk(&mut link, &mut map, verdict);
         }
-        let _ = results.send((map, checked));
+        let of_base = bases.check(&mut link, &map, repair);
+        let _ = results.send((map, checked, of_base));
     }
 }
 
@@ -346,12 +398,10 @@ fn check_chunk(link: &mut MdsLink, map: &mut ChunkMap) -> Outcome<Verdict> {
                 break;
             }
             std::thread::sleep(RETRY_AFTER);
-            let after = wire::ChunkId(map.chunk.0 - 1);
-            if let Ok(MdsReply::Maps { chunks }) = link.ask(&MdsRequest::ListChunks { after, limit: 1 }) {
-                match chunks.into_iter().next().filter(|m| m.chunk == map.chunk) {
-                    Some(newer) => *map = newer,
-                    None => return Ok(Verdict::default()), // Deleted meanwhile.
-                }
+            match link.chunk_map(map.chunk) {
+                Ok(Some(newer)) => *map = newer,
+                Ok(None) => return Ok(Verdict::default()), // Deleted meanwhile.
+                Err(_) => {}
             }
             // The read has the replicas reconciled; its answer does not matter. Not if there is damage, which it might
             // have repaired before we report it.

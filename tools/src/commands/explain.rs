@@ -1,10 +1,13 @@
 //! `explain FILE|CHUNK|CS`: prints what the metadata server says about it.
 
+use super::coding;
 use crate::mds_link::MdsLink;
 use crate::tables::{chunk_states, human, table};
 use crate::{Context, Outcome, unexpected_answer};
+use mds::epoch_text;
 use shards::output::one_line;
 use shards::{plural, plural_as};
+use wire::coding::{CodedChunk, CodingRequest, CodingStat, FragmentState};
 use wire::mds_api::{
     ChunkCounts, ChunkState, ChunkStory, CsStory, ExplainTarget, Explanation, FileStory, MdsReply, MdsRequest,
 };
@@ -13,7 +16,10 @@ use wire::{ChunkId, CsId};
 /// Most chunks of a file whose problems are printed in full.
 const MOST_STORIES: usize = 5;
 
-/// `CS#12` or `cs12` is a server, a number (also `chunk#7`) a chunk, anything else a path inside the cluster.
+/// The chunks that have a base, or are getting one.
+type Coded = std::collections::BTreeMap<ChunkId, CodedChunk>;
+
+/// `CS#12` or `cs12` is a server, a number (also `chunk#7`) a chunk or a fragment, anything else a path inside the cluster.
 fn target_of(what: &str) -> ExplainTarget {
     let lower = what.to_ascii_lowercase();
     let number =
@@ -64,21 +70,52 @@ pub fn explain(context: &Context, what: &str) -> Outcome {
             }
         }
     }
+    let chunks = match &story {
+        Explanation::File(file) => &file.chunks[..],
+        Explanation::Chunk(chunk) => std::slice::from_ref(chunk),
+        Explanation::Cs(_) => &[],
+    };
+    let asked: Vec<ChunkId> = chunks.iter().filter(|c| c.epoch.may_have_base()).map(|c| c.chunk).collect();
+    let coded: Coded =
+        coding::describe(&mut link, &asked)?.into_iter().map(|coded| (coded.chunk, coded)).collect();
+    let space = match &story {
+        Explanation::File(_) if !coded.is_empty() => {
+            let file = link.resolve(what)?.file;
+            Some(coding::progress(&mut link, CodingRequest::Progress { file })?.space)
+        }
+        _ => None,
+    };
     if context.json {
-        return print_json(&story);
+        return print_json(&story, &coded, space);
     }
     match &story {
-        Explanation::File(file) => print_file(file),
-        Explanation::Chunk(chunk) => print_chunk(chunk),
+        Explanation::File(file) => print_file(file, &coded, space),
+        Explanation::Chunk(chunk) => print_chunk(chunk, coded.get(&chunk.chunk)),
         Explanation::Cs(cs) => print_server(cs),
     }
     Ok(())
 }
 
-fn print_json(story: &Explanation) -> Outcome {
+fn print_json(story: &Explanation, coded: &Coded, space: Option<CodingStat>) -> Outcome {
     let mut value = serde_json::to_value(story).map_err(|e| e.to_string())?;
-    if let Explanation::File(file) = story {
-        value["replicas"] = format!("{}:{}", file.policy.normal, file.policy.minimum).into();
+    let add_coding = |value: &mut serde_json::Value, chunk: &ChunkStory| {
+        if let Some(coded) = coded.get(&chunk.chunk) {
+            value["coding"] = serde_json::json!(coded);
+        }
+    };
+    match story {
+        Explanation::File(file) => {
+            value["replicas"] = format!("{}:{}", file.policy.normal, file.policy.minimum).into();
+            file.chunks
+                .iter()
+                .enumerate()
+                .for_each(|(nth, chunk)| add_coding(&mut value["chunks"][nth], chunk));
+        }
+        Explanation::Chunk(chunk) => add_coding(&mut value, chunk),
+        Explanation::Cs(_) => {}
+    }
+    if let Some(space) = space {
+        value["coding"] = serde_json::json!(space);
     }
     crate::print_json(&value)
 }
@@ -94,7 +131,7 @@ pub fn states(c: &ChunkCounts) -> String {
     if words.is_empty() { "none".into() } else { words.join(", ") }
 }
 
-fn print_file(file: &FileStory) {
+fn print_file(file: &FileStory, coded: &Coded, space: Option<CodingStat>) {
     println!(
         "{}: {} in {} of {}, replicas {}:{}, failure-domain {}, tier {}",
         one_line(&file.path),
@@ -107,24 +144,31 @@ fn print_file(file: &FileStory) {
         file.policy.tier
     );
     println!("Chunks: {}", states(&file.states));
-    let mut t = table(&["INDEX", "CHUNK", "EPOCH", "STATE", "PRIMARY", "REPLICAS"]);
+    if let Some(space) = space {
+        println!("Erasure coding: {}", coding::line(&space));
+    }
+    let heads = ["INDEX", "CHUNK", "EPOCH", "STATE", "PRIMARY", "REPLICAS", "CODING", "OVERLAY", "FRAGMENTS"];
+    let columns = if coded.is_empty() { 6 } else { heads.len() };
+    let mut t = table(&heads[..columns]);
     for c in &file.chunks {
         let replicas: Vec<String> =
             c.replicas.iter().map(|r| format!("CS#{} {} {}", r.cs, r.addr, r.role)).collect();
-        t.add_row([
+        let of_replicas = [
             c.index.to_string(),
             c.chunk.to_string(),
-            c.epoch.to_string(),
+            epoch_text(c.epoch),
             state_of(c),
             c.primary.map_or("none".into(), |p| format!("CS#{p}")),
             replicas.join(", "),
-        ]);
+        ];
+        let of_base = coded.get(&c.chunk).map_or_else(|| ["-"; 3].map(String::from), coded_cells);
+        t.add_row(of_replicas.into_iter().chain(of_base).take(columns));
     }
     println!("{t}");
     let sick = || file.chunks.iter().filter(|c| c.state != ChunkState::Healthy || !c.wrong.is_empty());
     for chunk in sick().take(MOST_STORIES) {
         println!();
-        print_chunk(chunk);
+        print_chunk(chunk, coded.get(&chunk.chunk));
     }
     if sick().count() > MOST_STORIES {
         println!(
@@ -138,11 +182,45 @@ fn state_of(c: &ChunkStory) -> String {
     [&[c.state.to_string()], &c.also[..]].concat().join(", ")
 }
 
-fn print_chunk(c: &ChunkStory) {
-    println!("Chunk {}: {} (epoch {})", c.chunk, state_of(c), c.epoch);
+/// Such as `coded 4+2`.
+fn stage_of(coded: &CodedChunk) -> String {
+    coded.encoding.map_or_else(|| coded.stage.to_string(), |encoding| format!("{} {encoding}", coded.stage))
+}
+
+fn coded_cells(coded: &CodedChunk) -> [String; 3] {
+    let fragments = coded.fragments.iter().map(|fragment| match (fragment.cs, fragment.state) {
+        (None, state) => state.to_string(),
+        (Some(cs), FragmentState::Ok) => format!("CS#{cs}"),
+        (Some(cs), state) => format!("CS#{cs} {state}"),
+    });
+    [stage_of(coded), human(coded.overlay_bytes), fragments.collect::<Vec<_>>().join(", ")]
+}
+
+fn print_base(coded: &CodedChunk) {
+    let mut line = stage_of(coded);
+    if coded.base.is_some() {
+        let [data, stored, overlay] = [coded.data_bytes, coded.stored_bytes, coded.overlay_bytes].map(human);
+        line += &format!("; {data} of data in {stored}, overlay {overlay}");
+    }
+    if coded.users > 1 {
+        line += &format!("; {} chunks share the base", coded.users);
+    }
+    println!("  Erasure coding: {line}");
+    for f in &coded.fragments {
+        let place =
+            f.cs.map_or_else(String::new, |cs| format!(" at CS#{cs} on {} ({})", one_line(&f.host), f.addr));
+        let moves = f.moving_to.map_or_else(String::new, |to| format!(", being rebuilt on CS#{to}"));
+        let kind = if f.is_parity { "parity" } else { "data" };
+        println!("  Fragment {} ({kind}){place}: {}{moves}", f.fragment, f.state);
+    }
+}
+
+fn print_chunk(c: &ChunkStory, coded: Option<&CodedChunk>) {
+    println!("Chunk {}: {} (epoch {})", c.chunk, state_of(c), epoch_text(c.epoch));
     for r in &c.replicas {
         println!("  CS#{} on {} ({}) {}", r.cs, one_line(&r.host), r.addr, r.says);
     }
+    coded.into_iter().for_each(print_base);
     print_parts(&c.why, &c.wrong, &c.next);
 }
 

@@ -28,6 +28,11 @@ impl Change {
         Ok(Some(Change { known, value }))
     }
 
+    /// The value, if the change is that of the encoding.
+    pub fn encoding(&self) -> Option<&str> {
+        self.value.as_deref().filter(|_| self.known.name == property::ENCODING)
+    }
+
     pub fn make(self, link: &mut MdsLink, file: FileId, recursive: bool) -> Outcome {
         self.check_level(link)?;
         let set = PropertyRequest::Set { file, name: self.known.name.into(), value: self.value, recursive };

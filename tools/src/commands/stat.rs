@@ -8,6 +8,7 @@ use serde::Serialize;
 use shards::output::{one_line, printable};
 use shards::plural;
 use std::time::Duration;
+use wire::coding::CodingStat;
 use wire::mds_api::{ChunkCounts, ClusterStat, CsInfo, Event, Health, MdsRequest, TrashTotals};
 
 /// How often `get-event -f` looks for new events, and how long it waits after an error.
@@ -18,21 +19,32 @@ pub fn stat(context: &Context, conf: &Conf, xml: bool) -> Outcome {
     let mut link = context.link()?;
     let (s, health) = super::health::ask_with_stat(&mut link)?;
     let trash = super::trash::totals(&mut link);
-    match trash.map(|trash| WithTrash { stat: &s, trash }) {
+    let extras = Extras { trash, coding: super::coding::stat(&mut link) };
+    match (trash.is_some() || extras.coding.is_some()).then_some(WithExtras { stat: &s, extras }) {
         Some(all) if context.json => return crate::print_json(&all),
         None if context.json => return crate::print_json(&s),
         Some(all) if xml => println!("{}", as_xml(&all)?),
         None if xml => println!("{}", as_xml(&s)?),
-        _ => println!("{}", page_with(&s, &health, conf, trash)?),
+        _ => println!("{}", page_with(&s, &health, conf, extras)?),
     }
     Ok(())
 }
 
+/// What is shown only in a cluster that has it.
+#[derive(Clone, Copy, Default, Serialize)]
+struct Extras {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    trash: Option<TrashTotals>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    coding: Option<CodingStat>,
+}
+
 #[derive(Serialize)]
-struct WithTrash<'a> {
+struct WithExtras<'a> {
     #[serde(flatten)]
     stat: &'a ClusterStat,
-    trash: TrashTotals,
+    #[serde(flatten)]
+    extras: Extras,
 }
 
 pub fn ask(context: &Context) -> Outcome<Box<ClusterStat>> {
@@ -41,10 +53,10 @@ pub fn ask(context: &Context) -> Outcome<Box<ClusterStat>> {
 
 /// The output for people.
 pub fn page(s: &ClusterStat, health: &Health, conf: &Conf) -> Outcome<String> {
-    page_with(s, health, conf, None)
+    page_with(s, health, conf, Extras::default())
 }
 
-fn page_with(s: &ClusterStat, health: &Health, conf: &Conf, trash: Option<TrashTotals>) -> Outcome<String> {
+fn page_with(s: &ClusterStat, health: &Health, conf: &Conf, extras: Extras) -> Outcome<String> {
     let hosts = !conf.numeric_addrs;
     let mds = sorted(tables::mds(&s.mds), conf.mds_sort.as_deref())?;
     let cs = sorted(tables::cs_at_once(&s.cs, hosts), conf.cs_sort.as_deref())?;
@@ -62,7 +74,8 @@ fn page_with(s: &ClusterStat, health: &Health, conf: &Conf, trash: Option<TrashT
         fs_line,
         io_line,
     ];
-    lines.extend(trash.map(|trash| format!("Trash: {}", super::trash::describe(trash))));
+    lines.extend(extras.coding.map(|coding| format!("Erasure coding: {}", super::coding::line(&coding))));
+    lines.extend(extras.trash.map(|trash| format!("Trash: {}", super::trash::describe(trash))));
     let r = &s.repair;
     if r.waiting + r.copying + r.without_place > 0 {
         let left = r.seconds_left.map_or("-".into(), |s| format!("{s} s"));

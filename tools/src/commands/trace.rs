@@ -93,14 +93,24 @@ fn trace_file(context: &Context, path: &str, arguments: &Arguments) -> Outcome {
         return Err(format!("{path}: the file ends before byte {}: nothing to read there", arguments.offset));
     };
     let mut link = context.link()?;
-    let stories: Vec<(&PartTrace, Vec<Told>)> =
+    let mut stories: Vec<(&PartTrace, Vec<Told>)> =
         median.parts.iter().map(|part| (part, ask_servers(&mut link, part))).collect();
+    let reads = median.parts.iter().filter(|part| part.work == wire::Work::Read);
+    let coded = super::coding::describe(&mut link, &reads.map(|part| part.chunk).collect::<Vec<_>>());
+    // Below level 5 the question is refused, and no chunk is coded.
+    let coded = coded.unwrap_or_default();
+    let is_coded =
+        |part: &PartTrace| coded.iter().any(|coded| coded.chunk == part.chunk && coded.base.is_some());
+    for (_, told) in stories.iter_mut().filter(|(part, _)| is_coded(part)) {
+        // The primary knows nothing of a read that went straight to a fragment.
+        told.retain(|told| told.says.is_ok());
+    }
     if context.json {
         return crate::print_json(&json!({
             "file": path,
             "requests_us": traced.iter().map(|t| t.took.as_micros() as u64).collect::<Vec<_>>(),
             "median_us": median.took.as_micros() as u64,
-            "parts": stories.iter().map(|(part, told)| part_json(part, told)).collect::<Vec<_>>(),
+            "parts": stories.iter().map(|(part, told)| part_json(part, told, is_coded(part))).collect::<Vec<_>>(),
         }));
     }
     let us = |t: &Traced| t.took.as_micros();
@@ -111,7 +121,7 @@ fn trace_file(context: &Context, path: &str, arguments: &Arguments) -> Outcome {
     }
     for (part, told) in &stories {
         println!();
-        print_part(part, told);
+        print_part(part, told, is_coded(part));
     }
     if median.parts.is_empty() {
         println!("The request reached no chunk server: this range of the file is a hole.");
@@ -165,7 +175,7 @@ fn traces(link: &mut MdsLink, addr: std::net::SocketAddr, trace: TraceId) -> Out
     decode!(Vec<RequestTrace>, &answer.meta)
 }
 
-fn part_json(part: &PartTrace, told: &[Told]) -> Value {
+fn part_json(part: &PartTrace, told: &[Told], is_coded: bool) -> Value {
     let servers = told.iter().map(|told| match &told.says {
         Ok(trace) => json!({ "cs": told.cs, "told": trace }),
         Err(why) => json!({ "cs": told.cs, "error": why }),
@@ -174,10 +184,11 @@ fn part_json(part: &PartTrace, told: &[Told]) -> Value {
         "trace": part.trace, "work": part.work, "chunk": part.chunk, "offset_bytes": part.offset_bytes,
         "length_bytes": part.length_bytes, "tries": part.tries, "waited_us": part.waited.as_micros() as u64,
         "answered_us": part.answered.as_micros() as u64, "servers": servers.collect::<Vec<_>>(),
+        "coded": is_coded,
     })
 }
 
-fn print_part(part: &PartTrace, told: &[Told]) {
+fn print_part(part: &PartTrace, told: &[Told], is_coded: bool) {
     println!(
         "{} of {} KiB at offset {} of chunk {}, trace {}",
         part.work,
@@ -198,7 +209,11 @@ fn print_part(part: &PartTrace, told: &[Told]) {
         step(
             answered.saturating_sub((*total_us).into()),
             "network",
-            "round trip, including the server's receive queue",
+            if is_coded {
+                "round trip, and reading from the fragments of the coded chunk"
+            } else {
+                "round trip, including the server's receive queue"
+            },
         );
         step((*waited_us).into(), &at, "waiting for reconciliation and overlapping writes");
         step(
@@ -211,6 +226,8 @@ fn print_part(part: &PartTrace, told: &[Told]) {
             let own = own.map_or_else(String::new, |t| format!(", including {} us of disk time", t.store_us));
             step((*us).into(), &format!("CS#{replica}"), &format!("replication round trip{own}"));
         }
+    } else if is_coded {
+        step(answered, "servers", "round trip, and reading from the fragments of the coded chunk");
     }
     println!("{steps}");
     if part.tries > 1 {

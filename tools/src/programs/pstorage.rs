@@ -2,8 +2,8 @@
 
 use crate::commands::{
     advise, attributes, auth, backup, check, check_flush, clone, config, configure, dashboard, discover,
-    doctor, explain, health, license, local, maintenance, make, make_mds, nbd, recover, recovery, remove,
-    report, revoke, roles, services, stat, top, trace, upgrade,
+    doctor, encode, explain, health, license, local, maintenance, make, make_mds, nbd, recover, recovery,
+    remove, report, revoke, roles, services, stat, top, trace, upgrade,
 };
 use crate::conf::Conf;
 use crate::{Context, Outcome, Paths, on_mount, parse_id};
@@ -358,11 +358,11 @@ enum Command {
         #[arg(short, long)]
         follow: bool,
     },
-    /// Compares all replicas of all chunks, reading the data.
+    /// Compares all replicas of all chunks, and verifies the fragments of coded ones, reading the data.
     ///
     /// Example: pstorage -c pcs1 check --repair
     Check {
-        /// Rebuild damaged replicas from good ones.
+        /// Rebuild damaged replicas and fragments from good ones.
         #[arg(long)]
         repair: bool,
     },
@@ -387,7 +387,7 @@ enum Command {
         out: Option<PathBuf>,
     },
     /// Shows the placement, the problems and the next recovery steps of a file (on a mount, or its path
-    /// inside the cluster), a chunk (its number) or a chunk server (such as CS#3).
+    /// inside the cluster), a chunk or fragment (its number) or a chunk server (such as CS#3).
     ///
     /// Examples: pstorage -c pcs1 explain /vm1.raw; pstorage -c pcs1 explain CS#3
     Explain {
@@ -406,9 +406,12 @@ enum Command {
     /// Examples: pstorage -c pcs1 trace vm1.raw --write --count 21; pstorage -c pcs1 trace --slow
     Trace(trace::Arguments),
     /// Sets attributes of a file or directory (on a mount, or its path inside the cluster): replicas, tier,
-    /// failure-domain, chunk-size.
+    /// failure-domain, chunk-size, encoding.
     ///
-    /// Examples: pstorage set-attr -R /mnt/pcs1/vms replicas=3:2 tier=1; pstorage -c pcs1 set-attr -n /vm1 replicas=2
+    /// encoding is one of 2+1, 2+2, 3+2, 4+2, 8+2 and 8+3 (fragments of data and of parity), or none.
+    ///
+    /// Examples: pstorage set-attr -R /mnt/pcs1/vms replicas=3:2 tier=1; pstorage -c pcs1 set-attr -n /vm1 replicas=2;
+    /// pstorage -c pcs1 set-attr /templates encoding=4+2
     SetAttr(attributes::SetAttr),
     /// Shows attributes of a file or directory (on a mount, or its path inside the cluster).
     ///
@@ -419,6 +422,11 @@ enum Command {
         /// The file or directory.
         path: String,
     },
+    /// Erasure-codes a file, or all files below a directory, now (on a mount, or its path inside the cluster). Otherwise
+    /// chunks are coded when they have been idle for mds.encode.after. With encoding=none it makes them replicated.
+    ///
+    /// Example: pstorage -c pcs1 set-attr /templates encoding=4+2; pstorage -c pcs1 encode --wait /templates
+    Encode(encode::Arguments),
     /// Shows the cluster's settings: all, or those named.
     ///
     /// Example: pstorage -c pcs1 get-config -v mds.repl.max_rate
@@ -504,6 +512,7 @@ impl Command {
         let (paths, names) = match self {
             Command::GetAttr { paths, path } | Command::Revoke { paths, path, .. } => (paths, vec![path]),
             Command::SetAttr(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
+            Command::Encode(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
             Command::Clone { paths, from, to } => (paths, vec![from, to]),
             Command::Snapshot(command) => command.paths(),
             Command::Mirror(action) => action.paths(),
@@ -634,6 +643,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::Trace(arguments) => trace::trace(context, &arguments),
         Command::Explain { what, .. } => explain::explain(context, &what),
         Command::SetAttr(arguments) => attributes::set_attr(context, &arguments),
+        Command::Encode(arguments) => encode::encode(context, &arguments),
         Command::GetAttr { path, .. } => attributes::get_attr(context, &path),
         Command::ListServices { ask_cluster } => services::list_services(context, ask_cluster),
         Command::GetConfig { verbose, keys } => config::get_config(context, &keys, verbose),

@@ -34,6 +34,8 @@ struct Status<'a> {
     current: bool,
     trouble: Option<&'a str>,
     conditions: &'a [HealthCondition],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    coding: Option<wire::coding::CodingStat>,
     last_event: u64,
     last_sample: u64,
     #[serde(flatten)]
@@ -92,6 +94,7 @@ pub fn status(model: &Model, now: Moment) -> serde_json::Value {
         current: model.is_current(now),
         trouble: model.trouble.as_deref(),
         conditions: &model.conditions,
+        coding: model.coding,
         last_event: model.events.back().map_or(0, |event| event.number),
         last_sample: model.samples.back().map_or(0, |sample| sample.number),
         told: model.stat.as_deref().map(|stat| told(stat, &model.findings)),

@@ -47,6 +47,7 @@ pub struct Model {
     pub cluster: String,
     pub refresh: Duration,
     pub stat: Option<Box<ClusterStat>>,
+    pub coding: Option<wire::coding::CodingStat>,
     /// Findings about these figures, the worst first.
     pub findings: Vec<Finding>,
     /// Of the last poll, also if that failed.
@@ -65,6 +66,7 @@ impl Model {
             cluster: cluster.into(),
             refresh,
             stat: None,
+            coding: None,
             findings: Vec::new(),
             conditions: Vec::new(),
             heard: None,
@@ -90,6 +92,7 @@ impl Model {
         // The clock may have been set back.
         self.samples.retain(|s| s.unix_ms <= now.unix_ms && s.unix_ms + window_ms > now.unix_ms);
         self.next_sample += 1;
+        self.coding = news.coding;
         self.findings = judge(&stat, &news.health);
         self.findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
         (self.stat, self.heard, self.trouble) = (Some(stat), Some(now), None);

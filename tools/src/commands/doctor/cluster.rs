@@ -10,6 +10,7 @@ use shards::plural;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use wire::auth::Credentials;
+use wire::coding::Encoding;
 use wire::mds_api::{ClusterStat, CsInfo, CsStatus, FailureDomain, Health, HealthCondition, HealthSeverity};
 
 /// Of the physical space. At this level the event log warns too.
@@ -20,12 +21,13 @@ const SLOWER_TIMES: u32 = 10;
 const SLOW_US: u32 = 10_000;
 
 pub fn look(context: &Context) -> Vec<Finding> {
-    let asked = context.link().and_then(|mut link| ask_with_stat(&mut link));
+    let asked = context.link().and_then(|mut link| Ok((ask_with_stat(&mut link)?, root_encoding(&mut link))));
     let credentials = context.cluster().and_then(|name| Credentials::load(&context.etc, name));
     match (asked, credentials) {
-        (Ok((stat, health)), Ok(credentials)) => {
+        (Ok(((stat, health), encoding)), Ok(credentials)) => {
             let mut findings = vec![Finding::ok("master", "", "answers"), password(&stat, &credentials)];
             findings.extend(judge(&stat, &health));
+            findings.extend(encoding.and_then(|encoding| spare_for_fragments(&stat, encoding)));
             findings.extend(servers::judge(&servers::ask_all(&stat.cluster, &credentials, &stat)));
             findings
         }
@@ -34,6 +36,28 @@ pub fn look(context: &Context) -> Vec<Finding> {
             vec![Finding::error("master", Code::NoMaster.name(), why, todo)]
         }
     }
+}
+
+fn root_encoding(link: &mut crate::mds_link::MdsLink) -> Option<Encoding> {
+    let properties = crate::commands::properties::of(link, wire::ROOT).ok()?;
+    Encoding::parse(&properties.iter().find(|property| property.name == wire::property::ENCODING)?.value).ok()
+}
+
+/// Is there a failure domain in which to rebuild fragments? With too few for all of them, a health condition is raised.
+fn spare_for_fragments(stat: &ClusterStat, encoding: Encoding) -> Option<Finding> {
+    let (kind, name) = (stat.default_policy.domain, "encoding");
+    let places = there(stat).map(|cs| domain_of(cs, kind)).collect::<BTreeSet<_>>().len();
+    let found = format!("{} for encoding={encoding} in /", plural(places, &kind.to_string()));
+    if places.checked_sub(encoding.fragments())? > 0 {
+        return Some(Finding::ok(name, "", found));
+    }
+    let found = format!("{found}: if one fails, there is no spare on which to rebuild its fragments");
+    Some(Finding::warning(
+        name,
+        "",
+        found,
+        format!("add chunk servers on one more {kind}, or set a narrower encoding"),
+    ))
 }
 
 fn password(stat: &ClusterStat, credentials: &Credentials) -> Finding {
@@ -99,7 +123,7 @@ fn check_of(condition: &HealthCondition) -> &'static str {
         Some(NoChunkServers | CsInactive | CsOffline | RebuildPaused) => "chunk servers",
         Some(
             ChunksOffline | ChunksBlocked | ChunksLossy | ChunksDegraded | FailureDomainShared
-            | ChunksMisplaced,
+            | ChunksMisplaced | FragmentsLost,
         ) => "chunks",
         Some(NoSpace) => "free space",
         Some(LicenseGrace | LicenseInvalid) => "license",

@@ -43,6 +43,7 @@ pub struct Model {
     pub stat: Option<Box<ClusterStat>>,
     /// The codes of the conditions that keep the cluster from being healthy.
     pub conditions: String,
+    pub coding: Option<wire::coding::CodingStat>,
     pub trouble: Option<String>,
     events: VecDeque<Event>,
     files: Vec<wire::usage::BusyFile>,
@@ -73,6 +74,7 @@ impl Model {
         let mut model = Model {
             stat: None,
             conditions: String::new(),
+            coding: None,
             trouble: None,
             events: VecDeque::new(),
             files: Vec::new(),
@@ -124,7 +126,7 @@ impl Model {
                 point(&mut self.reads, stat.cs.iter().map(|cs| cs.read_bytes_per_s).sum());
                 point(&mut self.writes, stat.cs.iter().map(|cs| cs.write_bytes_per_s).sum());
                 self.stat = Some(stat);
-                self.files = news.files;
+                (self.files, self.coding) = (news.files, news.coding);
                 if !self.panes().contains(&self.focus) {
                     self.focus = Pane::Cs;
                 }

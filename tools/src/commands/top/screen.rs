@@ -127,6 +127,8 @@ fn header(stat: &ClusterStat, model: &Model) -> Vec<Line<'static>> {
         Line::from(fs_line),
         Line::from(io_line),
     ];
+    let coding = model.coding.as_ref().map(crate::commands::coding::line);
+    lines.extend(coding.map(|line| Line::from(format!("Erasure coding: {line}"))));
     let r = &stat.repair;
     if r.waiting + r.copying + r.without_place > 0 {
         let left = r.seconds_left.map_or("-".into(), tables::duration);

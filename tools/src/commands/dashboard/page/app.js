@@ -223,6 +223,8 @@ function space(s) {
       ['raw free', bytes(s.fs.free_bytes)],
       ['raw used', `${bytes(used)}, ${filled.toFixed(1)} %`],
       ['stored data', bytes(s.fs.used_bytes)],
+      ...(s.coding ? [['erasure-coded', `${bytes(s.coding.data_bytes)} in ${bytes(s.coding.stored_bytes)}`],
+        [s.coding.saved_bytes < 0 ? 'more than replicas' : 'saved by coding', bytes(Math.abs(s.coding.saved_bytes))]] : []),
       ['license', s.license]));
 }
 
@@ -252,7 +254,9 @@ function chunks(s) {
     bar(...exclusive.map((name) => s.chunk_states.find((c) => c.state === name)).map((c) => [c.mood, percent(c.count, total)])),
     el('ul', { class: 'states' }, there.map((c) => el('li', {},
       el('b', { class: MOOD[c.mood] }, count(c.count) + ' ' + c.state), el('span', { class: 'muted' }, ': ' + c.meaning)))),
-    facts(['chunks', count(total)], ['files', count(s.fs.files)]));
+    facts(['chunks', count(total)],
+      ...['coded', 'sealing', 'thawing'].filter((stage) => s.coding?.[stage]).map((stage) => [stage, count(s.coding[stage])]),
+      ['files', count(s.fs.files)]));
 }
 
 function repair(s) {
