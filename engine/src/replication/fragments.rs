@@ -50,7 +50,9 @@ fn start(cx: &mut Context, conn: ConnId, Frame { head, meta, payload }: Frame) -
     let blocks =
         whole_blocks(offset_bytes, length_bytes).filter(|blocks| blocks.len() <= PIECE_BLOCKS as usize);
     let blocks = blocks.filter(|_| head.epoch == Epoch::OF_FRAGMENTS).ok_or(Status::BadRequest)?;
-    let is_new = head.kind == Kind::PutFragment && cx.store.chunk(chunk).is_none();
+    // A chunk has no epoch until its first write is durable.
+    let is_new =
+        head.kind == Kind::PutFragment && cx.store.chunk(chunk).is_none_or(|info| info.epoch == Epoch(0));
     if !is_new && !is_fragment(chunk, cx.store) {
         return Err(Status::UnknownChunk);
     }
