@@ -14,5 +14,6 @@ pub mod replication;
 pub mod scrub;
 pub mod store;
 
+pub use coding::{CodingStats, JobStep};
 pub use metrics::figures;
 pub use node::{Backlog, CsShard, CsShardConfig, FiguresRequest};

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a waiter gets one answer for each call, and never before the call has returned.
 
+use super::stats::CodingStats;
 use crate::replication::done_kind;
 use shards::numbers::ByNumber;
 use shards::sorted::SortedMap;
@@ -140,6 +141,7 @@ pub(super) struct Calls {
     /// Of the event that is being handled.
     pub now: Timestamp,
     pub me: Option<SocketAddr>,
+    pub stats: CodingStats,
     last_id: u64,
     open: ByNumber<u64, Call>,
     avoided_until: SortedMap<SocketAddr, Timestamp>,

@@ -81,6 +81,31 @@ impl Convert {
         Some(Convert { goal: Some(goal), stage: Stage::Begin, ..Convert::measure() })
     }
 
+    pub fn has_goal(&self) -> bool {
+        self.goal.is_some()
+    }
+
+    pub fn name(&self) -> &'static str {
+        match self.goal.as_ref().map(|goal| goal.direction) {
+            Some(Direction::Attach) => "attach",
+            Some(Direction::Thaw) => "thaw",
+            None => "measure",
+        }
+    }
+
+    /// What the calls of the last step do.
+    pub fn awaited(&self) -> &'static str {
+        match self.stage {
+            Stage::Begin | Stage::Opened => "table",
+            Stage::Sampled => "sums",
+            Stage::Look | Stage::Measure => "header",
+            Stage::Looked => "read",
+            Stage::Gathered(..) => "gather",
+            Stage::Changed => "write",
+            Stage::Measured => "list",
+        }
+    }
+
     pub fn step(&mut self, step: &mut Step, mut answers: Vec<Answer>) -> Result<Next, Status> {
         match std::mem::replace(&mut self.stage, Stage::Measured) {
             Stage::Measure => {

@@ -141,7 +141,7 @@ impl Gathers {
             false => {
                 let encoding = gather.placed.base.geometry.encoding;
                 let new = || Code::new(encoding.data.into(), encoding.parity.into());
-                gather.result(self.codes.entry(encoding).or_insert_with(new))
+                gather.result(self.codes.entry(encoding).or_insert_with(new), &mut calls.stats.decoded_blocks)
             }
         };
         calls.answer(
@@ -215,7 +215,7 @@ impl Gather {
         self.sources.iter().any(|source| matches!(source, Source::Asked(_) | Source::Late))
     }
 
-    fn result(&self, code: &Code) -> Result<Blocks, Status> {
+    fn result(&self, code: &Code, decoded_blocks: &mut u64) -> Result<Blocks, Status> {
         let (wanted, count) = (self.span.fragment, self.span.blocks.len());
         let Some(table) = &self.table else {
             return self.sources.iter().find_map(|source| source.has(0)).cloned().ok_or(Status::Damaged);
@@ -237,6 +237,7 @@ impl Gather {
             match sources.iter().find(|(fragment, _)| *fragment == wanted) {
                 Some((_, own)) => data[bytes].copy_from_slice(own),
                 None if sources.len() >= self.quorum() => {
+                    *decoded_blocks += run.len() as u64;
                     code.decode(&sources[..self.quorum()], &mut [(wanted, &mut data[bytes])])
                 }
                 None => {}

@@ -13,6 +13,7 @@ use super::pace::Pace;
 use super::reads::Reads;
 use super::rebuild::Rebuild;
 use super::seal::Seal;
+use super::stats::{CodingStats, JobStep};
 use super::table::Table;
 use shards::sorted::SortedMap;
 use shards::{Buf, Timestamp};
@@ -152,6 +153,31 @@ enum Work {
     Seal(Seal),
     Convert(Convert),
     Rebuild(Rebuild),
+}
+
+impl Work {
+    fn next_step(&self) -> JobStep {
+        match self {
+            Work::Seal(seal) => ("seal", seal.awaited()),
+            Work::Convert(convert) => (convert.name(), convert.awaited()),
+            Work::Rebuild(rebuild) => ("rebuild", rebuild.awaited()),
+        }
+    }
+
+    fn count(&self, next: &Next, stats: &mut CodingStats) {
+        let (job, awaited) = self.next_step();
+        match (next, self) {
+            (Next::Rest, _) => return,
+            (Next::End(JobEnd::Sealed(_)), _) => stats.seals += 1,
+            (Next::End(JobEnd::Rebuilt { blocks: 1.. }), _) => stats.rebuilds += 1,
+            (Next::End(JobEnd::Measured { base, .. }), Work::Convert(convert)) if convert.has_goal() => {
+                *if base.is_some() { &mut stats.attaches } else { &mut stats.thaws } += 1
+            }
+            _ => {}
+        }
+        stats.steps += 1;
+        stats.last_step = (job, if matches!(next, Next::Wait) { awaited } else { "end" });
+    }
 }
 
 enum Activity {
@@ -317,6 +343,7 @@ impl Jobs {
                 break next.unwrap_or_else(|status| Next::End(JobEnd::Failed(status.to_string())));
             }
         };
+        job.work.count(&next, &mut step.tools.calls.stats);
         match next {
             Next::Wait => {
                 job.activity =

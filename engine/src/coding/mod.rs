@@ -25,9 +25,11 @@ mod pace;
 mod reads;
 mod rebuild;
 mod seal;
+mod stats;
 mod table;
 
 pub use calls::{Action, OWN};
+pub use stats::{CodingStats, JobStep};
 
 use bases::Bases;
 use calls::{Calls, Waiter};
@@ -54,6 +56,14 @@ impl Coding {
     /// Requests for this address go to the local replication.
     pub fn set_address(&mut self, addr: SocketAddr) {
         self.calls.me = Some(addr);
+    }
+
+    pub fn stats(&self) -> &CodingStats {
+        &self.calls.stats
+    }
+
+    pub fn count_direct_read(&mut self) {
+        self.calls.stats.direct_reads += 1;
     }
 
     /// Limits the rate of jobs; 0: no limit.

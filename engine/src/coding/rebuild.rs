@@ -55,6 +55,18 @@ impl Rebuild {
         })
     }
 
+    /// What the calls of the last step do.
+    pub fn awaited(&self) -> &'static str {
+        match self.stage {
+            Stage::Sums | Stage::Summed => "sums",
+            Stage::ReadTable | Stage::TableRead => "table",
+            Stage::Fetch | Stage::Compare => "read",
+            Stage::Gathered(_) => "gather",
+            Stage::Written(_) => "write",
+            Stage::ReadBack(_) => "verify",
+        }
+    }
+
     fn piece(&self) -> Range<u32> {
         let geometry = self.placed.base.geometry;
         if self.at < geometry.coded_blocks() {

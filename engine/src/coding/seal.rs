@@ -60,6 +60,17 @@ impl Seal {
         })
     }
 
+    /// What the calls of the last step do.
+    pub fn awaited(&self) -> &'static str {
+        match self.stage {
+            Stage::Begin | Stage::Listing => "list",
+            Stage::Read | Stage::Encode => "read",
+            Stage::Written => "write",
+            Stage::TableWritten(_) => "table",
+            Stage::Fetch(_) | Stage::Verify(_) => "verify",
+        }
+    }
+
     fn piece(&self) -> Range<u32> {
         let table = self.geometry.table();
         if self.at < table.start { self.geometry.piece(self.at, PIECE_BLOCKS) } else { table }

@@ -1,16 +1,29 @@
 //! The wiring of [`Coding`](crate::coding::Coding): which requests pass through it, its actions, and the master's orders.
 
 use super::CsShard;
-use crate::coding::Action;
+use crate::coding::{Action, CodingStats};
 use shards::{ConnId, Io};
 use wire::coding::{CodingCommand, CodingReport};
 use wire::cs_api::{CsCommand, CsRequest};
-use wire::{ChunkId, Frame, Sequence};
+use wire::{ChunkId, Epoch, Frame, Sequence};
 
 impl CsShard {
+    /// Counters, for checkers in tests.
+    pub fn coding_stats(&self) -> &CodingStats {
+        self.coding.stats()
+    }
+
+    /// Where it listens, for checkers in tests.
+    pub fn address(&self) -> Option<std::net::SocketAddr> {
+        self.addr
+    }
+
     /// Begins a Read, Write or Discard. [`CsShard::act`] must follow.
     pub(super) fn serve(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
         let store = self.store.as_mut().expect("requests are taken only while the store is open");
+        if frame.head.epoch == Epoch::OF_FRAGMENTS {
+            self.coding.count_direct_read();
+        }
         let is_of_overlay = frame.head.epoch.may_have_base()
             && (self.coding.leads(&frame.head) || self.replication.leads(&frame, store, io));
         match is_of_overlay {

@@ -110,6 +110,14 @@ impl MdsNode {
             _ => None,
         }
     }
+
+    /// What it has applied, for checkers in tests.
+    pub fn state(&self) -> Option<&crate::state::State> {
+        match &self.stage {
+            Stage::Running(server) => Some(server.state()),
+            _ => None,
+        }
+    }
 }
 
 impl Node for MdsNode {

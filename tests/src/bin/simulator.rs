@@ -10,7 +10,7 @@ use shards::sabotage::Sabotage;
 use shards::sim_heap::SimAllocator;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 #[global_allocator]
@@ -55,6 +55,12 @@ struct Args {
     /// Only plans in which one chunk server is put back in time or damaged at will, or all are damaged in different blocks.
     #[arg(long)]
     bad_replicas: bool,
+    /// Short runs of erasure coding. Many seeds report as they go, and Ctrl-C ends them with a result.
+    #[arg(long, conflicts_with_all = ["campaign", "harsh", "bad_replicas", "encoded", "servers", "lanes", "tenants", "chaos_s"])]
+    coding: bool,
+    /// Give the files of every seed an encoding, if its servers allow that.
+    #[arg(long)]
+    encoded: bool,
     /// Threads. [default: all cores]
     #[arg(long)]
     jobs: Option<usize>,
@@ -84,6 +90,7 @@ struct Args {
 /// Runs spent on shrinking one failure.
 const SHRINK_RUNS: usize = 60;
 const USUAL_SEEDS: u64 = 200;
+const PROGRESS_EVERY: u64 = 500;
 const CAMPAIGN_SEEDS: u64 = 20_000;
 
 fn main() -> ExitCode {
@@ -123,6 +130,8 @@ fn options(args: &Args) -> Result<Options, String> {
     Ok(Options {
         harsh: args.harsh,
         bad_replicas: args.bad_replicas,
+        coding: args.coding,
+        encoded: args.encoded,
         chaos: Duration::from_secs(args.chaos_s),
         faults,
         shrink_runs: if as_it_is { 0 } else { SHRINK_RUNS },
@@ -175,6 +184,7 @@ fn one(seed: u64, options: &Options) -> Result<String, String> {
     show_logs(options);
     let plan = options.plan(seed);
     println!("{:?}", plan.shape);
+    plan.images.iter().for_each(|images| println!("{images:?}"));
     for (n, fault) in plan.chosen(options) {
         println!("fault {n}: {fault}");
     }
@@ -192,12 +202,21 @@ fn one(seed: u64, options: &Options) -> Result<String, String> {
 
 fn many(args: &Args, options: &Options) -> Result<String, String> {
     let begun = Instant::now();
-    let shown = AtomicUsize::new(0);
+    let (shown, told) = (AtomicUsize::new(0), AtomicU64::new(0));
+    let is_stopped = if args.coding { catch_signals() } else { Arc::default() };
     let go_on = |totals: &Totals| {
         let before = shown.swap(totals.failures.len(), Ordering::Relaxed);
         totals.failures.iter().skip(before).for_each(|failure| println!("{failure}\n"));
         let late = args.seconds.is_some_and(|s| begun.elapsed().as_secs() >= s);
-        !late && (args.keep_going || totals.failures.is_empty())
+        let rounds = totals.seeds / PROGRESS_EVERY;
+        if told.swap(rounds, Ordering::Relaxed) < rounds {
+            let (tally, cost) = (
+                Tally { seeds: totals.seeds, failed: totals.failed_seeds() },
+                cpu_seconds() / totals.seeds as f64,
+            );
+            println!("from seed {}: {tally}; {cost:.3} core-seconds a seed", args.from);
+        }
+        !late && !is_stopped.load(Ordering::Relaxed) && (args.keep_going || totals.failures.is_empty())
     };
     let jobs = args.jobs.unwrap_or_else(all_cores);
     let totals = campaign(args.from..args.from + args.seeds.unwrap_or(USUAL_SEEDS), options, jobs, go_on);

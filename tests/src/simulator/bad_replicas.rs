@@ -93,7 +93,7 @@ impl Plan {
             faults.push(Fault { at, lasts, what });
         }
         faults.sort_by_key(|fault| fault.at);
-        Plan { seed, shape, faults }
+        Plan { seed, shape, faults, images: None }
     }
 }
 

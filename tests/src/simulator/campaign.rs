@@ -58,7 +58,15 @@ impl std::fmt::Display for Totals {
             sum.filled.full_copies,
             sum.filled.full_copy_bytes >> 10,
             sum.slow_rests
-        )
+        )?;
+        if !sum.coding.is_empty() {
+            write!(f, "; erasure coding {:?}", sum.coding)?;
+        }
+        if let Some((step, least)) = sum.struck.iter().min_by_key(|(_, count)| **count) {
+            let (hit, all) = (sum.struck.len(), super::coding::STEPS.len());
+            write!(f, "; faults at {hit} of {all} steps of jobs, the fewest ({least}) at {step:?}")?;
+        }
+        Ok(())
     }
 }
 
@@ -112,8 +120,8 @@ pub fn run_caught(seed: u64, options: &Options) -> Result<Report, Failure> {
 fn run_once(seed: u64, options: &Options) -> Result<Report, Failure> {
     catch_panic(|| run(seed, options)).unwrap_or_else(|why| {
         let faults = options.plan(seed).chosen(options);
-        let Options { harsh, bad_replicas, tenants, servers, .. } = *options;
-        Err(Failure { seed, harsh, bad_replicas, tenants, servers, why, faults })
+        let Options { harsh, bad_replicas, coding, encoded, tenants, servers, .. } = *options;
+        Err(Failure { seed, harsh, bad_replicas, coding, encoded, tenants, servers, why, faults })
     })
 }
 

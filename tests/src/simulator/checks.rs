@@ -5,7 +5,7 @@ use super::filler::{Fillers, Known};
 use super::plan::Place;
 use super::prober::{Probe, Prober};
 use super::sharers::Sharers;
-use super::workload::{CHUNK_BYTES, FILE_BYTES};
+use super::workload::FILE_BYTES;
 use crate::registers::CELL_BYTES;
 use client::Call;
 use engine::cache::CacheStat;
@@ -16,6 +16,7 @@ use shards::sim::{CrashKind, HostId, VirtualDisk, Weather};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
+use wire::coding::{HEADER_BLOCK, VISIBLE_BLOCK};
 use wire::mds_api::{ChunkMap, LeaseMode, MdsRequest};
 use wire::{BlockCrc, ChunkId, CsId, FileId, Frame, LeaseId, ROOT, Replica, Role, Status};
 
@@ -27,8 +28,8 @@ const MOST_REPAIRS: usize = 5;
 const BLACK_OUTS: u64 = 4;
 
 impl Cluster {
-    /// Repairs links and disks, starts what is down, and waits until the cluster is whole.
-    pub fn heal(&mut self) -> Result<(), String> {
+    /// Repairs links and disks, and starts what is down.
+    pub(super) fn end_faults(&mut self) {
         self.world.heal_all();
         self.mend_disk();
         for place in self.places() {
@@ -37,6 +38,11 @@ impl Cluster {
             self.world.set_weather(self.ip(place), Weather::default());
             self.start(place);
         }
+    }
+
+    /// Ends the faults and the work, and waits until the cluster is whole.
+    pub fn heal(&mut self) -> Result<(), String> {
+        self.end_faults();
         // A little ordinary work, so that some repairs meet it; then let all operations end.
         let work_ms = self.world.rng().between(2500, 5000);
         self.run_for(Duration::from_millis(work_ms))?;
@@ -65,6 +71,11 @@ impl Cluster {
         if !is_damaged && self.shape.bad_mds.is_none() && self.world.rng().one_in(BLACK_OUTS) {
             self.black_out();
         }
+        self.make_whole()
+    }
+
+    /// Does what an administrator has to, and waits for the cluster to do the rest.
+    pub(super) fn make_whole(&mut self) -> Result<(), String> {
         self.remove_bad_mds()?;
         self.start_added()?;
         self.replace_lost()?;
@@ -74,12 +85,15 @@ impl Cluster {
         // A full disk makes a server one that others relieve, at any time: what is compared must stand still.
         let (key, value) = ("mds.balance.margin".to_string(), "0".to_string());
         self.ask(MdsRequest::SetConfig { key, value })?;
+        if self.shape.encoding.is_some() {
+            self.configure("mds.encode.after", 0)?;
+        }
         self.until("removals to end", HEAL_WITHIN, |stat| stat.cs.iter().all(|cs| !cs.draining))?;
         self.become_whole()?;
-        if is_damaged {
+        if self.shape.bad_disk.is_some_and(|(_, kind)| kind.is_silent()) {
             self.repair_damage()?;
         }
-        Ok(())
+        self.coding_comes_to_rest()
     }
 
     /// All servers lose power at once, a moment after clients were told that the last things they did are durable.
@@ -90,17 +104,22 @@ impl Cluster {
         servers.into_iter().for_each(|place| self.start(place));
     }
 
-    /// All chunks must go on without a lost chunk server. Then a new one takes its place.
+    /// All chunks must go on without the lost chunk servers. Then new ones take their places.
     pub(super) fn replace_lost(&mut self) -> Result<(), String> {
-        let Some(n) = self.lost.take() else { return Ok(()) };
+        if self.lost.is_empty() {
+            return Ok(());
+        }
         self.until("chunks to go on without a lost server", HEAL_WITHIN, |stat| {
             stat.chunks.blocked + stat.chunks.offline == 0
         })?;
-        self.ask(MdsRequest::RemoveCs { cs: self.cs[n].id, force: true })?;
-        for host in self.cs[n].hosts.clone() {
-            *self.world.disk(host) = VirtualDisk::default();
+        for n in std::mem::take(&mut self.lost) {
+            self.ask(MdsRequest::RemoveCs { cs: self.cs[n].id, force: true })?;
+            for host in self.cs[n].hosts.clone() {
+                *self.world.disk(host) = VirtualDisk::default();
+            }
+            self.make_cs(n)?;
         }
-        self.make_cs(n)
+        Ok(())
     }
 
     pub(super) fn become_whole(&mut self) -> Result<(), String> {
@@ -170,19 +189,28 @@ impl Cluster {
     }
 
     /// Of all blocks of a replica, as they are on its disk; or what is wrong with them.
-    fn checksums(
+    pub(super) fn checksums(
         &mut self,
         map: &ChunkMap,
         replica: &Replica,
     ) -> Result<Result<Vec<BlockCrc>, String>, String> {
-        let blocks = CHUNK_BYTES as usize / wire::BLOCK_BYTES;
-        let answer = match self.ask_shard(replica.addr, map.checksums_request(0..blocks as u32))? {
-            Ok(answer) => answer,
-            Err(why) => return Ok(Err(why)),
-        };
-        let sums = wire::compare::checksums(&answer, blocks)
-            .and_then(|sums| sums.ok_or_else(|| Status::Checksum.to_string()));
-        Ok(sums.map_err(|why| format!("{}: chunk {}: {why}", replica.addr, map.chunk)))
+        let data = 0..(self.shape.chunk_bytes / wire::BLOCK_BYTES as u64) as u32;
+        let mut all = Vec::new();
+        for blocks in
+            [data].into_iter().chain(map.epoch.may_have_base().then_some(HEADER_BLOCK..VISIBLE_BLOCK + 1))
+        {
+            let answer = match self.ask_shard(replica.addr, map.checksums_request(blocks.clone()))? {
+                Ok(answer) => answer,
+                Err(why) => return Ok(Err(why)),
+            };
+            let sums = wire::compare::checksums(&answer, blocks.len())
+                .and_then(|sums| sums.ok_or_else(|| Status::Checksum.to_string()));
+            match sums {
+                Ok(sums) => all.extend(sums),
+                Err(why) => return Ok(Err(format!("{}: chunk {}: {why}", replica.addr, map.chunk))),
+            }
+        }
+        Ok(Ok(all))
     }
 
     pub(super) fn ask_shard(
@@ -209,6 +237,7 @@ impl Cluster {
             history.check()?;
         }
         self.replicas_are_equal()?;
+        self.fragments_are_whole()?;
         self.no_orphans()?;
         self.nothing_left_over()?;
         self.caches_met_nothing_stale()?;
@@ -372,8 +401,8 @@ impl Cluster {
         Ok(Ok(()))
     }
 
-    /// No chunk server keeps a chunk that is not its own for long.
-    fn no_orphans(&mut self) -> Result<(), String> {
+    /// No chunk server keeps a chunk or fragment that is not its own for long.
+    pub(super) fn no_orphans(&mut self) -> Result<(), String> {
         let until = self.world.now().after(Duration::from_secs(30));
         loop {
             let mut owned: BTreeMap<CsId, BTreeSet<ChunkId>> = BTreeMap::new();
@@ -384,8 +413,8 @@ impl Cluster {
             }
             let mut orphans = Vec::new();
             for cs in &self.cs {
-                let none = BTreeSet::new();
-                let mine = owned.get(&cs.id).unwrap_or(&none);
+                let mine = owned.entry(cs.id).or_default();
+                mine.extend(self.newest_state().into_iter().flat_map(|state| state.fragments_on(cs.id)));
                 for &host in &cs.hosts {
                     let store = self.world.node::<CsShard>(host).and_then(|n| n.store());
                     orphans.extend(
@@ -408,7 +437,7 @@ impl Cluster {
     }
 
     /// Nobody works any more: no server remembers anything of work that has ended.
-    fn nothing_left_over(&mut self) -> Result<(), String> {
+    pub(super) fn nothing_left_over(&mut self) -> Result<(), String> {
         let until = self.world.now().after(Duration::from_secs(20));
         loop {
             let hosts = self.cs.iter().flat_map(|cs| &cs.hosts);

@@ -57,6 +57,10 @@ pub struct Cluster {
     pub(super) sharers: Option<Sharers>,
     /// In some runs.
     pub(super) snapshots: Option<super::snapshots::Snapshots>,
+    /// In coding runs, in place of all those.
+    pub(super) images: Option<super::coding::Work>,
+    pub(super) coded: super::coding::Observed,
+    pub(super) has_punched_fragments: bool,
     /// Chunks of each file, by their place in it.
     chunks: Vec<Vec<ChunkId>>,
     /// What the administrator asked for and has no answer to yet.
@@ -67,8 +71,8 @@ pub struct Cluster {
     filled_before: Filled,
     /// Chunk servers that were to be removed.
     leaving_cs: BTreeSet<usize>,
-    /// A chunk server that never comes back.
-    pub(super) lost: Option<usize>,
+    /// Chunk servers that never come back.
+    pub(super) lost: BTreeSet<usize>,
     watch: Watch,
     pub(super) disaster: super::disasters::Disaster,
     /// [`Options::tenants`]
@@ -161,7 +165,10 @@ impl Cluster {
             leaving: BTreeSet::new(),
             filled_before: Filled::default(),
             leaving_cs: BTreeSet::new(),
-            lost: None,
+            lost: BTreeSet::new(),
+            images: None,
+            coded: Default::default(),
+            has_punched_fragments: false,
             watch: Watch::default(),
             disaster: Default::default(),
             has_tenants: options.tenants,
@@ -237,7 +244,11 @@ impl Cluster {
         for host in self.hosts(place) {
             ran |= self.world.is_up(host);
             self.filled_before += self.filled_by(host);
+            self.coding_stats(host).into_iter().for_each(|stats| self.coded.add(stats));
             self.world.crash(host, kind);
+        }
+        if let (Place::Client(n), Some(images)) = (place, &self.images) {
+            images.client_crashed(n);
         }
         if let (true, Place::Client(n), Some(work)) = (ran, place, &mut self.workload) {
             work.client_crashed(n);
@@ -264,7 +275,8 @@ impl Cluster {
     }
 
     pub fn start(&mut self, place: Place) {
-        if self.lost.map(Place::Cs) == Some(place) || self.hosts(place).iter().any(|&h| self.world.is_up(h)) {
+        let is_lost = matches!(place, Place::Cs(n) if self.lost.contains(&n));
+        if is_lost || self.hosts(place).iter().any(|&h| self.world.is_up(h)) {
             return;
         }
         self.world.note(|_| format!("{place:?} starts"));
@@ -389,6 +401,12 @@ impl Cluster {
             if let Some(why) = &work.violation {
                 return Err(why.clone());
             }
+        }
+        if self.shape.encoding.is_some() {
+            self.watch_jobs();
+        }
+        if let Some(images) = &mut self.images {
+            images.turn(&mut self.world, self.coded.step.is_some())?;
         }
         if let Some(sharers) = &mut self.sharers {
             sharers.turn(&mut self.world)?;
@@ -540,7 +558,7 @@ impl Cluster {
 
     pub fn lose(&mut self, n: usize) {
         self.crash(Place::Cs(n), CrashKind::Process);
-        self.lost = Some(n);
+        self.lost.insert(n);
     }
 
     pub fn keep_cs(&mut self, n: usize) {
@@ -661,8 +679,12 @@ impl Cluster {
 
     // ---- life ----
 
-    /// An empty cluster with its files.
-    pub fn set_up(&mut self) -> Result<(), String> {
+    pub(super) fn configure(&mut self, key: &str, value: u64) -> Result<(), String> {
+        self.ask(MdsRequest::SetConfig { key: key.into(), value: value.to_string() }).map(drop)
+    }
+
+    /// An empty cluster.
+    pub(super) fn set_up_servers(&mut self) -> Result<(), String> {
         for n in 0..self.mds.len() {
             self.start(Place::Mds(n));
         }
@@ -680,7 +702,7 @@ impl Cluster {
             ("mds.wd.slow_tout", SLOW_MS),
             ("net.silence.timeout", SILENCE_MS),
         ] {
-            self.ask(MdsRequest::SetConfig { key: key.into(), value: value.to_string() })?;
+            self.configure(key, value)?;
         }
         for (name, value) in [("replicas", "3:2"), ("chunk-size", "1M")] {
             let (name, value) = (name.to_string(), value.to_string());
@@ -689,7 +711,12 @@ impl Cluster {
         let all = self.cs.len();
         self.until("the chunk servers to register", Duration::from_secs(30), |stat| {
             stat.cs.iter().filter(|cs| cs.status == wire::mds_api::CsStatus::Active).count() == all
-        })?;
+        })
+    }
+
+    /// An empty cluster with its files.
+    pub fn set_up(&mut self) -> Result<(), String> {
+        self.set_up_servers()?;
         let mut files = Vec::new();
         for n in 0..self.shape.files {
             let name = format!("f{n}");
@@ -761,7 +788,7 @@ impl Cluster {
             }
             if self.world.now() > until {
                 let cs: Vec<_> = stat.cs.iter().map(|c| (c.cs.0, c.status, c.replicas)).collect();
-                let sick = self.explain_sick()?;
+                let sick = self.explain_sick()? + &self.explain_coding();
                 return Err(format!(
                     "waited {within:?} for {what}; chunks {:?}, CS {cs:?}{sick}",
                     stat.chunks

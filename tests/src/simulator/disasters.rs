@@ -17,7 +17,7 @@ use wire::mds_api::{AttrChange, LeaseMode, MdsReply, MdsRequest};
 use wire::{BLOCK_BYTES, ClientId, FileId, ROOT};
 
 /// The administrator needs longer than a lease lasts.
-const OUTAGE: Duration = Duration::from_millis(2500);
+pub(super) const OUTAGE: Duration = Duration::from_millis(2500);
 const FINISH_EVERY: Duration = Duration::from_millis(500);
 /// Longer than `mds.wd.offline_tout`: repair replaces the server's replicas.
 const OFFLINE: Duration = Duration::from_secs(8);
@@ -87,7 +87,7 @@ impl Cluster {
             .any(mds::MdsNode::is_recovering)
     }
 
-    fn crash_quorum(&mut self) {
+    pub(super) fn crash_quorum(&mut self) {
         self.world.note(|_| "all metadata servers lose power".into());
         (0..self.mds.len()).for_each(|n| _ = self.crash(Place::Mds(n), CrashKind::Power));
     }
@@ -110,7 +110,7 @@ impl Cluster {
     }
 
     /// Does what `recover-mds --force` or, with `is_new`, `restore-metadata` does, and starts the server.
-    fn recover(&mut self, n: usize, copy: MetadataCopy, is_new: bool) {
+    pub(super) fn recover(&mut self, n: usize, copy: MetadataCopy, is_new: bool) {
         self.world.note(|_| format!("mds{} is recovered", n + 1));
         let now_ms = TestIo::new(1).wall_ms() + self.world.now().since(Timestamp(0)).as_millis() as u64;
         let recovered = copy.recover(self.control_of(n), is_new, now_ms, [3; 16]);
@@ -127,7 +127,7 @@ impl Cluster {
         self.start(Place::Mds(n));
     }
 
-    fn back_up(&mut self) -> Result<MetadataCopy, String> {
+    pub(super) fn back_up(&mut self) -> Result<MetadataCopy, String> {
         let mut pieces = Vec::new();
         loop {
             let MdsReply::BackupPiece(piece) =

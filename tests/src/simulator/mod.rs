@@ -14,6 +14,7 @@ mod bad_replicas;
 mod campaign;
 mod checks;
 mod cluster;
+pub mod coding;
 mod disasters;
 mod filler;
 mod hosts;
@@ -73,6 +74,10 @@ pub struct Options {
     pub harsh: bool,
     /// Every plan is one of [`Plan::with_bad_replicas`], and not only two of seven.
     pub bad_replicas: bool,
+    /// Plans of [`Plan::of_coding`], whatever the other options say of plans.
+    pub coding: bool,
+    /// Every plan that can has an encoding, and not only one in eight.
+    pub encoded: bool,
     /// Only these faults of the plan. `None`: all.
     pub faults: Option<Vec<usize>>,
     /// Most runs spent on finding out which faults a failure needs. 0: none.
@@ -95,6 +100,8 @@ impl Default for Options {
             chaos: Duration::from_secs(10),
             harsh: false,
             bad_replicas: false,
+            coding: false,
+            encoded: false,
             faults: None,
             shrink_runs: 0,
             sabotage: None,
@@ -109,6 +116,9 @@ impl Default for Options {
 impl Options {
     /// What a seed means with these options.
     pub fn plan(&self, seed: u64) -> Plan {
+        if self.coding {
+            return Plan::of_coding(seed);
+        }
         // Seven shares no factor with the other numbers by which seeds are divided into kinds.
         let mut plan = match (self.bad_replicas || matches!(seed % 7, 2 | 5), self.harsh) {
             (true, harsh) => Plan::with_bad_replicas(seed, self.chaos, harsh),
@@ -117,6 +127,7 @@ impl Options {
         };
         plan.shape.cs = self.servers.map_or(plan.shape.cs, |servers| servers.max(plan.shape.cs));
         plan.shape.lanes = self.lanes.or(plan.shape.lanes);
+        plan.choose_encoding(self.encoded);
         plan
     }
 }
@@ -150,6 +161,9 @@ pub struct Report {
     pub shared_names: u64,
     /// Comparisons of snapshots, and of directories that were rolled back, with what they must hold.
     pub snapshot_checks: u64,
+    /// What erasure coding has done, and the steps of its jobs that faults have waited for and hit.
+    pub coding: coding::Counts,
+    pub struck: BTreeMap<engine::JobStep, u64>,
 }
 
 /// `trace`, `errors` and `heal_ms`, which each run has for itself, stay as they are.
@@ -161,6 +175,8 @@ impl std::ops::AddAssign for Report {
         for (name, count) in more.faults {
             *self.faults.entry(name).or_default() += count;
         }
+        more.coding.into_iter().for_each(|(name, count)| *self.coding.entry(name).or_default() += count);
+        more.struck.into_iter().for_each(|(step, count)| *self.struck.entry(step).or_default() += count);
         self.virtual_ms += more.virtual_ms;
         self.cache_hits += more.cache_hits;
         self.filled += more.filled;
@@ -200,6 +216,9 @@ pub struct Failure {
     pub harsh: bool,
     /// As [`Options::bad_replicas`].
     pub bad_replicas: bool,
+    /// As [`Options::coding`] and [`Options::encoded`].
+    pub coding: bool,
+    pub encoded: bool,
     /// As [`Options::tenants`].
     pub tenants: bool,
     /// As [`Options::servers`].
@@ -214,8 +233,10 @@ impl Failure {
     pub fn command(&self) -> String {
         let numbers: Vec<String> = self.faults.iter().map(|(n, _)| n.to_string()).collect();
         format!(
-            "cargo run -p pstorage-tests --bin simulator -- --seed {}{}{}{}{} --faults {} --trace",
+            "cargo run -p pstorage-tests --bin simulator -- --seed {}{}{}{}{}{}{} --faults {} --trace",
             self.seed,
+            if self.coding { " --coding" } else { "" },
+            if self.encoded { " --encoded" } else { "" },
             if self.harsh { " --harsh" } else { "" },
             if self.tenants { " --tenants" } else { "" },
             if self.bad_replicas { " --bad-replicas" } else { "" },
@@ -245,10 +266,15 @@ pub fn run_plan(plan: &Plan, options: &Options) -> Result<Report, Failure> {
     let _heap = shards::sim_heap::lease();
     shards::sabotage::choose(options.sabotage);
     let mut cluster = Cluster::new(plan.seed, &plan.shape, options);
-    let outcome = play::play(&mut cluster, plan, options);
+    let outcome = match &plan.images {
+        Some(images) => coding::play(&mut cluster, plan, images, options),
+        None => play::play(&mut cluster, plan, options),
+    };
     outcome.map_err(|why| Failure {
         seed: plan.seed,
         harsh: plan.shape.harsh,
+        coding: options.coding,
+        encoded: options.encoded,
         tenants: options.tenants,
         bad_replicas: options.bad_replicas,
         servers: options.servers,

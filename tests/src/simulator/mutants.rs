@@ -21,6 +21,7 @@ enum Runs {
     Usual,
     Harsh,
     BadReplicas,
+    Coding,
     /// The three kinds of plans in turn.
     Any,
     Scenario(scenarios::Scenario),
@@ -46,7 +47,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (KeepSharedUnits, Quick, Usual, 1),
     (AckBeforeSize, Quick, Scenario(hosts::extends_and_crashes), 1),
     (LaneIgnoresLimits, Quick, Scenario(super::limits_are_held), 1),
-    (TrustAbsentNames, Quick, Scenario(hosts::share_names), 1),
+    (TrustAbsentNames, Quick, Scenario(hosts::share_names), 68),
     (TrustCachedPaths, Quick, Scenario(hosts::share_names), 1),
     (TrustOldMapPages, Quick, Scenario(map_pages_are_old), 1),
     (OldestTailWins, Quick, Scenario(last_write_is_forgotten), 1),
@@ -102,6 +103,12 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (UnlockBeforeSync, Quick, Scenario(locks::locks_order_data), 1),
     (ReclaimLocksAnyway, Quick, Scenario(locks::lock_outlasts_its_session), 1),
     (DropFilesOfReaders, Quick, Scenario(locks::reader_keeps_a_removed_file), 1),
+    (DiscardUncoversBase, Quick, Coding, 1),
+    (ConvertOverWrites, Quick, Coding, 1),
+    (TrimUnequal, Quick, Coding, 1),
+    (TrustAnyFragment, Quick, Coding, 1),
+    (SecondaryReturnsHoles, Quick, Coding, 1),
+    (ReadBaseAfterWrite, Quick, Coding, 1),
 ];
 
 pub fn named(name: &str) -> Result<Sabotage, String> {
@@ -173,7 +180,8 @@ fn run_with(runs: Runs, seed: u64, sabotage: Option<Sabotage>) -> Result<(), Str
         return scenarios::run(scenario, seed, sabotage);
     }
     let (harsh, bad_replicas) = (matches!(runs, Harsh), matches!(runs, BadReplicas));
-    let options = Options { harsh, bad_replicas, sabotage, ..Options::default() };
+    let options =
+        Options { harsh, bad_replicas, coding: matches!(runs, Coding), sabotage, ..Options::default() };
     run_caught(seed, &options).map(drop).map_err(|failure| failure.why)
 }
 

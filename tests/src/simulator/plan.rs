@@ -6,9 +6,11 @@
 
 use super::Options;
 use super::bad_replicas::ReplicaFault;
+use super::coding::{Images, Trap, Victim};
 use shards::sim::Rng;
 use std::fmt;
 use std::time::Duration;
+use wire::coding::Encoding;
 
 /// A server or client, whatever runs there now. Numbers begin with 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -69,6 +71,9 @@ pub struct Shape {
     pub gives_up_early: bool,
     /// See [`Plan::harsh`].
     pub harsh: bool,
+    /// Of all files.
+    pub encoding: Option<Encoding>,
+    pub chunk_bytes: u64,
 }
 
 /// What is wrong with a bad disk.
@@ -163,6 +168,14 @@ pub enum What {
     StrandedFill,
     /// A chunk server is killed and never comes back.
     LossForGood(usize),
+    /// So many chunk servers are lost for good at once.
+    Losses {
+        first: usize,
+        count: usize,
+    },
+    /// Blocks of the fragments on a chunk server become holes.
+    FragmentsLoseBlocks(usize),
+    AtStep(Trap),
     /// To the server with the bad disk.
     Disk(DiskFault),
     Replica(ReplicaFault),
@@ -202,7 +215,11 @@ impl What {
             }
             What::RemoveCs { cs, .. } | What::KeepCs(cs) => *cs = victim,
             What::StrandedFill => *self = What::Isolation(Place::Cs(victim)),
+            What::AtStep(trap) if trap.victim != Victim::Master => trap.victim = Victim::Server(victim),
             What::LossForGood(_)
+            | What::Losses { .. }
+            | What::FragmentsLoseBlocks(_)
+            | What::AtStep(_)
             | What::Disk(_)
             | What::Replica(_)
             | What::Foreign(_)
@@ -234,7 +251,9 @@ impl What {
             What::Stranded { .. } => "stranded client",
             What::SpeaksLate(_) => "client heard late",
             What::StrandedFill => "stranded copy",
-            What::LossForGood(_) => "loss for good",
+            What::LossForGood(_) | What::Losses { .. } => "loss for good",
+            What::FragmentsLoseBlocks(_) => "lost blocks",
+            What::AtStep(_) => "fault at a step",
             What::Disk(DiskFault::Rot(_)) => "bit rot",
             What::Disk(DiskFault::LostWrite) => "lost writes",
             What::Disk(DiskFault::Misdirected) => "misdirected writes",
@@ -293,7 +312,11 @@ impl fmt::Display for What {
             What::RemoveCs { cs, force } => {
                 write!(f, "{name} of {}{}", Place::Cs(*cs), if *force { ", at once" } else { "" })
             }
-            What::KeepCs(n) | What::LossForGood(n) => write!(f, "{name} of {}", Place::Cs(*n)),
+            What::Losses { first, count } => write!(f, "{name} of {count} from {} on", Place::Cs(*first)),
+            What::AtStep(trap) => write!(f, "{name}: {trap:?}"),
+            What::KeepCs(n) | What::LossForGood(n) | What::FragmentsLoseBlocks(n) => {
+                write!(f, "{name} of {}", Place::Cs(*n))
+            }
             What::Foreign(n) => write!(f, "{name} as {}", Place::Cs(*n)),
             What::Configure(key, value) => write!(f, "{name} {key}={value}"),
             What::FailureDomain(domain) => write!(f, "{name} failure-domain={domain}"),
@@ -321,6 +344,8 @@ pub struct Plan {
     pub seed: u64,
     pub shape: Shape,
     pub faults: Vec<Fault>,
+    /// Of a coding run, in place of the usual workload.
+    pub images: Option<Images>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -414,7 +439,7 @@ impl Plan {
         if loses_one {
             lose_one(&mut rng, &mut faults, chaos);
         }
-        Plan { seed, shape, faults }
+        Plan { seed, shape, faults, images: None }
     }
 
     /// The faults to be run, with their numbers.
@@ -446,6 +471,8 @@ pub(super) fn shape(rng: &mut Rng, harsh: bool) -> Shape {
         chain_from_bytes: CHAIN_FROM_BYTES[0],
         gives_up_early: false,
         lanes: None,
+        encoding: None,
+        chunk_bytes: super::workload::CHUNK_BYTES,
         harsh,
     }
 }
@@ -548,6 +575,30 @@ fn lose_one(rng: &mut Rng, faults: &mut Vec<Fault>, chaos: Duration) {
     faults.sort_by_key(|fault| fault.at);
 }
 
+/// A fault of processes or of the network, which ends and destroys nothing.
+pub(super) fn passing_fault(rng: &mut Rng, shape: &Shape) -> What {
+    use Kind::*;
+    let kinds = [
+        Kill,
+        PowerLoss,
+        RackPowerLoss,
+        Blackout,
+        Cut,
+        Isolation,
+        Island,
+        Pause,
+        SlowDisk,
+        OneWay,
+        Resets,
+        Loss,
+        Far,
+        Narrow,
+        SpeaksLate,
+    ];
+    let kind = *rng.pick(&kinds);
+    what(rng, shape, kind)
+}
+
 fn what(rng: &mut Rng, shape: &Shape, kind: Kind) -> What {
     let places: Vec<Place> = shape.places().collect();
     let place = *rng.pick(&places);
@@ -604,7 +655,7 @@ fn what(rng: &mut Rng, shape: &Shape, kind: Kind) -> What {
     }
 }
 
-fn disk_fault(rng: &mut Rng, bad: BadDisk) -> DiskFault {
+pub(super) fn disk_fault(rng: &mut Rng, bad: BadDisk) -> DiskFault {
     match (bad, rng.below(5)) {
         (BadDisk::Lies, 0) => DiskFault::Rot(rng.between(1, 200) as u32),
         (BadDisk::Lies, 1) => DiskFault::LostWrite,

@@ -2,6 +2,7 @@
 
 use super::bad_replicas::{ReplicaFault, Snapshot};
 use super::cluster::Cluster;
+use super::coding::Traps;
 use super::plan::{DiskFault, Fault, Place, Plan, What};
 use super::{Options, Report};
 use shards::Timestamp;
@@ -87,6 +88,33 @@ struct Player<'a> {
     agenda: BTreeMap<(Timestamp, u64), Later>,
     ordered: u64,
     snapshots: Vec<Snapshot>,
+    traps: Traps,
+}
+
+/// Runs the faults that the options choose of the plan, for the time `chaos`. The report counts them.
+pub fn inflict(
+    cluster: &mut Cluster,
+    plan: &Plan,
+    options: &Options,
+    chaos: Duration,
+) -> Result<Report, String> {
+    let begin = cluster.world.now();
+    let mut report = Report::default();
+    let mut player = Player {
+        cluster,
+        agenda: BTreeMap::new(),
+        ordered: 0,
+        snapshots: Vec::new(),
+        traps: Traps::default(),
+    };
+    player.order(begin.after(chaos), Later::EndOfChaos);
+    for (_, fault) in plan.chosen(options) {
+        *report.faults.entry(fault.what.name()).or_default() += 1;
+        player.order(begin.after(fault.at), Later::Begin(fault));
+    }
+    player.run()?;
+    cluster.world.note(|_| "everything heals".into());
+    Ok(report)
 }
 
 /// Runs the faults that the options choose of the plan, heals everything, and checks.
@@ -94,16 +122,8 @@ pub fn play(cluster: &mut Cluster, plan: &Plan, options: &Options) -> Result<Rep
     cluster.set_up()?;
     cluster.set_up_sharers()?;
     cluster.set_up_snapshots(plan.seed)?;
-    let begin = cluster.world.now();
-    let mut report = Report::default();
-    let mut player = Player { cluster, agenda: BTreeMap::new(), ordered: 0, snapshots: Vec::new() };
-    player.order(begin.after(options.chaos), Later::EndOfChaos);
-    for (_, fault) in plan.chosen(options) {
-        *report.faults.entry(fault.what.name()).or_default() += 1;
-        player.order(begin.after(fault.at), Later::Begin(fault));
-    }
-    player.run()?;
-    cluster.world.note(|_| "everything heals".into());
+    cluster.set_up_encoding(0)?;
+    let mut report = inflict(cluster, plan, options, options.chaos)?;
     let end_of_chaos = cluster.world.now();
     cluster.heal()?;
     report.heal_ms = cluster.world.now().since(end_of_chaos).as_millis() as u64;
@@ -120,6 +140,7 @@ pub fn play(cluster: &mut Cluster, plan: &Plan, options: &Options) -> Result<Rep
     (report.taken_over, report.looks) = (cluster.workload().taken_over, cluster.workload().looks);
     report.shared_names = cluster.sharers.as_ref().map_or(0, |sharers| sharers.checked);
     report.snapshot_checks = cluster.snapshots.as_ref().map_or(0, |snapshots| snapshots.checked());
+    cluster.report_coding(&mut report);
     report.events = cluster.world.events();
     report.virtual_ms = cluster.world.now().since(Timestamp(0)).as_millis() as u64;
     Ok(report)
@@ -148,6 +169,9 @@ impl Player<'_> {
             let (&(at, _), _) = self.agenda.first_key_value().expect("the end of the chaos is on the agenda");
             if self.cluster.world.next_at().is_some_and(|next| next <= at) {
                 self.cluster.step()?;
+                for fault in self.traps.spring(self.cluster) {
+                    self.order(self.cluster.world.now().after(fault.at), Later::Begin(fault));
+                }
                 continue;
             }
             self.cluster.world.wait_until(at);
@@ -235,6 +259,9 @@ impl Player<'_> {
             }
             What::StrandedFill => self.strand_fill(fault.lasts, then),
             What::LossForGood(cs) => self.cluster.lose(cs),
+            What::Losses { first, count } => self.cluster.lose_servers(first, count),
+            What::FragmentsLoseBlocks(cs) => self.cluster.punch_fragments(cs),
+            What::AtStep(trap) => self.traps.set(trap, fault.lasts, self.cluster.world.now()),
             What::Disk(fault) => self.disk(fault, then),
             What::Replica(fault) => self.spoil_replicas(fault, then),
             What::Foreign(cs) => {

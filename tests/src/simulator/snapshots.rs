@@ -93,16 +93,16 @@ pub(super) struct Snapshots {
     tasks: Vec<Task>,
 }
 
-fn snapshot(request: SnapshotRequest) -> MdsRequest {
+pub(super) fn snapshot(request: SnapshotRequest) -> MdsRequest {
     MdsRequest::Snapshot(Box::new(request))
 }
 
-fn creation(file: FileId, number: u64) -> MdsRequest {
+pub(super) fn creation(file: FileId, number: u64) -> MdsRequest {
     let (name, id) = (number.to_string(), SnapshotId(u128::from(number).to_be_bytes()));
     snapshot(SnapshotRequest::Create { file, source: file, name, id, created_ms: None })
 }
 
-fn created(reply: MdsReply) -> Result<SnapshotInfo, String> {
+pub(super) fn created(reply: MdsReply) -> Result<SnapshotInfo, String> {
     if let MdsReply::Snapshot(reply) = &reply
         && let SnapshotReply::List(one) = &**reply
     {

@@ -28,7 +28,7 @@ const LOOKS: u64 = 10;
 const OLDEST_SEEN: Duration = Duration::from_millis(1500);
 /// The same of holes. No chunk server is asked about them: a client that loses the metadata servers goes on with those
 /// that it knows for two seconds.
-const OLDEST_HOLE: Duration = Duration::from_secs(3);
+pub(super) const OLDEST_HOLE: Duration = Duration::from_secs(3);
 
 /// Who asked, of which life, and what it is an answer to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,0 +1,20 @@
+//! What the coding layer of a shard has done since its start, for checkers in tests.
+
+/// The kind of a job, and what it waits for, or "end".
+pub type JobStep = (&'static str, &'static str);
+
+#[derive(Clone, Copy, Default, Debug)]
+pub struct CodingStats {
+    /// Jobs that have succeeded. A rebuild counts if it has written blocks.
+    pub seals: u64,
+    pub attaches: u64,
+    pub thaws: u64,
+    pub rebuilds: u64,
+    /// Blocks that were computed from other fragments.
+    pub decoded_blocks: u64,
+    /// Reads that clients have sent straight to a fragment.
+    pub direct_reads: u64,
+    /// The steps that jobs have taken, and the last one.
+    pub steps: u64,
+    pub last_step: JobStep,
+}

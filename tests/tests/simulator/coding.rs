@@ -1,0 +1,35 @@
+//! Erasure coding under faults. `simulator --coding` runs more seeds.
+
+use pstorage_tests::simulator::{Options, all_cores, campaign, run};
+
+const SEEDS: u64 = 60;
+
+#[test]
+fn coding_seeds_hold() {
+    let options = Options { coding: true, ..Options::default() };
+    let totals = campaign(1..SEEDS + 1, &options, all_cores(), |totals| totals.failures.is_empty());
+    println!("simulator: {totals}");
+    if let Some(failure) = totals.failures.first() {
+        panic!("{failure}");
+    }
+    #[rustfmt::skip]
+    let expected = [
+        "seals", "attaches", "thaws", "rebuilds", "decoded blocks", "direct reads", "clones", "snapshots", "servers lost",
+        "fragments that lose blocks", "runs with a shared base", "runs that thaw by overwriting", "recoveries",
+        "reads refused beyond M losses",
+    ];
+    for what in expected {
+        assert!(totals.sum.coding.get(what).is_some_and(|count| *count > 0), "no {what}: {totals}");
+    }
+    assert!(totals.sum.struck.len() >= 15, "faults hit the steps of jobs: {totals}");
+}
+
+#[test]
+fn a_coding_seed_is_one_run() {
+    let options = Options { coding: true, ..Options::default() };
+    for seed in 1..=3 {
+        let [first, again] =
+            [(); 2].map(|()| run(seed, &options).unwrap_or_else(|failure| panic!("{failure}")));
+        assert_eq!((first.trace, first.events), (again.trace, again.events), "seed {seed}");
+    }
+}
