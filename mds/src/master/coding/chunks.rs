@@ -169,9 +169,10 @@ impl Converter {
     pub fn surveyed(&mut self, sequences: &[(ChunkId, Sequence)], state: &State, now: Timestamp) {
         for &(chunk, sequence) in sequences {
             // A new master does not activate all overlays to measure them.
-            let new = || Seen { since: now, is_settled: state.base_link(chunk).is_some(), ..Seen::default() };
+            let is_settled = state.base_link(chunk).is_some_and(|link| link.stage == Stage::Coded);
+            let new = || Seen { sequence: Some(sequence), since: now, is_settled, round: self.round };
             let seen = self.seen.entry(chunk).or_insert_with(new);
-            if seen.sequence.replace(sequence).is_some_and(|known| known != sequence) {
+            if seen.sequence.replace(sequence) != Some(sequence) {
                 (seen.since, seen.is_settled) = (now, false);
             }
             seen.round = self.round;
@@ -380,8 +381,9 @@ impl Converter {
             (Stage::Sealing, JobEnd::Sealed(base)) if is_linked(&base) => sealed(Some((&base).into())),
             (Stage::Sealing, JobEnd::TooSmall) => {
                 self.hurried.remove(&chunk);
-                self.seen
-                    .insert(chunk, Seen { sequence: None, since: now, is_settled: true, round: self.round });
+                // The last survey has come before the job, so any write since shows in the next one.
+                let sequence = self.seen.get(&chunk).and_then(|seen| seen.sequence);
+                self.seen.insert(chunk, Seen { sequence, since: now, is_settled: true, round: self.round });
                 sealed(None)
             }
             (Stage::Attaching, JobEnd::Measured { base: Some(base), usage }) if is_linked(&base) => {
