@@ -189,6 +189,8 @@ impl Master {
             self.repair.forget_server(r.cs); // What kept it from being backfilled may be repaired.
             self.repair.look_at_server(r.cs, cx.state);
             self.coding.doubt_server(r.cs, false, cx.state);
+        } else if self.registry.in_grace(now) {
+            self.coding.meet_server(r.cs, cx.state);
         }
         self.retry_parked(cx);
     }

@@ -24,8 +24,6 @@ const SCAN_PAUSE: Duration = Duration::from_secs(2);
 const LOOKS_PER_TICK: usize = 128;
 /// Of each urgency. The scan meets the others again.
 const MAX_TODO: usize = 10_000;
-/// A restart has this many of a server's fragments verified, the newest.
-const VERIFIED_AT_RESTART: usize = 1024;
 /// A move is given up after so many failures in a row, so that another server is tried.
 const MAX_TRIES: u32 = 2;
 
@@ -114,10 +112,8 @@ impl Rebuilder {
         }
     }
 
-    pub fn verify_newest(&mut self, cs: CsId, verifies_all: bool, state: &State) {
-        for fragment in
-            state.fragments_on(cs).rev().take(if verifies_all { usize::MAX } else { VERIFIED_AT_RESTART })
-        {
+    pub fn verify_newest(&mut self, cs: CsId, count: usize, state: &State) {
+        for fragment in state.fragments_on(cs).rev().take(count) {
             self.doubted.entry(fragment).or_insert(false);
         }
     }

@@ -31,6 +31,10 @@ use wire::cs_api::{ChunkReport, CsReply};
 use wire::mds_api::FailureDomain;
 use wire::{ChunkId, CsId, Epoch, FeatureLevel, FileId, Status};
 
+/// A restart has this many of a server's fragments verified, the newest. A new master has all servers to ask.
+const VERIFIED_AT_RESTART: usize = 1024;
+const VERIFIED_BY_NEW_MASTER: usize = 64;
+
 /// The chunk servers at one moment.
 struct World<'a> {
     servers: Servers<'a>,
@@ -179,7 +183,12 @@ impl Coding {
 
     /// The server has restarted, and may lack what it stored last. With `has_lost_data` it may lack anything.
     pub fn doubt_server(&mut self, cs: CsId, has_lost_data: bool, state: &State) {
-        self.rebuilder.verify_newest(cs, has_lost_data, state);
+        self.rebuilder.verify_newest(cs, if has_lost_data { usize::MAX } else { VERIFIED_AT_RESTART }, state);
+    }
+
+    /// The server has registered with a new master, which can't tell whether it has restarted.
+    pub fn meet_server(&mut self, cs: CsId, state: &State) {
+        self.rebuilder.verify_newest(cs, VERIFIED_BY_NEW_MASTER, state);
     }
 
     /// A shard has listed some of its chunks.
