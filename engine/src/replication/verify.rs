@@ -231,7 +231,7 @@ impl Verify {
         store: &Store,
     ) {
         let status = if store.chunk(head.chunk).is_some() { Status::Ok } else { Status::UnknownChunk };
-        if is_fragment(head.chunk, store) {
+        if head.epoch == wire::Epoch::OF_FRAGMENTS || is_fragment(head.chunk, store) {
             report_damage(out, head.chunk);
         } else if status == Status::Ok && !self.repairs.contains(head.chunk) {
             self.scan(out, (head.chunk, set));
