@@ -53,7 +53,7 @@ impl Cluster {
     pub(super) fn strike_when_due(&mut self) -> Result<(), String> {
         let now = self.world.now();
         match self.disaster {
-            Disaster::Strikes(at) if at <= now && self.workload.is_some() => {
+            Disaster::Strikes(at) if at <= now && (self.workload.is_some() || self.images.is_some()) => {
                 self.crash_quorum();
                 self.disaster = Disaster::Recovery(now.after(OUTAGE));
             }

@@ -103,12 +103,12 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (UnlockBeforeSync, Quick, Scenario(locks::locks_order_data), 1),
     (ReclaimLocksAnyway, Quick, Scenario(locks::lock_outlasts_its_session), 1),
     (DropFilesOfReaders, Quick, Scenario(locks::reader_keeps_a_removed_file), 1),
-    (DiscardUncoversBase, Quick, Coding, 1),
-    (ConvertOverWrites, Quick, Coding, 1),
-    (TrimUnequal, Quick, Coding, 1),
-    (TrustAnyFragment, Quick, Coding, 1),
+    (DiscardUncoversBase, Quick, Coding, 2),
+    (ConvertOverWrites, Quick, Coding, 13),
+    (TrimUnequal, Quick, Coding, 3),
+    (TrustAnyFragment, Quick, Coding, 3),
     (SecondaryReturnsHoles, Quick, Coding, 1),
-    (ReadBaseAfterWrite, Quick, Coding, 1),
+    (ReadBaseAfterWrite, Quick, Coding, 2),
 ];
 
 pub fn named(name: &str) -> Result<Sabotage, String> {

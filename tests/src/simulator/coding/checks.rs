@@ -3,7 +3,7 @@
 use super::faults::punch;
 use super::plan::CHAOS;
 use crate::simulator::cluster::Cluster;
-use crate::simulator::disasters::OUTAGE;
+use crate::simulator::disasters::{Disaster, OUTAGE};
 use mds::recovery::MetadataCopy;
 use mds::state::{Stage, State, Wish};
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ const REST_WITHIN: Duration = Duration::from_secs(120);
 /// Longer than the master's scan needs to find work.
 const QUIET_FOR: Duration = Duration::from_millis(1300);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-const MAX_REPAIRS: usize = 5;
+const MAX_REPAIRS: usize = 6;
 
 fn of_fragment(kind: Kind, chunk: ChunkId, blocks: Range<u32>) -> Frame {
     let [offset_bytes, length_bytes] = [blocks.start, blocks.len() as u32].map(|n| n * BLOCK_BYTES as u32);
@@ -131,7 +131,7 @@ impl Cluster {
     pub(in crate::simulator) fn fragments_are_whole(&mut self) -> Result<(), String> {
         let may_be_damaged =
             self.has_punched_fragments || self.shape.bad_disk.is_some_and(|(_, kind)| kind.is_silent());
-        for _ in 0..MAX_REPAIRS {
+        for round in 0..MAX_REPAIRS {
             let (before, bad) = (self.placed_bases(), self.bad_fragments()?);
             if bad.is_empty() {
                 return Ok(());
@@ -142,7 +142,7 @@ impl Cluster {
             for (fragment, addr) in bad.into_iter().filter_map(|(fragment, place)| Some((fragment, place?))) {
                 let _ = self.ask_shard(addr, of_fragment(Kind::Repair, fragment, 0..0))?; // The next round shows the result.
             }
-            self.run_for(Duration::from_millis(400))?;
+            self.run_for(Duration::from_millis(300 << round))?;
         }
         Err(format!(
             "fragments do not match their digests: {:?}{}",
@@ -153,6 +153,9 @@ impl Cluster {
 
     /// Ends the faults. The images are read before the servers that are lost get successors.
     pub(super) fn heal_images(&mut self) -> Result<(), String> {
+        while let Disaster::Recovery(_) = self.disaster {
+            self.run_for(LOOK_EVERY)?;
+        }
         self.end_faults();
         self.stop_work()?;
         self.read_images(false)?;

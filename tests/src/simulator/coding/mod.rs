@@ -20,6 +20,7 @@ pub use plan::{Ending, Images, STEPS};
 pub(super) use work::Work;
 
 use super::cluster::Cluster;
+use super::disasters::Disaster;
 use super::plan::Plan;
 use super::{Options, Report, play};
 use engine::{CodingStats, CsShard, JobStep};
@@ -84,7 +85,8 @@ impl Cluster {
 
     /// The state of the metadata server that has applied the most.
     pub(super) fn newest_state(&self) -> Option<&State> {
-        let states = self.mds.iter().filter_map(|host| self.world.node::<MdsNode>(*host)?.state());
+        let members = (0..self.mds.len()).filter(|n| !self.leaving.contains(n));
+        let states = members.filter_map(|n| self.world.node::<MdsNode>(self.mds[n])?.state());
         states.max_by_key(|state| state.applied())
     }
 
@@ -147,6 +149,10 @@ pub(super) fn play(
     let backup = (images.ending == Ending::Recovery).then(|| cluster.back_up()).transpose()?;
     cluster.set_up_encoding(images.idle_s)?;
     cluster.begin_work()?;
+    if let Some(wait) = images.quorum_lost_at {
+        cluster.disaster = Disaster::Strikes(cluster.world.now().after(wait));
+        cluster.coded.count("forced quorums", 1);
+    }
 
     let mut report = play::inflict(cluster, plan, options, plan::CHAOS)?;
     let end_of_chaos = cluster.world.now();

@@ -55,6 +55,8 @@ pub struct Images {
     pub changes_one_in: usize,
     pub idle_s: u64,
     pub offline_ms: u64,
+    /// When all metadata servers lose power, and `recover-mds --force` follows.
+    pub quorum_lost_at: Option<Duration>,
     pub ending: Ending,
 }
 
@@ -145,13 +147,14 @@ impl Plan {
             chunk_bytes: if rng.one_in(40) { 4 << 20 } else { 1 << 20 },
             ..plan::shape(rng, false)
         };
-        let images = Images {
+        let mut images = Images {
             areas: areas(rng, (shape.chunk_bytes / BLOCK_BYTES as u64) as u32),
             other,
             is_sealed_first: !rng.one_in(3),
             changes_one_in: *rng.pick(&[2, 2, 4, 10]),
             idle_s: u64::from(rng.one_in(4)),
             offline_ms: *rng.pick(&[1000, 1000, 3000]),
+            quorum_lost_at: None,
             ending: match rng.below(16) {
                 0 => Ending::TooManyLost,
                 1 => Ending::Recovery,
@@ -216,6 +219,10 @@ impl Plan {
                     faults.push(timed(rng, chaos_ms * 2 / 3, what));
                 }
             }
+        }
+        if matches!(harm, Harm::None | Harm::BlocksLost) && images.ending == Ending::Nothing && rng.one_in(4)
+        {
+            images.quorum_lost_at = Some(Duration::from_millis(rng.below(chaos_ms / 2)));
         }
         faults.sort_by_key(|fault| fault.at);
         Plan { seed, shape, faults, images: Some(images) }
