@@ -1,6 +1,6 @@
 //! What administrators see of erasure coding: `set-attr encoding`, `encode`, `stat`, `explain`, `health` and `check`.
 
-use crate::common::{Cluster, pattern, read, wait_until, write_synced};
+use crate::common::{Cluster, Running, pattern, read, shrink_journal, wait_until, write_synced};
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -15,7 +15,7 @@ fn cluster(name: &str, mds: &str, cs: &str) -> Cluster {
     let c = Cluster::new(name);
     c.up_with(&["--mds", mds, "--cs", cs, "--shards", "1", "--capacity", "512M", "--journal-size", "8M"]);
     c.admin(&["set-attr", "-p", "/", "chunk-size=4M"]);
-    c.admin(&["set-config", "cs.scrub.period=0"]);
+    c.admin(&["set-config", "cs.scrub.period=0", "mds.balance.margin=0"]);
     c
 }
 
@@ -203,4 +203,30 @@ fn lost_fragments_are_told_with_their_files() {
     c.admin(&["rm-cs", "-f", &servers[2]]);
     c.try_admin(&["health"]).refused(&["ENCODING_UNSATISFIABLE: /next: encoding=2+2 needs 4"]);
     wait_until("the fragment to be rebuilt", LONG, || c.try_admin(&["check"]).code == 0);
+}
+
+#[test]
+fn a_recovery_waits_for_a_base_without_enough_fragments() {
+    let c = cluster("encode-recovery", "1", "3");
+    coded_image(&c, "2+1", 1);
+    let (backup, mds) = (c.dir.path("backup"), c.dir.path("mds1"));
+    c.admin(&["backup-metadata", &backup]);
+    let control: Value = serde_json::from_slice(&fs::read(format!("{mds}/control.json")).unwrap()).unwrap();
+    c.kill_all(&["mds1", "mount", "cs1", "cs2"]);
+    fs::remove_dir_all(&mds).unwrap();
+    c.admin(&["restore-metadata", &backup, "-r", &mds, "-a", control["addr"].as_str().unwrap()]);
+    shrink_journal(&mds);
+    let _restored = Running::start("pstorage-mdsd", &["-r", &mds, "--etc", &c.dir.path("etc")]);
+    wait_until("the last server to list its chunks", LONG, || {
+        c.json(&["recovery"])["missing_cs"] == json!([1, 2])
+    });
+    c.admin(&["rm-cs", "-f", "1"]);
+    c.admin(&["rm-cs", "-f", "2"]);
+    wait_until("clients to be served", LONG, || c.json(&["recovery"])["serving"] == true);
+
+    let recovery = c.json(&["recovery"]);
+    assert_eq!((&recovery["waiting_chunks"], &recovery["files"][0]["path"]), (&json!(1), &json!("/image")));
+    assert!(recovery["files"][0]["changes"].as_array().unwrap().contains(&json!("waiting")), "{recovery}");
+    c.try_admin(&["recovery", "--finish"]).refused(&["has not been found for 1 coded chunk"]);
+    c.try_admin(&["health"]).refused(&["RECOVERY_WAITING"]);
 }

@@ -329,7 +329,7 @@ const OF_READER: &str = "properties usage open_session keep_alive close_session 
     release map refresh stat_fs resolve resolve_from file_chunks revoke_stat share renew unreachable \
     locks trash mirror snapshot adopt";
 const OF_WRITER: &str = "set_attr create unlink rename set_xattr remove_xattr open extend allocate set_policy revoke \
-    clone settle end_away delegate enter set_policy_below posix";
+    clone settle end_away delegate enter set_policy_below posix coding";
 const OF_SERVER: &str = "cluster_stat list_services get_config get_license versions removal_stat \
     may_remove_mds renew health";
 
@@ -389,6 +389,29 @@ fn every_request_is_tried_with_every_role() {
                 line = b.connect(&key, Peer::Tool).unwrap();
             }
         }
+    }
+}
+
+#[test]
+fn only_administrators_learn_where_fragments_are() {
+    use wire::coding::CodingRequest::*;
+    let requests = [
+        Progress { file: ROOT },
+        Unshared { root: ROOT, from: (ROOT, 0) },
+        Stat,
+        Chunks(vec![ChunkId(1)]),
+        Verify { fragment: ChunkId(1) },
+    ];
+    for (rights, allowed) in [
+        (client_of(ROOT, true), [true, true, false, false, false]),
+        (Rights::of(Roles::CS), [false, false, true, false, false]),
+        (Rights::ALL, [true; 5]),
+    ] {
+        let mut b = Bench::new();
+        let key = b.node(rights);
+        let line = b.connect(&key, Peer::Tool).unwrap();
+        let is_allowed = |request| b.status(line, MdsRequest::Coding(Box::new(request))) != Status::Denied;
+        assert_eq!(requests.clone().map(is_allowed), allowed, "{}", rights.to_text());
     }
 }
 

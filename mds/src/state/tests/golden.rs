@@ -5,9 +5,13 @@
 //! never changes a line.
 
 use super::*;
+use crate::state::coding::CodedRows;
 use crate::state::data::{Body, Inode, Replicas, Session};
 use crate::state::runs::Runs;
 use crate::state::snapshot::Block;
+use crate::state::{
+    BaseRecord, ChunkStep, CodingOp, Fragment, FragmentStep, Link, Outgrown, Sealed, Stage, Usage,
+};
 use shards::sorted::SortedSet;
 use shards::text::unhex;
 use wire::auth::{Authority, Foundation, PasswordDigest, PasswordSalt, public_key};
@@ -235,6 +239,40 @@ fn internals() -> Vec<Internal> {
     ops.extend(steps.map(|step| Internal::Recovery(Box::new(step))));
     ops.extend(actions.map(|action| Internal::ChangeSets { changes: vec![SetChange { chunk, epoch: Epoch(6), action }] }));
     ops.extend(SEVERITIES.map(|severity| Internal::Event { system: "CS".into(), severity, message: "a long message".into() }));
+    ops.extend(coding_ops().into_iter().map(|op| Internal::Coding(Box::new(op))));
+    ops
+}
+
+#[rustfmt::skip]
+fn base_record() -> BaseRecord {
+    let fragments = vec![
+        Fragment { cs: CsId(1), next: Some(CsId(4)), is_damaged: false },
+        Fragment { cs: CsId(2), next: None, is_damaged: true },
+        Fragment { cs: CsId(3), next: None, is_damaged: false },
+    ];
+    let digests = vec![16, 17, 18];
+    let sealed = Sealed { cell_blocks: 11, blocks: 12, data_blocks: 13, data_extents: 14, stored_extents: 15, digests };
+    BaseRecord { parity: 1, fragments, sealed: Some(sealed) }
+}
+
+#[rustfmt::skip]
+fn coding_ops() -> Vec<CodingOp> {
+    let (cs, chunk, base, usage) = (CsId(4), ChunkId(5), ChunkId(7), Usage { extents: 8, base_blocks: 9 });
+    let of_chunks = [
+        ChunkStep::Seal { parity: 2, servers: vec![cs, CsId(10)] }, ChunkStep::Share { base }, ChunkStep::Measured(usage),
+        ChunkStep::Thaw { is_outgrown: true }, ChunkStep::Thawed, ChunkStep::Confirm(Some((base, base_record(), usage))),
+        ChunkStep::Confirm(None),
+    ];
+    covers!(&of_chunks, ChunkStep: Seal | Share | Measured | Thaw | Thawed | Confirm);
+    let of_fragments = [
+        FragmentStep::Move { to: Some(cs) }, FragmentStep::Move { to: None },
+        FragmentStep::Rebuilt { on: cs, is_damaged: true }, FragmentStep::Found { on: cs },
+    ];
+    covers!(&of_fragments, FragmentStep: Move | Rebuilt | Found);
+    let mut ops = of_chunks.map(|step| CodingOp::Chunk { chunk, epoch: Epoch(6), step }).to_vec();
+    ops.extend([base_record().sealed, None].map(|sealed| CodingOp::Sealed { chunk, base, sealed }));
+    ops.extend(of_fragments.map(|step| CodingOp::Fragment { fragment: base, step }));
+    covers!(&ops, CodingOp: Chunk | Sealed | Fragment);
     ops
 }
 
@@ -262,7 +300,7 @@ fn every_log_entry_has_its_golden_bytes() {
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
         | BelievedTimeout | RaiseLevel | Stamped
-        | StartMaintenance | EndMaintenance | Recovery));
+        | StartMaintenance | EndMaintenance | Recovery | Coding));
     let of_client = |op| Command::Client { client: ClientId(1), request: 2, time_ms: 3, op };
     let commands: Vec<Command> =
         ops.into_iter().map(of_client).chain(internals.into_iter().map(|op| Command::internal(3, op))).collect();
@@ -421,10 +459,33 @@ fn state_at_level_4() -> State {
     state
 }
 
+/// Also has the records of level 5.
+fn state_at_level_5() -> State {
+    let mut state = state_at_level_4();
+    state.raise_level(9, FeatureLevel::L5, wire::ClusterId([5; 16]), &mut Vec::new());
+    let (base, usage) = (ChunkId(20), Usage { extents: 8, base_blocks: 9 });
+    let stages = [Stage::Sealing, Stage::Attaching, Stage::Coded, Stage::Thawing, Stage::Unconfirmed];
+    covers!(&stages, Stage: Sealing | Attaching | Coded | Thawing | Unconfirmed);
+    let rows = [
+        CodedRows::Bases(vec![
+            (base, base_record()),
+            (ChunkId(30), BaseRecord { sealed: None, ..base_record() }),
+        ]),
+        CodedRows::Links((1..).map(ChunkId).zip(stages.map(|stage| Link { base, stage, usage })).collect()),
+        CodedRows::Outgrown(vec![
+            (ChunkId(1), Outgrown { times: 2, base }),
+            (ChunkId(2), Outgrown { times: 3, base }),
+        ]),
+    ];
+    covers!(&rows, CodedRows: Bases | Links | Outgrown);
+    rows.into_iter().for_each(|rows| state.data.coded.take(rows));
+    state
+}
+
 #[test]
 #[rustfmt::skip]
 fn every_snapshot_record_has_its_golden_bytes() {
-    let states = [state_at_level_1(), state_at_level_2(), state_at_level_3(), state_at_level_4()];
+    let states = [state_at_level_1(), state_at_level_2(), state_at_level_3(), state_at_level_4(), state_at_level_5()];
     let written: Vec<(FeatureLevel, Vec<u8>)> =
         states.iter().flat_map(|state| state.snapshot().map(|bytes| (state.level(), bytes))).collect();
     let blocks: Vec<Block> = written.iter().map(|(_, bytes)| wire::decode!(Block, bytes).unwrap()).collect();
@@ -437,11 +498,13 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Trash
         | Families | FamiliesFrom
         | Links | Flags
+        | Coded
         );
     let mut samples: Vec<_> = written.into_iter().zip(names).map(|((level, bytes), name)| (level, name, bytes)).collect();
     // A record's level is the lowest at which it is written.
     let mut seen = SortedSet::new();
-    samples.retain(|(_, name, _)| seen.insert(*name) || *name == "Frozen");
+    let has_variants = [(FeatureLevel::L4, "Frozen"), (FeatureLevel::L5, "Coded")];
+    samples.retain(|(level, name, _)| seen.insert(*name) || has_variants.contains(&(*level, *name)));
     check("record", samples);
     for state in states {
         let again = restored(&state);

@@ -228,6 +228,16 @@ mod tests {
     }
 
     #[test]
+    fn the_status_has_the_space_that_coding_saves() {
+        let (mut model, now) = watched(3, 1);
+        assert_eq!(status(&model, now).get("coding"), None);
+        let coding = Some(wire::coding::CodingStat { coded: 2, saved_bytes: 7, ..Default::default() });
+        let news = crate::sample::news(Ok(crate::sample::cluster(3)), Vec::new());
+        model.on_news(crate::poll::News { coding, ..news }, now);
+        assert_eq!(status(&model, now)["coding"]["saved_bytes"], 7);
+    }
+
+    #[test]
     fn without_any_figures_the_status_says_why() {
         let now = Moment::now();
         let mut model = Model::new("pcs1", std::time::Duration::from_secs(1), now);

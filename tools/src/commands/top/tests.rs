@@ -241,3 +241,16 @@ fn the_busiest_files_are_shown_while_there_are_some() {
         assert!(lines.iter().any(is_row), "{}", lines.join("\n"));
     }
 }
+
+#[test]
+fn the_header_tells_of_coded_chunks_while_there_are_some() {
+    let mut m = model(3);
+    assert!(!has(&picture(&m, 120, 40), "Erasure coding"));
+    let coding =
+        Some(wire::coding::CodingStat { coded: 2, thawing: 1, saved_bytes: -2048, ..Default::default() });
+    m.on_news(crate::poll::News { coding, ..crate::sample::news(Ok(cluster(3)), Vec::new()) });
+    let lines = picture(&m, 120, 40);
+    assert!(
+        has(&lines, "Erasure coding: 2 chunks coded, 1 thawing;") && has(&lines, "2.0KB more than replicas")
+    );
+}
