@@ -16,7 +16,7 @@ fn coding_seeds_hold() {
     let expected = [
         "seals", "attaches", "thaws", "rebuilds", "decoded blocks", "direct reads", "clones", "snapshots", "servers lost",
         "fragments that lose blocks", "runs with a shared base", "runs that thaw by overwriting", "recoveries",
-        "reads refused beyond M losses",
+        "forced quorums", "reads refused beyond M losses",
     ];
     for what in expected {
         assert!(totals.sum.coding.get(what).is_some_and(|count| *count > 0), "no {what}: {totals}");

@@ -32,6 +32,9 @@ pub const STEPS: &[JobStep] = &[
     ("rebuild", "verify"), ("rebuild", "end"),
 ];
 
+const STRIKES: [Strike; 5] =
+    [Strike::Kill, Strike::PowerLoss, Strike::PowerLoss, Strike::Isolation, Strike::Pause];
+
 /// What follows the checks of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ending {
@@ -85,11 +88,14 @@ fn areas(rng: &mut Rng, chunk_blocks: u32) -> Vec<Range<u32>> {
     areas
 }
 
+/// Whether a fault could hit a chunk server before the loss of others.
 fn hits_chunk_servers(what: &What) -> bool {
     let is_cs = |place: &Place| matches!(place, Place::Cs(_));
     match what {
         What::Kill(p) | What::PowerLoss(p) | What::Isolation(p) | What::Pause(p) => is_cs(p),
         What::Cut(a, b) | What::OneWay(a, b) | What::Resets(a, b) => is_cs(a) || is_cs(b),
+        // Only a loss leads to these steps.
+        What::AtStep(Trap { step: ("rebuild", step), .. }) => ["sums", "end"].contains(step),
         _ => true,
     }
 }
@@ -175,12 +181,15 @@ impl Plan {
         let rebuilds = matches!(harm, Harm::ServersLost | Harm::BlocksLost | Harm::Removal);
         let jobs = &["seal", "attach", "thaw", "rebuild"][..3 + usize::from(rebuilds)];
         for _ in 0..rng.between(1, 3) {
-            let strikes =
-                [Strike::Kill, Strike::PowerLoss, Strike::PowerLoss, Strike::Isolation, Strike::Pause];
-            let strike = *rng.pick(&strikes);
+            let strike = *rng.pick(&STRIKES);
             let (what, before_ms) =
                 (What::AtStep(trap(rng, &shape, jobs, strike, CHAOS)), *rng.pick(&[1, 1000]));
             faults.push(timed(rng, before_ms, what));
+        }
+        if rebuilds {
+            let strike = *rng.pick(&STRIKES);
+            let what = What::AtStep(trap(rng, &shape, &["rebuild"], strike, CHAOS));
+            faults.push(timed(rng, 1, what));
         }
         match harm {
             Harm::None => {}
