@@ -286,6 +286,9 @@ impl Cluster {
                 if me.id == MdsId(0) || matches!(self.disaster, super::disasters::Disaster::Recovery(_)) {
                     return; // It has not been told its id, or its quorum is lost.
                 }
+                if self.images.is_some() && self.leaving.contains(&n) {
+                    return; // A lost majority that returns could answer the checks. `disasters.rs` has that case.
+                }
                 let mut control = match n < self.shape.mds {
                     true => MdsControl::first_quorum(CLUSTER, uuid, me.id, &self.peers[..self.shape.mds]),
                     // It is told of all that are there when it is made, as by add-mds.

@@ -104,11 +104,11 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (ReclaimLocksAnyway, Quick, Scenario(locks::lock_outlasts_its_session), 1),
     (DropFilesOfReaders, Quick, Scenario(locks::reader_keeps_a_removed_file), 1),
     (DiscardUncoversBase, Quick, Coding, 2),
-    (ConvertOverWrites, Quick, Coding, 13),
+    (ConvertOverWrites, Quick, Coding, 14),
     (TrimUnequal, Quick, Coding, 3),
     (TrustAnyFragment, Quick, Coding, 3),
     (SecondaryReturnsHoles, Quick, Coding, 1),
-    (ReadBaseAfterWrite, Quick, Coding, 2),
+    (ReadBaseAfterWrite, Quick, Coding, 5),
 ];
 
 pub fn named(name: &str) -> Result<Sabotage, String> {
