@@ -8,8 +8,9 @@ use nix::libc;
 use nix::sys::statvfs::statvfs;
 use shards::Buf;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::net::UnixStream;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 use wire::mds_api::{MdsReply, MdsRequest};
@@ -138,6 +139,55 @@ fn latencies(volume: &Volume, depth: usize, is_write: bool, time: Duration) -> V
     took
 }
 
+/// The same for the least that any server does: a thread reads a block of this file for each request on a socket.
+fn bare_latencies(path: &str, time: Duration) -> Vec<Duration> {
+    let file = File::options().read(true).custom_flags(libc::O_DIRECT).open(path).expect("opened");
+    let (blocks, (mut client, mut server)) = (file.metadata().expect("known").len() / 4096, UnixStream::pair().expect("made"));
+    std::thread::spawn(move || {
+        let (mut offset, mut block) = ([0; 8], shards::BufMut::for_disk(4096));
+        while server.read_exact(&mut offset).is_ok() {
+            file.read_exact_at(&mut block, u64::from_ne_bytes(offset)).expect("read");
+            server.write_all(&block).expect("sent");
+        }
+    });
+    let (began, mut rng, mut took) = (Instant::now(), shards::sim::Rng::new(1), Vec::new());
+    while began.elapsed() < time {
+        let sent = Instant::now();
+        client.write_all(&(rng.below(blocks) * 4096).to_ne_bytes()).expect("sent");
+        client.read_exact(&mut [0; 4096]).expect("answered");
+        took.push(sent.elapsed());
+    }
+    took.sort_unstable();
+    took
+}
+
+#[test]
+#[ignore = "prints figures: cargo test --release -p pstorage-tests --test cluster what_limits_cost -- --ignored --nocapture"]
+fn what_limits_cost() {
+    let c = Cluster { dir: crate::common::Dir::on_disk("limit-cost") };
+    c.up_with(&["--mds", "1", "--shards", "1", "--capacity", "2G"]);
+    let config = client::setup::load(c.dir.path("etc").as_ref(), "local").expect("the cluster is known");
+    let cluster = client::Cluster::connect(config).expect("connected");
+    let [volume, _neighbour] = ["file", "neighbour"].map(|name| Volume::create(&cluster, name, 64 * MIB).expect("created"));
+    for offset in (0..64).map(|n| n * MIB) {
+        volume.call(Request::Write { offset, data: Buf::from_slice(&vec![1; MIB as usize]) }).expect("filled");
+    }
+    let rate_with = |limit: Option<(&str, &str)>| {
+        limit.into_iter().for_each(|(path, limit)| _ = c.admin(&["set-attr", "-p", path, limit]));
+        let reads = latencies(&volume, 32, false, Duration::from_millis(300)).len();
+        limit.into_iter().for_each(|(path, _)| _ = c.admin(&["set-attr", "-p", path, "iops-limit=none"]));
+        reads as f64
+    };
+    let cases = [None, Some(("/neighbour", "iops-limit=100")), Some(("/file", "iops-limit=10000000"))];
+    let turns: Vec<[f64; 3]> = (0..21).map(|_| cases.map(rate_with)).collect();
+    for (nth, what) in [(1, "beside a limited file"), (2, "with a limit that is not reached")] {
+        let mut ratios: Vec<f64> = turns.iter().map(|rates| rates[nth] / rates[0]).collect();
+        ratios.sort_by(f64::total_cmp);
+        let [low, median, high] = [1, 2, 3].map(|quartile| ratios[ratios.len() * quartile / 4]);
+        println!("reads at depth 32 {what}, against no limits: {median:.2} (quartiles {low:.2} and {high:.2})");
+    }
+}
+
 #[test]
 #[ignore = "prints figures: PSTORAGE_PROGRAMS=DIR cargo test --release -p pstorage-tests --test cluster fair_share -- --ignored --nocapture"]
 fn fair_share_figures() {
@@ -175,6 +225,14 @@ fn fair_share_figures() {
             "{what}: depth 256 alone {alone}/s, shared {beside}/s; depth 1 beside it: p50 {p50:.2?}, p99 {p99:.2?}"
         );
     }
+    let bare = dir.path("bare");
+    crate::common::write_synced(bare.as_ref(), &vec![1; 64 * MIB as usize]);
+    let took = std::thread::scope(|threads| {
+        threads.spawn(|| latencies(&greedy, 256, false, time));
+        bare_latencies(&bare, time)
+    });
+    let [p50, p99] = [50, 99].map(|percent| took[took.len() * percent / 100]);
+    println!("a bare server at depth 1 beside the reads at depth 256: p50 {p50:.2?}, p99 {p99:.2?}");
     drop((greedy, modest));
     local(&["down"]);
 }
