@@ -50,6 +50,8 @@ pub(super) struct Data {
     pub locks: OrdMap<LeaseId, LeaseMode>,
     /// The sessions that have locked ranges of a file, or keep it open without a lease.
     pub holders: OrdMap<FileId, Vec<super::locks::Holder>>,
+    /// Derived from `holders`.
+    pub held_files: OrdSet<(ClientId, FileId)>,
     pub trash: super::trash::Trash,
     pub events: OrdMap<u64, Event>,
     /// Journal positions of chunk servers: batches on stable storage, as last recorded.

@@ -156,6 +156,10 @@ impl State {
         {
             effects.push(Effect::GivenBack { file });
         }
+        match new {
+            Some(_) => self.data.held_files.insert((client, file)),
+            None => self.data.held_files.remove(&(client, file)),
+        };
         holders.extend(new.map(|holding| Holder { client, holding }));
         match holders.is_empty() {
             true => self.drop_if_unused(file, effects),
@@ -165,13 +169,8 @@ impl State {
 
     /// The session has ended.
     pub(super) fn end_holdings(&mut self, client: ClientId, effects: &mut Vec<Effect>) {
-        let files: Vec<FileId> = self
-            .data
-            .holders
-            .iter()
-            .filter(|(_, holders)| holders.iter().any(|holder| holder.client == client))
-            .map(|(file, _)| *file)
-            .collect();
+        let held = self.data.held_files.range((client, FileId(0))..=(client, FileId(u64::MAX)));
+        let files: Vec<FileId> = held.map(|(_, file)| *file).collect();
         for file in files {
             self.put_holding(client, file, None, effects);
         }

@@ -117,6 +117,7 @@ impl StateWriter {
             revoking,
             locks,
             holders,
+            held_files: _,
             trash,
             events,
             journals,
@@ -386,7 +387,10 @@ impl StateReader {
             Block::Properties(rows) => {
                 data.properties.extend(rows.into_iter().map(|(file, name, value)| ((file, name), value)))
             }
-            Block::Holders(rows) => data.holders.extend(rows),
+            Block::Holders(rows) => rows.into_iter().for_each(|(file, holders)| {
+                data.held_files.extend(holders.iter().map(|holder| (holder.client, file)));
+                data.holders.insert(file, holders);
+            }),
             Block::Trash(rows) => rows.into_iter().for_each(|(file, record)| data.trash.insert(file, record)),
             Block::Locks(rows) => {
                 data.locks.extend(rows.into_iter().map(|(lease, mode)| (lease, mode.load())))

@@ -62,11 +62,10 @@ impl ClientCore {
         let expiry = if is_away { HOLDER_TIMEOUTS * self.mds.lease_timeout() } else { Duration::ZERO };
         let (now, patience) = (io.now(), self.open_wait + expiry);
         let Some(f) = self.files.get_mut(&file) else { return };
-        if !f.opening.iter().any(|(mode, since, _)| *mode == LeaseMode::Write && now.since(*since) < patience)
-        {
+        let is_late = |mode: LeaseMode, since| mode == LeaseMode::Write && now.since(since) >= patience;
+        if f.opening.iter().all(|(mode, since, _)| *mode != LeaseMode::Write || is_late(*mode, *since)) {
             return self.lease_refused(io, file, LeaseMode::Write, why);
         }
-        let is_late = |mode: LeaseMode, since| mode == LeaseMode::Write && now.since(since) >= patience;
         let late: Vec<_> = f.opening.extract_if(.., |(mode, since, _)| is_late(*mode, *since)).collect();
         self.after(io, ASK_AGAIN, Box::new(move |core, io| core.ask_for_turn(io, file)));
         for (.., then) in late {
