@@ -175,6 +175,10 @@ impl Master {
         cx.net.serves_shard(asker.conn);
         self.inventory.expect_reports(now);
         self.server_changed(r.cs);
+        match self.registry.in_grace(now) {
+            true => self.coding.meet_server(r.cs),
+            false => self.coding.doubt_server(r.cs, false),
+        }
         // The old one may come back: the new one could be an old copy, which its journal tells only later.
         if let Some(old) = replaced {
             self.drop_shard(old, "replaced by a newer session", cx);
@@ -188,9 +192,6 @@ impl Master {
         if self.registry.servers(cx).liveness(r.cs) == Liveness::Active && !self.registry.in_grace(now) {
             self.repair.forget_server(r.cs); // What kept it from being backfilled may be repaired.
             self.repair.look_at_server(r.cs, cx.state);
-            self.coding.doubt_server(r.cs, false, cx.state);
-        } else if self.registry.in_grace(now) {
-            self.coding.meet_server(r.cs, cx.state);
         }
         self.retry_parked(cx);
     }
@@ -205,7 +206,7 @@ impl Master {
         if batches < noted {
             // Records the accepted loss, so that the next start needs no flag.
             self.inventory.note_journals_soon(cx.now());
-            self.coding.doubt_server(cs, true, cx.state);
+            self.coding.doubt_server(cs, true);
         }
         cx.reply_cs(asker, &CsReply::Done);
     }

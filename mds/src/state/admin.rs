@@ -347,7 +347,9 @@ impl State {
 
     /// Refused while the server holds in-sync replicas, or with `force` while it holds the only one of a chunk.
     pub(super) fn drop_cs(&mut self, now: u64, cs: CsId, force: bool, effects: &mut Vec<Effect>) -> Reply {
-        if !force && self.recovery().is_some_and(|open| open.waiting_chunks > 0) {
+        let waits =
+            |open: &super::Recovery| open.waiting_chunks > 0 || self.chunks_without_base().next().is_some();
+        if !force && self.recovery().is_some_and(waits) {
             let detail = format!("CS#{cs} may hold chunks that the recovery waits for; nothing was dropped");
             return Refusal { status: Status::InvalidArgument, detail }.into();
         }

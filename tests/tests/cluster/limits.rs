@@ -142,7 +142,8 @@ fn latencies(volume: &Volume, depth: usize, is_write: bool, time: Duration) -> V
 /// The same for the least that any server does: a thread reads a block of this file for each request on a socket.
 fn bare_latencies(path: &str, time: Duration) -> Vec<Duration> {
     let file = File::options().read(true).custom_flags(libc::O_DIRECT).open(path).expect("opened");
-    let (blocks, (mut client, mut server)) = (file.metadata().expect("known").len() / 4096, UnixStream::pair().expect("made"));
+    let (blocks, (mut client, mut server)) =
+        (file.metadata().expect("known").len() / 4096, UnixStream::pair().expect("made"));
     std::thread::spawn(move || {
         let (mut offset, mut block) = ([0; 8], shards::BufMut::for_disk(4096));
         while server.read_exact(&mut offset).is_ok() {
@@ -168,9 +169,12 @@ fn what_limits_cost() {
     c.up_with(&["--mds", "1", "--shards", "1", "--capacity", "2G"]);
     let config = client::setup::load(c.dir.path("etc").as_ref(), "local").expect("the cluster is known");
     let cluster = client::Cluster::connect(config).expect("connected");
-    let [volume, _neighbour] = ["file", "neighbour"].map(|name| Volume::create(&cluster, name, 64 * MIB).expect("created"));
+    let [volume, _neighbour] =
+        ["file", "neighbour"].map(|name| Volume::create(&cluster, name, 64 * MIB).expect("created"));
     for offset in (0..64).map(|n| n * MIB) {
-        volume.call(Request::Write { offset, data: Buf::from_slice(&vec![1; MIB as usize]) }).expect("filled");
+        volume
+            .call(Request::Write { offset, data: Buf::from_slice(&vec![1; MIB as usize]) })
+            .expect("filled");
     }
     let rate_with = |limit: Option<(&str, &str)>| {
         limit.into_iter().for_each(|(path, limit)| _ = c.admin(&["set-attr", "-p", path, limit]));
@@ -184,7 +188,9 @@ fn what_limits_cost() {
         let mut ratios: Vec<f64> = turns.iter().map(|rates| rates[nth] / rates[0]).collect();
         ratios.sort_by(f64::total_cmp);
         let [low, median, high] = [1, 2, 3].map(|quartile| ratios[ratios.len() * quartile / 4]);
-        println!("reads at depth 32 {what}, against no limits: {median:.2} (quartiles {low:.2} and {high:.2})");
+        println!(
+            "reads at depth 32 {what}, against no limits: {median:.2} (quartiles {low:.2} and {high:.2})"
+        );
     }
 }
 

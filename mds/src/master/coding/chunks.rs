@@ -122,7 +122,7 @@ impl Converter {
     }
 
     fn add(&mut self, chunk: ChunkId) {
-        if self.todo.len() < MAX_TODO {
+        if self.todo.len() < MAX_TODO + self.hurried.len() {
             self.todo.insert(chunk);
         }
     }
@@ -327,8 +327,12 @@ impl Converter {
             return self.later(chunk);
         }
         let relatives = || state.relatives(chunk).into_iter().flat_map(|side| side.take(REACH));
-        let step = match relatives().find_map(|relative| base_to_share(chunk, relative, encoding, state)) {
-            Some(base) => ChunkStep::Share { base },
+        let shared = relatives().filter_map(|relative| base_to_share(chunk, relative, encoding, state));
+        let mut shared = shared.filter_map(|base| Some((base, state.base(base)?)));
+        let step = match shared.find(|(_, record)| record.spare(|f| world.is_up(f.cs) && !f.is_damaged) >= 0)
+        {
+            Some((base, record)) if world.is_whole(record) => ChunkStep::Share { base },
+            Some(_) => return self.later(chunk),
             None if !self.is_idle(view, cx) => return Outlook::Done,
             // A base of its own would store again what the two have in common.
             None if relatives()

@@ -26,6 +26,8 @@ const LOOKS_PER_TICK: usize = 128;
 const MAX_TODO: usize = 10_000;
 /// A move is given up after so many failures in a row, so that another server is tried.
 const MAX_TRIES: u32 = 2;
+/// A base follows the widest failure domain among so many of its chunks.
+const MAX_USERS: usize = 32;
 
 pub(super) struct RebuildTask {
     on: CsId,
@@ -51,7 +53,8 @@ impl<'a> Subject<'a> {
     fn of(id: ChunkId, servers: Servers<'a>) -> Option<Subject<'a>> {
         let state = servers.state;
         let record = state.base(id).filter(|record| record.sealed.is_some())?;
-        let policy = state.chunk(state.users_of(id).next()?)?.policy;
+        let users = state.users_of(id).take(MAX_USERS).filter_map(|chunk| state.chunk(chunk));
+        let policy = users.map(|view| view.policy).min_by_key(|policy| std::cmp::Reverse(policy.domain))?;
         Some(Subject { id, record, policy, spare: record.spare(|f| is_up(servers, f.cs) && !f.is_damaged) })
     }
 
@@ -80,6 +83,10 @@ pub(super) struct Rebuilder {
     changed: SortedSet<ChunkId>,
     /// Fragments to verify, and whether their data is to be read.
     doubted: SortedMap<ChunkId, bool>,
+    /// So many of each server's newest fragments are to be verified once all its shards are up.
+    doubted_servers: SortedMap<CsId, usize>,
+    /// Bases that a recovery has found, and whose fragments were verified since.
+    recovered: SortedSet<ChunkId>,
     balance: Balance,
     /// The last base that the scan has read, and that was verified for the scrub.
     scanned: ChunkId,
@@ -112,15 +119,34 @@ impl Rebuilder {
         }
     }
 
-    pub fn verify_newest(&mut self, cs: CsId, count: usize, state: &State) {
-        for fragment in state.fragments_on(cs).rev().take(count) {
-            self.doubted.entry(fragment).or_insert(false);
+    pub fn doubt_server(&mut self, cs: CsId, newest: usize) {
+        let count = self.doubted_servers.entry(cs).or_default();
+        *count = newest.max(*count);
+    }
+
+    /// Adds the fragments of servers that have come back, and of bases that a recovery has found: a server that reports a
+    /// fragment may have only a part of it.
+    fn add_doubts(&mut self, changed: &[ChunkId], servers: Servers<'_>) {
+        let (state, mut fragments) = (servers.state, Vec::new());
+        self.doubted_servers.retain(|&cs, &mut count| {
+            fragments.extend(state.fragments_on(cs).rev().take(if is_up(servers, cs) { count } else { 0 }));
+            !is_up(servers, cs) && state.fragment_count(cs) > 0
+        });
+        if state.recovery().is_none() {
+            self.recovered.clear();
         }
+        for (id, record) in changed.iter().filter_map(|id| Some((*id, state.base(*id)?))) {
+            if state.is_kept(id) && self.recovered.insert(id) {
+                fragments.extend((id.0..).map(ChunkId).take(record.fragments.len()));
+            }
+        }
+        fragments.into_iter().for_each(|id| _ = self.doubted.entry(id).or_insert(false));
     }
 
     pub fn scan(&mut self, servers: Servers<'_>, is_calm: bool, cx: &mut Context<'_>) {
         let (state, now) = (servers.state, servers.now);
         let mut bases: Vec<ChunkId> = std::mem::take(&mut self.changed).into_iter().collect();
+        self.add_doubts(&bases, servers);
         if state.coded_totals().bases == 0 {
             return;
         }
@@ -233,8 +259,13 @@ impl Rebuilder {
                     None
                 }
                 (None, _) if fragment.is_damaged && world.is_up(fragment.cs) => {
-                    waits |= !start(subject, id, fragment.cs, true, world, jobs, cx);
-                    None
+                    // Its server may be full or failing, so other ones are tried now and then.
+                    let is_leaving = world.views.get(&fragment.cs).is_some_and(|view| view.leaving);
+                    let tries_another =
+                        !is_changing && (is_leaving || jobs.failures(id) % (2 * MAX_TRIES) == MAX_TRIES);
+                    let to = tries_another.then(|| new_place(subject, id, world, jobs, cx).ok()).flatten();
+                    waits |= to.is_none() && !start(subject, id, fragment.cs, true, world, jobs, cx);
+                    to.map(|to| FragmentStep::Move { to: Some(to) })
                 }
                 (None, _) if !is_changing && is_lost(subject, fragment.cs, world.servers) => {
                     let to = new_place(subject, id, world, jobs, cx);
@@ -367,7 +398,8 @@ fn new_place(
     jobs: &Jobs,
     cx: &mut Context<'_>,
 ) -> Result<CsId, Outlook> {
-    let servers = subject.record.fragments.iter().map(|fragment| fragment.next.unwrap_or(fragment.cs));
+    let others = subject.fragments().filter(|(other, _)| *other != id);
+    let servers = others.map(|(_, fragment)| fragment.next.unwrap_or(fragment.cs));
     let beside: Vec<&CsView> = servers
         .filter(|cs| !is_lost(subject, *cs, world.servers))
         .filter_map(|cs| world.views.get(&cs))

@@ -54,6 +54,11 @@ impl Jobs {
         self.failed.get(&subject).is_some_and(|(_, until)| now < *until)
     }
 
+    /// How many jobs have failed in a row.
+    pub fn failures(&self, subject: ChunkId) -> u32 {
+        self.failed.get(&subject).map_or(0, |(times, _)| *times)
+    }
+
     /// The jobs of one shard.
     pub fn at(&self, conn: ConnId) -> impl Iterator<Item = &Task> {
         self.running.values().filter(move |job| job.conn == conn).map(|job| &job.task)

@@ -271,7 +271,9 @@ impl State {
     }
 
     fn put_base(&mut self, base: ChunkId, record: Option<BaseRecord>, effects: &mut Vec<Effect>) {
-        for (cs, fragment) in self.data.coded.put_base(base, record) {
+        // During a recovery, the header of a chunk that is not confirmed yet may name the base too.
+        let is_kept = record.is_none() && self.is_kept(base);
+        for (cs, fragment) in self.data.coded.put_base(base, record).into_iter().filter(|_| !is_kept) {
             self.must_delete(cs, vec![fragment], effects);
         }
         effects.push(Effect::BaseChanged { base });
