@@ -70,7 +70,6 @@ impl Written {
 
 struct Known {
     written: Arc<Written>,
-    lease: LeaseId,
     /// `None`: the primary has not told one, or the chunk has no base.
     map: Option<BaseMap>,
     /// When the primary is asked, if it has to be.
@@ -79,16 +78,20 @@ struct Known {
 
 impl Known {
     fn is_for(&self, attempt: &Attempt) -> bool {
-        self.lease == attempt.lease
-            && attempt.written.as_ref().is_some_and(|written| Arc::ptr_eq(written, &self.written))
+        attempt.written.as_ref().is_some_and(|written| Arc::ptr_eq(written, &self.written))
     }
 }
 
 #[derive(Default)]
 pub(super) struct Bases {
-    known: ByNumber<ChunkId, Known>,
+    /// Clones that share a chunk have a lease each.
+    known: ByNumber<(ChunkId, LeaseId), Known>,
     /// A confined client gets no permit for fragments: a base can hold blocks of other tenants' clones.
     is_denied: bool,
+}
+
+fn key_of(attempt: &Attempt) -> (ChunkId, LeaseId) {
+    (attempt.map.chunk, attempt.lease)
 }
 
 fn blocks_of(attempt: &Attempt) -> Range<u32> {
@@ -108,22 +111,21 @@ impl Bases {
         else {
             return false;
         };
-        match self.known.get_mut(&read.map.chunk).filter(|known| known.is_for(read)) {
+        match self.known.get_mut(&key_of(read)).filter(|known| known.is_for(read)) {
             Some(known) => known.ask_at.take_if(|at| *at <= now).is_some(),
             None => {
                 if self.known.len() >= MAX_MAPS {
                     self.known.clear(); // The primaries tell them again.
                 }
-                let known = Known { written: written.clone(), lease: read.lease, map: None, ask_at: None };
-                self.known.insert(read.map.chunk, known);
+                let known = Known { written: written.clone(), map: None, ask_at: None };
+                self.known.insert(key_of(read), known);
                 true
             }
         }
     }
 
     pub fn told(&mut self, question: &Attempt, end: &End, now: Timestamp) {
-        let Some(known) = self.known.get_mut(&question.map.chunk).filter(|known| known.is_for(question))
-        else {
+        let Some(known) = self.known.get_mut(&key_of(question)).filter(|known| known.is_for(question)) else {
             return; // The lease or the epoch has changed since.
         };
         let map = match end {
@@ -139,7 +141,7 @@ impl Bases {
 
     /// The server and the place of a read's blocks, if one fragment has them all.
     pub fn fragment_for(&self, read: &Attempt) -> Option<(Replica, Target)> {
-        let known = self.known.get(&read.map.chunk).filter(|known| known.is_for(read))?;
+        let known = self.known.get(&key_of(read)).filter(|known| known.is_for(read))?;
         let (BaseMap { placed, blocks: of_base }, blocks) = (known.map.as_ref()?, blocks_of(read));
         let span = placed.base.geometry.locate(&blocks);
         let is_of_base = |block| of_base.contains(block) && !known.written.contains(block);
@@ -154,12 +156,12 @@ impl Bases {
     }
 
     /// A fragment has failed a read, or can't be tried. It may have moved, or its base may be gone.
-    pub fn failed(&mut self, chunk: ChunkId, end: Option<&End>, now: Timestamp) {
+    pub fn failed(&mut self, read: &Attempt, end: Option<&End>, now: Timestamp) {
         if matches!(end, Some(End::Refused(Status::Denied))) {
             self.is_denied = true;
             self.known.clear();
         }
-        if let Some(known) = self.known.get_mut(&chunk) {
+        if let Some(known) = self.known.get_mut(&key_of(read)) {
             known.ask_at.get_or_insert(now.after(ASK_AGAIN));
         }
     }

@@ -80,7 +80,7 @@ impl Router {
         }
         let (server, target) = self.bases.fragment_for(read)?;
         let Some(hedge_at) = self.nearest.try_alone(&server, read.len, now, &|ip| io.is_local(ip)) else {
-            self.bases.failed(read.map.chunk, None, now);
+            self.bases.failed(read, None, now);
             return None;
         };
         read.route = Route { target, hedge_at: Some(hedge_at), ..Route::default() };
@@ -124,12 +124,13 @@ impl Router {
         }
         for id in late.drain(..) {
             let flight = links.flight(id).expect("just listed");
-            if !self.nearest.may_hedge() {
-                self.nearest.strike(flight.server.cs, now);
-            } else if flight.attempt.route.is_to_fragment() {
+            // A fragment's server can hang for good, and no new map would come to end the wait.
+            if flight.attempt.route.is_to_fragment() {
                 let twin = Attempt { route: Route::default(), ..flight.attempt.clone() };
                 let primary = twin.map.grant.primary().copied();
                 links.start(io, id | TWIN, twin, primary);
+            } else if !self.nearest.may_hedge() {
+                self.nearest.strike(flight.server.cs, now);
             } else if let Some(choice) = self.choose(io, links, &flight.attempt, Some(flight.server.cs)) {
                 let route = Route { watermark: choice.watermark, ..Route::default() };
                 let twin = Attempt { route, ..flight.attempt.clone() };
@@ -179,7 +180,10 @@ impl Router {
             (End::Refused(_), _) if is_secondary => self.nearest.refused(attempt.map.chunk, now),
             _ => {}
         }
-        if is_twin && !is_done {
+        // The failure of a primary counts for a read that waits for a fragment.
+        let waits_for_fragment =
+            || links.flight(report.id ^ TWIN).is_some_and(|first| first.attempt.route.is_to_fragment());
+        if is_twin && !is_done && !waits_for_fragment() {
             return None;
         }
         match links.abandon(report.id ^ TWIN) {
@@ -195,7 +199,7 @@ impl Router {
         let asks_primary = match report.end {
             End::Done(_) | End::Late => false,
             _ if report.attempt.route.is_to_fragment() => {
-                self.bases.failed(report.attempt.map.chunk, Some(&report.end), now);
+                self.bases.failed(&report.attempt, Some(&report.end), now);
                 true
             }
             End::Refused(status) => is_secondary && status != Status::OldEpoch,

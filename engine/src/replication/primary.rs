@@ -17,7 +17,7 @@ use super::flights::{Cargo, ClientWrite, CopyReason, Flight, Flights, Peers};
 use super::outbox::{PrimaryStep, Purpose};
 use super::prepare::Preparation;
 use super::reconcile::Reconciliation;
-use super::request::{Body, ClientRequest, done_kind};
+use super::request::{Body, ClientRequest, done_kind, writes_header};
 use super::set::ReplicaSet;
 use super::slow::Times;
 use super::version::{Doubt, Standing, Verdict, version_of};
@@ -593,7 +593,7 @@ impl Primary {
     /// Whether the local write must wait for the secondaries, because one of them may refuse it: reconciling it afterwards
     /// would use reserved space. `Err`: there is no space for it.
     fn must_defer(&self, cx: &mut Context, request: &ClientRequest, peers: &Peers) -> Result<bool, Status> {
-        if !matches!(request.body, Body::Write { .. }) {
+        if !matches!(request.body, Body::Write { .. }) || writes_header(&request.head) {
             return Ok(false);
         }
         let now = cx.io.now();
@@ -646,7 +646,8 @@ impl Primary {
         let stamp = Stamp { epoch, sequence, committed, lease: request.lease, is_partial: false };
         let Head { offset_bytes, length_bytes, .. } = head;
         let is_last = cx.verify.is_last_and_damaged(&self.set);
-        let own = WriteOp { chunk, stamp, offset_bytes, payload, crcs: meta.crcs, is_owed: false, is_last };
+        let is_owed = writes_header(&head);
+        let own = WriteOp { chunk, stamp, offset_bytes, payload, crcs: meta.crcs, is_owed, is_last };
         let mut deferred = None;
         if is_deferred {
             cx.store.announce(chunk, sequence);

@@ -20,6 +20,13 @@ pub(super) fn is_of_job(conn: ConnId, meta: &[u8]) -> bool {
     conn == OF_JOBS.0 && DataMeta::peek(meta).is_some_and(|(lease, _)| lease == OF_JOBS.1)
 }
 
+/// Whether a write is to the header of an overlay. It may use reserved space, so that a discard works on a full disk.
+pub(super) fn writes_header(write: &Head) -> bool {
+    write.epoch.may_have_base()
+        && write.offset_bytes / BLOCK >= wire::coding::HEADER_BLOCK
+        && !write.has(flags::FILL)
+}
+
 /// A client's request that waits or is in progress.
 pub(super) struct ClientRequest {
     pub conn: ConnId,

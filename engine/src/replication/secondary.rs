@@ -10,6 +10,7 @@ use super::chain::{Forward, pass_on};
 use super::chunk::Chunks;
 use super::context::Context;
 use super::outbox::Purpose;
+use super::request::writes_header;
 use super::version::Standing;
 use super::{BLOCK, sharing, status_of};
 use crate::store::{DiscardOp, Stamp, StoreError, WriteOp};
@@ -247,7 +248,9 @@ fn store(cx: &mut Context, chunks: &mut Chunks, write: Forward) {
     let ticket = cx.out.ticket(Purpose::Forwarded { conn, head, began: cx.io.now() });
     if head.kind == Kind::Forward {
         // A backfill must replace an unreadable map page, or it would never end.
-        let (is_owed, is_last) = (!is_of_client && !is_backfill, is_backfill);
+        let is_thaw = head.epoch.may_have_base() && !head.has(flags::PARTIAL);
+        let is_copy = !is_of_client && !is_backfill && !is_thaw;
+        let (is_owed, is_last) = (is_copy || writes_header(&head), is_backfill);
         let op = WriteOp { chunk, stamp, offset_bytes, payload, crcs: meta.crcs, is_owed, is_last };
         return cx.store.write(cx.io, ticket, op);
     }

@@ -321,6 +321,9 @@ impl Converter {
                 || self.seen.get(&chunk).is_some_and(|seen| seen.is_settled) && !self.hurried.contains(&chunk)
         };
         let (Wish::Coded(encoding), false) = (state.wish(chunk), is_small()) else { return Outlook::Done };
+        if state.gone_blocks(chunk).next().is_some() {
+            return Outlook::Done; // Each try would write fragments up to the lost block.
+        }
         let is_healthy = view.replicas.len() >= view.policy.minimum.into()
             && view.replicas.iter().all(|(cs, role)| *role == Role::InSync && world.is_up(*cs));
         if !is_healthy || state.recovery().is_some() {

@@ -240,7 +240,7 @@ fn a_full_cluster_reads_rebuilds_and_deletes() {
     let c = cluster("coding-full", 4, "256M");
     c.admin(&["set-config", "mds.alloc.fill_margin=50"]);
     let client = connect(&c);
-    let image = Image::create(&client, "/image", 8);
+    let mut image = Image::create(&client, "/image", 8);
     assert_eq!(encode(&c, &client, "/image", "2+1"), 1);
     wait_until("the replicas are empty", LONG, || used_bytes(&c) < 14 * MIB);
     c.admin(&["set-attr", "/", "replicas=1"]);
@@ -249,6 +249,7 @@ fn a_full_cluster_reads_rebuilds_and_deletes() {
         (0..).find_map(|nth| filler.write_all(&pattern(nth, 256)).and_then(|()| filler.sync_data()).err());
     assert_eq!(refusal.and_then(|error| error.raw_os_error()), Some(nix::libc::ENOSPC));
     drop(filler);
+    image.zero(MIB, MIB);
     image.verify();
 
     // Three of the four servers have a fragment, so at least one of these two has.
