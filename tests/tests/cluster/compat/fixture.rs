@@ -2,7 +2,7 @@
 
 use super::model::{Attributes, Model, assert_same_bytes, content};
 use super::site::{CLUSTER, GATEWAY, PORTAL_PORT, SERVERS, Site, isolated};
-use super::{fixtures, level_4, programs_from};
+use super::{fixtures, level_4, level_5, programs_from};
 use crate::common::{programs, run_command};
 use crate::iscsi::{Initiator, keys, reserve_out};
 use serde::{Deserialize, Serialize};
@@ -43,6 +43,9 @@ struct Manifest {
     /// The directories of [`level_4`]; none in a fixture of a lower level. The archive has the streams of the first.
     #[serde(default)]
     level_4: Vec<String>,
+    /// The directories of [`level_5`].
+    #[serde(default)]
+    level_5: Vec<String>,
 }
 
 #[test]
@@ -98,6 +101,7 @@ fn open(archive: &Path, programs: &Path) {
         manifest.files.verify_entry(name);
     }
     let mount = site.dir.0.join("mnt");
+    manifest.level_5.iter().for_each(|name| level_5::thaw(&site, &mount, name));
     manifest.level_4.iter().for_each(|name| level_4::restore(&mut site, &mount, name));
     if !manifest.level_4.is_empty() {
         level_4::receive(&mut site, &mount);
@@ -267,6 +271,9 @@ fn write_lun(session: &mut Initiator, manifest: &mut Manifest, piece: usize) {
 /// Verifies every byte of the files and the LUN, and the reservation.
 fn verify(site: &mut Site, manifest: &Manifest) {
     manifest.files.verify();
+    for name in &manifest.level_5 {
+        level_5::verify(site, &site.dir.0.join("mnt"), name, true);
+    }
     for name in &manifest.level_4 {
         level_4::verify(site, &site.dir.0.join("mnt"), name);
     }
@@ -347,6 +354,10 @@ fn generate() {
             level_4::create(&site, &site.dir.0.join("writer"), "early");
             level_4::send(&site, "early");
             manifest.level_4.push("early".into());
+        }
+        if level_5::is_reached(&site) {
+            level_5::create(&site, &site.dir.0.join("writer"), "coded-early");
+            manifest.level_5.push("coded-early".into());
         }
         create_target(&mut site, &mut manifest);
         site.admin("load-license -f license.txt").ok();
@@ -471,6 +482,10 @@ fn crash(site: &mut Site, manifest: &mut Manifest) {
     files.remove("small/3");
     files.set_xattr("tail/new", "user.in-the-log", b"only");
     clone(site, files, "vms/sparse", "tail/clone");
+    if !manifest.level_5.is_empty() {
+        level_5::create(site, &site.dir.0.join("writer"), "coded-late");
+        manifest.level_5.push("coded-late".into());
+    }
     if !manifest.level_4.is_empty() {
         level_4::create(site, &site.dir.0.join("writer"), "late");
         manifest.level_4.push("late".into());

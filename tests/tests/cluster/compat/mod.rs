@@ -2,6 +2,7 @@
 
 mod fixture;
 mod level_4;
+mod level_5;
 mod library;
 mod model;
 mod pins;
