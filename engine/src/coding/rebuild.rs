@@ -12,7 +12,8 @@ use std::sync::Arc;
 use wire::coding::{JobEnd, PlacedBase, Span, digest};
 use wire::{BlockCrc, Status};
 
-const PIECE_BLOCKS: u32 = 64;
+/// A whole cell, so that it is contiguous on the disk.
+const PIECE_BLOCKS: u32 = 256;
 
 enum Stage {
     /// Checksums that match the digest end the job, unless it is to read the data.

@@ -13,8 +13,8 @@ use std::ops::Range;
 use wire::coding::{Base, BlockSet, Encoding, Geometry, HEADER_BLOCK, JobEnd, Place};
 use wire::{BlockCrc, ChunkId, Status};
 
-/// Of each fragment at a time.
-const PIECE_BLOCKS: u32 = 64;
+/// Of each fragment at a time. A cell that is written at once is contiguous on its disk, whatever other jobs write there.
+const PIECE_BLOCKS: u32 = 256;
 
 enum Stage {
     Begin,
