@@ -205,7 +205,10 @@ fn fair_share_figures() {
         let mut command = std::process::Command::new(programs.join("pstorage"));
         crate::common::run_command(command.arg("local").arg(args[0]).arg(&dir.0).args(&args[1..])).ok();
     };
-    local(&["up", "--mds", "1", "--cs", "3", "--shards", "1", "--replicas", "3:2", "--capacity", "2G"]);
+    // Where servers outnumber the cores, the p99 is the time for which the kernel runs another one.
+    let servers = number("PSTORAGE_SERVERS", 3);
+    let (count, replicas) = (servers.to_string(), ["1:1", "2:2", "3:2"][servers.clamp(1, 3) as usize - 1]);
+    local(&["up", "--mds", "1", "--cs", &count, "--shards", "1", "--replicas", replicas, "--capacity", "2G"]);
     let [greedy, modest] = ["greedy", "modest"].map(|name| {
         let config = client::setup::load(dir.path("etc").as_ref(), "local").expect("the cluster is known");
         let cluster = client::Cluster::connect(config).expect("connected");
