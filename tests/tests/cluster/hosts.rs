@@ -294,9 +294,10 @@ fn times_reach_other_hosts_after_a_flush_and_do_not_move_later() {
     // Unflushed writes are reported every ten seconds, which can't cover both rounds.
     for byte in 1..=2 {
         let before = times(&second.file("image"));
+        std::thread::sleep(Duration::from_millis(2)); // The times of writes are whole milliseconds.
         image.write_all_at(&[byte], 0).and_then(|()| image.sync_all()).expect("written");
         let written = times(&c.mnt("image"));
-        assert!(written > before);
+        assert!(written > before, "round {byte}: {written:?} after {before:?}");
         wait_until("the other host has the time", Duration::from_secs(4), || {
             times(&second.file("image")) == written
         });
