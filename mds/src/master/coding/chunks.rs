@@ -85,6 +85,8 @@ pub(super) struct Converter {
     scanned: ChunkId,
     scan_at: Timestamp,
     round: u64,
+    /// The newest chunk at this master's first scan.
+    newest_inherited: Option<ChunkId>,
 }
 
 fn min_blocks(state: &State) -> u32 {
@@ -132,6 +134,7 @@ impl Converter {
         if now < self.scan_at {
             return;
         }
+        self.newest_inherited.get_or_insert(state.newest_chunk());
         let is_used = self.scanned > ChunkId(0)
             || state.has_links()
             || state.files_with_property(ENCODING).next().is_some();
@@ -168,8 +171,9 @@ impl Converter {
 
     pub fn surveyed(&mut self, sequences: &[(ChunkId, Sequence)], state: &State, now: Timestamp) {
         for &(chunk, sequence) in sequences {
-            // A new master does not activate all overlays to measure them.
-            let is_settled = state.base_link(chunk).is_some_and(|link| link.stage == Stage::Coded);
+            // A new master does not activate all overlays to measure them. A later fork may have been written already.
+            let is_settled = Some(chunk) <= self.newest_inherited
+                && state.base_link(chunk).is_some_and(|link| link.stage == Stage::Coded);
             let new = || Seen { sequence: Some(sequence), since: now, is_settled, round: self.round };
             let seen = self.seen.entry(chunk).or_insert_with(new);
             if seen.sequence.replace(sequence) != Some(sequence) {
