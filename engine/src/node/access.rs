@@ -219,7 +219,8 @@ mod tests {
         let of_all = [Ping, Pong, Identify, Refused, MdsRequest];
         let of_client = [Read, Write, Discard];
         let of_mds = [Raft, RaftSnapshot, RaftSnapshotDone, RaftSnapshotTaken, PeersDown];
-        let of_peer = [Sums, Forward, ForwardDiscard, Prepare, CommitNote, Pass, Stamp, Fetch, Share];
+        let of_peer =
+            [Sums, Forward, ForwardDiscard, Prepare, CommitNote, Pass, Stamp, Fetch, Share, PutFragment];
         let of_cs = [&of_client[..], &of_peer, &[CsRequest, ClusterStamp]].concat();
         // Relay is in no list: this one names no session.
         for (rights, allowed) in [
