@@ -179,7 +179,10 @@ impl Shared {
             drop(alarm);
         });
         self.outbox.borrow_mut().push((self.hosts[user].0, call(done)));
-        poll_fn(|_| if Arc::strong_count(&slot) == 1 { Poll::Ready(()) } else { Poll::Pending }).await;
+        // A simulated crash does not free all memory of its process, so it may keep the call.
+        let crashes = self.hosts[user].1.get();
+        let has_ended = || Arc::strong_count(&slot) == 1 || self.hosts[user].1.get() != crashes;
+        poll_fn(|_| if has_ended() { Poll::Ready(()) } else { Poll::Pending }).await;
         let result =
             slot.lock().expect("one thread").take().unwrap_or(Err(ClientError::Closed("it has crashed")));
         let mut report = self.report.borrow_mut();
