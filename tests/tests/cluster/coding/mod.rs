@@ -159,13 +159,11 @@ fn an_image_stays_the_same_when_it_is_sealed_written_degraded_rebuilt_and_thawed
     assert_eq!(encode(&c, &client, "/image", "none"), 0);
     image.verify();
     c.wait_healthy();
-    let stat = c.json(&["stat"]);
-    let held = stat["cs"].as_array().expect("a list").iter().map(|cs| cs["replicas"].as_u64().unwrap_or(0));
-    assert_eq!(
-        Some(held.sum()),
-        stat["chunks"]["total"].as_u64().map(|chunks| 3 * chunks),
-        "no fragment is left: {stat}"
-    );
+    wait_until("three replicas of three chunks are left, and no base", LONG, || {
+        let stat = c.json(&["stat"]);
+        let held = stat["cs"].as_array().expect("a list").iter().filter_map(|cs| cs["replicas"].as_u64());
+        (stat["chunks"]["total"].as_u64(), held.sum::<u64>()) == (Some(3), 9)
+    });
     c.check();
 }
 
