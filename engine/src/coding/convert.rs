@@ -19,7 +19,6 @@ use std::sync::Arc;
 use wire::coding::{BlockSet, JobEnd, OverlayUsage, PlacedBase};
 use wire::{BlockCrc, Status};
 
-const PIECE_BLOCKS: u32 = 256;
 /// An attach leaves a piece as it is if clients have touched it so often. For a thaw, each touch is progress.
 const MAX_TRIMS: u32 = 3;
 
@@ -149,7 +148,7 @@ fn all_done(answers: &[Answer]) -> Result<(), Status> {
 impl Goal {
     fn piece(&self, at: u32) -> Range<u32> {
         let geometry = self.placed.base.geometry;
-        at..geometry.piece(at, PIECE_BLOCKS).end.min(geometry.blocks)
+        at..geometry.piece(at).end.min(geometry.blocks)
     }
 
     fn samples(&self) -> impl Iterator<Item = Range<u32>> + use<> {

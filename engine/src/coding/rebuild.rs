@@ -12,9 +12,6 @@ use std::sync::Arc;
 use wire::coding::{JobEnd, PlacedBase, Span, digest};
 use wire::{BlockCrc, Status};
 
-/// A whole cell, so that it is contiguous on the disk.
-const PIECE_BLOCKS: u32 = 256;
-
 enum Stage {
     /// Checksums that match the digest end the job, unless it is to read the data.
     Sums,
@@ -70,11 +67,7 @@ impl Rebuild {
 
     fn piece(&self) -> Range<u32> {
         let geometry = self.placed.base.geometry;
-        if self.at < geometry.coded_blocks() {
-            geometry.piece(self.at, PIECE_BLOCKS)
-        } else {
-            geometry.table()
-        }
+        if self.at < geometry.coded_blocks() { geometry.piece(self.at) } else { geometry.table() }
     }
 
     fn table(&self) -> &Arc<Table> {

@@ -13,9 +13,6 @@ use std::ops::Range;
 use wire::coding::{Base, BlockSet, Encoding, Geometry, HEADER_BLOCK, JobEnd, Place};
 use wire::{BlockCrc, ChunkId, Status};
 
-/// Of each fragment at a time. A cell that is written at once is contiguous on its disk, whatever other jobs write there.
-const PIECE_BLOCKS: u32 = 256;
-
 enum Stage {
     Begin,
     Listing,
@@ -73,7 +70,7 @@ impl Seal {
 
     fn piece(&self) -> Range<u32> {
         let table = self.geometry.table();
-        if self.at < table.start { self.geometry.piece(self.at, PIECE_BLOCKS) } else { table }
+        if self.at < table.start { self.geometry.piece(self.at) } else { table }
     }
 
     fn fragments(&self) -> impl Iterator<Item = (ChunkId, &Place)> {

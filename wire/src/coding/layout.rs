@@ -119,9 +119,10 @@ impl Geometry {
         row * self.row_blocks() + fragment as u32 * self.cell_blocks + in_cell
     }
 
-    /// At most `limit` blocks from `first` on, within one cell. It holds for blocks of the chunk and of fragments alike.
-    pub fn piece(&self, first: u32, limit: u32) -> Range<u32> {
-        first..first + limit.min(self.cell_blocks - first % self.cell_blocks)
+    /// The blocks from `first` to the end of its cell, of the chunk and of fragments alike. Jobs work in such pieces: a
+    /// cell that is written at once is contiguous on its disk, whatever other jobs write there.
+    pub fn piece(&self, first: u32) -> Range<u32> {
+        first..first + self.cell_blocks - first % self.cell_blocks
     }
 }
 
