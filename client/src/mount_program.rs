@@ -105,7 +105,7 @@ struct Args {
 }
 
 /// How long mount(8) waits for the cluster; systemd waits 90 s for a mount.
-const PATIENCE: Duration = Duration::from_secs(75);
+const TIMEOUT: Duration = Duration::from_secs(75);
 /// Where daemons write that were given no log.
 const LOG_DIR: &str = "/var/log/pstorage";
 
@@ -311,9 +311,9 @@ fn load_config(args: &Args) -> Result<ClientConfig, String> {
     let is_patient = args.patient && args.etc.join("clusters").join(&args.cluster).is_dir();
     loop {
         match crate::setup::load(&args.etc, &args.cluster) {
-            Err(_) if is_patient && began.elapsed() < PATIENCE => std::thread::sleep(Duration::from_secs(1)),
+            Err(_) if is_patient && began.elapsed() < TIMEOUT => std::thread::sleep(Duration::from_secs(1)),
             Ok(mut config) if args.patient => {
-                config.start_timeout = config.start_timeout.max(PATIENCE.saturating_sub(began.elapsed()));
+                config.start_timeout = config.start_timeout.max(TIMEOUT.saturating_sub(began.elapsed()));
                 return Ok(config);
             }
             other => return other,

@@ -109,7 +109,7 @@ fn run(args: &Args) -> Result<(), String> {
     if let Some(door) = door {
         let labels = vec![("cluster", control.cluster.clone()), ("cs", control.id.to_string())];
         let shards = mailboxes.clone();
-        door.open(labels, Box::new(move |patience| look(&shards, patience)));
+        door.open(labels, Box::new(move |timeout| look(&shards, timeout)));
     }
     ServiceManager::at_termination(move || mailboxes.iter().for_each(|m| m.shutdown()));
     // If a shard fails, the whole server stops: the cluster then notices it and uses other replicas.
@@ -145,8 +145,8 @@ fn run(args: &Args) -> Result<(), String> {
 }
 
 /// The metrics of all shards, within this time in total.
-fn look(shards: &[Mailbox<FiguresRequest>], patience: Duration) -> Option<Figures> {
-    let until = Instant::now() + patience;
+fn look(shards: &[Mailbox<FiguresRequest>], timeout: Duration) -> Option<Figures> {
+    let until = Instant::now() + timeout;
     let of_one = |shard: &Mailbox<FiguresRequest>| {
         let ask = |done: SyncSender<_>| shard.send(Box::new(move |figures| drop(done.send(figures))));
         metrics::asking(until.saturating_duration_since(Instant::now()), ask)

@@ -107,9 +107,9 @@ impl Started {
     }
 
     /// Waits until the target has an owner. Returns our role, or why there is no owner.
-    pub fn settled(&self, patience: Duration) -> Result<Role> {
+    pub fn settled(&self, timeout: Duration) -> Result<Role> {
         let is_open = |state: &mut State| matches!(state.role, Role::Seeking(_)) && !state.ending;
-        let waited = self.changed.wait_timeout_while(self.state(), patience, is_open);
+        let waited = self.changed.wait_timeout_while(self.state(), timeout, is_open);
         let (state, _) = waited.expect("no panic under this lock");
         match &state.role {
             Role::Seeking(why) => Err(Error::Refused(why.clone().unwrap_or_else(|| {

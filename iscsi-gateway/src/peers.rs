@@ -72,8 +72,8 @@ pub fn follow(gateway: &Gateway, started: &Started, owner: &Owner) -> Followed {
     let mut has_spoken = false;
     let mut refreshed_at = Instant::now();
     loop {
-        let patience = if has_spoken { SILENCE } else { FIRST_WORD };
-        let heard = line.set_read_timeout(Some(patience)).and_then(|()| line.read(&mut [0; 64]));
+        let timeout = if has_spoken { SILENCE } else { FIRST_WORD };
+        let heard = line.set_read_timeout(Some(timeout)).and_then(|()| line.read(&mut [0; 64]));
         match heard {
             Ok(0) if has_spoken => return Followed::Broken,
             Ok(0) => return Followed::Gone,

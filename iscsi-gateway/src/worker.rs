@@ -256,9 +256,9 @@ impl Worker {
     /// Runs on a thread of its own.
     pub fn run(mut self) {
         loop {
-            let patience = if self.sleep() { EpollTimeout::from(TICK_MS) } else { EpollTimeout::ZERO };
+            let timeout = if self.sleep() { EpollTimeout::from(TICK_MS) } else { EpollTimeout::ZERO };
             let mut events = [EpollEvent::empty(); MOST_EVENTS];
-            let count = self.wait(&mut events, patience);
+            let count = self.wait(&mut events, timeout);
             self.awake();
             if !self.work(&events[..count]) {
                 return;
@@ -266,8 +266,8 @@ impl Worker {
         }
     }
 
-    fn wait(&self, events: &mut [EpollEvent], patience: EpollTimeout) -> usize {
-        match self.epoll.wait(events, patience) {
+    fn wait(&self, events: &mut [EpollEvent], timeout: EpollTimeout) -> usize {
+        match self.epoll.wait(events, timeout) {
             Ok(count) => count,
             Err(nix::errno::Errno::EINTR) => 0,
             Err(error) => panic!("epoll_wait, for a descriptor and a list of our own: {error}"),

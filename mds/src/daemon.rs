@@ -98,7 +98,7 @@ fn run(args: &Args) -> Result<(), String> {
     if let Some(door) = door {
         let labels = vec![("cluster", control.cluster.clone()), ("mds", control.id.to_string())];
         let ask = ask.clone();
-        door.open(labels, Box::new(move |patience| metrics::asking(patience, &ask)));
+        door.open(labels, Box::new(move |timeout| metrics::asking(timeout, &ask)));
     }
     let mailbox = shard.mailbox();
     ServiceManager::at_termination(move || mailbox.shutdown());

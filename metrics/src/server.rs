@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use web::{Answer, Limits, Request, Server};
 
 /// Time limit for each step: receiving a request, getting the metrics from the daemon, sending the answer.
-const PATIENCE: Duration = Duration::from_secs(1);
-pub(crate) const LIMITS: Limits = Limits { connections: 16, patience: PATIENCE };
+const TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const LIMITS: Limits = Limits { connections: 16, timeout: TIMEOUT };
 
 /// Gets the metrics from the daemon within a time limit. `None`: the daemon does not answer, or does not serve yet.
 pub type Source = Box<dyn Fn(Duration) -> Option<Figures> + Send + Sync>;
@@ -25,10 +25,10 @@ impl Door {
 }
 
 /// Calls `ask` with a channel for the answer, and waits for it. `ask` may drop the sender if there is no answer.
-pub fn asking<T>(patience: Duration, ask: impl FnOnce(SyncSender<T>)) -> Option<T> {
+pub fn asking<T>(timeout: Duration, ask: impl FnOnce(SyncSender<T>)) -> Option<T> {
     let (sender, answer) = sync_channel(1);
     ask(sender);
-    answer.recv_timeout(patience).ok()
+    answer.recv_timeout(timeout).ok()
 }
 
 struct Shop {
@@ -48,7 +48,7 @@ impl Shop {
     fn text(&self) -> Told {
         let mut told = self.told.lock().expect("no panic under this lock");
         if told.as_ref().is_none_or(|(since, _)| since.elapsed() >= KEPT) {
-            let text = (self.source)(PATIENCE).map(|figures| figures.text(&self.labels));
+            let text = (self.source)(TIMEOUT).map(|figures| figures.text(&self.labels));
             *told = Some((Instant::now(), text));
         }
         told.as_ref().and_then(|(_, text)| text.clone())

@@ -15,7 +15,7 @@ use wire::{ChunkId, ClusterStamp, Frame, Head, Kind, NodeId, Status, decode, enc
 const CONNECT: Duration = Duration::from_secs(2);
 const ANSWER: Duration = Duration::from_secs(10);
 /// How long to look for a master: an election takes about a second.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a file that another client has open, and how often to ask.
 const BUSY_WAIT: Duration = Duration::from_secs(1);
 const BUSY_PAUSE: Duration = Duration::from_millis(50);
@@ -100,7 +100,7 @@ pub struct MdsLink {
     shards: HashMap<SocketAddr, BlockingConn>,
     next_request: u64,
     answer: Duration,
-    patience: Duration,
+    timeout: Duration,
     seals: bool,
 }
 
@@ -119,7 +119,7 @@ impl MdsLink {
             shards: HashMap::new(),
             next_request,
             answer: ANSWER,
-            patience: PATIENCE,
+            timeout: TIMEOUT,
             seals: false,
         }
     }
@@ -136,7 +136,7 @@ impl MdsLink {
 
     /// Asks every server once and waits for none of them long.
     pub fn hasty(self) -> MdsLink {
-        MdsLink { answer: HASTY_ANSWER, patience: Duration::ZERO, ..self }
+        MdsLink { answer: HASTY_ANSWER, timeout: Duration::ZERO, ..self }
     }
 
     /// Another link to the same cluster, for another thread.
@@ -293,7 +293,7 @@ impl MdsLink {
 
     /// Asks the master; follows redirections and waits out an election.
     pub fn ask(&mut self, request: &MdsRequest) -> Outcome<MdsReply> {
-        let deadline = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.timeout;
         let busy_wait = if matches!(request, MdsRequest::Clone { .. }) { SETTLE_WAIT } else { BUSY_WAIT };
         let free_until = Instant::now() + busy_wait;
         loop {

@@ -26,7 +26,7 @@ pub struct Limits {
     /// Connections served at the same time.
     pub connections: usize,
     /// Time limit for receiving the request, and again for sending the answer.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 /// A bound port, not yet answering.
@@ -137,8 +137,8 @@ impl Write for Timed<'_> {
 
 impl Shop {
     fn serve(&self, stream: &TcpStream) -> io::Result<()> {
-        let until = Cell::new(Instant::now() + self.limits.patience);
-        let again = || until.set(Instant::now() + self.limits.patience);
+        let until = Cell::new(Instant::now() + self.limits.timeout);
+        let again = || until.set(Instant::now() + self.limits.timeout);
         let peer = stream.peer_addr()?.ip();
         let mut plain = Timed { stream, until: &until };
         match &self.tls {
@@ -194,7 +194,7 @@ mod tests {
     use base64ct::{Base64, Encoding};
     use std::path::Path;
 
-    const LIMITS: Limits = Limits { connections: 4, patience: Duration::from_secs(20) };
+    const LIMITS: Limits = Limits { connections: 4, timeout: Duration::from_secs(20) };
 
     fn hello(limits: Limits, tls: Option<&TlsFiles>) -> SocketAddr {
         let mut server = Server::bind(([127, 0, 0, 1], 0).into(), limits).unwrap();
@@ -221,12 +221,12 @@ mod tests {
         silent.iter_mut().for_each(|s| drop(s.write(b"GET /sil")));
         let began = Instant::now();
         assert!(say(addr, b"GET /here HTTP/1.1\r\n\r\n").ends_with("\r\n\r\n/here"));
-        assert!(began.elapsed() < LIMITS.patience / 4, "{:?}", began.elapsed());
+        assert!(began.elapsed() < LIMITS.timeout / 4, "{:?}", began.elapsed());
     }
 
     #[test]
     fn time_and_size_are_bounded() {
-        let addr = hello(Limits { patience: Duration::from_millis(200), ..LIMITS }, None);
+        let addr = hello(Limits { timeout: Duration::from_millis(200), ..LIMITS }, None);
         let began = Instant::now();
         assert_eq!(say(addr, b"GET /"), "");
         assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());

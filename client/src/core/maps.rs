@@ -296,14 +296,14 @@ impl ClientCore {
     /// Chunk servers may just be restarting: asks again for a while before the writes fail.
     fn too_few(&mut self, io: &mut dyn Io, asked: Asked, why: ClientError) {
         tracing::warn!(file = %asked.file, %why, "allocation_waits");
-        let (now, patience) = (io.now(), TOO_FEW_WAIT.min(self.config.io_timeout));
+        let (now, timeout) = (io.now(), TOO_FEW_WAIT.min(self.config.io_timeout));
         for index in asked.first..asked.first + asked.count {
             let waiting = self.files.get_mut(&asked.file).and_then(|f| f.slots.get_mut(&index));
             let late: Vec<u64> = waiting.map_or_else(Vec::new, |slot| {
                 let parts = &self.parts;
                 let waiting = std::mem::take(&mut slot.waiting);
                 let is_late = |id: &u64| {
-                    parts.get(id).is_none_or(|p| slot.allocates_for(&p.job) && p.began.after(patience) <= now)
+                    parts.get(id).is_none_or(|p| slot.allocates_for(&p.job) && p.began.after(timeout) <= now)
                 };
                 let (late, early) = waiting.into_iter().partition(is_late);
                 slot.waiting = early;

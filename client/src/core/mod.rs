@@ -475,8 +475,8 @@ impl ClientCore {
         let unsaved: Vec<FileId> =
             self.files.iter().filter(|(_, f)| f.unrecorded()).map(|(id, _)| *id).collect();
         let is_saved = unsaved.is_empty() && self.waiting_bytes == 0 && self.all_entered();
-        let patience = if is_saved { STOP_WITHIN } else { STOP_WITHIN.max(self.config.io_timeout) };
-        let late = io.now().since(since) >= patience;
+        let timeout = if is_saved { STOP_WITHIN } else { STOP_WITHIN.max(self.config.io_timeout) };
+        let late = io.now().since(since) >= timeout;
         let is_done = self.files.is_empty() && self.transfers.is_empty() && self.all_entered();
         if self.stop_said || !(late || is_done) {
             return;

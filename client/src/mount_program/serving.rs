@@ -228,10 +228,7 @@ pub(super) fn serve_metrics(door: Option<metrics::Door>, name: &str, dir: &Path,
     let ask = move |done: SyncSender<_>| {
         client.submit(Call::Stats { done: Box::new(move |stats| drop(done.send(stats))) });
     };
-    door.open(
-        labels,
-        Box::new(move |patience| Some(crate::figures(&metrics::asking(patience, &ask)?.ok()?))),
-    );
+    door.open(labels, Box::new(move |timeout| Some(crate::figures(&metrics::asking(timeout, &ask)?.ok()?))));
 }
 
 /// Serves until the cluster is unmounted, or exits after a handover.

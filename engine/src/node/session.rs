@@ -19,9 +19,9 @@ const HEARTBEATS_IN_SILENCE: u32 = 3;
 /// After this long without an answer the next metadata server is tried: several heartbeats are unanswered by then. A
 /// new master is elected within about a second, and its grace period (mds/src/master/registry.rs) ends two seconds later. A
 /// chunk server that has not found it by then counts as gone, and its replicas leave their sets.
-const REGISTER_PATIENCE: Duration = Duration::from_secs(2);
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same while we look for the master: shorter, as one silent server may be tried before it.
-const FIND_PATIENCE: Duration = Duration::from_millis(1500);
+const FIND_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A server that knows of no new master is asked so often again before others are tried: for most of an election.
 const ASK_AGAIN: u32 = 4;
 /// Ids of requests that are repeated. The ids of others count from 1.
@@ -43,8 +43,8 @@ impl CsShard {
         let now = io.now();
         let heartbeat_every = HEARTBEAT_EVERY.min(self.silence_timeout / HEARTBEATS_IN_SILENCE);
         if let Some(dialer) = &self.session.dialer {
-            let patience = if self.session.registered { REGISTER_PATIENCE } else { FIND_PATIENCE };
-            if dialer.silent_for(now) > patience {
+            let timeout = if self.session.registered { REGISTER_TIMEOUT } else { FIND_TIMEOUT };
+            if dialer.silent_for(now) > timeout {
                 io.close(dialer.conn());
                 self.session_lost(io, "no answer");
                 self.session.retry_at = now; // No further wait.

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// Longest line.
 const MAX_LINE_BYTES: u64 = 4 << 20;
 /// How long a command waits: starting a target waits for leases, stopping it for requests under way.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Request {
@@ -61,7 +61,7 @@ pub fn ask(socket: &Path, request: &Request) -> Result<Reply> {
         ))
     })?;
     let failed = |error: std::io::Error| Error::File { path: socket.display().to_string(), source: error };
-    stream.set_read_timeout(Some(PATIENCE)).map_err(failed)?;
+    stream.set_read_timeout(Some(TIMEOUT)).map_err(failed)?;
     let mut line = serde_json::to_string(request).unwrap_or_default();
     line.push('\n');
     stream.write_all(line.as_bytes()).map_err(failed)?;

@@ -2,7 +2,7 @@
 
 use super::complaints::Complaints;
 use super::registry::{NotAdmitted, Registration};
-use super::waiting::{Patience, Request};
+use super::waiting::{Deadline, Request};
 use super::{Master, nodes, upgrade};
 use crate::server::{Asker, Context, Waiter};
 use crate::state::{Command, Internal, Liveness, SetChange, config};
@@ -77,7 +77,7 @@ impl Master {
             }
             CsRequest::AskSet { chunk } => self.change_or_answer(asker, vec![chunk], Vec::new(), cx),
             CsRequest::MayGiveUp { .. } | CsRequest::Permits { .. } => {
-                self.read(asker, Request::Cs(request), Patience::Fresh, cx)
+                self.read(asker, Request::Cs(request), Deadline::Fresh, cx)
             }
             CsRequest::Coding(report) => self.coding.on_report(asker, *report, &self.registry, cx),
             CsRequest::Deleted { chunks } => cx.propose_for_cs(asker, Internal::Deleted { cs, chunks }),
@@ -223,7 +223,7 @@ impl Master {
             return self.sets.ask(asker, chunks, changes);
         }
         // Only the confirmed master may say that a chunk is gone.
-        self.read(asker, Request::Sets(chunks), Patience::Fresh, cx);
+        self.read(asker, Request::Sets(chunks), Deadline::Fresh, cx);
     }
 }
 

@@ -8,7 +8,7 @@
 
 use super::registry::CsRegistry;
 use super::sessions::Sessions;
-use super::waiting::{Patience, Waiting};
+use super::waiting::{Deadline, Waiting};
 use crate::server::{Asker, Context};
 use crate::state::{ChunkView, State};
 use shards::sorted::SortedMap;
@@ -48,7 +48,7 @@ impl Delegations {
         &mut self,
         asker: Asker,
         request: &MdsRequest,
-        patience: Patience,
+        deadline: Deadline,
         sessions: &mut Sessions,
         waiting: &mut Waiting,
         cx: &mut Context<'_>,
@@ -59,7 +59,7 @@ impl Delegations {
         else {
             return false;
         };
-        let is_over = patience.is_over(cx.now());
+        let is_over = deadline.is_over(cx.now());
         if !changes && (is_over || sessions.is_silent(holder)) {
             sessions.waited_in_vain(holder);
             return false;
@@ -76,7 +76,7 @@ impl Delegations {
             sessions.tell(holder, &ClientNote::Recall { directory, lease }, cx);
         }
         let wait = if changes || is_connected { CHANGE_WITHIN } else { LOOK_WITHIN };
-        waiting.park(asker, request.clone(), patience, wait, Some(directory), cx);
+        waiting.park(asker, request.clone(), deadline, wait, Some(directory), cx);
         true
     }
 

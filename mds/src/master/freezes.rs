@@ -10,7 +10,7 @@
 
 use super::Master;
 use super::sessions::Sessions;
-use super::waiting::{Patience, Request};
+use super::waiting::{Deadline, Request};
 use crate::server::{Asker, Context, Waiter};
 use crate::state::{Command, FrozenOp, LeaseRecord, NewSnapshot, Op, State, changed_by};
 use shards::sabotage::{Sabotage, on};
@@ -47,7 +47,7 @@ struct Held {
     top: FileId,
     asker: Asker,
     request: MdsRequest,
-    patience: Patience,
+    deadline: Deadline,
 }
 
 enum Goal {
@@ -284,7 +284,7 @@ impl Freezes {
         &mut self,
         asker: Asker,
         request: &mut MdsRequest,
-        patience: Patience,
+        deadline: Deadline,
         state: &State,
     ) -> bool {
         if self.barriers(state).next().is_none() || matches!(request, MdsRequest::Snapshot(_)) {
@@ -306,7 +306,7 @@ impl Freezes {
             changed.iter().copied().chain(opened).any(|file| state.is_live_within(file, top))
         });
         let Some((top, _)) = barrier else { return false };
-        self.held.push(Held { top, asker, request: request.clone(), patience });
+        self.held.push(Held { top, asker, request: request.clone(), deadline });
         true
     }
 
@@ -397,8 +397,8 @@ impl Master {
         }
         let barred: Vec<FileId> = self.freezes.barriers(cx.state).map(|(top, _)| top).collect();
         let free: Vec<Held> = self.freezes.held.extract_if(.., |held| !barred.contains(&held.top)).collect();
-        for Held { asker, request, patience, .. } in free {
-            self.on_mds_request(asker, request, patience, cx);
+        for Held { asker, request, deadline, .. } in free {
+            self.on_mds_request(asker, request, deadline, cx);
         }
     }
 
@@ -409,7 +409,7 @@ impl Master {
         match (attempt.goal, attempt.asker) {
             // The state tells what has become of it, once the quorum has confirmed this master.
             (Goal::Snapshot(_), Some((asker, request))) => {
-                self.read(asker, Request::Mds(request), Patience::Fresh, cx)
+                self.read(asker, Request::Mds(request), Deadline::Fresh, cx)
             }
             (Goal::Rollback { .. }, Some((asker, _))) => cx.refuse_waiter(Waiter::Client(asker)),
             (Goal::Snapshot(new), None) if new.every_s != 0 => self.scheduled_ended(&new, cx),

@@ -2,7 +2,7 @@
 //! the log, since a host that waits for a lock repeats its request often.
 
 use super::Master;
-use super::waiting::{Patience, Request};
+use super::waiting::{Deadline, Request};
 use crate::server::{Asker, Context};
 use crate::state::{Command, Obstacle};
 use std::time::Duration;
@@ -16,7 +16,7 @@ impl Master {
         &mut self,
         asker: Asker,
         mut request: Box<LockRequest>,
-        patience: Patience,
+        deadline: Deadline,
         cx: &mut Context<'_>,
     ) {
         let client = *request.client();
@@ -26,14 +26,14 @@ impl Master {
             LockRequest::Test { file, lock, .. } => Some((*file, std::slice::from_ref(lock))),
             _ => None,
         };
-        if let Some((file, wanted)) = wanted.filter(|_| !patience.is_over(cx.now()))
+        if let Some((file, wanted)) = wanted.filter(|_| !deadline.is_over(cx.now()))
             && let Some(Obstacle::Delegations(holders)) = cx.state.obstacle(client, file, wanted)
         {
             for holder in holders {
                 self.sessions.tell(holder, &ClientNote::RecallLocks { file }, cx);
             }
             let request = MdsRequest::Locks(request);
-            return self.waiting.park(asker, request, patience, RECALL_WITHIN, Some(file), cx);
+            return self.waiting.park(asker, request, deadline, RECALL_WITHIN, Some(file), cx);
         }
         if let LockRequest::Set { file, holding, .. } = &*request {
             if cx.refuses(asker, cx.state.may_hold(client, *file, holding)) {
@@ -47,7 +47,7 @@ impl Master {
         let request = MdsRequest::Locks(request);
         match Command::from_request(asker.head.request, cx.wall_ms(), &request) {
             Some(command) => self.mutate(asker, &command, cx),
-            None => self.read(asker, Request::Mds(request), patience, cx),
+            None => self.read(asker, Request::Mds(request), deadline, cx),
         }
     }
 }

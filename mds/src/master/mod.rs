@@ -71,7 +71,7 @@ use sets::SetQueue;
 use shards::{ConnId, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
-use waiting::{Patience, Read, Waiting};
+use waiting::{Deadline, Read, Waiting};
 use wire::hello::Peer;
 use wire::mds_api::Severity;
 use wire::{CsId, MdsId, Status};
@@ -216,13 +216,13 @@ impl Master {
         match request {
             Request::Mds(request) => {
                 cx.times.of_clients += 1;
-                self.on_mds_request(asker, request, Patience::Fresh, cx);
+                self.on_mds_request(asker, request, Deadline::Fresh, cx);
             }
             Request::Cs(request) => {
                 cx.times.of_cs += 1;
                 self.on_cs_request(asker, request, cx);
             }
-            Request::Sets(_) => self.read(asker, request, Patience::Fresh, cx),
+            Request::Sets(_) => self.read(asker, request, Deadline::Fresh, cx),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::registry::GRACE;
 use super::requests::MAX_CHUNKS;
-use super::waiting::{Patience, Read, Request};
+use super::waiting::{Deadline, Read, Request};
 use super::{Master, access, leases, nodes, quorum, removal, upgrade};
 use crate::server::{Asker, Context};
 use crate::state::{ChunkView, Reply, config};
@@ -16,7 +16,7 @@ const MAX_ENTRIES: u32 = 4096;
 const MAX_EVENTS: u32 = 1000;
 
 impl Master {
-    pub(super) fn read(&mut self, asker: Asker, request: Request, patience: Patience, cx: &mut Context<'_>) {
+    pub(super) fn read(&mut self, asker: Asker, request: Request, deadline: Deadline, cx: &mut Context<'_>) {
         if let Request::Mds(MdsRequest::KeepAlive { client, generation, counts }) = &request {
             self.sessions.heard(*client, asker.conn, cx.now());
             cx.net.shows(asker.conn, *generation);
@@ -24,7 +24,7 @@ impl Master {
                 self.sessions.reported(*client, counts, cx.now());
             }
         }
-        self.reads.push(Read { asker, request: limited(request), patience });
+        self.reads.push(Read { asker, request: limited(request), deadline });
     }
 
     /// The quorum has confirmed this master for a batch of reads: everything up to `index` was committed before.
@@ -80,13 +80,13 @@ impl Master {
             MdsRequest::KeepAlive { client, .. } => {
                 failed(Status::StaleHandle, format!("session {client} has ended: open a new one"))
             }
-            MdsRequest::StatFs if !read.patience.is_over(cx.now()) && self.awaits_space(cx) => {
-                return self.waiting.park(read.asker, request.clone(), read.patience, GRACE, None, cx);
+            MdsRequest::StatFs if !read.deadline.is_over(cx.now()) && self.awaits_space(cx) => {
+                return self.waiting.park(read.asker, request.clone(), read.deadline, GRACE, None, cx);
             }
             MdsRequest::StatFs => MdsReply::Fs(self.registry.servers(cx).fs_stat()),
             MdsRequest::Usage(usage) => match **usage {
-                UsageRequest::Space { .. } if !read.patience.is_over(cx.now()) && self.awaits_space(cx) => {
-                    return self.waiting.park(read.asker, request.clone(), read.patience, GRACE, None, cx);
+                UsageRequest::Space { .. } if !read.deadline.is_over(cx.now()) && self.awaits_space(cx) => {
+                    return self.waiting.park(read.asker, request.clone(), read.deadline, GRACE, None, cx);
                 }
                 UsageRequest::Space { file } => {
                     self.limits.space(file, self.registry.servers(cx).fs_stat(), cx.state)
@@ -126,9 +126,9 @@ impl Master {
             MdsRequest::RemovalStat { cs } => removal::stat(*cs, &self.repair, self.registry.servers(cx)),
             // A new master does not know yet which servers are up.
             MdsRequest::MayRemoveCs { .. }
-                if self.registry.in_grace(cx.now()) && !read.patience.is_over(cx.now()) =>
+                if self.registry.in_grace(cx.now()) && !read.deadline.is_over(cx.now()) =>
             {
-                return self.await_servers(read.asker, request.clone(), read.patience, cx);
+                return self.await_servers(read.asker, request.clone(), read.deadline, cx);
             }
             MdsRequest::MayRemoveCs { cs, force } => {
                 removal::may_remove(*cs, *force, self.registry.servers(cx))
@@ -140,10 +140,10 @@ impl Master {
             // A new master would find too few servers for an encoding.
             MdsRequest::Coding(coding)
                 if **coding != wire::coding::CodingRequest::Stat
-                    && !read.patience.is_over(cx.now())
+                    && !read.deadline.is_over(cx.now())
                     && self.awaits_space(cx) =>
             {
-                return self.waiting.park(read.asker, request.clone(), read.patience, GRACE, None, cx);
+                return self.waiting.park(read.asker, request.clone(), read.deadline, GRACE, None, cx);
             }
             MdsRequest::Coding(request) => {
                 super::coding::requests::answer(request, self, cx).unwrap_or_else(MdsReply::from)
@@ -153,9 +153,9 @@ impl Master {
             MdsRequest::Refresh { chunk, .. } => self.map_of(*chunk, cx),
             request => match cx.state.query(request) {
                 Some(Reply::Maps(views))
-                    if !read.patience.is_over(cx.now()) && self.awaits_addresses(&views, cx) =>
+                    if !read.deadline.is_over(cx.now()) && self.awaits_addresses(&views, cx) =>
                 {
-                    return self.waiting.park(read.asker, request.clone(), read.patience, GRACE, None, cx);
+                    return self.waiting.park(read.asker, request.clone(), read.deadline, GRACE, None, cx);
                 }
                 Some(reply) => reply.into_wire(&|cs, chunk| self.registry.addr_of(cs, chunk)),
                 None => failed(Status::NotSupported, "this server does not know the request".into()),

@@ -5,7 +5,7 @@
 
 use super::events::COMPLAIN_AGAIN;
 use super::sets::leave_out;
-use super::waiting::{Parked, Patience, Request};
+use super::waiting::{Deadline, Parked, Request};
 use super::{Master, access, allocation, delegations, license, limits, nodes, quorum, removal, upgrade};
 use crate::server::{Asker, Context, Waiter};
 use crate::state::{Command, Internal, Op, RecoveryStep, SetAction, SetChange};
@@ -31,22 +31,22 @@ impl Master {
         &mut self,
         asker: Asker,
         mut request: MdsRequest,
-        patience: Patience,
+        deadline: Deadline,
         cx: &mut Context<'_>,
     ) {
         if cx.refuses(asker, upgrade::check_level(&request, cx))
             || cx.refuses(asker, cx.net.sender(asker.conn).admit(cx.state, &mut request))
             || cx.refuses(asker, cx.state.check_frozen(&mut request))
             || cx.refuses(asker, cx.state.check_mirrors(&mut request))
-            || self.freezes.holds_back(asker, &mut request, patience, cx.state)
-            || self.delegations.holds_up(asker, &request, patience, &mut self.sessions, &mut self.waiting, cx)
+            || self.freezes.holds_back(asker, &mut request, deadline, cx.state)
+            || self.delegations.holds_up(asker, &request, deadline, &mut self.sessions, &mut self.waiting, cx)
         {
             return;
         }
         let needs_servers =
             matches!(&request, MdsRequest::Properties(set) if super::properties::sets_encoding(set));
-        if needs_servers && self.registry.in_grace(cx.now()) && !patience.is_over(cx.now()) {
-            return self.await_servers(asker, request, patience, cx);
+        if needs_servers && self.registry.in_grace(cx.now()) && !deadline.is_over(cx.now()) {
+            return self.await_servers(asker, request, deadline, cx);
         }
         if let MdsRequest::Properties(request) = &mut request
             && cx.refuses(
@@ -61,7 +61,7 @@ impl Master {
         }
         match request {
             MdsRequest::Refresh { chunk, epoch, unreachable } => {
-                self.refresh(asker, chunk, epoch, unreachable, patience, cx);
+                self.refresh(asker, chunk, epoch, unreachable, deadline, cx);
             }
             MdsRequest::ReportBadReplica { .. } if self.refuse_as_old(asker, cx) => {}
             MdsRequest::ReportBadReplica { chunk, epoch, cs } => {
@@ -71,7 +71,7 @@ impl Master {
             }
             MdsRequest::Allocate { client, file, lease, first, count } => {
                 self.sessions.heard(client, asker.conn, cx.now());
-                self.allocate(asker, Asked { client, file, lease, first, count }, patience, cx);
+                self.allocate(asker, Asked { client, file, lease, first, count }, deadline, cx);
             }
             MdsRequest::Create { .. } => self.create(asker, &request, cx),
             MdsRequest::Delegate { client, directory, files } => {
@@ -94,9 +94,9 @@ impl Master {
             MdsRequest::LoadLicense { text, renew } => self.load_license(asker, &text, renew, cx),
             // A new master does not know yet which servers are up.
             MdsRequest::RemoveCs { .. } | MdsRequest::Maintenance(_)
-                if self.registry.in_grace(cx.now()) && !patience.is_over(cx.now()) =>
+                if self.registry.in_grace(cx.now()) && !deadline.is_over(cx.now()) =>
             {
-                self.await_servers(asker, request, patience, cx);
+                self.await_servers(asker, request, deadline, cx);
             }
             MdsRequest::RemoveCs { cs, force } => {
                 removal::begin(asker, cs, force, self.registry.servers(cx), cx)
@@ -110,10 +110,10 @@ impl Master {
                 if cx.refuses(asker, nodes::may_finish_key_change(cx)) => {}
             MdsRequest::NewAuthority => {
                 let begin = KeyStep::Begin(Box::new(Authority::new(cx.io.nonce())));
-                self.on_mds_request(asker, MdsRequest::ChangeKey(begin), patience, cx);
+                self.on_mds_request(asker, MdsRequest::ChangeKey(begin), deadline, cx);
             }
             MdsRequest::RemoveMds { id } if cx.refuses(asker, quorum::may_remove(id, cx)) => {}
-            MdsRequest::Finalize { level } => self.finalize(asker, level, patience, cx),
+            MdsRequest::Finalize { level } => self.finalize(asker, level, deadline, cx),
             MdsRequest::Unreachable { client, servers } => {
                 self.health.paths.client_report(client, servers, self.registry.servers(cx));
                 cx.reply(asker, &MdsReply::Done);
@@ -123,12 +123,12 @@ impl Master {
             MdsRequest::BackedUp { time_ms } => {
                 cx.propose_for_admin(asker, Internal::Recovery(Box::new(RecoveryStep::BackedUp { time_ms })));
             }
-            MdsRequest::Locks(request) => self.on_lock_request(asker, request, patience, cx),
+            MdsRequest::Locks(request) => self.on_lock_request(asker, request, deadline, cx),
             MdsRequest::Usage(usage) => match *usage {
                 UsageRequest::Report { client, interval_ms, files } => {
                     self.limits.reported(asker, client, interval_ms, files, cx)
                 }
-                _ => self.read(asker, Request::Mds(MdsRequest::Usage(usage)), patience, cx),
+                _ => self.read(asker, Request::Mds(MdsRequest::Usage(usage)), deadline, cx),
             },
             MdsRequest::EndAway { file } => self.end_away(asker, file, cx),
             MdsRequest::Open { client, file, mode: LeaseMode::Look, reclaim } => {
@@ -136,11 +136,11 @@ impl Master {
                 if self.looks_without_lease(client, file, cx) {
                     self.sessions.heard(client, asker.conn, cx.now());
                     self.limits.tell(asker.conn, &[file], cx);
-                    return self.read(asker, Request::Mds(open), patience, cx);
+                    return self.read(asker, Request::Mds(open), deadline, cx);
                 }
-                self.on_mds_request(asker, open, patience, cx);
+                self.on_mds_request(asker, open, deadline, cx);
             }
-            MdsRequest::Open { .. } if self.waits_for_holders(asker, &request, patience, cx) => {}
+            MdsRequest::Open { .. } if self.waits_for_holders(asker, &request, deadline, cx) => {}
             // A client that waits for a lock repeats its request often: the refusals need not go through the log.
             MdsRequest::Share { client, file, lock, .. }
                 if cx.state.locked_against(client, file, lock).is_some() =>
@@ -150,7 +150,7 @@ impl Master {
             }
             request => match Command::from_request(asker.head.request, cx.wall_ms(), &request) {
                 Some(command) => self.mutate(asker, &command, cx),
-                None => self.read(asker, Request::Mds(request), patience, cx),
+                None => self.read(asker, Request::Mds(request), deadline, cx),
             },
         }
     }
@@ -187,7 +187,7 @@ impl Master {
         &mut self,
         asker: Asker,
         open: &MdsRequest,
-        patience: Patience,
+        deadline: Deadline,
         cx: &mut Context<'_>,
     ) -> bool {
         let MdsRequest::Open { client, file, mode, reclaim } = open else {
@@ -205,9 +205,9 @@ impl Master {
                 }
                 return false;
             }
-            match patience.is_over(now) {
+            match deadline.is_over(now) {
                 true => cx.refuse(asker, Status::FileBusy, "another host is next to write to it".into()),
-                false => self.waiting.park(asker, open.clone(), patience, MAKE_WAY, Some(*file), cx),
+                false => self.waiting.park(asker, open.clone(), deadline, MAKE_WAY, Some(*file), cx),
             }
             return true;
         }
@@ -217,13 +217,13 @@ impl Master {
             cx.refuse(asker, Status::HolderAway, detail);
             return true;
         }
-        if *mode != LeaseMode::Write || patience.is_over(now) {
+        if *mode != LeaseMode::Write || deadline.is_over(now) {
             return false;
         }
         for holder in holders {
             self.sessions.tell(holder, &ClientNote::Wanted { file: *file }, cx);
         }
-        self.waiting.park(asker, open.clone(), patience, MAKE_WAY, Some(*file), cx);
+        self.waiting.park(asker, open.clone(), deadline, MAKE_WAY, Some(*file), cx);
         true
     }
 
@@ -261,20 +261,20 @@ impl Master {
         }
     }
 
-    fn finalize(&mut self, asker: Asker, level: FeatureLevel, patience: Patience, cx: &mut Context<'_>) {
+    fn finalize(&mut self, asker: Asker, level: FeatureLevel, deadline: Deadline, cx: &mut Context<'_>) {
         let versions = upgrade::versions(&self.registry, &self.sessions, cx);
         match versions.obstacles(level).filter(|_| level > cx.state.level()) {
-            Some(_) if self.registry.in_grace(cx.now()) && !patience.is_over(cx.now()) => {
-                self.await_servers(asker, MdsRequest::Finalize { level }, patience, cx);
+            Some(_) if self.registry.in_grace(cx.now()) && !deadline.is_over(cx.now()) => {
+                self.await_servers(asker, MdsRequest::Finalize { level }, deadline, cx);
             }
             Some(why) => cx.refuse(asker, Status::NotSupported, why),
             None => match upgrade::spread_identity(level, &self.sessions, cx) {
                 Ok(()) => upgrade::raise_level(asker, level, cx),
-                Err(why) if patience.is_over(cx.now()) => cx.refuse(asker, Status::NotSupported, why),
+                Err(why) if deadline.is_over(cx.now()) => cx.refuse(asker, Status::NotSupported, why),
                 Err(_) => self.waiting.park(
                     asker,
                     MdsRequest::Finalize { level },
-                    patience,
+                    deadline,
                     upgrade::IDENTITY_TIMEOUT,
                     None,
                     cx,
@@ -288,10 +288,10 @@ impl Master {
         &mut self,
         asker: Asker,
         request: MdsRequest,
-        patience: Patience,
+        deadline: Deadline,
         cx: &Context<'_>,
     ) {
-        self.waiting.park(asker, request, patience, self.registry.grace, None, cx);
+        self.waiting.park(asker, request, deadline, self.registry.grace, None, cx);
     }
 
     /// Retries requests that wait: after a chunk server came or went, and periodically.
@@ -302,7 +302,7 @@ impl Master {
 
     pub(super) fn retry(&mut self, parked: Vec<Parked>, cx: &mut Context<'_>) {
         for Parked { until, asker, request, .. } in parked {
-            self.on_mds_request(asker, request, Patience::Until(until), cx);
+            self.on_mds_request(asker, request, Deadline::Until(until), cx);
         }
     }
 
@@ -313,14 +313,14 @@ impl Master {
         chunk: ChunkId,
         epoch: Epoch,
         unreachable: Vec<CsId>,
-        patience: Patience,
+        deadline: Deadline,
         cx: &mut Context<'_>,
     ) {
         let now = cx.now();
         let view = cx.state.chunk(chunk).filter(|v| v.epoch == epoch);
         let Some(view) = view else {
             let request = Request::Mds(MdsRequest::Refresh { chunk, epoch, unreachable });
-            return self.read(asker, request, patience, cx);
+            return self.read(asker, request, deadline, cx);
         };
         // A complaint counts only if this server can't reach the CS either. A dead primary is dropped without one.
         let primary = view.primary();
@@ -334,10 +334,10 @@ impl Master {
         }
         let complains = view.in_sync().any(|cs| unreachable.contains(&cs));
         let request = MdsRequest::Refresh { chunk, epoch, unreachable };
-        if complains && !patience.is_over(now) {
-            return self.waiting.park(asker, request, patience, SECOND_LOOK, None, cx);
+        if complains && !deadline.is_over(now) {
+            return self.waiting.park(asker, request, deadline, SECOND_LOOK, None, cx);
         }
-        self.read(asker, Request::Mds(request), patience, cx);
+        self.read(asker, Request::Mds(request), deadline, cx);
     }
 
     /// Refuses what would change chunks if this state is an old copy.
@@ -358,7 +358,7 @@ impl Master {
         cx.refuse(asker, Status::NoSpace, detail);
     }
 
-    fn allocate(&mut self, asker: Asker, asked: Asked, patience: Patience, cx: &mut Context<'_>) {
+    fn allocate(&mut self, asker: Asker, asked: Asked, deadline: Deadline, cx: &mut Context<'_>) {
         let Asked { client, file, lease, first, count } = asked;
         // Chunks allocated ahead would count towards a quota.
         let count = count.min(if limits::has_quota(cx.state, file) { 1 } else { MAX_CHUNKS });
@@ -372,7 +372,7 @@ impl Master {
             Some(_) => (1, Vec::new()),
             None => {
                 let request = Request::Mds(MdsRequest::Map { file, first, count });
-                return self.read(asker, request, patience, cx);
+                return self.read(asker, request, deadline, cx);
             }
         };
         // A new chunk would get the id of one that exists already.
@@ -392,9 +392,9 @@ impl Master {
                     Command::Client { client, request: asker.head.request, time_ms: cx.wall_ms(), op };
                 self.mutate(asker, &command, cx);
             }
-            None if !patience.is_over(cx.now()) && self.registry.in_grace(cx.now()) => {
+            None if !deadline.is_over(cx.now()) && self.registry.in_grace(cx.now()) => {
                 let request = MdsRequest::Allocate { client, file, lease, first, count };
-                self.await_servers(asker, request, patience, cx);
+                self.await_servers(asker, request, deadline, cx);
             }
             None => allocation::refuse(&self.registry, &mut self.events, asker, file, cx),
         }

@@ -23,22 +23,22 @@ pub enum Request {
 pub struct Read {
     pub asker: Asker,
     pub request: Request,
-    pub patience: Patience,
+    pub deadline: Deadline,
 }
 
 /// How long a request may wait for chunk servers or other clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Patience {
+pub enum Deadline {
     /// It has not waited yet.
     Fresh,
     /// It has waited, and is answered at this time at the latest.
     Until(Timestamp),
 }
 
-impl Patience {
+impl Deadline {
     /// Whether it must be answered now, even if something is missing.
     pub fn is_over(self, now: Timestamp) -> bool {
-        matches!(self, Patience::Until(end) if end <= now)
+        matches!(self, Deadline::Until(end) if end <= now)
     }
 }
 
@@ -64,14 +64,14 @@ impl Waiting {
         &mut self,
         asker: Asker,
         request: MdsRequest,
-        patience: Patience,
+        deadline: Deadline,
         wait: Duration,
         awaits: Option<FileId>,
         cx: &Context<'_>,
     ) {
-        let until = match patience {
-            Patience::Fresh => cx.now().after(wait),
-            Patience::Until(end) => end,
+        let until = match deadline {
+            Deadline::Fresh => cx.now().after(wait),
+            Deadline::Until(end) => end,
         };
         self.parked.push(Parked { until, asker, request, awaits });
     }

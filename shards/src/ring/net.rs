@@ -52,7 +52,7 @@ const CONNECT_TIMEOUT_S: u64 = 3;
 const CLOSE_WITHIN: Duration = Duration::from_secs(10);
 const LISTEN_AGAIN: Duration = Duration::from_millis(100);
 /// How long a starting server waits for a port in use.
-const PORT_PATIENCE: Duration = Duration::from_secs(3);
+const PORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Listener {
     fd: RawFd,
@@ -857,7 +857,7 @@ fn when_free<T>(mut bind: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let began = Instant::now();
     loop {
         match bind() {
-            Err(e) if e.kind() == io::ErrorKind::AddrInUse && began.elapsed() < PORT_PATIENCE => {}
+            Err(e) if e.kind() == io::ErrorKind::AddrInUse && began.elapsed() < PORT_TIMEOUT => {}
             result => return result,
         }
         std::thread::sleep(Duration::from_millis(20));

@@ -8,7 +8,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A dashboard process that ends when this is dropped.
 struct Dashboard {
@@ -36,7 +36,7 @@ impl Dashboard {
 
     fn say(&self, bytes: &[u8]) -> std::io::Result<(String, String)> {
         let mut stream = TcpStream::connect(self.addr)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(bytes)?;
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
@@ -83,7 +83,7 @@ fn a_browser_sees_the_cluster_as_stat_does_and_what_is_wrong_with_it() {
     fs::write(c.mnt("f"), vec![7; 3 << 20]).unwrap();
     c.wait_healthy();
     let d = Dashboard::start(&c, &["-T", "500"]);
-    wait_until("the first figures", PATIENCE, || d.api("/api/status")["current"] == true);
+    wait_until("the first figures", TIMEOUT, || d.api("/api/status")["current"] == true);
 
     // The page loads nothing from elsewhere, and has a strict security policy.
     let (head, page) = d.get("/", "");
@@ -106,20 +106,20 @@ fn a_browser_sees_the_cluster_as_stat_does_and_what_is_wrong_with_it() {
 
     // Compare the figures with those of `stat`, once they no longer change.
     let same = ["cluster", "status", "fs", "chunks", "license", "default_policy"];
-    wait_until("the figures of stat", PATIENCE, || {
+    wait_until("the figures of stat", TIMEOUT, || {
         let (told, stat) = (d.api("/api/status"), c.json(&["stat"]));
         same.iter().all(|name| told[name] == stat[name])
     });
     assert_eq!(d.servers(), [1, 2, 3].map(|n| (n, "active".to_string())));
     let client = &d.api("/api/clients")["clients"][0];
     assert_eq!(client["mount_point"], c.json(&["stat"])["clients"][0]["mount_point"]);
-    wait_until("the newest event", PATIENCE, || {
+    wait_until("the newest event", TIMEOUT, || {
         let newest = c.admin(&["get-event"]).lines().last().expect("there are events").to_string();
         let told = d.api("/api/events?limit=1")["events"][0]["message"].clone();
         told.as_str().is_some_and(|message| newest.ends_with(message))
     });
     let samples = |after: u64| d.api(&format!("/api/samples?after={after}"));
-    wait_until("two samples", PATIENCE, || samples(0)["number"].as_array().is_some_and(|n| n.len() >= 2));
+    wait_until("two samples", TIMEOUT, || samples(0)["number"].as_array().is_some_and(|n| n.len() >= 2));
     let first = samples(0)["number"][0].as_u64().expect("a number");
     assert_eq!(samples(first)["number"][0], first + 1);
 
@@ -132,9 +132,9 @@ fn a_browser_sees_the_cluster_as_stat_does_and_what_is_wrong_with_it() {
 
     // A chunk server is away.
     c.kill("cs2");
-    wait_until("cs2 to be missed", PATIENCE, || d.servers()[1].1 == "inactive");
+    wait_until("cs2 to be missed", TIMEOUT, || d.servers()[1].1 == "inactive");
     // A new master waits a little before it judges.
-    wait_until("a degraded cluster", PATIENCE, || d.api("/api/status")["status"] == "degraded");
+    wait_until("a degraded cluster", TIMEOUT, || d.api("/api/status")["status"] == "degraded");
     let told = d.api("/api/status");
     assert_eq!(told["cs"]["by_status"]["inactive"], 1);
     let findings = told["findings"].as_array().expect("a list").clone();
@@ -146,7 +146,7 @@ fn a_browser_sees_the_cluster_as_stat_does_and_what_is_wrong_with_it() {
 
     // No metadata server is left to ask.
     c.kill("mds1");
-    wait_until("the silence to be told", PATIENCE, || d.api("/api/status")["current"] == false);
+    wait_until("the silence to be told", TIMEOUT, || d.api("/api/status")["current"] == false);
     let told = d.api("/api/status");
     assert!(told["trouble"].as_str().is_some_and(|why| why.contains("no metadata server")), "{told}");
     assert!(told["age_ms"].as_u64().is_some_and(|age| age >= 2000), "{told}");
@@ -154,7 +154,7 @@ fn a_browser_sees_the_cluster_as_stat_does_and_what_is_wrong_with_it() {
     assert_eq!(d.servers()[1].1, "inactive", "the last figures stay");
     assert_eq!(d.status_of("/api/explain?cs=2", ""), "503");
     c.up();
-    wait_until("the figures to be new again", PATIENCE, || d.api("/api/status")["current"] == true);
+    wait_until("the figures to be new again", TIMEOUT, || d.api("/api/status")["current"] == true);
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn others_than_this_host_need_the_password() {
     }
     assert!(d.get("/", "").0.contains("WWW-Authenticate: Basic realm="));
     assert_eq!((d.status_of("/", wrong), d.status_of("/", right)), ("401".into(), "200".into()));
-    wait_until("figures", PATIENCE, || {
+    wait_until("figures", TIMEOUT, || {
         let told: Value = serde_json::from_str(&d.get("/api/status", right).1).unwrap_or_default();
         told["current"] == true
     });

@@ -5,7 +5,7 @@ use serde_json::Value;
 use std::process::Command;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn json(ended: &Ended) -> Value {
     serde_json::from_str(&ended.text).unwrap_or_else(|e| panic!("{e} in {}", ended.text))
@@ -96,16 +96,16 @@ fn what_a_cluster_loses_is_found_and_what_it_has_is_not_blamed() {
     assert_eq!(verdicts(&found, "host", "mount"), ["ok"], "{found:#}");
     assert_eq!(verdicts(&found, "cluster", "health"), ["ok"], "{found:#}");
     c.kill("mount");
-    wait_until("the mount is dead", PATIENCE, || look().text.contains("dead: its pstorage-mount has exited"));
+    wait_until("the mount is dead", TIMEOUT, || look().text.contains("dead: its pstorage-mount has exited"));
     crate::common::unmount_below(&c.dir.0);
 
     c.kill("cs2");
-    wait_until("it is missed", PATIENCE, || {
+    wait_until("it is missed", TIMEOUT, || {
         verdicts(&json(&look()), "cluster", "chunk servers") == ["warning"]
     });
     assert!(verdicts(&json(&look()), "host", "service").contains(&"warning".to_string()));
     c.kill("mds3");
-    wait_until("it is missed", PATIENCE, || {
+    wait_until("it is missed", TIMEOUT, || {
         verdicts(&json(&look()), "cluster", "metadata servers") == ["error"]
     });
     assert_eq!(look().code, 2);

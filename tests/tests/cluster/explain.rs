@@ -5,7 +5,7 @@ use serde_json::Value;
 use std::process::Command;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn text_of(list: &Value) -> String {
     let lines = list.as_array().expect("a list of sentences");
@@ -18,7 +18,7 @@ fn states_and_stories_follow_what_happens_to_the_servers() {
     c.up_with(&["--cs", "3", "--replicas", "3:2", "--capacity", "1G"]);
     c.admin(&["set-attr", "/", "chunk-size=1M"]);
     write_synced(&c.mnt("image"), &pattern(3, 512));
-    wait_until("the chunks allocated ahead to be deleted", PATIENCE, || {
+    wait_until("the chunks allocated ahead to be deleted", TIMEOUT, || {
         c.json(&["stat"])["chunks"]["total"] == 2
     });
     c.wait_healthy();
@@ -37,7 +37,7 @@ fn states_and_stories_follow_what_happens_to_the_servers() {
     let others: Vec<u64> = (1..=3).filter(|n| *n != leader).collect();
     c.kill(&format!("cs{}", others[0]));
     let state = |word: &str| c.json(&["get-attr", "/image"])["chunks"][word].as_u64().unwrap();
-    wait_until("standby", PATIENCE, || state("standby") == total);
+    wait_until("standby", TIMEOUT, || state("standby") == total);
     let told = c.json(&["explain", &chunk]);
     assert_eq!((&told["state"], &told["path"]), (&"standby".into(), &"/image".into()), "{told:#}");
     let away = format!("CS#{}", others[0]);
@@ -51,13 +51,13 @@ fn states_and_stories_follow_what_happens_to_the_servers() {
 
     // Two are away: fewer replicas than the minimum.
     c.kill(&format!("cs{}", others[1]));
-    wait_until("blocked", PATIENCE, || state("blocked") == total);
+    wait_until("blocked", TIMEOUT, || state("blocked") == total);
     assert!(text_of(&c.json(&["explain", &chunk])["wrong"]).contains("the minimum is 2, so writes wait"));
     assert!(c.admin(&["stat"]).contains("Chunks: [ERROR]"));
 
     // All away.
     c.kill(&format!("cs{leader}"));
-    wait_until("offline", PATIENCE, || state("offline") == total);
+    wait_until("offline", TIMEOUT, || state("offline") == total);
     let told = c.json(&["explain", &chunk]);
     assert!(text_of(&told["next"]).contains("Start CS#"), "{told:#}");
     let text = c.admin(&["explain", "/image"]);

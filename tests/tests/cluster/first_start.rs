@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/first-start");
 
 /// PATH with which the script finds the programs.
@@ -107,7 +107,7 @@ fn hosts_make_themselves_what_a_file_says() {
         let mut stat = Command::new(programs().join("pstorage"));
         run_command(stat.args(["-c", "fs1", "--json", "--etc", &b.dir.path("etc"), "stat"])).text
     };
-    wait_until("two chunk servers", PATIENCE, || stat().matches("\"status\": \"active\"").count() == 2);
+    wait_until("two chunk servers", TIMEOUT, || stat().matches("\"status\": \"active\"").count() == 2);
 
     // Run it again, now also as a client: existing servers stay.
     let mount = b.dir.path("mnt");

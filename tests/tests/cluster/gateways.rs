@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const REPORT_GROUPS: [u8; 12] = [0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 0, 64, 0, 0];
 
 const READ_KEYS: [u8; 10] = [0x5e, 0, 0, 0, 0, 0, 0, 0, 64, 0];
@@ -36,7 +36,7 @@ fn owner(gateway: &Gateway) -> Option<String> {
 /// Logs in once the target has an owner.
 fn login(port: u16, name: &str, iqn: &str) -> Initiator {
     let mut session = None;
-    wait_until("a login", PATIENCE, || {
+    wait_until("a login", TIMEOUT, || {
         session = Initiator::login(port, name, iqn, None).ok();
         session.is_some()
     });
@@ -104,7 +104,7 @@ fn initiators_reach_a_target_by_every_gateway() {
     assert!(told(&mut by_a, &blocks(0x28, 0, 4096), &[], 4096).ok() == pattern(4, 1));
     assert_eq!(owner(&a).as_deref(), Some("b"));
     b.process.signal("-TERM");
-    wait_until("the end", PATIENCE, || b.process.0.try_wait().expect("it can be waited for").is_some());
+    wait_until("the end", TIMEOUT, || b.process.0.try_wait().expect("it can be waited for").is_some());
     let mut by_a = login(ports[0], name, &iqn);
     assert!(by_a.read(0, 4096) == pattern(4, 1));
     assert_eq!(owner(&a).as_deref(), Some("a"));
@@ -127,7 +127,7 @@ fn a_write_that_was_given_up_does_not_come_late() {
     let mut by_a = login(ports[0], name, &iqn);
     // The gateway sees the end of one connection. That of the other is lost: it stays open, but nobody answers there.
     let [mut closed, mut forgotten] =
-        [1, 2].map(|isid| Initiator::login_as(isid, PATIENCE, ports[1], name, &iqn, None).expect("let in"));
+        [1, 2].map(|isid| Initiator::login_as(isid, TIMEOUT, ports[1], name, &iqn, None).expect("let in"));
     halt(b.process.0.id());
     closed.begin(&blocks(0x2a, 0, 4096), &pattern(1, 1), 0);
     forgotten.begin(&blocks(0x2a, 8, 4096), &pattern(1, 1), 0);
@@ -138,8 +138,8 @@ fn a_write_that_was_given_up_does_not_come_late() {
         by_a.write(0, &pattern(value, 2)).expect("acknowledged").ok();
     }
     b.process.signal("-CONT");
-    wait_until("the passages to end", PATIENCE, || !b.admin(&["state"]).contains("forwarded"));
-    let mut again = Initiator::login_as(3, PATIENCE, ports[0], name, &iqn, None).expect("let in");
+    wait_until("the passages to end", TIMEOUT, || !b.admin(&["state"]).contains("forwarded"));
+    let mut again = Initiator::login_as(3, TIMEOUT, ports[0], name, &iqn, None).expect("let in");
     assert!(again.read(0, 8192) == pattern(2, 2), "a write came late");
     let registered = told(&mut again, &READ_KEYS, &[], 64).ok();
     assert_eq!((registered.len(), registered[15]), (16, 77), "a registration came late: {registered:?}");
@@ -181,7 +181,7 @@ impl Registers {
         let mut cells = 0..1;
         let mut done_at = Instant::now();
         while !self.ends.load(Relaxed) || !given_up.is_empty() {
-            assert!(done_at.elapsed() < PATIENCE, "{name} gets no answer by any way");
+            assert!(done_at.elapsed() < TIMEOUT, "{name} gets no answer by any way");
             let way = rng.below(2) as usize;
             let session = &mut sessions[way];
             if session.is_none() {

@@ -4,7 +4,7 @@ use crate::common::{Cluster, Dir, pattern, read, run, wait_until, write_synced};
 use std::fs;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The exit status of `health`, and its codes.
 pub fn codes(c: &Cluster) -> (i32, Vec<String>) {
@@ -18,7 +18,7 @@ pub fn codes(c: &Cluster) -> (i32, Vec<String>) {
 }
 
 fn expect(c: &Cluster, status: i32, expected: &[&str]) {
-    wait_until(&format!("health shows {expected:?}"), PATIENCE, || {
+    wait_until(&format!("health shows {expected:?}"), TIMEOUT, || {
         let (code, raised) = codes(c);
         code == status && raised == expected
     });
@@ -112,7 +112,7 @@ fn the_replicas_on_a_disk_that_was_moved_to_another_host_are_moved_apart() {
     running.push(start(moved, stays as u8));
     expect(&c, 1, &["CS_INACTIVE", "FAILURE_DOMAIN_SHARED", "CHUNKS_DEGRADED"]);
     running.push(start(spare, spare as u8));
-    wait_until("a replica has moved", PATIENCE, || servers().len() == 2 && servers().contains(&spare));
+    wait_until("a replica has moved", TIMEOUT, || servers().len() == 2 && servers().contains(&spare));
     expect(&c, 0, &[]);
     assert!(read(&c.mnt("file")) == data);
 }

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Guests see errors if their disk is away for longer.
 const FAIL_OVER: Duration = Duration::from_secs(20);
 
@@ -41,7 +41,7 @@ impl<'a> Gateway<'a> {
             command.args(args).args(more).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
         let process = Running(started.expect("it starts"));
         let gateway = Gateway { c, host, process };
-        wait_until("the gateway", PATIENCE, || gateway.try_admin(&["state"]).code == 0);
+        wait_until("the gateway", TIMEOUT, || gateway.try_admin(&["state"]).code == 0);
         gateway
     }
 
@@ -118,20 +118,20 @@ impl Initiator {
         target: &str,
         account: Option<(&str, &str)>,
     ) -> Result<Initiator, u16> {
-        Initiator::login_as(0, PATIENCE, port, name, target, account)
+        Initiator::login_as(0, TIMEOUT, port, name, target, account)
     }
 
-    /// `isid` distinguishes sessions of one initiator; `patience` is the timeout of every answer.
+    /// `isid` distinguishes sessions of one initiator; `timeout` is the timeout of every answer.
     pub fn login_as(
         isid: u8,
-        patience: Duration,
+        timeout: Duration,
         port: u16,
         name: &str,
         target: &str,
         account: Option<(&str, &str)>,
     ) -> Result<Initiator, u16> {
         let stream = TcpStream::connect(("127.0.0.1", port)).map_err(|_| 0u16)?;
-        stream.set_read_timeout(Some(patience)).expect("it can be set");
+        stream.set_read_timeout(Some(timeout)).expect("it can be set");
         stream.set_nodelay(true).expect("it can be set");
         let mut i = Initiator { stream, isid, cmd_sn: 1, task: 1 };
         let names = format!("InitiatorName={name}\0TargetName={target}\0");
@@ -380,9 +380,9 @@ fn another_gateway_takes_over_when_one_is_killed() {
 
     // A restarted gateway serves the same targets.
     b.process.signal("-TERM");
-    wait_until("the end", PATIENCE, || b.process.0.try_wait().expect("it can be waited for").is_some());
+    wait_until("the end", TIMEOUT, || b.process.0.try_wait().expect("it can be waited for").is_some());
     let b = Gateway::start(&c, "b");
-    wait_until("the target", PATIENCE, || b.admin(&["state"]).contains(&iqn));
+    wait_until("the target", TIMEOUT, || b.admin(&["state"]).contains(&iqn));
     drop(Initiator::login(port_b, "iqn.2026-11.test:i", &iqn, None).expect("let in"));
     b.refused(&["delete", "-t", &iqn], &["stop"]);
     b.admin(&["stop", "-t", &iqn]);
@@ -418,7 +418,7 @@ fn a_gateway_that_was_cut_off_writes_nothing_any_more() {
     a.process.signal("-CONT");
     let end = old.try_receive();
     assert!(end.as_ref().map_or(true, |(head, _)| head[0] == 0x21 && head[3] != 0), "{end:?}");
-    wait_until("the old gateway gives up", PATIENCE, || !a.admin(&["state"]).contains(&iqn));
+    wait_until("the old gateway gives up", TIMEOUT, || !a.admin(&["state"]).contains(&iqn));
     assert!(new.read(0, PIECE_BYTES) == piece(2), "something of the old gateway came through");
     c.check();
 }
@@ -512,7 +512,7 @@ fn a_lun_becomes_what_it_was() {
         i.write(n * PIECE_BLOCKS, &piece(4)).expect("acknowledged").ok();
     }
     gateway.admin(&["set", "-t", iqn, "--low-room", "99"]);
-    wait_until("the initiator to hear of little room", PATIENCE, || {
+    wait_until("the initiator to hear of little room", TIMEOUT, || {
         i.command(&[0], &[], 0).sense_code == 0x3807
     });
     gateway.admin(&["stop", "-t", iqn]);

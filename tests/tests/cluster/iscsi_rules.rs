@@ -6,7 +6,7 @@ use crate::iscsi::{Gateway, Initiator, blocks, keys, reserve_out};
 use crate::semantics::small;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const BUSY: u8 = 8;
 const CONFLICT: u8 = 0x18;
 
@@ -33,7 +33,7 @@ fn resets_end_the_commands_of_all_initiators_and_names_are_what_the_standards_sa
     let c = small("iscsi-reset");
     let gateway = Gateway::start(&c, "a");
     let (port, iqn) = serve(&gateway, "16M");
-    let login = |isid, name: &str| Initiator::login_as(isid, PATIENCE, port, name, &iqn.to_uppercase(), None);
+    let login = |isid, name: &str| Initiator::login_as(isid, TIMEOUT, port, name, &iqn.to_uppercase(), None);
     let [mut first, mut second, mut other] =
         [(1, "iqn.2026-11.test:a"), (2, "IQN.2026-11.Test:A"), (1, "iqn.2026-11.test:b")]
             .map(|(isid, name)| login(isid, name).expect("let in"));

@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn an_ended_licence_stops_new_data_and_nothing_else() {
@@ -66,7 +66,7 @@ fn an_ended_licence_stops_new_data_and_nothing_else() {
     for part in ["PS.1", "Example Hosting", "2099-12-31", "10TB", "14 days"] {
         assert!(seen.contains(part), "{seen}");
     }
-    wait_until("it is in stat", PATIENCE, || {
+    wait_until("it is in stat", TIMEOUT, || {
         c.admin(&["stat"]).contains("License: ACTIVE (expiration: 2099-12-31, capacity: 10TB, used: ")
     });
     assert_eq!(c.json(&["view-license"])["status"], "Active");
@@ -82,11 +82,11 @@ fn an_ended_licence_stops_new_data_and_nothing_else() {
     std::thread::sleep(Duration::from_millis(1100));
     let (ended, _) = sign(&key, "ended", &["--number", "PS.1", "--expires", "2020-01-01"]);
     assert!(c.admin(&["update-license", "-f", &ended]).contains("nothing new can be stored"));
-    wait_until("it has ended", PATIENCE, || c.admin(&["stat"]).contains("License: EXPIRED"));
+    wait_until("it has ended", TIMEOUT, || c.admin(&["stat"]).contains("License: EXPIRED"));
     let is_raised = |code: &str| crate::health::codes(&c).1.iter().any(|raised| raised == code);
     assert!(is_raised("LICENSE_INVALID"));
     assert!(c.admin(&["stat-license"]).contains("nothing new can be stored"));
-    wait_until("it is told", PATIENCE, || c.admin(&["get-event"]).contains("The license is EXPIRED"));
+    wait_until("it is told", TIMEOUT, || c.admin(&["get-event"]).contains("The license is EXPIRED"));
     assert_eq!(fs::read(c.mnt("stored")).unwrap(), stored);
     let file = fs::File::options().read(true).write(true).open(c.mnt("stored")).unwrap();
     file.write_all_at(&pattern(8, 1), 4096).unwrap();
@@ -116,20 +116,20 @@ fn an_ended_licence_stops_new_data_and_nothing_else() {
     let (graced, _) =
         sign(&key, "graced", &["--number", "PS.1", "--expires", "2020-01-01", "--grace-days", "99999"]);
     c.admin(&["update-license", "-f", &graced]);
-    wait_until("grace", PATIENCE, || c.admin(&["stat"]).contains("License: GRACED"));
+    wait_until("grace", TIMEOUT, || c.admin(&["stat"]).contains("License: GRACED"));
     assert!(is_raised("LICENSE_GRACE") && !is_raised("LICENSE_INVALID"));
     fs::write(c.mnt("new"), &stored).unwrap();
     std::thread::sleep(Duration::from_millis(1100));
     let (small, _) = sign(&key, "small", &["--number", "PS.1", "--capacity", "1K"]);
     c.admin(&["update-license", "-f", &small]);
-    wait_until("too much", PATIENCE, || c.admin(&["stat"]).contains("License: EXCEEDED"));
+    wait_until("too much", TIMEOUT, || c.admin(&["stat"]).contains("License: EXCEEDED"));
     assert!(is_raised("LICENSE_INVALID") && !is_raised("LICENSE_GRACE"));
 
     // After renewal everything works again.
     std::thread::sleep(Duration::from_millis(1100));
     let (renewed, _) = sign(&key, "renewed", &["--number", "PS.1", "--expires", "2099-12-31"]);
     c.admin(&["update-license", "-f", &renewed]);
-    wait_until("it is well again", PATIENCE, || c.admin(&["stat"]).contains("License: ACTIVE (expiration"));
+    wait_until("it is well again", TIMEOUT, || c.admin(&["stat"]).contains("License: ACTIVE (expiration"));
     fs::write(c.mnt("more"), &stored).unwrap();
     assert_eq!(fs::read(c.mnt("more")).unwrap(), stored);
 }

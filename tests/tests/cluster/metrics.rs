@@ -12,7 +12,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// No client may delay another one for longer.
 const AT_MOST: Duration = Duration::from_secs(2);
 const MIB: usize = 1 << 20;
@@ -27,7 +27,7 @@ fn address() -> SocketAddr {
 /// Sends these bytes to the server. Returns its whole answer.
 fn say(addr: SocketAddr, bytes: &[u8]) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(addr)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(bytes)?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer)?;
@@ -106,7 +106,7 @@ fn daemons_tell_prometheus_what_they_do_and_nobody_can_stop_them() {
     let options = format!("metrics={mount},cachesize=16,cache={}", c.dir.path("watched.cache"));
     let watched = Mount::new(&c, "watched", &["-o", &options]);
     let all = [mds, cs1, cs2, mount];
-    wait_until("all to be well", PATIENCE, || {
+    wait_until("all to be well", TIMEOUT, || {
         all.iter().all(|addr| get(*addr, "/healthz").is_ok_and(|a| a.starts_with("HTTP/1.1 200 ")))
     });
 
@@ -193,7 +193,7 @@ fn daemons_tell_prometheus_what_they_do_and_nobody_can_stop_them() {
     c.wait_healthy();
     assert!(started.iter().all(|s| std::path::Path::new(&format!("/proc/{}/exe", s.0.id())).exists()));
     c.kill("cs2");
-    wait_until("the condition is raised", PATIENCE, || is_down() == 1.0);
+    wait_until("the condition is raised", TIMEOUT, || is_down() == 1.0);
     assert_eq!(sum(&scrape(mds), "pstorage_cluster_health", "state=\"degraded\""), 1.0);
 }
 
@@ -219,7 +219,7 @@ fn bother(addr: SocketAddr) {
     assert!(began.elapsed() < at_most(AT_MOST), "{:?} beside silent clients", began.elapsed());
     // More clients than are served at a time: the oldest connections are closed.
     silent.extend((0..40).map(half_open));
-    wait_until("an answer after too many clients", PATIENCE, || {
+    wait_until("an answer after too many clients", TIMEOUT, || {
         get(addr, "/healthz").is_ok_and(|answer| answer.starts_with("HTTP/1.1 200 "))
     });
     scrape(addr);

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const SECTOR_BYTES: usize = 512;
 
 /// The first sector of the disk, which the BIOS loads to 0x7c00. It counts forever: it writes each number to sector 1 +
@@ -63,7 +63,7 @@ impl Machine {
         let process =
             Command::new("sh").args(["-c", &line]).stdin(Stdio::null()).spawn().expect("there is a shell");
         let mut stream = None;
-        wait_for_process(process.id(), "qemu listens", PATIENCE, || {
+        wait_for_process(process.id(), "qemu listens", TIMEOUT, || {
             stream = UnixStream::connect(&socket).ok();
             stream.is_some()
         });
@@ -100,7 +100,7 @@ impl Machine {
 
     fn wait_for_writes(&self) {
         let before = self.numbers().len();
-        wait_for_process(self.process.id(), "the guest writes", PATIENCE, || {
+        wait_for_process(self.process.id(), "the guest writes", TIMEOUT, || {
             self.numbers().len() > before + 300
         });
     }
@@ -134,7 +134,7 @@ fn a_virtual_machine_moves_to_another_host_while_it_writes() {
         Machine::start(&c, &qemu, "target", &target_host.file("vm.raw"), &format!("-incoming {uri}"));
     source.wait_for_writes();
     source.ask(json!({ "execute": "migrate", "arguments": { "uri": uri } }));
-    wait_until("the machine has moved", PATIENCE, || {
+    wait_until("the machine has moved", TIMEOUT, || {
         let state = source.ask(json!({ "execute": "query-migrate" }));
         assert_ne!(state["status"], "failed", "{state}");
         state["status"] == "completed"

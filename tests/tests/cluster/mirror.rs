@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn once(from: &Cluster, to: &Cluster, more: &[&str]) -> Ended {
     let etc = to.dir.path("etc");
@@ -52,7 +52,7 @@ fn a_mirror_resumes_fails_over_and_fails_back_by_differences() {
     let (etc, to_etc) = (a.dir.path("etc"), b.dir.path("etc"));
     let run = ["-c", "local", "--etc", &etc, "mirror", "run", "/vms", "--to", "local", "--to-etc", &to_etc];
     let mut slow = Running::start("pstorage", &[&run[..], &["--limit", "1M", "--max-lag", "1"]].concat());
-    wait_until("some data has arrived", PATIENCE, || {
+    wait_until("some data has arrived", TIMEOUT, || {
         let staged = fs::read_dir(b.mnt("")).unwrap().flatten().map(|entry| entry.path().join("progress"));
         staged
             .flat_map(fs::read_to_string)
@@ -60,7 +60,7 @@ fn a_mirror_resumes_fails_over_and_fails_back_by_differences() {
     });
     slow.signal("-TERM");
     assert!(slow.0.wait().unwrap().success());
-    wait_until("both clusters warn", PATIENCE, || is_lagging(&a) && is_lagging(&b));
+    wait_until("both clusters warn", TIMEOUT, || is_lagging(&a) && is_lagging(&b));
     assert_eq!(fs::read_dir(b.mnt("vms")).unwrap().count(), 0, "nothing shows before it is complete");
     b.try_admin(&["mirror", "promote", "/vms"]).refused(&["not received a complete snapshot"]);
     change(&a, 0).unwrap();

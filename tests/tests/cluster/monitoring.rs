@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs `script`, which ends together with its terminal.
 struct Ending(Child);
@@ -44,7 +44,7 @@ fn stat_is_sorted_and_told_as_xml_and_top_follows_the_cluster() {
 
     // Every server has stored it, and one has answered the request.
     common::write_synced(&c.mnt("f"), b"stored");
-    wait_until("all servers to tell how long writes take", PATIENCE, || {
+    wait_until("all servers to tell how long writes take", TIMEOUT, || {
         let stat = c.json(&["stat"]);
         let servers = stat["cs"].as_array().expect("a list");
         let has = |latency: &serde_json::Value| {
@@ -99,7 +99,7 @@ fn stat_is_sorted_and_told_as_xml_and_top_follows_the_cluster() {
     });
     let mut keys = script.0.stdin.take().expect("its input");
     let seen = || screen.lock().unwrap().screen().contents();
-    let shows = |word: &str| wait_until(word, PATIENCE, || seen().contains(word));
+    let shows = |word: &str| wait_until(word, TIMEOUT, || seen().contains(word));
     shows("Cluster 'local'");
     keys.write_all(b"x").unwrap();
     shows("MEANING");

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct Bench {
     c: Cluster,
@@ -25,7 +25,7 @@ impl Bench {
         let mut command = Command::new(programs().join("pstorage"));
         let started = command.args(&all).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
         let served = Running(started.expect("it starts"));
-        wait_for_process(served.0.id(), "the socket", PATIENCE, || UnixStream::connect(&socket).is_ok());
+        wait_for_process(served.0.id(), "the socket", TIMEOUT, || UnixStream::connect(&socket).is_ok());
         served
     }
 
@@ -57,7 +57,7 @@ impl Bench {
     fn terminate(&self, mut served: Running) {
         served.signal("-TERM");
         let mut code = None;
-        wait_until("the end", PATIENCE, || {
+        wait_until("the end", TIMEOUT, || {
             code = served.0.try_wait().expect("it can be waited for");
             code.is_some()
         });
@@ -213,7 +213,7 @@ fn a_served_file_grows_and_a_server_that_stops_answers_every_request() {
     let (etc, socket) = (c.dir.path("etc"), c.dir.path("sock"));
     let nbd = ["-c", "local", "--etc", &etc, "nbd", "/vm.raw", "--socket", &socket, "--create", "32M"];
     let served = Running::start("pstorage", &nbd);
-    wait_until("the socket", PATIENCE, || UnixStream::connect(&socket).is_ok());
+    wait_until("the socket", TIMEOUT, || UnixStream::connect(&socket).is_ok());
     let resize = |file, size| c.try_admin(&["nbd", file, "--socket", &socket, "--resize", size]);
     let (mut old, size) = Raw::connect(&socket);
     old.send(1, size, 512, &[7; 512]);
@@ -231,7 +231,7 @@ fn a_served_file_grows_and_a_server_that_stops_answers_every_request() {
     old.send(1, 0, 512, &[9; 512]);
     let mut replies = vec![old.reply()];
     served.signal("-TERM");
-    wait_until("the server stops reading", PATIENCE, || old.0.write(&[]).is_err());
+    wait_until("the server stops reading", TIMEOUT, || old.0.write(&[]).is_err());
     old.0.read_exact(&mut vec![0; 32 << 20]).expect("the data");
     for _ in 0..2 {
         replies.push(old.reply());
@@ -241,7 +241,7 @@ fn a_served_file_grows_and_a_server_that_stops_answers_every_request() {
     }
     replies.sort();
     assert_eq!(replies, [(0, 0), (0, 0), (1, 108)]);
-    wait_until("the file is released", PATIENCE, || fs::File::open(c.mnt("vm.raw")).is_ok());
+    wait_until("the file is released", TIMEOUT, || fs::File::open(c.mnt("vm.raw")).is_ok());
     let bytes = fs::read(c.mnt("vm.raw")).expect("it is free again");
     assert_eq!((bytes.len(), bytes[0], bytes[32 << 20]), (48 << 20, 0, 7));
 }

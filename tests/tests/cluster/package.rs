@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn packaging() -> PathBuf {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging")).canonicalize().expect("it is there")
@@ -206,7 +206,7 @@ impl Service {
     fn start(program: &str, dir: &Dir, name: &str) -> Service {
         let socket = dir.path(&format!("{name}.notify"));
         let hears = UnixDatagram::bind(&socket).unwrap();
-        hears.set_read_timeout(Some(PATIENCE)).unwrap();
+        hears.set_read_timeout(Some(TIMEOUT)).unwrap();
         let rights = "-all,+dac_override,+ipc_lock";
         let child = Command::new("setpriv")
             .args(["--reuid", "65534", "--regid", "65534", "--clear-groups", "--no-new-privs"])
@@ -229,7 +229,7 @@ impl Service {
             if String::from_utf8_lossy(&bytes[..n]).lines().any(|line| line == word) {
                 return;
             }
-            assert!(began.elapsed() < PATIENCE, "'{word}' is not said");
+            assert!(began.elapsed() < TIMEOUT, "'{word}' is not said");
         }
     }
 
@@ -237,7 +237,7 @@ impl Service {
     fn stop(mut self) {
         crate::common::send("-TERM", self.child.id());
         self.says("STOPPING=1");
-        wait_until("its end", PATIENCE, || self.child.try_wait().unwrap().is_some());
+        wait_until("its end", TIMEOUT, || self.child.try_wait().unwrap().is_some());
         assert!(self.child.wait().unwrap().success());
     }
 }
@@ -257,12 +257,12 @@ fn services_have_all_the_rights_they_need_and_tell_systemd_how_they_are() {
     let b = Bare::new("services");
     let mds = Service::start("pstorage-mdsd", &b.dir, "mds");
     mds.says("READY=1");
-    wait_until("a master", PATIENCE, || b.admin(&["stat"]).code == 0);
+    wait_until("a master", TIMEOUT, || b.admin(&["stat"]).code == 0);
     let shape = ["--shards", "2", "--capacity", "512M", "--journal-size", "8M"];
     b.admin(&[&["make-cs", "-r", &b.dir.path("cs")], &shape[..]].concat()).ok();
     let cs = Service::start("pstorage-csd", &b.dir, "cs");
     cs.says("READY=1");
-    wait_until("it is active", PATIENCE, || b.admin(&["--json", "stat"]).text.contains("\"active\""));
+    wait_until("it is active", TIMEOUT, || b.admin(&["--json", "stat"]).text.contains("\"active\""));
     for service in [&mds, &cs] {
         for _ in 0..3 {
             service.says("WATCHDOG=1");

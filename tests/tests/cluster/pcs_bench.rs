@@ -73,9 +73,9 @@ fn nothing_stays_behind_when_it_is_ended() {
         bench.stdout(Stdio::piped()).spawn().unwrap()
     };
     let mut bench = start("60");
-    let patience = Instant::now() + Duration::from_secs(30);
+    let timeout = Instant::now() + Duration::from_secs(30);
     while files() == 0 {
-        assert!(Instant::now() < patience, "it makes no files");
+        assert!(Instant::now() < timeout, "it makes no files");
         std::thread::sleep(Duration::from_millis(10));
     }
     kill(Pid::from_raw(bench.id() as i32), Signal::SIGTERM).unwrap();

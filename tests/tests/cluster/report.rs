@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Names below the report's own directory, and contents. Uses tar, as readers of the report do.
 fn unpacked(file: &str, into: &Dir) -> BTreeMap<String, String> {
@@ -52,7 +52,7 @@ fn secrets_planted_everywhere_are_in_no_report() {
         .stderr(Stdio::null())
         .spawn();
     let master = Running(service.unwrap());
-    wait_until("a master", PATIENCE, || b.admin(&["stat"]).code == 0);
+    wait_until("a master", TIMEOUT, || b.admin(&["stat"]).code == 0);
     let _cs = b.start_cs();
 
     // Settings.

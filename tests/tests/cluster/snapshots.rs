@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use wire::mds_api::{LeaseMode, MdsRequest};
 use wire::{ClientId, Status};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn names(directory: &Path) -> Vec<String> {
     let entries = fs::read_dir(directory).unwrap_or_else(|e| panic!("{}: {e}", directory.display()));
@@ -75,14 +75,14 @@ fn a_snapshot_outlasts_all_that_a_mount_can_do_and_a_rollback_is_seen_everywhere
     writer.sync_all().unwrap();
     c.try_admin(&["snapshot", "rollback", "/d", "one"]).refused(&["'disk' is open for writing"]);
     drop(writer);
-    wait_until("one extent to be the snapshot's alone", PATIENCE, || {
+    wait_until("one extent to be the snapshot's alone", TIMEOUT, || {
         listed(&c, "/d")[0]["exclusive_bytes"] == 64 << 10
     });
     let (reader, mut block) = (File::open(second.file("d/disk")).unwrap(), vec![0; 4096]);
     reader.read_exact_at(&mut block, 0).unwrap();
     assert!(block == pattern(2, 1));
     c.admin(&["snapshot", "rollback", "/d", "one"]);
-    wait_until("the reader to see the rollback", PATIENCE, || {
+    wait_until("the reader to see the rollback", TIMEOUT, || {
         reader.read_exact_at(&mut block, 0).unwrap();
         block == pattern(1, 1)
     });
@@ -112,7 +112,7 @@ fn a_snapshot_outlasts_all_that_a_mount_can_do_and_a_rollback_is_seen_everywhere
         "pstorage",
         &["-c", "local", "--etc", &etc, "nbd", "/d@one/disk", "--socket", &socket],
     );
-    wait_until("the socket", PATIENCE, || UnixStream::connect(&socket).is_ok());
+    wait_until("the socket", TIMEOUT, || UnixStream::connect(&socket).is_ok());
     let (mut stream, mut answer) = (UnixStream::connect(&socket).unwrap(), [0; 28]);
     io::Write::write_all(&mut stream, b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\0").unwrap();
     stream.read_exact(&mut answer).unwrap();
@@ -144,7 +144,7 @@ fn a_directory_is_taken_at_one_moment_while_two_hosts_write_and_create_files() {
         });
         let take = |n: u64| {
             let (began, before) = (Instant::now(), done.load(SeqCst));
-            while done.load(SeqCst) < before + 3 && began.elapsed() < PATIENCE {
+            while done.load(SeqCst) < before + 3 && began.elapsed() < TIMEOUT {
                 std::thread::sleep(Duration::from_millis(1));
             }
             (done.load(SeqCst), library.snapshot_create("/d", &n.to_string()))
@@ -234,7 +234,7 @@ fn a_schedule_keeps_its_count_and_no_mount_can_change_it() {
     assert!(rustix::fs::setxattr(c.mnt("d"), "user.pstorage.snapshot-schedule", b"1s:1", flags).is_err());
     assert!(c.admin(&["get-attr", "/d"]).contains("snapshot-schedule=1s:2"));
     let mut seen = std::collections::BTreeSet::new();
-    wait_until("the first scheduled snapshot to be deleted", PATIENCE, || {
+    wait_until("the first scheduled snapshot to be deleted", TIMEOUT, || {
         let now = names(&c.mnt("d/.snapshots"));
         seen.extend(now.clone());
         seen.len() > 3 && now.len() == 3 && now[0].starts_with("auto-1s-") && now[2] == "by-hand"

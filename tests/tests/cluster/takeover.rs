@@ -18,7 +18,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn try_upgrade(dir: &Path) -> Ended {
     run("pstorage-mount", &["--upgrade", dir.to_str().expect("plain characters")])
@@ -35,7 +35,7 @@ fn upgrade(dir: &Path) {
 fn crash(dir: &Path, signal: Signal) {
     let old = serving_pid(dir);
     kill(Pid::from_raw(old as i32), signal).expect("it runs");
-    wait_until("a successor serves", PATIENCE, || serving_pid(dir) != old);
+    wait_until("a successor serves", TIMEOUT, || serving_pid(dir) != old);
 }
 
 /// Whether the kernel sends the requests of a dead process again.
@@ -113,7 +113,7 @@ fn programs_notice_neither_crashes_nor_upgrades() {
         for round in 0..8 {
             let before = done.each_ref().map(|done| done.load(SeqCst));
             let all_go_on = || done.iter().zip(before).all(|(done, before)| done.load(SeqCst) > before);
-            wait_until("all programs go on", PATIENCE, || all_go_on() || is_over.load(SeqCst));
+            wait_until("all programs go on", TIMEOUT, || all_go_on() || is_over.load(SeqCst));
             match round % 4 {
                 1.. if may_crash => crash(&dir, Signal::SIGKILL),
                 _ => upgrade(&dir),
@@ -126,7 +126,7 @@ fn programs_notice_neither_crashes_nor_upgrades() {
     assert!(nameless.read_exact_at(&mut kept, 0).is_ok() && kept == *b"kept");
     // No handle and no lease is left over.
     drop((disk, log, nameless));
-    wait_until("all leases have ended", PATIENCE, || {
+    wait_until("all leases have ended", TIMEOUT, || {
         let stat = c.json(&["stat"]);
         let clients = stat["clients"].as_array().expect("a list");
         !clients.is_empty() && clients.iter().all(|client| client["leases"] == 0)
@@ -168,9 +168,9 @@ fn locks_waits_and_listings_are_taken_over() {
     assert!(is_held() && is_locked(8) && locks_byte(&far, F_RDLCK, 1));
     upgrade(&dir);
     drop((holder, image));
-    wait_until("closing has ended the locks", PATIENCE, || locks_byte(&far, F_RDLCK, 8));
+    wait_until("closing has ended the locks", TIMEOUT, || locks_byte(&far, F_RDLCK, 8));
     drop(waiting.join().expect("no panic").expect("locked in the end"));
-    wait_until("the other host gets the lock", PATIENCE, || there.try_lock().is_ok());
+    wait_until("the other host gets the lock", TIMEOUT, || there.try_lock().is_ok());
     assert_eq!(listing.count(), 130);
 }
 
@@ -233,7 +233,7 @@ fn a_program_that_fails_to_start_changes_nothing_and_the_supervisor_takes_the_mo
         all.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).expect("named").to_string()
     };
     disk_step(&disk, 0);
-    wait_until("a block is cached", PATIENCE, || {
+    wait_until("a block is cached", TIMEOUT, || {
         disk.read_exact_at(&mut [0; 4096], 0).is_ok() && figure("hits") != "0"
     });
     upgrade(&dir);
@@ -242,9 +242,9 @@ fn a_program_that_fails_to_start_changes_nothing_and_the_supervisor_takes_the_mo
 
     let serving = c.serving_pid();
     c.kill("mount");
-    wait_until("the serving process has ended", PATIENCE, || !is_running(serving as i32));
+    wait_until("the serving process has ended", TIMEOUT, || !is_running(serving as i32));
     // Its last threads may still hold the device: a call that they leave unanswered gets ECONNABORTED.
-    wait_until("the mount is disconnected", PATIENCE, || {
+    wait_until("the mount is disconnected", TIMEOUT, || {
         fs::read_dir(c.mnt("")).expect_err("nothing serves the mount").raw_os_error() == Some(ENOTCONN)
     });
     try_upgrade(&c.mnt("")).refused(&["has no supervisor"]);

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const EXTENT: u64 = 64 << 10;
 const MIB: u64 = 1 << 20;
 
@@ -121,9 +121,9 @@ fn a_directory_travels_whole_and_then_by_its_changes_and_a_bad_stream_changes_no
         .stdin(Stdio::piped());
     let mut killed = Running(command.spawn().unwrap());
     killed.0.stdin.as_ref().unwrap().write_all(&changes[..changes.len() - 100]).unwrap();
-    wait_until("its staging directory", PATIENCE, || names().contains(".receive-"));
+    wait_until("its staging directory", TIMEOUT, || names().contains(".receive-"));
     killed.0.kill().unwrap();
-    wait_until("the end of its session", PATIENCE, || !names().contains(".receive-"));
+    wait_until("the end of its session", TIMEOUT, || !names().contains(".receive-"));
     assert_eq!(described(&b.mnt("copy")), first);
     assert_eq!(
         b.json(&["snapshot", "list", "/copy", "--no-space"])["snapshots"].as_array().unwrap().len(),
@@ -182,7 +182,7 @@ fn the_changes_of_an_image_reach_a_plain_file_another_path_and_qemu() {
         assert!(
             fs::read(&backup).unwrap() == original && backup.metadata().unwrap().blocks() < 4 * MIB / 512
         );
-        wait_until("the mount shows the copy", PATIENCE, || {
+        wait_until("the mount shows the copy", TIMEOUT, || {
             fs::read(c.mnt("copy")).is_ok_and(|copy| copy == original)
         });
     };
@@ -217,7 +217,7 @@ fn the_changes_of_an_image_reach_a_plain_file_another_path_and_qemu() {
     };
     let nbd = ["-c", "local", "--etc", &etc, "nbd", "/vm@s2/disk", "--socket", &socket, "--bitmap", "s1"];
     let _served = Running::start("pstorage", &nbd);
-    wait_until("the socket", PATIENCE, || Path::new(&socket).exists());
+    wait_until("the socket", TIMEOUT, || Path::new(&socket).exists());
     let dirty = |program: &str,
                  arguments: &str,
                  start: &str,

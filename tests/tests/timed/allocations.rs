@@ -19,7 +19,7 @@ use wire::{
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const CHUNK: ChunkId = ChunkId(7);
 const CHUNK_BLOCKS: u32 = 4096;
 
@@ -36,18 +36,18 @@ impl Client {
         let began = Instant::now();
         let port_file = dir.join("shard-000/port");
         let addr = loop {
-            assert!(began.elapsed() < PATIENCE, "the shard does not listen");
+            assert!(began.elapsed() < TIMEOUT, "the shard does not listen");
             if let Ok(Ok(port)) = std::fs::read_to_string(&port_file).map(|t| t.trim().parse::<u16>()) {
                 break SocketAddr::from((Ipv4Addr::LOCALHOST, port));
             }
             std::thread::sleep(Duration::from_millis(10));
         };
-        let mut conn = BlockingConn::connect(addr, wire::framing, PATIENCE).unwrap();
+        let mut conn = BlockingConn::connect(addr, wire::framing, TIMEOUT).unwrap();
         let me = Peer::Client { client: ClientId(1), generation: 1 };
         let (mut greeting, hello) = Initiator::new(Credentials::Open, "test", me, [7; 32]);
         conn.send(&hello.encode()).unwrap();
         loop {
-            let frame = Frame::decode(conn.receive(PATIENCE).unwrap()).unwrap();
+            let frame = Frame::decode(conn.receive(TIMEOUT).unwrap()).unwrap();
             match greeting.on_frame(&frame, conn.channel()).unwrap() {
                 Step::Send(proof) => conn.send(&proof.encode()).unwrap(),
                 Step::Finished { .. } => return Client { conn, addr, next_request: 0 },
@@ -61,7 +61,7 @@ impl Client {
         head.chunk = CHUNK;
         head.epoch = Epoch(1);
         self.conn.send(&Frame::data(head, meta, payload).encode()).unwrap();
-        let answer = Frame::decode(self.conn.receive(PATIENCE).unwrap()).unwrap();
+        let answer = Frame::decode(self.conn.receive(TIMEOUT).unwrap()).unwrap();
         assert_eq!((answer.head.status, answer.head.request), (Status::Ok, self.next_request));
         answer
     }
@@ -161,7 +161,7 @@ fn clean_batches(lane: &client::LaneHandle, volume: &client::Volume, blocks: usi
         }
     };
     pstorage_tests::front::run_on(lane, volume, Box::new(batches));
-    hear.recv_timeout(6 * PATIENCE).unwrap()
+    hear.recv_timeout(6 * TIMEOUT).unwrap()
 }
 
 #[test]

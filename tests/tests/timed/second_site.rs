@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const SLOTS: u64 = 24;
 /// Slots lie in different extents, and in several chunks.
 const SLOT_BYTES: u64 = 128 << 10;
@@ -31,17 +31,15 @@ impl Site {
         site.admin(&["make-mds", "-I", "-a", &ip, "-r", &mds]).ok();
         shrink_journal(&mds);
         site.pids.push(site.host.start("pstorage-mdsd", &["-r", &mds, "--etc", &etc]));
-        wait_until("a master", PATIENCE, || site.admin(&["set-attr", "/", "chunk-size=1M"]).code == 0);
+        wait_until("a master", TIMEOUT, || site.admin(&["set-attr", "/", "chunk-size=1M"]).code == 0);
         site.admin(&["make-cs", "-a", &ip, "-r", &cs, "--shards", "1", "-s", "16M", "--capacity", "512M"])
             .ok();
         site.pids.push(site.host.start("pstorage-csd", &["-r", &cs, "--etc", &etc]));
-        wait_until("a chunk server", PATIENCE, || {
-            site.admin(&["--json", "stat"]).text.contains("\"active\"")
-        });
+        wait_until("a chunk server", TIMEOUT, || site.admin(&["--json", "stat"]).text.contains("\"active\""));
         fs::create_dir(&mnt).expect("a directory can be made");
         site.pids
             .push(site.host.start("pstorage-mount", &["-c", name, &mnt, "--etc", &etc, "-l", &log, "-f"]));
-        wait_until("the mount", PATIENCE, || {
+        wait_until("the mount", TIMEOUT, || {
             shards::host::mount_of(Path::new(&mnt)).is_some_and(|m| m.dir == Path::new(&mnt))
         });
         site
@@ -155,7 +153,7 @@ fn the_promoted_copy_is_consistent_after_many_cuts_and_the_loss_of_the_first_sit
         let (arrived, now_ms) = (written.load(SeqCst), shards::host::unix_ms());
         let began = std::time::Instant::now();
         while synced_ms() <= now_ms {
-            assert!(began.elapsed() < PATIENCE, "the mirror does not catch up:\n{}", said());
+            assert!(began.elapsed() < TIMEOUT, "the mirror does not catch up:\n{}", said());
             std::thread::sleep(Duration::from_millis(100));
         }
         std::thread::sleep(Duration::from_millis(400));

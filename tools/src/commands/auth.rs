@@ -21,7 +21,7 @@ use wire::{Frame, Head, Kind, NodeId, Status, decode, encode};
 
 const ANSWER: Duration = Duration::from_secs(2);
 /// How long to look for the master, and to wait for it to take the node in.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_TOKEN_INPUT_BYTES: u64 = 4096;
 
 /// Reads a password from the first line of a file or of standard input, or from the terminal.
@@ -297,7 +297,7 @@ fn find_master<T>(
     known: &[SocketAddr],
     mut then: impl FnMut(AtGate) -> Result<T, Refused>,
 ) -> Outcome<Option<T>> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let mut tried = Vec::new();
         let mut candidates = known.to_vec();
@@ -378,7 +378,7 @@ impl AtGate {
         let new = NewNode { name: name_of_host(), public_key: public_key(&secret) };
         let meta = encode!(&MdsRequest::AddNode(Box::new(new)));
         let request = Frame::new(Head::new(Kind::MdsRequest, 1), &meta, shards::Buf::empty());
-        let answer = ask(&mut conn, &request, PATIENCE)?;
+        let answer = ask(&mut conn, &request, TIMEOUT)?;
         match decode!(MdsReply, &answer.meta).map_err(Refused::For)? {
             MdsReply::Admitted(certificate) => Ok(Credentials::node(cluster, *certificate, secret)),
             MdsReply::Failed { status: Status::NotMaster | Status::NotReady, detail, .. } => {

@@ -91,8 +91,8 @@ fn refuse_known_cluster(context: &Context, own: SocketAddr) -> Outcome {
     let asked = context.clone();
     std::thread::spawn(move || answer.send(asked.mds()));
     // The search waits for each server of bs.list that is off.
-    let patience = LOOK_AROUND * (1 + listed.len() as u32);
-    let known = answered.recv_timeout(patience).ok().and_then(Result::ok).unwrap_or(listed);
+    let timeout = LOOK_AROUND * (1 + listed.len() as u32);
+    let known = answered.recv_timeout(timeout).ok().and_then(Result::ok).unwrap_or(listed);
     let runs =
         |addr: &&SocketAddr| **addr != own && TcpStream::connect_timeout(addr, LOOK_AROUND / 4).is_ok();
     match known.iter().find(runs) {

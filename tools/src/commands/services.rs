@@ -147,14 +147,14 @@ pub fn ask_clusters(
     context: &Context,
     services: &mut [Service],
     about: fn(&Service) -> bool,
-    patience: fn(MdsLink) -> MdsLink,
+    timeout: fn(MdsLink) -> MdsLink,
 ) -> BTreeMap<String, Outcome<Box<ClusterStat>>> {
     let mut stats = BTreeMap::new();
     for s in services.iter_mut().filter(|s| about(s)) {
         let of = Context { cluster: Some(s.cluster.clone()), etc: context.etc.clone(), json: false };
         let stat = stats
             .entry(s.cluster.clone())
-            .or_insert_with(|| patience(of.link()?).stat(&MdsRequest::ListServices));
+            .or_insert_with(|| timeout(of.link()?).stat(&MdsRequest::ListServices));
         s.in_cluster = stat.as_ref().map_or("unknown".into(), |stat| said_of(s, stat));
     }
     stats

@@ -60,9 +60,9 @@ impl ClientCore {
     pub(super) fn wait_for_turn(&mut self, io: &mut dyn Io, file: FileId, why: ClientError) {
         let is_away = why.status() == Some(Status::HolderAway);
         let expiry = if is_away { HOLDER_TIMEOUTS * self.mds.lease_timeout() } else { Duration::ZERO };
-        let (now, patience) = (io.now(), self.open_wait + expiry);
+        let (now, timeout) = (io.now(), self.open_wait + expiry);
         let Some(f) = self.files.get_mut(&file) else { return };
-        let is_late = |mode: LeaseMode, since| mode == LeaseMode::Write && now.since(since) >= patience;
+        let is_late = |mode: LeaseMode, since| mode == LeaseMode::Write && now.since(since) >= timeout;
         if f.opening.iter().all(|(mode, since, _)| *mode != LeaseMode::Write || is_late(*mode, *since)) {
             return self.lease_refused(io, file, LeaseMode::Write, why);
         }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 /// Stop after this many mistakes.
 const MANY: usize = 20;
 /// Far longer than anything takes on an idle machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 struct Daemon {
     host: usize,
     name: String,
@@ -170,7 +170,7 @@ impl Story {
                 self.printed = ended.text;
                 return true;
             }
-            if !options.wait || began.elapsed() > PATIENCE {
+            if !options.wait || began.elapsed() > TIMEOUT {
                 let why = same.err().unwrap_or_default();
                 let text = format!("$ {command}\n{}exit code {}; {why}", ended.text, ended.code);
                 self.wrong(block, &format!("on host {host}:\n{text}\n{}", self.daemons_say()));
@@ -203,7 +203,7 @@ impl Story {
             if unmet.is_empty() {
                 break;
             }
-            assert!(began.elapsed() < PATIENCE, "at the end: {}\n{}", unmet.join(", "), self.daemons_say());
+            assert!(began.elapsed() < TIMEOUT, "at the end: {}\n{}", unmet.join(", "), self.daemons_say());
             std::thread::sleep(Duration::from_millis(100));
         }
         let first_word = |host, line: &str| {

@@ -28,7 +28,7 @@ use web::{Answer, Limits, Request, Server, TlsFiles};
 use wire::CsId;
 use wire::mds_api::{ExplainTarget, Severity, mds_to_try};
 
-const LIMITS: Limits = Limits { connections: 64, patience: Duration::from_secs(5) };
+const LIMITS: Limits = Limits { connections: 64, timeout: Duration::from_secs(5) };
 /// How many events are sent if the request does not say.
 const EVENTS: usize = 100;
 
