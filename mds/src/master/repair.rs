@@ -481,7 +481,7 @@ impl Repair {
             // Its replicas were replaced elsewhere.
             Liveness::Offline => world.state.replica_count(v.cs) == 0,
         };
-        self.balance.expire(world.now);
+        self.balance.expire(world);
         let all_there = || world.servers.values().all(is_in_order);
         let calm = self.scanned && self.mending() == 0 && self.has_settled();
         if world.balance_margin <= 0.0 || !calm || !world.may_place || !all_there() {

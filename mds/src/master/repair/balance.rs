@@ -144,9 +144,11 @@ impl Balance {
         self.planned.contains_key(&chunk)
     }
 
-    pub fn expire(&mut self, now: Timestamp) {
-        if self.planned.is_empty() || now.since(self.progressed_at) > PLAN_TIMEOUT {
-            (self.planned, self.progressed_at) = (SortedMap::new(), now);
+    /// Gives up planned moves that will not begin: their relatives keep a surplus replica for them.
+    pub fn expire(&mut self, world: &World<'_>) {
+        let is_off = world.balance_margin <= 0.0;
+        if is_off || self.planned.is_empty() || world.now.since(self.progressed_at) > PLAN_TIMEOUT {
+            (self.planned, self.progressed_at) = (SortedMap::new(), world.now);
         }
     }
 

@@ -98,6 +98,17 @@ fn rebalancing_moves_whole_families() {
 }
 
 #[test]
+fn no_surplus_replica_stays_when_rebalancing_is_turned_off_amid_a_family() {
+    let (mut b, _) = Bench::with_families(6, false);
+    (b.balance_margin, b.replica_bytes) = (0.05, Some(GB));
+    b.copy_until(|b| b.views().iter().any(|view| view.in_sync().count() > 3));
+    b.balance_margin = 0.0;
+    let until = b.now.after(3 * SCAN_PAUSE);
+    b.copy_until(|b| b.now > until);
+    assert!(b.views().iter().all(|view| view.replicas.len() == 3), "{:?}", b.views());
+}
+
+#[test]
 fn a_fork_waits_for_the_server_that_its_original_waits_for() {
     let (mut b, cs) = Bench::with_families(8, true);
     b.repair.scan_anew(&b.state);
