@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 use wire::coding::{Base, digest};
-use wire::mds_api::MdsRequest;
+use wire::mds_api::{FileAttr, MdsRequest};
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId, CsId, DataMeta, Epoch, Frame, Head, Kind, Status, flags};
 
 const REST_WITHIN: Duration = Duration::from_secs(120);
@@ -57,11 +57,16 @@ impl Cluster {
             .collect()
     }
 
-    /// A chunk that holds data and is to be coded, but has no base.
+    /// A chunk that holds data and is to be coded, but has no base. A writer that crashes can leave data beyond the end of
+    /// its file, which is not sealed.
     fn unsealed_chunk(&mut self) -> Result<Option<ChunkId>, String> {
         for map in self.maps()? {
             let waits = |state: &State| {
-                matches!(state.wish(map.chunk), Wish::Coded(_)) && state.base_link(map.chunk).is_none()
+                let is_within =
+                    |attr: FileAttr| u64::from(map.index) * u64::from(attr.chunk_bytes) < attr.size_bytes;
+                matches!(state.wish(map.chunk), Wish::Coded(_))
+                    && state.base_link(map.chunk).is_none()
+                    && state.attr(map.file).is_ok_and(is_within)
             };
             if let Some(primary) = map.grant.primary().filter(|_| self.newest_state().is_some_and(waits))
                 && !self
