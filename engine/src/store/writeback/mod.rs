@@ -33,6 +33,9 @@ use wire::ChunkId;
 /// CPU time when small files are created.
 const CALM_IN_FLIGHT: u32 = 4;
 const URGENT_IN_FLIGHT: u32 = 64;
+/// The limit is at least one write for so many waiting blocks, up to half of the urgent one. Only deep queues leave that
+/// many behind, and they gain more from writes that are submitted together than they lose by queueing behind them.
+const BLOCKS_PER_WRITE_IN_FLIGHT: usize = 512;
 
 /// A write of a checkpoint, kept until it succeeds.
 pub(super) struct FileWrite {
@@ -358,7 +361,7 @@ impl FileWrite {
     }
 }
 
-/// The limit grows once the journal, or the memory for waiting blocks, is more than half full.
+/// The limit grows with the backlog, and once the journal or the memory for waiting blocks is more than half full.
 fn max_in_flight(parts: &Parts) -> u32 {
     let urgency = |used: u64, total: u64| {
         used.saturating_sub(total / 2) * u64::from(URGENT_IN_FLIGHT) / (total / 2).max(1)
@@ -366,5 +369,7 @@ fn max_in_flight(parts: &Parts) -> u32 {
     let journal = urgency(parts.disk.journal.used_bytes(), parts.disk.journal.total_bytes());
     let memory =
         urgency(parts.chunks.backlog.in_memory as u64, max_blocks_in_memory(&parts.disk.config) as u64);
-    (journal.max(memory) as u32).clamp(CALM_IN_FLIGHT, URGENT_IN_FLIGHT)
+    let backlog =
+        (parts.chunks.backlog.blocks / BLOCKS_PER_WRITE_IN_FLIGHT).min(URGENT_IN_FLIGHT as usize / 2);
+    (journal.max(memory).max(backlog as u64) as u32).clamp(CALM_IN_FLIGHT, URGENT_IN_FLIGHT)
 }
