@@ -26,6 +26,9 @@ use std::time::{Duration, Instant};
 
 /// Small enough that most of a large payload is received in place, large enough for a batch of small frames.
 const STAGING_BYTES: usize = 32 << 10;
+/// Staging grows to this size when small frames have filled it: 32 blocks and their headers then take one receive, and
+/// are handled in one turn.
+const WIDE_STAGING_BYTES: usize = 160 << 10;
 /// Bytes to receive at once on an encrypted connection: several whole records.
 const SEALED_BYTES: usize = 128 << 10;
 /// Bytes to encrypt for one send, not counting the overhead of the records. All of them must be in memory at once.
@@ -182,7 +185,9 @@ struct Sealed {
 /// A receive operation, and the state of the stream between two of them.
 pub(super) struct ReceiveOp {
     conn: ConnId,
-    staging: Box<[u8; STAGING_BYTES]>,
+    staging: Vec<u8>,
+    /// The last frame was large, so the next receive uses no more than [`STAGING_BYTES`].
+    expects_large: bool,
     /// Unparsed bytes are `staging[..have]`.
     have: usize,
     partial: Option<Partial>,
@@ -240,7 +245,8 @@ impl ReceiveOp {
     fn new(conn: ConnId) -> Self {
         ReceiveOp {
             conn,
-            staging: Box::new([0; STAGING_BYTES]),
+            staging: vec![0; STAGING_BYTES],
+            expects_large: false,
             have: 0,
             partial: None,
             sealed: None,
@@ -254,6 +260,7 @@ impl ReceiveOp {
     fn entry(&mut self, fd: RawFd) -> squeue::Entry {
         let staging = match &self.sealed {
             Some(sealed) => part(&sealed.bytes[sealed.have..]),
+            None if self.expects_large => part(&self.staging[self.have..STAGING_BYTES]),
             None => part(&self.staging[self.have..]),
         };
         let flags = if self.drained { POLL_FIRST } else { 0 };
@@ -303,8 +310,12 @@ impl ReceiveOp {
             let rest = &self.staging[at..self.have];
             let Some(head) = rest.first_chunk::<HEAD_BYTES>() else { break };
             let mut partial = Partial::new(*head, framing(head)?);
+            self.expects_large = partial.payload.len() >= STAGING_BYTES;
             at += HEAD_BYTES + partial.fill(&rest[HEAD_BYTES..]);
             self.partial = Some(partial);
+        }
+        if self.have == STAGING_BYTES && !self.expects_large {
+            self.staging.resize(WIDE_STAGING_BYTES, 0);
         }
         self.staging.copy_within(at..self.have, 0);
         self.have -= at;
