@@ -250,6 +250,9 @@ pub trait Io {
         false
     }
 
+    /// Whether the node's thread gives up some of its rate, so that it and other threads wait less for a core.
+    fn set_cooperative(&mut self, _on: bool) {}
+
     /// Ends the node once queued frames have been sent; the driver returns `outcome`.
     fn stop(&mut self, outcome: Result<(), String>);
 }

@@ -788,6 +788,7 @@ impl CsShard {
         }
         if let Some(store) = self.store.as_mut().filter(|s| s.is_ready()) {
             self.fairness.tick(now, self.stopping_since.is_some());
+            io.set_cooperative(self.fairness.is_shared());
             self.replication.on_tick(io.now(), store, io);
             self.coding.on_tick(self.replication.clients_work(now), now);
             self.act(io);

@@ -30,6 +30,10 @@ use wire::{FileId, MAX_IO_BYTES, TraceId};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
+/// With more requests in flight, a lane hardly sleeps, and the latency of one request matters little. It then gives way
+/// to other threads, such as the lane of a client with a short queue.
+const DEEP_QUEUE: usize = 64;
+
 /// Timers of lanes carry this in their top byte.
 const TIMER_SPACE: u64 = 0x08 << 56;
 const HEDGE_TIMER: u32 = 1;
@@ -453,6 +457,7 @@ impl Lane {
         let pause = if pause > self.links.identity.silence / 4 { pause } else { Duration::ZERO };
         self.links.paused(pause, now);
         self.links.tick(io);
+        io.set_cooperative(self.links.in_flight() > DEEP_QUEUE);
         self.outbox.extend(self.links.unreachable.drain(..).map(|cs| ToControl::Unreachable { cs }));
         self.permits.retain(|_, lent| lent.terms.hold());
         let mut late = Vec::new();

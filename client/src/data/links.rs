@@ -147,6 +147,10 @@ impl Links {
         self.flights.get(&id)
     }
 
+    pub fn in_flight(&self) -> usize {
+        self.flights.len()
+    }
+
     pub fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id

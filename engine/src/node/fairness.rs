@@ -201,6 +201,11 @@ impl Fairness {
         may_go.map(|(client, _)| *client).min()
     }
 
+    /// Whether several clients use the shard.
+    pub fn is_shared(&self) -> bool {
+        !self.shares.is_empty()
+    }
+
     /// Requests that wait for their turn.
     pub fn waiting(&self) -> usize {
         self.shares.values().map(|share| share.waiting.len()).sum()

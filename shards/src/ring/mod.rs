@@ -18,6 +18,7 @@ mod local;
 mod mailbox;
 mod net;
 mod read_batches;
+mod scheduling;
 mod world;
 
 pub use guest::{Guest, Tenant};
@@ -275,6 +276,7 @@ impl<N: Node> Loop<N> {
                 }
             }
             self.enter(ended)?;
+            self.world.scheduling.yield_if_busy(ended);
             self.reap();
         }
         match self.outcome.take() {

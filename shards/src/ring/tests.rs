@@ -297,6 +297,24 @@ fn send_at_once(stream: &mut std::net::TcpStream, frames: impl Iterator<Item = R
 }
 
 #[test]
+fn bursts_of_blocks_and_of_large_frames_arrive_whole_in_turns() {
+    let (sender, address) = mpsc::channel();
+    let (told, tells) = mpsc::channel();
+    let shard = start("bursts", move |event, io| match event {
+        Event::Start => sender.send(io.listen(([127, 0, 0, 1], 0).into()).unwrap()).unwrap(),
+        Event::Frame { frame, .. } => told.send(frame).unwrap(),
+        Event::Shutdown => io.stop(Ok(())),
+        _ => {}
+    });
+    let mut stream = std::net::TcpStream::connect(address.recv_timeout(WAIT).unwrap()).unwrap();
+    let frames = || (0..400).map(|n| frame(n, 36, if n % 100 < 97 { 4096 } else { 200_000 }));
+    send_at_once(&mut stream, frames());
+    frames().for_each(|sent| assert!(tells.recv_timeout(WAIT).unwrap() == sent));
+    shard.shutdown();
+    shard.join().unwrap();
+}
+
+#[test]
 fn a_node_that_closes_a_connection_hears_only_its_end() {
     let (sender, address) = mpsc::channel();
     let (told, tells) = mpsc::channel();
@@ -519,6 +537,30 @@ fn timers_fire_in_order_and_messages_wake_a_sleeping_loop() {
     assert_eq!(seen.recv_timeout(WAIT).unwrap(), 77);
     assert!(sent.elapsed() < Duration::from_millis(500), "woken by the message, not by the idle wait");
     assert!(matches!(shard.join(), Err(RunError::Node(reason)) if reason == "told to"));
+}
+
+#[test]
+fn a_cooperative_loop_has_a_short_slice_and_keeps_its_nice_value() {
+    let (sender, seen) = mpsc::channel();
+    let shard = start("cooperative", move |event, io| match event {
+        // SAFETY: it takes no pointer, and changes only this thread.
+        Event::Start => _ = unsafe { libc::nice(1) },
+        Event::Message(on) => {
+            io.set_cooperative(on == 1);
+            sender.send(scheduling::attributes().map(|now| (now.sched_runtime, now.sched_nice))).unwrap();
+        }
+        Event::Shutdown => io.stop(Ok(())),
+        _ => {}
+    });
+    [0, 1, 0].into_iter().for_each(|on| shard.mailbox().send(on));
+    match [(); 3].map(|()| seen.recv_timeout(WAIT).unwrap()) {
+        [Some(usual @ (1.., nice)), cooperative, again] => {
+            assert_eq!((cooperative, again), (Some((scheduling::SLICE_NS, nice)), Some(usual)))
+        }
+        _ => println!("SKIPPED: this kernel or scheduling policy has no slices of single threads"),
+    }
+    shard.shutdown();
+    shard.join().unwrap();
 }
 
 #[test]

@@ -4,6 +4,7 @@ use super::RingConfig;
 use super::disk::{self, DiskOp};
 use super::files::Files;
 use super::net::{Connection, Listener, ReceiveOp, SendOp};
+use super::scheduling::Scheduling;
 use crate::Channel;
 use base::Buf;
 use base::Segments;
@@ -132,6 +133,7 @@ pub(super) struct World {
     mailbox_fd: RawFd,
     /// Guests' descriptors that became readable.
     pub calls: Vec<RawFd>,
+    pub scheduling: Scheduling,
     blobs: disk::BlobWriter,
     stop: Option<Result<(), String>>,
 }
@@ -170,6 +172,7 @@ impl World {
             spare_wait: None,
             mailbox_fd: -1,
             calls: Vec::new(),
+            scheduling: Scheduling::default(),
             blobs: disk::BlobWriter::new(blob_done),
             stop: None,
         }
@@ -416,6 +419,10 @@ impl Io for World {
 
     fn more_follows(&self) -> bool {
         self.has_happenings()
+    }
+
+    fn set_cooperative(&mut self, on: bool) {
+        self.scheduling.set_cooperative(on);
     }
 
     fn stop(&mut self, outcome: Result<(), String>) {
