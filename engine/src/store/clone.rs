@@ -77,14 +77,14 @@ fn create(
     check_target(chunks, to)?;
     let original = &chunks[from];
     assert!(original.overlay.is_empty(), "chunk {from} was written while it was locked");
-    assert_eq!(original.pages.len(), original.exists.count_ones() as usize, "chunk {from} is not loaded");
+    assert_eq!(original.pages.mask(), original.exists, "chunk {from} is not loaded");
     if let Some(extent) = original.extents().find(|&extent| !space.shares.can_add(extent)) {
         return Err(StoreError::BadRequest(format!("extent {extent} has too many clones")));
     }
     original.extents().for_each(|extent| space.shares.add(extent));
     let (info, exists) = (original.info.clone(), original.exists);
     let merged_entries = original.merged_entries;
-    let pages = original.pages.iter().map(|(number, page)| (*number, page.for_clone())).collect();
+    let pages = original.pages.for_clone();
     chunks.create(to);
     let (clone, _) = chunks.change(to);
     (clone.info, clone.born, clone.index_dirty) = (info, true, true);

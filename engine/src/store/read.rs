@@ -357,7 +357,7 @@ fn data_runs(
         if crc == BlockCrc::GONE && want == Want::Data {
             return Err(StoreError::Gone { chunk: id, block });
         }
-        if crc == BlockCrc::HOLE || chunk.overlay.contains_key(&block) {
+        if crc == BlockCrc::HOLE || chunk.waiting(block).is_some() {
             continue;
         }
         match chunk.extent(block / EXTENT_BLOCKS) {
@@ -414,7 +414,7 @@ fn offer_to_cache(io: &mut dyn Io, cache: &mut Cache, id: ChunkId, chunk: &Chunk
 /// The version of a block's map page; `None` if the page has changed since a checkpoint wrote it.
 fn version(id: ChunkId, chunk: &Chunk, block: u32) -> Option<Version> {
     let number = block / PAGE_BLOCKS;
-    let page = chunk.pages.get(&number).filter(|_| chunk.dirty >> number & 1 == 0)?;
+    let page = chunk.pages.get(number).filter(|_| chunk.dirty >> number & 1 == 0)?;
     Some(Version { chunk: id, round: page.checkpoint.0 })
 }
 

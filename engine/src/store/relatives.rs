@@ -37,7 +37,7 @@ pub(super) fn missing_pages(chunks: &mut Chunks, chunk: ChunkId, relatives: &[Ve
 fn crcs_of(chunk: &Chunk, nth: u32) -> Option<Crcs> {
     let first = nth * EXTENT_BLOCKS;
     // One search of each table for the whole extent: a listing of an image asks for millions of blocks.
-    let mut crcs = match chunk.pages.get(&(nth / PAGE_EXTENTS)) {
+    let mut crcs = match chunk.pages.get(nth / PAGE_EXTENTS) {
         Some(page) => std::array::from_fn(|n| page.crc(first % PAGE_BLOCKS + n as u32)),
         None if chunk.is_on_disk_only(nth / PAGE_EXTENTS) => return None,
         None => [BlockCrc::HOLE; EXTENT_BLOCKS as usize],

@@ -3,6 +3,7 @@
 //! Extents of a chunk are counted from its start, and called `number` or `nth`; the map pages translate them to extents
 //! of `data`.
 
+use super::loaded::LoadedPages;
 use super::locks::Locks;
 use super::overlay::{Backlog, Held, OverlayBlock};
 use crate::ranges::merged;
@@ -32,7 +33,7 @@ pub struct Chunk {
     /// Bit mask: the place to which each map page was last written.
     pub places: u128,
     pub map_crcs: MapCrcs,
-    pub pages: SortedMap<u32, MapPage>,
+    pub pages: LoadedPages,
     pub overlay: SortedMap<u32, OverlayBlock>,
     /// Bit mask: map pages of the blocks in `overlay`, and of those that left it since the last checkpoint.
     pub awaited: u128,
@@ -60,19 +61,26 @@ pub fn blocks_of(nth: u32) -> Range<u32> {
 impl Chunk {
     // ---- looking up ----
 
+    /// The small write of a block that is not in `data` yet.
+    pub fn waiting(&self, block: u32) -> Option<&OverlayBlock> {
+        let may_wait = self.awaited.unbounded_shr(block / PAGE_BLOCKS) & 1 == 1;
+        debug_assert!(may_wait || !self.overlay.contains_key(&block), "block {block} is not awaited");
+        may_wait.then(|| self.overlay.get(&block)).flatten()
+    }
+
     /// Checksum of a block, including small writes that are not in `data` yet.
     pub fn crc(&self, block: u32) -> BlockCrc {
-        if let Some(newer) = self.overlay.get(&block) {
+        if let Some(newer) = self.waiting(block) {
             return newer.crc;
         }
-        let page = self.pages.get(&(block / PAGE_BLOCKS));
+        let page = self.pages.get(block / PAGE_BLOCKS);
         debug_assert!(page.is_some() || !self.is_on_disk_only(block / PAGE_BLOCKS));
         page.map_or(BlockCrc::HOLE, |page| page.crc(block % PAGE_BLOCKS))
     }
 
     /// Whether a map page exists and is not in memory.
     pub fn is_on_disk_only(&self, number: u32) -> bool {
-        number < u128::BITS && self.exists >> number & 1 == 1 && !self.pages.contains_key(&number)
+        number < u128::BITS && self.exists >> number & 1 == 1 && !self.pages.contains(number)
     }
 
     /// Whether a block is known to be a hole. (Its map page may not be in memory.)
@@ -82,12 +90,12 @@ impl Chunk {
 
     /// The extent of `data` that holds the chunk's `nth`, if it has one and its map page is in memory.
     pub fn extent(&self, nth: u32) -> Option<u32> {
-        self.pages.get(&(nth / PAGE_EXTENTS))?.extent(nth % PAGE_EXTENTS)
+        self.pages.get(nth / PAGE_EXTENTS)?.extent(nth % PAGE_EXTENTS)
     }
 
     /// The extents of `data` that the map pages in memory name.
     pub fn extents(&self) -> impl Iterator<Item = u32> + '_ {
-        self.pages.values().flat_map(MapPage::extents)
+        self.pages.iter().flat_map(|(_, page)| page.extents())
     }
 
     /// Offset of the valid version of a map page in `maps`.
@@ -105,7 +113,7 @@ impl Chunk {
     pub fn allocated_ranges(&self) -> Vec<Range<u32>> {
         let mut ranges: Vec<_> = self.overlay.keys().map(|b| blocks_of(b / EXTENT_BLOCKS)).collect();
         for number in bits(self.exists) {
-            let page = self.pages.get(&number);
+            let page = self.pages.get(number);
             let may_hold = |&nth: &u32| page.is_none_or(|p| p.may_hold(nth));
             ranges
                 .extend((0..PAGE_EXTENTS).filter(may_hold).map(|nth| blocks_of(number * PAGE_EXTENTS + nth)));
@@ -117,7 +125,7 @@ impl Chunk {
     pub fn allocated_from(&self, from: u32) -> Option<Range<u32>> {
         for number in bits(self.exists & pages_of(&(from..MAX_BLOCKS))) {
             let blocks = (number * PAGE_BLOCKS).max(from)..(number + 1) * PAGE_BLOCKS;
-            let Some(page) = self.pages.get(&number) else { return Some(blocks) };
+            let Some(page) = self.pages.get(number) else { return Some(blocks) };
             let held = |b: &u32| page.may_hold(b / EXTENT_BLOCKS % PAGE_EXTENTS);
             if let Some(start) = blocks.clone().find(held) {
                 let end = (start..blocks.end).find(|b| !held(b)).unwrap_or(blocks.end);
@@ -133,7 +141,7 @@ impl Chunk {
     pub fn missing_pages(&mut self, needed: u128) -> u128 {
         let mut missing = 0;
         for number in bits(self.exists & needed) {
-            match self.pages.get_mut(&number) {
+            match self.pages.get_mut(number) {
                 Some(page) => page.used = true,
                 None => missing |= 1 << number,
             }
@@ -147,18 +155,21 @@ impl Chunk {
         assert!(!self.is_on_disk_only(number), "map page {number} is not loaded");
         self.exists |= 1 << number;
         self.dirty |= 1 << number;
-        self.pages.entry(number).or_default()
+        if !self.pages.contains(number) {
+            self.pages.insert(number, MapPage::default());
+        }
+        self.pages.get_mut(number).expect("it is loaded or new")
     }
 
     /// Drops a map page from memory. With the last one goes what empty lists occupy, which is more than the rest of a
     /// chunk: a server has many, most of them quiet.
     pub fn drop_page(&mut self, number: u32) {
         assert_eq!(self.dirty >> number & 1, 0, "map page {number} is dropped with changes");
-        self.pages.remove(&number);
+        self.pages.remove(number);
         if !self.pages.is_empty() {
             return;
         }
-        self.pages = SortedMap::new();
+        self.pages = LoadedPages::default();
         if self.overlay.is_empty() {
             self.overlay = SortedMap::new();
         }
@@ -257,7 +268,7 @@ impl Chunk {
     }
 
     fn discard_in_extent(&mut self, nth: u32, blocks: &Range<u32>, awaited: Awaited) -> Option<u32> {
-        let page = self.pages.get(&(nth / PAGE_EXTENTS)).expect("a discard has loaded its map pages");
+        let page = self.pages.get(nth / PAGE_EXTENTS).expect("a discard has loaded its map pages");
         if page.is_hole(nth % PAGE_EXTENTS) {
             return None;
         }

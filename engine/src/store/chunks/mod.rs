@@ -8,6 +8,7 @@
 
 mod chunk;
 mod index;
+mod loaded;
 mod locks;
 pub mod overlay;
 

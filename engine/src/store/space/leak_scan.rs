@@ -48,7 +48,7 @@ impl LeakScan {
         let mut unloaded = None;
         'chunks: for (id, chunk) in parts.chunks.starting_at(from.0) {
             for number in bits(chunk.exists).filter(|number| (id, *number) >= from) {
-                let Some(page) = chunk.pages.get(&number) else {
+                let Some(page) = chunk.pages.get(number) else {
                     unloaded = Some((id, number));
                     break 'chunks;
                 };

@@ -48,7 +48,7 @@ fn encode_maps(parts: &mut Parts, id: ChunkId, checkpoint: CheckpointId, writes:
     let (chunk, backlog) = parts.chunks.with_backlog(id);
     for number in bits(std::mem::take(&mut chunk.dirty)) {
         chunk.index_dirty = true;
-        let page = chunk.pages.get_mut(&number).expect("changed pages are in memory");
+        let page = chunk.pages.get_mut(number).expect("changed pages are in memory");
         if page.is_empty() {
             chunk.drop_page(number);
             chunk.exists &= !(1 << number);

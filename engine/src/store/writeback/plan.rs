@@ -151,7 +151,7 @@ impl Plan {
             }
             let (chunk, backlog) = parts.chunks.with_backlog(id);
             // It is missing only if all these blocks were dropped.
-            let mut page = chunk.pages.get_mut(&number);
+            let mut page = chunk.pages.get_mut(number);
             for block in blocks {
                 // If the block was replaced or dropped meanwhile, the newer version has its own record or checkpoint.
                 if let Entry::Occupied(waiting) = chunk.overlay.entry(block.number)

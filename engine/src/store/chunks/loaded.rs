@@ -1,0 +1,92 @@
+//! The map pages of a chunk that are in memory. A request looks a page up several times for each block, so that takes no
+//! search: the place of a page is the count of lower bits in a mask.
+//!
+//! Invariant: `pages` has one entry for each bit of `mask`, in the same order.
+
+use crate::store::bits;
+use crate::store::pages::MapPage;
+
+#[derive(Default)]
+pub struct LoadedPages {
+    mask: u128,
+    pages: Vec<MapPage>,
+}
+
+impl LoadedPages {
+    pub fn is_empty(&self) -> bool {
+        self.mask == 0
+    }
+
+    pub fn mask(&self) -> u128 {
+        self.mask
+    }
+
+    pub fn contains(&self, number: u32) -> bool {
+        number < u128::BITS && self.mask >> number & 1 == 1
+    }
+
+    fn place(&self, number: u32) -> usize {
+        (self.mask & ((1 << number) - 1)).count_ones() as usize
+    }
+
+    pub fn get(&self, number: u32) -> Option<&MapPage> {
+        self.contains(number).then(|| &self.pages[self.place(number)])
+    }
+
+    pub fn get_mut(&mut self, number: u32) -> Option<&mut MapPage> {
+        let place = self.contains(number).then(|| self.place(number))?;
+        Some(&mut self.pages[place])
+    }
+
+    /// Adds the page, or replaces it.
+    pub fn insert(&mut self, number: u32, page: MapPage) {
+        assert!(number < u128::BITS, "a chunk has no map page {number}");
+        let place = self.place(number);
+        match self.contains(number) {
+            true => self.pages[place] = page,
+            false => self.pages.insert(place, page),
+        }
+        self.mask |= 1 << number;
+    }
+
+    pub fn remove(&mut self, number: u32) {
+        if self.contains(number) {
+            self.pages.remove(self.place(number));
+            self.mask &= !(1 << number);
+        }
+    }
+
+    pub fn for_clone(&self) -> LoadedPages {
+        LoadedPages { mask: self.mask, pages: self.pages.iter().map(MapPage::for_clone).collect() }
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (u32, &MapPage)> {
+        bits(self.mask).zip(&self.pages)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use shards::sim::Rng;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn it_behaves_as_an_ordered_map() {
+        let (mut rng, mut loaded, mut model) = (Rng::new(1), LoadedPages::default(), BTreeMap::new());
+        for extent in 0..2000 {
+            let number = rng.below(128) as u32;
+            if rng.one_in(3) {
+                loaded.remove(number);
+                model.remove(&number);
+            } else {
+                loaded.insert(number, MapPage::default());
+                loaded.get_mut(number).expect("just inserted").set_extent(0, Some(extent));
+                model.insert(number, extent);
+            }
+            let asked = rng.below(140) as u32;
+            assert_eq!(loaded.get(asked).and_then(|page| page.extent(0)), model.get(&asked).copied());
+        }
+        assert!(loaded.iter().map(|(number, page)| (number, page.extent(0).unwrap())).eq(model));
+    }
+}
