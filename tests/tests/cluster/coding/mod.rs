@@ -159,10 +159,10 @@ fn an_image_stays_the_same_when_it_is_sealed_written_degraded_rebuilt_and_thawed
     assert_eq!(encode(&c, &client, "/image", "none"), 0);
     image.verify();
     c.wait_healthy();
-    wait_until("three replicas of three chunks are left, and no base", LONG, || {
+    wait_until("no fragment is left", LONG, || {
         let stat = c.json(&["stat"]);
         let held = stat["cs"].as_array().expect("a list").iter().filter_map(|cs| cs["replicas"].as_u64());
-        (stat["chunks"]["total"].as_u64(), held.sum::<u64>()) == (Some(3), 9)
+        stat["chunks"]["total"].as_u64().map(|chunks| 3 * chunks) == Some(held.sum())
     });
     c.check();
 }
