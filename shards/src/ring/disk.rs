@@ -214,7 +214,6 @@ impl World {
     }
 
     pub fn disk_done(&mut self, mut op: Box<DiskOp>, result: i32) {
-        self.disk_ops -= 1;
         if result < 0 {
             if matches!(-result, libc::EINTR | libc::EAGAIN) {
                 return self.again(op);
@@ -256,7 +255,6 @@ impl World {
 
     fn again(&mut self, mut op: Box<DiskOp>) {
         self.gathered += 1;
-        self.disk_ops += 1;
         let target = match op.what {
             What::Sync => self.files.segment(op.file, op.done),
             _ => self.files.target(op.file, op.offset + op.done as u64),

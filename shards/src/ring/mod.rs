@@ -241,12 +241,10 @@ const IDLE_WAIT: Duration = Duration::from_secs(1);
 /// How long a node that has ended waits for its last frames to be sent. A peer that does not read can't delay it
 /// longer.
 const LAST_WORDS: Duration = Duration::from_secs(2);
-/// When this many disk operations are queued in the middle of a turn and none is in flight, they are submitted. Otherwise
-/// the idle disk would wait for the end of the turn: at depth 32 the ring alone reads 25 % more with 4 than with one
-/// submission per turn, and hardly more with 1, which costs a system call for each request.
-const GATHERED_FOR_IDLE_DISK: usize = 4;
-/// The same while the disk has work: each submission costs a notification of the device.
-const GATHERED_FOR_BUSY_DISK: usize = 32;
+/// When this many disk operations are queued in the middle of a turn, they are submitted. Otherwise an idle disk would
+/// wait for the end of the turn: at depth 32 the ring alone reads 25 % more with 4 than with one submission per turn,
+/// and hardly more with 1, which costs a system call for each request.
+const MOST_GATHERED: usize = 4;
 /// Maximum number of passes over pending events in one turn.
 const MOST_PASSES: usize = 8;
 /// A turn that takes longer delays everybody who uses the shard.
@@ -368,8 +366,7 @@ impl<N: Node> Loop<N> {
             // Afterwards, not before: for the first event of a turn, the time at which the turn began is good enough.
             self.world.clock.set(None);
             self.outcome = self.world.take_stop();
-            let is_idle = self.world.gathered == self.world.disk_ops;
-            if self.world.gathered >= if is_idle { GATHERED_FOR_IDLE_DISK } else { GATHERED_FOR_BUSY_DISK } {
+            if self.world.gathered >= MOST_GATHERED {
                 self.push();
                 // If the ring has failed, `enter` reports it.
                 let _ = self.ring.submit();

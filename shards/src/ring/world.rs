@@ -103,8 +103,6 @@ pub(super) struct World {
     pub receives: VecDeque<squeue::Entry>,
     /// Number of disk operations in the backlog.
     pub gathered: usize,
-    /// The same, with those in flight.
-    pub disk_ops: usize,
     pub reaped: Vec<(u64, i32, u32)>,
     pub happenings: VecDeque<Happening>,
     pub connections: ByNumber<ConnId, Connection>,
@@ -152,7 +150,6 @@ impl World {
             backlog: VecDeque::new(),
             receives: VecDeque::new(),
             gathered: 0,
-            disk_ops: 0,
             reaped: Vec::new(),
             happenings: VecDeque::new(),
             connections: ByNumber::default(),
