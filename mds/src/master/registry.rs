@@ -45,6 +45,8 @@ struct Session {
     conn: ConnId,
     incarnation: u64,
     heard: Timestamp,
+    /// Since when no heartbeat was missed.
+    punctual_since: Timestamp,
     load: Load,
     rates: Rates,
 }
@@ -281,6 +283,7 @@ impl CsRegistry {
             conn,
             incarnation: r.incarnation,
             heard: now,
+            punctual_since: now,
             load: Load::default(),
             rates: Rates::default(),
         };
@@ -310,6 +313,10 @@ impl CsRegistry {
         // The first one counts from the start of the process, not of the session.
         if session.load != Load::default() {
             session.rates = Rates::between(&session.load, &load, now.since(session.heard));
+        }
+        // Shards send at least three heartbeats within the timeout.
+        if now.since(session.heard) > self.silence_timeout * 2 / 3 {
+            session.punctual_since = now;
         }
         session.heard = now;
         session.load = load;
@@ -424,6 +431,20 @@ impl CsRegistry {
     /// new master, and nobody gone.
     pub fn is_there(&self, cs: CsId, chunk: ChunkId, now: Timestamp) -> bool {
         self.conn_for(cs, chunk).is_some() && !self.is_gone(cs, chunk, now)
+    }
+
+    /// Whether `gone` was silent together with `back`, which has just been heard again. Then this master may have been
+    /// the one that was cut off, and `gone` is only slower to reconnect.
+    pub fn may_follow(&self, gone: CsId, back: CsId, chunk: ChunkId, now: Timestamp) -> bool {
+        let session = |server: &Server| {
+            let session = server.shards.get(&shard_of(chunk, server.shard_count))?;
+            Some((session.heard, session.punctual_since))
+        };
+        let Some((_, back_at)) = self.servers.get(&back).and_then(session) else { return false };
+        let heard_last = self.servers.get(&gone).and_then(|s| session(s).map(|s| s.0).or(s.missing_since));
+        now.since(back_at) < GRACE
+            && self.is_gone(gone, chunk, now)
+            && heard_last.is_none_or(|heard| heard < back_at)
     }
 
     /// Whether all its shards are registered, and no heartbeat is late.

@@ -181,28 +181,25 @@ impl World<'_> {
     }
 
     /// A learner that is no longer needed, as a replica is back that lacks less: what was written since, or nothing.
+    /// It stays stale until the set is complete: it may have left because of damage, and hold the only good copy of
+    /// another block.
     fn needless_learner(&self, view: &ChunkView, is_unfillable: impl Fn(CsId) -> bool) -> Option<SetAction> {
         let was_in_sync = |cs: &CsId| view.in_sync_until.iter().any(|(known, _)| known == cs);
         let missed_nothing = |cs: &CsId| self.state.missed_nothing(view.chunk, *cs);
         let is_back = |cs: &CsId| self.can_be_filled(view, *cs, &is_unfillable);
         let back: Vec<CsId> = view.with_role(Role::Stale).filter(is_back).collect();
         let mut learners = view.with_role(Role::Learner);
+        let drop = |cs| SetAction::Drop { cs: vec![cs], force: true };
         if back.iter().any(missed_nothing) {
             // Even if its server is to leave: it may have data that the primary lacks.
-            let other = learners.find(|cs| !missed_nothing(cs))?;
-            return Some(if was_in_sync(&other) {
-                SetAction::Drop { cs: vec![other], force: true }
-            } else {
-                SetAction::Remove { cs: other, force: true }
-            });
+            return learners.find(|cs| !missed_nothing(cs)).map(drop);
         }
         let back = back.iter().any(|cs| was_in_sync(cs) && !self.is_leaving(*cs));
         let in_sync = view.in_sync().count();
         // Writes that wait resume sooner with the replica that is back.
         let blocked = in_sync < usize::from(view.policy.minimum);
         let one_will_do = blocked || in_sync + 1 == usize::from(view.policy.normal);
-        let needless = learners.find(|cs| !was_in_sync(cs)).filter(|_| back && one_will_do)?;
-        Some(SetAction::Remove { cs: needless, force: true })
+        learners.find(|cs| !was_in_sync(cs)).filter(|_| back && one_will_do).map(drop)
     }
 
     /// A slow primary makes every read and write of the chunk slow: another replica takes over if the set can spare it.

@@ -98,13 +98,19 @@ pub fn leave_out<'a>(
 ) -> Option<SetChange> {
     let is_there = |cs: CsId| registry.is_there(cs, view.chunk, now);
     // Others that are gone don't count: they may never come back, but the one that would leave may, with all data.
-    let left = view.in_sync().filter(|cs| !lost.contains(cs) && is_there(*cs)).count();
-    if lost.is_empty() || left == 0 {
+    let left: Vec<CsId> = view.in_sync().filter(|cs| !lost.contains(cs) && is_there(*cs)).collect();
+    if lost.is_empty() || left.is_empty() {
+        return None;
+    }
+    // A replica that is alone in sync can't be compared with another, and its loss stops the chunk.
+    if let [last] = left[..]
+        && view.in_sync().any(|cs| lost.contains(&cs) && registry.may_follow(cs, last, view.chunk, now))
+    {
         return None;
     }
     let is_spared = view.in_sync().all(|cs| !lost.contains(&cs))
         || view.primary().is_some_and(|cs| lost.contains(&cs))
-        || left >= usize::from(view.policy.minimum);
+        || left.len() >= usize::from(view.policy.minimum);
     let can_take = |cs: CsId| view.role_of(cs) != Some(Role::InSync) && is_there(cs);
     // Who has a stale copy, or is being filled, needs no more room.
     let force = !is_spared

@@ -757,6 +757,57 @@ fn a_lost_replica_leaves_if_the_others_can_go_on_without_it() {
 }
 
 #[test]
+fn the_first_server_to_return_after_a_common_silence_is_not_left_alone_at_once() {
+    let by_connection = |b: &mut Bench, cs: &[CsId]| {
+        cs.iter().for_each(|cs| b.disconnect(*cs));
+        b.now = b.now.after(Duration::from_secs(3));
+        b.connect(cs[1]);
+    };
+    let by_heartbeat = |b: &mut Bench, cs: &[CsId]| {
+        b.now = b.now.after(Duration::from_secs(3));
+        b.registry.heartbeat(ConnId(cs[1].0.into()), b.space(cs[1]), Load::default(), b.now);
+    };
+    for second_returns in [by_connection, by_heartbeat] {
+        let mut b = Bench::new();
+        let cs: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
+        b.set(ROOT, "replicas", "3:2");
+        b.file("disk", &[cs.clone()]);
+        let leave = |b: &Bench| leave_out(&b.views()[0], vec![cs[0], cs[2]], &b.registry, || &[], b.now);
+        second_returns(&mut b, &cs);
+        for _ in 0..4 {
+            assert_eq!(leave(&b), None, "the others may be a moment behind it");
+            b.now = b.now.after(Duration::from_millis(500));
+            b.registry.heartbeat(ConnId(cs[1].0.into()), b.space(cs[1]), Load::default(), b.now);
+        }
+        assert!(leave(&b).is_some());
+    }
+}
+
+#[test]
+fn a_damaged_replica_that_makes_way_for_a_returning_one_keeps_its_blocks() {
+    let mut b = Bench::new();
+    let cs: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
+    b.set(ROOT, "replicas", "3:2");
+    b.file("disk", &[cs.clone()]);
+    b.fill_turns = 1000;
+    b.disconnect(cs[2]);
+    for action in
+        [SetAction::Drop { cs: vec![cs[2]], force: false }, SetAction::Damaged { cs: cs[1], force: true }]
+    {
+        let view = b.views().remove(0);
+        b.change(vec![SetChange { chunk: view.chunk, epoch: view.epoch, action }]);
+    }
+    b.run_until(100, |b| b.views()[0].role_of(cs[1]) == Some(Role::Learner));
+    b.connect(cs[2]);
+    b.run_until(100, |b| b.views()[0].role_of(cs[2]) == Some(Role::Learner));
+    assert_eq!(
+        b.views()[0].role_of(cs[1]),
+        Some(Role::Stale),
+        "it may have a block that the primary has lost"
+    );
+}
+
+#[test]
 fn a_replica_that_is_offline_leaves_while_another_one_is_filled() {
     let mut b = Bench::new();
     let cs: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
