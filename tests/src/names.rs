@@ -105,7 +105,8 @@ pub fn check(history: &[Entry]) -> Result<(), String> {
             let under_way: Vec<&Entry> = pending.iter().flatten().map(|n| &history[*n]).collect();
             let names: HashSet<Names> = before.iter().map(|(names, _)| *names).collect();
             return Err(format!(
-                "no order explains {entry:?}: the names were one of {names:?}, under way: {under_way:?}"
+                "no order explains {entry:?}: the names were one of {names:?}, under way: {under_way:?}{}",
+                history.iter().map(|entry| format!("\n  {entry:?}")).collect::<String>()
             ));
         }
         pending[thread] = None;

@@ -192,6 +192,11 @@ impl ClientCore {
         self.level
     }
 
+    /// The id of the session with the metadata service, while there is one.
+    pub fn session(&self) -> Option<wire::ClientId> {
+        self.mds.client()
+    }
+
     fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id

@@ -59,8 +59,9 @@ impl Cluster {
                 let filling = self.fillers.iter().flat_map(Fillers::waiting).collect::<Vec<_>>();
                 let sharing = self.sharers.as_ref().map(Sharers::waiting);
                 return Err(format!(
-                    "operations hang: {}; {filling:?}; {sharing:?}",
-                    self.workload().waiting()
+                    "operations hang: {}; {filling:?}; {sharing:?}{}",
+                    self.workload().waiting(),
+                    self.explain_sets()
                 ));
             }
             // No more: within some ms the disks store what was answered too early, and `black_out` would not show it.
@@ -72,6 +73,14 @@ impl Cluster {
             self.black_out();
         }
         self.make_whole()
+    }
+
+    /// The sets that have fewer replicas in sync than they should, and the unfinished forks.
+    fn explain_sets(&self) -> String {
+        let Some(state) = self.newest_state() else { return String::new() };
+        let degraded = state.all_chunks().filter(|view| view.in_sync().count() < REPLICAS);
+        let forks = state.forks().map(|to| format!("\n  fork {to} of {:?}", state.fork(to)));
+        degraded.map(|view| format!("\n  {view:?}")).chain(forks).collect()
     }
 
     /// Does what an administrator has to, and waits for the cluster to do the rest.

@@ -2,6 +2,7 @@
 //! of its own, and its history must be linearizable ([`crate::names`]).
 //!
 //! A round is given up if a client crashes in it, or an operation fails: nobody knows whether that has taken effect.
+//! It is also given up if a client's session ends amid a creation, which the client repeats (docs/semantics.md).
 
 use super::cluster::Cluster;
 use super::hosts::{CLIENTS, Round, mkdir};
@@ -11,7 +12,7 @@ use client::call::Dentry;
 use shards::Timestamp;
 use shards::sim::{HostId, Rng, World};
 use std::time::Duration;
-use wire::ROOT;
+use wire::{ClientId, ROOT};
 
 /// Clients share names in one of so many runs.
 const SHARED_RUNS: u64 = 4;
@@ -22,6 +23,8 @@ const MAX_REST_MS: u64 = 120;
 
 pub(super) struct Sharers {
     clients: Vec<HostId>,
+    /// The session that each client had when its last operation began.
+    sessions: [Option<ClientId>; CLIENTS],
     rng: Rng,
     /// Those of the coming rounds.
     directories: Vec<Dentry>,
@@ -48,11 +51,23 @@ impl Cluster {
             });
         }
         let clients = self.clients.iter().copied().take(CLIENTS).collect();
-        let rest_until = Timestamp(0);
-        self.sharers =
-            Some(Sharers { clients, rng, directories, round: None, left: 0, rest_until, checked: 0 });
+        let (sessions, rest_until) = ([None; CLIENTS], Timestamp(0));
+        self.sharers = Some(Sharers {
+            clients,
+            sessions,
+            rng,
+            directories,
+            round: None,
+            left: 0,
+            rest_until,
+            checked: 0,
+        });
         Ok(())
     }
+}
+
+fn session(world: &World, host: HostId) -> Option<ClientId> {
+    world.node::<ClientCore>(host)?.session()
 }
 
 impl Sharers {
@@ -78,6 +93,9 @@ impl Sharers {
             && let Ok((client, heard)) = round.told.try_recv()
         {
             let has_failed = heard.is_err();
+            let may_be_repeated = matches!(round.doing(client), Some(Op::Make(_)))
+                && self.sessions[client]
+                    .is_some_and(|began_in| session(world, self.clients[client]) != Some(began_in));
             match round.hear(client, heard, now.0) {
                 Ok(next) => {
                     next.into_iter().for_each(|call| world.message::<ClientCore>(self.clients[client], call))
@@ -85,6 +103,7 @@ impl Sharers {
                 Err(_) if has_failed => self.round = None,
                 Err(why) => return Err(why),
             }
+            self.round.take_if(|_| may_be_repeated);
             // The checker takes a client's operations that touch in time for concurrent ones.
             self.rest_until = self.rest_until.max(Timestamp(now.0 + 1));
         }
@@ -107,6 +126,7 @@ impl Sharers {
         let Some(round) = &mut self.round else { return Ok(()) };
         for (client, &host) in self.clients.iter().enumerate() {
             if self.left > 0 && world.is_up(host) && round.doing(client).is_none() && !self.rng.one_in(3) {
+                self.sessions[client] = session(world, host);
                 world.message::<ClientCore>(host, round.begin(client, true, &mut self.rng, now.0));
                 self.left -= 1;
             }

@@ -240,8 +240,10 @@ impl Plan {
     /// Gives some plans an encoding that survives their faults, and changes nothing else.
     pub(in crate::simulator) fn choose_encoding(&mut self, is_certain: bool) {
         let mut rng = Rng::new(self.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x656e_636f);
-        let is_removed =
-            |n: &usize| self.faults.iter().any(|f| matches!(f.what, What::RemoveCs { cs, .. } if cs == *n));
+        // A removal may be complete before it is cancelled.
+        let removes =
+            |fault: &Fault, n| matches!(fault.what, What::RemoveCs { cs, .. } | What::KeepCs(cs) if cs == n);
+        let is_removed = |n: &usize| self.faults.iter().any(|fault| removes(fault, *n));
         let removed = (0..self.shape.cs).filter(is_removed).count();
         let fits = |encoding: &Encoding| {
             encoding.fragments() <= self.shape.cs - removed
