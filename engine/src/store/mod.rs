@@ -1119,6 +1119,10 @@ fn bits(mut mask: u128) -> impl Iterator<Item = u32> {
     })
 }
 
+fn has_bit(mask: u128, bit: u32) -> bool {
+    bit < u128::BITS && mask >> bit & 1 == 1
+}
+
 /// A bit mask of the map pages of a range of blocks.
 fn pages_of(blocks: &Range<u32>) -> u128 {
     let first = blocks.start / PAGE_BLOCKS;

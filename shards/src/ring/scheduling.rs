@@ -16,6 +16,8 @@ const YIELD_AFTER: Duration = Duration::from_micros(200);
 #[derive(Default)]
 pub(super) struct Scheduling {
     is_cooperative: bool,
+    /// The slice to go back to, which an administrator may have set.
+    usual_slice_ns: u64,
     /// The kernel has granted the short slice (Linux 6.12). With a long one, each yield could cost the thread milliseconds.
     yields: bool,
     checked_at: Timestamp,
@@ -26,7 +28,10 @@ pub(super) struct Scheduling {
 impl Scheduling {
     pub fn set_cooperative(&mut self, on: bool) {
         if std::mem::replace(&mut self.is_cooperative, on) != on {
-            set_slice_ns(if on { SLICE_NS } else { 0 });
+            if on {
+                self.usual_slice_ns = attributes().map_or(0, |usual| usual.sched_runtime);
+            }
+            set_slice_ns(if on { SLICE_NS } else { self.usual_slice_ns });
             self.yields = on && attributes().is_some_and(|now| now.sched_runtime == SLICE_NS);
         }
     }

@@ -9,7 +9,9 @@ use super::overlay::{Backlog, Held, OverlayBlock};
 use crate::ranges::merged;
 use crate::store::pages::checksums::MapCrcs;
 use crate::store::pages::{self, MapPage};
-use crate::store::{ChunkInfo, EXTENT_BLOCKS, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Stamp, bits, pages_of};
+use crate::store::{
+    ChunkInfo, EXTENT_BLOCKS, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Stamp, bits, has_bit, pages_of,
+};
 use shards::journal::Position;
 use shards::sorted::SortedMap;
 use std::ops::Range;
@@ -80,7 +82,7 @@ impl Chunk {
 
     /// Whether a map page exists and is not in memory.
     pub fn is_on_disk_only(&self, number: u32) -> bool {
-        number < u128::BITS && self.exists >> number & 1 == 1 && !self.pages.contains(number)
+        has_bit(self.exists & !self.pages.mask(), number)
     }
 
     /// Whether a block is known to be a hole. (Its map page may not be in memory.)
@@ -155,10 +157,7 @@ impl Chunk {
         assert!(!self.is_on_disk_only(number), "map page {number} is not loaded");
         self.exists |= 1 << number;
         self.dirty |= 1 << number;
-        if !self.pages.contains(number) {
-            self.pages.insert(number, MapPage::default());
-        }
-        self.pages.get_mut(number).expect("it is loaded or new")
+        self.pages.get_or_default(number)
     }
 
     /// Drops a map page from memory. With the last one goes what empty lists occupy, which is more than the rest of a

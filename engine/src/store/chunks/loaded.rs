@@ -3,8 +3,8 @@
 //!
 //! Invariant: `pages` has one entry for each bit of `mask`, in the same order.
 
-use crate::store::bits;
 use crate::store::pages::MapPage;
+use crate::store::{bits, has_bit};
 
 #[derive(Default)]
 pub struct LoadedPages {
@@ -22,7 +22,7 @@ impl LoadedPages {
     }
 
     pub fn contains(&self, number: u32) -> bool {
-        number < u128::BITS && self.mask >> number & 1 == 1
+        has_bit(self.mask, number)
     }
 
     fn place(&self, number: u32) -> usize {
@@ -36,6 +36,14 @@ impl LoadedPages {
     pub fn get_mut(&mut self, number: u32) -> Option<&mut MapPage> {
         let place = self.contains(number).then(|| self.place(number))?;
         Some(&mut self.pages[place])
+    }
+
+    pub fn get_or_default(&mut self, number: u32) -> &mut MapPage {
+        if !self.contains(number) {
+            self.insert(number, MapPage::default());
+        }
+        let place = self.place(number);
+        &mut self.pages[place]
     }
 
     /// Adds the page, or replaces it.
@@ -80,8 +88,10 @@ mod tests {
                 loaded.remove(number);
                 model.remove(&number);
             } else {
-                loaded.insert(number, MapPage::default());
-                loaded.get_mut(number).expect("just inserted").set_extent(0, Some(extent));
+                if rng.one_in(2) {
+                    loaded.insert(number, MapPage::default());
+                }
+                loaded.get_or_default(number).set_extent(0, Some(extent));
                 model.insert(number, extent);
             }
             let asked = rng.below(140) as u32;
