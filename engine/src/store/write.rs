@@ -126,9 +126,8 @@ impl Writes {
         self.stalled.len()
     }
 
-    #[cfg(test)]
-    pub fn is_empty(&self) -> bool {
-        self.running.is_empty()
+    pub fn running(&self) -> usize {
+        self.running.len()
     }
 
     // ---- starting ----
