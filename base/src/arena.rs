@@ -1,5 +1,5 @@
 //! Memory for disk transfers that is registered with the ring, so that the kernel need not pin pages for every
-//! transfer. The driver provides the memory.
+//! transfer, or memory for single blocks. The driver provides the memory.
 //!
 //! An arena belongs to the thread that created it. Its pieces are reused through that thread's pool (buf.rs); those
 //! freed by another thread come back through `returned`. Each piece keeps its size, even if nobody needs that size any

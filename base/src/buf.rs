@@ -9,7 +9,8 @@
 //! - freed memory goes to a list of the freeing thread, by size, so that a busy shard needs no allocations. What is too
 //!   much for that list goes to one shared by all threads, which serves threads that create buffers for others to free.
 //!
-//! Buffers for disk transfers come from the thread's arena ([`crate::arena`]) while it has room.
+//! Buffers for disk transfers come from the thread's arena ([`crate::arena`]) while it has room, and single blocks from
+//! a second one.
 //!
 //! Short buffers for metadata are an exception: they are only aligned to cache lines. So is a [`Buf`] made from
 //! [`Bytes`]: it counts as unaligned, and never becomes writable.
@@ -99,9 +100,14 @@ const LISTED_BLOCKS: usize = 16;
 #[derive(Default)]
 struct Pool {
     free: Free,
-    arena: Option<Arc<Arena>>,
-    /// Free parts of the arena.
-    in_arena: ByCapacity,
+    for_disk: Option<Pieces>,
+    blocks: Option<Pieces>,
+}
+
+/// An arena and its free parts.
+struct Pieces {
+    arena: Arc<Arena>,
+    free: ByCapacity,
 }
 
 #[derive(Default)]
@@ -158,12 +164,15 @@ impl ByCapacity {
     }
 }
 
-impl Pool {
+impl Pieces {
+    fn new(arena: Arc<Arena>) -> Pieces {
+        Pieces { arena, free: ByCapacity::default() }
+    }
+
     /// A part of the arena for a buffer of `len` bytes.
-    fn take_from_arena(&mut self, len: usize) -> Option<Arc<Slab>> {
-        let arena = self.arena.as_ref()?;
-        let size = Arena::size_for(len)?;
-        if let Some(slab) = self.in_arena.list(size).pop() {
+    fn take(&mut self, len: usize) -> Option<Arc<Slab>> {
+        let (arena, size) = (&self.arena, Arena::size_for(len)?);
+        if let Some(slab) = self.free.list(size).pop() {
             return Some(slab);
         }
         let slab = |p: Piece| {
@@ -174,29 +183,42 @@ impl Pool {
         }
         for back in arena.take_returned() {
             let bytes = back.bytes;
-            self.in_arena.list(bytes).push(slab(back));
+            self.free.list(bytes).push(slab(back));
         }
-        self.in_arena.list(size).pop()
+        self.free.list(size).pop()
+    }
+}
+
+impl Pool {
+    fn take(&mut self, capacity_bytes: usize) -> Option<Arc<Slab>> {
+        let blocks = self.blocks.as_mut().filter(|_| capacity_bytes == BLOCK_BYTES);
+        blocks.and_then(|blocks| blocks.take(BLOCK_BYTES)).or_else(|| self.free.take(capacity_bytes))
     }
 
+    /// Memory that is not kept returns to its owner when it is dropped.
     fn keep(&mut self, slab: Arc<Slab>) {
-        match (&slab.origin, &self.arena) {
-            (Origin::Arena(theirs), Some(ours)) if Arc::ptr_eq(theirs, ours) => {
-                self.in_arena.list(slab.capacity_bytes).push(slab);
+        match &slab.origin {
+            Origin::Arena(arena) => {
+                let mut ours = [&mut self.for_disk, &mut self.blocks].into_iter().flatten();
+                if let Some(pieces) = ours.find(|pieces| Arc::ptr_eq(&pieces.arena, arena)) {
+                    pieces.free.list(slab.capacity_bytes).push(slab);
+                }
             }
-            (Origin::Arena(_) | Origin::Foreign { .. }, _) => {} // Dropping it returns it to its owner.
-            (Origin::Allocated, _) => self.free.keep(slab, |slab| spare().keep(slab, drop)),
+            Origin::Foreign { .. } => {}
+            Origin::Allocated => self.free.keep(slab, |slab| spare().keep(slab, drop)),
         }
     }
 }
 
 /// Sets the arena for this thread's disk transfers; `None`: ordinary memory.
 pub fn use_arena(arena: Option<Arc<Arena>>) {
-    POOL.with(|pool| {
-        let mut pool = pool.borrow_mut();
-        pool.arena = arena;
-        pool.in_arena = ByCapacity::default();
-    });
+    POOL.with(|pool| pool.borrow_mut().for_disk = arena.map(Pieces::new));
+}
+
+/// Sets the arena for this thread's buffers of one block. A chunk server holds tens of thousands between checkpoints, and
+/// the system's allocator needs two pages and two page faults for each.
+pub fn use_arena_for_blocks(arena: Option<Arc<Arena>>) {
+    POOL.with(|pool| pool.borrow_mut().blocks = arena.map(Pieces::new));
 }
 
 thread_local! {
@@ -210,7 +232,7 @@ fn spare() -> MutexGuard<'static, Free> {
 }
 
 fn obtain(capacity_bytes: usize) -> Arc<Slab> {
-    let own = POOL.try_with(|pool| pool.borrow_mut().free.take(capacity_bytes)).ok().flatten();
+    let own = POOL.try_with(|pool| pool.borrow_mut().take(capacity_bytes)).ok().flatten();
     own.or_else(|| spare().take(capacity_bytes)).unwrap_or_else(|| Arc::new(Slab::new(capacity_bytes)))
 }
 
@@ -260,7 +282,7 @@ impl BufMut {
 
     /// Like [`BufMut::scratch`], for disk transfers.
     pub fn for_disk(len: usize) -> Self {
-        let pooled = POOL.try_with(|pool| pool.borrow_mut().take_from_arena(len)).ok().flatten();
+        let pooled = POOL.try_with(|pool| pool.borrow_mut().for_disk.as_mut()?.take(len)).ok().flatten();
         match pooled {
             Some(slab) => BufMut { slab: Some(slab), len },
             None => Self::scratch(len),
@@ -493,6 +515,23 @@ mod tests {
         assert!(free_one(SMALL_BYTES).is_empty(), "there is room again");
         assert_eq!(free_one(2 << 20), [1 << 20, 1 << 20]);
         assert!(free.take(8192).is_some() && free.take(2 << 20).is_some());
+    }
+
+    #[test]
+    fn single_blocks_lie_side_by_side_in_their_arena_until_it_is_full() {
+        let memory = Slab::new(3 * BLOCK_BYTES);
+        let start = memory.start.addr();
+        // SAFETY: a slab is zeroed and aligned, and the arena becomes its only owner.
+        let arena = unsafe { Arena::over(memory.start, 3 * BLOCK_BYTES, Box::new(memory)) };
+        use_arena_for_blocks(Some(Arc::new(arena)));
+        let place =
+            |buf: &BufMut| Some(buf.as_ptr().addr().checked_sub(start)? / BLOCK_BYTES).filter(|n| *n < 3);
+        let mut made =
+            Vec::from([2 * BLOCK_BYTES, 100, BLOCK_BYTES, BLOCK_BYTES, BLOCK_BYTES].map(BufMut::scratch));
+        assert_eq!(Vec::from_iter(made.iter().map(place)), [None, Some(0), Some(1), Some(2), None]);
+        made.remove(2);
+        assert_eq!(place(&BufMut::scratch(BLOCK_BYTES)), Some(1), "it came back");
+        use_arena_for_blocks(None);
     }
 
     #[test]

@@ -15,7 +15,7 @@ mod plural;
 pub mod sabotage;
 pub mod sorted;
 
-pub use buf::{BLOCK_BYTES, Buf, BufMut, is_zero, use_arena};
+pub use buf::{BLOCK_BYTES, Buf, BufMut, is_zero, use_arena, use_arena_for_blocks};
 pub use bytes::Bytes;
 pub use node::{
     BodyLength, Channel, ConnId, Durability, Event, FileHandle, Framing, HEAD_BYTES, Io, Node, OpId, OpenHow,

@@ -29,7 +29,7 @@ use world::{Happening, World};
 
 use base::arena::Arena;
 use base::node::{Event, Framing, Io, Node, Timestamp};
-use base::use_arena;
+use base::{use_arena, use_arena_for_blocks};
 use io_uring::IoUring;
 use std::collections::VecDeque;
 use std::io;
@@ -38,6 +38,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Once};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+/// A loop's arena for single blocks is so many times as large as its registered one. Only what is used takes memory.
+const BLOCK_ARENA_FACTOR: usize = 16;
 
 /// How to run a node.
 #[derive(Clone, Debug)]
@@ -169,6 +172,7 @@ fn run<N: Node>(config: RingConfig, node: N, shared: Arc<Shared<N::Message>>) ->
     }
     let arena = register_arena(&ring, config.arena_bytes);
     use_arena(arena.clone());
+    use_arena_for_blocks(huge_pages::arena(config.arena_bytes * BLOCK_ARENA_FACTOR).map(Arc::new));
     let waker = shared.clone();
     let mut world =
         World::new(&config, Box::new(move |op, result| waker.posts.post(Post::Blob { op, result })));
