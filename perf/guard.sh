@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Did a change make it slower? Builds a commit and this tree, starts a cluster of each, measures both in turns, prints
+# Did a change make it slower? Builds a commit and this tree, measures both in turns on new clusters, prints
 # each ratio with its confidence interval, and fails if one is worse by more than 5 % with certainty. One figure in
 # twenty is outside its interval by chance: if one is "a little worse", measure again with more rounds.
 # Usage: perf/guard.sh [COMMIT, default: HEAD^] [DIR on a disk] [options of guard]; as root. BASE_PROGRAMS=DIR if built.

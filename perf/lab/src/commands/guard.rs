@@ -1,11 +1,15 @@
 //! `pcs-lab guard BASE HEAD`: did a change make it slower? BASE and HEAD are directories with the programs of two builds. Each
-//! build gets its own cluster, which its own `pcs-bench cluster` measures, in turns. The ratio of each figure is
-//! printed with its confidence interval. `perf/guard.sh` builds both.
+//! build is measured by its own `pcs-bench cluster`, in turns. The ratio of each figure is printed with its confidence
+//! interval. `perf/guard.sh` builds both.
+//!
+//! Each turn gets a new cluster. Two clusters of one build can differ by a tenth for as long as they run, and the interval
+//! has to include that.
 
 use clap::Parser;
 use perf::scratch;
 use perf::text::number;
 use serde_json::Value;
+use shards::text::at;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -94,7 +98,10 @@ impl Side {
 
 impl Drop for Side {
     fn drop(&mut self) {
-        if let Err(why) = self.run("pstorage", &["local", "down", &self.dir()]) {
+        // Files are removed only when the mount is gone.
+        let down = self.run("pstorage", &["local", "down", &self.dir()]);
+        if let Err(why) = down.and_then(|_| std::fs::remove_dir_all(&self.cluster).map_err(at(&self.cluster)))
+        {
             eprintln!("guard: {why}");
         }
     }
@@ -108,18 +115,22 @@ struct Figure {
 
 pub fn main(args: Args) -> Result<(), String> {
     scratch::remove_on_interrupt()?;
-    let base = Side::start(&args.base, args.work.join("base"), args.replicas)?;
-    let head = Side::start(&args.head, args.work.join("head"), args.replicas)?;
+    if std::fs::read_dir(&args.work).is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(format!("{} is not empty", args.work.display()));
+    }
+    let measure =
+        |programs, name| Side::start(programs, args.work.join(name), args.replicas)?.measure(args.seconds);
+    let (base, head) = (|| measure(&args.base, "base"), || measure(&args.head, "head"));
     let mut pairs: BTreeMap<String, Vec<(Figure, Figure)>> = BTreeMap::new();
     for round in 0..args.rounds {
         eprintln!("guard: round {} of {}", round + 1, args.rounds);
         // They take turns in going first, so that a drift of the machine affects both.
         let (of_base, of_head) = if round % 2 == 0 {
-            let of_base = base.measure(args.seconds)?;
-            (of_base, head.measure(args.seconds)?)
+            let of_base = base()?;
+            (of_base, head()?)
         } else {
-            let of_head = head.measure(args.seconds)?;
-            (base.measure(args.seconds)?, of_head)
+            let of_head = head()?;
+            (base()?, of_head)
         };
         for (name, before) in of_base {
             if let Some(after) = of_head.get(&name) {
