@@ -83,12 +83,32 @@ impl Process {
             std::thread::sleep(Duration::from_millis(50));
             all_rest()
         };
-        let status = leader.get(49).and_then(|status| status.parse().ok()).filter(|status| *status != 0);
+        let status = leader.get(49).and_then(|status| status.parse().ok());
         (all_rest() && stay()).then(|| ExitStatus::from_raw(status.unwrap_or(libc::SIGKILL)))
     }
 
     /// Whether the kernel has let go of it.
     pub fn is_gone(&mut self) -> bool {
         !matches!(self.child.try_wait(), Ok(None))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_that_was_not_waited_for_shows_its_own_status() {
+        for script in ["exit 0", "exit 75", "kill -TERM $$"] {
+            let child = Command::new("sh").args(["-c", script]).spawn().unwrap();
+            let mut process = Process { child, link: None, started: Instant::now() };
+            let shown = loop {
+                match process.stuck_exit() {
+                    Some(status) => break status,
+                    None => std::thread::sleep(Duration::from_millis(5)),
+                }
+            };
+            assert_eq!(shown, process.child.wait().unwrap(), "{script}");
+        }
     }
 }
