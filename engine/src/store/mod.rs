@@ -1036,7 +1036,7 @@ impl Store {
     }
 
     fn load(&self) -> writeback::Load {
-        writeback::Load { requests_wait: self.requests_wait(), running_writes: self.writes.running() }
+        writeback::Load { requests_wait: self.requests_wait(), small_writes: self.writes.small_running() }
     }
 
     /// Starts a checkpoint, unless one is running.

@@ -627,19 +627,26 @@ fn scattered_writes_wait_when_a_checkpoint_would_need_too_many_map_pages() {
 }
 
 #[test]
-fn a_long_backlog_is_written_back_faster_only_beside_a_deep_queue() {
+fn a_long_backlog_is_written_back_faster_only_beside_a_deep_queue_of_small_writes() {
     const BACKLOG: u32 = 6000;
-    let writes_in_flight = |depth: u32| {
-        let config = StoreConfig { overlay_bytes: 64 << 20, journal_bytes: 256 << 20, ..config() };
+    let writes_in_flight = |(depth, blocks): (u32, u32)| {
+        let config = StoreConfig {
+            overlay_bytes: 256 << 20,
+            journal_bytes: 128 << 20,
+            capacity_bytes: 4 << 30,
+            ..config()
+        };
         let mut b = Bench::open(TestIo::new(1), &config);
-        // With gaps, so that no two blocks are written back together.
-        (0..BACKLOG).for_each(|n| _ = b.write(1, 2 * n, &[1], u64::from(n) + 1));
+        // Each is less than an extent, and so a small write.
+        (0..BACKLOG / 15).for_each(|n| _ = b.write(1, 32 * n, &[1; 15], u64::from(n) + 1));
         b.settle();
-        (0..depth).for_each(|n| _ = b.write(2, n, &[2], u64::from(n) + 1));
+        assert_eq!(b.store.chunks.backlog.blocks, BACKLOG as usize, "no checkpoint has begun");
+        (0..depth).for_each(|n| _ = b.write(2, n * blocks, &vec![2; blocks as usize], u64::from(n) + 1));
+        let of_clients = b.io.pending().len();
         b.pass(CHECKPOINT_AFTER * 2);
-        b.io.pending().into_iter().filter(|op| op.0 >> 56 == NAMESPACE >> 56).count()
+        b.io.pending().len() - of_clients
     };
-    assert_eq!([0, 1, 32].map(writes_in_flight), [4, 4, 11]);
+    assert_eq!([(0, 1), (1, 1), (32, 1), (8, 256)].map(writes_in_flight), [4, 4, 11, 4]);
 }
 
 #[test]
@@ -973,7 +980,7 @@ fn a_large_write_that_finds_no_room_ends_though_the_journal_has_filled_meanwhile
     assert!(b.store.writes.stalled() > 0);
     (0..10_000).for_each(|_| _ = b.step(false));
     assert!(matches!(b.result_so_far(written), Err(StoreError::NoSpace)));
-    assert_eq!(b.store.writes.running(), 0);
+    assert!(b.store.writes.is_empty());
 }
 
 #[test]

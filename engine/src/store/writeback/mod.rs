@@ -33,18 +33,19 @@ use wire::ChunkId;
 /// CPU time when small files are created.
 const CALM_IN_FLIGHT: u32 = 4;
 const URGENT_IN_FLIGHT: u32 = 64;
-/// While clients keep a deep queue, the limit is one write for so many waiting blocks, up to half of the urgent one. They
+/// While clients keep many small writes queued, the limit is one write for so many waiting blocks, up to half of the urgent one. They
 /// gain more from writes that are submitted together than they lose by queueing behind them.
 const BLOCKS_PER_WRITE_IN_FLIGHT: usize = 512;
-/// A shallow queue would only wait longer, so that limit is at most this many writes for each running one of a client.
-const WRITES_PER_CLIENT_WRITE: usize = 2;
+/// Shallow queues and large writes would only wait longer, so that limit is at most this many for each small write in progress.
+const WRITES_PER_SMALL_WRITE: usize = 2;
 
 /// What the store's requests need of a checkpoint.
 #[derive(Clone, Copy)]
 pub(super) struct Load {
     /// Some can't go on until it ends.
     pub requests_wait: bool,
-    pub running_writes: usize,
+    /// Those in progress.
+    pub small_writes: usize,
 }
 
 /// A write of a checkpoint, kept until it succeeds.
@@ -380,7 +381,7 @@ fn max_in_flight(parts: &Parts, load: Load) -> u32 {
     let memory =
         urgency(parts.chunks.backlog.in_memory as u64, max_blocks_in_memory(&parts.disk.config) as u64);
     let backlog = (parts.chunks.backlog.blocks / BLOCKS_PER_WRITE_IN_FLIGHT)
-        .min(load.running_writes * WRITES_PER_CLIENT_WRITE)
+        .min(load.small_writes * WRITES_PER_SMALL_WRITE)
         .min(URGENT_IN_FLIGHT as usize / 2);
     (journal.max(memory).max(backlog as u64) as u32).clamp(CALM_IN_FLIGHT, URGENT_IN_FLIGHT)
 }

@@ -771,7 +771,7 @@ fn the_first_server_to_return_after_a_common_silence_is_not_left_alone_at_once()
         let mut b = Bench::new();
         let cs: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
         b.set(ROOT, "replicas", "3:2");
-        b.file("disk", &[cs.clone()]);
+        b.file("disk", std::slice::from_ref(&cs));
         let leave = |b: &Bench| leave_out(&b.views()[0], vec![cs[0], cs[2]], &b.registry, || &[], b.now);
         second_returns(&mut b, &cs);
         for _ in 0..4 {
@@ -788,7 +788,7 @@ fn a_damaged_replica_that_makes_way_for_a_returning_one_keeps_its_blocks() {
     let mut b = Bench::new();
     let cs: Vec<CsId> = (1..=3).map(|host| b.server(host, "")).collect();
     b.set(ROOT, "replicas", "3:2");
-    b.file("disk", &[cs.clone()]);
+    b.file("disk", std::slice::from_ref(&cs));
     b.fill_turns = 1000;
     b.disconnect(cs[2]);
     for action in
