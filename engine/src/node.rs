@@ -715,13 +715,9 @@ impl CsShard {
     }
 
     fn take_outcomes(&mut self, io: &mut dyn Io) {
-        let Some(store) = self.store.as_mut() else { return };
+        let Some(store) = self.store.as_mut().filter(|store| store.has_outcomes()) else { return };
         let mut outcomes = std::mem::take(&mut self.spare_outcomes);
         outcomes.extend(store.outcomes());
-        if outcomes.is_empty() {
-            self.spare_outcomes = outcomes;
-            return;
-        }
         let mut ready = false;
         for outcome in &outcomes {
             match outcome {

@@ -102,7 +102,9 @@ impl<K, V> SortedMap<K, V> {
     }
 
     pub fn retain(&mut self, mut keep: impl FnMut(&K, &mut V) -> bool) {
-        self.retain_dyn(&mut keep);
+        if !self.is_empty() {
+            self.retain_dyn(&mut keep);
+        }
     }
 
     /// Compiled once for each type of map, not for each closure.
@@ -172,12 +174,20 @@ impl<K, V> SortedMap<K, V> {
 
 impl<K: Ord, V> SortedMap<K, V> {
     /// The position of the first entry that is not below `key`, and whether that entry has it.
-    #[inline(never)]
     fn find<Q: Ord + ?Sized>(&self, key: &Q) -> (Position, bool)
     where
         K: Borrow<Q>,
     {
-        let Some((_, others)) = self.leaves.split_last() else { return (START, false) };
+        // Each request looks into several maps that are empty unless something has failed.
+        if self.is_empty() { (START, false) } else { self.search(key) }
+    }
+
+    #[inline(never)]
+    fn search<Q: Ord + ?Sized>(&self, key: &Q) -> (Position, bool)
+    where
+        K: Borrow<Q>,
+    {
+        let others = &self.leaves[..self.leaves.len() - 1];
         let leaf = others.partition_point(|leaf| leaf[leaf.len() - 1].0.borrow() < key);
         let found = self.leaves[leaf].binary_search_by(|entry| entry.0.borrow().cmp(key));
         let (Ok(index) | Err(index)) = found;

@@ -689,10 +689,12 @@ impl Replication {
                 primary.pump(cx);
             }
         }
-        for chunk in cx.agenda.preparing.iter().copied().collect::<Vec<_>>() {
-            match chunks.primary_mut(chunk).filter(|primary| primary.is_preparing()) {
-                Some(primary) => primary.try_to_reconcile(cx),
-                None => _ = cx.agenda.preparing.remove(&chunk),
+        if !cx.agenda.preparing.is_empty() {
+            for chunk in cx.agenda.preparing.iter().copied().collect::<Vec<_>>() {
+                match chunks.primary_mut(chunk).filter(|primary| primary.is_preparing()) {
+                    Some(primary) => primary.try_to_reconcile(cx),
+                    None => _ = cx.agenda.preparing.remove(&chunk),
+                }
             }
         }
         // New pieces begin only here, so that a chunk is quiet between two of them and can be activated.

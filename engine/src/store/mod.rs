@@ -222,6 +222,10 @@ impl Store {
         self.outcomes.drain(..)
     }
 
+    pub fn has_outcomes(&self) -> bool {
+        !self.outcomes.is_empty()
+    }
+
     // ---- requests ----
 
     pub fn write(&mut self, io: &mut dyn Io, ticket: Ticket, op: WriteOp) {
