@@ -203,6 +203,11 @@ impl Nearest {
         }
     }
 
+    /// Whether a read that took so long would have been hedged, by the server's own standard.
+    pub fn is_unusually_slow(&self, cs: CsId, took: Duration) -> bool {
+        self.servers.get(&cs).is_some_and(|server| took > MIN_HEDGE_AFTER + server.long_term * HEDGE_FACTOR)
+    }
+
     /// A server can't be reached directly, or a replica that was asked later has answered first, or none could be asked.
     pub fn strike(&mut self, cs: CsId, now: Timestamp) {
         if let Some(server) = self.servers.get_mut(&cs)
@@ -297,6 +302,21 @@ mod tests {
         assert_eq!(twice(&mut nearest, now), [2, 2]);
         nearest.refused(ChunkId(7), now);
         assert_eq!([now, now.after(REFUSED_FOR)].map(|now| twice(&mut nearest, now)), [[1, 1], [2, 2]]);
+    }
+
+    #[test]
+    fn an_answer_is_unusually_slow_only_for_a_server_that_is_usually_fast() {
+        let mut nearest = told();
+        choice(&mut nearest, 1, None, START);
+        nearest.answered(CsId(2), MS / 10, true);
+        nearest.answered(CsId(3), 10 * MS, true);
+        // The answers of a deep queue after one stall.
+        (0..32).for_each(|_| nearest.answered(CsId(2), 15 * MS, true));
+        let slow = [(2, MS), (2, 15 * MS), (3, 15 * MS), (3, 50 * MS)];
+        assert_eq!(
+            slow.map(|(cs, took)| nearest.is_unusually_slow(CsId(cs), took)),
+            [false, true, false, true]
+        );
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //! - what a secondary or a fragment refuses or does not answer goes to the primary, so only the primary's failures reach
 //!   the control node, besides damaged answers and outdated maps.
 
-use super::attempt::{Attempt, End, Job, Report, Route, Target};
+use super::attempt::{Attempt, End, Job, Report, Route, Sent, Target};
 use super::bases::{self, Bases};
 use super::links::{Links, TWIN};
 use super::nearest::{Choice, Nearest, Read};
@@ -187,7 +187,13 @@ impl Router {
             return None;
         }
         match links.abandon(report.id ^ TWIN) {
-            Some(other) if is_twin => self.nearest.strike(other.server.cs, now),
+            Some(other) if is_twin => {
+                let was_slow_too = |sent: Sent| self.nearest.is_unusually_slow(server.cs, now.since(sent.at));
+                // In a stall of this host or of the network, either replica may answer first.
+                if !report.sent.is_some_and(was_slow_too) {
+                    self.nearest.strike(other.server.cs, now);
+                }
+            }
             Some(other) => other
                 .sent
                 .iter()
