@@ -111,7 +111,8 @@ fn succeeded(used: vhost::driver::Used) -> Result<u16, String> {
     }
 }
 
-fn load(queue: &mut Queue, case: Case, bytes: u64, time: Duration) -> Result<Figures, String> {
+/// Keeps the case's depth of requests in one queue, on the first `bytes` of its disk.
+pub fn load(queue: &mut Queue, case: Case, bytes: u64, time: Duration) -> Result<Figures, String> {
     let began = Instant::now();
     let now = || Timestamp(began.elapsed().as_nanos() as u64);
     let (mut run, mut offsets) = (Run::new(case, now(), time), crate::measure::Offsets::new(case, bytes));

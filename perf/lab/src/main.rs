@@ -1,5 +1,6 @@
 //! `pcs-lab`: the developers' measurements, as subcommands. It is not shipped.
 
+mod bare;
 mod commands;
 mod copy;
 mod fio;

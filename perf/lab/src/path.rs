@@ -9,6 +9,8 @@
 use perf::cpu::Cpu;
 use shards::fields::{u32_at, u64_at};
 use shards::{BLOCK_BYTES, BodyLength, HEAD_BYTES};
+use std::fs::File;
+use std::io::Read;
 
 /// Write the payload somewhere.
 pub const WRITE: u32 = 1;
@@ -19,6 +21,13 @@ pub const READ: u32 = 3;
 
 /// Name of the prewritten file.
 pub const FILE: &str = "path.data";
+
+/// Writes real blocks: glommio 0.9 can't open an empty file, and a comparison must not include allocation.
+pub fn prewrite(file: &std::path::Path, bytes: u64) -> std::io::Result<()> {
+    let mut to = File::create(file)?;
+    std::io::copy(&mut File::open("/dev/urandom")?.take(bytes), &mut to)?;
+    to.sync_all()
+}
 
 pub type Head = [u8; HEAD_BYTES];
 

@@ -1,6 +1,7 @@
 //! Local clusters of this build and of a baseline, and a filled disk for each way into them. Each is started when it is
 //! first used, and all are removed at the end.
 
+use crate::bare::BareDisk;
 use crate::nbd::NbdDisk;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -31,7 +32,11 @@ pub struct Setup {
 pub enum Way {
     Mount,
     Nbd,
-    Vhost { queues: u16 },
+    Vhost {
+        queues: u16,
+    },
+    /// The bare program, which needs no cluster.
+    Bare,
 }
 
 struct Cluster {
@@ -74,26 +79,24 @@ impl Cluster {
         said.map(|_| socket).ok_or(format!("pstorage {command} did not start"))
     }
 
-    fn disk(&mut self, way: Way, bytes: u64) -> Result<Disk, String> {
-        match way {
-            Way::Mount => {
-                let path = self.dir.join("mnt/disk");
-                std::fs::File::create(&path).map_err(at(&path))?;
-                let mut driver = Driver::start(Target { path, bytes, writable: true, journal: None })?;
-                driver.fill(|_| {}).map(|()| Disk::Mount(driver))
-            }
-            Way::Nbd => {
-                let socket = self.serve("nbd", bytes, &[])?;
-                NbdDisk::connect(&socket)
-                    .and_then(|mut disk| disk.fill().map(|()| Disk::Nbd(disk)))
-                    .map_err(at(&socket))
-            }
-            Way::Vhost { queues } => {
-                let socket = self.serve("vhost-user-blk", bytes, &["--queues", &queues.to_string()])?;
-                let mut disk = VhostDisk::connect(&socket, queues, bytes)?;
-                disk.fill(|_| {}).map(|()| Disk::Vhost(disk))
-            }
-        }
+    fn file_in_mount(&self, bytes: u64) -> Result<Disk, String> {
+        let path = self.dir.join("mnt/disk");
+        std::fs::File::create(&path).map_err(at(&path))?;
+        let mut driver = Driver::start(Target { path, bytes, writable: true, journal: None })?;
+        driver.fill(|_| {}).map(|()| Disk::Mount(driver))
+    }
+
+    fn nbd(&mut self, bytes: u64) -> Result<Disk, String> {
+        let socket = self.serve("nbd", bytes, &[])?;
+        NbdDisk::connect(&socket)
+            .and_then(|mut disk| disk.fill().map(|()| Disk::Nbd(disk)))
+            .map_err(at(&socket))
+    }
+
+    fn vhost(&mut self, bytes: u64, queues: u16) -> Result<Disk, String> {
+        let socket = self.serve("vhost-user-blk", bytes, &["--queues", &queues.to_string()])?;
+        let mut disk = VhostDisk::connect(&socket, queues, bytes)?;
+        disk.fill(|_| {}).map(|()| Disk::Vhost(disk))
     }
 }
 
@@ -115,6 +118,7 @@ pub enum Disk {
     Mount(Driver),
     Nbd(NbdDisk),
     Vhost(VhostDisk),
+    Bare(BareDisk),
 }
 
 impl Disk {
@@ -123,6 +127,7 @@ impl Disk {
             Disk::Mount(driver) => driver.run(case, time, || {}),
             Disk::Nbd(disk) => disk.run(case, time).map_err(|error| format!("NBD: {error}")),
             Disk::Vhost(disk) => disk.run(case, time, &mut || {}),
+            Disk::Bare(disk) => disk.run(case, time),
         }
     }
 }
@@ -175,7 +180,12 @@ impl Testbed {
         let found = self.disks.iter().position(|disk| (disk.0, disk.1) == (setup, way));
         if found.is_none() {
             let bytes = self.disk_bytes;
-            let disk = self.cluster(setup)?.disk(way, bytes)?;
+            let disk = match way {
+                Way::Mount => self.cluster(setup)?.file_in_mount(bytes)?,
+                Way::Nbd => self.cluster(setup)?.nbd(bytes)?,
+                Way::Vhost { queues } => self.cluster(setup)?.vhost(bytes, queues)?,
+                Way::Bare => Disk::Bare(BareDisk::start(&self.dir, bytes, setup.has_local_sockets)?),
+            };
             self.disks.push((setup, way, disk));
         }
         let index = found.unwrap_or(self.disks.len() - 1);

@@ -1,9 +1,11 @@
 //! Uses a vhost-user-blk server as QEMU and a guest's driver together would, for `pcs-bench` and the tests: shared
 //! memory, event index, kicks and interrupts. It can reconnect to a new server, and migrate to another.
 
+mod device;
 mod ring;
 
 pub use crate::virtqueue::{Descriptor, F_INDIRECT, F_NEXT, F_WRITE};
+pub use device::{Device, Storage};
 pub use ring::{GUEST_BASE, NO_STATUS, QUEUE_SIZE, Ring, USER_BASE, Used};
 
 use crate::blk::{F_EVENT_IDX, F_RO, SECTOR_BYTES};
@@ -47,6 +49,14 @@ pub struct Queue {
 }
 
 impl Queue {
+    fn new(ring: Ring) -> io::Result<Queue> {
+        let eventfd = || EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK);
+        let (kick, call, epoll) = (eventfd()?, eventfd()?, Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?);
+        // Edge-triggered, like an interrupt: the counter is never read.
+        epoll.add(&call, EpollEvent::new(EpollFlags::EPOLLIN | EpollFlags::EPOLLET, INTERRUPT))?;
+        Ok(Queue { ring, kick, call, epoll })
+    }
+
     /// Shows the submitted requests to the server, and wakes it if it sleeps.
     pub fn kick(&mut self) {
         if self.ring.publish() {
@@ -160,15 +170,8 @@ impl Driver {
         let bytes = (queue_bytes * usize::from(layout.queues)) as u64;
         let memory = anonymous_file("vhost-driver", bytes)?;
         let mapping = Arc::new(Mapping::new(&memory, 0, bytes)?);
-        let mut queues = Vec::new();
-        for index in 0..usize::from(layout.queues) {
-            let eventfd = || EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK);
-            let (kick, call, epoll) = (eventfd()?, eventfd()?, Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?);
-            // Edge-triggered, like an interrupt: the counter is never read.
-            epoll.add(&call, EpollEvent::new(EpollFlags::EPOLLIN | EpollFlags::EPOLLET, INTERRUPT))?;
-            let ring = Ring::new(mapping.clone(), index * queue_bytes, layout.slots, layout.buffer_bytes);
-            queues.push(Queue { ring, kick, call, epoll });
-        }
+        let ring = |index| Ring::new(mapping.clone(), index * queue_bytes, layout.slots, layout.buffer_bytes);
+        let queues = (0..usize::from(layout.queues)).map(ring).map(Queue::new).collect::<io::Result<_>>()?;
         let mut driver =
             Driver { queues, connection: Connection::open(socket)?, memory, inflight: None, log: None };
         driver.start(None)?;

@@ -1,5 +1,6 @@
 //! `pcs-lab goals --baseline DIR`: the data path of a virtual machine as ratios to the mount of another build, with the
-//! floor and the aim of each. Both builds run at the same time, and are measured in turns.
+//! floor and the aim of each. Both builds run at the same time, and are measured in turns. So is a [bare
+//! program](crate::bare), which shows what this machine allows.
 
 use crate::testbed::{Setup, Testbed, Way, while_slowed};
 use crate::turns::Turns;
@@ -77,6 +78,7 @@ impl std::fmt::Display for Subject {
         match self.way {
             Way::Mount if self.setup.is_baseline => write!(f, "baseline's mount"),
             Way::Mount => write!(f, "mount"),
+            Way::Bare => write!(f, "bare program"),
             Way::Nbd => write!(f, "NBD"),
             Way::Vhost { queues } => write!(f, "vhost-user-blk, {}", shards::plural(queues, "queue")),
         }?;
@@ -104,6 +106,13 @@ struct Row {
 }
 
 impl Row {
+    /// The bare program in our place. It has no journal, so it says nothing of a deep queue of writes.
+    fn bare(&self) -> Option<Subject> {
+        let is_vhost = matches!(self.ours.way, Way::Vhost { .. }) && self.against.setup.is_baseline;
+        (is_vhost && [READ_1, READ_32, WRITE_1].contains(&self.work))
+            .then_some(Subject { way: Way::Bare, ..self.ours })
+    }
+
     fn verdict(&self, ratio: f64) -> &'static str {
         let reaches = |goal| if self.metric == Metric::Rate { ratio >= goal } else { ratio <= goal };
         match (reaches(self.aim), reaches(self.floor)) {
@@ -190,7 +199,8 @@ pub fn main(args: Args) -> Result<(), String> {
     let (disk, mut all) = (Device::below(&dir), Vec::<Series>::new());
     for work in ORDER {
         let first = all.len();
-        for subject in rows.iter().filter(|row| row.work == work).flat_map(|row| [row.against, row.ours]) {
+        let subjects = |row: &Row| [row.against, row.ours].into_iter().chain(row.bare());
+        for subject in rows.iter().filter(|row| row.work == work).flat_map(subjects) {
             if !all[first..].iter().any(|series| series.subject == subject) {
                 testbed.disk(subject.setup, subject.way)?;
                 all.push(Series { work, subject, turns: Vec::new() });
@@ -241,18 +251,23 @@ fn print_page(args: &Args, rows: &[Row], all: &[Series]) -> usize {
         args.turns.seconds,
         args.sustained_seconds
     );
-    println!("| row | way | against | figures | ratio | floor | aim | reached |\n|{}", "---|".repeat(8));
+    println!(
+        "| row | way | against | figures | ratio | floor | aim | reached | bare program |\n|{}",
+        "---|".repeat(9)
+    );
     let mut missed = 0;
     for row @ Row { name, ours, against, floor, aim, .. } in rows {
-        let [value, other] = [ours, against].map(|subject| {
-            let series = all.iter().find(|series| series.work == row.work && series.subject == *subject);
+        let median = |subject: Subject| {
+            let series = all.iter().find(|series| series.work == row.work && series.subject == subject);
             series.expect("each row was measured").median(row.metric)
-        });
+        };
+        let (value, other) = (median(*ours), median(*against));
+        let bare = row.bare().map_or_else(String::new, |bare| format!("{:.2}", median(bare) / other));
         let (ratio, bound) = (value / other, if row.metric == Metric::Rate { "" } else { "at most " });
         let (unit, verdict) = (["per s", "us CPU", "us"][row.metric as usize], row.verdict(ratio));
         let figures = format!("{} / {} {unit}", number(value), number(other));
         println!(
-            "| `{name}` | {ours} | {against} | {figures} | {ratio:.2} | {bound}{floor} | {aim} | {verdict} |"
+            "| `{name}` | {ours} | {against} | {figures} | {ratio:.2} | {bound}{floor} | {aim} | {verdict} | {bare} |"
         );
         missed += usize::from(verdict == MISSED);
     }

@@ -219,13 +219,6 @@ fn raw(
     })
 }
 
-/// Writes real blocks: glommio 0.9 can't open an empty file, and the comparison must not include allocation.
-fn prewrite(file: &std::path::Path, bytes: u64) -> std::io::Result<()> {
-    let mut to = File::create(file)?;
-    std::io::copy(&mut File::open("/dev/urandom")?.take(bytes), &mut to)?;
-    to.sync_all()
-}
-
 fn median(samples: &[Sample], of: impl Fn(&Sample) -> f64) -> f64 {
     let mut values: Vec<f64> = samples.iter().map(of).collect();
     values.sort_by(f64::total_cmp);
@@ -244,7 +237,7 @@ pub fn main(args: Args) -> Result<(), Failure> {
         return Err("path-glommio can't read: add --servers path-ring,fio".into());
     }
     let file = args.dir.join(path::FILE);
-    prewrite(&file, args.file_mb << 20)?;
+    path::prewrite(&file, args.file_mb << 20)?;
     let outcome = compare(&args);
     std::fs::remove_file(&file)?;
     outcome
