@@ -9,6 +9,7 @@ use perf::cpu::MachineTime;
 use perf::engine::{median, whole_run};
 use perf::measure::{Case, Operation, Pattern};
 use perf::text::number;
+use shards::BLOCK_BYTES;
 use shards::device::Device;
 use shards::text::{at, parse_size};
 use std::path::PathBuf;
@@ -106,10 +107,10 @@ struct Row {
 }
 
 impl Row {
-    /// The bare program in our place. It has no journal, so it says nothing of a deep queue of writes.
+    /// The bare program in our place, for the rows that compare small requests to vhost-user-blk with the baseline.
     fn bare(&self) -> Option<Subject> {
         let is_vhost = matches!(self.ours.way, Way::Vhost { .. }) && self.against.setup.is_baseline;
-        (is_vhost && [READ_1, READ_32, WRITE_1].contains(&self.work))
+        (is_vhost && self.work.case.block_bytes == BLOCK_BYTES)
             .then_some(Subject { way: Way::Bare, ..self.ours })
     }
 
