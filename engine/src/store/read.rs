@@ -135,7 +135,7 @@ impl Reads {
         if want != Want::Sums && backlog.in_memory > 0 {
             for (block, newer) in chunk.overlay.range(blocks.clone()) {
                 if let Held::Memory(bytes) = &newer.held {
-                    read.parts.push((*block, bytes.clone()));
+                    read.parts.push((block, bytes.clone()));
                 }
             }
         }
@@ -376,7 +376,7 @@ fn data_runs(
 /// What must be read from the journal.
 fn journal_runs(chunk: &Chunk, blocks: &Range<u32>) -> Runs {
     let mut runs = Runs::new();
-    for (&first, newer) in chunk.overlay.range(blocks.clone()) {
+    for (first, newer) in chunk.overlay.range(blocks.clone()) {
         if let Held::Journal(offset) = newer.held {
             join(&mut runs, Run { first, count: 1, file: File::Journal, offset });
         }

@@ -60,7 +60,7 @@ fn at_rest(chunk: &Chunk, nth: u32) -> Option<(u32, Crcs)> {
 
 fn place_at_rest(chunk: &Chunk, nth: u32, crcs: &Crcs) -> Option<u32> {
     let is_whole = crcs.iter().all(|crc| *crc != LOST && *crc != BlockCrc::GONE);
-    chunk.extent(nth).filter(|_| is_whole && chunk.overlay.range(blocks_of(nth)).next().is_none())
+    chunk.extent(nth).filter(|_| is_whole && !chunk.overlay.has_any(blocks_of(nth)))
 }
 
 /// Like [`at_rest`], if these are the contents as of the chunk's watermark.

@@ -556,7 +556,7 @@ fn a_block_damaged_in_the_journal_is_never_returned() {
     let mut b = Bench::new();
     let expected = fill_the_overlay(&mut b, 1);
     let last = expected.len() as u32 - 1;
-    let overlay::Held::Journal(at) = b.store.chunks[ChunkId(1)].overlay[&last].held else {
+    let overlay::Held::Journal(at) = b.store.chunks[ChunkId(1)].overlay.get(last).unwrap().held else {
         panic!("it is in memory")
     };
     b.io.disk().flip_bit("shard-000/journal", at + 100, 2);
@@ -572,7 +572,7 @@ fn a_block_that_the_disk_of_the_journal_does_not_read_costs_itself_alone() {
         let mut b = Bench::new();
         let expected = fill_the_overlay(&mut b, 1);
         let last = expected.len() as u32 - 1;
-        let overlay::Held::Journal(at) = b.store.chunks[ChunkId(1)].overlay[&last].held else {
+        let overlay::Held::Journal(at) = b.store.chunks[ChunkId(1)].overlay.get(last).unwrap().held else {
             panic!("it is in memory")
         };
         let bad = FaultRule::next(FaultOn::Read, "shard-000/journal", FaultEffect::Eio).times(times);
@@ -1305,9 +1305,9 @@ fn what_is_left_of_a_large_write_keeps_only_itself_in_memory() {
     let mut b = Bench::new();
     b.put(1, 4, &[1; 40], 1);
     let chunk = b.store.chunks.get_mut(ChunkId(1)).expect("just written");
-    let waiting = std::mem::take(&mut chunk.overlay);
+    let waiting: Vec<_> = std::mem::take(&mut chunk.overlay).into_blocks().collect();
     assert_eq!(waiting.len(), 12 + 12, "on both sides of a whole extent");
-    for block in waiting.into_values() {
+    for block in waiting {
         let overlay::Held::Memory(bytes) = block.held else { panic!("there is room in memory") };
         assert!(bytes.try_into_mut().is_ok(), "a buffer of its own");
     }

@@ -5,7 +5,7 @@
 
 use super::loaded::LoadedPages;
 use super::locks::Locks;
-use super::overlay::{Backlog, Held, OverlayBlock};
+use super::overlay::{Backlog, Held, Overlay, OverlayBlock};
 use crate::ranges::merged;
 use crate::store::pages::checksums::MapCrcs;
 use crate::store::pages::{self, MapPage};
@@ -13,7 +13,6 @@ use crate::store::{
     ChunkInfo, EXTENT_BLOCKS, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Stamp, bits, has_bit, pages_of,
 };
 use shards::journal::Position;
-use shards::sorted::SortedMap;
 use std::ops::Range;
 use wire::{BlockCrc, Sequence, TailEntry};
 
@@ -36,7 +35,7 @@ pub struct Chunk {
     pub places: u128,
     pub map_crcs: MapCrcs,
     pub pages: LoadedPages,
-    pub overlay: SortedMap<u32, OverlayBlock>,
+    pub overlay: Overlay,
     /// Bit mask: map pages of the blocks in `overlay`, and of those that left it since the last checkpoint.
     pub awaited: u128,
     pub index_dirty: bool,
@@ -66,8 +65,8 @@ impl Chunk {
     /// The small write of a block that is not in `data` yet.
     pub fn waiting(&self, block: u32) -> Option<&OverlayBlock> {
         let may_wait = self.awaited.unbounded_shr(block / PAGE_BLOCKS) & 1 == 1;
-        debug_assert!(may_wait || !self.overlay.contains_key(&block), "block {block} is not awaited");
-        may_wait.then(|| self.overlay.get(&block)).flatten()
+        debug_assert!(may_wait || self.overlay.get(block).is_none(), "block {block} is not awaited");
+        may_wait.then(|| self.overlay.get(block)).flatten()
     }
 
     /// Checksum of a block, including small writes that are not in `data` yet.
@@ -108,12 +107,13 @@ impl Chunk {
     /// Whether a request needs the page in memory, or its latest version is not on disk yet.
     pub fn needs_page(&self, number: u32) -> bool {
         let blocks = number * PAGE_BLOCKS..(number + 1) * PAGE_BLOCKS;
-        self.dirty >> number & 1 == 1 || !self.locks.is_idle() || self.overlay.range(blocks).next().is_some()
+        self.dirty >> number & 1 == 1 || !self.locks.is_idle() || self.overlay.has_any(blocks)
     }
 
     /// See [`crate::store::Store::allocated_ranges`].
     pub fn allocated_ranges(&self) -> Vec<Range<u32>> {
-        let mut ranges: Vec<_> = self.overlay.keys().map(|b| blocks_of(b / EXTENT_BLOCKS)).collect();
+        let mut ranges: Vec<_> =
+            self.overlay.numbers(0..MAX_BLOCKS).map(|b| blocks_of(b / EXTENT_BLOCKS)).collect();
         for number in bits(self.exists) {
             let page = self.pages.get(number);
             let may_hold = |&nth: &u32| page.is_none_or(|p| p.may_hold(nth));
@@ -170,7 +170,7 @@ impl Chunk {
         }
         self.pages = LoadedPages::default();
         if self.overlay.is_empty() {
-            self.overlay = SortedMap::new();
+            self.overlay = Overlay::default();
         }
         self.locks.shrink_to_fit();
         self.info.tail.shrink_to_fit();
@@ -248,8 +248,9 @@ impl Chunk {
 
     /// Drops the waiting blocks of a range.
     pub fn forget_overlay(&mut self, blocks: &Range<u32>, backlog: &mut Backlog) {
-        while let Some((&block, _)) = self.overlay.range(blocks.clone()).next() {
-            backlog.remove(self.overlay.remove(&block).expect("just seen"));
+        let first = |overlay: &Overlay| overlay.numbers(blocks.clone()).next();
+        while let Some(block) = first(&self.overlay) {
+            backlog.remove(self.overlay.remove(block).expect("just seen"));
         }
     }
 
@@ -272,7 +273,7 @@ impl Chunk {
             return None;
         }
         let all = blocks_of(nth);
-        let is_kept = awaited == Awaited::Kept && self.overlay.range(all.clone()).next().is_some();
+        let is_kept = awaited == Awaited::Kept && self.overlay.has_any(all.clone());
         let page = self.page(nth);
         for block in all.start.max(blocks.start)..all.end.min(blocks.end) {
             page.set_crc(block % PAGE_BLOCKS, BlockCrc::HOLE);

@@ -156,7 +156,7 @@ impl Chunks {
         self.dirty.remove(&id);
         self.torn.retain(|(of, _)| *of != id);
         let mut chunk = *self.by_id.remove(&id)?;
-        std::mem::take(&mut chunk.overlay).into_values().for_each(|block| self.backlog.remove(block));
+        std::mem::take(&mut chunk.overlay).into_blocks().for_each(|block| self.backlog.remove(block));
         chunk.set_awaited(0, &mut self.backlog);
         self.index.retire_slot(chunk.slot);
         Some(chunk)

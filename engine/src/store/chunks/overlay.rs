@@ -5,8 +5,11 @@
 //! it has removed from the overlay. A read that began before its block left the overlay may therefore find other data
 //! there, and then repeats.
 
-use crate::store::{MAP_PAGE_MEMORY, StoreConfig};
+use crate::store::{MAP_PAGE_MEMORY, StoreConfig, bits};
 use shards::Buf;
+use shards::numbers::ByNumber;
+use shards::sorted::SortedMap;
+use std::ops::Range;
 use wire::{BLOCK_BYTES, BlockCrc};
 
 /// Memory per waiting block besides its data: its entry, and its share of the lists of a checkpoint.
@@ -38,6 +41,73 @@ pub struct OverlayBlock {
     pub generation: u64,
     /// The block may need a new extent when it is written back.
     needs_extent: bool,
+}
+
+/// The waiting blocks of one chunk. Each small write looks one up and adds one, which in a sorted map of thousands takes a
+/// dozen cache misses. So they are hashed, and bit masks keep their order.
+#[derive(Default)]
+pub struct Overlay {
+    blocks: ByNumber<u32, OverlayBlock>,
+    /// Which blocks wait, for each group of [`GROUP_BLOCKS`] that has any.
+    groups: SortedMap<u32, u128>,
+}
+
+const GROUP_BLOCKS: u32 = u128::BITS;
+/// A table of this capacity is kept while the chunk is in use, so that a slow writer does not allocate.
+const KEPT_CAPACITY: usize = 64;
+
+impl Overlay {
+    pub fn is_empty(&self) -> bool {
+        self.blocks.is_empty()
+    }
+
+    pub fn get(&self, block: u32) -> Option<&OverlayBlock> {
+        self.blocks.get(&block)
+    }
+
+    /// Returns the older version.
+    pub fn insert(&mut self, block: u32, newer: OverlayBlock) -> Option<OverlayBlock> {
+        *self.groups.entry(block / GROUP_BLOCKS).or_default() |= 1 << (block % GROUP_BLOCKS);
+        self.blocks.insert(block, newer)
+    }
+
+    pub fn remove(&mut self, block: u32) -> Option<OverlayBlock> {
+        let removed = self.blocks.remove(&block)?;
+        let mask = self.groups.get_mut(&(block / GROUP_BLOCKS)).expect("each block has its bit");
+        *mask &= !(1 << (block % GROUP_BLOCKS));
+        if *mask == 0 {
+            self.groups.remove(&(block / GROUP_BLOCKS));
+        }
+        // The limit of waiting blocks bounds the memory only if tables shrink.
+        if self.blocks.capacity() > KEPT_CAPACITY.max(8 * self.blocks.len()) {
+            self.blocks.shrink_to(2 * self.blocks.len());
+        }
+        Some(removed)
+    }
+
+    /// The waiting blocks of a range, in order.
+    pub fn numbers(&self, blocks: Range<u32>) -> impl Iterator<Item = u32> + '_ {
+        let groups = self.groups.range(blocks.start / GROUP_BLOCKS..blocks.end.div_ceil(GROUP_BLOCKS));
+        groups.flat_map(move |(group, mask)| {
+            let first = group * GROUP_BLOCKS;
+            let from = |block: u32| u128::MAX.unbounded_shl(block.saturating_sub(first));
+            bits(mask & from(blocks.start) & !from(blocks.end)).map(move |bit| first + bit)
+        })
+    }
+
+    pub fn has_any(&self, blocks: Range<u32>) -> bool {
+        self.numbers(blocks).next().is_some()
+    }
+
+    /// Like [`Overlay::numbers`], with the blocks.
+    pub fn range(&self, blocks: Range<u32>) -> impl Iterator<Item = (u32, &OverlayBlock)> {
+        self.numbers(blocks).map(|number| (number, &self.blocks[&number]))
+    }
+
+    /// In no particular order.
+    pub fn into_blocks(self) -> impl Iterator<Item = OverlayBlock> {
+        self.blocks.into_values()
+    }
 }
 
 /// Sums over the overlays of all chunks. A block counts from [`Backlog::add`] to [`Backlog::remove`].
@@ -88,4 +158,39 @@ pub fn max_waiting_blocks(config: &StoreConfig) -> usize {
 /// of each for writing.
 pub fn max_awaited_pages(config: &StoreConfig) -> u32 {
     (2 * config.overlay_bytes / (MAP_PAGE_MEMORY + BLOCK_BYTES as u64)) as u32
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn an_overlay_agrees_with_a_sorted_map_and_gives_its_memory_back() {
+        let (mut overlay, mut backlog, mut model) = (Overlay::default(), Backlog::default(), BTreeMap::new());
+        let mut rng = shards::sim::Rng::new(1);
+        let mut block = || rng.below(5 * u64::from(GROUP_BLOCKS)) as u32;
+        for step in 0..20_000 {
+            let number = block();
+            // It fills and drains in turns.
+            let older = if step / 2_500 % 2 == 0 {
+                let newer = backlog.add(Held::Journal(0), BlockCrc(1), false);
+                (model.insert(number, newer.generation), overlay.insert(number, newer))
+            } else {
+                (model.remove(&number), overlay.remove(number))
+            };
+            assert_eq!(older.0, older.1.map(|older| older.generation));
+            let range = block()..block();
+            let expected =
+                model.iter().filter(|(n, _)| range.contains(n)).map(|(n, generation)| (*n, *generation));
+            assert!(
+                overlay.range(range.clone()).map(|(n, found)| (n, found.generation)).eq(expected),
+                "{range:?}"
+            );
+        }
+        model.keys().for_each(|number| assert!(overlay.remove(*number).is_some()));
+        assert!(
+            overlay.is_empty() && overlay.groups.is_empty() && overlay.blocks.capacity() <= KEPT_CAPACITY
+        );
+    }
 }

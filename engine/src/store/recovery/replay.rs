@@ -302,7 +302,7 @@ fn mark_torn(parts: &mut Parts, findings: &mut Findings, torn: &Torn) {
             );
             chunk.page(nth).lose_extent(nth % PAGE_EXTENTS);
             for block in blocks_of(nth) {
-                if chunk.overlay.get(&block).is_some_and(|older| older.generation <= generation) {
+                if chunk.overlay.get(block).is_some_and(|older| older.generation <= generation) {
                     chunk.forget_overlay(&(block..block + 1), backlog);
                 }
             }

@@ -6,7 +6,7 @@ use crate::store::chunks::Chunks;
 use crate::store::pages::checksums::{CRCS_PER_PAGE, PageCrc, Part, PartCrcs};
 use crate::store::pages::root::Root;
 use crate::store::pages::{self, CheckpointId, INDEX_ENTRIES, PageKind};
-use crate::store::{PAGE_BLOCKS, Parts, bits};
+use crate::store::{MAX_BLOCKS, PAGE_BLOCKS, Parts, bits};
 use shards::Buf;
 use smallvec::smallvec;
 use wire::ChunkId;
@@ -75,7 +75,8 @@ fn encode_maps(parts: &mut Parts, id: ChunkId, checkpoint: CheckpointId, writes:
             parts.pages.list((id, number));
         }
     }
-    let awaited = chunk.overlay.keys().fold(0, |mask, block| mask | 1 << (block / PAGE_BLOCKS));
+    let awaited =
+        chunk.overlay.numbers(0..MAX_BLOCKS).fold(0, |mask, block| mask | 1 << (block / PAGE_BLOCKS));
     chunk.set_awaited(awaited, backlog);
     if std::mem::take(&mut chunk.index_dirty) {
         let page = chunk.slot / INDEX_ENTRIES;

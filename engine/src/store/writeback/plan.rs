@@ -9,7 +9,7 @@ use crate::store::chunks::overlay::Held;
 use crate::store::chunks::{Chunks, blocks_of};
 use crate::store::space::Space;
 use crate::store::{
-    EXTENT_BLOCKS, EXTENT_BYTES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, offset_in_data,
+    EXTENT_BLOCKS, EXTENT_BYTES, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, offset_in_data,
 };
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::Entry;
@@ -63,37 +63,43 @@ impl Plan {
             let chunk = chunks.held(id);
             // Taken out meanwhile, as new extents change the chunk.
             let overlay = std::mem::take(&mut chunk.overlay);
-            let added = overlay.iter().try_for_each(|(&number, newer)| -> Result<(), StoreError> {
-                if chunk.is_on_disk_only(number / PAGE_BLOCKS) {
-                    return Ok(());
-                }
-                let nth = number / EXTENT_BLOCKS;
-                let extent = match chunk.extent(nth) {
-                    Some(from) if space.is_shared(from) && !on(Sabotage::KeepSharedUnits) => {
-                        match plan.copies.entry((id, nth)) {
-                            Entry::Occupied(copy) => copy.get().to,
-                            Entry::Vacant(copy) => copy.insert(CopyOnWrite { from, to: take(space)? }).to,
+            let added =
+                overlay.range(0..MAX_BLOCKS).try_for_each(|(number, newer)| -> Result<(), StoreError> {
+                    if chunk.is_on_disk_only(number / PAGE_BLOCKS) {
+                        return Ok(());
+                    }
+                    let nth = number / EXTENT_BLOCKS;
+                    let extent = match chunk.extent(nth) {
+                        Some(from) if space.is_shared(from) && !on(Sabotage::KeepSharedUnits) => {
+                            match plan.copies.entry((id, nth)) {
+                                Entry::Occupied(copy) => copy.get().to,
+                                Entry::Vacant(copy) => copy.insert(CopyOnWrite { from, to: take(space)? }).to,
+                            }
                         }
-                    }
-                    Some(extent) => extent,
-                    None => {
-                        let extent = take(space)?;
-                        space.extents.refer(extent);
-                        chunk.page(nth).set_extent(nth % PAGE_EXTENTS, Some(extent));
-                        extent
-                    }
-                };
-                placed.push((offset_in_data(extent, number), Source::Overlay(newer.held.clone())));
-                plan.blocks.push(Block { chunk: id, number, crc: newer.crc, generation: newer.generation });
-                Ok(())
-            });
+                        Some(extent) => extent,
+                        None => {
+                            let extent = take(space)?;
+                            space.extents.refer(extent);
+                            chunk.page(nth).set_extent(nth % PAGE_EXTENTS, Some(extent));
+                            extent
+                        }
+                    };
+                    placed.push((offset_in_data(extent, number), Source::Overlay(newer.held.clone())));
+                    plan.blocks.push(Block {
+                        chunk: id,
+                        number,
+                        crc: newer.crc,
+                        generation: newer.generation,
+                    });
+                    Ok(())
+                });
             chunk.overlay = overlay;
             added?;
         }
         for (&(id, nth), &CopyOnWrite { from, to }) in &plan.copies {
             let chunk = &chunks[id];
             let rest =
-                blocks_of(nth).filter(|b| !chunk.overlay.contains_key(b) && chunk.crc(*b) != BlockCrc::HOLE);
+                blocks_of(nth).filter(|b| chunk.overlay.get(*b).is_none() && chunk.crc(*b) != BlockCrc::HOLE);
             placed.extend(rest.map(|b| (offset_in_data(to, b), Source::Copied(offset_in_data(from, b)))));
         }
         placed.sort_unstable_by_key(|(offset, _)| *offset);
@@ -154,13 +160,15 @@ impl Plan {
             let mut page = chunk.pages.get_mut(number);
             for block in blocks {
                 // If the block was replaced or dropped meanwhile, the newer version has its own record or checkpoint.
-                if let Entry::Occupied(waiting) = chunk.overlay.entry(block.number)
-                    && waiting.get().generation == block.generation
+                if chunk
+                    .overlay
+                    .get(block.number)
+                    .is_some_and(|waiting| waiting.generation == block.generation)
                 {
                     let page = page.as_mut().expect("a written block has a map page");
                     let extent = page.extent(block.number / EXTENT_BLOCKS % PAGE_EXTENTS);
                     let extent = extent.expect("a written block has an extent");
-                    backlog.remove(waiting.remove());
+                    backlog.remove(chunk.overlay.remove(block.number).expect("just seen"));
                     page.set_crc(block.number % PAGE_BLOCKS, block.crc);
                     chunk.dirty |= 1 << number;
                     if let Some(cache) = &mut parts.disk.cache {
