@@ -615,8 +615,8 @@ impl Store {
                 self.space_changed = true;
             }
             Op::Checkpoint(op) => {
-                let load = self.load();
-                let progress = self.writeback.on_disk(parts!(self, io), op, result, load)?;
+                let is_urgent = self.requests_wait();
+                let progress = self.writeback.on_disk(parts!(self, io), op, result, is_urgent)?;
                 self.checkpoint_progress(io, progress)?;
             }
             Op::Scrub => {
@@ -996,8 +996,8 @@ impl Store {
                     }
                 }
                 Waiter::Checkpoint => {
-                    let load = self.load();
-                    self.writeback.page_done(parts!(self, io), load)?;
+                    let is_urgent = self.requests_wait();
+                    self.writeback.page_done(parts!(self, io), is_urgent)?;
                 }
                 Waiter::Recovery => {
                     if self.phase.recovery().page_done(parts!(self, io))? {
@@ -1039,18 +1039,14 @@ impl Store {
         !self.is_ready() || self.writes.stalled() > 0 || self.suspended.any_wait_for_space()
     }
 
-    fn load(&self) -> writeback::Load {
-        writeback::Load { requests_wait: self.requests_wait(), small_writes: self.writes.small_running() }
-    }
-
     /// Starts a checkpoint, unless one is running.
     fn start_checkpoint(&mut self, io: &mut dyn Io) {
         if self.gate != Gate::Open {
             self.gate = Gate::Asked;
         } else if !self.writeback.is_running() && !self.is_broken() {
             self.check_space_to_migrate(io);
-            let (cut, load) = (self.writes.applied_before(), self.load());
-            let started = self.writeback.start(parts!(self, io), cut, load);
+            let (cut, is_urgent) = (self.writes.applied_before(), self.requests_wait());
+            let started = self.writeback.start(parts!(self, io), cut, is_urgent);
             self.check(started);
         }
     }

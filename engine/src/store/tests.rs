@@ -627,29 +627,6 @@ fn scattered_writes_wait_when_a_checkpoint_would_need_too_many_map_pages() {
 }
 
 #[test]
-fn a_long_backlog_is_written_back_faster_only_beside_a_deep_queue_of_small_writes() {
-    const BACKLOG: u32 = 6000;
-    let writes_in_flight = |(depth, blocks): (u32, u32)| {
-        let config = StoreConfig {
-            overlay_bytes: 256 << 20,
-            journal_bytes: 128 << 20,
-            capacity_bytes: 4 << 30,
-            ..config()
-        };
-        let mut b = Bench::open(TestIo::new(1), &config);
-        // Each is less than an extent, and so a small write.
-        (0..BACKLOG / 15).for_each(|n| _ = b.write(1, 32 * n, &[1; 15], u64::from(n) + 1));
-        b.settle();
-        assert_eq!(b.store.chunks.backlog.blocks, BACKLOG as usize, "no checkpoint has begun");
-        (0..depth).for_each(|n| _ = b.write(2, n * blocks, &vec![2; blocks as usize], u64::from(n) + 1));
-        let of_clients = b.io.pending().len();
-        b.pass(CHECKPOINT_AFTER * 2);
-        b.io.pending().len() - of_clients
-    };
-    assert_eq!([(0, 1), (1, 1), (32, 1), (8, 256)].map(writes_in_flight), [4, 4, 11, 4]);
-}
-
-#[test]
 fn discard_and_delete_give_space_back() {
     let mut b = Bench::new();
     let before = b.space().1;

@@ -64,13 +64,6 @@ struct Write {
     change: Change,
 }
 
-impl Write {
-    /// Whether all its data goes to the journal.
-    fn is_small(&self) -> bool {
-        matches!(&self.change, Change::Data(data) if data.placed.is_empty())
-    }
-}
-
 /// How to change memory once the mutation is durable.
 enum Change {
     Data(Data),
@@ -103,7 +96,6 @@ struct SmallBlock {
 #[derive(Default)]
 pub(super) struct Writes {
     running: ByNumber<u64, Write>,
-    small_running: usize,
     pub order: Order,
     /// Writes whose records did not fit into the journal, in order.
     stalled: VecDeque<u64>,
@@ -134,13 +126,9 @@ impl Writes {
         self.stalled.len()
     }
 
-    pub fn small_running(&self) -> usize {
-        self.small_running
-    }
-
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
-        self.running.is_empty() && self.small_running == 0
+        self.running.is_empty()
     }
 
     // ---- starting ----
@@ -251,7 +239,6 @@ impl Writes {
             payloads_at: SmallVec::new(),
             change,
         };
-        self.small_running += usize::from(write.is_small());
         self.running.insert(id, write);
         if waits || self.append(parts.io, parts.disk, parts.chunks, id).is_err() {
             self.stalled.push_back(id);
@@ -376,7 +363,6 @@ impl Writes {
             }
         }
         let write = self.running.remove(&id).expect("just seen");
-        self.small_running -= usize::from(write.is_small());
         let (ticket, chunk) = (write.ticket, write.chunk);
         let result = if matches!(write.change, Change::Failed(_)) {
             Err(StoreError::NoSpace)

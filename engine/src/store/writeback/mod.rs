@@ -33,20 +33,6 @@ use wire::ChunkId;
 /// CPU time when small files are created.
 const CALM_IN_FLIGHT: u32 = 4;
 const URGENT_IN_FLIGHT: u32 = 64;
-/// While clients keep many small writes queued, the limit is one write for so many waiting blocks, up to half of the urgent one. They
-/// gain more from writes that are submitted together than they lose by queueing behind them.
-const BLOCKS_PER_WRITE_IN_FLIGHT: usize = 512;
-/// Shallow queues and large writes would only wait longer, so that limit is at most this many for each small write in progress.
-const WRITES_PER_SMALL_WRITE: usize = 2;
-
-/// What the store's requests need of a checkpoint.
-#[derive(Clone, Copy)]
-pub(super) struct Load {
-    /// Some can't go on until it ends.
-    pub requests_wait: bool,
-    /// Those in progress.
-    pub small_writes: usize,
-}
 
 /// A write of a checkpoint, kept until it succeeds.
 pub(super) struct FileWrite {
@@ -182,8 +168,8 @@ impl Writeback {
         !self.clones.is_empty()
     }
 
-    /// Starts a checkpoint that trims the journal up to `cut`.
-    pub fn start(&mut self, parts: &mut Parts, cut: Position, load: Load) -> Result<(), StoreError> {
+    /// Starts a checkpoint that trims the journal up to `cut`. `is_urgent`, here and below: requests wait for it.
+    pub fn start(&mut self, parts: &mut Parts, cut: Position, is_urgent: bool) -> Result<(), StoreError> {
         assert!(self.running.is_none(), "two checkpoints run at once");
         let clones = self.clones.extract_if(.., |clone| clone.behind <= cut).collect();
         let chunks = &*parts.chunks;
@@ -203,23 +189,23 @@ impl Writeback {
             no_space: Vec::new(),
             was_full: false,
         });
-        self.advance(parts, load)
+        self.advance(parts, is_urgent)
     }
 
     fn checkpoint(&mut self) -> &mut Checkpoint {
         self.running.as_mut().expect("a checkpoint runs until all its operations are done")
     }
 
-    fn advance(&mut self, parts: &mut Parts, load: Load) -> Result<(), StoreError> {
+    fn advance(&mut self, parts: &mut Parts, is_urgent: bool) -> Result<(), StoreError> {
         // Writes to chunks that are being cloned wait, too.
-        let requests_wait = load.requests_wait || self.clones_wait() || !self.checkpoint().clones.is_empty();
-        self.checkpoint().advance(parts, Load { requests_wait, ..load })
+        let is_urgent = is_urgent || self.clones_wait() || !self.checkpoint().clones.is_empty();
+        self.checkpoint().advance(parts, is_urgent)
     }
 
     /// A map page that the checkpoint waits for is in memory.
-    pub fn page_done(&mut self, parts: &mut Parts, load: Load) -> Result<(), StoreError> {
+    pub fn page_done(&mut self, parts: &mut Parts, is_urgent: bool) -> Result<(), StoreError> {
         self.checkpoint().in_flight -= 1;
-        self.advance(parts, load)
+        self.advance(parts, is_urgent)
     }
 
     pub fn on_disk(
@@ -227,7 +213,7 @@ impl Writeback {
         parts: &mut Parts,
         op: CheckpointOp,
         result: io::Result<Buf>,
-        load: Load,
+        is_urgent: bool,
     ) -> Result<Progress, StoreError> {
         let checkpoint = self.checkpoint();
         match (op, result) {
@@ -250,7 +236,7 @@ impl Writeback {
             }
             (_, Ok(_)) => checkpoint.in_flight -= 1,
         }
-        self.advance(parts, load).map(|()| Progress::Running)
+        self.advance(parts, is_urgent).map(|()| Progress::Running)
     }
 
     /// Repeats the writes that found the file system full.
@@ -287,9 +273,9 @@ impl Writeback {
 
 impl Checkpoint {
     /// Starts further operations of the step, and the next step when it is complete.
-    fn advance(&mut self, parts: &mut Parts, load: Load) -> Result<(), StoreError> {
+    fn advance(&mut self, parts: &mut Parts, is_urgent: bool) -> Result<(), StoreError> {
         loop {
-            let max = if load.requests_wait { URGENT_IN_FLIGHT } else { max_in_flight(parts, load) };
+            let max = if is_urgent { URGENT_IN_FLIGHT } else { max_in_flight(parts) };
             while self.in_flight < max && self.start_operation(parts) {
                 self.in_flight += 1;
             }
@@ -372,16 +358,13 @@ impl FileWrite {
     }
 }
 
-/// The limit grows with the backlog, and once the journal or the memory for waiting blocks is more than half full.
-fn max_in_flight(parts: &Parts, load: Load) -> u32 {
+/// The limit grows once the journal, or the memory for waiting blocks, is more than half full.
+fn max_in_flight(parts: &Parts) -> u32 {
     let urgency = |used: u64, total: u64| {
         used.saturating_sub(total / 2) * u64::from(URGENT_IN_FLIGHT) / (total / 2).max(1)
     };
     let journal = urgency(parts.disk.journal.used_bytes(), parts.disk.journal.total_bytes());
     let memory =
         urgency(parts.chunks.backlog.in_memory as u64, max_blocks_in_memory(&parts.disk.config) as u64);
-    let backlog = (parts.chunks.backlog.blocks / BLOCKS_PER_WRITE_IN_FLIGHT)
-        .min(load.small_writes * WRITES_PER_SMALL_WRITE)
-        .min(URGENT_IN_FLIGHT as usize / 2);
-    (journal.max(memory).max(backlog as u64) as u32).clamp(CALM_IN_FLIGHT, URGENT_IN_FLIGHT)
+    (journal.max(memory) as u32).clamp(CALM_IN_FLIGHT, URGENT_IN_FLIGHT)
 }
