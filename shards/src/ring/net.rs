@@ -43,6 +43,9 @@ const SMALL_SEND_BYTES: usize = 64 << 10;
 /// The same for Unix sockets: a payload of 256 KiB with its header. Their buffer takes this much even with the system's
 /// usual limit.
 const SMALL_LOCAL_SEND_BYTES: usize = (256 << 10) + (4 << 10);
+/// Sends up to this size are submitted before the turn's disk operations. A write waits longest for its secondaries, so
+/// they should have it first (docs/decisions/003-latency-at-depth-1.md).
+const EARLY_SEND_BYTES: usize = 16 << 10;
 /// Payloads from this size on are received into memory for disk transfers.
 const ARENA_PAYLOAD_BYTES: usize = 64 << 10;
 /// Completed sends to keep for reuse.
@@ -740,8 +743,9 @@ impl World {
                 }
             }
             small += usize::from(send.total <= c.small_send_bytes);
-            let entry = send.entry(fd);
-            self.submit(Operation::Send(send), entry);
+            let (entry, is_early) = (send.entry(fd), send.total <= EARLY_SEND_BYTES);
+            let entry = entry.user_data(self.operations.insert(Operation::Send(send)));
+            if is_early { self.backlog.push_front(entry) } else { self.backlog.push_back(entry) }
         }
         small
     }
