@@ -26,8 +26,8 @@ use std::time::{Duration, Instant};
 
 /// Small enough that most of a large payload is received in place, large enough for a batch of small frames.
 const STAGING_BYTES: usize = 32 << 10;
-/// Staging grows to this size when small frames have filled it: 32 blocks and their headers then take one receive, and
-/// are handled in one turn.
+/// A server's staging grows to this size when small frames have filled it: 32 writes then take one receive, and one batch
+/// of the journal. A client's does not, because the disk would be idle while it handles so many answers.
 const WIDE_STAGING_BYTES: usize = 160 << 10;
 /// Bytes to receive at once on an encrypted connection: several whole records.
 const SEALED_BYTES: usize = 128 << 10;
@@ -189,6 +189,8 @@ struct Sealed {
 pub(super) struct ReceiveOp {
     conn: ConnId,
     staging: Vec<u8>,
+    /// The connection was accepted, so staging may grow to [`WIDE_STAGING_BYTES`].
+    may_widen: bool,
     /// The last frame was large, so the next receive uses no more than [`STAGING_BYTES`].
     expects_large: bool,
     /// Unparsed bytes are `staging[..have]`.
@@ -249,6 +251,7 @@ impl ReceiveOp {
         ReceiveOp {
             conn,
             staging: vec![0; STAGING_BYTES],
+            may_widen: false,
             expects_large: false,
             have: 0,
             partial: None,
@@ -317,7 +320,7 @@ impl ReceiveOp {
             at += HEAD_BYTES + partial.fill(&rest[HEAD_BYTES..]);
             self.partial = Some(partial);
         }
-        if self.have == STAGING_BYTES && !self.expects_large {
+        if self.have == STAGING_BYTES && self.may_widen && !self.expects_large {
             self.staging.resize(WIDE_STAGING_BYTES, 0);
         }
         self.staging.copy_within(at..self.have, 0);
@@ -523,7 +526,7 @@ impl World {
         };
         let conn = self.add_connection(Connection::new(fd, true, self.listeners[listener].local.is_some()));
         self.happenings.push_back(Happening::Accepted { conn, peer });
-        self.arm_receive(Box::new(ReceiveOp::new(conn)));
+        self.arm_receive(Box::new(ReceiveOp { may_widen: true, ..ReceiveOp::new(conn) }));
     }
 
     fn add_connection(&mut self, connection: Connection) -> ConnId {
