@@ -41,18 +41,18 @@ const MEASUREMENTS: &[Measurement] = &[
         name: "goals",
         title: "The data path of a virtual machine",
         about: "vhost-user-blk, the mount and NBD are compared with the mount of release 0.1, whose programs are in the directory `BASELINE`. A server is\n\
-                slowed by stopping it for 50 of every 52 ms.",
+                slowed by stopping it for 50 of every 52 ms.\n\n\
+                The last column is the same ratio for a bare program (`perf/lab/src/bare.rs`), which only moves blocks between a virtqueue and three servers that\n\
+                read and write them in place. A floor that it misses is beyond this machine.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows read-1,read-32,write-1,1m-,two-lanes,p99 --seconds 1.5 --rounds 3 --wait-s 2"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows read-1,read-32,write-1,1m-,two-lanes,p99 --seconds 1 --rounds 5 --wait-s 0.5"#,
         ),
     },
     Measurement {
         name: "goals-sustained",
         title: "Sustained small writes",
         about: "The same comparison runs for long enough to wrap the journals.",
-        run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows vhost-write-32 --rounds 1 --wait-s 2"#,
-        ),
+        run: Run::Script(r#"perf/goals.sh DIR --baseline "$BASELINE" --rows write-32 --rounds 1 --wait-s 2"#),
     },
     Measurement {
         name: "compare",
