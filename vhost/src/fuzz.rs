@@ -2,9 +2,9 @@
 //! share it.
 
 use crate::blk::*;
-use crate::driver::{Descriptor, GUEST_BASE, QUEUE_SIZE, Ring, USER_BASE, Used};
+use crate::driver::{Descriptor, GUEST_BASE, QUEUE_SIZE, Ring, Used};
 use crate::inflight::{BYTES_PER_QUEUE, Inflight};
-use crate::memory::{DirtyLog, GuestMemory, Region};
+use crate::memory::DirtyLog;
 use crate::queue::{Queue, Storage};
 use crate::virtqueue::Virtqueue;
 use shards::Buf;
@@ -80,10 +80,7 @@ impl Rig {
     pub fn start(&mut self, read_only: bool, log: Option<Arc<DirtyLog>>) -> Queue {
         self.storage.submitted.clear();
         self.storage.completed.clear();
-        let mut memory = GuestMemory::default();
-        let region =
-            Region { guest_address: GUEST_BASE, user_address: USER_BASE, mapping: self.memory.clone() };
-        memory.add(region).expect("it is the only one");
+        let memory = self.ring.guest_memory();
         let (addresses, base) = (self.ring.addresses(log.is_some()), self.ring.used_index());
         let ring =
             Virtqueue::new(&memory, QUEUE_SIZE, addresses, base, true, log.clone()).expect("a good ring");

@@ -10,13 +10,9 @@ use perf::measure::{Case, Figures};
 use shards::text::at;
 use shards::{BLOCK_BYTES, Buf, HEAD_BYTES};
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
-use std::os::fd::OwnedFd;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixStream};
+use std::io::{self, Read, Write};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
@@ -156,18 +152,9 @@ impl Server {
     fn start(below: &Path, bytes: u64, has_local_sockets: bool) -> io::Result<Server> {
         let dir = tempfile::Builder::new().prefix("bare.").tempdir_in(below)?;
         path::prewrite(&dir.path().join(path::FILE), bytes)?;
-        let mut command = Command::new(std::env::current_exe()?);
-        let mut process = command.arg("path-ring").arg(dir.path()).stdout(Stdio::piped()).spawn()?;
-        let said = process.stdout.take().and_then(|output| BufReader::new(output).lines().next());
-        let address = said.ok_or_else(|| io::Error::other("path-ring did not start"))??;
-        let socket: OwnedFd = if has_local_sockets {
-            UnixStream::connect_addr(&SocketAddr::from_abstract_name(format!("pstorage/{address}"))?)?.into()
-        } else {
-            let stream = TcpStream::connect(&address)?;
-            stream.set_nodelay(true).map(|()| stream.into())?
-        };
+        let (process, socket) = path::start_server("path-ring", dir.path(), has_local_sockets)?;
         let received = vec![0; usize::from(MAX_DEPTH) * (HEAD_BYTES + BLOCK_BYTES)];
-        Ok(Server { process, socket: socket.into(), unsent: Vec::new(), received, have: 0, _dir: dir })
+        Ok(Server { process, socket, unsent: Vec::new(), received, have: 0, _dir: dir })
     }
 
     fn send(&mut self) -> io::Result<()> {

@@ -10,7 +10,13 @@ use perf::cpu::Cpu;
 use shards::fields::{u32_at, u64_at};
 use shards::{BLOCK_BYTES, BodyLength, HEAD_BYTES};
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, BufRead, BufReader, Read};
+use std::net::TcpStream;
+use std::os::fd::OwnedFd;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixStream};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
 
 /// Write the payload somewhere.
 pub const WRITE: u32 = 1;
@@ -23,10 +29,24 @@ pub const READ: u32 = 3;
 pub const FILE: &str = "path.data";
 
 /// Writes real blocks: glommio 0.9 can't open an empty file, and a comparison must not include allocation.
-pub fn prewrite(file: &std::path::Path, bytes: u64) -> std::io::Result<()> {
+pub fn prewrite(file: &Path, bytes: u64) -> io::Result<()> {
     let mut to = File::create(file)?;
-    std::io::copy(&mut File::open("/dev/urandom")?.take(bytes), &mut to)?;
+    io::copy(&mut File::open("/dev/urandom")?.take(bytes), &mut to)?;
     to.sync_all()
+}
+
+/// Starts the server `name` in `dir`, and connects to it by its Unix socket or by TCP.
+pub fn start_server(name: &str, dir: &Path, is_local: bool) -> io::Result<(Child, File)> {
+    let mut server = Command::new(std::env::current_exe()?).arg(name).arg(dir).stdout(Stdio::piped()).spawn()?;
+    let said = server.stdout.take().and_then(|output| BufReader::new(output).lines().next());
+    let address = said.ok_or_else(|| io::Error::other(format!("{name} did not start")))??;
+    let socket: OwnedFd = if is_local {
+        UnixStream::connect_addr(&SocketAddr::from_abstract_name(format!("pstorage/{address}"))?)?.into()
+    } else {
+        let stream = TcpStream::connect(&address)?;
+        stream.set_nodelay(true).map(|()| stream.into())?
+    };
+    Ok((server, socket.into()))
 }
 
 pub type Head = [u8; HEAD_BYTES];

@@ -189,8 +189,6 @@ struct Sealed {
 pub(super) struct ReceiveOp {
     conn: ConnId,
     staging: Vec<u8>,
-    /// The connection was accepted, so staging may grow to [`WIDE_STAGING_BYTES`].
-    may_widen: bool,
     /// The last frame was large, so the next receive uses no more than [`STAGING_BYTES`].
     expects_large: bool,
     /// Unparsed bytes are `staging[..have]`.
@@ -251,7 +249,6 @@ impl ReceiveOp {
         ReceiveOp {
             conn,
             staging: vec![0; STAGING_BYTES],
-            may_widen: false,
             expects_large: false,
             have: 0,
             partial: None,
@@ -289,10 +286,11 @@ impl ReceiveOp {
         opcode::RecvMsg::new(types::Fd(fd), &mut self.message).ioprio(flags).build()
     }
 
-    /// Handles `count` received bytes, and passes complete frames to `emit`.
+    /// Handles `count` received bytes, and passes complete frames to `emit`. `may_widen`: to [`WIDE_STAGING_BYTES`].
     fn take(
         &mut self,
         mut count: usize,
+        may_widen: bool,
         mut framing: impl FnMut(&[u8; HEAD_BYTES]) -> Result<BodyLength, String>,
         mut emit: impl FnMut(RawFrame),
     ) -> Result<(), String> {
@@ -320,7 +318,7 @@ impl ReceiveOp {
             at += HEAD_BYTES + partial.fill(&rest[HEAD_BYTES..]);
             self.partial = Some(partial);
         }
-        if self.have == STAGING_BYTES && self.may_widen && !self.expects_large {
+        if self.have == STAGING_BYTES && may_widen && !self.expects_large {
             self.staging.resize(WIDE_STAGING_BYTES, 0);
         }
         self.staging.copy_within(at..self.have, 0);
@@ -526,7 +524,7 @@ impl World {
         };
         let conn = self.add_connection(Connection::new(fd, true, self.listeners[listener].local.is_some()));
         self.happenings.push_back(Happening::Accepted { conn, peer });
-        self.arm_receive(Box::new(ReceiveOp { may_widen: true, ..ReceiveOp::new(conn) }));
+        self.arm_receive(Box::new(ReceiveOp::new(conn)));
     }
 
     fn add_connection(&mut self, connection: Connection) -> ConnId {
@@ -656,7 +654,7 @@ impl World {
                     }
                 };
                 let taken = match &mut connection.tls {
-                    None => receive.take(n as usize, framing, emit),
+                    None => receive.take(n as usize, !connection.called, framing, emit),
                     Some(tls) => {
                         let stood = tls.channel().is_some();
                         let words = &mut connection.handshake;

@@ -3,9 +3,8 @@
 
 pub use crate::queue::Storage;
 
-use super::{GUEST_BASE, QUEUE_SIZE, Queue, Ring, USER_BASE};
+use super::{QUEUE_SIZE, Queue, Ring};
 use crate::blk::{Disk, SERIAL_BYTES};
-use crate::memory::{GuestMemory, Region};
 use crate::virtqueue::Virtqueue;
 use shards::shared_memory::{Mapping, anonymous_file};
 use std::fs::File;
@@ -24,10 +23,8 @@ impl Device {
     pub fn with_driver(size_bytes: u64, slots: u16, buffer_bytes: usize) -> io::Result<(Device, Queue)> {
         let bytes = Ring::bytes(slots, buffer_bytes) as u64;
         let mapping = Arc::new(Mapping::new(&anonymous_file("vhost-device", bytes)?, 0, bytes)?);
-        let driver = Queue::new(Ring::new(mapping.clone(), 0, slots, buffer_bytes))?;
-        let mut memory = GuestMemory::default();
-        let region = Region { guest_address: GUEST_BASE, user_address: USER_BASE, mapping };
-        memory.add(region).map_err(io::Error::other)?;
+        let driver = Queue::new(Ring::new(mapping, 0, slots, buffer_bytes))?;
+        let memory = driver.ring.guest_memory();
         let ring = Virtqueue::new(&memory, QUEUE_SIZE, driver.ring.addresses(false), 0, true, None);
         let disk =
             Disk { size_bytes: size_bytes.into(), read_only: false, serial: [0; SERIAL_BYTES], queues: 1 };

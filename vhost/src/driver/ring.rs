@@ -2,6 +2,7 @@
 //! and its own table, header, status byte and data buffer.
 
 use crate::blk::{HEADER_BYTES, RANGE_BYTES, SECTOR_BYTES, SERIAL_BYTES, T_FLUSH, T_GET_ID, T_IN, T_OUT};
+use crate::memory::{GuestMemory, Region};
 use crate::virtqueue::*;
 use shards::shared_memory::Mapping;
 use std::sync::Arc;
@@ -62,6 +63,15 @@ impl Ring {
     fn slot(&self, slot: u16) -> usize {
         assert!(slot < self.slots, "there is no slot {slot}");
         self.offset + Ring::bytes(slot, self.buffer_bytes)
+    }
+
+    /// The ring's mapping as a device sees it.
+    pub(crate) fn guest_memory(&self) -> GuestMemory {
+        let mut memory = GuestMemory::default();
+        let region =
+            Region { guest_address: GUEST_BASE, user_address: USER_BASE, mapping: self.memory.clone() };
+        memory.add(region).expect("it is the only one");
+        memory
     }
 
     pub fn used_address(&self) -> u64 {

@@ -10,13 +10,9 @@ use perf::cpu::{self, Cpu, MachineTime};
 use perf::measure::{Case, Operation, Pattern};
 use shards::{BLOCK_BYTES, HEAD_BYTES};
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
-use std::os::fd::OwnedFd;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixStream};
+use std::io::{Read, Write};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::time::{Duration, Instant};
 
 /// Compares the request path of a chunk server on our runtime and on glommio.
@@ -66,24 +62,10 @@ struct Server {
     next_id: u64,
 }
 
-fn connect(addr: &str, is_local: bool) -> std::io::Result<OwnedFd> {
-    if is_local {
-        let beside = SocketAddr::from_abstract_name(format!("pstorage/{addr}"))?;
-        return Ok(UnixStream::connect_addr(&beside)?.into());
-    }
-    let stream = TcpStream::connect(addr)?;
-    stream.set_nodelay(true)?;
-    Ok(stream.into())
-}
-
 impl Server {
     fn start(name: &str, args: &Args) -> Result<Server, Failure> {
-        let mut server = Command::new(std::env::current_exe()?);
-        let mut child = server.arg(name).arg(&args.dir).stdout(Stdio::piped()).spawn()?;
-        let mut addr = String::new();
-        BufReader::new(child.stdout.take().expect("piped")).read_line(&mut addr)?;
-        let stream = connect(addr.trim(), args.read).map_err(|e| format!("{name} at '{addr}': {e}"))?;
-        Ok(Server { child, stream: stream.into(), reads: args.read, next_id: 0 })
+        let (child, stream) = path::start_server(name, &args.dir, args.read)?;
+        Ok(Server { child, stream, reads: args.read, next_id: 0 })
     }
 
     fn cpu(&mut self) -> Result<Cpu, Failure> {
