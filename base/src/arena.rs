@@ -52,6 +52,7 @@ impl Arena {
     }
 
     /// Whether a buffer that starts here lies in the arena.
+    #[inline]
     pub fn contains(&self, start: *const u8) -> bool {
         let first = self.start as usize;
         (first..first + self.bytes).contains(&(start as usize))

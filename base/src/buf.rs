@@ -145,6 +145,7 @@ struct ByCapacity {
 }
 
 impl ByCapacity {
+    #[inline]
     fn list(&mut self, capacity_bytes: usize) -> &mut Vec<Arc<Slab>> {
         let blocks = capacity_bytes / BLOCK_BYTES;
         if blocks <= LISTED_BLOCKS {
@@ -275,6 +276,7 @@ impl BufMut {
     }
 
     /// A buffer with arbitrary old content, for callers that overwrite all of it before anybody reads it.
+    #[inline]
     pub fn scratch(len: usize) -> Self {
         let slab = (len > 0).then(|| obtain(len.next_multiple_of(BLOCK_BYTES)));
         BufMut { slab, len }
@@ -290,6 +292,7 @@ impl BufMut {
     }
 
     /// Like [`BufMut::scratch`], for metadata: short buffers are not block-aligned.
+    #[inline]
     pub fn metadata(len: usize) -> Self {
         if len == 0 || len > SMALL_BYTES {
             return Self::scratch(len);
@@ -314,12 +317,14 @@ impl BufMut {
     }
 
     /// Makes the buffer read-only and shareable. No copy.
+    #[inline]
     pub fn freeze(mut self) -> Buf {
         Buf { slab: self.slab.take(), offset: 0, len: self.len }
     }
 }
 
 impl Drop for BufMut {
+    #[inline]
     fn drop(&mut self) {
         self.slab.take().into_iter().for_each(give_back);
     }
@@ -434,6 +439,7 @@ impl From<Buf> for Bytes {
 }
 
 impl Drop for Buf {
+    #[inline]
     fn drop(&mut self) {
         self.slab.take().into_iter().for_each(give_back);
     }

@@ -678,12 +678,10 @@ impl CsShard {
         loop {
             self.act_for_coding(io);
             self.serve_in_turn(io);
-            let empty = std::mem::take(&mut self.spare_actions);
-            let mut actions = self.replication.take_actions(empty);
-            if actions.is_empty() {
-                self.spare_actions = actions;
+            if !self.replication.has_actions() {
                 return;
             }
+            let mut actions = self.replication.take_actions(std::mem::take(&mut self.spare_actions));
             for action in actions.drain(..) {
                 match action {
                     Action::Reply(OWN, frame) => _ = self.coding.on_answer(None, frame, io.now()),

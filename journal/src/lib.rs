@@ -300,6 +300,7 @@ impl Journal {
 
     /// Starts a batch with the records of all events that the driver handles together. An owner that calls this must do
     /// so after every event. For others, a batch starts with the first record.
+    #[inline]
     pub fn event_ends(&mut self, io: &mut dyn Io) {
         self.gathers = true;
         if !self.pending.is_empty() && !io.more_follows() {
@@ -347,6 +348,10 @@ impl Journal {
             _ => self.batch_done(io, op.0 & 0xffff_ffff_ffff),
         }
         true
+    }
+
+    pub fn has_outcomes(&self) -> bool {
+        !self.outcomes.is_empty()
     }
 
     pub fn outcomes(&mut self) -> std::vec::Drain<'_, Outcome> {

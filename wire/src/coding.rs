@@ -29,6 +29,7 @@ impl Epoch {
     pub const FIRST_OF_OVERLAYS: Epoch = Epoch(1 << 31);
 
     /// Whether a hole in the chunk may stand for a block of a base. Only the chunk's header tells whether it does.
+    #[inline]
     pub fn may_have_base(self) -> bool {
         (Epoch::FIRST_OF_OVERLAYS..Epoch::OF_FRAGMENTS).contains(&self)
     }

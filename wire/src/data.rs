@@ -33,8 +33,9 @@ impl BlockCrc {
     pub const GONE: BlockCrc = BlockCrc(u32::MAX - 1);
 
     /// Never returns one of the two special values above.
+    #[inline]
     pub fn of(block: &[u8]) -> BlockCrc {
-        match BlockCrc(crc32fast::hash(block)) {
+        match BlockCrc(crate::crc(block)) {
             Self::HOLE => BlockCrc(1),
             Self::GONE => BlockCrc(u32::MAX - 2),
             crc => crc,
@@ -158,6 +159,7 @@ impl DataMeta {
 }
 
 /// The checksums in an encoded [`DataMeta`], without an allocation.
+#[inline]
 pub fn crcs_in(bytes: &[u8]) -> Result<impl ExactSizeIterator<Item = BlockCrc> + '_, String> {
     if bytes.len() < META_BYTES {
         return Err(format!("{} bytes, at least {META_BYTES} expected", bytes.len()));

@@ -202,7 +202,7 @@ pub fn framing(head: &[u8; HEAD_BYTES]) -> Result<BodyLength, String> {
     if head[0..4] != MAGIC {
         return Err(format!("not a pstorage frame: magic {:02x?}, expected {MAGIC:02x?}", &head[0..4]));
     }
-    let (found, computed) = (u32_at(head, 60), crc32fast::hash(&head[..60]));
+    let (found, computed) = (u32_at(head, 60), crate::crc(&head[..60]));
     if found != computed {
         return Err(format!("header checksum {found:08x}, computed {computed:08x}"));
     }
@@ -221,6 +221,7 @@ impl Frame {
         Frame { head, meta: Buf::metadata(meta), payload }
     }
 
+    #[inline]
     pub fn data(head: Head, meta: &DataMeta, payload: Buf) -> Frame {
         Frame { head, meta: meta.encode(), payload }
     }
@@ -247,14 +248,14 @@ impl Frame {
         head[10..12].copy_from_slice(&(h.status as u16).to_le_bytes());
         head[12..16].copy_from_slice(&(self.meta.len() as u32).to_le_bytes());
         head[16..20].copy_from_slice(&(self.payload.len() as u32).to_le_bytes());
-        head[20..24].copy_from_slice(&crc32fast::hash(&self.meta).to_le_bytes());
+        head[20..24].copy_from_slice(&crate::crc(&self.meta).to_le_bytes());
         head[24..32].copy_from_slice(&h.request.to_le_bytes());
         head[32..40].copy_from_slice(&h.chunk.0.to_le_bytes());
         head[40..44].copy_from_slice(&h.epoch.0.to_le_bytes());
         head[44..48].copy_from_slice(&h.offset_bytes.to_le_bytes());
         head[48..52].copy_from_slice(&h.length_bytes.to_le_bytes());
         head[52..60].copy_from_slice(&h.trace.0.to_le_bytes());
-        let crc = crc32fast::hash(&head[..60]);
+        let crc = crate::crc(&head[..60]);
         head[60..64].copy_from_slice(&crc.to_le_bytes());
         RawFrame { head, meta: self.meta, payload: self.payload }
     }
@@ -265,7 +266,7 @@ impl Frame {
         if u32_at(h, 12) as usize != raw.meta.len() || u32_at(h, 16) as usize != raw.payload.len() {
             return Err(FrameError::Lengths);
         }
-        let (found, computed) = (u32_at(h, 20), crc32fast::hash(&raw.meta));
+        let (found, computed) = (u32_at(h, 20), crate::crc(&raw.meta));
         if found != computed {
             return Err(FrameError::MetaCrc { found, computed });
         }

@@ -58,7 +58,11 @@ pub const MAX_IO_BYTES: usize = 1 << 20;
 
 /// The checksum of headers and metadata: CRC-32 (IEEE).
 pub fn crc(bytes: &[u8]) -> u32 {
-    crc32fast::hash(bytes)
+    // A new hasher would test the processor's features again, several times for each frame.
+    static NEW: std::sync::LazyLock<crc32fast::Hasher> = std::sync::LazyLock::new(crc32fast::Hasher::new);
+    let mut hasher = NEW.clone();
+    hasher.update(bytes);
+    hasher.finalize()
 }
 
 /// The CRC-32 of the concatenated parts.

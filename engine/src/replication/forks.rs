@@ -36,6 +36,10 @@ enum Stage {
 pub(super) struct Forks(SortedMap<ChunkId, Fork>);
 
 impl Forks {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Creates the chunk `to` from the chunk `from`. The metadata service repeats the request until this is confirmed.
     pub fn request(&mut self, cx: &mut Context, from: ChunkId, epoch: Epoch, to: ChunkId) {
         match cx.store.chunk(to).is_some() && !self.0.contains_key(&to) {

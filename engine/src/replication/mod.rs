@@ -234,6 +234,10 @@ impl Replication {
         self.out.take_actions(empty)
     }
 
+    pub fn has_actions(&self) -> bool {
+        self.out.has_actions()
+    }
+
     pub fn revoked(&self) -> &SortedSet<LeaseId> {
         self.leases.revoked()
     }
@@ -680,7 +684,18 @@ impl Replication {
     }
 
     /// Called after every event: starts whatever it has made possible.
+    #[inline]
     fn follow_up(&mut self, store: &mut Store, io: &mut dyn Io) {
+        let Replication { follower, forks, agenda, verify, .. } = self;
+        let is_scheduled = !agenda.paced.is_empty() || !agenda.preparing.is_empty();
+        if is_scheduled || follower.len() > 0 || !forks.is_empty() || verify.is_repairing() {
+            self.resume_waiting(store, io);
+        }
+    }
+
+    /// Prepares, forks, backfills, activations and repairs wait for other events. Most requests meet none of them.
+    #[cold]
+    fn resume_waiting(&mut self, store: &mut Store, io: &mut dyn Io) {
         let (cx, chunks) = (context!(self, store, io), &mut self.chunks);
         self.follower.answer_prepares(cx, chunks);
         self.forks.start(cx, chunks);
@@ -689,12 +704,10 @@ impl Replication {
                 primary.pump(cx);
             }
         }
-        if !cx.agenda.preparing.is_empty() {
-            for chunk in cx.agenda.preparing.iter().copied().collect::<Vec<_>>() {
-                match chunks.primary_mut(chunk).filter(|primary| primary.is_preparing()) {
-                    Some(primary) => primary.try_to_reconcile(cx),
-                    None => _ = cx.agenda.preparing.remove(&chunk),
-                }
+        for chunk in cx.agenda.preparing.iter().copied().collect::<Vec<_>>() {
+            match chunks.primary_mut(chunk).filter(|primary| primary.is_preparing()) {
+                Some(primary) => primary.try_to_reconcile(cx),
+                None => _ = cx.agenda.preparing.remove(&chunk),
             }
         }
         // New pieces begin only here, so that a chunk is quiet between two of them and can be activated.

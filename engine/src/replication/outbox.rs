@@ -136,6 +136,10 @@ impl Outbox {
         self.actions.len() + self.purposes.len()
     }
 
+    pub fn has_actions(&self) -> bool {
+        !self.actions.is_empty()
+    }
+
     pub fn take_actions(&mut self, empty: Vec<Action>) -> Vec<Action> {
         debug_assert!(empty.is_empty());
         std::mem::replace(&mut self.actions, empty)

@@ -559,7 +559,9 @@ impl Store {
         } else if !self.disk.journal.on_disk(io, op, result) {
             return false;
         }
-        self.take_journal_outcomes(io);
+        if self.disk.journal.has_outcomes() {
+            self.take_journal_outcomes(io);
+        }
         self.follow_up(io);
         true
     }
@@ -702,8 +704,9 @@ impl Store {
     }
 
     fn report_lost_cache(&mut self) {
-        let lost = self.disk.cache.as_mut().and_then(Cache::take_lost);
-        self.outcomes.extend(lost.map(Outcome::CacheLost));
+        if let Some(why) = self.disk.cache.as_mut().and_then(Cache::take_lost) {
+            self.outcomes.push(Outcome::CacheLost(why));
+        }
     }
 
     /// Reports damage that no request meets.

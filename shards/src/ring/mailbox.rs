@@ -40,7 +40,7 @@ impl<M> Shared<M> {
     }
 
     pub fn turned(&self, serves: bool) {
-        self.turns.fetch_add(1, Ordering::Relaxed);
+        self.turns.store(self.turns.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
         self.serves.store(serves, Ordering::Relaxed);
     }
 

@@ -17,6 +17,7 @@ mod huge_pages;
 mod local;
 mod mailbox;
 mod net;
+mod queues;
 mod read_batches;
 mod scheduling;
 mod world;
@@ -25,6 +26,7 @@ pub use guest::{Guest, Tenant};
 pub use host::replace::{replace_file, replace_secret};
 pub use mailbox::{Mailbox, Pulse};
 use mailbox::{Post, Shared};
+use queues::Queues;
 use world::{Happening, World};
 
 use base::arena::Arena;
@@ -165,7 +167,7 @@ where
 }
 
 fn run<N: Node>(config: RingConfig, node: N, shared: Arc<Shared<N::Message>>) -> Result<(), RunError> {
-    let ring = build_ring().map_err(explain_no_ring)?;
+    let mut ring = build_ring().map_err(explain_no_ring)?;
     // If this fails, nothing can be registered, and operations use file descriptors.
     if let Err(error) = ring.submitter().register_files_sparse(files::MOST_REGISTERED) {
         tracing::debug!(%error, "files_not_registered");
@@ -178,6 +180,7 @@ fn run<N: Node>(config: RingConfig, node: N, shared: Arc<Shared<N::Message>>) ->
         World::new(&config, Box::new(move |op, result| waker.posts.post(Post::Blob { op, result })));
     (world.arena, world.started) = (arena, shared.started);
     let (guests, spare_posts) = (Vec::new(), VecDeque::new());
+    let ring = Queues::of(&mut ring);
     Loop { config, ring, node, world, guests, shared, outcome: None, ended_at: None, spare_posts }.run()
 }
 
@@ -225,9 +228,9 @@ fn build_ring() -> io::Result<IoUring> {
         .build(ENTRIES)
 }
 
-struct Loop<N: Node> {
+struct Loop<'ring, N: Node> {
     config: RingConfig,
-    ring: IoUring,
+    ring: Queues<'ring>,
     node: N,
     world: World,
     guests: Vec<Box<dyn Tenant>>,
@@ -254,7 +257,7 @@ const MOST_PASSES: usize = 8;
 /// A turn that takes longer delays everybody who uses the shard.
 const STALL: Duration = Duration::from_millis(100);
 
-impl<N: Node> Loop<N> {
+impl<N: Node> Loop<'_, N> {
     fn run(mut self) -> Result<(), RunError> {
         self.world.watch_mailbox(self.shared.posts.as_fd().as_raw_fd());
         self.deliver(Event::Start);
@@ -323,7 +326,7 @@ impl<N: Node> Loop<N> {
 
     fn pass(&mut self) {
         let mut posts = self.shared.posts.take(std::mem::take(&mut self.spare_posts));
-        for post in posts.drain(..) {
+        while let Some(post) = posts.pop_front() {
             match post {
                 Post::Message(message) => self.deliver(Event::Message(message)),
                 Post::Host(guest) => {
@@ -373,14 +376,14 @@ impl<N: Node> Loop<N> {
             if self.world.gathered >= MOST_GATHERED {
                 self.push();
                 // If the ring has failed, `enter` reports it.
-                let _ = self.ring.submit();
+                let _ = self.ring.submitter.submit();
             }
         }
     }
 
     /// Submits all queued operations and waits for a completion, unless there are events to handle already.
     fn enter(&mut self, now: Timestamp) -> Result<(), RunError> {
-        self.world.files.register(&self.ring.submitter());
+        self.world.files.register(&self.ring.submitter);
         self.world.look_after_connections();
         let small_sends = self.world.start_sends();
         self.world.backlog.append(&mut self.world.receives);
@@ -395,14 +398,14 @@ impl<N: Node> Loop<N> {
         }
         let mut result = Ok(0);
         while result.is_ok() && !self.push() {
-            result = self.ring.submit();
+            result = self.ring.submitter.submit();
         }
         // A small send completes while it is submitted, and would end a wait for one completion. So wait for that many
         // more. If a send does not complete, because the peer does not read, other completions may have to wait for the
         // next one or the next alarm.
         let result = result.and_then(|_| match sleeps {
-            true => self.ring.submit_and_wait(1 + small_sends),
-            false => self.ring.submit(),
+            true => self.ring.submitter.submit_and_wait(1 + small_sends),
+            false => self.ring.submitter.submit(),
         });
         self.shared.posts.awake();
         self.guests.iter().for_each(|guest| guest.awake());
@@ -416,35 +419,23 @@ impl<N: Node> Loop<N> {
     /// Moves operations to the submission queue; false if it is full.
     fn push(&mut self) -> bool {
         self.world.gathered = 0;
-        let mut queue = self.ring.submission();
-        while let Some(entry) = self.world.backlog.front() {
-            // SAFETY: everything the entry points to is owned by its operation in `World::operations` until the
-            // completion with its user data has been handled.
-            if unsafe { queue.push(entry) }.is_err() {
-                return false;
-            }
-            self.world.backlog.pop_front();
-        }
-        true
+        // SAFETY: everything that an entry points to is owned by its operation in `World::operations` until the
+        // completion with its user data has been handled.
+        unsafe { self.ring.push(&mut self.world.backlog) }
     }
 
     fn reap(&mut self) {
-        let mut completions = std::mem::take(&mut self.world.reaped);
-        completions.extend(self.ring.completion().map(|c| (c.user_data(), c.result(), c.flags())));
-        for (user_data, result, flags) in completions.drain(..) {
-            self.world.complete(user_data, result, flags);
-        }
-        self.world.reaped = completions;
+        self.ring.reap(|done| self.world.complete(done.user_data(), done.result(), done.flags()));
         if self.world.start_batch() {
             // The disk can work on these reads while the completions are handled.
             self.push();
             // If the ring has failed, `enter` reports it.
-            let _ = self.ring.submit();
+            let _ = self.ring.submitter.submit();
         }
     }
 }
 
-impl<N: Node> Drop for Loop<N> {
+impl<N: Node> Drop for Loop<'_, N> {
     fn drop(&mut self) {
         // The kernel may still write to the buffers of operations in flight (receives, accepts). So they are
         // deliberately leaked instead of freed; closing the ring cancels the operations.

@@ -103,7 +103,6 @@ pub(super) struct World {
     pub receives: VecDeque<squeue::Entry>,
     /// Number of disk operations in the backlog.
     pub gathered: usize,
-    pub reaped: Vec<(u64, i32, u32)>,
     pub happenings: VecDeque<Happening>,
     pub connections: ByNumber<ConnId, Connection>,
     pub listeners: Vec<Listener>,
@@ -150,7 +149,6 @@ impl World {
             backlog: VecDeque::new(),
             receives: VecDeque::new(),
             gathered: 0,
-            reaped: Vec::new(),
             happenings: VecDeque::new(),
             connections: ByNumber::default(),
             listeners: Vec::new(),

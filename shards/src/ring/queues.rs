@@ -1,0 +1,49 @@
+//! The queues of a loop's ring, and the descriptor by which it enters the kernel.
+
+use io_uring::{CompletionQueue, IoUring, SubmissionQueue, Submitter, cqueue, squeue};
+use std::collections::VecDeque;
+
+pub(super) struct Queues<'ring> {
+    pub submitter: Submitter<'ring>,
+    submissions: SubmissionQueue<'ring>,
+    completions: CompletionQueue<'ring>,
+}
+
+impl<'ring> Queues<'ring> {
+    /// Registers the ring's descriptor, so that no system call has to look it up. A refusal costs only that time.
+    pub fn of(ring: &'ring mut IoUring) -> Queues<'ring> {
+        let (mut submitter, submissions, completions) = ring.split();
+        if let Err(error) = submitter.register_ring_fd() {
+            tracing::debug!(%error, "ring_not_registered");
+        }
+        Queues { submitter, submissions, completions }
+    }
+
+    /// Moves entries to the submission queue; false if it is full.
+    ///
+    /// # Safety
+    /// The memory that an entry points to must stay valid until its completion.
+    pub unsafe fn push(&mut self, entries: &mut VecDeque<squeue::Entry>) -> bool {
+        self.submissions.sync();
+        // SAFETY: the caller keeps the entry's memory.
+        while entries.front().is_some_and(|entry| unsafe { self.submissions.push(entry) }.is_ok()) {
+            entries.pop_front();
+        }
+        self.submissions.sync();
+        entries.is_empty()
+    }
+
+    /// Takes all completions that are there.
+    pub fn reap(&mut self, handle: impl FnMut(cqueue::Entry)) {
+        self.completions.sync();
+        self.completions.by_ref().for_each(handle);
+        self.completions.sync();
+    }
+}
+
+impl Drop for Queues<'_> {
+    /// The registration would keep the ring, and with it the locks of its files, until the thread has ended.
+    fn drop(&mut self) {
+        let _ = self.submitter.unregister_ring_fd(); // It may not be registered.
+    }
+}
