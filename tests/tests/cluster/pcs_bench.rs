@@ -170,3 +170,25 @@ fn an_unknown_cluster_is_explained() {
     assert!(!run.status.success() && text(&run.stderr).contains("bs.list"), "{}", text(&run.stderr));
     std::fs::remove_dir_all(&dir).unwrap();
 }
+
+/// This build is its own baseline, so any ratio may miss its floor.
+#[test]
+fn the_goals_are_measured_beside_the_bare_program() {
+    let (dir, programs) = (directory("goals"), crate::common::programs());
+    let mut lab = Command::new(programs.join("pcs-lab"));
+    lab.arg("goals").arg(&dir).arg("--baseline").arg(programs).args(["--rows", "vhost-read-1,vhost-write-1"]);
+    lab.args(["--size", "8M", "--journal-size", "16M", "--seconds", "0.5", "--rounds", "1", "--wait-s", "0"]);
+    let run = lab.output().unwrap();
+    let (table, log) = (text(&run.stdout), text(&run.stderr));
+    assert_eq!(run.status.success(), !table.contains("MISSED"), "{table}{log}");
+    for name in ["vhost-read-1", "vhost-write-1"] {
+        let row = table.lines().find(|line| line.starts_with(&format!("| `{name}` |")));
+        let cells: Vec<&str> =
+            row.unwrap_or_else(|| panic!("{table}{log}")).split('|').map(str::trim).collect();
+        for ratio in [cells[5], cells[9]] {
+            assert!(ratio.parse().is_ok_and(|ratio: f64| ratio > 0.0 && ratio.is_finite()), "{table}");
+        }
+    }
+    assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0, "a cluster or a server's file is left");
+    std::fs::remove_dir(&dir).unwrap();
+}
