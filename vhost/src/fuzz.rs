@@ -62,7 +62,6 @@ impl Storage for MemoryDisk {
 }
 
 pub(crate) struct Rig {
-    pub memory: Arc<Mapping>,
     pub inflight: Arc<Mapping>,
     pub ring: Ring,
     pub storage: MemoryDisk,
@@ -72,8 +71,8 @@ impl Rig {
     pub fn new() -> Rig {
         let memory = mapping(Ring::bytes(SLOTS, BUFFER_BYTES));
         let storage = MemoryDisk { bytes: vec![0; DISK_BYTES], submitted: Vec::new(), completed: Vec::new() };
-        let ring = Ring::new(memory.clone(), 0, SLOTS, BUFFER_BYTES);
-        Rig { memory, inflight: mapping(BYTES_PER_QUEUE), ring, storage }
+        let ring = Ring::new(memory, 0, SLOTS, BUFFER_BYTES);
+        Rig { inflight: mapping(BYTES_PER_QUEUE), ring, storage }
     }
 
     /// A new server's queue. What the last one had submitted is lost.

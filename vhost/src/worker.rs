@@ -2,7 +2,7 @@
 //! available ring to the chunk server's socket and back.
 
 use crate::queue::{Queue, Storage};
-use client::{ClientError, FrontEnd, LaneHandle, Outcome, Request, Volume};
+use client::{ClientError, FrontEnd, LaneHandle, Outcome, Polling, Request, Volume};
 use shards::Buf;
 use std::fs::File;
 use std::io::{Read, Write};
@@ -10,13 +10,11 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long an idle lane polls for the next request after a completion: about the time that a guest needs to take an
 /// interrupt and submit again.
 const POLL_TIME: Duration = Duration::from_micros(50);
-/// After this many polls in a row have found nothing, the next `SKIPPED_POLLS` are left out.
-const MAX_EMPTY_POLLS: u32 = 4;
 const SKIPPED_POLLS: u32 = 64;
 
 /// The eventfds of a queue.
@@ -50,7 +48,7 @@ impl Running {
             stops,
             stopped,
             may_poll: false,
-            empty_polls: 0,
+            polling: Polling::new(POLL_TIME, SKIPPED_POLLS),
         }));
         running
     }
@@ -77,7 +75,7 @@ struct Worker {
     stopped: SyncSender<u16>,
     /// Results were returned since the last poll.
     may_poll: bool,
-    empty_polls: u32,
+    polling: Polling,
 }
 
 impl FrontEnd for Worker {
@@ -105,21 +103,11 @@ impl FrontEnd for Worker {
         if !may_poll || !is_idle || !self.queue.is_drained() || self.stops.load(Ordering::Acquire) {
             return false;
         }
-        if self.empty_polls >= MAX_EMPTY_POLLS {
-            self.empty_polls = (self.empty_polls + 1) % (MAX_EMPTY_POLLS + SKIPPED_POLLS);
-            return false;
+        let has_requests = self.polling.poll(|| self.queue.has_requests());
+        if has_requests {
+            self.work(lane, false);
         }
-        let began = Instant::now();
-        while !self.queue.has_requests() {
-            if began.elapsed() >= POLL_TIME {
-                self.empty_polls += 1;
-                return false;
-            }
-            std::hint::spin_loop();
-        }
-        self.empty_polls = 0;
-        self.work(lane, false);
-        true
+        has_requests
     }
 
     fn sleep(&self) -> bool {

@@ -10,7 +10,7 @@
 //! | [`route`], [`nearest`] | which replica gets an attempt; hedged reads |
 //! | [`bases`] | which reads go straight to a fragment of a coded chunk |
 //! | [`links`], [`detours`] | connections to shards, direct or through another one |
-//! | [`front`] | front ends on a lane's thread, and the node that runs a lane |
+//! | [`front`], [`polling`] | front ends on a lane's thread, and the node that runs a lane |
 //!
 //! The control node ([`crate::ClientCore`]) owns lane 0; every other lane has a thread and a ring of its own.
 //! docs/internals/client.md explains why lanes stay coherent.
@@ -25,6 +25,7 @@ mod links;
 pub(crate) mod meter;
 mod nearest;
 pub(crate) mod permit;
+mod polling;
 pub(crate) mod request;
 mod route;
 
@@ -32,6 +33,7 @@ pub(crate) use front::LaneMailbox;
 pub use front::{FrontEnd, LaneHandle, LaneHost, LaneNode, Queue};
 pub use lane::{Lane, Port};
 pub(crate) use links::Identity;
+pub use polling::Polling;
 pub use request::{Completion, LaneCall, LaneMessage, Outcome, Post, Request};
 
 /// Most lanes of one client, with that of the control node.

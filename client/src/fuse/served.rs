@@ -9,7 +9,7 @@ use super::filesystem::{PstorageFs, by, write_how};
 use super::lanes::Peers;
 use super::takeover::{RESENT, Succession};
 use crate::call::WriteHow;
-use crate::data::{Completion, FrontEnd, Outcome, Queue, Request};
+use crate::data::{Completion, FrontEnd, Outcome, Polling, Queue, Request};
 use nix::errno::Errno;
 use shards::numbers::ByNumber;
 use shards::{BLOCK_BYTES, Buf, BufMut};
@@ -28,11 +28,9 @@ const BUFFER_BYTES: usize = BLOCK_BYTES + wire::MAX_IO_BYTES;
 const LARGE_BYTES: usize = wire::MAX_IO_BYTES / 2;
 /// Requests handled in one turn: the thread has other work too.
 const MAX_REQUESTS: usize = 64;
-/// A program that was answered usually asks again sooner than the thread could sleep and wake up, so it looks for this
-/// long before it sleeps. After some vain looks, many are left out.
-const LINGER: Duration = Duration::from_micros(30);
-const MAX_IN_VAIN: u32 = 4;
-const LEFT_OUT: u32 = 256;
+/// How long an idle lane polls for the next request after an answer.
+const POLL_TIME: Duration = Duration::from_micros(30);
+const SKIPPED_POLLS: u32 = 256;
 /// How often interrupted programs are checked for being killed, and how many at once.
 const LOOK_AFTER: Duration = Duration::from_millis(100);
 const MAX_LOOKED_AT: usize = 64;
@@ -68,8 +66,7 @@ pub struct Served {
     ended: Option<Sender<()>>,
     /// A request has come since the last look.
     has_served: bool,
-    /// Looks in vain in a row, and those left out after them.
-    in_vain: u32,
+    polling: Polling,
 }
 
 impl Served {
@@ -98,7 +95,7 @@ impl Served {
             looked_at: Instant::now(),
             ended,
             has_served: false,
-            in_vain: 0,
+            polling: Polling::new(POLL_TIME, SKIPPED_POLLS),
         }
     }
 
@@ -329,20 +326,11 @@ impl FrontEnd for Served {
         {
             return false;
         }
-        if self.in_vain >= MAX_IN_VAIN {
-            self.in_vain = (self.in_vain + 1) % (MAX_IN_VAIN + LEFT_OUT);
-            return false;
-        }
-        let began = Instant::now();
-        while began.elapsed() < LINGER {
-            if self.take(queue).is_ok() {
-                self.found_more = true;
-                self.in_vain = 0;
-                return true;
-            }
-        }
-        self.in_vain += 1;
-        false
+        let mut polling = self.polling;
+        let has_request = polling.poll(|| self.take(queue).is_ok());
+        self.polling = polling;
+        self.found_more |= has_request;
+        has_request
     }
 }
 

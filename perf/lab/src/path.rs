@@ -37,7 +37,8 @@ pub fn prewrite(file: &Path, bytes: u64) -> io::Result<()> {
 
 /// Starts the server `name` in `dir`, and connects to it by its Unix socket or by TCP.
 pub fn start_server(name: &str, dir: &Path, is_local: bool) -> io::Result<(Child, File)> {
-    let mut server = Command::new(std::env::current_exe()?).arg(name).arg(dir).stdout(Stdio::piped()).spawn()?;
+    let mut server =
+        Command::new(std::env::current_exe()?).arg(name).arg(dir).stdout(Stdio::piped()).spawn()?;
     let said = server.stdout.take().and_then(|output| BufReader::new(output).lines().next());
     let address = said.ok_or_else(|| io::Error::other(format!("{name} did not start")))??;
     let socket: OwnedFd = if is_local {
