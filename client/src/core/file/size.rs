@@ -166,10 +166,16 @@ impl ClientCore {
     pub(in crate::core) fn tell_written(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
         let now = io.now();
         let written = self.files.get_mut(&file).filter(|f| f.lost.is_none() && !f.releasing);
-        match written.is_some_and(|f| f.tell_mtime(now)) {
-            true => self.record_size(io, file, then),
-            false => then(self, io, Ok(())),
+        if !written.is_some_and(|f| f.tell_mtime(now)) {
+            return then(self, io, Ok(()));
         }
+        // A closed file would be forgotten as soon as its name is entered.
+        let op = self.op_begin(file, false).expect("the file is known, and not lost");
+        let told: Then<()> = Box::new(move |core, io, result| {
+            then(core, io, result);
+            core.op_end(io, file, op);
+        });
+        self.record_size(io, file, told);
     }
 
     /// The data of change `id` is durable up to `end`. `then` runs when it would be found after a crash of this client;

@@ -1137,6 +1137,26 @@ fn a_closed_file_whose_size_waits_for_its_name_is_entered() {
     assert_eq!(entering(&core).map(|(_, names)| names), Some(1));
 }
 
+/// As `link` and `setxattr` do.
+#[test]
+fn who_waits_for_the_size_of_a_closed_new_file_goes_on_when_it_is_entered() {
+    let mut io = TestIo::new(1);
+    let mut core = with_delegated(&mut io, |_| ());
+    make_there(&mut core, &mut io);
+    core.files.get_mut(&FILE).unwrap().grown_to(2, io.now(), 1);
+    core.close(&mut io, FILE, LeaseMode::Write, Box::new(|_, _, _| ()));
+    let (told, hear) = heard();
+    core.tell_written(&mut io, FILE, told);
+    let (request, _) = entering(&core).unwrap();
+    let directory =
+        ChangedDirectory { attr: FileAttr::unknown(DIRECTORY, FileKind::Directory), ctime_was_ns: 6 };
+    let entered = MdsReply::Entered { directory: Box::new(directory), refused: Vec::new() };
+    core.mds_finish(&mut io, request, Ok(entered));
+    assert_eq!(hear.try_recv(), Ok(true));
+    core.release_unused(&mut io);
+    assert_eq!(given_back(&core), [LeaseId(10)]);
+}
+
 #[test]
 fn a_name_that_may_have_been_made_in_the_last_session_is_not_taken_for_that_of_another_program() {
     let mut io = TestIo::new(1);
