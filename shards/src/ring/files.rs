@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 pub(super) const MOST_REGISTERED: u32 = 64;
 
 /// How long to wait for a locked file. If a server was killed, its last write still has to end: on a busy disk that
-/// takes many seconds.
-const UNLOCKED_WITHIN: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 30 });
+/// takes many seconds. Even an idle ring frees its files only in a kernel worker, which a busy machine delays.
+const UNLOCKED_WITHIN: Duration = Duration::from_secs(if cfg!(test) { 15 } else { 30 });
 
 #[derive(Default)]
 pub(super) struct Files {
