@@ -177,7 +177,7 @@ fn the_goals_are_measured_beside_the_bare_program() {
     let (dir, programs) = (directory("goals"), crate::common::programs());
     let mut lab = Command::new(programs.join("pcs-lab"));
     lab.arg("goals").arg(&dir).arg("--baseline").arg(programs).args(["--rows", "vhost-read-1,vhost-write-1"]);
-    lab.args(["--size", "8M", "--journal-size", "16M", "--seconds", "0.5", "--rounds", "1", "--wait-s", "0"]);
+    lab.args(["--size", "8M", "--journal-size", "16M", "--seconds", "3", "--rounds", "1", "--wait-s", "0"]);
     let run = lab.output().unwrap();
     let (table, log) = (text(&run.stdout), text(&run.stderr));
     assert_eq!(run.status.success(), !table.contains("MISSED"), "{table}{log}");
