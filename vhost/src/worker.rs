@@ -10,12 +10,6 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::time::Duration;
-
-/// How long an idle lane polls for the next request after a completion: about the time that a guest needs to take an
-/// interrupt and submit again.
-const POLL_TIME: Duration = Duration::from_micros(50);
-const SKIPPED_POLLS: u32 = 64;
 
 /// The eventfds of a queue.
 pub struct Notifiers {
@@ -41,15 +35,7 @@ impl Running {
         let (stopped, stopped_at) = sync_channel(1);
         let running = Running { stops: Arc::default(), kick: notifiers.kick.clone(), stopped_at };
         let stops = running.stops.clone();
-        lane.host(Box::new(Worker {
-            queue,
-            volume,
-            notifiers,
-            stops,
-            stopped,
-            may_poll: false,
-            polling: Polling::new(POLL_TIME, SKIPPED_POLLS),
-        }));
+        lane.host(Box::new(Worker { queue, volume, notifiers, stops, stopped, polling: Polling::default() }));
         running
     }
 
@@ -73,8 +59,6 @@ struct Worker {
     notifiers: Notifiers,
     stops: Arc<AtomicBool>,
     stopped: SyncSender<u16>,
-    /// Results were returned since the last poll.
-    may_poll: bool,
     polling: Polling,
 }
 
@@ -99,7 +83,7 @@ impl FrontEnd for Worker {
 
     fn linger(&mut self, lane: &mut client::Queue<'_>, is_idle: bool) -> bool {
         // With requests in flight the lane sleeps: the chunk server's answer should not wait for the end of a poll.
-        let may_poll = std::mem::take(&mut self.may_poll);
+        let may_poll = self.polling.expects_request();
         if !may_poll || !is_idle || !self.queue.is_drained() || self.stops.load(Ordering::Acquire) {
             return false;
         }
@@ -126,7 +110,9 @@ impl FrontEnd for Worker {
 impl Worker {
     fn work(&mut self, lane: &mut client::Queue<'_>, stops: bool) {
         let mut storage = OnLane { lane, volume: &self.volume };
-        self.may_poll |= self.queue.return_completions(&mut storage);
+        if self.queue.return_completions(&mut storage) {
+            self.polling.answered();
+        }
         if stops {
             self.queue.replay(&mut storage);
         } else {

@@ -12,12 +12,30 @@ pub struct Polling {
     skips: u32,
     /// Empty polls in a row, and those skipped after them.
     empty: u32,
+    /// An answer was sent since the last [`Polling::expects_request`].
+    has_answered: bool,
+}
+
+/// For a disk: a poll lasts about as long as a guest needs to take an interrupt and submit again.
+impl Default for Polling {
+    fn default() -> Polling {
+        Polling::new(Duration::from_micros(50), 64)
+    }
 }
 
 impl Polling {
     /// Each poll lasts up to `time`. After a few empty ones, the next `skips` are left out.
     pub fn new(time: Duration, skips: u32) -> Polling {
-        Polling { time, skips, empty: 0 }
+        Polling { time, skips, empty: 0, has_answered: false }
+    }
+
+    pub fn answered(&mut self) {
+        self.has_answered = true;
+    }
+
+    /// Whether a poll is worth its time: once after each answer.
+    pub fn expects_request(&mut self) -> bool {
+        std::mem::take(&mut self.has_answered)
     }
 
     /// Returns whether `has_request` became true.

@@ -32,9 +32,6 @@ const SEND_BUFFER_BYTES: usize = 2 << 20;
 const ZEROS_BYTES: u64 = 1 << 20;
 /// A client that has sent its last request and takes no reply for this long gets none: later connections wait for it.
 const LAST_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an idle lane polls for the next request after its last reply.
-const POLL_TIME: Duration = Duration::from_micros(50);
-const SKIPPED_POLLS: u32 = 64;
 
 /// What a request in flight waits for.
 #[derive(Clone, Copy)]
@@ -97,8 +94,6 @@ pub struct Connection {
     /// How much of the first reply was sent.
     sent_bytes: usize,
     output: Output,
-    /// Replies were sent since the last poll.
-    may_poll: bool,
     polling: Polling,
     zeros: Buf,
     outcome: io::Result<()>,
@@ -137,8 +132,7 @@ impl Connection {
             replies: VecDeque::new(),
             sent_bytes: 0,
             output: Output::Open,
-            may_poll: false,
-            polling: Polling::new(POLL_TIME, SKIPPED_POLLS),
+            polling: Polling::default(),
             zeros: Buf::empty(),
             outcome: Ok(()),
             ended,
@@ -323,7 +317,7 @@ impl Connection {
             {
                 (self.sent_bytes, self.window_bytes) = (rest, self.window_bytes - first.cost_bytes);
                 self.replies.pop_front();
-                self.may_poll = true;
+                self.polling.answered();
             }
         }
         self.window_bytes -= self.replies.drain(..).map(|reply| reply.cost_bytes).sum::<usize>();
@@ -387,7 +381,7 @@ impl FrontEnd for Connection {
 
     fn linger(&mut self, _: &mut Queue<'_>, is_idle: bool) -> bool {
         // With requests in flight the lane sleeps: the chunk server's answer should not wait for the end of a poll.
-        if !std::mem::take(&mut self.may_poll) || !is_idle || self.window_bytes > 0 {
+        if !self.polling.expects_request() || !is_idle || self.window_bytes > 0 {
             return false;
         }
         let (socket, flags) = (self.socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_PEEK);

@@ -685,30 +685,22 @@ impl Replication {
 
     /// Called after every event: starts whatever it has made possible.
     #[inline]
-    fn follow_up(&mut self, store: &mut Store, io: &mut dyn Io) {
-        let Replication { follower, forks, agenda, verify, .. } = self;
-        let is_scheduled = !agenda.paced.is_empty() || !agenda.preparing.is_empty();
-        if is_scheduled || follower.len() > 0 || !forks.is_empty() || verify.is_repairing() {
-            self.resume_waiting(store, io);
-        }
-    }
-
     /// Prepares, forks, backfills, activations and repairs wait for other events. Most requests meet none of them.
-    #[cold]
-    fn resume_waiting(&mut self, store: &mut Store, io: &mut dyn Io) {
+    fn follow_up(&mut self, store: &mut Store, io: &mut dyn Io) {
         let (cx, chunks) = (context!(self, store, io), &mut self.chunks);
-        self.follower.answer_prepares(cx, chunks);
-        self.forks.start(cx, chunks);
+        if self.follower.len() > 0 {
+            self.follower.answer_prepares(cx, chunks);
+        }
+        if !self.forks.is_empty() {
+            self.forks.start(cx, chunks);
+        }
         while !cx.agenda.paced.is_empty() && cx.pace.may_copy(false, cx.io.now()) {
             if let Some(primary) = cx.agenda.paced.pop_first().and_then(|chunk| chunks.primary_mut(chunk)) {
                 primary.pump(cx);
             }
         }
-        for chunk in cx.agenda.preparing.iter().copied().collect::<Vec<_>>() {
-            match chunks.primary_mut(chunk).filter(|primary| primary.is_preparing()) {
-                Some(primary) => primary.try_to_reconcile(cx),
-                None => _ = cx.agenda.preparing.remove(&chunk),
-            }
+        if !cx.agenda.preparing.is_empty() {
+            resume_activations(cx, chunks);
         }
         // New pieces begin only here, so that a chunk is quiet between two of them and can be activated.
         while cx.verify.is_repairing() {
@@ -716,6 +708,16 @@ impl Replication {
             if !carry_out_repairs(cx, chunks) {
                 break;
             }
+        }
+    }
+}
+
+#[cold]
+fn resume_activations(cx: &mut Context, chunks: &mut Chunks) {
+    for chunk in cx.agenda.preparing.iter().copied().collect::<Vec<_>>() {
+        match chunks.primary_mut(chunk).filter(|primary| primary.is_preparing()) {
+            Some(primary) => primary.try_to_reconcile(cx),
+            None => _ = cx.agenda.preparing.remove(&chunk),
         }
     }
 }

@@ -41,13 +41,18 @@ pub fn start_server(name: &str, dir: &Path, is_local: bool) -> io::Result<(Child
         Command::new(std::env::current_exe()?).arg(name).arg(dir).stdout(Stdio::piped()).spawn()?;
     let said = server.stdout.take().and_then(|output| BufReader::new(output).lines().next());
     let address = said.ok_or_else(|| io::Error::other(format!("{name} did not start")))??;
-    let socket: OwnedFd = if is_local {
-        UnixStream::connect_addr(&SocketAddr::from_abstract_name(format!("pstorage/{address}"))?)?.into()
-    } else {
-        let stream = TcpStream::connect(&address)?;
-        stream.set_nodelay(true).map(|()| stream.into())?
-    };
+    let socket = connect(&address, is_local)
+        .map_err(|error| io::Error::new(error.kind(), format!("{name} at {address}: {error}")))?;
     Ok((server, socket.into()))
+}
+
+fn connect(address: &str, is_local: bool) -> io::Result<OwnedFd> {
+    if is_local {
+        let name = SocketAddr::from_abstract_name(format!("pstorage/{address}"))?;
+        return UnixStream::connect_addr(&name).map(OwnedFd::from);
+    }
+    let stream = TcpStream::connect(address)?;
+    stream.set_nodelay(true).map(|()| stream.into())
 }
 
 pub type Head = [u8; HEAD_BYTES];

@@ -170,12 +170,9 @@ impl ClientCore {
             return then(self, io, Ok(()));
         }
         // A closed file would be forgotten as soon as its name is entered.
-        let op = self.op_begin(file, false).expect("the file is known, and not lost");
-        let told: Then<()> = Box::new(move |core, io, result| {
-            then(core, io, result);
-            core.op_end(io, file, op);
-        });
-        self.record_size(io, file, told);
+        if let Some(told) = self.keep_open_until(io, file, then) {
+            self.record_size(io, file, told);
+        }
     }
 
     /// The data of change `id` is durable up to `end`. `then` runs when it would be found after a crash of this client;
@@ -188,16 +185,24 @@ impl ClientCore {
         end: u64,
         then: Then<()>,
     ) {
-        // The file keeps its lease meanwhile, even if it is closed.
-        let op = match self.op_begin(file, false) {
-            Ok(op) => op,
-            Err(e) => return then(self, io, Err(e)),
-        };
-        let committed: Then<()> = Box::new(move |core, io, result| {
-            then(core, io, result);
-            core.op_end(io, file, op);
-        });
-        self.files.get_mut(&file).expect("begun above").growth.wait(id, end, committed);
+        if let Some(committed) = self.keep_open_until(io, file, then) {
+            self.files.get_mut(&file).expect("it is kept open").growth.wait(id, end, committed);
+        }
+    }
+
+    /// Wraps `then`, so that the file keeps its lease until that has run, even if it is closed. If the file is not
+    /// open, `then` gets the error at once.
+    fn keep_open_until(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) -> Option<Then<()>> {
+        match self.op_begin(file, false) {
+            Ok(op) => Some(Box::new(move |core, io, result| {
+                then(core, io, result);
+                core.op_end(io, file, op);
+            })),
+            Err(e) => {
+                then(self, io, Err(e));
+                None
+            }
+        }
     }
 
     /// Change `id` has ended: commits the sizes that no earlier write holds back any more.

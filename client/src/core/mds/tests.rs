@@ -1046,6 +1046,11 @@ fn entering(core: &ClientCore) -> Option<(u64, usize)> {
     })
 }
 
+fn all_entered() -> MdsReply {
+    let attr = FileAttr::unknown(DIRECTORY, FileKind::Directory);
+    MdsReply::Entered { directory: Box::new(ChangedDirectory { attr, ctime_was_ns: 6 }), refused: Vec::new() }
+}
+
 #[test]
 fn who_looks_up_a_name_that_was_just_removed_here_does_not_wait() {
     let mut io = TestIo::new(1);
@@ -1112,13 +1117,7 @@ fn a_closed_file_that_could_not_be_written_does_not_appear_though_it_is_read_and
     };
     let first = sync(&mut core, &mut io);
     let (request, names) = entering(&core).unwrap();
-    let directory =
-        ChangedDirectory { attr: FileAttr::unknown(DIRECTORY, FileKind::Directory), ctime_was_ns: 6 };
-    core.mds_finish(
-        &mut io,
-        request,
-        Ok(MdsReply::Entered { directory: Box::new(directory), refused: Vec::new() }),
-    );
+    core.mds_finish(&mut io, request, Ok(all_entered()));
     assert_eq!((names, first.try_recv(), sync(&mut core, &mut io).try_recv()), (0, Ok(false), Ok(false)));
     io.advance(Duration::from_secs(30));
     assert_eq!([(); 2].map(|()| sync(&mut core, &mut io).try_recv()), [Ok(false), Ok(true)]);
@@ -1148,10 +1147,7 @@ fn who_waits_for_the_size_of_a_closed_new_file_goes_on_when_it_is_entered() {
     let (told, hear) = heard();
     core.tell_written(&mut io, FILE, told);
     let (request, _) = entering(&core).unwrap();
-    let directory =
-        ChangedDirectory { attr: FileAttr::unknown(DIRECTORY, FileKind::Directory), ctime_was_ns: 6 };
-    let entered = MdsReply::Entered { directory: Box::new(directory), refused: Vec::new() };
-    core.mds_finish(&mut io, request, Ok(entered));
+    core.mds_finish(&mut io, request, Ok(all_entered()));
     assert_eq!(hear.try_recv(), Ok(true));
     core.release_unused(&mut io);
     assert_eq!(given_back(&core), [LeaseId(10)]);
