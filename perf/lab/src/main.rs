@@ -9,6 +9,7 @@ mod layers;
 mod names;
 mod nbd;
 mod path;
+mod ratio;
 mod testbed;
 mod turns;
 

@@ -48,11 +48,14 @@ impl NbdDisk {
         if self.replies.buffer().len() < REPLY_BYTES + data.len() {
             self.requests.flush()?;
         }
+        // Large data is received in place, as by qemu and the kernel. The buffer would copy it a second time.
+        let is_in_place = data.len() > BUFFER_BYTES && self.replies.buffer().is_empty();
+        let replies: &mut dyn Read = if is_in_place { self.replies.get_mut() } else { &mut self.replies };
         let mut reply = [0; REPLY_BYTES];
-        self.replies.read_exact(&mut reply)?;
+        replies.read_exact(&mut reply)?;
         let reply = u128::from_be_bytes(reply);
         match (reply >> 64) as i32 {
-            0 => self.replies.read_exact(data).map(|()| reply as u64 as usize),
+            0 => replies.read_exact(data).map(|()| reply as u64 as usize),
             errno => Err(io::Error::from_raw_os_error(errno)),
         }
     }

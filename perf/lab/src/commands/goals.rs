@@ -1,7 +1,11 @@
 //! `pcs-lab goals --baseline DIR`: the data path of a virtual machine as ratios to the mount of another build, with the
 //! floor and the aim of each. Both builds run at the same time, and are measured in turns. So is a [bare
 //! program](crate::bare), which shows what this machine allows.
+//!
+//! Two clusters of one build can differ by a tenth for as long as they run, and a virtual machine's speed changes from
+//! minute to minute. So ratios are taken within each round, and on several sets of clusters.
 
+use crate::ratio::Ratio;
 use crate::testbed::{Setup, Testbed, Way, while_slowed};
 use crate::turns::Turns;
 use clap::Parser;
@@ -9,9 +13,9 @@ use perf::cpu::MachineTime;
 use perf::engine::{median, whole_run};
 use perf::measure::{Case, Operation, Pattern};
 use perf::text::number;
-use shards::BLOCK_BYTES;
 use shards::device::Device;
 use shards::text::{at, parse_size};
+use shards::{BLOCK_BYTES, plural};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -32,6 +36,9 @@ pub struct Args {
     rows: Vec<String>,
     #[command(flatten)]
     turns: Turns,
+    /// How often all is measured, each time on new clusters. With more than one set, ratios get an interval.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
+    sets: u32,
     /// Length of each turn of 4 KiB writes at depth 32, which must wrap the journals.
     #[arg(long, default_value_t = 45.0)]
     sustained_seconds: f64,
@@ -81,7 +88,7 @@ impl std::fmt::Display for Subject {
             Way::Mount => write!(f, "mount"),
             Way::Bare => write!(f, "bare program"),
             Way::Nbd => write!(f, "NBD"),
-            Way::Vhost { queues } => write!(f, "vhost-user-blk, {}", shards::plural(queues, "queue")),
+            Way::Vhost { queues } => write!(f, "vhost-user-blk, {}", plural(queues, "queue")),
         }?;
         let sockets = if self.setup.has_local_sockets { "Unix sockets" } else { "TCP" };
         write!(f, ", {sockets}{}", if self.is_slowed { ", one server slowed" } else { "" })
@@ -180,6 +187,35 @@ struct Series {
 }
 
 impl Series {
+    /// All that the rows need, in the order of their works.
+    fn of(rows: &[Row]) -> Vec<Series> {
+        let mut all = Vec::<Series>::new();
+        for row in ORDER.iter().flat_map(|work| rows.iter().filter(move |row| row.work == *work)) {
+            for subject in [row.against, row.ours].into_iter().chain(row.bare()) {
+                if !all.iter().any(|series| (series.work, series.subject) == (row.work, subject)) {
+                    all.push(Series { work: row.work, subject, turns: Vec::new() });
+                }
+            }
+        }
+        all
+    }
+
+    /// The geometric mean over the sets of the median ratio of their rounds, and the same as text with its interval.
+    fn ratio_to(&self, other: &Series, metric: Metric, rounds: usize) -> (f64, String) {
+        let pairs = self.turns.iter().zip(&other.turns);
+        let ratios: Vec<f64> =
+            pairs.map(|(ours, other)| ours[metric as usize] / other[metric as usize]).collect();
+        let of_sets: Vec<f64> =
+            ratios.chunks(rounds).map(|set| median(set.to_vec(), |ratio| *ratio)).collect();
+        match Ratio::of(&of_sets) {
+            Some(Ratio { mean, low, high }) => (mean, format!("{mean:.2} ({low:.2} to {high:.2})")),
+            None => {
+                let only = if of_sets.len() == 1 { of_sets[0] } else { f64::NAN };
+                (only, format!("{only:.2}"))
+            }
+        }
+    }
+
     fn median(&self, metric: Metric) -> f64 {
         median(self.turns.iter().map(|turn| turn[metric as usize]).collect(), |value| *value)
     }
@@ -195,38 +231,48 @@ pub fn main(args: Args) -> Result<(), String> {
     let own = std::env::current_exe().map_err(|error| error.to_string())?;
     let programs = args.programs.clone().unwrap_or_else(|| own.with_file_name(""));
     let dir = args.dir.canonicalize().map_err(at(&args.dir))?;
-    let mut testbed =
-        Testbed::new(&dir, programs, args.baseline.clone(), args.size, args.journal_size.clone());
-    let (disk, mut all) = (Device::below(&dir), Vec::<Series>::new());
-    for work in ORDER {
-        let first = all.len();
-        let subjects = |row: &Row| [row.against, row.ours].into_iter().chain(row.bare());
-        for subject in rows.iter().filter(|row| row.work == work).flat_map(subjects) {
-            if !all[first..].iter().any(|series| series.subject == subject) {
-                testbed.disk(subject.setup, subject.way)?;
-                all.push(Series { work, subject, turns: Vec::new() });
-            }
-        }
-        let time = if work == WRITE_32 {
-            Duration::from_secs_f64(args.sustained_seconds)
-        } else {
-            args.turns.time()
-        };
-        for round in 0..args.turns.rounds {
-            for (turn, series) in all[first..].iter_mut().enumerate() {
-                let follows_writes = work.case.operation == Operation::Write || round + turn == 0;
-                args.turns.wait_until_idle(follows_writes.then_some(&disk));
-                let found = measure(&mut testbed, series.subject, work.case, time)?;
-                let [rate, cpu, p99] = found.map(number);
-                eprintln!("{}, {}: {rate}/s, CPU {cpu} us, p99 {p99} us", work.name, series.subject);
-                series.turns.push(found);
-            }
+    let (disk, mut all) = (Device::below(&dir), Series::of(&rows));
+    for _ in 0..args.sets {
+        let (baseline, journal_size) = (args.baseline.clone(), args.journal_size.clone());
+        let mut testbed = Testbed::new(&dir, programs.clone(), baseline, args.size, journal_size);
+        for of_work in all.chunk_by_mut(|one, other| one.work == other.work) {
+            measure_rounds(&args, &mut testbed, &disk, of_work)?;
         }
     }
     match print_page(&args, &rows, &all) {
         0 => Ok(()),
         missed => Err(format!("{missed} goals missed")),
     }
+}
+
+/// Adds a turn for each round to each series. All are of one work.
+fn measure_rounds(
+    args: &Args,
+    testbed: &mut Testbed,
+    disk: &Device,
+    all: &mut [Series],
+) -> Result<(), String> {
+    let work = all[0].work;
+    for Series { subject, .. } in &*all {
+        testbed.disk(subject.setup, subject.way)?;
+    }
+    let time =
+        if work == WRITE_32 { Duration::from_secs_f64(args.sustained_seconds) } else { args.turns.time() };
+    for round in 0..args.turns.rounds {
+        // Each round begins with another subject, so that a drift of the machine favours none.
+        let first = all[0].turns.len();
+        for turn in 0..all.len() {
+            let series = &mut all[(first + turn) % all.len()];
+            if work.case.operation == Operation::Write || round + turn == 0 {
+                args.turns.wait_until_idle(Some(disk));
+            }
+            let found = measure(testbed, series.subject, work.case, time)?;
+            let [rate, cpu, p99] = found.map(number);
+            eprintln!("{}, {}: {rate}/s, CPU {cpu} us, p99 {p99} us", work.name, series.subject);
+            series.turns.push(found);
+        }
+    }
+    Ok(())
 }
 
 fn measure(testbed: &mut Testbed, subject: Subject, case: Case, time: Duration) -> Result<[f64; 3], String> {
@@ -246,9 +292,10 @@ fn measure(testbed: &mut Testbed, subject: Subject, case: Case, time: Duration) 
 /// Returns how many floors are missed.
 fn print_page(args: &Args, rows: &[Row], all: &[Series]) -> usize {
     println!(
-        "Three durable replicas, disks of {} MiB, medians of {} turns of {} s ({} s for `write-32`).\n",
+        "Three durable replicas, disks of {} MiB, {} of clusters with {} of {} s each ({} s for `write-32`).\n",
         args.size >> 20,
-        args.turns.rounds,
+        plural(args.sets, "set"),
+        plural(args.turns.rounds, "turn"),
         args.turns.seconds,
         args.sustained_seconds
     );
@@ -258,17 +305,19 @@ fn print_page(args: &Args, rows: &[Row], all: &[Series]) -> usize {
     );
     let mut missed = 0;
     for row @ Row { name, ours, against, floor, aim, .. } in rows {
-        let median = |subject: Subject| {
+        let series = |subject: Subject| {
             let series = all.iter().find(|series| series.work == row.work && series.subject == subject);
-            series.expect("each row was measured").median(row.metric)
+            series.expect("each row was measured")
         };
-        let (value, other) = (median(*ours), median(*against));
-        let bare = row.bare().map_or_else(String::new, |bare| format!("{:.2}", median(bare) / other));
-        let (ratio, bound) = (value / other, if row.metric == Metric::Rate { "" } else { "at most " });
-        let (unit, verdict) = (["per s", "us CPU", "us"][row.metric as usize], row.verdict(ratio));
-        let figures = format!("{} / {} {unit}", number(value), number(other));
+        let ratio_of = |subject| series(subject).ratio_to(series(*against), row.metric, args.turns.rounds);
+        let bare = row.bare().map_or_else(String::new, |bare| ratio_of(bare).1);
+        let ((mean, ratio), bound) =
+            (ratio_of(*ours), if row.metric == Metric::Rate { "" } else { "at most " });
+        let (unit, verdict) = (["per s", "us CPU", "us"][row.metric as usize], row.verdict(mean));
+        let [value, other] = [ours, against].map(|subject| number(series(*subject).median(row.metric)));
+        let figures = format!("{value} / {other} {unit}");
         println!(
-            "| `{name}` | {ours} | {against} | {figures} | {ratio:.2} | {bound}{floor} | {aim} | {verdict} | {bare} |"
+            "| `{name}` | {ours} | {against} | {figures} | {ratio} | {bound}{floor} | {aim} | {verdict} | {bare} |"
         );
         missed += usize::from(verdict == MISSED);
     }
@@ -297,5 +346,19 @@ mod tests {
             [MISSED, "floor", "aim", MISSED]
         );
         assert!(rows.iter().all(|row| ORDER.contains(&row.work)));
+    }
+
+    #[test]
+    fn a_ratio_is_taken_within_rounds_and_its_interval_over_sets() {
+        let series = |rates: [f64; 6]| Series {
+            turns: rates.map(|rate| [rate; 3]).to_vec(),
+            ..Series::of(&rows()).remove(0)
+        };
+        // The machine's speed changes between the rounds, and one turn of each set stalls.
+        let (ours, other) =
+            (series([20.0, 2.0, 1.0, 80.0, 8.0, 800.0]), series([10.0, 1.0, 100.0, 10.0, 1.0, 1.0]));
+        let (mean, text) = ours.ratio_to(&other, Metric::Rate, 3);
+        assert!((mean - 4.0).abs() < 1e-9 && text.starts_with("4.00 (0.00 to "), "{text}");
+        assert_eq!(ours.ratio_to(&other, Metric::Rate, 6), (8.0, "8.00".to_string()));
     }
 }
