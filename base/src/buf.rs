@@ -260,6 +260,9 @@ fn give_back(slab: Arc<Slab>) {
     });
 }
 
+/// Payloads from this size on are received into memory for disk transfers.
+const ARENA_PAYLOAD_BYTES: usize = 64 << 10;
+
 /// A writable aligned buffer with a single owner.
 pub struct BufMut {
     /// `None` when empty.
@@ -289,6 +292,13 @@ impl BufMut {
             Some(slab) => BufMut { slab: Some(slab), len },
             None => Self::scratch(len),
         }
+    }
+
+    /// Like [`BufMut::scratch`], for a frame's payload. Small ones wait in memory and are written back together with
+    /// others. The arena is for those that go straight to the disk.
+    #[inline]
+    pub fn for_payload(len: usize) -> Self {
+        if len >= ARENA_PAYLOAD_BYTES { Self::for_disk(len) } else { Self::scratch(len) }
     }
 
     /// Like [`BufMut::scratch`], for metadata: short buffers are not block-aligned.

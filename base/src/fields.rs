@@ -14,9 +14,5 @@ pub fn u64_at(bytes: &[u8], at: usize) -> u64 {
 
 /// CRC-32, with the four bytes at `hole` replaced by zeros: there is room for the checksum itself.
 pub fn crc_without(bytes: &[u8], hole: usize) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&bytes[..hole]);
-    hasher.update(&[0; 4]);
-    hasher.update(&bytes[hole + 4..]);
-    hasher.finalize()
+    crate::crc_of(&[&bytes[..hole], &[0; 4], &bytes[hole + 4..]])
 }

@@ -7,6 +7,7 @@
 pub mod arena;
 mod buf;
 pub mod count;
+mod crc;
 pub mod fields;
 pub mod gf256;
 pub mod node;
@@ -17,8 +18,9 @@ pub mod sorted;
 
 pub use buf::{BLOCK_BYTES, Buf, BufMut, is_zero, use_arena, use_arena_for_blocks};
 pub use bytes::Bytes;
+pub use crc::{crc, crc_of};
 pub use node::{
-    BodyLength, Channel, ConnId, Durability, Event, FileHandle, Framing, HEAD_BYTES, Io, Node, OpId, OpenHow,
-    RawFrame, Segments, TLS_FIRST_BYTE, TimerId, Timestamp,
+    BodyLength, Channel, ConnId, Durability, Event, FileHandle, Framing, HEAD_BYTES, Io, MARKER_FIRST_BYTE,
+    Node, OpId, OpenHow, RawFrame, Segments, TLS_FIRST_BYTE, TimerId, Timestamp,
 };
 pub use plural::{plural, plural_as};

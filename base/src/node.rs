@@ -50,6 +50,8 @@ impl Timestamp {
 
 /// First byte of every TLS stream (a handshake record). Frames must start differently.
 pub const TLS_FIRST_BYTE: u8 = 0x16;
+/// First byte of a marker, which stands for frames in shared memory. Frames must start differently.
+pub const MARKER_FIRST_BYTE: u8 = 0;
 
 /// How a connection carries its frames.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -71,6 +73,20 @@ pub struct RawFrame {
     pub meta: Buf,
     /// Payload, received into an aligned buffer of its own so that O_DIRECT can write it as it is.
     pub payload: Buf,
+}
+
+impl RawFrame {
+    /// Its length in a stream.
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        HEAD_BYTES + self.meta.len() + self.payload.len()
+    }
+
+    /// In the order in which they are sent.
+    #[inline]
+    pub fn parts(&self) -> [&[u8]; 3] {
+        [&self.head, &self.meta, &self.payload]
+    }
 }
 
 /// Lengths of the metadata and payload that follow a header.

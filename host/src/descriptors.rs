@@ -1,17 +1,16 @@
-//! Passes open files over a Unix socket (`SCM_RIGHTS`). The calls block.
+//! Passes open files over a Unix socket (`SCM_RIGHTS`). The calls block, unless their names say otherwise.
 
 use nix::errno::Errno;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsRawFd, FromRawFd, RawFd};
-use std::os::unix::net::UnixStream;
 
 /// The kernel's limit for one message (`SCM_MAX_FD`). With space for all, none is cut off and leaked.
 const MAX_FILES: usize = 253;
 
 /// Sends all `bytes`, and `files` with the first of them.
-pub fn send(socket: &UnixStream, mut bytes: &[u8], files: &[RawFd]) -> io::Result<()> {
+pub fn send(socket: &impl AsRawFd, mut bytes: &[u8], files: &[RawFd]) -> io::Result<()> {
     let rights = [ControlMessage::ScmRights(files)];
     let mut control = if files.is_empty() { &[][..] } else { &rights[..] };
     while !bytes.is_empty() {
@@ -26,19 +25,24 @@ pub fn send(socket: &UnixStream, mut bytes: &[u8], files: &[RawFd]) -> io::Resul
 }
 
 /// Like `read`, and appends the files that came with the bytes to `files`.
-pub fn receive(socket: &UnixStream, into: &mut [u8], files: &mut Vec<File>) -> io::Result<usize> {
+pub fn receive(socket: &impl AsRawFd, into: &mut [u8], files: &mut Vec<File>) -> io::Result<usize> {
+    receive_with(socket.as_raw_fd(), into, files, MsgFlags::empty())
+}
+
+/// The same, but fails with `WouldBlock` if nothing has arrived.
+pub fn try_receive(socket: &impl AsRawFd, into: &mut [u8], files: &mut Vec<File>) -> io::Result<usize> {
+    receive_with(socket.as_raw_fd(), into, files, MsgFlags::MSG_DONTWAIT)
+}
+
+fn receive_with(socket: RawFd, into: &mut [u8], files: &mut Vec<File>, flags: MsgFlags) -> io::Result<usize> {
     let mut control = nix::cmsg_space!([RawFd; MAX_FILES]);
     loop {
         let mut parts = [IoSliceMut::new(into)];
-        let message = match recvmsg::<()>(
-            socket.as_raw_fd(),
-            &mut parts,
-            Some(&mut control),
-            MsgFlags::MSG_CMSG_CLOEXEC,
-        ) {
-            Err(Errno::EINTR) => continue,
-            received => received?,
-        };
+        let message =
+            match recvmsg::<()>(socket, &mut parts, Some(&mut control), flags | MsgFlags::MSG_CMSG_CLOEXEC) {
+                Err(Errno::EINTR) => continue,
+                received => received?,
+            };
         for part in message.cmsgs()? {
             if let ControlMessageOwned::ScmRights(numbers) = part {
                 // SAFETY: the kernel has just opened these descriptors for this process, and nothing else knows them.

@@ -137,7 +137,7 @@ pub(super) struct Descriptor {
 impl Descriptor {
     pub fn new(meta: &[u8], payload: &[u8], check: PayloadCheck) -> Descriptor {
         let payload_crc = match check {
-            PayloadCheck::Journal => crc32fast::hash(payload),
+            PayloadCheck::Journal => base::crc(payload),
             PayloadCheck::Caller => 0,
         };
         Descriptor {

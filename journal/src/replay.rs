@@ -282,7 +282,7 @@ impl Replay {
         for (number, d) in header.descriptors.into_iter().enumerate() {
             let payload = data.slice(offset..offset + d.payload_bytes as usize);
             let good = match d.check {
-                PayloadCheck::Journal => crc32fast::hash(&payload) == d.payload_crc,
+                PayloadCheck::Journal => base::crc(&payload) == d.payload_crc,
                 PayloadCheck::Caller => (self.verify)(&d.meta, &payload),
             };
             if !good && !on(Sabotage::ReplayTornRecords) {

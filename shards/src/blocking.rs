@@ -58,10 +58,7 @@ impl BlockingConn {
     }
 
     pub fn send(&mut self, frame: &RawFrame) -> io::Result<()> {
-        let mut bytes = Vec::with_capacity(HEAD_BYTES + frame.meta.len() + frame.payload.len());
-        bytes.extend_from_slice(&frame.head);
-        bytes.extend_from_slice(&frame.meta);
-        bytes.extend_from_slice(&frame.payload);
+        let mut bytes = frame.parts().concat();
         if let Some(sealed) = &mut self.stream.tls {
             let mut out = Vec::new();
             sealed.tls.seal(&bytes, &mut out).map_err(io::Error::other)?;

@@ -10,6 +10,7 @@ pub mod closer;
 pub mod posts;
 pub mod ring;
 pub mod service;
+pub mod shared_frames;
 pub mod shared_memory;
 #[cfg(feature = "sim")]
 pub mod sim_heap;

@@ -26,8 +26,8 @@ use base::fields::{u32_at, u64_at};
 use base::{BodyLength, Buf, HEAD_BYTES, RawFrame};
 
 pub const MAGIC: [u8; 4] = *b"PSF1";
-// The accepting side distinguishes frames from TLS by the first byte.
-const _: () = assert!(MAGIC[0] != base::TLS_FIRST_BYTE);
+// The receiver distinguishes frames from TLS and from markers by the first byte.
+const _: () = assert!(MAGIC[0] != base::TLS_FIRST_BYTE && MAGIC[0] != base::MARKER_FIRST_BYTE);
 /// Newest protocol version spoken. Hello negotiates the highest common one. Release 0.1 speaks 2, and each later
 /// one the next.
 pub const VERSION: u16 = 6;

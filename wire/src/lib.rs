@@ -48,29 +48,13 @@ pub use status::Status;
 pub use trace::{RequestTrace, TraceId, Work};
 
 /// Block size of the whole system, bytes.
-pub use base::BLOCK_BYTES;
+pub use base::{BLOCK_BYTES, crc, crc_of};
 /// Default chunk size, bytes.
 pub const DEFAULT_CHUNK_BYTES: u32 = 64 << 20;
 /// Default of `net.silence.timeout`: a chunk server that owes an answer and is silent for longer has failed.
 pub const SILENCE_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(1500);
 /// Largest payload of one data request, bytes.
 pub const MAX_IO_BYTES: usize = 1 << 20;
-
-/// The checksum of headers and metadata: CRC-32 (IEEE).
-pub fn crc(bytes: &[u8]) -> u32 {
-    // A new hasher would test the processor's features again, several times for each frame.
-    static NEW: std::sync::LazyLock<crc32fast::Hasher> = std::sync::LazyLock::new(crc32fast::Hasher::new);
-    let mut hasher = NEW.clone();
-    hasher.update(bytes);
-    hasher.finalize()
-}
-
-/// The CRC-32 of the concatenated parts.
-pub fn crc_of(parts: &[&[u8]]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    parts.iter().for_each(|part| hasher.update(part));
-    hasher.finalize()
-}
 
 #[cfg(test)]
 mod tests;

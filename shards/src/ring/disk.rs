@@ -1,6 +1,7 @@
 //! Disk operations of a loop. One that is done only in part, or spans segments of its file, is submitted again.
 
 use super::files::Target;
+use super::read_batches::ReadBatches;
 use super::world::{BlobDone, Happening, Operation, World};
 use base::arena::Arena;
 use base::node::{Durability, FileHandle, OpId};
@@ -200,11 +201,11 @@ impl World {
         }
     }
 
-    /// Submits the reads that were held back, if it is their turn. Call this when all completions have been taken.
-    pub fn start_batch(&mut self) -> bool {
+    /// Submits the reads that were held back, if it is their turn after `event`. Returns whether there were any.
+    pub fn start_batch(&mut self, event: impl Fn(&mut ReadBatches<Box<DiskOp>>)) -> bool {
         let mut any = false;
         for disk in 0..self.files.disks.len() {
-            self.files.disks[disk].small_reads.look();
+            event(&mut self.files.disks[disk].small_reads);
             while let Some(op) = self.files.disks[disk].small_reads.next() {
                 self.again(op);
                 any = true;

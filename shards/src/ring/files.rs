@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 pub(super) const MOST_REGISTERED: u32 = 64;
 
 /// How long to wait for a locked file. If a server was killed, its last write still has to end: on a busy disk that
-/// takes many seconds. Even an idle ring frees its files only in a kernel worker, which a busy machine delays.
-const UNLOCKED_WITHIN: Duration = Duration::from_secs(if cfg!(test) { 15 } else { 30 });
+/// takes many seconds.
+const UNLOCKED_WITHIN: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 30 });
 
 #[derive(Default)]
 pub(super) struct Files {
@@ -177,6 +177,13 @@ impl Files {
             self.refused = submitter.register_files_update(self.registered as u32, &[fd]).is_err();
             self.registered += usize::from(!self.refused);
         }
+    }
+
+    /// Lets the files' locks end with the loop: a closed ring frees its registered files only in a kernel worker, which a
+    /// busy machine delays. No disk operation may be in flight, because one file's lock also guards the others.
+    pub fn unregister(&mut self, submitter: &Submitter) {
+        let none = vec![-1; std::mem::take(&mut self.registered)];
+        let _ = submitter.register_files_update(0, &none); // The end of the ring frees them too.
     }
 }
 

@@ -5,52 +5,99 @@
 //! same network namespace. A client uses it only if the port and the Unix address belong to the same user: otherwise
 //! another user could impersonate a server. The IP must also be one of this host, because any user may listen on an
 //! address of another host (IP_FREEBIND). In all other cases the connection uses TCP.
+//!
+//! On a second address, `pstorage/IP:PORT/shared`, the server begins with an *offer*: one byte, and with it the file of
+//! [`SharedFrames`] if it could create one. Older servers lack that address, and older clients don't know it.
 
 use super::is_off;
+use crate::shared_frames::SharedFrames;
+use host::descriptors;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::{self, AddressFamily, Backlog, SockFlag, SockType, UnixAddr, sockopt};
 use std::fs::File;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, IntoRawFd, OwnedFd, RawFd};
 
 /// Socket buffer for a peer that reads slowly: room for the largest requests and answers, if the kernel allows it.
 const BUFFER_BYTES: usize = 2 << 20;
 
-fn name(at: SocketAddr) -> nix::Result<UnixAddr> {
-    UnixAddr::new_abstract(format!("pstorage/{at}").as_bytes())
+/// The byte of an offer: the version of the shared memory's layout. A client leaves any other memory unused.
+const OFFER: u8 = 1;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Flavor {
+    Plain,
+    /// The server offers shared memory.
+    Shared,
+}
+
+fn name(at: SocketAddr, flavor: Flavor) -> nix::Result<UnixAddr> {
+    let suffix = if flavor == Flavor::Shared { "/shared" } else { "" };
+    UnixAddr::new_abstract(format!("pstorage/{at}{suffix}").as_bytes())
 }
 
 fn socket(flags: SockFlag) -> nix::Result<OwnedFd> {
     socket::socket(AddressFamily::Unix, SockType::Stream, flags | SockFlag::SOCK_CLOEXEC, None)
 }
 
-/// Listens beside a TCP port that is already bound. If this fails, all connections use TCP.
-pub(super) fn listen(beside: SocketAddr) -> nix::Result<RawFd> {
+/// Listens beside a TCP port that is already bound. If this fails, clients use the other flavor, or TCP.
+pub(super) fn listen(beside: SocketAddr, flavor: Flavor) -> nix::Result<RawFd> {
     let listener = socket(SockFlag::empty())?;
-    socket::bind(listener.as_raw_fd(), &name(beside)?)?;
+    socket::bind(listener.as_raw_fd(), &name(beside, flavor)?)?;
     socket::listen(&listener, Backlog::new(1024)?)?;
     Ok(listener.into_raw_fd())
 }
 
 /// Connects to a server on this host, which succeeds immediately; `None`: use TCP.
-pub(super) fn connect(to: SocketAddr) -> Option<RawFd> {
+pub(super) fn connect(to: SocketAddr, may_share: bool) -> Option<(RawFd, Flavor)> {
     if is_off("PSTORAGE_LOCAL_SOCKETS") {
         return None;
     }
     let owner = is_of_this_host(to.ip()).then(|| owner(to)).flatten()?;
+    let connect = |flavor| connect_to_user(to, flavor, owner).map(|fd| (fd, flavor));
+    let shared = (may_share && !is_off("PSTORAGE_SHARED_MEMORY")).then(|| connect(Flavor::Shared));
+    shared.flatten().or_else(|| connect(Flavor::Plain))
+}
+
+fn connect_to_user(to: SocketAddr, flavor: Flavor, owner: u32) -> Option<RawFd> {
     // The connect must not wait if the server does not accept connections.
     let stream = socket(SockFlag::SOCK_NONBLOCK).ok()?;
-    socket::connect(stream.as_raw_fd(), &name(to).ok()?).ok()?;
+    socket::connect(stream.as_raw_fd(), &name(to, flavor).ok()?).ok()?;
     let listener = socket::getsockopt(&stream, sockopt::PeerCredentials).ok()?;
     if listener.uid() != owner {
-        tracing::warn!(%to, owner, listener = listener.uid(), "local_socket_of_another_user: using TCP");
+        tracing::warn!(%to, owner, listener = listener.uid(), "local_socket_of_another_user: not using it");
         return None;
     }
     tune(stream.as_raw_fd());
     // io_uring waits for a socket only if it is blocking.
     nix::fcntl::fcntl(&stream, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::empty())).ok()?;
     Some(stream.into_raw_fd())
+}
+
+/// Sends the offer on a new connection, whose buffer is empty. Without memory, all frames go through the socket.
+pub(super) fn offer_memory(fd: RawFd) -> Option<SharedFrames> {
+    let created = SharedFrames::create().inspect_err(|error| tracing::debug!(%error, "no_shared_memory"));
+    if let Ok((shared, file)) = created
+        && descriptors::send(&fd, &[OFFER], &[file.as_raw_fd()]).is_ok()
+    {
+        return Some(shared);
+    }
+    if descriptors::send(&fd, &[OFFER], &[]).is_err() {
+        super::net::shutdown(fd); // The client would take the first byte of a frame for the offer.
+    }
+    None
+}
+
+/// Receives the offer from a socket that is readable. If the connection has ended, the next receive says so.
+pub(super) fn accept_memory(fd: RawFd) -> Option<SharedFrames> {
+    let (mut offer, mut files) = ([0], Vec::new());
+    let received = descriptors::try_receive(&fd, &mut offer, &mut files);
+    if received.is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
+        super::net::shutdown(fd); // A late offer would be taken for the first byte of a frame.
+    }
+    let joined = SharedFrames::join(files.first().filter(|_| offer == [OFFER])?);
+    joined.inspect_err(|error| tracing::debug!(%error, "no_shared_memory")).ok()
 }
 
 /// Gives a socket room for large messages.
@@ -123,9 +170,9 @@ mod tests {
         super::super::net::set_option(listener.as_raw_fd(), libc::IPPROTO_IP, libc::IP_FREEBIND, 1);
         socket::bind(listener.as_raw_fd(), &socket::SockaddrStorage::from(at)).unwrap();
         socket::listen(&listener, Backlog::new(1).unwrap()).unwrap();
-        let local = listen(at).unwrap();
+        let local = listen(at, Flavor::Plain).unwrap();
         assert!(owner(at).is_some());
-        assert_eq!(connect(at), None);
+        assert_eq!(connect(at, true), None);
         super::super::net::close(local);
     }
 
@@ -133,11 +180,12 @@ mod tests {
     fn only_who_has_the_port_is_connected_to() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap();
-        assert_eq!(connect(at), None, "nobody listens beside it");
-        let local = listen(at).unwrap();
-        let connected = connect(at).expect("a server of this host");
+        assert_eq!(connect(at, true), None, "nobody listens beside it");
+        let local = listen(at, Flavor::Plain).unwrap();
+        let (connected, flavor) = connect(at, true).expect("a server of this host");
+        assert_eq!(flavor, Flavor::Plain, "as of an older server");
         drop(listener);
-        assert_eq!(connect(at), None, "the port is nobody's");
+        assert_eq!(connect(at, true), None, "the port is nobody's");
         super::super::net::close(connected);
         super::super::net::close(local);
     }

@@ -27,6 +27,7 @@ pub use host::replace::{replace_file, replace_secret};
 pub use mailbox::{Mailbox, Pulse};
 use mailbox::{Post, Shared};
 use queues::Queues;
+use read_batches::ReadBatches;
 use world::{Happening, World};
 
 use base::arena::Arena;
@@ -284,6 +285,9 @@ impl<N: Node> Loop<'_, N> {
             self.world.scheduling.yield_if_busy(ended);
             self.reap();
         }
+        if !self.world.operations.any_of_disk() {
+            self.world.files.unregister(&self.ring.submitter);
+        }
         match self.outcome.take() {
             Some(Err(reason)) => Err(RunError::Node(reason)),
             _ => Ok(()),
@@ -385,6 +389,7 @@ impl<N: Node> Loop<'_, N> {
     fn enter(&mut self, now: Timestamp) -> Result<(), RunError> {
         self.world.files.register(&self.ring.submitter);
         self.world.look_after_connections();
+        self.world.start_batch(ReadBatches::turn_ends);
         let small_sends = self.world.start_sends();
         self.world.backlog.append(&mut self.world.receives);
         let sleeps = !self.world.has_happenings()
@@ -426,7 +431,7 @@ impl<N: Node> Loop<'_, N> {
 
     fn reap(&mut self) {
         self.ring.reap(|done| self.world.complete(done.user_data(), done.result(), done.flags()));
-        if self.world.start_batch() {
+        if self.world.start_batch(ReadBatches::look) {
             // The disk can work on these reads while the completions are handled.
             self.push();
             // If the ring has failed, `enter` reports it.

@@ -7,13 +7,17 @@
 //! On an encrypted connection ([`crate::tls`]) everything is received into a separate buffer, and copied to its
 //! destination after decryption; data to send is encrypted into one buffer. The first byte of an accepted connection
 //! tells whether it is encrypted.
+//!
+//! Within a host, batches of blocks pass through shared memory ([`crate::shared_frames`]), which the accepting side
+//! offers before its first frame.
 
-use super::local;
+use super::local::{self, Flavor};
 use super::world::{Happening, Operation, World};
 use crate::closer;
+use crate::shared_frames::SharedFrames;
 use crate::tls::{Channel, FIRST_BYTE, RECORD_BYTES, Tls};
 use base::BufMut;
-use base::node::{BodyLength, ConnId, HEAD_BYTES, RawFrame};
+use base::node::{BodyLength, ConnId, HEAD_BYTES, MARKER_FIRST_BYTE, RawFrame};
 use io_uring::{cqueue, opcode, squeue, types};
 use nix::sys::socket::{
     self, AddressFamily, Backlog, Shutdown, SockFlag, SockType, SockaddrLike, SockaddrStorage,
@@ -26,8 +30,8 @@ use std::time::{Duration, Instant};
 
 /// Small enough that most of a large payload is received in place, large enough for a batch of small frames.
 const STAGING_BYTES: usize = 32 << 10;
-/// A server's staging grows to this size when small frames have filled it: 32 writes then take one receive, and one batch
-/// of the journal. A client's does not, because the disk would be idle while it handles so many answers.
+/// Staging grows to this size when small frames have filled it: 32 writes then take one receive, and one batch of the
+/// journal. The staging of a client with a single server stays small, because the disk would be idle while it handles so many answers.
 const WIDE_STAGING_BYTES: usize = 160 << 10;
 /// Bytes to receive at once on an encrypted connection: several whole records.
 const SEALED_BYTES: usize = 128 << 10;
@@ -46,8 +50,6 @@ const SMALL_LOCAL_SEND_BYTES: usize = (256 << 10) + (4 << 10);
 /// Sends up to this size are submitted before the turn's disk operations. A write waits longest for its secondaries, so
 /// they should have it first (docs/decisions/003-latency-at-depth-1.md).
 const EARLY_SEND_BYTES: usize = 16 << 10;
-/// Payloads from this size on are received into memory for disk transfers.
-const ARENA_PAYLOAD_BYTES: usize = 64 << 10;
 /// Completed sends to keep for reuse.
 const MOST_SPARE_SENDS: usize = 64;
 /// Limit for frames of all peers that are not authenticated yet ([`crate::Io::trust`]). A peer may send its first
@@ -63,7 +65,7 @@ const PORT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct Listener {
     fd: RawFd,
     /// For a Unix socket: the TCP address it belongs to.
-    local: Option<SocketAddr>,
+    local: Option<(SocketAddr, Flavor)>,
 }
 
 impl Listener {
@@ -91,6 +93,7 @@ pub(super) struct Connection {
     queued_for_send: bool,
     /// For encrypted connections.
     tls: Option<Box<Tls>>,
+    shared: Option<SharedFrames>,
     /// This side opened the connection.
     called: bool,
     /// Bytes of frames received while the peer is not authenticated; `None` afterwards.
@@ -114,6 +117,7 @@ impl Connection {
             dead: false,
             queued_for_send: false,
             tls: None,
+            shared: None,
             called: !connected,
             of_stranger_bytes: connected.then_some(0),
             handshake: Vec::new(),
@@ -149,12 +153,7 @@ struct Partial {
 impl Partial {
     fn new(head: [u8; HEAD_BYTES], lengths: BodyLength) -> Partial {
         let meta = BufMut::metadata(lengths.meta_bytes);
-        // Small payloads wait in memory and are written back together with others. The arena is for those that go
-        // straight to the disk.
-        let payload = match lengths.payload_bytes {
-            ARENA_PAYLOAD_BYTES.. => BufMut::for_disk(lengths.payload_bytes),
-            short => BufMut::scratch(short),
-        };
+        let payload = BufMut::for_payload(lengths.payload_bytes);
         Partial { head, meta, meta_have: 0, payload, payload_have: 0 }
     }
 
@@ -189,8 +188,8 @@ struct Sealed {
 pub(super) struct ReceiveOp {
     conn: ConnId,
     staging: Vec<u8>,
-    /// The last frame was large, so the next receive uses no more than [`STAGING_BYTES`].
-    expects_large: bool,
+    /// The next receive uses no more than [`STAGING_BYTES`].
+    is_narrow: bool,
     /// Unparsed bytes are `staging[..have]`.
     have: usize,
     partial: Option<Partial>,
@@ -208,7 +207,7 @@ pub(super) struct SendOp {
     frames: Vec<RawFrame>,
     total: usize,
     sent: usize,
-    /// Sent instead of `frames`, if not empty: short frames in one piece, or encrypted ones and any handshake data
+    /// Sent instead of `frames`, if not empty: short frames in one piece, a marker, or encrypted frames and any handshake data
     /// before them.
     whole: Vec<u8>,
     /// Collects short pieces while frames are encrypted. Empty otherwise, but keeps its memory.
@@ -239,7 +238,7 @@ pub(super) fn close(fd: RawFd) {
     unsafe { libc::close(fd) };
 }
 
-fn shutdown(fd: RawFd) {
+pub(super) fn shutdown(fd: RawFd) {
     // A failure means that the peer has closed the connection already.
     let _ = socket::shutdown(fd, Shutdown::Both);
 }
@@ -249,7 +248,7 @@ impl ReceiveOp {
         ReceiveOp {
             conn,
             staging: vec![0; STAGING_BYTES],
-            expects_large: false,
+            is_narrow: false,
             have: 0,
             partial: None,
             sealed: None,
@@ -263,7 +262,7 @@ impl ReceiveOp {
     fn entry(&mut self, fd: RawFd) -> squeue::Entry {
         let staging = match &self.sealed {
             Some(sealed) => part(&sealed.bytes[sealed.have..]),
-            None if self.expects_large => part(&self.staging[self.have..STAGING_BYTES]),
+            None if self.is_narrow => part(&self.staging[self.have..STAGING_BYTES]),
             None => part(&self.staging[self.have..]),
         };
         let flags = if self.drained { POLL_FIRST } else { 0 };
@@ -291,6 +290,7 @@ impl ReceiveOp {
         &mut self,
         mut count: usize,
         may_widen: bool,
+        mut shared: Option<&mut SharedFrames>,
         mut framing: impl FnMut(&[u8; HEAD_BYTES]) -> Result<BodyLength, String>,
         mut emit: impl FnMut(RawFrame),
     ) -> Result<(), String> {
@@ -313,12 +313,18 @@ impl ReceiveOp {
             }
             let rest = &self.staging[at..self.have];
             let Some(head) = rest.first_chunk::<HEAD_BYTES>() else { break };
+            if let Some(shared) = shared.as_mut().filter(|_| head[0] == MARKER_FIRST_BYTE) {
+                shared.take(head, &mut framing, &mut emit)?;
+                at += HEAD_BYTES;
+                continue;
+            }
             let mut partial = Partial::new(*head, framing(head)?);
-            self.expects_large = partial.payload.len() >= STAGING_BYTES;
+            self.is_narrow = !may_widen || partial.payload.len() >= STAGING_BYTES;
             at += HEAD_BYTES + partial.fill(&rest[HEAD_BYTES..]);
             self.partial = Some(partial);
         }
-        if self.have == STAGING_BYTES && may_widen && !self.expects_large {
+        shared.into_iter().for_each(SharedFrames::release);
+        if self.have == STAGING_BYTES && !self.is_narrow {
             self.staging.resize(WIDE_STAGING_BYTES, 0);
         }
         self.staging.copy_within(at..self.have, 0);
@@ -398,8 +404,8 @@ impl SendOp {
         (self.conn, self.total, self.sent) = (conn, 0, 0);
         while self.frames.len() * 3 + 3 <= SEND_PARTS {
             match queue.front() {
-                Some(next) if self.total == 0 || self.total + frame_bytes(next) <= most_bytes => {
-                    self.total += frame_bytes(next);
+                Some(next) if self.total == 0 || self.total + next.bytes() <= most_bytes => {
+                    self.total += next.bytes();
                     self.frames.extend(queue.pop_front());
                 }
                 _ => break,
@@ -408,14 +414,19 @@ impl SendOp {
         self.frame_bytes = self.total;
     }
 
-    /// Copies short frames into one buffer, which is less work for the kernel than many.
-    fn join_short(&mut self) {
+    /// Copies short frames into one buffer, which is less work for the kernel than many. Longer ones go into shared memory
+    /// if it has space.
+    fn condense(&mut self, shared: Option<&mut SharedFrames>) {
         if self.total <= COPIED_SEND_BYTES {
             for frame in self.frames.drain(..) {
-                for bytes in [&frame.head[..], &frame.meta, &frame.payload] {
+                for bytes in frame.parts() {
                     self.whole.extend_from_slice(bytes);
                 }
             }
+        } else if let Some(marker) = shared.and_then(|shared| shared.put(&self.frames, self.total)) {
+            self.frames.clear();
+            self.whole.extend_from_slice(&marker);
+            self.total = marker.len();
         }
     }
 
@@ -426,7 +437,7 @@ impl SendOp {
         // Short pieces share a record.
         let short = &mut self.short;
         for frame in self.frames.drain(..) {
-            for bytes in [&frame.head[..], &frame.meta, &frame.payload] {
+            for bytes in frame.parts() {
                 if short.len() + bytes.len() > RECORD_BYTES && !short.is_empty() {
                     tls.seal(short, &mut self.whole)?;
                     short.clear();
@@ -455,7 +466,7 @@ impl SendOp {
         self.iovecs.clear();
         let mut skip = self.sent;
         for frame in &self.frames {
-            for bytes in [&frame.head[..], &frame.meta, &frame.payload] {
+            for bytes in frame.parts() {
                 if skip >= bytes.len() {
                     skip -= bytes.len();
                     continue;
@@ -470,18 +481,16 @@ impl SendOp {
     }
 }
 
-fn frame_bytes(frame: &RawFrame) -> usize {
-    HEAD_BYTES + frame.meta.len() + frame.payload.len()
-}
-
 impl World {
     pub fn start_listening(&mut self, at: SocketAddr) -> io::Result<SocketAddr> {
         let (fd, bound) = when_free(|| listen(at))
             .map_err(|e| io::Error::new(e.kind(), format!("cannot listen on {at}: {e}")))?;
         self.listen_on(Listener { fd, local: None });
-        match when_free(|| Ok(local::listen(bound)?)) {
-            Ok(fd) => self.listen_on(Listener { fd, local: Some(bound) }),
-            Err(error) => tracing::debug!(%bound, %error, "no_local_socket"),
+        for flavor in [Flavor::Plain, Flavor::Shared] {
+            match when_free(|| Ok(local::listen(bound, flavor)?)) {
+                Ok(fd) => self.listen_on(Listener { fd, local: Some((bound, flavor)) }),
+                Err(error) => tracing::debug!(%bound, ?flavor, %error, "no_local_socket"),
+            }
         }
         Ok(bound)
     }
@@ -511,9 +520,9 @@ impl World {
             tracing::warn!(error = %io::Error::from_raw_os_error(-result), "accept failed");
             return;
         }
-        let fd = result;
-        let peer = match self.listeners[listener].local {
-            Some(beside) => {
+        let (fd, local) = (result, self.listeners[listener].local);
+        let peer = match local {
+            Some((beside, _)) => {
                 local::tune(fd);
                 SocketAddr::new(beside.ip(), 0)
             }
@@ -522,7 +531,8 @@ impl World {
                 peer_address(fd).unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], 0)))
             }
         };
-        let conn = self.add_connection(Connection::new(fd, true, self.listeners[listener].local.is_some()));
+        let shared = matches!(local, Some((_, Flavor::Shared))).then(|| local::offer_memory(fd)).flatten();
+        let conn = self.add_connection(Connection { shared, ..Connection::new(fd, true, local.is_some()) });
         self.happenings.push_back(Happening::Accepted { conn, peer });
         self.arm_receive(Box::new(ReceiveOp::new(conn)));
     }
@@ -536,8 +546,8 @@ impl World {
     }
 
     pub fn start_connecting(&mut self, to: SocketAddr) -> ConnId {
-        let local = local::connect(to);
-        let fd = match local.map_or_else(|| socket(to).inspect(|fd| tune(*fd)), Ok) {
+        let local = local::connect(to, !self.encrypts);
+        let fd = match local.map_or_else(|| socket(to).inspect(|fd| tune(*fd)), |(fd, _)| Ok(fd)) {
             Ok(fd) => fd,
             Err(error) => {
                 let conn = ConnId(self.next_conn);
@@ -564,9 +574,9 @@ impl World {
             }
         }
         let conn = self.add_connection(connection);
-        if local.is_some() {
+        if let Some((_, flavor)) = local {
             // The connection is established already, but the node must learn of it in an event of its own.
-            self.submit(Operation::Joined(conn), opcode::Nop::new().build());
+            self.submit(Operation::Joined(conn, flavor), opcode::Nop::new().build());
             return conn;
         }
         let addr = Box::new(SockaddrStorage::from(to));
@@ -581,7 +591,7 @@ impl World {
         conn
     }
 
-    pub fn connect_done(&mut self, conn: ConnId, result: i32) {
+    pub fn connect_done(&mut self, conn: ConnId, flavor: Flavor, result: i32) {
         let Some(connection) = self.connections.get_mut(&conn) else { return };
         if result < 0 {
             let why = match -result {
@@ -600,8 +610,29 @@ impl World {
         } else if !connection.closing {
             self.happenings.push_back(Happening::Connected { conn });
         }
-        self.arm_receive(receive);
+        if flavor == Flavor::Shared {
+            connection.receiving = true;
+            let entry = opcode::PollAdd::new(types::Fd(connection.fd), libc::POLLIN as u32).build();
+            self.submit(Operation::Offer(receive), entry);
+        } else {
+            self.arm_receive(receive);
+        }
         self.want_send(conn);
+    }
+
+    /// The server's offer of shared memory has arrived, or the connection has ended.
+    pub fn offered(&mut self, receive: Box<ReceiveOp>, result: i32) {
+        let conn = receive.conn;
+        let Some(connection) = self.connections.get_mut(&conn) else { return };
+        connection.receiving = false;
+        if connection.dead {
+            return self.bury(conn);
+        }
+        if result < 0 {
+            return self.closed(conn, io::Error::from_raw_os_error(-result).to_string());
+        }
+        connection.shared = local::accept_memory(connection.fd);
+        self.arm_receive(receive);
     }
 
     fn arm_receive(&mut self, mut receive: Box<ReceiveOp>) {
@@ -615,6 +646,7 @@ impl World {
     pub fn received(&mut self, mut receive: Box<ReceiveOp>, result: i32, flags: u32) {
         let conn = receive.conn;
         receive.drained = !cqueue::sock_nonempty(flags);
+        let has_several_peers = std::mem::replace(&mut self.last_receiver, conn) != conn;
         let Some(connection) = self.connections.get_mut(&conn) else { return };
         connection.receiving = false;
         if connection.dead {
@@ -654,7 +686,10 @@ impl World {
                     }
                 };
                 let taken = match &mut connection.tls {
-                    None => receive.take(n as usize, !connection.called, framing, emit),
+                    None => {
+                        let may_widen = !connection.called || has_several_peers;
+                        receive.take(n as usize, may_widen, connection.shared.as_mut(), framing, emit)
+                    }
                     Some(tls) => {
                         let stood = tls.channel().is_some();
                         let words = &mut connection.handshake;
@@ -701,7 +736,7 @@ impl World {
         if connection.dead || connection.closing || connection.send_error.is_some() {
             return;
         }
-        connection.unsent_bytes += frame_bytes(&frame);
+        connection.unsent_bytes += frame.bytes();
         connection.queue.push_back(frame);
         self.want_send(conn);
     }
@@ -730,7 +765,7 @@ impl World {
             match &mut c.tls {
                 None => {
                     send.fill(conn, &mut c.queue, SEND_BYTES);
-                    send.join_short();
+                    send.condense(c.shared.as_mut());
                 }
                 Some(tls) => {
                     let mut none = VecDeque::new();

@@ -4,7 +4,8 @@
 //! every request were submitted immediately, all answers would come at once, and the disk would be idle while they are
 //! checked and sent and the next requests arrive. So once a disk is known to behave like this, new reads wait until
 //! those in flight have completed, and are then submitted as one batch: half of the requests are at the disk while the
-//! other half is on its way to the clients and back. With other disks, reads never wait
+//! other half is on its way to the clients and back. Even an idle disk gets the reads of a turn together, because each
+//! batch costs an exit to the hypervisor and an interrupt. With other disks, reads never wait
 //! (docs/decisions/002-when-the-ring-submits.md).
 
 use std::collections::VecDeque;
@@ -40,7 +41,7 @@ impl<R> ReadBatches<R> {
 
     /// Returns the read if it may be submitted now; otherwise keeps it for the next batch.
     pub fn admit(&mut self, read: R) -> Option<R> {
-        if self.is_proven() && self.under_way >= SMALLEST_BATCH {
+        if self.is_proven() {
             self.held.push_back(read);
             return None;
         }
@@ -64,6 +65,13 @@ impl<R> ReadBatches<R> {
         self.due = if self.under_way > 0 && self.is_proven() { 0 } else { self.held.len() };
     }
 
+    /// To be called when the node has started all reads of a turn.
+    pub fn turn_ends(&mut self) {
+        if self.under_way < SMALLEST_BATCH {
+            self.due = self.held.len();
+        }
+    }
+
     /// The next held read that may be submitted now.
     pub fn next(&mut self) -> Option<R> {
         self.due = self.due.checked_sub(1)?;
@@ -83,6 +91,13 @@ mod tests {
         std::iter::from_fn(|| batches.next()).count()
     }
 
+    /// Starts `reads` in one turn, and returns how many are submitted at its end.
+    fn turn(batches: &mut ReadBatches<u32>, reads: usize) -> usize {
+        assert!((0..reads as u32).all(|n| batches.admit(n).is_none()), "a read goes before its turn ends");
+        batches.turn_ends();
+        std::iter::from_fn(|| batches.next()).count()
+    }
+
     /// A disk that is known to report reads in batches of 32.
     fn proven() -> ReadBatches<u32> {
         let mut batches = ReadBatches::new(false);
@@ -96,10 +111,11 @@ mod tests {
     #[test]
     fn reads_go_in_turns_once_the_disk_reports_batches() {
         let mut batches = proven();
-        assert_eq!((0..32).filter_map(|n| batches.admit(n)).count(), SMALLEST_BATCH);
-        assert_eq!(end(&mut batches, SMALLEST_BATCH), 32 - SMALLEST_BATCH);
-        assert_eq!((0..SMALLEST_BATCH as u32).filter_map(|n| batches.admit(n)).count(), 0, "they wait");
-        assert_eq!(end(&mut batches, 32 - SMALLEST_BATCH), SMALLEST_BATCH);
+        assert_eq!(turn(&mut batches, SMALLEST_BATCH - 1), SMALLEST_BATCH - 1);
+        assert_eq!(turn(&mut batches, 10), 10, "so few are no batch to wait for");
+        assert_eq!([turn(&mut batches, 6), turn(&mut batches, 1)], [0, 0], "they wait");
+        assert_eq!(end(&mut batches, SMALLEST_BATCH + 9), 7);
+        assert_eq!([end(&mut batches, 7), turn(&mut batches, 1)], [0, 1]);
     }
 
     #[test]
@@ -115,7 +131,7 @@ mod tests {
     #[test]
     fn what_waits_goes_when_the_disk_turns_out_to_report_one_by_one() {
         let mut batches = proven();
-        let went = (0..32).filter_map(|n| batches.admit(n)).count();
-        assert_eq!(end(&mut batches, 1), 32 - went);
+        assert_eq!([turn(&mut batches, 8), turn(&mut batches, 24)], [8, 0]);
+        assert_eq!(end(&mut batches, 1), 24);
     }
 }

@@ -3,11 +3,16 @@
 use super::*;
 use crate::blocking::BlockingConn;
 use crate::posts::Posts;
+use crate::shared_frames::SharedFrames;
 use crate::{
     BodyLength, Buf, BufMut, Channel, ConnId, Durability, Event, FileHandle, HEAD_BYTES, Io, Node, OpId,
     OpenHow, RawFrame, TimerId,
 };
+use std::io::{Read, Write};
 use std::net::SocketAddr;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::FileExt;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::mpsc;
 
 /// Test framing: byte 0 must be 0x5a, lengths at 4..8 and 8..12.
@@ -204,6 +209,87 @@ fn nodes_call_each_other_encrypted_when_told_to() {
     }
 }
 
+fn offering(beside: SocketAddr) -> std::os::unix::net::SocketAddr {
+    std::os::unix::net::SocketAddr::from_abstract_name(format!("pstorage/{beside}/shared")).unwrap()
+}
+
+/// A client that speaks to the address with the offer by itself.
+fn call_for_memory(addr: SocketAddr) -> (UnixStream, std::fs::File) {
+    let (stream, mut files) = (UnixStream::connect_addr(&offering(addr)).unwrap(), Vec::new());
+    stream.set_read_timeout(Some(WAIT)).unwrap();
+    assert_eq!(crate::descriptors::receive(&stream, &mut [0], &mut files).unwrap(), 1);
+    (stream, files.remove(0))
+}
+
+#[test]
+fn blocks_pass_through_shared_memory_and_a_client_that_spoils_it_loses_only_its_connection() {
+    let (shard, addr, closings) = echo_server();
+    let ((mut stream, file), (mut spoiler, spoiled)) = (call_for_memory(addr), call_for_memory(addr));
+    let (mut shared, sent) = (SharedFrames::join(&file).unwrap(), [frame(7, 36, 4096)]);
+    let marker = SharedFrames::join(&spoiled).unwrap().put(&sent, sent[0].bytes()).unwrap();
+    spoiled.write_all_at(&vec![0x77; spoiled.metadata().unwrap().len() as usize], 0).unwrap();
+    spoiler.write_all(&marker).unwrap();
+    assert!(closings.recv_timeout(WAIT).unwrap().contains("bad first byte 77"));
+
+    let mut marker = shared.put(&sent, sent[0].bytes()).unwrap();
+    stream.write_all(&marker).unwrap();
+    stream.read_exact(&mut marker).unwrap();
+    let mut echoed = Vec::new();
+    shared.take(&marker, framing, |frame| echoed.push(frame)).unwrap();
+    assert!(echoed == sent);
+    shard.shutdown();
+    shard.join().unwrap();
+}
+
+#[test]
+fn a_node_takes_the_memory_that_its_server_offers_and_does_without_if_there_is_none() {
+    for has_memory in [true, false] {
+        let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = port.local_addr().unwrap();
+        let listener = UnixListener::bind_addr(&offering(addr)).unwrap();
+        let client = start("offered", move |event, io| match event {
+            Event::Start => _ = io.connect(addr),
+            Event::Frame { conn, frame: asked } => io.send(conn, frame(asked.head[16].into(), 36, 4096)),
+            Event::Closed { .. } => io.stop(Ok(())),
+            _ => {}
+        });
+        let ((mut stream, _), (mut shared, file)) =
+            (listener.accept().unwrap(), SharedFrames::create().unwrap());
+        stream.set_read_timeout(Some(WAIT)).unwrap();
+        crate::descriptors::send(&stream, &[1], &[file.as_raw_fd()][..usize::from(has_memory)]).unwrap();
+        stream.write_all(&frame(9, 0, 0).head).unwrap();
+        let (mut first, mut answers) = ([0; HEAD_BYTES], Vec::new());
+        stream.read_exact(&mut first).unwrap();
+        if has_memory {
+            shared.take(&first, framing, |frame| answers.push(frame)).unwrap();
+            assert!(answers == [frame(9, 36, 4096)]);
+        } else {
+            assert_eq!(first, frame(9, 36, 4096).head);
+        }
+        drop(stream);
+        client.join().unwrap();
+    }
+}
+
+#[test]
+fn a_server_that_wakes_its_client_without_an_offer_does_not_block_it() {
+    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let addr = port.local_addr().unwrap();
+    let (listener, (sender, closed)) = (UnixListener::bind_addr(&offering(addr)).unwrap(), mpsc::channel());
+    let client = start("woken", move |event, io| match event {
+        Event::Start => _ = io.connect(addr),
+        Event::Closed { .. } => sender.send(io.stop(Ok(()))).unwrap(),
+        _ => {}
+    });
+    let (stream, _) = listener.accept().unwrap();
+    // Such a byte makes the socket readable, and a receive skips it. Some kernels are built without them.
+    if nix::sys::socket::send(stream.as_raw_fd(), &[1], nix::sys::socket::MsgFlags::MSG_OOB).is_err() {
+        stream.shutdown(std::net::Shutdown::Both).unwrap();
+    }
+    closed.recv_timeout(WAIT).unwrap();
+    client.join().unwrap();
+}
+
 #[test]
 fn garbage_that_begins_like_tls_closes_the_connection() {
     use std::io::{Read, Write};
@@ -292,8 +378,8 @@ fn a_peer_that_vanishes_mid_frame_closes_once() {
 
 /// Sends frames that arrive together.
 fn send_at_once(stream: &mut std::net::TcpStream, frames: impl Iterator<Item = RawFrame>) {
-    let bytes: Vec<u8> = frames.flat_map(|f| [&f.head[..], &f.meta, &f.payload].concat()).collect();
-    std::io::Write::write_all(stream, &bytes).unwrap();
+    let bytes: Vec<u8> = frames.flat_map(|f| f.parts().concat()).collect();
+    stream.write_all(&bytes).unwrap();
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use super::RingConfig;
 use super::disk::{self, DiskOp};
 use super::files::Files;
+use super::local::Flavor;
 use super::net::{Connection, Listener, ReceiveOp, SendOp};
 use super::scheduling::Scheduling;
 use crate::Channel;
@@ -42,7 +43,9 @@ pub(super) enum Operation {
         _timeout: Box<types::Timespec>,
     },
     /// A connection that was established immediately.
-    Joined(ConnId),
+    Joined(ConnId, Flavor),
+    /// Waits for the server's offer of shared memory, which precedes the first receive.
+    Offer(Box<ReceiveOp>),
     Receive(Box<ReceiveOp>),
     Send(Box<SendOp>),
     Disk(Box<DiskOp>),
@@ -76,6 +79,10 @@ impl Operations {
         index as u64
     }
 
+    pub fn any_of_disk(&self) -> bool {
+        self.slots.iter().any(|slot| matches!(slot, Some(Operation::Disk(_))))
+    }
+
     pub fn take(&mut self, user_data: u64) -> Option<Operation> {
         let taken = self.slots.get_mut(user_data as usize)?.take();
         if taken.is_some() {
@@ -107,6 +114,8 @@ pub(super) struct World {
     pub connections: ByNumber<ConnId, Connection>,
     pub listeners: Vec<Listener>,
     pub next_conn: u64,
+    /// The connection whose receive has completed last.
+    pub last_receiver: ConnId,
     /// Encrypt connections that this node opens from now on.
     pub encrypts: bool,
     /// Connections with queued frames and no send in flight.
@@ -153,6 +162,7 @@ impl World {
             connections: ByNumber::default(),
             listeners: Vec::new(),
             next_conn: 1,
+            last_receiver: ConnId(0),
             encrypts: false,
             wants_send: Vec::new(),
             closing: VecDeque::new(),
@@ -218,8 +228,9 @@ impl World {
         let Some(operation) = self.operations.take(user_data) else { return };
         match operation {
             Operation::Accept(listener) => self.accepted(listener, user_data, result, flags),
-            Operation::Connect { conn, .. } => self.connect_done(conn, result),
-            Operation::Joined(conn) => self.connect_done(conn, result),
+            Operation::Connect { conn, .. } => self.connect_done(conn, Flavor::Plain, result),
+            Operation::Joined(conn, flavor) => self.connect_done(conn, flavor, result),
+            Operation::Offer(receive) => self.offered(receive, result),
             Operation::Receive(receive) => self.received(receive, result, flags),
             Operation::Send(send) => self.sent(send, result),
             Operation::Disk(op) => self.disk_done(op, result),
