@@ -8,7 +8,7 @@
 //! - one step is in the log at a time, so each is derived from a state that has all earlier ones;
 //! - only a server whose shards have all sent their inventories is believed.
 
-use super::verdict::{Evidence, Testimony, judge};
+use super::verdict::{Evidence, Testimony, judge, missing_may_matter};
 use super::witness::WITNESSES;
 use crate::state::{ChunkView, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS, State};
 use shards::sabotage::{Sabotage, on};
@@ -42,7 +42,7 @@ pub struct Survey {
     heard_at: Timestamp,
     /// The epochs that this master's resolutions were based on, and the files.
     resolved: SortedMap<ChunkId, (Epoch, FileId)>,
-    /// Files of which a server has shown newer replicas than those.
+    /// Files of which a server has shown newer replicas than those, or a binding that was ignored.
     outdated: SortedSet<FileId>,
     /// The numbers of complete shards and of removed servers that the pass began with.
     basis: (usize, usize),
@@ -186,15 +186,26 @@ impl Survey {
     }
 
     fn bind(&mut self, from: (FileId, u32), state: &State, open: &Recovery) -> Option<RecoveryStep> {
-        // An earlier pass has made a hole of a chunk that nobody holds.
-        let is_news = |chunk| !open.is_serving || !self.holders(chunk, state, open).is_empty();
+        let is_held = |chunk| !self.holders(chunk, state, open).is_empty();
         let mut places = self.bindings.range(from..).map(|((file, index), chunk)| (*chunk, *file, *index));
         let lacks = |(chunk, file, index): &(ChunkId, FileId, u32)| {
             (state.lacks_binding(*chunk, *file, *index) || state.contradicts_binding(*chunk, *file, *index))
-                && is_news(*chunk)
+                // An earlier pass has made a hole of a chunk that nobody holds.
+                && (!open.is_serving || is_held(*chunk))
                 && !on(Sabotage::ForgetBindings)
         };
-        let bindings: Vec<_> = places.by_ref().take(CHUNKS_PER_STEP).filter(lacks).collect();
+        // An id that the copy has given is that of a fork in progress, or of a chunk that was deleted before the copy. The
+        // latter must not replace what a rollback has put in its place. If nobody holds it, the two look alike.
+        let (missing, lost) = (self.missing(state).len(), open.lost.len());
+        let may_predate_copy = |(chunk, file, _): &(ChunkId, FileId, u32)| {
+            let minimum = usize::from(state.policy(*file).map_or(1, |policy| policy.minimum));
+            let may_exist =
+                missing_may_matter(missing, lost + open.retired.len(), minimum) || lost >= minimum;
+            *chunk < open.first_uncommitted_chunk && !is_held(*chunk) && !may_exist
+        };
+        let (ignored, bindings): (Vec<_>, Vec<_>) =
+            places.by_ref().take(CHUNKS_PER_STEP).filter(lacks).partition(may_predate_copy);
+        self.outdated.extend(ignored.into_iter().map(|(_, file, _)| file));
         self.pass =
             places.next().map_or(Pass::Resolve(ChunkId(0)), |(_, file, index)| Pass::Bind((file, index)));
         (!bindings.is_empty()).then_some(RecoveryStep::Bind(bindings))

@@ -5,7 +5,9 @@ use super::{Backups, Survey, backup};
 use crate::control::{MdsControl, MdsPeer};
 use crate::raft::snapshot::FileReader;
 use crate::state::tests::create;
-use crate::state::{Command, Internal, Op, Placement, Rebirth, RecoveryStep, Reply, State};
+use crate::state::{
+    Command, FrozenOp, Internal, NewSnapshot, Op, Placement, Rebirth, RecoveryStep, Reply, State,
+};
 use proptest::prelude::*;
 use shards::Timestamp;
 use std::time::Duration;
@@ -258,6 +260,51 @@ fn a_chunk_that_an_uncommitted_entry_gave_to_another_place_goes_to_its_own_and_o
         [(CHUNK, 0), (chunk, 7)]
     );
     assert_eq!(state.deleting(), 0);
+}
+
+#[test]
+fn a_fork_in_progress_is_bound_and_a_later_one_that_was_rolled_back_is_not() {
+    let mut state = cluster();
+    apply(&mut state, Internal::RaiseLevel { level: 4, id: [6; 16] });
+    let release = |file, lease| Op::Release {
+        leases: vec![ReleasedLease { size_bytes: Some(1), ..ReleasedLease::unchanged(file, lease) }],
+    };
+    ask(&mut state, 1, release(FILE, LeaseId(1)));
+    let (name, id) = ("s".to_string(), [1; 16]);
+    let snapshot = NewSnapshot { owner: FILE, source: FILE, name, id, created_ms: None, every_s: 0 };
+    ask(&mut state, 0, Op::Frozen(Box::new(FrozenOp::Create(snapshot))));
+    ask(&mut state, 1, Op::Clone { file: FILE, parent: ROOT, name: "clone".into() });
+    let [clone, snapshot] = ["/clone", "/disk@s"].map(|path| state.resolve(path).unwrap().file);
+    let mut begin_fork = |file| {
+        let open = Op::Open { file, mode: LeaseMode::Write, reclaim: LeaseId(0) };
+        let Reply::Wire(MdsReply::Opened { lease, .. }) = ask(&mut state, 1, open) else { panic!() };
+        ask(&mut state, 1, Op::Allocate { file, lease, first: 0, count: 1, placements: Vec::new() });
+        (state.forks().last().unwrap(), lease)
+    };
+    let ((in_progress, _), (undone, lease)) = (begin_fork(clone), begin_fork(FILE));
+    apply(&mut state, Internal::Forked { cs: CsId(1), to: undone, sequence: Some(Sequence(4)) });
+    ask(&mut state, 1, release(FILE, lease));
+    let chunk_of = |state: &State, file| state.chunks_of(file, 0).next().map(|view| view.chunk);
+    assert_eq!(chunk_of(&state, FILE), Some(undone));
+    ask(&mut state, 0, Op::Frozen(Box::new(FrozenOp::Rollback { file: FILE, to: snapshot })));
+
+    let backup = backup_of(&state);
+    let bindings =
+        [(in_progress, clone), (undone, FILE)].map(|(chunk, file)| Binding { chunk, file, index: 0 });
+    let recovered = |replicas, servers: &[u32]| {
+        let (mut state, mut master) = (restored(&backup, NOW_MS), Master::default());
+        master.hear(1, replicas, servers, bindings.to_vec());
+        master.hear(2, Vec::new(), servers, Vec::new());
+        master.work(&mut state);
+        assert!(state.recovery().unwrap().is_serving);
+        state
+    };
+    let state = recovered(vec![held(1, 4, 4), HeldReplica { chunk: in_progress, ..held(2, 5, 5) }], &[1, 2]);
+    assert_eq!([chunk_of(&state, clone), chunk_of(&state, FILE)], [Some(in_progress), Some(CHUNK)]);
+    assert_eq!([clone, FILE].map(|file| state.changes_of(file) & change::UNCERTAIN != 0), [false, true]);
+    // The fork may have moved to the server that is missing.
+    let state = recovered(vec![held(1, 4, 4)], &[1, 2, 3]);
+    assert!(chunk_of(&state, clone) == Some(in_progress) && state.is_waiting(in_progress));
 }
 
 #[test]

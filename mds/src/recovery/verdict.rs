@@ -47,6 +47,11 @@ pub(super) struct Verdict {
     pub is_uncertain: bool,
 }
 
+/// Whether a write can have been acknowledged by a missing server, and otherwise only by removed ones.
+pub(super) fn missing_may_matter(missing: usize, removed: usize, minimum: usize) -> bool {
+    missing > 0 && missing + removed >= minimum
+}
+
 /// `None` while a server that has not answered may hold newer data.
 pub(super) fn judge(evidence: &Evidence<'_>) -> Option<Verdict> {
     let Evidence { holders, testimony, minimum, missing, lost, retired, .. } = *evidence;
@@ -59,7 +64,7 @@ pub(super) fn judge(evidence: &Evidence<'_>) -> Option<Verdict> {
     // No later set has acknowledged a write unless one of these has adopted its epoch. A learner may have joined.
     let is_witness = |cs| matches!(testimony(cs), Testimony::Holds | Testimony::NeverHeld);
     let is_proven = !set.is_empty() && set.iter().all(|(cs, role)| *role == Role::Stale || is_witness(*cs));
-    if !is_proven && missing > 0 && missing + lost + retired >= minimum {
+    if !is_proven && missing_may_matter(missing, lost + retired, minimum) {
         return None;
     }
     let mut is_uncertain = !is_proven && lost >= minimum;
