@@ -157,6 +157,7 @@ impl SharedFrames {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::text::hex;
     use base::Buf;
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
@@ -195,13 +196,34 @@ mod tests {
         assert_eq!(put(&mut server, &frames), None);
         let mut client = SharedFrames::join(&file).unwrap();
         let [first, second] = [(); 2].map(|()| put(&mut server, &frames).unwrap());
-        let golden = ["00000000", "40100000", "4010040000000000", &"00".repeat(48)].concat();
-        assert_eq!(crate::text::hex(&second), golden);
         assert!([first, second].iter().all(|marker| take(&mut client, marker).unwrap() == frames));
         client.release();
         assert_eq!(put(&mut server, &[frame(0, AREA_BYTES - HEAD_BYTES + 1)]), None);
         let whole = put(&mut server, &[frame(0, AREA_BYTES - HEAD_BYTES)]).unwrap();
         assert_eq!((u64_at(&whole, 8), put(&mut server, &frames)), (2 * AREA, None));
+    }
+
+    #[test]
+    fn version_1_has_these_bytes() {
+        let (mut server, mut client, file) = pair();
+        let markers =
+            [put(&mut server, &[frame(1, 2)]), put(&mut client, &[frame(3, 0)])].map(Option::unwrap);
+        assert_eq!(hex(&markers[0]), ["00000000", "43000000", "0000040000000000", &"00".repeat(48)].concat());
+        take(&mut client, &markers[0]).unwrap();
+        client.release();
+        let bytes_at = |offset| {
+            let mut bytes = [0; 8];
+            file.read_exact_at(&mut bytes, offset).map(|()| hex(&bytes)).unwrap()
+        };
+        let golden = [
+            "4300040000000000",
+            "0000040000000000",
+            "0101010102000000",
+            "fefefe0000000000",
+            "0303030300000000",
+        ];
+        assert_eq!([0, 128, 4096, 4160, 266_240].map(bytes_at), golden);
+        assert_eq!(file.metadata().unwrap().len(), 528_384);
     }
 
     #[test]
