@@ -8,7 +8,8 @@ use std::os::unix::fs::FileExt;
 // Each step writes bytes at an offset, and sends a marker.
 libfuzzer_sys::fuzz_target!(|steps: Vec<(u32, &[u8], [u8; HEAD_BYTES])>| {
     let (mut server, file) = SharedFrames::create().expect("there is memory");
-    let answer = [RawFrame { head: [1; HEAD_BYTES], meta: Buf::empty(), payload: Buf::from_slice(&[2; 50_000]) }];
+    let answer =
+        [RawFrame { head: [1; HEAD_BYTES], meta: Buf::empty(), payload: Buf::from_slice(&[2; 50_000]) }];
     for (at, bytes, marker) in steps {
         let _ = file.write_all_at(bytes, u64::from(at) % (1 << 20)); // The file can't grow.
         let _ = server.take(&marker, wire::framing, drop);
