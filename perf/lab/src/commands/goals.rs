@@ -263,9 +263,8 @@ fn measure_rounds(
         let first = all[0].turns.len();
         for turn in 0..all.len() {
             let series = &mut all[(first + turn) % all.len()];
-            if work.case.operation == Operation::Write || round + turn == 0 {
-                args.turns.wait_until_idle(Some(disk));
-            }
+            let follows_writes = work.case.operation == Operation::Write || round + turn == 0;
+            args.turns.wait_until_idle(follows_writes.then_some(disk));
             let found = measure(testbed, series.subject, work.case, time)?;
             let [rate, cpu, p99] = found.map(number);
             eprintln!("{}, {}: {rate}/s, CPU {cpu} us, p99 {p99} us", work.name, series.subject);
