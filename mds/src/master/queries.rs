@@ -42,7 +42,7 @@ impl Master {
                     let Some((cs, _)) = self.registry.shard_at(read.asker.conn) else { continue };
                     let servers = self.registry.servers(cx);
                     let verdict = cx.state.may_give_up(cs, *chunk, *epoch, &|cs| servers.liveness(cs));
-                    self.repair.may_give_up(*chunk, *epoch, verdict.is_ok());
+                    self.repair.may_give_up(*chunk, *epoch, verdict.is_ok(), cx.state);
                     match verdict {
                         Ok(()) => cx.reply_cs(read.asker, &CsReply::Done),
                         Err(detail) => cx.refuse(read.asker, Status::Busy, detail),

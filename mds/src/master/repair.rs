@@ -296,6 +296,8 @@ pub struct Repair {
     unfilled: SortedMap<(CsId, CsId), (u8, Timestamp)>,
     /// Chunks with a replica that can be filled once its server has rested after a complaint.
     resting: SortedMap<CsId, SortedSet<ChunkId>>,
+    /// Chunks whose last in-sync replica has damaged blocks that it may not give up yet.
+    held_up: SortedSet<ChunkId>,
 }
 
 enum Plan {
@@ -368,15 +370,40 @@ impl Repair {
     }
 
     /// A primary that can't read some blocks was told whether it may go on without them.
-    pub fn may_give_up(&mut self, chunk: ChunkId, epoch: Epoch, may: bool) {
-        if let Some(fill) = self.fills.get_mut(&chunk).filter(|fill| fill.epoch == epoch) {
-            fill.is_held_up = !may;
+    pub fn may_give_up(&mut self, chunk: ChunkId, epoch: Epoch, may: bool, state: &State) {
+        let Some(fill) = self.fills.get_mut(&chunk).filter(|fill| fill.epoch == epoch) else { return };
+        fill.is_held_up = !may;
+        if may {
+            self.held_up.remove(&chunk);
+        } else {
+            self.held_up.insert(chunk);
+            self.look_at(chunk, state);
         }
+    }
+
+    /// Whether a replica that the primary has failed to fill is left alone for now: the chunk's requests wait during
+    /// each try.
+    fn pauses(&self, view: &ChunkView, cs: CsId, now: Timestamp) -> bool {
+        let pause = |times: u8| FIRST_PAUSE * (1u32 << (times - MOST_TRIES_TO_FILL).min(5));
+        self.failures(view, cs, now).is_some_and(|(times, ago)| ago < pause(times))
+    }
+
+    /// The replica that a chunk which is held up waits for ([`State::may_give_up`]), if it is up. It has to become the
+    /// learner even if it is slow or leaving, as its catch-up may not need the damaged blocks.
+    fn awaited(&self, view: &ChunkView, world: &World<'_>) -> Option<CsId> {
+        let is_up = |cs: CsId| world.live(cs) == Liveness::Active;
+        if !self.held_up.contains(&view.chunk) || view.in_sync().count() > 1 || !is_up(view.primary()?) {
+            return None;
+        }
+        let is_ready = |cs| is_up(cs) && !world.is_excused(view, cs) && !self.pauses(view, cs, world.now);
+        let ready = view.ahead_of_learners().filter(|(cs, _)| is_ready(*cs));
+        ready.max_by_key(|(_, until)| *until).map(|(cs, _)| cs)
     }
 
     fn forget(&mut self, chunk: ChunkId) {
         self.queue.remove(chunk);
         self.fills.remove(&chunk);
+        self.held_up.remove(&chunk);
         self.homeless.remove(chunk.0);
         self.balance.forget(chunk);
         self.turns.forget(chunk);
@@ -578,6 +605,7 @@ impl Repair {
         let joined = |cs: &CsId| state.chunk(chunk).is_some_and(|v| v.role_of(*cs) == Some(Role::InSync));
         for cs in fill.learners.iter().filter(|cs| joined(cs)) {
             self.progress.copied(now);
+            self.held_up.remove(&chunk);
             self.unfilled.remove(&(fill.source.0, *cs));
         }
     }
@@ -731,6 +759,13 @@ impl Repair {
         if let Some(action) = world.evacuation(&view) {
             return change(action);
         }
+        if let Some(cs) = self.awaited(&view, world) {
+            let learner = view.with_role(Role::Learner).next();
+            return match learner {
+                Some(learner) => change(SetAction::Drop { cs: vec![learner], force: true }),
+                None => copy_to(cs, &view, missing(&view), world),
+            };
+        }
         let failures = |cs| self.failures(&view, cs, world.now);
         let is_unfillable = |cs| failures(cs).is_some_and(|(_, ago)| ago < TRY_AGAIN_AFTER);
         if let Some(action) =
@@ -768,11 +803,7 @@ impl Repair {
                 let elsewhere = (better_elsewhere && world.may_place && !is_needed)
                     .then(|| new_place(&view, world, random))
                     .flatten();
-                // Requests of the chunk wait while it is tried.
-                let pauses = |(times, ago): (u8, Duration)| {
-                    ago < FIRST_PAUSE * (1u32 << (times - MOST_TRIES_TO_FILL).min(5))
-                };
-                if elsewhere.is_none() && !is_needed && !writes_wait && failures(cs).is_some_and(pauses) {
+                if elsewhere.is_none() && !is_needed && !writes_wait && self.pauses(&view, cs, world.now) {
                     return Plan::Nothing; // The scan brings it back.
                 }
                 copy_to(elsewhere.unwrap_or(cs), &view, missing(&view), world)

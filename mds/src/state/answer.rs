@@ -127,6 +127,16 @@ impl ChunkView {
         self.replicas.iter().find(|r| r.0 == cs).map(|r| r.1)
     }
 
+    /// Stale replicas that were in sync later than any learner, with the last epoch at which they were. They may have
+    /// the current version of a block that a learner lacks.
+    pub fn ahead_of_learners(&self) -> impl Iterator<Item = (CsId, Epoch)> + '_ {
+        let with_role = move |role| {
+            self.in_sync_until.iter().copied().filter(move |(cs, _)| self.role_of(*cs) == Some(role))
+        };
+        let of_learners = with_role(Role::Learner).map(|(_, until)| until).max();
+        with_role(Role::Stale).filter(move |(_, until)| Some(*until) > of_learners)
+    }
+
     /// With the addresses of the shards that own the chunk on each CS.
     pub fn to_grant(&self, addr_of: &dyn Fn(CsId, ChunkId) -> SocketAddr) -> Grant {
         let replica = |&(cs, role): &(CsId, Role)| Replica { cs, addr: addr_of(cs, self.chunk), role };

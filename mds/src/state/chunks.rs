@@ -68,8 +68,7 @@ impl State {
 
     /// The last in-sync replica can't read some blocks of a chunk that has to be copied: says why they may not be given
     /// up yet. A replica that has everything acknowledged is waited for, connected or not, however long it takes; so is
-    /// one that may come back and lacks only what was written since it left. Learners don't count: the primary asks
-    /// only if one has to be emptied.
+    /// one that may come back and lacks less than the learner. Repair makes that one the learner when it is up.
     pub fn may_give_up(
         &self,
         primary: CsId,
@@ -89,11 +88,10 @@ impl State {
                 "CS#{whole} has all that was acknowledged of chunk {chunk}, and is waited for"
             ));
         }
-        let was_in_sync = |cs: &CsId| view.in_sync_until.iter().any(|(known, _)| known == cs);
-        let mut stale = view.with_role(Role::Stale).filter(was_in_sync);
-        match stale.find(|cs| live(*cs) != Liveness::Offline) {
-            Some(other) => Err(format!("CS#{other} may come back, with all blocks of chunk {chunk}")),
-            // It left because of damage, perhaps in other blocks. Those that are up were asked for theirs.
+        let awaited = view.ahead_of_learners().find(|(cs, _)| live(*cs) != Liveness::Offline);
+        match awaited {
+            Some((other, _)) => Err(format!("CS#{other} may come back, with all blocks of chunk {chunk}")),
+            // It left earlier, or because of damage in other blocks. Those that are up are asked for theirs.
             None => match view.with_role(Role::Stale).find(|cs| live(*cs) == Liveness::Inactive) {
                 Some(donor) => Err(format!("CS#{donor} may come back, with some blocks of chunk {chunk}")),
                 None => Ok(()),

@@ -1,6 +1,7 @@
 //! Repair on synthetic clusters: real state and registry, simulated chunk servers that fill a learner in a few turns.
 
 mod families;
+mod held_up;
 mod maintenance;
 
 use super::*;
@@ -558,14 +559,14 @@ fn copies_held_up_by_damage_hold_up_no_others() {
     b.fill_turns = 10_000;
     b.run_until(100, |b| b.repair.stat(b.now).copying == 4);
     for view in b.views().into_iter().filter(|v| v.with_role(Role::Learner).next().is_some()) {
-        b.repair.may_give_up(view.chunk, view.epoch, false);
+        b.repair.may_give_up(view.chunk, view.epoch, false, &b.state);
     }
     b.run_until(100, |b| b.repair.stat(b.now).copying == 8);
     let held_up = |b: &Bench| b.repair.fills.values().filter(|fill| fill.is_held_up).count();
     b.turns(600);
     assert_eq!(held_up(&b), 4, "also when the primary has been reminded");
     let view = b.views().remove(0);
-    b.repair.may_give_up(view.chunk, view.epoch, true);
+    b.repair.may_give_up(view.chunk, view.epoch, true, &b.state);
     assert_eq!(held_up(&b), 3);
 }
 

@@ -1,0 +1,75 @@
+//! Chunks whose last in-sync replica can't read a block that every copy needs.
+
+use super::*;
+
+/// Five servers. The first alone is in sync; the second left the set before the third, and both have missed writes.
+fn with_two_stale_replicas() -> (Bench, Vec<CsId>) {
+    let mut b = Bench::new();
+    let cs: Vec<CsId> = (1..=5).map(|host| b.server(host, "")).collect();
+    b.set(ROOT, "replicas", "3:1");
+    b.file("disk", &[cs[..3].to_vec()]);
+    b.fill_turns = u32::MAX;
+    for stale in &cs[1..3] {
+        change(&mut b, SetAction::Drop { cs: vec![*stale], force: false });
+    }
+    (b, cs)
+}
+
+fn change(b: &mut Bench, action: SetAction) {
+    let view = b.views().remove(0);
+    b.change(vec![SetChange { chunk: view.chunk, epoch: view.epoch, action }]);
+}
+
+/// The primary asks once a second. Returns the learner with which it may give the block up.
+fn learner_when_allowed(b: &mut Bench) -> Result<CsId, String> {
+    let mut refusal = "there is no learner".to_string();
+    for _ in 0..5 {
+        b.turns(50);
+        let view = b.views().remove(0);
+        let Some(learner) = view.with_role(Role::Learner).next() else { continue };
+        let live = |cs| b.registry.liveness(cs, b.now, OFFLINE_AFTER);
+        let verdict = b.state.may_give_up(view.primary().unwrap(), view.chunk, view.epoch, &live);
+        b.repair.may_give_up(view.chunk, view.epoch, verdict.is_ok(), &b.state);
+        match verdict {
+            Ok(()) => return Ok(learner),
+            Err(why) => refusal = why,
+        }
+    }
+    Err(refusal)
+}
+
+#[test]
+fn the_replica_that_left_last_is_the_learner_before_a_block_is_given_up() {
+    for first_learner in [1, 2, 3] {
+        for is_leaving in [false, true] {
+            let (mut b, cs) = with_two_stale_replicas();
+            change(&mut b, SetAction::AddLearner { cs: cs[first_learner] });
+            b.drain(cs[2], is_leaving);
+            assert_eq!(learner_when_allowed(&mut b), Ok(cs[2]), "{first_learner}, {is_leaving}");
+            assert_eq!(b.copies(), if first_learner == 2 { 1 } else { 2 }, "no copy is begun twice");
+            assert_eq!(b.views()[0].role_of(cs[1]), Some(Role::Stale), "it is asked for the block");
+        }
+    }
+}
+
+#[test]
+fn no_block_is_given_up_while_any_stale_replica_may_return() {
+    for away in [1, 2] {
+        let (mut b, cs) = with_two_stale_replicas();
+        b.disconnect(cs[away]);
+        let refusal = learner_when_allowed(&mut b).unwrap_err();
+        assert!(refusal.starts_with(&format!("CS#{} may come back", cs[away])), "{refusal}");
+        b.connect(cs[away]);
+        assert_eq!(learner_when_allowed(&mut b), Ok(cs[2]));
+    }
+}
+
+#[test]
+fn a_learner_that_has_joined_ends_the_preference() {
+    let (mut b, cs) = with_two_stale_replicas();
+    b.disconnect(cs[2]);
+    assert!(learner_when_allowed(&mut b).is_err());
+    change(&mut b, SetAction::Joined { cs: cs[1] });
+    b.turns(2);
+    assert!(b.repair.held_up.is_empty());
+}
