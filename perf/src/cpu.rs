@@ -240,8 +240,8 @@ mod tests {
         assert!(Watched::parse("cs=x").unwrap_err().contains("NAME=PID"));
         assert!(me.memory_bytes().is_some_and(|bytes| bytes > 100_000));
         let meter = Meter::start(&[me]);
-        let until = Instant::now() + Duration::from_millis(30);
-        while Instant::now() < until {}
+        let until_ns = Cpu::of_this_process().total_ns + 30_000_000;
+        while Cpu::of_this_process().total_ns < until_ns {}
         let used = meter.stop();
         assert!(used.watched[0].1 >= Duration::from_millis(5), "{:?}", used.watched);
     }
