@@ -9,11 +9,10 @@
 //! - nothing in the memory is trusted: a wrong value spoils only frames that come from that peer or go to it;
 //! - the markers between two releases name no more than one area, so few bytes in the socket can't make many frames.
 
-use crate::shared_memory::Mapping;
+use crate::shared_memory::{Mapping, sealed_file};
 use base::fields::{u32_at, u64_at};
 use base::{BodyLength, BufMut, HEAD_BYTES, MARKER_FIRST_BYTE, RawFrame};
 use nix::fcntl::{FcntlArg, SealFlag, fcntl};
-use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,14 +43,9 @@ pub struct SharedFrames {
 }
 
 impl SharedFrames {
-    /// The accepting side, and the file for its peer. The seals keep the peer from truncating it, which would kill this
-    /// process.
+    /// The accepting side, and the file for its peer.
     pub fn create() -> io::Result<(SharedFrames, File)> {
-        let flags = MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING;
-        let file = File::from(memfd_create("pstorage-frames", flags)?);
-        file.set_len(FILE_BYTES)?;
-        let seals = SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW | SealFlag::F_SEAL_SEAL;
-        fcntl(&file, FcntlArg::F_ADD_SEALS(seals))?;
+        let file = sealed_file("pstorage-frames", FILE_BYTES)?;
         Ok((SharedFrames::map(&file, 0)?, file))
     }
 

@@ -4,6 +4,7 @@
 //! make a value wrong, but can't make it change after it was checked. The other process must not truncate the file.
 
 use memmap2::{MmapOptions, MmapRaw};
+use nix::fcntl::{FcntlArg, SealFlag, fcntl};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::fs::File;
 use std::io;
@@ -20,7 +21,19 @@ pub struct Mapping {
 
 /// A zeroed file in memory, without a name in any directory.
 pub fn anonymous_file(name: &str, bytes: u64) -> io::Result<File> {
-    let file = File::from(memfd_create(name, MFdFlags::MFD_CLOEXEC)?);
+    memory_file(name, bytes, MFdFlags::empty())
+}
+
+/// An [`anonymous_file`] of a fixed size. A peer could otherwise truncate it, which kills a process that has it mapped.
+pub(crate) fn sealed_file(name: &str, bytes: u64) -> io::Result<File> {
+    let file = memory_file(name, bytes, MFdFlags::MFD_ALLOW_SEALING)?;
+    let seals = SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW | SealFlag::F_SEAL_SEAL;
+    fcntl(&file, FcntlArg::F_ADD_SEALS(seals))?;
+    Ok(file)
+}
+
+fn memory_file(name: &str, bytes: u64, flags: MFdFlags) -> io::Result<File> {
+    let file = File::from(memfd_create(name, flags | MFdFlags::MFD_CLOEXEC)?);
     file.set_len(bytes)?;
     Ok(file)
 }

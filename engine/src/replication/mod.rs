@@ -683,9 +683,9 @@ impl Replication {
         self.follow_up(store, io);
     }
 
-    /// Called after every event: starts whatever it has made possible.
+    /// Called after every event: starts whatever it has made possible. Prepares, forks, backfills, activations and
+    /// repairs wait for other events. Most requests meet none of them.
     #[inline]
-    /// Prepares, forks, backfills, activations and repairs wait for other events. Most requests meet none of them.
     fn follow_up(&mut self, store: &mut Store, io: &mut dyn Io) {
         let (cx, chunks) = (context!(self, store, io), &mut self.chunks);
         if self.follower.len() > 0 {

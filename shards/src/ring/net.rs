@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 /// Small enough that most of a large payload is received in place, large enough for a batch of small frames.
 const STAGING_BYTES: usize = 32 << 10;
 /// Staging grows to this size when small frames have filled it: 32 writes then take one receive, and one batch of the
-/// journal. The staging of a client with a single server stays small, because the disk would be idle while it handles so many answers.
+/// journal. That of a client with a single server stays small, or the disk would be idle while it handles the answers.
 const WIDE_STAGING_BYTES: usize = 160 << 10;
 /// Bytes to receive at once on an encrypted connection: several whole records.
 const SEALED_BYTES: usize = 128 << 10;
@@ -303,7 +303,7 @@ impl ReceiveOp {
             count -= to_payload;
         }
         self.have += count;
-        let mut at = 0;
+        let (mut at, mut had_marker) = (0, false);
         loop {
             if let Some(p) = &mut self.partial {
                 if !p.is_complete() {
@@ -315,7 +315,7 @@ impl ReceiveOp {
             let Some(head) = rest.first_chunk::<HEAD_BYTES>() else { break };
             if let Some(shared) = shared.as_mut().filter(|_| head[0] == MARKER_FIRST_BYTE) {
                 shared.take(head, &mut framing, &mut emit)?;
-                at += HEAD_BYTES;
+                (at, had_marker) = (at + HEAD_BYTES, true);
                 continue;
             }
             let mut partial = Partial::new(*head, framing(head)?);
@@ -323,7 +323,7 @@ impl ReceiveOp {
             at += HEAD_BYTES + partial.fill(&rest[HEAD_BYTES..]);
             self.partial = Some(partial);
         }
-        shared.into_iter().for_each(SharedFrames::release);
+        shared.filter(|_| had_marker).into_iter().for_each(SharedFrames::release);
         if self.have == STAGING_BYTES && !self.is_narrow {
             self.staging.resize(WIDE_STAGING_BYTES, 0);
         }

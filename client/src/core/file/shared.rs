@@ -74,13 +74,12 @@ impl ClientCore {
                 continue;
             }
             f.fork_ahead.running += 1;
-            let op = self.op_begin(file, false).expect("the file is open, and not lost");
             // After a failure, the first write asks for the fork.
             let ended: Then<Buf> = Box::new(move |core, io, _| {
                 core.files.get_mut(&file).into_iter().for_each(|f| f.fork_ahead.running -= 1);
                 core.fork_ahead(io, file);
-                core.op_end(io, file, op);
             });
+            let ended = self.keep_open_until(io, file, ended).expect("the file is open, and not lost");
             self.transfer(io, file, offset, BLOCK_BYTES as u64, Job::Fork, ended);
         }
     }
@@ -97,17 +96,13 @@ impl ClientCore {
             let why = needs_level("listing the extents of a file", FeatureLevel::L4, self.level);
             return then(self, io, Err(ClientError::refused(Status::NotSupported, why)));
         }
-        let (chunk_bytes, op) = match self.open_file(file).map(|f| f.chunk_bytes()) {
-            Ok(chunk_bytes) => (chunk_bytes, self.op_begin(file, false).expect("the file is open")),
-            Err(why) => return then(self, io, Err(why)),
-        };
         let listed: Then<Buf> = Box::new(move |core, io, answer| {
             let listing = answer.and_then(|meta| decode(&meta).map_err(|detail| ClientError::Io { detail }));
             then(core, io, listing);
-            core.op_end(io, file, op);
         });
+        let Some(listed) = self.keep_open_until(io, file, listed) else { return };
         // The answer covers the whole chunk. The length is what the request costs in a shard's fair queue.
-        let offset = u64::from(index) * chunk_bytes;
+        let offset = u64::from(index) * self.files[&file].chunk_bytes();
         self.transfer(io, file, offset, wire::extents::EXTENT_BYTES, Job::Extents(relative), listed);
     }
 }

@@ -192,7 +192,12 @@ impl ClientCore {
 
     /// Wraps `then`, so that the file keeps its lease until that has run, even if it is closed. If the file is not
     /// open, `then` gets the error at once.
-    fn keep_open_until(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) -> Option<Then<()>> {
+    pub(super) fn keep_open_until<T: 'static>(
+        &mut self,
+        io: &mut dyn Io,
+        file: FileId,
+        then: Then<T>,
+    ) -> Option<Then<T>> {
         match self.op_begin(file, false) {
             Ok(op) => Some(Box::new(move |core, io, result| {
                 then(core, io, result);
