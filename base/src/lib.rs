@@ -5,6 +5,7 @@
 #![allow(unsafe_code)]
 
 pub mod arena;
+pub mod assertions;
 mod buf;
 pub mod count;
 mod crc;

@@ -82,7 +82,7 @@ impl Answer {
     pub(crate) fn encode(&self, head_only: bool) -> Vec<u8> {
         let mut text = format!("HTTP/1.1 {} {}\r\n", self.status, reason(self.status));
         for (name, value) in &self.headers {
-            debug_assert!(!value.contains(['\r', '\n']), "{name}: {value}");
+            assert!(!value.contains(['\r', '\n']), "{name}: {value}");
             text += &format!("{name}: {value}\r\n");
         }
         text += &format!("Content-Length: {}\r\nConnection: close\r\n\r\n", self.body.len());

@@ -40,6 +40,7 @@ mod device;
 mod directory;
 mod filesystem;
 mod flags;
+#[cfg(all(feature = "fuser", not(test)))]
 mod for_fuser;
 mod info;
 mod kernel;
@@ -56,6 +57,7 @@ mod takeover;
 mod threads;
 mod xattr;
 
+#[cfg(all(feature = "fuser", not(test)))]
 pub use for_fuser::{config, negotiate, open_flags};
 pub(crate) use kernel::Connection;
 pub use options::{MountExtras, MountOption, MountOptions, cache_mb, subdirectory};

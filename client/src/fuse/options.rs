@@ -3,10 +3,34 @@
 pub use super::convert::Overrides;
 use crate::MAX_LANES;
 use crate::config::CacheConfig;
+#[cfg(all(feature = "fuser", not(test)))]
 pub use fuser::MountOption;
 use nix::mount::MsFlags;
 use shards::input;
 use std::path::PathBuf;
+
+/// An option for the kernel, as the shipped programs and the unit tests have it. With the feature `fuser`, this is the
+/// type of that crate.
+#[cfg(any(not(feature = "fuser"), test))]
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MountOption {
+    RO,
+    RW,
+    Dev,
+    NoDev,
+    Suid,
+    NoSuid,
+    Exec,
+    NoExec,
+    Atime,
+    NoAtime,
+    Sync,
+    Async,
+    DirSync,
+    /// Passed on as it is.
+    CUSTOM(String),
+}
 
 /// Programs build this with struct literals, so its fields are fixed: further options belong in [`MountExtras`].
 #[derive(Clone, Debug, Default)]

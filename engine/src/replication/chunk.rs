@@ -122,7 +122,7 @@ impl Chunks {
     /// Takes the primaries without work off the agenda.
     pub fn forget_idle(&mut self, agenda: &mut Agenda) {
         let is_listed = |primary: &Primary| !primary.is_busy() || agenda.busy.contains(&primary.set.chunk);
-        debug_assert!(self.primaries().all(is_listed), "a chunk with work is not listed as busy");
+        shards::slow_assert!(self.primaries().all(is_listed), "a chunk with work is not listed as busy");
         agenda.busy.retain(|chunk| self.primary_mut(*chunk).is_some_and(Primary::stays_busy));
     }
 

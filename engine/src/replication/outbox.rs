@@ -141,7 +141,7 @@ impl Outbox {
     }
 
     pub fn take_actions(&mut self, empty: Vec<Action>) -> Vec<Action> {
-        debug_assert!(empty.is_empty());
+        assert!(empty.is_empty());
         std::mem::replace(&mut self.actions, empty)
     }
 

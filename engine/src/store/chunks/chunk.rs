@@ -65,7 +65,7 @@ impl Chunk {
     /// The small write of a block that is not in `data` yet.
     pub fn waiting(&self, block: u32) -> Option<&OverlayBlock> {
         let may_wait = self.awaited.unbounded_shr(block / PAGE_BLOCKS) & 1 == 1;
-        debug_assert!(may_wait || self.overlay.get(block).is_none(), "block {block} is not awaited");
+        shards::slow_assert!(may_wait || self.overlay.get(block).is_none(), "block {block} is not awaited");
         may_wait.then(|| self.overlay.get(block)).flatten()
     }
 
@@ -75,7 +75,7 @@ impl Chunk {
             return newer.crc;
         }
         let page = self.pages.get(block / PAGE_BLOCKS);
-        debug_assert!(page.is_some() || !self.is_on_disk_only(block / PAGE_BLOCKS));
+        shards::slow_assert!(page.is_some() || !self.is_on_disk_only(block / PAGE_BLOCKS));
         page.map_or(BlockCrc::HOLE, |page| page.crc(block % PAGE_BLOCKS))
     }
 

@@ -39,7 +39,10 @@ impl Locks {
     }
 
     pub fn hold(&mut self, id: u64, lock: Lock) {
-        debug_assert!(!self.held().any(|other| conflict(&lock, other)), "overlapping requests run at once");
+        shards::slow_assert!(
+            !self.held().any(|other| conflict(&lock, other)),
+            "overlapping requests run at once"
+        );
         self.held.push((id, lock));
     }
 
