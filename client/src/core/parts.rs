@@ -122,7 +122,7 @@ impl ClientCore {
         job: Job,
         then: Then<Buf>,
     ) {
-        debug_assert!(offset.is_multiple_of(BLOCK_BYTES as u64) && len.is_multiple_of(BLOCK_BYTES as u64));
+        assert!(offset.is_multiple_of(BLOCK_BYTES as u64) && len.is_multiple_of(BLOCK_BYTES as u64));
         let chunk_bytes = match self.open_file(file) {
             Ok(f) => f.chunk_bytes(),
             Err(e) => return then(self, io, Err(e)),
@@ -375,7 +375,7 @@ impl ClientCore {
         let Some(part) = self.parts.get(&id) else { return };
         // A lease may have been given up since this was sent.
         let mut had_lease = part.lease != LeaseId(0);
-        let (file, mut has_resumed) = (part.file, false);
+        let (file, mut forks) = (part.file, None);
         if let Some(f) = self.files.get_mut(&file) {
             had_lease &= !f.is_looking();
             if let Some(slot) = f.slots.get_mut(&part.index) {
@@ -383,15 +383,15 @@ impl ClientCore {
             }
             if let Some(sent) = part.sent.filter(|_| !part.job.is_read()) {
                 f.lending.written(part.index, sent);
-                has_resumed = f.fork_ahead.note_written(part.index);
+                forks = Some(f.fork_ahead.note_written(part.index, part.epoch));
             }
         }
         match had_lease {
             true => self.part_end(io, id, Ok(data)),
             false => self.part_confirm(io, id, data),
         }
-        if has_resumed {
-            self.fork_ahead(io, file);
+        if let Some(forks) = forks {
+            self.fork_after_write(io, file, forks);
         }
     }
 

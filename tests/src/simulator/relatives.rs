@@ -3,6 +3,7 @@
 
 use super::plan::Place::Cs;
 use super::stage::{Stage, WRITE_BACK_MS};
+use super::workload::CHUNK_BYTES;
 use client::changes::proves;
 use client::{Call, WriteHow};
 use shards::Buf;
@@ -185,6 +186,44 @@ pub fn chunks_are_forked_ahead(seed: u64) -> Result<(), String> {
         }
     }
     family.write(0, 2)?;
+    family.verify(true)
+}
+
+/// After three writes to idle chunks of a group of 16, the rest of that group is forked, and nothing else.
+pub fn groups_are_forked_ahead(seed: u64) -> Result<(), String> {
+    const HOLE: u64 = 9;
+    let mut family = Family::new(seed)?;
+    let (file, chunks) = (family.stage.file, (1..20).filter(|index| *index != HOLE));
+    let write = |family: &mut Family, index: u64, byte: u8| {
+        let (offset, how) = (index * CHUNK_BYTES, WriteHow::default());
+        let data = Buf::from_slice(&colliding(byte, BLOCK_BYTES));
+        family.stage.cluster.admin("write", |done| Call::Write { file, offset, data, how, done })
+    };
+    chunks.clone().try_for_each(|index| write(&mut family, index, 1))?;
+    // All chunks are idle from the first clone to the second.
+    family.clone_file()?;
+    family.stage.wait_ms(2000)?;
+    let clone = family.clone_file()?;
+    let writes = [(12, 1), (12, 0), (17, 1), (3, 1), (7, 13), (4, 0), (18, 1)];
+    for (index, expected) in writes {
+        let before = family.stage.cluster.maps()?.len();
+        write(&mut family, index, 2)?;
+        family.stage.wait_ms(1000)?;
+        let forks = family.stage.cluster.maps()?.len() - before;
+        if forks != expected {
+            return Err(format!("a write to chunk {index} made {forks} forks in the place of {expected}"));
+        }
+    }
+    for index in chunks {
+        let is_written = writes.iter().any(|(written, _)| *written == index);
+        for (file, byte) in [(clone, 1), (file, 1 + u8::from(is_written))] {
+            let (offset, len) = (index * CHUNK_BYTES, BLOCK_BYTES);
+            let read = family.stage.cluster.admin("read", |done| Call::Read { file, offset, len, done })?;
+            if read[..] != colliding(byte, len) {
+                return Err(format!("chunk {index} of file {file} holds {} in the place of {byte}", read[0]));
+            }
+        }
+    }
     family.verify(true)
 }
 

@@ -54,6 +54,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("clones-are-repaired", super::relatives::clones_are_repaired),
     ("lender-is-written", super::relatives::lender_is_written),
     ("chunks-are-forked-ahead", super::relatives::chunks_are_forked_ahead),
+    ("groups-are-forked-ahead", super::relatives::groups_are_forked_ahead),
     ("fork-is-late", super::relatives::fork_is_late),
 ];
 

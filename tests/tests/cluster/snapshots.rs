@@ -310,6 +310,18 @@ fn figures() {
         println!("{what}: {with:?} against {without:?}, ratio {:.2}", with.div_duration_f64(without));
     };
     compare("first write after a snapshot", usual, first);
+    // Only the first chunk of the disk was written between its last snapshots.
+    let first_writes = |indexes: &mut dyn Iterator<Item = u64>, what: &str| {
+        let after_a_pause = |file: &client::File, at: u64| {
+            std::thread::sleep(Duration::from_millis(5));
+            write(file, at)
+        };
+        let (usual, first) =
+            indexes.map(|n| (after_a_pause(&plain, place(n)), after_a_pause(&disk, n * CHUNK))).unzip();
+        compare(&format!("first write to {what}"), usual, first);
+    };
+    first_writes(&mut (chunks / 2..chunks).step_by(16), "one idle chunk in 16");
+    first_writes(&mut (1..chunks / 2).map(|n| n * 7919 % (chunks / 2)), "all idle chunks, out of order");
     let read = |file: &client::File, at: u64| timed(&mut || _ = file.read_at(at, 4096).unwrap());
     let (without, with) = (0..2000).map(|n| (read(&plain, place(n)), read(&taken, place(n)))).unzip();
     compare(&format!("reads with {count} snapshots"), without, with);
