@@ -151,6 +151,10 @@ impl Links {
         self.flights.len()
     }
 
+    pub fn has_unsent(&self, io: &dyn Io, shard: SocketAddr) -> bool {
+        self.by_addr.get(&shard).is_some_and(|conn| io.unsent_bytes(*conn) > 0)
+    }
+
     pub fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id

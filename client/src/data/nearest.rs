@@ -9,7 +9,7 @@
 
 use shards::Timestamp;
 use shards::numbers::ByNumber;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use wire::mds_api::ChunkMap;
 use wire::{ChunkId, CsId, Epoch, LeaseId, Replica, Sequence};
@@ -28,6 +28,10 @@ const AVOID_FOR: Duration = Duration::from_millis(200);
 const MAX_DOUBLINGS: u32 = 4;
 /// After a secondary has refused a read, the chunk is read from its primary for this long: two `CommitNote`s.
 const REFUSED_FOR: Duration = Duration::from_millis(40);
+/// Larger reads gain nothing from sharing a send.
+const MAX_BATCHED_BYTES: u32 = 16 << 10;
+/// A slower server probably has a rotating disk, where the reads of a batch would wait for each other.
+const MAX_BATCHED_LATENCY: Duration = Duration::from_millis(2);
 const MAX_CHUNKS: usize = 1 << 16;
 
 fn hedge_at(now: Timestamp, usual: Duration, len: u32) -> Timestamp {
@@ -73,6 +77,8 @@ pub(super) struct Read<'a> {
     pub len: u32,
     /// Set if many hosts may read the chunk: a number that differs between them.
     pub spread: Option<u64>,
+    /// The shard for which earlier reads wait to be sent, if their batch has space for this one.
+    pub batch: Option<SocketAddr>,
 }
 
 /// Where a read goes.
@@ -122,7 +128,8 @@ impl Nearest {
         now: Timestamp,
         is_local: &dyn Fn(IpAddr) -> bool,
     ) -> Option<Choice> {
-        let Read { map, lease, len, spread } = read;
+        let Read { map, lease, len, spread, batch } = read;
+        let batch = batch.filter(|_| len <= MAX_BATCHED_BYTES);
         let is_valid = |told: &&Told| (told.epoch, told.lease) == (map.epoch, lease);
         let told = self.chunks.get(&map.chunk).filter(is_valid)?;
         let count = map.grant.in_sync().count().max(1);
@@ -137,7 +144,10 @@ impl Nearest {
             let server = self.servers.entry(replica.cs).or_insert_with(new);
             let turn = if server.is_local { at } else { (at + count - first) % count };
             let avoided = (now < server.avoided_until).then_some((server.strikes, server.usual));
-            let rank = (avoided, at > 0 && now < told.refused_until, !server.is_local, turn);
+            // A remote server keeps to its own chunks, so that the read caches of a cluster hold each block once.
+            let joins =
+                batch == Some(replica.addr) && server.is_local && server.long_term < MAX_BATCHED_LATENCY;
+            let rank = (avoided, at > 0 && now < told.refused_until, !server.is_local, !joins, turn);
             if best.is_none_or(|(best, ..)| rank < best) {
                 best = Some((rank, at, replica));
             }
@@ -257,14 +267,14 @@ mod tests {
 
     /// On the host of server `local`.
     fn choice(nearest: &mut Nearest, local: u8, spread: Option<u64>, now: Timestamp) -> Choice {
-        let read = Read { map: &map(), lease: LEASE, len: 0, spread };
+        let read = Read { map: &map(), lease: LEASE, len: 0, spread, batch: None };
         nearest.choose(read, None, now, &|ip| ip == IpAddr::from([10, 0, 0, local])).expect("it was told")
     }
 
     #[test]
     fn no_secondary_is_read_without_a_watermark_of_this_epoch_and_lease() {
         let may = |nearest: &mut Nearest, epoch, lease| {
-            let read = Read { map: &ChunkMap { epoch, ..map() }, lease, len: 0, spread: None };
+            let read = Read { map: &ChunkMap { epoch, ..map() }, lease, len: 0, spread: None, batch: None };
             nearest.choose(read, None, START, &|_| false).is_some()
         };
         let mut nearest = Nearest::default();
@@ -282,6 +292,28 @@ mod tests {
         assert_eq!([0, 1, 2].map(|client| server(9, Some(client))), [2, 3, 1]);
         assert_eq!([0, 1, 2].map(|client| server(3, Some(client))), [3, 3, 3]);
         assert_eq!([1, 2].map(|local| choice(&mut told(), local, None, START).watermark.0), [0, 9]);
+    }
+
+    #[test]
+    fn only_a_small_read_joins_a_batch_and_only_on_a_fast_server_of_this_host() {
+        let server = |nearest: &mut Nearest, len, are_local| {
+            let batch = Some(map().grant.replicas[2].addr);
+            let read = Read { map: &map(), lease: LEASE, len, spread: None, batch };
+            nearest.choose(read, None, START, &|_| are_local).expect("it was told").server.cs.0
+        };
+        assert_eq!(server(&mut told(), 4096, false), 1);
+        assert_eq!(server(&mut told(), 1 << 20, true), 1);
+        let setbacks: [fn(&mut Nearest); 3] = [
+            |nearest| nearest.answered(CsId(3), 8 * MS, true),
+            |nearest| nearest.refused(ChunkId(7), START),
+            |nearest| (0..2).for_each(|_| nearest.strike(CsId(3), START)),
+        ];
+        for setback in setbacks {
+            let mut nearest = told();
+            assert_eq!(server(&mut nearest, 4096, true), 3);
+            setback(&mut nearest);
+            assert_eq!(server(&mut nearest, 4096, true), 1);
+        }
     }
 
     #[test]

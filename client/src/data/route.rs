@@ -12,10 +12,16 @@ use super::links::{Links, TWIN};
 use super::nearest::{Choice, Nearest, Read};
 use shards::sabotage::{Sabotage, on};
 use shards::{Io, TimerId, Timestamp};
+use std::net::SocketAddr;
 use wire::{CsId, FeatureLevel, LeaseId, Replica, Sequence, Status};
+
+/// Further reads begin another batch, so that several servers work on a deep queue.
+const MAX_BATCH_READS: u32 = 16;
 
 pub(super) struct Router {
     nearest: Nearest,
+    /// The shard of the last reads, and how many of them share a send.
+    batch: Option<(SocketAddr, u32)>,
     bases: Bases,
     timer: TimerId,
     /// When the timer fires next.
@@ -26,7 +32,14 @@ pub(super) struct Router {
 
 impl Router {
     pub fn new(timer: TimerId) -> Router {
-        Router { nearest: Nearest::default(), bases: Bases::default(), timer, armed: None, late: Vec::new() }
+        Router {
+            nearest: Nearest::default(),
+            batch: None,
+            bases: Bases::default(),
+            timer,
+            armed: None,
+            late: Vec::new(),
+        }
     }
 
     /// Returns the id that the attempt's report will have.
@@ -103,8 +116,14 @@ impl Router {
             return None;
         }
         let spread = (attempt.is_read_only || attempt.map.is_shared).then_some(links.identity.client.0);
-        let read = Read { map: &attempt.map, lease: attempt.lease, len: attempt.len, spread };
-        self.nearest.choose(read, except, io.now(), &|ip| io.is_local(ip))
+        let open =
+            self.batch.filter(|(shard, reads)| *reads < MAX_BATCH_READS && links.has_unsent(io, *shard));
+        let batch = open.map(|(shard, _)| shard);
+        let read = Read { map: &attempt.map, lease: attempt.lease, len: attempt.len, spread, batch };
+        let choice = self.nearest.choose(read, except, io.now(), &|ip| io.is_local(ip))?;
+        let earlier = open.filter(|_| batch == Some(choice.server.addr)).map_or(0, |(_, reads)| reads);
+        self.batch = Some((choice.server.addr, earlier + 1));
+        Some(choice)
     }
 
     fn arm(&mut self, io: &mut dyn Io, at: Timestamp) {
