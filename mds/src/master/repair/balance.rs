@@ -83,7 +83,26 @@ struct Level {
     keeps_sharing: bool,
 }
 
+/// What the moves that its heartbeats may not show yet do to one server.
+#[derive(Clone, Copy, Default)]
+struct Flow {
+    freed_bytes: u64,
+    taken_bytes: u64,
+}
+
 impl Level {
+    fn of(view: &CsView, flow: Flow, has_room: bool, world: &World<'_>) -> Level {
+        let reported = view.total_bytes.saturating_sub(view.free_bytes) as f64;
+        let total = view.total_bytes.max(1) as f64;
+        let (cs, margin) = (view.cs, view.margin_bytes as f64);
+        let keeps = if has_room { 0.0 } else { total - margin / 2.0 };
+        let (least, most) =
+            ((reported - flow.freed_bytes as f64).max(0.0), reported + flow.taken_bytes as f64);
+        let growth = 1.0 + world.registry.space(cs).shared_bytes as f64 / reported.max(1.0);
+        let keeps_sharing = world.state.level() >= FeatureLevel::L4;
+        Level { cs, reported, least, most, total, margin, keeps, replica: 0.0, growth, keeps_sharing }
+    }
+
     fn least_share(&self) -> f64 {
         self.least / self.total
     }
@@ -202,11 +221,15 @@ impl Balance {
         there.for_each(|v| tiers.entry(v.tier).or_default().push(v));
         let (mut begun, mut looks) = (self.continue_families(world, slots, busy, is_free), LOOKS_PER_STEP);
         for (tier, mut views) in tiers {
+            let flows = self.flows();
             let has_room = world.candidates.iter().any(|v| v.tier == tier);
             if !has_room {
                 views.extend(world.candidates);
             }
-            let mut levels: Vec<Level> = views.iter().map(|v| self.level(v, has_room, world)).collect();
+            let mut levels: Vec<Level> = views
+                .iter()
+                .map(|v| Level::of(v, flows.get(&v.cs).copied().unwrap_or_default(), has_room, world))
+                .collect();
             if !self.is_active(tier, &levels, world.balance_margin) {
                 continue;
             }
@@ -230,18 +253,13 @@ impl Balance {
         begun
     }
 
-    fn level(&self, view: &CsView, has_room: bool, world: &World<'_>) -> Level {
-        let reported = view.total_bytes.saturating_sub(view.free_bytes) as f64;
-        let total = view.total_bytes.max(1) as f64;
-        let (cs, margin) = (view.cs, view.margin_bytes as f64);
-        let keeps = if has_room { 0.0 } else { total - margin / 2.0 };
-        let (least, most) = (reported, reported);
-        let growth = 1.0 + world.registry.space(cs).shared_bytes as f64 / reported.max(1.0);
-        let keeps_sharing = world.state.level() >= FeatureLevel::L4;
-        let mut level =
-            [Level { cs, reported, least, most, total, margin, keeps, replica: 0.0, growth, keeps_sharing }];
-        self.moves.values().chain(self.planned.values()).for_each(|m| shift(&mut level, m));
-        level[0]
+    fn flows(&self) -> SortedMap<CsId, Flow> {
+        let mut flows = SortedMap::<CsId, Flow>::new();
+        for m in self.moves.values().chain(self.planned.values()) {
+            flows.entry(m.from).or_default().freed_bytes += m.freed_bytes;
+            flows.entry(m.to).or_default().taken_bytes += m.taken_bytes;
+        }
+        flows
     }
 
     fn is_active(&mut self, tier: u8, levels: &[Level], margin: f64) -> bool {
