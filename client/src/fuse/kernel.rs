@@ -139,14 +139,15 @@ impl KernelConfig {
     /// `fuse_init_out`.
     fn answer(&self, read_ahead_bytes: u32) -> Vec<u8> {
         let halves = |a: u16, b: u16| [a.to_ne_bytes(), b.to_ne_bytes()].concat();
-        let pages = (self.max_write_bytes as usize).div_ceil(shards::fuse::page_bytes()) as u16;
+        let (flags, (write_bytes, background)) = (self.flags().bits(), self.limits());
+        let pages = (write_bytes as usize).div_ceil(shards::fuse::page_bytes()) as u16;
         let time_granularity_ns = 1;
         [
-            &Row::default().u32s(&[OURS.0, OURS.1, read_ahead_bytes, self.used.0 as u32])[..],
-            &halves(self.max_background, self.max_background / 4 * 3),
-            &Row::default().u32s(&[self.max_write_bytes, time_granularity_ns])[..],
+            &Row::default().u32s(&[OURS.0, OURS.1, read_ahead_bytes, flags as u32])[..],
+            &halves(background, background / 4 * 3),
+            &Row::default().u32s(&[write_bytes, time_granularity_ns])[..],
             &halves(pages, 0),
-            &Row::default().u32s(&[(self.used.0 >> 32) as u32, 0, 0, 0, 0, 0, 0, 0])[..],
+            &Row::default().u32s(&[(flags >> 32) as u32, 0, 0, 0, 0, 0, 0, 0])[..],
         ]
         .concat()
     }

@@ -16,6 +16,10 @@ use std::process::Command;
 const WAITING_TESTS_PER_CORE: usize = 3;
 /// Their limit on any machine: each may hold 2 GB in memory, and the longest test takes a minute and a half anyway.
 const MAX_WAITING_TESTS: usize = 12;
+/// The priorities are not the lowest: the loads of tests take all the CPU time that they get. The simulator should end
+/// last, because it alone can keep all cores busy.
+const UNIT_NICENESS: &str = "2";
+const SIMULATOR_NICENESS: &str = "6";
 /// The longest test, which therefore starts first. It limits no stalls, so it runs beside the cluster tests.
 const GUIDE: &str = "guide::";
 /// The tests of the simulator that `quick` leaves out: each takes more than ten seconds of CPU time.
@@ -32,7 +36,9 @@ pub fn all(filters: &[String]) -> Outcome {
     let tally = Tally::new();
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            if tally.run(Job::new("build of the unit tests", niced(unit_tests().arg("--no-run")))) {
+            if tally
+                .run(Job::new("build of the unit tests", niced(unit_tests().arg("--no-run"), UNIT_NICENESS)))
+            {
                 match programs::unit_tests(unit_tests()) {
                     Ok(units) => {
                         tally.run_all(units.into_iter().map(|unit| unit_job(unit, filters)).collect(), cores)
@@ -40,17 +46,14 @@ pub fn all(filters: &[String]) -> Outcome {
                     Err(why) => tally.fail("list of the unit tests", why),
                 }
             }
+            let mut doc_tests = cargo();
+            doc_tests.args(["test", "--workspace", "--doc", "--"]).args(filters);
+            tally.run(Job::new("doc tests", niced(&doc_tests, UNIT_NICENESS)));
         });
-        scope.spawn(|| {
-            tally.run(Job::new("simulator", niced(&simulator)));
-            tally.run(Job::new(
-                "doc tests",
-                niced(cargo().args(["test", "--workspace", "--doc", "--"]).args(filters)),
-            ));
-        });
+        scope.spawn(|| tally.run(Job::new("simulator", niced(&simulator, SIMULATOR_NICENESS))));
         tally.run_all(waiting, (cores * WAITING_TESTS_PER_CORE).min(MAX_WAITING_TESTS));
-        // These limit how long requests stall, and keep a core busy with their load.
-        tally.run_all(timed, cores.min(MAX_WAITING_TESTS));
+        // These limit how long requests stall, and keep most of a core busy with their load.
+        tally.run_all(timed, (cores * 3 / 2).min(MAX_WAITING_TESTS));
     });
     tally.finish()
 }
@@ -72,13 +75,13 @@ fn unit_tests() -> Command {
 
 /// Cargo would run the programs one after the other, and most have one long test that leaves the other cores idle.
 fn unit_job((name, mut command): (String, Command), filters: &[String]) -> Job {
-    Job::new(&format!("unit tests of {name}"), niced(command.args(filters)))
+    Job::new(&format!("unit tests of {name}"), niced(command.args(filters), UNIT_NICENESS))
 }
 
-/// The same command at a lower priority. Not at the lowest: the loads of tests take all the CPU time that they get.
-fn niced(command: &Command) -> Command {
+/// The same command at a lower priority.
+fn niced(command: &Command, niceness: &str) -> Command {
     let mut nice = crate::process::command("nice");
-    nice.args(["-n", "5"]).arg(command.get_program()).args(command.get_args());
+    nice.args(["-n", niceness]).arg(command.get_program()).args(command.get_args());
     nice.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
     if let Some(dir) = command.get_current_dir() {
         nice.current_dir(dir);

@@ -13,8 +13,10 @@ pub struct TestPrograms {
 impl TestPrograms {
     pub fn build() -> Outcome<TestPrograms> {
         let targets = ["--workspace", "--bins", "--test", "*"];
+        let mut cargo = cargo();
+        super::unoptimised::wrap(&mut cargo);
         let messages =
-            output(cargo().args(["build", "--message-format=json-render-diagnostics"]).args(targets))?;
+            output(cargo.args(["build", "--message-format=json-render-diagnostics"]).args(targets))?;
         let programs = TestPrograms { executables: messages.lines().filter_map(executable).collect() };
         let tests =
             programs.executables.iter().filter(|path| path.parent().is_some_and(|dir| dir.ends_with("deps")));

@@ -1,12 +1,12 @@
-//! Builds most unit tests without optimisation. A crate is compiled a second time for its unit tests, and optimising
-//! that copy takes far longer than the tests. Cargo's profiles can't tell the two apart, so xtask stands in for rustc.
+//! Builds most test programs without optimisation, which takes far longer than their tests. Cargo's profiles can't tell
+//! them from the library of their package, so xtask stands in for rustc.
 
 use std::env;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// The crates whose unit tests compute for long enough to need optimisation.
-const OPTIMISED: [&str; 2] = ["engine", "journal"];
+/// The test programs that compute for long enough to need optimisation, or that limit stalls.
+const OPTIMISED: [&str; 4] = ["engine", "journal", "simulator", "timed"];
 /// Set when cargo runs xtask in place of rustc. Its value is the developer's own `RUSTC_WRAPPER`, or empty.
 const OUTER_WRAPPER: &str = "PSTORAGE_XTASK_WRAPS";
 
@@ -30,9 +30,8 @@ pub fn exec_if_wrapping(args: &[String]) {
 }
 
 fn is_cheap_to_run(args: &[String]) -> bool {
-    let is_unit_test =
-        args.iter().any(|arg| arg == "--test") && args.iter().any(|arg| arg.ends_with("src/lib.rs"));
-    is_unit_test && !args.windows(2).any(|pair| pair[0] == "--crate-name" && OPTIMISED.contains(&&*pair[1]))
+    args.iter().any(|arg| arg == "--test")
+        && !args.windows(2).any(|pair| pair[0] == "--crate-name" && OPTIMISED.contains(&&*pair[1]))
 }
 
 #[cfg(test)]
@@ -40,9 +39,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unit_tests_lose_their_optimisation() {
+    fn only_test_programs_lose_their_optimisation() {
         let is_cheap = |line: &str| is_cheap_to_run(&line.split(' ').map(String::from).collect::<Vec<_>>());
         assert!(is_cheap("rustc --crate-name mds mds/src/lib.rs --test"));
+        assert!(is_cheap("rustc --crate-name cluster tests/tests/cluster/main.rs --test"));
         assert!(!is_cheap("rustc --crate-name mds mds/src/lib.rs --crate-type lib"));
         assert!(!is_cheap("rustc --crate-name engine engine/src/lib.rs --test"));
         assert!(!is_cheap("rustc --crate-name simulator tests/tests/simulator/main.rs --test"));
