@@ -3,7 +3,9 @@
 //! block. A read goes to one server, and a write to all three at once. There are no maps, leases, versions or journals,
 //! and a server reads or writes any block of its file.
 
-use crate::path::{self, Head};
+pub mod nbd;
+
+use crate::path;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use perf::cpu::Cpu;
 use perf::measure::{Case, Figures};
@@ -21,8 +23,8 @@ use wire::BlockCrc;
 
 const SERVERS: usize = 3;
 const MAX_DEPTH: u16 = 32;
-/// Neighbours within this range are read from one server, as those of a chunk are.
-const CHUNK_BYTES: u64 = 64 << 20;
+/// Reads keep to one server until it has this many, as those of a lane do.
+const FULL_BATCH: usize = 16;
 /// Epoll's name for the kick. The servers have their numbers.
 const KICK: u64 = u64::MAX;
 /// How soon the thread notices the end of a turn.
@@ -41,7 +43,8 @@ impl BareDisk {
         let start = |_| Server::start(dir, bytes, has_local_sockets);
         let servers = (0..SERVERS).map(start).collect::<io::Result<_>>().map_err(at(dir))?;
         let (device, driver) = Device::with_driver(bytes, MAX_DEPTH, BLOCK_BYTES).map_err(at(dir))?;
-        let replicas = Replicas { servers, awaited: [0; MAX_DEPTH as usize], completed: Vec::new() };
+        let replicas =
+            Replicas { servers, reader: 0, awaited: [0; MAX_DEPTH as usize], completed: Vec::new() };
         Ok(BareDisk { driver, device, replicas, bytes })
     }
 
@@ -78,6 +81,8 @@ fn serve(device: &mut Device, replicas: &mut Replicas, ends: &AtomicBool) -> io:
 
 struct Replicas {
     servers: Vec<Server>,
+    /// The server that gets the next read.
+    reader: usize,
     /// For each head of the virtqueue, the answers that have not arrived.
     awaited: [usize; MAX_DEPTH as usize],
     completed: Vec<(u16, Buf)>,
@@ -85,7 +90,7 @@ struct Replicas {
 
 impl Replicas {
     fn receive(&mut self, number: usize) -> io::Result<()> {
-        let Server { socket, received, have, .. } = &mut self.servers[number];
+        let Server { socket, received, have, in_flight, .. } = &mut self.servers[number];
         match socket.read(&mut received[*have..])? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
             count => *have += count,
@@ -96,6 +101,7 @@ impl Replicas {
         {
             let request = path::id(head) as u16;
             self.awaited[usize::from(request)] -= 1;
+            *in_flight -= 1;
             if self.awaited[usize::from(request)] == 0 {
                 std::hint::black_box(BlockCrc::of(data));
                 self.completed.push((request, Buf::from_slice(data)));
@@ -109,23 +115,19 @@ impl Replicas {
     }
 }
 
-fn request(kind: u32, payload_bytes: usize, head: u16) -> Head {
-    path::head(kind, payload_bytes, head.into(), Cpu::default())
-}
-
 impl Storage for Replicas {
-    fn read(&mut self, head: u16, offset: u64, _: usize) {
+    fn read(&mut self, head: u16, _: u64, _: usize) {
         self.awaited[usize::from(head)] = 1;
-        self.servers[(offset / CHUNK_BYTES) as usize % SERVERS].unsent.extend(request(path::READ, 0, head));
+        if self.servers[self.reader].in_flight >= FULL_BATCH {
+            self.reader = (self.reader + 1) % SERVERS;
+        }
+        self.servers[self.reader].queue(path::READ, head, &[]);
     }
 
     fn write(&mut self, head: u16, _: u64, data: Buf) {
         self.awaited[usize::from(head)] = SERVERS;
         std::hint::black_box(BlockCrc::of(&data));
-        for server in &mut self.servers {
-            server.unsent.extend(request(path::WRITE, data.len(), head));
-            server.unsent.extend_from_slice(&data);
-        }
+        self.servers.iter_mut().for_each(|server| server.queue(path::WRITE, head, &data));
     }
 
     fn zero(&mut self, _: u16, _: u64, _: u64) {
@@ -142,6 +144,7 @@ struct Server {
     process: Child,
     socket: File,
     unsent: Vec<u8>,
+    in_flight: usize,
     /// `received[..have]` is the beginning of an answer.
     received: Vec<u8>,
     have: usize,
@@ -154,7 +157,13 @@ impl Server {
         path::prewrite(&dir.path().join(path::FILE), bytes)?;
         let (process, socket) = path::start_server("path-ring", dir.path(), has_local_sockets)?;
         let received = vec![0; usize::from(MAX_DEPTH) * (HEAD_BYTES + BLOCK_BYTES)];
-        Ok(Server { process, socket, unsent: Vec::new(), received, have: 0, _dir: dir })
+        Ok(Server { process, socket, unsent: Vec::new(), in_flight: 0, received, have: 0, _dir: dir })
+    }
+
+    fn queue(&mut self, kind: u32, head: u16, payload: &[u8]) {
+        self.in_flight += 1;
+        self.unsent.extend(path::head(kind, payload.len(), head.into(), Cpu::default()));
+        self.unsent.extend_from_slice(payload);
     }
 
     fn send(&mut self) -> io::Result<()> {

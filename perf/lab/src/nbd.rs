@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 const MAX_BLOCK_BYTES: usize = 1 << 20;
 const BUFFER_BYTES: usize = 192 << 10;
 const REQUEST_MAGIC: u32 = 0x2560_9513;
-const REPLY_BYTES: usize = 16;
+pub const REPLY_BYTES: usize = 16;
 
 pub struct NbdDisk {
     replies: BufReader<UnixStream>,
@@ -28,10 +28,14 @@ impl NbdDisk {
         let mut size = [0; 8];
         stream.read_exact(&mut size)?;
         stream.read_exact(&mut [0; 2])?;
+        NbdDisk::negotiated(stream, u64::from_be_bytes(size))
+    }
+
+    pub fn negotiated(stream: UnixStream, bytes: u64) -> io::Result<NbdDisk> {
         Ok(NbdDisk {
             replies: BufReader::with_capacity(BUFFER_BYTES, stream.try_clone()?),
             requests: BufWriter::with_capacity(BUFFER_BYTES, stream),
-            bytes: u64::from_be_bytes(size),
+            bytes,
             noise: perf::drive::noise_blocks(8, MAX_BLOCK_BYTES),
         })
     }

@@ -24,6 +24,9 @@ pub const WRITE: u32 = 1;
 pub const REPORT: u32 = 2;
 /// Answer with some block (`path-ring` only).
 pub const READ: u32 = 3;
+/// The same with [`LARGE_BYTES`].
+pub const LARGE_READ: u32 = 4;
+pub const LARGE_BYTES: usize = 1 << 20;
 
 /// Name of the prewritten file.
 pub const FILE: &str = "path.data";

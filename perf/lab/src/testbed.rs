@@ -2,6 +2,7 @@
 //! first used, and all are removed at the end.
 
 use crate::bare::BareDisk;
+use crate::bare::nbd::BareNbd;
 use crate::nbd::NbdDisk;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -37,6 +38,8 @@ pub enum Way {
     },
     /// The bare program, which needs no cluster.
     Bare,
+    /// The same for large reads through NBD.
+    BareNbd,
 }
 
 struct Cluster {
@@ -119,13 +122,16 @@ pub enum Disk {
     Nbd(NbdDisk),
     Vhost(VhostDisk),
     Bare(BareDisk),
+    BareNbd(BareNbd),
 }
 
 impl Disk {
     pub fn run(&mut self, case: Case, time: Duration) -> Result<Figures, String> {
         match self {
             Disk::Mount(driver) => driver.run(case, time, || {}),
-            Disk::Nbd(disk) => disk.run(case, time).map_err(|error| format!("NBD: {error}")),
+            Disk::Nbd(disk) | Disk::BareNbd(BareNbd { disk, .. }) => {
+                disk.run(case, time).map_err(|error| format!("NBD: {error}"))
+            }
             Disk::Vhost(disk) => disk.run(case, time, &mut || {}),
             Disk::Bare(disk) => disk.run(case, time),
         }
@@ -185,6 +191,9 @@ impl Testbed {
                 Way::Nbd => self.cluster(setup)?.nbd(bytes)?,
                 Way::Vhost { queues } => self.cluster(setup)?.vhost(bytes, queues)?,
                 Way::Bare => Disk::Bare(BareDisk::start(&self.dir, bytes, setup.has_local_sockets)?),
+                Way::BareNbd => Disk::BareNbd(
+                    BareNbd::start(&self.dir, bytes, setup.has_local_sockets).map_err(at(&self.dir))?,
+                ),
             };
             self.disks.push((setup, way, disk));
         }

@@ -176,12 +176,13 @@ fn an_unknown_cluster_is_explained() {
 fn the_goals_are_measured_beside_the_bare_program() {
     let (dir, programs) = (directory("goals"), crate::common::programs());
     let mut lab = Command::new(programs.join("pcs-lab"));
-    lab.arg("goals").arg(&dir).arg("--baseline").arg(programs).args(["--rows", "vhost-read-1,vhost-write-1"]);
+    let rows = ["vhost-read-1", "vhost-write-1", "nbd-1m-read"];
+    lab.arg("goals").arg(&dir).arg("--baseline").arg(programs).args(["--rows", &rows.join(",")]);
     lab.args(["--size", "8M", "--journal-size", "16M", "--seconds", "3", "--rounds", "1", "--wait-s", "0"]);
     let run = lab.output().unwrap();
     let (table, log) = (text(&run.stdout), text(&run.stderr));
     assert_eq!(run.status.success(), !table.contains("MISSED"), "{table}{log}");
-    for name in ["vhost-read-1", "vhost-write-1"] {
+    for name in rows {
         let row = table.lines().find(|line| line.starts_with(&format!("| `{name}` |")));
         let cells: Vec<&str> =
             row.unwrap_or_else(|| panic!("{table}{log}")).split('|').map(str::trim).collect();

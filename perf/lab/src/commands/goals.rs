@@ -86,7 +86,7 @@ impl std::fmt::Display for Subject {
         match self.way {
             Way::Mount if self.setup.is_baseline => write!(f, "baseline's mount"),
             Way::Mount => write!(f, "mount"),
-            Way::Bare => write!(f, "bare program"),
+            Way::Bare | Way::BareNbd => write!(f, "bare program"),
             Way::Nbd => write!(f, "NBD"),
             Way::Vhost { queues } => write!(f, "vhost-user-blk, {}", plural(queues, "queue")),
         }?;
@@ -114,11 +114,15 @@ struct Row {
 }
 
 impl Row {
-    /// The bare program in our place, for the rows that compare small requests to vhost-user-blk with the baseline.
+    /// The bare program in our place, for the rows that compare small requests to vhost-user-blk, or large reads
+    /// through NBD, with the baseline.
     fn bare(&self) -> Option<Subject> {
-        let is_vhost = matches!(self.ours.way, Way::Vhost { .. }) && self.against.setup.is_baseline;
-        (is_vhost && self.work.case.block_bytes == BLOCK_BYTES)
-            .then_some(Subject { way: Way::Bare, ..self.ours })
+        let way = match self.ours.way {
+            Way::Vhost { .. } if self.work.case.block_bytes == BLOCK_BYTES => Way::Bare,
+            Way::Nbd if self.work == LARGE_READ => Way::BareNbd,
+            _ => return None,
+        };
+        self.against.setup.is_baseline.then_some(Subject { way, ..self.ours })
     }
 
     fn verdict(&self, ratio: f64) -> &'static str {
@@ -277,6 +281,9 @@ fn measure_rounds(
 fn measure(testbed: &mut Testbed, subject: Subject, case: Case, time: Duration) -> Result<[f64; 3], String> {
     let busy = || MachineTime::now().map(|time| time.busy).ok_or("/proc/stat can't be read");
     let Subject { setup, way, is_slowed } = subject;
+    // Each queue has the whole depth. Smaller batches would cost more also on a single lane.
+    let queues = if let Way::Vhost { queues } = way { queues.into() } else { 1 };
+    let case = Case { depth: case.depth * queues, ..case };
     let slowed = is_slowed.then(|| testbed.busiest_server(setup, way, case, time / 4)).transpose()?;
     let (disk, before) = (testbed.disk(setup, way)?, busy()?);
     let figures = match slowed {

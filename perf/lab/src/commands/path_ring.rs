@@ -34,6 +34,9 @@ impl Server {
         let at = self.places.next_offset();
         match path::kind(&frame.head) {
             path::READ => io.read(self.file, at, BLOCK_BYTES, OpId(self.last_op)),
+            path::LARGE_READ => {
+                io.read(self.file, at - at % path::LARGE_BYTES as u64, path::LARGE_BYTES, OpId(self.last_op))
+            }
             _ => io.write(self.file, at, vec![frame.payload], Durability::Durable, OpId(self.last_op)),
         }
     }
@@ -81,7 +84,7 @@ pub struct Args {
 pub fn main(Args { dir }: Args) -> Result<(), String> {
     let node = || Server { file: FileHandle(0), places: Places::new(0), waiting: HashMap::new(), last_op: 0 };
     let config = RingConfig::new("path-ring", dir, path::framing);
-    let config = RingConfig { arena_bytes: 4 << 20, short_events: true, ..config }; // As a chunk server's.
+    let config = RingConfig { arena_bytes: 16 << 20, short_events: true, ..config }; // As a chunk server's.
     let shard = ring::spawn(config, node).map_err(|e| e.to_string())?;
     shard.join().map_err(|e| e.to_string())
 }
