@@ -117,6 +117,7 @@ struct Free {
 }
 
 impl Free {
+    #[inline]
     fn take(&mut self, capacity_bytes: usize) -> Option<Arc<Slab>> {
         let slab = self.by_capacity.list(capacity_bytes).pop()?;
         self.kept_bytes -= capacity_bytes;

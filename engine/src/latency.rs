@@ -27,6 +27,7 @@ pub struct Latency {
 
 impl Latency {
     /// Records the duration of an operation that has just ended.
+    #[inline]
     pub fn took(&mut self, time: Duration, now: Timestamp) {
         let second = second_of(now);
         let bucket = &mut self.buckets[second as usize % BUCKETS];
@@ -62,6 +63,7 @@ pub struct IoWait {
 
 impl IoWait {
     /// Sets whether something waits for the disk from now on.
+    #[inline]
     pub fn set(&mut self, waits: bool, now: Timestamp) {
         if let Some(from) = self.counted_to {
             self.count(from, now);

@@ -67,6 +67,7 @@ impl GuestMemory {
         })
     }
 
+    #[inline]
     fn locate(&self, address: u64) -> Option<(&Mapping, usize)> {
         let at = self.regions.partition_point(|region| region.guest_address <= address).checked_sub(1)?;
         let region = &self.regions[at];

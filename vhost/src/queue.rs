@@ -95,6 +95,7 @@ impl Queue {
     }
 
     /// Whether [`Self::take_requests`] would find something to do.
+    #[inline]
     pub fn has_requests(&self) -> bool {
         self.has_space() && (!self.replays.is_empty() || self.ring.pending().is_some_and(|count| count > 0))
     }

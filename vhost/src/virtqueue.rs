@@ -215,6 +215,7 @@ impl Virtqueue {
     }
 
     /// Asks for a kick with the next request. Check [`Self::pending`] afterwards.
+    #[inline]
     pub fn enable_kicks(&self) {
         if self.has_event_index {
             self.store_used(ENTRIES + USED_ENTRY_BYTES * usize::from(self.size), self.next_available);
@@ -243,6 +244,7 @@ impl Virtqueue {
     }
 }
 
+#[inline]
 fn load(ring: &Area, offset: usize) -> u16 {
     u16::from_le(ring.mapping.u16(ring.offset + offset).load(Ordering::Acquire))
 }

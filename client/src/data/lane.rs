@@ -185,6 +185,7 @@ impl Lane {
         Some(completion)
     }
 
+    #[inline]
     pub(super) fn has_completions(&self, port: Port) -> bool {
         self.ports.get(&port).is_some_and(|completions| !completions.ready.is_empty())
     }
@@ -241,6 +242,7 @@ impl Lane {
         Ticket { lane: self.number, request }
     }
 
+    #[inline]
     fn permit(&self, handle: Handle) -> Option<&Lent> {
         self.permits.get(&handle.file).filter(|lent| lent.terms.handle == handle && lent.terms.hold())
     }

@@ -151,8 +151,8 @@ impl Links {
         self.flights.len()
     }
 
-    pub fn has_unsent(&self, io: &dyn Io, shard: SocketAddr) -> bool {
-        self.by_addr.get(&shard).is_some_and(|conn| io.unsent_bytes(*conn) > 0)
+    pub fn in_flight_at(&self, shard: SocketAddr) -> usize {
+        self.by_addr.get(&shard).map_or(0, |conn| self.by_conn[conn].in_flight)
     }
 
     pub fn next_id(&mut self) -> u64 {

@@ -77,8 +77,8 @@ pub(super) struct Read<'a> {
     pub len: u32,
     /// Set if many hosts may read the chunk: a number that differs between them.
     pub spread: Option<u64>,
-    /// The shard for which earlier reads wait to be sent, if their batch has space for this one.
-    pub batch: Option<SocketAddr>,
+    /// The shard of the previous read, unless it has enough to do. Reads of one shard share sends and wake-ups.
+    pub recent: Option<SocketAddr>,
 }
 
 /// Where a read goes.
@@ -128,8 +128,8 @@ impl Nearest {
         now: Timestamp,
         is_local: &dyn Fn(IpAddr) -> bool,
     ) -> Option<Choice> {
-        let Read { map, lease, len, spread, batch } = read;
-        let batch = batch.filter(|_| len <= MAX_BATCHED_BYTES);
+        let Read { map, lease, len, spread, recent } = read;
+        let recent = recent.filter(|_| len <= MAX_BATCHED_BYTES);
         let is_valid = |told: &&Told| (told.epoch, told.lease) == (map.epoch, lease);
         let told = self.chunks.get(&map.chunk).filter(is_valid)?;
         let count = map.grant.in_sync().count().max(1);
@@ -146,7 +146,7 @@ impl Nearest {
             let avoided = (now < server.avoided_until).then_some((server.strikes, server.usual));
             // A remote server keeps to its own chunks, so that the read caches of a cluster hold each block once.
             let joins =
-                batch == Some(replica.addr) && server.is_local && server.long_term < MAX_BATCHED_LATENCY;
+                recent == Some(replica.addr) && server.is_local && server.long_term < MAX_BATCHED_LATENCY;
             let rank = (avoided, at > 0 && now < told.refused_until, !server.is_local, !joins, turn);
             if best.is_none_or(|(best, ..)| rank < best) {
                 best = Some((rank, at, replica));
@@ -267,14 +267,14 @@ mod tests {
 
     /// On the host of server `local`.
     fn choice(nearest: &mut Nearest, local: u8, spread: Option<u64>, now: Timestamp) -> Choice {
-        let read = Read { map: &map(), lease: LEASE, len: 0, spread, batch: None };
+        let read = Read { map: &map(), lease: LEASE, len: 0, spread, recent: None };
         nearest.choose(read, None, now, &|ip| ip == IpAddr::from([10, 0, 0, local])).expect("it was told")
     }
 
     #[test]
     fn no_secondary_is_read_without_a_watermark_of_this_epoch_and_lease() {
         let may = |nearest: &mut Nearest, epoch, lease| {
-            let read = Read { map: &ChunkMap { epoch, ..map() }, lease, len: 0, spread: None, batch: None };
+            let read = Read { map: &ChunkMap { epoch, ..map() }, lease, len: 0, spread: None, recent: None };
             nearest.choose(read, None, START, &|_| false).is_some()
         };
         let mut nearest = Nearest::default();
@@ -295,10 +295,10 @@ mod tests {
     }
 
     #[test]
-    fn only_a_small_read_joins_a_batch_and_only_on_a_fast_server_of_this_host() {
+    fn only_a_small_read_follows_the_previous_one_and_only_to_a_fast_server_of_this_host() {
         let server = |nearest: &mut Nearest, len, are_local| {
-            let batch = Some(map().grant.replicas[2].addr);
-            let read = Read { map: &map(), lease: LEASE, len, spread: None, batch };
+            let recent = Some(map().grant.replicas[2].addr);
+            let read = Read { map: &map(), lease: LEASE, len, spread: None, recent };
             nearest.choose(read, None, START, &|_| are_local).expect("it was told").server.cs.0
         };
         assert_eq!(server(&mut told(), 4096, false), 1);

@@ -15,13 +15,13 @@ use shards::{Io, TimerId, Timestamp};
 use std::net::SocketAddr;
 use wire::{CsId, FeatureLevel, LeaseId, Replica, Sequence, Status};
 
-/// Further reads begin another batch, so that several servers work on a deep queue.
-const MAX_BATCH_READS: u32 = 16;
+/// With this many requests in flight, a shard is no longer preferred, so that several servers work on a deep queue.
+const FULL_BATCH: usize = 16;
 
 pub(super) struct Router {
     nearest: Nearest,
-    /// The shard of the last reads, and how many of them share a send.
-    batch: Option<(SocketAddr, u32)>,
+    /// The shard of the last read.
+    recent: Option<SocketAddr>,
     bases: Bases,
     timer: TimerId,
     /// When the timer fires next.
@@ -34,7 +34,7 @@ impl Router {
     pub fn new(timer: TimerId) -> Router {
         Router {
             nearest: Nearest::default(),
-            batch: None,
+            recent: None,
             bases: Bases::default(),
             timer,
             armed: None,
@@ -116,13 +116,10 @@ impl Router {
             return None;
         }
         let spread = (attempt.is_read_only || attempt.map.is_shared).then_some(links.identity.client.0);
-        let open =
-            self.batch.filter(|(shard, reads)| *reads < MAX_BATCH_READS && links.has_unsent(io, *shard));
-        let batch = open.map(|(shard, _)| shard);
-        let read = Read { map: &attempt.map, lease: attempt.lease, len: attempt.len, spread, batch };
+        let recent = self.recent.filter(|shard| links.in_flight_at(*shard) < FULL_BATCH);
+        let read = Read { map: &attempt.map, lease: attempt.lease, len: attempt.len, spread, recent };
         let choice = self.nearest.choose(read, except, io.now(), &|ip| io.is_local(ip))?;
-        let earlier = open.filter(|_| batch == Some(choice.server.addr)).map_or(0, |(_, reads)| reads);
-        self.batch = Some((choice.server.addr, earlier + 1));
+        self.recent = Some(choice.server.addr);
         Some(choice)
     }
 

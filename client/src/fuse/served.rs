@@ -64,7 +64,7 @@ pub struct Served {
     looked_at: Instant,
     /// On the control node's lane: told when the mount is gone; the receiver also notices when this is dropped.
     ended: Option<Sender<()>>,
-    /// A request has come since the last look.
+    /// A request has come or was answered since the last poll.
     has_served: bool,
     polling: Polling,
 }
@@ -220,6 +220,7 @@ impl Served {
     fn answer_completed(&mut self, queue: &mut Queue<'_>) {
         while let Some(Completion { tag, result }) = queue.completion() {
             let Submitted { file, len, .. } = self.submitted.remove(&tag).expect("a request completes once");
+            self.has_served = true;
             match result {
                 Ok(Outcome::Data(data)) => _ = self.device.write(tag, 0, &data),
                 Ok(_) => {
@@ -315,7 +316,7 @@ impl FrontEnd for Served {
     }
 
     fn linger(&mut self, queue: &mut Queue<'_>, is_idle: bool) -> bool {
-        // Only after requests that the control node has answered at once: who waits for a server does not ask again,
+        // Only when all requests are answered: a program that waits for a server does not ask again,
         // and the answer of the server should find a free core. A program that waits for a lock (SETLKW) turns this off.
         let has_served = std::mem::take(&mut self.has_served);
         if !is_idle

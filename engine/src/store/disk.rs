@@ -140,6 +140,7 @@ impl Disk {
         !self.in_flight.is_empty() || !self.journal.is_quiet()
     }
 
+    #[inline]
     pub fn read(&mut self, io: &mut dyn Io, file: impl Into<File>, offset: u64, len: usize, op: Op) {
         io.read(self.handle(file), offset, len, self.expect(op));
     }

@@ -68,6 +68,7 @@ pub(super) struct Ended {
 
 impl Request {
     /// The chunk, and the lock that the request needs there.
+    #[inline]
     pub fn lock(&self) -> (ChunkId, Lock) {
         let blocks = |offset_bytes: u32, count: u32| {
             let first = offset_bytes / BLOCK_BYTES as u32;

@@ -125,6 +125,7 @@ impl Connection {
     }
 
     /// Whether something can be sent now.
+    #[inline]
     fn has_words(&self) -> bool {
         let sealable = self.tls.as_ref().is_none_or(|tls| tls.channel().is_some());
         self.connected && (!self.handshake.is_empty() || sealable && !self.queue.is_empty())

@@ -70,6 +70,7 @@ pub(super) struct Operations {
 }
 
 impl Operations {
+    #[inline]
     pub fn insert(&mut self, operation: Operation) -> u64 {
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
@@ -83,6 +84,7 @@ impl Operations {
         self.slots.iter().any(|slot| matches!(slot, Some(Operation::Disk(_))))
     }
 
+    #[inline]
     pub fn take(&mut self, user_data: u64) -> Option<Operation> {
         let taken = self.slots.get_mut(user_data as usize)?.take();
         if taken.is_some() {
@@ -189,6 +191,7 @@ impl World {
         self.now()
     }
 
+    #[inline]
     pub fn submit(&mut self, operation: Operation, entry: squeue::Entry) {
         let user_data = self.operations.insert(operation);
         self.backlog.push_back(entry.user_data(user_data));
@@ -252,6 +255,7 @@ impl World {
         self.operations.slots[index] = Some(operation);
     }
 
+    #[inline]
     pub fn next_happening(&mut self) -> Option<Happening> {
         self.happenings.pop_front()
     }

@@ -63,6 +63,7 @@ impl Chunk {
     // ---- looking up ----
 
     /// The small write of a block that is not in `data` yet.
+    #[inline]
     pub fn waiting(&self, block: u32) -> Option<&OverlayBlock> {
         let may_wait = self.awaited.unbounded_shr(block / PAGE_BLOCKS) & 1 == 1;
         shards::slow_assert!(may_wait || self.overlay.get(block).is_none(), "block {block} is not awaited");
@@ -70,6 +71,7 @@ impl Chunk {
     }
 
     /// Checksum of a block, including small writes that are not in `data` yet.
+    #[inline]
     pub fn crc(&self, block: u32) -> BlockCrc {
         if let Some(newer) = self.waiting(block) {
             return newer.crc;
@@ -90,6 +92,7 @@ impl Chunk {
     }
 
     /// The extent of `data` that holds the chunk's `nth`, if it has one and its map page is in memory.
+    #[inline]
     pub fn extent(&self, nth: u32) -> Option<u32> {
         self.pages.get(nth / PAGE_EXTENTS)?.extent(nth % PAGE_EXTENTS)
     }
@@ -140,6 +143,7 @@ impl Chunk {
     // ---- map pages ----
 
     /// Those map pages of the bit mask `needed` that must be read. The others count as recently used.
+    #[inline]
     pub fn missing_pages(&mut self, needed: u128) -> u128 {
         let mut missing = 0;
         for number in bits(self.exists & needed) {

@@ -29,10 +29,12 @@ impl LoadedPages {
         (self.mask & ((1 << number) - 1)).count_ones() as usize
     }
 
+    #[inline]
     pub fn get(&self, number: u32) -> Option<&MapPage> {
         self.contains(number).then(|| &self.pages[self.place(number)])
     }
 
+    #[inline]
     pub fn get_mut(&mut self, number: u32) -> Option<&mut MapPage> {
         let place = self.contains(number).then(|| self.place(number))?;
         Some(&mut self.pages[place])

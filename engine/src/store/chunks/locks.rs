@@ -26,6 +26,7 @@ impl Locks {
     }
 
     /// The locks that are held, then those that are waited for.
+    #[inline]
     pub fn all(&self) -> impl Iterator<Item = &Lock> {
         self.held().chain(self.queued.iter().map(|(lock, _)| lock))
     }
@@ -46,6 +47,7 @@ impl Locks {
         self.held.push((id, lock));
     }
 
+    #[inline]
     pub fn release(&mut self, id: u64) {
         let at = self.held.iter().position(|(holder, _)| *holder == id).expect("a request holds its lock");
         self.held.remove(at);

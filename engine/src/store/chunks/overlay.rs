@@ -61,6 +61,7 @@ impl Overlay {
         self.blocks.is_empty()
     }
 
+    #[inline]
     pub fn get(&self, block: u32) -> Option<&OverlayBlock> {
         self.blocks.get(&block)
     }
