@@ -195,7 +195,7 @@ impl ClientCore {
                 Err(e) if mode == LeaseMode::Look && e.status() == Some(Status::FileBusy) => {
                     core.after(io, ASK_AGAIN, again);
                 }
-                Err(e) if core.may_come_free(&e, io.now(), until) => core.after(io, ASK_AGAIN, again),
+                Err(e) if core.may_come_free(file, &e, io.now(), until) => core.after(io, ASK_AGAIN, again),
                 Err(e) => core.lease_refused(io, file, mode, e),
                 Ok(other) => core.lease_refused(io, file, mode, unexpected(&other)),
             }),
@@ -204,9 +204,17 @@ impl ClientCore {
 
     /// Whether to ask again for a lease that was refused: until `until` if its holder is connected, otherwise until the
     /// holder's session has certainly ended.
-    fn may_come_free(&self, refusal: &ClientError, now: Timestamp, until: Timestamp) -> bool {
+    fn may_come_free(
+        &mut self,
+        file: FileId,
+        refusal: &ClientError,
+        now: Timestamp,
+        until: Timestamp,
+    ) -> bool {
+        let Some(f) = self.files.get_mut(&file) else { return false };
+        f.note_refusal(refusal, now);
         match refusal.status() {
-            Some(Status::FileBusy) => now < until,
+            Some(Status::FileBusy) => now < until.max(f.holder_down_at.after(self.config.busy_wait)),
             Some(Status::HolderAway) => now < until.after(HOLDER_TIMEOUTS * self.mds.lease_timeout()),
             _ => false,
         }

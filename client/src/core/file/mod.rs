@@ -118,6 +118,9 @@ pub(super) struct File {
     pub shares_soon: bool,
     /// Until then another host is taken to wait for the write lease.
     pub wanted_until: Timestamp,
+    /// When a lease was last refused because its holder was down. Another host may get the file first when that
+    /// holder's session ends, and has the whole time to give it up.
+    pub holder_down_at: Timestamp,
     /// Requests of programs under way.
     pub active: u32,
     /// Ids of the changes under way, the oldest first; `sync` waits for them if programs may not wait for some.

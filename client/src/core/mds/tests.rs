@@ -246,6 +246,26 @@ fn a_writer_that_returns_waits_for_readers_to_give_way() {
 }
 
 #[test]
+fn the_wait_for_a_dead_holder_does_not_use_up_that_for_the_next_one() {
+    for mode in [LeaseMode::Write, LeaseMode::Read] {
+        let mut io = TestIo::new(1);
+        let (mut core, _) = with_master(&mut io);
+        let ((then, outcome), wait) = (heard(), core.config.busy_wait);
+        let until = io.now().after(wait);
+        core.open(&mut io, FILE, mode, then);
+        let mut is_failed_by = |status, after| {
+            io.advance(after);
+            core.ask_lease(&mut io, FILE, mode, LeaseId(0), until);
+            core.mds_finish(&mut io, core.mds.last_request, Err(ClientError::refused(status, "")));
+            outcome.try_recv() == Ok(false)
+        };
+        assert!(!is_failed_by(Status::HolderAway, 8 * wait), "{mode:?}");
+        assert!(!is_failed_by(Status::FileBusy, wait / 2), "{mode:?}");
+        assert!(is_failed_by(Status::FileBusy, wait / 2), "{mode:?}");
+    }
+}
+
+#[test]
 fn what_may_have_been_done_before_a_session_ended_is_not_done_again_in_the_next_one() {
     let mut io = TestIo::new(1);
     let (mut core, master) = with_master(&mut io);
