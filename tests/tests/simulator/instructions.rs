@@ -13,9 +13,10 @@ const NODES: [&str; 2] = ["engine::node::CsShard", "client::core::ClientCore"];
 /// Most instructions of a request there (all three chunk servers together), with rustc 1.95 and one codegen unit for
 /// each crate, as in `.ci/run`.
 const MOST: [(Request, [u64; NODES.len()]); 2] =
-    [(Request::Read, [26_700, 17_700]), (Request::Write, [155_800, 19_500])];
-/// What a build with many codegen units may take, in percent of that: nothing is inlined from one unit into another.
-const SPLIT_BUILD_PERCENT: u64 = 135;
+    [(Request::Read, [12_600, 13_600]), (Request::Write, [102_000, 15_500])];
+/// The same with many codegen units: nothing is inlined from one unit into another.
+const MOST_IF_SPLIT: [(Request, [u64; NODES.len()]); 2] =
+    [(Request::Read, [36_000, 23_900]), (Request::Write, [210_000, 26_300])];
 /// Two runs of different length: their difference leaves out the cost of the cluster itself.
 const COUNTS: [u64; 2] = [200, 1200];
 
@@ -48,8 +49,8 @@ fn small_requests_cost_no_more_instructions_than_they_did() {
         runs.map(|of_request| of_request.map(|run| run.join().expect("it is counted")))
     });
     let is_split = option_env!("CARGO_PROFILE_DEV_CODEGEN_UNITS") != Some("1");
-    for ((request, most), [few, many]) in MOST.into_iter().zip(counted) {
-        let most = most.map(|most| if is_split { most * SPLIT_BUILD_PERCENT / 100 } else { most });
+    let budgets = if is_split { MOST_IF_SPLIT } else { MOST };
+    for ((request, most), [few, many]) in budgets.into_iter().zip(counted) {
         for n in 0..NODES.len() {
             let (node, cost) = (NODES[n], (many[n] - few[n]) / (COUNTS[1] - COUNTS[0]));
             println!("{request:?} of 4 KiB: {cost} instructions in {node}");
