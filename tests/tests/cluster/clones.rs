@@ -1,6 +1,6 @@
 //! Clones of files: they are made at once, take no extra space, and don't see writes to the original.
 
-use crate::common::{Cluster, at_most, wait_until};
+use crate::common::{Cluster, at_most, pattern, wait_until};
 use nix::fcntl::{FallocateFlags, fallocate};
 use std::fs::{self, File, OpenOptions};
 use std::io::Read;
@@ -36,7 +36,7 @@ fn a_clone_is_made_at_once_and_goes_its_own_way_while_servers_die() {
     let c = Cluster::new("clones");
     c.up_with(&["--mds", "3", "--cs", "3", "--shards", "2", "--replicas", "3:2", "--capacity", "2G"]);
     c.wait_healthy();
-    let mut original: Vec<u8> = (0..150 * MIB).map(|i| (i / 4096 * 7 + i % 251) as u8).collect();
+    let mut original = pattern(1, 150 * MIB / 4096);
     fs::write(c.mnt("template"), &original).expect("written");
     fs::create_dir(c.mnt("vm")).expect("made");
     wait_until("the room to be told", Duration::from_secs(20), || used_bytes(&c) > 440 * MIB as u64);
