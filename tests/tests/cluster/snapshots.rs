@@ -310,7 +310,11 @@ fn figures() {
         println!("{what}: {with:?} against {without:?}, ratio {:.2}", with.div_duration_f64(without));
     };
     compare("first write after a snapshot", usual, first);
-    // Only the first chunk of the disk was written between its last snapshots.
+    // The forks after the disk's earlier snapshots have ended, and only its first chunk was written since.
+    admin.snapshot_create("/d/disk", "idle").unwrap();
+    std::thread::sleep(Duration::from_secs(1));
+    let shared = disk.map().unwrap().chunks.iter().filter(|map| map.is_shared).count();
+    assert!(shared as u64 >= chunks - 1, "only {shared} chunks wait for a fork");
     let first_writes = |indexes: &mut dyn Iterator<Item = u64>, what: &str| {
         let after_a_pause = |file: &client::File, at: u64| {
             std::thread::sleep(Duration::from_millis(5));
