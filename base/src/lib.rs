@@ -8,6 +8,7 @@ pub mod arena;
 pub mod assertions;
 mod buf;
 pub mod count;
+pub mod cow;
 mod crc;
 pub mod fields;
 pub mod gf256;

@@ -8,7 +8,7 @@ mod iter;
 mod map;
 mod set;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use iter::{IntoIter, IntoKeys, Iter, IterMut, Keys, Values, ValuesMut};
 pub use map::{Entry, OccupiedEntry, SortedMap, VacantEntry};

@@ -8,7 +8,7 @@ use std::ops::Bound;
 type Value = [u64; 32];
 
 /// Numbers below the argument (SplitMix64).
-fn numbers(mut state: u64) -> impl FnMut(u64) -> u64 {
+pub fn numbers(mut state: u64) -> impl FnMut(u64) -> u64 {
     move |limit| {
         state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (state ^ state >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -16,7 +16,7 @@ fn numbers(mut state: u64) -> impl FnMut(u64) -> u64 {
     }
 }
 
-fn bound(kind: u64, key: u64) -> Bound<u64> {
+pub fn bound(kind: u64, key: u64) -> Bound<u64> {
     [Bound::Included(key), Bound::Excluded(key), Bound::Unbounded][kind as usize]
 }
 

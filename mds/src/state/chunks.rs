@@ -106,7 +106,7 @@ impl State {
             below.remove(&chunk);
         }
         if is_below {
-            below.entry(chunk).or_insert(epoch);
+            below.get_or_insert(chunk, epoch);
         }
     }
 

@@ -10,7 +10,7 @@ use super::runs::Runs;
 use super::stored::{self, As, Stored};
 use super::table::Table;
 use super::{CsRecord, MdsRecord};
-use imbl::{OrdMap, OrdSet};
+use base::cow::{CowMap, CowSet};
 use rkyv::{Archive, Deserialize, Serialize};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -19,55 +19,55 @@ use wire::license::SignedLicense;
 use wire::mds_api::{Event, FileAttr, FileKind, LeaseMode, MdsReply, ReplicaPolicy, Special};
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, MdsId, ROOT, Role, Sequence, ShardIndex};
 
-/// Maps of imbl: B-trees whose copies share their nodes.
+/// Copies share the nodes of the large tables.
 #[derive(Clone, Default)]
 pub(super) struct Data {
     pub counters: Counters,
     pub inodes: Table<FileId, Inode>,
     /// The entries of directories.
-    pub names: OrdMap<(FileId, SmolStr), FileId>,
+    pub names: CowMap<(FileId, SmolStr), FileId>,
     pub chunks: Table<ChunkId, ChunkRecord>,
     /// For replicas that left the in-sync set and may return: the last epoch at which they were in sync.
-    pub in_sync_until: OrdMap<(ChunkId, CsId), Epoch>,
+    pub in_sync_until: CowMap<(ChunkId, CsId), Epoch>,
     /// For chunks that have lost replicas and have fewer in sync than their minimum: the epoch since which that is so
     /// and no replica has joined. Nothing was acknowledged at it or later (docs/internals/catch-up.md, "Nothing was missed").
-    pub below_minimum_since: OrdMap<ChunkId, Epoch>,
+    pub below_minimum_since: CowMap<ChunkId, Epoch>,
     /// For chunks that have lost replicas, until as many are in sync again or as their policy wants: how many were.
-    pub had_in_sync: OrdMap<ChunkId, u8>,
-    pub pending_deletes: OrdSet<(CsId, ChunkId)>,
+    pub had_in_sync: CowMap<ChunkId, u8>,
+    pub pending_deletes: CowSet<(CsId, ChunkId)>,
     /// Chunks that other files than their own share, at the same index (clones.rs).
-    pub sharers: OrdSet<(ChunkId, FileId)>,
+    pub sharers: CowSet<(ChunkId, FileId)>,
     /// Forks of such chunks that are being made, by their future ids.
-    pub forks: OrdMap<ChunkId, Fork>,
+    pub forks: CowMap<ChunkId, Fork>,
     pub families: super::families::Families,
     /// Blocks that were missing on all replicas when they were to be copied: chunk and first block, number of blocks.
     /// They may have been written since.
-    pub gone: OrdMap<(ChunkId, u32), u32>,
-    pub sessions: OrdMap<ClientId, Session>,
+    pub gone: CowMap<(ChunkId, u32), u32>,
+    pub sessions: CowMap<ClientId, Session>,
     /// Revoked leases that their holders may still take for valid: they exclude others like valid ones.
-    pub revoking: OrdMap<LeaseId, FileId>,
+    pub revoking: CowMap<LeaseId, FileId>,
     /// Files that programs have locked (flock), by the lease of their host: `Write` stands for exclusive locks.
-    pub locks: OrdMap<LeaseId, LeaseMode>,
+    pub locks: CowMap<LeaseId, LeaseMode>,
     /// The sessions that have locked ranges of a file, or keep it open without a lease.
-    pub holders: OrdMap<FileId, Vec<super::locks::Holder>>,
+    pub holders: CowMap<FileId, Vec<super::locks::Holder>>,
     /// Derived from `holders`.
-    pub held_files: OrdSet<(ClientId, FileId)>,
+    pub held_files: CowSet<(ClientId, FileId)>,
     pub trash: super::trash::Trash,
-    pub events: OrdMap<u64, Event>,
+    pub events: CowMap<u64, Event>,
     /// Journal positions of chunk servers: batches on stable storage, as last recorded.
-    pub journals: OrdMap<(CsId, ShardIndex), u64>,
+    pub journals: CowMap<(CsId, ShardIndex), u64>,
     /// For files with several names: how many of them each directory has (links.rs).
-    pub links: OrdMap<(FileId, FileId), u32>,
+    pub links: CowMap<(FileId, FileId), u32>,
     /// Flags of `chattr` (immutable.rs).
-    pub flags: OrdMap<FileId, u8>,
+    pub flags: CowMap<FileId, u8>,
     pub small: Small,
     pub level: super::level::Level,
     pub maintenance: Vec<super::Maintenance>,
     pub recoveries: super::recovery::Recoveries,
     /// Files that an open recovery lists, with bits of [`wire::recovery::change`].
-    pub changed_files: OrdMap<FileId, u8>,
+    pub changed_files: CowMap<FileId, u8>,
     pub rights: super::rights::RightsTable,
-    pub properties: OrdMap<(FileId, SmolStr), SmolStr>,
+    pub properties: CowMap<(FileId, SmolStr), SmolStr>,
     pub frozen: super::frozen::Frozen,
     pub coded: super::coding::Coded,
 }
@@ -266,9 +266,9 @@ pub(super) struct Session {
     pub mount_point: String,
     pub nonce: u64,
     /// Files this client has leases on.
-    pub files: OrdSet<FileId>,
+    pub files: CowSet<FileId>,
     /// Answers to its last mutations, by request.
-    pub answers: OrdMap<u64, Answer>,
+    pub answers: CowMap<u64, Answer>,
 }
 
 /// A remembered answer.

@@ -9,7 +9,7 @@
 //! - nothing is listed below feature level 4.
 
 use super::State;
-use imbl::OrdMap;
+use base::cow::CowMap;
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::{ChunkId, CsId, FeatureLevel, Role, shard_of};
 
@@ -34,7 +34,7 @@ pub(super) struct Member {
 
 #[derive(Clone, Default)]
 pub(super) struct Families {
-    pub members: OrdMap<ChunkId, Member>,
+    pub members: CowMap<ChunkId, Member>,
     /// Chunks below this one are older than level 4, and may have relatives that are not listed.
     pub listed_from: ChunkId,
 }

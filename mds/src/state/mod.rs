@@ -219,7 +219,7 @@ impl State {
             };
             session.answers.insert(request, answer);
             if session.answers.len() > MOST_ANSWERS {
-                pop_first(&mut session.answers);
+                session.answers.pop_first();
             }
         }
         reply
@@ -483,12 +483,5 @@ impl State {
 
     pub fn event(&self, number: u64) -> Option<&Event> {
         self.data.events.get(&number)
-    }
-}
-
-/// Removes the entry with the smallest key.
-fn pop_first<K: Ord + Copy, V: Clone>(map: &mut imbl::OrdMap<K, V>) {
-    if let Some(first) = map.get_min().map(|(key, _)| *key) {
-        map.remove(&first);
     }
 }

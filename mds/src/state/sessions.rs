@@ -3,7 +3,7 @@
 use super::State;
 use super::answer::{Effect, Refusal, refuse};
 use super::data::{LeaseRecord, Session};
-use imbl::{OrdMap, OrdSet};
+use base::cow::{CowMap, CowSet};
 use shards::sabotage::{Sabotage, on};
 use wire::cs_api::MOST_REVOKED;
 use wire::mds_api::{ClientInfo, LeaseMode, MdsReply};
@@ -22,8 +22,8 @@ impl State {
             host: host.into(),
             mount_point: mount_point.into(),
             nonce,
-            files: OrdSet::new(),
-            answers: OrdMap::new(),
+            files: CowSet::new(),
+            answers: CowMap::new(),
         };
         self.data.sessions.insert(client, session);
         client
@@ -40,7 +40,7 @@ impl State {
         self.forget_node_of(client);
         self.end_holdings(client, effects);
         let mut ended = Vec::new();
-        for file in session.files {
+        for &file in session.files.iter() {
             let Some(inode) = self.data.inodes.get_mut(file) else { continue };
             let gone: Vec<LeaseId> = inode.change_extras(|extras| {
                 extras.leases.extract_if(.., |l| l.client == client).map(|l| l.id).collect()

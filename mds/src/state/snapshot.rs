@@ -9,7 +9,7 @@ use super::recovery::Recoveries;
 use super::rights::RightsTable;
 use super::stored::{Event, LeaseMode, Stored};
 use super::{DEFAULT_POLICY, FileId, ROOT, State, data};
-use imbl::{OrdMap, OrdSet};
+use base::cow::{CowMap, CowSet};
 use rkyv::{Archive, Deserialize, Serialize};
 use roaring::RoaringTreemap;
 use shards::sorted::SortedMap;
@@ -254,7 +254,7 @@ fn of_rights(rights: RightsTable) -> Section {
 }
 
 fn of_map<K: Ord + Clone + 'static, V: Clone + 'static, R: 'static>(
-    map: OrdMap<K, V>,
+    map: CowMap<K, V>,
     limit: usize,
     row: fn(&K, &V) -> R,
     block: fn(Vec<R>) -> Block,
@@ -272,7 +272,7 @@ fn of_map<K: Ord + Clone + 'static, V: Clone + 'static, R: 'static>(
     })
 }
 
-fn of_set<K: Ord + Copy + 'static>(set: OrdSet<K>, block: fn(Vec<K>) -> Block) -> Section {
+fn of_set<K: Ord + Copy + 'static>(set: CowSet<K>, block: fn(Vec<K>) -> Block) -> Section {
     let mut last: Option<K> = None;
     Box::new(move || {
         let from = last.map_or(Unbounded, Excluded);

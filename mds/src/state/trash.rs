@@ -9,7 +9,7 @@
 
 use super::State;
 use super::answer::{Effect, Refusal, refuse};
-use imbl::{OrdMap, OrdSet};
+use base::cow::{CowMap, CowSet};
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::numbers::ByNumber;
 use wire::mds_api::{
@@ -58,10 +58,10 @@ pub(super) struct Trashed {
 
 #[derive(Clone, Default)]
 pub(super) struct Trash {
-    pub records: OrdMap<FileId, Trashed>,
-    by_expiry: OrdSet<(u64, FileId)>,
+    pub records: CowMap<FileId, Trashed>,
+    by_expiry: CowSet<(u64, FileId)>,
     /// By the number of the directory.
-    by_directory: OrdSet<(u64, FileId)>,
+    by_directory: CowSet<(u64, FileId)>,
     used_bytes: u64,
 }
 
@@ -123,7 +123,7 @@ impl State {
 
     /// Whether [`TrashOp::Expire`] has something to do.
     pub fn has_expired_trash(&self, now_ms: u64) -> bool {
-        self.data.trash.by_expiry.get_min().is_some_and(|(expires_ms, _)| *expires_ms <= now_ms)
+        self.data.trash.by_expiry.first().is_some_and(|(expires_ms, _)| *expires_ms <= now_ms)
     }
 
     pub(super) fn trash_op(
@@ -152,7 +152,7 @@ impl State {
             }
             TrashOp::Expire { until_ms } => {
                 let (mut count, mut bytes) = (0, 0u64);
-                while let Some(&(expires_ms, file)) = self.data.trash.by_expiry.get_min()
+                while let Some(&(expires_ms, file)) = self.data.trash.by_expiry.first()
                     && expires_ms <= *until_ms
                     && count < AT_ONCE
                     && bytes < EXPIRED_BYTES

@@ -4,7 +4,7 @@
 //! - a base exists exactly while a chunk is linked to it;
 //! - the indexes and totals follow from the rows, which change only through [`Coded::put_base`] and [`Coded::put_link`].
 
-use imbl::{OrdMap, OrdSet};
+use base::cow::{CowMap, CowSet};
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::sorted::SortedMap;
 use wire::coding::{Base, Encoding, Geometry, OverlayUsage};
@@ -169,12 +169,12 @@ pub(in crate::state) enum CodedRows {
 #[derive(Clone, Default)]
 pub(in crate::state) struct Coded {
     /// By the id of the first fragment.
-    pub bases: OrdMap<ChunkId, BaseRecord>,
-    pub links: OrdMap<ChunkId, Link>,
-    pub outgrown: OrdMap<ChunkId, Outgrown>,
+    pub bases: CowMap<ChunkId, BaseRecord>,
+    pub links: CowMap<ChunkId, Link>,
+    pub outgrown: CowMap<ChunkId, Outgrown>,
     /// Base and chunk.
-    pub(super) users: OrdSet<(ChunkId, ChunkId)>,
-    pub(super) copies: OrdSet<(CsId, ChunkId)>,
+    pub(super) users: CowSet<(ChunkId, ChunkId)>,
+    pub(super) copies: CowSet<(CsId, ChunkId)>,
     pub(super) copy_counts: SortedMap<CsId, u64>,
     pub(super) totals: Totals,
 }
@@ -206,7 +206,7 @@ impl Coded {
         if let Some(record) = record {
             self.totals.change(&record, u64::strict_add);
             for copy in record.copies(id) {
-                assert!(self.copies.insert(copy).is_none(), "fragment {} moves to its own server", copy.1);
+                assert!(self.copies.insert(copy), "fragment {} moves to its own server", copy.1);
                 *self.copy_counts.entry(copy.0).or_default() += 1;
             }
             self.bases.insert(id, record);

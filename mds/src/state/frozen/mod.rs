@@ -27,8 +27,8 @@ pub(super) use view::behind_view;
 use super::State;
 use super::answer::{ChunkView, Effect, Refusal, refuse};
 use super::data::{Body, LeaseRecord};
+use base::cow::CowMap;
 use copy::Stride;
-use imbl::OrdMap;
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::sabotage::{Sabotage, on};
 use wire::mds_api::{
@@ -88,11 +88,11 @@ pub struct Taken {
 #[derive(Clone, Default)]
 pub(super) struct Frozen {
     /// Every frozen inode, and the one that it is a copy of.
-    pub origins: OrdMap<FileId, FileId>,
+    pub origins: CowMap<FileId, FileId>,
     /// The snapshots of each owner, the oldest first.
-    pub taken: OrdMap<FileId, Vec<Taken>>,
+    pub taken: CowMap<FileId, Vec<Taken>>,
     /// While a snapshot is being created: the copies of files that its walk may yet come to, by their originals.
-    pub copies: OrdMap<FileId, FileId>,
+    pub copies: CowMap<FileId, FileId>,
     pub work: copy::Work,
 }
 

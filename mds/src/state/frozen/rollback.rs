@@ -7,7 +7,7 @@ use crate::state::State;
 use crate::state::answer::{Effect, Refusal, refuse};
 use crate::state::data::{Body, Inode};
 use crate::state::runs::Runs;
-use imbl::OrdMap;
+use base::cow::CowMap;
 use shards::sabotage::{Sabotage, on};
 use smol_str::SmolStr;
 use wire::mds_api::FileKind;
@@ -94,9 +94,9 @@ impl State {
     }
 
     /// The inodes that stay, each with the frozen one whose contents it gets; and the same pairs the other way round.
-    fn kept_by_rollback(&self, top: FileId, to: FileId) -> (OrdMap<FileId, FileId>, OrdMap<FileId, FileId>) {
+    fn kept_by_rollback(&self, top: FileId, to: FileId) -> (CowMap<FileId, FileId>, CowMap<FileId, FileId>) {
         let (mut kept, mut restored, mut pairs) =
-            (OrdMap::unit(top, to), OrdMap::unit(to, top), vec![(top, to)]);
+            (CowMap::from_iter([(top, to)]), CowMap::from_iter([(to, top)]), vec![(top, to)]);
         while let Some((live, frozen)) = pairs.pop() {
             for (name, child) in self.entries(live, "") {
                 let Ok(Some(like)) = self.entry(frozen, name) else { continue };
