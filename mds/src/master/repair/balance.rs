@@ -286,17 +286,23 @@ impl Balance {
         let total: f64 = levels.iter().map(|l| l.total).sum();
         let mean = levels.iter().map(|l| l.reported).sum::<f64>() / total;
         let rests = |cs| self.vain.get(&cs).is_some_and(|(_, until)| *until > world.now);
-        let is_full = |l: &&Level| l.gives() && l.least_share() > mean && !rests(l.cs);
+        // With large replicas the levels stay apart although no move pays. Trying all pairs would then cost every tick.
+        let lowest = levels.iter().map(Level::most_share).fold(f64::INFINITY, f64::min);
+        let may_pay = |l: &Level| l.gives_below(l.keeps_sharing) - lowest > WORTH_IT * l.replica / l.total;
+        let is_full = |l: &&Level| l.gives() && l.least_share() > mean && may_pay(l) && !rests(l.cs);
         let mut full: Vec<Level> = levels.iter().filter(is_full).copied().collect();
+        if full.is_empty() {
+            return None;
+        }
         full.sort_by(|a, b| b.least_share().total_cmp(&a.least_share()));
         let mut empty: Vec<Level> = levels.iter().filter(|l| l.most_share() < mean).copied().collect();
         empty.sort_by(|a, b| a.most_share().total_cmp(&b.most_share()));
         for to in &empty {
+            if !slots.may_receive(to.cs, Urgency::Balance, &world.limits) {
+                continue;
+            }
             let Some(target) = world.candidates.iter().find(|v| v.cs == to.cs) else { continue };
             for from in &full {
-                if !slots.may_receive(to.cs, Urgency::Balance, &world.limits) {
-                    break;
-                }
                 let size = |chunks: usize| from.replica * from.growth.max(chunks as f64);
                 let pays = |copy: f64, keeps_sharing: bool| {
                     let difference = from.gives_below(keeps_sharing) - to.most_share();
