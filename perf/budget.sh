@@ -6,7 +6,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # Without frame pointers perf can't tell who calls whom.
-[[ " $*" != *" --flames"* ]] || export CARGO_BUILD_RUSTFLAGS="-Cforce-frame-pointers=yes"
+[[ " $*" != *" --flames"* ]] || export RUSTFLAGS="${RUSTFLAGS:-} -Cforce-frame-pointers=yes"
 program=budget source perf/cluster.sh
 machine
 for replicas in ${REPLICAS:-3 1}; do

@@ -1,18 +1,20 @@
 //! The least that any replicated disk of a virtual machine has to do, as a bound for `pcs-lab goals`: one
 //! thread moves 4 KiB requests between a virtqueue and three `path-ring` servers, and computes one checksum of each
-//! block. A read goes to one server, and a write to all three at once. There are no maps, leases, versions or journals,
-//! and a server reads or writes any block of its file.
+//! block. A read goes to one server, and a write to all three: at once, or through a primary. There are no maps, leases,
+//! versions or journals, and a server reads or writes any block of its file.
 
 pub mod nbd;
 
 use crate::path;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
+use nix::sys::socket::{SockaddrIn, getpeername};
 use perf::cpu::Cpu;
 use perf::measure::{Case, Figures};
 use shards::text::at;
 use shards::{BLOCK_BYTES, Buf, HEAD_BYTES};
 use std::fs::File;
 use std::io::{self, Read, Write};
+use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::process::Child;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +26,7 @@ use wire::BlockCrc;
 const SERVERS: usize = 3;
 const MAX_DEPTH: u16 = 32;
 /// Reads keep to one server until it has this many, as those of a lane do.
-const FULL_BATCH: usize = 16;
+const FULL_BATCH: usize = 32;
 /// Epoll's name for the kick. The servers have their numbers.
 const KICK: u64 = u64::MAX;
 /// How soon the thread notices the end of a turn.
@@ -43,9 +45,25 @@ impl BareDisk {
         let start = |_| Server::start(dir, bytes, has_local_sockets);
         let servers = (0..SERVERS).map(start).collect::<io::Result<_>>().map_err(at(dir))?;
         let (device, driver) = Device::with_driver(bytes, MAX_DEPTH, BLOCK_BYTES).map_err(at(dir))?;
-        let replicas =
-            Replicas { servers, reader: 0, awaited: [0; MAX_DEPTH as usize], completed: Vec::new() };
+        let replicas = Replicas {
+            servers,
+            writers: SERVERS,
+            reader: 0,
+            awaited: [0; MAX_DEPTH as usize],
+            completed: Vec::new(),
+        };
         Ok(BareDisk { driver, device, replicas, bytes })
+    }
+
+    /// Sends writes to the first server only, which forwards them. The servers must have TCP connections.
+    pub fn with_primary(mut self) -> io::Result<BareDisk> {
+        let (primary, secondaries) = self.replicas.servers.split_first_mut().expect("there are servers");
+        for secondary in secondaries {
+            let port = getpeername::<SockaddrIn>(secondary.socket.as_raw_fd())?.port();
+            primary.socket.write_all(&path::head(path::ADD_SECONDARY, 0, port.into(), Cpu::default()))?;
+        }
+        self.replicas.writers = 1;
+        Ok(self)
     }
 
     pub fn run(&mut self, case: Case, time: Duration) -> Result<Figures, String> {
@@ -81,6 +99,8 @@ fn serve(device: &mut Device, replicas: &mut Replicas, ends: &AtomicBool) -> io:
 
 struct Replicas {
     servers: Vec<Server>,
+    /// So many servers get each write from this thread.
+    writers: usize,
     /// The server that gets the next read.
     reader: usize,
     /// For each head of the virtqueue, the answers that have not arrived.
@@ -125,9 +145,9 @@ impl Storage for Replicas {
     }
 
     fn write(&mut self, head: u16, _: u64, data: Buf) {
-        self.awaited[usize::from(head)] = SERVERS;
+        self.awaited[usize::from(head)] = self.writers;
         std::hint::black_box(BlockCrc::of(&data));
-        self.servers.iter_mut().for_each(|server| server.queue(path::WRITE, head, &data));
+        self.servers[..self.writers].iter_mut().for_each(|server| server.queue(path::WRITE, head, &data));
     }
 
     fn zero(&mut self, _: u16, _: u64, _: u64) {

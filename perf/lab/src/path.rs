@@ -26,6 +26,8 @@ pub const REPORT: u32 = 2;
 pub const READ: u32 = 3;
 /// The same with [`LARGE_BYTES`].
 pub const LARGE_READ: u32 = 4;
+/// Forward all later writes to the server whose port on loopback is the request id (`path-ring` only). No answer.
+pub const ADD_SECONDARY: u32 = 5;
 pub const LARGE_BYTES: usize = 1 << 20;
 
 /// Name of the prewritten file.
@@ -40,8 +42,9 @@ pub fn prewrite(file: &Path, bytes: u64) -> io::Result<()> {
 
 /// Starts the server `name` in `dir`, and connects to it by its Unix socket or by TCP.
 pub fn start_server(name: &str, dir: &Path, is_local: bool) -> io::Result<(Child, File)> {
-    let mut server =
-        Command::new(std::env::current_exe()?).arg(name).arg(dir).stdout(Stdio::piped()).spawn()?;
+    let mut command = Command::new(std::env::current_exe()?);
+    command.env("PSTORAGE_LOCAL_SOCKETS", if is_local { "on" } else { "off" });
+    let mut server = command.arg(name).arg(dir).stdout(Stdio::piped()).spawn()?;
     let said = server.stdout.take().and_then(|output| BufReader::new(output).lines().next());
     let address = said.ok_or_else(|| io::Error::other(format!("{name} did not start")))??;
     let socket = connect(&address, is_local)

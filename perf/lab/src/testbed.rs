@@ -38,6 +38,8 @@ pub enum Way {
     },
     /// The bare program, which needs no cluster.
     Bare,
+    /// The same with writes that go through a primary.
+    BarePrimary,
     /// The same for large reads through NBD.
     BareNbd,
 }
@@ -191,6 +193,9 @@ impl Testbed {
                 Way::Nbd => self.cluster(setup)?.nbd(bytes)?,
                 Way::Vhost { queues } => self.cluster(setup)?.vhost(bytes, queues)?,
                 Way::Bare => Disk::Bare(BareDisk::start(&self.dir, bytes, setup.has_local_sockets)?),
+                Way::BarePrimary => Disk::Bare(
+                    BareDisk::start(&self.dir, bytes, false)?.with_primary().map_err(at(&self.dir))?,
+                ),
                 Way::BareNbd => Disk::BareNbd(
                     BareNbd::start(&self.dir, bytes, setup.has_local_sockets).map_err(at(&self.dir))?,
                 ),

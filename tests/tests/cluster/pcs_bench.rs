@@ -186,7 +186,9 @@ fn the_goals_are_measured_beside_the_bare_program() {
         let row = table.lines().find(|line| line.starts_with(&format!("| `{name}` |")));
         let cells: Vec<&str> =
             row.unwrap_or_else(|| panic!("{table}{log}")).split('|').map(str::trim).collect();
-        for ratio in [cells[5], cells[9]] {
+        let bare: Vec<&str> = cells[9].split("; with a primary ").collect();
+        assert_eq!(bare.len(), if name == "vhost-write-1" { 2 } else { 1 }, "{table}");
+        for ratio in bare.into_iter().chain([cells[5]]) {
             assert!(ratio.parse().is_ok_and(|ratio: f64| ratio > 0.0 && ratio.is_finite()), "{table}");
         }
     }

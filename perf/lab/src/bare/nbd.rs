@@ -4,6 +4,7 @@
 use super::Server;
 use crate::nbd::{NbdDisk, REPLY_BYTES};
 use crate::path::{self, LARGE_BYTES};
+use client::nbd::protocol::{self, Answer, REQUEST_BYTES};
 use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
 use shards::{BLOCK_BYTES, HEAD_BYTES};
 use std::io::{self, Read, Write};
@@ -12,9 +13,6 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::thread::JoinHandle;
 use wire::BlockCrc;
-
-const REQUEST_BYTES: usize = 28;
-const REPLY_MAGIC: u128 = 0x6744_6698;
 
 pub struct BareNbd {
     // The relay ends when the disk is closed, so that is dropped first.
@@ -61,8 +59,8 @@ fn relay(mut client: UnixStream, mut server: Server) -> io::Result<()> {
         server.in_flight -= 1;
         let (head, data) = answer.split_first_chunk_mut().expect("the buffer begins with a header");
         data.chunks(BLOCK_BYTES).for_each(|block| _ = std::hint::black_box(BlockCrc::of(block)));
-        let reply = REPLY_MAGIC << 96 | u128::from(path::id(head));
-        head[HEAD_BYTES - REPLY_BYTES..].copy_from_slice(&reply.to_be_bytes());
+        let reply = protocol::answer(path::id(head), Answer::Done);
+        head[HEAD_BYTES - REPLY_BYTES..].copy_from_slice(&reply);
         client.write_all(&answer[HEAD_BYTES - REPLY_BYTES..])?;
     }
 }

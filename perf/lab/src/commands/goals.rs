@@ -87,6 +87,7 @@ impl std::fmt::Display for Subject {
             Way::Mount if self.setup.is_baseline => write!(f, "baseline's mount"),
             Way::Mount => write!(f, "mount"),
             Way::Bare | Way::BareNbd => write!(f, "bare program"),
+            Way::BarePrimary => write!(f, "bare program with a primary"),
             Way::Nbd => write!(f, "NBD"),
             Way::Vhost { queues } => write!(f, "vhost-user-blk, {}", plural(queues, "queue")),
         }?;
@@ -123,6 +124,11 @@ impl Row {
             _ => return None,
         };
         self.against.setup.is_baseline.then_some(Subject { way, ..self.ours })
+    }
+
+    /// At depth 1, the two hops through a primary are part of each write's time.
+    fn bare_with_primary(&self) -> Option<Subject> {
+        self.bare().filter(|_| self.work == WRITE_1).map(|bare| Subject { way: Way::BarePrimary, ..bare })
     }
 
     fn verdict(&self, ratio: f64) -> &'static str {
@@ -195,7 +201,9 @@ impl Series {
     fn of(rows: &[Row]) -> Vec<Series> {
         let mut all = Vec::<Series>::new();
         for row in ORDER.iter().flat_map(|work| rows.iter().filter(move |row| row.work == *work)) {
-            for subject in [row.against, row.ours].into_iter().chain(row.bare()) {
+            for subject in
+                [row.against, row.ours].into_iter().chain(row.bare()).chain(row.bare_with_primary())
+            {
                 if !all.iter().any(|series| (series.work, series.subject) == (row.work, subject)) {
                     all.push(Series { work: row.work, subject, turns: Vec::new() });
                 }
@@ -316,7 +324,8 @@ fn print_page(args: &Args, rows: &[Row], all: &[Series]) -> usize {
             series.expect("each row was measured")
         };
         let ratio_of = |subject| series(subject).ratio_to(series(*against), row.metric, args.turns.rounds);
-        let bare = row.bare().map_or_else(String::new, |bare| ratio_of(bare).1);
+        let mut bare = row.bare().map_or_else(String::new, |bare| ratio_of(bare).1);
+        bare.extend(row.bare_with_primary().map(|bare| format!("; with a primary {}", ratio_of(bare).1)));
         let ((mean, ratio), bound) =
             (ratio_of(*ours), if row.metric == Metric::Rate { "" } else { "at most " });
         let (unit, verdict) = (["per s", "us CPU", "us"][row.metric as usize], row.verdict(mean));

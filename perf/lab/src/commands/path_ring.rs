@@ -10,9 +10,18 @@ use std::collections::HashMap;
 struct Server {
     file: FileHandle,
     places: Places,
-    /// For each operation by its number: the connection that waits for it, and the client's request number.
-    waiting: HashMap<u64, (ConnId, u64)>,
+    /// By the numbers of their operations.
+    waiting: HashMap<u64, Request>,
     last_op: u64,
+    secondaries: Vec<ConnId>,
+}
+
+struct Request {
+    conn: ConnId,
+    /// The client's number for it.
+    id: u64,
+    /// The disk and the secondaries that have not answered.
+    awaited: usize,
 }
 
 impl Server {
@@ -27,10 +36,18 @@ impl Server {
     fn request(&mut self, conn: ConnId, frame: RawFrame, io: &mut dyn Io) {
         let id = path::id(&frame.head);
         if path::kind(&frame.head) == path::REPORT {
-            return answer(conn, path::head(path::REPORT, 0, id, Cpu::of_this_process()), Buf::empty(), io);
+            return send(conn, path::head(path::REPORT, 0, id, Cpu::of_this_process()), Buf::empty(), io);
+        }
+        if path::kind(&frame.head) == path::ADD_SECONDARY {
+            return self.secondaries.push(io.connect(([127, 0, 0, 1], id as u16).into()));
         }
         self.last_op += 1;
-        self.waiting.insert(self.last_op, (conn, id));
+        let secondaries = if frame.payload.is_empty() { &[] } else { &self.secondaries[..] };
+        for secondary in secondaries {
+            let head = path::head(path::WRITE, frame.payload.len(), self.last_op, Cpu::default());
+            send(*secondary, head, frame.payload.clone(), io);
+        }
+        self.waiting.insert(self.last_op, Request { conn, id, awaited: 1 + secondaries.len() });
         let at = self.places.next_offset();
         match path::kind(&frame.head) {
             path::READ => io.read(self.file, at, BLOCK_BYTES, OpId(self.last_op)),
@@ -40,9 +57,19 @@ impl Server {
             _ => io.write(self.file, at, vec![frame.payload], Durability::Durable, OpId(self.last_op)),
         }
     }
+
+    fn part_done(&mut self, op: u64, data: Buf, io: &mut dyn Io) {
+        let request = self.waiting.get_mut(&op).expect("a request waits for all its parts");
+        request.awaited -= 1;
+        if request.awaited == 0 {
+            let kind = if data.is_empty() { path::WRITE } else { path::READ };
+            send(request.conn, path::head(kind, data.len(), request.id, Cpu::default()), data, io);
+            self.waiting.remove(&op);
+        }
+    }
 }
 
-fn answer(conn: ConnId, head: path::Head, payload: Buf, io: &mut dyn Io) {
+fn send(conn: ConnId, head: path::Head, payload: Buf, io: &mut dyn Io) {
     io.send(conn, RawFrame { head, meta: Buf::empty(), payload });
 }
 
@@ -57,17 +84,12 @@ impl Node for Server {
                     io.stop(Err(e.to_string()));
                 }
             }
-            Event::Frame { conn, frame } => self.request(conn, frame, io),
-            Event::Disk { op, result } => {
-                let Some((conn, id)) = self.waiting.remove(&op.0) else { return };
-                match result {
-                    Ok(data) => {
-                        let kind = if data.is_empty() { path::WRITE } else { path::READ };
-                        answer(conn, path::head(kind, data.len(), id, Cpu::default()), data, io)
-                    }
-                    Err(e) => io.stop(Err(format!("{}: {e}", path::FILE))),
-                }
+            Event::Frame { conn, frame } if self.secondaries.contains(&conn) => {
+                self.part_done(path::id(&frame.head), Buf::empty(), io)
             }
+            Event::Frame { conn, frame } => self.request(conn, frame, io),
+            Event::Disk { op, result: Ok(data) } => self.part_done(op.0, data, io),
+            Event::Disk { result: Err(e), .. } => io.stop(Err(format!("{}: {e}", path::FILE))),
             Event::Closed { .. } => io.stop(Ok(())),
             _ => {}
         }
@@ -82,7 +104,13 @@ pub struct Args {
 }
 
 pub fn main(Args { dir }: Args) -> Result<(), String> {
-    let node = || Server { file: FileHandle(0), places: Places::new(0), waiting: HashMap::new(), last_op: 0 };
+    let node = || Server {
+        file: FileHandle(0),
+        places: Places::new(0),
+        waiting: HashMap::new(),
+        last_op: 0,
+        secondaries: Vec::new(),
+    };
     let config = RingConfig::new("path-ring", dir, path::framing);
     let config = RingConfig { arena_bytes: 16 << 20, short_events: true, ..config }; // As a chunk server's.
     let shard = ring::spawn(config, node).map_err(|e| e.to_string())?;
