@@ -343,6 +343,7 @@ impl Drop for BufMut {
 
 impl Deref for BufMut {
     type Target = [u8];
+    #[inline]
     fn deref(&self) -> &[u8] {
         let Some(slab) = &self.slab else { return &[] };
         // SAFETY: len <= capacity, the memory is initialised, and we are the only owner.
@@ -351,6 +352,7 @@ impl Deref for BufMut {
 }
 
 impl DerefMut for BufMut {
+    #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
         let Some(slab) = &self.slab else { return &mut [] };
         // SAFETY: as above; `&mut self` of the unique owner makes the access exclusive.
@@ -417,6 +419,7 @@ impl Buf {
 
 impl Deref for Buf {
     type Target = [u8];
+    #[inline]
     fn deref(&self) -> &[u8] {
         match &self.slab {
             None => &[],

@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use wire::{CsId, FeatureLevel, LeaseId, Replica, Sequence, Status};
 
 /// With this many requests in flight, a shard is no longer preferred, so that several servers work on a deep queue.
-const FULL_BATCH: usize = 16;
+const FULL_BATCH: usize = 32;
 
 pub(super) struct Router {
     nearest: Nearest,

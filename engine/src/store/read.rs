@@ -331,10 +331,15 @@ impl Read {
             let (_, data) = self.parts.pop().expect("one part");
             return Ok(Done::Read { data, crcs });
         }
-        let mut data = BufMut::zeroed(len);
+        // Only what the parts leave out is zeroed, as far as they come in order. All before `filled` is set.
+        let (mut data, mut filled) = (BufMut::scratch(len), 0);
         for (first, part) in &self.parts {
-            data[(first - start) as usize * BLOCK_BYTES..][..part.len()].copy_from_slice(part);
+            let at = (first - start) as usize * BLOCK_BYTES;
+            data[filled.min(at)..at].fill(0);
+            data[at..][..part.len()].copy_from_slice(part);
+            filled = filled.max(at + part.len());
         }
+        data[filled..].fill(0);
         Ok(Done::Read { data: data.freeze(), crcs })
     }
 }

@@ -43,7 +43,8 @@ struct Segment {
 /// A file system, identified by the device number of its files.
 pub(super) struct Disk {
     device: u64,
-    pub small_reads: ReadBatches<Box<DiskOp>>,
+    /// The small reads, and the large ones.
+    pub reads: [ReadBatches<Box<DiskOp>>; 2],
 }
 
 /// How an operation refers to a position in a file.
@@ -94,8 +95,8 @@ impl Files {
         }
         let device = file.metadata()?.dev();
         let disk = self.disks.iter().position(|disk| disk.device == device).unwrap_or_else(|| {
-            let small_reads = ReadBatches::new(is_off("PSTORAGE_READ_ROUNDS"));
-            self.disks.push(Disk { device, small_reads });
+            let reads = [is_off("PSTORAGE_READ_ROUNDS"); 2].map(ReadBatches::new);
+            self.disks.push(Disk { device, reads });
             self.disks.len() - 1
         });
         Ok(Segment { file, disk, of })
@@ -166,8 +167,8 @@ impl Files {
         Target { fd, registered, offset: 0, bytes_left: u64::MAX }
     }
 
-    pub fn small_reads(&mut self, file: FileHandle) -> &mut ReadBatches<Box<DiskOp>> {
-        &mut self.disks[self.open[file.0 as usize].disk].small_reads
+    pub fn reads(&mut self, file: FileHandle, is_large: bool) -> &mut ReadBatches<Box<DiskOp>> {
+        &mut self.disks[self.open[file.0 as usize].disk].reads[usize::from(is_large)]
     }
 
     /// Registers files that were opened since the last call. Files that the kernel refuses still work.
