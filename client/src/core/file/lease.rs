@@ -152,67 +152,74 @@ impl ClientCore {
         self.mds_call(
             io,
             request,
-            Box::new(move |core, io, reply| match reply {
-                Ok(MdsReply::Opened { .. }) if core.files.get(&file).is_some_and(File::is_ending) => {
-                    core.after(io, ASK_AGAIN, again);
-                }
-                Ok(MdsReply::Opened { lease: LeaseId(0), .. }) if io.now() < until => {
-                    core.after(io, ASK_AGAIN, again);
-                }
-                Ok(MdsReply::Opened { attr, lease, written_by, first }) => {
-                    if !core.locks_survive(file, lease, written_by, reclaim != LeaseId(0)) {
-                        core.file_lost(io, file, "another host could write to it when its locks had ended");
-                        return core.after(io, ASK_AGAIN, again);
+            Box::new(move |core, io, reply| {
+                match reply.inspect_err(|e| core.note_refusal(file, e, io.now())) {
+                    Ok(MdsReply::Opened { .. }) if core.files.get(&file).is_some_and(File::is_ending) => {
+                        core.after(io, ASK_AGAIN, again);
                     }
-                    let got_lease = mode == LeaseMode::Look && lease != LeaseId(0);
-                    let mode = if got_lease { LeaseMode::Read } else { mode };
-                    let granted: Then<()> = Box::new(move |core, io, kept| match kept {
-                        Err(why) if why.status() == Some(Status::NotFound) => {
-                            core.lease_refused(io, file, mode, why);
+                    Ok(MdsReply::Opened { lease: LeaseId(0), .. }) if io.now() < until => {
+                        core.after(io, ASK_AGAIN, again);
+                    }
+                    Ok(MdsReply::Opened { attr, lease, written_by, first }) => {
+                        if !core.locks_survive(file, lease, written_by, reclaim != LeaseId(0)) {
+                            core.file_lost(
+                                io,
+                                file,
+                                "another host could write to it when its locks had ended",
+                            );
+                            return core.after(io, ASK_AGAIN, again);
                         }
-                        _ if core.files.get(&file).is_some_and(File::is_ending) => {
-                            core.after(io, ASK_AGAIN, again);
-                        }
-                        _ => {
-                            if let Some(f) = core.files.get_mut(&file) {
-                                f.looked = asked;
+                        let got_lease = mode == LeaseMode::Look && lease != LeaseId(0);
+                        let mode = if got_lease { LeaseMode::Read } else { mode };
+                        let granted: Then<()> = Box::new(move |core, io, kept| match kept {
+                            Err(why) if why.status() == Some(Status::NotFound) => {
+                                core.lease_refused(io, file, mode, why);
                             }
-                            core.lease_granted(io, file, mode, (lease, first), attr, written_by);
+                            _ if core.files.get(&file).is_some_and(File::is_ending) => {
+                                core.after(io, ASK_AGAIN, again);
+                            }
+                            _ => {
+                                if let Some(f) = core.files.get_mut(&file) {
+                                    f.looked = asked;
+                                }
+                                core.lease_granted(io, file, mode, (lease, first), attr, written_by);
+                            }
+                        });
+                        match lease {
+                            LeaseId(0) => core.keep(io, file, granted),
+                            _ => granted(core, io, Ok(())),
                         }
-                    });
-                    match lease {
-                        LeaseId(0) => core.keep(io, file, granted),
-                        _ => granted(core, io, Ok(())),
                     }
+                    Err(e)
+                        if (mode, reclaim) == (LeaseMode::Write, LeaseId(0))
+                            && matches!(e.status(), Some(Status::FileBusy | Status::HolderAway)) =>
+                    {
+                        core.wait_for_turn(io, file, e);
+                    }
+                    // Another host has just begun to write.
+                    Err(e) if mode == LeaseMode::Look && e.status() == Some(Status::FileBusy) => {
+                        core.after(io, ASK_AGAIN, again);
+                    }
+                    Err(e) if core.may_come_free(file, &e, io.now(), until) => {
+                        core.after(io, ASK_AGAIN, again)
+                    }
+                    Err(e) => core.lease_refused(io, file, mode, e),
+                    Ok(other) => core.lease_refused(io, file, mode, unexpected(&other)),
                 }
-                Err(e)
-                    if (mode, reclaim) == (LeaseMode::Write, LeaseId(0))
-                        && matches!(e.status(), Some(Status::FileBusy | Status::HolderAway)) =>
-                {
-                    core.wait_for_turn(io, file, e);
-                }
-                // Another host has just begun to write.
-                Err(e) if mode == LeaseMode::Look && e.status() == Some(Status::FileBusy) => {
-                    core.after(io, ASK_AGAIN, again);
-                }
-                Err(e) if core.may_come_free(file, &e, io.now(), until) => core.after(io, ASK_AGAIN, again),
-                Err(e) => core.lease_refused(io, file, mode, e),
-                Ok(other) => core.lease_refused(io, file, mode, unexpected(&other)),
             }),
         );
     }
 
+    fn note_refusal(&mut self, file: FileId, why: &ClientError, now: Timestamp) {
+        if let Some(f) = self.files.get_mut(&file).filter(|_| why.status() == Some(Status::HolderAway)) {
+            f.holder_down_at = now;
+        }
+    }
+
     /// Whether to ask again for a lease that was refused: until `until` if its holder is connected, otherwise until the
     /// holder's session has certainly ended.
-    fn may_come_free(
-        &mut self,
-        file: FileId,
-        refusal: &ClientError,
-        now: Timestamp,
-        until: Timestamp,
-    ) -> bool {
-        let Some(f) = self.files.get_mut(&file) else { return false };
-        f.note_refusal(refusal, now);
+    fn may_come_free(&self, file: FileId, refusal: &ClientError, now: Timestamp, until: Timestamp) -> bool {
+        let Some(f) = self.files.get(&file) else { return false };
         match refusal.status() {
             Some(Status::FileBusy) => now < until.max(f.holder_down_at.after(self.config.busy_wait)),
             Some(Status::HolderAway) => now < until.after(HOLDER_TIMEOUTS * self.mds.lease_timeout()),

@@ -19,12 +19,6 @@ const HOLD_BACK: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
 impl File {
-    pub(super) fn note_refusal(&mut self, why: &ClientError, now: Timestamp) {
-        if why.status() == Some(Status::HolderAway) {
-            self.holder_down_at = now;
-        }
-    }
-
     /// Whether another host waits for the write lease of this one.
     pub(super) fn is_wanted(&self, now: Timestamp) -> bool {
         now < self.wanted_until && matches!(self.lease, Some((_, LeaseMode::Write))) && !self.releasing
@@ -68,7 +62,6 @@ impl ClientCore {
         let expiry = if is_away { HOLDER_TIMEOUTS * self.mds.lease_timeout() } else { Duration::ZERO };
         let (now, timeout) = (io.now(), self.open_wait + expiry);
         let Some(f) = self.files.get_mut(&file) else { return };
-        f.note_refusal(&why, now);
         let earliest = if is_away { Timestamp(0) } else { f.holder_down_at };
         let is_late = |mode: LeaseMode, since: Timestamp| {
             mode == LeaseMode::Write && now.since(since.max(earliest)) >= timeout
