@@ -39,5 +39,5 @@ Description: distributed storage for virtual machines
 END
 (cd "$tree" && find . -type f ! -path './DEBIAN/*' -printf '%P\n' | LC_ALL=C sort | xargs md5sum >DEBIAN/md5sums)
 
-dpkg-deb --root-owner-group -Zxz ${fast:+-z0} --build "$tree" "$out/pstorage_${version}_$arch.deb" >&2
+dpkg-deb --root-owner-group -Zxz ${fast:+-Znone} --build "$tree" "$out/pstorage_${version}_$arch.deb" >&2
 echo "$out/pstorage_${version}_$arch.deb"

@@ -80,12 +80,16 @@ fn unpack(packages: &[&str]) -> Result<PathBuf, String> {
     Ok(root)
 }
 
-/// With an empty status file apt-get takes nothing for installed. It writes only to `archives`.
+/// With an empty status file apt-get takes nothing for installed. It writes only below `target/`.
 fn fetch(packages: &[&str], archives: &Path) -> Result<(), String> {
     let mut apt = apt_get();
     apt.args(["install", "--download-only", "-y", "--no-install-recommends"]);
     let archives = format!("Dir::Cache::Archives={}", archives.display());
-    for option in ["Dir::State::status=/dev/null", "Dir::Cache::pkgcache=", "Debug::NoLocking=1", &archives] {
+    // Parsing the lists takes seconds, and containers turn apt's own cache of them off.
+    let lists = format!("Dir::Cache::srcpkgcache={}", programs().join("debian-packages/lists.bin").display());
+    for option in
+        ["Dir::State::status=/dev/null", "Dir::Cache::pkgcache=", &lists, "Debug::NoLocking=1", &archives]
+    {
         apt.args(["-o", option]);
     }
     run(apt.args(packages))

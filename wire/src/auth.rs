@@ -47,6 +47,11 @@ impl PasswordSalt {
         PasswordSalt { salt, memory_kib: 64 << 10, passes: 3, lanes: 1 }
     }
 
+    /// The cheapest parameters that [`PasswordSalt::check`] accepts, for a random password of at least 128 bits.
+    pub fn for_random_password(salt: [u8; 16]) -> Self {
+        PasswordSalt { salt, memory_kib: 8 << 10, passes: 1, lanes: 1 }
+    }
+
     /// Refuses parameters that would let a hostile server exhaust this machine or make guessing cheap.
     pub fn check(&self) -> Result<(), String> {
         let sane = (8 << 10..=1 << 20).contains(&self.memory_kib)

@@ -70,6 +70,13 @@ pub fn as_read(crc: BlockCrc) -> BlockCrc {
     if crc == *ZEROS { BlockCrc::HOLE } else { crc }
 }
 
+/// The positions at which the replicas differ, or at which all have lost the block. The lists have the same length.
+pub fn differing_or_gone(replicas: &[(crate::CsId, Vec<BlockCrc>)]) -> Vec<usize> {
+    let Some(((_, first), others)) = replicas.split_first() else { return Vec::new() };
+    let differs = |at: usize| others.iter().any(|(_, sums)| sums[at] != first[at]);
+    (0..first.len()).filter(|at| first[*at] == BlockCrc::GONE || differs(*at)).collect()
+}
+
 /// Checksums of `blocks` blocks from the answer to [`ChunkMap::checksums_request`]; `None` if the replica's data does
 /// not match its checksums.
 pub fn checksums(answer: &Frame, blocks: usize) -> Result<Option<Vec<BlockCrc>>, String> {

@@ -149,9 +149,9 @@ impl Cluster {
     fn acquaint(&self, host: &str) {
         let list = "bs.list";
         self.host(host).copy_in(&self.cluster_file("mds1", list), &format!("etc/clusters/{NAME}/{list}"));
-        let file = self.password_file();
-        let file = file.to_str().expect("a path of plain characters");
-        self.command(host, &["auth-node", "--password-file", file]).ok();
+        // The password's hash would cost each host a fifth of a second.
+        let token = self.command("mds1", &["make-token", "--role", "admin"]).ok().trim().to_string();
+        self.command(host, &["auth-node", "--token", &token]).ok();
     }
 
     pub fn host(&self, name: &str) -> &Host {

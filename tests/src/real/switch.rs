@@ -208,7 +208,7 @@ impl Shared {
 }
 
 fn holds(frame: &[u8], bytes: &[u8]) -> bool {
-    frame.windows(bytes.len()).any(|window| window == bytes)
+    frame.windows(bytes.len()).any(|window| window[0] == bytes[0] && window == bytes)
 }
 
 impl Lines {

@@ -17,7 +17,8 @@ pub enum Request {
 }
 
 /// A cluster in which one client makes so many requests of 4 KiB, one after the other.
-pub fn steady(request: Request, count: u64) -> Result<(), String> {
+/// `before` gets the number of each request.
+pub fn steady(request: Request, count: u64, before: &dyn Fn(u64)) -> Result<(), String> {
     let options = Options::default();
     let mut shape = Plan::of_seed(1, options.chaos).shape;
     (shape.mds, shape.cs, shape.shards, shape.files) = (3, 3, 1, 1);
@@ -32,6 +33,7 @@ pub fn steady(request: Request, count: u64) -> Result<(), String> {
             // Until all is written back: from then on each read comes from the disk.
             cluster.run_for(Duration::from_secs(20))?;
         }
+        n.checked_sub(64).into_iter().for_each(before);
         let (offset, len) = (offset(n), BLOCK_BYTES);
         if n < 64 || request == Request::Write {
             let (data, how) = (data.clone(), WriteHow::default());

@@ -73,8 +73,8 @@ fn a_clone_is_made_at_once_and_goes_its_own_way_while_servers_die() {
     template.sync_all().expect("durable");
     let told = |name: &str, expected: &[u8]| {
         let found = contents(&c, name);
-        let at = found.iter().zip(expected).position(|(a, b)| a != b);
-        assert_eq!((found.len(), at), (expected.len(), None), "{name}");
+        let block = found.chunks(4096).zip(expected.chunks(4096)).position(|(a, b)| a != b);
+        assert_eq!((found.len(), block), (expected.len(), None), "{name}");
     };
     drop((one, template));
     told("vm/one", &clone);

@@ -17,8 +17,9 @@ const MOST: [(Request, [u64; NODES.len()]); 2] =
 /// The same with many codegen units: nothing is inlined from one unit into another.
 const MOST_IF_SPLIT: [(Request, [u64; NODES.len()]); 2] =
     [(Request::Read, [36_000, 23_900]), (Request::Write, [210_000, 26_300])];
-/// Two runs of different length: their difference leaves out the cost of the cluster itself.
-const COUNTS: [u64; 2] = [200, 1200];
+/// Requests that warm the cluster up, and those that are counted after them.
+const WARM_UP: u64 = 200;
+const COUNTED: u64 = 1000;
 
 #[test]
 fn small_requests_cost_no_more_instructions_than_they_did() {
@@ -27,11 +28,11 @@ fn small_requests_cost_no_more_instructions_than_they_did() {
         Err(why) => return skipped(&format!("there is no valgrind: {why}")),
     };
     let dir = Dir::new("instructions");
-    let run = |request: Request, count: u64| {
-        let file = dir.path(&format!("{request:?}{count}"));
+    let run = |request: Request| {
+        let file = dir.path(&format!("{request:?}"));
         let own = std::env::current_exe().expect("this program is a file");
         shell(&format!(
-            "REQUEST={request:?} COUNT={count} {} --tool=callgrind --callgrind-out-file={file} \
+            "REQUEST={request:?} {} --tool=callgrind '--zero-before=*begin_counting*' --callgrind-out-file={file} \
              {} --ignored --exact instructions::work",
             valgrind.command("valgrind"),
             own.display()
@@ -45,14 +46,14 @@ fn small_requests_cost_no_more_instructions_than_they_did() {
     // Run all at once, as each keeps one core busy for long.
     let counted = std::thread::scope(|scope| {
         let run = &run;
-        let runs = MOST.map(|(request, _)| COUNTS.map(|count| scope.spawn(move || run(request, count))));
-        runs.map(|of_request| of_request.map(|run| run.join().expect("it is counted")))
+        let runs = MOST.map(|(request, _)| scope.spawn(move || run(request)));
+        runs.map(|run| run.join().expect("it is counted"))
     });
     let is_split = option_env!("CARGO_PROFILE_DEV_CODEGEN_UNITS") != Some("1");
     let budgets = if is_split { MOST_IF_SPLIT } else { MOST };
-    for ((request, most), [few, many]) in budgets.into_iter().zip(counted) {
+    for ((request, most), totals) in budgets.into_iter().zip(counted) {
         for n in 0..NODES.len() {
-            let (node, cost) = (NODES[n], (many[n] - few[n]) / (COUNTS[1] - COUNTS[0]));
+            let (node, cost) = (NODES[n], totals[n] / COUNTED);
             println!("{request:?} of 4 KiB: {cost} instructions in {node}");
             assert!(
                 cost <= most[n],
@@ -72,8 +73,18 @@ fn work() {
         Ok("Read") => Request::Read,
         _ => Request::Write,
     };
-    let count = std::env::var("COUNT").ok().and_then(|count| count.parse().ok());
-    steady(request, count.unwrap_or(COUNTS[0])).expect("it works without faults");
+    let before = |n| {
+        if n == WARM_UP {
+            begin_counting();
+        }
+    };
+    steady(request, WARM_UP + COUNTED, &before).expect("it works without faults");
+}
+
+/// Callgrind resets its counters when this is called.
+#[inline(never)]
+fn begin_counting() {
+    println!("counting");
 }
 
 /// The count at the beginning of the line that names a function.

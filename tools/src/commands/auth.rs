@@ -58,23 +58,21 @@ pub fn new_password(prompt: &str, file: Option<&Path>) -> Outcome<String> {
     Ok(password)
 }
 
-fn new_digest(password: &str) -> Outcome<PasswordDigest> {
+pub fn new_digest(password: &str) -> Outcome<PasswordDigest> {
     PasswordDigest::new(password, PasswordSalt::with_salt(shards::host::random_bytes()))
 }
 
 /// The initial state of a new cluster with this password, and the credentials of its first node.
 pub fn found(
     cluster: &str,
-    password: &str,
+    password: PasswordDigest,
     authority: Option<Authority>,
-) -> Outcome<(Foundation, Credentials)> {
+) -> (Foundation, Credentials) {
     let authority = authority.unwrap_or_else(|| Authority::new(shards::host::random_bytes()));
     let secret = shards::host::random_bytes();
     let founder = authority.certify(cluster, NodeId(1), &name_of_host(), public_key(&secret));
     let credentials = Credentials::node(cluster, founder.clone(), secret);
-    let foundation =
-        Foundation { cluster: cluster.into(), authority, password: new_digest(password)?, founder };
-    Ok((foundation, credentials))
+    (Foundation { cluster: cluster.into(), authority, password, founder }, credentials)
 }
 
 /// Reads the administrator's own signing key.

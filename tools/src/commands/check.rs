@@ -445,10 +445,10 @@ fn look(link: &mut MdsLink, map: &ChunkMap, first: u32) -> Outcome<Look> {
         };
         look.versions.extend(version.map(|version| (replica.cs, version)));
     }
-    for at in 0..WINDOW as usize {
+    for at in wire::compare::differing_or_gone(&all) {
         if all.iter().any(|(_, sums)| sums[at] != all[0].1[at]) {
             look.differing.insert(first + at as u32, all.iter().map(|(cs, sums)| (*cs, sums[at])).collect());
-        } else if all.first().is_some_and(|(_, sums)| sums[at] == BlockCrc::GONE) {
+        } else {
             look.lost_blocks += 1;
         }
     }

@@ -24,6 +24,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use wire::auth::{PasswordDigest, PasswordSalt};
 use wire::mds_api::{CsStatus, MdsReply, MdsRequest};
 use wire::{MdsId, ROOT};
 
@@ -381,7 +382,8 @@ fn make_parts(c: &Cluster, mds: u32) -> Outcome {
         fs::create_dir_all(c.dir.join(sub)).map_err(shards::text::at(&c.path(sub)))?;
     }
     let password = random_hex::<16>();
-    let (foundation, credentials) = super::auth::found(CLUSTER, &password, None)?;
+    let salt = PasswordSalt::for_random_password(shards::host::random_bytes());
+    let (foundation, credentials) = super::auth::found(CLUSTER, PasswordDigest::new(&password, salt)?, None);
     super::auth::store_key(&c.context, &credentials)?;
     let mut taken = Vec::new();
     let mut peers = Vec::new();

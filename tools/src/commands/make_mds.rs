@@ -50,7 +50,7 @@ pub fn make_first_mds(
     let control = MdsControl::first_quorum(cluster, random_hex::<16>(), MdsId(1), &[peer])
         .stamped(wire::ClusterStamp::of_new_cluster(shards::host::random_bytes()));
     let found = |password| super::auth::found(cluster, password, authority);
-    let founding = password.map(found).transpose()?;
+    let founding = password.map(super::auth::new_digest).transpose()?.map(found);
     let foundation = founding.as_ref().map(|(foundation, _)| foundation);
     mds::control::create(dir, &control, foundation)?;
     services::register(context, dir)?;

@@ -19,7 +19,7 @@ const MAX_WAITING_TESTS: usize = 12;
 /// The priorities are not the lowest: the loads of tests take all the CPU time that they get. The simulator should end
 /// last, because it alone can keep all cores busy.
 const UNIT_NICENESS: &str = "2";
-const SIMULATOR_NICENESS: &str = "6";
+const SIMULATOR_NICENESS: &str = "9";
 /// The longest test, which therefore starts first. It limits no stalls, so it runs beside the cluster tests.
 const GUIDE: &str = "guide::";
 /// The tests of the simulator that `quick` leaves out: each takes more than ten seconds of CPU time.
@@ -36,6 +36,9 @@ pub fn all(filters: &[String]) -> Outcome {
     let tally = Tally::new();
     std::thread::scope(|scope| {
         scope.spawn(|| {
+            let mut doc_tests = cargo();
+            doc_tests.args(["test", "--workspace", "--doc", "--"]).args(filters);
+            tally.run(Job::new("doc tests", niced(&doc_tests, UNIT_NICENESS)));
             if tally
                 .run(Job::new("build of the unit tests", niced(unit_tests().arg("--no-run"), UNIT_NICENESS)))
             {
@@ -46,9 +49,6 @@ pub fn all(filters: &[String]) -> Outcome {
                     Err(why) => tally.fail("list of the unit tests", why),
                 }
             }
-            let mut doc_tests = cargo();
-            doc_tests.args(["test", "--workspace", "--doc", "--"]).args(filters);
-            tally.run(Job::new("doc tests", niced(&doc_tests, UNIT_NICENESS)));
         });
         scope.spawn(|| tally.run(Job::new("simulator", niced(&simulator, SIMULATOR_NICENESS))));
         tally.run_all(waiting, (cores * WAITING_TESTS_PER_CORE).min(MAX_WAITING_TESTS));
