@@ -65,6 +65,8 @@ pub enum Sabotage {
     KeepMapsOfClone,
     /// A chunk server overwrites units that other chunks share.
     KeepSharedUnits,
+    /// A pending clone reads holes in the place of the blocks of its original.
+    CloneIgnoresOriginal,
     /// A payload that arrives late through a chain is stored, even over newer data.
     TakeLatePasses,
     /// `fsync` of a directory returns before the metadata servers know its names.

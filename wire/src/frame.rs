@@ -30,7 +30,7 @@ pub const MAGIC: [u8; 4] = *b"PSF1";
 const _: () = assert!(MAGIC[0] != base::TLS_FIRST_BYTE && MAGIC[0] != base::MARKER_FIRST_BYTE);
 /// Newest protocol version spoken. Hello negotiates the highest common one. Release 0.1 speaks 2, and each later
 /// one the next.
-pub const VERSION: u16 = 6;
+pub const VERSION: u16 = 7;
 /// Oldest protocol version still understood.
 pub const VERSION_OLDEST: u16 = 2;
 pub const MAX_META_BYTES: usize = 4 << 20;

@@ -36,10 +36,12 @@ impl FeatureLevel {
     pub const L3: FeatureLevel = FeatureLevel(3);
     /// Release 0.4, protocol 5.
     pub const L4: FeatureLevel = FeatureLevel(4);
-    /// Protocol 6.
+    /// Release 0.5, protocol 6.
     pub const L5: FeatureLevel = FeatureLevel(5);
+    /// Protocol 7, which has the messages of protocol 6. Chunk servers record forks in their journals.
+    pub const L6: FeatureLevel = FeatureLevel(6);
     /// The highest level that this program supports. New clusters begin at it.
-    pub const NEWEST: FeatureLevel = FeatureLevel::L5;
+    pub const NEWEST: FeatureLevel = FeatureLevel::L6;
 
     pub fn is_first(&self) -> bool {
         *self == FeatureLevel::L1

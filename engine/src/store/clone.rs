@@ -1,9 +1,9 @@
 //! Clones: a new chunk starts as a copy of another one by naming the same extents. Later writes to either chunk go to
 //! extents of its own, 64 KiB at a time.
 //!
-//! A clone is created in a checkpoint that has written all data of the original, and becomes durable with it; it has no
-//! record in the journal. Meanwhile, writes to the original wait. The checkpoint must trim every record of the
-//! original, because a replay could otherwise free extents that the clone uses by then.
+//! A clone gets its map pages in a checkpoint that has written all data of the original. Meanwhile, writes to the
+//! original wait. The checkpoint must trim every record of the original, because a replay could otherwise free extents
+//! that the clone uses by then. The clone is created in that checkpoint, unless it is pending (pending.rs).
 //!
 //! Shared extents are never overwritten: a small write copies its extent (writeback/plan.rs).
 
@@ -56,7 +56,7 @@ impl Cloning {
             Work::Share(_, taken) => Ok(Done::Extents(taken)),
             Work::Failed(error) => Err(error),
         };
-        Ended { ticket: self.ticket, chunk: self.chunk, id: self.id, result }
+        Ended { ticket: self.ticket, chunk: self.chunk, clone: None, id: self.id, result }
     }
 }
 
@@ -75,6 +75,24 @@ fn create(
     epoch: Epoch,
 ) -> Result<(), StoreError> {
     check_target(chunks, to)?;
+    share_extents(chunks, space, from)?;
+    let (info, merged_entries) = (chunks[from].info.clone(), chunks[from].merged_entries);
+    let clone = chunks.create(to);
+    (clone.info, clone.born, clone.merged_entries) = (info, true, merged_entries);
+    clone.info.epoch = clone.info.epoch.max(epoch);
+    copy_pages(chunks, from, to);
+    Ok(())
+}
+
+/// Gives a pending clone the map pages of its original, whose blocks are all in `data`.
+pub(super) fn map_pending(parts: &mut Parts, to: ChunkId) -> Result<(), StoreError> {
+    let from = parts.chunks.pending.mapped(to);
+    share_extents(parts.chunks, parts.space, from)?;
+    copy_pages(parts.chunks, from, to);
+    Ok(())
+}
+
+fn share_extents(chunks: &Chunks, space: &mut Space, from: ChunkId) -> Result<(), StoreError> {
     let original = &chunks[from];
     assert!(original.overlay.is_empty(), "chunk {from} was written while it was locked");
     assert_eq!(original.pages.mask(), original.exists, "chunk {from} is not loaded");
@@ -82,14 +100,12 @@ fn create(
         return Err(StoreError::BadRequest(format!("extent {extent} has too many clones")));
     }
     original.extents().for_each(|extent| space.shares.add(extent));
-    let (info, exists) = (original.info.clone(), original.exists);
-    let merged_entries = original.merged_entries;
-    let pages = original.pages.for_clone();
-    chunks.create(to);
-    let (clone, _) = chunks.change(to);
-    (clone.info, clone.born, clone.index_dirty) = (info, true, true);
-    clone.info.epoch = clone.info.epoch.max(epoch);
-    clone.merged_entries = merged_entries;
-    (clone.exists, clone.dirty, clone.pages) = (exists, exists, pages);
     Ok(())
+}
+
+fn copy_pages(chunks: &mut Chunks, from: ChunkId, to: ChunkId) {
+    let (exists, pages) = (chunks[from].exists, chunks[from].pages.for_clone());
+    let (clone, _) = chunks.change(to);
+    assert_eq!(clone.exists, 0, "clone {to} has map pages of its own");
+    (clone.exists, clone.dirty, clone.pages, clone.index_dirty) = (exists, exists, pages, true);
 }

@@ -29,6 +29,7 @@
 //! | `request` | requests that wait for map pages or free extents |
 //! | `read`, `write`, `clone` | requests in progress |
 //! | `relatives` | nothing: it compares chunks, and shares extents among them |
+//! | `pending` | nothing: it decides what waits for the checkpoint of a clone |
 //! | `order` | writes that later ones may overtake on their way to the journal |
 //! | `writeback` | checkpoints |
 //! | `recovery` | opening after a stop or a crash |
@@ -42,6 +43,7 @@ mod disk;
 mod order;
 mod pages;
 mod parts;
+mod pending;
 #[cfg(feature = "plant")]
 mod plant;
 mod read;
@@ -113,6 +115,9 @@ const SAVE_CACHE_TIMER: TimerId = TimerId(NAMESPACE | 3);
 const PUNCH_TIMER: TimerId = TimerId(NAMESPACE | 4);
 const CACHE_TIMEOUT_TIMER: TimerId = TimerId(NAMESPACE | 5);
 const MIGRATION_TIMER: TimerId = TimerId(NAMESPACE | 6);
+const CLONE_TIMER: TimerId = TimerId(NAMESPACE | 7);
+/// The checkpoint of a pending clone begins this late, so that it serves several, and does not delay their first writes.
+const MAP_CLONES_AFTER: Duration = Duration::from_millis(200);
 /// How often to write the table of the read cache.
 const SAVE_CACHE_EVERY: Duration = Duration::from_secs(10);
 /// Changes are written back after this time at the latest.
@@ -168,6 +173,7 @@ pub struct Store {
     leak_scan: LeakScan,
     scrub: MetadataScrub,
     migration: Migration,
+    level: FeatureLevel,
     /// During the present event, something has happened that may decide the writes that wait for free extents.
     space_changed: bool,
     outcomes: Vec<Outcome>,
@@ -204,6 +210,7 @@ impl Store {
             leak_scan: LeakScan::default(),
             scrub: MetadataScrub::default(),
             migration: Migration::new(),
+            level: FeatureLevel::L1,
             space_changed: false,
             outcomes,
             journal_outcomes: Vec::new(),
@@ -405,7 +412,7 @@ impl Store {
     /// otherwise whole map pages. Lost blocks are included, so that the copy fails because of the damage instead of
     /// treating them as holes.
     pub fn allocated_ranges(&self, chunk: ChunkId) -> Vec<Range<u32>> {
-        self.chunks.get(chunk).map_or_else(Vec::new, Chunk::allocated_ranges)
+        self.chunks.allocated_ranges(chunk)
     }
 
     /// The first range of blocks at or after `from` that may contain data, within one map page.
@@ -480,8 +487,9 @@ impl Store {
         self.disk.cache.as_ref().map_or_else(CacheStat::default, Cache::stat)
     }
 
-    /// Tells the read cache the cluster's feature level. The store's own formats are the same at all levels.
+    /// The cluster's feature level decides the format of the read cache, and whether clones have records.
     pub fn set_level(&mut self, level: FeatureLevel) {
+        self.level = level;
         if let Some(cache) = &mut self.disk.cache {
             cache.set_level(level);
         }
@@ -588,6 +596,7 @@ impl Store {
                 punch::punch_next(io, &mut self.disk, &mut self.space.extents, spare);
             }
             CACHE_TIMEOUT_TIMER => self.reads.time_out_cache_reads(io, &mut self.disk),
+            CLONE_TIMER if !self.chunks.pending.is_empty() => self.start_checkpoint(io),
             MIGRATION_TIMER => self.migrate(io),
             _ => {} // Not a timer of the store.
         }
@@ -785,6 +794,10 @@ impl Store {
 
     /// Starts a request once the map pages it needs are in memory.
     fn start(&mut self, io: &mut dyn Io, request: Request) {
+        if !self.chunks.pending.is_empty() && pending::holds_up(parts!(self, io), &self.admission, &request) {
+            self.suspended.wait_for_clones(parts!(self, io), request);
+            return self.start_checkpoint(io);
+        }
         let (id, Lock { blocks, .. }) = request.lock();
         if let Some(others) = request.relatives() {
             return match &relatives::missing_pages(&mut self.chunks, id, others)[..] {
@@ -831,9 +844,7 @@ impl Store {
                 result.into_iter().for_each(|result| self.finish(ticket, result));
             }
             Request::Sums(ticket, ..) => {
-                let chunk = &self.chunks[id];
-                let crcs = blocks.map(|block| chunk.crc(block)).collect();
-                self.finish(ticket, Ok(Done::Sums { crcs }));
+                self.finish(ticket, Ok(Done::Sums { crcs: self.chunks.crcs(id, blocks) }))
             }
             Request::Stamp(ticket, _, stamp) => {
                 let Chunk { born, info, .. } = &self.chunks[id];
@@ -866,7 +877,10 @@ impl Store {
 
     fn admit(&mut self, io: &mut dyn Io, ticket: Ticket, op: WriteOp, blocks: &Range<u32>) {
         self.admission.refresh(io);
-        let needs = Needs::of(&self.chunks[op.chunk], blocks, &self.space);
+        let needs = match self.chunks.pending.contains(op.chunk) {
+            true => Needs::of_pending(blocks),
+            false => Needs::of(&self.chunks[op.chunk], blocks, &self.space),
+        };
         match self.admission.judge(&needs, op.is_owed, &self.space, &self.chunks.backlog) {
             Verdict::Fits => {
                 self.admission.admit(&needs);
@@ -885,6 +899,16 @@ impl Store {
     fn start_clone(&mut self, io: &mut dyn Io, ticket: Ticket, from: ChunkId, to: ChunkId, epoch: Epoch) {
         if let Err(error) = clone::check_target(&self.chunks, to) {
             return self.finish(ticket, Err(error));
+        }
+        self.admission.refresh(io);
+        if self.level >= FeatureLevel::L6
+            && !self.writeback.is_cloning_to(from)
+            && let Some(stamp) = pending::stamp_of_clone(parts!(self, io), &self.admission, from, epoch)
+        {
+            if self.chunks.pending.is_empty() {
+                io.set_timer(io.now().after(MAP_CLONES_AFTER), CLONE_TIMER);
+            }
+            return self.writes.start_clone(parts!(self, io), ticket, from, to, stamp);
         }
         self.await_checkpoint(
             io,
@@ -919,8 +943,16 @@ impl Store {
     }
 
     /// Ends a request that holds a lock.
-    fn end(&mut self, io: &mut dyn Io, Ended { ticket, chunk: chunk_id, id, result }: Ended) {
+    fn end(&mut self, io: &mut dyn Io, Ended { ticket, chunk, clone, id, result }: Ended) {
         self.finish(ticket, result);
+        self.unlock(io, chunk, id);
+        if let Some(clone) = clone {
+            self.unlock(io, clone, id);
+        }
+    }
+
+    #[inline]
+    fn unlock(&mut self, io: &mut dyn Io, chunk_id: ChunkId, id: u64) {
         // A delete leaves no chunk, unless requests were queued behind it.
         if let Some(chunk) = self.chunks.get_mut(chunk_id) {
             chunk.locks.release(id);
@@ -1039,7 +1071,7 @@ impl Store {
 
     /// Whether requests wait for the end of a checkpoint.
     fn requests_wait(&self) -> bool {
-        !self.is_ready() || self.writes.stalled() > 0 || self.suspended.any_wait_for_space()
+        !self.is_ready() || self.writes.stalled() > 0 || self.suspended.any_wait_for_checkpoint()
     }
 
     /// Starts a checkpoint, unless one is running.
@@ -1075,7 +1107,15 @@ impl Store {
                 self.scrub.checkpoint_committed(parts!(self, io), &mut self.writeback);
                 clones.into_iter().for_each(|clone| self.end(io, clone.end()));
                 self.space_changed = true;
-                if self.writeback.clones_wait() {
+                for id in self.suspended.take_held_up() {
+                    let (request, _) = self.suspended.resume(&mut self.chunks, id);
+                    let (chunk, _) = request.lock();
+                    self.start(io, request);
+                    self.start_queued(io, chunk);
+                }
+                if self.writeback.clones_wait()
+                    || !self.chunks.pending.before(self.writes.applied_before()).is_empty()
+                {
                     self.start_checkpoint(io);
                 }
             }

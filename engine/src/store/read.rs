@@ -72,6 +72,30 @@ struct Read {
     /// Runs that could not be read at first.
     doubtful: Vec<Run>,
     failed: Option<StoreError>,
+    /// Set if the read is one of a pending clone. `chunk` is its original then.
+    clone: Option<Box<OfClone>>,
+}
+
+struct OfClone {
+    id: ChunkId,
+    /// The blocks of its overlay, which replace those of the original.
+    newer: Vec<(u32, Buf, BlockCrc)>,
+}
+
+impl OfClone {
+    #[cold]
+    fn new(chunks: &Chunks, id: ChunkId, blocks: &Range<u32>) -> Box<OfClone> {
+        let newer = chunks[id].overlay.range(blocks.clone()).map(|(block, newer)| match &newer.held {
+            Held::Memory(bytes) => (block, bytes.clone(), newer.crc),
+            Held::Journal(_) => unreachable!("such a read waits for the clone's checkpoint"),
+        });
+        Box::new(OfClone { id, newer: newer.collect() })
+    }
+
+    /// Whether the original has nothing to add.
+    fn covers(&self, blocks: &Range<u32>) -> bool {
+        self.newer.len() == blocks.len() || on(Sabotage::CloneIgnoresOriginal)
+    }
 }
 
 #[derive(Default)]
@@ -98,6 +122,10 @@ impl Reads {
         blocks: Range<u32>,
         want: Want,
     ) -> Option<Result<Done, StoreError>> {
+        let (asked, source) = (chunk_id, chunks.pending.source_of(chunk_id));
+        let clone =
+            source.map(|_| OfClone::new(chunks, asked, &blocks)).filter(|clone| !clone.covers(&blocks));
+        let chunk_id = source.filter(|_| clone.is_some()).unwrap_or(asked);
         let (chunk, backlog) = chunks.with_backlog(chunk_id);
         let (mut runs, given_up) = match data_runs(chunk_id, chunk, &blocks, want) {
             Ok(found) => found,
@@ -131,6 +159,7 @@ impl Reads {
             given_up,
             doubtful: Vec::new(),
             failed: None,
+            clone,
         };
         if want != Want::Sums && backlog.in_memory > 0 {
             for (block, newer) in chunk.overlay.range(blocks.clone()) {
@@ -142,7 +171,11 @@ impl Reads {
         if read.runs_left == 0 {
             return Some(read.assemble(chunk));
         }
-        chunk.locks.hold(id, Lock { blocks, writes: false });
+        let lock = Lock { blocks, writes: false };
+        chunk.locks.hold(id, lock.clone());
+        if asked != chunk_id {
+            chunks.held(asked).locks.hold(id, lock);
+        }
         self.running.insert(id, read);
         for (run, hit) in cached {
             let (file, offset) = (hit.file, hit.offset_bytes);
@@ -200,7 +233,8 @@ impl Reads {
             return Ok(None);
         }
         let read = self.running.remove(&id).expect("just seen");
-        Ok(Some(Ended { ticket: read.ticket, chunk: read.chunk, id, result: read.assemble(chunk) }))
+        let clone = read.clone.as_ref().map(|clone| clone.id);
+        Ok(Some(Ended { ticket: read.ticket, chunk: read.chunk, clone, id, result: read.assemble(chunk) }))
     }
 
     /// Reads from `data` what the cache has not returned in time, so that a stalling SSD does not delay reads.
@@ -325,6 +359,12 @@ impl Read {
         }
         for block in &self.given_up {
             crcs[(block - start) as usize] = BlockCrc::GONE;
+        }
+        if let Some(clone) = self.clone {
+            for (block, bytes, crc) in clone.newer {
+                crcs[(block - start) as usize] = crc;
+                self.parts.push((block, bytes));
+            }
         }
         let len = crcs.len() * BLOCK_BYTES;
         if self.parts.len() == 1 && self.parts[0].1.len() == len {

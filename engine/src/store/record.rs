@@ -2,13 +2,13 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 0 | kind: 1 write, 2 large write, 3 discard, 4 epoch, 5 delete, 6 failed |
+//! | 0 | kind: 1 write, 2 large write, 3 discard, 4 epoch, 5 delete, 6 failed, 7 clone |
 //! | 1..4 | sequence minus [`Record::complete`], signed; the largest number: nothing is complete |
 //! | 4..8 | epoch |
 //! | 8..16 | chunk |
 //! | 16..24, 24..32, 32..40 | sequence, committed, lease |
 //! | 40..44, 44..48 | first block, number of blocks |
-//! | then | write: a CRC per block (the payload holds the blocks); large write: a CRC per block, then the place of each extent |
+//! | then | write: a CRC per block (the payload holds the blocks); large write: a CRC per block, then the place of each extent; clone: the original |
 
 use super::{EXTENT_BLOCKS, MAX_BLOCKS, Stamp};
 use shards::fields::{u32_at, u64_at};
@@ -40,6 +40,10 @@ pub(super) enum Kind {
     Delete,
     /// The data of the last write to these blocks could not be written, so its records are void.
     Failed,
+    /// The chunk begins with the contents of this one (pending.rs). Feature level 6.
+    Clone {
+        from: ChunkId,
+    },
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -66,6 +70,7 @@ impl Record {
             Kind::Epoch => 4,
             Kind::Delete => 5,
             Kind::Failed => 6,
+            Kind::Clone { .. } => 7,
         };
         let mut out = RecordMeta::new();
         let lag = (self.stamp.sequence.0.wrapping_sub(self.complete.0) as i64).clamp(-MAX_LAG, MAX_LAG);
@@ -83,6 +88,9 @@ impl Record {
         if let Kind::LargeWrite { places, .. } = &self.kind {
             places.iter().for_each(|p| out.extend_from_slice(&p.to_le_bytes()));
         }
+        if let Kind::Clone { from } = self.kind {
+            out.extend_from_slice(&from.0.to_le_bytes());
+        }
         out
     }
 
@@ -94,6 +102,7 @@ impl Record {
             Kind::LargeWrite { places, .. } => {
                 (start | end) % EXTENT_BLOCKS == 0 && !places.contains(&u32::MAX)
             }
+            Kind::Clone { .. } => start == end,
             _ => true,
         };
         if fits && end <= MAX_BLOCKS {
@@ -109,7 +118,7 @@ impl Record {
         let (first, count) = (u32_at(b, 40), u32_at(b, 44));
         let crc_words = if b[0] <= 2 { count as usize } else { 0 };
         let place_words = if b[0] == 2 { (count / EXTENT_BLOCKS) as usize } else { 0 };
-        let words = crc_words.saturating_add(place_words);
+        let words = if b[0] == 7 { 2 } else { crc_words.saturating_add(place_words) };
         if b.len() != HEAD_BYTES + words.saturating_mul(4) {
             return Err(format!("record of kind {} with {count} blocks in {} bytes", b[0], b.len()));
         }
@@ -124,6 +133,7 @@ impl Record {
             4 => Kind::Epoch,
             5 => Kind::Delete,
             6 => Kind::Failed,
+            7 => Kind::Clone { from: ChunkId(u64_at(b, HEAD_BYTES)) },
             other => return Err(format!("record of kind {other}")),
         };
         let end = first.checked_add(count).ok_or("blocks beyond the end of any chunk")?;
@@ -180,6 +190,7 @@ mod tests {
             (Kind::Epoch, 0),
             (Kind::Delete, 0),
             (Kind::Failed, 16),
+            (Kind::Clone { from: ChunkId(5) }, 0),
         ];
         for (kind, count) in kinds {
             let record = Record::new(ChunkId(8), stamp, 16..16 + count, kind);
@@ -206,6 +217,8 @@ mod tests {
         ]
         .concat();
         assert_eq!(record.encode()[..], golden[..]);
+        let clone = Record { blocks: 0..0, kind: Kind::Clone { from: ChunkId(5) }, ..record.clone() };
+        assert_eq!(clone.encode()[..], [&[7], &golden[1..40], &[0; 8], &5u64.to_le_bytes()].concat());
         let far = 1 << 30;
         for (sequence, complete, lag, read) in
             [(3, 1, [2, 0, 0], 1), (3, 5, [0xfe, 0xff, 0xff], 5), (far, 7, [0xff, 0xff, 0x7f], 0)]

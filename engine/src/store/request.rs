@@ -1,4 +1,4 @@
-//! Requests that have not started yet, and the table of those that wait for map pages or for free extents.
+//! Requests that have not started yet, and the table of those that wait for map pages, free extents or pending clones.
 
 use super::chunks::Chunks;
 use super::pages::cache::{PageId, Waiter};
@@ -62,6 +62,8 @@ impl Lock {
 pub(super) struct Ended {
     pub ticket: Ticket,
     pub chunk: ChunkId,
+    /// A pending clone that was read through `chunk`, and is locked too.
+    pub clone: Option<ChunkId>,
     pub id: u64,
     pub result: Result<Done, StoreError>,
 }
@@ -147,6 +149,8 @@ pub(super) struct Suspended {
     delete_reads: u32,
     /// Writes that wait until more extents are free.
     short_of_space: Vec<u64>,
+    /// Requests that wait for the checkpoint of a pending clone.
+    held_up: Vec<u64>,
 }
 
 /// What follows from the end of the read of a map page.
@@ -223,8 +227,17 @@ impl Suspended {
         self.short_of_space.push(id);
     }
 
-    pub fn any_wait_for_space(&self) -> bool {
-        !self.short_of_space.is_empty()
+    pub fn wait_for_clones(&mut self, parts: &mut Parts, request: Request) {
+        let id = self.add(parts, request, 0);
+        self.held_up.push(id);
+    }
+
+    pub fn take_held_up(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.held_up)
+    }
+
+    pub fn any_wait_for_checkpoint(&self) -> bool {
+        !self.short_of_space.is_empty() || !self.held_up.is_empty()
     }
 
     pub fn take_short_of_space(&mut self) -> Vec<u64> {

@@ -1,4 +1,4 @@
-//! Writes, discards, stamps and deletes, from their start until they have taken effect in memory.
+//! Writes, discards, stamps, deletes and records of clones, from their start until they have taken effect in memory.
 //!
 //! A write is split into whole extents (large path: they go to new extents of `data`, with one record per 1 MiB) and
 //! the rest (small path: journal records with the payload). All parts are written at the same time. The write is done
@@ -28,6 +28,8 @@ use wire::{BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId, Sequence};
 
 /// Maximum number of blocks in one record of a large write.
 const MAX_RECORD_BLOCKS: u32 = 256;
+/// The same for a small write. No range without a whole extent is longer.
+const MAX_SMALL_BLOCKS: u32 = 2 * (EXTENT_BLOCKS - 1);
 
 /// Records with their payloads, in order.
 type Records = SmallVec<[(Record, Buf); 1]>;
@@ -69,6 +71,7 @@ enum Change {
     Data(Data),
     Discard,
     Stamp,
+    Clone,
     Delete,
     /// A write whose data found no space, and the extents that it had taken.
     Failed(Placed),
@@ -137,7 +140,9 @@ impl Writes {
     pub fn start_write(&mut self, parts: &mut Parts, ticket: Ticket, op: WriteOp, small_extents: u64) {
         let first = op.offset_bytes / BLOCK_BYTES as u32;
         let blocks = first..first + op.crcs.len() as u32;
-        let whole = whole_extents(&blocks);
+        // A pending clone has no map pages that could name new extents.
+        let whole =
+            if parts.chunks.pending.contains(op.chunk) { first..first } else { whole_extents(&blocks) };
         let slice = |range: &Range<u32>| {
             let (from, to) = ((range.start - first) as usize, (range.end - first) as usize);
             (
@@ -148,7 +153,7 @@ impl Writes {
         let record = |blocks, kind| Record::new(op.chunk, op.stamp, blocks, kind);
         let mut records = Records::new();
         let mut small = SmallVec::new();
-        for range in pieces(&blocks, &whole) {
+        for range in pieces(&blocks, &whole).flat_map(|piece| split(&piece, MAX_SMALL_BLOCKS)) {
             let (payload, crcs) = slice(&range);
             for (number, crc) in crcs.iter().enumerate() {
                 let block = range.start + number as u32;
@@ -203,6 +208,21 @@ impl Writes {
     pub fn start_stamp(&mut self, parts: &mut Parts, ticket: Ticket, chunk: ChunkId, stamp: Stamp) {
         let records = only(Record::new(chunk, stamp, 0..0, Kind::Epoch));
         self.begin(parts, ticket, chunk, stamp, 0..1, records, Change::Stamp, 0);
+    }
+
+    /// Creates the pending clone `to`. No write of `from` is in progress.
+    pub fn start_clone(
+        &mut self,
+        parts: &mut Parts,
+        ticket: Ticket,
+        from: ChunkId,
+        to: ChunkId,
+        stamp: Stamp,
+    ) {
+        parts.chunks.create(to);
+        parts.chunks.pending.add(from, to);
+        let records = only(Record::new(to, stamp, 0..0, Kind::Clone { from }));
+        self.begin(parts, ticket, to, stamp, 0..super::MAX_BLOCKS, records, Change::Clone, 0);
     }
 
     pub fn start_delete(&mut self, parts: &mut Parts, ticket: Ticket, chunk: ChunkId) {
@@ -372,7 +392,7 @@ impl Writes {
         for extent in write.take_effect(parts, self.durable_before) {
             parts.space.drop_reference(parts.disk, extent)?;
         }
-        Ok(Some(Ended { ticket, chunk, id, result }))
+        Ok(Some(Ended { ticket, chunk, clone: None, id, result }))
     }
 
     /// The records of a write are durable, but its data found no space. Another record notes that: without it, a replay
@@ -406,11 +426,12 @@ impl Write {
                 }
                 return gone.extents().collect();
             }
+            Change::Clone => chunks.pending.recorded(self.chunk, self.first_position.expect("it is durable")),
             _ => {}
         }
         let (chunk, backlog) = chunks.change(self.chunk);
         chunk.stamp(&self.stamp, self.complete);
-        if matches!(self.change, Change::Stamp) {
+        if matches!(self.change, Change::Stamp | Change::Clone) {
             return Vec::new();
         }
         chunk.written_before = durable_before;

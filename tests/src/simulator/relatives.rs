@@ -233,7 +233,7 @@ pub fn fork_is_late(seed: u64) -> Result<(), String> {
     family.stage.wait_ms(WRITE_BACK_MS)?;
     let (file, late) = (family.stage.file, family.stage.replicas()?[1]);
     let stall = FaultEffect::Stall(Duration::from_millis(400));
-    family.stage.disk(late).fault(FaultRule::next(FaultOn::Write, "/index", stall));
+    family.stage.disk(late).fault(FaultRule::next(FaultOn::Write, "/journal", stall));
     let before = family.stage.cluster.maps()?.len();
     family.clone_file()?;
     for _ in 0..10 {
@@ -250,4 +250,31 @@ pub fn fork_is_late(seed: u64) -> Result<(), String> {
     }
     family.write(0, 2)?;
     family.verify_on(late, false)
+}
+
+/// The checkpoints of all servers hang. A write after a clone does not wait for them, and survives a loss of power.
+pub fn fork_passes_checkpoint(seed: u64) -> Result<(), String> {
+    let mut family = Family::new(seed)?;
+    let stall = FaultEffect::Stall(Duration::from_millis(2000));
+    (0..3)
+        .for_each(|server| family.stage.disk(server).fault(FaultRule::next(FaultOn::Write, "/index", stall)));
+    family.clone_file()?;
+    let (file, began) = (family.stage.file, family.stage.cluster.world.now());
+    family.write(0, 2)?;
+    let (offset, len) = (EXTENT_BYTES - BLOCK_BYTES as u64, 2 * BLOCK_BYTES);
+    let read = family.stage.cluster.admin("read", |done| Call::Read { file, offset, len, done })?;
+    if read[..] != [2, 1].map(|byte| colliding(byte, BLOCK_BYTES)).concat() {
+        return Err(format!("the fork holds {} and {} in the place of 2 and 1", read[0], read[BLOCK_BYTES]));
+    }
+    let took = family.stage.cluster.world.now().since(began);
+    if took > Duration::from_millis(500) {
+        return Err(format!("a write and a read have waited {took:?} for a fork"));
+    }
+    for server in 0..3 {
+        family.stage.cluster.crash(Cs(server), CrashKind::Power);
+        family.stage.cluster.start(Cs(server));
+    }
+    family.stage.wait_ms(5000)?;
+    family.stage.cluster.become_whole()?;
+    family.verify_on(seed as usize % 3, true)
 }

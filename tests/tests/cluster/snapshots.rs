@@ -249,7 +249,7 @@ fn figures() {
     let number = |name, usual: u64| std::env::var(name).map_or(usual, |text| text.parse().unwrap());
     let (chunks, files, count) = (number("CHUNKS", 1024), number("FILES", 10_000), number("SNAPSHOTS", 100));
     let c = Cluster { dir: crate::common::Dir::on_disk("snapshots-figures") };
-    c.up_with(&["--mds", "3", "--cs", "3", "--replicas", "3:2", "--capacity", "4G"]);
+    c.up_with(&["--mds", "3", "--cs", "3", "--replicas", "3:2", "--capacity", "8G"]);
     c.wait_healthy();
     let (writer, admin) = (other(&c), other(&c));
     let timed = |work: &mut dyn FnMut()| {
@@ -290,6 +290,30 @@ fn figures() {
         "{chunks} chunks, {files} files: longest write during a snapshot, with its fork: median {pause:?}, worst {worst:?}"
     );
     println!("a snapshot takes {command:?}");
+
+    // A full disk under random writes, so that the chunk servers have much to write back.
+    let busy = writer.create("/busy", 0o600, true).unwrap();
+    let megabyte = Buf::from_slice(&pattern(1, 256));
+    (0..512).for_each(|n| busy.write_at(n << 20, megabyte.clone()).unwrap());
+    let mut places = (0..).map(|n: u64| n * 7919 % (512 << 8) * 4096);
+    let mut longest_within = |time_ms| {
+        let until = Instant::now() + Duration::from_millis(time_ms);
+        places.by_ref().take_while(|_| Instant::now() < until).map(|at| write(&busy, at)).max().unwrap()
+    };
+    let (mut without, mut with) = (Vec::new(), Vec::new());
+    for n in 0..9 {
+        longest_within(3000);
+        without.push(longest_within(300));
+        std::thread::scope(|scope| {
+            scope.spawn(|| admin.snapshot_create("/busy", &n.to_string()).unwrap());
+            with.push(longest_within(300));
+        });
+    }
+    for (what, times) in [("before", without), ("from the start of", with)] {
+        let (worst, usual) = (*times.iter().max().unwrap(), median(times));
+        println!("random writes: longest in the 300 ms {what} a snapshot: median {usual:?}, worst {worst:?}");
+    }
+    std::thread::sleep(Duration::from_secs(5));
 
     // Two files of 32 MiB that get the same writes; only one has snapshots.
     let [plain, taken] = ["/plain", "/taken"].map(|path| {

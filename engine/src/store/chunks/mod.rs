@@ -11,16 +11,19 @@ mod index;
 mod loaded;
 mod locks;
 pub mod overlay;
+mod pending;
 
 pub use chunk::{Awaited, Chunk, blocks_of, merged_to};
 use index::Index;
 use overlay::Backlog;
+use pending::PendingClones;
 
 use super::pages::{IndexEntry, STORED_TAIL};
 use super::request::Lock;
 use shards::sorted::{SortedMap, SortedSet};
+use std::ops::Range;
 use wire::data::Holdings;
-use wire::{ChunkId, Sequence, TailEntry};
+use wire::{BlockCrcs, ChunkId, Sequence, TailEntry};
 
 #[derive(Default)]
 pub struct Chunks {
@@ -31,6 +34,7 @@ pub struct Chunks {
     appeared: SortedSet<ChunkId>,
     /// Large writes that recovery has found incomplete. Those that are committed by now were written again.
     torn: Vec<(ChunkId, TailEntry)>,
+    pub pending: PendingClones,
     pub index: Index,
     pub backlog: Backlog,
     /// The highest id of all chunks deleted here.
@@ -139,9 +143,28 @@ impl Chunks {
         Holdings { complete, early: early.copied().collect(), torn: torn.map(|(_, write)| *write).collect() }
     }
 
+    /// The checksums of blocks whose map pages are in memory.
+    pub fn crcs(&self, id: ChunkId, blocks: Range<u32>) -> BlockCrcs {
+        let chunk = &self[id];
+        let Some(original) = self.pending.source_of(id).map(|source| &self[source]) else {
+            return blocks.map(|block| chunk.crc(block)).collect();
+        };
+        blocks
+            .map(|block| chunk.waiting(block).map_or_else(|| original.crc(block), |newer| newer.crc))
+            .collect()
+    }
+
+    /// See [`super::Store::allocated_ranges`].
+    pub fn allocated_ranges(&self, id: ChunkId) -> Vec<Range<u32>> {
+        let mut ranges = self.get(id).map_or_else(Vec::new, Chunk::allocated_ranges);
+        let Some(source) = self.pending.source_of(id) else { return ranges };
+        ranges.append(&mut self[source].allocated_ranges());
+        crate::ranges::merged(ranges)
+    }
+
     /// What the index says about the chunk in a slot.
     pub fn entry(&self, owner: Option<ChunkId>) -> Option<IndexEntry> {
-        let chunk = self.get(owner?).filter(|c| c.born)?;
+        let chunk = self.get(owner.filter(|id| self.pending.source_of(*id).is_none())?).filter(|c| c.born)?;
         let mut info = chunk.info.clone();
         // Only its full length tells `load` that a tail has merged entries.
         if chunk.merged_entries > 0 && info.tail.len() < STORED_TAIL {
@@ -193,7 +216,6 @@ impl Chunks {
 mod tests {
     use super::*;
     use crate::store::ChunkInfo;
-    use std::ops::Range;
 
     const ID: ChunkId = ChunkId(7);
 

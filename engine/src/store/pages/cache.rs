@@ -171,9 +171,10 @@ impl PageCache {
                 return;
             }
             let (id, number) = self.clock.pop_front().expect("more than the maximum");
+            let is_original = chunks.pending.is_original(id);
             // The list still has pages that were emptied, and those of deleted chunks.
             let Some(chunk) = chunks.get_mut(id) else { continue };
-            let is_needed = chunk.needs_page(number);
+            let is_needed = is_original || chunk.needs_page(number);
             let Some(page) = chunk.pages.get_mut(number) else { continue };
             // Until its checkpoint is committed, only the old version of the page can be read from disk.
             if !is_needed && !page.used && page.checkpoint <= committed {

@@ -25,7 +25,7 @@ use crate::store::{
     EXTENT_BLOCKS, EXTENT_BYTES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, bits, pages_of,
 };
 use shards::Buf;
-use shards::journal::Attempt;
+use shards::journal::{Attempt, Position};
 use shards::sorted::{SortedMap, SortedSet};
 use std::io;
 use std::ops::Range;
@@ -75,6 +75,9 @@ impl Replay {
         for (record, _) in &self.records {
             let pages = if record.kind == Kind::Delete { u128::MAX } else { pages_of(&record.blocks) };
             *touched.entry(record.chunk).or_default() |= pages;
+            if let Kind::Clone { from } = record.kind {
+                touched.insert(from, u128::MAX);
+            }
         }
         for (id, pages) in touched {
             let exists = parts.chunks.get(id).map_or(0, |chunk| chunk.exists);
@@ -133,8 +136,10 @@ impl Replay {
         // What the checkpoint and later records say.
         let mut committed: SortedMap<ChunkId, Sequence> = SortedMap::new();
         for (index, (record, _)) in self.records.iter().enumerate().rev() {
-            let in_checkpoint = || chunks.get(record.chunk).map_or(Sequence(0), |c| c.info.committed);
-            let committed = committed.entry(record.chunk).or_insert_with(in_checkpoint);
+            // A clone claims all writes of its original, so none of these may count as cut off.
+            let id = if let Kind::Clone { from } = record.kind { from } else { record.chunk };
+            let in_checkpoint = || chunks.get(id).map_or(Sequence(0), |c| c.info.committed);
+            let committed = committed.entry(id).or_insert_with(in_checkpoint);
             if let Kind::LargeWrite { places, .. } = &record.kind {
                 let extents = (0..places.len() as u32).map(|number| (index, number));
                 match record.stamp.sequence <= *committed {
@@ -224,12 +229,41 @@ impl Replay {
         let before = checked_references(parts)?;
         let mut torn = Torn::new();
         for (index, (record, payload)) in self.records.into_iter().enumerate() {
+            if !suits_pending_clones(parts.chunks, &record) {
+                let found = format!("one for chunk {} that a pending clone rules out", record.chunk);
+                return Err(parts.disk.corrupt(File::Journal, 0, "a chunk store record", found));
+            }
+            if let Kind::Clone { from } = record.kind {
+                add_clone(parts.chunks, findings, from, &record);
+            }
             let is_accepted = |number| self.accepted.contains(&(index, number));
             apply_record(parts.chunks, record, payload, is_accepted, &mut torn);
         }
         mark_torn(parts, findings, &torn);
         update_references(parts, findings, &before)
     }
+}
+
+/// Whether the record keeps the invariants of pending.rs.
+fn suits_pending_clones(chunks: &Chunks, record: &Record) -> bool {
+    let (pending, id) = (&chunks.pending, record.chunk);
+    match record.kind {
+        Kind::Clone { from } => {
+            chunks.get(from).is_some() && !pending.contains(from) && chunks.get(id).is_none()
+        }
+        Kind::Epoch => true,
+        Kind::Write { .. } => !pending.is_original(id),
+        _ => !pending.is_original(id) && !pending.contains(id),
+    }
+}
+
+fn add_clone(chunks: &mut Chunks, findings: &mut Findings, from: ChunkId, record: &Record) {
+    chunks.pending.add(from, record.chunk);
+    chunks.pending.recorded(record.chunk, Position(0));
+    chunks.note_committed(from, record.stamp.committed);
+    let damage = findings.damaged.iter().filter(|(of, _)| *of == from);
+    let inherited: Vec<_> = damage.map(|(_, block)| (record.chunk, *block)).collect();
+    findings.damaged.extend(inherited);
 }
 
 fn apply_record(
@@ -272,7 +306,7 @@ fn apply_record(
             }
         }
         Kind::Discard => drop(chunk.discard(&record.blocks, Awaited::Freed, backlog)),
-        Kind::Epoch => {}
+        Kind::Epoch | Kind::Clone { .. } => {}
         Kind::Delete | Kind::Failed => unreachable!("these are handled before"),
     }
     if !record.blocks.is_empty() {

@@ -35,6 +35,13 @@ pub struct Needs {
 }
 
 impl Needs {
+    /// Of a write to a pending clone: all its blocks are small, and all extents will be shared.
+    pub fn of_pending(blocks: &Range<u32>) -> Needs {
+        let touched = blocks.end.div_ceil(EXTENT_BLOCKS) - blocks.start / EXTENT_BLOCKS;
+        let (small_extents, bytes) = (blocks.len() as u64, u64::from(touched) * EXTENT_BYTES);
+        Needs { is_new: true, whole_extents: 0, small_extents, bytes }
+    }
+
     pub fn of(chunk: &Chunk, blocks: &Range<u32>, space: &Space) -> Needs {
         let whole = whole_extents(blocks);
         let holes = pieces(blocks, &whole).flatten().filter(|block| chunk.is_hole(*block)).count();
@@ -117,6 +124,14 @@ impl Admission {
     pub fn is_tight(&self, space: &Space, backlog: &Backlog) -> bool {
         u64::from(space.extents.free()) < backlog.extents as u64 + 4 * owed_extents(space)
             || self.is_disk_tight(space, backlog)
+    }
+
+    /// Whether space would not be tight if so many more extents were promised, and all promised ones were used.
+    pub fn has_plenty(&self, extents: u64, space: &Space, backlog: &Backlog) -> bool {
+        let promised = extents + self.promised_extents + backlog.extents as u64;
+        u64::from(space.extents.free()) >= promised + 4 * owed_extents(space)
+            && self.disk_free_bytes
+                >= backlog_bytes(space, backlog) + promised * EXTENT_BYTES + 4 * DISK_RESERVE_BYTES
     }
 
     /// Whether the file system is close to its reserve.

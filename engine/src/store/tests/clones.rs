@@ -272,7 +272,9 @@ impl Work {
     }
 
     fn do_something(&mut self) {
-        let chunk = *self.random.pick(&self.chunks);
+        // The newest chunk may still be pending.
+        let from = if self.random.one_in(4) { self.chunks.len() - 1 } else { 0 };
+        let chunk = *self.random.pick(&self.chunks[from..]);
         let is_quiet = self.under_way.values().all(|(c, ..)| *c != chunk)
             && self.sharing.values().all(|(c, _)| *c != chunk);
         match self.random.below(14) {
@@ -281,13 +283,22 @@ impl Work {
             5 | 6 if is_quiet && self.b.store.chunk(ChunkId(chunk)).is_some() => {
                 let of_it = self.model.range((chunk, 0)..(chunk + 1, 0));
                 let content = of_it.map(|((_, block), values)| (*block, values.clone())).collect();
+                // Most clones are pending ones.
+                self.b.store.set_level(FeatureLevel::NEWEST);
+                if !self.random.one_in(4) {
+                    self.b.store.note_committed(ChunkId(chunk), Sequence(self.sequence));
+                }
                 let ticket = self.b.clone_chunk(chunk, self.next_chunk);
                 self.cloning.insert(ticket, (self.next_chunk, content));
                 self.next_chunk += 1;
             }
             7 if is_quiet && self.cloning.is_empty() && self.chunks.len() > 5 => self.delete(chunk),
             8 => self.b.pass(Duration::from_millis(700)),
-            9 if self.b.store.disk.cache.is_some() => self.read_often(chunk),
+            9 if self.b.store.disk.cache.is_some()
+                || self.b.store.chunks.pending.contains(ChunkId(chunk)) =>
+            {
+                self.read_often(chunk)
+            }
             _ => {
                 for _ in 0..self.random.below(8) {
                     self.b.step(true);

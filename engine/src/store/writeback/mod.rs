@@ -10,7 +10,7 @@ mod metadata;
 mod plan;
 
 use super::chunks::overlay::max_blocks_in_memory;
-use super::clone::{Cloning, Work};
+use super::clone::{self, Cloning, Work};
 use super::disk::{File, Op};
 use super::pages::cache::{PageId, Waiter};
 use super::pages::checksums::Witness;
@@ -65,7 +65,7 @@ pub(super) enum Progress {
 enum Step {
     /// Reads the map pages of the waiting blocks.
     Load(VecDeque<PageId>),
-    /// Writes these blocks to `data`.
+    /// Writes these blocks to `data`. Those of pending clones follow in a second such step.
     Data(Plan, Gatherer),
     /// Writes the changed pages while `data` is synced. With the files that they are in, and the root that names them.
     Pages(VecDeque<FileWrite>, Vec<File>, Root),
@@ -85,6 +85,10 @@ struct Checkpoint {
     /// All records before this position were in memory when the checkpoint began.
     cut: Position,
     clones: Vec<Cloning>,
+    /// The pending clones whose records are before the cut, and whether they have got their map pages.
+    pending: Vec<ChunkId>,
+    are_mapped: bool,
+    wrote_data: bool,
     /// Writes that found the file system full. They are repeated when there may be space.
     no_space: Vec<FileWrite>,
     was_full: bool,
@@ -186,6 +190,9 @@ impl Writeback {
             in_flight: 0,
             cut,
             clones,
+            pending: parts.chunks.pending.before(cut),
+            are_mapped: false,
+            wrote_data: false,
             no_space: Vec::new(),
             was_full: false,
         });
@@ -264,6 +271,7 @@ impl Writeback {
         assert!(checkpoint.id > self.committed && checkpoint.in_flight == 0);
         self.committed = checkpoint.id;
         parts.chunks.index.checkpoint_committed();
+        checkpoint.pending.iter().for_each(|id| parts.chunks.pending.committed(*id));
         if self.is_dirty {
             self.mark_dirty(parts.io);
         }
@@ -283,8 +291,8 @@ impl Checkpoint {
                 return Ok(());
             }
             self.step = match std::mem::replace(&mut self.step, Step::Commit) {
-                Step::Load(_) => Step::Data(Plan::new(parts.chunks, parts.space)?, Gatherer::default()),
-                Step::Data(plan, _) => self.encode_pages(parts, plan)?,
+                Step::Load(_) => self.plan(parts)?,
+                Step::Data(plan, _) => self.data_written(parts, plan)?,
                 Step::Pages(_, files, root) => {
                     files.into_iter().for_each(|file| self.sync(parts, file));
                     Step::Sync(root)
@@ -333,16 +341,34 @@ impl Checkpoint {
         Ok(lost.map_or(Progress::Running, |(chunk, block)| Progress::LostBlock(chunk, block)))
     }
 
-    /// The blocks are written. Puts their checksums into the map pages, and encodes all changed pages. What changes
-    /// from here on belongs to the next checkpoint.
-    fn encode_pages(&mut self, parts: &mut Parts, plan: Plan) -> Result<Step, StoreError> {
-        let wrote_data = !plan.is_empty();
+    fn plan(&self, parts: &mut Parts) -> Result<Step, StoreError> {
+        let ids: Vec<_> = parts.chunks.dirty().filter(|id| !parts.chunks.pending.contains(*id)).collect();
+        let plan = Plan::new(parts.chunks, parts.space, &ids)?;
+        // All stay pinned for the plan of the pending clones, which must not take an extent that is freed meanwhile.
+        if self.pending.is_empty() {
+            parts.space.pin_only(plan.extents());
+        }
+        Ok(Step::Data(plan, Gatherer::default()))
+    }
+
+    /// Puts the checksums of the written blocks into the map pages.
+    fn data_written(&mut self, parts: &mut Parts, plan: Plan) -> Result<Step, StoreError> {
+        self.wrote_data |= !plan.is_empty();
         plan.take_effect(parts)?;
+        if self.pending.is_empty() || std::mem::replace(&mut self.are_mapped, true) {
+            return self.encode_pages(parts);
+        }
+        self.pending.iter().try_for_each(|id| clone::map_pending(parts, *id))?;
+        Ok(Step::Data(Plan::new(parts.chunks, parts.space, &self.pending)?, Gatherer::default()))
+    }
+
+    /// Encodes all changed pages. What changes from here on belongs to the next checkpoint.
+    fn encode_pages(&mut self, parts: &mut Parts) -> Result<Step, StoreError> {
         self.clones.iter_mut().try_for_each(|clone| clone.take_effect(parts, self.cut))?;
         let (writes, root) = metadata::encode(parts, self.id);
         let files = PageKind::ALL.into_iter().map(File::from);
         let files = files.filter(|file| writes.iter().any(|write| write.file == *file)).collect();
-        if wrote_data {
+        if self.wrote_data {
             self.sync(parts, File::Data);
         }
         Ok(Step::Pages(writes.into(), files, root))

@@ -19,6 +19,9 @@ use std::collections::VecDeque;
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId};
 
 const MAX_RUN_BLOCKS: usize = 256;
+/// Copies of extents are neighbours, so their runs would all be of full length. Each flush of the journal would then wait
+/// for megabytes.
+const MAX_COPYING_RUN_BLOCKS: usize = 2 * EXTENT_BLOCKS as usize;
 
 /// Where the data of a block comes from.
 pub enum Source {
@@ -54,12 +57,12 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Allocates missing extents, and pins those that the plan uses. Blocks that were added since the checkpoint began
+    /// Plans for the chunks `ids`, and allocates missing extents. Blocks that were added since the checkpoint began
     /// and whose map page is not in memory are left for the next one: their records are behind the cut.
-    pub fn new(chunks: &mut Chunks, space: &mut Space) -> Result<Plan, StoreError> {
+    pub fn new(chunks: &mut Chunks, space: &mut Space, ids: &[ChunkId]) -> Result<Plan, StoreError> {
         let mut plan = Plan { blocks: Vec::with_capacity(chunks.backlog.blocks), ..Plan::default() };
         let mut placed = Vec::with_capacity(chunks.backlog.blocks);
-        for id in chunks.dirty().collect::<Vec<_>>() {
+        for &id in ids {
             let chunk = chunks.held(id);
             // Taken out meanwhile, as new extents change the chunk.
             let overlay = std::mem::take(&mut chunk.overlay);
@@ -103,12 +106,12 @@ impl Plan {
             placed.extend(rest.map(|b| (offset_in_data(to, b), Source::Copied(offset_in_data(from, b)))));
         }
         placed.sort_unstable_by_key(|(offset, _)| *offset);
-        let written = placed.iter().map(|(offset, _)| (offset / EXTENT_BYTES) as u32);
-        space.pin_only(written.chain(plan.copies.values().map(|copy| copy.from)).collect());
         for (offset, source) in placed {
+            let max =
+                if matches!(source, Source::Copied(_)) { MAX_COPYING_RUN_BLOCKS } else { MAX_RUN_BLOCKS };
             match plan.runs.back_mut() {
                 Some((start, run))
-                    if *start + (run.len() * BLOCK_BYTES) as u64 == offset && run.len() < MAX_RUN_BLOCKS =>
+                    if *start + (run.len() * BLOCK_BYTES) as u64 == offset && run.len() < max =>
                 {
                     run.push(source);
                 }
@@ -116,6 +119,16 @@ impl Plan {
             }
         }
         Ok(plan)
+    }
+
+    /// The extents that the runs write to or copy from. No run has been started.
+    pub fn extents(&self) -> Vec<u32> {
+        let mut extents: Vec<u32> = self.copies.values().map(|copy| copy.from).collect();
+        for (offset, blocks) in &self.runs {
+            let end = offset + (blocks.len() * BLOCK_BYTES) as u64;
+            extents.extend((offset / EXTENT_BYTES) as u32..end.div_ceil(EXTENT_BYTES) as u32);
+        }
+        extents
     }
 
     pub fn is_empty(&self) -> bool {

@@ -1008,8 +1008,13 @@ fn new_servers_are_filled_with_no_more_than_is_needed() {
     let new: Vec<CsId> = (0..20).map(|n| b.server(200 + n as u8, &format!("a.1.r{}", n % 10))).collect();
     let mean = 7998.0 * 2.0 / (220.0 * 100.0);
     let needed = 20.0 * mean * 100.0 / 2.0;
+    let mut last_busy = 0;
     for turn in 0..20_000 {
-        b.turn();
+        if b.turn() > 0 {
+            last_busy = turn;
+        } else if turn > last_busy + 1000 {
+            break;
+        }
         if turn % 50 == 0 {
             assert!(b.views().iter().all(|v| v.in_sync().count() >= 3));
         }

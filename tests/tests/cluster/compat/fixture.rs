@@ -501,16 +501,31 @@ fn crash(site: &mut Site, manifest: &mut Manifest) {
     site.kill(&["cs3"]);
     files.write("vms/journaled", 256 * KIB, 256 * KIB);
     files.write("vms/journaled", 600_000, 100);
+    // From level 6 on, the fork that the last write needs is only in the journals too.
+    let before_fork = (!manifest.level_5.is_empty()
+        && answer(site, "upgrade")["feature_level"].as_u64() >= Some(6))
+    .then(|| {
+        let block = files.write("vms/journaled", 800 * KIB, 4 * KIB);
+        clone(site, files, "vms/journaled", "tail/pending");
+        block
+    });
     let last = files.write("vms/journaled", 700 * KIB, 4 * KIB);
     site.kill(&["cs1", "cs2", "mds1", "mds2", "mds3", "writer", GATEWAY]);
     drop(leased);
 
     let has_tail = snapshots_stored(site).iter().zip(snapshots).any(|(now, before)| *now == before);
     assert!(has_tail, "snapshots have replaced the tail of the log: repeat this");
-    let copies_below = |dir: &str| {
-        let holds = |path: &PathBuf| fs::read(path).expect("a file").chunks(4096).any(|block| block == last);
-        files_below(&site.dir.0.join(dir)).iter().filter(|path| holds(path)).count()
-    };
-    let copies = ["ssd", "cs1", "cs2", "cs3"].map(copies_below);
-    assert_eq!(copies, [2, 0, 0, 0], "the last write must be in two journals and nowhere else: repeat this");
+    for last in before_fork.into_iter().chain([last]) {
+        let copies_below = |dir: &str| {
+            let holds =
+                |path: &PathBuf| fs::read(path).expect("a file").chunks(4096).any(|block| block == last);
+            files_below(&site.dir.0.join(dir)).iter().filter(|path| holds(path)).count()
+        };
+        let copies = ["ssd", "cs1", "cs2", "cs3"].map(copies_below);
+        assert_eq!(
+            copies,
+            [2, 0, 0, 0],
+            "the last write must be in two journals and nowhere else: repeat this"
+        );
+    }
 }

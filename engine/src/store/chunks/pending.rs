@@ -1,0 +1,82 @@
+//! The table of pending clones: those that the journal has, and no committed checkpoint (clone.rs).
+//!
+//! Invariant: the original of a pending clone exists, is not pending itself, and has all its map pages in memory.
+
+use shards::journal::Position;
+use shards::sorted::{SortedMap, SortedSet};
+use wire::ChunkId;
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Stage {
+    /// Its record is not durable yet.
+    Recording,
+    Recorded(Position),
+    /// The running checkpoint has given it the map pages of its original.
+    Mapped,
+}
+
+#[derive(Default)]
+pub struct PendingClones {
+    /// With their originals.
+    clones: SortedMap<ChunkId, (ChunkId, Stage)>,
+    by_original: SortedSet<(ChunkId, ChunkId)>,
+}
+
+impl PendingClones {
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.clones.is_empty()
+    }
+
+    pub fn len(&self) -> usize {
+        self.clones.len()
+    }
+
+    #[inline]
+    pub fn contains(&self, id: ChunkId) -> bool {
+        !self.is_empty() && self.clones.contains_key(&id)
+    }
+
+    pub fn is_original(&self, id: ChunkId) -> bool {
+        self.by_original.range((id, ChunkId(0))..).next().is_some_and(|(original, _)| *original == id)
+    }
+
+    /// The original of a clone that has no map pages yet. It holds all blocks that are not in the clone's overlay.
+    #[inline]
+    pub fn source_of(&self, id: ChunkId) -> Option<ChunkId> {
+        self.clones.get(&id).filter(|(_, stage)| *stage != Stage::Mapped).map(|(original, _)| *original)
+    }
+
+    /// The clones whose records a checkpoint trims if it cuts the journal here.
+    pub fn before(&self, cut: Position) -> Vec<ChunkId> {
+        let is_trimmed = |stage: Stage| matches!(stage, Stage::Recorded(at) if at < cut);
+        self.clones.iter().filter(|(_, (_, stage))| is_trimmed(*stage)).map(|(id, _)| *id).collect()
+    }
+
+    pub fn add(&mut self, original: ChunkId, id: ChunkId) {
+        assert!(!self.contains(original) && !self.contains(id), "chunk {original} or {id} is pending");
+        self.clones.insert(id, (original, Stage::Recording));
+        self.by_original.insert((original, id));
+    }
+
+    pub fn recorded(&mut self, id: ChunkId, at: Position) {
+        self.advance(id, Stage::Recorded(at));
+    }
+
+    /// Returns the original.
+    pub fn mapped(&mut self, id: ChunkId) -> ChunkId {
+        self.advance(id, Stage::Mapped)
+    }
+
+    pub fn committed(&mut self, id: ChunkId) {
+        let (original, stage) = self.clones.remove(&id).expect("only a checkpoint removes a pending clone");
+        assert_eq!(stage, Stage::Mapped, "the record of clone {id} was trimmed");
+        self.by_original.remove(&(original, id));
+    }
+
+    fn advance(&mut self, id: ChunkId, next: Stage) -> ChunkId {
+        let (original, stage) = self.clones.get_mut(&id).expect("only a checkpoint removes a pending clone");
+        *stage = next;
+        *original
+    }
+}

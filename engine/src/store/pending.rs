@@ -1,0 +1,78 @@
+//! What may be done with a *pending* clone: one that is durable by a record of the journal, and so need not wait for a
+//! checkpoint (docs/internals/clones.md, "Pending forks"). It has an overlay but no map pages, and reads its other blocks
+//! from its original. The checkpoint that trims the record gives it the map pages (clone.rs).
+//!
+//! Invariants:
+//! - the journal has the record exactly if the committed checkpoint lacks the clone;
+//! - no record behind that one changes a block of the original, or a map page of the clone. So a replay counts no
+//!   references to extents for the clone.
+
+use super::chunks::Chunks;
+use super::chunks::overlay::Held;
+use super::read::Want;
+use super::request::{Lock, Request};
+use super::space::admission::Admission;
+use super::{Parts, Stamp};
+use wire::{BlockCrc, ChunkId, Epoch};
+
+/// Each keeps the map pages of its original in memory, and its checkpoint copies them.
+const MAX_PENDING: usize = 256;
+/// All records of a write must fit into the journal together, so it may fill at most this part of it.
+const JOURNAL_PARTS: u64 = 8;
+
+/// The stamp for the record of a clone. `None` if the clone has to wait for a checkpoint.
+pub(super) fn stamp_of_clone(
+    parts: &Parts,
+    admission: &Admission,
+    from: ChunkId,
+    epoch: Epoch,
+) -> Option<Stamp> {
+    let original = &parts.chunks[from];
+    let info = &original.info;
+    // The record has no room for a tail, and a replay takes all writes up to the watermark for complete.
+    let is_committed = info.tail.is_empty() && info.committed >= info.last_sequence.max(info.complete);
+    let may_be_recorded = original.born
+        && is_committed
+        && parts.chunks.pending.len() < MAX_PENDING
+        && admission.has_plenty(0, parts.space, &parts.chunks.backlog)
+        && original.extents().all(|extent| parts.space.shares.of(extent) < u16::MAX / 2);
+    may_be_recorded.then(|| Stamp {
+        epoch: epoch.max(info.epoch),
+        sequence: info.last_sequence,
+        committed: info.committed,
+        lease: info.largest_lease,
+        is_partial: false,
+    })
+}
+
+/// Whether a request has to wait for the checkpoint of a pending clone.
+pub(super) fn holds_up(parts: &Parts, admission: &Admission, request: &Request) -> bool {
+    let (chunks, (id, lock)) = (&*parts.chunks, request.lock());
+    let (is_clone, is_original) = (chunks.pending.contains(id), chunks.pending.is_original(id));
+    match request {
+        Request::Stamp(..) | Request::Sums(..) => false,
+        // The shares are not counted yet.
+        Request::List(..) | Request::Share(..) => {
+            let mut relatives = request.relatives().into_iter().flatten();
+            is_clone || is_original || relatives.any(|relative| chunks.pending.contains(relative.chunk))
+        }
+        Request::Write(_, op) if is_clone => {
+            op.payload.len() as u64 > parts.disk.journal.total_bytes() / JOURNAL_PARTS
+                || !admission.has_plenty(lock.blocks.len() as u64, parts.space, &chunks.backlog)
+        }
+        Request::Read(.., want) => chunks
+            .pending
+            .source_of(id)
+            .is_some_and(|source| *want != Want::Data || !can_read_through(chunks, id, source, &lock)),
+        Request::Clone { .. } => is_clone,
+        Request::Write(..) | Request::Discard(..) | Request::Delete(..) => is_clone || is_original,
+    }
+}
+
+/// Whether the blocks can be read from the original now, and those of the clone's overlay be put on top.
+fn can_read_through(chunks: &Chunks, clone: ChunkId, original: ChunkId, lock: &Lock) -> bool {
+    let (mut newer, original) = (chunks[clone].overlay.range(lock.blocks.clone()), &chunks[original]);
+    let is_readable = |block| ![BlockCrc::GONE, super::LOST].contains(&original.crc(block));
+    !original.locks.must_wait(lock)
+        && newer.all(|(block, newer)| matches!(newer.held, Held::Memory(_)) && is_readable(block))
+}

@@ -1,0 +1,117 @@
+//! Clones that are durable by a record of the journal. Random work on them is in clones.rs.
+
+use super::*;
+
+const BLOCKS: u32 = 600;
+
+/// Chunk 1 with extents, a small write and a large one that no checkpoint has. Returns its contents too.
+fn with_original(level: FeatureLevel) -> (Bench, Vec<u8>) {
+    let mut b = Bench::open(TestIo::new(1), &StoreConfig { overlay_bytes: 2 << 20, ..config() });
+    b.store.set_level(level);
+    b.put(1, 0, &[1; 544], 1);
+    b.apply();
+    b.put(1, 3, &[2], 2);
+    b.put(1, 32, &[3; 16], 3);
+    b.store.note_committed(ChunkId(1), Sequence(3));
+    let contents = b.read(1, 0, BLOCKS).unwrap();
+    (b, contents)
+}
+
+/// Clones chunk 1 to chunk 2, and writes to that, while no checkpoint advances. Returns the clone's contents.
+fn clone_and_write(b: &mut Bench, original: &[u8]) -> Vec<u8> {
+    let tickets = [b.clone_chunk(1, 2), b.write(2, 20, &[4], 4), b.write(2, 512, &[5; 64], 5)];
+    b.settle_journal();
+    tickets.into_iter().for_each(|ticket| b.ok_now(ticket));
+    let mut contents = original.to_vec();
+    contents[20] = 4;
+    contents[512..576].fill(5);
+    contents
+}
+
+#[test]
+fn a_clone_is_written_and_read_before_any_checkpoint() {
+    let (mut b, original) = with_original(FeatureLevel::L6);
+    let (checkpoint, used) = (b.store.writeback.last(), b.store.used_bytes());
+    let clone = clone_and_write(&mut b, &original);
+    for blocks in [0..BLOCKS, 20..21, 3..4, 19..22, 570..BLOCKS] {
+        let expected = &clone[blocks.start as usize..blocks.end as usize];
+        assert_eq!(b.read(2, blocks.start, blocks.len() as u32).unwrap(), expected);
+    }
+    let (crcs, ranges) = (b.store.chunks.crcs(ChunkId(2), 0..BLOCKS), b.store.allocated_ranges(ChunkId(2)));
+    assert_eq!(b.store.writeback.last(), checkpoint);
+    b.pass(MAP_CLONES_AFTER);
+    b.settle();
+    assert!(b.store.chunks.pending.is_empty());
+    assert_eq!([1, 2].map(|chunk| b.read(chunk, 0, BLOCKS).unwrap()), [original, clone]);
+    assert_eq!(
+        (b.store.chunks.crcs(ChunkId(2), 0..BLOCKS), b.store.allocated_ranges(ChunkId(2))),
+        (crcs, ranges)
+    );
+    assert_eq!(b.store.used_bytes() - used, 5 * EXTENT_BYTES, "what had waited in the original is shared");
+    b.check_extents(0);
+}
+
+#[test]
+fn below_level_6_a_clone_has_no_record() {
+    let (mut b, _) = with_original(FeatureLevel::L5);
+    let (end, ticket) = (b.store.disk.journal.end(), b.clone_chunk(1, 2));
+    b.ok(ticket);
+    assert_eq!(b.store.disk.journal.end(), end);
+}
+
+#[test]
+fn a_clone_survives_a_crash_at_each_step_of_its_checkpoint_and_of_the_one_before() {
+    for change in 0..4 {
+        let (mut b, original) = with_original(FeatureLevel::L6);
+        b.pass(CHECKPOINT_AFTER);
+        assert!(b.store.writeback.is_running());
+        let clone = clone_and_write(&mut b, &original);
+        // None of these may show in the clone.
+        let ticket = match change {
+            0 => b.write(1, 5, &[9], 6),
+            1 => b.write(1, 32, &[9; 16], 6),
+            2 => b.discard(1, 0, 64, 6),
+            _ => {
+                b.store.delete(&mut b.io, Ticket(0), ChunkId(1));
+                0
+            }
+        };
+        for seed in 0.. {
+            let disk = b.io.crash_copy(CrashKind::Power, seed);
+            let mut recovered = Bench::open(TestIo::with_disk(disk, seed), &b.config);
+            assert_eq!(recovered.broken, None, "change {change}, step {seed}");
+            assert_eq!(recovered.read(2, 0, BLOCKS).unwrap(), clone, "change {change}, step {seed}");
+            recovered.check_extents(seed);
+            if !b.step(true) {
+                break;
+            }
+        }
+        b.ok_now(ticket);
+    }
+}
+
+#[test]
+fn damage_in_a_large_write_of_the_original_does_not_give_the_clone_older_data() {
+    let (mut b, original) = with_original(FeatureLevel::L6);
+    clone_and_write(&mut b, &original);
+    let extent = b.store.chunks[ChunkId(1)].extent(2).unwrap();
+    b.io.disk().flip_bit("shard-000/data", offset_in_data(extent, 32), 0);
+    let mut b = b.crash(1);
+    assert!(matches!(b.read(2, 32, 1), Err(StoreError::Checksum { .. })));
+    assert_eq!(b.read(2, 33, 15).unwrap(), [3; 15]);
+}
+
+#[test]
+fn records_that_contradict_a_pending_clone_are_refused() {
+    use record::Kind::{Clone, Delete, Discard};
+    let from = |id| Clone { from: ChunkId(id) };
+    for (chunk, kind) in [(1, Delete), (2, Discard), (2, from(1)), (3, from(2)), (3, from(3))] {
+        let (mut b, original) = with_original(FeatureLevel::L6);
+        clone_and_write(&mut b, &original);
+        let meta = record::Record::new(ChunkId(chunk), Stamp::default(), 0..0, kind).encode();
+        let (check, urgency) = (shards::journal::PayloadCheck::Journal, shards::journal::Urgency::Usual);
+        b.store.disk.journal.append(&mut b.io, &meta, Buf::empty(), check, 0, urgency).unwrap();
+        b.io.complete_next().unwrap().1.unwrap();
+        assert!(b.crash(1).broken.is_some_and(|why| why.contains("a pending clone rules out")));
+    }
+}
