@@ -417,7 +417,7 @@ impl Store {
 
     /// The first range of blocks at or after `from` that may contain data, within one map page.
     pub fn allocated_from(&self, chunk: ChunkId, from: u32) -> Option<Range<u32>> {
-        self.chunks.get(chunk)?.allocated_from(from)
+        self.chunks.get(self.chunks.pending.source_of(chunk).unwrap_or(chunk))?.allocated_from(from)
     }
 
     // ---- space ----
@@ -794,7 +794,8 @@ impl Store {
 
     /// Starts a request once the map pages it needs are in memory.
     fn start(&mut self, io: &mut dyn Io, request: Request) {
-        if !self.chunks.pending.is_empty() && pending::holds_up(parts!(self, io), &self.admission, &request) {
+        if !self.chunks.pending.is_empty() && pending::holds_up(&*parts!(self, io), &self.admission, &request)
+        {
             self.suspended.wait_for_clones(parts!(self, io), request);
             return self.start_checkpoint(io);
         }
@@ -903,7 +904,7 @@ impl Store {
         self.admission.refresh(io);
         if self.level >= FeatureLevel::L6
             && !self.writeback.is_cloning_to(from)
-            && let Some(stamp) = pending::stamp_of_clone(parts!(self, io), &self.admission, from, epoch)
+            && let Some(stamp) = pending::stamp_of_clone(&*parts!(self, io), &self.admission, from, epoch)
         {
             if self.chunks.pending.is_empty() {
                 io.set_timer(io.now().after(MAP_CLONES_AFTER), CLONE_TIMER);

@@ -74,5 +74,7 @@ fn can_read_through(chunks: &Chunks, clone: ChunkId, original: ChunkId, lock: &L
     let (mut newer, original) = (chunks[clone].overlay.range(lock.blocks.clone()), &chunks[original]);
     let is_readable = |block| ![BlockCrc::GONE, super::LOST].contains(&original.crc(block));
     !original.locks.must_wait(lock)
-        && newer.all(|(block, newer)| matches!(newer.held, Held::Memory(_)) && is_readable(block))
+        && newer.all(|(block, newer)| {
+            matches!(newer.held, Held::Memory(_)) && newer.crc != BlockCrc::GONE && is_readable(block)
+        })
 }

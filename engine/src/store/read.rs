@@ -44,6 +44,13 @@ pub(super) struct Run {
     offset: u64,
 }
 
+impl Run {
+    fn blocks(self) -> impl Iterator<Item = Run> {
+        let offset = move |n: u32| self.offset + u64::from(n) * BLOCK_BYTES as u64;
+        (0..self.count).map(move |n| Run { first: self.first + n, count: 1, offset: offset(n), ..self })
+    }
+}
+
 type Runs = SmallVec<[Run; 1]>;
 
 /// A disk operation of the read with this id.
@@ -92,6 +99,17 @@ impl OfClone {
         Box::new(OfClone { id, newer: newer.collect() })
     }
 
+    /// Leaves out the blocks that the clone has replaced: their damage is none of the clone's.
+    fn needed_of(&self, runs: Runs) -> Runs {
+        let mut needed = Runs::new();
+        for block in runs.into_iter().flat_map(Run::blocks) {
+            if self.newer.binary_search_by_key(&block.first, |(number, ..)| *number).is_err() {
+                join(&mut needed, block);
+            }
+        }
+        needed
+    }
+
     /// Whether the original has nothing to add.
     fn covers(&self, blocks: &Range<u32>) -> bool {
         self.newer.len() == blocks.len() || on(Sabotage::CloneIgnoresOriginal)
@@ -127,8 +145,9 @@ impl Reads {
             source.map(|_| OfClone::new(chunks, asked, &blocks)).filter(|clone| !clone.covers(&blocks));
         let chunk_id = source.filter(|_| clone.is_some()).unwrap_or(asked);
         let (chunk, backlog) = chunks.with_backlog(chunk_id);
+        let needed = |runs| if let Some(clone) = &clone { clone.needed_of(runs) } else { runs };
         let (mut runs, given_up) = match data_runs(chunk_id, chunk, &blocks, want) {
-            Ok(found) => found,
+            Ok((runs, lost)) => (needed(runs), lost),
             Err(error) => return Some(Err(error)),
         };
         let mut cached: SmallVec<[(Run, Hit); 1]> = SmallVec::new();
@@ -144,7 +163,7 @@ impl Reads {
             cacheable = !cache.is_stream(chunk_id, &blocks);
         }
         if backlog.blocks > backlog.in_memory {
-            runs.extend(journal_runs(chunk, &blocks));
+            runs.extend(needed(journal_runs(chunk, &blocks)));
         }
         let id = disk.fresh_id();
         let mut read = Read {
@@ -327,9 +346,7 @@ impl Read {
     fn run_failed(&mut self, io: &mut dyn Io, disk: &mut Disk, run: Run, source: io::Error) {
         if self.want == Want::Rescue && run.count > 1 {
             // At least one of the blocks is unreadable: read each separately.
-            let offset = |n: u32| run.offset + u64::from(n) * BLOCK_BYTES as u64;
-            let single = |n| Run { first: run.first + n, count: 1, offset: offset(n), ..run };
-            self.replace_run(io, disk, (0..run.count).map(single));
+            self.replace_run(io, disk, run.blocks());
         } else if !self.doubtful.contains(&run) {
             self.doubtful.push(run);
             disk.probe(io, run.file, Op::Read(ReadOp::Probe(self.id, run)));

@@ -128,10 +128,10 @@ impl Admission {
 
     /// Whether space would not be tight if so many more extents were promised, and all promised ones were used.
     pub fn has_plenty(&self, extents: u64, space: &Space, backlog: &Backlog) -> bool {
-        let promised = extents + self.promised_extents + backlog.extents as u64;
-        u64::from(space.extents.free()) >= promised + 4 * owed_extents(space)
+        let coming = extents + self.promised_extents;
+        u64::from(space.extents.free()) >= backlog.extents as u64 + coming + 4 * owed_extents(space)
             && self.disk_free_bytes
-                >= backlog_bytes(space, backlog) + promised * EXTENT_BYTES + 4 * DISK_RESERVE_BYTES
+                >= backlog_bytes(space, backlog) + coming * EXTENT_BYTES + 4 * DISK_RESERVE_BYTES
     }
 
     /// Whether the file system is close to its reserve.
@@ -183,6 +183,10 @@ fn owed_extents(space: &Space) -> u64 {
 /// Space in the file system that waiting small writes may need when they are written back.
 fn backlog_bytes(space: &Space, backlog: &Backlog) -> u64 {
     // A write to a shared extent copies it, which needs space for a whole extent.
-    let copied = if space.shares.any() { backlog.extents as u64 * EXTENT_BYTES } else { 0 };
+    let copied = if space.shares.any() || backlog.has_pending_clones {
+        backlog.extents as u64 * EXTENT_BYTES
+    } else {
+        0
+    };
     backlog.blocks as u64 * BLOCK_BYTES as u64 + u64::from(backlog.map_pages) * PAIR_BYTES as u64 + copied
 }

@@ -115,3 +115,70 @@ fn records_that_contradict_a_pending_clone_are_refused() {
         assert!(b.crash(1).broken.is_some_and(|why| why.contains("a pending clone rules out")));
     }
 }
+
+#[test]
+fn a_delete_gives_room_to_a_checkpoint_with_a_clone() {
+    for file in ["shard-000/data", "shard-000/maps"] {
+        let (mut b, original) = with_original(FeatureLevel::L6);
+        b.put(3, 0, &[1; 256], 1);
+        let mut clone = clone_and_write(&mut b, &original);
+        b.io.fault(full(FaultOn::Write, file));
+        b.apply();
+        assert!(b.store.writeback.lacks_space());
+        b.pass(LOOK_AT_DISK_EVERY);
+        b.space();
+        // The checkpoint has reserved no extent for this block.
+        b.put(2, 100, &[6], 6);
+        clone[100] = 6;
+        let before = b.store.space.extents.free();
+        b.store.delete(&mut b.io, Ticket(0), ChunkId(3));
+        b.ok(0);
+        assert_eq!(b.store.space.extents.free() - before, 16, "{file}: only free extents are punched");
+        b.io.disk().clear_faults();
+        b.apply();
+        let mut b = b.crash(1);
+        assert_eq!([1, 2].map(|chunk| b.read(chunk, 0, BLOCKS).unwrap()), [original, clone]);
+        b.check_extents(0);
+    }
+}
+
+#[test]
+fn the_copies_that_the_first_clone_will_need_count_in_the_file_system() {
+    let (mut b, original) = with_original(FeatureLevel::L6);
+    clone_and_write(&mut b, &original);
+    (0..32).for_each(|nth| b.put(2, nth * EXTENT_BLOCKS, &[6], 6 + u64::from(nth)));
+    let (total, free) = b.io.disk().space();
+    b.io.disk().set_capacity(total - free + DISK_RESERVE_BYTES + (1 << 20));
+    b.pass(LOOK_AT_DISK_EVERY);
+    assert!(b.store.is_full_for(&mut b.io, ChunkId(3), &(0..1)));
+}
+
+#[test]
+fn a_block_that_is_gone_in_the_clone_is_no_block_of_zeros() {
+    let (mut b, original) = with_original(FeatureLevel::L6);
+    clone_and_write(&mut b, &original);
+    let (crcs, payload) = ([BlockCrc::GONE][..].into(), Buf::from_slice(&[0; BLOCK_BYTES]));
+    let stamp = Stamp { sequence: Sequence(6), ..Stamp::default() };
+    let op =
+        WriteOp { chunk: ChunkId(2), stamp, offset_bytes: 0, crcs, payload, is_owed: true, is_last: false };
+    b.store.write(&mut b.io, Ticket(0), op);
+    b.ok(0);
+    assert!(matches!(b.read(2, 0, 2), Err(StoreError::Gone { block: 0, .. })));
+}
+
+#[test]
+fn damage_below_a_block_of_the_clone_is_not_the_clones() {
+    let (mut b, original) = with_original(FeatureLevel::L6);
+    let clone = clone_and_write(&mut b, &original);
+    let extent = b.store.chunks[ChunkId(1)].extent(1).unwrap();
+    b.io.disk().flip_bit("shard-000/data", offset_in_data(extent, 20), 0);
+    assert_eq!(b.read(2, 0, BLOCKS).unwrap(), clone);
+    assert!(b.read(1, 20, 1).is_err());
+}
+
+#[test]
+fn the_scrub_does_not_skip_a_clone() {
+    let (mut b, original) = with_original(FeatureLevel::L6);
+    clone_and_write(&mut b, &original);
+    assert_eq!(b.store.allocated_from(ChunkId(2), 0), Some(0..PAGE_BLOCKS));
+}

@@ -18,7 +18,7 @@ use super::pages::root::Root;
 use super::pages::{CheckpointId, PageKind};
 use super::{CHECKPOINT_AFTER, CHECKPOINT_TIMER, DISK_FULL_TIMER, Parts, StoreError, bits};
 use gather::{Gather, Gatherer};
-use plan::Plan;
+use plan::{Plan, Reserved};
 use shards::journal::Position;
 use shards::{Buf, Durability, Io};
 use smallvec::SmallVec;
@@ -85,9 +85,10 @@ struct Checkpoint {
     /// All records before this position were in memory when the checkpoint began.
     cut: Position,
     clones: Vec<Cloning>,
-    /// The pending clones whose records are before the cut, and whether they have got their map pages.
+    /// The pending clones whose records are before the cut.
     pending: Vec<ChunkId>,
-    are_mapped: bool,
+    /// For their blocks, from the first plan until they get their map pages.
+    reserved: Option<Reserved>,
     wrote_data: bool,
     /// Writes that found the file system full. They are repeated when there may be space.
     no_space: Vec<FileWrite>,
@@ -191,7 +192,7 @@ impl Writeback {
             cut,
             clones,
             pending: parts.chunks.pending.before(cut),
-            are_mapped: false,
+            reserved: None,
             wrote_data: false,
             no_space: Vec::new(),
             was_full: false,
@@ -272,6 +273,7 @@ impl Writeback {
         self.committed = checkpoint.id;
         parts.chunks.index.checkpoint_committed();
         checkpoint.pending.iter().for_each(|id| parts.chunks.pending.committed(*id));
+        parts.chunks.backlog.has_pending_clones = !parts.chunks.pending.is_empty();
         if self.is_dirty {
             self.mark_dirty(parts.io);
         }
@@ -341,13 +343,14 @@ impl Checkpoint {
         Ok(lost.map_or(Progress::Running, |(chunk, block)| Progress::LostBlock(chunk, block)))
     }
 
-    fn plan(&self, parts: &mut Parts) -> Result<Step, StoreError> {
+    fn plan(&mut self, parts: &mut Parts) -> Result<Step, StoreError> {
         let ids: Vec<_> = parts.chunks.dirty().filter(|id| !parts.chunks.pending.contains(*id)).collect();
-        let plan = Plan::new(parts.chunks, parts.space, &ids)?;
-        // All stay pinned for the plan of the pending clones, which must not take an extent that is freed meanwhile.
-        if self.pending.is_empty() {
-            parts.space.pin_only(plan.extents());
+        let plan = Plan::new(parts.chunks, parts.space, &ids, None)?;
+        if !self.pending.is_empty() {
+            self.reserved = Some(plan::reserve(parts.chunks, parts.space, &self.pending)?);
         }
+        // The extents of pending clones and their originals need no pin: no request can free them.
+        parts.space.pin_only(plan.extents());
         Ok(Step::Data(plan, Gatherer::default()))
     }
 
@@ -355,11 +358,12 @@ impl Checkpoint {
     fn data_written(&mut self, parts: &mut Parts, plan: Plan) -> Result<Step, StoreError> {
         self.wrote_data |= !plan.is_empty();
         plan.take_effect(parts)?;
-        if self.pending.is_empty() || std::mem::replace(&mut self.are_mapped, true) {
-            return self.encode_pages(parts);
-        }
+        let Some(reserved) = self.reserved.take() else { return self.encode_pages(parts) };
         self.pending.iter().try_for_each(|id| clone::map_pending(parts, *id))?;
-        Ok(Step::Data(Plan::new(parts.chunks, parts.space, &self.pending)?, Gatherer::default()))
+        Ok(Step::Data(
+            Plan::new(parts.chunks, parts.space, &self.pending, Some(&reserved))?,
+            Gatherer::default(),
+        ))
     }
 
     /// Encodes all changed pages. What changes from here on belongs to the next checkpoint.

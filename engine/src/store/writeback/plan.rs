@@ -46,6 +46,23 @@ struct CopyOnWrite {
     to: u32,
 }
 
+/// New extents of `data`, by chunk and the number of the extent within it.
+pub type Reserved = SortedMap<(ChunkId, u32), u32>;
+
+/// Takes the extents for the overlays of pending clones, whose plan comes later. By then an extent may be free because of
+/// a record that the checkpoint does not trim.
+pub fn reserve(chunks: &Chunks, space: &mut Space, clones: &[ChunkId]) -> Result<Reserved, StoreError> {
+    let mut reserved = Reserved::new();
+    for &id in clones {
+        for block in chunks[id].overlay.numbers(0..MAX_BLOCKS) {
+            if let Entry::Vacant(entry) = reserved.entry((id, block / EXTENT_BLOCKS)) {
+                entry.insert(take(space)?);
+            }
+        }
+    }
+    Ok(reserved)
+}
+
 #[derive(Default)]
 pub struct Plan {
     /// Those that were not started yet.
@@ -57,9 +74,15 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Plans for the chunks `ids`, and allocates missing extents. Blocks that were added since the checkpoint began
-    /// and whose map page is not in memory are left for the next one: their records are behind the cut.
-    pub fn new(chunks: &mut Chunks, space: &mut Space, ids: &[ChunkId]) -> Result<Plan, StoreError> {
+    /// Plans for the chunks `ids`, and allocates missing extents unless they are `reserved`. Blocks that were added since the
+    /// checkpoint began and lack their map page or reserved extent are left for the next one: their records are behind the
+    /// cut.
+    pub fn new(
+        chunks: &mut Chunks,
+        space: &mut Space,
+        ids: &[ChunkId],
+        reserved: Option<&Reserved>,
+    ) -> Result<Plan, StoreError> {
         let mut plan = Plan { blocks: Vec::with_capacity(chunks.backlog.blocks), ..Plan::default() };
         let mut placed = Vec::with_capacity(chunks.backlog.blocks);
         for &id in ids {
@@ -68,10 +91,12 @@ impl Plan {
             let overlay = std::mem::take(&mut chunk.overlay);
             let added =
                 overlay.range(0..MAX_BLOCKS).try_for_each(|(number, newer)| -> Result<(), StoreError> {
-                    if chunk.is_on_disk_only(number / PAGE_BLOCKS) {
+                    let nth = number / EXTENT_BLOCKS;
+                    let own = reserved.and_then(|reserved| reserved.get(&(id, nth)).copied());
+                    if chunk.is_on_disk_only(number / PAGE_BLOCKS) || reserved.is_some() && own.is_none() {
                         return Ok(());
                     }
-                    let nth = number / EXTENT_BLOCKS;
+                    let take = |space: &mut Space| own.map_or_else(|| take(space), Ok);
                     let extent = match chunk.extent(nth) {
                         Some(from) if space.is_shared(from) && !on(Sabotage::KeepSharedUnits) => {
                             match plan.copies.entry((id, nth)) {
