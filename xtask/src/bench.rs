@@ -44,10 +44,19 @@ const MEASUREMENTS: &[Measurement] = &[
                 slowed by stopping it for 50 of every 52 ms. With two queues, each has the whole depth. All replicas are on one host, so small reads\n\
                 [keep to one server](internals/reads.md#which-replica) also over TCP. Reads from other hosts lack that [gain](decisions/002-when-the-ring-submits.md).\n\n\
                 The last column is the same ratio for a bare program (`perf/lab/src/bare.rs`), which only moves blocks between a virtqueue or an NBD socket and servers that\n\
-                read and write them in place. It shows what the machine leaves to gain. It sends a write to all three servers itself, and at depth 1 also through a primary.\n\n\
+                read and write them in place. It shows what the machine leaves to gain.\n\n\
                 Figures are medians of all turns. A ratio is taken within each round, and is the geometric mean of the medians of the sets, with its 95 % interval.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows read-1,read-32,write-1,1m-,two-lanes,p99 --seconds 0.4 --sets 4 --rounds 3 --wait-s 0.3"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows read-1,read-32,1m-,two-lanes,p99 --seconds 0.4 --sets 4 --rounds 3 --wait-s 0.3"#,
+        ),
+    },
+    Measurement {
+        name: "goals-write",
+        title: "Small writes at depth 1",
+        about: "Each turn of the same comparison includes a checkpoint, and the next one waits until the disk is idle. The bare program sends a write to all three\n\
+                servers itself, or through a primary as pstorage does.",
+        run: Run::Script(
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows write-1 --seconds 2.5 --sets 3 --rounds 2 --wait-s 2"#,
         ),
     },
     Measurement {
