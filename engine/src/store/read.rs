@@ -67,6 +67,8 @@ struct Read {
     ticket: Ticket,
     chunk: ChunkId,
     blocks: Range<u32>,
+    /// Of `blocks`, which the read's lock keeps from changing. Each look at a map page misses the processor's caches.
+    crcs: BlockCrcs,
     want: Want,
     /// Blocks read from `data` may be added to the cache.
     cacheable: bool,
@@ -90,13 +92,18 @@ struct OfClone {
 }
 
 impl OfClone {
+    /// `None` if the original has nothing to add.
     #[cold]
-    fn new(chunks: &Chunks, id: ChunkId, blocks: &Range<u32>) -> Box<OfClone> {
-        let newer = chunks[id].overlay.range(blocks.clone()).map(|(block, newer)| match &newer.held {
+    fn new(chunks: &Chunks, id: ChunkId, blocks: &Range<u32>) -> Option<Box<OfClone>> {
+        let overlay = || chunks[id].overlay.range(blocks.clone());
+        if overlay().count() == blocks.len() || on(Sabotage::CloneIgnoresOriginal) {
+            return None;
+        }
+        let newer = overlay().map(|(block, newer)| match &newer.held {
             Held::Memory(bytes) => (block, bytes.clone(), newer.crc),
             Held::Journal(_) => unreachable!("such a read waits for the clone's checkpoint"),
         });
-        Box::new(OfClone { id, newer: newer.collect() })
+        Some(Box::new(OfClone { id, newer: newer.collect() }))
     }
 
     /// Leaves out the blocks that the clone has replaced: their damage is none of the clone's.
@@ -108,11 +115,6 @@ impl OfClone {
             }
         }
         needed
-    }
-
-    /// Whether the original has nothing to add.
-    fn covers(&self, blocks: &Range<u32>) -> bool {
-        self.newer.len() == blocks.len() || on(Sabotage::CloneIgnoresOriginal)
     }
 }
 
@@ -141,8 +143,7 @@ impl Reads {
         want: Want,
     ) -> Option<Result<Done, StoreError>> {
         let (asked, source) = (chunk_id, chunks.pending.source_of(chunk_id));
-        let clone =
-            source.map(|_| OfClone::new(chunks, asked, &blocks)).filter(|clone| !clone.covers(&blocks));
+        let clone = source.and_then(|_| OfClone::new(chunks, asked, &blocks));
         let chunk_id = source.filter(|_| clone.is_some()).unwrap_or(asked);
         let (chunk, backlog) = chunks.with_backlog(chunk_id);
         let needed = |runs| if let Some(clone) = &clone { clone.needed_of(runs) } else { runs };
@@ -171,6 +172,7 @@ impl Reads {
             ticket,
             chunk: chunk_id,
             blocks: blocks.clone(),
+            crcs: blocks.clone().map(|block| chunk.crc(block)).collect(),
             want,
             cacheable,
             runs_left: (runs.len() + cached.len()) as u32,
@@ -188,7 +190,7 @@ impl Reads {
             }
         }
         if read.runs_left == 0 {
-            return Some(read.assemble(chunk));
+            return Some(read.assemble());
         }
         let lock = Lock { blocks, writes: false };
         chunk.locks.hold(id, lock.clone());
@@ -240,7 +242,7 @@ impl Reads {
             }
             ReadOp::Cache(_, run, hit) => {
                 let intact =
-                    result.map(|data| Some(data).filter(|data| bad_blocks(chunk, run, data).is_empty()));
+                    result.map(|data| Some(data).filter(|data| read.bad_blocks(run, data).is_empty()));
                 match &intact {
                     Ok(Some(data)) => read.add_part(run, data.clone()),
                     _ => read_run(io, disk, id, run),
@@ -253,7 +255,7 @@ impl Reads {
         }
         let read = self.running.remove(&id).expect("just seen");
         let clone = read.clone.as_ref().map(|clone| clone.id);
-        Ok(Some(Ended { ticket: read.ticket, chunk: read.chunk, clone, id, result: read.assemble(chunk) }))
+        Ok(Some(Ended { ticket: read.ticket, chunk: read.chunk, clone, id, result: read.assemble() }))
     }
 
     /// Reads from `data` what the cache has not returned in time, so that a stalling SSD does not delay reads.
@@ -324,7 +326,7 @@ impl Read {
             Err(source) => return self.run_failed(io, disk, run, source),
         };
         assert_eq!(data.len(), run.count as usize * BLOCK_BYTES, "the driver returns reads in full length");
-        let bad = bad_blocks(chunk, run, &data);
+        let bad = self.bad_blocks(run, &data);
         if bad.is_empty() {
             if self.cacheable && run.file == File::Data {
                 offer_to_cache(io, cache_of(disk), self.chunk, chunk, run, &data);
@@ -343,6 +345,17 @@ impl Read {
         }
     }
 
+    /// Blocks of a run whose data does not match their checksums.
+    fn bad_blocks(&self, run: Run, data: &Buf) -> Vec<u32> {
+        let mut bad = Vec::new();
+        for (block, bytes) in (run.first..).zip(data.chunks_exact(BLOCK_BYTES)) {
+            if !self.crcs[(block - self.blocks.start) as usize].matches(bytes) && !on(Sabotage::TrustDisk) {
+                bad.push(block);
+            }
+        }
+        bad
+    }
+
     fn run_failed(&mut self, io: &mut dyn Io, disk: &mut Disk, run: Run, source: io::Error) {
         if self.want == Want::Rescue && run.count > 1 {
             // At least one of the blocks is unreadable: read each separately.
@@ -359,12 +372,11 @@ impl Read {
         }
     }
 
-    fn assemble(mut self, chunk: &Chunk) -> Result<Done, StoreError> {
+    fn assemble(mut self) -> Result<Done, StoreError> {
         if let Some(error) = self.failed {
             return Err(error);
         }
-        let start = self.blocks.start;
-        let mut crcs: BlockCrcs = self.blocks.map(|b| chunk.crc(b)).collect();
+        let (start, mut crcs) = (self.blocks.start, self.crcs);
         if on(Sabotage::TrustDisk) {
             for (first, part) in &self.parts {
                 let new = part.chunks(BLOCK_BYTES).map(BlockCrc::of);
@@ -444,13 +456,6 @@ fn journal_runs(chunk: &Chunk, blocks: &Range<u32>) -> Runs {
         }
     }
     runs
-}
-
-/// Blocks of a run whose data does not match their checksums.
-fn bad_blocks(chunk: &Chunk, run: Run, data: &Buf) -> SmallVec<[u32; 1]> {
-    let blocks = (run.first..).zip(data.chunks_exact(BLOCK_BYTES));
-    let is_right = |block: u32, bytes: &[u8]| chunk.crc(block).matches(bytes) || on(Sabotage::TrustDisk);
-    blocks.filter(|(block, bytes)| !is_right(*block, bytes)).map(|(block, _)| block).collect()
 }
 
 fn cache_of(disk: &mut Disk) -> &mut Cache {
