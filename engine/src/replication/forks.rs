@@ -52,7 +52,7 @@ impl Forks {
     pub fn start(&mut self, cx: &mut Context, chunks: &Chunks) {
         self.0.retain(|&to, fork| {
             let original = cx.store.chunk(fork.from);
-            if fork.stage != Stage::Waiting || !original.is_none_or(is_reconciled) {
+            if fork.stage != Stage::Waiting || !original.is_none_or(ChunkInfo::is_reconciled) {
                 return true;
             }
             if chunks.epoch(fork.from, cx.store) > fork.epoch {
@@ -111,11 +111,6 @@ impl Forks {
 /// A write may have arrived since the fork was started. Only the metadata service knows whether what is there may be
 /// deleted: it may be in use by now.
 fn report(cx: &mut Context, to: ChunkId, is_created: bool) {
-    let created = cx.store.chunk(to).filter(|info| is_created && is_reconciled(info));
+    let created = cx.store.chunk(to).filter(|info| is_created && info.is_reconciled());
     cx.out.tell_mds(CsRequest::Forked { to, sequence: created.map(|info| info.committed) });
-}
-
-/// Whether all writes are known to be on all replicas.
-fn is_reconciled(info: &ChunkInfo) -> bool {
-    info.tail.is_empty() && info.committed >= info.last_sequence
 }

@@ -86,6 +86,11 @@ impl ChunkInfo {
         self.complete.max(self.committed)
     }
 
+    /// Whether all writes are known to be on all replicas.
+    pub fn is_reconciled(&self) -> bool {
+        self.tail.is_empty() && self.committed >= self.last_sequence
+    }
+
     /// Whether older data is in the place of a large write. Either a crash has cut it off, so that it was never
     /// acknowledged, or the disk has lost it: only other replicas can tell.
     pub fn is_torn(&self) -> bool {

@@ -441,7 +441,7 @@ impl Store {
     /// space.
     pub fn space(&mut self, io: &mut dyn Io) -> (u64, u64) {
         self.admission.refresh(io);
-        self.admission.total_and_free(&self.space, &self.chunks.backlog)
+        self.admission.total_and_free(&self.space, &self.chunks)
     }
 
     /// Whether a write there needs additional space, as far as is known.
@@ -452,10 +452,10 @@ impl Store {
     /// Whether a write there would be new data for which there is no space now, as far as is known.
     pub fn is_full_for(&mut self, io: &mut dyn Io, chunk: ChunkId, blocks: &Range<u32>) -> bool {
         self.admission.refresh(io);
-        let (space, backlog) = (&self.space, &self.chunks.backlog);
-        self.admission.is_tight(space, backlog) && {
+        let (space, chunks) = (&self.space, &self.chunks);
+        self.admission.is_tight(space, chunks) && {
             let needs = Needs::of(self.chunks.get(chunk).unwrap_or(&Chunk::default()), blocks, space);
-            needs.is_new && self.admission.judge(&needs, false, space, backlog) == Verdict::NoSpace
+            needs.is_new && self.admission.judge(&needs, false, space, chunks) == Verdict::NoSpace
         }
     }
 
@@ -592,7 +592,7 @@ impl Store {
             // A checkpoint that waits for space in the file system depends on the holes.
             PUNCH_TIMER if self.is_pressed() && !self.writeback.lacks_space() => punch::back_off(io),
             PUNCH_TIMER => {
-                let spare = self.admission.spare_extents(&self.space, &self.chunks.backlog);
+                let spare = self.admission.spare_extents(&self.space, &self.chunks);
                 punch::punch_next(io, &mut self.disk, &mut self.space.extents, spare);
             }
             CACHE_TIMEOUT_TIMER => self.reads.time_out_cache_reads(io, &mut self.disk),
@@ -762,7 +762,7 @@ impl Store {
             return true;
         }
         self.admission.refresh(io);
-        let has_space = !self.admission.is_disk_tight(&self.space, &self.chunks.backlog);
+        let has_space = !self.admission.is_disk_tight(&self.space, &self.chunks);
         if self.chunks.index.set_space_to_migrate(has_space) {
             self.writeback.mark_dirty(io);
         }
@@ -794,10 +794,12 @@ impl Store {
 
     /// Starts a request once the map pages it needs are in memory.
     fn start(&mut self, io: &mut dyn Io, request: Request) {
-        if !self.chunks.pending.is_empty() && pending::holds_up(&*parts!(self, io), &self.admission, &request)
-        {
-            self.suspended.wait_for_clones(parts!(self, io), request);
-            return self.start_checkpoint(io);
+        if !self.chunks.pending.is_empty() {
+            self.admission.refresh(io);
+            if pending::holds_up(&*parts!(self, io), &self.admission, &request) {
+                self.suspended.wait_for_clones(parts!(self, io), request);
+                return self.start_checkpoint(io);
+            }
         }
         let (id, Lock { blocks, .. }) = request.lock();
         if let Some(others) = request.relatives() {
@@ -808,7 +810,7 @@ impl Store {
         }
         let needed = match request {
             // Small writes only go to memory. But when space is short, the map pages tell whether a write is new data.
-            Request::Write(..) if !self.admission.is_tight(&self.space, &self.chunks.backlog) => {
+            Request::Write(..) if !self.admission.is_tight(&self.space, &self.chunks) => {
                 pages_of(&write::whole_extents(&blocks))
             }
             Request::Stamp(..) => 0,
@@ -882,7 +884,7 @@ impl Store {
             true => Needs::of_pending(blocks),
             false => Needs::of(&self.chunks[op.chunk], blocks, &self.space),
         };
-        match self.admission.judge(&needs, op.is_owed, &self.space, &self.chunks.backlog) {
+        match self.admission.judge(&needs, op.is_owed, &self.space, &self.chunks) {
             Verdict::Fits => {
                 self.admission.admit(&needs);
                 self.writes.start_write(parts!(self, io), ticket, op, needs.small_extents);

@@ -30,11 +30,11 @@ pub(super) fn stamp_of_clone(
     let original = &parts.chunks[from];
     let info = &original.info;
     // The record has no room for a tail, and a replay takes all writes up to the watermark for complete.
-    let is_committed = info.tail.is_empty() && info.committed >= info.last_sequence.max(info.complete);
+    let is_committed = info.is_reconciled() && info.committed >= info.complete;
     let may_be_recorded = original.born
         && is_committed
         && parts.chunks.pending.len() < MAX_PENDING
-        && admission.has_plenty(0, parts.space, &parts.chunks.backlog)
+        && admission.has_plenty(0, parts.space, parts.chunks)
         && original.extents().all(|extent| parts.space.shares.of(extent) < u16::MAX / 2);
     may_be_recorded.then(|| Stamp {
         epoch: epoch.max(info.epoch),
@@ -58,7 +58,7 @@ pub(super) fn holds_up(parts: &Parts, admission: &Admission, request: &Request) 
         }
         Request::Write(_, op) if is_clone => {
             op.payload.len() as u64 > parts.disk.journal.total_bytes() / JOURNAL_PARTS
-                || !admission.has_plenty(lock.blocks.len() as u64, parts.space, &chunks.backlog)
+                || !admission.has_plenty(lock.blocks.len() as u64, parts.space, chunks)
         }
         Request::Read(.., want) => chunks
             .pending

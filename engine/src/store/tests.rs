@@ -63,6 +63,17 @@ impl Bench {
         Bench::open(TestIo::new(1), &config())
     }
 
+    /// Makes a record durable that no request has caused.
+    fn forge(&mut self, record: record::Record) {
+        let (check, urgency) = (shards::journal::PayloadCheck::Journal, shards::journal::Urgency::Usual);
+        self.store
+            .disk
+            .journal
+            .append(&mut self.io, &record.encode(), Buf::empty(), check, 0, urgency)
+            .unwrap();
+        self.io.complete_next().unwrap().1.unwrap();
+    }
+
     fn with_cache() -> Bench {
         let mut io = TestIo::new(1);
         io.disk().touch(CACHE);

@@ -221,7 +221,6 @@ impl Writes {
     ) {
         parts.chunks.create(to);
         parts.chunks.pending.add(from, to);
-        parts.chunks.backlog.has_pending_clones = true;
         let records = only(Record::new(to, stamp, 0..0, Kind::Clone { from }));
         self.begin(parts, ticket, to, stamp, 0..super::MAX_BLOCKS, records, Change::Clone, 0);
     }

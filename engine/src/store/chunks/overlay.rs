@@ -120,8 +120,6 @@ pub struct Backlog {
     pub extents: usize,
     /// Number of map pages in the `awaited` masks of all chunks.
     pub map_pages: u32,
-    /// Some blocks may need copies of extents that do not count as shared yet.
-    pub has_pending_clones: bool,
     /// Of the newest block.
     pub generation: u64,
 }

@@ -4,8 +4,7 @@
 //! count as promised from its admission on.
 
 use super::Space;
-use crate::store::chunks::overlay::Backlog;
-use crate::store::chunks::{Chunk, blocks_of};
+use crate::store::chunks::{Chunk, Chunks, blocks_of};
 use crate::store::pages::PAIR_BYTES;
 use crate::store::write::{pieces, whole_extents};
 use crate::store::{EXTENT_BLOCKS, EXTENT_BYTES};
@@ -113,39 +112,40 @@ impl Admission {
     }
 
     /// Total and free bytes for new data.
-    pub fn total_and_free(&self, space: &Space, backlog: &Backlog) -> (u64, u64) {
+    pub fn total_and_free(&self, space: &Space, chunks: &Chunks) -> (u64, u64) {
         let total = u64::from(space.extents.total()) - owed_extents(space);
-        let used = u64::from(space.extents.in_use()) + backlog.extents as u64;
+        let used = u64::from(space.extents.in_use()) + chunks.backlog.extents as u64;
         let on_disk = self.disk_free_bytes.saturating_sub(DISK_RESERVE_BYTES);
         (total * EXTENT_BYTES, (total.saturating_sub(used) * EXTENT_BYTES).min(on_disk))
     }
 
     /// Whether new data may soon be refused.
-    pub fn is_tight(&self, space: &Space, backlog: &Backlog) -> bool {
-        u64::from(space.extents.free()) < backlog.extents as u64 + 4 * owed_extents(space)
-            || self.is_disk_tight(space, backlog)
+    pub fn is_tight(&self, space: &Space, chunks: &Chunks) -> bool {
+        self.is_tight_after(0, space, chunks)
     }
 
     /// Whether space would not be tight if so many more extents were promised, and all promised ones were used.
-    pub fn has_plenty(&self, extents: u64, space: &Space, backlog: &Backlog) -> bool {
-        let coming = extents + self.promised_extents;
-        u64::from(space.extents.free()) >= backlog.extents as u64 + coming + 4 * owed_extents(space)
-            && self.disk_free_bytes
-                >= backlog_bytes(space, backlog) + coming * EXTENT_BYTES + 4 * DISK_RESERVE_BYTES
+    pub fn has_plenty(&self, extents: u64, space: &Space, chunks: &Chunks) -> bool {
+        !self.is_tight_after(extents + self.promised_extents, space, chunks)
+    }
+
+    fn is_tight_after(&self, extents: u64, space: &Space, chunks: &Chunks) -> bool {
+        u64::from(space.extents.free()) < chunks.backlog.extents as u64 + extents + 4 * owed_extents(space)
+            || self.disk_free_bytes < ample_bytes(space, chunks) + extents * EXTENT_BYTES
     }
 
     /// Whether the file system is close to its reserve.
-    pub fn is_disk_tight(&self, space: &Space, backlog: &Backlog) -> bool {
-        self.disk_free_bytes < backlog_bytes(space, backlog) + 4 * DISK_RESERVE_BYTES
+    pub fn is_disk_tight(&self, space: &Space, chunks: &Chunks) -> bool {
+        self.disk_free_bytes < ample_bytes(space, chunks)
     }
 
     /// Free extents, minus those that small writes may need when they are written back.
-    pub fn spare_extents(&self, space: &Space, backlog: &Backlog) -> u64 {
-        u64::from(space.extents.free()).saturating_sub(backlog.extents as u64 + self.promised_extents)
+    pub fn spare_extents(&self, space: &Space, chunks: &Chunks) -> u64 {
+        u64::from(space.extents.free()).saturating_sub(chunks.backlog.extents as u64 + self.promised_extents)
     }
 
     /// `is_owed`: other replicas have the write already.
-    pub fn judge(&self, needs: &Needs, is_owed: bool, space: &Space, backlog: &Backlog) -> Verdict {
+    pub fn judge(&self, needs: &Needs, is_owed: bool, space: &Space, chunks: &Chunks) -> Verdict {
         let is_optional = needs.is_new && !is_owed;
         let (kept, reserve) = match is_optional {
             true => (owed_extents(space), DISK_RESERVE_BYTES),
@@ -153,9 +153,9 @@ impl Admission {
         };
         let wanted = needs.whole_extents + needs.small_extents + kept;
         // An overwrite frees as much as it takes, so it need not leave space for waiting writes.
-        let waiting = if needs.is_new { backlog_bytes(space, backlog) } else { 0 };
+        let waiting = if needs.is_new { backlog_bytes(space, chunks) } else { 0 };
         let fits_on_disk = needs.bytes == 0 || self.disk_free_bytes >= needs.bytes + waiting + reserve;
-        if self.spare_extents(space, backlog) < wanted {
+        if self.spare_extents(space, chunks) < wanted {
             // On a full file system, a checkpoint would not end.
             let comes = u64::from(space.extents.unnamed()) >= wanted && (fits_on_disk || !is_optional);
             return if comes { Verdict::Later } else { Verdict::NoSpace };
@@ -180,13 +180,21 @@ fn owed_extents(space: &Space) -> u64 {
     (u64::from(space.extents.total()) / 64).min(OWED_BYTES / EXTENT_BYTES)
 }
 
+/// With less free space than this, the file system is close to its reserve.
+fn ample_bytes(space: &Space, chunks: &Chunks) -> u64 {
+    backlog_bytes(space, chunks) + 4 * DISK_RESERVE_BYTES
+}
+
 /// Space in the file system that waiting small writes may need when they are written back.
-fn backlog_bytes(space: &Space, backlog: &Backlog) -> u64 {
-    // A write to a shared extent copies it, which needs space for a whole extent.
-    let copied = if space.shares.any() || backlog.has_pending_clones {
-        backlog.extents as u64 * EXTENT_BYTES
+fn backlog_bytes(space: &Space, chunks: &Chunks) -> u64 {
+    // A write to a shared extent copies it, which needs space for a whole extent. Those of a pending clone do not count
+    // as shared yet.
+    let copied = if space.shares.any() || !chunks.pending.is_empty() {
+        chunks.backlog.extents as u64 * EXTENT_BYTES
     } else {
         0
     };
-    backlog.blocks as u64 * BLOCK_BYTES as u64 + u64::from(backlog.map_pages) * PAIR_BYTES as u64 + copied
+    chunks.backlog.blocks as u64 * BLOCK_BYTES as u64
+        + u64::from(chunks.backlog.map_pages) * PAIR_BYTES as u64
+        + copied
 }

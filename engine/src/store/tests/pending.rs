@@ -108,10 +108,7 @@ fn records_that_contradict_a_pending_clone_are_refused() {
     for (chunk, kind) in [(1, Delete), (2, Discard), (2, from(1)), (3, from(2)), (3, from(3))] {
         let (mut b, original) = with_original(FeatureLevel::L6);
         clone_and_write(&mut b, &original);
-        let meta = record::Record::new(ChunkId(chunk), Stamp::default(), 0..0, kind).encode();
-        let (check, urgency) = (shards::journal::PayloadCheck::Journal, shards::journal::Urgency::Usual);
-        b.store.disk.journal.append(&mut b.io, &meta, Buf::empty(), check, 0, urgency).unwrap();
-        b.io.complete_next().unwrap().1.unwrap();
+        b.forge(record::Record::new(ChunkId(chunk), Stamp::default(), 0..0, kind));
         assert!(b.crash(1).broken.is_some_and(|why| why.contains("a pending clone rules out")));
     }
 }
@@ -151,6 +148,16 @@ fn the_copies_that_the_first_clone_will_need_count_in_the_file_system() {
     b.io.disk().set_capacity(total - free + DISK_RESERVE_BYTES + (1 << 20));
     b.pass(LOOK_AT_DISK_EVERY);
     assert!(b.store.is_full_for(&mut b.io, ChunkId(3), &(0..1)));
+}
+
+#[test]
+fn a_write_to_a_clone_waits_for_no_checkpoint_once_the_file_system_has_space_again() {
+    let (mut b, original) = with_original(FeatureLevel::L6);
+    clone_and_write(&mut b, &original);
+    b.store.admission.disk_is_full(b.io.now());
+    b.pass(LOOK_AT_DISK_EVERY);
+    b.put(2, 100, &[6], 6);
+    assert!(b.store.chunks.pending.contains(ChunkId(2)));
 }
 
 #[test]

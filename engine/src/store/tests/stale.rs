@@ -466,10 +466,7 @@ fn records_that_no_store_writes_are_refused() {
         [(write, 0..1), (large(0), 1..17), (large(0), far..far + 16), (large(u32::MAX), 0..16)]
     {
         let mut b = open(VirtualDisk::default());
-        let meta = record::Record::new(ChunkId(1), Stamp::default(), blocks, kind).encode();
-        let (check, urgency) = (shards::journal::PayloadCheck::Journal, shards::journal::Urgency::Usual);
-        b.store.disk.journal.append(&mut b.io, &meta, Buf::empty(), check, 0, urgency).unwrap();
-        b.io.complete_next().unwrap().1.unwrap();
+        b.forge(record::Record::new(ChunkId(1), Stamp::default(), blocks, kind));
         assert!(b.crash(1).broken.is_some_and(|why| why.contains("expected a chunk store record")));
     }
 }

@@ -273,7 +273,6 @@ impl Writeback {
         self.committed = checkpoint.id;
         parts.chunks.index.checkpoint_committed();
         checkpoint.pending.iter().for_each(|id| parts.chunks.pending.committed(*id));
-        parts.chunks.backlog.has_pending_clones = !parts.chunks.pending.is_empty();
         if self.is_dirty {
             self.mark_dirty(parts.io);
         }
