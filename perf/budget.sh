@@ -5,8 +5,12 @@
 # --mount: from the mount to the disk. --flames DIR: flame graphs too.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-# Without frame pointers perf can't tell who calls whom.
-[[ " $*" != *" --flames"* ]] || export RUSTFLAGS="${RUSTFLAGS:-} -Cforce-frame-pointers=yes"
+# Without frame pointers perf can't tell who calls whom. RUSTFLAGS replaces the flags of .cargo/config.toml, and
+# CARGO_BUILD_RUSTFLAGS adds to them.
+if [[ " $*" == *" --flames"* ]]; then
+    export CARGO_BUILD_RUSTFLAGS="${CARGO_BUILD_RUSTFLAGS:-} -Cforce-frame-pointers=yes"
+    [[ ! -v RUSTFLAGS ]] || RUSTFLAGS+=" -Cforce-frame-pointers=yes"
+fi
 program=budget source perf/cluster.sh
 machine
 for replicas in ${REPLICAS:-3 1}; do
