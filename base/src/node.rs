@@ -261,7 +261,7 @@ pub trait Io {
     /// Fires once, not before `at`. Timers can't be cancelled: the node ignores those it no longer needs.
     fn set_timer(&mut self, at: Timestamp, id: TimerId);
 
-    /// Whether another event is due already. The node will handle it before the driver waits for anything.
+    /// Whether another event follows in this turn. The node will handle it before the driver waits for anything.
     fn more_follows(&self) -> bool {
         false
     }

@@ -11,6 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
+/// After so many reads were returned together, the lane polls although requests are in flight.
+const MIN_READS_TO_POLL: usize = 4;
+
 /// The eventfds of a queue.
 pub struct Notifiers {
     /// Written by the guest. It must not block.
@@ -82,9 +85,8 @@ impl FrontEnd for Worker {
     }
 
     fn linger(&mut self, lane: &mut client::Queue<'_>, is_idle: bool) -> bool {
-        // With requests in flight the lane sleeps: the chunk server's answer should not wait for the end of a poll.
         let may_poll = self.polling.expects_request();
-        if !may_poll || !is_idle || !self.queue.is_drained() || self.stops.load(Ordering::Acquire) {
+        if !may_poll || !is_idle || self.stops.load(Ordering::Acquire) {
             return false;
         }
         let has_requests = self.polling.poll(|| self.queue.has_requests());
@@ -109,14 +111,16 @@ impl FrontEnd for Worker {
 
 impl Worker {
     fn work(&mut self, lane: &mut client::Queue<'_>, stops: bool) {
-        let mut storage = OnLane { lane, volume: &self.volume };
-        if self.queue.return_completions(&mut storage) {
-            self.polling.answered();
-        }
+        let mut storage = OnLane { lane, volume: &self.volume, reads: 0 };
+        let has_answered = self.queue.return_completions(&mut storage);
         if stops {
             self.queue.replay(&mut storage);
         } else {
             self.queue.take_requests(&mut storage);
+        }
+        // Answers to requests in flight wait for the end of a poll, which only a batch of reads repays.
+        if has_answered && (self.queue.is_drained() || storage.reads >= MIN_READS_TO_POLL) {
+            self.polling.answered();
         }
         if self.queue.take_interrupt()
             && let Some(call) = &self.notifiers.call
@@ -129,6 +133,8 @@ impl Worker {
 struct OnLane<'a, 'b> {
     lane: &'a mut client::Queue<'b>,
     volume: &'a Volume,
+    /// How many have completed.
+    reads: usize,
 }
 
 impl Storage for OnLane<'_, '_> {
@@ -146,6 +152,7 @@ impl Storage for OnLane<'_, '_> {
 
     fn next_completion(&mut self) -> Option<(u16, client::Result<Buf>)> {
         let completion = self.lane.completion()?;
+        self.reads += usize::from(matches!(completion.result, Ok(Outcome::Data(_))));
         let data = |outcome| if let Outcome::Data(data) = outcome { data } else { Buf::empty() };
         Some((completion.tag as u16, completion.result.map(data)))
     }

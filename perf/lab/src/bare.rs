@@ -25,8 +25,6 @@ use wire::BlockCrc;
 
 const SERVERS: usize = 3;
 const MAX_DEPTH: u16 = 32;
-/// Reads keep to one server until it has this many, as those of a lane do.
-const FULL_BATCH: usize = 32;
 /// Epoll's name for the kick. The servers have their numbers.
 const KICK: u64 = u64::MAX;
 /// How soon the thread notices the end of a turn.
@@ -45,13 +43,8 @@ impl BareDisk {
         let start = |_| Server::start(dir, bytes, has_local_sockets);
         let servers = (0..SERVERS).map(start).collect::<io::Result<_>>().map_err(at(dir))?;
         let (device, driver) = Device::with_driver(bytes, MAX_DEPTH, BLOCK_BYTES).map_err(at(dir))?;
-        let replicas = Replicas {
-            servers,
-            writers: SERVERS,
-            reader: 0,
-            awaited: [0; MAX_DEPTH as usize],
-            completed: Vec::new(),
-        };
+        let replicas =
+            Replicas { servers, writers: SERVERS, awaited: [0; MAX_DEPTH as usize], completed: Vec::new() };
         Ok(BareDisk { driver, device, replicas, bytes })
     }
 
@@ -101,8 +94,6 @@ struct Replicas {
     servers: Vec<Server>,
     /// So many servers get each write from this thread.
     writers: usize,
-    /// The server that gets the next read.
-    reader: usize,
     /// For each head of the virtqueue, the answers that have not arrived.
     awaited: [usize; MAX_DEPTH as usize],
     completed: Vec<(u16, Buf)>,
@@ -138,10 +129,8 @@ impl Replicas {
 impl Storage for Replicas {
     fn read(&mut self, head: u16, _: u64, _: usize) {
         self.awaited[usize::from(head)] = 1;
-        if self.servers[self.reader].in_flight >= FULL_BATCH {
-            self.reader = (self.reader + 1) % SERVERS;
-        }
-        self.servers[self.reader].queue(path::READ, head, &[]);
+        // Up to this depth, the reads of a lane keep to one server too.
+        self.servers[0].queue(path::READ, head, &[]);
     }
 
     fn write(&mut self, head: u16, _: u64, data: Buf) {

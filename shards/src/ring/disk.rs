@@ -17,7 +17,7 @@ const ARENA: u16 = 0;
 /// Maximum number of parts of one writev (UIO_MAXIOV).
 const MOST_PARTS: usize = 1024;
 
-/// Reads up to this size never wait for a batch of larger ones.
+/// Reads up to this size never wait for a batch.
 const SMALL_READ_BYTES: usize = 64 << 10;
 
 enum What {
@@ -107,8 +107,8 @@ impl DiskOp {
         DiskOp::new(file, op, offset, len as usize, What::Punch)
     }
 
-    fn read_bytes(&self) -> Option<usize> {
-        matches!(self.what, What::Read { .. }).then_some(self.total)
+    fn large_read_bytes(&self) -> Option<usize> {
+        (matches!(self.what, What::Read { .. }) && self.total > SMALL_READ_BYTES).then_some(self.total)
     }
 
     /// Builds the iovecs for the data that is still to be written.
@@ -192,8 +192,8 @@ impl World {
             return;
         }
         let op = self.spares.take_op(op);
-        let op = match op.read_bytes() {
-            Some(bytes) => self.files.reads(op.file, bytes > SMALL_READ_BYTES).admit(op, bytes),
+        let op = match op.large_read_bytes() {
+            Some(bytes) => self.files.reads(op.file).admit(op, bytes),
             None => Some(op),
         };
         if let Some(op) = op {
@@ -205,8 +205,8 @@ impl World {
     pub fn start_batch(&mut self, event: impl Fn(&mut ReadBatches<Box<DiskOp>>)) -> bool {
         let mut any = false;
         for disk in 0..self.files.disks.len() {
-            self.files.disks[disk].reads.iter_mut().for_each(&event);
-            while let Some(op) = self.files.disks[disk].reads.iter_mut().find_map(ReadBatches::next) {
+            event(&mut self.files.disks[disk].reads);
+            while let Some(op) = self.files.disks[disk].reads.next() {
                 self.again(op);
                 any = true;
             }
@@ -243,8 +243,8 @@ impl World {
     }
 
     fn disk_ended(&mut self, mut op: Box<DiskOp>, result: io::Result<()>) {
-        if let Some(bytes) = op.read_bytes() {
-            self.files.reads(op.file, bytes > SMALL_READ_BYTES).ended(bytes);
+        if let Some(bytes) = op.large_read_bytes() {
+            self.files.reads(op.file).ended(bytes);
         }
         let data = match &mut op.what {
             What::Read { buf } => std::mem::replace(buf, BufMut::scratch(0)).freeze(),

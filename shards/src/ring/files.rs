@@ -6,6 +6,7 @@ use super::read_batches::ReadBatches;
 use base::{BLOCK_BYTES, FileHandle, OpenHow, Segments};
 use io_uring::Submitter;
 use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use nix::unistd::Whence;
 use std::fs::{File, OpenOptions, TryLockError};
@@ -43,8 +44,7 @@ struct Segment {
 /// A file system, identified by the device number of its files.
 pub(super) struct Disk {
     device: u64,
-    /// The small reads, and the large ones.
-    pub reads: [ReadBatches<Box<DiskOp>>; 2],
+    pub reads: ReadBatches<Box<DiskOp>>,
 }
 
 /// How an operation refers to a position in a file.
@@ -93,9 +93,10 @@ impl Files {
             // Without its directory entry, data written durably to the file would be lost.
             File::open(parent)?.sync_all()?;
         }
+        skip_access_times(&file);
         let device = file.metadata()?.dev();
         let disk = self.disks.iter().position(|disk| disk.device == device).unwrap_or_else(|| {
-            let reads = [is_off("PSTORAGE_READ_ROUNDS"); 2].map(ReadBatches::new);
+            let reads = ReadBatches::new(is_off("PSTORAGE_READ_ROUNDS"));
             self.disks.push(Disk { device, reads });
             self.disks.len() - 1
         });
@@ -167,8 +168,8 @@ impl Files {
         Target { fd, registered, offset: 0, bytes_left: u64::MAX }
     }
 
-    pub fn reads(&mut self, file: FileHandle, is_large: bool) -> &mut ReadBatches<Box<DiskOp>> {
-        &mut self.disks[self.open[file.0 as usize].disk].reads[usize::from(is_large)]
+    pub fn reads(&mut self, file: FileHandle) -> &mut ReadBatches<Box<DiskOp>> {
+        &mut self.disks[self.open[file.0 as usize].disk].reads
     }
 
     /// Registers files that were opened since the last call. Files that the kernel refuses still work.
@@ -186,6 +187,13 @@ impl Files {
         let none = vec![-1; std::mem::take(&mut self.registered)];
         let _ = submitter.register_files_update(0, &none); // The end of the ring frees them too.
     }
+}
+
+/// Otherwise the first read after each write changes the inode. The kernel refuses this for another user's file, which
+/// costs only that time.
+fn skip_access_times(file: &File) {
+    let _ = fcntl(file, FcntlArg::F_GETFL)
+        .and_then(|flags| fcntl(file, FcntlArg::F_SETFL(OFlag::from_bits_retain(flags) | OFlag::O_NOATIME)));
 }
 
 fn explain_open(error: io::Error, path: &Path, direct: bool) -> io::Error {

@@ -11,7 +11,7 @@ pub trait Guest: Send {
     fn descriptor(&self) -> RawFd;
     /// Does all pending work without waiting. `is_called`: the descriptor was readable. False: the loop has ended.
     fn turn(&mut self, is_called: bool) -> bool;
-    /// The thread has no more to do. If `is_idle`, nothing waits to be sent either, and the guest may look for work for
+    /// The turn is about to end. If `is_idle`, nothing waits to be handled or sent, and the guest may look for work for
     /// some microseconds. True: there was some.
     fn linger(&mut self, _is_idle: bool) -> bool {
         false

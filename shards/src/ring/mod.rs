@@ -1,8 +1,9 @@
 //! The production driver for [`base::node`]: one io_uring loop per thread, each running one node.
 //!
-//! A turn of the loop: fire due timers, hand every pending event to the node, put the resulting operations into the
+//! A turn of the loop: fire due timers, hand the pending events to the node, put the resulting operations into the
 //! submission queue, enter the kernel (submit all, wait for a completion or the next timer), and turn completions into
-//! events. So one system call serves many requests. If there are many disk operations, some are submitted earlier.
+//! events. So one system call serves many requests. If there are many disk operations, some are submitted earlier. If many
+//! reads have completed, some wait for the next turn (docs/decisions/002-when-the-ring-submits.md).
 //!
 //! Invariants:
 //! - memory that the kernel may touch (buffers, iovecs, addresses) is owned by the operation's entry in
@@ -250,9 +251,12 @@ const IDLE_WAIT: Duration = Duration::from_secs(1);
 /// longer.
 const LAST_WORDS: Duration = Duration::from_secs(2);
 /// When this many disk operations are queued in the middle of a turn, they are submitted. Otherwise an idle disk would
-/// wait for the end of the turn: at depth 32 the ring alone reads 25 % more with 4 than with one submission per turn,
-/// and hardly more with 1, which costs a system call for each request.
-const MOST_GATHERED: usize = 4;
+/// wait for the end of the turn. Each submission costs a system call and a notification of the disk.
+const MOST_GATHERED: usize = 12;
+/// A pass ends after this many completed reads, or after one for every three pending events if that is more. The clients
+/// then work on the first answers while the rest is verified. Otherwise client, shard and disk would take turns with the
+/// whole queue.
+const READS_PER_PASS: usize = 12;
 /// Maximum number of passes over pending events in one turn.
 const MOST_PASSES: usize = 8;
 /// A turn that takes longer delays everybody who uses the shard.
@@ -301,7 +305,7 @@ impl<N: Node> Loop<'_, N> {
         }
     }
 
-    /// Hands all pending events to the node. Messages that arrive as a consequence (such as the next request of a
+    /// Hands pending events to the node. Messages that arrive as a consequence (such as the next request of a
     /// program whose last one has completed) are handled in the same turn, up to a limit.
     fn turn(&mut self) {
         // What called guests send to the node is then handled in the first pass, and mostly needs no second one.
@@ -319,7 +323,8 @@ impl<N: Node> Loop<'_, N> {
 
     /// Lets guests look for more work.
     fn linger(&mut self) -> bool {
-        let is_idle = self.world.wants_send.is_empty() && self.world.gathered == 0;
+        let is_idle =
+            self.world.wants_send.is_empty() && self.world.gathered == 0 && !self.world.has_happenings();
         let has_work =
             self.guests.iter_mut().any(|guest| guest.linger(self.node.as_any(), &mut self.world, is_idle));
         if has_work {
@@ -342,6 +347,7 @@ impl<N: Node> Loop<'_, N> {
             }
         }
         self.spare_posts = posts;
+        self.world.limit_reads(READS_PER_PASS.max(self.world.happenings.len() / 3));
         while let Some(happening) = self.world.next_happening() {
             self.deliver(match happening {
                 Happening::Accepted { conn, peer } => Event::Accepted { conn, peer },
@@ -378,11 +384,14 @@ impl<N: Node> Loop<'_, N> {
             self.world.clock.set(None);
             self.outcome = self.world.take_stop();
             if self.world.gathered >= MOST_GATHERED {
-                self.push();
-                // If the ring has failed, `enter` reports it.
-                let _ = self.ring.submitter.submit();
+                self.submit_early();
             }
         }
+    }
+
+    fn submit_early(&mut self) {
+        self.push();
+        let _ = self.ring.submitter.submit(); // If the ring has failed, `enter` reports it.
     }
 
     /// Submits all queued operations and waits for a completion, unless there are events to handle already.
@@ -433,9 +442,7 @@ impl<N: Node> Loop<'_, N> {
         self.ring.reap(|done| self.world.complete(done.user_data(), done.result(), done.flags()));
         if self.world.start_batch(ReadBatches::look) {
             // The disk can work on these reads while the completions are handled.
-            self.push();
-            // If the ring has failed, `enter` reports it.
-            let _ = self.ring.submitter.submit();
+            self.submit_early();
         }
     }
 }

@@ -31,8 +31,11 @@ use std::time::{Duration, Instant};
 /// Small enough that most of a large payload is received in place, large enough for a batch of small frames.
 const STAGING_BYTES: usize = 32 << 10;
 /// Staging grows to this size when small frames have filled it: 32 writes then take one receive, and one batch of the
-/// journal. That of a client with a single server stays small, or the disk would be idle while it handles the answers.
+/// journal.
 const WIDE_STAGING_BYTES: usize = 160 << 10;
+/// A client with a single server receives less at a time, or the disk would be idle while it handles the answers. This
+/// holds [`super::READS_PER_PASS`] answers of one block.
+const SINGLE_SERVER_BYTES: usize = 64 << 10;
 /// Bytes to receive at once on an encrypted connection: several whole records.
 const SEALED_BYTES: usize = 128 << 10;
 /// Bytes to encrypt for one send, not counting the overhead of the records. All of them must be in memory at once.
@@ -189,8 +192,8 @@ struct Sealed {
 pub(super) struct ReceiveOp {
     conn: ConnId,
     staging: Vec<u8>,
-    /// The next receive uses no more than [`STAGING_BYTES`].
-    is_narrow: bool,
+    /// The next receive uses no more of `staging` than this.
+    width_bytes: usize,
     /// Unparsed bytes are `staging[..have]`.
     have: usize,
     partial: Option<Partial>,
@@ -249,7 +252,7 @@ impl ReceiveOp {
         ReceiveOp {
             conn,
             staging: vec![0; STAGING_BYTES],
-            is_narrow: false,
+            width_bytes: STAGING_BYTES,
             have: 0,
             partial: None,
             sealed: None,
@@ -263,8 +266,7 @@ impl ReceiveOp {
     fn entry(&mut self, fd: RawFd) -> squeue::Entry {
         let staging = match &self.sealed {
             Some(sealed) => part(&sealed.bytes[sealed.have..]),
-            None if self.is_narrow => part(&self.staging[self.have..STAGING_BYTES]),
-            None => part(&self.staging[self.have..]),
+            None => part(&self.staging[self.have..self.width_bytes.min(self.staging.len())]),
         };
         let flags = if self.drained { POLL_FIRST } else { 0 };
         let Some(p) = self.partial.as_ref().filter(|_| self.sealed.is_none()) else {
@@ -286,11 +288,11 @@ impl ReceiveOp {
         opcode::RecvMsg::new(types::Fd(fd), &mut self.message).ioprio(flags).build()
     }
 
-    /// Handles `count` received bytes, and passes complete frames to `emit`. `may_widen`: to [`WIDE_STAGING_BYTES`].
+    /// Handles `count` received bytes, and passes complete frames to `emit`. `wide_bytes`: the width for small frames.
     fn take(
         &mut self,
         mut count: usize,
-        may_widen: bool,
+        wide_bytes: usize,
         mut shared: Option<&mut SharedFrames>,
         mut framing: impl FnMut(&[u8; HEAD_BYTES]) -> Result<BodyLength, String>,
         mut emit: impl FnMut(RawFrame),
@@ -320,13 +322,13 @@ impl ReceiveOp {
                 continue;
             }
             let mut partial = Partial::new(*head, framing(head)?);
-            self.is_narrow = !may_widen || partial.payload.len() >= STAGING_BYTES;
+            self.width_bytes = if partial.payload.len() < STAGING_BYTES { wide_bytes } else { STAGING_BYTES };
             at += HEAD_BYTES + partial.fill(&rest[HEAD_BYTES..]);
             self.partial = Some(partial);
         }
         shared.filter(|_| had_marker).into_iter().for_each(SharedFrames::release);
-        if self.have == STAGING_BYTES && !self.is_narrow {
-            self.staging.resize(WIDE_STAGING_BYTES, 0);
+        if self.have == self.staging.len() && self.have < self.width_bytes {
+            self.staging.resize(self.width_bytes, 0);
         }
         self.staging.copy_within(at..self.have, 0);
         self.have -= at;
@@ -688,8 +690,10 @@ impl World {
                 };
                 let taken = match &mut connection.tls {
                     None => {
-                        let may_widen = !connection.called || has_several_peers;
-                        receive.take(n as usize, may_widen, connection.shared.as_mut(), framing, emit)
+                        let has_one_server = connection.called && !has_several_peers;
+                        let wide_bytes =
+                            if has_one_server { SINGLE_SERVER_BYTES } else { WIDE_STAGING_BYTES };
+                        receive.take(n as usize, wide_bytes, connection.shared.as_mut(), framing, emit)
                     }
                     Some(tls) => {
                         let stood = tls.channel().is_some();

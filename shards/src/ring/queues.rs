@@ -35,6 +35,11 @@ impl<'ring> Queues<'ring> {
 
     /// Takes all completions that are there.
     pub fn reap(&mut self, handle: impl FnMut(cqueue::Entry)) {
+        // From Linux 6.13 on, a wait posts only as many completions as it has asked for. The first of a batch would get a
+        // turn and a send of its own.
+        if self.submissions.taskrun() {
+            let _ = self.submitter.submit(); // If the ring has failed, the next wait reports it.
+        }
         self.completions.sync();
         self.completions.by_ref().for_each(handle);
         self.completions.sync();

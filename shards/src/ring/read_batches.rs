@@ -1,4 +1,4 @@
-//! Scheduling of reads for disks that report completions only when they have nothing left to do.
+//! Scheduling of large reads for disks that report completions only when they have nothing left to do.
 //!
 //! Some virtual disks (Firecracker's) do not report requests one by one, but all together when their queue is empty. If
 //! every request were submitted immediately, all answers would come at once, and the disk would be idle while they are
@@ -8,7 +8,7 @@
 //! batch costs an exit to the hypervisor and an interrupt. With other disks, reads never wait
 //! (docs/decisions/002-when-the-ring-submits.md).
 //!
-//! Large reads have batches of their own, which are short: the first answers are then sent while the disk reads the rest.
+//! Batches are short: the first answers are then sent while the disk reads the rest.
 
 use std::collections::VecDeque;
 
@@ -20,7 +20,7 @@ const PROOF: u32 = 16;
 /// A batch ends at this size. It has at least two reads, so that a disk can show that it reports them one by one.
 const MAX_BATCH_BYTES: usize = 2 << 20;
 
-/// The small or the large reads of one disk.
+/// The large reads of one disk.
 pub(super) struct ReadBatches<R> {
     under_way: usize,
     under_way_bytes: usize,

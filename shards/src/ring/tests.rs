@@ -671,6 +671,49 @@ fn the_clock_stands_still_during_a_short_event_and_goes_on_with_the_next() {
 }
 
 #[test]
+fn reads_that_complete_together_take_several_turns_whose_ends_the_node_sees() {
+    const READS: usize = 3 * READS_PER_PASS;
+    let dir = directory("passes");
+    std::fs::write(dir.join("file"), [1; 4096]).unwrap();
+    let ((sender, turns), mut done) = (mpsc::channel(), 0);
+    let shard = start_with(RingConfig::new("passes", dir, framing), move |event, io| match event {
+        Event::Start => {
+            let file = io.open("file", OpenHow { create: false, direct: false, read_only: true }).unwrap();
+            (0..READS).for_each(|op| io.read(file, 0, 4096, OpId(op as u64)));
+        }
+        Event::Disk { .. } => {
+            done += 1;
+            // A journal would start its batch here.
+            if !io.more_follows() {
+                io.set_timer(io.now(), TimerId(1));
+            }
+        }
+        // Timers fire when a turn begins.
+        Event::Timer { .. } => {
+            sender.send(done).unwrap();
+            if done == READS {
+                io.stop(Ok(()));
+            }
+        }
+        _ => {}
+    });
+    let done: Vec<usize> = std::iter::from_fn(|| turns.recv_timeout(WAIT).ok()).collect();
+    assert!(done[0] <= READS_PER_PASS && done.ends_with(&[READS]), "{done:?}");
+    shard.join().unwrap();
+}
+
+#[test]
+fn files_are_read_without_access_times() {
+    let (dir, mut files) = (directory("atime"), files::Files::default());
+    let how = OpenHow { create: true, direct: true, read_only: false };
+    let file = files.open(&dir, "file", how, crate::Segments { bytes: 0, count: 1 }).unwrap();
+    // SAFETY: F_GETFL touches no memory.
+    let flags = unsafe { libc::fcntl(files.segment(file, 0).fd, libc::F_GETFL) };
+    let wanted = libc::O_NOATIME | libc::O_DIRECT;
+    assert!(flags > 0 && flags & wanted == wanted, "{flags:o}");
+}
+
+#[test]
 fn stopping_sends_what_is_queued() {
     let (sender, address) = mpsc::channel();
     let mut greeted: Option<ConnId> = None;

@@ -105,6 +105,8 @@ pub(super) struct World {
     /// The time of the current event or of the turn's beginning, once it was read ([`RingConfig::short_events`]).
     pub clock: Cell<Option<Timestamp>>,
     short_events: bool,
+    /// Completed reads that the current pass may still deliver. There is no limit between passes.
+    reads_left: usize,
     random: Vec<u64>,
     pub operations: Operations,
     pub backlog: VecDeque<squeue::Entry>,
@@ -155,6 +157,7 @@ impl World {
             started: Instant::now(),
             clock: Cell::new(None),
             short_events: config.short_events,
+            reads_left: usize::MAX,
             random: Vec::new(),
             operations: Operations::default(),
             backlog: VecDeque::new(),
@@ -255,9 +258,23 @@ impl World {
         self.operations.slots[index] = Some(operation);
     }
 
+    /// Begins a pass over the happenings, which ends after so many completed reads at the latest.
+    pub fn limit_reads(&mut self, reads: usize) {
+        self.reads_left = reads;
+    }
+
+    /// `None` ends the pass.
     #[inline]
     pub fn next_happening(&mut self) -> Option<Happening> {
-        self.happenings.pop_front()
+        if !self.more_follows() {
+            self.reads_left = usize::MAX;
+            return None;
+        }
+        let next = self.happenings.pop_front()?;
+        if matches!(&next, Happening::Disk { result: Ok(data), .. } if !data.is_empty()) {
+            self.reads_left -= 1;
+        }
+        Some(next)
     }
 
     pub fn has_happenings(&self) -> bool {
@@ -428,7 +445,8 @@ impl Io for World {
     }
 
     fn more_follows(&self) -> bool {
-        self.has_happenings()
+        // Under a steady load of reads the queue may never be empty, and writes must not wait for that.
+        self.reads_left > 0 && self.has_happenings()
     }
 
     fn set_cooperative(&mut self, on: bool) {
