@@ -794,12 +794,14 @@ impl Store {
 
     /// Starts a request once the map pages it needs are in memory.
     fn start(&mut self, io: &mut dyn Io, request: Request) {
-        if !self.chunks.pending.is_empty() {
+        // The free space decides whether a write waits for a clone, and which map pages it needs.
+        if matches!(request, Request::Write(..)) {
             self.admission.refresh(io);
-            if pending::holds_up(&*parts!(self, io), &self.admission, &request) {
-                self.suspended.wait_for_clones(parts!(self, io), request);
-                return self.start_checkpoint(io);
-            }
+        }
+        if !self.chunks.pending.is_empty() && pending::holds_up(&*parts!(self, io), &self.admission, &request)
+        {
+            self.suspended.wait_for_clones(parts!(self, io), request);
+            return self.start_checkpoint(io);
         }
         let (id, Lock { blocks, .. }) = request.lock();
         if let Some(others) = request.relatives() {

@@ -1340,6 +1340,24 @@ fn a_file_system_that_is_nearly_full_takes_no_new_data_but_overwrites() {
 }
 
 #[test]
+fn the_first_write_to_a_file_system_that_has_filled_up_reads_its_map_page_and_is_refused() {
+    let mut b = Bench::new();
+    b.write(1, 0, &[1; 3], 1);
+    b.apply();
+    let mut b = b.crash(1);
+    assert!(b.space().1 > 0 && b.store.chunks[ChunkId(1)].is_on_disk_only(0));
+    b.io.disk().set_capacity(DISK_RESERVE_BYTES);
+    b.io.advance(LOOK_AT_DISK_EVERY);
+    let new = b.write(1, 3, &[2], 2);
+    b.settle();
+    assert!(
+        matches!(b.finished[..], [(ticket, Err(StoreError::NoSpace))] if ticket == new),
+        "{:?}",
+        b.finished
+    );
+}
+
+#[test]
 fn a_shard_counts_on_its_part_of_the_file_system_alone() {
     for (sharers, blocks, fits) in [(1, 2, true), (2, 2, false), (2, 1, true)] {
         let mut b = Bench::open(TestIo::new(1), &StoreConfig { sharers, ..config() });
