@@ -11,9 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-/// After so many reads were returned together, the lane polls although requests are in flight.
-const MIN_READS_TO_POLL: usize = 4;
-
 /// The eventfds of a queue.
 pub struct Notifiers {
     /// Written by the guest. It must not block.
@@ -85,8 +82,9 @@ impl FrontEnd for Worker {
     }
 
     fn linger(&mut self, lane: &mut client::Queue<'_>, is_idle: bool) -> bool {
+        // With requests in flight the lane sleeps: the chunk server's answer should not wait for the end of a poll.
         let may_poll = self.polling.expects_request();
-        if !may_poll || !is_idle || self.stops.load(Ordering::Acquire) {
+        if !may_poll || !is_idle || !self.queue.is_drained() || self.stops.load(Ordering::Acquire) {
             return false;
         }
         let has_requests = self.polling.poll(|| self.queue.has_requests());
@@ -111,16 +109,14 @@ impl FrontEnd for Worker {
 
 impl Worker {
     fn work(&mut self, lane: &mut client::Queue<'_>, stops: bool) {
-        let mut storage = OnLane { lane, volume: &self.volume, reads: 0 };
-        let has_answered = self.queue.return_completions(&mut storage);
+        let mut storage = OnLane { lane, volume: &self.volume };
+        if self.queue.return_completions(&mut storage) {
+            self.polling.answered();
+        }
         if stops {
             self.queue.replay(&mut storage);
         } else {
             self.queue.take_requests(&mut storage);
-        }
-        // Answers to requests in flight wait for the end of a poll, which only a batch of reads repays.
-        if has_answered && (self.queue.is_drained() || storage.reads >= MIN_READS_TO_POLL) {
-            self.polling.answered();
         }
         if self.queue.take_interrupt()
             && let Some(call) = &self.notifiers.call
@@ -133,8 +129,6 @@ impl Worker {
 struct OnLane<'a, 'b> {
     lane: &'a mut client::Queue<'b>,
     volume: &'a Volume,
-    /// How many have completed.
-    reads: usize,
 }
 
 impl Storage for OnLane<'_, '_> {
@@ -152,7 +146,6 @@ impl Storage for OnLane<'_, '_> {
 
     fn next_completion(&mut self) -> Option<(u16, client::Result<Buf>)> {
         let completion = self.lane.completion()?;
-        self.reads += usize::from(matches!(completion.result, Ok(Outcome::Data(_))));
         let data = |outcome| if let Outcome::Data(data) = outcome { data } else { Buf::empty() };
         Some((completion.tag as u16, completion.result.map(data)))
     }

@@ -40,14 +40,15 @@ const MEASUREMENTS: &[Measurement] = &[
     Measurement {
         name: "goals",
         title: "The data path of a virtual machine",
-        about: "vhost-user-blk, the mount and NBD are compared with the mount of release 0.1, whose programs are in the directory `BASELINE`. Turns are short\n\
-                and many, because the machine's speed drifts. With two queues, each has the whole depth. All replicas are on one host, so small reads\n\
+        about: "vhost-user-blk, the mount and NBD are compared with the mount of release 0.1, whose programs are in the directory `BASELINE`. Turns are short,\n\
+                because the machine's speed drifts, but span ten periods of its [CPU quota](decisions/002-when-the-ring-submits.md).\n\
+                With two queues, each has the whole depth. All replicas are on one host, so small reads\n\
                 [keep to one server](internals/reads.md#which-replica) also over TCP. Reads from other hosts lack that [gain](decisions/002-when-the-ring-submits.md).\n\n\
                 The last column is the same ratio for a bare program (`perf/lab/src/bare.rs`), which only moves blocks between a virtqueue or an NBD socket and servers that\n\
                 read and write them in place. It shows what the machine leaves to gain.\n\n\
                 Figures are medians of all turns. A ratio is taken within each round, and is the geometric mean of the medians of the sets, with its 95 % interval.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows read-1,read-32,two-lanes --seconds 0.2 --sets 4 --rounds 11 --wait-s 0"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows read-1,read-32,two-lanes --seconds 1 --sets 4 --rounds 5 --wait-s 0"#,
         ),
     },
     Measurement {

@@ -252,11 +252,11 @@ const IDLE_WAIT: Duration = Duration::from_secs(1);
 const LAST_WORDS: Duration = Duration::from_secs(2);
 /// When this many disk operations are queued in the middle of a turn, they are submitted. Otherwise an idle disk would
 /// wait for the end of the turn. Each submission costs a system call and a notification of the disk.
-const MOST_GATHERED: usize = 12;
+const MOST_GATHERED: usize = 8;
 /// A pass ends after this many completed reads, or after one for every three pending events if that is more. The clients
 /// then work on the first answers while the rest is verified. Otherwise client, shard and disk would take turns with the
 /// whole queue.
-const READS_PER_PASS: usize = 12;
+const READS_PER_PASS: usize = 20;
 /// Maximum number of passes over pending events in one turn.
 const MOST_PASSES: usize = 8;
 /// A turn that takes longer delays everybody who uses the shard.

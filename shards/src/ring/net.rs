@@ -33,9 +33,6 @@ const STAGING_BYTES: usize = 32 << 10;
 /// Staging grows to this size when small frames have filled it: 32 writes then take one receive, and one batch of the
 /// journal.
 const WIDE_STAGING_BYTES: usize = 160 << 10;
-/// A client with a single server receives less at a time, or the disk would be idle while it handles the answers. This
-/// holds [`super::READS_PER_PASS`] answers of one block.
-const SINGLE_SERVER_BYTES: usize = 64 << 10;
 /// Bytes to receive at once on an encrypted connection: several whole records.
 const SEALED_BYTES: usize = 128 << 10;
 /// Bytes to encrypt for one send, not counting the overhead of the records. All of them must be in memory at once.
@@ -288,11 +285,10 @@ impl ReceiveOp {
         opcode::RecvMsg::new(types::Fd(fd), &mut self.message).ioprio(flags).build()
     }
 
-    /// Handles `count` received bytes, and passes complete frames to `emit`. `wide_bytes`: the width for small frames.
+    /// Handles `count` received bytes, and passes complete frames to `emit`.
     fn take(
         &mut self,
         mut count: usize,
-        wide_bytes: usize,
         mut shared: Option<&mut SharedFrames>,
         mut framing: impl FnMut(&[u8; HEAD_BYTES]) -> Result<BodyLength, String>,
         mut emit: impl FnMut(RawFrame),
@@ -322,7 +318,8 @@ impl ReceiveOp {
                 continue;
             }
             let mut partial = Partial::new(*head, framing(head)?);
-            self.width_bytes = if partial.payload.len() < STAGING_BYTES { wide_bytes } else { STAGING_BYTES };
+            self.width_bytes =
+                if partial.payload.len() < STAGING_BYTES { WIDE_STAGING_BYTES } else { STAGING_BYTES };
             at += HEAD_BYTES + partial.fill(&rest[HEAD_BYTES..]);
             self.partial = Some(partial);
         }
@@ -649,7 +646,6 @@ impl World {
     pub fn received(&mut self, mut receive: Box<ReceiveOp>, result: i32, flags: u32) {
         let conn = receive.conn;
         receive.drained = !cqueue::sock_nonempty(flags);
-        let has_several_peers = std::mem::replace(&mut self.last_receiver, conn) != conn;
         let Some(connection) = self.connections.get_mut(&conn) else { return };
         connection.receiving = false;
         if connection.dead {
@@ -689,12 +685,7 @@ impl World {
                     }
                 };
                 let taken = match &mut connection.tls {
-                    None => {
-                        let has_one_server = connection.called && !has_several_peers;
-                        let wide_bytes =
-                            if has_one_server { SINGLE_SERVER_BYTES } else { WIDE_STAGING_BYTES };
-                        receive.take(n as usize, wide_bytes, connection.shared.as_mut(), framing, emit)
-                    }
+                    None => receive.take(n as usize, connection.shared.as_mut(), framing, emit),
                     Some(tls) => {
                         let stood = tls.channel().is_some();
                         let words = &mut connection.handshake;
@@ -743,7 +734,9 @@ impl World {
         }
         connection.unsent_bytes += frame.bytes();
         connection.queue.push_back(frame);
-        self.want_send(conn);
+        if !connection.queued_for_send {
+            self.want_send(conn);
+        }
     }
 
     fn want_send(&mut self, conn: ConnId) {

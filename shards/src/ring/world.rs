@@ -118,8 +118,6 @@ pub(super) struct World {
     pub connections: ByNumber<ConnId, Connection>,
     pub listeners: Vec<Listener>,
     pub next_conn: u64,
-    /// The connection whose receive has completed last.
-    pub last_receiver: ConnId,
     /// Encrypt connections that this node opens from now on.
     pub encrypts: bool,
     /// Connections with queued frames and no send in flight.
@@ -167,7 +165,6 @@ impl World {
             connections: ByNumber::default(),
             listeners: Vec::new(),
             next_conn: 1,
-            last_receiver: ConnId(0),
             encrypts: false,
             wants_send: Vec::new(),
             closing: VecDeque::new(),
