@@ -126,9 +126,16 @@ impl Free {
 
     /// Gives what is too much to `surplus`: slabs of the size that has the most memory. What an earlier load has left
     /// makes room for the sizes that are needed now.
-    fn keep(&mut self, slab: Arc<Slab>, mut surplus: impl FnMut(Arc<Slab>)) {
+    fn keep(&mut self, slab: Arc<Slab>, surplus: impl FnMut(Arc<Slab>)) {
         self.kept_bytes += slab.capacity_bytes;
         self.by_capacity.list(slab.capacity_bytes).push(slab);
+        if self.kept_bytes > KEEP_BYTES {
+            self.shrink(surplus);
+        }
+    }
+
+    #[cold]
+    fn shrink(&mut self, mut surplus: impl FnMut(Arc<Slab>)) {
         while self.kept_bytes > KEEP_BYTES
             && let Some(slab) = self.by_capacity.largest().and_then(Vec::pop)
         {
@@ -149,11 +156,13 @@ impl ByCapacity {
     #[inline]
     fn list(&mut self, capacity_bytes: usize) -> &mut Vec<Arc<Slab>> {
         let blocks = capacity_bytes / BLOCK_BYTES;
-        if blocks <= LISTED_BLOCKS {
-            &mut self.listed[blocks]
-        } else {
-            self.others.entry(capacity_bytes).or_default()
-        }
+        if blocks <= LISTED_BLOCKS { &mut self.listed[blocks] } else { self.other_list(capacity_bytes) }
+    }
+
+    /// Inlined, the hash map's code would keep [`ByCapacity::list`] from being inlined.
+    #[inline(never)]
+    fn other_list(&mut self, capacity_bytes: usize) -> &mut Vec<Arc<Slab>> {
+        self.others.entry(capacity_bytes).or_default()
     }
 
     /// The list with the most memory.

@@ -15,6 +15,7 @@ pub mod gf256;
 pub mod node;
 pub mod numbers;
 mod plural;
+mod prefetch;
 pub mod sabotage;
 pub mod sorted;
 
@@ -26,3 +27,4 @@ pub use node::{
     Node, OpId, OpenHow, RawFrame, Segments, TLS_FIRST_BYTE, TimerId, Timestamp,
 };
 pub use plural::{plural, plural_as};
+pub use prefetch::prefetch;

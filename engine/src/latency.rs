@@ -65,10 +65,11 @@ impl IoWait {
     /// Sets whether something waits for the disk from now on.
     #[inline]
     pub fn set(&mut self, waits: bool, now: Timestamp) {
-        if let Some(from) = self.counted_to {
+        if waits {
+            self.counted_to.get_or_insert(now);
+        } else if let Some(from) = self.counted_to.take() {
             self.count(from, now);
         }
-        self.counted_to = waits.then_some(now);
     }
 
     fn count(&mut self, from: Timestamp, to: Timestamp) {
@@ -87,7 +88,10 @@ impl IoWait {
 
     /// Percentage of the last 20 seconds, or of the time since the start if that is shorter.
     pub fn percent(&mut self, now: Timestamp) -> u32 {
-        self.set(self.counted_to.is_some(), now);
+        if let Some(from) = self.counted_to {
+            self.count(from, now);
+            self.counted_to = Some(now);
+        }
         let oldest = (second_of(now) + 1).saturating_sub(BUCKETS as u64);
         let waited: u64 = self.buckets.iter().filter(|b| b.0 >= oldest).map(|b| b.1).sum();
         let time = now.0 - oldest * 1_000_000_000;
@@ -132,5 +136,12 @@ mod tests {
         assert!((49..=51).contains(&waits.percent(at(60_000))));
         waits.set(true, at(60_000));
         assert!((99..=100).contains(&waits.percent(at(200_000))), "it still waits");
+    }
+
+    #[test]
+    fn a_wait_that_goes_on_is_counted_once() {
+        let (mut waits, second) = (IoWait::default(), |n: u64| Timestamp(n * 1_000_000_000));
+        [1, 2].into_iter().for_each(|n| waits.set(true, second(n)));
+        assert_eq!([2, 4].map(|n| waits.percent(second(n))), [50, 75]);
     }
 }

@@ -640,6 +640,7 @@ impl CsShard {
                 io.send(conn, Frame::bare(busy).encode());
             }
             Kind::Write | Kind::Read | Kind::Discard => {
+                store.prefetch(frame.head.chunk, frame.head.offset_bytes);
                 let passed = match self.accepted.get(&conn) {
                     Some(Accepted::Known { peer: Peer::Client { client, .. }, .. }) => {
                         self.fairness.arrive(*client, conn, frame, io.now())
@@ -712,8 +713,16 @@ impl CsShard {
         }
     }
 
+    #[inline]
     fn take_outcomes(&mut self, io: &mut dyn Io) {
-        let Some(store) = self.store.as_mut().filter(|store| store.has_outcomes()) else { return };
+        if self.store.as_ref().is_some_and(Store::has_outcomes) {
+            self.handle_outcomes(io);
+        }
+    }
+
+    #[inline(never)]
+    fn handle_outcomes(&mut self, io: &mut dyn Io) {
+        let store = self.store.as_mut().expect("it has outcomes");
         let mut outcomes = std::mem::take(&mut self.spare_outcomes);
         outcomes.extend(store.outcomes());
         let mut ready = false;

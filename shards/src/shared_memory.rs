@@ -86,6 +86,11 @@ impl Mapping {
     }
 
     #[inline]
+    pub fn prefetch(&self, offset: usize) {
+        base::prefetch(self.pointer(offset, 0));
+    }
+
+    #[inline]
     pub fn write(&self, offset: usize, from: &[u8]) {
         // SAFETY: as in `read`.
         unsafe { self.pointer(offset, from.len()).copy_from_nonoverlapping(from.as_ptr(), from.len()) };

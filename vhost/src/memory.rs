@@ -75,7 +75,14 @@ impl GuestMemory {
         (offset < region.mapping.bytes() as u64).then_some((&region.mapping, offset as usize))
     }
 
+    /// Nearly all ranges are within one region. A copy of a constant length then needs no loop and no call.
+    #[inline]
+    fn locate_whole(&self, address: u64, len: usize) -> Option<(&Mapping, usize)> {
+        self.locate(address).filter(|(mapping, offset)| len <= mapping.bytes() - offset)
+    }
+
     /// Visits each part of a range, which may span adjacent regions. `None` at the first byte that is not memory.
+    #[cold]
     fn each_part(
         &self,
         address: u64,
@@ -93,17 +100,36 @@ impl GuestMemory {
     }
 
     pub fn contains(&self, segment: Segment) -> bool {
-        self.each_part(segment.address, segment.len as usize, |_, _, _| {}).is_some()
+        let (address, len) = (segment.address, segment.len as usize);
+        self.locate_whole(address, len).is_some() || self.each_part(address, len, |_, _, _| {}).is_some()
+    }
+
+    #[inline]
+    pub fn prefetch(&self, address: u64) {
+        if let Some((mapping, offset)) = self.locate(address) {
+            mapping.prefetch(offset);
+        }
     }
 
     #[must_use]
+    #[inline]
     pub fn read(&self, address: u64, into: &mut [u8]) -> Option<()> {
-        self.each_part(address, into.len(), |mapping, offset, part| mapping.read(offset, &mut into[part]))
+        match self.locate_whole(address, into.len()) {
+            Some((mapping, offset)) => Some(mapping.read(offset, into)),
+            None => self.each_part(address, into.len(), |mapping, offset, part| {
+                mapping.read(offset, &mut into[part])
+            }),
+        }
     }
 
     #[must_use]
+    #[inline]
     pub fn write(&self, address: u64, from: &[u8]) -> Option<()> {
-        self.each_part(address, from.len(), |mapping, offset, part| mapping.write(offset, &from[part]))
+        match self.locate_whole(address, from.len()) {
+            Some((mapping, offset)) => Some(mapping.write(offset, from)),
+            None => self
+                .each_part(address, from.len(), |mapping, offset, part| mapping.write(offset, &from[part])),
+        }
     }
 }
 

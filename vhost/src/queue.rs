@@ -13,6 +13,8 @@ use std::sync::Arc;
 
 /// Above this many bytes in flight no request is taken, so that a guest can't use up the host's memory.
 const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
+/// The processor has only so many loads in flight.
+const MAX_PREFETCHED: u16 = 32;
 
 /// Where requests go. Each is answered once, under its head.
 pub trait Storage {
@@ -125,6 +127,9 @@ impl Queue {
             self.refused("the available index is beyond the ring");
             0
         });
+        if pending > 1 && self.has_space() {
+            self.ring.prefetch(&self.memory, pending.min(MAX_PREFETCHED));
+        }
         for _ in 0..pending {
             if !self.has_space() {
                 break;
@@ -233,6 +238,7 @@ impl Queue {
     }
 
     /// Returns the number of bytes written. Only the status of a refused request can be outside the guest's memory.
+    #[inline]
     fn write_to_guest(&self, address: u64, bytes: &[u8]) -> u32 {
         if bytes.is_empty() || self.memory.write(address, bytes).is_none() {
             return 0;

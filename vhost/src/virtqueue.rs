@@ -143,6 +143,24 @@ impl Virtqueue {
         head
     }
 
+    /// Starts to load the indirect table and the header of the next `count` requests. They are in the cache of the
+    /// guest's core, and [`Self::walk`] would wait for one after the other.
+    pub fn prefetch(&self, memory: &GuestMemory, count: u16) {
+        let firsts = (0..count).map(|nth| {
+            let entry = ENTRIES + AVAILABLE_ENTRY_BYTES * self.slot(self.next_available.wrapping_add(nth));
+            let (mut bytes, head) = ([0; DESCRIPTOR_BYTES], self.slot(load(&self.available, entry)));
+            self.descriptors.mapping.read(self.descriptors.offset + head * DESCRIPTOR_BYTES, &mut bytes);
+            Descriptor::from_bytes(bytes)
+        });
+        firsts.clone().for_each(|first| memory.prefetch(first.address));
+        for table in firsts.filter(|first| first.flags & F_INDIRECT != 0) {
+            let mut bytes = [0; DESCRIPTOR_BYTES];
+            if memory.read(table.address, &mut bytes).is_some() {
+                memory.prefetch(Descriptor::from_bytes(bytes).address);
+            }
+        }
+    }
+
     /// Copies the chain at `head`. After an error, `chain` has the buffers that were found until then.
     pub fn walk(&self, memory: &GuestMemory, head: u16, chain: &mut Chain) -> Result<(), &'static str> {
         chain.readable.clear();

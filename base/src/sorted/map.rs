@@ -21,9 +21,9 @@ pub struct SortedMap<K, V> {
 
 /// Where an entry is, or would be inserted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Position {
-    leaf: usize,
-    index: usize,
+pub(super) struct Position {
+    pub leaf: usize,
+    pub index: usize,
 }
 
 const START: Position = Position { leaf: 0, index: 0 };
@@ -122,6 +122,14 @@ impl<K, V> SortedMap<K, V> {
         self.leaves.truncate(kept);
     }
 
+    pub(super) fn at(&self, at: Position) -> Option<&(K, V)> {
+        self.leaves.get(at.leaf)?.get(at.index)
+    }
+
+    pub(super) fn value_at_mut(&mut self, at: Position) -> Option<&mut V> {
+        Some(&mut self.leaves.get_mut(at.leaf)?.get_mut(at.index)?.1)
+    }
+
     fn end(&self) -> Position {
         self.leaves.last().map_or(START, |last| Position { leaf: self.leaves.len() - 1, index: last.len() })
     }
@@ -174,7 +182,7 @@ impl<K, V> SortedMap<K, V> {
 
 impl<K: Ord, V> SortedMap<K, V> {
     /// The position of the first entry that is not below `key`, and whether that entry has it.
-    fn find<Q: Ord + ?Sized>(&self, key: &Q) -> (Position, bool)
+    pub(super) fn find<Q: Ord + ?Sized>(&self, key: &Q) -> (Position, bool)
     where
         K: Borrow<Q>,
     {

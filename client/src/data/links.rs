@@ -18,7 +18,7 @@ use super::permit::Shared;
 use crate::config::ClientConfig;
 use shards::numbers::ByNumber;
 use shards::sabotage::{Sabotage, on};
-use shards::sorted::{SortedMap, SortedSet};
+use shards::sorted::{HintedMap, SortedMap, SortedSet};
 use shards::{ConnId, Io, RawFrame, Timestamp};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -80,8 +80,8 @@ pub(crate) struct Links {
     lane: u8,
     pub identity: Identity,
     shared: Arc<Shared>,
-    by_addr: SortedMap<SocketAddr, ConnId>,
-    by_conn: SortedMap<ConnId, Link>,
+    by_addr: HintedMap<SocketAddr, ConnId>,
+    by_conn: HintedMap<ConnId, Link>,
     down: SortedMap<SocketAddr, (Timestamp, String)>,
     /// Shards that fell silent and have not answered since.
     silent: SortedSet<SocketAddr>,
@@ -123,8 +123,8 @@ impl Links {
             lane,
             identity,
             shared,
-            by_addr: SortedMap::new(),
-            by_conn: SortedMap::new(),
+            by_addr: HintedMap::default(),
+            by_conn: HintedMap::default(),
             down: SortedMap::new(),
             silent: SortedSet::new(),
             unfenced: SortedSet::new(),
@@ -492,7 +492,7 @@ impl Links {
     pub fn tick(&mut self, io: &mut dyn Io) {
         let (now, limit) = (io.now(), self.identity.silence);
         let (mut dead, mut idle) = (Vec::new(), Vec::new());
-        for (&conn, link) in &mut self.by_conn {
+        for (&conn, link) in self.by_conn.iter_mut() {
             let owes = link.in_flight > 0
                 || !link.dialer.is_open()
                 || link.is_doubted

@@ -55,6 +55,8 @@ struct Server {
     usual: Duration,
     /// The same over hundreds of reads.
     long_term: Duration,
+    /// The lowest `usual` of the other replicas, when it last won a ranking.
+    fastest_other: Duration,
     /// Its last read was late. One alone is a hiccup, such as any disk has.
     was_late: bool,
     /// In how many periods in a row it was slow or unreachable.
@@ -64,6 +66,11 @@ struct Server {
 }
 
 impl Server {
+    /// A remote server keeps to its own chunks, so that the read caches of a cluster hold each block once.
+    fn takes_batches(&self) -> bool {
+        self.is_local && self.long_term < MAX_BATCHED_LATENCY
+    }
+
     fn avoid(&mut self, now: Timestamp) {
         self.avoided_until = now.after(AVOID_FOR * (1 << (self.strikes - 1).min(MAX_DOUBLINGS)));
     }
@@ -132,6 +139,22 @@ impl Nearest {
         let recent = recent.filter(|_| len <= MAX_BATCHED_BYTES);
         let is_valid = |told: &&Told| (told.epoch, told.lease) == (map.epoch, lease);
         let told = self.chunks.get(&map.chunk).filter(is_valid)?;
+        let mut choice = |at: usize, replica: &Replica, server: &Server| {
+            self.debt = self.debt.saturating_sub(1);
+            let watermark = if at == 0 { Sequence(0) } else { told.watermark };
+            // What is known of the others may be old, as they are not read while this one is.
+            let usual = server.fastest_other.min(server.long_term);
+            Some(Choice { server: *replica, watermark, hedge_at: hedge_at(now, usual, len) })
+        };
+        // Most reads of a deep queue follow the previous one to a server that none could outrank.
+        if except.is_none()
+            && now >= told.refused_until
+            && let Some((at, replica)) = map.grant.in_sync().enumerate().find(|(_, r)| recent == Some(r.addr))
+            && let Some(server) =
+                self.servers.get(&replica.cs).filter(|s| s.takes_batches() && s.strikes == 0)
+        {
+            return choice(at, replica, server);
+        }
         let count = map.grant.in_sync().count().max(1);
         let first = spread.map_or(0, |client| (client.wrapping_add(map.chunk.0) % count as u64) as usize);
         let mut best: Option<(_, usize, &Replica)> = None;
@@ -144,9 +167,7 @@ impl Nearest {
             let server = self.servers.entry(replica.cs).or_insert_with(new);
             let turn = if server.is_local { at } else { (at + count - first) % count };
             let avoided = (now < server.avoided_until).then_some((server.strikes, server.usual));
-            // A remote server keeps to its own chunks, so that the read caches of a cluster hold each block once.
-            let joins =
-                recent == Some(replica.addr) && server.is_local && server.long_term < MAX_BATCHED_LATENCY;
+            let joins = recent == Some(replica.addr) && server.takes_batches();
             let rank = (avoided, at > 0 && now < told.refused_until, !server.is_local, !joins, turn);
             if best.is_none_or(|(best, ..)| rank < best) {
                 best = Some((rank, at, replica));
@@ -158,12 +179,12 @@ impl Nearest {
         if server.strikes > 0 && now >= server.avoided_until {
             server.avoid(now); // This read finds out whether it has recovered.
         }
-        let other = fastest[usize::from(server.usual == fastest[0])].min(wire::SILENCE_TIMEOUT);
-        // What is known of the others may be old, as they are not read while this one is.
-        let other = other.min(server.long_term);
-        self.debt = self.debt.saturating_sub(1);
-        let watermark = if at == 0 { Sequence(0) } else { told.watermark };
-        Some(Choice { server: *replica, watermark, hedge_at: hedge_at(now, other, len) })
+        // Later reads use this figure, so it must be of all replicas.
+        if except.is_none() {
+            server.fastest_other =
+                fastest[usize::from(server.usual == fastest[0])].min(wire::SILENCE_TIMEOUT);
+        }
+        choice(at, replica, server)
     }
 
     /// For a read that only this server can answer alone: when it is hedged. `None`: the server is avoided.
@@ -313,6 +334,18 @@ mod tests {
             assert_eq!(server(&mut nearest, 4096, true), 3);
             setback(&mut nearest);
             assert_eq!(server(&mut nearest, 4096, true), 1);
+        }
+    }
+
+    #[test]
+    fn a_read_that_follows_the_previous_one_gets_the_same_choice_unless_that_server_is_left_out() {
+        for replica in map().grant.in_sync() {
+            let (mut nearest, map) = (told(), &map());
+            let read = Read { map, lease: LEASE, len: 4096, spread: None, recent: Some(replica.addr) };
+            let [ranked, followed, hedged] = [None, None, Some(replica.cs)]
+                .map(|except| nearest.choose(read, except, START, &|_| true).expect("it was told"));
+            assert_eq!((ranked.server, followed), (*replica, ranked));
+            assert_ne!(hedged.server, *replica);
         }
     }
 

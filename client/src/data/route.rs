@@ -116,7 +116,9 @@ impl Router {
             return None;
         }
         let spread = (attempt.is_read_only || attempt.map.is_shared).then_some(links.identity.client.0);
-        let recent = self.recent.filter(|shard| links.in_flight_at(*shard) < FULL_BATCH);
+        let recent = self
+            .recent
+            .filter(|shard| links.in_flight() < FULL_BATCH || links.in_flight_at(*shard) < FULL_BATCH);
         let read = Read { map: &attempt.map, lease: attempt.lease, len: attempt.len, spread, recent };
         let choice = self.nearest.choose(read, except, io.now(), &|ip| io.is_local(ip))?;
         self.recent = Some(choice.server.addr);

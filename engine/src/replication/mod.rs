@@ -687,6 +687,15 @@ impl Replication {
     /// repairs wait for other events. Most requests meet none of them.
     #[inline]
     fn follow_up(&mut self, store: &mut Store, io: &mut dyn Io) {
+        let Agenda { paced, preparing, .. } = &self.agenda;
+        let waiting = self.follower.len() + paced.len() + preparing.len();
+        if waiting > 0 || !self.forks.is_empty() || self.verify.is_repairing() {
+            self.resume_waiting(store, io);
+        }
+    }
+
+    #[cold]
+    fn resume_waiting(&mut self, store: &mut Store, io: &mut dyn Io) {
         let (cx, chunks) = (context!(self, store, io), &mut self.chunks);
         if self.follower.len() > 0 {
             self.follower.answer_prepares(cx, chunks);
@@ -699,9 +708,7 @@ impl Replication {
                 primary.pump(cx);
             }
         }
-        if !cx.agenda.preparing.is_empty() {
-            resume_activations(cx, chunks);
-        }
+        resume_activations(cx, chunks);
         // New pieces begin only here, so that a chunk is quiet between two of them and can be activated.
         while cx.verify.is_repairing() {
             cx.verify.start_pieces(cx.rules.me, chunks, cx.store);
@@ -712,7 +719,6 @@ impl Replication {
     }
 }
 
-#[cold]
 fn resume_activations(cx: &mut Context, chunks: &mut Chunks) {
     for chunk in cx.agenda.preparing.iter().copied().collect::<Vec<_>>() {
         match chunks.primary_mut(chunk).filter(|primary| primary.is_preparing()) {

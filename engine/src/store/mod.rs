@@ -264,6 +264,15 @@ impl Store {
         self.writes.order.announce(chunk, sequence);
     }
 
+    /// A request for this place will follow. Map pages are rarely in the processor's cache, and can load while the
+    /// request is checked. So the offset may be any number.
+    pub fn prefetch(&self, chunk: ChunkId, offset_bytes: u32) {
+        let block = offset_bytes / BLOCK_BYTES as u32;
+        if let Some(page) = self.chunks.get(chunk).and_then(|chunk| chunk.pages.get(block / PAGE_BLOCKS)) {
+            page.prefetch(block % PAGE_BLOCKS);
+        }
+    }
+
     /// Reads whole blocks. The outcome is `Done::Read` with one contiguous buffer and its checksums.
     pub fn read(
         &mut self,

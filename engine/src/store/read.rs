@@ -66,8 +66,8 @@ struct Read {
     id: u64,
     ticket: Ticket,
     chunk: ChunkId,
-    blocks: Range<u32>,
-    /// Of `blocks`, which the read's lock keeps from changing. Each look at a map page misses the processor's caches.
+    first_block: u32,
+    /// Of all blocks. The read's lock keeps them from changing.
     crcs: BlockCrcs,
     want: Want,
     /// Blocks read from `data` may be added to the cache.
@@ -147,7 +147,8 @@ impl Reads {
         let chunk_id = source.filter(|_| clone.is_some()).unwrap_or(asked);
         let (chunk, backlog) = chunks.with_backlog(chunk_id);
         let needed = |runs| if let Some(clone) = &clone { clone.needed_of(runs) } else { runs };
-        let (mut runs, given_up) = match data_runs(chunk_id, chunk, &blocks, want) {
+        let crcs: BlockCrcs = blocks.clone().map(|block| chunk.crc(block)).collect();
+        let (mut runs, given_up) = match data_runs(chunk_id, chunk, blocks.start, &crcs, want) {
             Ok((runs, lost)) => (needed(runs), lost),
             Err(error) => return Some(Err(error)),
         };
@@ -171,8 +172,8 @@ impl Reads {
             id,
             ticket,
             chunk: chunk_id,
-            blocks: blocks.clone(),
-            crcs: blocks.clone().map(|block| chunk.crc(block)).collect(),
+            first_block: blocks.start,
+            crcs,
             want,
             cacheable,
             runs_left: (runs.len() + cached.len()) as u32,
@@ -230,12 +231,11 @@ impl Reads {
             }
         };
         let read = self.running.get_mut(&id).expect("a read runs until all its operations are done");
-        let chunk = &chunks[read.chunk];
         match op {
             ReadOp::Blocks(_, run) if run.file == File::Journal => {
-                read.journal_run_done(io, disk, chunk, run, result)
+                read.journal_run_done(io, disk, chunks, run, result)
             }
-            ReadOp::Blocks(_, run) => read.run_done(io, disk, chunk, run, result),
+            ReadOp::Blocks(_, run) => read.run_done(io, disk, chunks, run, result),
             ReadOp::Probe(_, run) => {
                 result.map_err(|source| disk.io_error(run.file, source))?;
                 read_run(io, disk, id, run);
@@ -279,6 +279,10 @@ impl Reads {
 }
 
 impl Read {
+    fn crcs_of(&self, run: Run) -> &[BlockCrc] {
+        &self.crcs[(run.first - self.first_block) as usize..][..run.count as usize]
+    }
+
     fn add_part(&mut self, run: Run, data: Buf) {
         self.runs_left -= 1;
         self.parts.push((run.first, data));
@@ -297,17 +301,17 @@ impl Read {
         &mut self,
         io: &mut dyn Io,
         disk: &mut Disk,
-        chunk: &Chunk,
+        chunks: &Chunks,
         run: Run,
         result: io::Result<Buf>,
     ) {
         // Meanwhile, a checkpoint may have written these blocks to `data`, and the journal may have reused their space.
-        let blocks = run.first..run.first + run.count;
-        let in_journal = journal_runs(chunk, &blocks);
+        let chunk = &chunks[self.chunk];
+        let in_journal = journal_runs(chunk, &(run.first..run.first + run.count));
         if in_journal[..] == [run] {
-            return self.run_done(io, disk, chunk, run, result);
+            return self.run_done(io, disk, chunks, run, result);
         }
-        let written = data_runs(self.chunk, chunk, &blocks, Want::Copy);
+        let written = data_runs(self.chunk, chunk, run.first, self.crcs_of(run), Want::Copy);
         let (in_data, _) = written.expect("a block that was in the journal has an extent");
         self.replace_run(io, disk, in_data.into_iter().chain(in_journal));
     }
@@ -317,7 +321,7 @@ impl Read {
         &mut self,
         io: &mut dyn Io,
         disk: &mut Disk,
-        chunk: &Chunk,
+        chunks: &Chunks,
         run: Run,
         result: io::Result<Buf>,
     ) {
@@ -329,7 +333,7 @@ impl Read {
         let bad = self.bad_blocks(run, &data);
         if bad.is_empty() {
             if self.cacheable && run.file == File::Data {
-                offer_to_cache(io, cache_of(disk), self.chunk, chunk, run, &data);
+                offer_to_cache(io, cache_of(disk), self.chunk, &chunks[self.chunk], run, &data);
             }
             self.add_part(run, data);
         } else if self.want == Want::Rescue {
@@ -348,8 +352,9 @@ impl Read {
     /// Blocks of a run whose data does not match their checksums.
     fn bad_blocks(&self, run: Run, data: &Buf) -> Vec<u32> {
         let mut bad = Vec::new();
-        for (block, bytes) in (run.first..).zip(data.chunks_exact(BLOCK_BYTES)) {
-            if !self.crcs[(block - self.blocks.start) as usize].matches(bytes) && !on(Sabotage::TrustDisk) {
+        for ((block, crc), bytes) in (run.first..).zip(self.crcs_of(run)).zip(data.chunks_exact(BLOCK_BYTES))
+        {
+            if !crc.matches(bytes) && !on(Sabotage::TrustDisk) {
                 bad.push(block);
             }
         }
@@ -376,7 +381,7 @@ impl Read {
         if let Some(error) = self.failed {
             return Err(error);
         }
-        let (start, mut crcs) = (self.blocks.start, self.crcs);
+        let (start, mut crcs) = (self.first_block, self.crcs);
         if on(Sabotage::TrustDisk) {
             for (first, part) in &self.parts {
                 let new = part.chunks(BLOCK_BYTES).map(BlockCrc::of);
@@ -422,12 +427,12 @@ fn read_run(io: &mut dyn Io, disk: &mut Disk, id: u64, run: Run) {
 fn data_runs(
     id: ChunkId,
     chunk: &Chunk,
-    blocks: &Range<u32>,
+    first_block: u32,
+    crcs: &[BlockCrc],
     want: Want,
 ) -> Result<(Runs, Vec<u32>), StoreError> {
     let (mut runs, mut lost) = (Runs::new(), Vec::new());
-    for block in blocks.clone() {
-        let crc = chunk.crc(block);
+    for (block, &crc) in (first_block..).zip(crcs) {
         if crc == BlockCrc::GONE && want == Want::Data {
             return Err(StoreError::Gone { chunk: id, block });
         }

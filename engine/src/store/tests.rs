@@ -437,6 +437,17 @@ fn a_file_system_that_takes_no_holes_is_asked_once_and_one_that_fails_again() {
 }
 
 #[test]
+fn a_prefetch_outside_a_chunk_is_harmless() {
+    let mut b = Bench::new();
+    b.write(1, 0, &[1], 1);
+    b.apply();
+    for (chunk, offset_bytes) in [(1, 0), (1, MAX_CHUNK_BYTES as u32), (1, u32::MAX), (2, 0)] {
+        b.store.prefetch(ChunkId(chunk), offset_bytes);
+    }
+    assert_eq!(b.read(1, 0, 1).unwrap(), [1]);
+}
+
+#[test]
 fn overlapping_operations_take_effect_in_order() {
     let mut b = Bench::new();
     let tickets = [

@@ -6,8 +6,10 @@ use std::collections::VecDeque;
 
 #[derive(Default)]
 pub struct Locks {
-    /// Of requests in progress, with their ids.
-    held: Vec<(u64, Lock)>,
+    /// Of requests in progress, with their ids. Most end in the order in which they began.
+    held: VecDeque<(u64, Lock)>,
+    /// How many of `held` are for writing.
+    writers: u32,
     /// Requests that wait for overlapping ones, in order.
     queued: VecDeque<(Lock, Request)>,
 }
@@ -31,8 +33,17 @@ impl Locks {
         self.held().chain(self.queued.iter().map(|(lock, _)| lock))
     }
 
+    /// False spares each read of a deep queue a look at all the others.
+    fn may_have_writer(&self) -> bool {
+        self.writers > 0 || self.has_queue()
+    }
+
+    pub fn has_delete(&self) -> bool {
+        self.may_have_writer() && self.all().any(Lock::deletes)
+    }
+
     pub fn must_wait(&self, lock: &Lock) -> bool {
-        self.all().any(|other| conflict(lock, other))
+        (lock.writes || self.may_have_writer()) && self.all().any(|other| conflict(lock, other))
     }
 
     pub fn enqueue(&mut self, lock: Lock, request: Request) {
@@ -44,13 +55,15 @@ impl Locks {
             !self.held().any(|other| conflict(&lock, other)),
             "overlapping requests run at once"
         );
-        self.held.push((id, lock));
+        self.writers += u32::from(lock.writes);
+        self.held.push_back((id, lock));
     }
 
     #[inline]
     pub fn release(&mut self, id: u64) {
-        let at = self.held.iter().position(|(holder, _)| *holder == id).expect("a request holds its lock");
-        self.held.remove(at);
+        let at = self.held.iter().position(|(holder, _)| *holder == id);
+        let (_, lock) = at.and_then(|at| self.held.remove(at)).expect("a request holds its lock");
+        self.writers -= u32::from(lock.writes);
     }
 
     /// Takes the first queued request that conflicts with nothing in progress or ahead of it.

@@ -19,8 +19,7 @@ use overlay::Backlog;
 use pending::PendingClones;
 
 use super::pages::{IndexEntry, STORED_TAIL};
-use super::request::Lock;
-use shards::sorted::{SortedMap, SortedSet};
+use shards::sorted::{HintedMap, SortedSet};
 use std::ops::Range;
 use wire::data::Holdings;
 use wire::{BlockCrcs, ChunkId, Sequence, TailEntry};
@@ -28,7 +27,7 @@ use wire::{BlockCrcs, ChunkId, Sequence, TailEntry};
 #[derive(Default)]
 pub struct Chunks {
     /// Boxed, because ids arrive in ascending order and so leave the nodes of the tree half empty.
-    by_id: SortedMap<ChunkId, Box<Chunk>>,
+    by_id: HintedMap<ChunkId, Box<Chunk>>,
     dirty: SortedSet<ChunkId>,
     /// Chunks that were created since the last [`Chunks::take_appeared`].
     appeared: SortedSet<ChunkId>,
@@ -208,7 +207,7 @@ impl Chunks {
 
     /// See [`super::Store::may_have_been_deleted`].
     pub fn may_have_been_deleted(&self, id: ChunkId) -> bool {
-        self.get(id).map_or(id <= self.highest_deleted, |chunk| chunk.locks.all().any(Lock::deletes))
+        self.get(id).map_or(id <= self.highest_deleted, |chunk| chunk.locks.has_delete())
     }
 }
 

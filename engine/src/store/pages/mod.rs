@@ -318,6 +318,11 @@ impl MapPage {
         self.crcs[block as usize]
     }
 
+    pub fn prefetch(&self, block: u32) {
+        shards::prefetch(&self.extents[(block / EXTENT_BLOCKS) as usize]);
+        shards::prefetch(&self.crcs[block as usize]);
+    }
+
     pub fn set_crc(&mut self, block: u32, crc: BlockCrc) {
         self.crcs[block as usize] = crc;
     }
