@@ -75,20 +75,21 @@ impl GuestMemory {
         (offset < region.mapping.bytes() as u64).then_some((&region.mapping, offset as usize))
     }
 
-    /// Nearly all ranges are within one region. A copy of a constant length then needs no loop and no call.
-    #[inline]
-    fn locate_whole(&self, address: u64, len: usize) -> Option<(&Mapping, usize)> {
-        self.locate(address).filter(|(mapping, offset)| len <= mapping.bytes() - offset)
-    }
-
     /// Visits each part of a range, which may span adjacent regions. `None` at the first byte that is not memory.
-    #[cold]
+    #[inline]
     fn each_part(
         &self,
         address: u64,
         len: usize,
         mut visit: impl FnMut(&Mapping, usize, std::ops::Range<usize>),
     ) -> Option<()> {
+        // Nearly all ranges are within one region. A copy of a constant length then needs no loop and no call.
+        if let Some((mapping, offset)) = self.locate(address)
+            && len <= mapping.bytes() - offset
+        {
+            visit(mapping, offset, 0..len);
+            return Some(());
+        }
         let mut done = 0;
         while done < len {
             let (mapping, offset) = self.locate(address.checked_add(done as u64)?)?;
@@ -100,8 +101,7 @@ impl GuestMemory {
     }
 
     pub fn contains(&self, segment: Segment) -> bool {
-        let (address, len) = (segment.address, segment.len as usize);
-        self.locate_whole(address, len).is_some() || self.each_part(address, len, |_, _, _| {}).is_some()
+        self.each_part(segment.address, segment.len as usize, |_, _, _| {}).is_some()
     }
 
     #[inline]
@@ -114,22 +114,13 @@ impl GuestMemory {
     #[must_use]
     #[inline]
     pub fn read(&self, address: u64, into: &mut [u8]) -> Option<()> {
-        match self.locate_whole(address, into.len()) {
-            Some((mapping, offset)) => Some(mapping.read(offset, into)),
-            None => self.each_part(address, into.len(), |mapping, offset, part| {
-                mapping.read(offset, &mut into[part])
-            }),
-        }
+        self.each_part(address, into.len(), |mapping, offset, part| mapping.read(offset, &mut into[part]))
     }
 
     #[must_use]
     #[inline]
     pub fn write(&self, address: u64, from: &[u8]) -> Option<()> {
-        match self.locate_whole(address, from.len()) {
-            Some((mapping, offset)) => Some(mapping.write(offset, from)),
-            None => self
-                .each_part(address, from.len(), |mapping, offset, part| mapping.write(offset, &from[part])),
-        }
+        self.each_part(address, from.len(), |mapping, offset, part| mapping.write(offset, &from[part]))
     }
 }
 

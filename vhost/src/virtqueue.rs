@@ -82,6 +82,13 @@ pub struct Virtqueue {
     published: u16,
 }
 
+#[inline]
+fn indirect_descriptor(memory: &GuestMemory, table: u64, index: usize) -> Option<Descriptor> {
+    let mut bytes = [0; DESCRIPTOR_BYTES];
+    memory.read(table.checked_add((index * DESCRIPTOR_BYTES) as u64)?, &mut bytes)?;
+    Some(Descriptor::from_bytes(bytes))
+}
+
 impl Virtqueue {
     pub fn new(
         memory: &GuestMemory,
@@ -138,25 +145,32 @@ impl Virtqueue {
 
     /// Takes the head of one of the [`Self::pending`] requests. It may be any number.
     pub fn pop(&mut self) -> u16 {
-        let head = load(&self.available, ENTRIES + AVAILABLE_ENTRY_BYTES * self.slot(self.next_available));
+        let head = self.pending_head(0);
         self.next_available = self.next_available.wrapping_add(1);
         head
+    }
+
+    #[inline]
+    fn pending_head(&self, nth: u16) -> u16 {
+        let slot = self.slot(self.next_available.wrapping_add(nth));
+        load(&self.available, ENTRIES + AVAILABLE_ENTRY_BYTES * slot)
+    }
+
+    #[inline]
+    fn descriptor(&self, index: usize) -> Descriptor {
+        let mut bytes = [0; DESCRIPTOR_BYTES];
+        self.descriptors.mapping.read(self.descriptors.offset + index * DESCRIPTOR_BYTES, &mut bytes);
+        Descriptor::from_bytes(bytes)
     }
 
     /// Starts to load the indirect table and the header of the next `count` requests. They are in the cache of the
     /// guest's core, and [`Self::walk`] would wait for one after the other.
     pub fn prefetch(&self, memory: &GuestMemory, count: u16) {
-        let firsts = (0..count).map(|nth| {
-            let entry = ENTRIES + AVAILABLE_ENTRY_BYTES * self.slot(self.next_available.wrapping_add(nth));
-            let (mut bytes, head) = ([0; DESCRIPTOR_BYTES], self.slot(load(&self.available, entry)));
-            self.descriptors.mapping.read(self.descriptors.offset + head * DESCRIPTOR_BYTES, &mut bytes);
-            Descriptor::from_bytes(bytes)
-        });
+        let firsts = (0..count).map(|nth| self.descriptor(self.slot(self.pending_head(nth))));
         firsts.clone().for_each(|first| memory.prefetch(first.address));
         for table in firsts.filter(|first| first.flags & F_INDIRECT != 0) {
-            let mut bytes = [0; DESCRIPTOR_BYTES];
-            if memory.read(table.address, &mut bytes).is_some() {
-                memory.prefetch(Descriptor::from_bytes(bytes).address);
+            if let Some(header) = indirect_descriptor(memory, table.address, 0) {
+                memory.prefetch(header.address);
             }
         }
     }
@@ -172,13 +186,11 @@ impl Virtqueue {
             if index >= table_len {
                 return Err("a descriptor is outside its table");
             }
-            let (mut bytes, offset) = ([0; DESCRIPTOR_BYTES], index * DESCRIPTOR_BYTES);
-            match indirect {
-                None => self.descriptors.mapping.read(self.descriptors.offset + offset, &mut bytes),
-                Some(table) => (table.checked_add(offset as u64).and_then(|at| memory.read(at, &mut bytes)))
+            let Descriptor { address, len, flags, next } = match indirect {
+                None => self.descriptor(index),
+                Some(table) => indirect_descriptor(memory, table, index)
                     .ok_or("an indirect table is outside the guest's memory")?,
-            }
-            let Descriptor { address, len, flags, next } = Descriptor::from_bytes(bytes);
+            };
             if flags & F_INDIRECT != 0 {
                 if indirect.is_some() || flags & F_NEXT != 0 || len as usize % DESCRIPTOR_BYTES != 0 {
                     return Err("an indirect descriptor is nested, chained or of a wrong length");
