@@ -54,7 +54,7 @@ const MEASUREMENTS: &[Measurement] = &[
     Measurement {
         name: "goals-large",
         title: "Large requests, and a slow server",
-        about: "The same comparison has longer turns here. A server is slowed by stopping it for 50 of every 52 ms.",
+        about: "The comparison is the same. A server is slowed by stopping it for 50 of every 52 ms.",
         run: Run::Script(
             r#"perf/goals.sh DIR --baseline "$BASELINE" --rows 1m-,p99 --seconds 0.4 --sets 3 --rounds 3 --wait-s 0.3"#,
         ),
