@@ -56,7 +56,7 @@ const MEASUREMENTS: &[Measurement] = &[
         title: "Large requests, and a slow server",
         about: "The comparison is the same. A server is slowed by stopping it for 50 of every 52 ms.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows 1m-,p99 --seconds 0.4 --sets 3 --rounds 3 --wait-s 0.3"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows 1m-,p99 --seconds 0.5 --sets 4 --rounds 7 --wait-s 0.3"#,
         ),
     },
     Measurement {
@@ -65,7 +65,7 @@ const MEASUREMENTS: &[Measurement] = &[
         about: "Each turn of the same comparison includes a checkpoint, and the next one waits until the disk is idle. The bare program sends a write to all three\n\
                 servers itself, or through a primary as pstorage does.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows write-1 --seconds 2.5 --sets 3 --rounds 2 --wait-s 2"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows write-1 --seconds 2.5 --sets 4 --rounds 3 --wait-s 2"#,
         ),
     },
     Measurement {

@@ -1,7 +1,7 @@
 //! Puts load on an NBD server with one thread, as cheaply as the loads on a mount and on vhost-user-blk do.
 
 use perf::measure::{Case, Figures, Offsets, Operation, Run};
-use shards::{Buf, Timestamp};
+use shards::{Buf, BufMut, Timestamp};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -77,7 +77,8 @@ impl NbdDisk {
         let now = || Timestamp(began.elapsed().as_nanos() as u64);
         let (mut run, mut offsets) = (Run::new(case, now(), time), Offsets::new(case, self.bytes));
         let is_write = case.operation == Operation::Write;
-        let mut data = vec![0; if is_write { 0 } else { case.block_bytes }];
+        // Aligned, as the buffers of guests and of the other loads are.
+        let mut data = BufMut::zeroed(if is_write { 0 } else { case.block_bytes });
         let mut start = |disk: &mut NbdDisk, run: &mut Run, slot| match run.start(slot, now()) {
             true => disk.submit(slot, is_write, offsets.take(), case.block_bytes),
             false => Ok(()),

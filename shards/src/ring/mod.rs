@@ -27,6 +27,7 @@ pub use guest::{Guest, Tenant};
 pub use host::replace::{replace_file, replace_secret};
 pub use mailbox::{Mailbox, Pulse};
 use mailbox::{Post, Shared};
+pub use net::set_low_water;
 use queues::Queues;
 use read_batches::ReadBatches;
 use world::{Happening, World};

@@ -33,6 +33,9 @@ const STAGING_BYTES: usize = 32 << 10;
 /// Staging grows to this size when small frames have filled it: 32 writes then take one receive, and one batch of the
 /// journal.
 const WIDE_STAGING_BYTES: usize = 160 << 10;
+/// While more than this is missing of a payload, its receive waits for all of it. TCP would otherwise wake the loop for
+/// every few packets.
+const AWAITED_PAYLOAD_BYTES: usize = 64 << 10;
 /// Bytes to receive at once on an encrypted connection: several whole records.
 const SEALED_BYTES: usize = 128 << 10;
 /// Bytes to encrypt for one send, not counting the overhead of the records. All of them must be in memory at once.
@@ -83,7 +86,10 @@ pub(super) struct Connection {
     connected: bool,
     receiving: bool,
     sending: bool,
-    small_send_bytes: usize,
+    /// A Unix socket.
+    is_local: bool,
+    /// `SO_RCVLOWAT`. While a receive is in flight, it is at most what the peer has still to send of its frame.
+    low_water_bytes: usize,
     /// Close the connection once the queue is empty.
     closing: bool,
     /// Why nothing more can be sent. What has arrived is still received.
@@ -111,7 +117,8 @@ impl Connection {
             connected,
             receiving: false,
             sending: false,
-            small_send_bytes: if is_local { SMALL_LOCAL_SEND_BYTES } else { SMALL_SEND_BYTES },
+            is_local,
+            low_water_bytes: 1,
             closing: false,
             send_error: None,
             dead: false,
@@ -122,6 +129,25 @@ impl Connection {
             of_stranger_bytes: connected.then_some(0),
             handshake: Vec::new(),
         }
+    }
+
+    fn small_send_bytes(&self) -> usize {
+        if self.is_local { SMALL_LOCAL_SEND_BYTES } else { SMALL_SEND_BYTES }
+    }
+
+    /// Sets how much the next receive waits for. Returns whether that is the rest of a payload.
+    fn await_payload(&mut self, missing_bytes: usize) -> bool {
+        // Unix sockets wake their reader anyway, TLS may hold a part of the payload already, and a stranger must not make
+        // the socket's buffer grow.
+        let awaits = missing_bytes > AWAITED_PAYLOAD_BYTES
+            && !self.is_local
+            && self.tls.is_none()
+            && self.of_stranger_bytes.is_none();
+        let bytes = if awaits { missing_bytes } else { 1 };
+        if std::mem::replace(&mut self.low_water_bytes, bytes) != bytes {
+            set_low_water(self.fd, bytes);
+        }
+        awaits
     }
 
     /// Whether something can be sent now.
@@ -197,8 +223,8 @@ pub(super) struct ReceiveOp {
     sealed: Option<Sealed>,
     /// Nothing has been received yet.
     fresh: bool,
-    /// The socket was empty after the last receive, so the kernel should wait before it tries again.
-    drained: bool,
+    /// The socket has probably too little, so the kernel should wait before it tries.
+    polls_first: bool,
     iovecs: [libc::iovec; 3],
     message: libc::msghdr,
 }
@@ -254,7 +280,7 @@ impl ReceiveOp {
             partial: None,
             sealed: None,
             fresh: true,
-            drained: false,
+            polls_first: false,
             iovecs: [NO_PART; 3],
             message: empty_message(),
         }
@@ -265,7 +291,7 @@ impl ReceiveOp {
             Some(sealed) => part(&sealed.bytes[sealed.have..]),
             None => part(&self.staging[self.have..self.width_bytes.min(self.staging.len())]),
         };
-        let flags = if self.drained { POLL_FIRST } else { 0 };
+        let flags = if self.polls_first { POLL_FIRST } else { 0 };
         let Some(p) = self.partial.as_ref().filter(|_| self.sealed.is_none()) else {
             // For a single buffer, the common case, the kernel need not copy a message header and its iovecs.
             return opcode::Recv::new(types::Fd(fd), staging.iov_base.cast(), staging.iov_len as u32)
@@ -638,6 +664,8 @@ impl World {
     fn arm_receive(&mut self, mut receive: Box<ReceiveOp>) {
         let Some(connection) = self.connections.get_mut(&receive.conn) else { return };
         connection.receiving = true;
+        let missing_bytes = receive.partial.as_ref().map_or(0, |p| p.payload.len() - p.payload_have);
+        receive.polls_first |= connection.await_payload(missing_bytes);
         let entry = receive.entry(connection.fd);
         let user_data = self.operations.insert(Operation::Receive(receive));
         self.receives.push_back(entry.user_data(user_data));
@@ -645,7 +673,7 @@ impl World {
 
     pub fn received(&mut self, mut receive: Box<ReceiveOp>, result: i32, flags: u32) {
         let conn = receive.conn;
-        receive.drained = !cqueue::sock_nonempty(flags);
+        receive.polls_first = !cqueue::sock_nonempty(flags);
         let Some(connection) = self.connections.get_mut(&conn) else { return };
         connection.receiving = false;
         if connection.dead {
@@ -776,7 +804,7 @@ impl World {
                     }
                 }
             }
-            small += usize::from(send.total <= c.small_send_bytes);
+            small += usize::from(send.total <= c.small_send_bytes());
             let (entry, is_early) = (send.entry(fd), send.total <= EARLY_SEND_BYTES);
             let entry = entry.user_data(self.operations.insert(Operation::Send(send)));
             if is_early { self.backlog.push_front(entry) } else { self.backlog.push_back(entry) }
@@ -888,6 +916,11 @@ fn socket(family_of: SocketAddr) -> io::Result<RawFd> {
 pub(super) fn set_option(fd: RawFd, level: i32, name: i32, value: i32) {
     // SAFETY: passes a live i32 with its size. If the option is refused, that only costs speed.
     unsafe { libc::setsockopt(fd, level, name, (&raw const value).cast(), size_of::<i32>() as u32) };
+}
+
+/// Makes a TCP socket readable only when it has so many bytes, is full, or has ended.
+pub fn set_low_water(fd: RawFd, bytes: usize) {
+    set_option(fd, libc::SOL_SOCKET, libc::SO_RCVLOWAT, bytes as i32);
 }
 
 /// Sends small frames immediately, and detects a dead path by keep-alive even if nothing is sent.

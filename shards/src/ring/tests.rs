@@ -401,6 +401,30 @@ fn bursts_of_blocks_and_of_large_frames_arrive_whole_in_turns() {
 }
 
 #[test]
+fn the_wait_for_a_large_payload_holds_up_neither_the_next_frame_nor_the_end() {
+    let (shard, addr, closings) = echo_server();
+    let mut stream = std::net::TcpStream::connect(addr).unwrap();
+    stream.set_read_timeout(Some(WAIT)).unwrap();
+    // The largest does not fit into the socket's buffer.
+    for payload in [0, 1 << 20, 0, 70_000, 40 << 20, 4096] {
+        let sent = frame(1, 36, payload).parts().concat();
+        let cuts = [0, HEAD_BYTES, HEAD_BYTES + payload / 2, sent.len() - 1, sent.len()];
+        for piece in cuts.windows(2) {
+            stream.write_all(&sent[piece[0]..piece[1]]).unwrap();
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        let mut echo = vec![0; sent.len()];
+        stream.read_exact(&mut echo).unwrap();
+        assert!(echo == sent, "{payload}");
+    }
+    stream.write_all(&frame(2, 0, 1 << 20).parts().concat()[..100_000]).unwrap();
+    drop(stream);
+    assert_eq!(closings.recv_timeout(WAIT).unwrap(), "closed by the peer");
+    shard.shutdown();
+    shard.join().unwrap();
+}
+
+#[test]
 fn a_node_that_closes_a_connection_hears_only_its_end() {
     let (sender, address) = mpsc::channel();
     let (told, tells) = mpsc::channel();

@@ -5,10 +5,13 @@ use super::Server;
 use crate::nbd::{NbdDisk, REPLY_BYTES};
 use crate::path::{self, LARGE_BYTES};
 use client::nbd::protocol::{self, Answer, REQUEST_BYTES};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
+use shards::ring::set_low_water;
 use shards::{BLOCK_BYTES, HEAD_BYTES};
+use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::thread::JoinHandle;
@@ -41,6 +44,13 @@ impl BareNbd {
     }
 }
 
+/// Sleeps once until so many bytes have arrived, as the product's runtime does.
+fn wait_for(socket: &File, bytes: usize) -> nix::Result<()> {
+    set_low_water(socket.as_raw_fd(), bytes);
+    poll(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE)?;
+    Ok(set_low_water(socket.as_raw_fd(), 1))
+}
+
 fn relay(mut client: UnixStream, mut server: Server) -> io::Result<()> {
     let (mut requests, mut answer) = ([0; 64 * REQUEST_BYTES], vec![0; HEAD_BYTES + LARGE_BYTES]);
     loop {
@@ -55,6 +65,7 @@ fn relay(mut client: UnixStream, mut server: Server) -> io::Result<()> {
             server.queue(path::LARGE_READ, u16::from_be_bytes([request[14], request[15]]), &[]);
         }
         server.send()?;
+        wait_for(&server.socket, answer.len())?;
         server.socket.read_exact(&mut answer)?;
         server.in_flight -= 1;
         let (head, data) = answer.split_first_chunk_mut().expect("the buffer begins with a header");
