@@ -213,7 +213,7 @@ impl Names {
         let now = Instant::now();
         let mut state = self.state();
         let State { dentries, retries, .. } = &mut *state;
-        let (retry, second_walk) = retries.lookup(pid, now);
+        let (retry, second_walk) = retries.lookup(pid, &key, now);
         let path = dentries.path(&[key.0], |file| retry.is_some_and(|retry| retry.is_exempt(file)), now);
         let (cached, was_refused) = (dentries.cached(&key, now), retry.is_some());
         // The kernel asks for a name that it trusts only if it must know: for `O_EXCL`, or the target of a rename.

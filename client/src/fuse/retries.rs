@@ -5,6 +5,7 @@
 //! FUSE does not tell when a system call ends, so a retry may outlast it. That does no harm, because the kernel does
 //! not cache the names of the second walk: the next call looks them up again.
 
+use super::dentries::Key;
 use crate::call::{Dentry, Freshness};
 use shards::numbers::ByNumber;
 use std::time::{Duration, Instant};
@@ -14,6 +15,9 @@ use wire::FileId;
 const IDLE: Duration = Duration::from_secs(1);
 /// Lookups in one walk: more than paths have, with their symbolic links.
 const MAX_LOOKUPS: u32 = 128;
+/// How often the kernel may ask for the last component again. It does so if the answer is not the node of its dentry, and
+/// with several threads at one name, the mount can't tell which dentry each of them has.
+const MAX_REPEATS: u32 = 3;
 /// With more retries than this, those of threads that were silent for [`ABANDONED`] are dropped.
 const MAX_RETRIES: usize = 1024;
 const ABANDONED: Duration = Duration::from_secs(120);
@@ -35,6 +39,9 @@ pub struct Retry {
     answered: Instant,
     /// 0 once the walk has reached its last component.
     lookups_left: u32,
+    /// The name of the latest lookup of the second walk.
+    name: Option<Key>,
+    repeats_left: u32,
     /// Directories that are not checked: those of the second walk, and those above the place where it begins.
     directories: Vec<FileId>,
     /// The node that is not checked either: the last one found. At first the one that was refused, since a path such as
@@ -74,7 +81,15 @@ impl Retries {
             path.iter().map(|dentry| dentry.file).filter(|file| Some(*file) != refused).collect();
         self.0.insert(
             pid,
-            Retry { purpose, answered: now, lookups_left: MAX_LOOKUPS, directories, last: refused },
+            Retry {
+                purpose,
+                answered: now,
+                lookups_left: MAX_LOOKUPS,
+                name: None,
+                repeats_left: MAX_REPEATS,
+                directories,
+                last: refused,
+            },
         );
     }
 
@@ -84,8 +99,12 @@ impl Retries {
     }
 
     /// A lookup has arrived: the thread's retry, and how to look up if this belongs to its second walk.
-    pub fn lookup(&mut self, pid: u32, now: Instant) -> (Option<&Retry>, Option<Freshness>) {
+    pub fn lookup(&mut self, pid: u32, name: &Key, now: Instant) -> (Option<&Retry>, Option<Freshness>) {
         let Some(mut retry) = self.end(pid, now) else { return (None, None) };
+        if retry.lookups_left == 0 && retry.repeats_left > 0 && retry.name.as_ref() == Some(name) {
+            (retry.lookups_left, retry.repeats_left) = (1, retry.repeats_left - 1);
+        }
+        retry.name = (retry.lookups_left > 0).then(|| name.clone());
         let freshness = (retry.lookups_left > 0).then_some(match retry.purpose {
             Purpose::MayOpen | Purpose::Truncates => Freshness::Pinned { owner: pid.into() },
             Purpose::ChangesName => Freshness::Exact,
@@ -134,7 +153,10 @@ mod tests {
         let walked = || {
             let mut retries = refused();
             for step in [Step::Directory(directory), Step::Passed, Step::Last(Some(new))] {
-                assert_eq!(retries.lookup(7, now).1, Some(Freshness::Pinned { owner: 7 }));
+                assert_eq!(
+                    retries.lookup(7, &(directory, "n".into()), now).1,
+                    Some(Freshness::Pinned { owner: 7 })
+                );
                 retries.answered(7, step, now);
             }
             retries
@@ -142,8 +164,23 @@ mod tests {
         assert_eq!(exempt(walked().end(7, now)), [true, true, false, true]);
         // That was a `stat`, and this is the next call.
         let mut retries = walked();
-        assert_eq!(retries.lookup(7, now).1, None);
+        assert_eq!(retries.lookup(7, &(above, "n".into()), now).1, None);
         retries.answered(7, Step::Directory(directory), now);
         assert_eq!(exempt(retries.end(7, now)), [true, false, false, false]);
+    }
+
+    #[test]
+    fn the_second_walk_goes_on_if_the_kernel_asks_for_its_last_name_again() {
+        let (now, name) = (Instant::now(), (FileId(2), "n".into()));
+        let is_exempt_after = |lookups: u32| {
+            let mut retries = Retries::default();
+            retries.begin(7, Purpose::MayOpen, Some(FileId(3)), &[], now);
+            for _ in 0..lookups {
+                retries.lookup(7, &name, now);
+                retries.answered(7, Step::Last(Some(FileId(4))), now);
+            }
+            retries.end(7, now).is_some_and(|retry| retry.is_exempt(FileId(4)))
+        };
+        assert_eq!([1, 2, 1 + MAX_REPEATS, 2 + MAX_REPEATS].map(is_exempt_after), [true, true, true, false]);
     }
 }

@@ -346,9 +346,9 @@ fn an_open_does_not_fail_because_another_host_keeps_replacing_the_name() {
         let replaced = replaced.join();
         is_over.store(true, Ordering::Relaxed);
         replaced.expect("no panic");
-        threads.map(|thread| thread.join().expect("no panic")).concat()
+        threads.map(|thread| thread.join().expect("no panic"))
     });
-    assert!(errors.is_empty(), "{errors:?}");
+    assert!(errors.iter().all(Vec::is_empty), "two readers, two creators: {errors:?}");
 }
 
 #[test]
