@@ -93,7 +93,7 @@ impl Cluster {
         // Each one joins as soon as the one before has been started.
         for n in 2..=self.shape.mds {
             let name = format!("mds{n}");
-            self.acquaint(&name);
+            self.enroll(&name);
             let (ip, dir) = (self.host(&name).ip.to_string(), self.host(&name).path("mds"));
             self.command(&name, &["add-mds", "-a", &ip, "-r", &dir]).ok();
             shrink_journal(&dir);
@@ -104,7 +104,7 @@ impl Cluster {
         fs::write(list, all).expect("written");
         // Metadata servers don't need the list, and may be reading their files now.
         for name in self.hosts.keys().filter(|name| !name.starts_with("mds")) {
-            self.acquaint(name);
+            self.enroll(name);
         }
         wait_until("all metadata servers to have joined", START, || {
             self.assert_all_running();
@@ -146,7 +146,7 @@ impl Cluster {
     }
 
     /// Gives a host the addresses of the metadata servers, and authenticates it.
-    fn acquaint(&self, host: &str) {
+    fn enroll(&self, host: &str) {
         let list = "bs.list";
         self.host(host).copy_in(&self.cluster_file("mds1", list), &format!("etc/clusters/{NAME}/{list}"));
         // The password's hash would cost each host a fifth of a second.

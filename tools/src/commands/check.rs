@@ -392,7 +392,7 @@ fn is_in_sync(map: &ChunkMap, cs: CsId) -> bool {
 fn check_chunk(link: &mut MdsLink, map: &mut ChunkMap) -> Outcome<Verdict> {
     let mut verdict = Verdict::default();
     for first in (0..MAX_BLOCKS).step_by(WINDOW as usize) {
-        let (mut before, mut now) = (None, look(link, map, first));
+        let (mut before, mut now) = (None, read_checksums(link, map, first));
         for _ in 1..TRIES {
             if now.as_ref().is_ok_and(|now| now.damaged.is_empty() && now.differing.is_empty()) {
                 break;
@@ -411,7 +411,7 @@ fn check_chunk(link: &mut MdsLink, map: &mut ChunkMap) -> Outcome<Verdict> {
                 let _ = link.ask_shard(primary.addr, &map.deciding_read());
             }
             before = now.ok().or(before);
-            now = look(link, map, first);
+            now = read_checksums(link, map, first);
         }
         verdict.add(first, before.as_ref(), &now?)?;
     }
@@ -419,7 +419,7 @@ fn check_chunk(link: &mut MdsLink, map: &mut ChunkMap) -> Outcome<Verdict> {
 }
 
 /// Asks for the checksums of some blocks, which all replicas read from their disks.
-fn look(link: &mut MdsLink, map: &ChunkMap, first: u32) -> Outcome<Look> {
+fn read_checksums(link: &mut MdsLink, map: &ChunkMap, first: u32) -> Outcome<Look> {
     let mut look = Look::default();
     let mut all: Vec<(CsId, Vec<BlockCrc>)> = Vec::new();
     for replica in map.grant.in_sync() {
