@@ -312,7 +312,10 @@ pub fn wait_until(what: &str, within: Duration, mut ready: impl FnMut() -> bool)
     let began = Instant::now();
     while !ready() {
         assert!(began.elapsed() < within * 4, "{what}: not within {:?}", within * 4);
-        std::thread::sleep(Duration::from_millis(50));
+        // Most checks start a program, so a long wait checks less often.
+        std::thread::sleep(
+            (began.elapsed() / 8).clamp(Duration::from_millis(50), Duration::from_millis(250)),
+        );
     }
 }
 

@@ -84,7 +84,7 @@ fn install(package: &str) -> Outcome {
 
 fn from_pypi(program: &str) -> Outcome<PathBuf> {
     let bin = tools_dir().join("python/bin");
-    if !bin.join(program).exists() {
+    if !bin.join("pip").exists() {
         // Debian's Python can create environments only with another package.
         if !command("python3")
             .args(["-c", "import ensurepip"])
@@ -94,7 +94,15 @@ fn from_pypi(program: &str) -> Outcome<PathBuf> {
             install("python3-venv")?;
         }
         run(command("python3").args(["-m", "venv"]).arg(tools_dir().join("python")))?;
-        run(command(bin.join("pip")).args(["install", "--quiet", "--disable-pip-version-check", program]))?;
+    }
+    if !bin.join(program).exists() {
+        run(command(bin.join("pip")).args([
+            "install",
+            "--quiet",
+            "--no-compile",
+            "--disable-pip-version-check",
+            program,
+        ]))?;
     }
     Ok(bin.join(program))
 }

@@ -12,6 +12,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::prelude::*;
 
 #[global_allocator]
 static ALLOCATOR: SimAllocator = SimAllocator;
@@ -145,14 +147,11 @@ fn options(args: &Args) -> Result<Options, String> {
 
 fn show_logs(options: &Options) {
     if options.trace {
+        let chosen = std::env::var("RUST_LOG").ok().and_then(|targets| targets.parse().ok());
+        let targets = chosen.unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
+        let lines = tracing_subscriber::fmt::layer().without_time().with_ansi(false);
         // A second call is refused; the first one holds.
-        let _ = tracing_subscriber::fmt()
-            .with_env_filter(
-                tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into()),
-            )
-            .without_time()
-            .with_ansi(false)
-            .try_init();
+        let _ = tracing_subscriber::registry().with(lines).with(targets).try_init();
     }
 }
 

@@ -4,8 +4,8 @@
 //! only computes (the build of the unit tests, and the simulator) runs beside them at a lower priority.
 
 mod job;
+pub mod optimisation;
 mod programs;
-pub mod unoptimised;
 
 use crate::process::{Outcome, cargo, run};
 use job::{Job, Tally};
@@ -68,7 +68,7 @@ pub fn quick(filters: &[String]) -> Outcome {
 /// `--workspace` gives every build the same features, so that none of them compiles a dependency again.
 fn unit_tests() -> Command {
     let mut command = cargo();
-    unoptimised::wrap(&mut command);
+    optimisation::wrap(&mut command);
     command.args(["test", "--workspace", "--no-fail-fast", "--lib", "--bin", "pcs-lab", "--bin", "xtask"]);
     command
 }

@@ -14,7 +14,7 @@ impl TestPrograms {
     pub fn build() -> Outcome<TestPrograms> {
         let targets = ["--workspace", "--bins", "--test", "*"];
         let mut cargo = cargo();
-        super::unoptimised::wrap(&mut cargo);
+        super::optimisation::wrap(&mut cargo);
         let messages =
             output(cargo.args(["build", "--message-format=json-render-diagnostics"]).args(targets))?;
         let programs = TestPrograms { executables: messages.lines().filter_map(executable).collect() };
