@@ -185,11 +185,18 @@ impl Dentries {
     }
 
     /// The kernel drops a dentry because another host has changed the name. Walks may have passed it already.
-    pub fn supersede(&mut self, key: &Key, now: Instant) {
+    fn supersede(&mut self, key: &Key, now: Instant) {
         let Some(node) = self.by_name.remove(key).and_then(|file| self.nodes.get_mut(&file)) else { return };
         for name in node.names.iter_mut().filter(|name| name.key == *key) {
             name.trusted_until = name.trusted_until.min(now);
             name.checked_until = name.checked_until.min(now + SUPERSEDED);
+        }
+    }
+
+    /// A lookup has not found the node that was `cached` when it began. Another thread may have got a newer dentry since.
+    pub fn outdated(&mut self, key: &Key, cached: Option<FileId>, now: Instant) {
+        if self.by_name.get(key) == cached.as_ref() {
+            self.supersede(key, now);
         }
     }
 
@@ -318,6 +325,18 @@ mod tests {
 
     fn names(dentries: &Dentries, now: Instant) -> Vec<String> {
         dentries.path(&[FILE], |_| false, now).iter().map(|dentry| dentry.name.to_string()).collect()
+    }
+
+    #[test]
+    fn a_late_answer_about_an_old_dentry_leaves_the_new_one_checked() {
+        let (mut dentries, now) = (Dentries::default(), Instant::now());
+        let (key, old, new): (Key, _, _) = ((wire::ROOT, "f".into()), FileId(8), FileId(9));
+        dentries.entry_given(Some(key.clone()), new, false, TTL, now);
+        let checked = [None, Some(old), Some(new)].map(|cached| {
+            dentries.outdated(&key, cached, now);
+            dentries.path(&[new], |_| false, now + SUPERSEDED).len()
+        });
+        assert_eq!(checked, [1, 1, 0]);
     }
 
     #[test]

@@ -105,7 +105,9 @@ impl Names {
         let ttl = if epoch == self.epoch() { TTL } else { Duration::ZERO };
         // The kernel follows a symbolic link by itself, and no later request shows that it did. Nor does one show by which
         // hard link it came.
-        let is_unchecked = attr.kind == FileKind::Symlink || is_linked(attr);
+        let is_unchecked = attr.kind == FileKind::Symlink
+            || is_linked(attr)
+            || self.state().retries.exempts(attr.file, Instant::now());
         // The kernel does not hear that a direct write or `fallocate` has cleared a set-ID bit.
         let is_set_id = attr.kind == FileKind::File && attr.mode & 0o6000 != 0;
         let unless = |is_uncached| if is_uncached { Duration::ZERO } else { ttl };
@@ -247,7 +249,7 @@ impl Names {
             Err(error) => (convert::errno(&error), None),
         };
         let mut state = self.state();
-        state.dentries.supersede(&lookup.key, now);
+        state.dentries.outdated(&lookup.key, lookup.cached, now);
         match purpose {
             _ if lookup.cached.is_some() => state.retries.answered(pid, Step::Passed, now),
             Some(purpose) => state.retries.begin(pid, purpose, None, &lookup.path, now),
@@ -265,20 +267,22 @@ impl Names {
     }
 
     fn found(&self, lookup: Lookup, attr: &FileAttr, reply: Reply) {
+        let is_replaced = lookup.cached.is_some_and(|cached| cached != attr.file);
         let step = match attr.kind {
             FileKind::Directory => Step::Directory(attr.file),
             FileKind::Symlink => Step::Passed,
-            _ if lookup.cached.is_some_and(|cached| cached != attr.file) => Step::Passed,
+            _ if is_replaced => Step::Replaced(attr.file),
             _ => Step::Last(Some(attr.file)),
         };
         self.state().retries.answered(lookup.pid, step, Instant::now());
         let mut lifetime = self.lifetime(lookup.epoch, attr);
-        if lookup.is_retry {
+        if lookup.is_retry || is_replaced {
             lifetime.name = Duration::ZERO;
         }
-        if lookup.cached.is_some_and(|cached| cached != attr.file) {
-            // The kernel only compares the nodes: it forgets this one at once, and asks again.
-            self.state().dentries.supersede(&lookup.key, Instant::now());
+        if is_replaced {
+            // The kernel only compares the nodes: it forgets this one at once, and asks again. If it had dropped its dentry
+            // already, it keeps this one, which is not recorded and so must not be cached.
+            self.state().dentries.outdated(&lookup.key, lookup.cached, Instant::now());
             return self.reply_entry(reply, None, attr, lifetime);
         }
         self.reply_entry(reply, (&*lookup.key.1 != "..").then_some(lookup.key), attr, lifetime);

@@ -2,8 +2,8 @@
 //! once: a second `ESTALE` reaches the program. So what the second walk finds is exact, is not checked again, and its
 //! file is pinned until it is opened.
 //!
-//! FUSE does not tell when a system call ends, so a retry may outlast it. That does no harm, because the kernel does
-//! not cache the names of the second walk: the next call looks them up again.
+//! FUSE does not tell when a system call ends, so a retry may outlast it. So the kernel must not cache a name that
+//! any thread would use unchecked ([`Retries::exempts`]): that thread's next call then looks it up again.
 
 use super::dentries::Key;
 use crate::call::{Dentry, Freshness};
@@ -22,9 +22,12 @@ const MAX_REPEATS: u32 = 3;
 const MAX_RETRIES: usize = 1024;
 const ABANDONED: Duration = Duration::from_secs(120);
 
-/// By the id of the thread.
 #[derive(Default)]
-pub struct Retries(ByNumber<u32, Retry>);
+pub struct Retries {
+    by_thread: ByNumber<u32, Retry>,
+    /// When a retry was last begun or answered.
+    latest: Option<Instant>,
+}
 
 /// What the system call is about to do with the file at the end of its path.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,6 +58,8 @@ pub enum Step {
     Directory(FileId),
     /// The walk goes on: at a symbolic link, or because the kernel drops its dentry and asks again.
     Passed,
+    /// Another file than the cached one. The kernel asks again, unless it had dropped its dentry already.
+    Replaced(FileId),
     Last(Option<FileId>),
 }
 
@@ -74,12 +79,13 @@ impl Retries {
         path: &[Dentry],
         now: Instant,
     ) {
-        if self.0.len() >= MAX_RETRIES {
-            self.0.retain(|_, retry| now < retry.answered + ABANDONED);
+        self.latest = Some(now);
+        if self.by_thread.len() >= MAX_RETRIES {
+            self.by_thread.retain(|_, retry| now < retry.answered + ABANDONED);
         }
         let directories =
             path.iter().map(|dentry| dentry.file).filter(|file| Some(*file) != refused).collect();
-        self.0.insert(
+        self.by_thread.insert(
             pid,
             Retry {
                 purpose,
@@ -93,16 +99,23 @@ impl Retries {
         );
     }
 
+    /// Whether some thread would use the name of this node without a check.
+    pub fn exempts(&self, file: FileId, now: Instant) -> bool {
+        let is_recent = |answered: Instant| now < answered + IDLE;
+        self.latest.is_some_and(is_recent)
+            && self.by_thread.values().any(|retry| is_recent(retry.answered) && retry.is_exempt(file))
+    }
+
     /// The request that a walk was for has arrived.
     pub fn end(&mut self, pid: u32, now: Instant) -> Option<Retry> {
-        self.0.remove(&pid).filter(|retry| now < retry.answered + IDLE)
+        self.by_thread.remove(&pid).filter(|retry| now < retry.answered + IDLE)
     }
 
     /// A lookup has arrived: the thread's retry, and how to look up if this belongs to its second walk.
     pub fn lookup(&mut self, pid: u32, name: &Key, now: Instant) -> (Option<&Retry>, Option<Freshness>) {
         let Some(mut retry) = self.end(pid, now) else { return (None, None) };
         if retry.lookups_left == 0 && retry.repeats_left > 0 && retry.name.as_ref() == Some(name) {
-            (retry.lookups_left, retry.repeats_left) = (1, retry.repeats_left - 1);
+            (retry.lookups_left, retry.repeats_left) = (MAX_LOOKUPS, retry.repeats_left - 1);
         }
         retry.name = (retry.lookups_left > 0).then(|| name.clone());
         let freshness = (retry.lookups_left > 0).then_some(match retry.purpose {
@@ -110,21 +123,23 @@ impl Retries {
             Purpose::ChangesName => Freshness::Exact,
         });
         retry.last = None;
-        (Some(self.0.entry(pid).or_insert(retry)), freshness)
+        (Some(self.by_thread.entry(pid).or_insert(retry)), freshness)
     }
 
     /// A lookup is answered.
     pub fn answered(&mut self, pid: u32, step: Step, now: Instant) {
-        let Some(retry) = self.0.get_mut(&pid) else { return };
+        let Some(retry) = self.by_thread.get_mut(&pid) else { return };
         if retry.lookups_left == 0 {
             // The kernel caches this name again.
             retry.directories.retain(|directory| !matches!(step, Step::Directory(of) if of == *directory));
             return;
         }
         (retry.answered, retry.lookups_left) = (now, retry.lookups_left - 1);
+        self.latest = Some(now);
         match step {
             Step::Directory(directory) => retry.directories.push(directory),
             Step::Passed => {}
+            Step::Replaced(file) => retry.last = Some(file),
             Step::Last(file) => (retry.last, retry.lookups_left) = (file, 0),
         }
     }
@@ -162,6 +177,11 @@ mod tests {
             retries
         };
         assert_eq!(exempt(walked().end(7, now)), [true, true, false, true]);
+        let uncached = |at| [above, directory, old, new].map(|file| walked().exempts(file, at));
+        assert_eq!((uncached(now), uncached(now + IDLE)), ([true, true, false, true], [false; 4]));
+        let mut replaced = refused();
+        replaced.answered(7, Step::Replaced(new), now);
+        assert!(replaced.exempts(new, now) && replaced.lookup(7, &(above, "n".into()), now).1.is_some());
         // That was a `stat`, and this is the next call.
         let mut retries = walked();
         assert_eq!(retries.lookup(7, &(above, "n".into()), now).1, None);

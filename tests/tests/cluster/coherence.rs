@@ -305,6 +305,22 @@ fn a_delegated_directory_that_another_host_moves_is_not_filled_by_its_old_path()
 }
 
 #[test]
+fn an_open_is_checked_although_the_last_call_of_its_thread_was_retried() {
+    let c = small("cto-retried");
+    let second = Mount::new(&c, "second", &[]);
+    fs::create_dir(c.mnt("d")).expect("created");
+    fs::rename(second.file("d"), second.file("moved")).expect("renamed");
+    fs::create_dir(second.file("d")).expect("created");
+    fs::write(second.file("d/f"), "old").expect("written");
+    fs::write(second.file("d/new"), "new").expect("written");
+    // This `stat` goes through the moved directory and is retried. Another thread then looks up the same names.
+    let path = c.mnt("d/f");
+    assert!(path.is_file() && std::thread::spawn(move || path.is_file()).join().expect("no panic"));
+    fs::rename(second.file("d/new"), second.file("d/f")).expect("renamed");
+    assert_eq!(fs::read_to_string(c.mnt("d/f")).expect("read"), "new");
+}
+
+#[test]
 fn an_open_does_not_fail_because_another_host_keeps_replacing_the_name() {
     let c = small("cto-replaced");
     let second = Mount::new(&c, "second", &[]);
