@@ -11,6 +11,7 @@ mod file;
 mod json;
 mod password;
 mod signed;
+mod terminal;
 #[cfg(test)]
 mod tests;
 mod value;
@@ -20,6 +21,7 @@ pub use file::{FileError, Line, MAX_FILE_BYTES, TextFile};
 pub use json::{Json, JsonKey};
 pub use password::Password;
 pub use signed::Field;
+pub use terminal::ask_secret;
 pub use value::{
     DAY, HOUR, MILLISECOND, SECOND, boolean, duration, duration_in, milliseconds, number, seconds,
     seconds_f64, size, size_in,

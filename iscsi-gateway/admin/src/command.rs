@@ -12,7 +12,7 @@ use crate::store::Store;
 use crate::{Error, Result};
 use comfy_table::{Table, presets};
 use serde_json::{Value, json};
-use shards::input::Password;
+use shards::input::{Password, ask_secret};
 use shards::output::{one_line, printable};
 use shards::plural;
 use shards::text::Civil;
@@ -168,7 +168,7 @@ fn read_secret(how: &Secret) -> Result<String> {
             Password::from_stream("standard input", std::io::stdin().lock()).map_err(Error::Refused)?;
         read.map_or(Ok(String::new()), |secret| secret.to_set()).map_err(Error::Refused)?
     } else {
-        rpassword::prompt_password("Secret (at least 12 characters): ").map_err(|error| {
+        ask_secret("Secret (at least 12 characters): ").map_err(|error| {
             Error::Refused(format!(
                 "no terminal to ask for the secret ({error}): give it with --secret-stdin"
             ))

@@ -69,9 +69,8 @@ impl Machine {
         self.host.run_line(&format!("exec {} 2>&1", self.inside(lines)))
     }
 
-    /// The same on a terminal of 40 lines. Like programs that ask for a password, it does not echo typed text, only
-    /// line ends. Each word is typed once its text (a pattern of grep) has appeared in as many lines as its number in
-    /// the list: people would not type earlier either.
+    /// The same on a terminal of 40 lines. Each word is typed once its text (a pattern of grep) has appeared in as many
+    /// lines as its number in the list: people would not type earlier either.
     pub fn run_typing(&self, line: &str, words: &[(String, String)]) -> Ended {
         let mut typed = String::new();
         for (number, (text, word)) in (1..).zip(words) {
@@ -84,7 +83,7 @@ impl Machine {
             "rm -f /tmp/ended; >/tmp/typescript
             ({typed}) | {{ script -qec {} /dev/null >/tmp/typescript; echo $? >/tmp/ended; }}
             cat /tmp/typescript; exit $(cat /tmp/ended)",
-            quoted(&format!("stty rows 40 cols 110 -echo echonl; {line}"))
+            quoted(&format!("stty rows 40 cols 110; {line}"))
         ))
     }
 

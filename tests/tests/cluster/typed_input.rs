@@ -1,7 +1,9 @@
 //! Files and values as people save and type them, through the real programs. Unit tests of `host::input` have the forms.
 
 use crate::common::{Bare, Dir, Running, free_ports, run, shrink_journal};
+use pstorage_tests::processes::{programs, wait_until};
 use std::fs;
+use std::time::Duration;
 
 #[test]
 fn edited_files_and_typed_values_work_like_clean_ones() {
@@ -70,4 +72,22 @@ fn a_block_device_is_refused_with_the_next_step() {
         run("pstorage", &[&["-c", "x", "--etc", &etc], make, &["-r", &device]].concat())
             .refused(&["is a block device", "create a file system"]);
     }
+}
+
+#[test]
+fn the_echo_is_off_before_a_password_is_asked_for_and_on_afterwards() {
+    use nix::sys::termios::{FlowArg, LocalFlags, tcflow, tcgetattr};
+    let dir = Dir::new("typed-echo");
+    let pty = nix::pty::openpty(None, None).unwrap();
+    let echoes = || tcgetattr(&pty.slave).unwrap().local_flags.contains(LocalFlags::ECHO);
+    // With its output stopped, the terminal holds the program at its prompt.
+    tcflow(&pty.slave, FlowArg::TCOOFF).unwrap();
+    let mut make = std::process::Command::new("setsid");
+    make.arg("--ctty").arg(programs().join("pstorage")).stdin(pty.slave.try_clone().unwrap());
+    make.args(["-c", "x", "--etc", &dir.path("etc"), "make-mds", "-I", "-p", "-r", &dir.path("mds")]);
+    let mut make = make.args(["-a", &format!("127.0.0.1:{}", free_ports())]).spawn().unwrap();
+    wait_until("the echo is off", Duration::from_secs(30), || !echoes());
+    nix::unistd::write(&pty.master, b"secret\nsecret\n").unwrap();
+    tcflow(&pty.slave, FlowArg::TCOON).unwrap();
+    assert!(make.wait().unwrap().success() && echoes());
 }

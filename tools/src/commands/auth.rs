@@ -5,7 +5,7 @@ use crate::mds_link::{connect_encrypted, receive};
 use crate::tables::{table, time};
 use crate::{Context, Outcome, unexpected_answer};
 use shards::blocking::BlockingConn;
-use shards::input::{Password, TextFile};
+use shards::input::{Password, TextFile, ask_secret};
 use shards::output::one_line;
 use shards::plural;
 use std::io::{IsTerminal, Read};
@@ -29,7 +29,7 @@ pub fn ask_password(prompt: &str, file: Option<&Path>) -> Outcome<Password> {
     let password = if let Some(path) = file {
         Password::of(&TextFile::read_argument(path)?)
     } else if std::io::stdin().is_terminal() {
-        let typed = rpassword::prompt_password(prompt).map_err(|e| format!("reading the password: {e}"))?;
+        let typed = ask_secret(prompt).map_err(|e| format!("reading the password: {e}"))?;
         let typed = typed.trim_end_matches(['\n', '\r']);
         (!typed.is_empty()).then(|| Password::typed(typed.into()))
     } else {
@@ -146,7 +146,7 @@ impl AuthNode {
         let token = match (self.token.as_deref(), &self.token_file) {
             (_, Some(path)) => of_file(TextFile::read_argument(path)?),
             (Some("-"), _) if std::io::stdin().is_terminal() => {
-                let typed = rpassword::prompt_password("Please enter the token: ");
+                let typed = ask_secret("Please enter the token: ");
                 Token::parse(&typed.map_err(|e| format!("reading the token: {e}"))?)
             }
             (Some("-"), _) => {
