@@ -17,6 +17,8 @@ const FEW_PASSES: [&str; 2] = [
      globaldce,\
      function(jump-threading,memcpyopt,dse,sroa,loop-mssa(loop-rotate,licm),instcombine<no-verify-fixpoint>,simplifycfg)",
 ];
+/// Tests start thousands of programs, each of which would otherwise relocate 100,000 addresses.
+const FIXED_ADDRESSES: &str = "-Crelocation-model=static";
 /// Set when cargo runs xtask in place of rustc. Its value is the developer's own `RUSTC_WRAPPER`, or empty.
 const OUTER_WRAPPER: &str = "PSTORAGE_XTASK_WRAPS";
 
@@ -40,6 +42,9 @@ pub fn exec_if_wrapping(args: &[String]) {
         Some(outer).filter(|outer| !outer.is_empty()).into_iter().chain(args.iter().map(Into::into));
     let mut rustc = Command::new(words.next().expect("cargo names rustc"));
     rustc.args(words);
+    if env::var_os("CARGO_BIN_NAME").is_some() || args.iter().any(|arg| arg == "--test") {
+        rustc.arg(FIXED_ADDRESSES);
+    }
     match optimisation_for(args) {
         Optimisation::None => _ = rustc.arg("-Copt-level=0"),
         // Another version of LLVM may have other names for its passes.
