@@ -62,10 +62,10 @@ const MEASUREMENTS: &[Measurement] = &[
     Measurement {
         name: "goals-write",
         title: "Small writes at depth 1",
-        about: "Each turn of the same comparison includes a checkpoint, and the next one waits until the disk is idle. The bare program sends a write to all three\n\
+        about: "Each turn of the same comparison includes one whole checkpoint, and the next one waits until the disk is idle. The bare program sends a write to all three\n\
                 servers itself, or through a primary as pstorage does.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows write-1 --seconds 2.5 --sets 4 --rounds 3 --wait-s 2"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows write-1 --seconds 3.5 --sets 4 --rounds 3 --wait-s 2"#,
         ),
     },
     Measurement {

@@ -116,11 +116,12 @@ const PUNCH_TIMER: TimerId = TimerId(NAMESPACE | 4);
 const CACHE_TIMEOUT_TIMER: TimerId = TimerId(NAMESPACE | 5);
 const MIGRATION_TIMER: TimerId = TimerId(NAMESPACE | 6);
 const CLONE_TIMER: TimerId = TimerId(NAMESPACE | 7);
+const PACE_TIMER: TimerId = TimerId(NAMESPACE | 8);
 /// The checkpoint of a pending clone begins this late, so that it serves several, and does not delay their first writes.
 const MAP_CLONES_AFTER: Duration = Duration::from_millis(200);
 /// How often to write the table of the read cache.
 const SAVE_CACHE_EVERY: Duration = Duration::from_secs(10);
-/// Changes are written back after this time at the latest.
+/// The write-back of a change begins after this time, unless a checkpoint is running then.
 const CHECKPOINT_AFTER: Duration = Duration::from_secs(2);
 
 /// Memory of a map page, including the entries that refer to it.
@@ -517,7 +518,7 @@ impl Store {
             return true;
         }
         let target = self.writeback.flush_target();
-        if self.writeback.last() < target {
+        if self.writeback.committed() < target {
             self.start_checkpoint(io);
         }
         self.writeback.committed() >= target || self.writeback.lacks_space()
@@ -589,10 +590,16 @@ impl Store {
             CHECKPOINT_TIMER => {
                 let is_due = self.writeback.on_timer();
                 // The first checkpoint needs no timer, and sets one if something is left.
-                if is_due && self.is_ready() {
+                if is_due && self.is_ready() && !self.writeback.is_running() {
                     self.start_checkpoint(io);
+                    self.writeback.mark_periodic();
                 }
             }
+            // Until the checkpoint has written all its blocks, admission counts those that it has written twice.
+            PACE_TIMER if self.admission.is_tight(&self.space, &self.chunks) => {
+                self.writeback.hurry(parts!(self, io))
+            }
+            PACE_TIMER => self.writeback.on_pace_timer(parts!(self, io)),
             DISK_FULL_TIMER => self.writeback.retry_writes(parts!(self, io)),
             SAVE_CACHE_TIMER => {
                 self.save_cache(io);
@@ -902,7 +909,10 @@ impl Store {
             }
             Verdict::Later => {
                 self.suspended.wait_for_space(parts!(self, io), Request::Write(ticket, op));
-                if self.chunks.backlog.extents > 0 || self.space.waits_for_checkpoint() {
+                if self.chunks.backlog.extents > 0
+                    || self.space.waits_for_checkpoint()
+                    || self.writeback.is_running()
+                {
                     self.start_checkpoint(io);
                 }
             }
@@ -1088,11 +1098,16 @@ impl Store {
         !self.is_ready() || self.writes.stalled() > 0 || self.suspended.any_wait_for_checkpoint()
     }
 
-    /// Starts a checkpoint, unless one is running.
+    /// Starts a checkpoint, or hurries the one that is running.
     fn start_checkpoint(&mut self, io: &mut dyn Io) {
+        if self.is_broken() {
+            return;
+        }
         if self.gate != Gate::Open {
             self.gate = Gate::Asked;
-        } else if !self.writeback.is_running() && !self.is_broken() {
+        } else if self.writeback.is_running() {
+            self.writeback.hurry(parts!(self, io));
+        } else {
             self.check_space_to_migrate(io);
             let (cut, is_urgent) = (self.writes.applied_before(), self.requests_wait());
             let started = self.writeback.start(parts!(self, io), cut, is_urgent);

@@ -3,6 +3,7 @@
 mod clones;
 mod cuts;
 mod flips;
+mod pace;
 mod pending;
 mod relatives;
 mod stale;

@@ -7,6 +7,7 @@
 
 mod gather;
 mod metadata;
+mod pace;
 mod plan;
 
 use super::chunks::overlay::max_blocks_in_memory;
@@ -18,6 +19,7 @@ use super::pages::root::Root;
 use super::pages::{CheckpointId, PageKind};
 use super::{CHECKPOINT_AFTER, CHECKPOINT_TIMER, DISK_FULL_TIMER, Parts, StoreError, bits};
 use gather::{Gather, Gatherer};
+use pace::{BATCH_BLOCKS, Pace};
 use plan::{Plan, Reserved};
 use shards::journal::Position;
 use shards::{Buf, Durability, Io};
@@ -26,7 +28,8 @@ use std::collections::VecDeque;
 use std::io;
 use wire::ChunkId;
 
-/// Maximum number of writes (of data or pages) and reads of map pages in flight, unless space is running out. The limit
+/// Maximum number of writes (of data or pages) and reads of map pages in flight, unless space is running out or
+/// a [`Pace`] starts a batch. The limit
 /// is low so that journal writes don't queue behind them, and so that each flush of the journal has little else to make
 /// durable. Also, many of these writes fill holes in files (new extents, the first pages of new chunks). The kernel
 /// hands such a write to a separate thread, which spins on the file's lock; hundreds of them take half of a server's
@@ -93,6 +96,10 @@ struct Checkpoint {
     /// Writes that found the file system full. They are repeated when there may be space.
     no_space: Vec<FileWrite>,
     was_full: bool,
+    /// Only the timer has asked for this checkpoint.
+    is_periodic: bool,
+    /// Set while a periodic checkpoint has blocks to start, and new writes have arrived since it began.
+    pace: Option<Pace>,
 }
 
 #[derive(Default)]
@@ -139,9 +146,12 @@ impl Writeback {
         self.running.as_ref().is_some_and(|checkpoint| matches!(checkpoint.step, Step::Commit))
     }
 
-    /// Makes a checkpoint start within [`CHECKPOINT_AFTER`].
+    /// Makes a checkpoint start within [`CHECKPOINT_AFTER`], counted from the end of one that still runs then.
     pub fn mark_dirty(&mut self, io: &mut dyn Io) {
         self.is_dirty = true;
+        if let Some(Checkpoint { pace: Some(pace), .. }) = &mut self.running {
+            pace.note_new_write();
+        }
         if !std::mem::replace(&mut self.is_timer_set, true) {
             io.set_timer(io.now().after(CHECKPOINT_AFTER), CHECKPOINT_TIMER);
         }
@@ -196,8 +206,36 @@ impl Writeback {
             wrote_data: false,
             no_space: Vec::new(),
             was_full: false,
+            is_periodic: false,
+            pace: None,
         });
         self.advance(parts, is_urgent)
+    }
+
+    /// Lets the checkpoint that has just started take its time.
+    pub fn mark_periodic(&mut self) {
+        self.running.iter_mut().for_each(|checkpoint| checkpoint.is_periodic = checkpoint.pending.is_empty());
+    }
+
+    /// Something needs the running checkpoint or the next one, so it continues without pauses.
+    pub fn hurry(&mut self, parts: &mut Parts) {
+        let Some(checkpoint) = &mut self.running else { return };
+        checkpoint.is_periodic = false;
+        if checkpoint.pace.take().is_some() {
+            checkpoint.start_operations(parts, CALM_IN_FLIGHT);
+        }
+    }
+
+    pub fn on_pace_timer(&mut self, parts: &mut Parts) {
+        let Some(checkpoint) = &mut self.running else { return };
+        let Some(pace) = &mut checkpoint.pace else { return };
+        let now = parts.io.now();
+        if pace.is_idle(now) {
+            self.hurry(parts);
+        } else if pace.on_timer(now) {
+            let keeps_up = checkpoint.in_flight == 0;
+            checkpoint.start_operations(parts, if keeps_up { BATCH_BLOCKS } else { CALM_IN_FLIGHT });
+        }
     }
 
     fn checkpoint(&mut self) -> &mut Checkpoint {
@@ -207,6 +245,11 @@ impl Writeback {
     fn advance(&mut self, parts: &mut Parts, is_urgent: bool) -> Result<(), StoreError> {
         // Writes to chunks that are being cloned wait, too.
         let is_urgent = is_urgent || self.clones_wait() || !self.checkpoint().clones.is_empty();
+        if is_urgent {
+            self.hurry(parts);
+        } else if self.is_dirty {
+            self.checkpoint().begin_pace(parts.io);
+        }
         self.checkpoint().advance(parts, is_urgent)
     }
 
@@ -285,10 +328,8 @@ impl Checkpoint {
     fn advance(&mut self, parts: &mut Parts, is_urgent: bool) -> Result<(), StoreError> {
         loop {
             let max = if is_urgent { URGENT_IN_FLIGHT } else { max_in_flight(parts) };
-            while self.in_flight < max && self.start_operation(parts) {
-                self.in_flight += 1;
-            }
-            if self.in_flight > 0 {
+            self.start_operations(parts, max);
+            if self.in_flight > 0 || self.pace.is_some() {
                 return Ok(());
             }
             self.step = match std::mem::replace(&mut self.step, Step::Commit) {
@@ -307,6 +348,24 @@ impl Checkpoint {
         }
     }
 
+    fn begin_pace(&mut self, io: &mut dyn Io) {
+        if let Step::Data(plan, _) = &self.step
+            && self.is_periodic
+            && plan.has_runs()
+        {
+            self.pace.get_or_insert_with(|| Pace::new(plan.unstarted_blocks(), io.now()));
+        }
+    }
+
+    fn start_operations(&mut self, parts: &mut Parts, max_in_flight: u32) {
+        while self.in_flight < max_in_flight
+            && !self.pace.as_mut().is_some_and(|pace| pace.pauses(parts.io))
+            && self.start_operation(parts)
+        {
+            self.in_flight += 1;
+        }
+    }
+
     /// Returns false if the step has nothing more to start.
     fn start_operation(&mut self, parts: &mut Parts) -> bool {
         match &mut self.step {
@@ -317,7 +376,15 @@ impl Checkpoint {
                 let next = std::iter::from_fn(|| pages.pop_front()).find(is_missing);
                 next.map(|(id, number)| parts.read_page(id, number, Waiter::Checkpoint)).is_some()
             }
-            Step::Data(plan, gatherer) => plan.next_run().map(|run| gatherer.start(parts, run)).is_some(),
+            Step::Data(plan, gatherer) => {
+                let Some(run) = plan.next_run() else { return false };
+                match &mut self.pace {
+                    Some(pace) if plan.has_runs() => pace.started(run.1.len()),
+                    pace => *pace = None,
+                }
+                gatherer.start(parts, run);
+                true
+            }
             Step::Pages(writes, ..) => writes.pop_front().map(|write| write.start(parts)).is_some(),
             Step::Sync(_) | Step::Commit | Step::Witness => false,
         }

@@ -160,6 +160,14 @@ impl Plan {
         self.blocks.is_empty()
     }
 
+    pub fn has_runs(&self) -> bool {
+        !self.runs.is_empty()
+    }
+
+    pub fn unstarted_blocks(&self) -> usize {
+        self.runs.iter().map(|(_, blocks)| blocks.len()).sum()
+    }
+
     pub fn next_run(&mut self) -> Option<Run> {
         self.runs.pop_front()
     }
