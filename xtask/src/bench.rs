@@ -65,14 +65,14 @@ const MEASUREMENTS: &[Measurement] = &[
         about: "Each turn of the same comparison includes one whole checkpoint, and the next one waits until the disk is idle. The bare program sends a write to all three\n\
                 servers itself, or through a primary as pstorage does.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows write-1 --seconds 3.5 --sets 4 --rounds 3 --wait-s 2"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows write-1 --seconds 3.5 --sets 8 --rounds 3 --wait-s 2"#,
         ),
     },
     Measurement {
         name: "goals-sustained",
         title: "Sustained small writes",
         about: "The same comparison runs for long enough to wrap the journals.",
-        run: Run::Script(r#"perf/goals.sh DIR --baseline "$BASELINE" --rows write-32 --rounds 1 --wait-s 2"#),
+        run: Run::Script(r#"perf/goals.sh DIR --baseline "$BASELINE" --rows write-32 --rounds 3 --wait-s 2"#),
     },
     Measurement {
         name: "compare",
