@@ -78,7 +78,8 @@ fn a_block_device_is_refused_with_the_next_step() {
 fn the_echo_is_off_before_a_password_is_asked_for_and_on_afterwards() {
     use nix::sys::termios::{FlowArg, LocalFlags, tcflow, tcgetattr};
     let dir = Dir::new("typed-echo");
-    let pty = nix::pty::openpty(None, None).unwrap();
+    let mut pty = nix::pty::openpty(None, None).unwrap();
+    pty.master = pty.master.try_clone().unwrap(); // A copy is not inherited, so a failed test hangs up on the program.
     let echoes = || tcgetattr(&pty.slave).unwrap().local_flags.contains(LocalFlags::ECHO);
     // With its output stopped, the terminal holds the program at its prompt.
     tcflow(&pty.slave, FlowArg::TCOOFF).unwrap();
