@@ -39,6 +39,7 @@ fn package(args: &[String]) -> Outcome {
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     test::optimisation::exec_if_wrapping(&args);
+    test::doc_tests::exec_if_wrapping(&args);
     let (command, args) = args.split_first().map_or(("", &[][..]), |(command, args)| (command, args));
     let outcome = match command {
         "quick" => test::quick(args),

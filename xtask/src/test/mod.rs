@@ -3,6 +3,7 @@
 //! Tests with real processes mostly wait, so several run at once, each in a process and in namespaces of its own. What
 //! only computes (the build of the unit tests, and the simulator) runs beside them at a lower priority.
 
+pub mod doc_tests;
 mod job;
 pub mod optimisation;
 mod programs;
@@ -36,9 +37,7 @@ pub fn all(filters: &[String]) -> Outcome {
     let tally = Tally::new();
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let mut doc_tests = cargo();
-            doc_tests.args(["test", "--workspace", "--doc", "--"]).args(filters);
-            tally.run(Job::new("doc tests", niced(&doc_tests, UNIT_NICENESS)));
+            tally.run(Job::new("doc tests", niced(&doc_tests::command(filters), UNIT_NICENESS)));
             if tally
                 .run(Job::new("build of the unit tests", niced(unit_tests().arg("--no-run"), UNIT_NICENESS)))
             {

@@ -19,6 +19,8 @@ const FEW_PASSES: [&str; 2] = [
 ];
 /// Tests start thousands of programs, each of which would otherwise relocate 100,000 addresses.
 const FIXED_ADDRESSES: &str = "-Crelocation-model=static";
+/// Set by `.ci/run`, in which clippy has run the compiler's lints on the same code.
+const LINTED: &str = "PSTORAGE_XTASK_LINTED";
 /// Set when cargo runs xtask in place of rustc. Its value is the developer's own `RUSTC_WRAPPER`, or empty.
 const OUTER_WRAPPER: &str = "PSTORAGE_XTASK_WRAPS";
 
@@ -44,6 +46,9 @@ pub fn exec_if_wrapping(args: &[String]) {
     rustc.args(words);
     if env::var_os("CARGO_BIN_NAME").is_some() || args.iter().any(|arg| arg == "--test") {
         rustc.arg(FIXED_ADDRESSES);
+    }
+    if env::var_os(LINTED).is_some() && env::var_os("CARGO_PRIMARY_PACKAGE").is_some() {
+        rustc.arg("--cap-lints=allow");
     }
     match optimisation_for(args) {
         Optimisation::None => _ = rustc.arg("-Copt-level=0"),

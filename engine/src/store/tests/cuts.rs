@@ -457,8 +457,9 @@ impl Work {
         for spot in 0..spots {
             let first = spot * (PAGE_BLOCKS - 30);
             let got = if here { b.read(chunk, first, count).expect(name) } else { vec![0; count as usize] };
+            let mut written = known.blocks.range(first..first + count).peekable();
             for (block, value) in (first..).zip(got) {
-                let possible = known.blocks.get(&block);
+                let possible = written.next_if(|(number, _)| **number == block).map(|(_, values)| values);
                 let fits = possible.map_or(value == 0, |p| p.contains(&value));
                 assert!(fits, "{name}: chunk {chunk} block {block} has {value}, not one of {possible:?}");
             }
