@@ -1,5 +1,6 @@
 //! Secrets that are typed on the terminal.
 
+use nix::sys::signal::{SigSet, Signal, raise};
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use std::fs::File;
 use std::io;
@@ -12,7 +13,15 @@ pub fn ask_secret(prompt: &str) -> io::Result<String> {
     let mut silent = original.clone();
     silent.local_flags.remove(LocalFlags::ECHO | LocalFlags::ECHONL);
     tcsetattr(&terminal, SetArg::TCSANOW, &silent)?;
-    let secret = rpassword::prompt_password(prompt);
+    // At Ctrl-C, rpassword sends SIGINT to its thread while the terminal is still raw. That signal ends with the thread.
+    let read = || {
+        SigSet::from(Signal::SIGINT).thread_block()?;
+        rpassword::prompt_password(prompt)
+    };
+    let secret = std::thread::scope(|scope| scope.spawn(read).join().expect("rpassword does not panic"));
     tcsetattr(&terminal, SetArg::TCSANOW, &original)?;
+    if secret.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted) {
+        raise(Signal::SIGINT)?;
+    }
     secret
 }

@@ -1,8 +1,12 @@
 //! Files and values as people save and type them, through the real programs. Unit tests of `host::input` have the forms.
 
 use crate::common::{Bare, Dir, Running, free_ports, run, shrink_journal};
+use nix::pty::{OpenptyResult, openpty};
+use nix::sys::termios::{FlowArg, LocalFlags, tcflow, tcgetattr};
 use pstorage_tests::processes::{programs, wait_until};
 use std::fs;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, Command};
 use std::time::Duration;
 
 #[test]
@@ -74,21 +78,40 @@ fn a_block_device_is_refused_with_the_next_step() {
     }
 }
 
+/// Starts a command that asks for a password twice, on a terminal whose stopped output holds it at its first prompt.
+fn held_at_prompt(dir: &Dir) -> (OpenptyResult, Child) {
+    let mut pty = openpty(None, None).unwrap();
+    pty.master = pty.master.try_clone().unwrap(); // A copy is not inherited, so a failed test hangs up on the program.
+    tcflow(&pty.slave, FlowArg::TCOOFF).unwrap();
+    let mut make = Command::new("setsid");
+    // A shell's background job would ignore SIGINT.
+    make.args(["--ctty", "env", "--default-signal=INT"]);
+    make.arg(programs().join("pstorage")).stdin(pty.slave.try_clone().unwrap());
+    make.args(["-c", "x", "--etc", &dir.path("etc"), "make-mds", "-I", "-p", "-r", &dir.path("mds")]);
+    (pty, make.args(["-a", &format!("127.0.0.1:{}", free_ports())]).spawn().unwrap())
+}
+
+fn has_flags(pty: &OpenptyResult, flags: LocalFlags) -> bool {
+    tcgetattr(&pty.slave).unwrap().local_flags.contains(flags)
+}
+
 #[test]
 fn the_echo_is_off_before_a_password_is_asked_for_and_on_afterwards() {
-    use nix::sys::termios::{FlowArg, LocalFlags, tcflow, tcgetattr};
     let dir = Dir::new("typed-echo");
-    let mut pty = nix::pty::openpty(None, None).unwrap();
-    pty.master = pty.master.try_clone().unwrap(); // A copy is not inherited, so a failed test hangs up on the program.
-    let echoes = || tcgetattr(&pty.slave).unwrap().local_flags.contains(LocalFlags::ECHO);
-    // With its output stopped, the terminal holds the program at its prompt.
-    tcflow(&pty.slave, FlowArg::TCOOFF).unwrap();
-    let mut make = std::process::Command::new("setsid");
-    make.arg("--ctty").arg(programs().join("pstorage")).stdin(pty.slave.try_clone().unwrap());
-    make.args(["-c", "x", "--etc", &dir.path("etc"), "make-mds", "-I", "-p", "-r", &dir.path("mds")]);
-    let mut make = make.args(["-a", &format!("127.0.0.1:{}", free_ports())]).spawn().unwrap();
-    wait_until("the echo is off", Duration::from_secs(30), || !echoes());
+    let (pty, mut make) = held_at_prompt(&dir);
+    wait_until("the echo is off", Duration::from_secs(30), || !has_flags(&pty, LocalFlags::ECHO));
     nix::unistd::write(&pty.master, b"secret\nsecret\n").unwrap();
     tcflow(&pty.slave, FlowArg::TCOON).unwrap();
-    assert!(make.wait().unwrap().success() && echoes());
+    assert!(make.wait().unwrap().success() && has_flags(&pty, LocalFlags::ECHO));
+}
+
+#[test]
+fn ctrl_c_at_a_password_prompt_restores_the_terminal() {
+    let dir = Dir::new("typed-ctrl-c");
+    let (pty, mut make) = held_at_prompt(&dir);
+    tcflow(&pty.slave, FlowArg::TCOON).unwrap();
+    wait_until("the terminal is raw", Duration::from_secs(30), || !has_flags(&pty, LocalFlags::ISIG));
+    nix::unistd::write(&pty.master, b"sec\x03").unwrap();
+    assert_eq!(make.wait().unwrap().signal(), Some(nix::libc::SIGINT));
+    assert!(has_flags(&pty, LocalFlags::ECHO | LocalFlags::ICANON | LocalFlags::ISIG));
 }
