@@ -102,12 +102,13 @@ impl Names {
 
     /// How long the kernel may use an answer that was requested in this epoch.
     pub fn lifetime(&self, epoch: u64, attr: &FileAttr) -> Lifetime {
-        let ttl = if epoch == self.epoch() { TTL } else { Duration::ZERO };
+        let state = self.state();
+        let ttl = if epoch == state.dentries.epoch() { TTL } else { Duration::ZERO };
         // The kernel follows a symbolic link by itself, and no later request shows that it did. Nor does one show by which
         // hard link it came.
         let is_unchecked = attr.kind == FileKind::Symlink
             || is_linked(attr)
-            || self.state().retries.exempts(attr.file, Instant::now());
+            || state.retries.exempts(attr.file, Instant::now());
         // The kernel does not hear that a direct write or `fallocate` has cleared a set-ID bit.
         let is_set_id = attr.kind == FileKind::File && attr.mode & 0o6000 != 0;
         let unless = |is_uncached| if is_uncached { Duration::ZERO } else { ttl };
