@@ -28,12 +28,11 @@ use std::collections::VecDeque;
 use std::io;
 use wire::ChunkId;
 
-/// Maximum number of writes (of data or pages) and reads of map pages in flight, unless space is running out or
-/// a [`Pace`] starts a batch. The limit
-/// is low so that journal writes don't queue behind them, and so that each flush of the journal has little else to make
-/// durable. Also, many of these writes fill holes in files (new extents, the first pages of new chunks). The kernel
-/// hands such a write to a separate thread, which spins on the file's lock; hundreds of them take half of a server's
-/// CPU time when small files are created.
+/// Maximum number of writes (of data or pages) and reads of map pages in flight, unless space is running out or a
+/// [`Pace`] starts a batch. The limit is low so that journal writes don't queue behind them, and so that each flush of
+/// the journal has little else to make durable. Also, many of these writes fill holes in files (new extents, the first
+/// pages of new chunks). The kernel hands such a write to a separate thread, which spins on the file's lock; hundreds
+/// of them take half of a server's CPU time when small files are created.
 const CALM_IN_FLIGHT: u32 = 4;
 const URGENT_IN_FLIGHT: u32 = 64;
 
