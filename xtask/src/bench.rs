@@ -40,15 +40,17 @@ const MEASUREMENTS: &[Measurement] = &[
     Measurement {
         name: "goals",
         title: "The data path of a virtual machine",
-        about: "vhost-user-blk, the mount and NBD are compared with the mount of release 0.1, whose programs are in the directory `BASELINE`. Turns are short,\n\
-                because the machine's speed drifts, but span ten periods of its [CPU quota](decisions/002-when-the-ring-submits.md).\n\
+        about: "vhost-user-blk, the mount and NBD are compared with the mount of release 0.1, whose programs are in the directory `BASELINE`.\n\
+                This section and the next three measure the [profile-guided build](decisions/014-no-lto.md#profile-guided-builds), so run `packaging/pgo.sh` first.\n\
+                The baseline and the bare program are plain release builds.\n\n\
+                Turns are short, because the machine's speed drifts, but span ten periods of its [CPU quota](decisions/002-when-the-ring-submits.md).\n\
                 With two queues, each has the whole depth. All replicas are on one host, so small reads\n\
                 [keep to one server](internals/reads.md#which-replica) also over TCP. Reads from other hosts lack that [gain](decisions/002-when-the-ring-submits.md).\n\n\
                 The last column is the same ratio for a bare program (`perf/lab/src/bare.rs`), which only moves blocks between a virtqueue or an NBD socket and servers that\n\
                 read and write them in place. It shows what the machine leaves to gain.\n\n\
                 Figures are medians of all turns. A ratio is taken within each round, and is the geometric mean of the medians of the sets, with its 95 % interval.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows read-1,read-32,two-lanes --seconds 1 --sets 4 --rounds 5 --wait-s 0"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows read-1,read-32,two-lanes --seconds 1 --sets 4 --rounds 5 --wait-s 0"#,
         ),
     },
     Measurement {
@@ -56,7 +58,7 @@ const MEASUREMENTS: &[Measurement] = &[
         title: "Large requests, and a slow server",
         about: "The comparison is the same. A server is slowed by stopping it for 50 of every 52 ms.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows 1m-,p99 --seconds 0.5 --sets 4 --rounds 7 --wait-s 0.3"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows 1m-,p99 --seconds 0.5 --sets 4 --rounds 7 --wait-s 0.3"#,
         ),
     },
     Measurement {
@@ -65,14 +67,16 @@ const MEASUREMENTS: &[Measurement] = &[
         about: "Each turn of the same comparison includes one whole checkpoint, and the next one waits until the disk is idle. The bare program sends a write to all three\n\
                 servers itself, or through a primary as pstorage does.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows write-1 --seconds 3.5 --sets 8 --rounds 3 --wait-s 2"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows write-1 --seconds 3.5 --sets 8 --rounds 3 --wait-s 2"#,
         ),
     },
     Measurement {
         name: "goals-sustained",
         title: "Sustained small writes",
         about: "The same comparison runs for long enough to wrap the journals.",
-        run: Run::Script(r#"perf/goals.sh DIR --baseline "$BASELINE" --rows write-32 --rounds 3 --wait-s 2"#),
+        run: Run::Script(
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows write-32 --rounds 3 --wait-s 2"#,
+        ),
     },
     Measurement {
         name: "compare",
