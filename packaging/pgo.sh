@@ -30,11 +30,16 @@ for candidate in "$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata" 
     [[ $("$candidate" --version 2>&1) != *"LLVM version $llvm."* ]] || profdata=$candidate
 done
 [ -n "$profdata" ] || fail "llvm-profdata $llvm is missing: run 'rustup component add llvm-tools', or install llvm-$llvm"
-unshare --net ip link set lo up || fail "the training needs root and iproute2"
+unshare --net --pid --fork --mount-proc ip link set lo up || fail "the training needs root and iproute2"
+[ -c /dev/fuse ] || fail "the training needs /dev/fuse"
 
+rm -rf "${work:?}/bin"
 cargo_with "-Cprofile-generate=$work/counts" build
-rm -rf "$work/counts" "$work/bin"
+rm -rf "$work/counts"
 env -u LLVM_PROFILE_FILE packaging/train.sh "$built" >&2
+# Each program has one file: pstorage, the two servers, the mount and pcs-bench.
+counts=("$work"/counts/*.profraw)
+[ ${#counts[@]} = 5 ] || fail "a program has left no counts in $work/counts"
 # A sparse profile omits the functions that never ran. They are then optimised as usual, and not for size.
 "$profdata" merge --sparse -o "$work/profile" "$work/counts"
 

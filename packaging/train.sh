@@ -3,15 +3,16 @@
 # the mount and the library. Usage: packaging/train.sh PROGRAMS; as root.
 set -euo pipefail
 programs=$(realpath "${1:?give the directory of the programs}")
-if [ $$ != 1 ]; then
+if [ -z "${PSTORAGE_TRAIN_DIR:-}" ]; then
     dir=$(mktemp -d /var/tmp/pstorage-train.XXXXXX)
     trap 'rm -rf "$dir"' EXIT
     # In namespaces, so that an interrupted run leaves no process and no mount.
-    unshare --net --mount --pid --fork --mount-proc --kill-child "$0" "$programs" "$dir/cluster"
+    PSTORAGE_TRAIN_DIR=$dir setpriv --pdeathsig KILL \
+        unshare --net --mount --pid --fork --mount-proc --kill-child "$0" "$programs"
     exit
 fi
 ip link set lo up
-dir=$2
+dir=$PSTORAGE_TRAIN_DIR/cluster
 export PATH=$programs:$PATH PSTORAGE_ETC=$dir/etc
 for sockets in off on; do
     export PSTORAGE_LOCAL_SOCKETS=$sockets
