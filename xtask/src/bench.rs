@@ -41,8 +41,8 @@ const MEASUREMENTS: &[Measurement] = &[
         name: "goals",
         title: "The data path of a virtual machine",
         about: "vhost-user-blk, the mount and NBD are compared with the mount of release 0.1, whose programs are in the directory `BASELINE`.\n\
-                This section and the next three measure the [profile-guided build](decisions/014-no-lto.md#profile-guided-builds), so run `packaging/pgo.sh` first.\n\
-                The baseline and the bare program are plain release builds.\n\n\
+                A command with `--programs target/pgo/bin` measures the [profile-guided build](decisions/014-no-lto.md#profile-guided-builds) of `packaging/pgo.sh`.\n\
+                All other programs, including the baseline and the bare program, are plain release builds.\n\n\
                 Turns are short, because the machine's speed drifts, but span ten periods of its [CPU quota](decisions/002-when-the-ring-submits.md).\n\
                 With two queues, each has the whole depth. All replicas are on one host, so small reads\n\
                 [keep to one server](internals/reads.md#which-replica) also over TCP. Reads from other hosts lack that [gain](decisions/002-when-the-ring-submits.md).\n\n\
