@@ -8,6 +8,8 @@ host=$(rustc --print host-tuple)
 built=$work/$host/release
 # LTO compiles all libraries again for each program, so only those on the path of a virtual disk get it.
 with_lto=(pstorage pstorage-csd pstorage-mount)
+# Flags in the environment replace those of Cargo's configuration.
+configured_flags=$(grep '^rustflags' .cargo/config.toml | grep -o -- '-C[^"]*' | xargs)
 
 fail() {
     echo "pgo.sh: $1" >&2
@@ -17,7 +19,7 @@ fail() {
 # Cargo with these flags for rustc. With a target, build scripts don't get them.
 cargo_with() {
     local -a flags
-    read -ra flags <<<"${RUSTFLAGS--Cllvm-args=-inline-threshold=50} -Cembed-bitcode=yes"
+    read -ra flags <<<"${RUSTFLAGS-$configured_flags} -Cembed-bitcode=yes"
     flags+=("$1")
     CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${flags[*]}") \
         cargo "$2" --locked --release --target "$host" --target-dir "$work" "${@:3}" >&2

@@ -21,9 +21,7 @@ for sockets in off on; do
     exec 3< <(exec pstorage -c local vhost-user-blk /disk --create 256M --socket "$dir/disk.sock")
     server=$!
     read -r <&3
-    for way in "vhost-user:$dir/disk.sock" "$dir/mnt" local; do
-        pcs-bench cluster "$way" --seconds 1
-    done
+    pcs-bench cluster "vhost-user:$dir/disk.sock" "$dir/mnt" local --seconds 1
     mkdir "$dir/mnt/files"
     seq 2000 | split --lines 1 --suffix-length 3 - "$dir/mnt/files/"
     ls -l "$dir/mnt/files" >/dev/null

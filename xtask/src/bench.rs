@@ -284,11 +284,6 @@ fn measure(measurement: &Measurement) -> Outcome<Record> {
     let (command, printed, mut tables);
     match measurement.run {
         Run::Script(line) => {
-            // The scripts build all other programs themselves.
-            let newer = "find . -name target -prune -o -name '*.rs' -newer target/pgo/bin -print -quit";
-            if line.contains("target/pgo/bin") && !fact(newer).is_ok_and(|file| file.is_empty()) {
-                return Err("target/pgo/bin is missing or older than the source: run packaging/pgo.sh".into());
-            }
             command = line.to_string();
             printed = shell(&command, &dir)?;
             // The scripts describe the machine too.
