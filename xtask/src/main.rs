@@ -18,6 +18,7 @@ Usage: cargo xtask COMMAND
   test           every test, or those whose names contain a FILTER: test [FILTER...]
   upgrade-test   a rolling upgrade from the last release and back, under load: upgrade-test [--old DIR] [--new DIR]
   csi-test       the lints and tests of the Kubernetes driver: csi-test [FILTER...], or csi-test --manifests
+  clippy         a step of .ci/run: clippy, as a part of the build of the tests
   lint-scripts   the linters and type checkers of shell, Python, Perl and JavaScript
   mutants        the simulator must find each deliberate defect: mutants [--quick] [NAME...]
   bench          measure, and regenerate docs/benchmarks.md: bench [NAME...], or bench --render
@@ -46,6 +47,7 @@ fn main() -> ExitCode {
         "test" => test::all(args),
         "upgrade-test" => upgrade::upgrade_test(args),
         "csi-test" => csi::test(args),
+        "clippy" => test::clippy::build(),
         "lint-scripts" => lint::scripts(),
         "mutants" => mutants::mutants(args),
         "bench" => bench::bench(args),

@@ -3,6 +3,7 @@
 //! Tests with real processes mostly wait, so several run at once, each in a process and in namespaces of its own. What
 //! only computes (the build of the unit tests, and the simulator) runs beside them at a lower priority.
 
+pub mod clippy;
 pub mod doc_tests;
 mod job;
 pub mod optimisation;

@@ -1,7 +1,9 @@
 //! Spends less time on optimising the code of tests than Cargo's profiles can: they do not tell a test program from the
 //! library of its package, and know only LLVM's whole levels. So xtask stands in for rustc.
 
+use super::clippy;
 use std::env;
+use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
@@ -19,8 +21,7 @@ const FEW_PASSES: [&str; 2] = [
 ];
 /// Tests start thousands of programs, each of which would otherwise relocate 100,000 addresses.
 const FIXED_ADDRESSES: &str = "-Crelocation-model=static";
-/// Set by `.ci/run`, in which clippy has run the compiler's lints on the same code.
-const LINTED: &str = "PSTORAGE_XTASK_LINTED";
+const WITH_UNSAFE_CODE: [&str; 3] = ["base", "host", "shards"];
 /// Set when cargo runs xtask in place of rustc. Its value is the developer's own `RUSTC_WRAPPER`, or empty.
 const OUTER_WRAPPER: &str = "PSTORAGE_XTASK_WRAPS";
 
@@ -40,6 +41,24 @@ pub fn wrap(cargo: &mut Command) {
 /// Becomes rustc if cargo has started this process as its wrapper, and otherwise returns.
 pub fn exec_if_wrapping(args: &[String]) {
     let Some(outer) = env::var_os(OUTER_WRAPPER) else { return };
+    if args[0] != clippy::DRIVER || clippy_may_compile(args) {
+        panic!("{}: {}", args[0], compiler(outer, args).exec());
+    }
+    // rustc goes first, because other crates wait for its metadata.
+    let args = &args[1..];
+    if !compiler(outer, args).arg("--cap-lints=allow").status().expect("rustc starts").success() {
+        std::process::exit(1);
+    }
+    panic!("{}: {}", clippy::DRIVER, clippy::lint_only(args.iter().map(String::as_str)).exec());
+}
+
+/// Clippy's driver turns off the optimisation of MIR, and the checks of raw pointers.
+fn clippy_may_compile(args: &[String]) -> bool {
+    let optimised = has_option(args, "opt-level=") && optimisation_for(args) != Optimisation::None;
+    !optimised && !WITH_UNSAFE_CODE.contains(&crate_name(args))
+}
+
+fn compiler(outer: OsString, args: &[String]) -> Command {
     let mut words =
         Some(outer).filter(|outer| !outer.is_empty()).into_iter().chain(args.iter().map(Into::into));
     let mut rustc = Command::new(words.next().expect("cargo names rustc"));
@@ -47,21 +66,32 @@ pub fn exec_if_wrapping(args: &[String]) {
     if env::var_os("CARGO_BIN_NAME").is_some() || args.iter().any(|arg| arg == "--test") {
         rustc.arg(FIXED_ADDRESSES);
     }
-    if env::var_os(LINTED).is_some() && env::var_os("CARGO_PRIMARY_PACKAGE").is_some() {
-        rustc.arg("--cap-lints=allow");
-    }
     match optimisation_for(args) {
-        Optimisation::None => _ = rustc.arg("-Copt-level=0"),
+        Optimisation::None => {
+            // Cargo omits the setting where it is the default of the profile's level, and level 0 has another default.
+            if has_option(args, "opt-level=") && !has_option(args, "debug-assertions") {
+                rustc.arg("-Cdebug-assertions=off");
+            }
+            rustc.arg("-Copt-level=0");
+        }
         // Another version of LLVM may have other names for its passes.
         Optimisation::FewPasses if accepts(&args[0], &FEW_PASSES) => _ = rustc.args(FEW_PASSES),
         Optimisation::FewPasses | Optimisation::OfProfile => {}
     }
-    panic!("rustc: {}", rustc.exec());
+    rustc
+}
+
+fn has_option(args: &[String], prefix: &str) -> bool {
+    args.iter().any(|arg| arg.starts_with(prefix))
+}
+
+fn crate_name(args: &[String]) -> &str {
+    args.windows(2).find(|pair| pair[0] == "--crate-name").map_or("", |pair| &pair[1])
 }
 
 fn optimisation_for(args: &[String]) -> Optimisation {
     let has = |word: &str| args.iter().any(|arg| arg == word);
-    let name = args.windows(2).find(|pair| pair[0] == "--crate-name").map_or("", |pair| &pair[1]);
+    let name = crate_name(args);
     if has("--test") && !OPTIMISED_TESTS.contains(&name) {
         Optimisation::None
     } else if has("opt-level=2") && (has("--test") || LARGE_LIBRARIES.contains(&name)) {
@@ -96,6 +126,22 @@ mod tests {
         ] {
             let line = format!("rustc -C opt-level=2 --crate-name {words}");
             assert_eq!(optimisation_for(&line.split(' ').map(String::from).collect::<Vec<_>>()), expected);
+        }
+    }
+
+    #[test]
+    fn clippy_compiles_only_safe_and_unoptimised_code() {
+        for (words, expected) in [
+            ("web", true),
+            ("mds -C opt-level=2 --test", true),
+            ("mds -C opt-level=2", false),
+            ("engine -C opt-level=2 --test", false),
+            ("host", false),
+            ("shards -C opt-level=2 --test", false),
+        ] {
+            let line = format!("clippy-driver rustc --crate-name {words}");
+            let args: Vec<_> = line.split(' ').map(String::from).collect();
+            assert_eq!(clippy_may_compile(&args), expected, "{words}");
         }
     }
 

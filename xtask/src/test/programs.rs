@@ -12,11 +12,7 @@ pub struct TestPrograms {
 
 impl TestPrograms {
     pub fn build() -> Outcome<TestPrograms> {
-        let targets = ["--workspace", "--bins", "--test", "*"];
-        let mut cargo = cargo();
-        super::optimisation::wrap(&mut cargo);
-        let messages =
-            output(cargo.args(["build", "--message-format=json-render-diagnostics"]).args(targets))?;
+        let messages = output(build_command().arg("--message-format=json-render-diagnostics"))?;
         let programs = TestPrograms { executables: messages.lines().filter_map(executable).collect() };
         let tests =
             programs.executables.iter().filter(|path| path.parent().is_some_and(|dir| dir.ends_with("deps")));
@@ -60,6 +56,13 @@ impl TestPrograms {
     fn find(&self, is_it: impl Fn(&Path) -> bool) -> &Path {
         self.executables.iter().find(|path| is_it(path)).expect("the build has made this program")
     }
+}
+
+pub fn build_command() -> Command {
+    let mut cargo = cargo();
+    super::optimisation::wrap(&mut cargo);
+    cargo.args(["build", "--workspace", "--bins", "--test", "*"]);
+    cargo
 }
 
 /// The name and command of each program that `cargo_test` would run. They are built already.
