@@ -59,6 +59,8 @@ fn two_lost(name: &str, chunks: u64, chunk_bytes: u64, alone: Duration, away: Du
     let c = Cluster { dir: Dir::on_disk(name) };
     let capacity = format!("{}M", ((3 * chunks * chunk_bytes) >> 20).max(1024));
     c.up_with(&["--cs", "5", "--shards", "1", "--capacity", &capacity]);
+    // Moves to the servers that return would count as full copies.
+    c.admin(&["set-config", "mds.balance.margin=0"]);
     c.admin(&["set-attr", "/", &format!("chunk-size={chunk_bytes}")]);
     let mut image = Image::new(&c, chunks, chunk_bytes);
     let mut load = Load::new(&c.mnt("load"));
