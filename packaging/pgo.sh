@@ -9,7 +9,7 @@ built=$work/$host/release
 # LTO compiles all libraries again for each program, so only those on the path of a virtual disk get it.
 with_lto=(pstorage pstorage-csd pstorage-mount)
 # Flags in the environment replace those of Cargo's configuration.
-configured_flags=$(grep '^rustflags' .cargo/config.toml | grep -o -- '-C[^"]*' | xargs)
+configured_flags=$(grep -v '^ *#' .cargo/config.toml | tr '"' '\n' | sed -n '/^-C/p' | xargs)
 
 fail() {
     echo "pgo.sh: $1" >&2

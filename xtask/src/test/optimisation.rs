@@ -49,7 +49,9 @@ pub fn exec_if_wrapping(args: &[String]) {
     if !compiler(outer, args).arg("--cap-lints=allow").status().expect("rustc starts").success() {
         std::process::exit(1);
     }
-    panic!("{}: {}", clippy::DRIVER, clippy::lint_only(args.iter().map(String::as_str)).exec());
+    // Clippy's list of inputs replaces rustc's, so that Cargo also watches clippy.toml and CLIPPY_ARGS.
+    let mut lint = clippy::lint_only(args.iter().map(String::as_str));
+    panic!("{}: {}", clippy::DRIVER, lint.arg("--emit=dep-info").exec());
 }
 
 /// Clippy's driver turns off the optimisation of MIR, and the checks of raw pointers.
