@@ -473,9 +473,14 @@ impl Journal {
     }
 
     fn start_batches(&mut self, io: &mut dyn Io) {
-        while self.is_ready() && self.in_flight.len() < MOST_IN_FLIGHT && !self.pending.is_empty() {
+        while self.is_ready() && self.in_flight.len() < MOST_IN_FLIGHT && self.has_batch() {
             self.start_batch(io);
         }
+    }
+
+    /// Each batch costs a header and a flush. So one that starts beside another has at least as many records.
+    fn has_batch(&self) -> bool {
+        self.pending.len() >= self.in_flight.back().map_or(1, |batch| batch.records.len())
     }
 
     fn start_batch(&mut self, io: &mut dyn Io) {

@@ -98,6 +98,24 @@ fn the_records_of_an_event_share_a_batch() {
 }
 
 #[test]
+fn a_batch_waits_for_a_longer_one_in_flight() {
+    for (second, in_flight) in [(2, 1), (3, 2)] {
+        let (mut io, mut journal) = created();
+        journal.event_ends(&mut io);
+        for tokens in [0..3, 3..3 + second] {
+            tokens.for_each(|token| append(&mut io, &mut journal, token, 4096).unwrap());
+            journal.event_ends(&mut io);
+        }
+        assert_eq!(io.pending().len(), in_flight);
+        let mut seen = Seen::default();
+        settle(&mut io, &mut journal, &mut seen);
+        journal.event_ends(&mut io);
+        settle(&mut io, &mut journal, &mut seen);
+        assert!(seen.durable.iter().map(|(token, _)| *token).eq(0..3 + second));
+    }
+}
+
+#[test]
 fn many_laps_with_trimming_and_reopening() {
     let (mut io, mut journal) = created();
     let mut seen = Seen::default();
