@@ -104,8 +104,8 @@ impl Served {
         self.submitted.len() + self.device.asked()
     }
 
-    /// Takes a request from the kernel.
-    fn take(&mut self, queue: &mut Queue<'_>) -> nix::Result<()> {
+    /// Takes a request from the kernel, and returns its length.
+    fn take(&mut self, queue: &mut Queue<'_>) -> nix::Result<usize> {
         self.peers.begin_reading();
         let read = nix::unistd::read(&self.device.file, &mut self.buffer[START..]);
         if let Ok(len) = read {
@@ -115,7 +115,7 @@ impl Served {
             }
         }
         self.peers.end();
-        read.map(drop)
+        read
     }
 
     #[cold]
@@ -295,7 +295,9 @@ impl FrontEnd for Served {
         let most = if looks { MAX_REQUESTS } else { usize::from(is_called) };
         for _ in 0..most {
             match self.take(queue) {
-                Ok(()) => self.found_more |= looks,
+                // The servers can work on a large write while the next one is copied.
+                Ok(LARGE_BYTES..) => break,
+                Ok(_) => self.found_more |= looks,
                 Err(Errno::EAGAIN) => break,
                 // The request was withdrawn meanwhile.
                 Err(Errno::EINTR | Errno::ENOENT) => {}
