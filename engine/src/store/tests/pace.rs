@@ -88,3 +88,33 @@ fn a_shutdown_a_clone_or_a_lack_of_memory_ends_the_pauses() {
         assert_all_survives_a_crash(&b, 1);
     }
 }
+
+#[test]
+fn a_checkpoint_skips_blocks_that_are_overwritten_meanwhile() {
+    // Five writes of two blocks each, at the end of the checkpoint.
+    let first = 2 * BLOCKS;
+    let operations = |overwritten: &[u32]| {
+        let mut b = checkpointing(AMPLE);
+        b.settle();
+        (0..BLOCKS).for_each(|n| b.put(1, 2 * n, &[1], 1000 + u64::from(n)));
+        (0..5).for_each(|n| b.put(1, first + 3 * n, &[1, 1], 2000 + u64::from(n)));
+        b.pass(CHECKPOINT_AFTER);
+        b.put(1, 0, &[2], 3000);
+        let mut expected = [1, 1, 0].repeat(5);
+        for &block in overwritten {
+            b.put(1, first + block, &[3], 3001 + u64::from(block));
+            expected[block as usize] = 3;
+        }
+        b.pass(500 * MILLISECOND);
+        let operations = std::iter::from_fn(|| b.step(false).then_some(())).count();
+        assert!(!b.store.writeback.is_running());
+        assert_eq!(b.read(1, first, 15).unwrap(), expected);
+        assert_eq!(b.crash(1).read(1, first, 15).unwrap(), expected);
+        operations
+    };
+    let all = operations(&[]);
+    assert_eq!(operations(&[3, 4, 6, 7]), all - 2);
+    assert_eq!(operations(&[3, 7]), all, "each write still has a current block");
+    assert_eq!(operations(&[0, 1]), all, "the first write to a new extent");
+    assert_eq!(operations(&[12, 13]), all, "the last write");
+}

@@ -63,11 +63,11 @@ impl Gatherer {
         let mut write = FileWrite { file: File::Data, offset: run, buffers: SmallVec::new() };
         for (first, block) in blocks.into_iter().enumerate() {
             let (file, offset) = match block {
-                Source::Overlay(Held::Memory(bytes)) => {
+                Source::Overlay(Held::Memory(bytes), _) => {
                     write.buffers.push(bytes);
                     continue;
                 }
-                Source::Overlay(Held::Journal(offset)) => (File::Journal, offset),
+                Source::Overlay(Held::Journal(offset), _) => (File::Journal, offset),
                 Source::Copied(offset) => (File::Data, offset),
             };
             write.buffers.push(Buf::empty());

@@ -376,7 +376,7 @@ impl Checkpoint {
                 next.map(|(id, number)| parts.read_page(id, number, Waiter::Checkpoint)).is_some()
             }
             Step::Data(plan, gatherer) => {
-                let Some(run) = plan.next_run() else { return false };
+                let Some(run) = plan.next_run(parts.chunks) else { return false };
                 match &mut self.pace {
                     Some(pace) if plan.has_runs() => pace.started(run.1.len()),
                     pace => *pace = None,
@@ -453,10 +453,12 @@ impl FileWrite {
     }
 }
 
-/// The limit grows once the journal, or the memory for waiting blocks, is more than half full.
+/// The limit grows once the journal, or the memory for waiting blocks, is more than half full. It grows slowly at
+/// first, because a fuller journal gives the next checkpoint more neighbours to join and more overwritten blocks.
 fn max_in_flight(parts: &Parts) -> u32 {
     let urgency = |used: u64, total: u64| {
-        used.saturating_sub(total / 2) * u64::from(URGENT_IN_FLIGHT) / (total / 2).max(1)
+        let linear = used.saturating_sub(total / 2) * u64::from(URGENT_IN_FLIGHT) / (total / 2).max(1);
+        linear * linear / u64::from(URGENT_IN_FLIGHT)
     };
     let journal = urgency(parts.disk.journal.used_bytes(), parts.disk.journal.total_bytes());
     let memory =

@@ -25,7 +25,8 @@ const MAX_COPYING_RUN_BLOCKS: usize = 2 * EXTENT_BLOCKS as usize;
 
 /// Where the data of a block comes from.
 pub enum Source {
-    Overlay(Held),
+    /// With its index among the plan's blocks.
+    Overlay(Held, usize),
     /// From this offset in `data`.
     Copied(u64),
 }
@@ -39,6 +40,16 @@ struct Block {
     number: u32,
     crc: BlockCrc,
     generation: u64,
+    /// Its extent was the chunk's own already. A new one must be written, so that `data` reaches it.
+    is_in_place: bool,
+}
+
+impl Block {
+    /// Whether the overlay has a later version, whose record is durable and behind the cut.
+    fn is_superseded(&self, chunks: &Chunks) -> bool {
+        let waiting = chunks.get(self.chunk).and_then(|chunk| chunk.overlay.get(self.number));
+        waiting.is_some_and(|waiting| waiting.generation != self.generation)
+    }
 }
 
 struct CopyOnWrite {
@@ -97,7 +108,8 @@ impl Plan {
                         return Ok(());
                     }
                     let take = |space: &mut Space| own.map_or_else(|| take(space), Ok);
-                    let extent = match chunk.extent(nth) {
+                    let current = chunk.extent(nth);
+                    let extent = match current {
                         Some(from) if space.is_shared(from) && !on(Sabotage::KeepSharedUnits) => {
                             match plan.copies.entry((id, nth)) {
                                 Entry::Occupied(copy) => copy.get().to,
@@ -112,12 +124,14 @@ impl Plan {
                             extent
                         }
                     };
-                    placed.push((offset_in_data(extent, number), Source::Overlay(newer.held.clone())));
+                    let source = Source::Overlay(newer.held.clone(), plan.blocks.len());
+                    placed.push((offset_in_data(extent, number), source));
                     plan.blocks.push(Block {
                         chunk: id,
                         number,
                         crc: newer.crc,
                         generation: newer.generation,
+                        is_in_place: current == Some(extent),
                     });
                     Ok(())
                 });
@@ -168,7 +182,16 @@ impl Plan {
         self.runs.iter().map(|(_, blocks)| blocks.len()).sum()
     }
 
-    pub fn next_run(&mut self) -> Option<Run> {
+    /// Skips runs whose blocks were all overwritten since the plan, as no map page will get their checksums. The last
+    /// run is never skipped: its completion ends the step.
+    pub fn next_run(&mut self, chunks: &Chunks) -> Option<Run> {
+        let is_needless = |source: &Source| match *source {
+            Source::Overlay(_, at) => self.blocks[at].is_in_place && self.blocks[at].is_superseded(chunks),
+            Source::Copied(_) => false,
+        };
+        while self.runs.len() > 1 && self.runs[0].1.iter().all(is_needless) {
+            self.runs.pop_front();
+        }
         self.runs.pop_front()
     }
 
