@@ -50,7 +50,7 @@ const MEASUREMENTS: &[Measurement] = &[
                 read and write them in place. It shows what the machine leaves to gain.\n\n\
                 Figures are medians of all turns. A ratio is taken within each round, and is the geometric mean of the medians of the sets, with its 95 % interval.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows read-1,read-32,two-lanes --seconds 1 --sets 4 --rounds 5 --wait-s 0"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows read-1,vhost-read-32,mount-read-32,nbd-read-32,two-lanes --seconds 1 --sets 4 --rounds 5 --wait-s 0"#,
         ),
     },
     Measurement {
@@ -58,7 +58,15 @@ const MEASUREMENTS: &[Measurement] = &[
         title: "Large requests, and a slow server",
         about: "The comparison is the same. A server is slowed by stopping it for 50 of every 52 ms.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows 1m-,p99 --seconds 0.5 --sets 4 --rounds 7 --wait-s 0.3"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows vhost-1m,mount-1m,1m-write,p99 --seconds 0.5 --sets 5 --rounds 7 --wait-s 0.3"#,
+        ),
+    },
+    Measurement {
+        name: "goals-close",
+        title: "Reads at the machine's limit",
+        about: "In two rows of the same comparison, the bare program is close to the floor. They get more sets, for narrower intervals.",
+        run: Run::Script(
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows local-read-32,nbd-1m-read --seconds 1 --sets 12 --rounds 5 --wait-s 0"#,
         ),
     },
     Measurement {
@@ -75,7 +83,7 @@ const MEASUREMENTS: &[Measurement] = &[
         title: "Sustained small writes",
         about: "The same comparison runs for long enough to wrap the journals.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows write-32 --rounds 3 --wait-s 2"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows write-32 --rounds 5 --wait-s 2"#,
         ),
     },
     Measurement {
