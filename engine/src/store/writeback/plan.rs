@@ -40,7 +40,7 @@ struct Block {
     number: u32,
     crc: BlockCrc,
     generation: u64,
-    /// Its extent was the chunk's own already. A new one must be written, so that `data` reaches it.
+    /// False in a copy-on-write, and for the first block of a new extent, whose write makes `data` reach that extent.
     is_in_place: bool,
 }
 
