@@ -18,7 +18,7 @@ const SMALLEST_BATCH: usize = 4;
 /// counted up to twice this number.
 const PROOF: u32 = 16;
 /// A batch ends at this size. It has at least two reads, so that a disk can show that it reports them one by one.
-const MAX_BATCH_BYTES: usize = 2 << 20;
+const MAX_BATCH_BYTES: usize = 3 << 20;
 
 /// The large reads of one disk.
 pub(super) struct ReadBatches<R> {
