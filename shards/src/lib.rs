@@ -14,6 +14,7 @@ pub mod shared_frames;
 pub mod shared_memory;
 #[cfg(feature = "sim")]
 pub mod sim_heap;
+pub mod splice;
 pub mod tls;
 
 pub use ::host::{control, descriptors, device, fuse, input, machine as host, output, supervisor, tap, text};

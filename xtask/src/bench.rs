@@ -63,8 +63,9 @@ const MEASUREMENTS: &[Measurement] = &[
     },
     Measurement {
         name: "goals-close",
-        title: "Reads at the machine's limit",
-        about: "In two rows of the same comparison, the bare program is close to the floor. They get more sets, for narrower intervals.",
+        title: "Reads close to their floors",
+        about: "Two rows of the same comparison get more sets, for narrower intervals. The bare NBD program copies its replies, where pstorage\n\
+                [splices](decisions/022-splice-for-nbd.md) them.",
         run: Run::Script(
             r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows local-read-32,nbd-1m-read --seconds 1 --sets 12 --rounds 5 --wait-s 0"#,
         ),

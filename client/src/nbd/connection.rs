@@ -1,20 +1,21 @@
 //! A connection after its negotiation, on a data lane: the lane's thread reads a request, sends it to the chunk server
-//! and writes the reply. It never waits for the client. A read's data is sent from the buffer in which it arrived.
+//! and writes the reply. It never waits for the client.
 
 use super::bitmap::{Bitmap, Selected};
 use super::intake::{Intake, Item};
 use super::protocol::{self, Agreed, Answer, Command, Errno, Offer};
+use super::replies::Replies;
 use super::resize::Resizer;
 use super::server::is_closed;
 use crate::call::SeekFor;
 use crate::{Completion, FrontEnd, Outcome, Polling, Queue, Request, Volume};
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
-use nix::sys::socket::{MsgFlags, recv, sendmsg, setsockopt, sockopt};
-use shards::{Buf, BufMut};
+use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
+use shards::{BLOCK_BYTES, Buf, BufMut, splice};
 use smallvec::SmallVec;
-use std::collections::VecDeque;
-use std::io::{self, IoSlice};
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
@@ -25,7 +26,6 @@ const WINDOW_BYTES: usize = 64 << 20;
 const REQUEST_COST_BYTES: usize = 4096;
 /// The most requests that are read in one turn: the lane has other work too.
 const MAX_REQUESTS_PER_TURN: usize = 64;
-const MAX_REPLIES_PER_SEND: usize = 32;
 /// Lets a large reply leave in one call.
 const SEND_BUFFER_BYTES: usize = 2 << 20;
 /// WRITE_ZEROES with NO_HOLE writes this much at a time.
@@ -44,12 +44,6 @@ enum Waiting {
     /// BLOCK_STATUS: the first hole in its range and, if the range begins with one, the data behind that.
     Hole,
     Data,
-}
-
-struct Reply {
-    head: SmallVec<[u8; 32]>,
-    data: Buf,
-    cost_bytes: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -90,9 +84,7 @@ pub struct Connection {
     requests: Vec<(protocol::Request, Waiting)>,
     free_tags: Vec<usize>,
     window_bytes: usize,
-    replies: VecDeque<Reply>,
-    /// How much of the first reply was sent.
-    sent_bytes: usize,
+    replies: Replies,
     output: Output,
     polling: Polling,
     zeros: Buf,
@@ -111,6 +103,8 @@ impl Connection {
         // Only root may exceed net.core.wmem_max. A smaller buffer costs speed only.
         let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER_BYTES)
             .or_else(|_| setsockopt(&socket, sockopt::SndBuf, &SEND_BUFFER_BYTES));
+        // `splice` has no MSG_DONTWAIT.
+        fcntl(&socket, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         let (ended, receiver) = sync_channel(1);
         // Any context permits BLOCK_STATUS.
         let permitted = Agreed { allocation: agreed.allocation || selected != 0, ..agreed };
@@ -129,8 +123,7 @@ impl Connection {
             requests: Vec::new(),
             free_tags: Vec::new(),
             window_bytes: 0,
-            replies: VecDeque::new(),
-            sent_bytes: 0,
+            replies: Replies::default(),
             output: Output::Open,
             polling: Polling::default(),
             zeros: Buf::empty(),
@@ -186,7 +179,12 @@ impl Connection {
             command if len == 0 || matches!(command, Command::Flush | Command::Disconnect) => {
                 return self.answer(request, Answer::Done, Buf::empty());
             }
-            Command::Read => (Request::Read { offset, len: len as usize }, Waiting::Result),
+            Command::Read => {
+                if is_worth_splicing(offset, len as usize) {
+                    splice::expect();
+                }
+                (Request::Read { offset, len: len as usize }, Waiting::Result)
+            }
             Command::Write => (Request::Write { offset, data }, Waiting::Result),
             Command::BlockStatus => (seek(request, SeekFor::Hole), Waiting::Hole),
             Command::WriteZeroes if forbids_hole => self.write_zeros(offset, offset + len),
@@ -203,7 +201,7 @@ impl Connection {
             let data = Buf::from_slice(&protocol::bitmap_status(request.cookie, index, &extents, is_last));
             let cost_bytes = REQUEST_COST_BYTES + data.len();
             self.window_bytes += cost_bytes;
-            self.replies.push_back(Reply { head: SmallVec::new(), data, cost_bytes });
+            self.replies.push(SmallVec::new(), data, cost_bytes);
         }
     }
 
@@ -288,20 +286,14 @@ impl Connection {
     }
 
     fn reply(&mut self, cookie: u64, answer: Answer, data: Buf, cost_bytes: usize) {
-        self.replies.push_back(Reply { head: protocol::answer(cookie, answer), data, cost_bytes });
+        self.replies.push(protocol::answer(cookie, answer), data, cost_bytes);
     }
 
     /// Sends replies until the socket is full.
     fn send_replies(&mut self) {
         while !self.replies.is_empty() && self.output != Output::Broken {
-            let mut parts = [IoSlice::new(&[]); 2 * MAX_REPLIES_PER_SEND];
-            let all = self.replies.iter().flat_map(|reply| [&reply.head[..], &reply.data[..]]);
-            let count = parts.iter_mut().zip(all).map(|(part, bytes)| *part = IoSlice::new(bytes)).count();
-            let mut parts = &mut parts[..count];
-            IoSlice::advance_slices(&mut parts, self.sent_bytes);
-            let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
-            match sendmsg::<()>(self.socket.as_raw_fd(), parts, &[], flags, None) {
-                Ok(count) => (self.sent_bytes, self.output) = (self.sent_bytes + count, Output::Open),
+            match self.replies.send(self.socket.as_fd()) {
+                Ok(()) => self.output = Output::Open,
                 Err(nix::Error::EAGAIN | nix::Error::EINTR) if self.output != Output::Open => return,
                 Err(nix::Error::EAGAIN | nix::Error::EINTR) => {
                     return self.output = Output::Blocked { since: Instant::now() };
@@ -312,15 +304,12 @@ impl Connection {
                     self.intake.client_closed();
                 }
             }
-            while let Some(first) = self.replies.front()
-                && let Some(rest) = self.sent_bytes.checked_sub(first.head.len() + first.data.len())
-            {
-                (self.sent_bytes, self.window_bytes) = (rest, self.window_bytes - first.cost_bytes);
-                self.replies.pop_front();
+            while let Some(cost_bytes) = self.replies.pop_sent() {
+                self.window_bytes -= cost_bytes;
                 self.polling.answered();
             }
         }
-        self.window_bytes -= self.replies.drain(..).map(|reply| reply.cost_bytes).sum::<usize>();
+        self.window_bytes -= self.replies.clear();
     }
 
     /// Polls only for what the next turn would act on: the socket stays readable while the window is full.
@@ -398,6 +387,12 @@ impl FrontEnd for Connection {
 fn cost_bytes(request: protocol::Request) -> usize {
     let carries = matches!(request.command, Command::Read | Command::Write);
     REQUEST_COST_BYTES + if carries { request.length_bytes as usize } else { 0 }
+}
+
+/// Whether the data of a read is likely to be one whole payload, and a large one.
+fn is_worth_splicing(offset: u64, len: usize) -> bool {
+    (splice::MIN_PAYLOAD_BYTES..=wire::MAX_IO_BYTES).contains(&len)
+        && (offset as usize | len).is_multiple_of(BLOCK_BYTES)
 }
 
 fn seek(request: protocol::Request, what: SeekFor) -> Request {

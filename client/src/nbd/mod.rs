@@ -14,6 +14,7 @@ mod bitmap;
 mod connection;
 mod intake;
 pub mod protocol;
+mod replies;
 mod resize;
 pub mod server;
 

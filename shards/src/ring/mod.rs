@@ -20,6 +20,7 @@ mod mailbox;
 mod net;
 mod queues;
 mod read_batches;
+mod receive;
 mod scheduling;
 mod world;
 
@@ -273,6 +274,7 @@ impl<N: Node> Loop<'_, N> {
             self.turn();
             self.shared.turned(!self.world.listeners.is_empty());
             let ended = self.world.look_at_clock();
+            crate::splice::end_turn(ended);
             let took = ended.since(began);
             if took > STALL {
                 tracing::warn!(node = %self.config.name, took_ms = took.as_millis() as u64, "shard stalled");

@@ -1,8 +1,4 @@
-//! Connections of a loop: accept, connect, framed receive, gathered send.
-//!
-//! Receiving: bytes arrive in a staging buffer. A frame's header gives the lengths of its metadata and payload, which
-//! get buffers of their own. Body bytes that have already arrived are copied from staging. A single recvmsg then
-//! receives the rest directly into these buffers, and what follows into staging.
+//! Connections of a loop: accept, connect, framed [receive](super::receive), gathered send.
 //!
 //! On an encrypted connection ([`crate::tls`]) everything is received into a separate buffer, and copied to its
 //! destination after decryption; data to send is encrypted into one buffer. The first byte of an accepted connection
@@ -12,12 +8,12 @@
 //! offers before its first frame.
 
 use super::local::{self, Flavor};
+use super::receive::ReceiveOp;
 use super::world::{Happening, Operation, World};
 use crate::closer;
 use crate::shared_frames::SharedFrames;
-use crate::tls::{Channel, FIRST_BYTE, RECORD_BYTES, Tls};
-use base::BufMut;
-use base::node::{BodyLength, ConnId, HEAD_BYTES, MARKER_FIRST_BYTE, RawFrame};
+use crate::tls::{Channel, RECORD_BYTES, Tls};
+use base::node::{ConnId, HEAD_BYTES, RawFrame};
 use io_uring::{cqueue, opcode, squeue, types};
 use nix::sys::socket::{
     self, AddressFamily, Backlog, Shutdown, SockFlag, SockType, SockaddrLike, SockaddrStorage,
@@ -28,20 +24,13 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{IntoRawFd, RawFd};
 use std::time::{Duration, Instant};
 
-/// Small enough that most of a large payload is received in place, large enough for a batch of small frames.
-const STAGING_BYTES: usize = 32 << 10;
-/// Staging grows to this size when small frames have filled it: 32 writes then take one receive, and one batch of the
-/// journal.
-const WIDE_STAGING_BYTES: usize = 160 << 10;
 /// While more than this is missing of a payload, its receive waits for all of it. TCP would otherwise wake the loop for
 /// every few packets.
 const AWAITED_PAYLOAD_BYTES: usize = 64 << 10;
-/// Bytes to receive at once on an encrypted connection: several whole records.
-const SEALED_BYTES: usize = 128 << 10;
 /// Bytes to encrypt for one send, not counting the overhead of the records. All of them must be in memory at once.
 const SEALED_SEND_BYTES: usize = 512 << 10;
-/// Maximum number of bytes in one send.
-const SEND_BYTES: usize = 2 << 20;
+/// Maximum number of bytes in one send. The answers to a [batch of reads](super::read_batches) fit with their headers.
+const SEND_BYTES: usize = 4 << 20;
 const SEND_PARTS: usize = 256;
 /// Frames that have no more bytes than this together are copied for their send. Those with blocks of data have more.
 const COPIED_SEND_BYTES: usize = 4 << 10;
@@ -168,67 +157,6 @@ impl Connection {
     }
 }
 
-/// A frame whose header has arrived.
-struct Partial {
-    head: [u8; HEAD_BYTES],
-    meta: BufMut,
-    meta_have: usize,
-    payload: BufMut,
-    payload_have: usize,
-}
-
-impl Partial {
-    fn new(head: [u8; HEAD_BYTES], lengths: BodyLength) -> Partial {
-        let meta = BufMut::metadata(lengths.meta_bytes);
-        let payload = BufMut::for_payload(lengths.payload_bytes);
-        Partial { head, meta, meta_have: 0, payload, payload_have: 0 }
-    }
-
-    /// Copies as much of the body as `bytes` contains, and returns how many bytes that was.
-    fn fill(&mut self, bytes: &[u8]) -> usize {
-        let meta = bytes.len().min(self.meta.len() - self.meta_have);
-        self.meta[self.meta_have..self.meta_have + meta].copy_from_slice(&bytes[..meta]);
-        self.meta_have += meta;
-        let payload = (bytes.len() - meta).min(self.payload.len() - self.payload_have);
-        self.payload[self.payload_have..self.payload_have + payload]
-            .copy_from_slice(&bytes[meta..meta + payload]);
-        self.payload_have += payload;
-        meta + payload
-    }
-
-    fn is_complete(&self) -> bool {
-        self.meta_have == self.meta.len() && self.payload_have == self.payload.len()
-    }
-
-    fn frame(self) -> RawFrame {
-        RawFrame { head: self.head, meta: self.meta.freeze(), payload: self.payload.freeze() }
-    }
-}
-
-/// Data of an encrypted connection that was received but not decrypted: `bytes[..have]`.
-struct Sealed {
-    bytes: Box<[u8]>,
-    have: usize,
-}
-
-/// A receive operation, and the state of the stream between two of them.
-pub(super) struct ReceiveOp {
-    conn: ConnId,
-    staging: Vec<u8>,
-    /// The next receive uses no more of `staging` than this.
-    width_bytes: usize,
-    /// Unparsed bytes are `staging[..have]`.
-    have: usize,
-    partial: Option<Partial>,
-    sealed: Option<Sealed>,
-    /// Nothing has been received yet.
-    fresh: bool,
-    /// The socket has probably too little, so the kernel should wait before it tries.
-    polls_first: bool,
-    iovecs: [libc::iovec; 3],
-    message: libc::msghdr,
-}
-
 pub(super) struct SendOp {
     conn: ConnId,
     frames: Vec<RawFrame>,
@@ -245,17 +173,12 @@ pub(super) struct SendOp {
     message: libc::msghdr,
 }
 
-fn empty_message() -> libc::msghdr {
+pub(super) fn empty_message() -> libc::msghdr {
     // SAFETY: all-zero is a valid msghdr: no name, no parts, no control data.
     unsafe { std::mem::zeroed() }
 }
 
-/// IORING_RECVSEND_POLL_FIRST.
-const POLL_FIRST: u16 = 1;
-
-const NO_PART: libc::iovec = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
-
-fn part(bytes: &[u8]) -> libc::iovec {
+pub(super) fn part(bytes: &[u8]) -> libc::iovec {
     libc::iovec { iov_base: bytes.as_ptr() as *mut _, iov_len: bytes.len() }
 }
 
@@ -268,146 +191,6 @@ pub(super) fn close(fd: RawFd) {
 pub(super) fn shutdown(fd: RawFd) {
     // A failure means that the peer has closed the connection already.
     let _ = socket::shutdown(fd, Shutdown::Both);
-}
-
-impl ReceiveOp {
-    fn new(conn: ConnId) -> Self {
-        ReceiveOp {
-            conn,
-            staging: vec![0; STAGING_BYTES],
-            width_bytes: STAGING_BYTES,
-            have: 0,
-            partial: None,
-            sealed: None,
-            fresh: true,
-            polls_first: false,
-            iovecs: [NO_PART; 3],
-            message: empty_message(),
-        }
-    }
-
-    fn entry(&mut self, fd: RawFd) -> squeue::Entry {
-        let staging = match &self.sealed {
-            Some(sealed) => part(&sealed.bytes[sealed.have..]),
-            None => part(&self.staging[self.have..self.width_bytes.min(self.staging.len())]),
-        };
-        let flags = if self.polls_first { POLL_FIRST } else { 0 };
-        let Some(p) = self.partial.as_ref().filter(|_| self.sealed.is_none()) else {
-            // For a single buffer, the common case, the kernel need not copy a message header and its iovecs.
-            return opcode::Recv::new(types::Fd(fd), staging.iov_base.cast(), staging.iov_len as u32)
-                .ioprio(flags)
-                .build();
-        };
-        let mut parts = 0;
-        for (buf, have) in [(&p.meta, p.meta_have), (&p.payload, p.payload_have)] {
-            if have < buf.len() {
-                self.iovecs[parts] = part(&buf[have..]);
-                parts += 1;
-            }
-        }
-        self.iovecs[parts] = staging;
-        self.message.msg_iov = self.iovecs.as_mut_ptr();
-        self.message.msg_iovlen = (parts + 1) as _;
-        opcode::RecvMsg::new(types::Fd(fd), &mut self.message).ioprio(flags).build()
-    }
-
-    /// Handles `count` received bytes, and passes complete frames to `emit`.
-    fn take(
-        &mut self,
-        mut count: usize,
-        mut shared: Option<&mut SharedFrames>,
-        mut framing: impl FnMut(&[u8; HEAD_BYTES]) -> Result<BodyLength, String>,
-        mut emit: impl FnMut(RawFrame),
-    ) -> Result<(), String> {
-        if let Some(p) = &mut self.partial {
-            let to_meta = count.min(p.meta.len() - p.meta_have);
-            p.meta_have += to_meta;
-            count -= to_meta;
-            let to_payload = count.min(p.payload.len() - p.payload_have);
-            p.payload_have += to_payload;
-            count -= to_payload;
-        }
-        self.have += count;
-        let (mut at, mut had_marker) = (0, false);
-        loop {
-            if let Some(p) = &mut self.partial {
-                if !p.is_complete() {
-                    break;
-                }
-                emit(self.partial.take().expect("looked at above").frame());
-            }
-            let rest = &self.staging[at..self.have];
-            let Some(head) = rest.first_chunk::<HEAD_BYTES>() else { break };
-            if let Some(shared) = shared.as_mut().filter(|_| head[0] == MARKER_FIRST_BYTE) {
-                shared.take(head, &mut framing, &mut emit)?;
-                (at, had_marker) = (at + HEAD_BYTES, true);
-                continue;
-            }
-            let mut partial = Partial::new(*head, framing(head)?);
-            self.width_bytes =
-                if partial.payload.len() < STAGING_BYTES { WIDE_STAGING_BYTES } else { STAGING_BYTES };
-            at += HEAD_BYTES + partial.fill(&rest[HEAD_BYTES..]);
-            self.partial = Some(partial);
-        }
-        shared.filter(|_| had_marker).into_iter().for_each(SharedFrames::release);
-        if self.have == self.staging.len() && self.have < self.width_bytes {
-            self.staging.resize(self.width_bytes, 0);
-        }
-        self.staging.copy_within(at..self.have, 0);
-        self.have -= at;
-        Ok(())
-    }
-
-    /// From now on all received data is TLS, including what has just arrived in staging.
-    fn expect_sealed(&mut self, received: usize) {
-        let mut bytes = vec![0; SEALED_BYTES].into_boxed_slice();
-        bytes[..received].copy_from_slice(&self.staging[..received]);
-        self.sealed = Some(Sealed { bytes, have: 0 });
-    }
-
-    /// Like `take`, for data that `tls` decrypts. Its answers are added to `outgoing`.
-    fn take_sealed(
-        &mut self,
-        count: usize,
-        tls: &mut Tls,
-        outgoing: &mut Vec<u8>,
-        mut framing: impl FnMut(&[u8; HEAD_BYTES]) -> Result<BodyLength, String>,
-        mut emit: impl FnMut(RawFrame),
-    ) -> Result<(), String> {
-        let ReceiveOp { staging, have, partial, sealed, .. } = self;
-        let sealed = sealed.as_mut().expect("a receive of an encrypted connection");
-        sealed.have += count;
-        let used = tls.receive(&mut sealed.bytes[..sealed.have], outgoing, |mut plain| {
-            while !plain.is_empty() {
-                let p = match partial {
-                    Some(p) => p,
-                    None => {
-                        let of_head = plain.len().min(HEAD_BYTES - *have);
-                        staging[*have..*have + of_head].copy_from_slice(&plain[..of_head]);
-                        *have += of_head;
-                        plain = &plain[of_head..];
-                        if *have < HEAD_BYTES {
-                            return Ok(());
-                        }
-                        *have = 0;
-                        let head = staging.first_chunk::<HEAD_BYTES>().expect("staging holds a header");
-                        partial.insert(Partial::new(*head, framing(head)?))
-                    }
-                };
-                plain = &plain[p.fill(plain)..];
-                if let Some(whole) = partial.take_if(|p| p.is_complete()) {
-                    emit(whole.frame());
-                }
-            }
-            Ok(())
-        })?;
-        sealed.bytes.copy_within(used..sealed.have, 0);
-        sealed.have -= used;
-        if sealed.have == sealed.bytes.len() {
-            return Err("TLS: record too long".into());
-        }
-        Ok(())
-    }
 }
 
 impl SendOp {
@@ -664,7 +447,7 @@ impl World {
     fn arm_receive(&mut self, mut receive: Box<ReceiveOp>) {
         let Some(connection) = self.connections.get_mut(&receive.conn) else { return };
         connection.receiving = true;
-        let missing_bytes = receive.partial.as_ref().map_or(0, |p| p.payload.len() - p.payload_have);
+        let missing_bytes = receive.missing_bytes();
         receive.polls_first |= connection.await_payload(missing_bytes);
         let entry = receive.entry(connection.fd);
         let user_data = self.operations.insert(Operation::Receive(receive));
@@ -680,11 +463,7 @@ impl World {
             return self.bury(conn);
         }
         let (closing, is_stranger) = (connection.closing, connection.of_stranger_bytes.is_some());
-        if result > 0
-            && std::mem::take(&mut receive.fresh)
-            && !connection.called
-            && receive.staging[0] == FIRST_BYTE
-        {
+        if result > 0 && !connection.called && receive.begins_tls() {
             match Tls::listener() {
                 Ok(tls) => connection.tls = Some(Box::new(tls)),
                 Err(why) => return self.closed(conn, why),
@@ -713,7 +492,10 @@ impl World {
                     }
                 };
                 let taken = match &mut connection.tls {
-                    None => receive.take(n as usize, connection.shared.as_mut(), framing, emit),
+                    None => {
+                        let count = receive.consume(connection.fd, n as usize);
+                        receive.take(count, connection.shared.as_mut(), framing, emit)
+                    }
                     Some(tls) => {
                         let stood = tls.channel().is_some();
                         let words = &mut connection.handshake;

@@ -193,12 +193,16 @@ impl Raw {
     }
 
     fn send(&mut self, kind: u32, offset: u64, len: u32, payload: &[u8]) {
-        let words = [0x2560_9513, kind, 0, kind].map(u32::to_be_bytes);
+        self.send_with_cookie(kind, kind, offset, len, payload);
+    }
+
+    fn send_with_cookie(&mut self, cookie: u32, kind: u32, offset: u64, len: u32, payload: &[u8]) {
+        let words = [0x2560_9513, kind, 0, cookie].map(u32::to_be_bytes);
         let request = [words.as_flattened(), &offset.to_be_bytes(), &len.to_be_bytes(), payload];
         self.0.write_all(&request.concat()).expect("sent");
     }
 
-    /// The kind of the request, and the error.
+    /// The cookie, which `send` sets to the kind of the request, and the error.
     fn reply(&mut self) -> (u8, u8) {
         let mut reply = [0; 16];
         self.0.read_exact(&mut reply).expect("a reply");
@@ -244,4 +248,65 @@ fn a_served_file_grows_and_a_server_that_stops_answers_every_request() {
     wait_until("the file is released", TIMEOUT, || fs::File::open(c.mnt("vm.raw")).is_ok());
     let bytes = fs::read(c.mnt("vm.raw")).expect("it is free again");
     assert_eq!((bytes.len(), bytes[0], bytes[32 << 20]), (48 << 20, 0, 7));
+}
+
+fn pipe_ends(process: &Running) -> usize {
+    let descriptors = fs::read_dir(format!("/proc/{}/fd", process.0.id())).expect("it runs");
+    let targets = descriptors.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+    targets.filter(|target| target.to_string_lossy().starts_with("pipe:")).count()
+}
+
+#[test]
+fn large_reads_wait_in_pipes_and_are_right_after_a_client_and_a_chunk_server_have_gone() {
+    let c = Cluster::new("nbd-splice");
+    c.up_with(&["--mds", "1", "--cs", "3", "--shards", "1", "--replicas", "3:2", "--capacity", "1G"]);
+    let image = pattern(5, 4096);
+    fs::write(c.mnt("vm.raw"), &image).expect("written");
+    // Those that are small, unaligned or longer than a frame are copied.
+    let lengths = [1 << 20, 4096, 1 << 20, 300 << 10, 128 << 10, 600_001, 1 << 20, 2 << 20];
+    let reads = Vec::from_iter((0..48).map(|n| (n * (260 << 10), lengths[n % lengths.len()])));
+    for local_sockets in ["on", "off"] {
+        let (etc, socket) = (c.dir.path("etc"), c.dir.path(local_sockets));
+        let mut nbd = Command::new(programs().join("pstorage"));
+        nbd.args(["-c", "local", "--etc", &etc, "nbd", "/vm.raw", "--read-only", "--socket", &socket]);
+        nbd.env("PSTORAGE_LOCAL_SOCKETS", local_sockets).stdout(Stdio::null());
+        let served = Running(nbd.spawn().expect("it starts"));
+        wait_until("the socket", TIMEOUT, || UnixStream::connect(&socket).is_ok());
+        let ask = || {
+            let mut client = Raw::connect(&socket).0;
+            client.0.set_read_timeout(Some(3 * TIMEOUT)).expect("a socket");
+            for (cookie, &(offset, len)) in (0..).zip(&reads) {
+                client.send_with_cookie(cookie, 0, offset as u64, len as u32, &[]);
+            }
+            client
+        };
+        let verify = |mut client: Raw| {
+            for _ in &reads {
+                let (cookie, error) = client.reply();
+                assert_eq!(error, 0);
+                let (offset, len) = reads[usize::from(cookie)];
+                let mut data = vec![0; len];
+                client.0.read_exact(&mut data).expect("the data");
+                assert!(data == image[offset..][..len], "{len} bytes at {offset}");
+            }
+        };
+        let idle_ends = pipe_ends(&served);
+        verify(ask());
+        for stays in [false, true] {
+            wait_until("no pipe is left", TIMEOUT, || pipe_ends(&served) <= idle_ends);
+            let slow = ask();
+            wait_until("replies wait in pipes", TIMEOUT, || pipe_ends(&served) >= idle_ends + 8);
+            if stays {
+                verify(slow)
+            } else {
+                drop(slow)
+            }
+            verify(ask());
+        }
+        if local_sockets == "off" {
+            let client = ask();
+            c.kill("cs1");
+            verify(client);
+        }
+    }
 }
