@@ -256,57 +256,89 @@ fn pipe_ends(process: &Running) -> usize {
     targets.filter(|target| target.to_string_lossy().starts_with("pipe:")).count()
 }
 
-#[test]
-fn large_reads_wait_in_pipes_and_are_right_after_a_client_and_a_chunk_server_have_gone() {
-    let c = Cluster::new("nbd-splice");
-    c.up_with(&["--mds", "1", "--cs", "3", "--shards", "1", "--replicas", "3:2", "--capacity", "1G"]);
-    let image = pattern(5, 4096);
-    fs::write(c.mnt("vm.raw"), &image).expect("written");
-    // Those that are small, unaligned or longer than a frame are copied.
-    let lengths = [1 << 20, 4096, 1 << 20, 300 << 10, 128 << 10, 600_001, 1 << 20, 2 << 20];
-    let reads = Vec::from_iter((0..48).map(|n| (n * (260 << 10), lengths[n % lengths.len()])));
-    for local_sockets in ["on", "off"] {
-        let (etc, socket) = (c.dir.path("etc"), c.dir.path(local_sockets));
+/// A read-only export of a known image.
+struct LargeReads {
+    served: Running,
+    socket: String,
+    image: Vec<u8>,
+}
+
+impl LargeReads {
+    const COUNT: usize = 48;
+    /// Those that are small, unaligned or longer than a frame are copied.
+    const LENGTHS: [usize; 8] = [1 << 20, 4096, 1 << 20, 300 << 10, 128 << 10, 600_001, 1 << 20, 2 << 20];
+
+    fn serve(c: &Cluster, local_sockets: &str) -> LargeReads {
+        let (image, name) = (pattern(5, 4096), format!("{local_sockets}.raw"));
+        fs::write(c.mnt(&name), &image).expect("written");
+        let (etc, socket, path) = (c.dir.path("etc"), c.dir.path(local_sockets), format!("/{name}"));
         let mut nbd = Command::new(programs().join("pstorage"));
-        nbd.args(["-c", "local", "--etc", &etc, "nbd", "/vm.raw", "--read-only", "--socket", &socket]);
+        nbd.args(["-c", "local", "--etc", &etc, "nbd", &path, "--read-only", "--socket", &socket]);
         nbd.env("PSTORAGE_LOCAL_SOCKETS", local_sockets).stdout(Stdio::null());
         let served = Running(nbd.spawn().expect("it starts"));
         wait_until("the socket", TIMEOUT, || UnixStream::connect(&socket).is_ok());
-        let ask = || {
-            let mut client = Raw::connect(&socket).0;
-            client.0.set_read_timeout(Some(3 * TIMEOUT)).expect("a socket");
-            for (cookie, &(offset, len)) in (0..).zip(&reads) {
-                client.send_with_cookie(cookie, 0, offset as u64, len as u32, &[]);
-            }
-            client
-        };
-        let verify = |mut client: Raw| {
-            for _ in &reads {
-                let (cookie, error) = client.reply();
-                assert_eq!(error, 0);
-                let (offset, len) = reads[usize::from(cookie)];
-                let mut data = vec![0; len];
-                client.0.read_exact(&mut data).expect("the data");
-                assert!(data == image[offset..][..len], "{len} bytes at {offset}");
-            }
-        };
-        let idle_ends = pipe_ends(&served);
-        verify(ask());
-        for stays in [false, true] {
-            wait_until("no pipe is left", TIMEOUT, || pipe_ends(&served) <= idle_ends);
-            let slow = ask();
-            wait_until("replies wait in pipes", TIMEOUT, || pipe_ends(&served) >= idle_ends + 8);
-            if stays {
-                verify(slow)
-            } else {
-                drop(slow)
-            }
-            verify(ask());
-        }
-        if local_sockets == "off" {
-            let client = ask();
-            c.kill("cs1");
-            verify(client);
+        LargeReads { served, socket, image }
+    }
+
+    fn offset_and_length(cookie: usize) -> (usize, usize) {
+        (cookie * (260 << 10), Self::LENGTHS[cookie % Self::LENGTHS.len()])
+    }
+
+    /// A client that has read once, so that its lane has the permit and forwards no more to the control node.
+    fn connect(&self) -> Raw {
+        let mut client = Raw::connect(&self.socket).0;
+        client.0.set_read_timeout(Some(3 * TIMEOUT)).expect("a socket");
+        Self::ask(&mut client);
+        self.verify(&mut client);
+        client
+    }
+
+    fn ask(client: &mut Raw) {
+        for cookie in 0..Self::COUNT {
+            let (offset, len) = Self::offset_and_length(cookie);
+            client.send_with_cookie(cookie as u32, 0, offset as u64, len as u32, &[]);
         }
     }
+
+    fn verify(&self, client: &mut Raw) {
+        for _ in 0..Self::COUNT {
+            let (cookie, error) = client.reply();
+            assert_eq!(error, 0);
+            let (offset, len) = Self::offset_and_length(cookie.into());
+            let mut data = vec![0; len];
+            client.0.read_exact(&mut data).expect("the data");
+            assert!(data == self.image[offset..][..len], "{len} bytes at {offset}");
+        }
+    }
+}
+
+#[test]
+fn large_reads_wait_in_pipes_and_are_right_after_a_client_has_gone() {
+    let c = Cluster::new("nbd-splice");
+    // With more replicas, the second answers of hedged reads can use up the pipes that the lane grants.
+    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--replicas", "1", "--capacity", "1G"]);
+    for local_sockets in ["on", "off"] {
+        let export = LargeReads::serve(&c, local_sockets);
+        let idle_ends = pipe_ends(&export.served);
+        for stays in [false, true] {
+            let mut slow = export.connect();
+            wait_until("no pipe is left", TIMEOUT, || pipe_ends(&export.served) <= idle_ends);
+            LargeReads::ask(&mut slow);
+            wait_until("replies wait in pipes", TIMEOUT, || pipe_ends(&export.served) >= idle_ends + 8);
+            if stays {
+                export.verify(&mut slow);
+            }
+        }
+    }
+}
+
+#[test]
+fn large_reads_are_right_when_a_chunk_server_is_killed() {
+    let c = Cluster::new("nbd-splice-kill");
+    c.up_with(&["--mds", "1", "--cs", "3", "--shards", "1", "--replicas", "3:2", "--capacity", "1G"]);
+    let exports = ["on", "off"].map(|local_sockets| LargeReads::serve(&c, local_sockets));
+    let mut clients = exports.each_ref().map(LargeReads::connect);
+    clients.iter_mut().for_each(LargeReads::ask);
+    c.kill("cs1");
+    exports.iter().zip(&mut clients).for_each(|(export, client)| export.verify(client));
 }
