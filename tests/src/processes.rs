@@ -307,6 +307,14 @@ pub fn master_of(stat: &serde_json::Value) -> Option<u64> {
     stat["mds"].as_array()?.iter().find(|m| m["master"] == true)?["mds"].as_u64()
 }
 
+/// The descriptors of a process whose targets in `/proc` begin with `kind`, such as `socket:`.
+pub fn descriptors_of(pid: u32, kind: &str) -> Vec<i32> {
+    let all = fs::read_dir(format!("/proc/{pid}/fd")).expect("it runs").flatten();
+    all.filter(|fd| fs::read_link(fd.path()).is_ok_and(|to| to.to_string_lossy().starts_with(kind)))
+        .map(|fd| fd.file_name().to_string_lossy().parse().expect("a number"))
+        .collect()
+}
+
 /// Waits for something that takes less than `within` on an idle machine; on a busy one it may take four times as long.
 pub fn wait_until(what: &str, within: Duration, mut ready: impl FnMut() -> bool) {
     let began = Instant::now();

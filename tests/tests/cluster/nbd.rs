@@ -1,6 +1,8 @@
 //! `pstorage nbd` with qemu's own tools: a virtual machine's disk without a mount, while chunk servers die.
 
-use crate::common::{Cluster, Ended, Running, pattern, programs, run_command, skipped, wait_until};
+use crate::common::{
+    Cluster, Ended, Running, descriptors_of, pattern, programs, run_command, skipped, wait_until,
+};
 use pstorage_tests::debian::{Debian, wait_for_process};
 use std::fs;
 use std::io::{Read, Write};
@@ -11,22 +13,25 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Starts `pstorage nbd` with what `complete` adds, and waits until the socket is there.
+fn serve(c: &Cluster, socket: &str, complete: impl FnOnce(&mut Command) -> &mut Command) -> Running {
+    let mut nbd = Command::new(programs().join("pstorage"));
+    nbd.args(["-c", "local", "--etc", &c.dir.path("etc"), "nbd", "--socket", socket]);
+    nbd.stdin(Stdio::null()).stdout(Stdio::null());
+    let served = Running(complete(&mut nbd).spawn().expect("it starts"));
+    wait_for_process(served.0.id(), "the socket", TIMEOUT, || UnixStream::connect(socket).is_ok());
+    served
+}
+
 struct Bench {
     c: Cluster,
     qemu: Debian,
 }
 
 impl Bench {
-    /// Serves a file and waits until the socket is there.
     fn serve(&self, args: &[&str]) -> Running {
-        let (etc, socket) = (self.c.dir.path("etc"), self.c.dir.path("sock"));
-        let all = [&["-c", "local", "--etc", &etc, "nbd", "--socket", &socket], args].concat();
         let log = fs::File::create(self.c.dir.path("nbd.log")).expect("a log can be written");
-        let mut command = Command::new(programs().join("pstorage"));
-        let started = command.args(&all).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
-        let served = Running(started.expect("it starts"));
-        wait_for_process(served.0.id(), "the socket", TIMEOUT, || UnixStream::connect(&socket).is_ok());
-        served
+        serve(&self.c, &self.c.dir.path("sock"), |nbd| nbd.args(args).stderr(log))
     }
 
     fn uri(&self, file: &str) -> String {
@@ -251,9 +256,7 @@ fn a_served_file_grows_and_a_server_that_stops_answers_every_request() {
 }
 
 fn pipe_ends(process: &Running) -> usize {
-    let descriptors = fs::read_dir(format!("/proc/{}/fd", process.0.id())).expect("it runs");
-    let targets = descriptors.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
-    targets.filter(|target| target.to_string_lossy().starts_with("pipe:")).count()
+    descriptors_of(process.0.id(), "pipe:").len()
 }
 
 /// A read-only export of a known image.
@@ -271,12 +274,10 @@ impl LargeReads {
     fn serve(c: &Cluster, local_sockets: &str) -> LargeReads {
         let (image, name) = (pattern(5, 4096), format!("{local_sockets}.raw"));
         fs::write(c.mnt(&name), &image).expect("written");
-        let (etc, socket, path) = (c.dir.path("etc"), c.dir.path(local_sockets), format!("/{name}"));
-        let mut nbd = Command::new(programs().join("pstorage"));
-        nbd.args(["-c", "local", "--etc", &etc, "nbd", &path, "--read-only", "--socket", &socket]);
-        nbd.env("PSTORAGE_LOCAL_SOCKETS", local_sockets).stdout(Stdio::null());
-        let served = Running(nbd.spawn().expect("it starts"));
-        wait_until("the socket", TIMEOUT, || UnixStream::connect(&socket).is_ok());
+        let (socket, path) = (c.dir.path(local_sockets), format!("/{name}"));
+        let served = serve(c, &socket, |nbd| {
+            nbd.args([&path, "--read-only"]).env("PSTORAGE_LOCAL_SOCKETS", local_sockets)
+        });
         LargeReads { served, socket, image }
     }
 
@@ -327,6 +328,7 @@ fn large_reads_wait_in_pipes_and_are_right_after_a_client_has_gone() {
             wait_until("replies wait in pipes", TIMEOUT, || pipe_ends(&export.served) >= idle_ends + 8);
             if stays {
                 export.verify(&mut slow);
+                export.connect(); // Verifies the reads of the next client.
             }
         }
     }

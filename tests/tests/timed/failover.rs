@@ -1,6 +1,6 @@
 //! Real servers are killed and stopped, under load and during repair: how long do requests stall, and what survives?
 
-use crate::common::{Cluster, Load, at_most, pattern, read, send, wait_until, write_synced};
+use crate::common::{Cluster, Load, at_most, descriptors_of, pattern, read, send, wait_until, write_synced};
 use pstorage_tests::real::is_running;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use std::io::{ErrorKind, Read};
@@ -77,12 +77,8 @@ fn peers_of_a_killed_server_hear_of_it_whoever_still_has_its_sockets() {
     let pid = c.pid("cs1");
     let server = Pid::from_raw(pid as i32).expect("a process");
     let server = pidfd_open(server, PidfdFlags::empty()).expect("it runs");
-    let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("it runs").flatten();
-    let sockets = descriptors.filter(|fd| {
-        std::fs::read_link(fd.path()).is_ok_and(|to| to.to_string_lossy().starts_with("socket:"))
-    });
-    let held: Vec<_> = sockets
-        .map(|fd| fd.file_name().to_string_lossy().parse().expect("a number"))
+    let held: Vec<_> = descriptors_of(pid, "socket:")
+        .into_iter()
         .map(|fd| pidfd_getfd(&server, fd, PidfdGetfdFlags::empty()).expect("root may"))
         .collect();
     assert!(held.len() > 3, "connections to metadata servers and others, and ours: {held:?}");
