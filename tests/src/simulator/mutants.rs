@@ -1,4 +1,4 @@
-//! The search for mutants (base/src/sabotage.rs): the checks must fail with each, in a run that passes without it.
+//! The search for mutants (shards/base/src/sabotage.rs): the checks must fail with each, in a run that passes without it.
 //!
 //! The faults of a seed outlast changes of the product, but their timing does not. So the recorded seed is only where the
 //! search begins.

@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn the_guide_lists_every_code_with_its_severity_and_no_other() {
-        let guide = include_str!("../../docs/admin-guide/health.md");
+        let guide = include_str!("../../../docs/admin-guide/health.md");
         let row = |line: &'static str| {
             let (code, rest) = line.strip_prefix("| `")?.split_once("` | ")?;
             let is_code = code.bytes().all(|b| b.is_ascii_uppercase() || b == b'_');
@@ -140,7 +140,7 @@ mod tests {
 
     /// The values that the alert rules compare a label with.
     fn matched(label: &str) -> Vec<&'static str> {
-        let rules = include_str!("../../packaging/prometheus/pstorage.rules.yml");
+        let rules = include_str!("../../../packaging/prometheus/pstorage.rules.yml");
         let selectors = rules.split("pstorage_cluster_health_condition{").skip(1);
         let matchers = selectors.flat_map(|rest| rest.split('}').next().expect("closed").split(','));
         let of_label = matchers.filter(|matcher| matcher.trim().starts_with(label));

@@ -9,7 +9,7 @@ pub type Outcome<T = ()> = Result<T, String>;
 
 /// The top of the checkout.
 pub fn top() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask/ is in the checkout")
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("tools/xtask/ is in the checkout")
 }
 
 /// A command that runs at the top of the checkout.

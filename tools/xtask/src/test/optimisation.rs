@@ -124,7 +124,7 @@ mod tests {
             ("mds mds/src/lib.rs --crate-type lib", Optimisation::FewPasses),
             ("engine engine/src/lib.rs --test", Optimisation::FewPasses),
             ("simulator tests/tests/simulator/main.rs --test", Optimisation::FewPasses),
-            ("base base/src/lib.rs --crate-type lib", Optimisation::OfProfile),
+            ("base shards/base/src/lib.rs --crate-type lib", Optimisation::OfProfile),
         ] {
             let line = format!("rustc -C opt-level=2 --crate-name {words}");
             assert_eq!(optimisation_for(&line.split(' ').map(String::from).collect::<Vec<_>>()), expected);
