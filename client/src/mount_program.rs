@@ -30,13 +30,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use wire::{FileId, Status};
 
-/// Mounts a pstorage cluster.
-/// The process exits when the cluster is unmounted (umount DIR).
-#[derive(Parser)]
-#[command(
-    name = "pstorage-mount",
-    version,
-    after_help = "Examples:
+const EXAMPLES: &str = "Examples:
   pstorage-mount -c pcs1 /pstorage/pcs1
   pstorage-mount -c pcs1 /pstorage/pcs1 -C /ssd/pcs1.cache -R 20G      with a read cache on a local SSD
   pstorage-mount -c pcs1 /pstorage/pcs1 -o ro,log=/var/log/pcs1.log
@@ -46,7 +40,15 @@ use wire::{FileId, Status};
   pstorage-mount --upgrade /pstorage/pcs1                              serve that mount with this program from now on
 In /etc/fstab:
   pstorage://pcs1 /pstorage/pcs1 fuse.pstorage rw,nosuid,nodev,_netdev 0 0
-  pstorage://pcs1/vms /srv/vms fuse.pstorage rw,nosuid,nodev,_netdev 0 0"
+  pstorage://pcs1/vms /srv/vms fuse.pstorage rw,nosuid,nodev,_netdev 0 0";
+
+/// Mounts a pstorage cluster.
+/// The process exits when the cluster is unmounted (umount DIR).
+#[derive(Parser)]
+#[command(
+    name = "pstorage-mount",
+    version,
+    after_help = format!("{}\n\n{EXAMPLES}", fuse::options_help())
 )]
 struct Args {
     /// Name of the cluster.
@@ -87,7 +89,7 @@ struct Args {
     #[arg(long, value_name = "MS", env = "PSTORAGE_SLOW_REQUEST_MS", default_value_t = 1000,
           value_parser = shards::input::milliseconds(0..=u64::MAX))]
     slow_request_ms: u64,
-    /// Mount options, separated by commas.
+    /// Mount options, separated by commas; they are listed below.
     #[arg(short = 'o')]
     options: Vec<String>,
     /// Stay in the foreground.

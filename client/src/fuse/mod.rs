@@ -60,6 +60,7 @@ mod xattr;
 #[cfg(all(feature = "fuser", not(test)))]
 pub use for_fuser::{config, negotiate, open_flags};
 pub(crate) use kernel::Connection;
+pub(crate) use options::options_help;
 pub use options::{MountExtras, MountOption, MountOptions, cache_mb, subdirectory};
 pub use pages::KernelPages;
 

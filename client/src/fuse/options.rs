@@ -90,10 +90,169 @@ impl MountExtras {
     }
 }
 
-const KNOWN: &str = "ro, rw, dev, nodev, suid, nosuid, exec, noexec, atime, noatime, sync, async, dirsync, \
-                     writeback, remount, allow_other, only_owner, nonempty, subdir=PATH, timeout=SECONDS, slow=MS, \
-                     open_wait=SECONDS, log=FILE, loglevel=LEVEL, lanes=N, cache=FILE, cachesize=MB, \
-                     metrics=IP:PORT, metrics_open";
+/// An option of `-o` that the mount itself acts on.
+struct OptionSpec {
+    name: &'static str,
+    /// What follows the name, as the help shows it: `=VALUE`, or nothing for a switch.
+    value: &'static str,
+    help: &'static str,
+    /// A switch without a value gets `yes`.
+    set: fn(&mut MountOptions, &mut MountExtras, &str) -> Result<(), String>,
+}
+
+/// The parser, `--help` and the error for an unknown option all read this table.
+static OPTIONS: &[OptionSpec] = &[
+    OptionSpec {
+        name: "subdir",
+        value: "=PATH",
+        help: "Mount only this directory of the cluster",
+        set: |_, extras, text| subdirectory(text).map(|path| extras.subdirectory = Some(path)),
+    },
+    OptionSpec {
+        name: "writeback",
+        value: "",
+        help: "Acknowledge buffered writes and new files before they are durable",
+        set: |_, extras, text| input::boolean(text).map(|on| extras.writes_back = on),
+    },
+    OptionSpec {
+        name: "timeout",
+        value: "=SECONDS",
+        help: "How long requests wait through failures",
+        set: |options, _, text| input::seconds(1..=86_400)(text).map(|s| options.timeout_s = Some(s)),
+    },
+    OptionSpec {
+        name: "open_wait",
+        value: "=SECONDS",
+        help: "How long an open for writing waits for another host's writer [default: 10]",
+        set: |_, extras, text| input::seconds(0..=86_400)(text).map(|s| extras.open_wait_s = Some(s)),
+    },
+    OptionSpec {
+        name: "lanes",
+        value: "=N",
+        help: "Threads that serve the kernel, 1 to 16 [default: one per 8 cores, at most 4]",
+        set: |_, extras, text| lanes(text).map(|count| extras.lanes = Some(count)),
+    },
+    OptionSpec {
+        name: "cache",
+        value: "=FILE",
+        help: "Read cache on a local SSD, as -C",
+        set: |options, _, text| {
+            options.cache_file = Some(text.into());
+            Ok(())
+        },
+    },
+    OptionSpec {
+        name: "cachesize",
+        value: "=MB",
+        help: "Size of the read cache, as -R",
+        set: |options, _, text| cache_mb(text).map(|mb| options.cache_mb = Some(mb)),
+    },
+    OptionSpec {
+        name: "log",
+        value: "=FILE",
+        help: "Log file, as -l",
+        set: |options, _, text| {
+            options.log = Some(text.into());
+            Ok(())
+        },
+    },
+    OptionSpec {
+        name: "loglevel",
+        value: "=LEVEL",
+        help: "error, warn, info or debug [default: info]",
+        set: |options, _, text| log_level(text).map(|level| options.log_level = Some(level)),
+    },
+    OptionSpec {
+        name: "slow",
+        value: "=MS",
+        help: "Log requests that take longer [default: 1000]",
+        set: |options, _, text| {
+            input::milliseconds(0..=u64::MAX)(text).map(|ms| options.slow_request_ms = Some(ms))
+        },
+    },
+    OptionSpec {
+        name: "metrics",
+        value: "=IP:PORT",
+        help: "Serve Prometheus metrics at this address",
+        set: |options, _, text| input::address_with_port(text).map(|at| options.metrics.metrics = Some(at)),
+    },
+    OptionSpec {
+        name: "metrics_open",
+        value: "",
+        help: "Allow a metrics address other than loopback",
+        set: |options, _, text| input::boolean(text).map(|on| options.metrics.metrics_open = on),
+    },
+    OptionSpec {
+        name: "allow_other",
+        value: "",
+        help: "All users may enter the mount [default]",
+        set: |options, _, text| input::boolean(text).map(|on| options.only_owner = !on),
+    },
+    OptionSpec {
+        name: "only_owner",
+        value: "",
+        help: "Only the user who mounted may enter",
+        set: |options, _, text| input::boolean(text).map(|on| options.only_owner = on),
+    },
+    OptionSpec {
+        name: "nonempty",
+        value: "",
+        help: "Mount over a directory that is not empty",
+        set: |options, _, text| input::boolean(text).map(|on| options.nonempty = on),
+    },
+    OptionSpec {
+        name: "remount",
+        value: "",
+        help: "Change the kernel's options of an existing mount",
+        set: |options, _, text| input::boolean(text).map(|on| options.remount = on),
+    },
+];
+
+/// Accepted without effect, as are the options that begin with `x-`.
+const IGNORED: &[&str] = &[
+    // Meant for mount(8) in /etc/fstab.
+    "defaults",
+    "auto",
+    "noauto",
+    "user",
+    "nouser",
+    "nofail",
+    "_netdev",
+    // Times are kept in one way only.
+    "diratime",
+    "nodiratime",
+    "strictatime",
+    "lazytime",
+    "nolazytime",
+    // Shown by the kernel for a mount, and repeated by mount(8) to change it.
+    "default_permissions",
+    "user_id=",
+    "group_id=",
+    "max_read=",
+];
+
+impl OptionSpec {
+    fn usage(&self) -> String {
+        format!("{}{}", self.name, self.value)
+    }
+}
+
+fn kernel_options() -> String {
+    FLAGS.iter().map(|(name, ..)| *name).collect::<Vec<_>>().join(", ")
+}
+
+/// The part of `pstorage-mount --help` that lists the options of `-o`.
+pub(crate) fn options_help() -> String {
+    let width = OPTIONS.iter().map(|option| option.usage().len()).max().unwrap_or(0);
+    let own: Vec<String> =
+        OPTIONS.iter().map(|option| format!("  {:width$}  {}", option.usage(), option.help)).collect();
+    format!(
+        "Mount options (-o):\n{}\nFor the kernel, see mount(8):\n  {}\nAccepted and ignored:\n  {}, x-*",
+        own.join("\n"),
+        kernel_options(),
+        IGNORED.join(", ")
+    )
+}
 
 /// What the kernel decides: the word, the option for a new mount, and the flag that changes an existing one.
 static FLAGS: [(&str, MountOption, MsFlags, bool); 14] = [
@@ -129,64 +288,36 @@ impl MountOptions {
     /// Adds the options of one `-o`, each here or to `extras`.
     pub fn add_with(&mut self, words: &str, extras: &mut MountExtras) -> Result<(), String> {
         for word in words.split(',').map(input::trim).filter(|w| !w.is_empty()) {
-            let expected = |what: &str| format!("-o {word}: {what} expected");
-            let named = |why: String| format!("-o {word}: {why}");
             let (name, value) =
                 word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
-            let (name, lower) = (input::keyword(name), word.to_ascii_lowercase());
-            match (&*lower, value.map(|value| (&*name, value))) {
-                ("remount", _) => self.remount = true,
-                ("writeback", _) => extras.writes_back = true,
-                ("nonempty", _) => self.nonempty = true,
-                ("allow_other", _) => self.only_owner = false,
-                ("only_owner", _) => self.only_owner = true,
-                ("metrics_open", _) => self.metrics.metrics_open = true,
-                // Meant for mount(8) in /etc/fstab, or about times, which we keep in one way only: ignored.
-                ("diratime" | "nodiratime" | "strictatime" | "lazytime" | "nolazytime", _) => {}
-                ("defaults" | "auto" | "noauto" | "user" | "nouser" | "nofail" | "_netdev", _) => {}
-                // Shown by the kernel for a mount, and repeated by mount(8) to change it.
-                ("default_permissions", _) | (_, Some(("user_id" | "group_id" | "max_read", _))) => {}
-                (_, Some(("timeout", seconds))) => {
-                    self.timeout_s = Some(input::seconds(1..=86_400)(seconds).map_err(named)?);
-                }
-                (_, Some(("open_wait" | "open-wait", seconds))) => {
-                    extras.open_wait_s = Some(input::seconds(0..=86_400)(seconds).map_err(named)?);
-                }
-                (_, Some(("slow", ms))) => {
-                    self.slow_request_ms = Some(input::milliseconds(0..=u64::MAX)(ms).map_err(named)?);
-                }
-                (_, Some(("lanes", count))) => {
-                    let count =
-                        input::trim(count).parse().ok().filter(|count| (1..=MAX_LANES).contains(count));
-                    extras.lanes = Some(count.ok_or_else(|| expected("a number from 1 to 16"))?);
-                }
-                (_, Some(("subdir", path))) => extras.subdirectory = Some(subdirectory(path).map_err(named)?),
-                (_, Some(("log", file))) => self.log = Some(file.into()),
-                (_, Some(("loglevel", said))) => {
-                    let level = ["error", "warn", "info", "debug"]
-                        .into_iter()
-                        .find(|level| *level == input::keyword(said));
-                    self.log_level = Some(level.ok_or_else(|| expected("error, warn, info or debug"))?);
-                }
-                (_, Some(("cache", file))) => self.cache_file = Some(file.into()),
-                (_, Some(("cachesize", size))) => {
-                    self.cache_mb = Some(cache_mb(size).map_err(named)?);
-                }
-                (_, Some(("metrics", addr))) => {
-                    self.metrics.metrics = Some(input::address_with_port(addr).map_err(named)?);
-                }
-                (_, Some(("metrics_open", said))) => {
-                    self.metrics.metrics_open = input::boolean(said).map_err(named)?
-                }
-                _ if lower.starts_with("x-") => {} // For mount(8) too.
-                _ => match FLAGS.iter().find(|(name, ..)| *name == lower) {
-                    Some((_, option, ..)) => self.mount_options.push(option.clone()),
-                    None => return Err(format!("unknown mount option '{word}'; known are {KNOWN}")),
-                },
+            let name = input::keyword(name);
+            // With its '=', so that `user=alice` does not pass for `user`.
+            let key = if value.is_some() { format!("{name}=") } else { name.clone() };
+            if let Some(option) = OPTIONS.iter().find(|option| option.name == name.replace('-', "_")) {
+                let set = match value {
+                    None if option.value.starts_with('=') => Err(format!("{} expected", option.usage())),
+                    _ => (option.set)(self, extras, value.unwrap_or("yes")),
+                };
+                set.map_err(|why| format!("-o {word}: {why}"))?;
+            } else if let Some((_, option, ..)) = FLAGS.iter().find(|(flag, ..)| *flag == key) {
+                self.mount_options.push(option.clone());
+            } else if !IGNORED.contains(&key.as_str()) && !name.starts_with("x-") {
+                let own = OPTIONS.iter().map(OptionSpec::usage).collect::<Vec<_>>().join(", ");
+                return Err(format!("unknown mount option '{word}'; known are {}, {own}", kernel_options()));
             }
         }
         Ok(())
     }
+}
+
+fn lanes(text: &str) -> Result<usize, String> {
+    let count = input::trim(text).parse().ok().filter(|count| (1..=MAX_LANES).contains(count));
+    count.ok_or_else(|| format!("a number from 1 to {MAX_LANES} expected"))
+}
+
+fn log_level(text: &str) -> Result<&'static str, String> {
+    let level = ["error", "warn", "info", "debug"].into_iter().find(|level| *level == input::keyword(text));
+    level.ok_or_else(|| "error, warn, info or debug expected".into())
 }
 
 /// A path inside the cluster in its plain form: `/a/b`, and empty for the root.
