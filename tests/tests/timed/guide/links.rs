@@ -50,7 +50,7 @@ fn anchors(path: &Path) -> BTreeSet<String> {
 
 /// The documents at the top of the checkout and below docs/.
 fn all_documents() -> Vec<PathBuf> {
-    let top = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(|name| root().join(name));
+    let top = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"].map(|name| root().join(name));
     documents(&root().join("docs")).into_iter().chain(top).collect()
 }
 
