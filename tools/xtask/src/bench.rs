@@ -18,6 +18,8 @@ const INTRODUCTION: &str = "\
 (default `/var/tmp`) on the disk to measure. To measure your own cluster, use [`pcs-bench`](admin-guide/benchmarking.md).
 
 All processes share one machine and one disk, and writes are flushed. Virtual disks vary from day to day, so compare figures only within a section.
+Each section names its commit, and was built with that commit's compiler settings. Up to release 0.6 these differ from today's release build.
+A run with `--programs target/pgo/bin` used a profile-guided build, which neither `cargo build` nor `cargo install` makes.
 A `~` marks a run whose exact build is unknown; the commit is the one that published the run.
 ";
 
