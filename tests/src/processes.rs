@@ -12,11 +12,17 @@ use std::sync::Once;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+pub use host::testing::{skipped, skipped_case};
+
 /// The variable that names the machine's own network namespace, for a test that runs in another one (`isolate`).
 pub const OUTER_NETWORK: &str = "PSTORAGE_TEST_OUTER_NETWORK";
 
-/// The directory with all programs, built in the profile of this test.
+/// The directory with all programs: those of the release under `cargo xtask release-test`, and otherwise those that are
+/// built in the profile of this test.
 pub fn programs() -> PathBuf {
+    if let Some(dir) = std::env::var_os("PSTORAGE_TEST_PROGRAMS") {
+        return dir.into();
+    }
     static BUILD: Once = Once::new();
     BUILD.call_once(|| {
         // `cargo xtask test` builds them once for all tests.
@@ -215,12 +221,6 @@ impl Ended {
         assert!(self.code == 0, "exit code {}:\n{}", self.code, self.text);
         &self.text
     }
-}
-
-/// Reports that a test, or a part of it, is skipped. Bypasses the capture of output, which hides that of passed tests.
-pub fn skipped(why: &str) {
-    let thread = std::thread::current();
-    let _ = writeln!(std::io::stderr(), "SKIPPED: {}: {why}", thread.name().unwrap_or("a test"));
 }
 
 /// Shrinks a new metadata server's journal to that of a local cluster, as its first start writes all of it.

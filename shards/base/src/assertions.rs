@@ -1,5 +1,4 @@
-//! Assertions that cost too much for a release. Most crates are built without debug assertions in every profile, so
-//! `debug_assert!` would check nothing there.
+//! Assertions that cost too much for a release. They are on wherever `debug_assert!` is.
 
 pub const ARE_SLOW_ONES_ON: bool = cfg!(debug_assertions);
 

@@ -16,4 +16,5 @@ pub mod replace;
 pub mod supervisor;
 #[allow(unsafe_code)]
 pub mod tap;
+pub mod testing;
 pub mod text;

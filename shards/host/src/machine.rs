@@ -194,7 +194,6 @@ pub fn tunables_without_rseq() -> String {
 }
 
 /// This machine's clock, in milliseconds since 1970.
-#[inline] // This crate is not optimised, and each write is dated.
 pub fn unix_ms() -> u64 {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
 }

@@ -17,7 +17,6 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    #[inline] // This crate is not optimised, and each request is counted.
     pub fn took(&mut self, time: Duration) {
         let us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         self.counts[BOUNDS_US.partition_point(|bound| *bound < us)] += 1;

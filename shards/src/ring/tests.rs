@@ -667,7 +667,7 @@ fn a_cooperative_loop_has_a_short_slice_and_keeps_its_nice_value() {
         [Some(usual @ (1.., nice)), cooperative, again] => {
             assert_eq!((cooperative, again), (Some((scheduling::SLICE_NS, nice)), Some(usual)))
         }
-        _ => println!("SKIPPED: this kernel or scheduling policy has no slices of single threads"),
+        _ => ::host::testing::skipped("this kernel or scheduling policy has no slices of single threads"),
     }
     shard.shutdown();
     shard.join().unwrap();

@@ -335,8 +335,9 @@ mod tests {
     fn processes_of_other_users_are_not_trusted() {
         use std::os::unix::process::CommandExt;
         assert!(is_trusted(std::process::id()));
-        // Only root can start it.
-        let Ok(mut other) = Command::new("sleep").arg("9").uid(65534).spawn() else { return };
+        let Ok(mut other) = Command::new("sleep").arg("9").uid(65534).spawn() else {
+            return ::host::testing::skipped("only root can start a process of another user");
+        };
         let trusted = is_trusted(other.id());
         other.kill().unwrap();
         other.wait().unwrap();
