@@ -23,7 +23,7 @@ if [[ $* == *target/pgo/bin* ]] && ! pgo_is_current; then
     echo "goals.sh: target/pgo/bin is missing or older than the source: run packaging/pgo.sh" >&2
     exit 1
 fi
-[ -n "${NO_BUILD:-}" ] || (cd "$top" && cargo build --release -q -p pstorage -p pcs-lab)
+(cd "$top" && source perf/build.sh)
 # The shell stays as process 1, and reaps the servers.
 # shellcheck disable=SC2016 # for the inner shell
 exec unshare --net --mount --pid --fork --mount-proc --kill-child \

@@ -12,17 +12,12 @@ commit=$(git rev-parse --verify "$commit^{commit}")
 programs="pstorage pstorage-mdsd pstorage-csd pstorage-mount pcs-bench"
 base=${BASE_PROGRAMS:-$PWD/target/guard/$commit}
 
-# Builds the current directory's programs and copies them to the given directory.
-build() {
-    # shellcheck disable=SC2046,SC2086 # lists
-    CARGO_TARGET_DIR=$1 cargo build --release -q --workspace $(printf -- '--bin %s ' $programs)
-}
 if [ ! -x "$base/pcs-bench" ]; then
     tree=$(mktemp -d)
     trap 'git worktree remove --force "$tree"' EXIT
     git worktree add -q --detach "$tree" "$commit"
     # Not in target/, where cargo would take these newer crates for those of this tree.
-    (cd "$tree" && build "$OLDPWD/target/guard/build")
+    (cd "$tree" && cargo build --release -q --target-dir "$OLDPWD/target/guard/build")
     mkdir -p "$base"
     for program in $programs; do cp "target/guard/build/release/$program" "$base/"; done
     git worktree remove --force "$tree"

@@ -14,7 +14,7 @@ use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::{Grpc, UnaryService};
 use tonic::{Request, Response, Status};
 
-/// Leaves messages as bytes, so that the transport's generic code is compiled once, not for each method.
+/// Leaves messages as bytes, so that one service can route all methods by their paths.
 pub struct RawCodec;
 
 impl Codec for RawCodec {

@@ -43,7 +43,7 @@ const MEASUREMENTS: &[Measurement] = &[
         name: "goals",
         title: "The data path of a virtual machine",
         about: "vhost-user-blk, the mount and NBD are compared with the mount of release 0.1, whose programs are in the directory `BASELINE`.\n\
-                A command with `--programs target/pgo/bin` measures the [profile-guided build](decisions/014-no-lto.md#profile-guided-builds) of `packaging/pgo.sh`.\n\
+                A command with `--programs target/pgo/bin` measures the [profile-guided build](decisions/014-release-build.md#profile-guided-builds) of `packaging/pgo.sh`.\n\
                 All other programs, including the baseline and the bare program, are plain release builds.\n\n\
                 Turns are short, because the machine's speed drifts, but span ten periods of its [CPU quota](decisions/002-when-the-ring-submits.md).\n\
                 With two queues, each has the whole depth. All replicas are on one host, so small reads\n\
@@ -52,7 +52,7 @@ const MEASUREMENTS: &[Measurement] = &[
                 read and write them in place. It shows what the machine leaves to gain.\n\n\
                 Figures are medians of all turns. A ratio is taken within each round, and is the geometric mean of the medians of the sets, with its 95 % interval.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows read-1,vhost-read-32,mount-read-32,nbd-read-32,two-lanes --seconds 1 --sets 4 --rounds 5 --wait-s 0"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows read-1,vhost-read-32,mount-read-32,nbd-read-32,two-lanes --seconds 1 --sets 4 --rounds 5 --wait-s 0"#,
         ),
     },
     Measurement {
@@ -60,7 +60,7 @@ const MEASUREMENTS: &[Measurement] = &[
         title: "Large requests, and a slow server",
         about: "The comparison is the same. A server is slowed by stopping it for 50 of every 52 ms.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows vhost-1m,mount-1m,1m-write,p99 --seconds 0.5 --sets 5 --rounds 7 --wait-s 0.3"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows vhost-1m,mount-1m,1m-write,p99 --seconds 0.5 --sets 5 --rounds 7 --wait-s 0.3"#,
         ),
     },
     Measurement {
@@ -69,7 +69,7 @@ const MEASUREMENTS: &[Measurement] = &[
         about: "Two rows of the same comparison get more sets, for narrower intervals. The bare NBD program copies its replies, where pstorage\n\
                 [splices](decisions/022-splice-for-nbd.md) them.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows local-read-32,nbd-1m-read --seconds 1 --sets 12 --rounds 5 --wait-s 0"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows local-read-32,nbd-1m-read --seconds 1 --sets 12 --rounds 5 --wait-s 0"#,
         ),
     },
     Measurement {
@@ -78,16 +78,14 @@ const MEASUREMENTS: &[Measurement] = &[
         about: "Each turn of the same comparison includes one whole checkpoint, and the next one waits until the disk is idle. The bare program sends a write to all three\n\
                 servers itself, or through a primary as pstorage does.",
         run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows write-1 --seconds 3.5 --sets 8 --rounds 3 --wait-s 2"#,
+            r#"perf/goals.sh DIR --baseline "$BASELINE" --rows write-1 --seconds 3.5 --sets 8 --rounds 3 --wait-s 2"#,
         ),
     },
     Measurement {
         name: "goals-sustained",
         title: "Sustained small writes",
         about: "The same comparison runs for long enough to wrap the journals.",
-        run: Run::Script(
-            r#"perf/goals.sh DIR --baseline "$BASELINE" --programs target/pgo/bin --rows write-32 --rounds 5 --wait-s 2"#,
-        ),
+        run: Run::Script(r#"perf/goals.sh DIR --baseline "$BASELINE" --rows write-32 --rounds 5 --wait-s 2"#),
     },
     Measurement {
         name: "compare",
