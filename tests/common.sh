@@ -1,5 +1,6 @@
 # Sourced, with $dir set, by the scripts that make all their files in a directory and remove it at the end.
 
+. "$(dirname "${BASH_SOURCE[0]}")/skip.sh"
 say() { echo "$(basename "$0" .sh): $*"; }
 fail() { say "FAILED: $*" >&2; exit 1; }
 needs() { # PACKAGE...: installs them if one is missing

@@ -2,7 +2,7 @@
 # The dashboard of a local cluster (3 MDS, 6 CS in two rooms) in a real browser: what the page shows when all is well,
 # with a killed chunk server, and without metadata servers; and a picture of it for the guide.
 #
-#   tests/dashboard.sh [DIR [PICTURE]]     DIR for the cluster (default below /var/tmp), PICTURE (default docs/pictures/dashboard.png)
+#   tests/dashboard.sh [DIR [PICTURE]]     DIR for the cluster (default below /var/tmp), PICTURE (default dashboard.png in $PICTURES or docs/pictures)
 #
 # As root. Installs chromium, curl and openssl with apt-get if they are missing. BIN is where the programs are
 # (target/release, built first unless NO_BUILD is set), SECONDS_OF_LOAD how long there is load for the plots (90).
@@ -11,7 +11,7 @@ set -euo pipefail
 here=$(cd "$(dirname "$0")/.." && pwd)
 dir=${1:-/var/tmp/pstorage-dashboard.$$}
 . "$here/tests/common.sh"
-picture=${2:-$here/docs/pictures/dashboard.png}
+picture=${2:-${PICTURES:-$here/docs/pictures}/dashboard.png}
 bin=${BIN:-$here/target/release}
 port=${PORT:-19530}
 url=http://127.0.0.1:$port/
@@ -90,6 +90,7 @@ load=$!
 sleep "${SECONDS_OF_LOAD:-90}"
 kill -9 "$(cat "$dir/run/cs5.pid")"
 shows degraded 'inactive: CS#5' 'start these servers within mds.wd.offline_tout' '1 of 1 unhealthy' '5 of 6'
+mkdir -p "$(dirname "$picture")"
 browse --screenshot="$picture" > /dev/null
 [ -s "$picture" ] || fail "no picture: $(cat "$dir/browser.log")"
 say "a killed chunk server is shown, in words and in $picture"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Makes pictures for the guide: 'pstorage top' at work, and the report of pcs-bench. (tests/dashboard.sh makes another.)
 #
-#   tests/pictures.sh [DIR [PICTURES]]     DIR on the disk to be measured (default below /var/tmp), PICTURES (default docs/pictures)
+#   tests/pictures.sh [DIR [PICTURES]]     DIR on the disk to be measured (default below /var/tmp), PICTURES (default $PICTURES or docs/pictures)
 #
 # As root. Installs tmux, chromium and python3 with apt-get if they are missing. BIN is where the programs are (target/release, built first
 # unless NO_BUILD is set). NO_BENCH=1: only top.
@@ -10,7 +10,7 @@ set -euo pipefail
 here=$(cd "$(dirname "$0")/.." && pwd)
 dir=${1:-/var/tmp/pstorage-pictures.$$}
 . "$here/tests/common.sh"
-pictures=${2:-$here/docs/pictures}
+pictures=${2:-${PICTURES:-$here/docs/pictures}}
 bin=${BIN:-$here/target/release}
 export PSTORAGE_NAME=local PSTORAGE_ETC=$dir/cluster/etc TERM=xterm-256color
 . "$here/tests/chromium.sh"

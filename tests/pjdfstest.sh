@@ -1,16 +1,19 @@
 #!/usr/bin/env bash
 # Runs pjdfstest (its C version), which tests POSIX rules for files, on the mount of a local cluster of release builds.
 #
-#   tests/pjdfstest.sh DIR SUITE           DIR for all that is made; SUITE: the directory of a pjdfstest that is built already
+#   tests/pjdfstest.sh [DIR [SUITE]]     DIR for all that is made (default below /var/tmp); SUITE: the directory of a built
+#                                        pjdfstest (default: $PJDFSTEST)
 #
 # As root. Prints the tests that fail, and ends with 1 if there is one. Installs missing packages with
 # apt-get. BIN is where the programs of pstorage are (target/release, built first unless NO_BUILD is set).
 set -euo pipefail
 
 here=$(cd "$(dirname "$0")/.." && pwd)
-dir=${1:?the first argument is a directory for all that is made}
+dir=${1:-/var/tmp/pstorage-pjdfstest.$$}
 . "$here/tests/common.sh"
-suite=$(cd "${2:?the second argument is the directory of a built pjdfstest}" && pwd)
+suite=${2:-${PJDFSTEST:-}}
+[ -n "$suite" ] || skip "PJDFSTEST is not set"
+suite=$(cd "$suite" && pwd)
 bin=${BIN:-$here/target/release}
 
 finish() {

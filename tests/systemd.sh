@@ -6,8 +6,8 @@
 #   tests/systemd.sh [DIR]     DIR for the machines, on a file system with direct I/O (default below /var/tmp); kept after a failure
 #
 # As root. BIN is where the programs are (target/release, built first unless NO_BUILD is set). ROOT is the Debian that
-# all machines share (target/systemd-root, made by mmdebstrap the first time). SHOW=1 shows every command. Prints SKIP
-# and why, and ends with 0, if systemd can't run here. Ends with 1 after an error, or after LIMIT seconds (1800). Leaves
+# all machines share (target/systemd-root, made by mmdebstrap the first time). SHOW=1 shows every command. Says
+# why, and ends with 77, if systemd can't run here. Ends with 1 after an error, or after LIMIT seconds (1800). Leaves
 # nothing behind.
 set -euo pipefail
 
@@ -22,7 +22,7 @@ net=10.30.100
 say() { echo "systemd: $(date +%T) $*"; }
 # HOLD=1: keep everything after an error, to examine it from outside (nsenter -t PID -a).
 fail() { say "FAILED: $*" >&2; [ -z "${HOLD:-}" ] || sleep infinity; exit 1; }
-skip() { say "SKIP: $*"; exit 0; }
+. "$here/tests/skip.sh"
 
 # ---------------------------------------------------------------------------------------------------------- outside
 

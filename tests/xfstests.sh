@@ -23,7 +23,8 @@ what=("$@")
 bin=${BIN:-$here/target/release}
 limit=${LIMIT_S:-300}
 tests=$dir/xfstests
-[ -x "${XFSTESTS:-}/ltp/fsstress" ] || fail "XFSTESTS must be the directory of a built xfstests"
+[ -n "${XFSTESTS:-}" ] || skip "XFSTESTS is not set"
+[ -x "$XFSTESTS/ltp/fsstress" ] || fail "XFSTESTS must be the directory of a built xfstests"
 port=$((20000 + $$ % 2500 * 4))
 servers=()
 # xfstests knows the two mounts by the names of two clusters.

@@ -17,15 +17,14 @@ pub use host::testing::{skipped, skipped_case};
 /// The variable that names the machine's own network namespace, for a test that runs in another one (`isolate`).
 pub const OUTER_NETWORK: &str = "PSTORAGE_TEST_OUTER_NETWORK";
 
-/// The directory with all programs: those of the release under `cargo xtask release-test`, and otherwise those that are
-/// built in the profile of this test.
+/// The directory with all programs: the one that `cargo xtask` names, or else that of this test's profile.
 pub fn programs() -> PathBuf {
     if let Some(dir) = std::env::var_os("PSTORAGE_TEST_PROGRAMS") {
         return dir.into();
     }
     static BUILD: Once = Once::new();
     BUILD.call_once(|| {
-        // `cargo xtask test` builds them once for all tests.
+        // For a test that is started by hand, such as in a debugger.
         if std::env::var_os("PSTORAGE_TEST_PROGRAMS_BUILT").is_some() {
             return;
         }

@@ -308,7 +308,7 @@ fn an_immutable_template_is_changed_by_no_host_and_cloned_by_all() {
 
 /// Takes minutes, and needs the mirror that apt is configured with.
 #[test]
-#[ignore]
+#[ignore = "downloads Debian"]
 fn debian_is_bootstrapped_onto_the_mount_and_a_package_is_reinstalled() {
     let debootstrap = Debian::with(&["debootstrap"]).expect("debootstrap can be fetched");
     let c = Cluster::new("debootstrap");

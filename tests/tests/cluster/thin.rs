@@ -221,7 +221,7 @@ fn neither_a_copy_nor_a_link_nor_an_unnamed_file_gets_around_a_quota() {
 /// Prints how long `cp` takes for an image of 10 GiB, and what it writes. The image has `DATA_MIB` of data, spread over all
 /// its chunks; all of it by default. With less, `cp` must be of coreutils 9.2 or later.
 #[test]
-#[ignore]
+#[ignore = "writes 10 GiB"]
 fn cp_of_a_large_image() {
     let data_mib: u64 = std::env::var("DATA_MIB").map_or(10_240, |mib| mib.parse().expect("a number"));
     let c = Cluster::new("cp-large");

@@ -10,19 +10,21 @@ use std::process::Command;
 
 /// The nodes whose instructions are counted.
 const NODES: [&str; 2] = ["engine::node::CsShard", "client::core::ClientCore"];
-/// Most instructions of a request there (all three chunk servers together), with rustc 1.95 and one codegen unit for
-/// each crate, as in `.ci/run`.
+/// Most instructions of a request there (all three chunk servers together), with rustc 1.95 in the build of
+/// `cargo xtask test`.
 const MOST: [(Request, [u64; NODES.len()]); 2] =
     [(Request::Read, [12_600, 13_600]), (Request::Write, [102_000, 15_500])];
-/// The same with many codegen units: nothing is inlined from one unit into another.
-const MOST_IF_SPLIT: [(Request, [u64; NODES.len()]); 2] =
-    [(Request::Read, [36_000, 23_900]), (Request::Write, [210_000, 26_300])];
 /// Requests that warm the cluster up, and those that are counted after them.
 const WARM_UP: u64 = 200;
 const COUNTED: u64 = 1000;
 
 #[test]
 fn small_requests_cost_no_more_instructions_than_they_did() {
+    if option_env!("CARGO_INCREMENTAL") != Some("0") || !cfg!(debug_assertions) {
+        return skipped(
+            "the budgets are for the dev profile with CARGO_INCREMENTAL=0, as 'cargo xtask test' builds it",
+        );
+    }
     let valgrind = match Debian::with(&["valgrind"]) {
         Ok(debian) => debian,
         Err(why) => return skipped(&format!("there is no valgrind: {why}")),
@@ -49,20 +51,20 @@ fn small_requests_cost_no_more_instructions_than_they_did() {
         let runs = MOST.map(|(request, _)| scope.spawn(move || run(request)));
         runs.map(|run| run.join().expect("it is counted"))
     });
-    let is_split = option_env!("CARGO_PROFILE_DEV_CODEGEN_UNITS") != Some("1");
-    let budgets = if is_split { MOST_IF_SPLIT } else { MOST };
-    for ((request, most), totals) in budgets.into_iter().zip(counted) {
+    let mut excesses = Vec::new();
+    for ((request, most), totals) in MOST.into_iter().zip(counted) {
         for n in 0..NODES.len() {
             let (node, cost) = (NODES[n], totals[n] / COUNTED);
-            println!("{request:?} of 4 KiB: {cost} instructions in {node}");
-            assert!(
-                cost <= most[n],
-                "{request:?} of 4 KiB takes {cost} instructions in {node}, and may take {}: see what became dearer \
-                 (callgrind_annotate), or say here why it has to be",
-                most[n]
-            );
+            let line =
+                format!("{request:?} of 4 KiB takes {cost} instructions in {node}, and may take {}", most[n]);
+            println!("{line}");
+            excesses.extend((cost > most[n]).then_some(line));
         }
     }
+    assert!(
+        excesses.is_empty(),
+        "see what became dearer (callgrind_annotate), or say here why it has to be: {excesses:#?}"
+    );
 }
 
 /// The work that is counted; the test above runs it.

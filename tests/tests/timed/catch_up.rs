@@ -125,7 +125,7 @@ fn two_chunk_servers_lost_one_after_another_cost_a_short_stall_and_return_by_cat
 
 /// The same with chunks of the default size, and servers away for a minute. Takes two minutes and 4 GB.
 #[test]
-#[ignore = "takes two minutes: cargo test --release -p pstorage-tests --test catch_up -- --ignored"]
+#[ignore = "takes two minutes"]
 fn two_chunk_servers_lost_for_a_minute_return_by_catch_up() {
     let _alone = crate::alone();
     two_lost("two-lost-long", 12, 64 << 20, Duration::from_secs(10), Duration::from_secs(60));

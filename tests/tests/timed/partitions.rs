@@ -127,7 +127,7 @@ fn a_client_that_is_cut_from_one_chunk_server_goes_on_and_is_reported() {
 
 /// Its session ends after 30 s, but nobody else opens its files for writing, so it may go on with them.
 #[test]
-#[ignore = "takes eleven minutes: cargo test -p pstorage-tests --test partitions -- --ignored --nocapture"]
+#[ignore = "takes eleven minutes"]
 fn a_client_that_is_cut_off_for_ten_minutes_goes_on() {
     let _alone = alone();
     let (c, load) = begin("long", Shape { clients: 1, timeout_s: 900, ..Shape::default() });

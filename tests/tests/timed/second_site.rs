@@ -90,14 +90,22 @@ fn last_write(path: &Path) -> u64 {
     last
 }
 
-/// `SECOND_SITE_CUTS` sets how often the link is cut.
 #[test]
 fn the_promoted_copy_is_consistent_after_many_cuts_and_the_loss_of_the_first_site() {
+    cut_and_promote(3);
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn the_same_after_a_hundred_cuts() {
+    cut_and_promote(100);
+}
+
+fn cut_and_promote(cuts: u64) {
     let _alone = alone();
     if let Some(why) = Machine::refused() {
         return skipped(&why);
     }
-    let cuts: u64 = std::env::var("SECOND_SITE_CUTS").map_or(3, |text| text.parse().expect("a number"));
     let (dir, mut switch) = (Dir::new("second-site"), Switch::new(1));
     let (first, mut second) = (Site::new(&dir, "first", &mut switch), Site::new(&dir, "second", &mut switch));
     fs::create_dir(first.vms()).unwrap();

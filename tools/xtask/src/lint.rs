@@ -75,7 +75,7 @@ fn from_debian(program: &str, package: &str) -> Outcome<PathBuf> {
     Ok(program.into())
 }
 
-fn install(package: &str) -> Outcome {
+pub fn install(package: &str) -> Outcome {
     run(command("apt-get").args(["-qq", "update"]))?;
     let mut apt = command("apt-get");
     apt.env("DEBIAN_FRONTEND", "noninteractive");

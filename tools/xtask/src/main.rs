@@ -1,7 +1,6 @@
 //! `cargo xtask`: the developers' commands. This program has no dependencies, so that it starts at once.
 
 mod bench;
-mod csi;
 mod lint;
 mod mutants;
 mod process;
@@ -15,10 +14,10 @@ const USAGE: &str = "\
 Usage: cargo xtask COMMAND
 
   quick          the format, the unit tests and the short simulations: quick [FILTER...]
-  test           every test, or those whose names contain a FILTER: test [FILTER...]
+  test           the tests of CI, or those whose names contain a FILTER: test [FILTER...]
   upgrade-test   a rolling upgrade from the last release and back, under load: upgrade-test [--old DIR] [--new DIR]
-  csi-test       the lints and tests of the Kubernetes driver: csi-test [FILTER...], or csi-test --manifests
-  clippy         a step of .ci/run: clippy, as a part of the build of the tests
+  csi-test       only the tests of the Kubernetes driver: csi-test [FILTER...], or csi-test --manifests
+  release-test   all tests and all long checks, on the release build: release-test [FILTER...]
   lint-scripts   the linters and type checkers of shell, Python, Perl and JavaScript
   mutants        the simulator must find each deliberate defect: mutants [--quick] [NAME...]
   bench          measure, and regenerate docs/benchmarks.md: bench [NAME...], or bench --render
@@ -39,15 +38,13 @@ fn package(args: &[String]) -> Outcome {
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    test::optimisation::exec_if_wrapping(&args);
-    test::doc_tests::exec_if_wrapping(&args);
     let (command, args) = args.split_first().map_or(("", &[][..]), |(command, args)| (command, args));
     let outcome = match command {
         "quick" => test::quick(args),
         "test" => test::all(args),
         "upgrade-test" => upgrade::upgrade_test(args),
-        "csi-test" => csi::test(args),
-        "clippy" => test::clippy::build(),
+        "csi-test" => test::csi::test(args),
+        "release-test" => test::release::test(args),
         "lint-scripts" => lint::scripts(),
         "mutants" => mutants::mutants(args),
         "bench" => bench::bench(args),

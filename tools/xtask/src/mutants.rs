@@ -2,12 +2,12 @@
 //! The search is in tests/src/simulator/mutants.rs.
 
 use crate::process::{Outcome, run};
-use crate::test::TestPrograms;
+use crate::test::Suite;
 
 /// `mutants [--quick] [NAME...]`. It uses the build of `cargo xtask test`, which has the mutants' switches.
 pub fn mutants(args: &[String]) -> Outcome {
     let (options, names) = split(args)?;
-    run(TestPrograms::build()?.program("simulator").args(options).arg("--mutants").args(names))
+    run(Suite::build()?.program("simulator").args(options).arg("--mutants").args(names))
 }
 
 fn split(args: &[String]) -> Outcome<(Vec<&str>, Vec<&str>)> {

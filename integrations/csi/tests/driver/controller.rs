@@ -38,7 +38,7 @@ fn without_the_mount_the_driver_says_who_it_is_and_does_nothing() {
 
 #[test]
 fn volumes_and_snapshots_follow_the_rules() {
-    let site = Site::new();
+    let Some(site) = Site::new() else { return };
     let (controller, [one, two]) = (&site.controller, &site.nodes);
     let disk = block(SINGLE_NODE_WRITER);
     assert_eq!(controller.twice::<ProbeResponse>("Probe", &Empty {}).ready, Some(true));

@@ -30,7 +30,7 @@ fn through_kills(driver: &Plugin, method: &str, request: &impl Message) -> usize
 
 #[test]
 fn each_call_can_be_repeated_after_a_kill_within_it() {
-    let site = Site::new();
+    let Some(site) = Site::new() else { return };
     let (controller, node) = (&site.controller, &site.nodes[0]);
     let mut kills = 0;
     for capability in [mounted("ext4", SINGLE_NODE_WRITER), mounted("pstorage", SINGLE_NODE_WRITER)] {
@@ -63,7 +63,7 @@ fn each_call_can_be_repeated_after_a_kill_within_it() {
 
 #[test]
 fn a_node_that_has_lost_a_volume_writes_no_more() {
-    let site = Site::new();
+    let Some(site) = Site::new() else { return };
     let (controller, [old, new]) = (&site.controller, &site.nodes);
     let ext4 = mounted("ext4", SINGLE_NODE_MULTI_WRITER);
     site.create(&creating("a", 32, &ext4));
@@ -90,7 +90,7 @@ fn a_node_that_has_lost_a_volume_writes_no_more() {
 
 #[test]
 fn a_volume_moves_off_a_node_that_does_not_answer() {
-    let site = Site::new();
+    let Some(site) = Site::new() else { return };
     let [old, new] = &site.nodes;
     let disk = block(SINGLE_NODE_WRITER);
     site.create(&creating("a", 8, &disk));

@@ -1,7 +1,10 @@
-//! The driver's processes, over gRPC, against a real cluster with a mount for each node. `cargo xtask csi-test` runs these.
+//! The driver's processes, over gRPC, against a real cluster with a mount for each node. `cargo xtask test` runs these.
 
 mod controller;
 mod failures;
 mod manifests;
 mod node;
 mod site;
+#[allow(dead_code)]
+#[path = "../../../../shards/host/src/testing.rs"]
+mod testing;

@@ -26,7 +26,7 @@ fn expand(site: &Site, node: &Plugin, id: &str, mib: i64) {
 
 #[test]
 fn a_file_system_is_written_snapshotted_and_moved() {
-    let site = Site::new();
+    let Some(site) = Site::new() else { return };
     let [one, two] = &site.nodes;
     let ext4 = mounted("", SINGLE_NODE_SINGLE_WRITER);
     for method in
@@ -88,7 +88,7 @@ fn a_file_system_is_written_snapshotted_and_moved() {
 /// With XFS: growing a mounted ext4 needs CAP_SYS_RESOURCE, which root lacks on some test machines.
 #[test]
 fn a_file_system_grows_while_it_is_mounted_and_so_does_its_clone() {
-    let site = Site::new();
+    let Some(site) = Site::with("xfs") else { return };
     let (node, xfs) = (&site.nodes[0], mounted("xfs", SINGLE_NODE_MULTI_WRITER));
     assert_eq!(site.create(&creating("a", 1, &xfs)).capacity_bytes, 300 * MIB);
     write_synced(&site.start_pod(node, "a", &xfs).join("file"), "first").unwrap();
@@ -103,7 +103,7 @@ fn a_file_system_grows_while_it_is_mounted_and_so_does_its_clone() {
 
 #[test]
 fn a_block_device_grows_is_shared_read_only_and_is_never_formatted() {
-    let site = Site::new();
+    let Some(site) = Site::new() else { return };
     let (node, disk) = (&site.nodes[0], block(SINGLE_NODE_MULTI_WRITER));
     let head = |path: &Path| {
         let mut bytes = [0; 8];
@@ -133,7 +133,7 @@ fn a_block_device_grows_is_shared_read_only_and_is_never_formatted() {
 
 #[test]
 fn a_directory_is_shared_snapshotted_and_held_to_its_size() {
-    let site = Site::new();
+    let Some(site) = Site::new() else { return };
     let ([one, two], shared) = (&site.nodes, mounted("", MULTI_NODE_MULTI_WRITER));
     site.create(&creating("a", 8, &shared));
     let pods = [one, two].map(|node| site.start_pod(node, "a", &shared));

@@ -44,20 +44,42 @@ pub fn refused<T: std::fmt::Debug>(outcome: Outcome<T>, code: Code) -> String {
     status.message().into()
 }
 
-/// Tests are in `deps/`, beside the program.
+fn programs() -> String {
+    std::env::var("PSTORAGE_TEST_PROGRAMS").expect("run this by 'cargo xtask csi-test'")
+}
+
 pub fn driver_program() -> String {
-    let test = std::env::current_exe().unwrap();
-    format!("{}/pstorage-csi", test.ancestors().nth(2).unwrap().display())
+    format!("{}/pstorage-csi", programs())
+}
+
+/// Our programs, the tools that `cargo xtask` has fetched, and those of the machine.
+fn search_path() -> String {
+    let tools = std::env::var("PSTORAGE_TEST_TOOLS").unwrap_or_default();
+    format!("{}:{tools}:/usr/sbin:/usr/bin:/sbin:/bin", programs()).replace("::", ":")
 }
 
 /// A command that finds our programs and the cluster's configuration.
 fn command(program: &str, dir: &Path) -> Command {
-    let programs = std::env::var("PSTORAGE_PROGRAMS").expect("run this by 'cargo xtask csi-test'");
     let mut command = Command::new(program);
+    command.env("PATH", search_path()).env("PSTORAGE_ETC", dir.join("etc"));
     command
-        .env("PATH", format!("{programs}:/usr/sbin:/usr/bin:/sbin:/bin"))
-        .env("PSTORAGE_ETC", dir.join("etc"));
-    command
+}
+
+/// What this machine lacks to be a node with volumes of a file system.
+fn missing(file_system: &str) -> Option<String> {
+    if !rustix::process::geteuid().is_root() {
+        return Some("root".into());
+    }
+    let device = ["/dev/fuse", "/dev/loop-control"].into_iter().find(|path| fs::File::open(path).is_err());
+    let is_found = |name: &str| search_path().split(':').any(|dir| Path::new(dir).join(name).exists());
+    let mkfs = format!("mkfs.{file_system}");
+    if let Some(name) = device.or(["losetup", "blkid", &mkfs].into_iter().find(|name| !is_found(name))) {
+        return Some(name.into());
+    }
+    let is_loaded = fs::read_to_string("/proc/filesystems").unwrap().contains(&format!("\t{file_system}\n"));
+    let is_module =
+        || Command::new("modinfo").arg(file_system).output().is_ok_and(|ended| ended.status.success());
+    (!is_loaded && !is_module()).then(|| format!("a kernel with {file_system}"))
 }
 
 /// A process of the driver.
@@ -240,7 +262,16 @@ pub struct Site {
 }
 
 impl Site {
-    pub fn new() -> Site {
+    pub fn new() -> Option<Site> {
+        Site::with("ext4")
+    }
+
+    /// Reports a skip, and returns `None`, if this machine can't be a node with volumes of this file system.
+    pub fn with(file_system: &str) -> Option<Site> {
+        if let Some(what) = missing(file_system) {
+            crate::testing::skipped(&format!("needs {what}"));
+            return None;
+        }
         let cluster = Cluster(tempfile::Builder::new().prefix("csi").tempdir_in("/var/tmp").unwrap());
         let dir = cluster.0.path();
         run(command("pstorage", dir)
@@ -260,7 +291,7 @@ impl Site {
         });
         let controller =
             Plugin::new(dir, "controller", &["--root", &format!("{}/mnt/kubernetes", dir.display())]);
-        Site { controller, nodes, cluster }
+        Some(Site { controller, nodes, cluster })
     }
 
     #[track_caller]

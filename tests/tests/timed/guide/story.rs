@@ -3,7 +3,7 @@
 use super::commands::{adapted, adapted_line, added, address, in_background, typed};
 use super::say;
 use pstorage_tests::guide::{Block, Kind, compare};
-use pstorage_tests::processes::Dir;
+use pstorage_tests::processes::{Dir, skipped_case};
 use pstorage_tests::real::{Machine, Switch};
 use serde_json::Value;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ pub struct Story {
     hidden: usize,
     /// Mistakes, each with its place.
     wrong: Vec<String>,
-    skipped: Vec<(String, String)>,
+    skipped: usize,
     began: Instant,
     _dir: Dir,
 }
@@ -51,7 +51,7 @@ impl Story {
             ran: 0,
             hidden: 0,
             wrong: vec![],
-            skipped: vec![],
+            skipped: 0,
             began: Instant::now(),
             _dir: dir,
         }
@@ -61,9 +61,11 @@ impl Story {
         let options = &block.options;
         let missing =
             options.needs.as_ref().filter(|n| self.machine(1).run(&format!("command -v {n}")).code != 0);
-        let skip = options.skip.clone().or(missing.map(|program| format!("no {program} here")));
+        let marked = options.skip.as_ref().map(|why| format!("marked in the guide: {why}"));
+        let skip = marked.or(missing.map(|program| format!("no {program} here")));
         if let Some(why) = skip {
-            return self.skipped.push((block.place.clone(), why));
+            self.skipped += 1;
+            return skipped_case(&block.place, &why);
         }
         match &block.kind {
             Kind::Hidden(_) => self.hidden += 1,
@@ -218,11 +220,8 @@ impl Story {
         let seconds = self.began.elapsed().as_secs();
         say(&format!(
             "guide: {} blocks run, {} hidden ones of the test, {} skipped, {seconds} s",
-            self.ran,
-            self.hidden,
-            self.skipped.len()
+            self.ran, self.hidden, self.skipped
         ));
-        self.skipped.iter().for_each(|(place, why)| say(&format!("  skipped {place}: {why}")));
         // At the very end, which is all that some CI systems keep.
         assert!(self.wrong.is_empty(), "{}", self.wrong.join("\n"));
     }

@@ -1,5 +1,6 @@
 //! Runs commands that run tests, and adds up their results. The output of a job is shown only if it fails.
 
+use super::report::{Report, Skip, reported_skips};
 use crate::process::Outcome;
 use std::fs::File;
 use std::io;
@@ -8,6 +9,11 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
+
+/// The exit code of a script that has reported a skip (tests/skip.sh).
+const SKIP_CODE: i32 = 77;
+/// Numbers the logs of jobs.
+static STARTED: AtomicUsize = AtomicUsize::new(0);
 
 pub struct Job {
     pub name: String,
@@ -24,38 +30,17 @@ impl Job {
     fn run(&mut self, log: &Path) -> io::Result<(bool, String)> {
         let file = File::create_new(log)?;
         let status = self.command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).status();
-        let text = std::fs::read(log)?;
+        let text = String::from_utf8_lossy(&std::fs::read(log)?).into_owned();
         std::fs::remove_file(log)?;
-        Ok((status?.success(), String::from_utf8_lossy(&text).into_owned()))
-    }
-}
-
-/// Numbers of tests.
-#[derive(Clone, Copy, Default, PartialEq, Debug)]
-struct Counts {
-    passed: usize,
-    failed: usize,
-    ignored: usize,
-}
-
-impl Counts {
-    /// Adds the lines `test result: ok. 3 passed; 0 failed; 1 ignored; …` of an output.
-    fn add(&mut self, output: &str) {
-        for result in output.lines().filter_map(|line| line.strip_prefix("test result: ")) {
-            let count = |what: &str| {
-                let before = result.split(';').find_map(|part| part.strip_suffix(what))?;
-                before.split_whitespace().last()?.parse::<usize>().ok()
-            };
-            self.passed += count(" passed").unwrap_or(0);
-            self.failed += count(" failed").unwrap_or(0);
-            self.ignored += count(" ignored").unwrap_or(0);
-        }
+        let status = status?;
+        let has_skipped = status.code() == Some(SKIP_CODE) && !reported_skips(&text).is_empty();
+        Ok((status.success() || has_skipped, text))
     }
 }
 
 #[derive(Default)]
 struct Results {
-    counts: Counts,
+    total: Report,
     /// Name and output of each job that failed.
     failures: Vec<(String, String)>,
 }
@@ -63,35 +48,29 @@ struct Results {
 /// The results of jobs on any number of threads.
 pub struct Tally {
     began: Instant,
-    started: AtomicUsize,
     results: Mutex<Results>,
 }
 
 impl Tally {
     pub fn new() -> Tally {
-        Tally { began: Instant::now(), started: AtomicUsize::new(0), results: Mutex::default() }
+        Tally { began: Instant::now(), results: Mutex::default() }
     }
 
-    /// Runs a job to its end. Returns whether it succeeded.
-    pub fn run(&self, mut job: Job) -> bool {
+    /// Runs a job to its end.
+    pub fn run(&self, mut job: Job) {
         let began = Instant::now();
-        let number = self.started.fetch_add(1, Ordering::Relaxed);
+        let number = STARTED.fetch_add(1, Ordering::Relaxed);
         let log = std::env::temp_dir().join(format!("pstorage-test-{}-{number}.log", std::process::id()));
         let (is_ok, output) = job.run(&log).unwrap_or_else(|e| (false, format!("could not be run: {e}")));
-        let mut results = self.results();
-        results.counts.add(&output);
+        let report = Report::parse(&output, is_ok);
         let word = match is_ok {
-            true if output.contains("ok. 0 passed; 0 failed; 1 ignored") && !output.contains(" ... ok") => {
-                "ignored"
-            }
+            true if report.passed == 0 && !report.skips.is_empty() => "skipped",
             true => "ok",
             false => "FAILED",
         };
+        let mut results = self.results();
+        results.total.add(report);
         println!("{word:>7} {:>5.1} s  {}", began.elapsed().as_secs_f64(), job.name);
-        output
-            .lines()
-            .filter_map(|line| Some(&line[line.find("SKIPPED: ")?..]))
-            .for_each(|line| println!("{line}"));
         if !is_ok {
             // The report at the end can be a quarter of an hour away.
             if std::fs::write(&log, &output).is_ok() {
@@ -99,12 +78,30 @@ impl Tally {
             }
             results.failures.push((job.name, output));
         }
-        is_ok
     }
 
     /// Records a failure of something other than a job.
     pub fn fail(&self, name: &str, why: String) {
-        self.results().failures.push((name.into(), why));
+        let mut results = self.results();
+        results.total.failed += 1;
+        results.failures.push((name.into(), why));
+    }
+
+    /// Records the failure of a step that other tests can do without.
+    pub fn step<T>(&self, name: &str, outcome: Outcome<T>) -> Option<T> {
+        outcome.map_err(|why| self.fail(name, why)).ok()
+    }
+
+    pub fn skips(&self) -> Vec<Skip> {
+        self.results().total.skips.clone()
+    }
+
+    /// Takes back the skip of an ignored test that is going to run.
+    pub fn forget_ignored(&self, test: &str) {
+        let skips = &mut self.results().total.skips;
+        if let Some(at) = skips.iter().position(|skip| skip.is_ignored() && skip.name == test) {
+            skips.remove(at);
+        }
     }
 
     /// Runs jobs in their order, `at_once` at a time.
@@ -113,21 +110,29 @@ impl Tally {
         let next = || queue.lock().expect("no panic under this lock").next();
         std::thread::scope(|scope| {
             for _ in 0..at_once {
-                scope.spawn(|| std::iter::from_fn(next).for_each(|job| _ = self.run(job)));
+                scope.spawn(|| std::iter::from_fn(next).for_each(|job| self.run(job)));
             }
         });
     }
 
-    /// Shows the output of the jobs that failed, and the sums.
+    /// Shows the skips, the output of the jobs that failed, and the sums.
     pub fn finish(self) -> Outcome {
-        let results = self.results();
+        let mut results = self.results();
+        results.total.skips.sort();
+        let Report { passed, failed, skips } = &results.total;
+        println!();
+        skips.iter().for_each(|skip| println!("{skip}"));
         for (name, output) in &results.failures {
             println!("\n==== {name}");
             output.lines().filter(|line| !line.ends_with(" ... ok")).for_each(|line| println!("{line}"));
         }
-        let Counts { passed, failed, ignored } = results.counts;
+        let [ignored, cases] =
+            [Skip::is_ignored, Skip::is_case].map(|is| skips.iter().filter(|skip| is(skip)).count());
         println!("\nThe tests took {} s.", self.began.elapsed().as_secs());
-        println!("{passed} passed, {failed} failed, {ignored} skipped");
+        println!(
+            "Of the skips, {ignored} are ignored tests and {cases} are cases within tests, such as blocks of the guide."
+        );
+        println!("{passed} passed, {failed} failed, {} skipped", skips.len());
         let names: Vec<&str> = results.failures.iter().map(|(name, _)| name.as_str()).collect();
         match (names.is_empty(), passed) {
             (false, _) => Err(format!("failed: {}", names.join(", "))),
@@ -142,13 +147,31 @@ impl Tally {
 }
 
 #[cfg(test)]
-mod tests {
+pub mod tests {
     use super::*;
 
-    fn shell(line: &str) -> Job {
+    pub fn shell(line: &str) -> Job {
         let mut command = Command::new("sh");
         command.args(["-c", line]);
         Job::new(line, command)
+    }
+
+    fn counts(tally: &Tally) -> [usize; 3] {
+        let total = &tally.results().total;
+        [total.passed, total.failed, total.skips.len()]
+    }
+
+    #[test]
+    fn a_script_passes_fails_or_skips_with_a_reason() {
+        let skip = format!(". '{}/tests/skip.sh'; skip no root", crate::process::top().display());
+        for (line, expected) in
+            [("true", [1, 0, 0]), ("false", [0, 1, 0]), (&skip, [0, 0, 1]), ("exit 77", [0, 1, 0])]
+        {
+            let tally = Tally::new();
+            tally.run(shell(line));
+            assert_eq!(counts(&tally), expected, "{line}");
+            assert_eq!(tally.finish().is_ok(), line == "true", "{line}");
+        }
     }
 
     #[test]
@@ -156,7 +179,7 @@ mod tests {
         let passing = || shell("echo 'test result: ok. 3 passed; 0 failed; 1 ignored; 0 measured'");
         let tally = Tally::new();
         tally.run_all(vec![passing(), passing(), passing()], 2);
-        assert_eq!(tally.results().counts, Counts { passed: 9, failed: 0, ignored: 3 });
+        assert_eq!(counts(&tally), [9, 0, 3]);
         assert_eq!(tally.finish(), Ok(()));
 
         let tally = Tally::new();
