@@ -17,6 +17,8 @@ if [ -z "$built" ]; then
     built=$top/target/release
 fi
 version=$(sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' "$top/Cargo.toml")
+# Both dpkg and rpm sort 0.7.0~dev before 0.7.0. A hyphen would begin the package's revision.
+version=$(printf %s "$version" | tr - '~')
 # The packages of Parallels Cloud Storage, which this one stands for: the commands of its guide install it.
 originals="pstorage-ctl, pstorage-libs-shared, pstorage-metadata-server, pstorage-chunk-server, pstorage-client"
 mkdir -p "$out"

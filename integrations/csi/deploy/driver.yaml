@@ -113,7 +113,7 @@ spec:
             matchLabels: {app: pstorage-csi-controller}
       containers:
         - name: driver
-          image: localhost/pstorage-csi:0.6.0
+          image: localhost/pstorage-csi:0.7.0-dev
           args: ["--endpoint=unix:///csi/csi.sock", --root=/var/lib/pstorage-csi/cluster]
           securityContext: {privileged: true} # Default profiles of seccomp forbid io_uring.
           volumeMounts:
@@ -160,7 +160,7 @@ spec:
         - operator: Exists
       containers:
         - name: driver
-          image: localhost/pstorage-csi:0.6.0
+          image: localhost/pstorage-csi:0.7.0-dev
           args:
             - --endpoint=unix:///csi/csi.sock
             - --root=/var/lib/pstorage-csi/cluster

@@ -42,7 +42,7 @@ fn the_package_is_whole_and_a_cluster_runs_from_where_it_is_installed() {
     // Check its metadata and its files.
     let field = |name: &str| said(Command::new("dpkg-deb").args(["-f", &deb, name])).trim().to_string();
     assert_eq!(field("Package"), "pstorage");
-    assert_eq!(field("Version"), env!("CARGO_PKG_VERSION"));
+    assert_eq!(field("Version"), env!("CARGO_PKG_VERSION").replace('-', "~"));
     assert!(field("Depends").contains("libc6 (>= "), "{}", field("Depends"));
     assert!(field("Provides").contains("pstorage-metadata-server"), "{}", field("Provides"));
     let listed = said(Command::new("dpkg-deb").args(["-c", &deb]));
@@ -143,7 +143,10 @@ fn the_rpm_has_what_the_debian_package_has() {
     let mut build = Command::new(packaging().join("rpm.sh"));
     let rpm = said(build.arg("-f").args(["-o", &dir.path("out"), "-p"]).arg(programs())).trim().to_string();
     let ask = |args: &[&str]| said(Command::new("rpm").arg("-qp").args(args).arg(&rpm));
-    assert_eq!(ask(&["--qf", "%{NAME} %{VERSION}"]), format!("pstorage {}", env!("CARGO_PKG_VERSION")));
+    assert_eq!(
+        ask(&["--qf", "%{NAME} %{VERSION}"]),
+        format!("pstorage {}", env!("CARGO_PKG_VERSION").replace('-', "~"))
+    );
     assert!(ask(&["--requires"]).contains("libc.so.6(GLIBC_"));
     assert!(ask(&["--provides"]).lines().any(|name| name.trim() == "pstorage-metadata-server"));
     assert!(ask(&["--scripts"]).contains("/usr/lib/pstorage/restart-servers"));
