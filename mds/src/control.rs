@@ -229,7 +229,7 @@ mod tests {
         create(&at, &card("pcs1"), None).unwrap();
         let file = at.join("control.json");
         let ours = std::fs::read_to_string(&file).unwrap();
-        for (format, said) in [("9", "format 9"), ("1", "trial build from before 0.1")] {
+        for (format, said) in [("99", "format 99"), ("1", "trial build from before 0.1")] {
             std::fs::write(&file, ours.replace("\"format\": 2", &format!("\"format\": {format}"))).unwrap();
             let refused = MdsControl::load(&at).unwrap_err();
             assert!(refused.contains(said), "{refused}");

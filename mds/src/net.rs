@@ -301,6 +301,11 @@ impl Net {
         broken.into_iter().flat_map(|(conn, why)| self.drop_conn(conn, &why, io)).collect()
     }
 
+    /// Whether the peer's release can decode a message. A connection that is gone gets nothing anyway.
+    pub fn understands(&self, conn: ConnId, message: &impl wire::level::Leveled) -> bool {
+        self.agreed(conn).is_none_or(|agreed| message.min_level().protocol() <= agreed.version)
+    }
+
     fn roster_frame(&mut self) -> Frame {
         let command = CsCommand::Rights(self.roll.roster.clone());
         Frame::new(self.unasked(Kind::CsCommand), &wire::encode!(&command), Buf::empty())

@@ -28,9 +28,9 @@ use base::{BodyLength, Buf, HEAD_BYTES, RawFrame};
 pub const MAGIC: [u8; 4] = *b"PSF1";
 // The receiver distinguishes frames from TLS and from markers by the first byte.
 const _: () = assert!(MAGIC[0] != base::TLS_FIRST_BYTE && MAGIC[0] != base::MARKER_FIRST_BYTE);
-/// Newest protocol version spoken. Hello negotiates the highest common one. Release 0.1 speaks 2, and each later
-/// one the next.
-pub const VERSION: u16 = 7;
+/// Newest protocol version spoken. Hello negotiates the highest common one. Release 0.1 speaks 2, and 0.6
+/// speaks 7.
+pub const VERSION: u16 = crate::FeatureLevel::NEWEST.protocol();
 /// Oldest protocol version still understood.
 pub const VERSION_OLDEST: u16 = 2;
 pub const MAX_META_BYTES: usize = 4 << 20;

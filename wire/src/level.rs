@@ -5,6 +5,13 @@
 //! learned of the new level first. A message needs the level of the protocol that added it, except those of the
 //! handshake, of the upgrade itself and of the health report, which need only a connection of their protocol.
 
+mod features;
+pub(crate) mod messages;
+mod variants;
+
+pub use features::{Feature, MissingFeature};
+pub use variants::Leveled;
+
 use crate::mds_api::{MdsReply, MdsRequest};
 use crate::{Frame, Head, Kind, Status, flags};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -30,18 +37,22 @@ pub struct FeatureLevel(pub u16);
 impl FeatureLevel {
     /// Release 0.1, protocol 2.
     pub const L1: FeatureLevel = FeatureLevel(1);
-    /// Release 0.2, protocol 3.
+    /// Protocol 3.
     pub const L2: FeatureLevel = FeatureLevel(2);
-    /// Release 0.3, protocol 4.
+    /// Protocol 4.
     pub const L3: FeatureLevel = FeatureLevel(3);
-    /// Release 0.4, protocol 5.
+    /// Protocol 5.
     pub const L4: FeatureLevel = FeatureLevel(4);
-    /// Release 0.5, protocol 6.
+    /// Protocol 6.
     pub const L5: FeatureLevel = FeatureLevel(5);
-    /// Protocol 7, which has the messages of protocol 6. Chunk servers record forks in their journals.
+    /// Release 0.6, protocol 7, which has the messages of protocol 6. Chunk servers record forks in their journals.
     pub const L6: FeatureLevel = FeatureLevel(6);
+    /// Protocol 8. Everything that is new since release 0.6.
+    pub const L7: FeatureLevel = FeatureLevel(7);
+    /// The level of the last release. Nothing is added to it, or to those below it.
+    pub const RELEASED: FeatureLevel = FeatureLevel::L6;
     /// The highest level that this program supports. New clusters begin at it.
-    pub const NEWEST: FeatureLevel = FeatureLevel::L6;
+    pub const NEWEST: FeatureLevel = FeatureLevel::L7;
 
     pub fn is_first(&self) -> bool {
         *self == FeatureLevel::L1
@@ -202,44 +213,10 @@ pub fn needs_level(what: &str, needed: FeatureLevel, level: FeatureLevel) -> Str
     )
 }
 
-impl Kind {
-    /// The oldest protocol version that has this kind of message. Frames carry it, not their sender's newest version.
-    #[rustfmt::skip]
-    pub const fn protocol(self) -> u16 {
-        match self as u16 {
-            1..=23 | 26 | 27 | 32..=38 | 64 | 65 | 72..=75 | 80..=83 => 2,
-            28..=30 | 39..=43 => 3,
-            24 | 25 | 56 | 88 => 4,
-            44 | 45 => 5,
-            _ => 6,
-        }
-    }
-}
-
 impl MdsRequest {
     /// The oldest protocol version that has this request.
-    #[rustfmt::skip]
     pub fn protocol(&self) -> u16 {
-        use MdsRequest::*;
-        // The lists of released protocols never change.
-        match self {
-            OpenSession { .. } | KeepAlive { .. } | CloseSession { .. } | Lookup { .. } | GetAttr { .. }
-            | SetAttr { .. } | Create { .. } | Unlink { .. } | Rename { .. } | ReadDir { .. } | ReadLink { .. }
-            | GetXattr { .. } | SetXattr { .. } | ListXattr { .. } | RemoveXattr { .. } | Open { .. }
-            | Release { .. } | Extend { .. } | Map { .. } | Allocate { .. } | Refresh { .. } | StatFs
-            | NewCs { .. } | SetPolicy { .. } | Resolve { .. } | ClusterStat | Events { .. } | ListChunks { .. }
-            | ReportBadReplica { .. } | AddMds { .. } | RemoveMds { .. } | Revoke { .. } | ListServices | GetConfig
-            | SetConfig { .. } | RemoveCs { .. } | CancelRemoval { .. } | RemovalStat { .. } | FileChunks { .. }
-            | Explain { .. } | RevokeStat { .. } | AddNode(_) | SetPassword(_) | ChangeKey(_) | Renew | ListNodes
-            | TakeOut { .. } | LoadLicense { .. } | GetLicense | Clone { .. } | MayRemoveCs { .. }
-            | MayRemoveMds { .. } | Settle { .. } | EndAway { .. } | Delegate { .. } | Enter { .. } | Share { .. }
-            | SetPolicyBelow { .. } | NewAuthority => 2,
-            Versions | Finalize { .. } => 3,
-            Maintenance(_) | ResolveFrom { .. } | Rights(_) | Health | Unreachable { .. } | Backup { .. }
-            | BackedUp { .. } | Recovery { .. } | FinishRecovery => 4,
-            Properties(_) | Snapshot(_) | Locks(_) | Trash(_) | Usage(_) | Posix(_) | Adopt { .. } | Mirror(_) => 5,
-            _ => 6,
-        }
+        self.min_level().protocol()
     }
 
     /// The lowest feature level at which a master carries out this request.
@@ -248,7 +225,7 @@ impl MdsRequest {
             MdsRequest::Versions | MdsRequest::Finalize { .. } | MdsRequest::Health => FeatureLevel::L1,
             // A backup needs only the cluster's identity, and is most welcome before an upgrade is finalized.
             MdsRequest::Backup { .. } | MdsRequest::Recovery { .. } => FeatureLevel::L2,
-            _ => FeatureLevel::of_protocol(self.protocol()),
+            _ => self.min_level(),
         }
     }
 
@@ -299,6 +276,13 @@ mod tests {
             panic!()
         };
         assert!(status == Status::NotSupported && detail.contains("needs feature level 2"), "{detail}");
+    }
+
+    #[test]
+    fn a_nested_variant_raises_the_level_of_its_message() {
+        let failed = |status| MdsReply::Failed { status, detail: String::new(), master: None };
+        assert_eq!(failed(Status::NotFound).min_level(), FeatureLevel::L1);
+        assert_eq!(failed(Status::QuotaExceeded).min_level(), FeatureLevel::L4);
     }
 
     #[test]

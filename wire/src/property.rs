@@ -2,7 +2,7 @@
 //! own, as text. Unlike a [`crate::attribute::Attribute`], a property is not copied to new files: a file without a value
 //! of its own has that of the nearest directory above it.
 
-use crate::FileId;
+use crate::{FeatureLevel, FileId};
 use host::input;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -64,11 +64,29 @@ pub const KNOWN: &[Known] = &[
     Known { restrains: false, ..limit(ENCODING, parse_encoding, str::to_string) },
 ];
 
+/// The feature level that added each property. The length makes a missing row a compile error.
+const LEVELS: [(&str, FeatureLevel); KNOWN.len()] = [
+    (IOPS_LIMIT, FeatureLevel::L4),
+    (IOPS_BURST, FeatureLevel::L4),
+    (BANDWIDTH_LIMIT, FeatureLevel::L4),
+    (BANDWIDTH_BURST, FeatureLevel::L4),
+    (QUOTA, FeatureLevel::L4),
+    (TRASH, FeatureLevel::L4),
+    (crate::schedule::SNAPSHOT_SCHEDULE, FeatureLevel::L4),
+    (ENCODING, FeatureLevel::L5),
+];
+
 pub fn known(name: &str) -> Option<&'static Known> {
     KNOWN.iter().find(|known| known.name == name)
 }
 
 impl Known {
+    /// The lowest feature level at which the property may be set: an older master would not act on it.
+    pub fn level(&self) -> FeatureLevel {
+        let row = LEVELS.iter().find(|(name, _)| *name == self.name);
+        row.map_or(FeatureLevel::NEWEST, |(_, level)| *level)
+    }
+
     /// The text to store for a typed value; `None` removes the property.
     ///
     /// # Errors
@@ -146,6 +164,12 @@ pub struct Property {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn released_levels_gain_no_property() {
+        let added_at = |level| KNOWN.iter().filter(|known| known.level().0 == level).count();
+        assert_eq!((1..=FeatureLevel::RELEASED.0).map(added_at).collect::<Vec<_>>(), [0, 0, 0, 7, 1, 0]);
+    }
 
     #[test]
     fn typed_values_are_stored_and_shown_without_loss() {

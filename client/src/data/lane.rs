@@ -20,7 +20,7 @@ use crate::config::{ClientConfig, TICK};
 use crate::core::traces::{PartTrace, TELL_EVERY, WAITS_LONG};
 use crate::error::{ClientError, Result};
 use shards::numbers::ByNumber;
-use shards::sorted::HintedMap;
+use shards::sorted::SortedMap;
 use shards::{BLOCK_BYTES, Buf, ConnId, Io, RawFrame, TimerId, Timestamp};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -105,7 +105,7 @@ pub struct Lane {
     router: Router,
     permits: ByNumber<FileId, Lent>,
     requests: ByNumber<u64, Pending>,
-    ports: HintedMap<Port, Completions>,
+    ports: SortedMap<Port, Completions>,
     last_id: u64,
     /// Messages for the control node. Whoever runs the lane delivers them.
     pub(crate) outbox: VecDeque<ToControl>,
@@ -132,7 +132,7 @@ impl Lane {
             router: Router::new(timer(number, HEDGE_TIMER)),
             permits: ByNumber::default(),
             requests: ByNumber::default(),
-            ports: HintedMap::default(),
+            ports: SortedMap::default(),
             last_id: 0,
             outbox: VecDeque::new(),
             part_reports: VecDeque::new(),

@@ -18,7 +18,7 @@ use super::permit::Shared;
 use crate::config::ClientConfig;
 use shards::numbers::ByNumber;
 use shards::sabotage::{Sabotage, on};
-use shards::sorted::{HintedMap, SortedMap, SortedSet};
+use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Io, RawFrame, Timestamp};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -31,8 +31,7 @@ use wire::hello::{FENCING_LANE, Peer, Rules};
 use wire::mds_api::ChunkMap;
 use wire::relay::Relay;
 use wire::{
-    ChunkId, ClientId, ClusterStamp, CsId, DataMeta, Epoch, FeatureLevel, Frame, Kind, Replica, Sequence,
-    Status,
+    ChunkId, ClientId, ClusterStamp, CsId, DataMeta, Epoch, Feature, Frame, Kind, Replica, Sequence, Status,
 };
 
 /// How long a shard that could not be reached is not tried again.
@@ -80,8 +79,8 @@ pub(crate) struct Links {
     lane: u8,
     pub identity: Identity,
     shared: Arc<Shared>,
-    by_addr: HintedMap<SocketAddr, ConnId>,
-    by_conn: HintedMap<ConnId, Link>,
+    by_addr: SortedMap<SocketAddr, ConnId>,
+    by_conn: SortedMap<ConnId, Link>,
     down: SortedMap<SocketAddr, (Timestamp, String)>,
     /// Shards that fell silent and have not answered since.
     silent: SortedSet<SocketAddr>,
@@ -123,8 +122,8 @@ impl Links {
             lane,
             identity,
             shared,
-            by_addr: HintedMap::default(),
-            by_conn: HintedMap::default(),
+            by_addr: SortedMap::default(),
+            by_conn: SortedMap::default(),
             down: SortedMap::new(),
             silent: SortedSet::new(),
             unfenced: SortedSet::new(),
@@ -242,7 +241,9 @@ impl Links {
 
     /// If the shard was not reached directly, tries to reach it through another replica of the chunk, or any other server.
     fn try_relay(&mut self, io: &mut dyn Io, server: &Replica, map: &ChunkMap) {
-        if self.detours.is_empty() || self.identity.stamp.level < FeatureLevel::L3 || server.addr.port() == 0
+        if self.detours.is_empty()
+            || !self.identity.stamp.level.has(Feature::Relays)
+            || server.addr.port() == 0
         {
             return;
         }

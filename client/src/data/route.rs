@@ -13,7 +13,7 @@ use super::nearest::{Choice, Nearest, Read};
 use shards::sabotage::{Sabotage, on};
 use shards::{Io, TimerId, Timestamp};
 use std::net::SocketAddr;
-use wire::{CsId, FeatureLevel, LeaseId, Replica, Sequence, Status};
+use wire::{CsId, Feature, LeaseId, Replica, Sequence, Status};
 
 /// With this many requests in flight, a shard is no longer preferred, so that several servers work on a deep queue.
 const FULL_BATCH: usize = 32;
@@ -111,7 +111,7 @@ impl Router {
         // `pstorage trace` asks the primary where the time went.
         if !matches!(attempt.job, Job::Read)
             || attempt.is_traced
-            || links.identity.stamp.level < FeatureLevel::L3
+            || !links.identity.stamp.level.has(Feature::SecondaryReads)
         {
             return None;
         }

@@ -7,7 +7,7 @@ use shards::Io;
 use std::time::Duration;
 use wire::cs_api::CsRequest;
 use wire::mds_api::Severity;
-use wire::{FeatureLevel, Frame};
+use wire::{Feature, Frame};
 
 /// How often the position of the scrub is saved.
 const SAVE_SCRUB_EVERY: Duration = Duration::from_secs(30);
@@ -21,7 +21,8 @@ impl CsShard {
     pub(super) fn scrub_on(&mut self, io: &mut dyn Io) {
         let now = io.now();
         // Servers of release 0.1 don't tell their versions.
-        let compares = self.level >= FeatureLevel::L2 && self.session.registered && self.early.is_none();
+        let compares =
+            self.level.has(Feature::ReplicaComparison) && self.session.registered && self.early.is_none();
         for (piece, scrubbed) in self.replication.take_scrubbed() {
             if !self.comparison.is_busy() {
                 self.scrub.done(piece, matches!(scrubbed, Scrubbed::Damaged));
@@ -52,8 +53,10 @@ impl CsShard {
                 io.put_blob(&self.scrub_path(), place.clone(), SCRUB_OP);
                 self.scrub_saved.1 = place;
             }
-            if let Some(age) =
-                self.scrub.overdue().filter(|_| self.level >= FeatureLevel::L3 && self.session.registered)
+            if let Some(age) = self
+                .scrub
+                .overdue()
+                .filter(|_| self.level.has(Feature::HealthReports) && self.session.registered)
             {
                 self.ask_mds(io, wire::cs_api::CsRequest::ScrubOverdue { age_s: age.as_secs() });
             }

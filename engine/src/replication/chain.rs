@@ -8,8 +8,8 @@
 use super::flights::{Flight, Flights, Peers};
 use super::outbox::Outbox;
 use super::set::secondaries;
+use shards::numbers::ByNumber;
 use shards::sabotage::{Sabotage, on};
-use shards::sorted::SortedMap;
 use shards::{Buf, ConnId, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -44,7 +44,7 @@ pub(super) struct Chains {
     /// For this long after that, large writes go to each secondary directly.
     rest: Duration,
     rests_until: Timestamp,
-    halves: SortedMap<Name, (Half, Timestamp)>,
+    halves: ByNumber<Name, (Half, Timestamp)>,
 }
 
 impl Chains {
@@ -54,7 +54,7 @@ impl Chains {
             timeout: slow_after / 10,
             rest: slow_after * 6,
             rests_until: Timestamp(0),
-            halves: SortedMap::new(),
+            halves: ByNumber::default(),
         }
     }
 

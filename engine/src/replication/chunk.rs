@@ -12,7 +12,7 @@ use super::request::ClientRequest;
 use super::set::ReplicaSet;
 use super::version::{Standing, proven_watermark, version_of};
 use crate::store::Store;
-use shards::sorted::HintedMap;
+use shards::sorted::SortedMap;
 use wire::cs_api::ChunkSet;
 use wire::{ChunkId, CsId, Epoch, Grant, Status};
 
@@ -61,7 +61,7 @@ impl Chunk {
 
 #[derive(Default)]
 pub(super) struct Chunks {
-    by_id: HintedMap<ChunkId, Chunk>,
+    by_id: SortedMap<ChunkId, Chunk>,
 }
 
 impl Chunks {

@@ -17,7 +17,7 @@ use shards::sorted::{SortedMap, SortedSet};
 use shards::{Io, Timestamp};
 use std::net::SocketAddr;
 use std::ops::Range;
-use wire::{ChunkId, CsId, Epoch, FeatureLevel, flags};
+use wire::{ChunkId, CsId, Epoch, Feature, FeatureLevel, flags};
 
 /// Who this server is, and what its cluster allows.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,7 @@ pub(super) struct Rules {
 impl Rules {
     /// Whether replicas tell exactly which writes they have.
     pub fn knows_gaps(self) -> bool {
-        self.level >= FeatureLevel::L3 && !on(Sabotage::IgnoreGaps)
+        self.level.has(Feature::GapTracking) && !on(Sabotage::IgnoreGaps)
     }
 
     /// The flag for a write to a replica that lacks older data.
@@ -46,7 +46,8 @@ pub(super) struct Agenda {
     /// At each tick: they have work.
     pub busy: SortedSet<ChunkId>,
     /// At the next tick: their secondaries were not sent the new watermark.
-    pub watermarks: SortedSet<ChunkId>,
+    /// Each write adds its chunk, and the tick removes repeats: a set would allocate.
+    pub watermarks: Vec<ChunkId>,
     /// After each event: their activation may wait for the store to fall quiet.
     pub preparing: SortedSet<ChunkId>,
     /// After each event: their backfill waits for the pace.

@@ -649,16 +649,20 @@ impl Replication {
     pub fn on_tick(&mut self, now: Timestamp, store: &mut Store, io: &mut dyn Io) {
         let (cx, chunks) = (context!(self, store, io), &mut self.chunks);
         cx.pace.refill(now);
-        for chunk in std::mem::take(&mut cx.agenda.watermarks) {
-            match chunks.primary(chunk) {
-                // The watermark will rise again, and writes carry it meanwhile.
-                Some(primary) if primary.is_active() && !primary.flights().is_empty() => {
-                    _ = cx.agenda.watermarks.insert(chunk)
-                }
-                Some(primary) => primary.send_watermark(cx),
-                None => {} // Another server leads by now.
+        let mut risen = std::mem::take(&mut cx.agenda.watermarks);
+        risen.sort_unstable();
+        risen.dedup();
+        risen.retain(|chunk| match chunks.primary(*chunk) {
+            // The watermark will rise again, and writes carry it meanwhile.
+            Some(primary) if primary.is_active() && !primary.flights().is_empty() => true,
+            Some(primary) => {
+                primary.send_watermark(cx);
+                false
             }
-        }
+            None => false, // Another server leads by now.
+        });
+        assert!(cx.agenda.watermarks.is_empty(), "sending a watermark has raised one");
+        cx.agenda.watermarks = risen;
         self.follower.on_tick(cx, now);
         cx.chains.expire(now);
         chunks.for_each_busy(cx, &mut |primary, cx| {

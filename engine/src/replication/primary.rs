@@ -836,7 +836,7 @@ impl Primary {
         assert!(self.is_active(), "the watermark rises while replicas may differ");
         if !self.set.lacks_minimum() {
             cx.store.note_committed(self.set.chunk, self.flights.raise_watermark());
-            cx.agenda.watermarks.insert(self.set.chunk);
+            cx.agenda.watermarks.push(self.set.chunk);
         }
     }
 

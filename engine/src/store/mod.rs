@@ -85,7 +85,7 @@ use std::ops::Range;
 use std::time::Duration;
 use wire::data::Holdings;
 use wire::extents::{Listing, Version};
-use wire::{BLOCK_BYTES, ChunkId, Epoch, FeatureLevel, Sequence};
+use wire::{BLOCK_BYTES, ChunkId, Epoch, Feature, FeatureLevel, Sequence};
 use write::Writes;
 use writeback::{Progress, Writeback};
 
@@ -925,7 +925,7 @@ impl Store {
             return self.finish(ticket, Err(error));
         }
         self.admission.refresh(io);
-        if self.level >= FeatureLevel::L6
+        if self.level.has(Feature::PendingForks)
             && !self.writeback.is_cloning_to(from)
             && let Some(stamp) = pending::stamp_of_clone(&*parts!(self, io), &self.admission, from, epoch)
         {

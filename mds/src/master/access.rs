@@ -14,7 +14,7 @@ use wire::cs_api::{CsReply, MAX_PERMITS, Permit};
 use wire::mds_api::{LeaseMode, MdsReply, MdsRequest, RightsChange, RightsList, RightsRequest};
 use wire::rights::{Rights, Roles, Subtree};
 use wire::token::TokenId;
-use wire::{ChunkId, ClientId, CsId, FeatureLevel, FileId, LeaseId, NodeId, Status};
+use wire::{ChunkId, ClientId, CsId, Feature, FileId, LeaseId, NodeId, Status};
 
 /// Who has sent a request.
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +72,7 @@ impl Sender {
     pub fn attribute(self, state: &State, command: &Command) -> Option<Command> {
         let &Command::Client { client, request, time_ms, ref op } = command else { return None };
         let op = match (self, op) {
-            _ if state.level() < FeatureLevel::L3 => return None,
+            _ if !state.level().has(Feature::NodeRights) => return None,
             (Sender::Node(Caller { node, .. }), Op::OpenSession { host, mount_point, nonce }) => {
                 RightsOp::OpenSession {
                     node,
@@ -262,7 +262,7 @@ pub(super) fn list(asker: Asker, request: &RightsRequest, cx: &Context<'_>) -> M
 /// Such a node can then lose other rights, and keep what it runs.
 pub(super) fn note_owners(registry: &CsRegistry, sessions: &Sessions, cx: &mut Context<'_>) {
     let state = cx.state;
-    if state.level() < FeatureLevel::L3 || state.password().is_none() {
+    if !state.level().has(Feature::NodeRights) || state.password().is_none() {
         return;
     }
     let node_at = |conn| cx.net.member_of(conn).map(|member| member.node);

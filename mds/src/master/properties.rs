@@ -31,6 +31,9 @@ pub(super) fn check(
     }
     match value {
         Some(value) if name == property::ENCODING => super::coding::check_encoding(*file, value, servers),
+        Some(_) if known.level() > state.level() => {
+            Err(refusal(Status::NotSupported, wire::level::needs_level(name, known.level(), state.level())))
+        }
         _ => Ok(()),
     }
 }

@@ -8,7 +8,7 @@ use shards::{ConnId, plural};
 use wire::cs_api::CsCommand;
 use wire::mds_api::MdsReply;
 use wire::recovery::{Binding, InventoryPage, Roster};
-use wire::{ChunkId, CsId, FeatureLevel, FileId, LeaseId, Status};
+use wire::{ChunkId, CsId, Feature, FileId, LeaseId, Status};
 
 #[derive(Default)]
 pub struct Recovery {
@@ -42,7 +42,7 @@ impl Recovery {
     /// Sends the roster to all shards if it has changed, and in any case to one that has just registered, with its newest
     /// bindings. A recovered master's roster would pass for a complete one, so it first learns what the shards have recorded.
     pub fn tell_roster(&mut self, newcomer: Option<ConnId>, registry: &CsRegistry, cx: &mut Context<'_>) {
-        if cx.state.level() < FeatureLevel::L3 || may_serve(cx).is_err() {
+        if !cx.state.level().has(Feature::Recovery) || may_serve(cx).is_err() {
             return;
         }
         if let Some((conn, (cs, _))) = newcomer.and_then(|conn| Some((conn, registry.shard_at(conn)?))) {
@@ -134,7 +134,9 @@ pub fn may_serve(cx: &Context<'_>) -> Result<(), Refusal> {
 
 /// Has chunk servers record which file a new chunk belongs to.
 pub fn tell_binding(chunk: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>) {
-    let Some(view) = cx.state.chunk(chunk).filter(|_| cx.state.level() >= FeatureLevel::L3) else { return };
+    let Some(view) = cx.state.chunk(chunk).filter(|_| cx.state.level().has(Feature::Recovery)) else {
+        return;
+    };
     let witnesses = recovery::witnesses(&view, cx.state, &|cs| registry.conn_for(cs, chunk).is_some());
     let command = CsCommand::Bindings(vec![Binding { chunk, file: view.file, index: view.index }]);
     cx.command_all(&mut witnesses.into_iter().filter_map(|cs| registry.conn_for(cs, chunk)), &command);

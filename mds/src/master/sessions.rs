@@ -139,6 +139,7 @@ impl Sessions {
     /// Sends a note to a client, if it is connected.
     pub fn tell(&self, client: ClientId, note: &ClientNote, cx: &mut Context<'_>) {
         if let Some(conn) = self.conn_of(client) {
+            debug_assert!(cx.net.understands(conn, note), "{note:?} to an older peer");
             let head = cx.net.unasked(Kind::ClientNote);
             cx.net.send(conn, &Frame::new(head, &wire::encode!(note), Buf::empty()), cx.io);
         }

@@ -162,6 +162,7 @@ impl Context<'_> {
             MdsReply::Failed { status, .. } => *status,
             _ => Status::Ok,
         };
+        debug_assert!(self.net.understands(asker.conn, reply), "{reply:?} to an older peer");
         self.send_reply(asker, asker.head.reply(Kind::MdsReply, status), &wire::encode!(reply));
     }
 
@@ -170,6 +171,7 @@ impl Context<'_> {
             CsReply::Failed { status, .. } => *status,
             _ => Status::Ok,
         };
+        debug_assert!(self.net.understands(asker.conn, reply), "{reply:?} to an older peer");
         self.send_reply(asker, asker.head.reply(Kind::CsReply, status), &wire::encode!(reply));
     }
 
@@ -190,6 +192,7 @@ impl Context<'_> {
     pub fn command_all(&mut self, conns: &mut dyn Iterator<Item = ConnId>, command: &CsCommand) {
         let frame = Frame::new(self.net.unasked(Kind::CsCommand), &wire::encode!(command), Buf::empty());
         for conn in conns {
+            debug_assert!(self.net.understands(conn, command), "{command:?} to an older peer");
             self.net.send(conn, &frame, self.io);
         }
     }

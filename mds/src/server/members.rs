@@ -13,7 +13,7 @@ use shards::sorted::{SortedMap, SortedSet};
 use shards::{Buf, Io, Timestamp};
 use std::net::SocketAddr;
 use std::time::Duration;
-use wire::{FeatureLevel, Frame, Head, Kind, MdsId};
+use wire::{Feature, Frame, Head, Kind, MdsId};
 
 /// Silence after which a removed server leaves: several elections long.
 const NOT_NEEDED_AFTER: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ impl Server {
 
     /// Tells the master to which other servers this one has no connection: the master can't see that.
     pub(super) fn report_peers_down(&mut self, io: &mut dyn Io) {
-        if io.now() < self.report_peers_at || self.state.level() < FeatureLevel::L3 {
+        if io.now() < self.report_peers_at || !self.state.level().has(Feature::HealthReports) {
             return;
         }
         self.report_peers_at = io.now().after(REPORT_PEERS_EVERY);

@@ -412,7 +412,7 @@ impl State {
         self.data.counters.next_event += 1;
         self.data.events.insert(number, Event { number, time_ms, system: system.into(), severity, message });
         if self.data.events.len() > MOST_EVENTS {
-            self.data.events.pop_first();
+            super::pop_first(&mut self.data.events);
         }
         effects.push(Effect::Logged { event: number });
     }

@@ -106,7 +106,7 @@ impl State {
             below.remove(&chunk);
         }
         if is_below {
-            below.get_or_insert(chunk, epoch);
+            below.entry(chunk).or_insert(epoch);
         }
     }
 

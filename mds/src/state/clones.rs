@@ -10,7 +10,7 @@ use super::answer::{Effect, Refusal, refuse, refuse_name};
 use super::data::{Body, ChunkRecord, Extras, Fork, Inode, Replicas};
 use shards::sorted::SortedSet;
 use wire::mds_api::{ClientNote, LeaseMode, MdsReply, ReleasedLease, ReplicaPolicy};
-use wire::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, ROOT, Role, Sequence, Status, shard_of};
+use wire::{ChunkId, ClientId, CsId, Epoch, Feature, FileId, ROOT, Role, Sequence, Status, shard_of};
 
 /// Ids tried to find one that belongs to the right shards.
 const MOST_IDS: u64 = 1_000_000;
@@ -191,7 +191,7 @@ impl State {
     /// A new id that belongs to the same shard as `chunk` on each of the servers.
     fn id_beside(&self, chunk: ChunkId, servers: &[CsId]) -> Option<ChunkId> {
         let shards: SortedSet<u16> = match self.common_shards(servers) {
-            Some(common) if self.level() >= FeatureLevel::L4 => [common].into(),
+            Some(common) if self.level().has(Feature::ChunkFamilies) => [common].into(),
             _ => servers.iter().filter_map(|cs| self.cs(*cs)).map(|cs| cs.shards).collect(),
         };
         let first = self.data.counters.next_chunk;
@@ -270,7 +270,7 @@ impl State {
         }
         self.data.forks.remove(&to);
         self.inherit_base(fork.from, to);
-        if self.level() >= FeatureLevel::L4 {
+        if self.level().has(Feature::ChunkFamilies) {
             self.data.families.add(fork.from, to);
         }
         self.leave_chunk(file, fork.from, effects);

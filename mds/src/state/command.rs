@@ -17,6 +17,7 @@ use super::stored::{self, As};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::net::SocketAddr;
 use wire::auth::{Foundation, PasswordDigest};
+use wire::level::Leveled;
 use wire::license::SignedLicense;
 use wire::mds_api::{
     AttrChange, FileKind, KeyStep, LeaseMode, MdsRequest, NameChange, NewNode, ReleasedLease, RightsRequest,
@@ -367,40 +368,11 @@ pub enum SetAction {
 
 impl Command {
     /// The lowest feature level at which all metadata servers can apply this command.
-    #[rustfmt::skip]
     pub fn level(&self) -> FeatureLevel {
-        use {super::FrozenOp as F, Internal as I, Op as O, SetAction as S};
-        // The variants of release 0.1. These lists never change.
-        let is_first = match self {
-            Command::Client { op: O::SetConfig { key, .. }, .. } => return super::config::level_of(key),
-            Command::Client { op, .. } => matches!(op,
-                O::OpenSession { .. } | O::CloseSession | O::SetAttr { .. } | O::Create { .. } | O::Unlink { .. }
-                | O::Rename { .. } | O::SetXattr { .. } | O::RemoveXattr { .. } | O::Open { .. } | O::Release { .. }
-                | O::Extend { .. } | O::Allocate { .. } | O::NewCs { .. } | O::SetPolicy { .. } | O::AddMds { .. }
-                | O::RemoveMds { .. } | O::Revoke { .. } | O::AddNode(_) | O::SetPassword(_) | O::ChangeKey(_)
-                | O::TakeOut { .. } | O::LoadLicense { .. } | O::Clone { .. } | O::Settle { .. } | O::Delegate { .. }
-                | O::Enter { .. } | O::Share { .. } | O::SetPolicyBelow { .. }),
-            Command::Internal { op: I::ChangeSets { changes }, .. } => changes.iter().all(|change| matches!(change.action,
-                S::Drop { .. } | S::AddLearner { .. } | S::Joined { .. } | S::Remove { .. } | S::Damaged { .. }
-                | S::Yield { .. })),
-            Command::Internal { op, .. } => matches!(op,
-                I::Noop | I::RegisterCs { .. } | I::DropCs { .. } | I::Deleted { .. } | I::DeleteStrays { .. }
-                | I::ExpireClients { .. } | I::Event { .. } | I::SetMds { .. } | I::DrainCs { .. }
-                | I::BlocksGone { .. } | I::EndRevoked { .. } | I::Found(_) | I::Renewed { .. } | I::Forked { .. }
-                | I::JournalsAt { .. } | I::BelievedTimeout { .. }),
-        };
-        // The variants of release 0.2.
-        let is_second = matches!(self, Command::Internal { op: I::RaiseLevel { .. } | I::Stamped { .. }, .. });
-        // The variants of release 0.3.
-        let is_third = matches!(self, Command::Client { op: O::Rights(_), .. }
-            | Command::Internal { op: I::StartMaintenance(_) | I::EndMaintenance { .. } | I::Recovery(_), .. });
-        // The variants of release 0.4.
-        let is_fourth = matches!(self, Command::Client { op: O::SetProperty(_) | O::Locks(_) | O::Trash(_)
-            | O::Posix(_) | O::Adopt { .. } | O::Mirror(_), .. })
-            || matches!(self, Command::Client { op: O::Frozen(op), .. }
-                if matches!(**op, F::Create(_) | F::Step | F::Rollback { .. } | F::Delete { .. }));
-        let first_with_it = [is_first, is_second, is_third, is_fourth].iter().position(|has_it| *has_it);
-        first_with_it.map_or(FeatureLevel::L5, |nth| FeatureLevel(nth as u16 + 1))
+        match self {
+            Command::Client { op: Op::SetConfig { key, .. }, .. } => super::config::level_of(key),
+            _ => self.min_level(),
+        }
     }
 
     /// Whether the command may enter the log of a cluster at this level.

@@ -23,6 +23,8 @@ pub const ENCODE_MIN_SIZE_MB: &str = "mds.encode.min_size";
 
 pub(super) struct Key {
     pub name: &'static str,
+    /// The feature level that added the setting.
+    pub level: FeatureLevel,
     pub default: u64,
     pub least: u64,
     pub most: u64,
@@ -33,6 +35,7 @@ pub(super) struct Key {
 pub(super) const KEYS: &[Key] = &[
     Key {
         name: SCRUB_PERIOD_HOURS,
+        level: FeatureLevel::L1,
         default: 168,
         least: 0,
         most: 8760,
@@ -41,6 +44,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: FILL_MARGIN_PERCENT,
+        level: FeatureLevel::L1,
         default: 5,
         least: 0,
         most: 50,
@@ -49,6 +53,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: FREE_SPACE_MARGIN_MB,
+        level: FeatureLevel::L1,
         default: 512,
         least: 0,
         most: 1 << 20,
@@ -57,6 +62,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: LEASE_TIMEOUT_MS,
+        level: FeatureLevel::L1,
         default: 10_000,
         least: 1_000,
         most: 600_000,
@@ -65,6 +71,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: COPY_RATE_MB,
+        level: FeatureLevel::L1,
         default: 0,
         least: 0,
         most: 100_000,
@@ -74,6 +81,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: BACKUP_MAX_AGE_HOURS,
+        level: FeatureLevel::L3,
         default: 24,
         least: 0,
         most: 8760,
@@ -82,6 +90,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: BALANCE_MARGIN_PERCENT,
+        level: FeatureLevel::L1,
         default: 5,
         least: 0,
         most: 100,
@@ -90,6 +99,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: ENCODE_AFTER_S,
+        level: FeatureLevel::L5,
         default: 86_400,
         least: 0,
         most: 31_536_000,
@@ -98,6 +108,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: ENCODE_MIN_SIZE_MB,
+        level: FeatureLevel::L5,
         default: 1,
         least: 0,
         most: 128,
@@ -106,6 +117,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: COPIES_FROM_SHARD,
+        level: FeatureLevel::L1,
         default: 8,
         least: 1,
         most: 1000,
@@ -114,6 +126,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: COPIES_TO_SERVER,
+        level: FeatureLevel::L1,
         default: 16,
         least: 1,
         most: 1000,
@@ -122,6 +135,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: MOVES,
+        level: FeatureLevel::L1,
         default: 4,
         least: 1,
         most: 1000,
@@ -131,6 +145,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: MAX_OFFLINE_CS_HOSTS,
+        level: FeatureLevel::L1,
         default: 2,
         least: 0,
         most: 10_000,
@@ -139,6 +154,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: SLOW_TIMEOUT_MS,
+        level: FeatureLevel::L1,
         default: 60_000,
         least: 1_000,
         most: 3_600_000,
@@ -147,6 +163,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: OFFLINE_TIMEOUT_MS,
+        level: FeatureLevel::L1,
         default: 300_000,
         least: 1_000,
         most: 86_400_000,
@@ -155,6 +172,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: ENCRYPT,
+        level: FeatureLevel::L1,
         default: 0,
         least: 0,
         most: 1,
@@ -163,6 +181,7 @@ pub(super) const KEYS: &[Key] = &[
     },
     Key {
         name: SILENCE_TIMEOUT_MS,
+        level: FeatureLevel::L1,
         default: wire::SILENCE_TIMEOUT.as_millis() as u64,
         least: 1_000,
         most: 5_000,
@@ -179,28 +198,7 @@ pub(super) fn find(name: &str) -> Option<&'static Key> {
 /// The lowest feature level at which a setting may be changed: a server that does not know it would refuse the log
 /// entry that the others apply. Names that no server knows are refused by all.
 pub fn level_of(name: &str) -> FeatureLevel {
-    // The settings of releases 0.1 and 0.2. This list never changes.
-    const FIRST: [&str; 14] = [
-        LEASE_TIMEOUT_MS,
-        OFFLINE_TIMEOUT_MS,
-        SLOW_TIMEOUT_MS,
-        MAX_OFFLINE_CS_HOSTS,
-        FILL_MARGIN_PERCENT,
-        FREE_SPACE_MARGIN_MB,
-        COPIES_FROM_SHARD,
-        COPIES_TO_SERVER,
-        MOVES,
-        COPY_RATE_MB,
-        BALANCE_MARGIN_PERCENT,
-        ENCRYPT,
-        SILENCE_TIMEOUT_MS,
-        SCRUB_PERIOD_HOURS,
-    ];
-    match name {
-        _ if FIRST.contains(&name) || find(name).is_none() => FeatureLevel::L1,
-        BACKUP_MAX_AGE_HOURS => FeatureLevel::L3,
-        _ => FeatureLevel::L5,
-    }
+    find(name).map_or(FeatureLevel::L1, |key| key.level)
 }
 
 /// Checks a new value, or says what is wrong.
@@ -229,6 +227,12 @@ impl Key {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn released_levels_gain_no_setting() {
+        let added_at = |level| KEYS.iter().filter(|key| key.level.0 == level).count();
+        assert_eq!((1..=FeatureLevel::RELEASED.0).map(added_at).collect::<Vec<_>>(), [14, 0, 1, 0, 2, 0]);
+    }
 
     #[test]
     fn switches_may_be_set_in_words() {

@@ -19,7 +19,7 @@ use wire::license::SignedLicense;
 use wire::mds_api::{Event, FileAttr, FileKind, LeaseMode, MdsReply, ReplicaPolicy, Special};
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, MdsId, ROOT, Role, Sequence, ShardIndex};
 
-/// Copies share the nodes of the large tables.
+/// Maps of imbl: B-trees whose copies share their nodes.
 #[derive(Clone, Default)]
 pub(super) struct Data {
     pub counters: Counters,

@@ -11,7 +11,7 @@
 use super::State;
 use base::cow::CowMap;
 use rkyv::{Archive, Deserialize, Serialize};
-use wire::{ChunkId, CsId, FeatureLevel, Role, shard_of};
+use wire::{ChunkId, CsId, Feature, Role, shard_of};
 
 /// No chunk has this id.
 const NONE: ChunkId = ChunkId(0);
@@ -77,7 +77,7 @@ impl State {
 
     /// Whether all relatives of a chunk are known.
     pub fn knows_relatives(&self, chunk: ChunkId) -> bool {
-        self.level() >= FeatureLevel::L4 && chunk >= self.data.families.listed_from
+        self.level().has(Feature::ChunkFamilies) && chunk >= self.data.families.listed_from
     }
 
     /// The relatives before a chunk, and those after it, each with the nearest first.

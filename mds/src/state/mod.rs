@@ -38,6 +38,7 @@ mod data;
 mod delegations;
 mod families;
 mod files;
+mod format_levels;
 mod frozen;
 mod immutable;
 mod level;
@@ -219,7 +220,7 @@ impl State {
             };
             session.answers.insert(request, answer);
             if session.answers.len() > MOST_ANSWERS {
-                session.answers.pop_first();
+                pop_first(&mut session.answers);
             }
         }
         reply
@@ -483,5 +484,12 @@ impl State {
 
     pub fn event(&self, number: u64) -> Option<&Event> {
         self.data.events.get(&number)
+    }
+}
+
+/// Removes the entry with the smallest key.
+fn pop_first<K: Ord + Copy, V: Clone>(map: &mut base::cow::CowMap<K, V>) {
+    if let Some(first) = map.get_min().map(|(key, _)| *key) {
+        map.remove(&first);
     }
 }

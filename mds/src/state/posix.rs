@@ -7,7 +7,7 @@ use super::data::{Body, Inode};
 use super::runs::Runs;
 use super::{Op, Reply, State, acl, files};
 use wire::mds_api::{FULL, FileAttr, FileKind, LeaseMode, MdsReply, PosixChange, Special, mode_bits};
-use wire::{BLOCK_BYTES, ClientId, FeatureLevel, FileId, LeaseId, Status};
+use wire::{BLOCK_BYTES, ClientId, Feature, FileId, LeaseId, Status};
 
 /// The extended attribute with the last [`PosixChange::SetFill`], as a u32; absent for [`FULL`]. Clones inherit it, and
 /// mounts don't show it.
@@ -16,7 +16,7 @@ const SET_GROUP_ID: u32 = 0o2000;
 
 impl State {
     pub(super) fn has_posix(&self) -> bool {
-        self.level() >= FeatureLevel::L4
+        self.level().has(Feature::Posix)
     }
 
     /// Checks a name for a directory entry, which may stand for bytes that are not UTF-8 ([`wire::name`]).

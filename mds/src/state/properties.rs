@@ -95,9 +95,7 @@ impl State {
     /// The file's inode is gone.
     pub(super) fn forget_properties(&mut self, file: FileId) {
         let first = (file, SmolStr::default());
-        while let Some((key, _)) =
-            self.data.properties.range(&first..).next().filter(|(key, _)| key.0 == file)
-        {
+        while let Some((key, _)) = self.data.properties.get_next(&first).filter(|(key, _)| key.0 == file) {
             let key = key.clone();
             self.data.properties.remove(&key);
         }

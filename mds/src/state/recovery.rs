@@ -232,7 +232,7 @@ impl State {
         let deletes = self.data.pending_deletes.clone();
         let clients: Vec<ClientId> = self.data.sessions.keys().copied().collect();
         for client in clients {
-            for &file in self.data.sessions[&client].files.clone().iter() {
+            for file in self.data.sessions[&client].files.clone() {
                 let is_written = self.leases_of_file(file).iter().any(|lease| lease.mode == LeaseMode::Write);
                 if is_written && self.inode(file).is_ok_and(|inode| matches!(inode.body, Body::File { .. })) {
                     self.note_change(file, change::WRITTEN);
@@ -246,7 +246,7 @@ impl State {
 
     fn note_change(&mut self, file: FileId, changes: u8) {
         if changes != 0 {
-            *self.data.changed_files.get_or_insert(file, 0) |= changes;
+            *self.data.changed_files.entry(file).or_default() |= changes;
         }
     }
 

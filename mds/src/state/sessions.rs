@@ -40,7 +40,7 @@ impl State {
         self.forget_node_of(client);
         self.end_holdings(client, effects);
         let mut ended = Vec::new();
-        for &file in session.files.iter() {
+        for file in session.files {
             let Some(inode) = self.data.inodes.get_mut(file) else { continue };
             let gone: Vec<LeaseId> = inode.change_extras(|extras| {
                 extras.leases.extract_if(.., |l| l.client == client).map(|l| l.id).collect()

@@ -123,7 +123,7 @@ impl State {
 
     /// Whether [`TrashOp::Expire`] has something to do.
     pub fn has_expired_trash(&self, now_ms: u64) -> bool {
-        self.data.trash.by_expiry.first().is_some_and(|(expires_ms, _)| *expires_ms <= now_ms)
+        self.data.trash.by_expiry.get_min().is_some_and(|(expires_ms, _)| *expires_ms <= now_ms)
     }
 
     pub(super) fn trash_op(
@@ -152,7 +152,7 @@ impl State {
             }
             TrashOp::Expire { until_ms } => {
                 let (mut count, mut bytes) = (0, 0u64);
-                while let Some(&(expires_ms, file)) = self.data.trash.by_expiry.first()
+                while let Some(&(expires_ms, file)) = self.data.trash.by_expiry.get_min()
                     && expires_ms <= *until_ms
                     && count < AT_ONCE
                     && bytes < EXPIRED_BYTES

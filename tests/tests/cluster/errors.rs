@@ -427,7 +427,7 @@ fn a_corrupt_journal_record_stops_the_server_and_a_torn_tail_does_not() {
     fs::write(&journal, &whole).unwrap();
     let card = fs::read_to_string(c.dir.path("cs1/control.json")).unwrap();
     for (format, said) in
-        [("9", "control.json has format 9"), ("2", "was created by a trial build from before 0.1")]
+        [("99", "control.json has format 99"), ("2", "was created by a trial build from before 0.1")]
     {
         let other = card.replace("\"format\": 8", &format!("\"format\": {format}"));
         assert_ne!(other, card);

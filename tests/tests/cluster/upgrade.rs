@@ -44,17 +44,17 @@ fn finalizing_waits_for_all_servers_and_marks_their_directories() {
     let start = || Running::start("pstorage-csd", &["-r", &cs, "--etc", &etc]);
     let running = start();
     wait_until("it is back", LONG, || versions(&b)["can_finalize"] == true);
-    assert!(b.admin(&["upgrade", "--finalize"]).ok().contains("feature level 6, identity "));
+    assert!(b.admin(&["upgrade", "--finalize"]).ok().contains("feature level 7, identity "));
     let id = versions(&b)["cluster_id"].clone();
     assert_eq!(id.as_str().map(str::len), Some(32));
-    for (dir, format) in [(&mds, 7), (&cs, 8)] {
+    for (dir, format) in [(&mds, 8), (&cs, 9)] {
         wait_until("the directory shows it", LONG, || control(dir)["format"] == format);
-        assert_eq!((&control(dir)["feature_level"], &control(dir)["cluster_id"]), (&6.into(), &id));
+        assert_eq!((&control(dir)["feature_level"], &control(dir)["cluster_id"]), (&7.into(), &id));
     }
     drop(running);
     wait_until("it is missed", LONG, || versions(&b)["programs"][1]["protocol"].is_null());
     let _running = start();
-    wait_until("it is let in", LONG, || versions(&b)["programs"][1]["protocol"] == 7);
+    wait_until("it is let in", LONG, || versions(&b)["programs"][1]["protocol"] == 8);
     b.admin(&["upgrade", "--finalize"]).ok();
     assert_eq!(versions(&b)["cluster_id"], id);
 }
@@ -67,7 +67,7 @@ fn a_chunk_server_of_an_earlier_cluster_of_the_same_name_is_refused_and_leaves_n
     Load::new(&earlier.mnt("file")).step();
     earlier.down();
     c.up_with(&shape);
-    assert_eq!(c.json(&["upgrade"])["feature_level"], 6);
+    assert_eq!(c.json(&["upgrade"])["feature_level"], 7);
     let mut load = Load::new(&c.mnt("file"));
     load.step();
     let pids = ["cs1", "cs2", "cs3"].map(|name| c.pid(name) as i32);

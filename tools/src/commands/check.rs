@@ -16,7 +16,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 use wire::compare::Version;
 use wire::mds_api::{ChunkMap, CsStatus, ExplainTarget, Explanation, MdsReply, MdsRequest};
-use wire::{BlockCrc, CsId, DataMeta, FeatureLevel, Status};
+use wire::{BlockCrc, CsId, DataMeta, Feature, Status};
 
 /// Blocks asked for at once.
 const WINDOW: u32 = 4096;
@@ -311,7 +311,7 @@ fn tell(bar: &ProgressBar, map: &ChunkMap, what: &str) {
 fn repair_chunk(link: &mut MdsLink, map: &mut ChunkMap, verdict: &Verdict) -> Vec<String> {
     let mut told = Vec::new();
     let mut to_backfill = verdict.outdated.clone();
-    if link.stamp().level >= FeatureLevel::L2 {
+    if link.stamp().level.has(Feature::ReplicaComparison) {
         for (cs, window) in verdict.damaged.iter().filter(|(cs, _)| !verdict.outdated.contains(cs)) {
             told.push(repair_blocks(link, map, *cs, window).unwrap_or_else(|why| format!("CS#{cs}: {why}")));
         }

@@ -5,7 +5,7 @@ use crate::{Outcome, unexpected_answer};
 use wire::attribute::Attribute;
 use wire::mds_api::{FileAttr, FileKind, MdsReply, MdsRequest};
 use wire::property::{self, KNOWN, Known, NONE, Property, PropertyRequest};
-use wire::{FeatureLevel, FileId};
+use wire::{Feature, FileId};
 
 /// A checked assignment.
 pub struct Change {
@@ -40,8 +40,8 @@ impl Change {
     }
 
     fn check_level(&self, link: &MdsLink) -> Outcome {
-        match link.has_answered_below(FeatureLevel::L4) {
-            true => Err(wire::level::needs_level(self.known.name, FeatureLevel::L4, link.stamp().level)),
+        match link.has_answered_below(self.known.level()) {
+            true => Err(wire::level::needs_level(self.known.name, self.known.level(), link.stamp().level)),
             false => Ok(()),
         }
     }
@@ -68,7 +68,7 @@ pub fn show_changes(link: &mut MdsLink, path: &str, file: FileId, changes: &[Cha
 
 /// The properties that hold for a file.
 pub fn of(link: &mut MdsLink, file: FileId) -> Outcome<Vec<Property>> {
-    if link.has_answered_below(FeatureLevel::L4) {
+    if link.has_answered_below(Feature::Properties.level()) {
         return Ok(Vec::new());
     }
     match link.ask(&MdsRequest::Properties(Box::new(PropertyRequest::Get { file })))? {

@@ -11,7 +11,7 @@ use wire::mds_api::{
     FileKind, LOST_DIRECTORY, MAX_TRASH_BATCH, MdsReply, MdsRequest, Restored, TrashEntry, TrashRequest,
     TrashTotals, lies_below,
 };
-use wire::{FeatureLevel, FileId, ROOT};
+use wire::{Feature, FileId, ROOT};
 
 #[derive(clap::Subcommand)]
 pub enum Action {
@@ -105,7 +105,7 @@ pub fn trash(context: &Context, action: Action) -> Outcome {
 
 /// For `stat`: what the trash holds, unless that is nothing.
 pub fn totals(link: &mut MdsLink) -> Option<TrashTotals> {
-    if link.stamp().level < FeatureLevel::L4 {
+    if !link.stamp().level.has(Feature::Trash) {
         return None;
     }
     match ask(link, TrashRequest::Totals) {

@@ -2,11 +2,12 @@
 //! read and send a released message byte for byte. An rkyv enum is as long as its longest variant, so a longer variant
 //! changes all others: what is long stands in a box, and variants are added at the end.
 //!
-//! A new variant needs a sample in `protocol_6.rs`. `PSTORAGE_WRITE_GOLDEN=1 cargo test -p wire --lib golden` appends the
+//! A new variant needs a sample in `protocol_8.rs`. `PSTORAGE_WRITE_GOLDEN=1 cargo test -p wire --lib golden` appends the
 //! samples that a file lacks; it never changes a line.
 
-use super::{examples, protocol_2, protocol_3, protocol_4, protocol_5, protocol_6};
-use crate::{Kind, Status};
+use super::{examples, protocol_2, protocol_3, protocol_4, protocol_5, protocol_6, protocol_8};
+use crate::level::messages::VARIANT_LEVELS;
+use crate::{FeatureLevel, Kind, Status};
 use host::text::hex;
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
@@ -17,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::fs;
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 #[derive(Clone)]
 pub(super) struct Sample {
@@ -87,23 +88,53 @@ fn all_samples() -> Vec<Sample> {
         protocol_4::samples(),
         protocol_5::samples(),
         protocol_6::samples(),
+        protocol_8::samples(),
     ]
     .concat()
 }
 
-/// The files with a line for each sample. New samples go to the last one.
-const FILES: [&str; 5] = [
-    "tests/golden-0.1.txt",
-    "tests/golden-protocol-3.txt",
-    "tests/golden-protocol-4.txt",
-    "tests/golden-protocol-5.txt",
-    "tests/golden-protocol-6.txt",
+/// The golden files of released levels, each with its CRC. Level 6 added no message.
+const FROZEN: [(FeatureLevel, &str, u32); 5] = [
+    (FeatureLevel::L1, "golden-0.1.txt", 0x4a3f_f887),
+    (FeatureLevel::L2, "golden-protocol-3.txt", 0xdb0e_57ae),
+    (FeatureLevel::L3, "golden-protocol-4.txt", 0x5062_2a31),
+    (FeatureLevel::L4, "golden-protocol-5.txt", 0xa217_5bc4),
+    (FeatureLevel::L5, "golden-protocol-6.txt", 0x790d_c4c7),
 ];
+/// New samples go here.
+const UNRELEASED: &str = "golden-protocol-8.txt";
+
+fn path_of(file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(file)
+}
+
+fn read(file: &str) -> String {
+    fs::read_to_string(path_of(file)).expect("a golden file")
+}
+
+#[test]
+fn the_golden_files_of_releases_are_frozen() {
+    for (_, file, crc) in FROZEN {
+        assert_eq!(crate::crc(read(file).as_bytes()), crc, "{file} has changed: samples go to {UNRELEASED}");
+    }
+}
+
+#[test]
+fn every_variant_has_the_level_of_its_golden_file() {
+    let frozen = FROZEN.map(|(level, file, _)| (level, read(file)));
+    let kinds = (0..=u16::MAX).filter_map(Kind::from_repr);
+    let kinds = kinds.map(|kind| (format!("Kind::{kind:?}: "), FeatureLevel::of_protocol(kind.protocol())));
+    let variants =
+        VARIANT_LEVELS.iter().map(|(name, variant, level)| (format!("{name}::{variant}: "), *level));
+    for (name, level) in kinds.chain(variants) {
+        let first = frozen.iter().find(|(_, text)| text.lines().any(|line| line.starts_with(&name)));
+        assert_eq!(level, first.map_or(FeatureLevel::NEWEST, |(level, _)| *level), "{name}wrong level");
+    }
+}
 
 #[test]
 fn messages_have_their_golden_bytes() {
-    let paths = FILES.map(|file| Path::new(env!("CARGO_MANIFEST_DIR")).join(file));
-    let text = paths.each_ref().map(|path| fs::read_to_string(path).expect("a golden file")).concat();
+    let text = FROZEN.map(|(_, file, _)| read(file)).concat() + &read(UNRELEASED);
     let mut golden = BTreeMap::new();
     for (name, bytes) in text.lines().map(|line| line.split_once(": ").expect("NAME: BYTES")) {
         assert_eq!(*golden.entry(name).or_insert(bytes), bytes, "two lines for {name}");
@@ -120,8 +151,7 @@ fn messages_have_their_golden_bytes() {
     let lost: Vec<_> = golden.keys().filter(|name| !names.contains(**name)).collect();
     assert!(lost.is_empty(), "golden lines without a sample: {lost:?}");
     if std::env::var_os("PSTORAGE_WRITE_GOLDEN").is_some() {
-        let mut file =
-            fs::File::options().append(true).open(&paths[FILES.len() - 1]).expect("it is writable");
+        let mut file = fs::File::options().append(true).open(path_of(UNRELEASED)).expect("it is writable");
         file.write_all(missing.as_bytes()).expect("written");
     } else {
         assert!(missing.is_empty(), "PSTORAGE_WRITE_GOLDEN=1 appends these samples:\n{missing}");
@@ -156,8 +186,9 @@ fn every_variant_has_a_golden_sample() {
     assert!(enums.contains("MdsRequest") && enums.contains("Status"), "{enums:?}");
     let archived: Vec<Archived> = all_samples().into_iter().filter_map(|sample| sample.archived).collect();
     for name in enums {
+        assert!(VARIANT_LEVELS.iter().any(|row| row.0 == name), "add enum {name} to level/messages.rs");
         let samples: Vec<&Archived> = archived.iter().filter(|sample| sample.type_name == name).collect();
-        assert!(!samples.is_empty(), "enum {name} has no samples: add them to protocol_6.rs");
+        assert!(!samples.is_empty(), "enum {name} has no samples: add them to protocol_8.rs");
         let has_variant = samples[0].has_variant;
         assert!(
             has_variant(samples[0].tag) && !has_variant(u8::MAX),
@@ -168,7 +199,7 @@ fn every_variant_has_a_golden_sample() {
             .collect();
         assert!(
             missing.is_empty(),
-            "variants {missing:?} (from 0) of {name} have no sample: add them to protocol_6.rs"
+            "variants {missing:?} (from 0) of {name} have no sample: add them to protocol_8.rs"
         );
     }
 }

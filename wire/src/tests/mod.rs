@@ -15,6 +15,7 @@ mod protocol_3;
 mod protocol_4;
 mod protocol_5;
 mod protocol_6;
+mod protocol_8;
 mod snapshots;
 mod takeover;
 mod trash;

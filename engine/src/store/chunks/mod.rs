@@ -19,7 +19,7 @@ use overlay::Backlog;
 use pending::PendingClones;
 
 use super::pages::{IndexEntry, STORED_TAIL};
-use shards::sorted::{HintedMap, SortedSet};
+use shards::sorted::{SortedMap, SortedSet};
 use std::ops::Range;
 use wire::data::Holdings;
 use wire::{BlockCrcs, ChunkId, Sequence, TailEntry};
@@ -27,7 +27,7 @@ use wire::{BlockCrcs, ChunkId, Sequence, TailEntry};
 #[derive(Default)]
 pub struct Chunks {
     /// Boxed, because ids arrive in ascending order and so leave the nodes of the tree half empty.
-    by_id: HintedMap<ChunkId, Box<Chunk>>,
+    by_id: SortedMap<ChunkId, Box<Chunk>>,
     dirty: SortedSet<ChunkId>,
     /// Chunks that were created since the last [`Chunks::take_appeared`].
     appeared: SortedSet<ChunkId>,

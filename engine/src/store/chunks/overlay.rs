@@ -88,7 +88,8 @@ impl Overlay {
 
     /// The waiting blocks of a range, in order.
     pub fn numbers(&self, blocks: Range<u32>) -> impl Iterator<Item = u32> + '_ {
-        let groups = self.groups.range(blocks.start / GROUP_BLOCKS..blocks.end.div_ceil(GROUP_BLOCKS));
+        let end = blocks.end.max(blocks.start);
+        let groups = self.groups.range(blocks.start / GROUP_BLOCKS..end.div_ceil(GROUP_BLOCKS));
         groups.flat_map(move |(group, mask)| {
             let first = group * GROUP_BLOCKS;
             let from = |block: u32| u128::MAX.unbounded_shl(block.saturating_sub(first));

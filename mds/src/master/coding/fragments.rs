@@ -129,7 +129,7 @@ impl Rebuilder {
     fn add_doubts(&mut self, changed: &[ChunkId], servers: Servers<'_>) {
         let (state, mut fragments) = (servers.state, Vec::new());
         self.doubted_servers.retain(|&cs, &mut count| {
-            fragments.extend(state.newest_fragments_on(cs).take(if is_up(servers, cs) { count } else { 0 }));
+            fragments.extend(state.fragments_on(cs).rev().take(if is_up(servers, cs) { count } else { 0 }));
             !is_up(servers, cs) && state.fragment_count(cs) > 0
         });
         if state.recovery().is_none() {

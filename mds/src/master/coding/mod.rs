@@ -29,7 +29,7 @@ use shards::sorted::SortedMap;
 use wire::coding::{CodingReport, Encoding, MAX_CODED_CHUNK_BYTES, Place, PlacedBase};
 use wire::cs_api::{ChunkReport, CsReply};
 use wire::mds_api::FailureDomain;
-use wire::{ChunkId, CsId, Epoch, FeatureLevel, FileId, Status};
+use wire::{ChunkId, CsId, Epoch, Feature, FileId, Status};
 
 /// A restart has this many of a server's fragments verified, the newest. A new master has all servers to ask.
 const VERIFIED_AT_RESTART: usize = 1024;
@@ -90,11 +90,8 @@ fn lack_of_domains(encoding: Encoding, domain: FailureDomain, servers: &[CsView]
 /// Refuses an `encoding` that the cluster can't give a file.
 pub fn check_encoding(file: FileId, value: &str, servers: Servers<'_>) -> Result<(), Refusal> {
     let (state, refuse) = (servers.state, |status, detail| Err(Refusal { status, detail }));
-    if state.level() < FeatureLevel::L5 {
-        return refuse(
-            Status::NotSupported,
-            wire::level::needs_level("erasure coding", FeatureLevel::L5, state.level()),
-        );
+    if let Err(missing) = state.level().require(Feature::ErasureCoding) {
+        return refuse(Status::NotSupported, missing.to_string());
     }
     let (attr, Ok(encoding)) = (state.attr(file)?, Encoding::parse(value)) else { return Ok(()) };
     if attr.chunk_bytes > MAX_CODED_CHUNK_BYTES {
@@ -156,7 +153,10 @@ impl Coding {
     /// `is_calm`: no replica is being repaired.
     pub fn tick(&mut self, registry: &CsRegistry, is_calm: bool, cx: &mut Context<'_>) {
         let servers = registry.servers(cx);
-        if cx.state.level() < FeatureLevel::L5 || registry.is_old_copy() || registry.in_grace(servers.now) {
+        if !cx.state.level().has(Feature::ErasureCoding)
+            || registry.is_old_copy()
+            || registry.in_grace(servers.now)
+        {
             return;
         }
         if cx.state.recovery().is_none() {

@@ -29,7 +29,7 @@ use shards::Timestamp;
 use shards::sorted::SortedMap;
 use std::time::Duration;
 use wire::data::MAX_REPLICAS;
-use wire::{ChunkId, CsId, FeatureLevel, Role};
+use wire::{ChunkId, CsId, Feature, Role};
 
 /// A finished move still counts for this long, until the reports of both servers include it.
 const SETTLE: Duration = Duration::from_secs(5);
@@ -99,7 +99,7 @@ impl Level {
         let (least, most) =
             ((reported - flow.freed_bytes as f64).max(0.0), reported + flow.taken_bytes as f64);
         let growth = 1.0 + world.registry.space(cs).shared_bytes as f64 / reported.max(1.0);
-        let keeps_sharing = world.state.level() >= FeatureLevel::L4;
+        let keeps_sharing = world.state.level().has(Feature::ChunkFamilies);
         Level { cs, reported, least, most, total, margin, keeps, replica: 0.0, growth, keeps_sharing }
     }
 

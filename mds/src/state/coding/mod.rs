@@ -106,7 +106,7 @@ impl State {
 
     /// The base that has a fragment, and the number of the fragment there.
     pub fn base_with(&self, fragment: ChunkId) -> Option<(ChunkId, &BaseRecord, usize)> {
-        let (id, record) = self.data.coded.bases.last_up_to(&fragment)?;
+        let (id, record) = self.data.coded.bases.get_prev(&fragment)?;
         let nth = fragment.0 - id.0;
         (nth < record.fragments.len() as u64).then_some((*id, record, nth as usize))
     }
@@ -115,15 +115,8 @@ impl State {
         self.data.coded.users_of(base)
     }
 
-    /// Like [`State::fragments_on`], in reverse order.
-    pub fn newest_fragments_on(&self, cs: CsId) -> impl Iterator<Item = ChunkId> {
-        let up_to =
-            move |id| self.data.coded.copies.last_up_to(&(cs, ChunkId(id))).filter(|(on, _)| *on == cs);
-        std::iter::successors(up_to(u64::MAX), move |(_, id)| up_to(id.0.checked_sub(1)?)).map(|(_, id)| *id)
-    }
-
     /// With those that are being rebuilt there, in order.
-    pub fn fragments_on(&self, cs: CsId) -> impl Iterator<Item = ChunkId> {
+    pub fn fragments_on(&self, cs: CsId) -> impl DoubleEndedIterator<Item = ChunkId> {
         self.data
             .coded
             .copies

@@ -206,7 +206,7 @@ impl Coded {
         if let Some(record) = record {
             self.totals.change(&record, u64::strict_add);
             for copy in record.copies(id) {
-                assert!(self.copies.insert(copy), "fragment {} moves to its own server", copy.1);
+                assert!(self.copies.insert(copy).is_none(), "fragment {} moves to its own server", copy.1);
                 *self.copy_counts.entry(copy.0).or_default() += 1;
             }
             self.bases.insert(id, record);

@@ -213,14 +213,14 @@ impl State {
                 copying.directories.insert(copying.directories.len() - 1, (file, child));
             }
         }
-        for &copy in std::mem::take(&mut self.data.frozen.copies).values() {
+        for (_, copy) in std::mem::take(&mut self.data.frozen.copies) {
             self.drop_if_unused(copy, effects);
         }
         // A client that knows all names of the directory learns from its ctime that there is one more.
         if let Ok(directory) = self.inode_mut(self.shown_in(copying.new.owner)) {
             directory.changed(now);
         }
-        self.data.frozen.taken.get_or_insert(copying.new.owner, Vec::new()).push(copying.taken);
+        self.data.frozen.taken.entry(copying.new.owner).or_default().push(copying.taken);
     }
 
     /// The files of a snapshot that are open stay until they are closed, like all removed files.

@@ -96,7 +96,7 @@ impl State {
     /// The inodes that stay, each with the frozen one whose contents it gets; and the same pairs the other way round.
     fn kept_by_rollback(&self, top: FileId, to: FileId) -> (CowMap<FileId, FileId>, CowMap<FileId, FileId>) {
         let (mut kept, mut restored, mut pairs) =
-            (CowMap::from_iter([(top, to)]), CowMap::from_iter([(to, top)]), vec![(top, to)]);
+            (CowMap::unit(top, to), CowMap::unit(to, top), vec![(top, to)]);
         while let Some((live, frozen)) = pairs.pop() {
             for (name, child) in self.entries(live, "") {
                 let Ok(Some(like)) = self.entry(frozen, name) else { continue };

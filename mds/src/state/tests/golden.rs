@@ -1,8 +1,8 @@
 //! Golden samples of every variant of every log entry and snapshot record.
 //!
 //! A new variant does not compile until [`covers!`] names it, and then fails until a sample below has it.
-//! `PSTORAGE_WRITE_GOLDEN=1 cargo test -p mds golden` appends the lines of new samples to the file of their level, and
-//! never changes a line.
+//! `PSTORAGE_WRITE_GOLDEN=1 cargo test -p mds golden` appends the lines of new samples to the file of the newest level,
+//! and never changes a line.
 
 use super::*;
 use crate::state::coding::CodedRows;
@@ -12,9 +12,9 @@ use crate::state::snapshot::Block;
 use crate::state::{
     BaseRecord, ChunkStep, CodingOp, Fragment, FragmentStep, Link, Outgrown, Sealed, Stage, Usage,
 };
-use shards::sorted::SortedSet;
 use shards::text::unhex;
 use wire::auth::{Authority, Foundation, PasswordDigest, PasswordSalt, public_key};
+use wire::level::Leveled;
 use wire::mds_api::{ChunkMap, Delegated, KeyStep, NewNode, RefusedName, RightsChange, Severity, Special};
 use wire::rights::{Rights, Roles};
 use wire::token::{TokenDigest, TokenId};
@@ -49,7 +49,7 @@ fn check(kind: &str, samples: Vec<(FeatureLevel, &str, Vec<u8>)>) {
         }
         let new: String =
             lines.iter().filter(|line| !golden.contains(line)).map(|l| format!("{l}\n")).collect();
-        if std::env::var_os("PSTORAGE_WRITE_GOLDEN").is_some() {
+        if std::env::var_os("PSTORAGE_WRITE_GOLDEN").is_some() && level > FeatureLevel::RELEASED {
             let mut file = std::fs::OpenOptions::new().append(true).open(golden_file(level)).unwrap();
             std::io::Write::write_all(&mut file, new.as_bytes()).unwrap();
         } else {
@@ -61,6 +61,15 @@ fn check(kind: &str, samples: Vec<(FeatureLevel, &str, Vec<u8>)>) {
 fn golden_file(level: FeatureLevel) -> String {
     let name = if level == FeatureLevel::L1 { "0.1".to_string() } else { level.to_string() };
     format!("{}/src/state/golden-{name}.txt", env!("CARGO_MANIFEST_DIR"))
+}
+
+/// Level 6 added no entry and no record.
+#[test]
+fn the_golden_files_of_releases_are_frozen() {
+    for (level, crc) in (1..).zip([0x12bc_55dd, 0xd80a_1e30, 0x43f4_2d72, 0x676a_e42a, 0x84ae_4096]) {
+        let file = golden_file(FeatureLevel(level));
+        assert_eq!(wire::crc(&std::fs::read(&file).unwrap()), crc, "{file} has changed");
+    }
 }
 
 fn golden_lines(level: FeatureLevel, kind: &str) -> Vec<String> {
@@ -311,9 +320,9 @@ fn every_log_entry_has_its_golden_bytes() {
         // Release 0.1 reads exactly the entries that begin with 1.
         assert_eq!(u16::from(bytes[0]), command.level().0);
         assert_eq!(command.fits(FeatureLevel::L1), bytes[0] == 1 || name == "RaiseLevel", "{name}");
-        assert_eq!(command.fits(FeatureLevel::L2), bytes[0] <= 2, "{name}");
-        assert_eq!(command.fits(FeatureLevel::L3), bytes[0] <= 3, "{name}");
-        assert_eq!(command.fits(FeatureLevel::L4), bytes[0] <= 4, "{name}");
+        for level in 2..=COMMAND_VERSION {
+            assert_eq!(command.fits(FeatureLevel(level.into())), bytes[0] <= level, "{name}");
+        }
         (command.level(), name, bytes)
     };
     check("entry", commands.iter().zip(names).map(sample).collect());
@@ -482,10 +491,20 @@ fn state_at_level_5() -> State {
     state
 }
 
+/// Also has the records of level 7.
+fn state_at_level_7() -> State {
+    let mut state = state_at_level_5();
+    state.raise_level(9, FeatureLevel::L7, wire::ClusterId([5; 16]), &mut Vec::new());
+    state
+}
+
 #[test]
 #[rustfmt::skip]
 fn every_snapshot_record_has_its_golden_bytes() {
-    let states = [state_at_level_1(), state_at_level_2(), state_at_level_3(), state_at_level_4(), state_at_level_5()];
+    let states = [
+        state_at_level_1(), state_at_level_2(), state_at_level_3(), state_at_level_4(), state_at_level_5(),
+        state_at_level_7(),
+    ];
     let written: Vec<(FeatureLevel, Vec<u8>)> =
         states.iter().flat_map(|state| state.snapshot().map(|bytes| (state.level(), bytes))).collect();
     let blocks: Vec<Block> = written.iter().map(|(_, bytes)| wire::decode!(Block, bytes).unwrap()).collect();
@@ -500,11 +519,13 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Links | Flags
         | Coded
         );
-    let mut samples: Vec<_> = written.into_iter().zip(names).map(|((level, bytes), name)| (level, name, bytes)).collect();
-    // A record's level is the lowest at which it is written.
-    let mut seen = SortedSet::new();
-    let has_variants = [(FeatureLevel::L4, "Frozen"), (FeatureLevel::L5, "Coded")];
-    samples.retain(|(level, name, _)| seen.insert(*name) || has_variants.contains(&(*level, *name)));
+    let mut samples = Vec::new();
+    for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {
+        assert!(block.min_level() <= level, "{name} is written at level {level}, whose servers can't read it");
+        if block.min_level() == level || (level, name) == (FeatureLevel::L7, "Level") {
+            samples.push((level, name, bytes));
+        }
+    }
     check("record", samples);
     for state in states {
         let again = restored(&state);

@@ -133,9 +133,7 @@ pub(crate) fn with_cluster<T>(
 ) -> Outcome<T> {
     let mut link = context.link()?;
     link.resolve(path)?;
-    if link.stamp().level < wire::FeatureLevel::L4 {
-        return Err(wire::level::needs_level("a snapshot", wire::FeatureLevel::L4, link.stamp().level));
-    }
+    link.stamp().level.require(wire::Feature::Snapshots)?;
     let mut config = client::setup::load(&context.etc, context.cluster()?)?;
     config.mount_point = "snapshot".into();
     let cluster = Cluster::connect(config).map_err(|error| error.to_string())?;

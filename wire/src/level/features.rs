@@ -1,0 +1,81 @@
+//! The table of features and their levels. Code asks for a feature by name: `level.has(Feature::Trash)`.
+
+use super::{FeatureLevel, needs_level};
+
+macro_rules! features {
+    ($($level:ident $name:ident $text:literal;)+) => {
+        /// Something that a cluster may use only when all its programs understand it.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        #[non_exhaustive]
+        pub enum Feature {
+            $(#[doc = $text] $name),+
+        }
+
+        impl Feature {
+            /// The lowest level that has this feature.
+            pub const fn level(self) -> FeatureLevel {
+                match self { $(Feature::$name => FeatureLevel::$level),+ }
+            }
+
+            /// The subject of "... needs feature level N".
+            pub const fn text(self) -> &'static str {
+                match self { $(Feature::$name => $text),+ }
+            }
+        }
+    };
+}
+
+features! {
+    L2 ReplicaComparison "comparing replicas";
+    L3 GapTracking "tracking the gaps in a replica's writes";
+    L3 HealthReports "reporting overdue scrubs and unreachable servers";
+    L3 NodeRights "limiting the rights of a node";
+    L3 Recovery "recovering the metadata";
+    L3 Relays "relaying through another chunk server";
+    L3 SecondaryReads "reading from a secondary";
+    L4 ChunkFamilies "tracking the chunks that share extents";
+    L4 Posix "a hard link, an ACL or a name that is not UTF-8";
+    L4 Properties "an inherited attribute";
+    L4 Snapshots "a snapshot";
+    L4 Trash "the trash";
+    L5 ErasureCoding "erasure coding";
+    L6 PendingForks "recording a fork in the journal";
+}
+
+/// A feature was asked of a cluster whose level is too low. The text tells the administrator what to do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{}", needs_level(.feature.text(), .feature.level(), *.level))]
+pub struct MissingFeature {
+    pub feature: Feature,
+    /// The cluster's level.
+    pub level: FeatureLevel,
+}
+
+impl From<MissingFeature> for String {
+    fn from(missing: MissingFeature) -> String {
+        missing.to_string()
+    }
+}
+
+impl FeatureLevel {
+    pub const fn has(self, feature: Feature) -> bool {
+        self.0 >= feature.level().0
+    }
+
+    pub fn require(self, feature: Feature) -> Result<(), MissingFeature> {
+        if self.has(feature) { Ok(()) } else { Err(MissingFeature { feature, level: self }) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_feature_is_refused_below_its_level_with_advice() {
+        assert_eq!(FeatureLevel::L5.require(Feature::ErasureCoding), Ok(()));
+        let why = FeatureLevel::L4.require(Feature::ErasureCoding).unwrap_err().to_string();
+        assert!(why.starts_with("erasure coding needs feature level 5, and the cluster is at 4"), "{why}");
+        assert!(why.contains("upgrade --finalize"), "{why}");
+    }
+}

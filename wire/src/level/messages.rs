@@ -1,0 +1,139 @@
+//! The feature level that added each message, and each variant of the enums within messages.
+//!
+//! A new variant goes into a row of [`FeatureLevel::NEWEST`]; a test holds the other rows to the golden files. A request
+//! is checked against its level before it is sent, and again by the master. The sender of any other message asks for
+//! its [`Feature`](super::Feature) first.
+
+use super::{FeatureLevel, Leveled};
+use crate::coding::*;
+use crate::cs_api::{CsCommand, CsReply, CsRequest};
+use crate::hello::Peer;
+use crate::license::LicenseStatus;
+use crate::mds_api::*;
+use crate::property::PropertyRequest;
+use crate::usage::{UsageReply, UsageRequest};
+use crate::{Kind, Role, Status, Work};
+
+impl Kind {
+    /// The oldest protocol version that has this kind of message. Frames carry it, not their sender's newest version.
+    #[rustfmt::skip]
+    pub const fn protocol(self) -> u16 {
+        use Kind::*;
+        match self {
+            Hello | Challenge | Proof | Welcome | Refused | Ping | Pong | PasswordSalt | PasswordSaltReply | Try
+            | TryReply | JoinProof | Right | Identify | Identity | Write | WriteDone | Read | ReadDone | Discard
+            | DiscardDone | Sums | SumsDone | Traces | TracesDone | Forward | Stored | Prepare | Prepared | CommitNote
+            | ForwardDiscard | Pass | MdsRequest | MdsReply | CsRequest | CsReply | CsCommand | ClientNote | Raft
+            | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken => 2,
+            Stamp | Fetch | Fetched | Repair | RepairStarted | Challenge3 | Proof3 | ClusterStamp => 3,
+            Relay | Relayed | TokenTry | PeersDown => 4,
+            Share | Shared => 5,
+            PutFragment => 6,
+        }
+    }
+}
+
+impl Leveled for PosixRequest {
+    fn min_level(&self) -> FeatureLevel {
+        self.change.min_level()
+    }
+}
+
+crate::variant_levels! {
+    MdsRequest {
+        L1: OpenSession, KeepAlive, CloseSession, Lookup, GetAttr, SetAttr, Create { kind }, Unlink, Rename, ReadDir,
+            ReadLink, GetXattr, SetXattr, ListXattr, RemoveXattr, Open { mode }, Release, Extend, Map, Allocate,
+            Refresh, StatFs, NewCs, SetPolicy, Resolve, ClusterStat, Events, ListChunks, ReportBadReplica, AddMds,
+            RemoveMds, Revoke, ListServices, GetConfig, SetConfig, RemoveCs, CancelRemoval, RemovalStat, FileChunks,
+            Explain { target }, RevokeStat, AddNode, SetPassword, ChangeKey(inner), Renew, ListNodes, TakeOut,
+            LoadLicense, GetLicense, Clone, MayRemoveCs, MayRemoveMds, Settle, EndAway, Delegate, Enter { changes },
+            Share { lock }, SetPolicyBelow, NewAuthority;
+        L2: Versions, Finalize;
+        L3: Maintenance(inner), ResolveFrom, Rights(inner), Health, Unreachable, Backup, BackedUp, Recovery,
+            FinishRecovery;
+        L4: Properties(inner), Snapshot(inner), Locks(inner), Trash(inner), Usage(inner), Posix(inner), Adopt,
+            Mirror(inner);
+        L5: Coding(inner);
+    }
+    MdsReply {
+        L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
+            Fs, NewCs, Stat, Events, Mds, Config, Removal, Chunks, Explained(inner), Revoking, Admitted, Nodes,
+            License, Removed, Renamed, Delegated, Entered, SetBelow;
+        L2: Versions;
+        L3: Maintenance, Rights, Health, BackupPiece, Recovery;
+        L4: Properties, Snapshot(inner), Locks, Trash, Usage(inner), Mirrors;
+        L5: Coding(inner);
+    }
+    ClientNote {
+        L1: Revoked, Settle, GoOn, Recall, LeaseTimeout, Wanted;
+        L3: Evacuated;
+        L4: LookAgain, RecallLocks, Limits;
+    }
+    CsRequest {
+        L1: Register, Report, Heartbeat, Suspect, Damaged, Joined, AskSet, Deleted, Slow, Event { severity }, Gone,
+            Forked, MayGiveUp, Journal;
+        L3: ScrubOverdue, Inventory, Permits;
+        L5: Coding(inner);
+    }
+    CsReply {
+        L1: Done, Settings, Failed { status }, Registered, Sets;
+        L3: Permits;
+        L5: Base;
+    }
+    CsCommand {
+        L1: Repair, Delete, Revoke, Fork, Expelled, SilenceTimeout;
+        L3: Roster, Bindings, TakeInventory, ReportAll, Rights;
+        L4: Relatives;
+        L5: Coding(inner);
+    }
+    Status {
+        L1: Ok, OldEpoch, NotPrimary, Busy, LeaseLost, Checksum, BadRequest, NoSpace, IoError, UnknownChunk, NotEmpty,
+            ShuttingDown, Damaged, NotMaster, NotFound, Exists, NotDirectory, IsDirectory, NotEmptyDirectory,
+            FileBusy, InvalidArgument, TooFewServers, NoAttribute, NotSupported, NameTooLong, StaleHandle, ReadOnly,
+            HolderAway, WrongPassword, WrongCluster, Version, NotReady, NotEncrypted, TakenOut, TooManyTries;
+        L3: Denied, Superseded;
+        L4: NotPermitted, TooManyLinks, QuotaExceeded;
+    }
+
+    // Parts of messages.
+    ChunkState { L1: Healthy, Standby, Degraded, Urgent, Blocked, Offline; }
+    CodingCommand { L5: Survey, Convert { conversion }, Rebuild; }
+    CodingReply { L5: Progress, Stat, Chunks, Unshared; }
+    CodingReport { L5: Surveyed, Ended { end }, Suspect, Locate; }
+    CodingRequest { L5: Encode, Progress, Stat, Chunks, Verify, Unshared; }
+    CodingStage { L5: Sealing, Attaching, Coded, Thawing, Unconfirmed; }
+    Conversion { L5: Seal, Attach, Thaw, Measure; }
+    CsStatus { L1: Active, Inactive, Offline, Dropped; }
+    ExplainTarget { L1: File, Chunk, Cs; }
+    Explanation { L1: File, Chunk, Cs; }
+    FailureDomain { L1: Disk, Host, Rack, Row, Room; }
+    FileKind { L1: File, Directory, Symlink, Special(inner); }
+    FragmentState { L5: Ok, Writing, Damaged, Down, Lost; }
+    HealthSeverity { L3: Warning, Error; }
+    Holding { L4: Locks, Delegation(inner); }
+    JobEnd { L5: Sealed, TooSmall, Measured, Rebuilt, Incomplete, Failed; }
+    KeyStep { L1: Begin, Finish, Cancel; }
+    LeaseMode { L1: Read, Write, Look; }
+    LicenseStatus { L1: Free, Active, Graced, Expired, Exceeded; }
+    LockKind { L4: Shared, Exclusive; }
+    LockRequest { L4: Set { holding }, Drop, Test; }
+    MaintenanceRequest { L3: List, Check, Start, Stop; }
+    MirrorRequest { L4: List, Set, Stage, Discard; }
+    MirrorRole { L4: Primary, Demoted, Copy; }
+    NameChange { L1: Add, Remove; }
+    Peer { L1: Client, CsShard, Mds, Tool; }
+    PosixChange { L4: Link, CreateUnnamed, RenameWhiteout, SetImmutable, SetFill, ShareChunks; }
+    ProgramRole { L2: Mds, Cs, Client; }
+    PropertyRequest { L4: Get, Set; }
+    RightsChange { L3: MakeToken, RevokeToken, SetNode, SetPassword; }
+    RightsRequest { L3: Own, List, Change(inner); }
+    Role { L1: InSync, Learner, Stale; }
+    Severity { L1: Info, Warn, Err; }
+    SnapshotReply { L4: List, Origins, Unshared; }
+    SnapshotRequest { L4: Create, List, Rollback, Delete, Origins, Unshared; }
+    Special { L1: Fifo, Socket, CharacterDevice, BlockDevice; }
+    TrashRequest { L4: Totals, List, Restore, Purge; }
+    UsageReply { L4: BusiestFiles, Quota; }
+    UsageRequest { L4: Report, BusiestFiles, Space; }
+    Work { L1: Read, Write, Discard, Store; }
+}
