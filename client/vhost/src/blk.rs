@@ -39,13 +39,15 @@ const F_VERSION_1: u64 = 1 << 32;
 /// With header and status, a request fits QEMU's default queue of 128 descriptors.
 const MAX_SEGMENTS: u32 = 126;
 const MAX_SEGMENT_BYTES: u32 = 256 << 10;
-/// The longest read or write. A driver that keeps to the two limits above stays below it.
+/// The longest part of a read or write. A driver that keeps to the two limits above needs only one; UEFI firmware does
+/// not negotiate them.
 pub const MAX_TRANSFER_BYTES: u64 = 32 << 20;
 const MAX_ZERO_SECTORS: u32 = 1 << 21;
 const RANGE_F_UNMAP: u32 = 1;
 
-/// As much configuration space as a frontend may ask for.
-pub(crate) const CONFIG_BYTES: usize = 256;
+const CONFIG_BYTES: usize = 256;
+/// Where the configuration space begins for Firecracker and Cloud Hypervisor, as in virtio-mmio. For QEMU it begins at 0.
+const CONFIG_MMIO_BASE: u32 = 0x100;
 /// The offset of the only field that a guest may write: whether it sends flushes.
 pub(crate) const CONFIG_WRITEBACK: usize = 32;
 
@@ -60,14 +62,7 @@ pub(crate) struct Disk {
 
 #[derive(Debug)]
 pub(crate) enum Request {
-    Read {
-        offset: u64,
-        len: usize,
-    },
-    Write {
-        offset: u64,
-        data: Buf,
-    },
+    Transfer(Transfer),
     Zero {
         offset: u64,
         len: u64,
@@ -75,6 +70,43 @@ pub(crate) enum Request {
     GetId,
     /// A request without data, or a flush: completed writes are durable already.
     Nothing,
+}
+
+/// A read or write. Its parts go to the storage one after the other, which bounds the memory that it takes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Transfer {
+    pub is_read: bool,
+    offset: u64,
+    len: u32,
+    /// The bytes before the current part.
+    done_bytes: u32,
+}
+
+impl Transfer {
+    /// The offset in the disk and the length of the current part.
+    pub fn part(&self) -> (u64, usize) {
+        let len = u64::from(self.len - self.done_bytes).min(MAX_TRANSFER_BYTES);
+        (self.offset + u64::from(self.done_bytes), len as usize)
+    }
+
+    /// `None` after the last part.
+    pub fn advance(self) -> Option<Transfer> {
+        let done_bytes = self.done_bytes + self.part().1 as u32;
+        (done_bytes < self.len).then_some(Transfer { done_bytes, ..self })
+    }
+
+    /// Copies the current part of a write, so that its checksum and what is stored agree even if the guest changes the
+    /// buffer meanwhile.
+    pub fn payload(&self, memory: &GuestMemory, readable: &[Segment]) -> Option<Buf> {
+        let mut data = BufMut::scratch(self.part().1);
+        gather(memory, readable, HEADER_BYTES + self.done_bytes as usize, &mut data)?;
+        Some(data.freeze())
+    }
+}
+
+/// The place in the configuration space that a frontend means by `offset`.
+pub(crate) fn config_offset(offset: u32) -> usize {
+    offset.checked_sub(CONFIG_MMIO_BASE).unwrap_or(offset) as usize
 }
 
 /// The status for the guest, and the reason for the log.
@@ -114,8 +146,7 @@ impl Disk {
         config
     }
 
-    /// Checks a request. `writable` is without the status byte. The data of a write is copied here, so that its checksum
-    /// and what is stored agree even if the guest changes the buffer meanwhile.
+    /// Checks a request. `writable` is without the status byte.
     pub fn request(
         &self,
         memory: &GuestMemory,
@@ -130,21 +161,15 @@ impl Disk {
             T_IN if data_in > 0 => Err((S_IOERR, "a read has a readable buffer")),
             T_OUT if data_out > 0 => Err((S_IOERR, "a write has a writable buffer")),
             T_IN | T_OUT => {
-                let len = data_in + data_out;
-                if len % SECTOR_BYTES != 0 || len > MAX_TRANSFER_BYTES {
-                    return Err((S_IOERR, "the data is too long, or not whole sectors"));
+                // Virtio allows no longer chain: the used ring could not tell its length.
+                let len =
+                    u32::try_from(data_in + data_out).map_err(|_| (S_IOERR, "the data has 4 GiB or more"))?;
+                if u64::from(len) % SECTOR_BYTES != 0 {
+                    return Err((S_IOERR, "the data is not whole sectors"));
                 }
-                let (offset, len) = (self.offset_of(sector, len / SECTOR_BYTES)?, len as usize);
-                if len == 0 {
-                    return Ok(Request::Nothing);
-                }
-                if kind == T_IN {
-                    return Ok(Request::Read { offset, len });
-                }
-                let mut data = BufMut::scratch(len);
-                gather(memory, readable, HEADER_BYTES, &mut data)
-                    .ok_or((S_IOERR, "the data is unreadable"))?;
-                Ok(Request::Write { offset, data: data.freeze() })
+                let offset = self.offset_of(sector, u64::from(len) / SECTOR_BYTES)?;
+                let transfer = Transfer { is_read: kind == T_IN, offset, len, done_bytes: 0 };
+                Ok(if len == 0 { Request::Nothing } else { Request::Transfer(transfer) })
             }
             T_DISCARD | T_WRITE_ZEROES => {
                 let range =

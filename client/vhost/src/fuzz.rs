@@ -20,10 +20,16 @@ pub(crate) fn mapping(bytes: usize) -> Arc<Mapping> {
     Arc::new(Mapping::new(&file, 0, bytes as u64).expect("it can be mapped"))
 }
 
+pub(crate) enum Submitted {
+    Read { offset: u64, len: usize },
+    Write { offset: u64, data: Buf },
+    Zero { offset: u64, len: u64 },
+}
+
 /// Carries a request out when the test says so. Panics if it is outside the disk.
 pub(crate) struct MemoryDisk {
     pub bytes: Vec<u8>,
-    pub submitted: Vec<(u16, Request)>,
+    pub submitted: Vec<(u16, Submitted)>,
     pub completed: Vec<(u16, client::Result<Buf>)>,
 }
 
@@ -32,12 +38,13 @@ impl MemoryDisk {
         let (head, request) = self.submitted.remove(index);
         let mut result = Buf::empty();
         match request {
-            Request::Read { offset, len } => result = Buf::from_slice(&self.bytes[offset as usize..][..len]),
-            Request::Write { offset, data } => {
+            Submitted::Read { offset, len } => {
+                result = Buf::from_slice(&self.bytes[offset as usize..][..len])
+            }
+            Submitted::Write { offset, data } => {
                 self.bytes[offset as usize..][..data.len()].copy_from_slice(&data)
             }
-            Request::Zero { offset, len } => self.bytes[offset as usize..][..len as usize].fill(0),
-            Request::GetId | Request::Nothing => unreachable!("the queue answers these"),
+            Submitted::Zero { offset, len } => self.bytes[offset as usize..][..len as usize].fill(0),
         }
         self.completed.insert(0, (head, Ok(result)));
     }
@@ -45,15 +52,15 @@ impl MemoryDisk {
 
 impl Storage for MemoryDisk {
     fn read(&mut self, head: u16, offset: u64, len: usize) {
-        self.submitted.push((head, Request::Read { offset, len }));
+        self.submitted.push((head, Submitted::Read { offset, len }));
     }
 
     fn write(&mut self, head: u16, offset: u64, data: Buf) {
-        self.submitted.push((head, Request::Write { offset, data }));
+        self.submitted.push((head, Submitted::Write { offset, data }));
     }
 
     fn zero(&mut self, head: u16, offset: u64, len: u64) {
-        self.submitted.push((head, Request::Zero { offset, len }));
+        self.submitted.push((head, Submitted::Zero { offset, len }));
     }
 
     fn next_completion(&mut self) -> Option<(u16, client::Result<Buf>)> {
@@ -69,9 +76,13 @@ pub(crate) struct Rig {
 
 impl Rig {
     pub fn new() -> Rig {
-        let memory = mapping(Ring::bytes(SLOTS, BUFFER_BYTES));
-        let storage = MemoryDisk { bytes: vec![0; DISK_BYTES], submitted: Vec::new(), completed: Vec::new() };
-        let ring = Ring::new(memory, 0, SLOTS, BUFFER_BYTES);
+        Rig::with_sizes(DISK_BYTES, BUFFER_BYTES)
+    }
+
+    pub fn with_sizes(disk_bytes: usize, buffer_bytes: usize) -> Rig {
+        let memory = mapping(Ring::bytes(SLOTS, buffer_bytes));
+        let storage = MemoryDisk { bytes: vec![0; disk_bytes], submitted: Vec::new(), completed: Vec::new() };
+        let ring = Ring::new(memory, 0, SLOTS, buffer_bytes);
         Rig { inflight: mapping(BYTES_PER_QUEUE), ring, storage }
     }
 
@@ -85,7 +96,7 @@ impl Rig {
             Virtqueue::new(&memory, QUEUE_SIZE, addresses, base, true, log.clone()).expect("a good ring");
         let inflight = Inflight::new(self.inflight.clone(), 0, QUEUE_SIZE).expect("a good record");
         let disk = Disk {
-            size_bytes: (DISK_BYTES as u64).into(),
+            size_bytes: (self.storage.bytes.len() as u64).into(),
             read_only,
             serial: [b's'; SERIAL_BYTES],
             queues: 1,

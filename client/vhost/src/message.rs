@@ -59,7 +59,7 @@ pub const REPLY: u32 = 1 << 2;
 pub const NEED_REPLY: u32 = 1 << 3;
 
 const HEADER_BYTES: usize = 12;
-const MAX_PAYLOAD_BYTES: usize = 4096;
+pub const MAX_PAYLOAD_BYTES: usize = 4096;
 /// Offset, size and flags, before the bytes of the configuration space.
 pub const CONFIG_HEADER_BYTES: usize = 12;
 

@@ -4,7 +4,7 @@
 //! Invariant: each head that is taken from the available ring is returned in the used ring exactly once, also across
 //! restarts of the server if there is an [`Inflight`] record.
 
-use crate::blk::{Disk, Request, S_IOERR, S_OK};
+use crate::blk::{Disk, Request, S_IOERR, S_OK, Transfer};
 use crate::inflight::Inflight;
 use crate::memory::{DirtyLog, GuestMemory};
 use crate::virtqueue::{Chain, Virtqueue};
@@ -28,8 +28,8 @@ pub trait Storage {
 enum State {
     #[default]
     Free,
-    /// `bytes` count towards [`MAX_IN_FLIGHT_BYTES`].
-    Submitted { is_read: bool, bytes: usize },
+    /// The current part of a read or write counts towards [`MAX_IN_FLIGHT_BYTES`]. `None`: the request zeroes a range.
+    Submitted(Option<Transfer>),
     /// In the used ring, but not yet published.
     Returned,
 }
@@ -41,6 +41,8 @@ struct Slot {
     /// Without the status byte.
     chain: Chain,
     status_address: Option<u64>,
+    /// How much of the chain's writable buffers has been filled.
+    written_bytes: u32,
 }
 
 pub struct Queue {
@@ -153,6 +155,7 @@ impl Queue {
     fn begin(&mut self, head: u16, storage: &mut impl Storage) {
         let slot = &mut self.slots[usize::from(head)];
         let walked = self.ring.walk(&self.memory, head, &mut slot.chain);
+        slot.written_bytes = 0;
         slot.status_address = slot.chain.writable.last_mut().and_then(|last| {
             last.len -= 1;
             last.address.checked_add(last.len.into())
@@ -162,45 +165,64 @@ impl Queue {
             (Ok(()), None) => Err((S_IOERR, "there is no buffer for the status")),
             (Ok(()), Some(_)) => self.disk.request(&self.memory, &slot.chain.readable, &slot.chain.writable),
         };
-        let (is_read, bytes) = match request {
-            Ok(Request::Read { offset, len }) => {
-                storage.read(head, offset, len);
-                (true, len)
-            }
-            Ok(Request::Write { offset, data }) => {
-                let len = data.len();
-                storage.write(head, offset, data);
-                (false, len)
-            }
+        match request {
+            Ok(Request::Transfer(transfer)) => self.submit_part(head, transfer, storage),
             Ok(Request::Zero { offset, len }) => {
                 storage.zero(head, offset, len);
-                (false, 0)
+                slot.state = State::Submitted(None);
+                self.in_flight += 1;
             }
-            Ok(Request::GetId) => return self.finish(head, S_OK, &{ self.disk.serial }),
-            Ok(Request::Nothing) => return self.finish(head, S_OK, &[]),
+            Ok(Request::GetId) => {
+                self.scatter(head, &{ self.disk.serial });
+                self.finish(head, S_OK);
+            }
+            Ok(Request::Nothing) => self.finish(head, S_OK),
             Err((status, why)) => {
                 self.refused(why);
-                return self.finish(head, status, &[]);
+                self.finish(head, status);
             }
-        };
-        slot.state = State::Submitted { is_read, bytes };
+        }
+    }
+
+    #[inline]
+    fn submit_part(&mut self, head: u16, transfer: Transfer, storage: &mut impl Storage) {
+        let (slot, (offset, len)) = (&mut self.slots[usize::from(head)], transfer.part());
+        if transfer.is_read {
+            storage.read(head, offset, len);
+        } else if let Some(data) = transfer.payload(&self.memory, &slot.chain.readable) {
+            storage.write(head, offset, data);
+        } else {
+            return self.fail(head, &"the data is unreadable");
+        }
+        slot.state = State::Submitted(Some(transfer));
         self.in_flight += 1;
-        self.in_flight_bytes += bytes;
+        self.in_flight_bytes += len;
     }
 
     /// Returns the results that the storage has, as one batch. False if there were none.
     pub fn return_completions(&mut self, storage: &mut impl Storage) -> bool {
         let before = self.in_flight;
         while let Some((head, result)) = storage.next_completion() {
-            let State::Submitted { is_read, bytes } = self.slots[usize::from(head)].state else {
+            let State::Submitted(transfer) = self.slots[usize::from(head)].state else {
                 panic!("request {head} was completed but not submitted");
             };
+            let (is_read, bytes) =
+                transfer.map_or((false, 0), |transfer| (transfer.is_read, transfer.part().1));
             self.in_flight -= 1;
             self.in_flight_bytes -= bytes;
             match result {
-                Ok(_) if !is_read => self.finish(head, S_OK, &[]),
-                Ok(data) if data.len() == bytes => self.finish(head, S_OK, &data),
-                Ok(_) => self.fail(head, &"the file is shorter than the disk"),
+                Ok(data) if is_read && data.len() != bytes => {
+                    self.fail(head, &"the file is shorter than the disk")
+                }
+                Ok(data) => {
+                    if is_read {
+                        self.scatter(head, &data);
+                    }
+                    match transfer.and_then(Transfer::advance) {
+                        Some(rest) => self.submit_part(head, rest, storage),
+                        None => self.finish(head, S_OK),
+                    }
+                }
                 Err(error) => self.fail(head, &error),
             }
         }
@@ -213,7 +235,7 @@ impl Queue {
         if let Some(count) = self.failures.count() {
             tracing::warn!(%error, count, "vhost_request_failed");
         }
-        self.finish(head, S_IOERR, &[]);
+        self.finish(head, S_IOERR);
     }
 
     #[cold]
@@ -223,16 +245,23 @@ impl Queue {
         }
     }
 
-    fn finish(&mut self, head: u16, status: u8, mut data: &[u8]) {
+    /// Appends `data` to what the request's writable buffers hold.
+    fn scatter(&mut self, head: u16, mut data: &[u8]) {
         let slot = &self.slots[usize::from(head)];
-        let mut written_bytes = 0;
+        let (mut skip, mut written_bytes) = (slot.written_bytes, slot.written_bytes);
         for segment in &slot.chain.writable {
-            let (part, rest) = data.split_at(data.len().min(segment.len as usize));
-            written_bytes += self.write_to_guest(segment.address, part);
-            data = rest;
+            let skipped = skip.min(segment.len);
+            let (part, rest) = data.split_at(data.len().min((segment.len - skipped) as usize));
+            written_bytes += self.write_to_guest(segment.address + u64::from(skipped), part);
+            (skip, data) = (skip - skipped, rest);
         }
-        written_bytes += slot.status_address.map_or(0, |address| self.write_to_guest(address, &[status]));
-        self.ring.push(head, written_bytes);
+        self.slots[usize::from(head)].written_bytes = written_bytes;
+    }
+
+    fn finish(&mut self, head: u16, status: u8) {
+        let slot = &self.slots[usize::from(head)];
+        let status_bytes = slot.status_address.map_or(0, |address| self.write_to_guest(address, &[status]));
+        self.ring.push(head, slot.written_bytes + status_bytes);
         self.slots[usize::from(head)].state = State::Returned;
         self.batch.push(head);
     }

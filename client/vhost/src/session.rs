@@ -3,7 +3,7 @@
 //! A running queue shares nothing that changes. To change its memory, log or eventfds, the session pauses it: the
 //! worker drains and ends. A new worker begins when the frontend has been silent for a moment.
 
-use crate::blk::{CONFIG_WRITEBACK, F_EVENT_IDX};
+use crate::blk::{CONFIG_WRITEBACK, F_EVENT_IDX, config_offset};
 use crate::inflight::{self, Inflight};
 use crate::lease::Lease;
 use crate::memory::{DirtyLog, GuestMemory, Region};
@@ -177,10 +177,12 @@ impl<'a> Session<'a> {
                 }
                 self.features = features & offered;
             }
-            SET_CONFIG => match (message.u32(0)? as usize, message.payload.get(CONFIG_HEADER_BYTES..)) {
-                (CONFIG_WRITEBACK, Some(&[writeback])) => self.writeback = writeback,
-                _ => return Err("only the field 'writeback' can be set".into()),
-            },
+            SET_CONFIG => {
+                match (config_offset(message.u32(0)?), message.payload.get(CONFIG_HEADER_BYTES..)) {
+                    (CONFIG_WRITEBACK, Some(&[writeback])) => self.writeback = writeback,
+                    _ => return Err("only the field 'writeback' can be set".into()),
+                }
+            }
             SET_BACKEND_REQ_FD => {
                 let channel = UnixStream::from(OwnedFd::from(message.take_file()?));
                 channel.set_nonblocking(true).map_err(|error| error.to_string())?;
@@ -274,18 +276,20 @@ impl<'a> Session<'a> {
         if self.announced_sectors.is_none() {
             self.lease.refresh_size();
         }
-        let (offset, len) = (message.u32(0)? as usize, message.u32(4)? as usize);
+        let (offset, len) = (config_offset(message.u32(0)?), message.u32(4)? as usize);
         let sectors = self.lease.disk.sectors();
         let config = self.lease.disk.config(sectors, self.writeback);
-        let (Some(header), Some(bytes)) =
-            (message.payload.get(..CONFIG_HEADER_BYTES), config.get(offset..offset + len))
-        else {
+        let fits = CONFIG_HEADER_BYTES + len <= MAX_PAYLOAD_BYTES;
+        let Some(header) = message.payload.get(..CONFIG_HEADER_BYTES).filter(|_| fits) else {
             return Ok(Reply::Payload(Vec::new())); // The protocol's way to refuse.
         };
         if offset == 0 {
             self.announced_sectors = Some(sectors);
         }
-        Ok(Reply::Payload([header, bytes].concat()))
+        // Fields of later versions of virtio read as zeros.
+        let mut payload = [header, config.get(offset..).unwrap_or_default()].concat();
+        payload.resize(CONFIG_HEADER_BYTES + len, 0);
+        Ok(Reply::Payload(payload))
     }
 
     fn create_inflight(&self, message: &Message) -> Result<Reply, String> {

@@ -104,6 +104,10 @@ fn a_disk_serves_each_kind_of_request_and_refuses_bad_ones() {
     let mut driver = server.connect();
     assert!(Driver::connect(&server.socket, LAYOUT).is_err(), "one frontend at a time");
     assert_eq!(driver.capacity_bytes().unwrap(), 128 * MIB);
+    // Firecracker and Cloud Hypervisor count from 0x100.
+    let config = |offset, len| driver.config(offset, len).unwrap();
+    assert_eq!(config(0x100, 0xf00), [config(0, 60), vec![0; 0xf00 - 60]].concat());
+    assert_eq!([config(34, 2), config(0x100 + 34, 2), config(u32::MAX, 2)], [[2, 0], [2, 0], [0, 0]]);
 
     // Unaligned, longer than a frame, and across two chunks. What one lane wrote, the other reads.
     let [first, second] = &mut driver.queues[..] else { panic!("two queues") };

@@ -270,10 +270,17 @@ impl Driver {
         self.connection.features & F_RO != 0
     }
 
+    /// Reads from the configuration space. The result is empty if the server refuses.
+    pub fn config(&self, offset: u32, len: u32) -> io::Result<Vec<u8>> {
+        let payload = [pair(offset, len), vec![0; 4 + len as usize]].concat();
+        let reply = self.connection.ask(GET_CONFIG, 0, &payload, &[])?;
+        Ok(reply.payload.get(CONFIG_HEADER_BYTES..).unwrap_or_default().to_vec())
+    }
+
     pub fn capacity_bytes(&self) -> io::Result<u64> {
-        let payload = [pair(0, CONFIG_BYTES), vec![0; 4 + CONFIG_BYTES as usize]].concat();
-        let sectors = self.connection.ask(GET_CONFIG, 0, &payload, &[])?.u64(CONFIG_HEADER_BYTES);
-        Ok(u64::from_le(sectors.map_err(io::Error::other)?).saturating_mul(SECTOR_BYTES))
+        let config = self.config(0, CONFIG_BYTES)?;
+        let sectors = config.first_chunk().ok_or_else(|| io::Error::other("the server tells no capacity"))?;
+        Ok(u64::from_le_bytes(*sectors).saturating_mul(SECTOR_BYTES))
     }
 
     /// Waits until the server says that the capacity should be read again.

@@ -48,6 +48,35 @@ fn a_request_may_be_cut_into_buffers_anywhere() {
 }
 
 #[test]
+fn a_long_request_is_served_in_parts_and_whole_after_a_restart() {
+    const PART: usize = MAX_TRANSFER_BYTES as usize;
+    const LEN: usize = 2 * PART + 1536;
+    let mut rig = Rig::with_sizes(512 + LEN, LEN);
+    let data = &(0..251).collect::<Vec<u8>>().repeat(LEN / 251 + 1)[..LEN];
+    rig.ring.fill(0, data);
+    for (slot, kind, written_bytes) in [(0, T_OUT, 1), (1, T_IN, LEN as u32 + 1)] {
+        // The second part begins in one buffer, and ends in the next.
+        let ([header, payload, status], cut) = (rig.ring.chain(slot, kind, 512, LEN), PART as u32 + 7);
+        let rest = Descriptor {
+            address: payload.address + u64::from(cut),
+            len: payload.len - cut,
+            next: 3,
+            ..payload
+        };
+        rig.ring.submit(slot, &[header, Descriptor { len: cut, ..payload }, rest, status]);
+        rig.ring.publish();
+        let mut queue = rig.start(false, None);
+        queue.take_requests(&mut rig.storage);
+        rig.storage.complete(0);
+        queue.return_completions(&mut rig.storage);
+        assert_eq!((rig.ring.next_used(), queue.in_flight_bytes), (None, PART));
+        let mut queue = rig.start(false, None);
+        assert_eq!(rig.serve(&mut queue), [Used { slot, status: S_OK, written_bytes }]);
+    }
+    assert!(rig.storage.bytes[512..] == *data && rig.ring.data(1, LEN) == data);
+}
+
+#[test]
 fn a_write_stores_what_the_buffer_held_when_it_was_taken() {
     let mut rig = Rig::new();
     let mut queue = rig.start(false, None);
