@@ -383,3 +383,31 @@ fn a_path_of_any_depth_is_checked_by_one_request_and_stat_needs_none() {
     let opens = requests(&|| drop(File::open(&path).expect("opened")));
     assert!((300..600).contains(&opens), "{opens}");
 }
+
+#[test]
+fn snapshots_follow_their_file_into_a_new_directory() {
+    use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+    let c = crate::semantics::small_with_writeback("cto-snapshots");
+    let second = Mount::new(&c, "second", &[]);
+    let ways: [(&str, fn(&Path, &Path)); 3] = [
+        ("renamed", |from, to| fs::rename(from, to).expect("renamed")),
+        ("linked", |from, to| fs::hard_link(from, to).expect("linked")),
+        ("exchanged", |from, to| {
+            fs::write(to, "").expect("written");
+            renameat2(AT_FDCWD, to, AT_FDCWD, from, RenameFlags::RENAME_EXCHANGE).expect("exchanged");
+        }),
+    ];
+    for (name, bring) in ways {
+        let (disk, snapshot) = (format!("{name}.raw"), format!("{name}/.snapshots/disk@s"));
+        fs::write(c.mnt(&disk), name).expect("written");
+        c.admin(&["snapshot", "create", &format!("/{disk}"), "s"]);
+        fs::create_dir(c.mnt(name)).expect("created");
+        // Enough for a delegation.
+        (0..8).for_each(|n| fs::write(c.mnt(&format!("{name}/{n}")), "").expect("written"));
+        assert_eq!(text(&c.mnt(&snapshot)), None);
+        bring(&c.mnt(&disk), &c.mnt(name).join("disk"));
+        for path in [c.mnt(&snapshot), second.file(&snapshot)] {
+            assert_eq!(text(&path).as_deref(), Some(name), "{}", path.display());
+        }
+    }
+}

@@ -64,6 +64,11 @@ struct Directory {
 /// Names, and whether each is known to be a file's.
 type Names = SortedMap<Box<str>, bool>;
 
+/// Whether a directory lacks this name if its entries do. `.snapshots` comes with any file that has snapshots.
+fn is_listed(name: &str) -> bool {
+    !matches!(name, ".." | wire::mds_api::SNAPSHOTS_DIRECTORY)
+}
+
 impl Directory {
     fn new(attr: FileAttr, told: Timestamp, names: Option<Names>) -> Directory {
         Directory { attr, told, doubted: Timestamp(0), names, is_delegated: false, changed_ns: None }
@@ -98,7 +103,7 @@ impl Recent {
                 let directory = self.directories.get(file).filter(|d| d.is_fresh(now))?;
                 Some(Known::Answer(Ok(MdsReply::Attr(directory.current_attr()))))
             }
-            MdsRequest::Lookup { parent, name } if name != ".." => {
+            MdsRequest::Lookup { parent, name } if is_listed(name) => {
                 let directory = self.directories.get(parent)?;
                 let is_absent = !directory.names.as_ref()?.contains_key(name.as_str());
                 let absent = || ClientError::refused(Status::NotFound, name.as_str());
@@ -167,7 +172,7 @@ impl Recent {
 
     /// Whether a name was absent when the directory was last heard of.
     pub fn lacks_name(&self, directory: FileId, name: &str) -> bool {
-        name != ".." && self.knows_all_names(directory) && self.name(directory, name).is_none()
+        is_listed(name) && self.knows_all_names(directory) && self.name(directory, name).is_none()
     }
 
     /// The same, given the attributes of the directory from the answer to a request that was sent at `asked`.
