@@ -8,6 +8,7 @@ use super::convert::{self, Attr};
 use super::device::{Head, Reply};
 use super::filesystem::{lease_mode, new_handle, open_flags};
 use super::names::Names;
+use super::retries::Purpose;
 use crate::call::{Call, Freshness, OpenFile, Walked};
 use crate::core::MAX_OPEN_RACES;
 use crate::error::{ClientError, Result};
@@ -38,9 +39,12 @@ impl Create {
         may_wait: bool,
         reply: Reply,
     ) {
-        let tries = if names.end_walk(head.pid) { MAX_OPEN_RACES } else { 0 };
-        let (names, epoch) = (names.clone(), names.epoch());
-        Create { names, head, name, flags, mode, may_wait, epoch, tries, reply }.create();
+        let unchecked = names.unchecked(head.pid, FileId(head.node), None);
+        names.check(head.pid, &unchecked, Purpose::Creates, reply, move |names, reply, is_retry| {
+            let tries = if is_retry { MAX_OPEN_RACES } else { 0 };
+            let (names, epoch) = (names.clone(), names.epoch());
+            Create { names, head, name, flags, mode, may_wait, epoch, tries, reply }.create();
+        });
     }
 
     /// Sends a call, and goes on with its result.

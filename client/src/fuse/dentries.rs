@@ -43,6 +43,8 @@ struct Node {
     names: SmallVec<[Name; 1]>,
     is_linked: bool,
     is_set_gid: bool,
+    /// Until then a walk may have come to this directory by an outdated path, and was not told so.
+    has_moved_until: Option<Instant>,
     /// Attributes that the kernel uses until this time, and in this epoch, say that it has no ACL.
     lacks_acls: Option<(Instant, u64)>,
 }
@@ -147,6 +149,17 @@ impl Dentries {
 
     pub fn is_set_gid(&self, file: FileId) -> bool {
         self.nodes.get(&file).is_some_and(|node| node.is_set_gid)
+    }
+
+    /// A lookup in this directory is answered although the path to it is outdated.
+    pub fn note_moved(&mut self, directory: FileId, now: Instant) {
+        if let Some(node) = self.nodes.get_mut(&directory) {
+            node.has_moved_until = Some(now + SLOW_WALK);
+        }
+    }
+
+    pub fn has_moved(&self, directory: FileId, now: Instant) -> bool {
+        self.nodes.get(&directory).and_then(|node| node.has_moved_until).is_some_and(|until| now < until)
     }
 
     pub fn doubt_acls(&mut self, file: FileId) {

@@ -367,8 +367,8 @@ impl PstorageFs {
     }
 
     /// Answers with a node, under this name unless it is ".".
-    fn entry(&self, reply: Reply, key: Option<Key>) -> crate::Done<FileAttr> {
-        let (names, epoch) = (self.names.clone(), self.names.epoch());
+    fn entry(names: &Names, reply: Reply, key: Option<Key>) -> crate::Done<FileAttr> {
+        let (names, epoch) = (names.clone(), names.epoch());
         Box::new(move |attr: Result<FileAttr>| match attr {
             Ok(attr) => names.reply_entry(reply, key, &attr, names.lifetime(epoch, &attr)),
             Err(error) => reply.error(convert::errno(&error)),
@@ -384,7 +384,9 @@ impl PstorageFs {
             return;
         }
         if name == "." {
-            return self.mailbox.send(Call::GetAttr { file: parent, done: self.entry(reply, None) });
+            return self
+                .mailbox
+                .send(Call::GetAttr { file: parent, done: Self::entry(&self.names, reply, None) });
         }
         match text(name) {
             Ok(name) => self.names.lookup(head.pid, (parent, name.into()), reply),
@@ -397,10 +399,16 @@ impl PstorageFs {
             Ok(name) => name,
             Err(error) => return reply.error(convert::errno(&error)),
         };
-        self.names.end_walk(head.pid);
         let (parent, uid, gid) = (FileId(head.node), head.uid, head.gid);
-        let done = self.entry(reply, Some((parent, name.as_str().into())));
-        self.mailbox.send(Call::Make { parent, name, kind, mode, uid, gid, target, done });
+        let unchecked = match kind {
+            // The kernel never repeats a `bind`.
+            FileKind::Special(Special::Socket) => Vec::new(),
+            _ => self.names.unchecked(head.pid, parent, None),
+        };
+        self.names.check(head.pid, &unchecked, Purpose::ChangesName, reply, move |names, reply, _| {
+            let done = Self::entry(names, reply, Some((parent, name.as_str().into())));
+            names.send(Call::Make { parent, name, kind, mode, uid, gid, target, done });
+        });
     }
 
     fn link(&self, head: Head, file: FileId, name: &OsStr, reply: Reply) {
@@ -408,7 +416,7 @@ impl PstorageFs {
             Ok(name) => name,
             Err(error) => return reply.error(convert::errno(&error)),
         };
-        let (parent, is_retry) = (FileId(head.node), self.names.end_walk(head.pid));
+        let parent = FileId(head.node);
         let link = move |names: &Names, reply: Reply, _| {
             let (again, epoch, key) = (names.clone(), names.epoch(), (parent, name.as_str().into()));
             let done = Box::new(move |linked: Result<FileAttr>| match linked {
@@ -419,11 +427,8 @@ impl PstorageFs {
             });
             names.send(Call::Posix(PosixCall::Link { file, parent, name, done }));
         };
-        // The lookup of the new name has checked its path. A second walk has found the file itself.
-        match is_retry {
-            true => link(&self.names, reply, false),
-            false => self.names.check(head.pid, &[file], Purpose::ChangesName, reply, link),
-        }
+        let unchecked = self.names.unchecked(head.pid, parent, Some(file));
+        self.names.check(head.pid, &unchecked, Purpose::Links, reply, link);
     }
 
     fn remove(&self, head: Head, name: &OsStr, directory: bool, reply: Reply) {

@@ -11,7 +11,7 @@
 //! | [`convert`] | attributes, times and errors between the cluster and FUSE |
 //! | [`directory`] | reading directories page by page |
 //! | [`names`] | checks the kernel's cached names before they are acted on; expires them at a lock |
-//! | [`dentries`], [`retries`], [`threads`] | for that: the kernel's names; system calls that got `ESTALE`; `/proc` |
+//! | [`dentries`], [`retries`], [`probe`], [`threads`] | for that: the kernel's names; system calls that got `ESTALE`; absent names; `/proc` |
 //! | [`locks`] | locks on ranges of bytes (`fcntl`) |
 //! | [`info`] | `.pstorage.info/`: statistics of this mount |
 //! | [`pages`] | makes the kernel drop outdated pages |
@@ -50,6 +50,7 @@ mod names;
 mod options;
 mod pages;
 mod privileges;
+mod probe;
 mod ranges;
 mod retries;
 mod served;

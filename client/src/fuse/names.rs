@@ -2,8 +2,9 @@
 //!
 //! The kernel uses names for [`TTL`] without asking. Before a request opens, truncates, removes or renames something,
 //! and before a name is reported as absent, the path by which the kernel came is checked ([`super::dentries`]). If it
-//! is outdated the answer is `ESTALE`, and the kernel walks the path again ([`super::retries`]). When a lock is granted,
-//! all that the kernel has cached expires.
+//! is outdated the answer is `ESTALE`, and the kernel walks the path again ([`super::retries`]). A lookup that may be for
+//! a new name gets `ENOENT` instead ([`super::probe`]), and the request that makes the name is checked. When a lock is
+//! granted, all that the kernel has cached expires.
 //!
 //! Invariant: every entry that the kernel gets is recorded, and so is every time it gets attributes.
 
@@ -13,6 +14,7 @@ use super::device::{Lifetime, Reply};
 use super::filesystem::TTL;
 use super::kernel::INodeNo;
 use super::pages::KernelPages;
+use super::probe::{Probe, Verdict};
 use super::retries::{Purpose, Retries, Step};
 use super::threads;
 use crate::call::{Call, Dentry, Freshness, Walked};
@@ -236,7 +238,7 @@ impl Names {
     }
 
     fn walked(&self, lookup: Lookup, walked: Result<Walked>, reply: Reply) {
-        let (pid, now) = (lookup.pid, Instant::now());
+        let pid = lookup.pid;
         let (errno, purpose) = match walked {
             Ok(Walked::Found(attr)) if self.would_rename_to_itself(&lookup, &attr) => {
                 (libc::ESTALE, Some(Purpose::ChangesName))
@@ -246,9 +248,39 @@ impl Names {
             Ok(Walked::Stale) if threads::is_kernel(pid) => {
                 return self.walk(Lookup { path: Vec::new(), ..lookup }, reply);
             }
-            Ok(Walked::Stale) => (libc::ESTALE, Some(Purpose::MayOpen)),
+            Ok(Walked::Stale) => {
+                return self.probe(Probe::new(lookup.path.clone(), lookup.key.clone()), lookup, reply);
+            }
             Err(error) => (convert::errno(&error), None),
         };
+        self.refuse(lookup, errno, purpose, reply);
+    }
+
+    fn probe(&self, mut probe: Probe, lookup: Lookup, reply: Reply) {
+        let (this, (parent, name)) = (self.clone(), probe.wanted());
+        let done =
+            Box::new(move |walked: Result<Walked>| match walked.map(|walked| probe.advance(&walked)) {
+                Ok(None) => this.probe(probe, lookup, reply),
+                Ok(Some(Verdict::Absent)) => this.absent_by_outdated_path(lookup, reply),
+                // If no thread can be started, the reply is dropped, which means EIO.
+                Ok(Some(Verdict::MayExist)) | Err(_) => drop(std::thread::Builder::new().spawn(move || {
+                    match threads::is_making(lookup.pid, &wire::name::to_bytes(&lookup.key.1)) {
+                        true => this.absent_by_outdated_path(lookup, reply),
+                        false => this.refuse(lookup, libc::ESTALE, Some(Purpose::MayOpen), reply),
+                    }
+                })),
+            });
+        self.send(Call::Walk { parent, name, path: Vec::new(), freshness: Freshness::Exact, done });
+    }
+
+    fn absent_by_outdated_path(&self, lookup: Lookup, reply: Reply) {
+        self.state().dentries.note_moved(lookup.key.0, Instant::now());
+        self.refuse(lookup, libc::ENOENT, None, reply);
+    }
+
+    /// `purpose`: the error makes the kernel walk the path again.
+    fn refuse(&self, lookup: Lookup, errno: i32, purpose: Option<Purpose>, reply: Reply) {
+        let (pid, now) = (lookup.pid, Instant::now());
         let mut state = self.state();
         state.dentries.outdated(&lookup.key, lookup.cached, now);
         match purpose {
@@ -289,10 +321,20 @@ impl Names {
         self.reply_entry(reply, (&*lookup.key.1 != "..").then_some(lookup.key), attr, lifetime);
     }
 
-    /// A request has arrived that needs no check, as the lookup of its absent name had one. Returns whether its system
-    /// call has had its `ESTALE` already.
-    pub fn end_walk(&self, pid: u32) -> bool {
-        self.state().retries.end(pid, Instant::now()).is_some()
+    /// A request has arrived that needs no check.
+    pub fn end_walk(&self, pid: u32) {
+        self.state().retries.end(pid, Instant::now());
+    }
+
+    /// The nodes to check before a name is made in `parent`, for the file `linked` or a new one. The lookup of the absent
+    /// name has checked the path to `parent`, and a second walk has found the file itself.
+    pub fn unchecked(&self, pid: u32, parent: FileId, linked: Option<FileId>) -> Vec<FileId> {
+        let (state, now) = (self.state(), Instant::now());
+        let retried = state.retries.purpose(pid, now);
+        // The second walk of a `link` ends, for `retries`, with the first of its two paths.
+        let is_relinking = linked.is_some() && retried == Some(Purpose::Links);
+        let has_moved = state.dentries.has_moved(parent, now) && !is_relinking;
+        linked.filter(|_| retried.is_none()).into_iter().chain(has_moved.then_some(parent)).collect()
     }
 
     /// Runs `go` if the names by which the kernel has reached these nodes still lead to them. `go` is told whether a
@@ -316,7 +358,7 @@ impl Names {
             return go(self, reply, is_retry);
         }
         let (this, checked) = (self.clone(), path.clone());
-        let refused = (purpose != Purpose::ChangesName).then_some(files[0]);
+        let refused = matches!(purpose, Purpose::MayOpen | Purpose::Truncates).then_some(files[0]);
         let done = Box::new(move |is_valid: Result<bool>| match is_valid {
             Ok(false) if walks_again(pid, purpose) => {
                 this.state().retries.begin(pid, purpose, refused, &checked, Instant::now());

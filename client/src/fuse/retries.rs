@@ -35,6 +35,9 @@ pub enum Purpose {
     MayOpen,
     Truncates,
     ChangesName,
+    Links,
+    /// `open` with `O_CREAT`, which may find the file after all.
+    Creates,
 }
 
 pub struct Retry {
@@ -106,6 +109,11 @@ impl Retries {
             && self.by_thread.values().any(|retry| is_recent(retry.answered) && retry.is_exempt(file))
     }
 
+    /// Why the thread has had an `ESTALE` a moment ago, if it has.
+    pub fn purpose(&self, pid: u32, now: Instant) -> Option<Purpose> {
+        self.by_thread.get(&pid).filter(|retry| now < retry.answered + IDLE).map(|retry| retry.purpose)
+    }
+
     /// The request that a walk was for has arrived.
     pub fn end(&mut self, pid: u32, now: Instant) -> Option<Retry> {
         self.by_thread.remove(&pid).filter(|retry| now < retry.answered + IDLE)
@@ -119,8 +127,10 @@ impl Retries {
         }
         retry.name = (retry.lookups_left > 0).then(|| name.clone());
         let freshness = (retry.lookups_left > 0).then_some(match retry.purpose {
-            Purpose::MayOpen | Purpose::Truncates => Freshness::Pinned { owner: pid.into() },
-            Purpose::ChangesName => Freshness::Exact,
+            Purpose::MayOpen | Purpose::Truncates | Purpose::Creates => {
+                Freshness::Pinned { owner: pid.into() }
+            }
+            Purpose::ChangesName | Purpose::Links => Freshness::Exact,
         });
         retry.last = None;
         (Some(self.by_thread.entry(pid).or_insert(retry)), freshness)

@@ -1,5 +1,7 @@
 //! What `/proc` tells about the thread behind a request. Reading it is slow, so this is for rare cases only.
 
+use std::os::unix::fs::FileExt;
+
 /// nfsd passes `ESTALE` on to its clients, and has no path to walk again.
 pub fn is_kernel(pid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
@@ -39,11 +41,55 @@ pub fn is_in_ioctl(pid: u32) -> bool {
 }
 
 fn is_in(pid: u32, calls: &[libc::c_long]) -> bool {
-    let call = std::fs::read_to_string(format!("/proc/{pid}/syscall")).unwrap_or_default();
-    call.split(' ')
-        .next()
-        .and_then(|number| number.parse().ok())
-        .is_some_and(|number| calls.contains(&number))
+    system_call(pid).is_some_and(|(number, _)| calls.contains(&number))
+}
+
+/// The number and the arguments of the system call in which the thread waits.
+fn system_call(pid: u32) -> Option<(libc::c_long, Vec<u64>)> {
+    let call = std::fs::read_to_string(format!("/proc/{pid}/syscall")).ok()?;
+    let mut words = call.split_whitespace();
+    let number = words.next()?.parse().ok()?;
+    Some((number, words.map_while(|word| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok()).collect()))
+}
+
+/// Whether the thread looks up `name` as the new name of a `mkdir`, `mknod`, `symlink`, `link` or `bind`. False if its
+/// paths have that name twice, or the mount may not look at it. It reads the thread's memory, which may be a mapped file
+/// of this mount: the client's thread must not call it.
+pub fn is_making(pid: u32, name: &[u8]) -> bool {
+    let Some(paths) = paths_of_making(pid) else { return false };
+    let mut components = paths.rsplit(|byte| *byte == b'/').filter(|component| !component.is_empty());
+    components.next() == Some(name) && components.all(|component| component != name)
+}
+
+/// The paths that such a call walks, joined by `/`. That of the new name is the last.
+fn paths_of_making(pid: u32) -> Option<Vec<u8>> {
+    const FAMILY_BYTES: u64 = size_of::<libc::sa_family_t>() as u64;
+    let (number, arguments) = system_call(pid)?;
+    let path = |argument: usize| text_at(pid, *arguments.get(argument)?, u64::MAX);
+    match number {
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_mkdir | libc::SYS_mknod => path(0),
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_symlink => path(1),
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_link => Some([path(0)?, path(1)?].join(&b'/')),
+        libc::SYS_mkdirat | libc::SYS_mknodat => path(1),
+        libc::SYS_symlinkat => path(2),
+        libc::SYS_linkat => Some([path(1)?, path(3)?].join(&b'/')),
+        libc::SYS_bind => text_at(
+            pid,
+            arguments.get(1)?.checked_add(FAMILY_BYTES)?,
+            arguments.get(2)?.checked_sub(FAMILY_BYTES)?,
+        ),
+        _ => None,
+    }
+}
+
+/// A string in the thread's memory.
+fn text_at(pid: u32, address: u64, max_bytes: u64) -> Option<Vec<u8>> {
+    let mut text = vec![0; max_bytes.min(libc::PATH_MAX as u64) as usize];
+    std::fs::File::open(format!("/proc/{pid}/mem")).ok()?.read_at(&mut text, address).ok()?;
+    text.split(|byte| *byte == 0).next().map(<[u8]>::to_vec)
 }
 
 /// Whether the thread is the only one of its process, and has a file with this inode number open: a shell that writes to

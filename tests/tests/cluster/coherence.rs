@@ -243,6 +243,46 @@ fn rename_unlink_and_truncate_act_on_what_the_path_is_now() {
 }
 
 #[test]
+fn a_name_of_any_kind_is_made_where_its_path_leads_now() {
+    use std::os::fd::AsRawFd;
+    let c = small("cto-make");
+    let second = Mount::new(&c, "second", &[]);
+    let calls: [(&str, fn(&Hosts, &Path) -> io::Result<()>); 6] = [
+        ("mkdir", |_, path| fs::create_dir(path)),
+        ("mkfifo", |_, path| Ok(nix::unistd::mkfifo(path, nix::sys::stat::Mode::S_IRWXU)?)),
+        ("symlink", |_, path| symlink("x", path)),
+        ("link", |h, path| fs::hard_link(h.b("source"), path)),
+        ("creat", |_, path| File::create_new(path).map(drop)),
+        ("bind", |_, path| std::os::unix::net::UnixListener::bind(path).map(drop)),
+    ];
+    // `.` is the directory that has moved, as for a shell that works there.
+    let cases = [
+        ("./new", Ok("d.old/e/new")),
+        ("./g", Ok("d.old/e/g")),
+        ("d/e/new", Ok("d/e/new")),
+        ("d/e/sub/new", Ok("d/e/sub/new")),
+        ("d/e/g", Err(ErrorKind::AlreadyExists)),
+        ("d/e/none/new", Err(ErrorKind::NotFound)),
+    ];
+    for (call, make) in calls {
+        // The kernel does not repeat a `bind`, which may therefore follow a cached path.
+        for (n, (path, expected)) in cases[..if call == "bind" { 2 } else { cases.len() }].iter().enumerate()
+        {
+            let h = Hosts { a: second.file(&format!("{call}{n}")), b: c.mnt(&format!("{call}{n}")) };
+            ["source", "d/e/f", "d.new/e/g", "d.new/e/sub/f"].iter().for_each(|name| h.put(name, ""));
+            let working = File::open(h.b("d/e")).expect("opened");
+            h.mv("d", "d.old");
+            h.mv("d.new", "d");
+            let relative =
+                path.strip_prefix("./").map(|name| format!("/proc/self/fd/{}/{name}", working.as_raw_fd()));
+            let made = make(&h, &relative.map_or_else(|| h.b(path), PathBuf::from));
+            assert_eq!(made.map_err(|error| error.kind()), expected.map(drop), "{call} {path}");
+            assert!(expected.iter().all(|at| h.a(at).symlink_metadata().is_ok()), "{call} {path}");
+        }
+    }
+}
+
+#[test]
 fn under_a_lock_attributes_names_and_open_files_are_current() {
     fn size(path: &Path) -> Option<String> {
         fs::metadata(path).ok().map(|found| found.len().to_string())
