@@ -1,67 +1,28 @@
-//! Reads directories page by page. A FUSE offset is the number of entries before it; the handle remembers the names of
-//! the last answer, and the last name of each one before, so that every page is requested anew: attributes handed to
-//! the kernel are never older than a change made here (a stale size would truncate a file that is being written).
+//! Reads directories page by page. Every page is requested anew: attributes handed to the kernel are never older than a
+//! change made here (a stale size would truncate a file that is being written).
 
 use super::convert;
+use super::cursors::Cursors;
 use super::device::{Lifetime, Reply, Row};
 use super::names::Names;
+use super::offsets::DOTS;
+use super::pager::Pager;
+use super::reconnect::{Reconnects, unlisted_name};
 use crate::call::Call;
 use crate::error::{ClientError, Result};
-use crate::ledger::{Kind, Ledger};
 use shards::BufMut;
-use shards::ring::Mailbox;
-use shards::sorted::SortedMap;
-use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use wire::FileId;
-use wire::mds_api::{DirEntry, FileAttr, FileKind};
+use wire::mds_api::FileAttr;
 
-/// "." and "..".
-const DOTS: u64 = 2;
 /// Bytes of an entry in an answer, with a name of 16 bytes.
 const PLAIN_BYTES: usize = 40;
 const PLUS_BYTES: usize = 168;
-/// Closed directories of which the positions are kept.
-const MOST_LEFT: usize = 32;
 
-/// Open directories, by handle.
 #[derive(Clone, Default)]
 pub struct OpenDirectories {
-    all: Arc<Mutex<Handles>>,
-}
-
-#[derive(Default)]
-struct Handles {
-    last: u64,
-    places: SortedMap<u64, Places>,
-    /// Those closed before they had come to the end, the oldest first. An NFS server opens the directory anew for each
-    /// answer, and clients remove files in between, so that counting would pass others over.
-    left: VecDeque<u64>,
-    /// It has the names of each open handle's last answer, and the one before them.
-    ledger: Option<Arc<Ledger>>,
-}
-
-/// Known positions in a directory that is being read.
-#[derive(Default)]
-struct Places {
-    directory: FileId,
-    /// Entries were read, but not all up to the end.
-    is_within: bool,
-    /// The last name of each answer, by the offset behind it.
-    names: SortedMap<u64, String>,
-    /// The last answer, and how many entries are before it. A program with a small buffer goes on from within it, and
-    /// may have removed files meanwhile, so that counting would lead elsewhere.
-    last: (u64, Vec<DirEntry>),
-    end: Option<u64>,
-}
-
-/// A page to read: entries behind the name `after`, `from` entries from the start; shown from `offset` on.
-struct Page {
-    dir: FileId,
-    handle: u64,
-    offset: u64,
-    from: u64,
-    after: String,
+    cursors: Arc<Mutex<Cursors>>,
+    reconnects: Arc<Mutex<Reconnects>>,
 }
 
 /// Entries for the kernel, and the reply to put them in.
@@ -79,177 +40,58 @@ pub struct Listing {
     given: Vec<(Arc<str>, FileAttr, Lifetime)>,
 }
 
-impl Places {
-    /// The name of the entry before `offset`, if it was in the last answer or at the end of an earlier one.
-    fn name_before(&self, offset: u64) -> Option<&String> {
-        let (before, last) = &self.last;
-        let within = offset.checked_sub(before + 1).and_then(|at| last.get(at as usize));
-        within.map(|entry| &entry.name).or_else(|| self.names.get(&offset))
-    }
-}
-
 impl OpenDirectories {
-    fn all(&self) -> MutexGuard<'_, Handles> {
-        self.all.lock().expect("no panic under this lock")
+    pub fn cursors(&self) -> MutexGuard<'_, Cursors> {
+        self.cursors.lock().expect("no panic under this lock")
     }
 
-    /// Takes over the handles of a predecessor, and records all from now on.
-    pub fn keep_in(&self, ledger: Arc<Ledger>) {
-        let mut all = self.all();
-        for listing in ledger.records(Kind::Listing) {
-            let mut places = Places { directory: FileId(listing.word(0)), ..Places::default() };
-            let names = (listing.word(1)..).zip(listing.bytes_after(2).split(|byte| *byte == b'/'));
-            for (offset, name) in names.filter(|(_, name)| !name.is_empty()) {
-                places.names.insert(offset, String::from_utf8_lossy(name).into_owned());
-            }
-            all.last = all.last.max(listing.key);
-            all.places.insert(listing.key, places);
-        }
-        // The kernel may send the release of a handle again that the predecessor has closed.
-        all.last += 1 << 32;
-        all.ledger = Some(ledger);
+    pub fn reconnects(&self) -> MutexGuard<'_, Reconnects> {
+        self.reconnects.lock().expect("no panic under this lock")
     }
 
-    pub fn open(&self) -> u64 {
-        let mut all = self.all();
-        all.last += 1;
-        let handle = all.last;
-        all.places.insert(handle, Places::default());
-        all.ledger.iter().for_each(|ledger| ledger.put(Kind::Listing, handle, &[], &[]));
-        handle
-    }
-
-    pub fn close(&self, handle: u64) {
-        let mut all = self.all();
-        all.ledger.iter().for_each(|ledger| ledger.remove(Kind::Listing, handle));
-        if all.places.get(&handle).is_none_or(|places| !places.is_within) {
-            all.places.remove(&handle);
-            return;
+    pub fn read(&self, handle: u64, offset: u64, listing: Listing) {
+        let (names, dir) = (listing.names.clone(), listing.directory);
+        if let Some(parent) = if offset < DOTS { names.parent(dir) } else { Some(dir) } {
+            return self.read_below(parent, handle, offset, listing);
         }
-        all.left.push_back(handle);
-        if all.left.len() > MOST_LEFT
-            && let Some(oldest) = all.left.pop_front()
-        {
-            all.places.remove(&oldest);
-        }
-    }
-
-    /// The nearest known position up to `offset`: how many entries are before it, and the last of them. `None`: the
-    /// directory ends at `offset`.
-    fn before(&self, directory: FileId, handle: u64, offset: u64) -> Option<(u64, String)> {
-        let mut all = self.all();
-        let Some(places) = all.places.get_mut(&handle) else { return Some((DOTS, String::new())) };
-        if offset == 0 {
-            *places = Places::default(); // rewinddir: begins anew.
-        }
-        places.directory = directory;
-        if places.end == Some(offset) {
-            places.is_within = false;
-            return None;
-        }
-        let known = places.name_before(offset).map(|name| (&offset, name));
-        if let Some((at, name)) = known.or_else(|| places.names.range(..=offset).next_back()) {
-            return Some((*at, name.clone()));
-        }
-        // A handle that has read before counts for itself: others may have seen other names.
-        if offset <= DOTS || !places.names.is_empty() {
-            return Some((DOTS, String::new()));
-        }
-        // The newest first: another program may have read the directory before.
-        let mut others = all.places.values().rev().filter(|places| places.directory == directory);
-        let name = others.find_map(|places| places.name_before(offset));
-        Some(name.map_or((DOTS, String::new()), |name| (offset, name.clone())))
-    }
-
-    fn note(&self, handle: u64, offset: u64, name: &str, is_end: bool, answer: (u64, Vec<DirEntry>)) {
-        let Handles { places, ledger, .. } = &mut *self.all();
-        if let Some(places) = places.get_mut(&handle) {
-            if let Some(ledger) = ledger {
-                let mut names = places.name_before(answer.0).cloned().unwrap_or_default();
-                answer.1.iter().for_each(|entry| names.extend(["/", &entry.name]));
-                ledger.put(Kind::Listing, handle, &[places.directory.0, answer.0], names.as_bytes());
-            }
-            places.is_within = true;
-            places.names.insert(offset, name.to_string());
-            places.last = answer;
-            places.end = is_end.then_some(offset);
-        }
-    }
-
-    pub fn read(&self, mailbox: &Mailbox<Call>, dir: FileId, handle: u64, offset: u64, listing: Listing) {
-        if let Some(parent) = if offset < DOTS { listing.names.parent(dir) } else { Some(dir) } {
-            return self.read_below(mailbox, (parent, dir), handle, offset, listing);
-        }
-        let (this, again) = (self.clone(), mailbox.clone());
+        let this = self.clone();
         let done = Box::new(move |parent: Result<FileAttr>| match parent {
-            Ok(parent) => this.read_below(&again, (parent.file, dir), handle, offset, listing),
+            Ok(parent) => this.read_below(parent.file, handle, offset, listing),
             Err(error) => listing.reply.error(convert::errno(&error)),
         });
-        mailbox.send(Call::Lookup { parent: dir, name: "..".into(), done });
+        names.send(Call::Lookup { parent: dir, name: "..".into(), done });
     }
 
-    fn read_below(
-        &self,
-        mailbox: &Mailbox<Call>,
-        (parent, dir): (FileId, FileId),
-        handle: u64,
-        offset: u64,
-        mut listing: Listing,
-    ) {
-        for at in offset..DOTS {
-            // The kernel uses only the type and the number of these two.
-            let (name, file) = if at == 0 { (".", dir) } else { ("..", parent) };
-            if !listing.add(at + 1, name, &FileAttr::unknown(file, FileKind::Directory)) {
-                return listing.end();
-            }
+    fn read_below(&self, parent: FileId, handle: u64, offset: u64, mut listing: Listing) {
+        let dots = [(1, ".", listing.directory.0), (DOTS, "..", parent.0)];
+        let unlisted = unlisted_name(handle).map(|name| (DOTS, name, handle));
+        let mut first = dots.into_iter().chain(unlisted).filter(|(next, ..)| offset < *next);
+        if !first.all(|(next, name, node)| listing.add_directory(next, name, node)) {
+            return listing.end();
         }
-        match self.before(dir, handle, offset) {
-            Some((from, after)) => self.page(mailbox, Page { dir, handle, offset, from, after }, listing),
-            None => listing.end(),
-        }
+        let position = self.cursors().seek(listing.directory, handle, offset);
+        self.page(handle, Pager::new(position, listing.fits() as u32), listing);
     }
 
-    fn page(&self, mailbox: &Mailbox<Call>, page: Page, listing: Listing) {
-        let (this, again) = (self.clone(), mailbox.clone());
-        mailbox.send(Call::ReadDir {
-            directory: page.dir,
-            after: page.after.clone(),
-            limit: listing.fits() as u32,
-            done: Box::new(move |entries| this.answer(&again, page, entries, listing)),
-        });
-    }
-
-    fn answer(
-        &self,
-        mailbox: &Mailbox<Call>,
-        mut page: Page,
-        entries: Result<(Vec<DirEntry>, bool)>,
-        mut listing: Listing,
-    ) {
-        let (entries, more) = match entries {
-            Ok(entries) => entries,
-            Err(error) => return listing.reply.error(convert::errno(&error)),
+    fn page(&self, handle: u64, mut pager: Pager, mut listing: Listing) {
+        let directory = listing.directory;
+        let Some((after, limit)) = pager.wanted() else {
+            let count = pager
+                .entries()
+                .take_while(|(entry, next)| listing.add(*next, &entry.name, &entry.attr))
+                .count();
+            self.cursors().note(directory, handle, pager.into_names(count));
+            return listing.end();
         };
-        let before = page.from;
-        for entry in &entries {
-            if page.from >= page.offset && !listing.add(page.from + 1, &entry.name, &entry.attr) {
-                break;
+        let (this, names) = (self.clone(), listing.names.clone());
+        let done = Box::new(move |read| match read {
+            Ok((entries, more)) => {
+                pager.advance(entries, more);
+                this.page(handle, pager, listing);
             }
-            page.from += 1;
-        }
-        let taken = (page.from - before) as usize;
-        let is_whole = taken == entries.len();
-        let is_end = !more && is_whole;
-        if let Some(last) = taken.checked_sub(1).map(|last| &entries[last]) {
-            page.after = last.name.clone();
-        }
-        self.note(page.handle, page.from, &page.after, is_end, (before, entries));
-        // The offset came from another handle (seekdir, an NFS server): its position has to be found first. A page that
-        // ends before it has nothing to show yet, and an empty answer would mean the directory's end.
-        if !is_end && is_whole && taken > 0 && page.from <= page.offset {
-            return self.page(mailbox, page, listing);
-        }
-        listing.end();
+            Err(error) => listing.reply.error(convert::errno(&error)),
+        });
+        names.send(Call::ReadDir { directory, after, limit, done });
     }
 }
 
@@ -271,16 +113,27 @@ impl Listing {
     fn add(&mut self, next: u64, name: &str, attr: &FileAttr) -> bool {
         let lifetime = self.names.lifetime(self.epoch, attr);
         let fits = self.add_as(next, name, &self.names.convert(attr), lifetime);
-        if fits && self.plus && next > DOTS {
+        if fits && self.plus {
             self.given.push((name.into(), attr.clone(), lifetime));
         }
         fits
     }
 
+    /// Adds an entry without attributes, which the kernel does not count as a lookup.
+    fn add_directory(&mut self, next: u64, name: &str, inode: u64) -> bool {
+        self.push(next, name, &convert::Attr { inode, mode: libc::S_IFDIR, ..Default::default() }, None)
+    }
+
     pub fn add_as(&mut self, next: u64, name: &str, attr: &convert::Attr, lifetime: Lifetime) -> bool {
+        self.push(next, name, attr, Some(lifetime))
+    }
+
+    fn push(&mut self, next: u64, name: &str, attr: &convert::Attr, lifetime: Option<Lifetime>) -> bool {
         let (name, mut numbers) = (wire::name::to_bytes(name), Row::default());
-        if self.plus {
-            numbers.entry(attr, lifetime);
+        match lifetime {
+            _ if !self.plus => {}
+            Some(lifetime) => _ = numbers.entry(attr, lifetime),
+            None => _ = numbers.entry(&convert::Attr::default(), Lifetime::FULL),
         }
         let kind = (attr.mode & libc::S_IFMT) >> 12;
         numbers.u64s(&[attr.inode, next]).u32s(&[name.len() as u32, kind]);
@@ -313,48 +166,4 @@ pub fn text(name: &std::ffi::OsStr) -> Result<String> {
         return Err(ClientError::refused(wire::Status::NameTooLong, ""));
     }
     Ok(wire::name::from_bytes(name.as_encoded_bytes()).into_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_program_goes_on_behind_the_name_it_has_read_last() {
-        let open = OpenDirectories::default();
-        let handle = open.open();
-        let entry = |name: &str| DirEntry {
-            name: name.to_string(),
-            attr: FileAttr::unknown(FileId(5), FileKind::File),
-        };
-        open.note(handle, 5, "c", false, (DOTS, ["a", "b", "c"].map(entry).to_vec()));
-        open.note(handle, 7, "e", false, (5, ["d", "e"].map(entry).to_vec()));
-        let goes_on = |handle, offset| open.before(FileId(1), handle, offset).expect("not the end");
-        for (offset, at, name) in [(2, 2, ""), (5, 5, "c"), (6, 6, "d"), (7, 7, "e"), (8, 7, "e")] {
-            assert_eq!(goes_on(handle, offset), (at, name.to_string()));
-        }
-        // Another one has begun after "a" was removed, and seeks back.
-        let later = open.open();
-        open.before(FileId(1), later, 0);
-        open.note(later, 8, "g", true, (7, vec![entry("g")]));
-        assert_eq!(goes_on(later, 5), (DOTS, String::new()));
-        open.before(FileId(1), later, 8);
-        open.close(later);
-        // An NFS server opens the directory anew each time.
-        open.close(handle);
-        for (offset, at, name) in [(6, 6, "d"), (5, 5, "c"), (9, 2, "")] {
-            assert_eq!(goes_on(open.open(), offset), (at, name.to_string()));
-        }
-        for _ in 0..=MOST_LEFT {
-            let handle = open.open();
-            open.note(handle, 5, "c", true, (DOTS, Vec::new()));
-            open.close(handle);
-        }
-        assert_eq!(open.all().left.len(), MOST_LEFT);
-        let read = open.open();
-        open.note(read, 5, "c", true, (DOTS, Vec::new()));
-        assert_eq!(open.before(FileId(1), read, 5), None);
-        open.close(read);
-        assert!(!open.all().places.contains_key(&read));
-    }
 }

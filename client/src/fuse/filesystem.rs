@@ -314,11 +314,11 @@ impl PstorageFs {
                     Listing::new(reply, len as usize, head.op == op::READDIRPLUS, file, self.names.clone());
                 match self.info.has(head.node) {
                     true => self.info.list(offset, listing),
-                    false => self.directories.read(&self.mailbox, file, handle, offset, listing),
+                    false => self.directories.read(handle, offset, listing),
                 }
             }
             op::RELEASEDIR => {
-                self.directories.close(body.u64()?);
+                self.directories.cursors().close(body.u64()?);
                 reply.ok();
             }
             op::FSYNCDIR => {
@@ -383,15 +383,40 @@ impl PstorageFs {
             reply.entry(&attr, Lifetime::FULL);
             return;
         }
-        if name == "." {
-            return self
-                .mailbox
-                .send(Call::GetAttr { file: parent, done: Self::entry(&self.names, reply, None) });
+        if name == "." || name == ".." {
+            return self.lookup_by_handle(head, name == "..", reply);
+        }
+        if self.info.has(head.node) {
+            return reply.error(libc::ENOENT);
         }
         match text(name) {
             Ok(name) => self.names.lookup(head.pid, (parent, name.into()), reply),
             Err(error) => reply.error(convert::errno(&error)),
         }
+    }
+
+    /// The kernel opens a file handle, and asks for a node that it has forgotten, or for its parent.
+    fn lookup_by_handle(&self, head: Head, wants_parent: bool, reply: Reply) {
+        let (directories, answer) = (self.directories.clone(), Self::entry(&self.names, reply, None));
+        let done = Box::new(move |found: Result<FileAttr>| match found {
+            // It was removed, and only the trash or another host keeps it.
+            Ok(attr) if attr.links == 0 => answer(Err(crate::ClientError::refused(Status::NotFound, ""))),
+            Ok(attr) if wants_parent => {
+                directories.reconnects().parent_found(
+                    head.pid,
+                    head.node,
+                    attr.file,
+                    std::time::Instant::now(),
+                );
+                answer(Ok(attr));
+            }
+            found => answer(found),
+        });
+        self.mailbox.send(match wants_parent {
+            true if self.info.has(head.node) => Call::GetAttr { file: wire::ROOT, done },
+            true => Call::Lookup { parent: FileId(head.node), name: "..".into(), done },
+            false => Call::GetAttr { file: FileId(head.node), done },
+        });
     }
 
     fn make(&self, head: Head, name: &OsStr, kind: FileKind, mode: u32, target: String, reply: Reply) {
@@ -618,12 +643,10 @@ impl PstorageFs {
     }
 
     fn open_directory(&self, head: Head, reply: Reply) {
-        let directories = self.directories.clone();
+        let unlisted = self.directories.reconnects().take(head.pid, FileId(head.node));
+        let handle = unlisted.unwrap_or_else(|| self.directories.cursors().open());
         self.names.check(head.pid, &[FileId(head.node)], Purpose::MayOpen, reply, move |_, reply, _| {
-            let handle = directories.open();
-            if !reply.opened(handle, FopenFlags::empty()) {
-                directories.close(handle);
-            }
+            reply.opened(handle, FopenFlags::empty());
         });
     }
 

@@ -15,7 +15,7 @@ use std::fmt::Write;
 use std::sync::{Arc, Mutex};
 use wire::ROOT;
 
-const NAME: &str = ".pstorage.info";
+pub const NAME: &str = ".pstorage.info";
 /// Above all inode numbers of files.
 const DIRECTORY: u64 = 1 << 63;
 const FILES: [(u64, &str); 3] = [(DIRECTORY | 1, "read_cache"), (DIRECTORY | 2, "statistics"), (PID, "pid")];
@@ -51,6 +51,10 @@ impl Info {
     pub fn lookup(&self, parent: u64, name: &OsStr) -> Option<Attr> {
         if parent == ROOT.0 {
             return (name == NAME).then(|| self.attr(DIRECTORY));
+        }
+        if name == "." {
+            let exists = parent == DIRECTORY || FILES.iter().any(|(file, _)| *file == parent);
+            return exists.then(|| self.attr(parent));
         }
         let of_file = |&(inode, file): &(u64, &str)| (name == file).then(|| self.attr(inode));
         FILES.iter().filter(|_| parent == DIRECTORY).find_map(of_file)

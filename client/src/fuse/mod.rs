@@ -10,6 +10,8 @@
 //! | [`create`] | `open` with `O_CREAT`, while other hosts create the same name |
 //! | [`convert`] | attributes, times and errors between the cluster and FUSE |
 //! | [`directory`] | reading directories page by page |
+//! | [`offsets`], [`cursors`], [`pager`] | for that: stable offsets; the names around recent ones; the search for others |
+//! | [`reconnect`] | file handles of directories that no listing has |
 //! | [`names`] | checks the kernel's cached names before they are acted on; expires them at a lock |
 //! | [`dentries`], [`retries`], [`probe`], [`threads`] | for that: the kernel's names; system calls that got `ESTALE`; absent names; `/proc` |
 //! | [`locks`] | locks on ranges of bytes (`fcntl`) |
@@ -35,6 +37,7 @@
 
 mod convert;
 mod create;
+mod cursors;
 mod dentries;
 mod device;
 mod directory;
@@ -47,11 +50,14 @@ mod kernel;
 mod lanes;
 mod locks;
 mod names;
+mod offsets;
 mod options;
+mod pager;
 mod pages;
 mod privileges;
 mod probe;
 mod ranges;
+mod reconnect;
 mod retries;
 mod served;
 mod takeover;

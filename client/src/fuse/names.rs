@@ -75,7 +75,7 @@ fn describe(dentries: &mut Dentries, attr: &FileAttr, valid_until: Instant) {
 /// may have used up the one retry for another, outdated name of the file.
 fn walks_again(pid: u32, purpose: Purpose) -> bool {
     let was_checked = purpose == Purpose::Truncates && threads::is_opening(pid);
-    !(was_checked || threads::is_kernel(pid) || threads::is_in_ioctl(pid))
+    !(was_checked || threads::is_kernel(pid) || threads::opens_without_path(pid))
 }
 
 impl Names {
@@ -318,7 +318,7 @@ impl Names {
             self.state().dentries.outdated(&lookup.key, lookup.cached, Instant::now());
             return self.reply_entry(reply, None, attr, lifetime);
         }
-        self.reply_entry(reply, (&*lookup.key.1 != "..").then_some(lookup.key), attr, lifetime);
+        self.reply_entry(reply, Some(lookup.key), attr, lifetime);
     }
 
     /// A request has arrived that needs no check.

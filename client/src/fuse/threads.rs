@@ -35,9 +35,10 @@ pub fn may_be_in_group(pid: u32, gid: u32) -> bool {
     groups.is_none_or(|groups| groups.split_whitespace().any(|group| group.parse() == Ok(gid)))
 }
 
-/// The kernel opens a file once more for `lsattr` and `chattr`, and has no path to walk again.
-pub fn is_in_ioctl(pid: u32) -> bool {
-    is_in(pid, &[libc::SYS_ioctl])
+/// The kernel opens a file once more for `lsattr` and `chattr`, and the directories above a file handle. It then has no
+/// path to walk again.
+pub fn opens_without_path(pid: u32) -> bool {
+    is_in(pid, &[libc::SYS_ioctl, libc::SYS_open_by_handle_at])
 }
 
 fn is_in(pid: u32, calls: &[libc::c_long]) -> bool {

@@ -43,6 +43,7 @@ mod migration;
 mod mirror;
 mod monitoring;
 mod nbd;
+mod nfs;
 mod nodes;
 mod old_copies;
 mod openstack;

@@ -150,8 +150,12 @@ fn a_directory_is_read_on_from_where_another_handle_was() {
         String::from_utf8(told.expect("perl runs").stdout).expect("text")
     };
     assert_eq!(read(0), ". 1");
-    assert_eq!(read(2 + 192), "192 195", "a page of the client's ends just before it");
-    assert_eq!(read(2 + 450), "450 453");
+    // Release 0.6 gives out counts, and programs keep them through an upgrade.
+    for n in [192, 450] {
+        let told = read(2 + n);
+        let next = told.strip_prefix(&format!("{n} ")).expect(&told).parse().expect("an offset");
+        assert!(read(next).starts_with(&format!("{} ", n + 1)));
+    }
     assert!(read(2 + 500).starts_with("end"));
     assert!(read(9000).starts_with("end"));
 }

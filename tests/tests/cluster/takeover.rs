@@ -24,7 +24,7 @@ fn try_upgrade(dir: &Path) -> Ended {
     run("pstorage-mount", &["--upgrade", dir.to_str().expect("plain characters")])
 }
 
-fn upgrade(dir: &Path) {
+pub fn upgrade(dir: &Path) {
     let old = serving_pid(dir);
     let said = try_upgrade(dir).ok().to_string();
     let new = serving_pid(dir);
@@ -32,14 +32,14 @@ fn upgrade(dir: &Path) {
 }
 
 /// Returns when the successor serves. `signal`: SIGABRT is how a panic ends.
-fn crash(dir: &Path, signal: Signal) {
+pub fn crash(dir: &Path, signal: Signal) {
     let old = serving_pid(dir);
     kill(Pid::from_raw(old as i32), signal).expect("it runs");
     wait_until("a successor serves", TIMEOUT, || serving_pid(dir) != old);
 }
 
 /// Whether the kernel sends the requests of a dead process again.
-fn survives_crashes() -> bool {
+pub fn survives_crashes() -> bool {
     let version = shards::host::kernel_version();
     let numbers: Vec<u32> = version.split(['.', '-']).map_while(|number| number.parse().ok()).collect();
     let does = numbers[..] >= [6, 9][..];

@@ -32,7 +32,11 @@ impl State {
 
     /// Whether a directory, or a file in it, has snapshots.
     pub fn has_view(&self, directory: FileId) -> bool {
-        self.data.frozen.taken.keys().any(|&owner| match self.is_linked(owner) {
+        self.owners_shown_in(directory).next().is_some()
+    }
+
+    fn owners_shown_in(&self, directory: FileId) -> impl Iterator<Item = FileId> {
+        self.data.frozen.taken.keys().copied().filter(move |&owner| match self.is_linked(owner) {
             true => self.directories_of(owner).any(|above| above == directory),
             false => self.shown_in(owner) == directory,
         })
@@ -46,8 +50,12 @@ impl State {
         self.directory(behind_view(file))?;
         let directory = self.attr(behind_view(file))?;
         let mode = directory.mode & (0o555 | wire::mds_api::mode_bits::ACCESS_ACL);
+        // NFS clients keep a listing until these times change, and the deletion of a snapshot leaves the directory's alone.
+        let entries: usize =
+            self.owners_shown_in(directory.file).map(|owner| self.snapshots_of(owner).len()).sum();
+        let ctime_ns = directory.ctime_ns.saturating_sub(entries as i64);
         // One link tells `find` that the number of subdirectories is not known.
-        Ok(FileAttr { file, mode, size_bytes: 0, links: 1, ..directory })
+        Ok(FileAttr { file, mode, size_bytes: 0, links: 1, ctime_ns, mtime_ns: ctime_ns, ..directory })
     }
 
     fn snapshot_named(&self, owner: FileId, name: &str) -> Option<FileAttr> {
