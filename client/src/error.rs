@@ -55,7 +55,7 @@ impl ClientError {
 
 fn status_errno(status: Status) -> i32 {
     match status {
-        Status::NoSpace | Status::TooFewServers => libc::ENOSPC,
+        Status::NoSpace => libc::ENOSPC,
         Status::QuotaExceeded => libc::EDQUOT,
         Status::NotFound => libc::ENOENT,
         Status::Exists => libc::EEXIST,

@@ -9,6 +9,7 @@
 //! - [`ledger`]: what the process of a mount leaves to its successor;
 //! - [`nbd`]: files as block devices, for qemu;
 //! - [`mount_helper`]: the arguments of mount(8) for a line of `/etc/fstab`;
+//! - [`wait`]: which failures a request waits through, and how a server that waits is stopped;
 //! - [`setup`]: finds a cluster and reads its key.
 //!
 //! Invariant of the whole crate: a write is reported done only when the primary of every chunk it touches has
@@ -52,6 +53,7 @@ pub mod posix;
 pub mod setup;
 mod snapshots;
 pub mod volume;
+pub mod wait;
 
 pub use self::core::{CACHE_MAGIC, CacheCounts, ClientCore};
 pub use call::{CacheState, CacheStats, Call, Done, FileMap, OpenFile, Stats, WriteHow};

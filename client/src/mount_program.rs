@@ -11,6 +11,7 @@
 //! Called `mount.fuse.pstorage` it is the helper of mount(8) for lines of `/etc/fstab`.
 
 mod serving;
+mod start;
 
 use crate::fuse::{self, MountExtras, MountOption, MountOptions, MountPoint};
 use crate::ledger::Ledger;
@@ -27,7 +28,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use wire::{FileId, Status};
 
 const EXAMPLES: &str = "Examples:
@@ -106,8 +107,6 @@ struct Args {
     patient: bool,
 }
 
-/// How long mount(8) waits for the cluster; systemd waits 90 s for a mount.
-const TIMEOUT: Duration = Duration::from_secs(75);
 /// Where daemons write that were given no log.
 const LOG_DIR: &str = "/var/log/pstorage";
 
@@ -230,8 +229,7 @@ fn leave_login() {
     let _ = SigSet::from(Signal::SIGHUP).thread_block();
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     if groups.contains(":/user.slice/") {
-        let group = File::options().write(true).open("/sys/fs/cgroup/init.scope/cgroup.procs");
-        let _ = group.and_then(|mut group| group.write_all(b"0")); // The process that writes.
+        let _ = start::move_to_init_scope(std::process::id());
     }
 }
 
@@ -254,20 +252,29 @@ fn run(args: &Args, link: &Arc<Link>) -> Result<(), String> {
     let (mut options, extras) = parse_options(args)?;
     shards::service::start_log(options.log.as_deref(), options.log_level.unwrap_or("info"))?;
     let dir = check_mount_point(&args.dir, &options)?;
-    let mounted = serving::watch_signals(&dir, None);
+    let mounted = serving::watch_signals(&dir, None, &extras);
     let door = options.metrics.listen().map_err(|e| e.to_string())?;
-    let mut config = load_config(args)?;
+    let timeout = start::timeout(&options, &extras, args.patient);
+    let waiting = start::outlive_mount_unit(&dir, timeout.unwrap_or_default());
+    let mut config = match timeout {
+        Some(timeout) => crate::setup::load_within(&args.etc, &args.cluster, timeout)?,
+        None => crate::setup::load(&args.etc, &args.cluster)?,
+    };
     serving::configure(&mut config, args, &options, &dir);
     // Held until the end: two mounts with one cache file would ruin it.
     let cache_file = options.cache.as_ref().map(claim_cache).transpose()?;
     let root = find_root(&config, extras.subdirectory.as_deref().unwrap_or(""))?;
     let ledger = Ledger::new().map_err(|e| format!("can't keep the state of the mount: {e}"))?;
     let client = serving::connect(&config, &extras, root, Arc::new(ledger))?;
+    drop(waiting);
     if config.credentials.rights().read_only {
         options.mount_options.push(MountOption::RO);
     }
     let session = {
         let mut mounted = mounted.lock().expect("no panic under this lock");
+        // Several commands may have waited for the cluster. The first one mounts.
+        let _in_turn = start::lock_mount_point(&dir);
+        check_mount_point(&dir, &options)?;
         let explained = |error: std::io::Error| fuse::explain_mount_error(&error, &dir);
         let connection =
             fuse::connect(&client.cluster, &args.cluster, &dir, &options, &extras).map_err(explained)?;
@@ -304,22 +311,6 @@ fn find_root(config: &ClientConfig, path: &str) -> Result<FileId, String> {
         Ok(attr) if attr.kind == wire::mds_api::FileKind::Directory => Ok(attr.file),
         Ok(_) => Err(format!("{path} in cluster '{}' is not a directory", config.cluster)),
         Err(why) => Err(format!("{path} in cluster '{}': {why}{hint}", config.cluster)),
-    }
-}
-
-/// Loads the configuration. A host that starts together with its servers may have to look for them more than once.
-fn load_config(args: &Args) -> Result<ClientConfig, String> {
-    let began = Instant::now();
-    let is_patient = args.patient && args.etc.join("clusters").join(&args.cluster).is_dir();
-    loop {
-        match crate::setup::load(&args.etc, &args.cluster) {
-            Err(_) if is_patient && began.elapsed() < TIMEOUT => std::thread::sleep(Duration::from_secs(1)),
-            Ok(mut config) if args.patient => {
-                config.start_timeout = config.start_timeout.max(TIMEOUT.saturating_sub(began.elapsed()));
-                return Ok(config);
-            }
-            other => return other,
-        }
     }
 }
 

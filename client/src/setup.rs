@@ -5,7 +5,11 @@
 use crate::config::ClientConfig;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 use wire::auth::Credentials;
+
+/// The first contact gets this long with any timeout: it takes an election, or several addresses that do not answer.
+const MIN_START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The default of `--etc`: env `PSTORAGE_ETC`, else /etc/pstorage.
 pub fn default_etc() -> PathBuf {
@@ -19,6 +23,30 @@ pub fn load(etc: &Path, name: &str) -> Result<ClientConfig, String> {
     let mut config = ClientConfig::new(name, Credentials::load(etc, name)?, mds);
     config.host = shards::host::host_name();
     Ok(config)
+}
+
+/// [`load`] for a program that may start before the cluster does: looks for the servers until `timeout` has passed, and
+/// leaves the rest of it as [`ClientConfig::start_timeout`]. A host without a key of the cluster fails at once.
+pub fn load_within(etc: &Path, name: &str, timeout: Duration) -> Result<ClientConfig, String> {
+    wire::check_cluster_name(name)?;
+    let (began, mut logged) = (Instant::now(), String::new());
+    loop {
+        match load(etc, name) {
+            Ok(config) => {
+                let start_timeout = timeout.saturating_sub(began.elapsed()).max(MIN_START_TIMEOUT);
+                return Ok(ClientConfig { start_timeout, ..config });
+            }
+            Err(why) if began.elapsed() >= timeout || Credentials::load(etc, name).is_err() => {
+                return Err(why);
+            }
+            Err(why) if why != logged => {
+                tracing::warn!(why, "cluster_not_found_yet");
+                logged = why;
+            }
+            Err(_) => {}
+        }
+        std::thread::sleep(Duration::from_secs(1));
+    }
 }
 
 /// The address at which others in the cluster reach this host: the one that it uses to reach the metadata servers.

@@ -404,6 +404,13 @@ pub enum MdsRequest {
 
     // Protocol 6.
     Coding(Box<crate::coding::CodingRequest>),
+
+    // Protocol 8.
+    /// All files of a client whose requests wait, for [`Health`]. It is repeated every second. Answered by Done.
+    Waiting {
+        client: ClientId,
+        files: Vec<WaitingFile>,
+    },
 }
 
 impl MdsRequest {

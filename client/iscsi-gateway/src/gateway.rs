@@ -316,6 +316,10 @@ impl Gateway {
 
     /// Asks the cluster for an answer, which moves `cut_off_at`. It may come later, on another thread.
     pub fn ask_whether_connected(&self) {
+        // A question that is still open holds the other reference. In a long outage more of them would pile up.
+        if Arc::strong_count(&self.cut_off_at) > 1 {
+            return;
+        }
         let cut_off_at = self.cut_off_at.clone();
         let done = Box::new(move |ready: client::Result<Duration>| {
             if let Ok(lease_timeout) = ready {

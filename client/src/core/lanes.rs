@@ -136,6 +136,9 @@ impl ClientCore {
                 self.unlock(io, file, NO_CHANGE);
             }
             ToControl::Unreachable { cs } => self.lanes.unreachable.note(cs, io.now()),
+            ToControl::Waiting { file, since, reason } => {
+                self.wait_report.note(file, since, reason, io.now())
+            }
             ToControl::Counted { round, stats, loads } => {
                 self.throttles.loads.add(loads);
                 self.counted(round, &stats);

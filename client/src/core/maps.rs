@@ -9,19 +9,18 @@ use super::parts::Job;
 use super::{ClientCore, Then};
 use crate::call::FileMap;
 use crate::error::{ClientError, Result};
+use crate::wait;
 use shards::Io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
-use wire::mds_api::{ChunkMap, MdsReply, MdsRequest};
+use wire::mds_api::{ChunkMap, MdsReply, MdsRequest, WaitReason};
 use wire::{CsId, FileId, Status};
 
 /// Maps fetched at once.
 const WINDOW: u32 = 64;
 /// A sequential writer gets chunks for this many bytes at once.
 const ALLOCATE_AHEAD_BYTES: u64 = 8 << 20;
-/// How long a write waits for chunk servers when there are too few for its replicas.
-const TOO_FEW_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Slot {
@@ -264,9 +263,11 @@ impl ClientCore {
                     self.file_lost(io, file, "the metadata server no longer knows it");
                     Some(e)
                 }
-                Some(Status::TooFewServers) => return self.too_few(io, asked, e),
                 Some(Status::Busy) => return self.allocate_again(io, file, first, count),
-                _ => Some(e),
+                status => match status.and_then(|status| wait::after_refusal(status, self.on_no_space)) {
+                    Some(reason) => return self.allocate_later(io, asked, reason, &e),
+                    None => Some(e),
+                },
             },
         };
         for index in first..first + count {
@@ -293,35 +294,13 @@ impl ClientCore {
         self.after(io, wait, Box::new(move |core, io| core.wake_slot(io, file, first)));
     }
 
-    /// Chunk servers may just be restarting: asks again for a while before the writes fail.
-    fn too_few(&mut self, io: &mut dyn Io, asked: Asked, why: ClientError) {
-        tracing::warn!(file = %asked.file, %why, "allocation_waits");
-        let (now, timeout) = (io.now(), TOO_FEW_WAIT.min(self.config.io_timeout));
-        for index in asked.first..asked.first + asked.count {
-            let waiting = self.files.get_mut(&asked.file).and_then(|f| f.slots.get_mut(&index));
-            let late: Vec<u64> = waiting.map_or_else(Vec::new, |slot| {
-                let parts = &self.parts;
-                let waiting = std::mem::take(&mut slot.waiting);
-                let is_late = |id: &u64| {
-                    parts.get(id).is_none_or(|p| slot.allocates_for(&p.job) && p.began.after(timeout) <= now)
-                };
-                let (late, early) = waiting.into_iter().partition(is_late);
-                slot.waiting = early;
-                late
-            });
-            for part in late {
-                self.part_end(io, part, Err(why.clone()));
-            }
-        }
-        self.after(
-            io,
-            Duration::from_millis(500),
-            Box::new(move |core, io| {
-                for index in asked.first..asked.first + asked.count {
-                    core.wake_slot(io, asked.file, index);
-                }
-            }),
-        );
+    /// The refusal may be cured ([`wait`]): the writes ask again until their timeout. Reads go on now.
+    fn allocate_later(&mut self, io: &mut dyn Io, asked: Asked, reason: WaitReason, why: &ClientError) {
+        let Asked { file, first, count, .. } = asked;
+        let (reads, writes) = self.free_slot(file, first);
+        reads.into_iter().for_each(|part| self.part_run(io, part));
+        writes.into_iter().for_each(|part| self.part_waits(io, part, reason, why.to_string()));
+        (first + 1..first + count).for_each(|index| self.wake_slot(io, file, index));
     }
 
     /// Gets the next chunk ready while a sequential writer is in the second half of this one.

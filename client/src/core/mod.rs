@@ -43,6 +43,7 @@ use crate::config::{ClientConfig, TICK};
 use crate::data::LaneHost;
 use crate::data::request::ToControl;
 use crate::error::{ClientError, Result};
+use crate::wait::{OnNoSpace, WaitReport};
 use adoption::Adoption;
 pub(crate) use adoption::{check_level, known_servers};
 pub use cache::{ADMIT_AT_USES, Counts as CacheCounts, format::MAGIC as CACHE_MAGIC};
@@ -131,6 +132,8 @@ pub struct ClientCore {
     /// When the MDS was last told the times of writes to files that have not grown.
     told_times: Timestamp,
     traces: Traces,
+    on_no_space: OnNoSpace,
+    wait_report: WaitReport,
     throttles: throttle::Throttles,
     /// When the client began to stop.
     stopping: Option<Timestamp>,
@@ -175,6 +178,8 @@ impl ClientCore {
             was_sure: false,
             told_times: Timestamp(0),
             traces: Traces::default(),
+            on_no_space: OnNoSpace::default(),
+            wait_report: WaitReport::default(),
             throttles: Default::default(),
             stopping: None,
             stop_said: false,
@@ -184,6 +189,12 @@ impl ClientCore {
     /// `notify` is called on the core's thread with each file whose lease was lost.
     pub fn on_lease_lost(mut self, notify: OnLeaseLost) -> Self {
         self.on_lease_lost = Some(notify);
+        self
+    }
+
+    /// Sets what writes do when their quota or the cluster is full.
+    pub fn on_no_space(mut self, what: OnNoSpace) -> Self {
+        self.on_no_space = what;
         self
     }
 

@@ -9,11 +9,12 @@ use super::{ClientCore, Then};
 pub(super) use crate::data::attempt::Job;
 use crate::data::attempt::{Attempt, End, Loss, Owner, Report, Route, Sent};
 use crate::error::{ClientError, Result};
+use crate::wait;
 use shards::sabotage::{Sabotage, on};
 use shards::{BLOCK_BYTES, Buf, BufMut, Io, Timestamp};
 use smallvec::SmallVec;
 use std::sync::Arc;
-use wire::mds_api::{ChunkMap, LeaseMode, MdsReply, MdsRequest};
+use wire::mds_api::{ChunkMap, LeaseMode, MdsReply, MdsRequest, WaitReason};
 use wire::{ChunkId, CsId, Epoch, FileId, LeaseId, MAX_IO_BYTES, Status};
 
 /// The map of a chunk that stays busy is refreshed after this many answers.
@@ -53,6 +54,7 @@ pub(super) struct Part {
     pub(super) sent: Option<Timestamp>,
     pub(super) tries: u32,
     pub last_error: String,
+    waits_for: WaitReason,
     /// As last sent.
     pub chunk: ChunkId,
     pub epoch: Epoch,
@@ -88,6 +90,7 @@ impl Part {
             sent: None,
             tries: 0,
             last_error: String::new(),
+            waits_for: WaitReason::Metadata,
             chunk: ChunkId(0),
             epoch: Epoch(0),
             map: None,
@@ -102,6 +105,7 @@ impl Part {
         (self.chunk, self.epoch, self.lease) = (map.chunk, map.epoch, lease);
         self.primary = map.grant.primary().map_or(self.primary, |primary| primary.cs);
         self.map = Some(map.clone());
+        self.waits_for = WaitReason::Replicas(map.chunk);
     }
 
     fn note_sent(&mut self, sent: Option<Sent>) {
@@ -338,13 +342,27 @@ impl ClientCore {
                 let cs = part.primary;
                 self.part_refresh(io, id, vec![cs]);
             }
-            Status::NoSpace => self.part_end(io, id, Err(ClientError::refused(Status::NoSpace, ""))),
+            Status::NoSpace => match wait::after_refusal(status, self.on_no_space) {
+                Some(reason) => {
+                    let why = part.last_error.clone();
+                    self.part_waits(io, id, reason, why);
+                }
+                None => self.part_end(io, id, Err(ClientError::refused(Status::NoSpace, ""))),
+            },
             _ => {
                 let detail = part.last_error.clone();
                 tracing::error!(chunk = %part.chunk, detail, "part_failed");
                 self.part_end(io, id, Err(ClientError::refused(status, detail)));
             }
         }
+    }
+
+    /// The part was refused for a reason that may pass ([`wait`]).
+    pub(super) fn part_waits(&mut self, io: &mut dyn Io, id: u64, reason: WaitReason, why: String) {
+        let Some(part) = self.parts.get_mut(&id) else { return };
+        (part.waits_for, part.last_error) = (reason, why);
+        let pause = wait::retry_after(io.now());
+        self.after(io, pause, Box::new(move |core, io| core.part_run(io, id)));
     }
 
     fn part_busy(&mut self, io: &mut dyn Io, id: u64) {
@@ -472,13 +490,19 @@ impl ClientCore {
         (transfer.then)(self, io, result);
     }
 
-    /// Ends parts whose time is over.
+    /// Ends parts whose time is over, and reports those that wait.
     pub(super) fn parts_tick(&mut self, io: &mut dyn Io) {
         let now = io.now();
         let is_late = |p: &Part| p.began.after(self.config.io_timeout) <= now;
         let mut late: Vec<u64> = self.parts.iter().filter(|(_, p)| is_late(p)).map(|(id, _)| *id).collect();
         late.sort_unstable();
         late.into_iter().for_each(|id| self.part_timed_out(io, id));
+        self.parts.values().for_each(|p| self.wait_report.note(p.file, p.began, p.waits_for, now));
+        if let Some(files) = self.wait_report.due(now)
+            && let Some(client) = self.mds.client().filter(|_| self.level.has(wire::Feature::WaitReports))
+        {
+            self.mds_tell(io, &MdsRequest::Waiting { client, files });
+        }
     }
 
     fn part_timed_out(&mut self, io: &mut dyn Io, id: u64) {
@@ -492,7 +516,7 @@ impl ClientCore {
             self.config.io_timeout.as_secs()
         );
         tracing::error!(detail, in_flight = part.attempt.is_some(), "part_timed_out");
-        self.part_end(io, id, Err(ClientError::Io { detail }));
+        self.part_end(io, id, Err(wait::timed_out(part.waits_for, detail)));
     }
 }
 

@@ -25,7 +25,7 @@ use shards::{BLOCK_BYTES, Buf, ConnId, Io, RawFrame, TimerId, Timestamp};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use wire::mds_api::ChunkMap;
+use wire::mds_api::{ChunkMap, WaitReason};
 use wire::trace::SlowLog;
 use wire::{FileId, MAX_IO_BYTES, TraceId};
 
@@ -463,7 +463,7 @@ impl Lane {
         io.set_cooperative(self.links.in_flight() > DEEP_QUEUE);
         self.outbox.extend(self.links.unreachable.drain(..).map(|cs| ToControl::Unreachable { cs }));
         self.permits.retain(|_, lent| lent.terms.hold());
-        let mut late = Vec::new();
+        let (mut late, mut waiting) = (Vec::new(), Vec::new());
         for pending in self.requests.values_mut() {
             let State::Sent(begun, attempt) = &mut pending.state else { continue };
             begun.began = begun.began.after(pause).min(now);
@@ -471,9 +471,16 @@ impl Lane {
             if waited >= self.io_timeout {
                 late.push(*attempt);
             } else if waited >= WAITS_LONG
-                && now >= self.tell_at
                 && let Some(flight) = self.links.flight(*attempt)
             {
+                waiting.push((
+                    begun.terms.handle.file,
+                    begun.began,
+                    WaitReason::Replicas(flight.attempt.map.chunk),
+                ));
+                if now < self.tell_at {
+                    continue;
+                }
                 self.tell_at = now.after(TELL_EVERY);
                 let (file, index) = (begun.terms.handle.file, begun.offset / begun.terms.chunk_bytes);
                 let cs = flight.server.cs;
@@ -482,6 +489,13 @@ impl Lane {
                 tracing::warn!(waited_s = waited.as_secs(), what, "still_waiting");
             }
         }
+        waiting.sort_unstable();
+        waiting.dedup_by_key(|(file, ..)| *file);
+        self.outbox.extend(waiting.into_iter().map(|(file, since, reason)| ToControl::Waiting {
+            file,
+            since,
+            reason,
+        }));
         late.sort_unstable();
         for id in late {
             let report = self.links.cancel(id).map(|flight| flight.report(id, End::Late));

@@ -116,6 +116,12 @@ pub(crate) enum ToControl {
     Unreachable {
         cs: CsId,
     },
+    /// The oldest request of a lane for this file has had no answer for long.
+    Waiting {
+        file: FileId,
+        since: Timestamp,
+        reason: wire::mds_api::WaitReason,
+    },
     /// What a lane has done since it last answered [`ToLane::Count`].
     Counted {
         round: u64,

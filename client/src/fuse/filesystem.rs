@@ -260,6 +260,9 @@ impl PstorageFs {
             op::GETATTR if self.info.has(head.node) => {
                 reply.attr(&self.info.attr(head.node), TTL);
             }
+            op::GETATTR if file == wire::ROOT => {
+                self.names.root().get(attr_reply(&self.names, head.pid, reply, None))
+            }
             op::GETATTR => self
                 .mailbox
                 .send(Call::GetAttr { file, done: attr_reply(&self.names, head.pid, reply, None) }),

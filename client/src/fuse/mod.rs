@@ -16,6 +16,7 @@
 //! | [`dentries`], [`retries`], [`probe`], [`threads`] | for that: the kernel's names; system calls that got `ESTALE`; absent names; `/proc` |
 //! | [`locks`] | locks on ranges of bytes (`fcntl`) |
 //! | [`info`] | `.pstorage.info/`: statistics of this mount |
+//! | [`root`] | `stat` of the mount point while no master answers |
 //! | [`pages`] | makes the kernel drop outdated pages |
 //! | [`xattr`] | extended attributes, and the cluster's own as `user.pstorage.*` |
 //! | [`flags`], [`ranges`] | `chattr`; `copy_file_range` and `lseek` |
@@ -59,6 +60,7 @@ mod probe;
 mod ranges;
 mod reconnect;
 mod retries;
+mod root;
 mod served;
 mod takeover;
 mod threads;

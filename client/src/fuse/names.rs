@@ -16,6 +16,7 @@ use super::kernel::INodeNo;
 use super::pages::KernelPages;
 use super::probe::{Probe, Verdict};
 use super::retries::{Purpose, Retries, Step};
+use super::root::RootAttr;
 use super::threads;
 use crate::call::{Call, Dentry, Freshness, Walked};
 use crate::core::is_linked;
@@ -35,6 +36,7 @@ struct Shared {
     pages: KernelPages,
     /// Whether the kernel can expire a dentry without dropping it, which would detach what is mounted on it.
     can_expire: bool,
+    root: RootAttr,
     state: Mutex<State>,
 }
 
@@ -80,7 +82,8 @@ fn walks_again(pid: u32, purpose: Purpose) -> bool {
 
 impl Names {
     pub fn new(mailbox: Mailbox<Call>, over: Overrides, pages: KernelPages, can_expire: bool) -> Names {
-        Names(Arc::new(Shared { mailbox, over, pages, can_expire, state: Mutex::default() }))
+        let root = RootAttr::new(mailbox.clone());
+        Names(Arc::new(Shared { mailbox, over, pages, can_expire, root, state: Mutex::default() }))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -89,6 +92,10 @@ impl Names {
 
     pub fn send(&self, call: Call) {
         self.0.mailbox.send(call);
+    }
+
+    pub fn root(&self) -> &RootAttr {
+        &self.0.root
     }
 
     pub fn convert(&self, attr: &FileAttr) -> Attr {
@@ -137,6 +144,7 @@ impl Names {
 
     /// False if nobody waits for it any more.
     pub fn reply_attr(&self, reply: Reply, attr: &FileAttr, epoch: u64) -> bool {
+        self.0.root.learn(attr);
         let (ttl, now) = (self.lifetime(epoch, attr).attr, Instant::now());
         let mut state = self.state();
         state.dentries.attr_given(attr.file, now);

@@ -3,6 +3,7 @@
 pub use super::convert::Overrides;
 use crate::MAX_LANES;
 use crate::config::CacheConfig;
+use crate::wait::parse_timeout;
 #[cfg(all(feature = "fuser", not(test)))]
 pub use fuser::MountOption;
 use nix::mount::MsFlags;
@@ -73,6 +74,8 @@ pub struct MountExtras {
     pub lanes: Option<usize>,
     /// `open_wait=SECONDS`: see [`MountExtras::open_wait`].
     pub open_wait_s: Option<u64>,
+    /// `connect_timeout=SECONDS`: how long `pstorage-mount` waits for the cluster before it mounts.
+    pub connect_timeout_s: Option<u64>,
 }
 
 impl MountExtras {
@@ -117,8 +120,14 @@ static OPTIONS: &[OptionSpec] = &[
     OptionSpec {
         name: "timeout",
         value: "=SECONDS",
-        help: "How long requests wait through failures",
-        set: |options, _, text| input::seconds(1..=86_400)(text).map(|s| options.timeout_s = Some(s)),
+        help: "How long requests, and the start, wait through failures; or 'forever' [default: 60]",
+        set: |options, _, text| parse_timeout(text).map(|s| options.timeout_s = Some(s)),
+    },
+    OptionSpec {
+        name: "connect_timeout",
+        value: "=SECONDS",
+        help: "How long the start waits for the cluster [default: the timeout, if one is given; else 15]",
+        set: |_, extras, text| parse_timeout(text).map(|s| extras.connect_timeout_s = Some(s)),
     },
     OptionSpec {
         name: "open_wait",

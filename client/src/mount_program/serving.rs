@@ -1,10 +1,10 @@
 //! A serving process, which the mount's supervisor starts: the first one mounts, and each later one takes over.
 
-use super::{Args, Mounted, explain, load_config, parse_options};
+use super::{Args, Mounted, explain, parse_options};
 use crate::call::Takeover;
 use crate::fuse::{self, Connection, MountExtras, MountOptions, MountPoint};
 use crate::ledger::Ledger;
-use crate::{Call, ClientConfig, Cluster};
+use crate::{Call, ClientConfig, Cluster, wait};
 use clap::Parser;
 use nix::sys::signal::Signal;
 use shards::supervisor::{self, DEVICE, Link, Message};
@@ -22,8 +22,10 @@ use wire::FileId;
 // Names of the files that the supervisor keeps.
 const LEDGER: &str = "ledger";
 const CACHE: &str = "cache";
-/// A successor waits for its cluster for as long as the mount lasts: giving up would fail all open files.
-const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 86_400);
+/// After a signal the process ends within this time, whatever it waits for. With `writeback` it may have acknowledged data
+/// that is not durable, and takes most of the 90 s that systemd allows.
+const END_WITHIN: Duration = Duration::from_secs(12);
+const END_WRITEBACK_WITHIN: Duration = Duration::from_secs(75);
 
 /// A client that keeps a ledger, and the files whose pages it has found outdated.
 pub(super) struct Client {
@@ -95,7 +97,7 @@ fn take_over(
     kept: Message,
     link: &Arc<Link>,
 ) -> Result<(), Failure> {
-    (args.etc, args.patient) = (directory.join(&args.etc), false);
+    args.etc = directory.join(&args.etc);
     args.cache = args.cache.map(|cache| directory.join(cache));
     let (mut options, extras) = parse_options(&args)?;
     let log = options.log.as_ref().map(|log| directory.join(log));
@@ -121,9 +123,10 @@ fn take_over(
     let ledger = Arc::new(Ledger::open(ledger)?);
     crate::core::check_level(&ledger).map_err(Failure::Final)?;
     let (connection, root) = Connection::inherit(&ledger, devices).map_err(Failure::Final)?;
-    let mounted = watch_signals(&connection.place.dir, Some(connection.place.clone()));
+    let mounted = watch_signals(&connection.place.dir, Some(connection.place.clone()), &extras);
     config.mds = wire::mds_api::mds_to_try(&crate::core::known_servers(&ledger), &config.mds);
-    (config.host, config.start_timeout) = (shards::host::host_name(), FOR_EVER);
+    // A successor that gave up would fail all open files.
+    (config.host, config.start_timeout) = (shards::host::host_name(), wait::FOREVER);
     // The supervisor's descriptor holds the lock of the cache file, whatever its name is by now.
     options.cache = options.cache.filter(|_| cache.is_some());
     configure(&mut config, &args, &options, &connection.place.dir);
@@ -159,7 +162,7 @@ fn take_over(
 
 /// Shows that this program can use the cluster, while the old one still serves. Returns when that one has exited.
 fn prepare(args: &Args, link: &Link) -> Result<ClientConfig, String> {
-    let config = load_config(args)?;
+    let config = crate::setup::load(&args.etc, &args.cluster)?;
     let probe = Cluster::connect(config.clone()).map_err(|e| explain(&config, &e))?;
     let _ = probe.close(); // Nothing was written, and the session expires by itself.
     link.say("prepared", "");
@@ -266,16 +269,18 @@ pub(super) fn serve(
 }
 
 /// From now on SIGTERM and SIGINT unmount. `inherited`: the mount that this process is about to take over.
-pub(super) fn watch_signals(dir: &Path, inherited: Option<MountPoint>) -> Mounted {
+pub(super) fn watch_signals(dir: &Path, inherited: Option<MountPoint>, extras: &MountExtras) -> Mounted {
+    let within = if extras.writes_back { END_WRITEBACK_WITHIN } else { END_WITHIN };
     let mounted = Arc::new(Mutex::new(None));
     let (dir, shared) = (dir.to_path_buf(), mounted.clone());
-    std::thread::spawn(move || unmount_on_signal(&dir, inherited, &shared));
+    std::thread::spawn(move || unmount_on_signal(&dir, inherited, &shared, within));
     mounted
 }
 
 /// If files are still open, detaches the mount and gives their programs some time.
-fn unmount_on_signal(dir: &Path, inherited: Option<MountPoint>, mounted: &Mounted) {
+fn unmount_on_signal(dir: &Path, inherited: Option<MountPoint>, mounted: &Mounted, within: Duration) {
     shards::host::wait_for_termination();
+    std::thread::spawn(move || wait::exit_after(within, 1));
     tracing::info!(dir = %dir.display(), "signal_received");
     // If nothing is served yet, this is held until the end, so that nothing will be.
     let mut mounted = mounted.lock().expect("no panic under this lock");

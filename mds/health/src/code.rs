@@ -90,6 +90,8 @@ codes! {
         "start missing chunk servers, add more, or delete files; fstrim in virtual machines frees unused space";
     NewDataRefused "NEW_DATA_REFUSED" Error
         "start or add chunk servers, free space on them, or lower the minimum of replicas (set-attr)";
+    IoWaiting "IO_WAITING" Warning
+        "start the servers that are down, add space or raise the quota; 'explain CHUNK' shows a chunk's servers";
     LicenseGrace "LICENSE_GRACE" Warning
         "install a valid license (load-license or update-license); 'stat-license' shows the details";
     LicenseInvalid "LICENSE_INVALID" Error

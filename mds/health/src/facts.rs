@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 use wire::coding::Encoding;
-use wire::mds_api::{FailureDomain, ReplicaPolicy, Versions};
+use wire::mds_api::{FailureDomain, ReplicaPolicy, Versions, WaitingFile};
 use wire::{ChunkId, ClientId, CsId, MdsId};
 
 /// The default is that nothing is known beyond `stat`, as with a master of an older release.
@@ -23,6 +23,9 @@ pub struct Facts {
     pub mds_paths: Vec<(MdsId, MdsId)>,
     pub cs_paths: Vec<(CsId, CsId)>,
     pub client_paths: Vec<(ClientId, CsId)>,
+    /// Files whose requests wait, the longest first, and the paths of the first [`crate::MAX_NAMED`].
+    pub waiting: Vec<(ClientId, WaitingFile)>,
+    pub waiting_paths: Vec<String>,
     /// Where the chunk servers are, in the order of their numbers.
     pub hosts: Vec<Placed>,
     /// Chunk servers that are avoided because they are slow.

@@ -7,11 +7,11 @@ use host::output::one_line;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::Duration;
-use wire::mds_api::{ClusterStat, CsInfo, CsStatus, Health, HealthCondition, Program};
+use wire::mds_api::{ClusterStat, CsInfo, CsStatus, Health, HealthCondition, Program, WaitReason};
 use wire::{CsId, MdsId};
 
 /// One cause names at most so many servers, paths or chunks.
-const MAX_NAMED: usize = 10;
+pub const MAX_NAMED: usize = 10;
 /// By this time after an election all running chunk servers have found the master.
 const FOUND_WITHIN_MS: u64 = 10_000;
 /// A chunk server with less than one part in so many free counts as full.
@@ -36,6 +36,7 @@ pub fn judge(stat: &ClusterStat, facts: &Facts) -> Health {
     } else {
         rules.unknown();
     }
+    rules.waiting_files();
     rules.upkeep();
     let mut conditions = rules.raised;
     conditions.sort_by_key(|condition| std::cmp::Reverse(condition.severity));
@@ -270,6 +271,27 @@ impl Rules<'_> {
         self.raise_for(Code::EncodingUnsatisfiable, "", uncodable.collect());
         let lead = format!("{} can take new chunks, too few for ", plural(accepting, "chunk server"));
         self.raise_for(Code::NewDataRefused, &lead, refused);
+    }
+
+    fn waiting_files(&mut self) {
+        let (stat, facts) = (self.stat, self.facts);
+        let mut files = vec![String::new(); facts.waiting.len()];
+        for ((text, (client, waiting)), path) in
+            files.iter_mut().zip(&facts.waiting).zip(&facts.waiting_paths)
+        {
+            let info = stat.clients.iter().find(|info| info.client == *client);
+            let place =
+                info.map_or_else(|| format!("client {client}"), |c| format!("{}:{}", c.host, c.mount_point));
+            let reason = match waiting.reason {
+                WaitReason::TooFewServers => "too few chunk servers for a new chunk".into(),
+                WaitReason::NoSpace => "no space".into(),
+                WaitReason::Quota => "its quota is full".into(),
+                WaitReason::Replicas(chunk) => format!("too few replicas of chunk {chunk} answer"),
+                WaitReason::Metadata => "no lease or chunk map yet".into(),
+            };
+            *text = format!("{path} on {place} for {} s ({reason})", waiting.waited_s);
+        }
+        self.raise_for(Code::IoWaiting, "requests wait: ", files);
     }
 
     fn upkeep(&mut self) {

@@ -50,10 +50,8 @@ pub fn place(
 pub fn refuse(registry: &CsRegistry, events: &mut Events, asker: Asker, file: FileId, cx: &mut Context<'_>) {
     let now = cx.now();
     let policy = cx.state.policy(file).unwrap_or_else(|_| cx.state.root_policy());
-    let registered = || cx.state.cs_list().filter(|(_, r)| !r.dropped && r.shards > 0);
-    let active =
-        registered().filter(|(cs, _)| registry.servers(cx).liveness(*cs) == Liveness::Active).count();
-    let registered = registered().count();
+    let (servers, views) = (registry.servers(cx), registry.servers(cx).views());
+    let registered = views.len();
     // `place` keeps those it has chosen among.
     let candidates = registry.candidates.as_ref();
     let (wanted, available) = (policy.normal, candidates.map_or(0, Vec::len));
@@ -67,12 +65,66 @@ pub fn refuse(registry: &CsRegistry, events: &mut Events, asker: Asker, file: Fi
              chunk servers are available"
         )
     };
-    // The administrator has to know whether servers are full or missing.
-    let status = if active >= usize::from(policy.minimum) { Status::NoSpace } else { Status::TooFewServers };
+    let states: Vec<_> = views.values().map(|view| (servers.liveness(view.cs), Room::of(view))).collect();
+    let status = refusal_status(&states, policy.minimum.into());
     if let Some(path) = &path {
         cx.log_event("MDS", Severity::Warn, message(path));
     }
     // The path begins above the root of a node with a subtree.
     let path = path.filter(|_| cx.net.sender(asker.conn).subtree().is_none());
     cx.refuse(asker, status, message(&path.unwrap_or_else(|| format!("file {file}"))));
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Room {
+    /// Also if the server has not told this master its space yet.
+    Free,
+    Full,
+    Leaving,
+}
+
+impl Room {
+    fn of(view: &CsView) -> Room {
+        match view {
+            _ if view.leaving => Room::Leaving,
+            _ if view.total_bytes > 0 && view.room_bytes() == 0 => Room::Full,
+            _ => Room::Free,
+        }
+    }
+}
+
+/// Whether servers are full or missing: a client fails a write for the first, and waits for the second. So it is no lack
+/// of space if the servers that are restarting, slow or in maintenance would do.
+fn refusal_status(servers: &[(Liveness, Room)], minimum: usize) -> Status {
+    let active = servers.iter().filter(|(liveness, _)| *liveness == Liveness::Active).count();
+    let usable =
+        servers.iter().filter(|(liveness, room)| *liveness != Liveness::Offline && *room == Room::Free);
+    match active >= minimum && usable.count() < minimum && servers.iter().any(|(_, room)| *room == Room::Full)
+    {
+        true => Status::NoSpace,
+        false => Status::TooFewServers,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Room::*;
+    use super::*;
+    use Liveness::*;
+
+    #[test]
+    fn space_lacks_only_if_servers_are_full_and_no_absent_one_would_help() {
+        for (servers, status) in [
+            ([(Active, Free), (Inactive, Free), (Offline, Free)], Status::TooFewServers),
+            ([(Active, Free), (Active, Full), (Inactive, Free)], Status::TooFewServers),
+            ([(Active, Free), (Active, Leaving), (Offline, Free)], Status::TooFewServers),
+            // Slow, or in maintenance.
+            ([(Active, Free), (Active, Free), (Active, Full)], Status::TooFewServers),
+            ([(Active, Free), (Active, Full), (Active, Full)], Status::NoSpace),
+            ([(Active, Full), (Active, Full), (Inactive, Free)], Status::NoSpace),
+            ([(Active, Free), (Active, Full), (Offline, Free)], Status::NoSpace),
+        ] {
+            assert_eq!(refusal_status(&servers, 2), status, "{servers:?}");
+        }
+    }
 }

@@ -114,6 +114,10 @@ impl Master {
             }
             MdsRequest::RemoveMds { id } if cx.refuses(asker, quorum::may_remove(id, cx)) => {}
             MdsRequest::Finalize { level } => self.finalize(asker, level, deadline, cx),
+            MdsRequest::Waiting { client, files } => {
+                self.health.waits.report(asker, client, files, cx);
+                cx.reply(asker, &MdsReply::Done);
+            }
             MdsRequest::Unreachable { client, servers } => {
                 self.health.paths.client_report(client, servers, self.registry.servers(cx));
                 cx.reply(asker, &MdsReply::Done);

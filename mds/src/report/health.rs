@@ -27,7 +27,12 @@ impl Report<'_, '_> {
             let source = registry.conns_of(view.cs).first().and_then(|conn| cx.net.addr_of(*conn));
             Placed { cs: view.cs, host_id: view.host_id, source: source.map(|addr| addr.ip()) }
         };
+        let waiting = watch.waits.all();
+        // Finding a path takes long in large directories.
+        let named = waiting.iter().take(health::MAX_NAMED);
         let facts = Facts {
+            waiting_paths: named.map(|(_, waiting)| self.name(waiting.file, shows_paths)).collect(),
+            waiting,
             is_counting: self.is_counting(),
             lagging_mds: self.quorum.lagging(cx),
             full_mds: self.quorum.full(cx),

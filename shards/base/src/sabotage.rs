@@ -21,6 +21,10 @@ pub enum Sabotage {
     CatchUpIgnoresTail,
     /// Primaries accept writes under revoked and superseded leases.
     IgnoreRevocation,
+    /// A write fails at once when too few chunk servers are up for its new chunk.
+    NeverWaitForServers,
+    /// A write fails at once for lack of space, although its front end can't tell the guest why.
+    NeverWaitForSpace,
     /// Clients trust their leases forever.
     TrustOldLeases,
     /// A client may continue a lost lease even if somebody else has written since.

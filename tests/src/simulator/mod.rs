@@ -27,6 +27,7 @@ mod looker;
 mod mds_disks;
 pub mod mutants;
 pub mod near;
+mod outages;
 mod plan;
 mod play;
 mod prober;

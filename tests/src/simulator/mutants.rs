@@ -48,6 +48,8 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (CloneIgnoresOriginal, Quick, Scenario(super::relatives::fork_passes_checkpoint), 1),
     (AckBeforeSize, Quick, Scenario(hosts::extends_and_crashes), 1),
     (LaneIgnoresLimits, Quick, Scenario(super::limits_are_held), 1),
+    (NeverWaitForServers, Quick, Scenario(super::outages::guest_waits), 1),
+    (NeverWaitForSpace, Quick, Scenario(super::outages::guest_waits), 1),
     (TrustAbsentNames, Quick, Scenario(hosts::share_names), 68),
     (TrustCachedPaths, Quick, Scenario(hosts::share_names), 1),
     (TrustOldMapPages, Quick, Scenario(map_pages_are_old), 1),

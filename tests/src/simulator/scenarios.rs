@@ -45,6 +45,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("copy-has-a-gap", stale_copies::copy_has_a_gap),
     ("write-above-a-gap-is-forgotten", stale_copies::write_above_a_gap_is_forgotten),
     ("journal-loses-its-end", stale_copies::journal_loses_its_end),
+    ("guest-waits", super::outages::guest_waits),
     ("hosts-lock-ranges", locks::hosts_lock_ranges),
     ("delegate-is-cut-off", locks::delegate_is_cut_off),
     ("locks-order-data", locks::locks_order_data),

@@ -11,7 +11,7 @@ const BUSY: u8 = 8;
 const CONFLICT: u8 = 0x18;
 
 /// Returns the port and the name of a started target.
-fn serve(gateway: &Gateway, size: &str) -> (u16, String) {
+pub fn serve(gateway: &Gateway, size: &str) -> (u16, String) {
     let port = free_ports();
     let iqn = gateway.admin(&[
         "create",

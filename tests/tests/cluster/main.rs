@@ -47,6 +47,7 @@ mod nfs;
 mod nodes;
 mod old_copies;
 mod openstack;
+mod outages;
 mod package;
 mod pcs_bench;
 mod posix;

@@ -182,11 +182,11 @@ fn requests_before_a_disconnect_are_answered_and_no_hole_is_kept() {
 }
 
 /// A client that speaks the protocol by hand.
-struct Raw(UnixStream);
+pub struct Raw(UnixStream);
 
 impl Raw {
     /// Returns the size of the export too.
-    fn connect(socket: &str) -> (Raw, u64) {
+    pub fn connect(socket: &str) -> (Raw, u64) {
         let mut stream = UnixStream::connect(socket).expect("it listens");
         // An unknown option with much data is skipped.
         let unknown = [&b"\0\0\0\x03IHAVEOPT\0\0\0\x63\0\x02\0\x01"[..], &[0; 0x2_0001]].concat();
@@ -197,7 +197,7 @@ impl Raw {
         (Raw(stream), u64::from_be_bytes(told[38..46].try_into().expect("8 bytes")))
     }
 
-    fn send(&mut self, kind: u32, offset: u64, len: u32, payload: &[u8]) {
+    pub fn send(&mut self, kind: u32, offset: u64, len: u32, payload: &[u8]) {
         self.send_with_cookie(kind, kind, offset, len, payload);
     }
 
@@ -209,9 +209,13 @@ impl Raw {
 
     /// The cookie, which `send` sets to the kind of the request, and the error.
     fn reply(&mut self) -> (u8, u8) {
+        self.try_reply().expect("a reply")
+    }
+
+    pub fn try_reply(&mut self) -> std::io::Result<(u8, u8)> {
         let mut reply = [0; 16];
-        self.0.read_exact(&mut reply).expect("a reply");
-        (reply[15], reply[7])
+        self.0.read_exact(&mut reply)?;
+        Ok((reply[15], reply[7]))
     }
 }
 

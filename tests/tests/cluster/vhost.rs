@@ -13,10 +13,10 @@ use vhost::driver::{Driver, F_NEXT, Layout, Queue};
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MIB: u64 = 1 << 20;
 const SLOTS: u16 = 16;
-const LAYOUT: Layout = Layout { queues: 2, slots: SLOTS, buffer_bytes: 2 << 20 };
+pub const LAYOUT: Layout = Layout { queues: 2, slots: SLOTS, buffer_bytes: 2 << 20 };
 
 pub struct Server {
-    process: Running,
+    pub process: Running,
     pub socket: PathBuf,
 }
 
@@ -42,7 +42,7 @@ impl Server {
         assert!(!self.socket.exists());
     }
 
-    fn connect(&self) -> Driver {
+    pub fn connect(&self) -> Driver {
         Driver::connect(&self.socket, LAYOUT).expect("the server accepts the driver")
     }
 }
@@ -63,7 +63,7 @@ fn write(queue: &mut Queue, offset: u64, data: &[u8]) -> u8 {
     status(queue)
 }
 
-fn read(queue: &mut Queue, offset: u64, len: usize) -> Vec<u8> {
+pub fn read(queue: &mut Queue, offset: u64, len: usize) -> Vec<u8> {
     queue.ring.fill(0, &vec![0xee; len]);
     queue.ring.read(0, offset, len);
     assert_eq!(status(queue), S_OK);

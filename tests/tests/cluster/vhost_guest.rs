@@ -1,7 +1,8 @@
-//! Debian's QEMU and Linux on `pstorage vhost-user-blk`. The guest is emulated, so this shows correctness, not speed.
+//! Debian's QEMU and Linux on `pstorage vhost-user-blk`, and on the mount. The guest is emulated, so this shows correctness, not speed.
 
 use crate::common::{Cluster, halt, run_command, wait_until};
 use crate::migration::Machine;
+use crate::read_cache::Mount;
 use crate::vhost::Server;
 use pstorage_tests::debian::Debian;
 use serde_json::json;
@@ -61,13 +62,18 @@ struct Guest {
 
 impl Guest {
     fn start(c: &Cluster, qemu: &Debian, name: &str, server: &Server, more: &str) -> Guest {
-        let (dir, socket, console) =
-            (c.root(), server.socket.display(), c.dir.path(&format!("{name}.console")));
+        let socket = server.socket.display();
+        let disk =
+            format!("-chardev socket,id=c,path={socket},reconnect=1 -device vhost-user-blk-pci,chardev=c");
+        Guest::with_disk(c, qemu, name, &format!("{disk} {more}"))
+    }
+
+    fn with_disk(c: &Cluster, qemu: &Debian, name: &str, disk: &str) -> Guest {
+        let (dir, console) = (c.root(), c.dir.path(&format!("{name}.console")));
         let options = format!(
             "-m 192 -smp 2 -nic none -no-reboot -serial file:{console} -kernel {dir}/vmlinuz -initrd {dir}/initrd \
              -append 'console=ttyS0 quiet panic=-1 no_timer_check mitigations=off cryptomgr.notests' \
-             -object memory-backend-memfd,id=m,size=192M,share=on -machine q35,memory-backend=m \
-             -chardev socket,id=c,path={socket},reconnect=1 -device vhost-user-blk-pci,chardev=c {more}"
+             -object memory-backend-memfd,id=m,size=192M,share=on -machine q35,memory-backend=m {disk}"
         );
         Guest { machine: Machine::with_options(c, qemu, name, &options), console }
     }
@@ -89,17 +95,22 @@ impl Guest {
     }
 }
 
-#[test]
-#[ignore = "takes minutes: cargo test -p pstorage-tests --test cluster vhost_guest -- --ignored --nocapture"]
-fn a_linux_guest_keeps_its_file_system_through_kills_and_a_live_migration() {
+/// A cluster with the kernel and initrd of the guests in its directory, and QEMU.
+fn prepare(name: &str) -> (Cluster, Debian) {
     let qemu = Debian::with(&["qemu-system-x86"]).expect("QEMU can be fetched");
     let linux = Debian::with(&["linux-image-cloud-amd64", "busybox-static"]).expect("Linux can be fetched");
-    let c = Cluster::new("vhost-guest");
+    let c = Cluster::new(name);
     c.up_with(&["--mds", "1", "--cs", "3", "--shards", "1", "--replicas", "3:2", "--capacity", "1G"]);
     let root = c.dir.0.join("root");
     fs::create_dir(&root).and_then(|()| fs::write(root.join("init"), INIT)).expect("written");
     run_command(Command::new("sh").args(["-c", PACK]).arg(linux.path("")).current_dir(&root)).ok();
+    (c, qemu)
+}
 
+#[test]
+#[ignore = "takes minutes: cargo test -p pstorage-tests --test cluster vhost_guest -- --ignored --nocapture"]
+fn a_linux_guest_keeps_its_file_system_through_kills_and_a_live_migration() {
+    let (c, qemu) = prepare("vhost-guest");
     let server = Server::start(&c, "source", &["--create", "256M", "--timeout", "900"]);
     let mut source = Guest::start(&c, &qemu, "source", &server, "");
     source.works("after its start");
@@ -140,6 +151,41 @@ fn a_linux_guest_keeps_its_file_system_through_kills_and_a_live_migration() {
     server.terminate();
     run_command(Command::new("/sbin/e2fsck").arg("-fn").arg(c.mnt("disk"))).ok();
     c.up();
+    c.wait_healthy();
+    c.check();
+}
+
+#[test]
+#[ignore = "takes minutes: cargo test -p pstorage-tests --test cluster vhost_guest -- --ignored --nocapture"]
+fn linux_guests_live_through_two_minutes_without_any_server() {
+    let (c, qemu) = prepare("guest-outage");
+    // With small chunks the guests keep needing new ones.
+    c.admin(&["set-attr", "/", "chunk-size=1M"]);
+    let mount = Mount::new(&c, "guests", &["-o", "timeout=forever"]);
+    fs::File::create(mount.file("image")).and_then(|image| image.set_len(256 << 20)).expect("created");
+    let drive = format!("-drive id=d,file={},format=raw,if=virtio,cache=none", mount.file("image").display());
+    let server = Server::start(&c, "socket", &["--create", "256M", "--timeout", "forever"]);
+    let mut guests =
+        [Guest::with_disk(&c, &qemu, "on-mount", &drive), Guest::start(&c, &qemu, "on-vhost", &server, "")];
+    guests.iter().for_each(|guest| guest.works("after its start"));
+
+    c.kill_all(&["mds1", "cs1", "cs2", "cs3"]);
+    std::thread::sleep(Duration::from_secs(120));
+    c.up();
+    guests.iter().for_each(|guest| guest.works("after the outage"));
+
+    guests[0]
+        .machine
+        .ask(json!({ "execute": "block_resize", "arguments": { "device": "d", "size": 512 << 20 } }));
+    c.admin(&["vhost-user-blk", "/disk", "--socket", &c.dir.path("socket"), "--resize", "512M"]);
+    wait_until("the guests have verified their files", TIMEOUT, || {
+        guests.iter().all(|guest| guest.said().contains("VERIFIED 1048576 sectors"))
+    });
+    drop(guests);
+    server.terminate();
+    for image in ["image", "disk"] {
+        run_command(Command::new("/sbin/e2fsck").arg("-fn").arg(mount.file(image))).ok();
+    }
     c.wait_healthy();
     c.check();
 }

@@ -5,6 +5,7 @@ use clap::Args;
 use client::Cluster;
 use client::nbd::server::Stream;
 use client::nbd::{Export, serve};
+use client::wait::{OnNoSpace, Termination, parse_timeout};
 use shards::text::parse_size;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::ops::Range;
@@ -34,9 +35,9 @@ pub struct Arguments {
     /// Refuse changes. Several hosts can then serve the file at the same time.
     #[arg(short = 'r', long)]
     read_only: bool,
-    /// How long requests wait during an outage before they fail.
+    /// How long requests, and the start, wait during an outage before they fail; or 'forever'.
     #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 60,
-          value_parser = shards::input::seconds(1..=86_400))]
+          value_parser = parse_timeout)]
     timeout_s: u64,
     /// With a snapshot as the file: offer its changes since this earlier snapshot as the dirty bitmap
     /// qemu:dirty-bitmap:SNAPSHOT. May be repeated.
@@ -54,11 +55,12 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
         return resize(context, arguments, size);
     }
     // First of all, so that every thread inherits it.
-    shards::host::block_termination_signals();
     shards::host::join_io_path();
+    let termination = Termination::watch();
     let name = context.cluster()?;
     check_listening(arguments)?;
-    let cluster = connect(context, arguments.timeout_s, "nbd")?;
+    let cluster = connect(context, arguments.timeout_s, OnNoSpace::Fail, "nbd")?;
+    termination.defer();
     let path = arguments.file.trim_matches('/');
     let is_snapshot = cluster.is_in_snapshot(path).map_err(|e| format!("/{path}: {e}"))?;
     let read_only = arguments.read_only || is_snapshot;
@@ -82,9 +84,9 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
     println!("Serving /{path} of cluster '{name}' ({size}{how}) at {}", listener.uri(path));
     let connections = Arc::new(Connections::default());
     listener.accept(&export, &connections);
-    shards::host::wait_for_termination();
-    connections.end();
+    termination.wait();
     drop(listener);
+    connections.end();
     let export = Arc::into_inner(export);
     let closed = export.map_or(Ok(()), Export::close);
     closed.and_then(|()| cluster.close()).map_err(|e| format!("/{path}: {e}"))
@@ -133,12 +135,18 @@ fn resize(context: &Context, arguments: &Arguments, size: u64) -> Outcome {
 }
 
 /// Starts the log and the client of a command that serves a disk. `pstorage stat` shows its `name`.
-pub(super) fn connect(context: &Context, timeout_s: u64, name: &str) -> Outcome<Cluster> {
+pub(super) fn connect(
+    context: &Context,
+    timeout_s: u64,
+    on_no_space: OnNoSpace,
+    name: &str,
+) -> Outcome<Cluster> {
     shards::service::start_log(None, "warn")?;
-    let mut config = client::setup::load(&context.etc, context.cluster()?)?;
-    config.io_timeout = Duration::from_secs(timeout_s);
+    let timeout = Duration::from_secs(timeout_s);
+    let mut config = client::setup::load_within(&context.etc, context.cluster()?, timeout)?;
+    config.io_timeout = timeout;
     config.mount_point = name.into();
-    Cluster::connect(config).map_err(|e| e.to_string())
+    Cluster::connect_with(config, move |core| core.on_no_space(on_no_space)).map_err(|e| e.to_string())
 }
 
 fn create(cluster: &Cluster, path: &str, size: u64) -> client::Result<()> {

@@ -4,6 +4,7 @@ use super::nbd::{Listener, connect, serve_each};
 use crate::{Context, Outcome, Paths};
 use clap::Args;
 use client::Volume;
+use client::wait::{OnNoSpace, Termination, parse_timeout};
 use shards::text::{at, parse_size};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,9 +34,9 @@ pub struct Arguments {
     /// Refuse changes. Several hosts can then serve the file at the same time.
     #[arg(short = 'r', long)]
     read_only: bool,
-    /// How long requests wait during an outage before they fail.
+    /// How long requests, and the start, wait during an outage before they fail; or 'forever'. Writes also wait for space.
     #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 60,
-          value_parser = shards::input::seconds(1..=86_400))]
+          value_parser = parse_timeout)]
     timeout_s: u64,
     /// Do not serve: ask the server at SOCKET to grow the file to this size, and to tell the guest.
     #[arg(long, value_name = "SIZE", value_parser = disk_size, allow_hyphen_values = true,
@@ -59,12 +60,13 @@ pub fn vhost_user_blk(context: &Context, arguments: &Arguments) -> Outcome {
         return resize(context, path, socket, size);
     }
     // First of all, so that every thread inherits it.
-    shards::host::block_termination_signals();
     shards::host::join_io_path();
+    let termination = Termination::watch();
     let name = context.cluster()?;
     let owner = arguments.socket_owner.as_deref().map(user_id).transpose()?;
     shards::host::remove_stale_socket(socket)?;
-    let cluster = connect(context, arguments.timeout_s, "vhost-user-blk")?;
+    let cluster = connect(context, arguments.timeout_s, OnNoSpace::Wait, "vhost-user-blk")?;
+    termination.defer();
     let failed = |error: client::ClientError| format!("/{path}: {error}");
     let read_only = arguments.read_only || cluster.is_in_snapshot(path).map_err(failed)?;
     // The lease is taken when the guest starts a queue: until then another host may be writing the file.
@@ -101,7 +103,7 @@ pub fn vhost_user_blk(context: &Context, arguments: &Arguments) -> Outcome {
             });
         },
     );
-    shards::host::wait_for_termination();
+    termination.wait();
     // Before the frontend is disconnected, so that it reconnects only to the next server.
     drop(listener);
     server.shut_down();

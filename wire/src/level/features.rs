@@ -40,6 +40,7 @@ features! {
     L4 Trash "the trash";
     L5 ErasureCoding "erasure coding";
     L6 PendingForks "recording a fork in the journal";
+    L7 WaitReports "reporting the files whose requests wait";
 }
 
 /// A feature was asked of a cluster whose level is too low. The text tells the administrator what to do.

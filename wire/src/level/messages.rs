@@ -54,6 +54,7 @@ crate::variant_levels! {
         L4: Properties(inner), Snapshot(inner), Locks(inner), Trash(inner), Usage(inner), Posix(inner), Adopt,
             Mirror(inner);
         L5: Coding(inner);
+        L7: Waiting;
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -63,6 +64,9 @@ crate::variant_levels! {
         L3: Maintenance, Rights, Health, BackupPiece, Recovery;
         L4: Properties, Snapshot(inner), Locks, Trash, Usage(inner), Mirrors;
         L5: Coding(inner);
+    }
+    WaitReason {
+        L7: TooFewServers, NoSpace, Quota, Replicas, Metadata;
     }
     ClientNote {
         L1: Revoked, Settle, GoOn, Recall, LeaseTimeout, Wanted;

@@ -1,5 +1,6 @@
 //! The health of a cluster, as `pstorage health` shows it. The crate `health` has the codes and the rules.
 
+use crate::{ChunkId, FileId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize, serde::Serialize)]
@@ -43,4 +44,27 @@ impl Health {
     pub fn worst(&self) -> Option<HealthSeverity> {
         self.conditions.iter().map(|condition| condition.severity).max()
     }
+}
+
+/// Most files in one [`super::MdsRequest::Waiting`].
+pub const MAX_WAITING_FILES: usize = 1024;
+
+/// A file whose reads or writes have waited for seconds, by its oldest request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct WaitingFile {
+    pub file: FileId,
+    pub waited_s: u64,
+    pub reason: WaitReason,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Archive, Serialize, Deserialize)]
+pub enum WaitReason {
+    /// Too few chunk servers can take a new chunk.
+    TooFewServers,
+    NoSpace,
+    Quota,
+    /// The servers of this chunk do not answer, or too few of them do.
+    Replicas(ChunkId),
+    /// The client lacks the file's lease or the map of a chunk.
+    Metadata,
 }

@@ -100,7 +100,7 @@ impl MdsRequest {
         match self {
             // The master resolves the path from the sender's root, and hides the counts of files and chunks.
             R::OpenSession { .. } | R::Resolve { .. } | R::StatFs => Demand::of(CLIENT),
-            R::Unreachable { client, .. } => Demand::of(CLIENT).by(client),
+            R::Unreachable { client, .. } | R::Waiting { client, .. } => Demand::of(CLIENT).by(client),
             R::KeepAlive { client, .. } | R::CloseSession { client } => Demand::of(CLIENT).by(client),
             // It grants nothing, so the files may be anywhere.
             R::Adopt { client, .. } => Demand::of(CLIENT).by(client),

@@ -2,7 +2,7 @@
 
 use crate::settings::{self, Settings};
 use crate::{Error, Result, control};
-use client::Cluster;
+use client::{ClientConfig, Cluster};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,9 +18,9 @@ pub struct Options {
     /// Socket between pstorage-iscsi and the gateway of this host. [default: /run/pstorage-iscsi-CLUSTER.sock]
     #[arg(long, env = "PSTORAGE_ISCSI_SOCKET")]
     socket: Option<PathBuf>,
-    /// How long requests wait during an outage of the cluster before they fail.
+    /// How long requests, and the start of a gateway, wait during an outage before they fail; or 'forever'.
     #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 60,
-          value_parser = shards::input::seconds(1..=86_400))]
+          value_parser = client::wait::parse_timeout)]
     timeout_s: u64,
 }
 
@@ -39,7 +39,24 @@ impl Options {
 
     /// `program`: our name in the cluster's list of clients. `busy_wait`: how long to wait for files that others have.
     pub fn connect(&self, program: &str, busy_wait: Duration) -> Result<Cluster> {
-        let mut config = client::setup::load(&self.etc, &self.cluster).map_err(Error::Refused)?;
+        self.connect_to(
+            client::setup::load(&self.etc, &self.cluster).map_err(Error::Refused)?,
+            program,
+            busy_wait,
+        )
+    }
+
+    /// Finds the cluster for a gateway, which may start before the servers do.
+    pub fn wait_for_config(&self) -> Result<ClientConfig> {
+        client::setup::load_within(&self.etc, &self.cluster, self.timeout()).map_err(Error::Refused)
+    }
+
+    pub fn connect_to(
+        &self,
+        mut config: ClientConfig,
+        program: &str,
+        busy_wait: Duration,
+    ) -> Result<Cluster> {
         config.mount_point = program.into();
         config.busy_wait = busy_wait;
         config.io_timeout = self.timeout();

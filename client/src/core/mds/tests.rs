@@ -379,7 +379,7 @@ fn reads_and_discards_do_not_fail_with_a_write_that_gets_no_chunk() {
         heard.map(|hear| hear.try_recv().ok())
     };
     assert_eq!(outcomes(Status::NoSpace), [Some(false), Some(true), Some(true)]);
-    assert_eq!(outcomes(Status::TooFewServers), [Some(false), Some(true), Some(true)]);
+    assert_eq!(outcomes(Status::TooFewServers), [None, Some(true), Some(true)], "the write waits");
     assert_eq!(outcomes(Status::Busy), [None, Some(true), Some(true)], "the write asks again");
 }
 

@@ -170,6 +170,11 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (NewDataRefused, "degraded", "1 chunk server can take new chunks, too few for / (", |_, f| {
             f.accepting = Some(1)
         }),
+        (IoWaiting, "degraded", "/vm/disk on client 99 for 70 s (its quota is full)", |_, f| {
+            let waiting =
+                wire::mds_api::WaitingFile { file: wire::FileId(5), waited_s: 70, reason: WaitReason::Quota };
+            (f.waiting, f.waiting_paths) = (vec![(wire::ClientId(99), waiting)], vec!["/vm/disk".into()]);
+        }),
         (LicenseGrace, "degraded", "GRACED", |s, _| s.license = "GRACED (1 TB)".into()),
         (LicenseInvalid, "degraded", "EXPIRED", |s, _| s.license = "EXPIRED (1 TB)".into()),
         (LicenseInvalid, "degraded", "EXCEEDED", |s, _| s.license = "EXCEEDED (1 TB)".into()),

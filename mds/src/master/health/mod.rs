@@ -4,6 +4,7 @@
 mod loops;
 mod paths;
 mod policies;
+mod waits;
 
 use super::servers::Servers;
 use crate::server::Context;
@@ -14,6 +15,7 @@ use policies::Policies;
 use shards::Timestamp;
 use shards::sorted::SortedMap;
 use std::time::Duration;
+use waits::Waits;
 use wire::CsId;
 use wire::mds_api::{Health, Severity};
 
@@ -26,6 +28,7 @@ const SCRUB_REPORT_LASTS: Duration = Duration::from_secs(70);
 #[derive(Default)]
 pub struct HealthWatch {
     pub paths: Paths,
+    pub waits: Waits,
     pub loops: Loops,
     pub policies: Policies,
     /// When a server last reported an overdue scrub, and the age of its last pass then.
@@ -61,6 +64,7 @@ impl HealthWatch {
         let count = servers.state.cs_list().count() as u32;
         self.judge_at = servers.now.after(JUDGE_EVERY + LATER_PER_SERVER * count);
         self.paths.expire(servers.now);
+        self.waits.expire(servers.now);
         self.loops.expire(servers.state, servers.now);
         true
     }

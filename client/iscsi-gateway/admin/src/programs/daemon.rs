@@ -7,6 +7,7 @@ use crate::store::Store;
 use crate::{Error, Result};
 use clap::Parser;
 use client::ClientError;
+use client::wait::Termination;
 use std::collections::HashMap;
 use std::net::{SocketAddr, TcpListener};
 use std::process::ExitCode;
@@ -38,7 +39,6 @@ struct Arguments {
 
 pub fn main() -> ExitCode {
     // First of all, so that every thread inherits it.
-    shards::host::block_termination_signals();
     shards::host::join_io_path();
     match run(Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
@@ -50,10 +50,12 @@ pub fn main() -> ExitCode {
 }
 
 fn run(arguments: Arguments) -> Result {
+    let termination = Termination::watch();
     let Arguments { options, host, gateway_address, threads } = arguments;
     shards::service::start_log(None, "info").map_err(Error::Refused)?;
     let settings = options.settings()?;
     let listener = Listener::bind(&options.socket())?;
+    let config = options.wait_for_config()?;
     let address = match gateway_address {
         Some(address) => address,
         None => SocketAddr::new(options.own_address()?, 0),
@@ -61,7 +63,8 @@ fn run(arguments: Arguments) -> Result {
     let peers = TcpListener::bind(address).map_err(|e| {
         Error::Refused(format!("listening on {address}: {e}; specify another address with --gateway-address"))
     })?;
-    let cluster = options.connect("pstorage-iscsid", BUSY_WAIT)?;
+    let cluster = options.connect_to(config, "pstorage-iscsid", BUSY_WAIT)?;
+    termination.defer();
     let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
     let threads = threads.map_or(cores, usize::from);
     let host = host.unwrap_or_else(shards::host::host_name);
@@ -88,7 +91,7 @@ fn run(arguments: Arguments) -> Result {
             std::thread::sleep(LOOK_AGAIN);
         }
     });
-    shards::host::wait_for_termination();
+    termination.wait();
     drop(listener);
     let ended = started.end();
     ended.and(options.close(cluster))
