@@ -2,8 +2,8 @@
 //! after the other gets the new program, the old one again, and the new one again; then the upgrade is finalized.
 
 use super::model::{assert_same_bytes, content};
-use super::programs_from;
 use super::site::{SERVERS, Site, isolated};
+use super::{level_4, level_5, programs_from};
 use crate::common::{programs, read, run_command};
 use rustix::fs::XattrFlags;
 use std::collections::VecDeque;
@@ -183,8 +183,19 @@ fn replace_servers(site: &mut Site, writers: &[&Writer], programs: &Path, crashe
     site.admin(&format!("clone /a/disk0 /clone-{}", what.replace(' ', "-"))).ok();
 }
 
+/// Gives a running mount the site's programs, while a writer has its files open.
+fn take_over(site: &mut Site, load: Workload, mount: &Path) -> Workload {
+    let writer = Writer::start(load, mount.into());
+    work(site, &[&writer], "before the takeover");
+    run_command(site.command("pstorage-mount", "--upgrade").arg(mount)).ok();
+    work(site, &[&writer], "after the takeover");
+    let versions: serde_json::Value = serde_json::from_str(site.admin("--json upgrade").ok()).expect("JSON");
+    assert_eq!(versions["can_finalize"], true, "an old program is left: {versions:#}");
+    writer.finish()
+}
+
 #[test]
-#[ignore = "needs the programs of the last release: cargo xtask upgrade-test"]
+#[ignore = "needs the programs of a release: cargo xtask upgrade-test"]
 fn rolling_upgrade() {
     let old = programs_from("PSTORAGE_OLD").expect("PSTORAGE_OLD names the directory of the old programs");
     let new = programs_from("PSTORAGE_NEW").unwrap_or_else(programs);
@@ -194,6 +205,18 @@ fn rolling_upgrade() {
 fn upgrade(old: &Path, new: &Path) {
     let mut site = Site::create("upgrade", old);
     let old_mount = site.mount("old-mount", "");
+    // Release 0.1 has no snapshots, no erasure coding, and no mount that can be taken over.
+    let is_after_0_1 = level_5::is_reached(&site);
+    if is_after_0_1 {
+        level_4::create(&site, &old_mount, "frozen");
+        level_5::create(&site, &old_mount, "coded");
+    }
+    let verify_features = |site: &Site, mount: &Path| {
+        if is_after_0_1 {
+            level_4::verify(site, mount, "frozen");
+            level_5::verify(site, mount, "coded", true);
+        }
+    };
     site.programs = new.into();
     let new_mount = site.mount("new-mount", &format!("-C {} -R 16", site.path("ssd/mount.cache")));
     site.programs = old.into();
@@ -202,7 +225,9 @@ fn upgrade(old: &Path, new: &Path) {
     work(&mut site, &[&a, &b], "old servers");
 
     replace_servers(&mut site, &[&a, &b], new, false, "forward");
+    verify_features(&site, &old_mount);
     replace_servers(&mut site, &[&a, &b], old, true, "back");
+    verify_features(&site, &new_mount);
     site.admin("check").ok();
     replace_servers(&mut site, &[&a, &b], new, true, "forward again");
 
@@ -211,6 +236,7 @@ fn upgrade(old: &Path, new: &Path) {
     let (load_a, load_b) = (a.finish(), b.finish());
     load_b.verify(&old_mount);
     load_a.verify(&new_mount);
+    let load_a = if is_after_0_1 { take_over(&mut site, load_a, &old_mount) } else { load_a };
     site.unmount("old-mount");
     let second_mount = site.mount("second-mount", "");
     let (a, b) = (Writer::start(load_a, second_mount.clone()), Writer::start(load_b, new_mount.clone()));
@@ -222,6 +248,7 @@ fn upgrade(old: &Path, new: &Path) {
     let (load_a, load_b) = (a.finish(), b.finish());
     load_a.verify(&new_mount);
     load_b.verify(&second_mount);
+    verify_features(&site, &second_mount);
     site.wait_healthy();
     println!("{}{}", site.admin("check").ok(), site.admin("upgrade").ok());
     site.programs = old.into();
@@ -232,4 +259,9 @@ fn upgrade(old: &Path, new: &Path) {
         site.log("old-mount").display()
     );
     run_command(&mut site.command("pstorage-mount", &line)).refused(&["feature level"]);
+    for (server, program) in [("cs1", "pstorage-csd"), ("mds1", "pstorage-mdsd")] {
+        site.stop(server);
+        let line = format!("-r {} --etc {} --log -", site.path(server), site.path("etc"));
+        run_command(&mut site.command(program, &line)).refused(&["control.json has format"]);
+    }
 }
