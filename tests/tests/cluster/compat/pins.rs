@@ -67,6 +67,7 @@ fn answers_metrics_routes_and_library_of_all_releases_are_there() {
     isolated(|| {
         let (mut site, mut found) = start(&programs);
         use_the_library(&site.dir.0, CLUSTER).expect("the library works");
+        super::library_0_6::use_the_library(&site.dir.0, CLUSTER).expect("the library works");
         observe_changes(&mut site, &mut found);
         let began = Instant::now();
         while !pins.is_subset(&found) && began.elapsed() < FIGURES_WITHIN {
@@ -160,9 +161,10 @@ fn start(programs: &Path) -> (Site, Pins) {
     (site, Pins::new())
 }
 
-/// Options of 0.1 that a mount must accept. Of two that contradict each other, the last one counts.
+/// Options of releases that a mount must accept. Of two that contradict each other, the last one counts.
 const MOUNT_OPTIONS: &str = "rw,nodev,nosuid,noexec,noatime,relatime,async,allow_other,nonempty,timeout=120,slow=5000,\
-                             loglevel=info,defaults,auto,noauto,nouser,nofail,_netdev,x-systemd.automount,nodiratime";
+                             loglevel=info,defaults,auto,noauto,nouser,nofail,_netdev,x-systemd.automount,nodiratime,\
+                             subdir=/,open_wait=30,lanes=1";
 
 /// Commands that run once, in this order, in the site's directory. `pstorage` and `pstorage-iscsi` get the cluster's name and
 /// `--json`. A line that begins with `?` has an exit code that depends on the machine.
@@ -262,10 +264,78 @@ const CHANGES: &str = "
     pstorage-hwflush-check --no-such-flag
 ";
 
+/// The same for the commands that release 0.6 adds. `/tenant` holds `disk`, and its trash `removed`.
+const CHANGES_OF_0_6: &str = "
+    pstorage upgrade
+    pstorage upgrade --finalize
+    ?pstorage health
+    pstorage health --ignore NO_SUCH_CODE
+    pstorage set-attr /tenant quota=1G iops-limit=5000 iops-burst=9000 bandwidth-limit=100M bandwidth-burst=200M
+    pstorage set-attr /tenant quota=0
+    pstorage get-attr /tenant
+    pstorage get-attr /tenant/disk
+    pstorage snapshot create /tenant one
+    pstorage snapshot create /tenant one
+    pstorage trash list /tenant
+    pstorage trash restore /tenant/removed
+    pstorage trash restore /tenant/missing
+    pstorage trash empty /tenant --older-than 1d --yes
+    pstorage snapshot create /tenant two
+    pstorage snapshot list /tenant
+    pstorage snapshot list /tenant --no-space
+    pstorage snapshot diff /tenant one two
+    pstorage snapshot diff /tenant/disk one two
+    pstorage snapshot send /tenant missing
+    pstorage snapshot receive /received
+    pstorage snapshot rollback /tenant one --yes
+    pstorage snapshot delete /tenant two --yes
+    pstorage snapshot delete /tenant missing --yes
+    pstorage mirror run /tenant --to pcs1 --to-path /mirrored --once
+    pstorage mirror status
+    pstorage mirror promote /mirrored
+    pstorage mirror demote /mirrored --discard
+    pstorage mirror forget /mirrored
+    pstorage mirror forget /tenant
+    pstorage mirror forget /tenant
+    pstorage set-attr /cold encoding=2+1
+    pstorage encode /cold --wait
+    pstorage get-attr /cold
+    pstorage explain /cold
+    pstorage make-token --role client --path /tenant --read-only --expires 1h --uses 1
+    pstorage list-tokens
+    pstorage revoke-token 00000000
+    pstorage show-role
+    pstorage set-role 99 --role client
+    pstorage maintenance list
+    pstorage maintenance start no-such-host
+    pstorage maintenance start 127.0.0.1 --dry-run
+    pstorage maintenance start 127.0.0.1 --dry-run --force
+    pstorage backup-metadata backup
+    pstorage recovery
+    pstorage recover-mds -r missing
+    pstorage restore-metadata password -r restored -a 127.0.0.1:2550
+    pstorage vhost-user-blk /missing --socket vhost.sock
+    pstorage nbd /missing --socket nbd.sock
+    pstorage-mount --upgrade ssd
+";
+
 fn observe_changes(site: &mut Site, found: &mut Pins) {
     site.create_account("guest", "the-secret-of-the-guest");
+    observe_commands(site, CHANGES, found);
+
+    let mount = site.dir.0.join("mnt");
+    fs::create_dir(mount.join("tenant")).expect("created");
+    site.admin("set-attr /tenant trash=7d").ok();
+    for (name, blocks) in [("tenant/disk", 16), ("tenant/removed", 1), ("cold", 512)] {
+        write_synced(&mount.join(name), &pattern(2, blocks));
+    }
+    fs::remove_file(mount.join("tenant/removed")).expect("removed");
+    observe_commands(site, CHANGES_OF_0_6, found);
+}
+
+fn observe_commands(site: &mut Site, commands: &str, found: &mut Pins) {
     let mut done: Vec<&str> = Vec::new();
-    for line in CHANGES.lines().map(str::trim).filter(|line| !line.is_empty()) {
+    for line in commands.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let again = if done.contains(&line) { " (again)" } else { "" };
         done.push(line);
         if line.starts_with("pstorage check") {
