@@ -15,7 +15,7 @@ Usage: cargo xtask COMMAND
 
   quick          the format, the unit tests and the short simulations: quick [FILTER...]
   test           the tests of CI, or those whose names contain a FILTER: test [FILTER...]
-  upgrade-test   a rolling upgrade from the last release and back, under load: upgrade-test [--old DIR] [--new DIR]
+  upgrade-test   a rolling upgrade from each release and back, under load: upgrade-test [--old DIR]... [--new DIR]
   csi-test       only the tests of the Kubernetes driver: csi-test [FILTER...], or csi-test --manifests
   release-test   all tests and all long checks, on the release build: release-test [FILTER...]
   lint-scripts   the linters and type checkers of shell, Python, Perl and JavaScript
