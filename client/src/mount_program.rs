@@ -33,12 +33,15 @@ use wire::{FileId, Status};
 
 const EXAMPLES: &str = "Examples:
   pstorage-mount -c pcs1 /pstorage/pcs1
-  pstorage-mount -c pcs1 /pstorage/pcs1 -C /ssd/pcs1.cache -R 20G      with a read cache on a local SSD
   pstorage-mount -c pcs1 /pstorage/pcs1 -o ro,log=/var/log/pcs1.log
-  pstorage-mount -c pcs1 /srv/vms --subdir /vms                        only that directory of the cluster
-  pstorage-mount -c pcs1 /pstorage/pcs1 -o writeback                   faster buffered writes and new files; a crash loses
-                                                                       the last ones, even after sync(1), unless fsync'd
-  pstorage-mount --upgrade /pstorage/pcs1                              serve that mount with this program from now on
+With a read cache on a local SSD:
+  pstorage-mount -c pcs1 /pstorage/pcs1 -C /ssd/pcs1.cache -R 20G
+Only one directory of the cluster:
+  pstorage-mount -c pcs1 /srv/vms --subdir /vms
+Faster buffered writes; a crash loses the last ones, even after sync(1), unless fsync'd:
+  pstorage-mount -c pcs1 /pstorage/pcs1 -o writeback
+Serve an existing mount with this program from now on:
+  pstorage-mount --upgrade /pstorage/pcs1
 In /etc/fstab:
   pstorage://pcs1 /pstorage/pcs1 fuse.pstorage rw,nosuid,nodev,_netdev 0 0
   pstorage://pcs1/vms /srv/vms fuse.pstorage rw,nosuid,nodev,_netdev 0 0";
@@ -124,14 +127,15 @@ pub fn main() -> ExitCode {
         Ok(Words::Fake) => return ExitCode::SUCCESS,
         Err(why) => return fail(&why),
     }
-    let args = Args::parse_from(&words);
+    let args = shards::output::parse_arguments(words.clone(), Args::try_parse_from)
+        .unwrap_or_else(|error| error.exit());
     if args.upgrade {
         return supervisor::upgrade(&args.dir).map_or_else(
             |why| fail(&why),
             |pid| {
                 println!(
                     "{} is served by version {} (process {pid})",
-                    args.dir.display(),
+                    shards::output::one_line(&args.dir.to_string_lossy()),
                     env!("CARGO_PKG_VERSION")
                 );
                 ExitCode::SUCCESS
@@ -168,7 +172,7 @@ fn fail_mount(is_daemon: bool, why: &str) -> ExitCode {
 }
 
 fn fail(why: &str) -> ExitCode {
-    eprintln!("pstorage-mount: {}", shards::output::printable(why));
+    eprintln!("pstorage-mount: {}", shards::output::one_line(why));
     ExitCode::FAILURE
 }
 

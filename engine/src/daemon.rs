@@ -63,7 +63,8 @@ pub fn main() -> ExitCode {
     // Before any thread starts, so that all inherit it and only the thread that waits for SIGTERM gets it.
     shards::host::block_termination_signals();
     shards::host::join_io_path();
-    let args = Args::parse();
+    let args = shards::output::parse_arguments(std::env::args_os(), Args::try_parse_from)
+        .unwrap_or_else(|error| error.exit());
     match run(&args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {

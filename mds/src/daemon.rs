@@ -55,7 +55,8 @@ pub fn main() -> ExitCode {
     shards::host::join_io_path();
     // The log and the snapshots hold the cluster's secrets.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
-    let args = Args::parse();
+    let args = shards::output::parse_arguments(std::env::args_os(), Args::try_parse_from)
+        .unwrap_or_else(|error| error.exit());
     match run(&args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {

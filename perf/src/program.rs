@@ -5,6 +5,7 @@ use crate::progress::Progress;
 use crate::report::Report;
 use crate::{cluster, disk, html, journal, net, scratch};
 use clap::{Args, Parser, Subcommand};
+use shards::output::{one_line, printable};
 use shards::text::parse_size;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -150,10 +151,12 @@ const DEFAULT_NET_PORT: u16 = 2600;
 
 pub fn main() -> ExitCode {
     shards::host::end_with_readers();
-    match run(Cli::parse().command) {
+    let cli = shards::output::parse_arguments(std::env::args_os(), Cli::try_parse_from)
+        .unwrap_or_else(|error| error.exit());
+    match run(cli.command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
-            eprintln!("pcs-bench: {why}");
+            eprintln!("pcs-bench: {}", one_line(&why));
             ExitCode::FAILURE
         }
     }
@@ -212,9 +215,10 @@ fn run(command: Command) -> Result<(), String> {
                 cluster::Settings { ways, size_bytes, seconds, watched, queues, destroy: destroy_data_on };
             show(&output, |progress| cluster::run(&settings, progress))
         }
-        Command::Net { listen: Some(at), .. } => {
-            net::listen(at, |addr| println!("Listening on {addr}; there run: pcs-bench net {addr}"))
-        }
+        Command::Net { listen: Some(at), output, .. } => net::listen(at, |addr| match output.json {
+            true => println!("{}", serde_json::json!({ "listen": addr })),
+            false => println!("Listening on {addr}; there run: pcs-bench net {addr}"),
+        }),
         Command::Net { to, seconds, connections, output, .. } => {
             check_time(seconds)?;
             let to = to.ok_or("name the address of the listening half")?;
@@ -232,13 +236,13 @@ fn show(output: &Output, make: impl FnOnce(&mut Progress) -> Result<Report, Stri
     }
     let report = make(&mut Progress::new(!output.json))?;
     if output.json {
-        println!("{}", report.json());
+        println!("{}", printable(&report.json()));
     } else if !report.findings.is_empty() {
         print!("\n{}", report.findings_text());
     }
     if let Some(path) = &output.html {
         std::fs::write(path, html::page(&report)).map_err(shards::text::at(&path))?;
-        eprintln!("Page written to {}", path.display());
+        eprintln!("Page written to {}", one_line(&path.to_string_lossy()));
     }
     Ok(())
 }

@@ -4,6 +4,7 @@ use crate::measure::{Case, Measurement};
 use crate::report::Report;
 use crate::text;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use shards::output::one_line;
 use std::time::Duration;
 
 pub struct Progress {
@@ -77,7 +78,7 @@ impl Progress {
     fn print_group(&mut self) {
         let group = std::mem::take(&mut self.group);
         if let (Some(first), true) = (group.first(), self.shows_tables) {
-            self.bar.suspend(|| print!("\n{}\n{}", first.group, text::table(&group)));
+            self.bar.suspend(|| print!("\n{}\n{}", one_line(&first.group), text::table(&group)));
         }
     }
 }

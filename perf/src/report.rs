@@ -3,6 +3,7 @@
 
 use crate::measure::Measurement;
 use serde::Serialize;
+use shards::output::one_line;
 use shards::text::Civil;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
@@ -110,10 +111,15 @@ impl Report {
         let m = &self.machine;
         let mut out = format!(
             "pcs-bench {} {} on {} (Linux {}, {} cores, {})\n",
-            self.command, self.target, m.host, m.kernel, m.cores, m.cpu
+            self.command,
+            one_line(&self.target),
+            one_line(&m.host),
+            m.kernel,
+            m.cores,
+            m.cpu
         );
         for (name, value) in &self.facts {
-            out.push_str(&format!("{name}: {value}\n"));
+            out.push_str(&format!("{name}: {}\n", one_line(value)));
         }
         out
     }
@@ -126,7 +132,7 @@ impl Report {
                 Level::Note => '-',
                 Level::Warning => '!',
             };
-            out.push_str(&wrapped(&finding.text, mark, 100));
+            out.push_str(&wrapped(&one_line(&finding.text), mark, 100));
         }
         out
     }

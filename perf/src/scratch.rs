@@ -44,7 +44,11 @@ impl Drop for ScratchFile {
     fn drop(&mut self) {
         LIVING.lock().expect("no panic under this lock").retain(|p| *p != self.path);
         if let Err(e) = shards::text::none_if_missing(std::fs::remove_file(&self.path)) {
-            eprintln!("pcs-bench: {} can't be removed ({e}): remove it by hand", self.path.display());
+            let path = self.path.to_string_lossy();
+            eprintln!(
+                "pcs-bench: {} can't be removed ({e}): remove it by hand",
+                shards::output::one_line(&path)
+            );
         }
     }
 }

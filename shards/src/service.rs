@@ -4,7 +4,7 @@
 //! Without NOTIFY_SOCKET nothing is sent. If one shard hangs, the process sends no more keep-alives, so the manager
 //! restarts it (WatchdogSec); meanwhile the cluster uses other servers.
 
-use crate::output::{LogWriter, printable};
+use crate::output::{LogWriter, one_line};
 use crate::ring::Pulse;
 use host::text::at;
 use sd_notify::NotifyState;
@@ -28,7 +28,7 @@ const REMOVED_STATUS: u8 = 3;
 pub fn ended(program: &str, dir: &Path, why: &str) -> ExitCode {
     let dir = dir.display().to_string();
     let of = if why.contains(&dir) { String::new() } else { format!("{dir}: ") };
-    eprintln!("{program}: {}", printable(&format!("{of}{why}")));
+    eprintln!("{program}: {}", one_line(&format!("{of}{why}")));
     let is_final = [REMOVED, OLD_COPY].iter().any(|reason| why.contains(reason));
     if is_final { REMOVED_STATUS.into() } else { ExitCode::FAILURE }
 }

@@ -146,7 +146,8 @@ fn processes() -> impl Iterator<Item = (i32, String)> {
 /// Unmounts everything below `dir`, innermost first.
 pub fn unmount_below(dir: &Path) {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    let points = mounts.lines().filter_map(|l| l.split(' ').nth(1)).map(PathBuf::from);
+    let unescaped = |point: &str| PathBuf::from(point.replace(r"\011", "\t").replace(r"\012", "\n"));
+    let points = mounts.lines().filter_map(|l| l.split(' ').nth(1)).map(unescaped);
     let mut below: Vec<PathBuf> = points.filter(|p| p.starts_with(dir)).collect();
     below.sort();
     for point in below.iter().rev() {

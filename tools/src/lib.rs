@@ -2,26 +2,28 @@
 //!
 //! The commands are below [`commands`]; [`mds_link`] talks to the master metadata server, [`tables`] formats answers.
 
-// All output of this crate passes through `printable`, so no name of a host, a mount or a file can send a control
-// character to a terminal. These shadow the macros of the standard library in all modules below.
+// These shadow the macros of the standard library in all modules below, so that no name of a host, a mount or a file can
+// send a control character to a terminal. `println!` and `eprintln!` print exactly one line; see `print_page` for more.
 macro_rules! println {
     () => { std::println!() };
-    ($($words:tt)+) => { std::println!("{}", shards::output::printable(&format!($($words)+))) };
+    ($($words:tt)+) => { std::println!("{}", shards::output::one_line(&format!($($words)+))) };
 }
 macro_rules! print {
     ($($words:tt)+) => { std::print!("{}", shards::output::printable(&format!($($words)+))) };
 }
 macro_rules! eprintln {
     () => { std::eprintln!() };
-    ($($words:tt)+) => { std::eprintln!("{}", shards::output::printable(&format!($($words)+))) };
+    ($($words:tt)+) => { std::eprintln!("{}", shards::output::one_line(&format!($($words)+))) };
 }
 
 pub mod commands;
 pub mod conf;
+mod help;
 pub mod mds_link;
 pub mod poll;
 mod process;
 pub mod programs;
+mod retention;
 #[cfg(test)]
 mod sample;
 pub mod tables;
@@ -32,6 +34,7 @@ use discovery::{Found, System};
 use shards::input::{self, TextFile};
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::{Component, Path, PathBuf};
 use wire::NodeId;
@@ -44,7 +47,7 @@ pub struct Context {
     pub json: bool,
 }
 
-/// Errors of commands are sentences for the administrator.
+/// Errors of commands are sentences for the administrator, on one line.
 pub type Outcome<T = ()> = Result<T, String>;
 
 /// The error for a reply that does not fit the request.
@@ -187,6 +190,32 @@ impl Context {
         println!("{sentence}");
         Ok(())
     }
+
+    /// The same with several lines: see [`print_page`].
+    pub fn tell_page(&self, facts: serde_json::Value, page: &str) -> Outcome {
+        if self.json {
+            return print_json(&facts);
+        }
+        print_page(page);
+        Ok(())
+    }
+
+    /// For a command that goes on running: the JSON takes one line, so that a script can read it at once.
+    pub fn announce(&self, facts: serde_json::Value, sentence: &str) {
+        if self.json { println!("{facts}") } else { println!("{sentence}") }
+    }
+
+    /// Prints a line for people, and nothing with --json.
+    pub fn say(&self, line: &str) {
+        if !self.json {
+            println!("{line}");
+        }
+    }
+
+    /// Prints the result with --json, and nothing otherwise.
+    pub fn tell_json(&self, facts: serde_json::Value) -> Outcome {
+        if self.json { print_json(&facts) } else { Ok(()) }
+    }
 }
 
 /// How commands take the paths that they are given.
@@ -218,7 +247,11 @@ pub fn on_mount(path: &str) -> Option<OnMount> {
     }
     // Follows links, as far as the path exists.
     let real = |above: &Path| Some(above.canonicalize().ok()?.join(plain.strip_prefix(above).ok()?));
-    inside_mount(&plain).or_else(|| inside_mount(&plain.ancestors().find_map(real)?))
+    inside_mount(&plain).or_else(|| inside_mount(&plain.ancestors().find_map(real)?)).or_else(|| {
+        // For the host, MOUNT_POINT@SNAPSHOT lies beside the mount.
+        let (owner, snapshot) = path.rsplit_once('@').filter(|_| !plain.exists())?;
+        on_mount(owner).map(|found| OnMount { inside: format!("{}@{snapshot}", found.inside), ..found })
+    })
 }
 
 fn inside_mount(plain: &Path) -> Option<OnMount> {
@@ -238,8 +271,33 @@ pub fn usual_minimum(normal: u8) -> u8 {
 
 /// Prints a value for programs.
 pub fn print_json(value: &impl serde::Serialize) -> Outcome {
-    println!("{}", serde_json::to_string_pretty(value).map_err(|e| e.to_string())?);
+    print_page(serde_json::to_string_pretty(value).map_err(|e| e.to_string())?);
     Ok(())
+}
+
+/// Prints several lines. The names in them must be escaped already, as those in a [`tables::Table`] are.
+fn print_page(page: impl std::fmt::Display) {
+    print!("{page}\n");
+}
+
+/// A page of these lines, whatever names they hold.
+fn page_of(lines: &[String]) -> String {
+    lines.iter().map(|line| shards::output::one_line(line)).collect::<Vec<_>>().join("\n")
+}
+
+/// Asks before something is lost, unless `yes`. Without a terminal nothing is asked, so that scripts go on.
+fn confirm(yes: bool, question: &str) -> Outcome {
+    let stdin = std::io::stdin();
+    if yes || !stdin.is_terminal() {
+        return Ok(());
+    }
+    eprint!("{} yes or no: ", shards::output::one_line(question));
+    let mut answer = String::new();
+    stdin.read_line(&mut answer).map_err(|error| format!("reading the answer: {error}"))?;
+    match &*input::keyword(&answer) {
+        "yes" | "y" => Ok(()),
+        _ => Err("nothing was changed".into()),
+    }
 }
 
 /// `N` or `N:M`: the wanted number of replicas, and how many of them writes need at least.

@@ -387,8 +387,8 @@ impl MdsLink {
             ),
         };
         format!(
-            "no metadata server of cluster '{cluster}' answers as master. Tried:\n  {}\n{advice}.",
-            tried.join("\n  ")
+            "no metadata server of cluster '{cluster}' answers as master. Tried {}. {advice}.",
+            tried.join("; ")
         )
     }
 

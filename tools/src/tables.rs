@@ -2,7 +2,7 @@
 //! Also how all commands show tables, sizes and times.
 
 use crate::conf::Conf;
-use comfy_table::{Table, presets};
+use comfy_table::presets;
 use shards::plural;
 use shards::text::Civil;
 use std::cmp::Ordering;
@@ -194,10 +194,29 @@ impl CsView {
     }
 }
 
+/// A table whose rows take one line each, whatever names they hold.
+pub struct Table(comfy_table::Table);
+
+impl Table {
+    pub fn add_row(&mut self, cells: impl IntoIterator<Item = impl AsRef<str>>) {
+        self.0.add_row(cells.into_iter().map(|cell| shards::output::one_line(cell.as_ref()).into_owned()));
+    }
+
+    pub fn row_count(&self) -> usize {
+        self.0.row_count()
+    }
+}
+
+impl std::fmt::Display for Table {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
 pub fn table(heads: &[&str]) -> Table {
-    let mut table = Table::new();
+    let mut table = comfy_table::Table::new();
     table.load_preset(presets::NOTHING).set_header(heads);
-    table
+    Table(table)
 }
 
 /// Bytes as people read them.

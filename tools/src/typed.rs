@@ -19,11 +19,7 @@ pub fn setting_value(setting: &Setting, typed: &str) -> Outcome<String> {
         (_, "hours") => time(HOUR),
         (_, "days") => time(DAY),
         (_, "MB") => input::size_in(value, 1 << 20),
-        // Network people write Mb/s for bits, which would be eight times too much.
-        (_, "MB/s") if ["Kb/s", "Mb/s", "Gb/s"].iter().any(|bits| value.ends_with(bits)) => {
-            Err("rates count bytes, not bits".into())
-        }
-        (_, "MB/s") => input::size_in(value.strip_suffix("/s").unwrap_or(value), 1 << 20),
+        (_, "MB/s") => input::per_second(value).and_then(|size| input::size_in(size, 1 << 20)),
         (_, "percent") => input::number(value.strip_suffix('%').unwrap_or(value)),
         _ => input::number(value),
     };

@@ -16,6 +16,13 @@ pub enum Attribute {
     ChunkBytes(u32),
 }
 
+const PARSERS: &[(&str, fn(&str) -> Result<Attribute, &'static str>)] = &[
+    ("replicas", Attribute::replicas),
+    ("tier", Attribute::tier),
+    ("failure-domain", Attribute::failure_domain),
+    ("chunk-size", Attribute::chunk_size),
+];
+
 impl Attribute {
     /// Turns a name and a value as people type them (`Chunk-Size`, `64MiB`) into what [`Attribute::parse`] reads.
     /// Clients call it before they send a request.
@@ -37,19 +44,27 @@ impl Attribute {
     /// # Errors
     /// A sentence for the administrator.
     pub fn parse(name: &str, value: &str) -> Result<Attribute, String> {
-        let read = match name {
-            "replicas" => Self::replicas(value),
-            "tier" => match value.parse() {
-                Ok(tier @ 0..=3) => Ok(Attribute::Tier(tier)),
-                _ => Err("a tier from 0 to 3"),
-            },
-            "failure-domain" => {
-                value.parse().map(Attribute::FailureDomain).map_err(|_| "disk, host, rack, row or room")
-            }
-            "chunk-size" => Self::chunk_size(value),
-            _ => Err("attributes are replicas, tier, failure-domain and chunk-size"),
+        let read = match PARSERS.iter().find(|(known, _)| *known == name) {
+            Some((_, parse)) => parse(value),
+            None => Err("attributes are replicas, tier, failure-domain and chunk-size"),
         };
         read.map_err(|why| format!("{name}={value}: {why}"))
+    }
+
+    /// The names that [`Attribute::parse`] knows.
+    pub fn names() -> impl Iterator<Item = &'static str> {
+        PARSERS.iter().map(|(name, _)| *name)
+    }
+
+    fn tier(value: &str) -> Result<Attribute, &'static str> {
+        match value.parse() {
+            Ok(tier @ 0..=3) => Ok(Attribute::Tier(tier)),
+            _ => Err("a tier from 0 to 3"),
+        }
+    }
+
+    fn failure_domain(value: &str) -> Result<Attribute, &'static str> {
+        value.parse().map(Attribute::FailureDomain).map_err(|_| "disk, host, rack, row or room")
     }
 
     fn replicas(value: &str) -> Result<Attribute, &'static str> {

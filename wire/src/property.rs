@@ -50,9 +50,9 @@ const fn limit(
 }
 
 pub const KNOWN: &[Known] = &[
-    limit(IOPS_LIMIT, parse_count, str::to_string),
+    limit(IOPS_LIMIT, parse_iops, str::to_string),
     limit(IOPS_BURST, parse_count, str::to_string),
-    limit(BANDWIDTH_LIMIT, parse_bytes, show_bytes),
+    limit(BANDWIDTH_LIMIT, parse_bandwidth, show_bytes),
     limit(BANDWIDTH_BURST, parse_bytes, show_bytes),
     Known { directories_only: true, is_inherited: false, ..limit(QUOTA, parse_quota, show_bytes) },
     Known { directories_only: true, restrains: false, ..limit(TRASH, parse_seconds, show_seconds) },
@@ -92,6 +92,7 @@ impl Known {
     /// # Errors
     /// A sentence for the administrator.
     pub fn stored(&self, typed: &str) -> Result<Option<String>, String> {
+        let typed = self.without_synonyms(typed);
         let stored = match typed {
             _ if input::keyword(typed) == NONE => return Ok((self.name == ENCODING).then(|| NONE.into())),
             _ if typed.len() > MAX_VALUE_BYTES => Err("the value is too long".into()),
@@ -99,6 +100,25 @@ impl Known {
         };
         stored.map(Some).map_err(|why| format!("{}: {why}", self.name))
     }
+
+    /// `off` must also hold below a directory that has a value, so it is 0 where [`NONE`] would inherit that.
+    fn without_synonyms<'a>(&self, typed: &'a str) -> &'a str {
+        let is_off = input::boolean(typed) == Ok(false) && input::number(typed).is_err();
+        let is_limit = matches!(self.name, IOPS_LIMIT | BANDWIDTH_LIMIT | QUOTA);
+        match is_off || is_limit && input::keyword(typed) == "unlimited" {
+            true if self.is_inherited && self.name != ENCODING => "0",
+            true => NONE,
+            false => typed,
+        }
+    }
+}
+
+fn parse_iops(text: &str) -> Result<String, String> {
+    parse_count(input::bare(text).strip_suffix("/s").unwrap_or(text))
+}
+
+fn parse_bandwidth(text: &str) -> Result<String, String> {
+    parse_bytes(input::per_second(text)?)
 }
 
 fn parse_count(text: &str) -> Result<String, String> {
@@ -179,6 +199,12 @@ mod tests {
             (BANDWIDTH_LIMIT, "0", "0", "0"),
             (QUOTA, "4097", "4097", "4097"),
             (TRASH, "1w", "604800", "7d"),
+            (TRASH, "1mo", "2592000", "30d"),
+            (TRASH, "Off", "0", "0"),
+            (IOPS_LIMIT, "500/s", "500", "500"),
+            (IOPS_LIMIT, "unlimited", "0", "0"),
+            (BANDWIDTH_LIMIT, "100MB/s", "104857600", "100M"),
+            (crate::schedule::SNAPSHOT_SCHEDULE, "1mo:12,1y:3", "30d:12,365d:3", "30d:12,365d:3"),
         ] {
             let known = known(name).unwrap();
             assert_eq!((known.show)(stored), shown);
@@ -187,6 +213,9 @@ mod tests {
             }
             assert_eq!(known.stored("None"), Ok(None));
         }
+        assert_eq!(known(QUOTA).unwrap().stored("off"), Ok(None));
+        assert_eq!(known(ENCODING).unwrap().stored("off"), Ok(Some(NONE.into())));
+        assert!(known(TRASH).unwrap().stored("unlimited").is_err(), "it must not mean off");
         for (name, typed) in [(IOPS_LIMIT, "-1"), (BANDWIDTH_LIMIT, "100"), (QUOTA, "0"), (TRASH, "soon")] {
             assert!(known(name).unwrap().stored(typed).unwrap_err().starts_with(name));
         }

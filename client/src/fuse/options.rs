@@ -428,6 +428,28 @@ mod tests {
     }
 
     #[test]
+    fn the_help_and_the_guide_name_every_option() {
+        let (help, guide) = (options_help(), include_str!("../../../docs/admin-guide/mount-options.md"));
+        let names = OPTIONS.iter().map(|option| option.name).chain(FLAGS.iter().map(|(name, ..)| *name));
+        for name in names.chain(IGNORED.iter().map(|name| name.trim_end_matches('='))) {
+            assert!(help.split([' ', ',', '=', '[', '\n']).any(|word| word == name), "--help lacks {name}");
+            let is_described = ['`', '=', '['].iter().any(|end| guide.contains(&format!("`{name}{end}")));
+            assert!(is_described, "mount-options.md lacks {name}");
+        }
+    }
+
+    #[test]
+    fn a_switch_takes_a_boolean_and_other_options_need_their_values() {
+        let (mut options, mut extras) = (MountOptions::default(), MountExtras::default());
+        options.add_with("writeback,writeback=off,nonempty=yes,open-wait=3", &mut extras).unwrap();
+        assert!(!extras.writes_back && options.nonempty && extras.open_wait_s == Some(3));
+        assert_eq!(options.add("log").unwrap_err(), "-o log: log=FILE expected");
+        for bad in ["ro=no", "user=alice", "nonempty=perhaps"] {
+            assert!(options.add(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
     fn a_complete_literal_of_release_0_2_compiles() {
         let options = MountOptions {
             mount_options: Vec::new(),

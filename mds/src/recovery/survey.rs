@@ -305,7 +305,7 @@ impl Survey {
         }
         let listed = |(file, changes): (&FileId, &u8)| ChangedFile {
             file: *file,
-            path: state.path_of(*file),
+            path: state.unmasked_path_of(*file),
             changes: *changes,
         };
         let page: Vec<ChangedFile> = files.iter().take(FILES_PER_PAGE).map(listed).collect();

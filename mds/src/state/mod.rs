@@ -397,6 +397,11 @@ impl State {
 
     /// Absolute path for messages. Control characters could forge lines of the event log, or command a terminal.
     pub fn path_of(&self, file: FileId) -> String {
+        self.unmasked_path_of(file).replace(char::is_control, "?")
+    }
+
+    /// The same with its control characters, for a field that programs read.
+    pub fn unmasked_path_of(&self, file: FileId) -> String {
         let mut names = Vec::new();
         let mut bytes = 0;
         let mut at = file;
@@ -416,7 +421,7 @@ impl State {
             let name = self.label_of_root(at, parent).or_else(entry).unwrap_or("?".into());
             bytes += name.len() + 1;
             let shown = if wire::name::is_escaped(&name) { name.replace('\0', "\\x") } else { name };
-            names.push(shown.replace(char::is_control, "?"));
+            names.push(shown);
             at = parent;
         }
         names.reverse();

@@ -155,7 +155,10 @@ impl State {
     }
 
     pub fn describe(&self, rights: Rights) -> RightsInfo {
-        RightsInfo { rights, path: self.lies_in(rights.root, ROOT).then(|| self.path_of(rights.root)) }
+        RightsInfo {
+            rights,
+            path: self.lies_in(rights.root, ROOT).then(|| self.unmasked_path_of(rights.root)),
+        }
     }
 
     pub fn describe_nodes(&self) -> Vec<(NodeId, RightsInfo)> {

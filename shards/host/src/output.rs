@@ -5,6 +5,7 @@
 //! meaning.
 
 use std::borrow::Cow;
+use std::ffi::OsString;
 use std::io::Write;
 
 /// Control characters, line separators, overrides of the writing direction, and the two characters that XML forbids.
@@ -29,7 +30,7 @@ fn escape(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
     escaped.into()
 }
 
-/// A name as a part of one line.
+/// A name, or a message that may hold names, on one line.
 pub fn one_line(name: &str) -> Cow<'_, str> {
     escape(name, is_unprintable)
 }
@@ -37,6 +38,16 @@ pub fn one_line(name: &str) -> Cow<'_, str> {
 /// Text of several lines, safe for a terminal and for XML: newlines and tabs stay.
 pub fn printable(text: &str) -> Cow<'_, str> {
     escape(text, |c| is_unprintable(c) && c != '\n' && c != '\t')
+}
+
+/// Parses a command line. Clap's errors quote arguments as they are, so the error is that of their escaped forms.
+pub fn parse_arguments<T, E>(
+    words: impl IntoIterator<Item = OsString>,
+    parse: impl Fn(Vec<OsString>) -> Result<T, E>,
+) -> Result<T, E> {
+    let words: Vec<OsString> = words.into_iter().collect();
+    let escaped = |word: &OsString| one_line(&word.to_string_lossy()).into_owned().into();
+    parse(words.clone()).map_err(|error| parse(words.iter().map(escaped).collect()).err().unwrap_or(error))
 }
 
 /// The writer of a log, which gets one record in each write and keeps that record on one line.

@@ -17,7 +17,7 @@ fuzz_target!(|bytes: &[u8]| {
     assert_eq!(file.with_changes(|_| Some(String::new())).entries().count(), 0);
     for Line { text, .. } in file.lines() {
         let _ = (input::size_in(text, 1 << 20), input::seconds_f64(text), input::boolean(text));
-        let _ = input::duration_in(text, input::HOUR, 0..=u64::MAX);
+        let _ = (input::duration_in(text, input::HOUR, 0..=u64::MAX), input::per_second(text));
         assert!(!one_line(text).contains(char::is_control));
         // Names are not resolved here: that would ask DNS.
         if let Ok(Address { host: Host::Ip(ip), port }) = Address::parse(text) {

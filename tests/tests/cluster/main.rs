@@ -20,6 +20,7 @@ mod doctor;
 mod encode;
 mod encryption;
 mod errors;
+mod every_command;
 mod explain;
 mod failure_domains;
 mod first_start;

@@ -1,6 +1,6 @@
 //! Files and values as people save and type them, through the real programs. Unit tests of `host::input` have the forms.
 
-use crate::common::{Bare, Dir, Running, free_ports, run, shrink_journal};
+use crate::common::{Bare, Cluster, Dir, Running, free_ports, run, shrink_journal};
 use nix::pty::{OpenptyResult, openpty};
 use nix::sys::termios::{FlowArg, LocalFlags, tcflow, tcgetattr};
 use pstorage_tests::processes::{programs, wait_until};
@@ -76,6 +76,49 @@ fn a_block_device_is_refused_with_the_next_step() {
         run("pstorage", &[&["-c", "x", "--etc", &etc], make, &["-r", &device]].concat())
             .refused(&["is a block device", "create a file system"]);
     }
+}
+
+#[test]
+fn a_retention_without_a_clear_unit_is_explained_and_asked_about_on_a_terminal() {
+    let b = Bare::new("typed-retention").start();
+    let has = |line: &str| b.admin(&["get-attr", "/"]).ok().lines().any(|shown| shown == line);
+    assert_eq!(b.admin(&["set-attr", "/", "trash=1y", "bandwidth-limit=100MB/s"]).ok(), "");
+    assert!(has("trash=365d") && has("bandwidth-limit=100M"));
+    assert!(b.admin(&["set-attr", "/", "trash=30"]).ok().contains("30 seconds. Write 30d"));
+    assert!(b.admin(&["trash", "empty", "--older-than", "7", "-y"]).ok().contains("7 seconds. Write 7d"));
+    let on_terminal = |words: &[&str], answer: &str| {
+        let pty = openpty(None, None).unwrap();
+        nix::unistd::write(&pty.master, answer.as_bytes()).unwrap();
+        let mut set = Command::new(programs().join("pstorage"));
+        set.args(["-c", "bare", "--etc", &b.dir.path("etc"), "set-attr", "/"]).args(words);
+        set.stdin(pty.slave).output().unwrap().status.success()
+    };
+    assert!(!on_terminal(&["tier=1", "trash=1d", "snapshot-schedule=1M:12"], "no\n"));
+    assert!(has("trash=30s") && has("tier=0"));
+    assert!(on_terminal(&["trash=3M"], "yes\n") && has("trash=3m"));
+    assert!(on_terminal(&["trash=5", "--yes"], "no\n") && has("trash=5s"));
+    assert!(on_terminal(&["trash=off"], "no\n") && has("trash=0"));
+}
+
+#[test]
+fn path_at_snapshot_never_takes_the_place_of_a_file_with_that_name() {
+    let c = Cluster::new("typed-at");
+    c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--capacity", "1G"]);
+    let snapshots = |path: &str| c.json(&["snapshot", "list", path])["snapshots"].as_array().unwrap().len();
+    fs::write(c.mnt("a"), "old").unwrap();
+    for name in ["/a@one", "/a@two", &c.dir.path("mnt@all")] {
+        c.admin(&["snapshot", "create", name]);
+    }
+    assert_eq!(["/a", "/a@two", "/"].map(snapshots), [2, 1, 1]);
+    c.try_admin(&["snapshot", "list", "/a@three"]).refused(&["no snapshot 'three'"]);
+    for usage in ["/a", "/@all/a"] {
+        assert_eq!(c.try_admin(&["snapshot", "delete", usage]).code, 2);
+    }
+    fs::write(c.mnt("a@one"), "another file").unwrap();
+    assert_eq!(c.json(&["snapshot", "create", "/a@one"])["path"], "/a@one");
+    c.try_admin(&["snapshot", "delete", "/a@one"]).refused(&["separately"]);
+    c.admin(&["snapshot", "delete", &c.dir.path("mnt/a@two")]);
+    assert_eq!(["/a", "/a@one"].map(snapshots), [1, 1]);
 }
 
 /// Starts a command that asks for a password twice, on a terminal whose stopped output holds it at its first prompt.

@@ -120,7 +120,7 @@ fn cut_and_promote(cuts: u64) {
     let (from, to) = (first.host.etc(), second.host.etc());
     let run = ["-c", "first", "--etc", &from, "mirror", "run", "/vms", "--to", "second", "--to-etc", &to];
     // Each round is shorter than the next is late, so every cut hits one.
-    let pace = ["--every", "1", "--limit", "3M", "--timeout", "1"];
+    let pace = ["--every", "1s", "--limit", "3M", "--timeout", "1"];
     second.pids.push(second.host.start_line("mirror", &{
         let program = pstorage_tests::processes::programs().join("pstorage");
         format!("exec {} {} {}", program.display(), run.join(" "), pace.join(" "))

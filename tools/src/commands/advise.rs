@@ -78,10 +78,12 @@ pub fn advise(context: &Context, ssd: &Path, servers: &[PathBuf]) -> Outcome {
             advice.why.into(),
         ]);
     }
-    println!("{t}\n");
+    crate::print_page(t);
+    println!();
     commands.iter().flatten().for_each(|c| println!("{c}"));
+    println!();
     println!(
-        "\nBefore production, run 'pcs-bench disk {}': it shows whether the SSD honours flushes, and whether it is \
+        "Before production, run 'pcs-bench disk {}': it shows whether the SSD honours flushes, and whether it is \
          fast enough for all these journals together.",
         ssd.display()
     );

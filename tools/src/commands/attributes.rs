@@ -5,6 +5,7 @@ use super::{coding, properties};
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, Paths, unexpected_answer};
 use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::{Value, json};
 use shards::plural_as;
 use wire::attribute::Attribute;
 use wire::coding::{CodingRequest, CodingStat, Encoding};
@@ -16,6 +17,7 @@ use wire::{FeatureLevel, FileId};
 const MOST_DIRECTORIES: usize = 256;
 
 #[derive(clap::Args)]
+#[command(after_help = crate::help::attributes())]
 pub struct SetAttr {
     /// Also change everything that is below the directory now.
     #[arg(short = 'R', long)]
@@ -25,6 +27,9 @@ pub struct SetAttr {
     /// Only show what would change.
     #[arg(short = 'n', long)]
     dry_run: bool,
+    /// Do not ask about a retention without a unit, or with M. Without a terminal nothing is asked either.
+    #[arg(short = 'y', long)]
+    yes: bool,
     /// The file or directory.
     pub path: String,
     /// What to set, such as replicas=3:2 or encoding=4+2.
@@ -85,18 +90,31 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
         check_encoding(&mut link, encoding, wanted, typed.is_some())
             .map_err(|why| format!("{path}: {why}. Nothing was changed"))?;
     }
+    let warnings: Vec<&String> = changes.iter().flat_map(|change| &change.warnings).collect();
+    warnings.iter().for_each(|warning| shards::input::warn(warning));
+    if !warnings.is_empty() && !arguments.dry_run {
+        crate::confirm(arguments.yes, &format!("Set this on {path}?"))?;
+    }
+    let policy = policy_json(wanted.0, wanted.1);
+    let set = attributes.iter().map(|(name, ..)| (name.as_str(), policy[name].clone()));
+    let set: Value = set.chain(changes.iter().map(|change| change.json())).collect();
+    let facts =
+        json!({ "path": path, "set": set, "recursive": arguments.recursive, "dry_run": arguments.dry_run });
     if arguments.dry_run {
         let now = attribute_lines(attr.replicas, attr.chunk_bytes);
         for (now, then) in now.iter().zip(attribute_lines(wanted.0, wanted.1)) {
-            println!("{path}: {now}{}", if *now == then { String::new() } else { format!(" -> {then}") });
+            context.say(&format!(
+                "{path}: {now}{}",
+                if *now == then { String::new() } else { format!(" -> {then}") }
+            ));
         }
-        properties::show_changes(&mut link, path, attr.file, &changes)?;
+        properties::show_changes(context, &mut link, path, attr.file, &changes)?;
         let below =
             if arguments.recursive { " Everything below it would get the same attributes." } else { "" };
-        println!("Dry run: nothing was changed.{below}");
+        context.say(&format!("Dry run: nothing was changed.{below}"));
         warn_if_unmet(&mut link, &attr.replicas, &wanted.0);
         note_hot_data(encoding, &wanted.0);
-        return Ok(());
+        return context.tell_json(facts);
     }
     // First, because they may be refused for the cluster's level or the node's rights. But the master judges an encoding
     // by the failure domain and the chunk size that the file has then.
@@ -132,7 +150,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     }
     warn_if_unmet(&mut link, &attr.replicas, &wanted.0);
     note_hot_data(encoding, &wanted.0);
-    Ok(())
+    context.tell_json(facts)
 }
 
 fn encoding_of(link: &mut MdsLink, file: FileId) -> Outcome<Option<Encoding>> {
@@ -238,6 +256,13 @@ fn attribute_lines(replicas: ReplicaPolicy, chunk_bytes: u32) -> [String; 4] {
     ]
 }
 
+fn policy_json(replicas: ReplicaPolicy, chunk_bytes: u32) -> Value {
+    json!({
+        "replicas": format!("{}:{}", replicas.normal, replicas.minimum),
+        "tier": replicas.tier, "failure-domain": replicas.domain, "chunk-size": chunk_bytes,
+    })
+}
+
 pub fn get_attr(context: &Context, path: &str) -> Outcome {
     let mut link = context.link()?;
     let a = link.resolve(path)?;
@@ -245,17 +270,15 @@ pub fn get_attr(context: &Context, path: &str) -> Outcome {
     let properties = properties::of(&mut link, a.file)?;
     let coded = coded_of(&mut link, &a)?;
     if context.json {
-        let mut attributes = serde_json::json!({
-            "path": path, "replicas": format!("{}:{}", a.replicas.normal, a.replicas.minimum),
-            "tier": a.replicas.tier, "failure-domain": a.replicas.domain, "chunk-size": a.chunk_bytes,
-        });
+        let mut attributes = policy_json(a.replicas, a.chunk_bytes);
+        attributes["path"] = path.into();
         if let Some(counts) = chunks {
             attributes["chunks"] = serde_json::to_value(counts).map_err(|e| e.to_string())?;
         }
         if let Some(coded) = coded {
-            attributes["coding"] = serde_json::json!(coded);
+            attributes["coding"] = json!(coded);
         }
-        properties.iter().for_each(|property| attributes[&property.name] = properties::json(property));
+        properties.iter().for_each(|property| attributes[&property.name] = properties::json(&property.value));
         crate::print_json(&attributes)?;
     } else {
         attribute_lines(a.replicas, a.chunk_bytes).iter().for_each(|line| println!("{line}"));

@@ -4,9 +4,9 @@ use super::roles;
 use crate::mds_link::{connect_encrypted, receive};
 use crate::tables::{table, time};
 use crate::{Context, Outcome, unexpected_answer};
+use serde_json::json;
 use shards::blocking::BlockingConn;
 use shards::input::{Password, TextFile, ask_secret};
-use shards::output::one_line;
 use shards::plural;
 use std::io::{IsTerminal, Read};
 use std::net::SocketAddr;
@@ -173,8 +173,8 @@ pub fn auth_node(context: &Context, arguments: &AuthNode) -> Outcome {
             return Err(format!("cluster '{cluster}' has no password, so the token is of another cluster"));
         }
         save_members(context, bootstrap)?;
-        println!("Cluster '{cluster}' has no password: this node needs no authentication.");
-        return Ok(());
+        context.say(&format!("Cluster '{cluster}' has no password: this node needs no authentication."));
+        return context.tell_json(json!({ "cluster": cluster, "node": null, "previous_node": null }));
     };
     // The same for all attempts: if the answer to one is lost, the next one adds no second node.
     let secret = shards::host::random_bytes();
@@ -195,21 +195,22 @@ pub fn auth_node(context: &Context, arguments: &AuthNode) -> Outcome {
     }
     save_members(context, bootstrap)?;
     let node = credentials.node_id().unwrap_or_default();
-    println!("This node is authenticated in cluster '{cluster}' as node {node}.");
+    context.say(&format!("This node is authenticated in cluster '{cluster}' as node {node}."));
     if !credentials.rights().is_admin()
         && let Ok(Some(list)) =
             context.link().and_then(|mut link| roles::ask_list(&mut link, RightsRequest::Own))
     {
-        println!("Its role: {}", roles::in_words(&roles::of_node(Some(&list), node)));
+        context.say(&format!("Its role: {}", roles::in_words(&roles::of_node(Some(&list), node))));
     }
-    if let Some(before) = before.filter(|_| kept.is_none()) {
-        println!(
+    let before = before.filter(|_| kept.is_none());
+    if let Some(before) = before {
+        context.say(&format!(
             "Its previous node number was {before}. Running services and mounts keep that number until restarted; \
              then remove \
              it: pstorage -c {cluster} deauth-node {before}"
-        );
+        ));
     }
-    Ok(())
+    context.tell_json(json!({ "cluster": cluster, "node": node, "previous_node": before }))
 }
 
 /// This node's key, if the cluster answers a request that is made with it.
@@ -332,8 +333,8 @@ fn find_master<T>(
         if Instant::now() > deadline {
             tried.dedup();
             return Err(format!(
-                "no metadata server of '{cluster}' answers as master. Tried:\n  {}\nNothing was stored.",
-                tried.join("\n  ")
+                "no metadata server of '{cluster}' answers as master. Tried {}. Nothing was stored",
+                tried.join("; ")
             ));
         }
         std::thread::sleep(Duration::from_millis(100));
@@ -398,8 +399,8 @@ pub fn passwd(context: &Context, password_file: Option<&Path>) -> Outcome {
     }
     let password = new_password("Please enter new password for cluster: ", password_file)?;
     link.ask(&MdsRequest::SetPassword(Box::new(new_digest(&password)?)))?;
-    println!("The password was changed. Authenticated nodes remain authenticated.");
-    Ok(())
+    let facts = json!({ "cluster": context.cluster()?, "changed": true });
+    context.tell(facts, "The password was changed. Authenticated nodes remain authenticated.")
 }
 
 fn nodes(link: &mut crate::mds_link::MdsLink) -> Outcome<Vec<NodeInfo>> {
@@ -415,8 +416,7 @@ pub fn list_nodes(context: &Context) -> Outcome {
     let list = roles::ask_list(&mut link, RightsRequest::List)?;
     let rights_of = |n: &NodeInfo| roles::of_node(list.as_deref(), n.node);
     if context.json {
-        let objects: Vec<_> =
-            nodes.iter().map(|n| roles::with_rights(serde_json::json!(n), &rights_of(n))).collect();
+        let objects: Vec<_> = nodes.iter().map(|n| roles::with_rights(json!(n), &rights_of(n))).collect();
         return crate::print_json(&objects);
     }
     if nodes.is_empty() {
@@ -437,14 +437,14 @@ pub fn list_nodes(context: &Context) -> Outcome {
         let number = format!("{}{here}", n.node);
         rows.add_row([
             number,
-            one_line(&n.name).into(),
+            n.name.clone(),
             state.into(),
             n.connections.to_string(),
             time(n.added_ms),
             roles::in_words(&rights_of(n)),
         ]);
     }
-    println!("{rows}");
+    crate::print_page(rows);
     if me.is_some() {
         println!("* this node");
     }
@@ -483,16 +483,19 @@ pub fn rotate_key(context: &Context, arguments: &RotateKey) -> Outcome {
     link.ask(&request)?;
     // A new connection sees the new keys and fetches this node's certificate.
     context.link()?.ask(&MdsRequest::ListNodes).ok();
-    match (arguments.finish, arguments.cancel) {
-        (true, _) => println!("The old key of cluster '{cluster}' is no longer valid."),
-        (_, true) => println!("Cluster '{cluster}' keeps its current key."),
-        _ => println!(
-            "Cluster '{cluster}' has a new key in addition to the old one. Nodes with running services or mounts \
+    let (rotation, sentence) = match (arguments.finish, arguments.cancel) {
+        (true, _) => ("finished", format!("The old key of cluster '{cluster}' is no longer valid.")),
+        (_, true) => ("cancelled", format!("Cluster '{cluster}' keeps its current key.")),
+        _ => (
+            "started",
+            format!(
+                "Cluster '{cluster}' has a new key in addition to the old one. Nodes with running services or mounts \
              renew their certificates automatically; on other nodes, run 'pstorage -c {cluster} show-role' once. \
              When list-nodes no longer shows an old key, run: pstorage -c {cluster} rotate-key --finish"
+            ),
         ),
-    }
-    Ok(())
+    };
+    context.tell(json!({ "cluster": cluster, "rotation": rotation }), &sentence)
 }
 
 pub fn deauth_node(context: &Context, node: u32, dry_run: bool) -> Outcome {
@@ -500,19 +503,22 @@ pub fn deauth_node(context: &Context, node: u32, dry_run: bool) -> Outcome {
     let found = nodes(&mut link)?.into_iter().find(|n| n.node == NodeId(node));
     let NodeInfo { name, connections, .. } =
         found.ok_or_else(|| format!("there is no node {node}: list-nodes lists the nodes"))?;
-    let name = one_line(&name);
+    let facts = json!({ "node": node, "name": name, "connections": connections, "dry_run": dry_run });
     if dry_run {
-        println!("Node {node} is {name}, with {}. Nothing was changed.", plural(connections, "connection"));
-        return Ok(());
+        context.say(&format!(
+            "Node {node} is {name}, with {}. Nothing was changed.",
+            plural(connections, "connection")
+        ));
+        return context.tell_json(facts);
     }
     let take_out = MdsRequest::TakeOut { node: NodeId(node) };
     link.ask(&take_out)?;
     context.note_taken_out(NodeId(node))?;
     // The first answer may have come from that very node. Now another one has to give it.
     context.link()?.ask(&take_out)?;
-    println!(
+    context.say(&format!(
         "Node {node} ({name}) was revoked from cluster '{}': its connections are closed.",
         context.cluster()?
-    );
-    Ok(())
+    ));
+    context.tell_json(facts)
 }

@@ -41,7 +41,8 @@ pub fn backup_metadata(context: &Context, file: &Path) -> Outcome {
     }
     let (files, chunks) = (copy.state.file_count(), copy.state.chunk_count());
     let facts = serde_json::json!({
-        "cluster": cluster, "file": file, "bytes": bytes.len(), "time_ms": copy.time_ms, "files": files, "chunks": chunks,
+        "cluster": cluster, "file": file.to_string_lossy(), "bytes": bytes.len(),
+        "time_ms": copy.time_ms, "files": files, "chunks": chunks,
     });
     let sentence = format!(
         "The metadata of cluster '{cluster}' as of {} is in {}: {} and {}.",

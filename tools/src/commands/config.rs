@@ -42,25 +42,26 @@ pub fn get_config(context: &Context, keys: &[String], verbose: bool) -> Outcome 
 pub fn set_config(context: &Context, assignments: &[String]) -> Outcome {
     let mut link = context.link()?;
     let settings = settings(&mut link)?;
-    let mut requests = Vec::new();
+    let mut changes = Vec::new();
     for assignment in assignments {
-        let request = match assignment.split_once('=') {
+        let change = match assignment.split_once('=') {
             Some((key, value)) => match settings.iter().find(|s| s.key == keyword(key)) {
-                Some(setting) => crate::typed::setting_value(setting, value)
-                    .map(|value| MdsRequest::SetConfig { key: setting.key.clone(), value }),
+                Some(setting) => {
+                    crate::typed::setting_value(setting, value).map(|value| (setting.key.clone(), value))
+                }
                 None => Err(no_such_setting(key, &settings)),
             },
             None => Err(format!("'{assignment}' is not KEY=VALUE, such as mds.repl.max_rate=100")),
         };
-        requests.push(request.map_err(|why| format!("{why}\nNothing was changed."))?);
+        changes.push(change.map_err(|why| format!("{why}. Nothing was changed"))?);
     }
-    for (done, request) in requests.iter().enumerate() {
-        link.ask(request).map_err(|why| match &assignments[..done] {
+    for (done, (key, value)) in changes.iter().cloned().enumerate() {
+        link.ask(&MdsRequest::SetConfig { key, value }).map_err(|why| match &assignments[..done] {
             [] => why,
             set => format!("{why}. These settings were already changed: {}", set.join(" ")),
         })?;
     }
-    Ok(())
+    context.tell_json(changes.into_iter().collect())
 }
 
 fn no_such_setting(name: &str, settings: &[Setting]) -> String {

@@ -39,7 +39,7 @@ fn ask<T>(context: &Context, verbose: bool, method: Method, ask: impl FnOnce() -
 }
 
 fn why_nothing<T>(methods: &[Report<T>]) -> String {
-    let line = |r: &Report<T>| r.why.as_ref().map(|why| format!("\n  {}: {why}", r.method));
+    let line = |r: &Report<T>| r.why.as_ref().map(|why| format!(" {}: {why}.", r.method));
     methods.iter().filter_map(line).collect()
 }
 
@@ -64,7 +64,7 @@ pub fn clusters(context: &Context, verbose: bool) -> Outcome {
     }
     if all.clusters.is_empty() {
         return Err(format!(
-            "no cluster was found:{}\nSee docs/admin-guide/discovery.md",
+            "no cluster was found.{} See docs/admin-guide/discovery.md",
             why_nothing(&all.methods)
         ));
     }
@@ -96,7 +96,7 @@ pub fn servers(context: &Context, cluster: &str, verbose: bool) -> Outcome {
     }
     if all.addrs.is_empty() {
         return Err(format!(
-            "no metadata server of cluster '{cluster}' was found:{}\nSee \
+            "no metadata server of cluster '{cluster}' was found.{} See \
              docs/admin-guide/discovery.md",
             why_nothing(&all.methods)
         ));

@@ -278,5 +278,5 @@ fn tell(context: &Context, arguments: &Arguments, kind: FileKind, subjects: &[Su
     ] {
         lines.extend((count > 0).then(|| format!("{} {why}", plural_as(count, one, many))));
     }
-    context.tell(facts, &lines.join("\n"))
+    context.tell_page(facts, &crate::page_of(&lines))
 }

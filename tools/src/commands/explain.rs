@@ -164,15 +164,16 @@ fn print_file(file: &FileStory, coded: &Coded, space: Option<CodingStat>) {
         let of_base = coded.get(&c.chunk).map_or_else(|| ["-"; 3].map(String::from), coded_cells);
         t.add_row(of_replicas.into_iter().chain(of_base).take(columns));
     }
-    println!("{t}");
+    crate::print_page(t);
     let sick = || file.chunks.iter().filter(|c| c.state != ChunkState::Healthy || !c.wrong.is_empty());
     for chunk in sick().take(MOST_STORIES) {
         println!();
         print_chunk(chunk, coded.get(&chunk.chunk));
     }
     if sick().count() > MOST_STORIES {
+        println!();
         println!(
-            "\n{} problems; 'explain CHUNK' describes each one.",
+            "{} problems; 'explain CHUNK' describes each one.",
             plural_as(sick().count() - MOST_STORIES, "more chunk has", "more chunks have")
         );
     }
@@ -231,22 +232,20 @@ fn print_server(s: &CsStory) {
     print_parts(&s.why, &s.wrong, &s.next);
 }
 
-/// Sentences, each on one line whatever names it holds.
-fn joined(sentences: &[String], between: &str) -> String {
-    sentences.iter().map(|sentence| one_line(sentence)).collect::<Vec<_>>().join(between)
+/// A line for each sentence, the first one after the label.
+fn print_list(label: &str, sentences: &[String]) {
+    for (nth, sentence) in sentences.iter().enumerate() {
+        println!("  {:width$} {sentence}", if nth == 0 { label } else { "" }, width = label.len());
+    }
 }
 
 fn print_parts(why: &[String], wrong: &[String], next: &[String]) {
-    if !why.is_empty() {
-        println!("  Details: {}", joined(why, "\n           "));
-    }
+    print_list("Details:", why);
     match wrong {
         [] => println!("  No problems found."),
-        wrong => println!("  Problem: {}", joined(wrong, "\n           ")),
+        wrong => print_list("Problem:", wrong),
     }
-    if !next.is_empty() {
-        println!("  Next: {}", joined(next, "\n        "));
-    }
+    print_list("Next:", next);
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ pub fn health(context: &Context, arguments: &Arguments) -> Outcome<ExitCode> {
             "conditions": health.conditions,
         }))?;
     } else {
-        println!("{}", page(cluster, &health));
+        crate::print_page(page(cluster, &health));
     }
     Ok(ExitCode::from(match worst {
         None => 0,
@@ -50,8 +50,8 @@ pub fn page(cluster: &str, health: &Health) -> String {
     let mut text = format!("Cluster '{cluster}': {}", one_line(&health.status));
     for condition in &health.conditions {
         let mark = if condition.severity == HealthSeverity::Error { "[ERR ]" } else { "[WARN]" };
-        let cause = condition.cause.replace('\n', "\n         ");
-        text += &format!("\n  {mark} {}: {cause}\n         {}", condition.code, condition.remedy);
+        let (cause, remedy) = (one_line(&condition.cause), one_line(&condition.remedy));
+        text += &format!("\n  {mark} {}: {cause}\n         {remedy}", condition.code);
     }
     printable(&text).into()
 }

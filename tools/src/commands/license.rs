@@ -8,7 +8,7 @@ use shards::plural;
 use shards::text::{hex, parse_day, parse_size};
 use std::path::{Path, PathBuf};
 use wire::auth::public_key;
-use wire::license::{License, date, size_text};
+use wire::license::{License, SignedLicense, date, size_text};
 use wire::mds_api::{LicenseInfo, MdsReply, MdsRequest};
 
 const DAY_S: u64 = 86_400;
@@ -152,7 +152,7 @@ pub struct Terms {
 }
 
 /// Makes a maker's key and prints its public half.
-pub fn new_key(file: &Path) -> Outcome {
+pub fn new_key(file: &Path, json: bool) -> Outcome {
     if file.exists() {
         return Err(format!(
             "{} exists: an issuer key is never overwritten. Specify another file",
@@ -162,7 +162,11 @@ pub fn new_key(file: &Path) -> Outcome {
     let secret: [u8; 32] = shards::host::random_bytes();
     shards::ring::replace_secret(file, format!("{}\n", hex(&secret)).as_bytes())
         .map_err(shards::text::at(&file))?;
-    println!("{}", hex(&public_key(&secret)));
+    let public = hex(&public_key(&secret));
+    if json {
+        return crate::print_json(&serde_json::json!({ "public_key": public }));
+    }
+    println!("{public}");
     eprintln!(
         "Add the public key above to ETC/license-makers on the hosts of the metadata servers. Keep {} secret.",
         file.display()
@@ -171,7 +175,7 @@ pub fn new_key(file: &Path) -> Outcome {
 }
 
 /// Issues a license.
-pub fn sign(terms: Terms) -> Outcome {
+pub fn sign(terms: Terms, json: bool) -> Outcome {
     let secret: [u8; 32] = TextFile::read_argument(&terms.key)?.hex_key()?;
     for (option, text) in
         [("--number", &terms.number), ("--owner", &terms.owner), ("--product", &terms.product)]
@@ -199,22 +203,33 @@ pub fn sign(terms: Terms) -> Outcome {
         grace_s: terms.grace_days.saturating_mul(DAY_S),
     };
     let signed = license.sign(&secret)?;
+    if let Some(file) = &terms.out {
+        std::fs::write(file, signed.text()).map_err(shards::text::at(&file))?;
+    }
     match &terms.out {
-        Some(file) => {
-            std::fs::write(file, signed.text()).map_err(shards::text::at(&file))?;
-            println!("{}", signed.key());
-        }
+        _ if json => print_signed(&signed)?,
+        Some(_) => println!("{}", signed.key()),
         // The signed bytes, which no escaping may change.
         None => std::print!("{}", signed.text()),
     }
     Ok(())
 }
 
+fn print_signed(signed: &SignedLicense) -> Outcome {
+    crate::print_json(
+        &serde_json::json!({ "license": signed.license, "key": signed.key(), "text": signed.text() }),
+    )
+}
+
 /// Prints the license in a file.
-pub fn show(file: &Path) -> Outcome {
+pub fn show(file: &Path, json: bool) -> Outcome {
     let signed = crate::typed::license(&TextFile::read_argument(file)?)?;
+    if json {
+        return print_signed(&signed);
+    }
     println!("{}: the signature is valid.", file.display());
     print_license(&signed.license);
-    println!("As one word, for load-license -p:\n{}", signed.key());
+    println!("As one word, for load-license -p:");
+    println!("{}", signed.key());
     Ok(())
 }

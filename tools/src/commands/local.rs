@@ -12,6 +12,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use mds::control::{MdsControl, MdsPeer};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use shards::host::random_hex;
 use shards::plural;
@@ -120,15 +121,15 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn at(dir: &Path) -> Outcome<Cluster> {
+    fn at(dir: &Path, json: bool) -> Outcome<Cluster> {
         let dir = dir.canonicalize().map_err(shards::text::at(&dir))?;
-        let context = Context { cluster: Some(CLUSTER.into()), etc: dir.join("etc"), json: false };
+        let context = Context { cluster: Some(CLUSTER.into()), etc: dir.join("etc"), json };
         Ok(Cluster { dir, context })
     }
 
     /// The cluster that was made in `dir`.
-    fn existing(dir: &Path) -> Outcome<Cluster> {
-        if let Ok(c) = Cluster::at(dir)
+    fn existing(dir: &Path, json: bool) -> Outcome<Cluster> {
+        if let Ok(c) = Cluster::at(dir, json)
             && c.is_made()
         {
             return Ok(c);
@@ -257,7 +258,7 @@ impl Cluster {
             }
             if let Some(service) = watched.iter().find(|s| !s.process.is_some_and(Process::is_running)) {
                 return Err(format!(
-                    "{} exited. Its output:\n{}",
+                    "{} exited. Its output: {}",
                     service.name,
                     self.last_words(service.name)
                 ));
@@ -265,7 +266,7 @@ impl Cluster {
             if Instant::now() > deadline {
                 let why = last.err().unwrap_or_default();
                 return Err(format!(
-                    "{what} within {} s. {why}\nLogs are in {}",
+                    "{what} within {} s. Logs are in {}. {why}",
                     READY_WITHIN.as_secs(),
                     self.path("logs")
                 ));
@@ -277,7 +278,7 @@ impl Cluster {
     fn last_words(&self, name: &str) -> String {
         let text = fs::read_to_string(self.out_file(name)).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(8)..].join("\n")
+        lines[lines.len().saturating_sub(8)..].join(" | ")
     }
 
     /// Output of a service that is not in its log, since its last start.
@@ -319,6 +320,15 @@ impl Cluster {
         }
         let _ = fs::remove_file(self.dir.join("run").join(format!("{name}.pid")));
         true
+    }
+
+    /// What all commands print with --json.
+    fn facts(&self) -> Value {
+        let service = |s: &Service| json!({ "name": s.name, "pid": self.pid(&s.name).map(Pid::as_raw) });
+        let (services, mounted) =
+            (self.services().iter().map(service).collect::<Vec<_>>(), self.is_mounted());
+        let running = mounted && services.iter().all(|service| !service["pid"].is_null());
+        json!({ "running": running, "services": services, "mounted": mounted, "mount": self.path("mnt") })
     }
 
     fn is_mounted(&self) -> bool {
@@ -415,12 +425,17 @@ fn check_unchanged(c: &Cluster, shape: &Shape) -> Outcome {
     }
 }
 
-pub fn up(shape: &Shape) -> Outcome {
+pub fn up(shape: &Shape, json: bool) -> Outcome {
+    let c = bring_up(shape, json)?;
+    c.context.tell_json(c.facts())
+}
+
+fn bring_up(shape: &Shape, json: bool) -> Outcome<Cluster> {
     let dir = &shape.dir;
     client::fuse::device_is_there()?;
     make::check_mounted(dir)?;
     fs::create_dir_all(dir).map_err(shards::text::at(dir))?;
-    let c = Cluster::at(dir)?;
+    let c = Cluster::at(dir, json)?;
     // Others could put links there, through which root would overwrite any file.
     let meta = fs::metadata(&c.dir).map_err(shards::text::at(&c.dir))?;
     if meta.uid() != geteuid().as_raw() || meta.mode() & 0o002 != 0 {
@@ -434,16 +449,17 @@ pub fn up(shape: &Shape) -> Outcome {
     } else {
         make_cluster(&c, shape)?;
     }
-    start_all(&c, shape)
+    start_all(&c, shape)?;
+    Ok(c)
 }
 
 fn start_all(c: &Cluster, shape: &Shape) -> Outcome {
     // First of all: what runs goes on after an error or Ctrl-C.
-    println!(
+    c.context.say(&format!(
         "The cluster runs in the background; stop it with: {} local down {}",
         program(),
         c.dir.display()
-    );
+    ));
     for sub in PARTS {
         // A mount point whose process was killed can't even be looked at.
         let _ = fs::create_dir(c.dir.join(sub));
@@ -456,11 +472,11 @@ fn start_all(c: &Cluster, shape: &Shape) -> Outcome {
     let mds = c.mds();
     let mds = c.start_each(&mds)?;
     c.wait("no master metadata server was elected", &mds, || c.stat().map(|_| true))?;
-    println!(
+    c.context.say(&format!(
         "{:>6.2}s  {}, a master elected",
         began.elapsed().as_secs_f64(),
         plural(mds.len(), "metadata server")
-    );
+    ));
     let made = c.numbers("cs");
     let have = made.len() as u32;
     let mut wanted = shape.cs.unwrap_or(CS);
@@ -514,7 +530,11 @@ fn start_all(c: &Cluster, shape: &Shape) -> Outcome {
     c.wait("not all chunk servers registered", &cs, || {
         Ok(c.stat()?.cs.iter().filter(|s| s.status == CsStatus::Active).count() >= cs.len())
     })?;
-    println!("{:>6.2}s  {} registered", began.elapsed().as_secs_f64(), plural(cs.len(), "chunk server"));
+    c.context.say(&format!(
+        "{:>6.2}s  {} registered",
+        began.elapsed().as_secs_f64(),
+        plural(cs.len(), "chunk server")
+    ));
     let mut mount = [c.mount()];
     if shape.writeback {
         mount[0].args.extend(["-o".into(), "writeback".into()]);
@@ -525,12 +545,16 @@ fn start_all(c: &Cluster, shape: &Shape) -> Outcome {
         &mount,
         || Ok(c.is_mounted() && fs::read_dir(c.mount_point()).is_ok()),
     )?;
-    println!("{:>6.2}s  mounted on {}", began.elapsed().as_secs_f64(), c.mount_point().display());
+    c.context.say(&format!(
+        "{:>6.2}s  mounted on {}",
+        began.elapsed().as_secs_f64(),
+        c.mount_point().display()
+    ));
     Ok(())
 }
 
-pub fn down(dir: &Path) -> Outcome {
-    let c = Cluster::existing(dir)?;
+pub fn down(dir: &Path, json: bool) -> Outcome {
+    let c = Cluster::existing(dir, json)?;
     c.check_ours()?;
     let mut ran = c.is_mounted();
     // Clients first, so that everything is flushed; then chunk servers, then metadata servers.
@@ -547,27 +571,23 @@ pub fn down(dir: &Path) -> Outcome {
     if c.is_mounted() {
         let _ = nix::mount::umount2(&c.mount_point(), nix::mount::MntFlags::MNT_DETACH);
     }
-    println!(
+    c.context.say(&format!(
         "{}. The data stays in {}; start again with: {} local up {}",
         if ran { "Stopped" } else { "Nothing was running" },
         c.dir.display(),
         program(),
         c.dir.display()
-    );
-    Ok(())
+    ));
+    c.context.tell_json(c.facts())
 }
 
 pub fn status(dir: &Path, json: bool) -> Outcome {
-    let c = Cluster::existing(dir)?;
+    let c = Cluster::existing(dir, json)?;
+    if json {
+        return crate::print_json(&c.facts());
+    }
     let rows: Vec<(String, Option<i32>)> =
         c.services().iter().map(|s| (s.name.clone(), c.pid(&s.name).map(Pid::as_raw))).collect();
-    if json {
-        let services: Vec<_> = rows.iter().map(|(n, p)| serde_json::json!({"name": n, "pid": p})).collect();
-        let all = rows.iter().all(|(_, pid)| pid.is_some()) && c.is_mounted();
-        return crate::print_json(&serde_json::json!({
-            "running": all, "services": services, "mounted": c.is_mounted(), "mount": c.mount_point(),
-        }));
-    }
     for (name, pid) in &rows {
         let state = pid.map_or("down".into(), |p| format!("process {p}"));
         let mounted = if c.is_mounted() { "mounted" } else { "not mounted" };
@@ -586,9 +606,8 @@ pub fn status(dir: &Path, json: bool) -> Outcome {
 const DEMO_BYTES: u64 = 256 << 20;
 const PIECE: usize = 1 << 20;
 
-pub fn demo(shape: &Shape, image: Option<&Path>) -> Outcome {
-    up(shape)?;
-    let c = Cluster::at(&shape.dir)?;
+pub fn demo(shape: &Shape, image: Option<&Path>, json: bool) -> Outcome {
+    let c = bring_up(shape, json)?;
     let source = match image {
         Some(path) => path.to_path_buf(),
         None => make_image(&c)?,
@@ -596,31 +615,39 @@ pub fn demo(shape: &Shape, image: Option<&Path>) -> Outcome {
     let name = "demo.img";
     let target = c.mount_point().join(name);
     let p = c.stat()?.default_policy;
-    println!(
-        "\nStoring {} as {} with replicas {}:{}",
+    c.context.say("");
+    c.context.say(&format!(
+        "Storing {} as {} with replicas {}:{}",
         source.display(),
         target.display(),
         p.normal,
         p.minimum
-    );
+    ));
     let (stored, write_rate) = store(&source, &target)?;
-    println!("  stored and synced at {write_rate:.0} MB/s, SHA-256 {stored}");
+    c.context.say(&format!("  stored and synced at {write_rate:.0} MB/s, SHA-256 {stored}"));
     let (read, read_rate) = read_back(&target)?;
-    println!("  read back at         {read_rate:.0} MB/s, SHA-256 {read}");
+    c.context.say(&format!("  read back at         {read_rate:.0} MB/s, SHA-256 {read}"));
     if stored != read {
         return Err("the data read back differs from the data written".into());
     }
-    println!("  checksums are equal\n\nPlacement of its chunks:");
+    if json {
+        let mut facts = c.facts();
+        facts["image"] = json!({
+            "path": target.to_string_lossy(), "sha256": stored,
+            "write_mb_per_s": write_rate, "read_mb_per_s": read_rate,
+        });
+        return crate::print_json(&facts);
+    }
+    crate::print_page("  checksums are equal\n\nPlacement of its chunks:");
     let path = format!("/{name}");
     wait_for_close(&c, &path)?;
     explain::explain(&c.context, &path)?;
     let (d, program) = (c.dir.display(), program());
-    println!(
-        "\nNext:     store files in {}, and inspect the cluster with\n          {program} -c {CLUSTER} --etc \
-         {d}/etc stat\n          {program} -c {CLUSTER} --etc {d}/etc check\nStop:     {program} local down \
-         {d}      (start again: {program} local up {d})",
-        c.mount_point().display()
-    );
+    println!();
+    println!("Next:     store files in {}, and inspect the cluster with", c.mount_point().display());
+    println!("          {program} -c {CLUSTER} --etc {d}/etc stat");
+    println!("          {program} -c {CLUSTER} --etc {d}/etc check");
+    println!("Stop:     {program} local down {d}      (start again: {program} local up {d})");
     Ok(())
 }
 
@@ -668,8 +695,12 @@ fn make_image(c: &Cluster) -> Outcome<PathBuf> {
         .stderr(Stdio::null())
         .status();
     match made {
-        Ok(status) if status.success() => println!("Created an ext4 disk image of {} MiB", DEMO_BYTES >> 20),
-        _ => println!("Created a raw disk image of {} MiB (mke2fs is not installed)", DEMO_BYTES >> 20),
+        Ok(status) if status.success() => {
+            c.context.say(&format!("Created an ext4 disk image of {} MiB", DEMO_BYTES >> 20))
+        }
+        _ => c
+            .context
+            .say(&format!("Created a raw disk image of {} MiB (mke2fs is not installed)", DEMO_BYTES >> 20)),
     }
     Ok(path)
 }

@@ -79,7 +79,7 @@ pub fn maintenance(context: &Context, action: Action) -> Outcome {
         }
         Action::List => {
             let hosts = ask(&mut link, MaintenanceRequest::List)?;
-            context.tell(json!({ "hosts": hosts }), &list(&hosts))
+            context.tell_page(json!({ "hosts": hosts }), &list(&hosts))
         }
     }
 }
@@ -142,8 +142,7 @@ fn list(hosts: &[HostMaintenance]) -> String {
             (true, true) => "ready".into(),
             (true, false) => format!("not safe: {}", host.risks.join("; ")),
         };
-        let name = host.host.replace(char::is_control, "?");
-        table.add_row([name, servers(host), time_left(host.seconds_left), state]);
+        table.add_row([host.host.clone(), servers(host), time_left(host.seconds_left), state]);
     }
     table.to_string()
 }

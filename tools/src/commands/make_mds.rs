@@ -155,8 +155,9 @@ pub fn rm_mds(context: &Context, id: u32, dry_run: bool) -> Outcome {
     let mds = MdsId(id.into());
     if dry_run {
         context.link()?.ask(&MdsRequest::MayRemoveMds { id: mds })?;
-        println!("MDS#{id} can be removed: the remaining servers have a quorum. Nothing was changed.");
-        return Ok(());
+        let sentence =
+            format!("MDS#{id} can be removed: the remaining servers have a quorum. Nothing was changed.");
+        return context.tell(serde_json::json!({ "mds": id, "dry_run": true }), &sentence);
     }
     let stat = super::stat::ask(context)?;
     context.link()?.ask(&MdsRequest::RemoveMds { id: mds })?;

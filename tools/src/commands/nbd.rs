@@ -1,5 +1,6 @@
 //! `nbd`: a file of the cluster as a block device for qemu and others, without a mount.
 
+use super::snapshot::reference;
 use crate::{Context, Outcome, Paths};
 use clap::Args;
 use client::Cluster;
@@ -49,6 +50,18 @@ pub struct Arguments {
     resize: Option<u64>,
 }
 
+impl Arguments {
+    /// Reduces `--bitmap PATH@SNAPSHOT` to the snapshot's name.
+    pub fn split_snapshot_names(&mut self) -> Outcome {
+        if let Some((path, _)) = reference::split_within(&self.file) {
+            for old in &mut self.bitmaps {
+                *old = reference::name_for(&path, old, reference::split_within)?;
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Serves until SIGTERM or SIGINT.
 pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
     if let Some(size) = arguments.resize {
@@ -79,9 +92,7 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
         added.map_err(|e| format!("--bitmap {old}: {e}"))?;
     }
     let (export, listener) = (Arc::new(export), Listener::new(arguments)?);
-    let how = if read_only { ", read only" } else { "" };
-    let size = size_text(export.offer().size_bytes);
-    println!("Serving /{path} of cluster '{name}' ({size}{how}) at {}", listener.uri(path));
+    announce_disk(context, name, path, export.offer().size_bytes, read_only, &listener.uri(path));
     let connections = Arc::new(Connections::default());
     listener.accept(&export, &connections);
     termination.wait();
@@ -90,6 +101,23 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
     let export = Arc::into_inner(export);
     let closed = export.map_or(Ok(()), Export::close);
     closed.and_then(|()| cluster.close()).map_err(|e| format!("/{path}: {e}"))
+}
+
+/// Says that a disk is served at `address`, a URI or the path of a socket.
+pub(super) fn announce_disk(
+    context: &Context,
+    cluster: &str,
+    path: &str,
+    size_bytes: u64,
+    read_only: bool,
+    address: &str,
+) {
+    let (size, how) = (size_text(size_bytes), if read_only { ", read only" } else { "" });
+    let facts = serde_json::json!({
+        "cluster": cluster, "path": format!("/{path}"), "size_bytes": size_bytes, "read_only": read_only,
+        "address": address,
+    });
+    context.announce(facts, &format!("Serving /{path} of cluster '{cluster}' ({size}{how}) at {address}"));
 }
 
 /// What differs between the file at `path`, which leads through a snapshot, and the same file in the snapshot `old`.

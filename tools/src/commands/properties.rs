@@ -1,7 +1,7 @@
 //! The part of `set-attr` and `get-attr` that deals with properties ([`wire::property`]).
 
 use crate::mds_link::MdsLink;
-use crate::{Outcome, unexpected_answer};
+use crate::{Context, Outcome, unexpected_answer};
 use wire::attribute::Attribute;
 use wire::mds_api::{FileAttr, FileKind, MdsReply, MdsRequest};
 use wire::property::{self, KNOWN, Known, NONE, Property, PropertyRequest};
@@ -12,20 +12,27 @@ pub struct Change {
     known: &'static Known,
     /// As it is stored; `None` removes the property.
     value: Option<String>,
+    /// Warnings of retentions that may be far shorter than was meant.
+    pub warnings: Vec<String>,
 }
 
 impl Change {
     /// `None` if the name is not that of a property.
-    pub fn parse(name: &str, value: &str, of: &FileAttr, recursive: bool) -> Outcome<Option<Change>> {
+    pub fn parse(name: &str, typed: &str, of: &FileAttr, recursive: bool) -> Outcome<Option<Change>> {
         let Some(known) = property::known(&Attribute::canonical(name, "").0) else { return Ok(None) };
         if known.directories_only && of.kind != FileKind::Directory {
             return Err(format!("only a directory can have {}", known.name));
         }
-        let value = known.stored(value)?;
+        let value = known.stored(typed)?;
         if recursive && !known.is_inherited && value.is_some() {
             return Err(format!("{} is not passed on to what lies below, so it takes no -R", known.name));
         }
-        Ok(Some(Change { known, value }))
+        Ok(Some(Change { known, value, warnings: crate::retention::of_property(known.name, typed) }))
+    }
+
+    /// The key and the value as `get-attr --json` has them; null if the property is removed.
+    pub fn json(&self) -> (&'static str, serde_json::Value) {
+        (self.known.name, self.value.as_deref().map(json).into())
     }
 
     /// The value, if the change is that of the encoding.
@@ -54,14 +61,23 @@ pub fn name_them_too(why: String) -> String {
 }
 
 /// The lines of a dry run.
-pub fn show_changes(link: &mut MdsLink, path: &str, file: FileId, changes: &[Change]) -> Outcome {
+pub fn show_changes(
+    context: &Context,
+    link: &mut MdsLink,
+    path: &str,
+    file: FileId,
+    changes: &[Change],
+) -> Outcome {
     for change in changes {
         change.check_level(link)?;
-        let Change { known: Known { name, show, .. }, value } = change;
+        let Change { known: Known { name, show, .. }, value, .. } = change;
         let now = of(link, file)?.into_iter().find(|property| property.name == *name);
         let now = now.map_or(format!("{name}={NONE}"), |property| line(&property));
         let then = format!("{name}={}", value.as_deref().map_or(NONE.into(), show));
-        println!("{path}: {now}{}", if now == then { String::new() } else { format!(" -> {then}") });
+        context.say(&format!(
+            "{path}: {now}{}",
+            if now == then { String::new() } else { format!(" -> {then}") }
+        ));
     }
     Ok(())
 }
@@ -83,6 +99,6 @@ pub fn line(Property { name, value, inherited }: &Property) -> String {
 }
 
 /// Counts, bytes and seconds are numbers.
-pub fn json(property: &Property) -> serde_json::Value {
-    property.value.parse::<u64>().map_or_else(|_| property.value.clone().into(), Into::into)
+pub fn json(stored: &str) -> serde_json::Value {
+    stored.parse::<u64>().map_or_else(|_| stored.into(), Into::into)
 }

@@ -303,11 +303,11 @@ fn conclude(
     let mut sentence = format!(
         "MDS#{id} at {addr} is the only metadata server of cluster '{cluster}'. Start it: {}\nThen see 'pstorage -c \
          {cluster} recovery', and add servers with add-mds.",
-        services::start_command("mds", dir)
+        shards::output::one_line(&services::start_command("mds", dir))
     );
     if !gone.contains(addr) {
         sentence += "\nThe address is new: put it into DNS or every bs.list, and restart the chunk servers and mounts.";
     }
     (facts["recovered"], facts["addr"]) = (json!(true), json!(addr));
-    context.tell(facts, &sentence)
+    context.tell_page(facts, &sentence)
 }

@@ -6,7 +6,6 @@ use crate::{Context, Outcome, Paths, parse_id, unexpected_answer};
 use serde_json::{Value, json};
 use shards::input;
 use shards::output::one_line;
-use std::time::Duration;
 use wire::mds_api::{FileKind, MdsReply, MdsRequest, RightsChange, RightsInfo, RightsList, RightsRequest};
 use wire::rights::{Rights, Roles};
 use wire::token::{Token, TokenId};
@@ -79,7 +78,7 @@ fn parse_roles(text: &str) -> Outcome<Roles> {
 }
 
 fn parse_lifetime(text: &str) -> Outcome<u64> {
-    input::duration_in(text, Duration::from_secs(1), 1..=MAX_LIFETIME_S)
+    crate::retention::flag("--expires", 1..=MAX_LIFETIME_S)(text)
 }
 
 impl Granted {
@@ -184,7 +183,7 @@ pub fn list_tokens(context: &Context) -> Outcome {
     } else {
         rows.to_string()
     };
-    context.tell(objects.into(), &text)
+    context.tell_page(objects.into(), &text)
 }
 
 pub fn revoke_token(context: &Context, token: &str) -> Outcome {

@@ -63,6 +63,15 @@ pub fn link_unit(service: &str, dir: &Path) {
 pub fn register(context: &Context, dir: &Path) -> Outcome {
     let path = context.etc.join(FILE);
     let dir = dir.canonicalize().map_err(shards::text::at(&dir))?;
+    if dir.to_string_lossy().contains(['\n', '\r']) {
+        // The file has a directory on each line.
+        input::warn(&format!(
+            "{}: a path with a line break can't be listed in {}",
+            dir.display(),
+            path.display()
+        ));
+        return Ok(());
+    }
     let _lock = context.lock()?;
     if noted(context)?.contains(&dir) {
         return Ok(());
@@ -206,7 +215,7 @@ pub fn list_services(context: &Context, with_clusters: bool) -> Outcome {
         row.push(s.path.display().to_string());
         t.add_row(row);
     }
-    println!("{t}");
+    crate::print_page(t);
     Ok(())
 }
 

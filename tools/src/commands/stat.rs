@@ -1,9 +1,8 @@
 //! `stat`, `get-event`: what the cluster says of itself.
 
 use crate::conf::Conf;
-use crate::tables::{self, ChunksInState, Grid, Mood, human, table, time};
-use crate::{Context, Outcome};
-use comfy_table::Table;
+use crate::tables::{self, ChunksInState, Grid, Mood, Table, human, table, time};
+use crate::{Context, Outcome, page_of, print_page};
 use serde::Serialize;
 use shards::output::{one_line, printable};
 use shards::plural;
@@ -23,9 +22,9 @@ pub fn stat(context: &Context, conf: &Conf, xml: bool) -> Outcome {
     match (trash.is_some() || extras.coding.is_some()).then_some(WithExtras { stat: &s, extras }) {
         Some(all) if context.json => return crate::print_json(&all),
         None if context.json => return crate::print_json(&s),
-        Some(all) if xml => println!("{}", as_xml(&all)?),
-        None if xml => println!("{}", as_xml(&s)?),
-        _ => println!("{}", page_with(&s, &health, conf, extras)?),
+        Some(all) if xml => print_page(as_xml(&all)?),
+        None if xml => print_page(as_xml(&s)?),
+        _ => print_page(page_with(&s, &health, conf, extras)?),
     }
     Ok(())
 }
@@ -97,7 +96,7 @@ fn page_with(s: &ClusterStat, health: &Health, conf: &Conf, extras: Extras) -> O
         tables.push(printed(&clients));
     }
     let tables: String = tables.iter().map(|table| format!("\n\n{table}")).collect();
-    Ok(lines.join("\n") + &tables)
+    Ok(page_of(&lines) + &tables)
 }
 
 fn printed(grid: &Grid) -> Table {
@@ -123,7 +122,11 @@ fn as_xml(stat: &impl Serialize) -> Result<String, String> {
         quick_xml::se::Serializer::with_root(&mut text, Some("pstorage_stat")).map_err(|e| e.to_string())?;
     to.indent(' ', 2);
     stat.serialize(to).map_err(|e| e.to_string())?;
-    // XML 1.0 can't hold control characters, not even as references.
+    // Line feeds and tabs within values become references; those between elements are the layout.
+    let leaf = regex::Regex::new("<[^/<>]+>[^<]*</").expect("a valid expression");
+    let text = leaf
+        .replace_all(&text, |leaf: &regex::Captures| leaf[0].replace('\n', "&#10;").replace('\t', "&#9;"));
+    // XML 1.0 can't hold other control characters, not even as references.
     Ok(printable(&text).into())
 }
 
@@ -233,7 +236,7 @@ mod tests {
         let page = super::page(&stat, &crate::sample::health(&stat), &super::Conf::default()).unwrap();
         assert!(page.contains(r"h\u009b<&") && page.contains(r"/m\u001b[2J\nFAKE\uffff"), "{page}");
         let xml = super::as_xml(&stat).unwrap();
-        assert!(xml.contains(r"h\u009b&lt;&amp;") && xml.contains(r"/m\u001b[2J"), "{xml}");
+        assert!(xml.contains(r"h\u009b&lt;&amp;") && xml.contains(r"/m\u001b[2J&#10;FAKE"), "{xml}");
         assert!(!xml.contains(|c: char| c.is_control() && c != '\n' || c == '\u{ffff}'), "{xml}");
     }
 }

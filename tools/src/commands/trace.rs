@@ -229,7 +229,7 @@ fn print_part(part: &PartTrace, told: &[Told], is_coded: bool) {
     } else if is_coded {
         step(answered, "servers", "round trip, and reading from the fragments of the coded chunk");
     }
-    println!("{steps}");
+    crate::print_page(steps);
     if part.tries > 1 {
         println!("The request was sent {} times. {}", part.tries, part.last_error);
     }
@@ -295,7 +295,7 @@ fn slow(context: &Context) -> Outcome {
         true => println!(
             "The chunk servers have recorded no slow requests (--slow-request-ms of pstorage-csd sets the threshold)."
         ),
-        false => println!("{rows}"),
+        false => crate::print_page(rows),
     }
     silent.iter().for_each(|line| eprintln!("{line}"));
     Ok(())

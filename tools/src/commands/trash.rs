@@ -1,17 +1,20 @@
 //! `trash`: lists, restores and deletes what was removed below directories with the attribute `trash`.
 
 use crate::mds_link::MdsLink;
-use crate::{Context, Outcome, Paths, tables, unexpected_answer};
+use crate::{Context, Outcome, Paths, confirm, retention, tables, unexpected_answer};
 use serde_json::{Value, json};
-use shards::{input, plural};
+use shards::plural;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::IsTerminal;
+use std::ops::RangeInclusive;
 use std::time::{SystemTime, UNIX_EPOCH};
 use wire::mds_api::{
     FileKind, LOST_DIRECTORY, MAX_TRASH_BATCH, MdsReply, MdsRequest, Restored, TrashEntry, TrashRequest,
     TrashTotals, lies_below,
 };
 use wire::{Feature, FileId, ROOT};
+
+/// Ages are compared in milliseconds.
+const AGES_S: RangeInclusive<u64> = 0..=u64::MAX / 1000;
 
 #[derive(clap::Subcommand)]
 pub enum Action {
@@ -23,8 +26,8 @@ pub enum Action {
         paths: Paths,
         /// A file or directory, which need not exist any more.
         path: Option<String>,
-        /// Only what was removed within this time.
-        #[arg(long, value_name = "DURATION", value_parser = input::seconds(0..=u64::MAX / 1000))]
+        /// Only what was removed within this time, such as 2h.
+        #[arg(long, value_name = "DURATION", value_parser = retention::flag("--since", AGES_S))]
         since: Option<u64>,
     },
     /// Brings back a file, or a directory with all that was removed from it. Never replaces anything.
@@ -41,8 +44,8 @@ pub enum Action {
         /// This version, by its ID in the list, in place of the last one.
         #[arg(long)]
         id: Option<u64>,
-        /// Only what was removed within this time.
-        #[arg(long, value_name = "DURATION", value_parser = input::seconds(0..=u64::MAX / 1000))]
+        /// Only what was removed within this time, such as 2h.
+        #[arg(long, value_name = "DURATION", value_parser = retention::flag("--since", AGES_S))]
         since: Option<u64>,
     },
     /// Deletes what was removed at a path or below it, for good.
@@ -53,8 +56,8 @@ pub enum Action {
         paths: Paths,
         /// A file or directory, which need not exist any more.
         path: Option<String>,
-        /// Only what was removed at least this long ago.
-        #[arg(long, value_name = "DURATION", value_parser = input::seconds(0..=u64::MAX / 1000))]
+        /// Only what was removed at least this long ago, such as 7d.
+        #[arg(long, value_name = "DURATION", value_parser = retention::flag("--older-than", AGES_S))]
         older_than: Option<u64>,
         /// Don't ask.
         #[arg(short = 'y', long)]
@@ -84,7 +87,7 @@ pub fn trash(context: &Context, action: Action) -> Outcome {
             entries.retain(|entry| lies_below(&entry.path, &top) && entry.removed_ms >= from_ms);
             let TrashTotals { files, used_bytes } = totals_of(&entries);
             let listed: Vec<Value> = entries.iter().map(facts).collect();
-            context.tell(
+            context.tell_page(
                 json!({ "entries": listed, "files": files, "used_bytes": used_bytes }),
                 &table(&entries),
             )
@@ -137,7 +140,7 @@ fn plain(path: &str) -> Outcome<String> {
 }
 
 fn shown(path: &str) -> String {
-    if path.is_empty() { "/".into() } else { path.replace(char::is_control, "?") }
+    if path.is_empty() { "/".into() } else { path.into() }
 }
 
 /// The entries below a path and on the way to it, by their paths, and the oldest of one path first.
@@ -211,13 +214,8 @@ fn empty(context: &Context, link: &mut MdsLink, top: &str, until_ms: u64, yes: b
         goes
     });
     let totals = totals_of(&entries);
-    if !entries.is_empty() && !yes && std::io::stdin().is_terminal() {
-        eprintln!("Delete {} from the trash of {} for good? yes or no: ", describe(totals), shown(top));
-        let mut answer = String::new();
-        std::io::stdin().read_line(&mut answer).map_err(|error| format!("reading the answer: {error}"))?;
-        if !matches!(&*input::keyword(&answer), "yes" | "y") {
-            return Err("nothing was changed".into());
-        }
+    if !entries.is_empty() {
+        confirm(yes, &format!("Delete {} from the trash of {} for good?", describe(totals), shown(top)))?;
     }
     for batch in entries.chunks(MAX_TRASH_BATCH) {
         ask(link, TrashRequest::Purge(batch.iter().map(|entry| entry.file).collect()))?;

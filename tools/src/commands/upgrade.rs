@@ -18,7 +18,7 @@ pub fn upgrade(context: &Context, finalize: bool) -> Outcome {
         link.ask(&MdsRequest::Finalize { level: FeatureLevel::NEWEST })?;
         versions = ask_versions(&mut link)?;
     }
-    context.tell(facts(&versions), &text(context.cluster()?, &versions))
+    context.tell_page(facts(&versions), &text(context.cluster()?, &versions))
 }
 
 fn ask_versions(link: &mut MdsLink) -> Outcome<Versions> {
@@ -85,8 +85,7 @@ fn text(cluster: &str, versions: &Versions) -> String {
             Some(release) => (release.version.clone(), release.level.to_string()),
             None => ("unknown".into(), "-".into()),
         };
-        // Clients choose their own host names and mount points.
-        table.add_row([p.name(), version, level, p.place.replace(char::is_control, "?")]);
+        table.add_row([p.name(), version, level, p.place.clone()]);
     }
     let identity = versions.stamp.id.map_or_else(String::new, |id| format!(", identity {id}"));
     let behind = versions.programs.iter().filter(|p| !p.supports(newest)).count();

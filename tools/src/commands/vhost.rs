@@ -1,6 +1,6 @@
 //! `vhost-user-blk`: a file of the cluster as a virtio disk of a virtual machine, without a mount.
 
-use super::nbd::{Listener, connect, serve_each};
+use super::nbd::{Listener, announce_disk, connect, serve_each};
 use crate::{Context, Outcome, Paths};
 use clap::Args;
 use client::Volume;
@@ -82,14 +82,13 @@ pub fn vhost_user_blk(context: &Context, arguments: &Arguments) -> Outcome {
         None => standby,
     };
     let volume = volume.map_err(failed)?;
-    let size = size_text(volume.size() / SECTOR_BYTES * SECTOR_BYTES);
+    let size = volume.size() / SECTOR_BYTES * SECTOR_BYTES;
     let server = vhost::Server::new(volume, arguments.queues).map_err(|e| e.to_string())?;
     let (server, listener) = (Arc::new(server), Listener::unix(socket)?);
     if owner.is_some() {
         std::os::unix::fs::lchown(socket, owner, None).map_err(at(socket))?;
     }
-    let how = if read_only { ", read only" } else { "" };
-    println!("Serving /{path} of cluster '{name}' ({size}{how}) at {}", socket.display());
+    announce_disk(context, name, path, size, read_only, &socket.to_string_lossy());
     let Listener::Unix(sockets, _) = &listener else { unreachable!("it was made so") };
     let (sockets, serving) = (sockets.try_clone().map_err(at(socket))?, server.clone());
     serve_each(

@@ -16,7 +16,8 @@ struct Cli {
 }
 
 pub fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = shards::output::parse_arguments(std::env::args_os(), Cli::try_parse_from)
+        .unwrap_or_else(|error| error.exit());
     match check_flush::check_flush(&cli.arguments, cli.json) {
         Ok(code) => code,
         Err(why) => {

@@ -9,6 +9,9 @@ use std::process::ExitCode;
 #[derive(Parser)]
 #[command(name = "pstorage-license", version)]
 struct Cli {
+    /// Print JSON.
+    #[arg(long, global = true)]
+    json: bool,
     #[command(subcommand)]
     command: Command,
 }
@@ -31,10 +34,12 @@ enum Command {
 
 pub fn main() -> ExitCode {
     shards::host::end_with_readers();
-    let outcome = match Cli::parse().command {
-        Command::NewKey { file } => license::new_key(&file),
-        Command::Sign(terms) => license::sign(terms),
-        Command::Show { file } => license::show(&file),
+    let Cli { json, command } = shards::output::parse_arguments(std::env::args_os(), Cli::try_parse_from)
+        .unwrap_or_else(|error| error.exit());
+    let outcome = match command {
+        Command::NewKey { file } => license::new_key(&file, json),
+        Command::Sign(terms) => license::sign(terms, json),
+        Command::Show { file } => license::show(&file, json),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

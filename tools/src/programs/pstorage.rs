@@ -9,13 +9,14 @@ use crate::conf::Conf;
 use crate::{Context, Outcome, Paths, on_mount, parse_id};
 use clap::parser::ValueSource;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use serde_json::json;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 /// Sets up, monitors and manages pstorage clusters.
 #[derive(Parser)]
-#[command(name = "pstorage", version)]
+#[command(name = "pstorage", version, help_template = crate::help::template())]
 struct Cli {
     /// Name of the cluster. Not needed with a path on a mount.
     #[arg(short = 'c', long = "cluster", env = "PSTORAGE_NAME", global = true, value_parser = wire::parse_cluster_name)]
@@ -334,7 +335,7 @@ enum Command {
         #[arg(short = 'C', long = "ask-cluster")]
         ask_cluster: bool,
     },
-    /// Shows the state of the cluster live. h shows the keys.
+    /// Shows the state of the cluster live. h shows the keys. With --json it prints the state once, as stat does.
     ///
     /// Example: pstorage -c pcs1 top -S free
     Top {
@@ -405,10 +406,7 @@ enum Command {
     ///
     /// Examples: pstorage -c pcs1 trace vm1.raw --write --count 21; pstorage -c pcs1 trace --slow
     Trace(trace::Arguments),
-    /// Sets attributes of a file or directory (on a mount, or its path inside the cluster): replicas, tier,
-    /// failure-domain, chunk-size, encoding.
-    ///
-    /// encoding is one of 2+1, 2+2, 3+2, 4+2, 8+2 and 8+3 (fragments of data and of parity), or none.
+    /// Sets attributes of a file or directory (on a mount, or its path inside the cluster).
     ///
     /// Examples: pstorage set-attr -R /mnt/pcs1/vms replicas=3:2 tier=1; pstorage -c pcs1 set-attr -n /vm1 replicas=2;
     /// pstorage -c pcs1 set-attr /templates encoding=4+2
@@ -507,6 +505,14 @@ enum Command {
 }
 
 impl Command {
+    fn split_snapshot_names(&mut self) -> Outcome {
+        match self {
+            Command::Snapshot(command) => command.split_names(),
+            Command::Nbd(arguments) => arguments.split_snapshot_names(),
+            _ => Ok(()),
+        }
+    }
+
     /// Names of files that may be paths on a mount.
     fn paths(&mut self) -> Vec<&mut String> {
         let (paths, names) = match self {
@@ -552,8 +558,14 @@ impl Command {
 
 pub fn main() -> ExitCode {
     shards::host::end_with_readers();
-    let matches = Cli::command().get_matches();
+    let matches = shards::output::parse_arguments(std::env::args_os(), |words| {
+        Cli::command().try_get_matches_from(words)
+    });
+    let matches = matches.unwrap_or_else(|error| error.exit());
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    if let Err(why) = cli.command.split_snapshot_names() {
+        Cli::command().error(clap::error::ErrorKind::ValueValidation, shards::output::one_line(&why)).exit();
+    }
     let is_default_etc = matches.value_source("etc") == Some(ValueSource::DefaultValue);
     for path in cli.command.paths() {
         // With -c for another cluster the path is one inside that.
@@ -653,20 +665,40 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::Mirror(action) => crate::commands::mirror::mirror(context, action),
         Command::Revoke { recursive, path, .. } => revoke::revoke(context, &path, recursive),
         Command::Trash(action) => crate::commands::trash::trash(context, action),
-        Command::Local(Local::Up(shape)) => local::up(&shape),
+        Command::Local(Local::Up(shape)) => local::up(&shape, context.json),
         Command::Local(Local::Status { dir }) => local::status(&dir, context.json),
-        Command::Local(Local::Down { dir }) => local::down(&dir),
-        Command::Local(Local::Demo { shape, image }) => local::demo(&shape, image.as_deref()),
+        Command::Local(Local::Down { dir }) => local::down(&dir, context.json),
+        Command::Local(Local::Demo { shape, image }) => local::demo(&shape, image.as_deref(), context.json),
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "pstorage", &mut script);
-            print!("{}", String::from_utf8_lossy(&script));
-            Ok(())
+            let script = String::from_utf8_lossy(&script);
+            context.tell_page(json!({ "shell": shell.to_string(), "script": script }), script.trim_end())
         }
         Command::Man { dir } => {
             std::fs::create_dir_all(&dir).map_err(shards::text::at(&dir))?;
-            clap_mangen::generate_to(Cli::command(), &dir).map_err(shards::text::at(&dir))
+            clap_mangen::generate_to(Cli::command(), &dir).map_err(shards::text::at(&dir))?;
+            context.tell_json(json!({ "dir": dir.to_string_lossy() }))
         }
     };
     done.map(|()| ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_help_has_one_short_line_for_each_command() {
+        let cli = Cli::command();
+        let help = cli.clone().render_long_help().to_string();
+        let lines = help.lines().take_while(|line| *line != "Options:").filter(|line| line.starts_with("  "));
+        let lines = lines.inspect(|line| assert!(line.len() <= 80, "{line}"));
+        let mut listed: Vec<&str> = lines.filter_map(|line| line.split_whitespace().next()).collect();
+        let mut commands: Vec<&str> =
+            cli.get_subcommands().map(clap::Command::get_name).chain(["help"]).collect();
+        listed.sort_unstable();
+        commands.sort_unstable();
+        assert_eq!(listed, commands, "see GROUPS in help.rs");
+    }
 }

@@ -30,7 +30,7 @@ pub fn read(etc: &Path, cluster: &str) -> Result<Vec<SocketAddr>, String> {
             Ok(addrs)
         }
         (Ok(addrs), Err(why)) | (Err(why), Ok(addrs)) if !addrs.is_empty() => {
-            why.lines().for_each(|problem| input::warn(&format!("{problem}; skipped")));
+            input::warn(&format!("{why}; skipped"));
             Ok(addrs)
         }
         (Err(why), _) | (_, Err(why)) => Err(why),
@@ -53,7 +53,7 @@ pub fn refusal(etc: &Path, cluster: &str) -> Option<String> {
 fn addresses(file: &TextFile) -> Result<Vec<SocketAddr>, String> {
     let (addrs, problems) = resolve(file, |address| address.resolve(DEFAULT_MDS_PORT));
     if addrs.is_empty() && !problems.is_empty() {
-        return Err(problems.join("\n"));
+        return Err(problems.join("; "));
     }
     problems.iter().for_each(|problem| input::warn(&format!("{problem}; skipped")));
     Ok(addrs)
@@ -153,9 +153,7 @@ pub fn clusters(etc: &Path) -> Result<Vec<String>, String> {
     let names = entries.into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let known = |name: &String| {
         wire::check_cluster_name(name).is_ok()
-            && read(etc, name)
-                .inspect_err(|why| why.lines().for_each(input::warn))
-                .is_ok_and(|addrs| !addrs.is_empty())
+            && read(etc, name).inspect_err(|why| input::warn(why)).is_ok_and(|addrs| !addrs.is_empty())
     };
     Ok(names.filter(known).collect())
 }

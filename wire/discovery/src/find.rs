@@ -68,10 +68,10 @@ pub struct Found {
 /// No method knows the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "found no metadata server of cluster '{cluster}':{}\nCheck the name ('pstorage discover' shows the clusters of \
+    "found no metadata server of cluster '{cluster}'.{} Check the name ('pstorage discover' shows the clusters of \
      this network), or write the IP:PORT of a running metadata server into {bs_list}, or specify the right \
      directory with --etc",
-    lines(.tried)
+    sentences(.tried)
 )]
 pub struct NotFound {
     pub cluster: String,
@@ -79,8 +79,8 @@ pub struct NotFound {
     pub bs_list: String,
 }
 
-fn lines(tried: &[(Method, String)]) -> String {
-    tried.iter().map(|(method, why)| format!("\n  {method}: {}", why.replace('\n', "\n    "))).collect()
+fn sentences(tried: &[(Method, String)]) -> String {
+    tried.iter().map(|(method, why)| format!(" {method}: {why}.")).collect()
 }
 
 /// Asks one method after the other until one knows addresses of `cluster`. bs.list may be outdated: if none of its

@@ -67,6 +67,14 @@ impl Context {
             false => println!("{}", printable(&text())),
         }
     }
+
+    /// Ends a subcommand that is silent for people.
+    fn done(&self, value: Value) -> Result {
+        if self.json {
+            self.say(value, String::new);
+        }
+        Ok(())
+    }
 }
 
 /// For subcommands that need no cluster.
@@ -96,10 +104,14 @@ pub fn run(context: &Context, store: &Store, command: Command) -> Result {
             let host = host.unwrap_or_else(|| context.host());
             unregister(context, store, &context.iqn(&of)?, &host, force)
         }
-        Command::Delete { of, deletion } => delete(store, &context.iqn(&of)?, &deletion),
+        Command::Delete { of, deletion } => delete(context, store, &context.iqn(&of)?, &deletion),
         Command::Set(changes) => set(context, store, changes),
         Command::LunAdd { of, lun, new } => add_lun(context, store, &context.iqn(&of)?, lun, new),
-        Command::LunGrow { of, lun, size } => grow(context, store, &context.iqn(&of)?, lun, size),
+        Command::LunGrow { of, lun, size } => {
+            let iqn = context.iqn(&of)?;
+            grow(context, store, &iqn, lun, size)?;
+            context.done(json!({"iqn": iqn, "lun": lun, "size_bytes": size}))
+        }
         Command::LunList(of) => {
             let target = store.target(&context.iqn(&of)?)?;
             let luns =
@@ -107,7 +119,9 @@ pub fn run(context: &Context, store: &Store, command: Command) -> Result {
             context.say(json!(luns), || lun_table(&luns));
             Ok(())
         }
-        Command::LunDel { of, lun, deletion } => delete_lun(store, &context.iqn(&of)?, lun, &deletion),
+        Command::LunDel { of, lun, deletion } => {
+            delete_lun(context, store, &context.iqn(&of)?, lun, &deletion)
+        }
         Command::SnapshotCreate(snapshot) => create_snapshot(context, store, &snapshot),
         Command::SnapshotList(of) => list_snapshots(context, store, &context.iqn(&of)?),
         Command::SnapshotSwitch(snapshot) => {
@@ -116,12 +130,14 @@ pub fn run(context: &Context, store: &Store, command: Command) -> Result {
             let locked = store.lock(&iqn)?;
             locked.target.check_stopped()?;
             known_snapshot(store, &iqn, &snapshot)?;
-            store.restore_snapshot(&iqn, snapshot.lun, &snapshot.name)
+            store.restore_snapshot(&iqn, snapshot.lun, &snapshot.name)?;
+            context.done(json!({"iqn": iqn, "lun": snapshot.lun, "name": snapshot.name}))
         }
         Command::SnapshotDelete(snapshot) => {
             let iqn = context.iqn(&snapshot.of)?;
             known_snapshot(store, &iqn, &snapshot)?;
-            store.delete_snapshot(&iqn, snapshot.lun, &snapshot.name)
+            store.delete_snapshot(&iqn, snapshot.lun, &snapshot.name)?;
+            context.done(json!({"iqn": iqn, "lun": snapshot.lun, "name": snapshot.name}))
         }
         Command::AccountCreate { user, secret } => {
             check_user(&user)?;
@@ -130,18 +146,21 @@ pub fn run(context: &Context, store: &Store, command: Command) -> Result {
                     "account '{user}' already exists: 'account-set' changes its secret"
                 ));
             }
-            store.set_account(&AccountRecord { secret: read_secret(&secret)?, user })
+            store.set_account(&AccountRecord { secret: read_secret(&secret)?, user: user.clone() })?;
+            context.done(json!({ "user": user }))
         }
         Command::AccountSet { user, secret } => {
             store.account(&user)?;
-            store.set_account(&AccountRecord { secret: read_secret(&secret)?, user })
+            store.set_account(&AccountRecord { secret: read_secret(&secret)?, user: user.clone() })?;
+            context.done(json!({ "user": user }))
         }
         Command::AccountList => {
             let users = store.accounts()?;
-            context.say(json!(users), || users.join("\n"));
+            context
+                .say(json!(users), || users.iter().map(|user| one_line(user)).collect::<Vec<_>>().join("\n"));
             Ok(())
         }
-        Command::AccountDelete { user } => delete_account(store, user),
+        Command::AccountDelete { user } => delete_account(context, store, user),
         Command::State => state(context),
     }
 }
@@ -269,7 +288,9 @@ fn register(context: &Context, store: &Store, iqn: &str, portals: Vec<SocketAddr
         store.revoke(&target)?;
     }
     context.refresh(iqn);
-    context.say(json!({"iqn": iqn, "host": host}), || format!("{iqn} is registered on host {host}."));
+    context.say(json!({"iqn": iqn, "host": host}), || {
+        format!("{iqn} is registered on host {}.", one_line(&host))
+    });
     Ok(())
 }
 
@@ -279,23 +300,21 @@ fn unregister(context: &Context, store: &Store, iqn: &str, host: &str, force: bo
     locked.target.remove_way(host);
     locked.save()?;
     context.refresh(iqn);
-    Ok(())
+    context.done(json!({"iqn": iqn, "host": host}))
 }
 
-fn delete(store: &Store, iqn: &str, deletion: &Deletion) -> Result {
+fn delete(context: &Context, store: &Store, iqn: &str, deletion: &Deletion) -> Result {
     let target = store.target(iqn)?;
     target.check_stopped()?;
-    match deletion
-        .is_agreed(&format!("target {iqn} with {} and all data", plural(target.luns.len(), "LUN")))?
-    {
-        true => {
-            // Check again: somebody may have started it meanwhile.
-            let locked = store.lock(iqn)?;
-            locked.target.check_stopped()?;
-            store.delete(iqn)
-        }
-        false => Ok(()),
+    let what = format!("target {iqn} with {} and all data", plural(target.luns.len(), "LUN"));
+    let is_agreed = deletion.is_agreed(&what, context.json)?;
+    if is_agreed {
+        // Check again: somebody may have started it meanwhile.
+        let locked = store.lock(iqn)?;
+        locked.target.check_stopped()?;
+        store.delete(iqn)?;
     }
+    context.done(json!({"iqn": iqn, "dry_run": !is_agreed}))
 }
 
 /// Refuses accounts with which both initiators log in and a target proves itself. Whoever may log in to that target
@@ -348,7 +367,7 @@ fn set(context: &Context, store: &Store, changes: Changes) -> Result {
     }
     locked.save()?;
     context.refresh(&iqn);
-    Ok(())
+    context.done(json!({ "iqn": iqn }))
 }
 
 fn add_lun(context: &Context, store: &Store, iqn: &str, lun: Option<u16>, new: NewLun) -> Result {
@@ -399,13 +418,13 @@ fn grow(context: &Context, store: &Store, iqn: &str, lun: u16, size_bytes: u64) 
     }
 }
 
-fn delete_lun(store: &Store, iqn: &str, lun: u16, deletion: &Deletion) -> Result {
+fn delete_lun(context: &Context, store: &Store, iqn: &str, lun: u16, deletion: &Deletion) -> Result {
     let target = store.target(iqn)?;
     target.check_stopped()?;
     target.lun(lun)?;
     let size = size_text(store.lun_size_bytes(iqn, lun)?);
-    if !deletion.is_agreed(&format!("LUN {lun} ({size}) of {iqn} and its data"))? {
-        return Ok(());
+    if !deletion.is_agreed(&format!("LUN {lun} ({size}) of {iqn} and its data"), context.json)? {
+        return context.done(json!({"iqn": iqn, "lun": lun, "dry_run": true}));
     }
     // Check again: somebody may have changed it meanwhile.
     let mut locked = store.lock(iqn)?;
@@ -413,7 +432,8 @@ fn delete_lun(store: &Store, iqn: &str, lun: u16, deletion: &Deletion) -> Result
     locked.target.lun(lun)?;
     locked.target.luns.retain(|l| l.lun != lun);
     locked.write()?;
-    store.delete_lun(iqn, lun) // Still locked, or a new LUN could get the number.
+    store.delete_lun(iqn, lun)?; // Still locked, or a new LUN could get the number.
+    context.done(json!({"iqn": iqn, "lun": lun, "dry_run": false}))
 }
 
 fn create_snapshot(context: &Context, store: &Store, snapshot: &OfSnapshot) -> Result {
@@ -422,10 +442,11 @@ fn create_snapshot(context: &Context, store: &Store, snapshot: &OfSnapshot) -> R
     if store.snapshots(&iqn)?.iter().any(|s| s.lun == lun && s.name == *name) {
         return Error::refused(format!("LUN {lun} of {iqn} already has a snapshot '{name}'"));
     }
-    store.create_snapshot(&iqn, lun, name)
+    store.create_snapshot(&iqn, lun, name)?;
+    context.done(json!({"iqn": iqn, "lun": lun, "name": name}))
 }
 
-fn delete_account(store: &Store, user: String) -> Result {
+fn delete_account(context: &Context, store: &Store, user: String) -> Result {
     store.account(&user)?;
     let uses = |t: &Target| t.users.contains(&user) || t.mutual_user.as_ref() == Some(&user);
     match store.targets()?.iter().find(|target| uses(target)) {
@@ -433,7 +454,7 @@ fn delete_account(store: &Store, user: String) -> Result {
             "{} uses account '{user}': change that with 'pstorage-iscsi set' first",
             target.iqn
         )),
-        None => store.delete_account(&user),
+        None => store.delete_account(&user).and_then(|()| context.done(json!({ "user": user }))),
     }
 }
 
@@ -514,7 +535,7 @@ fn lun_json(store: &Store, target: &Target, lun: &Lun) -> Result<Value> {
 fn lun_table(luns: &[Value]) -> String {
     let mut rows = table(&["LUN", "SIZE", "BLOCK", "VENDOR", "PRODUCT", "SERIAL", "FILE"]);
     for lun in luns {
-        let word = |key: &str| lun[key].as_str().unwrap_or("-").to_string();
+        let word = |key: &str| one_line(lun[key].as_str().unwrap_or("-")).into_owned();
         rows.add_row([
             lun["lun"].to_string(),
             size_text(lun["size_bytes"].as_u64().unwrap_or(0)),
@@ -538,7 +559,7 @@ fn list_snapshots(context: &Context, store: &Store, iqn: &str) -> Result {
                 "{:04}-{:02}-{:02} {:02}:{:02}:{:02} UTC",
                 t.year, t.month, t.day, t.hour, t.minute, t.second
             );
-            rows.add_row([s.lun.to_string(), s.name.clone(), made_at, size_text(s.size_bytes)]);
+            rows.add_row([s.lun.to_string(), one_line(&s.name).into(), made_at, size_text(s.size_bytes)]);
         }
         rows.to_string()
     });
@@ -549,7 +570,7 @@ fn state(context: &Context) -> Result {
     let state = context.gateway()?;
     context.say(json!(state), || {
         if state.targets.is_empty() {
-            return format!("The gateway of host {} serves no target.", state.host);
+            return format!("The gateway of host {} serves no target.", one_line(&state.host));
         }
         let mut rows = table(&[
             "IQN",
@@ -570,7 +591,7 @@ fn state(context: &Context) -> Result {
                 size_text(t.read_bytes),
                 size_text(t.write_bytes),
             ];
-            let owner = t.owner.clone().unwrap_or_else(|| "-".into());
+            let owner = one_line(t.owner.as_deref().unwrap_or("-")).into_owned();
             let passed_on = match t.passed_on {
                 0 => "-".into(),
                 count => format!("{count} forwarded"),
@@ -578,11 +599,11 @@ fn state(context: &Context) -> Result {
             let row = [t.iqn.clone(), owner, passed_on, "-".into(), "-".into(), "-".into()];
             rows.add_row(row.into_iter().chain(sums));
             for s in &t.sessions {
-                let user = s.user.clone().unwrap_or_else(|| "-".into());
+                let user = one_line(s.user.as_deref().unwrap_or("-"));
                 rows.add_row([
                     "",
                     "",
-                    &s.initiator,
+                    &one_line(&s.initiator),
                     &s.address.to_string(),
                     &user,
                     &s.seconds.to_string(),

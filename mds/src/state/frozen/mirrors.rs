@@ -65,11 +65,11 @@ impl State {
             return Refusal { status: Status::BadRequest, detail: "this request is not a query".into() }
                 .into();
         };
-        let (above, mut found) = (self.path_of(top), Vec::new());
+        let (above, mut found) = (self.unmasked_path_of(top), Vec::new());
         for (directory, mirror) in self.mirrors() {
             if self.lies_in(directory, top) {
                 // Only a path that is too long to be shown whole lacks the prefix.
-                let path = self.path_of(directory);
+                let path = self.unmasked_path_of(directory);
                 let path = path.strip_prefix(&above).filter(|rest| !rest.is_empty()).unwrap_or("…");
                 let path = if directory == top { "" } else { path.trim_start_matches('/') }.into();
                 found.push(MirrorInfo { path, lag_s: mirror.lag_s(now_ms), mirror });

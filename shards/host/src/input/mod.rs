@@ -23,8 +23,8 @@ pub use password::Password;
 pub use signed::Field;
 pub use terminal::ask_secret;
 pub use value::{
-    DAY, HOUR, MILLISECOND, SECOND, boolean, duration, duration_in, milliseconds, number, seconds,
-    seconds_f64, size, size_in,
+    DAY, HOUR, MILLISECOND, SECOND, boolean, duration, duration_in, milliseconds, number, per_second,
+    seconds, seconds_f64, size, size_in,
 };
 
 use std::collections::BTreeSet;

@@ -209,13 +209,29 @@ fn sizes_have_binary_units() {
 }
 
 #[test]
+fn rates_count_bytes() {
+    for text in ["100M", "100MB/s", "100 MiB/S", "'100M /sec'", "100mb/s", "100MBps"] {
+        assert_eq!(size(per_second(text).unwrap(), 1), Ok(100 << 20), "{text}");
+    }
+    for bits in ["100Mb/s", "1Gib/s", "100mbps", "1Gbit/s", "100Mbit"] {
+        assert!(per_second(bits).unwrap_err().contains("not bits"), "{bits}");
+    }
+    for bad in ["/s", "100M/h", "100M/s/s"] {
+        assert!(size(per_second(bad).unwrap(), 1).is_err(), "{bad}");
+    }
+}
+
+#[test]
 fn durations_have_units() {
+    for (text, days) in [("1mo", 30), ("3 Months", 90), ("1Y", 365), ("1y6mo1w", 552)] {
+        assert_eq!(duration(text, SECOND), Ok(days * DAY), "{text}");
+    }
     for text in
         ["5400", "5400s", "90m", "90 Min", "1.5h", "1h30m", "1 hour 30 minutes", "5400000ms", "'1H 30M'"]
     {
         assert_eq!(duration(text, SECOND), Ok(Duration::from_secs(5400)), "{text}");
     }
-    for bad in ["", "h", "-1", "1h30", "1 30", "30s1h", "1:30", "1,5h", "2y", "1e3", "99999999999999999999w"]
+    for bad in ["", "h", "-1", "1h30", "1 30", "30s1h", "1:30", "1,5h", "2q", "1e3", "99999999999999999999w"]
     {
         assert!(duration(bad, SECOND).is_err(), "{bad}");
     }
@@ -339,7 +355,7 @@ proptest! {
         text in "[-0-9.,:%\\[\\] #=\"'“a-fhKMsµ\\\\\x1b\0\r\n\u{a0}]{0,12}", noise in prop::collection::vec(any::<u8>(), 0..4),
     ) {
         let mut messages = vec![size(&text, 1).err(), duration(&text, SECOND).err(), boolean(&text).err()];
-        messages.extend([Address::parse(&text).err(), size_in(&text, 1024).err()]);
+        messages.extend([Address::parse(&text).err(), size_in(&text, 1024).err(), per_second(&text).err()]);
         if let Ok(file) = TextFile::from_bytes("f", [text.as_bytes(), &noise].concat()) {
             messages.extend([file.json().err(), file.pem().err(), file.hex_keys::<2>().err()]);
             messages.push(file.settings(Line::shell_content, |_, _| Ok(())).err());

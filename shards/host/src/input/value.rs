@@ -96,6 +96,20 @@ pub fn size_in(text: &str, unit: u64) -> Result<u64, String> {
     })
 }
 
+/// The size in a rate such as `100MB/s`, for [`size`] or [`size_in`]. The `/s` may be left out.
+pub fn per_second(text: &str) -> Result<&str, String> {
+    let (text, lower) = (bare(text), keyword(text));
+    let size = ["/s", "/sec", "/second", "ps"].iter().find_map(|suffix| lower.strip_suffix(suffix));
+    let size = size.map(|size| trim(&text[..size.len()]));
+    // Network people write Mb/s and mbps for bits, which would be eight times too much.
+    let unit = size.and_then(|size| size.strip_suffix('b'));
+    let is_bits = unit.is_some_and(|unit| lower.ends_with("ps") || unit.contains(char::is_uppercase));
+    if is_bits || lower.contains("bit") {
+        return Err(format!("'{}': rates count bytes, not bits, as in 100MB/s", excerpt(text)));
+    }
+    Ok(size.unwrap_or(text))
+}
+
 fn time_unit(word: &str) -> Option<Duration> {
     Some(match &*word.to_ascii_lowercase() {
         "us" | "µs" | "usec" | "microsecond" | "microseconds" => Duration::from_micros(1),
@@ -105,11 +119,14 @@ fn time_unit(word: &str) -> Option<Duration> {
         "h" | "hr" | "hrs" | "hour" | "hours" => HOUR,
         "d" | "day" | "days" => DAY,
         "w" | "week" | "weeks" => 7 * DAY,
+        "mo" | "mon" | "month" | "months" => 30 * DAY,
+        "y" | "yr" | "yrs" | "year" | "years" => 365 * DAY,
         _ => return None,
     })
 }
 
-/// Parses a duration: `500ms`, `30s`, `5 min`, `1.5h`, `1h30m`, `7d`. A plain number counts in `unit`s.
+/// Parses a duration: `500ms`, `30s`, `5 min`, `1.5h`, `1h30m`, `7d`, `1mo` (30 days), `1y` (365 days). A plain
+/// number counts in `unit`s.
 pub fn duration(text: &str, unit: Duration) -> Result<Duration, String> {
     let shown = excerpt(text);
     let unclear = || format!("'{shown}' is not a duration such as 30s, 5m or 2h{}", comma_advice(text));
@@ -121,7 +138,7 @@ pub fn duration(text: &str, unit: Duration) -> Result<Duration, String> {
             "" if last.is_none() && after.is_empty() => unit,
             "" => return Err(unclear()),
             _ => time_unit(word).ok_or_else(|| {
-                format!("'{shown}': the unit '{}' is unknown; use ms, s, m, h, d or w", excerpt(word))
+                format!("'{shown}': the unit '{}' is unknown; use ms, s, m, h, d, w, mo or y", excerpt(word))
             })?,
         };
         // "5m5m" or "30s1h" is more likely a slip than a sum.

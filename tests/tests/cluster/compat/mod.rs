@@ -8,7 +8,7 @@ mod library_0_6;
 mod model;
 mod paths_0_6;
 mod pins;
-mod site;
+pub mod site;
 mod upgrade;
 
 use std::path::{Path, PathBuf};

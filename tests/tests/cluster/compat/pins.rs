@@ -140,11 +140,7 @@ fn observe_usage(programs: &Path, command: &str, found: &mut Pins) -> Vec<String
     for variable in help.text.split("[env: ").skip(1) {
         note(&format!("env {}", variable.split(['=', ']']).next().expect("a name")));
     }
-    let listed =
-        help.text.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
-    let names =
-        listed.filter(|line| !line.starts_with("   ")).filter_map(|line| line.split_whitespace().next());
-    names.filter(|name| *name != "help").map(|name| format!("{command} {name}")).collect()
+    crate::every_command::subcommands(&help.text).map(|name| format!("{command} {name}")).collect()
 }
 
 // ---- Answers of a cluster ----

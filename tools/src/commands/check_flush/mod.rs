@@ -86,7 +86,7 @@ fn file_blocks(text: &str) -> Result<u32, String> {
 
 pub fn check_flush(arguments: &Arguments, json: bool) -> Outcome<ExitCode> {
     let (server, dir) = match (&arguments.listen, &arguments.server, &arguments.dir) {
-        (Some(at), ..) => return server::serve(*at, &arguments.records).map(|()| ExitCode::SUCCESS),
+        (Some(at), ..) => return server::serve(*at, &arguments.records, json).map(|()| ExitCode::SUCCESS),
         (None, Some(server), Some(dir)) => (*server, dir.clone()),
         _ => return Err("use -l to run the server, or -s HOST -d DIR to test a drive".into()),
     };

@@ -80,7 +80,7 @@ impl Book {
 }
 
 /// Serves until the process ends; returns only with an error.
-pub fn serve(at: SocketAddr, records: &Path) -> Outcome {
+pub fn serve(at: SocketAddr, records: &Path, json: bool) -> Outcome {
     let records = std::path::absolute(records).map_err(shards::text::at(&records))?;
     // Before anything is written: another server may be using these records.
     let listener =
@@ -88,15 +88,19 @@ pub fn serve(at: SocketAddr, records: &Path) -> Outcome {
     let at = listener.local_addr().map_err(|e| e.to_string())?;
     let book = Arc::new(Book::load(&records)?);
     book.save()?;
-    println!("Listening on {at}, recording in {}. On the host to test run:", records.display());
     let any = at.ip().is_unspecified();
     let server = if any { format!("{}:{}", shards::host::host_name(), at.port()) } else { at.to_string() };
-    println!("  pstorage check-flush -s {server} -d DIR");
+    if json {
+        println!("{}", serde_json::json!({ "listen": at, "records": records.to_string_lossy() }));
+    } else {
+        println!("Listening on {at}, recording in {}. On the host to test run:", records.display());
+        println!("  pstorage check-flush -s {server} -d DIR");
+    }
     let accept = book.clone();
     std::thread::spawn(move || {
         for conn in listener.incoming().flatten() {
             let book = accept.clone();
-            std::thread::spawn(move || talk(conn, &book));
+            std::thread::spawn(move || talk(conn, &book, json));
         }
     });
     loop {
@@ -105,15 +109,15 @@ pub fn serve(at: SocketAddr, records: &Path) -> Outcome {
     }
 }
 
-fn talk(conn: TcpStream, book: &Book) {
+fn talk(conn: TcpStream, book: &Book, json: bool) {
     let peer = conn.peer_addr().map_or_else(|_| "somebody".into(), |a| a.to_string());
     let _ = conn.set_nodelay(true);
-    if let Err(why) = listen_to(&conn, book) {
+    if let Err(why) = listen_to(&conn, book, json) {
         eprintln!("{peer}: {why}");
     }
 }
 
-fn listen_to(mut conn: &TcpStream, book: &Book) -> Outcome {
+fn listen_to(mut conn: &TcpStream, book: &Book, json: bool) -> Outcome {
     let mut lines = BufReader::new(conn);
     let Some(first) = line(&mut lines)? else { return Ok(()) };
     if let Some(run) = first.strip_prefix("done ") {
@@ -133,7 +137,10 @@ fn listen_to(mut conn: &TcpStream, book: &Book) -> Outcome {
         let known = r.runs.contains_key(run);
         let own = known.then(|| r.runs[run].clone());
         if !known && earlier.is_none() {
-            println!("{place}: a test with {} begins", plural(threads, "thread"));
+            match json {
+                true => println!("{}", serde_json::json!({ "place": place, "threads": threads })),
+                false => println!("{place}: a test with {} begins", plural(threads, "thread")),
+            }
             r.runs.insert(run.into(), record);
         }
         own.or(earlier)

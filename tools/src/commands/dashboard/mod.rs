@@ -148,7 +148,9 @@ pub fn dashboard(context: &Context, arguments: &Arguments) -> Outcome {
         }
     });
     let scheme = if arguments.tls_cert.is_some() { "https" } else { "http" };
-    println!("The dashboard of cluster '{cluster}' is at {scheme}://{}/", server.addr().map_err(failed)?);
+    let url = format!("{scheme}://{}/", server.addr().map_err(failed)?);
+    let facts = serde_json::json!({ "cluster": cluster, "url": url });
+    context.announce(facts, &format!("The dashboard of cluster '{cluster}' is at {url}"));
     server.open(Box::new(move |request| site.answer(request)));
     shards::host::wait_for_termination();
     Ok(())

@@ -1,5 +1,6 @@
 //! What a check found, and what to do about it.
 
+use shards::output::one_line;
 use std::fmt;
 
 /// The result of a check. The worst is the largest.
@@ -80,11 +81,11 @@ impl fmt::Display for Finding {
         };
         write!(f, "  {mark} {}", self.check)?;
         if !self.subject.is_empty() {
-            write!(f, " {}", shards::output::one_line(&self.subject))?;
+            write!(f, " {}", one_line(&self.subject))?;
         }
-        write!(f, ": {}", self.found)?;
+        write!(f, ": {}", one_line(&self.found))?;
         if !self.todo.is_empty() {
-            write!(f, "\n         {}", self.todo)?;
+            write!(f, "\n         {}", one_line(&self.todo))?;
         }
         Ok(())
     }

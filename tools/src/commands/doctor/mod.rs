@@ -66,7 +66,12 @@ pub fn diagnose(context: &Context, dirs: &[PathBuf]) -> Diagnosis {
 impl fmt::Display for Diagnosis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for part in &self.parts {
-            writeln!(f, "{} {}", if part.of == "host" { "Host" } else { "Cluster" }, part.name)?;
+            writeln!(
+                f,
+                "{} {}",
+                if part.of == "host" { "Host" } else { "Cluster" },
+                shards::output::one_line(&part.name)
+            )?;
             part.findings.iter().try_for_each(|finding| writeln!(f, "{finding}"))?;
             writeln!(f)?;
         }

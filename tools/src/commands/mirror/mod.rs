@@ -89,9 +89,9 @@ pub struct Run {
     #[arg(long, value_name = "DIR")]
     to_etc: Option<PathBuf>,
     /// The time from one snapshot to the next.
-    #[arg(long = "every", value_name = "TIME", default_value = "5m", value_parser = seconds(1..=YEAR_S))]
+    #[arg(long = "every", value_name = "TIME", default_value = "5m", value_parser = crate::retention::flag("--every", 1..=YEAR_S))]
     every_s: u64,
-    /// Send at most this much data in a second, such as 50M.
+    /// Send at most this much data in a second, such as 50MB/s.
     #[arg(long, value_name = "SIZE", value_parser = parse_limit, allow_hyphen_values = true)]
     limit: Option<u64>,
     /// The health of both clusters warns if the copy is older; 0: never. [default: three periods, and at least 5m;
@@ -110,7 +110,7 @@ pub struct Run {
 }
 
 fn parse_limit(text: &str) -> Outcome<u64> {
-    let limit = shards::text::parse_size(text, 1)?;
+    let limit = shards::text::parse_size(shards::input::per_second(text)?, 1)?;
     if limit < 64 << 10 {
         Err("the limit is in bytes per second, and at least 64K: specify one such as 50M".into())
     } else {
@@ -201,14 +201,14 @@ fn status(context: &Context, path: &str) -> Outcome {
         let (whole, mirror) = (plain_path(&format!("{path}/{}", info.path))?, &info.mirror);
         let lag =
             tables::duration(info.lag_s) + if mirror.has_synced { "" } else { ", no snapshot has arrived" };
-        table.add_row([&*whole, mirror.role.name(), &shards::output::one_line(&mirror.peer), &lag]);
+        table.add_row([&*whole, mirror.role.name(), &mirror.peer, &lag]);
         listed.push(json!({
             "path": whole, "role": mirror.role.name(), "peer": mirror.peer, "epoch": mirror.epoch, "lag_s": info.lag_s,
             "max_lag_s": mirror.max_lag_s, "synced_ms": mirror.has_synced.then_some(mirror.synced_ms),
         }));
     }
     let text = if all.is_empty() { format!("Nothing in {path} is mirrored.") } else { table.to_string() };
-    context.tell(json!({ "mirrors": listed }), &text)
+    context.tell_page(json!({ "mirrors": listed }), &text)
 }
 
 /// Learns of SIGTERM and SIGINT.
@@ -276,7 +276,7 @@ fn run(context: &Context, arguments: &Run) -> Outcome {
                 let (name, bytes) = (&done.name, tables::human(done.data_bytes));
                 let sentence =
                     format!("{}:{} holds snapshot '{name}': {bytes} sent.", arguments.to, job.to_path);
-                println!("{}", if context.json { facts.to_string() } else { sentence });
+                context.announce(facts, &sentence);
                 pause = Duration::from_millis(500);
                 match done.is_resumed {
                     // That snapshot is older than this round.

@@ -46,7 +46,7 @@ pub fn report(context: &Context, out: Option<&Path>) -> Outcome {
         let _ = std::fs::remove_file(&path);
     })?;
     if context.json {
-        return crate::print_json(&serde_json::json!({"file": path, "bytes": bytes}));
+        return crate::print_json(&serde_json::json!({"file": path.to_string_lossy(), "bytes": bytes}));
     }
     println!("Wrote {} ({}).", path.display(), human(bytes));
     println!(

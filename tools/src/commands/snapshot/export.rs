@@ -1,6 +1,7 @@
 //! `snapshot diff` and `snapshot send`: what a snapshot holds, or what has changed since another one.
 
 use super::Of;
+use super::reference::{name_for, path_and_name, split_within};
 use crate::transfer::plan::Plan;
 use crate::transfer::progress_bar;
 use crate::transfer::send::{Position, send as send_plan};
@@ -23,10 +24,24 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Diff {
     #[command(flatten)]
     pub of: Of,
-    /// The earlier snapshot.
+    /// The earlier snapshot; after PATH@OLD, the later one.
     old: String,
     /// The later snapshot.
+    #[arg(value_name = "NEW")]
+    typed_new: Option<String>,
+    /// Set by [`Diff::split_names`].
+    #[arg(skip)]
     new: String,
+}
+
+impl Diff {
+    pub fn split_names(&mut self) -> Outcome {
+        let (old, new) = self.typed_new.as_ref().map_or((None, &self.old), |new| (Some(&*self.old), new));
+        let (path, old) = path_and_name(&self.of.path, old, split_within)?;
+        self.new = name_for(&path, new, split_within)?;
+        (self.of.path, self.old) = (path, old);
+        Ok(())
+    }
 }
 
 #[derive(Args)]
@@ -35,10 +50,21 @@ pub struct Send {
     pub of: Of,
     /// A snapshot of the path, or of a directory above it.
     #[arg(value_name = "SNAPSHOT")]
+    typed_name: Option<String>,
+    /// Set by [`Send::split_names`].
+    #[arg(skip)]
     name: String,
     /// Send only what has changed since this snapshot, which the receiver must have.
     #[arg(long, value_name = "OLD")]
     from: Option<String>,
+}
+
+impl Send {
+    pub fn split_names(&mut self) -> Outcome {
+        (self.of.path, self.name) = path_and_name(&self.of.path, self.typed_name.as_deref(), split_within)?;
+        self.from = self.from.as_ref().map(|old| name_for(&self.of.path, old, split_within)).transpose()?;
+        Ok(())
+    }
 }
 
 /// A file or directory in a snapshot.
@@ -108,11 +134,21 @@ pub fn send(context: &Context, arguments: &Send) -> Outcome {
     })?;
     writer.end().map_err(failed)?;
     // A backup that is reported done survives a power cut.
-    if out.metadata().is_ok_and(|found| found.is_file()) { out.sync_all().map_err(failed) } else { Ok(()) }
+    if out.metadata().is_ok_and(|found| found.is_file()) {
+        out.sync_all().map_err(failed)?;
+    }
+    if context.json {
+        // Standard output holds the stream.
+        let (Send { of, name, from, .. }, id) = (arguments, shards::text::hex(&header.snapshot.id));
+        let facts =
+            json!({ "path": of.path, "name": name, "id": id, "from": from, "data_bytes": header.data_bytes });
+        eprintln!("{facts}");
+    }
+    Ok(())
 }
 
 pub fn diff(context: &Context, arguments: &Diff) -> Outcome {
-    let Diff { of: Of { path, .. }, old, new } = arguments;
+    let Diff { of: Of { path, .. }, old, new, .. } = arguments;
     let site = Site::connect(context, "snapshot diff", TIMEOUT)?;
     let (header, plan) = plan(&site, path, Some(old), new)?;
     let (mut files, mut lines) = (Vec::new(), Vec::new());
@@ -136,7 +172,7 @@ pub fn diff(context: &Context, arguments: &Diff) -> Outcome {
         if header.is_directory {
             let from =
                 facts["from"].as_str().filter(|from| from != name).map(|from| format!(" (from {from})"));
-            let (bytes, name) = (tables::human(step.data_bytes_from(0)), shards::output::one_line(name));
+            let bytes = tables::human(step.data_bytes_from(0));
             lines.push(format!("{change:<8} {bytes:>8}  {name}{}", from.unwrap_or_default()));
         } else {
             lines.push(format!("{:>14} {:>14}  NOW", "OFFSET", "LENGTH"));
@@ -156,5 +192,5 @@ pub fn diff(context: &Context, arguments: &Diff) -> Outcome {
         }
         _ => facts["files"] = json!(files),
     }
-    context.tell(facts, &lines.join("\n"))
+    context.tell_page(facts, &crate::page_of(&lines))
 }

@@ -2,13 +2,13 @@
 
 mod export;
 mod import;
+pub(super) mod reference;
 
-use crate::{Context, Outcome, Paths, tables};
+use crate::{Context, Outcome, Paths, confirm, tables};
 use clap::{Args, Subcommand};
 use client::Cluster;
 use serde_json::{Value, json};
 use shards::text::Civil;
-use std::io::IsTerminal;
 use std::time::SystemTime;
 use wire::mds_api::{SnapshotInfo, check_snapshot_name};
 
@@ -62,7 +62,7 @@ pub enum Snapshot {
 pub struct Of {
     #[command(flatten)]
     pub paths: Paths,
-    /// The file or directory: on a mount, or its path inside the cluster.
+    /// The file or directory: on a mount, or its path inside the cluster. PATH@SNAPSHOT names the snapshot too.
     pub path: String,
 }
 
@@ -72,13 +72,42 @@ pub struct Existing {
     of: Of,
     /// Its name, as 'snapshot list' shows it.
     #[arg(value_name = "SNAPSHOT")]
+    typed_name: Option<String>,
+    /// Set by [`Snapshot::split_names`].
+    #[arg(skip)]
     name: String,
     /// Do not ask. Without a terminal nothing is asked either.
     #[arg(short = 'y', long)]
     yes: bool,
 }
 
+impl Existing {
+    /// A file whose own name is PATH@SNAPSHOT may have been meant, with its snapshot forgotten.
+    fn check_unambiguous(&self, context: &Context) -> Outcome {
+        let whole = at(&self.of.path, &self.name);
+        if self.typed_name.is_none() && reference::is_entry(context, &whole)? {
+            return Err(format!("{whole} is a file or directory: specify PATH and SNAPSHOT separately"));
+        }
+        Ok(())
+    }
+}
+
 impl Snapshot {
+    /// Takes PATH@SNAPSHOT apart where that needs no cluster. An error is one of usage.
+    pub fn split_names(&mut self) -> Outcome {
+        match self {
+            Snapshot::Rollback(existing) | Snapshot::Delete(existing) => {
+                let Existing { of, typed_name, name, .. } = existing;
+                (of.path, *name) =
+                    reference::path_and_name(&of.path, typed_name.as_deref(), reference::split)?;
+                Ok(())
+            }
+            Snapshot::Diff(diff) => diff.split_names(),
+            Snapshot::Send(send) => send.split_names(),
+            Snapshot::Create { .. } | Snapshot::List { .. } | Snapshot::Receive(_) => Ok(()),
+        }
+    }
+
     pub fn is_of_a_cluster(&self) -> bool {
         !matches!(self, Snapshot::Receive(import::Receive { to_file: Some(_), .. }))
     }
@@ -98,8 +127,12 @@ impl Snapshot {
 }
 
 pub fn snapshot(context: &Context, command: Snapshot) -> Outcome {
+    if let Snapshot::Rollback(existing) | Snapshot::Delete(existing) = &command {
+        existing.check_unambiguous(context)?;
+    }
     match command {
         Snapshot::Create { of: Of { path, .. }, name } => {
+            let (path, name) = if name.is_some() { (path, name) } else { reference::resolve(context, path)? };
             let name = name.unwrap_or_else(name_by_time);
             let made = with_cluster(context, &path, |cluster| cluster.snapshot_create(&path, &name))?;
             context.tell(facts(&path, &made), &format!("Snapshot {} was created.", at(&path, &name)))
@@ -107,14 +140,17 @@ pub fn snapshot(context: &Context, command: Snapshot) -> Outcome {
         Snapshot::Diff(arguments) => export::diff(context, &arguments),
         Snapshot::Send(arguments) => export::send(context, &arguments),
         Snapshot::Receive(arguments) => import::receive(context, &arguments),
-        Snapshot::List { of, no_space } => list(context, &of.path, no_space),
-        Snapshot::Rollback(Existing { of: Of { path, .. }, name, yes }) => {
+        Snapshot::List { of, no_space } => {
+            let (path, name) = reference::resolve(context, of.path)?;
+            list(context, &path, name.as_deref(), no_space)
+        }
+        Snapshot::Rollback(Existing { of: Of { path, .. }, name, yes, .. }) => {
             confirm(yes, &format!("Roll {path} back to '{name}'? All changes since are lost."))?;
             with_cluster(context, &path, |cluster| cluster.snapshot_rollback(&path, &name))?;
             context
                 .tell(json!({ "path": path, "name": name }), &format!("{path} was rolled back to '{name}'."))
         }
-        Snapshot::Delete(Existing { of: Of { path, .. }, name, yes }) => {
+        Snapshot::Delete(Existing { of: Of { path, .. }, name, yes, .. }) => {
             confirm(yes, &format!("Delete snapshot {}?", at(&path, &name)))?;
             with_cluster(context, &path, |cluster| cluster.snapshot_delete(&path, &name))?;
             context.tell(
@@ -153,20 +189,6 @@ fn name_by_time() -> String {
     format!("{year}{month:02}{day:02}-{hour:02}{minute:02}{second:02}")
 }
 
-fn confirm(yes: bool, question: &str) -> Outcome {
-    let stdin = std::io::stdin();
-    if yes || !stdin.is_terminal() {
-        return Ok(());
-    }
-    eprint!("{} yes or no: ", shards::output::printable(question));
-    let mut answer = String::new();
-    stdin.read_line(&mut answer).map_err(|error| format!("reading the answer: {error}"))?;
-    match &*shards::input::keyword(&answer) {
-        "yes" | "y" => Ok(()),
-        _ => Err("nothing was changed".into()),
-    }
-}
-
 pub(crate) fn facts(path: &str, snapshot: &SnapshotInfo) -> Value {
     json!({
         "path": path,
@@ -181,7 +203,7 @@ pub(crate) fn facts(path: &str, snapshot: &SnapshotInfo) -> Value {
     })
 }
 
-fn list(context: &Context, path: &str, no_space: bool) -> Outcome {
+fn list(context: &Context, path: &str, only: Option<&str>, no_space: bool) -> Outcome {
     let all = with_cluster(context, path, |cluster| {
         let with_space = |snapshot: SnapshotInfo| {
             let space = (!no_space).then(|| cluster.snapshot_exclusive_bytes(&snapshot)).transpose();
@@ -190,8 +212,12 @@ fn list(context: &Context, path: &str, no_space: bool) -> Outcome {
             let space = space.map_err(unknown).ok().flatten();
             (snapshot, space)
         };
-        Ok(cluster.snapshots(path)?.into_iter().map(with_space).collect::<Vec<_>>())
+        let is_wanted = |snapshot: &SnapshotInfo| only.is_none_or(|name| name == snapshot.name);
+        Ok(cluster.snapshots(path)?.into_iter().filter(is_wanted).map(with_space).collect::<Vec<_>>())
     })?;
+    if let Some(name) = only.filter(|_| all.is_empty()) {
+        return Err(format!("{path} has no snapshot '{name}'"));
+    }
     let mut table = tables::table(&["SNAPSHOT", "CREATED", "FILES", "SIZE", "EXCLUSIVE"]);
     let mut listed = Vec::new();
     for (snapshot, space) in &all {
@@ -207,6 +233,9 @@ fn list(context: &Context, path: &str, no_space: bool) -> Outcome {
         facts["exclusive_bytes"] = json!(space);
         listed.push(facts);
     }
-    let text = if all.is_empty() { format!("{path} has no snapshots.") } else { table.to_string() };
-    context.tell(json!({ "path": path, "snapshots": listed }), &text)
+    let facts = json!({ "path": path, "snapshots": listed });
+    match all.is_empty() {
+        true => context.tell(facts, &format!("{path} has no snapshots.")),
+        false => context.tell_page(facts, &table.to_string()),
+    }
 }

@@ -20,6 +20,9 @@ use std::time::Duration;
 const LOOK: Duration = Duration::from_millis(50);
 
 pub fn top(context: &Context, conf: Conf) -> Outcome {
+    if context.json {
+        return super::stat::stat(context, &conf, false);
+    }
     if !std::io::stdout().is_terminal() {
         return Err("top needs a terminal; for a file or a script use 'stat', with --json or -X".into());
     }

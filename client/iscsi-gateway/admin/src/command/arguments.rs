@@ -79,9 +79,11 @@ pub struct Deletion {
 
 impl Deletion {
     /// Whether to delete `what`; asks if needed.
-    pub(super) fn is_agreed(&self, what: &str) -> Result<bool> {
+    pub(super) fn is_agreed(&self, what: &str, json: bool) -> Result<bool> {
         if self.dry_run {
-            println!("Would delete {what}. Nothing was changed.");
+            if !json {
+                println!("Would delete {what}. Nothing was changed.");
+            }
             return Ok(false);
         }
         let stdin = std::io::stdin();

@@ -18,7 +18,7 @@ struct Arguments {
     #[command(flatten)]
     options: Options,
     /// Print JSON.
-    #[arg(long)]
+    #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
     command: Command,
@@ -26,10 +26,12 @@ struct Arguments {
 
 pub fn main() -> ExitCode {
     shards::host::end_with_readers();
-    match run(Arguments::parse()) {
+    let arguments = shards::output::parse_arguments(std::env::args_os(), Arguments::try_parse_from)
+        .unwrap_or_else(|error| error.exit());
+    match run(arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("pstorage-iscsi: {}", shards::output::printable(&error.to_string()));
+            eprintln!("pstorage-iscsi: {}", shards::output::one_line(&error.to_string()));
             ExitCode::FAILURE
         }
     }

@@ -40,10 +40,12 @@ struct Arguments {
 pub fn main() -> ExitCode {
     // First of all, so that every thread inherits it.
     shards::host::join_io_path();
-    match run(Arguments::parse()) {
+    let arguments = shards::output::parse_arguments(std::env::args_os(), Arguments::try_parse_from)
+        .unwrap_or_else(|error| error.exit());
+    match run(arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("pstorage-iscsid: {}", shards::output::printable(&error.to_string()));
+            eprintln!("pstorage-iscsid: {}", shards::output::one_line(&error.to_string()));
             ExitCode::FAILURE
         }
     }

@@ -1,0 +1,181 @@
+//! The parts of the help that clap can't derive: the groups of commands, and the attributes of `set-attr`.
+
+use clap::builder::Styles;
+use wire::attribute::Attribute;
+use wire::coding::Encoding;
+use wire::property::{self, KNOWN};
+use wire::schedule::SNAPSHOT_SCHEDULE;
+
+/// Each group's title, and its commands with their summaries.
+const GROUPS: &[(&str, &[(&str, &str)])] = &[
+    (
+        "Monitoring",
+        &[
+            ("health", "Lists what is wrong, with cause and remedy"),
+            ("stat", "Shows the state of the cluster"),
+            ("top", "Shows the state of the cluster live"),
+            ("dashboard", "Serves a read-only web page about the cluster"),
+            ("get-event", "Shows the event log"),
+        ],
+    ),
+    (
+        "File",
+        &[
+            ("get-attr", "Shows the attributes of a file or directory"),
+            ("set-attr", "Sets replicas, encoding, limits, quota, trash and more"),
+            ("encode", "Erasure-codes files now"),
+            ("clone", "Clones a file or snapshot without copying its data"),
+            ("snapshot", "Takes, rolls back, sends and receives snapshots"),
+            ("trash", "Lists, restores and deletes removed files"),
+            ("revoke", "Takes a file's leases from the hosts that use it"),
+        ],
+    ),
+    (
+        "Virtual disk",
+        &[
+            ("vhost-user-blk", "Serves a file as a virtio disk"),
+            ("nbd", "Serves a file as a network block device"),
+        ],
+    ),
+    (
+        "Cluster",
+        &[
+            ("local", "Runs a whole cluster on this machine, for evaluation"),
+            ("discover", "Finds clusters and their metadata servers"),
+            ("get-config", "Shows the cluster's settings"),
+            ("set-config", "Changes the cluster's settings"),
+            ("maintenance", "Takes a host out of service without a rebuild"),
+            ("upgrade", "Shows all versions, and finalizes an upgrade"),
+        ],
+    ),
+    (
+        "Server",
+        &[
+            ("make-mds", "Creates a metadata server, and with -I the cluster"),
+            ("add-mds", "Adds a metadata server to a running cluster"),
+            ("rm-mds", "Removes a metadata server"),
+            ("make-cs", "Creates a chunk server"),
+            ("configure-cs", "Shows or changes a chunk server's configuration"),
+            ("rm-cs", "Drains and removes a chunk server"),
+            ("advise-configuration", "Proposes journals and read caches for an SSD"),
+            ("list-services", "Lists the servers of this host"),
+        ],
+    ),
+    (
+        "Security",
+        &[
+            ("auth-node", "Joins this node with the password or a token"),
+            ("deauth-node", "Revokes a node"),
+            ("list-nodes", "Lists the nodes and their roles"),
+            ("show-role", "Shows the number and the role of this node"),
+            ("set-role", "Changes the role of a node, or of the password"),
+            ("make-token", "Creates a token with which hosts join in a role"),
+            ("list-tokens", "Lists the tokens"),
+            ("revoke-token", "Revokes a token"),
+            ("passwd", "Changes the cluster's password"),
+            ("rotate-key", "Rotates the key that signs the nodes' certificates"),
+        ],
+    ),
+    (
+        "Troubleshooting",
+        &[
+            ("doctor", "Checks this host and the cluster, and says what to do"),
+            ("explain", "Explains the state of a file, chunk or chunk server"),
+            ("trace", "Breaks down the latency of a request"),
+            ("check", "Reads and verifies all replicas and fragments"),
+            ("check-flush", "Tests whether a drive loses flushed data at a power cut"),
+            ("report", "Collects logs and state in one file, without secrets"),
+        ],
+    ),
+    (
+        "Disaster recovery",
+        &[
+            ("mirror", "Keeps a directory copied to another cluster"),
+            ("backup-metadata", "Writes the cluster's metadata to a file"),
+            ("restore-metadata", "Creates a metadata server from a backup"),
+            ("recover-mds", "Makes a surviving metadata server the only one"),
+            ("recovery", "Shows or finishes a recovery of the metadata"),
+        ],
+    ),
+    (
+        "License",
+        &[
+            ("load-license", "Loads a license, which is optional"),
+            ("update-license", "Replaces the license by a newer one"),
+            ("view-license", "Shows the license"),
+            ("stat-license", "Shows whether the license is valid, and its use"),
+        ],
+    ),
+    (
+        "Help",
+        &[
+            ("help", "Describes a command, as COMMAND --help does"),
+            ("man", "Writes the manual pages into a directory"),
+            ("completion", "Prints a completion script for a shell"),
+        ],
+    ),
+];
+
+/// The template of `pstorage --help`.
+pub fn template() -> String {
+    let styles = Styles::default();
+    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let mut text = String::from("{about}\n\n{usage-heading} {usage}\n");
+    for (title, commands) in GROUPS {
+        text += &format!("\n{header}{title} commands:{header:#}\n");
+        for (name, summary) in *commands {
+            text += &format!("  {literal}{name:20}{literal:#}  {summary}\n");
+        }
+    }
+    text + &format!("\n{header}Options:{header:#}\n{{options}}")
+}
+
+fn attribute_names() -> impl Iterator<Item = &'static str> {
+    Attribute::names().chain(KNOWN.iter().map(|known| known.name))
+}
+
+/// The form of an attribute's value, and its meaning.
+fn describe(attribute: &str) -> Option<(&'static str, &'static str)> {
+    Some(match attribute {
+        "replicas" => ("N[:MIN]", "Replicas, 1 to 15, and how many a write needs"),
+        "tier" => ("N", "Tier of the chunk servers, 0 to 3"),
+        "failure-domain" => ("DOMAIN", "disk, host, rack, row or room"),
+        "chunk-size" => ("SIZE", "A power of two from 1M to 256M"),
+        property::IOPS_LIMIT => ("N", "Operations per second of each file"),
+        property::IOPS_BURST => ("N", "Operations that an idle file saves up"),
+        property::BANDWIDTH_LIMIT => ("RATE", "Throughput of each file, such as 100MB/s"),
+        property::BANDWIDTH_BURST => ("SIZE", "Bytes that an idle file saves up"),
+        property::QUOTA => ("SIZE", "Space for all files below a directory"),
+        property::TRASH => ("DURATION", "How long a directory keeps removed files, as in 7d"),
+        SNAPSHOT_SCHEDULE => ("RULES", "Periods and counts to keep: 1h:24,1d:7,1mo:12"),
+        property::ENCODING => ("K+M", "Erasure coding: K fragments of data, M of parity"),
+        _ => return None,
+    })
+}
+
+/// The end of `set-attr --help`: all that the parsers know.
+pub fn attributes() -> String {
+    let mut text = String::from("Attributes:\n");
+    for name in attribute_names() {
+        let (value, meaning) = describe(name).unwrap_or(("VALUE", ""));
+        text += &format!("  {:23}  {meaning}\n", format!("{name}={value}"));
+    }
+    let encodings = Encoding::SUPPORTED.map(|encoding| encoding.to_string()).join(", ");
+    format!(
+        "{text}\nEncodings are {encodings} and none.\n\
+         'off' turns a limit, quota, trash or schedule off. 'none' removes the value, so a\n\
+         limit or trash is inherited again. Durations have s, m, h, d, w, mo or y."
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_attribute_is_described() {
+        for name in attribute_names() {
+            assert!(describe(name).is_some() && attributes().contains(&format!("\n  {name}=")), "{name}");
+        }
+    }
+}
