@@ -4,166 +4,177 @@
 //! Invariant: an existing file is opened here only if its mode certainly allows that. The kernel checks no permissions
 //! for a file that it believes to be new.
 
-use super::convert::{self, Attr};
+use super::check::{Action, check};
+use super::convert::Attr;
 use super::device::{Head, Reply};
-use super::filesystem::{lease_mode, new_handle, open_flags};
-use super::names::Names;
-use super::retries::Purpose;
-use crate::call::{Call, Freshness, OpenFile, Walked};
+use super::directory::text;
+use super::filesystem::{Fs, lease_mode, new_handle, open_flags};
+use super::open::close;
+use super::requests::{Completion, wait};
+use crate::call::{Call, Freshness, Handle, OpenFile, Walked};
 use crate::core::MAX_OPEN_RACES;
-use crate::error::{ClientError, Result};
+use crate::error::Result;
 use crate::posix::PosixCall;
+use std::ffi::OsStr;
+use wire::Status;
 use wire::mds_api::{AttrChange, FileAttr, FileKind, LeaseMode, mode_bits};
-use wire::{FileId, Status};
 
 pub struct Create {
-    names: Names,
-    head: Head,
     name: String,
     flags: i32,
     mode: u32,
-    may_wait: bool,
     epoch: u64,
     /// 0 unless the system call has had its `ESTALE`: then the kernel does not try again, and this does.
     tries: u32,
-    reply: Reply,
 }
 
-impl Create {
-    pub fn begin(
-        names: &Names,
-        head: Head,
-        name: String,
+pub enum Step {
+    Create(Create),
+    /// Created by a program that only reads, such as flock(1): others should be able to read it soon.
+    Reopen(Create),
+    /// Another host has created the name. Its file is looked up, opened, and perhaps truncated.
+    Walk(Create),
+    Open(Create),
+    Truncate(Create, Handle),
+    Unnamed {
         flags: i32,
-        mode: u32,
-        may_wait: bool,
-        reply: Reply,
-    ) {
-        let unchecked = names.unchecked(head.pid, FileId(head.node), None);
-        names.check(head.pid, &unchecked, Purpose::Creates, reply, move |names, reply, is_retry| {
-            let tries = if is_retry { MAX_OPEN_RACES } else { 0 };
-            let (names, epoch) = (names.clone(), names.epoch());
-            Create { names, head, name, flags, mode, may_wait, epoch, tries, reply }.create();
-        });
-    }
+        epoch: u64,
+    },
+}
 
-    /// Sends a call, and goes on with its result.
-    fn call<T: 'static>(
-        self,
-        call: impl FnOnce(crate::Done<T>) -> Call,
-        then: impl FnOnce(Create, Result<T>) + Send + 'static,
-    ) {
-        self.names.clone().send(call(Box::new(move |result| then(self, result))));
-    }
-
-    fn create(self) {
-        let (parent, name, Head { uid, gid, .. }) = (FileId(self.head.node), self.name.clone(), self.head);
-        let (mode, may_wait, exclusive) = (self.mode, self.may_wait, true);
-        let create = |done| Call::Create { parent, name, mode, uid, gid, exclusive, may_wait, done };
-        self.call(create, |this, created| match created {
-            Ok(opened) if lease_mode(this.flags) == LeaseMode::Write => this.answer(opened),
-            // Created by a program that only reads, such as flock(1): others should be able to read it soon.
-            Ok(opened) => {
-                let (names, file) = (this.names.clone(), opened.handle.file);
-                let open = |done| Call::Open { file, mode: LeaseMode::Look, done };
-                this.call(open, |this, opened| match opened {
-                    Ok(opened) => this.answer(opened),
-                    Err(error) => this.fail(&error),
-                });
-                close(&names, file, LeaseMode::Write);
-            }
-            Err(error) if error.status() == Some(Status::Exists) && this.flags & libc::O_EXCL == 0 => {
-                this.look_up();
-            }
-            Err(error) => this.fail(&error),
-        });
-    }
-
-    /// Another host has created the name.
-    fn look_up(mut self) {
-        if self.tries == 0 {
-            return self.names.look_again(self.reply, self.head.pid);
+pub fn named(fs: &Fs, reply: Reply, name: &OsStr, flags: i32, mode: u32) {
+    let unchecked = fs.names.unchecked(reply.head().pid, reply.node(), None);
+    match text(name) {
+        Ok(name) => {
+            let create = Create { name, flags, mode, epoch: fs.names.epoch(), tries: 0 };
+            check(fs, reply, &unchecked, Action::Create(create));
         }
-        self.tries -= 1;
-        let (parent, name) = (FileId(self.head.node), self.name.clone());
-        let walk = |done| Call::Walk { parent, name, path: Vec::new(), freshness: Freshness::Exact, done };
-        self.call(walk, |this, walked| match walked {
-            Ok(Walked::Found(attr))
-                if attr.kind == FileKind::File
-                    && (attr.mode & mode_bits::ACCESS_ACL == 0 || [0, attr.uid].contains(&this.head.uid))
-                    && may_open(&this.names.convert(&attr), this.head.uid, this.flags) =>
-            {
-                this.open(attr.file);
-            }
-            Ok(Walked::Found(_)) => this.names.look_again(this.reply, this.head.pid),
-            Ok(Walked::Absent | Walked::Stale) => this.create(),
-            Err(error) => this.fail(&error),
-        });
-    }
-
-    fn open(self, file: FileId) {
-        let mode = lease_mode(self.flags);
-        self.call(
-            |done| Call::Open { file, mode, done },
-            |this, opened| match opened {
-                Ok(opened) if this.flags & libc::O_TRUNC != 0 => this.truncate(opened),
-                Ok(opened) => this.answer(opened),
-                Err(error) if error.status() == Some(Status::NotFound) => this.create(),
-                Err(error) => this.fail(&error),
-            },
-        );
-    }
-
-    fn truncate(self, opened: OpenFile) {
-        let (by, drops_privileges) = (opened.handle, self.head.uid != 0);
-        let change = AttrChange { size_bytes: Some(0), drops_privileges, ..AttrChange::default() };
-        let truncate = |done| by.asks(Call::SetAttr { file: by.file, change, done });
-        self.call(truncate, move |this, attr: Result<FileAttr>| match attr {
-            Ok(attr) => this.answer(OpenFile { attr, ..opened }),
-            Err(error) => {
-                close(&this.names, by.file, lease_mode(this.flags));
-                this.fail(&error);
-            }
-        });
-    }
-
-    fn answer(self, OpenFile { attr, handle, .. }: OpenFile) {
-        let Create { names, head, name, flags, epoch, reply, .. } = self;
-        // It may have been removed since it was found.
-        let attr = FileAttr { links: attr.links.max(1), ..attr };
-        let (mode, lifetime) = (lease_mode(flags), names.lifetime(epoch, &attr));
-        match reply.created(&names.convert(&attr), lifetime, new_handle(mode, handle), open_flags(flags)) {
-            true => names.given(Some((FileId(head.node), name.into())), &attr, lifetime),
-            false => close(&names, attr.file, mode),
-        }
-    }
-
-    fn fail(self, error: &ClientError) {
-        self.reply.error(convert::errno(error));
+        Err(error) => reply.fail(&error),
     }
 }
 
 /// `O_TMPFILE`, which the kernel allows only for writing.
-pub fn unnamed(names: &Names, head: Head, flags: i32, mode: u32, reply: Reply) {
-    names.end_walk(head.pid);
-    let (again, epoch) = (names.clone(), names.epoch());
-    let done = Box::new(move |opened: Result<OpenFile>| {
-        let OpenFile { attr, handle, .. } = match opened {
-            Ok(opened) => opened,
-            Err(error) => return reply.error(convert::errno(&error)),
-        };
-        let (handle, lifetime) = (new_handle(LeaseMode::Write, handle), again.lifetime(epoch, &attr));
-        match reply.created(&again.convert(&attr), lifetime, handle, open_flags(flags)) {
-            true => again.given(None, &attr, lifetime),
-            false => close(&again, attr.file, LeaseMode::Write),
-        }
-    });
-    let (parent, uid, gid) = (FileId(head.node), head.uid, head.gid);
-    names.send(Call::Posix(PosixCall::CreateUnnamed { parent, mode, uid, gid, done }));
+pub fn unnamed(fs: &Fs, reply: Reply, flags: i32, mode: u32) {
+    let (parent, Head { uid, gid, pid, .. }) = (reply.node(), reply.head());
+    fs.names.end_walk(pid, &[]);
+    let done = wait(fs, reply, Step::Unnamed { flags, epoch: fs.names.epoch() });
+    fs.send(Call::Posix(PosixCall::CreateUnnamed { parent, mode, uid, gid, done }));
 }
 
-fn close(names: &Names, file: FileId, mode: LeaseMode) {
-    names.send(Call::Close { file, mode, done: Box::new(|_| ()) });
+impl Step {
+    pub fn resume(self, fs: &Fs, reply: Reply, completion: Completion) {
+        match self {
+            Step::Create(create) => create.created(fs, reply, completion.result()),
+            Step::Reopen(create) => match completion.result() {
+                Ok(OpenFile { attr, handle, .. }) => create.answer(fs, reply, attr, handle),
+                Err(error) => reply.fail(&error),
+            },
+            Step::Walk(create) => create.walked(fs, reply, completion.result()),
+            Step::Open(create) => create.opened(fs, reply, completion.result()),
+            Step::Truncate(create, handle) => match completion.result() {
+                Ok(attr) => create.answer(fs, reply, attr, handle),
+                Err(error) => {
+                    close(fs, handle.file, lease_mode(create.flags));
+                    reply.fail(&error);
+                }
+            },
+            Step::Unnamed { flags, epoch } => match completion.result() {
+                Ok(OpenFile { attr, handle, .. }) => answer(fs, reply, None, &attr, handle, flags, epoch),
+                Err(error) => reply.fail(&error),
+            },
+        }
+    }
+}
+
+impl Create {
+    pub fn start(self, fs: &Fs, reply: Reply, is_retry: bool) {
+        Create { tries: if is_retry { MAX_OPEN_RACES } else { 0 }, ..self }.send(fs, reply);
+    }
+
+    fn send(self, fs: &Fs, reply: Reply) {
+        let (parent, name, mode, Head { uid, gid, .. }) =
+            (reply.node(), self.name.clone(), self.mode, reply.head());
+        let may_wait = !fs.syncs_names && self.flags & (libc::O_SYNC | libc::O_DSYNC | libc::O_DIRECT) == 0;
+        let done = wait(fs, reply, Step::Create(self));
+        fs.send(Call::Create { parent, name, mode, uid, gid, exclusive: true, may_wait, done });
+    }
+
+    fn created(self, fs: &Fs, reply: Reply, created: Result<OpenFile>) {
+        match created {
+            Ok(opened) if lease_mode(self.flags) == LeaseMode::Write => {
+                self.answer(fs, reply, opened.attr, opened.handle)
+            }
+            Ok(opened) => {
+                let file = opened.handle.file;
+                fs.send(Call::Open {
+                    file,
+                    mode: LeaseMode::Look,
+                    done: wait(fs, reply, Step::Reopen(self)),
+                });
+                close(fs, file, LeaseMode::Write);
+            }
+            Err(error) if error.status() == Some(Status::Exists) && self.flags & libc::O_EXCL == 0 => {
+                let Some(tries) = self.tries.checked_sub(1) else { return fs.names.look_again(reply) };
+                let (parent, name) = (reply.node(), self.name.clone());
+                let done = wait(fs, reply, Step::Walk(Create { tries, ..self }));
+                fs.send(Call::Walk { parent, name, path: Vec::new(), freshness: Freshness::Exact, done });
+            }
+            Err(error) => reply.fail(&error),
+        }
+    }
+
+    fn walked(self, fs: &Fs, reply: Reply, walked: Result<Walked>) {
+        let uid = reply.head().uid;
+        match walked {
+            Ok(Walked::Found(attr))
+                if attr.kind == FileKind::File
+                    && (attr.mode & mode_bits::ACCESS_ACL == 0 || [0, attr.uid].contains(&uid))
+                    && may_open(&fs.names.convert(&attr), uid, self.flags) =>
+            {
+                let mode = lease_mode(self.flags);
+                fs.send(Call::Open { file: attr.file, mode, done: wait(fs, reply, Step::Open(self)) });
+            }
+            Ok(Walked::Found(_)) => fs.names.look_again(reply),
+            Ok(Walked::Absent | Walked::Stale) => self.send(fs, reply),
+            Err(error) => reply.fail(&error),
+        }
+    }
+
+    fn opened(self, fs: &Fs, reply: Reply, opened: Result<OpenFile>) {
+        match opened {
+            Ok(OpenFile { handle, .. }) if self.flags & libc::O_TRUNC != 0 => {
+                let drops_privileges = reply.head().uid != 0;
+                let change = AttrChange { size_bytes: Some(0), drops_privileges, ..AttrChange::default() };
+                let done = wait(fs, reply, Step::Truncate(self, handle));
+                fs.send(handle.asks(Call::SetAttr { file: handle.file, change, done }));
+            }
+            Ok(opened) => self.answer(fs, reply, opened.attr, opened.handle),
+            Err(error) if error.status() == Some(Status::NotFound) => self.send(fs, reply),
+            Err(error) => reply.fail(&error),
+        }
+    }
+
+    fn answer(self, fs: &Fs, reply: Reply, attr: FileAttr, handle: Handle) {
+        // It may have been removed since it was found.
+        let attr = FileAttr { links: attr.links.max(1), ..attr };
+        answer(fs, reply, Some(&self.name), &attr, handle, self.flags, self.epoch);
+    }
+}
+
+fn answer(
+    fs: &Fs,
+    reply: Reply,
+    name: Option<&str>,
+    attr: &FileAttr,
+    handle: Handle,
+    flags: i32,
+    epoch: u64,
+) {
+    let (parent, mode, lifetime) = (reply.node(), lease_mode(flags), fs.names.lifetime(epoch, attr));
+    match reply.created(&fs.names.convert(attr), lifetime, new_handle(mode, handle), open_flags(flags)) {
+        true => fs.names.given(name.map(|name| (parent, name.into())), attr, lifetime),
+        false => close(fs, attr.file, mode),
+    }
 }
 
 /// Whether the user may open the file, whichever groups it is in: FUSE does not tell them.

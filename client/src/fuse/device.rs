@@ -9,6 +9,7 @@ use super::convert::Attr;
 use super::filesystem::{TTL, mode_of};
 use super::kernel::FopenFlags;
 use super::takeover::RESENT;
+use crate::error::{ClientError, Result};
 use crate::ledger::{Kind, Ledger};
 use nix::errno::Errno;
 use shards::numbers::ByNumber;
@@ -69,10 +70,6 @@ pub mod op {
     pub const TMPFILE: u32 = 51;
     pub const COPY_FILE_RANGE_64: u32 = 53;
 }
-
-/// A notification, in the place of an answer's error, and its flag.
-const NOTIFY_INVAL_ENTRY: i32 = 3;
-const EXPIRE_ONLY: u32 = 1;
 
 /// How long the kernel uses an entry's name and its attributes without asking.
 #[derive(Clone, Copy)]
@@ -253,8 +250,7 @@ impl Device {
             let is_new = self.unanswered().by_number.insert(head.unique, asked).is_none();
             self.asked.fetch_add(usize::from(is_awaited && is_new), Relaxed);
         }
-        let opens = (head.op == op::OPEN && is_of_file).then_some(FileId(head.node));
-        Reply { device: self.clone(), unique: head.unique, opens }
+        Reply { device: self.clone(), unique: head.unique, head }
     }
 
     /// False if nobody waits for it.
@@ -326,11 +322,19 @@ pub struct Reply {
     device: Arc<Device>,
     /// 0 once it is answered.
     unique: u64,
-    /// The file of an `open`.
-    opens: Option<FileId>,
+    head: Head,
 }
 
 impl Reply {
+    pub fn head(&self) -> Head {
+        self.head
+    }
+
+    /// The file or directory that the request is about.
+    pub fn node(&self) -> FileId {
+        FileId(self.head.node)
+    }
+
     /// Whether a predecessor of this process had read the request before it died.
     pub fn is_resent(&self) -> bool {
         self.unique & RESENT != 0
@@ -362,6 +366,18 @@ impl Reply {
         self.device.answer(std::mem::take(&mut self.unique), errno, &[]);
     }
 
+    pub fn fail(self, error: &ClientError) {
+        self.error(super::convert::errno(error));
+    }
+
+    /// Tells only whether a call has succeeded.
+    pub fn status(self, result: Result<()>, errno: fn(&ClientError) -> i32) {
+        match result {
+            Ok(()) => self.ok(),
+            Err(error) => self.error(errno(&error)),
+        }
+    }
+
     /// For requests that get no answer.
     pub fn none(mut self) {
         self.unique = 0;
@@ -372,16 +388,6 @@ impl Reply {
         self.data(Row::default().entry(attr, lifetime))
     }
 
-    /// Before the answer: makes the kernel look a name up again when it is next used. Waits for the lock of the
-    /// directory, so the client's thread must not call this.
-    pub fn expire_entry(&self, parent: FileId, name: &str) {
-        let (name, mut notice) = (wire::name::to_bytes(name), Row::default());
-        notice.u64s(&[parent.0]).u32s(&[name.len() as u32, EXPIRE_ONLY]);
-        notice.0.extend_from_slice(&name);
-        notice.0.push(0);
-        self.device.write(0, -NOTIFY_INVAL_ENTRY, &notice); // False if the kernel does not have the name.
-    }
-
     /// False: see [`Reply::data`].
     pub fn attr(self, attr: &Attr, ttl: Duration) -> bool {
         self.data(Row::default().u64s(&[ttl.as_secs()]).u32s(&[ttl.subsec_nanos(), 0]).attr(attr))
@@ -389,9 +395,10 @@ impl Reply {
 
     /// False if the program is gone and will not close it.
     pub fn opened(self, handle: u64, flags: FopenFlags) -> bool {
-        match self.opens {
-            Some(file) => self.with_handle(file, handle, Row::default().opened(handle, flags)),
-            None => self.data(Row::default().opened(handle, flags)),
+        let file = self.node();
+        match self.head.op == op::OPEN && !super::info::is_info(file.0) {
+            true => self.with_handle(file, handle, Row::default().opened(handle, flags)),
+            false => self.data(Row::default().opened(handle, flags)),
         }
     }
 

@@ -1,13 +1,17 @@
 //! Reads directories page by page. Every page is requested anew: attributes handed to the kernel are never older than a
 //! change made here (a stale size would truncate a file that is being written).
 
+use super::check::{Action, check};
 use super::convert;
 use super::cursors::Cursors;
-use super::device::{Lifetime, Reply, Row};
+use super::device::{Body, Lifetime, Reply, Row, op};
+use super::filesystem::Fs;
+use super::kernel::FopenFlags;
 use super::names::Names;
 use super::offsets::DOTS;
 use super::pager::Pager;
 use super::reconnect::{Reconnects, unlisted_name};
+use super::requests::{Completion, wait};
 use crate::call::Call;
 use crate::error::{ClientError, Result};
 use shards::BufMut;
@@ -19,10 +23,28 @@ use wire::mds_api::FileAttr;
 const PLAIN_BYTES: usize = 40;
 const PLUS_BYTES: usize = 168;
 
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub struct OpenDirectories {
-    cursors: Arc<Mutex<Cursors>>,
-    reconnects: Arc<Mutex<Reconnects>>,
+    cursors: Mutex<Cursors>,
+    reconnects: Mutex<Reconnects>,
+}
+
+/// A `READDIR` or `READDIRPLUS`.
+pub struct Read {
+    handle: u64,
+    offset: u64,
+    room_bytes: usize,
+    epoch: u64,
+}
+
+pub enum Step {
+    /// For the entry "..".
+    Parent(Read),
+    Page {
+        read: Read,
+        parent: FileId,
+        pager: Pager,
+    },
 }
 
 /// Entries for the kernel, and the reply to put them in.
@@ -48,65 +70,91 @@ impl OpenDirectories {
     pub fn reconnects(&self) -> MutexGuard<'_, Reconnects> {
         self.reconnects.lock().expect("no panic under this lock")
     }
+}
 
-    pub fn read(&self, handle: u64, offset: u64, listing: Listing) {
-        let (names, dir) = (listing.names.clone(), listing.directory);
-        if let Some(parent) = if offset < DOTS { names.parent(dir) } else { Some(dir) } {
-            return self.read_below(parent, handle, offset, listing);
-        }
-        let this = self.clone();
-        let done = Box::new(move |parent: Result<FileAttr>| match parent {
-            Ok(parent) => this.read_below(parent.file, handle, offset, listing),
-            Err(error) => listing.reply.error(convert::errno(&error)),
+pub fn open(fs: &Fs, reply: Reply) {
+    let directory = reply.node();
+    let unlisted = fs.directories.reconnects().take(reply.head().pid, directory);
+    let handle = unlisted.unwrap_or_else(|| fs.directories.cursors().open());
+    check(fs, reply, &[directory], Action::OpenDirectory { handle });
+}
+
+/// A handle has no state before its first read, so none is left if the program was killed.
+pub fn opened(reply: Reply, handle: u64) {
+    reply.opened(handle, FopenFlags::empty());
+}
+
+/// `None`: the request is too short.
+pub fn read(fs: &Fs, reply: Reply, mut body: Body<'_>) -> Option<()> {
+    let (handle, offset, room_bytes) = (body.u64()?, body.u64()?, body.u32()? as usize);
+    let (directory, read) = (reply.node(), Read { handle, offset, room_bytes, epoch: fs.names.epoch() });
+    if fs.is_info(directory.0) {
+        fs.info.list(offset, Listing::new(fs, reply, &read));
+    } else if let Some(parent) = if offset < DOTS { fs.names.parent(directory) } else { Some(directory) } {
+        read.seek(fs, reply, parent);
+    } else {
+        fs.send(Call::Lookup {
+            parent: directory,
+            name: "..".into(),
+            done: wait(fs, reply, Step::Parent(read)),
         });
-        names.send(Call::Lookup { parent: dir, name: "..".into(), done });
     }
+    Some(())
+}
 
-    fn read_below(&self, parent: FileId, handle: u64, offset: u64, mut listing: Listing) {
-        let dots = [(1, ".", listing.directory.0), (DOTS, "..", parent.0)];
-        let unlisted = unlisted_name(handle).map(|name| (DOTS, name, handle));
-        let mut first = dots.into_iter().chain(unlisted).filter(|(next, ..)| offset < *next);
-        if !first.all(|(next, name, node)| listing.add_directory(next, name, node)) {
-            return listing.end();
+impl Step {
+    pub fn resume(self, fs: &Fs, reply: Reply, completion: Completion) {
+        match self {
+            Step::Parent(read) => match completion.result::<FileAttr>() {
+                Ok(parent) => read.seek(fs, reply, parent.file),
+                Err(error) => reply.fail(&error),
+            },
+            Step::Page { read, parent, mut pager } => match completion.result() {
+                Ok((entries, more)) => {
+                    pager.advance(entries, more);
+                    read.fetch(fs, reply, parent, pager);
+                }
+                Err(error) => reply.fail(&error),
+            },
         }
-        let position = self.cursors().seek(listing.directory, handle, offset);
-        self.page(handle, Pager::new(position, listing.fits() as u32), listing);
+    }
+}
+
+impl Read {
+    fn seek(self, fs: &Fs, reply: Reply, parent: FileId) {
+        let position = fs.directories.cursors().seek(reply.node(), self.handle, self.offset);
+        let entry_bytes = if reply.head().op == op::READDIRPLUS { PLUS_BYTES } else { PLAIN_BYTES };
+        let pager = Pager::new(position, (self.room_bytes / entry_bytes + 1) as u32);
+        self.fetch(fs, reply, parent, pager);
     }
 
-    fn page(&self, handle: u64, mut pager: Pager, mut listing: Listing) {
-        let directory = listing.directory;
-        let Some((after, limit)) = pager.wanted() else {
+    fn fetch(self, fs: &Fs, reply: Reply, parent: FileId, pager: Pager) {
+        let directory = reply.node();
+        if let Some((after, limit)) = pager.wanted() {
+            let done = wait(fs, reply, Step::Page { read: self, parent, pager });
+            return fs.send(Call::ReadDir { directory, after, limit, done });
+        }
+        let mut listing = Listing::new(fs, reply, &self);
+        let dots = [(1, ".", directory.0), (DOTS, "..", parent.0)];
+        let unlisted = unlisted_name(self.handle).map(|name| (DOTS, name, self.handle));
+        let mut first = dots.into_iter().chain(unlisted).filter(|(next, ..)| self.offset < *next);
+        if first.all(|(next, name, node)| listing.add_directory(next, name, node)) {
             let count = pager
                 .entries()
                 .take_while(|(entry, next)| listing.add(*next, &entry.name, &entry.attr))
                 .count();
-            self.cursors().note(directory, handle, pager.into_names(count));
-            return listing.end();
-        };
-        let (this, names) = (self.clone(), listing.names.clone());
-        let done = Box::new(move |read| match read {
-            Ok((entries, more)) => {
-                pager.advance(entries, more);
-                this.page(handle, pager, listing);
-            }
-            Err(error) => listing.reply.error(convert::errno(&error)),
-        });
-        names.send(Call::ReadDir { directory, after, limit, done });
+            fs.directories.cursors().note(directory, self.handle, pager.into_names(count));
+        }
+        listing.end();
     }
 }
 
 impl Listing {
-    pub fn new(reply: Reply, room_bytes: usize, plus: bool, directory: FileId, names: Names) -> Listing {
+    fn new(fs: &Fs, reply: Reply, &Read { room_bytes, epoch, .. }: &Read) -> Listing {
         let mut entries = BufMut::scratch(room_bytes);
         entries.set_len(0);
-        let epoch = names.epoch();
+        let (plus, directory, names) = (reply.head().op == op::READDIRPLUS, reply.node(), fs.names.clone());
         Listing { reply, entries, room_bytes, plus, names, directory, epoch, given: Vec::new() }
-    }
-
-    /// How many entries there may be room for.
-    fn fits(&self) -> usize {
-        let each = if self.plus { PLUS_BYTES } else { PLAIN_BYTES };
-        self.room_bytes / each + 1
     }
 
     /// False if there is no room for it.

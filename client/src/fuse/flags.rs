@@ -1,12 +1,11 @@
 //! The ioctls behind `lsattr` and `chattr`. The only flag is `i`, which the MDS enforces for all hosts.
 
 use super::convert;
-use super::device::{Body, Head, Reply, Row};
-use super::names::Names;
+use super::device::{Body, Reply, Row};
+use super::filesystem::Fs;
+use super::requests::{Completion, wait};
 use crate::call::Call;
-use crate::error::Result;
 use crate::posix::PosixCall;
-use wire::FileId;
 use wire::mds_api::{FileAttr, mode_bits};
 
 // Constants of `linux/fs.h`. The kernel checks permissions for exactly these numbers, and passes all others on unchecked.
@@ -18,8 +17,18 @@ const FSXATTR_BYTES: usize = 28;
 const IMMUTABLE_FLAG: u32 = 0x10;
 const IMMUTABLE_XFLAG: u32 = 0x08;
 
+pub enum Step {
+    /// `bit` stands for the flag in this ioctl; `wanted`: the flags to set.
+    Get {
+        bit: u32,
+        wanted: Option<u32>,
+        out_bytes: usize,
+    },
+    Set,
+}
+
 /// `None`: the request is too short.
-pub fn ioctl(names: &Names, head: Head, mut body: Body<'_>, reply: Reply) -> Option<()> {
+pub fn ioctl(fs: &Fs, reply: Reply, mut body: Body<'_>) -> Option<()> {
     let (_handle, _flags, command) = (body.u64()?, body.u32()?, body.u32()?);
     let (_argument, _in_bytes, out_bytes) = (body.u64()?, body.u32()?, body.u32()? as usize);
     let (bit, wanted) = match command {
@@ -38,28 +47,32 @@ pub fn ioctl(names: &Names, head: Head, mut body: Body<'_>, reply: Reply) -> Opt
         reply.error(libc::EOPNOTSUPP);
         return Some(());
     }
-    let (file, again) = (FileId(head.node), names.clone());
-    let done = Box::new(move |attr: Result<FileAttr>| {
-        let has = match attr {
-            Ok(attr) => bit * u32::from(attr.mode & mode_bits::IMMUTABLE != 0),
+    fs.send(Call::GetAttr {
+        file: reply.node(),
+        done: wait(fs, reply, Step::Get { bit, wanted, out_bytes }),
+    });
+    Some(())
+}
+
+impl Step {
+    pub fn resume(self, fs: &Fs, reply: Reply, completion: Completion) {
+        let FileAttr { file, mode, .. } = match completion.result() {
+            Ok(attr) => attr,
             Err(error) => return reply.error(convert::inode_errno(&error)),
         };
+        let Step::Get { bit, wanted, out_bytes } = self else { return answer(reply, 0, 0) };
+        let has = bit * u32::from(mode & mode_bits::IMMUTABLE != 0);
         match wanted {
             None => answer(reply, has, out_bytes),
             Some(wanted) if wanted == has => answer(reply, 0, 0),
             // Before Linux 5.13 the kernel leaves this check to the file system.
-            Some(_) if head.uid != 0 => reply.error(libc::EPERM),
+            Some(_) if reply.head().uid != 0 => reply.error(libc::EPERM),
             Some(wanted) => {
-                let done = Box::new(move |set: Result<FileAttr>| match set {
-                    Ok(_) => answer(reply, 0, 0),
-                    Err(error) => reply.error(convert::inode_errno(&error)),
-                });
-                again.send(Call::Posix(PosixCall::SetImmutable { file, is_immutable: wanted != 0, done }));
+                let done = wait(fs, reply, Step::Set);
+                fs.send(Call::Posix(PosixCall::SetImmutable { file, is_immutable: wanted != 0, done }));
             }
         }
-    });
-    names.send(Call::GetAttr { file, done });
-    Some(())
+    }
 }
 
 /// The result 0, and so many bytes of a structure that begins with the flags.

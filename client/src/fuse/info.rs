@@ -1,14 +1,12 @@
 //! `.pstorage.info/` in the root of a mount: files with statistics of this mount. They exist only here, are not listed
 //! in the root (so that copying tools skip them), and show the state at the moment they are opened.
 
-use super::convert::{self, Attr};
+use super::convert::Attr;
 use super::device::{Lifetime, Reply};
 use super::directory::Listing;
 use super::kernel::FopenFlags;
-use crate::call::{CacheState, Call, Stats};
-use crate::error::Result;
+use crate::call::{CacheState, Stats};
 use crate::ledger::{Kind, Ledger};
-use shards::ring::Mailbox;
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fmt::Write;
@@ -67,30 +65,22 @@ impl Info {
         Attr { inode, mode, links, block_bytes: 4096, ..Attr::default() }
     }
 
-    pub fn open(&self, mailbox: &Mailbox<Call>, inode: u64, flags: i32, reply: Reply) {
-        if flags & libc::O_ACCMODE != libc::O_RDONLY {
-            return reply.error(libc::EROFS);
-        }
-        let this = self.clone();
-        let done = Box::new(move |stats: Result<Stats>| match stats {
-            Ok(stats) => {
-                let text = match inode {
-                    PID => format!("{}\n", std::process::id()),
-                    _ if inode == FILES[0].0 => this.read_cache(&stats),
-                    _ => statistics(&stats),
-                };
-                let mut open = this.open.lock().expect("no panic under this lock");
-                open.0 += 1;
-                let handle = open.0;
-                this.ledger
-                    .iter()
-                    .for_each(|ledger| ledger.put(Kind::InfoText, handle, &[], text.as_bytes()));
-                open.1.insert(handle, text);
-                reply.opened(handle, FopenFlags::FOPEN_DIRECT_IO);
-            }
-            Err(error) => reply.error(convert::errno(&error)),
-        });
-        mailbox.send(Call::Stats { done });
+    pub fn open(&self, reply: Reply, stats: &Stats) {
+        let text = match reply.head().node {
+            PID => format!("{}\n", std::process::id()),
+            inode if inode == FILES[0].0 => self.read_cache(stats),
+            _ => statistics(stats),
+        };
+        self.open_with(reply, text);
+    }
+
+    fn open_with(&self, reply: Reply, text: String) {
+        let mut open = self.open.lock().expect("no panic under this lock");
+        open.0 += 1;
+        let handle = open.0;
+        self.ledger.iter().for_each(|ledger| ledger.put(Kind::InfoText, handle, &[], text.as_bytes()));
+        open.1.insert(handle, text);
+        reply.opened(handle, FopenFlags::FOPEN_DIRECT_IO);
     }
 
     pub fn read(&self, handle: u64, offset: u64, size: u32, reply: Reply) {

@@ -14,6 +14,7 @@ const INIT: u32 = 26;
 const OURS: Version = Version(7, 40);
 // Notifications, in the place of an answer's error.
 const NOTIFY_INVAL_INODE: u32 = 2;
+const NOTIFY_INVAL_ENTRY: u32 = 3;
 const NOTIFY_STORE: u32 = 4;
 const NOTIFY_RESEND: u32 = 7;
 
@@ -220,6 +221,14 @@ impl Notifier {
     /// Drops the attributes of a node, and its pages from `offset` on unless that is negative. `len` 0: to the end.
     pub fn inval_inode(&self, node: INodeNo, offset: i64, len: i64) -> io::Result<()> {
         self.notify(NOTIFY_INVAL_INODE, Row::default().u64s(&[node.0, offset as u64, len as u64]), &[])
+    }
+
+    /// Makes the kernel look a name up again when it is next used. Waits for the lock of the directory.
+    pub fn expire_entry(&self, parent: INodeNo, name: &[u8]) -> io::Result<()> {
+        const EXPIRE_ONLY: u32 = 1;
+        let mut fields = Row::default();
+        fields.u64s(&[parent.0]).u32s(&[name.len() as u32, EXPIRE_ONLY]);
+        self.notify(NOTIFY_INVAL_ENTRY, &fields, &[name, &[0]].concat())
     }
 
     /// Puts data into the kernel's cache of a file.

@@ -1,4 +1,4 @@
-//! Locks on ranges of bytes (`fcntl`), between the kernel and the core ([`LockCall`]).
+//! `flock`, and locks on ranges of bytes (`fcntl`), between the kernel and the core ([`LockCall`]).
 //!
 //! The kernel does not say whether an owner is a process or an open file description, nor does it unlock at `close`.
 //! So each `FLUSH` ends the locks of the process that it names, and `RELEASE` those that were taken through its handle
@@ -6,29 +6,45 @@
 
 use super::convert;
 use super::device::{Body, Head, Reply, Row, op};
-use super::filesystem::by;
-use super::names::Names;
-use crate::call::{Call, Done, LockCall, Locked, Unlock};
-use crate::error::{ClientError, Result};
+use super::filesystem::{Fs, by};
+use super::requests::{Completion, wait, wait_for_thread};
+use crate::call::{Call, Flocked, LockCall, Locked, Unlock};
+use crate::error::ClientError;
 use shards::numbers::ByNumber;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard};
 use wire::FileId;
-use wire::mds_api::{LAST_BYTE, LockKind, RangeLock};
+use wire::mds_api::{LeaseMode, LockKind, RangeLock};
 
 /// In the flags of `fuse_lk_in`: the request is of flock(2).
 const IS_FLOCK: u32 = 1;
 const FLAGS_AT: usize = 40;
 
-#[derive(Clone)]
-pub struct Locks(Arc<Shared>);
-
-struct Shared {
-    names: Names,
+#[derive(Default)]
+pub struct Locks {
     /// The open handles through which a lock was requested. Other files are closed without a word to the core.
     handles: Mutex<ByNumber<FileId, Vec<u64>>>,
     /// The kernel's caches were expired after the grant with this epoch ([`Locked::Yes`]).
     expired: AtomicU64,
+}
+
+pub enum Step {
+    Test,
+    Lock(RangeLock),
+    Unlock,
+    Flock {
+        handle: u64,
+        unlocks: bool,
+    },
+    /// The program hears of a lock only when nothing is cached from before: first in the client, then in the kernel.
+    DropClientCaches(Grant),
+    DropKernelCaches(Grant),
+}
+
+/// A lock that the client holds, and of which the program does not know yet.
+pub enum Grant {
+    Range { lock: RangeLock, epoch: u64 },
+    Flock { handle: u64 },
 }
 
 pub fn is_flock(body: &Body<'_>) -> bool {
@@ -63,12 +79,8 @@ fn errno(error: &ClientError) -> i32 {
 }
 
 impl Locks {
-    pub fn new(names: Names) -> Locks {
-        Locks(Arc::new(Shared { names, handles: Mutex::default(), expired: AtomicU64::new(0) }))
-    }
-
     fn handles(&self) -> MutexGuard<'_, ByNumber<FileId, Vec<u64>>> {
-        self.0.handles.lock().expect("no panic under this lock")
+        self.handles.lock().expect("no panic under this lock")
     }
 
     /// The handle may have locks.
@@ -80,93 +92,153 @@ impl Locks {
         }
     }
 
-    fn unlock(&self, file: FileId, which: Unlock, done: Done<()>) {
-        self.0.names.send(Call::Locks(LockCall::Unlock { file, which, done }));
-    }
-
-    /// `GETLK`, `SETLK` or `SETLKW`. `None`: the request is too short.
-    pub fn serve(&self, head: Head, mut body: Body<'_>, reply: Reply) -> Option<()> {
-        let (handle, owner, first, last) = (body.u64()?, body.u64()?, body.u64()?, body.u64()?);
-        let (file, kind, pid) = (FileId(head.node), body.u32()? as i32, body.u32()?);
-        let kind = match kind {
-            libc::F_RDLCK => LockKind::Shared,
-            libc::F_WRLCK => LockKind::Exclusive,
-            _ if head.op == op::GETLK => {
-                reply.error(libc::EINVAL);
-                return Some(());
-            }
-            _ => {
-                let done = Box::new(move |unlocked: Result<()>| match unlocked {
-                    Ok(()) => reply.ok(),
-                    Err(error) => reply.error(errno(&error)),
-                });
-                self.unlock(file, Unlock::Range { owner, first, last }, done);
-                return Some(());
-            }
-        };
-        let lock = RangeLock { first, last, kind, owner, handle, pid };
-        let call = if head.op == op::GETLK {
-            let done = Box::new(move |found: Result<Option<RangeLock>>| match found {
-                Ok(found) => reply_lock(reply, found),
-                Err(error) => reply.error(errno(&error)),
-            });
-            LockCall::Test { file, lock, done }
-        } else {
-            self.note(file, handle);
-            let (this, waits) = (self.clone(), (head.op == op::SETLKW).then_some(head.unique));
-            let done = Box::new(move |locked: Result<Locked>| match locked {
-                Ok(Locked::Yes { epoch }) => this.granted(file, lock, epoch, reply),
-                Ok(Locked::Busy) => reply.error(libc::EAGAIN),
-                Ok(Locked::Interrupted) => reply.error(libc::EINTR),
-                Ok(Locked::Deadlock) => reply.error(libc::EDEADLK),
-                Ok(Locked::TooMany) => reply.error(libc::ENOLCK),
-                Err(error) => reply.error(errno(&error)),
-            });
-            LockCall::Lock { file, lock, waits, done }
-        };
-        self.0.names.send(by(file, handle).asks(Call::Locks(call)));
-        Some(())
-    }
-
-    /// Answers once the kernel has nothing cached from before another host's lock.
-    fn granted(&self, file: FileId, lock: RangeLock, epoch: u64, reply: Reply) {
-        let this = self.clone();
-        let answer = move |reply: Option<Reply>| {
-            if reply.is_some() {
-                this.0.expired.fetch_max(epoch, Ordering::SeqCst);
-            }
-            if !reply.is_some_and(|reply| reply.data(&[])) {
-                let RangeLock { owner, first, last, .. } = lock;
-                this.unlock(file, Unlock::Range { owner, first, last }, Box::new(drop));
-            }
-        };
-        match epoch <= self.0.expired.load(Ordering::SeqCst) {
-            true => answer(Some(reply)),
-            false => self.0.names.expire_all(reply, answer),
-        }
-    }
-
-    /// Whether [`Locks::flush`] has anything to do.
     pub fn may_be_locked(&self, file: FileId) -> bool {
         self.handles().contains_key(&file)
     }
 
-    /// A process closes a descriptor of the file. `then` runs when its locks have ended on all hosts, or have ended here
-    /// while the MDS can't be reached.
-    pub fn flush(&self, file: FileId, owner: u64, then: impl FnOnce() + Send + 'static) {
-        self.unlock(file, Unlock::Range { owner, first: 0, last: LAST_BYTE }, Box::new(move |_| then()));
-    }
-
-    pub fn release(&self, file: FileId, handle: u64) {
+    /// Returns whether the handle may have had locks.
+    fn forget(&self, file: FileId, handle: u64) -> bool {
         let mut handles = self.handles();
         let Some(of_file) = handles.get_mut(&file).filter(|of_file| of_file.contains(&handle)) else {
-            return;
+            return false;
         };
         of_file.retain(|other| *other != handle);
         if of_file.is_empty() {
             handles.remove(&file);
         }
-        drop(handles);
-        self.unlock(file, Unlock::Handle(handle), Box::new(drop));
+        true
+    }
+}
+
+/// `GETLK`, `SETLK` or `SETLKW`. `None`: the request is too short.
+pub fn fcntl(fs: &Fs, reply: Reply, mut body: Body<'_>) -> Option<()> {
+    let (handle, owner, first, last) = (body.u64()?, body.u64()?, body.u64()?, body.u64()?);
+    let (head, file, kind, pid) = (reply.head(), reply.node(), body.u32()? as i32, body.u32()?);
+    let kind = match kind {
+        libc::F_RDLCK => LockKind::Shared,
+        libc::F_WRLCK => LockKind::Exclusive,
+        _ if head.op == op::GETLK => {
+            reply.error(libc::EINVAL);
+            return Some(());
+        }
+        _ => {
+            let which = Unlock::Range { owner, first, last };
+            fs.send(Call::Locks(LockCall::Unlock { file, which, done: wait(fs, reply, Step::Unlock) }));
+            return Some(());
+        }
+    };
+    let lock = RangeLock { first, last, kind, owner, handle, pid };
+    let call = if head.op == op::GETLK {
+        LockCall::Test { file, lock, done: wait(fs, reply, Step::Test) }
+    } else {
+        fs.locks.note(file, handle);
+        let waits = (head.op == op::SETLKW).then_some(head.unique);
+        LockCall::Lock { file, lock, waits, done: wait(fs, reply, Step::Lock(lock)) }
+    };
+    fs.send(by(file, handle).asks(Call::Locks(call)));
+    Some(())
+}
+
+/// The handle is the owner: the kernel may reuse its own number of an owner for the next `open` before we hear of the
+/// release.
+pub fn flock(fs: &Fs, reply: Reply, mut body: Body<'_>) -> Option<()> {
+    let (head, file) = (reply.head(), reply.node());
+    let (handle, _owner, _start, _end, kind) =
+        (body.u64()?, body.u64()?, body.u64()?, body.u64()?, body.u32()?);
+    let lock = match kind as i32 {
+        libc::F_RDLCK => Some(LeaseMode::Read),
+        libc::F_WRLCK => Some(LeaseMode::Write),
+        _ => None,
+    };
+    let waits = (head.op == op::SETLKW).then_some(head.unique);
+    let done = wait(fs, reply, Step::Flock { handle, unlocks: lock.is_none() });
+    fs.send(by(file, handle).asks(Call::Flock { file, owner: handle, lock, waits, done }));
+    Some(())
+}
+
+/// Ends the locks of a handle that is closed.
+pub fn release(fs: &Fs, file: FileId, handle: u64, has_flock: bool) {
+    if fs.locks.forget(file, handle) {
+        fs.send(Call::Locks(LockCall::Unlock { file, which: Unlock::Handle(handle), done: Box::new(drop) }));
+    }
+    if has_flock {
+        Grant::Flock { handle }.end(fs, file);
+    }
+}
+
+impl Step {
+    pub fn resume(self, fs: &Fs, reply: Reply, completion: Completion) {
+        match self {
+            Step::Test => match completion.result() {
+                Ok(found) => reply_lock(reply, found),
+                Err(error) => reply.error(errno(&error)),
+            },
+            Step::Lock(lock) => match completion.result() {
+                Ok(Locked::Yes { epoch }) if epoch <= fs.locks.expired.load(Ordering::SeqCst) => {
+                    Grant::Range { lock, epoch }.answer(fs, reply);
+                }
+                Ok(Locked::Yes { epoch }) => Grant::Range { lock, epoch }.drop_caches(fs, reply),
+                Ok(Locked::Busy) => reply.error(libc::EAGAIN),
+                Ok(Locked::Interrupted) => reply.error(libc::EINTR),
+                Ok(Locked::Deadlock) => reply.error(libc::EDEADLK),
+                Ok(Locked::TooMany) => reply.error(libc::ENOLCK),
+                Err(error) => reply.error(errno(&error)),
+            },
+            Step::Unlock => reply.status(completion.status(), errno),
+            Step::Flock { handle, unlocks } => match completion.result() {
+                Ok(Flocked::Yes) if unlocks => reply.ok(),
+                Ok(Flocked::Yes) => Grant::Flock { handle }.drop_caches(fs, reply),
+                Ok(Flocked::Busy) => reply.error(libc::EAGAIN),
+                Ok(Flocked::Interrupted) => reply.error(libc::EINTR),
+                Err(error) => reply.fail(&error),
+            },
+            Step::DropClientCaches(grant) => {
+                match completion.result().map(|files| fs.names.begin_cache_drop(files)) {
+                    Ok(Some(cached)) => wait_for_thread(fs, reply, Step::DropKernelCaches(grant), |fs| {
+                        fs.names.drop_caches(cached)
+                    }),
+                    Ok(None) => grant.answer(fs, reply),
+                    Err(error) => grant.fail(fs, reply, &error),
+                }
+            }
+            Step::DropKernelCaches(grant) => match completion.status() {
+                Ok(()) => grant.answer(fs, reply),
+                Err(error) => grant.fail(fs, reply, &error),
+            },
+        }
+    }
+}
+
+impl Grant {
+    fn drop_caches(self, fs: &Fs, reply: Reply) {
+        fs.send(Call::DropCaches { done: wait(fs, reply, Step::DropClientCaches(self)) });
+    }
+
+    fn answer(self, fs: &Fs, reply: Reply) {
+        if let Grant::Range { epoch, .. } = self {
+            fs.locks.expired.fetch_max(epoch, Ordering::SeqCst);
+        }
+        let file = reply.node();
+        if !reply.data(&[]) {
+            self.end(fs, file);
+        }
+    }
+
+    fn fail(self, fs: &Fs, reply: Reply, error: &ClientError) {
+        tracing::warn!(%error, "cache_drop_failed");
+        self.end(fs, reply.node());
+        reply.error(libc::EIO);
+    }
+
+    fn end(self, fs: &Fs, file: FileId) {
+        fs.send(match self {
+            Grant::Range { lock: RangeLock { owner, first, last, .. }, .. } => {
+                let which = Unlock::Range { owner, first, last };
+                Call::Locks(LockCall::Unlock { file, which, done: Box::new(drop) })
+            }
+            Grant::Flock { handle } => {
+                Call::Flock { file, owner: handle, lock: None, waits: None, done: Box::new(drop) }
+            }
+        });
     }
 }

@@ -6,20 +6,22 @@
 //! | [`takeover`] | what a process leaves to its successor, and takes over from its predecessor |
 //! | [`device`] | requests of the kernel and replies to them, in the format of `/dev/fuse` |
 //! | [`served`], [`lanes`] | the front end on each lane, which submits reads and direct writes; order among lanes |
-//! | [`filesystem`] | the operations; each hands one call to the core and returns |
+//! | [`filesystem`] | hands each request to its operation |
+//! | [`requests`] | the table of requests that wait; completions by tag |
+//! | [`lookup`], [`entries`], [`attributes`], [`open`] | finding names; changing them; `stat` and its kin; opening and closing |
 //! | [`create`] | `open` with `O_CREAT`, while other hosts create the same name |
 //! | [`convert`] | attributes, times and errors between the cluster and FUSE |
 //! | [`directory`] | reading directories page by page |
 //! | [`offsets`], [`cursors`], [`pager`] | for that: stable offsets; the names around recent ones; the search for others |
 //! | [`reconnect`] | file handles of directories that no listing has |
-//! | [`names`] | checks the kernel's cached names before they are acted on; expires them at a lock |
+//! | [`names`], [`check`] | checks the kernel's cached names before they are acted on; expires them at a lock |
 //! | [`dentries`], [`retries`], [`probe`], [`threads`] | for that: the kernel's names; system calls that got `ESTALE`; absent names; `/proc` |
-//! | [`locks`] | locks on ranges of bytes (`fcntl`) |
+//! | [`locks`] | `flock`, and locks on ranges of bytes (`fcntl`) |
 //! | [`info`] | `.pstorage.info/`: statistics of this mount |
 //! | [`root`] | `stat` of the mount point while no master answers |
 //! | [`pages`] | makes the kernel drop outdated pages |
 //! | [`xattr`] | extended attributes, and the cluster's own as `user.pstorage.*` |
-//! | [`flags`], [`ranges`] | `chattr`; `copy_file_range` and `lseek` |
+//! | [`flags`], [`ranges`] | `chattr`; buffered writes, `fallocate`, `copy_file_range` and `lseek` |
 //! | [`privileges`] | clears set-ID bits |
 //! | [`options`] | the options of `-o` |
 //!
@@ -36,12 +38,15 @@
 //! the cluster itself knows only the rights of the node ([`wire::rights`]). Set-uid and set-gid bits
 //! are cleared by writes, truncation and changes of owner; the mount is `nosuid` unless asked otherwise.
 
+mod attributes;
+mod check;
 mod convert;
 mod create;
 mod cursors;
 mod dentries;
 mod device;
 mod directory;
+mod entries;
 mod filesystem;
 mod flags;
 #[cfg(all(feature = "fuser", not(test)))]
@@ -50,8 +55,10 @@ mod info;
 mod kernel;
 mod lanes;
 mod locks;
+mod lookup;
 mod names;
 mod offsets;
+mod open;
 mod options;
 mod pager;
 mod pages;
@@ -59,6 +66,7 @@ mod privileges;
 mod probe;
 mod ranges;
 mod reconnect;
+mod requests;
 mod retries;
 mod root;
 mod served;

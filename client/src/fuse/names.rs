@@ -9,18 +9,17 @@
 //! Invariant: every entry that the kernel gets is recorded, and so is every time it gets attributes.
 
 use super::convert::{self, Attr, Overrides};
-use super::dentries::{Dentries, Key};
+use super::dentries::{Dentries, Expiry, Key};
 use super::device::{Lifetime, Reply};
 use super::filesystem::TTL;
 use super::kernel::INodeNo;
 use super::pages::KernelPages;
-use super::probe::{Probe, Verdict};
 use super::retries::{Purpose, Retries, Step};
 use super::root::RootAttr;
 use super::threads;
-use crate::call::{Call, Dentry, Freshness, Walked};
+use crate::call::{Call, Dentry, Freshness};
 use crate::core::is_linked;
-use crate::error::{ClientError, Result};
+use crate::error::ClientError;
 use shards::ring::Mailbox;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -31,7 +30,6 @@ use wire::{FileId, Status};
 pub struct Names(Arc<Shared>);
 
 struct Shared {
-    mailbox: Mailbox<Call>,
     over: Overrides,
     pages: KernelPages,
     /// Whether the kernel can expire a dentry without dropping it, which would detach what is mounted on it.
@@ -49,9 +47,9 @@ struct State {
 }
 
 /// A lookup in progress.
-struct Lookup {
+pub struct Lookup {
     pid: u32,
-    key: Key,
+    pub key: Key,
     epoch: u64,
     /// The node that the kernel has for the name. After any other answer it drops its dentry and asks again.
     cached: Option<FileId>,
@@ -59,8 +57,16 @@ struct Lookup {
     was_refused: bool,
     /// This lookup belongs to its second walk.
     is_retry: bool,
-    path: Vec<Dentry>,
-    freshness: Freshness,
+    pub path: Vec<Dentry>,
+    pub freshness: Freshness,
+}
+
+/// What the kernel must drop before it hears of a lock.
+pub struct CacheDrop {
+    expiry: Expiry,
+    /// Files whose pages may be outdated.
+    written: Vec<FileId>,
+    blind: Duration,
 }
 
 fn describe(dentries: &mut Dentries, attr: &FileAttr, valid_until: Instant) {
@@ -73,25 +79,14 @@ fn describe(dentries: &mut Dentries, attr: &FileAttr, valid_until: Instant) {
     );
 }
 
-/// Whether `ESTALE` makes the thread walk its path again. The truncation of an `open` follows a check of the same path, which
-/// may have used up the one retry for another, outdated name of the file.
-fn walks_again(pid: u32, purpose: Purpose) -> bool {
-    let was_checked = purpose == Purpose::Truncates && threads::is_opening(pid);
-    !(was_checked || threads::is_kernel(pid) || threads::opens_without_path(pid))
-}
-
 impl Names {
     pub fn new(mailbox: Mailbox<Call>, over: Overrides, pages: KernelPages, can_expire: bool) -> Names {
-        let root = RootAttr::new(mailbox.clone());
-        Names(Arc::new(Shared { mailbox, over, pages, can_expire, root, state: Mutex::default() }))
+        let root = RootAttr::new(mailbox);
+        Names(Arc::new(Shared { over, pages, can_expire, root, state: Mutex::default() }))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.state.lock().expect("no panic under this lock")
-    }
-
-    pub fn send(&self, call: Call) {
-        self.0.mailbox.send(call);
     }
 
     pub fn root(&self) -> &RootAttr {
@@ -178,16 +173,21 @@ impl Names {
     }
 
     /// Fails a request about a node. If the node is gone, another host may have given its name to another one.
-    pub fn reply_error(&self, reply: Reply, pid: u32, error: &ClientError) {
+    pub fn reply_error(&self, reply: Reply, error: &ClientError) {
         match error.status() {
-            Some(Status::NotFound) => self.look_again(reply, pid),
+            Some(Status::NotFound) => self.look_again(reply),
             _ => reply.error(convert::errno(error)),
         }
     }
 
     /// Makes the kernel walk the path again.
-    pub fn look_again(&self, reply: Reply, pid: u32) {
-        self.state().retries.begin(pid, Purpose::MayOpen, None, &[], Instant::now());
+    pub fn look_again(&self, reply: Reply) {
+        self.refuse_path(reply, Purpose::MayOpen, None, &[]);
+    }
+
+    /// The same because `path` is outdated, which has led to the node `refused`.
+    pub fn refuse_path(&self, reply: Reply, purpose: Purpose, refused: Option<FileId>, path: &[Dentry]) {
+        self.state().retries.begin(reply.head().pid, purpose, refused, path, Instant::now());
         reply.error(libc::ESTALE);
     }
 
@@ -222,7 +222,7 @@ impl Names {
 
     // Checks.
 
-    pub fn lookup(&self, pid: u32, key: Key, reply: Reply) {
+    pub fn begin_lookup(&self, pid: u32, key: Key) -> Lookup {
         let now = Instant::now();
         let mut state = self.state();
         let State { dentries, retries, .. } = &mut *state;
@@ -234,60 +234,16 @@ impl Names {
         let freshness = second_walk.unwrap_or(if must_know { Freshness::Exact } else { Freshness::Cached });
         let (epoch, cached, is_retry) =
             (dentries.epoch(), cached.map(|(file, _)| file), second_walk.is_some());
-        drop(state);
-        self.walk(Lookup { pid, key, epoch, cached, was_refused, is_retry, path, freshness }, reply);
+        Lookup { pid, key, epoch, cached, was_refused, is_retry, path, freshness }
     }
 
-    fn walk(&self, lookup: Lookup, reply: Reply) {
-        let (parent, name) = (lookup.key.0, lookup.key.1.to_string());
-        let (this, path, freshness) = (self.clone(), lookup.path.clone(), lookup.freshness);
-        let done = Box::new(move |walked| this.walked(lookup, walked, reply));
-        self.send(Call::Walk { parent, name, path, freshness, done });
-    }
-
-    fn walked(&self, lookup: Lookup, walked: Result<Walked>, reply: Reply) {
-        let pid = lookup.pid;
-        let (errno, purpose) = match walked {
-            Ok(Walked::Found(attr)) if self.would_rename_to_itself(&lookup, &attr) => {
-                (libc::ESTALE, Some(Purpose::ChangesName))
-            }
-            Ok(Walked::Found(attr)) => return self.found(lookup, &attr, reply),
-            Ok(Walked::Absent) => (libc::ENOENT, None),
-            Ok(Walked::Stale) if threads::is_kernel(pid) => {
-                return self.walk(Lookup { path: Vec::new(), ..lookup }, reply);
-            }
-            Ok(Walked::Stale) => {
-                return self.probe(Probe::new(lookup.path.clone(), lookup.key.clone()), lookup, reply);
-            }
-            Err(error) => (convert::errno(&error), None),
-        };
-        self.refuse(lookup, errno, purpose, reply);
-    }
-
-    fn probe(&self, mut probe: Probe, lookup: Lookup, reply: Reply) {
-        let (this, (parent, name)) = (self.clone(), probe.wanted());
-        let done =
-            Box::new(move |walked: Result<Walked>| match walked.map(|walked| probe.advance(&walked)) {
-                Ok(None) => this.probe(probe, lookup, reply),
-                Ok(Some(Verdict::Absent)) => this.absent_by_outdated_path(lookup, reply),
-                // If no thread can be started, the reply is dropped, which means EIO.
-                Ok(Some(Verdict::MayExist)) | Err(_) => drop(std::thread::Builder::new().spawn(move || {
-                    match threads::is_making(lookup.pid, &wire::name::to_bytes(&lookup.key.1)) {
-                        true => this.absent_by_outdated_path(lookup, reply),
-                        false => this.refuse(lookup, libc::ESTALE, Some(Purpose::MayOpen), reply),
-                    }
-                })),
-            });
-        self.send(Call::Walk { parent, name, path: Vec::new(), freshness: Freshness::Exact, done });
-    }
-
-    fn absent_by_outdated_path(&self, lookup: Lookup, reply: Reply) {
+    pub fn absent_by_outdated_path(&self, lookup: Lookup, reply: Reply) {
         self.state().dentries.note_moved(lookup.key.0, Instant::now());
         self.refuse(lookup, libc::ENOENT, None, reply);
     }
 
     /// `purpose`: the error makes the kernel walk the path again.
-    fn refuse(&self, lookup: Lookup, errno: i32, purpose: Option<Purpose>, reply: Reply) {
+    pub fn refuse(&self, lookup: Lookup, errno: i32, purpose: Option<Purpose>, reply: Reply) {
         let (pid, now) = (lookup.pid, Instant::now());
         let mut state = self.state();
         state.dentries.outdated(&lookup.key, lookup.cached, now);
@@ -307,7 +263,10 @@ impl Names {
         is_known_twice && !lookup.was_refused && threads::is_renaming(lookup.pid)
     }
 
-    fn found(&self, lookup: Lookup, attr: &FileAttr, reply: Reply) {
+    pub fn found(&self, lookup: Lookup, attr: &FileAttr, reply: Reply) {
+        if self.would_rename_to_itself(&lookup, attr) {
+            return self.refuse(lookup, libc::ESTALE, Some(Purpose::ChangesName), reply);
+        }
         let is_replaced = lookup.cached.is_some_and(|cached| cached != attr.file);
         let step = match attr.kind {
             FileKind::Directory => Step::Directory(attr.file),
@@ -329,11 +288,6 @@ impl Names {
         self.reply_entry(reply, Some(lookup.key), attr, lifetime);
     }
 
-    /// A request has arrived that needs no check.
-    pub fn end_walk(&self, pid: u32) {
-        self.state().retries.end(pid, Instant::now());
-    }
-
     /// The nodes to check before a name is made in `parent`, for the file `linked` or a new one. The lookup of the absent
     /// name has checked the path to `parent`, and a second walk has found the file itself.
     pub fn unchecked(&self, pid: u32, parent: FileId, linked: Option<FileId>) -> Vec<FileId> {
@@ -345,71 +299,36 @@ impl Names {
         linked.filter(|_| retried.is_none()).into_iter().chain(has_moved.then_some(parent)).collect()
     }
 
-    /// Runs `go` if the names by which the kernel has reached these nodes still lead to them. `go` is told whether a
-    /// file may be pinned for the thread.
-    pub fn check(
-        &self,
-        pid: u32,
-        files: &[FileId],
-        purpose: Purpose,
-        reply: Reply,
-        go: impl FnOnce(&Names, Reply, bool) + Send + 'static,
-    ) {
-        let now = Instant::now();
-        let mut state = self.state();
+    /// The request that a walk was for has arrived. Returns the names to check, by which the kernel has reached these
+    /// nodes, and whether the system call has had its `ESTALE` already.
+    pub fn end_walk(&self, pid: u32, files: &[FileId]) -> (Vec<Dentry>, bool) {
+        let (mut state, now) = (self.state(), Instant::now());
         let retry = state.retries.end(pid, now);
         let path = state.dentries.path(files, |file| retry.as_ref().is_some_and(|r| r.is_exempt(file)), now);
-        drop(state);
-        let is_retry = retry.is_some();
-        // The predecessor may have carried the request out, and so have changed the path.
-        if path.is_empty() || reply.is_resent() {
-            return go(self, reply, is_retry);
-        }
-        let (this, checked) = (self.clone(), path.clone());
-        let refused = matches!(purpose, Purpose::MayOpen | Purpose::Truncates).then_some(files[0]);
-        let done = Box::new(move |is_valid: Result<bool>| match is_valid {
-            Ok(false) if walks_again(pid, purpose) => {
-                this.state().retries.begin(pid, purpose, refused, &checked, Instant::now());
-                reply.error(libc::ESTALE);
-            }
-            Ok(_) => go(&this, reply, is_retry),
-            Err(error) => reply.error(convert::errno(&error)),
-        });
-        self.send(Call::Revalidate { path, done });
+        (path, retry.is_some())
     }
 
-    /// A lock was granted: runs `go` when the kernel uses nothing any more that it had cached before. If that fails,
-    /// `go` gets no reply, and the program has got `EIO`.
-    pub fn expire_all(&self, reply: Reply, go: impl FnOnce(Option<Reply>) + Clone + Send + 'static) {
-        let this = self.clone();
-        let done = Box::new(move |unleased: Result<Vec<FileId>>| {
-            let Ok(mut written) = unleased else { return go(None) };
-            written.extend(this.0.pages.being_dropped());
-            let expiry = this.state().dentries.begin_expiry(Instant::now());
-            let blind =
-                this.state().blind_until.map_or(Duration::ZERO, |until| until.duration_since(Instant::now()));
-            if written.is_empty() && expiry.attributes.is_empty() && blind.is_zero() {
-                return go(Some(reply));
-            }
-            // Not on the client's thread: the kernel waits for directories and pages that wait for this thread.
-            let failed = go.clone();
-            let expiring = std::thread::Builder::new().spawn(move || {
-                std::thread::sleep(blind);
-                for (parent, name) in expiry.names.iter().filter(|_| this.0.can_expire) {
-                    reply.expire_entry(*parent, name);
-                }
-                // Errors say that the kernel does not have the node any more.
-                let kernel = &this.0.pages.kernel;
-                expiry.attributes.iter().for_each(|file| drop(kernel.inval_inode(INodeNo(file.0), -1, 0)));
-                written.iter().for_each(|file| drop(kernel.inval_inode(INodeNo(file.0), 0, 0)));
-                this.state().dentries.end_expiry(expiry.serial);
-                go(Some(reply));
-            });
-            if let Err(error) = expiring {
-                tracing::warn!(%error, "cache_drop_failed");
-                failed(None);
-            }
-        });
-        self.send(Call::DropCaches { done });
+    /// A lock was granted. `written`: the open files that other hosts may have written to. `None`: the kernel has cached
+    /// nothing.
+    pub fn begin_cache_drop(&self, mut written: Vec<FileId>) -> Option<CacheDrop> {
+        written.extend(self.0.pages.being_dropped());
+        let (mut state, now) = (self.state(), Instant::now());
+        let expiry = state.dentries.begin_expiry(now);
+        let blind = state.blind_until.map_or(Duration::ZERO, |until| until.duration_since(now));
+        let is_empty = written.is_empty() && expiry.attributes.is_empty() && blind.is_zero();
+        (!is_empty).then_some(CacheDrop { expiry, written, blind })
+    }
+
+    /// Not for the client's thread: the kernel waits for directories and pages that wait for that thread.
+    pub fn drop_caches(&self, CacheDrop { expiry, written, blind }: CacheDrop) {
+        std::thread::sleep(blind);
+        // Errors say that the kernel does not have the name or node any more.
+        let kernel = &self.0.pages.kernel;
+        for (parent, name) in expiry.names.iter().filter(|_| self.0.can_expire) {
+            let _ = kernel.expire_entry(INodeNo(parent.0), &wire::name::to_bytes(name));
+        }
+        expiry.attributes.iter().for_each(|file| drop(kernel.inval_inode(INodeNo(file.0), -1, 0)));
+        written.iter().for_each(|file| drop(kernel.inval_inode(INodeNo(file.0), 0, 0)));
+        self.state().dentries.end_expiry(expiry.serial);
     }
 }

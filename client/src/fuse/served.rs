@@ -3,11 +3,11 @@
 //!
 //! Invariant: the payload of a write begins at a block boundary, and a large one is not copied.
 
-use super::convert;
 use super::device::{Body, Device, Head, is_killed, op};
 use super::filesystem::{PstorageFs, by, write_how};
 use super::lanes::Peers;
 use super::takeover::{RESENT, Succession};
+use super::{convert, ranges};
 use crate::call::WriteHow;
 use crate::data::{Completion, FrontEnd, Outcome, Polling, Queue, Request};
 use nix::errno::Errno;
@@ -162,7 +162,7 @@ impl Served {
                     reply.ok();
                     return Some(());
                 }
-                let served = self.fs.serve(head, body, reply);
+                let served = self.fs.serve(body, reply);
                 if is_repeated {
                     self.succession.close_unanswered(head);
                 }
@@ -195,7 +195,8 @@ impl Served {
         how.sync |= how.may_wait && !self.writes_back;
         if how.may_wait || appends {
             self.peers.wait_for_turn(head.unique);
-            self.fs.write(by(file, handle), offset, data, how, appends, self.device.reply_to(head, &[]));
+            let reply = self.device.reply_to(head, &[]);
+            ranges::write(&self.fs, reply, by(file, handle), offset, data, how, appends);
         } else {
             // The kernel sends a large write in parts, and the size must not pass one that the control node has not seen.
             if !queue.is_known_to_reach(by(file, handle), offset.saturating_add(u64::from(len))) {
@@ -226,7 +227,7 @@ impl Served {
                 Ok(_) => {
                     // Written, but the program was killed.
                     if !self.device.write(tag, 0, [len, 0].map(u32::to_ne_bytes).as_flattened()) {
-                        self.fs.forget_pages(file);
+                        self.fs.pages.forget(file);
                     }
                 }
                 Err(error) => _ = self.device.write(tag, convert::errno(&error), &[]),

@@ -131,7 +131,7 @@ pub(super) fn restore(
     pages: &KernelPages,
 ) -> Vec<(usize, Vec<u8>)> {
     let Some(ledger) = &succession.ledger else { return Vec::new() };
-    fs.directories().cursors().keep_in(ledger.clone());
+    fs.directories.cursors().keep_in(ledger.clone());
     let locked: Vec<u64> = ledger.records(Kind::RangeLocks).iter().map(|locks| locks.key).collect();
     for handle in succession.inherited.iter().filter(|handle| locked.contains(&handle.word(0))) {
         fs.locks.note(FileId(handle.word(0)), handle.key);

@@ -3,19 +3,28 @@
 //! (replicas, tier, failure-domain, chunk-size) but not listed, so that copying tools leave them alone.
 
 use super::convert;
-use super::device::{Body, Head, Reply};
-use super::filesystem::finish;
-use super::names::Names;
+use super::device::{Body, Reply};
+use super::filesystem::Fs;
+use super::privileges;
+use super::requests::{Completion, wait};
 use crate::call::Call;
 use crate::error::{ClientError, Result};
-use shards::ring::Mailbox;
 use wire::mds_api::{FileAttr, MdsReply, MdsRequest, is_acl};
-use wire::{ClientId, FileId, Status};
+use wire::{ClientId, Status};
 
 const OWN: &str = "user.pstorage.";
 const MAX_VALUE_BYTES: usize = 64 << 10;
 /// `FUSE_SETXATTR_ACL_KILL_SGID`: the caller is not in the file's group.
 const ACL_KILLS_SET_GID: u32 = 1;
+
+/// `size`: the room in the program's buffer; 0 asks for the length.
+pub enum Step {
+    GetOwn { name: String, size: u32 },
+    Get { is_acl: bool, size: u32 },
+    List { size: u32 },
+    Set,
+    Remove { is_acl: bool },
+}
 
 /// How an attribute is treated, by its name.
 enum Name {
@@ -60,78 +69,46 @@ fn unexpected(reply: &MdsReply) -> ClientError {
     ClientError::Io { detail: format!("unexpected answer {reply:?}") }
 }
 
-pub fn get(names: &Names, file: FileId, name: &std::ffi::OsStr, size: u32, reply: Reply) {
+pub fn get(fs: &Fs, reply: Reply, name: &std::ffi::OsStr, size: u32) {
+    let file = reply.node();
     match classify(name) {
         Name::Unsupported => reply.error(libc::EOPNOTSUPP),
-        Name::Own(name) => names.send(Call::GetAttr {
-            file,
-            done: Box::new(move |attr| match attr.map(|a| own_value(&a, &name)) {
-                Ok(Some(value)) => give(reply, size, Ok(value.into_bytes())),
-                Ok(None) => reply.error(libc::ENODATA),
-                Err(error) => reply.error(convert::inode_errno(&error)),
-            }),
-        }),
-        Name::Stored(name) if is_acl(&name) && names.lacks_acls(file) => reply.error(libc::ENODATA),
+        Name::Own(name) => {
+            fs.send(Call::GetAttr { file, done: wait(fs, reply, Step::GetOwn { name, size }) })
+        }
+        Name::Stored(name) if is_acl(&name) && fs.names.lacks_acls(file) => reply.error(libc::ENODATA),
         Name::Stored(name) => {
-            let is_acl = is_acl(&name);
-            let done = Box::new(move |answer: Result<MdsReply>| match answer {
-                Ok(MdsReply::Xattr { value }) => give(reply, size, Ok(value)),
-                Ok(other) => give(reply, size, Err(unexpected(&other))),
-                // A permission check must not fail for it: the request that follows makes the kernel walk the path again.
-                Err(error) if is_acl && error.status() == Some(Status::NotFound) => {
-                    reply.error(libc::ENODATA)
-                }
-                Err(error) => give(reply, size, Err(error)),
-            });
-            names.send(Call::Mds { request: MdsRequest::GetXattr { file, name }, done });
+            let done = wait(fs, reply, Step::Get { is_acl: is_acl(&name), size });
+            fs.send(Call::Mds { request: MdsRequest::GetXattr { file, name }, done });
         }
     }
 }
 
-pub fn list(mailbox: &Mailbox<Call>, file: FileId, size: u32, reply: Reply) {
-    mailbox.send(Call::Mds {
-        request: MdsRequest::ListXattr { file },
-        done: Box::new(move |answer| {
-            let names = answer.and_then(|a| match a {
-                MdsReply::XattrNames { names } => {
-                    // Attributes that are not for programs (the cluster's identity) have another prefix.
-                    let shown = names.iter().filter(|n| matches!(classify(n.as_ref()), Name::Stored(_)));
-                    Ok(shown.flat_map(|n| n.bytes().chain(std::iter::once(0))).collect())
-                }
-                other => Err(unexpected(&other)),
-            });
-            give(reply, size, names);
-        }),
-    });
+pub fn list(fs: &Fs, reply: Reply, size: u32) {
+    let request = MdsRequest::ListXattr { file: reply.node() };
+    fs.send(Call::Mds { request, done: wait(fs, reply, Step::List { size }) });
 }
 
 /// `None`: the request is too short.
-pub fn set(names: &Names, head: Head, mut body: Body<'_>, reply: Reply) -> Option<()> {
+pub fn set(fs: &Fs, reply: Reply, mut body: Body<'_>) -> Option<()> {
     let (len, flags) = (body.u32()? as usize, body.u32()? as i32);
     // With `FUSE_SETXATTR_EXT` two more numbers come before the name. They contain zeros, and a name does not.
     let before_value = body.0.get(..body.0.len().checked_sub(len + 1)?)?;
     let (more_flags, _) = if before_value.contains(&0) { (body.u32()?, body.u32()?) } else { (0, 0) };
     let name = body.text()?;
-    set_as(names, head, name, body.0.get(..len)?, (flags, more_flags), reply);
+    set_as(fs, reply, name, body.0.get(..len)?, flags, more_flags);
     Some(())
 }
 
-fn set_as(
-    names: &Names,
-    head: Head,
-    name: &std::ffi::OsStr,
-    value: &[u8],
-    (flags, more_flags): (i32, u32),
-    reply: Reply,
-) {
+fn set_as(fs: &Fs, reply: Reply, name: &std::ffi::OsStr, value: &[u8], flags: i32, more_flags: u32) {
     if value.len() > MAX_VALUE_BYTES {
         return reply.error(libc::E2BIG);
     }
-    let file = FileId(head.node);
+    let file = reply.node();
     let request = match classify(name) {
         Name::Unsupported => return reply.error(libc::EOPNOTSUPP),
         // The owner of a file does not decide how much space it takes, and where.
-        Name::Own(_) if head.uid != 0 => return reply.error(libc::EPERM),
+        Name::Own(_) if reply.head().uid != 0 => return reply.error(libc::EPERM),
         Name::Own(name) => {
             let (name, value) = wire::attribute::Attribute::canonical(&name, &String::from_utf8_lossy(value));
             MdsRequest::SetPolicy { file, name, value, recursive: false }
@@ -145,32 +122,61 @@ fn set_as(
             replace_only: flags & libc::XATTR_REPLACE != 0,
         },
     };
-    let (again, answer) = (names.clone(), finish(reply, convert::inode_errno));
-    let done = Box::new(move |result: Result<MdsReply>| {
-        again.doubt_acls(file);
-        answer(result);
-    });
     match more_flags & ACL_KILLS_SET_GID {
-        0 => names.send(Call::Mds { request, done }),
-        _ => super::privileges::clear_set_gid_before(names, file, |_| true, Call::Mds { request, done }),
+        0 => store(fs, reply, request),
+        _ => privileges::drop_before(fs, reply, privileges::Change::SetAcl(request)),
     }
 }
 
-pub fn remove(mailbox: &Mailbox<Call>, file: FileId, name: &std::ffi::OsStr, reply: Reply) {
+pub fn store(fs: &Fs, reply: Reply, request: MdsRequest) {
+    fs.send(Call::Mds { request, done: wait(fs, reply, Step::Set) });
+}
+
+pub fn remove(fs: &Fs, reply: Reply, name: &std::ffi::OsStr) {
     match classify(name) {
         Name::Unsupported => reply.error(libc::EOPNOTSUPP),
         Name::Own(_) => reply.error(libc::EPERM),
         Name::Stored(name) => {
-            let (is_acl, answer) = (is_acl(&name), finish(reply, convert::inode_errno));
-            let done = Box::new(move |result: Result<MdsReply>| match result {
-                // As on a local file system: an ACL that is not there equals the mode.
-                Err(error) if is_acl && error.status() == Some(Status::NoAttribute) => answer(Ok(())),
-                result => answer(result.map(drop)),
-            });
-            mailbox.send(Call::Mds {
-                request: MdsRequest::RemoveXattr { client: ClientId(0), file, name },
-                done,
-            });
+            let (file, done) = (reply.node(), wait(fs, reply, Step::Remove { is_acl: is_acl(&name) }));
+            fs.send(Call::Mds { request: MdsRequest::RemoveXattr { client: ClientId(0), file, name }, done });
         }
     }
+}
+
+impl Step {
+    pub fn resume(self, fs: &Fs, reply: Reply, completion: Completion) {
+        match self {
+            Step::GetOwn { name, size } => match completion.result().map(|attr| own_value(&attr, &name)) {
+                Ok(Some(value)) => give(reply, size, Ok(value.into_bytes())),
+                Ok(None) => reply.error(libc::ENODATA),
+                Err(error) => give(reply, size, Err(error)),
+            },
+            Step::Get { is_acl, size } => match completion.result() {
+                Ok(MdsReply::Xattr { value }) => give(reply, size, Ok(value)),
+                Ok(other) => give(reply, size, Err(unexpected(&other))),
+                // A permission check must not fail for it: the request that follows makes the kernel walk the path again.
+                Err(error) if is_acl && error.status() == Some(Status::NotFound) => {
+                    reply.error(libc::ENODATA)
+                }
+                Err(error) => give(reply, size, Err(error)),
+            },
+            Step::List { size } => give(reply, size, completion.result().and_then(listed)),
+            Step::Set => {
+                fs.names.doubt_acls(reply.node());
+                reply.status(completion.status(), convert::inode_errno);
+            }
+            Step::Remove { is_acl } => match completion.status() {
+                // As on a local file system: an ACL that is not there equals the mode.
+                Err(error) if is_acl && error.status() == Some(Status::NoAttribute) => reply.ok(),
+                removed => reply.status(removed, convert::inode_errno),
+            },
+        }
+    }
+}
+
+fn listed(reply: MdsReply) -> Result<Vec<u8>> {
+    let MdsReply::XattrNames { names } = reply else { return Err(unexpected(&reply)) };
+    // Attributes that are not for programs (the cluster's identity) have another prefix.
+    let shown = names.iter().filter(|name| matches!(classify(name.as_ref()), Name::Stored(_)));
+    Ok(shown.flat_map(|name| name.bytes().chain([0])).collect())
 }
