@@ -10,10 +10,10 @@ use client::wait::{FOREVER, OnNoSpace};
 use client::{Call, ClientConfig, ClientCore, WriteHow};
 use nix::libc::{EDQUOT, EIO, ENOSPC};
 use shards::Buf;
-use shards::sim::CrashKind;
+use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
-use wire::mds_api::{MdsReply, MdsRequest};
+use wire::mds_api::{LeaseMode, MdsReply, MdsRequest};
 use wire::property::{PropertyRequest, QUOTA};
 use wire::{FileId, ROOT};
 
@@ -80,6 +80,8 @@ impl Guest {
         let (parent, name, mode, exclusive, may_wait) = (ROOT, "disk".into(), 0o600, true, false);
         let create = |done| Call::Create { parent, name, mode, uid: 0, gid: 0, exclusive, may_wait, done };
         let file = cluster.client_does(host, "create", create)?.handle.file;
+        // Only a file that was opened goes through the lanes.
+        cluster.client_does(host, "open", |done| Call::Open { file, mode: LeaseMode::Write, done })?;
         let mut guest = Guest { cluster, file, timeout, on_no_space };
         for offset in [100 * CHUNK_BYTES, 0] {
             let write = guest.write(offset);
@@ -198,4 +200,22 @@ pub fn guest_waits(seed: u64) -> Result<(), String> {
     events
         .into_iter()
         .try_for_each(|(event, offset)| guest.meets(event, offset).map_err(|why| format!("{event:?}: {why}")))
+}
+
+/// Servers whose disks hang still answer pings, so the write stays with its lane. `health` names its file all the same.
+pub fn guest_waits_for_hung_disks(seed: u64) -> Result<(), String> {
+    let mut guest = Guest::new(seed, FOREVER, OnNoSpace::Fail)?;
+    // Lanes get permits only for a file that is in steady use.
+    for _ in 0..32 {
+        let write = guest.write(0);
+        guest.completes(&write, 0)?;
+    }
+    for cs in &guest.cluster.cs {
+        let hangs = FaultRule::next(FaultOn::Write, "journal", FaultEffect::Stall(Duration::from_secs(6)));
+        guest.cluster.world.disk(cs.hosts[0]).fault(hangs);
+    }
+    let write = guest.write(WRITE_BYTES as u64);
+    guest.cluster.run_for(Duration::from_secs(4))?;
+    guest.expect_health(Some("too few replicas"))?;
+    guest.completes(&write, WRITE_BYTES as u64)
 }

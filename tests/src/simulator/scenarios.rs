@@ -46,6 +46,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("write-above-a-gap-is-forgotten", stale_copies::write_above_a_gap_is_forgotten),
     ("journal-loses-its-end", stale_copies::journal_loses_its_end),
     ("guest-waits", super::outages::guest_waits),
+    ("guest-waits-for-hung-disks", super::outages::guest_waits_for_hung_disks),
     ("hosts-lock-ranges", locks::hosts_lock_ranges),
     ("delegate-is-cut-off", locks::delegate_is_cut_off),
     ("locks-order-data", locks::locks_order_data),

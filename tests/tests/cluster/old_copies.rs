@@ -1,6 +1,7 @@
 //! Servers that start on an old copy of their directory, with real processes.
 
 use crate::common::{Bare, Cluster, Running, pattern, read, run, run_command, wait_until, write_synced};
+use crate::read_cache::Mount;
 use std::fs::{self, File};
 use std::io::Write;
 use std::process::Command;
@@ -98,9 +99,10 @@ fn an_old_copy_of_a_metadata_server_has_nothing_deleted_or_overwritten() {
         c.admin(&["get-event"]).contains("the metadata is older than the data")
     });
     // Otherwise its chunk would get the number of a chunk of "new".
-    let mut file = File::create(c.mnt("newer")).unwrap();
+    let brief = Mount::new(&c, "brief", &["-o", "timeout=5"]);
+    let mut file = File::create(brief.file("newer")).unwrap();
     assert!(file.write_all(&pattern(3, 256)).and_then(|()| file.sync_all()).is_err());
-    drop(file);
+    drop((file, brief));
     c.down();
 
     fs::rename(&server, &copy).unwrap();
