@@ -242,12 +242,14 @@ fn a_mount_stays_in_its_process_group_until_it_is_ready() {
 }
 
 #[test]
-fn too_few_chunk_servers_are_told_to_programs_and_to_the_administrator() {
+fn too_few_chunk_servers_are_told_to_the_administrator_while_programs_wait() {
     let c = Cluster::new("few");
     c.up_with(&["--mds", "1", "--cs", "1", "--shards", "1", "--capacity", "1G"]);
     c.admin(&["set-attr", "/", "replicas=3:2"]);
-    let refused = fs::write(c.mnt("f"), "x").unwrap_err();
-    assert_eq!(refused.raw_os_error(), Some(28), "{refused}");
+    // Not a thread: the commands below would inherit its file, and wait in closing it.
+    let mut write = Command::new("sh");
+    let write = write.args(["-c", r#"printf x > "$0""#]).arg(c.mnt("f")).spawn();
+    let mut write = Running(write.expect("it starts"));
     wait_until("the event", Duration::from_secs(10), || {
         let said = c.admin(&["get-event"]);
         said.contains("Failed to allocate 3 replicas for /f") && said.contains("1 out of 1")
@@ -262,8 +264,10 @@ fn too_few_chunk_servers_are_told_to_programs_and_to_the_administrator() {
     ] {
         c.try_admin(&["set-attr", "/", assignment]).refused(&[part]);
     }
+    assert_eq!(write.0.try_wait().unwrap(), None, "the write waits");
     c.admin(&["set-attr", "-R", "/", "replicas=1"]);
-    fs::write(c.mnt("f"), "x").expect("one replica has its place");
+    assert!(write.0.wait().unwrap().success(), "one replica has its place");
+    assert_eq!(fs::read(c.mnt("f")).unwrap(), b"x");
 }
 
 #[test]
