@@ -18,7 +18,7 @@
 //! | [`dentries`], [`retries`], [`probe`], [`threads`] | for that: the kernel's names; system calls that got `ESTALE`; absent names; `/proc` |
 //! | [`locks`] | `flock`, and locks on ranges of bytes (`fcntl`) |
 //! | [`info`] | `.pstorage.info/`: statistics of this mount |
-//! | [`root`] | `stat` of the mount point while no master answers |
+//! | [`root`], [`stand_in`] | `stat` of the mount point while no master answers; the same after a crash |
 //! | [`pages`] | makes the kernel drop outdated pages |
 //! | [`xattr`] | extended attributes, and the cluster's own as `user.pstorage.*` |
 //! | [`flags`], [`ranges`] | `chattr`; buffered writes, `fallocate`, `copy_file_range` and `lseek` |
@@ -70,6 +70,7 @@ mod requests;
 mod retries;
 mod root;
 mod served;
+mod stand_in;
 mod takeover;
 mod threads;
 mod xattr;
@@ -80,6 +81,7 @@ pub(crate) use kernel::Connection;
 pub(crate) use options::options_help;
 pub use options::{MountExtras, MountOption, MountOptions, cache_mb, subdirectory};
 pub use pages::KernelPages;
+pub(crate) use stand_in::StandIn;
 
 use crate::cluster::Cluster;
 use crate::ledger::Ledger;

@@ -14,7 +14,7 @@ use wire::ROOT;
 use wire::mds_api::FileAttr;
 
 /// Longer than the master holds a reader back for a host that has the directory by delegation.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub struct RootAttr {

@@ -23,7 +23,7 @@ const HEAD_BYTES: usize = 40;
 const WRITE_BYTES: usize = 40;
 /// Where a request begins in the buffer, so that the payload of a write begins with the second block.
 const START: usize = BLOCK_BYTES - HEAD_BYTES - WRITE_BYTES;
-const BUFFER_BYTES: usize = BLOCK_BYTES + wire::MAX_IO_BYTES;
+pub(super) const BUFFER_BYTES: usize = BLOCK_BYTES + wire::MAX_IO_BYTES;
 /// A write of at least this size keeps the buffer that it came in. Smaller ones are copied into one of their own size.
 const LARGE_BYTES: usize = wire::MAX_IO_BYTES / 2;
 /// Requests handled in one turn: the thread has other work too.

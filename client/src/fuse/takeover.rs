@@ -111,14 +111,19 @@ impl Connection {
                 return Err("a mount outlives the crash of its process only on Linux 6.9 and later".into());
             }
             // At once: a program can be killed while its request waits in the kernel's queue.
-            match connection.notifier().and_then(|kernel| kernel.resend()) {
-                Err(error) if error.raw_os_error() != Some(libc::ENODEV) => {
-                    return Err(format!("the kernel does not send its requests again: {error}"));
-                }
-                _ => {}
-            }
+            connection.resend()?;
         }
         Ok((connection, FileId(mount.word(3))))
+    }
+
+    /// Has the kernel queue all requests again that were read and not answered.
+    pub(super) fn resend(&self) -> Result<(), String> {
+        match self.notifier().and_then(|kernel| kernel.resend()) {
+            Err(error) if error.raw_os_error() != Some(libc::ENODEV) => {
+                Err(format!("the kernel does not send its requests again: {error}"))
+            }
+            _ => Ok(()),
+        }
     }
 }
 

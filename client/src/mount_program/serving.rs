@@ -2,7 +2,7 @@
 
 use super::{Args, Mounted, explain, parse_options};
 use crate::call::Takeover;
-use crate::fuse::{self, Connection, MountExtras, MountOptions, MountPoint};
+use crate::fuse::{self, Connection, MountExtras, MountOptions, MountPoint, StandIn};
 use crate::ledger::Ledger;
 use crate::{Call, ClientConfig, Cluster, wait};
 use clap::Parser;
@@ -124,6 +124,7 @@ fn take_over(
     crate::core::check_level(&ledger).map_err(Failure::Final)?;
     let (connection, root) = Connection::inherit(&ledger, devices).map_err(Failure::Final)?;
     let mounted = watch_signals(&connection.place.dir, Some(connection.place.clone()), &extras);
+    let stand_in = StandIn::start(&connection, &ledger)?;
     config.mds = wire::mds_api::mds_to_try(&crate::core::known_servers(&ledger), &config.mds);
     // A successor that gave up would fail all open files.
     (config.host, config.start_timeout) = (shards::host::host_name(), wait::FOREVER);
@@ -139,6 +140,7 @@ fn take_over(
     let adopted = client.cluster.call(|done| Call::Takeover(Takeover::Adopt { done }));
     let (cluster, dir, metrics) = (client.cluster.clone(), connection.place.dir.clone(), options.metrics);
     let session = adopted.map_err(|why| why.to_string()).and_then(|()| {
+        stand_in.end(&connection)?;
         let mut mounted = mounted.lock().expect("no panic under this lock");
         start(&client, connection, &options, &extras, &mut mounted).map_err(|why| why.to_string())
     });

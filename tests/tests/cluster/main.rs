@@ -48,6 +48,7 @@ mod nfs;
 mod nodes;
 mod old_copies;
 mod openstack;
+mod outage_crash;
 mod outages;
 mod package;
 mod pcs_bench;
