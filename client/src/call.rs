@@ -424,6 +424,22 @@ pub enum Call {
     },
     Posix(crate::posix::PosixCall),
     Takeover(Takeover),
+    /// All requests that have not ended, the oldest first. These include the client's own, such as a write-back.
+    Pending {
+        done: Done<Vec<PendingRequest>>,
+    },
+}
+
+/// An item of [`Call::Pending`]. The words are for people, and may change.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct PendingRequest {
+    pub kind: &'static str,
+    /// The file that it is about, or the directory of its name.
+    pub file: Option<FileId>,
+    pub age: Duration,
+    /// The waits of its steps, from the outermost to the server that has not answered.
+    pub waits_for: String,
 }
 
 /// A step in replacing the process of a client that keeps a ledger ([`crate::ClientCore::with_ledger`]).
@@ -489,6 +505,7 @@ impl std::fmt::Debug for Call {
             Call::Extents { .. } => "Extents",
             Call::Posix(_) => "Posix",
             Call::Takeover(_) => "Takeover",
+            Call::Pending { .. } => "Pending",
         };
         f.write_str(name)
     }

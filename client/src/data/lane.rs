@@ -15,7 +15,7 @@ use super::links::{Identity, Links};
 use super::permit::{Claim, Permit, Shared, Terms, Writer};
 use super::request::{Completion, Op, Outcome, Request, Ticket, ToControl, ToLane};
 use super::route::Router;
-use crate::call::{Handle, Stats};
+use crate::call::{Handle, PendingRequest, Stats};
 use crate::config::{ClientConfig, TICK};
 use crate::core::traces::{PartTrace, TELL_EVERY, WAITS_LONG};
 use crate::error::{ClientError, Result};
@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use wire::mds_api::{ChunkMap, WaitReason};
 use wire::trace::SlowLog;
-use wire::{FileId, MAX_IO_BYTES, TraceId};
+use wire::{CsId, FileId, MAX_IO_BYTES, TraceId};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
@@ -87,6 +87,13 @@ struct Begun {
     /// Of a write.
     claim: Option<Claim>,
     began: Timestamp,
+}
+
+impl Begun {
+    fn unanswered_by(&self, cs: CsId) -> String {
+        let (file, index) = (self.terms.handle.file, self.offset / self.terms.chunk_bytes);
+        format!("data of file {file} in its chunk {index}: chunk server {cs} has not answered")
+    }
 }
 
 /// Why a lane does not begin a request.
@@ -422,11 +429,29 @@ impl Lane {
             }
             ToLane::Permit(permit) => self.take_permit(*permit),
             ToLane::Done { request, result } => self.done(io, request, result),
-            ToLane::Count { round } => {
+            ToLane::Count { waiter } => {
                 let stats = Box::new(self.take_stats());
-                self.outbox.push_back(ToControl::Counted { round, stats, loads: self.loads.take() });
+                self.outbox.push_back(ToControl::Counted { waiter, stats, loads: self.loads.take() });
+            }
+            ToLane::List { waiter } => {
+                let requests =
+                    self.requests.values().filter_map(|pending| self.describe(pending, io.now())).collect();
+                self.outbox.push_back(ToControl::Listed { waiter, requests });
             }
         }
+    }
+
+    /// `None` for a request that the control node has, and lists itself.
+    fn describe(&self, pending: &Pending, now: Timestamp) -> Option<PendingRequest> {
+        let State::Sent(begun, attempt) = &pending.state else { return None };
+        let kind = if begun.claim.is_some() { "write" } else { "read" };
+        let waits_for = begun.unanswered_by(self.links.flight(*attempt)?.server.cs);
+        Some(PendingRequest {
+            kind,
+            file: Some(begun.terms.handle.file),
+            age: now.since(begun.began),
+            waits_for,
+        })
     }
 
     pub(crate) fn take_stats(&mut self) -> Stats {
@@ -482,10 +507,7 @@ impl Lane {
                     continue;
                 }
                 self.tell_at = now.after(TELL_EVERY);
-                let (file, index) = (begun.terms.handle.file, begun.offset / begun.terms.chunk_bytes);
-                let cs = flight.server.cs;
-                let what =
-                    format!("data of file {file} in its chunk {index}: chunk server {cs} has not answered");
+                let what = begun.unanswered_by(flight.server.cs);
                 tracing::warn!(waited_s = waited.as_secs(), what, "still_waiting");
             }
         }

@@ -3,7 +3,8 @@
 use super::attempt::Report;
 use super::permit::Permit;
 use super::{Identity, Lane};
-use crate::call::{Done, Handle, SeekFor, Stats, WriteHow};
+use crate::call::{Done, Handle, PendingRequest, SeekFor, Stats, WriteHow};
+use crate::core::RequestId;
 use crate::error::{ClientError, Result};
 use shards::{Buf, Timestamp};
 use std::ops::Range;
@@ -124,9 +125,14 @@ pub(crate) enum ToControl {
     },
     /// What a lane has done since it last answered [`ToLane::Count`].
     Counted {
-        round: u64,
+        waiter: Option<RequestId>,
         stats: Box<Stats>,
         loads: Vec<(FileId, wire::usage::FileCounts)>,
+    },
+    /// The answer to [`ToLane::List`]: the requests that the lane serves by itself.
+    Listed {
+        waiter: RequestId,
+        requests: Vec<PendingRequest>,
     },
 }
 
@@ -144,5 +150,6 @@ pub(crate) enum ToLane {
     Identity(Box<Identity>),
     Permit(Box<Permit>),
     Done { request: u64, result: Result<Outcome> },
-    Count { round: u64 },
+    Count { waiter: Option<RequestId> },
+    List { waiter: RequestId },
 }

@@ -5,7 +5,7 @@ use super::convert::Attr;
 use super::device::{Lifetime, Reply};
 use super::directory::Listing;
 use super::kernel::FopenFlags;
-use crate::call::{CacheState, Stats};
+use crate::call::{CacheState, PendingRequest, Stats};
 use crate::ledger::{Kind, Ledger};
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -16,9 +16,12 @@ use wire::ROOT;
 pub const NAME: &str = ".pstorage.info";
 /// Above all inode numbers of files.
 const DIRECTORY: u64 = 1 << 63;
-const FILES: [(u64, &str); 3] = [(DIRECTORY | 1, "read_cache"), (DIRECTORY | 2, "statistics"), (PID, "pid")];
+const FILES: [(u64, &str); 4] =
+    [(DIRECTORY | 1, "read_cache"), (DIRECTORY | 2, "statistics"), (PID, "pid"), (REQUESTS, "requests")];
 /// The number of the serving process.
 const PID: u64 = DIRECTORY | 3;
+/// The requests that have not ended.
+pub const REQUESTS: u64 = DIRECTORY | 4;
 
 pub fn is_info(inode: u64) -> bool {
     inode >= DIRECTORY
@@ -71,6 +74,15 @@ impl Info {
             inode if inode == FILES[0].0 => self.read_cache(stats),
             _ => statistics(stats),
         };
+        self.open_with(reply, text);
+    }
+
+    pub fn open_requests(&self, reply: Reply, requests: &[PendingRequest]) {
+        let mut text = format!("{:>9}  {:<16}  {:>10}  WAITS FOR\n", "AGE (s)", "REQUEST", "INODE");
+        for PendingRequest { kind, file, age, waits_for } in requests {
+            let file = file.map_or("-".into(), |file| file.0.to_string());
+            let _ = writeln!(text, "{:>9.3}  {kind:<16}  {file:>10}  {waits_for}", age.as_secs_f64());
+        }
         self.open_with(reply, text);
     }
 

@@ -5,7 +5,7 @@ use super::filesystem::{Fs, by, lease_mode, mode_of, new_handle, open_flags};
 use super::kernel::{FopenFlags, INodeNo, Notifier};
 use super::requests::{Completion, Success, wait, wait_for_thread};
 use super::{locks, threads};
-use crate::call::{Call, LockCall, OpenFile, Stats, Unlock};
+use crate::call::{Call, LockCall, OpenFile, PendingRequest, Stats, Unlock};
 use shards::Buf;
 use wire::FileId;
 use wire::mds_api::{LAST_BYTE, LeaseMode};
@@ -29,6 +29,7 @@ pub enum Step {
     },
     /// For the text of a file in `.pstorage.info`.
     Stats,
+    Pending,
     /// A flush waits until the process's locks have ended on all hosts, or here while the MDS can't be reached.
     Unlock {
         handle: u64,
@@ -50,6 +51,9 @@ pub fn start(fs: &Fs, reply: Reply, flags: i32, is_pinned: bool) {
 
 pub fn info(fs: &Fs, reply: Reply, flags: i32) {
     match flags & libc::O_ACCMODE {
+        libc::O_RDONLY if reply.head().node == super::info::REQUESTS => {
+            fs.send(Call::Pending { done: wait(fs, reply, Step::Pending) })
+        }
         libc::O_RDONLY => fs.send(Call::Stats { done: wait(fs, reply, Step::Stats) }),
         _ => reply.error(libc::EROFS),
     }
@@ -87,6 +91,10 @@ impl Step {
             },
             Step::Stats => match completion.result::<Box<Stats>>() {
                 Ok(stats) => fs.info.open(reply, &stats),
+                Err(error) => reply.fail(&error),
+            },
+            Step::Pending => match completion.result::<Vec<PendingRequest>>() {
+                Ok(requests) => fs.info.open_requests(reply, &requests),
                 Err(error) => reply.fail(&error),
             },
             Step::Unlock { handle } => flush_data(fs, reply, handle),

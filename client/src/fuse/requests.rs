@@ -14,7 +14,7 @@ use super::{
     attributes, check, convert, create, directory, entries, flags, locks, lookup, open, privileges, ranges,
     xattr,
 };
-use crate::call::{Done, Flocked, Locked, OpenFile, Stats, Walked};
+use crate::call::{Done, Flocked, Locked, OpenFile, PendingRequest, Stats, Walked};
 use crate::error::{ClientError, Result};
 use shards::Buf;
 use shards::numbers::ByNumber;
@@ -89,6 +89,7 @@ outcomes! {
     Number(u64),
     Offset(Option<u64>),
     Opened(OpenFile),
+    Pending(Vec<PendingRequest>),
     Stats(Box<Stats>),
     Walked(Walked),
 }

@@ -29,6 +29,8 @@ pub enum Sabotage {
     TrustOldLeases,
     /// A client may continue a lost lease even if somebody else has written since.
     ReclaimAnyway,
+    /// A client's background requests stay in its table when they have ended.
+    KeepEndedRequests,
     /// A client keeps cached blocks of a file that others may have changed.
     KeepStaleCache,
     /// A client's own writes leave its cached blocks as they are.

@@ -235,6 +235,7 @@ impl Cluster {
 
     /// All checks at the end of a run.
     pub fn check(&mut self) -> Result<(), String> {
+        self.no_request_is_left()?;
         for host in self.clients.clone() {
             self.world.crash(host, CrashKind::Process);
         }
@@ -255,6 +256,24 @@ impl Cluster {
         self.foreign_servers_stayed_out()?;
         self.same_state_everywhere()?;
         self.revoked_leases_are_known()
+    }
+
+    /// At rest, each client's table of requests is empty, but for the moments in which it renews something.
+    fn no_request_is_left(&mut self) -> Result<(), String> {
+        let until = self.world.now().after(HEAL_WITHIN);
+        for host in self.clients.clone() {
+            while self.world.is_up(host) {
+                let pending = self.client_does(host, "list the requests", |done| Call::Pending { done })?;
+                if pending.is_empty() {
+                    break;
+                }
+                if self.world.now() > until {
+                    return Err(format!("requests never end: {pending:?}"));
+                }
+                self.run_for(Duration::from_millis(333))?;
+            }
+        }
+        Ok(())
     }
 
     fn read_everything(&mut self) -> Result<(), String> {

@@ -41,6 +41,7 @@ use Speed::*;
 const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (AckBeforeSecondaries, Quick, Usual, 1),
     (AckBeforeDurable, Quick, Usual, 1),
+    (KeepEndedRequests, Quick, Usual, 1),
     (KeepStaleCache, Quick, Usual, 1),
     (CacheIgnoresWrites, Quick, Usual, 1),
     (WriteToShared, Quick, Usual, 4),

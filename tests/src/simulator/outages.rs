@@ -6,6 +6,7 @@ use super::lanes::LanedClient;
 use super::mds_disks::at_rest_with;
 use super::plan::Place;
 use super::workload::CHUNK_BYTES;
+use client::call::PendingRequest;
 use client::wait::{FOREVER, OnNoSpace};
 use client::{Call, ClientConfig, ClientCore, WriteHow};
 use nix::libc::{EDQUOT, EIO, ENOSPC};
@@ -217,5 +218,11 @@ pub fn guest_waits_for_hung_disks(seed: u64) -> Result<(), String> {
     let write = guest.write(WRITE_BYTES as u64);
     guest.cluster.run_for(Duration::from_secs(4))?;
     guest.expect_health(Some("too few replicas"))?;
+    let pending =
+        guest.cluster.client_does(guest.cluster.clients[0], "list", |done| Call::Pending { done })?;
+    let is_listed = |p: &PendingRequest| p.age.as_secs() >= 3 && p.waits_for.ends_with("has not answered");
+    if !pending.iter().any(is_listed) {
+        return Err(format!("the write is not among the pending requests: {pending:?}"));
+    }
     guest.completes(&write, WRITE_BYTES as u64)
 }

@@ -205,8 +205,20 @@ fn without_a_master_guests_wait_and_the_mount_point_answers() {
     assert_eq!(stat(host.mount.file(""), "%a"), "751\n");
     assert_eq!(stat(untouched.file(".pstorage.info/pid"), "%a"), "444\n");
     host.assert_all_wait();
+    let oldest_write = || {
+        let list =
+            fs::read_to_string(host.mount.file(".pstorage.info/requests")).expect("it needs no master");
+        let fields = |line: &str| line.split_whitespace().map(String::from).collect::<Vec<_>>();
+        list.lines().map(fields).find(|fields| fields[1] == "write")
+    };
+    let write = oldest_write().expect("the write is listed");
+    assert!(
+        write[0].parse::<f64>().unwrap() >= 10.0 && write.join(" ").contains("in its chunk"),
+        "{write:?}"
+    );
     c.up_with(&[]);
     assert_eq!(host.results(), [Done; 4]);
+    assert_eq!(oldest_write(), None);
     fs::set_permissions(c.mnt(""), fs::Permissions::from_mode(0o755)).unwrap();
     wait_until("the mount point is current", TIMEOUT, || {
         fs::metadata(host.mount.file("")).unwrap().mode() & 0o777 == 0o755

@@ -1,5 +1,5 @@
 //! The read cache of a client, on a local SSD: which blocks of which files are in which slots of the cache file. State
-//! only; [`super::cached`] moves the bytes.
+//! only; [`device`] moves the bytes.
 //!
 //! Invariants, in the order in which they keep stale data out:
 //! - cached blocks are what the file held under its *version*: the newest write lease ever granted for it. The metadata
@@ -15,7 +15,10 @@
 //! - every 4 KiB is checked against its CRC when it is read back: whatever the device does causes a miss at worst.
 
 mod admission;
+mod device;
 pub mod format;
+
+pub use device::{Cache, Device, check_cache_size};
 
 use admission::Admission;
 pub use admission::{ADMIT_AT_USES, BLOCK_BYTES};

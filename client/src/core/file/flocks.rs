@@ -1,7 +1,7 @@
-//! Locks on whole files (flock(2)) between programs of all hosts; sharing of files that nobody here writes to any more.
+//! Locks on whole files (flock(2)) between programs of all hosts.
 //!
 //! Under a write lease no other host has the file open, so locks are decided here, among the programs of this host. If
-//! other hosts read the file too, the MDS is told the strongest lock of this host ([`MdsRequest::Share`]). Locks of
+//! other hosts read the file too, the MDS is told the strongest lock of this host (`Share`). Locks of
 //! ranges (fcntl) are independent of these, and of leases ([`crate::core::locks`]).
 //!
 //! Invariants:
@@ -10,23 +10,12 @@
 //! - locks end with the session, and none is granted while the session is not sure; a program that had one must open
 //!   the file again, as others may have had it since.
 
-use super::File;
-use super::lease::ASK_AGAIN;
-use super::turns::WANTED_FOR;
-use crate::call::{Flocked, OpenFile};
-use crate::core::{ClientCore, Then};
-use crate::error::{ClientError, Result};
+use crate::call::Flocked;
 use shards::sorted::SortedMap;
-use shards::{Io, Timestamp};
-use std::time::Duration;
-use wire::mds_api::{LeaseMode, MdsReply, MdsRequest};
-use wire::{FileId, LeaseId, Status};
-
-/// A file that was open for reading only for this long may be read elsewhere too, before an `open` there gives up.
-const SHARE_AFTER: Duration = Duration::from_millis(300);
+use wire::mds_api::LeaseMode;
 
 /// `Read` is a shared lock, `Write` an exclusive one.
-type Lock = Option<LeaseMode>;
+pub type Lock = Option<LeaseMode>;
 
 struct Wish<W> {
     owner: u64,
@@ -37,7 +26,7 @@ struct Wish<W> {
 }
 
 /// The locks of one file.
-pub(in crate::core) struct Flocks<W> {
+pub struct Flocks<W> {
     held: SortedMap<u64, LeaseMode>,
     wishes: Vec<Wish<W>>,
     /// Programs that gave up their locks, and are answered when other hosts can have them.
@@ -86,11 +75,11 @@ impl<W> Flocks<W> {
     }
 
     /// The strongest lock held here.
-    fn all_held(&self) -> Lock {
+    pub fn all_held(&self) -> Lock {
         self.held.values().copied().max_by_key(|lock| strength(Some(*lock)))
     }
 
-    fn ask(&mut self, owner: u64, lock: Lock, waits: Option<u64>, waiter: W) {
+    pub fn ask(&mut self, owner: u64, lock: Lock, waits: Option<u64>, waiter: W) {
         // As on a local disk, asking for another lock gives up the present one.
         if lock.is_none() || self.held.get(&owner).copied() != lock {
             self.held.remove(&owner);
@@ -108,7 +97,7 @@ impl<W> Flocks<W> {
     }
 
     /// Grants what can be granted; returns the answers. `alone`: no other host has the file open.
-    fn settle(&mut self, alone: bool) -> Vec<(W, Flocked)> {
+    pub fn settle(&mut self, alone: bool) -> Vec<(W, Flocked)> {
         let mut answers = Vec::new();
         for wish in std::mem::take(&mut self.wishes) {
             if self.is_excluded(&wish) {
@@ -130,7 +119,7 @@ impl<W> Flocks<W> {
     }
 
     /// What the MDS is to be told next, if anything.
-    fn untold(&self) -> Option<Lock> {
+    pub fn untold(&self) -> Option<Lock> {
         let held = self.all_held();
         if self.telling {
             return None;
@@ -144,7 +133,7 @@ impl<W> Flocks<W> {
     }
 
     /// Another host has a lock that excludes this one: removes those who want it, or a stronger one, without waiting.
-    fn refused(&mut self, lock: Lock) -> Vec<W> {
+    pub fn refused(&mut self, lock: Lock) -> Vec<W> {
         let goes_on = |wish: &Wish<W>| wish.waits.is_some() || strength(Some(wish.lock)) < strength(lock);
         let (waiting, others): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.wishes).into_iter().partition(goes_on);
@@ -152,231 +141,42 @@ impl<W> Flocks<W> {
         others.into_iter().map(|wish| wish.waiter).collect()
     }
 
-    fn has_waiters(&self) -> bool {
+    pub fn has_waiters(&self) -> bool {
         !(self.wishes.is_empty() && self.freed.is_empty())
     }
 
-    fn waiters(&mut self) -> Vec<W> {
+    pub fn take_waiters(&mut self) -> Vec<W> {
         let wishes = std::mem::take(&mut self.wishes).into_iter().map(|wish| wish.waiter);
         wishes.chain(std::mem::take(&mut self.freed)).collect()
     }
 
-    fn interrupt(&mut self, waits: u64) -> Option<W> {
+    pub fn interrupt(&mut self, waits: u64) -> Option<W> {
         self.unleased.retain(|other| *other != waits);
         let at = self.wishes.iter().position(|wish| wish.waits == Some(waits))?;
         Some(self.wishes.remove(at).waiter)
     }
-}
 
-impl ClientCore {
-    pub(in crate::core) fn flock(
-        &mut self,
-        io: &mut dyn Io,
-        file: FileId,
-        owner: u64,
-        lock: Lock,
-        waits: Option<u64>,
-        then: Then<Flocked>,
-    ) {
-        // Locks need a lease, which a file that is only looked at may not have.
-        if lock.is_some() && self.files.get(&file).is_some_and(File::is_looking) {
-            let until = io.now().after(self.open_wait);
-            return self.flock_with_lease(io, file, (owner, lock, waits), until, then);
-        }
-        match self.open_file(file) {
-            Ok(f) => f.flocks.ask(owner, lock, waits, then),
-            Err(error) => return then(self, io, Err(error)),
-        }
-        self.flocks_settle(io, file);
+    /// The MDS has recorded this lock.
+    pub fn note_told(&mut self, lock: Lock) {
+        self.told = Some(lock);
     }
 
-    /// A request that waits for its lock also waits until `until` for another host to stop writing.
-    fn flock_with_lease(
-        &mut self,
-        io: &mut dyn Io,
-        file: FileId,
-        (owner, lock, waits): (u64, Lock, Option<u64>),
-        until: Timestamp,
-        then: Then<Flocked>,
-    ) {
-        if let Some(f) = self.files.get_mut(&file) {
-            f.flocks.unleased.extend(waits);
-        }
-        let leased: Then<OpenFile> = Box::new(move |core, io, opened| {
-            let unleased = core.files.get_mut(&file).map(|f| &mut f.flocks.unleased);
-            let goes_on = unleased.is_some_and(|all| all.extract_if(.., |w| Some(*w) == waits).count() > 0);
-            match &opened {
-                _ if waits.is_some() && !goes_on => then(core, io, Ok(Flocked::Interrupted)),
-                Ok(_) => core.flock(io, file, owner, lock, waits, then),
-                Err(why) if goes_on && why.status() == Some(Status::FileBusy) && io.now() < until => {
-                    core.flock_with_lease(io, file, (owner, lock, waits), until, then);
-                }
-                Err(why) => then(core, io, Err(why.clone())),
-            }
-            if opened.is_ok() {
-                core.close(io, file, LeaseMode::Read, Box::new(|_, _, _| ()));
-            }
-        });
-        self.open(io, file, LeaseMode::Read, leased);
+    pub fn is_telling(&self) -> bool {
+        self.telling
     }
 
-    pub(in crate::core) fn flocks_settle(&mut self, io: &mut dyn Io, file: FileId) {
-        let Some(f) = self.files.get_mut(&file) else { return };
-        let Some((_, mode)) = f.lease else { return };
-        if !self.mds.session_is_sure(io.now()) {
-            // Others may have the file by now, and have locked it. An answer comes only in a session that is sure.
-            let is_owing = mode == LeaseMode::Read && f.flocks.untold().is_some();
-            if (is_owing || f.flocks.has_waiters()) && !std::mem::replace(&mut f.flocks.telling, true) {
-                let answered: Then<MdsReply> = Box::new(move |core, io, reply| {
-                    if let Err(why) = reply {
-                        core.flocks_in_vain(io, file, &why);
-                    }
-                    core.flocks_go_on(io, file);
-                });
-                self.mds_ask(io, MdsRequest::GetAttr { file }, answered);
-            }
-            return;
-        }
-        let alone = mode == LeaseMode::Write;
-        let answers = f.flocks.settle(alone);
-        if mode == LeaseMode::Read
-            && let Some(lock) = f.flocks.untold()
-        {
-            self.share(io, file, lock);
-        }
-        self.keep_file(file);
-        for (then, outcome) in answers {
-            then(self, io, Ok(outcome));
-        }
+    /// Returns what it was.
+    pub fn set_telling(&mut self, is_telling: bool) -> bool {
+        std::mem::replace(&mut self.telling, is_telling)
     }
 
-    /// Tells the MDS that others may read the file too, and which lock this host has on it.
-    fn share(&mut self, io: &mut dyn Io, file: FileId, lock: Lock) {
-        let Some(f) = self.files.get_mut(&file) else { return };
-        let Some((lease, _)) = f.lease else { return };
-        f.flocks.telling = true;
-        self.keep_file(file);
-        let client = self.mds.client().unwrap_or_default();
-        let request = MdsRequest::Share { client, file, lease, lock };
-        self.mds_call(
-            io,
-            request,
-            Box::new(move |core, io, reply| core.shared(io, file, lease, lock, reply)),
-        );
+    pub fn await_lease(&mut self, waits: u64) {
+        self.unleased.push(waits);
     }
 
-    fn shared(&mut self, io: &mut dyn Io, file: FileId, lease: LeaseId, lock: Lock, reply: Result<MdsReply>) {
-        let Some(f) = self.files.get_mut(&file) else { return };
-        let is_current = f.lease.is_some_and(|(now, _)| now == lease);
-        let error = match reply {
-            Err(error) if is_current => error,
-            _ => {
-                // Under another lease the MDS was told nothing yet.
-                if is_current {
-                    f.flocks.told = Some(lock);
-                }
-                return self.flocks_go_on(io, file);
-            }
-        };
-        let (ended, outcome) = match error.status() {
-            Some(Status::FileBusy) => (f.flocks.refused(lock), Ok(Flocked::Busy)),
-            _ => {
-                f.flocks.told = None;
-                (f.flocks.waiters(), Err(error))
-            }
-        };
-        self.after(io, ASK_AGAIN, Box::new(move |core, io| core.flocks_go_on(io, file)));
-        ended.into_iter().for_each(|then| then(self, io, outcome.clone()));
-    }
-
-    fn flocks_go_on(&mut self, io: &mut dyn Io, file: FileId) {
-        if let Some(f) = self.files.get_mut(&file) {
-            f.flocks.telling = false;
-        }
-        self.flocks_settle(io, file);
-    }
-
-    /// The file has another lease, under which the MDS knows of no locks.
-    pub(in crate::core) fn flocks_forgotten(&mut self, io: &mut dyn Io, file: FileId) {
-        if let Some(f) = self.files.get_mut(&file) {
-            f.flocks.told = Some(None);
-        }
-        self.flocks_settle(io, file);
-    }
-
-    /// No metadata server has answered for too long.
-    pub(in crate::core) fn flocks_in_vain(&mut self, io: &mut dyn Io, file: FileId, why: &ClientError) {
-        let waiters = self.files.get_mut(&file).map_or_else(Vec::new, |f| f.flocks.waiters());
-        waiters.into_iter().for_each(|then| then(self, io, Err(why.clone())));
-    }
-
-    pub(in crate::core) fn flocks_lost(&mut self, io: &mut dyn Io, file: FileId, why: &ClientError) {
-        let Some(f) = self.files.get_mut(&file) else { return };
-        let waiters = std::mem::take(&mut f.flocks).waiters();
-        waiters.into_iter().for_each(|then| then(self, io, Err(why.clone())));
-    }
-
-    pub(in crate::core) fn interrupt(&mut self, io: &mut dyn Io, waits: u64) {
-        if let Some(then) = self.files.values_mut().find_map(|f| f.flocks.interrupt(waits)) {
-            then(self, io, Ok(Flocked::Interrupted));
-        }
-        self.interrupt_lock(io, waits);
-    }
-
-    /// Soon lets other hosts read a file that was written here, and is only open for reading now.
-    pub(in crate::core) fn share_soon(&mut self, io: &mut dyn Io, file: FileId) {
-        let unwritten = self.files.get_mut(&file).filter(|f| f.unwritten_lease().is_some());
-        if unwritten.is_some_and(|f| !std::mem::replace(&mut f.shares_soon, true)) {
-            self.after(io, SHARE_AFTER, Box::new(move |core, io| core.share_unwritten(io, file)));
-        }
-    }
-
-    fn share_unwritten(&mut self, io: &mut dyn Io, file: FileId) {
-        let Some(f) = self.files.get_mut(&file) else { return };
-        f.shares_soon = false;
-        let Some(lease) = f.unwritten_lease() else { return };
-        if !f.is_quiet() || f.flocks.telling {
-            return self.share_soon(io, file);
-        }
-        if f.tell_mtime(io.now()) {
-            let told: Then<()> = Box::new(move |core, io, _| core.share_soon(io, file));
-            return self.record_size(io, file, told);
-        }
-        // From here on an `open` for writing asks the MDS.
-        f.set_lease(Some((lease, LeaseMode::Read)));
-        let lock = f.flocks.all_held();
-        self.share(io, file, lock);
-    }
-
-    /// Another host waits to write to a file.
-    pub(in crate::core) fn make_way(&mut self, io: &mut dyn Io, file: FileId) {
-        let Some(f) = self.files.get_mut(&file) else { return };
-        f.wanted_until = io.now().after(WANTED_FOR);
-        if f.kept_unused {
-            self.release_unused(io);
-        }
-        self.stop_leasing(io, file);
-    }
-
-    /// Gives up the lease if the file is only looked at here, and has no `flock`.
-    pub(super) fn stop_leasing(&mut self, io: &mut dyn Io, file: FileId) {
-        let may = |f: &File| {
-            let only_looks =
-                f.lookers > 0 && f.readers + f.writers == 0 && f.lease.is_some() && !f.is_looking();
-            only_looks && !f.flocks.is_held() && !f.flocks.has_waiters()
-        };
-        if !self.files.get(&file).is_some_and(may) {
-            return;
-        }
-        // If the file can't be kept, the writer still goes first.
-        let kept: Then<()> = Box::new(move |core, io, _| {
-            let unlocked = core.files.get_mut(&file).filter(|f| may(f));
-            let Some(lease) = unlocked.and_then(|f| f.let_go(file, io.now())) else { return };
-            core.keep_file(file);
-            core.cache_closed(file);
-            core.end_leases(io, vec![lease]);
-        });
-        self.keep(io, file, kept);
+    /// False: the wait was interrupted.
+    pub fn end_wait_for_lease(&mut self, waits: u64) -> bool {
+        self.unleased.extract_if(.., |other| *other == waits).count() > 0
     }
 }
 

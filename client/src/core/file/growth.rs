@@ -10,7 +10,7 @@
 use shards::sorted::SortedMap;
 use std::cmp::Reverse;
 
-pub(in crate::core) struct Growth<W> {
+pub struct Growth<W> {
     /// Extending writes in flight: their offsets, by ids that grow with time.
     in_flight: SortedMap<u64, u64>,
     /// Writes whose data is durable: the first id that does not hold them back, end and waiter.

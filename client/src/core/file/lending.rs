@@ -26,7 +26,7 @@ enum Phase {
 }
 
 #[derive(Default)]
-pub(in crate::core) struct Lending {
+pub struct Lending {
     phase: Phase,
     forwards: u8,
     gate: Option<Arc<Gate>>,

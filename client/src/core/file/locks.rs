@@ -7,12 +7,12 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 /// Blocks of a file.
-pub(in crate::core) type Blocks = Range<u64>;
+pub type Blocks = Range<u64>;
 
 /// Whether a lane writes to some of these blocks.
-pub(in crate::core) type InLanes<'a> = &'a dyn Fn(&Blocks) -> bool;
+pub type InLanes<'a> = &'a dyn Fn(&Blocks) -> bool;
 
-pub(in crate::core) struct RangeLocks<W> {
+pub struct RangeLocks<W> {
     held: Vec<(u64, Blocks)>,
     waiting: VecDeque<(u64, Blocks, W)>,
 }
@@ -72,7 +72,8 @@ impl<W> RangeLocks<W> {
         self.taken().any(|(_, b)| b.end == u64::MAX)
     }
 
-    pub fn is_idle(&self) -> bool {
+    #[cfg(test)]
+    fn is_idle(&self) -> bool {
         self.held.is_empty() && self.waiting.is_empty()
     }
 }

@@ -1,353 +1,298 @@
-//! When data is durable, and when the MDS knows the size.
+//! A file's size and time of modification, and how much of them the MDS knows.
 //!
+//! ```text
+//! Committed ◀──▶ Dirty
+//!     ▲            ▲
+//!     └▶ Committing ◀┘    (the file may grow meanwhile)
+//! ```
 //! Invariants:
-//! - under a write lease the size known here is right; the MDS learns it by Extend, SetAttr or Release;
-//! - unless its caller asks for less, a change is acknowledged only when the MDS has committed the file's name and a
-//!   size that includes the change.
+//! - under a write lease the size known here is right; the MDS learns it by `Extend`, `SetAttr` or `Release`;
+//! - at most one `Extend` or `SetAttr` tells it a size at a time;
+//! - the committed size is no larger than the size;
+//! - the bytes behind the size are zero, or the tail counts as unclean and is cleaned before the size grows over it.
 
-use super::lease::ASK_AGAIN;
-use super::{File, NOT_BEGUN};
-use crate::core::{ClientCore, Then};
-use crate::error::{ClientError, Result};
-use shards::Io;
-use shards::sabotage::{Sabotage, on};
-use std::time::Duration;
-use wire::mds_api::MdsRequest;
-use wire::{FileId, Status};
+use super::growth::Growth;
+use crate::config::{EXTEND_AFTER, TELL_FLUSHED_EVERY};
+use crate::core::requests::RequestId;
+use shards::Timestamp;
 
-/// Data of closed new files waits this long, or until there are this many files: writing them together costs the
-/// servers much less work.
-const WRITE_AFTER: Duration = Duration::from_millis(5);
-const WRITE_AT: usize = 32;
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Uncommitted {
+    since: Timestamp,
+    /// The MDS has committed at least this size.
+    committed: u64,
+}
 
-impl ClientCore {
-    /// Begins a request of a program on an open file. `change`: whether `sync` waits for it.
-    pub(in crate::core) fn op_begin(&mut self, file: FileId, change: bool) -> Result<u64> {
-        let id = self.next_id();
-        let f = self.open_file(file)?;
-        f.active += 1;
-        if change {
-            f.changes.insert(id);
-        }
-        Ok(id)
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum SizeState {
+    #[default]
+    Committed,
+    Dirty(Uncommitted),
+    /// A request tells the MDS a size. It may be for the time alone, or for a truncation, so nothing need be dirty.
+    Committing(Option<Uncommitted>),
+}
+
+#[derive(Default)]
+pub struct Size {
+    bytes: u64,
+    state: SizeState,
+    /// Requests that wait until the MDS knows a size, each with that size.
+    waiting: Vec<(u64, RequestId)>,
+    growth: Growth<RequestId>,
+    is_tail_clean: bool,
+    /// A truncation was not answered, and may yet delete chunks.
+    may_be_cut: bool,
+    mtime_ns: i64,
+    mtime: MtimeState,
+    /// When the MDS was last told the time for its own sake.
+    mtime_told_at: Timestamp,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum MtimeState {
+    #[default]
+    Committed,
+    Dirty,
+    /// Dirty, and a program has flushed the writes.
+    Flushed,
+}
+
+impl Size {
+    pub fn new(bytes: u64, mtime_ns: i64) -> Size {
+        Size { bytes, mtime_ns, ..Size::default() }
     }
 
-    pub(in crate::core) fn op_end(&mut self, io: &mut dyn Io, file: FileId, op: u64) {
-        let Some(f) = self.files.get_mut(&file) else { return };
-        f.active -= 1;
-        if f.changes.remove(&op) {
-            let oldest = f.changes.first().copied().unwrap_or(u64::MAX);
-            let (ready, waiting): (Vec<_>, Vec<_>) =
-                std::mem::take(&mut f.syncs).into_iter().partition(|(after, _)| *after < oldest);
-            f.syncs = waiting;
-            for (_, then) in ready {
-                then(self, io, Ok(()));
-            }
-        }
-        self.maybe_release(io, file);
-    }
-
-    /// Locks `blocks` of the file for `op`, then goes on.
-    pub(in crate::core) fn lock(
-        &mut self,
-        io: &mut dyn Io,
-        file: FileId,
-        op: u64,
-        blocks: super::locks::Blocks,
-        then: Then<()>,
-    ) {
-        let Some(f) = self.files.get_mut(&file) else {
-            return then(self, io, Err(ClientError::Closed("the file is not open")));
+    fn enter(&mut self, next: SizeState) {
+        use SizeState::*;
+        let is_legal = match (self.state, next) {
+            (Committing(_), Committing(_)) | (Committed | Dirty(_), Committed | Dirty(_)) => true,
+            // A request alone changes nothing, until its answer is noted.
+            (Committed, Committing(None)) | (Committing(None), Committed) => true,
+            (Dirty(was), Committing(Some(is))) | (Committing(Some(was)), Dirty(is)) => was == is,
+            _ => false,
         };
-        if !f.lending.keep_off(op, &blocks) {
-            f.recall_lanes();
-        }
-        if let Some(then) = f.locks.lock(op, blocks, then, &|blocks| f.lending.must_wait(blocks)) {
-            then(self, io, Ok(()));
+        assert!(is_legal, "a size can't go from {:?} to {next:?}", self.state);
+        self.state = next;
+        assert!(self.committed() <= self.bytes, "{next:?} is beyond the size of {}", self.bytes);
+    }
+
+    fn uncommitted(&self) -> Option<Uncommitted> {
+        match self.state {
+            SizeState::Committed => None,
+            SizeState::Dirty(uncommitted) => Some(uncommitted),
+            SizeState::Committing(uncommitted) => uncommitted,
         }
     }
 
-    pub(in crate::core) fn unlock(&mut self, io: &mut dyn Io, file: FileId, op: u64) {
-        let Some(f) = self.files.get_mut(&file) else { return };
-        f.lending.withdraw(op);
-        for then in f.locks.unlock(op, &|blocks| f.lending.must_wait(blocks)) {
-            then(self, io, Ok(()));
-        }
-    }
-
-    /// A program closes a file, which others may still have open. It need not wait if the MDS does not know the file
-    /// yet: other hosts see the file only when it is complete.
-    pub(in crate::core) fn flush(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
-        let now = io.now();
-        // Otherwise a file that is closed again and again would never be complete.
-        let may_wait =
-            |f: &File| f.enters.is_some_and(|d| f.flushed.is_none() || !self.delegations.is_due(d, now));
-        let may_go = |f: &File| may_wait(f) && !f.is_entering && f.write_failed.is_none() && f.lost.is_none();
-        if !self.files.get(&file).is_some_and(may_go) {
-            return self.sync(io, file, then);
-        }
-        if let Some(f) = self.files.get_mut(&file) {
-            f.flushed = Some((NOT_BEGUN, f.size));
-        }
-        if !self.unwritten.contains(&file) {
-            self.unwritten.push(file);
-        }
-        match self.unwritten.len() {
-            1 => self.after(io, WRITE_AFTER, Box::new(|core, io| core.write_closed(io))),
-            WRITE_AT.. => self.write_closed(io),
-            _ => {}
-        }
-        then(self, io, Ok(()));
-    }
-
-    /// Writes closed new files that were held back to be written together.
-    pub(in crate::core) fn write_closed(&mut self, io: &mut dyn Io) {
-        for file in std::mem::take(&mut self.unwritten) {
-            self.write_gathered(io, file);
-            let last = self.next_id();
-            if let Some((until, _)) = self.files.get_mut(&file).and_then(|f| f.flushed.as_mut()) {
-                *until = last;
-            }
-            self.maybe_release(io, file);
-        }
-    }
-
-    /// Goes on when everything that was answered before is durable, and the size is recorded. Nobody else waits for the
-    /// writes of killed programs, so this does too.
-    pub(in crate::core) fn sync(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
-        // Direct writes are answered when they are durable. During a flush the kernel begins no others, so it must not
-        // wait for one that may take hours, as its chunk has too few replicas.
-        let waits = self.has_written_behind(file) || self.has_orphans(file);
-        // No flush waits for the time: that of a virtual machine must not depend on the metadata servers.
-        if let Some(f) = self.files.get_mut(&file) {
-            f.is_time_flushed |= f.mtime_unrecorded;
-        }
-        self.sync_changes(io, file, waits, then);
-    }
-
-    /// The same. `waits`: for all changes begun before, answered or not. The size comes last: other hosts may read the
-    /// file, and must not find zeros in place of data that is still on its way.
-    pub(in crate::core) fn sync_changes(
-        &mut self,
-        io: &mut dyn Io,
-        file: FileId,
-        waits: bool,
-        then: Then<()>,
-    ) {
-        if !on(Sabotage::SyncLeavesGathered) {
-            self.write_gathered(io, file);
-        }
-        let op = match self.op_begin(file, false) {
-            Ok(op) => op,
-            Err(e) => return then(self, io, Err(e)),
-        };
-        let f = self.files.get_mut(&file).expect("begun above");
-        let size = f.size;
-        let record: Then<()> = Box::new(move |core, io, _| {
-            core.record_reached(
-                io,
-                file,
-                size,
-                Box::new(move |core, io, result| {
-                    core.keep_file(file);
-                    let failed = core.files.get(&file).and_then(|f| f.write_failed.clone());
-                    then(core, io, result.and_then(|()| failed.map_or(Ok(()), Err)));
-                    core.op_end(io, file, op);
-                }),
-            );
+    fn set_uncommitted(&mut self, uncommitted: Option<Uncommitted>) {
+        self.enter(match self.state {
+            SizeState::Committing(_) => SizeState::Committing(uncommitted),
+            _ => uncommitted.map_or(SizeState::Committed, SizeState::Dirty),
         });
-        match f.changes.first() {
-            Some(oldest) if waits && *oldest < op => f.syncs.push((op, record)),
-            _ => record(self, io, Ok(())),
+    }
+
+    fn make_dirty(&mut self, now: Timestamp) {
+        self.set_uncommitted(self.uncommitted().or(Some(Uncommitted { since: now, committed: self.bytes })));
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub fn committed(&self) -> u64 {
+        self.uncommitted().map_or(self.bytes, |uncommitted| uncommitted.committed)
+    }
+
+    /// Whether the MDS has to be told the size.
+    pub fn is_dirty(&self) -> bool {
+        self.uncommitted().is_some()
+    }
+
+    pub fn is_committing(&self) -> bool {
+        matches!(self.state, SizeState::Committing(_))
+    }
+
+    pub fn is_awaited(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Whether the size has been dirty for so long that it is committed without anybody asking.
+    pub fn is_overdue(&self, now: Timestamp) -> bool {
+        self.uncommitted().is_some_and(|uncommitted| now.since(uncommitted.since) >= EXTEND_AFTER)
+    }
+
+    /// A change has ended at `end`.
+    pub fn written(&mut self, end: u64, now: Timestamp, wall_ns: i64) {
+        self.mtime_written(wall_ns);
+        if end > self.bytes {
+            self.make_dirty(now);
+            self.bytes = end;
         }
     }
 
-    /// Goes on when the MDS knows of everything that was written.
-    pub(in crate::core) fn tell_written(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
-        let now = io.now();
-        let written = self.files.get_mut(&file).filter(|f| f.lost.is_none() && !f.releasing);
-        if !written.is_some_and(|f| f.tell_mtime(now)) {
-            return then(self, io, Ok(()));
-        }
-        // A closed file would be forgotten as soon as its name is entered.
-        if let Some(told) = self.keep_open_until(io, file, then) {
-            self.record_size(io, file, told);
-        }
+    /// Takes over the size that the MDS has.
+    pub fn learn(&mut self, bytes: u64) {
+        assert!(!self.is_dirty() || bytes >= self.bytes, "an uncommitted size does not shrink");
+        self.bytes = bytes;
     }
 
-    /// The data of change `id` is durable up to `end`. `then` runs when it would be found after a crash of this client;
-    /// [`Self::end_growth`] must follow.
-    pub(in crate::core) fn commit_end(
-        &mut self,
-        io: &mut dyn Io,
-        file: FileId,
-        id: u64,
-        end: u64,
-        then: Then<()>,
-    ) {
-        if let Some(committed) = self.keep_open_until(io, file, then) {
-            self.files.get_mut(&file).expect("it is kept open").growth.wait(id, end, committed);
-        }
+    /// The MDS has set the size and the time.
+    pub fn set(&mut self, bytes: u64, mtime_ns: i64) {
+        self.discard_uncommitted();
+        (self.bytes, self.mtime_ns) = (bytes, mtime_ns);
     }
 
-    /// Wraps `then`, so that the file keeps its lease until that has run, even if it is closed. If the file is not
-    /// open, `then` gets the error at once.
-    pub(super) fn keep_open_until<T: 'static>(
-        &mut self,
-        io: &mut dyn Io,
-        file: FileId,
-        then: Then<T>,
-    ) -> Option<Then<T>> {
-        match self.op_begin(file, false) {
-            Ok(op) => Some(Box::new(move |core, io, result| {
-                then(core, io, result);
-                core.op_end(io, file, op);
-            })),
-            Err(e) => {
-                then(self, io, Err(e));
-                None
-            }
-        }
+    /// The MDS is not to be told anything: it has been with the end of the lease, or it can't be any more.
+    pub fn discard_uncommitted(&mut self) {
+        self.set_uncommitted(None);
+        self.mtime = MtimeState::Committed;
     }
 
-    /// Change `id` has ended: commits the sizes that no earlier write holds back any more.
-    pub(in crate::core) fn end_growth(&mut self, io: &mut dyn Io, file: FileId, id: u64) {
-        let Some(f) = self.files.get_mut(&file) else { return };
-        for (end, then) in f.growth.end(id) {
-            if self.has_written_behind(file) {
-                self.sync(io, file, then);
-            } else if self.open_file(file).is_ok_and(|f| f.is_committed_to(end)) {
-                then(self, io, Ok(()));
-            } else {
-                self.record_reached(io, file, end, then);
-            }
-        }
+    /// A truncation has failed, but the MDS may have done it, or may still do it.
+    pub fn truncation_in_doubt(&mut self, now: Timestamp) {
+        let since = self.uncommitted().map_or(now, |uncommitted| uncommitted.since);
+        self.set_uncommitted(Some(Uncommitted { since, committed: 0 }));
+        (self.is_tail_clean, self.may_be_cut) = (false, true);
     }
 
-    /// Makes the MDS know the current size, once all data within it is durable.
-    pub(in crate::core) fn record_size(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
-        if self.has_written_behind(file) {
-            return self.sync(io, file, then);
-        }
-        let size = self.files.get(&file).map_or(0, |f| f.size);
-        self.record_reached(io, file, size, then);
+    pub fn may_be_cut(&self) -> bool {
+        self.may_be_cut
     }
 
-    /// Makes the MDS know that the file has reached this size.
-    pub(in crate::core) fn record_reached(
-        &mut self,
-        io: &mut dyn Io,
-        file: FileId,
-        size: u64,
-        then: Then<()>,
-    ) {
-        let f = match self.open_file(file) {
-            Ok(f) => f,
-            Err(e) => return then(self, io, Err(e)),
-        };
-        if let Some(directory) = f.enters {
-            let again: Then<()> = Box::new(move |core, io, entered| match entered {
-                Ok(()) => core.record_reached(io, file, size, then),
-                Err(e) => then(core, io, Err(e)),
-            });
-            return self.when_entered(io, directory, again);
-        }
-        if !f.unrecorded() {
-            return then(self, io, Ok(()));
-        }
-        f.after_record.push((size, then));
-        self.start_record(io, file, size);
+    /// A later change was answered, so the truncation is done or never will be.
+    pub fn truncation_settled(&mut self) {
+        self.may_be_cut = false;
     }
 
-    pub(in crate::core) fn start_record(&mut self, io: &mut dyn Io, file: FileId, size: u64) {
-        let Some(f) = self.files.get_mut(&file) else { return };
-        if f.recording {
-            return;
-        }
-        let Some((lease, _)) = f.lease.filter(|_| f.lost.is_none()) else {
-            if f.lost.is_some() {
-                let detail = f.lost.clone().unwrap_or_default();
-                return self.recorded(io, file, 0, Err(ClientError::LeaseLost { detail }));
-            }
-            // The session is being renewed.
-            return self.after(io, ASK_AGAIN, Box::new(move |core, io| core.start_record(io, file, size)));
-        };
-        f.recording = true;
-        // The file may have been truncated since.
-        let (size_bytes, mtime_ns) = (size.min(f.size), f.mtime_ns);
-        let client = self.mds.client().unwrap_or_default();
-        let request = MdsRequest::Extend { client, file, lease, size_bytes, mtime_ns };
-        self.mds_call(
-            io,
-            request,
-            Box::new(move |core, io, reply| {
-                let Some(f) = core.files.get_mut(&file) else { return };
-                f.recording = false;
-                if reply.is_ok() && f.mtime_ns == mtime_ns {
-                    f.attr.ctime_ns = f.current_attr().ctime_ns; // As at the MDS.
-                    (f.mtime_unrecorded, f.is_time_flushed) = (false, false);
-                }
-                let stale = reply
-                    .as_ref()
-                    .is_err_and(|e| matches!(e.status(), Some(Status::LeaseLost | Status::StaleHandle)));
-                if stale && f.lost.is_none() && f.lease.is_none_or(|(now, _)| now != lease) {
-                    return core.start_record(io, file, size); // Under the lease of the new session.
-                }
-                if stale && f.lost.is_none() {
-                    core.file_lost(io, file, "the metadata server no longer knows it");
-                }
-                core.recorded(io, file, size_bytes, reply.map(|_| ()));
-            }),
+    pub fn is_tail_clean(&self) -> bool {
+        self.is_tail_clean
+    }
+
+    pub fn set_tail_clean(&mut self, is_clean: bool) {
+        self.is_tail_clean = is_clean;
+    }
+
+    /// Whether a change up to `end` has to clean the tail first.
+    pub fn grows_over_unclean_tail(&self, end: u64) -> bool {
+        end > self.bytes && !self.is_tail_clean
+    }
+
+    pub fn growth(&mut self) -> &mut Growth<RequestId> {
+        &mut self.growth
+    }
+
+    pub fn begin_commit(&mut self) {
+        assert!(!self.is_committing(), "one request at a time tells the MDS a size");
+        self.enter(SizeState::Committing(self.uncommitted()));
+    }
+
+    pub fn end_commit(&mut self) {
+        assert!(self.is_committing(), "no size is being committed");
+        self.enter(self.uncommitted().map_or(SizeState::Committed, SizeState::Dirty));
+    }
+
+    pub fn wait_for(&mut self, size: u64, waiter: RequestId) {
+        self.waiting.push((size, waiter));
+    }
+
+    /// The MDS has committed this size, or a larger one. Returns the requests that have waited for no more.
+    pub fn note_committed(&mut self, size: u64, now: Timestamp) -> Vec<RequestId> {
+        let left = self.uncommitted().filter(|_| size < self.bytes);
+        self.set_uncommitted(
+            left.map(|left| Uncommitted { since: now, committed: left.committed.max(size) }),
         );
+        self.take_waiting_up_to(size)
     }
 
-    pub(in crate::core) fn recorded(&mut self, io: &mut dyn Io, file: FileId, size: u64, result: Result<()>) {
-        let Some(f) = self.files.get_mut(&file) else { return };
-        if result.is_ok() {
-            f.size_committed(size);
-        }
-        self.end_recording(io, file, size, result);
+    pub fn take_waiting_up_to(&mut self, size: u64) -> Vec<RequestId> {
+        let satisfied = self.waiting.extract_if(.., |(wanted, _)| self.bytes.min(*wanted) <= size);
+        satisfied.map(|(_, waiter)| waiter).collect()
     }
 
-    /// Lets those go on who wait for no more than this size, or all after a failure.
-    fn end_recording(&mut self, io: &mut dyn Io, file: FileId, size: u64, result: Result<()>) {
-        let Some(f) = self.files.get_mut(&file) else { return };
-        let reached = f.size;
-        if let Some(since) = &mut f.unrecorded_since {
-            *since = io.now();
-        }
-        let (done, waiting): (Vec<_>, Vec<_>) = std::mem::take(&mut f.after_record)
-            .into_iter()
-            .partition(|(wanted, _)| result.is_err() || reached.min(*wanted) <= size);
-        f.after_record = waiting;
-        let next = f.after_record.iter().map(|(wanted, _)| *wanted).max();
-        for (_, then) in done {
-            then(self, io, result.clone());
-        }
-        if let Some(next) = next {
-            self.start_record(io, file, next);
-        }
-        self.maybe_release(io, file);
+    /// A commit has failed, and is not tried again soon unless somebody asks. Returns all requests that wait.
+    pub fn note_failure(&mut self, now: Timestamp) -> Vec<RequestId> {
+        self.set_uncommitted(self.uncommitted().map(|uncommitted| Uncommitted { since: now, ..uncommitted }));
+        self.take_waiting_up_to(u64::MAX)
     }
 
-    /// Keeps all others from telling the MDS a size until [`Self::end_size_change`].
-    pub(in crate::core) fn begin_size_change(&mut self, io: &mut dyn Io, file: FileId, then: Then<()>) {
-        let Some(f) = self.files.get_mut(&file) else {
-            return then(self, io, Err(ClientError::Closed("the file is not open")));
+    pub fn largest_awaited(&self) -> Option<u64> {
+        self.waiting.iter().map(|(wanted, _)| *wanted).max()
+    }
+
+    pub fn mtime_ns(&self) -> i64 {
+        self.mtime_ns
+    }
+
+    /// The time of the last write, if the MDS lacks it.
+    pub fn dirty_mtime(&self) -> Option<i64> {
+        (self.mtime != MtimeState::Committed).then_some(self.mtime_ns)
+    }
+
+    pub fn mtime_written(&mut self, mtime_ns: i64) {
+        self.mtime_ns = mtime_ns;
+        if self.mtime == MtimeState::Committed {
+            self.mtime = MtimeState::Dirty;
+        }
+    }
+
+    /// The MDS has this time, or will get it by other means. It stays until the next write.
+    pub fn set_mtime(&mut self, mtime_ns: i64) {
+        (self.mtime_ns, self.mtime) = (mtime_ns, MtimeState::Committed);
+    }
+
+    /// No flush waits for the time, because that of a virtual machine must not depend on the metadata servers.
+    pub fn note_flush(&mut self) {
+        if self.mtime == MtimeState::Dirty {
+            self.mtime = MtimeState::Flushed;
+        }
+    }
+
+    /// Whether the time is to be committed now, as all times are if `all_are_due`.
+    pub fn take_mtime_due(&mut self, all_are_due: bool, now: Timestamp) -> bool {
+        let is_due = match self.mtime {
+            MtimeState::Committed => false,
+            MtimeState::Dirty => all_are_due,
+            MtimeState::Flushed => all_are_due || now.since(self.mtime_told_at) >= TELL_FLUSHED_EVERY,
         };
-        if f.recording {
-            let again: Then<()> = Box::new(move |core, io, _| core.begin_size_change(io, file, then));
-            f.after_record.push((0, again));
-        } else {
-            f.recording = true;
-            then(self, io, Ok(()));
+        if is_due {
+            (self.mtime, self.mtime_told_at) = (MtimeState::Dirty, now);
         }
+        is_due
     }
 
-    pub(in crate::core) fn end_size_change(&mut self, io: &mut dyn Io, file: FileId) {
-        let Some(f) = self.files.get_mut(&file) else { return };
-        f.recording = false;
-        let size = if f.unrecorded() { 0 } else { f.size };
-        self.end_recording(io, file, size, Ok(()));
+    /// Lets the next commit of the size carry the time of the last write. Returns whether a commit is needed.
+    pub fn commit_mtime_with_size(&mut self, now: Timestamp) -> bool {
+        if std::mem::take(&mut self.mtime) != MtimeState::Committed {
+            self.make_dirty(now);
+        }
+        self.is_dirty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_grows_during_a_commit_stays_dirty_and_later_waiters_wait_on() {
+        let (mut size, now) = (Size::new(10, 0), Timestamp(1));
+        size.written(20, now, 1);
+        size.wait_for(20, RequestId(1));
+        size.begin_commit();
+        size.written(30, now, 2);
+        size.wait_for(30, RequestId(2));
+        size.end_commit();
+        assert_eq!(size.note_committed(20, now), [RequestId(1)]);
+        assert_eq!((size.committed(), size.is_dirty(), size.largest_awaited()), (20, true, Some(30)));
+        assert_eq!(size.note_committed(30, now), [RequestId(2)]);
+        assert!(!size.is_dirty());
+    }
+
+    #[test]
+    #[should_panic(expected = "one request at a time")]
+    fn two_sizes_are_never_in_flight() {
+        let mut size = Size::default();
+        size.begin_commit();
+        size.begin_commit();
     }
 }

@@ -2,7 +2,7 @@
 //! while the program goes on.
 //!
 //! A program that writes through the kernel's cache is answered as soon as its bytes are here. They are written when
-//! there are many ([`MOST_BYTES`]), when the next write does not follow them, after [`LONGEST_WAIT`], and before
+//! there are many ([`MAX_GATHERED_BYTES`]), when the next write does not follow them, after [`LONGEST_WAIT`], and before
 //! anything that depends on them: `fsync`, `close`, a read, a change of the size, a direct write.
 //!
 //! Invariants:
@@ -10,30 +10,116 @@
 //!   are locked ([`super::locks`]), so later changes and reads of these blocks come after them;
 //! - their chunks exist: a program that finds no space for a new chunk learns it from its write;
 //! - the size that programs see includes them; a file grows by gathered bytes only over a clean tail;
-//! - at most [`MOST_WAITING_BYTES`] wait in all, and [`MOST_BEHIND`] writes to a file: beyond that, programs wait for
+//! - at most [`super::table::MAX_BUFFERED_BYTES`] wait in all, and [`MAX_IN_FLIGHT`] writes to a file: beyond that, programs wait for
 //!   their own writes;
 //! - nothing is gathered while the file may shrink, or is cloned;
 //! - once a write has failed, every `fsync` and `close` of the file fails until its last `close`, and nothing is gathered.
 
-use super::io::Durable;
-use super::{File, LANE_WRITES, Pages};
-use crate::core::{ClientCore, Then};
 use crate::error::{ClientError, Result};
-use shards::{Buf, BufMut, Io, Timestamp};
+use shards::{Buf, BufMut, Timestamp};
 use std::ops::Range;
 use std::time::Duration;
-use wire::FileId;
-use wire::mds_api::LeaseMode;
 
 /// Most bytes written as one.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_GATHERED_BYTES: usize = 1 << 20;
 const LONGEST_WAIT: Duration = Duration::from_millis(500);
-const MOST_WAITING_BYTES: usize = 64 << 20;
 /// Every write is compared with all others to the file ([`super::locks`]).
-const MOST_BEHIND: usize = 1024;
+const MAX_IN_FLIGHT: usize = 1024;
+
+#[derive(Default)]
+pub struct Writeback {
+    gathered: Option<Gathered>,
+    /// How many bytes were last gathered before they were sent.
+    last_gathered: usize,
+    /// Acknowledged writes in progress.
+    in_flight: usize,
+    /// Why an acknowledged write has failed.
+    failure: Option<ClientError>,
+    /// Number and contents of the block that the last write filled only in part.
+    edge: Option<(u64, Buf)>,
+}
+
+impl Writeback {
+    /// Whether all acknowledged bytes are durable, or have failed.
+    pub fn is_empty(&self) -> bool {
+        self.gathered.is_none() && self.in_flight == 0
+    }
+
+    pub fn has_in_flight(&self) -> bool {
+        self.in_flight > 0
+    }
+
+    pub fn takes_more(&self) -> bool {
+        self.failure.is_none() && self.in_flight < MAX_IN_FLIGHT
+    }
+
+    /// Adds bytes to those that are gathered, and returns by how many these grow. `None`: they don't belong together.
+    pub fn extend(&mut self, offset: u64, data: &[u8]) -> Option<usize> {
+        self.gathered.as_mut()?.add(offset, data)
+    }
+
+    pub fn begin_gathering(&mut self, start: u64, bytes: Buf, now: Timestamp) {
+        assert!(self.gathered.is_none(), "gathered bytes are written before others are gathered");
+        self.gathered = Some(Gathered { start, bytes, expected: self.last_gathered, since: now });
+    }
+
+    pub fn is_due(&self, now: Timestamp) -> bool {
+        self.gathered.as_ref().is_some_and(|g| now.since(g.since) >= LONGEST_WAIT)
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.gathered.as_ref().is_some_and(|g| g.bytes.len() >= MAX_GATHERED_BYTES)
+    }
+
+    pub fn overlaps(&self, bytes: &Range<u64>) -> bool {
+        self.gathered.as_ref().is_some_and(|g| g.start < bytes.end && bytes.start < g.end())
+    }
+
+    /// The gathered bytes and their offset. Unless the file is lost, [`Writeback::write_began`] must follow.
+    pub fn take(&mut self) -> Option<(u64, Buf)> {
+        let Gathered { start, bytes, .. } = self.gathered.take()?;
+        self.last_gathered = bytes.len();
+        Some((start, bytes))
+    }
+
+    pub fn write_began(&mut self) {
+        self.in_flight += 1;
+    }
+
+    pub fn write_ended(&mut self, result: Result<()>) {
+        self.in_flight = self.in_flight.checked_sub(1).expect("a write ends once");
+        result.unwrap_or_else(|why| self.fail(why));
+    }
+
+    pub fn fail(&mut self, why: ClientError) {
+        self.failure.get_or_insert(why);
+    }
+
+    pub fn failure(&self) -> Option<&ClientError> {
+        self.failure.as_ref()
+    }
+
+    pub fn check(&self) -> Result<()> {
+        self.failure.clone().map_or(Ok(()), Err)
+    }
+
+    /// The same, for the last time.
+    pub fn take_failure(&mut self) -> Result<()> {
+        self.failure.take().map_or(Ok(()), Err)
+    }
+
+    /// The edge, if it is among these blocks, which are being written.
+    pub fn take_edge(&mut self, blocks: Range<u64>) -> Option<(u64, Buf)> {
+        self.edge.take_if(|(block, _)| blocks.contains(block))
+    }
+
+    pub fn set_edge(&mut self, edge: Option<(u64, Buf)>) {
+        self.edge = edge;
+    }
+}
 
 /// Consecutive bytes that have not been written yet.
-pub(in crate::core) struct Gathered {
+struct Gathered {
     start: u64,
     bytes: Buf,
     /// How many there may be in the end: as many as the last time.
@@ -49,7 +135,7 @@ impl Gathered {
     /// Adds bytes that follow or lie within, and returns by how many it grows. `None` if they do neither.
     fn add(&mut self, offset: u64, data: &[u8]) -> Option<usize> {
         let (had, end) = (self.bytes.len(), offset + data.len() as u64);
-        let follows = offset == self.end() && had + data.len() <= MOST_BYTES;
+        let follows = offset == self.end() && had + data.len() <= MAX_GATHERED_BYTES;
         let lies_within = self.start <= offset && end <= self.end();
         if !follows && !lies_within {
             return None;
@@ -79,168 +165,6 @@ impl Gathered {
     }
 }
 
-impl ClientCore {
-    /// A write that a program does not need to be durable before its next `fsync` or `close`.
-    pub(in crate::core) fn write_soon(
-        &mut self,
-        io: &mut dyn Io,
-        file: FileId,
-        offset: u64,
-        data: Buf,
-        then: Then<()>,
-    ) {
-        if let Some(f) = self.files.get_mut(&file) {
-            f.recall_lanes(); // They would read past what is acknowledged here and not yet written.
-        }
-        let Some(end) = self.may_gather(file, offset, data.len()) else {
-            let written: Then<()> = Box::new(move |core, io, written| {
-                core.keep_unsynced(file); // Its size is not durable.
-                then(core, io, written);
-            });
-            return self.write(io, file, offset, data, Durable::Data, written);
-        };
-        let added = self
-            .files
-            .get_mut(&file)
-            .and_then(|f| f.gathered.as_mut())
-            .and_then(|gathered| gathered.add(offset, &data));
-        if added.is_none() {
-            self.write_gathered(io, file);
-        }
-        self.stats.writes += 1;
-        self.stats.write_bytes += data.len() as u64;
-        let Some(f) = self.files.get_mut(&file) else {
-            return then(self, io, Err(ClientError::Closed("the file is not open")));
-        };
-        f.recall_lanes(); // What ended in `write_gathered` may have brought a lane a permit.
-        f.grown_to(end, io.now(), io.wall_ms());
-        match added {
-            Some(grown) => {
-                self.waiting_bytes += grown;
-                if f.gathered.as_ref().is_some_and(|g| g.bytes.len() >= MOST_BYTES) {
-                    self.write_gathered(io, file);
-                }
-            }
-            None if data.len() >= MOST_BYTES => self.write_behind(io, file, offset, data),
-            None => {
-                self.waiting_bytes += data.len();
-                let (expected, since) = (f.last_gathered, io.now());
-                f.gathered = Some(Gathered { start: offset, bytes: data, expected, since });
-            }
-        }
-        self.keep_unsynced(file);
-        then(self, io, Ok(()));
-    }
-
-    /// The end of the write if it may be answered before it is durable.
-    fn may_gather(&mut self, file: FileId, offset: u64, len: usize) -> Option<u64> {
-        let end = offset.checked_add(len as u64)?;
-        self.check_change(file, end).ok()?;
-        let f = self.files.get(&file)?;
-        let is_held = f.lease.is_some_and(|(_, mode)| mode == LeaseMode::Write);
-        let may = len > 0
-            && is_held
-            && f.write_failed.is_none()
-            && f.behind < MOST_BEHIND
-            && (end <= f.size || f.tail_clean)
-            && [offset, end - 1].iter().all(|at| f.has_chunk((*at / f.chunk_bytes()) as u32))
-            && self.waiting_bytes + len <= MOST_WAITING_BYTES
-            && !f.locks.reach_end();
-        may.then_some(end)
-    }
-
-    /// Writes what was gathered for a file. From now on this is a change in progress: whoever locks its blocks, or
-    /// waits for changes, comes after it.
-    pub(in crate::core) fn write_gathered(&mut self, io: &mut dyn Io, file: FileId) {
-        let Some(f) = self.files.get_mut(&file) else { return };
-        let Some(gathered) = f.gathered.take() else { return };
-        f.last_gathered = gathered.bytes.len();
-        self.waiting_bytes -= gathered.bytes.len();
-        self.write_behind(io, file, gathered.start, gathered.bytes);
-    }
-
-    fn write_behind(&mut self, io: &mut dyn Io, file: FileId, offset: u64, data: Buf) {
-        let len = data.len();
-        self.waiting_bytes += len;
-        if let Some(f) = self.files.get_mut(&file) {
-            f.behind += 1;
-        }
-        let done: Then<()> = Box::new(move |core, _, result| {
-            core.waiting_bytes -= len;
-            let Some(f) = core.files.get_mut(&file) else { return };
-            f.behind -= 1;
-            if let Err(error) = result {
-                tracing::error!(%file, offset, len, %error, "write_failed");
-                f.write_failed.get_or_insert(error);
-                f.pages = Pages::PassedBy;
-            }
-        });
-        self.write_noted(io, file, offset, data, done);
-    }
-
-    /// Runs `then` as soon as a read of `range` sees everything that was written before.
-    pub(in crate::core) fn behind_writes(
-        &mut self,
-        io: &mut dyn Io,
-        file: FileId,
-        op: u64,
-        range: Range<u64>,
-        then: Then<()>,
-    ) {
-        let overlaps = |g: &Gathered| g.start < range.end && range.start < g.end();
-        if self.files.get(&file).and_then(|f| f.gathered.as_ref()).is_some_and(overlaps) {
-            self.write_gathered(io, file);
-        }
-        if self.files.get(&file).is_none_or(|f| f.behind == 0) && !self.has_orphans(file) {
-            return then(self, io, Ok(()));
-        }
-        let blocks = range.start / shards::BLOCK_BYTES as u64..range.end.div_ceil(shards::BLOCK_BYTES as u64);
-        let unlock: Then<()> = Box::new(move |core, io, locked: Result<()>| {
-            core.unlock(io, file, op);
-            then(core, io, locked);
-        });
-        self.lock(io, file, op, blocks, unlock);
-    }
-
-    /// Whether acknowledged bytes of the file are not durable yet.
-    pub(in crate::core) fn has_written_behind(&self, file: FileId) -> bool {
-        self.files.get(&file).is_some_and(|f| f.gathered.is_some() || f.behind > 0)
-    }
-
-    /// Whether writes of killed programs may be under way. Who recovers the file must not find the old bytes first, and
-    /// the new ones later. That is so within the file only: what makes it longer is seen when it is written, and `sync`
-    /// waits for that. `stat` does not, as a write may hang for hours.
-    pub(in crate::core) fn has_orphans(&self, file: FileId) -> bool {
-        let oldest = |f: &File| f.changes.range(LANE_WRITES + 1..).next().copied();
-        let may_be =
-            |f: &File| f.lending.has_orphans() || oldest(f).is_some_and(|oldest| oldest <= f.orphans_until);
-        self.files.get(&file).is_some_and(may_be)
-    }
-
-    /// Writes what has waited long enough.
-    pub(in crate::core) fn gather_tick(&mut self, io: &mut dyn Io) {
-        let now = io.now();
-        let is_due = |g: &Gathered| now.since(g.since) >= LONGEST_WAIT;
-        let due: Vec<FileId> = self
-            .files
-            .iter()
-            .filter(|(_, f)| f.gathered.as_ref().is_some_and(is_due))
-            .map(|(file, _)| *file)
-            .collect();
-        for file in due {
-            self.write_gathered(io, file);
-        }
-    }
-
-    /// The lease is lost: what was gathered can't be written any more.
-    pub(in crate::core) fn drop_gathered(&mut self, file: FileId) {
-        if let Some(gathered) = self.files.get_mut(&file).and_then(|f| f.gathered.take()) {
-            self.waiting_bytes -= gathered.bytes.len();
-            tracing::error!(%file, bytes = gathered.bytes.len(), "writes_lost_with_lease");
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -257,7 +181,7 @@ mod tests {
         for (offset, len) in [(116, 1), (99, 1), (114, 2), (90, 50)] {
             assert_eq!(g.add(offset, &vec![5; len]), None, "{len} at {offset}");
         }
-        assert_eq!(g.add(115, &vec![6; MOST_BYTES]), None, "more than one write takes");
+        assert_eq!(g.add(115, &vec![6; MAX_GATHERED_BYTES]), None, "more than one write takes");
         assert_eq!(g.start..g.end(), 100..115);
     }
 
@@ -266,7 +190,7 @@ mod tests {
         let mut g = Gathered {
             start: 0,
             bytes: Buf::from_slice(&[0; 10]),
-            expected: MOST_BYTES,
+            expected: MAX_GATHERED_BYTES,
             since: Timestamp(0),
         };
         let mut places = Vec::new();

@@ -13,7 +13,7 @@
 //!   before (`ctime` grows with each). After [`LIFE`] its `ctime` is requested, to see whether others changed it;
 //! - while a directory is delegated to this client ([`super::delegations`]) nobody else changes it.
 
-use super::delegations::MOST_CHANGES;
+use super::held::MAX_CHANGES;
 use crate::error::{ClientError, Result};
 use shards::Timestamp;
 use shards::numbers::ByNumber;
@@ -339,7 +339,7 @@ impl Recent {
                 if let Some((mtime_ns, ctime_ns)) = known.changed_ns.as_mut().filter(|_| !about.is_empty()) {
                     // The MDS has made this change itself. Its ctime must have room to grow with those it lacks.
                     *mtime_ns = attr.mtime_ns.max(*mtime_ns);
-                    *ctime_ns = (*ctime_ns + 1).max(attr.ctime_ns + MOST_CHANGES as i64);
+                    *ctime_ns = (*ctime_ns + 1).max(attr.ctime_ns + MAX_CHANGES as i64);
                 }
                 (known.attr, known.told) = (attr, asked);
                 self.set_names(change.attr.file, about);
@@ -592,7 +592,7 @@ mod tests {
             recent.learn(&mkdir, &created(FileId(2), FileKind::Directory, Some(above)), at(1), at(1));
             let attr = recent.directories[&DIRECTORY].current_attr();
             assert!(attr.mtime_ns == now_ns.max(30) && attr.ctime_ns > before.ctime_ns);
-            let (_, told_first_ns) = recent.times_without(DIRECTORY, MOST_CHANGES - 1).unwrap();
+            let (_, told_first_ns) = recent.times_without(DIRECTORY, MAX_CHANGES - 1).unwrap();
             assert!(told_first_ns > 6, "it grows with each change that the MDS hears of");
         }
     }

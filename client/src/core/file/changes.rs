@@ -1,0 +1,219 @@
+//! The operations in progress on a file: who may write which blocks, and who waits.
+//!
+//! Invariants:
+//! - two changes that touch the same block never run at the same time, in the control node or in lanes, so a
+//!   read-modify-write of a part of a block can't undo another write;
+//! - while the file is paused for a clone, the pause holds or awaits the lock on all blocks.
+
+use super::lending::Lending;
+use super::locks::{Blocks, RangeLocks};
+use crate::core::requests::RequestId;
+use crate::data::permit::Gate;
+use shards::Timestamp;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The number of an operation on a file. Numbers grow with time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct Op(u64);
+
+/// The change that stands for all writes of lanes under recalled permits. It is older than any other.
+const LANE_WRITES: Op = Op(0);
+pub const ALL_BLOCKS: Blocks = 0..u64::MAX;
+
+#[derive(Default)]
+pub struct Changes {
+    last_op: Op,
+    /// Operations of any kind.
+    active: u32,
+    /// Those that change the file.
+    changes: BTreeSet<Op>,
+    /// Changes up to this one may be those of killed programs, which go on without them.
+    orphans_until: Op,
+    /// Requests that wait for all changes before their own operation.
+    syncs: Vec<(Op, RequestId)>,
+    locks: RangeLocks<RequestId>,
+    lending: Lending,
+    pause: Option<(Op, RequestId)>,
+    /// Where the last write ended: sequential writers get their next chunks ahead.
+    last_write_end: u64,
+    /// Where the last append in progress will end.
+    append_end: u64,
+}
+
+impl Changes {
+    pub fn begin(&mut self, is_change: bool) -> Op {
+        self.last_op.0 += 1;
+        self.active += 1;
+        if is_change {
+            self.changes.insert(self.last_op);
+        }
+        self.last_op
+    }
+
+    /// Returns the syncs that have waited for nothing else.
+    #[must_use]
+    pub fn end(&mut self, op: Op) -> Vec<RequestId> {
+        self.active = self.active.checked_sub(1).expect("an operation ends once");
+        if !self.changes.remove(&op) {
+            return Vec::new();
+        }
+        let oldest = self.changes.first();
+        let ready = self.syncs.extract_if(.., |(sync, _)| oldest.is_none_or(|oldest| *sync < *oldest));
+        ready.map(|(_, waiter)| waiter).collect()
+    }
+
+    pub fn last_op(&self) -> Op {
+        self.last_op
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.active == 0
+    }
+
+    pub fn any_in_progress(&self) -> bool {
+        !self.changes.is_empty()
+    }
+
+    pub fn have_ended_up_to(&self, op: Op) -> bool {
+        self.changes.first().is_none_or(|oldest| *oldest > op)
+    }
+
+    /// True: changes from before `op` are in progress, and `waiter` is returned when they have ended.
+    pub fn await_earlier(&mut self, op: Op, waiter: RequestId) -> bool {
+        let waits = !self.have_ended_up_to(op);
+        self.syncs.extend(waits.then_some((op, waiter)));
+        waits
+    }
+
+    pub fn are_awaited(&self) -> bool {
+        !self.syncs.is_empty()
+    }
+
+    /// True: `op` has the blocks now. Otherwise `waiter` is returned when it has.
+    pub fn lock(&mut self, op: Op, blocks: Blocks, waiter: RequestId) -> bool {
+        assert!(op != LANE_WRITES && op <= self.last_op, "{op:?} has not begun");
+        if !self.lending.keep_off(op.0, &blocks) {
+            self.recall_lanes();
+        }
+        self.locks.lock(op.0, blocks, waiter, &|blocks| self.lending.must_wait(blocks)).is_some()
+    }
+
+    /// Ends the lock of `op`, or its wait. Returns the requests that have their blocks now.
+    #[must_use]
+    pub fn unlock(&mut self, op: Op) -> Vec<RequestId> {
+        self.lending.withdraw(op.0);
+        self.locks.unlock(op.0, &|blocks| self.lending.must_wait(blocks))
+    }
+
+    pub fn take_lock_waiters(&mut self) -> Vec<RequestId> {
+        self.locks.take_waiting()
+    }
+
+    /// Whether somebody locks all blocks up to the end, or waits for them: the file may shrink.
+    pub fn may_shrink(&self) -> bool {
+        self.locks.reach_end()
+    }
+
+    /// The changes in progress may be those of a killed program.
+    pub fn note_orphans(&mut self) {
+        self.orphans_until = self.last_op;
+        self.recall_lanes();
+        self.lending.note_orphans();
+    }
+
+    /// Whether writes of killed programs may be in progress. Whoever recovers the file must not find the old bytes first,
+    /// and the new ones later. That is so within the file only: what makes it longer is seen when it is written, and
+    /// `sync` waits for that. `stat` does not, as a write may hang for hours.
+    pub fn has_orphans(&self) -> bool {
+        let oldest = self.changes.iter().find(|op| **op != LANE_WRITES);
+        self.lending.has_orphans() || oldest.is_some_and(|oldest| *oldest <= self.orphans_until)
+    }
+
+    /// True: `request` has all blocks now. Otherwise it is returned when it has, or when the pause ends.
+    pub fn begin_pause(&mut self, request: RequestId) -> bool {
+        assert!(self.pause.is_none(), "a file has one pause at a time");
+        let op = self.begin(false);
+        self.pause = Some((op, request));
+        self.lock(op, ALL_BLOCKS, request)
+    }
+
+    pub fn paused_by(&self) -> Option<RequestId> {
+        self.pause.map(|(_, request)| request)
+    }
+
+    pub fn is_paused(&self) -> bool {
+        self.pause.is_some()
+    }
+
+    pub fn pause_awaits_lock(&self) -> bool {
+        self.pause.is_some_and(|(op, _)| self.locks.waits(op.0))
+    }
+
+    /// Returns the requests that go on.
+    #[must_use]
+    pub fn end_pause(&mut self) -> Vec<RequestId> {
+        let Some((op, request)) = self.pause.take() else { return Vec::new() };
+        let own = self.locks.waits(op.0).then_some(request);
+        own.into_iter().chain(self.unlock(op)).chain(self.end(op)).collect()
+    }
+
+    pub fn lending(&self) -> &Lending {
+        &self.lending
+    }
+
+    /// Lets lanes use the file, if it is in demand. Returns the gate and its version.
+    pub fn lend(&mut self, to_write: bool) -> Option<(Arc<Gate>, u64)> {
+        self.lending.is_in_demand().then(|| self.lending.open(to_write, &self.locks))?
+    }
+
+    /// Ends all permits of lanes. Their writes in progress count as one change from now on, so that whatever waits for
+    /// changes waits for them too.
+    pub fn recall_lanes(&mut self) {
+        if self.lending.close() {
+            self.active += 1;
+            assert!(self.changes.insert(LANE_WRITES), "lanes get no permit while they drain");
+        }
+    }
+
+    /// A lane has released a claim. Returns the requests that go on.
+    #[must_use]
+    pub fn lane_released(&mut self) -> Vec<RequestId> {
+        let mut woken = if self.lending.has_drained() { self.end(LANE_WRITES) } else { Vec::new() };
+        woken.extend(self.unlock(LANE_WRITES));
+        woken
+    }
+
+    /// A write to this chunk is reported as failed, and a shard may still get it.
+    pub fn write_in_doubt(&mut self, index: u32, now: Timestamp) {
+        self.lending.doubt(index, now);
+        self.recall_lanes();
+    }
+
+    /// The control node has written to the chunk, with a frame that was sent at this time.
+    pub fn chunk_written(&mut self, index: u32, sent: Timestamp) {
+        self.lending.written(index, sent);
+    }
+
+    pub fn last_write_end(&self) -> u64 {
+        self.last_write_end
+    }
+
+    pub fn write_ended_at(&mut self, end: u64) {
+        self.last_write_end = end;
+    }
+
+    pub fn append_end(&self) -> u64 {
+        self.append_end
+    }
+
+    pub fn append_began(&mut self, end: u64) {
+        self.append_end = self.append_end.max(end);
+    }
+
+    pub fn append_ended(&mut self, end: u64) {
+        if self.append_end == end {
+            self.append_end = 0;
+        }
+    }
+}

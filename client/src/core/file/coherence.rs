@@ -1,0 +1,76 @@
+//! How recent that is which this client and its kernel know of a file's contents.
+//!
+//! While another host writes to a file that is only looked at here, what is known of it is valid for [`LOOK_AGAIN`]. Then
+//! the MDS is asked again, also for a lease. If it does not answer, reads soon wait for it.
+
+use shards::Timestamp;
+use std::time::Duration;
+use wire::LeaseId;
+
+pub const LOOK_AGAIN: Duration = Duration::from_secs(1);
+
+/// State of the pages that the kernel has cached of a file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Pages {
+    /// They may be of another version, and are dropped at the next `open`.
+    #[default]
+    Unknown,
+    /// There are none, or they equal the file.
+    Good,
+    /// They may differ from the file: it was changed without the kernel's cache, or a write failed.
+    PassedBy,
+}
+
+#[derive(Default)]
+pub struct Coherence {
+    pages: Pages,
+    /// The write lease under which the data was last changed.
+    version: LeaseId,
+    /// What is known of the file includes all that was written before this time.
+    looked: Timestamp,
+    /// Another host may have written to the file before the lease was granted, and no `open` has been told yet.
+    may_have_changed: bool,
+}
+
+impl Coherence {
+    pub fn pages(&self) -> Pages {
+        self.pages
+    }
+
+    pub fn set_pages(&mut self, pages: Pages) {
+        self.pages = pages;
+    }
+
+    /// A lease has come after a time without one. `is_unchanged`: nobody has written since this client last had one.
+    pub fn lease_began(&mut self, is_unchanged: bool, must_tell: bool) {
+        self.may_have_changed = must_tell && !is_unchanged;
+        // A new lease after a clone does not correct pages that differ from the file.
+        if self.pages != Pages::PassedBy {
+            self.pages = if is_unchanged { Pages::Good } else { Pages::Unknown };
+        }
+    }
+
+    pub fn take_may_have_changed(&mut self) -> bool {
+        std::mem::take(&mut self.may_have_changed)
+    }
+
+    pub fn note_may_have_changed(&mut self) {
+        self.may_have_changed = true;
+    }
+
+    pub fn version(&self) -> LeaseId {
+        self.version
+    }
+
+    pub fn set_version(&mut self, version: LeaseId) {
+        self.version = version;
+    }
+
+    pub fn looked(&self) -> Timestamp {
+        self.looked
+    }
+
+    pub fn set_looked(&mut self, looked: Timestamp) {
+        self.looked = looked;
+    }
+}

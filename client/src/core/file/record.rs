@@ -1,0 +1,124 @@
+//! Open files in the [`Ledger`], for a successor of this process (docs/internals/takeover.md).
+//!
+//! Invariants:
+//! - the ledger shows a lease or a lock before a program is told of it, and stops showing it before the MDS is told;
+//! - the ledger marks a file before a change of it is acknowledged that is not durable.
+
+use super::{File, Grant, Lease, Pages};
+use crate::error::ClientError;
+use crate::ledger::{Kind, Ledger, mode_in, mode_word, word_at};
+use smallvec::SmallVec;
+use std::collections::BTreeMap;
+use wire::mds_api::{FileAttr, FileKind, LeaseMode};
+use wire::{FileId, LeaseId};
+
+// The record of a file: its first words, which the owners and modes of its locks follow, and its flags.
+const FILE_WORDS: usize = 5;
+const IS_LOST: u64 = 1;
+const IS_UNSYNCED: u64 = 2;
+const IS_NAMELESS: u64 = 4;
+
+/// What the ledger has of an open file.
+#[derive(Default)]
+pub struct FileRecord {
+    /// The last lease: it stays while the next one is requested.
+    grant: Option<Grant>,
+    /// A write may have been acknowledged that a crash would lose.
+    is_unsynced: bool,
+    words: SmallVec<[u64; FILE_WORDS]>,
+    /// The time of the predecessor's last write, which the MDS may lack.
+    inherited_mtime_ns: Option<i64>,
+}
+
+impl FileRecord {
+    pub fn take_inherited_mtime(&mut self) -> Option<i64> {
+        self.inherited_mtime_ns.take()
+    }
+}
+
+pub fn lost_in_crash(what: &str) -> ClientError {
+    ClientError::Io { detail: format!("{what} were lost when the process of the mount died") }
+}
+
+/// Brings the record up to date, and takes back the mark if all has become durable.
+pub(super) fn update(ledger: &Ledger, file: FileId, f: &mut File) {
+    let is_durable = f.is_written() && !f.size.is_dirty() && f.writeback.failure().is_none();
+    f.record.is_unsynced &= !is_durable;
+    put(ledger, file, f);
+}
+
+pub(super) fn mark_unsynced(ledger: &Ledger, file: FileId, f: &mut File) {
+    if !std::mem::replace(&mut f.record.is_unsynced, true) {
+        put(ledger, file, f);
+    }
+}
+
+pub(super) fn remove(ledger: &Ledger, file: FileId, f: &File) {
+    if !f.record.words.is_empty() {
+        ledger.remove(Kind::File, file.0);
+    }
+}
+
+fn put(ledger: &Ledger, file: FileId, f: &mut File) {
+    let grant = f.lease.grant().or(f.record.grant);
+    let flags = match f.lease.is_lost() {
+        true => IS_LOST,
+        false => {
+            u64::from(f.record.is_unsynced) * IS_UNSYNCED + u64::from(!f.name.is_entered()) * IS_NAMELESS
+        }
+    };
+    let mut words = SmallVec::from_buf([
+        f.lease.losses().into(),
+        flags,
+        grant.map_or(0, |grant| grant.id.0),
+        mode_word(grant.map(|grant| grant.mode)),
+        f.size.dirty_mtime().unwrap_or(0) as u64,
+    ]);
+    for (owner, lock) in f.flocks.held() {
+        words.extend_from_slice(&[owner, mode_word(Some(lock))]);
+    }
+    f.record.grant = grant;
+    if words != f.record.words {
+        ledger.put(Kind::File, file.0, &words, &[]);
+        f.record.words = words;
+    }
+}
+
+/// The files that the predecessor had open.
+pub(super) fn restore(ledger: &Ledger) -> BTreeMap<FileId, File> {
+    let mut files = BTreeMap::new();
+    for handle in ledger.records(Kind::Handle) {
+        let file = FileId(handle.word(0));
+        let f = files.entry(file).or_insert_with(|| File::new(FileAttr::unknown(file, FileKind::File)));
+        f.lease = Lease::restored(Err("it was being closed when the process of the mount ended"), 0);
+        f.coherence.set_pages(Pages::PassedBy);
+        f.users.add(mode_in(handle.word(1)).unwrap_or(LeaseMode::Look));
+    }
+    for record in ledger.records(Kind::File) {
+        let (file, losses, flags) = (FileId(record.key), record.word(0) as u32, record.word(1));
+        if flags & (IS_UNSYNCED | IS_NAMELESS) != 0 {
+            tracing::error!(%file, "writes_lost_in_crash");
+        }
+        let Some(f) = files.get_mut(&file) else {
+            ledger.remove(Kind::File, record.key);
+            continue;
+        };
+        f.record.words = record.bytes_after(0).chunks(8).map(|word| word_at(word, 0)).collect();
+        if flags & (IS_LOST | IS_NAMELESS) != 0 {
+            let why = "it was lost before the process of the mount was replaced";
+            f.lease = Lease::restored(Err(why), losses + u32::from(flags & IS_LOST == 0));
+            continue;
+        }
+        f.record.grant = mode_in(record.word(3)).map(|mode| Grant { id: LeaseId(record.word(2)), mode });
+        f.lease = Lease::restored(Ok(f.record.grant), losses);
+        f.record.is_unsynced = flags & IS_UNSYNCED != 0;
+        if f.record.is_unsynced {
+            f.writeback.fail(lost_in_crash("buffered writes"));
+        }
+        for lock in record.bytes_after(FILE_WORDS).chunks(16) {
+            f.flocks.restore(word_at(lock, 0), mode_in(word_at(lock, 8)).unwrap_or(LeaseMode::Read));
+        }
+        f.record.inherited_mtime_ns = Some(record.word(4) as i64);
+    }
+    files
+}

@@ -1,0 +1,263 @@
+//! Writes and zeroes bytes at any offset, on top of transfers of whole blocks. The caller holds the file, and has locked
+//! the blocks.
+
+use super::cache;
+use super::{Ended, Kind, Step, Task, done, done_as};
+use crate::core::context::Context;
+use crate::core::transfers::{BLOCK, Job};
+use shards::Buf;
+use shards::BufMut;
+use std::ops::Range;
+use strum::IntoStaticStr;
+use wire::FileId;
+
+/// Chunks that are zeroed at once. A range may have billions, and each takes memory.
+const ZEROED_AT_ONCE: u64 = 256;
+
+fn block_start(offset: u64) -> u64 {
+    offset / BLOCK * BLOCK
+}
+
+fn block_end(offset: u64) -> u64 {
+    offset.next_multiple_of(BLOCK)
+}
+
+/// Writes bytes, and completes the edges with what is stored.
+pub fn write<W>(cx: &mut Context, task: &Task, file: FileId, offset: u64, data: Buf, wait: W) -> Step<W> {
+    let (f, end) = (&mut cx.files[file], offset + data.len() as u64);
+    let (from, to) = (block_start(offset), block_end(end));
+    let edge = f.writeback.take_edge(from / BLOCK..to / BLOCK);
+    if (from, to) == (offset, end) {
+        return task.transfer(cx, file, from..to, Job::Write(data), wait);
+    }
+    let head = (from < offset && from < f.size.bytes()).then_some(from);
+    let tail = (end < to && end < f.size.bytes()).then_some(to - BLOCK).filter(|tail| Some(*tail) != head);
+    let mut wanted: Vec<u64> = head.into_iter().chain(tail).collect();
+    let known = edge.map(|(block, bytes)| (block * BLOCK, bytes)).filter(|(at, _)| wanted.contains(at));
+    wanted.retain(|at| known.as_ref().is_none_or(|(known, _)| known != at));
+    task.call(
+        cx,
+        WritePartial { file, offset, data, wanted, edges: known.into_iter().collect(), tail: None },
+        wait,
+    )
+}
+
+pub struct WritePartial {
+    pub file: FileId,
+    offset: u64,
+    data: Buf,
+    /// The offsets of the edge blocks that are still to be read, and those that are known.
+    wanted: Vec<u64>,
+    edges: Vec<(u64, Buf)>,
+    /// Number and new contents of the last block, if the write ends within it.
+    tail: Option<(u64, Buf)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
+pub enum EdgeWait {
+    Read,
+    Write,
+}
+
+fn read_edge(cx: &mut Context, task: &Task, file: FileId, at: u64) -> Step<EdgeWait> {
+    cx.counters.stats.edge_reads += 1;
+    cache::read_blocks(cx, task, file, at..at + BLOCK, EdgeWait::Read)
+}
+
+impl Kind for WritePartial {
+    type Wait = EdgeWait;
+
+    fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
+        if let Some(at) = self.wanted.last() {
+            return read_edge(cx, task, self.file, *at);
+        }
+        let end = self.offset + self.data.len() as u64;
+        let (from, to) = (block_start(self.offset), block_end(end));
+        let whole =
+            complete(from, to, self.offset, std::mem::take(&mut self.data), std::mem::take(&mut self.edges));
+        // A copy, because a view would keep all the memory of the write.
+        self.tail =
+            (end < to).then(|| (to / BLOCK - 1, Buf::from_slice(&whole[(to - BLOCK - from) as usize..])));
+        task.transfer(cx, self.file, from..to, Job::Write(whole), EdgeWait::Write)
+    }
+
+    fn resume(
+        &mut self,
+        cx: &mut Context,
+        task: &mut Task,
+        wait: Self::Wait,
+        ended: Ended,
+    ) -> Step<Self::Wait> {
+        let data: Buf = ended.result()?;
+        if wait == EdgeWait::Read {
+            self.edges.push((self.wanted.pop().expect("it was read"), data));
+            return self.start(cx, task);
+        }
+        let f = &mut cx.files[self.file];
+        if !f.changes.lending().lanes_may_write() {
+            f.writeback.set_edge(self.tail.take()); // The next write of a sequential writer begins in this block.
+        }
+        done(())
+    }
+}
+
+/// Zeroes bytes within one block.
+pub struct ZeroEdge {
+    pub file: FileId,
+    bytes: Range<u64>,
+}
+
+impl Kind for ZeroEdge {
+    type Wait = EdgeWait;
+
+    fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
+        if self.bytes.is_empty() {
+            done(())
+        } else {
+            read_edge(cx, task, self.file, block_start(self.bytes.start))
+        }
+    }
+
+    fn resume(
+        &mut self,
+        cx: &mut Context,
+        task: &mut Task,
+        wait: Self::Wait,
+        ended: Ended,
+    ) -> Step<Self::Wait> {
+        let (old, start) = (ended.result::<Buf>()?, block_start(self.bytes.start));
+        let range = (self.bytes.start - start) as usize..(self.bytes.end - start) as usize;
+        if wait == EdgeWait::Write || shards::is_zero(&old[range.clone()]) {
+            return done(());
+        }
+        let mut block = BufMut::from_slice(&old);
+        block[range].fill(0);
+        task.transfer(cx, self.file, start..start + BLOCK, Job::Write(block.freeze()), EdgeWait::Write)
+    }
+}
+
+/// Rewrites the edges, and frees the space of whole blocks. `bytes` shrinks to what is left.
+pub struct ZeroRange {
+    pub file: FileId,
+    pub bytes: Range<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
+pub enum ZeroWait {
+    Edge,
+    Blocks,
+}
+
+impl Kind for ZeroRange {
+    type Wait = ZeroWait;
+
+    fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
+        let (file, Range { start, end }) = (self.file, self.bytes.clone());
+        let f = &mut cx.files[file];
+        f.writeback.set_edge(None);
+        if start >= end {
+            done(())
+        } else if !start.is_multiple_of(BLOCK) {
+            self.bytes.start = block_end(start).min(end);
+            task.call(cx, ZeroEdge { file, bytes: start..self.bytes.start }, ZeroWait::Edge)
+        } else if !end.is_multiple_of(BLOCK) {
+            self.bytes.end = block_start(end);
+            task.call(cx, ZeroEdge { file, bytes: self.bytes.end..end }, ZeroWait::Edge)
+        } else {
+            let next = end.min(start + ZEROED_AT_ONCE * f.chunk_bytes());
+            task.transfer(cx, file, start..next, Job::Zero, ZeroWait::Blocks)
+        }
+    }
+
+    fn resume(
+        &mut self,
+        cx: &mut Context,
+        task: &mut Task,
+        wait: Self::Wait,
+        ended: Ended,
+    ) -> Step<Self::Wait> {
+        ended.status()?;
+        if wait == ZeroWait::Blocks {
+            let f = &mut cx.files[self.file];
+            let next = self.bytes.start + ZEROED_AT_ONCE * f.chunk_bytes();
+            if next < self.bytes.end {
+                f.maps.forget_holes(f.chunk_at(self.bytes.start)..=f.chunk_at(next));
+            }
+            self.bytes.start = next;
+        }
+        self.start(cx, task)
+    }
+}
+
+/// Zeroes a range within one chunk. A shared chunk that has a hole there stays shared.
+pub struct EnsureZero {
+    pub file: FileId,
+    pub bytes: Range<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
+pub enum EnsureWait {
+    Holes,
+    FirstEdge,
+    Zeroing,
+}
+
+impl Kind for EnsureZero {
+    type Wait = EnsureWait;
+
+    fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
+        let (file, inner) = (self.file, block_end(self.bytes.start)..block_start(self.bytes.end));
+        match inner.is_empty() {
+            true => task.call(cx, ZeroRange { file, bytes: self.bytes.clone() }, EnsureWait::Zeroing),
+            false => task.transfer(cx, file, inner, Job::Find, EnsureWait::Holes),
+        }
+    }
+
+    fn resume(
+        &mut self,
+        cx: &mut Context,
+        task: &mut Task,
+        wait: Self::Wait,
+        ended: Ended,
+    ) -> Step<Self::Wait> {
+        let Range { start, end } = self.bytes;
+        let (bytes, next) = match wait {
+            EnsureWait::Holes => match shards::is_zero(&ended.result::<Buf>()?) {
+                true => (start..block_end(start), EnsureWait::FirstEdge),
+                false => (start..end, EnsureWait::Zeroing),
+            },
+            EnsureWait::FirstEdge => ended.status().map(|()| (block_start(end)..end, EnsureWait::Zeroing))?,
+            EnsureWait::Zeroing => return done_as(ended),
+        };
+        task.call(cx, ZeroRange { file: self.file, bytes }, next)
+    }
+}
+
+/// Builds the whole blocks `from..to` from `data` at `offset` and the old contents of the edge blocks.
+fn complete(from: u64, to: u64, offset: u64, data: Buf, edges: Vec<(u64, Buf)>) -> Buf {
+    let len = (to - from) as usize;
+    let data = match data.try_into_mut() {
+        // Only zeros are missing at the end, and the buffer has the room for them.
+        Ok(own) if offset == from && edges.is_empty() && own.capacity() >= len => return padded(own, len),
+        Ok(own) => own.freeze(),
+        Err(data) => data,
+    };
+    let mut whole = BufMut::zeroed(len);
+    for (at, bytes) in &edges {
+        let at = (at - from) as usize;
+        whole[at..at + bytes.len()].copy_from_slice(bytes);
+    }
+    let at = (offset - from) as usize;
+    whole[at..at + data.len()].copy_from_slice(&data);
+    whole.freeze()
+}
+
+fn padded(mut data: BufMut, len: usize) -> Buf {
+    let used = data.len();
+    data.set_len(len);
+    data[used..].fill(0);
+    data.freeze()
+}

@@ -1,0 +1,202 @@
+//! The requests to the MDS that have no answer yet, by their numbers.
+//!
+//! Invariants:
+//! - a request keeps its number when it is repeated, so a mutation that was executed but not answered gets its first
+//!   answer, while the session lives and has not made hundreds of other requests since;
+//! - in the next session, nothing is repeated that would undo what others have done meanwhile: it fails;
+//! - the MDS is told what was done already (a file closed, names made), and asked for leases, however long that takes:
+//!   only callers that wait for it fail at their deadline.
+
+use super::semantics::{grants_leases, may_undo, must_arrive, names_client, set_client};
+use crate::core::requests::RequestId;
+use crate::error::{ClientError, Result};
+use shards::Timestamp;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use wire::mds_api::{MdsReply, MdsRequest};
+use wire::{ClientId, FileId, Status};
+
+/// Who gets the answer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Asker {
+    Request(RequestId),
+    /// The request has given up. Only the leases in the answer still matter.
+    Abandoned,
+    /// The process that this one has replaced.
+    Predecessor,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Execution {
+    /// At most the present connection has carried it.
+    NotBefore,
+    /// It was sent over a connection that has ended.
+    Possible,
+    /// The same in a session that has ended, so the MDS will not recognise the repetition.
+    PossibleInLastSession,
+}
+
+pub struct MdsCall {
+    request: MdsRequest,
+    asker: Asker,
+    began: Timestamp,
+    sent: Option<Timestamp>,
+    execution: Execution,
+    /// Its refusal has cast doubt on the session, which was then found alive: a further refusal is final.
+    has_doubted: bool,
+    is_in_ledger: bool,
+}
+
+/// What becomes of a request whose timeout has passed.
+pub enum Overdue {
+    /// It is sent again, and those who wait on these files and directories fail.
+    Continues(Vec<FileId>),
+    /// It is sent again, because its answer may bring leases. The one who asked fails.
+    Abandoned(Asker),
+    Fails,
+}
+
+pub fn outcome_unknown() -> ClientError {
+    ClientError::Io { detail: "the session ended before the answer came: this may have been done".into() }
+}
+
+impl MdsCall {
+    pub fn request(&self) -> &MdsRequest {
+        &self.request
+    }
+
+    pub fn asker(&self) -> Asker {
+        self.asker
+    }
+
+    pub fn began(&self) -> Timestamp {
+        self.began
+    }
+
+    pub fn sent(&self) -> Option<Timestamp> {
+        self.sent
+    }
+
+    pub fn is_in_ledger(&self) -> bool {
+        self.is_in_ledger
+    }
+
+    /// Notes that it is sent now. `record` may enter it into the ledger, and says whether it has.
+    pub fn send(&mut self, client: ClientId, now: Timestamp, record: impl FnOnce(&MdsRequest) -> bool) {
+        set_client(&mut self.request, client);
+        self.sent = Some(now);
+        if !self.is_in_ledger && self.asker != Asker::Abandoned {
+            self.is_in_ledger = record(&self.request);
+        }
+    }
+
+    /// It was refused with `StaleHandle`. True: the session may be gone, and it is sent again once that is known.
+    pub fn doubts_session(&mut self) -> bool {
+        let doubts = !self.has_doubted && names_client(&self.request);
+        if doubts {
+            (self.has_doubted, self.sent) = (true, None);
+        }
+        doubts
+    }
+
+    pub fn overdue(&mut self, now: Timestamp) -> Overdue {
+        let may_be_done = self.execution != Execution::NotBefore || self.sent.is_some();
+        let overdue = match must_arrive(&self.request) {
+            Some(files) => Overdue::Continues(files),
+            None if grants_leases(&self.request) && may_be_done => {
+                Overdue::Abandoned(std::mem::replace(&mut self.asker, Asker::Abandoned))
+            }
+            None => return Overdue::Fails,
+        };
+        self.began = now;
+        overdue
+    }
+
+    /// What the asker is told. A name that is made again may be in its own way, and must not be taken for that of
+    /// another program.
+    pub fn for_asker(&self, result: Result<MdsReply>) -> Result<MdsReply> {
+        let may_be_own = self.execution == Execution::PossibleInLastSession
+            && matches!(self.request, MdsRequest::Create { .. });
+        result.map_err(|why| {
+            if may_be_own && why.status() == Some(Status::Exists) { outcome_unknown() } else { why }
+        })
+    }
+}
+
+#[derive(Default)]
+pub struct MdsCalls {
+    pending: BTreeMap<u64, MdsCall>,
+    last_number: u64,
+}
+
+impl MdsCalls {
+    pub fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    pub fn skip_numbers_to(&mut self, number: u64) {
+        assert!(self.pending.is_empty() && number >= self.last_number, "numbers of requests only grow");
+        self.last_number = number;
+    }
+
+    pub fn add(&mut self, request: MdsRequest, asker: Asker, now: Timestamp) -> u64 {
+        let number = self.next_number();
+        self.insert(number, request, asker, now);
+        number
+    }
+
+    /// Queues a request of the predecessor under its own number.
+    pub fn inherit(&mut self, number: u64, request: MdsRequest, now: Timestamp) {
+        let call = self.insert(number, request, Asker::Predecessor, now);
+        (call.execution, call.is_in_ledger) = (Execution::Possible, true);
+    }
+
+    fn insert(&mut self, number: u64, request: MdsRequest, asker: Asker, began: Timestamp) -> &mut MdsCall {
+        let (execution, has_doubted, is_in_ledger) = (Execution::NotBefore, false, false);
+        let call = MdsCall { request, asker, began, sent: None, execution, has_doubted, is_in_ledger };
+        self.pending.entry(number).insert_entry(call).into_mut()
+    }
+
+    pub fn get_mut(&mut self, number: u64) -> Option<&mut MdsCall> {
+        self.pending.get_mut(&number)
+    }
+
+    pub fn remove(&mut self, number: u64) -> Option<MdsCall> {
+        self.pending.remove(&number)
+    }
+
+    /// The oldest first.
+    pub fn iter(&self) -> impl Iterator<Item = &MdsCall> {
+        self.pending.values()
+    }
+
+    pub fn numbers(&self, holds: impl Fn(&MdsCall) -> bool) -> Vec<u64> {
+        self.pending.iter().filter(|(_, call)| holds(call)).map(|(number, _)| *number).collect()
+    }
+
+    pub fn connection_ended(&mut self) {
+        for call in self.pending.values_mut() {
+            if call.sent.take().is_some() && call.execution == Execution::NotBefore {
+                call.execution = Execution::Possible;
+            }
+        }
+    }
+
+    /// A new session has begun. Returns the requests that must fail in place of being sent in it.
+    pub fn session_renewed(&mut self) -> Vec<u64> {
+        self.pending.retain(|_, call| call.asker != Asker::Abandoned);
+        for call in self.pending.values_mut().filter(|call| call.execution == Execution::Possible) {
+            call.execution = Execution::PossibleInLastSession;
+        }
+        self.numbers(|call| {
+            let would_undo = call.execution != Execution::NotBefore && may_undo(&call.request);
+            would_undo || matches!(call.request, MdsRequest::Enter { .. })
+        })
+    }
+
+    /// This process has stood still, which no caller has waited for.
+    pub fn paused(&mut self, pause: Duration, now: Timestamp) {
+        self.pending.values_mut().for_each(|call| call.began = call.began.after(pause).min(now));
+    }
+}

@@ -1,0 +1,139 @@
+//! The session in the [`Ledger`], so that a successor of this process can continue it (docs/internals/takeover.md).
+//!
+//! A successor repeats the requests that were in flight, under their own numbers, and keeps the answers for the calls
+//! that the kernel sends again.
+
+use super::semantics::{is_once_only, set_client};
+use crate::error::Result;
+use crate::ledger::{Kind, Ledger};
+use shards::sabotage::{Sabotage, on};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use wire::level::needs_level;
+use wire::mds_api::{MdsReply, MdsRequest};
+use wire::{ClientId, ClusterId, ClusterStamp, FeatureLevel};
+
+const SESSION_WORDS: usize = 6;
+
+/// The metadata servers that the predecessor knew, the master first.
+pub(crate) fn known_servers(ledger: &Ledger) -> Vec<SocketAddr> {
+    let Some(session) = ledger.only(Kind::Session) else { return Vec::new() };
+    let text = String::from_utf8_lossy(session.bytes_after(SESSION_WORDS));
+    text.split(' ').filter_map(|addr| addr.parse().ok()).collect()
+}
+
+/// Fails if the cluster's metadata servers can't let a process adopt the session.
+pub(crate) fn check_level(ledger: &Ledger) -> std::result::Result<(), String> {
+    match FeatureLevel(ledger.only(Kind::Session).map_or(1, |session| session.word(1) as u16)) {
+        level if level < FeatureLevel::L4 => {
+            Err(needs_level("replacing a mount's process", FeatureLevel::L4, level))
+        }
+        _ => Ok(()),
+    }
+}
+
+pub struct StoredSession {
+    pub client: ClientId,
+    pub stamp: ClusterStamp,
+    pub lease_timeout: Duration,
+}
+
+#[derive(Default)]
+pub struct SessionRecord {
+    ledger: Option<Arc<Ledger>>,
+    /// The answers to the predecessor's requests, with their numbers.
+    first_answers: Vec<(u64, MdsRequest, Result<MdsReply>)>,
+}
+
+fn without_client(mut request: MdsRequest) -> MdsRequest {
+    set_client(&mut request, ClientId(0));
+    request
+}
+
+impl SessionRecord {
+    pub fn new(ledger: Arc<Ledger>) -> SessionRecord {
+        SessionRecord { ledger: Some(ledger), first_answers: Vec::new() }
+    }
+
+    pub fn load(&self) -> Option<StoredSession> {
+        let session = self.ledger.as_ref()?.only(Kind::Session)?;
+        let id = u128::from(session.word(3)) << 64 | u128::from(session.word(4));
+        let id = (session.word(2) != 0).then_some(ClusterId(id.to_be_bytes()));
+        let stamp = ClusterStamp { level: FeatureLevel(session.word(1) as u16), id };
+        let lease_timeout = Duration::from_millis(session.word(5));
+        Some(StoredSession { client: ClientId(session.word(0)), stamp, lease_timeout })
+    }
+
+    /// `servers` begins with the master.
+    pub fn store(&self, session: StoredSession, servers: &[SocketAddr]) {
+        let Some(ledger) = &self.ledger else { return };
+        let StoredSession { client, stamp: ClusterStamp { level, id }, lease_timeout } = session;
+        let number = id.map_or(0, |id| u128::from_be_bytes(id.0));
+        let timeout_ms = lease_timeout.as_millis() as u64;
+        let words =
+            [client.0, level.0.into(), id.is_some().into(), (number >> 64) as u64, number as u64, timeout_ms];
+        let servers: Vec<String> = servers.iter().map(SocketAddr::to_string).collect();
+        ledger.put(Kind::Session, 0, &words, servers.join(" ").as_bytes());
+    }
+
+    /// Records a request before it is sent. True: [`SessionRecord::forget_request`] must follow.
+    pub fn add_request(&self, number: u64, request: &MdsRequest) -> bool {
+        let ledger = self.ledger.as_ref().filter(|_| is_once_only(request));
+        ledger.inspect(|ledger| ledger.put(Kind::Request, number, &[], &wire::encode!(request))).is_some()
+    }
+
+    pub fn forget_request(&self, number: u64) {
+        self.ledger.iter().for_each(|ledger| ledger.remove(Kind::Request, number));
+    }
+
+    /// The requests that the predecessor had sent.
+    pub fn inherited_requests(&self) -> Vec<(u64, MdsRequest)> {
+        let ledger = self.ledger.iter().filter(|_| !on(Sabotage::ForgetFirstAnswers));
+        let records = ledger.flat_map(|ledger| ledger.records(Kind::Request));
+        records
+            .filter_map(|record| Some((record.key, MdsRequest::decode(record.bytes_after(0)).ok()?)))
+            .collect()
+    }
+
+    pub fn add_first_answer(&mut self, number: u64, request: &MdsRequest, mut answer: Result<MdsReply>) {
+        if let Ok(MdsReply::Created { lease, .. }) = &mut answer {
+            *lease = None; // It ends with the adoption, so the caller opens the file.
+        }
+        self.first_answers.push((number, without_client(request.clone()), answer));
+    }
+
+    /// The answer that the predecessor's request got, if this is the same request.
+    /// [`SessionRecord::forget_request`] must follow.
+    pub fn take_first_answer(&mut self, request: &MdsRequest) -> Option<(u64, Result<MdsReply>)> {
+        if self.first_answers.is_empty() {
+            return None;
+        }
+        let request = without_client(request.clone());
+        let at = self.first_answers.iter().position(|(_, asked, _)| *asked == request)?;
+        let (number, _, answer) = self.first_answers.remove(at);
+        Some((number, answer))
+    }
+
+    /// The kernel has sent again all that it will.
+    pub fn forget_first_answers(&mut self) {
+        std::mem::take(&mut self.first_answers)
+            .into_iter()
+            .for_each(|(number, ..)| self.forget_request(number));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_process_is_replaced_below_level_4() {
+        let ledger = Ledger::new().unwrap();
+        ledger.put(Kind::Session, 0, &[7, 3, 0, 0, 0, 0], b"127.0.0.1:9 [::1]:8");
+        assert!(check_level(&ledger).unwrap_err().contains("needs feature level 4, and the cluster is at 3"));
+        assert_eq!(known_servers(&ledger).iter().map(SocketAddr::port).collect::<Vec<_>>(), [9, 8]);
+        ledger.put(Kind::Session, 0, &[7, 4], &[]);
+        assert_eq!(check_level(&ledger), Ok(()));
+    }
+}
