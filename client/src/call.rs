@@ -428,6 +428,7 @@ pub enum Call {
     Pending {
         done: Done<Vec<PendingRequest>>,
     },
+    Handover(HandoverCall),
 }
 
 /// An item of [`Call::Pending`]. The words are for people, and may change.
@@ -440,6 +441,36 @@ pub struct PendingRequest {
     pub age: Duration,
     /// The waits of its steps, from the outermost to the server that has not answered.
     pub waits_for: String,
+}
+
+/// Files that two hosts have open for writing during a migration. One of them has the lease (docs/internals/ownership.md).
+pub enum HandoverCall {
+    /// `Open` for writing. If another host writes to the file, it succeeds without the lease, which its first change or
+    /// write lock takes. Below [`wire::level::Feature::WriterGenerations`] it is a plain `Open`.
+    Open { file: FileId, yields: Yields, done: Done<OpenFile> },
+    /// `Open` for writing that waits for the lease, and keeps it ([`Yields::Never`]).
+    OpenAlone { file: FileId, done: Done<OpenFile> },
+    /// Holds until the last writer here has closed the file.
+    Set { file: FileId, yields: Yields, done: Done<()> },
+}
+
+/// When the writers of a file let another host take the lease.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Yields {
+    Never,
+    /// When no program has a write lock or an `flock` on the file, and none is writing. It does not replace `Never`.
+    WhenUnused,
+    /// As soon as the writes in progress have ended.
+    AtOnce,
+}
+
+impl HandoverCall {
+    pub(crate) fn refuse(self, why: crate::ClientError) {
+        match self {
+            HandoverCall::Open { done, .. } | HandoverCall::OpenAlone { done, .. } => done(Err(why)),
+            HandoverCall::Set { done, .. } => done(Err(why)),
+        }
+    }
 }
 
 /// A step in replacing the process of a client that keeps a ledger ([`crate::ClientCore::with_ledger`]).
@@ -506,6 +537,7 @@ impl std::fmt::Debug for Call {
             Call::Posix(_) => "Posix",
             Call::Takeover(_) => "Takeover",
             Call::Pending { .. } => "Pending",
+            Call::Handover(_) => "Handover",
         };
         f.write_str(name)
     }

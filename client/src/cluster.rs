@@ -370,6 +370,10 @@ pub struct File {
 }
 
 impl File {
+    pub(crate) fn opened(cluster: &Cluster, handle: Handle, mode: LeaseMode) -> File {
+        File { cluster: cluster.clone(), handle, mode, open: true }
+    }
+
     /// For requests submitted with [`Cluster::submit`].
     pub fn handle(&self) -> Handle {
         self.handle

@@ -43,6 +43,7 @@ pub(crate) enum Kind {
     Parked = 12,
     Dentries = 13,
     RangeLocks = 14,
+    Handover = 15,
 }
 
 pub(crate) struct Record {

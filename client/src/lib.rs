@@ -5,6 +5,7 @@
 //! - [`Cluster`]: the library for programs, blocking and with callbacks, around a core on its own thread;
 //! - [`changes`]: what differs between clones or snapshots, and the space that a file takes;
 //! - [`Volume`]: a file as a block device;
+//! - [`owner`]: how a guest keeps its disk through pauses, restarts and migrations;
 //! - [`fuse`]: the mount on top of it;
 //! - [`ledger`]: what the process of a mount leaves to its successor;
 //! - [`nbd`]: files as block devices, for qemu;
@@ -49,6 +50,7 @@ mod metrics;
 pub mod mount_helper;
 pub mod mount_program;
 pub mod nbd;
+pub mod owner;
 pub mod posix;
 pub mod setup;
 mod snapshots;

@@ -3,15 +3,16 @@
 //! Requests go through a [`crate::Queue`] on a lane's thread, or through the control node from any other thread. The
 //! methods that return a [`Result`] wait for the client, except [`Volume::handle`]: a lane must not call them.
 
-use crate::call::{Call, Done, Handle, WriteHow};
+use crate::call::{Call, Done, Handle, HandoverCall, WriteHow, Yields};
 use crate::cluster::{Cluster, File};
 use crate::data::request::{BEYOND_END, Op, ToControl};
 use crate::data::{LaneCall, Outcome, Request};
 use crate::error::{ClientError, Result};
-use std::sync::atomic::AtomicU64;
+use crate::owner::{Acquisition, Action, Generation, OwnerClaim, Verdict, as_read, ownership_in};
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard};
-use wire::mds_api::LeaseMode;
+use wire::mds_api::{LeaseMode, MdsReply, OwnerAction};
 use wire::{FileId, Status};
 
 /// Cheap to clone. Dropping the last clone releases the lease without waiting.
@@ -29,6 +30,17 @@ struct Inner {
     losses: AtomicU64,
     /// Holds the lease.
     open: Mutex<Option<File>>,
+    /// The MDS may have reserved the file for this client.
+    is_reserved: AtomicBool,
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        if *self.is_reserved.get_mut() {
+            let request = OwnerAction::Withdraw.request(self.file);
+            self.cluster.submit(Call::Mds { request, done: Box::new(drop) });
+        }
+    }
 }
 
 const RELEASED: u64 = u64::MAX;
@@ -60,9 +72,30 @@ impl Volume {
         Ok(Volume::released(cluster, attr.file, read_only, attr.size_bytes))
     }
 
+    /// Opens a file for writing although another host may be writing to it, as a mount with `-o handover` does. Reads need
+    /// no lease. The first write takes it, once its holder allows that ([`Volume::allow_handover`], [`Volume::offer`]), and
+    /// otherwise fails with `EBUSY` after the time of [`crate::ClientCore::with_open_wait`].
+    pub fn open_for_handover(cluster: &Cluster, path: &str) -> Result<Volume> {
+        let volume = Volume::standby(cluster, path, false)?;
+        let (file, yields) = (volume.file(), Yields::Never);
+        let opened = cluster.call(|done| Call::Handover(HandoverCall::Open { file, yields, done }))?;
+        volume.hold(&mut volume.open_file(), File::opened(cluster, opened.handle, LeaseMode::Write))?;
+        Ok(volume)
+    }
+
+    /// Sets whether another host's first write may take the lease, once the writes here have ended. Allow it when the guest
+    /// has stopped for a migration. If that fails, the next write here takes the lease back, unless the other host has
+    /// written: then all requests fail.
+    pub fn allow_handover(&self, is_allowed: bool) -> Result<()> {
+        let (handle, yields) = (self.handle()?, if is_allowed { Yields::AtOnce } else { Yields::Never });
+        let set = |done| Call::Handover(HandoverCall::Set { file: handle.file, yields, done });
+        self.inner.cluster.call(|done| handle.asks(set(done)))
+    }
+
     fn released(cluster: &Cluster, file: FileId, is_read_only: bool, size: u64) -> Volume {
         let (size, losses, open) = (AtomicU64::new(size), AtomicU64::new(RELEASED), Mutex::new(None));
-        Volume { inner: Arc::new(Inner { cluster: cluster.clone(), file, is_read_only, size, losses, open }) }
+        let (cluster, is_reserved) = (cluster.clone(), AtomicBool::new(false));
+        Volume { inner: Arc::new(Inner { cluster, file, is_read_only, size, losses, open, is_reserved }) }
     }
 
     fn open_file(&self) -> MutexGuard<'_, Option<File>> {
@@ -79,15 +112,103 @@ impl Volume {
     /// Takes the lease, also after it was lost, and learns the size. Waits for another holder as long as
     /// [`crate::ClientConfig::busy_wait`] says.
     pub fn acquire(&self) -> Result<()> {
-        let mut open = self.open_file();
-        let mode = if self.inner.is_read_only { LeaseMode::Read } else { LeaseMode::Write };
-        let file = self.inner.cluster.open_id(self.inner.file, mode)?;
-        self.hold(&mut open, file)
+        self.open_with_lease(&mut self.open_file())
     }
 
-    /// Waits for the writes in progress, and releases the lease unless the file is also open otherwise.
+    fn open_with_lease(&self, open: &mut Option<File>) -> Result<()> {
+        let mode = if self.inner.is_read_only { LeaseMode::Read } else { LeaseMode::Write };
+        let file = self.inner.cluster.open_id(self.inner.file, mode)?;
+        self.hold(open, file)
+    }
+
+    /// Takes the lease for a guest, unless somebody else has changed the disk since the generation of its `claim`. A guest
+    /// that starts anew has no claim. Keep the generation where it outlasts this process, before the first request.
+    pub fn own(&self, claim: Option<OwnerClaim>) -> Result<Verdict> {
+        let mut open = self.open_file();
+        let (mut acquisition, mut action) = Acquisition::begin(claim, self.inner.is_read_only);
+        loop {
+            action = match action {
+                Action::Ask(request) => acquisition.answered(self.ask(request)),
+                Action::Open => acquisition.opened(self.open_with_lease(&mut open)),
+                Action::Close => {
+                    let _ = self.close_file(&mut open); // Nothing was written.
+                    acquisition.closed()
+                }
+                Action::Finish(verdict) => return verdict,
+            };
+        }
+    }
+
+    /// The disk's generation now, which the target of a migration claims later ([`OwnerClaim::Successor`]). It needs no
+    /// lease. `None`: the cluster has no generations before `upgrade --finalize`.
+    pub fn generation(&self) -> Result<Option<Generation>> {
+        Ok(match self.inner.is_read_only {
+            true => ownership_in(self.ask(OwnerAction::Get))?.map(as_read),
+            false => ownership_in(self.ask(OwnerAction::Join))?,
+        }
+        .map(|ownership| ownership.current))
+    }
+
+    /// The generation of the lease's holder. It differs from the `known` one only after `upgrade --finalize`, and after a
+    /// recovery of the metadata.
+    pub fn renew_generation(&self, known: Option<Generation>) -> Result<Option<Generation>> {
+        if self.inner.is_read_only {
+            return self.generation();
+        }
+        let mut ownership = ownership_in(self.ask(OwnerAction::Get))?;
+        if ownership.is_some_and(|ownership| Some(ownership.current) != known) {
+            ownership = ownership_in(self.ask(OwnerAction::Confirm { advance: false }))?;
+        }
+        Ok(ownership.map(|ownership| ownership.current))
+    }
+
+    /// Releases the lease, but keeps the disk for its guest: until [`Volume::release`] or the end of this client's session,
+    /// only [`Volume::own`] with a claim gets it, here or on another host. After an error the lease is still held.
+    pub fn offer(&self) -> Result<()> {
+        let mut open = self.open_file();
+        if self.inner.is_read_only {
+            return Err(ClientError::refused(Status::ReadOnly, ""));
+        }
+        ownership_in(self.ask(OwnerAction::Offer))?;
+        if let Err(error) = self.close_file(&mut open) {
+            tracing::warn!(file = %self.inner.file, %error, "close_failed");
+        }
+        Ok(())
+    }
+
+    /// Requests of the lease's holder fail if the lease was lost.
+    fn ask(&self, action: OwnerAction) -> Result<MdsReply> {
+        let (Inner { cluster, file, is_reserved, .. }, is_of_holder) =
+            (&*self.inner, matches!(action, OwnerAction::Confirm { .. } | OwnerAction::Offer));
+        let request = action.request(*file);
+        let reply = match is_of_holder.then(|| self.handle()).transpose()? {
+            Some(handle) => cluster.call(|done| handle.asks(Call::Mds { request, done })),
+            None => cluster.mds(request),
+        };
+        // A request that was not refused may have been carried out.
+        let is_refused = reply.as_ref().is_err_and(|why| why.status().is_some());
+        match action {
+            OwnerAction::Take(_) | OwnerAction::Offer if !is_refused => is_reserved.store(true, SeqCst),
+            OwnerAction::Confirm { .. } | OwnerAction::Withdraw if reply.is_ok() => {
+                is_reserved.store(false, SeqCst)
+            }
+            _ => {}
+        }
+        reply
+    }
+
+    /// Waits for the writes in progress, and releases the lease unless the file is also open otherwise. It also ends an
+    /// [offer](Volume::offer).
     pub fn release(&self) -> Result<()> {
         let mut open = self.open_file();
+        let closed = self.close_file(&mut open);
+        if self.inner.is_reserved.load(SeqCst) {
+            self.ask(OwnerAction::Withdraw)?;
+        }
+        closed
+    }
+
+    fn close_file(&self, open: &mut Option<File>) -> Result<()> {
         self.inner.losses.store(RELEASED, SeqCst);
         open.take().map_or(Ok(()), File::close)
     }

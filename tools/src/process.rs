@@ -4,8 +4,8 @@
 //! process exits and still holds its ports and locks.
 
 use nix::unistd::Pid;
-use std::fs;
 use std::time::{Duration, Instant};
+use std::{fmt, fs};
 
 /// How long an exec or an exit may take.
 const TRANSITION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -17,6 +17,12 @@ pub struct Process {
     start_ticks: u64,
 }
 
+impl fmt::Display for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.pid, self.start_ticks)
+    }
+}
+
 impl Process {
     /// The process that has this id, unless all its threads have exited.
     pub fn running(pid: Pid) -> Option<Process> {
@@ -26,6 +32,12 @@ impl Process {
         let (state, threads, start_ticks) = (fields[0], *fields.get(17)?, fields.get(19)?.parse().ok()?);
         let has_exited = matches!(state, "Z" | "X") && matches!(threads, "0" | "1");
         (!has_exited).then_some(Process { pid, start_ticks })
+    }
+
+    /// Reads what [`fmt::Display`] writes.
+    pub fn parse(text: &str) -> Option<Process> {
+        let (pid, start_ticks) = text.split_once(' ')?;
+        Some(Process { pid: Pid::from_raw(pid.parse().ok()?), start_ticks: start_ticks.parse().ok()? })
     }
 
     pub fn is_running(self) -> bool {

@@ -10,6 +10,7 @@ mod health;
 mod locks;
 mod maintenance;
 mod mirrors;
+mod owners;
 mod posix;
 mod rights;
 mod snapshots;
@@ -23,6 +24,7 @@ pub use health::*;
 pub use locks::*;
 pub use maintenance::*;
 pub use mirrors::*;
+pub use owners::*;
 pub use posix::*;
 pub use rights::*;
 pub use snapshots::*;
@@ -411,6 +413,8 @@ pub enum MdsRequest {
         client: ClientId,
         files: Vec<WaitingFile>,
     },
+    /// Writer generations, and the handover of a write lease.
+    Owner(Box<OwnerRequest>),
 }
 
 impl MdsRequest {
@@ -624,6 +628,9 @@ pub enum MdsReply {
 
     // Protocol 6.
     Coding(Box<crate::coding::CodingReply>),
+
+    // Protocol 8.
+    Ownership(Ownership),
 }
 
 /// A directory delegated to a client, and new files to use in it.
@@ -696,6 +703,13 @@ pub enum ClientNote {
     },
     /// The limits of these files from now on.
     Limits(Vec<(FileId, crate::usage::Limits)>),
+
+    // Protocol 8.
+    /// Another host wants to continue on the file ([`OwnerAction::Take`]). A writer that allows this drains, offers the
+    /// file and releases its lease.
+    HandOver {
+        file: FileId,
+    },
 }
 
 /// The metadata servers to try, each once: those that the cluster has reported, then those that were configured.

@@ -3,7 +3,7 @@
 use super::context::{Context, STOPPING};
 use super::namespace::NewFile;
 use super::requests::{
-    attributes, copy, delegate, flock, lanes, lock, maps, metadata, names, open, read, seek,
+    attributes, copy, delegate, flock, handover, lanes, lock, maps, metadata, names, open, read, seek,
 };
 use super::requests::{serve, survey, sync, takeover, walk, write};
 use crate::call::{Call, LockCall, Takeover};
@@ -16,6 +16,7 @@ pub fn route(cx: &mut Context, call: Call) {
     if cx.is_stopping && !matches!(call, Call::Close { .. } | Call::Lane(_) | Call::Pending { .. }) {
         return refuse(call, STOPPING);
     }
+    let Some(call) = handover::admit(cx, call) else { return };
     cx.counters.stats.fsyncs += u64::from(matches!(call, Call::Sync { .. } | Call::SyncNames { .. }));
     match call {
         Call::Through { handle, call } => match cx.files.check_handle(handle) {
@@ -88,6 +89,7 @@ pub fn route(cx: &mut Context, call: Call) {
         Call::Interrupt { waits } => {
             flock::interrupt(cx, waits);
             lock::interrupt(cx, waits);
+            handover::interrupt(cx, waits);
         }
         Call::Walk { parent, name, path, freshness, done } => {
             serve(cx, walk::Walk::new(parent, name, path, freshness), done)
@@ -95,6 +97,7 @@ pub fn route(cx: &mut Context, call: Call) {
         Call::Revalidate { path, done } => serve(cx, walk::Revalidate { path }, done),
         Call::Unpin { owner } => walk::unpin(cx, owner),
         Call::DropCaches { done } => done(Ok(walk::drop_caches(cx))),
+        Call::Handover(call) => handover::route(cx, call),
         Call::Lane(call) => lanes::on_message(cx, call.0),
         Call::Takeover(Takeover::Adopt { done }) => serve(cx, takeover::Adopt, done),
         Call::Takeover(Takeover::Save { within, done }) => serve(cx, takeover::SaveAll { within }, done),
@@ -157,6 +160,7 @@ pub(crate) fn refuse(call: Call, why: ClientError) {
         Call::Map { done, .. } => done(Err(why)),
         Call::Flock { done, .. } => done(Err(why)),
         Call::Locks(call) => call.refuse(why),
+        Call::Handover(call) => call.refuse(why),
         Call::OpenInTurn { done, .. } => done(Err(why)),
         Call::Walk { done, .. } => done(Err(why)),
         Call::Revalidate { done, .. } => done(Err(why)),

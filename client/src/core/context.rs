@@ -25,6 +25,8 @@ pub struct Policy {
     /// How long an `open` for writing waits for its turn.
     pub open_wait: Duration,
     pub on_no_space: OnNoSpace,
+    /// Files are handed over when they are unused, unless their programs say otherwise.
+    pub hands_over: bool,
 }
 
 pub struct Context<'a> {

@@ -150,6 +150,7 @@ fn on_note(cx: &mut Context, note: ClientNote) {
         ClientNote::Recall { directory, lease } => delegate::recalled(cx, directory, lease),
         ClientNote::LookAgain { file } => quiesce::may_be_rolled_back(cx, file),
         ClientNote::Wanted { file } => flock::make_way(cx, file),
+        ClientNote::HandOver { file } => requests::handover::asked(cx, file),
         ClientNote::RecallLocks { file } => {
             cx.locks.recall(file, cx.io.now());
             lock::settle(cx, file);

@@ -103,7 +103,11 @@ enum Life {
 impl ClientCore {
     pub fn new(config: ClientConfig) -> Self {
         ClientCore {
-            policy: Policy { open_wait: config.busy_wait, on_no_space: OnNoSpace::default() },
+            policy: Policy {
+                open_wait: config.busy_wait,
+                on_no_space: OnNoSpace::default(),
+                hands_over: false,
+            },
             life: Life::Running,
             requests: Default::default(),
             timers: Default::default(),
@@ -146,6 +150,12 @@ impl ClientCore {
     /// An `open` for writing waits this long for its turn, in place of [`crate::ClientConfig::busy_wait`].
     pub fn with_open_wait(mut self, wait: Duration) -> Self {
         self.policy.open_wait = wait;
+        self
+    }
+
+    /// Lets other hosts take the lease of any file that is [unused](crate::call::Yields::WhenUnused), however it was opened.
+    pub fn with_handover(mut self, hands_over: bool) -> Self {
+        self.policy.hands_over = hands_over;
         self
     }
 

@@ -8,7 +8,7 @@ use super::info::Info;
 use super::kernel::{FopenFlags, InitFlags, KernelConfig, Version};
 use super::locks::{self, Locks};
 use super::names::Names;
-use super::options::MountOptions;
+use super::options::{MountExtras, MountOptions};
 use super::pages::KernelPages;
 use super::requests::{PendingRequests, Success, wait};
 use super::{attributes, create, flags, lookup, open, ranges, xattr};
@@ -40,6 +40,8 @@ pub struct PstorageFs {
     pub names: Names,
     /// Whether names are durable when the call that makes or removes them returns.
     pub syncs_names: bool,
+    /// `-o handover`.
+    pub hands_over: bool,
     pub directories: OpenDirectories,
     pub info: Info,
     pub pages: KernelPages,
@@ -126,6 +128,7 @@ impl PstorageFs {
     pub fn new(
         mailbox: Mailbox<Call>,
         options: &MountOptions,
+        extras: &MountExtras,
         info: Info,
         pages: KernelPages,
         names: Names,
@@ -135,6 +138,7 @@ impl PstorageFs {
             mailbox,
             names,
             syncs_names,
+            hands_over: extras.hands_over,
             directories: OpenDirectories::default(),
             info,
             pages,

@@ -208,7 +208,8 @@ pub(crate) fn serve(
     // `FUSE_EXPIRE_ONLY` (Linux 6.2).
     let can_expire = connection.config.kernel_abi() >= kernel::Version(7, 38);
     let names = names::Names::new(cluster.mailbox(), options.overrides, pages.clone(), can_expire);
-    let fs = filesystem::PstorageFs::new(cluster.mailbox(), &options, info, pages.clone(), names.clone());
+    let fs =
+        filesystem::PstorageFs::new(cluster.mailbox(), &options, extras, info, pages.clone(), names.clone());
     let (fs, succession) = (Arc::new(fs), Arc::new(Succession::new(cluster.mailbox(), ledger.clone())));
     let mut parked = takeover::restore(&succession, &fs, &names, &pages);
     let device = |file| Arc::new(device::Device::new(file, ledger.clone()));

@@ -5,7 +5,7 @@ use super::filesystem::{Fs, by, lease_mode, mode_of, new_handle, open_flags};
 use super::kernel::{FopenFlags, INodeNo, Notifier};
 use super::requests::{Completion, Success, wait, wait_for_thread};
 use super::{locks, threads};
-use crate::call::{Call, LockCall, OpenFile, PendingRequest, Stats, Unlock};
+use crate::call::{Call, HandoverCall, LockCall, OpenFile, PendingRequest, Stats, Unlock, Yields};
 use shards::Buf;
 use wire::FileId;
 use wire::mds_api::{LAST_BYTE, LeaseMode};
@@ -40,7 +40,13 @@ pub enum Step {
 pub fn start(fs: &Fs, reply: Reply, flags: i32, is_pinned: bool) {
     let (file, pid) = (reply.node(), reply.head().pid);
     let done = wait(fs, reply, Step::Open { flags, is_pinned });
+    // The file system in a loop device takes no lock that would tell when it is in use.
+    let is_loop = fs.hands_over && lease_mode(flags) == LeaseMode::Write && threads::sets_up_loops(pid);
     fs.send(match lease_mode(flags) {
+        LeaseMode::Write if is_loop => Call::Handover(HandoverCall::OpenAlone { file, done }),
+        LeaseMode::Write if fs.hands_over => {
+            Call::Handover(HandoverCall::Open { file, yields: Yields::WhenUnused, done })
+        }
         LeaseMode::Write => {
             let is_nested = Box::new(move || threads::has_open(pid, file.0));
             Call::OpenInTurn { file, is_nested, done }

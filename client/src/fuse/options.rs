@@ -76,6 +76,9 @@ pub struct MountExtras {
     pub open_wait_s: Option<u64>,
     /// `connect_timeout=SECONDS`: how long `pstorage-mount` waits for the cluster before it mounts.
     pub connect_timeout_s: Option<u64>,
+    /// `handover`: a file can be opened for writing while another host writes to it. The client needs
+    /// [`crate::ClientCore::with_handover`] too.
+    pub hands_over: bool,
 }
 
 impl MountExtras {
@@ -134,6 +137,12 @@ static OPTIONS: &[OptionSpec] = &[
         value: "=SECONDS",
         help: "How long an open for writing waits for another host's writer [default: 10]",
         set: |_, extras, text| input::seconds(0..=86_400)(text).map(|s| extras.open_wait_s = Some(s)),
+    },
+    OptionSpec {
+        name: "handover",
+        value: "",
+        help: "For live migration: two hosts may open a file for writing, and the lease moves to the one that writes",
+        set: |_, extras, text| input::boolean(text).map(|on| extras.hands_over = on),
     },
     OptionSpec {
         name: "lanes",
@@ -288,7 +297,7 @@ impl MountOptions {
         self.add_with(words, &mut extras)?;
         if extras != MountExtras::default() {
             return Err(format!(
-                "-o {words}: subdir, lanes, open_wait and writeback need MountOptions::add_with"
+                "-o {words}: subdir, lanes, open_wait, handover and writeback need MountOptions::add_with"
             ));
         }
         Ok(())

@@ -189,9 +189,10 @@ pub(super) fn connect(
 ) -> Result<Client, String> {
     let (lost, lost_files) = channel::<FileId>();
     let (tell_lost, kept) = (Box::new(move |file| lost.send(file).unwrap_or_default()), ledger.clone());
-    let open_wait = extras.open_wait();
+    let (open_wait, hands_over) = (extras.open_wait(), extras.hands_over);
     let cluster = Cluster::connect_with(config.clone(), move |core| {
-        core.on_lease_lost(tell_lost).with_root(root).with_open_wait(open_wait).with_ledger(kept)
+        let core = core.on_lease_lost(tell_lost).with_root(root).with_open_wait(open_wait);
+        core.with_handover(hands_over).with_ledger(kept)
     });
     Ok(Client { cluster: cluster.map_err(|e| explain(config, &e))?, ledger, lost_files })
 }

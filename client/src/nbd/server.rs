@@ -32,12 +32,17 @@ pub struct Export {
 impl Export {
     /// Opens a file of the cluster; one writer or many readers, as for a mount.
     pub fn open(cluster: &Cluster, path: &str, read_only: bool) -> crate::Result<Export> {
-        let volume = Volume::open(cluster, path, read_only)?;
+        Ok(Export::of(Volume::open(cluster, path, read_only)?, path))
+    }
+
+    /// Offers a volume that holds its lease, under the name `path`.
+    pub fn of(volume: Volume, path: &str) -> Export {
+        let read_only = volume.is_read_only();
         let offer = Offer { name: path.trim_matches('/').to_string(), size_bytes: volume.size(), read_only };
         let lanes = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_LANES);
         let lane_loads = (0..lanes).map(|_| AtomicUsize::new(0)).collect();
         let (bitmaps, resizer) = (Arc::default(), Resizer::default());
-        Ok(Export { volume, offer, bitmaps, resizer, connections: Connections::default(), lane_loads })
+        Export { volume, offer, bitmaps, resizer, connections: Connections::default(), lane_loads }
     }
 
     /// Offers these ranges, which are in order, as the dirty ones of the context `qemu:dirty-bitmap:NAME`. A bitmap

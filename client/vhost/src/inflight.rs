@@ -8,21 +8,55 @@
 //! |---|---|---|
 //! | 0 | u16 | `VERSION`; 0 in a new record |
 //! | 2 | u16 | the used index up to which the marks of returned requests are cleared |
+//! | 8 | u64 | in queue 0: the guest's generation ([`GuestRecord`]); 0: none; all ones: it is fenced |
 //! | 64 + 8 × head | u64 | the request's number in order of arrival; 0: not in flight |
 //!
 //! Each step is one store, so a kill between any two leaves a record that [`Inflight::recover`] understands.
 
 use crate::virtqueue::Virtqueue;
+use client::owner::Generation;
 use shards::shared_memory::Mapping;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Acquire, Ordering::Release};
 
 const VERSION: u16 = 1;
 const USED_INDEX: usize = 2;
+const GENERATION: usize = 8;
+const FENCED: u64 = u64::MAX;
 const MARKS: usize = 64;
 /// QEMU's largest queue. A guest may choose a larger size than the frontend has announced.
 const MAX_QUEUE_SIZE: usize = 1024;
 pub const BYTES_PER_QUEUE: usize = MARKS + 8 * MAX_QUEUE_SIZE;
+
+/// What a server leaves to the next one about the guest's right to the disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Stored {
+    Owner(Generation),
+    Fenced,
+}
+
+pub struct GuestRecord(Arc<Mapping>);
+
+impl GuestRecord {
+    /// `None` if the region is too small for a queue.
+    pub fn new(mapping: Arc<Mapping>) -> Option<GuestRecord> {
+        (mapping.bytes() >= BYTES_PER_QUEUE && mapping.is_aligned(GENERATION, 8))
+            .then_some(GuestRecord(mapping))
+    }
+
+    pub fn load(&self) -> Option<Stored> {
+        match self.0.u64(GENERATION).load(Acquire) {
+            0 => None,
+            FENCED => Some(Stored::Fenced),
+            generation => Some(Stored::Owner(Generation(generation))),
+        }
+    }
+
+    pub fn store(&self, stored: Stored) {
+        let word = if let Stored::Owner(Generation(generation)) = stored { generation } else { FENCED };
+        self.0.u64(GENERATION).store(word, Release);
+    }
+}
 
 pub struct Inflight {
     mapping: Arc<Mapping>,

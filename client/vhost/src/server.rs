@@ -30,6 +30,8 @@ pub struct Server {
 struct Frontend {
     socket: Option<Arc<UnixStream>>,
     is_shut_down: bool,
+    /// The disk is kept for the guest's next server.
+    is_kept: bool,
 }
 
 impl Server {
@@ -73,21 +75,26 @@ impl Server {
         drop(frontend);
         self.lease.frontend_came();
         let served = Session::new(self.lanes, &self.lease, &socket).run(first);
-        self.frontend().socket = None;
+        let guest_stays = self.frontend().is_shut_down && !is_gone(&socket);
+        let is_kept = guest_stays && self.lease.server_ends();
+        self.lease.frontend_left();
+        let mut frontend = self.frontend();
+        (frontend.socket, frontend.is_kept) = (None, is_kept);
         self.frontend_left.notify_all();
         served
     }
 
-    /// Completes the requests in flight, releases the lease and disconnects the frontend. The guest's later requests wait
-    /// in its queues for the next server.
-    pub fn shut_down(&self) {
+    /// Completes the requests in flight and disconnects the frontend. The guest's later requests wait in its queues for the
+    /// next server. Returns whether the disk is kept for that one. Then exit without closing or dropping the client: the
+    /// disk is free when its session has expired.
+    pub fn shut_down(&self) -> bool {
         let mut frontend = self.frontend();
         frontend.is_shut_down = true;
         if let Some(socket) = &frontend.socket {
             let _ = socket.shutdown(Shutdown::Read); // The frontend may be gone already.
         }
         drop(frontend);
-        drop(self.wait_while(|frontend| frontend.socket.is_some()));
+        self.wait_while(|frontend| frontend.socket.is_some()).is_kept
     }
 
     fn frontend(&self) -> MutexGuard<'_, Frontend> {
@@ -120,6 +127,12 @@ impl Drop for Server {
 fn is_closed(socket: &UnixStream) -> bool {
     let closed = PollFlags::from_bits_retain(libc::POLLRDHUP);
     poll(&mut [PollFd::new(socket.as_fd(), closed)], PollTimeout::ZERO).is_ok_and(|count| count > 0)
+}
+
+/// Whether the frontend has closed the connection, also after this side has stopped reading.
+fn is_gone(socket: &UnixStream) -> bool {
+    poll(&mut [PollFd::new(socket.as_fd(), PollFlags::empty())], PollTimeout::ZERO)
+        .is_ok_and(|count| count > 0)
 }
 
 /// Asks the server at `socket` to grow its disk, which must be `file`, to `bytes`, and to tell the guest.

@@ -4,7 +4,7 @@
 //! worker drains and ends. A new worker begins when the frontend has been silent for a moment.
 
 use crate::blk::{CONFIG_WRITEBACK, F_EVENT_IDX, config_offset};
-use crate::inflight::{self, Inflight};
+use crate::inflight::{self, GuestRecord, Inflight};
 use crate::lease::Lease;
 use crate::memory::{DirtyLog, GuestMemory, Region};
 use crate::message::{self, *};
@@ -98,11 +98,10 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Serves until the connection ends. Then no request is in flight, and the lease is released.
+    /// Serves until the connection ends. Then no request is in flight.
     pub fn run(mut self, first: Message) -> Result<(), String> {
         let served = self.serve(first);
         let paused = self.pause_all();
-        self.lease.release();
         served.and(paused)
     }
 
@@ -167,7 +166,8 @@ impl<'a> Session<'a> {
                 self.pause_all()?;
                 self.vrings.fill_with(Vring::default);
                 self.inflight = None;
-                self.lease.release();
+                self.lease.keep_in(None);
+                self.lease.paused();
             }
             SET_FEATURES => {
                 let features = message.u64(0)?;
@@ -213,7 +213,9 @@ impl<'a> Session<'a> {
             }
             SET_INFLIGHT_FD => {
                 self.pause_all()?;
-                self.inflight = Some(Arc::new(sized_mapping(message)?));
+                let region = Arc::new(sized_mapping(message)?);
+                self.lease.keep_in(GuestRecord::new(region.clone()));
+                self.inflight = Some(region);
             }
             SET_VRING_NUM | SET_VRING_ADDR | SET_VRING_BASE | SET_VRING_ENABLE => self.set_vring(message)?,
             SET_VRING_KICK | SET_VRING_CALL | SET_VRING_ERR => self.set_eventfd(message)?,
@@ -323,10 +325,18 @@ impl<'a> Session<'a> {
         Ok(Running::start(&lanes[lane], self.lease.volume.clone(), queue, notifiers))
     }
 
+    /// Whether the guest has used a queue since it last reset the device.
+    fn has_run(&self) -> bool {
+        self.vrings.iter().any(|vring| vring.next_available != 0)
+    }
+
     /// Runs each queue that is started and enabled, as soon as the lease is held.
     fn resume(&mut self) -> Result<(), String> {
         let lacks_log = self.features & F_LOG_ALL != 0 && self.log.is_none();
-        if self.vrings.iter().all(|vring| vring.kick.is_none()) || !self.lease.request() || lacks_log {
+        if self.vrings.iter().all(|vring| vring.kick.is_none())
+            || !self.lease.request(self.has_run())
+            || lacks_log
+        {
             return Ok(());
         }
         for index in 0..self.vrings.len() {
@@ -364,7 +374,7 @@ impl<'a> Session<'a> {
         if let Some(kick) = kick
             && self.inflight_of(at).is_ok_and(|record| record.is_some_and(|record| record.has_marks()))
         {
-            let is_held = self.lease.request() || self.lease.wait();
+            let is_held = self.lease.request(true) || self.lease.wait();
             match self.build_queue(at, kick) {
                 Ok((queue, notifiers)) if is_held => {
                     self.vrings[at].running = Some(self.run_on_lane(at, queue, notifiers)?);
@@ -377,7 +387,11 @@ impl<'a> Session<'a> {
         }
         let next_available = self.paused(index)?.next_available;
         if self.vrings.iter().all(|vring| vring.kick.is_none()) {
-            self.lease.release();
+            // The frontend logs writes to the guest's memory only while it copies that.
+            match self.features & F_LOG_ALL {
+                0 => self.lease.paused(),
+                _ => self.lease.migrates(self.has_run()),
+            }
         }
         Ok(Reply::Payload(pair(index, next_available.into())))
     }

@@ -31,6 +31,7 @@ mod locks;
 mod maintenance;
 pub mod nodes;
 mod outcomes;
+mod owners;
 pub mod placement;
 mod properties;
 mod queries;

@@ -128,6 +128,7 @@ impl Master {
                 cx.propose_for_admin(asker, Internal::Recovery(Box::new(RecoveryStep::BackedUp { time_ms })));
             }
             MdsRequest::Locks(request) => self.on_lock_request(asker, request, deadline, cx),
+            MdsRequest::Owner(request) => self.on_owner_request(asker, *request, deadline, cx),
             MdsRequest::Usage(usage) => match *usage {
                 UsageRequest::Report { client, interval_ms, files } => {
                     self.limits.reported(asker, client, interval_ms, files, cx)
@@ -202,8 +203,9 @@ impl Master {
         let queues = *mode == LeaseMode::Write && *reclaim == LeaseId(0);
         let is_next = !queues || self.turns.ask(*client, *file, holders.is_empty(), cx.state.applied(), now);
         if holders.is_empty() {
-            // Those ahead of a client that has a lease are waiting for that client.
-            if is_next || cx.state.leases_of_file(*file).iter().any(|lease| lease.client == *client) {
+            // Those ahead of a client that has a lease or a reservation are waiting for that client.
+            let has_lease = cx.state.leases_of_file(*file).iter().any(|lease| lease.client == *client);
+            if is_next || has_lease || cx.state.reserved_by(*file) == Some(*client) {
                 if queues {
                     self.turns.granted(*client, *file, cx.consensus.last_index() + 1);
                 }

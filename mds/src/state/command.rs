@@ -213,6 +213,9 @@ pub enum Op {
         keep: Vec<FileId>,
     },
     Mirror(Box<super::MirrorOp>),
+
+    // Level 7.
+    Owner(Box<super::OwnerOp>),
 }
 
 /// Servers for one new chunk.
@@ -474,6 +477,10 @@ impl Op {
             R::Trash(request) => (nobody, Op::Trash(Box::new(super::TrashOp::from_request(*request)?))),
             R::Locks(request) => {
                 super::LockOp::from_request(*request).map(|(client, op)| (client, Op::Locks(Box::new(op))))?
+            }
+            R::Owner(request) if request.action != wire::mds_api::OwnerAction::Get => {
+                let op = super::OwnerOp { file: request.file, action: request.action };
+                (request.client, Op::Owner(Box::new(op)))
             }
             R::Rights(request) => match *request {
                 RightsRequest::Change(change) => (nobody, Op::Rights(Box::new(RightsOp::Change(change)))),

@@ -52,6 +52,8 @@ pub(super) struct Data {
     pub holders: CowMap<FileId, Vec<super::locks::Holder>>,
     /// Derived from `holders`.
     pub held_files: CowSet<(ClientId, FileId)>,
+    /// The files that have a writer generation.
+    pub owners: CowMap<FileId, super::owners::OwnerRecord>,
     pub trash: super::trash::Trash,
     pub events: CowMap<u64, Event>,
     /// Journal positions of chunk servers: batches on stable storage, as last recorded.

@@ -279,7 +279,7 @@ impl State {
             }
         }
         let written_by = self.inode(file)?.last_writer;
-        let lease = self.open(client, file, mode)?;
+        let lease = self.open_or_reclaim(client, file, mode, reclaim != LeaseId(0))?;
         let inode = self.inode_mut(file)?;
         if inode.last_writer != written_by {
             inode.change_extras(|extras| extras.reclaimed = reclaim);
@@ -453,6 +453,7 @@ impl State {
             return;
         }
         self.forget_properties(file);
+        self.end_generation(file);
         self.data.frozen.origins.remove(&file);
         self.data.flags.remove(&file);
         if let Some(Inode { body: Body::File { chunks, .. }, .. }) = self.data.inodes.remove(file) {

@@ -10,13 +10,19 @@ use super::runs::Runs;
 use super::snapshot::Block;
 use super::stored::Reply;
 use super::{
-    ChunkStep, CodingOp, Command, FragmentStep, FrozenOp, Internal, LockOp, MirrorOp, Op, RecoveryStep,
-    RightsOp, ServerId, SetAction, SetChange, Stage, TrashOp,
+    ChunkStep, CodingOp, Command, FragmentStep, FrozenOp, Internal, LockOp, MirrorOp, Op, OwnerOp,
+    RecoveryStep, RightsOp, ServerId, SetAction, SetChange, Stage, TrashOp,
 };
 use wire::FeatureLevel;
 use wire::level::Leveled;
 
 impl Leveled for SetChange {
+    fn min_level(&self) -> FeatureLevel {
+        self.action.min_level()
+    }
+}
+
+impl Leveled for OwnerOp {
     fn min_level(&self) -> FeatureLevel {
         self.action.min_level()
     }
@@ -32,6 +38,7 @@ wire::variant_levels! {
             SetPolicyBelow;
         L3: Rights(inner);
         L4: SetProperty, Frozen(inner), Locks(inner), Trash(inner), Posix(inner), Adopt, Mirror(inner);
+        L7: Owner(inner);
     }
     Internal {
         L1: Noop, RegisterCs, DropCs, ChangeSets { changes }, Deleted, DeleteStrays, ExpireClients,
@@ -64,6 +71,7 @@ wire::variant_levels! {
         L3: Maintenance, Recoveries, ChangedFiles, Rights;
         L4: Properties, Frozen(inner), Holders, Trash, Families, FamiliesFrom, Links, Flags;
         L5: Coded(inner);
+        L7: Owners;
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }
@@ -73,6 +81,7 @@ wire::variant_levels! {
         L1: Done, Failed, Session, Attr, Created, Opened, NewCs, Mds, Revoking, Admitted, Removed, Renamed, Delegated,
             Entered, SetBelow, Unused3, Unused7, Unused8, Unused9, Unused10, Unused11, Unused12, Unused14, Unused15,
             Unused17, Unused18, Unused19, Unused20, Unused23, Unused24;
+        L7: Ownership;
     }
     FrozenRows { L4: Origins, Taken, Copies, Work; }
     CodedRows { L5: Bases, Links, Outgrown; }

@@ -65,6 +65,20 @@ impl State {
         self.holders(file).iter().any(|holder| holder.client == client)
     }
 
+    pub fn has_lock_delegation(&self, client: ClientId, file: FileId) -> bool {
+        let mut holders = self.holders(file).iter();
+        holders.any(|holder| holder.client == client && matches!(holder.holding, Holding::Delegation(_)))
+    }
+
+    /// Another session that is known to have a write lock in the file.
+    pub(super) fn write_locked_by(&self, client: ClientId, file: FileId) -> Option<ClientId> {
+        let writes = |holder: &&Holder| match &holder.holding {
+            Holding::Locks(locks) => holder.client != client && locks.iter().any(RangeLock::is_write_lock),
+            Holding::Delegation(_) => false,
+        };
+        self.holders(file).iter().find(writes).map(|holder| holder.client)
+    }
+
     /// Whether a session of this node keeps the file.
     pub(super) fn is_kept_by(&self, file: FileId, node: NodeId) -> bool {
         self.holders(file).iter().any(|holder| self.node_of_session(holder.client) == Some(node))

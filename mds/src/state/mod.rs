@@ -15,6 +15,7 @@
 //! | `coding` | the bases of coded chunks, and their fragments |
 //! | `families` | which chunks may share extents |
 //! | `posix`, `links`, `acl`, `immutable`, `ranges` | hard links, ACLs, `chattr +i`, ranges that files share |
+//! | `owners` | writer generations, and reservations for a handover |
 //! | `recovery` | the state after a disaster |
 //! | `trash` | removed files that are kept for a time |
 //! | `properties`, `quotas` | attributes that are inherited from above; what directories with a quota use |
@@ -46,6 +47,7 @@ mod links;
 mod locks;
 mod maintenance;
 mod nodes;
+mod owners;
 mod posix;
 mod properties;
 mod quotas;
@@ -75,6 +77,7 @@ pub use frozen::{FrozenOp, MirrorOp, NewSnapshot, changed_by};
 pub use locks::{LockOp, Obstacle};
 pub use maintenance::Maintenance;
 pub use nodes::{KEYLESS, NodeRecord};
+pub use owners::OwnerOp;
 pub use properties::SetProperty;
 pub use quotas::{Footprint, Quota};
 pub use recovery::{Rebirth, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS};
@@ -256,6 +259,7 @@ impl State {
                 }
             }
             Op::Locks(op) => self.lock_op(client, op, effects),
+            Op::Owner(op) => self.owner_op(client, op, effects),
             Op::Trash(op) => self.trash_op(now, op, effects),
             Op::Adopt { keep } => self.adopt(client, keep, effects),
             Op::Revoke { file } => self.revoke(*file, effects),
@@ -330,6 +334,7 @@ impl State {
             }),
             MdsRequest::RevokeStat { file, leases } => Ok(self.revoke_stat(*file, leases)),
             MdsRequest::Locks(request) => self.lock_query(request),
+            MdsRequest::Owner(request) => self.ownership(request.file).map(MdsReply::Ownership),
             MdsRequest::Trash(request) => self.trash_query(request),
             MdsRequest::GetConfig => Ok(MdsReply::Config { settings: self.settings() }),
             _ => return None,

@@ -175,6 +175,7 @@ impl State {
         self.unconfirm_chunks(committed);
         self.end_all_sessions();
         self.data.maintenance.clear();
+        self.data.owners.clear(); // The copy may not know the last owners.
         open.waiting_chunks = self.chunk_count();
 
         let skipped = SKIPPED_NUMBERS + now_ms.saturating_sub(copy_time_ms) / 60_000;
@@ -398,6 +399,7 @@ impl State {
             self.data.counters.next_lease += 1;
             for file in bound {
                 self.data.inodes.get_mut(file).into_iter().for_each(|inode| inode.last_writer = version);
+                self.end_generation(file);
             }
         }
     }

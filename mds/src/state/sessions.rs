@@ -73,6 +73,17 @@ impl State {
         file: FileId,
         mode: LeaseMode,
     ) -> Result<LeaseId, Refusal> {
+        self.open_or_reclaim(client, file, mode, false)
+    }
+
+    /// `is_reclaimed`: the client continues a write lease, and [`Self::check_reclaim`] has allowed that.
+    pub(super) fn open_or_reclaim(
+        &mut self,
+        client: ClientId,
+        file: FileId,
+        mode: LeaseMode,
+        is_reclaimed: bool,
+    ) -> Result<LeaseId, Refusal> {
         if !self.data.sessions.contains_key(&client) {
             return refuse(Status::StaleHandle, format!("session {client} has ended"));
         }
@@ -90,14 +101,18 @@ impl State {
             return refuse(Status::HolderAway, detail);
         }
         if let Some(lease) = conflict {
-            let holder = self.data.sessions.get(&lease.client).map_or("a client", |s| &s.host);
-            let how = if lease.mode == LeaseMode::Write { "writing" } else { "reading" };
-            return refuse(Status::FileBusy, format!("open for {how} on {holder} (client {})", lease.client));
+            return refuse(Status::FileBusy, self.describe_holder(lease));
+        }
+        if let Some(reserver) = self.reserved_against(client, file, mode) {
+            return refuse(Status::FileBusy, self.describe_reservation(reserver));
         }
         let mine = leases.iter().find(|l| l.client == client && !is_revoked(l)).copied();
         let does = |l: &LeaseRecord| l.mode == LeaseMode::Write && !l.settled || mode == LeaseMode::Read;
         if let Some(mine) = mine.filter(does) {
             return Ok(mine.id);
+        }
+        if mode == LeaseMode::Write {
+            self.note_writer(client, file, is_reclaimed || self.writes(client, file));
         }
         let id = LeaseId(self.data.counters.next_lease);
         self.data.counters.next_lease += 1;
@@ -121,14 +136,25 @@ impl State {
         Ok(id)
     }
 
-    /// Clients whose leases keep this one from opening the file.
+    pub fn describe_holder(&self, lease: &LeaseRecord) -> String {
+        let holder = self.data.sessions.get(&lease.client).map_or("a client", |s| &s.host);
+        let how = if lease.mode == LeaseMode::Write { "writing" } else { "reading" };
+        format!("open for {how} on {holder} (client {})", lease.client)
+    }
+
+    fn reserved_against(&self, client: ClientId, file: FileId, mode: LeaseMode) -> Option<ClientId> {
+        self.reserved_by(file).filter(|reserver| *reserver != client && mode == LeaseMode::Write)
+    }
+
+    /// Clients whose leases or reservation keep this one from opening the file.
     pub fn holders_against(
         &self,
         client: ClientId,
         file: FileId,
         mode: LeaseMode,
     ) -> impl Iterator<Item = ClientId> {
-        self.leases_of_file(file).iter().filter(move |l| l.excludes(client, mode)).map(|l| l.client)
+        let holders = self.leases_of_file(file).iter().filter(move |l| l.excludes(client, mode));
+        holders.map(|l| l.client).chain(self.reserved_against(client, file, mode))
     }
 
     /// Refuses a client that wants to resume writing after its session has ended if others have written since: the
@@ -223,6 +249,7 @@ impl State {
         let fresh = all.iter().filter(|(lease, _)| self.data.revoking.insert(*lease, file).is_none());
         let fresh: Vec<_> = fresh.copied().collect();
         self.note_revoked(fresh, effects);
+        self.revoke_generation(file);
         let leases: Vec<LeaseId> = all.into_iter().map(|(lease, _)| lease).collect();
         Ok(self.revoke_stat(file, &leases))
     }

@@ -71,6 +71,9 @@ pub(super) enum Block {
 
     // Level 5.
     Coded(Box<CodedRows>),
+
+    // Level 7.
+    Owners(Vec<(FileId, super::owners::OwnerRecord)>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -118,6 +121,7 @@ impl StateWriter {
             locks,
             holders,
             held_files: _,
+            owners,
             trash,
             events,
             journals,
@@ -155,6 +159,7 @@ impl StateWriter {
             of_map(revoking, ROWS, |lease, file| (*lease, *file), Block::Revoking),
             of_map(locks, ROWS, |lease, mode| (*lease, LeaseMode::store(mode)), Block::Locks),
             of_map(holders, FEW_ROWS, |file, holders| (*file, holders.clone()), Block::Holders),
+            of_map(owners, ROWS, |file, record| (*file, *record), Block::Owners),
             of_map(trash.records, ROWS, |file, record| (*file, record.clone()), Block::Trash),
             of_map(events, FEW_ROWS, |_, event| Event::store(event), Block::Events),
             of_map(journals, ROWS, |(cs, shard), batches| (*cs, *shard, *batches), Block::Journals),
@@ -398,6 +403,7 @@ impl StateReader {
             Block::Links(rows) => {
                 data.links.extend(rows.into_iter().map(|(file, directory, names)| ((file, directory), names)))
             }
+            Block::Owners(rows) => data.owners.extend(rows),
             Block::Flags(rows) => data.flags.extend(rows),
             Block::Journals(rows) => {
                 data.journals.extend(rows.into_iter().map(|(cs, shard, batches)| ((cs, shard), batches)))

@@ -9,7 +9,7 @@ use rkyv::with::{ArchiveWith, DeserializeWith, SerializeWith};
 use rkyv::{Archive, Deserialize, Place, Serialize};
 use std::marker::PhantomData;
 use std::net::SocketAddr;
-use wire::mds_api::{self as api, MdsReply};
+use wire::mds_api::{self as api, Generation, MdsReply};
 use wire::rights::Roles;
 use wire::token::{TokenDigest, TokenId};
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, MdsId, NodeId, auth, license};
@@ -99,6 +99,7 @@ macro_rules! plain {
 
 plain!(bool, u8, u32, u64, i64, [u8; 16], [u8; 32], [u8; 64], String, SocketAddr);
 plain!(ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, MdsId, NodeId, Roles, TokenId, TokenDigest);
+plain!(Generation);
 
 /// Defines stored types, each with the live type that has fields or variants of the same names.
 macro_rules! stored {
@@ -222,6 +223,14 @@ stored! {
         chunks: Vec<ChunkMap>,
     }
     struct RefusedName = api::RefusedName { name: String, status: Status }
+
+    enum OwnerClaim = api::OwnerClaim {
+        Successor(generation: Generation), Owner(generation: Generation), Restarted(generation: Generation),
+    }
+    enum OwnerAction = api::OwnerAction {
+        Get, Join, Take(claim: OwnerClaim), Confirm { advance: bool }, Offer, Withdraw,
+    }
+    struct Ownership = api::Ownership { first: Generation, current: Generation, written_by: LeaseId }
 }
 
 #[derive(Clone, PartialEq, Archive, Serialize, Deserialize)]
@@ -311,6 +320,7 @@ pub enum Reply {
     Delegated(Box<Delegated>),
     Entered { directory: Box<ChangedDirectory>, refused: Vec<RefusedName> },
     SetBelow { changed: u64, directories: Vec<FileId>, after: String },
+    Ownership(Ownership),
 }
 
 const REPLY_BYTES: usize = 121;
@@ -345,5 +355,5 @@ remembered! {
     Done, Failed { status, detail, master }, Session { client, lease_timeout_ms, taken_out }, Attr(attr),
     Created { attr, lease, first, directory }, Opened { attr, lease, written_by, first }, NewCs { cs }, Mds { id },
     Revoking { leases }, Admitted(certificate), Removed(directory), Renamed { from, to }, Delegated(delegated),
-    Entered { directory, refused }, SetBelow { changed, directories, after },
+    Entered { directory, refused }, SetBelow { changed, directories, after }, Ownership(ownership),
 }

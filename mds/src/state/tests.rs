@@ -4,6 +4,7 @@ mod frozen;
 mod golden;
 mod locks;
 mod mirrors;
+mod owners;
 mod posix;
 mod properties;
 mod trash;

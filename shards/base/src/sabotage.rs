@@ -153,6 +153,14 @@ pub enum Sabotage {
     SecondaryReturnsHoles,
     /// A client reads blocks from the base that it has written since.
     ReadBaseAfterWrite,
+    /// A file keeps its writer generation when another writer opens it.
+    WriterKeepsGeneration,
+    /// A file keeps its writer generation when it is rolled back.
+    RollbackKeepsGeneration,
+    /// The target of a migration writes under the generation of the source.
+    HandoverKeepsGeneration,
+    /// A mount hands a file over although a guest has its write lock.
+    TakeFromPausedGuest,
 }
 
 impl Sabotage {

@@ -3,9 +3,9 @@
 //! Reads and writes go to a lane chosen at random. Messages between control node and lanes keep their order and take a
 //! random time, as between threads.
 
-use client::call::Handle;
+use client::call::{Handle, HandoverCall};
 use client::data::{LaneHost, LaneMessage, LaneNode, Port};
-use client::{Call, ClientCore, Done, Outcome, Queue, Request, WriteHow};
+use client::{Call, ClientCore, Done, OpenFile, Outcome, Queue, Request, WriteHow};
 use shards::sim::Rng;
 use shards::{Event, Io, Node, TimerId};
 use std::collections::{BTreeMap, VecDeque};
@@ -108,16 +108,22 @@ impl LanedClient {
             }
             Call::Open { file, mode, done } => {
                 self.is_direct = !self.rng.one_in(4);
-                let mail = self.mail.clone();
-                let done = Box::new(move |opened: client::Result<client::OpenFile>| {
-                    mail.get().handles.extend(opened.iter().map(|opened| (file, opened.handle)));
-                    done(opened);
-                });
-                Call::Open { file, mode, done }
+                Call::Open { file, mode, done: self.noting_handle(done) }
+            }
+            Call::Handover(HandoverCall::Open { file, yields, done }) => {
+                Call::Handover(HandoverCall::Open { file, yields, done: self.noting_handle(done) })
             }
             other => other,
         };
         self.mail.get().to_control.push_back(call);
+    }
+
+    fn noting_handle(&self, done: Done<OpenFile>) -> Done<OpenFile> {
+        let mail = self.mail.clone();
+        Box::new(move |opened| {
+            mail.get().handles.extend(opened.iter().map(|opened| (opened.handle.file, opened.handle)));
+            done(opened);
+        })
     }
 
     /// Handles the messages that are in a lane's mailbox now.

@@ -17,6 +17,7 @@ mod cluster;
 pub mod coding;
 mod disasters;
 mod filler;
+mod guests;
 mod hosts;
 mod lane_races;
 mod lanes;

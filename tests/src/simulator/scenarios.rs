@@ -47,6 +47,8 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("journal-loses-its-end", stale_copies::journal_loses_its_end),
     ("guest-waits", super::outages::guest_waits),
     ("guest-waits-for-hung-disks", super::outages::guest_waits_for_hung_disks),
+    ("guests-keep-their-disks", super::guests::guests_keep_their_disks),
+    ("guests-migrate-on-mounts", super::guests::guests_migrate_on_mounts),
     ("hosts-lock-ranges", locks::hosts_lock_ranges),
     ("delegate-is-cut-off", locks::delegate_is_cut_off),
     ("locks-order-data", locks::locks_order_data),

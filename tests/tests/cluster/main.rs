@@ -50,6 +50,7 @@ mod old_copies;
 mod openstack;
 mod outage_crash;
 mod outages;
+mod ownership;
 mod package;
 mod pcs_bench;
 mod posix;

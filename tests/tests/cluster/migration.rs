@@ -1,7 +1,8 @@
 //! A virtual machine that writes to its disk moves to another host, by qemu's live migration.
 
-use crate::common::{Cluster, skipped, wait_until};
+use crate::common::{Cluster, Running, run_command, skipped, wait_until};
 use crate::read_cache::Mount;
+use crate::vhost::Server;
 use pstorage_tests::debian::{Debian, wait_for_process};
 use serde_json::{Value, json};
 use std::fs;
@@ -10,6 +11,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+use wire::mds_api::{MdsReply, OwnerAction, QEMU_WRITE_LOCK_BYTE};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SECTOR_BYTES: usize = 512;
@@ -85,6 +87,20 @@ impl Machine {
         }
     }
 
+    fn status(&mut self) -> Value {
+        self.ask(json!({ "execute": "query-status" }))["status"].clone()
+    }
+
+    /// Returns when this source has sent everything.
+    fn migrate(&mut self, uri: &str) {
+        self.ask(json!({ "execute": "migrate", "arguments": { "uri": uri } }));
+        wait_until("the machine has moved", TIMEOUT, || {
+            let state = self.ask(json!({ "execute": "query-migrate" }));
+            assert_ne!(state["status"], "failed", "{state}");
+            state["status"] == "completed"
+        });
+    }
+
     pub fn ask(&mut self, command: Value) -> Value {
         writeln!(self.control.get_mut(), "{command}").expect("qemu listens");
         let answer = self.answer();
@@ -113,35 +129,167 @@ impl Drop for Machine {
     }
 }
 
+fn cluster_with_image(name: &str) -> Cluster {
+    let c = Cluster::new(name);
+    c.up_with(&["--mds", "1", "--cs", "2", "--shards", "1", "--replicas", "2:1"]);
+    let mut disk = vec![0; 16 << 20];
+    disk[..GUEST.len()].copy_from_slice(&GUEST);
+    disk[SECTOR_BYTES - 2..SECTOR_BYTES].copy_from_slice(&[0x55, 0xaa]);
+    fs::write(c.mnt("vm.raw"), &disk).expect("written");
+    c
+}
+
 #[test]
 fn a_virtual_machine_moves_to_another_host_while_it_writes() {
     let qemu = match Debian::with(&["qemu-system-x86"]) {
         Ok(qemu) => qemu,
         Err(why) => return skipped(&format!("qemu-system-x86 can't be fetched: {why}")),
     };
-    let c = Cluster::new("migration");
-    c.up_with(&["--mds", "1", "--cs", "2", "--shards", "1", "--replicas", "2:1"]);
+    let c = cluster_with_image("migration");
     let target_host = Mount::new(&c, "target", &[]);
-    let mut disk = vec![0; 16 << 20];
-    disk[..GUEST.len()].copy_from_slice(&GUEST);
-    disk[SECTOR_BYTES - 2..SECTOR_BYTES].copy_from_slice(&[0x55, 0xaa]);
-    fs::write(c.mnt("vm.raw"), &disk).expect("written");
-
     let mut source = Machine::start(&c, &qemu, "source", &c.mnt("vm.raw"), "");
     source.wait_for_writes();
     let uri = format!("unix:{}", c.dir.path("moving"));
     let mut target =
         Machine::start(&c, &qemu, "target", &target_host.file("vm.raw"), &format!("-incoming {uri}"));
     source.wait_for_writes();
-    source.ask(json!({ "execute": "migrate", "arguments": { "uri": uri } }));
-    wait_until("the machine has moved", TIMEOUT, || {
-        let state = source.ask(json!({ "execute": "query-migrate" }));
-        assert_ne!(state["status"], "failed", "{state}");
-        state["status"] == "completed"
-    });
+    source.migrate(&uri);
     target.wait_for_writes();
-    let (mut numbers, status) = (source.numbers(), target.ask(json!({ "execute": "query-status" })));
-    assert_eq!(status["status"], "running");
+    assert_eq!(target.status(), "running");
+    check_disk(&c, source, target);
+}
+
+#[test]
+fn a_machine_on_vhost_user_blk_keeps_its_disk_through_a_pause_a_restart_and_a_migration() {
+    let qemu = match Debian::with(&["qemu-system-x86"]) {
+        Ok(qemu) => qemu,
+        Err(why) => return skipped(&format!("qemu-system-x86 can't be fetched: {why}")),
+    };
+    let c = cluster_with_image("migration-vhost");
+    // Nothing may wait for a lease to expire.
+    c.admin(&["set-config", "mds.lease.timeout=600000"]);
+    fs::hard_link(c.mnt("vm.raw"), c.mnt("disk")).expect("linked");
+    c.admin(&["snapshot", "create", "/disk", "old"]);
+    let start = |name: &str, more: &str| {
+        let server = Server::start(&c, &format!("{name}.sock"), &[]);
+        let options = format!(
+            "-m 16 -object memory-backend-memfd,id=m,size=16M,share=on -machine memory-backend=m \
+             -chardev socket,id=d,path={},reconnect=1 -device vhost-user-blk-pci,chardev=d {more}",
+            server.socket.display()
+        );
+        (Machine::with_options(&c, &qemu, name, &options), server)
+    };
+    let (mut source, server) = start("source", "");
+    source.wait_for_writes();
+    source.ask(json!({ "execute": "stop" }));
+    c.try_admin(&["snapshot", "rollback", "/disk", "old", "-y"]).refused(&["open for writing"]);
+    source.ask(json!({ "execute": "cont" }));
+    let uri = format!("unix:{}", c.dir.path("moving"));
+    let (target, _target_server) = start("target", &format!("-incoming {uri}"));
+    drop(server);
+    let _server = Server::start(&c, "source.sock", &[]);
+    source.wait_for_writes();
+    source.migrate(&uri);
+    target.wait_for_writes();
+    check_disk(&c, source, target);
+}
+
+/// With the arguments of Proxmox VE 9: the target opens the image for writing as it starts, and swtpm maps its state file.
+#[test]
+fn a_machine_with_a_tpm_migrates_between_mounts_that_hand_over_and_survives_a_failed_attempt() {
+    let (qemu, swtpm) = match [&["qemu-system-x86"], &["swtpm"]].map(|packages| Debian::with(packages)) {
+        [Ok(qemu), Ok(swtpm)] => (qemu, swtpm),
+        [Err(why), _] | [_, Err(why)] => return skipped(&format!("QEMU or swtpm can't be fetched: {why}")),
+    };
+    let c = cluster_with_image("migration-handover");
+    let hosts = ["a", "b"].map(|name| Mount::new(&c, name, &["-o", "handover"]));
+    fs::File::create(c.mnt("tpm.raw")).and_then(|state| state.set_len(4 << 20)).expect("created");
+    let disk = |host: &Mount| {
+        let file = host.file("vm.raw").display().to_string();
+        format!(
+            "-m 16 -blockdev driver=raw,node-name=d,cache.direct=on,file.driver=file,file.filename={file} \
+             -device virtio-blk-pci,drive=d"
+        )
+    };
+    let start = |name: &str, host: &Mount, has_tpm: bool, more: &str| {
+        let (socket, log) = (c.dir.path(&format!("{name}.tpm")), c.dir.path("swtpm.log"));
+        let line = format!(
+            "exec env LD_LIBRARY_PATH={libs}:{libs}/swtpm {} socket --tpm2 --tpmstate backend-uri=file://{} \
+             --ctrl type=unixio,path={socket} --log file={log}",
+            swtpm.path("usr/bin/swtpm").display(),
+            host.file("tpm.raw").display(),
+            libs = swtpm.path(&format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH)).display(),
+        );
+        let tpm = has_tpm
+            .then(|| Running(Command::new("sh").args(["-c", &line]).spawn().expect("there is a shell")));
+        let mut options = format!("{} {more}", disk(host));
+        if let Some(tpm) = &tpm {
+            wait_for_process(tpm.0.id(), "swtpm listens", TIMEOUT, || Path::new(&socket).exists());
+            options += &format!(
+                " -chardev socket,id=c,path={socket} -tpmdev emulator,id=t,chardev=c -device tpm-tis,tpmdev=t"
+            );
+        }
+        (Machine::with_options(&c, &qemu, name, &options), tpm)
+    };
+    let incoming = |name: &str| {
+        let uri = format!("unix:{}", c.dir.path(name));
+        (format!("-incoming {uri} -S"), uri)
+    };
+
+    // The target has the disk already when it is given up.
+    let (mut source, _) = start("first", &hosts[0], false, "");
+    source.wait_for_writes();
+    let (waits, uri) = incoming("failing");
+    let (mut target, _) = start("failed", &hosts[1], false, &waits);
+    source.migrate(&uri);
+    wait_until("the target has loaded the machine", TIMEOUT, || target.status() == "paused");
+    drop(target);
+    let image = fs::File::open(c.mnt("vm.raw")).expect("it opens");
+    wait_until("its locks have ended", TIMEOUT, || !is_write_locked(&image));
+    source.ask(json!({ "execute": "cont" }));
+    source.wait_for_writes();
+    drop((source, image));
+
+    let (mut source, _source_tpm) = start("source", &hosts[0], true, "");
+    source.wait_for_writes();
+    source.ask(json!({ "execute": "stop" }));
+    let second = format!(
+        "exec {} -L {} -nodefaults -display none {}",
+        qemu.command("qemu-system-x86_64"),
+        qemu.path("usr/share/seabios").display(),
+        disk(&hosts[1])
+    );
+    run_command(Command::new("timeout").args(["60", "sh", "-c", &second])).refused(&["lock"]);
+    source.ask(json!({ "execute": "cont" }));
+    let (waits, uri) = incoming("moving");
+    let (mut target, _target_tpm) = start("target", &hosts[1], true, &waits);
+    source.wait_for_writes();
+    source.migrate(&uri);
+    wait_until("the target has loaded the machine and its TPM", TIMEOUT, || target.status() == "paused");
+    target.ask(json!({ "execute": "cont" }));
+    target.wait_for_writes();
+    let said = fs::read_to_string(c.dir.path("swtpm.log")).unwrap_or_default();
+    assert!(!said.contains("Could not") && !said.contains("Error"), "{said}");
+    let library = crate::small_files::other(&c);
+    let state = library.stat("tpm.raw").expect("it exists").file;
+    let owners = library.mds(OwnerAction::Get.request(state));
+    let was_handed_over = matches!(owners, Ok(MdsReply::Ownership(of)) if of.current > of.first);
+    assert!(was_handed_over, "the target's swtpm has written while the source's runs: {owners:?}");
+    check_disk(&c, source, target);
+}
+
+/// Whether a QEMU on any host may write to the image.
+fn is_write_locked(image: &fs::File) -> bool {
+    use nix::libc::{F_UNLCK, F_WRLCK, flock};
+    let l_start = QEMU_WRITE_LOCK_BYTE as i64;
+    let mut lock = flock { l_type: F_WRLCK as i16, l_whence: 0, l_start, l_len: 1, l_pid: 0 };
+    nix::fcntl::fcntl(image, nix::fcntl::FcntlArg::F_OFD_GETLK(&mut lock)).expect("it can be asked");
+    lock.l_type != F_UNLCK as i16
+}
+
+/// Ends both machines.
+fn check_disk(c: &Cluster, source: Machine, mut target: Machine) {
+    let mut numbers = source.numbers();
     drop(source);
     target.ask(json!({ "execute": "stop" }));
     numbers.extend(target.numbers());

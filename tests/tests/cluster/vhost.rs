@@ -23,11 +23,14 @@ pub struct Server {
 impl Server {
     /// Serves `/disk` at the socket `name`, and logs to `name.log`.
     pub fn start(c: &Cluster, name: &str, args: &[&str]) -> Server {
-        let (etc, socket) = (c.dir.path("etc"), c.dir.path(name));
+        Server::of_cluster("local", &c.dir.path("etc"), c.dir.path(name), args)
+    }
+
+    pub fn of_cluster(cluster: &str, etc: &str, socket: String, args: &[&str]) -> Server {
         let log = fs::File::options().append(true).create(true).open(format!("{socket}.log")).expect("a log");
         let mut command = Command::new(programs().join("pstorage"));
         command
-            .args(["-c", "local", "--etc", &etc, "vhost-user-blk", "/disk", "--socket", &socket])
+            .args(["-c", cluster, "--etc", etc, "vhost-user-blk", "/disk", "--socket", &socket])
             .args(args);
         let process = Running(
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().expect("it starts"),
@@ -57,7 +60,7 @@ fn status(queue: &mut Queue) -> u8 {
     queue.wait().expect("the server answers").status
 }
 
-fn write(queue: &mut Queue, offset: u64, data: &[u8]) -> u8 {
+pub fn write(queue: &mut Queue, offset: u64, data: &[u8]) -> u8 {
     queue.ring.fill(0, data);
     queue.ring.write(0, offset, data.len());
     status(queue)
@@ -243,7 +246,7 @@ fn requests_in_flight_survive_a_kill_an_upgrade_and_a_migration() {
     });
     assert!(read(&mut driver.queues[0], 0, data.len()) == data);
     assert_eq!(second.queues[0].ring.next_used(), None);
-    driver.stop().unwrap();
+    drop(driver);
     assert_eq!(status(&mut second.queues[0]), S_OK);
     c.check();
 }

@@ -1,21 +1,30 @@
 //! `nbd`: a file of the cluster as a block device for qemu and others, without a mount.
 
+mod guests;
+
+use self::guests::Guests;
 use super::snapshot::reference;
+use crate::process::Process;
 use crate::{Context, Outcome, Paths};
 use clap::Args;
-use client::Cluster;
 use client::nbd::server::Stream;
 use client::nbd::{Export, serve};
+use client::owner::{Generation, OwnerClaim, Verdict};
 use client::wait::{OnNoSpace, Termination, parse_timeout};
+use client::{Cluster, Volume};
 use shards::text::parse_size;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use wire::license::size_text;
+
+/// How much later than this host the master may notice that the last server has exited.
+const SEEN_TO_EXIT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 pub struct Arguments {
@@ -86,21 +95,46 @@ pub fn nbd(context: &Context, arguments: &Arguments) -> Outcome {
     if !is_snapshot && !arguments.bitmaps.is_empty() {
         return Err(format!("/{path} is in no snapshot: --bitmap needs PATH@SNAPSHOT or DIR@SNAPSHOT/FILE"));
     }
-    let mut export = Export::open(&cluster, path, read_only).map_err(|e| format!("/{path}: {e}"))?;
+    let guests = arguments.socket.as_deref().map(Guests::load);
+    let failed = |error: client::ClientError| format!("/{path}: {error}");
+    let volume = Volume::standby(&cluster, path, read_only).map_err(failed)?;
+    let generation = own(&volume, guests.as_ref().and_then(Guests::newest_generation)).map_err(failed)?;
+    let mut export = Export::of(volume.clone(), path);
     for old in &arguments.bitmaps {
         let added = dirty_ranges(&cluster, path, old).and_then(|dirty| export.add_bitmap(old, &dirty));
         added.map_err(|e| format!("--bitmap {old}: {e}"))?;
     }
     let (export, listener) = (Arc::new(export), Listener::new(arguments)?);
     announce_disk(context, name, path, export.offer().size_bytes, read_only, &listener.uri(path));
-    let connections = Arc::new(Connections::default());
+    let connections = Arc::new(Connections { guests: guests.zip(generation), ..Connections::default() });
     listener.accept(&export, &connections);
     termination.wait();
     drop(listener);
     connections.end();
+    let guest_stays = connections.guests.as_ref().is_some_and(|(guests, generation)| guests.has(*generation));
+    if guest_stays && (read_only || volume.offer().is_ok()) {
+        // The session keeps the disk for the next server.
+        return Ok(std::mem::forget((volume, cluster)));
+    }
     let export = Arc::into_inner(export);
     let closed = export.map_or(Ok(()), Export::close);
-    closed.and_then(|()| cluster.close()).map_err(|e| format!("/{path}: {e}"))
+    closed.and_then(|()| cluster.close()).map_err(failed)
+}
+
+/// Takes the lease: for the guests of the last server if their generation is still the disk's, and else for new ones.
+fn own(volume: &Volume, last: Option<Generation>) -> client::Result<Option<Generation>> {
+    let began = std::time::Instant::now();
+    loop {
+        match volume.own(last.map(OwnerClaim::Restarted)) {
+            Ok(Verdict::Owned(generation)) => return Ok(generation),
+            Ok(Verdict::Fenced) => return own(volume, None),
+            // A new master has not seen the last server exit, so its lease has to expire. Each attempt waits at the master.
+            Err(why) if last.is_some() && why.status() == Some(wire::Status::HolderAway) => {}
+            Err(why)
+                if last.is_some() && why.errno() == nix::libc::EBUSY && began.elapsed() < SEEN_TO_EXIT => {}
+            Err(why) => return Err(why),
+        }
+    }
 }
 
 /// Says that a disk is served at `address`, a URI or the path of a socket.
@@ -231,7 +265,11 @@ impl Listener {
         match self {
             Listener::Unix(listener, _) => {
                 let listener = listener.try_clone();
-                accept(listener.map(|l| move || l.accept().map(|(stream, _)| stream)), export, connections);
+                accept(
+                    listener.map(|l| move || l.accept().map(|(stream, _)| (Guests::peer(&stream), stream))),
+                    export,
+                    connections,
+                );
             }
             Listener::Tcp(listener) => {
                 let listener = listener.try_clone();
@@ -239,7 +277,7 @@ impl Listener {
                     move || {
                         let (stream, _) = l.accept()?;
                         stream.set_nodelay(true)?;
-                        Ok(stream)
+                        Ok((None, stream))
                     }
                 });
                 accept(next, export, connections);
@@ -265,15 +303,15 @@ impl Drop for Listener {
 }
 
 fn accept<S: Stream>(
-    next: std::io::Result<impl Fn() -> std::io::Result<S> + Send + 'static>,
+    next: std::io::Result<impl Fn() -> std::io::Result<(Option<Process>, S)> + Send + 'static>,
     export: &Arc<Export>,
     connections: &Arc<Connections>,
 ) {
     let (export, connections) = (Arc::downgrade(export), connections.clone());
     let Ok(next) = next else { return };
-    serve_each(next, move |stream| {
+    serve_each(next, move |(peer, stream)| {
         if let Some(export) = export.upgrade() {
-            connections.start(export, stream);
+            connections.start(export, peer, stream);
         }
     });
 }
@@ -298,16 +336,29 @@ pub(super) fn serve_each<S>(
 #[derive(Default)]
 struct Connections {
     all: Mutex<Vec<(Box<dyn Fn() + Send>, std::thread::JoinHandle<()>)>>,
+    /// With the generation in which this server has the disk.
+    guests: Option<(Guests, Generation)>,
+    is_ending: AtomicBool,
 }
 
 impl Connections {
-    fn start<S: Stream>(&self, export: Arc<Export>, stream: S) {
-        let Ok(other) = stream.try_clone() else { return };
+    fn start<S: Stream>(self: &Arc<Self>, export: Arc<Export>, peer: Option<Process>, stream: S) {
+        let (Ok(other), connections) = (stream.try_clone(), self.clone()) else { return };
+        if let Some(((guests, generation), peer)) = self.guests.as_ref().zip(peer)
+            && let Err(why) = guests.admit(peer, *generation)
+        {
+            return eprintln!("pstorage nbd: a connection is refused: {why}");
+        }
         let mut all = self.all.lock().expect("no panic under this lock");
         all.retain(|(_, thread)| !thread.is_finished());
         let thread = std::thread::spawn(move || {
             if let Err(error) = serve(&export, stream) {
                 eprintln!("pstorage nbd: a connection ended: {error}");
+            }
+            if let Some(((guests, _), peer)) = connections.guests.as_ref().zip(peer)
+                && !connections.is_ending.load(Ordering::SeqCst)
+            {
+                guests.dismiss(peer);
             }
         });
         all.push((Box::new(move || other.stop_reading()), thread));
@@ -315,6 +366,7 @@ impl Connections {
 
     /// Ends all, and waits until the requests in progress are answered.
     fn end(&self) {
+        self.is_ending.store(true, Ordering::SeqCst);
         let all = std::mem::take(&mut *self.all.lock().expect("no panic under this lock"));
         all.iter().for_each(|(end, _)| end());
         all.into_iter().for_each(|(_, thread)| drop(thread.join()));

@@ -105,7 +105,10 @@ pub fn vhost_user_blk(context: &Context, arguments: &Arguments) -> Outcome {
     termination.wait();
     // Before the frontend is disconnected, so that it reconnects only to the next server.
     drop(listener);
-    server.shut_down();
+    if server.shut_down() {
+        // The session keeps the disk for the next server.
+        return Ok(std::mem::forget((server, cluster)));
+    }
     cluster.close().map_err(failed)
 }
 

@@ -41,6 +41,7 @@ features! {
     L5 ErasureCoding "erasure coding";
     L6 PendingForks "recording a fork in the journal";
     L7 WaitReports "reporting the files whose requests wait";
+    L7 WriterGenerations "a writer generation or a handover";
 }
 
 /// A feature was asked of a cluster whose level is too low. The text tells the administrator what to do.

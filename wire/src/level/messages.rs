@@ -39,6 +39,12 @@ impl Leveled for PosixRequest {
     }
 }
 
+impl Leveled for OwnerRequest {
+    fn min_level(&self) -> FeatureLevel {
+        self.action.min_level()
+    }
+}
+
 crate::variant_levels! {
     MdsRequest {
         L1: OpenSession, KeepAlive, CloseSession, Lookup, GetAttr, SetAttr, Create { kind }, Unlink, Rename, ReadDir,
@@ -54,7 +60,7 @@ crate::variant_levels! {
         L4: Properties(inner), Snapshot(inner), Locks(inner), Trash(inner), Usage(inner), Posix(inner), Adopt,
             Mirror(inner);
         L5: Coding(inner);
-        L7: Waiting;
+        L7: Waiting, Owner(inner);
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -64,6 +70,7 @@ crate::variant_levels! {
         L3: Maintenance, Rights, Health, BackupPiece, Recovery;
         L4: Properties, Snapshot(inner), Locks, Trash, Usage(inner), Mirrors;
         L5: Coding(inner);
+        L7: Ownership;
     }
     WaitReason {
         L7: TooFewServers, NoSpace, Quota, Replicas, Metadata;
@@ -72,6 +79,7 @@ crate::variant_levels! {
         L1: Revoked, Settle, GoOn, Recall, LeaseTimeout, Wanted;
         L3: Evacuated;
         L4: LookAgain, RecallLocks, Limits;
+        L7: HandOver;
     }
     CsRequest {
         L1: Register, Report, Heartbeat, Suspect, Damaged, Joined, AskSet, Deleted, Slow, Event { severity }, Gone,
@@ -125,6 +133,8 @@ crate::variant_levels! {
     MirrorRequest { L4: List, Set, Stage, Discard; }
     MirrorRole { L4: Primary, Demoted, Copy; }
     NameChange { L1: Add, Remove; }
+    OwnerAction { L7: Get, Join, Take(inner), Confirm, Offer, Withdraw; }
+    OwnerClaim { L7: Successor, Owner, Restarted; }
     Peer { L1: Client, CsShard, Mds, Tool; }
     PosixChange { L4: Link, CreateUnnamed, RenameWhiteout, SetImmutable, SetFill, ShareChunks; }
     ProgramRole { L2: Mds, Cs, Client; }

@@ -11,7 +11,7 @@ use crate::coding::CodingRequest;
 use crate::mds_api::MirrorRequest;
 use crate::mds_api::SnapshotRequest;
 use crate::mds_api::{LeaseMode, MdsRequest, PosixChange, RightsRequest};
-use crate::mds_api::{LockKind, LockRequest, TrashRequest};
+use crate::mds_api::{LockKind, LockRequest, OwnerAction, TrashRequest};
 use crate::property::PropertyRequest;
 use crate::usage::UsageRequest;
 use crate::{ChunkId, ClientId, FileId, Kind};
@@ -173,6 +173,13 @@ impl MdsRequest {
                 LockRequest::Test { client, file, .. } => Demand::reads(file).by(client),
                 LockRequest::Drop { client, file } => Demand { released: vec![file], ..Demand::of(CLIENT).by(client) },
             },
+            R::Owner(request) => match request.action {
+                OwnerAction::Get => Demand::reads(&mut request.file),
+                OwnerAction::Withdraw => Demand { released: vec![&mut request.file], ..Demand::of(CLIENT) },
+                OwnerAction::Join | OwnerAction::Take(_) | OwnerAction::Confirm { .. } | OwnerAction::Offer => {
+                    Demand::writes(&mut request.file)
+                }
+            }.by(&request.client),
 
             R::Mirror(request) => match &mut **request {
                 MirrorRequest::List { directory } => Demand::reads(directory),

@@ -6,10 +6,15 @@ use crate::*;
 
 filled_structs! {
     WaitingFile { file, waited_s, reason }
+    Generation(_)
+    Ownership { first, current, written_by }
+    OwnerRequest { client, file, action }
 }
 
 filled_with! {
     WaitReason = |f| WaitReason::Replicas(f.fill());
+    OwnerAction = |f| OwnerAction::Take(f.fill());
+    OwnerClaim = |f| OwnerClaim::Restarted(f.fill());
 }
 
 pub(super) fn samples() -> Vec<Sample> {
@@ -19,6 +24,11 @@ pub(super) fn samples() -> Vec<Sample> {
         vec![sample("ClusterStamp at level 7", stamp)],
         variants!(MdsRequest: Waiting { client, files }),
         variants!(WaitReason: TooFewServers, NoSpace, Quota, Replicas(_), Metadata),
+        variants!(MdsRequest: Owner(_)),
+        variants!(MdsReply: Ownership(_)),
+        variants!(ClientNote: HandOver { file }),
+        variants!(OwnerAction: Get, Join, Take(_), Confirm { advance }, Offer, Withdraw),
+        variants!(OwnerClaim: Successor(_), Owner(_), Restarted(_)),
     ];
     lists.concat()
 }

@@ -10,6 +10,7 @@
 //! | [`coherence`] | how recent the kernel's pages are |
 //! | [`name`] | whether the MDS knows the name |
 //! | [`flocks`] | locks of programs (flock) |
+//! | [`handover`] | whether its writers stand by while another host has the lease |
 //! | [`usage`] | the space that a thin file takes |
 //! | [`record`], [`table`] | the file in the ledger; all open files |
 
@@ -18,6 +19,7 @@ mod coherence;
 mod flocks;
 mod forks;
 mod growth;
+mod handover;
 mod lease;
 mod lending;
 mod locks;
@@ -34,6 +36,7 @@ pub use changes::{ALL_BLOCKS, Op};
 pub use coherence::{LOOK_AGAIN, Pages};
 pub use flocks::Lock;
 pub use forks::AfterWrite;
+pub use handover::{Need, OwnerState};
 pub use lease::{Grant, Lease};
 pub use locks::Blocks;
 pub use maps::{Claim, Route};
@@ -63,6 +66,7 @@ pub struct File {
     pub coherence: coherence::Coherence,
     pub name: Name,
     pub flocks: flocks::Flocks<RequestId>,
+    pub handover: handover::Handover,
     pub usage: usage::Usage,
     pub record: record::FileRecord,
 }
@@ -79,6 +83,19 @@ impl File {
     pub fn change_lease(&mut self) -> &mut Lease {
         self.changes.recall_lanes();
         &mut self.lease
+    }
+
+    pub fn enter_owner_state(&mut self, state: OwnerState) {
+        self.handover.enter(state);
+        self.follow_owner_state();
+    }
+
+    /// Writers that stand by count as readers without a lease, and no lane may write for them.
+    pub fn follow_owner_state(&mut self) {
+        self.users.set_standby(self.handover.claim().is_some());
+        if self.handover.state() != OwnerState::Owned {
+            self.changes.recall_lanes();
+        }
     }
 
     pub fn chunk_bytes(&self) -> u64 {
@@ -113,7 +130,7 @@ impl File {
     }
 
     pub fn is_unused(&self) -> bool {
-        let has_users = self.users.is_open() || !self.users.openers().is_empty();
+        let has_users = self.users.is_open() || self.handover.is_moving() || !self.users.openers().is_empty();
         let has_data = !self.changes.is_idle() || !self.writeback.is_empty();
         !(has_users
             || has_data

@@ -4,6 +4,7 @@
 //! - the ledger shows a lease or a lock before a program is told of it, and stops showing it before the MDS is told;
 //! - the ledger marks a file before a change of it is acknowledged that is not durable.
 
+use super::handover::Handover;
 use super::{File, Grant, Lease, Pages};
 use crate::error::ClientError;
 use crate::ledger::{Kind, Ledger, mode_in, mode_word, word_at};
@@ -26,6 +27,7 @@ pub struct FileRecord {
     /// A write may have been acknowledged that a crash would lose.
     is_unsynced: bool,
     words: SmallVec<[u64; FILE_WORDS]>,
+    handover_words: [u64; 3],
     /// The time of the predecessor's last write, which the MDS may lack.
     inherited_mtime_ns: Option<i64>,
 }
@@ -57,9 +59,18 @@ pub(super) fn remove(ledger: &Ledger, file: FileId, f: &File) {
     if !f.record.words.is_empty() {
         ledger.remove(Kind::File, file.0);
     }
+    if f.record.handover_words != [0; 3] {
+        ledger.remove(Kind::Handover, file.0);
+    }
 }
 
 fn put(ledger: &Ledger, file: FileId, f: &mut File) {
+    // First, so that a successor never takes a standby for an owner. It ignores this record of a file that is lost.
+    let handover_words = f.handover.words();
+    if handover_words != f.record.handover_words && !f.lease.is_lost() {
+        ledger.put(Kind::Handover, file.0, &handover_words, &[]);
+        f.record.handover_words = handover_words;
+    }
     let grant = f.lease.grant().or(f.record.grant);
     let flags = match f.lease.is_lost() {
         true => IS_LOST,
@@ -119,6 +130,15 @@ pub(super) fn restore(ledger: &Ledger) -> BTreeMap<FileId, File> {
             f.flocks.restore(word_at(lock, 0), mode_in(word_at(lock, 8)).unwrap_or(LeaseMode::Read));
         }
         f.record.inherited_mtime_ns = Some(record.word(4) as i64);
+    }
+    for record in ledger.records(Kind::Handover) {
+        let Some(f) = files.get_mut(&FileId(record.key)).filter(|f| !f.lease.is_lost()) else {
+            ledger.remove(Kind::Handover, record.key);
+            continue;
+        };
+        f.record.handover_words = [0, 1, 2].map(|n| record.word(n));
+        f.handover = Handover::from_words(f.record.handover_words);
+        f.follow_owner_state();
     }
     files
 }

@@ -15,6 +15,8 @@ pub struct Opener {
     pub request: RequestId,
     pub mode: LeaseMode,
     pub since: Timestamp,
+    /// It waits for another host that is connected and has the file.
+    pub is_patient: bool,
 }
 
 #[derive(Default)]
@@ -22,6 +24,8 @@ pub struct Users {
     lookers: u32,
     readers: u32,
     writers: u32,
+    /// The writers stand by for a handover, and only look meanwhile.
+    is_standby: bool,
     openers: Vec<Opener>,
     /// Each was the last to close the file, and waits until it is unused.
     closers: Vec<RequestId>,
@@ -69,11 +73,20 @@ impl Users {
     }
 
     pub fn has_writers(&self) -> bool {
+        self.has_write_handles() && !self.is_standby
+    }
+
+    /// Also if they stand by.
+    pub fn has_write_handles(&self) -> bool {
         self.writers > 0
     }
 
+    pub fn set_standby(&mut self, is_standby: bool) {
+        self.is_standby = is_standby;
+    }
+
     pub fn only_look(&self) -> bool {
-        self.lookers > 0 && self.readers + self.writers == 0
+        self.is_open() && !self.has_readers() && !self.has_writers()
     }
 
     /// The oldest first.

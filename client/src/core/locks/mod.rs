@@ -259,6 +259,18 @@ impl Locks {
         self.files.get(&file)?.held.against(lock).next().copied()
     }
 
+    /// Whether a program here has a write lock in the file, or is getting one.
+    pub fn has_write_lock(&self, file: FileId) -> bool {
+        self.files.get(&file).is_some_and(|locks| {
+            locks
+                .held
+                .0
+                .iter()
+                .chain(locks.wishes.iter().map(|wish| &wish.lock))
+                .any(RangeLock::is_write_lock)
+        })
+    }
+
     pub fn is_delegated(&self, file: FileId, kind: LockKind) -> bool {
         self.files.get(&file).is_some_and(|locks| locks.is_delegated(kind))
     }

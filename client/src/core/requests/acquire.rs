@@ -23,7 +23,7 @@ use wire::{FileId, LeaseId, Status};
 
 /// How many lease timeouts it takes until the session of an absent client has certainly ended: one, two if the master
 /// changes meanwhile, and one more for the election.
-const HOLDER_TIMEOUTS: u32 = 3;
+pub const HOLDER_TIMEOUTS: u32 = 3;
 
 pub struct Acquire {
     pub file: FileId,
@@ -214,7 +214,10 @@ impl Acquire {
         if (self.mode, self.reclaim) == (LeaseMode::Write, LeaseId(0)) {
             let timeout = cx.policy.open_wait + expiry;
             let writes = |opener: &Opener| opener.mode == LeaseMode::Write;
-            let is_late = |opener: &Opener| now.since(opener.since.max(connected_since)) >= timeout;
+            let is_late = |opener: &Opener| {
+                let waited = now.since(opener.since.max(connected_since));
+                waited >= timeout || !opener.is_patient && why.status() == Some(Status::FileBusy)
+            };
             if users.openers().iter().filter(|opener| writes(opener)).all(is_late) {
                 return self.give_up(cx, why);
             }
@@ -255,7 +258,10 @@ impl Acquire {
     fn give_up(&self, cx: &mut Context, why: ClientError) -> Step<Wait> {
         let file = self.file;
         // Programs get only EBUSY, without the name of the host that has the file.
-        if matches!(why.status(), Some(Status::FileBusy | Status::HolderAway)) {
+        let will_stand_by = cx.files[file].users.openers().iter().any(|opener| !opener.is_patient);
+        if why.status() == Some(Status::HolderAway)
+            || why.status() == Some(Status::FileBusy) && !will_stand_by
+        {
             tracing::warn!(%file, %why, "file_busy");
         }
         let f = &mut cx.files[file];

@@ -7,6 +7,7 @@ use super::{Answer, limits, metadata, read, release, seek, serve, sync, write};
 use super::{Ended, Kind, Step, Task, Value, done, spawn, waits};
 use crate::call::Handle;
 use crate::core::context::Context;
+use crate::core::file::Need;
 use crate::core::namespace::PRIVILEGES;
 use crate::core::transfers;
 use crate::data::attempt::{End, Loss, Report};
@@ -40,6 +41,7 @@ pub fn take_from_own_lane(cx: &mut Context) -> bool {
 }
 
 pub fn on_message(cx: &mut Context, message: ToControl) {
+    let Some(message) = super::handover::admit_message(cx, message) else { return };
     let now = cx.io.now();
     match message {
         ToControl::NewLane { done } => done(cx.lanes.new_lane(cx.config)),
@@ -193,7 +195,8 @@ fn lend(cx: &mut Context, lane: usize, handle: Handle, offset: u64, to_write: bo
         (first..=first + (MAPS_AT_ONCE - 1)).filter(|index| !f.changes.lending().is_doubtful(*index));
     let maps: Vec<_> = certain.filter_map(|index| f.maps.for_lane(index)).collect();
     maps.iter().find(|(known, ..)| *known == index)?;
-    let may_write = grant.mode == LeaseMode::Write && f.users.has_writers();
+    let may_write =
+        grant.mode == LeaseMode::Write && f.users.has_writers() && f.handover.allows(Need::Change);
     let (gate, version) = f.changes.lend(to_write && may_write)?;
     let claims = f.changes.lending().claims().filter(|_| may_write).cloned();
     if let Some(claims) = &claims {

@@ -14,6 +14,8 @@ pub fn lose(cx: &mut Context, file: FileId, why: &str) {
     let Some(f) = cx.files.get_mut(file).filter(|f| !f.lease().is_lost()) else { return };
     tracing::warn!(%file, why, unrecorded = f.size.is_dirty(), "lease_lost");
     f.change_lease().lose(why);
+    f.handover.lose();
+    f.follow_owner_state();
     f.size.discard_uncommitted();
     let mut waiters = f.changes.take_lock_waiters();
     waiters.extend(std::mem::take(&mut f.flocks).take_waiters());

@@ -4,6 +4,7 @@
 //! | file | kinds |
 //! |---|---|
 //! | [`open`], [`acquire`], [`release`], [`loss`] | opening and closing files; their leases |
+//! | [`handover`] | moving a lease between two hosts that have the file open |
 //! | [`read`], [`seek`] | reads; holes and extents |
 //! | [`write`], [`change`], [`blocks`] | writes of programs; the locking of a change; parts of blocks, zeroing |
 //! | [`truncate`], [`sync`] | changes of the size; durability |
@@ -26,6 +27,7 @@ pub mod copy;
 pub mod delegate;
 pub mod flock;
 pub mod fork;
+pub mod handover;
 pub mod lanes;
 pub mod limits;
 pub mod lock;
@@ -132,6 +134,11 @@ kinds! {
     flock::StopWriting "downgrade-lease" file,
     fork::Fork "fork-chunk" file,
     fork::ForkGroup "fork-chunks" file,
+    handover::Advance "advance-generation" file,
+    handover::Gate "await-handover" file,
+    handover::Offer "offer-lease" file,
+    handover::OpenBeside "open" file,
+    handover::Take "take-lease" file,
     lanes::Perform "request" file,
     lanes::Retry "retry" file,
     lock::Lock "lock" file,

@@ -4,7 +4,7 @@
 //! while, so that the last `close` comes even if its programs overlap.
 
 use super::{Ended, Kind, RequestId, Step, Task, done, done_as, spawn, waits};
-use super::{acquire, flock, lock, measure, release, sync, write};
+use super::{acquire, flock, handover, lock, measure, release, sync, write};
 use crate::call::OpenFile;
 use crate::core::context::Context;
 use crate::core::file::{NOT_OPEN, Opener, Pages, has_no_data, unknown_attr};
@@ -26,6 +26,7 @@ pub struct Open {
     mode: LeaseMode,
     /// Another host that waits for the file goes first.
     yields: bool,
+    is_patient: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, IntoStaticStr)]
@@ -37,11 +38,16 @@ pub enum OpenWait {
 
 impl Open {
     pub fn new(file: FileId, mode: LeaseMode) -> Open {
-        Open { file, mode, yields: false }
+        Open { file, mode, yields: false, is_patient: true }
+    }
+
+    /// It does not wait for its turn while another host writes to the file.
+    pub fn at_once(file: FileId, mode: LeaseMode) -> Open {
+        Open { is_patient: false, ..Open::new(file, mode) }
     }
 
     pub fn in_turn(file: FileId, yields: bool) -> Open {
-        Open { file, mode: LeaseMode::Write, yields }
+        Open { yields, ..Open::new(file, LeaseMode::Write) }
     }
 }
 
@@ -62,7 +68,7 @@ impl Kind for Open {
         if mode == LeaseMode::Write && is_immutable && (f.changes.is_paused() || f.lease().is_write()) {
             return Err(ClientError::refused(Status::NotPermitted, "the file is immutable"));
         }
-        f.users.add_opener(Opener { request: task.id(), mode, since: now });
+        f.users.add_opener(Opener { request: task.id(), mode, since: now, is_patient: self.is_patient });
         serve_openers(cx, file);
         waits(OpenWait::Lease)
     }
@@ -111,6 +117,7 @@ pub fn serve_openers(cx: &mut Context, file: FileId) {
     if let Some(mode) = f.users.wanted_mode() {
         let wait = match mode {
             LeaseMode::Look if f.lease().is_looking() => Duration::ZERO,
+            LeaseMode::Look if !f.users.openers().iter().any(|opener| opener.is_patient) => Duration::ZERO,
             LeaseMode::Look => LOOK_AFTER,
             LeaseMode::Read | LeaseMode::Write => cx.config.busy_wait,
         };
@@ -189,7 +196,9 @@ impl Close {
         f.users.remove(self.mode)?;
         if self.mode == LeaseMode::Write {
             f.changes.note_orphans();
+            handover::closed(cx, file);
         }
+        let f = &mut cx.files[file];
         // The kernel dropped its old pages when this program opened the file.
         if f.coherence.pages() == Pages::Unknown && !f.lease().is_lost() && !f.lease().is_looking() {
             f.coherence.set_pages(Pages::Good);

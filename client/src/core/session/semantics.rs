@@ -77,6 +77,7 @@ fn client_field(request: &mut MdsRequest) -> Option<&mut ClientId> {
         | R::Allocate { client, .. } => Some(client),
         R::Snapshot(request) => request.client_mut(),
         R::Locks(request) => Some(request.client()),
+        R::Owner(request) => Some(&mut request.client),
         R::Mirror(request) => request.client_mut(),
         _ => None,
     }

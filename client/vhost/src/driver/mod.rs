@@ -9,6 +9,7 @@ pub use device::{Device, Storage};
 pub use ring::{GUEST_BASE, NO_STATUS, QUEUE_SIZE, Ring, USER_BASE, Used};
 
 use crate::blk::{F_EVENT_IDX, F_RO, SECTOR_BYTES};
+use crate::inflight::{GuestRecord, Stored};
 use crate::memory::LOG_PAGE_BYTES;
 use crate::message::{self, *};
 use nix::errno::Errno;
@@ -185,13 +186,23 @@ impl Driver {
     }
 
     /// Stops the queues and starts them on another server, without the inflight record. Returns the connection to the
-    /// first server, which QEMU keeps too.
+    /// first server, which QEMU keeps too. Unless [`Driver::start_log`] came before, that one keeps the disk while it is open.
     pub fn migrate(&mut self, socket: &Path) -> io::Result<UnixStream> {
         let bases = self.stop()?;
-        self.inflight = None;
-        let source = self.replace_connection(socket)?;
-        self.start(Some(&bases))?;
+        let source = self.move_to(socket)?;
+        self.start_at(&bases)?;
         Ok(source)
+    }
+
+    /// The middle of [`Driver::migrate`]: the machine has reached the other server, and is paused there.
+    pub fn move_to(&mut self, socket: &Path) -> io::Result<UnixStream> {
+        self.inflight = None;
+        self.replace_connection(socket)
+    }
+
+    /// Starts the queues for the first time after [`Driver::move_to`].
+    pub fn start_at(&mut self, bases: &[u16]) -> io::Result<()> {
+        self.start(Some(bases))
     }
 
     fn replace_connection(&mut self, socket: &Path) -> io::Result<UnixStream> {
@@ -264,6 +275,16 @@ impl Driver {
         let at = self.queues[index as usize].ring.addresses(self.log.is_some());
         let addresses = numbers(&[at.descriptors, at.used, at.available, at.log.unwrap_or(0)]);
         self.connection.set(SET_VRING_ADDR, &[pair(index, at.log.is_some().into()), addresses].concat(), &[])
+    }
+
+    /// The guest's writer generation, if a server has stored one in the inflight region.
+    pub fn generation(&self) -> Option<u64> {
+        let (_, region) = self.inflight.as_ref()?;
+        let mapping = Mapping::new(region, 0, region.metadata().ok()?.len()).ok()?;
+        match GuestRecord::new(Arc::new(mapping))?.load()? {
+            Stored::Owner(generation) => Some(generation.0),
+            Stored::Fenced => None,
+        }
     }
 
     pub fn is_read_only(&self) -> bool {

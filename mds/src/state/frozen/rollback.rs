@@ -46,6 +46,10 @@ impl State {
             let why = format!("{}: stop the program that uses it", self.describe_lease(*file, lease, top));
             return refuse(Status::FileBusy, why);
         }
+        if let Some((file, client)) = self.reserved_within(top) {
+            let why = format!("{} is {}", self.path_below(file, top), self.describe_reservation(client));
+            return refuse(Status::FileBusy, why);
+        }
         let (kept, mut restored) = self.kept_by_rollback(top, to);
         let is_lost = |owner: &&FileId| !kept.contains_key(*owner) && self.is_live_within(**owner, top);
         if let Some(owner) = self.data.frozen.taken.keys().find(is_lost) {
@@ -189,6 +193,9 @@ impl State {
         if inode.kind() == FileKind::File && !on(Sabotage::RollbackKeepsVersion) {
             inode.last_writer = version;
             inode.change_extras(|extras| extras.reclaimed = LeaseId(0));
+        }
+        if !on(Sabotage::RollbackKeepsGeneration) {
+            self.end_generation(live);
         }
         self.data.inodes.insert(live, inode);
         self.give_up_chunks(live, &left, effects);

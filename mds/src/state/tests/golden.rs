@@ -177,6 +177,7 @@ fn ops() -> Vec<Op> {
     ops.extend(super::locks::samples());
     ops.extend(super::trash::samples());
     ops.push(Op::Adopt { keep: vec![file, parent] });
+    ops.extend(super::owners::samples());
     ops
 }
 
@@ -305,6 +306,7 @@ fn every_log_entry_has_its_golden_bytes() {
         | Trash
         | Posix
         | Adopt
+        | Owner
         );
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
@@ -495,6 +497,7 @@ fn state_at_level_5() -> State {
 fn state_at_level_7() -> State {
     let mut state = state_at_level_5();
     state.raise_level(9, FeatureLevel::L7, wire::ClusterId([5; 16]), &mut Vec::new());
+    super::owners::add_records(&mut state);
     state
 }
 
@@ -518,11 +521,12 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Families | FamiliesFrom
         | Links | Flags
         | Coded
+        | Owners
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {
         assert!(block.min_level() <= level, "{name} is written at level {level}, whose servers can't read it");
-        if block.min_level() == level || (level, name) == (FeatureLevel::L7, "Level") {
+        if block.min_level() == level || level == FeatureLevel::L7 && ["Level", "Sessions"].contains(&name) {
             samples.push((level, name, bytes));
         }
     }

@@ -20,8 +20,9 @@ our $SEARCH_PATH = '/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 
 my $NEWEST_API = 15;
 
-# Requests wait through an outage for a day: an I/O error would turn the guests' file systems read-only.
-my $DEFAULT_OPTIONS = 'timeout=forever,connect_timeout=15';
+# Requests wait through an outage without a limit: an I/O error would turn the guests' file systems read-only.
+# The target of a migration opens disks and the TPM's state for writing while the source still has them.
+my $DEFAULT_OPTIONS = 'timeout=forever,connect_timeout=15,handover';
 
 # pvestatd activates all storages in turn, so none may hang.
 my $ANSWER_SECONDS = 5;
