@@ -33,7 +33,10 @@ impl JournalMove {
 
     fn start(&mut self, io: &mut dyn Io) {
         match Store::open(io, &self.from) {
-            Ok(store) => self.stage = Stage::Applying(Box::new(store)),
+            Ok(mut store) => {
+                store.drain_journal_first();
+                self.stage = Stage::Applying(Box::new(store));
+            }
             Err(error) => self.end(io, Err(error.to_string())),
         }
     }

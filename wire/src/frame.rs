@@ -64,6 +64,8 @@ pub mod flags {
     pub const EXTENTS: u16 = 1024;
     /// Read, with EXTENTS: the answer is a [`crate::coding::BaseMap`], with one CRC for all of it. Level 5.
     pub const BASE_MAP: u16 = 2048;
+    /// Stored: this shard holds writes back to the rate of its write-back, which is no fault. Older servers ignore it.
+    pub const THROTTLES: u16 = 4096;
     /// Forward, ForwardDiscard, Stamp: the receiver may lack earlier writes, so its version does not rise. Level 3.
     pub const PARTIAL: u16 = 1 << 14;
     /// Prepare: asks for a [`crate::data::Prepared4`]. Prepared: the metadata is one. Level 3.

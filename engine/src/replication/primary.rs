@@ -712,6 +712,9 @@ impl Primary {
         if let Cargo::Client(ClientWrite { times: Some((began, times)), .. }) = &mut flight.cargo {
             times.push((cx.rules.me, now.since(*began)));
             cx.latency.io_took(now.since(*began), now);
+            if cx.store.is_throttling(now) {
+                cx.slow.note_throttling(cx.rules.me);
+            }
         }
         if let Some(error) = error {
             flight.failed = Some(status_of(&error));
@@ -738,6 +741,9 @@ impl Primary {
                     && let Some(replica) = self.set.at(from)
                 {
                     times.push((replica.cs, cx.io.now().since(*began)));
+                    if head.has(flags::THROTTLES) {
+                        cx.slow.note_throttling(replica.cs);
+                    }
                 }
                 self.try_to_finish(cx, sequence);
             }

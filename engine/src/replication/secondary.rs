@@ -283,5 +283,8 @@ pub(super) fn stored(
     if head.has(flags::FILL) && cx.pace.clients_work_here(now) {
         reply.flags |= flags::CLIENTS_WORK;
     }
+    if cx.store.is_throttling(now) {
+        reply.flags |= flags::THROTTLES;
+    }
     cx.out.send_reply(conn, Frame::bare(reply));
 }

@@ -3,12 +3,14 @@
 //! A primary measures how long each member of its sets, including itself, takes to make a write durable. Members are
 //! compared over the same writes only, so that neither large writes nor a busy moment make one of them look slow. One
 //! that was slow in [`WINDOWS`] consecutive windows is reported, and the metadata service decides. For a member that
-//! does not answer, the time since the start of the write counts.
+//! does not answer, the time since the start of the write counts. A member that throttles writes to the rate of its
+//! write-back is not slow: the others would do the same a moment later.
 
 use super::chunk::Chunks;
 use super::context::Context;
 use super::outbox::MAX_REPORTED;
 use shards::Timestamp;
+use shards::sabotage::{Sabotage, on};
 use smallvec::SmallVec;
 use std::time::Duration;
 use wire::cs_api::{ChunkReport, CsRequest};
@@ -46,6 +48,8 @@ struct Member {
     slow_windows: u32,
     /// Windows in a row with too few writes.
     idle_windows: u32,
+    /// It has throttled writes in this window.
+    has_throttled: bool,
 }
 
 pub(super) struct SlowWatch {
@@ -79,6 +83,7 @@ impl SlowWatch {
                     others_took: Duration::ZERO,
                     slow_windows: 0,
                     idle_windows: 0,
+                    has_throttled: false,
                 });
                 self.members.len() - 1
             });
@@ -88,6 +93,11 @@ impl SlowWatch {
             member.took += took * weight;
             member.others_took += median * weight;
         }
+    }
+
+    pub fn note_throttling(&mut self, cs: CsId) {
+        let member = self.members.iter_mut().find(|m| m.cs == cs && !on(Sabotage::BlameThrottling));
+        member.into_iter().for_each(|member| member.has_throttled = true);
     }
 
     /// Whether a window ends now. If so, call `took` for writes in flight, then [`SlowWatch::end_window`].
@@ -106,7 +116,12 @@ impl SlowWatch {
             let (takes, others) = (member.took / writes, member.others_took / writes);
             member.idle_windows = if enough { 0 } else { member.idle_windows + 1 };
             // A window with too few writes proves nothing, so keep the count.
-            if enough && takes >= FLOOR && takes.as_micros() as u64 >= FACTOR * others.as_micros() as u64 {
+            if std::mem::take(&mut member.has_throttled) {
+                member.slow_windows = 0;
+            } else if enough
+                && takes >= FLOOR
+                && takes.as_micros() as u64 >= FACTOR * others.as_micros() as u64
+            {
                 member.slow_windows += 1;
             } else if enough || member.idle_windows >= FORGET_AFTER {
                 member.slow_windows = 0;
@@ -219,6 +234,19 @@ mod tests {
             "now and then"
         );
         assert_eq!(named_after(2, |_| [2, 3, 400]), None, "too few writes to say");
+    }
+
+    #[test]
+    fn one_that_throttles_now_and_then_is_not_named() {
+        let mut watch = SlowWatch::new(SUSTAINED);
+        let times: Times = [(CsId(1), Duration::ZERO), (CsId(2), SUSTAINED)][..].into();
+        for window in 1..=25 {
+            watch.took(&times);
+            if window <= 20 && window % 5 == 0 {
+                watch.note_throttling(CsId(2));
+            }
+            assert_eq!(watch.end_window(Timestamp(window)).len(), usize::from(window == 25));
+        }
     }
 
     #[test]

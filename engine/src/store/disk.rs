@@ -140,6 +140,11 @@ impl Disk {
         !self.in_flight.is_empty() || !self.journal.is_quiet()
     }
 
+    /// Whether a request waits for a read. Looks at all operations, so it is for slow disks.
+    pub fn has_reads(&self) -> bool {
+        self.in_flight.values().any(|op| matches!(op, Op::Read(_)))
+    }
+
     #[inline]
     pub fn read(&mut self, io: &mut dyn Io, file: impl Into<File>, offset: u64, len: usize, op: Op) {
         io.read(self.handle(file), offset, len, self.expect(op));

@@ -31,7 +31,8 @@
 //! | `relatives` | nothing: it compares chunks, and shares extents among them |
 //! | `pending` | nothing: it decides what waits for the checkpoint of a clone |
 //! | `order` | writes that later ones may overtake on their way to the journal |
-//! | `writeback` | checkpoints |
+//! | `writeback` | checkpoints, and the measured speed of the disk |
+//! | `throttle` | small writes that wait while write-back is behind |
 //! | `recovery` | opening after a stop or a crash |
 //!
 //! Reading order: [`Store::write`] → `submit` → `dispatch` → `write.rs` → later `writeback/`.
@@ -52,6 +53,7 @@ mod recovery;
 mod relatives;
 mod request;
 mod space;
+mod throttle;
 mod write;
 mod writeback;
 
@@ -74,7 +76,7 @@ use read::{Reads, Want};
 use recovery::{Findings, Recovery};
 use request::{Ended, Lock, Request, Suspended};
 use shards::journal::{Checkpoint, Outcome as JournalOutcome};
-use shards::{Buf, Io, OpId, TimerId};
+use shards::{Buf, Io, OpId, TimerId, Timestamp};
 use space::admission::{Admission, Needs, Verdict};
 #[cfg(test)]
 pub(crate) use space::admission::{DISK_RESERVE_BYTES, LOOK_AT_DISK_EVERY};
@@ -83,11 +85,12 @@ use space::{Space, punch};
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
+use throttle::{Pressure, Throttle};
 use wire::data::Holdings;
 use wire::extents::{Listing, Version};
 use wire::{BLOCK_BYTES, ChunkId, Epoch, Feature, FeatureLevel, Sequence};
 use write::Writes;
-use writeback::{Progress, Writeback};
+use writeback::{CHECKPOINT_TIME, Progress, Writeback};
 
 /// The unit of space allocation, in bytes and in blocks.
 pub const EXTENT_BYTES: u64 = 64 << 10;
@@ -117,6 +120,7 @@ const CACHE_TIMEOUT_TIMER: TimerId = TimerId(NAMESPACE | 5);
 const MIGRATION_TIMER: TimerId = TimerId(NAMESPACE | 6);
 const CLONE_TIMER: TimerId = TimerId(NAMESPACE | 7);
 const PACE_TIMER: TimerId = TimerId(NAMESPACE | 8);
+const THROTTLE_TIMER: TimerId = TimerId(NAMESPACE | 9);
 /// The checkpoint of a pending clone begins this late, so that it serves several, and does not delay their first writes.
 const MAP_CLONES_AFTER: Duration = Duration::from_millis(200);
 /// How often to write the table of the read cache.
@@ -143,7 +147,7 @@ macro_rules! parts {
 /// A store goes through these in order, or from any of them to `Broken`.
 enum Phase {
     Recovering(Box<Recovery>),
-    /// The journal was replayed, and the result is being written.
+    /// The journal was replayed, and the oldest part of the result is being written.
     FirstCheckpoint(Findings),
     Ready,
     Broken,
@@ -170,6 +174,7 @@ pub struct Store {
     reads: Reads,
     writes: Writes,
     writeback: Writeback,
+    throttle: Throttle,
     gate: Gate,
     leak_scan: LeakScan,
     scrub: MetadataScrub,
@@ -207,6 +212,7 @@ impl Store {
             reads: Reads::default(),
             writes: Writes::default(),
             writeback: Writeback::default(),
+            throttle: Throttle::default(),
             gate: Gate::Open,
             leak_scan: LeakScan::default(),
             scrub: MetadataScrub::default(),
@@ -216,6 +222,11 @@ impl Store {
             outcomes,
             journal_outcomes: Vec::new(),
         })
+    }
+
+    /// Right after [`Store::open`]: the store becomes ready only when its journal is empty.
+    pub fn drain_journal_first(&mut self) {
+        self.phase.recovery().findings.must_drain = true;
     }
 
     pub fn is_ready(&self) -> bool {
@@ -492,6 +503,12 @@ impl Store {
         self.disk.is_busy()
     }
 
+    /// Whether writes are held back to the rate of write-back. They are slow then, but the disk has no fault.
+    #[inline]
+    pub fn is_throttling(&self, now: Timestamp) -> bool {
+        self.throttle.is_throttling(now)
+    }
+
     /// Counters of the read cache; all zeros without one.
     pub fn cache_stat(&self) -> CacheStat {
         self.disk.cache.as_ref().map_or_else(CacheStat::default, Cache::stat)
@@ -517,11 +534,11 @@ impl Store {
         if !self.is_ready() {
             return true;
         }
-        let target = self.writeback.flush_target();
-        if self.writeback.committed() < target {
-            self.start_checkpoint(io);
+        if self.writeback.is_flushed(self.writes.applied_before()) {
+            return true;
         }
-        self.writeback.committed() >= target || self.writeback.lacks_space()
+        self.start_checkpoint(io);
+        self.writeback.lacks_space()
     }
 
     /// Starts a pass of the metadata scrub. Each [`Store::read_back`] reads a part.
@@ -600,6 +617,10 @@ impl Store {
                 self.writeback.hurry(parts!(self, io))
             }
             PACE_TIMER => self.writeback.on_pace_timer(parts!(self, io)),
+            THROTTLE_TIMER => {
+                self.throttle.on_timer();
+                self.release_throttled(io);
+            }
             DISK_FULL_TIMER => self.writeback.retry_writes(parts!(self, io)),
             SAVE_CACHE_TIMER => {
                 self.save_cache(io);
@@ -681,8 +702,8 @@ impl Store {
                 self.writes.record_durable(token, position, payload_at);
                 self.write_part_done(io, token)?;
             }
-            (JournalOutcome::Replayed { meta, payload, payload_at, .. }, phase) => {
-                phase.recovery().add_record(&self.disk, &meta, payload, payload_at)?;
+            (JournalOutcome::Replayed { position, meta, payload, payload_at }, phase) => {
+                phase.recovery().add_record(&self.disk, position, &meta, payload, payload_at)?;
             }
             (JournalOutcome::Ready, phase) => {
                 self.writeback = Writeback::new(phase.recovery().journal_ready(io, &mut self.disk)?);
@@ -750,10 +771,12 @@ impl Store {
     }
 
     fn become_ready(&mut self, io: &mut dyn Io) {
-        assert_eq!(self.disk.journal.used_bytes(), 0, "the first checkpoint trims all records");
         let Phase::FirstCheckpoint(findings) = std::mem::replace(&mut self.phase, Phase::Ready) else {
             unreachable!("a store becomes ready once")
         };
+        let is_behind = self.writeback.is_behind();
+        assert!(is_behind || self.disk.journal.used_bytes() == 0, "a checkpoint has left records");
+        assert!(!is_behind || !findings.must_drain, "the journal is not drained");
         self.outcomes.push(Outcome::Ready);
         let damaged = findings.damaged.iter().filter(|(chunk, _)| self.chunks.get(*chunk).is_some());
         self.outcomes.extend(damaged.map(|&(chunk, block)| Outcome::Damaged { chunk, block }));
@@ -764,6 +787,9 @@ impl Store {
         self.migrate(io);
         if findings.needs_leak_scan() {
             self.leak_scan.start(parts!(self, io), &mut self.writeback);
+        }
+        if is_behind {
+            self.start_checkpoint(io);
         }
     }
 
@@ -808,8 +834,43 @@ impl Store {
         self.start(io, request);
     }
 
-    /// Starts a request once the map pages it needs are in memory.
+    /// Starts a request, or holds it back if it is a write of a file that has had its share of the write-back.
     fn start(&mut self, io: &mut dyn Io, request: Request) {
+        if let Request::Write(_, op) = &request
+            && let Some(pressure) = self.pressure(io)
+        {
+            let (id, Lock { blocks, .. }) = request.lock();
+            let cost = pressure.cost(&self.chunks[id], self.chunks.pending.contains(id), &blocks);
+            if let Some(turn) = self.throttle.charge(io.now(), pressure, op.stamp.lease, cost) {
+                let id = self.suspended.wait_for_throttle(parts!(self, io), request);
+                return self.throttle.hold(io, turn, id);
+            }
+        }
+        self.prepare(io, request);
+    }
+
+    #[inline]
+    fn pressure(&mut self, io: &mut dyn Io) -> Option<Pressure> {
+        Pressure::of(parts!(self, io), self.writeback.meter())
+    }
+
+    fn release_throttled(&mut self, io: &mut dyn Io) {
+        let pressure = self.pressure(io);
+        while let Some(id) = self.throttle.release(io, pressure) {
+            self.prepare_again(io, id);
+        }
+        self.throttle.prune(pressure);
+    }
+
+    fn prepare_again(&mut self, io: &mut dyn Io, id: u64) {
+        let (request, _) = self.suspended.resume(&mut self.chunks, id);
+        let (chunk, _) = request.lock();
+        self.prepare(io, request);
+        self.start_queued(io, chunk);
+    }
+
+    /// Dispatches a request once the map pages it needs are in memory.
+    fn prepare(&mut self, io: &mut dyn Io, request: Request) {
         // The free space decides whether a write waits for a clone, and which map pages it needs.
         if matches!(request, Request::Write(..)) {
             self.admission.refresh(io);
@@ -1085,12 +1146,13 @@ impl Store {
 
     // ---- checkpoints ----
 
-    /// Whether the journal or the overlay is filling up.
+    /// Whether the journal or the overlay is filling up, or the backlog is long enough for a checkpoint.
     fn is_pressed(&self) -> bool {
         let (used, total) = self.journal_fill();
         used > total / 2
             || self.chunks.backlog.in_memory > max_blocks_in_memory(&self.disk.config) / 2
             || self.writes.stalled() > 0
+            || self.writeback.meter().time_for(&self.chunks.backlog) > CHECKPOINT_TIME
     }
 
     /// Whether requests wait for the end of a checkpoint.
@@ -1109,9 +1171,22 @@ impl Store {
             self.writeback.hurry(parts!(self, io));
         } else {
             self.check_space_to_migrate(io);
-            let (cut, is_urgent) = (self.writes.applied_before(), self.requests_wait());
-            let started = self.writeback.start(parts!(self, io), cut, is_urgent);
+            let (applied_before, is_urgent) = (self.writes.applied_before(), self.requests_wait());
+            let takes_all = self.needs_all_trimmed();
+            let started = self.writeback.start(parts!(self, io), applied_before, takes_all, is_urgent);
             self.check(started);
+        }
+    }
+
+    /// Whether the next checkpoint must trim all records, however long that takes.
+    fn needs_all_trimmed(&self) -> bool {
+        match &self.phase {
+            // A replay can't tell which blocks have extents already, so free space may look scarcer than it is.
+            Phase::FirstCheckpoint(findings) => {
+                findings.needs_empty_journal() || self.admission.is_tight(&self.space, &self.chunks)
+            }
+            // A record that stayed could name an extent of a lost map page again, after the scan has freed it.
+            _ => self.leak_scan.is_running() || self.space.has_leaks(),
         }
     }
 
@@ -1128,7 +1203,7 @@ impl Store {
                 // New data that waits for this checkpoint is refused now.
                 self.space_changed = true;
             }
-            Progress::Committed(clones) => {
+            Progress::Committed { clones, is_periodic } => {
                 self.space.checkpoint_committed(self.writeback.committed(), self.reads.oldest());
                 if self.space.has_vacated() {
                     self.writeback.mark_dirty(io);
@@ -1136,20 +1211,29 @@ impl Store {
                 self.scrub.checkpoint_committed(parts!(self, io), &mut self.writeback);
                 clones.into_iter().for_each(|clone| self.end(io, clone.end()));
                 self.space_changed = true;
-                for id in self.suspended.take_held_up() {
-                    let (request, _) = self.suspended.resume(&mut self.chunks, id);
-                    let (chunk, _) = request.lock();
-                    self.start(io, request);
-                    self.start_queued(io, chunk);
-                }
-                if self.writeback.clones_wait()
-                    || !self.chunks.pending.before(self.writes.applied_before()).is_empty()
-                {
-                    self.start_checkpoint(io);
-                }
+                self.suspended.take_held_up().into_iter().for_each(|id| self.prepare_again(io, id));
+                self.release_throttled(io);
+                self.continue_writeback(io, is_periodic);
             }
         }
         Ok(())
+    }
+
+    /// After a checkpoint: starts the next one if that must not wait for the timer.
+    fn continue_writeback(&mut self, io: &mut dyn Io, was_periodic: bool) {
+        if !self.is_ready() {
+            return;
+        }
+        if self.writeback.clones_wait()
+            || !self.chunks.pending.before(self.writes.applied_before()).is_empty()
+        {
+            self.start_checkpoint(io);
+        } else if self.writeback.is_behind() && !self.writeback.is_running() {
+            self.start_checkpoint(io);
+            if was_periodic {
+                self.writeback.mark_periodic();
+            }
+        }
     }
 }
 

@@ -1,4 +1,5 @@
-//! Requests that have not started yet, and the table of those that wait for map pages, free extents or pending clones.
+//! Requests that have not started yet, and the table of those that wait for map pages, free extents, pending clones or
+//! the throttle.
 
 use super::chunks::Chunks;
 use super::pages::cache::{PageId, Waiter};
@@ -230,6 +231,11 @@ impl Suspended {
     pub fn wait_for_clones(&mut self, parts: &mut Parts, request: Request) {
         let id = self.add(parts, request, 0);
         self.held_up.push(id);
+    }
+
+    /// Returns the id under which the throttle releases the write.
+    pub fn wait_for_throttle(&mut self, parts: &mut Parts, request: Request) -> u64 {
+        self.add(parts, request, 0)
     }
 
     pub fn take_held_up(&mut self) -> Vec<u64> {

@@ -1,5 +1,6 @@
 //! The store over a virtual disk: round trips, random work with crashes, corruption, space.
 
+mod backlog;
 mod clones;
 mod cuts;
 mod flips;
@@ -266,8 +267,12 @@ impl Bench {
         self.next
     }
 
-    /// Checks that map pages name exactly the taken extents, as often as `shares` says. (Nothing is in flight.)
+    /// Checks that map pages name exactly the taken extents, as often as `shares` says. Nothing is in flight, except
+    /// the write-back of a replayed journal.
     fn check_extents(&mut self, seed: u64) {
+        if self.store.writeback.is_behind() {
+            self.apply();
+        }
         let mut named: SortedMap<u32, u16> = SortedMap::new();
         for (id, chunk) in self.store.chunks.iter() {
             for number in bits(chunk.exists) {

@@ -8,7 +8,7 @@
 //! - memory changes only when a write is durable, all at once;
 //! - the journal is not trimmed beyond the first record of a write that has not taken effect.
 
-use super::chunks::overlay::{Held, max_blocks_in_memory};
+use super::chunks::overlay::{Held, NewBlock, max_blocks_in_memory};
 use super::chunks::{Awaited, Chunks};
 use super::disk::{Disk, File, Op};
 use super::order::Order;
@@ -445,6 +445,7 @@ impl Write {
             replaced.extend(chunk.replace_extent(nth, extent, crcs, backlog));
             space.extents.refer(extent);
         }
+        let position = self.first_position.expect("it is durable");
         for small in small {
             let held = if backlog.in_memory >= max_blocks_in_memory(&disk.config) {
                 Held::Journal(self.payloads_at[small.record]).block(small.number)
@@ -455,7 +456,11 @@ impl Write {
                 Held::Memory(Buf::from_slice(&small.data))
             };
             let needs_extent = chunk.extent(small.block / EXTENT_BLOCKS).is_none_or(|e| space.is_shared(e));
-            chunk.put_overlay(small.block, held, small.crc, needs_extent, backlog);
+            chunk.put_overlay(
+                small.block,
+                NewBlock { held, crc: small.crc, position, needs_extent },
+                backlog,
+            );
         }
         replaced
     }

@@ -71,6 +71,14 @@ pub enum Sabotage {
     KeepMapsOfClone,
     /// A chunk server overwrites units that other chunks share.
     KeepSharedUnits,
+    /// A checkpoint writes all waiting blocks, however long that takes.
+    UnboundedCheckpoints,
+    /// Small writes go at full speed until the journal is full.
+    NeverThrottle,
+    /// The writes of all files wait in one queue while write-back is behind.
+    ThrottleAllAlike,
+    /// A replica that throttles writes is reported as slow.
+    BlameThrottling,
     /// A pending clone reads holes in the place of the blocks of its original.
     CloneIgnoresOriginal,
     /// A payload that arrives late through a chain is stored, even over newer data.

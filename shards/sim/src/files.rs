@@ -7,7 +7,13 @@ use std::io;
 
 /// The result of requesting a disk operation: submitted to the disk, or refused by the checks.
 pub(super) enum Asked {
-    Ticket { ticket: u64, extra: std::time::Duration, bytes: u64 },
+    /// `at`: the open file and the offset, if it concerns one.
+    Ticket {
+        ticket: u64,
+        extra: std::time::Duration,
+        bytes: u64,
+        at: Option<(FileHandle, u64)>,
+    },
     Refused(io::Error),
 }
 
@@ -31,6 +37,10 @@ impl OpenFiles {
         self.files.get(file.0 as usize).expect("a handle given by open")
     }
 
+    pub fn path(&self, file: FileHandle) -> &str {
+        &self.get(file).2
+    }
+
     pub fn len(&self, disk: &VirtualDisk, file: FileHandle) -> u64 {
         disk.file_len(self.get(file).0)
     }
@@ -40,9 +50,10 @@ impl OpenFiles {
     }
 
     pub fn read(&self, disk: &mut VirtualDisk, file: FileHandle, offset: u64, len: usize) -> Asked {
+        let at = Some((file, offset));
         let (file, how, path) = self.get(file);
         match check_direct(*how, offset, len, None, path) {
-            Ok(()) => submit(disk, DiskOp::Read { file: *file, offset, len }, len as u64),
+            Ok(()) => submit(disk, DiskOp::Read { file: *file, offset, len }, len as u64, at),
             Err(e) => Asked::Refused(e),
         }
     }
@@ -55,27 +66,28 @@ impl OpenFiles {
         parts: Vec<Buf>,
         durability: Durability,
     ) -> Asked {
+        let at = Some((file, offset));
         let (file, how, path) = self.get(file);
         let len: usize = parts.iter().map(|p| p.len()).sum();
         if how.read_only {
             return Asked::Refused(io::Error::from_raw_os_error(libc::EBADF));
         }
         match check_direct(*how, offset, len, Some(&parts), path) {
-            Ok(()) => submit(disk, DiskOp::Write { file: *file, offset, parts, durability }, len as u64),
+            Ok(()) => submit(disk, DiskOp::Write { file: *file, offset, parts, durability }, len as u64, at),
             Err(e) => Asked::Refused(e),
         }
     }
 
     pub fn sync(&self, disk: &mut VirtualDisk, file: FileHandle) -> Asked {
-        submit(disk, DiskOp::Sync { file: self.get(file).0 }, 0)
+        submit(disk, DiskOp::Sync { file: self.get(file).0 }, 0, Some((file, 0)))
     }
 
     pub fn punch(&self, disk: &mut VirtualDisk, file: FileHandle, offset: u64, len: u64) -> Asked {
-        submit(disk, DiskOp::Punch { file: self.get(file).0, offset, len }, 0)
+        submit(disk, DiskOp::Punch { file: self.get(file).0, offset, len }, 0, Some((file, offset)))
     }
 }
 
-pub(super) fn submit(disk: &mut VirtualDisk, op: DiskOp, bytes: u64) -> Asked {
+pub(super) fn submit(disk: &mut VirtualDisk, op: DiskOp, bytes: u64, at: Option<(FileHandle, u64)>) -> Asked {
     let (ticket, extra) = disk.submit(op);
-    Asked::Ticket { ticket, extra, bytes }
+    Asked::Ticket { ticket, extra, bytes, at }
 }

@@ -7,6 +7,7 @@
 mod disk;
 mod faults;
 mod files;
+mod hard_disk;
 mod image;
 mod net;
 mod pages;
@@ -17,6 +18,7 @@ mod world;
 
 pub use disk::{CrashKind, DiskOp, SECTOR_BYTES, VirtualDisk};
 pub use faults::{FaultEffect, FaultOn, FaultRule};
+pub use hard_disk::HardDisk;
 pub use net::Weather;
 pub use rng::Rng;
 pub use test_io::{NetAsk, TestIo};

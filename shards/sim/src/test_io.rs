@@ -232,7 +232,7 @@ impl Io for TestIo {
     }
     fn put_blob(&mut self, path: &str, bytes: Vec<u8>, op: OpId) {
         let len = bytes.len() as u64;
-        let asked = submit(&mut self.disk, DiskOp::PutBlob { path: path.into(), bytes }, len);
+        let asked = submit(&mut self.disk, DiskOp::PutBlob { path: path.into(), bytes }, len, None);
         self.add(op, asked);
     }
     fn get_blob(&mut self, path: &str) -> io::Result<Option<Vec<u8>>> {

@@ -6,6 +6,7 @@
 
 use super::disk::{CrashKind, DiskOp, VirtualDisk};
 use super::files::{Asked, OpenFiles, submit};
+use super::hard_disk::HardDisk;
 use super::net::{Connection, End, Net, Packet, Side, Weather, Wire};
 use super::queue::Queue;
 use super::rng::Rng;
@@ -117,6 +118,7 @@ struct Host {
     paused_until: Timestamp,
     /// Factor by which disk operations are slower.
     slowness: u32,
+    hard_disk: Option<HardDisk>,
     stopped: Option<Result<(), String>>,
     wall_offset_ms: i64,
     clock: Clock,
@@ -202,6 +204,7 @@ impl World {
             next_conn: 1,
             paused_until: Timestamp(0),
             slowness: 1,
+            hard_disk: None,
             stopped: None,
             wall_offset_ms: 0,
             clock: Clock::default(),
@@ -295,6 +298,11 @@ impl World {
     /// Makes the disk of a host slower by this factor.
     pub fn set_slowness(&mut self, host: HostId, factor: u32) {
         self.hosts[host.0].slowness = factor.max(1);
+    }
+
+    /// Adds the times of a hard disk to the operations on the files that it holds.
+    pub fn set_hard_disk(&mut self, host: HostId, disk: HardDisk) {
+        self.hosts[host.0].hard_disk = Some(disk);
     }
 
     /// Moves the wall clock of a host.
@@ -732,8 +740,13 @@ impl World {
     fn disk_asked(&mut self, host: HostId, op: OpId, asked: Asked) {
         let life = self.hosts[host.0].life;
         match asked {
-            Asked::Ticket { ticket, extra, bytes } => {
-                let wait = self.disk_delay(host, bytes) + extra;
+            Asked::Ticket { ticket, extra, bytes, at } => {
+                let mut wait = self.disk_delay(host, bytes) + extra;
+                if let (Host { hard_disk: Some(disk), files, .. }, Some(at)) = (&mut self.hosts[host.0], at)
+                    && disk.holds(files.path(at.0))
+                {
+                    wait += disk.serve(self.now, at, bytes);
+                }
                 self.push(wait, Due::Disk(host, life, op, ticket));
             }
             Asked::Refused(e) => {
@@ -923,7 +936,7 @@ impl Io for NodeIo<'_> {
     }
     fn put_blob(&mut self, path: &str, bytes: Vec<u8>, op: OpId) {
         let len = bytes.len() as u64;
-        let asked = submit(&mut self.host().disk, DiskOp::PutBlob { path: path.into(), bytes }, len);
+        let asked = submit(&mut self.host().disk, DiskOp::PutBlob { path: path.into(), bytes }, len, None);
         self.world.disk_asked(self.host, op, asked);
     }
     fn get_blob(&mut self, path: &str) -> io::Result<Option<Vec<u8>>> {

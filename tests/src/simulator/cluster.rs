@@ -37,7 +37,7 @@ pub(super) struct Cs {
     /// One per shard.
     pub(super) hosts: Vec<HostId>,
     pub(super) id: CsId,
-    incarnation: u64,
+    pub(super) incarnation: u64,
 }
 
 pub struct Cluster {

@@ -18,6 +18,7 @@ pub mod coding;
 mod disasters;
 mod filler;
 mod guests;
+mod hard_disks;
 mod hosts;
 mod lane_races;
 mod lanes;

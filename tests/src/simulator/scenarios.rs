@@ -61,6 +61,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("groups-are-forked-ahead", super::relatives::groups_are_forked_ahead),
     ("fork-passes-checkpoint", super::relatives::fork_passes_checkpoint),
     ("fork-is-late", super::relatives::fork_is_late),
+    ("guest-floods-hard-disks", super::hard_disks::guest_floods_hard_disks),
 ];
 
 /// Runs a scenario, with or without a mutant. A panic of the product is a failure like others.

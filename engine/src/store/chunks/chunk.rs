@@ -5,7 +5,7 @@
 
 use super::loaded::LoadedPages;
 use super::locks::Locks;
-use super::overlay::{Backlog, Held, Overlay, OverlayBlock};
+use super::overlay::{Backlog, NewBlock, Overlay, OverlayBlock};
 use crate::ranges::merged;
 use crate::store::pages::checksums::MapCrcs;
 use crate::store::pages::{self, MapPage};
@@ -111,6 +111,17 @@ impl Chunk {
     pub fn needs_page(&self, number: u32) -> bool {
         let blocks = number * PAGE_BLOCKS..(number + 1) * PAGE_BLOCKS;
         self.dirty >> number & 1 == 1 || !self.locks.is_idle() || self.overlay.has_any(blocks)
+    }
+
+    /// A bit mask of the map pages that must be read for the blocks that are due ([`Overlay::due`]).
+    pub fn unloaded_pages(&self, due_before: Position) -> u128 {
+        match self.awaited & self.exists & !self.pages.mask() {
+            0 => 0,
+            unloaded => {
+                let due = self.overlay.due(due_before);
+                unloaded & due.fold(0, |mask, (block, _)| mask | 1 << (block / PAGE_BLOCKS))
+            }
+        }
     }
 
     /// See [`crate::store::Store::allocated_ranges`].
@@ -231,16 +242,9 @@ impl Chunk {
     }
 
     /// Adds the block of a small write.
-    pub fn put_overlay(
-        &mut self,
-        block: u32,
-        held: Held,
-        crc: BlockCrc,
-        needs_extent: bool,
-        backlog: &mut Backlog,
-    ) {
+    pub fn put_overlay(&mut self, block: u32, newer: NewBlock, backlog: &mut Backlog) {
         self.set_awaited(self.awaited | 1 << (block / PAGE_BLOCKS), backlog);
-        if let Some(older) = self.overlay.insert(block, backlog.add(held, crc, needs_extent)) {
+        if let Some(older) = self.overlay.insert(block, newer, backlog) {
             backlog.remove(older);
         }
     }

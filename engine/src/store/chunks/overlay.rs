@@ -5,15 +5,19 @@
 //! it has removed from the overlay. A read that began before its block left the overlay may therefore find other data
 //! there, and then repeats.
 
-use crate::store::{MAP_PAGE_MEMORY, StoreConfig, bits};
+use super::blocks_of;
+use crate::store::{EXTENT_BLOCKS, MAP_PAGE_MEMORY, MAX_BLOCKS, StoreConfig, bits};
 use shards::Buf;
+use shards::journal::Position;
 use shards::numbers::ByNumber;
 use shards::sorted::SortedMap;
 use std::ops::Range;
 use wire::{BLOCK_BYTES, BlockCrc};
 
 /// Memory per waiting block besides its data: its entry, and its share of the lists of a checkpoint.
-const ENTRY_MEMORY: u64 = 150;
+const ENTRY_MEMORY: u64 = 160;
+/// Adjacent blocks cost a disk request for each so many of them: their extents may be neighbours or not.
+pub const BLOCKS_PER_REQUEST: u32 = 2 * EXTENT_BLOCKS;
 
 /// Where the data of a waiting block is.
 #[derive(Clone)]
@@ -34,13 +38,25 @@ impl Held {
     }
 }
 
+/// A block of a small write whose record is durable.
+pub struct NewBlock {
+    pub held: Held,
+    pub crc: BlockCrc,
+    pub position: Position,
+    pub needs_extent: bool,
+}
+
 pub struct OverlayBlock {
     pub held: Held,
     pub crc: BlockCrc,
+    /// Of the first record of its write.
+    pub position: Position,
     /// Tells this version of the block from later ones.
     pub generation: u64,
     /// The block may need a new extent when it is written back.
     needs_extent: bool,
+    /// No neighbour was waiting when it came, so it needs a disk request of its own.
+    is_apart: bool,
 }
 
 /// The waiting blocks of one chunk. Each small write looks one up and adds one, which in a sorted map of thousands takes a
@@ -66,10 +82,12 @@ impl Overlay {
         self.blocks.get(&block)
     }
 
-    /// Returns the older version.
-    pub fn insert(&mut self, block: u32, newer: OverlayBlock) -> Option<OverlayBlock> {
-        *self.groups.entry(block / GROUP_BLOCKS).or_default() |= 1 << (block % GROUP_BLOCKS);
-        self.blocks.insert(block, newer)
+    /// Returns the older version, which still counts in the backlog.
+    pub fn insert(&mut self, block: u32, newer: NewBlock, backlog: &mut Backlog) -> Option<OverlayBlock> {
+        let (mask, bit) = (self.groups.entry(block / GROUP_BLOCKS).or_default(), 1 << (block % GROUP_BLOCKS));
+        *mask |= bit;
+        let is_apart = *mask & (bit << 1 | bit >> 1) == 0;
+        self.blocks.insert(block, backlog.add(newer, is_apart))
     }
 
     pub fn remove(&mut self, block: u32) -> Option<OverlayBlock> {
@@ -106,6 +124,22 @@ impl Overlay {
         self.numbers(blocks).map(|number| (number, &self.blocks[&number]))
     }
 
+    /// The blocks of those extents that have one from a record before this position, in order. The later ones of such
+    /// an extent need no seek of their own, and a copy of the extent must not lack them.
+    pub fn due(&self, before: Position) -> impl Iterator<Item = (u32, &OverlayBlock)> {
+        let mut known: Option<(u32, bool)> = None;
+        self.range(0..MAX_BLOCKS).filter(move |(number, block)| {
+            let nth = number / EXTENT_BLOCKS;
+            let is_due = match known {
+                _ if block.position < before => true,
+                Some((of, is_due)) if of == nth => is_due,
+                _ => self.range(blocks_of(nth)).any(|(_, other)| other.position < before),
+            };
+            known = Some((nth, is_due));
+            is_due
+        })
+    }
+
     /// In no particular order.
     pub fn into_blocks(self) -> impl Iterator<Item = OverlayBlock> {
         self.blocks.into_values()
@@ -117,6 +151,8 @@ impl Overlay {
 pub struct Backlog {
     pub blocks: usize,
     pub in_memory: usize,
+    /// Blocks that need a disk request of their own.
+    apart: usize,
     /// Upper bound for the extents that these blocks need.
     pub extents: usize,
     /// Number of map pages in the `awaited` masks of all chunks.
@@ -126,18 +162,30 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    pub(super) fn add(&mut self, held: Held, crc: BlockCrc, needs_extent: bool) -> OverlayBlock {
+    fn add(
+        &mut self,
+        NewBlock { held, crc, position, needs_extent }: NewBlock,
+        is_apart: bool,
+    ) -> OverlayBlock {
         self.blocks += 1;
+        self.apart += usize::from(is_apart);
         self.in_memory += usize::from(matches!(held, Held::Memory(_)));
         self.extents += usize::from(needs_extent);
         self.generation += 1;
-        OverlayBlock { held, crc, generation: self.generation, needs_extent }
+        OverlayBlock { held, crc, position, generation: self.generation, needs_extent, is_apart }
     }
 
     pub fn remove(&mut self, block: OverlayBlock) {
         self.blocks -= 1;
+        self.apart -= usize::from(block.is_apart);
         self.in_memory -= usize::from(matches!(block.held, Held::Memory(_)));
         self.extents -= usize::from(block.needs_extent);
+    }
+
+    /// About how many disk requests the write-back of all blocks takes.
+    #[inline]
+    pub fn requests(&self) -> u64 {
+        (self.apart + self.blocks / BLOCKS_PER_REQUEST as usize) as u64 + u64::from(self.map_pages)
     }
 
     /// Whether small writes must wait for a checkpoint.
@@ -176,8 +224,13 @@ mod tests {
             let number = block();
             // It fills and drains in turns.
             let older = if step / 2_500 % 2 == 0 {
-                let newer = backlog.add(Held::Journal(0), BlockCrc(1), false);
-                (model.insert(number, newer.generation), overlay.insert(number, newer))
+                let (held, crc, position) = (Held::Journal(0), BlockCrc(1), Position(step));
+                let older = overlay.insert(
+                    number,
+                    NewBlock { held, crc, position, needs_extent: false },
+                    &mut backlog,
+                );
+                (model.insert(number, backlog.generation), older)
             } else {
                 (model.remove(&number), overlay.remove(number))
             };

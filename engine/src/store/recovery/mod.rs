@@ -7,8 +7,8 @@
 //! 5. the CRCs of the map pages are loaded and verified against the index (map_crcs.rs);
 //! 6. the records are applied (replay.rs).
 //!
-//! The store then writes everything back before it accepts requests, because incomplete large writes must not be judged
-//! again once their extents have new owners.
+//! The store accepts requests after one checkpoint, and serves the remaining blocks from the journal. That checkpoint
+//! writes everything back if a large write is incomplete: it must not be judged again once its extents have new owners.
 //!
 //! Nothing here is asserted of what the disk returns: a contradiction is an error that names the file.
 
@@ -58,11 +58,18 @@ pub(super) struct Findings {
     /// A leak scan was not complete when the store stopped.
     pub unfinished_scan: bool,
     pub rebuilt_checksums: bool,
+    /// A large write is incomplete, or the caller needs an empty journal.
+    pub must_drain: bool,
 }
 
 impl Findings {
     pub fn needs_leak_scan(&self) -> bool {
         self.lost_pages || self.unfinished_scan
+    }
+
+    /// Whether the first checkpoint must trim all records.
+    pub fn needs_empty_journal(&self) -> bool {
+        self.must_drain || self.needs_leak_scan() || !self.damaged.is_empty()
     }
 }
 
@@ -79,11 +86,12 @@ impl Recovery {
     pub fn add_record(
         &mut self,
         disk: &Disk,
+        position: Position,
         meta: &[u8],
         payload: Buf,
         payload_at: u64,
     ) -> Result<(), StoreError> {
-        let added = self.replay.add(disk.config.overlay_bytes, meta, payload, payload_at);
+        let added = self.replay.add(disk.config.overlay_bytes, position, meta, payload, payload_at);
         added.map_err(|found| disk.corrupt(File::Journal, 0, "a chunk store record", found))
     }
 

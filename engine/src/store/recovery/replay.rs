@@ -1,6 +1,6 @@
 //! Applies the journal's records to the committed checkpoint.
 //!
-//! Only map pages that records touch are read. For large writes, the data must be checked: their record and their
+//! Only the map pages that records change are read, which a small write does not. For large writes, the data must be checked: their record and their
 //! extents are written at the same time, so after a crash there may be a record without the data. An extent is accepted
 //! if each of its blocks matches the record or is covered by a later small write or discard (which may have reached the
 //! extent). It is accepted unread if the write is known to have been acknowledged (its sequence is committed): then a
@@ -15,7 +15,7 @@
 //! after all records were applied.)
 
 use super::{Findings, READS_AT_ONCE, RecoveryOp};
-use crate::store::chunks::overlay::Held;
+use crate::store::chunks::overlay::{Held, NewBlock};
 use crate::store::chunks::{Awaited, Chunks, blocks_of};
 use crate::store::disk::{File, Op};
 use crate::store::pages::cache::{PageId, Waiter};
@@ -47,7 +47,7 @@ type References = SortedMap<u32, u32>;
 /// Its methods return whether the replay is complete.
 #[derive(Default)]
 pub struct Replay {
-    records: Vec<(Record, Held)>,
+    records: Vec<(Record, Held, Position)>,
     /// Total size of the payloads that are in memory.
     held_bytes: u64,
     to_load: Vec<PageId>,
@@ -58,13 +58,20 @@ pub struct Replay {
 
 impl Replay {
     /// Takes the next record. Payloads beyond `max_bytes` stay in the journal. The error says what was found.
-    pub fn add(&mut self, max_bytes: u64, meta: &[u8], payload: Buf, payload_at: u64) -> Result<(), String> {
+    pub fn add(
+        &mut self,
+        max_bytes: u64,
+        position: Position,
+        meta: &[u8],
+        payload: Buf,
+        payload_at: u64,
+    ) -> Result<(), String> {
         let record = Record::decode(meta)?.checked(payload.len())?;
         let fits = self.held_bytes + payload.len() as u64 <= max_bytes;
         self.held_bytes += if fits { payload.len() as u64 } else { 0 };
         // Copy it: a slice would keep the whole MiB that was read with it in memory.
         let held = if fits { Held::Memory(Buf::from_slice(&payload)) } else { Held::Journal(payload_at) };
-        self.records.push((record, held));
+        self.records.push((record, held, position));
         Ok(())
     }
 
@@ -72,8 +79,12 @@ impl Replay {
     pub fn start(&mut self, parts: &mut Parts, findings: &mut Findings) -> Result<bool, StoreError> {
         self.forget_failed();
         let mut touched: SortedMap<ChunkId, u128> = SortedMap::new();
-        for (record, _) in &self.records {
-            let pages = if record.kind == Kind::Delete { u128::MAX } else { pages_of(&record.blocks) };
+        for (record, ..) in &self.records {
+            let pages = match &record.kind {
+                Kind::Delete => u128::MAX,
+                Kind::Write { crcs } if !crcs.contains(&BlockCrc::HOLE) => 0,
+                _ => pages_of(&record.blocks),
+            };
             *touched.entry(record.chunk).or_default() |= pages;
             if let Kind::Clone { from } = record.kind {
                 touched.insert(from, u128::MAX);
@@ -91,7 +102,7 @@ impl Replay {
     fn forget_failed(&mut self) {
         let mut failed: Vec<(ChunkId, Range<u32>, usize)> = Vec::new();
         self.records.reverse();
-        self.records.retain(|(record, _)| {
+        self.records.retain(|(record, ..)| {
             if record.kind == Kind::Failed {
                 failed.push((record.chunk, record.blocks.clone(), record.blocks.len()));
                 return false;
@@ -135,7 +146,7 @@ impl Replay {
     fn find_unconfirmed(&mut self, chunks: &Chunks) {
         // What the checkpoint and later records say.
         let mut committed: SortedMap<ChunkId, Sequence> = SortedMap::new();
-        for (index, (record, _)) in self.records.iter().enumerate().rev() {
+        for (index, (record, ..)) in self.records.iter().enumerate().rev() {
             // A clone claims all writes of its original, so none of these may count as cut off.
             let id = if let Kind::Clone { from } = record.kind { from } else { record.chunk };
             let in_checkpoint = || chunks.get(id).map_or(Sequence(0), |c| c.info.committed);
@@ -213,7 +224,7 @@ impl Replay {
         let (chunk, later) = (self.records[written.0].0.chunk, &self.records[written.0 + 1..]);
         // A later large write uses extents of its own, so it has changed nothing here, and it may itself be incomplete.
         let is_covered = |block: u32| {
-            later.iter().any(|(r, _)| {
+            later.iter().any(|(r, ..)| {
                 let overwrites = !matches!(r.kind, Kind::LargeWrite { .. }) && r.blocks.contains(&block);
                 r.chunk == chunk && (overwrites || r.kind == Kind::Delete)
             })
@@ -228,18 +239,18 @@ impl Replay {
     fn apply(self, parts: &mut Parts, findings: &mut Findings) -> Result<(), StoreError> {
         let before = checked_references(parts)?;
         let mut torn = Torn::new();
-        for (index, (record, payload)) in self.records.into_iter().enumerate() {
+        for (index, (record, payload, position)) in self.records.into_iter().enumerate() {
             if !suits_pending_clones(parts.chunks, &record) {
                 let found = format!("one for chunk {} that a pending clone rules out", record.chunk);
                 return Err(parts.disk.corrupt(File::Journal, 0, "a chunk store record", found));
             }
             if let Kind::Clone { from } = record.kind {
-                add_clone(parts.chunks, findings, from, &record);
+                add_clone(parts.chunks, findings, from, &record, position);
             }
             let is_accepted = |number| self.accepted.contains(&(index, number));
-            apply_record(parts.chunks, record, payload, is_accepted, &mut torn);
+            apply_record(parts.chunks, record, payload, position, is_accepted, &mut torn);
         }
-        mark_torn(parts, findings, &torn);
+        mark_torn(parts, findings, &torn, &before);
         update_references(parts, findings, &before)
     }
 }
@@ -257,9 +268,15 @@ fn suits_pending_clones(chunks: &Chunks, record: &Record) -> bool {
     }
 }
 
-fn add_clone(chunks: &mut Chunks, findings: &mut Findings, from: ChunkId, record: &Record) {
+fn add_clone(
+    chunks: &mut Chunks,
+    findings: &mut Findings,
+    from: ChunkId,
+    record: &Record,
+    position: Position,
+) {
     chunks.pending.add(from, record.chunk);
-    chunks.pending.recorded(record.chunk, Position(0));
+    chunks.pending.recorded(record.chunk, position);
     chunks.note_committed(from, record.stamp.committed);
     let damage = findings.damaged.iter().filter(|(of, _)| *of == from);
     let inherited: Vec<_> = damage.map(|(_, block)| (record.chunk, *block)).collect();
@@ -270,6 +287,7 @@ fn apply_record(
     chunks: &mut Chunks,
     record: Record,
     payload: Held,
+    position: Position,
     is_accepted: impl Fn(u32) -> bool,
     torn: &mut Torn,
 ) {
@@ -286,7 +304,8 @@ fn apply_record(
     match record.kind {
         Kind::Write { crcs } => {
             for (number, (block, crc)) in record.blocks.clone().zip(crcs).enumerate() {
-                chunk.put_overlay(block, payload.block(number), crc, true, backlog);
+                let newer = NewBlock { held: payload.block(number), crc, position, needs_extent: true };
+                chunk.put_overlay(block, newer, backlog);
                 // A checkpoint may have put it into the map page, so that a later discard found the extent empty.
                 let nth = block / EXTENT_BLOCKS;
                 if crc == BlockCrc::HOLE && chunk.extent(nth).is_some() {
@@ -310,6 +329,7 @@ fn apply_record(
         Kind::Delete | Kind::Failed => unreachable!("these are handled before"),
     }
     if !record.blocks.is_empty() {
+        chunk.written_before = Position(position.0 + 1);
         chunk.add_to_tail(record.stamp.sequence, &record.blocks);
     }
 }
@@ -317,15 +337,23 @@ fn apply_record(
 /// Notes which chunks have incomplete large writes. Marks the blocks of one as lost if their previous extent belongs to
 /// another chunk by now: an extent is only reused after its replacement is durable, so the write must have been
 /// complete once.
-fn mark_torn(parts: &mut Parts, findings: &mut Findings, torn: &Torn) {
+fn mark_torn(parts: &mut Parts, findings: &mut Findings, torn: &Torn, before: &References) {
     if torn.is_empty() {
         return;
     }
+    findings.must_drain = true;
+    let may_leak = findings.needs_leak_scan();
     let references = references(parts.chunks);
     for (&(id, nth), &(sequence, generation)) in torn {
         parts.chunks.note_torn(id, TailEntry::new(sequence, &blocks_of(nth)));
         let (chunk, backlog) = parts.chunks.with_backlog(id);
-        let is_reused = |extent: &u32| references[extent] > 1 + u32::from(parts.space.shares.of(*extent));
+        // A checkpoint may have given the extent to a map page that no record changes.
+        let is_of_unread_page = |extent: &u32| {
+            !may_leak && !before.contains_key(extent) && parts.space.extents.is_referenced(*extent)
+        };
+        let is_reused = |extent: &u32| {
+            references[extent] > 1 + u32::from(parts.space.shares.of(*extent)) || is_of_unread_page(extent)
+        };
         if let Some(extent) = chunk.extent(nth).filter(is_reused) {
             let block = nth * EXTENT_BLOCKS;
             tracing::error!(
@@ -377,7 +405,7 @@ fn update_references(parts: &mut Parts, findings: &Findings, before: &References
     for &extent in after.keys().filter(|extent| !before.contains_key(extent)) {
         // Extents of a lost page are already marked as taken. A record may have put such an extent back in its place,
         // or one may have freed it and another reused it for a different page.
-        let may_be_of_lost_page = findings.lost_pages && parts.space.extents.is_referenced(extent);
+        let may_be_of_lost_page = findings.needs_leak_scan() && parts.space.extents.is_referenced(extent);
         if !may_be_of_lost_page && !parts.space.extents.claim(extent) {
             return Err(two_owners(parts, extent));
         }

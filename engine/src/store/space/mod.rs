@@ -73,7 +73,11 @@ impl Space {
 
     /// Whether a further checkpoint would free something.
     pub fn waits_for_checkpoint(&self) -> bool {
-        self.has_vacated() || !self.leaked.is_empty()
+        self.has_vacated() || self.has_leaks()
+    }
+
+    pub fn has_leaks(&self) -> bool {
+        !self.leaked.is_empty()
     }
 
     /// Whether a leak scan has found extents that this checkpoint may not have recorded as free.

@@ -182,6 +182,14 @@ fn random_work_on_clones_with_crashes_keeps_every_acknowledged_block() {
 }
 
 #[test]
+fn random_work_with_crashes_and_checkpoints_that_leave_most_records_keeps_every_acknowledged_block() {
+    let stats = on_all_cores(seeds(), |seed| {
+        writeback::with_budget(1 + seed % 8, || Work::new(seed, Bench::with_cache()).run().1)
+    });
+    assert!(stats.iter().all(|s| s.damaged == 0), "stale blocks were met");
+}
+
+#[test]
 fn random_work_with_crashes_and_a_cache_returns_nothing_stale() {
     // Nothing damages the cache here, so the versions alone must reveal outdated data, never the checksums.
     let stats = on_all_cores(seeds(), |seed| Work::new(seed, Bench::with_cache()).run().1);
@@ -257,7 +265,11 @@ impl Work {
             totals.damaged += stat.damaged;
             self.b = self.b.crash(seed * 7 + life);
             assert_eq!(self.b.broken, None, "seed {seed}");
-            self.b.check_extents(seed);
+            // The checks would end the write-back of the replayed journal, which the next life should meet too.
+            let works_at_once = life < 3 && self.b.store.writeback.is_behind() && self.random.one_in(2);
+            if !works_at_once {
+                self.b.check_extents(seed);
+            }
             self.under_way.clear();
             self.sharing.clear();
             // An unacknowledged clone exists completely or not at all.
@@ -266,7 +278,9 @@ impl Work {
                     self.add_clone(clone, content);
                 }
             }
-            self.check();
+            if !works_at_once {
+                self.check();
+            }
         }
         (self.clones_made, totals)
     }

@@ -104,6 +104,13 @@ fn crash_cuts_while_few_extents_are_emptied_and_reused_keep_every_acknowledged_b
     on_all_cores(runs(), |seed| Work { is_dense: true, ..Work::new(seed + 1) }.run());
 }
 
+#[test]
+fn crash_cuts_in_checkpoints_that_leave_most_records_keep_every_acknowledged_block() {
+    on_all_cores(runs(), |seed| {
+        writeback::with_budget(2 + seed % 7, || Work { is_dense: seed % 2 == 1, ..Work::new(seed + 1) }.run())
+    });
+}
+
 fn runs() -> u64 {
     std::env::var("STORE_CUT_RUNS").map_or(4, |n| n.parse().expect("STORE_CUT_RUNS is a number"))
 }

@@ -11,7 +11,7 @@ fn checkpointing(capacity_bytes: u64) -> Bench {
     let config = StoreConfig { capacity_bytes, journal_bytes: 16 << 20, overlay_bytes: 4 << 20, ..config() };
     let mut b = Bench::open(TestIo::new(1), &config);
     (0..BLOCKS).for_each(|n| b.put(1, 2 * n, &[1], u64::from(n) + 1));
-    b.pass(CHECKPOINT_AFTER);
+    writeback::with_budget(2 * u64::from(BLOCKS), || b.pass(CHECKPOINT_AFTER));
     assert!(b.store.writeback.is_running());
     b
 }

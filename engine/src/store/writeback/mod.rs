@@ -1,5 +1,6 @@
 //! Checkpoints: copy small writes from the overlay to `data`, write the changed metadata pages, then trim the journal.
-//! Only one checkpoint runs at a time; requests continue meanwhile.
+//! Only one checkpoint runs at a time; requests continue meanwhile. It takes the oldest records, as many as the disk
+//! writes in a few seconds (scope.rs, meter.rs).
 //!
 //! Each [`Step`] starts when the previous one is complete. The journal's superblock trims the journal and commits the
 //! checkpoint's pages in one atomic write. After a crash before that, the previous checkpoint is still valid, and the
@@ -7,8 +8,10 @@
 
 mod gather;
 mod metadata;
+mod meter;
 mod pace;
 mod plan;
+mod scope;
 
 use super::chunks::overlay::max_blocks_in_memory;
 use super::clone::{self, Cloning, Work};
@@ -19,10 +22,15 @@ use super::pages::root::Root;
 use super::pages::{CheckpointId, PageKind};
 use super::{CHECKPOINT_AFTER, CHECKPOINT_TIMER, DISK_FULL_TIMER, Parts, StoreError, bits};
 use gather::{Gather, Gatherer};
+#[cfg(test)]
+pub(super) use meter::with_budget;
+pub(super) use meter::{CHECKPOINT_TIME, Meter};
 use pace::{BATCH_BLOCKS, Pace};
 use plan::{Plan, Reserved};
+use scope::Scope;
 use shards::journal::Position;
-use shards::{Buf, Durability, Io};
+use shards::sabotage::{Sabotage, on};
+use shards::{BLOCK_BYTES, Buf, Durability, Io};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::io;
@@ -60,8 +68,11 @@ pub(super) enum Progress {
     DiskFull {
         is_first: bool,
     },
-    /// The checkpoint is over, and these clones are durable or have failed.
-    Committed(Vec<Cloning>),
+    /// The checkpoint is over, and these clones are durable or have failed. `is_periodic`: nothing has hurried it.
+    Committed {
+        clones: Vec<Cloning>,
+        is_periodic: bool,
+    },
 }
 
 enum Step {
@@ -84,8 +95,9 @@ struct Checkpoint {
     step: Step,
     /// Operations of the step in progress, including `no_space`.
     in_flight: u32,
-    /// All records before this position were in memory when the checkpoint began.
-    cut: Position,
+    scope: Scope,
+    /// The most requests that the disk should have of it at once.
+    depth: u32,
     clones: Vec<Cloning>,
     /// The pending clones whose records are before the cut.
     pending: Vec<ChunkId>,
@@ -112,8 +124,12 @@ pub(super) struct Writeback {
     is_timer_set: bool,
     /// Clones that wait for a checkpoint.
     clones: Vec<Cloning>,
-    /// The checkpoint that a shutdown waits for.
-    flush_target: Option<CheckpointId>,
+    /// The cut of the committed checkpoint, and whether that has left older records for the next one.
+    trimmed: Position,
+    is_behind: bool,
+    /// A shutdown waits for this checkpoint, and until the journal is trimmed up to this position.
+    flush_target: Option<(CheckpointId, Position)>,
+    meter: Meter,
 }
 
 impl Writeback {
@@ -132,6 +148,15 @@ impl Writeback {
 
     pub fn is_running(&self) -> bool {
         self.running.is_some()
+    }
+
+    /// Whether the next checkpoint must follow at once.
+    pub fn is_behind(&self) -> bool {
+        self.is_behind
+    }
+
+    pub fn meter(&self) -> &Meter {
+        &self.meter
     }
 
     /// The running checkpoint waits because the file system is full.
@@ -162,9 +187,11 @@ impl Writeback {
         self.is_dirty
     }
 
-    /// The checkpoint that contains everything that had changed at the first call.
-    pub fn flush_target(&mut self) -> CheckpointId {
-        *self.flush_target.get_or_insert(CheckpointId(self.last.0 + u64::from(self.is_dirty)))
+    /// Whether the committed checkpoint contains everything that had changed at the first call.
+    pub fn is_flushed(&mut self, applied_before: Position) -> bool {
+        let next = CheckpointId(self.last.0 + u64::from(self.is_dirty));
+        let (checkpoint, position) = *self.flush_target.get_or_insert((next, applied_before));
+        self.committed >= checkpoint && self.trimmed >= position
     }
 
     pub fn add_clone(&mut self, io: &mut dyn Io, clone: Cloning) {
@@ -182,23 +209,35 @@ impl Writeback {
         !self.clones.is_empty()
     }
 
-    /// Starts a checkpoint that trims the journal up to `cut`. `is_urgent`, here and below: requests wait for it.
-    pub fn start(&mut self, parts: &mut Parts, cut: Position, is_urgent: bool) -> Result<(), StoreError> {
+    /// Starts a checkpoint that trims the journal up to `applied_before` at most, or exactly if it `takes_all`.
+    /// `is_urgent`, here and below: requests wait for it.
+    pub fn start(
+        &mut self,
+        parts: &mut Parts,
+        applied_before: Position,
+        takes_all: bool,
+        is_urgent: bool,
+    ) -> Result<(), StoreError> {
         assert!(self.running.is_none(), "two checkpoints run at once");
+        let budget = self.meter.budget(parts.disk.journal.total_bytes() / BLOCK_BYTES as u64);
+        let is_bounded = !takes_all && !on(Sabotage::UnboundedCheckpoints);
+        let scope = Scope::choose(parts.chunks, applied_before, is_bounded.then_some(budget));
+        let cut = scope.cut;
+        assert!(cut >= self.trimmed, "a waiting block or a running write has lost its record");
         let clones = self.clones.extract_if(.., |clone| clone.behind <= cut).collect();
         let chunks = &*parts.chunks;
-        let unloaded = |id| {
-            bits(chunks[id].awaited).filter(move |n| chunks[id].is_on_disk_only(*n)).map(move |n| (id, n))
-        };
+        let unloaded = |id| bits(chunks[id].unloaded_pages(scope.due_before)).map(move |n| (id, n));
         let step = Step::Load(chunks.dirty().flat_map(unloaded).collect());
         parts.space.pin_all();
         self.is_dirty = false;
+        self.meter.resume(parts.io.now());
         self.last = CheckpointId(self.last.0 + 1);
         self.running = Some(Checkpoint {
             id: self.last,
             step,
             in_flight: 0,
-            cut,
+            scope,
+            depth: 0,
             clones,
             pending: parts.chunks.pending.before(cut),
             reserved: None,
@@ -221,7 +260,7 @@ impl Writeback {
         let Some(checkpoint) = &mut self.running else { return };
         checkpoint.is_periodic = false;
         if checkpoint.pace.take().is_some() {
-            checkpoint.start_operations(parts, CALM_IN_FLIGHT);
+            self.end_pause(parts, CALM_IN_FLIGHT);
         }
     }
 
@@ -233,8 +272,15 @@ impl Writeback {
             self.hurry(parts);
         } else if pace.on_timer(now) {
             let keeps_up = checkpoint.in_flight == 0;
-            checkpoint.start_operations(parts, if keeps_up { BATCH_BLOCKS } else { CALM_IN_FLIGHT });
+            self.end_pause(parts, if keeps_up { BATCH_BLOCKS } else { CALM_IN_FLIGHT });
         }
+    }
+
+    fn end_pause(&mut self, parts: &mut Parts, max_in_flight: u32) {
+        if self.checkpoint().in_flight == 0 {
+            self.meter.resume(parts.io.now());
+        }
+        self.checkpoint().start_operations(parts, max_in_flight);
     }
 
     fn checkpoint(&mut self) -> &mut Checkpoint {
@@ -249,12 +295,16 @@ impl Writeback {
         } else if self.is_dirty {
             self.checkpoint().begin_pace(parts.io);
         }
+        // Reads go first. One request stays in flight, so that reads can't stop write-back.
+        let yields = self.meter.is_slow() && parts.disk.has_reads();
+        self.checkpoint().depth = if yields { 1 } else { self.meter.depth() };
         self.checkpoint().advance(parts, is_urgent)
     }
 
     /// A map page that the checkpoint waits for is in memory.
     pub fn page_done(&mut self, parts: &mut Parts, is_urgent: bool) -> Result<(), StoreError> {
         self.checkpoint().in_flight -= 1;
+        self.meter.request_done(parts.io.now());
         self.advance(parts, is_urgent)
     }
 
@@ -286,11 +336,13 @@ impl Writeback {
             }
             (_, Ok(_)) => checkpoint.in_flight -= 1,
         }
+        self.meter.request_done(parts.io.now());
         self.advance(parts, is_urgent).map(|()| Progress::Running)
     }
 
     /// Repeats the writes that found the file system full.
     pub fn retry_writes(&mut self, parts: &mut Parts) {
+        self.meter.resume(parts.io.now());
         for write in std::mem::take(&mut self.checkpoint().no_space) {
             write.start(parts);
         }
@@ -313,12 +365,18 @@ impl Writeback {
         let checkpoint = self.running.take().expect("its witness was written");
         assert!(checkpoint.id > self.committed && checkpoint.in_flight == 0);
         self.committed = checkpoint.id;
+        (self.trimmed, self.is_behind) = (checkpoint.scope.cut, checkpoint.scope.is_partial);
+        shards::slow_assert!(
+            parts.chunks.dirty().all(|id| parts.chunks[id].overlay.due(self.trimmed).next().is_none()),
+            "the record of a waiting block was trimmed"
+        );
+        self.meter.checkpoint_done();
         parts.chunks.index.checkpoint_committed();
         checkpoint.pending.iter().for_each(|id| parts.chunks.pending.committed(*id));
         if self.is_dirty {
             self.mark_dirty(parts.io);
         }
-        Progress::Committed(checkpoint.clones)
+        Progress::Committed { clones: checkpoint.clones, is_periodic: checkpoint.is_periodic }
     }
 }
 
@@ -339,7 +397,7 @@ impl Checkpoint {
                     Step::Sync(root)
                 }
                 Step::Sync(root) => {
-                    parts.disk.journal.trim_with(parts.io, self.cut, root.encode());
+                    parts.disk.journal.trim_with(parts.io, self.scope.cut, root.encode());
                     return Ok(());
                 }
                 Step::Commit | Step::Witness => unreachable!("the journal ends these steps"),
@@ -357,7 +415,7 @@ impl Checkpoint {
     }
 
     fn start_operations(&mut self, parts: &mut Parts, max_in_flight: u32) {
-        while self.in_flight < max_in_flight
+        while self.in_flight < max_in_flight.min(self.depth)
             && !self.pace.as_mut().is_some_and(|pace| pace.pauses(parts.io))
             && self.start_operation(parts)
         {
@@ -410,9 +468,10 @@ impl Checkpoint {
 
     fn plan(&mut self, parts: &mut Parts) -> Result<Step, StoreError> {
         let ids: Vec<_> = parts.chunks.dirty().filter(|id| !parts.chunks.pending.contains(*id)).collect();
-        let plan = Plan::new(parts.chunks, parts.space, &ids, None)?;
+        let plan = Plan::new(parts.chunks, parts.space, &ids, self.scope.due_before, None)?;
         if !self.pending.is_empty() {
-            self.reserved = Some(plan::reserve(parts.chunks, parts.space, &self.pending)?);
+            self.reserved =
+                Some(plan::reserve(parts.chunks, parts.space, &self.pending, self.scope.due_before)?);
         }
         // The extents of pending clones and their originals need no pin: no request can free them.
         parts.space.pin_only(plan.extents());
@@ -426,14 +485,14 @@ impl Checkpoint {
         let Some(reserved) = self.reserved.take() else { return self.encode_pages(parts) };
         self.pending.iter().try_for_each(|id| clone::map_pending(parts, *id))?;
         Ok(Step::Data(
-            Plan::new(parts.chunks, parts.space, &self.pending, Some(&reserved))?,
+            Plan::new(parts.chunks, parts.space, &self.pending, Scope::ALL_BLOCKS, Some(&reserved))?,
             Gatherer::default(),
         ))
     }
 
     /// Encodes all changed pages. What changes from here on belongs to the next checkpoint.
     fn encode_pages(&mut self, parts: &mut Parts) -> Result<Step, StoreError> {
-        self.clones.iter_mut().try_for_each(|clone| clone.take_effect(parts, self.cut))?;
+        self.clones.iter_mut().try_for_each(|clone| clone.take_effect(parts, self.scope.cut))?;
         let (writes, root) = metadata::encode(parts, self.id);
         let files = PageKind::ALL.into_iter().map(File::from);
         let files = files.filter(|file| writes.iter().any(|write| write.file == *file)).collect();

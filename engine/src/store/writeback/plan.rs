@@ -1,4 +1,4 @@
-//! What a checkpoint writes to `data`: the blocks of the overlay, sorted by their offsets there.
+//! What a checkpoint writes to `data`: the blocks of its scope, sorted by their offsets there.
 //!
 //! Shared extents are never overwritten. The checkpoint copies the other blocks of such an extent to a new one,
 //! together with the waiting ones, and the map page then names the copy.
@@ -9,8 +9,9 @@ use crate::store::chunks::overlay::Held;
 use crate::store::chunks::{Chunks, blocks_of};
 use crate::store::space::Space;
 use crate::store::{
-    EXTENT_BLOCKS, EXTENT_BYTES, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, offset_in_data,
+    EXTENT_BLOCKS, EXTENT_BYTES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, offset_in_data,
 };
+use shards::journal::Position;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::Entry;
 use shards::sorted::SortedMap;
@@ -60,12 +61,17 @@ struct CopyOnWrite {
 /// New extents of `data`, by chunk and the number of the extent within it.
 pub type Reserved = SortedMap<(ChunkId, u32), u32>;
 
-/// Takes the extents for the overlays of pending clones, whose plan comes later. By then an extent may be free because of
-/// a record that the checkpoint does not trim.
-pub fn reserve(chunks: &Chunks, space: &mut Space, clones: &[ChunkId]) -> Result<Reserved, StoreError> {
+/// Takes the extents for the due blocks of pending clones, whose plan comes later. By then an extent may be free because
+/// of a record that the checkpoint does not trim.
+pub fn reserve(
+    chunks: &Chunks,
+    space: &mut Space,
+    clones: &[ChunkId],
+    due_before: Position,
+) -> Result<Reserved, StoreError> {
     let mut reserved = Reserved::new();
     for &id in clones {
-        for block in chunks[id].overlay.numbers(0..MAX_BLOCKS) {
+        for (block, _) in chunks[id].overlay.due(due_before) {
             if let Entry::Vacant(entry) = reserved.entry((id, block / EXTENT_BLOCKS)) {
                 entry.insert(take(space)?);
             }
@@ -85,13 +91,14 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Plans for the chunks `ids`, and allocates missing extents unless they are `reserved`. Blocks that were added since the
+    /// Plans for the due blocks of the chunks `ids`, and allocates missing extents unless they are `reserved`. Blocks that were added since the
     /// checkpoint began and lack their map page or reserved extent are left for the next one: their records are behind the
     /// cut.
     pub fn new(
         chunks: &mut Chunks,
         space: &mut Space,
         ids: &[ChunkId],
+        due_before: Position,
         reserved: Option<&Reserved>,
     ) -> Result<Plan, StoreError> {
         let mut plan = Plan { blocks: Vec::with_capacity(chunks.backlog.blocks), ..Plan::default() };
@@ -100,41 +107,40 @@ impl Plan {
             let chunk = chunks.held(id);
             // Taken out meanwhile, as new extents change the chunk.
             let overlay = std::mem::take(&mut chunk.overlay);
-            let added =
-                overlay.range(0..MAX_BLOCKS).try_for_each(|(number, newer)| -> Result<(), StoreError> {
-                    let nth = number / EXTENT_BLOCKS;
-                    let own = reserved.and_then(|reserved| reserved.get(&(id, nth)).copied());
-                    if chunk.is_on_disk_only(number / PAGE_BLOCKS) || reserved.is_some() && own.is_none() {
-                        return Ok(());
+            let added = overlay.due(due_before).try_for_each(|(number, newer)| -> Result<(), StoreError> {
+                let nth = number / EXTENT_BLOCKS;
+                let own = reserved.and_then(|reserved| reserved.get(&(id, nth)).copied());
+                if chunk.is_on_disk_only(number / PAGE_BLOCKS) || reserved.is_some() && own.is_none() {
+                    return Ok(());
+                }
+                let take = |space: &mut Space| own.map_or_else(|| take(space), Ok);
+                let current = chunk.extent(nth);
+                let extent = match current {
+                    Some(from) if space.is_shared(from) && !on(Sabotage::KeepSharedUnits) => {
+                        match plan.copies.entry((id, nth)) {
+                            Entry::Occupied(copy) => copy.get().to,
+                            Entry::Vacant(copy) => copy.insert(CopyOnWrite { from, to: take(space)? }).to,
+                        }
                     }
-                    let take = |space: &mut Space| own.map_or_else(|| take(space), Ok);
-                    let current = chunk.extent(nth);
-                    let extent = match current {
-                        Some(from) if space.is_shared(from) && !on(Sabotage::KeepSharedUnits) => {
-                            match plan.copies.entry((id, nth)) {
-                                Entry::Occupied(copy) => copy.get().to,
-                                Entry::Vacant(copy) => copy.insert(CopyOnWrite { from, to: take(space)? }).to,
-                            }
-                        }
-                        Some(extent) => extent,
-                        None => {
-                            let extent = take(space)?;
-                            space.extents.refer(extent);
-                            chunk.page(nth).set_extent(nth % PAGE_EXTENTS, Some(extent));
-                            extent
-                        }
-                    };
-                    let source = Source::Overlay(newer.held.clone(), plan.blocks.len());
-                    placed.push((offset_in_data(extent, number), source));
-                    plan.blocks.push(Block {
-                        chunk: id,
-                        number,
-                        crc: newer.crc,
-                        generation: newer.generation,
-                        is_in_place: current == Some(extent),
-                    });
-                    Ok(())
+                    Some(extent) => extent,
+                    None => {
+                        let extent = take(space)?;
+                        space.extents.refer(extent);
+                        chunk.page(nth).set_extent(nth % PAGE_EXTENTS, Some(extent));
+                        extent
+                    }
+                };
+                let source = Source::Overlay(newer.held.clone(), plan.blocks.len());
+                placed.push((offset_in_data(extent, number), source));
+                plan.blocks.push(Block {
+                    chunk: id,
+                    number,
+                    crc: newer.crc,
+                    generation: newer.generation,
+                    is_in_place: current == Some(extent),
                 });
+                Ok(())
+            });
             chunk.overlay = overlay;
             added?;
         }
