@@ -1,7 +1,6 @@
 //! Collects statistics and the list of pending requests from the control node and all lanes.
 
-use super::Waiter;
-use super::{Ended, Kind, RequestId, Step, Task, done, resumes, waits};
+use super::{Ended, Kind, Request, RequestId, Step, Task, Waiter, done, resumes, waits};
 use crate::call::{PendingRequest, Stats};
 use crate::core::context::Context;
 use crate::core::session::{Asker, MdsCall};
@@ -93,12 +92,16 @@ fn pending(cx: &Context) -> Vec<PendingRequest> {
     let roots =
         rows.values().filter(|row| parent_of(&row.waiter).is_none_or(|parent| !rows.contains_key(&parent)));
     let list = roots.map(|root| {
-        let steps: Vec<_> =
+        let mut steps: Vec<_> =
             std::iter::successors(Some(*root), |row| step_of.get(&row.task.id()).copied()).collect();
+        // Only its step tells what a forwarded request is.
+        if matches!(root.request, Request::Perform(..)) && steps.len() > 1 {
+            steps.remove(0);
+        }
         let mut waits: Vec<&str> = steps.iter().map(|row| row.request.names().1).collect();
         waits.retain(|wait| !matches!(*wait, "answer" | "master"));
         waits.extend(steps.last().and_then(|last| servers.get(&last.task.id())).map(String::as_str));
-        let (kind, age) = (root.request.names().0, cx.io.now().since(root.task.began()));
+        let (kind, age) = (steps[0].request.names().0, cx.io.now().since(root.task.began()));
         PendingRequest { kind, file: root.request.file(), age, waits_for: waits.join(" > ") }
     });
     list.collect()

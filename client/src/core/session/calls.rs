@@ -155,7 +155,8 @@ impl MdsCalls {
     fn insert(&mut self, number: u64, request: MdsRequest, asker: Asker, began: Timestamp) -> &mut MdsCall {
         let (execution, has_doubted, is_in_ledger) = (Execution::NotBefore, false, false);
         let call = MdsCall { request, asker, began, sent: None, execution, has_doubted, is_in_ledger };
-        self.pending.entry(number).insert_entry(call).into_mut()
+        self.pending.insert(number, call);
+        self.pending.get_mut(&number).expect("just inserted")
     }
 
     pub fn get_mut(&mut self, number: u64) -> Option<&mut MdsCall> {

@@ -188,7 +188,7 @@ pub fn attempted(cx: &mut Context, report: Report) {
     }
 }
 
-fn answered<'a>(transfers: &'a mut Transfers, id: u64) -> &'a mut Part {
+fn answered(transfers: &mut Transfers, id: u64) -> &mut Part {
     transfers.part(id).expect("its attempt has just ended")
 }
 
