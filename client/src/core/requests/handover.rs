@@ -218,7 +218,7 @@ impl Kind for Gate {
             return self.fail(cx, None);
         }
         let Err(why) = ended.status() else { return self.advance(cx, task) };
-        let (patience, pause) = match why.status() {
+        let (max_wait, pause) = match why.status() {
             Some(Status::Busy) => (Duration::ZERO, LOCKED_PAUSE),
             Some(Status::FileBusy) => (cx.policy.open_wait, Duration::ZERO),
             Some(Status::HolderAway) => {
@@ -228,7 +228,7 @@ impl Kind for Gate {
             Some(Status::LeaseLost) if waited < cx.config.io_timeout => (Duration::MAX, ASK_AGAIN),
             _ => return self.fail(cx, Some(why)),
         };
-        if number.is_none() && waited >= patience {
+        if number.is_none() && waited >= max_wait {
             // Programs get only EBUSY, without the name of the host that has the file.
             tracing::warn!(%file, %why, "file_busy");
             return self.fail(cx, Some(ClientError::refused(Status::FileBusy, why.to_string())));
