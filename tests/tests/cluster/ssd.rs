@@ -308,5 +308,17 @@ fn make_cs_takes_a_journal_and_a_cache() {
     });
     assert_eq!((names(&ssd, "local-cs4-").len(), names(&dir, "journal").len()), (4, 0));
     let advice = c.admin(&["advise-configuration", "--ssd", &ssd, "--cs", &dir]);
-    assert!(advice.contains("no gain"), "{advice}");
+    assert!(advice.contains("no gain") && !advice.contains("--shards"), "{advice}");
+
+    // A server with that many shards leaves no core for the next.
+    let many = c.dir.path("many");
+    let made = c.try_admin(&["make-cs", "-r", &many, "--shards", "256", "--journal-size", "1G"]);
+    let has_enough_cores = std::thread::available_parallelism().unwrap().get() >= 64;
+    assert!(
+        made.code == 0 && (made.text.contains("advise-configuration") || has_enough_cores),
+        "{}",
+        made.text
+    );
+    let advice = c.admin(&["advise-configuration", "--ssd", &ssd, "--cs", &ssd]);
+    assert!(advice.contains(&format!("make-cs -r {ssd} --shards 1\n")), "{advice}");
 }

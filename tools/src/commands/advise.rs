@@ -1,6 +1,7 @@
-//! `advise-configuration`: proposes journals and read caches on an SSD for chunk servers on other disks.
+//! `advise-configuration`: proposes journals and read caches on an SSD for chunk servers on other disks, and the shards
+//! of new servers.
 
-use super::make;
+use super::{cores, make};
 use crate::tables::{human, table};
 use crate::{Context, Outcome};
 use shards::device::Device;
@@ -37,6 +38,8 @@ struct Disk {
     same: bool,
     /// Its server has journals or a read cache on the SSD already.
     served: bool,
+    /// Of its server, if that exists.
+    shards: Option<u16>,
 }
 
 /// What is proposed for one server.
@@ -55,26 +58,27 @@ pub fn advise(context: &Context, ssd: &Path, servers: &[PathBuf]) -> Outcome {
     let ssd_dev = device(&ssd)?;
     let disks: Vec<Disk> = servers.iter().map(|dir| look_at(dir, ssd_dev)).collect::<Outcome<_>>()?;
     let advice = divide(free_bytes, &disks);
+    let shards = shards_for(cores::of_host().saturating_sub(cores::shards_of_host(context)), &disks);
     let commands: Vec<Option<String>> =
-        servers.iter().zip(&advice).map(|(dir, advice)| command(context, dir, &ssd, advice)).collect();
+        (0..servers.len()).map(|n| command(context, &servers[n], &ssd, &advice[n], shards[n])).collect();
     if context.json {
-        let of =
-            |((dir, advice), command)| serde_json::json!({"dir": dir, "advice": advice, "command": command});
-        let all: Vec<_> = servers.iter().zip(&advice).zip(&commands).map(of).collect();
+        let of = |n: usize| serde_json::json!({"dir": servers[n], "advice": advice[n], "shards": shards[n], "command": commands[n]});
+        let all: Vec<_> = (0..servers.len()).map(of).collect();
         return crate::print_json(&serde_json::json!({"ssd": ssd, "free_bytes": free_bytes, "servers": all}));
     }
     println!("SSD {}: {} free, of which {USED_PERCENT} % may be used", ssd.display(), human(free_bytes));
     if Device::below(&ssd).rotational == Some(true) {
         println!("Warning: the kernel reports that {} is on a rotating disk, not on an SSD.", ssd.display());
     }
-    let mut t = table(&["SERVER", "DISK", "JOURNAL", "CACHE", "WHY"]);
-    for ((dir, disk), advice) in servers.iter().zip(&disks).zip(&advice) {
+    let mut t = table(&["SERVER", "DISK", "JOURNAL", "CACHE", "SHARDS", "WHY"]);
+    for (((dir, disk), advice), shards) in servers.iter().zip(&disks).zip(&advice).zip(&shards) {
         let size = |bytes: u64| if bytes == 0 { "-".into() } else { human(bytes) };
         t.add_row([
             dir.display().to_string(),
             human(disk.total_bytes),
             size(advice.journal_bytes),
             size(advice.cache_bytes),
+            shards.to_string(),
             advice.why.into(),
         ]);
     }
@@ -123,6 +127,14 @@ fn divide(free_bytes: u64, disks: &[Disk]) -> Vec<Advice> {
         .collect()
 }
 
+/// A server that exists keeps its shards. A disk of unknown kind counts as an SSD, which too few shards would slow down.
+fn shards_for(free_cores: usize, disks: &[Disk]) -> Vec<u16> {
+    let new = disks.iter().filter(|disk| disk.shards.is_none());
+    let rotates: Vec<bool> = new.map(|disk| disk.rotating == Some(true)).collect();
+    let mut proposed = cores::divide(free_cores, &rotates).into_iter();
+    disks.iter().filter_map(|disk| disk.shards.or_else(|| proposed.next())).collect()
+}
+
 fn megabytes(bytes: u64) -> u64 {
     bytes >> 20 << 20
 }
@@ -131,7 +143,8 @@ fn look_at(dir: &Path, ssd_dev: u64) -> Outcome<Disk> {
     let dev = device(dir)?;
     let (total_bytes, _) = shards::host::space(dir).map_err(shards::text::at(&dir))?;
     let rotating = Device::below(dir).rotational;
-    Ok(Disk { total_bytes, rotating, same: dev == ssd_dev, served: is_served(dir, ssd_dev) })
+    let shards = engine::control::read(dir).ok().map(|control| control.shards);
+    Ok(Disk { total_bytes, rotating, same: dev == ssd_dev, served: is_served(dir, ssd_dev), shards })
 }
 
 /// Whether there is a chunk server in `dir` that uses the SSD.
@@ -147,22 +160,22 @@ pub fn device(dir: &Path) -> Outcome<u64> {
 }
 
 /// The command that does what is proposed.
-fn command(context: &Context, dir: &Path, ssd: &Path, advice: &Advice) -> Option<String> {
-    if advice.journal_bytes == 0 {
+fn command(context: &Context, dir: &Path, ssd: &Path, advice: &Advice, shards: u16) -> Option<String> {
+    let control = engine::control::read(dir).ok();
+    if advice.journal_bytes == 0 && control.is_some() {
         return None;
     }
-    let control = engine::control::read(dir).ok();
     let known = control.as_ref().map(|c| c.cluster.as_str()).or(context.cluster.as_deref());
     let verb = if control.is_some() { "configure-cs" } else { "make-cs" };
-    let mut text = format!(
-        "pstorage -c {} {verb} -r {} --journal {} --journal-size {}M",
-        known.unwrap_or("CLUSTER"),
-        dir.display(),
-        ssd.display(),
-        advice.journal_bytes >> 20
-    );
+    let mut text = format!("pstorage -c {} {verb} -r {}", known.unwrap_or("CLUSTER"), dir.display());
+    if advice.journal_bytes > 0 {
+        text += &format!(" --journal {} --journal-size {}M", ssd.display(), advice.journal_bytes >> 20);
+    }
     if advice.cache_bytes > 0 {
         text += &format!(" --cache {} --cache-size {}M", ssd.display(), advice.cache_bytes >> 20);
+    }
+    if control.is_none() {
+        text += &format!(" --shards {shards}");
     }
     Some(text)
 }
@@ -175,7 +188,8 @@ mod tests {
 
     #[test]
     fn the_room_is_divided_and_never_exceeded() {
-        let hdd = Disk { total_bytes: 4000 * GB, rotating: Some(true), same: false, served: false };
+        let hdd =
+            Disk { total_bytes: 4000 * GB, rotating: Some(true), same: false, served: false, shards: None };
         let own = Disk { same: true, ..hdd.clone() };
         let flash = Disk { rotating: Some(false), ..hdd.clone() };
         let disks = [hdd.clone(), own, hdd.clone(), flash, Disk { rotating: None, ..hdd.clone() }];

@@ -1,6 +1,6 @@
 //! `make-cs`, and what other commands that make or change servers have in common with it.
 
-use super::{advise, services};
+use super::{advise, cores, services};
 use crate::{Context, Outcome, unexpected_answer};
 use discovery::Method;
 use engine::control::{CacheControl, CsControl};
@@ -112,9 +112,19 @@ pub struct NewCs {
 }
 
 /// Creates a chunk server.
+impl NewCs {
+    fn shard_count(&self) -> u16 {
+        self.shards.unwrap_or(cores::of_host().min(MOST_SHARDS) as u16).max(1)
+    }
+}
+
 pub fn make_cs(context: &Context, new: &NewCs) -> Outcome {
     advise::warn_of_large_journals(new.journal_bytes);
     let cs = make_cs_quietly(context, new)?;
+    if let Some(warning) = cores::warning(cores::of_host(), cores::shards_of_host(context), new.shard_count())
+    {
+        eprintln!("pstorage: {warning}");
+    }
     tell_made(context, "cs", cs.0.into(), &new.dir)
 }
 
@@ -136,8 +146,7 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
     new.location.as_deref().map_or(Ok(()), wire::check_location)?;
     check_mounted(&new.dir)?;
     engine::control::KIND.make_ready(&new.dir)?;
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let shards = new.shards.unwrap_or(cores.min(MOST_SHARDS) as u16).max(1);
+    let shards = new.shard_count();
     let default_bytes = (u64::from(shards) * SHARD_JOURNAL_BYTES).max(LEAST_DEFAULT_JOURNALS_BYTES);
     let journal_bytes = shard_journal_bytes(new.journal_bytes.unwrap_or(default_bytes), shards)?;
     let journals_bytes = journal_bytes * u64::from(shards);

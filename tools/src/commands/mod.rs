@@ -11,6 +11,7 @@ pub mod clone;
 pub mod coding;
 pub mod config;
 pub mod configure;
+mod cores;
 pub mod dashboard;
 pub mod discover;
 pub mod doctor;

@@ -211,7 +211,7 @@ enum Command {
         #[command(flatten)]
         changes: configure::Changes,
     },
-    /// Proposes journals and read caches on an SSD for existing or new chunk servers on other disks.
+    /// Proposes journals and read caches on an SSD for existing or new chunk servers, and the shards of new ones.
     ///
     /// Example: pstorage advise-configuration --ssd /ssd --cs /pstorage/cs1 --cs /pstorage/cs2
     AdviseConfiguration {
