@@ -837,7 +837,7 @@ impl Store {
     /// Starts a request, or holds it back if it is a write of a file that has had its share of the write-back.
     fn start(&mut self, io: &mut dyn Io, request: Request) {
         if let Request::Write(_, op) = &request
-            && let Some(pressure) = self.pressure(io)
+            && let Some(pressure) = self.pressure()
         {
             let (id, Lock { blocks, .. }) = request.lock();
             let cost = pressure.cost(&self.chunks[id], self.chunks.pending.contains(id), &blocks);
@@ -850,12 +850,12 @@ impl Store {
     }
 
     #[inline]
-    fn pressure(&mut self, io: &mut dyn Io) -> Option<Pressure> {
-        Pressure::of(parts!(self, io), self.writeback.meter())
+    fn pressure(&self) -> Option<Pressure> {
+        Pressure::of(&self.disk, &self.chunks.backlog, self.writeback.meter())
     }
 
     fn release_throttled(&mut self, io: &mut dyn Io) {
-        let pressure = self.pressure(io);
+        let pressure = self.pressure();
         while let Some(id) = self.throttle.release(io, pressure) {
             self.prepare_again(io, id);
         }

@@ -10,10 +10,11 @@
 //! - while a write is held, the timer is set.
 
 use super::chunks::Chunk;
-use super::chunks::overlay::{BLOCKS_PER_REQUEST, max_awaited_pages, max_waiting_blocks};
+use super::chunks::overlay::{BLOCKS_PER_REQUEST, Backlog, max_awaited_pages, max_waiting_blocks};
+use super::disk::Disk;
 use super::write::{pieces, whole_extents};
 use super::writeback::{CHECKPOINT_TIME, Meter};
-use super::{PAGE_BLOCKS, Parts, THROTTLE_TIMER, has_bit};
+use super::{PAGE_BLOCKS, THROTTLE_TIMER, has_bit};
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap;
 use shards::{Io, Timestamp};
@@ -49,17 +50,17 @@ pub(super) struct Pressure {
 impl Pressure {
     /// `None` if writes need not wait.
     #[inline]
-    pub fn of(parts: &Parts, meter: &Meter) -> Option<Pressure> {
-        let behind = meter.time_for(&parts.chunks.backlog);
+    pub fn of(disk: &Disk, backlog: &Backlog, meter: &Meter) -> Option<Pressure> {
+        let behind = meter.time_for(backlog);
         // One checkpoint would end such a backlog, also if the journal became full.
         if behind <= CHECKPOINT_TIME || on(Sabotage::NeverThrottle) {
             return None;
         }
-        Pressure::with_backlog(parts, meter, behind)
+        Pressure::with_backlog(disk, backlog, meter, behind)
     }
 
-    fn with_backlog(parts: &Parts, meter: &Meter, behind: Duration) -> Option<Pressure> {
-        let (journal, config, backlog) = (&parts.disk.journal, &parts.disk.config, &parts.chunks.backlog);
+    fn with_backlog(disk: &Disk, backlog: &Backlog, meter: &Meter, behind: Duration) -> Option<Pressure> {
+        let Disk { journal, config, .. } = disk;
         let of_journal = within(FILL, journal.used_bytes() as f64 / journal.total_bytes() as f64);
         let level = within(BACKLOG_SECONDS, behind.as_secs_f64())
             .max(of_journal)
