@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //! - between Settle and the new lease no change is in progress: the lock on all blocks of the file keeps them waiting,
-//!   or, if the MDS is away for long, the missing lease;
+//!   or, if the MDS is down for long, the missing lease;
 //! - no write is acknowledged before it is durable: nothing is gathered meanwhile;
 //! - the pause ends with a new lease, with the loss of the file, or after a long wait for either, whatever happens to
 
