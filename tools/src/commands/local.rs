@@ -79,7 +79,7 @@ const PARTS: [&str; 4] = ["etc", "run", "logs", "mnt"];
 impl Shape {
     /// Shards per chunk server: no more than there are cores for, as threads that share one slow each other down.
     fn shards(&self) -> u16 {
-        let cores = std::thread::available_parallelism().map_or(1, |n| n.get()) as u32;
+        let cores = super::cores::of_host() as u32;
         let fitting = (cores / self.cs.unwrap_or(CS)).clamp(1, MOST_SHARDS);
         self.shards.unwrap_or(fitting as u16)
     }
