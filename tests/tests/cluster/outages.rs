@@ -1,5 +1,5 @@
 //! The table of docs/admin-guide/outages.md: a test for each event, with a guest on each front end. Also how servers start
-//! and stop while their cluster is away.
+//! and stop while their cluster is down.
 
 use crate::common::{Cluster, Running, run, run_command, wait_until};
 use crate::iscsi::{Gateway, Initiator};
