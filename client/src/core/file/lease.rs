@@ -1,5 +1,5 @@
 //! A file's lease. There is one per file and client, however many handles are open: a read lease while there are only
-//! readers, and a write lease from the first writer until the last handle is closed.
+//! readers, and a write lease from the first writer until shortly after the last one has closed the file.
 //!
 //! ```text
 //!  ┌──────────────── Releasing ◀──┐

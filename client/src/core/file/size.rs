@@ -8,7 +8,7 @@
 //! Invariants:
 //! - under a write lease the size known here is right; the MDS learns it by `Extend`, `SetAttr` or `Release`;
 //! - at most one `Extend` or `SetAttr` tells it a size at a time;
-//! - the committed size is no larger than the size;
+//! - the committed size is no larger than the size, and nothing is dirty while the file is lost;
 //! - the bytes behind the size are zero, or the tail counts as unclean and is cleaned before the size grows over it.
 
 use super::growth::Growth;

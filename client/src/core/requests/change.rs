@@ -213,6 +213,8 @@ impl Change {
                 f.writeback.write_ended(result.clone());
                 cx.files.remove_buffered(self.len as usize);
             }
+            // The next lease would commit the size, whatever other hosts have done meanwhile.
+            _ if f.lease().is_lost() => {}
             (Edit::Zero { keep_size: true }, Ok(())) => f.size.mtime_written(wall_ns),
             (_, Ok(())) => f.size.written(end, now, wall_ns),
             // Some of the data may have been written behind the end.

@@ -12,7 +12,7 @@ use super::{Ended, Kind, Step, Task, Value, done, done_as};
 use super::{acquire, blocks, change, sync};
 use crate::call::Handle;
 use crate::core::context::Context;
-use crate::core::file::{ALL_BLOCKS, File};
+use crate::core::file::{ALL_BLOCKS, File, Need};
 use crate::core::transfers::back_off;
 use crate::error::{ClientError, Result};
 use shards::Timestamp;
@@ -50,6 +50,10 @@ fn shared_end(source: &File, target: &File, bytes: &Range<u64>) -> Option<u64> {
 
 fn plan(cx: &mut Context, from: FileId, to: FileId, bytes: &Range<u64>) -> Result<u64> {
     cx.files.usable(from)?;
+    // A handover has begun while the copy waited. The writes that replace it wait for the lease.
+    if !cx.files.usable(to)?.handover.allows(Need::Change) {
+        return Err(not_shared());
+    }
     change::check(cx, to, 0)?;
     shared_end(&cx.files[from], &cx.files[to], bytes).filter(|_| from != to).ok_or_else(not_shared)
 }
@@ -283,7 +287,8 @@ impl Kind for TrimTail {
         let f = cx.files.usable(self.file)?;
         let is_due = f.usage.has_foreign_tail() && !f.size.is_tail_clean();
         f.usage.set_foreign_tail(false);
-        if !is_due {
+        // The file may have been handed over since the copy, or lost and opened again by a reader.
+        if !is_due || !f.handover.allows(Need::Change) || change::check(cx, self.file, 0).is_err() {
             return done(());
         }
         task.hold_to_change(cx, self.file)?;

@@ -101,6 +101,12 @@ pub fn settle(cx: &mut Context, file: FileId) {
         }
         return;
     }
+    // The lease has ended with its session, and another host may write to the file for long.
+    if mode == LeaseMode::Look {
+        for request in f.flocks.refused(Some(LeaseMode::Read)) {
+            cx.requests.wake(request, Ok(Flocked::Busy));
+        }
+    }
     for (request, outcome) in f.flocks.settle(mode == LeaseMode::Write) {
         cx.requests.wake(request, Ok(outcome));
     }

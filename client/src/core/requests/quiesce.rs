@@ -7,6 +7,7 @@
 //!   or, if the MDS is down for long, the missing lease;
 //! - no write is acknowledged before it is durable: nothing is gathered meanwhile;
 //! - the pause ends with a new lease, with the loss of the file, or after a long wait for either, whatever happens to
+//!   the session; or earlier, if a change in progress does not end.
 
 use super::{Ended, Kind, RequestId, Step, Task, done, waits_if};
 use super::{acquire, release, walk, write};

@@ -239,6 +239,9 @@ impl SetSize {
             },
         };
         f.size.truncation_in_doubt(cx.io.now());
+        if f.lease().is_lost() {
+            f.size.discard_uncommitted(); // The next lease would bring the old size back.
+        }
         f.forget_maps_behind(self.size());
         Err(why)
     }

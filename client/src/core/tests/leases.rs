@@ -338,3 +338,13 @@ fn the_kernel_writes_mapped_pages_back_when_a_file_is_opened_to_be_read() {
     rig.file().coherence.set_pages(Pages::Good);
     assert_eq!([Look, Write].map(|mode| rig.open(mode).value().keeps_pages), [false, true]);
 }
+
+#[test]
+fn a_lock_that_must_not_wait_is_refused_if_another_host_writes_to_the_file_in_the_next_session() {
+    let mut rig = Rig::with_open_file(Look, opened(1));
+    rig.lose_session();
+    let heard = flock(&mut rig);
+    rig.open_session(2, 1000);
+    rig.answer(opened(0));
+    assert_eq!(heard.result(), Some(Ok(crate::call::Flocked::Busy)));
+}

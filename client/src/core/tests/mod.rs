@@ -1,5 +1,6 @@
 //! What the control node does when the metadata service and the chunk servers answer, refuse or are silent.
 
+mod copies;
 mod leases;
 mod names;
 mod pending;

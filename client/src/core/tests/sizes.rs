@@ -222,3 +222,30 @@ fn a_truncated_file_has_the_time_of_the_host_that_did_it() {
     let [MdsRequest::SetAttr { change, .. }] = rig.asked()[..] else { panic!("{:?}", rig.asked()) };
     assert_eq!(change.mtime_ns, Some(rig.io.wall_ms() as i64 * 1_000_000));
 }
+
+/// Another host may have truncated the file since.
+#[test]
+fn a_size_from_before_a_loss_is_not_committed_under_the_next_lease() {
+    let write_ends_late = |rig: &mut Rig| {
+        rig.set_size(0, true);
+        rig.write(0, block(), false);
+        rig.revoke(1);
+        rig.with(|cx| crate::core::transfers::end(cx, cx.transfers.part_ids(|_| true)[0], Ok(Buf::empty())));
+    };
+    let truncation_is_refused = |rig: &mut Rig| {
+        rig.set_size(4096, true);
+        rig.truncate_to_nothing();
+        let truncation = rig.last_request();
+        rig.revoke(1);
+        rig.answer_to(truncation, refusal(Status::LeaseLost));
+    };
+    let ways: [fn(&mut Rig); 2] = [write_ends_late, truncation_is_refused];
+    let sizes = ways.map(|happens| {
+        let mut rig = Rig::with_open_file(Write, opened_with_chunk(1));
+        happens(&mut rig);
+        let open = rig.open(Write);
+        rig.answer(opened(2));
+        (open.value().attr.size_bytes, rig.file().size.is_dirty())
+    });
+    assert_eq!(sizes, [(0, false); 2]);
+}
