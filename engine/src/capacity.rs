@@ -2,7 +2,7 @@
 //! several files if one can't hold it (on ext4 a file ends at 16 TiB).
 //!
 //! Invariants:
-//! - the capacity and the number of segments only grow, and the size of a segment never changes;
+//! - the capacity, the limit of a shard and the number of segments only grow, and the size of a segment never changes;
 //! - the capacity is never raised above what the files can hold, because small writes are acknowledged before they are
 //!   written there;
 //! - a segment exists before `control.json` names it, so a missing one is an error, and is never read as a hole.
@@ -13,12 +13,14 @@ use shards::text::at;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use wire::{BLOCK_BYTES, FeatureLevel};
+use wire::{BLOCK_BYTES, Feature, FeatureLevel};
 
 /// The part of a file system's space that a chunk server takes by default.
 pub const DEFAULT_PERCENT: u64 = 95;
 /// Each segment is an open file of each shard. A shard has at most 256 TiB.
 const MAX_SEGMENTS: u16 = 256;
+/// A shard may hold twice its share of the capacity, or this much more than it. Its bitmaps grow with that limit.
+const MIN_SHARD_HEADROOM_BYTES: u64 = 128 << 30;
 
 /// Updates `control` and its file. The caller holds the directory's lock.
 pub fn fit(dir: &Path, control: &mut CsControl) -> Result<(), String> {
@@ -35,6 +37,7 @@ pub fn fit(dir: &Path, control: &mut CsControl) -> Result<(), String> {
             raise(&mut fitted, wanted, limit);
         }
     }
+    fitted.max_shard_bytes = max_shard_bytes(&fitted, limit).max(control.max_shard_bytes);
     if fitted == *control {
         return Ok(());
     }
@@ -54,10 +57,23 @@ pub fn fit(dir: &Path, control: &mut CsControl) -> Result<(), String> {
 /// Raises the capacity towards `wanted`, as far as the present files hold it if each ends at `limit` bytes. The rest is
 /// left to the next start.
 pub fn raise(control: &mut CsControl, wanted: u64, limit: u64) {
-    let per_shard = control.data_segments.map_or(limit, |(bytes, count)| bytes * u64::from(count));
-    let held = (per_shard - per_shard % EXTENT_BYTES).saturating_mul(control.shards.into());
+    let held = held_by_files(control, limit).saturating_mul(control.shards.into());
     control.capacity_bytes = control.capacity_bytes.max(wanted.min(held));
     control.pending_capacity_bytes = (wanted > control.capacity_bytes).then_some(wanted);
+}
+
+/// What the files of one shard can hold, if each ends at `limit` bytes.
+fn held_by_files(control: &CsControl, limit: u64) -> u64 {
+    let bytes = control.data_segments.map_or(limit, |(bytes, count)| bytes * u64::from(count));
+    bytes - bytes % EXTENT_BYTES
+}
+
+/// The most that one shard may hold; `None` if each keeps to its share, beyond which 0.6 refuses to open a store.
+fn max_shard_bytes(control: &CsControl, limit: u64) -> Option<u64> {
+    let share = control.capacity_bytes / u64::from(control.shards);
+    let wanted = share.saturating_add(share.max(MIN_SHARD_HEADROOM_BYTES)).min(control.capacity_bytes);
+    let bytes = wanted.min(held_by_files(control, limit));
+    (bytes > share && control.feature_level.has(Feature::SharedCapacity)).then_some(bytes)
 }
 
 /// `control` with all the capacity that it should have.
@@ -132,6 +148,8 @@ mod tests {
             capacity_bytes,
             pending_capacity_bytes: None,
             file_system_bytes: None,
+            max_shard_bytes: None,
+            cores: Vec::new(),
             data_segments: None,
             journal_dir: None,
             journal_bytes: 4 << 20,
@@ -161,6 +179,16 @@ mod tests {
         new.data_segments = Some((EXT4, 2));
         raise(&mut new, 48 * TIB, EXT4);
         assert_eq!((new.capacity_bytes, new.pending_capacity_bytes), (48 * TIB, None));
+    }
+
+    #[test]
+    fn a_shard_may_exceed_its_share_as_far_as_the_level_and_its_files_allow() {
+        let most =
+            |level, shards, bytes| max_shard_bytes(&CsControl { shards, ..control(level, bytes) }, EXT4);
+        assert_eq!(most(FeatureLevel::L7, 16, 1 << 30), Some(1 << 30));
+        assert_eq!(most(FeatureLevel::L7, 8, 8 * TIB), Some(2 * TIB));
+        assert_eq!(most(FeatureLevel::L7, 2, 30 * TIB), Some(16 * TIB - EXTENT_BYTES));
+        assert_eq!([most(FeatureLevel::L6, 8, TIB), most(FeatureLevel::L7, 1, TIB)], [None, None]);
     }
 
     #[test]

@@ -57,6 +57,9 @@ pub struct CsControl {
     pub location: Option<String>,
     /// Never changes, because it determines which shard holds a chunk.
     pub shards: u16,
+    /// The cores on which the shards run, in turn. Empty: any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cores: Vec<u16>,
     /// Address to listen on.
     pub ip: IpAddr,
     /// Space for chunks, for all shards together.
@@ -67,6 +70,9 @@ pub struct CsControl {
     /// The largest size that the file system has had, if the capacity grows with it (`capacity.rs`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file_system_bytes: Option<u64>,
+    /// The most that one shard may hold, if the shards draw on the capacity together (`budget.rs`). Needs level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_shard_bytes: Option<u64>,
     /// Bytes in each file of a shard's `data`, and the number of these files. `None`: one file. Needs level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_segments: Option<(u64, u16)>,
@@ -176,7 +182,8 @@ impl CsControl {
             dir: CsControl::shard_dir(shard),
             journal_path: self.journal_path(shard),
             journal_bytes: self.journal_bytes,
-            capacity_bytes: self.capacity_bytes / u64::from(self.shards),
+            capacity_bytes: (self.capacity_bytes / u64::from(self.shards))
+                .max(self.max_shard_bytes.unwrap_or(0)),
             data_segments: self.segments(),
             sharers: self.shards,
             map_cache_bytes: MAP_CACHE_BYTES / u64::from(self.shards),

@@ -1,7 +1,8 @@
 //! `pstorage-csd`: runs one chunk server, with a thread per shard, in the directory that `make-cs` created.
 
+use crate::budget::Budget;
 use crate::control::{self, CsControl};
-use crate::{CsShard, CsShardConfig, FiguresRequest};
+use crate::{CsShard, CsShardConfig, FiguresRequest, cores};
 use clap::Parser;
 use metrics::Figures;
 use shards::input;
@@ -97,13 +98,20 @@ fn run(args: &Args) -> Result<(), String> {
     );
     shards::closer::start();
     let mut running = Vec::new();
+    let budget = control.max_shard_bytes.map(|_| Budget::new(control.capacity_bytes, control.shards));
+    let pinned = cores::of_shards(&control.cores, &cores::allowed(), control.shards);
     for shard in 0..control.shards {
         let config = shard_config(args, &control, &mds, &credentials, &location, incarnation, shard);
+        let config = CsShardConfig { budget: budget.clone(), ..config };
+        let core = pinned.as_ref().map(|cores| cores[usize::from(shard)]);
         let mut ring = RingConfig::new(format!("cs-{}.{shard}", control.id), &args.dir, wire::framing);
         ring.short_events = true;
         ring.arena_bytes = (ARENA_BYTES / usize::from(control.shards)).clamp(4 << 20, 16 << 20);
-        let thread =
-            ring::spawn(ring, move || CsShard::new(config)).map_err(|e| format!("starting a thread: {e}"))?;
+        let make = move || {
+            core.into_iter().for_each(cores::pin);
+            CsShard::new(config)
+        };
+        let thread = ring::spawn(ring, make).map_err(|e| format!("starting a thread: {e}"))?;
         running.push(thread);
     }
     let mailboxes: Vec<_> = running.iter().map(RunningShard::mailbox).collect();
@@ -183,6 +191,7 @@ fn shard_config(
         flags: control.flags(),
         accepts_loss: args.accept_loss,
         store: control.store_config(shard),
+        budget: None,
         slow_after: Duration::from_millis(args.slow_ms),
         slow_request: Duration::from_millis(args.slow_request_ms),
         chain_from_bytes: args.chain_kib.saturating_mul(1024),

@@ -1,9 +1,11 @@
 //! The chunk server: chunk store on a journal, and the replication protocol.
 
+pub mod budget;
 pub mod cache;
 pub mod capacity;
 mod coding;
 pub mod control;
+pub mod cores;
 pub mod daemon;
 pub mod journal_move;
 pub mod latency;

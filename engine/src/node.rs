@@ -30,6 +30,7 @@ mod scrubbing;
 mod session;
 mod stamp;
 
+use crate::budget::Budget;
 use crate::coding::{Coding, OWN};
 use crate::latency::IoWait;
 use crate::metrics::ShardFigures;
@@ -98,6 +99,8 @@ pub struct CsShardConfig {
     /// Serve although the metadata service knows that more was stored here than there is now.
     pub accepts_loss: bool,
     pub store: StoreConfig,
+    /// The server's capacity, if its shards draw on it together.
+    pub budget: Option<Budget>,
     /// A replica that is much slower than the others for this long leaves its sets for a while.
     pub slow_after: Duration,
     /// A request that takes longer is logged.
@@ -137,6 +140,7 @@ impl CsShardConfig {
                 overlay_bytes: 64 << 20,
                 cache: None,
             },
+            budget: None,
             slow_after: Duration::from_secs(10),
             slow_request: Duration::from_secs(1),
             chain_from_bytes: 256 << 10,
@@ -387,7 +391,10 @@ impl CsShard {
         }
         self.ledger = ledger::LedgerFile::load(&self.config.store.dir, io);
         match Store::open(io, &self.config.store) {
-            Ok(store) => self.store = Some(store),
+            Ok(mut store) => {
+                self.config.budget.iter().for_each(|budget| store.draw_on(budget.clone()));
+                self.store = Some(store);
+            }
             Err(error) => return io.stop(Err(self.last_words(&error))),
         }
         io.set_timer(io.now().after(TICK_EVERY), TICK);

@@ -1,4 +1,4 @@
-//! Scrub: reads everything a shard holds once per period (data shared by clones once for each of them), so that damage
+//! Scrub: reads everything a shard holds once per period (also data that many clones share), so that damage
 //! on the disk is found while other replicas are intact. Sans-io: [`Scrub::next`] says what to verify now,
 //! [`Scrub::done`] takes the result; the node does the rest. What is only read at a start is small, and is read back
 //! more often. `compare` compares each verified piece with another replica.
@@ -25,6 +25,9 @@ const PIECE_BYTES: u64 = PIECE_BLOCKS as u64 * wire::BLOCK_BYTES as u64;
 const MOST_CREDIT_BYTES: u64 = 16 << 20;
 /// Minimum rate, so that a nearly empty server is verified soon and a pass ends.
 const LEAST_BYTES_PER_S: u64 = 1 << 20;
+/// Shared data that is met again is not read, but its map page is, and its checksums are compared. That is charged as
+/// this part of its size.
+const SKIPPED_COST_DIVISOR: u64 = 16;
 /// How often to read back the data that is otherwise only read at a start.
 const READ_BACK_EVERY: Duration = Duration::from_secs(3600);
 
@@ -70,6 +73,8 @@ pub struct Scrub {
     under_way: bool,
     /// The last verified piece, which `done_bytes` does not include yet.
     verified: Option<Piece>,
+    /// [`Store::scrub_skipped_bytes`] before that piece.
+    skipped_bytes: u64,
     credit_bytes: u64,
     looked_at: Timestamp,
     read_back_at: Option<Timestamp>,
@@ -90,6 +95,7 @@ impl Scrub {
             next_block: block as u32,
             under_way: false,
             verified: None,
+            skipped_bytes: 0,
             credit_bytes: 0,
             looked_at: Timestamp(0),
             read_back_at: None,
@@ -115,7 +121,7 @@ impl Scrub {
         self.period.unwrap_or_default()
     }
 
-    fn is_between_passes(&self) -> bool {
+    pub fn is_between_passes(&self) -> bool {
         self.chunk == ChunkId(0)
     }
 
@@ -167,8 +173,8 @@ impl Scrub {
     /// The next piece to verify, if one is due and the shard is not busy.
     pub fn next(&mut self, now: Timestamp, store: &Store, busy: bool) -> Option<Piece> {
         let waited = now.since(std::mem::replace(&mut self.looked_at, now));
-        let total = store.bytes_of_all_chunks();
-        self.progress.total_bytes = total;
+        self.progress.total_bytes = store.used_bytes();
+        let total = store.used_bytes() + store.shared_bytes() / SKIPPED_COST_DIVISOR;
         if self.period().is_zero() {
             return None;
         }
@@ -178,8 +184,10 @@ impl Scrub {
         self.credit_bytes = (self.credit_bytes + earned as u64).min(MOST_CREDIT_BYTES);
         if let Some(piece) = self.verified.take() {
             // The number of blocks is in the map page, which verifying the piece has loaded.
-            let bytes = held_bytes(store, piece);
-            self.progress.done_bytes += bytes;
+            let held = held_bytes(store, piece);
+            let skipped = (store.scrub_skipped_bytes() - self.skipped_bytes).min(held);
+            self.progress.done_bytes += held - skipped;
+            let bytes = held - skipped + skipped / SKIPPED_COST_DIVISOR;
             // Each piece also costs a seek. A server with little data is in no hurry, so it counts a piece as more, up
             // to a full one, as far as the pass still ends in its period.
             let charged = (bytes * rate / needed).min(PIECE_BYTES);
@@ -194,6 +202,7 @@ impl Scrub {
             self.began_ms = Some(self.wall_ms);
         }
         self.under_way = true;
+        self.skipped_bytes = store.scrub_skipped_bytes();
         Some(piece)
     }
 

@@ -1,8 +1,11 @@
 //! How the replicas of a chunk are compared: the requests to their shards, and how to read the answers.
 
 use crate::mds_api::ChunkMap;
-use crate::{BLOCK_BYTES, BlockCrc, BlockCrcs, DataMeta, Frame, Head, Kind, Sequence, Status, flags};
+use crate::{
+    BLOCK_BYTES, BlockCrc, BlockCrcs, DataMeta, Frame, Head, Kind, Sequence, Status, TraceId, flags,
+};
 use base::Buf;
+use std::num::NonZeroU32;
 use std::ops::Range;
 use std::sync::LazyLock;
 
@@ -62,6 +65,19 @@ impl ChunkMap {
         head.length_bytes = blocks.len() as u32 * BLOCK_BYTES as u32;
         Frame::bare(head)
     }
+
+    /// Like [`ChunkMap::checksums_request`], as one of many with the same `run`. The replica may skip the shared blocks
+    /// that it has found intact in this run. Servers of 0.6 read them all.
+    pub fn checksums_request_in(&self, run: NonZeroU32, blocks: Range<u32>) -> Frame {
+        let mut request = self.checksums_request(blocks);
+        request.head.trace = TraceId(run.get().into());
+        request
+    }
+}
+
+/// The run of a [`ChunkMap::checksums_request_in`].
+pub fn run_of(request: &Head) -> Option<u32> {
+    Some(request.trace.0 as u32).filter(|run| *run != 0 && request.has(flags::DEEP))
 }
 
 /// The checksum by which a block is compared: written zeros count as a hole, since both read alike.

@@ -3,6 +3,7 @@
 use super::{CsShard, SCRUB_OP};
 use crate::replication::{is_fragment, version_of};
 use crate::scrub::{Scrubbed, Step};
+use crate::store::Pass;
 use shards::Io;
 use std::time::Duration;
 use wire::cs_api::CsRequest;
@@ -34,6 +35,10 @@ impl CsShard {
         self.comparison.on_tick(now);
         self.compare_on(io);
         let Some(store) = self.store.as_mut() else { return };
+        store.forget_idle_checks(now);
+        if self.scrub.is_between_passes() {
+            store.end_pass(Pass::Scrub);
+        }
         if self.scrub.is_read_back_due(now) {
             store.start_reading_back();
         }

@@ -69,7 +69,7 @@ pub use version::Doubt;
 pub(crate) use version::version_of;
 
 use crate::scrub::{Piece, Scrubbed};
-use crate::store::{Done, Outcome, Store, StoreError};
+use crate::store::{Done, Outcome, Pass, Store, StoreError};
 use chain::Chains;
 use chunk::{Chunk, Chunks};
 use context::{Agenda, Context, PeerHealth, Rules};
@@ -341,7 +341,10 @@ impl Replication {
             Kind::Sums => {
                 let (first, count) = (head.offset_bytes / BLOCK, head.length_bytes / BLOCK);
                 let ticket = cx.out.ticket(Purpose::Sums { conn, head });
-                cx.store.sums(cx.io, ticket, head.chunk, first, count, head.has(flags::DEEP));
+                match wire::compare::run_of(&head) {
+                    Some(run) => cx.store.verify(cx.io, ticket, head.chunk, first, count, Pass::Check(run)),
+                    None => cx.store.sums(cx.io, ticket, head.chunk, first, count, head.has(flags::DEEP)),
+                }
             }
             other => tracing::warn!(?other, "unexpected request"),
         }
@@ -545,13 +548,13 @@ impl Replication {
 
     /// Verifies a piece in the background; [`Replication::take_scrubbed`] returns the result.
     pub fn scrub(&mut self, piece: Piece, store: &mut Store, io: &mut dyn Io) {
-        store.sums(
+        store.verify(
             io,
             self.out.ticket(Purpose::Scrub { piece }),
             piece.chunk,
             piece.first_block,
             piece.blocks,
-            true,
+            Pass::Scrub,
         );
     }
 

@@ -28,6 +28,7 @@
 //! | `pages` | formats of the metadata; loading of map pages, the metadata scrub, the migration from 0.1 |
 //! | `request` | requests that wait for map pages or free extents |
 //! | `read`, `write`, `clone` | requests in progress |
+//! | `verified` | the shared blocks that the scrub and `check` have read in their present pass |
 //! | `relatives` | nothing: it compares chunks, and shares extents among them |
 //! | `pending` | nothing: it decides what waits for the checkpoint of a clone |
 //! | `order` | writes that later ones may overtake on their way to the journal |
@@ -54,6 +55,7 @@ mod relatives;
 mod request;
 mod space;
 mod throttle;
+mod verified;
 mod write;
 mod writeback;
 
@@ -86,6 +88,7 @@ use std::io;
 use std::ops::Range;
 use std::time::Duration;
 use throttle::{Pressure, Throttle};
+pub use verified::Pass;
 use wire::data::Holdings;
 use wire::extents::{Listing, Version};
 use wire::{BLOCK_BYTES, ChunkId, Epoch, Feature, FeatureLevel, Sequence};
@@ -324,13 +327,52 @@ impl Store {
         count: u32,
         deep: bool,
     ) {
+        self.submit_sums(io, ticket, chunk, first_block, count, deep.then_some(Want::Sums(None)));
+    }
+
+    /// Like a deep [`Store::sums`], but shared blocks that this pass has found intact are not read again.
+    pub fn verify(
+        &mut self,
+        io: &mut dyn Io,
+        ticket: Ticket,
+        chunk: ChunkId,
+        first_block: u32,
+        count: u32,
+        pass: Pass,
+    ) {
+        self.submit_sums(io, ticket, chunk, first_block, count, Some(Want::Sums(Some(pass))));
+    }
+
+    /// The next [`Store::verify`] of this pass begins a new one.
+    pub fn end_pass(&mut self, pass: Pass) {
+        self.reads.verified.end(pass);
+    }
+
+    pub fn forget_idle_checks(&mut self, now: Timestamp) {
+        self.reads.verified.forget_idle_checks(now);
+    }
+
+    /// Bytes that the scrub has met again in another chunk, since the store was opened.
+    pub fn scrub_skipped_bytes(&self) -> u64 {
+        self.reads.verified.skipped_bytes()
+    }
+
+    fn submit_sums(
+        &mut self,
+        io: &mut dyn Io,
+        ticket: Ticket,
+        chunk: ChunkId,
+        first_block: u32,
+        count: u32,
+        want: Option<Want>,
+    ) {
         if count == 0 || count > 4096 || first_block.saturating_add(count) > MAX_BLOCKS {
             return self.refuse(ticket, format!("sums of {count} blocks at {first_block}"));
         }
         let blocks = first_block..first_block + count;
-        match deep {
-            true => self.submit(io, Request::Read(ticket, chunk, blocks, Want::Sums)),
-            false => self.submit(io, Request::Sums(ticket, chunk, blocks)),
+        match want {
+            Some(want) => self.submit(io, Request::Read(ticket, chunk, blocks, want)),
+            None => self.submit(io, Request::Sums(ticket, chunk, blocks)),
         }
     }
 
@@ -463,6 +505,11 @@ impl Store {
     pub fn space(&mut self, io: &mut dyn Io) -> (u64, u64) {
         self.admission.refresh(io);
         self.admission.total_and_free(&self.space, &self.chunks)
+    }
+
+    /// Right after [`Store::open`]: new data must also fit into this capacity, which other shards draw on too.
+    pub fn draw_on(&mut self, budget: crate::budget::Budget) {
+        self.admission.draw_on(budget);
     }
 
     /// Whether a write there needs additional space, as far as is known.
@@ -730,6 +777,7 @@ impl Store {
             return;
         }
         if std::mem::take(&mut self.space_changed) {
+            self.admission.publish_use(&self.space);
             self.suspended.take_short_of_space().into_iter().for_each(|id| self.resume(io, id));
         }
         self.writes.retry_stalled(io, &mut self.disk, &self.chunks);
@@ -922,7 +970,16 @@ impl Store {
                 self.writes.start_discard(parts!(self, io), ticket, id, op.stamp, blocks)
             }
             Request::Read(ticket, _, _, want) => {
-                let result = self.reads.start(io, &mut self.disk, &mut self.chunks, ticket, id, blocks, want);
+                let result = self.reads.start(
+                    io,
+                    &mut self.disk,
+                    &mut self.chunks,
+                    &self.space,
+                    ticket,
+                    id,
+                    blocks,
+                    want,
+                );
                 result.into_iter().for_each(|result| self.finish(ticket, result));
             }
             Request::Sums(ticket, ..) => {

@@ -8,6 +8,8 @@ use super::chunks::overlay::Held;
 use super::chunks::{Chunk, Chunks};
 use super::disk::{Disk, File, Op};
 use super::request::{Ended, Lock};
+use super::space::Space;
+use super::verified::{Pass, Verified};
 use super::{CACHE_TIMEOUT_TIMER, Done, EXTENT_BLOCKS, EXTENT_BYTES, PAGE_BLOCKS, StoreError, Ticket};
 use crate::cache::{Cache, Hit, Piece, Version};
 use shards::numbers::ByNumber;
@@ -31,8 +33,8 @@ pub(super) enum Want {
     Copy,
     /// Like `Copy`, but unreadable blocks are returned as gone too.
     Rescue,
-    /// Only the checksums, after the blocks were verified on the disk.
-    Sums,
+    /// Only the checksums, after the blocks were verified on the disk. A pass verifies a shared block once.
+    Sums(Option<Pass>),
 }
 
 /// Blocks of a chunk that are contiguous in `data` or in the journal.
@@ -123,6 +125,7 @@ pub(super) struct Reads {
     running: ByNumber<u64, Read>,
     /// Deadlines of reads from the cache, including some that have ended.
     cache_deadlines: VecDeque<(Timestamp, OpId)>,
+    pub verified: Verified,
 }
 
 impl Reads {
@@ -137,6 +140,7 @@ impl Reads {
         io: &mut dyn Io,
         disk: &mut Disk,
         chunks: &mut Chunks,
+        space: &Space,
         ticket: Ticket,
         chunk_id: ChunkId,
         blocks: Range<u32>,
@@ -164,10 +168,13 @@ impl Reads {
             }
             cacheable = !cache.is_stream(chunk_id, &blocks);
         }
+        let id = disk.fresh_id();
+        if let Want::Sums(Some(pass)) = want {
+            runs = self.due_in_pass(id, pass, io.now(), runs, space);
+        }
         if backlog.blocks > backlog.in_memory {
             runs.extend(needed(journal_runs(chunk, &blocks)));
         }
-        let id = disk.fresh_id();
         let mut read = Read {
             id,
             ticket,
@@ -183,7 +190,7 @@ impl Reads {
             failed: None,
             clone,
         };
-        if want != Want::Sums && backlog.in_memory > 0 {
+        if !matches!(want, Want::Sums(_)) && backlog.in_memory > 0 {
             for (block, newer) in chunk.overlay.range(blocks.clone()) {
                 if let Held::Memory(bytes) = &newer.held {
                     read.parts.push((block, bytes.clone()));
@@ -211,6 +218,17 @@ impl Reads {
         }
         runs.into_iter().for_each(|run| read_run(io, disk, id, run));
         None
+    }
+
+    /// Leaves out the blocks of `data` that the pass has verified for another chunk.
+    #[cold]
+    fn due_in_pass(&mut self, id: u64, pass: Pass, now: Timestamp, runs: Runs, space: &Space) -> Runs {
+        let mut blocks: Vec<Run> = runs.into_iter().flat_map(Run::blocks).collect();
+        let is_shared = |extent| space.shares.of(extent) > 0;
+        self.verified.retain_due(id, pass, now, &mut blocks, |block| block.offset, is_shared);
+        let mut due = Runs::new();
+        blocks.into_iter().for_each(|block| join(&mut due, block));
+        due
     }
 
     /// Returns the read if this was its last operation. Fails if the disk reads nothing: an error for the read would
@@ -254,6 +272,9 @@ impl Reads {
             return Ok(None);
         }
         let read = self.running.remove(&id).expect("just seen");
+        if let Want::Sums(Some(_)) = read.want {
+            self.verified.read_ended(id, read.failed.is_none());
+        }
         let clone = read.clone.as_ref().map(|clone| clone.id);
         Ok(Some(Ended { ticket: read.ticket, chunk: read.chunk, clone, id, result: read.assemble() }))
     }
@@ -388,7 +409,7 @@ impl Read {
                 crcs.iter_mut().skip((first - start) as usize).zip(new).for_each(|(crc, new)| *crc = new);
             }
         }
-        if self.want == Want::Sums {
+        if matches!(self.want, Want::Sums(_)) {
             return Ok(Done::Sums { crcs });
         }
         for block in &self.given_up {

@@ -1,10 +1,12 @@
 //! The store over a virtual disk: round trips, random work with crashes, corruption, space.
 
 mod backlog;
+mod budget;
 mod clones;
 mod cuts;
 mod flips;
 mod pace;
+mod passes;
 mod pending;
 mod relatives;
 mod stale;

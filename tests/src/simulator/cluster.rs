@@ -357,6 +357,7 @@ impl Cluster {
                     id: [shard as u8; 16],
                 }),
             },
+            budget: None,
             slow_after: Duration::from_millis(1000),
             slow_request: Duration::from_millis(1000),
             chain_from_bytes: self.shape.chain_from_bytes,

@@ -151,3 +151,58 @@ fn the_daemons_in_the_io_path_are_io_flushers() {
         }
     }
 }
+
+#[test]
+fn an_image_takes_what_df_has_promised_however_many_shards_there_are() {
+    let c = Cluster::new("one-budget");
+    let shape = ["--mds", "1", "--cs", "1", "--shards", "8", "--replicas", "1:1", "--capacity", "256M"];
+    c.up_with(&[&shape[..], &["--journal-size", "32M"]].concat());
+    c.admin(&["set-config", "mds.alloc.free_space_margin=0"]);
+    let free_mb = || shards::host::space(c.mnt("").as_ref()).unwrap().1 / MB;
+    wait_until("df knows the server", LONG, || free_mb() > 200);
+    // Four chunks, each twice as large as the share of a shard.
+    let (promised, megabyte) = (free_mb(), pattern(1, 256));
+    let mut image = File::create(c.mnt("image")).unwrap();
+    (0..promised * 9 / 10).for_each(|_| image.write_all(&megabyte).unwrap());
+    image.sync_all().unwrap();
+    wait_until("df shows the rest", LONG, || free_mb() <= promised / 10 + 2);
+    let refused =
+        (0..promised / 5).find_map(|_| image.write_all(&megabyte).and_then(|()| image.sync_all()).err());
+    assert_eq!(refused.map(|error| error.kind()), Some(ErrorKind::StorageFull));
+}
+
+#[test]
+fn each_shard_runs_on_the_core_that_it_was_given() {
+    let [first, .., last] = engine::cores::allowed()[..] else { return skipped("only one core here") };
+    let b = Bare::new("cores").start();
+    let (cs, etc) = (b.dir.path("cs"), b.dir.path("etc"));
+    let make =
+        |cores: &str| b.admin(&["make-cs", "-r", &cs, "-s", "8M", "--capacity", "256M", "--cores", cores]);
+    make("8000").refused(&["core 8000 is not available"]);
+    make(&format!("{first},{last}")).ok();
+    let cores_of_shards = || {
+        let running = Running::start("pstorage-csd", &["-r", &cs, "--etc", &etc]);
+        let is = |status: &str| b.admin(&["--json", "stat"]).ok().contains(&format!("\"{status}\""));
+        wait_until("the server is active", LONG, || is("active"));
+        let threads = fs::read_dir(format!("/proc/{}/task", running.0.id())).unwrap();
+        let states: Vec<String> = threads
+            .filter_map(|thread| fs::read_to_string(thread.unwrap().path().join("status")).ok())
+            .collect();
+        drop(running);
+        wait_until("the server is missed", LONG, || !is("active"));
+        [0, 1].map(|shard| {
+            let is_shard =
+                |name: &str| name.starts_with("Name:\tcs-") && name.ends_with(&format!(".{shard}"));
+            let state = states.iter().find(|state| state.lines().any(is_shard)).unwrap();
+            state
+                .lines()
+                .find_map(|line| line.strip_prefix("Cpus_allowed_list:\t"))
+                .unwrap()
+                .parse::<u16>()
+                .ok()
+        })
+    };
+    assert_eq!(cores_of_shards(), [Some(first), Some(last)]);
+    b.admin(&["configure-cs", "-r", &cs, "--cores", "any"]).ok();
+    assert_eq!(cores_of_shards(), [None, None]);
+}

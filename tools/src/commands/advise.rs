@@ -1,5 +1,5 @@
 //! `advise-configuration`: proposes journals and read caches on an SSD for chunk servers on other disks, and the shards
-//! of new servers.
+//! and cores of new servers.
 
 use super::{cores, make};
 use crate::tables::{human, table};
@@ -59,10 +59,14 @@ pub fn advise(context: &Context, ssd: &Path, servers: &[PathBuf]) -> Outcome {
     let disks: Vec<Disk> = servers.iter().map(|dir| look_at(dir, ssd_dev)).collect::<Outcome<_>>()?;
     let advice = divide(free_bytes, &disks);
     let shards = shards_for(cores::of_host().saturating_sub(cores::shards_of_host(context)), &disks);
-    let commands: Vec<Option<String>> =
-        (0..servers.len()).map(|n| command(context, &servers[n], &ssd, &advice[n], shards[n])).collect();
+    let new_shards =
+        disks.iter().zip(&shards).map(|(disk, new)| if disk.shards.is_some() { 0 } else { *new });
+    let cores = cores::assign(&cores::unassigned(context), &new_shards.collect::<Vec<_>>());
+    let commands: Vec<Option<String>> = (0..servers.len())
+        .map(|n| command(context, &servers[n], &ssd, &advice[n], shards[n], &cores[n]))
+        .collect();
     if context.json {
-        let of = |n: usize| serde_json::json!({"dir": servers[n], "advice": advice[n], "shards": shards[n], "command": commands[n]});
+        let of = |n: usize| serde_json::json!({"dir": servers[n], "advice": advice[n], "shards": shards[n], "cores": cores[n].0, "command": commands[n]});
         let all: Vec<_> = (0..servers.len()).map(of).collect();
         return crate::print_json(&serde_json::json!({"ssd": ssd, "free_bytes": free_bytes, "servers": all}));
     }
@@ -160,7 +164,14 @@ pub fn device(dir: &Path) -> Outcome<u64> {
 }
 
 /// The command that does what is proposed.
-fn command(context: &Context, dir: &Path, ssd: &Path, advice: &Advice, shards: u16) -> Option<String> {
+fn command(
+    context: &Context,
+    dir: &Path,
+    ssd: &Path,
+    advice: &Advice,
+    shards: u16,
+    cores: &cores::List,
+) -> Option<String> {
     let control = engine::control::read(dir).ok();
     if advice.journal_bytes == 0 && control.is_some() {
         return None;
@@ -176,6 +187,9 @@ fn command(context: &Context, dir: &Path, ssd: &Path, advice: &Advice, shards: u
     }
     if control.is_none() {
         text += &format!(" --shards {shards}");
+    }
+    if !cores.0.is_empty() {
+        text += &format!(" --cores {cores}");
     }
     Some(text)
 }

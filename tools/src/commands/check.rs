@@ -11,6 +11,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 use shards::output::one_line;
 use shards::plural;
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
@@ -32,6 +34,10 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 const AWAY_FOR: Duration = Duration::from_secs(10);
 /// Chunks that are checked at once, at most.
 const MAX_AT_ONCE: usize = 32;
+
+/// Names this run, within which a server reads the data that chunks share only once.
+static RUN: LazyLock<NonZeroU32> =
+    LazyLock::new(|| NonZeroU32::MIN | u32::from_le_bytes(shards::host::random_bytes()));
 
 /// The result for one chunk.
 #[derive(Default)]
@@ -423,7 +429,7 @@ fn read_checksums(link: &mut MdsLink, map: &ChunkMap, first: u32) -> Outcome<Loo
     let mut look = Look::default();
     let mut all: Vec<(CsId, Vec<BlockCrc>)> = Vec::new();
     for replica in map.grant.in_sync() {
-        let answer = link.ask_shard(replica.addr, &map.checksums_request(first..first + WINDOW))?;
+        let answer = link.ask_shard(replica.addr, &map.checksums_request_in(*RUN, first..first + WINDOW))?;
         let sums = match answer.head.status {
             Status::IoError => None,
             _ => wire::compare::checksums(&answer, WINDOW as usize)

@@ -4,6 +4,7 @@
 //! are made, complete and synced, under names that were never used; the server's card is replaced atomically; files
 //! that the card no longer names are removed. If it is killed, the server starts with the old or the new configuration.
 
+use super::cores;
 use super::{advise, make};
 use crate::tables::human;
 use crate::{Context, Outcome};
@@ -78,6 +79,9 @@ pub struct Changes {
     /// Address to listen on.
     #[arg(short = 'a', long = "address", value_parser = shards::input::own_ip)]
     pub ip: Option<IpAddr>,
+    /// Cores for the shards, such as 4-7,12: each shard stays on one of them. 'any' leaves that to the kernel.
+    #[arg(long, value_name = "LIST", value_parser = cores::parse, allow_hyphen_values = true)]
+    pub cores: Option<cores::List>,
     /// Only show what would be set.
     #[arg(short = 'n', long)]
     pub dry_run: bool,
@@ -103,7 +107,7 @@ pub fn configure_cs(context: &Context, dir: &Path, changes: &Changes) -> Outcome
     if changes.dry_run {
         let new = [&changes.journal_dir, &changes.cache_dir].into_iter().flatten().filter(|d| !d.exists());
         let new: Vec<&PathBuf> = new.collect();
-        let wanted = wanted(dir, &now, changes);
+        let wanted = wanted(context, dir, &now, changes);
         new.into_iter().for_each(|made| drop(fs::remove_dir(made))); // `wanted` made them to see their free space.
         show(context, dir, &wanted?)?;
         if !context.json {
@@ -112,7 +116,7 @@ pub fn configure_cs(context: &Context, dir: &Path, changes: &Changes) -> Outcome
         return Ok(());
     }
     remove_leftovers(dir, &now)?;
-    let wanted = wanted(dir, &now, changes)?;
+    let wanted = wanted(context, dir, &now, changes)?;
     if changes.ip.is_some() && context.etc.join("clusters").join(&now.cluster).exists() {
         // The disk may have come to a host that has no identity yet. The server takes it at its start.
         make::host_id(context)?;
@@ -130,7 +134,7 @@ pub fn configure_cs(context: &Context, dir: &Path, changes: &Changes) -> Outcome
 }
 
 /// The new card of the server. Fails if something is impossible, before anything is changed.
-fn wanted(dir: &Path, now: &CsControl, changes: &Changes) -> Outcome<CsControl> {
+fn wanted(context: &Context, dir: &Path, now: &CsControl, changes: &Changes) -> Outcome<CsControl> {
     let mut wanted = now.clone();
     wanted.tier = changes.tier.unwrap_or(now.tier);
     if let Some(location) = &changes.location {
@@ -142,6 +146,9 @@ fn wanted(dir: &Path, now: &CsControl, changes: &Changes) -> Outcome<CsControl> 
     if let Some(ip) = changes.ip {
         make::check_ip(ip)?;
         wanted.ip = ip;
+    }
+    if let Some(list) = &changes.cores {
+        wanted.cores = cores::checked(context, list, now.shards, Some(now))?;
     }
     if let Some(capacity) = changes.capacity {
         change_capacity(dir, &mut wanted, capacity)?;
@@ -305,7 +312,7 @@ fn show(context: &Context, dir: &Path, control: &CsControl) -> Outcome {
     if context.json {
         return crate::print_json(&serde_json::json!({
             "cs": control.id, "cluster": control.cluster, "tier": control.tier, "location": control.location, "address": control.ip,
-            "shards": control.shards, "capacity_bytes": control.capacity_bytes,
+            "shards": control.shards, "cores": control.cores, "capacity_bytes": control.capacity_bytes,
             "journal_dir": control.journal_dir, "journal_bytes": control.journal_bytes * shards,
             "cache_dir": control.cache.as_ref().map(|c| &c.dir),
             "cache_bytes": control.cache.as_ref().map(|c| c.bytes * shards),
@@ -314,6 +321,9 @@ fn show(context: &Context, dir: &Path, control: &CsControl) -> Outcome {
     let journal_dir = control.journal_dir.as_deref().unwrap_or(dir);
     println!("CS#{} of cluster '{}' in {}", control.id, control.cluster, dir.display());
     println!("tier {}, address {}, {}", control.tier, control.ip, plural(control.shards, "shard"));
+    if !control.cores.is_empty() {
+        println!("cores: {}", cores::List(control.cores.clone()));
+    }
     println!("location: {}", control.location.as_deref().unwrap_or("inherited from the host"));
     let grows = if control.file_system_bytes.is_some() { ", grows with the file system" } else { "" };
     println!("capacity: {}{grows}", human(control.wanted_capacity_bytes()));
@@ -346,6 +356,8 @@ mod tests {
             capacity_bytes: 1 << 30,
             pending_capacity_bytes: None,
             file_system_bytes: None,
+            max_shard_bytes: None,
+            cores: Vec::new(),
             data_segments: None,
             journal_dir: None,
             journal_bytes: 4 << 20,

@@ -101,9 +101,12 @@ pub struct NewCs {
     /// Address to listen on. [default: the one from which this host reaches the metadata servers]
     #[arg(short = 'a', long = "address", value_parser = input::own_ip)]
     pub ip: Option<IpAddr>,
-    /// Shards (threads); fixed for the life of the server. [default: cores]
+    /// Shards (threads); fixed for the life of the server. [default: one for each core]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=256), allow_negative_numbers = true)]
     pub shards: Option<u16>,
+    /// Cores for the shards, such as 4-7,12: each shard stays on one of them. [default: any]
+    #[arg(long, value_name = "LIST", value_parser = cores::parse, allow_hyphen_values = true)]
+    pub cores: Option<cores::List>,
     /// Space for chunks, such as 500G (bare numbers: MB). [default: 95 % of what is free, and it grows with
     /// the file system]
     #[arg(long = "capacity", alias = "capacity-mb", value_name = "SIZE", value_parser = |s: &str| parse_size(s, 1 << 20),
@@ -114,7 +117,8 @@ pub struct NewCs {
 /// Creates a chunk server.
 impl NewCs {
     fn shard_count(&self) -> u16 {
-        self.shards.unwrap_or(cores::of_host().min(MOST_SHARDS) as u16).max(1)
+        let given = self.cores.as_ref().map(|cores| cores.0.len()).filter(|count| *count > 0);
+        self.shards.unwrap_or(given.unwrap_or_else(cores::of_host).min(MOST_SHARDS) as u16).max(1)
     }
 }
 
@@ -147,6 +151,8 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
     check_mounted(&new.dir)?;
     engine::control::KIND.make_ready(&new.dir)?;
     let shards = new.shard_count();
+    let cores =
+        new.cores.as_ref().map_or(Ok(Vec::new()), |list| cores::checked(context, list, shards, None))?;
     let default_bytes = (u64::from(shards) * SHARD_JOURNAL_BYTES).max(LEAST_DEFAULT_JOURNALS_BYTES);
     let journal_bytes = shard_journal_bytes(new.journal_bytes.unwrap_or(default_bytes), shards)?;
     let journals_bytes = journal_bytes * u64::from(shards);
@@ -188,6 +194,8 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
         capacity_bytes: 0,
         pending_capacity_bytes: None,
         file_system_bytes: new.capacity_bytes.is_none().then_some(file_system_bytes),
+        max_shard_bytes: None,
+        cores,
         data_segments: None,
         journal_tag: journal_dir.is_some().then(random_hex::<4>),
         journal_dir,

@@ -2,8 +2,11 @@
 //!
 //! Invariant: an acknowledged small write finds an extent when it is written back, because the extents that it may need
 //! count as promised from its admission on.
+//!
+//! A shard that draws on a [`Budget`] has more extents than its share of the capacity, and new data must fit into both.
 
 use super::Space;
+use crate::budget::{Account, Budget};
 use crate::store::chunks::{Chunk, Chunks, blocks_of};
 use crate::store::pages::PAIR_BYTES;
 use crate::store::write::{pieces, whole_extents};
@@ -82,11 +85,24 @@ pub struct Admission {
     checked_at: Option<Timestamp>,
     /// Upper bound for the extents that the small blocks of writes in progress will need when they are written back.
     promised_extents: u64,
+    account: Option<Account>,
 }
 
 impl Admission {
     pub fn new(sharers: u16) -> Admission {
-        Admission { sharers, disk_free_bytes: u64::MAX, checked_at: None, promised_extents: 0 }
+        Admission { sharers, disk_free_bytes: u64::MAX, checked_at: None, promised_extents: 0, account: None }
+    }
+
+    pub fn draw_on(&mut self, budget: Budget) {
+        self.account = Some(Account::new(budget));
+    }
+
+    /// Lets the other shards see what this one uses.
+    #[inline]
+    pub fn publish_use(&mut self, space: &Space) {
+        if let Some(account) = &mut self.account {
+            account.follow(named_extents(space));
+        }
     }
 
     /// Checks the free space of the file system, unless that was done a moment ago.
@@ -111,12 +127,20 @@ impl Admission {
         (self.disk_free_bytes, self.checked_at) = (0, Some(now));
     }
 
-    /// Total and free bytes for new data.
-    pub fn total_and_free(&self, space: &Space, chunks: &Chunks) -> (u64, u64) {
-        let total = u64::from(space.extents.total()) - owed_extents(space);
+    /// Total and free bytes for new data. With a budget they are equal parts of the server's, so that they add up.
+    pub fn total_and_free(&mut self, space: &Space, chunks: &Chunks) -> (u64, u64) {
+        let mut total = u64::from(space.extents.total()) - owed_extents(space);
         let used = u64::from(space.extents.in_use()) + chunks.backlog.extents as u64;
+        let mut free = total.saturating_sub(used);
+        if let Some(account) = &mut self.account {
+            let (named, reserve) = (named_extents(space), reserve_of(account.share_extents()));
+            account.publish(named);
+            total = account.share_extents() - reserve;
+            let part = account.free_extents(named) / account.shards();
+            free = free.min(part.saturating_sub(reserve + used - named));
+        }
         let on_disk = self.disk_free_bytes.saturating_sub(DISK_RESERVE_BYTES);
-        (total * EXTENT_BYTES, (total.saturating_sub(used) * EXTENT_BYTES).min(on_disk))
+        (total * EXTENT_BYTES, (free * EXTENT_BYTES).min(on_disk))
     }
 
     /// Whether new data may soon be refused.
@@ -132,6 +156,11 @@ impl Admission {
     fn is_tight_after(&self, extents: u64, space: &Space, chunks: &Chunks) -> bool {
         u64::from(space.extents.free()) < chunks.backlog.extents as u64 + extents + 4 * owed_extents(space)
             || self.disk_free_bytes < ample_bytes(space, chunks) + extents * EXTENT_BYTES
+            || self.account.as_ref().is_some_and(|account| {
+                let wanted =
+                    unsettled_extents(space, chunks) + extents + 4 * reserve_of(account.share_extents());
+                account.free_extents(named_extents(space)) < wanted * account.shards()
+            })
     }
 
     /// Whether the file system is close to its reserve.
@@ -155,12 +184,40 @@ impl Admission {
         // An overwrite frees as much as it takes, so it need not leave space for waiting writes.
         let waiting = if needs.is_new { backlog_bytes(space, chunks) } else { 0 };
         let fits_on_disk = needs.bytes == 0 || self.disk_free_bytes >= needs.bytes + waiting + reserve;
-        if self.spare_extents(space, chunks) < wanted {
+        let of_budget = match &self.account {
+            // An overwrite frees as much as it takes, so it is never refused for what other shards have taken.
+            Some(account) if needs.is_new => self.judge_budget(account, needs, is_optional, space, chunks),
+            _ => Verdict::Fits,
+        };
+        if of_budget == Verdict::NoSpace {
+            return Verdict::NoSpace;
+        }
+        if of_budget == Verdict::Later || self.spare_extents(space, chunks) < wanted {
             // On a full file system, a checkpoint would not end.
             let comes = u64::from(space.extents.unnamed()) >= wanted && (fits_on_disk || !is_optional);
             return if comes { Verdict::Later } else { Verdict::NoSpace };
         }
         if fits_on_disk { Verdict::Fits } else { Verdict::NoSpace }
+    }
+
+    /// Other shards don't see this one's writes until they are written back, so these may take only its part of what is
+    /// free. One write at a time may take more: no write then waits for another shard, and none is refused while it fits.
+    fn judge_budget(
+        &self,
+        account: &Account,
+        needs: &Needs,
+        is_optional: bool,
+        space: &Space,
+        chunks: &Chunks,
+    ) -> Verdict {
+        let reserve = if is_optional { reserve_of(account.share_extents()) * account.shards() } else { 0 };
+        let free = account.free_extents(named_extents(space)).saturating_sub(reserve);
+        let wanted = needs.whole_extents + needs.small_extents;
+        match unsettled_extents(space, chunks) + self.promised_extents {
+            _ if wanted > free => Verdict::NoSpace,
+            unsettled if unsettled > 0 && (unsettled + wanted) * account.shards() > free => Verdict::Later,
+            _ => Verdict::Fits,
+        }
     }
 
     /// A write that fits starts.
@@ -177,7 +234,20 @@ impl Admission {
 
 /// Extents of the capacity that are reserved for the purposes of [`OWED_BYTES`].
 fn owed_extents(space: &Space) -> u64 {
-    (u64::from(space.extents.total()) / 64).min(OWED_BYTES / EXTENT_BYTES)
+    reserve_of(space.extents.total().into())
+}
+
+fn reserve_of(extents: u64) -> u64 {
+    (extents / 64).min(OWED_BYTES / EXTENT_BYTES)
+}
+
+fn named_extents(space: &Space) -> u64 {
+    (space.extents.total() - space.extents.unnamed()).into()
+}
+
+/// Extents that are being written or freed, and those that waiting small writes may need.
+fn unsettled_extents(space: &Space, chunks: &Chunks) -> u64 {
+    u64::from(space.extents.in_use()) - named_extents(space) + chunks.backlog.extents as u64
 }
 
 /// With less free space than this, the file system is close to its reserve.

@@ -144,6 +144,8 @@ fn plant_all(args: &Args, cs: &Path) -> Result<(), String> {
         capacity_bytes: args.capacity,
         pending_capacity_bytes: None,
         file_system_bytes: None,
+        max_shard_bytes: None,
+        cores: Vec::new(),
         data_segments: None,
         journal_dir: None,
         journal_tag: None,
