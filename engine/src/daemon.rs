@@ -2,7 +2,7 @@
 
 use crate::budget::Budget;
 use crate::control::{self, CsControl};
-use crate::{CsShard, CsShardConfig, FiguresRequest, cores};
+use crate::{CsShard, CsShardConfig, FiguresRequest, HeartbeatBoard, cores};
 use clap::Parser;
 use metrics::Figures;
 use shards::input;
@@ -99,10 +99,11 @@ fn run(args: &Args) -> Result<(), String> {
     shards::closer::start();
     let mut running = Vec::new();
     let budget = control.max_shard_bytes.map(|_| Budget::new(control.capacity_bytes, control.shards));
+    let heartbeats = HeartbeatBoard::of(control.shards);
     let pinned = cores::of_shards(&control.cores, &cores::allowed(), control.shards);
     for shard in 0..control.shards {
         let config = shard_config(args, &control, &mds, &credentials, &location, incarnation, shard);
-        let config = CsShardConfig { budget: budget.clone(), ..config };
+        let config = CsShardConfig { budget: budget.clone(), heartbeats: heartbeats.clone(), ..config };
         let core = pinned.as_ref().map(|cores| cores[usize::from(shard)]);
         let mut ring = RingConfig::new(format!("cs-{}.{shard}", control.id), &args.dir, wire::framing);
         ring.short_events = true;
@@ -192,6 +193,7 @@ fn shard_config(
         accepts_loss: args.accept_loss,
         store: control.store_config(shard),
         budget: None,
+        heartbeats: None,
         slow_after: Duration::from_millis(args.slow_ms),
         slow_request: Duration::from_millis(args.slow_request_ms),
         chain_from_bytes: args.chain_kib.saturating_mul(1024),

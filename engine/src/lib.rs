@@ -18,4 +18,4 @@ pub mod store;
 
 pub use coding::{CodingStats, JobStep};
 pub use metrics::figures;
-pub use node::{Backlog, CsShard, CsShardConfig, FiguresRequest};
+pub use node::{Backlog, CsShard, CsShardConfig, FiguresRequest, HeartbeatBoard};

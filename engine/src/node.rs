@@ -4,6 +4,7 @@
 //! | file | subject |
 //! |---|---|
 //! | `session` | the session with the master MDS |
+//! | `heartbeats` | the heartbeat that the shards of a server share |
 //! | `peers` | connections to other shards |
 //! | `relay` | requests of clients that can't reach another shard |
 //! | `access`, `permits` | the rights of peers, and the chunks that confined clients may use |
@@ -21,6 +22,7 @@
 mod access;
 mod coding;
 mod fairness;
+mod heartbeats;
 mod ledger;
 mod level;
 mod peers;
@@ -37,6 +39,7 @@ use crate::metrics::ShardFigures;
 use crate::replication::{Action, Latencies, Replication, Settings, Stats, done_kind};
 use crate::scrub::{Comparison, Scrub};
 use crate::store::{Outcome, Store, StoreConfig, StoreError};
+pub use heartbeats::HeartbeatBoard;
 use shards::numbers::ByNumber;
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{Channel, ConnId, Event, Io, Node, OpId, TimerId, Timestamp};
@@ -101,6 +104,8 @@ pub struct CsShardConfig {
     pub store: StoreConfig,
     /// The server's capacity, if its shards draw on it together.
     pub budget: Option<Budget>,
+    /// Without it, each shard sends its own heartbeats.
+    pub heartbeats: Option<HeartbeatBoard>,
     /// A replica that is much slower than the others for this long leaves its sets for a while.
     pub slow_after: Duration,
     /// A request that takes longer is logged.
@@ -141,6 +146,7 @@ impl CsShardConfig {
                 cache: None,
             },
             budget: None,
+            heartbeats: None,
             slow_after: Duration::from_secs(10),
             slow_request: Duration::from_secs(1),
             chain_from_bytes: 256 << 10,
@@ -225,7 +231,16 @@ struct Session {
     followed: Option<SocketAddr>,
     refusals: u32,
     retry_at: Timestamp,
-    last_heartbeat: Timestamp,
+    /// The generation with which `dialer` has begun.
+    generation: u64,
+    /// When this shard sends its own heartbeat, unless the master vouches for it by then.
+    heartbeat_at: Timestamp,
+    heartbeats_sent: u64,
+    /// The request id of the last command, and the CRC of the last settings.
+    last_command: u64,
+    settings_crc: u32,
+    /// Reports of the journal position without an answer.
+    journals_unanswered: u32,
     next_request: u64,
     /// Unanswered, by request id.
     pending: SortedMap<u64, CsRequest>,
@@ -272,6 +287,7 @@ pub struct CsShard {
     link_of: ByNumber<ConnId, SocketAddr>,
     relays: relay::Relays,
     session: Session,
+    rounds: Option<heartbeats::Rounds>,
     /// A peer with outstanding work that is silent for longer has failed.
     silence_timeout: Duration,
     ticked_at: Timestamp,
@@ -306,6 +322,7 @@ impl CsShard {
             level: config.level,
             stamping: stamp::Stamping::default(),
             ledger: ledger::LedgerFile::default(),
+            rounds: config.heartbeats.as_ref().map(|board| heartbeats::Rounds::new(board, config.shard)),
             config,
             store: None,
             replication,
@@ -355,6 +372,11 @@ impl CsShard {
     /// Replicas that are being filled from here, for tests that choose the moment.
     pub fn learners(&self) -> impl Iterator<Item = SocketAddr> {
         self.replication.learners()
+    }
+
+    /// Its own and those for its whole server; for checkers in tests.
+    pub fn heartbeats_sent(&self) -> u64 {
+        self.session.heartbeats_sent
     }
 
     /// Counters, for checkers in tests.

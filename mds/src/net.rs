@@ -88,6 +88,8 @@ struct Conn {
     has_confirmed_identity: bool,
     /// A shard has registered on it.
     is_registered: bool,
+    /// The request id of the last command to a shard.
+    last_command: u64,
 }
 
 impl Conn {
@@ -104,6 +106,7 @@ impl Conn {
             has_recorded: false,
             has_confirmed_identity: false,
             is_registered: false,
+            last_command: 0,
         }
     }
 
@@ -695,6 +698,20 @@ impl Net {
 
     pub fn send(&self, conn: ConnId, frame: &Frame, io: &mut dyn Io) {
         io.send(conn, frame.encode());
+    }
+
+    pub fn send_command(&mut self, conn: ConnId, frame: &Frame, io: &mut dyn Io) {
+        if let Some(entry) = self.conns.get_mut(&conn) {
+            entry.last_command = frame.head.request;
+        }
+        self.send(conn, frame, io);
+    }
+
+    /// The generation of a shard's connection, and the request id of the last command on it.
+    pub fn shard_session(&self, conn: ConnId) -> Option<(u64, u64)> {
+        let entry = self.conns.get(&conn)?;
+        let Role::Peer(Peer::CsShard { generation, .. }) = entry.role else { return None };
+        Some((generation, entry.last_command))
     }
 
     /// Sends to another server; false when there is no way to it.

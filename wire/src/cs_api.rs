@@ -1,6 +1,6 @@
 //! Messages between the shards of a chunk server and the MDS (rkyv, validated before use).
 //!
-//! Shards share nothing, so each has its own session with the master MDS.
+//! Shards share nothing, so each has its own session with the master MDS. Only their heartbeats travel together.
 
 use crate::auth::Certificate;
 use crate::coding::{CodingCommand, CodingReport, PlacedBase};
@@ -84,6 +84,26 @@ pub enum CsRequest {
     Permits { node: NodeId, rights: Rights, chunks: Vec<ChunkId> },
     /// Level 5. Answered by Done, unless the report says otherwise.
     Coding(Box<CodingReport>),
+    /// Level 7. From the first shard, in place of the heartbeats of these shards of its server. Answered by Vouched.
+    ServerHeartbeat { round: u64, shards: Vec<ShardHeartbeat> },
+}
+
+/// A shard's part of a [`CsRequest::ServerHeartbeat`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
+pub struct ShardHeartbeat {
+    pub shard: ShardIndex,
+    /// The generation with which the shard has opened its own connection to the master.
+    pub session: u64,
+    /// The request id of the last command that it has received there.
+    pub last_command: u64,
+    /// Of the last [`CsReply::Settings`] that it has received there, as encoded.
+    pub settings_crc: u32,
+    /// Of the cluster's keys.
+    pub generation: u32,
+    /// As in [`CsRequest::Journal`].
+    pub journal_batches: u64,
+    pub space: Space,
+    pub load: Load,
 }
 
 /// The most chunks in a [`CsRequest::Permits`].
@@ -261,6 +281,13 @@ pub enum CsReply {
     // Protocol 6.
     /// `None`: the chunk has no base, or none that is known yet.
     Base(Option<Box<PlacedBase>>),
+
+    // Protocol 8.
+    /// These shards have all commands and settings. The others must send heartbeats of their own.
+    Vouched {
+        round: u64,
+        shards: Vec<ShardIndex>,
+    },
 }
 
 /// How many revoked leases metadata and chunk servers remember, and so the most in a [`CsCommand::Revoke`]. Late writes

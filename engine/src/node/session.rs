@@ -6,11 +6,11 @@ use crate::store::Store;
 use shards::{ConnId, Io};
 use std::time::Duration;
 use wire::coding::CodingReport;
-use wire::cs_api::{ChunkReport, ChunkSet, CsCommand, CsReply, CsRequest};
+use wire::cs_api::{ChunkReport, ChunkSet, CsCommand, CsReply, CsRequest, ShardHeartbeat};
 use wire::dialer::{Callee, Dialed};
 use wire::hello::Rules;
 use wire::mds_api::mds_to_try;
-use wire::{ChunkId, Frame, Head, Kind, Status, decode, encode};
+use wire::{ChunkId, Feature, Frame, Head, Kind, Status, decode, encode};
 
 /// Longest time between heartbeats: their answers bring the settings of the cluster.
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
@@ -41,7 +41,9 @@ const REPORT_DELETED_EVERY: Duration = Duration::from_secs(2);
 impl CsShard {
     pub(super) fn watch_session(&mut self, io: &mut dyn Io) {
         let now = io.now();
-        let heartbeat_every = HEARTBEAT_EVERY.min(self.silence_timeout / HEARTBEATS_IN_SILENCE);
+        if self.session.registered && self.level.has(Feature::ServerHeartbeats) {
+            self.share_heartbeat(io);
+        }
         if let Some(dialer) = &self.session.dialer {
             let timeout = if self.session.registered { REGISTER_TIMEOUT } else { FIND_TIMEOUT };
             if dialer.silent_for(now) > timeout {
@@ -49,7 +51,7 @@ impl CsShard {
                 self.session_lost(io, "no answer");
                 self.session.retry_at = now; // No further wait.
             } else if self.session.registered {
-                if now.since(self.session.last_heartbeat) >= heartbeat_every {
+                if now >= self.session.heartbeat_at {
                     self.heartbeat(io);
                 }
             } else if dialer.is_open() && self.session.asked_at.is_empty() && now >= self.session.retry_at {
@@ -65,12 +67,55 @@ impl CsShard {
             // If it falls silent, the others are tried before it is tried again.
             self.session.next = known.iter().position(|addr| *addr == to).unwrap_or(self.session.next);
             (self.session.dialer, self.session.addr) = (Some(self.dial(io, to, Callee::Mds)), Some(to));
+            self.session.generation = self.generation;
+        }
+    }
+
+    fn heartbeat_every(&self) -> Duration {
+        HEARTBEAT_EVERY.min(self.silence_timeout / HEARTBEATS_IN_SILENCE)
+    }
+
+    /// Takes part in the server's heartbeat (`heartbeats.rs`).
+    fn share_heartbeat(&mut self, io: &mut dyn Io) {
+        let (now, interval, session) = (io.now(), self.heartbeat_every(), &mut self.session);
+        let (Some(rounds), Some(store)) = (&mut self.rounds, &mut self.store) else { return };
+        let vouched = rounds.take_vouched();
+        rounds.open_if_due(now, interval);
+        // Only its own heartbeats show whether a missing answer is the connection's fault. And the master takes a journal
+        // position for a loss if a higher one has overtaken it.
+        let owes_answers = !session.asked_at.is_empty()
+            || !session.pending.is_empty()
+            || session.is_reporting
+            || session.journals_unanswered > 0;
+        if !owes_answers && self.early.is_none() {
+            rounds.post(now, || ShardHeartbeat {
+                shard: self.config.shard,
+                session: session.generation,
+                last_command: session.last_command,
+                settings_crc: session.settings_crc,
+                generation: self.config.credentials.generation(),
+                journal_batches: store.journal_batches(),
+                space: space(store, io),
+                load: load(&self.replication, &self.scrub, store, &mut self.disk_waits, now),
+            });
+        }
+        if let Some((round, shards)) = rounds.gather(now).filter(|(_, shards)| !shards.is_empty()) {
+            self.session.heartbeats_sent += 1;
+            self.send_mds(io, 0, &CsRequest::ServerHeartbeat { round, shards });
+        }
+        if let Some(posted_at) = vouched {
+            self.replication.leases_known_at(posted_at);
+            // The next round needs some ticks to gather the shards and to answer them.
+            self.session.heartbeat_at = self.session.heartbeat_at.max(posted_at.after(interval * 4 / 3));
+            self.session.dialer.iter_mut().for_each(|dialer| dialer.restart_silence(now));
+            self.follow_stamp(io);
         }
     }
 
     fn heartbeat(&mut self, io: &mut dyn Io) {
+        self.session.heartbeat_at = io.now().after(self.heartbeat_every());
         let Some(store) = self.store.as_mut() else { return };
-        self.session.last_heartbeat = io.now();
+        self.session.heartbeats_sent += 1;
         self.session.asked_at.push_back(io.now());
         let space = space(store, io);
         let load = load(&self.replication, &self.scrub, store, &mut self.disk_waits, io.now());
@@ -85,6 +130,7 @@ impl CsShard {
         let Some(batches) = self.store.as_ref().map(Store::journal_batches) else { return };
         if self.session.told_batches != Some(batches) {
             self.session.told_batches = Some(batches);
+            self.session.journals_unanswered += 1;
             let accepts_loss = self.config.accepts_loss;
             self.send_mds(io, JOURNAL_REQUEST, &CsRequest::Journal { batches, accepts_loss });
         }
@@ -139,6 +185,10 @@ impl CsShard {
         self.access.offered = Default::default();
         self.session.asked_at.clear();
         self.session.told_batches = None;
+        (self.session.last_command, self.session.settings_crc, self.session.journals_unanswered) = (0, 0, 0);
+        if let Some(rounds) = &mut self.rounds {
+            rounds.session_lost();
+        }
         self.session.refusals = 0;
         self.session.next += 1;
         let wait = if self.session.redirect.is_some() { Duration::ZERO } else { RETRY_EVERY };
@@ -179,9 +229,17 @@ impl CsShard {
     }
 
     fn master_frame(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
+        if frame.head.kind == Kind::CsCommand {
+            self.session.last_command = self.session.last_command.max(frame.head.request);
+        }
         match frame.head.kind {
             Kind::CsReply => match decode!(CsReply, &frame.meta) {
-                Ok(reply) => self.mds_reply(io, conn, frame.head.request, reply),
+                Ok(reply) => {
+                    if matches!(reply, CsReply::Settings { .. }) {
+                        self.session.settings_crc = wire::crc(&frame.meta);
+                    }
+                    self.mds_reply(io, conn, frame.head.request, reply)
+                }
                 Err(why) => tracing::error!(%why, "unreadable answer of the metadata server"),
             },
             Kind::CsCommand => match decode!(CsCommand, &frame.meta) {
@@ -254,6 +312,8 @@ impl CsShard {
     fn mds_reply(&mut self, io: &mut dyn Io, conn: ConnId, id: u64, reply: CsReply) {
         if id == REPORT_REQUEST {
             self.session.is_reporting = false;
+        } else if id == JOURNAL_REQUEST {
+            self.session.journals_unanswered = self.session.journals_unanswered.saturating_sub(1);
         }
         match reply {
             CsReply::Registered { silence_timeout_ms, revoked } => {
@@ -345,6 +405,9 @@ impl CsShard {
                     self.coding.located(chunk, placed.map(|placed| *placed), io.now());
                     self.act(io);
                 }
+            }
+            CsReply::Vouched { round, shards } => {
+                self.rounds.iter().for_each(|rounds| rounds.answered(round, &shards))
             }
             CsReply::Permits { permits } => self.permits_told(io, id, permits),
             CsReply::Sets { sets } => self.sets_told(io, id, sets),

@@ -3,7 +3,7 @@
 use super::complaints::Complaints;
 use super::registry::{NotAdmitted, Registration};
 use super::waiting::{Deadline, Request};
-use super::{Master, nodes, upgrade};
+use super::{Master, heartbeats, upgrade};
 use crate::server::{Asker, Context, Waiter};
 use crate::state::{Command, Internal, Liveness, SetChange, config};
 use shards::plural;
@@ -30,20 +30,10 @@ impl Master {
             CsRequest::Register { .. } => {}
             CsRequest::Inventory(page) => self.recovery.take_page(asker.conn, *page, &self.registry, cx),
             CsRequest::Heartbeat { space, load, generation } => {
-                cx.net.shows(asker.conn, generation);
-                self.registry.heartbeat(asker.conn, space, load, cx.now());
-                let scrub_period_s = cx.state.config_number(config::SCRUB_PERIOD_HOURS) * 3600;
-                let copy_bytes_per_s = cx.state.config_number(config::COPY_RATE_MB) << 20;
-                let settings = CsReply::Settings {
-                    scrub_period_s,
-                    copy_bytes_per_s,
-                    encrypt: cx.encrypts(),
-                    taken_out: cx.state.taken_out().into_iter().collect(),
-                    certificate: nodes::newer_certificate(asker.conn, cx),
-                    mds: cx.mds_addrs(),
-                    lease_timeout_ms: cx.state.config_number(config::LEASE_TIMEOUT_MS) as u32,
-                };
-                cx.reply_cs(asker, &settings);
+                heartbeats::of_shard(asker, space, load, generation, &mut self.registry, cx)
+            }
+            CsRequest::ServerHeartbeat { round, shards } => {
+                heartbeats::of_server(asker, round, &shards, &mut self.registry, cx)
             }
             CsRequest::Journal { batches, accepts_loss } => self.journal_at(asker, batches, accepts_loss, cx),
             CsRequest::Report { chunks, .. } => {

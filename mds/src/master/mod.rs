@@ -23,6 +23,7 @@ mod events;
 mod forks;
 mod freezes;
 pub mod health;
+mod heartbeats;
 pub mod inventory;
 mod leases;
 pub mod license;

@@ -354,6 +354,22 @@ impl CsRegistry {
         Ok(())
     }
 
+    /// A journal position from a server's heartbeat, which the shard's own report may have overtaken.
+    pub fn journal_has_reached(&mut self, conn: ConnId, batches: u64) {
+        let Some((cs, shard)) = self.by_conn.get(&conn) else { return };
+        if let Some(at) = self.servers.get_mut(cs).and_then(|server| server.journals.get_mut(shard)) {
+            *at = batches.max(*at);
+        }
+    }
+
+    /// The connection of a shard in the same process as the one on `conn`.
+    pub fn sibling(&self, conn: ConnId, shard: ShardIndex) -> Option<ConnId> {
+        let (cs, own) = self.by_conn.get(&conn)?;
+        let server = self.servers.get(cs)?;
+        let process = |shard| Some((server.shards.get(shard)?.incarnation, server.addrs.get(shard)?.ip()));
+        (process(&shard)? == process(own)?).then(|| server.shards[&shard].conn)
+    }
+
     /// The last journal positions of all shards that reported one.
     pub fn journals(&self) -> impl Iterator<Item = (CsId, ShardIndex, u64)> + '_ {
         self.servers.iter().flat_map(|(cs, s)| s.journals.iter().map(|(shard, at)| (*cs, *shard, *at)))
@@ -846,6 +862,19 @@ mod tests {
         assert!(r.journal_at(ConnId(2), 8, 0, false, at(1)).is_err());
         assert_eq!(r.shard_at(ConnId(2)), None);
         assert!(r.register(ConnId(3), &registration(0, 5), at(1)).is_ok(), "though it has started as often");
+    }
+
+    #[test]
+    fn a_shard_speaks_only_for_its_own_process_and_never_lowers_a_journal() {
+        let mut r = CsRegistry::new(at(0));
+        r.register(ConnId(1), &registration(0, 5), at(0)).unwrap();
+        r.register(ConnId(2), &registration(1, 5), at(0)).unwrap();
+        assert_eq!([1, 2].map(|shard| r.sibling(ConnId(1), ShardIndex(shard))), [Some(ConnId(2)), None]);
+        r.journal_at(ConnId(2), 7, 0, false, at(0)).unwrap();
+        [9, 8].into_iter().for_each(|batches| r.journal_has_reached(ConnId(2), batches));
+        assert!(r.journals().eq([(CsId(1), ShardIndex(1), 9)]));
+        r.register(ConnId(3), &registration(1, 6), at(0)).unwrap();
+        assert_eq!(r.sibling(ConnId(1), ShardIndex(1)), None);
     }
 
     #[test]

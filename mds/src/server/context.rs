@@ -193,7 +193,7 @@ impl Context<'_> {
         let frame = Frame::new(self.net.unasked(Kind::CsCommand), &wire::encode!(command), Buf::empty());
         for conn in conns {
             debug_assert!(self.net.understands(conn, command), "{command:?} to an older peer");
-            self.net.send(conn, &frame, self.io);
+            self.net.send_command(conn, &frame, self.io);
         }
     }
 }

@@ -161,6 +161,8 @@ pub enum Sabotage {
     SecondaryReturnsHoles,
     /// A client reads blocks from the base that it has written since.
     ReadBaseAfterWrite,
+    /// The master vouches for a shard that lacks some of its commands.
+    VouchWithoutCommands,
     /// A file keeps its writer generation when another writer opens it.
     WriterKeepsGeneration,
     /// A file keeps its writer generation when it is rolled back.

@@ -71,6 +71,8 @@ pub(super) struct Connection {
     pub listener: Option<End>,
     /// Packets that the caller sent before it was connected.
     pub early: Vec<Packet>,
+    /// Nothing arrives any more, and nobody is told.
+    pub is_stalled: bool,
 }
 
 impl Connection {

@@ -346,6 +346,12 @@ impl World {
         }
     }
 
+    /// The connections that a host has opened to an address lose all packets, as on a broken link of a bond. New ones work.
+    pub fn stall_connections(&mut self, host: HostId, to: IpAddr) {
+        let of_host = self.net.connections.values_mut().filter(|c| c.caller.host == host && c.ips.1 == to);
+        of_host.for_each(|connection| connection.is_stalled = true);
+    }
+
     /// Sets the network problems of a host.
     pub fn set_weather(&mut self, ip: IpAddr, weather: Weather) {
         if weather == Weather::default() {
@@ -697,8 +703,9 @@ impl World {
             return;
         }
         let connection = self.net.connections.get_mut(&wire).expect("looked at above");
+        let is_stalled = connection.is_stalled;
         let Some(end) = connection.end(to) else { return };
-        if !end.open {
+        if !end.open || is_stalled {
             return;
         }
         let (host, life, conn, closing) = (end.host, end.life, end.conn, end.closing);
@@ -842,8 +849,15 @@ impl Io for NodeIo<'_> {
             false => Channel::Plain,
         };
         let caller = End::new(host, life, conn);
-        let connection =
-            Connection { to, channel, ips: (ip, to.ip()), caller, listener: None, early: Vec::new() };
+        let connection = Connection {
+            to,
+            channel,
+            ips: (ip, to.ip()),
+            caller,
+            listener: None,
+            early: Vec::new(),
+            is_stalled: false,
+        };
         self.world.net.connections.insert(wire, connection);
         self.world.net.ends.insert((host, conn), (wire, Side::Caller));
         let wait = self.world.net_delay(0);

@@ -305,10 +305,14 @@ impl Cluster {
             }
             Place::Cs(n) => {
                 self.cs[n].incarnation += 1;
+                let heartbeats = engine::HeartbeatBoard::of(self.shape.shards);
                 for shard in 0..self.shape.shards {
                     let host = self.cs[n].hosts[usize::from(shard)];
                     self.world.disk(host).touch(&format!("ssd/{shard}.cache"));
-                    let node = CsShard::new(self.cs_config(n, shard));
+                    let node = CsShard::new(CsShardConfig {
+                        heartbeats: heartbeats.clone(),
+                        ..self.cs_config(n, shard)
+                    });
                     self.world.start(self.cs[n].hosts[usize::from(shard)], node);
                 }
             }
@@ -358,6 +362,7 @@ impl Cluster {
                 }),
             },
             budget: None,
+            heartbeats: None,
             slow_after: Duration::from_millis(1000),
             slow_request: Duration::from_millis(1000),
             chain_from_bytes: self.shape.chain_from_bytes,

@@ -33,16 +33,25 @@ pub(super) fn at_rest_with(seed: u64) -> Result<(Cluster, usize), String> {
 pub(super) fn at_rest_at_level(seed: u64, level: FeatureLevel) -> Result<(Cluster, usize), String> {
     // Only `simulator --trace` shows the servers' logs.
     let options = Options { trace: LevelFilter::current() != LevelFilter::OFF, ..Options::default() };
-    bring_to_rest(seed, &options, level)
+    bring_to_rest(seed, &options, level, 1)
+}
+
+pub(super) fn at_rest_with_shards(seed: u64, level: FeatureLevel, shards: u16) -> Result<Cluster, String> {
+    Ok(bring_to_rest(seed, &Options::default(), level, shards)?.0)
 }
 
 pub(super) fn at_rest_in(seed: u64, options: &Options) -> Result<(Cluster, usize), String> {
-    bring_to_rest(seed, options, FeatureLevel::NEWEST)
+    bring_to_rest(seed, options, FeatureLevel::NEWEST, 1)
 }
 
-fn bring_to_rest(seed: u64, options: &Options, level: FeatureLevel) -> Result<(Cluster, usize), String> {
+fn bring_to_rest(
+    seed: u64,
+    options: &Options,
+    level: FeatureLevel,
+    shards: u16,
+) -> Result<(Cluster, usize), String> {
     let mut shape = Plan::of_seed(1, options.chaos).shape;
-    (shape.mds, shape.cs, shape.shards, shape.files) = (3, 3, 1, 1);
+    (shape.mds, shape.cs, shape.shards, shape.files) = (3, 3, shards, 1);
     (shape.disks, shape.bad_disk, shape.drift_ppm) = (DiskKind::Ssd, None, 0);
     let mut cluster = Cluster::new(seed, &shape, options);
     cluster.upgrade.stamp.level = level;

@@ -19,6 +19,7 @@ mod disasters;
 mod filler;
 mod guests;
 mod hard_disks;
+mod heartbeats;
 mod hosts;
 mod lane_races;
 mod lanes;

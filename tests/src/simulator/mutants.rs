@@ -82,6 +82,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (FillWithoutLock, Quick, Scenario(backfill_meets_writes), 1),
     (StaleSetChanges, Quick, Scenario(backfill_is_reported_late), 2),
     (ReplayTornRecords, Quick, Scenario(power_fails_amid_journal_writes), 1),
+    (VouchWithoutCommands, Quick, Scenario(super::heartbeats::session_of_a_shard_stalls), 1),
     (IgnoreRevocation, Quick, Scenario(writer_is_heard_late), 1),
     (KeepSilentLeases, Quick, Scenario(writer_is_heard_late), 1),
     (ReclaimAnyway, Quick, Scenario(writer_is_heard_late), 2),

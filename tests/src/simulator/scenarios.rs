@@ -45,6 +45,8 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("copy-has-a-gap", stale_copies::copy_has_a_gap),
     ("write-above-a-gap-is-forgotten", stale_copies::write_above_a_gap_is_forgotten),
     ("journal-loses-its-end", stale_copies::journal_loses_its_end),
+    ("shard-hangs", super::heartbeats::shard_hangs),
+    ("session-of-a-shard-stalls", super::heartbeats::session_of_a_shard_stalls),
     ("guest-waits", super::outages::guest_waits),
     ("guest-waits-for-hung-disks", super::outages::guest_waits_for_hung_disks),
     ("guests-keep-their-disks", super::guests::guests_keep_their_disks),

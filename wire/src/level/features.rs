@@ -40,6 +40,7 @@ features! {
     L4 Trash "the trash";
     L5 ErasureCoding "erasure coding";
     L6 PendingForks "recording a fork in the journal";
+    L7 ServerHeartbeats "one heartbeat for all shards of a server";
     L7 SharedCapacity "a shard that holds more than its share of the capacity";
     L7 WaitReports "reporting the files whose requests wait";
     L7 WriterGenerations "a writer generation or a handover";

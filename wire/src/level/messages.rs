@@ -86,11 +86,13 @@ crate::variant_levels! {
             Forked, MayGiveUp, Journal;
         L3: ScrubOverdue, Inventory, Permits;
         L5: Coding(inner);
+        L7: ServerHeartbeat;
     }
     CsReply {
         L1: Done, Settings, Failed { status }, Registered, Sets;
         L3: Permits;
         L5: Base;
+        L7: Vouched;
     }
     CsCommand {
         L1: Repair, Delete, Revoke, Fork, Expelled, SilenceTimeout;

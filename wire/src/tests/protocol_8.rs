@@ -1,11 +1,13 @@
 //! Golden samples of what protocol 8 (feature level 7) adds, in the notation of `protocol_2.rs`.
 
 use super::golden::{Sample, sample};
+use crate::cs_api::{CsReply, CsRequest, ShardHeartbeat};
 use crate::mds_api::*;
 use crate::*;
 
 filled_structs! {
     WaitingFile { file, waited_s, reason }
+    ShardHeartbeat { shard, session, last_command, settings_crc, generation, journal_batches, space, load }
     Generation(_)
     Ownership { first, current, written_by }
     OwnerRequest { client, file, action }
@@ -24,6 +26,8 @@ pub(super) fn samples() -> Vec<Sample> {
         vec![sample("ClusterStamp at level 7", stamp)],
         variants!(MdsRequest: Waiting { client, files }),
         variants!(WaitReason: TooFewServers, NoSpace, Quota, Replicas(_), Metadata),
+        variants!(CsRequest: ServerHeartbeat { round, shards }),
+        variants!(CsReply: Vouched { round, shards }),
         variants!(MdsRequest: Owner(_)),
         variants!(MdsReply: Ownership(_)),
         variants!(ClientNote: HandOver { file }),

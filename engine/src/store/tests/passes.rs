@@ -38,9 +38,9 @@ fn damage(b: &mut Bench) {
 #[test]
 fn a_pass_reads_a_shared_block_once_and_the_next_finds_its_damage_in_every_chunk() {
     let mut b = family();
-    assert_eq!(damaged(&mut b, Pass::Scrub, 1..=1), []);
+    assert_eq!(damaged(&mut b, Pass::Scrub, 1..=1).len(), 0);
     damage(&mut b);
-    assert_eq!(damaged(&mut b, Pass::Scrub, 2..=CLONES), [], "the block is not read again");
+    assert_eq!(damaged(&mut b, Pass::Scrub, 2..=CLONES).len(), 0, "the block is not read again");
     let all: Vec<u64> = (1..=CLONES).collect();
     assert_eq!(damaged(&mut b, Pass::Check(7), 1..=CLONES), all);
     b.store.end_pass(Pass::Scrub);
