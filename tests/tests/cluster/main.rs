@@ -35,6 +35,7 @@ mod lanes;
 mod license;
 mod limits;
 mod local_cluster;
+mod log_writes;
 mod mds_disk;
 mod membership;
 mod messages;
