@@ -3,10 +3,11 @@
 # stops every cluster in it and removes it.
 source perf/dir.sh
 source perf/build.sh
-bin=target/release
+bin=${BIN:-target/release}
 work=$(mktemp -d "$dir/$program.XXXXXX")
 cleanup() {
     for etc in "$work"/*/etc; do
+        [ -d "$etc" ] || continue
         $bin/pstorage local down "${etc%/etc}" >/dev/null || true
         # Never remove files through a mount that is still there.
         ! mountpoint -q "${etc%/etc}/mnt" || return

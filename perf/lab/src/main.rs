@@ -5,6 +5,7 @@ mod commands;
 mod copy;
 mod fio;
 mod flames;
+mod fleet;
 mod layers;
 mod names;
 mod nbd;

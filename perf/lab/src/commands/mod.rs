@@ -10,6 +10,7 @@ mod goals;
 mod guard;
 mod idle_costs;
 mod iscsi_figures;
+mod master_scale;
 mod mds_rates;
 mod mds_state;
 mod network_figures;
@@ -37,6 +38,7 @@ pub enum Command {
     Guard(guard::Args),
     IdleCosts(idle_costs::Args),
     IscsiFigures(iscsi_figures::Args),
+    MasterScale(master_scale::Args),
     MdsRates(mds_rates::Args),
     MdsState(mds_state::Args),
     NetworkFigures(network_figures::Args),
@@ -64,6 +66,7 @@ impl Command {
             Command::Guard(args) => guard::main(args)?,
             Command::IdleCosts(args) => idle_costs::main(args)?,
             Command::IscsiFigures(args) => iscsi_figures::main(args)?,
+            Command::MasterScale(args) => master_scale::main(args)?,
             Command::MdsRates(args) => mds_rates::main(args)?,
             Command::MdsState(args) => mds_state::main(args)?,
             Command::NetworkFigures(args) => network_figures::main(args)?,

@@ -1,0 +1,223 @@
+//! Many chunk servers without stores, and one client, as one node. They say to the master what real ones do when idle.
+
+use shards::numbers::ByNumber;
+use shards::{Buf, ConnId, Event, Io, Node, TimerId};
+use std::net::SocketAddr;
+use std::sync::mpsc::Sender;
+use std::time::Duration;
+use wire::auth::Credentials;
+use wire::cs_api::{CsReply, CsRequest, ShardHeartbeat, Space};
+use wire::dialer::{Callee, Caller, Dialed, Dialer};
+use wire::hello::{Peer, Rules};
+use wire::mds_api::{MdsReply, MdsRequest};
+use wire::{ClusterStamp, CsId, Frame, Head, Kind, ShardIndex, decode, encode};
+
+pub const CLUSTER: &str = "scale";
+const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
+const SERVERS_OF_HOST: u32 = 12;
+const HOSTS_OF_RACK: u32 = 10;
+const SPACE: Space = Space { total_bytes: 1 << 40, free_bytes: 1 << 40, shared_bytes: 0, chunks: 0 };
+
+pub enum Order {
+    Ask(Box<MdsRequest>),
+    Start(CsId),
+}
+
+pub enum Answer {
+    Connected,
+    Reply(Box<MdsReply>),
+    /// All shards of a server have their settings.
+    Started,
+}
+
+struct Shard {
+    dialer: Dialer,
+    server: usize,
+    heartbeat: ShardHeartbeat,
+    is_vouched: bool,
+}
+
+pub struct Fleet {
+    master: SocketAddr,
+    shards_each: u16,
+    /// Otherwise each shard sends its own.
+    shares_heartbeats: bool,
+    client: Option<Dialer>,
+    stamp: ClusterStamp,
+    requests: u64,
+    servers: Vec<(CsId, Vec<ConnId>)>,
+    shards: ByNumber<ConnId, Shard>,
+    answers: Sender<Answer>,
+}
+
+impl Fleet {
+    pub fn new(
+        master: SocketAddr,
+        shards_each: u16,
+        shares_heartbeats: bool,
+        answers: Sender<Answer>,
+    ) -> Fleet {
+        Fleet {
+            master,
+            shards_each,
+            shares_heartbeats: shares_heartbeats && shards_each > 1,
+            client: None,
+            stamp: ClusterStamp::default(),
+            requests: 0,
+            servers: Vec::new(),
+            shards: ByNumber::default(),
+            answers,
+        }
+    }
+
+    fn dial(&self, io: &mut dyn Io, peer: Peer) -> Dialer {
+        let caller = Caller { credentials: &Credentials::Open, cluster: CLUSTER, stamp: self.stamp, peer };
+        Dialer::dial(io, self.master, caller, Callee::Mds)
+    }
+
+    fn start_server(&mut self, io: &mut dyn Io, cs: CsId) {
+        let (server, mut conns) = (self.servers.len(), Vec::new());
+        for shard in (0..self.shards_each).map(ShardIndex) {
+            let dialer = self.dial(io, Peer::CsShard { cs, shard, generation: 1 });
+            let heartbeat = ShardHeartbeat { shard, session: 1, space: SPACE, ..ShardHeartbeat::default() };
+            conns.push(dialer.conn());
+            self.shards.insert(dialer.conn(), Shard { dialer, server, heartbeat, is_vouched: false });
+        }
+        self.servers.push((cs, conns));
+    }
+
+    fn on_client_frame(&mut self, io: &mut dyn Io, frame: Frame) -> Result<(), String> {
+        let dialer = self.client.as_mut().expect("the frame is its own");
+        let answer = match dialer.on_frame(io, frame, &Rules::default()) {
+            Dialed::Open(_) => {
+                self.stamp = dialer.agreed().expect("it is open").stamp;
+                Answer::Connected
+            }
+            Dialed::Frame(frame) if frame.head.kind == Kind::MdsReply => {
+                Answer::Reply(Box::new(decode!(MdsReply, &frame.meta)?))
+            }
+            Dialed::Failed(failed) => return Err(failed.reason),
+            _ => return Ok(()),
+        };
+        self.answers.send(answer).map_err(|error| error.to_string())
+    }
+
+    fn on_shard_frame(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) -> Result<(), String> {
+        let shard = self.shards.get_mut(&conn).expect("the fleet has dialled it");
+        let (cs, conns) = &self.servers[shard.server];
+        let frame = match shard.dialer.on_frame(io, frame, &Rules::default()) {
+            Dialed::Open(_) => {
+                return Ok(tell(io, conn, &registration(*cs, shard.heartbeat.shard, self.shards_each)));
+            }
+            Dialed::Failed(failed) => return Err(failed.reason),
+            Dialed::Frame(frame) if frame.head.kind == Kind::CsReply => frame,
+            Dialed::Frame(command) => {
+                shard.heartbeat.last_command = command.head.request;
+                return Ok(());
+            }
+            Dialed::Nothing | Dialed::Proved => return Ok(()),
+        };
+        match decode!(CsReply, &frame.meta)? {
+            CsReply::Registered { .. } => {
+                tell(io, conn, &CsRequest::Journal { batches: 0, accepts_loss: false });
+                tell(io, conn, &own_heartbeat(shard));
+            }
+            CsReply::Settings { .. } => {
+                let is_first =
+                    std::mem::replace(&mut shard.heartbeat.settings_crc, wire::crc(&frame.meta)) == 0;
+                shard.is_vouched = true;
+                let timer = TimerId(shard.server as u64);
+                if is_first && conns.iter().all(|conn| self.shards[conn].heartbeat.settings_crc != 0) {
+                    // Real servers are not in step.
+                    let phase = Duration::from_micros(io.random() % HEARTBEAT_EVERY.as_micros() as u64);
+                    io.set_timer(io.now().after(phase), timer);
+                    self.answers.send(Answer::Started).map_err(|error| error.to_string())?;
+                }
+            }
+            CsReply::Vouched { shards, .. } => {
+                for conn in conns {
+                    let shard = self.shards.get_mut(conn).expect("of this server");
+                    shard.is_vouched = shards.contains(&shard.heartbeat.shard);
+                }
+            }
+            CsReply::Failed { detail, .. } => return Err(detail),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn send_heartbeats(&self, io: &mut dyn Io, conns: &[ConnId]) {
+        for conn in conns.iter().filter(|conn| !self.shares_heartbeats || !self.shards[conn].is_vouched) {
+            tell(io, *conn, &own_heartbeat(&self.shards[conn]));
+        }
+        if self.shares_heartbeats {
+            let shards = conns.iter().map(|conn| self.shards[conn].heartbeat).collect();
+            tell(io, conns[0], &CsRequest::ServerHeartbeat { round: 1, shards });
+        }
+    }
+
+    fn on_event(&mut self, event: Event<Order>, io: &mut dyn Io) -> Result<(), String> {
+        let client = self.client.as_ref().map(Dialer::conn);
+        match event {
+            Event::Start => self.client = Some(self.dial(io, Peer::Tool)),
+            Event::Message(Order::Start(cs)) => self.start_server(io, cs),
+            Event::Message(Order::Ask(request)) => {
+                self.requests += 1;
+                let frame =
+                    Frame::new(Head::new(Kind::MdsRequest, self.requests), &encode!(&*request), Buf::empty());
+                io.send(client.expect("the fleet has started"), frame.into_raw());
+            }
+            Event::Frame { conn, frame } => {
+                let frame = Frame::decode(frame).map_err(|error| error.to_string())?;
+                match client == Some(conn) {
+                    true => self.on_client_frame(io, frame)?,
+                    false => self.on_shard_frame(io, conn, frame)?,
+                }
+            }
+            Event::Timer { id } => {
+                io.set_timer(io.now().after(HEARTBEAT_EVERY), id);
+                self.send_heartbeats(io, &self.servers[id.0 as usize].1);
+            }
+            Event::Closed { why, .. } => return Err(format!("a connection to the master has ended: {why}")),
+            Event::Shutdown => io.stop(Ok(())),
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+impl Node for Fleet {
+    type Message = Order;
+
+    fn handle(&mut self, event: Event<Order>, io: &mut dyn Io) {
+        if let Err(why) = self.on_event(event, io) {
+            io.stop(Err(why));
+        }
+    }
+}
+
+fn tell(io: &mut dyn Io, conn: ConnId, request: &CsRequest) {
+    io.send(conn, Frame::new(Head::new(Kind::CsRequest, 0), &encode!(request), Buf::empty()).into_raw());
+}
+
+fn own_heartbeat(shard: &Shard) -> CsRequest {
+    CsRequest::Heartbeat { space: SPACE, load: shard.heartbeat.load, generation: 0 }
+}
+
+/// Nobody connects to the address.
+fn registration(cs: CsId, shard: ShardIndex, shards: u16) -> CsRequest {
+    let host = cs.0 / SERVERS_OF_HOST;
+    CsRequest::Register {
+        cs,
+        shard,
+        shards,
+        addr: ([127, 1, (cs.0 >> 8) as u8, cs.0 as u8], 20_000 + shard.0).into(),
+        incarnation: 1,
+        host_id: u128::from(host + 1).to_le_bytes(),
+        host: format!("host{host}"),
+        location: format!("room.row.rack{}", host / HOSTS_OF_RACK),
+        tier: 0,
+        space: SPACE,
+        flags: "CD".into(),
+    }
+}
