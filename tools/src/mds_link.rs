@@ -102,6 +102,7 @@ pub struct MdsLink {
     answer: Duration,
     timeout: Duration,
     seals: bool,
+    is_denied: bool,
 }
 
 impl MdsLink {
@@ -121,6 +122,7 @@ impl MdsLink {
             answer: ANSWER,
             timeout: TIMEOUT,
             seals: false,
+            is_denied: false,
         }
     }
 
@@ -162,6 +164,16 @@ impl MdsLink {
     /// Whether the master has answered the last request, and the cluster is below this level.
     pub fn has_answered_below(&self, level: wire::FeatureLevel) -> bool {
         self.master.is_some() && self.stamp().level < level
+    }
+
+    /// Whether a master has answered the last request, if only with a refusal.
+    pub fn has_master(&self) -> bool {
+        self.master.is_some()
+    }
+
+    /// Whether the last request has failed for this node's role or key, and not for want of a master.
+    pub fn is_denied(&self) -> bool {
+        self.is_denied
     }
 
     /// `None` in a cluster without a password.
@@ -296,6 +308,7 @@ impl MdsLink {
         let deadline = Instant::now() + self.timeout;
         let busy_wait = if matches!(request, MdsRequest::Clone { .. }) { SETTLE_WAIT } else { BUSY_WAIT };
         let free_until = Instant::now() + busy_wait;
+        self.is_denied = false;
         loop {
             let mut tried = Vec::new();
             // With a wrong key or cluster, retries don't help.
@@ -321,6 +334,7 @@ impl MdsLink {
                         at -= 1;
                     }
                     Ok(MdsReply::Failed { status, detail, .. }) => {
+                        self.is_denied = status == Status::Denied;
                         return Err(if detail.is_empty() { status.to_string() } else { detail });
                     }
                     Ok(reply) => {
@@ -350,6 +364,7 @@ impl MdsLink {
                 self.master = None;
             }
             if hopeless || Instant::now() > deadline {
+                self.is_denied = hopeless && refused.is_some();
                 tried.sort();
                 tried.dedup();
                 return Err(self.nobody(&tried, refused));

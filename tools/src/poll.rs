@@ -34,7 +34,7 @@ impl Watch {
             Ok(asked) => asked,
             Err(why) => {
                 return News {
-                    health: health::without_master(why.clone()),
+                    health: crate::commands::health::unanswered(&self.link, why.clone()),
                     stat: Err(why),
                     events: Vec::new(),
                     files: Vec::new(),

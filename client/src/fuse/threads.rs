@@ -35,6 +35,17 @@ pub fn may_be_in_group(pid: u32, gid: u32) -> bool {
     groups.is_none_or(|groups| groups.split_whitespace().any(|group| group.parse() == Ok(gid)))
 }
 
+/// Whether the thread has `CAP_SYS_ADMIN`, and not just in a user namespace of its own. False if that is not known.
+pub fn has_sys_admin(pid: u32) -> bool {
+    const CAP_SYS_ADMIN: u64 = 1 << 21;
+    let read = |path: &str| std::fs::read_to_string(path).ok();
+    let status = read(&format!("/proc/{pid}/status")).unwrap_or_default();
+    let effective =
+        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
+    effective.is_some_and(|effective| effective & CAP_SYS_ADMIN != 0)
+        && read(&format!("/proc/{pid}/uid_map")) == read("/proc/self/uid_map")
+}
+
 /// The kernel opens a file once more for `lsattr` and `chattr`, and the directories above a file handle. It then has no
 /// path to walk again.
 pub fn opens_without_path(pid: u32) -> bool {

@@ -5,8 +5,8 @@
 use super::convert;
 use super::device::{Body, Reply};
 use super::filesystem::Fs;
-use super::privileges;
 use super::requests::{Completion, wait};
+use super::{privileges, threads};
 use crate::call::Call;
 use crate::error::{ClientError, Result};
 use wire::mds_api::{FileAttr, MdsReply, MdsRequest, is_acl};
@@ -107,8 +107,10 @@ fn set_as(fs: &Fs, reply: Reply, name: &std::ffi::OsStr, value: &[u8], flags: i3
     let file = reply.node();
     let request = match classify(name) {
         Name::Unsupported => return reply.error(libc::EOPNOTSUPP),
-        // The owner of a file does not decide how much space it takes, and where.
-        Name::Own(_) if reply.head().uid != 0 => return reply.error(libc::EPERM),
+        // Neither the owner of a file nor root in a container decides how much space it takes, and where.
+        Name::Own(_) if reply.head().uid != 0 || !threads::has_sys_admin(reply.head().pid) => {
+            return reply.error(libc::EPERM);
+        }
         Name::Own(name) => {
             let (name, value) = wire::attribute::Attribute::canonical(&name, &String::from_utf8_lossy(value));
             MdsRequest::SetPolicy { file, name, value, recursive: false }

@@ -29,6 +29,8 @@ macro_rules! codes {
 codes! {
     NoMaster "NO_MASTER" Error
         "start a majority of the metadata servers; if a majority is lost for good, see recover-mds";
+    AccessDenied "ACCESS_DENIED" Error
+        "ask on a host with the role admin, mds or cs whose key is valid; this says nothing about the cluster itself";
     HealthUnknown "HEALTH_UNKNOWN" Warning
         "try again: this takes seconds, or minutes with millions of chunks";
     MdsDown "MDS_DOWN" Warning
@@ -76,6 +78,8 @@ codes! {
         "start the chunk servers that are down; if they are lost, restore these files from a backup. 'pstorage check' lists all";
     ChunksDegraded "CHUNKS_DEGRADED" Warning
         "wait for the rebuild (see stat); if chunks stay degraded, 'explain FILE' shows why";
+    ChunksUnderprotected "CHUNKS_UNDERPROTECTED" Warning
+        "wait until the chunks are thawed or coded anew; if they stay, free some space: 'explain FILE' shows why";
     FailureDomainShared "FAILURE_DOMAIN_SHARED" Warning
         "wait until the replicas have moved; if they stay, add a chunk server in another failure domain";
     ChunksMisplaced "CHUNKS_MISPLACED" Warning

@@ -41,6 +41,9 @@ pub struct Facts {
     /// Coded chunks with too few fragments that are up and whole, and the paths of some of their files.
     pub chunks_lacking_fragments: u64,
     pub files_lacking_fragments: Vec<String>,
+    /// Healthy chunks that survive fewer failures than one of their files asks for, and some of these files.
+    pub underprotected_chunks: u64,
+    pub underprotected_files: Vec<String>,
     /// Of the misplaced chunks, those with replicas in one failure domain.
     pub sharing_chunks: u64,
     /// Chunks that were copied to the same server again and again, and how often.

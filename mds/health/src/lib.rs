@@ -16,4 +16,4 @@ pub use code::Code;
 pub use facts::{Backup, Facts, Placed};
 pub use journal::Journal;
 pub use policy::{why_uncodable, why_unmet};
-pub use rules::{MAX_NAMED, judge, without_master};
+pub use rules::{MAX_NAMED, access_denied, judge, without_master};

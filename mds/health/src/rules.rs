@@ -22,6 +22,11 @@ pub fn without_master(why: String) -> Health {
     Health { status: "unknown".into(), conditions: vec![Code::NoMaster.raised(why)] }
 }
 
+/// The health of a cluster whose metadata servers answer, but refuse to tell this node.
+pub fn access_denied(why: String) -> Health {
+    Health { status: "unknown".into(), conditions: vec![Code::AccessDenied.raised(why)] }
+}
+
 /// Judges a cluster. `stat.status` is what the chunk servers' liveness alone gives, as masters of all releases know it.
 pub fn judge(stat: &ClusterStat, facts: &Facts) -> Health {
     let mut rules = Rules { stat, facts, raised: Vec::new() };
@@ -197,16 +202,17 @@ impl Rules<'_> {
         let (c, facts) = (&self.stat.chunks, self.facts);
         let lacking = facts.chunks_lacking_fragments;
         if lacking > 0 {
-            // The master knows only some of the files.
-            let (named, more) =
-                facts.files_lacking_fragments.split_at(facts.files_lacking_fragments.len().min(MAX_NAMED));
-            let cause = format!(
-                "too few fragments are up and whole to read all of {}, in {}{}",
-                plural(lacking, "coded chunk"),
-                listed(named.to_vec()),
-                if more.is_empty() { "" } else { " and more" }
-            );
+            let (chunks, files) =
+                (plural(lacking, "coded chunk"), some_files(&facts.files_lacking_fragments));
+            let cause = format!("too few fragments are up and whole to read all of {chunks}, in {files}");
             self.raise(Code::FragmentsLost, &cause);
+        }
+        if facts.underprotected_chunks > 0 {
+            let (chunks, files) =
+                (plural(facts.underprotected_chunks, "chunk"), some_files(&facts.underprotected_files));
+            let cause =
+                format!("{chunks} would survive fewer failures than the attributes ask for, in {files}");
+            self.raise(Code::ChunksUnderprotected, &cause);
         }
         let offline = match lacking {
             0 => "offline: no current replica is up, so reads and writes wait",
@@ -344,6 +350,12 @@ fn name(cs: &CsInfo) -> String {
 
 fn hours(time: Duration) -> String {
     plural(time.as_secs() / 3600, "hour")
+}
+
+/// The master knows only the first files of a condition, so it can't count the others.
+fn some_files(paths: &[String]) -> String {
+    let (named, more) = paths.split_at(paths.len().min(MAX_NAMED));
+    listed(named.to_vec()) + if more.is_empty() { "" } else { " and more" }
 }
 
 fn listed(mut names: Vec<String>) -> String {

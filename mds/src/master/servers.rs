@@ -5,6 +5,7 @@ use super::registry::CsRegistry;
 use crate::report::space::{allocatable_bytes, coded_user_bytes};
 use crate::state::{Liveness, State, config};
 use shards::Timestamp;
+use shards::sabotage::{Sabotage, on};
 use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
 use wire::CsId;
@@ -37,7 +38,9 @@ impl Servers<'_> {
 
     pub fn liveness(&self, cs: CsId) -> Liveness {
         match self.registry.liveness(cs, self.now, self.offline_after()) {
-            Liveness::Offline if self.state.in_maintenance(cs) => Liveness::Inactive,
+            Liveness::Offline if self.state.in_maintenance(cs) && !on(Sabotage::RebuildInMaintenance) => {
+                Liveness::Inactive
+            }
             live => live,
         }
     }
@@ -130,8 +133,9 @@ impl Servers<'_> {
         let views = self.views();
         let space = self.physical_space();
         let policy = self.state.root_policy();
-        // A server that is inactive is expected back soon.
-        let takes_data = |v: &&CsView| !v.leaving && self.liveness(v.cs) != Liveness::Offline;
+        // A server that is inactive is expected back soon. One whose space this master has never heard is not full.
+        let takes_data =
+            |v: &&CsView| !v.leaving && v.total_bytes > 0 && self.liveness(v.cs) != Liveness::Offline;
         let rooms: Vec<(&CsView, u64)> =
             views.values().filter(takes_data).map(|v| (v, v.room_bytes())).collect();
         FsStat {

@@ -51,7 +51,14 @@ pub(super) fn of_chunk(view: &ChunkView, teller: &Teller<'_>) -> Sentences {
 
 fn replicated(view: &ChunkView, teller: &Teller<'_>, told: &mut Sentences) {
     let state = teller.state;
-    let Wish::Coded(encoding) = state.wish(view.chunk) else { return };
+    let Wish::Coded(encoding) = state.wish(view.chunk) else {
+        let is_asked = |file| matches!(state.wish_of_file(file), Wish::Coded(_));
+        if state.files_of(view.chunk).into_iter().any(is_asked) {
+            let why = "The chunk is not coded: one of its files has to survive more failures than the encoding of another.";
+            told.why.push(why.into());
+        }
+        return;
+    };
     let (thaws, min_mb) = (state.outgrown(view.chunk).times, state.config_number(config::ENCODE_MIN_SIZE_MB));
     told.why.push(format!("The file has encoding={encoding}, and this chunk is replicated at present."));
     let longer = match thaws {
@@ -92,7 +99,7 @@ fn stage(view: &ChunkView, link: Link, record: &BaseRecord, teller: &Teller<'_>,
                 "The chunk stays coded, unless writes or discards replace much of the base."
             }
             Stage::Coded => {
-                "The file's encoding has changed: the chunk is thawed when its servers have the space."
+                "The file's encoding has changed, or a file asks for more: the chunk is thawed when its servers have the space."
             }
             Stage::Thawing | Stage::Unconfirmed => {
                 "The replicas get the blocks of the base back. Then the chunk is replicated."

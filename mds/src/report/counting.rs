@@ -4,17 +4,20 @@
 
 use super::Report;
 use super::chunk_state::{Condition, Surroundings};
+use super::protection::ProtectionCheck;
 use crate::master::placement;
 use crate::state::ChunkView;
 use shards::Timestamp;
 use std::time::Duration;
 use wire::coding::CodingStat;
-use wire::mds_api::ChunkCounts;
+use wire::mds_api::{ChunkCounts, ChunkState};
 use wire::{ChunkId, FileId};
 
 /// Up to this many chunks are counted when somebody asks: 5 ms. If there are more, this many are counted at each tick,
 /// and the counts are one pass old: 40 s with 8 million.
 const COUNTED_AT_ONCE: u32 = 10_000;
+/// So many further files that share a chunk take as long to count as another chunk.
+const SHARERS_PER_CHUNK: u64 = 4;
 const COUNTING_PAUSE: Duration = Duration::from_secs(10);
 /// One more than a health condition names, so that it can tell that there are more.
 const NAMED_FILES: usize = 11;
@@ -25,16 +28,30 @@ pub struct Counts {
     /// Chunks with several replicas in one failure domain.
     pub sharing: u64,
     pub coding: CodingStat,
-    /// Chunks whose bases have too few fragments, and the first of their files.
-    pub lacking_fragments: u64,
-    pub lacking_files: [Option<FileId>; NAMED_FILES],
+    /// Chunks whose bases have too few fragments.
+    pub lacking_fragments: Affected,
+    /// Chunks that are healthy, but survive fewer failures than one of their files asks for.
+    pub underprotected: Affected,
 }
 
-impl Counts {
-    fn name_lacking(&mut self, file: FileId) {
-        if let Some(slot) = self.lacking_files.iter_mut().find(|slot| slot.is_none_or(|named| named == file))
-        {
-            *slot = Some(file);
+/// A number of chunks, and the first of their files.
+#[derive(Clone, Copy, Default)]
+pub struct Affected {
+    pub chunks: u64,
+    files: [Option<FileId>; NAMED_FILES],
+}
+
+impl Affected {
+    pub fn files(&self) -> impl Iterator<Item = FileId> {
+        self.files.into_iter().flatten()
+    }
+
+    fn add(&mut self, chunks: u64, files: impl IntoIterator<Item = FileId>) {
+        self.chunks += chunks;
+        for file in files {
+            if let Some(slot) = self.files.iter_mut().find(|slot| slot.is_none_or(|named| named == file)) {
+                *slot = Some(file);
+            }
         }
     }
 }
@@ -72,8 +89,9 @@ impl Counting {
         self.pass.states.add(part.counts.states);
         self.pass.sharing += part.counts.sharing;
         self.pass.coding.add(part.counts.coding);
-        self.pass.lacking_fragments += part.counts.lacking_fragments;
-        part.counts.lacking_files.into_iter().flatten().for_each(|file| self.pass.name_lacking(file));
+        let Counts { lacking_fragments, underprotected, .. } = part.counts;
+        self.pass.lacking_fragments.add(lacking_fragments.chunks, lacking_fragments.files());
+        self.pass.underprotected.add(underprotected.chunks, underprotected.files());
         self.after = part.last.unwrap_or_default();
         if part.last.is_none() {
             (self.counts, self.upheavals_of_counts) = (Some(self.pass), self.upheavals_of_pass);
@@ -129,7 +147,8 @@ impl Report<'_, '_> {
     }
 
     fn counts_by_and_by(&self) -> bool {
-        self.cx.state.chunk_count() > u64::from(COUNTED_AT_ONCE)
+        let state = self.cx.state;
+        state.chunk_count() + state.sharer_count() / SHARERS_PER_CHUNK > u64::from(COUNTED_AT_ONCE)
     }
 
     /// Whether all chunks have been counted under this master.
@@ -166,8 +185,16 @@ impl Report<'_, '_> {
         if self.servers.registry.in_grace(now) || pauses || !self.counts_by_and_by() {
             return None;
         }
-        let next = state.list_chunks(counting.after, COUNTED_AT_ONCE);
-        let last = next.last().map(|view| view.chunk).filter(|_| next.len() == COUNTED_AT_ONCE as usize);
+        let (mut next, mut budget) = (Vec::new(), u64::from(COUNTED_AT_ONCE));
+        let mut views = state.chunk_ids(counting.after).filter_map(|chunk| state.chunk(chunk));
+        while budget > 0
+            && let Some(view) = views.next()
+        {
+            let sharers = if view.is_shared { state.files_of(view.chunk).len() as u64 } else { 0 };
+            budget = budget.saturating_sub(1 + sharers / SHARERS_PER_CHUNK);
+            next.push(view);
+        }
+        let last = next.last().map(|view| view.chunk).filter(|_| budget == 0);
         let counts = self.count(&mut next.into_iter());
         Some(Part { counts, is_first: counting.after == ChunkId(0), last, newest: state.newest_chunk() })
     }
@@ -176,14 +203,19 @@ impl Report<'_, '_> {
     pub(super) fn count(&self, chunks: &mut dyn Iterator<Item = ChunkView>) -> Counts {
         let mut counts = Counts::default();
         self.with_surroundings(|around| {
+            let mut protection = ProtectionCheck::new(self.cx.state, around.servers);
             for view in chunks {
                 let condition = Condition::of(&view, around);
                 condition.count_in(&mut counts.states);
                 counts.sharing += u64::from(condition.deviation.shared > 0);
                 counts.coding.add(super::coding::share_of_cluster(&view, self.cx.state));
                 if condition.lacks_fragments {
-                    counts.lacking_fragments += 1;
-                    self.cx.state.files_of(view.chunk).into_iter().for_each(|file| counts.name_lacking(file));
+                    counts.lacking_fragments.add(1, self.cx.state.files_of(view.chunk));
+                }
+                if condition.state == ChunkState::Healthy
+                    && let Some(shortfall) = protection.shortfall(&view)
+                {
+                    counts.underprotected.add(1, [shortfall.file]);
                 }
             }
         });

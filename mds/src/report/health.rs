@@ -2,7 +2,7 @@
 //! properties, not with that of chunks or files.
 
 use super::Report;
-use super::counting::Counts;
+use super::counting::{Affected, Counts};
 use crate::master::upgrade;
 use crate::state::config;
 use health::{Backup, Facts, Placed};
@@ -30,6 +30,7 @@ impl Report<'_, '_> {
         let waiting = watch.waits.all();
         // Finding a path takes long in large directories.
         let named = waiting.iter().take(health::MAX_NAMED);
+        let names = |affected: Affected| affected.files().map(|file| self.name(file, shows_paths)).collect();
         let facts = Facts {
             waiting_paths: named.map(|(_, waiting)| self.name(waiting.file, shows_paths)).collect(),
             waiting,
@@ -53,13 +54,10 @@ impl Report<'_, '_> {
             recovery_waits: cx.state.recovery().is_some_and(|open| {
                 !open.is_serving || open.waiting_chunks > 0 || cx.state.chunks_without_base().next().is_some()
             }),
-            chunks_lacking_fragments: counts.lacking_fragments,
-            files_lacking_fragments: counts
-                .lacking_files
-                .iter()
-                .flatten()
-                .map(|file| self.name(*file, shows_paths))
-                .collect(),
+            chunks_lacking_fragments: counts.lacking_fragments.chunks,
+            files_lacking_fragments: names(counts.lacking_fragments),
+            underprotected_chunks: counts.underprotected.chunks,
+            underprotected_files: names(counts.underprotected),
             encodings: self.encodings(shows_paths),
             versions: Some(upgrade::versions(registry, self.sessions, cx)),
             maintenance: cx.state.maintenance().iter().map(|m| m.host.clone()).collect(),

@@ -19,7 +19,7 @@ impl Report<'_, '_> {
     pub fn metrics(&self, f: &mut Figures) {
         let (stat, health) = self.cluster_stat(false);
         f.state("cluster_health", "1 for the state of the cluster", "state", &HEALTH, &stat.status);
-        for code in Code::ALL.iter().filter(|code| **code != Code::NoMaster) {
+        for code in Code::ALL.iter().filter(|code| ![Code::NoMaster, Code::AccessDenied].contains(code)) {
             let is_raised = health.conditions.iter().any(|condition| condition.code == code.name());
             let labels = [("code", code.name()), ("severity", code.severity().name())];
             f.gauge("cluster_health_condition", "1 while the condition is raised", &labels, is_raised.into());

@@ -8,6 +8,7 @@ pub mod counting;
 mod explain;
 mod health;
 mod metrics;
+pub mod protection;
 pub mod space;
 mod stat;
 mod story;

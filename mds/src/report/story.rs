@@ -1,6 +1,7 @@
 //! `explain`: says in plain words where a chunk or a server is, why, what is wrong and what happens next. Only the
 //! words are here: the facts come from [`Condition`], and what will be done from [`crate::master::repair::Stage`].
 
+use super::protection::{ProtectionCheck, Shortfall};
 use crate::master::repair::Stage;
 use crate::report::chunk_state::{Condition, Surroundings};
 use crate::report::coded_story::{self, epoch_text};
@@ -62,10 +63,19 @@ impl Teller<'_> {
             primary: view.primary(),
             replicas: view.replicas.iter().map(|(cs, role)| self.replica(view, *cs, *role)).collect(),
             why: if path.is_empty() { Vec::new() } else { [self.why(view, &own, &path), coded.why].concat() },
-            wrong: [self.wrong(view, &own), coded.wrong].concat(),
+            wrong: [self.wrong(view, &own), coded.wrong, self.underprotected(view, &condition)].concat(),
             next: [self.next(view, &own), coded.next].concat(),
             path,
         }
+    }
+
+    fn underprotected(&self, view: &ChunkView, condition: &Condition) -> Vec<String> {
+        let shortfall = ProtectionCheck::new(self.state, self.around.servers).shortfall(view);
+        let sentence = |Shortfall { file, domain, wanted, survived }| {
+            let (survived, path) = (plural(survived, "failure"), self.state.path_of(file));
+            format!("The chunk survives {survived} (failure domain {domain}), and {path} asks for {wanted}.")
+        };
+        shortfall.filter(|_| condition.state == ChunkState::Healthy).map(sentence).into_iter().collect()
     }
 
     fn replica(&self, view: &ChunkView, cs: CsId, role: Role) -> ReplicaStory {

@@ -9,7 +9,7 @@ use super::State;
 use super::answer::{Effect, Refusal, refuse, refuse_name};
 use super::data::{Body, ChunkRecord, Extras, Fork, Inode, Replicas};
 use shards::sorted::SortedSet;
-use wire::mds_api::{ClientNote, LeaseMode, MdsReply, ReleasedLease, ReplicaPolicy};
+use wire::mds_api::{ClientNote, LeaseMode, MdsReply, ReleasedLease};
 use wire::{ChunkId, ClientId, CsId, Epoch, Feature, FileId, ROOT, Role, Sequence, Status, shard_of};
 
 /// Ids tried to find one that belongs to the right shards.
@@ -17,7 +17,7 @@ const MOST_IDS: u64 = 1_000_000;
 
 impl State {
     /// Files that share the chunk, besides its own.
-    fn sharers(&self, chunk: ChunkId) -> impl Iterator<Item = FileId> + '_ {
+    pub(super) fn sharers(&self, chunk: ChunkId) -> impl Iterator<Item = FileId> + '_ {
         // Called whenever a chunk is looked at, and most clusters have no clones.
         let some = Some(&self.data.sharers).filter(|sharers| !sharers.is_empty());
         let from = some.into_iter().flat_map(move |sharers| sharers.range((chunk, FileId(0))..));
@@ -29,22 +29,15 @@ impl State {
         self.sharers(chunk).next().is_some()
     }
 
+    /// How often files share a chunk that is another file's own.
+    pub fn sharer_count(&self) -> u64 {
+        self.data.sharers.len() as u64
+    }
+
     /// All files that share a chunk, its own first.
     pub fn files_of(&self, chunk: ChunkId) -> Vec<FileId> {
         let own = self.data.chunks.get(chunk).map(|record| record.file);
         own.into_iter().chain(self.sharers(chunk)).collect()
-    }
-
-    /// The policy for a chunk: the most careful one that its files' policies add up to.
-    pub(super) fn chunk_policy(&self, chunk: ChunkId, file: FileId) -> ReplicaPolicy {
-        let policy =
-            |file| self.data.inodes.get(self.placed_like(file)).map_or(super::DEFAULT_POLICY, |i| i.policy);
-        let own = policy(file);
-        let own = ReplicaPolicy { normal: own.normal.max(self.overlay_replicas(chunk)), ..own };
-        self.sharers(chunk).map(policy).fold(own, |most, other| match other.normal > most.normal {
-            true => ReplicaPolicy { minimum: most.minimum.max(other.minimum), ..other },
-            false => ReplicaPolicy { minimum: most.minimum.max(other.minimum), ..most },
-        })
     }
 
     /// Whether a client has the file open for writing.

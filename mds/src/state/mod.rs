@@ -13,6 +13,7 @@
 //! | `command` | log entries |
 //! | `files`, `chunks`, `sessions`, `locks`, `clones`, `delegations`, `nodes`, `rights`, `level`, `admin` | what the commands do |
 //! | `coding` | the bases of coded chunks, and their fragments |
+//! | `redundancy` | the replicas and the encoding of a chunk that several files have |
 //! | `families` | which chunks may share extents |
 //! | `posix`, `links`, `acl`, `immutable`, `ranges` | hard links, ACLs, `chattr +i`, ranges that files share |
 //! | `owners` | writer generations, and reservations for a handover |
@@ -53,6 +54,7 @@ mod properties;
 mod quotas;
 mod ranges;
 mod recovery;
+mod redundancy;
 mod rights;
 mod runs;
 mod sessions;
@@ -69,7 +71,7 @@ pub use answer::{ChunkView, Effect, Outcome, Refusal, Reply, SetOutcome};
 pub use chunks::chunks_behind;
 pub use coding::{
     BaseRecord, ChunkStep, CodingOp, Fragment, FragmentStep, Link, NO_SERVER, Outgrown, Sealed, Stage,
-    Totals, Usage, Wish,
+    Totals, Usage,
 };
 pub use command::{COMMAND_VERSION, Command, Internal, Op, Placement, SetAction, SetChange};
 pub use data::LeaseRecord;
@@ -81,6 +83,7 @@ pub use owners::OwnerOp;
 pub use properties::SetProperty;
 pub use quotas::{Footprint, Quota};
 pub use recovery::{Rebirth, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS};
+pub use redundancy::Wish;
 pub use rights::{RightsOp, ServerId};
 pub use snapshot::{StateReader, StateWriter};
 pub use trash::TrashOp;

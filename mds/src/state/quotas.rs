@@ -108,7 +108,7 @@ impl State {
         parent.or_else(|| Some(self.data.trash.records.get(&file)?.directory))
     }
 
-    fn counted_upwards(&self, file: FileId) -> impl Iterator<Item = FileId> {
+    pub(super) fn counted_upwards(&self, file: FileId) -> impl Iterator<Item = FileId> {
         std::iter::successors(Some(file), |at| self.counted_in(*at))
     }
 

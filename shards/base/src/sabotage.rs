@@ -163,6 +163,18 @@ pub enum Sabotage {
     ReadBaseAfterWrite,
     /// The master vouches for a shard that lacks some of its commands.
     VouchWithoutCommands,
+    /// A shared chunk is coded as any of its files asks, although another one has to survive more failures.
+    CodeForAnyFile,
+    /// The master answers reads in a tree that is partly rolled back.
+    ReadsPassRollback,
+    /// A tenant's snapshots do not count towards its quota.
+    SnapshotsAreFree,
+    /// The entries of the trash do not count towards a quota.
+    TrashIsFree,
+    /// The master deletes entries of the trash before their time.
+    TrashExpiresEarly,
+    /// The servers of a host in maintenance go offline like others, and their replicas are rebuilt.
+    RebuildInMaintenance,
     /// A file keeps its writer generation when another writer opens it.
     WriterKeepsGeneration,
     /// A file keeps its writer generation when it is rolled back.

@@ -24,7 +24,10 @@ fn parse_code(text: &str) -> Outcome<Code> {
 /// Exit status: 0, healthy; 1, there are warnings; 2, there are errors.
 pub fn health(context: &Context, arguments: &Arguments) -> Outcome<ExitCode> {
     let cluster = context.cluster()?;
-    let health = context.link().and_then(|mut link| ask(&mut link)).unwrap_or_else(health::without_master);
+    let health = match context.link() {
+        Ok(mut link) => ask(&mut link).unwrap_or_else(|why| unanswered(&link, why)),
+        Err(why) => health::without_master(why),
+    };
     let counted =
         health.conditions.iter().filter(|c| arguments.ignore.iter().all(|code| code.name() != c.code));
     let worst = counted.map(|condition| condition.severity).max();
@@ -43,6 +46,11 @@ pub fn health(context: &Context, arguments: &Arguments) -> Outcome<ExitCode> {
         Some(HealthSeverity::Warning) => 1,
         Some(HealthSeverity::Error) => 2,
     }))
+}
+
+/// The health that is shown when a request on this link has failed.
+pub fn unanswered(link: &MdsLink, why: String) -> Health {
+    if link.is_denied() { health::access_denied(why) } else { health::without_master(why) }
 }
 
 /// The output for people.

@@ -157,6 +157,9 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         }),
         (FailureDomainShared, "degraded", "3 of 13", |s, f| (s.chunks.misplaced, f.sharing_chunks) = (3, 3)),
         (ChunksMisplaced, "degraded", "3 of 13", |s, _| s.chunks.misplaced = 3),
+        (ChunksUnderprotected, "degraded", "ask for, in /disk", |_, f| {
+            (f.underprotected_chunks, f.underprotected_files) = (2, vec!["/disk".into()])
+        }),
         (RepairLoop, "degraded", "to CS#2 5 times", |_, f| f.repair_loops = vec![(ChunkId(9), CsId(2), 5)]),
         (PolicyUnsatisfiable, "degraded", "has 4 chunk servers", |s, _| s.default_policy.normal = 5),
         (PolicyUnsatisfiable, "degraded", "/a has replicas=3:2 failure-domain=rack, but", |_, f| {
@@ -201,7 +204,7 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         assert!(health.conditions[0].cause.contains(cause), "{cause}: {health:#?}");
     }
     let untested = |code: &&Code| faults.iter().all(|(tested, ..)| tested != *code);
-    assert_eq!(Code::ALL.iter().filter(untested).collect::<Vec<_>>(), [&NoMaster]);
+    assert_eq!(Code::ALL.iter().filter(untested).collect::<Vec<_>>(), [&NoMaster, &AccessDenied]);
     assert_eq!(without_master("nobody answers".into()).worst(), Some(HealthSeverity::Error));
 }
 

@@ -15,9 +15,7 @@ pub(super) use tables::{Coded, CodedRows};
 use super::State;
 use super::answer::Effect;
 use rkyv::{Archive, Deserialize, Serialize};
-use wire::coding::Encoding;
-use wire::property::ENCODING;
-use wire::{ChunkId, CsId, Epoch, FileId};
+use wire::{ChunkId, CsId, Epoch};
 
 /// A log entry. It does nothing if the state has moved on since the master looked.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -69,15 +67,6 @@ pub enum FragmentStep {
     Rebuilt { on: CsId, is_damaged: bool },
     /// A server has reported a fragment whose place a recovery did not know.
     Found { on: CsId },
-}
-
-/// What the `encoding` of a file asks for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Wish {
-    /// Chunks stay as they are. So a clone of a coded template keeps its base, and so does a file in the trash.
-    Unset,
-    Replicated,
-    Coded(Encoding),
 }
 
 impl State {
@@ -138,25 +127,6 @@ impl State {
 
     pub fn outgrown(&self, chunk: ChunkId) -> Outgrown {
         self.data.coded.outgrown.get(&chunk).copied().unwrap_or_default()
-    }
-
-    pub fn wish_of_file(&self, file: FileId) -> Wish {
-        let value = self.property(self.placed_like(file), ENCODING);
-        value.map_or(Wish::Unset, |(_, value)| Encoding::parse(value).map_or(Wish::Replicated, Wish::Coded))
-    }
-
-    /// A shared chunk is coded if any of its files asks for that, with the most parity that one asks for.
-    pub fn wish(&self, chunk: ChunkId) -> Wish {
-        let weight = |wish: &Wish| match wish {
-            Wish::Unset => (0, 0, 0),
-            Wish::Replicated => (1, 0, 0),
-            Wish::Coded(encoding) => (2, encoding.parity, encoding.data),
-        };
-        self.files_of(chunk)
-            .into_iter()
-            .map(|file| self.wish_of_file(file))
-            .max_by_key(weight)
-            .unwrap_or(Wish::Unset)
     }
 
     /// An overlay survives as many failures as its base. It gets its further replicas when it is nearly empty.

@@ -60,6 +60,10 @@ impl State {
             .collect()
     }
 
+    pub(in crate::state) fn is_staging(&self, directory: FileId) -> bool {
+        self.own_property(directory, STAGING).is_some()
+    }
+
     pub fn query_mirrors(&self, request: &MirrorRequest, now_ms: u64) -> MdsReply {
         let &MirrorRequest::List { directory: top } = request else {
             return Refusal { status: Status::BadRequest, detail: "this request is not a query".into() }

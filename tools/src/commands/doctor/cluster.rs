@@ -21,7 +21,11 @@ const SLOWER_TIMES: u32 = 10;
 const SLOW_US: u32 = 10_000;
 
 pub fn look(context: &Context) -> Vec<Finding> {
-    let asked = context.link().and_then(|mut link| Ok((ask_with_stat(&mut link)?, root_encoding(&mut link))));
+    let mut link = context.link();
+    let asked = match &mut link {
+        Ok(link) => ask_with_stat(link).map(|asked| (asked, root_encoding(link))),
+        Err(why) => Err(why.clone()),
+    };
     let credentials = context.cluster().and_then(|name| Credentials::load(&context.etc, name));
     match (asked, credentials) {
         (Ok(((stat, health), encoding)), Ok(credentials)) => {
@@ -30,6 +34,15 @@ pub fn look(context: &Context) -> Vec<Finding> {
             findings.extend(encoding.and_then(|encoding| spare_for_fragments(&stat, encoding)));
             findings.extend(servers::judge(&servers::ask_all(&stat.cluster, &credentials, &stat)));
             findings
+        }
+        // The master has admitted this node, whose role just does not cover the question.
+        (Err(why), _) if link.as_ref().is_ok_and(|link| link.is_denied() && link.has_master()) => {
+            let todo = "run doctor on a host with the role admin, mds or cs to check the cluster";
+            vec![Finding::ok("master", "", "answers"), Finding::unknown("health", "", why, todo)]
+        }
+        (Err(why), _) if link.as_ref().is_ok_and(|link| link.is_denied()) => {
+            let todo = "see 'A command finds no cluster' in docs/admin-guide/troubleshooting.md";
+            vec![Finding::error("master", Code::AccessDenied.name(), why, todo)]
         }
         (Err(why), _) | (_, Err(why)) => {
             let todo = "see 'A command finds no cluster' in docs/admin-guide/troubleshooting.md";

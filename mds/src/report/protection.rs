@@ -1,0 +1,105 @@
+//! Checks that a chunk survives as many failures as each of its files asks for.
+//!
+//! It compares the servers that hold the chunk with the attributes of each file. It does not use the chunk's own policy
+//! or encoding, so it also finds a chunk for which those are wrong.
+
+use crate::master::placement::{CsView, domain_of};
+use crate::state::{ChunkView, Stage, State};
+use shards::numbers::ByNumber;
+use shards::sorted::SortedMap;
+use wire::mds_api::{FailureDomain, ReplicaPolicy};
+use wire::{CsId, FileId};
+
+/// A file that asks for more than its chunk survives.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Shortfall {
+    pub file: FileId,
+    pub domain: FailureDomain,
+    pub wanted: u8,
+    pub survived: u8,
+}
+
+pub struct ProtectionCheck<'a> {
+    state: &'a State,
+    servers: &'a SortedMap<CsId, CsView>,
+    /// Finding it takes a walk to the root, and a file has many chunks.
+    min_parity: ByNumber<FileId, u8>,
+}
+
+impl<'a> ProtectionCheck<'a> {
+    pub fn new(state: &'a State, servers: &'a SortedMap<CsId, CsView>) -> ProtectionCheck<'a> {
+        ProtectionCheck { state, servers, min_parity: ByNumber::default() }
+    }
+
+    /// For a chunk that has all its replicas and fragments.
+    pub fn shortfall(&mut self, view: &ChunkView) -> Option<Shortfall> {
+        let (state, servers) = (self.state, self.servers);
+        let link = state.base_link(view.chunk).filter(|link| link.stage != Stage::Sealing);
+        let base = link.and_then(|link| state.base(link.base));
+        if !view.is_shared && base.is_none() {
+            return None;
+        }
+        let mut checked: Vec<(ReplicaPolicy, u8)> = Vec::new();
+        for file in state.files_of(view.chunk) {
+            let policy = state.placement_policy(file);
+            let min_parity =
+                base.map_or(0, |_| *self.min_parity.entry(file).or_insert_with(|| state.min_parity_of(file)));
+            if checked.contains(&(policy, min_parity)) {
+                continue;
+            }
+            checked.push((policy, min_parity));
+            let domain = policy.domain;
+            let of_replicas = (policy.normal.saturating_sub(1), survived(view.in_sync(), 1, domain, servers));
+            let of_base = base.map(|base| {
+                let holders = base.fragments.iter().map(|fragment| fragment.cs);
+                (min_parity, survived(holders, base.encoding().data.into(), domain, servers))
+            });
+            if let Some((wanted, survived)) = of_base.into_iter().chain([of_replicas]).find(|(w, s)| s < w) {
+                return Some(Shortfall { file, domain, wanted, survived });
+            }
+        }
+        None
+    }
+}
+
+/// How many failure domains may be lost, whichever they are, so that `needed` of the holders remain.
+fn survived(
+    holders: impl Iterator<Item = CsId>,
+    needed: usize,
+    domain: FailureDomain,
+    servers: &SortedMap<CsId, CsView>,
+) -> u8 {
+    let mut domains: Vec<_> = holders.filter_map(|cs| Some(domain_of(servers.get(&cs)?, domain))).collect();
+    domains.sort_unstable();
+    let mut sizes: Vec<usize> = domains.chunk_by(|a, b| a == b).map(<[_]>::len).collect();
+    sizes.sort_unstable();
+    let mut left = domains.len();
+    let is_survived = |size: &&usize| {
+        left -= **size;
+        left >= needed
+    };
+    sizes.iter().rev().take_while(is_survived).count() as u8
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_domains_fail_first() {
+        for (hosts, needed, expected) in [
+            (&[1, 2, 3][..], 1, 2),
+            (&[1, 1, 2], 1, 1),
+            (&[1, 2, 3], 2, 1),
+            (&[1, 2, 3, 4, 5, 6], 4, 2),
+            (&[1, 2, 3, 4, 5, 5], 4, 1),
+            (&[1, 1, 1, 2, 3, 4], 4, 0),
+        ] {
+            let view =
+                |(cs, host): (u32, &u8)| CsView { cs: CsId(cs), host_id: [*host; 16], ..CsView::default() };
+            let servers: SortedMap<_, _> = (1..).zip(hosts).map(view).map(|view| (view.cs, view)).collect();
+            let found = survived(servers.keys().copied(), needed, FailureDomain::Host, &servers);
+            assert_eq!(found, expected, "{hosts:?}");
+        }
+    }
+}
