@@ -70,6 +70,7 @@ fn status_errno(status: Status) -> i32 {
         Status::StaleHandle => libc::ESTALE,
         Status::NotPermitted => libc::EPERM,
         Status::TooManyLinks => libc::EMLINK,
+        Status::CrossDevice => libc::EXDEV,
         Status::ReadOnly => libc::EROFS,
         Status::WrongPassword | Status::TakenOut | Status::Denied => libc::EACCES,
         _ => libc::EIO,

@@ -81,6 +81,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
         &[
             ("doctor", "Checks this host and the cluster, and says what to do"),
             ("explain", "Explains the state of a file, chunk or chunk server"),
+            ("what-if", "Shows what the loss or the addition of servers would do"),
             ("trace", "Breaks down the latency of a request"),
             ("check", "Reads and verifies all replicas and fragments"),
             ("check-flush", "Tests whether a drive loses flushed data at a power cut"),

@@ -17,6 +17,7 @@ mod snapshots;
 mod stat;
 mod trash;
 mod versions;
+mod what_if;
 
 pub use explain::*;
 pub use file::*;
@@ -31,6 +32,7 @@ pub use snapshots::*;
 pub use stat::*;
 pub use trash::*;
 pub use versions::*;
+pub use what_if::*;
 
 use crate::auth::{Authority, Certificate, PasswordDigest};
 use crate::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, MdsId, NodeId, Status};
@@ -415,6 +417,7 @@ pub enum MdsRequest {
     },
     /// Writer generations, and the handover of a write lease.
     Owner(Box<OwnerRequest>),
+    WhatIf(Box<WhatIfRequest>),
 }
 
 impl MdsRequest {
@@ -631,6 +634,7 @@ pub enum MdsReply {
 
     // Protocol 8.
     Ownership(Ownership),
+    WhatIf(Box<WhatIfReply>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

@@ -73,6 +73,8 @@ statuses! {
     /// The rights of the node do not cover this. From a shard: fetch the map again, as the chunk may have left the file.
     Denied = 71, "permission denied";
     QuotaExceeded = 56, "disk quota exceeded";
+    /// The file can't keep its inode there. A copy gets the attributes of the new place, and `mv` makes one by itself.
+    CrossDevice = 57, "the two directories have different attributes";
 }
 
 impl std::fmt::Display for Status {

@@ -9,7 +9,7 @@ mod tests;
 use super::registry::CsRegistry;
 use super::sessions::Sessions;
 use crate::server::{Asker, Context, Waiter};
-use crate::state::{ChunkView, Command, KEYLESS, Op, Refusal, RightsOp, ServerId, State};
+use crate::state::{ChunkView, Command, KEYLESS, Op, Refusal, RightsOp, ServerId, State, TenantOp};
 use wire::cs_api::{CsReply, MAX_PERMITS, Permit};
 use wire::mds_api::{LeaseMode, MdsReply, MdsRequest, RightsChange, RightsList, RightsRequest};
 use wire::rights::{Rights, Roles, Subtree};
@@ -69,8 +69,12 @@ impl Sender {
     }
 
     /// The command with the sender in it, if it creates a session, a chunk server or a node, and the cluster records that.
+    /// Or the tenant's form of it.
     pub fn attribute(self, state: &State, command: &Command) -> Option<Command> {
         let &Command::Client { client, request, time_ms, ref op } = command else { return None };
+        if let Some(op) = self.is_tenant(state).then(|| TenantOp::of(op)).flatten() {
+            return Some(Command::Client { client, request, time_ms, op: Op::Tenant(Box::new(op)) });
+        }
         let op = match (self, op) {
             _ if !state.level().has(Feature::NodeRights) => return None,
             (Sender::Node(Caller { node, .. }), Op::OpenSession { host, mount_point, nonce }) => {
@@ -88,6 +92,11 @@ impl Sender {
             _ => return None,
         };
         Some(Command::Client { client, request, time_ms, op: Op::Rights(Box::new(op)) })
+    }
+
+    /// Whether it is confined to a directory, and the cluster records what such nodes do.
+    pub fn is_tenant(self, state: &State) -> bool {
+        self.subtree().is_some() && state.level().has(Feature::Tenants)
     }
 
     pub fn is_admin(self) -> bool {
@@ -168,6 +177,9 @@ impl Caller {
             return refuse(Status::UnknownChunk, format!("chunk {chunk} does not exist (any more)"));
         }
         drop(demand);
+        if Subtree::at(rights.root).is_some() {
+            super::tenants::check(request, state)?;
+        }
         match request {
             MdsRequest::Release { leases, .. } if rights.read_only => {
                 leases.iter_mut().for_each(|lease| (lease.size_bytes, lease.mtime_ns) = (None, None));

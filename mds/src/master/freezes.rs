@@ -7,19 +7,23 @@
 //!
 //! Invariant: from before the entry of a snapshot is proposed until the snapshot is whole, no change of its source is
 //! proposed, except of the files that are open for writing. A new master goes on with that, as the state names the source.
+//! Likewise no request reaches into a tree that is partly rolled back.
 
 use super::Master;
 use super::sessions::Sessions;
 use super::waiting::{Deadline, Request};
 use crate::server::{Asker, Context, Waiter};
-use crate::state::{Command, FrozenOp, LeaseRecord, NewSnapshot, Op, State, changed_by};
+use crate::state::{
+    Command, Effect, FrozenOp, LeaseRecord, MirrorOp, NewRollback, NewSnapshot, Op, Outcome, State,
+    changed_by,
+};
 use shards::sabotage::{Sabotage, on};
 use shards::{ConnId, Timestamp};
 use std::time::Duration;
 use wire::mds_api::{
     ClientNote, LeaseMode, MdsReply, MdsRequest, MirrorRequest, SnapshotReply, SnapshotRequest,
 };
-use wire::{ClientId, FeatureLevel, FileId, Status};
+use wire::{ClientId, Feature, FeatureLevel, FileId, Status};
 
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(8);
 /// A file that was closed a moment ago still has its lease.
@@ -40,6 +44,16 @@ pub struct Freezes {
     step: u64,
     /// The last snapshot that needed steps, and when they may begin.
     steps_from: ([u8; 16], Timestamp),
+    /// Who waits for the last step of a rollback.
+    rollback_asker: Option<Asker>,
+}
+
+/// What has to wait in a tree. Each includes the one before.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Barrier {
+    Changes,
+    Opens,
+    Everything,
 }
 
 /// A request that waits until the tree below `top` may change again.
@@ -57,6 +71,7 @@ enum Goal {
 
 struct Attempt {
     goal: Goal,
+    is_by_tenant: bool,
     /// `None` for a schedule, and after the asker has disconnected.
     asker: Option<(Asker, MdsRequest)>,
     until: Timestamp,
@@ -95,7 +110,27 @@ pub(super) fn propose(op: FrozenOp, cx: &mut Context<'_>) -> Option<u64> {
     cx.propose(&command, Waiter::Nobody).ok().map(|()| cx.consensus.last_index())
 }
 
+/// The form of a rollback that takes as many entries as its tree needs.
+fn in_steps(op: Op, is_by_tenant: bool) -> Op {
+    let rollback = if let Op::Frozen(op) = &op
+        && let FrozenOp::Rollback { file, to } = **op
+    {
+        NewRollback::plain(file, to)
+    } else if let Op::Mirror(op) = op
+        && let MirrorOp::Set { directory, expected, new, contents: Some(to) } = *op
+    {
+        NewRollback { mirror: Some((expected, new)), ..NewRollback::plain(directory, to) }
+    } else {
+        unreachable!("only these requests roll back")
+    };
+    Op::Frozen(Box::new(FrozenOp::BeginRollback(Box::new(NewRollback { is_by_tenant, ..rollback }))))
+}
+
 impl Goal {
+    fn timeout(&self) -> Duration {
+        if matches!(self, Goal::Snapshot(_)) { SNAPSHOT_TIMEOUT } else { ROLLBACK_TIMEOUT }
+    }
+
     fn top(&self) -> FileId {
         match self {
             Goal::Snapshot(new) => new.source,
@@ -116,10 +151,19 @@ impl Goal {
 }
 
 impl Attempt {
-    fn new(goal: Goal, asker: Option<(Asker, MdsRequest)>, now: Timestamp) -> Attempt {
-        let timeout = if matches!(goal, Goal::Snapshot(_)) { SNAPSHOT_TIMEOUT } else { ROLLBACK_TIMEOUT };
-        let (until, phase, round) = (now.after(timeout), Phase::Preparing, FIRST_ROUND);
-        Attempt { goal, asker, until, phase, round, laggards: Vec::new(), readers: Vec::new() }
+    fn new(goal: Goal, is_by_tenant: bool, asker: Option<(Asker, MdsRequest)>, now: Timestamp) -> Attempt {
+        let (until, phase, round) = (now.after(goal.timeout()), Phase::Preparing, FIRST_ROUND);
+        Attempt { goal, is_by_tenant, asker, until, phase, round, laggards: Vec::new(), readers: Vec::new() }
+    }
+
+    fn barrier(&self) -> Option<(FileId, Barrier)> {
+        let barrier = match (&self.phase, &self.goal) {
+            (Phase::Preparing, _) => return None,
+            (_, Goal::Snapshot(_)) => Barrier::Changes,
+            (Phase::Round { .. }, Goal::Rollback { .. }) => Barrier::Opens,
+            (Phase::Proposed { .. }, Goal::Rollback { .. }) => Barrier::Everything,
+        };
+        Some((self.goal.top(), barrier))
     }
 
     /// Returns whether the attempt has ended.
@@ -128,7 +172,9 @@ impl Attempt {
         match &mut self.phase {
             Phase::Proposed { index } if state.applied() < *index => return false,
             Phase::Proposed { .. } => {
-                let Goal::Snapshot(new) = &self.goal else { return true };
+                let Goal::Snapshot(new) = &self.goal else {
+                    return state.being_rolled_back().is_none_or(|rollback| rollback.file != self.goal.top());
+                };
                 if state.being_created() == Some(new) {
                     return false;
                 }
@@ -162,6 +208,13 @@ impl Attempt {
     /// Begins a round if that can succeed. Returns whether the attempt has ended.
     fn prepare(&mut self, sessions: &Sessions, cx: &mut Context<'_>) -> bool {
         let (state, now) = (cx.state, cx.now());
+        // Its time begins when it is its turn. That rollback may also be its own, begun under an earlier master.
+        if state.being_rolled_back().is_some() {
+            if self.until != Timestamp(0) {
+                self.until = now.after(self.goal.timeout());
+            }
+            return false;
+        }
         let is_hopeless = match &self.goal {
             // An earlier master has begun it.
             Goal::Snapshot(new) if state.being_created() == Some(new) => return false,
@@ -200,7 +253,7 @@ impl Attempt {
     fn conclude(&mut self, is_late: bool, sessions: &Sessions, cx: &mut Context<'_>) -> bool {
         let obstacles = self.goal.obstacles(cx.state);
         if obstacles.is_empty() {
-            return self.commit(cx);
+            return cx.state.being_rolled_back().is_none() && self.commit(cx);
         }
         if !is_late {
             self.ask(&obstacles, sessions, cx);
@@ -214,18 +267,25 @@ impl Attempt {
     /// Returns whether the entry was proposed.
     fn commit(&mut self, cx: &mut Context<'_>) -> bool {
         let index = match &self.goal {
+            Goal::Snapshot(new) if self.is_by_tenant => {
+                propose(FrozenOp::BeginForTenant(Box::new(new.clone())), cx)
+            }
             Goal::Snapshot(new) if cx.state.level() >= FeatureLevel::L5 => {
                 propose(FrozenOp::Begin(new.clone()), cx)
             }
             Goal::Snapshot(new) => propose(FrozenOp::Create(new.clone()), cx),
             Goal::Rollback { .. } => self.asker.as_ref().and_then(|(asker, request)| {
-                let command = Command::from_request(asker.head.request, cx.wall_ms(), request)?;
+                let (client, op) = Op::from_request(request)?;
+                let has_steps = cx.state.level().has(Feature::SteppedRollbacks);
+                let op = if has_steps { in_steps(op, self.is_by_tenant) } else { op };
+                let command =
+                    Command::Client { client, request: asker.head.request, time_ms: cx.wall_ms(), op };
                 cx.propose(&command, Waiter::Client(*asker)).ok().map(|()| cx.consensus.last_index())
             }),
         };
         let Some(index) = index else { return false };
         if matches!(self.goal, Goal::Rollback { .. }) {
-            self.asker = None; // It is answered when the entry is applied.
+            self.asker = None; // It is answered when the last entry is applied.
         }
         self.phase = Phase::Proposed { index };
         true
@@ -263,12 +323,35 @@ impl Attempt {
 }
 
 impl Freezes {
-    /// The trees in which nothing may change now, and whether no file may be opened there either.
-    fn barriers<'a>(&'a self, state: &'a State) -> impl Iterator<Item = (FileId, bool)> + 'a {
-        let begun = self.attempts.iter().filter(|attempt| !matches!(attempt.phase, Phase::Preparing));
-        let begun = begun.map(|attempt| (attempt.goal.top(), matches!(attempt.goal, Goal::Rollback { .. })));
-        let copied = state.being_created().map(|new| (new.source, false));
-        begun.chain(copied).filter(|_| !on(Sabotage::ChangesPassSnapshot))
+    /// The trees in which requests have to wait.
+    fn barriers<'a>(&'a self, state: &'a State) -> impl Iterator<Item = (FileId, Barrier)> + 'a {
+        let copied = state.being_created().map(|new| (new.source, Barrier::Changes));
+        let merged = state.being_rolled_back().map(|rollback| (rollback.file, Barrier::Everything));
+        let all = self.attempts.iter().filter_map(Attempt::barrier).chain(copied).chain(merged);
+        let all =
+            all.filter(|(_, barrier)| *barrier == Barrier::Everything || !on(Sabotage::ChangesPassSnapshot));
+        all.map(|(top, barrier)| {
+            (top, if on(Sabotage::ReadsPassRollback) { barrier.min(Barrier::Opens) } else { barrier })
+        })
+    }
+
+    /// Who gets the reply of an entry. A rollback in steps is answered with its last one.
+    pub fn waiter_for(&mut self, mut waiter: Waiter, outcome: &Outcome, cx: &mut Context<'_>) -> Waiter {
+        for effect in &outcome.effects {
+            match effect {
+                Effect::RollbackBegun => {
+                    if let Waiter::Client(asker) = std::mem::replace(&mut waiter, Waiter::Nobody) {
+                        self.rollback_asker = Some(asker);
+                    }
+                }
+                Effect::RollbackEnded { refusal } => {
+                    let reply = refusal.clone().map_or(MdsReply::Done, MdsReply::from);
+                    self.rollback_asker.take().into_iter().for_each(|asker| cx.reply(asker, &reply));
+                }
+                _ => {}
+            }
+        }
+        waiter
     }
 
     fn is_step_due(&mut self, state: &State, now: Timestamp) -> bool {
@@ -301,9 +384,10 @@ impl Freezes {
         };
         // Their holders have to finish their work, and the snapshot's first entry copies them.
         changed.retain(|file| state.leases_of_file(*file).iter().all(|lease| lease.mode != LeaseMode::Write));
-        let barrier = self.barriers(state).find(|&(top, bars_readers)| {
-            let opened = opened.filter(|_| bars_readers);
+        let barrier = self.barriers(state).find(|&(top, barrier)| {
+            let opened = opened.filter(|_| barrier >= Barrier::Opens);
             changed.iter().copied().chain(opened).any(|file| state.is_live_within(file, top))
+                || barrier == Barrier::Everything && state.reaches_into(request, top)
         });
         let Some((top, _)) = barrier else { return false };
         self.held.push(Held { top, asker, request: request.clone(), deadline });
@@ -325,6 +409,7 @@ impl Freezes {
     /// A client that still wants an answer asks again.
     pub fn disconnected(&mut self, conn: ConnId) {
         self.held.retain(|held| held.asker.conn != conn);
+        self.rollback_asker.take_if(|asker| asker.conn == conn);
         for attempt in &mut self.attempts {
             if attempt.asker.take_if(|(asker, _)| asker.conn == conn).is_some() {
                 attempt.until = Timestamp(0);
@@ -335,6 +420,7 @@ impl Freezes {
     /// Sends all to the next master.
     pub fn redirect(self, cx: &mut Context<'_>) {
         self.held.into_iter().for_each(|held| cx.not_master(held.asker));
+        self.rollback_asker.into_iter().for_each(|asker| cx.not_master(asker));
         self.attempts
             .into_iter()
             .filter_map(|attempt| attempt.asker)
@@ -368,11 +454,20 @@ impl Master {
         if self.freezes.attempts.len() >= MAX_ATTEMPTS {
             return cx.refuse(asker, Status::FileBusy, "too many snapshots are waiting: try again".into());
         }
-        self.advance_attempt(Attempt::new(goal, Some((asker, request)), cx.now()), Occasion::Tick, cx);
+        let is_by_tenant = cx.net.sender(asker.conn).is_tenant(cx.state);
+        self.advance_attempt(
+            Attempt::new(goal, is_by_tenant, Some((asker, request)), cx.now()),
+            Occasion::Tick,
+            cx,
+        );
     }
 
-    pub(super) fn begin_scheduled(&mut self, new: NewSnapshot, cx: &mut Context<'_>) {
-        self.advance_attempt(Attempt::new(Goal::Snapshot(new), None, cx.now()), Occasion::Tick, cx);
+    pub(super) fn begin_scheduled(&mut self, new: NewSnapshot, is_by_tenant: bool, cx: &mut Context<'_>) {
+        self.advance_attempt(
+            Attempt::new(Goal::Snapshot(new), is_by_tenant, None, cx.now()),
+            Occasion::Tick,
+            cx,
+        );
     }
 
     fn advance_attempt(&mut self, mut attempt: Attempt, occasion: Occasion, cx: &mut Context<'_>) {

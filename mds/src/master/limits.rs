@@ -5,13 +5,17 @@
 //! lost with a connection, so each report of a client is answered with one too.
 
 use super::sessions::Sessions;
+use super::tree_sizes::TreeSizes;
 use crate::server::{Asker, Context};
-use crate::state::{Effect, Footprint, Op, Outcome, Quota, Refusal, Reply, State, TrashOp};
+use crate::state::{Effect, Footprint, Op, Outcome, Quota, Refusal, Reply, State, TrashOp, Tree};
 use shards::numbers::ByNumber;
 use shards::{Buf, ConnId, Timestamp};
 use std::time::Duration;
-use wire::mds_api::{ClientNote, FsStat, MAX_SHARED_CHUNKS, MdsReply, PosixChange, SnapshotRequest};
-use wire::property::{BANDWIDTH_BURST, BANDWIDTH_LIMIT, IOPS_BURST, IOPS_LIMIT};
+use wire::mds_api::{
+    ClientNote, FsStat, MAX_SHARED_CHUNKS, MdsReply, MdsRequest, MirrorRequest, PosixChange, SnapshotRequest,
+    TrashRequest,
+};
+use wire::property::{BANDWIDTH_BURST, BANDWIDTH_LIMIT, IOPS_BURST, IOPS_LIMIT, TRASH};
 use wire::usage::{BusyFile, FileCounts, Limits, MAX_FILES, Rate, UsageReply};
 use wire::{BLOCK_BYTES, ClientId, FileId, Frame, Kind, Status};
 
@@ -26,6 +30,7 @@ pub struct LimitWatch {
     /// Files that were told a largest size. They hear at once when a quota gets space back.
     bounded: ByNumber<FileId, ConnId>,
     releases: u64,
+    sizes: TreeSizes,
     /// A client may remember a limit that no property holds any more.
     has_changed: bool,
     /// Counts per second.
@@ -48,7 +53,54 @@ pub fn has_quota(state: &State, file: FileId) -> bool {
     state.quotas_over(file).next().is_some()
 }
 
+/// The directories whose sizes decide whether a request fits.
+fn trees_of(request: &MdsRequest, state: &State) -> Vec<Tree> {
+    let moved = |file: FileId, to: FileId| {
+        let is_new = |quota: Quota| state.quotas_over(file).all(|over| over != quota);
+        (state.is_directory(file) && state.quotas_over(to).any(is_new)).then_some(Tree::Moved(file))
+    };
+    let restored = |file, to| match has_quota(state, file) {
+        true => vec![Tree::Contents(to), Tree::Contents(file)],
+        false => Vec::new(),
+    };
+    match request {
+        MdsRequest::Rename { from_parent, from_name, to_parent, to_name, .. } if from_parent != to_parent => {
+            let entries = [(*from_parent, from_name), (*to_parent, to_name)];
+            let files =
+                entries.into_iter().filter_map(|(parent, name)| Some(state.lookup(parent, name).ok()?.file));
+            let differ = !state.quotas_over(*from_parent).eq(state.quotas_over(*to_parent));
+            let enters =
+                has_quota(state, *to_parent) || matches!(request, MdsRequest::Rename { exchange: true, .. });
+            files.filter(|file| differ && enters && state.is_directory(*file)).map(Tree::Moved).collect()
+        }
+        MdsRequest::Posix(request) => {
+            request.change.as_rename(request.client).map_or_else(Vec::new, |rename| trees_of(&rename, state))
+        }
+        MdsRequest::Trash(request) => match &**request {
+            TrashRequest::Restore(entries) => {
+                entries.iter().filter_map(|e| moved(e.file, e.directory)).collect()
+            }
+            _ => Vec::new(),
+        },
+        MdsRequest::Snapshot(request) => match **request {
+            SnapshotRequest::Rollback { file, to, .. } => restored(file, to),
+            _ => Vec::new(),
+        },
+        MdsRequest::Mirror(request) => match **request {
+            MirrorRequest::Set { directory, contents: Some(to), .. } => restored(directory, to),
+            _ => Vec::new(),
+        },
+        _ => Vec::new(),
+    }
+}
+
 impl LimitWatch {
+    /// Returns false while the request has to wait, because a large tree is being measured for it.
+    pub fn measure(&mut self, request: &MdsRequest, state: &State, now: Timestamp) -> bool {
+        let trees = if state.has_quotas() { trees_of(request, state) } else { Vec::new() };
+        self.sizes.measure(&trees, state, now)
+    }
+
     fn room_in(&self, quota: Quota, state: &State) -> u64 {
         let is_inside =
             |growth: &Growth| state.quotas_over(growth.at).any(|q| q.directory == quota.directory);
@@ -94,16 +146,22 @@ impl LimitWatch {
                     after.bytes() - before.bytes()
                 })
             }
-            Op::Clone { file, parent, .. } => self.fit(*parent, None, state, || state.bytes_below(*file)),
+            Op::Clone { file, parent, .. } if !state.is_directory(*file) => {
+                self.fit(*parent, None, state, || self.sizes.bytes(Tree::Contents(*file), state))
+            }
             Op::Rename { from_parent, from_name, to_parent, to_name, exchange, .. }
                 if from_parent != to_parent =>
             {
                 let bytes = |parent: &FileId, name| {
-                    state.lookup(*parent, name).map_or(0, |attr| state.bytes_below(attr.file))
+                    state
+                        .lookup(*parent, name)
+                        .map_or(0, |attr| self.sizes.bytes(Tree::Moved(attr.file), state))
                 };
                 let (moved, other) = (|| bytes(from_parent, from_name), || bytes(to_parent, to_name));
-                let there =
-                    self.fit(*to_parent, Some(*from_parent), state, || moved().saturating_sub(other()))?;
+                // A file that is replaced goes on counting in the trash.
+                let is_freed = || *exchange || state.property_number(*to_parent, TRASH).unwrap_or(0) == 0;
+                let added = || moved().saturating_sub(if is_freed() { other() } else { 0 });
+                let there = self.fit(*to_parent, Some(*from_parent), state, added)?;
                 if !exchange || there.is_some() {
                     return Ok(there);
                 }
@@ -115,7 +173,9 @@ impl LimitWatch {
                 let TrashOp::Restore(entries) = &**op else { return Ok(None) };
                 let mut growth = None;
                 for (file, directory, _) in entries {
-                    let added = self.fit(*directory, Some(*file), state, || state.bytes_below(*file))?;
+                    let added = self.fit(*directory, Some(*file), state, || {
+                        self.sizes.bytes(Tree::Moved(*file), state)
+                    })?;
                     growth = growth.or(added);
                 }
                 Ok(growth)
@@ -159,8 +219,8 @@ impl LimitWatch {
     /// Refuses a rollback that would exceed a quota.
     pub fn admit_rollback(&self, request: &SnapshotRequest, state: &State) -> Result<(), Refusal> {
         let SnapshotRequest::Rollback { file, to, .. } = *request else { return Ok(()) };
-        self.fit(file, None, state, || state.bytes_below(to).saturating_sub(state.bytes_below(file)))
-            .map(drop)
+        let bytes = |top| self.sizes.bytes(Tree::Contents(top), state);
+        self.fit(file, None, state, || bytes(to).saturating_sub(bytes(file))).map(drop)
     }
 
     /// Checks the quotas over `at` that do not count the bytes already, as those over `from` do.

@@ -40,6 +40,7 @@ impl Master {
     pub fn applied(&mut self, index: u64, term: u64, outcome: Outcome, cx: &mut Context<'_>) {
         self.delegations.applied(index);
         let waiter = cx.proposals.take(index, term);
+        let waiter = self.freezes.waiter_for(waiter, &outcome, cx);
         if let Reply::Wire(MdsReply::Session { client, .. }) = &outcome.reply {
             let conn = match &waiter {
                 Waiter::Client(asker) => Some(asker.conn),
@@ -188,6 +189,8 @@ impl Master {
             }
             Effect::RevokeLeases { .. }
             | Effect::LimitsChanged { .. }
+            | Effect::RollbackBegun
+            | Effect::RollbackEnded { .. }
             | Effect::DeleteChunks { .. }
             | Effect::ConfigChanged { .. }
             | Effect::MdsChanged { .. } => {}

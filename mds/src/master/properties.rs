@@ -1,28 +1,19 @@
 //! Requests about properties ([`wire::property`]). The master checks a value, so that the state need not: what is
 //! accepted may differ between releases.
 
-use super::access::Sender;
 use super::servers::Servers;
 use crate::state::{Refusal, State};
 use wire::Status;
 use wire::mds_api::{FileKind, MdsReply};
 use wire::property::{self, PropertyRequest};
 
-/// Refuses a change that the sender may not make, and brings its value into the stored form.
-pub(super) fn check(
-    request: &mut PropertyRequest,
-    sender: Sender,
-    servers: Servers<'_>,
-) -> Result<(), Refusal> {
+/// Refuses a wrong change, and brings its value into the stored form.
+pub(super) fn check(request: &mut PropertyRequest, servers: Servers<'_>) -> Result<(), Refusal> {
     let state = servers.state;
     let PropertyRequest::Set { file, name, value, .. } = request else { return Ok(()) };
     let refusal = |status, detail| Refusal { status, detail };
     let unknown = || refusal(Status::InvalidArgument, format!("the attribute '{name}' is unknown"));
     let known = property::known(name).ok_or_else(unknown)?;
-    if known.restrains && sender.subtree().is_some() {
-        let why = format!("permission denied: a node that is confined to a directory can't change {name}");
-        return Err(refusal(Status::Denied, why));
-    }
     if known.directories_only && state.attr(*file)?.kind != FileKind::Directory {
         return Err(refusal(Status::NotDirectory, format!("only a directory can have {name}")));
     }

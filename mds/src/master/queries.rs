@@ -34,7 +34,14 @@ impl Master {
 
     /// Answers the reads that the quorum has confirmed.
     pub fn serve_reads(&mut self, applied: u64, cx: &mut Context<'_>) {
-        for read in self.reads.take_ready(applied) {
+        for mut read in self.reads.take_ready(applied) {
+            // The rollback has begun while the read waited for the quorum.
+            if let Request::Mds(request) = &mut read.request
+                && cx.state.being_rolled_back().is_some()
+                && self.freezes.holds_back(read.asker, request, read.deadline, cx.state)
+            {
+                continue;
+            }
             match &read.request {
                 Request::Mds(request) => self.serve_read(&read, request, cx),
                 Request::Sets(chunks) => self.reply_sets(read.asker, chunks, cx),
@@ -148,6 +155,11 @@ impl Master {
             MdsRequest::Coding(request) => {
                 super::coding::requests::answer(request, self, cx).unwrap_or_else(MdsReply::from)
             }
+            MdsRequest::WhatIf(_) if !read.deadline.is_over(cx.now()) && self.awaits_space(cx) => {
+                return self.waiting.park(read.asker, request.clone(), read.deadline, GRACE, None, cx);
+            }
+            MdsRequest::WhatIf(request) => crate::report::what_if::answer(request, self.registry.servers(cx))
+                .unwrap_or_else(MdsReply::from),
             MdsRequest::Mirror(request) => cx.state.query_mirrors(request, cx.wall_ms()),
             MdsRequest::Snapshot(request) => self.query_snapshots(request, cx.state),
             MdsRequest::Refresh { chunk, .. } => self.map_of(*chunk, cx),

@@ -20,6 +20,8 @@ use wire::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, Status
 const SECOND_LOOK: Duration = Duration::from_millis(30);
 /// How long a request to open a file for writing waits for clients that only read it.
 const MAKE_WAY: Duration = Duration::from_millis(200);
+/// A request waits however long its tree takes to measure. This only limits its other waits afterwards.
+const MEASURING: Duration = Duration::from_secs(10);
 /// Chunks in one Map, Allocate or ListChunks.
 pub(super) const MAX_CHUNKS: u32 = 4096;
 const SET_GROUP_ID: u32 = 0o2000;
@@ -43,16 +45,16 @@ impl Master {
         {
             return;
         }
+        if !self.limits.measure(&request, cx.state, cx.now()) {
+            return self.waiting.park(asker, request, deadline, MEASURING, None, cx);
+        }
         let needs_servers =
             matches!(&request, MdsRequest::Properties(set) if super::properties::sets_encoding(set));
         if needs_servers && self.registry.in_grace(cx.now()) && !deadline.is_over(cx.now()) {
             return self.await_servers(asker, request, deadline, cx);
         }
         if let MdsRequest::Properties(request) = &mut request
-            && cx.refuses(
-                asker,
-                super::properties::check(request, cx.net.sender(asker.conn), self.registry.servers(cx)),
-            )
+            && cx.refuses(asker, super::properties::check(request, self.registry.servers(cx)))
         {
             return;
         }

@@ -6,6 +6,7 @@
 use super::Master;
 use super::events::COMPLAIN_AGAIN;
 use super::freezes::propose;
+use super::tenants::check_within_quota;
 use crate::server::Context;
 use crate::state::{FrozenOp, NewSnapshot};
 use shards::Timestamp;
@@ -50,7 +51,11 @@ impl Master {
                         created_ms: Some(cx.wall_ms()),
                         every_s: rule.every_s,
                     };
-                    self.begin_scheduled(new, cx);
+                    let is_by_tenant = state.administrators_property(owner, SNAPSHOT_SCHEDULE).is_none();
+                    match is_by_tenant && check_within_quota(owner, state).is_err() {
+                        true => self.scheduled_ended(&new, cx),
+                        false => self.begin_scheduled(new, is_by_tenant, cx),
+                    }
                 }
             }
         }
@@ -59,7 +64,7 @@ impl Master {
     fn may_begin(&self, owner: FileId, cx: &Context<'_>) -> bool {
         self.freezes.owners().count() < AT_ONCE
             && self.freezes.owners().all(|other| other != owner)
-            && cx.state.being_created().is_none()
+            && !cx.state.is_walking_tree()
             && self.schedules.failed.iter().all(|(file, _)| *file != owner)
             && cx.state.named_policy(owner).is_some()
             && !self.quorum.disks_are_full(cx)
@@ -72,7 +77,12 @@ impl Master {
         }
         self.schedules.failed.push((new.owner, cx.now()));
         if self.events.may_log("scheduled snapshots", COMPLAIN_AGAIN, cx.now()) {
-            let refusal = cx.state.check_snapshot_now(new).err();
+            let refusal = cx.state.check_snapshot_now(new).and_then(|()| {
+                let is_administrators =
+                    cx.state.administrators_property(new.owner, SNAPSHOT_SCHEDULE).is_some();
+                if is_administrators { Ok(()) } else { check_within_quota(new.owner, cx.state) }
+            });
+            let refusal = refusal.err();
             let why =
                 refusal.map_or("its writers did not all pause at one time".into(), |refusal| refusal.detail);
             let message =

@@ -24,6 +24,25 @@ pub struct Tally {
     pub offline: u32,
 }
 
+/// The space that new replicas leave free on a server.
+#[derive(Clone, Copy)]
+pub struct Margin {
+    percent: u64,
+    bytes: u64,
+}
+
+impl Margin {
+    pub fn of(state: &State) -> Margin {
+        let bytes = state.config_number(config::FREE_SPACE_MARGIN_MB) << 20;
+        Margin { percent: state.config_number(config::FILL_MARGIN_PERCENT), bytes }
+    }
+
+    pub fn bytes(self, total_bytes: u64) -> u64 {
+        // The fixed margin is meant for large disks: it must not make a small server useless.
+        self.bytes.min(total_bytes / 4).max(total_bytes / 100 * self.percent)
+    }
+}
+
 #[derive(Clone, Copy)]
 pub struct Servers<'a> {
     pub state: &'a State,
@@ -47,15 +66,12 @@ impl Servers<'_> {
 
     /// All chunk servers that have ever registered and were not dropped.
     pub fn views(&self) -> SortedMap<CsId, CsView> {
-        let margin_percent = self.state.config_number(config::FILL_MARGIN_PERCENT);
-        let margin_bytes = self.state.config_number(config::FREE_SPACE_MARGIN_MB) << 20;
+        let margin = Margin::of(self.state);
         let there = self.state.cs_list().filter(|(_, record)| !record.dropped && record.shards > 0);
         there
             .map(|(cs, record)| {
                 let mut view = self.registry.view(cs, record);
-                // The fixed margin is meant for large disks: it must not make a small server useless.
-                view.margin_bytes =
-                    margin_bytes.min(view.total_bytes / 4).max(view.total_bytes / 100 * margin_percent);
+                view.margin_bytes = margin.bytes(view.total_bytes);
                 (cs, view)
             })
             .collect()

@@ -70,6 +70,8 @@ pub struct Counting {
     upheavals_of_counts: u64,
     /// The newest chunk when the last complete pass ended; `None` if a replica set has changed since.
     valid_up_to: Option<ChunkId>,
+    /// How many files shared chunks then: a new one may ask for more than its chunks have.
+    sharers: u64,
 }
 
 /// The counts of some consecutive chunks.
@@ -79,6 +81,7 @@ pub struct Part {
     /// The last chunk counted; `None` at the end of a pass.
     last: Option<ChunkId>,
     newest: ChunkId,
+    sharers: u64,
 }
 
 impl Counting {
@@ -95,7 +98,7 @@ impl Counting {
         self.after = part.last.unwrap_or_default();
         if part.last.is_none() {
             (self.counts, self.upheavals_of_counts) = (Some(self.pass), self.upheavals_of_pass);
-            self.valid_up_to = Some(part.newest);
+            (self.valid_up_to, self.sharers) = (Some(part.newest), part.sharers);
             self.not_before = now.after(COUNTING_PAUSE);
         }
     }
@@ -167,6 +170,7 @@ impl Report<'_, '_> {
         let newest = state.newest_chunk();
         let is_valid = !counting.is_outdated()
             && counting.valid_up_to == Some(newest)
+            && counting.sharers == state.sharer_count()
             && self.kept_counts().states.total == state.chunk_count()
             && self.servers.now < counting.not_before;
         (!is_valid && !self.counts_by_and_by()).then(|| Part {
@@ -174,6 +178,7 @@ impl Report<'_, '_> {
             is_first: true,
             last: None,
             newest,
+            sharers: state.sharer_count(),
         })
     }
 
@@ -196,7 +201,8 @@ impl Report<'_, '_> {
         }
         let last = next.last().map(|view| view.chunk).filter(|_| budget == 0);
         let counts = self.count(&mut next.into_iter());
-        Some(Part { counts, is_first: counting.after == ChunkId(0), last, newest: state.newest_chunk() })
+        let (newest, sharers) = (state.newest_chunk(), state.sharer_count());
+        Some(Part { counts, is_first: counting.after == ChunkId(0), last, newest, sharers })
     }
 
     /// Counts chunks by state.

@@ -249,6 +249,7 @@ impl Server {
         {
             io.stop(Ok(()));
         }
+        self.state.advance_accounts();
         // Before raft's tick, which may forget the servers it heard from: votes and hand-over depend on them.
         if let (Some(master), mut cx) = self.lend(io) {
             master.tick(&mut cx);

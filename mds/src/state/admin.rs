@@ -156,7 +156,7 @@ impl State {
         self.data.small.mds.insert(id, record);
     }
 
-    fn set_attribute(
+    pub(super) fn set_attribute(
         &mut self,
         file: FileId,
         attribute: Attribute,

@@ -76,6 +76,11 @@ pub enum Effect {
     LimitsChanged {
         below: FileId,
     },
+    /// The command has begun a rollback that needs steps. Its asker is answered when that ends.
+    RollbackBegun,
+    RollbackEnded {
+        refusal: Option<Refusal>,
+    },
     /// A configuration key has a new value.
     ConfigChanged {
         key: String,

@@ -96,8 +96,16 @@ impl State {
         self.data.counters.next_file += 1;
         self.data.inodes.insert(id, clone);
         self.enter(parent, name, Some(id), false, now);
-        self.data.sharers.extend(all.into_iter().map(|chunk| (chunk, id)));
+        self.share_with(id, all);
         Ok(MdsReply::Attr(self.attr(id)?))
+    }
+
+    /// A live file has gained chunks of other files.
+    pub(super) fn share_with(&mut self, file: FileId, chunks: impl IntoIterator<Item = ChunkId>) {
+        for chunk in chunks {
+            self.data.sharers.insert((chunk, file));
+            self.data.chunks.touch(chunk); // A snapshot may have been charged for it.
+        }
     }
 
     /// The holder of a write lease has stopped writing, so that a clone can be made.

@@ -216,6 +216,7 @@ pub enum Op {
 
     // Level 7.
     Owner(Box<super::OwnerOp>),
+    Tenant(Box<super::TenantOp>),
 }
 
 /// Servers for one new chunk.

@@ -38,7 +38,7 @@ impl State {
         self.data.inodes.get_mut(file).ok_or_else(|| Refusal { status: Status::NotFound, detail: gone(file) })
     }
 
-    pub(super) fn is_directory(&self, file: FileId) -> bool {
+    pub fn is_directory(&self, file: FileId) -> bool {
         self.data.inodes.get(file).is_some_and(|inode| inode.kind() == FileKind::Directory)
     }
 
@@ -56,6 +56,13 @@ impl State {
         let from = Excluded((directory, SmolStr::new(after)));
         let rest = self.data.names.range((from, Unbounded));
         rest.take_while(move |((parent, _), _)| *parent == directory).map(|((_, name), file)| (name, *file))
+    }
+
+    pub(super) fn last_entry(&self, directory: FileId) -> Option<(SmolStr, FileId)> {
+        // No name is empty, so nothing of the next directory is at or before this key.
+        let ((parent, name), file) =
+            self.data.names.get_prev(&(FileId(directory.0 + 1), SmolStr::default()))?;
+        (*parent == directory).then(|| (name.clone(), *file))
     }
 
     /// The file with this name in a directory.
@@ -455,6 +462,7 @@ impl State {
         self.forget_properties(file);
         self.end_generation(file);
         self.data.frozen.origins.remove(&file);
+        self.data.frozen.of_tenants.remove(&file);
         self.data.flags.remove(&file);
         if let Some(Inode { body: Body::File { chunks, .. }, .. }) = self.data.inodes.remove(file) {
             let all: Vec<ChunkId> = chunks.chunks().collect();

@@ -5,13 +5,13 @@
 
 use super::coding::CodedRows;
 use super::data::{Answer, Body, Replicas};
-use super::frozen::FrozenRows;
+use super::frozen::{FrozenRows, MergePhase, MergeRows};
 use super::runs::Runs;
 use super::snapshot::Block;
 use super::stored::Reply;
 use super::{
     ChunkStep, CodingOp, Command, FragmentStep, FrozenOp, Internal, LockOp, MirrorOp, Op, OwnerOp,
-    RecoveryStep, RightsOp, ServerId, SetAction, SetChange, Stage, TrashOp,
+    RecoveryStep, RightsOp, ServerId, SetAction, SetChange, Stage, TenantOp, TrashOp,
 };
 use wire::FeatureLevel;
 use wire::level::Leveled;
@@ -38,7 +38,7 @@ wire::variant_levels! {
             SetPolicyBelow;
         L3: Rights(inner);
         L4: SetProperty, Frozen(inner), Locks(inner), Trash(inner), Posix(inner), Adopt, Mirror(inner);
-        L7: Owner(inner);
+        L7: Owner(inner), Tenant(inner);
     }
     Internal {
         L1: Noop, RegisterCs, DropCs, ChangeSets { changes }, Deleted, DeleteStrays, ExpireClients,
@@ -55,7 +55,9 @@ wire::variant_levels! {
     FrozenOp {
         L4: Create, Step, Rollback, Delete;
         L5: Begin;
+        L7: BeginForTenant, BeginRollback;
     }
+    TenantOp { L7: Clone, Rename, SetProperty; }
     LockOp { L4: Set { holding }, Drop; }
     MirrorOp { L4: Set, Stage, Discard; }
     TrashOp { L4: Restore, Purge, Expire; }
@@ -71,7 +73,7 @@ wire::variant_levels! {
         L3: Maintenance, Recoveries, ChangedFiles, Rights;
         L4: Properties, Frozen(inner), Holders, Trash, Families, FamiliesFrom, Links, Flags;
         L5: Coded(inner);
-        L7: Owners;
+        L7: Owners, TenantSnapshots, Rollback(inner);
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }
@@ -84,6 +86,8 @@ wire::variant_levels! {
         L7: Ownership;
     }
     FrozenRows { L4: Origins, Taken, Copies, Work; }
+    MergeRows { L7: Cursor, Kept, Restored, Stack; }
+    MergePhase { L7: Pairing, Removing, Adding; }
     CodedRows { L5: Bases, Links, Outgrown; }
     Stage { L5: Sealing, Attaching, Coded, Thawing, Unconfirmed; }
 }

@@ -20,6 +20,7 @@
 //! | `recovery` | the state after a disaster |
 //! | `trash` | removed files that are kept for a time |
 //! | `properties`, `quotas` | attributes that are inherited from above; what directories with a quota use |
+//! | `tenants` | what a confined node's commands keep of the administrator's attributes |
 //! | `config` | settings |
 //! | `data`, `table`, `runs` | storage |
 //! | `answer` | replies and effects |
@@ -61,6 +62,7 @@ mod sessions;
 mod snapshot;
 mod stored;
 mod table;
+mod tenants;
 mod trash;
 
 #[cfg(test)]
@@ -75,17 +77,18 @@ pub use coding::{
 };
 pub use command::{COMMAND_VERSION, Command, Internal, Op, Placement, SetAction, SetChange};
 pub use data::LeaseRecord;
-pub use frozen::{FrozenOp, MirrorOp, NewSnapshot, changed_by};
+pub use frozen::{FrozenOp, MirrorOp, NewRollback, NewSnapshot, changed_by};
 pub use locks::{LockOp, Obstacle};
 pub use maintenance::Maintenance;
 pub use nodes::{KEYLESS, NodeRecord};
 pub use owners::OwnerOp;
 pub use properties::SetProperty;
-pub use quotas::{Footprint, Quota};
+pub use quotas::{Footprint, Quota, Tree, TreeSize};
 pub use recovery::{Rebirth, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS};
 pub use redundancy::Wish;
 pub use rights::{RightsOp, ServerId};
 pub use snapshot::{StateReader, StateWriter};
+pub use tenants::TenantOp;
 pub use trash::TrashOp;
 
 use answer::{refuse, refuse_name};
@@ -218,6 +221,9 @@ impl State {
             None => {}
         }
         let reply = self.run(client, now, op, effects);
+        if effects.last() == Some(&Effect::RollbackBegun) {
+            self.note_rollback_request(client, request);
+        }
         if let Some(session) = self.data.sessions.get_mut(&client) {
             let answer = match &reply {
                 Reply::Wire(reply) => Answer::of(reply),
@@ -261,6 +267,7 @@ impl State {
                     Err(refusal) => Err(refusal),
                 }
             }
+            Op::Tenant(op) => self.tenant_op(client, now, op, effects),
             Op::Locks(op) => self.lock_op(client, op, effects),
             Op::Owner(op) => self.owner_op(client, op, effects),
             Op::Trash(op) => self.trash_op(now, op, effects),

@@ -44,6 +44,11 @@ impl State {
         self.upwards(file).find_map(|at| Some((at, self.own_property(at, name)?)))
     }
 
+    /// As [`State::property`], but an entry of the trash has that of the directory that it was removed from.
+    pub(super) fn inherited(&self, file: FileId, name: &str) -> Option<&str> {
+        self.counted_upwards(file).find_map(|at| self.own_property(at, name))
+    }
+
     pub fn property_number(&self, file: FileId, name: &str) -> Option<u64> {
         self.property(file, name)?.1.parse().ok()
     }
@@ -83,9 +88,13 @@ impl State {
         if recursive {
             let setters = self.files_with_property(name).map(|(setter, _)| setter);
             let below: Vec<FileId> = setters.filter(|setter| self.lies_in(*setter, file)).collect();
-            below.into_iter().for_each(|setter| self.put_property(setter, name, None));
+            for setter in below {
+                self.put_property(setter, name, None);
+                self.mark_as_tenants(setter, name, false);
+            }
         }
         self.put_property(file, name, value.as_deref());
+        self.mark_as_tenants(file, name, false);
         if property::known(name).is_some_and(|known| known.restrains) {
             effects.push(Effect::LimitsChanged { below: file });
         }

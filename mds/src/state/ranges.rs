@@ -102,7 +102,7 @@ impl State {
         let Body::File { chunks, .. } = &mut target.body else { unreachable!("the plan has looked at it") };
         dropped.iter().for_each(|(index, _)| chunks.remove(*index));
         gained.iter().for_each(|(index, chunk)| chunks.insert(*index, *chunk));
-        self.data.sharers.extend(gained.into_iter().map(|(_, chunk)| (chunk, to)));
+        self.share_with(to, gained.into_iter().map(|(_, chunk)| chunk));
         let dropped: Vec<ChunkId> = dropped.into_iter().map(|(_, chunk)| chunk).collect();
         self.give_up_chunks(to, &dropped, effects);
         self.settle(client, &ReleasedLease::unchanged(to, lease))?;

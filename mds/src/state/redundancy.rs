@@ -101,7 +101,7 @@ impl State {
         else {
             return 0;
         };
-        let encoding = self.counted_upwards(file).find_map(|at| self.own_property(at, ENCODING));
+        let encoding = self.inherited(file, ENCODING);
         match encoding.map(Encoding::parse) {
             Some(Ok(encoding)) => encoding.parity,
             _ => self.placement_policy(file).normal.saturating_sub(1),

@@ -3,7 +3,7 @@
 
 use super::coding::CodedRows;
 use super::data::{Body, ChunkRecord, Counters, Data, Fork, Inode, Session, Small};
-use super::frozen::FrozenRows;
+use super::frozen::{FrozenRows, Merge, MergeRows};
 use super::level::Level;
 use super::recovery::Recoveries;
 use super::rights::RightsTable;
@@ -74,6 +74,8 @@ pub(super) enum Block {
 
     // Level 7.
     Owners(Vec<(FileId, super::owners::OwnerRecord)>),
+    TenantSnapshots(Vec<FileId>),
+    Rollback(Box<MergeRows>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -201,6 +203,8 @@ impl StateWriter {
                 |a, b| (*a, *b),
                 |rows| Block::Coded(Box::new(CodedRows::Outgrown(rows))),
             ),
+            of_set(frozen.of_tenants, Block::TenantSnapshots),
+            of_rollback(frozen.merge),
             of_set(sharers, Block::Sharers),
             of_map(forks, ROWS, |to, fork| (*to, fork.clone()), Block::Forks),
             of_map(families.members, ROWS, |chunk, member| (*chunk, *member), Block::Families),
@@ -251,6 +255,11 @@ fn of_level(Level { stamp, unstamped }: Level) -> Section {
 fn of_recoveries(recoveries: Recoveries) -> Section {
     let mut block = (recoveries != Recoveries::default()).then(|| Block::Recoveries(Box::new(recoveries)));
     Box::new(move || block.take())
+}
+
+fn of_rollback(merge: Option<Merge>) -> Section {
+    let mut rows = merge.into_iter().flat_map(Merge::into_rows);
+    Box::new(move || rows.next().map(|rows| Block::Rollback(Box::new(rows))))
 }
 
 fn of_rights(rights: RightsTable) -> Section {
@@ -367,6 +376,8 @@ impl StateReader {
             Block::HadInSync(rows) => data.had_in_sync.extend(rows),
             Block::PendingDeletes(rows) => data.pending_deletes.extend(rows),
             Block::Frozen(rows) => data.frozen.take(*rows),
+            Block::TenantSnapshots(rows) => data.frozen.of_tenants.extend(rows),
+            Block::Rollback(rows) => Merge::take_rows(&mut data.frozen.merge, *rows)?,
             Block::Coded(rows) => data.coded.take(*rows),
             Block::Sharers(rows) => data.sharers.extend(rows),
             Block::Forks(rows) => data.forks.extend(rows),

@@ -102,7 +102,8 @@ impl<K: Id, V: Clone> Table<K, V> {
         self.touched.iter_mut().flat_map(|touched| touched.drain(..)).map(K::of)
     }
 
-    fn touch(&mut self, id: K) {
+    /// Notes an id although its value stays.
+    pub fn touch(&mut self, id: K) {
         if let Some(touched) = &mut self.touched {
             touched.push(id.number());
         }

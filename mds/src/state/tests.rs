@@ -7,6 +7,9 @@ mod mirrors;
 mod owners;
 mod posix;
 mod properties;
+mod redundancy;
+mod rollback;
+mod tenants;
 mod trash;
 
 use super::*;

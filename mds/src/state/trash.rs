@@ -82,10 +82,11 @@ impl Trash {
         Some(record)
     }
 
-    pub fn files_removed_from(&self, directory: FileId) -> impl Iterator<Item = FileId> {
-        self.by_directory
-            .range((directory.0, FileId(0))..=(directory.0, FileId(u64::MAX)))
-            .map(|(_, file)| *file)
+    /// Those with ids above `after`, in order.
+    pub fn files_removed_from(&self, directory: FileId, after: FileId) -> impl Iterator<Item = FileId> {
+        let rows =
+            self.by_directory.range((directory.0, FileId(after.0 + 1))..=(directory.0, FileId(u64::MAX)));
+        rows.map(|(_, file)| *file)
     }
 
     fn removed_from(&self, directory: FileId) -> impl Iterator<Item = &Trashed> {

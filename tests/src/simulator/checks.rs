@@ -47,6 +47,7 @@ impl Cluster {
         let work_ms = self.world.rng().between(2500, 5000);
         self.run_for(Duration::from_millis(work_ms))?;
         self.stop_snapshots()?;
+        self.stop_housekeeping()?;
         self.workload.as_mut().expect("set up").stop();
         self.fillers.iter_mut().for_each(Fillers::stop);
         self.sharers.iter_mut().for_each(Sharers::stop);
@@ -87,6 +88,7 @@ impl Cluster {
     pub(super) fn make_whole(&mut self) -> Result<(), String> {
         self.remove_bad_mds()?;
         self.start_added()?;
+        self.stop_maintenance()?;
         self.replace_lost()?;
         // There may be too few racks for it: the cluster would not be healthy for ever.
         let (name, value) = ("failure-domain".to_string(), "host".to_string());

@@ -57,6 +57,8 @@ pub struct Cluster {
     pub(super) sharers: Option<Sharers>,
     /// In some runs.
     pub(super) snapshots: Option<super::snapshots::Snapshots>,
+    /// In some runs.
+    pub(super) housekeeping: Option<super::housekeeping::Housekeeping>,
     /// In coding runs, in place of all those.
     pub(super) images: Option<super::coding::Work>,
     pub(super) coded: super::coding::Observed,
@@ -160,6 +162,7 @@ impl Cluster {
             fillers: None,
             sharers: None,
             snapshots: None,
+            housekeeping: None,
             chunks: Vec::new(),
             orders: Vec::new(),
             leaving: BTreeSet::new(),
@@ -422,6 +425,9 @@ impl Cluster {
         }
         if let Some(snapshots) = &mut self.snapshots {
             snapshots.turn(&mut self.world)?;
+        }
+        if let Some(housekeeping) = &mut self.housekeeping {
+            housekeeping.turn(&mut self.world)?;
         }
         if let Some(fillers) = &mut self.fillers {
             fillers.turn(&mut self.world);

@@ -226,3 +226,19 @@ pub fn guest_waits_for_hung_disks(seed: u64) -> Result<(), String> {
     }
     guest.completes(&write, WRITE_BYTES as u64)
 }
+
+/// The master's host dies with one of three chunk servers, whose space the next master never hears.
+pub fn host_of_master_dies(seed: u64) -> Result<(), String> {
+    let (mut cluster, master) = at_rest_with(seed)?;
+    for place in [Place::Mds(master), Place::Cs(seed as usize % 3)] {
+        cluster.crash(place, CrashKind::Power);
+    }
+    for _ in 0..10 {
+        cluster.run_for(Duration::from_secs(1))?;
+        let (fs, health) = (cluster.stat()?.fs, cluster.ask(MdsRequest::Health)?);
+        if fs.total_bytes > 0 && fs.available_bytes == 0 || format!("{health:?}").contains("NO_SPACE") {
+            return Err(format!("an empty cluster looks full: {fs:?}"));
+        }
+    }
+    Ok(())
+}

@@ -193,6 +193,8 @@ pub enum What {
     },
     /// A chunk server is drained, and a moment later that is cancelled.
     KeepCs(usize),
+    /// The host of a chunk server is in maintenance, until that expires.
+    Maintenance(usize),
     /// A setting is changed.
     Configure(&'static str, u64),
     /// All files get another failure domain: replicas that share a rack must move, primaries too.
@@ -213,7 +215,7 @@ impl What {
             What::Stranded { client, .. } | What::SpeaksLate(client) => {
                 *self = What::Isolation(Place::Client(*client));
             }
-            What::RemoveCs { cs, .. } | What::KeepCs(cs) => *cs = victim,
+            What::RemoveCs { cs, .. } | What::KeepCs(cs) | What::Maintenance(cs) => *cs = victim,
             What::StrandedFill => *self = What::Isolation(Place::Cs(victim)),
             What::AtStep(trap) if trap.victim != Victim::Master => trap.victim = Victim::Server(victim),
             What::LossForGood(_)
@@ -270,6 +272,7 @@ impl What {
             What::Revoke(_) => "revoke",
             What::RemoveCs { .. } => "rm-cs",
             What::KeepCs(_) => "rm-cs --cancel",
+            What::Maintenance(_) => "maintenance",
             What::Configure(..) => "set-config",
             What::FailureDomain(_) => "set-attr",
         }
@@ -314,7 +317,7 @@ impl fmt::Display for What {
             }
             What::Losses { first, count } => write!(f, "{name} of {count} from {} on", Place::Cs(*first)),
             What::AtStep(trap) => write!(f, "{name}: {trap:?}"),
-            What::KeepCs(n) | What::LossForGood(n) | What::FragmentsLoseBlocks(n) => {
+            What::KeepCs(n) | What::Maintenance(n) | What::LossForGood(n) | What::FragmentsLoseBlocks(n) => {
                 write!(f, "{name} of {}", Place::Cs(*n))
             }
             What::Foreign(n) => write!(f, "{name} as {}", Place::Cs(*n)),
@@ -533,6 +536,7 @@ pub(super) fn faults(seed: u64, rng: &mut Rng, shape: &Shape, chaos: Duration) -
     if shape.harsh {
         faults.extend(stranded_fills(seed, shape, chaos));
     }
+    faults.extend(super::maintenance::faults(seed, shape, chaos));
     if let Some((bad, BadDisk::Lies | BadDisk::Decays)) = shape.bad_disk {
         let victim = (bad + 1) % shape.cs;
         faults.iter_mut().for_each(|fault| fault.what.spare_all_but(victim));
@@ -697,8 +701,8 @@ mod tests {
         let all: BTreeSet<&str> = plans.iter().flat_map(names).collect();
         assert_eq!(
             all.len(),
-            KINDS.len() + 13,
-            "two kinds in harsh plans only, nine kinds of faults of disks, two of settings, two of rm-cs, one loss"
+            KINDS.len() + 14,
+            "two kinds in harsh plans only, nine kinds of faults of disks, two of settings, two of rm-cs, a loss, maintenance"
         );
         for plan in &plans {
             assert!(plan.faults.iter().all(|f| f.at < chaos) && plan.faults.is_sorted_by_key(|f| f.at));

@@ -122,6 +122,7 @@ pub fn play(cluster: &mut Cluster, plan: &Plan, options: &Options) -> Result<Rep
     cluster.set_up()?;
     cluster.set_up_sharers()?;
     cluster.set_up_snapshots(plan.seed)?;
+    cluster.set_up_housekeeping(plan.seed)?;
     cluster.set_up_encoding(0)?;
     let mut report = inflict(cluster, plan, options, options.chaos)?;
     let end_of_chaos = cluster.world.now();
@@ -275,6 +276,7 @@ impl Player<'_> {
             }
             What::FailureDomain(domain) => self.cluster.set_failure_domain(domain),
             What::RemoveCs { cs, force } => self.cluster.remove_cs(cs, force),
+            What::Maintenance(cs) => self.cluster.start_maintenance(cs, fault.lasts),
             What::KeepCs(cs) => {
                 self.cluster.remove_cs(cs, false);
                 self.order(self.cluster.world.now().after(DRAINS), Later::Keep(cs));

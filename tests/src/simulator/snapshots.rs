@@ -430,6 +430,18 @@ impl Cluster {
         Ok(())
     }
 
+    /// Each copy of the directory into itself doubles it.
+    fn make_large(&mut self, top: FileId) -> Result<(), String> {
+        for number in 0..DOUBLINGS {
+            let (info, client) = (created(self.ask(creation(top, number))?)?, ClientId(0));
+            let file =
+                self.admin("mkdir", |done| make(top, number.to_string(), FileKind::Directory, done))?.file;
+            self.ask(snapshot(SnapshotRequest::Rollback { client, file, to: info.root }))?;
+            self.ask(snapshot(SnapshotRequest::Delete { client, file: top, id: info.id }))?;
+        }
+        Ok(())
+    }
+
     fn begin_snapshots(&mut self, seed: u64, is_large: bool) -> Result<(), String> {
         let top = mkdir(self, self.admin, "taken")?;
         let [a, z] = ["a", "z"]
@@ -454,13 +466,8 @@ impl Cluster {
                 }
             }
         }
-        // Each copy of `z` into itself doubles it.
-        for number in (0..DOUBLINGS).filter(|_| is_large) {
-            let (info, client) = (created(self.ask(creation(z, number))?)?, ClientId(0));
-            let file =
-                self.admin("mkdir", |done| make(z, number.to_string(), FileKind::Directory, done))?.file;
-            self.ask(snapshot(SnapshotRequest::Rollback { client, file, to: info.root }))?;
-            self.ask(snapshot(SnapshotRequest::Delete { client, file: z, id: info.id }))?;
+        if is_large {
+            self.make_large(z)?;
         }
         let shared = Rc::new(Shared {
             top,
@@ -543,4 +550,53 @@ pub fn rollback_meets_a_lost_writer(seed: u64) -> Result<(), String> {
     let _ = stage.close(LeaseMode::Write);
     stage.open(stage.cluster.admin, LeaseMode::Read)?;
     stage.finish()
+}
+
+/// A rollback takes many log entries, and with even seeds its master dies after the first. A reader that has seen the top of
+/// the tree rolled back must see all of it so, and the asker is answered only then.
+pub fn rollback_meets_a_reader(seed: u64) -> Result<(), String> {
+    let mut cluster = quiet(seed)?;
+    let (admin, reader) = (cluster.admin, cluster.clients[0]);
+    let top = mkdir(&mut cluster, admin, "taken")?;
+    let [a, z] = ["a", "z"]
+        .map(|name| cluster.admin("mkdir", |done| make(top, name.into(), FileKind::Directory, done)));
+    let (a, z) = (a?.file, z?.file);
+    cluster.make_large(z)?;
+    if seed.is_multiple_of(3) {
+        cluster.set_property(top, wire::property::QUOTA, "1G")?;
+    }
+    let to = created(cluster.ask(creation(top, 1))?)?.root;
+    for parent in [top, a] {
+        cluster.admin("link", |done| make(parent, "new".into(), FileKind::Symlink, done))?;
+    }
+    let has_new = |cluster: &mut Cluster, path: &str| {
+        let request = MdsRequest::Resolve { path: format!("/{path}/new") };
+        cluster.client_does(reader, "resolve", |done| Call::Mds { request, done }).is_ok()
+    };
+    if !has_new(&mut cluster, "taken/a") {
+        return Err("the reader does not see the new name".into());
+    }
+    let (tell, answer) = channel();
+    let request = snapshot(SnapshotRequest::Rollback { client: ClientId(0), file: top, to });
+    let done = Box::new(move |result| drop(tell.send(result)));
+    cluster.world.message::<ClientCore>(admin, Call::Mds { request, done });
+    let is_in_progress =
+        |cluster: &Cluster| cluster.newest_state().is_some_and(|s| s.being_rolled_back().is_some());
+    while cluster.newest_state().is_none_or(|state| state.lookup(top, "new").is_ok()) {
+        cluster.step()?;
+    }
+    if !is_in_progress(&cluster) || answer.try_recv().is_ok() {
+        return Err("the rollback has taken one entry, or was answered before its last".into());
+    }
+    if seed.is_multiple_of(2) {
+        cluster.restart_master()?;
+    }
+    if has_new(&mut cluster, "taken/a") {
+        return Err("a reader sees a tree that is partly rolled back".into());
+    }
+    cluster.run_for(Duration::from_secs(3))?;
+    match answer.try_recv() {
+        Ok(Ok(MdsReply::Done)) => cluster.same_state_everywhere(),
+        other => Err(format!("the rollback is answered with {other:?}")),
+    }
 }

@@ -20,6 +20,7 @@ const WHILE_RUNNING: &str = "
     pstorage get-attr /NAME
     pstorage encode /NAME
     pstorage explain /NAME/NAME
+    pstorage what-if --lose 127.0.0.1 --add 1G
     pstorage trace /NAME/NAME
     pstorage trace --slow
     pstorage revoke /NAME/NAME

@@ -79,3 +79,4 @@ mod typed_input;
 mod upgrade;
 mod vhost;
 mod vhost_guest;
+mod what_if;

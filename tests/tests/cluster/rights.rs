@@ -170,7 +170,8 @@ fn a_host_with_a_token_works_in_its_subtree_and_is_refused_the_rest() {
         (pattern(3, 600), pattern(1, 300))
     );
     assert_eq!(read(&all.join("tenants/a/small39")), pattern(39, 1));
-    site.on("a", &["set-attr", own.join("vm").to_str().unwrap(), "replicas=2:1"]).ok();
+    site.on("a", &["set-attr", own.to_str().unwrap(), "chunk-size=1M"]).ok();
+    site.on("", &["set-attr", "/tenants/a/vm", "replicas=2:1"]).ok();
     site.on("a", &["clone", "/vm", "/../vm2"]).ok();
     fs::remove_file(all.join("tenants/a/vm2")).unwrap();
 
@@ -351,4 +352,36 @@ fn a_subdirectory_is_mounted_in_a_cluster_without_a_password() {
     fs::rename(all.join("vms/a"), all.join("moved")).unwrap();
     write_synced(&dir.join("below/disk"), &pattern(2, 2));
     assert_eq!(read(&all.join("moved/below/disk")), pattern(2, 2));
+}
+
+#[test]
+fn a_tenant_keeps_what_the_administrator_has_set_and_is_not_told_that_the_master_is_lost() {
+    let mut site = Site::new("tenant-attributes");
+    let admin = site.mount("");
+    fs::create_dir_all(admin.join("a/slow")).unwrap();
+    site.on("", &["set-attr", "/a", "quota=4M"]).ok();
+    site.on("", &["set-attr", "/a/slow", "bandwidth-limit=50M"]).ok();
+    site.join("a", &["--role", "client", "--path", "/a"]);
+    let (mnt, data) = (site.mount("a"), pattern(1, 256));
+    site.on("a", &["set-attr", "/", "replicas=1"]).refused(&["can't change replicas"]);
+    site.on("a", &["health"]).refused(&["ACCESS_DENIED", "has the role 'client'"]);
+    let doctor = site.on("a", &["doctor"]).text;
+    assert!(!doctor.contains("NO_MASTER") && doctor.contains("has the role 'client'"), "{doctor}");
+
+    write_synced(&mnt.join("slow/disk"), &data);
+    site.on("", &["set-attr", "/a/slow/disk", "iops-limit=1000"]).ok();
+    site.on("a", &["clone", "/slow/disk", "/slow/clone"]).ok();
+    fs::rename(mnt.join("slow/clone"), mnt.join("slow/disk")).unwrap();
+    assert!(site.on("", &["get-attr", "/a/slow/disk"]).ok().contains("iops-limit=1000"));
+    assert_eq!(
+        fs::rename(mnt.join("slow/disk"), mnt.join("disk")).unwrap_err().kind(),
+        ErrorKind::CrossesDevices
+    );
+
+    site.on("a", &["snapshot", "create", "/", "s"]).ok();
+    fs::remove_file(mnt.join("slow/disk")).unwrap();
+    write_synced(&mnt.join("new"), &data);
+    wait_until("the snapshot to count", SOON, || {
+        site.on("", &["get-attr", "/a"]).ok().contains("quota-used=2097152")
+    });
 }

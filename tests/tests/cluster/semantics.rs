@@ -207,6 +207,16 @@ fn labels_and_other_attributes_are_stored_unless_their_namespace_is_unknown() {
         ["user.any", "user.pstorage.replicas"].map(|name| fsetxattr(&file, name, b"1", XattrFlags::empty()))
     });
     assert_eq!(stranger.join().expect("no panic"), [Ok(()), Err(Errno::PERM)]);
+    // Nor does user 0 in a container have that right.
+    for container in
+        [&["setpriv", "--bounding-set=-all", "--inh-caps=-all"][..], &["unshare", "--map-root-user"]]
+    {
+        let set = "import os, sys; os.setxattr(sys.argv[1], 'user.pstorage.tier', b'1')";
+        let mut command = std::process::Command::new(container[0]);
+        let output =
+            command.args(&container[1..]).args(["python3", "-c", set]).arg(&path).output().expect("it runs");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("Operation not permitted"), "{output:?}");
+    }
     assert_eq!(setxattr(&path, "user.pstorage.replicas", b"1", XattrFlags::empty()), Ok(()));
 }
 

@@ -40,3 +40,4 @@ pub mod trace;
 pub mod trash;
 pub mod upgrade;
 pub mod vhost;
+pub mod what_if;

@@ -3,7 +3,7 @@
 use crate::commands::{
     advise, attributes, auth, backup, check, check_flush, clone, config, configure, dashboard, discover,
     doctor, encode, explain, health, license, local, maintenance, make, make_mds, nbd, recover, recovery,
-    remove, report, revoke, roles, services, stat, top, trace, upgrade,
+    remove, report, revoke, roles, services, stat, top, trace, upgrade, what_if,
 };
 use crate::conf::Conf;
 use crate::{Context, Outcome, Paths, on_mount, parse_id};
@@ -192,6 +192,10 @@ enum Command {
     /// Example: pstorage -c pcs1 maintenance start node3
     #[command(subcommand)]
     Maintenance(maintenance::Action),
+    /// Shows what the loss of hosts, racks or chunk servers would do, or the addition of disks. It changes nothing.
+    ///
+    /// Examples: pstorage -c pcs1 what-if --lose node3; pstorage -c pcs1 what-if --lose CS#7 --add 4x8T
+    WhatIf(what_if::Arguments),
     /// Creates a chunk server.
     ///
     /// Example: pstorage -c pcs1 make-cs -r /pstorage/pcs1-cs -t 1 --journal /ssd
@@ -620,6 +624,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::Recovery { finish } => recovery::recovery(context, finish),
         Command::RmMds { id, dry_run } => make_mds::rm_mds(context, id, dry_run),
         Command::Upgrade { finalize } => upgrade::upgrade(context, finalize),
+        Command::WhatIf(arguments) => what_if::what_if(context, &arguments),
         Command::Maintenance(action) => maintenance::maintenance(context, action),
         Command::MakeCs(new) => make::make_cs(context, &new),
         Command::RmCs(arguments) => remove::rm_cs(context, &arguments),

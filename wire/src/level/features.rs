@@ -42,7 +42,10 @@ features! {
     L6 PendingForks "recording a fork in the journal";
     L7 ServerHeartbeats "one heartbeat for all shards of a server";
     L7 SharedCapacity "a shard that holds more than its share of the capacity";
+    L7 SteppedRollbacks "rolling back or discarding a tree in several log entries";
+    L7 Tenants "telling a tenant's snapshots and attributes from the administrator's";
     L7 WaitReports "reporting the files whose requests wait";
+    L7 WhatIf "what-if";
     L7 WriterGenerations "a writer generation or a handover";
 }
 

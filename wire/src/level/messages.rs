@@ -60,7 +60,7 @@ crate::variant_levels! {
         L4: Properties(inner), Snapshot(inner), Locks(inner), Trash(inner), Usage(inner), Posix(inner), Adopt,
             Mirror(inner);
         L5: Coding(inner);
-        L7: Waiting, Owner(inner);
+        L7: Waiting, Owner(inner), WhatIf(inner);
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -70,7 +70,7 @@ crate::variant_levels! {
         L3: Maintenance, Rights, Health, BackupPiece, Recovery;
         L4: Properties, Snapshot(inner), Locks, Trash, Usage(inner), Mirrors;
         L5: Coding(inner);
-        L7: Ownership;
+        L7: Ownership, WhatIf(inner);
     }
     WaitReason {
         L7: TooFewServers, NoSpace, Quota, Replicas, Metadata;
@@ -107,6 +107,7 @@ crate::variant_levels! {
             HolderAway, WrongPassword, WrongCluster, Version, NotReady, NotEncrypted, TakenOut, TooManyTries;
         L3: Denied, Superseded;
         L4: NotPermitted, TooManyLinks, QuotaExceeded;
+        L7: CrossDevice;
     }
 
     // Parts of messages.
@@ -121,6 +122,7 @@ crate::variant_levels! {
     ExplainTarget { L1: File, Chunk, Cs; }
     Explanation { L1: File, Chunk, Cs; }
     FailureDomain { L1: Disk, Host, Rack, Row, Room; }
+    Fate { L7: WritesWait, WritesStall, Unavailable, Lost; }
     FileKind { L1: File, Directory, Symlink, Special(inner); }
     FragmentState { L5: Ok, Writing, Damaged, Down, Lost; }
     HealthSeverity { L3: Warning, Error; }
@@ -151,5 +153,7 @@ crate::variant_levels! {
     TrashRequest { L4: Totals, List, Restore, Purge; }
     UsageReply { L4: BusiestFiles, Quota; }
     UsageRequest { L4: Report, BusiestFiles, Space; }
+    WhatIfReply { L7: Page, Paths; }
+    WhatIfRequest { L7: Plan, Paths; }
     Work { L1: Read, Write, Discard, Store; }
 }

@@ -208,6 +208,7 @@ impl MdsRequest {
             | R::RemovalStat { .. } | R::MayRemoveMds { .. } => Demand::of(STATUS),
 
             // These name files anywhere in the cluster.
+            R::WhatIf(_) => Demand::of(ADMIN),
             R::Events { .. } | R::ListChunks { .. } | R::Explain { .. } | R::MayRemoveCs { .. } => Demand::of(ADMIN),
             R::ReportBadReplica { .. } | R::RemoveMds { .. } | R::SetConfig { .. } | R::RemoveCs { .. }
             | R::CancelRemoval { .. } | R::SetPassword(_) | R::ChangeKey(_) | R::NewAuthority | R::ListNodes

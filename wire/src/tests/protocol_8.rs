@@ -11,9 +11,18 @@ filled_structs! {
     Generation(_)
     Ownership { first, current, written_by }
     OwnerRequest { client, file, action }
+    WhatIfPlan { lost, added, after, received }
+    AddedServer { host, location, tier, total_bytes }
+    WhatIfPage {
+        next, chunks, files, sent, received, copies, without_room_bytes, without_server_bytes, sharing_chunks,
+        is_rebuild_paused, allocatable_bytes, rebalance_bytes
+    }
 }
 
 filled_with! {
+    WhatIfRequest = |f| WhatIfRequest::Plan(f.fill());
+    WhatIfReply = |f| WhatIfReply::Page(f.fill());
+    Fate = |_| Fate::Unavailable;
     WaitReason = |f| WaitReason::Replicas(f.fill());
     OwnerAction = |f| OwnerAction::Take(f.fill());
     OwnerClaim = |f| OwnerClaim::Restarted(f.fill());
@@ -33,6 +42,11 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(ClientNote: HandOver { file }),
         variants!(OwnerAction: Get, Join, Take(_), Confirm { advance }, Offer, Withdraw),
         variants!(OwnerClaim: Successor(_), Owner(_), Restarted(_)),
+        variants!(MdsRequest: WhatIf(_)),
+        variants!(MdsReply: WhatIf(_)),
+        variants!(WhatIfRequest: Plan(_), Paths(_)),
+        variants!(WhatIfReply: Page(_), Paths(_)),
+        variants!(Fate: WritesWait, WritesStall, Unavailable, Lost),
     ];
     lists.concat()
 }

@@ -29,7 +29,7 @@ pub(super) enum Stride {
 #[derive(Clone, Default, PartialEq, Debug, Archive, Serialize, Deserialize)]
 pub(in crate::state) struct Work {
     copying: Option<Copying>,
-    /// Frozen inodes that are to be deleted with all that lies below them, the last one first.
+    /// Snapshots and staging directories that are to be deleted with all that lies below them, the last one first.
     doomed: Vec<FileId>,
 }
 
@@ -40,6 +40,12 @@ struct Copying {
     /// The directories whose entries are still to be copied, each with its copy. The last one is done up to `after`.
     directories: Vec<(FileId, FileId)>,
     after: String,
+}
+
+impl Work {
+    pub(super) fn root_for(&self, owner: FileId) -> Option<FileId> {
+        self.copying.as_ref().filter(|copying| copying.new.owner == owner).map(|copying| copying.taken.root)
+    }
 }
 
 #[cfg(test)]
@@ -86,20 +92,26 @@ impl State {
         !self.data.frozen.work.doomed.is_empty()
     }
 
+    /// Whether a snapshot or a rollback is in progress.
+    pub fn is_walking_tree(&self) -> bool {
+        self.being_created().is_some() || self.being_rolled_back().is_some()
+    }
+
     /// Whether a [`super::FrozenOp::Step`] has anything to do.
     pub fn snapshots_need_step(&self) -> bool {
-        self.being_created().is_some() || self.is_deleting_snapshots()
+        self.is_walking_tree() || self.is_deleting_snapshots()
     }
 
     pub(super) fn begin_snapshot(
         &mut self,
         new: &NewSnapshot,
         stride: Stride,
+        is_by_tenant: bool,
         now_ms: u64,
-        now: i64,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
         self.check_snapshot_now(new)?;
+        let now = (now_ms as i64).saturating_mul(1_000_000);
         let mut writers = self.leases_within(new.source);
         writers.retain(|(_, lease)| lease.mode == LeaseMode::Write);
         let mut taken = Taken {
@@ -113,6 +125,9 @@ impl State {
             size_bytes: 0,
         };
         taken.root = self.freeze(new.source, new.owner, &mut taken);
+        if is_by_tenant {
+            self.data.frozen.of_tenants.insert(taken.root);
+        }
         for (file, lease) in writers {
             if file != new.source {
                 let copy = self.freeze(file, FileId(0), &mut taken);
@@ -152,6 +167,9 @@ impl State {
         }
         self.data.inodes.insert(copy, inode);
         self.data.frozen.origins.insert(copy, file);
+        if self.is_tenants_snapshot(taken.root) {
+            self.data.frozen.of_tenants.insert(copy);
+        }
         taken.last = copy;
         copy
     }
@@ -165,7 +183,7 @@ impl State {
     }
 
     /// Enters a new inode of any kind, or a further name of a file.
-    pub(super) fn give_name(&mut self, file: FileId, directory: FileId, name: &str, now: i64) {
+    pub(in crate::state) fn give_name(&mut self, file: FileId, directory: FileId, name: &str, now: i64) {
         match self.data.inodes.get_mut(file).filter(|inode| inode.kind() == FileKind::Directory) {
             Some(inode) => {
                 inode.parent = directory;
@@ -234,6 +252,10 @@ impl State {
         let Some(at) = self.snapshots_of(owner).iter().position(|taken| taken.id == id) else {
             return refuse(Status::NotFound, "it has no such snapshot");
         };
+        let source = self.being_rolled_back().and_then(|rollback| self.snapshot_root_of(rollback.to));
+        if source == Some(self.snapshots_of(owner)[at].root) {
+            return self.check_no_rollback();
+        }
         let all = self.data.frozen.taken.get_mut(&owner).expect("looked at above");
         let root = all.remove(at).root;
         if all.is_empty() {
@@ -245,14 +267,56 @@ impl State {
         Ok(())
     }
 
+    /// Removes a name, and deletes its tree in steps: with the snapshots in it, and without the trash.
+    pub(super) fn delete_tree(
+        &mut self,
+        parent: FileId,
+        name: &str,
+        top: FileId,
+        now: i64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let is_directory = self.is_directory(top);
+        if is_directory {
+            self.data.frozen.work.doomed.push(top);
+        } else if !self.is_linked(top) {
+            // No rollback is reading these: one of a file has no steps.
+            self.doom_snapshots_of(top);
+        }
+        self.enter(parent, name, None, is_directory, now);
+        if !is_directory {
+            self.unlinked(top, now, effects);
+        }
+        self.sweep(now, effects);
+    }
+
+    fn doom_snapshots_of(&mut self, owner: FileId) -> bool {
+        let Some(all) = self.data.frozen.taken.remove(&owner) else { return false };
+        for Taken { root, .. } in all {
+            self.data.inodes.get_mut(root).expect("it was listed").parent = FileId(0);
+            self.data.frozen.work.doomed.push(root);
+        }
+        true
+    }
+
     fn sweep(&mut self, now: i64, effects: &mut Vec<Effect>) {
         let mut budget = STEP;
         while budget > 0
             && let Some(file) = self.data.frozen.work.doomed.last().copied()
         {
+            // The walk may have yet to come to this tree, or read a snapshot of it.
+            if !self.is_frozen(file) && self.is_walking_tree() {
+                return;
+            }
             budget -= 1;
+            if self.doom_snapshots_of(file) {
+                continue;
+            }
             let first = self.entries(file, "").next().map(|(name, child)| (name.clone(), child));
             if let Some((name, child)) = first {
+                if !self.is_linked(child) && self.doom_snapshots_of(child) {
+                    continue;
+                }
                 let is_directory = self.is_directory(child);
                 self.enter(file, &name, None, is_directory, now);
                 if is_directory {
@@ -272,8 +336,9 @@ impl State {
         }
     }
 
-    /// Completes the snapshot that is being created, before a recovery changes the files that it has yet to copy.
+    /// Completes the snapshot or rollback in progress, before a recovery changes the files that it has yet to visit.
     pub(in crate::state) fn complete_snapshot(&mut self, now_ms: u64) {
+        self.step_rollback(usize::MAX, &mut Vec::new());
         while self.being_created().is_some() {
             self.step_snapshots(Stride::Full, (now_ms as i64).saturating_mul(1_000_000), &mut Vec::new());
         }

@@ -2,10 +2,12 @@
 //!
 //! Invariants:
 //! - no write lease exists below a mirror that is not the primary;
-//! - a copy gets its contents and its state in one entry, and only if its state is what the sender has seen: so nothing
+//! - a copy gets its contents and its state in one rollback, and only if its state is what the sender has seen: so nothing
 //!   that was on its way replaces a promoted directory;
 //! - a staging directory that belongs to a session does not outlive it.
 
+use super::NewRollback;
+use super::merge::Removal;
 use crate::state::State;
 use crate::state::answer::{Effect, Refusal, refuse};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -14,7 +16,7 @@ use wire::mds_api::{
     FileKind, LeaseMode, MAX_PEER_BYTES, MdsReply, MdsRequest, Mirror, MirrorInfo, MirrorRequest, MirrorRole,
     PosixChange, Severity, SnapshotRequest,
 };
-use wire::{ClientId, FileId, Status};
+use wire::{ClientId, Feature, FileId, Status};
 
 /// Its value is [`Mirror::to_text`].
 const MIRROR: &str = "mirror";
@@ -124,21 +126,13 @@ impl State {
         let now = (now_ms as i64).saturating_mul(1_000_000);
         match op {
             MirrorOp::Set { directory, expected, new, contents } => {
-                self.check_mirror_change(*directory, expected.as_deref(), new.as_deref())?;
-                if let Some(contents) = contents {
-                    self.roll_back(*directory, *contents, now, effects)?;
-                }
-                self.put_property(*directory, MIRROR, new.as_deref());
-                let role = new.as_deref().and_then(role_in);
-                if role != expected.as_deref().and_then(role_in) {
-                    let (path, role) = (self.path_of(*directory), role.map_or("none", MirrorRole::name));
-                    self.log(
-                        now_ms,
-                        "MDS",
-                        Severity::Info,
-                        format!("The mirror role of {path} is now: {role}"),
-                        effects,
-                    );
+                if let Some(to) = *contents {
+                    let mirror = Some((expected.clone(), new.clone()));
+                    let rollback = NewRollback { mirror, ..NewRollback::plain(*directory, to) };
+                    self.begin_rollback(&rollback, usize::MAX, now, effects)?;
+                } else {
+                    self.check_mirror_change(*directory, expected.as_deref(), new.as_deref())?;
+                    self.set_mirror(*directory, expected.as_deref(), new.as_deref(), now_ms, effects);
                 }
             }
             MirrorOp::Stage { parent, name, like, is_kept } => {
@@ -183,7 +177,29 @@ impl State {
         Ok(MdsReply::Done)
     }
 
-    fn check_mirror_change(
+    pub(super) fn set_mirror(
+        &mut self,
+        directory: FileId,
+        old: Option<&str>,
+        new: Option<&str>,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.put_property(directory, MIRROR, new);
+        let role = new.and_then(role_in);
+        if role != old.and_then(role_in) {
+            let (path, role) = (self.path_of(directory), role.map_or("none", MirrorRole::name));
+            self.log(
+                now_ms,
+                "MDS",
+                Severity::Info,
+                format!("The mirror role of {path} is now: {role}"),
+                effects,
+            );
+        }
+    }
+
+    pub(super) fn check_mirror_change(
         &self,
         directory: FileId,
         expected: Option<&str>,
@@ -219,6 +235,28 @@ impl State {
     }
 
     fn discard(&mut self, parent: FileId, name: SmolStr, file: FileId, now: i64, effects: &mut Vec<Effect>) {
+        if !self.level().has(Feature::SteppedRollbacks) {
+            return self.discard_at_once(parent, name, file, now, effects);
+        }
+        // A rollback of a tree around it may count on this name.
+        let is_in_use = |rollback: &NewRollback| self.lies_in(parent, rollback.file);
+        if self.being_rolled_back().is_some_and(is_in_use) {
+            self.step_rollback(usize::MAX, effects);
+            if self.entry(parent, &name) != Ok(Some(file)) {
+                return;
+            }
+        }
+        self.delete_tree(parent, &name, file, now, effects);
+    }
+
+    fn discard_at_once(
+        &mut self,
+        parent: FileId,
+        name: SmolStr,
+        file: FileId,
+        now: i64,
+        effects: &mut Vec<Effect>,
+    ) {
         // A snapshot that is being created may have yet to copy these files.
         while self.being_created().is_some() {
             self.step_snapshots(super::Stride::Full, now, effects);
@@ -233,7 +271,8 @@ impl State {
             let delete = super::FrozenOp::Delete { file: owner, id };
             self.frozen_op((now / 1_000_000) as u64, &delete, effects).expect("it is listed");
         }
-        self.remove_tree(parent, name, file, now, effects);
+        let mut removal = Removal::of(parent, name, file);
+        while removal.step(self, now, effects).is_some() {}
     }
 
     /// Removes the staging directories whose sessions have ended.

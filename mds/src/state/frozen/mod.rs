@@ -12,24 +12,28 @@
 //! | file | subject |
 //! |---|---|
 //! | `copy` | creation and deletion, in steps |
-//! | `rollback` | giving files the contents of frozen ones |
+//! | `rollback`, `merge` | giving files the contents of frozen ones |
 //! | `mirrors` | directories that receive the snapshots of another cluster |
 //! | `view` | `PATH@SNAPSHOT` and `.snapshots` |
 
 mod copy;
+mod merge;
 mod mirrors;
 mod rollback;
 mod view;
 
+pub(super) use merge::{Merge, MergePhase, MergeRows};
 pub use mirrors::MirrorOp;
+pub use rollback::NewRollback;
 pub(super) use view::behind_view;
 
 use super::State;
 use super::answer::{ChunkView, Effect, Refusal, refuse};
 use super::data::{Body, LeaseRecord};
-use base::cow::CowMap;
+use base::cow::{CowMap, CowSet};
 use copy::Stride;
 use rkyv::{Archive, Deserialize, Serialize};
+use rollback::ROLLBACK_STEP;
 use shards::sabotage::{Sabotage, on};
 use wire::mds_api::{
     FileKind, LeaseMode, MAX_SNAPSHOTS, MdsReply, MdsRequest, SnapshotId, SnapshotInfo, SnapshotReply,
@@ -46,8 +50,9 @@ pub enum FrozenOp {
     /// Refused unless all writers have settled. Until the snapshot is whole, the master lets no other file of the source
     /// change.
     Create(NewSnapshot),
-    /// Goes on with the snapshot that is being created, or else with those that are being deleted.
+    /// Goes on with the rollback or the snapshot that is in progress, or else with the trees that are being deleted.
     Step,
+    /// In one entry, however large the tree is.
     Rollback {
         file: FileId,
         to: FileId,
@@ -58,6 +63,12 @@ pub enum FrozenOp {
     },
     /// Like `Create`, but leaves all except a small tree to the steps. Level 5.
     Begin(NewSnapshot),
+
+    // Level 7.
+    /// Like `Begin`, for a snapshot that counts towards the quotas over its owner.
+    BeginForTenant(Box<NewSnapshot>),
+    /// Like `Rollback`, but leaves all except a small tree to the steps.
+    BeginRollback(Box<NewRollback>),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -94,6 +105,10 @@ pub(super) struct Frozen {
     /// While a snapshot is being created: the copies of files that its walk may yet come to, by their originals.
     pub copies: CowMap<FileId, FileId>,
     pub work: copy::Work,
+    /// The frozen inodes of the snapshots that tenants have taken.
+    pub of_tenants: CowSet<FileId>,
+    /// The rollback that is in progress.
+    pub merge: Option<Merge>,
 }
 
 /// [`Frozen`] in a snapshot of the state.
@@ -106,6 +121,11 @@ pub(super) enum FrozenRows {
 }
 
 impl Frozen {
+    /// The roots of an owner's snapshots, also of the one that is being created.
+    pub fn roots_of(&self, owner: FileId) -> impl Iterator<Item = FileId> {
+        self.taken.get(&owner).into_iter().flatten().map(|taken| taken.root).chain(self.work.root_for(owner))
+    }
+
     pub fn take(&mut self, rows: FrozenRows) {
         match rows {
             FrozenRows::Origins(rows) => self.origins.extend(rows),
@@ -162,10 +182,19 @@ impl State {
     ) -> Result<MdsReply, Refusal> {
         let now = (now_ms as i64).saturating_mul(1_000_000);
         match op {
-            FrozenOp::Create(new) => self.begin_snapshot(new, Stride::Full, now_ms, now, effects)?,
-            FrozenOp::Begin(new) => self.begin_snapshot(new, Stride::Short, now_ms, now, effects)?,
+            FrozenOp::Create(new) => self.begin_snapshot(new, Stride::Full, false, now_ms, effects)?,
+            FrozenOp::Begin(new) => self.begin_snapshot(new, Stride::Short, false, now_ms, effects)?,
+            FrozenOp::BeginForTenant(new) => {
+                self.begin_snapshot(new, Stride::Short, true, now_ms, effects)?
+            }
+            FrozenOp::Step if self.being_rolled_back().is_some() => {
+                self.step_rollback(ROLLBACK_STEP, effects)
+            }
             FrozenOp::Step => self.step_snapshots(Stride::Full, now, effects),
-            FrozenOp::Rollback { file, to } => self.roll_back(*file, *to, now, effects)?,
+            FrozenOp::Rollback { file, to } => {
+                self.begin_rollback(&NewRollback::plain(*file, *to), usize::MAX, now, effects)?
+            }
+            FrozenOp::BeginRollback(new) => self.begin_rollback(new, ROLLBACK_STEP, now, effects)?,
             FrozenOp::Delete { file, id } => self.delete_snapshot(*file, *id, now, effects)?,
         }
         Ok(MdsReply::Done)
@@ -173,6 +202,11 @@ impl State {
 
     pub fn is_frozen(&self, file: FileId) -> bool {
         self.data.frozen.origins.contains_key(&file)
+    }
+
+    /// Whether a frozen inode is of a snapshot that a tenant has taken, or that its schedule has.
+    pub fn is_tenants_snapshot(&self, file: FileId) -> bool {
+        self.data.frozen.of_tenants.contains(&file)
     }
 
     /// The file whose placement attributes apply: a frozen file follows its original as long as that exists.
@@ -219,6 +253,9 @@ impl State {
 
     /// Refuses to take the last name of a file or directory that has snapshots.
     pub(super) fn check_removable(&self, file: FileId, name: &str) -> Result<(), Refusal> {
+        if self.being_rolled_back().is_some_and(|rollback| rollback.file == file) {
+            return self.check_no_rollback();
+        }
         if self.snapshots_of(file).is_empty() && self.being_created().is_none_or(|new| new.owner != file) {
             return Ok(());
         }
@@ -233,6 +270,19 @@ impl State {
     /// Whether a file or directory that is in no snapshot is `top`, or lies below it.
     pub fn is_live_within(&self, file: FileId, top: FileId) -> bool {
         self.lies_in(file, top) && !self.is_frozen(file)
+    }
+
+    /// Whether a request names a file at or below `top`, by its id or in a path.
+    pub fn reaches_into(&self, request: &mut MdsRequest, top: FileId) -> bool {
+        let (from, path) = match &*request {
+            MdsRequest::Resolve { path } => (wire::ROOT, path.as_str()),
+            MdsRequest::ResolveFrom { directory, path } => (*directory, path.as_str()),
+            _ => return request.demand().files.iter().any(|file| self.is_live_within(**file, top)),
+        };
+        let mut names = path.split('/').filter(|name| !name.is_empty() && *name != ".");
+        let mut passed =
+            std::iter::successors(Some(from), |at| Some(self.lookup(*at, names.next()?).ok()?.file));
+        passed.any(|at| self.is_live_within(at, top))
     }
 
     /// The leases on `top` and on what lies below it, delegations included.
@@ -304,6 +354,7 @@ impl State {
         if self.being_created().is_some() {
             return refuse(Status::FileBusy, "another snapshot is being created: try again");
         }
+        self.check_no_rollback()?;
         let Some((file, lease)) = self.against_snapshot(new).into_iter().next() else { return Ok(()) };
         let why = format!(
             "{}, which did not pause for the snapshot: check that host, or stop the program that uses the file there",

@@ -1,19 +1,49 @@
-//! Gives a file or a tree the contents of a frozen one, in one entry.
+//! Gives a file or a tree the contents of a frozen one: what refuses that, and what it does to each inode.
+//! [`super::merge`] walks the two trees.
 //!
 //! Whatever has the same name and kind in both keeps its inode, and with that its own snapshots, its placement and the
 //! nodes that are confined to it. What does not differ keeps its ctime.
+//!
+//! Invariants:
+//! - one rollback is in progress at most, and no snapshot is being created meanwhile;
+//! - a rollback that has changed anything is completed, by whichever master;
+//! - until then its snapshot and the top of its tree stay, and the master lets no request into the tree.
 
+use super::merge::{Merge, Progress};
 use crate::state::State;
 use crate::state::answer::{Effect, Refusal, refuse};
-use crate::state::data::{Body, Inode};
+use crate::state::data::{Answer, Body, Inode};
 use crate::state::runs::Runs;
-use base::cow::CowMap;
+use rkyv::{Archive, Deserialize, Serialize};
 use shards::sabotage::{Sabotage, on};
-use smol_str::SmolStr;
-use wire::mds_api::FileKind;
+use wire::mds_api::{FileKind, LeaseMode};
 use wire::{ChunkId, ClientId, FileId, LeaseId, Status};
 
+/// Names and chunks that one entry of a rollback visits: a few ms of work. Never change it: it decides what an entry does.
+pub(super) const ROLLBACK_STEP: usize = 4096;
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct NewRollback {
+    pub file: FileId,
+    pub to: FileId,
+    /// For a mirror's copy: the state that it must have, and the one that it gets with its new contents.
+    pub mirror: Option<(Option<String>, Option<String>)>,
+    /// What comes back gets the attributes that the administrator has set since ([`crate::state::tenants`]).
+    pub is_by_tenant: bool,
+}
+
+impl NewRollback {
+    pub fn plain(file: FileId, to: FileId) -> NewRollback {
+        NewRollback { file, to, mirror: None, is_by_tenant: false }
+    }
+}
+
 impl State {
+    /// The rollback that has begun, and needs more steps.
+    pub fn being_rolled_back(&self) -> Option<&NewRollback> {
+        self.data.frozen.merge.as_ref().map(Merge::rollback)
+    }
+
     /// Refuses a rollback for which it is of no use to wait.
     pub fn check_rollback(&self, file: FileId, to: FileId) -> Result<(), Refusal> {
         self.inode(to)?;
@@ -24,19 +54,20 @@ impl State {
         self.check_alike(file, to)
     }
 
-    pub(super) fn roll_back(
-        &mut self,
-        top: FileId,
-        to: FileId,
-        now: i64,
-        effects: &mut Vec<Effect>,
+    fn check_rollback_now(
+        &self,
+        &NewRollback { file: top, to, ref mirror, .. }: &NewRollback,
     ) -> Result<(), Refusal> {
+        if let Some((expected, new)) = mirror {
+            self.check_mirror_change(top, expected.as_deref(), new.as_deref())?;
+        }
         self.check_rollback(top, to)?;
         if self.being_created().is_some() {
             return refuse(Status::FileBusy, "a snapshot is being created: try again");
         }
+        self.check_no_rollback()?;
         let leases = self.leases_within(top);
-        let writer = leases.iter().find(|(_, lease)| lease.mode == wire::mds_api::LeaseMode::Write);
+        let writer = leases.iter().find(|(_, lease)| lease.mode == LeaseMode::Write);
         if let Some((file, client)) = self.locked_within(top).filter(|_| writer.is_none()) {
             let (path, host) = (self.path_below(file, top), self.host_of(client).unwrap_or("a host"));
             let why = format!("{path} is locked on {host} (client {client}): stop the program that uses it");
@@ -50,40 +81,69 @@ impl State {
             let why = format!("{} is {}", self.path_below(file, top), self.describe_reservation(client));
             return refuse(Status::FileBusy, why);
         }
-        let (kept, mut restored) = self.kept_by_rollback(top, to);
-        let is_lost = |owner: &&FileId| !kept.contains_key(*owner) && self.is_live_within(**owner, top);
-        if let Some(owner) = self.data.frozen.taken.keys().find(is_lost) {
-            let why = format!(
-                "the rollback would remove {}, which has snapshots of its own: delete these, or move it away",
-                self.path_below(*owner, top)
-            );
-            return refuse(Status::Denied, why);
+        Ok(())
+    }
+
+    pub(super) fn check_no_rollback(&self) -> Result<(), Refusal> {
+        match self.being_rolled_back() {
+            Some(_) => refuse(Status::FileBusy, "a rollback is in progress: try again"),
+            None => Ok(()),
         }
-        // As after a writer: caches are dropped, and one that was cut off can't continue.
-        let version = LeaseId(self.data.counters.next_lease);
-        self.data.counters.next_lease += 1;
-        let mut pairs = vec![(top, to)];
-        while let Some((live, frozen)) = pairs.pop() {
-            for (name, child) in self.all_entries(live) {
-                if kept.get(&child).is_none_or(|like| self.entry(frozen, &name) != Ok(Some(*like))) {
-                    self.remove_tree(live, name, child, now, effects);
-                }
-            }
-            for (name, child) in self.all_entries(frozen) {
-                let file = restored.get(&child).copied().unwrap_or_else(|| self.create_like(child, now));
-                restored.insert(child, file);
-                if self.entry(live, &name)?.is_none() {
-                    self.give_name(file, live, &name, now);
-                }
-                pairs.push((file, child));
-            }
-            self.restore(live, frozen, version, now, effects);
+    }
+
+    /// Does as much as the budget allows, and leaves the rest to [`State::step_rollback`].
+    pub(in crate::state) fn begin_rollback(
+        &mut self,
+        new: &NewRollback,
+        budget: usize,
+        now: i64,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.check_rollback_now(new)?;
+        if self.advance_rollback(Merge::new(new.clone(), now), budget, effects)? == Progress::Unfinished {
+            effects.push(Effect::RollbackBegun);
         }
         Ok(())
     }
 
-    fn all_entries(&self, directory: FileId) -> Vec<(SmolStr, FileId)> {
-        self.entries(directory, "").map(|(name, file)| (name.clone(), file)).collect()
+    /// A refusal is that of the whole rollback, which has changed nothing then.
+    pub(in crate::state) fn step_rollback(&mut self, budget: usize, effects: &mut Vec<Effect>) {
+        let Some(merge) = self.data.frozen.merge.take() else { return };
+        let (client, request) = merge.request();
+        let refusal = match self.advance_rollback(merge, budget, effects) {
+            Ok(Progress::Unfinished) => return,
+            Ok(Progress::Done) => None,
+            Err(refusal) => Some(refusal),
+        };
+        if let Some(refusal) = &refusal
+            && let Some(answer) =
+                self.data.sessions.get_mut(&client).and_then(|s| s.answers.get_mut(&request))
+        {
+            *answer = Answer::of(&refusal.clone().into());
+        }
+        effects.push(Effect::RollbackEnded { refusal });
+    }
+
+    fn advance_rollback(
+        &mut self,
+        mut merge: Merge,
+        budget: usize,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Progress, Refusal> {
+        let progress = merge.advance(self, budget, effects)?;
+        match (progress, merge.rollback()) {
+            (Progress::Unfinished, _) => self.data.frozen.merge = Some(merge),
+            (Progress::Done, NewRollback { file, mirror: Some((expected, new)), .. }) => {
+                self.set_mirror(*file, expected.as_deref(), new.as_deref(), merge.time_ms(), effects)
+            }
+            (Progress::Done, _) => {}
+        }
+        Ok(progress)
+    }
+
+    /// The rollback that has just begun is this request's. Its session remembers success until a step refuses it.
+    pub(in crate::state) fn note_rollback_request(&mut self, client: ClientId, request: u64) {
+        self.data.frozen.merge.as_mut().expect("it has just begun").set_request(client, request);
     }
 
     /// A file at or below `top` in which a host has locked a range, as qemu does in a backing file.
@@ -97,54 +157,8 @@ impl State {
         })
     }
 
-    /// The inodes that stay, each with the frozen one whose contents it gets; and the same pairs the other way round.
-    fn kept_by_rollback(&self, top: FileId, to: FileId) -> (CowMap<FileId, FileId>, CowMap<FileId, FileId>) {
-        let (mut kept, mut restored, mut pairs) =
-            (CowMap::unit(top, to), CowMap::unit(to, top), vec![(top, to)]);
-        while let Some((live, frozen)) = pairs.pop() {
-            for (name, child) in self.entries(live, "") {
-                let Ok(Some(like)) = self.entry(frozen, name) else { continue };
-                let (Ok(ours), Ok(theirs)) = (self.inode(child), self.inode(like)) else { continue };
-                // Kernels cache the target of a symbolic link for as long as its inode lives.
-                let is_other_link = ours.kind() == FileKind::Symlink && ours.body != theirs.body;
-                // Its other names may lie outside the tree, and must not get the contents of another file.
-                let is_other_file =
-                    self.is_linked(child) && self.data.frozen.origins.get(&like) != Some(&child);
-                let is_paired = kept.contains_key(&child) || restored.contains_key(&like);
-                if ours.kind() == theirs.kind() && !is_other_link && !is_other_file && !is_paired {
-                    kept.insert(child, like);
-                    restored.insert(like, child);
-                    pairs.push((child, like));
-                }
-            }
-        }
-        (kept, restored)
-    }
-
-    pub(super) fn remove_tree(
-        &mut self,
-        parent: FileId,
-        name: SmolStr,
-        file: FileId,
-        now: i64,
-        effects: &mut Vec<Effect>,
-    ) {
-        let mut doomed = vec![(parent, name, file)];
-        while let Some((parent, name, file)) = doomed.pop() {
-            let below = self.all_entries(file);
-            if below.is_empty() {
-                self.keep_in_trash(file, parent, &name, now);
-                self.enter(parent, &name, None, self.is_directory(file), now);
-                self.unlinked(file, now, effects);
-            } else {
-                doomed.push((parent, name, file));
-                doomed.extend(below.into_iter().map(|(name, child)| (file, name, child)));
-            }
-        }
-    }
-
     /// Creates an empty inode of the kind of a frozen one, without a name.
-    fn create_like(&mut self, frozen: FileId, now: i64) -> FileId {
+    pub(in crate::state) fn create_like(&mut self, frozen: FileId, now: i64) -> FileId {
         let like = self.data.inodes.get(frozen).expect("it has a name");
         let body = match &like.body {
             Body::File { .. } => Body::File { size_bytes: 0, chunks: Runs::default() },
@@ -159,7 +173,7 @@ impl State {
     }
 
     /// Gives one inode the data and the attributes of a frozen one.
-    fn restore(
+    pub(in crate::state) fn restore(
         &mut self,
         live: FileId,
         frozen: FileId,
@@ -182,7 +196,7 @@ impl State {
         if let (Body::File { chunks: old, .. }, Body::File { chunks: new, .. }) = (&before.body, &like.body)
             && (before.body != like.body || before.chunk_bytes != like.chunk_bytes)
         {
-            self.data.sharers.extend(only_in(new, old).into_iter().map(|chunk| (chunk, live)));
+            self.share_with(live, only_in(new, old));
             left = only_in(old, new);
             (inode.body, inode.chunk_bytes) = (like.body.clone(), like.chunk_bytes);
         }

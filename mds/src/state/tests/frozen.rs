@@ -3,7 +3,7 @@
 use super::*;
 use wire::mds_api::{SnapshotReply, SnapshotRequest};
 
-const ME: ClientId = ClientId(1);
+pub(super) const ME: ClientId = ClientId(1);
 
 pub(super) fn golden_ops() -> Vec<Op> {
     let (file, to, name) = (FileId(4), FileId(5), "a name that is long".to_string());
@@ -13,32 +13,38 @@ pub(super) fn golden_ops() -> Vec<Op> {
         FrozenOp::Step,
         FrozenOp::Rollback { file, to },
         FrozenOp::Delete { file, id: [6; 16] },
-        FrozenOp::Begin(new),
+        FrozenOp::Begin(new.clone()),
+        FrozenOp::BeginForTenant(Box::new(new)),
+        FrozenOp::BeginRollback(Box::new(NewRollback {
+            mirror: Some((Some("a long old state".into()), Some("new".into()))),
+            is_by_tenant: true,
+            ..NewRollback::plain(file, to)
+        })),
     ];
     ops.map(|op| Op::Frozen(Box::new(op))).to_vec()
 }
 
-fn id_of(name: &str) -> [u8; 16] {
+pub(super) fn id_of(name: &str) -> [u8; 16] {
     std::array::from_fn(|at| name.as_bytes().get(at).copied().unwrap_or(0))
 }
 
 impl Bench {
-    fn at(&self, path: &str) -> FileId {
+    pub(super) fn at(&self, path: &str) -> FileId {
         self.state.resolve(path).unwrap_or_else(|why| panic!("{path}: {why}")).file
     }
 
-    fn parent_of<'a>(&self, path: &'a str) -> (FileId, &'a str) {
+    pub(super) fn parent_of<'a>(&self, path: &'a str) -> (FileId, &'a str) {
         let (directory, name) = path.rsplit_once('/').expect("an absolute path");
         (self.at(directory), name)
     }
 
-    fn make_directory(&mut self, path: &str) {
+    pub(super) fn make_directory(&mut self, path: &str) {
         let (parent, name) = self.parent_of(path);
         self.create(parent, name, FileKind::Directory);
     }
 
     /// Creates a file with one chunk, and leaves it open.
-    fn begin_file(&mut self, path: &str) -> (FileId, LeaseId) {
+    pub(super) fn begin_file(&mut self, path: &str) -> (FileId, LeaseId) {
         let (parent, name) = self.parent_of(path);
         let (file, lease) = created(self.create(parent, name, FileKind::File));
         let placements = vec![Placement { index: 0, replicas: vec![CsId(1)] }];
@@ -46,18 +52,18 @@ impl Bench {
         (file, lease)
     }
 
-    fn put_file(&mut self, path: &str, size: u64) {
+    pub(super) fn put_file(&mut self, path: &str, size: u64) {
         let (file, lease) = self.begin_file(path);
         self.release(ME, file, lease, Some(size));
     }
 
-    fn remove_path(&mut self, path: &str) -> Reply {
+    pub(super) fn remove_path(&mut self, path: &str) -> Reply {
         let (parent, name) = self.parent_of(path);
         let directory = self.state.directory(self.at(path)).is_ok();
         self.ask(ME, Op::Unlink { parent, name: name.into(), directory })
     }
 
-    fn move_path(&mut self, from: &str, to: &str) -> Reply {
+    pub(super) fn move_path(&mut self, from: &str, to: &str) -> Reply {
         let ((from_parent, from_name), (to_parent, to_name)) = (self.parent_of(from), self.parent_of(to));
         let (from_name, to_name) = (from_name.into(), to_name.into());
         self.ask(
@@ -66,11 +72,11 @@ impl Bench {
         )
     }
 
-    fn frozen(&mut self, op: FrozenOp) -> Reply {
+    pub(super) fn frozen(&mut self, op: FrozenOp) -> Reply {
         self.ask(ClientId(0), Op::Frozen(Box::new(op)))
     }
 
-    fn take(&mut self, path: &str, name: &str) -> Reply {
+    pub(super) fn take(&mut self, path: &str, name: &str) -> Reply {
         let (owner, id) = (self.at(path), id_of(name));
         self.frozen(FrozenOp::Create(NewSnapshot {
             owner,
@@ -82,16 +88,16 @@ impl Bench {
         }))
     }
 
-    fn roll(&mut self, path: &str, to: &str) -> Reply {
+    pub(super) fn roll(&mut self, path: &str, to: &str) -> Reply {
         self.frozen(FrozenOp::Rollback { file: self.at(path), to: self.at(to) })
     }
 
-    fn drop_snapshot(&mut self, path: &str, name: &str) {
+    pub(super) fn drop_snapshot(&mut self, path: &str, name: &str) {
         assert_eq!(self.frozen(FrozenOp::Delete { file: self.at(path), id: id_of(name) }), DONE);
     }
 
     /// Takes the remaining steps, each in a state that was stored and read again. Returns their number.
-    fn finish_steps(&mut self) -> usize {
+    pub(super) fn finish_steps(&mut self) -> usize {
         let mut steps = 0;
         while self.state.snapshots_need_step() {
             self.state = restored(&self.state);
@@ -102,7 +108,7 @@ impl Bench {
     }
 
     /// Every name below a path, with kind, mode, links, size and chunks.
-    fn tree(&self, path: &str) -> Vec<String> {
+    pub(super) fn tree(&self, path: &str) -> Vec<String> {
         let (mut lines, mut left) = (Vec::new(), vec![(String::new(), self.at(path))]);
         while let Some((path, file)) = left.pop() {
             let FileAttr { kind, mode, links, size_bytes, mtime_ns, .. } = self.state.attr(file).unwrap();
@@ -124,7 +130,7 @@ impl Bench {
     }
 }
 
-const DONE: Reply = Reply::Wire(MdsReply::Done);
+pub(super) const DONE: Reply = Reply::Wire(MdsReply::Done);
 
 fn with_tree() -> Bench {
     let mut b = Bench::new();

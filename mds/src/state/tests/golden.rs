@@ -172,6 +172,7 @@ fn ops() -> Vec<Op> {
     }));
     ops.extend(super::frozen::golden_ops());
     ops.extend(super::mirrors::golden_ops());
+    ops.extend(super::tenants::golden_ops());
     ops.extend(rights_ops().into_iter().map(|op| Op::Rights(Box::new(op))));
     ops.push(Op::SetProperty(Box::new(SetProperty { file, name: name(), value: Some(value()), recursive: true })));
     ops.extend(super::locks::samples());
@@ -307,6 +308,7 @@ fn every_log_entry_has_its_golden_bytes() {
         | Posix
         | Adopt
         | Owner
+        | Tenant
         );
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
@@ -498,6 +500,8 @@ fn state_at_level_7() -> State {
     let mut state = state_at_level_5();
     state.raise_level(9, FeatureLevel::L7, wire::ClusterId([5; 16]), &mut Vec::new());
     super::owners::add_records(&mut state);
+    state.data.frozen.of_tenants.extend([FileId(21), FileId(22)]);
+    state.data.frozen.merge = crate::state::frozen::Merge::samples().into_iter().next();
     state
 }
 
@@ -522,6 +526,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Links | Flags
         | Coded
         | Owners
+        | TenantSnapshots | Rollback
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {
@@ -529,6 +534,9 @@ fn every_snapshot_record_has_its_golden_bytes() {
         if block.min_level() == level || level == FeatureLevel::L7 && ["Level", "Sessions"].contains(&name) {
             samples.push((level, name, bytes));
         }
+    }
+    for rows in crate::state::frozen::Merge::samples().into_iter().flat_map(|merge| merge.into_rows()) {
+        samples.push((FeatureLevel::L7, "Rollback", wire::encode!(&Block::Rollback(Box::new(rows))).into_vec()));
     }
     check("record", samples);
     for state in states {

@@ -91,6 +91,7 @@ impl Cluster {
                 (seen, since) = (epochs, self.world.now());
             } else if self.world.now().since(since) >= QUIET_FOR {
                 if self.unsealed_chunk()?.is_none() {
+                    self.redundancy_is_kept()?;
                     return self.become_whole();
                 }
                 seen = None;

@@ -1,0 +1,338 @@
+//! `what-if`: repairs the real chunks on a changed copy of the servers, with the master's own placement
+//! (docs/admin-guide/what-if.md). It changes nothing, and one request plans only a page of chunks.
+//!
+//! A lost server never returns. One that is only down keeps its data, and is waited for until it is offline.
+
+use super::space::allocatable_bytes;
+use crate::master::placement::{self, CsView, Deviation};
+use crate::master::servers::{Margin, Servers};
+use crate::state::{BaseRecord, ChunkView, Liveness, NO_SERVER, Refusal, State, config};
+use shards::sorted::{SortedMap, SortedSet};
+use wire::extents::EXTENT_BYTES;
+use wire::mds_api::{
+    AddedServer, Fate, MAX_ADDED_SERVERS, MAX_WHAT_IF_PATHS, MdsReply, ReplicaPolicy, WhatIfPage, WhatIfPlan,
+    WhatIfReply, WhatIfRequest,
+};
+use wire::{ChunkId, CsId, FileId, Status};
+
+/// The work of one request, some ms. A chunk and each of its files count 1.
+const PAGE_WORK: u64 = 16_384;
+const PLACEMENT_WORK: u64 = 16;
+
+pub fn answer(request: &WhatIfRequest, servers: Servers<'_>) -> Result<MdsReply, Refusal> {
+    let reply = match request {
+        WhatIfRequest::Plan(plan) => WhatIfReply::Page(Planner::new(plan, servers)?.page(plan.after)),
+        WhatIfRequest::Paths(files) => {
+            let paths =
+                files.iter().take(MAX_WHAT_IF_PATHS).map(|file| servers.state.unmasked_path_of(*file));
+            WhatIfReply::Paths(paths.collect())
+        }
+    };
+    Ok(MdsReply::WhatIf(Box::new(reply)))
+}
+
+/// What would be known of a server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outlook {
+    Up,
+    /// It is expected back, so its data is not rebuilt.
+    Down,
+    /// Its data is rebuilt elsewhere, but is not destroyed.
+    Offline,
+    Lost,
+}
+
+struct Planner<'a> {
+    servers: Servers<'a>,
+    /// With the added servers, and with what has been planned.
+    views: SortedMap<CsId, CsView>,
+    lost: SortedSet<CsId>,
+    added: SortedSet<CsId>,
+    sent: SortedMap<CsId, u64>,
+    received: SortedMap<CsId, u64>,
+    page: WhatIfPage,
+    work: u64,
+    /// Fixed, so that a question has one answer while the cluster stays as it is.
+    seed: u64,
+}
+
+fn invalid<T>(detail: String) -> Result<T, Refusal> {
+    Err(Refusal { status: Status::InvalidArgument, detail })
+}
+
+fn splitmix(seed: &mut u64) -> u64 {
+    *seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let mixed = (*seed ^ *seed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ mixed >> 31
+}
+
+fn view_of_added(cs: CsId, added: &AddedServer, state: &State) -> CsView {
+    let beside =
+        state.cs_list().find(|(_, r)| !r.dropped && r.shards > 0 && r.host.eq_ignore_ascii_case(&added.host));
+    let (host_id, location) = match beside {
+        Some((_, record)) => (record.host_id, record.location.as_str()),
+        None => ((u128::MAX - u128::from(wire::crc(added.host.as_bytes()))).to_be_bytes(), ""),
+    };
+    CsView {
+        cs,
+        host_id,
+        location: if added.location.is_empty() { location } else { &added.location }.into(),
+        tier: added.tier,
+        free_bytes: added.total_bytes,
+        total_bytes: added.total_bytes,
+        margin_bytes: Margin::of(state).bytes(added.total_bytes),
+        ..CsView::default()
+    }
+}
+
+impl<'a> Planner<'a> {
+    fn new(plan: &WhatIfPlan, servers: Servers<'a>) -> Result<Planner<'a>, Refusal> {
+        let (state, mut views) = (servers.state, servers.views());
+        if let Some(unknown) = plan.lost.iter().find(|cs| !views.contains_key(cs)) {
+            return invalid(format!("there is no CS#{unknown}: 'pstorage stat' lists the chunk servers"));
+        }
+        if plan.added.len() > MAX_ADDED_SERVERS || plan.added.iter().any(|added| added.total_bytes > 1 << 50)
+        {
+            return invalid(format!("at most {MAX_ADDED_SERVERS} servers of up to 1 PiB can be added"));
+        }
+        let next = state.cs_list().map(|(cs, _)| cs.0 + 1).max().unwrap_or(1);
+        let added: SortedSet<CsId> = (next..).map(CsId).take(plan.added.len()).collect();
+        views
+            .extend(added.iter().zip(&plan.added).map(|(cs, added)| (*cs, view_of_added(*cs, added, state))));
+        let mut planner = Planner {
+            servers,
+            views,
+            lost: plan.lost.iter().copied().collect(),
+            added,
+            sent: SortedMap::new(),
+            received: SortedMap::new(),
+            page: WhatIfPage::default(),
+            work: 0,
+            seed: plan.after.0,
+        };
+        plan.received.iter().for_each(|(cs, bytes)| planner.charge(*cs, *bytes));
+        planner.page.is_rebuild_paused = planner.is_rebuild_paused();
+        Ok(planner)
+    }
+
+    fn charge(&mut self, cs: CsId, bytes: u64) {
+        self.views.entry(cs).and_modify(|view| view.free_bytes = view.free_bytes.saturating_sub(bytes));
+    }
+
+    fn is_well(&self, view: &CsView) -> bool {
+        self.outlook(view.cs) == Outlook::Up && !view.leaving && !self.servers.state.in_maintenance(view.cs)
+    }
+
+    fn replacement(
+        &mut self,
+        policy: &ReplicaPolicy,
+        _width: usize,
+        set: &[CsId],
+        barred: &[CsId],
+    ) -> Option<CsId> {
+        let is_fit =
+            |view: &&CsView| self.is_well(view) && view.room_bytes() > 0 && !barred.contains(&view.cs);
+        let candidates: Vec<&CsView> = self.views.values().filter(is_fit).collect();
+        let beside: Vec<&CsView> = set.iter().filter_map(|cs| self.views.get(cs)).collect();
+        placement::choose(&candidates, policy, 1, 1, &beside, &mut || splitmix(&mut self.seed))?.pop()
+    }
+
+    fn outlook(&self, cs: CsId) -> Outlook {
+        match self.servers.liveness(cs) {
+            _ if cs == NO_SERVER || self.lost.contains(&cs) => Outlook::Lost,
+            _ if self.added.contains(&cs) => Outlook::Up,
+            Liveness::Active => Outlook::Up,
+            Liveness::Inactive => Outlook::Down,
+            Liveness::Offline => Outlook::Offline,
+        }
+    }
+
+    fn stays(&self, cs: CsId) -> bool {
+        matches!(self.outlook(cs), Outlook::Up | Outlook::Down)
+    }
+
+    fn is_rebuild_paused(&self) -> bool {
+        let state = self.servers.state;
+        let is_missed =
+            |view: &&CsView| !self.stays(view.cs) && !view.leaving && state.replica_count(view.cs) > 0;
+        let hosts: SortedSet<[u8; 16]> =
+            self.views.values().filter(is_missed).map(|view| view.host_id).collect();
+        (1..hosts.len() as u64).contains(&state.config_number(config::MAX_OFFLINE_CS_HOSTS))
+    }
+
+    fn page(mut self, after: ChunkId) -> WhatIfPage {
+        let state = self.servers.state;
+        let (mut chunks, mut files) = (SortedMap::<Fate, u64>::new(), SortedMap::<FileId, Fate>::new());
+        for view in state.chunk_ids(after).filter_map(|chunk| state.chunk(chunk)) {
+            let of_base = state.base_of(view.chunk).and_then(|(base, record)| {
+                // Chunks that share a base share its rebuild.
+                self.plan_base(record, &view.policy, state.users_of(base).next() == Some(view.chunk))
+            });
+            let (fate, all) = (self.plan_replicas(&view).max(of_base), state.files_of(view.chunk));
+            self.work += 1 + all.len() as u64;
+            if let Some(fate) = fate {
+                *chunks.entry(fate).or_default() += 1;
+                // Nothing is written to a snapshot.
+                for file in
+                    all.into_iter().filter(|file| fate >= Fate::Unavailable || !state.is_frozen(*file))
+                {
+                    files.entry(file).and_modify(|worst| *worst = fate.max(*worst)).or_insert(fate);
+                }
+            }
+            if self.work >= PAGE_WORK {
+                self.page.next = Some(view.chunk);
+                break;
+            }
+        }
+        if self.page.next.is_none() {
+            self.add_space();
+        }
+        WhatIfPage {
+            chunks: chunks.into_iter().collect(),
+            files: files.into_iter().collect(),
+            sent: self.sent.into_iter().collect(),
+            received: self.received.into_iter().collect(),
+            ..self.page
+        }
+    }
+
+    fn plan_replicas(&mut self, view: &ChunkView) -> Option<Fate> {
+        let source = view.in_sync().find(|cs| self.outlook(*cs) == Outlook::Up);
+        let Some(source) = source else {
+            // After a recovery a chunk has no replica in sync until its servers have reported.
+            let is_lost = |cs| self.outlook(cs) == Outlook::Lost;
+            let is_lost = view.in_sync().all(is_lost)
+                && (view.primary().is_some() || view.replicas.iter().all(|r| is_lost(r.0)));
+            return Some(if is_lost { Fate::Lost } else { Fate::Unavailable });
+        };
+        let all: Vec<CsId> = view.replicas.iter().map(|(cs, _)| *cs).collect();
+        let mut set: Vec<CsId> = all.iter().copied().filter(|cs| self.stays(*cs)).collect();
+        let like = all.iter().copied().find(|cs| !self.stays(*cs)).unwrap_or(source);
+        let bytes = self.replica_bytes(like);
+        self.rebuild(&mut set, &view.policy, view.policy.normal.into(), &[source], bytes);
+        let is_enough = |count: usize| count >= view.policy.minimum.into();
+        let is_up = |cs: &CsId| self.outlook(*cs) == Outlook::Up;
+        match is_enough(set.iter().copied().filter(is_up).count()) && !self.page.is_rebuild_paused {
+            _ if is_enough(view.in_sync().filter(is_up).count()) => None,
+            true => Some(Fate::WritesWait),
+            false => Some(Fate::WritesStall),
+        }
+    }
+
+    fn plan_base(&mut self, record: &BaseRecord, policy: &ReplicaPolicy, rebuilds: bool) -> Option<Fate> {
+        let sealed = record.sealed.as_ref()?;
+        let whole =
+            || record.fragments.iter().filter(|fragment| !fragment.is_damaged).map(|fragment| fragment.cs);
+        let needed = usize::from(record.encoding().data);
+        let sources: Vec<CsId> = whole().filter(|cs| self.outlook(*cs) == Outlook::Up).take(needed).collect();
+        if sources.len() < needed {
+            let is_lost = whole().filter(|cs| self.outlook(*cs) != Outlook::Lost).count() < needed;
+            return Some(if is_lost { Fate::Lost } else { Fate::Unavailable });
+        }
+        if rebuilds {
+            let width = record.fragments.len();
+            let mut set =
+                record.fragments.iter().map(|fragment| fragment.cs).filter(|cs| self.stays(*cs)).collect();
+            self.rebuild(
+                &mut set,
+                policy,
+                width,
+                &sources,
+                u64::from(sealed.stored_extents) * EXTENT_BYTES / width as u64,
+            );
+        }
+        None
+    }
+
+    /// The master does not know the size of a replica, only the mean on each server.
+    fn replica_bytes(&self, cs: CsId) -> u64 {
+        let (state, mut space) = (self.servers.state, self.servers.registry.space(cs));
+        let (coded, mut fragments) = (state.coded_totals(), state.fragment_count(cs));
+        let mut replicas = state.replica_count(cs) - fragments;
+        if space.total_bytes == 0 {
+            // This master has never heard the server.
+            (space, fragments) = (self.servers.physical_space(), coded.fragments);
+            replicas = space.chunks.saturating_sub(fragments);
+        }
+        let of_fragments = coded.stored_extents * EXTENT_BYTES / coded.fragments.max(1) * fragments;
+        space.used_bytes().saturating_sub(of_fragments) / replicas.max(1)
+    }
+
+    /// Adds servers to a set until it has `width`. Then moves those that share a failure domain, if there are better places.
+    fn rebuild(
+        &mut self,
+        set: &mut Vec<CsId>,
+        policy: &ReplicaPolicy,
+        width: usize,
+        sources: &[CsId],
+        bytes: u64,
+    ) {
+        while set.len() < width {
+            self.work += PLACEMENT_WORK;
+            let Some(to) = self.replacement(policy, width, set, set) else {
+                let has_other = self.views.values().any(|view| self.is_well(view) && !set.contains(&view.cs));
+                let sum = if has_other {
+                    &mut self.page.without_room_bytes
+                } else {
+                    &mut self.page.without_server_bytes
+                };
+                *sum += (width - set.len()) as u64 * bytes.max(1);
+                break;
+            };
+            self.copy(sources, to, bytes);
+            set.push(to);
+        }
+        while self.shared(set, policy) > 0 {
+            self.work += PLACEMENT_WORK;
+            let views: Vec<&CsView> = set.iter().filter_map(|cs| self.views.get(cs)).collect();
+            let leaver = placement::surplus(&views, policy);
+            let mut moved: Vec<CsId> = set.iter().copied().filter(|cs| Some(*cs) != leaver).collect();
+            let to = self.replacement(policy, width, &moved, set);
+            moved.extend(to);
+            let Some(to) = to.filter(|_| self.shared(&moved, policy) < self.shared(set, policy)) else {
+                self.page.sharing_chunks += 1;
+                return;
+            };
+            self.copy(sources, to, bytes);
+            *set = moved;
+        }
+    }
+
+    fn shared(&self, set: &[CsId], policy: &ReplicaPolicy) -> usize {
+        Deviation::of(&set.iter().filter_map(|cs| self.views.get(cs)).collect::<Vec<_>>(), policy).shared
+    }
+
+    fn copy(&mut self, sources: &[CsId], to: CsId, bytes: u64) {
+        sources.iter().for_each(|source| *self.sent.entry(*source).or_default() += bytes);
+        *self.received.entry(to).or_default() += bytes;
+        self.charge(to, bytes);
+        self.page.copies += 1;
+    }
+
+    fn add_space(&mut self) {
+        let state = self.servers.state;
+        let counts = |view: &&CsView| self.stays(view.cs) && !view.leaving && view.total_bytes > 0;
+        let rooms: Vec<(&CsView, u64)> =
+            self.views.values().filter(counts).map(|view| (view, view.room_bytes())).collect();
+        self.page.allocatable_bytes = allocatable_bytes(&rooms, &state.root_policy());
+        if state.config_number(config::BALANCE_MARGIN_PERCENT) == 0 {
+            return;
+        }
+        let used = |view: &CsView| view.total_bytes.saturating_sub(view.free_bytes);
+        let mut tiers: SortedMap<u8, (u128, u128)> = SortedMap::new();
+        for (view, _) in &rooms {
+            let sums = tiers.entry(view.tier).or_default();
+            *sums = (sums.0 + u128::from(used(view)), sums.1 + u128::from(view.total_bytes));
+        }
+        let lacking = |view: &CsView| {
+            let (used_bytes, total_bytes) = tiers[&view.tier];
+            ((used_bytes * u128::from(view.total_bytes) / total_bytes) as u64).saturating_sub(used(view))
+        };
+        self.page.rebalance_bytes = rooms
+            .iter()
+            .filter(|(view, _)| self.added.contains(&view.cs))
+            .map(|(view, _)| lacking(view))
+            .sum();
+    }
+}

@@ -1,0 +1,125 @@
+//! Visits a tree a little at a time, so that a large one keeps the server from nothing else.
+
+use crate::state::State;
+use crate::state::data::{Body, Data};
+use smol_str::SmolStr;
+use std::ops::Bound::{Excluded, Unbounded};
+use wire::FileId;
+
+/// Entries of a directory that are read at once.
+const PAGE: usize = 256;
+
+#[derive(Clone, Default)]
+pub(super) struct Walk {
+    /// Visited first, the last one first.
+    files: Vec<FileId>,
+    listings: Vec<Listing>,
+}
+
+#[derive(Clone)]
+enum Listing {
+    /// The entries of a directory behind this name.
+    Entries(FileId, SmolStr),
+    /// What was removed from a directory into the trash, behind this id. Then come its snapshots.
+    Trash(FileId, FileId),
+}
+
+impl Walk {
+    pub fn add(&mut self, files: impl IntoIterator<Item = FileId>) {
+        self.files.extend(files);
+    }
+
+    /// Visits what lies directly below a file or directory too.
+    pub fn descend(&mut self, file: FileId) {
+        self.listings.push(Listing::Entries(file, SmolStr::default()));
+    }
+
+    /// `with_unnamed`: the entries of the trash and tenants' snapshots lie below a directory too.
+    pub fn next(&mut self, data: &Data, with_unnamed: bool) -> Option<FileId> {
+        while self.files.is_empty() {
+            self.files.shrink_to(4 * PAGE);
+            match self.listings.pop()? {
+                Listing::Entries(directory, after) => {
+                    let is_directory =
+                        data.inodes.get(directory).is_some_and(|i| matches!(i.body, Body::Directory { .. }));
+                    match is_directory.then(|| self.read_entries(directory, after, data)).flatten() {
+                        Some(last) => self.listings.push(Listing::Entries(directory, last)),
+                        None if with_unnamed => self.listings.push(Listing::Trash(directory, FileId(0))),
+                        None => {}
+                    }
+                }
+                Listing::Trash(directory, after) => {
+                    self.files.extend(data.trash.files_removed_from(directory, after).take(PAGE));
+                    if let Some(last) = self.files.get(PAGE - 1) {
+                        self.listings.push(Listing::Trash(directory, *last));
+                        continue;
+                    }
+                    let roots = data.frozen.roots_of(directory);
+                    self.files.extend(roots.filter(|root| data.frozen.of_tenants.contains(root)));
+                }
+            }
+        }
+        self.files.pop()
+    }
+
+    /// Returns the last name if there may be more.
+    fn read_entries(&mut self, directory: FileId, after: SmolStr, data: &Data) -> Option<SmolStr> {
+        let rest = data.names.range((Excluded((directory, after)), Unbounded));
+        let mut last = None;
+        for ((_, name), file) in rest.take_while(|((parent, _), _)| *parent == directory).take(PAGE) {
+            self.files.push(*file);
+            last = Some(name);
+        }
+        last.filter(|_| self.files.len() == PAGE).cloned()
+    }
+}
+
+/// A file or tree whose size matters to a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Tree {
+    /// All that counts towards a quota and moves with it.
+    Moved(FileId),
+    /// The files in it that have names. For a frozen one: what a live copy adds to that which snapshots count already.
+    Contents(FileId),
+}
+
+/// The bytes in a [`Tree`]. It is an estimate if the tree changes while it is measured.
+pub struct TreeSize {
+    tree: Tree,
+    walk: Walk,
+    bytes: u64,
+}
+
+impl TreeSize {
+    pub fn new(tree: Tree) -> TreeSize {
+        let (Tree::Moved(top) | Tree::Contents(top)) = tree;
+        TreeSize { tree, walk: Walk { files: vec![top], listings: Vec::new() }, bytes: 0 }
+    }
+
+    pub fn tree(&self) -> Tree {
+        self.tree
+    }
+
+    /// Visits files until the budget is used up. Returns the size once it is known.
+    pub fn advance(&mut self, state: &State, budget: &mut usize) -> Option<u64> {
+        let is_moved = matches!(self.tree, Tree::Moved(_));
+        while *budget > 0 {
+            let Some(file) = self.walk.next(&state.data, is_moved) else { return Some(self.bytes) };
+            *budget -= 1;
+            let total = state.quotas.accounts.total(file).filter(|_| is_moved);
+            if total.is_none() {
+                self.walk.descend(file);
+            }
+            let own = || match state.data.inodes.get(file).map(|inode| &inode.body) {
+                _ if is_moved => state.charged_bytes(file).unwrap_or(0),
+                Some(Body::File { chunks, .. }) => state
+                    .footprint(file)
+                    .bytes()
+                    .saturating_sub(state.quotas.snapshots.charged_for(chunks.chunks())),
+                _ => 0,
+            };
+            self.bytes = self.bytes.saturating_add(total.unwrap_or_else(own));
+        }
+        None
+    }
+}

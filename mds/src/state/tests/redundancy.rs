@@ -1,0 +1,107 @@
+//! The redundancy of chunks that several files have.
+
+use super::frozen::ME;
+use super::*;
+use crate::master::placement::CsView;
+use crate::report::protection::ProtectionCheck;
+use wire::coding::Encoding;
+use wire::property::{ENCODING, TRASH};
+
+impl Bench {
+    pub(super) fn set_policy(&mut self, path: &str, name: &str, value: &str) {
+        let (file, name, value) = (self.at(path), name.into(), value.into());
+        self.ask(ClientId(0), Op::SetPolicy { file, name, value, recursive: false });
+    }
+
+    pub(super) fn set_at(&mut self, path: &str, name: &str, value: &str) {
+        self.put(self.at(path), name, Some(value), false);
+    }
+
+    fn clone_path(&mut self, from: &str, to: &str) {
+        let (parent, name) = self.parent_of(to);
+        self.ask(ME, Op::Clone { file: self.at(from), parent, name: name.into() });
+    }
+
+    fn wish_at(&self, path: &str) -> Wish {
+        self.state.wish(self.chunk_of(self.at(path)).chunk)
+    }
+}
+
+fn coded(text: &str) -> Wish {
+    Wish::Coded(Encoding::parse(text).unwrap())
+}
+
+/// `/archive/disk` has a base of 2+1, and three replicas.
+fn with_archive() -> Bench {
+    let mut b = Bench::new();
+    b.set_policy("/", "replicas", "3:1");
+    b.set_policy("/", "failure-domain", "disk");
+    ["/archive", "/prod"].into_iter().for_each(|path| b.make_directory(path));
+    b.set_at("/archive", ENCODING, "2+1");
+    let (file, lease) = created(b.create(b.at("/archive"), "disk", FileKind::File));
+    let servers = vec![CsId(1), CsId(2), CsId(3)];
+    let placements = vec![Placement { index: 0, replicas: servers.clone() }];
+    b.ask(ME, Op::Allocate { file, lease, first: 0, count: 1, placements });
+    b.release(ME, file, lease, Some(1));
+    let (chunk, base) = (b.chunk_of(file).chunk, ChunkId(100));
+    b.state.data.coded.take(coding::CodedRows::Bases(vec![(base, BaseRecord::new(1, &servers, None))]));
+    let link = Link { base, stage: Stage::Coded, usage: Usage::default() };
+    b.state.data.coded.take(coding::CodedRows::Links(vec![(chunk, link)]));
+    b
+}
+
+/// The file that `health` names for the chunk of this one.
+fn underprotected(b: &Bench, path: &str) -> Option<String> {
+    let servers = (1..=3).map(|n| (CsId(n), CsView { cs: CsId(n), ..CsView::default() })).collect();
+    let shortfall = ProtectionCheck::new(&b.state, &servers).shortfall(&b.chunk_of(b.at(path)));
+    shortfall.map(|shortfall| b.state.path_of(shortfall.file))
+}
+
+#[test]
+fn a_chunk_is_coded_only_if_that_survives_what_each_file_asks_for() {
+    let mut b = with_archive();
+    assert_eq!((b.wish_at("/archive/disk"), underprotected(&b, "/archive/disk")), (coded("2+1"), None));
+    b.clone_path("/archive/disk", "/prod/disk");
+    assert_eq!(b.wish_at("/archive/disk"), Wish::Replicated);
+    assert_eq!(underprotected(&b, "/archive/disk").as_deref(), Some("/prod/disk"));
+    b.set_policy("/prod/disk", "replicas", "2");
+    assert_eq!((b.wish_at("/archive/disk"), underprotected(&b, "/archive/disk")), (coded("2+1"), None));
+    b.set_policy("/prod/disk", "replicas", "3");
+    b.set_at("/archive", ENCODING, "4+2");
+    assert_eq!(b.wish_at("/archive/disk"), coded("4+2"));
+
+    b.set_at("/archive", ENCODING, "2+1");
+    b.take("/prod", "s");
+    b.remove_path("/prod/disk");
+    assert_eq!(b.wish_at("/archive/disk"), Wish::Replicated, "the snapshot asks for as much as its file did");
+    b.drop_snapshot("/prod", "s");
+    assert_eq!(b.wish_at("/archive/disk"), coded("2+1"));
+    b.move_path("/archive/disk", "/prod/disk");
+    assert_eq!(b.wish_at("/prod/disk"), Wish::Replicated, "a file keeps no base that is too weak for it");
+}
+
+#[test]
+fn files_that_are_about_to_go_thaw_nothing() {
+    let mut b = with_archive();
+    let stage = MirrorOp::Stage { parent: ROOT, name: "staged".into(), like: ROOT, is_kept: true };
+    b.ask(ME, Op::Mirror(Box::new(stage)));
+    b.clone_path("/archive/disk", "/staged/disk");
+    b.clone_path("/archive/disk", "/archive/open");
+    b.open(ME, b.at("/archive/open"), LeaseMode::Read);
+    b.remove_path("/archive/open");
+    b.set_at("/archive", TRASH, "60");
+    b.clone_path("/archive/disk", "/archive/removed");
+    b.remove_path("/archive/removed");
+    assert_eq!((b.wish_at("/archive/disk"), underprotected(&b, "/archive/disk")), (coded("2+1"), None));
+}
+
+#[test]
+fn a_shared_chunk_has_the_largest_failure_domain_of_its_files() {
+    let mut b = with_archive();
+    b.clone_path("/archive/disk", "/archive/clone");
+    b.set_policy("/archive/clone", "replicas", "2");
+    b.set_policy("/archive/clone", "failure-domain", "rack");
+    let policy = b.chunk_of(b.at("/archive/disk")).policy;
+    assert_eq!((policy.normal, policy.domain), (3, FailureDomain::Rack));
+    assert_eq!(underprotected(&b, "/archive/disk").as_deref(), Some("/archive/clone"), "all are in one rack");
+}

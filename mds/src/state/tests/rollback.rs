@@ -1,0 +1,204 @@
+//! Rollbacks and discards that take several log entries.
+
+use super::frozen::{DONE, ME, id_of};
+use super::*;
+use shards::sim::Rng;
+use wire::mds_api::PosixChange;
+use wire::{ClusterId, FeatureLevel};
+
+impl Bench {
+    pub(super) fn at_newest_level() -> Bench {
+        let mut b = Bench::new();
+        b.state.raise_level(1, FeatureLevel::NEWEST, ClusterId([1; 16]), &mut Vec::new());
+        b
+    }
+
+    fn begin_rollback(&mut self, path: &str, to: &str) -> Reply {
+        let new = NewRollback::plain(self.at(path), self.at(to));
+        self.ask(ME, Op::Frozen(Box::new(FrozenOp::BeginRollback(Box::new(new)))))
+    }
+
+    /// Creates, removes, links, clones and renames below `/d`.
+    fn stir(&mut self, changes: usize, rng: &mut Rng) {
+        for _ in 0..changes {
+            let [here, there] = [(); 2].map(|()| {
+                let mut at = self.at("/d");
+                while let Ok(below) = self.state.lookup(at, &rng.below(5).to_string())
+                    && below.kind == FileKind::Directory
+                {
+                    at = below.file;
+                }
+                at
+            });
+            let [name, other] = [(); 2].map(|()| rng.below(5).to_string());
+            match (rng.below(4), self.state.lookup(here, &name).ok()) {
+                (0 | 1, None) => drop(self.create(here, &name, FileKind::Directory)),
+                (_, None) => {
+                    self.put_file(&format!("{}/{name}", self.state.path_of(here)), 1 + rng.below(99))
+                }
+                (0, Some(attr)) => {
+                    self.ask(
+                        ME,
+                        Op::Unlink { parent: here, name, directory: attr.kind == FileKind::Directory },
+                    );
+                }
+                (1, Some(attr)) => {
+                    self.ask(
+                        ME,
+                        Op::Posix(Box::new(PosixChange::Link {
+                            file: attr.file,
+                            parent: there,
+                            name: other,
+                        })),
+                    );
+                }
+                (2, Some(attr)) => {
+                    drop(self.ask(ME, Op::Clone { file: attr.file, parent: there, name: other }))
+                }
+                (_, Some(_)) => {
+                    let [from, to] = [(here, name), (there, other)]
+                        .map(|(at, name)| format!("{}/{name}", self.state.path_of(at)));
+                    self.move_path(&from, &to);
+                }
+            }
+        }
+    }
+}
+
+/// The order in which release 0.6 does it. Its log entries must go on giving the same state.
+fn roll_back_as_released(state: &mut State, top: FileId, to: FileId, now: i64) {
+    let all_entries = |state: &State, at| {
+        state.entries(at, "").map(|(name, file)| (name.clone(), file)).collect::<Vec<_>>()
+    };
+    let (mut kept, mut restored) = (SortedMap::from([(top, to)]), SortedMap::from([(to, top)]));
+    let (mut pairs, effects) = (vec![(top, to)], &mut Vec::new());
+    while let Some((live, frozen)) = pairs.pop() {
+        for (name, child) in all_entries(state, live) {
+            let Ok(Some(like)) = state.entry(frozen, &name) else { continue };
+            let is_other_file =
+                state.is_linked(child) && state.data.frozen.origins.get(&like) != Some(&child);
+            let is_paired = kept.contains_key(&child) || restored.contains_key(&like);
+            if state.is_directory(child) == state.is_directory(like) && !is_other_file && !is_paired {
+                kept.insert(child, like);
+                restored.insert(like, child);
+                pairs.push((child, like));
+            }
+        }
+    }
+    let version = LeaseId(state.data.counters.next_lease);
+    state.data.counters.next_lease += 1;
+    pairs.push((top, to));
+    while let Some((live, frozen)) = pairs.pop() {
+        for (name, child) in all_entries(state, live) {
+            let is_removed =
+                kept.get(&child).is_none_or(|like| state.entry(frozen, &name) != Ok(Some(*like)));
+            let mut doomed = Vec::from_iter(is_removed.then_some((live, name, child)));
+            while let Some((parent, name, file)) = doomed.pop() {
+                let below = all_entries(state, file);
+                if below.is_empty() {
+                    state.keep_in_trash(file, parent, &name, now);
+                    state.enter(parent, &name, None, state.is_directory(file), now);
+                    state.unlinked(file, now, effects);
+                } else {
+                    doomed.push((parent, name, file));
+                    doomed.extend(below.into_iter().map(|(name, child)| (file, name, child)));
+                }
+            }
+        }
+        for (name, child) in all_entries(state, frozen) {
+            let file = restored.get(&child).copied().unwrap_or_else(|| state.create_like(child, now));
+            restored.insert(child, file);
+            if state.entry(live, &name) == Ok(None) {
+                state.give_name(file, live, &name, now);
+            }
+            pairs.push((file, child));
+        }
+        state.restore(live, frozen, version, now, effects);
+    }
+}
+
+#[test]
+fn a_rollback_gives_the_same_state_in_steps_of_any_size_and_across_restarts() {
+    for seed in 0..30 {
+        let (mut b, mut rng) = (Bench::at_newest_level(), Rng::new(seed));
+        b.make_directory("/d");
+        if seed % 2 == 0 {
+            b.set_at("/d", "trash", "60");
+        }
+        b.stir(60, &mut rng);
+        b.take("/d", "s");
+        b.stir(60, &mut rng);
+        let (top, to, mut expected) = (b.at("/d"), b.at("/d@s"), restored(&b.state));
+        roll_back_as_released(&mut expected, top, to, 7);
+        b.state.begin_rollback(&NewRollback::plain(top, to), 1, 7, &mut Vec::new()).unwrap();
+        while b.state.being_rolled_back().is_some() {
+            if rng.one_in(4) {
+                b.state = restored(&b.state);
+            }
+            b.state.step_rollback(1 + rng.below(8) as usize, &mut Vec::new());
+        }
+        assert_eq!(b.tree("/d"), b.tree("/d@s"), "seed {seed}");
+        assert_eq!(b.state.digest(), expected.digest(), "seed {seed}");
+    }
+}
+
+fn with_large_tree(top: &str, b: &mut Bench) {
+    b.make_directory(top);
+    let directory = b.at(top);
+    (0..6000).for_each(|n| drop(b.create(directory, &n.to_string(), FileKind::Symlink)));
+}
+
+#[test]
+fn no_entry_of_a_large_rollback_does_more_than_a_step_and_its_snapshot_stays() {
+    let mut b = Bench::at_newest_level();
+    with_large_tree("/d", &mut b);
+    b.take("/d", "s");
+    b.finish_steps();
+    b.make_directory("/copy");
+    assert_eq!(b.begin_rollback("/copy", "/d@s"), DONE);
+    let delete = FrozenOp::Delete { file: b.at("/d"), id: id_of("s") };
+    for refused in
+        [b.frozen(delete), b.take("/d", "t"), b.remove_path("/copy"), b.begin_rollback("/d", "/d@s")]
+    {
+        assert!([Status::FileBusy, Status::NotEmptyDirectory].contains(&status(&refused)), "{refused:?}");
+    }
+    assert!(b.state.directory(b.at("/copy")).unwrap() <= 4096);
+    assert!(b.finish_steps() >= 2);
+    assert_eq!(b.tree("/copy"), b.tree("/d@s"));
+}
+
+#[test]
+fn a_rollback_that_is_refused_in_a_later_step_changes_nothing_and_its_repetition_is_refused_too() {
+    let mut b = Bench::at_newest_level();
+    with_large_tree("/d", &mut b);
+    b.take("/d", "s");
+    b.finish_steps();
+    b.put_file("/d/new", 1);
+    b.take("/d/new", "s");
+    let before = b.tree("/d");
+    b.begin_rollback("/d", "/d@s");
+    let request = b.request;
+    assert!(b.finish_steps() > 0);
+    assert_eq!(b.tree("/d"), before);
+    let repeated = Command::Client { client: ME, request, time_ms: 5, op: Op::CloseSession };
+    assert_eq!(status(&b.apply(repeated).reply), Status::Denied);
+}
+
+#[test]
+fn a_large_staging_directory_loses_its_name_at_once_and_is_deleted_in_steps_with_its_snapshots() {
+    let mut b = Bench::at_newest_level();
+    b.set_at("/", "trash", "60");
+    let files = b.state.file_count();
+    let stage = MirrorOp::Stage { parent: ROOT, name: "staged".into(), like: ROOT, is_kept: false };
+    b.ask(ClientId(2), Op::Mirror(Box::new(stage)));
+    with_large_tree("/staged/tree", &mut b);
+    b.put_file("/staged/file", 1);
+    b.take("/staged/file", "s");
+    b.take("/staged/tree", "s");
+    assert!(b.state.being_created().is_some());
+    b.ask(ClientId(2), Op::CloseSession);
+    assert!(b.state.resolve("/staged").is_err() && b.state.file_count() > files + 6000);
+    b.finish_steps();
+    assert_eq!((b.state.file_count(), b.state.chunk_count()), (files, 0));
+    assert!(b.state.data.frozen.taken.is_empty() && b.state.data.names.is_empty());
+}

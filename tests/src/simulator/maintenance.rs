@@ -1,0 +1,115 @@
+//! Hosts in maintenance: as a fault of plans, and as a scenario that checks that nothing is rebuilt.
+
+use super::cluster::Cluster;
+use super::hosts::quiet;
+use super::plan::{Fault, Place, Shape, What};
+use super::workload::CHUNK_BYTES;
+use client::{Call, WriteHow};
+use shards::Buf;
+use shards::sim::{CrashKind, Rng};
+use std::time::Duration;
+use wire::Feature;
+use wire::mds_api::{CsStatus, HostMaintenance, MaintenanceRequest, MdsReply, MdsRequest};
+
+/// One of so many plans has a maintenance.
+const PLANS: u64 = 5;
+
+/// A host enters maintenance, and is mostly shut down, ready or not. The maintenance may expire before it is back. From
+/// numbers of its own, so that all else in a plan stays what it was.
+pub(super) fn faults(seed: u64, shape: &Shape, chaos: Duration) -> Vec<Fault> {
+    let mut rng = Rng::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x6d61_696e);
+    if !rng.one_in(PLANS) {
+        return Vec::new();
+    }
+    let ms = Duration::from_millis;
+    let (cs, at) = (rng.below(shape.cs as u64) as usize, ms(rng.below(chaos.as_millis() as u64 / 2)));
+    let mut faults = vec![Fault { at, lasts: ms(rng.between(1000, 10_000)), what: What::Maintenance(cs) }];
+    if !rng.one_in(4) {
+        let at = at + ms(rng.below(chaos.as_millis() as u64 / 10));
+        faults.push(Fault { at, lasts: ms(rng.between(500, 8000)), what: What::Kill(Place::Cs(cs)) });
+    }
+    faults
+}
+
+fn start(cs: usize, lasts: Duration) -> MdsRequest {
+    let (host, duration_s) = (format!("host{}", cs + 1), lasts.as_secs().max(1));
+    MdsRequest::Maintenance(Box::new(MaintenanceRequest::Start {
+        host,
+        mds: Vec::new(),
+        duration_s,
+        force: false,
+    }))
+}
+
+impl Cluster {
+    pub(super) fn start_maintenance(&mut self, cs: usize, lasts: Duration) {
+        self.order("maintenance start", start(cs, lasts));
+    }
+
+    fn hosts_in_maintenance(&mut self) -> Result<Vec<HostMaintenance>, String> {
+        match self.ask(MdsRequest::Maintenance(Box::new(MaintenanceRequest::List)))? {
+            MdsReply::Maintenance(hosts) => Ok(hosts),
+            other => Err(format!("maintenance list: {other:?}")),
+        }
+    }
+
+    pub(super) fn stop_maintenance(&mut self) -> Result<(), String> {
+        let has_any = self.newest_state().is_none_or(|state| !state.maintenance().is_empty());
+        if has_any && self.upgrade.stamp.level.has(Feature::HealthReports) {
+            for HostMaintenance { host, .. } in self.hosts_in_maintenance()? {
+                // It is refused if it has just expired.
+                let _ = self
+                    .ask(MdsRequest::Maintenance(Box::new(MaintenanceRequest::Stop { host, force: true })));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A host is down for twice `mds.wd.offline_tout`, and the master changes. Writes go on, and its replicas only catch up.
+pub fn host_is_in_maintenance(seed: u64) -> Result<(), String> {
+    let mut cluster = quiet(seed)?;
+    cluster.configure("mds.balance.margin", 0)?;
+    let (file, how) = (cluster.workload().files[0], WriteHow::default());
+    let write = |cluster: &mut Cluster, value: u8| {
+        (0..2).try_for_each(|chunk| {
+            let (offset, data) = (chunk * CHUNK_BYTES, Buf::from_slice(&[value; 8192]));
+            cluster.admin("write", |done| Call::Write { file, offset, data, how, done })
+        })
+    };
+    write(&mut cluster, 1)?;
+    let servers = |cluster: &mut Cluster| {
+        let mut all = Vec::new();
+        for map in cluster.maps()? {
+            all.extend(map.grant.replicas.iter().map(|replica| (map.chunk, replica.cs)));
+        }
+        all.sort_unstable();
+        Ok::<_, String>(all)
+    };
+    let before = servers(&mut cluster)?;
+    let id = before[seed as usize % 3].1;
+    let cs = cluster.cs.iter().position(|cs| cs.id == id).ok_or("an unknown server")?;
+    cluster.ask(start(cs, Duration::from_secs(3600)))?;
+    while !cluster.hosts_in_maintenance()?.iter().all(|host| host.is_ready) {
+        cluster.run_for(Duration::from_millis(100))?;
+    }
+    cluster.crash(Place::Cs(cs), CrashKind::Power);
+    write(&mut cluster, 2)?;
+    if seed.is_multiple_of(2) {
+        cluster.restart_master()?;
+    }
+    cluster.run_for(Duration::from_secs(14))?;
+    if cluster.stat()?.cs.iter().any(|cs| cs.status == CsStatus::Offline) {
+        return Err("a server in maintenance has gone offline".into());
+    }
+    cluster.start(Place::Cs(cs));
+    cluster.until("the host to return", Duration::from_secs(30), |stat| {
+        stat.cs.iter().all(|cs| cs.status == CsStatus::Active)
+    })?;
+    cluster.stop_maintenance()?;
+    cluster.become_whole()?;
+    match servers(&mut cluster)? {
+        after if after == before => cluster.replicas_are_equal(),
+        after => Err(format!("replicas were rebuilt during a maintenance: {before:?} have become {after:?}")),
+    }
+}

@@ -1,0 +1,246 @@
+//! `what-if`: what the loss or the addition of servers would do. The master plans it page by page, and this adds up.
+
+mod targets;
+
+use crate::mds_link::MdsLink;
+use crate::{Context, Outcome, unexpected_answer};
+use serde_json::json;
+use shards::output::one_line;
+use shards::{input, plural};
+use std::collections::BTreeMap;
+use targets::Loss;
+use wire::license::size_text;
+use wire::mds_api::{
+    ClusterStat, Fate, MAX_WHAT_IF_PATHS, MdsReply, MdsRequest, WhatIfPage, WhatIfPlan, WhatIfReply,
+    WhatIfRequest,
+};
+use wire::{CsId, Feature, FileId};
+
+#[derive(clap::Args)]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+pub struct Arguments {
+    /// What is lost for good: hosts by name or address, racks (ROOM.ROW.RACK), rows, rooms, or chunk servers by number.
+    #[arg(long, value_name = "HOST|RACK|CS", num_args = 1.., value_delimiter = ',', group = "change")]
+    lose: Vec<String>,
+    /// The new disks of one host: [COUNTx]SIZE[,host=NAME][,location=ROOM.ROW.RACK][,tier=N], such as 4x8T.
+    #[arg(long, value_name = "DISKS", num_args = 1.., group = "change")]
+    add: Vec<String>,
+    /// What one chunk server copies in a second, for the estimate of the time.
+    #[arg(long, value_name = "RATE", default_value = "100M", value_parser = parse_rate)]
+    rate: u64,
+    /// Name at most so many files, the worst first.
+    #[arg(long, value_name = "COUNT", default_value_t = 100)]
+    max_files: usize,
+}
+
+fn parse_rate(text: &str) -> Outcome<u64> {
+    match input::size(input::per_second(text)?, 1)? {
+        ..4096 => Err("give a unit, as in 100M".into()),
+        rate => Ok(rate),
+    }
+}
+
+/// The sum of all pages.
+#[derive(Default)]
+struct Forecast {
+    chunks: BTreeMap<Fate, u64>,
+    files: BTreeMap<FileId, Fate>,
+    sent: BTreeMap<CsId, u64>,
+    received: BTreeMap<CsId, u64>,
+    /// Its lists are empty.
+    sums: WhatIfPage,
+}
+
+impl Forecast {
+    fn add(&mut self, mut page: WhatIfPage) {
+        page.chunks.drain(..).for_each(|(fate, count)| *self.chunks.entry(fate).or_default() += count);
+        for (file, fate) in page.files.drain(..) {
+            self.files.entry(file).and_modify(|worst| *worst = fate.max(*worst)).or_insert(fate);
+        }
+        page.sent.drain(..).for_each(|(cs, bytes)| *self.sent.entry(cs).or_default() += bytes);
+        page.received.drain(..).for_each(|(cs, bytes)| *self.received.entry(cs).or_default() += bytes);
+        page.copies += self.sums.copies;
+        page.without_room_bytes += self.sums.without_room_bytes;
+        page.without_server_bytes += self.sums.without_server_bytes;
+        page.sharing_chunks += self.sums.sharing_chunks;
+        self.sums = page;
+    }
+
+    fn copy_bytes(&self) -> u64 {
+        self.received.values().sum()
+    }
+
+    fn fits(&self) -> bool {
+        self.sums.without_room_bytes + self.sums.without_server_bytes == 0
+    }
+
+    /// The servers copy side by side, so the busiest decides.
+    fn copy_seconds(&self, rate: u64, send_limit: Option<u64>) -> u64 {
+        let longest = |bytes: &BTreeMap<CsId, u64>, rate: u64| {
+            bytes.values().max().map_or(0, |most| most.div_ceil(rate))
+        };
+        longest(&self.sent, send_limit.map_or(rate, |limit| limit.min(rate)))
+            .max(longest(&self.received, rate))
+    }
+}
+
+/// The word in JSON, and the one for people.
+fn words(fate: Fate) -> (&'static str, &'static str) {
+    match fate {
+        Fate::WritesWait => ("writes_wait", "writes wait for the rebuild"),
+        Fate::WritesStall => ("writes_stall", "writes stall"),
+        Fate::Unavailable => ("unavailable", "unavailable"),
+        Fate::Lost => ("lost", "LOST"),
+    }
+}
+
+fn ask(link: &mut MdsLink, request: WhatIfRequest) -> Outcome<WhatIfReply> {
+    match link.ask(&MdsRequest::WhatIf(Box::new(request)))? {
+        MdsReply::WhatIf(reply) => Ok(*reply),
+        _ => unexpected_answer(),
+    }
+}
+
+fn forecast(link: &mut MdsLink, mut plan: WhatIfPlan) -> Outcome<Forecast> {
+    let mut forecast = Forecast::default();
+    loop {
+        let WhatIfReply::Page(page) = ask(link, WhatIfRequest::Plan(plan.clone()))? else {
+            return unexpected_answer();
+        };
+        forecast.add(page);
+        let Some(last) = forecast.sums.next else { return Ok(forecast) };
+        (plan.after, plan.received) =
+            (last, forecast.received.iter().map(|(cs, bytes)| (*cs, *bytes)).collect());
+    }
+}
+
+fn worst_files(link: &mut MdsLink, forecast: &Forecast, count: usize) -> Outcome<Vec<(String, Fate)>> {
+    let mut files: Vec<(FileId, Fate)> = forecast.files.iter().map(|(file, fate)| (*file, *fate)).collect();
+    files.sort_by_key(|(_, fate)| std::cmp::Reverse(*fate));
+    files.truncate(count);
+    let mut named = Vec::new();
+    for some in files.chunks(MAX_WHAT_IF_PATHS) {
+        let request = WhatIfRequest::Paths(some.iter().map(|(file, _)| *file).collect());
+        let WhatIfReply::Paths(paths) = ask(link, request)? else { return unexpected_answer() };
+        named.extend(paths.into_iter().zip(some.iter().map(|(_, fate)| *fate)));
+    }
+    named.sort_by(|a, b| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
+    Ok(named)
+}
+
+/// The metadata servers that would vote, and all that have a vote.
+fn voters(stat: &ClusterStat, loss: &Loss) -> (usize, usize) {
+    let all = stat.mds.iter().filter(|mds| mds.voter);
+    (all.clone().filter(|mds| mds.available && !loss.mds.contains(&mds.mds)).count(), all.count())
+}
+
+fn about(seconds: u64) -> String {
+    match seconds {
+        ..120 => plural(seconds.max(1), "second"),
+        120..7200 => plural(seconds.div_ceil(60), "minute"),
+        _ => plural(seconds.div_ceil(3600), "hour"),
+    }
+}
+
+pub fn what_if(context: &Context, arguments: &Arguments) -> Outcome {
+    let added = targets::added(&arguments.add)?;
+    let mut link = context.link()?;
+    let stat = link.stat(&MdsRequest::ClusterStat)?;
+    link.stamp().level.require(Feature::WhatIf)?;
+    let loss = targets::lost(&arguments.lose, &stat)?;
+    let MdsReply::Config { settings } = link.ask(&MdsRequest::GetConfig)? else { return unexpected_answer() };
+    let setting = |key: &str| settings.iter().find(|s| s.key == key).map(|s| s.value);
+    let send_limit =
+        setting(mds::state::config::COPY_RATE_MB).filter(|rate| *rate > 0).map(|rate| rate << 20);
+    let delay_s = setting(mds::state::config::OFFLINE_TIMEOUT_MS).unwrap_or(0).div_ceil(1000);
+
+    let (disks, added_bytes) = (added.len(), added.iter().map(|server| server.total_bytes).sum());
+    // A server that was made and never started holds nothing, and placement does not know it.
+    let has_run =
+        |cs: &CsId| stat.cs.iter().any(|info| info.cs == *cs && (info.replicas > 0 || info.total_bytes > 0));
+    let lost = loss.cs.iter().copied().filter(has_run).collect();
+    let forecast = forecast(&mut link, WhatIfPlan { lost, added, ..WhatIfPlan::default() })?;
+    let files = worst_files(&mut link, &forecast, arguments.max_files)?;
+    let (sums, copy_s) = (&forecast.sums, forecast.copy_seconds(arguments.rate, send_limit));
+    let (voting, all_voters) = voters(&stat, &loss);
+    let has_quorum = 2 * voting > all_voters;
+
+    let mut lines = Vec::new();
+    if !arguments.lose.is_empty() {
+        let cs = loss.cs.iter().map(|cs| format!("CS#{cs}"));
+        let names: Vec<String> = cs.chain(loss.mds.iter().map(|mds| format!("MDS#{mds}"))).collect();
+        lines.push(format!("Lost: {}", names.join(", ")));
+    }
+    if disks > 0 {
+        lines.push(format!("Added: {}, {}", plural(disks, "chunk server"), size_text(added_bytes)));
+    }
+    if !has_quorum {
+        lines.push(format!(
+            "Metadata: no quorum ({voting} of {all_voters} servers remain), so ALL files stall until 'recover-mds'"
+        ));
+    }
+    lines.push(match forecast.files.len() {
+        0 => "Files: none would lose data, or wait for a chunk server".into(),
+        count => format!("Files: {count} would be affected"),
+    });
+    lines.extend(files.iter().map(|(path, fate)| format!("  {}: {}", words(*fate).1, one_line(path))));
+    if files.len() < forecast.files.len() {
+        lines.push(format!("  and {} more (--max-files)", forecast.files.len() - files.len()));
+    }
+    lines.push(match sums.copies {
+        0 => "Rebuild: nothing is copied".into(),
+        copies => format!(
+            "Rebuild: {} in {} from {} to {}, in about {} at {}/s each",
+            size_text(forecast.copy_bytes()),
+            shards::plural_as(copies, "copy", "copies"),
+            plural(forecast.sent.len(), "server"),
+            forecast.received.len(),
+            about(copy_s),
+            size_text(arguments.rate),
+        ),
+    });
+    if sums.is_rebuild_paused {
+        lines.push(
+            "  It does not begin until you raise mds.wd.max_offline_cs_hosts, or remove the servers".into(),
+        );
+    } else if sums.copies > 0 && !loss.cs.is_empty() {
+        lines.push(format!(
+            "  It begins after {} (mds.wd.offline_tout), or at once where writes wait",
+            about(delay_s)
+        ));
+    }
+    for (bytes, why) in [
+        (sums.without_room_bytes, "the other servers are full"),
+        (sums.without_server_bytes, "too few servers remain"),
+    ] {
+        lines.extend((bytes > 0).then(|| format!("  {} DO NOT FIT: {why}", size_text(bytes))));
+    }
+    if sums.sharing_chunks > 0 {
+        lines.push(format!("  Too few failure domains remain for {}", plural(sums.sharing_chunks, "chunk")));
+    }
+    if sums.rebalance_bytes > 0 {
+        let time = about(sums.rebalance_bytes.div_ceil(arguments.rate.saturating_mul(disks as u64)));
+        lines.push(format!(
+            "Rebalancing: up to {} move to the new servers, in {time} at best",
+            size_text(sums.rebalance_bytes)
+        ));
+    }
+    let [before, after] = [stat.fs.available_bytes, sums.allocatable_bytes].map(size_text);
+    lines.push(format!("Allocatable space: {after} afterwards, {before} at present"));
+    lines.push("Nothing was changed.".into());
+
+    let fates = [Fate::WritesWait, Fate::WritesStall, Fate::Unavailable, Fate::Lost];
+    let chunks = fates.map(|fate| (words(fate).0, forecast.chunks.get(&fate).copied().unwrap_or(0)));
+    let facts = json!({
+        "lost_cs": loss.cs, "lost_mds": loss.mds, "added_cs": disks, "has_quorum": has_quorum,
+        "chunks": BTreeMap::from(chunks),
+        "affected_files": forecast.files.len(),
+        "files": files.iter().map(|(path, fate)| json!({ "path": path, "fate": words(*fate).0 })).collect::<Vec<_>>(),
+        "copies": sums.copies, "copy_bytes": forecast.copy_bytes(), "copy_seconds": copy_s, "delay_seconds": delay_s,
+        "rebuild_paused": sums.is_rebuild_paused, "fits": forecast.fits(),
+        "without_room_bytes": sums.without_room_bytes, "without_server_bytes": sums.without_server_bytes,
+        "sharing_chunks": sums.sharing_chunks, "rebalance_bytes": sums.rebalance_bytes,
+        "allocatable_bytes": sums.allocatable_bytes,
+    });
+    context.tell_page(facts, &lines.join("\n"))
+}
