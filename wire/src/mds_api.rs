@@ -418,6 +418,12 @@ pub enum MdsRequest {
     /// Writer generations, and the handover of a write lease.
     Owner(Box<OwnerRequest>),
     WhatIf(Box<WhatIfRequest>),
+    /// A chunk server had no space for a write to this chunk. Done: data is being moved, so the write should be tried
+    /// again. Otherwise it fails with `NoSpace`.
+    MakeRoom {
+        chunk: ChunkId,
+        epoch: Epoch,
+    },
 }
 
 impl MdsRequest {

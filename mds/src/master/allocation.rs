@@ -1,9 +1,9 @@
 //! Places for new chunks, and what a client is told when there are none.
 
 use super::events::{COMPLAIN_AGAIN, Events};
-use super::placement::{self, CsView};
+use super::placement::CsView;
 use super::registry::CsRegistry;
-use super::servers::AVOIDED;
+use super::topology::Topology;
 use crate::server::{Asker, Context};
 use crate::state::{Liveness, Placement};
 use wire::mds_api::Severity;
@@ -11,6 +11,7 @@ use wire::{ClientId, FileId, Status};
 
 /// Chooses servers for each of the chunks. `None` if too few are available.
 pub fn place(
+    topology: &mut Topology,
     registry: &mut CsRegistry,
     writer: ClientId,
     file: FileId,
@@ -18,43 +19,34 @@ pub fn place(
     cx: &mut Context<'_>,
 ) -> Option<Vec<Placement>> {
     let policy = cx.state.policy(file).unwrap_or_else(|_| cx.state.root_policy());
-    let (count, least) = (usize::from(policy.normal), usize::from(policy.minimum));
-    let kept = registry.candidates.take();
-    let mut candidates = kept.unwrap_or_else(|| registry.servers(cx).candidates());
-    let (state, host) = (cx.state, cx.state.host_of(writer));
-    let is_near =
-        |view: &CsView| view.load < AVOIDED && state.cs(view.cs).is_some_and(|cs| Some(&*cs.host) == host);
+    let counts = (usize::from(policy.normal), usize::from(policy.minimum));
+    topology.catch_up(registry.servers(cx));
+    let host = cx.state.host_of(writer);
     let place_one = |&index: &u32| {
-        let views: Vec<&CsView> = candidates.iter().collect();
-        let random = &mut || cx.io.random();
-        let chosen = match placement::choose_near(&views, &policy, &is_near, random) {
-            Some(near) => {
-                let others =
-                    placement::choose(&views, &policy, count - 1, least.saturating_sub(1), &[near], random)?;
-                [vec![near.cs], others].concat()
-            }
-            None => placement::choose(&views, &policy, count, least, &[], random)?,
-        };
-        for view in candidates.iter_mut().filter(|view| chosen.contains(&view.cs)) {
-            view.load += 1;
+        let near = topology.on_host(host);
+        let replicas = topology.pool().place(&policy, counts, near, &|_| true, &mut || cx.io.random())?;
+        for cs in &replicas {
+            topology.add_load(*cs);
+            registry.given(*cs);
         }
-        chosen.iter().for_each(|cs| registry.given(*cs));
-        Some(Placement { index, replicas: chosen })
+        Some(Placement { index, replicas })
     };
-    let placements = missing.iter().map(place_one).collect();
-    // Also after a failure: in a full cluster all allocations fail.
-    registry.candidates = Some(candidates);
-    placements
+    missing.iter().map(place_one).collect()
 }
 
-pub fn refuse(registry: &CsRegistry, events: &mut Events, asker: Asker, file: FileId, cx: &mut Context<'_>) {
+pub fn refuse(
+    topology: &Topology,
+    registry: &CsRegistry,
+    events: &mut Events,
+    asker: Asker,
+    file: FileId,
+    cx: &mut Context<'_>,
+) {
     let now = cx.now();
     let policy = cx.state.policy(file).unwrap_or_else(|_| cx.state.root_policy());
-    let (servers, views) = (registry.servers(cx), registry.servers(cx).views());
+    let (servers, views) = (registry.servers(cx), topology.pool().servers());
     let registered = views.len();
-    // `place` keeps those it has chosen among.
-    let candidates = registry.candidates.as_ref();
-    let (wanted, available) = (policy.normal, candidates.map_or(0, Vec::len));
+    let (wanted, available) = (policy.normal, topology.pool().candidate_count());
     let from = cx.net.addr_of(asker.conn).map_or_else(|| "?".into(), |a| a.ip().to_string());
     let may_complain = events.may_log("allocations", COMPLAIN_AGAIN, now);
     // Finding the path takes long in large directories.

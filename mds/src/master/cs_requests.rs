@@ -72,6 +72,12 @@ impl Master {
             CsRequest::Coding(report) => self.coding.on_report(asker, *report, &self.registry, cx),
             CsRequest::Deleted { chunks } => cx.propose_for_cs(asker, Internal::Deleted { cs, chunks }),
             CsRequest::Forked { to, sequence } => {
+                let original = cx.state.fork(to).and_then(|(from, _)| cx.state.chunk(from));
+                let is_full =
+                    self.topology.pool().servers().get(&cs).is_some_and(|view| view.room_bytes() == 0);
+                if let Some(original) = original.filter(|_| sequence.is_none() && is_full) {
+                    self.make_room(&original, cx);
+                }
                 self.forks.reported(to, super::forks::Report { asker, cs, sequence }, cx);
             }
             CsRequest::Gone { chunk, first_block, blocks } => {

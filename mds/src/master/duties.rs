@@ -1,11 +1,11 @@
 //! What the master does periodically: ends silent sessions, watches chunk servers, repairs, writes the event log,
 //! repeats what was not confirmed.
 
-use super::placement::{self, CsView};
-use super::repair::{Action, Limits, World};
+use super::repair::{Action, World};
+use super::scheduler::{Limits, Scheduler};
 use super::{Master, access, forks, nodes, quorum, removal, upgrade};
 use crate::server::Context;
-use crate::state::{CsRecord, Liveness, SetAction, config};
+use crate::state::{ChunkView, CsRecord, Liveness, SetAction, config};
 use std::time::Duration;
 use wire::CsId;
 use wire::cs_api::CsCommand;
@@ -19,15 +19,14 @@ impl Master {
         if !self.ready {
             return;
         }
-        self.registry.candidates = None;
+        self.topology.tick(self.registry.servers(cx));
         self.keep_silence_timeout(cx);
         self.retry_parked(cx);
         self.forks.release_late(&self.registry, cx);
         self.advance_freezes(super::freezes::Occasion::Tick, cx);
         self.evacuations.tick(self.registry.servers(cx), &mut self.repair, &self.sessions, cx);
         self.recovery.tick(&self.registry, cx);
-        self.repair(cx);
-        self.coding.tick(&self.registry, self.repair.mending() == 0, cx);
+        self.move_data(cx);
         self.inventory.read_reports(&self.registry, cx);
         self.health.policies.advance(cx.state);
         if let Some(part) = self.report(cx).count_next() {
@@ -79,31 +78,35 @@ impl Master {
         cx.command_all(&mut self.registry.conns(), &CsCommand::SilenceTimeout { timeout_ms });
     }
 
-    fn repair(&mut self, cx: &mut Context<'_>) {
-        let (state, servers) = (cx.state, self.registry.servers(cx));
-        if self.registry.is_old_copy() || self.registry.in_grace(servers.now) {
+    /// Repairs, drains, rebalances and codes, as far as the scheduler has slots.
+    fn move_data(&mut self, cx: &mut Context<'_>) {
+        if self.registry.is_old_copy() || self.registry.in_grace(cx.now()) {
             return;
         }
-        let views = servers.views();
-        let may_take_more = |v: &&CsView| servers.may_take_more(v) && servers.is_steady(v.cs);
-        let candidates: Vec<CsView> = views.values().filter(may_take_more).cloned().collect();
-        let world = World {
-            state,
-            registry: &self.registry,
-            servers: &views,
-            tiers: placement::tiers(&views),
-            candidates: &candidates,
-            now: servers.now,
-            offline_after: servers.offline_after(),
-            limits: Limits {
-                from_shard: state.config_number(config::COPIES_FROM_SHARD) as usize,
-                to_server: state.config_number(config::COPIES_TO_SERVER) as usize,
-                moves: state.config_number(config::MOVES) as usize,
-            },
-            balance_margin: state.config_number(config::BALANCE_MARGIN_PERCENT) as f64 / 100.0,
-            may_place: servers.may_place(),
-        };
-        for action in self.repair.step(&world, &mut || cx.io.random()) {
+        self.topology.catch_up(self.registry.servers(cx));
+        let mut scheduler = Scheduler::new(Limits::of(cx.state));
+        self.coding.occupy(&mut scheduler, &self.registry, cx);
+        self.repair(&mut scheduler, cx);
+        let (pool, may_place) = (self.topology.pool(), self.topology.may_place(self.registry.servers(cx)));
+        let is_calm = self.repair.mending() == 0;
+        self.coding.tick((pool, may_place), &mut scheduler, &self.registry, is_calm, cx);
+    }
+
+    /// A server has no space for a chunk. Returns whether to wait, because moves will change that.
+    pub(super) fn make_room(&mut self, view: &ChunkView, cx: &mut Context<'_>) -> bool {
+        let servers = self.registry.servers(cx);
+        if self.registry.is_old_copy() || self.registry.in_grace(servers.now) {
+            return !self.registry.is_old_copy();
+        }
+        self.topology.catch_up(servers);
+        let world = World::new(servers, self.topology.pool(), self.topology.may_place(servers));
+        self.repair.make_room(view, &world, &mut || cx.io.random())
+    }
+
+    fn repair(&mut self, scheduler: &mut Scheduler, cx: &mut Context<'_>) {
+        let (state, servers) = (cx.state, self.registry.servers(cx));
+        let world = World::new(servers, self.topology.pool(), self.topology.may_place(servers));
+        for action in self.repair.step(&world, scheduler, &mut || cx.io.random()) {
             match action {
                 Action::Propose(change) => {
                     if let SetAction::AddLearner { cs } = change.action {
@@ -130,6 +133,7 @@ impl Master {
         let is_new = now.since(self.since) < self.registry.grace;
         for change in changes {
             let cs = change.cs;
+            self.topology.invalidate();
             let (severity, message) = match change.now {
                 Liveness::Active => (Severity::Info, format!("CS#{cs} is active")),
                 Liveness::Inactive => (Severity::Warn, silent_text(cs, change.silent_s, "inactive")),
@@ -164,6 +168,7 @@ impl Master {
     fn tell_rested(&mut self, cx: &mut Context<'_>) {
         let rested = self.registry.take_rested(cx.now());
         for cs in &rested {
+            self.topology.invalidate();
             self.repair.look_at_server(*cs, cx.state);
         }
         for cs in self.registry.take_unsuspected(cx.now()) {

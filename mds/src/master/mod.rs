@@ -43,11 +43,13 @@ pub mod registry;
 mod removal;
 pub mod repair;
 mod requests;
+pub mod scheduler;
 mod schedules;
 pub mod servers;
 pub mod sessions;
 pub mod sets;
 pub mod tenants;
+mod topology;
 mod trash;
 mod tree_sizes;
 mod turns;
@@ -100,6 +102,7 @@ pub struct Master {
     freezes: freezes::Freezes,
     schedules: schedules::Schedules,
     registry: CsRegistry,
+    topology: topology::Topology,
     inventory: Inventory,
     sets: SetQueue,
     repair: Repair,
@@ -158,6 +161,7 @@ impl Master {
         let clients = cx.state.clients().into_iter().map(|c| c.client);
         self.sessions = Sessions::new(clients, now, cx.state.believed_timeout());
         self.registry = CsRegistry::new(now);
+        self.topology.invalidate();
         let shards = cx.state.cs_list().filter(|(_, r)| !r.dropped).map(|(_, r)| u32::from(r.shards));
         self.registry.grace += GRACE_PER_SHARD * shards.sum::<u32>();
         tracing::info!(mds = cx.me.0, term = self.term, "mds_is_master");

@@ -154,6 +154,7 @@ impl Master {
             Effect::ChunkBound { chunk } => {
                 super::recovery::tell_binding(chunk, &self.registry, cx);
                 self.forks.release(chunk, &self.registry, cx);
+                self.repair.forked(chunk, cx.state);
             }
             Effect::RecoveryFinished => cx.command_all(&mut self.registry.conns(), &CsCommand::ReportAll),
             Effect::SessionEnded { client } => {
@@ -176,7 +177,7 @@ impl Master {
                 self.health.policies.changed();
                 self.coding.servers_changed();
                 self.repair.scan_anew(cx.state);
-                self.registry.candidates = None; // A server may be about to leave.
+                self.topology.invalidate(); // A server may be about to leave.
             }
             Effect::Logged { event } => {
                 self.counting.chunk_changed(); // It may be about lost blocks, or a server that has gone offline.
@@ -187,12 +188,12 @@ impl Master {
             Effect::ConfigChanged { key } if key == config::LEASE_TIMEOUT_MS => {
                 leases::tell_lease_timeout(&mut self.sessions, cx)
             }
+            Effect::ConfigChanged { .. } => self.topology.invalidate(),
             Effect::RevokeLeases { .. }
             | Effect::LimitsChanged { .. }
             | Effect::RollbackBegun
             | Effect::RollbackEnded { .. }
             | Effect::DeleteChunks { .. }
-            | Effect::ConfigChanged { .. }
             | Effect::MdsChanged { .. } => {}
         }
     }

@@ -1,9 +1,16 @@
 //! Chooses chunk servers for replicas: spread over failure domains, on the right tier, at random by space and load.
 //!
+//! [`Pool`] makes all choices of the master: within `copysets` if it can, and otherwise with [`choose`].
+//!
 //! Invariants:
 //! - two replicas share a failure domain only if no server in another one can take one of them;
 //! - separate failure domains matter more than the tier: data on the wrong disks is slow, not lost;
 //! - a replica is moved only if the set comes closer to its policy ([`Deviation`]), so moves come to an end.
+
+mod copysets;
+mod pool;
+
+pub use pool::{Availability, Pool, Random};
 
 use shards::sorted::{SortedMap, SortedSet};
 use wire::CsId;
@@ -11,9 +18,6 @@ use wire::mds_api::{FailureDomain, ReplicaPolicy};
 
 /// Candidates that are ranked first if there are many.
 const SAMPLE: usize = 64;
-/// A server on the writer's host is preferred until it is fuller than the average by this share of its space: half of the
-/// default of `mds.balance.margin`.
-const NEAR_MARGIN: f64 = 0.025;
 
 /// What the master knows about a CS.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -166,34 +170,14 @@ pub fn choose(
     Some(chosen)
 }
 
-/// The server for the first replica of a new chunk, among those on the writer's host: the writer then reads it, and
-/// reaches its primary, without the network. None that is on another tier or much fuller than the others, as rebalancing
-/// would only move the replica again; and none if all servers are on that host.
-pub fn choose_near<'a>(
-    candidates: &[&'a CsView],
-    policy: &ReplicaPolicy,
-    is_near: &dyn Fn(&CsView) -> bool,
-    random: &mut dyn FnMut() -> u64,
-) -> Option<&'a CsView> {
-    if !candidates.iter().any(|v| is_near(v)) {
-        return None;
-    }
-    let has_tier = candidates.iter().any(|v| v.tier == policy.tier);
-    let suitable: Vec<&CsView> =
-        candidates.iter().copied().filter(|v| !has_tier || v.tier == policy.tier).collect();
-    let free_share = |free: u64, total: u64| free as f64 / total.max(1) as f64;
-    let (free, total) = suitable.iter().fold((0, 0), |sum, v| (sum.0 + v.free_bytes, sum.1 + v.total_bytes));
-    let has_room =
-        |v: &CsView| free_share(v.free_bytes, v.total_bytes) + NEAR_MARGIN >= free_share(free, total);
-    let near: Vec<usize> = (0..suitable.len()).filter(|&at| is_near(suitable[at])).collect();
-    let among: Vec<usize> = near.iter().copied().filter(|&at| has_room(suitable[at])).collect();
-    (!among.is_empty() && near.len() < suitable.len()).then(|| suitable[pick(&suitable, &among, random)])
+/// Grows with free space, and falls with load.
+fn weight(view: &CsView) -> u128 {
+    (u128::from((view.free_bytes >> 20).max(1)) * 64 / (64 + u128::from(view.load))).max(1)
 }
 
 /// One of the candidates at random, weighted by free space and load.
 fn pick(pool: &[&CsView], among: &[usize], random: &mut dyn FnMut() -> u64) -> usize {
-    let weight = |v: &CsView| (v.free_bytes >> 20).max(1) as u128 * 64 / (64 + u128::from(v.load));
-    let weights: Vec<u128> = among.iter().map(|&i| weight(pool[i]).max(1)).collect();
+    let weights: Vec<u128> = among.iter().map(|&i| weight(pool[i])).collect();
     let mut at = u128::from(random()) % weights.iter().sum::<u128>();
     for (&i, w) in among.iter().zip(&weights) {
         if at < *w {
@@ -202,31 +186,6 @@ fn pick(pool: &[&CsView], among: &[usize], random: &mut dyn FnMut() -> u64) -> u
         at -= w;
     }
     among[0]
-}
-
-/// The move that brings a set closest to its policy, as (from, to). None if no move helps.
-pub fn improve(
-    set: &[&CsView],
-    candidates: &[&CsView],
-    policy: &ReplicaPolicy,
-    random: &mut dyn FnMut() -> u64,
-) -> Option<(CsId, CsId)> {
-    let mut best = (Deviation::of(set, policy), None);
-    if best.0 == Deviation::default() {
-        return None;
-    }
-    let elsewhere: Vec<&CsView> =
-        candidates.iter().copied().filter(|c| set.iter().all(|v| v.cs != c.cs)).collect();
-    for leaver in 0..set.len() {
-        let mut moved = without(set, leaver);
-        let chosen = choose(&elsewhere, policy, 1, 1, &moved, random)?;
-        moved.extend(elsewhere.iter().find(|c| c.cs == chosen[0]));
-        let deviation = Deviation::of(&moved, policy);
-        if deviation < best.0 {
-            best = (deviation, Some((set[leaver].cs, chosen[0])));
-        }
-    }
-    best.1
 }
 
 /// Whether a set comes closer to its policy if its surplus replica leaves first and another one is made then.
@@ -262,7 +221,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn view(cs: u32, host: u8, tier: u8, free_gb: u64) -> CsView {
+    pub(super) fn view(cs: u32, host: u8, tier: u8, free_gb: u64) -> CsView {
         let (free_bytes, total_bytes) = (free_gb << 30, 100 << 30);
         CsView { cs: CsId(cs), host_id: [host; 16], tier, free_bytes, total_bytes, ..CsView::default() }
     }
@@ -271,14 +230,14 @@ mod tests {
         CsView { location: location.into(), ..view }
     }
 
-    const POLICY: ReplicaPolicy =
+    pub(super) const POLICY: ReplicaPolicy =
         ReplicaPolicy { normal: 3, minimum: 2, tier: 0, domain: FailureDomain::Host };
 
     fn random() -> impl FnMut() -> u64 {
         seeded(1)
     }
 
-    fn seeded(mut x: u64) -> impl FnMut() -> u64 {
+    pub(super) fn seeded(mut x: u64) -> impl FnMut() -> u64 {
         move || {
             x = x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             x >> 7
@@ -287,6 +246,16 @@ mod tests {
 
     fn views<'a>(all: &'a [CsView], of: &[CsId]) -> Vec<&'a CsView> {
         of.iter().map(|cs| all.iter().find(|v| v.cs == *cs).unwrap()).collect()
+    }
+
+    fn improve(
+        set: &[&CsView],
+        candidates: &[&CsView],
+        policy: &ReplicaPolicy,
+        random: Random,
+    ) -> Option<(CsId, CsId)> {
+        let pool = Pool::new(candidates.iter().map(|view| ((*view).clone(), Availability::Open)), 4);
+        pool.improve(set, policy, &|_| true, random)
     }
 
     fn deviation(all: &[CsView], of: &[CsId], policy: &ReplicaPolicy) -> Deviation {
@@ -315,21 +284,6 @@ mod tests {
         let one_host: Vec<CsView> = (0..3).map(|i| view(i, 1, 0, 50)).collect();
         let chosen = pick_some(&one_host, &POLICY, 3, 3, &mut r).unwrap();
         assert_eq!(deviation(&one_host, &chosen, &POLICY), Deviation { shared: 2, ..Deviation::default() });
-    }
-
-    #[test]
-    fn the_writers_host_is_preferred_while_it_is_suitable() {
-        let near = |all: &[CsView]| {
-            let all: Vec<&CsView> = all.iter().collect();
-            choose_near(&all, &POLICY, &|v| v.host_id == [1; 16], &mut random()).map(|v| v.cs.0)
-        };
-        let beside_others = |own: &[CsView]| near(&[own, &[view(8, 2, 0, 50), view(9, 3, 0, 50)]].concat());
-        assert_eq!(beside_others(&[view(1, 1, 0, 49)]), Some(1));
-        assert_eq!(beside_others(&[view(1, 1, 0, 30), view(2, 1, 1, 50), view(3, 1, 0, 50)]), Some(3));
-        assert_eq!(beside_others(&[view(1, 1, 0, 40)]), None, "it is too full");
-        assert_eq!(beside_others(&[view(1, 1, 1, 50)]), None, "it is on another tier");
-        assert_eq!(beside_others(&[]), None);
-        assert_eq!(near(&[view(1, 1, 0, 50), view(2, 1, 0, 50)]), None, "all are equally near");
     }
 
     #[test]

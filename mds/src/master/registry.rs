@@ -154,8 +154,8 @@ pub struct CsRegistry {
     pub grace: Duration,
     /// A shard without a heartbeat for longer counts as unreachable if somebody complains.
     pub silence_timeout: Duration,
-    /// Servers that may take new replicas. Kept for the allocations of one tick at most.
-    pub candidates: Option<Vec<CsView>>,
+    /// Grows whenever a server may have become able or unable to take new replicas.
+    version: u64,
     /// Servers that hold chunks newer than the state.
     ahead: SortedSet<CsId>,
     /// Servers that were dropped under this master.
@@ -185,7 +185,7 @@ impl CsRegistry {
             since: now,
             grace: GRACE,
             silence_timeout: wire::SILENCE_TIMEOUT,
-            candidates: None,
+            version: 0,
             ahead: SortedSet::new(),
             dropped_at: SortedMap::new(),
         }
@@ -196,9 +196,13 @@ impl CsRegistry {
         Servers { state: cx.state, registry: self, now: cx.now() }
     }
 
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
     /// A server holds a chunk that is newer than the state. Returns whether that is news.
     pub fn found_ahead(&mut self, cs: CsId) -> bool {
-        self.candidates = None;
+        self.version += 1;
         self.ahead.insert(cs)
     }
 
@@ -275,7 +279,7 @@ impl CsRegistry {
         self.admit(r, now)?;
         // In the grace time all come, and allocations that fail are tried again with the next tick.
         if !self.in_grace(now) {
-            self.candidates = None;
+            self.version += 1;
         }
         let server = self.servers.entry(r.cs).or_insert_with(|| Server::missing(now));
         server.contested_since = None;
@@ -383,7 +387,7 @@ impl CsRegistry {
     /// A connection is gone. Returns the CS if a session ended with it.
     pub fn disconnected(&mut self, conn: ConnId, now: Timestamp) -> Option<CsId> {
         let (cs, shard) = self.by_conn.remove(&conn)?;
-        self.candidates = None;
+        self.version += 1;
         let server = self.servers.get_mut(&cs)?;
         server.shards.remove(&shard);
         if server.missing_since.is_none() {
@@ -519,6 +523,7 @@ impl CsRegistry {
         };
         let rest = rest * (1 << (times - 1).min(4));
         server.slow = Some(SlowRest { until: now.after(rest), times, ended: false });
+        self.version += 1;
         SlowVerdict::Rests(rest)
     }
 
@@ -593,7 +598,7 @@ impl CsRegistry {
             self.by_conn.remove(&conn);
         }
         self.servers.remove(&cs);
-        self.candidates = None;
+        self.version += 1;
     }
 
     /// Counts a new replica as load until the next heartbeat reports the real one.
@@ -620,6 +625,12 @@ impl CsRegistry {
             load,
             leaving: record.draining,
         }
+    }
+
+    /// Writes a second, of which 64 KiB count as one more.
+    pub fn write_load(&self, cs: CsId) -> u64 {
+        let sessions = self.servers.get(&cs).into_iter().flat_map(|server| server.shards.values());
+        sessions.map(|session| session.rates.writes + (session.rates.write_bytes >> 16)).sum()
     }
 
     /// Space of the CS: the sum of its shards' parts.
@@ -785,9 +796,9 @@ mod tests {
     fn a_server_that_returns_is_a_candidate_at_once_except_in_the_grace_time() {
         let mut r = CsRegistry::new(at(0));
         for (ms, kept) in [(1999, true), (2000, false)] {
-            r.candidates = Some(Vec::new());
+            let version = r.version();
             r.register(ConnId(1), &registration(0, 5), at(ms)).unwrap();
-            assert_eq!(r.candidates.is_some(), kept);
+            assert_eq!(r.version() == version, kept);
         }
     }
 

@@ -4,41 +4,52 @@
 //! Chunks are looked at when something about them changed (their set, one of their servers), and by a slow scan of all
 //! chunks, which finds what no event reported. A change of a server may concern millions of chunks: these are read a
 //! part at a time ([`round`]). The state says what a chunk needs ([`RepairStep`]), [`crate::master::placement`] where; this
-//! module decides when, in which order ([`queue`]) and how many at a time ([`slots`]).
+//! module decides when, in which order ([`queue`]) and asks the [`Scheduler`] for slots. Data that is
+//! in no danger moves when the [`rebalancer`] says so.
 //!
 //! Invariants:
 //! - of the chunks that a shard leads, that with the fewest in-sync replicas is copied first, those in no danger last;
-//! - copies in progress, from a shard and to a server, stay within the limits; those held up by damage don't count;
+//! - copies in progress, from a shard and to a server, count in the scheduler, unless damage holds them up;
+//! - no chunk waits for a copy of a lower priority, neither for its slot nor as a relative;
 //! - a slot is taken only while a change that adds a learner is in flight and while a learner is being filled;
 //! - at most one change per chunk is in flight;
 //! - a primary is told again to fill a learner when it, its connection or the epoch changed, and every [`REMIND`].
 
 mod balance;
+mod census;
+mod convergence;
 mod families;
+mod heat;
+mod levels;
+mod moves;
+mod planner;
 mod progress;
 mod queue;
+mod rebalancer;
 mod round;
-mod slots;
+mod spread;
 
-pub use slots::Limits;
-
-use crate::master::placement::{self, CsView, Deviation};
+use crate::master::placement::{self, CsView, Deviation, Pool};
 use crate::master::registry::CsRegistry;
-use crate::state::{self, ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind};
-use balance::Balance;
+use crate::master::scheduler::{Priority, Scheduler, Source};
+use crate::master::servers::Servers;
+use crate::state::{
+    self, ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind, config,
+};
 use families::{Busy, Turns};
+use moves::{Launcher, Orders};
 use progress::Progress;
-use queue::{Queue, Source, Urgency};
+use queue::{Queue, Urgency};
+use rebalancer::Rebalancer;
 use roaring::RoaringTreemap;
 use round::Round;
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Timestamp};
-use slots::Slots;
 use std::collections::VecDeque;
 use std::time::Duration;
 use wire::data::MAX_REPLICAS;
 use wire::mds_api::{FailureDomain, RepairStat};
-use wire::{ChunkId, CsId, Epoch, Role};
+use wire::{ChunkId, CsId, Epoch, Feature, Role};
 
 /// Chunks looked at in one step.
 const LOOKS_PER_STEP: usize = 256;
@@ -75,18 +86,39 @@ pub struct World<'a> {
     pub servers: &'a SortedMap<CsId, CsView>,
     /// As [`placement::tiers`] tells.
     pub tiers: SortedSet<u8>,
-    /// Those that may take new replicas.
-    pub candidates: &'a [CsView],
+    /// Chooses among them.
+    pub pool: &'a Pool,
     pub now: Timestamp,
     pub offline_after: Duration,
-    pub limits: Limits,
+    /// Writable chunks of a family that one server should hold; 0: any number.
+    pub max_forks: usize,
     /// Balance begins when the used shares of two servers' space differ by more than this; 0: never.
     pub balance_margin: f64,
     /// False when too many servers are offline: then an administrator decides, and only returning replicas are filled.
     pub may_place: bool,
 }
 
-impl World<'_> {
+fn max_forks(state: &State) -> usize {
+    if state.level().has(Feature::ForkLimit) { state.config_number(config::MAX_FORKS) as usize } else { 0 }
+}
+
+impl<'a> World<'a> {
+    pub fn new(servers: Servers<'a>, pool: &'a Pool, may_place: bool) -> World<'a> {
+        let state = servers.state;
+        World {
+            state,
+            registry: servers.registry,
+            servers: pool.servers(),
+            tiers: pool.tiers(),
+            pool,
+            now: servers.now,
+            offline_after: servers.offline_after(),
+            max_forks: max_forks(state),
+            balance_margin: state.config_number(config::BALANCE_MARGIN_PERCENT) as f64 / 100.0,
+            may_place,
+        }
+    }
+
     fn views(&self, of: impl Iterator<Item = CsId>) -> Vec<&CsView> {
         of.filter_map(|cs| self.servers.get(&cs)).collect()
     }
@@ -226,7 +258,14 @@ impl World<'_> {
         };
         let best = placement::surplus(&set, &view.policy)?;
         let wished = wished.filter(|cs| view.role_of(*cs) == Some(Role::InSync) && after(*cs) <= after(best));
-        let cs = wished.unwrap_or(best);
+        let leaves_a_copyset = |cs: &CsId| {
+            let rest: Vec<CsId> = view.in_sync().filter(|other| other != cs).collect();
+            let copysets = self.pool.copysets(&view.policy, view.policy.normal.into());
+            copysets.is_some_and(|copysets| copysets.contains(&rest))
+        };
+        let cs = wished
+            .or_else(|| [best].into_iter().chain(view.in_sync()).find(leaves_a_copyset))
+            .unwrap_or(best);
         Some(if view.primary() == Some(cs) {
             SetAction::Drop { cs: vec![cs], force: false }
         } else {
@@ -262,6 +301,7 @@ pub enum Action {
 struct Fill {
     source: Source,
     learners: Vec<CsId>,
+    priority: Priority,
     epoch: Epoch,
     conn: ConnId,
     began: Timestamp,
@@ -275,7 +315,7 @@ pub struct Repair {
     queue: Queue,
     fills: SortedMap<ChunkId, Fill>,
     /// Changes in flight; those that add a learner with the slots they take.
-    proposed: SortedMap<ChunkId, Option<(Source, CsId)>>,
+    proposed: SortedMap<ChunkId, Option<(Source, CsId, Priority)>>,
     /// Chunks for which no (better) place was found: all, if more replicas are wanted than there are servers.
     homeless: RoaringTreemap,
     /// Goes through them when they are to be tried again.
@@ -285,7 +325,7 @@ pub struct Repair {
     /// The last shard that was considered for copies: the next step begins after it.
     last_source: Option<Source>,
     progress: Progress,
-    balance: Balance,
+    rebalancer: Rebalancer,
     turns: Turns,
     /// All chunks have been looked at since this mastership began.
     scanned: bool,
@@ -405,8 +445,32 @@ impl Repair {
         self.fills.remove(&chunk);
         self.held_up.remove(&chunk);
         self.homeless.remove(chunk.0);
-        self.balance.forget(chunk);
+        self.rebalancer.forget(chunk);
         self.turns.forget(chunk);
+    }
+
+    /// A file has got a chunk, which may be a fork.
+    pub fn forked(&mut self, chunk: ChunkId, state: &State) {
+        self.rebalancer.forked(chunk, max_forks(state), state);
+    }
+
+    /// A server has no space for a write to this chunk. Returns whether moves will change that.
+    pub fn make_room(
+        &mut self,
+        view: &ChunkView,
+        world: &World<'_>,
+        random: &mut dyn FnMut() -> u64,
+    ) -> bool {
+        self.rebalancer.make_room(view, world, random)
+    }
+
+    /// Replicated chunks that are known to be on other servers than those of a copyset.
+    pub fn outside_copysets(&self) -> u64 {
+        self.rebalancer.outside_copysets()
+    }
+
+    fn is_move(&self, chunk: ChunkId) -> bool {
+        self.rebalancer.moves().priority(chunk).is_some()
     }
 
     /// A change proposed from here was applied or refused.
@@ -444,13 +508,13 @@ impl Repair {
     /// Many a copy ends before the next step, so those that are about to begin count too.
     fn being_copied(&self) -> impl Iterator<Item = &ChunkId> {
         let begin = self.proposed.iter().filter(|(_, slots)| slots.is_some()).map(|(chunk, _)| chunk);
-        self.fills.keys().chain(begin).filter(|chunk| !self.balance.is_move(**chunk))
+        self.fills.keys().chain(begin).filter(|chunk| !self.is_move(**chunk))
     }
 
     /// Whether nothing is known that still has to be looked at or decided.
     pub fn has_settled(&self) -> bool {
         let is_all_read = self.news.is_empty() && self.queue.is_empty();
-        is_all_read && self.proposed.keys().all(|c| self.balance.is_move(*c))
+        is_all_read && self.proposed.keys().all(|c| self.is_move(*c))
     }
 
     fn is_idle(&self) -> bool {
@@ -476,7 +540,12 @@ impl Repair {
     }
 
     /// What to do now.
-    pub fn step(&mut self, world: &World<'_>, random: &mut dyn FnMut() -> u64) -> Vec<Action> {
+    pub fn step(
+        &mut self,
+        world: &World<'_>,
+        scheduler: &mut Scheduler,
+        random: &mut dyn FnMut() -> u64,
+    ) -> Vec<Action> {
         self.scan(world);
         self.read_news(world);
         self.try_homeless(world);
@@ -487,62 +556,73 @@ impl Repair {
             if self.proposed.contains_key(&chunk) {
                 continue; // looked at again when the change is done
             }
-            self.balance.review(chunk, world.state.chunk(chunk).as_ref(), world.now);
+            self.rebalancer.review(chunk, world);
             let plan = self.plan(chunk, world, random);
             actions.extend(self.begin(chunk, plan, world));
         }
-        self.hand_out_slots(world, random, &mut actions);
-        self.balance(world, random, &mut actions);
+        self.occupy(scheduler);
+        self.hand_out_slots(world, scheduler, random, &mut actions);
+        self.rebalance(world, scheduler, random, &mut actions);
         self.progress.set_busy(!self.is_idle(), world.now);
         actions
     }
 
-    /// Moves replicas from full servers to empty ones while nothing else is to be done.
-    fn balance(&mut self, world: &World<'_>, random: &mut dyn FnMut() -> u64, actions: &mut Vec<Action>) {
-        let is_in_order = |v: &CsView| match world.live(v.cs) {
-            Liveness::Active => !v.leaving && world.is_steady(v.cs) && !world.state.in_maintenance(v.cs),
-            Liveness::Inactive => false,
-            // Its replicas were replaced elsewhere.
-            Liveness::Offline => world.state.replica_count(v.cs) == 0,
-        };
-        self.balance.expire(world);
-        let all_there = || world.servers.values().all(is_in_order);
-        let calm = self.scanned && self.mending() == 0 && self.has_settled();
-        if world.balance_margin <= 0.0 || !calm || !world.may_place || !all_there() {
-            return;
-        }
-        let (mut slots, mut busy) = (self.slots(), self.busy_families(world));
+    fn rebalance(
+        &mut self,
+        world: &World<'_>,
+        scheduler: &mut Scheduler,
+        random: &mut dyn FnMut() -> u64,
+        actions: &mut Vec<Action>,
+    ) {
+        let is_calm = self.scanned && self.mending() == 0 && self.has_settled() && !scheduler.is_repairing();
         let (fills, proposed) = (&self.fills, &self.proposed);
-        let is_free = |chunk: ChunkId| !fills.contains_key(&chunk) && !proposed.contains_key(&chunk);
-        let moves = self.balance.step(world, &mut slots, &mut busy, &is_free, random);
-        for (chunk, to) in moves {
-            let Some(view) = world.state.chunk(chunk) else { continue };
-            if let Plan::Copy { change, source, target, .. } = copy_to(to, &view, Urgency::Balance, world) {
-                self.proposed.insert(chunk, Some((source, target)));
-                actions.push(Action::Propose(change));
+        let is_changing = &|chunk: ChunkId| fills.contains_key(&chunk) || proposed.contains_key(&chunk);
+        let mut launcher = Launcher { world, scheduler, is_changing, orders: Orders::default() };
+        self.rebalancer.step(&mut launcher, is_calm, random);
+        let Orders { copies, yields, skipped } = launcher.orders;
+        let view_of = |chunk| world.state.chunk(chunk).expect("the rebalancer has just seen it");
+        for (chunk, cs) in copies {
+            let view = view_of(chunk);
+            let slots = source_of(&view, world.registry).zip(self.rebalancer.moves().priority(chunk));
+            self.proposed.insert(chunk, slots.map(|(source, priority)| (source, cs, priority)));
+            actions.push(Action::Propose(SetChange {
+                chunk,
+                epoch: view.epoch,
+                action: SetAction::AddLearner { cs },
+            }));
+        }
+        for view in yields.into_iter().map(view_of) {
+            if let Some(cs) = view.primary().filter(|_| !self.proposed.contains_key(&view.chunk)) {
+                self.proposed.insert(view.chunk, None);
+                let action = SetAction::Yield { cs };
+                actions.push(Action::Propose(SetChange { chunk: view.chunk, epoch: view.epoch, action }));
             }
+        }
+        for neighbour in skipped.into_iter().flat_map(|chunk| families::neighbours(chunk, world.state)) {
+            self.look_at(neighbour, world.state);
         }
     }
 
-    /// The slots in use.
-    fn slots(&self) -> Slots {
-        let mut slots = Slots::default();
-        self.fills.values().filter(|f| !f.is_held_up).for_each(|f| slots.take(f.source, &f.learners));
-        self.proposed.values().flatten().for_each(|(source, target)| slots.take(*source, &[*target]));
-        slots
+    /// Tells the scheduler of the copies that run or are about to.
+    fn occupy(&self, scheduler: &mut Scheduler) {
+        for fill in self.fills.values().filter(|fill| !fill.is_held_up) {
+            scheduler.take(fill.priority, Some(fill.source), &fill.learners);
+        }
+        for (source, target, priority) in self.proposed.values().flatten() {
+            scheduler.take(*priority, Some(*source), &[*target]);
+        }
     }
 
     fn busy_families(&self, world: &World<'_>) -> Busy {
         let mut busy = Busy::default();
-        let goes_on = |fill: &Fill| !fill.is_held_up && world.now.since(fill.began) < families::MAX_COPY;
-        self.fills
-            .iter()
-            .filter(|(_, fill)| goes_on(fill))
-            .for_each(|(chunk, _)| busy.add(*chunk, world.state));
-        self.proposed
-            .iter()
-            .filter(|(_, slots)| slots.is_some())
-            .for_each(|(chunk, _)| busy.add(*chunk, world.state));
+        for (chunk, fill) in &self.fills {
+            if !fill.is_held_up && world.now.since(fill.began) < families::MAX_COPY {
+                busy.add(*chunk, fill.priority, world.state);
+            }
+        }
+        for (chunk, slots) in &self.proposed {
+            slots.inspect(|(.., priority)| busy.add(*chunk, *priority, world.state));
+        }
         busy
     }
 
@@ -553,11 +633,18 @@ impl Repair {
             SetAction::Remove { cs, .. } => Some(*cs),
             _ => None,
         };
+        let is_drained = leaver.is_some_and(|cs| world.is_leaving(cs));
+        let moves = self.rebalancer.moves();
         let will_move = |view: &ChunkView| {
-            self.fills.contains_key(&view.chunk)
-                || self.proposed.get(&view.chunk).is_some_and(Option::is_some)
-                || self.balance.is_planned(view.chunk)
-                || world.reason_to_move(view).is_some() && !self.homeless.contains(view.chunk.0)
+            let is_copied = self.fills.contains_key(&view.chunk)
+                || self.proposed.get(&view.chunk).is_some_and(Option::is_some);
+            match moves.priority(view.chunk).is_some() || moves.is_next(view.chunk) {
+                // A removal does not wait for the rebalancer.
+                true => !is_drained && (is_copied || moves.is_next(view.chunk)),
+                false => {
+                    is_copied || world.reason_to_move(view).is_some() && !self.homeless.contains(view.chunk.0)
+                }
+            }
         };
         let mut neighbours =
             families::neighbours(chunk, world.state).filter_map(|chunk| world.state.chunk(chunk));
@@ -614,10 +701,11 @@ impl Repair {
     fn hand_out_slots(
         &mut self,
         world: &World<'_>,
+        scheduler: &mut Scheduler,
         random: &mut dyn FnMut() -> u64,
         actions: &mut Vec<Action>,
     ) {
-        let (mut slots, mut busy) = (self.slots(), self.busy_families(world));
+        let mut busy = self.busy_families(world);
         let mut sources = self.queue.sources();
         let next = sources.partition_point(|source| Some(*source) <= self.last_source);
         sources.rotate_left(next);
@@ -628,12 +716,13 @@ impl Repair {
             }
             self.last_source = Some(source);
             for (urgency, next) in self.queue.next_waiting(source, TRIES_PER_SOURCE.min(tries)) {
-                if !slots.may_send(source, urgency, &world.limits) {
+                let priority = urgency.priority();
+                if !scheduler.may_send(source, priority) {
                     break; // and none that is less urgent
                 }
                 tries -= 1;
                 let is_changing = |chunk| self.proposed.contains_key(&chunk);
-                let may_go = self.queue.is_waiting(next) && !busy.holds_up(next, world.state);
+                let may_go = self.queue.is_waiting(next) && !busy.holds_up(next, priority, world.state);
                 let turn = may_go.then(|| {
                     self.turns.take(next, (source, urgency), &self.queue, &is_changing, world.state)
                 });
@@ -645,12 +734,12 @@ impl Repair {
                     Plan::Copy { change, source: from, target, urgency: now }
                         if (from, now) == (source, urgency) =>
                     {
-                        if slots.may_receive(target, urgency, &world.limits) {
-                            slots.take(source, &[target]);
-                            busy.add(chunk, world.state);
+                        if scheduler.may_receive(target, priority) {
+                            scheduler.take(priority, Some(source), &[target]);
+                            busy.add(chunk, priority, world.state);
                             self.turns.forget(chunk);
                             self.queue.remove(chunk);
-                            self.proposed.insert(chunk, Some((source, target)));
+                            self.proposed.insert(chunk, Some((source, target, priority)));
                             actions.push(Action::Propose(change));
                         } else {
                             self.queue.pass_over(source, next);
@@ -672,6 +761,7 @@ impl Repair {
         }
         let chunks = self.scan_round.go_on(SCAN_PER_STEP, |after| world.state.chunk_ids(after));
         for view in chunks.into_iter().filter_map(|chunk| world.state.chunk(chunk)) {
+            self.rebalancer.note(&view, world);
             let is_known = self.queue.contains(view.chunk)
                 || self.proposed.contains_key(&view.chunk)
                 || self.homeless.contains(view.chunk.0);
@@ -752,7 +842,11 @@ impl Repair {
     fn plan(&self, chunk: ChunkId, world: &World<'_>, random: &mut dyn FnMut() -> u64) -> Plan {
         let Some(view) = world.state.chunk(chunk) else { return Plan::Nothing };
         let change = |action| Plan::Change(SetChange { chunk, epoch: view.epoch, action });
-        let lost = lost_learners(&view, world);
+        let mut lost = lost_learners(&view, world);
+        if self.is_move(chunk) && view.in_sync().count() >= usize::from(view.policy.normal) {
+            // The removal of its server would wait for the copy, and then for another one.
+            lost.extend(view.with_role(Role::Learner).filter(|cs| world.is_leaving(*cs)));
+        }
         if !lost.is_empty() {
             return change(SetAction::Drop { cs: lost, force: false });
         }
@@ -785,7 +879,7 @@ impl Repair {
             None => move_closer(&view, world, is_unfillable, random),
             Some(RepairStep::Filling) => Plan::Fill(view),
             Some(RepairStep::Surplus) => {
-                let action = world.dismiss(&view, self.balance.leaver(chunk));
+                let action = world.dismiss(&view, self.rebalancer.moves().leaver(chunk));
                 // It is looked at again when the neighbour has been copied.
                 action
                     .filter(|action| !self.takes_a_lender(chunk, action, world))
@@ -861,7 +955,16 @@ impl Repair {
             let (chunk, epoch) = (view.chunk, view.epoch);
             let is_held_up = self.fills.get(&chunk).is_some_and(|f| f.epoch == epoch && f.is_held_up);
             let began = self.fills.get(&chunk).map_or(now, |fill| fill.began);
-            self.fills.insert(chunk, Fill { source, learners, epoch, conn, began, told_at: now, is_held_up });
+            let is_drained = |cs: CsId| state.cs(cs).is_some_and(|record| record.draining);
+            let priority = match self.rebalancer.moves().priority(chunk) {
+                _ if view.in_sync().count() < usize::from(view.policy.normal) => Priority::Repair,
+                Some(priority) if !view.in_sync().any(is_drained) => priority,
+                _ => Priority::Drain,
+            };
+            self.fills.insert(
+                chunk,
+                Fill { source, learners, priority, epoch, conn, began, told_at: now, is_held_up },
+            );
         }
     }
 }
@@ -890,21 +993,19 @@ fn new_place(view: &ChunkView, world: &World<'_>, random: &mut dyn FnMut() -> u6
     // Stale replicas on offline servers don't occupy a failure domain: they may never come back.
     let remains = |&&(cs, role): &&(CsId, Role)| role != Role::Stale || world.live(cs) != Liveness::Offline;
     let beside = world.views(view.replicas.iter().filter(remains).map(|r| r.0));
-    let is_new = |c: &&CsView| view.role_of(c.cs).is_none();
-    let mut candidates: Vec<&CsView> = world.candidates.iter().filter(is_new).collect();
-    if let Some(link) = world
-        .state
-        .base_link(view.chunk)
-        .filter(|link| link.stage == state::Stage::Coded && candidates.is_empty())
+    let is_new = |c: &CsView| view.role_of(c.cs).is_none();
+    if let Some(chosen) =
+        world.pool.replacement(&view.policy, view.policy.normal.into(), &beside, &is_new, random)
     {
-        // A small overlay guards a whole base, so it may use the margin of free space, as a lost fragment does.
-        let bytes = (u64::from(link.usage.extents) + 1) * wire::extents::EXTENT_BYTES;
-        let has_space =
-            |c: &&CsView| c.free_bytes > 2 * bytes && !c.leaving && world.live(c.cs) == Liveness::Active;
-        candidates.extend(world.servers.values().filter(is_new).filter(has_space));
+        return Some(families::place(view, chosen, &beside, &is_new, world));
     }
-    let chosen = placement::choose(&candidates, &view.policy, 1, 1, &beside, random)?;
-    Some(families::place(view, *chosen.first()?, &candidates, &beside, world.state))
+    // A small overlay guards a whole base, so it may use the margin of free space, as a lost fragment does.
+    let link = world.state.base_link(view.chunk).filter(|link| link.stage == state::Stage::Coded)?;
+    let bytes = (u64::from(link.usage.extents) + 1) * wire::extents::EXTENT_BYTES;
+    let has_space =
+        |c: &CsView| c.free_bytes > 2 * bytes && !c.leaving && world.live(c.cs) == Liveness::Active;
+    let candidates: Vec<&CsView> = world.servers.values().filter(|c| is_new(c) && has_space(c)).collect();
+    placement::choose(&candidates, &view.policy, 1, 1, &beside, random)?.pop()
 }
 
 /// Brings a chunk with all its replicas closer to its policy: first a replica is added, then the surplus one leaves. If
@@ -918,11 +1019,12 @@ fn move_closer(
     let Some(urgency) = world.reason_to_move(view) else { return Plan::Nothing };
     let set = world.views(view.in_sync());
     // A copy to one that its primary can't reach would fail again and again, and requests wait meanwhile.
-    let can_take = |c: &&CsView| {
+    let can_take = |c: &CsView| {
         view.role_of(c.cs).is_none() && !is_unfillable(c.cs) && !world.registry.rests(c.cs, world.now)
     };
-    let candidates: Vec<&CsView> = world.candidates.iter().filter(can_take).collect();
     if view.replicas.len() >= MAX_REPLICAS {
+        let candidates: Vec<&CsView> =
+            world.pool.candidates().filter(|c| world.pool.is_open(c) && can_take(c)).collect();
         let may_leave = set.len() > usize::from(view.policy.minimum)
             && placement::improves_by_leaving(&set, &candidates, &view.policy, random);
         let action = world.dismiss(view, None).filter(|_| may_leave);
@@ -930,10 +1032,10 @@ fn move_closer(
             Plan::Change(SetChange { chunk: view.chunk, epoch: view.epoch, action })
         });
     }
-    match placement::improve(&set, &candidates, &view.policy, random) {
+    match world.pool.improve(&set, &view.policy, &can_take, random) {
         Some((from, to)) => {
             let beside: Vec<&CsView> = set.iter().copied().filter(|v| v.cs != from).collect();
-            copy_to(families::place(view, to, &candidates, &beside, world.state), view, urgency, world)
+            copy_to(families::place(view, to, &beside, &can_take, world), view, urgency, world)
         }
         None => Plan::Homeless,
     }

@@ -65,6 +65,16 @@ impl Master {
             MdsRequest::Refresh { chunk, epoch, unreachable } => {
                 self.refresh(asker, chunk, epoch, unreachable, deadline, cx);
             }
+            MdsRequest::MakeRoom { chunk, epoch } => {
+                // With another set the write may succeed.
+                let view = cx.state.chunk(chunk).filter(|view| view.epoch == epoch);
+                match view.is_none_or(|view| self.make_room(&view, cx)) {
+                    true => cx.reply(asker, &MdsReply::Done),
+                    false => {
+                        cx.refuse(asker, Status::NoSpace, "no other chunk server can take the chunk".into())
+                    }
+                }
+            }
             MdsRequest::ReportBadReplica { .. } if self.refuse_as_old(asker, cx) => {}
             MdsRequest::ReportBadReplica { chunk, epoch, cs } => {
                 tracing::warn!(chunk = chunk.0, cs = cs.0, "bad_replica");
@@ -393,7 +403,7 @@ impl Master {
             let detail = format!("the license is {}", license.explained());
             return cx.refuse(asker, Status::NoSpace, detail);
         }
-        match allocation::place(&mut self.registry, client, file, &missing, cx) {
+        match allocation::place(&mut self.topology, &mut self.registry, client, file, &missing, cx) {
             Some(placements) => {
                 let op = Op::Allocate { file, lease, first, count, placements };
                 let command =
@@ -404,7 +414,7 @@ impl Master {
                 let request = MdsRequest::Allocate { client, file, lease, first, count };
                 self.await_servers(asker, request, deadline, cx);
             }
-            None => allocation::refuse(&self.registry, &mut self.events, asker, file, cx),
+            None => allocation::refuse(&self.topology, &self.registry, &mut self.events, asker, file, cx),
         }
     }
 
@@ -428,7 +438,8 @@ impl Master {
                 && *kind == FileKind::File
                 && self.license.lets_grow()
                 && !limits::has_quota(cx.state, *parent)
-                && let Some(placements) = allocation::place(&mut self.registry, *client, *parent, &[0], cx)
+                && let Some(placements) =
+                    allocation::place(&mut self.topology, &mut self.registry, *client, *parent, &[0], cx)
             {
                 *first = placements.into_iter().next().map_or_else(Vec::new, |p| p.replicas);
             }
@@ -458,7 +469,16 @@ impl Master {
         // Without places no files are made, and the client gets only the directory, in which it can remove many files with
         // one request. That is proposed all the same: a repeated request must find its first answer.
         let places = may_grow
-            .then(|| allocation::place(&mut self.registry, client, directory, &vec![0; files as usize], cx))
+            .then(|| {
+                allocation::place(
+                    &mut self.topology,
+                    &mut self.registry,
+                    client,
+                    directory,
+                    &vec![0; files as usize],
+                    cx,
+                )
+            })
             .flatten();
         let places = places.unwrap_or_default();
         let replicas = places.into_iter().map(|p| p.replicas).collect();

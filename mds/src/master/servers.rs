@@ -1,6 +1,6 @@
 //! The chunk servers at one moment: their records in the state together with what the registry has heard.
 
-use super::placement::CsView;
+use super::placement::{Availability, CsView, Pool};
 use super::registry::CsRegistry;
 use crate::report::space::{allocatable_bytes, coded_user_bytes};
 use crate::state::{Liveness, State, config};
@@ -8,12 +8,9 @@ use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
-use wire::CsId;
 use wire::cs_api::Space;
 use wire::mds_api::{CsInfo, FsStat};
-
-/// The load of a server that hardly gets new chunks while others can take them.
-pub const AVOIDED: u32 = 1 << 30;
+use wire::{CsId, Feature};
 
 /// How many chunk servers are in each state.
 pub struct Tally {
@@ -43,6 +40,25 @@ impl Margin {
     }
 }
 
+pub fn availability(
+    cs: CsId,
+    state: &State,
+    registry: &CsRegistry,
+    now: Timestamp,
+    offline_after: Duration,
+) -> Availability {
+    match registry.liveness(cs, now, offline_after) {
+        _ if state.in_maintenance(cs) => Availability::Closed,
+        Liveness::Offline => Availability::Gone,
+        // An earlier master has found it offline, and replaced its replicas.
+        Liveness::Inactive if state.replica_count(cs) == 0 => Availability::Gone,
+        Liveness::Inactive => Availability::Closed,
+        Liveness::Active if registry.is_slow(cs, now) || registry.is_old_copy() => Availability::Closed,
+        Liveness::Active if !registry.is_steady(cs, offline_after) => Availability::Avoided,
+        Liveness::Active => Availability::Open,
+    }
+}
+
 #[derive(Clone, Copy)]
 pub struct Servers<'a> {
     pub state: &'a State,
@@ -66,28 +82,45 @@ impl Servers<'_> {
 
     /// All chunk servers that have ever registered and were not dropped.
     pub fn views(&self) -> SortedMap<CsId, CsView> {
+        self.views_of(self.state.cs_list().map(|(cs, _)| cs)).map(|view| (view.cs, view)).collect()
+    }
+
+    fn views_of(&self, servers: impl Iterator<Item = CsId>) -> impl Iterator<Item = CsView> {
         let margin = Margin::of(self.state);
-        let there = self.state.cs_list().filter(|(_, record)| !record.dropped && record.shards > 0);
-        there
-            .map(|(cs, record)| {
-                let mut view = self.registry.view(cs, record);
-                view.margin_bytes = margin.bytes(view.total_bytes);
-                (cs, view)
-            })
-            .collect()
+        servers.filter_map(move |cs| {
+            let record = self.state.cs(cs).filter(|record| !record.dropped && record.shards > 0)?;
+            let mut view = self.registry.view(cs, record);
+            view.margin_bytes = margin.bytes(view.total_bytes);
+            Some(view)
+        })
+    }
+
+    /// What a [`Pool`] holds of these servers.
+    pub fn entries(
+        &self,
+        servers: impl Iterator<Item = CsId>,
+    ) -> impl Iterator<Item = (CsView, Availability)> {
+        let offline_after = self.offline_after();
+        self.views_of(servers).map(move |view| {
+            let availability = availability(view.cs, self.state, self.registry, self.now, offline_after);
+            (view, availability)
+        })
+    }
+
+    /// A new copy of all servers. The master keeps one up to date ([`super::topology`]).
+    pub fn pool(&self) -> Pool {
+        Pool::new(self.entries(self.state.cs_list().map(|(cs, _)| cs)), self.max_partners())
+    }
+
+    /// 0: there are no copysets.
+    pub fn max_partners(&self) -> usize {
+        let is_on = self.state.level().has(Feature::Copysets);
+        if is_on { self.state.config_number(config::MAX_PARTNERS) as usize } else { 0 }
     }
 
     /// Chunk servers that may take new replicas.
     pub fn candidates(&self) -> Vec<CsView> {
-        let may_take_more = |v: &CsView| self.may_take_more(v);
-        let mut candidates: Vec<CsView> = self.views().into_values().filter(may_take_more).collect();
-        // Without those that crash again and again there could be too few for new data.
-        candidates.iter_mut().filter(|v| !self.is_steady(v.cs)).for_each(|v| v.load = AVOIDED);
-        candidates
-    }
-
-    pub fn is_steady(&self, cs: CsId) -> bool {
-        self.registry.is_steady(cs, self.offline_after())
+        self.views().into_values().filter(|view| self.may_take_more(view)).collect()
     }
 
     pub fn may_take_more(&self, v: &CsView) -> bool {

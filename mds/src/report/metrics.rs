@@ -52,6 +52,8 @@ impl Report<'_, '_> {
         ] {
             f.gauge("cluster_repair_chunks", "Chunks to be copied", &[("state", state)], n);
         }
+        let outside = self.repair.outside_copysets();
+        f.gauge("cluster_chunks_outside_copysets", "Chunks whose servers are no copyset", &[], outside);
         f.counter("cluster_repair_copies", "Copies made under this master", &[], stat.repair.copies_total);
         f.gauge("cluster_physical_size_bytes", "Size of all chunk servers", &[], stat.fs.total_bytes);
         f.gauge("cluster_physical_free_bytes", "Free space of all chunk servers", &[], stat.fs.free_bytes);

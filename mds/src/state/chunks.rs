@@ -396,6 +396,11 @@ impl State {
         Box::new(self.on_cs.get(&cs).into_iter().flat_map(move |chunks| chunks_behind(chunks, after)))
     }
 
+    /// Whether a server has a replica of the chunk, of any role.
+    pub fn is_on(&self, cs: CsId, chunk: ChunkId) -> bool {
+        self.on_cs.get(&cs).is_some_and(|chunks| chunks.contains(chunk.0))
+    }
+
     /// With the fragments of coded chunks.
     pub fn replica_count(&self, cs: CsId) -> u64 {
         self.on_cs.get(&cs).map_or(0, RoaringTreemap::len) + self.fragment_count(cs)

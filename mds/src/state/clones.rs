@@ -40,6 +40,12 @@ impl State {
         own.into_iter().chain(self.sharers(chunk)).collect()
     }
 
+    /// Whether a file that is no snapshot has the chunk, and so may write to it or fork it.
+    pub fn is_writable(&self, chunk: ChunkId) -> bool {
+        let own = self.data.chunks.get(chunk).map(|record| record.file);
+        own.into_iter().chain(self.sharers(chunk)).any(|file| !self.is_frozen(file))
+    }
+
     /// Whether a client has the file open for writing.
     pub fn is_written(&self, file: FileId) -> bool {
         self.inode(file).is_ok_and(|inode| inode.leases().iter().any(|lease| lease.mode == LeaseMode::Write))

@@ -9,6 +9,8 @@ pub const SLOW_TIMEOUT_MS: &str = "mds.wd.slow_tout";
 pub const MAX_OFFLINE_CS_HOSTS: &str = "mds.wd.max_offline_cs_hosts";
 pub const FILL_MARGIN_PERCENT: &str = "mds.alloc.fill_margin";
 pub const FREE_SPACE_MARGIN_MB: &str = "mds.alloc.free_space_margin";
+pub const MAX_PARTNERS: &str = "mds.alloc.max_partners";
+pub const MAX_FORKS: &str = "mds.alloc.max_forks";
 pub const COPIES_FROM_SHARD: &str = "mds.repl.max_fills";
 pub const COPIES_TO_SERVER: &str = "mds.repl.max_incoming";
 pub const MOVES: &str = "mds.repl.max_moves";
@@ -59,6 +61,25 @@ pub(super) const KEYS: &[Key] = &[
         most: 1 << 20,
         unit: "MB",
         meaning: "Like mds.alloc.fill_margin, in MB and at most a quarter of the server's space. The larger applies.",
+    },
+    Key {
+        name: MAX_FORKS,
+        level: FeatureLevel::L7,
+        default: 16,
+        least: 0,
+        most: 10_000,
+        unit: "clones, 0 = no limit",
+        meaning: "A chunk server holds one chunk of a template for at most this many clones that have written to it.",
+    },
+    Key {
+        name: MAX_PARTNERS,
+        level: FeatureLevel::L7,
+        default: 12,
+        least: 0,
+        most: 100,
+        unit: "chunk servers, 0 = no limit",
+        meaning: "A chunk server shares its chunks with at most this many others. Fewer make data loss rarer, more make \
+        rebuilds faster.",
     },
     Key {
         name: LEASE_TIMEOUT_MS,

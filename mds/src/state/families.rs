@@ -89,16 +89,18 @@ impl State {
     }
 
     /// The servers that hold near relatives of a chunk in the shard that the chunk would be in, those of the nearest
-    /// first. With repetitions.
-    pub fn homes_of_relatives(&self, chunk: ChunkId) -> impl Iterator<Item = CsId> + '_ {
+    /// first. With repetitions. Only relatives that the primary has too can lend their extents.
+    pub fn homes_of_relatives(&self, chunk: ChunkId, primary: CsId) -> impl Iterator<Item = CsId> + '_ {
         let [mut before, mut after] = self.relatives(chunk);
         let pairs =
             (0..REACH).map(move |_| [before.next(), after.next()]).take_while(|pair| *pair != [None; 2]);
-        pairs.flatten().flatten().flat_map(move |relative| {
-            let replicas =
-                self.data.chunks.get(relative).into_iter().flat_map(|record| record.replicas.iter());
-            replicas.map(|(cs, _)| cs).filter(move |cs| self.is_same_shard(*cs, chunk, relative))
-        })
+        pairs.flatten().flatten().filter(move |relative| self.is_on(primary, *relative)).flat_map(
+            move |relative| {
+                let replicas =
+                    self.data.chunks.get(relative).into_iter().flat_map(|record| record.replicas.iter());
+                replicas.map(|(cs, _)| cs).filter(move |cs| self.is_same_shard(*cs, chunk, relative))
+            },
+        )
     }
 
     fn is_same_shard(&self, cs: CsId, one: ChunkId, other: ChunkId) -> bool {

@@ -25,6 +25,10 @@ pub enum Sabotage {
     NeverWaitForServers,
     /// A write fails at once for lack of space, although its front end can't tell the guest why.
     NeverWaitForSpace,
+    /// The master lets a write to a full chunk server fail, although other servers could take its chunk.
+    NeverMakeRoom,
+    /// A discard takes all blocks of a shared chunk for holes.
+    DiscardSkipsShared,
     /// Clients trust their leases forever.
     TrustOldLeases,
     /// A client may continue a lost lease even if somebody else has written since.

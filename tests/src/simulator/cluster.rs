@@ -80,6 +80,7 @@ pub struct Cluster {
     /// [`Options::tenants`]
     pub(super) has_tenants: bool,
     pub(super) upgrade: super::upgrade::Upgrade,
+    pub(super) shard_capacity_bytes: u64,
 }
 
 /// A request of the administrator whose answer nobody waits for.
@@ -176,6 +177,7 @@ impl Cluster {
             disaster: Default::default(),
             has_tenants: options.tenants,
             upgrade: Default::default(),
+            shard_capacity_bytes: 1 << 30,
         }
     }
 
@@ -211,7 +213,7 @@ impl Cluster {
         }
     }
 
-    fn filled_by(&self, host: HostId) -> Filled {
+    pub(super) fn filled_by(&self, host: HostId) -> Filled {
         let stats = self.world.node::<CsShard>(host).map(CsShard::stats).unwrap_or_default();
         Filled {
             catch_ups: stats.catch_ups,
@@ -351,7 +353,7 @@ impl Cluster {
                 dir: format!("shard{shard}"),
                 journal_path: format!("shard{shard}/journal"),
                 journal_bytes: 4 << 20,
-                capacity_bytes: 1 << 30,
+                capacity_bytes: self.shard_capacity_bytes,
                 data_segments: shards::Segments::ONE,
                 sharers: 1, // Each has a disk of its own.
                 map_cache_bytes: 20 << 10,
@@ -718,6 +720,11 @@ impl Cluster {
             ("net.silence.timeout", SILENCE_MS),
         ] {
             self.configure(key, value)?;
+        }
+        // So that the faults meet copysets and the spreading of forks, for which the defaults need more servers and clones.
+        if (8..=9).contains(&self.cs.len()) && self.upgrade.stamp.level.has(wire::Feature::Copysets) {
+            self.configure("mds.alloc.max_partners", 4)?;
+            self.configure("mds.alloc.max_forks", 1)?;
         }
         for (name, value) in [("replicas", "3:2"), ("chunk-size", "1M")] {
             let (name, value) = (name.to_string(), value.to_string());

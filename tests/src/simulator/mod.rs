@@ -33,6 +33,7 @@ mod mds_disks;
 pub mod mutants;
 pub mod near;
 mod outages;
+pub mod placement;
 mod plan;
 mod play;
 mod prober;

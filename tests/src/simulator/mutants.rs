@@ -55,6 +55,8 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (LaneIgnoresLimits, Quick, Scenario(super::limits_are_held), 1),
     (NeverWaitForServers, Quick, Scenario(super::outages::guest_waits), 1),
     (NeverWaitForSpace, Quick, Scenario(super::outages::guest_waits), 1),
+    (NeverMakeRoom, Quick, Scenario(|seed| super::placement::clones_fill_the_cluster(seed, 6, 32)), 1),
+    (DiscardSkipsShared, Quick, Scenario(super::placement::clones_are_trimmed), 1),
     (WriterKeepsGeneration, Quick, Scenario(super::guests::guests_keep_their_disks), 1),
     (RollbackKeepsGeneration, Quick, Scenario(super::guests::guests_keep_their_disks), 1),
     (HandoverKeepsGeneration, Quick, Scenario(super::guests::guests_migrate_on_mounts), 1),

@@ -70,6 +70,9 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("groups-are-forked-ahead", super::relatives::groups_are_forked_ahead),
     ("fork-passes-checkpoint", super::relatives::fork_passes_checkpoint),
     ("fork-is-late", super::relatives::fork_is_late),
+    ("clones-are-trimmed", super::placement::clones_are_trimmed),
+    ("clones-spread", |seed| super::placement::clones_spread(seed, 12, 40)),
+    ("clones-fill-the-cluster", |seed| super::placement::clones_fill_the_cluster(seed, 6, 32)),
     ("guest-floods-hard-disks", super::hard_disks::guest_floods_hard_disks),
 ];
 

@@ -9,5 +9,6 @@ mod lanes;
 mod limits;
 mod mutants;
 mod near;
+mod placement;
 mod scenarios;
 mod seeds;

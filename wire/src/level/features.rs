@@ -44,6 +44,9 @@ features! {
     L7 SharedCapacity "a shard that holds more than its share of the capacity";
     L7 SteppedRollbacks "rolling back or discarding a tree in several log entries";
     L7 Tenants "telling a tenant's snapshots and attributes from the administrator's";
+    L7 Copysets "limiting the partners of a chunk server";
+    L7 ForkLimit "spreading the clones of a template";
+    L7 MakeRoom "waiting for a full chunk server to shed data";
     L7 WaitReports "reporting the files whose requests wait";
     L7 WhatIf "what-if";
     L7 WriterGenerations "a writer generation or a handover";

@@ -60,7 +60,7 @@ crate::variant_levels! {
         L4: Properties(inner), Snapshot(inner), Locks(inner), Trash(inner), Usage(inner), Posix(inner), Adopt,
             Mirror(inner);
         L5: Coding(inner);
-        L7: Waiting, Owner(inner), WhatIf(inner);
+        L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom;
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,

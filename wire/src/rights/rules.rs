@@ -115,7 +115,7 @@ impl MdsRequest {
             | R::RevokeStat { file, .. } => Demand::reads(file),
             R::Open { client, file, mode: LeaseMode::Read | LeaseMode::Look, .. }
             | R::Share { client, file, .. } => Demand::reads(file).by(client),
-            R::Refresh { chunk, .. } => Demand { chunk: Some(*chunk), ..Demand::of(CLIENT) },
+            R::Refresh { chunk, .. } | R::MakeRoom { chunk, .. } => Demand { chunk: Some(*chunk), ..Demand::of(CLIENT) },
 
             R::Open { client, file, mode: LeaseMode::Write, .. } | R::SetAttr { client, file, .. }
             | R::Create { client, parent: file, .. } | R::Unlink { client, parent: file, .. }

@@ -47,6 +47,7 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(WhatIfRequest: Plan(_), Paths(_)),
         variants!(WhatIfReply: Page(_), Paths(_)),
         variants!(Fate: WritesWait, WritesStall, Unavailable, Lost),
+        variants!(MdsRequest: MakeRoom { chunk, epoch }),
     ];
     lists.concat()
 }

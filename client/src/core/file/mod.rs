@@ -39,7 +39,7 @@ pub use forks::AfterWrite;
 pub use handover::{Need, OwnerState};
 pub use lease::{Grant, Lease};
 pub use locks::Blocks;
-pub use maps::{Claim, Route};
+pub use maps::{Access, Claim, Route};
 pub use name::Name;
 pub use record::lost_in_crash;
 pub use table::{Files, NOT_OPEN, OnLeaseLost};

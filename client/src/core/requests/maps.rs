@@ -320,6 +320,27 @@ impl Kind for Refresh {
     }
 }
 
+/// A chunk server had no space for a part. Asks the MDS to move data away, and lets the part wait if it will.
+pub struct MakeRoom {
+    pub file: FileId,
+    pub chunk: ChunkId,
+    pub epoch: Epoch,
+    pub part: u64,
+}
+
+impl Kind for MakeRoom {
+    type Wait = Answer;
+
+    fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
+        task.ask(cx, MdsRequest::MakeRoom { chunk: self.chunk, epoch: self.epoch }, Answer)
+    }
+
+    fn resume(&mut self, cx: &mut Context, _: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
+        transfers::lacks_space(cx, self.part, ended.result::<MdsReply>().is_ok());
+        done(())
+    }
+}
+
 /// A part has read `data` without a lease, so the chunk may now belong to a clone, or have another primary. Checks that its
 /// map is unchanged.
 pub struct ConfirmMap {

@@ -152,6 +152,7 @@ kinds! {
     maps::FetchMaps "fetch-maps" file,
     maps::KnowMaps "know-maps" file,
     maps::ListChunks "list-chunks" file,
+    maps::MakeRoom "make-room" file,
     maps::Refresh "refresh-map" file,
     measure::Account "account-space" file,
     measure::Measure "measure-space" file,

@@ -13,11 +13,12 @@ pub use table::{Pieces, Transfers, join};
 use self::part::{Part, PartWait};
 use super::actions::Action;
 use super::context::Context;
-use super::file::{NOT_OPEN, Route};
+use super::file::{Access, NOT_OPEN, Route};
 use super::requests::{RequestId, fork, loss, maps, spawn};
 use crate::data::attempt::{Attempt, End, Loss, Owner, Report};
 use crate::error::{ClientError, Result};
 use crate::wait;
+use shards::sabotage::{Sabotage, on};
 use shards::{BLOCK_BYTES, Buf, BufMut, Timestamp};
 use std::ops::Range;
 use std::time::Duration;
@@ -118,7 +119,11 @@ pub fn run(cx: &mut Context, id: u64) {
         return f.maps.await_lease(id);
     };
     part.wait = PartWait::Map;
-    match f.maps.route(file, index, id, (&part.job).into(), grant.mode == LeaseMode::Write) {
+    // Guests trim their free space again and again, most of which is a hole in their template too.
+    let is_shared = f.maps.get(index).is_some_and(|map| !map.belongs_to(file));
+    let probes = matches!(part.job, Job::Zero) && is_shared && !part.needs_fork;
+    let access = if probes { Access::Read } else { (&part.job).into() };
+    match f.maps.route(file, index, id, access, grant.mode == LeaseMode::Write) {
         Route::Wait => {}
         Route::Fetch => spawn(cx, maps::FetchMaps::new(file, index)),
         Route::Allocate => spawn(cx, maps::Allocate::new(file, index)),
@@ -136,12 +141,12 @@ pub fn run(cx: &mut Context, id: u64) {
             let end_in_chunk = u64::from(part.offset) + u64::from(part.len);
             let attempt = Attempt {
                 owner: Owner::Part(id),
-                job: part.job.clone(),
+                job: if probes { Job::Find } else { part.job.clone() },
                 map,
                 written,
                 lease: grant.id,
                 offset: part.offset,
-                len: part.len,
+                len: if probes { part.len.min(MAX_FIND_BYTES as u32) } else { part.len },
                 trace: TraceId::new(cx.session.client().unwrap_or_default(), part.transfer),
                 is_traced: cx.traces.is_on(),
                 is_read_only: grant.mode != LeaseMode::Write,
@@ -167,6 +172,9 @@ pub fn attempted(cx: &mut Context, report: Report) {
     cx.counters.stats.retries += u64::from(matches!(report.end, End::Lost { .. } | End::Refused(_)));
     let cs = part.primary;
     match report.end {
+        End::Done(blocks) if matches!((&part.job, &report.attempt.job), (Job::Zero, Job::Find)) => {
+            probed(cx, id, &blocks)
+        }
         End::Done(data) => succeeded(cx, id, data),
         End::Refused(status) => refused(cx, id, status),
         End::Damaged(why) => damaged(cx, id, &why),
@@ -190,6 +198,24 @@ pub fn attempted(cx: &mut Context, report: Report) {
 
 fn answered(transfers: &mut Transfers, id: u64) -> &mut Part {
     transfers.part(id).expect("its attempt has just ended")
+}
+
+/// A discard has learnt which of its first blocks hold data in the shared chunk. It skips the holes before them.
+fn probed(cx: &mut Context, id: u64, blocks: &[u8]) {
+    if !cx.session.is_sure(cx.io.now()) {
+        // Another client may have forked the chunk and written there.
+        return cx.transfers.await_session(id);
+    }
+    let part = answered(cx.transfers, id);
+    let holes =
+        blocks.iter().take_while(|has_data| **has_data == 0 || on(Sabotage::DiscardSkipsShared)).count();
+    let bytes = part.len.min((holes * BLOCK_BYTES) as u32);
+    part.needs_fork = holes < blocks.len() || holes == 0;
+    if bytes == part.len {
+        return end(cx, id, Ok(Buf::empty()));
+    }
+    (part.offset, part.len) = (part.offset + bytes, part.len - bytes);
+    run(cx, id);
 }
 
 fn refused(cx: &mut Context, id: u64, status: Status) {
@@ -225,18 +251,28 @@ fn refused(cx: &mut Context, id: u64, status: Status) {
             refresh(cx, id, Vec::new());
         }
         Status::IoError | Status::ShuttingDown => refresh(cx, id, vec![cs]),
-        Status::NoSpace => match wait::after_refusal(status, cx.policy.on_no_space) {
-            Some(reason) => {
-                let why = part.last_error.clone();
-                retry_later(cx, id, reason, why);
-            }
-            None => end(cx, id, Err(ClientError::refused(Status::NoSpace, ""))),
-        },
+        Status::NoSpace if cx.session.level().has(wire::Feature::MakeRoom) => {
+            let request = maps::MakeRoom { file, chunk: part.chunk(), epoch: part.epoch(), part: id };
+            part.reason = WaitReason::NoSpace;
+            spawn(cx, request);
+        }
+        Status::NoSpace => lacks_space(cx, id, false),
         _ => {
             let detail = part.last_error.clone();
             tracing::error!(chunk = %part.chunk(), detail, "part_failed");
             end(cx, id, Err(ClientError::refused(status, detail)));
         }
+    }
+}
+
+/// A chunk server has no space for a part. `comes_soon`: the MDS is moving data away.
+pub fn lacks_space(cx: &mut Context, id: u64, comes_soon: bool) {
+    let Some(why) = cx.transfers.part(id).map(|part| part.last_error.clone()) else { return };
+    match wait::after_refusal(Status::NoSpace, cx.policy.on_no_space)
+        .or(comes_soon.then_some(WaitReason::NoSpace))
+    {
+        Some(reason) => retry_later(cx, id, reason, why),
+        None => end(cx, id, Err(ClientError::refused(Status::NoSpace, ""))),
     }
 }
 

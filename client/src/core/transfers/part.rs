@@ -43,6 +43,8 @@ pub struct Part {
     pub(super) lease: LeaseId,
     pub(super) busy_answers: u32,
     pub(super) bad_sums: u32,
+    /// Of a discard in a shared chunk: whether the range is known to hold data, so that the chunk has to be forked.
+    pub(super) needs_fork: bool,
 }
 
 impl Part {
@@ -75,6 +77,7 @@ impl Part {
             lease: LeaseId(0),
             busy_answers: 0,
             bad_sums: 0,
+            needs_fork: false,
         }
     }
 

@@ -7,9 +7,10 @@
 //! could mix other contents into them.
 
 use super::jobs::{Jobs, Task};
-use super::{World, lack_of_domains, placed, places};
-use crate::master::placement::{self, CsView, Deviation};
+use super::{World, candidates, lack_of_domains, placed, places};
+use crate::master::placement::{CsView, Deviation};
 use crate::master::registry::CsRegistry;
+use crate::master::scheduler::{Priority, Scheduler};
 use crate::master::servers::Servers;
 use crate::server::Context;
 use crate::state::{
@@ -34,8 +35,7 @@ const MAX_TODO: usize = 10_000;
 /// The pause between scans is a quarter of `mds.encode.after`, within these limits.
 const MIN_SCAN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_SCAN_PAUSE: Duration = Duration::from_secs(10);
-/// Jobs of one shard that move data, and that only measure.
-const JOBS_PER_SHARD: usize = 2;
+/// Jobs of one shard that move no data.
 const MEASURES_PER_SHARD: usize = 16;
 /// Relatives on each side of a chunk whose base it may share.
 const REACH: usize = 16;
@@ -50,7 +50,7 @@ pub(super) struct ConvertTask {
 }
 
 impl ConvertTask {
-    fn only_measures(&self) -> bool {
+    pub fn only_measures(&self) -> bool {
         matches!(self.link.stage, Stage::Coded | Stage::Unconfirmed)
     }
 }
@@ -119,8 +119,10 @@ fn reason_to_thaw(chunk: ChunkId, link: Link, state: &State) -> Option<bool> {
 }
 
 impl Converter {
-    pub fn has_work(&self) -> bool {
-        !self.todo.is_empty()
+    pub fn occupy(&self, scheduler: &mut Scheduler, registry: &CsRegistry) {
+        self.proposed
+            .values()
+            .for_each(|conn| scheduler.take(Priority::Coding, registry.shard_at(*conn), &[]));
     }
 
     fn add(&mut self, chunk: ChunkId) {
@@ -199,7 +201,7 @@ impl Converter {
         let domain = state.policy(file)?.domain;
         if let Wish::Coded(encoding) = state.wish_of_file(file) {
             progress.encoding = Some(encoding);
-            progress.obstacle = lack_of_domains(encoding, domain, &World::new(servers).candidates);
+            progress.obstacle = lack_of_domains(encoding, domain, &candidates(servers));
         }
         if state.recovery().is_some() {
             progress.obstacle = Some("nothing is sealed until the recovery is finished".into());
@@ -223,19 +225,32 @@ impl Converter {
     }
 
     /// Looks at the next chunks of the list, which take turns.
-    pub fn work(&mut self, world: &World<'_>, jobs: &mut Jobs, cx: &mut Context<'_>) {
+    pub fn work(
+        &mut self,
+        world: &World<'_>,
+        jobs: &mut Jobs,
+        scheduler: &mut Scheduler,
+        cx: &mut Context<'_>,
+    ) {
         let later = self.todo.range(self.looked_at..).filter(|chunk| **chunk != self.looked_at);
         let earlier = self.todo.iter().take_while(|chunk| **chunk <= self.looked_at);
         for chunk in later.chain(earlier).take(LOOKS_PER_TICK).copied().collect::<Vec<_>>() {
             self.looked_at = chunk;
-            if !jobs.is_busy(chunk) && self.look(chunk, world, jobs, cx) == Outlook::Done {
+            if !jobs.is_busy(chunk) && self.look(chunk, world, jobs, scheduler, cx) == Outlook::Done {
                 self.todo.remove(&chunk);
                 self.hurried.remove(&chunk);
             }
         }
     }
 
-    fn look(&mut self, chunk: ChunkId, world: &World<'_>, jobs: &mut Jobs, cx: &mut Context<'_>) -> Outlook {
+    fn look(
+        &mut self,
+        chunk: ChunkId,
+        world: &World<'_>,
+        jobs: &mut Jobs,
+        scheduler: &mut Scheduler,
+        cx: &mut Context<'_>,
+    ) -> Outlook {
         let (state, registry) = (cx.state, world.servers.registry);
         let writer = self.proposed.remove(&chunk);
         let Some(view) = state.chunk(chunk) else { return Outlook::Done };
@@ -250,7 +265,9 @@ impl Converter {
         let Some(shard) = shard.filter(|_| !jobs.is_paused(chunk, cx.now())) else {
             return self.later(chunk);
         };
-        let Some(link) = link else { return self.look_at_replicated(&view, shard.1, world, jobs, cx) };
+        let Some(link) = link else {
+            return self.look_at_replicated(&view, shard.1, world, jobs, scheduler, cx);
+        };
         if let Some(is_outgrown) = reason_to_thaw(chunk, link, state) {
             if !has_room_to_thaw(&view, link, world) {
                 return self.later(chunk);
@@ -271,7 +288,8 @@ impl Converter {
                 Conversion::Seal { base: link.base, encoding, places, min_blocks: min_blocks(state) }
             }
             Stage::Coded if self.seen.get(&chunk).is_none_or(|seen| seen.is_settled) => return Outlook::Done,
-            _ if !self.has_slot(shard.1, task.only_measures(), jobs) => return Outlook::Again,
+            _ if task.only_measures() && !may_measure(shard.1, jobs) => return Outlook::Again,
+            _ if !task.only_measures() && !may_convert(shard.1, world, scheduler) => return Outlook::Again,
             Stage::Coded | Stage::Unconfirmed => Conversion::Measure,
             // The replicas give their blocks up only to a base that has all its redundancy.
             Stage::Attaching if state.base(link.base).is_some_and(|record| world.is_whole(record)) => {
@@ -282,6 +300,10 @@ impl Converter {
         };
         if let Some(seen) = self.seen.get_mut(&chunk) {
             seen.is_settled = link.stage == Stage::Coded;
+        }
+        // A seal has had its slot since it was proposed.
+        if !task.only_measures() && link.stage != Stage::Sealing {
+            scheduler.take(Priority::Coding, registry.shard_at(shard.1), &[]);
         }
         let set = registry.chunk_set(&view, state);
         jobs.start(
@@ -299,24 +321,13 @@ impl Converter {
         if self.hurried.contains(&chunk) { Outlook::Again } else { Outlook::Done }
     }
 
-    fn has_slot(&self, conn: ConnId, only_measures: bool, jobs: &Jobs) -> bool {
-        let is_alike =
-            |task: &&Task| matches!(task, Task::Convert(task) if task.only_measures() == only_measures);
-        let running = jobs.at(conn).filter(is_alike).count();
-        match only_measures {
-            true => running < MEASURES_PER_SHARD,
-            false => {
-                running + self.proposed.values().filter(|writer| **writer == conn).count() < JOBS_PER_SHARD
-            }
-        }
-    }
-
     fn look_at_replicated(
         &mut self,
         view: &ChunkView,
         conn: ConnId,
         world: &World<'_>,
         jobs: &mut Jobs,
+        scheduler: &mut Scheduler,
         cx: &mut Context<'_>,
     ) -> Outlook {
         let (state, chunk) = (cx.state, view.chunk);
@@ -347,7 +358,7 @@ impl Converter {
             {
                 return Outlook::Again;
             }
-            None if !self.has_slot(conn, false, jobs) => return Outlook::Again,
+            None if !may_convert(conn, world, scheduler) => return Outlook::Again,
             None => match place(view, encoding, world, cx) {
                 Some(servers) => ChunkStep::Seal { parity: encoding.parity, servers },
                 None => return self.later(chunk),
@@ -356,6 +367,7 @@ impl Converter {
         let seals = matches!(step, ChunkStep::Seal { .. });
         if jobs.propose(chunk, CodingOp::Chunk { chunk, epoch: view.epoch, step }, cx) && seals {
             self.proposed.insert(chunk, conn);
+            scheduler.take(Priority::Coding, world.servers.registry.shard_at(conn), &[]);
         }
         Outlook::Again
     }
@@ -445,6 +457,15 @@ impl Converter {
     }
 }
 
+fn may_measure(conn: ConnId, jobs: &Jobs) -> bool {
+    let measures = |task: &&Task| matches!(task, Task::Convert(task) if task.only_measures());
+    jobs.at(conn).filter(measures).count() < MEASURES_PER_SHARD
+}
+
+fn may_convert(conn: ConnId, world: &World<'_>, scheduler: &Scheduler) -> bool {
+    world.servers.registry.shard_at(conn).is_some_and(|source| scheduler.may_send(source, Priority::Coding))
+}
+
 /// The base of a relative, if the chunk has not outgrown it or a later one.
 fn base_to_share(chunk: ChunkId, relative: ChunkId, encoding: Encoding, state: &State) -> Option<ChunkId> {
     let link =
@@ -455,14 +476,15 @@ fn base_to_share(chunk: ChunkId, relative: ChunkId, encoding: Encoding, state: &
 
 fn has_room_to_thaw(view: &ChunkView, link: Link, world: &World<'_>) -> bool {
     let bytes = u64::from(link.usage.base_blocks.next_multiple_of(EXTENT_BLOCKS)) * BLOCK_BYTES as u64;
-    view.in_sync().all(|cs| world.views.get(&cs).is_some_and(|server| server.room_bytes() >= bytes))
+    view.in_sync().all(|cs| world.view(cs).is_some_and(|server| server.room_bytes() >= bytes))
 }
 
 /// A server for each fragment, each in a failure domain of its own.
 fn place(view: &ChunkView, encoding: Encoding, world: &World<'_>, cx: &mut Context<'_>) -> Option<Vec<CsId>> {
-    let (candidates, count) = (world.candidates.iter().collect::<Vec<&CsView>>(), encoding.fragments());
-    let mut chosen = placement::choose(&candidates, &view.policy, count, count, &[], &mut || cx.io.random())?;
-    let set: Vec<&CsView> = chosen.iter().filter_map(|cs| world.views.get(cs)).collect();
+    let (pool, count) = (world.pool, encoding.fragments());
+    let is_open = |view: &CsView| pool.is_open(view);
+    let mut chosen = pool.place(&view.policy, (count, count), &[], &is_open, &mut || cx.io.random())?;
+    let set = pool.views(&chosen);
     // The emptiest servers are chosen first, and would get all the reads.
     chosen.rotate_left(cx.io.random() as usize % count);
     (Deviation::of(&set, &view.policy).shared == 0).then_some(chosen)

@@ -1,14 +1,16 @@
 //! Keeps the fragments of all bases complete and where their policy wants them: rebuilds lost and damaged ones, moves
-//! those of servers that leave or are full, and has each verified once in a period of the scrub.
+//! those of servers that leave, are full or are no copyset,
+//! and has each verified once in a period of the scrub.
 //!
 //! Invariants:
-//! - the bases that can spare the fewest fragments come first;
+//! - bases come in the order of their priorities, and those that can spare the fewest fragments first;
 //! - a fragment moves for any other reason only while its base is whole, and one at a time.
 
 use super::balance::Balance;
 use super::jobs::{Jobs, Task};
 use super::{World, is_up, placed};
 use crate::master::placement::{self, CsView, Deviation};
+use crate::master::scheduler::{Priority, Scheduler};
 use crate::master::servers::Servers;
 use crate::server::Context;
 use crate::state::{BaseRecord, CodingOp, Fragment, FragmentStep, Liveness, NO_SERVER, State, config};
@@ -31,6 +33,13 @@ const MAX_USERS: usize = 32;
 
 pub(super) struct RebuildTask {
     on: CsId,
+    priority: Priority,
+}
+
+impl RebuildTask {
+    pub fn priority(&self) -> Priority {
+        self.priority
+    }
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -62,6 +71,20 @@ impl<'a> Subject<'a> {
         self.spare == i32::from(self.record.parity)
     }
 
+    fn servers(&self) -> Vec<CsId> {
+        self.record.fragments.iter().map(|fragment| fragment.cs).collect()
+    }
+
+    fn priority(&self, world: &World<'_>) -> Priority {
+        let set = world.pool.views(&self.servers());
+        let deviation = Deviation::of(&set, &self.policy).within(&world.pool.tiers(), &self.policy);
+        match () {
+            () if !self.is_whole() => Priority::Repair,
+            () if deviation != Deviation::default() => Priority::Drain,
+            () => Priority::Rebalance,
+        }
+    }
+
     fn fragments(&self) -> impl Iterator<Item = (ChunkId, &'a Fragment)> + use<'a> {
         (self.id.0..).map(ChunkId).zip(&self.record.fragments)
     }
@@ -78,8 +101,8 @@ impl<'a> Subject<'a> {
 
 #[derive(Default)]
 pub(super) struct Rebuilder {
-    /// Bases to look at, by how many fragments they can spare.
-    todo: SortedMap<i32, SortedSet<ChunkId>>,
+    /// Bases to look at, by their priorities and by how many fragments they can spare.
+    todo: SortedMap<(Priority, i32), SortedSet<ChunkId>>,
     changed: SortedSet<ChunkId>,
     /// Fragments to verify, and whether their data is to be read.
     doubted: SortedMap<ChunkId, bool>,
@@ -96,10 +119,6 @@ pub(super) struct Rebuilder {
 }
 
 impl Rebuilder {
-    pub fn has_work(&self) -> bool {
-        !self.todo.is_empty() || !self.doubted.is_empty()
-    }
-
     pub fn look_at(&mut self, base: ChunkId) {
         if self.changed.len() < MAX_TODO {
             self.changed.insert(base);
@@ -143,7 +162,8 @@ impl Rebuilder {
         fragments.into_iter().for_each(|id| _ = self.doubted.entry(id).or_insert(false));
     }
 
-    pub fn scan(&mut self, servers: Servers<'_>, is_calm: bool, cx: &mut Context<'_>) {
+    pub fn scan(&mut self, world: &World<'_>, is_calm: bool, cx: &mut Context<'_>) {
+        let servers = world.servers;
         let (state, now) = (servers.state, servers.now);
         let mut bases: Vec<ChunkId> = std::mem::take(&mut self.changed).into_iter().collect();
         self.add_doubts(&bases, servers);
@@ -160,20 +180,17 @@ impl Rebuilder {
         if bases.is_empty() {
             return;
         }
-        let views = servers.views();
-        let tiers = placement::tiers(&views);
-        self.balance.measure(&views, is_calm && views.values().all(|view| !view.leaving), servers);
+        self.balance.measure(world, is_calm);
         for subject in bases.into_iter().filter_map(|id| Subject::of(id, servers)) {
-            let fragments = &subject.record.fragments;
-            let set: Vec<&CsView> = fragments.iter().filter_map(|fragment| views.get(&fragment.cs)).collect();
-            let needs_work = !subject.is_whole()
-                || fragments
-                    .iter()
-                    .any(|fragment| fragment.next.is_some() || self.balance.is_too_full(fragment.cs))
-                || Deviation::of(&set, &subject.policy).within(&tiers, &subject.policy)
-                    != Deviation::default();
-            if needs_work && self.todo.get(&subject.spare).is_none_or(|todo| todo.len() < MAX_TODO) {
-                self.todo.entry(subject.spare).or_default().insert(subject.id);
+            let key = (subject.priority(world), subject.spare);
+            let moves =
+                |fragment: &Fragment| fragment.next.is_some() || self.balance.is_too_full(fragment.cs);
+            let needs_work = key.0 < Priority::Rebalance
+                || subject.record.fragments.iter().any(moves)
+                || self.balance.is_on()
+                    && world.pool.is_outside_copysets(&subject.policy, &subject.servers());
+            if needs_work && self.todo.get(&key).is_none_or(|todo| todo.len() < MAX_TODO) {
+                self.todo.entry(key).or_default().insert(subject.id);
             }
         }
     }
@@ -203,14 +220,17 @@ impl Rebuilder {
         &mut self,
         world: &World<'_>,
         jobs: &mut Jobs,
+        scheduler: &mut Scheduler,
         found: &SortedMap<ChunkId, CsId>,
         cx: &mut Context<'_>,
     ) {
-        let all = self.todo.iter().flat_map(|(spare, bases)| bases.iter().map(|base| (*spare, *base)));
-        for (spare, base) in all.take(LOOKS_PER_TICK).collect::<Vec<_>>() {
+        let all = self.todo.iter().flat_map(|(key, bases)| bases.iter().map(|base| (*key, *base)));
+        for (key, base) in all.take(LOOKS_PER_TICK).collect::<Vec<_>>() {
             let subject = Subject::of(base, world.servers);
-            if subject.is_none_or(|subject| self.look(&subject, world, jobs, found, cx) == Outlook::Done) {
-                self.todo.entry(spare).or_default().remove(&base);
+            if subject
+                .is_none_or(|subject| self.look(&subject, world, jobs, scheduler, found, cx) == Outlook::Done)
+            {
+                self.todo.entry(key).or_default().remove(&base);
             }
         }
         self.todo.retain(|_, bases| !bases.is_empty());
@@ -222,7 +242,7 @@ impl Rebuilder {
             });
             let place = place.filter(|(_, cs)| world.is_up(*cs));
             if place.is_none_or(|(subject, cs)| {
-                !jobs.is_busy(id) && start(&subject, id, cs, is_deep, world, jobs, cx)
+                !jobs.is_busy(id) && start(&subject, id, cs, is_deep, world, jobs, scheduler, cx)
             }) {
                 self.doubted.remove(&id);
             }
@@ -235,6 +255,7 @@ impl Rebuilder {
         subject: &Subject<'_>,
         world: &World<'_>,
         jobs: &mut Jobs,
+        scheduler: &mut Scheduler,
         found: &SortedMap<ChunkId, CsId>,
         cx: &mut Context<'_>,
     ) -> Outlook {
@@ -255,20 +276,22 @@ impl Rebuilder {
                 (Some(next), _) if !world.is_up(next) => Some(FragmentStep::Move { to: None }),
                 _ if !is_readable || jobs.is_paused(id, cx.now()) => None,
                 (Some(next), _) => {
-                    waits |= !start(subject, id, next, true, world, jobs, cx);
+                    waits |= !start(subject, id, next, true, world, jobs, scheduler, cx);
                     None
                 }
                 (None, _) if fragment.is_damaged && world.is_up(fragment.cs) => {
                     // Its server may be full or failing, so other ones are tried now and then.
-                    let is_leaving = world.views.get(&fragment.cs).is_some_and(|view| view.leaving);
+                    let is_leaving = world.view(fragment.cs).is_some_and(|view| view.leaving);
                     let tries_another =
                         !is_changing && (is_leaving || jobs.failures(id) % (2 * MAX_TRIES) == MAX_TRIES);
-                    let to = tries_another.then(|| new_place(subject, id, world, jobs, cx).ok()).flatten();
-                    waits |= to.is_none() && !start(subject, id, fragment.cs, true, world, jobs, cx);
+                    let to =
+                        tries_another.then(|| new_place(subject, id, world, scheduler, cx).ok()).flatten();
+                    waits |=
+                        to.is_none() && !start(subject, id, fragment.cs, true, world, jobs, scheduler, cx);
                     to.map(|to| FragmentStep::Move { to: Some(to) })
                 }
-                (None, _) if !is_changing && is_lost(subject, fragment.cs, world.servers) => {
-                    let to = new_place(subject, id, world, jobs, cx);
+                (None, _) if !is_changing && is_lost(subject, fragment.cs, world) => {
+                    let to = new_place(subject, id, world, scheduler, cx);
                     waits |= to == Err(Outlook::Again);
                     to.ok().map(|to| FragmentStep::Move { to: Some(to) })
                 }
@@ -280,8 +303,8 @@ impl Rebuilder {
         let is_quiet = subject
             .fragments()
             .all(|(id, f)| f.next.is_none() && !jobs.is_busy(id) && !jobs.is_paused(id, cx.now()));
-        if subject.is_whole() && is_quiet && world.servers.may_place() {
-            waits |= self.move_closer(subject, world, jobs, cx) == Outlook::Again;
+        if subject.is_whole() && is_quiet && world.may_place {
+            waits |= self.move_closer(subject, world, jobs, scheduler, cx) == Outlook::Again;
         }
         if waits { Outlook::Again } else { Outlook::Done }
     }
@@ -291,21 +314,20 @@ impl Rebuilder {
         subject: &Subject<'_>,
         world: &World<'_>,
         jobs: &mut Jobs,
+        scheduler: &mut Scheduler,
         cx: &mut Context<'_>,
     ) -> Outlook {
-        let set: Vec<&CsView> =
-            subject.record.fragments.iter().filter_map(|f| world.views.get(&f.cs)).collect();
-        let elsewhere: Vec<&CsView> = world.candidates.iter().filter(|view| !subject.uses(view.cs)).collect();
-        let free: Vec<&CsView> =
-            elsewhere.iter().copied().filter(|view| has_slot(subject, view.cs, world, jobs)).collect();
-        if free.is_empty() && !elsewhere.is_empty() {
-            return Outlook::Again;
-        }
-        let better = placement::improve(&set, &free, &subject.policy, &mut || cx.io.random());
-        let bytes = subject.bytes_of_fragment();
-        if let Some((from, to)) =
-            better.or_else(|| self.balance.next_move(&set, &free, &subject.policy, bytes, cx.now()))
-        {
+        let (set, policy, priority) = (subject.servers(), &subject.policy, subject.priority(world));
+        let (bytes, random) = (subject.bytes_of_fragment(), &mut || cx.io.random());
+        let better = world.pool.improve(&world.pool.views(&set), policy, &|_| true, random);
+        let step = better.or_else(|| self.balance.next_move(&set, policy, bytes, world, scheduler, random));
+        if let Some((from, to)) = step {
+            let priority = if better.is_some() { priority } else { Priority::Rebalance };
+            if !scheduler.may_receive(to, priority) {
+                return Outlook::Again;
+            }
+            scheduler.take(priority, None, &[to]);
+            self.balance.move_begins(from, to, bytes, cx.now());
             let (fragment, _) =
                 subject.fragments().find(|(_, fragment)| fragment.cs == from).expect("it is of the set");
             jobs.propose(
@@ -320,7 +342,7 @@ impl Rebuilder {
     pub fn ended(
         &mut self,
         id: ChunkId,
-        RebuildTask { on }: RebuildTask,
+        RebuildTask { on, .. }: RebuildTask,
         end: JobEnd,
         jobs: &mut Jobs,
         cx: &mut Context<'_>,
@@ -338,7 +360,9 @@ impl Rebuilder {
                     );
                     cx.log_event("CS", Severity::Info, message);
                 }
-                self.balance.move_ended(on, cx.now());
+                if moves {
+                    self.balance.move_ended(on, cx.now());
+                }
                 (moves || fragment.is_damaged).then_some(FragmentStep::Rebuilt { on, is_damaged: false })
             }
             JobEnd::Incomplete if !moves || fragment.cs == NO_SERVER => {
@@ -373,21 +397,14 @@ fn loss_text(base: ChunkId, state: &State) -> String {
 }
 
 /// Whether a fragment is not waited for. A base without redundancy waits only for hosts in maintenance.
-fn is_lost(subject: &Subject<'_>, cs: CsId, servers: Servers<'_>) -> bool {
+fn is_lost(subject: &Subject<'_>, cs: CsId, world: &World<'_>) -> bool {
+    let servers = world.servers;
     let is_leaving = servers.state.cs(cs).is_none_or(|record| record.draining);
-    servers.may_place()
+    world.may_place
         && !is_up(servers, cs)
         && (is_leaving
             || servers.liveness(cs) == Liveness::Offline
             || subject.spare <= 0 && !servers.state.in_maintenance(cs))
-}
-
-fn has_slot(subject: &Subject<'_>, cs: CsId, world: &World<'_>, jobs: &Jobs) -> bool {
-    let key = if subject.is_whole() { config::MOVES } else { config::COPIES_TO_SERVER };
-    let conns = world.servers.registry.conns_of(cs);
-    let running =
-        conns.into_iter().flat_map(|conn| jobs.at(conn)).filter(|task| matches!(task, Task::Rebuild(_)));
-    (running.count() as u64) < world.servers.state.config_number(key)
 }
 
 /// A server for a lost fragment. Unlike new data, it may use the margin of free space: a full cluster still rebuilds.
@@ -395,26 +412,25 @@ fn new_place(
     subject: &Subject<'_>,
     id: ChunkId,
     world: &World<'_>,
-    jobs: &Jobs,
+    scheduler: &Scheduler,
     cx: &mut Context<'_>,
 ) -> Result<CsId, Outlook> {
     let others = subject.fragments().filter(|(other, _)| *other != id);
     let servers = others.map(|(_, fragment)| fragment.next.unwrap_or(fragment.cs));
-    let beside: Vec<&CsView> = servers
-        .filter(|cs| !is_lost(subject, *cs, world.servers))
-        .filter_map(|cs| world.views.get(&cs))
-        .collect();
-    let is_free = |view: &&CsView| !subject.uses(view.cs) && !cx.state.is_to_delete(view.cs, id);
-    let mut candidates: Vec<&CsView> = world.candidates.iter().filter(is_free).collect();
-    if candidates.is_empty() {
-        let has_space = |view: &&CsView| view.free_bytes > 2 * subject.bytes_of_fragment() && !view.leaving;
-        candidates.extend(
-            world.views.values().filter(is_free).filter(has_space).filter(|view| world.is_up(view.cs)),
-        );
-    }
-    let chosen = placement::choose(&candidates, &subject.policy, 1, 1, &beside, &mut || cx.io.random())
-        .ok_or(Outlook::Done)?;
-    if has_slot(subject, chosen[0], world, jobs) { Ok(chosen[0]) } else { Err(Outlook::Again) }
+    let beside: Vec<&CsView> =
+        servers.filter(|cs| !is_lost(subject, *cs, world)).filter_map(|cs| world.view(cs)).collect();
+    let (state, policy, random) = (cx.state, &subject.policy, &mut || cx.io.random());
+    let is_free = |view: &CsView| !subject.uses(view.cs) && !state.is_to_delete(view.cs, id);
+    let chosen = world.pool.replacement(policy, subject.record.fragments.len(), &beside, &is_free, random);
+    let within_margins = || {
+        let has_space = |view: &CsView| view.free_bytes > 2 * subject.bytes_of_fragment() && !view.leaving;
+        let all = world.pool.servers().values();
+        let candidates: Vec<&CsView> =
+            all.filter(|view| is_free(view) && has_space(view) && world.is_up(view.cs)).collect();
+        placement::choose(&candidates, policy, 1, 1, &beside, random)?.pop()
+    };
+    let chosen = chosen.or_else(within_margins).ok_or(Outlook::Done)?;
+    if scheduler.may_receive(chosen, Priority::Repair) { Ok(chosen) } else { Err(Outlook::Again) }
 }
 
 /// Returns false if the server has no slot.
@@ -425,15 +441,21 @@ fn start(
     is_deep: bool,
     world: &World<'_>,
     jobs: &mut Jobs,
+    scheduler: &mut Scheduler,
     cx: &mut Context<'_>,
 ) -> bool {
     let registry = world.servers.registry;
-    let Some(conn) = registry.conn_for(on, id).filter(|_| has_slot(subject, on, world, jobs)) else {
+    // A fragment that a reader suspects may be damaged, so it does not wait for the rebalancer.
+    let is_suspect = is_deep && subject.servers().contains(&on);
+    let priority =
+        subject.priority(world).min(if is_suspect { Priority::Drain } else { Priority::Rebalance });
+    let Some(conn) = registry.conn_for(on, id).filter(|_| scheduler.may_receive(on, priority)) else {
         return false;
     };
+    scheduler.take(priority, None, &[on]);
     let placed = placed(subject.id, cx.state, registry).expect("the base is complete");
     let (fragment, is_urgent) = ((id.0 - subject.id.0) as u8, subject.spare <= 0);
     let command = |job| CodingCommand::Rebuild { job, placed, fragment, is_deep, is_urgent };
-    jobs.start(id, (on, conn), Task::Rebuild(RebuildTask { on }), command, cx);
+    jobs.start(id, (on, conn), Task::Rebuild(RebuildTask { on, priority }), command, cx);
     true
 }

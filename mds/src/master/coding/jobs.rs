@@ -5,6 +5,7 @@
 use super::chunks::ConvertTask;
 use super::fragments::RebuildTask;
 use crate::master::registry::CsRegistry;
+use crate::master::scheduler::{Priority, Scheduler};
 use crate::server::{Context, Waiter};
 use crate::state::{CodingOp, Command, Internal};
 use shards::sorted::SortedMap;
@@ -62,6 +63,16 @@ impl Jobs {
     /// The jobs of one shard.
     pub fn at(&self, conn: ConnId) -> impl Iterator<Item = &Task> {
         self.running.values().filter(move |job| job.conn == conn).map(|job| &job.task)
+    }
+
+    pub fn occupy(&self, scheduler: &mut Scheduler, registry: &CsRegistry) {
+        for job in self.running.values() {
+            match &job.task {
+                Task::Convert(task) if task.only_measures() => {}
+                Task::Convert(_) => scheduler.take(Priority::Coding, registry.shard_at(job.conn), &[]),
+                Task::Rebuild(task) => scheduler.take(task.priority(), None, &[job.cs]),
+            }
+        }
     }
 
     /// Forgets applied proposals, and the jobs of shards that have lost their session: they have dropped them.

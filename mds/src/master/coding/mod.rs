@@ -16,8 +16,9 @@ mod jobs;
 pub mod needs;
 pub mod requests;
 
-use super::placement::{self, CsView};
+use super::placement::{self, CsView, Pool};
 use super::registry::CsRegistry;
+use super::scheduler::Scheduler;
 use super::servers::Servers;
 use crate::server::{Asker, Context};
 use crate::state::{BaseRecord, Liveness, NO_SERVER, Refusal, State};
@@ -38,16 +39,14 @@ const VERIFIED_BY_NEW_MASTER: usize = 64;
 /// The chunk servers at one moment.
 struct World<'a> {
     servers: Servers<'a>,
-    views: SortedMap<CsId, CsView>,
-    /// Those that may take new data.
-    candidates: Vec<CsView>,
+    pool: &'a Pool,
+    /// As [`Servers::may_place`].
+    may_place: bool,
 }
 
-impl<'a> World<'a> {
-    fn new(servers: Servers<'a>) -> World<'a> {
-        let views = servers.views();
-        let is_fit = |view: &&CsView| servers.may_take_more(view) && servers.is_steady(view.cs);
-        World { candidates: views.values().filter(is_fit).cloned().collect(), views, servers }
+impl World<'_> {
+    fn view(&self, cs: CsId) -> Option<&CsView> {
+        self.pool.servers().get(&cs)
     }
 
     fn is_up(&self, cs: CsId) -> bool {
@@ -57,6 +56,12 @@ impl<'a> World<'a> {
     fn is_whole(&self, record: &BaseRecord) -> bool {
         record.fragments.iter().all(|fragment| self.is_up(fragment.cs) && !fragment.is_damaged)
     }
+}
+
+/// The servers that may take fragments. It reads all, for an administrator's question.
+fn candidates(servers: Servers<'_>) -> Vec<CsView> {
+    let pool = servers.pool();
+    pool.candidates().filter(|view| pool.is_open(view)).cloned().collect()
 }
 
 fn is_up(servers: Servers<'_>, cs: CsId) -> bool {
@@ -150,26 +155,33 @@ pub struct Coding {
 }
 
 impl Coding {
+    /// Tells the scheduler of the jobs that run or are about to.
+    pub fn occupy(&mut self, scheduler: &mut Scheduler, registry: &CsRegistry, cx: &Context<'_>) {
+        self.jobs.review(registry, cx);
+        self.jobs.occupy(scheduler, registry);
+        self.converter.occupy(scheduler, registry);
+    }
+
     /// `is_calm`: no replica is being repaired.
-    pub fn tick(&mut self, registry: &CsRegistry, is_calm: bool, cx: &mut Context<'_>) {
-        let servers = registry.servers(cx);
-        if !cx.state.level().has(Feature::ErasureCoding)
-            || registry.is_old_copy()
-            || registry.in_grace(servers.now)
-        {
+    pub fn tick(
+        &mut self,
+        (pool, may_place): (&Pool, bool),
+        scheduler: &mut Scheduler,
+        registry: &CsRegistry,
+        is_calm: bool,
+        cx: &mut Context<'_>,
+    ) {
+        if !cx.state.level().has(Feature::ErasureCoding) {
             return;
         }
         if cx.state.recovery().is_none() {
             self.found.clear();
         }
-        self.jobs.review(registry, cx);
+        let world = World { servers: registry.servers(cx), pool, may_place };
         self.converter.scan(registry, cx);
-        self.rebuilder.scan(servers, is_calm, cx);
-        if self.converter.has_work() || self.rebuilder.has_work() {
-            let world = World::new(servers);
-            self.rebuilder.work(&world, &mut self.jobs, &self.found, cx);
-            self.converter.work(&world, &mut self.jobs, cx);
-        }
+        self.rebuilder.scan(&world, is_calm && !scheduler.is_repairing(), cx);
+        self.rebuilder.work(&world, &mut self.jobs, scheduler, &self.found, cx);
+        self.converter.work(&world, &mut self.jobs, scheduler, cx);
     }
 
     pub fn base_changed(&mut self, base: ChunkId) {

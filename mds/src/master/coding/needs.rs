@@ -1,6 +1,6 @@
 //! What the fragments on a server mean for its maintenance and its removal. Nothing here changes anything.
 
-use super::{World, is_up};
+use super::{candidates, is_up};
 use crate::master::servers::Servers;
 use crate::state::Fragment;
 use wire::{ChunkId, CsId};
@@ -29,7 +29,7 @@ pub fn unreadable_without<'a>(
 
 /// The fragments on a server that no other one can take, because each has a fragment of the same base or is unfit.
 pub fn without_place(cs: CsId, servers: Servers<'_>) -> u64 {
-    let (state, candidates) = (servers.state, World::new(servers).candidates);
+    let (state, candidates) = (servers.state, candidates(servers));
     let held = state.fragments_on(cs).filter_map(|fragment| state.base_with(fragment));
     let stuck = held.filter(|(_, record, nth)| {
         let is_used = |other: CsId| record.fragments.iter().any(|fragment| fragment.cs == other);

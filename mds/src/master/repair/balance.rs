@@ -1,404 +1,308 @@
-//! Balance: moves replicas from full servers to empty ones when nothing is to be repaired.
+//! Moves replicas from full servers to empty ones. Each tier is balanced by itself. Balancing begins when levels differ by
+//! more than a margin and ends when they differ by a fifth of it, so small differences are left alone.
 //!
-//! The level of a server is the used share of its space; each tier is balanced by itself. Balance begins when levels
-//! differ by more than a margin and ends when they differ by a fifth of it, so small differences are left alone.
-//!
-//! New replicas leave a margin of space free on each server. If no server of a tier has more than that, those with less
-//! than half of it give replicas to other tiers: what they hold would soon have no room to grow. Replicas return when
+//! New replicas leave a margin of space free on each server. One that has less *sheds* data, whatever else is going on. If
+//! no server of its tier has room, it does so only below half of the margin, and also to other tiers. Replicas return when
 //! there is more than the whole margin, so none goes to and fro.
 //!
 //! Invariants:
-//! - a replica moves from a server above the mean level to one below it, if this ends at most half a replica above the
-//!   mean and the two differ by more than [`WORTH_IT`] replicas. So every move brings the levels closer (the sum of
-//!   their squared distances from the mean falls), no data moves twice, and moves end;
-//! - the chunks of a family move together, one after the other, and count as one replica of their size;
-//! - a copy of a chunk whose relatives are unknown shares no data with them, so it may take more than its replica frees.
-//!   It is only made if the source is fuller than the target by that factor, or has less than its margin free: otherwise
-//!   balance would fill the cluster all by itself;
-//! - reports of space are late: until they include a move for certain ([`SETTLE`]), its target may hold the replica
-//!   already and its source may have deleted it. A target is judged by the most it may hold, a source by the least;
-//! - a chunk is never farther from its policy after a move than before, except for the tier if that is full.
+//! - the two servers of a move differ by more than [`WORTH_IT`] times its size. So every move brings the levels closer (the
+//!   sum of their squared distances from the mean falls), and moves end;
+//! - without copysets, a replica moves from above the mean to below it, and so only once. With them it moves to a
+//!   neighbouring copyset, and leaves them only if its server is full or [`FAR_ABOVE`] the mean;
+//! - a family moves together if that pays. Otherwise it is split between the branches of its writable chunks;
+//! - a move takes at most [`MAX_GROWTH`] times what it frees, unless the source is full. A chunk whose relatives are unknown
+//!   moves only if the source is fuller than the target by the factor that it grows. Otherwise balancing would fill the
+//!   cluster all by itself.
 
-use super::families::Busy;
-use super::queue::Urgency;
-use super::slots::Slots;
-use super::{World, source_of};
-use crate::master::placement::{CsView, Deviation};
-use crate::state::{ChunkView, Liveness};
+use super::levels::{Cost, Level, ReplicaSize};
+use super::moves::{is_movable, keeps_policy};
+use super::planner::{FEW_BRANCHES, Planner, has_set};
+use crate::master::scheduler::Priority;
+use crate::state::ChunkView;
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
-use wire::data::MAX_REPLICAS;
-use wire::{ChunkId, CsId, Feature, Role};
+use wire::{ChunkId, CsId};
 
-/// A finished move still counts for this long, until the reports of both servers include it.
-const SETTLE: Duration = Duration::from_secs(5);
-/// Chunks looked at in one step.
-const LOOKS_PER_STEP: usize = 256;
-/// Chunks of one server tried for one target.
-const LOOKS_PER_PAIR: usize = 32;
+/// Chunks of one server that are tried for one move.
+const LOOKS_PER_MOVE: usize = 32;
+/// The emptiest servers that are tried for one chunk.
+const MAX_TARGETS: usize = 32;
 /// A server is left alone for [`REST`] after this many of its chunks could not move.
 const VAIN_LOOKS: usize = 2048;
+/// A look at a chunk with copysets counts as so many: a server has few, and the chunks of each fare alike.
+const LOOKS_PER_COPYSET: usize = 32;
 const REST: Duration = Duration::from_secs(60);
-/// Balance ends when the levels differ by this part of the margin.
+/// Balancing ends when the levels differ by this part of the margin.
 const STOP_AT: f64 = 0.2;
-/// A move pays if the levels differ by this many replicas. At 1 it would only swap them, and the size of a replica is
-/// an estimate.
+/// A move pays if the levels differ by this many times its size. At 1 it would only swap them, and sizes are estimates.
 const WORTH_IT: f64 = 1.5;
-
-/// No further family is chosen while so many chunks wait for their moves.
-const MAX_PLANNED: usize = 256;
-/// Relatives on each side of a chunk that move with it.
-const MAX_RELATIVES: usize = 2048;
-/// Planned moves are given up if none begins for this long: the replicas that have moved stay on both servers meanwhile.
-const PLAN_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// A replica that is being moved.
-#[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Move {
-    pub from: CsId,
-    pub to: CsId,
-    freed_bytes: u64,
-    taken_bytes: u64,
-    ended: Option<Timestamp>,
-}
-
-/// A server as the balancer sees it.
-#[derive(Clone, Copy, PartialEq, Debug)]
-struct Level {
-    cs: CsId,
-    reported: f64,
-    /// The least and the most that may be used, bytes.
-    least: f64,
-    most: f64,
-    total: f64,
-    margin: f64,
-    /// It gives no replica away while less than this is used.
-    keeps: f64,
-    /// The average size of a replica there, if the tier is being balanced.
-    replica: f64,
-    /// How many times as much its replicas take on other servers, on average; more than 1 if clones share data.
-    growth: f64,
-    /// Some chunks may be known to move without growing.
-    keeps_sharing: bool,
-}
-
-/// What the moves that its heartbeats may not show yet do to one server.
-#[derive(Clone, Copy, Default)]
-struct Flow {
-    freed_bytes: u64,
-    taken_bytes: u64,
-}
-
-impl Level {
-    fn of(view: &CsView, flow: Flow, has_room: bool, world: &World<'_>) -> Level {
-        let reported = view.total_bytes.saturating_sub(view.free_bytes) as f64;
-        let total = view.total_bytes.max(1) as f64;
-        let (cs, margin) = (view.cs, view.margin_bytes as f64);
-        let keeps = if has_room { 0.0 } else { total - margin / 2.0 };
-        let (least, most) =
-            ((reported - flow.freed_bytes as f64).max(0.0), reported + flow.taken_bytes as f64);
-        let growth = 1.0 + world.registry.space(cs).shared_bytes as f64 / reported.max(1.0);
-        let keeps_sharing = world.state.level().has(Feature::ChunkFamilies);
-        Level { cs, reported, least, most, total, margin, keeps, replica: 0.0, growth, keeps_sharing }
-    }
-
-    fn least_share(&self) -> f64 {
-        self.least / self.total
-    }
-
-    fn most_share(&self) -> f64 {
-        self.most / self.total
-    }
-
-    /// It gives replicas only to servers below this level.
-    fn gives_below(&self, keeps_sharing: bool) -> f64 {
-        let is_short = self.least + self.margin > self.total;
-        self.least_share() / if is_short || keeps_sharing { 1.0 } else { self.growth }
-    }
-
-    fn gives(&self) -> bool {
-        self.least > self.keeps
-    }
-}
+const MAX_GROWTH: f64 = 2.0;
+/// In margins. Convergence fills a server to one margin above the mean, so it undoes no move.
+pub const FAR_ABOVE: f64 = 2.0;
 
 #[derive(Default)]
 pub struct Balance {
-    moves: SortedMap<ChunkId, Move>,
-    /// Moves of families that have not begun, and when the last one did.
-    planned: SortedMap<ChunkId, Move>,
-    progressed_at: Timestamp,
     /// Tiers that are being balanced.
-    active: SortedMap<u8, bool>,
+    active: SortedSet<u8>,
     /// Servers without a chunk that could move: failed tries, and until when they are left alone.
-    vain: SortedMap<CsId, (usize, Timestamp)>,
+    vain: SortedMap<(CsId, Priority), (usize, Timestamp)>,
+    /// Servers far above the mean that no neighbouring copyset relieves.
+    stuck: SortedSet<CsId>,
+}
+
+/// A server that is to give replicas away.
+#[derive(Clone, Copy)]
+struct Donor {
+    cs: CsId,
+    size: ReplicaSize,
+    /// `Drain` if it sheds.
+    priority: Priority,
+}
+
+enum Outcome {
+    Planned,
+    /// There is a move, but not now.
+    Busy,
+    /// With the number of looks that this counts as.
+    Vain(usize),
 }
 
 impl Balance {
-    pub fn is_move(&self, chunk: ChunkId) -> bool {
-        self.moves.get(&chunk).is_some_and(|m| m.ended.is_none())
-    }
-
-    /// The replica that leaves when the new one has everything.
-    pub fn leaver(&self, chunk: ChunkId) -> Option<CsId> {
-        self.moves.get(&chunk).filter(|m| m.ended.is_none()).map(|m| m.from)
-    }
-
-    /// Something happened to a chunk: its move may have been completed or given up.
-    pub fn review(&mut self, chunk: ChunkId, view: Option<&ChunkView>, now: Timestamp) {
-        let Some(m) = self.moves.get_mut(&chunk).filter(|m| m.ended.is_none()) else { return };
-        let holds = |cs| view.is_some_and(|v| v.role_of(cs).is_some());
-        if !holds(m.to) || !holds(m.from) {
-            m.ended = Some(now);
+    /// Relieves the servers that have less than their margin free.
+    pub fn shed(&mut self, planner: &mut Planner<'_, '_>) {
+        let pool = planner.world.pool;
+        for tier in pool.tiers() {
+            let has_room = pool.has_room(tier);
+            let gives =
+                |level: &Level| level.tier == tier && level.is_short(if has_room { 1.0 } else { 0.5 });
+            if planner.levels.all().any(|(_, level)| gives(&level)) {
+                self.run(planner, &gives, &|level| level.tier == tier || !has_room, Priority::Drain);
+            }
         }
     }
 
-    /// The chunk does not exist any more.
-    pub fn forget(&mut self, chunk: ChunkId) {
-        self.moves.remove(&chunk);
-        self.planned.remove(&chunk);
-    }
-
-    pub fn is_planned(&self, chunk: ChunkId) -> bool {
-        self.planned.contains_key(&chunk)
-    }
-
-    /// Gives up planned moves that will not begin: their relatives keep a surplus replica for them.
-    pub fn expire(&mut self, world: &World<'_>) {
-        let is_off = world.balance_margin <= 0.0;
-        if is_off || self.planned.is_empty() || world.now.since(self.progressed_at) > PLAN_TIMEOUT {
-            (self.planned, self.progressed_at) = (SortedMap::new(), world.now);
+    pub fn balance(&mut self, planner: &mut Planner<'_, '_>) {
+        let (pool, margin) = (planner.world.pool, planner.world.balance_margin);
+        self.stuck.retain(|cs| planner.levels.get(*cs).is_some_and(|level| is_far_above(&level, planner)));
+        for tier in pool.tiers().into_iter().filter(|tier| pool.has_room(*tier)) {
+            let levels = || planner.levels.of_tier(tier).map(|(_, level)| level);
+            let spread = levels().map(|level| level.least_share()).fold(0.0, f64::max)
+                - levels().map(|level| level.most_share()).fold(f64::INFINITY, f64::min);
+            // Unfinished moves make the levels look closer than they will be: whether to stop is decided when none is left.
+            if spread > margin {
+                self.active.insert(tier);
+            } else if spread <= margin * STOP_AT && planner.moves.is_idle() {
+                self.active.remove(&tier);
+            }
+            if self.active.contains(&tier) {
+                let is_of_tier = |level: &Level| level.tier == tier;
+                self.run(planner, &is_of_tier, &is_of_tier, Priority::Rebalance);
+            }
         }
     }
 
-    /// Begins the next planned move of each family, in the order of age.
-    fn continue_families(
+    /// The servers that give take turns, the fullest first, until none has a move.
+    fn run(
         &mut self,
-        world: &World<'_>,
-        slots: &mut Slots,
-        busy: &mut Busy,
-        is_free: &dyn Fn(ChunkId) -> bool,
-    ) -> Vec<(ChunkId, CsId)> {
-        let mut begun = Vec::new();
-        self.planned.retain(|&chunk, m| {
-            if busy.holds_up(chunk, world.state) || !is_free(chunk) {
-                return true;
+        planner: &mut Planner<'_, '_>,
+        gives: &dyn Fn(&Level) -> bool,
+        takes: &dyn Fn(&Level) -> bool,
+        priority: Priority,
+    ) {
+        let world = planner.world;
+        let is_well = |cs: CsId| world.pool.is_well(&world.servers[&cs]);
+        let mut targets: Vec<(CsId, Level)> =
+            planner.levels.all().filter(|(cs, level)| takes(level) && is_well(*cs)).collect();
+        targets.sort_by(|a, b| a.1.most_share().total_cmp(&b.1.most_share()));
+        let Some(lowest) = targets.first().map(|(_, level)| level.most_share()) else { return };
+        let targets: Vec<CsId> = targets.into_iter().map(|(cs, _)| cs).collect();
+        let rests = |cs: CsId| self.vain.get(&(cs, priority)).is_some_and(|(_, until)| *until > world.now);
+        let mut sources: Vec<(CsId, Level)> =
+            planner.levels.all().filter(|(cs, level)| gives(level) && !rests(*cs)).collect();
+        sources.sort_by(|a, b| b.1.least_share().total_cmp(&a.1.least_share()));
+        let mut sources: Vec<CsId> = sources.into_iter().map(|(cs, _)| cs).collect();
+        while !sources.is_empty() {
+            sources.retain(|&cs| {
+                if planner.looks == 0 || !planner.moves.takes_more(priority) {
+                    return false;
+                }
+                let level = planner.levels.get(cs).expect("it is up");
+                let donor = Donor { cs, size: ReplicaSize::on(cs, world), priority };
+                // With large replicas the levels stay apart although no move pays. Trying would then cost every tick.
+                let may_pay = level.least_share() - lowest > WORTH_IT * donor.size.stored() / level.total;
+                gives(&level) && may_pay && self.relieve(donor, &targets, planner)
+            });
+        }
+    }
+
+    /// Plans one move from a server. Returns whether it has found one.
+    fn relieve(&mut self, donor: Donor, targets: &[CsId], planner: &mut Planner<'_, '_>) -> bool {
+        let (now, mut vain) = (planner.world.now, 0);
+        let has_slot = |cs: &&CsId| planner.launcher.scheduler.may_receive(**cs, donor.priority);
+        let free: Vec<CsId> = targets.iter().filter(has_slot).take(MAX_TARGETS).copied().collect();
+        // With the emptiest one, a look is not in vain just because all that are empty enough are busy.
+        let targets = [&targets[..1], &free].concat();
+        for chunk in planner.chunks_on(donor.cs).take(LOOKS_PER_MOVE) {
+            if free.is_empty() || planner.look().is_none() {
+                break;
             }
-            busy.add(chunk, world.state);
-            let target = world.candidates.iter().find(|v| v.cs == m.to);
-            let view =
-                world.state.chunk(chunk).filter(|v| target.is_some_and(|to| may_move(v, m.from, to, world)));
-            let Some(source) = view.and_then(|view| source_of(&view, world.registry)) else { return false };
-            let limits = &world.limits;
-            if !slots.may_send(source, Urgency::Balance, limits)
-                || !slots.may_receive(m.to, Urgency::Balance, limits)
-            {
-                return true;
+            match self.try_chunk(chunk, donor, &targets, planner) {
+                Outcome::Planned => {
+                    self.vain.remove(&(donor.cs, donor.priority));
+                    return true;
+                }
+                Outcome::Busy => {}
+                Outcome::Vain(looks) => vain += looks,
             }
-            slots.take(source, &[m.to]);
-            self.moves.insert(chunk, *m);
-            self.progressed_at = world.now;
-            begun.push((chunk, m.to));
-            false
+        }
+        let (so_far, until) = self.vain.entry((donor.cs, donor.priority)).or_insert((0, now));
+        *so_far += vain;
+        if *so_far >= VAIN_LOOKS {
+            let is_far = planner.levels.get(donor.cs).is_some_and(|level| is_far_above(&level, planner));
+            let tries_anywhere = is_far && self.stuck.insert(donor.cs);
+            // A server that is full has no time to rest.
+            let rest = if donor.priority == Priority::Drain { REST / 30 } else { REST };
+            (*so_far, *until) = (0, if tries_anywhere { now } else { now.after(rest) });
+        }
+        false
+    }
+
+    fn try_chunk(
+        &self,
+        chunk: ChunkId,
+        donor: Donor,
+        emptiest: &[CsId],
+        planner: &mut Planner<'_, '_>,
+    ) -> Outcome {
+        let (world, from) = (planner.world, donor.cs);
+        if !planner.is_free(chunk) {
+            return Outcome::Busy;
+        }
+        // An overlay is far smaller than the replica that a move is expected to free.
+        let is_plain = |view: &ChunkView| world.state.base_link(view.chunk).is_none();
+        let Some(view) = world.state.chunk(chunk).filter(|view| is_plain(view) && is_movable(view, world))
+        else {
+            return Outcome::Vain(1);
+        };
+        let set: Vec<CsId> = view.in_sync().collect();
+        let rest: Vec<CsId> = set.iter().copied().filter(|cs| *cs != from).collect();
+        let copysets = world.pool.copysets(&view.policy, set.len());
+        let neighbours: Vec<CsId> =
+            copysets.iter().flat_map(|copysets| copysets.completions(&rest)).collect();
+        let goes_anywhere =
+            copysets.is_none() || donor.priority == Priority::Drain || self.stuck.contains(&from);
+        let others = emptiest.iter().filter(|_| goes_anywhere);
+        let mut targets: Vec<(CsId, Level)> =
+            neighbours.iter().chain(others).filter_map(|cs| Some((*cs, planner.levels.get(*cs)?))).collect();
+        targets.sort_by(|a, b| {
+            let key =
+                |(cs, level): &(CsId, Level)| (!neighbours.contains(cs), level.tier != view.policy.tier);
+            key(a).cmp(&key(b)).then(a.1.most_share().total_cmp(&b.1.most_share()))
         });
-        begun
-    }
-
-    /// The next moves, as (chunk, target). They count as begun, and their slots are taken. `is_free`: whether nothing
-    /// else is being done with a chunk.
-    pub fn step(
-        &mut self,
-        world: &World<'_>,
-        slots: &mut Slots,
-        busy: &mut Busy,
-        is_free: &dyn Fn(ChunkId) -> bool,
-        random: &mut dyn FnMut() -> u64,
-    ) -> Vec<(ChunkId, CsId)> {
-        self.moves.retain(|_, m| m.ended.is_none_or(|at| world.now.since(at) < SETTLE));
-        let mut tiers: SortedMap<u8, Vec<&CsView>> = SortedMap::new();
-        // Servers that are away hold nothing, or there would be no balance now.
-        let there = world.servers.values().filter(|v| world.live(v.cs) == Liveness::Active);
-        there.for_each(|v| tiers.entry(v.tier).or_default().push(v));
-        let (mut begun, mut looks) = (self.continue_families(world, slots, busy, is_free), LOOKS_PER_STEP);
-        for (tier, mut views) in tiers {
-            let flows = self.flows();
-            let has_room = world.candidates.iter().any(|v| v.tier == tier);
-            if !has_room {
-                views.extend(world.candidates);
-            }
-            let mut levels: Vec<Level> = views
-                .iter()
-                .map(|v| Level::of(v, flows.get(&v.cs).copied().unwrap_or_default(), has_room, world))
-                .collect();
-            if !self.is_active(tier, &levels, world.balance_margin) {
-                continue;
-            }
-            // Not before: counting takes some ms in large clusters.
-            for level in &mut levels {
-                level.replica = level.reported / world.state.replica_count(level.cs).max(1) as f64;
-            }
-            while self.planned.len() < MAX_PLANNED
-                && let Some((chunks, m)) = self.next_move(world, &levels, slots, is_free, random, &mut looks)
-            {
-                chunks.iter().for_each(|_| shift(&mut levels, &m));
-                match chunks[..] {
-                    [chunk] => {
-                        self.moves.insert(chunk, m);
-                        begun.push((chunk, m.to));
-                    }
-                    _ => self.planned.extend(chunks.into_iter().map(|chunk| (chunk, m))),
-                }
-            }
+        let source = planner.levels.get(from).expect("it is up");
+        let offer = |to: CsId, target: Level| Offer {
+            source,
+            target,
+            mean: planner.levels.mean(source.tier),
+            least_difference: world.balance_margin * STOP_AT,
+            is_neighbour: neighbours.contains(&to),
+            sheds: donor.priority == Priority::Drain,
+        };
+        let smallest = Cost { freed: donor.size.stored(), taken: donor.size.stored() };
+        let mut offers = targets
+            .iter()
+            .map(|(to, level)| (&world.servers[to], offer(*to, *level)))
+            .filter(|(to, offer)| {
+                world.pool.is_well(to) && offer.pays(smallest, 1.0) && keeps_policy(&view, from, to, world)
+            })
+            .peekable();
+        let vain = Outcome::Vain(if copysets.is_some() { LOOKS_PER_COPYSET } else { 1 });
+        if offers.peek().is_none() {
+            return vain;
         }
-        begun
-    }
-
-    fn flows(&self) -> SortedMap<CsId, Flow> {
-        let mut flows = SortedMap::<CsId, Flow>::new();
-        for m in self.moves.values().chain(self.planned.values()) {
-            flows.entry(m.from).or_default().freed_bytes += m.freed_bytes;
-            flows.entry(m.to).or_default().taken_bytes += m.taken_bytes;
+        let Some((to, offer)) =
+            offers.find(|(to, _)| planner.launcher.has_slots(&view, to.cs, donor.priority))
+        else {
+            return Outcome::Busy;
+        };
+        let follows = |relative: &ChunkView| {
+            is_plain(relative)
+                && keeps_policy(relative, from, to, world)
+                && (copysets.is_none() || has_set(relative, &set))
+        };
+        let relatives = planner.relatives_on(chunk, from, follows);
+        if relatives.branches.is_empty() {
+            return Outcome::Busy;
         }
-        flows
-    }
-
-    fn is_active(&mut self, tier: u8, levels: &[Level], margin: f64) -> bool {
-        let fullest =
-            levels.iter().filter(|l| l.gives()).map(|l| l.gives_below(l.keeps_sharing)).fold(0.0, f64::max);
-        let spread = fullest - levels.iter().map(Level::most_share).fold(f64::INFINITY, f64::min);
-        // Unfinished moves make the levels look closer than they will be: whether to stop is decided when none is left.
-        let under_way = !self.moves.is_empty() || !self.planned.is_empty();
-        let active = self.active.entry(tier).or_default();
-        *active = spread > if *active { margin * STOP_AT } else { margin } || (*active && under_way);
-        *active
-    }
-
-    /// The chunks to move together, and the move of each. A single one has taken its slots.
-    fn next_move(
-        &mut self,
-        world: &World<'_>,
-        levels: &[Level],
-        slots: &mut Slots,
-        is_free: &dyn Fn(ChunkId) -> bool,
-        random: &mut dyn FnMut() -> u64,
-        looks: &mut usize,
-    ) -> Option<(Vec<ChunkId>, Move)> {
-        let total: f64 = levels.iter().map(|l| l.total).sum();
-        let mean = levels.iter().map(|l| l.reported).sum::<f64>() / total;
-        let rests = |cs| self.vain.get(&cs).is_some_and(|(_, until)| *until > world.now);
-        // With large replicas the levels stay apart although no move pays. Trying all pairs would then cost every tick.
-        let lowest = levels.iter().map(Level::most_share).fold(f64::INFINITY, f64::min);
-        let may_pay = |l: &Level| l.gives_below(l.keeps_sharing) - lowest > WORTH_IT * l.replica / l.total;
-        let is_full = |l: &&Level| l.gives() && l.least_share() > mean && may_pay(l) && !rests(l.cs);
-        let mut full: Vec<Level> = levels.iter().filter(is_full).copied().collect();
-        if full.is_empty() {
-            return None;
-        }
-        full.sort_by(|a, b| b.least_share().total_cmp(&a.least_share()));
-        let mut empty: Vec<Level> = levels.iter().filter(|l| l.most_share() < mean).copied().collect();
-        empty.sort_by(|a, b| a.most_share().total_cmp(&b.most_share()));
-        for to in &empty {
-            if !slots.may_receive(to.cs, Urgency::Balance, &world.limits) {
-                continue;
+        let is_known = relatives.count > 1 || world.state.knows_relatives(chunk);
+        let mut parts = relatives.branches;
+        // A split is for good, and the whole family may pay once the reports are in.
+        let may_split =
+            offer.sheds || parts.len() > FEW_BRANCHES || source.is_certain() && offer.target.is_certain();
+        loop {
+            let mut cost = donor.size.cost(parts.iter().map(Vec::len).sum(), relatives.count);
+            if !is_known {
+                cost.freed = donor.size.stored();
             }
-            let Some(target) = world.candidates.iter().find(|v| v.cs == to.cs) else { continue };
-            for from in &full {
-                let size = |chunks: usize| from.replica * from.growth.max(chunks as f64);
-                let pays = |copy: f64, keeps_sharing: bool| {
-                    let difference = from.gives_below(keeps_sharing) - to.most_share();
-                    to.most + copy / 2.0 <= mean * to.total
-                        && difference > WORTH_IT * copy / from.total.min(to.total)
-                };
-                if !pays(size(1), from.keeps_sharing) {
-                    continue;
-                }
-                if *looks == 0 {
-                    return None;
-                }
-                let mut vain = 0;
-                let found = chunks_around(world, from.cs, random).take(LOOKS_PER_PAIR).find_map(|chunk| {
-                    *looks = looks.checked_sub(1)?;
-                    let view = world.state.chunk(chunk).filter(|v| may_move(v, from.cs, target, world));
-                    let chunks = view
-                        .as_ref()
-                        .map_or_else(Vec::new, |_| with_relatives(chunk, from.cs, target, world));
-                    *looks = looks.saturating_sub(chunks.len() / 8);
-                    let is_known =
-                        chunks.iter().all(|chunk| world.state.knows_relatives(*chunk)) || chunks.len() > 1;
-                    let view = view.filter(|_| pays(size(chunks.len()), is_known));
-                    vain += usize::from(view.is_none());
-                    // A chunk that has just moved still counts in the levels.
-                    let free = |c: &ChunkId| {
-                        is_free(*c) && !self.moves.contains_key(c) && !self.planned.contains_key(c)
-                    };
-                    let source = source_of(&view?, world.registry).filter(|_| chunks.iter().all(free))?;
-                    slots
-                        .may_send(source, Urgency::Balance, &world.limits)
-                        .then_some((chunks, source, is_known))
-                });
-                if let Some((chunks, source, is_known)) = found {
-                    if chunks.len() == 1 {
-                        slots.take(source, &[to.cs]);
-                    }
-                    self.vain.remove(&from.cs);
-                    let taken_bytes = (size(chunks.len()) / chunks.len() as f64) as u64;
-                    let freed_bytes = if is_known { taken_bytes } else { from.replica as u64 };
-                    let begun = Move { from: from.cs, to: to.cs, freed_bytes, taken_bytes, ended: None };
-                    return Some((chunks, begun));
-                }
-                let (so_far, until) = self.vain.entry(from.cs).or_insert((0, world.now));
-                *so_far += vain;
-                if *so_far >= VAIN_LOOKS {
-                    (*so_far, *until) = (0, world.now.after(REST));
-                }
+            let is_affordable = !is_known || offer.may_grow(cost);
+            if is_affordable && offer.pays(cost, if is_known { 1.0 } else { donor.size.growth() }) {
+                planner.add(parts.concat(), &[(from, to.cs)], cost, donor.priority);
+                return Outcome::Planned;
             }
-        }
-        None
-    }
-}
-
-/// Counts a move in the levels of its servers.
-fn shift(levels: &mut [Level], m: &Move) {
-    for level in levels {
-        if level.cs == m.from {
-            level.least = (level.least - m.freed_bytes as f64).max(0.0);
-        } else if level.cs == m.to {
-            level.most += m.taken_bytes as f64;
+            if parts.len() == 1 {
+                return vain;
+            }
+            if !may_split {
+                return Outcome::Busy;
+            }
+            // The oldest forks are last.
+            parts.drain(..parts.len().div_ceil(3));
         }
     }
 }
 
-/// The chunks of a server, beginning with a random one.
-fn chunks_around<'a>(
-    world: &World<'a>,
-    from: CsId,
-    random: &mut dyn FnMut() -> u64,
-) -> impl Iterator<Item = ChunkId> + use<'a> {
-    let start = ChunkId(random() % world.state.newest_chunk().0.max(1));
-    let ahead = world.state.chunks_on(from, start);
-    ahead.chain(world.state.chunks_on(from, ChunkId(0)).take_while(move |c| *c <= start))
+fn is_far_above(level: &Level, planner: &Planner<'_, '_>) -> bool {
+    level.least_share() > planner.levels.mean(level.tier) + FAR_ABOVE * planner.world.balance_margin
 }
 
-/// A chunk, and those of its relatives that can make the same move.
-fn with_relatives(chunk: ChunkId, from: CsId, to: &CsView, world: &World<'_>) -> Vec<ChunkId> {
-    let relatives = world.state.relatives(chunk).into_iter().flat_map(|side| side.take(MAX_RELATIVES));
-    let can_follow = |relative: &ChunkId| {
-        world.state.chunk(*relative).is_some_and(|view| may_move(&view, from, to, world))
-    };
-    relatives.filter(can_follow).chain([chunk]).collect()
+/// Two servers between which something could move.
+struct Offer {
+    source: Level,
+    target: Level,
+    mean: f64,
+    /// For moves that don't cross the mean.
+    least_difference: f64,
+    /// The chunk stays within copysets.
+    is_neighbour: bool,
+    sheds: bool,
 }
 
-/// Whether a chunk has all its replicas and room for one more, and the move takes it no farther from its policy.
-fn may_move(view: &ChunkView, from: CsId, to: &CsView, world: &World<'_>) -> bool {
-    let now = world.views(view.in_sync());
-    let moved: Vec<&CsView> = now.iter().copied().filter(|v| v.cs != from).chain([to]).collect();
-    // An overlay is far smaller than the replica that a move is expected to free.
-    world.state.base_link(view.chunk).is_none()
-        && view.role_of(to.cs).is_none()
-        && view.role_of(from) == Some(Role::InSync)
-        && now.len() == view.replicas.len()
-        && now.len() < MAX_REPLICAS
-        && now.len() == usize::from(view.policy.normal)
-        && Deviation::of(&moved, &view.policy).on_any_tier()
-            <= Deviation::of(&now, &view.policy).on_any_tier()
+impl Offer {
+    fn ends_below_mean(&self, cost: Cost) -> bool {
+        self.target.most + cost.taken / 2.0 <= self.mean * self.target.total
+    }
+
+    fn may_grow(&self, cost: Cost) -> bool {
+        cost.taken <= MAX_GROWTH * cost.freed || self.sheds && self.ends_below_mean(cost)
+    }
+
+    /// `growth`: the factor by which the source has to be fuller.
+    fn pays(&self, cost: Cost, growth: f64) -> bool {
+        let Offer { source, target, .. } = self;
+        let difference = source.least_share() / if self.sheds { 1.0 } else { growth } - target.most_share();
+        let is_downhill = difference > self.least_difference;
+        let has_reason = match self.sheds {
+            true => {
+                let may_use_margin = source.is_short(0.5) && source.tier == target.tier;
+                is_downhill && target.fits(cost.taken, if may_use_margin { 0.5 } else { 1.0 })
+            }
+            false => {
+                let crosses_mean = source.least_share() > self.mean && self.ends_below_mean(cost);
+                target.fits(0.0, 1.0) && (crosses_mean || self.is_neighbour && is_downhill)
+            }
+        };
+        has_reason && difference > WORTH_IT * cost.taken / source.total.min(target.total)
+    }
 }

@@ -6,11 +6,13 @@
 //! - A replica that has moved stays on its old server while that leads a neighbour which is to move too, because only a
 //!   primary that has both chunks knows what they share.
 //!
-//! Invariant: no copy waits for ever. A relative holds it up only for [`MAX_COPY`], and goes first only [`MAX_YIELDS`] times.
+//! Invariant: no copy waits for ever. A relative holds it up only for [`MAX_COPY`] and with at least
+//! its priority, and goes first only [`MAX_YIELDS`] times.
 
-use super::queue::{Queue, Source, Urgency};
+use super::queue::{Queue, Urgency};
 use super::{World, placement};
 use crate::master::placement::CsView;
+use crate::master::scheduler::{Priority, Source};
 use crate::state::{ChunkView, Liveness, State};
 use shards::sorted::SortedMap;
 use std::time::Duration;
@@ -27,21 +29,36 @@ pub fn neighbours(chunk: ChunkId, state: &State) -> impl Iterator<Item = ChunkId
     state.relatives(chunk).into_iter().flat_map(|side| side.take(2))
 }
 
-/// A candidate that holds a relative and is as good a place as `chosen`, or else `chosen`.
+/// Divides members of a family, in its order, into *branches*: each writable chunk with the snapshots before it, which have
+/// most in common with it.
+pub fn branches(members: impl Iterator<Item = ChunkId>, state: &State) -> Vec<Vec<ChunkId>> {
+    let members: Vec<ChunkId> = members.collect();
+    members.split_inclusive(|chunk| state.is_writable(*chunk)).map(<[ChunkId]>::to_vec).collect()
+}
+
+/// A server that holds a relative and is as good a place as `chosen`, or else `chosen`.
 pub fn place(
     view: &ChunkView,
     chosen: CsId,
-    candidates: &[&CsView],
     beside: &[&CsView],
-    state: &State,
+    accepts: &dyn Fn(&CsView) -> bool,
+    world: &World<'_>,
 ) -> CsId {
-    let candidate = |cs: CsId| candidates.iter().find(|candidate| candidate.cs == cs);
-    let is_as_good = |home: &CsId| {
-        let both = candidate(*home).zip(candidate(chosen));
-        both.is_some_and(|(home, chosen)| placement::is_as_good(home, chosen, &view.policy, beside))
+    let is_outside = |added: CsId| {
+        let set: Vec<CsId> = beside.iter().map(|other| other.cs).chain([added]).collect();
+        set.len() == usize::from(view.policy.normal) && world.pool.is_outside_copysets(&view.policy, &set)
     };
-    let mut homes = state.homes_of_relatives(view.chunk).filter(|home| view.role_of(*home).is_none());
-    homes.find(is_as_good).unwrap_or(chosen)
+    let is_as_good = |home: &CsView| {
+        world.pool.is_open(home)
+            && accepts(home)
+            && placement::is_as_good(home, &world.servers[&chosen], &view.policy, beside)
+            && is_outside(home.cs) <= is_outside(chosen)
+    };
+    let homes =
+        view.primary().into_iter().flat_map(|primary| world.state.homes_of_relatives(view.chunk, primary));
+    let mut homes =
+        homes.filter(|home| view.role_of(*home).is_none()).filter_map(|home| world.servers.get(&home));
+    homes.find(|home| is_as_good(home)).map_or(chosen, |home| home.cs)
 }
 
 /// Whether a fork lacks only replicas on servers that were down when it was made, and that its original waits for.
@@ -54,25 +71,27 @@ pub fn awaits_servers(view: &ChunkView, world: &World<'_>) -> bool {
     in_sync >= usize::from(view.policy.minimum) && in_sync + awaited >= usize::from(view.policy.normal)
 }
 
-/// The families of which a chunk is being copied, and whether writes wait for that copy, so that it is not paced.
+/// The families of which a chunk is being copied, with the highest rank of such a copy.
 #[derive(Default)]
-pub struct Busy(Vec<(ChunkId, bool)>);
+pub struct Busy(SortedMap<ChunkId, Rank>);
+
+/// The priority of a copy, and whether it is paced: it is not if writes wait for it.
+type Rank = (Priority, bool);
 
 fn writes_wait(chunk: ChunkId, state: &State) -> bool {
     state.below_minimum_since(chunk).is_some()
 }
 
 impl Busy {
-    pub fn add(&mut self, chunk: ChunkId, state: &State) {
-        self.0.extend(state.family(chunk).map(|family| (family, writes_wait(chunk, state))));
+    pub fn add(&mut self, chunk: ChunkId, priority: Priority, state: &State) {
+        let Some(family) = state.family(chunk) else { return };
+        let rank = (priority, !writes_wait(chunk, state));
+        self.0.entry(family).and_modify(|known| *known = rank.min(*known)).or_insert(rank);
     }
 
-    pub fn holds_up(&self, chunk: ChunkId, state: &State) -> bool {
-        state.family(chunk).is_some_and(|family| {
-            self.0
-                .iter()
-                .any(|&(busy, is_urgent)| busy == family && (is_urgent || !writes_wait(chunk, state)))
-        })
+    pub fn holds_up(&self, chunk: ChunkId, priority: Priority, state: &State) -> bool {
+        let busy = state.family(chunk).and_then(|family| self.0.get(&family));
+        busy.is_some_and(|busy| *busy <= (priority, !writes_wait(chunk, state)))
     }
 }
 

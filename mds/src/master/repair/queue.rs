@@ -4,11 +4,9 @@
 //! that leads them. So a busy source delays only the chunks that need it, and of these the most endangered goes first,
 //! whenever it was queued.
 
+use crate::master::scheduler::{Priority, Source};
 use shards::sorted::{SortedMap, SortedSet};
-use wire::{ChunkId, CsId, ShardIndex};
-
-/// The shard that leads a chunk, and therefore copies it.
-pub type Source = (CsId, ShardIndex);
+use wire::ChunkId;
 
 /// How urgent a repair is; smaller is more urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -21,14 +19,14 @@ pub enum Urgency {
     Leaving,
     /// A replica is on the wrong tier.
     OtherTier,
-    /// A server is fuller than others.
-    Balance,
 }
 
 impl Urgency {
-    /// Whether nothing is in danger.
-    pub fn is_move(self) -> bool {
-        !matches!(self, Urgency::Missing { .. })
+    pub fn priority(self) -> Priority {
+        match self {
+            Urgency::Missing { .. } => Priority::Repair,
+            Urgency::Shared | Urgency::Leaving | Urgency::OtherTier => Priority::Drain,
+        }
     }
 }
 
@@ -147,6 +145,7 @@ impl Queue {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use wire::{CsId, ShardIndex};
 
     #[test]
     fn the_most_endangered_goes_first_for_each_source() {

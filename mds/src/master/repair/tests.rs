@@ -3,9 +3,12 @@
 mod families;
 mod held_up;
 mod maintenance;
+mod rebalancing;
 
 use super::*;
 use crate::master::registry::Registration;
+use crate::master::scheduler::Limits;
+use crate::master::servers::availability;
 use crate::master::sets::leave_out;
 use crate::state::tests::{create, created};
 use crate::state::{ChunkView, Command, Internal, Op, Outcome, Placement, Reply};
@@ -31,6 +34,13 @@ pub(super) struct Bench {
     pub limits: Limits,
     pub balance_margin: f64,
     pub may_place: bool,
+    pub pool: Pool,
+    pub max_forks: usize,
+    /// Of a chunk with relatives: the bytes that they have in common, once on each server.
+    pub common_bytes: u64,
+    /// Writes a second to each chunk of a file that is open.
+    pub writes_per_s: u64,
+    writes: SortedMap<CsId, u64>,
     /// Bytes of a replica on a server of 100 GB; `None`: half of the space is used whatever it holds.
     pub replica_bytes: Option<u64>,
     /// Servers whose replicas are clones: they share this many bytes each with the first one.
@@ -56,6 +66,11 @@ impl Bench {
             limits: Limits { from_shard: 8, to_server: 16, moves: 4 },
             balance_margin: 0.05,
             may_place: true,
+            pool: Pool::default(),
+            max_forks: 0,
+            common_bytes: 0,
+            writes_per_s: 0,
+            writes: SortedMap::new(),
             replica_bytes: None,
             shared_bytes: SortedMap::new(),
             copies_to: SortedMap::new(),
@@ -74,6 +89,9 @@ impl Bench {
         for effect in &outcome.effects {
             match effect {
                 crate::state::Effect::SetChanged { view } => self.repair.look_at(view.chunk, &self.state),
+                crate::state::Effect::ChunkBound { chunk } => {
+                    self.repair.rebalancer.forked(*chunk, self.max_forks, &self.state)
+                }
                 crate::state::Effect::PolicyChanged => self.repair.scan_anew(&self.state),
                 // Until then the replica could not come back.
                 crate::state::Effect::DeleteChunks { cs, chunks } => {
@@ -180,7 +198,13 @@ impl Bench {
 
     fn space(&self, cs: CsId) -> Space {
         let chunks = self.state.replica_count(cs);
-        let shared_bytes = self.shared_bytes.get(&cs).map_or(0, |bytes| chunks.saturating_sub(1) * bytes);
+        let mut shared_bytes = self.shared_bytes.get(&cs).map_or(0, |bytes| chunks.saturating_sub(1) * bytes);
+        if self.common_bytes > 0 {
+            let families: Vec<ChunkId> =
+                self.state.chunks_on(cs, ChunkId(0)).filter_map(|c| self.state.family(c)).collect();
+            shared_bytes +=
+                (families.len() - SortedSet::from_iter(&families).len()) as u64 * self.common_bytes;
+        }
         let used_bytes = self.replica_bytes.map_or(50 * GB, |bytes| chunks * bytes - shared_bytes);
         Space {
             total_bytes: 100 * GB,
@@ -197,7 +221,13 @@ impl Bench {
         }
         let all: Vec<CsId> = self.state.cs_list().map(|(cs, _)| cs).collect();
         for cs in all {
-            self.registry.heartbeat(ConnId(cs.0.into()), self.space(cs), Load::default(), self.now);
+            if self.writes_per_s > 0 {
+                let views = self.state.chunks_on(cs, ChunkId(0)).filter_map(|chunk| self.state.chunk(chunk));
+                let open = views.filter(|view| self.state.is_written(view.file)).count() as u64;
+                *self.writes.entry(cs).or_default() += open * self.writes_per_s;
+            }
+            let load = Load { writes: self.writes.get(&cs).copied().unwrap_or(0), ..Load::default() };
+            self.registry.heartbeat(ConnId(cs.0.into()), self.space(cs), load, self.now);
         }
     }
 
@@ -209,33 +239,40 @@ impl Bench {
         (shares().fold(1.0, f64::min), shares().fold(0.0, f64::max))
     }
 
-    /// One step of repair and of the servers. Returns what was proposed or ordered.
-    pub fn turn(&mut self) -> usize {
-        self.now = self.now.after(TURN);
-        self.heartbeats();
+    /// Calls `act` with the world of this moment.
+    fn with_world<T>(&mut self, act: impl FnOnce(&mut Repair, &World<'_>, placement::Random) -> T) -> T {
         let servers = self.servers();
-        let is_active = |cs: CsId| self.registry.liveness(cs, self.now, OFFLINE_AFTER) == Liveness::Active;
-        let may_take_more = |v: &&CsView| {
-            is_active(v.cs) && !v.leaving && v.free_bytes > v.margin_bytes && !self.state.in_maintenance(v.cs)
-        };
-        let candidates: Vec<CsView> = servers.values().filter(may_take_more).cloned().collect();
+        let dropped: Vec<CsId> =
+            self.pool.servers().keys().copied().filter(|cs| !servers.contains_key(cs)).collect();
+        dropped.into_iter().for_each(|cs| self.pool.remove(cs));
+        for (cs, view) in servers {
+            self.pool.update(view, availability(cs, &self.state, &self.registry, self.now, OFFLINE_AFTER));
+        }
         let world = World {
             state: &self.state,
             registry: &self.registry,
-            servers: &servers,
-            tiers: placement::tiers(&servers),
-            candidates: &candidates,
+            servers: self.pool.servers(),
+            tiers: self.pool.tiers(),
+            pool: &self.pool,
             now: self.now,
             offline_after: OFFLINE_AFTER,
-            limits: self.limits,
+            max_forks: self.max_forks,
             balance_margin: self.balance_margin,
             may_place: self.may_place,
         };
         let random = &mut self.random;
-        let actions = self.repair.step(&world, &mut || {
+        act(&mut self.repair, &world, &mut || {
             *random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             *random >> 9
-        });
+        })
+    }
+
+    /// One step of repair and of the servers. Returns what was proposed or ordered.
+    pub fn turn(&mut self) -> usize {
+        self.now = self.now.after(TURN);
+        self.heartbeats();
+        let scheduler = &mut Scheduler::new(self.limits);
+        let actions = self.with_world(|repair, world, random| repair.step(world, scheduler, random));
         let count = actions.len();
         let mut changes = Vec::new();
         for action in actions {

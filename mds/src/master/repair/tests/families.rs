@@ -109,6 +109,15 @@ fn no_surplus_replica_stays_when_rebalancing_is_turned_off_amid_a_family() {
 }
 
 #[test]
+fn a_removal_that_begins_amid_the_move_of_a_family_ends() {
+    let (mut b, cs) = Bench::with_families(6, false);
+    (b.balance_margin, b.replica_bytes) = (0.05, Some(GB));
+    b.copy_until(|b| b.views().iter().any(|view| view.in_sync().count() > 3));
+    b.drain(cs[0], true);
+    b.run_until(500, |b| b.state.replica_count(cs[0]) == 0);
+}
+
+#[test]
 fn a_fork_waits_for_the_server_that_its_original_waits_for() {
     let (mut b, cs) = Bench::with_families(8, true);
     b.repair.scan_anew(&b.state);
