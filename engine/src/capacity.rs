@@ -154,6 +154,7 @@ mod tests {
             journal_dir: None,
             journal_bytes: 4 << 20,
             journal_tag: None,
+            map_cache_bytes: None,
             cache: None,
         }
     }

@@ -33,9 +33,8 @@ pub const fn format_at(level: FeatureLevel) -> u32 {
     FORMAT + level.0 as u32 - 1
 }
 
-/// Memory of all shards together for map pages, and for small writes that wait for write-back. With requests in flight,
-/// a chunk server of 16 TB needs 1.2 GB at most, whatever the size of its journal.
-const MAP_CACHE_BYTES: u64 = 192 << 20;
+/// Memory of all shards together for small writes that wait for write-back. With requests in flight, a chunk server of
+/// 16 TB needs 1 GB at most besides its map pages, whatever the size of its journal.
 const OVERLAY_BYTES: u64 = 192 << 20;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -86,6 +85,9 @@ pub struct CsControl {
     pub journal_tag: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<CacheControl>,
+    /// Memory of all shards together for map pages. `None`: it follows from the capacity (`map_cache.rs`).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub map_cache_bytes: Option<u64>,
 }
 
 /// The read cache on SSD.
@@ -161,6 +163,12 @@ impl CsControl {
         }
     }
 
+    /// Path of the copy of a shard's map pages, if its journal has a directory of its own.
+    pub fn map_copy_path(&self, shard: u16) -> Option<String> {
+        let journal = self.journal_dir.as_ref().map(|_| self.journal_path(shard))?;
+        Some(format!("{}maps", journal.strip_suffix("journal")?))
+    }
+
     /// Flags for the CS table of stat: J, journals on a separate device, or D, journals on the same disk; C, checksums.
     pub fn flags(&self) -> String {
         if self.journal_dir.is_some() { "JC" } else { "CD" }.into()
@@ -186,7 +194,8 @@ impl CsControl {
                 .max(self.max_shard_bytes.unwrap_or(0)),
             data_segments: self.segments(),
             sharers: self.shards,
-            map_cache_bytes: MAP_CACHE_BYTES / u64::from(self.shards),
+            map_cache_bytes: crate::map_cache::memory_bytes(self) / u64::from(self.shards),
+            map_copy_path: self.map_copy_path(shard),
             overlay_bytes: OVERLAY_BYTES / u64::from(self.shards),
             cache,
         }

@@ -87,6 +87,7 @@ fn run(args: &Args) -> Result<(), String> {
     let location = control.location.clone().map_or_else(|| read_location(&args.etc), Ok)?;
     let mut made = check_made(&args.dir, &control)?;
     crate::capacity::fit(&args.dir, &mut control)?;
+    crate::map_cache::make_copies(&args.dir, &control);
     let mut record_host_at = follow_host(args, &mut control).then(|| Instant::now() + ADMITTED_AFTER);
     let incarnation = next_incarnation(&args.dir, args.accept_loss)?;
     tracing::info!(

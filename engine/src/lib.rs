@@ -9,6 +9,7 @@ pub mod cores;
 pub mod daemon;
 pub mod journal_move;
 pub mod latency;
+pub mod map_cache;
 mod metrics;
 mod node;
 mod ranges;

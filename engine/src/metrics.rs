@@ -1,5 +1,6 @@
 //! Metrics of a chunk server for Prometheus, by shard. docs/admin-guide/metrics.md explains them.
 
+use crate::store::MapStat;
 use ::metrics::{Figures, Histogram};
 use std::time::Duration;
 use wire::ShardIndex;
@@ -11,6 +12,7 @@ pub struct ShardFigures {
     pub load: Load,
     pub active_primaries: u64,
     pub space: Space,
+    pub maps: MapStat,
     /// Reads and writes of the store, and requests of clients.
     pub io_times: Histogram,
     pub read_times: Histogram,
@@ -27,7 +29,7 @@ pub fn figures(shards: &[ShardFigures]) -> Figures {
 }
 
 fn of_shard(figures: &ShardFigures, of: &[(&'static str, &str)], f: &mut Figures) {
-    let ShardFigures { load, space, io_times, read_times, write_times, .. } = figures;
+    let ShardFigures { load, space, maps, io_times, read_times, write_times, .. } = figures;
     f.counter("cs_reads", "Reads of clients", of, load.reads);
     f.counter("cs_writes", "Writes of clients, as primary", of, load.writes);
     f.counter("cs_read_bytes", "Bytes that clients read", of, load.read_bytes);
@@ -75,6 +77,10 @@ fn of_shard(figures: &ShardFigures, of: &[(&'static str, &str)], f: &mut Figures
     );
     f.gauge("cs_cache_used_bytes", "Bytes in the read cache", of, load.cached_bytes);
     f.gauge("cs_cache_size_bytes", "Size of the read cache; 0 without one", of, load.cache_total_bytes);
+    f.counter("cs_map_misses", "Map pages that had to be loaded, other than for the scrub", of, maps.misses);
+    f.counter("cs_map_copy_hits", "Those of them that the copy on the SSD had", of, maps.copy_hits);
+    f.gauge("cs_map_cache_used_bytes", "Memory that map pages take", of, maps.used_bytes);
+    f.gauge("cs_map_cache_size_bytes", "Memory that they may take", of, maps.size_bytes);
     f.gauge("cs_scrub_done_bytes", "Bytes verified in this pass of the scrub", of, load.scrubbed_bytes);
     f.gauge("cs_scrub_size_bytes", "Bytes that the pass has to verify", of, load.scrub_total_bytes);
     f.gauge("cs_scrub_passes", "Completed scrub passes since the server was created", of, load.scrub_passes);

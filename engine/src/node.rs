@@ -142,6 +142,7 @@ impl CsShardConfig {
                 data_segments: shards::Segments::ONE,
                 sharers: 1,
                 map_cache_bytes: 64 << 20,
+                map_copy_path: None,
                 overlay_bytes: 64 << 20,
                 cache: None,
             },
@@ -415,6 +416,7 @@ impl CsShard {
         match Store::open(io, &self.config.store) {
             Ok(mut store) => {
                 self.config.budget.iter().for_each(|budget| store.draw_on(budget.clone()));
+                store.set_level(self.level);
                 self.store = Some(store);
             }
             Err(error) => return io.stop(Err(self.last_words(&error))),
@@ -695,6 +697,7 @@ impl CsShard {
             load: load(&self.replication, &self.scrub, store, &mut self.disk_waits, io.now()),
             active_primaries: self.replication.active_primaries() as u64,
             space: space(store, io),
+            maps: store.map_stat(),
             io_times,
             read_times,
             write_times,

@@ -49,6 +49,7 @@ impl Side {
             data_segments: shards::Segments::ONE,
             sharers: 1,
             map_cache_bytes: 1 << 20,
+            map_copy_path: None,
             overlay_bytes: 1 << 20,
             cache: None,
         };

@@ -25,6 +25,8 @@ pub struct StoreConfig {
     pub sharers: u16,
     /// Memory for unchanged map pages, in bytes. Each page describes 2 MiB of a chunk.
     pub map_cache_bytes: u64,
+    /// File on the journal's SSD with a copy of the map pages. The store does without it if it is missing.
+    pub map_copy_path: Option<String>,
     /// Memory for small writes that wait for write-back, in bytes. Beyond that, their data is only in the journal.
     pub overlay_bytes: u64,
     /// Read cache on an SSD.
@@ -96,6 +98,17 @@ impl ChunkInfo {
     pub fn is_torn(&self) -> bool {
         self.torn > self.committed
     }
+}
+
+/// Counters of the map pages since the start.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct MapStat {
+    /// Pages that were not in memory, and those of them that the copy on the SSD had.
+    pub misses: u64,
+    pub copy_hits: u64,
+    /// Memory that the pages take, and the limit.
+    pub used_bytes: u64,
+    pub size_bytes: u64,
 }
 
 #[derive(Debug)]

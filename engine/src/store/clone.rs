@@ -1,15 +1,16 @@
 //! Clones: a new chunk starts as a copy of another one by naming the same extents. Later writes to either chunk go to
-//! extents of its own, 64 KiB at a time.
+//! extents of its own.
 //!
 //! A clone gets its map pages in a checkpoint that has written all data of the original. Meanwhile, writes to the
-//! original wait. The checkpoint must trim every record of the original, because a replay could otherwise free extents
+//! original wait. The checkpoint must trim or void every record of the original, because a replay could otherwise free extents
 //! that the clone uses by then. The clone is created in that checkpoint, unless it is pending (pending.rs).
 //!
-//! Shared extents are never overwritten: a small write copies its extent (writeback/plan.rs).
+//! Shared extents are never overwritten: a small write goes to a new extent (writeback/moves.rs).
 
 use super::chunks::Chunks;
 use super::request::Ended;
 use super::space::Space;
+use super::writeback::Scope;
 use super::{Done, Parts, Stamp, StoreError, Ticket, relatives};
 use shards::journal::Position;
 use wire::extents::Listing;
@@ -35,8 +36,17 @@ pub(super) enum Work {
 }
 
 impl Cloning {
-    /// The chunk's blocks are in `data` and its map pages in memory. The checkpoint trims the journal up to `cut`.
-    pub fn take_effect(&mut self, parts: &mut Parts, cut: Position) -> Result<(), StoreError> {
+    /// The chunks whose records must not be replayed over its result.
+    pub fn chunks(&self) -> Vec<ChunkId> {
+        match &self.work {
+            Work::Clone(to, _) => vec![self.chunk, *to],
+            Work::Share(_, offer) => offer.relatives.iter().map(|of| of.chunk).chain([self.chunk]).collect(),
+            Work::Failed(_) => Vec::new(),
+        }
+    }
+
+    /// The chunk's blocks are in `data` and its map pages in memory.
+    pub fn take_effect(&mut self, parts: &mut Parts, scope: &Scope) -> Result<(), StoreError> {
         match &mut self.work {
             Work::Clone(to, epoch) => {
                 if let Err(error) = create(parts.chunks, parts.space, self.chunk, *to, *epoch) {
@@ -44,7 +54,7 @@ impl Cloning {
                 }
                 Ok(())
             }
-            Work::Share(stamp, offer) => relatives::take(parts, self.chunk, stamp, offer, cut),
+            Work::Share(stamp, offer) => relatives::take(parts, self.chunk, stamp, offer, scope),
             Work::Failed(_) => unreachable!("a clone takes effect twice"),
         }
     }

@@ -2,6 +2,7 @@
 
 use super::pages::PageKind;
 use super::pages::cache::PageRead;
+use super::pages::copy::MapCopy;
 use super::read::ReadOp;
 use super::recovery::RecoveryOp;
 use super::write::DataOp;
@@ -12,6 +13,7 @@ use shards::journal::Journal;
 use shards::numbers::ByNumber;
 use shards::{BLOCK_BYTES, Buf, Durability, FileHandle, Io, OpId, OpenHow, Segments};
 use std::io;
+use std::ops::Range;
 
 const MARK_NAME: &str = "pstorage chunk store ";
 /// Contents of the file `store`, which says that the store was completely created.
@@ -22,7 +24,12 @@ pub(super) enum Op {
     Read(ReadOp),
     Write(DataOp),
     MapPage(PageRead),
-    Punch { first: u32, count: u32 },
+    /// A write to the copy of the map pages.
+    MapCopy,
+    Punch {
+        first: u32,
+        count: u32,
+    },
     Checkpoint(CheckpointOp),
     Scrub,
     Recovery(RecoveryOp),
@@ -46,6 +53,7 @@ pub(super) struct Disk {
     pub config: StoreConfig,
     pub journal: Journal,
     pub cache: Option<Cache>,
+    pub map_copy: Option<MapCopy>,
     data: FileHandle,
     /// By [`PageKind`].
     pages: [FileHandle; PageKind::ALL.len()],
@@ -65,8 +73,9 @@ impl Disk {
         let data = open_file(io, config, "data", config.data_segments, exists.is_none())?;
         let mut pages = [data; PageKind::ALL.len()];
         for kind in PageKind::ALL {
-            // A store of release 0.1 has no `checksums`. If that file is lost, its contents are rebuilt.
-            let create = exists.is_none() || kind == PageKind::Checksums;
+            // A store of release 0.1 has no `checksums`. If that file is lost, its contents are rebuilt. One of
+            // release 0.6 has no `deltas`, whose loss the root reveals.
+            let create = exists.is_none() || matches!(kind, PageKind::Checksums | PageKind::Deltas);
             pages[kind as usize] = open_file(io, config, kind.file(), Segments::ONE, create)?;
         }
         let journal = if exists.is_some() {
@@ -79,8 +88,9 @@ impl Disk {
             }
             Journal::create(io, &config.journal_path, config.journal_bytes)?
         };
+        let map_copy = config.map_copy_path.as_ref().and_then(|path| MapCopy::open(io, path));
         let (config, in_flight) = (config.clone(), ByNumber::default());
-        Ok(Disk { config, journal, cache: None, data, pages, next_id: 1, in_flight })
+        Ok(Disk { config, journal, cache: None, map_copy, data, pages, next_id: 1, in_flight })
     }
 
     pub fn handle(&self, file: impl Into<File>) -> FileHandle {
@@ -168,6 +178,26 @@ impl Disk {
         op: Op,
     ) {
         io.write(self.handle(file), offset, parts, how, self.expect(op));
+    }
+
+    /// Puts the map page with this number in `maps` into the copy on the SSD, if there is one. Nothing waits for that.
+    pub fn copy_map_page(&mut self, io: &mut dyn Io, number: u64, page: Buf) {
+        if let Some(copy) = &mut self.map_copy
+            && copy.begin_write()
+        {
+            let (file, offset) = (copy.file, copy.offset(number));
+            io.write(file, offset, vec![page], Durability::Buffered, self.expect(Op::MapCopy));
+        }
+    }
+
+    /// Gives a range of `data` its space in the file system. False if the driver can't, and `op` will not complete.
+    pub fn preallocate(&mut self, io: &mut dyn Io, bytes: Range<u64>, op: Op) -> bool {
+        let id = self.expect(op);
+        let has_started = io.preallocate(self.data, bytes.start, bytes.end - bytes.start, id);
+        if !has_started {
+            self.completed(id);
+        }
+        has_started
     }
 
     pub fn sync(&mut self, io: &mut dyn Io, file: impl Into<File>, op: Op) {

@@ -3,7 +3,7 @@
 //! Files in the shard's directory (docs/formats.md, "Chunk store"): `journal`, `data` (in extents of 64 KiB), and
 //! metadata in pages with two places each: `index` (the chunks), `maps` (their extents, and the checksums of their
 //! blocks), `checksums` (of the map pages), `units` (which extents are used), `shares` (which are used by several
-//! chunks). Map pages are loaded on demand, within a memory budget; the other metadata is in memory. Blocks of `data`
+//! chunks). `deltas` logs small changes of `maps` and `index`. Map pages are loaded on demand, within a memory budget; the other metadata is in memory. Blocks of `data`
 //! that are read repeatedly may also be in a cache on SSD (`crate::cache`).
 //!
 //! Invariants:
@@ -25,7 +25,7 @@
 //! | `disk` | files, journal, read cache, operations in flight |
 //! | `chunks` | the chunks in memory: info, map pages, overlay of small writes, range locks; slots of the index |
 //! | `space` | free and shared extents; admission of writes, hole punching, the leak scan |
-//! | `pages` | formats of the metadata; loading of map pages, the metadata scrub, the migration from 0.1 |
+//! | `pages` | formats of the metadata; loading of map pages, their delta log and copy, the metadata scrub, the migration from 0.1 |
 //! | `request` | requests that wait for map pages or free extents |
 //! | `read`, `write`, `clone` | requests in progress |
 //! | `verified` | the shared blocks that the scrub and `check` have read in their present pass |
@@ -33,6 +33,7 @@
 //! | `pending` | nothing: it decides what waits for the checkpoint of a clone |
 //! | `order` | writes that later ones may overtake on their way to the journal |
 //! | `writeback` | checkpoints, and the measured speed of the disk |
+//! | `defrag` | the map pages whose extents are to be merged or put in order |
 //! | `throttle` | small writes that wait while write-back is behind |
 //! | `recovery` | opening after a stop or a crash |
 //!
@@ -41,6 +42,7 @@
 mod api;
 mod chunks;
 mod clone;
+mod defrag;
 mod disk;
 mod order;
 mod pages;
@@ -67,6 +69,7 @@ pub use api::*;
 use chunks::overlay::max_blocks_in_memory;
 use chunks::{Chunk, Chunks};
 use clone::{Cloning, Work};
+use defrag::{Defrag, Job, Room};
 use disk::{Disk, Op};
 pub(crate) use pages::LOST;
 use pages::PageKind;
@@ -93,7 +96,7 @@ use wire::data::Holdings;
 use wire::extents::{Listing, Version};
 use wire::{BLOCK_BYTES, ChunkId, Epoch, Feature, FeatureLevel, Sequence};
 use write::Writes;
-use writeback::{CHECKPOINT_TIME, Progress, Writeback};
+use writeback::{CHECKPOINT_TIME, Options, Progress, Writeback};
 
 /// The unit of space allocation, in bytes and in blocks.
 pub const EXTENT_BYTES: u64 = 64 << 10;
@@ -124,6 +127,7 @@ const MIGRATION_TIMER: TimerId = TimerId(NAMESPACE | 6);
 const CLONE_TIMER: TimerId = TimerId(NAMESPACE | 7);
 const PACE_TIMER: TimerId = TimerId(NAMESPACE | 8);
 const THROTTLE_TIMER: TimerId = TimerId(NAMESPACE | 9);
+const DEFRAG_TIMER: TimerId = TimerId(NAMESPACE | 10);
 /// The checkpoint of a pending clone begins this late, so that it serves several, and does not delay their first writes.
 const MAP_CLONES_AFTER: Duration = Duration::from_millis(200);
 /// How often to write the table of the read cache.
@@ -132,7 +136,7 @@ const SAVE_CACHE_EVERY: Duration = Duration::from_secs(10);
 const CHECKPOINT_AFTER: Duration = Duration::from_secs(2);
 
 /// Memory of a map page, including the entries that refer to it.
-const MAP_PAGE_MEMORY: u64 = 2400;
+pub(crate) const MAP_PAGE_MEMORY: u64 = 2400;
 
 /// Lends the store's parts for one call, while its other fields stay usable.
 macro_rules! parts {
@@ -178,6 +182,7 @@ pub struct Store {
     writes: Writes,
     writeback: Writeback,
     throttle: Throttle,
+    defrag: Defrag,
     gate: Gate,
     leak_scan: LeakScan,
     scrub: MetadataScrub,
@@ -216,6 +221,7 @@ impl Store {
             writes: Writes::default(),
             writeback: Writeback::default(),
             throttle: Throttle::default(),
+            defrag: Defrag::default(),
             gate: Gate::Open,
             leak_scan: LeakScan::default(),
             scrub: MetadataScrub::default(),
@@ -254,6 +260,7 @@ impl Store {
         let bytes = op.payload.len();
         match blocks_at(op.offset_bytes, bytes as u64) {
             Some(blocks) if blocks.len() == op.crcs.len() => {
+                self.defrag.note_request(blocks.len());
                 self.writes.order.submit(op.chunk, &op.stamp, ticket);
                 self.submit(io, Request::Write(ticket, op))
             }
@@ -297,6 +304,7 @@ impl Store {
         offset_bytes: u32,
         length_bytes: u32,
     ) {
+        self.defrag.note_request(0);
         match blocks_at(offset_bytes, length_bytes.into()).filter(|_| length_bytes <= 16 << 20) {
             Some(blocks) => self.submit(io, Request::Read(ticket, chunk, blocks, Want::Data)),
             None => self.refuse(ticket, format!("read of {length_bytes} bytes at {offset_bytes}")),
@@ -313,6 +321,7 @@ impl Store {
         blocks: Range<u32>,
         give_up: bool,
     ) {
+        self.defrag.note_request(0);
         let want = if give_up { Want::Rescue } else { Want::Copy };
         self.submit(io, Request::Read(ticket, chunk, blocks, want));
     }
@@ -561,7 +570,11 @@ impl Store {
         self.disk.cache.as_ref().map_or_else(CacheStat::default, Cache::stat)
     }
 
-    /// The cluster's feature level decides the format of the read cache, and whether clones have records.
+    pub fn map_stat(&self) -> MapStat {
+        self.pages.stat(&self.disk.config)
+    }
+
+    /// The cluster's feature level decides which formats the store writes. It reads all of them at any level.
     pub fn set_level(&mut self, level: FeatureLevel) {
         self.level = level;
         if let Some(cache) = &mut self.disk.cache {
@@ -595,7 +608,7 @@ impl Store {
             (PageKind::Units, self.space.extents.pages.written.len()),
             (PageKind::Shares, self.space.shares.pages.written.len()),
         ];
-        self.scrub.start(&self.chunks.index.checksum_pages, counts);
+        self.scrub.start(&self.chunks.index.checksum_pages, counts, self.chunks.deltas.shape());
     }
 
     /// Continues the metadata scrub. Returns whether a read is in flight.
@@ -682,6 +695,14 @@ impl Store {
             CACHE_TIMEOUT_TIMER => self.reads.time_out_cache_reads(io, &mut self.disk),
             CLONE_TIMER if !self.chunks.pending.is_empty() => self.start_checkpoint(io),
             MIGRATION_TIMER => self.migrate(io),
+            DEFRAG_TIMER => {
+                self.defrag.on_timer(parts!(self, io));
+                let has_job = self.room_for_job(io).is_some_and(|room| self.defrag.has_job(room));
+                // Otherwise the next checkpoint takes a job along.
+                if has_job && !self.writeback.is_active() {
+                    self.start_checkpoint(io);
+                }
+            }
             _ => {} // Not a timer of the store.
         }
     }
@@ -705,6 +726,7 @@ impl Store {
                 self.writes.sync_data(io, &mut self.disk);
             }
             Op::MapPage(read) => self.page_read(io, read, result)?,
+            Op::MapCopy => self.disk.map_copy.as_mut().expect("a store keeps its copy").write_done(),
             Op::Punch { first, count } => {
                 punch::punched(io, &self.disk, &mut self.space.extents, first, count, result);
                 self.space_changed = true;
@@ -761,7 +783,13 @@ impl Store {
             }
             (JournalOutcome::Trimmed, phase) => {
                 let is_due = phase.findings().is_some_and(|findings| findings.needs_leak_scan());
-                self.writeback.superblock_written(parts!(self, io), is_due || self.leak_scan.is_running());
+                let may_merge = phase.findings().is_some_and(|found| found.may_merge)
+                    || self.defrag.may_merge(&self.space);
+                self.writeback.superblock_written(
+                    parts!(self, io),
+                    is_due || self.leak_scan.is_running(),
+                    may_merge,
+                );
             }
         }
         Ok(())
@@ -830,6 +858,12 @@ impl Store {
         self.outcomes.extend(damaged.map(|&(chunk, block)| Outcome::Damaged { chunk, block }));
         if findings.rebuilt_checksums {
             self.outcomes.push(Outcome::Repaired(self.disk.path(PageKind::Checksums)));
+        }
+        if findings.damaged_deltas {
+            self.outcomes.push(Outcome::Repaired(self.disk.path(PageKind::Deltas)));
+        }
+        if findings.may_merge {
+            self.defrag.start_scan(parts!(self, io));
         }
         punch::start(io, &self.disk, &mut self.space.extents);
         self.migrate(io);
@@ -1153,7 +1187,7 @@ impl Store {
         )? {
             None => return Ok(()),
             Some(Loaded::Done) => {}
-            Some(Loaded::Adopted) => self.writeback.mark_dirty(io),
+            Some(Loaded::Changed) => self.writeback.mark_dirty(io),
             Some(Loaded::Lost(error)) => self.give_up_page(io, page, &error),
             Some(Loaded::Unreadable(error)) => unreadable = Some(error),
         }
@@ -1161,6 +1195,7 @@ impl Store {
             let failed = unreadable.as_ref().map(|error| self.disk.io_error(PageKind::Map, copy_of(error)));
             match waiter {
                 Waiter::Request { id, .. } => {
+                    self.defrag.look_at(parts!(self, io), page);
                     let done = self.suspended.page_done(id, page.1, failed);
                     if let Some(error) = done.give_up {
                         self.give_up_page(io, page, &error);
@@ -1229,10 +1264,45 @@ impl Store {
         } else {
             self.check_space_to_migrate(io);
             let (applied_before, is_urgent) = (self.writes.applied_before(), self.requests_wait());
-            let takes_all = self.needs_all_trimmed();
-            let started = self.writeback.start(parts!(self, io), applied_before, takes_all, is_urgent);
+            let options = self.checkpoint_options(io);
+            let started = self.writeback.start(parts!(self, io), applied_before, options, is_urgent);
             self.check(started);
         }
+    }
+
+    fn checkpoint_options(&mut self, io: &mut dyn Io) -> Options {
+        let job =
+            self.room_for_job(io).map_or_else(Job::default, |room| self.defrag.take_job(&self.chunks, room));
+        let (space, chunks) = (&self.space, &self.chunks);
+        // The log makes its file grow, whereas a map page has the space for its next version.
+        let logs_deltas = self.level.has(Feature::DeltaLog) && !self.admission.is_disk_tight(space, chunks);
+        let torn = self.phase.findings().map_or_else(Vec::new, |findings| findings.torn.clone());
+        Options {
+            takes_all: self.needs_all_trimmed() || !logs_deltas && !torn.is_empty(),
+            must_flush: torn,
+            logs_deltas,
+            may_split: self.level.has(Feature::PartialExtents),
+            preallocates: self.admission.has_plenty(
+                self.chunks.backlog.extents as u64,
+                &self.space,
+                &self.chunks,
+            ),
+            job,
+        }
+    }
+
+    /// `None` if the next checkpoint should do nothing optional.
+    fn room_for_job(&mut self, io: &mut dyn Io) -> Option<Room> {
+        self.admission.refresh(io);
+        let (space, chunks) = (&self.space, &self.chunks);
+        let clones_wait = self.writeback.clones_wait() || !chunks.pending.is_empty();
+        (self.is_ready() && !self.needs_all_trimmed() && self.admission.has_room_for_overwrites()).then(
+            || Room {
+                budget: self.writeback.budget(&self.disk),
+                is_space_tight: self.admission.is_tight(space, chunks),
+                may_relocate: !clones_wait && self.admission.has_plenty(Room::EXTENTS, space, chunks),
+            },
+        )
     }
 
     /// Whether the next checkpoint must trim all records, however long that takes.
@@ -1260,12 +1330,13 @@ impl Store {
                 // New data that waits for this checkpoint is refused now.
                 self.space_changed = true;
             }
-            Progress::Committed { clones, is_periodic } => {
+            Progress::Committed { clones, is_periodic, pages } => {
                 self.space.checkpoint_committed(self.writeback.committed(), self.reads.oldest());
                 if self.space.has_vacated() {
                     self.writeback.mark_dirty(io);
                 }
                 self.scrub.checkpoint_committed(parts!(self, io), &mut self.writeback);
+                self.defrag.checkpoint_committed(parts!(self, io), pages);
                 clones.into_iter().for_each(|clone| self.end(io, clone.end()));
                 self.space_changed = true;
                 self.suspended.take_held_up().into_iter().for_each(|id| self.prepare_again(io, id));
@@ -1282,7 +1353,7 @@ impl Store {
             return;
         }
         if self.writeback.clones_wait()
-            || !self.chunks.pending.before(self.writes.applied_before()).is_empty()
+            || !self.chunks.pending.before(|_| self.writes.applied_before()).is_empty()
         {
             self.start_checkpoint(io);
         } else if self.writeback.is_behind() && !self.writeback.is_running() {
@@ -1308,6 +1379,14 @@ impl Phase {
             Phase::Ready | Phase::Broken => None,
         }
     }
+}
+
+/// For the fuzzer: decodes a block of the delta log, and a record of the journal.
+#[cfg(feature = "fuzz")]
+pub fn decode_for_fuzzer(bytes: &[u8]) {
+    let mut block = [&[0; pages::BODY_AT], bytes].concat();
+    block.resize(BLOCK_BYTES, 0);
+    let _ = (pages::deltas::format::decode(&block), record::Record::decode(bytes));
 }
 
 fn copy_of(error: &io::Error) -> io::Error {

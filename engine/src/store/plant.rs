@@ -5,6 +5,7 @@
 
 use super::PAGE_EXTENTS;
 use super::chunks::Chunks;
+use super::pages::Place;
 use super::pages::checksums::PageCrc;
 use super::space::Extents;
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Epoch, Sequence};
@@ -19,7 +20,7 @@ pub(super) fn plant(chunks: &mut Chunks, extents: &mut Extents, id: ChunkId, map
         extents.refer(extent);
         if whole {
             let page = chunk.page(number * PAGE_EXTENTS);
-            page.set_extent(0, Some(extent));
+            page.set_place(0, Some(Place::whole(extent)));
             page.set_crc(0, BlockCrc::of(&[0; BLOCK_BYTES]));
         } else {
             chunk.exists |= 1 << number;

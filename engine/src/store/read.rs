@@ -460,10 +460,9 @@ fn data_runs(
         if crc == BlockCrc::HOLE || chunk.waiting(block).is_some() {
             continue;
         }
-        match chunk.extent(block / EXTENT_BLOCKS) {
-            Some(extent) => {
-                let offset = super::offset_in_data(extent, block);
-                join(&mut runs, Run { first: block, count: 1, file: File::Data, offset });
+        match chunk.place(block / EXTENT_BLOCKS) {
+            Some(place) => {
+                join(&mut runs, Run { first: block, count: 1, file: File::Data, offset: place.offset(block) })
             }
             // It has a checksum but no extent: its map page was lost.
             None if want == Want::Rescue => lost.push(block),
@@ -491,12 +490,12 @@ fn cache_of(disk: &mut Disk) -> &mut Cache {
 fn offer_to_cache(io: &mut dyn Io, cache: &mut Cache, id: ChunkId, chunk: &Chunk, run: Run, data: &Buf) {
     for (Piece { blocks, .. }, Run { first, count, .. }) in pieces_of(run) {
         // Look up each extent again: a checkpoint may have copied some of them since the read began.
-        if let (Some(unit), Some(version)) = (chunk.extent(first / EXTENT_BLOCKS), version(id, chunk, first))
+        if let (Some(place), Some(version)) = (chunk.place(first / EXTENT_BLOCKS), version(id, chunk, first))
         {
             let at = (first - run.first) as usize * BLOCK_BYTES;
             cache.offer(
                 io,
-                &Piece { unit, blocks },
+                &Piece { unit: place.holder(first), blocks },
                 version,
                 data.slice(at..at + count as usize * BLOCK_BYTES),
             );

@@ -8,12 +8,13 @@
 //! is locked, so each extent of a relative is checked at that moment. A map page that is not in memory shares nothing.
 
 use super::chunks::{Chunk, Chunks, blocks_of};
+use super::pages::Place;
 use super::pages::cache::PageId;
+use super::writeback::Scope;
 use super::{
     EXTENT_BLOCKS, EXTENT_BYTES, LOST, MAX_PAGES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, Stamp, StoreError, bits,
 };
 use crate::ranges::{merged, overlaps};
-use shards::journal::Position;
 use shards::sabotage::{Sabotage, on};
 use wire::extents::{Extent, Listing, MAX_EXTENTS, Version};
 use wire::{BlockCrc, ChunkId, Sequence};
@@ -53,18 +54,18 @@ fn digest(crcs: &Crcs) -> u32 {
 }
 
 /// The place and checksums of an extent whose contents are all in that place, and none of them known to be lost.
-fn at_rest(chunk: &Chunk, nth: u32) -> Option<(u32, Crcs)> {
+fn at_rest(chunk: &Chunk, nth: u32) -> Option<(Place, Crcs)> {
     let crcs = crcs_of(chunk, nth)?;
     Some((place_at_rest(chunk, nth, &crcs)?, crcs))
 }
 
-fn place_at_rest(chunk: &Chunk, nth: u32, crcs: &Crcs) -> Option<u32> {
+fn place_at_rest(chunk: &Chunk, nth: u32, crcs: &Crcs) -> Option<Place> {
     let is_whole = crcs.iter().all(|crc| *crc != LOST && *crc != BlockCrc::GONE);
-    chunk.extent(nth).filter(|_| is_whole && !chunk.overlay.has_any(blocks_of(nth)))
+    chunk.place(nth).filter(|_| is_whole && !chunk.overlay.has_any(blocks_of(nth)))
 }
 
 /// Like [`at_rest`], if these are the contents as of the chunk's watermark.
-fn committed(chunk: &Chunk, nth: u32) -> Option<(u32, Crcs)> {
+fn committed(chunk: &Chunk, nth: u32) -> Option<(Place, Crcs)> {
     let is_in_tail = || chunk.info.tail.iter().any(|write| overlaps(&write.blocks(), &blocks_of(nth)));
     at_rest(chunk, nth).filter(|_| !chunk.info.is_torn() && !is_in_tail())
 }
@@ -86,7 +87,7 @@ pub(super) fn list(parts: &Parts, id: ChunkId, mut relatives: Vec<Version>) -> L
             })
         };
         let same_as = others.iter().rev().fold(0, |mask, other| mask << 1 | u8::from(is_same(other)));
-        Extent { blocks, same_as, is_shared: parts.space.shares.of(place) > 0, digest: digest(&crcs) }
+        Extent { blocks, same_as, is_shared: parts.space.shares.of(place.extent) > 0, digest: digest(&crcs) }
     };
     let mut extents = Vec::new();
     for number in bits(chunk.exists | chunk.awaited) {
@@ -103,14 +104,22 @@ pub(super) fn list(parts: &Parts, id: ChunkId, mut relatives: Vec<Version>) -> L
 }
 
 /// An extent of a relative that has provably the contents which the offer means, and that may be shared in a checkpoint
-/// which trims the journal up to `cut`.
-fn lent(parts: &Parts, relative: Version, nth: u32, offered: &Extent, cut: Position) -> Option<(u32, Crcs)> {
+/// of this scope.
+fn lent(
+    parts: &Parts,
+    relative: Version,
+    nth: u32,
+    offered: &Extent,
+    scope: &Scope,
+) -> Option<(Place, Crcs)> {
+    let cut = scope.cut_of(relative.chunk);
     let lender = parts.chunks.get(relative.chunk).filter(|lender| lender.written_before <= cut)?;
     let is_same_version = lender.info.committed == relative.sequence || on(Sabotage::ShareFromAnyVersion);
     // A write in progress was admitted as one that needs no new extent.
     let is_written = lender.locks.all().any(|lock| lock.writes && overlaps(&lock.blocks, &blocks_of(nth)));
     let (place, crcs) = committed(lender, nth).filter(|_| is_same_version && !is_written)?;
-    (digest(&crcs) == offered.digest && parts.space.shares.can_add(place)).then_some((place, crcs))
+    let can_share = place.extents().all(|extent| parts.space.shares.can_add(extent));
+    (digest(&crcs) == offered.digest && can_share).then_some((place, crcs))
 }
 
 /// Makes the chunk `id` name the offered extents of its relatives. Leaves only those marked in the offer that it took.
@@ -119,12 +128,12 @@ pub(super) fn take(
     id: ChunkId,
     stamp: &Stamp,
     offer: &mut Listing,
-    cut: Position,
+    scope: &Scope,
 ) -> Result<(), StoreError> {
     let mut taken = Vec::new();
     for (nth, offered) in (0..).zip(&mut offer.extents) {
         let (marked, number) = (std::mem::take(&mut offered.same_as), nth / PAGE_EXTENTS);
-        let lend = |n: u32| Some((n, lent(parts, *offer.relatives.get(n as usize)?, nth, offered, cut)?));
+        let lend = |n: u32| Some((n, lent(parts, *offer.relatives.get(n as usize)?, nth, offered, scope)?));
         let found = bits(marked.into()).find_map(lend).filter(|_| !parts.chunks[id].is_on_disk_only(number));
         let Some((n, (place, crcs))) = found else { continue };
         offered.same_as = 1 << n;
@@ -133,10 +142,15 @@ pub(super) fn take(
         chunk.page(nth).is_of_clone = true;
         let before = chunk.replace_extent(nth, place, &crcs, backlog);
         if before != Some(place) {
-            parts.space.shares.add(place);
-            // A leak scan may have passed this chunk, and never see the relative's page.
-            parts.space.extents.clear(place);
-            before.map(|extent| parts.space.vacate(parts.disk, extent)).transpose()?;
+            for extent in place.extents() {
+                parts.space.shares.add(extent);
+                // A leak scan may have passed this chunk, and never see the relative's page.
+                parts.space.extents.clear(extent);
+            }
+            before
+                .into_iter()
+                .flat_map(Place::extents)
+                .try_for_each(|at| parts.space.vacate(parts.disk, at))?;
         }
     }
     for blocks in merged(taken) {

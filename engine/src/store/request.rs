@@ -2,7 +2,7 @@
 //! the throttle.
 
 use super::chunks::Chunks;
-use super::pages::cache::{PageId, Waiter};
+use super::pages::cache::{Need, PageId, Waiter};
 use super::read::Want;
 use super::{DiscardOp, Done, MAX_BLOCKS, PAGE_BLOCKS, Parts, Stamp, StoreError, Ticket, WriteOp, bits};
 use shards::numbers::ByNumber;
@@ -118,14 +118,14 @@ impl Request {
         }
     }
 
-    /// Whether a map page that the disk can't read is given up for this request, as no other replica can help.
-    fn is_last_resort(&self) -> bool {
-        matches!(
-            self,
+    fn need(&self) -> Need {
+        match self {
             Request::Write(_, WriteOp { is_last: true, .. })
-                | Request::Read(.., Want::Rescue)
-                | Request::Clone { is_last: true, .. }
-        )
+            | Request::Read(.., Want::Rescue)
+            | Request::Clone { is_last: true, .. } => Need::LastResort,
+            Request::Read(.., Want::Sums(_)) => Need::Scrub,
+            _ => Need::Usual,
+        }
     }
 
     /// Whether the request drops everything that a map page describes, so that it can do without the page.
@@ -175,21 +175,20 @@ impl Suspended {
     /// Suspends a request until the map pages in the bit mask `missing` are in memory.
     pub fn wait_for_pages(&mut self, parts: &mut Parts, request: Request, missing: u128) {
         let (chunk, lock) = request.lock();
-        let is_last_resort = request.is_last_resort();
+        let need = request.need();
         let id = self.add(parts, request, missing.count_ones());
         if lock.deletes() {
             self.deletes.push_back((id, chunk, missing));
             return self.read_for_deletes(parts);
         }
-        bits(missing)
-            .for_each(|number| parts.read_page(chunk, number, Waiter::Request { id, is_last_resort }));
+        bits(missing).for_each(|number| parts.read_page(chunk, number, Waiter::Request { id, need }));
     }
 
     /// Like [`Suspended::wait_for_pages`], for pages of several chunks.
     pub fn wait_for_relatives(&mut self, parts: &mut Parts, request: Request, missing: &[PageId]) {
         let id = self.add(parts, request, missing.len() as u32);
         for &(chunk, number) in missing {
-            parts.read_page(chunk, number, Waiter::Request { id, is_last_resort: false });
+            parts.read_page(chunk, number, Waiter::Request { id, need: Need::Usual });
         }
     }
 
@@ -199,7 +198,7 @@ impl Suspended {
         {
             self.delete_reads += missing.count_ones();
             for number in bits(missing) {
-                parts.read_page(chunk, number, Waiter::Request { id, is_last_resort: false });
+                parts.read_page(chunk, number, Waiter::Request { id, need: Need::Usual });
             }
         }
     }

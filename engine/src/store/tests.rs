@@ -4,7 +4,10 @@ mod backlog;
 mod budget;
 mod clones;
 mod cuts;
+mod deltas;
 mod flips;
+mod map_copy;
+mod moves;
 mod pace;
 mod passes;
 mod pending;
@@ -31,6 +34,7 @@ fn config() -> StoreConfig {
         data_segments: shards::Segments::ONE,
         sharers: 1,
         map_cache_bytes: 4 * MAP_PAGE_MEMORY,
+        map_copy_path: None,
         overlay_bytes: 256 << 10,
         cache: None,
     }
@@ -43,6 +47,21 @@ const CACHE: &str = "ssd/shard-000.cache";
 fn config_with_cache() -> StoreConfig {
     let cache = CacheConfig { path: CACHE.into(), bytes: 4 << 20, id: [1; 16] };
     StoreConfig { cache: Some(cache), ..config() }
+}
+
+thread_local!(static LEVEL: std::cell::Cell<FeatureLevel> = const { std::cell::Cell::new(FeatureLevel::NEWEST) });
+
+/// The stores that `run` opens are at this feature level.
+fn at_level<T>(level: FeatureLevel, run: impl FnOnce() -> T) -> T {
+    let before = LEVEL.replace(level);
+    let result = run();
+    LEVEL.set(before);
+    result
+}
+
+/// Every fourth random run has the formats of release 0.6.
+fn at_level_of<T>(seed: u64, run: impl FnOnce() -> T) -> T {
+    at_level(if seed % 4 == 3 { FeatureLevel::L6 } else { FeatureLevel::NEWEST }, run)
 }
 
 struct Bench {
@@ -92,7 +111,8 @@ impl Bench {
 
     /// A store that is about to read its files.
     fn start(mut io: TestIo, config: &StoreConfig) -> Bench {
-        let store = Store::open(&mut io, config).unwrap();
+        let mut store = Store::open(&mut io, config).unwrap();
+        store.set_level(LEVEL.get());
         Bench {
             io,
             config: config.clone(),
@@ -276,16 +296,22 @@ impl Bench {
             self.apply();
         }
         let mut named: SortedMap<u32, u16> = SortedMap::new();
-        for (id, chunk) in self.store.chunks.iter() {
-            for number in bits(chunk.exists) {
-                let in_file = pages::map_number(chunk.slot, number);
-                let at = pages::offset(in_file, (chunk.places >> number & 1) as u8);
+        let chunks: Vec<_> =
+            self.store.chunks.iter().map(|(id, c)| (id, c.slot, c.exists, c.places)).collect();
+        for (id, slot, exists, places) in chunks {
+            for number in bits(exists) {
+                let in_file = pages::map_number(slot, number);
+                let at = pages::offset(in_file, (places >> number & 1) as u8);
                 let bytes =
                     self.io.disk().peek("shard-000/maps", at, BLOCK_BYTES).expect("the file is there");
                 let found =
                     pages::check(&bytes, PageKind::Map, in_file, id, self.store.writeback.committed());
                 assert!(found.is_ok(), "seed {seed}: {found:?}");
-                for extent in MapPage::decode(&bytes).extents() {
+                let mut page = MapPage::decode(&bytes);
+                self.store.chunks.deltas.apply(in_file, &mut page);
+                let may_be_partial = has_bit(self.store.chunks[id].partial, number);
+                assert!(may_be_partial || !page.has_partial_extents(), "seed {seed}: no scan would find it");
+                for extent in page.extents() {
                     *named.entry(extent).or_default() += 1;
                     assert!(
                         self.store.space.extents.is_referenced(extent),
@@ -362,12 +388,7 @@ fn small_large_and_mixed_writes_read_back_before_and_after_apply_and_crash() {
 #[test]
 fn room_of_extents_that_stay_free_goes_back_to_the_file_system() {
     let mut b = Bench::new();
-    let rest = |b: &mut Bench| {
-        for _ in 0..40 {
-            b.pass(Duration::from_secs(1));
-            b.settle();
-        }
-    };
+    let rest = |b: &mut Bench| b.rest(40);
     let (gone, kept) = (b.write(1, 0, &[1; 1024], 1), b.write(2, 0, &[2; 32], 1));
     b.ok(gone);
     b.ok(kept);

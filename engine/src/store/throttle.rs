@@ -23,7 +23,7 @@ use std::time::Duration;
 use wire::{BLOCK_BYTES, LeaseId};
 
 /// A backlog of so many seconds slows writes down; in the middle of the range they go at the rate of write-back. It is
-/// short because a few requests wait for all of it (pending.rs).
+/// short because a shutdown waits for all of it, and so do forks on a nearly full disk.
 const BACKLOG_SECONDS: Range<f64> = 10.0..40.0;
 /// The same for the used part of the journal, or of the memory for waiting blocks.
 const FILL: Range<f64> = 0.4..0.7;
@@ -45,6 +45,7 @@ pub(super) struct Pressure {
     /// If the journal is filling up: the time in which write-back frees a block of it.
     block_time: Duration,
     is_disk_faulty: bool,
+    logs_deltas: bool,
 }
 
 impl Pressure {
@@ -72,6 +73,7 @@ impl Pressure {
             request_time: meter.request_time(),
             block_time: if of_journal > 0.0 { behind / journal_blocks } else { Duration::ZERO },
             is_disk_faulty: meter.is_faulty(),
+            logs_deltas: backlog.logs_deltas,
         })
     }
 
@@ -80,7 +82,8 @@ impl Pressure {
         let whole = if is_pending_clone { blocks.start..blocks.start } else { whole_extents(blocks) };
         let of_piece = |piece: Range<u32>| {
             let is_apart = !chunk.overlay.has_any(piece.start.saturating_sub(1)..piece.end + 1);
-            let needs_page = !has_bit(chunk.awaited, piece.start / PAGE_BLOCKS);
+            let is_free = if self.logs_deltas { chunk.awaited | chunk.pages.mask() } else { chunk.awaited };
+            let needs_page = !has_bit(is_free, piece.start / PAGE_BLOCKS);
             let count = piece.len() as u32;
             let on_disk = self.request_time * (u32::from(is_apart) + u32::from(needs_page))
                 + self.request_time * count / BLOCKS_PER_REQUEST;

@@ -12,6 +12,7 @@ use super::chunks::overlay::{Held, NewBlock, max_blocks_in_memory};
 use super::chunks::{Awaited, Chunks};
 use super::disk::{Disk, File, Op};
 use super::order::Order;
+use super::pages::Place;
 use super::record::{Kind, Places, Record};
 use super::request::{Ended, Lock};
 use super::space::Extents;
@@ -165,21 +166,23 @@ impl Writes {
         let extents = &mut parts.space.extents;
         let mut placed = Placed::new();
         let mut runs: SmallVec<[(u32, Buf); 2]> = SmallVec::new();
-        let written_before = extents.frontier();
         for range in split(&whole, MAX_RECORD_BLOCKS) {
+            let (nth, wanted) = (range.start / EXTENT_BLOCKS, range.len() as u32 / EXTENT_BLOCKS);
+            let goal =
+                placed.last().map(|(_, last)| last + 1).or_else(|| parts.chunks[op.chunk].goal(nth, wanted));
             let (payload, crcs) = slice(&range);
             let mut places = Places::new();
-            for (first, count) in take_runs(extents, (range.end - range.start) / EXTENT_BLOCKS) {
+            for (first, count) in take_runs(extents, goal, wanted) {
                 let from = places.len() * EXTENT_BYTES as usize;
                 runs.push((first, payload.slice(from..from + count as usize * EXTENT_BYTES as usize)));
                 places.extend(first..first + count);
             }
-            placed.extend((range.start / EXTENT_BLOCKS..).zip(places.iter().copied()));
+            placed.extend((nth..).zip(places.iter().copied()));
             records.push((record(range, Kind::LargeWrite { crcs, places }), Buf::empty()));
         }
         // Where the file was written before, flushing the device is sufficient and cheap. Where it grows, the file
         // system must commit metadata as well, so one sync for several writes is better.
-        let in_place = placed.iter().all(|(_, extent)| *extent < written_before && !extents.is_hole(*extent));
+        let in_place = placed.iter().all(|(_, extent)| !extents.is_hole(*extent));
         let durability = if in_place { Durability::Durable } else { Durability::Buffered };
         let change =
             Change::Data(Data { small, small_extents, placed, crcs: op.crcs, found_no_space: false });
@@ -442,7 +445,8 @@ impl Write {
         let mut replaced = Vec::new();
         for &(nth, extent) in &placed {
             let crcs = &crcs[(nth * EXTENT_BLOCKS - self.blocks.start) as usize..];
-            replaced.extend(chunk.replace_extent(nth, extent, crcs, backlog));
+            let before = chunk.replace_extent(nth, Place::whole(extent), crcs, backlog);
+            replaced.extend(before.into_iter().flat_map(Place::extents));
             space.extents.refer(extent);
         }
         let position = self.first_position.expect("it is durable");
@@ -471,8 +475,11 @@ fn only(record: Record) -> Records {
     smallvec![(record, Buf::empty())]
 }
 
-/// Takes `count` extents, which must be free, in as few runs as possible.
-fn take_runs(extents: &mut Extents, count: u32) -> SmallVec<[(u32, u32); 2]> {
+/// Takes `count` extents, which must be free, at their `goal` or in as few runs as possible.
+fn take_runs(extents: &mut Extents, goal: Option<u32>, count: u32) -> SmallVec<[(u32, u32); 2]> {
+    if let Some(first) = extents.take_at(goal, count) {
+        return smallvec![(first, count)];
+    }
     let mut runs: SmallVec<[(u32, u32); 2]> = SmallVec::new();
     let mut left = count;
     while left > 0 {

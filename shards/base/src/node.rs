@@ -250,6 +250,12 @@ pub trait Io {
     fn sync(&mut self, file: FileHandle, op: OpId);
     /// Frees the space of a range, which then reads as zeros.
     fn punch(&mut self, file: FileHandle, offset: u64, len: u64, op: OpId);
+    /// Gives the holes in a range their space, as contiguous as the file system can; they still read as zeros. Returns
+    /// false, and no completion follows, if the driver has no such operation.
+    fn preallocate(&mut self, file: FileHandle, offset: u64, len: u64, op: OpId) -> bool {
+        let _ = (file, offset, len, op);
+        false
+    }
 
     /// Replaces a small file atomically and durably (temporary file, sync, rename).
     fn put_blob(&mut self, path: &str, bytes: Vec<u8>, op: OpId);

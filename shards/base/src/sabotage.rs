@@ -77,6 +77,12 @@ pub enum Sabotage {
     KeepSharedUnits,
     /// A checkpoint writes all waiting blocks, however long that takes.
     UnboundedCheckpoints,
+    /// A fork waits until the journal is trimmed beyond its record.
+    ForksWaitForBacklog,
+    /// A map page is loaded without the changes that the delta log has.
+    IgnoreDeltas,
+    /// A partial extent goes on reading a block from its base after the block was written.
+    KeepBaseBlocks,
     /// Small writes go at full speed until the journal is full.
     NeverThrottle,
     /// The writes of all files wait in one queue while write-back is behind.

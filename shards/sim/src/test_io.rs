@@ -62,6 +62,8 @@ pub struct TestIo {
     rng: Rng,
     next_conn: u64,
     encrypts: bool,
+    /// The offsets and lengths of [`Io::preallocate`], which is supported if this is set. It takes no space.
+    pub preallocated: Option<Vec<(u64, u64)>>,
     /// Argument of [`Io::stop`], if it was called.
     pub stopped: Option<Result<(), String>>,
 }
@@ -84,6 +86,7 @@ impl TestIo {
             rng: Rng::new(seed),
             next_conn: 1,
             encrypts: false,
+            preallocated: None,
             stopped: None,
         }
     }
@@ -229,6 +232,12 @@ impl Io for TestIo {
     fn punch(&mut self, file: FileHandle, offset: u64, len: u64, op: OpId) {
         let asked = self.files.punch(&mut self.disk, file, offset, len);
         self.add(op, asked);
+    }
+    fn preallocate(&mut self, file: FileHandle, offset: u64, len: u64, op: OpId) -> bool {
+        let Some(ranges) = &mut self.preallocated else { return false };
+        ranges.push((offset, len));
+        self.read(file, offset, base::BLOCK_BYTES, op);
+        true
     }
     fn put_blob(&mut self, path: &str, bytes: Vec<u8>, op: OpId) {
         let len = bytes.len() as u64;

@@ -24,14 +24,14 @@ enum What {
     Read { buf: BufMut },
     Write { parts: Vec<Buf>, durable: bool },
     Sync,
-    Punch,
+    Fallocate { mode: i32 },
 }
 
 pub(super) struct DiskOp {
     file: FileHandle,
     op: OpId,
     offset: u64,
-    /// Bytes to transfer or punch, and those done so far. A sync counts the segments that are done.
+    /// Bytes to transfer, punch or preallocate, and those done so far. A sync counts the segments that are done.
     total: usize,
     done: usize,
     /// Bytes from the start of the last submission to the end of its segment.
@@ -104,7 +104,12 @@ impl DiskOp {
     }
 
     pub fn punch(file: FileHandle, offset: u64, len: u64, op: OpId) -> DiskOp {
-        DiskOp::new(file, op, offset, len as usize, What::Punch)
+        let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+        DiskOp::new(file, op, offset, len as usize, What::Fallocate { mode })
+    }
+
+    pub fn preallocate(file: FileHandle, offset: u64, len: u64, op: OpId) -> DiskOp {
+        DiskOp::new(file, op, offset, len as usize, What::Fallocate { mode: 0 })
     }
 
     fn large_read_bytes(&self) -> Option<usize> {
@@ -130,7 +135,7 @@ impl DiskOp {
         }
     }
 
-    /// Bytes of a read or a punch that the last submission covers.
+    /// Bytes of a read or an fallocate that the last submission covers.
     fn step_bytes(&self) -> usize {
         self.segment_left.min(self.total - self.done)
     }
@@ -177,10 +182,9 @@ impl DiskOp {
                     .build()
             }
             What::Sync => opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build(),
-            What::Punch => opcode::Fallocate::new(fd, step_bytes as u64)
-                .offset(at)
-                .mode(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE)
-                .build(),
+            What::Fallocate { mode } => {
+                opcode::Fallocate::new(fd, step_bytes as u64).offset(at).mode(*mode).build()
+            }
         }
     }
 }
@@ -233,7 +237,7 @@ impl World {
                 return self.disk_ended(op, Err(error));
             }
             What::Read { .. } | What::Write { .. } => op.done += result,
-            What::Punch => op.done = step_end,
+            What::Fallocate { .. } => op.done = step_end,
             What::Sync => op.done += 1,
         }
         if op.done < op.total {

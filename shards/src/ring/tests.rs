@@ -596,7 +596,8 @@ fn round_trip(config: RingConfig) {
                     sender.send(data).unwrap();
                     io.punch(file, 4096, 4096, OpId(3));
                 }
-                3 => io.sync(file, OpId(4)),
+                3 => assert!(io.preallocate(file, 8192, 16384, OpId(8))),
+                8 => io.sync(file, OpId(4)),
                 4 => io.read(file, 4096, 8192, OpId(5)),
                 5 => {
                     sender.send(data).unwrap();
@@ -605,7 +606,7 @@ fn round_trip(config: RingConfig) {
                 6 => {
                     assert_eq!(io.get_blob("port").unwrap().unwrap(), b"4711");
                     assert_eq!(io.get_blob("none").unwrap(), None);
-                    assert_eq!(io.file_len(file).unwrap(), 20480);
+                    assert_eq!(io.file_len(file).unwrap(), 24576);
                     assert!(io.disk_space().unwrap().0 > 0);
                     io.stop(Ok(()));
                 }

@@ -425,6 +425,11 @@ impl Io for World {
         self.start_disk(DiskOp::punch(file, offset, len, op));
     }
 
+    fn preallocate(&mut self, file: FileHandle, offset: u64, len: u64, op: OpId) -> bool {
+        self.start_disk(DiskOp::preallocate(file, offset, len, op));
+        true
+    }
+
     fn put_blob(&mut self, path: &str, bytes: Vec<u8>, op: OpId) {
         self.blobs.put(self.dir.join(path), bytes, op);
     }

@@ -15,7 +15,7 @@ use wire::mds_api::MdsRequest;
 use wire::{BLOCK_BYTES, BlockCrc};
 
 /// The files of a shard that faults choose from.
-const FILES: [&str; 7] = ["data", "maps", "index", "units", "shares", "journal", "checksums"];
+const FILES: [&str; 8] = ["data", "maps", "index", "units", "shares", "journal", "checksums", "deltas"];
 
 /// What happens to the disk of the untrusted server, or to all.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -314,6 +314,10 @@ impl Cluster {
                 for shard in 0..self.shape.shards {
                     let host = self.cs[n].hosts[usize::from(shard)];
                     self.world.disk(host).touch(&format!("ssd/{shard}.cache"));
+                    // Small, so that pages share their places.
+                    let (path, disk) = (format!("ssd/{shard}.maps"), self.world.disk(host));
+                    disk.touch(&path);
+                    disk.poke(&path, 0, &[0; 37 * BLOCK_BYTES]);
                     let node = CsShard::new(CsShardConfig {
                         heartbeats: heartbeats.clone(),
                         ..self.cs_config(n, shard)
@@ -357,6 +361,7 @@ impl Cluster {
                 data_segments: shards::Segments::ONE,
                 sharers: 1, // Each has a disk of its own.
                 map_cache_bytes: 20 << 10,
+                map_copy_path: (n % 4 == 2).then(|| format!("ssd/{shard}.maps")),
                 // Little, so that blocks wait in the journal alone.
                 overlay_bytes: 256 << 10,
                 // On half of the servers, so that both ways are gone.

@@ -1,6 +1,7 @@
 //! Chunk servers with hard disks and journals on SSDs, and a guest that writes faster than these disks can follow
 //! (docs/internals/writeback.md). Its writes never stop, its neighbour does not wait for them, no replica is dropped, and
-//! after a power failure the servers work again long before their journals are empty.
+//! after a power failure the servers work again long before their journals are empty. Forks of other files do not
+//! wait for its backlog either.
 
 use super::cluster::{CLUSTER, Cluster};
 use super::mds_disks::at_rest_with;
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 use wire::mds_api::{MdsReply, MdsRequest};
-use wire::{FileId, ROOT};
+use wire::{ClientId, FileId, ROOT};
 
 const JOURNAL: &str = "ssd/journal";
 const JOURNAL_BYTES: u64 = 32 << 20;
@@ -30,6 +31,8 @@ const MAX_NEIGHBOUR_WAIT: Duration = Duration::from_millis(200);
 const MAX_STOP: Duration = Duration::from_secs(1);
 /// The backlog is then about 25 s.
 const MAX_RESTART: Duration = Duration::from_secs(12);
+/// The rest of one checkpoint, and a short one.
+const MAX_FORK_WAIT: Duration = Duration::from_secs(7);
 
 /// The block of a write, its value, when it began, and its result.
 type Ended = (u64, u8, Timestamp, client::Result<()>);
@@ -52,10 +55,7 @@ impl Guest {
         let (tell, ended) = channel();
         let mut guest = Guest { file, busy: Vec::new(), acknowledged: BTreeMap::new(), tell, ended };
         for chunk in (1..=CHUNKS).rev() {
-            guest.write(cluster, chunk * CHUNK_BLOCKS - 1, 1);
-            while guest.next_latency(cluster)?.is_none() {
-                cluster.step()?;
-            }
+            guest.write_and_wait(cluster, chunk * CHUNK_BLOCKS - 1, 1)?;
         }
         Ok(guest)
     }
@@ -67,6 +67,17 @@ impl Guest {
         let call = Call::Write { file: self.file, offset, data, how: WriteHow::default(), done };
         cluster.world.message::<ClientCore>(cluster.clients[0], call);
         self.busy.push(block);
+    }
+
+    /// Returns how long that has taken.
+    fn write_and_wait(&mut self, cluster: &mut Cluster, block: u64, value: u8) -> Result<Duration, String> {
+        self.write(cluster, block, value);
+        loop {
+            match self.next_latency(cluster)? {
+                Some(took) => return Ok(took),
+                None => cluster.step()?,
+            };
+        }
     }
 
     fn write_anywhere(&mut self, cluster: &mut Cluster, rng: &mut Rng) {
@@ -181,10 +192,7 @@ pub fn guest_floods_hard_disks(seed: u64) -> Result<(), String> {
     let failed_at = cluster.world.now();
     (0..3).for_each(|n| _ = cluster.crash(Place::Cs(n), CrashKind::Power));
     (0..3).for_each(|n| start_server(cluster, n));
-    neighbour.write(cluster, 0, 2);
-    while neighbour.next_latency(cluster)?.is_none() {
-        cluster.step()?;
-    }
+    neighbour.write_and_wait(cluster, 0, 2)?;
     let is_ready = |cluster: &Cluster, n: usize| {
         cluster
             .world
@@ -201,4 +209,33 @@ pub fn guest_floods_hard_disks(seed: u64) -> Result<(), String> {
     (0..CHUNKS).try_for_each(|chunk| {
         flooder.check_chunk(cluster, chunk).and_then(|()| neighbour.check_chunk(cluster, chunk))
     })
+}
+
+/// Each clone forks a chunk whose previous fork may still be pending.
+pub fn clones_beside_a_flood(seed: u64) -> Result<(), String> {
+    let cluster = &mut cluster_with_hard_disks(seed)?;
+    let (mut flooder, mut neighbour) = (Guest::new(cluster, "flooder")?, Guest::new(cluster, "neighbour")?);
+    (0..16).try_for_each(|block| neighbour.write_and_wait(cluster, block, 1).map(drop))?;
+    flood(cluster, &mut flooder, &mut neighbour, &mut Rng::new(seed))?;
+    for day in 0..3 {
+        let (client, file, began) = (ClientId::default(), neighbour.file, cluster.world.now());
+        // It is refused until the writer has paused.
+        while let Err(why) =
+            cluster.ask(MdsRequest::Clone { client, file, parent: ROOT, name: format!("day{day}") })
+        {
+            if cluster.world.now().since(began) > MAX_FORK_WAIT {
+                return Err(why);
+            }
+            cluster.run_for(Duration::from_millis(20))?;
+        }
+        neighbour.write_and_wait(cluster, day, 2)?;
+        if cluster.world.now().since(began) > MAX_FORK_WAIT {
+            return Err(format!("a clone and a write take {:?}", cluster.world.now().since(began)));
+        }
+    }
+    // The second write to a partial extent, once all is written back.
+    cluster.run_for(Duration::from_secs(40))?;
+    neighbour.write_and_wait(cluster, 7, 3)?;
+    cluster.run_for(Duration::from_secs(5))?;
+    neighbour.check_chunk(cluster, 0)
 }

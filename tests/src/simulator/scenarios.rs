@@ -74,6 +74,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("clones-spread", |seed| super::placement::clones_spread(seed, 12, 40)),
     ("clones-fill-the-cluster", |seed| super::placement::clones_fill_the_cluster(seed, 6, 32)),
     ("guest-floods-hard-disks", super::hard_disks::guest_floods_hard_disks),
+    ("clones-beside-a-flood", super::hard_disks::clones_beside_a_flood),
 ];
 
 /// Runs a scenario, with or without a mutant. A panic of the product is a failure like others.

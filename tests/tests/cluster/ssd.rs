@@ -322,3 +322,29 @@ fn make_cs_takes_a_journal_and_a_cache() {
     let advice = c.admin(&["advise-configuration", "--ssd", &ssd, "--cs", &ssd]);
     assert!(advice.contains(&format!("make-cs -r {ssd} --shards 1\n")), "{advice}");
 }
+
+#[test]
+fn the_map_cache_can_be_set_and_has_a_copy_beside_a_journal_on_another_disk() {
+    let c = alone("map-copy");
+    let Some(ssd) = Disk::new(&c.dir.0.join("image"), &c.dir.0.join("ssd"), 200 << 20) else { return };
+    let (on_ssd, data) = (c.dir.path("ssd"), pattern(1, 1024));
+    write_synced(&c.mnt("f"), &data);
+    c.down();
+    c.try_admin(&["configure-cs", "-r", &c.dir.path("cs1"), "--map-cache", "1M"]).refused(&["at least 16M"]);
+    assert!(configure(&c, &["-j", &on_ssd, "-s", "16M", "--map-cache", "1G"]).contains("map cache: 1.0GB"));
+    start(&c);
+    assert!(fs::read(c.mnt("f")).unwrap() == data);
+    c.down();
+    let copies =
+        names(&on_ssd, ".maps").into_iter().map(|name| fs::read(Path::new(&on_ssd).join(name)).unwrap());
+    let copies = copies.collect::<Vec<_>>().concat();
+    assert!((20 << 20..50 << 20).contains(&copies.len()), "a quarter of the free space: {}", copies.len());
+    assert_eq!(
+        copies.chunks(4096).filter(|page| page.starts_with(b"PSCMAP_2")).count(),
+        2,
+        "the file has 4 MiB"
+    );
+    assert!(!configure(&c, &["--no-journal", "--map-cache", "auto"]).contains("map cache"));
+    assert_eq!(names(&on_ssd, "local-cs1"), [""; 0]);
+    drop(ssd);
+}

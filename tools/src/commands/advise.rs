@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 /// Part of the SSD's free space that is given out: full SSDs are slow, and wear out sooner.
 const USED_PERCENT: u64 = 80;
 /// A larger journal gains nothing: each small write in it takes some memory, even if only the journal has its bytes,
-/// and a chunk server must not take more than 1.2 GB in all (store/chunks/overlay.rs).
+/// and a chunk server must not take more than 1 GB besides its map pages (store/chunks/overlay.rs).
 const LARGEST_JOURNAL_BYTES: u64 = 4 << 30;
 const LEAST_JOURNAL_BYTES: u64 = 64 << 20;
 /// Smaller read caches gain too little.
@@ -122,7 +122,10 @@ fn divide(free_bytes: u64, disks: &[Disk]) -> Vec<Advice> {
                 return nothing("too little space");
             }
             let journal_bytes = megabytes((share / 2).clamp(LEAST_JOURNAL_BYTES, LARGEST_JOURNAL_BYTES));
-            let rest = megabytes((share - journal_bytes).min(disk.total_bytes / 100 * MOST_CACHED_PERCENT));
+            // The server takes this for the copy of its map pages when it starts.
+            let left =
+                (share - journal_bytes).saturating_sub(engine::map_cache::copy_bytes(disk.total_bytes));
+            let rest = megabytes(left.min(disk.total_bytes / 100 * MOST_CACHED_PERCENT));
             match rest {
                 0..LEAST_CACHE_BYTES => Advice { journal_bytes, cache_bytes: 0, why: "no space for a cache" },
                 cache_bytes => Advice { journal_bytes, cache_bytes, why: "" },
@@ -216,7 +219,7 @@ mod tests {
         }
         let much = divide(100 * GB, &disks);
         assert_eq!(much[0].journal_bytes, 4 * GB);
-        assert!(much[0].cache_bytes > 20 * GB);
+        assert!(much[0].cache_bytes > 14 * GB);
         assert_eq!(divide(4 * GB, &disks)[0].why, "no space for a cache");
         assert_eq!(divide(GB / 8, &disks)[0].why, "too little space");
         // Who has something there keeps it, and the others share what is free.

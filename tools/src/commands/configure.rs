@@ -26,17 +26,25 @@ const LOCK_WITHIN: Duration = Duration::from_secs(2);
 const RESERVE_BYTES: u64 = 128 << 20;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub enum Capacity {
+pub enum Amount {
     Bytes(u64),
-    /// Nearly all of the file system, however it grows.
+    /// The server decides at each start.
     Auto,
 }
 
-fn parse_capacity(text: &str) -> Result<Capacity, String> {
+fn parse_amount(text: &str, parse_bytes: fn(&str) -> Result<u64, String>) -> Result<Amount, String> {
     match text.trim().eq_ignore_ascii_case("auto") {
-        true => Ok(Capacity::Auto),
-        false => parse_size(text, 1 << 20).map(Capacity::Bytes),
+        true => Ok(Amount::Auto),
+        false => parse_bytes(text).map(Amount::Bytes),
     }
+}
+
+fn parse_capacity(text: &str) -> Result<Amount, String> {
+    parse_amount(text, |text| parse_size(text, 1 << 20))
+}
+
+fn parse_map_cache(text: &str) -> Result<Amount, String> {
+    parse_amount(text, make::parse_map_cache)
 }
 
 /// What to change.
@@ -72,10 +80,14 @@ pub struct Changes {
     /// Removes the read cache.
     #[arg(long, conflicts_with_all = ["cache_dir", "cache_bytes"])]
     pub no_cache: bool,
+    /// Memory for the map of where the data is, such as 2G (bare numbers: MB). 'auto': by the capacity and the host's
+    /// memory.
+    #[arg(long, value_name = "SIZE", value_parser = parse_map_cache, allow_hyphen_values = true)]
+    pub map_cache: Option<Amount>,
     /// Raises the space for chunks, such as to 500G (bare numbers: MB). 'auto': 95 % of the file system, also when it
     /// grows.
     #[arg(long, value_name = "SIZE", value_parser = parse_capacity, allow_hyphen_values = true)]
-    pub capacity: Option<Capacity>,
+    pub capacity: Option<Amount>,
     /// Address to listen on.
     #[arg(short = 'a', long = "address", value_parser = shards::input::own_ip)]
     pub ip: Option<IpAddr>,
@@ -153,6 +165,11 @@ fn wanted(context: &Context, dir: &Path, now: &CsControl, changes: &Changes) -> 
     if let Some(capacity) = changes.capacity {
         change_capacity(dir, &mut wanted, capacity)?;
     }
+    match changes.map_cache {
+        Some(Amount::Bytes(bytes)) => wanted.map_cache_bytes = Some(bytes),
+        Some(Amount::Auto) => wanted.map_cache_bytes = None,
+        None => {}
+    }
     change_journal(dir, &mut wanted, changes)?;
     change_cache(&mut wanted, changes)?;
     if wanted.journal_tag != now.journal_tag && wanted.cache != now.cache {
@@ -163,20 +180,20 @@ fn wanted(context: &Context, dir: &Path, now: &CsControl, changes: &Changes) -> 
     Ok(wanted)
 }
 
-fn change_capacity(dir: &Path, wanted: &mut CsControl, capacity: Capacity) -> Outcome {
+fn change_capacity(dir: &Path, wanted: &mut CsControl, capacity: Amount) -> Outcome {
     let (total, free) = shards::host::space(dir).map_err(shards::text::at(&dir))?;
     let (now, most) = (wanted.capacity_bytes, wanted.taken_bytes(dir) + free);
     let (bytes, file_system_bytes) = match capacity {
-        Capacity::Auto => (now.max(most / 100 * engine::capacity::DEFAULT_PERCENT), Some(total)),
+        Amount::Auto => (now.max(most / 100 * engine::capacity::DEFAULT_PERCENT), Some(total)),
         // Chunks can be anywhere within the capacity, however little of it they use.
-        Capacity::Bytes(bytes) if bytes < now => {
+        Amount::Bytes(bytes) if bytes < now => {
             return Err(format!(
                 "--capacity: the server has {} MB, and a capacity can only grow. To use less space, replace the \
                  server (make-cs, rm-cs)",
                 now.div_ceil(1 << 20)
             ));
         }
-        Capacity::Bytes(bytes) if bytes > most.max(now) => {
+        Amount::Bytes(bytes) if bytes > most.max(now) => {
             return Err(format!(
                 "{}: the file system has space for {} MB of chunks, not for {} MB: grow it, or reduce --capacity",
                 dir.display(),
@@ -184,7 +201,7 @@ fn change_capacity(dir: &Path, wanted: &mut CsControl, capacity: Capacity) -> Ou
                 bytes >> 20
             ));
         }
-        Capacity::Bytes(bytes) => (bytes, None),
+        Amount::Bytes(bytes) => (bytes, None),
     };
     wanted.file_system_bytes = file_system_bytes;
     engine::capacity::raise(wanted, bytes, make::max_file_bytes(dir)?);
@@ -248,7 +265,8 @@ fn change_cache(wanted: &mut CsControl, changes: &Changes) -> Outcome {
 /// Journals and cache files as a card names them: below the server's directory, or with full paths. Compare them in
 /// this form: a directory may have several names, so full paths of the same file may differ.
 fn files_of(control: &CsControl) -> BTreeSet<String> {
-    (0..control.shards).map(|s| control.journal_path(s)).chain(make::cache_files(control)).collect()
+    let of_shard = |shard| control.map_copy_path(shard).into_iter().chain([control.journal_path(shard)]);
+    (0..control.shards).flat_map(of_shard).chain(make::cache_files(control)).collect()
 }
 
 fn note_leftovers(dir: &Path, now: &CsControl, wanted: &CsControl) -> Outcome {
@@ -316,6 +334,7 @@ fn show(context: &Context, dir: &Path, control: &CsControl) -> Outcome {
             "journal_dir": control.journal_dir, "journal_bytes": control.journal_bytes * shards,
             "cache_dir": control.cache.as_ref().map(|c| &c.dir),
             "cache_bytes": control.cache.as_ref().map(|c| c.bytes * shards),
+            "map_cache_bytes": engine::map_cache::memory_bytes(control),
         }));
     }
     let journal_dir = control.journal_dir.as_deref().unwrap_or(dir);
@@ -327,6 +346,9 @@ fn show(context: &Context, dir: &Path, control: &CsControl) -> Outcome {
     println!("location: {}", control.location.as_deref().unwrap_or("inherited from the host"));
     let grows = if control.file_system_bytes.is_some() { ", grows with the file system" } else { "" };
     println!("capacity: {}{grows}", human(control.wanted_capacity_bytes()));
+    if let Some(bytes) = control.map_cache_bytes {
+        println!("map cache: {}", human(bytes));
+    }
     println!("journals: {} in {}", human(control.journal_bytes * shards), journal_dir.display());
     match &control.cache {
         Some(cache) => println!("read cache: {} in {}", human(cache.bytes * shards), cache.dir.display()),
@@ -362,6 +384,7 @@ mod tests {
             journal_dir: None,
             journal_bytes: 4 << 20,
             journal_tag: journal_tag.map(String::from),
+            map_cache_bytes: None,
             cache: Some(CacheControl { dir: "/nowhere".into(), bytes: 4 << 20, id: [7; 16] }),
         }
     }

@@ -98,6 +98,10 @@ pub struct NewCs {
     #[arg(long = "cache-size", value_name = "SIZE", value_parser = |s: &str| parse_size(s, 1 << 20),
           allow_hyphen_values = true)]
     pub cache_bytes: Option<u64>,
+    /// Memory for the map of where the data is, such as 2G (bare numbers: MB). [default: 1.2G for each TB of capacity,
+    /// at most 1/64 of the host's memory, at least 192M]
+    #[arg(long = "map-cache", value_name = "SIZE", value_parser = parse_map_cache, allow_hyphen_values = true)]
+    pub map_cache_bytes: Option<u64>,
     /// Address to listen on. [default: the one from which this host reaches the metadata servers]
     #[arg(short = 'a', long = "address", value_parser = input::own_ip)]
     pub ip: Option<IpAddr>,
@@ -112,6 +116,15 @@ pub struct NewCs {
     #[arg(long = "capacity", alias = "capacity-mb", value_name = "SIZE", value_parser = |s: &str| parse_size(s, 1 << 20),
           allow_hyphen_values = true)]
     pub capacity_bytes: Option<u64>,
+}
+
+pub fn parse_map_cache(text: &str) -> Result<u64, String> {
+    match parse_size(text, 1 << 20)? {
+        ..engine::map_cache::MIN_BYTES => {
+            Err(format!("specify at least {}M", engine::map_cache::MIN_BYTES >> 20))
+        }
+        bytes => Ok(bytes),
+    }
 }
 
 /// Creates a chunk server.
@@ -201,6 +214,7 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
         journal_dir,
         journal_bytes,
         cache,
+        map_cache_bytes: new.map_cache_bytes,
     };
     engine::capacity::raise(&mut control, capacity_bytes, file_limit);
     let made = make_cache_files(&control).and_then(|()| engine::control::create(&new.dir, &control));

@@ -40,6 +40,8 @@ features! {
     L4 Trash "the trash";
     L5 ErasureCoding "erasure coding";
     L6 PendingForks "recording a fork in the journal";
+    L7 DeltaLog "logging the changes of map pages";
+    L7 PartialExtents "copying single blocks on write";
     L7 ServerHeartbeats "one heartbeat for all shards of a server";
     L7 SharedCapacity "a shard that holds more than its share of the capacity";
     L7 SteppedRollbacks "rolling back or discarding a tree in several log entries";

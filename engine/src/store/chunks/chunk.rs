@@ -8,7 +8,7 @@ use super::locks::Locks;
 use super::overlay::{Backlog, NewBlock, Overlay, OverlayBlock};
 use crate::ranges::merged;
 use crate::store::pages::checksums::MapCrcs;
-use crate::store::pages::{self, MapPage};
+use crate::store::pages::{self, CheckpointId, MapPage, Place};
 use crate::store::{
     ChunkInfo, EXTENT_BLOCKS, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Stamp, bits, has_bit, pages_of,
 };
@@ -38,7 +38,16 @@ pub struct Chunk {
     pub overlay: Overlay,
     /// Bit mask: map pages of the blocks in `overlay`, and of those that left it since the last checkpoint.
     pub awaited: u128,
+    /// Bit mask: those of `awaited` that were not in memory when the last block came.
+    pub cold: u128,
+    /// Bit mask: map pages that the running checkpoint keeps in memory, to compact or defragment them.
+    pub pinned: u128,
+    /// Bit mask: map pages that may have partial extents.
+    pub partial: u128,
+    /// Its state has changed since the last checkpoint.
     pub index_dirty: bool,
+    /// A page of `index` was written with it, so the delta log can describe its changes.
+    pub is_indexed: bool,
     /// The records of all writes and discards that have taken effect are before this position of the journal.
     pub written_before: Position,
     pub locks: Locks,
@@ -81,6 +90,12 @@ impl Chunk {
         page.map_or(BlockCrc::HOLE, |page| page.crc(block % PAGE_BLOCKS))
     }
 
+    /// Where in `data` to put the `count` extents from the `nth` on, so that they adjoin a neighbour.
+    pub fn goal(&self, nth: u32, count: u32) -> Option<u32> {
+        let behind_previous = nth.checked_sub(1).and_then(|previous| self.extent(previous)).map(|at| at + 1);
+        behind_previous.or_else(|| self.extent(nth + count)?.checked_sub(count))
+    }
+
     /// Whether a map page exists and is not in memory.
     pub fn is_on_disk_only(&self, number: u32) -> bool {
         has_bit(self.exists & !self.pages.mask(), number)
@@ -91,10 +106,25 @@ impl Chunk {
         !self.is_on_disk_only(block / PAGE_BLOCKS) && self.crc(block) == BlockCrc::HOLE
     }
 
-    /// The extent of `data` that holds the chunk's `nth`, if it has one and its map page is in memory.
+    /// The extent of `data` that takes writes to the chunk's `nth`, if it has one and its map page is in memory.
     #[inline]
     pub fn extent(&self, nth: u32) -> Option<u32> {
         self.pages.get(nth / PAGE_EXTENTS)?.extent(nth % PAGE_EXTENTS)
+    }
+
+    /// Like [`Chunk::extent`], with the base of a partial extent.
+    #[inline]
+    pub fn place(&self, nth: u32) -> Option<Place> {
+        self.pages.get(nth / PAGE_EXTENTS)?.place(nth % PAGE_EXTENTS)
+    }
+
+    /// A bit for each block of the `nth` extent that has data in `data`, and no small write waiting.
+    pub fn stored_blocks(&self, nth: u32) -> u16 {
+        let filled =
+            self.pages.get(nth / PAGE_EXTENTS).map_or(0, |page| page.filled_blocks(nth % PAGE_EXTENTS));
+        self.overlay
+            .numbers(blocks_of(nth))
+            .fold(filled, |mask, block| mask & !(1 << (block % EXTENT_BLOCKS)))
     }
 
     /// The extents of `data` that the map pages in memory name.
@@ -110,7 +140,7 @@ impl Chunk {
     /// Whether a request needs the page in memory, or its latest version is not on disk yet.
     pub fn needs_page(&self, number: u32) -> bool {
         let blocks = number * PAGE_BLOCKS..(number + 1) * PAGE_BLOCKS;
-        self.dirty >> number & 1 == 1 || !self.locks.is_idle() || self.overlay.has_any(blocks)
+        has_bit(self.dirty | self.pinned, number) || !self.locks.is_idle() || self.overlay.has_any(blocks)
     }
 
     /// A bit mask of the map pages that must be read for the blocks that are due ([`Overlay::due`]).
@@ -175,6 +205,17 @@ impl Chunk {
         self.pages.get_or_default(number)
     }
 
+    /// Makes the next checkpoint write a page that is in memory to `maps`, as if it were new.
+    pub fn rewrite_page(&mut self, number: u32) {
+        self.page(number * PAGE_EXTENTS).written = CheckpointId(0);
+    }
+
+    /// Updates `partial` for a page that is in memory or does not exist.
+    pub fn note_partial_extents(&mut self, number: u32) {
+        let has_any = self.pages.get(number).is_some_and(MapPage::has_partial_extents);
+        self.partial = self.partial & !(1 << number) | u128::from(has_any) << number;
+    }
+
     /// Drops a map page from memory. With the last one goes what empty lists occupy, which is more than the rest of a
     /// chunk: a server has many, most of them quiet.
     pub fn drop_page(&mut self, number: u32) {
@@ -225,20 +266,20 @@ impl Chunk {
         }
     }
 
-    /// A large write has put the `nth` extent into this one of `data`. Returns the one that held it before.
+    /// All blocks of the `nth` extent are at this place, as after a large write. Returns the place that they had.
     pub fn replace_extent(
         &mut self,
         nth: u32,
-        extent: u32,
+        place: Place,
         crcs: &[BlockCrc],
         backlog: &mut Backlog,
-    ) -> Option<u32> {
+    ) -> Option<Place> {
         self.forget_overlay(&blocks_of(nth), backlog);
         let page = self.page(nth);
         blocks_of(nth)
             .zip(&crcs[..EXTENT_BLOCKS as usize])
             .for_each(|(b, crc)| page.set_crc(b % PAGE_BLOCKS, *crc));
-        page.set_extent(nth % PAGE_EXTENTS, Some(extent))
+        page.set_place(nth % PAGE_EXTENTS, Some(place))
     }
 
     /// Adds the block of a small write.
@@ -251,7 +292,9 @@ impl Chunk {
 
     pub fn set_awaited(&mut self, awaited: u128, backlog: &mut Backlog) {
         backlog.map_pages = backlog.map_pages + awaited.count_ones() - self.awaited.count_ones();
-        self.awaited = awaited;
+        let cold = awaited & !self.pages.mask();
+        backlog.cold_pages = backlog.cold_pages + cold.count_ones() - self.cold.count_ones();
+        (self.awaited, self.cold) = (awaited, cold);
     }
 
     /// Drops the waiting blocks of a range.
@@ -269,13 +312,15 @@ impl Chunk {
         for number in bits(self.exists & pages_of(blocks)) {
             let first = (number * PAGE_EXTENTS).max(blocks.start / EXTENT_BLOCKS);
             for nth in first..((number + 1) * PAGE_EXTENTS).min(blocks.end.div_ceil(EXTENT_BLOCKS)) {
-                freed.extend(self.discard_in_extent(nth, blocks, awaited));
+                freed.extend(
+                    self.discard_in_extent(nth, blocks, awaited).into_iter().flat_map(Place::extents),
+                );
             }
         }
         freed
     }
 
-    fn discard_in_extent(&mut self, nth: u32, blocks: &Range<u32>, awaited: Awaited) -> Option<u32> {
+    fn discard_in_extent(&mut self, nth: u32, blocks: &Range<u32>, awaited: Awaited) -> Option<Place> {
         let page = self.pages.get(nth / PAGE_EXTENTS).expect("a discard has loaded its map pages");
         if page.is_hole(nth % PAGE_EXTENTS) {
             return None;
@@ -286,8 +331,9 @@ impl Chunk {
         for block in all.start.max(blocks.start)..all.end.min(blocks.end) {
             page.set_crc(block % PAGE_BLOCKS, BlockCrc::HOLE);
         }
-        let is_empty = all.into_iter().all(|b| page.crc(b % PAGE_BLOCKS) == BlockCrc::HOLE);
-        if is_empty && !is_kept { page.set_extent(nth % PAGE_EXTENTS, None) } else { None }
+        // A partial extent keeps both its extents until it is empty, so that a replay frees exactly the same.
+        let is_empty = page.filled_blocks(nth % PAGE_EXTENTS) == 0;
+        if is_empty && !is_kept { page.set_place(nth % PAGE_EXTENTS, None) } else { None }
     }
 }
 

@@ -33,6 +33,10 @@ impl Index {
         &self.owners[first..self.owners.len().min(first + INDEX_ENTRIES as usize)]
     }
 
+    pub(super) fn owner(&self, slot: u32) -> Option<ChunkId> {
+        *self.owners.get(slot as usize)?
+    }
+
     pub(super) fn take_slot(&mut self, owner: ChunkId) -> u32 {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.owners.push(None);

@@ -93,7 +93,7 @@ mod tests {
                 if rng.one_in(2) {
                     loaded.insert(number, MapPage::default());
                 }
-                loaded.get_or_default(number).set_extent(0, Some(extent));
+                loaded.get_or_default(number).set_place(0, Some(crate::store::pages::Place::whole(extent)));
                 model.insert(number, extent);
             }
             let asked = rng.below(140) as u32;

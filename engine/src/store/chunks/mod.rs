@@ -18,6 +18,8 @@ use index::Index;
 use overlay::Backlog;
 use pending::PendingClones;
 
+use super::has_bit;
+use super::pages::deltas::DeltaLog;
 use super::pages::{IndexEntry, STORED_TAIL};
 use shards::sorted::{SortedMap, SortedSet};
 use std::ops::Range;
@@ -35,6 +37,7 @@ pub struct Chunks {
     torn: Vec<(ChunkId, TailEntry)>,
     pub pending: PendingClones,
     pub index: Index,
+    pub deltas: DeltaLog,
     pub backlog: Backlog,
     /// The highest id of all chunks deleted here.
     pub highest_deleted: ChunkId,
@@ -71,6 +74,18 @@ impl Chunks {
         let chunk =
             self.by_id.get_mut(&id).unwrap_or_else(|| panic!("chunk {id} is gone while it is in use"));
         (chunk, &mut self.backlog)
+    }
+
+    /// Like [`Chunks::held`], for a checkpoint that saves its map pages.
+    pub fn with_deltas(&mut self, id: ChunkId) -> (&mut Chunk, &mut DeltaLog) {
+        (self.by_id.get_mut(&id).expect("a dirty chunk exists"), &mut self.deltas)
+    }
+
+    /// Keeps a map page in memory, once it is loaded, until the running checkpoint has encoded its pages.
+    pub fn pin(&mut self, id: ChunkId, number: u32) {
+        if self.get(id).is_some_and(|chunk| has_bit(chunk.exists, number)) {
+            self.change(id).0.pinned |= 1 << number;
+        }
     }
 
     /// Like [`Chunks::with_backlog`], and makes the next checkpoint look at the chunk.
@@ -110,7 +125,7 @@ impl Chunks {
 
     /// During recovery: adds a chunk from the index. If it is there already, returns its other slot.
     pub fn load(&mut self, slot: u32, entry: IndexEntry) -> Result<(), u32> {
-        let IndexEntry { chunk: id, info, pages: exists, places } = entry;
+        let IndexEntry { chunk: id, info, pages: exists, places, has_partial_extents } = entry;
         self.index.set_owner(slot, id);
         let merged_entries = if info.tail.len() < STORED_TAIL { 0 } else { STORED_TAIL as u8 };
         if info.is_torn() {
@@ -122,7 +137,18 @@ impl Chunks {
             let first_lacked = |t: &TailEntry| info.torn.min(Sequence(t.sequence.0.saturating_add(1)));
             self.torn.extend(may_be_torn.map(|t| (id, TailEntry { sequence: first_lacked(t), ..*t })));
         }
-        let chunk = Chunk { slot, born: true, info, merged_entries, exists, places, ..Chunk::default() };
+        let partial = if has_partial_extents { exists } else { 0 };
+        let chunk = Chunk {
+            slot,
+            born: true,
+            is_indexed: true,
+            info,
+            merged_entries,
+            exists,
+            places,
+            partial,
+            ..Chunk::default()
+        };
         self.by_id.insert(id, Box::new(chunk)).map_or(Ok(()), |other| Err(other.slot))
     }
 
@@ -161,6 +187,13 @@ impl Chunks {
         crate::ranges::merged(ranges)
     }
 
+    /// The chunk and its page that have this number in `maps`, if both exist.
+    pub fn page_at(&self, number: u64) -> Option<(ChunkId, u32)> {
+        let (slot, page) = super::pages::slot_and_page(number);
+        let id = self.index.owner(slot)?;
+        self.get(id).filter(|chunk| chunk.slot == slot && has_bit(chunk.exists, page)).map(|_| (id, page))
+    }
+
     /// What the index says about the chunk in a slot.
     pub fn entry(&self, owner: Option<ChunkId>) -> Option<IndexEntry> {
         let chunk = self.get(owner.filter(|id| self.pending.source_of(*id).is_none())?).filter(|c| c.born)?;
@@ -169,7 +202,14 @@ impl Chunks {
         if chunk.merged_entries > 0 && info.tail.len() < STORED_TAIL {
             info.tail.resize(STORED_TAIL, info.tail[0]);
         }
-        Some(IndexEntry { chunk: owner?, info, pages: chunk.exists, places: chunk.places })
+        let has_partial_extents = chunk.partial != 0;
+        Some(IndexEntry {
+            chunk: owner?,
+            info,
+            pages: chunk.exists,
+            places: chunk.places,
+            has_partial_extents,
+        })
     }
 
     /// Removes a chunk, according to a durable record. Returns it without its overlay.
@@ -181,6 +221,7 @@ impl Chunks {
         std::mem::take(&mut chunk.overlay).into_blocks().for_each(|block| self.backlog.remove(block));
         chunk.set_awaited(0, &mut self.backlog);
         self.index.retire_slot(chunk.slot);
+        self.deltas.forget_slot(chunk.slot);
         Some(chunk)
     }
 

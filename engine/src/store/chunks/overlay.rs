@@ -6,6 +6,7 @@
 //! there, and then repeats.
 
 use super::blocks_of;
+use crate::store::pages::deltas::CHANGES_PER_PAGE;
 use crate::store::{EXTENT_BLOCKS, MAP_PAGE_MEMORY, MAX_BLOCKS, StoreConfig, bits};
 use shards::Buf;
 use shards::journal::Position;
@@ -157,6 +158,10 @@ pub struct Backlog {
     pub extents: usize,
     /// Number of map pages in the `awaited` masks of all chunks.
     pub map_pages: u32,
+    /// The same for the `cold` masks.
+    pub cold_pages: u32,
+    /// Checkpoints log the changes of map pages, instead of writing these.
+    pub logs_deltas: bool,
     /// Of the newest block.
     pub generation: u64,
 }
@@ -185,7 +190,11 @@ impl Backlog {
     /// About how many disk requests the write-back of all blocks takes.
     #[inline]
     pub fn requests(&self) -> u64 {
-        (self.apart + self.blocks / BLOCKS_PER_REQUEST as usize) as u64 + u64::from(self.map_pages)
+        let pages = match self.logs_deltas {
+            true => self.cold_pages + self.map_pages / CHANGES_PER_PAGE,
+            false => self.map_pages,
+        };
+        (self.apart + self.blocks / BLOCKS_PER_REQUEST as usize) as u64 + u64::from(pages)
     }
 
     /// Whether small writes must wait for a checkpoint.

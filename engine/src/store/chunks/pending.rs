@@ -47,10 +47,10 @@ impl PendingClones {
         self.clones.get(&id).filter(|(_, stage)| *stage != Stage::Mapped).map(|(original, _)| *original)
     }
 
-    /// The clones whose records a checkpoint trims if it cuts the journal here.
-    pub fn before(&self, cut: Position) -> Vec<ChunkId> {
-        let is_trimmed = |stage: Stage| matches!(stage, Stage::Recorded(at) if at < cut);
-        self.clones.iter().filter(|(_, (_, stage))| is_trimmed(*stage)).map(|(id, _)| *id).collect()
+    /// The clones whose records are before the position that `cut` gives for each.
+    pub fn before(&self, cut: impl Fn(ChunkId) -> Position) -> Vec<ChunkId> {
+        let is_trimmed = |id: ChunkId, stage: Stage| matches!(stage, Stage::Recorded(at) if at < cut(id));
+        self.clones.iter().filter(|(id, (_, stage))| is_trimmed(**id, *stage)).map(|(id, _)| *id).collect()
     }
 
     pub fn add(&mut self, original: ChunkId, id: ChunkId) {

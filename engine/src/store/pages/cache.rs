@@ -5,18 +5,21 @@
 //! rest of the chunk, the journal's records for the page, and other chunks are not affected. The same applies to a page
 //! that can't be read at all, if recovery, a checkpoint or the last replica needs it, but only if the disk can read
 //! something else: a disk that is absent for a while must not cause any loss.
+//!
+//! The copy on the SSD (copy.rs) is asked first. The scrub must verify `maps`, so it asks the copy last.
 
 use super::checksums::PageCrc;
-use super::{CheckpointId, MapPage, PageKind, check, map_number};
+use super::{CheckpointId, INDEX_ENTRIES, MapPage, PageKind, check, map_number};
 use crate::store::chunks::Chunks;
 use crate::store::disk::{Disk, Op};
 use crate::store::space::Space;
-use crate::store::{MAP_PAGE_MEMORY, StoreConfig, StoreError};
+use crate::store::{MAP_PAGE_MEMORY, MapStat, StoreConfig, StoreError};
 use shards::journal::Attempt;
 use shards::sabotage::{Sabotage, on};
 use shards::{Buf, Io};
 use std::collections::{HashMap, VecDeque};
 use std::io;
+use std::ops::ControlFlow;
 use wire::{BLOCK_BYTES, ChunkId};
 
 /// Maximum number of pages to examine when shrinking the cache.
@@ -27,32 +30,49 @@ pub type PageId = (ChunkId, u32);
 
 /// What waits for a page.
 pub enum Waiter {
-    Request { id: u64, is_last_resort: bool },
+    Request { id: u64, need: Need },
     Checkpoint,
     Recovery,
     LeakScan,
     Migration,
 }
 
+/// What a request needs a page for.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Need {
+    Usual,
+    /// No other replica can help.
+    LastResort,
+    /// To verify the disk.
+    Scrub,
+}
+
 impl Waiter {
     /// Whether an unreadable page must be given up, because an error would stop the store or nothing else can help.
     fn cannot_fail(&self) -> bool {
-        matches!(self, Waiter::Checkpoint | Waiter::Recovery | Waiter::Request { is_last_resort: true, .. })
+        matches!(self, Waiter::Checkpoint | Waiter::Recovery | Waiter::Request { need: Need::LastResort, .. })
     }
 }
 
 /// A read of a map page in flight.
 pub struct PageRead {
     pub page: PageId,
-    attempt: Attempt,
+    source: Source,
+}
+
+enum Source {
+    /// The copy on the SSD. With an error if `maps` has failed already.
+    Copy(Option<Loaded>),
+    /// `maps`, and whether the copy is still to be asked.
+    Maps(Attempt, bool),
 }
 
 /// How the loading of a page has ended.
 pub enum Loaded {
     /// It is in memory, or it does not exist any more.
     Done,
-    /// It is in memory, and has got its first CRC, which a checkpoint must write.
-    Adopted,
+    /// It is in memory, and a checkpoint must write its first CRC, or the page itself because only the copy had it.
+    Changed,
     /// It must be replaced ([`PageCache::give_up`]).
     Lost(StoreError),
     /// Its waiters fail, and later ones try again.
@@ -65,15 +85,31 @@ pub struct PageCache {
     clock: VecDeque<PageId>,
     /// For each page being read, what waits for it.
     waiters: HashMap<PageId, Vec<Waiter>>,
+    misses: u64,
+    copy_hits: u64,
 }
 
 impl PageCache {
     pub fn read(&mut self, io: &mut dyn Io, disk: &mut Disk, chunks: &Chunks, page: PageId, waiter: Waiter) {
+        let is_scrub = matches!(waiter, Waiter::Request { need: Need::Scrub, .. });
         let waiters = self.waiters.entry(page).or_default();
         waiters.push(waiter);
         if waiters.len() == 1 {
-            fetch(io, disk, chunks, page, Attempt::First);
+            self.misses += u64::from(!is_scrub);
+            // Without a CRC, nothing would tell an old version in the copy.
+            let has_copy = disk.map_copy.is_some() && chunks[page.0].map_crcs.get(page.1) != PageCrc::UNKNOWN;
+            let source = if has_copy && !is_scrub {
+                Source::Copy(None)
+            } else {
+                Source::Maps(Attempt::First, has_copy)
+            };
+            fetch(io, disk, chunks, PageRead { page, source });
         }
+    }
+
+    pub fn stat(&self, config: &StoreConfig) -> MapStat {
+        let (used_bytes, size_bytes) = (self.clock.len() as u64 * MAP_PAGE_MEMORY, config.map_cache_bytes);
+        MapStat { misses: self.misses, copy_hits: self.copy_hits, used_bytes, size_bytes }
     }
 
     /// Returns `None` if the page is read once more; otherwise [`PageCache::take_waiters`] must follow. Fails if the
@@ -85,32 +121,86 @@ impl PageCache {
         chunks: &mut Chunks,
         space: &Space,
         committed: CheckpointId,
-        PageRead { page, attempt }: PageRead,
+        PageRead { page, source }: PageRead,
         result: io::Result<Buf>,
     ) -> Result<Option<Loaded>, StoreError> {
         if !chunks.get(page.0).is_some_and(|chunk| chunk.is_on_disk_only(page.1)) {
             return Ok(Some(Loaded::Done)); // The chunk was deleted meanwhile, and perhaps created again.
         }
-        let again = match (result, attempt) {
-            (Err(_), Attempt::First) => Attempt::Elsewhere,
-            (Err(source), Attempt::Elsewhere) => return Err(disk.io_error(PageKind::Map, source)),
-            (Ok(_), Attempt::Elsewhere) => Attempt::Last,
-            (Err(source), Attempt::Last) if self.waiters[&page].iter().any(Waiter::cannot_fail) => {
-                return Ok(Some(Loaded::Lost(disk.io_error(PageKind::Map, source))));
+        let next = match source {
+            Source::Copy(failed) => {
+                let accepted =
+                    result.ok().and_then(|bytes| self.accept(chunks, space, committed, page, &bytes).ok());
+                match (accepted, failed) {
+                    (Some(loaded), None) => {
+                        self.copy_hits += 1;
+                        return Ok(Some(loaded));
+                    }
+                    (Some(_), Some(_)) => {
+                        tracing::warn!(
+                            chunk = page.0.0,
+                            page = page.1,
+                            "map_page_restored: from its copy on the SSD"
+                        );
+                        chunks.change(page.0).0.rewrite_page(page.1);
+                        return Ok(Some(Loaded::Changed));
+                    }
+                    (None, Some(failed)) => return Ok(Some(failed)),
+                    (None, None) => Source::Maps(Attempt::First, false),
+                }
             }
-            (Err(source), Attempt::Last) => return Ok(Some(Loaded::Unreadable(source))),
+            Source::Maps(attempt, has_copy) => {
+                let read = result.as_ref().ok().cloned();
+                match self.on_read_of_maps(disk, chunks, space, committed, page, attempt, result)? {
+                    ControlFlow::Continue(attempt) => Source::Maps(attempt, has_copy),
+                    ControlFlow::Break(failed @ (Loaded::Lost(_) | Loaded::Unreadable(_))) => {
+                        match has_copy {
+                            true => Source::Copy(Some(failed)),
+                            false => return Ok(Some(failed)),
+                        }
+                    }
+                    ControlFlow::Break(loaded) => {
+                        let number = map_number(chunks[page.0].slot, page.1);
+                        disk.copy_map_page(io, number, read.expect("it was accepted"));
+                        return Ok(Some(loaded));
+                    }
+                }
+            }
+        };
+        fetch(io, disk, chunks, PageRead { page, source: next });
+        Ok(None)
+    }
+
+    /// Returns how the loading has ended, or the next attempt.
+    fn on_read_of_maps(
+        &mut self,
+        disk: &Disk,
+        chunks: &mut Chunks,
+        space: &Space,
+        committed: CheckpointId,
+        page: PageId,
+        attempt: Attempt,
+        result: io::Result<Buf>,
+    ) -> Result<ControlFlow<Loaded, Attempt>, StoreError> {
+        use ControlFlow::{Break, Continue};
+        Ok(match (result, attempt) {
+            (Err(_), Attempt::First) => Continue(Attempt::Elsewhere),
+            (Err(source), Attempt::Elsewhere) => return Err(disk.io_error(PageKind::Map, source)),
+            (Ok(_), Attempt::Elsewhere) => Continue(Attempt::Last),
+            (Err(source), Attempt::Last) if self.waiters[&page].iter().any(Waiter::cannot_fail) => {
+                Break(Loaded::Lost(disk.io_error(PageKind::Map, source)))
+            }
+            (Err(source), Attempt::Last) => Break(Loaded::Unreadable(source)),
             (Ok(bytes), _) => match self.accept(chunks, space, committed, page, &bytes) {
-                Ok(loaded) => return Ok(Some(loaded)),
-                Err(_) if attempt == Attempt::First => Attempt::Last,
+                Ok(loaded) => Break(loaded),
+                Err(_) if attempt == Attempt::First => Continue(Attempt::Last),
                 Err(found) => {
                     let (offset, (id, number)) = (chunks[page.0].page_offset(page.1), page);
                     let expected = format!("map page {number} of chunk {id}");
-                    return Ok(Some(Loaded::Lost(disk.corrupt(PageKind::Map, offset, expected, found))));
+                    Break(Loaded::Lost(disk.corrupt(PageKind::Map, offset, expected, found)))
                 }
             },
-        };
-        fetch(io, disk, chunks, page, again);
-        Ok(None)
+        })
     }
 
     /// Verifies a page from disk and puts it into memory, or says what was found instead.
@@ -122,26 +212,27 @@ impl PageCache {
         (id, number): PageId,
         bytes: &[u8],
     ) -> Result<Loaded, &'static str> {
-        let chunk = chunks.held(id);
-        check(bytes, PageKind::Map, map_number(chunk.slot, number), id, committed)
-            .map_err(|bad| bad.text())?;
-        let (expected, crc) = (chunk.map_crcs.get(number), PageCrc::of(bytes));
+        let slot = chunks[id].slot;
+        check(bytes, PageKind::Map, map_number(slot, number), id, committed).map_err(|bad| bad.text())?;
+        let (expected, crc) = (chunks[id].map_crcs.get(number), PageCrc::of(bytes));
         if expected != PageCrc::UNKNOWN && crc != expected && !on(Sabotage::TrustOldMapPages) {
             return Err("an older version of it: the disk has lost a write");
         }
-        let page = MapPage::decode(bytes);
+        let mut page = MapPage::decode(bytes);
+        chunks.deltas.apply(map_number(slot, number), &mut page);
         if !page.extents().all(|extent| space.extents.is_referenced(extent)) {
             return Err("a version of it that names free extents");
         }
+        let chunk = chunks.held(id);
         chunk.pages.insert(number, page);
+        chunk.note_partial_extents(number);
         self.clock.push_back((id, number));
         if expected != PageCrc::UNKNOWN {
             return Ok(Loaded::Done);
         }
-        let (chunk, _) = chunks.change(id);
         chunk.map_crcs.set(number, crc);
-        chunk.index_dirty = true;
-        Ok(Loaded::Adopted)
+        chunks.index.pages.touch(slot / INDEX_ENTRIES);
+        Ok(Loaded::Changed)
     }
 
     pub fn take_waiters(&mut self, page: PageId) -> Vec<Waiter> {
@@ -187,10 +278,17 @@ impl PageCache {
     }
 }
 
-fn fetch(io: &mut dyn Io, disk: &mut Disk, chunks: &Chunks, page: PageId, attempt: Attempt) {
-    let op = Op::MapPage(PageRead { page, attempt });
-    match attempt {
-        Attempt::Elsewhere => disk.probe(io, PageKind::Map, op),
-        _ => disk.read(io, PageKind::Map, chunks[page.0].page_offset(page.1), BLOCK_BYTES, op),
+fn fetch(io: &mut dyn Io, disk: &mut Disk, chunks: &Chunks, read: PageRead) {
+    let (chunk, number) = (&chunks[read.page.0], read.page.1);
+    match read.source {
+        Source::Copy(_) => {
+            let copy = disk.map_copy.as_ref().expect("a store keeps its copy");
+            let (file, offset) = (copy.file, copy.offset(map_number(chunk.slot, number)));
+            io.read(file, offset, BLOCK_BYTES, disk.expect(Op::MapPage(read)));
+        }
+        Source::Maps(Attempt::Elsewhere, _) => disk.probe(io, PageKind::Map, Op::MapPage(read)),
+        Source::Maps(..) => {
+            disk.read(io, PageKind::Map, chunk.page_offset(number), BLOCK_BYTES, Op::MapPage(read))
+        }
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! | what | vouches for | by |
 //! |---|---|---|
-//! | the journal's superblock | pages of `index`, `units` and `shares` | a sum over their checkpoints' numbers |
+//! | the journal's superblock | pages of `index`, `units` and `shares`, and the delta log | a sum over their checkpoints' numbers |
 //! | an index page | its pages of `checksums` | their CRCs |
 //! | a page of `checksums` | map pages | their CRCs |
 //! | a map page | blocks of `data` | their CRCs |
@@ -107,18 +107,20 @@ pub struct Witness {
     pub committed: CheckpointId,
     /// A lost map page has left extents without an owner, which the next start must look for.
     pub may_leak: bool,
+    /// Partial extents may wait for a merge, which the next start must look for.
+    pub may_merge: bool,
 }
 
 impl Witness {
     pub fn encode(self) -> Buf {
         let mut b = BufMut::zeroed(BLOCK_BYTES);
-        b[BODY_AT] = self.may_leak.into();
+        (b[BODY_AT], b[BODY_AT + 1]) = (self.may_leak.into(), self.may_merge.into());
         pages::seal(b, PageKind::Checksums, self.committed, 0, ChunkId(0))
     }
 
     pub fn decode(b: &[u8]) -> Option<Witness> {
         let committed = pages::check(b, PageKind::Checksums, 0, ChunkId(0), CheckpointId(u64::MAX)).ok()?;
-        Some(Witness { committed, may_leak: b[BODY_AT] == 1 })
+        Some(Witness { committed, may_leak: b[BODY_AT] == 1, may_merge: b[BODY_AT + 1] == 1 })
     }
 }
 
@@ -138,9 +140,12 @@ mod tests {
             !Part { part: 0, ..part }.is_in(&bytes, CheckpointId(7)) && Witness::decode(&bytes).is_none()
         );
 
-        let witness = Witness { committed: CheckpointId(9), may_leak: true };
+        let witness = Witness { committed: CheckpointId(9), may_leak: true, may_merge: true };
         let bytes = witness.encode();
-        assert_eq!((&bytes[..8], bytes[16], bytes[24], bytes[64]), (&b"PSCKSUM1"[..], 9, 0, 1));
+        assert_eq!(
+            (&bytes[..8], bytes[16], bytes[24], &bytes[64..66]),
+            (&b"PSCKSUM1"[..], 9, 0, &[1, 1][..])
+        );
         assert_eq!((Witness::decode(&bytes), Witness::decode(&[0; BLOCK_BYTES])), (Some(witness), None));
 
         let bytes = pages::encode_index(0, CheckpointId(1), &[], &[PageCrc(0x0102), PageCrc(3)]);

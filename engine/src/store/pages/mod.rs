@@ -10,18 +10,22 @@
 
 pub mod cache;
 pub mod checksums;
+pub mod copy;
+pub mod deltas;
+pub mod map;
 pub mod migration;
 pub mod root;
 pub mod scrub;
 
 use super::chunks::merged_to;
-use super::{ChunkInfo, EXTENT_BLOCKS, MAX_PAGES, PAGE_BLOCKS, PAGE_EXTENTS};
+use super::{ChunkInfo, MAX_PAGES};
 use checksums::{MAX_PARTS, PageCrc, PartCrcs};
+pub(crate) use map::LOST;
+pub use map::{Base, MapPage, Place};
 use shards::fields::{crc_without, u32_at, u64_at};
-use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedSet;
 use shards::{Buf, BufMut};
-use wire::{BLOCK_BYTES, BlockCrc, ChunkId, Epoch, LeaseId, Sequence, TailEntry};
+use wire::{BLOCK_BYTES, ChunkId, Epoch, LeaseId, Sequence, TailEntry};
 
 /// The file that a page belongs to, which determines its magic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,11 +35,19 @@ pub enum PageKind {
     Units,
     Shares,
     Checksums,
+    /// Its blocks have the header of a page, and places of their own (deltas/).
+    Deltas,
 }
 
 impl PageKind {
-    pub const ALL: [PageKind; 5] =
-        [PageKind::Index, PageKind::Map, PageKind::Units, PageKind::Shares, PageKind::Checksums];
+    pub const ALL: [PageKind; 6] = [
+        PageKind::Index,
+        PageKind::Map,
+        PageKind::Units,
+        PageKind::Shares,
+        PageKind::Checksums,
+        PageKind::Deltas,
+    ];
 
     fn magic(self) -> &'static [u8; 8] {
         match self {
@@ -44,6 +56,7 @@ impl PageKind {
             PageKind::Units => b"PSUNITS2",
             PageKind::Shares => b"PSSHARE1",
             PageKind::Checksums => b"PSCKSUM1",
+            PageKind::Deltas => b"PSDELTA1",
         }
     }
 
@@ -54,6 +67,7 @@ impl PageKind {
             PageKind::Units => "units",
             PageKind::Shares => "shares",
             PageKind::Checksums => "checksums",
+            PageKind::Deltas => "deltas",
         }
     }
 }
@@ -78,21 +92,22 @@ pub const PAIRS_AT_ONCE: u64 = checksums::GROUP;
 pub const INDEX_ENTRIES: u32 = 31;
 const ENTRY_BYTES: usize = 128;
 const PLACES_AT: usize = 56 + 16 * STORED_TAIL;
+/// A bit in the byte that has the length of an entry's tail.
+const HAS_PARTIAL_EXTENTS: u8 = 0x80;
 const TORN_AT: usize = PLACES_AT + 16;
 /// Maximum number of tail entries of a chunk to store on disk. Further ones are merged into larger ranges.
 pub const STORED_TAIL: usize = 3;
 /// Extents in one page of `units`, with a bit for each.
 pub const EXTENTS_PER_PAGE: u32 = ((BLOCK_BYTES - BODY_AT) * 8) as u32;
 
-/// Replaces the checksum of a block whose real one is lost, in an extent without a place. Data only matches it by
-/// chance.
-pub(crate) const LOST: BlockCrc = BlockCrc(u32::MAX);
-
-const CRCS_AT: usize = BODY_AT + 4 * PAGE_EXTENTS as usize;
-const _: () = assert!(CRCS_AT + 4 * PAGE_BLOCKS as usize <= BLOCK_BYTES);
 const _: () = assert!(BODY_AT + ENTRY_BYTES * INDEX_ENTRIES as usize <= BLOCK_BYTES);
 const _: () = assert!(EXTENTS_PER_PAGE % 64 == 0);
 const _: () = assert!(TORN_AT + 8 <= ENTRY_BYTES);
+
+/// The slot and the page within its chunk of a [`map_number`].
+pub fn slot_and_page(number: u64) -> (u32, u32) {
+    ((number / u64::from(MAX_PAGES)) as u32, (number % u64::from(MAX_PAGES)) as u32)
+}
 
 /// Offset of one of a page's two places (0 or 1) in its file.
 pub fn offset(number: u64, place: u8) -> u64 {
@@ -139,6 +154,11 @@ impl PageSet {
             self.written.resize(page as usize + 1, Written::NEVER);
         }
         self.changed.insert(page);
+    }
+
+    /// Whether the next checkpoint writes a page.
+    pub fn is_changed(&self, page: u32) -> bool {
+        self.changed.contains(&page)
     }
 
     /// A page was read from disk.
@@ -241,117 +261,6 @@ fn is_whole(b: &[u8], magic: &[u8; 8]) -> bool {
     b[..8] == magic[..] && u32_at(b, CRC_AT) == crc_without(b, CRC_AT)
 }
 
-/// The location of 2 MiB of a chunk, and the checksums of their blocks.
-pub struct MapPage {
-    /// For each extent: 0 if it has no place, else its place in `data` + 1.
-    extents: [u32; PAGE_EXTENTS as usize],
-    crcs: Box<[BlockCrc; PAGE_BLOCKS as usize]>,
-    /// The checkpoint that last wrote this page.
-    pub checkpoint: CheckpointId,
-    /// `used`: accessed since the last sweep of the page cache. `listed`: known to that cache.
-    pub used: bool,
-    pub listed: bool,
-    /// It names extents of another chunk. Most such pages are never written again.
-    pub is_of_clone: bool,
-}
-
-impl Default for MapPage {
-    fn default() -> Self {
-        MapPage {
-            extents: [0; PAGE_EXTENTS as usize],
-            crcs: Box::new([BlockCrc::HOLE; PAGE_BLOCKS as usize]),
-            checkpoint: CheckpointId(0),
-            used: true,
-            listed: false,
-            is_of_clone: false,
-        }
-    }
-}
-
-impl MapPage {
-    /// Replaces a damaged page. Its blocks can't be found, so reading one is an error until it is written again.
-    pub fn lost() -> MapPage {
-        MapPage { crcs: Box::new([LOST; PAGE_BLOCKS as usize]), ..MapPage::default() }
-    }
-
-    /// A copy for another chunk, not on disk yet.
-    pub fn for_clone(&self) -> MapPage {
-        MapPage { extents: self.extents, crcs: self.crcs.clone(), is_of_clone: true, ..MapPage::default() }
-    }
-
-    pub fn extent(&self, extent: u32) -> Option<u32> {
-        self.extents[extent as usize].checked_sub(1)
-    }
-
-    /// Sets the place of an extent, and returns the previous one.
-    pub fn set_extent(&mut self, extent: u32, place: Option<u32>) -> Option<u32> {
-        std::mem::replace(&mut self.extents[extent as usize], place.map_or(0, |p| p + 1)).checked_sub(1)
-    }
-
-    /// Marks the blocks of an extent as lost.
-    pub fn lose_extent(&mut self, extent: u32) {
-        self.extents[extent as usize] = 0;
-        self.crcs[(extent * EXTENT_BLOCKS) as usize..][..EXTENT_BLOCKS as usize].fill(LOST);
-    }
-
-    pub fn extents(&self) -> impl Iterator<Item = u32> + '_ {
-        self.extents.iter().filter_map(|u| u.checked_sub(1))
-    }
-
-    pub fn is_empty(&self) -> bool {
-        (0..PAGE_EXTENTS).all(|extent| self.is_hole(extent))
-    }
-
-    /// Whether an extent has no place, and no lost blocks.
-    pub fn is_hole(&self, extent: u32) -> bool {
-        let blocks = (extent * EXTENT_BLOCKS) as usize..((extent + 1) * EXTENT_BLOCKS) as usize;
-        self.extents[extent as usize] == 0 && self.crcs[blocks].iter().all(|&crc| crc == BlockCrc::HOLE)
-    }
-
-    /// Whether an extent may contain data. Lost extents count, because other replicas may have their data.
-    pub fn may_hold(&self, extent: u32) -> bool {
-        let lost = || !self.is_hole(extent) && !on(Sabotage::LostBlocksAreHoles);
-        self.extents[extent as usize] != 0 || lost()
-    }
-
-    pub fn crc(&self, block: u32) -> BlockCrc {
-        self.crcs[block as usize]
-    }
-
-    pub fn prefetch(&self, block: u32) {
-        shards::prefetch(&self.extents[(block / EXTENT_BLOCKS) as usize]);
-        shards::prefetch(&self.crcs[block as usize]);
-    }
-
-    pub fn set_crc(&mut self, block: u32, crc: BlockCrc) {
-        self.crcs[block as usize] = crc;
-    }
-
-    pub fn encode(&self, chunk: ChunkId, number: u64, checkpoint: CheckpointId) -> Buf {
-        let mut b = BufMut::zeroed(BLOCK_BYTES);
-        for (i, extent) in self.extents.iter().enumerate() {
-            b[BODY_AT + 4 * i..][..4].copy_from_slice(&extent.to_le_bytes());
-        }
-        for (i, crc) in self.crcs.iter().enumerate() {
-            b[CRCS_AT + 4 * i..][..4].copy_from_slice(&crc.0.to_le_bytes());
-        }
-        seal(b, PageKind::Map, checkpoint, number, chunk)
-    }
-
-    /// Decodes a page that has passed [`check`].
-    pub fn decode(b: &[u8]) -> MapPage {
-        let checkpoint = CheckpointId(u64_at(b, 16));
-        let mut page = MapPage { checkpoint, listed: true, ..MapPage::default() };
-        for (i, extent) in page.extents.iter_mut().enumerate() {
-            *extent = u32_at(b, BODY_AT + 4 * i);
-        }
-        for (i, crc) in page.crcs.iter_mut().enumerate() {
-            *crc = BlockCrc(u32_at(b, CRCS_AT + 4 * i));
-        }
-        page
-    }
-}
-
 /// A chunk's entry in `index`.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct IndexEntry {
@@ -360,6 +269,8 @@ pub struct IndexEntry {
     /// Bit masks: map pages that exist, and which of its two places is valid for each.
     pub pages: u128,
     pub places: u128,
+    /// False only if none of its map pages has a partial extent.
+    pub has_partial_extents: bool,
 }
 
 /// Encodes page `number` of `index`. Entries are `None` for slots without a chunk.
@@ -394,7 +305,7 @@ fn put_entry(b: &mut [u8], entry: &IndexEntry) {
     b[0..8].copy_from_slice(&entry.chunk.0.to_le_bytes());
     b[8..12].copy_from_slice(&info.epoch.0.to_le_bytes());
     b[12] = 1;
-    b[13] = tail.len() as u8;
+    b[13] = tail.len() as u8 | if entry.has_partial_extents { HAS_PARTIAL_EXTENTS } else { 0 };
     if info.version() < info.last_sequence {
         let above_watermark = u16::try_from(info.version().0 - info.committed.0 + 1).unwrap_or(u16::MAX);
         b[14..16].copy_from_slice(&above_watermark.to_le_bytes());
@@ -413,36 +324,43 @@ fn put_entry(b: &mut [u8], entry: &IndexEntry) {
     }
 }
 
+/// Where the tail is in the bytes of an entry.
+fn tail_of_entry(b: &[u8]) -> std::ops::Range<usize> {
+    56..56 + 16 * usize::from(b[13] & !HAS_PARTIAL_EXTENTS).min(STORED_TAIL)
+}
+
+/// `None` if the slot is not in use.
+fn get_entry(b: &[u8]) -> Option<IndexEntry> {
+    let tail = tail_of_entry(b).step_by(16).map(|at| TailEntry {
+        sequence: Sequence(u64_at(b, at)),
+        first_block: u32_at(b, at + 8),
+        block_count: u32_at(b, at + 12),
+    });
+    let complete = match u16::from_le_bytes([b[14], b[15]]) {
+        0 => u64_at(b, 16),
+        above_watermark => u64_at(b, 24).saturating_add(u64::from(above_watermark) - 1),
+    };
+    (b[12] == 1).then(|| IndexEntry {
+        chunk: ChunkId(u64_at(b, 0)),
+        info: ChunkInfo {
+            epoch: Epoch(u32_at(b, 8)),
+            last_sequence: Sequence(u64_at(b, 16)),
+            complete: Sequence(complete),
+            committed: Sequence(u64_at(b, 24)),
+            tail: tail.collect(),
+            largest_lease: LeaseId(u64_at(b, 32)),
+            torn: Sequence(u64_at(b, TORN_AT)),
+        },
+        pages: u128_at(b, 40),
+        places: u128_at(b, PLACES_AT),
+        has_partial_extents: b[13] & HAS_PARTIAL_EXTENTS != 0,
+    })
+}
+
 /// The entries of an index page that [`find`] has returned, with their positions in the page.
 pub fn decode_index(b: &[u8]) -> impl Iterator<Item = (u32, IndexEntry)> + '_ {
-    (0..INDEX_ENTRIES).filter_map(|i| {
-        let b = &b[BODY_AT + ENTRY_BYTES * i as usize..][..ENTRY_BYTES];
-        let count = usize::from(b[13]).min(STORED_TAIL);
-        let tail = (0..count).map(|i| 56 + 16 * i).map(|at| TailEntry {
-            sequence: Sequence(u64_at(b, at)),
-            first_block: u32_at(b, at + 8),
-            block_count: u32_at(b, at + 12),
-        });
-        let complete = match u16::from_le_bytes([b[14], b[15]]) {
-            0 => u64_at(b, 16),
-            above_watermark => u64_at(b, 24).saturating_add(u64::from(above_watermark) - 1),
-        };
-        let entry = || IndexEntry {
-            chunk: ChunkId(u64_at(b, 0)),
-            info: ChunkInfo {
-                epoch: Epoch(u32_at(b, 8)),
-                last_sequence: Sequence(u64_at(b, 16)),
-                complete: Sequence(complete),
-                committed: Sequence(u64_at(b, 24)),
-                tail: tail.collect(),
-                largest_lease: LeaseId(u64_at(b, 32)),
-                torn: Sequence(u64_at(b, TORN_AT)),
-            },
-            pages: u128_at(b, 40),
-            places: u128_at(b, PLACES_AT),
-        };
-        (b[12] == 1).then(|| (i, entry()))
-    })
+    (0..INDEX_ENTRIES)
+        .filter_map(|i| Some((i, get_entry(&b[BODY_AT + ENTRY_BYTES * i as usize..][..ENTRY_BYTES])?)))
 }
 
 /// Encodes page `number` of `units` from its part of the bitmap.
@@ -478,17 +396,6 @@ mod tests {
 
     #[test]
     fn pages_round_trip_and_are_pinned() {
-        let mut page = MapPage::default();
-        page.set_extent(31, Some(5));
-        page.set_crc(511, BlockCrc(0xdead_beef));
-        let bytes = page.encode(ChunkId(9), 3, CheckpointId(7));
-        assert_eq!(&bytes[..8], b"PSCMAP_2");
-        assert_eq!((bytes[16], bytes[24], bytes[32]), (7, 3, 9));
-        assert_eq!(bytes[64 + 4 * 31..][..4], [6, 0, 0, 0]);
-        assert_eq!(bytes[192 + 4 * 511..][..4], [0xef, 0xbe, 0xad, 0xde]);
-        let back = MapPage::decode(&bytes);
-        assert_eq!((back.extent(31), back.crc(511)), (Some(5), BlockCrc(0xdead_beef)));
-
         let tail = vec![TailEntry { sequence: Sequence(5), first_block: 1, block_count: 2 }];
         let info = ChunkInfo {
             epoch: Epoch(2),
@@ -499,7 +406,13 @@ mod tests {
             largest_lease: LeaseId(8),
             torn: Sequence(3),
         };
-        let entry = IndexEntry { chunk: ChunkId(1), info, pages: 1 << 127 | 1, places: 1 << 126 };
+        let entry = IndexEntry {
+            chunk: ChunkId(1),
+            info,
+            pages: 1 << 127 | 1,
+            places: 1 << 126,
+            has_partial_extents: false,
+        };
         let bytes = encode_index(0, CheckpointId(1), &[None, Some(entry.clone())], &[]);
         assert_eq!(&bytes[..8], b"PSINDEX3");
         let at = 64 + 128;

@@ -1,15 +1,18 @@
 //! The metadata scrub: verifies what is otherwise only read at a start, which is the pages of `index`, `checksums`,
-//! `units` and `shares`, and the journal's superblocks. A start may refuse if any is damaged, but while the server
+//! `units` and `shares`, the delta log, and the journal's superblocks. A start may refuse if any is damaged, but while the server
 //! runs, memory has all of this data.
 //!
 //! The next checkpoint writes a damaged page to its other place, and the one after it to the damaged place, because a
 //! start reads both at once and fails if either is unreadable. A crash before the first of these checkpoints is
-//! committed changes nothing. Superblocks are rewritten in place with the same contents.
+//! committed changes nothing. Superblocks are rewritten in place with the same contents. A damaged block of
+//! the delta log is compacted.
 //!
 //! The rest of the journal needs no check: a checkpoint trims its records within seconds, and a start can do without
 //! unreadable blocks behind them.
 
 use super::checksums::{MAX_PARTS, Part};
+use super::deltas::Shape;
+use super::deltas::format::{BlockId, GROUP_BYTES};
 use super::{CheckpointId, PAIR_BYTES, PAIRS_AT_ONCE, PageKind, Written, body, check, offset};
 use crate::store::Parts;
 use crate::store::disk::{File, Op};
@@ -27,6 +30,8 @@ enum Target {
     Pages(PageKind),
     /// This part of each of the index pages.
     Checksums(usize),
+    /// The group of the delta log that begins with this block.
+    Deltas(BlockId),
 }
 
 impl Target {
@@ -35,6 +40,7 @@ impl Target {
             Target::Superblocks => File::Journal,
             Target::Pages(kind) => kind.into(),
             Target::Checksums(_) => PageKind::Checksums.into(),
+            Target::Deltas(_) => PageKind::Deltas.into(),
         }
     }
 }
@@ -51,7 +57,7 @@ pub struct MetadataScrub {
 
 impl MetadataScrub {
     /// Starts a pass, unless one is running.
-    pub fn start(&mut self, index_checksum_pages: &[u8], page_counts: [(PageKind, usize); 3]) {
+    pub fn start(&mut self, index_checksum_pages: &[u8], page_counts: [(PageKind, usize); 3], deltas: Shape) {
         if !self.to_read.is_empty() {
             return;
         }
@@ -67,6 +73,10 @@ impl MetadataScrub {
             let counts = &index_checksum_pages[pages.start as usize..pages.end as usize];
             let used = (0..MAX_PARTS).filter(|part| counts.iter().any(|count| usize::from(*count) > *part));
             self.to_read.extend(used.map(|part| (Target::Checksums(part), pages.clone())));
+        }
+        for (group, _) in deltas.groups() {
+            let first = group.offset(0) / PAIR_BYTES as u64;
+            self.to_read.push_back((Target::Deltas(group), first..first + (GROUP_BYTES / PAIR_BYTES) as u64));
         }
     }
 
@@ -105,6 +115,13 @@ impl MetadataScrub {
                 let is_damaged = parts.disk.journal.repair_superblocks(parts.io, &read);
                 return is_damaged.then(|| parts.disk.path(File::Journal));
             }
+            Target::Deltas(group) => {
+                if parts.chunks.deltas.verify(group, &read) {
+                    return None;
+                }
+                writeback.mark_dirty(parts.io);
+                return Some(parts.disk.path(target.file()));
+            }
             Target::Pages(kind) => kind,
             // These are written with their index page.
             Target::Checksums(_) => PageKind::Index,
@@ -132,10 +149,13 @@ impl MetadataScrub {
         is_damaged.then(|| parts.disk.path(target.file()))
     }
 
-    /// Makes the next checkpoint write the repaired pages to their other places.
+    /// Makes the next checkpoint write the repaired pages to their other places, and go on compacting a damaged log.
     pub fn checkpoint_committed(&mut self, parts: &mut Parts, writeback: &mut Writeback) {
         for (kind, number) in std::mem::take(&mut self.again) {
             parts.rewrite(kind, number);
+            writeback.mark_dirty(parts.io);
+        }
+        if parts.chunks.deltas.is_damaged() {
             writeback.mark_dirty(parts.io);
         }
     }

@@ -1,11 +1,13 @@
 //! Loads `index`, `units` and `shares` as the committed checkpoint has left them, and proves that by the root's sum.
 
 use super::RecoveryOp;
+use super::deltas::LoggedEntry;
 use super::map_crcs::CrcLoader;
 use crate::store::disk::Op;
 use crate::store::pages::root::Root;
 use crate::store::pages::{self, Bad, INDEX_ENTRIES, PAIR_BYTES, PAIRS_AT_ONCE, PageKind, Written};
 use crate::store::{MAX_BLOCKS, Parts, StoreError};
+use shards::sorted::SortedMap;
 use wire::{ChunkId, TailEntry};
 
 #[derive(Default)]
@@ -18,14 +20,22 @@ pub struct MetadataLoader {
     /// Pages with one place that is damaged or was written by an interrupted checkpoint. The first checkpoint rewrites
     /// them, because such a place could otherwise pass for a committed version later.
     odd: Vec<(PageKind, u64)>,
+    /// By slot: what the delta log has.
+    logged: SortedMap<u32, LoggedEntry>,
 }
 
 impl MetadataLoader {
     /// Returns whether all is loaded, like [`MetadataLoader::on_read`].
-    pub fn start(&mut self, parts: &mut Parts, root: Root) -> Result<bool, StoreError> {
+    pub fn start(
+        &mut self,
+        parts: &mut Parts,
+        root: Root,
+        logged: SortedMap<u32, LoggedEntry>,
+    ) -> Result<bool, StoreError> {
         let bytes = parts.io.file_len(parts.disk.handle(PageKind::Shares));
         let bytes = bytes.map_err(|source| parts.disk.io_error(PageKind::Shares, source))?;
         (self.root, self.shares_pages) = (root, bytes.div_ceil(PAIR_BYTES as u64));
+        (self.sum, self.logged) = (parts.chunks.deltas.sum(), logged);
         parts.chunks.highest_deleted = root.highest_deleted;
         self.read_from(parts, PageKind::Index, 0)
     }
@@ -76,7 +86,7 @@ impl MetadataLoader {
             self.sum ^= pages::mark(kind, number, written.checkpoint);
             let body = pages::body(pair, written.place);
             match kind {
-                PageKind::Index => load_index(parts, crcs, number, written, body)?,
+                PageKind::Index => load_index(parts, crcs, &mut self.logged, number, written, body)?,
                 PageKind::Units => load_bitmap(parts, number, written, body)?,
                 _ => parts.space.shares.load(number as u32, written, body),
             }
@@ -89,10 +99,13 @@ impl MetadataLoader {
         if self.sum != self.root.sum {
             let (kind, number) = self.odd.first().copied().unwrap_or((PageKind::Index, 0));
             let expected = format!("all pages as checkpoint {} left them", self.root.committed.0);
-            let found = "an older version of a page, in one of the files index, units and shares";
+            let found = "an older version of a page, in one of the files index, units, shares and deltas";
             return Err(parts.disk.corrupt(kind, pages::offset(number, 0), expected, found));
         }
         parts.chunks.index.find_free_slots();
+        let mut deltas = std::mem::take(&mut parts.chunks.deltas);
+        deltas.retain_map_pages(0..u64::MAX, |number| parts.chunks.page_at(number).is_some());
+        parts.chunks.deltas = deltas;
         self.odd.drain(..).for_each(|(kind, number)| parts.rewrite(kind, number));
         Ok(())
     }
@@ -101,6 +114,7 @@ impl MetadataLoader {
 fn load_index(
     parts: &mut Parts,
     crcs: &mut CrcLoader,
+    logged: &mut SortedMap<u32, LoggedEntry>,
     number: u64,
     written: Written,
     body: &[u8],
@@ -111,8 +125,13 @@ fn load_index(
     crcs.expect(number, written, part_crcs);
     let corrupt =
         |expected, found| parts.disk.corrupt(PageKind::Index, pages::offset(number, 0), expected, found);
-    for (at, entry) in pages::decode_index(body) {
+    let mut halves = [false; 2];
+    for (at, mut entry) in pages::decode_index(body) {
         let (id, slot) = (entry.chunk, number as u32 * INDEX_ENTRIES + at);
+        if let Some(newer) = logged.remove(&slot).filter(|logged| logged.checkpoint > written.checkpoint) {
+            (entry.info, entry.has_partial_extents) = (newer.entry.info, newer.entry.has_partial_extents);
+            halves[usize::from(newer.half)] = true;
+        }
         let is_beyond =
             |t: &&TailEntry| u64::from(t.first_block) + u64::from(t.block_count) > MAX_BLOCKS.into();
         if let Some(TailEntry { first_block, block_count, .. }) = entry.info.tail.iter().find(is_beyond) {
@@ -131,6 +150,7 @@ fn load_index(
             ));
         }
     }
+    parts.chunks.deltas.entries_loaded(number as u32, halves);
     Ok(())
 }
 

@@ -3,15 +3,16 @@
 //! 1. the journal hands over its records and the root;
 //! 2. a superblock announces the id of the next checkpoint; the mark is written, and `data` is synced;
 //! 3. the witness shows whether the journal is older than the other files;
-//! 4. `index`, `units` and `shares` are loaded and verified against the root (metadata.rs);
+//! 4. the delta log (deltas.rs), `index`, `units` and `shares` are loaded and verified against the root (metadata.rs);
 //! 5. the CRCs of the map pages are loaded and verified against the index (map_crcs.rs);
 //! 6. the records are applied (replay.rs).
 //!
 //! The store accepts requests after one checkpoint, and serves the remaining blocks from the journal. That checkpoint
-//! writes everything back if a large write is incomplete: it must not be judged again once its extents have new owners.
+//! flushes each chunk that has an incomplete large write: it must not be judged again once its extents have new owners.
 //!
 //! Nothing here is asserted of what the disk returns: a contradiction is an error that names the file.
 
+mod deltas;
 mod map_crcs;
 mod metadata;
 mod replay;
@@ -22,6 +23,7 @@ use super::pages::checksums::Witness;
 use super::pages::root::Root;
 use super::pages::{CheckpointId, PageKind};
 use super::{Parts, StoreError};
+use deltas::DeltaLoader;
 use map_crcs::CrcLoader;
 use metadata::MetadataLoader;
 use replay::{Check, Replay};
@@ -39,6 +41,7 @@ pub(super) enum RecoveryOp {
     /// A killed process may have left large writes unsynced. They must not be accepted and vanish afterwards.
     SyncData,
     Witness,
+    Deltas,
     /// Pages of `index`, `units` or `shares`, starting with this one.
     Pages(PageKind, u64),
     /// Pages of `checksums`, starting with this one.
@@ -58,7 +61,13 @@ pub(super) struct Findings {
     /// A leak scan was not complete when the store stopped.
     pub unfinished_scan: bool,
     pub rebuilt_checksums: bool,
-    /// A large write is incomplete, or the caller needs an empty journal.
+    /// Chunks with a large write that is incomplete.
+    pub torn: Vec<ChunkId>,
+    /// A block of the delta log has lost one of its copies.
+    pub damaged_deltas: bool,
+    /// Partial extents may have a base that nobody else names.
+    pub may_merge: bool,
+    /// The caller needs an empty journal.
     pub must_drain: bool,
 }
 
@@ -76,6 +85,7 @@ impl Findings {
 #[derive(Default)]
 pub(super) struct Recovery {
     root: Root,
+    deltas: DeltaLoader,
     metadata: MetadataLoader,
     crcs: CrcLoader,
     replay: Replay,
@@ -136,8 +146,9 @@ impl Recovery {
             }
             RecoveryOp::Witness => {
                 self.check_witness(parts.disk, result.ok().and_then(|bytes| Witness::decode(&bytes)))?;
-                self.metadata.start(parts, self.root)? && self.crcs.start(parts)?
+                self.deltas.start(parts, self.root) && self.load_pages(parts)?
             }
+            RecoveryOp::Deltas => self.deltas.on_read(parts, result)? && self.load_pages(parts)?,
             RecoveryOp::Pages(kind, first) => {
                 let data = result.map_err(|source| parts.disk.io_error(kind, source))?;
                 self.metadata.on_read(parts, &mut self.crcs, kind, first, &data)? && self.crcs.start(parts)?
@@ -155,19 +166,26 @@ impl Recovery {
         Ok(has_crcs && self.replay.start(parts, &mut self.findings)?)
     }
 
+    /// The delta log is loaded. Returns whether the CRCs of the map pages are too.
+    fn load_pages(&mut self, parts: &mut Parts) -> Result<bool, StoreError> {
+        self.findings.damaged_deltas = parts.chunks.deltas.is_damaged();
+        let entries = std::mem::take(&mut self.deltas.entries);
+        Ok(self.metadata.start(parts, self.root, entries)? && self.crcs.start(parts)?)
+    }
+
     /// A map page that the replay waits for is in memory. Returns whether recovery is complete.
     pub fn page_done(&mut self, parts: &mut Parts) -> Result<bool, StoreError> {
         self.replay.page_done(parts, &mut self.findings)
     }
 
     fn check_witness(&mut self, disk: &Disk, witness: Option<Witness>) -> Result<(), StoreError> {
-        let Witness { committed, may_leak } = witness.unwrap_or_default();
+        let Witness { committed, may_leak, may_merge } = witness.unwrap_or_default();
         if committed > self.root.committed {
             let expected = format!("checkpoint {}, which the other files have", committed.0);
             let found = format!("checkpoint {}: this is an old copy of the journal", self.root.committed.0);
             return Err(disk.corrupt(File::Journal, 0, expected, found));
         }
-        self.findings.unfinished_scan = may_leak;
+        (self.findings.unfinished_scan, self.findings.may_merge) = (may_leak, may_merge);
         Ok(())
     }
 }

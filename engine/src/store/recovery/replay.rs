@@ -19,7 +19,7 @@ use crate::store::chunks::overlay::{Held, NewBlock};
 use crate::store::chunks::{Awaited, Chunks, blocks_of};
 use crate::store::disk::{File, Op};
 use crate::store::pages::cache::{PageId, Waiter};
-use crate::store::pages::{self, PageKind};
+use crate::store::pages::{self, PageKind, Place};
 use crate::store::record::{Kind, Record};
 use crate::store::{
     EXTENT_BLOCKS, EXTENT_BYTES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, bits, pages_of,
@@ -40,6 +40,9 @@ pub struct Check(Written, Attempt);
 /// Extents of chunks whose newest large write is incomplete: its sequence, and the generation of the last small write
 /// before it.
 type Torn = SortedMap<(ChunkId, u32), (Sequence, u64)>;
+
+/// Where complete large writes have put extents of chunks.
+type Recorded = SortedSet<(ChunkId, u32, u32)>;
 
 /// Extents of `data`, with the number of map pages in memory that name each.
 type References = SortedMap<u32, u32>;
@@ -77,6 +80,7 @@ impl Replay {
 
     /// Determines which map pages the records touch, and starts to read them.
     pub fn start(&mut self, parts: &mut Parts, findings: &mut Findings) -> Result<bool, StoreError> {
+        self.records.retain(|(record, _, position)| !parts.chunks.deltas.is_flushed(record.chunk, *position));
         self.forget_failed();
         let mut touched: SortedMap<ChunkId, u128> = SortedMap::new();
         for (record, ..) in &self.records {
@@ -239,6 +243,11 @@ impl Replay {
     fn apply(self, parts: &mut Parts, findings: &mut Findings) -> Result<(), StoreError> {
         let before = checked_references(parts)?;
         let mut torn = Torn::new();
+        let recorded = self.accepted.iter().map(|&written| {
+            let (first, _, extent) = self.describe(written);
+            (self.records[written.0].0.chunk, first / EXTENT_BLOCKS, extent)
+        });
+        let recorded = recorded.collect();
         for (index, (record, payload, position)) in self.records.into_iter().enumerate() {
             if !suits_pending_clones(parts.chunks, &record) {
                 let found = format!("one for chunk {} that a pending clone rules out", record.chunk);
@@ -250,7 +259,7 @@ impl Replay {
             let is_accepted = |number| self.accepted.contains(&(index, number));
             apply_record(parts.chunks, record, payload, position, is_accepted, &mut torn);
         }
-        mark_torn(parts, findings, &torn, &before);
+        mark_torn(parts, findings, &torn, &before, &recorded);
         update_references(parts, findings, &before)
     }
 }
@@ -317,7 +326,7 @@ fn apply_record(
             for (number, (crcs, extent)) in (0..).zip(crcs.chunks(EXTENT_BLOCKS as usize).zip(places)) {
                 let nth = record.blocks.start / EXTENT_BLOCKS + number;
                 if is_accepted(number) {
-                    chunk.replace_extent(nth, extent, crcs, backlog);
+                    chunk.replace_extent(nth, Place::whole(extent), crcs, backlog);
                     torn.remove(&(record.chunk, nth));
                 } else {
                     torn.insert((record.chunk, nth), (record.stamp.sequence, backlog.generation));
@@ -337,11 +346,17 @@ fn apply_record(
 /// Notes which chunks have incomplete large writes. Marks the blocks of one as lost if their previous extent belongs to
 /// another chunk by now: an extent is only reused after its replacement is durable, so the write must have been
 /// complete once.
-fn mark_torn(parts: &mut Parts, findings: &mut Findings, torn: &Torn, before: &References) {
+fn mark_torn(
+    parts: &mut Parts,
+    findings: &mut Findings,
+    torn: &Torn,
+    before: &References,
+    recorded: &Recorded,
+) {
     if torn.is_empty() {
         return;
     }
-    findings.must_drain = true;
+    findings.torn = torn.keys().map(|(id, _)| *id).collect();
     let may_leak = findings.needs_leak_scan();
     let references = references(parts.chunks);
     for (&(id, nth), &(sequence, generation)) in torn {
@@ -352,9 +367,12 @@ fn mark_torn(parts: &mut Parts, findings: &mut Findings, torn: &Torn, before: &R
             !may_leak && !before.contains_key(extent) && parts.space.extents.is_referenced(*extent)
         };
         let is_reused = |extent: &u32| {
-            references[extent] > 1 + u32::from(parts.space.shares.of(*extent)) || is_of_unread_page(extent)
+            let shares = u32::from(parts.space.shares.of(*extent));
+            // An extent that a record names can be shared only by later owners.
+            let has_later_owners = shares > 0 && recorded.contains(&(id, nth, *extent));
+            references[extent] > 1 + shares || has_later_owners || is_of_unread_page(extent)
         };
-        if let Some(extent) = chunk.extent(nth).filter(is_reused) {
+        if let Some(extent) = chunk.place(nth).and_then(|place| place.extents().find(is_reused)) {
             let block = nth * EXTENT_BLOCKS;
             tracing::error!(
                 chunk = id.0,

@@ -46,7 +46,10 @@ impl Needs {
 
     pub fn of(chunk: &Chunk, blocks: &Range<u32>, space: &Space) -> Needs {
         let whole = whole_extents(blocks);
-        let holes = pieces(blocks, &whole).flatten().filter(|block| chunk.is_hole(*block)).count();
+        // A block that a partial extent takes from its base is a hole in the extent itself.
+        let is_in_base =
+            |block| chunk.place(block / EXTENT_BLOCKS).is_some_and(|at| at.holder(block) != at.extent);
+        let holes = pieces(blocks, &whole).flatten().filter(|b| chunk.is_hole(*b) || is_in_base(*b)).count();
         let is_cloned = |nth: &u32| chunk.extent(*nth).is_some_and(|extent| space.shares.of(extent) > 0);
         let touched = blocks.start / EXTENT_BLOCKS..blocks.end.div_ceil(EXTENT_BLOCKS);
         let cloned = if space.shares.any() { touched.filter(is_cloned).count() } else { 0 };
@@ -166,6 +169,11 @@ impl Admission {
     /// Whether the file system is close to its reserve.
     pub fn is_disk_tight(&self, space: &Space, chunks: &Chunks) -> bool {
         self.disk_free_bytes < ample_bytes(space, chunks)
+    }
+
+    /// Whether the file system has the part of the reserve that serves overwrites.
+    pub fn has_room_for_overwrites(&self) -> bool {
+        self.disk_free_bytes > DISK_RESERVE_BYTES - OWED_BYTES
     }
 
     /// Free extents, minus those that small writes may need when they are written back.

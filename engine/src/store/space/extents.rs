@@ -37,7 +37,7 @@ pub struct Extents {
     under_punch: u32,
     /// Extents were freed since the last check.
     released: bool,
-    /// Free extents that occupy no space in the file, as far as is known.
+    /// Extents without a reference that occupy no space in the file, as far as is known.
     holes: Vec<u64>,
 }
 
@@ -129,6 +129,7 @@ impl Extents {
         extent < self.total && self.referenced[extent as usize / 64] & (1 << (extent % 64)) != 0
     }
 
+    #[cfg(test)]
     pub fn frontier(&self) -> u32 {
         self.frontier
     }
@@ -146,6 +147,16 @@ impl Extents {
         self.single_cursor = first + 1;
         self.mark(first, 1);
         Some(first)
+    }
+
+    /// Takes `count` extents from `goal` on, if they are free. The frontier does not move for a goal: an overwrite in order
+    /// would never reuse what it frees.
+    pub fn take_at(&mut self, goal: Option<u32>, count: u32) -> Option<u32> {
+        let (first, end) = (goal?, goal?.checked_add(count)?);
+        (end <= self.frontier && self.next_taken(first, end) == end).then(|| {
+            self.mark(first, count);
+            first
+        })
     }
 
     /// Takes `wanted` contiguous free extents, or fewer if the space is fragmented. Returns the first and their number.
@@ -174,6 +185,7 @@ impl Extents {
     fn mark(&mut self, first: u32, count: u32) {
         for extent in first..first + count {
             self.taken[extent as usize / 64] |= 1 << (extent % 64);
+            self.holes[extent as usize / 64] |= u64::from(extent >= self.frontier) << (extent % 64);
             clear_bit(&mut self.rested, extent);
         }
         self.free -= count;

@@ -6,7 +6,7 @@
 //! | state | why it is not free yet | free when |
 //! |---|---|---|
 //! | pinned | the running checkpoint writes to it or copies from it | that checkpoint is committed |
-//! | vacated | it was copied on write or replaced in a checkpoint, and earlier reads may still be on their way to it | a checkpoint is committed after these reads |
+//! | vacated | a checkpoint has moved or replaced its blocks, and earlier reads may still be on their way to it | a checkpoint is committed after these reads |
 //! | leaked | a leak scan has found it, and no record of the journal tells that | a checkpoint that began later is committed |
 
 pub mod admission;
@@ -20,7 +20,7 @@ use shares::Shares;
 
 use super::StoreError;
 use super::disk::Disk;
-use super::pages::{CheckpointId, PageKind};
+use super::pages::{CheckpointId, PageKind, Place};
 use shards::sorted::SortedMap;
 
 /// The extents that the running checkpoint depends on.
@@ -102,10 +102,10 @@ impl Space {
         Ok(())
     }
 
-    /// A map page names the copy `to` instead of the shared extent `from`.
-    pub fn copied(&mut self, disk: &mut Disk, from: u32, to: u32) -> Result<(), StoreError> {
-        self.extents.refer(to);
-        self.vacate(disk, from)
+    /// The running checkpoint has given an extent of a chunk another place.
+    pub fn moved(&mut self, disk: &mut Disk, from: Place, to: Place) -> Result<(), StoreError> {
+        to.extents_beyond(from).for_each(|extent| self.extents.refer(extent));
+        from.extents_beyond(to).try_for_each(|extent| self.vacate(disk, extent))
     }
 
     /// A map page no longer names an extent, and only the running checkpoint records that.

@@ -1,7 +1,7 @@
 //! Counts how many map pages name each extent of `data`. This is how clones share data instead of copying it
 //! (clone.rs).
 //!
-//! Invariant: no record of the journal names a shared extent. So a replay can't assign such an extent to a map page
+//! Invariant: no record that a replay applies names a shared extent, unless a later one replaces it. So a replay can't assign such an extent to a map page
 //! that has stopped using it (clone.rs explains why).
 
 use crate::store::pages::{self, BODY_AT, CheckpointId, PageKind, PageSet, Written};
@@ -18,6 +18,8 @@ pub struct Shares {
     counts: Vec<Option<Box<[u16; PER_PAGE as usize]>>>,
     /// Sum over all extents.
     total: u64,
+    /// An extent has stopped being shared since the last [`Shares::take_unshared`].
+    has_unshared: bool,
     pub pages: PageSet,
 }
 
@@ -57,7 +59,16 @@ impl Shares {
         }
         *self.count(extent) -= 1;
         self.total -= 1;
+        self.has_unshared |= self.of(extent) == 0;
         true
+    }
+
+    pub fn has_unshared(&self) -> bool {
+        self.has_unshared
+    }
+
+    pub fn take_unshared(&mut self) -> bool {
+        std::mem::take(&mut self.has_unshared)
     }
 
     /// Resets the count of an extent that no map page names.

@@ -42,7 +42,8 @@ fn each_checkpoint_takes_the_oldest_blocks_within_its_budget_and_trims_the_journ
         let (mut b, mut checkpoints) = (fresh(), 0);
         while b.store.chunks.backlog.blocks > 0 {
             let used = b.store.journal_fill().0;
-            assert!(run_checkpoint(&mut b) <= 115);
+            let requests = run_checkpoint(&mut b);
+            assert!(requests <= 115, "{requests}");
             assert!(b.store.journal_fill().0 < used);
             let waiting: Vec<_> = b.store.chunks[ChunkId(1)].overlay.numbers(0..MAX_BLOCKS).collect();
             assert!(waiting.iter().zip(0..).all(|(block, n)| *block == n * EXTENT_BLOCKS), "{waiting:?}");
@@ -126,4 +127,59 @@ fn write_back_on_a_slow_disk_keeps_one_request_in_flight_beside_reads() {
     b.store.read(&mut b.io, Ticket(0), ChunkId(2), 0, BLOCK_BYTES as u32);
     let read = b.io.pending().last().copied();
     assert_eq!(in_flight_after_steps(&mut b, read), 2);
+}
+
+#[test]
+fn a_fork_and_what_waits_for_it_do_not_wait_for_the_backlog_of_another_chunk() {
+    for is_pending in [true, false] {
+        with_budget(40, || {
+            let mut b = fresh();
+            b.write(2, 0, &[2; 19], 1);
+            while b.finished.is_empty() {
+                assert!(b.step(false));
+            }
+            b.store.note_committed(ChunkId(2), Sequence(is_pending.into()));
+            let tickets = [b.clone_chunk(2, 3), b.write(2, 1, &[4], 2), b.discard(2, 16, 16, 3)];
+            while !tickets.iter().all(|ticket| b.finished.iter().any(|(done, _)| done == ticket)) {
+                assert!(b.step(false));
+            }
+            assert!(b.store.chunks.backlog.blocks > BLOCKS as usize / 2, "{:?}", b.store.chunks.backlog);
+            // The journal still has the records of both chunks, also after further checkpoints.
+            for seed in 0..3 {
+                b = b.crash(seed);
+                let mut checked =
+                    Bench::open(TestIo::with_disk(b.io.crash_copy(CrashKind::Power, 1), 1), &roomy());
+                assert_eq!(checked.read(2, 0, 19).unwrap(), [&[2, 4][..], &[2; 14], &[0; 3]].concat());
+                assert_eq!(checked.read(3, 0, 19).unwrap(), [2; 19]);
+                assert_whole(&mut checked);
+                checked.check_extents(seed);
+            }
+        });
+    }
+}
+
+#[test]
+fn a_start_after_a_torn_large_write_flushes_only_its_chunk() {
+    with_budget(40, || {
+        let mut b = Bench::open(TestIo::new(1), &roomy());
+        b.put(2, 0, &[1; 16], 1);
+        b.apply();
+        let mut b = with_backlog(b);
+        b.io.fault(FaultRule::next(FaultOn::Write, "shard-000/data", FaultEffect::Lost));
+        b.write(2, 0, &[2; 16], 2);
+        b.settle_journal();
+        let mut b = b.crash(1);
+        assert!(b.store.is_ready() && b.store.chunks.backlog.blocks > BLOCKS as usize / 2);
+        // From here on the write would be accepted unread.
+        b.store.stamp(
+            &mut b.io,
+            Ticket(0),
+            ChunkId(2),
+            Stamp { epoch: Epoch(2), committed: Sequence(2), ..Stamp::default() },
+        );
+        b.settle_journal();
+        let mut b = b.crash(2);
+        assert_eq!(b.read(2, 0, 16).unwrap(), [1; 16]);
+        assert_whole(&mut b);
+    });
 }

@@ -62,7 +62,7 @@ fn a_clone_costs_nothing_until_it_differs_and_then_an_extent() {
 
 #[test]
 fn blocks_that_move_together_are_read_together() {
-    let mut b = Bench::new();
+    let mut b = at_level(FeatureLevel::L6, Bench::new);
     let values: Vec<u8> = (1..=16).collect();
     b.write(1, 0, &values, 1);
     b.settle();
@@ -177,14 +177,14 @@ fn a_read_that_began_before_its_extent_moved_is_whole() {
 
 #[test]
 fn random_work_on_clones_with_crashes_keeps_every_acknowledged_block() {
-    let made: u64 = on_all_cores(seeds(), |seed| Work::new(seed, Bench::new()).run().0).into_iter().sum();
+    let made: u64 = on_all_cores(seeds(), |seed| Work::run_with(seed, Bench::new).0).into_iter().sum();
     assert!(made > seeds(), "{made} clones in {} runs", seeds());
 }
 
 #[test]
 fn random_work_with_crashes_and_checkpoints_that_leave_most_records_keeps_every_acknowledged_block() {
     let stats = on_all_cores(seeds(), |seed| {
-        writeback::with_budget(1 + seed % 8, || Work::new(seed, Bench::with_cache()).run().1)
+        writeback::with_budget(1 + seed % 8, || Work::run_with(seed, Bench::with_cache).1)
     });
     assert!(stats.iter().all(|s| s.damaged == 0), "stale blocks were met");
 }
@@ -192,7 +192,7 @@ fn random_work_with_crashes_and_checkpoints_that_leave_most_records_keeps_every_
 #[test]
 fn random_work_with_crashes_and_a_cache_returns_nothing_stale() {
     // Nothing damages the cache here, so the versions alone must reveal outdated data, never the checksums.
-    let stats = on_all_cores(seeds(), |seed| Work::new(seed, Bench::with_cache()).run().1);
+    let stats = on_all_cores(seeds(), |seed| Work::run_with(seed, Bench::with_cache).1);
     assert!(stats.iter().all(|s| s.damaged == 0), "stale blocks were met");
     assert!(stats.iter().filter(|s| s.hits > 0).count() > stats.len() / 4, "the cache was hardly used");
 }
@@ -241,10 +241,15 @@ impl Work {
         }
     }
 
+    fn run_with(seed: u64, open: fn() -> Bench) -> (u64, CacheStat) {
+        at_level_of(seed, || Work::new(seed, open()).run())
+    }
+
     /// Returns how many clones were made, and what the cache did.
     fn run(mut self) -> (u64, CacheStat) {
         let (seed, mut totals) = (self.seed, CacheStat::default());
         for life in 0..4 {
+            self.b.io.preallocated = Some(Vec::new());
             self.b.store.start_reading_back();
             for _ in 0..self.random.below(150) {
                 self.b.store.read_back(&mut self.b.io);
@@ -298,7 +303,6 @@ impl Work {
                 let of_it = self.model.range((chunk, 0)..(chunk + 1, 0));
                 let content = of_it.map(|((_, block), values)| (*block, values.clone())).collect();
                 // Most clones are pending ones.
-                self.b.store.set_level(FeatureLevel::NEWEST);
                 if !self.random.one_in(4) {
                     self.b.store.note_committed(ChunkId(chunk), Sequence(self.sequence));
                 }

@@ -89,7 +89,7 @@ struct Work {
 #[test]
 fn crash_cuts_at_every_disk_write_keep_every_acknowledged_block() {
     let runs = runs();
-    let counts = on_all_cores(runs, |seed| Work::new(seed + 1).run());
+    let counts = on_all_cores(runs, |seed| at_level_of(seed, || Work::new(seed + 1).run()));
     let all = counts.into_iter().fold(Counts::default(), Counts::plus);
     println!("{all:?}");
     assert!(all.cuts > 600 * runs && all.second_cuts > all.cuts / 2, "{all:?}");
@@ -190,7 +190,7 @@ impl Work {
     fn run_with_an_error(mut self) -> bool {
         self.cuts = false;
         let on = [FaultOn::Read, FaultOn::Write, FaultOn::Sync][self.random.below(3) as usize];
-        let file = ["data", "index", "maps", "units", "journal"][self.random.below(5) as usize];
+        let file = ["data", "index", "maps", "units", "deltas", "journal"][self.random.below(6) as usize];
         let rule = FaultRule::next(on, &format!("shard-000/{file}"), FaultEffect::Eio);
         let most = if file == "data" || file == "journal" { 200 } else { 12 };
         let rule = rule.skipping(self.random.below(most) as u32);

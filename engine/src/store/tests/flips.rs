@@ -13,7 +13,7 @@
 use super::*;
 use shards::sim::VirtualDisk;
 
-const FILES: [&str; 5] = ["data", "index", "maps", "units", "journal"];
+const FILES: [&str; 6] = ["data", "index", "maps", "units", "deltas", "journal"];
 const RING_START: u64 = 2 * BLOCK_BYTES as u64;
 
 fn small() -> StoreConfig {

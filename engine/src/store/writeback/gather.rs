@@ -1,6 +1,6 @@
 //! Writes the runs of a plan, after reading those of their blocks that are not in memory.
 //!
-//! The blocks are not verified here: if one is damaged, the next read of its new place detects it. If a block can't be
+//! The blocks are not verified here, except those of optional moves (moves.rs): if one is damaged, the next read of its new place detects it. If a block can't be
 //! read twice although its disk can read something else, it is lost: zeros are written, which don't match its checksum.
 //! If the disk reads nothing at all, the store stops without losing anything, because the journal still has everything
 //! at the next start.
@@ -31,6 +31,12 @@ pub struct Gather {
 }
 
 impl Gather {
+    /// The new offset in `data` of its first block, if it reads blocks there.
+    pub fn copies_to(&self) -> Option<u64> {
+        let copies = self.file == File::Data && self.attempt != Attempt::Elsewhere;
+        copies.then_some(self.run + (self.first * BLOCK_BYTES) as u64)
+    }
+
     /// One of the blocks, by itself.
     fn block(&self, number: usize) -> Gather {
         let offset = self.offset + (number * BLOCK_BYTES) as u64;

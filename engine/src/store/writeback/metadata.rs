@@ -1,67 +1,124 @@
 //! Encodes the changed metadata pages for a checkpoint, children first, so that each parent can vouch for them.
 
 use super::FileWrite;
+use super::scope::Scope;
 use crate::cache::Version;
 use crate::store::chunks::Chunks;
+use crate::store::pages::cache::PageId;
 use crate::store::pages::checksums::{CRCS_PER_PAGE, PageCrc, Part, PartCrcs};
+use crate::store::pages::deltas::format::GROUP_BLOCKS;
 use crate::store::pages::root::Root;
 use crate::store::pages::{self, CheckpointId, INDEX_ENTRIES, PageKind};
 use crate::store::{MAX_BLOCKS, PAGE_BLOCKS, Parts, bits};
 use shards::Buf;
+use shards::sorted::SortedSet;
 use smallvec::smallvec;
 use wire::ChunkId;
 
-/// Returns the writes, and the root that names their pages. Memory counts these pages as written from here on.
-pub fn encode(parts: &mut Parts, checkpoint: CheckpointId) -> (Vec<FileWrite>, Root) {
-    let mut writes = Vec::new();
-    for id in parts.chunks.take_dirty() {
-        encode_maps(parts, id, checkpoint, &mut writes);
-    }
-    let Parts { chunks, space, .. } = parts;
-    chunks.index.clear_dead_slots();
-    for (number, place) in chunks.index.pages.take_changed(PageKind::Index, checkpoint) {
-        encode_index(chunks, number, place, checkpoint, &mut writes);
-    }
-    for (number, place, bytes) in space.extents.changed_pages(checkpoint) {
-        writes.push(page_write(PageKind::Units, number, place, bytes));
-    }
-    for (number, place, bytes) in space.shares.changed_pages(checkpoint) {
-        writes.push(page_write(PageKind::Shares, number, place, bytes));
-    }
-    let root = Root {
-        committed: checkpoint,
-        begun: CheckpointId(checkpoint.0 + 1),
-        index_pages: chunks.index.pages.written.len() as u32,
-        units_pages: space.extents.pages.written.len() as u32,
-        sum: chunks.index.pages.sum ^ space.extents.pages.sum ^ space.shares.pages.sum,
-        highest_deleted: chunks.highest_deleted,
-    };
-    (writes, root)
+pub struct Encoder {
+    checkpoint: CheckpointId,
+    /// Small changes go to the delta log.
+    logs_deltas: bool,
+    pub writes: Vec<FileWrite>,
+    /// The map pages in which an extent has got another place.
+    pub remapped: Vec<PageId>,
 }
 
-fn page_write(kind: PageKind, number: u64, place: u8, bytes: Buf) -> FileWrite {
-    FileWrite { file: kind.into(), offset: pages::offset(number, place), buffers: smallvec![bytes] }
-}
+impl Encoder {
+    pub fn new(checkpoint: CheckpointId, logs_deltas: bool) -> Encoder {
+        Encoder { checkpoint, logs_deltas, writes: Vec::new(), remapped: Vec::new() }
+    }
 
-/// Encodes the changed map pages of a chunk, and marks its index page if that changes.
-fn encode_maps(parts: &mut Parts, id: ChunkId, checkpoint: CheckpointId, writes: &mut Vec<FileWrite>) {
-    let (chunk, backlog) = parts.chunks.with_backlog(id);
-    for number in bits(std::mem::take(&mut chunk.dirty)) {
+    /// Returns the root that names the pages. Memory counts them as written from here on. The map pages in `compacted`
+    /// are written whole if they have deltas.
+    pub fn encode(&mut self, parts: &mut Parts, scope: &Scope, compacted: &SortedSet<PageId>) -> Root {
+        let checkpoint = self.checkpoint;
+        let dirty = parts.chunks.take_dirty();
+        dirty.iter().for_each(|id| self.encode_maps(parts, *id, compacted));
+        let Parts { chunks, space, disk, .. } = parts;
+        chunks.index.clear_dead_slots();
+        self.encode_entries(chunks, dirty);
+        for (number, place) in chunks.index.pages.take_changed(PageKind::Index, checkpoint) {
+            encode_index(chunks, number, place, checkpoint, &mut self.writes);
+        }
+        for (number, place, bytes) in space.extents.changed_pages(checkpoint) {
+            self.writes.push(page_write(PageKind::Units, number, place, bytes));
+        }
+        for (number, place, bytes) in space.shares.changed_pages(checkpoint) {
+            self.writes.push(page_write(PageKind::Shares, number, place, bytes));
+        }
+        scope.flushed.iter().for_each(|id| chunks.deltas.log_flushed(*id, scope.applied_before));
+        let blocks = chunks.deltas.seal(&disk.config, checkpoint, scope.cut);
+        for run in blocks.chunk_by(|_, (next, _)| next.number % GROUP_BLOCKS != 0) {
+            self.writes.extend([0, 1].map(|copy| FileWrite {
+                file: PageKind::Deltas.into(),
+                offset: run[0].0.offset(copy),
+                buffers: run.iter().map(|(_, bytes)| bytes.clone()).collect(),
+            }));
+        }
+        Root {
+            committed: checkpoint,
+            begun: CheckpointId(checkpoint.0 + 1),
+            index_pages: chunks.index.pages.written.len() as u32,
+            units_pages: space.extents.pages.written.len() as u32,
+            deltas: chunks.deltas.shape(),
+            sum: chunks.index.pages.sum
+                ^ space.extents.pages.sum
+                ^ space.shares.pages.sum
+                ^ chunks.deltas.sum(),
+            highest_deleted: chunks.highest_deleted,
+        }
+    }
+
+    /// Encodes the changed map pages of a chunk, and those to compact.
+    fn encode_maps(&mut self, parts: &mut Parts, id: ChunkId, compacted: &SortedSet<PageId>) {
+        let chunk = parts.chunks.held(id);
+        let (dirty, pinned, slot) =
+            (std::mem::take(&mut chunk.dirty), std::mem::take(&mut chunk.pinned), chunk.slot);
+        for number in bits(dirty | pinned & chunk.pages.mask()) {
+            let is_compacted = compacted.contains(&(id, number))
+                && parts.chunks.deltas.has_deltas(pages::map_number(slot, number));
+            if is_compacted || dirty >> number & 1 == 1 {
+                self.encode_map(parts, (id, number), self.logs_deltas && !is_compacted);
+            }
+        }
+        let (chunk, backlog) = parts.chunks.with_backlog(id);
+        let awaited =
+            chunk.overlay.numbers(0..MAX_BLOCKS).fold(0, |mask, block| mask | 1 << (block / PAGE_BLOCKS));
+        chunk.set_awaited(awaited, backlog);
+        if awaited != 0 {
+            parts.chunks.change(id);
+        }
+    }
+
+    fn encode_map(&mut self, parts: &mut Parts, (id, number): PageId, may_log: bool) {
+        let (chunk, deltas) = parts.chunks.with_deltas(id);
+        let (in_file, index_page) = (pages::map_number(chunk.slot, number), chunk.slot / INDEX_ENTRIES);
         chunk.index_dirty = true;
+        chunk.note_partial_extents(number);
         let page = chunk.pages.get_mut(number).expect("changed pages are in memory");
         if page.is_empty() {
             chunk.drop_page(number);
             chunk.exists &= !(1 << number);
-            continue;
+            deltas.forget_map_page(in_file);
+            return parts.chunks.index.pages.touch(index_page);
         }
         if let Some(cache) = &mut parts.disk.cache {
             let before = Version { chunk: id, round: page.checkpoint.0 };
-            page.extents().for_each(|extent| cache.page_written(extent, before, checkpoint.0));
+            page.extents().for_each(|extent| cache.page_written(extent, before, self.checkpoint.0));
         }
-        let is_first = std::mem::replace(&mut page.checkpoint, checkpoint) == CheckpointId(0);
+        self.remapped.extend(page.is_remapped().then_some((id, number)));
+        let is_first = page.written == CheckpointId(0);
+        let is_logged =
+            may_log && !is_first && deltas.log_map_page(&parts.disk.config, in_file, page, self.checkpoint);
+        page.saved_by(self.checkpoint);
+        if is_logged {
+            return;
+        }
+        deltas.forget_map_page(in_file);
+        page.written = self.checkpoint;
         chunk.places ^= 1 << number;
-        let in_file = pages::map_number(chunk.slot, number);
-        let bytes = page.encode(id, in_file, checkpoint);
+        let bytes = page.encode(id, in_file, self.checkpoint);
         chunk.map_crcs.set(number, PageCrc::of(&bytes));
         let mut write = page_write(PageKind::Map, in_file, (chunk.places >> number & 1) as u8, bytes.clone());
         if is_first && !page.is_of_clone {
@@ -70,21 +127,36 @@ fn encode_maps(parts: &mut Parts, id: ChunkId, checkpoint: CheckpointId, writes:
             write.offset = pages::offset(in_file, 0);
             write.buffers.push(bytes);
         }
-        writes.push(write);
+        self.writes.push(write);
         if !std::mem::replace(&mut page.listed, true) {
             parts.pages.list((id, number));
         }
+        parts.chunks.index.pages.touch(index_page);
     }
-    let awaited =
-        chunk.overlay.numbers(0..MAX_BLOCKS).fold(0, |mask, block| mask | 1 << (block / PAGE_BLOCKS));
-    chunk.set_awaited(awaited, backlog);
-    if std::mem::take(&mut chunk.index_dirty) {
-        let page = chunk.slot / INDEX_ENTRIES;
-        parts.chunks.index.pages.touch(page);
+
+    /// Logs the changed entries of these chunks, unless their pages of `index` are written anyway.
+    fn encode_entries(&self, chunks: &mut Chunks, ids: SortedSet<ChunkId>) {
+        let mut changed = Vec::new();
+        for id in ids {
+            let chunk = chunks.held(id);
+            let (slot, is_indexed) = (chunk.slot, chunk.is_indexed);
+            match std::mem::take(&mut chunk.index_dirty) {
+                true if self.logs_deltas && is_indexed => changed.push((slot, id)),
+                true => chunks.index.pages.touch(slot / INDEX_ENTRIES),
+                false => {}
+            }
+        }
+        for (slot, id) in changed {
+            if !chunks.index.pages.is_changed(slot / INDEX_ENTRIES) {
+                let entry = chunks.entry(Some(id)).expect("the index has it");
+                chunks.deltas.log_entry(slot, entry);
+            }
+        }
     }
-    if awaited != 0 {
-        parts.chunks.change(id);
-    }
+}
+
+fn page_write(kind: PageKind, number: u64, place: u8, bytes: Buf) -> FileWrite {
+    FileWrite { file: kind.into(), offset: pages::offset(number, place), buffers: smallvec![bytes] }
 }
 
 /// Encodes an index page, after its pages of `checksums`.
@@ -96,6 +168,8 @@ fn encode_index(
     writes: &mut Vec<FileWrite>,
 ) {
     let entries: Vec<_> = chunks.index.owners(number).iter().map(|owner| chunks.entry(*owner)).collect();
+    entries.iter().flatten().for_each(|entry| chunks.held(entry.chunk).is_indexed = true);
+    chunks.deltas.forget_index_page(number as u32);
     let map_crcs = entries.iter().flatten().flat_map(|entry| {
         let crcs = &chunks[entry.chunk].map_crcs;
         bits(entry.pages).map(|page| crcs.get(page))

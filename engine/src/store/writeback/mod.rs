@@ -9,31 +9,37 @@
 mod gather;
 mod metadata;
 mod meter;
+mod moves;
 mod pace;
 mod plan;
 mod scope;
 
 use super::chunks::overlay::max_blocks_in_memory;
 use super::clone::{self, Cloning, Work};
-use super::disk::{File, Op};
+use super::defrag::Job;
+use super::disk::{Disk, File, Op};
 use super::pages::cache::{PageId, Waiter};
 use super::pages::checksums::Witness;
 use super::pages::root::Root;
-use super::pages::{CheckpointId, PageKind};
-use super::{CHECKPOINT_AFTER, CHECKPOINT_TIMER, DISK_FULL_TIMER, Parts, StoreError, bits};
+use super::pages::{CheckpointId, PAIR_BYTES, PageKind};
+use super::{CHECKPOINT_AFTER, CHECKPOINT_TIMER, DISK_FULL_TIMER, EXTENT_BYTES, Parts, StoreError, bits};
 use gather::{Gather, Gatherer};
+use metadata::Encoder;
 #[cfg(test)]
 pub(super) use meter::with_budget;
 pub(super) use meter::{CHECKPOINT_TIME, Meter};
 use pace::{BATCH_BLOCKS, Pace};
-use plan::{Plan, Reserved};
-use scope::Scope;
+use plan::{Plan, Planner, Reserved};
+use scope::Flushes;
+pub(super) use scope::Scope;
 use shards::journal::Position;
 use shards::sabotage::{Sabotage, on};
+use shards::sorted::SortedSet;
 use shards::{BLOCK_BYTES, Buf, Durability, Io};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 use wire::ChunkId;
 
 /// Maximum number of writes (of data or pages) and reads of map pages in flight, unless space is running out or a
@@ -53,10 +59,26 @@ pub(super) struct FileWrite {
 
 /// A disk operation of the running checkpoint.
 pub(super) enum CheckpointOp {
+    Preallocate,
     Gather(Gather),
     Write(FileWrite),
     Sync(File),
     Witness,
+}
+
+/// What a checkpoint may do and must do, as the store finds it at its start.
+#[derive(Default)]
+pub(super) struct Options {
+    /// It trims all records that have taken effect, however long that takes.
+    pub takes_all: bool,
+    /// It flushes these chunks (scope.rs). Needs `logs_deltas`.
+    pub must_flush: Vec<ChunkId>,
+    pub logs_deltas: bool,
+    /// Copies on write may leave partial extents.
+    pub may_split: bool,
+    /// The file system can spare the space of whole extents.
+    pub preallocates: bool,
+    pub job: Job,
 }
 
 /// What the store must do after an operation of a checkpoint.
@@ -72,12 +94,16 @@ pub(super) enum Progress {
     Committed {
         clones: Vec<Cloning>,
         is_periodic: bool,
+        /// Map pages that may have work for a later job.
+        pages: Vec<PageId>,
     },
 }
 
 enum Step {
     /// Reads the map pages of the waiting blocks.
     Load(VecDeque<PageId>),
+    /// Gives these new extents their space in the file system.
+    Preallocate(VecDeque<Range<u32>>, Plan),
     /// Writes these blocks to `data`. Those of pending clones follow in a second such step.
     Data(Plan, Gatherer),
     /// Writes the changed pages while `data` is synced. With the files that they are in, and the root that names them.
@@ -96,10 +122,16 @@ struct Checkpoint {
     /// Operations of the step in progress, including `no_space`.
     in_flight: u32,
     scope: Scope,
+    options: Options,
+    /// The map pages that it writes whole, to shorten the delta log.
+    compacted: SortedSet<PageId>,
+    /// For [`Progress::Committed`], unless an optional move has failed there.
+    to_look_at: SortedSet<PageId>,
+    failed: SortedSet<PageId>,
     /// The most requests that the disk should have of it at once.
     depth: u32,
     clones: Vec<Cloning>,
-    /// The pending clones whose records are before the cut.
+    /// The pending clones whose records are before their cuts.
     pending: Vec<ChunkId>,
     /// For their blocks, from the first plan until they get their map pages.
     reserved: Option<Reserved>,
@@ -153,6 +185,16 @@ impl Writeback {
     /// Whether the next checkpoint must follow at once.
     pub fn is_behind(&self) -> bool {
         self.is_behind
+    }
+
+    /// Whether a checkpoint runs, or will start by itself.
+    pub fn is_active(&self) -> bool {
+        self.is_running() || self.is_dirty
+    }
+
+    /// How many requests the next checkpoint may have.
+    pub fn budget(&self, disk: &Disk) -> u64 {
+        self.meter.budget(disk.journal.total_bytes() / BLOCK_BYTES as u64)
     }
 
     pub fn meter(&self) -> &Meter {
@@ -209,24 +251,32 @@ impl Writeback {
         !self.clones.is_empty()
     }
 
-    /// Starts a checkpoint that trims the journal up to `applied_before` at most, or exactly if it `takes_all`.
+    /// Starts a checkpoint that trims the journal up to `applied_before` at most.
     /// `is_urgent`, here and below: requests wait for it.
     pub fn start(
         &mut self,
         parts: &mut Parts,
         applied_before: Position,
-        takes_all: bool,
+        options: Options,
         is_urgent: bool,
     ) -> Result<(), StoreError> {
         assert!(self.running.is_none(), "two checkpoints run at once");
-        let budget = self.meter.budget(parts.disk.journal.total_bytes() / BLOCK_BYTES as u64);
-        let is_bounded = !takes_all && !on(Sabotage::UnboundedCheckpoints);
-        let scope = Scope::choose(parts.chunks, applied_before, is_bounded.then_some(budget));
-        let cut = scope.cut;
-        assert!(cut >= self.trimmed, "a waiting block or a running write has lost its record");
-        let clones = self.clones.extract_if(.., |clone| clone.behind <= cut).collect();
+        parts.chunks.backlog.logs_deltas = options.logs_deltas;
+        let scope = self.choose_scope(parts, applied_before, &options);
+        assert!(scope.cut >= self.trimmed, "a waiting block or a running write has lost its record");
+        let is_covered = |clone: &mut Cloning| {
+            let needed =
+                if matches!(clone.work, Work::Clone(..)) { clone.chunks() } else { vec![clone.chunk] };
+            needed.into_iter().all(|id| clone.behind <= scope.cut_of(id))
+        };
+        let clones = self.clones.extract_if(.., is_covered).collect();
+        let compacted = if options.logs_deltas { self.pages_to_compact(parts) } else { SortedSet::new() };
+        compacted.iter().chain(&options.job.pages).for_each(|(id, number)| parts.chunks.pin(*id, *number));
         let chunks = &*parts.chunks;
-        let unloaded = |id| bits(chunks[id].unloaded_pages(scope.due_before)).map(move |n| (id, n));
+        let unloaded = |id| {
+            let needed = chunks[id].unloaded_pages(scope.due_before(id)) | chunks[id].pinned;
+            bits(needed).map(move |number| (id, number))
+        };
         let step = Step::Load(chunks.dirty().flat_map(unloaded).collect());
         parts.space.pin_all();
         self.is_dirty = false;
@@ -236,10 +286,14 @@ impl Writeback {
             id: self.last,
             step,
             in_flight: 0,
+            pending: parts.chunks.pending.before(|id| scope.cut_of(id)),
             scope,
+            to_look_at: options.job.pages.iter().copied().collect(),
+            options,
+            compacted,
+            failed: SortedSet::new(),
             depth: 0,
             clones,
-            pending: parts.chunks.pending.before(cut),
             reserved: None,
             wrote_data: false,
             no_space: Vec::new(),
@@ -248,6 +302,30 @@ impl Writeback {
             pace: None,
         });
         self.advance(parts, is_urgent)
+    }
+
+    fn choose_scope(&self, parts: &Parts, applied_before: Position, options: &Options) -> Scope {
+        if options.takes_all || on(Sabotage::UnboundedCheckpoints) {
+            return Scope::all(applied_before);
+        }
+        let mut flushes = Flushes { needed: options.must_flush.clone(), wanted: Vec::new() };
+        if options.logs_deltas && !on(Sabotage::ForksWaitForBacklog) {
+            let (pending, is_ready) =
+                (&parts.chunks.pending, |clone: &&Cloning| clone.behind <= applied_before);
+            let with_original = |id| pending.source_of(id).into_iter().chain([id]).collect();
+            flushes.wanted.extend(pending.before(|_| applied_before).into_iter().map(with_original));
+            flushes.wanted.extend(self.clones.iter().filter(is_ready).map(Cloning::chunks));
+        }
+        Scope::bounded(parts.chunks, applied_before, self.budget(parts.disk), flushes)
+    }
+
+    /// Returns the map pages. Those of `index` need only be marked.
+    fn pages_to_compact(&self, parts: &mut Parts) -> SortedSet<PageId> {
+        let (maps, index) = parts.chunks.deltas.due_pages(&parts.disk.config, self.budget(parts.disk));
+        index.into_iter().for_each(|page| parts.chunks.index.pages.touch(page));
+        maps.into_iter()
+            .map(|number| parts.chunks.page_at(number).expect("only pages that exist have deltas"))
+            .collect()
     }
 
     /// Lets the checkpoint that has just started take its time.
@@ -317,7 +395,19 @@ impl Writeback {
     ) -> Result<Progress, StoreError> {
         let checkpoint = self.checkpoint();
         match (op, result) {
-            (CheckpointOp::Gather(read), result) => return checkpoint.gathered(parts, read, result),
+            (CheckpointOp::Gather(read), result) => {
+                let progress = checkpoint.gathered(parts, read, result);
+                if read.copies_to().is_some() {
+                    self.meter.request_done(parts.io.now());
+                }
+                return progress;
+            }
+            // The writes find their space as they would without it.
+            (CheckpointOp::Preallocate, _) => {
+                checkpoint.in_flight -= 1;
+                self.meter.resume(parts.io.now());
+                return self.advance(parts, is_urgent).map(|()| Progress::Running);
+            }
             // Without the witness, an old copy of the journal may go unnoticed here. Nothing else depends on it.
             (CheckpointOp::Witness, _) => return Ok(self.finish(parts)),
             // Nothing is lost, because the journal has its space already and holds everything in this checkpoint.
@@ -349,14 +439,14 @@ impl Writeback {
     }
 
     /// The journal has written a superblock. `is_scanning`: a leak scan is running or due.
-    pub fn superblock_written(&mut self, parts: &mut Parts, is_scanning: bool) {
+    pub fn superblock_written(&mut self, parts: &mut Parts, is_scanning: bool, may_merge: bool) {
         // The journal also reports a superblock that the metadata scrub has repaired.
         let Some(checkpoint) = self.running.as_mut().filter(|c| matches!(c.step, Step::Commit)) else {
             return;
         };
         checkpoint.step = Step::Witness;
         let may_leak = is_scanning || parts.space.has_leaks_after(checkpoint.id);
-        let buffers = vec![Witness { committed: checkpoint.id, may_leak }.encode()];
+        let buffers = vec![Witness { committed: checkpoint.id, may_leak, may_merge }.encode()];
         let op = Op::Checkpoint(CheckpointOp::Witness);
         parts.disk.write(parts.io, PageKind::Checksums.into(), 0, buffers, Durability::Durable, op);
     }
@@ -365,9 +455,13 @@ impl Writeback {
         let checkpoint = self.running.take().expect("its witness was written");
         assert!(checkpoint.id > self.committed && checkpoint.in_flight == 0);
         self.committed = checkpoint.id;
-        (self.trimmed, self.is_behind) = (checkpoint.scope.cut, checkpoint.scope.is_partial);
+        (self.trimmed, self.is_behind) = (checkpoint.scope.cut, checkpoint.scope.is_partial());
         shards::slow_assert!(
-            parts.chunks.dirty().all(|id| parts.chunks[id].overlay.due(self.trimmed).next().is_none()),
+            parts.chunks.dirty().all(|id| parts.chunks[id]
+                .overlay
+                .due(checkpoint.scope.cut_of(id))
+                .next()
+                .is_none()),
             "the record of a waiting block was trimmed"
         );
         self.meter.checkpoint_done();
@@ -376,7 +470,8 @@ impl Writeback {
         if self.is_dirty {
             self.mark_dirty(parts.io);
         }
-        Progress::Committed { clones: checkpoint.clones, is_periodic: checkpoint.is_periodic }
+        let Checkpoint { clones, is_periodic, to_look_at, failed, .. } = checkpoint;
+        Progress::Committed { clones, is_periodic, pages: to_look_at.difference(&failed).copied().collect() }
     }
 }
 
@@ -391,6 +486,7 @@ impl Checkpoint {
             }
             self.step = match std::mem::replace(&mut self.step, Step::Commit) {
                 Step::Load(_) => self.plan(parts)?,
+                Step::Preallocate(_, plan) => Step::Data(plan, Gatherer::default()),
                 Step::Data(plan, _) => self.data_written(parts, plan)?,
                 Step::Pages(_, files, root) => {
                     files.into_iter().for_each(|file| self.sync(parts, file));
@@ -433,6 +529,10 @@ impl Checkpoint {
                 let next = std::iter::from_fn(|| pages.pop_front()).find(is_missing);
                 next.map(|(id, number)| parts.read_page(id, number, Waiter::Checkpoint)).is_some()
             }
+            Step::Preallocate(runs, _) => runs.pop_front().is_some_and(|extents| {
+                let bytes = u64::from(extents.start) * EXTENT_BYTES..u64::from(extents.end) * EXTENT_BYTES;
+                parts.disk.preallocate(parts.io, bytes, Op::Checkpoint(CheckpointOp::Preallocate))
+            }),
             Step::Data(plan, gatherer) => {
                 let Some(run) = plan.next_run(parts.chunks) else { return false };
                 match &mut self.pace {
@@ -442,7 +542,18 @@ impl Checkpoint {
                 gatherer.start(parts, run);
                 true
             }
-            Step::Pages(writes, ..) => writes.pop_front().map(|write| write.start(parts)).is_some(),
+            Step::Pages(writes, ..) => {
+                let Some(write) = writes.pop_front() else { return false };
+                if write.file == PageKind::Map.into() {
+                    parts.disk.copy_map_page(
+                        parts.io,
+                        write.offset / PAIR_BYTES as u64,
+                        write.buffers[0].clone(),
+                    );
+                }
+                write.start(parts);
+                true
+            }
             Step::Sync(_) | Step::Commit | Step::Witness => false,
         }
     }
@@ -461,39 +572,54 @@ impl Checkpoint {
         let Step::Data(plan, gatherer) = &mut self.step else {
             unreachable!("only this step gathers blocks")
         };
-        let lost =
-            gatherer.on_read(parts, read, result)?.and_then(|offset| plan.owner_of(parts.chunks, offset));
-        Ok(lost.map_or(Progress::Running, |(chunk, block)| Progress::LostBlock(chunk, block)))
+        if let (Some(offset), Ok(bytes)) = (read.copies_to(), &result) {
+            plan.moves.verify(offset, Some(bytes));
+        }
+        let Some(lost) = gatherer.on_read(parts, read, result)? else { return Ok(Progress::Running) };
+        plan.moves.verify(lost, None);
+        Ok(plan
+            .owner_of(parts.chunks, lost)
+            .map_or(Progress::Running, |(chunk, block)| Progress::LostBlock(chunk, block)))
     }
 
     fn plan(&mut self, parts: &mut Parts) -> Result<Step, StoreError> {
         let ids: Vec<_> = parts.chunks.dirty().filter(|id| !parts.chunks.pending.contains(*id)).collect();
-        let plan = Plan::new(parts.chunks, parts.space, &ids, self.scope.due_before, None)?;
+        let mut planner = Planner::new(parts.chunks, parts.space, self.options.may_split);
+        ids.into_iter().try_for_each(|id| planner.add_chunk(id, &self.scope, None))?;
+        planner.add_job(&self.options.job, &self.scope);
+        let plan = planner.finish();
         if !self.pending.is_empty() {
-            self.reserved =
-                Some(plan::reserve(parts.chunks, parts.space, &self.pending, self.scope.due_before)?);
+            self.reserved = Some(plan::reserve(parts.chunks, parts.space, &self.pending, &self.scope)?);
         }
         // The extents of pending clones and their originals need no pin: no request can free them.
         parts.space.pin_only(plan.extents());
-        Ok(Step::Data(plan, Gatherer::default()))
+        Ok(self.first_step_of(plan))
+    }
+
+    fn first_step_of(&self, plan: Plan) -> Step {
+        Step::Preallocate(if self.options.preallocates { plan.sparse_runs() } else { VecDeque::new() }, plan)
     }
 
     /// Puts the checksums of the written blocks into the map pages.
     fn data_written(&mut self, parts: &mut Parts, plan: Plan) -> Result<Step, StoreError> {
         self.wrote_data |= !plan.is_empty();
-        plan.take_effect(parts)?;
+        self.failed.extend(plan.take_effect(parts)?);
         let Some(reserved) = self.reserved.take() else { return self.encode_pages(parts) };
         self.pending.iter().try_for_each(|id| clone::map_pending(parts, *id))?;
-        Ok(Step::Data(
-            Plan::new(parts.chunks, parts.space, &self.pending, Scope::ALL_BLOCKS, Some(&reserved))?,
-            Gatherer::default(),
-        ))
+        let (mut planner, all) =
+            (Planner::new(parts.chunks, parts.space, self.options.may_split), Scope::all(self.scope.cut));
+        self.pending.iter().try_for_each(|id| planner.add_chunk(*id, &all, Some(&reserved)))?;
+        Ok(self.first_step_of(planner.finish()))
     }
 
     /// Encodes all changed pages. What changes from here on belongs to the next checkpoint.
     fn encode_pages(&mut self, parts: &mut Parts) -> Result<Step, StoreError> {
-        self.clones.iter_mut().try_for_each(|clone| clone.take_effect(parts, self.scope.cut))?;
-        let (writes, root) = metadata::encode(parts, self.id);
+        self.clones.iter_mut().try_for_each(|clone| clone.take_effect(parts, &self.scope))?;
+        let logs_deltas = self.options.logs_deltas && parts.chunks.deltas.has_room(&parts.disk.config);
+        let mut encoder = Encoder::new(self.id, logs_deltas);
+        let root = encoder.encode(parts, &self.scope, &self.compacted);
+        let Encoder { writes, remapped, .. } = encoder;
+        self.to_look_at.extend(remapped);
         let files = PageKind::ALL.into_iter().map(File::from);
         let files = files.filter(|file| writes.iter().any(|write| write.file == *file)).collect();
         if self.wrote_data {

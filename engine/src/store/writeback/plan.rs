@@ -1,22 +1,24 @@
 //! What a checkpoint writes to `data`: the blocks of its scope, sorted by their offsets there.
 //!
-//! Shared extents are never overwritten. The checkpoint copies the other blocks of such an extent to a new one,
-//! together with the waiting ones, and the map page then names the copy.
-//!
 //! Invariant: data of acknowledged writes is overwritten in place only while the journal holds the new data.
 
+use super::moves::{self, Moves};
+use super::scope::Scope;
 use crate::store::chunks::overlay::Held;
-use crate::store::chunks::{Chunks, blocks_of};
+use crate::store::chunks::{Chunk, Chunks};
+use crate::store::defrag::Job;
+use crate::store::pages::Place;
+use crate::store::pages::cache::PageId;
 use crate::store::space::Space;
 use crate::store::{
     EXTENT_BLOCKS, EXTENT_BYTES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, offset_in_data,
 };
-use shards::journal::Position;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::Entry;
 use shards::sorted::SortedMap;
 use smallvec::{SmallVec, smallvec};
 use std::collections::VecDeque;
+use std::ops::Range;
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId};
 
 const MAX_RUN_BLOCKS: usize = 256;
@@ -53,11 +55,6 @@ impl Block {
     }
 }
 
-struct CopyOnWrite {
-    from: u32,
-    to: u32,
-}
-
 /// New extents of `data`, by chunk and the number of the extent within it.
 pub type Reserved = SortedMap<(ChunkId, u32), u32>;
 
@@ -67,11 +64,11 @@ pub fn reserve(
     chunks: &Chunks,
     space: &mut Space,
     clones: &[ChunkId],
-    due_before: Position,
+    scope: &Scope,
 ) -> Result<Reserved, StoreError> {
     let mut reserved = Reserved::new();
     for &id in clones {
-        for (block, _) in chunks[id].overlay.due(due_before) {
+        for (block, _) in chunks[id].overlay.due(scope.due_before(id)) {
             if let Entry::Vacant(entry) = reserved.entry((id, block / EXTENT_BLOCKS)) {
                 entry.insert(take(space)?);
             }
@@ -80,76 +77,96 @@ pub fn reserve(
     Ok(reserved)
 }
 
+/// Collects the blocks and moves of a [`Plan`].
+pub struct Planner<'a> {
+    chunks: &'a mut Chunks,
+    space: &'a mut Space,
+    /// Copies on write may leave partial extents.
+    may_split: bool,
+    plan: Plan,
+    /// With their offsets in `data`.
+    placed: Vec<(u64, Source)>,
+}
+
 #[derive(Default)]
 pub struct Plan {
     /// Those that were not started yet.
     runs: VecDeque<Run>,
     /// In the order of chunks and blocks.
     blocks: Vec<Block>,
-    /// By chunk, and the number of the extent within it.
-    copies: SortedMap<(ChunkId, u32), CopyOnWrite>,
+    pub moves: Moves,
+    /// New extents that have no space in the file system yet.
+    sparse: Vec<u32>,
 }
 
-impl Plan {
-    /// Plans for the due blocks of the chunks `ids`, and allocates missing extents unless they are `reserved`. Blocks that were added since the
-    /// checkpoint began and lack their map page or reserved extent are left for the next one: their records are behind the
-    /// cut.
-    pub fn new(
-        chunks: &mut Chunks,
-        space: &mut Space,
-        ids: &[ChunkId],
-        due_before: Position,
+impl<'a> Planner<'a> {
+    pub fn new(chunks: &'a mut Chunks, space: &'a mut Space, may_split: bool) -> Planner<'a> {
+        let plan = Plan { blocks: Vec::with_capacity(chunks.backlog.blocks), ..Plan::default() };
+        Planner { placed: Vec::with_capacity(chunks.backlog.blocks), chunks, space, may_split, plan }
+    }
+
+    /// Adds the due blocks of a chunk, and allocates missing extents unless they are `reserved`. Blocks that were added
+    /// since the checkpoint began and lack their map page or reserved extent are left for the next one: their records
+    /// are behind the cut.
+    pub fn add_chunk(
+        &mut self,
+        id: ChunkId,
+        scope: &Scope,
         reserved: Option<&Reserved>,
-    ) -> Result<Plan, StoreError> {
-        let mut plan = Plan { blocks: Vec::with_capacity(chunks.backlog.blocks), ..Plan::default() };
-        let mut placed = Vec::with_capacity(chunks.backlog.blocks);
-        for &id in ids {
-            let chunk = chunks.held(id);
-            // Taken out meanwhile, as new extents change the chunk.
-            let overlay = std::mem::take(&mut chunk.overlay);
-            let added = overlay.due(due_before).try_for_each(|(number, newer)| -> Result<(), StoreError> {
+    ) -> Result<(), StoreError> {
+        let Planner { chunks, space, plan, placed, .. } = self;
+        let chunk = chunks.held(id);
+        let (mut copies, mut last) = (Vec::new(), None);
+        // The overlay is borrowed while new extents change the chunk.
+        let overlay = std::mem::take(&mut chunk.overlay);
+        let added =
+            overlay.due(scope.due_before(id)).try_for_each(|(number, newer)| -> Result<(), StoreError> {
                 let nth = number / EXTENT_BLOCKS;
                 let own = reserved.and_then(|reserved| reserved.get(&(id, nth)).copied());
                 if chunk.is_on_disk_only(number / PAGE_BLOCKS) || reserved.is_some() && own.is_none() {
                     return Ok(());
                 }
-                let take = |space: &mut Space| own.map_or_else(|| take(space), Ok);
-                let current = chunk.extent(nth);
-                let extent = match current {
-                    Some(from) if space.is_shared(from) && !on(Sabotage::KeepSharedUnits) => {
-                        match plan.copies.entry((id, nth)) {
-                            Entry::Occupied(copy) => copy.get().to,
-                            Entry::Vacant(copy) => copy.insert(CopyOnWrite { from, to: take(space)? }).to,
-                        }
+                let current = chunk.place(nth);
+                let extent = match (last, current) {
+                    (Some((of, extent)), _) if of == nth => extent,
+                    (_, Some(from)) if space.is_shared(from.extent) && !on(Sabotage::KeepSharedUnits) => {
+                        let to = own.map_or_else(|| take(space), Ok)?;
+                        copies.push((nth, from, to));
+                        to
                     }
-                    Some(extent) => extent,
-                    None => {
-                        let extent = take(space)?;
-                        space.extents.refer(extent);
-                        chunk.page(nth).set_extent(nth % PAGE_EXTENTS, Some(extent));
-                        extent
-                    }
+                    (_, Some(place)) => place.extent,
+                    (_, None) => plan.allocate(chunk, space, nth, own)?,
                 };
-                let source = Source::Overlay(newer.held.clone(), plan.blocks.len());
-                placed.push((offset_in_data(extent, number), source));
+                last = Some((nth, extent));
+                placed.push((
+                    offset_in_data(extent, number),
+                    Source::Overlay(newer.held.clone(), plan.blocks.len()),
+                ));
+                let is_in_place = current.is_some_and(|place| place.extent == extent);
                 plan.blocks.push(Block {
                     chunk: id,
                     number,
                     crc: newer.crc,
                     generation: newer.generation,
-                    is_in_place: current == Some(extent),
+                    is_in_place,
                 });
                 Ok(())
             });
-            chunk.overlay = overlay;
-            added?;
+        chunk.overlay = overlay;
+        for (nth, from, to) in copies {
+            plan.moves.copy_on_write((id, nth), chunk, from, to, self.may_split);
         }
-        for (&(id, nth), &CopyOnWrite { from, to }) in &plan.copies {
-            let chunk = &chunks[id];
-            let rest =
-                blocks_of(nth).filter(|b| chunk.overlay.get(*b).is_none() && chunk.crc(*b) != BlockCrc::HOLE);
-            placed.extend(rest.map(|b| (offset_in_data(to, b), Source::Copied(offset_in_data(from, b)))));
-        }
+        added
+    }
+
+    pub fn add_job(&mut self, job: &Job, scope: &Scope) {
+        self.plan.moves.add_job(self.chunks, self.space, job, scope.cut);
+    }
+
+    pub fn finish(self) -> Plan {
+        let Planner { mut plan, mut placed, space, .. } = self;
+        placed.extend(plan.moves.copies().map(|(to, from)| (to, Source::Copied(from))));
+        plan.sparse.extend(plan.moves.new_extents().filter(|extent| space.extents.is_hole(*extent)));
         placed.sort_unstable_by_key(|(offset, _)| *offset);
         for (offset, source) in placed {
             let max =
@@ -163,12 +180,37 @@ impl Plan {
                 _ => plan.runs.push_back((offset, smallvec![source])),
             }
         }
-        Ok(plan)
+        plan
+    }
+}
+
+impl Plan {
+    /// Gives the `nth` extent of a chunk its first place.
+    fn allocate(
+        &mut self,
+        chunk: &mut Chunk,
+        space: &mut Space,
+        nth: u32,
+        own: Option<u32>,
+    ) -> Result<u32, StoreError> {
+        let extent =
+            own.or_else(|| space.extents.take_at(chunk.goal(nth, 1), 1)).map_or_else(|| take(space), Ok)?;
+        // The first extent of a chunk is often all of a small file.
+        self.sparse.extend((nth > 0 && space.extents.is_hole(extent)).then_some(extent));
+        space.extents.refer(extent);
+        chunk.page(nth).set_place(nth % PAGE_EXTENTS, Some(Place::whole(extent)));
+        Ok(extent)
+    }
+
+    /// The runs of new extents to preallocate. A file system would put their blocks wherever it has space at the time of
+    /// each write.
+    pub fn sparse_runs(&self) -> VecDeque<Range<u32>> {
+        crate::ranges::merged(self.sparse.iter().map(|extent| *extent..extent + 1).collect()).into()
     }
 
     /// The extents that the runs write to or copy from. No run has been started.
     pub fn extents(&self) -> Vec<u32> {
-        let mut extents: Vec<u32> = self.copies.values().map(|copy| copy.from).collect();
+        let mut extents: Vec<u32> = self.moves.extents().collect();
         for (offset, blocks) in &self.runs {
             let end = offset + (blocks.len() * BLOCK_BYTES) as u64;
             extents.extend((offset / EXTENT_BYTES) as u32..end.div_ceil(EXTENT_BYTES) as u32);
@@ -177,7 +219,7 @@ impl Plan {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.blocks.is_empty()
+        self.blocks.is_empty() && self.moves.is_empty()
     }
 
     pub fn has_runs(&self) -> bool {
@@ -203,27 +245,22 @@ impl Plan {
 
     /// The chunk that is written to the extent at this offset, and a block there. `None` if it was deleted meanwhile.
     pub fn owner_of(&self, chunks: &Chunks, offset: u64) -> Option<(ChunkId, u32)> {
+        let extent = (offset / EXTENT_BYTES) as u32;
+        if let Some((id, nth)) = self.moves.owner_of(extent) {
+            return chunks.get(id).map(|_| (id, nth * EXTENT_BLOCKS));
+        }
         let goes_there = |block: &&Block| {
-            let nth = block.number / EXTENT_BLOCKS;
-            let copy = self.copies.get(&(block.chunk, nth)).map(|copy| copy.to);
-            copy.or_else(|| chunks.get(block.chunk)?.extent(nth)) == Some((offset / EXTENT_BYTES) as u32)
+            chunks.get(block.chunk).and_then(|of| of.extent(block.number / EXTENT_BLOCKS)) == Some(extent)
         };
         self.blocks.iter().find(goes_there).map(|block| (block.chunk, block.number))
     }
 
-    /// All runs are written: moves the blocks from the overlay to the map pages.
-    pub fn take_effect(self, parts: &mut Parts) -> Result<(), StoreError> {
+    /// All runs are written: moves the blocks from the overlay to the map pages. Returns the pages whose optional moves
+    /// have failed.
+    pub fn take_effect(self, parts: &mut Parts) -> Result<Vec<PageId>, StoreError> {
         assert!(self.runs.is_empty(), "blocks leave the overlay before they are written");
-        for ((id, nth), CopyOnWrite { from, to }) in self.copies {
-            // The extent may have been replaced or dropped meanwhile.
-            match parts.chunks.get_mut(id).filter(|chunk| chunk.extent(nth) == Some(from)) {
-                Some(chunk) => {
-                    chunk.page(nth).set_extent(nth % PAGE_EXTENTS, Some(to));
-                    parts.space.copied(parts.disk, from, to)?;
-                }
-                None => parts.space.extents.release(to),
-            }
-        }
+        let failed = self.moves.take_effect(parts)?;
+        let mut partial: SortedMap<(ChunkId, u32), u16> = SortedMap::new();
         let page_of = |block: &Block| (block.chunk, block.number / PAGE_BLOCKS);
         for blocks in self.blocks.chunk_by(|a, b| page_of(a) == page_of(b)) {
             let (id, number) = page_of(&blocks[0]);
@@ -241,8 +278,12 @@ impl Plan {
                     .is_some_and(|waiting| waiting.generation == block.generation)
                 {
                     let page = page.as_mut().expect("a written block has a map page");
-                    let extent = page.extent(block.number / EXTENT_BLOCKS % PAGE_EXTENTS);
-                    let extent = extent.expect("a written block has an extent");
+                    let nth = block.number / EXTENT_BLOCKS;
+                    let Place { extent, base } =
+                        page.place(nth % PAGE_EXTENTS).expect("a written block has an extent");
+                    if base.is_some() {
+                        *partial.entry((id, nth)).or_default() |= 1 << (block.number % EXTENT_BLOCKS);
+                    }
                     backlog.remove(chunk.overlay.remove(block.number).expect("just seen"));
                     page.set_crc(block.number % PAGE_BLOCKS, block.crc);
                     chunk.dirty |= 1 << number;
@@ -252,7 +293,8 @@ impl Plan {
                 }
             }
         }
-        Ok(())
+        partial.into_iter().try_for_each(|(extent, written)| moves::leave_base(parts, extent, written))?;
+        Ok(failed)
     }
 }
 

@@ -1,45 +1,112 @@
 //! Which of the waiting blocks a checkpoint writes: the oldest, as many as fit into its budget of disk requests. So each
 //! checkpoint ends soon and trims the journal, however long the backlog is.
 //!
-//! Invariant: a checkpoint writes every waiting block whose record is before its cut.
+//! A fork must not wait for the backlog of other chunks. So a checkpoint can also *flush* single chunks: it writes all
+//! their blocks, and notes in the delta log that their records are void, although the journal still has them.
+//!
+//! Invariant: a checkpoint writes every waiting block whose record is before the cut of its chunk.
 
 use crate::store::chunks::{Chunk, Chunks};
-use crate::store::{EXTENT_BLOCKS, MAX_BLOCKS, PAGE_BLOCKS};
+use crate::store::pages::deltas::CHANGES_PER_PAGE;
+use crate::store::{EXTENT_BLOCKS, MAX_BLOCKS, PAGE_BLOCKS, has_bit};
 use shards::journal::Position;
+use shards::sorted::SortedSet;
+use wire::ChunkId;
 
 /// Costs are counted in blocks, of which a disk transfers so many in the time of a request.
 const REQUEST: u64 = 128;
+/// A checkpoint that flushes chunks takes only this part of its budget from the others, as requests wait for it.
+const SHARE_BESIDE_FLUSH: u64 = 8;
 
-#[derive(Clone, Copy)]
 pub struct Scope {
     /// The checkpoint trims the journal up to here. All earlier records were in memory when it began.
     pub cut: Position,
     /// It writes the extents that have a block from a record before this position.
-    pub due_before: Position,
-    /// It leaves records that had taken effect when it began.
-    pub is_partial: bool,
+    due_before: Position,
+    /// The records before this position had taken effect when it began.
+    pub applied_before: Position,
+    /// The chunks that it flushes up to there.
+    pub flushed: SortedSet<ChunkId>,
+}
+
+/// The chunks that a checkpoint is asked to flush.
+#[derive(Default)]
+pub struct Flushes {
+    /// Whatever they cost.
+    pub needed: Vec<ChunkId>,
+    /// The cheapest groups, as far as the budget goes. Each is of use only as a whole.
+    pub wanted: Vec<Vec<ChunkId>>,
 }
 
 impl Scope {
-    pub const ALL_BLOCKS: Position = Position(u64::MAX);
+    const ALL_BLOCKS: Position = Position(u64::MAX);
 
-    /// Without a `budget`, the checkpoint writes everything.
-    pub fn choose(chunks: &Chunks, applied_before: Position, budget: Option<u64>) -> Scope {
-        let is_tight = |budget: &u64| chunks.backlog.requests() > *budget;
-        match budget.filter(is_tight).and_then(|budget| end_of_budget(chunks, budget)) {
-            Some(end) => {
-                let cut = end.min(applied_before);
-                Scope { cut, due_before: cut, is_partial: cut < applied_before }
-            }
-            None => Scope { cut: applied_before, due_before: Scope::ALL_BLOCKS, is_partial: false },
+    /// Writes all waiting blocks.
+    pub fn all(applied_before: Position) -> Scope {
+        Scope {
+            cut: applied_before,
+            due_before: Scope::ALL_BLOCKS,
+            applied_before,
+            flushed: SortedSet::new(),
         }
+    }
+
+    pub fn bounded(chunks: &Chunks, applied_before: Position, budget: u64, flushes: Flushes) -> Scope {
+        let is_tight = chunks.backlog.requests() > budget;
+        let Some(mut end) = is_tight.then(|| end_of_budget(chunks, budget)).flatten() else {
+            return Scope::all(applied_before);
+        };
+        let flushed = flushes.choose(chunks, budget);
+        if !flushed.is_empty() {
+            end = end_of_budget(chunks, budget / SHARE_BESIDE_FLUSH).expect("a smaller budget ends too");
+        }
+        let cut = end.min(applied_before);
+        Scope { cut, due_before: cut, applied_before, flushed }
+    }
+
+    /// Whether it leaves records that had taken effect when it began.
+    pub fn is_partial(&self) -> bool {
+        self.cut < self.applied_before
+    }
+
+    /// No replay applies the records of a chunk before this position once the checkpoint is committed.
+    pub fn cut_of(&self, id: ChunkId) -> Position {
+        if self.flushed.contains(&id) { self.applied_before } else { self.cut }
+    }
+
+    /// For [`crate::store::chunks::overlay::Overlay::due`].
+    pub fn due_before(&self, id: ChunkId) -> Position {
+        if self.flushed.contains(&id) { Scope::ALL_BLOCKS } else { self.due_before }
+    }
+}
+
+impl Flushes {
+    fn choose(self, chunks: &Chunks, budget: u64) -> SortedSet<ChunkId> {
+        let cost_of = |group: &[ChunkId]| {
+            let mut costs = Vec::new();
+            group
+                .iter()
+                .filter_map(|id| chunks.get(*id))
+                .for_each(|chunk| add_costs(chunk, chunks, &mut costs));
+            costs.into_iter().map(|(_, cost)| cost).sum::<u64>()
+        };
+        let mut groups: Vec<_> = self.wanted.into_iter().map(|group| (cost_of(&group), group)).collect();
+        groups.sort_unstable();
+        let mut sum = 0;
+        let affordable = groups.into_iter().take_while(|(cost, _)| {
+            sum += cost;
+            sum <= budget * REQUEST
+        });
+        let chosen = affordable.flat_map(|(_, group)| group).chain(self.needed);
+        // A pending clone gets the blocks of its original.
+        chosen.flat_map(|id| chunks.pending.source_of(id).into_iter().chain([id])).collect()
     }
 }
 
 /// The position behind the batch that uses the budget up, if one does.
 fn end_of_budget(chunks: &Chunks, budget: u64) -> Option<Position> {
     let mut costs = Vec::new();
-    chunks.dirty().for_each(|id| add_costs(&chunks[id], &mut costs));
+    chunks.dirty().for_each(|id| add_costs(&chunks[id], chunks, &mut costs));
     costs.sort_unstable();
     let mut sum = 0;
     let last = costs.into_iter().find(|(_, cost)| {
@@ -50,7 +117,7 @@ fn end_of_budget(chunks: &Chunks, budget: u64) -> Option<Position> {
 }
 
 /// Adds the cost of each extent and each map page that has waiting blocks, with the oldest record of these.
-fn add_costs(chunk: &Chunk, costs: &mut Vec<(Position, u64)>) {
+fn add_costs(chunk: &Chunk, chunks: &Chunks, costs: &mut Vec<(Position, u64)>) {
     let mut previous: Option<u32> = None;
     let (mut page, mut extent) = (0, 0);
     for (number, block) in chunk.overlay.range(0..MAX_BLOCKS) {
@@ -58,7 +125,9 @@ fn add_costs(chunk: &Chunk, costs: &mut Vec<(Position, u64)>) {
         if begins(PAGE_BLOCKS) {
             page = costs.len();
             let is_read = chunk.is_on_disk_only(number / PAGE_BLOCKS);
-            costs.push((block.position, REQUEST * (1 + u64::from(is_read))));
+            let is_logged = chunks.backlog.logs_deltas && has_bit(chunk.exists, number / PAGE_BLOCKS);
+            let write = if is_logged { REQUEST / u64::from(CHANGES_PER_PAGE) } else { REQUEST };
+            costs.push((block.position, write + REQUEST * u64::from(is_read)));
         }
         if begins(EXTENT_BLOCKS) {
             extent = costs.len();

@@ -149,6 +149,7 @@ fn plant_all(args: &Args, cs: &Path) -> Result<(), String> {
         data_segments: None,
         journal_dir: None,
         journal_tag: None,
+        map_cache_bytes: None,
         cache: None,
         journal_bytes: JOURNAL_BYTES,
     };
@@ -164,6 +165,7 @@ fn plant_all(args: &Args, cs: &Path) -> Result<(), String> {
                 data_segments: shards::Segments::ONE,
                 sharers: args.shards,
                 map_cache_bytes: 1 << 20,
+                map_copy_path: None,
                 overlay_bytes: 1 << 20,
                 cache: None,
             },

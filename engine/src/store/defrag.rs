@@ -1,0 +1,211 @@
+//! Chooses the map pages whose extents a checkpoint merges or relocates (writeback/moves.rs), and how many.
+//!
+//! A page is looked at when a request loads it, which the scrub does with all, and when a checkpoint has changed its
+//! places. A base can also lose its other owners, and nothing names the pages that use it. A *scan* then visits all pages
+//! that may have partial extents.
+//!
+//! Merges free space, so they also run beside requests, slowly. Relocations wait until the store is idle.
+
+use super::chunks::Chunks;
+use super::pages::cache::PageId;
+use super::pages::{MapPage, Place};
+use super::space::Space;
+use super::{DEFRAG_TIMER, EXTENT_BLOCKS, PAGE_BLOCKS, Parts, bits};
+use shards::sorted::SortedSet;
+use std::time::Duration;
+use wire::ChunkId;
+
+const TICK: Duration = Duration::from_secs(1);
+/// The store is idle after so many ticks with at most so many requests each: a seventh of what a hard disk can do.
+const IDLE_TICKS: u32 = 2;
+const IDLE_REQUESTS: u32 = 20;
+/// The parts of a checkpoint's budget that a job gets when the store is idle or short of space, and otherwise.
+const FAST_SHARE: u64 = 2;
+const SLOW_SHARE: u64 = 16;
+/// A page is relocated if reading it in order takes so many seeks more than needed.
+const MIN_BREAKS: usize = 6;
+/// Requests for relocating a page, and the most pages in one job.
+const PAGE_REQUESTS: u64 = 64;
+const MAX_RELOCATED_PAGES: u64 = 16;
+/// Relocations wear an SSD. They may write so many blocks for each that a request has written, and in each idle tick.
+const CREDIT_PER_BLOCK: u64 = 2;
+const CREDIT_PER_TICK: u64 = 160;
+/// Pages beyond these are found again later.
+const MAX_QUEUED: usize = 1 << 16;
+/// A step of the scan visits so many chunks and pages.
+const SCAN_STEP: usize = 4096;
+
+/// The optional work of one checkpoint.
+#[derive(Default)]
+pub(super) struct Job {
+    pub pages: Vec<PageId>,
+    /// No further page is begun after so many disk requests.
+    pub requests: u64,
+    pub relocates: bool,
+}
+
+/// What a job may take.
+#[derive(Clone, Copy)]
+pub(super) struct Room {
+    /// The requests of a checkpoint.
+    pub budget: u64,
+    pub is_space_tight: bool,
+    /// [`Room::EXTENTS`] can be spared, and no fork waits.
+    pub may_relocate: bool,
+}
+
+impl Room {
+    /// The extents that the relocations of one job may take.
+    pub const EXTENTS: u64 = MAX_RELOCATED_PAGES * super::PAGE_EXTENTS as u64;
+}
+
+#[derive(Default)]
+pub(super) struct Defrag {
+    to_merge: SortedSet<PageId>,
+    to_relocate: SortedSet<PageId>,
+    /// The chunk at which the scan goes on.
+    scan: Option<ChunkId>,
+    /// The running checkpoint has pages from `to_merge`.
+    is_merging: bool,
+    /// Since the last tick.
+    requests: u32,
+    idle_ticks: u32,
+    /// Blocks that relocations may write.
+    credit: u64,
+    is_timer_set: bool,
+}
+
+impl Defrag {
+    /// Counts a request of a client or of another replica, which writes so many blocks.
+    #[inline]
+    pub fn note_request(&mut self, written_blocks: usize) {
+        self.requests = self.requests.saturating_add(1);
+        self.credit += written_blocks as u64 * CREDIT_PER_BLOCK;
+    }
+
+    /// Whether a start must scan, if the store stops now.
+    pub fn may_merge(&self, space: &Space) -> bool {
+        self.is_merging || self.scan.is_some() || !self.to_merge.is_empty() || space.shares.has_unshared()
+    }
+
+    pub fn start_scan(&mut self, parts: &mut Parts) {
+        self.scan = Some(ChunkId(0));
+        self.continue_scan(parts);
+    }
+
+    /// Queues a page if it is in memory and has work.
+    pub fn look_at(&mut self, parts: &mut Parts, id: PageId) {
+        let Some(page) = page_of(parts.chunks, id) else { return };
+        let own = own_places(page, parts.space);
+        if own.iter().any(|(_, place)| place.base.is_some()) {
+            self.to_merge.insert(id);
+        }
+        if self.to_relocate.len() < MAX_QUEUED && is_scattered(page, &own) {
+            self.to_relocate.insert(id);
+        }
+        self.set_timer(parts);
+    }
+
+    /// `pages`: those of the job that have not failed, and those whose places have changed.
+    pub fn checkpoint_committed(&mut self, parts: &mut Parts, pages: Vec<PageId>) {
+        self.is_merging = false;
+        pages.into_iter().for_each(|page| self.look_at(parts, page));
+        self.continue_scan(parts);
+    }
+
+    pub fn on_timer(&mut self, parts: &mut Parts) {
+        self.idle_ticks = if self.requests <= IDLE_REQUESTS { self.idle_ticks.saturating_add(1) } else { 0 };
+        let capacity = u64::from(parts.space.extents.total()) * u64::from(EXTENT_BLOCKS);
+        self.credit = capacity.min(self.credit + if self.is_idle() { CREDIT_PER_TICK } else { 0 });
+        (self.requests, self.is_timer_set) = (0, false);
+        self.continue_scan(parts);
+        if !self.is_timer_set {
+            self.idle_ticks = 0; // Nothing counts the requests from now on.
+        }
+    }
+
+    /// Whether a checkpoint would get a job.
+    pub fn has_job(&self, room: Room) -> bool {
+        !self.to_merge.is_empty() || self.relocatable_pages(room) > 0
+    }
+
+    fn is_idle(&self) -> bool {
+        self.idle_ticks >= IDLE_TICKS && self.requests <= IDLE_REQUESTS
+    }
+
+    fn relocatable_pages(&self, room: Room) -> u64 {
+        let wanted = (room.budget / FAST_SHARE / PAGE_REQUESTS).clamp(1, MAX_RELOCATED_PAGES);
+        let allowed =
+            if self.is_idle() && room.may_relocate { self.credit / u64::from(PAGE_BLOCKS) } else { 0 };
+        wanted.min(allowed).min(self.to_relocate.len() as u64)
+    }
+
+    /// The job of the checkpoint that begins. Merges come first.
+    pub fn take_job(&mut self, chunks: &Chunks, room: Room) -> Job {
+        let share = if self.is_idle() || room.is_space_tight { FAST_SHARE } else { SLOW_SHARE };
+        let mut job = Job { pages: Vec::new(), requests: room.budget.div_ceil(share), relocates: false };
+        let mut requests = 0;
+        while requests < job.requests
+            && let Some(id) = self.to_merge.pop_first()
+        {
+            let partial = |page: &MapPage| page.places().filter(|(_, place)| place.base.is_some()).count();
+            requests += 2 * page_of(chunks, id).map_or(1, partial) as u64;
+            job.pages.push(id);
+        }
+        self.is_merging = !job.pages.is_empty();
+        if !self.is_merging {
+            let count = self.relocatable_pages(room);
+            job.pages.extend((0..count).filter_map(|_| self.to_relocate.pop_first()));
+            job.relocates = true;
+            self.credit -= count * u64::from(PAGE_BLOCKS);
+        }
+        job
+    }
+
+    fn continue_scan(&mut self, parts: &mut Parts) {
+        if self.scan.is_none() && parts.space.shares.take_unshared() {
+            self.scan = Some(ChunkId(0));
+        }
+        if let Some(from) = self.scan.take_if(|_| self.to_merge.len() < SCAN_STEP) {
+            let mut visited = 0;
+            for (id, chunk) in parts.chunks.starting_at(from) {
+                if visited >= SCAN_STEP {
+                    self.scan = Some(id);
+                    break;
+                }
+                visited += 1 + chunk.partial.count_ones() as usize;
+                let has_merge =
+                    |page| own_places(page, parts.space).iter().any(|(_, place)| place.base.is_some());
+                let may_have = |number: &u32| chunk.pages.get(*number).is_none_or(has_merge);
+                self.to_merge.extend(bits(chunk.partial).filter(may_have).map(|number| (id, number)));
+            }
+        }
+        self.set_timer(parts);
+    }
+
+    fn set_timer(&mut self, parts: &mut Parts) {
+        let has_work = self.scan.is_some() || !self.to_merge.is_empty() || !self.to_relocate.is_empty();
+        if has_work && !std::mem::replace(&mut self.is_timer_set, true) {
+            self.requests = 0;
+            parts.io.set_timer(parts.io.now().after(TICK), DEFRAG_TIMER);
+        }
+    }
+}
+
+fn page_of(chunks: &Chunks, (id, number): PageId) -> Option<&MapPage> {
+    chunks.get(id)?.pages.get(number)
+}
+
+/// The places of a page of which no other chunk names a part. Moving any other would undo sharing.
+fn own_places(page: &MapPage, space: &Space) -> Vec<(u32, Place)> {
+    page.places().filter(|(_, place)| place.extents().all(|extent| space.shares.of(extent) == 0)).collect()
+}
+
+/// Whether putting these places of a page into one run saves enough seeks. A hole ends a request anyway.
+pub(super) fn is_scattered(page: &MapPage, places: &[(u32, Place)]) -> bool {
+    let is_break = |[(first, before), (second, behind)]: &[(u32, Place); 2]| {
+        let is_joined = page.filled_blocks(*first) >> (EXTENT_BLOCKS - 1) & page.filled_blocks(*second) == 1;
+        first + 1 == *second && before.extent + 1 != behind.extent && is_joined
+    };
+    places.array_windows().filter(|pair| is_break(pair)).count() >= MIN_BREAKS
+}

@@ -1,0 +1,205 @@
+//! The extents of chunks to which a checkpoint gives another place.
+//!
+//! | move | when | what is copied |
+//! |---|---|---|
+//! | copy on write | a small write meets a shared extent, which is never overwritten | nothing, if the extent can become partial |
+//! | merge | nobody else names either extent of a partial one | its own blocks, into its base |
+//! | relocation | the unshared extents of a map page are scattered | all their blocks, into one run |
+//!
+//! Invariants:
+//! - a copy goes only to blocks that the committed checkpoint does not read;
+//! - merges and relocations are optional: they take effect only if all their blocks were intact;
+//! - no journal record that outlives the checkpoint names an extent that is relocated.
+
+use crate::store::chunks::{Chunk, Chunks, blocks_of};
+use crate::store::defrag::{self, Job};
+use crate::store::pages::cache::PageId;
+use crate::store::pages::{Base, Place};
+use crate::store::space::Space;
+use crate::store::{EXTENT_BLOCKS, PAGE_EXTENTS, Parts, StoreError, bits};
+use shards::journal::Position;
+use shards::sabotage::{Sabotage, on};
+use shards::sorted::SortedMap;
+use wire::{BLOCK_BYTES, BlockCrc, ChunkId};
+
+/// A base must save the copy of so many blocks.
+const MIN_BASE_BLOCKS: u32 = 3;
+/// A partial extent that is shared again copies the blocks of one of its two extents. With more, it copies all: that
+/// is cheapest for an extent that is written once between snapshots.
+const MAX_COPIED_BLOCKS: u32 = 4;
+
+/// A chunk, and the number of an extent within it.
+type ExtentId = (ChunkId, u32);
+
+struct Move {
+    from: Place,
+    to: Place,
+    /// A bit for each block that is copied.
+    copied: u16,
+    is_cancelled: bool,
+}
+
+#[derive(Default)]
+pub struct Moves {
+    moves: SortedMap<ExtentId, Move>,
+    /// By their new offsets in `data`: the blocks of optional moves.
+    expected: SortedMap<u64, (ExtentId, BlockCrc)>,
+    /// Pages whose optional moves would fail again.
+    failed: Vec<PageId>,
+}
+
+impl Moves {
+    pub fn is_empty(&self) -> bool {
+        self.moves.is_empty()
+    }
+
+    /// The waiting blocks of a shared extent go to the new extent `to`. If it `may_split`, most others stay where they are.
+    pub fn copy_on_write(
+        &mut self,
+        (id, nth): ExtentId,
+        chunk: &Chunk,
+        from: Place,
+        to: u32,
+        may_split: bool,
+    ) {
+        let stored = chunk.stored_blocks(nth);
+        let held_by = |extent| Base { extent, blocks: select(stored, |block| from.holder(block) == extent) };
+        let base = from.extents().map(held_by).max_by_key(|base| base.blocks.count_ones()).filter(|base| {
+            may_split
+                && base.blocks.count_ones() >= MIN_BASE_BLOCKS
+                && (stored & !base.blocks).count_ones() <= MAX_COPIED_BLOCKS
+        });
+        self.add((id, nth), from, Place { extent: to, base }, stored);
+    }
+
+    fn add(&mut self, id: ExtentId, from: Place, to: Place, stored: u16) -> u16 {
+        let copied = select(stored, |block| from.holder(block) != to.holder(block));
+        let earlier = self.moves.insert(id, Move { from, to, copied, is_cancelled: false });
+        assert!(earlier.is_none(), "extent {id:?} moves twice");
+        copied
+    }
+
+    /// Adds the optional moves of the job's pages, as far as its requests go. The checkpoint trims up to `cut`.
+    pub fn add_job(&mut self, chunks: &Chunks, space: &mut Space, job: &Job, cut: Position) {
+        let mut requests = 0;
+        for &(id, number) in &job.pages {
+            let is_usable = !chunks.pending.contains(id) && !chunks.pending.is_original(id);
+            let Some(chunk) = chunks.get(id).filter(|_| is_usable && requests < job.requests) else {
+                continue;
+            };
+            let Some(page) = chunk.pages.get(number) else { continue };
+            let first = number * PAGE_EXTENTS;
+            let is_still = |(nth, place): &(u32, Place)| {
+                !chunk.overlay.has_any(blocks_of(first + nth))
+                    && !place.extents().any(|at| space.is_shared(at))
+            };
+            let still: Vec<_> = page.places().filter(is_still).collect();
+            let relocates =
+                job.relocates && chunk.written_before <= cut && defrag::is_scattered(page, &still);
+            let targets = match relocates.then(|| take_whole_run(space, still.len() as u32)) {
+                Some(Some(run)) => still.iter().zip(run..).map(|(_, extent)| Some(extent)).collect(),
+                no_run => {
+                    self.failed.extend(no_run.map(|_| (id, number)));
+                    still.iter().map(|(_, place)| place.base.map(|base| base.extent)).collect::<Vec<_>>()
+                }
+            };
+            for ((nth, from), to) in still.into_iter().zip(targets) {
+                if let Some(to) = to {
+                    requests += self.add_optional((id, first + nth), chunk, from, Place::whole(to));
+                }
+            }
+        }
+    }
+
+    /// Returns about how many disk requests the move takes.
+    fn add_optional(&mut self, id: ExtentId, chunk: &Chunk, from: Place, to: Place) -> u64 {
+        let copied = self.add(id, from, to, chunk.stored_blocks(id.1));
+        for block in blocks_in(id.1, copied) {
+            self.expected.insert(to.offset(block), (id, chunk.crc(block)));
+        }
+        2 * u64::from((copied & !(copied << 1)).count_ones())
+    }
+
+    /// The blocks to copy: their offsets in `data`, the new one first.
+    pub fn copies(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+        self.moves.iter().flat_map(|(&(_, nth), Move { from, to, copied, .. })| {
+            blocks_in(nth, *copied).map(|block| (to.offset(block), from.offset(block)))
+        })
+    }
+
+    /// The extents of `data` that the moves use.
+    pub fn extents(&self) -> impl Iterator<Item = u32> + '_ {
+        self.moves.values().flat_map(|Move { from, to, .. }| from.extents().chain(to.extents()))
+    }
+
+    /// The extents of `data` that were taken for them.
+    pub fn new_extents(&self) -> impl Iterator<Item = u32> + '_ {
+        self.moves.values().flat_map(|Move { from, to, .. }| to.extents_beyond(*from))
+    }
+
+    /// The extent of a chunk that moves to this one of `data`.
+    pub fn owner_of(&self, extent: u32) -> Option<ExtentId> {
+        self.moves.iter().find(|(_, moving)| moving.to.extent == extent).map(|(id, _)| *id)
+    }
+
+    /// These blocks were read for a copy to this offset; `None`: one block is unreadable.
+    pub fn verify(&mut self, offset: u64, blocks: Option<&[u8]>) {
+        for (&at, &(id, crc)) in self.expected.range(offset..offset + blocks.map_or(1, <[u8]>::len) as u64) {
+            let is_intact = |bytes: &[u8]| {
+                crc == BlockCrc::GONE || crc.matches(&bytes[(at - offset) as usize..][..BLOCK_BYTES])
+            };
+            if !blocks.is_some_and(is_intact) {
+                self.moves.get_mut(&id).expect("its blocks are expected").is_cancelled = true;
+                self.failed.push((id.0, id.1 / PAGE_EXTENTS));
+            }
+        }
+    }
+
+    /// All blocks are written: changes the map pages. Returns the pages whose optional moves have failed.
+    pub fn take_effect(self, parts: &mut Parts) -> Result<Vec<PageId>, StoreError> {
+        for ((id, nth), Move { from, to, copied, is_cancelled }) in self.moves {
+            // The extent may have been replaced or dropped meanwhile.
+            if is_cancelled || parts.chunks.get(id).and_then(|chunk| chunk.place(nth)) != Some(from) {
+                to.extents_beyond(from).for_each(|extent| parts.space.extents.release(extent));
+                continue;
+            }
+            parts.chunks.change(id).0.page(nth).set_place(nth % PAGE_EXTENTS, Some(to));
+            parts.space.moved(parts.disk, from, to)?;
+            if let Some(cache) = &mut parts.disk.cache {
+                bits(copied.into()).for_each(|block| cache.forget_block(to.extent, block));
+            }
+        }
+        Ok(self.failed)
+    }
+}
+
+/// These blocks of a chunk's `nth` extent were written to its own place. A partial extent stops reading them from its base,
+/// and leaves a base that it does not need any more.
+pub fn leave_base(parts: &mut Parts, (id, nth): ExtentId, written: u16) -> Result<(), StoreError> {
+    let Some(from @ Place { extent, base: Some(base) }) = parts.chunks[id].place(nth) else { return Ok(()) };
+    let page = parts.chunks.held(id).page(nth);
+    let written = if on(Sabotage::KeepBaseBlocks) { 0 } else { written };
+    let blocks = base.blocks & !written & page.filled_blocks(nth % PAGE_EXTENTS);
+    let to = Place { extent, base: (blocks != 0).then_some(Base { blocks, ..base }) };
+    page.set_place(nth % PAGE_EXTENTS, Some(to));
+    parts.space.moved(parts.disk, from, to)
+}
+
+/// Takes so many contiguous extents, or none.
+fn take_whole_run(space: &mut Space, wanted: u32) -> Option<u32> {
+    let (first, count) = space.extents.take_run(wanted)?;
+    if count < wanted {
+        (first..first + count).for_each(|extent| space.extents.release(extent));
+    }
+    (count == wanted).then_some(first)
+}
+
+/// Those bits of a mask of blocks that meet the condition.
+fn select(blocks: u16, condition: impl Fn(u32) -> bool) -> u16 {
+    bits(blocks.into()).filter(|block| condition(*block)).fold(0, |mask, block| mask | 1 << block)
+}
+
+/// The numbers within the chunk of these blocks of its `nth` extent.
+fn blocks_in(nth: u32, blocks: u16) -> impl Iterator<Item = u32> {
+    bits(blocks.into()).map(move |block| nth * EXTENT_BLOCKS + block)
+}
