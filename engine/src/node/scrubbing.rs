@@ -42,7 +42,10 @@ impl CsShard {
         if self.scrub.is_read_back_due(now) {
             store.start_reading_back();
         }
-        let busy = self.scrub.gives_way(self.replication.clients_wait()) || store.read_back(io);
+        // Reads go before write-back, so those of the scrub would hold up the checkpoint.
+        let busy = store.waits_for_slow_checkpoint()
+            || self.scrub.gives_way(self.replication.clients_wait())
+            || store.read_back(io);
         let waits = self.scrub.pauses(io.wall_ms()) || self.comparison.is_busy();
         let passes = self.scrub.progress().passes;
         if let Some(piece) = self.scrub.next(now, store, busy || waits) {

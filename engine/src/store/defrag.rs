@@ -10,8 +10,10 @@ use super::chunks::Chunks;
 use super::pages::cache::PageId;
 use super::pages::{MapPage, Place};
 use super::space::Space;
-use super::{DEFRAG_TIMER, EXTENT_BLOCKS, PAGE_BLOCKS, Parts, bits};
+use super::{DEFRAG_TIMER, EXTENT_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Parts, bits};
+use shards::Timestamp;
 use shards::sorted::SortedSet;
+use smallvec::SmallVec;
 use std::time::Duration;
 use wire::ChunkId;
 
@@ -33,7 +35,11 @@ const CREDIT_PER_TICK: u64 = 160;
 /// Pages beyond these are found again later.
 const MAX_QUEUED: usize = 1 << 16;
 /// A step of the scan visits so many chunks and pages.
-const SCAN_STEP: usize = 4096;
+const SCAN_STEP: usize = 1024;
+/// Under snapshots, extents stop being shared all the time. So each page of a scan delays the next scan: by this much
+/// if it is in memory, and if it is not.
+const REST_PER_PAGE: Duration = Duration::from_millis(2);
+const REST_PER_READ: Duration = Duration::from_millis(20);
 
 /// The optional work of one checkpoint.
 #[derive(Default)]
@@ -56,7 +62,7 @@ pub(super) struct Room {
 
 impl Room {
     /// The extents that the relocations of one job may take.
-    pub const EXTENTS: u64 = MAX_RELOCATED_PAGES * super::PAGE_EXTENTS as u64;
+    pub const EXTENTS: u64 = MAX_RELOCATED_PAGES * PAGE_EXTENTS as u64;
 }
 
 #[derive(Default)]
@@ -65,6 +71,8 @@ pub(super) struct Defrag {
     to_relocate: SortedSet<PageId>,
     /// The chunk at which the scan goes on.
     scan: Option<ChunkId>,
+    /// The next one begins no sooner.
+    rests_until: Timestamp,
     /// The running checkpoint has pages from `to_merge`.
     is_merging: bool,
     /// Since the last tick.
@@ -96,10 +104,10 @@ impl Defrag {
     /// Queues a page if it is in memory and has work.
     pub fn look_at(&mut self, parts: &mut Parts, id: PageId) {
         let Some(page) = page_of(parts.chunks, id) else { return };
-        let own = own_places(page, parts.space);
-        if own.iter().any(|(_, place)| place.base.is_some()) {
+        if has_merge(page, parts.space) {
             self.to_merge.insert(id);
         }
+        let own: SmallVec<[_; PAGE_EXTENTS as usize]> = own_places(page, parts.space).collect();
         if self.to_relocate.len() < MAX_QUEUED && is_scattered(page, &own) {
             self.to_relocate.insert(id);
         }
@@ -163,8 +171,9 @@ impl Defrag {
     }
 
     fn continue_scan(&mut self, parts: &mut Parts) {
-        if self.scan.is_none() && parts.space.shares.take_unshared() {
-            self.scan = Some(ChunkId(0));
+        let now = parts.io.now();
+        if self.scan.is_none() && now >= self.rests_until && parts.space.shares.take_unshared() {
+            (self.scan, self.rests_until) = (Some(ChunkId(0)), now);
         }
         if let Some(from) = self.scan.take_if(|_| self.to_merge.len() < SCAN_STEP) {
             let mut visited = 0;
@@ -174,17 +183,19 @@ impl Defrag {
                     break;
                 }
                 visited += 1 + chunk.partial.count_ones() as usize;
-                let has_merge =
-                    |page| own_places(page, parts.space).iter().any(|(_, place)| place.base.is_some());
-                let may_have = |number: &u32| chunk.pages.get(*number).is_none_or(has_merge);
-                self.to_merge.extend(bits(chunk.partial).filter(may_have).map(|number| (id, number)));
+                for number in bits(chunk.partial) {
+                    let page = chunk.pages.get(number);
+                    self.rests_until = self.rests_until.after(page.map_or(REST_PER_READ, |_| REST_PER_PAGE));
+                    self.to_merge
+                        .extend(page.is_none_or(|page| has_merge(page, parts.space)).then_some((id, number)));
+                }
             }
         }
         self.set_timer(parts);
     }
 
     fn set_timer(&mut self, parts: &mut Parts) {
-        let has_work = self.scan.is_some() || !self.to_merge.is_empty() || !self.to_relocate.is_empty();
+        let has_work = self.may_merge(parts.space) || !self.to_relocate.is_empty();
         if has_work && !std::mem::replace(&mut self.is_timer_set, true) {
             self.requests = 0;
             parts.io.set_timer(parts.io.now().after(TICK), DEFRAG_TIMER);
@@ -197,15 +208,20 @@ fn page_of(chunks: &Chunks, (id, number): PageId) -> Option<&MapPage> {
 }
 
 /// The places of a page of which no other chunk names a part. Moving any other would undo sharing.
-fn own_places(page: &MapPage, space: &Space) -> Vec<(u32, Place)> {
-    page.places().filter(|(_, place)| place.extents().all(|extent| space.shares.of(extent) == 0)).collect()
+fn own_places(page: &MapPage, space: &Space) -> impl Iterator<Item = (u32, Place)> {
+    page.places().filter(|(_, place)| place.extents().all(|extent| space.shares.of(extent) == 0))
+}
+
+fn has_merge(page: &MapPage, space: &Space) -> bool {
+    page.has_partial_extents() && own_places(page, space).any(|(_, place)| place.base.is_some())
 }
 
 /// Whether putting these places of a page into one run saves enough seeks. A hole ends a request anyway.
 pub(super) fn is_scattered(page: &MapPage, places: &[(u32, Place)]) -> bool {
     let is_break = |[(first, before), (second, behind)]: &[(u32, Place); 2]| {
-        let is_joined = page.filled_blocks(*first) >> (EXTENT_BLOCKS - 1) & page.filled_blocks(*second) == 1;
-        first + 1 == *second && before.extent + 1 != behind.extent && is_joined
+        let is_joined =
+            || page.filled_blocks(*first) >> (EXTENT_BLOCKS - 1) & page.filled_blocks(*second) == 1;
+        first + 1 == *second && before.extent + 1 != behind.extent && is_joined()
     };
     places.array_windows().filter(|pair| is_break(pair)).count() >= MIN_BREAKS
 }

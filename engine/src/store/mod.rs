@@ -559,6 +559,12 @@ impl Store {
         self.disk.is_busy()
     }
 
+    /// Whether requests wait for a checkpoint on a hard disk.
+    pub fn waits_for_slow_checkpoint(&self) -> bool {
+        let waits = self.requests_wait() || self.writeback.has_clones();
+        waits && self.writeback.meter().is_slow() && !self.writeback.lacks_space()
+    }
+
     /// Whether writes are held back to the rate of write-back. They are slow then, but the disk has no fault.
     #[inline]
     pub fn is_throttling(&self, now: Timestamp) -> bool {

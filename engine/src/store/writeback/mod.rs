@@ -35,7 +35,7 @@ pub(super) use scope::Scope;
 use shards::journal::Position;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedSet;
-use shards::{BLOCK_BYTES, Buf, Durability, Io};
+use shards::{BLOCK_BYTES, Buf, Durability, Io, Timestamp};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::io;
@@ -161,6 +161,8 @@ pub(super) struct Writeback {
     is_behind: bool,
     /// A shutdown waits for this checkpoint, and until the journal is trimmed up to this position.
     flush_target: Option<(CheckpointId, Position)>,
+    /// Forks come in rounds, of which each begins when the last has ended. Further ones are expected until then.
+    flushes_until: Timestamp,
     meter: Meter,
 }
 
@@ -251,6 +253,11 @@ impl Writeback {
         !self.clones.is_empty()
     }
 
+    /// Whether clones wait for the running checkpoint or a later one.
+    pub fn has_clones(&self) -> bool {
+        self.clones_wait() || self.running.as_ref().is_some_and(|checkpoint| !checkpoint.clones.is_empty())
+    }
+
     /// Starts a checkpoint that trims the journal up to `applied_before` at most.
     /// `is_urgent`, here and below: requests wait for it.
     pub fn start(
@@ -308,7 +315,11 @@ impl Writeback {
         if options.takes_all || on(Sabotage::UnboundedCheckpoints) {
             return Scope::all(applied_before);
         }
-        let mut flushes = Flushes { needed: options.must_flush.clone(), wanted: Vec::new() };
+        let mut flushes = Flushes {
+            needed: options.must_flush.clone(),
+            wanted: Vec::new(),
+            are_expected: parts.io.now() < self.flushes_until,
+        };
         if options.logs_deltas && !on(Sabotage::ForksWaitForBacklog) {
             let (pending, is_ready) =
                 (&parts.chunks.pending, |clone: &&Cloning| clone.behind <= applied_before);
@@ -367,7 +378,7 @@ impl Writeback {
 
     fn advance(&mut self, parts: &mut Parts, is_urgent: bool) -> Result<(), StoreError> {
         // Writes to chunks that are being cloned wait, too.
-        let is_urgent = is_urgent || self.clones_wait() || !self.checkpoint().clones.is_empty();
+        let is_urgent = is_urgent || self.has_clones();
         if is_urgent {
             self.hurry(parts);
         } else if self.is_dirty {
@@ -464,6 +475,9 @@ impl Writeback {
                 .is_none()),
             "the record of a waiting block was trimmed"
         );
+        if !checkpoint.scope.flushed.is_empty() {
+            self.flushes_until = parts.io.now().after(CHECKPOINT_TIME);
+        }
         self.meter.checkpoint_done();
         parts.chunks.index.checkpoint_committed();
         checkpoint.pending.iter().for_each(|id| parts.chunks.pending.committed(*id));

@@ -12,7 +12,7 @@
 //! - no journal record that outlives the checkpoint names an extent that is relocated.
 
 use crate::store::chunks::{Chunk, Chunks, blocks_of};
-use crate::store::defrag::{self, Job};
+use crate::store::defrag::{self, Job, Room};
 use crate::store::pages::cache::PageId;
 use crate::store::pages::{Base, Place};
 use crate::store::space::Space;
@@ -96,7 +96,7 @@ impl Moves {
             let still: Vec<_> = page.places().filter(is_still).collect();
             let relocates =
                 job.relocates && chunk.written_before <= cut && defrag::is_scattered(page, &still);
-            let targets = match relocates.then(|| take_whole_run(space, still.len() as u32)) {
+            let targets = match relocates.then(|| take_whole_run(chunks, space, still.len() as u32)) {
                 Some(Some(run)) => still.iter().zip(run..).map(|(_, extent)| Some(extent)).collect(),
                 no_run => {
                     self.failed.extend(no_run.map(|_| (id, number)));
@@ -186,7 +186,11 @@ pub fn leave_base(parts: &mut Parts, (id, nth): ExtentId, written: u16) -> Resul
 }
 
 /// Takes so many contiguous extents, or none.
-fn take_whole_run(space: &mut Space, wanted: u32) -> Option<u32> {
+fn take_whole_run(chunks: &Chunks, space: &mut Space, wanted: u32) -> Option<u32> {
+    // Writes were admitted while the job's pages were loaded, and their extents are promised.
+    if u64::from(space.extents.free()) < chunks.backlog.extents as u64 + Room::EXTENTS {
+        return None;
+    }
     let (first, count) = space.extents.take_run(wanted)?;
     if count < wanted {
         (first..first + count).for_each(|extent| space.extents.release(extent));

@@ -36,6 +36,8 @@ pub struct Flushes {
     pub needed: Vec<ChunkId>,
     /// The cheapest groups, as far as the budget goes. Each is of use only as a whole.
     pub wanted: Vec<Vec<ChunkId>>,
+    /// More will probably be wanted soon, so the checkpoint is short even if it flushes nothing.
+    pub are_expected: bool,
 }
 
 impl Scope {
@@ -56,8 +58,8 @@ impl Scope {
         let Some(mut end) = is_tight.then(|| end_of_budget(chunks, budget)).flatten() else {
             return Scope::all(applied_before);
         };
-        let flushed = flushes.choose(chunks, budget);
-        if !flushed.is_empty() {
+        let (are_expected, flushed) = (flushes.are_expected, flushes.choose(chunks, budget));
+        if are_expected || !flushed.is_empty() {
             end = end_of_budget(chunks, budget / SHARE_BESIDE_FLUSH).expect("a smaller budget ends too");
         }
         let cut = end.min(applied_before);
