@@ -109,7 +109,7 @@ fn share_extents(chunks: &Chunks, space: &mut Space, from: ChunkId) -> Result<()
     if let Some(extent) = original.extents().find(|&extent| !space.shares.can_add(extent)) {
         return Err(StoreError::BadRequest(format!("extent {extent} has too many clones")));
     }
-    original.extents().for_each(|extent| space.shares.add(extent));
+    original.named_places().for_each(|place| space.share(place));
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! Chooses the map pages whose extents a checkpoint merges or relocates (writeback/moves.rs), and how many.
 //!
 //! A page is looked at when a request loads it, which the scrub does with all, and when a checkpoint has changed its
-//! places. A base can also lose its other owners, and nothing names the pages that use it. A *scan* then visits all pages
+//! places. A base can also become an orphan, and nothing names the pages that use it. A *scan* then visits all pages
 //! that may have partial extents.
 //!
 //! Merges free space, so they also run beside requests, slowly. Relocations wait until the store is idle.
@@ -23,7 +23,10 @@ const IDLE_TICKS: u32 = 2;
 const IDLE_REQUESTS: u32 = 20;
 /// The parts of a checkpoint's budget that a job gets when the store is idle or short of space, and otherwise.
 const FAST_SHARE: u64 = 2;
-const SLOW_SHARE: u64 = 16;
+const SLOW_SHARE: u64 = 8;
+/// A merge may need 64 KiB in the file system for two requests, and frees its base only later.
+const MAX_REQUESTS: u64 = 4096;
+const MAX_REQUESTS_IF_TIGHT: u64 = 512;
 /// A page is relocated if reading it in order takes so many seeks more than needed.
 const MIN_BREAKS: usize = 6;
 /// Requests for relocating a page, and the most pages in one job.
@@ -36,7 +39,7 @@ const CREDIT_PER_TICK: u64 = 160;
 const MAX_QUEUED: usize = 1 << 16;
 /// A step of the scan visits so many chunks and pages.
 const SCAN_STEP: usize = 1024;
-/// Under snapshots, extents stop being shared all the time. So each page of a scan delays the next scan: by this much
+/// With many snapshots, bases become orphans all the time. So each page of a scan delays the next scan: by this much
 /// if it is in memory, and if it is not.
 const REST_PER_PAGE: Duration = Duration::from_millis(2);
 const REST_PER_READ: Duration = Duration::from_millis(20);
@@ -93,7 +96,7 @@ impl Defrag {
 
     /// Whether a start must scan, if the store stops now.
     pub fn may_merge(&self, space: &Space) -> bool {
-        self.is_merging || self.scan.is_some() || !self.to_merge.is_empty() || space.shares.has_unshared()
+        self.is_merging || self.scan.is_some() || !self.to_merge.is_empty() || space.bases.has_orphans()
     }
 
     pub fn start_scan(&mut self, parts: &mut Parts) {
@@ -151,7 +154,9 @@ impl Defrag {
     /// The job of the checkpoint that begins. Merges come first.
     pub fn take_job(&mut self, chunks: &Chunks, room: Room) -> Job {
         let share = if self.is_idle() || room.is_space_tight { FAST_SHARE } else { SLOW_SHARE };
-        let mut job = Job { pages: Vec::new(), requests: room.budget.div_ceil(share), relocates: false };
+        let most = if room.is_space_tight { MAX_REQUESTS_IF_TIGHT } else { MAX_REQUESTS };
+        let mut job =
+            Job { pages: Vec::new(), requests: room.budget.div_ceil(share).min(most), relocates: false };
         let mut requests = 0;
         while requests < job.requests
             && let Some(id) = self.to_merge.pop_first()
@@ -172,7 +177,7 @@ impl Defrag {
 
     fn continue_scan(&mut self, parts: &mut Parts) {
         let now = parts.io.now();
-        if self.scan.is_none() && now >= self.rests_until && parts.space.shares.take_unshared() {
+        if self.scan.is_none() && now >= self.rests_until && parts.space.bases.take_orphans() {
             (self.scan, self.rests_until) = (Some(ChunkId(0)), now);
         }
         if let Some(from) = self.scan.take_if(|_| self.to_merge.len() < SCAN_STEP) {
@@ -213,7 +218,7 @@ fn own_places(page: &MapPage, space: &Space) -> impl Iterator<Item = (u32, Place
 }
 
 fn has_merge(page: &MapPage, space: &Space) -> bool {
-    page.has_partial_extents() && own_places(page, space).any(|(_, place)| place.base.is_some())
+    page.has_partial_extents() && page.places().any(|(_, place)| space.has_orphan_base(place))
 }
 
 /// Whether putting these places of a page into one run saves enough seeks. A hole ends a request anyway.

@@ -74,8 +74,9 @@ impl Disk {
         let mut pages = [data; PageKind::ALL.len()];
         for kind in PageKind::ALL {
             // A store of release 0.1 has no `checksums`. If that file is lost, its contents are rebuilt. One of
-            // release 0.6 has no `deltas`, whose loss the root reveals.
-            let create = exists.is_none() || matches!(kind, PageKind::Checksums | PageKind::Deltas);
+            // release 0.6 has no `deltas` and `bases`, whose loss the root reveals.
+            let create =
+                exists.is_none() || matches!(kind, PageKind::Checksums | PageKind::Deltas | PageKind::Bases);
             pages[kind as usize] = open_file(io, config, kind.file(), Segments::ONE, create)?;
         }
         let journal = if exists.is_some() {

@@ -3,7 +3,7 @@
 //! Files in the shard's directory (docs/formats.md, "Chunk store"): `journal`, `data` (in extents of 64 KiB), and
 //! metadata in pages with two places each: `index` (the chunks), `maps` (their extents, and the checksums of their
 //! blocks), `checksums` (of the map pages), `units` (which extents are used), `shares` (which are used by several
-//! chunks). `deltas` logs small changes of `maps` and `index`. Map pages are loaded on demand, within a memory budget; the other metadata is in memory. Blocks of `data`
+//! chunks), `bases` (which are bases of partial extents). `deltas` logs small changes of `maps` and `index`. Map pages are loaded on demand, within a memory budget; the other metadata is in memory. Blocks of `data`
 //! that are read repeatedly may also be in a cache on SSD (`crate::cache`).
 //!
 //! Invariants:
@@ -613,6 +613,7 @@ impl Store {
             (PageKind::Index, self.chunks.index.pages.written.len()),
             (PageKind::Units, self.space.extents.pages.written.len()),
             (PageKind::Shares, self.space.shares.pages.written.len()),
+            (PageKind::Bases, self.space.bases.counts.pages.written.len()),
         ];
         self.scrub.start(&self.chunks.index.checksum_pages, counts, self.chunks.deltas.shape());
     }

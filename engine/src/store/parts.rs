@@ -27,6 +27,7 @@ impl Parts<'_> {
             PageKind::Index => &mut self.chunks.index.pages,
             PageKind::Units => &mut self.space.extents.pages,
             PageKind::Shares => &mut self.space.shares.pages,
+            PageKind::Bases => &mut self.space.bases.counts.pages,
             PageKind::Map | PageKind::Checksums | PageKind::Deltas => unreachable!("these are no page sets"),
         }
     }

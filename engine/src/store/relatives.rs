@@ -83,11 +83,11 @@ pub(super) fn list(parts: &Parts, id: ChunkId, mut relatives: Vec<Version>) -> L
         };
         let is_same = |other: &Option<&Chunk>| {
             other.and_then(|other| committed(other, nth)).is_some_and(|(theirs, their_crcs)| {
-                their_crcs == crcs && (theirs == place || on(Sabotage::TrustEqualChecksums))
+                their_crcs == crcs && (theirs.extent == place.extent || on(Sabotage::TrustEqualChecksums))
             })
         };
         let same_as = others.iter().rev().fold(0, |mask, other| mask << 1 | u8::from(is_same(other)));
-        Extent { blocks, same_as, is_shared: parts.space.shares.of(place.extent) > 0, digest: digest(&crcs) }
+        Extent { blocks, same_as, is_shared: parts.space.owners(place.extent) > 1, digest: digest(&crcs) }
     };
     let mut extents = Vec::new();
     for number in bits(chunk.exists | chunk.awaited) {
@@ -142,15 +142,10 @@ pub(super) fn take(
         chunk.page(nth).is_of_clone = true;
         let before = chunk.replace_extent(nth, place, &crcs, backlog);
         if before != Some(place) {
-            for extent in place.extents() {
-                parts.space.shares.add(extent);
-                // A leak scan may have passed this chunk, and never see the relative's page.
-                parts.space.extents.clear(extent);
-            }
-            before
-                .into_iter()
-                .flat_map(Place::extents)
-                .try_for_each(|at| parts.space.vacate(parts.disk, at))?;
+            parts.space.share(place);
+            // A leak scan may have passed this chunk, and never see the relative's page.
+            place.extents().for_each(|extent| parts.space.extents.clear(extent));
+            before.map(|place| parts.space.vacate_place(parts.disk, place)).transpose()?;
         }
     }
     for blocks in merged(taken) {

@@ -295,7 +295,7 @@ impl Bench {
         if self.store.writeback.is_behind() {
             self.apply();
         }
-        let mut named: SortedMap<u32, u16> = SortedMap::new();
+        let (mut named, mut bases): (SortedMap<u32, u16>, SortedMap<u32, u16>) = Default::default();
         let chunks: Vec<_> =
             self.store.chunks.iter().map(|(id, c)| (id, c.slot, c.exists, c.places)).collect();
         for (id, slot, exists, places) in chunks {
@@ -311,6 +311,9 @@ impl Bench {
                 self.store.chunks.deltas.apply(in_file, &mut page);
                 let may_be_partial = has_bit(self.store.chunks[id].partial, number);
                 assert!(may_be_partial || !page.has_partial_extents(), "seed {seed}: no scan would find it");
+                page.places()
+                    .filter_map(|(_, place)| place.base)
+                    .for_each(|base| *bases.entry(base.extent).or_default() += 1);
                 for extent in page.extents() {
                     *named.entry(extent).or_default() += 1;
                     assert!(
@@ -321,6 +324,12 @@ impl Bench {
             }
         }
         for (extent, names) in &named {
+            let counted = self.store.space.bases.counts.of(*extent);
+            assert_eq!(
+                counted,
+                bases.get(extent).copied().unwrap_or(0),
+                "seed {seed}: extent {extent} as a base"
+            );
             assert_eq!(
                 *names,
                 1 + self.store.space.shares.of(*extent),

@@ -392,8 +392,8 @@ impl Writes {
         } else {
             Ok(Done::Stored)
         };
-        for extent in write.take_effect(parts, self.durable_before) {
-            parts.space.drop_reference(parts.disk, extent)?;
+        for place in write.take_effect(parts, self.durable_before) {
+            parts.space.drop_place(parts.disk, place)?;
         }
         Ok(Some(Ended { ticket, chunk, clone: None, id, result }))
     }
@@ -413,8 +413,8 @@ impl Writes {
 }
 
 impl Write {
-    /// Applies the durable mutation to memory. Returns the extents that the chunk no longer names.
-    fn take_effect(self, parts: &mut Parts, durable_before: Position) -> Vec<u32> {
+    /// Applies the durable mutation to memory. Returns the places that the chunk no longer names.
+    fn take_effect(self, parts: &mut Parts, durable_before: Position) -> Vec<Place> {
         let Parts { chunks, space, disk, .. } = parts;
         match &self.change {
             Change::Failed(placed) => {
@@ -427,7 +427,7 @@ impl Write {
                 if gone.locks.has_queue() {
                     chunks.create(self.chunk).locks = std::mem::take(&mut gone.locks);
                 }
-                return gone.extents().collect();
+                return gone.named_places().collect();
             }
             Change::Clone => chunks.pending.recorded(self.chunk, self.first_position.expect("it is durable")),
             _ => {}
@@ -445,8 +445,7 @@ impl Write {
         let mut replaced = Vec::new();
         for &(nth, extent) in &placed {
             let crcs = &crcs[(nth * EXTENT_BLOCKS - self.blocks.start) as usize..];
-            let before = chunk.replace_extent(nth, Place::whole(extent), crcs, backlog);
-            replaced.extend(before.into_iter().flat_map(Place::extents));
+            replaced.extend(chunk.replace_extent(nth, Place::whole(extent), crcs, backlog));
             space.extents.refer(extent);
         }
         let position = self.first_position.expect("it is durable");

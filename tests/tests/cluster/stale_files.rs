@@ -8,8 +8,20 @@ use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-const FILES: [&str; 11] =
-    ["data", "index", "maps", "checksums", "units", "shares", "deltas", "journal", "store", "scrub", "port"];
+const FILES: [&str; 12] = [
+    "data",
+    "index",
+    "maps",
+    "checksums",
+    "units",
+    "shares",
+    "deltas",
+    "bases",
+    "journal",
+    "store",
+    "scrub",
+    "port",
+];
 /// A checkpoint begins at most two seconds after a write.
 const CHECKPOINT: Duration = Duration::from_millis(2500);
 const LONG: Duration = Duration::from_secs(60);

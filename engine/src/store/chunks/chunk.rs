@@ -127,6 +127,11 @@ impl Chunk {
             .fold(filled, |mask, block| mask & !(1 << (block % EXTENT_BLOCKS)))
     }
 
+    /// The places that the map pages in memory name.
+    pub fn named_places(&self) -> impl Iterator<Item = Place> + '_ {
+        self.pages.iter().flat_map(|(_, page)| page.places().map(|(_, place)| place))
+    }
+
     /// The extents of `data` that the map pages in memory name.
     pub fn extents(&self) -> impl Iterator<Item = u32> + '_ {
         self.pages.iter().flat_map(|(_, page)| page.extents())
@@ -305,16 +310,14 @@ impl Chunk {
         }
     }
 
-    /// Turns blocks into holes, and returns the extents that have no data left. The map pages must be in memory.
-    pub fn discard(&mut self, blocks: &Range<u32>, awaited: Awaited, backlog: &mut Backlog) -> Vec<u32> {
+    /// Turns blocks into holes, and returns the places that have no data left. The map pages must be in memory.
+    pub fn discard(&mut self, blocks: &Range<u32>, awaited: Awaited, backlog: &mut Backlog) -> Vec<Place> {
         self.forget_overlay(blocks, backlog);
         let mut freed = Vec::new();
         for number in bits(self.exists & pages_of(blocks)) {
             let first = (number * PAGE_EXTENTS).max(blocks.start / EXTENT_BLOCKS);
             for nth in first..((number + 1) * PAGE_EXTENTS).min(blocks.end.div_ceil(EXTENT_BLOCKS)) {
-                freed.extend(
-                    self.discard_in_extent(nth, blocks, awaited).into_iter().flat_map(Place::extents),
-                );
+                freed.extend(self.discard_in_extent(nth, blocks, awaited));
             }
         }
         freed

@@ -1,4 +1,4 @@
-//! Pages of the metadata files `index`, `maps`, `checksums`, `units` and `shares`: 4 KiB each, with two places on disk.
+//! Pages of the metadata files `index`, `maps`, `checksums`, `units`, `shares` and `bases`: 4 KiB each, with two places.
 //!
 //! Every page contains the number of the checkpoint that wrote it (writeback/). A checkpoint writes each page to the
 //! place that does not hold the last committed version, and becomes valid as a whole when the root (root.rs) names it.
@@ -37,16 +37,18 @@ pub enum PageKind {
     Checksums,
     /// Its blocks have the header of a page, and places of their own (deltas/).
     Deltas,
+    Bases,
 }
 
 impl PageKind {
-    pub const ALL: [PageKind; 6] = [
+    pub const ALL: [PageKind; 7] = [
         PageKind::Index,
         PageKind::Map,
         PageKind::Units,
         PageKind::Shares,
         PageKind::Checksums,
         PageKind::Deltas,
+        PageKind::Bases,
     ];
 
     fn magic(self) -> &'static [u8; 8] {
@@ -57,6 +59,7 @@ impl PageKind {
             PageKind::Shares => b"PSSHARE1",
             PageKind::Checksums => b"PSCKSUM1",
             PageKind::Deltas => b"PSDELTA1",
+            PageKind::Bases => b"PSBASES1",
         }
     }
 
@@ -68,6 +71,7 @@ impl PageKind {
             PageKind::Shares => "shares",
             PageKind::Checksums => "checksums",
             PageKind::Deltas => "deltas",
+            PageKind::Bases => "bases",
         }
     }
 }
@@ -136,7 +140,7 @@ impl Written {
     }
 }
 
-/// The pages of `index`, `units` or `shares`.
+/// The pages of `index`, `units`, `shares` or `bases`.
 #[derive(Default)]
 pub struct PageSet {
     /// The current place of each.
@@ -372,13 +376,13 @@ pub fn encode_extents(number: u64, checkpoint: CheckpointId, words: &[u64]) -> B
     seal(b, PageKind::Units, checkpoint, number, ChunkId(0))
 }
 
-/// Encodes page `number` of `shares` from the counts of its extents.
-pub fn encode_shares(number: u64, checkpoint: CheckpointId, counts: &[u16]) -> Buf {
+/// Encodes page `number` of `shares` or `bases` from the counts of its extents.
+pub fn encode_counts(kind: PageKind, number: u64, checkpoint: CheckpointId, counts: &[u16]) -> Buf {
     let mut b = BufMut::zeroed(BLOCK_BYTES);
     for (i, count) in counts.iter().enumerate() {
         b[BODY_AT + 2 * i..][..2].copy_from_slice(&count.to_le_bytes());
     }
-    seal(b, PageKind::Shares, checkpoint, number, ChunkId(0))
+    seal(b, kind, checkpoint, number, ChunkId(0))
 }
 
 /// The bitmap words of an extents page that [`find`] has returned.

@@ -16,7 +16,7 @@ pub struct Root {
     pub index_pages: u32,
     pub units_pages: u32,
     pub deltas: Shape,
-    /// Exclusive or of [`super::mark`] over these pages and blocks, and the pages of `shares`.
+    /// Exclusive or of [`super::mark`] over these pages and blocks, and the pages of `shares` and `bases`.
     pub sum: u64,
     pub highest_deleted: ChunkId,
 }

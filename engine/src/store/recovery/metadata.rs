@@ -1,4 +1,4 @@
-//! Loads `index`, `units` and `shares` as the committed checkpoint has left them, and proves that by the root's sum.
+//! Loads `index`, `units`, `shares` and `bases` as the committed checkpoint has left them, which the root's sum proves.
 
 use super::RecoveryOp;
 use super::deltas::LoggedEntry;
@@ -13,8 +13,6 @@ use wire::{ChunkId, TailEntry};
 #[derive(Default)]
 pub struct MetadataLoader {
     root: Root,
-    /// Number of pages in the file `shares`.
-    shares_pages: u64,
     /// Over the pages that were found, as in the root.
     sum: u64,
     /// Pages with one place that is damaged or was written by an interrupted checkpoint. The first checkpoint rewrites
@@ -32,10 +30,7 @@ impl MetadataLoader {
         root: Root,
         logged: SortedMap<u32, LoggedEntry>,
     ) -> Result<bool, StoreError> {
-        let bytes = parts.io.file_len(parts.disk.handle(PageKind::Shares));
-        let bytes = bytes.map_err(|source| parts.disk.io_error(PageKind::Shares, source))?;
-        (self.root, self.shares_pages) = (root, bytes.div_ceil(PAIR_BYTES as u64));
-        (self.sum, self.logged) = (parts.chunks.deltas.sum(), logged);
+        (self.root, self.sum, self.logged) = (root, parts.chunks.deltas.sum(), logged);
         parts.chunks.highest_deleted = root.highest_deleted;
         self.read_from(parts, PageKind::Index, 0)
     }
@@ -44,7 +39,13 @@ impl MetadataLoader {
         let (pages, next) = match kind {
             PageKind::Index => (self.root.index_pages.into(), Some(PageKind::Units)),
             PageKind::Units => (self.root.units_pages.into(), Some(PageKind::Shares)),
-            _ => (self.shares_pages, None),
+            _ => {
+                let bytes = parts
+                    .io
+                    .file_len(parts.disk.handle(kind))
+                    .map_err(|source| parts.disk.io_error(kind, source))?;
+                (bytes.div_ceil(PAIR_BYTES as u64), (kind == PageKind::Shares).then_some(PageKind::Bases))
+            }
         };
         if first < pages {
             let (len, op) =
@@ -71,7 +72,7 @@ impl MetadataLoader {
             let written = match pages::find(pair, kind, number, committed) {
                 Ok(written) => written,
                 // Most of these pages were never written. The sum reveals if one is missing.
-                Err(bad) if kind == PageKind::Shares => {
+                Err(bad) if matches!(kind, PageKind::Shares | PageKind::Bases) => {
                     self.odd.extend((bad == Bad::Damaged).then_some((kind, number)));
                     continue;
                 }
@@ -88,7 +89,8 @@ impl MetadataLoader {
             match kind {
                 PageKind::Index => load_index(parts, crcs, &mut self.logged, number, written, body)?,
                 PageKind::Units => load_bitmap(parts, number, written, body)?,
-                _ => parts.space.shares.load(number as u32, written, body),
+                PageKind::Shares => parts.space.shares.load(number as u32, written, body),
+                _ => parts.space.bases.counts.load(number as u32, written, body),
             }
         }
         self.read_from(parts, kind, first + PAIRS_AT_ONCE)
@@ -99,7 +101,8 @@ impl MetadataLoader {
         if self.sum != self.root.sum {
             let (kind, number) = self.odd.first().copied().unwrap_or((PageKind::Index, 0));
             let expected = format!("all pages as checkpoint {} left them", self.root.committed.0);
-            let found = "an older version of a page, in one of the files index, units, shares and deltas";
+            let found =
+                "an older version of a page, in one of the files index, units, shares, bases and deltas";
             return Err(parts.disk.corrupt(kind, pages::offset(number, 0), expected, found));
         }
         parts.chunks.index.find_free_slots();

@@ -242,7 +242,7 @@ impl Replay {
 
     fn apply(self, parts: &mut Parts, findings: &mut Findings) -> Result<(), StoreError> {
         let before = checked_references(parts)?;
-        let mut torn = Torn::new();
+        let (mut torn, bases_before) = (Torn::new(), base_references(parts.chunks));
         let recorded = self.accepted.iter().map(|&written| {
             let (first, _, extent) = self.describe(written);
             (self.records[written.0].0.chunk, first / EXTENT_BLOCKS, extent)
@@ -260,6 +260,12 @@ impl Replay {
             apply_record(parts.chunks, record, payload, position, is_accepted, &mut torn);
         }
         mark_torn(parts, findings, &torn, &before, &recorded);
+        // No record makes an extent partial.
+        let bases_after = base_references(parts.chunks);
+        for (&base, &count) in &bases_before {
+            (bases_after.get(&base).copied().unwrap_or(0)..count)
+                .for_each(|_| _ = parts.space.bases.counts.remove(base));
+        }
         update_references(parts, findings, &before)
     }
 }
@@ -392,8 +398,21 @@ fn mark_torn(
 }
 
 fn references(chunks: &Chunks) -> References {
+    count(chunks.iter().flat_map(|(_, chunk)| chunk.extents()))
+}
+
+fn base_references(chunks: &Chunks) -> References {
+    count(
+        chunks
+            .iter()
+            .flat_map(|(_, chunk)| chunk.named_places())
+            .filter_map(|place| Some(place.base?.extent)),
+    )
+}
+
+fn count(extents: impl Iterator<Item = u32>) -> References {
     let mut references = References::new();
-    for extent in chunks.iter().flat_map(|(_, chunk)| chunk.extents()) {
+    for extent in extents {
         *references.entry(extent).or_insert(0) += 1;
     }
     references
@@ -416,7 +435,9 @@ fn update_references(parts: &mut Parts, findings: &Findings, before: &References
             if !parts.space.shares.remove(extent) {
                 parts.space.extents.unrefer(extent);
                 parts.space.extents.release(extent);
+                parts.space.bases.counts.forget(extent);
             }
+            parts.space.check_orphan(extent);
         }
     }
     // No record names a shared extent, so none of these is shared.

@@ -10,11 +10,13 @@
 //! | leaked | a leak scan has found it, and no record of the journal tells that | a checkpoint that began later is committed |
 
 pub mod admission;
+mod bases;
 mod extents;
 pub mod leak_scan;
 pub mod punch;
 mod shares;
 
+use bases::Bases;
 pub use extents::Extents;
 use shares::Shares;
 
@@ -42,6 +44,7 @@ struct Vacated {
 pub struct Space {
     pub extents: Extents,
     pub shares: Shares,
+    pub bases: Bases,
     pinned: Pinned,
     /// Pinned extents without a reference.
     free_after_checkpoint: Vec<u32>,
@@ -54,7 +57,8 @@ impl Space {
     pub fn new(total_extents: u32) -> Space {
         Space {
             extents: Extents::new(total_extents),
-            shares: Shares::default(),
+            shares: Shares::new(PageKind::Shares),
+            bases: Bases::default(),
             pinned: Pinned::Only(Vec::new()),
             free_after_checkpoint: Vec::new(),
             vacated: SortedMap::new(),
@@ -65,6 +69,29 @@ impl Space {
     /// Whether a small write must copy the extent, because others share it or reads may still use it after a copy.
     pub fn is_shared(&self, extent: u32) -> bool {
         self.shares.of(extent) > 0 || self.vacated.contains_key(&extent)
+    }
+
+    /// The number of map pages that name a referenced extent other than as a base.
+    pub fn owners(&self, extent: u32) -> u32 {
+        (1 + u32::from(self.shares.of(extent))).saturating_sub(self.bases.counts.of(extent).into())
+    }
+
+    /// Whether a partial extent's base is an *orphan*: nothing but partial extents keeps it from being freed.
+    pub fn has_orphan_base(&self, place: Place) -> bool {
+        place.base.is_some_and(|base| self.owners(base.extent) == 0)
+    }
+
+    /// The references to an extent have changed.
+    pub fn check_orphan(&mut self, extent: u32) {
+        if self.owners(extent) == 0 {
+            self.bases.note_orphan();
+        }
+    }
+
+    /// A further map page names a place that is in use.
+    pub fn share(&mut self, place: Place) {
+        place.extents().for_each(|extent| self.shares.add(extent));
+        self.bases.add(place);
     }
 
     pub fn has_vacated(&self) -> bool {
@@ -85,8 +112,13 @@ impl Space {
         self.leaked.iter().any(|(found, _)| *found >= checkpoint)
     }
 
-    /// A map page no longer names an extent, according to a durable record.
-    pub fn drop_reference(&mut self, disk: &mut Disk, extent: u32) -> Result<(), StoreError> {
+    /// A map page no longer names a place, according to a durable record.
+    pub fn drop_place(&mut self, disk: &mut Disk, place: Place) -> Result<(), StoreError> {
+        self.bases.remove(place);
+        place.extents().try_for_each(|extent| self.drop_reference(disk, extent))
+    }
+
+    fn drop_reference(&mut self, disk: &mut Disk, extent: u32) -> Result<(), StoreError> {
         if !self.unrefer(disk, extent)? {
             return Ok(());
         }
@@ -104,12 +136,25 @@ impl Space {
 
     /// The running checkpoint has given an extent of a chunk another place.
     pub fn moved(&mut self, disk: &mut Disk, from: Place, to: Place) -> Result<(), StoreError> {
-        to.extents_beyond(from).for_each(|extent| self.extents.refer(extent));
+        for extent in to.extents_beyond(from) {
+            self.extents.refer(extent);
+            self.bases.set_copied(to, 0);
+        }
+        if from.base.map(|base| base.extent) != to.base.map(|base| base.extent) {
+            self.bases.remove(from);
+            self.bases.add(to);
+            to.base.iter().for_each(|base| self.check_orphan(base.extent));
+        }
         from.extents_beyond(to).try_for_each(|extent| self.vacate(disk, extent))
     }
 
-    /// A map page no longer names an extent, and only the running checkpoint records that.
-    pub fn vacate(&mut self, disk: &mut Disk, extent: u32) -> Result<(), StoreError> {
+    /// A map page no longer names a place, and only the running checkpoint records that.
+    pub fn vacate_place(&mut self, disk: &mut Disk, place: Place) -> Result<(), StoreError> {
+        self.bases.remove(place);
+        place.extents().try_for_each(|extent| self.vacate(disk, extent))
+    }
+
+    fn vacate(&mut self, disk: &mut Disk, extent: u32) -> Result<(), StoreError> {
         let is_unreferenced = self.unrefer(disk, extent)?;
         self.vacated.insert(extent, Vacated { until: disk.fresh_id(), is_unreferenced });
         Ok(())
@@ -125,11 +170,13 @@ impl Space {
         }
         if self.shares.remove(extent) {
             self.extents.clear(extent);
+            self.check_orphan(extent);
             return Ok(false);
         }
         if let Some(cache) = &mut disk.cache {
             cache.forget_unit(extent);
         }
+        self.bases.forget(extent);
         self.extents.unrefer(extent);
         Ok(true)
     }

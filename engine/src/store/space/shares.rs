@@ -11,19 +11,22 @@ use wire::BLOCK_BYTES;
 /// Extents in one page of `shares`.
 const PER_PAGE: u32 = ((BLOCK_BYTES - BODY_AT) / 2) as u32;
 
-#[derive(Default)]
+/// Also the type of the counts in `bases` (bases.rs).
 pub struct Shares {
+    kind: PageKind,
     /// For each extent, the number of map pages that name it, beyond the first; `None` for pages without shared
     /// extents.
     counts: Vec<Option<Box<[u16; PER_PAGE as usize]>>>,
     /// Sum over all extents.
     total: u64,
-    /// An extent has stopped being shared since the last [`Shares::take_unshared`].
-    has_unshared: bool,
     pub pages: PageSet,
 }
 
 impl Shares {
+    pub fn new(kind: PageKind) -> Shares {
+        Shares { kind, counts: Vec::new(), total: 0, pages: PageSet::default() }
+    }
+
     /// Whether any extent is shared.
     pub fn any(&self) -> bool {
         self.total > 0
@@ -59,16 +62,7 @@ impl Shares {
         }
         *self.count(extent) -= 1;
         self.total -= 1;
-        self.has_unshared |= self.of(extent) == 0;
         true
-    }
-
-    pub fn has_unshared(&self) -> bool {
-        self.has_unshared
-    }
-
-    pub fn take_unshared(&mut self) -> bool {
-        std::mem::take(&mut self.has_unshared)
     }
 
     /// Resets the count of an extent that no map page names.
@@ -86,7 +80,7 @@ impl Shares {
 
     /// Loads a page from disk.
     pub fn load(&mut self, page: u32, written: Written, body: &[u8]) {
-        self.pages.loaded(PageKind::Shares, page, written);
+        self.pages.loaded(self.kind, page, written);
         self.counts.resize(self.pages.written.len(), None);
         let mut counts = Box::new([0; PER_PAGE as usize]);
         for (count, bytes) in counts.iter_mut().zip(body[BODY_AT..].chunks_exact(2)) {
@@ -101,9 +95,9 @@ impl Shares {
         let encode = |(number, place): (u64, u8)| {
             let counts = self.counts.get(number as usize).and_then(Option::as_ref);
             let counts = counts.map(|counts| &counts[..]).unwrap_or_default();
-            (number, place, pages::encode_shares(number, checkpoint, counts))
+            (number, place, pages::encode_counts(self.kind, number, checkpoint, counts))
         };
-        self.pages.take_changed(PageKind::Shares, checkpoint).into_iter().map(encode).collect()
+        self.pages.take_changed(self.kind, checkpoint).into_iter().map(encode).collect()
     }
 }
 
@@ -113,7 +107,7 @@ mod tests {
 
     #[test]
     fn counts_survive_on_their_pages() {
-        let mut shares = Shares::default();
+        let mut shares = Shares::new(PageKind::Shares);
         let far = 3 * PER_PAGE + 5;
         shares.add(7);
         shares.add(7);
@@ -123,7 +117,7 @@ mod tests {
         assert_eq!(pages.iter().map(|p| (p.0, p.1)).collect::<Vec<_>>(), [(0, 0), (3, 0)]);
         assert_eq!(&pages[0].2[..8], b"PSSHARE1");
         assert_eq!(pages[0].2[64 + 14..][..2], [2, 0]);
-        let mut back = Shares::default();
+        let mut back = Shares::new(PageKind::Shares);
         for (number, place, bytes) in pages {
             back.load(number as u32, Written { place, checkpoint: CheckpointId(4) }, &bytes);
         }

@@ -43,7 +43,7 @@ fn each_checkpoint_takes_the_oldest_blocks_within_its_budget_and_trims_the_journ
         while b.store.chunks.backlog.blocks > 0 {
             let used = b.store.journal_fill().0;
             let requests = run_checkpoint(&mut b);
-            assert!(requests <= 115, "{requests}");
+            assert!(requests <= 120, "{requests}");
             assert!(b.store.journal_fill().0 < used);
             let waiting: Vec<_> = b.store.chunks[ChunkId(1)].overlay.numbers(0..MAX_BLOCKS).collect();
             assert!(waiting.iter().zip(0..).all(|(block, n)| *block == n * EXTENT_BLOCKS), "{waiting:?}");

@@ -53,7 +53,7 @@ fn a_clone_costs_nothing_until_it_differs_and_then_an_extent() {
     b.next += 1;
     b.store.delete(&mut b.io, Ticket(b.next), ChunkId(1));
     b.ok(b.next);
-    b.apply();
+    b.rest(5);
     assert_eq!(b.read(2, 0, 800).unwrap(), two);
     assert_eq!(used(&b), before - 1, "without the hole");
     assert!(!b.store.space.shares.any());

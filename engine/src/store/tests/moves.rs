@@ -124,6 +124,40 @@ fn the_space_of_a_deleted_snapshot_returns_also_on_a_busy_store_and_across_resta
     }
 }
 
+/// Chunks 1, 3 and 4 share the partial extents, and the snapshot that had their bases is gone.
+fn with_shared_partial_extents() -> Bench {
+    let mut b = with_partial_extents();
+    [3, 4].into_iter().for_each(|snapshot| b.snapshot(1, snapshot));
+    assert_eq!(b.list(2, 9).exclusive_bytes(), 10 * EXTENT_BYTES, "deleting it frees that much");
+    b.delete(2);
+    b
+}
+
+#[test]
+fn the_space_of_the_oldest_snapshot_returns_although_later_ones_share_the_partial_extents() {
+    let mut b = with_shared_partial_extents();
+    b.rest(20);
+    assert_eq!(b.used_extents(), 10);
+    let mut b = b.crash(1);
+    assert_eq!([3, 4].map(|chunk| b.place(chunk, 0)), [b.place(1, 0); 2]);
+    assert_changed(&mut b);
+    b.check_extents(0);
+}
+
+#[test]
+fn a_damaged_base_does_not_spoil_the_copy_that_another_chunk_reads() {
+    let mut b = with_shared_partial_extents();
+    let before = b.place(4, 0);
+    while b.place(1, 0) == before {
+        b.rest(1);
+    }
+    let mut b = b.crash(1);
+    assert_eq!(b.place(4, 0), before);
+    b.io.disk().flip_bit("shard-000/data", before.offset(7), 1);
+    b.rest(20);
+    assert_eq!((b.read(1, 7, 1).unwrap(), b.read(4, 7, 1).is_err()), (vec![1], true));
+}
+
 /// Chunk 1 is a map page of ones whose extents were written in random order.
 fn aged() -> Bench {
     let (mut b, mut random) =
@@ -167,16 +201,16 @@ fn shared_extents_stay_where_they_are() {
     assert_eq!(b.used_extents(), 32);
 }
 
-/// Both have optional moves ahead.
-fn with_optional_moves() -> [Bench; 2] {
+/// All have optional moves ahead.
+fn with_optional_moves() -> [Bench; 3] {
     let mut merging = with_partial_extents();
     merging.delete(2);
-    [aged(), merging]
+    [aged(), merging, with_shared_partial_extents()]
 }
 
 #[test]
 fn an_optional_move_survives_a_crash_at_each_step_and_writes_beside_it() {
-    for (mut b, mut random) in with_optional_moves().into_iter().zip([1, 2].map(Rng::new)) {
+    for (mut b, mut random) in with_optional_moves().into_iter().zip([1, 2, 3].map(Rng::new)) {
         let (mut expected, before) = (b.read(1, 0, PAGE_BLOCKS).unwrap(), b.place(1, 0));
         for seed in 0..400 {
             if !b.step(true) {
@@ -205,7 +239,8 @@ fn an_optional_move_does_not_replace_a_block_that_it_could_not_read_intact() {
     for is_unreadable in [false, true] {
         for mut b in with_optional_moves() {
             let (expected, before) = (b.read(1, 0, 16).unwrap(), b.place(1, 0));
-            let at = before.offset(5);
+            // A block that the move copies.
+            let at = before.offset(if b.store.space.is_shared(before.extent) { 6 } else { 5 });
             let spoil =
                 |b: &mut Bench| assert!(is_unreadable || b.io.disk().flip_bit("shard-000/data", at, 1));
             if is_unreadable {

@@ -19,7 +19,7 @@ impl Bench {
         *listing
     }
 
-    fn list(&mut self, chunk: u64, relative: u64) -> Listing {
+    pub(super) fn list(&mut self, chunk: u64, relative: u64) -> Listing {
         self.next += 1;
         self.store.list_extents(&mut self.io, Ticket(self.next), ChunkId(chunk), vec![version(relative, 0)]);
         self.listing_of(self.next)

@@ -7,7 +7,8 @@
 use super::*;
 use shards::fields::{crc_without, u64_at};
 
-const FILES: [&str; 8] = ["data", "index", "maps", "checksums", "units", "shares", "deltas", "journal"];
+const FILES: [&str; 9] =
+    ["data", "index", "maps", "checksums", "units", "shares", "bases", "deltas", "journal"];
 const PHASES: u8 = 3;
 /// The first blocks of the ranges of [`SPAN`] blocks that the workload uses in each chunk.
 const SPOTS: [u32; 2] = [0, PAGE_BLOCKS];

@@ -74,7 +74,7 @@ impl Gatherer {
                     continue;
                 }
                 Source::Overlay(Held::Journal(offset), _) => (File::Journal, offset),
-                Source::Copied(offset) => (File::Data, offset),
+                Source::Copied(offset) | Source::Filled(offset) => (File::Data, offset),
             };
             write.buffers.push(Buf::empty());
             match reads.last_mut() {
@@ -89,7 +89,7 @@ impl Gatherer {
         reads.into_iter().for_each(|read| read.start(parts));
     }
 
-    /// Returns the offset in `data` of a block that is lost.
+    /// Returns the offset in `data` of a block that is lost. [`Gatherer::take_complete`] must follow.
     pub fn on_read(
         &mut self,
         parts: &mut Parts,
@@ -121,9 +121,11 @@ impl Gatherer {
             write.buffers[read.first + n] = bytes.slice(n * BLOCK_BYTES..(n + 1) * BLOCK_BYTES);
         }
         *in_flight -= 1;
-        if *in_flight == 0 {
-            self.incomplete.remove(&read.run).expect("just seen").0.start(parts);
-        }
         Ok(lost)
+    }
+
+    /// The write that this read was for, if it has all its blocks.
+    pub fn take_complete(&mut self, read: Gather) -> Option<FileWrite> {
+        (self.incomplete[&read.run].1 == 0).then(|| self.incomplete.remove(&read.run).expect("just seen").0)
     }
 }

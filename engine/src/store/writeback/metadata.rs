@@ -44,8 +44,11 @@ impl Encoder {
         for (number, place, bytes) in space.extents.changed_pages(checkpoint) {
             self.writes.push(page_write(PageKind::Units, number, place, bytes));
         }
-        for (number, place, bytes) in space.shares.changed_pages(checkpoint) {
-            self.writes.push(page_write(PageKind::Shares, number, place, bytes));
+        for (kind, counts) in
+            [(PageKind::Shares, &mut space.shares), (PageKind::Bases, &mut space.bases.counts)]
+        {
+            let changed = counts.changed_pages(checkpoint).into_iter();
+            self.writes.extend(changed.map(|(number, place, bytes)| page_write(kind, number, place, bytes)));
         }
         scope.flushed.iter().for_each(|id| chunks.deltas.log_flushed(*id, scope.applied_before));
         let blocks = chunks.deltas.seal(&disk.config, checkpoint, scope.cut);
@@ -65,6 +68,7 @@ impl Encoder {
             sum: chunks.index.pages.sum
                 ^ space.extents.pages.sum
                 ^ space.shares.pages.sum
+                ^ space.bases.counts.pages.sum
                 ^ chunks.deltas.sum(),
             highest_deleted: chunks.highest_deleted,
         }

@@ -407,11 +407,16 @@ impl Writeback {
         let checkpoint = self.checkpoint();
         match (op, result) {
             (CheckpointOp::Gather(read), result) => {
-                let progress = checkpoint.gathered(parts, read, result);
+                let in_flight = checkpoint.in_flight;
+                let progress = checkpoint.gathered(parts, read, result)?;
+                let is_dropped = checkpoint.in_flight < in_flight;
                 if read.copies_to().is_some() {
                     self.meter.request_done(parts.io.now());
                 }
-                return progress;
+                if is_dropped {
+                    self.advance(parts, is_urgent)?;
+                }
+                return Ok(progress);
             }
             // The writes find their space as they would without it.
             (CheckpointOp::Preallocate, _) => {
@@ -589,11 +594,15 @@ impl Checkpoint {
         if let (Some(offset), Ok(bytes)) = (read.copies_to(), &result) {
             plan.moves.verify(offset, Some(bytes));
         }
-        let Some(lost) = gatherer.on_read(parts, read, result)? else { return Ok(Progress::Running) };
-        plan.moves.verify(lost, None);
-        Ok(plan
-            .owner_of(parts.chunks, lost)
-            .map_or(Progress::Running, |(chunk, block)| Progress::LostBlock(chunk, block)))
+        let lost = gatherer.on_read(parts, read, result)?;
+        lost.into_iter().for_each(|offset| plan.moves.verify(offset, None));
+        match gatherer.take_complete(read) {
+            Some(write) if plan.moves.is_spoiled_fill(write.offset) => self.in_flight -= 1,
+            Some(write) => write.start(parts),
+            None => {}
+        }
+        let lost = lost.and_then(|offset| plan.owner_of(parts.chunks, offset));
+        Ok(lost.map_or(Progress::Running, |(chunk, block)| Progress::LostBlock(chunk, block)))
     }
 
     fn plan(&mut self, parts: &mut Parts) -> Result<Step, StoreError> {

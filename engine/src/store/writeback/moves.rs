@@ -3,23 +3,24 @@
 //! | move | when | what is copied |
 //! |---|---|---|
 //! | copy on write | a small write meets a shared extent, which is never overwritten | nothing, if the extent can become partial |
-//! | merge | nobody else names either extent of a partial one | its own blocks, into its base |
+//! | merge | the base of a partial extent is an orphan | its own blocks into the base, if both are unshared; else those of the base into it |
 //! | relocation | the unshared extents of a map page are scattered | all their blocks, into one run |
 //!
 //! Invariants:
-//! - a copy goes only to blocks that the committed checkpoint does not read;
+//! - a copy goes only to blocks that the committed checkpoint does not read, or that have its verified contents already;
 //! - merges and relocations are optional: they take effect only if all their blocks were intact;
 //! - no journal record that outlives the checkpoint names an extent that is relocated.
 
+use super::plan::Source;
 use crate::store::chunks::{Chunk, Chunks, blocks_of};
 use crate::store::defrag::{self, Job, Room};
 use crate::store::pages::cache::PageId;
-use crate::store::pages::{Base, Place};
+use crate::store::pages::{Base, MapPage, Place};
 use crate::store::space::Space;
 use crate::store::{EXTENT_BLOCKS, PAGE_EXTENTS, Parts, StoreError, bits};
 use shards::journal::Position;
 use shards::sabotage::{Sabotage, on};
-use shards::sorted::SortedMap;
+use shards::sorted::{SortedMap, SortedSet};
 use wire::{BLOCK_BYTES, BlockCrc, ChunkId};
 
 /// A base must save the copy of so many blocks.
@@ -44,6 +45,8 @@ pub struct Moves {
     moves: SortedMap<ExtentId, Move>,
     /// By their new offsets in `data`: the blocks of optional moves.
     expected: SortedMap<u64, (ExtentId, BlockCrc)>,
+    /// Partial extents that get the blocks of their bases.
+    filled: SortedSet<u32>,
     /// Pages whose optional moves would fail again.
     failed: Vec<PageId>,
 }
@@ -88,43 +91,72 @@ impl Moves {
                 continue;
             };
             let Some(page) = chunk.pages.get(number) else { continue };
-            let first = number * PAGE_EXTENTS;
-            let is_still = |(nth, place): &(u32, Place)| {
-                !chunk.overlay.has_any(blocks_of(first + nth))
-                    && !place.extents().any(|at| space.is_shared(at))
-            };
-            let still: Vec<_> = page.places().filter(is_still).collect();
-            let relocates =
-                job.relocates && chunk.written_before <= cut && defrag::is_scattered(page, &still);
-            let targets = match relocates.then(|| take_whole_run(chunks, space, still.len() as u32)) {
-                Some(Some(run)) => still.iter().zip(run..).map(|(_, extent)| Some(extent)).collect(),
-                no_run => {
-                    self.failed.extend(no_run.map(|_| (id, number)));
-                    still.iter().map(|(_, place)| place.base.map(|base| base.extent)).collect::<Vec<_>>()
-                }
-            };
-            for ((nth, from), to) in still.into_iter().zip(targets) {
-                if let Some(to) = to {
-                    requests += self.add_optional((id, first + nth), chunk, from, Place::whole(to));
+            if job.relocates && chunk.written_before <= cut {
+                requests += self.relocate(chunks, space, (id, number), page);
+            }
+            for (nth, from) in page.places().map(|(nth, place)| (number * PAGE_EXTENTS + nth, place)) {
+                let is_free = !chunk.overlay.has_any(blocks_of(nth)) && !self.moves.contains_key(&(id, nth));
+                if is_free && space.has_orphan_base(from) {
+                    requests += self.merge((id, nth), chunk, space, from);
                 }
             }
         }
     }
 
-    /// Returns about how many disk requests the move takes.
-    fn add_optional(&mut self, id: ExtentId, chunk: &Chunk, from: Place, to: Place) -> u64 {
-        let copied = self.add(id, from, to, chunk.stored_blocks(id.1));
+    /// Returns about how many disk requests that takes, like [`Moves::merge`].
+    fn relocate(&mut self, chunks: &Chunks, space: &mut Space, (id, number): PageId, page: &MapPage) -> u64 {
+        let (chunk, first) = (&chunks[id], number * PAGE_EXTENTS);
+        let is_still = |(nth, place): &(u32, Place)| {
+            !chunk.overlay.has_any(blocks_of(first + nth)) && !place.extents().any(|at| space.is_shared(at))
+        };
+        let still: Vec<_> = page.places().filter(is_still).collect();
+        if !defrag::is_scattered(page, &still) {
+            return 0;
+        }
+        let Some(run) = take_whole_run(chunks, space, still.len() as u32) else {
+            self.failed.push((id, number));
+            return 0;
+        };
+        let add = |((nth, from), to)| self.add_optional((id, first + nth), chunk, from, Place::whole(to), 0);
+        still.into_iter().zip(run..).map(add).sum()
+    }
+
+    fn merge(&mut self, id: ExtentId, chunk: &Chunk, space: &Space, from: Place) -> u64 {
+        let base = from.base.expect("it is partial");
+        if !from.extents().any(|extent| space.is_shared(extent)) {
+            return self.add_optional(id, chunk, from, Place::whole(base.extent), 0);
+        }
+        // Of the chunks that share a partial extent, one copies the blocks. The others follow in a later checkpoint.
+        let there = space.bases.copied(from);
+        let is_complete = chunk.stored_blocks(id.1) & base.blocks & !there == 0;
+        match is_complete || self.filled.insert(from.extent) {
+            true => self.add_optional(id, chunk, from, Place::whole(from.extent), there),
+            false => 0,
+        }
+    }
+
+    /// The blocks in `there` are at their new place already.
+    fn add_optional(&mut self, id: ExtentId, chunk: &Chunk, from: Place, to: Place, there: u16) -> u64 {
+        let copied = self.add(id, from, to, chunk.stored_blocks(id.1) & !there);
         for block in blocks_in(id.1, copied) {
             self.expected.insert(to.offset(block), (id, chunk.crc(block)));
         }
         2 * u64::from((copied & !(copied << 1)).count_ones())
     }
 
-    /// The blocks to copy: their offsets in `data`, the new one first.
-    pub fn copies(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+    /// The blocks to copy, with their new offsets in `data`.
+    pub fn copies(&self) -> impl Iterator<Item = (u64, Source)> + '_ {
         self.moves.iter().flat_map(|(&(_, nth), Move { from, to, copied, .. })| {
-            blocks_in(nth, *copied).map(|block| (to.offset(block), from.offset(block)))
+            let source = if to.extent == from.extent { Source::Filled } else { Source::Copied };
+            blocks_in(nth, *copied).map(move |block| (to.offset(block), source(from.offset(block))))
         })
+    }
+
+    /// Whether the block at this offset belongs to a partial extent that is being filled, and must not be written.
+    pub fn is_spoiled_fill(&self, offset: u64) -> bool {
+        let is_spoiled =
+            |Move { from, to, is_cancelled, .. }: &Move| *is_cancelled && from.extent == to.extent;
+        self.expected.get(&offset).is_some_and(|(id, _)| is_spoiled(&self.moves[id]))
     }
 
     /// The extents of `data` that the moves use.
@@ -164,6 +196,9 @@ impl Moves {
                 continue;
             }
             parts.chunks.change(id).0.page(nth).set_place(nth % PAGE_EXTENTS, Some(to));
+            if to.extent == from.extent {
+                parts.space.bases.set_copied(from, parts.space.bases.copied(from) | copied);
+            }
             parts.space.moved(parts.disk, from, to)?;
             if let Some(cache) = &mut parts.disk.cache {
                 bits(copied.into()).for_each(|block| cache.forget_block(to.extent, block));

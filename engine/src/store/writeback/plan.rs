@@ -32,6 +32,8 @@ pub enum Source {
     Overlay(Held, usize),
     /// From this offset in `data`.
     Copied(u64),
+    /// The same, into a partial extent that others may read. Its run has only blocks of that extent.
+    Filled(u64),
 }
 
 /// A write to `data`: its offset and contiguous blocks.
@@ -165,15 +167,20 @@ impl<'a> Planner<'a> {
 
     pub fn finish(self) -> Plan {
         let Planner { mut plan, mut placed, space, .. } = self;
-        placed.extend(plan.moves.copies().map(|(to, from)| (to, Source::Copied(from))));
+        placed.extend(plan.moves.copies());
         plan.sparse.extend(plan.moves.new_extents().filter(|extent| space.extents.is_hole(*extent)));
         placed.sort_unstable_by_key(|(offset, _)| *offset);
         for (offset, source) in placed {
             let max =
                 if matches!(source, Source::Copied(_)) { MAX_COPYING_RUN_BLOCKS } else { MAX_RUN_BLOCKS };
+            let is_filled = |source: &Source| matches!(source, Source::Filled(_));
+            let may_join =
+                |first: &Source| offset % EXTENT_BYTES != 0 || !is_filled(first) && !is_filled(&source);
             match plan.runs.back_mut() {
                 Some((start, run))
-                    if *start + (run.len() * BLOCK_BYTES) as u64 == offset && run.len() < max =>
+                    if *start + (run.len() * BLOCK_BYTES) as u64 == offset
+                        && run.len() < max
+                        && may_join(&run[0]) =>
                 {
                     run.push(source);
                 }
@@ -235,7 +242,7 @@ impl Plan {
     pub fn next_run(&mut self, chunks: &Chunks) -> Option<Run> {
         let is_needless = |source: &Source| match *source {
             Source::Overlay(_, at) => self.blocks[at].is_in_place && self.blocks[at].is_superseded(chunks),
-            Source::Copied(_) => false,
+            Source::Copied(_) | Source::Filled(_) => false,
         };
         while self.runs.len() > 1 && self.runs[0].1.iter().all(is_needless) {
             self.runs.pop_front();
