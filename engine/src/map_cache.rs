@@ -2,7 +2,8 @@
 //! (store/pages/copy.rs). Both follow from its capacity.
 
 use crate::control::CsControl;
-use crate::store::{EXTENT_BYTES, MAP_PAGE_MEMORY, PAGE_EXTENTS};
+use crate::store::{EXTENT_BYTES, FILLED_MARK, MAP_PAGE_MEMORY, PAGE_EXTENTS};
+use shards::text::none_if_missing;
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -60,7 +61,8 @@ fn try_make_copies(dir: &Path, ssd: &Path, control: &CsControl) -> io::Result<()
     let all = copy_bytes(control.capacity_bytes).min(free / SSD_SHARE);
     let each = all / u64::from(control.shards) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
     // A new size moves all pages, which must then be copied again.
-    for path in paths().filter(|path| each > 2 * len_of(path)) {
+    for (shard, path) in (0..).zip(paths()).filter(|(_, path)| each > 2 * len_of(path)) {
+        none_if_missing(fs::remove_file(dir.join(CsControl::shard_dir(shard)).join(FILLED_MARK)))?;
         let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
         nix::fcntl::posix_fallocate(&file, 0, each as i64)?;
     }

@@ -223,10 +223,10 @@ fn has_merge(page: &MapPage, space: &Space) -> bool {
 
 /// Whether putting these places of a page into one run saves enough seeks. A hole ends a request anyway.
 pub(super) fn is_scattered(page: &MapPage, places: &[(u32, Place)]) -> bool {
-    let is_break = |[(first, before), (second, behind)]: &[(u32, Place); 2]| {
+    let is_break = |((first, before), (second, behind)): &(&(u32, Place), &(u32, Place))| {
         let is_joined =
             || page.filled_blocks(*first) >> (EXTENT_BLOCKS - 1) & page.filled_blocks(*second) == 1;
         first + 1 == *second && before.extent + 1 != behind.extent && is_joined()
     };
-    places.array_windows().filter(|pair| is_break(pair)).count() >= MIN_BREAKS
+    places.iter().zip(places.iter().skip(1)).filter(is_break).count() >= MIN_BREAKS
 }

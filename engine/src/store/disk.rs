@@ -26,6 +26,9 @@ pub(super) enum Op {
     MapPage(PageRead),
     /// A write to the copy of the map pages.
     MapCopy,
+    /// A read that fills that copy, and the write of the marker that ends this.
+    CopyFill,
+    CopyFilled,
     Punch {
         first: u32,
         count: u32,

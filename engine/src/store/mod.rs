@@ -74,6 +74,8 @@ use disk::{Disk, Op};
 pub(crate) use pages::LOST;
 use pages::PageKind;
 use pages::cache::{Loaded, PageCache, PageId, PageRead, Waiter};
+use pages::copy_fill::CopyFill;
+pub(crate) use pages::copy_fill::FILLED_MARK;
 use pages::migration::Migration;
 use pages::scrub::MetadataScrub;
 use parts::Parts;
@@ -128,6 +130,7 @@ const CLONE_TIMER: TimerId = TimerId(NAMESPACE | 7);
 const PACE_TIMER: TimerId = TimerId(NAMESPACE | 8);
 const THROTTLE_TIMER: TimerId = TimerId(NAMESPACE | 9);
 const DEFRAG_TIMER: TimerId = TimerId(NAMESPACE | 10);
+const COPY_FILL_TIMER: TimerId = TimerId(NAMESPACE | 11);
 /// The checkpoint of a pending clone begins this late, so that it serves several, and does not delay their first writes.
 const MAP_CLONES_AFTER: Duration = Duration::from_millis(200);
 /// How often to write the table of the read cache.
@@ -187,6 +190,7 @@ pub struct Store {
     leak_scan: LeakScan,
     scrub: MetadataScrub,
     migration: Migration,
+    copy_fill: CopyFill,
     level: FeatureLevel,
     /// During the present event, something has happened that may decide the writes that wait for free extents.
     space_changed: bool,
@@ -226,6 +230,7 @@ impl Store {
             leak_scan: LeakScan::default(),
             scrub: MetadataScrub::default(),
             migration: Migration::new(),
+            copy_fill: CopyFill::default(),
             level: FeatureLevel::L1,
             space_changed: false,
             outcomes,
@@ -702,6 +707,7 @@ impl Store {
             CACHE_TIMEOUT_TIMER => self.reads.time_out_cache_reads(io, &mut self.disk),
             CLONE_TIMER if !self.chunks.pending.is_empty() => self.start_checkpoint(io),
             MIGRATION_TIMER => self.migrate(io),
+            COPY_FILL_TIMER => self.copy_fill.step(parts!(self, io)),
             DEFRAG_TIMER => {
                 self.defrag.on_timer(parts!(self, io));
                 let has_job = self.room_for_job(io).is_some_and(|room| self.defrag.has_job(room));
@@ -734,6 +740,10 @@ impl Store {
             }
             Op::MapPage(read) => self.page_read(io, read, result)?,
             Op::MapCopy => self.disk.map_copy.as_mut().expect("a store keeps its copy").write_done(),
+            Op::CopyFill => {
+                self.copy_fill.on_read(parts!(self, io), result, self.writeback.meter().request_time())
+            }
+            Op::CopyFilled => {} // Without the marker, the next start fills it again.
             Op::Punch { first, count } => {
                 punch::punched(io, &self.disk, &mut self.space.extents, first, count, result);
                 self.space_changed = true;
@@ -874,6 +884,7 @@ impl Store {
         }
         punch::start(io, &self.disk, &mut self.space.extents);
         self.migrate(io);
+        self.copy_fill.start(parts!(self, io));
         if findings.needs_leak_scan() {
             self.leak_scan.start(parts!(self, io), &mut self.writeback);
         }

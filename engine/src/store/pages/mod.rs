@@ -11,6 +11,7 @@
 pub mod cache;
 pub mod checksums;
 pub mod copy;
+pub mod copy_fill;
 pub mod deltas;
 pub mod map;
 pub mod migration;

@@ -35,8 +35,13 @@ fn a_cold_read_does_not_read_maps() {
 }
 
 #[test]
-fn a_new_copy_fills_as_pages_are_read() {
+fn a_new_copy_is_filled_once_in_the_background_and_again_by_misses() {
     let mut b = restarted(false);
+    b.rest(2);
+    assert_eq!(read_all(&mut b), 0);
+    b.io.disk().poke(COPY, 0, &[0; 1 << 20]);
+    let mut b = b.crash(1);
+    b.rest(2);
     assert_eq!([read_all(&mut b), read_all(&mut b)], [PAGES, 0]);
 }
 
