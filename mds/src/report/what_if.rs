@@ -4,7 +4,7 @@
 //! A lost server never returns. One that is only down keeps its data, and is waited for until it is offline.
 
 use super::space::allocatable_bytes;
-use crate::master::placement::{self, CsView, Deviation};
+use crate::master::placement::{Availability, CsView, Deviation, Pool};
 use crate::master::servers::{Margin, Servers};
 use crate::state::{BaseRecord, ChunkView, Liveness, NO_SERVER, Refusal, State, config};
 use shards::sorted::{SortedMap, SortedSet};
@@ -45,7 +45,7 @@ enum Outlook {
 struct Planner<'a> {
     servers: Servers<'a>,
     /// With the added servers, and with what has been planned.
-    views: SortedMap<CsId, CsView>,
+    pool: Pool,
     lost: SortedSet<CsId>,
     added: SortedSet<CsId>,
     sent: SortedMap<CsId, u64>,
@@ -88,8 +88,8 @@ fn view_of_added(cs: CsId, added: &AddedServer, state: &State) -> CsView {
 
 impl<'a> Planner<'a> {
     fn new(plan: &WhatIfPlan, servers: Servers<'a>) -> Result<Planner<'a>, Refusal> {
-        let (state, mut views) = (servers.state, servers.views());
-        if let Some(unknown) = plan.lost.iter().find(|cs| !views.contains_key(cs)) {
+        let (state, real) = (servers.state, servers.pool());
+        if let Some(unknown) = plan.lost.iter().find(|cs| !real.servers().contains_key(cs)) {
             return invalid(format!("there is no CS#{unknown}: 'pstorage stat' lists the chunk servers"));
         }
         if plan.added.len() > MAX_ADDED_SERVERS || plan.added.iter().any(|added| added.total_bytes > 1 << 50)
@@ -98,12 +98,19 @@ impl<'a> Planner<'a> {
         }
         let next = state.cs_list().map(|(cs, _)| cs.0 + 1).max().unwrap_or(1);
         let added: SortedSet<CsId> = (next..).map(CsId).take(plan.added.len()).collect();
-        views
-            .extend(added.iter().zip(&plan.added).map(|(cs, added)| (*cs, view_of_added(*cs, added, state))));
+        let lost: SortedSet<CsId> = plan.lost.iter().copied().collect();
+        let old = real.entries().map(|(view, availability)| {
+            let availability = if lost.contains(&view.cs) { Availability::Gone } else { availability };
+            (view, availability)
+        });
+        let new = added
+            .iter()
+            .zip(&plan.added)
+            .map(|(cs, added)| (view_of_added(*cs, added, state), Availability::Open));
         let mut planner = Planner {
             servers,
-            views,
-            lost: plan.lost.iter().copied().collect(),
+            pool: Pool::new(old.chain(new), real.max_partners()),
+            lost,
             added,
             sent: SortedMap::new(),
             received: SortedMap::new(),
@@ -111,31 +118,9 @@ impl<'a> Planner<'a> {
             work: 0,
             seed: plan.after.0,
         };
-        plan.received.iter().for_each(|(cs, bytes)| planner.charge(*cs, *bytes));
+        plan.received.iter().for_each(|(cs, bytes)| planner.pool.charge(*cs, *bytes));
         planner.page.is_rebuild_paused = planner.is_rebuild_paused();
         Ok(planner)
-    }
-
-    fn charge(&mut self, cs: CsId, bytes: u64) {
-        self.views.entry(cs).and_modify(|view| view.free_bytes = view.free_bytes.saturating_sub(bytes));
-    }
-
-    fn is_well(&self, view: &CsView) -> bool {
-        self.outlook(view.cs) == Outlook::Up && !view.leaving && !self.servers.state.in_maintenance(view.cs)
-    }
-
-    fn replacement(
-        &mut self,
-        policy: &ReplicaPolicy,
-        _width: usize,
-        set: &[CsId],
-        barred: &[CsId],
-    ) -> Option<CsId> {
-        let is_fit =
-            |view: &&CsView| self.is_well(view) && view.room_bytes() > 0 && !barred.contains(&view.cs);
-        let candidates: Vec<&CsView> = self.views.values().filter(is_fit).collect();
-        let beside: Vec<&CsView> = set.iter().filter_map(|cs| self.views.get(cs)).collect();
-        placement::choose(&candidates, policy, 1, 1, &beside, &mut || splitmix(&mut self.seed))?.pop()
     }
 
     fn outlook(&self, cs: CsId) -> Outlook {
@@ -157,7 +142,7 @@ impl<'a> Planner<'a> {
         let is_missed =
             |view: &&CsView| !self.stays(view.cs) && !view.leaving && state.replica_count(view.cs) > 0;
         let hosts: SortedSet<[u8; 16]> =
-            self.views.values().filter(is_missed).map(|view| view.host_id).collect();
+            self.pool.servers().values().filter(is_missed).map(|view| view.host_id).collect();
         (1..hosts.len() as u64).contains(&state.config_number(config::MAX_OFFLINE_CS_HOSTS))
     }
 
@@ -270,8 +255,14 @@ impl<'a> Planner<'a> {
     ) {
         while set.len() < width {
             self.work += PLACEMENT_WORK;
-            let Some(to) = self.replacement(policy, width, set, set) else {
-                let has_other = self.views.values().any(|view| self.is_well(view) && !set.contains(&view.cs));
+            let random = &mut || splitmix(&mut self.seed);
+            let Some(to) = self.pool.replacement(policy, width, &self.pool.views(set), &|_| true, random)
+            else {
+                let has_other = self
+                    .pool
+                    .servers()
+                    .values()
+                    .any(|view| self.pool.is_well(view) && !set.contains(&view.cs));
                 let sum = if has_other {
                     &mut self.page.without_room_bytes
                 } else {
@@ -285,12 +276,12 @@ impl<'a> Planner<'a> {
         }
         while self.shared(set, policy) > 0 {
             self.work += PLACEMENT_WORK;
-            let views: Vec<&CsView> = set.iter().filter_map(|cs| self.views.get(cs)).collect();
-            let leaver = placement::surplus(&views, policy);
-            let mut moved: Vec<CsId> = set.iter().copied().filter(|cs| Some(*cs) != leaver).collect();
-            let to = self.replacement(policy, width, &moved, set);
-            moved.extend(to);
-            let Some(to) = to.filter(|_| self.shared(&moved, policy) < self.shared(set, policy)) else {
+            let random = &mut || splitmix(&mut self.seed);
+            let step = self.pool.improve(&self.pool.views(set), policy, &|_| true, random);
+            let moved: Vec<CsId> =
+                set.iter().map(|cs| step.filter(|step| step.0 == *cs).map_or(*cs, |step| step.1)).collect();
+            let Some((_, to)) = step.filter(|_| self.shared(&moved, policy) < self.shared(set, policy))
+            else {
                 self.page.sharing_chunks += 1;
                 return;
             };
@@ -300,13 +291,13 @@ impl<'a> Planner<'a> {
     }
 
     fn shared(&self, set: &[CsId], policy: &ReplicaPolicy) -> usize {
-        Deviation::of(&set.iter().filter_map(|cs| self.views.get(cs)).collect::<Vec<_>>(), policy).shared
+        Deviation::of(&self.pool.views(set), policy).shared
     }
 
     fn copy(&mut self, sources: &[CsId], to: CsId, bytes: u64) {
         sources.iter().for_each(|source| *self.sent.entry(*source).or_default() += bytes);
         *self.received.entry(to).or_default() += bytes;
-        self.charge(to, bytes);
+        self.pool.charge(to, bytes);
         self.page.copies += 1;
     }
 
@@ -314,7 +305,7 @@ impl<'a> Planner<'a> {
         let state = self.servers.state;
         let counts = |view: &&CsView| self.stays(view.cs) && !view.leaving && view.total_bytes > 0;
         let rooms: Vec<(&CsView, u64)> =
-            self.views.values().filter(counts).map(|view| (view, view.room_bytes())).collect();
+            self.pool.servers().values().filter(counts).map(|view| (view, view.room_bytes())).collect();
         self.page.allocatable_bytes = allocatable_bytes(&rooms, &state.root_policy());
         if state.config_number(config::BALANCE_MARGIN_PERCENT) == 0 {
             return;
