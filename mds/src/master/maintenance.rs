@@ -7,11 +7,12 @@
 //!   the clients were told.
 
 use super::coding::needs::unreadable_without;
+use super::dependence::{Chunks, DependenceScans};
 use super::repair::{Repair, evacuation};
 use super::servers::Servers;
 use super::sessions::Sessions;
 use crate::server::{Asker, Context};
-use crate::state::{ChunkView, Internal, Liveness, Maintenance, Refusal, no_such_mds};
+use crate::state::{Internal, Liveness, Maintenance, Refusal, no_such_mds};
 use shards::{Timestamp, plural};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -40,6 +41,7 @@ struct Evacuation {
 pub struct Evacuations {
     servers: Vec<Evacuation>,
     retry_at: Timestamp,
+    scans: DependenceScans,
 }
 
 impl Evacuations {
@@ -94,25 +96,27 @@ impl Evacuations {
         }
     }
 
+    /// Returns false if the request has to be tried again.
     pub fn on_request(
-        &self,
+        &mut self,
         asker: Asker,
         request: &MaintenanceRequest,
         servers: Servers<'_>,
         cx: &mut Context<'_>,
-    ) {
-        if let Err(Refusal { status, detail }) = self.carry_out(asker, request, servers, cx) {
+    ) -> bool {
+        self.carry_out(asker, request, servers, cx).unwrap_or_else(|Refusal { status, detail }| {
             cx.refuse(asker, status, detail);
-        }
+            true
+        })
     }
 
     fn carry_out(
-        &self,
+        &mut self,
         asker: Asker,
         request: &MaintenanceRequest,
         servers: Servers<'_>,
         cx: &mut Context<'_>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<bool, Refusal> {
         match request {
             MaintenanceRequest::List => {
                 let hosts = servers.state.maintenance().iter().map(|host| self.progress(host, cx)).collect();
@@ -120,8 +124,8 @@ impl Evacuations {
             }
             MaintenanceRequest::Check { host, mds } => {
                 let host = find_host(host, mds, servers)?;
-                let checked =
-                    HostMaintenance { risks: risks(&host, servers, cx), ..self.progress(&host, cx) };
+                let Some(risks) = self.risks(&host, servers, cx) else { return Ok(false) };
+                let checked = HostMaintenance { risks, ..self.progress(&host, cx) };
                 cx.reply(asker, &MdsReply::Maintenance(vec![checked]));
             }
             MaintenanceRequest::Start { host, mds, duration_s, force } => {
@@ -129,7 +133,8 @@ impl Evacuations {
                     return invalid(format!("maintenance lasts from 1 to {MAX_MAINTENANCE_S} seconds"));
                 }
                 let host = find_host(host, mds, servers)?;
-                let risks = if *force { Vec::new() } else { risks(&host, servers, cx) };
+                let risks = if *force { Some(Vec::new()) } else { self.risks(&host, servers, cx) };
+                let Some(risks) = risks else { return Ok(false) };
                 if !risks.is_empty() {
                     return invalid(format!(
                         "it is not safe to take {} down: {}",
@@ -160,7 +165,29 @@ impl Evacuations {
                 );
             }
         }
-        Ok(())
+        Ok(true)
+    }
+
+    /// What would stop working without this host and the others in maintenance. `None`: not all is checked yet.
+    fn risks(&mut self, host: &Maintenance, servers: Servers<'_>, cx: &Context<'_>) -> Option<Vec<String>> {
+        let (state, dependence) = (servers.state, self.scans.advance(&host.cs, servers)?);
+        let mut undecodable = Chunks::default();
+        for chunk in host.cs.iter().flat_map(|cs| unreadable_without(*cs, &host.cs, servers)) {
+            state.chunk(chunk).iter().for_each(|view| undecodable.add(view));
+        }
+        let describe = |(chunks, fate): (Chunks, &str)| {
+            Some(format!(
+                "{} {fate} (one is in {})",
+                plural(chunks.count, "chunk"),
+                state.path_of(chunks.example?)
+            ))
+        };
+        let fates = [
+            (dependence.unreadable, "would have no replica in sync"),
+            (dependence.unwritable, "would have too few replicas in sync for writes"),
+            (undecodable, "would have too few fragments to be read"),
+        ];
+        Some(fates.into_iter().filter_map(describe).chain(quorum_risk(host, cx)).collect())
     }
 
     fn progress(&self, host: &Maintenance, cx: &Context<'_>) -> HostMaintenance {
@@ -270,41 +297,6 @@ fn find_in_maintenance<'a>(named: &str, servers: Servers<'a>) -> Result<&'a Main
     let found = find_host(named, &[], servers)?;
     let host = all.iter().find(|host| host.shares_a_server_with(&found));
     host.map_or_else(|| invalid(format!("{named} is not in maintenance")), Ok)
-}
-
-/// What would stop working without this host and the others in maintenance.
-fn risks(host: &Maintenance, servers: Servers<'_>, cx: &Context<'_>) -> Vec<String> {
-    let state = servers.state;
-    let remains = |cs: &CsId| {
-        !host.cs.contains(cs) && !state.in_maintenance(*cs) && servers.liveness(*cs) == Liveness::Active
-    };
-    // Chunks that could not be read, and those that could not be written or decoded, each with the first of them.
-    let mut blocked: [(u64, Option<ChunkView>); 3] = Default::default();
-    for &cs in &host.cs {
-        for chunk in unreadable_without(cs, &host.cs, servers) {
-            let (count, example) = &mut blocked[2];
-            *count += 1;
-            *example = example.take().or_else(|| state.chunk(chunk));
-        }
-        for view in state.chunks_on(cs, ChunkId(0)).filter_map(|chunk| state.chunk(chunk)) {
-            let is_first_here = view.in_sync().find(|other| host.cs.contains(other)) == Some(cs);
-            let left = view.in_sync().filter(remains).count();
-            if is_first_here && left < usize::from(view.policy.minimum.max(1)) {
-                let (count, example) = &mut blocked[usize::from(left > 0)];
-                *count += 1;
-                example.get_or_insert(view);
-            }
-        }
-    }
-    let describe = |((count, example), fate): ((u64, Option<ChunkView>), &str)| {
-        Some(format!("{} {fate} (one is in {})", plural(count, "chunk"), state.path_of(example?.file)))
-    };
-    let fates = [
-        "would have no replica in sync",
-        "would have too few replicas in sync for writes",
-        "would have too few fragments to be read",
-    ];
-    blocked.into_iter().zip(fates).filter_map(describe).chain(quorum_risk(host, cx)).collect()
 }
 
 fn quorum_risk(host: &Maintenance, cx: &Context<'_>) -> Option<String> {

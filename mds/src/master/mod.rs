@@ -18,6 +18,7 @@ pub mod coding;
 mod complaints;
 mod cs_requests;
 mod delegations;
+mod dependence;
 mod duties;
 mod events;
 mod forks;
@@ -108,6 +109,7 @@ pub struct Master {
     repair: Repair,
     coding: coding::Coding,
     evacuations: Evacuations,
+    removals: removal::Removals,
     quorum: Quorum,
     license: LicenseWatch,
     limits: limits::LimitWatch,

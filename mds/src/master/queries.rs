@@ -138,8 +138,10 @@ impl Master {
                 return self.await_servers(read.asker, request.clone(), read.deadline, cx);
             }
             MdsRequest::MayRemoveCs { cs, force } => {
-                removal::may_remove(*cs, *force, self.registry.servers(cx))
-                    .map_or_else(MdsReply::from, |()| MdsReply::Done)
+                match self.removals.may_remove(*cs, *force, self.registry.servers(cx)) {
+                    Some(verdict) => verdict.map_or_else(MdsReply::from, |()| MdsReply::Done),
+                    None => return self.await_tick(read.asker, request.clone(), read.deadline, cx),
+                }
             }
             MdsRequest::MayRemoveMds { id } => {
                 quorum::may_remove(*id, cx).map_or_else(MdsReply::from, |()| MdsReply::Done)

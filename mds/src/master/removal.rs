@@ -1,33 +1,109 @@
 //! Removal of chunk servers: whether it is possible, its start and its end. The replicas are moved by repair
 //! ([`super::placement::Deviation`]).
 
+use super::dependence::{ABANDONED_AFTER, Chunks, Dependence, DependenceScans};
 use super::placement::{self, CsView};
 use super::repair::Repair;
 use super::servers::Servers;
 use crate::server::{Asker, Context};
-use crate::state::{ChunkView, CsRecord, Internal, Liveness, Refusal};
-use shards::plural;
+use crate::state::{ChunkView, CsRecord, Internal, Liveness, Refusal, SetAction, SetChange};
 use shards::sorted::SortedMap;
-use wire::mds_api::{FailureDomain, MdsReply, RemovalStat};
+use shards::{Timestamp, plural};
+use wire::mds_api::{MdsReply, RemovalStat};
 use wire::{ChunkId, CsId, Status};
 
-pub fn begin(asker: Asker, cs: CsId, force: bool, servers: Servers<'_>, cx: &mut Context<'_>) {
-    if let Err(Refusal { status, detail }) = may_remove(cs, force, servers) {
-        return cx.refuse(asker, status, format!("{detail}. Nothing was changed"));
-    }
-    let op = match force {
-        true => Internal::DropCs { cs, force: true },
-        false => Internal::DrainCs { cs, draining: true },
-    };
-    cx.propose_for_admin(asker, op);
+/// Replicas that one log entry takes from a server that is dropped: some ms of work.
+const DROPPED_AT_ONCE: usize = 8192;
+
+/// What requests have done so far that need several ticks.
+#[derive(Default)]
+pub struct Removals {
+    scans: DependenceScans,
+    drops: SortedMap<CsId, Dropping>,
 }
 
-pub fn may_remove(cs: CsId, force: bool, servers: Servers<'_>) -> Result<(), Refusal> {
-    match force {
-        true => can_drop(servers, cs),
-        false => can_drain(servers, cs),
-    }?;
-    super::coding::check_removal(cs, force, servers)
+/// A server that loses its replicas before it is dropped.
+#[derive(Clone, Copy)]
+struct Dropping {
+    after: ChunkId,
+    /// The last entry that was proposed.
+    index: u64,
+    tried_at: Timestamp,
+}
+
+impl Removals {
+    /// Returns false if the request has to be tried again.
+    pub fn begin(
+        &mut self,
+        asker: Asker,
+        cs: CsId,
+        force: bool,
+        servers: Servers<'_>,
+        cx: &mut Context<'_>,
+    ) -> bool {
+        self.drops.retain(|_, dropping| servers.now.since(dropping.tried_at) < ABANDONED_AFTER);
+        if !force || !self.drops.contains_key(&cs) {
+            match self.may_remove(cs, force, servers) {
+                None => return false,
+                Some(Ok(())) => {}
+                Some(Err(Refusal { status, detail })) => {
+                    cx.refuse(asker, status, format!("{detail}. Nothing was changed"));
+                    return true;
+                }
+            }
+        }
+        if force && self.drops_more(cs, servers, cx) {
+            return false;
+        }
+        let op = match force {
+            true => Internal::DropCs { cs, force: true },
+            false => Internal::DrainCs { cs, draining: true },
+        };
+        cx.propose_for_admin(asker, op);
+        true
+    }
+
+    /// `None` if the request has to be tried again.
+    pub fn may_remove(&mut self, cs: CsId, force: bool, servers: Servers<'_>) -> Option<Result<(), Refusal>> {
+        let dependence = self.scans.advance(&[cs], servers)?;
+        let verdict = match force {
+            true => can_drop(servers, cs, &dependence),
+            false => can_drain(servers, cs, &dependence),
+        };
+        Some(verdict.and_then(|()| super::coding::check_removal(cs, force, servers)))
+    }
+
+    /// Takes the next replicas from a server that has too many for one entry. Returns false once the rest is few enough.
+    fn drops_more(&mut self, cs: CsId, servers: Servers<'_>, cx: &mut Context<'_>) -> bool {
+        let (state, tried_at) = (servers.state, servers.now);
+        let known = self.drops.remove(&cs);
+        let mut dropping =
+            Dropping { tried_at, ..known.unwrap_or(Dropping { after: ChunkId(0), index: 0, tried_at }) };
+        if state.applied() >= dropping.index {
+            let chunks: Vec<ChunkId> =
+                state.chunks_on(cs, dropping.after).take(DROPPED_AT_ONCE + 1).collect();
+            // A recovery has to know that the server is lost before any of its chunks change.
+            if chunks.len() <= DROPPED_AT_ONCE || state.recovery().is_some() {
+                return false;
+            }
+            if known.is_none() {
+                // It gets no new replicas meanwhile, and is drained if the administrator goes away.
+                cx.propose_own(Internal::DrainCs { cs, draining: true });
+            }
+            let has_other = |view: &ChunkView| {
+                view.in_sync().any(|other| other != cs && servers.liveness(other) == Liveness::Active)
+            };
+            let views =
+                chunks[..DROPPED_AT_ONCE].iter().filter_map(|chunk| state.chunk(*chunk)).filter(has_other);
+            let action = || SetAction::Remove { cs, force: true };
+            let changes =
+                views.map(|view| SetChange { chunk: view.chunk, epoch: view.epoch, action: action() });
+            cx.propose_own(Internal::ChangeSets { changes: changes.collect() });
+            (dropping.after, dropping.index) = (chunks[DROPPED_AT_ONCE - 1], cx.consensus.last_index());
+        }
+        self.drops.insert(cs, dropping);
+        true
+    }
 }
 
 pub fn cancel(asker: Asker, cs: CsId, cx: &mut Context<'_>) {
@@ -69,14 +145,9 @@ pub fn drop_drained(cx: &mut Context<'_>) {
 }
 
 /// Whether every chunk has a good replica on another server that is up.
-fn can_drop(servers: Servers<'_>, cs: CsId) -> Result<(), Refusal> {
+fn can_drop(servers: Servers<'_>, cs: CsId, dependence: &Dependence) -> Result<(), Refusal> {
     is_known(servers, cs)?;
-    let is_safe = |view: &ChunkView| {
-        let mut others = view.in_sync().filter(|other| *other != cs);
-        others.any(|other| servers.liveness(other) == Liveness::Active)
-    };
-    let needs_it = |view: &ChunkView| view.in_sync().any(|other| other == cs) && !is_safe(view);
-    match needed(servers, cs, &needs_it) {
+    match described(dependence.last_up, servers) {
         None => Ok(()),
         Some((count, example)) => {
             let detail = format!(
@@ -91,11 +162,10 @@ fn can_drop(servers: Servers<'_>, cs: CsId) -> Result<(), Refusal> {
 }
 
 /// Whether everything it holds can go elsewhere.
-fn can_drain(servers: Servers<'_>, cs: CsId) -> Result<(), Refusal> {
+fn can_drain(servers: Servers<'_>, cs: CsId, dependence: &Dependence) -> Result<(), Refusal> {
     is_known(servers, cs)?;
     let is_there = servers.liveness(cs) == Liveness::Active;
-    let is_last = |view: &ChunkView| view.in_sync().all(|other| other == cs);
-    if !is_there && let Some((count, example)) = needed(servers, cs, &is_last) {
+    if !is_there && let Some((count, example)) = described(dependence.last, servers) {
         let detail = format!(
             "CS#{cs} is down and holds the only good replica of {} (one is in {example}): start it first",
             plural(count, "chunk")
@@ -104,7 +174,7 @@ fn can_drain(servers: Servers<'_>, cs: CsId) -> Result<(), Refusal> {
     }
     let others: Vec<CsView> = servers.candidates().into_iter().filter(|v| v.cs != cs).collect();
     has_room(servers, cs, &others)?;
-    has_domains(servers, cs, &others)
+    has_domains(servers, cs, &others, dependence)
 }
 
 fn is_known(servers: Servers<'_>, cs: CsId) -> Result<(), Refusal> {
@@ -116,12 +186,9 @@ fn is_known(servers: Servers<'_>, cs: CsId) -> Result<(), Refusal> {
     Err(Refusal { status: Status::NotFound, detail })
 }
 
-/// How many chunks of the server match, and the path of one of them.
-fn needed(servers: Servers<'_>, cs: CsId, is_so: &dyn Fn(&ChunkView) -> bool) -> Option<(usize, String)> {
-    let chunks = servers.state.chunks_on(cs, ChunkId(0)).filter_map(|c| servers.state.chunk(c));
-    let mut such = chunks.filter(is_so);
-    let first = such.next()?;
-    Some((1 + such.count(), servers.state.path_of(first.file)))
+/// How many chunks there are, if any, and the path of one of them.
+fn described(chunks: Chunks, servers: Servers<'_>) -> Option<(u64, String)> {
+    chunks.example.map(|file| (chunks.count, servers.state.path_of(file)))
 }
 
 fn has_room(servers: Servers<'_>, cs: CsId, others: &[CsView]) -> Result<(), Refusal> {
@@ -159,15 +226,16 @@ fn bytes_to_move(servers: Servers<'_>, cs: CsId) -> (u64, u64) {
 }
 
 /// Whether the others are in as many failure domains as its chunks need, or at least as many as there are now.
-fn has_domains(servers: Servers<'_>, cs: CsId, others: &[CsView]) -> Result<(), Refusal> {
+fn has_domains(
+    servers: Servers<'_>,
+    cs: CsId,
+    others: &[CsView],
+    dependence: &Dependence,
+) -> Result<(), Refusal> {
     let views = servers.views();
     let Some(own) = views.get(&cs) else { return Ok(()) };
     let with_it: Vec<CsView> = others.iter().chain([own]).cloned().collect();
-    let mut seen: SortedMap<(FailureDomain, u8), u64> = SortedMap::new();
-    for view in servers.state.chunks_on(cs, ChunkId(0)).filter_map(|c| servers.state.chunk(c)) {
-        *seen.entry((view.policy.domain, view.policy.normal)).or_default() += 1;
-    }
-    for ((domain, normal), chunks) in seen {
+    for (&(domain, normal), &chunks) in &dependence.policies {
         let needed = usize::from(normal);
         let (without, with) = (placement::domains(others, domain), placement::domains(&with_it, domain));
         let name = domain.to_string();

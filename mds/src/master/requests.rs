@@ -20,8 +20,8 @@ use wire::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, Status
 const SECOND_LOOK: Duration = Duration::from_millis(30);
 /// How long a request to open a file for writing waits for clients that only read it.
 const MAKE_WAY: Duration = Duration::from_millis(200);
-/// A request waits however long its tree takes to measure. This only limits its other waits afterwards.
-const MEASURING: Duration = Duration::from_secs(10);
+/// A request whose work takes several ticks waits until that is done. This only limits its other waits.
+const LONG_WORK: Duration = Duration::from_secs(10);
 /// Chunks in one Map, Allocate or ListChunks.
 pub(super) const MAX_CHUNKS: u32 = 4096;
 const SET_GROUP_ID: u32 = 0o2000;
@@ -46,7 +46,7 @@ impl Master {
             return;
         }
         if !self.limits.measure(&request, cx.state, cx.now()) {
-            return self.waiting.park(asker, request, deadline, MEASURING, None, cx);
+            return self.await_tick(asker, request, deadline, cx);
         }
         let needs_servers =
             matches!(&request, MdsRequest::Properties(set) if super::properties::sets_encoding(set));
@@ -111,10 +111,14 @@ impl Master {
                 self.await_servers(asker, request, deadline, cx);
             }
             MdsRequest::RemoveCs { cs, force } => {
-                removal::begin(asker, cs, force, self.registry.servers(cx), cx)
+                if !self.removals.begin(asker, cs, force, self.registry.servers(cx), cx) {
+                    self.await_tick(asker, request, deadline, cx);
+                }
             }
-            MdsRequest::Maintenance(request) => {
-                self.evacuations.on_request(asker, &request, self.registry.servers(cx), cx)
+            MdsRequest::Maintenance(ref asked) => {
+                if !self.evacuations.on_request(asker, asked, self.registry.servers(cx), cx) {
+                    self.await_tick(asker, request, deadline, cx);
+                }
             }
             MdsRequest::CancelRemoval { cs } => removal::cancel(asker, cs, cx),
             MdsRequest::TakeOut { node } if cx.refuses(asker, nodes::may_take_out(asker.conn, node, cx)) => {}
@@ -310,6 +314,17 @@ impl Master {
         cx: &Context<'_>,
     ) {
         self.waiting.park(asker, request, deadline, self.registry.grace, None, cx);
+    }
+
+    /// A request has done a part of its work, and goes on at the next tick.
+    pub(super) fn await_tick(
+        &mut self,
+        asker: Asker,
+        request: MdsRequest,
+        deadline: Deadline,
+        cx: &Context<'_>,
+    ) {
+        self.waiting.park(asker, request, deadline, LONG_WORK, None, cx);
     }
 
     /// Retries requests that wait: after a chunk server came or went, and periodically.

@@ -55,6 +55,8 @@ pub(super) struct Data {
     /// The files that have a writer generation.
     pub owners: CowMap<FileId, super::owners::OwnerRecord>,
     pub trash: super::trash::Trash,
+    /// Deleted files that still have chunks (reclaim.rs).
+    pub reclaiming: CowSet<FileId>,
     pub events: CowMap<u64, Event>,
     /// Journal positions of chunk servers: batches on stable storage, as last recorded.
     pub journals: CowMap<(CsId, ShardIndex), u64>,

@@ -31,11 +31,15 @@ fn gone(file: FileId) -> String {
 
 impl State {
     pub(super) fn inode(&self, file: FileId) -> Result<&Inode, Refusal> {
-        self.data.inodes.get(file).ok_or_else(|| Refusal { status: Status::NotFound, detail: gone(file) })
+        let inode =
+            self.data.inodes.get(file).filter(|i| i.parent != FileId(0) || !self.is_being_reclaimed(file));
+        inode.ok_or_else(|| Refusal { status: Status::NotFound, detail: gone(file) })
     }
 
     pub(super) fn inode_mut(&mut self, file: FileId) -> Result<&mut Inode, Refusal> {
-        self.data.inodes.get_mut(file).ok_or_else(|| Refusal { status: Status::NotFound, detail: gone(file) })
+        let is_reclaimed = self.is_being_reclaimed(file);
+        let inode = self.data.inodes.get_mut(file).filter(|_| !is_reclaimed);
+        inode.ok_or_else(|| Refusal { status: Status::NotFound, detail: gone(file) })
     }
 
     pub fn is_directory(&self, file: FileId) -> bool {
@@ -459,8 +463,11 @@ impl State {
         if !unused || file == ROOT || self.data.holders.contains_key(&file) || self.is_in_trash(file) {
             return;
         }
-        self.forget_properties(file);
         self.end_generation(file);
+        if self.reclaims_later(file) {
+            return;
+        }
+        self.forget_properties(file);
         self.data.frozen.origins.remove(&file);
         self.data.frozen.of_tenants.remove(&file);
         self.data.flags.remove(&file);

@@ -73,7 +73,7 @@ wire::variant_levels! {
         L3: Maintenance, Recoveries, ChangedFiles, Rights;
         L4: Properties, Frozen(inner), Holders, Trash, Families, FamiliesFrom, Links, Flags;
         L5: Coded(inner);
-        L7: Owners, TenantSnapshots, Rollback(inner);
+        L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming;
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }

@@ -18,6 +18,7 @@
 //! | `posix`, `links`, `acl`, `immutable`, `ranges` | hard links, ACLs, `chattr +i`, ranges that files share |
 //! | `owners` | writer generations, and reservations for a handover |
 //! | `recovery` | the state after a disaster |
+//! | `reclaim` | large files that are being deleted |
 //! | `trash` | removed files that are kept for a time |
 //! | `properties`, `quotas` | attributes that are inherited from above; what directories with a quota use |
 //! | `tenants` | what a confined node's commands keep of the administrator's attributes |
@@ -54,6 +55,7 @@ mod posix;
 mod properties;
 mod quotas;
 mod ranges;
+mod reclaim;
 mod recovery;
 mod redundancy;
 mod rights;

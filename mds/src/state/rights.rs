@@ -204,7 +204,8 @@ impl State {
 
     /// Whether there was such a file once. Its id is never given again.
     pub fn was_deleted(&self, file: FileId) -> bool {
-        file.0 < self.data.counters.next_file && !self.data.inodes.contains(file)
+        file.0 < self.data.counters.next_file
+            && (!self.data.inodes.contains(file) || self.is_being_reclaimed(file))
     }
 
     /// Whether there was such a session once, or it is that of commands, which have none.

@@ -62,6 +62,17 @@ impl Runs {
         self.all().iter().map(|run| u64::from(run.count)).sum()
     }
 
+    /// The place of the first of the last `count` chunks.
+    pub fn start_of_last(&self, mut count: u64) -> u32 {
+        for run in self.all().iter().rev() {
+            match count.checked_sub(run.count.into()).filter(|rest| *rest > 0) {
+                Some(rest) => count = rest,
+                None => return (run.end() - count) as u32,
+            }
+        }
+        0
+    }
+
     pub fn is_empty(&self) -> bool {
         self.all().is_empty()
     }

@@ -76,6 +76,7 @@ pub(super) enum Block {
     Owners(Vec<(FileId, super::owners::OwnerRecord)>),
     TenantSnapshots(Vec<FileId>),
     Rollback(Box<MergeRows>),
+    Reclaiming(Vec<FileId>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -125,6 +126,7 @@ impl StateWriter {
             held_files: _,
             owners,
             trash,
+            reclaiming,
             events,
             journals,
             links,
@@ -204,6 +206,7 @@ impl StateWriter {
                 |rows| Block::Coded(Box::new(CodedRows::Outgrown(rows))),
             ),
             of_set(frozen.of_tenants, Block::TenantSnapshots),
+            of_set(reclaiming, Block::Reclaiming),
             of_rollback(frozen.merge),
             of_set(sharers, Block::Sharers),
             of_map(forks, ROWS, |to, fork| (*to, fork.clone()), Block::Forks),
@@ -376,6 +379,7 @@ impl StateReader {
             Block::HadInSync(rows) => data.had_in_sync.extend(rows),
             Block::PendingDeletes(rows) => data.pending_deletes.extend(rows),
             Block::Frozen(rows) => data.frozen.take(*rows),
+            Block::Reclaiming(rows) => data.reclaiming.extend(rows),
             Block::TenantSnapshots(rows) => data.frozen.of_tenants.extend(rows),
             Block::Rollback(rows) => Merge::take_rows(&mut data.frozen.merge, *rows)?,
             Block::Coded(rows) => data.coded.take(*rows),

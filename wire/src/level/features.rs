@@ -44,6 +44,7 @@ features! {
     L7 PartialExtents "copying single blocks on write";
     L7 ServerHeartbeats "one heartbeat for all shards of a server";
     L7 SharedCapacity "a shard that holds more than its share of the capacity";
+    L7 SteppedDeletions "deleting a large file in several log entries";
     L7 SteppedRollbacks "rolling back or discarding a tree in several log entries";
     L7 Tenants "telling a tenant's snapshots and attributes from the administrator's";
     L7 Copysets "limiting the partners of a chunk server";

@@ -99,7 +99,7 @@ impl State {
 
     /// Whether a [`super::FrozenOp::Step`] has anything to do.
     pub fn snapshots_need_step(&self) -> bool {
-        self.is_walking_tree() || self.is_deleting_snapshots()
+        self.is_walking_tree() || self.is_deleting_snapshots() || self.has_files_to_reclaim()
     }
 
     pub(super) fn begin_snapshot(

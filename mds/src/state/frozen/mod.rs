@@ -50,7 +50,7 @@ pub enum FrozenOp {
     /// Refused unless all writers have settled. Until the snapshot is whole, the master lets no other file of the source
     /// change.
     Create(NewSnapshot),
-    /// Goes on with the rollback or the snapshot that is in progress, or else with the trees that are being deleted.
+    /// Goes on with the rollback or the snapshot that is in progress, or else with the trees and files that are being deleted.
     Step,
     /// In one entry, however large the tree is.
     Rollback {
@@ -189,6 +189,9 @@ impl State {
             }
             FrozenOp::Step if self.being_rolled_back().is_some() => {
                 self.step_rollback(ROLLBACK_STEP, effects)
+            }
+            FrozenOp::Step if !self.is_walking_tree() && !self.is_deleting_snapshots() => {
+                self.reclaim_step(effects)
             }
             FrozenOp::Step => self.step_snapshots(Stride::Full, now, effects),
             FrozenOp::Rollback { file, to } => {

@@ -500,6 +500,7 @@ fn state_at_level_7() -> State {
     let mut state = state_at_level_5();
     state.raise_level(9, FeatureLevel::L7, wire::ClusterId([5; 16]), &mut Vec::new());
     super::owners::add_records(&mut state);
+    state.data.reclaiming.extend([FileId(23), FileId(24)]);
     state.data.frozen.of_tenants.extend([FileId(21), FileId(22)]);
     state.data.frozen.merge = crate::state::frozen::Merge::samples().into_iter().next();
     state
@@ -526,7 +527,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Links | Flags
         | Coded
         | Owners
-        | TenantSnapshots | Rollback
+        | TenantSnapshots | Rollback | Reclaiming
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

@@ -1,4 +1,4 @@
-//! Rollbacks and discards that take several log entries.
+//! Rollbacks and deletions that take several log entries.
 
 use super::frozen::{DONE, ME, id_of};
 use super::*;
@@ -201,4 +201,25 @@ fn a_large_staging_directory_loses_its_name_at_once_and_is_deleted_in_steps_with
     b.finish_steps();
     assert_eq!((b.state.file_count(), b.state.chunk_count()), (files, 0));
     assert!(b.state.data.frozen.taken.is_empty() && b.state.data.names.is_empty());
+}
+
+#[test]
+fn a_large_file_is_gone_at_once_and_gives_its_chunks_up_in_steps() {
+    let mut b = Bench::at_newest_level();
+    let (file, lease) = b.file("large");
+    for first in (0..10).map(|run| run * 2000) {
+        let placements =
+            (first..first + 1000).map(|index| Placement { index, replicas: vec![CsId(1)] }).collect();
+        b.ask(ME, Op::Allocate { file, lease, first, count: 1000, placements });
+    }
+    b.release(ME, file, lease, Some(1 << 50));
+    b.clone_file(file, "clone");
+    b.remove_path("/large");
+    assert_eq!(status(&b.open(ME, file, LeaseMode::Read)), Status::NotFound);
+    assert_eq!((b.finish_steps(), b.state.chunk_count(), b.state.sharer_count()), (2, 10_000, 0));
+    b.remove_path("/clone");
+    b.frozen(FrozenOp::Step);
+    assert_eq!(b.state.chunk_count(), 10_000 - 4096);
+    b.finish_steps();
+    assert_eq!((b.state.chunk_count(), b.state.file_count(), b.state.deleting()), (0, 1, 10_000));
 }
