@@ -10,13 +10,17 @@ use wire::mds_api::MdsReply;
 use wire::recovery::{Binding, InventoryPage, Roster};
 use wire::{ChunkId, CsId, Feature, FileId, LeaseId, Status};
 
+/// A broadcast of the roster sends so many ids at a time, which are 1 MB. Among 3,000 servers of four shards it has 144 MB.
+const MAX_ROSTER_IDS: usize = 250_000;
+
 #[derive(Default)]
 pub struct Recovery {
     backups: Backups,
     /// While a recovery is open.
     survey: Option<Survey>,
-    /// The roster that all registered shards were sent.
+    /// The roster with which the last broadcast began, and the shards that it has yet to reach.
     told: Roster,
+    untold: Vec<ConnId>,
 }
 
 impl Recovery {
@@ -39,8 +43,8 @@ impl Recovery {
         }
     }
 
-    /// Sends the roster to a shard that has just registered, with its newest bindings, or else to all if it has changed. So
-    /// servers that join together cost one broadcast, which is 144 MB among 3,000 servers of four shards.
+    /// Sends the roster to a shard that has just registered, with its newest bindings, or else goes on to broadcast it if
+    /// it has changed.
     ///
     /// A recovered master's roster would pass for a complete one, so it first learns what the shards have recorded.
     pub fn tell_roster(&mut self, newcomer: Option<ConnId>, registry: &CsRegistry, cx: &mut Context<'_>) {
@@ -56,10 +60,16 @@ impl Recovery {
         }
         let roster = recovery::roster(cx.state);
         if let Some(conn) = newcomer {
-            cx.command_cs(conn, &CsCommand::Roster(Box::new(roster)));
-        } else if roster != self.told {
-            self.told = roster.clone();
-            cx.command_all(&mut registry.conns(), &CsCommand::Roster(Box::new(roster)));
+            return cx.command_cs(conn, &CsCommand::Roster(Box::new(roster)));
+        }
+        if self.untold.is_empty() && roster != self.told {
+            (self.told, self.untold) = (roster.clone(), registry.conns().collect());
+        }
+        if !self.untold.is_empty() {
+            let count = MAX_ROSTER_IDS.div_ceil(1 + roster.servers.len() + roster.removed.len());
+            let next = self.untold.drain(..count.min(self.untold.len()));
+            let mut registered = next.filter(|conn| registry.shard_at(*conn).is_some());
+            cx.command_all(&mut registered, &CsCommand::Roster(Box::new(roster)));
         }
     }
 
