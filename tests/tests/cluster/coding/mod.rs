@@ -198,6 +198,8 @@ fn clones_and_snapshots_share_a_base_and_overwriting_thaws_it() {
     // Surveys are now 5 s apart, so the first one of the fork comes after all its writes.
     c.admin(&["set-config", "mds.encode.after=20"]);
     std::thread::sleep(Duration::from_millis(1200));
+    // A clone with three replicas would ask for more than 2+1 gives.
+    c.admin(&["set-attr", "-p", "/image", "replicas=2"]);
     c.admin(&["clone", "-p", "/image", "/clone"]);
     let mut clone =
         Image { file: client.open("/clone", LeaseMode::Write).expect("opened"), model: image.model.clone() };
