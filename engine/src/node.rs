@@ -237,6 +237,8 @@ struct Session {
     /// When this shard sends its own heartbeat, unless the master vouches for it by then.
     heartbeat_at: Timestamp,
     heartbeats_sent: u64,
+    /// When shard 0 reports the host's clock next.
+    clock_at: Timestamp,
     /// The request id of the last command, and the CRC of the last settings.
     last_command: u64,
     settings_crc: u32,

@@ -446,6 +446,13 @@ impl MdsLink {
         }
     }
 
+    /// The clock of the master that has answered last, in milliseconds since 1970.
+    pub fn master_time_ms(&mut self) -> Outcome<u64> {
+        let master = self.master.as_ref().map(|line| line.addr).ok_or("no master has answered")?;
+        let answer = self.ask_shard(master, &Frame::bare(Head::new(Kind::Identify, 1)))?;
+        wire::decode!(wire::identity::Identity, &answer.meta).map(|identity| identity.time_ms)
+    }
+
     /// Asks a shard of a chunk server. The connection is kept for the next question.
     pub fn ask_shard(&mut self, addr: SocketAddr, frame: &Frame) -> Outcome<Frame> {
         let at = |why: String| format!("{addr}: {why}");

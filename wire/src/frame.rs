@@ -133,6 +133,8 @@ pub enum Kind {
     Raft = 80, RaftSnapshot = 81, RaftSnapshotDone = 82, RaftSnapshotTaken = 83,
     /// To the master: the [`crate::MdsId`]s of the servers to which the sender has no connection. Level 3.
     PeersDown = 88,
+    /// Any server to a metadata server: its wall clock ([`crate::identity::clock_report`]). Level 7.
+    Clock = 96,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -218,10 +218,10 @@ mod tests {
         use Kind::*;
         let of_all = [Ping, Pong, Identify, Refused, MdsRequest];
         let of_client = [Read, Write, Discard];
-        let of_mds = [Raft, RaftSnapshot, RaftSnapshotDone, RaftSnapshotTaken, PeersDown];
+        let of_mds = [Raft, RaftSnapshot, RaftSnapshotDone, RaftSnapshotTaken, PeersDown, Clock];
         let of_peer =
             [Sums, Forward, ForwardDiscard, Prepare, CommitNote, Pass, Stamp, Fetch, Share, PutFragment];
-        let of_cs = [&of_client[..], &of_peer, &[CsRequest, ClusterStamp]].concat();
+        let of_cs = [&of_client[..], &of_peer, &[CsRequest, ClusterStamp, Clock]].concat();
         // Relay is in no list: this one names no session.
         for (rights, allowed) in [
             (TENANT, &of_client[..]),

@@ -9,6 +9,7 @@ use wire::coding::CodingReport;
 use wire::cs_api::{ChunkReport, ChunkSet, CsCommand, CsReply, CsRequest, ShardHeartbeat};
 use wire::dialer::{Callee, Dialed};
 use wire::hello::Rules;
+use wire::identity::{CLOCK_EVERY, clock_report};
 use wire::mds_api::mds_to_try;
 use wire::{ChunkId, Feature, Frame, Head, Kind, Status, decode, encode};
 
@@ -54,6 +55,7 @@ impl CsShard {
                 if now >= self.session.heartbeat_at {
                     self.heartbeat(io);
                 }
+                self.report_clock(io);
             } else if dialer.is_open() && self.session.asked_at.is_empty() && now >= self.session.retry_at {
                 self.register(io);
             }
@@ -123,6 +125,14 @@ impl CsShard {
         let request = CsRequest::Heartbeat { space, load, generation };
         self.send_mds(io, 0, &request);
         self.tell_journal(io);
+    }
+
+    fn report_clock(&mut self, io: &mut dyn Io) {
+        let is_due = self.config.shard.0 == 0 && io.now() >= self.session.clock_at;
+        if let Some(conn) = self.session.conn().filter(|_| is_due && self.level.has(Feature::ClockReports)) {
+            self.session.clock_at = io.now().after(CLOCK_EVERY);
+            io.send(conn, clock_report(io.wall_ms()).into_raw());
+        }
     }
 
     /// Tells the metadata server the journal position, if it has changed.

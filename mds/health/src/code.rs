@@ -106,6 +106,8 @@ codes! {
         "run backup-metadata, and enable its timer; mds.backup.max_age=0 turns this check off";
     MirrorLagging "MIRROR_LAGGING" Warning
         "check that 'mirror run' is running and reaches both clusters, or raise its --limit; 'mirror forget' ends a mirror";
+    ClockSkew "CLOCK_SKEW" Warning
+        "run a time service with several sources on these hosts; 'pstorage doctor' checks it";
     MixedVersions "MIXED_VERSIONS" Warning
         "finish the upgrade, one host after the other; 'pstorage upgrade' lists all programs";
     HostInMaintenance "HOST_IN_MAINTENANCE" Warning

@@ -51,12 +51,22 @@ pub struct Facts {
     pub backup: Option<Backup>,
     /// Mirrors whose copies are older than they may be: the path, if it may be shown, and the lag.
     pub late_mirrors: Vec<(String, Duration)>,
+    /// Servers whose clocks disagree with most others, and how many milliseconds they are ahead.
+    pub skewed_clocks: Vec<(ClockOwner, i64)>,
+    /// The master's clock was set forward by this much, and the trash keeps what has expired by the new time.
+    pub clock_step_ms: Option<i64>,
     /// A recovered master does not serve clients yet, or does not know where some chunks are.
     pub recovery_waits: bool,
     pub versions: Option<Versions>,
     /// Names of the hosts in maintenance.
     pub maintenance: Vec<String>,
     pub mds_in_maintenance: Vec<MdsId>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum ClockOwner {
+    Mds(MdsId),
+    Cs(CsId),
 }
 
 #[derive(Clone, Copy, Debug)]

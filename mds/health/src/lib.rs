@@ -13,7 +13,7 @@ mod policy;
 mod rules;
 
 pub use code::Code;
-pub use facts::{Backup, Facts, Placed};
+pub use facts::{Backup, ClockOwner, Facts, Placed};
 pub use journal::Journal;
 pub use policy::{why_uncodable, why_unmet};
 pub use rules::{MAX_NAMED, access_denied, judge, without_master};

@@ -1,7 +1,7 @@
 //! The rules that raise conditions, and the words for their causes.
 
 use crate::policy::{attributes, why_uncodable, why_unmet};
-use crate::{Code, Facts};
+use crate::{ClockOwner, Code, Facts};
 use base::plural;
 use host::output::one_line;
 use std::collections::HashMap;
@@ -43,6 +43,7 @@ pub fn judge(stat: &ClusterStat, facts: &Facts) -> Health {
     }
     rules.waiting_files();
     rules.upkeep();
+    rules.clocks();
     let mut conditions = rules.raised;
     conditions.sort_by_key(|condition| std::cmp::Reverse(condition.severity));
     let status = match &conditions[..] {
@@ -300,6 +301,29 @@ impl Rules<'_> {
         self.raise_for(Code::IoWaiting, "requests wait: ", files);
     }
 
+    fn clocks(&mut self) {
+        let skewed = |&(owner, ahead_ms): &(ClockOwner, i64)| {
+            let server = match owner {
+                ClockOwner::Mds(id) => self.mds(id),
+                ClockOwner::Cs(id) => self.cs(id),
+            };
+            let time = rounded(Duration::from_millis(ahead_ms.unsigned_abs()));
+            format!("{server} is {time} {}", if ahead_ms > 0 { "ahead" } else { "behind" })
+        };
+        let skewed: Vec<String> = self.facts.skewed_clocks.iter().map(skewed).collect();
+        match self.facts.clock_step_ms.filter(|_| skewed.is_empty()) {
+            Some(step_ms) => {
+                let step = rounded(Duration::from_millis(step_ms.unsigned_abs()));
+                let cause =
+                    format!("the master's clock was set forward by {step}: the trash ignores that for a day");
+                self.raise(Code::ClockSkew, &cause);
+            }
+            None => {
+                self.raise_for(Code::ClockSkew, "clocks differ from those of the other servers: ", skewed)
+            }
+        }
+    }
+
     fn upkeep(&mut self) {
         let (license, facts) = (&self.stat.license, self.facts);
         match license.split(' ').next() {
@@ -317,11 +341,7 @@ impl Rules<'_> {
             self.raise(Code::BackupOverdue, &cause);
         }
         if !facts.late_mirrors.is_empty() {
-            let late = |(path, lag): &(String, Duration)| match lag.as_secs() {
-                seconds @ ..120 => format!("{path} by {}", plural(seconds, "second")),
-                seconds @ ..7200 => format!("{path} by {}", plural(seconds / 60, "minute")),
-                _ => format!("{path} by {}", hours(*lag)),
-            };
+            let late = |(path, lag): &(String, Duration)| format!("{path} by {}", rounded(*lag));
             let cause = format!("the mirror lags: {}", listed(facts.late_mirrors.iter().map(late).collect()));
             self.raise(Code::MirrorLagging, &cause);
         }
@@ -346,6 +366,14 @@ impl Rules<'_> {
 
 fn name(cs: &CsInfo) -> String {
     format!("CS#{} ({})", cs.cs, cs.host)
+}
+
+fn rounded(time: Duration) -> String {
+    match time.as_secs() {
+        seconds @ ..120 => plural(seconds, "second"),
+        seconds @ ..7200 => plural(seconds / 60, "minute"),
+        _ => hours(time),
+    }
 }
 
 fn hours(time: Duration) -> String {

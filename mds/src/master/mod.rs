@@ -51,7 +51,7 @@ pub mod sessions;
 pub mod sets;
 pub mod tenants;
 mod topology;
-mod trash;
+pub mod trash;
 mod tree_sizes;
 mod turns;
 pub mod upgrade;

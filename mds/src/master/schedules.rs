@@ -1,13 +1,13 @@
 //! Takes the snapshots that `snapshot-schedule` asks for, and deletes those beyond its counts.
 //!
 //! All that matters is in the state, so a new master goes on where the last one stopped. A rule deletes only by count, never
-//! by age: while no snapshot can be taken, or the clock is wrong, the old ones stay.
+//! by age: while no snapshot can be taken, the old ones stay. One that a clock has asked for before its time does not count.
 
 use super::Master;
 use super::events::COMPLAIN_AGAIN;
 use super::freezes::propose;
 use super::tenants::check_within_quota;
-use crate::server::Context;
+use crate::server::{Context, MAX_SKEW_MS};
 use crate::state::{FrozenOp, NewSnapshot};
 use shards::Timestamp;
 use std::time::Duration;
@@ -33,11 +33,13 @@ impl Master {
         if state.recovery().is_some() || self.registry.is_old_copy() {
             return;
         }
+        let passed_ms = cx.earliest_ms() + MAX_SKEW_MS as u64;
         self.schedules.failed.retain(|(_, at)| now.since(*at) < RETRY_AFTER);
         for (owner, text) in state.files_with_property(SNAPSHOT_SCHEDULE) {
             for rule in rules(text).unwrap_or_default() {
                 let own = || state.snapshots_of(owner).iter().filter(|taken| taken.every_s == rule.every_s);
-                if let Some(oldest) = own().next().filter(|_| own().count() as u64 > rule.keep) {
+                let counted = own().filter(|taken| taken.created_ms <= passed_ms).count() as u64;
+                if let Some(oldest) = own().next().filter(|_| counted > rule.keep) {
                     propose(FrozenOp::Delete { file: owner, id: oldest.id }, cx);
                 }
                 let is_due =

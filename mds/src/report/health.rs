@@ -5,7 +5,7 @@ use super::Report;
 use super::counting::{Affected, Counts};
 use crate::master::upgrade;
 use crate::state::config;
-use health::{Backup, Facts, Placed};
+use health::{Backup, ClockOwner, Facts, Placed};
 use std::time::Duration;
 use wire::coding::Encoding;
 use wire::mds_api::{ClusterStat, FailureDomain, Health};
@@ -51,6 +51,8 @@ impl Report<'_, '_> {
             repair_loops: watch.loops.found(),
             backup: self.backup(),
             late_mirrors: self.late_mirrors(shows_paths),
+            skewed_clocks: cx.clocks.skewed(ClockOwner::Mds(cx.me)),
+            clock_step_ms: cx.clocks.step_ms().filter(|_| self.clock_keeps_trash()),
             recovery_waits: cx.state.recovery().is_some_and(|open| {
                 !open.is_serving || open.waiting_chunks > 0 || cx.state.chunks_without_base().next().is_some()
             }),
@@ -81,6 +83,11 @@ impl Report<'_, '_> {
             }
         }
         found
+    }
+
+    fn clock_keeps_trash(&self) -> bool {
+        let state = self.cx.state;
+        state.has_expired_trash(self.cx.wall_ms()) && !state.has_expired_trash(self.cx.earliest_ms())
     }
 
     fn late_mirrors(&self, shows_paths: bool) -> Vec<(String, Duration)> {

@@ -1,5 +1,6 @@
 //! What a server lends to its master for one call: the state to read, raft to propose to, the network to answer on.
 
+use super::clocks::Clocks;
 use super::members;
 use super::proposals::{Proposals, Waiter};
 use super::times::Times;
@@ -30,6 +31,7 @@ pub struct Context<'a> {
     pub removed: &'a SortedSet<MdsId>,
     /// What this server uses.
     pub load: MdsLoad,
+    pub clocks: &'a Clocks,
     pub consensus: &'a mut Consensus,
     pub proposals: &'a mut Proposals,
     pub net: &'a mut Net,
@@ -44,6 +46,16 @@ impl Context<'_> {
 
     pub fn wall_ms(&self) -> u64 {
         self.io.wall_ms()
+    }
+
+    /// The time that has surely passed, whichever clock is wrong. Data is deleted by this.
+    pub fn earliest_ms(&self) -> u64 {
+        self.clocks.span_ms(self.wall_ms(), self.now()).0
+    }
+
+    /// The latest time that it may be. A retention begins at this.
+    pub fn latest_ms(&self) -> u64 {
+        self.clocks.span_ms(self.wall_ms(), self.now()).1
     }
 
     pub fn encrypts(&self) -> bool {
@@ -76,7 +88,8 @@ impl Context<'_> {
     /// Proposes a command; `waiter` is answered when it is applied. Returns the waiter if raft refuses the proposal.
     pub fn propose(&mut self, command: &Command, waiter: Waiter) -> Result<(), Waiter> {
         assert!(command.fits(self.state.level()), "{command:?} at feature level {}", self.state.level());
-        match self.consensus.propose(command.encode()) {
+        let corrected = crate::master::trash::with_safe_time(command, self);
+        match self.consensus.propose(corrected.as_ref().unwrap_or(command).encode()) {
             Some(at) => {
                 self.proposals.insert(at, waiter);
                 Ok(())

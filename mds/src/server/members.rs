@@ -58,6 +58,18 @@ impl Server {
         }
     }
 
+    /// Tells all other metadata servers, so that the next master knows this clock when it begins.
+    pub(super) fn report_clock(&mut self, io: &mut dyn Io) {
+        if io.now() < self.report_clock_at || !self.state.level().has(Feature::ClockReports) {
+            return;
+        }
+        self.report_clock_at = io.now().after(wire::identity::CLOCK_EVERY);
+        let report = wire::identity::clock_report(io.wall_ms());
+        for conn in self.state.mds_list().filter_map(|(id, _)| self.net.line(id)) {
+            self.net.send(conn, &report, io);
+        }
+    }
+
     /// Whether this server was removed and nobody needs its vote any more.
     pub(super) fn may_leave(&self, now: Timestamp) -> bool {
         if !self.removed.contains(&self.me) || self.consensus.is_leader() {

@@ -3,6 +3,7 @@
 //! After every event [`Server::pump`] runs until raft has nothing more to do. A mutation is answered when its entry is
 //! applied; by then the entry is durable on a majority.
 
+mod clocks;
 mod context;
 pub mod fence;
 mod keys;
@@ -14,9 +15,11 @@ mod times;
 mod upgrade;
 mod usage;
 
+pub use clocks::MAX_SKEW_MS;
 pub use context::{Asker, Context};
 pub use proposals::Waiter;
 
+use self::clocks::Clocks;
 use self::proposals::Proposals;
 use self::times::Times;
 use self::upgrade::{CONTROL_OP, Recorder};
@@ -31,6 +34,7 @@ use crate::raft::transfer::{self, Inbox, Outbox, TRANSFER_OP};
 use crate::raft::{Entry, EntryType, Message, MessageType, Snapshot, codec};
 
 use crate::state::{Command, Effect, Internal, Op, Outcome, RightsOp, State, config};
+use health::ClockOwner;
 use shards::service::REMOVED;
 use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Event, Io, TimerId, Timestamp};
@@ -83,6 +87,8 @@ pub struct Server {
     renew_at: Timestamp,
     recorder: Recorder,
     report_peers_at: Timestamp,
+    clocks: Clocks,
+    report_clock_at: Timestamp,
     fence: fence::Fence,
 }
 
@@ -101,6 +107,8 @@ impl Server {
         let net = Net::new(&config.control.cluster, config.credentials.clone(), me, generation);
         let times = Times::new(config.slow_request);
         let mut server = Server {
+            clocks: Clocks::new(config.control.addr.ip(), io.wall_ms(), io.now()),
+            report_clock_at: Timestamp(0),
             fence: fence::Fence::default(),
             recorder: Recorder::new(config.control.stamp()),
             config,
@@ -151,6 +159,7 @@ impl Server {
             state: &self.state,
             removed: &self.removed,
             load: self.usage.load,
+            clocks: &self.clocks,
             consensus: &mut self.consensus,
             proposals: &mut self.proposals,
             net: &mut self.net,
@@ -250,6 +259,7 @@ impl Server {
             io.stop(Ok(()));
         }
         self.state.advance_accounts();
+        self.clocks.tick(io.wall_ms(), now);
         // Before raft's tick, which may forget the servers it heard from: votes and hand-over depend on them.
         if let (Some(master), mut cx) = self.lend(io) {
             master.tick(&mut cx);
@@ -270,6 +280,7 @@ impl Server {
         }
         self.inbox.sweep(io.now());
         self.report_peers_down(io);
+        self.report_clock(io);
     }
 
     /// The others commit without this server, but it applies only what it has written: while it is the master, everybody
@@ -607,6 +618,10 @@ impl Server {
                     master.peers_down(mds, &down, io.now());
                 }
             }),
+            (Kind::Clock, Peer::Mds { mds, .. }) => Ok(self.on_clock(conn, ClockOwner::Mds(mds), &frame, io)),
+            (Kind::Clock, Peer::CsShard { cs, .. }) => {
+                Ok(self.on_clock(conn, ClockOwner::Cs(cs), &frame, io))
+            }
             // The last one could not be stored, or raft has it and waits until it is. The master, who hears nothing, tries
             // again after half a minute.
             (Kind::RaftSnapshot | Kind::RaftSnapshotDone, Peer::Mds { .. })
@@ -644,6 +659,12 @@ impl Server {
             tracing::warn!(?peer, why, "bad_request");
             let events = self.net.drop_conn(conn, &why, io);
             self.on_net(events, io);
+        }
+    }
+
+    fn on_clock(&mut self, conn: ConnId, owner: ClockOwner, frame: &Frame, io: &mut dyn Io) {
+        if let Some(addr) = self.net.addr_of(conn) {
+            self.clocks.heard(owner, addr.ip(), frame.head.request, io.now());
         }
     }
 

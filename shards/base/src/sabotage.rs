@@ -183,6 +183,8 @@ pub enum Sabotage {
     TrashIsFree,
     /// The master deletes entries of the trash before their time.
     TrashExpiresEarly,
+    /// The master deletes by its own clock alone.
+    TrustOneClock,
     /// The servers of a host in maintenance go offline like others, and their replicas are rebuilt.
     RebuildInMaintenance,
     /// A file keeps its writer generation when another writer opens it.

@@ -7,7 +7,7 @@
 use super::cluster::Cluster;
 use super::hosts::{create, mkdir};
 use super::plan::Place;
-use super::snapshots::{creation, snapshot};
+use super::snapshots::{created, creation, snapshot};
 use super::{Options, mds_disks};
 use client::{Call, ClientCore, ClientError, Done, WriteHow};
 use shards::sim::{CrashKind, HostId, Rng, World};
@@ -21,6 +21,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use wire::mds_api::{LeaseMode, MdsReply, MdsRequest, Restored, SnapshotId, SnapshotRequest, TrashRequest};
 use wire::property::{PropertyRequest, QUOTA, QUOTA_USED, TRASH};
+use wire::schedule::SNAPSHOT_SCHEDULE;
 use wire::{BLOCK_BYTES, ClientId, Feature, FileId, Status};
 
 /// One of so many seeds has this work.
@@ -247,11 +248,20 @@ impl Cluster {
             .ok_or("no quota".into())
     }
 
+    fn has_condition(&mut self, code: &str) -> Result<bool, String> {
+        let MdsReply::Health(health) = self.ask(MdsRequest::Health)? else { return Err("no health".into()) };
+        Ok(health.conditions.iter().any(|condition| condition.code == code))
+    }
+
+    fn master(&self) -> Option<usize> {
+        self.mds
+            .iter()
+            .position(|host| self.world.node::<mds::MdsNode>(*host).is_some_and(mds::MdsNode::is_master))
+    }
+
     /// Another server becomes master, and the old one reads its state from its disk.
     pub(super) fn restart_master(&mut self) -> Result<(), String> {
-        let is_master =
-            |n: &usize| self.world.node::<mds::MdsNode>(self.mds[*n]).is_some_and(mds::MdsNode::is_master);
-        let Some(master) = (0..self.mds.len()).find(is_master).map(Place::Mds) else { return Ok(()) };
+        let Some(master) = self.master().map(Place::Mds) else { return Ok(()) };
         self.crash(master, CrashKind::Process);
         self.run_for(Duration::from_millis(200))?;
         self.start(master);
@@ -328,6 +338,55 @@ pub fn trash_expires(seed: u64) -> Result<(), String> {
         }
     }
     cluster.no_orphans()
+}
+
+/// The master's clock, or that of every host, is a month ahead or behind for a while, also across a restart. That costs
+/// no entry of the trash and no scheduled snapshot, and `health` reports it.
+pub fn clocks_are_wrong(seed: u64) -> Result<(), String> {
+    const MONTH_MS: i64 = 30 * 24 * 3_600_000;
+    let mut cluster = mds_disks::at_rest_with(seed)?.0;
+    let admin = cluster.admin;
+    let directory = mkdir(&mut cluster, admin, "kept")?;
+    cluster.set_property(directory, TRASH, "604800")?;
+    let scheduled = cluster.put_block(admin, directory, "scheduled")?;
+    cluster.set_property(scheduled, SNAPSHOT_SCHEDULE, "604800:1")?;
+    for name in ["early", "late"] {
+        cluster.put_block(admin, directory, name)?;
+    }
+    cluster.remove(directory, "early")?;
+    cluster.run_for(Duration::from_secs(6))?;
+    let oldest_snapshot = |cluster: &mut Cluster| {
+        created(cluster.ask(snapshot(SnapshotRequest::List { file: scheduled }))?).map(|taken| taken.id)
+    };
+    let first = oldest_snapshot(&mut cluster)?;
+
+    let master = cluster.master().ok_or("no master")?;
+    let (error_ms, wrong) = match seed % 4 {
+        0 => (MONTH_MS, cluster.world.hosts().collect()),
+        1 | 2 => (MONTH_MS, vec![cluster.mds[master]]),
+        _ => (-MONTH_MS, vec![cluster.mds[master]]),
+    };
+    wrong.iter().for_each(|host| cluster.world.set_wall_offset_ms(*host, error_ms));
+    if seed % 4 == 2 {
+        cluster.restart_master()?;
+    }
+    cluster.run_for(Duration::from_secs(12))?;
+    cluster.remove(directory, "late")?;
+    let is_reported = cluster.has_condition("CLOCK_SKEW")?;
+    wrong.iter().for_each(|host| cluster.world.set_wall_offset_ms(*host, 0));
+    cluster.run_for(Duration::from_secs(12))?;
+
+    match cluster.ask(MdsRequest::Trash(Box::new(TrashRequest::Totals)))? {
+        MdsReply::Trash(page) if page.totals.files == 2 => {}
+        other => return Err(format!("the trash should have both files: {other:?}")),
+    }
+    if error_ms > 0 && oldest_snapshot(&mut cluster)? != first {
+        return Err("a snapshot from the future has replaced the real one".into());
+    }
+    match (is_reported, cluster.has_condition("CLOCK_SKEW")?) {
+        (true, false) => Ok(()),
+        told => Err(format!("CLOCK_SKEW during and after the fault: {told:?}")),
+    }
 }
 
 /// A tenant writes a file, takes a snapshot and removes the file, again and again. It gets no more than its quota.

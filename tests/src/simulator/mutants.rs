@@ -107,6 +107,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (CodeForAnyFile, Quick, Scenario(super::redundancy::clone_meets_an_encoding), 1),
     (TrashIsFree, Quick, Scenario(super::housekeeping::quota_meets_the_trash), 1),
     (TrashExpiresEarly, Quick, Scenario(super::housekeeping::trash_expires), 1),
+    (TrustOneClock, Quick, Scenario(super::housekeeping::clocks_are_wrong), 1),
     (SnapshotsAreFree, Quick, Scenario(super::housekeeping::tenant_hoards_snapshots), 1),
     (RebuildInMaintenance, Quick, Scenario(super::maintenance::host_is_in_maintenance), 1),
     (TrustEqualChecksums, Quick, Scenario(super::relatives::chunks_are_forked_ahead), 1),

@@ -36,6 +36,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("clone-meets-an-encoding", super::redundancy::clone_meets_an_encoding),
     ("quota-meets-the-trash", super::housekeeping::quota_meets_the_trash),
     ("trash-expires", super::housekeeping::trash_expires),
+    ("clocks-are-wrong", super::housekeeping::clocks_are_wrong),
     ("tenant-hoards-snapshots", super::housekeeping::tenant_hoards_snapshots),
     ("host-is-in-maintenance", super::maintenance::host_is_in_maintenance),
     ("predecessor-is-heard-late", super::takeover::predecessor_is_heard_late),

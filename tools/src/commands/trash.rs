@@ -96,13 +96,9 @@ pub fn trash(context: &Context, action: Action) -> Outcome {
             let to = to.as_deref().map(plain).transpose()?;
             restore(context, &mut link, &plain(&path)?, to, id.map(FileId), since.map_or(0, ago_ms))
         }
-        Action::Empty { path, older_than, yes, .. } => empty(
-            context,
-            &mut link,
-            &plain(&path.unwrap_or_default())?,
-            older_than.map_or(u64::MAX, ago_ms),
-            yes,
-        ),
+        Action::Empty { path, older_than, yes, .. } => {
+            empty(context, &mut link, &plain(&path.unwrap_or_default())?, older_than, yes)
+        }
     }
 }
 
@@ -200,8 +196,13 @@ fn table(entries: &[TrashEntry]) -> String {
     format!("{table}\n{}", describe(totals_of(entries)))
 }
 
-fn empty(context: &Context, link: &mut MdsLink, top: &str, until_ms: u64, yes: bool) -> Outcome {
+fn empty(context: &Context, link: &mut MdsLink, top: &str, older_than_s: Option<u64>, yes: bool) -> Outcome {
     let mut entries = entries_around(link, top)?;
+    // Either clock may be ahead.
+    let until_ms = match older_than_s {
+        Some(seconds) => ago_ms(seconds).min(link.master_time_ms()?.saturating_sub(seconds * 1000)),
+        None => u64::MAX,
+    };
     // What was in a directory comes before it. The directory stays as long as any of that.
     entries.reverse();
     let mut needed = BTreeSet::new();

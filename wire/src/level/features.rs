@@ -40,6 +40,7 @@ features! {
     L4 Trash "the trash";
     L5 ErasureCoding "erasure coding";
     L6 PendingForks "recording a fork in the journal";
+    L7 ClockReports "comparing the clocks of the servers";
     L7 DeltaLog "logging the changes of map pages";
     L7 PartialExtents "copying single blocks on write";
     L7 ServerHeartbeats "one heartbeat for all shards of a server";

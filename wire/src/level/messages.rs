@@ -29,6 +29,7 @@ impl Kind {
             Relay | Relayed | TokenTry | PeersDown => 4,
             Share | Shared => 5,
             PutFragment => 6,
+            Clock => 8,
         }
     }
 }

@@ -31,6 +31,7 @@ impl Kind {
             Sums | Forward | ForwardDiscard | Prepare | CommitNote | Pass | Stamp | Fetch | CsRequest
             | ClusterStamp | Share | PutFragment => Roles::CS,
             Raft | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken | PeersDown => Roles::MDS,
+            Clock => Roles::MDS.with(Roles::CS),
             Traces | Repair => Roles::ADMIN,
             // The handshake is over.
             Hello | Challenge | Challenge3 | Proof | Proof3 | Welcome | PasswordSalt | PasswordSaltReply | Try
