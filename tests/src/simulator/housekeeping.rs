@@ -349,7 +349,7 @@ pub fn clocks_are_wrong(seed: u64) -> Result<(), String> {
     let directory = mkdir(&mut cluster, admin, "kept")?;
     cluster.set_property(directory, TRASH, "604800")?;
     let scheduled = cluster.put_block(admin, directory, "scheduled")?;
-    cluster.set_property(scheduled, SNAPSHOT_SCHEDULE, "604800:1")?;
+    cluster.set_property(scheduled, SNAPSHOT_SCHEDULE, "7d:1")?;
     for name in ["early", "late"] {
         cluster.put_block(admin, directory, name)?;
     }

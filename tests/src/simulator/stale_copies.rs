@@ -115,10 +115,16 @@ pub fn last_write_is_forgotten(seed: u64) -> Result<(), String> {
     stage.finish()
 }
 
-/// A server's map pages are those from before some holes were written, and no other page has changed with them.
+/// A server's map pages, or its delta log, are those from before some holes were written. From level 7 on, only a large
+/// change rewrites a map page.
 pub fn map_pages_are_old(seed: u64) -> Result<(), String> {
-    let (mut stage, bad) = stage(seed, 1)?;
-    forget(&mut stage, Some("maps"), bad..bad + 1, |stage| write_to_disk(stage, 1..32, 2))?;
+    let (level, file, holes) = match seed % 4 {
+        0 => (FeatureLevel::NEWEST, "deltas", 1..32),
+        1 => (FeatureLevel::L6, "maps", 1..32),
+        _ => (FeatureLevel::NEWEST, "maps", 1..BLOCKS),
+    };
+    let (mut stage, bad) = stage_at_level(seed, 1, level)?;
+    forget(&mut stage, Some(file), bad..bad + 1, |stage| write_to_disk(stage, holes, 2))?;
     stage.finish()
 }
 
