@@ -162,7 +162,7 @@ pub fn lender_is_written(seed: u64) -> Result<(), String> {
     let learner = (0..3).find(|n| !is_member(n)).ok_or("the clone has kept its replicas")?;
     // The checkpoint of this write holds up that of the offer.
     let stall = FaultEffect::Stall(Duration::from_millis(900));
-    family.stage.disk(learner).fault(FaultRule::next(FaultOn::Write, "/index", stall));
+    family.stage.disk(learner).fault(FaultRule::next(FaultOn::Write, "/deltas", stall));
     family.write(1, 2)?;
     family.stage.wait_ms(2050)?;
     family.set_replicas(clone, "3:2")?;
@@ -256,8 +256,9 @@ pub fn fork_is_late(seed: u64) -> Result<(), String> {
 pub fn fork_passes_checkpoint(seed: u64) -> Result<(), String> {
     let mut family = Family::new(seed)?;
     let stall = FaultEffect::Stall(Duration::from_millis(2000));
-    (0..3)
-        .for_each(|server| family.stage.disk(server).fault(FaultRule::next(FaultOn::Write, "/index", stall)));
+    for (server, file) in (0..3).flat_map(|server| [(server, "/index"), (server, "/deltas")]) {
+        family.stage.disk(server).fault(FaultRule::next(FaultOn::Write, file, stall));
+    }
     family.clone_file()?;
     let (file, began) = (family.stage.file, family.stage.cluster.world.now());
     family.write(0, 2)?;
