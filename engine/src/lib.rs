@@ -1,5 +1,6 @@
 //! The chunk server: chunk store on a journal, and the replication protocol.
 
+pub mod archive;
 pub mod budget;
 pub mod cache;
 pub mod capacity;

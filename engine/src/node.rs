@@ -32,6 +32,7 @@ mod scrubbing;
 mod session;
 mod stamp;
 
+use crate::archive::{ARCHIVE_OP, ArchiveFiles};
 use crate::budget::Budget;
 use crate::coding::{Coding, OWN};
 use crate::latency::IoWait;
@@ -53,7 +54,7 @@ use wire::dialer::{Callee, Caller, Dialer};
 use wire::hello::{Acceptor, GREETING_TIMEOUT, HandshakeFailed, Peer, Rules, Step, refusal};
 use wire::mds_api::Severity;
 use wire::rights::Rights;
-use wire::{ChunkId, CsId, FeatureLevel, Frame, Kind, NodeId, ShardIndex, Status, encode};
+use wire::{ChunkId, CsId, Feature, FeatureLevel, Frame, Kind, NodeId, ShardIndex, Status, encode};
 
 const TICK: TimerId = TimerId(0x04 << 56);
 const TICK_EVERY: Duration = Duration::from_millis(20);
@@ -277,6 +278,7 @@ pub struct CsShard {
     level: FeatureLevel,
     stamping: stamp::Stamping,
     ledger: ledger::LedgerFile,
+    archive: ArchiveFiles,
     store: Option<Store>,
     replication: Replication,
     coding: Coding,
@@ -325,6 +327,7 @@ impl CsShard {
             level: config.level,
             stamping: stamp::Stamping::default(),
             ledger: ledger::LedgerFile::default(),
+            archive: ArchiveFiles::new(&config.store.dir),
             rounds: config.heartbeats.as_ref().map(|board| heartbeats::Rounds::new(board, config.shard)),
             config,
             store: None,
@@ -422,6 +425,12 @@ impl CsShard {
                 self.store = Some(store);
             }
             Err(error) => return io.stop(Err(self.last_words(&error))),
+        }
+        if self.config.shard == ShardIndex(0)
+            && self.level.has(Feature::MetadataArchive)
+            && let Err(error) = self.archive.open(io)
+        {
+            tracing::warn!(%error, "archive_not_opened");
         }
         io.set_timer(io.now().after(TICK_EVERY), TICK);
     }
@@ -893,6 +902,10 @@ impl Node for CsShard {
                 }
             }
             Event::Disk { op: ledger::LEDGER_OP, result } => self.ledger.written(result.map(drop)),
+            Event::Disk { op: ARCHIVE_OP, result } => {
+                self.archive.on_disk(result, self.ledger.roster(), io);
+                self.send_archive_replies(io);
+            }
             Event::Disk { op: stamp::STAMP_OP, result } => self.stamp_written(result.map(drop)),
             Event::Disk { op, result } if op == SCRUB_OP => {
                 if let Err(error) = result {

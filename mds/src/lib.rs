@@ -4,9 +4,10 @@
 //! - [`node`]: the server around it, as a node for either driver;
 //! - [`raft`](crate::raft): the quorum, its log and its snapshots; `net`: the network;
 //! - `server`: what every metadata server does; `master`: what only the master does; `report`: what administrators see;
-//! - [`recovery`]: backups, and the way back after the loss of the quorum;
+//! - [`recovery`]: backups, and the way back after the loss of the quorum; [`archive`]: the metadata on the chunk servers;
 //! - [`control`]: `control.json`, which says whose directory it is.
 
+pub mod archive;
 pub mod control;
 pub mod daemon;
 mod master;

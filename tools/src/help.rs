@@ -93,7 +93,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
         &[
             ("mirror", "Keeps a directory copied to another cluster"),
             ("backup-metadata", "Writes the cluster's metadata to a file"),
-            ("restore-metadata", "Creates a metadata server from a backup"),
+            ("restore-metadata", "Creates a metadata server from the archive or a backup"),
             ("recover-mds", "Makes a surviving metadata server the only one"),
             ("recovery", "Shows or finishes a recovery of the metadata"),
         ],

@@ -167,6 +167,12 @@ pub fn public_key(secret: &[u8; 32]) -> [u8; 32] {
     SigningKey::from_bytes(secret).verifying_key().to_bytes()
 }
 
+/// What the owners of two keys can both compute, and nobody else: X25519 on their Ed25519 keys. `None` for a weak key.
+pub fn shared_secret(secret: &[u8; 32], public_key: &[u8; 32]) -> Option<[u8; 32]> {
+    let theirs = VerifyingKey::from_bytes(public_key).ok().filter(|key| !key.is_weak())?;
+    Some(theirs.to_montgomery().mul_clamped(SigningKey::from_bytes(secret).to_scalar_bytes()).to_bytes())
+}
+
 /// The signature of an authority.
 #[derive(Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Voucher {
@@ -331,6 +337,12 @@ impl Credentials {
             Credentials::Open => None,
             Credentials::Node(key) => Some(&key.certificate),
         }
+    }
+
+    /// The [`shared_secret`] of this node's key.
+    pub fn shared_secret(&self, public_key: &[u8; 32]) -> Option<[u8; 32]> {
+        let Credentials::Node(key) = self else { return None };
+        shared_secret(&key.secret.to_bytes(), public_key)
     }
 
     /// The number of this node in the cluster.

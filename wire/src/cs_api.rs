@@ -2,6 +2,7 @@
 //!
 //! Shards share nothing, so each has its own session with the master MDS. Only their heartbeats travel together.
 
+use crate::archive::{ArchiveCommand, ArchiveReply};
 use crate::auth::Certificate;
 use crate::coding::{CodingCommand, CodingReport, PlacedBase};
 use crate::recovery::{Binding, InventoryPage, Roster};
@@ -86,6 +87,8 @@ pub enum CsRequest {
     Coding(Box<CodingReport>),
     /// Level 7. From the first shard, in place of the heartbeats of these shards of its server. Answered by Vouched.
     ServerHeartbeat { round: u64, shards: Vec<ShardHeartbeat> },
+    /// Level 7. The answer to [`CsCommand::Archive`]. Not answered.
+    Archive(Box<ArchiveReply>),
 }
 
 /// A shard's part of a [`CsRequest::ServerHeartbeat`].
@@ -288,6 +291,11 @@ pub enum CsReply {
         round: u64,
         shards: Vec<ShardIndex>,
     },
+    /// Like Sets, but it says nothing of the `withheld` chunks: their deletion is not archived yet.
+    PartialSets {
+        sets: Vec<ChunkSet>,
+        withheld: Vec<ChunkId>,
+    },
 }
 
 /// How many revoked leases metadata and chunk servers remember, and so the most in a [`CsCommand::Revoke`]. Late writes
@@ -341,4 +349,6 @@ pub enum CsCommand {
     },
     /// Level 5.
     Coding(Box<CodingCommand>),
+    /// Level 7. Also from a recovery, which does not register the shard.
+    Archive(Box<ArchiveCommand>),
 }

@@ -6,10 +6,12 @@
 //! - [`hello`], [`auth`]: version negotiation and mutual authentication; [`join`]: how a node joins a cluster;
 //! - [`rights`]: what a node may do; [`token`]: what admits a node with limited rights;
 //! - [`level`]: feature levels, and the identity of a cluster; [`recovery`]: backups, and recovery from a disaster;
+//! - [`archive`]: the copies of the metadata on the chunk servers;
 //! - [`identity`]: version and clock of a server; [`tries`]: limits how often passwords may be tried.
 
 #[macro_use]
 mod codec;
+pub mod archive;
 pub mod attribute;
 pub mod auth;
 pub mod cache_file;

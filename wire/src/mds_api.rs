@@ -424,6 +424,8 @@ pub enum MdsRequest {
         chunk: ChunkId,
         epoch: Epoch,
     },
+    /// Answered by ArchiveStat.
+    ArchiveStat,
 }
 
 impl MdsRequest {
@@ -641,6 +643,7 @@ pub enum MdsReply {
     // Protocol 8.
     Ownership(Ownership),
     WhatIf(Box<WhatIfReply>),
+    ArchiveStat(Box<crate::archive::ArchiveStat>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

@@ -49,6 +49,10 @@ impl LedgerFile {
         LedgerFile { path, ledger: ledger.unwrap_or_default(), ..LedgerFile::default() }
     }
 
+    pub fn roster(&self) -> &Roster {
+        &self.ledger.roster
+    }
+
     /// Adds to the roster. A recovered master may know less than this shard, so only a removal takes a server off it.
     pub fn add_roster(&mut self, told: &Roster) {
         let ours = &mut self.ledger.roster;

@@ -163,6 +163,14 @@ impl CsShard {
         }
     }
 
+    pub(super) fn send_archive_replies(&mut self, io: &mut dyn Io) {
+        for (conn, reply) in self.archive.take_replies() {
+            if self.session.conn() == Some(conn) {
+                self.send_mds(io, 0, &CsRequest::Archive(Box::new(reply)));
+            }
+        }
+    }
+
     /// Sends a request, and again to every new master until it is answered.
     pub(super) fn ask_mds(&mut self, io: &mut dyn Io, request: CsRequest) {
         let same = self.session.pending.values().any(|p| match (p, &request) {
@@ -259,6 +267,10 @@ impl CsShard {
                 }
                 Ok(CsCommand::SilenceTimeout { timeout_ms }) => {
                     self.silence_timeout = Duration::from_millis(timeout_ms.into());
+                }
+                Ok(CsCommand::Archive(command)) => {
+                    self.archive.on_command(conn, *command, self.ledger.roster(), io);
+                    self.send_archive_replies(io);
                 }
                 Ok(CsCommand::ReportAll) => self.report_anew(),
                 Ok(CsCommand::Roster(roster)) => self.ledger.add_roster(&roster),
@@ -404,7 +416,7 @@ impl CsShard {
                 self.coding.set_copy_rate(share);
                 self.scrub.set_period(Duration::from_secs(scrub_period_s));
             }
-            CsReply::Sets { sets } if id == COMPARE_REQUEST => {
+            CsReply::Sets { sets } | CsReply::PartialSets { sets, .. } if id == COMPARE_REQUEST => {
                 self.comparison.set_told(sets, io.now());
                 self.compare_on(io);
             }
@@ -420,23 +432,30 @@ impl CsShard {
                 self.rounds.iter().for_each(|rounds| rounds.answered(round, &shards))
             }
             CsReply::Permits { permits } => self.permits_told(io, id, permits),
-            CsReply::Sets { sets } => self.sets_told(io, id, sets),
+            CsReply::Sets { sets } => self.sets_told(io, id, sets, &[]),
+            CsReply::PartialSets { sets, withheld } => self.sets_told(io, id, sets, &withheld),
         }
     }
 
     /// The MDS has answered request `id` with replica sets.
-    fn sets_told(&mut self, io: &mut dyn Io, id: u64, sets: Vec<ChunkSet>) {
+    fn sets_told(&mut self, io: &mut dyn Io, id: u64, sets: Vec<ChunkSet>, withheld: &[ChunkId]) {
         let request = self.session.pending.remove(&id);
         let of_damage = matches!(request, Some(CsRequest::Damaged { .. }));
-        let asked: Vec<ChunkId> = match request {
+        let mut asked: Vec<ChunkId> = match request {
             Some(
                 CsRequest::Suspect { chunks, .. }
                 | CsRequest::Damaged { chunks, .. }
                 | CsRequest::Slow { chunks, .. },
-            ) => chunks.iter().map(|c| c.chunk).collect(),
+            ) => {
+                let refused: Vec<_> =
+                    chunks.iter().filter(|c| withheld.contains(&c.chunk)).cloned().collect();
+                self.replication.complaint_refused(&refused);
+                chunks.iter().map(|c| c.chunk).collect()
+            }
             Some(CsRequest::Joined { chunk, .. } | CsRequest::AskSet { chunk }) => vec![chunk],
             _ => Vec::new(),
         };
+        asked.retain(|chunk| !withheld.contains(chunk));
         if let Some(store) = self.store.as_mut() {
             self.replication.on_sets(sets, &asked, of_damage, store, io);
         }

@@ -102,6 +102,8 @@ codes! {
         "install a valid license (load-license or update-license); 'stat-license' shows the details";
     ScrubOverdue "SCRUB_OVERDUE" Warning
         "check whether their disks are overloaded or slow, or raise cs.scrub.period";
+    ArchiveLagging "ARCHIVE_LAGGING" Warning
+        "check the disks of the chunk servers, and free some space on them; mds.archive.copies=0 turns the archive off";
     BackupOverdue "BACKUP_OVERDUE" Warning
         "run backup-metadata, and enable its timer; mds.backup.max_age=0 turns this check off";
     MirrorLagging "MIRROR_LAGGING" Warning

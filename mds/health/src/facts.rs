@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::time::Duration;
+use wire::archive::ArchiveStat;
 use wire::coding::Encoding;
 use wire::mds_api::{FailureDomain, ReplicaPolicy, Versions, WaitingFile};
 use wire::{ChunkId, ClientId, CsId, MdsId};
@@ -49,6 +50,8 @@ pub struct Facts {
     /// Chunks that were copied to the same server again and again, and how often.
     pub repair_loops: Vec<(ChunkId, CsId, u32)>,
     pub backup: Option<Backup>,
+    /// `None` unless chunk servers have been there for long enough to hold it.
+    pub archive: Option<ArchiveStat>,
     /// Mirrors whose copies are older than they may be: the path, if it may be shown, and the lag.
     pub late_mirrors: Vec<(String, Duration)>,
     /// Servers whose clocks disagree with most others, and how many milliseconds they are ahead.

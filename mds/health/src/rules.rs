@@ -14,6 +14,8 @@ use wire::{CsId, MdsId};
 pub const MAX_NAMED: usize = 10;
 /// By this time after an election all running chunk servers have found the master.
 const FOUND_WITHIN_MS: u64 = 10_000;
+/// The archive usually lags by a fifth of a second, and by a few during an election.
+const MAX_ARCHIVE_LAG_MS: u64 = 5000;
 /// A chunk server with less than one part in so many free counts as full.
 const FULL_BELOW: u64 = 100;
 
@@ -42,6 +44,7 @@ pub fn judge(stat: &ClusterStat, facts: &Facts) -> Health {
         rules.unknown();
     }
     rules.waiting_files();
+    rules.archive();
     rules.upkeep();
     rules.clocks();
     let mut conditions = rules.raised;
@@ -321,6 +324,35 @@ impl Rules<'_> {
             None => {
                 self.raise_for(Code::ClockSkew, "clocks differ from those of the other servers: ", skewed)
             }
+        }
+    }
+
+    fn archive(&mut self) {
+        let Some(archive) = self.facts.archive.as_ref().filter(|archive| archive.wanted_copies > 0) else {
+            return;
+        };
+        let mut causes = Vec::new();
+        if archive.lag_ms > MAX_ARCHIVE_LAG_MS {
+            causes.push(format!("lags by {}", plural(archive.lag_ms / 1000, "second")));
+            if archive.held_deletions > 0 {
+                causes.push(format!(
+                    "holds back the deletion of {}",
+                    plural(archive.held_deletions, "replica")
+                ));
+            }
+        }
+        let failing: Vec<&CsId> = archive.failing.iter().filter(|cs| !archive.holders.contains(cs)).collect();
+        if !failing.is_empty() && archive.holders.len() < archive.wanted_copies as usize {
+            causes.push(format!("has {} of {} copies", archive.holders.len(), archive.wanted_copies));
+        }
+        if !causes.is_empty() && !failing.is_empty() {
+            causes.push(format!(
+                "can't be stored on {}",
+                listed(failing.iter().map(|cs| self.cs(**cs)).collect())
+            ));
+        }
+        if !causes.is_empty() {
+            self.raise(Code::ArchiveLagging, &format!("the metadata archive {}", causes.join(", and ")));
         }
     }
 

@@ -29,6 +29,9 @@ impl Master {
         match request {
             CsRequest::Register { .. } => {}
             CsRequest::Inventory(page) => self.recovery.take_page(asker.conn, *page, &self.registry, cx),
+            CsRequest::Archive(reply) => {
+                self.archive.on_reply((cs, asker.conn), *reply, self.topology.pool(), &self.registry, cx)
+            }
             CsRequest::Heartbeat { space, load, generation } => {
                 heartbeats::of_shard(asker, space, load, generation, &mut self.registry, cx)
             }
@@ -170,6 +173,7 @@ impl Master {
         };
         cx.net.serves_shard(asker.conn);
         self.inventory.expect_reports(now);
+        self.archive.registered(r.cs, r.shard, asker.conn, now);
         self.server_changed(r.cs);
         match self.registry.in_grace(now) {
             true => self.coding.meet_server(r.cs),

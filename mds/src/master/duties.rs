@@ -26,6 +26,7 @@ impl Master {
         self.advance_freezes(super::freezes::Occasion::Tick, cx);
         self.evacuations.tick(self.registry.servers(cx), &mut self.repair, &self.sessions, cx);
         self.recovery.tick(&self.registry, cx);
+        self.archive.tick(self.topology.pool(), &self.registry, cx);
         self.move_data(cx);
         self.inventory.read_reports(&self.registry, cx);
         self.health.policies.advance(cx.state);
@@ -52,7 +53,7 @@ impl Master {
         self.tell_rested(cx);
         self.quorum.tell_lagging(cx);
         quorum::reconcile_members(cx);
-        self.inventory.repeat_deletes(&self.registry, cx);
+        self.inventory.repeat_deletes(&mut self.archive, &self.registry, cx);
         forks::repeat_forks(&self.registry, cx);
         if !self.registry.in_grace(cx.now()) {
             self.dispatch_early(cx);

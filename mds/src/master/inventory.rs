@@ -1,5 +1,6 @@
 //! What chunk servers hold: their reports of chunks, the positions of their journals, and the replicas to delete.
 
+use super::archive::Archiving;
 use super::registry::CsRegistry;
 use crate::report::chunk_state::ReportsDue;
 use crate::server::{Asker, Context};
@@ -116,16 +117,16 @@ impl Inventory {
     }
 
     /// Repeats deletions that were not confirmed.
-    pub fn repeat_deletes(&mut self, registry: &CsRegistry, cx: &mut Context<'_>) {
+    pub fn repeat_deletes(&mut self, archive: &mut Archiving, registry: &CsRegistry, cx: &mut Context<'_>) {
         let now = cx.now();
-        if now < self.deletes_at {
+        if now < self.deletes_at || archive.holds_repetition() {
             return;
         }
         self.deletes_at = now.after(REPEAT_DELETES);
         let servers: Vec<CsId> = cx.state.cs_list().map(|(cs, _)| cs).collect();
         for cs in servers {
             let chunks: Vec<ChunkId> = cx.state.pending_deletes(cs).take(CHUNKS_PER_COMMAND).collect();
-            delete_chunks(cs, chunks, registry, cx);
+            archive.repeat_deletion(cs, chunks, registry, cx);
         }
     }
 }
@@ -149,7 +150,7 @@ fn look_for_newer(cs: CsId, chunks: &[ChunkReport], registry: &mut CsRegistry, c
 
 /// Sends deletions to the shards that own the chunks. Shards that are not connected get them when they are back
 /// (`repeat_deletes`).
-pub fn delete_chunks(cs: CsId, chunks: Vec<ChunkId>, registry: &CsRegistry, cx: &mut Context<'_>) {
+pub(super) fn delete_chunks(cs: CsId, chunks: Vec<ChunkId>, registry: &CsRegistry, cx: &mut Context<'_>) {
     if registry.is_old_copy() {
         return;
     }

@@ -14,6 +14,7 @@
 
 pub mod access;
 mod allocation;
+pub mod archive;
 pub mod coding;
 mod complaints;
 mod cs_requests;
@@ -117,6 +118,7 @@ pub struct Master {
     events: Events,
     health: HealthWatch,
     recovery: recovery::Recovery,
+    archive: archive::Archiving,
 }
 
 impl Master {
@@ -137,6 +139,11 @@ impl Master {
         &mut self.quorum
     }
 
+    /// The entries behind this one must stay in memory for the archive.
+    pub fn needs_log_behind(&self, now: Timestamp) -> Option<u64> {
+        self.archive.needs_log_behind(now)
+    }
+
     /// The cluster as administrators see it.
     pub fn report<'a, 'c>(&'a self, cx: &'a Context<'c>) -> Report<'a, 'c> {
         Report {
@@ -150,6 +157,7 @@ impl Master {
             license: &self.license,
             counting: &self.counting,
             watch: &self.health,
+            archive: &self.archive,
         }
     }
 
@@ -242,6 +250,9 @@ impl Master {
         self.waiting.disconnected(conn);
         self.forks.disconnected(conn);
         self.freezes.disconnected(conn);
+        if let Peer::CsShard { cs, .. } = peer {
+            self.archive.disconnected(cs, conn, cx.now());
+        }
         if matches!(peer, Peer::CsShard { .. })
             && let Some(cs) = self.registry.disconnected(conn, cx.now())
         {

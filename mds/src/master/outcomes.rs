@@ -1,7 +1,7 @@
 //! What the master does when a command has been applied: it answers those who wait, and carries out the effects.
 
 use super::sets::Group;
-use super::{Master, delegations, forks, inventory, leases};
+use super::{Master, delegations, forks, leases};
 use crate::server::{Context, Waiter};
 use crate::state::{ChunkView, Command, Effect, Outcome, Reply, SetOutcome, config};
 use shards::service::REMOVED;
@@ -77,7 +77,7 @@ impl Master {
         }
         for (cs, chunks) in deleted {
             chunks.iter().for_each(|cancelled| self.forks.release(*cancelled, &self.registry, cx));
-            inventory::delete_chunks(cs, chunks, &self.registry, cx);
+            self.archive.delete(cs, chunks, &self.registry, cx);
         }
         self.advance_freezes(super::freezes::Occasion::Entry, cx);
     }

@@ -121,6 +121,7 @@ impl Master {
             MdsRequest::Versions => {
                 MdsReply::Versions(Box::new(upgrade::versions(&self.registry, &self.sessions, cx)))
             }
+            MdsRequest::ArchiveStat => MdsReply::ArchiveStat(Box::new(self.archive.stat(cx.state, cx.now()))),
             MdsRequest::Backup { id, piece } => self.recovery.backup_piece(*id, *piece, cx),
             MdsRequest::Recovery { after } => self.recovery.stat(*after, cx),
             MdsRequest::ListNodes => MdsReply::Nodes { nodes: nodes::list(cx) },
@@ -224,7 +225,16 @@ impl Master {
         }
         let views = chunks.iter().filter_map(|chunk| cx.state.chunk(*chunk));
         let sets = views.map(|view| self.registry.chunk_set(&view, cx.state)).collect();
-        cx.reply_cs(asker, &CsReply::Sets { sets });
+        let asking = self.registry.shard_at(asker.conn);
+        let is_withheld =
+            |chunk: &ChunkId| asking.is_some_and(|(cs, _)| self.archive.withholds(cs, *chunk, cx.state));
+        let withheld: Vec<ChunkId> = chunks.iter().copied().filter(is_withheld).collect();
+        let reply = if withheld.is_empty() {
+            CsReply::Sets { sets }
+        } else {
+            CsReply::PartialSets { sets, withheld }
+        };
+        cx.reply_cs(asker, &reply);
     }
 }
 

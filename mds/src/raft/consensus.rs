@@ -447,6 +447,10 @@ impl Consensus {
         self.node.raft.raft_log.term(index).ok()
     }
 
+    pub fn store(&self) -> &RaftStore {
+        self.node.store()
+    }
+
     /// Forgets entries up to `index`, and up to `last` if they take too much memory.
     pub fn compact(&mut self, index: u64, last: u64) {
         self.node.mut_store().compact(index, last);

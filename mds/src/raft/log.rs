@@ -124,6 +124,11 @@ impl RaftStore {
         self.entries.iter()
     }
 
+    /// Those in memory behind this one.
+    pub fn behind(&self, index: u64) -> impl Iterator<Item = &Entry> {
+        self.entries.range((index.saturating_sub(self.before.0) as usize).min(self.entries.len())..)
+    }
+
     /// Appends entries, replacing those at the same indexes and after them.
     pub fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };

@@ -14,9 +14,9 @@ use crate::raft::snapshot::{FileReader, HEAD_BYTES, SnapshotHead};
 use shards::fields::{u32_at, u64_at};
 use wire::recovery::BackupPiece;
 
-pub const MAGIC: [u8; 8] = *b"PSMDSBAK";
+const MAGIC: [u8; 8] = *b"PSMDSBAK";
 const VERSION: u32 = 1;
-const HEADER_BYTES: usize = 96;
+pub const HEADER_BYTES: usize = 96;
 const NAME: std::ops::Range<usize> = 32..HEADER_BYTES;
 
 /// The file for all pieces of a backup, in their order.
@@ -37,8 +37,8 @@ pub fn encode(cluster: &str, pieces: Vec<BackupPiece>) -> Vec<u8> {
     file
 }
 
-/// The name of the cluster and its metadata, or what is wrong with the file.
-pub fn decode(file: &[u8]) -> Result<(String, MetadataCopy), String> {
+/// The length that a file must have, by its first [`HEADER_BYTES`]. `actual`: the one that it has, if that is known.
+pub fn check_header(file: &[u8], actual: Option<u64>) -> Result<u64, String> {
     if !file.starts_with(&MAGIC) {
         return Err("it is not a backup of metadata".into());
     }
@@ -49,9 +49,15 @@ pub fn decode(file: &[u8]) -> Result<(String, MetadataCopy), String> {
     if version != VERSION {
         return Err(format!("it has version {version}, and this program understands {VERSION}"));
     }
-    if length != file.len() as u64 {
-        return Err(format!("it has {} bytes in place of {length}", file.len()));
+    match actual.filter(|actual| *actual != length) {
+        Some(actual) => Err(format!("it has {actual} bytes in place of {length}")),
+        None => Ok(length),
     }
+}
+
+/// The name of the cluster and its metadata, or what is wrong with the file.
+pub fn decode(file: &[u8]) -> Result<(String, MetadataCopy), String> {
+    check_header(file, Some(file.len() as u64))?;
     if u32_at(file, 12) != wire::crc(&file[16..]) {
         return Err("it is damaged: its checksum is wrong".into());
     }

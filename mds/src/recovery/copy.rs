@@ -27,6 +27,9 @@ pub struct MetadataCopy {
     pub time_ms: u64,
     /// The state without the last entries, which the server does not know to be committed.
     committed: State,
+    /// The last entry that is known to be committed, and the last one in the directory's journal.
+    commit_index: u64,
+    journal_end: u64,
     /// The newest term that the server has voted in.
     voted_term: u64,
     removed: Vec<MdsId>,
@@ -54,6 +57,8 @@ impl MetadataCopy {
             state,
             index,
             term,
+            commit_index: index,
+            journal_end: index,
             voted_term: term,
             time_ms,
             removed,
@@ -67,27 +72,75 @@ impl MetadataCopy {
         self.voted_term = hard.term;
         for entry in log.held() {
             (self.index, self.term) = (entry.index, entry.term);
-            if entry.get_entry_type() == EntryType::EntryNormal && !entry.get_data().is_empty() {
-                let command = Command::decode(entry.get_data())
-                    .map_err(|why| format!("log entry {}: {why}", entry.index))?;
-                let (Command::Client { time_ms, .. } | Command::Internal { time_ms, .. }) = command;
-                self.time_ms = self.time_ms.max(time_ms);
-                for effect in self.state.apply(entry.index, &command).effects {
-                    if let Effect::MdsChanged { id, removed: true } = effect {
-                        self.removed.push(id);
-                    }
-                }
+            if entry.get_entry_type() == EntryType::EntryNormal {
+                self.time_ms = self.time_ms.max(self.apply(entry.get_data())?);
             }
             if entry.index == hard.commit {
-                self.committed = self.state.duplicate();
+                self.commit();
             }
         }
         if self.state.mds_list().count() == 1 {
-            self.committed = self.state.duplicate(); // No other master can have replaced an entry.
+            self.commit(); // No other master can have replaced an entry.
         }
+        self.journal_end = self.index;
         let last_event = self.state.event(self.state.events(0, 0).1);
         self.time_ms = self.time_ms.max(last_event.map_or(0, |event| event.time_ms));
         Ok(self)
+    }
+
+    /// Applies the entry at `self.index`, and returns its time; 0 for one of raft's own.
+    fn apply(&mut self, entry: &[u8]) -> Result<u64, String> {
+        if entry.is_empty() {
+            return Ok(0);
+        }
+        let command = Command::decode(entry).map_err(|why| format!("log entry {}: {why}", self.index))?;
+        for effect in self.state.apply(self.index, &command).effects {
+            if let Effect::MdsChanged { id, removed: true } = effect {
+                self.removed.push(id);
+            }
+        }
+        let (Command::Client { time_ms, .. } | Command::Internal { time_ms, .. }) = command;
+        Ok(time_ms)
+    }
+
+    fn commit(&mut self) {
+        (self.committed, self.commit_index) = (self.state.duplicate(), self.index);
+    }
+
+    pub(crate) fn is_committed(&self) -> bool {
+        self.commit_index == self.index
+    }
+
+    pub(crate) fn duplicate(&self) -> MetadataCopy {
+        let (state, committed) = (self.state.duplicate(), self.committed.duplicate());
+        MetadataCopy { state, committed, removed: self.removed.clone(), ..*self }
+    }
+
+    /// Applies the next entries, from the archive. [`MetadataCopy::in_place_of`] must follow the last ones.
+    pub(crate) fn roll_forward(
+        &mut self,
+        entries: &[Vec<u8>],
+        last_term: u64,
+        time_ms: u64,
+    ) -> Result<(), String> {
+        for entry in entries {
+            self.index += 1;
+            self.apply(entry).inspect_err(|_| self.index -= 1)?;
+        }
+        (self.term, self.time_ms) = (last_term, time_ms);
+        Ok(())
+    }
+
+    /// Makes this copy, which is from the archive, fit the directory that an older one is from.
+    pub(crate) fn in_place_of(mut self, older: Option<MetadataCopy>) -> MetadataCopy {
+        self.commit();
+        if let Some(older) = older {
+            self.slot = older.slot;
+            self.journal_end = older.journal_end;
+            self.voted_term = self.voted_term.max(older.voted_term);
+        }
+        self.voted_term = self.voted_term.max(self.term);
+        self
     }
 
     /// Makes the server of `control` the whole quorum, at the addresses given there. With `is_new` it gets a new number.
@@ -95,7 +148,7 @@ impl MetadataCopy {
         let MdsControl { id, addr, raft_addr, .. } = control;
         let id = Some(id).filter(|_| !is_new);
         let rebirth = Rebirth { id, addr, raft_addr, now_ms, copy_time_ms: self.time_ms, random };
-        let index = self.index + 1;
+        let index = self.index.max(self.journal_end) + 1;
         let me = self.state.recover(index, &rebirth, &self.committed);
         let lost =
             self.state.lost_mds().iter().map(|(id, ..)| *id).chain(control.peers.iter().map(|peer| peer.id));

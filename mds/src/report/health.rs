@@ -50,6 +50,8 @@ impl Report<'_, '_> {
             sharing_chunks: counts.sharing,
             repair_loops: watch.loops.found(),
             backup: self.backup(),
+            archive: (self.archive.has_had_servers(now) && !registry.is_old_copy())
+                .then(|| self.archive.stat(cx.state, now)),
             late_mirrors: self.late_mirrors(shows_paths),
             skewed_clocks: cx.clocks.skewed(ClockOwner::Mds(cx.me)),
             clock_step_ms: cx.clocks.step_ms().filter(|_| self.clock_keeps_trash()),

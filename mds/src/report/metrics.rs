@@ -81,6 +81,22 @@ impl Report<'_, '_> {
         ] {
             f.gauge(name, help, &[], bytes);
         }
+        let archive = self.archive.stat(self.cx.state, self.cx.now());
+        for (name, help, value) in [
+            (
+                "cluster_archive_copies",
+                "Chunk servers that hold the metadata archive",
+                archive.holders.len() as u64,
+            ),
+            (
+                "cluster_archive_lag_seconds",
+                "Age of the oldest change that is not archived",
+                archive.lag_ms / 1000,
+            ),
+            ("cluster_archive_size_bytes", "The largest copy of the metadata archive", archive.bytes),
+        ] {
+            f.gauge(name, help, &[], value);
+        }
         let mirrors = self.cx.state.mirrors();
         for role in wire::mds_api::MirrorRole::ALL {
             let lags =

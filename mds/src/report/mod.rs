@@ -16,6 +16,7 @@ pub mod what_if;
 
 pub use coded_story::epoch_text;
 
+use crate::master::archive::Archiving;
 use crate::master::health::HealthWatch;
 use crate::master::inventory::Inventory;
 use crate::master::license::LicenseWatch;
@@ -40,4 +41,5 @@ pub struct Report<'a, 'c> {
     pub license: &'a LicenseWatch,
     pub counting: &'a Counting,
     pub watch: &'a HealthWatch,
+    pub archive: &'a Archiving,
 }

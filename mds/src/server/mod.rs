@@ -403,6 +403,9 @@ impl Server {
                         self.send_raft(messages, io);
                     }
                     let needed = self.outbox.oldest_index().map_or(index, |oldest| oldest.min(index));
+                    let unarchived =
+                        self.master.as_ref().and_then(|master| master.needs_log_behind(io.now()));
+                    let needed = unarchived.map_or(needed, |unarchived| unarchived.min(needed));
                     let kept = self.config.keep_entries.max(self.rows() / ROWS_PER_KEPT_ENTRY);
                     self.consensus.compact(needed.saturating_sub(kept), needed);
                 }

@@ -19,6 +19,7 @@ pub const BALANCE_MARGIN_PERCENT: &str = "mds.balance.margin";
 pub const ENCRYPT: &str = "net.encrypt";
 pub const SILENCE_TIMEOUT_MS: &str = "net.silence.timeout";
 pub const SCRUB_PERIOD_HOURS: &str = "cs.scrub.period";
+pub const ARCHIVE_COPIES: &str = "mds.archive.copies";
 pub const BACKUP_MAX_AGE_HOURS: &str = "mds.backup.max_age";
 pub const ENCODE_AFTER_S: &str = "mds.encode.after";
 pub const ENCODE_MIN_SIZE_MB: &str = "mds.encode.min_size";
@@ -99,6 +100,16 @@ pub(super) const KEYS: &[Key] = &[
         unit: "MB/s, 0 = no limit",
         meaning: "Limit on the rebuild and rebalance traffic that one chunk server sends. Client I/O always has \
         priority.",
+    },
+    Key {
+        name: ARCHIVE_COPIES,
+        level: FeatureLevel::L7,
+        default: 3,
+        least: 0,
+        most: 9,
+        unit: "chunk servers, 0 = off",
+        meaning: "This many chunk servers hold an archive of the metadata, for a recovery from the loss of all \
+        metadata servers.",
     },
     Key {
         name: BACKUP_MAX_AGE_HOURS,

@@ -49,6 +49,11 @@ impl State {
         self.data.small.membership.as_ref().map(|m| &m.password)
     }
 
+    /// The keys that sign certificates, the newest last; none without a password.
+    pub(crate) fn authorities(&self) -> &[Authority] {
+        self.data.small.membership.as_ref().map_or(&[], |m| &m.authorities)
+    }
+
     /// Nodes that were taken out of the cluster.
     pub fn taken_out(&self) -> BTreeSet<NodeId> {
         self.data.small.membership.as_ref().map_or_else(BTreeSet::new, |m| m.taken_out.clone())

@@ -167,6 +167,10 @@ pub enum Sabotage {
     TrimUnequal,
     /// Blocks of a fragment are not compared with the table of the base.
     TrustAnyFragment,
+    /// The master has chunks deleted before the entry that frees them is archived.
+    DeleteBeforeArchived,
+    /// The archive lacks some entries of the log.
+    ArchiveSkipsEntries,
     /// A secondary answers a read of an overlay's holes with zeros.
     SecondaryReturnsHoles,
     /// A client reads blocks from the base that it has written since.

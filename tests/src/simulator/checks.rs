@@ -257,6 +257,7 @@ impl Cluster {
         self.nobody_is_outdated_in_vain()?;
         self.foreign_servers_stayed_out()?;
         self.same_state_everywhere()?;
+        self.archive_has_the_state()?;
         self.revoked_leases_are_known()
     }
 

@@ -578,6 +578,10 @@ impl Cluster {
         self.order("rm-cs", MdsRequest::RemoveCs { cs: self.cs[n].id, force });
     }
 
+    pub(super) fn is_leaving(&self, n: usize) -> bool {
+        self.leaving_cs.contains(&n)
+    }
+
     pub fn lose(&mut self, n: usize) {
         self.crash(Place::Cs(n), CrashKind::Process);
         self.lost.insert(n);

@@ -7,8 +7,10 @@
 //! - what was made or removed in the name space, and acknowledged, is so; of directories that a client fills, what was synced;
 //! - the cluster heals: every chunk has all replicas in sync, every metadata server has the same state;
 //! - the replicas of every chunk are equal, block by block, on their disks;
+//! - the archive on the chunk servers gives the state of the metadata servers;
 //! - no server stopped by itself, no client hangs.
 
+mod archive;
 mod bad_mds;
 mod bad_replicas;
 mod campaign;

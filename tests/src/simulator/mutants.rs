@@ -116,6 +116,8 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (TrustRestoredSets, Quick, Scenario(disasters::outdated_copy), 12),
     (ForgetBindings, Quick, Scenario(disasters::outdated_copy), 1),
     (ObeyLostQuorum, Quick, Scenario(disasters::outdated_copy), 1),
+    (DeleteBeforeArchived, Quick, Scenario(super::archive::deletions_wait_for_the_archive), 1),
+    (ArchiveSkipsEntries, Quick, Usual, 1),
     (LaneIgnoresRecall, Quick, Scenario(lane_races::permits_are_recalled), 1),
     (LaneIgnoresClaims, Quick, Scenario(lane_races::sector_meets_block), 1),
     (LaneIsNotFenced, Quick, Scenario(lane_races::write_arrives_late), 1),

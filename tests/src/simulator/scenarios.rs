@@ -52,6 +52,8 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("copy-has-a-gap", stale_copies::copy_has_a_gap),
     ("write-above-a-gap-is-forgotten", stale_copies::write_above_a_gap_is_forgotten),
     ("journal-loses-its-end", stale_copies::journal_loses_its_end),
+    ("quorum-is-destroyed", super::archive::quorum_is_destroyed),
+    ("deletions-wait-for-the-archive", super::archive::deletions_wait_for_the_archive),
     ("shard-hangs", super::heartbeats::shard_hangs),
     ("session-of-a-shard-stalls", super::heartbeats::session_of_a_shard_stalls),
     ("guest-waits", super::outages::guest_waits),

@@ -82,7 +82,7 @@ fn a_backup_from_before_chunks_moved_brings_back_all_acknowledged_data() {
         let restored = std::panic::catch_unwind(|| {
             c.kill("mds1");
             fs::remove_dir_all(&mds).unwrap();
-            c.admin(&["restore-metadata", &backup, "-r", &mds, "-a", &addr]);
+            c.admin(&["restore-metadata", &backup, "--no-archive", "-r", &mds, "-a", &addr]);
             shrink_journal(&mds);
             let restored = start_mds(&c, "mds1");
             wait_until("the mount to be back", LONG, || c.json(&["stat"])["clients"][0].is_object());
@@ -145,9 +145,9 @@ fn a_survivor_that_lags_becomes_the_quorum_and_the_lost_majority_stops_when_it_r
     ]);
     assert!(files() == before);
     // The first attempt is killed between its two files.
-    c.admin(&["recover-mds", "-r", &dir, "--force"]);
+    c.admin(&["recover-mds", "-r", &dir, "--force", "--no-archive"]);
     fs::write(format!("{dir}/control.json"), &before[0]).unwrap();
-    c.admin(&["recover-mds", "-r", &dir, "--force"]);
+    c.admin(&["recover-mds", "-r", &dir, "--force", "--no-archive"]);
     let _survivor = start_mds(&c, "mds1");
     wait_until("the mount to be back", LONG, || c.json(&["stat"])["clients"][0].is_object());
     write_synced(&c.mnt("new"), &pattern(4, 4));
@@ -216,6 +216,14 @@ fn a_cluster_at_level_1_moves_to_another_address_and_bad_backups_change_nothing(
         b.admin(&["restore-metadata", &backup, "-r", &target, "-a", &addr])
             .refused(&[why, "Nothing was changed"]);
         assert!(!Path::new(&target).exists());
+    }
+    // Sparse files that no host has the memory for: one with a longer tail, and one whose header agrees with it.
+    let huge = 1u64 << 43;
+    for (length, why) in [(good.len() as u64, "bytes in place of"), (huge, "no memory")] {
+        fs::write(&backup, [&good[..16], &length.to_le_bytes(), &good[24..]].concat()).unwrap();
+        File::options().write(true).open(&backup).and_then(|file| file.set_len(huge)).unwrap();
+        b.admin(&["restore-metadata", &backup, "-r", &target, "-a", &addr])
+            .refused(&[why, "Nothing was changed"]);
     }
     fs::write(&backup, good).unwrap();
     b.admin(&["restore-metadata", &backup, "-r", &mds, "-a", &addr]).refused(&["already belongs to"]);

@@ -5,6 +5,7 @@
 mod common;
 
 mod acknowledged;
+mod archive;
 mod balance;
 mod capacity;
 mod check_flush;

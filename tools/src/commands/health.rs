@@ -5,6 +5,8 @@ use crate::{Context, Outcome, unexpected_answer};
 use health::{Code, Facts};
 use shards::output::{one_line, printable};
 use std::process::ExitCode;
+use wire::Feature;
+use wire::archive::ArchiveStat;
 use wire::mds_api::{ClusterStat, Health, HealthSeverity, MdsReply, MdsRequest};
 
 #[derive(clap::Args)]
@@ -24,9 +26,12 @@ fn parse_code(text: &str) -> Outcome<Code> {
 /// Exit status: 0, healthy; 1, there are warnings; 2, there are errors.
 pub fn health(context: &Context, arguments: &Arguments) -> Outcome<ExitCode> {
     let cluster = context.cluster()?;
-    let health = match context.link() {
-        Ok(mut link) => ask(&mut link).unwrap_or_else(|why| unanswered(&link, why)),
-        Err(why) => health::without_master(why),
+    let (health, archive) = match context.link() {
+        Ok(mut link) => match ask(&mut link) {
+            Ok(health) => (health, context.json.then(|| ask_for_archive(&mut link)).flatten()),
+            Err(why) => (unanswered(&link, why), None),
+        },
+        Err(why) => (health::without_master(why), None),
     };
     let counted =
         health.conditions.iter().filter(|c| arguments.ignore.iter().all(|code| code.name() != c.code));
@@ -37,6 +42,7 @@ pub fn health(context: &Context, arguments: &Arguments) -> Outcome<ExitCode> {
             "status": health.status,
             "severity": worst.map_or("ok", HealthSeverity::name),
             "conditions": health.conditions,
+            "archive": archive,
         }))?;
     } else {
         crate::print_page(page(cluster, &health));
@@ -75,6 +81,15 @@ fn ask(link: &mut MdsLink) -> Outcome<Health> {
         Ok(_) => unexpected_answer(),
         Err(_) if link.master_is_older_than(&MdsRequest::Health) => Ok(ask_with_stat(link)?.1),
         Err(why) => Err(why),
+    }
+}
+
+/// `None` in a cluster whose feature level has no archive.
+fn ask_for_archive(link: &mut MdsLink) -> Option<Box<ArchiveStat>> {
+    link.stamp().level.require(Feature::MetadataArchive).ok()?;
+    match link.ask(&MdsRequest::ArchiveStat) {
+        Ok(MdsReply::ArchiveStat(stat)) => Some(stat),
+        _ => None,
     }
 }
 

@@ -32,6 +32,7 @@ pub mod remove;
 pub mod report;
 pub mod revoke;
 pub mod roles;
+pub mod roll_forward;
 pub mod services;
 pub mod snapshot;
 pub mod stat;

@@ -1,7 +1,9 @@
-//! `recover-mds` and `restore-metadata`: a quorum of one server, from a stopped server's directory or from a backup.
+//! `recover-mds` and `restore-metadata`: a quorum of one server, from a stopped server's directory, a backup or the
+//! archive.
 
 use super::make::{check_ip, check_mounted};
 use super::make_mds::check_ports;
+use super::roll_forward::{ArchiveOptions, ArchiveReader, RolledForward};
 use super::services;
 use crate::mds_link::{MdsLink, Standing};
 use crate::{Context, Outcome};
@@ -42,7 +44,13 @@ fn age_text(ms: u64) -> String {
     }
 }
 
-pub fn recover_mds(context: &Context, dir: &Path, addr: Option<SocketAddr>, force: bool) -> Outcome {
+pub fn recover_mds(
+    context: &Context,
+    dir: &Path,
+    addr: Option<SocketAddr>,
+    force: bool,
+    options: &ArchiveOptions,
+) -> Outcome {
     let (cluster, shown) = (context.cluster()?, dir.display());
     let control = MdsControl::load(dir)?;
     if control.cluster != cluster {
@@ -54,8 +62,6 @@ pub fn recover_mds(context: &Context, dir: &Path, addr: Option<SocketAddr>, forc
     let _lock = shards::host::lock_within(lock, LOCK_WITHIN)
         .ok_or_else(|| format!("pstorage-mdsd is running in {shown}: stop it first. Nothing was changed"))?;
     let copy = read_directory(dir, &control)?;
-    let others: Vec<(MdsId, SocketAddr)> =
-        copy.state.mds_list().filter(|(id, _)| *id != me.id).map(|(id, record)| (id, record.addr)).collect();
     if copy.state.mds_list().next().is_none() {
         return Err(format!(
             "MDS#{} has never joined the quorum, so {shown} holds no metadata: use another server's directory, or a \
@@ -63,12 +69,20 @@ pub fn recover_mds(context: &Context, dir: &Path, addr: Option<SocketAddr>, forc
             me.id
         ));
     }
-    let mut facts = facts_of(cluster, dir, &copy);
-    (facts["mds"], facts["lost_mds"]) = (json!(me.id), others.iter().map(|(id, _)| id.0).collect());
     let mut report = vec![format!("MDS#{} in {shown} has {}.", me.id, contents(&copy))];
     if dir.join(SUPERSEDED).exists() || copy.state.mds_list().all(|(id, _)| id != me.id) {
         report.push("The cluster has gone on without this server, so its metadata is outdated.".into());
     }
+    if !context.json {
+        report.drain(..).for_each(|line| println!("{line}"));
+    }
+    refuse_running_cluster(context, Some(&copy))?;
+    let (copy, archive) =
+        roll_forward(context, &mut ArchiveReader::new(context, options)?, Some(copy), me.addr, &mut report)?;
+    let others: Vec<(MdsId, SocketAddr)> =
+        copy.state.mds_list().filter(|(id, _)| *id != me.id).map(|(id, record)| (id, record.addr)).collect();
+    let mut facts = facts_of(cluster, dir, &copy, archive);
+    (facts["mds"], facts["lost_mds"]) = (json!(me.id), others.iter().map(|(id, _)| id.0).collect());
     if !others.is_empty() {
         let names: Vec<String> = others.iter().map(|(id, addr)| format!("MDS#{id} at {addr}")).collect();
         report.push(format!(
@@ -81,7 +95,6 @@ pub fn recover_mds(context: &Context, dir: &Path, addr: Option<SocketAddr>, forc
     if !context.json {
         report.iter().for_each(|line| println!("{line}"));
     }
-    refuse_running_cluster(context, &copy)?;
     if !force {
         if context.json {
             crate::print_json(&facts)?;
@@ -101,21 +114,36 @@ pub fn recover_mds(context: &Context, dir: &Path, addr: Option<SocketAddr>, forc
     conclude(context, dir, &recovered.control, &gone, facts)
 }
 
-pub fn restore_metadata(context: &Context, file: &Path, dir: &Path, addr: SocketAddr) -> Outcome {
-    let (cluster, shown) = (context.cluster()?, file.display());
+/// `source`: a backup, or the directory of a chunk server. Without one, the running chunk servers have it all.
+pub fn restore_metadata(
+    context: &Context,
+    source: Option<&Path>,
+    dir: &Path,
+    addr: SocketAddr,
+    options: &ArchiveOptions,
+) -> Outcome {
+    let cluster = context.cluster()?;
     let me = MdsPeer::at(MdsId(1), addr)?;
-    let unusable = |why: String| format!("{shown} can't be restored: {why}. Nothing was changed");
-    let (named, copy) = backup::decode(&read_backup(file)?).map_err(unusable)?;
-    if named != cluster {
-        return Err(unusable(format!("it is a backup of cluster '{named}', not of '{cluster}'")));
-    }
-    check_identity(context, &copy).map_err(unusable)?;
-    refuse_running_cluster(context, &copy)?;
+    let (mut reader, mut report) = (ArchiveReader::new(context, options)?, Vec::new());
+    let read = |source: &Path| -> Outcome<MetadataCopy> {
+        let unusable =
+            |why: String| format!("{} can't be restored: {why}. Nothing was changed", source.display());
+        let copy = read_source(cluster, source, &mut reader).map_err(unusable)?;
+        check_identity(context, &copy).map_err(unusable)?;
+        report.push(format!("{} has {}.", source.display(), contents(&copy)));
+        Ok(copy)
+    };
+    let base = source.map(read).transpose()?;
+    refuse_running_cluster(context, base.as_ref())?;
     check_ip(addr.ip())?;
     check_mounted(dir)?;
     check_ports([me.addr, me.raft_addr])?;
-    let mut facts = facts_of(cluster, dir, &copy);
-    let mut report = vec![format!("{shown} has {}.", contents(&copy))];
+    let (copy, archive) = roll_forward(context, &mut reader, base, addr, &mut report)?;
+    if source.is_none() {
+        check_identity(context, &copy)
+            .map_err(|why| format!("the archive can't be restored: {why}. Nothing was changed"))?;
+    }
+    let mut facts = facts_of(cluster, dir, &copy, archive);
     report.extend(level_note(&copy));
     if copy.state.password().is_some() {
         report.push("The password, the keys and the revoked nodes are those of that time.".into());
@@ -132,14 +160,56 @@ pub fn restore_metadata(context: &Context, file: &Path, dir: &Path, addr: Socket
     conclude(context, dir, &recovered.control, &gone, facts)
 }
 
-/// Stops at the magic if that is wrong: the file may be a disk image, or a device without an end.
+/// The newest of `base` and the archive, and the facts about the archive.
+fn roll_forward(
+    context: &Context,
+    reader: &mut ArchiveReader<'_>,
+    base: Option<MetadataCopy>,
+    addr: SocketAddr,
+    report: &mut Vec<String>,
+) -> Outcome<(MetadataCopy, Value)> {
+    let RolledForward { copy, has_advanced, notes, facts } = reader.roll_forward(base, addr)?;
+    if has_advanced {
+        // It may name metadata servers that nothing else knows.
+        refuse_running_cluster(context, Some(&copy))?;
+        report.push(format!("The archive on the chunk servers has {}.", contents(&copy)));
+    }
+    report.extend(notes);
+    Ok((copy, facts))
+}
+
+fn read_source(cluster: &str, source: &Path, reader: &mut ArchiveReader<'_>) -> Outcome<MetadataCopy> {
+    if source.is_dir() {
+        let named =
+            shards::control::peek(source).and_then(|control| Some(control["cluster"].as_str()?.to_string()));
+        return match named.filter(|named| named != cluster) {
+            Some(named) => Err(format!("it belongs to cluster '{named}', not to '{cluster}'")),
+            None => reader.read_directory(source),
+        };
+    }
+    let (named, copy) = backup::decode(&read_backup(source)?)?;
+    if named != cluster {
+        return Err(format!("it is a backup of cluster '{named}', not of '{cluster}'"));
+    }
+    Ok(copy)
+}
+
+/// Reads no more than the header unless that fits the file, and the file this host: it may be a disk image, or a device
+/// without an end.
 fn read_backup(file: &Path) -> Outcome<Vec<u8>> {
     use std::io::Read;
-    let (mut opened, mut bytes) = (std::fs::File::open(file).map_err(at(file))?, Vec::new());
-    opened.by_ref().take(backup::MAGIC.len() as u64).read_to_end(&mut bytes).map_err(at(file))?;
-    if bytes == backup::MAGIC {
-        opened.read_to_end(&mut bytes).map_err(at(file))?;
+    let failed = |error: std::io::Error| shards::text::cause(&error);
+    let (mut opened, mut bytes) = (std::fs::File::open(file).map_err(failed)?, Vec::new());
+    opened.by_ref().take(backup::HEADER_BYTES as u64).read_to_end(&mut bytes).map_err(failed)?;
+    let found = opened.metadata().map_err(failed)?;
+    let length = backup::check_header(&bytes, found.is_file().then_some(found.len()))?;
+    let memory = nix::sys::sysinfo::sysinfo().map_or(u64::MAX, |system| system.ram_total());
+    // The file and the state that it describes are in memory together.
+    if length > memory / 2 || bytes.try_reserve_exact(length as usize).is_err() {
+        return Err(format!("it has {length} bytes, and this host has no memory for twice as many"));
     }
+    // One byte more shows a stream that is too long.
+    opened.take((length + 1).saturating_sub(bytes.len() as u64)).read_to_end(&mut bytes).map_err(failed)?;
     Ok(bytes)
 }
 
@@ -174,11 +244,11 @@ fn contents(copy: &MetadataCopy) -> String {
     )
 }
 
-fn facts_of(cluster: &str, dir: &Path, copy: &MetadataCopy) -> Value {
+fn facts_of(cluster: &str, dir: &Path, copy: &MetadataCopy, archive: Value) -> Value {
     json!({
         "cluster": cluster, "dir": dir, "time_ms": copy.time_ms, "term": copy.term, "index": copy.index,
         "files": copy.state.file_count(), "chunks": copy.state.chunk_count(), "feature_level": copy.state.level(),
-        "recovered": false,
+        "recovered": false, "archive": archive,
     })
 }
 
@@ -217,9 +287,10 @@ fn check_identity(context: &Context, copy: &MetadataCopy) -> Outcome {
 }
 
 /// Asks every metadata server that the copy, bs.list or discovery knows.
-fn refuse_running_cluster(context: &Context, copy: &MetadataCopy) -> Outcome {
+fn refuse_running_cluster(context: &Context, copy: Option<&MetadataCopy>) -> Outcome {
     let cluster = context.cluster()?;
-    let mut addrs: Vec<SocketAddr> = copy.state.mds_list().map(|(_, record)| record.addr).collect();
+    let mut addrs: Vec<SocketAddr> =
+        copy.iter().flat_map(|copy| copy.state.mds_list()).map(|(_, record)| record.addr).collect();
     addrs.extend(context.mds().or_else(|_| context.bs_list()).unwrap_or_default());
     addrs.sort_unstable();
     addrs.dedup();

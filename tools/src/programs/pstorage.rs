@@ -3,7 +3,7 @@
 use crate::commands::{
     advise, attributes, auth, backup, check, check_flush, clone, config, configure, dashboard, discover,
     doctor, encode, explain, health, license, local, maintenance, make, make_mds, nbd, recover, recovery,
-    remove, report, revoke, roles, services, stat, top, trace, upgrade, what_if,
+    remove, report, revoke, roles, roll_forward, services, stat, top, trace, upgrade, what_if,
 };
 use crate::conf::Conf;
 use crate::{Context, Outcome, Paths, on_mount, parse_id};
@@ -150,6 +150,8 @@ enum Command {
         /// Do it. The other metadata servers can never rejoin.
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        archive: roll_forward::ArchiveOptions,
     },
     /// Writes the cluster's metadata to a file, while the cluster works. The file holds the cluster's keys.
     ///
@@ -158,18 +160,24 @@ enum Command {
         /// Replaced once the new backup is complete.
         file: PathBuf,
     },
-    /// Creates a metadata server from a backup, after all were lost.
+    /// Creates a metadata server after all were lost, from the archive on the chunk servers or from a backup.
     ///
-    /// Example: pstorage -c pcs1 restore-metadata /var/backups/pcs1.metadata -r /pstorage/pcs1-mds -a 10.30.100.101
+    /// Example: pstorage -c pcs1 restore-metadata --from-chunk-servers -r /pstorage/pcs1-mds -a 10.30.100.101
     RestoreMetadata {
-        /// Written by backup-metadata.
-        file: PathBuf,
+        /// Written by backup-metadata, or the directory of a chunk server. Later changes come from the archive.
+        #[arg(required_unless_present = "from_chunk_servers")]
+        file: Option<PathBuf>,
+        /// Use only the archive on the running chunk servers.
+        #[arg(long, conflicts_with_all = ["file", "no_archive"])]
+        from_chunk_servers: bool,
         /// Directory of the new server.
         #[arg(short = 'r', long = "repository")]
         dir: PathBuf,
         /// Address: IP or IP:PORT. Running chunk servers and mounts find the server at that of a lost one.
         #[arg(short = 'a', long = "address", value_name = "HOST[:PORT]", value_parser = make_mds::parse_own_addr)]
         address: SocketAddr,
+        #[command(flatten)]
+        archive: roll_forward::ArchiveOptions,
     },
     /// After recover-mds or restore-metadata: shows what the cluster waits for, and the files that may have changed.
     ///
@@ -616,10 +624,12 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::MakeMds { new, .. } | Command::AddMds { new } => {
             make_mds::add_mds(context, new.address, &new.dir, &new.bootstrap)
         }
-        Command::RecoverMds { dir, address, force } => recover::recover_mds(context, &dir, address, force),
+        Command::RecoverMds { dir, address, force, archive } => {
+            recover::recover_mds(context, &dir, address, force, &archive)
+        }
         Command::BackupMetadata { file } => backup::backup_metadata(context, &file),
-        Command::RestoreMetadata { file, dir, address } => {
-            recover::restore_metadata(context, &file, &dir, address)
+        Command::RestoreMetadata { file, dir, address, archive, from_chunk_servers: _ } => {
+            recover::restore_metadata(context, file.as_deref(), &dir, address, &archive)
         }
         Command::Recovery { finish } => recovery::recovery(context, finish),
         Command::RmMds { id, dry_run } => make_mds::rm_mds(context, id, dry_run),

@@ -51,6 +51,7 @@ features! {
     L7 Copysets "limiting the partners of a chunk server";
     L7 ForkLimit "spreading the clones of a template";
     L7 MakeRoom "waiting for a full chunk server to shed data";
+    L7 MetadataArchive "archiving the metadata on the chunk servers";
     L7 WaitReports "reporting the files whose requests wait";
     L7 WhatIf "what-if";
     L7 WriterGenerations "a writer generation or a handover";

@@ -5,6 +5,7 @@
 //! its [`Feature`](super::Feature) first.
 
 use super::{FeatureLevel, Leveled};
+use crate::archive::{ArchiveCommand, ArchiveReply, SlotContents};
 use crate::coding::*;
 use crate::cs_api::{CsCommand, CsReply, CsRequest};
 use crate::hello::Peer;
@@ -61,7 +62,7 @@ crate::variant_levels! {
         L4: Properties(inner), Snapshot(inner), Locks(inner), Trash(inner), Usage(inner), Posix(inner), Adopt,
             Mirror(inner);
         L5: Coding(inner);
-        L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom;
+        L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat;
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -71,7 +72,7 @@ crate::variant_levels! {
         L3: Maintenance, Rights, Health, BackupPiece, Recovery;
         L4: Properties, Snapshot(inner), Locks, Trash, Usage(inner), Mirrors;
         L5: Coding(inner);
-        L7: Ownership, WhatIf(inner);
+        L7: Ownership, WhatIf(inner), ArchiveStat;
     }
     WaitReason {
         L7: TooFewServers, NoSpace, Quota, Replicas, Metadata;
@@ -87,19 +88,20 @@ crate::variant_levels! {
             Forked, MayGiveUp, Journal;
         L3: ScrubOverdue, Inventory, Permits;
         L5: Coding(inner);
-        L7: ServerHeartbeat;
+        L7: ServerHeartbeat, Archive(inner);
     }
     CsReply {
         L1: Done, Settings, Failed { status }, Registered, Sets;
         L3: Permits;
         L5: Base;
-        L7: Vouched;
+        L7: Vouched, PartialSets;
     }
     CsCommand {
         L1: Repair, Delete, Revoke, Fork, Expelled, SilenceTimeout;
         L3: Roster, Bindings, TakeInventory, ReportAll, Rights;
         L4: Relatives;
         L5: Coding(inner);
+        L7: Archive(inner);
     }
     Status {
         L1: Ok, OldEpoch, NotPrimary, Busy, LeaseLost, Checksum, BadRequest, NoSpace, IoError, UnknownChunk, NotEmpty,
@@ -112,6 +114,8 @@ crate::variant_levels! {
     }
 
     // Parts of messages.
+    ArchiveCommand { L7: List, ListWithRoster, Write, Clear, Read; }
+    ArchiveReply { L7: Slots, Data, Failed { status }; }
     ChunkState { L1: Healthy, Standby, Degraded, Urgent, Blocked, Offline; }
     CodingCommand { L5: Survey, Convert { conversion }, Rebuild; }
     CodingReply { L5: Progress, Stat, Chunks, Unshared; }
@@ -148,6 +152,7 @@ crate::variant_levels! {
     RightsRequest { L3: Own, List, Change(inner); }
     Role { L1: InSync, Learner, Stale; }
     Severity { L1: Info, Warn, Err; }
+    SlotContents { L7: Empty, Partial, Complete; }
     SnapshotReply { L4: List, Origins, Unshared; }
     SnapshotRequest { L4: Create, List, Rollback, Delete, Origins, Unshared; }
     Special { L1: Fifo, Socket, CharacterDevice, BlockDevice; }

@@ -1,11 +1,17 @@
 //! Golden samples of what protocol 8 (feature level 7) adds, in the notation of `protocol_2.rs`.
 
 use super::golden::{Sample, sample};
-use crate::cs_api::{CsReply, CsRequest, ShardHeartbeat};
+use crate::archive::*;
+use crate::cs_api::{CsCommand, CsReply, CsRequest, ShardHeartbeat};
 use crate::mds_api::*;
 use crate::*;
 
 filled_structs! {
+    GenerationHead {
+        history: ClusterId([5; 16]), salt, key_check, recipients, snapshot_index, snapshot_bytes, begun_ms, last_index,
+        last_term, bytes
+    }
+    ArchiveStat { wanted_copies, holders, failing, lag_ms, bytes, held_deletions }
     WaitingFile { file, waited_s, reason }
     ShardHeartbeat { shard, session, last_command, settings_crc, generation, journal_batches, space, load }
     Generation(_)
@@ -20,6 +26,9 @@ filled_structs! {
 }
 
 filled_with! {
+    ArchiveCommand = |f| ArchiveCommand::Clear { slot: f.fill() };
+    ArchiveReply = |f| ArchiveReply::Data(f.fill());
+    SlotContents = |f| SlotContents::Complete(f.fill());
     WhatIfRequest = |f| WhatIfRequest::Plan(f.fill());
     WhatIfReply = |f| WhatIfReply::Page(f.fill());
     Fate = |_| Fate::Unavailable;
@@ -36,7 +45,15 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(MdsRequest: Waiting { client, files }),
         variants!(WaitReason: TooFewServers, NoSpace, Quota, Replicas(_), Metadata),
         variants!(CsRequest: ServerHeartbeat { round, shards }),
-        variants!(CsReply: Vouched { round, shards }),
+        variants!(CsReply: Vouched { round, shards }, PartialSets { sets, withheld }),
+        variants!(CsRequest: Archive(_)),
+        variants!(CsCommand: Archive(_)),
+        variants!(MdsRequest: ArchiveStat),
+        variants!(MdsReply: ArchiveStat(_)),
+        variants!(ArchiveCommand: List, ListWithRoster, Write { slot, offset, bytes, head }, Clear { slot }),
+        variants!(ArchiveCommand: Read { slot, offset, length }),
+        variants!(ArchiveReply: Slots { slots, roster }, Data(_), Failed { status, detail }),
+        variants!(SlotContents: Empty, Partial, Complete(_)),
         variants!(MdsRequest: Owner(_)),
         variants!(MdsReply: Ownership(_)),
         variants!(ClientNote: HandOver { file }),

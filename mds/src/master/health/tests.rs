@@ -8,6 +8,7 @@ use shards::sim::{CrashKind, FaultEffect, FaultOn, FaultRule, HostId, World};
 use shards::{Buf, ConnId, Event, Io, Node, TimerId};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
+use wire::archive::{ArchiveCommand, ArchiveReply, SLOTS, SlotContents};
 use wire::auth::Credentials;
 use wire::cs_api::{ChunkReport, CsCommand, CsRequest, Load, Space};
 use wire::frame::VERSION;
@@ -35,6 +36,8 @@ struct Script {
     space: Space,
     /// A server that it fails to backfill.
     cut_from: Option<CsId>,
+    /// `None`: its disk refuses the archive.
+    archive: Option<[SlotContents; SLOTS]>,
 }
 
 enum Order {
@@ -42,6 +45,7 @@ enum Order {
     Tell(CsRequest),
     Free(u64),
     CutFrom(Option<CsId>),
+    TakesArchive(bool),
 }
 
 impl Script {
@@ -57,6 +61,23 @@ impl Script {
     fn on_frame(&mut self, frame: &Frame, io: &mut dyn Io) {
         if frame.head.kind == Kind::MdsReply {
             self.reply = Some(decode!(MdsReply, &frame.meta).unwrap());
+        } else if frame.head.kind == Kind::CsCommand
+            && let Ok(CsCommand::Archive(command)) = decode!(CsCommand, &frame.meta)
+        {
+            match (*command, &mut self.archive) {
+                (ArchiveCommand::Write { slot, head: Some(head), .. }, Some(slots)) => {
+                    slots[usize::from(slot)] = SlotContents::Complete(head)
+                }
+                (ArchiveCommand::Clear { slot }, Some(slots)) => {
+                    slots[usize::from(slot)] = SlotContents::Empty
+                }
+                _ => {}
+            }
+            let reply = match self.archive {
+                Some(slots) => ArchiveReply::Slots { slots: slots.into(), roster: None },
+                None => ArchiveReply::Failed { status: wire::Status::IoError, detail: String::new() },
+            };
+            self.tell(&CsRequest::Archive(Box::new(reply)), io);
         } else if frame.head.kind == Kind::CsCommand
             && let Ok(CsCommand::Repair { set }) = decode!(CsCommand, &frame.meta)
             && let Some(learner) = set.grant.replicas.iter().find(|replica| replica.role == Role::Learner)
@@ -114,6 +135,7 @@ impl Node for Script {
             }
             Event::Message(Order::Tell(request)) => self.tell(&request, io),
             Event::Message(Order::Free(bytes)) => self.space.free_bytes = bytes,
+            Event::Message(Order::TakesArchive(takes)) => self.archive = takes.then(Default::default),
             Event::Message(Order::CutFrom(cs)) => self.cut_from = cs,
             _ => {}
         }
@@ -200,6 +222,7 @@ impl Cluster {
             registration,
             space: Space { total_bytes: 100 * GB, free_bytes: 100 * GB, ..Space::default() },
             cut_from: None,
+            archive: Some(Default::default()),
         };
         self.world.start(host, script);
         self.world.run_for(Duration::from_millis(100));
@@ -324,6 +347,27 @@ impl Cluster {
         let rule = FaultRule::next(FaultOn::Write, path, effect).times(u32::MAX);
         self.world.disk(self.mds[mds]).fault(rule);
     }
+}
+
+#[test]
+fn an_archive_that_lacks_a_copy_or_lags() {
+    let mut c = Cluster::new(1, 3);
+    let fail = |c: &mut Cluster, cs| {
+        c.order(CsId(cs), Order::TakesArchive(false));
+        c.create(&format!("after{cs}"), FileKind::Directory, "");
+    };
+    fail(&mut c, 1);
+    let cause = c.expect(&[ArchiveLagging]).conditions.remove(0).cause;
+    assert_eq!(cause, "the metadata archive has 2 of 3 copies, and can't be stored on CS#1 (host1)");
+    (2..=3).for_each(|cs| fail(&mut c, cs));
+    c.run(8);
+    let cause = c.expect(&[ArchiveLagging]).conditions.remove(0).cause;
+    assert!(
+        cause.starts_with("the metadata archive lags by 7 seconds") || cause.contains("lags by 8 seconds"),
+        "{cause}"
+    );
+    (1..=3).for_each(|cs| c.order(CsId(cs), Order::TakesArchive(true)));
+    c.expect(&[]);
 }
 
 #[test]

@@ -307,7 +307,8 @@ fn a_backup_from_before_the_seal_finds_the_bases() {
         serde_json::from_slice(&read(format!("{mds}/control.json").as_ref())).expect("JSON");
     c.kill_all(&["mds1", "mount"]);
     fs::remove_dir_all(&mds).expect("removed");
-    c.admin(&["restore-metadata", &backup, "-r", &mds, "-a", control["addr"].as_str().expect("an address")]);
+    let addr = control["addr"].as_str().expect("an address");
+    c.admin(&["restore-metadata", &backup, "--no-archive", "-r", &mds, "-a", addr]);
     shrink_journal(&mds);
     let restored = Running::start("pstorage-mdsd", &["-r", &mds, "--etc", &c.dir.path("etc")]);
     wait_until("the recovery can be finished", LONG, || c.try_admin(&["recovery", "--finish"]).code == 0);

@@ -1,0 +1,22 @@
+//! Any bytes as a file of the metadata archive: an error or a state, never a panic.
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+use mds::archive::{Keyring, Replay};
+use wire::archive::GenerationHead;
+use wire::auth::Credentials;
+
+fuzz_target!(|bytes: &[u8]| {
+    // As a head block with a valid checksum, or the fuzzer would never pass that.
+    let mut block = [&b"PSARCHV1\0\0\0\0"[..], bytes].concat();
+    block.resize(wire::BLOCK_BYTES, 0);
+    let crc = wire::crc(&block[12..]);
+    block[8..12].copy_from_slice(&crc.to_le_bytes());
+    let _ = engine::archive::newest_head(&block);
+
+    // The envelope is the only record that is parsed before it is authenticated.
+    let Some((head, rest)) = bytes.split_at_checked(128) else { return };
+    let Ok(head) = wire::decode!(GenerationHead, head) else { return };
+    let mut replay = Replay::new(head, &Keyring::new(Credentials::for_test(1, 1)), None);
+    let _ = replay.take(rest).and_then(|()| replay.take(&[0; wire::BLOCK_BYTES])).and_then(|()| replay.check_end());
+});

@@ -1,0 +1,123 @@
+//! Messages of the metadata archive (docs/internals/archive.md). Level 7.
+//!
+//! The first shard of a chunk server has [`SLOTS`] files, each for one *generation*: a snapshot of the metadata and the log
+//! behind it. It stores their bytes without understanding them.
+
+use crate::recovery::Roster;
+use crate::{ClusterId, CsId, Status};
+use rkyv::{Archive, Deserialize, Serialize};
+use std::cmp::Ordering;
+
+/// The current generation, the one that is being written to replace it, and one from before a recovery.
+pub const SLOTS: usize = 3;
+/// Most bytes in one read or write.
+pub const MAX_TRANSFER_BYTES: usize = 1 << 20;
+
+/// Describes a generation whose snapshot is complete. It is not encrypted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct GenerationHead {
+    /// The cluster's identity, which each recovery advances. Under one identity there is only one log.
+    pub history: ClusterId,
+    /// Random. The generation's key derives from it.
+    pub salt: [u8; 32],
+    /// Tells whether a key is the generation's.
+    pub key_check: [u8; 16],
+    /// Changes with the nodes and the password that can open the generation.
+    pub recipients: [u8; 16],
+    /// The last log entry that the snapshot covers, and the bytes that it takes.
+    pub snapshot_index: u64,
+    pub snapshot_bytes: u64,
+    /// When the snapshot was taken, by the master's clock.
+    pub begun_ms: u64,
+    pub last_index: u64,
+    pub last_term: u64,
+    /// The length of the generation.
+    pub bytes: u64,
+}
+
+impl GenerationHead {
+    /// Of two generations of one cluster, the greater one has the later metadata, or else the later snapshot.
+    pub fn compare_age(&self, other: &GenerationHead) -> Ordering {
+        let position = |head: &GenerationHead| (head.last_term, head.last_index, head.snapshot_index);
+        // The counter in an identity begins at random and may wrap, so the histories can't be compared as numbers.
+        let histories = self
+            .history
+            .compare(other.history)
+            .unwrap_or_else(|| self.history.0[8..].cmp(&other.history.0[8..]));
+        histories.then(position(self).cmp(&position(other)))
+    }
+}
+
+/// To the first shard of a chunk server, which carries the commands out in order and answers each with an [`ArchiveReply`].
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum ArchiveCommand {
+    List,
+    /// Like List, and the answer has the roster of the shard's ledger.
+    ListWithRoster,
+    /// Stores whole blocks durably, and after them the head. Bytes that the stored head covers are never overwritten.
+    Write {
+        slot: u8,
+        offset: u64,
+        bytes: Vec<u8>,
+        head: Option<GenerationHead>,
+    },
+    /// Deletes a generation.
+    Clear {
+        slot: u8,
+    },
+    /// Whole blocks. Answered by Data.
+    Read {
+        slot: u8,
+        offset: u64,
+        length: u32,
+    },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum ArchiveReply {
+    /// The command is done, and the slots hold this.
+    Slots {
+        slots: Vec<SlotContents>,
+        roster: Option<Roster>,
+    },
+    Data(Vec<u8>),
+    Failed {
+        status: Status,
+        detail: String,
+    },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
+pub enum SlotContents {
+    #[default]
+    Empty,
+    /// A generation whose snapshot is not complete, or whose head is damaged.
+    Partial,
+    Complete(GenerationHead),
+}
+
+impl SlotContents {
+    pub fn head(&self) -> Option<&GenerationHead> {
+        match self {
+            SlotContents::Complete(head) => Some(head),
+            SlotContents::Empty | SlotContents::Partial => None,
+        }
+    }
+}
+
+/// The archive as the master sees it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize, serde::Serialize)]
+pub struct ArchiveStat {
+    /// `mds.archive.copies`; 0: the archive is off.
+    pub wanted_copies: u32,
+    /// The chunk servers that have a complete snapshot, and receive the log.
+    pub holders: Vec<CsId>,
+    /// Chunk servers that can't store their copy.
+    pub failing: Vec<CsId>,
+    /// The age of the oldest change that is not archived; 0 if there is none.
+    pub lag_ms: u64,
+    /// Of the largest copy.
+    pub bytes: u64,
+    /// Replicas whose deletion waits for the archive.
+    pub held_deletions: u64,
+}
