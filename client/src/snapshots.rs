@@ -100,7 +100,8 @@ impl Cluster {
         self.change_snapshots(SnapshotRequest::Delete { client: ClientId(0), file, id: snapshot.id })
     }
 
-    /// For each file in a snapshot, the file that it was taken of; `None` for a file that is in none.
+    /// For each file in a snapshot, the file that it was taken of; `None` for a file that is in none. Refused for a file of a
+    /// snapshot that is marked as doubtful.
     pub fn snapshot_origins(&self, files: &[FileId]) -> Result<Vec<Option<FileId>>> {
         let mut all = Vec::with_capacity(files.len());
         for files in files.chunks(ORIGINS_AT_ONCE) {
@@ -116,6 +117,8 @@ impl Cluster {
     pub fn is_in_snapshot(&self, path: &str) -> Result<bool> {
         match self.resolve(path).and_then(|attr| self.snapshot_origins(&[attr.file])) {
             Ok(origins) => Ok(origins.iter().any(Option::is_some)),
+            // Only the files of snapshots are refused for their marks.
+            Err(error) if error.status() == Some(Status::NotPermitted) => Ok(true),
             Err(error) if matches!(error.status(), Some(Status::NotFound | Status::NotSupported)) => {
                 Ok(false)
             }

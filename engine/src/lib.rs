@@ -18,6 +18,6 @@ pub mod replication;
 pub mod scrub;
 pub mod store;
 
-pub use coding::{CodingStats, JobStep};
+pub use coding::{BaseTable, CodingStats, JobStep};
 pub use metrics::figures;
 pub use node::{Backlog, CsShard, CsShardConfig, FiguresRequest, HeartbeatBoard};

@@ -732,6 +732,8 @@ impl CsShard {
                     Action::Reply(conn, frame) => self.reply(io, conn, frame),
                     Action::ToPeer(addr, frame) => self.send_peer(io, addr, frame),
                     Action::ToMds(CsRequest::Deleted { chunks }) => self.session.deleted.extend(chunks),
+                    // The next master asks again, or can't read it.
+                    Action::ToMds(end @ CsRequest::DataEnd { .. }) => self.send_mds(io, 0, &end),
                     Action::ToMds(request) => self.ask_mds(io, request),
                 }
             }

@@ -96,6 +96,9 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
             ("restore-metadata", "Creates a metadata server from the archive or a backup"),
             ("recover-mds", "Makes a surviving metadata server the only one"),
             ("recovery", "Shows or finishes a recovery of the metadata"),
+            ("salvage", "Replaces lost chunks with what is left of them"),
+            ("marks", "Lists the files whose contents are in doubt"),
+            ("accept", "Removes the marks of such files"),
         ],
     ),
     (

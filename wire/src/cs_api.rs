@@ -89,6 +89,8 @@ pub enum CsRequest {
     ServerHeartbeat { round: u64, shards: Vec<ShardHeartbeat> },
     /// Level 7. The answer to [`CsCommand::Archive`]. Not answered.
     Archive(Box<ArchiveReply>),
+    /// Protocol 8. The answer to [`CsCommand::FindDataEnds`] for one chunk; 0 if it has no data. Not answered.
+    DataEnd { chunk: ChunkId, end_bytes: u32 },
 }
 
 /// A shard's part of a [`CsRequest::ServerHeartbeat`].
@@ -351,4 +353,8 @@ pub enum CsCommand {
     Coding(Box<CodingCommand>),
     /// Level 7. Also from a recovery, which does not register the shard.
     Archive(Box<ArchiveCommand>),
+    /// Protocol 8, at any level: it changes nothing. Tell where the data of these replicas ends.
+    FindDataEnds(Vec<ChunkId>),
+    /// Level 7. These chunks are in no file any more: refuse requests below these epochs.
+    Fence(Vec<ChunkReport>),
 }

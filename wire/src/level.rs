@@ -225,6 +225,8 @@ impl MdsRequest {
             MdsRequest::Versions | MdsRequest::Finalize { .. } | MdsRequest::Health => FeatureLevel::L1,
             // A backup needs only the cluster's identity, and is most welcome before an upgrade is finalized.
             MdsRequest::Backup { .. } | MdsRequest::Recovery { .. } => FeatureLevel::L2,
+            // A recovery marks files at any level, and these use no new log entry.
+            MdsRequest::Marks(_) => FeatureLevel::L1,
             _ => self.min_level(),
         }
     }

@@ -9,10 +9,12 @@ mod file;
 mod health;
 mod locks;
 mod maintenance;
+mod marks;
 mod mirrors;
 mod owners;
 mod posix;
 mod rights;
+mod salvage;
 mod snapshots;
 mod stat;
 mod trash;
@@ -24,10 +26,12 @@ pub use file::*;
 pub use health::*;
 pub use locks::*;
 pub use maintenance::*;
+pub use marks::*;
 pub use mirrors::*;
 pub use owners::*;
 pub use posix::*;
 pub use rights::*;
+pub use salvage::*;
 pub use snapshots::*;
 pub use stat::*;
 pub use trash::*;
@@ -384,7 +388,7 @@ pub enum MdsRequest {
     Recovery {
         after: FileId,
     },
-    /// Closes a recovery: chunks that no file has are deleted.
+    /// Closes a recovery, once the chunks that no file has are in `/lost+found`.
     FinishRecovery,
     // Protocol 5.
     Properties(Box<crate::property::PropertyRequest>),
@@ -426,6 +430,8 @@ pub enum MdsRequest {
     },
     /// Answered by ArchiveStat.
     ArchiveStat,
+    Marks(Box<MarkRequest>),
+    Salvage(Box<SalvageRequest>),
 }
 
 impl MdsRequest {
@@ -644,6 +650,8 @@ pub enum MdsReply {
     Ownership(Ownership),
     WhatIf(Box<WhatIfReply>),
     ArchiveStat(Box<crate::archive::ArchiveStat>),
+    Marks(Vec<MarkedFile>),
+    Unreadable(Box<UnreadablePage>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

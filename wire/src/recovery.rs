@@ -103,7 +103,7 @@ pub struct RecoveryStat {
     pub missing: Vec<CsId>,
     /// Chunks whose current replicas are not known yet.
     pub waiting_chunks: u64,
-    /// Chunks that servers hold and no file has.
+    /// Chunks that servers hold and no file had: they are in `/lost+found`, or will be.
     pub unknown_chunks: u64,
     /// A page of the files that may have changed.
     pub files: Vec<ChangedFile>,

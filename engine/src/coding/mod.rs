@@ -30,6 +30,7 @@ mod table;
 
 pub use calls::{Action, OWN};
 pub use stats::{CodingStats, JobStep};
+pub use table::Table as BaseTable;
 
 use bases::Bases;
 use calls::{Calls, Waiter};

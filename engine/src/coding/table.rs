@@ -7,7 +7,7 @@ use std::ops::Range;
 use wire::BlockCrc;
 use wire::coding::{Base, BlockSet, EXTENT_BLOCKS, Geometry, digest};
 
-pub(super) struct Table {
+pub struct Table {
     geometry: Geometry,
     /// By fragment, up to the end of its copy of the table.
     crcs: Vec<Vec<BlockCrc>>,
@@ -37,7 +37,7 @@ impl Table {
     }
 
     /// As each fragment stores it.
-    pub fn to_blocks(&self) -> Blocks {
+    pub(super) fn to_blocks(&self) -> Blocks {
         let mut stored = BufMut::zeroed(self.geometry.table().len() * BLOCK_BYTES);
         let crcs = self.crcs.iter().flat_map(|crcs| &crcs[..self.geometry.coded_blocks() as usize]);
         stored.as_chunks_mut().0.iter_mut().zip(crcs).for_each(|(word, crc)| *word = crc.0.to_le_bytes());
@@ -49,7 +49,7 @@ impl Table {
     }
 
     /// For each of these blocks of a fragment, whether `found` has it.
-    pub fn matches(&self, fragment: usize, blocks: &Range<u32>, found: &Blocks) -> Vec<bool> {
+    pub(super) fn matches(&self, fragment: usize, blocks: &Range<u32>, found: &Blocks) -> Vec<bool> {
         let expected = self.of(fragment, blocks).iter().enumerate();
         expected.map(|(nth, crc)| found.crcs[nth] == *crc && crc.matches(found.block(nth))).collect()
     }

@@ -285,7 +285,9 @@ impl CsShard {
                 }
                 Ok(command) => match &mut self.early {
                     // Until our data is known to be current, it must not reach other replicas.
-                    Some(early) if !matches!(command, CsCommand::Revoke { .. }) => early.push((conn, frame)),
+                    Some(early) if !matches!(command, CsCommand::Revoke { .. } | CsCommand::Fence(_)) => {
+                        early.push((conn, frame))
+                    }
                     _ => {
                         if let CsCommand::Repair { set } = &command {
                             self.expect_learners(io, set);

@@ -15,6 +15,7 @@
 //! | `verify`, `repair`, `damage` | the scrub's reads, block repair, and damage that was reported |
 //! | `forks`, `sharing` | clones, and their shared extents in a backfill |
 //! | `fragments` | nothing: reads and writes of the fragments of coded chunks |
+//! | `data_end` | nothing: where the data of a replica ends, for a recovery of the metadata |
 //! | `outbox`, `leases` | messages and store operations in progress; revoked leases |
 //! | `slow`, `traces`, `stats` | slow replicas, slow requests, metrics |
 //!
@@ -36,6 +37,7 @@ mod chunk;
 mod context;
 mod copy;
 mod damage;
+mod data_end;
 mod flights;
 mod forks;
 mod fragments;
@@ -525,6 +527,14 @@ impl Replication {
                     primary.relatives = relatives;
                 }
             }
+            CsCommand::FindDataEnds(chunks) => {
+                chunks.into_iter().for_each(|chunk| data_end::begin(context!(self, store, io), chunk))
+            }
+            CsCommand::Fence(chunks) => {
+                for ChunkReport { chunk, epoch } in chunks {
+                    self.chunks.adopt(context!(self, store, io), chunk, epoch, &wire::Grant::default());
+                }
+            }
             CsCommand::Delete { chunks } => self.delete(&chunks, store, io),
             CsCommand::Revoke { leases } => self.revoke(&leases),
             _ => {} // The others concern the session.
@@ -633,6 +643,7 @@ impl Replication {
             }
             Purpose::Share { conn, head } => sharing::answer(cx, conn, head, result),
             Purpose::Fragment { conn, head, began } => fragments::done(cx, conn, head, began, result),
+            Purpose::DataEnd { chunk, search } => data_end::read_done(cx, chunk, search, result),
             Purpose::Preliminary => {}
         }
     }

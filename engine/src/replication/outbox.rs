@@ -93,6 +93,10 @@ pub(super) enum Purpose {
         head: Head,
         began: Timestamp,
     },
+    DataEnd {
+        chunk: ChunkId,
+        search: super::data_end::Search,
+    },
     /// Only its effect on the store matters, and the operation behind it meets the same errors.
     Preliminary,
 }

@@ -69,13 +69,15 @@ codes! {
         "on all of these hosts but one, write 32 new random hexadecimal digits to /etc/pstorage/host_id and restart the \
          chunk servers; after renaming a host, only restart them";
     ChunksOffline "CHUNKS_OFFLINE" Error
-        "start the chunk servers that are down; 'pstorage check' lists the chunks, 'explain CHUNK' names the file";
+        "start the chunk servers that are down; if they are lost, 'pstorage salvage /' shows what is left of which files";
     ChunksBlocked "CHUNKS_BLOCKED" Error
         "start the chunk servers that are down, add more, or lower the minimum of replicas; 'explain FILE' shows why";
     ChunksLossy "CHUNKS_LOSSY" Error
-        "restore the files that 'get-event' names from a backup, and delete the damaged ones";
+        "restore the files that 'get-event' names from a backup, or give the blocks up with 'pstorage salvage PATH'";
     FragmentsLost "FRAGMENTS_LOST" Error
-        "start the chunk servers that are down; if they are lost, restore these files from a backup. 'pstorage check' lists all";
+        "start the chunk servers that are down; if they are lost, restore these files from a backup, or see 'pstorage salvage /'";
+    FilesMarked "FILES_MARKED" Warning
+        "'pstorage marks' lists them with the reasons: check each, then 'pstorage accept PATH', or restore or delete it";
     ChunksDegraded "CHUNKS_DEGRADED" Warning
         "wait for the rebuild (see stat); if chunks stay degraded, 'explain FILE' shows why";
     ChunksUnderprotected "CHUNKS_UNDERPROTECTED" Warning

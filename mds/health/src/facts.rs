@@ -60,6 +60,9 @@ pub struct Facts {
     pub clock_step_ms: Option<i64>,
     /// A recovered master does not serve clients yet, or does not know where some chunks are.
     pub recovery_waits: bool,
+    /// Files that are marked as doubtful, and the paths of the first ones.
+    pub marked_files: u64,
+    pub marked_paths: Vec<String>,
     pub versions: Option<Versions>,
     /// Names of the hosts in maintenance.
     pub maintenance: Vec<String>,

@@ -365,6 +365,10 @@ impl Rules<'_> {
             }
             _ => {}
         }
+        if facts.marked_files > 0 {
+            let (count, files) = (plural(facts.marked_files, "file"), some_files(&facts.marked_paths));
+            self.raise(Code::FilesMarked, &format!("the contents of {count} are in doubt: {files}"));
+        }
         if let Some(backup) = facts.backup.filter(|b| !b.max_age.is_zero() && b.age > b.max_age) {
             let cause = match backup.exists {
                 true => format!("the last backup of the metadata is {} old", hours(backup.age)),

@@ -32,6 +32,7 @@ impl Master {
             CsRequest::Archive(reply) => {
                 self.archive.on_reply((cs, asker.conn), *reply, self.topology.pool(), &self.registry, cx)
             }
+            CsRequest::DataEnd { chunk, end_bytes } => self.recovery.take_data_end(cs, chunk, end_bytes, cx),
             CsRequest::Heartbeat { space, load, generation } => {
                 heartbeats::of_shard(asker, space, load, generation, &mut self.registry, cx)
             }
@@ -188,6 +189,7 @@ impl Master {
         let silence_timeout_ms = cx.state.config_number(config::SILENCE_TIMEOUT_MS) as u32;
         cx.reply_cs(asker, &CsReply::Registered { silence_timeout_ms, revoked });
         self.recovery.tell_roster(Some(asker.conn), &self.registry, cx);
+        super::salvage::fence(asker.conn, r.cs, &self.registry, cx);
         // In the grace time all servers register: the scan after it is enough.
         if self.registry.servers(cx).liveness(r.cs) == Liveness::Active && !self.registry.in_grace(now) {
             self.repair.forget_server(r.cs); // What kept it from being backfilled may be repaired.

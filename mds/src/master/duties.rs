@@ -60,7 +60,11 @@ impl Master {
         }
         removal::drop_drained(cx);
         super::trash::expire(cx);
-        self.follow_schedules(cx);
+        // A snapshot of a file that the recovery has yet to judge would lack its mark.
+        if super::recovery::may_serve(cx).is_ok() {
+            self.follow_schedules(cx);
+        }
+        super::salvage::reclaim(&self.registry, cx);
         self.license.watch(self.registry.servers(cx), cx);
         nodes::note_renewals(cx);
         access::note_owners(&self.registry, &self.sessions, cx);

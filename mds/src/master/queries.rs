@@ -124,6 +124,10 @@ impl Master {
             MdsRequest::ArchiveStat => MdsReply::ArchiveStat(Box::new(self.archive.stat(cx.state, cx.now()))),
             MdsRequest::Backup { id, piece } => self.recovery.backup_piece(*id, *piece, cx),
             MdsRequest::Recovery { after } => self.recovery.stat(*after, cx),
+            MdsRequest::Marks(request) => super::marks::list(request, cx.state),
+            MdsRequest::Salvage(request) => {
+                super::salvage::answer(request, self.registry.servers(cx)).unwrap_or_else(MdsReply::from)
+            }
             MdsRequest::ListNodes => MdsReply::Nodes { nodes: nodes::list(cx) },
             MdsRequest::Rights(request) => access::list(read.asker, request, cx),
             MdsRequest::Properties(request) => super::properties::answer(request, cx.state),

@@ -1,14 +1,14 @@
 //! The master's part in backups and recoveries: it connects [`crate::recovery`] to the network and to the log.
 
 use super::registry::CsRegistry;
-use crate::recovery::{self, Backups, Survey};
+use crate::recovery::{self, Backups, Reach, Survey};
 use crate::server::{Asker, Context, Waiter};
-use crate::state::{Command, Internal, RecoveryStep, Refusal};
+use crate::state::{ChunkView, Command, Internal, RecoveryStep, Refusal};
 use shards::{ConnId, plural};
 use wire::cs_api::CsCommand;
 use wire::mds_api::MdsReply;
 use wire::recovery::{Binding, InventoryPage, Roster};
-use wire::{ChunkId, CsId, Feature, FileId, LeaseId, Status};
+use wire::{ChunkId, CsId, Feature, FeatureLevel, FileId, LeaseId, MdsId, Status};
 
 /// A broadcast of the roster sends so many ids at a time, which are 1 MB. Among 3,000 servers of four shards it has 144 MB.
 const MAX_ROSTER_IDS: usize = 250_000;
@@ -35,7 +35,17 @@ impl Recovery {
             |conn: &ConnId| registry.shard_at(*conn).is_some_and(|(cs, shard)| survey.asks(*conn, cs, shard));
         let first_lease = LeaseId(cx.state.first_id_since_recovery());
         cx.command_all(&mut registry.conns().filter(asks), &CsCommand::TakeInventory { first_lease });
-        if let Some(step) = survey.step(cx.state, cx.now()) {
+        let reach = |cs, chunk| {
+            let conn = registry.conn_for(cs, chunk)?;
+            let understands = cx.net.understands(conn, &CsCommand::FindDataEnds(Vec::new()));
+            Some(if understands { Reach::On(conn) } else { Reach::TooOld })
+        };
+        for (conn, chunks) in survey.questions(&reach) {
+            cx.command_cs(conn, &CsCommand::FindDataEnds(chunks));
+        }
+        if outdated_mds(cx).is_none()
+            && let Some(step) = survey.step(cx.state, cx.now())
+        {
             let command = Command::internal(cx.wall_ms(), Internal::Recovery(Box::new(step)));
             if cx.propose(&command, Waiter::Nobody).is_err() {
                 survey.step_refused();
@@ -89,13 +99,18 @@ impl Recovery {
         }
     }
 
+    pub fn take_data_end(&mut self, cs: CsId, chunk: ChunkId, end_bytes: u32, cx: &Context<'_>) {
+        self.survey.iter_mut().for_each(|survey| survey.take_data_end(cs, chunk, end_bytes, cx.now()));
+    }
+
     pub fn stat(&mut self, after: FileId, cx: &Context<'_>) -> MdsReply {
         MdsReply::Recovery(self.survey.get_or_insert_default().stat(cx.state, after).map(Box::new))
     }
 
-    /// Closes the recovery, unless a server may still bring chunks.
-    pub fn finish(&mut self, asker: Asker, cx: &mut Context<'_>) {
-        match self.survey.get_or_insert_default().missing(cx.state).first() {
+    /// Closes the recovery, unless a server may still bring chunks. Returns false if the request has to wait for the survey.
+    pub fn finish(&mut self, asker: Asker, is_late: bool, cx: &mut Context<'_>) -> bool {
+        let survey = self.survey.get_or_insert_default();
+        match survey.missing(cx.state).first() {
             Some(cs) => {
                 let why =
                     format!("CS#{cs} has not listed its chunks: start it, or remove it (rm-cs -f {cs})");
@@ -109,8 +124,23 @@ impl Recovery {
                 );
                 cx.refuse(asker, Status::Busy, why);
             }
-            None => cx.propose_for_admin(asker, Internal::Recovery(Box::new(RecoveryStep::Finish))),
+            None if survey.is_complete(cx.state) => {
+                cx.propose_for_admin(asker, Internal::Recovery(Box::new(RecoveryStep::Finish)))
+            }
+            None => match outdated_mds(cx) {
+                Some(id) => cx.refuse(
+                    asker,
+                    Status::Busy,
+                    format!("MDS#{id} runs an older release: upgrade or remove it"),
+                ),
+                None if is_late => {
+                    let why = "the chunks without a file are not all in /lost+found yet: start all chunk servers, and try again";
+                    cx.refuse(asker, Status::Busy, why.into());
+                }
+                None => return false,
+            },
         }
+        true
     }
 
     pub fn backup_piece(&mut self, id: u64, piece: u64, cx: &Context<'_>) -> MdsReply {
@@ -133,6 +163,15 @@ impl Recovery {
     }
 }
 
+/// A metadata server that could not read the steps of a recovery ([`Command::fits`]).
+fn outdated_mds(cx: &Context<'_>) -> Option<MdsId> {
+    let level_of = |id: MdsId| Some(cx.net.agreed(cx.net.line(id)?)?.release.level);
+    cx.state
+        .mds_list()
+        .map(|(id, _)| id)
+        .find(|id| level_of(*id).is_some_and(|level| level < FeatureLevel::L7))
+}
+
 /// Refuses clients until a recovered master knows which chunks the files have.
 pub fn may_serve(cx: &Context<'_>) -> Result<(), Refusal> {
     match cx.state.recovery() {
@@ -150,6 +189,11 @@ pub fn tell_binding(chunk: ChunkId, registry: &CsRegistry, cx: &mut Context<'_>)
         return;
     };
     let witnesses = recovery::witnesses(&view, cx.state, &|cs| registry.conn_for(cs, chunk).is_some());
-    let command = CsCommand::Bindings(vec![Binding { chunk, file: view.file, index: view.index }]);
+    // The chunk that a file is created with is recorded with its second one: small files would flush the ledgers.
+    let mut first_two = cx.state.chunks_of(view.file, 0).take(2);
+    let first = first_two.next().filter(|first| first.index == 0 && !first.is_shared);
+    let first = first.filter(|_| first_two.next().is_some_and(|second| second.chunk == chunk));
+    let binding = |of: &ChunkView| Binding { chunk: of.chunk, file: view.file, index: of.index };
+    let command = CsCommand::Bindings(first.iter().chain([&view]).map(binding).collect());
     cx.command_all(&mut witnesses.into_iter().filter_map(|cs| registry.conn_for(cs, chunk)), &command);
 }

@@ -152,8 +152,8 @@ fn can_drop(servers: Servers<'_>, cs: CsId, dependence: &Dependence) -> Result<(
         Some((count, example)) => {
             let detail = format!(
                 "CS#{cs} holds the only good replica of {} (one is in {example}): that data would be lost. \
-                     Remove the server without -f, so that it is drained first; if it is down, start it, or \
-                     delete the affected files",
+                     Remove the server without -f, so that it is drained first; if it is down, start it; if it is \
+                     lost, see 'pstorage salvage /', or delete the affected files",
                 plural(count, "chunk")
             );
             Err(Refusal { status: Status::InvalidArgument, detail })

@@ -12,7 +12,7 @@ use crate::state::{Command, Internal, Op, RecoveryStep, SetAction, SetChange};
 use std::time::Duration;
 use wire::auth::Authority;
 use wire::mds_api::{ClientNote, FileKind, KeyStep, LeaseMode, MdsReply, MdsRequest, Severity};
-use wire::mds_api::{MirrorRequest, SnapshotRequest};
+use wire::mds_api::{MarkRequest, MirrorRequest, SalvageRequest, SnapshotRequest};
 use wire::usage::UsageRequest;
 use wire::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, Status};
 
@@ -40,6 +40,7 @@ impl Master {
             || cx.refuses(asker, cx.net.sender(asker.conn).admit(cx.state, &mut request))
             || cx.refuses(asker, cx.state.check_frozen(&mut request))
             || cx.refuses(asker, cx.state.check_mirrors(&mut request))
+            || cx.refuses(asker, cx.state.check_marks(&request))
             || self.freezes.holds_back(asker, &mut request, deadline, cx.state)
             || self.delegations.holds_up(asker, &request, deadline, &mut self.sessions, &mut self.waiting, cx)
         {
@@ -105,7 +106,7 @@ impl Master {
             }
             MdsRequest::LoadLicense { text, renew } => self.load_license(asker, &text, renew, cx),
             // A new master does not know yet which servers are up.
-            MdsRequest::RemoveCs { .. } | MdsRequest::Maintenance(_)
+            MdsRequest::RemoveCs { .. } | MdsRequest::Maintenance(_) | MdsRequest::Salvage(_)
                 if self.registry.in_grace(cx.now()) && !deadline.is_over(cx.now()) =>
             {
                 self.await_servers(asker, request, deadline, cx);
@@ -139,7 +140,23 @@ impl Master {
                 cx.reply(asker, &MdsReply::Done);
             }
             MdsRequest::OpenSession { .. } if cx.refuses(asker, super::recovery::may_serve(cx)) => {}
-            MdsRequest::FinishRecovery => self.recovery.finish(asker, cx),
+            MdsRequest::FinishRecovery => {
+                if !self.recovery.finish(asker, deadline.is_over(cx.now()), cx) {
+                    self.await_tick(asker, request, deadline, cx);
+                }
+            }
+            MdsRequest::Marks(marks) => match &*marks {
+                MarkRequest::Accept { files } => super::marks::accept(asker, files, cx),
+                MarkRequest::List { .. } => {
+                    self.read(asker, Request::Mds(MdsRequest::Marks(marks)), deadline, cx)
+                }
+            },
+            MdsRequest::Salvage(salvage) => match &*salvage {
+                SalvageRequest::Replace(salvaged) => {
+                    super::salvage::replace(asker, salvaged, &self.registry, &self.sessions, cx)
+                }
+                _ => self.read(asker, Request::Mds(MdsRequest::Salvage(salvage)), deadline, cx),
+            },
             MdsRequest::BackedUp { time_ms } => {
                 cx.propose_for_admin(asker, Internal::Recovery(Box::new(RecoveryStep::BackedUp { time_ms })));
             }

@@ -25,6 +25,8 @@ pub struct MetadataCopy {
     pub term: u64,
     /// The time of the last change.
     pub time_ms: u64,
+    /// See [`Rebirth::knows_deletions`].
+    pub knows_deletions: bool,
     /// The state without the last entries, which the server does not know to be committed.
     committed: State,
     /// The last entry that is known to be committed, and the last one in the directory's journal.
@@ -60,6 +62,7 @@ impl MetadataCopy {
             commit_index: index,
             journal_end: index,
             voted_term: term,
+            knows_deletions: false,
             time_ms,
             removed,
             slot,
@@ -147,7 +150,15 @@ impl MetadataCopy {
     pub fn recover(mut self, control: MdsControl, is_new: bool, now_ms: u64, random: [u8; 16]) -> Recovered {
         let MdsControl { id, addr, raft_addr, .. } = control;
         let id = Some(id).filter(|_| !is_new);
-        let rebirth = Rebirth { id, addr, raft_addr, now_ms, copy_time_ms: self.time_ms, random };
+        let rebirth = Rebirth {
+            id,
+            addr,
+            raft_addr,
+            now_ms,
+            copy_time_ms: self.time_ms,
+            random,
+            knows_deletions: self.knows_deletions,
+        };
         let index = self.index.max(self.journal_end) + 1;
         let me = self.state.recover(index, &rebirth, &self.committed);
         let lost =

@@ -1,20 +1,26 @@
 //! How a recovered master learns where the chunks are. It collects the inventories of all shards, and derives the log
 //! entries that bring the state up to date. Each master of an open recovery starts a survey of its own.
 //!
-//! A *pass* enters the servers that joined or left, puts new chunks into their files, resolves the waiting chunks, and
-//! lets clients in. It starts over whenever a server completes its inventory or is removed.
+//! A *pass* enters the servers that joined or left, puts new chunks into their files, resolves the waiting chunks, puts
+//! those without a file into `/lost+found`, and lets clients in. It starts over whenever a server completes its inventory or is removed.
 //!
 //! Invariants:
 //! - one step is in the log at a time, so each is derived from a state that has all earlier ones;
+//! - a file is marked before the step that removes the reason from the state, so a new master misses no mark;
 //! - only a server whose shards have all sent their inventories is believed.
 
-use super::verdict::{Evidence, Testimony, judge, missing_may_matter};
+use super::data_ends::{DataEnd, DataEnds, Reach};
+use super::doubts::{self, finding};
+use super::orphans::{self, ChunkSizes, Orphan};
+use super::verdict::{Evidence, Testimony, judge, missing_may_matter, newest_by_version};
 use super::witness::WITNESSES;
-use crate::state::{ChunkView, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS, State};
+use crate::state::{ChunkView, Finding, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS, State};
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Timestamp};
+use std::collections::VecDeque;
 use std::time::Duration;
+use wire::mds_api::doubt;
 use wire::recovery::{ChangedFile, HeldReplica, InventoryPage, RecoveryStat, change};
 use wire::{ChunkId, CsId, Epoch, FileId, LeaseId, Role, Sequence, ShardIndex, shard_of};
 
@@ -34,6 +40,15 @@ pub struct Survey {
     replicas: SortedMap<(ChunkId, CsId), HeldReplica>,
     /// The newest chunk of each place in a file.
     bindings: SortedMap<(FileId, u32), ChunkId>,
+    /// The place of each chunk that a ledger has, or that a binding has displaced.
+    places: SortedMap<ChunkId, (FileId, u32)>,
+    ends: DataEnds,
+    /// Files that get new chunks in this pass, and may have been rolled back before.
+    may_be_mixed: SortedSet<FileId>,
+    /// What this master has marked. A later pass must not undo that somebody has accepted it.
+    marked: SortedSet<Finding>,
+    /// Steps that are decided, in their order.
+    queue: VecDeque<RecoveryStep>,
     /// Servers that a roster names or that have tried to register, and those that a roster names as removed.
     named: SortedSet<CsId>,
     removed: SortedSet<CsId>,
@@ -59,6 +74,9 @@ enum Pass {
     Bind((FileId, u32)),
     /// Behind this chunk.
     Resolve(ChunkId),
+    Orphans,
+    /// Chunks stay as they are until it is known where their data ends.
+    DataEnds,
     Done,
 }
 
@@ -93,13 +111,30 @@ impl Survey {
         for binding in ledger.bindings {
             let newest = self.bindings.entry((binding.file, binding.index)).or_default();
             *newest = binding.chunk.max(*newest);
+            let place = self.places.entry(binding.chunk).or_insert((binding.file, binding.index));
+            *place = (*place).min((binding.file, binding.index));
         }
         self.complete.insert((cs, shard), page.highest_deleted);
+    }
+
+    /// The chunks to ask about where their data ends. To be called at each tick.
+    pub fn questions(
+        &mut self,
+        reach: &dyn Fn(CsId, ChunkId) -> Option<Reach>,
+    ) -> SortedMap<ConnId, Vec<ChunkId>> {
+        self.ends.questions(reach)
+    }
+
+    pub fn take_data_end(&mut self, cs: CsId, chunk: ChunkId, end_bytes: u32, now: Timestamp) {
+        self.heard_at = now;
+        self.ends.told(cs, chunk, end_bytes);
     }
 
     /// Raft has not taken the last step.
     pub fn step_refused(&mut self) {
         (self.pass, self.awaited_steps) = (Pass::Servers, 0);
+        self.queue.clear();
+        self.marked.clear();
     }
 
     /// The next log entry. To be called at each tick.
@@ -112,19 +147,60 @@ impl Survey {
         if std::mem::replace(&mut self.basis, basis) != basis {
             self.pass = Pass::Servers;
         }
-        let step = match self.pass {
+        if self.queue.is_empty() {
+            let step = self.advance(state, open, now);
+            self.queue.extend(step);
+        }
+        let step = self.queue.pop_front()?;
+        self.awaited_steps = open.steps + 1;
+        Some(step)
+    }
+
+    /// Returns a step that comes behind those that it has queued.
+    fn advance(&mut self, state: &State, open: &Recovery, now: Timestamp) -> Option<RecoveryStep> {
+        match self.pass {
             Pass::Servers => self.enter_servers(state, open, now),
             Pass::Bind(from) => self.bind(from, state, open),
             Pass::Resolve(after) => self.resolve(after, state, open),
-            Pass::Done if !open.is_serving => Some(RecoveryStep::Serve),
-            Pass::Done => {
+            Pass::Orphans => {
+                self.heard_at = now;
+                self.adopt_orphans(state, open);
+                None
+            }
+            Pass::DataEnds if self.ends.is_waiting() && now.since(self.heard_at) < QUIET => None,
+            Pass::DataEnds if self.ends.take_news() || !self.ends.is_waiting() => {
+                self.pass = Pass::Resolve(ChunkId(0));
+                None
+            }
+            // The servers that could tell more have gone down.
+            Pass::DataEnds | Pass::Done if !self.outdated.is_empty() => {
                 let files: Vec<FileId> =
                     (0..CHUNKS_PER_STEP).map_while(|_| self.outdated.pop_first()).collect();
-                (!files.is_empty()).then_some(RecoveryStep::Uncertain(files))
+                self.mark(files.iter().map(|file| finding(*file, doubt::UNCERTAIN)).collect());
+                Some(RecoveryStep::Uncertain(files))
             }
-        }?;
-        self.awaited_steps = open.steps + 1;
-        Some(step)
+            Pass::DataEnds | Pass::Done => (!open.is_serving).then_some(RecoveryStep::Serve),
+        }
+    }
+
+    fn mark(&mut self, mut findings: Vec<Finding>) {
+        findings.retain(|finding| self.marked.insert(*finding));
+        self.queue.extend(findings.chunks(CHUNKS_PER_STEP).map(|part| RecoveryStep::Mark(part.to_vec())));
+    }
+
+    /// Whether the end of the recovery would delete no data, and leave no file without its mark. Otherwise it goes on.
+    pub fn is_complete(&mut self, state: &State) -> bool {
+        let Some(open) = state.recovery() else { return true };
+        let is_at_rest =
+            self.queue.is_empty() && self.outdated.is_empty() && open.steps >= self.awaited_steps;
+        if !is_at_rest || !matches!(self.pass, Pass::Done) {
+            return false;
+        }
+        // A chunk that was waiting may have been deleted or salvaged since.
+        if self.orphans(state).next().is_some() {
+            self.pass = Pass::Orphans;
+        }
+        matches!(self.pass, Pass::Done)
     }
 
     fn has_answered(&self, cs: CsId, state: &State) -> bool {
@@ -163,7 +239,14 @@ impl Survey {
             false => is_quiet && self.knows_all_bindings(&missing, state),
         };
         if may_begin {
-            self.pass = Pass::Bind((FileId(0), 0));
+            let mut bound: SortedMap<FileId, SortedSet<u32>> = SortedMap::new();
+            for (&(file, index), _) in
+                self.bindings.iter().filter(|(at, chunk)| state.lacks_binding(**chunk, at.0, at.1))
+            {
+                bound.entry(file).or_default().insert(index);
+            }
+            self.may_be_mixed = doubts::may_be_rolled_back(&bound, state);
+            (self.pass, self.ends) = (Pass::Bind((FileId(0), 0)), DataEnds::default());
         }
         None
     }
@@ -177,12 +260,15 @@ impl Survey {
         answered.any(|cs| missing.len() < WITNESSES || is_one_host && host(cs) != first)
     }
 
+    fn counts(&self, cs: CsId, chunk: ChunkId, state: &State, open: &Recovery) -> bool {
+        self.has_answered(cs, state) && !open.retired.contains(&cs) && !state.is_to_delete(cs, chunk)
+    }
+
     fn holders(&self, chunk: ChunkId, state: &State, open: &Recovery) -> Vec<(CsId, &HeldReplica)> {
-        let counts = |cs: CsId| {
-            self.has_answered(cs, state) && !open.retired.contains(&cs) && !state.is_to_delete(cs, chunk)
-        };
         let all = self.replicas.range((chunk, CsId(0))..=(chunk, CsId(u32::MAX)));
-        all.map(|((_, cs), held)| (*cs, held)).filter(|(cs, _)| counts(*cs)).collect()
+        all.map(|((_, cs), held)| (*cs, held))
+            .filter(|(cs, _)| self.counts(*cs, chunk, state, open))
+            .collect()
     }
 
     fn bind(&mut self, from: (FileId, u32), state: &State, open: &Recovery) -> Option<RecoveryStep> {
@@ -208,17 +294,53 @@ impl Survey {
         self.outdated.extend(ignored.into_iter().map(|(_, file, _)| file));
         self.pass =
             places.next().map_or(Pass::Resolve(ChunkId(0)), |(_, file, index)| Pass::Bind((file, index)));
+        let findings =
+            bindings.iter().flat_map(|binding| self.doubts_of_binding(*binding, state, open)).collect();
+        self.mark(findings);
+        for &(_, file, index) in &bindings {
+            self.places.extend(
+                state.map(file, index, 1).into_iter().flatten().map(|old| (old.chunk, (file, index))),
+            );
+        }
         (!bindings.is_empty()).then_some(RecoveryStep::Bind(bindings))
+    }
+
+    fn doubts_of_binding(
+        &self,
+        (chunk, file, index): (ChunkId, FileId, u32),
+        state: &State,
+        open: &Recovery,
+    ) -> Vec<Finding> {
+        let is_held = |chunk| !self.holders(chunk, state, open).is_empty();
+        let mut findings = Vec::new();
+        if state.contradicts_binding(chunk, file, index) {
+            findings.extend(state.files_of(chunk).into_iter().map(|other| finding(other, doubt::UNCERTAIN)));
+        }
+        if state.is_used_since_recovery(file) {
+            findings.push(finding(file, doubt::UNCERTAIN));
+        } else if self.may_be_mixed.contains(&file) {
+            findings.push(finding(file, doubt::MIXED));
+        }
+        match state.map(file, index, 1).unwrap_or_default().pop() {
+            Some(_) if !is_held(chunk) => findings.push(finding(file, doubt::HOLLOW)),
+            Some(old) if !old.is_shared && is_held(old.chunk) => {
+                findings.extend(doubts::of_unknown_history(file, state))
+            }
+            _ => {}
+        }
+        findings
     }
 
     fn resolve(&mut self, after: ChunkId, state: &State, open: &Recovery) -> Option<RecoveryStep> {
         let missing = self.missing(state);
-        let mut resolutions = Vec::new();
-        self.pass = Pass::Done;
+        let (mut resolutions, mut findings) = (Vec::new(), Vec::new());
+        self.pass = Pass::Orphans;
         for (looked, chunk) in state.chunk_ids(after).enumerate().take_while(|_| open.waiting_chunks > 0) {
             if let Some(view) = state.is_waiting(chunk).then(|| state.chunk(chunk)).flatten()
                 && let Some(resolution) = self.resolution(&view, state, open, &missing)
+                && let Some(found) = self.doubts_of_resolution(&view, &resolution, state)
             {
+                findings.extend(found);
                 self.resolved.insert(chunk, (resolution.epoch, view.file));
                 resolutions.push(resolution);
             }
@@ -227,7 +349,99 @@ impl Survey {
                 break;
             }
         }
+        self.mark(findings);
         (!resolutions.is_empty()).then_some(RecoveryStep::Resolve(resolutions))
+    }
+
+    /// `None` until it is known where the chunk's data ends, if that matters.
+    fn doubts_of_resolution(
+        &mut self,
+        view: &ChunkView,
+        resolution: &Resolution,
+        state: &State,
+    ) -> Option<Vec<Finding>> {
+        let has = |bits: u8| resolution.changes & bits != 0;
+        let mut findings = Vec::new();
+        if has(change::UNCERTAIN) {
+            findings
+                .extend(state.files_of(view.chunk).into_iter().map(|file| finding(file, doubt::UNCERTAIN)));
+        }
+        // A chunk that a binding has put into a hole has epoch 0, and leaves the file as the copy knew it.
+        if has(change::CHUNK_GONE) && view.epoch > Epoch(0) && !state.knows_deletions() {
+            findings.extend(doubts::of_gone(view, state));
+        }
+        if has(change::WRITTEN | change::SHARED) && !resolution.in_sync.is_empty() {
+            // The epoch rises when a chunk that was shared becomes writable.
+            if resolution.epoch > view.epoch {
+                findings.extend(doubts::of_written(view, state));
+            }
+            if let Some(file) =
+                doubts::may_have_grown(view, state).filter(|_| !on(Sabotage::TrustRestoredSizes))
+            {
+                let end = self.ends.get_or_ask(view.chunk, &resolution.in_sync)?;
+                findings.extend(doubts::of_growth(file, view.index, end, state));
+            }
+        }
+        Some(findings)
+    }
+
+    /// The chunks from before the recovery that are in no file, and that may have data.
+    fn orphans<'a>(&'a self, state: &'a State) -> impl Iterator<Item = ChunkId> + 'a {
+        let mut last = None;
+        let is_orphan = move |((chunk, cs), held): &(&(ChunkId, CsId), &HeldReplica)| {
+            !state.has_chunk(*chunk)
+                && state.is_kept(*chunk)
+                && !state.is_abandoned(*chunk)
+                && !on(Sabotage::DeleteOrphans)
+                && held.epoch != Epoch::OF_FRAGMENTS
+                && held.last_sequence > Sequence(0)
+                && self.ends.get(*chunk) != Some(DataEnd::Bytes(0))
+                && state.recovery().is_some_and(|open| self.counts(*cs, *chunk, state, open))
+                && last.replace(*chunk) != Some(*chunk)
+        };
+        self.replicas.iter().filter(is_orphan).map(|((chunk, _), _)| *chunk)
+    }
+
+    fn adopt_orphans(&mut self, state: &State, open: &Recovery) {
+        let mut orphans = Vec::new();
+        for chunk in self.orphans(state).collect::<Vec<_>>() {
+            let holders = self.holders(chunk, state, open);
+            let lease = holders.iter().map(|(_, held)| held.largest_lease).max().unwrap_or_default();
+            let (servers, place) = (newest_by_version(&holders).0, self.places.get(&chunk).copied());
+            let is_superseded = place.is_some_and(|(file, _)| state.chunk_count_of(file) > 0);
+            let (replicas, tier) =
+                (servers.len() as u8, state.cs(servers[0]).map_or(0, |record| record.tier));
+            let end = self.ends.get_or_ask(chunk, &servers);
+            orphans.extend(end.map(|end| Orphan { chunk, place, is_superseded, lease, end, replicas, tier }));
+        }
+        let earlier = orphans.iter().filter(|orphan| orphan.chunk >= open.first_lost_chunk);
+        let of_files = earlier.filter_map(|orphan| doubts::of_unknown_history(orphan.place?.0, state));
+        let lacks_files = orphans.iter().any(|orphan| !orphan.is_superseded);
+        let of_mirrors = if lacks_files { doubts::of_missing_files(state) } else { Vec::new() };
+        self.mark(of_files.chain(of_mirrors).collect());
+        self.ends.take_news();
+        // A server that is missing may know where they belong. The end of the recovery waits for it, and looks again.
+        let may_adopt = self.missing(state).is_empty() && state.may_add_lost_files();
+        self.pass = match () {
+            () if self.ends.is_waiting() => Pass::DataEnds,
+            () if orphans.is_empty() || !may_adopt => Pass::Done,
+            () => {
+                let of_file = &|file| Some(state.attr(file).ok()?.chunk_bytes);
+                let mut files =
+                    orphans::files(orphans, &ChunkSizes { of_file, in_use: &state.chunk_sizes() });
+                while !files.is_empty() {
+                    let mut chunks = 0;
+                    let has_room = |file: &&crate::state::LostFile| {
+                        let before = chunks;
+                        chunks += file.chunks.len();
+                        before < CHUNKS_PER_STEP
+                    };
+                    let first = files.len() - files.iter().rev().take_while(has_room).count();
+                    self.queue.push_back(RecoveryStep::Adopt(files.split_off(first)));
+                }
+                Pass::Resolve(ChunkId(0))
+            }
+        };
     }
 
     fn resolution(
@@ -272,7 +486,8 @@ impl Survey {
         let is_written = lease >= open.first_lost_lease
             || state.files_of(chunk).iter().any(was_open)
             || has_data && lease == LeaseId(0) && verdict.epoch > view.epoch;
-        let flag = |is: bool, bit: u8| if is { bit } else { 0 };
+        let is_adopted = view.epoch == Epoch(0) && view.file.0 >= state.first_id_since_recovery();
+        let flag = |is: bool, bit: u8| if is && !is_adopted { bit } else { 0 };
         let changes = flag(is_written, if view.is_shared { change::SHARED } else { change::WRITTEN })
             | flag(verdict.current.is_empty() && !verdict.is_proven, change::CHUNK_GONE)
             | flag(verdict.is_uncertain, change::UNCERTAIN);
@@ -309,17 +524,9 @@ impl Survey {
             changes: *changes,
         };
         let page: Vec<ChangedFile> = files.iter().take(FILES_PER_PAGE).map(listed).collect();
-        let (mut unknown_chunks, mut last) = (0, ChunkId(0));
-        for (chunk, cs) in self.replicas.keys().take_while(|_| after == FileId(0)) {
-            if *chunk != last
-                && state.is_kept(*chunk)
-                && !state.has_chunk(*chunk)
-                && state.base_with(*chunk).is_none()
-                && !state.is_to_delete(*cs, *chunk)
-            {
-                (unknown_chunks, last) = (unknown_chunks + 1, *chunk);
-            }
-        }
+        let is_first_page = after == FileId(0);
+        let unknown_chunks =
+            if is_first_page { state.lost_chunk_count() + self.orphans(state).count() as u64 } else { 0 };
         Some(RecoveryStat {
             copy_time_ms: open.copy_time_ms,
             is_serving: open.is_serving,

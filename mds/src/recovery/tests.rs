@@ -1,7 +1,7 @@
 //! Recovery without a network: verdicts, surveys of a state, and the file of a backup.
 
 use super::verdict::{Evidence, Testimony, Verdict, judge};
-use super::{Backups, Survey, backup};
+use super::{Backups, Reach, Survey, backup};
 use crate::control::{MdsControl, MdsPeer};
 use crate::raft::snapshot::FileReader;
 use crate::state::tests::create;
@@ -9,7 +9,7 @@ use crate::state::{
     Command, FrozenOp, Internal, NewSnapshot, Op, Placement, Rebirth, RecoveryStep, Reply, State,
 };
 use proptest::prelude::*;
-use shards::Timestamp;
+use shards::{ConnId, Timestamp};
 use std::time::Duration;
 use wire::cs_api::ChunkReport;
 use wire::mds_api::{FileKind, LeaseMode, MdsReply, ReleasedLease};
@@ -159,6 +159,9 @@ fn restored(file: &[u8], now_ms: u64) -> State {
 struct Master {
     survey: Survey,
     now: Timestamp,
+    /// Other chunks have no data.
+    ends: Vec<(ChunkId, u32)>,
+    servers_are_of_0_6: bool,
 }
 
 impl Master {
@@ -176,6 +179,15 @@ impl Master {
     fn work(&mut self, state: &mut State) {
         for _ in 0..200 {
             self.now = self.now.after(Duration::from_millis(50));
+            let is_old = self.servers_are_of_0_6;
+            let reach =
+                |cs: CsId, _| Some(if is_old { Reach::TooOld } else { Reach::On(ConnId(cs.0.into())) });
+            for (conn, chunks) in self.survey.questions(&reach) {
+                for chunk in chunks {
+                    let end_bytes = self.ends.iter().find(|(of, _)| *of == chunk).map_or(0, |(_, end)| *end);
+                    self.survey.take_data_end(CsId(conn.0 as u32), chunk, end_bytes, self.now);
+                }
+            }
             if let Some(step) = self.survey.step(state, self.now) {
                 apply(state, Internal::Recovery(Box::new(step)));
             }
@@ -184,11 +196,12 @@ impl Master {
 }
 
 #[test]
-fn a_chunk_waits_for_a_server_that_only_the_rosters_know_and_nothing_is_deleted_until_the_end() {
+fn a_chunk_waits_for_a_server_that_only_the_rosters_know_and_nothing_is_deleted() {
     let (mut state, mut master) = (restored(&backup_of(&cluster()), NOW_MS), Master::default());
     master.work(&mut state);
     assert!(!state.recovery().unwrap().is_serving, "nobody has answered");
     let (bound, unknown) = (ChunkId(5), ChunkId(6));
+    master.ends = vec![(unknown, 1)];
     let binding = Binding { chunk: bound, file: FILE, index: 3 };
     master.hear(1, vec![held(2, 4, 4)], &[1, 2, 3], vec![binding]);
     master.hear(2, vec![HeldReplica { chunk: unknown, ..held(1, 1, 1) }], &[1, 2], Vec::new());
@@ -220,7 +233,7 @@ fn a_chunk_waits_for_a_server_that_only_the_rosters_know_and_nothing_is_deleted_
         state.strays(CsId(2), &report).is_empty() && !state.is_behind(&report[0]) && state.deleting() == 0
     );
     assert_eq!(apply(&mut state, finish()), Reply::Wire(MdsReply::Done));
-    assert_eq!(state.strays(CsId(2), &report), [unknown]);
+    assert!(state.strays(CsId(2), &report).is_empty() && state.resolve("/lost+found/chunk-6").is_ok());
 }
 
 #[test]
@@ -234,8 +247,15 @@ fn a_chunk_that_an_uncommitted_entry_gave_to_another_place_goes_to_its_own_and_o
     };
     assert_eq!(places(&state), [(CHUNK, 0), (chunk, 1)]);
     let addr = "127.0.0.1:2510".parse().unwrap();
-    let rebirth =
-        Rebirth { id: None, addr, raft_addr: addr, now_ms: NOW_MS, copy_time_ms: NOW_MS, random: [0; 16] };
+    let rebirth = Rebirth {
+        id: None,
+        addr,
+        raft_addr: addr,
+        now_ms: NOW_MS,
+        copy_time_ms: NOW_MS,
+        random: [0; 16],
+        knows_deletions: false,
+    };
     state.recover(100, &rebirth, &committed);
     let first = state.recovery().cloned().unwrap();
     state.recover(101, &rebirth, &state.duplicate());
@@ -305,6 +325,64 @@ fn a_fork_in_progress_is_bound_and_a_later_one_that_was_rolled_back_is_not() {
     // The fork may have moved to the server that is missing.
     let state = recovered(vec![held(1, 4, 4)], &[1, 2, 3]);
     assert!(chunk_of(&state, clone) == Some(in_progress) && state.is_waiting(in_progress));
+}
+
+#[test]
+fn no_data_is_cut_off_or_deleted_also_if_the_servers_can_not_tell_where_it_ends() {
+    let (orphan, whole) = (ChunkId(6), u64::from(wire::DEFAULT_CHUNK_BYTES));
+    for (servers_are_of_0_6, sizes) in [(false, [8192, 4096]), (true, [whole, whole])] {
+        let mut state = restored(&backup_of(&cluster()), NOW_MS);
+        let mut master =
+            Master { ends: vec![(CHUNK, 5000), (orphan, 1)], servers_are_of_0_6, ..Master::default() };
+        let written = HeldReplica { largest_lease: LeaseId(1), ..held(1, 4, 4) };
+        master.hear(1, vec![written, HeldReplica { chunk: orphan, ..held(1, 1, 1) }], &[1, 2], Vec::new());
+        master.work(&mut state);
+        assert!(state.resolve("/lost+found").is_err(), "the server that is missing may know its place");
+        assert!(!master.survey.is_complete(&state));
+        master.hear(2, Vec::new(), &[1, 2], Vec::new());
+        master.work(&mut state);
+        assert!(master.survey.is_complete(&state));
+        apply(&mut state, Internal::Recovery(Box::new(RecoveryStep::Finish)));
+        assert_eq!(
+            ["/disk", "/lost+found/chunk-6"].map(|path| state.resolve(path).unwrap().size_bytes),
+            sizes
+        );
+        assert!(state.strays(CsId(1), &[ChunkReport { chunk: orphan, epoch: Epoch(1) }]).is_empty());
+
+        // Servers of 0.6 store the same bytes, and carry them through snapshots and rollbacks.
+        let name = crate::state::MARK_XATTR.to_string();
+        let stored = state.query(&wire::mds_api::MdsRequest::GetXattr { file: FILE, name });
+        assert_eq!(stored, Some(Reply::Wire(MdsReply::Xattr { value: vec![8, 0, 0, 0, 0, 0, 0, 0, 0] })));
+        let again = backup::decode(&backup_of(&state)).unwrap().1.state;
+        assert_eq!(again.marked_files().collect::<Vec<_>>(), [FILE]);
+    }
+}
+
+#[test]
+fn a_chunk_that_nobody_holds_was_never_written_if_the_archive_knows_all_deletions() {
+    let mut before = cluster();
+    ask(&mut before, 1, Op::Extend { file: FILE, lease: LeaseId(1), size_bytes: 4096, mtime_ns: 0 });
+    let addr = "127.0.0.1:2510".parse().unwrap();
+    for (recoveries, is_marked) in
+        [(&[true][..], false), (&[false], true), (&[false, true], true), (&[true, false], true)]
+    {
+        let (mut state, mut master) = (before.duplicate(), Master::default());
+        for &knows_deletions in recoveries {
+            let rebirth = Rebirth {
+                id: None,
+                addr,
+                raft_addr: addr,
+                now_ms: NOW_MS,
+                copy_time_ms: NOW_MS,
+                random: [0; 16],
+                knows_deletions,
+            };
+            state.recover(100, &rebirth, &state.duplicate());
+        }
+        (1..=2).for_each(|cs| master.hear(cs, Vec::new(), &[1, 2], Vec::new()));
+        master.work(&mut state);
+        assert_eq!((state.has_chunk(CHUNK), state.is_marked(FILE)), (false, is_marked), "{recoveries:?}");
+    }
 }
 
 #[test]

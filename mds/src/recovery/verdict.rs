@@ -97,7 +97,7 @@ pub(super) fn judge(evidence: &Evidence<'_>) -> Option<Verdict> {
 /// For a chunk whose last set nobody remembers. Epoch and last sequence prove nothing, as a learner has the highest of
 /// both; but it gets no watermark until it is complete. Replicas with the same watermark differ only in their tails,
 /// which activation reconciles. Also returns whether a replica that was left out looks newer in every other way.
-fn newest_by_version(holders: &[(CsId, &HeldReplica)]) -> (Vec<CsId>, bool) {
+pub(super) fn newest_by_version(holders: &[(CsId, &HeldReplica)]) -> (Vec<CsId>, bool) {
     let rank =
         |held: &HeldReplica| (!held.is_emptied, held.watermark, held.last_sequence > Sequence(0), held.epoch);
     let Some(&(first, best)) =

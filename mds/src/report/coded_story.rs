@@ -156,8 +156,13 @@ fn fragments(view: &ChunkView, link: Link, record: &BaseRecord, teller: &Teller<
         || down.iter().all(|cs| teller.state.in_maintenance(*cs));
     let sentence = match () {
         () if good == encoding.fragments() || !next.is_empty() => None,
-        () if good < needed && good + down.len() >= needed => Some(format!("Start {}.", list(&down))),
-        () if good < needed => Some("Restore the file from a backup, or write the lost blocks anew.".into()),
+        () if good < needed && good + down.len() >= needed => {
+            Some(format!("Start {}. If they are lost for good, see 'pstorage salvage FILE'.", list(&down)))
+        }
+        () if good < needed => Some(
+            "Restore the file from a backup, write the lost blocks anew, or see 'pstorage salvage FILE'."
+                .into(),
+        ),
         () if !down.is_empty() && is_awaited => Some(format!(
             "The cluster waits for {}. After {} s (mds.wd.offline_tout), or when a maintenance ends, it rebuilds the \
              fragments on other servers.",

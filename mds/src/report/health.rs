@@ -1,5 +1,5 @@
-//! Collects the facts on which the cluster's health is judged. The work grows with the number of servers, clients and
-//! properties, not with that of chunks or files.
+//! Collects the facts on which the cluster's health is judged. The work grows with the number of servers, clients,
+//! properties and marks, not with that of chunks or files.
 
 use super::Report;
 use super::counting::{Affected, Counts};
@@ -31,6 +31,7 @@ impl Report<'_, '_> {
         // Finding a path takes long in large directories.
         let named = waiting.iter().take(health::MAX_NAMED);
         let names = |affected: Affected| affected.files().map(|file| self.name(file, shows_paths)).collect();
+        let marked = cx.state.marked_files().take(health::MAX_NAMED + 1);
         let facts = Facts {
             waiting_paths: named.map(|(_, waiting)| self.name(waiting.file, shows_paths)).collect(),
             waiting,
@@ -58,6 +59,8 @@ impl Report<'_, '_> {
             recovery_waits: cx.state.recovery().is_some_and(|open| {
                 !open.is_serving || open.waiting_chunks > 0 || cx.state.chunks_without_base().next().is_some()
             }),
+            marked_files: cx.state.marked_files().count() as u64,
+            marked_paths: marked.map(|file| self.name(file, shows_paths)).collect(),
             chunks_lacking_fragments: counts.lacking_fragments.chunks,
             files_lacking_fragments: names(counts.lacking_fragments),
             underprotected_chunks: counts.underprotected.chunks,

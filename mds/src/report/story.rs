@@ -220,6 +220,7 @@ impl Teller<'_> {
             // Every other step needs one of these servers.
             _ if c.state == ChunkState::Offline => {
                 next.push(format!("Start {}: no other server has an in-sync replica.", list(&away)));
+                next.push("If they are lost for good, 'pstorage salvage FILE' shows what is left of the data.".into());
             }
             Stage::Copying if !learners.is_empty() => {
                 let by = view.primary().map_or_else(String::new, |p| format!(" by CS#{p}"));
@@ -257,6 +258,11 @@ impl Teller<'_> {
                  are declared lost only if that server is removed (rm-cs -f).",
                 are(&whole)
             ));
+        }
+        if self.state.gone_blocks(view.chunk).next().is_some() {
+            next.push(
+                "Restore the lost blocks from a backup, or give them up with 'pstorage salvage FILE'.".into(),
+            );
         }
         if c.overcommitted {
             next.push("The surplus replica will be deleted.".into());

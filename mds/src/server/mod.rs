@@ -80,6 +80,8 @@ pub struct Server {
     inbox: Inbox,
     /// Raft asked for a newer snapshot than the newest one, or the newest one is damaged.
     wants_newer: bool,
+    /// The last entry above the cluster's level. Once a snapshot covers it, the directory is one of that level again.
+    last_above_level: u64,
     stopping: Option<Timestamp>,
     /// Not 0: the last snapshot could not be written.
     snapshot_not_before: Timestamp,
@@ -130,6 +132,7 @@ impl Server {
             outbox: Outbox::default(),
             inbox: Inbox::default(),
             wants_newer: false,
+            last_above_level: 0,
             stopping: None,
             snapshot_not_before: Timestamp(0),
             renew_at: Timestamp(0),
@@ -470,7 +473,10 @@ impl Server {
             self.consensus.offer_snapshot(None);
         }
         let since = self.applied.saturating_sub(self.log.snapshot_index());
-        let due = self.log.wants_snapshot() || since >= self.snapshot_entries() || self.wants_newer;
+        let due = self.log.wants_snapshot()
+            || since >= self.snapshot_entries()
+            || self.wants_newer
+            || self.last_above_level > self.log.snapshot_index();
         let store = &self.log.snapshots;
         if !due || since == 0 || store.is_writing() || io.now() < self.snapshot_not_before {
             return;
@@ -545,6 +551,9 @@ impl Server {
             Command::decode(entry.get_data()).map_err(|why| format!("log entry {}: {why}", entry.index))?;
         let outcome = self.state.apply(entry.index, &command);
         self.note_members(&outcome, io);
+        if command.is_for_recovered_quorum() && command.level() > self.state.level() {
+            self.last_above_level = entry.index;
+        }
         if matches!(
             command,
             Command::Client { op: Op::TakeOut { .. }, .. }

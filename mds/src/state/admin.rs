@@ -247,6 +247,11 @@ impl State {
                     return refusal.into();
                 }
             }
+            Internal::Salvage(op) => {
+                if let Err(refusal) = self.salvage_op(now, op, effects) {
+                    return refusal.into();
+                }
+            }
             Internal::RegisterCs { cs, host_id, host, location, tier, shards } => {
                 let Some(record) = self.data.small.cs.get_mut(cs).filter(|r| !r.dropped) else {
                     let detail = format!("CS#{cs} was dropped or never created");

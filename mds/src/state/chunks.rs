@@ -493,6 +493,25 @@ impl State {
         chunks.filter_map(|(_, chunk)| self.chunk(chunk))
     }
 
+    /// The indexes at which two files have different chunks, or only one has a chunk. An index may come twice.
+    pub fn differing_indexes(&self, one: FileId, other: FileId) -> impl Iterator<Item = u32> {
+        let both = self.runs_of(one).zip(self.runs_of(other)).filter(|(one, other)| one != other);
+        both.into_iter().flat_map(|(one, other)| [(one, other), (other, one)]).flat_map(|(these, others)| {
+            let differing =
+                these.range(0, u32::MAX).filter(|own| others.range(own.0, 1).next() != Some(*own));
+            differing.map(|(index, _)| index)
+        })
+    }
+
+    /// The chunk sizes of all files and directories, the most common first.
+    pub fn chunk_sizes(&self) -> Vec<u32> {
+        let mut counts: SortedMap<u32, u64> = SortedMap::new();
+        self.data.inodes.iter().for_each(|(_, inode)| *counts.entry(inode.chunk_bytes).or_default() += 1);
+        let mut sizes: Vec<u32> = counts.keys().copied().collect();
+        sizes.sort_by_key(|bytes| std::cmp::Reverse(counts[bytes]));
+        sizes
+    }
+
     pub fn chunk_count_of(&self, file: FileId) -> u64 {
         self.runs_of(file).map_or(0, Runs::len)
     }

@@ -101,6 +101,7 @@ impl State {
         let id = FileId(self.data.counters.next_file);
         self.data.counters.next_file += 1;
         self.data.inodes.insert(id, clone);
+        self.index_mark(id);
         self.enter(parent, name, Some(id), false, now);
         self.share_with(id, all);
         Ok(MdsReply::Attr(self.attr(id)?))

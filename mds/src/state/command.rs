@@ -338,6 +338,9 @@ pub enum Internal {
 
     // Level 5.
     Coding(Box<super::CodingOp>),
+
+    // Level 7.
+    Salvage(Box<super::SalvageOp>),
 }
 
 /// One change of a replica set, carried out only while the chunk is at `epoch`.
@@ -381,7 +384,16 @@ impl Command {
 
     /// Whether the command may enter the log of a cluster at this level.
     pub fn fits(&self, level: FeatureLevel) -> bool {
-        self.level() <= level || matches!(self, Command::Internal { op: Internal::RaiseLevel { .. }, .. })
+        self.level() <= level
+            || matches!(self, Command::Internal { op: Internal::RaiseLevel { .. }, .. })
+            || self.is_for_recovered_quorum() && level.has(wire::Feature::Recovery)
+    }
+
+    /// Whether it is one of the steps that a recovery takes at any level. The quorum is new then, and the master sees to it
+    /// that all its servers can read them. They leave nothing in the state that level 3 lacks.
+    pub fn is_for_recovered_quorum(&self) -> bool {
+        use super::RecoveryStep::{Adopt, Mark};
+        matches!(self, Command::Internal { op: Internal::Recovery(step), .. } if matches!(**step, Mark(_) | Adopt(_)))
     }
 
     pub fn encode(&self) -> Vec<u8> {

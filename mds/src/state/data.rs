@@ -70,6 +70,8 @@ pub(super) struct Data {
     pub recoveries: super::recovery::Recoveries,
     /// Files that an open recovery lists, with bits of [`wire::recovery::change`].
     pub changed_files: CowMap<FileId, u8>,
+    pub marks: super::marks::Marks,
+    pub abandoned: CowMap<ChunkId, super::AbandonedChunk>,
     pub rights: super::rights::RightsTable,
     pub properties: CowMap<(FileId, SmolStr), SmolStr>,
     pub frozen: super::frozen::Frozen,

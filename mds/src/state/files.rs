@@ -267,6 +267,7 @@ impl State {
             false => _ = inode.change_extras(|extras| extras.xattrs.insert(name.into(), value.into())),
         }
         inode.changed(now);
+        self.index_mark(file);
         Ok(MdsReply::Done)
     }
 
@@ -276,6 +277,7 @@ impl State {
             return refuse(Status::NoAttribute, name);
         }
         inode.changed(now);
+        self.index_mark(file);
         Ok(MdsReply::Done)
     }
 
@@ -471,6 +473,7 @@ impl State {
         self.data.frozen.origins.remove(&file);
         self.data.frozen.of_tenants.remove(&file);
         self.data.flags.remove(&file);
+        self.data.marks.update(file, None);
         if let Some(Inode { body: Body::File { chunks, .. }, .. }) = self.data.inodes.remove(file) {
             let all: Vec<ChunkId> = chunks.chunks().collect();
             self.give_up_chunks(file, &all, effects);

@@ -11,7 +11,7 @@ use super::snapshot::Block;
 use super::stored::Reply;
 use super::{
     ChunkStep, CodingOp, Command, FragmentStep, FrozenOp, Internal, LockOp, MirrorOp, Op, OwnerOp,
-    RecoveryStep, RightsOp, ServerId, SetAction, SetChange, Stage, TenantOp, TrashOp,
+    RecoveryStep, RightsOp, SalvageOp, ServerId, SetAction, SetChange, Stage, TenantOp, TrashOp,
 };
 use wire::FeatureLevel;
 use wire::level::Leveled;
@@ -47,11 +47,13 @@ wire::variant_levels! {
         L2: RaiseLevel, Stamped;
         L3: StartMaintenance, EndMaintenance, Recovery(inner);
         L5: Coding(inner);
+        L7: Salvage(inner);
     }
+    SalvageOp { L7: Replace, Reclaim; }
     SetAction { L1: Drop, AddLearner, Joined, Remove, Damaged, Yield; }
     RightsOp { L3: OpenSession, NewCs, AddNode, Change(inner), Owners; }
     ServerId { L3: Cs, Mds; }
-    RecoveryStep { L3: Servers, Bind, Resolve, Uncertain, Serve, Finish, BackedUp; }
+    RecoveryStep { L3: Servers, Bind, Resolve, Uncertain, Serve, Finish, BackedUp; L7: Mark, Adopt; }
     FrozenOp {
         L4: Create, Step, Rollback, Delete;
         L5: Begin;
@@ -73,7 +75,7 @@ wire::variant_levels! {
         L3: Maintenance, Recoveries, ChangedFiles, Rights;
         L4: Properties, Frozen(inner), Holders, Trash, Families, FamiliesFrom, Links, Flags;
         L5: Coded(inner);
-        L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming;
+        L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned;
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }

@@ -18,6 +18,7 @@
 //! | `posix`, `links`, `acl`, `immutable`, `ranges` | hard links, ACLs, `chattr +i`, ranges that files share |
 //! | `owners` | writer generations, and reservations for a handover |
 //! | `recovery` | the state after a disaster |
+//! | `marks`, `lost_found`, `salvage` | doubtful files, chunks without a file, and chunks that can't be read |
 //! | `reclaim` | large files that are being deleted |
 //! | `trash` | removed files that are kept for a time |
 //! | `properties`, `quotas` | attributes that are inherited from above; what directories with a quota use |
@@ -48,7 +49,9 @@ mod immutable;
 mod level;
 mod links;
 mod locks;
+mod lost_found;
 mod maintenance;
+mod marks;
 mod nodes;
 mod owners;
 mod posix;
@@ -60,6 +63,7 @@ mod recovery;
 mod redundancy;
 mod rights;
 mod runs;
+mod salvage;
 mod sessions;
 mod snapshot;
 mod stored;
@@ -81,14 +85,17 @@ pub use command::{COMMAND_VERSION, Command, Internal, Op, Placement, SetAction, 
 pub use data::LeaseRecord;
 pub use frozen::{FrozenOp, MirrorOp, NewRollback, NewSnapshot, changed_by};
 pub use locks::{LockOp, Obstacle};
+pub use lost_found::LostFile;
 pub use maintenance::Maintenance;
+pub use marks::MARK_XATTR;
 pub use nodes::{KEYLESS, NodeRecord};
 pub use owners::OwnerOp;
 pub use properties::SetProperty;
 pub use quotas::{Footprint, Quota, Tree, TreeSize};
-pub use recovery::{Rebirth, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS};
+pub use recovery::{Finding, Rebirth, Recovery, RecoveryStep, Resolution, SKIPPED_EPOCHS};
 pub use redundancy::Wish;
 pub use rights::{RightsOp, ServerId};
+pub use salvage::{AbandonedChunk, Replacement, SalvageOp};
 pub use snapshot::{StateReader, StateWriter};
 pub use tenants::TenantOp;
 pub use trash::TrashOp;

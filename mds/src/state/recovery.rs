@@ -11,12 +11,12 @@
 
 use super::answer::{Effect, Refusal, refuse};
 use super::data::{Body, ChunkRecord, MOST_CS, Replicas};
-use super::{CsRecord, MdsRecord, State};
+use super::{CsRecord, LostFile, MdsRecord, State};
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::plural;
 use std::net::SocketAddr;
 use wire::data::MAX_REPLICAS;
-use wire::mds_api::{LeaseMode, Severity};
+use wire::mds_api::{LeaseMode, Severity, doubt};
 use wire::recovery::change;
 use wire::{ChunkId, ClientId, ClusterId, CsId, Epoch, FeatureLevel, FileId, LeaseId, MdsId, Role, Status};
 
@@ -27,6 +27,9 @@ const IDS_PER_MS: u64 = 1 << 10;
 const SKIPPED_NUMBERS: u64 = 1000;
 /// The lost servers may have given epochs that no replica has adopted yet.
 pub const SKIPPED_EPOCHS: u32 = 1 << 16;
+
+/// A property of the root while a recovery is open for which [`Rebirth::knows_deletions`] holds.
+const KNOWS_DELETIONS: &str = "recovery-knows-deletions";
 
 /// What the state knows of backups and recoveries.
 #[derive(Clone, Default, PartialEq, Debug, Archive, Serialize, Deserialize)]
@@ -99,6 +102,8 @@ pub struct Rebirth {
     pub copy_time_ms: u64,
     /// Becomes the identity of a cluster that has none.
     pub random: [u8; 16],
+    /// No replica was deleted for an entry that the copy lacks: it has all of the archive.
+    pub knows_deletions: bool,
 }
 
 /// A log entry about a recovery or a backup.
@@ -116,12 +121,27 @@ pub enum RecoveryStep {
     Uncertain(Vec<FileId>),
     /// Enough is known to serve clients.
     Serve,
-    /// The administrator closes the recovery: unknown chunks are deleted from now on.
+    /// The administrator closes the recovery: chunks that are still unknown are deleted from now on.
     Finish,
     /// A backup of the metadata as of this time is complete.
     BackedUp {
         time_ms: u64,
     },
+
+    // Level 7, but see [`super::Command::fits`].
+    Mark(Vec<Finding>),
+    /// Files of `/lost+found` for chunks that have none. These begin as waiting.
+    Adopt(Vec<LostFile>),
+}
+
+/// A reason to mark a file.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Archive, Serialize, Deserialize)]
+pub struct Finding {
+    pub file: FileId,
+    /// Bits of [`doubt`].
+    pub doubts: u8,
+    /// The file has data up to here.
+    pub size_bytes: u64,
 }
 
 /// Where a waiting chunk is.
@@ -153,6 +173,9 @@ impl State {
         self.data.recoveries.generation_ms = generation_ms;
         self.data.level.stamp.id = self.stamp().id.map(|id| id.advanced(generation_ms - before));
 
+        let knows_deletions =
+            rebirth.knows_deletions && (self.recovery().is_none() || self.knows_deletions());
+        self.put_property(wire::ROOT, KNOWS_DELETIONS, knows_deletions.then_some(""));
         let earlier = self.data.recoveries.open.take();
         let known = &committed.data.counters;
         // A fork that was in progress may have been completed.
@@ -175,6 +198,7 @@ impl State {
         self.unconfirm_chunks(committed);
         self.end_all_sessions();
         self.data.maintenance.clear();
+        self.data.abandoned.clear(); // The survey finds them, and knows their epochs.
         self.data.owners.clear(); // The copy may not know the last owners.
         open.waiting_chunks = self.chunk_count();
 
@@ -277,6 +301,8 @@ impl State {
             RecoveryStep::Resolve(resolutions) => {
                 resolutions.iter().for_each(|r| self.resolve_chunk(now, r, effects))
             }
+            RecoveryStep::Mark(findings) => findings.iter().for_each(|finding| self.note_finding(finding)),
+            RecoveryStep::Adopt(files) => self.adopt_orphans(now, files, effects),
             RecoveryStep::Uncertain(files) => {
                 files.iter().for_each(|file| self.note_change(*file, change::UNCERTAIN));
                 let message = format!(
@@ -304,6 +330,7 @@ impl State {
             RecoveryStep::Finish => {
                 recoveries.open = None;
                 self.data.changed_files.clear();
+                self.put_property(wire::ROOT, KNOWS_DELETIONS, None);
                 effects.push(Effect::RecoveryFinished);
                 let message = "The recovery is finished: chunks that no file has are deleted".into();
                 self.log(now, "MDS", Severity::Info, message, effects);
@@ -311,6 +338,53 @@ impl State {
             RecoveryStep::BackedUp { .. } => {}
         }
         Ok(())
+    }
+
+    fn note_finding(&mut self, &Finding { file, mut doubts, size_bytes: end }: &Finding) {
+        let is_in_use = self.is_used_since_recovery(file);
+        let Ok(inode) = self.inode_mut(file) else { return };
+        let mut former_bytes = None;
+        match &mut inode.body {
+            // A server has come late, and a client has relied on the size.
+            Body::File { size_bytes, .. } if *size_bytes < end && is_in_use => doubts = doubt::UNCERTAIN,
+            Body::File { size_bytes, .. } if *size_bytes < end => {
+                former_bytes = Some(std::mem::replace(size_bytes, end))
+            }
+            _ => {}
+        }
+        self.mark(file, doubts, former_bytes);
+        if doubts & (doubt::MIXED | doubt::UNCERTAIN | doubt::INCOMPLETE) != 0 {
+            self.note_change(file, change::UNCERTAIN);
+        }
+    }
+
+    /// Whether a client has the file open, or has opened it for writing since the recovery.
+    pub fn is_used_since_recovery(&self, file: FileId) -> bool {
+        !self.leases_of_file(file).is_empty() || !self.predates_recovery(self.last_writer(file).0)
+    }
+
+    fn adopt_orphans(&mut self, now: u64, files: &[LostFile], effects: &mut Vec<Effect>) {
+        let mut adopted = 0;
+        for lost in files {
+            // Otherwise the master looks again.
+            if self.may_add_lost_files() && lost.chunks.iter().all(|(_, chunk)| !self.has_chunk(*chunk)) {
+                let file = self.add_lost_file(lost, now);
+                lost.chunks.iter().for_each(|(index, chunk)| self.add_waiting(*chunk, file, *index));
+                adopted += lost.chunks.len();
+            }
+        }
+        if adopted > 0 {
+            let message =
+                format!("The recovery has put {} without a file into /lost+found", plural(adopted, "chunk"));
+            self.log(now, "MDS", Severity::Warn, message, effects);
+        }
+    }
+
+    fn add_waiting(&mut self, chunk: ChunkId, file: FileId, index: u32) {
+        self.data
+            .chunks
+            .insert(chunk, ChunkRecord { file, index, epoch: Epoch(0), replicas: Replicas::new(&[]) });
+        self.data.recoveries.open.iter_mut().for_each(|open| open.waiting_chunks += 1);
     }
 
     fn enter_servers(&mut self, now: u64, added: &[CsId], retired: &[CsId], effects: &mut Vec<Effect>) {
@@ -373,8 +447,7 @@ impl State {
                 continue;
             }
             // A server has come late, and a client has relied on what the file holds.
-            let inode = self.inode(file).expect("a file that lacks a chunk exists");
-            if !inode.leases().is_empty() || !self.predates_recovery(inode.last_writer.0) {
+            if self.is_used_since_recovery(file) {
                 self.note_change(file, change::UNCERTAIN);
                 continue;
             }
@@ -386,10 +459,7 @@ impl State {
             if let Ok(Body::File { chunks, .. }) = self.inode_mut(file).map(|inode| &mut inode.body) {
                 chunks.replace(index, chunk);
             }
-            self.data
-                .chunks
-                .insert(chunk, ChunkRecord { file, index, epoch: Epoch(0), replicas: Replicas::new(&[]) });
-            self.data.recoveries.open.iter_mut().for_each(|open| open.waiting_chunks += 1);
+            self.add_waiting(chunk, file, index);
             self.note_change(file, change::REBOUND);
             bound.push(file);
         }
@@ -480,6 +550,11 @@ impl State {
         self.data.recoveries.open.as_ref()
     }
 
+    /// Whether a chunk of the copy that no server holds was never written.
+    pub fn knows_deletions(&self) -> bool {
+        self.own_property(wire::ROOT, KNOWS_DELETIONS).is_some()
+    }
+
     /// The time of the newest backup of the metadata. Recorded from feature level 3 on.
     pub fn last_backup_ms(&self) -> Option<u64> {
         self.data.recoveries.last_backup_ms
@@ -511,7 +586,7 @@ impl State {
 
     /// Whether replicas of this chunk stay, also where the state has none.
     pub fn is_kept(&self, chunk: ChunkId) -> bool {
-        self.recovery().is_some() && self.predates_recovery(chunk.0)
+        self.recovery().is_some() && self.predates_recovery(chunk.0) || self.is_abandoned(chunk)
     }
 
     /// The set of a waiting chunk as it was in the copy; empty if the copy did not have the chunk.

@@ -77,6 +77,7 @@ pub(super) enum Block {
     TenantSnapshots(Vec<FileId>),
     Rollback(Box<MergeRows>),
     Reclaiming(Vec<FileId>),
+    Abandoned(Vec<(ChunkId, super::AbandonedChunk)>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -136,6 +137,8 @@ impl StateWriter {
             maintenance,
             recoveries,
             changed_files,
+            marks: _,
+            abandoned,
             rights,
             properties,
             frozen,
@@ -208,6 +211,7 @@ impl StateWriter {
             of_set(frozen.of_tenants, Block::TenantSnapshots),
             of_set(reclaiming, Block::Reclaiming),
             of_rollback(frozen.merge),
+            of_map(abandoned, ROWS, |chunk, record| (*chunk, record.clone()), Block::Abandoned),
             of_set(sharers, Block::Sharers),
             of_map(forks, ROWS, |to, fork| (*to, fork.clone()), Block::Forks),
             of_map(families.members, ROWS, |chunk, member| (*chunk, *member), Block::Families),
@@ -363,6 +367,7 @@ impl StateReader {
         match block {
             Block::Head(_) => return Err("a second head".into()),
             Block::Inodes(rows) => rows.into_iter().for_each(|(file, inode)| {
+                data.marks.update(file, Some(&inode));
                 data.inodes.insert(file, inode);
             }),
             Block::Names(rows) => {
@@ -380,6 +385,7 @@ impl StateReader {
             Block::PendingDeletes(rows) => data.pending_deletes.extend(rows),
             Block::Frozen(rows) => data.frozen.take(*rows),
             Block::Reclaiming(rows) => data.reclaiming.extend(rows),
+            Block::Abandoned(rows) => data.abandoned.extend(rows),
             Block::TenantSnapshots(rows) => data.frozen.of_tenants.extend(rows),
             Block::Rollback(rows) => Merge::take_rows(&mut data.frozen.merge, *rows)?,
             Block::Coded(rows) => data.coded.take(*rows),

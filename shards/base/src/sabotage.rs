@@ -131,6 +131,12 @@ pub enum Sabotage {
     TrustRestoredSets,
     /// A recovered master leaves chunks out of their files that these got after the copy was made.
     ForgetBindings,
+    /// A recovery puts no chunk into `/lost+found`.
+    DeleteOrphans,
+    /// A recovered master takes the sizes in its copy of the metadata for current.
+    TrustRestoredSizes,
+    /// A salvage has the old chunk deleted on the servers that are down too.
+    DeleteAbandoned,
     /// A snapshot is taken while files other than the first are still being written.
     SnapshotAwaitsOneWriter,
     /// The master lets a tree change while its snapshot is being copied.

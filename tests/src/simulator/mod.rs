@@ -41,6 +41,7 @@ mod play;
 mod prober;
 mod redundancy;
 mod relatives;
+mod salvage;
 pub mod scenarios;
 mod sharers;
 mod shrink;

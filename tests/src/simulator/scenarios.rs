@@ -43,6 +43,8 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("predecessor-is-heard-after-a-reader", super::takeover::predecessor_is_heard_after_a_reader),
     ("requests-are-sent-again", super::takeover::requests_are_sent_again),
     ("successor-keeps-promises", super::takeover::successor_keeps_promises),
+    ("servers-return-after-a-salvage", super::salvage::servers_return_after_a_salvage),
+    ("backup-lacks-newer-data", super::salvage::backup_lacks_newer_data),
     ("directory-is-old", stale_copies::directory_is_old),
     ("all-replicas-are-damaged", stale_copies::all_replicas_are_damaged),
     ("repair-meets-old-donor", stale_copies::repair_meets_old_donor),

@@ -58,6 +58,9 @@ const WHILE_RUNNING: &str = "
     pstorage discover pcs1
     pstorage upgrade
     pstorage recovery
+    pstorage salvage /NAME
+    pstorage marks /NAME
+    pstorage accept /NAME
     pstorage get-config
     pstorage set-config mds.repl.max_rate=100MB/s
     pstorage-license new-key NAME.key

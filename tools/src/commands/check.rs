@@ -229,8 +229,8 @@ pub fn check(context: &Context, repair: bool) -> Outcome {
     }
     match (wrong, unreadable) {
         (0, _) if lossy > 0 => {
-            Err("data is lost: 'explain CHUNK' names the file and the bytes. Write them again, or \
-                                    restore or delete the file"
+            Err("data is lost: 'explain CHUNK' names the file and the bytes. Write them again, \
+                                    restore or delete the file, or see 'salvage'"
                 .into())
         }
         (0, _) if bad_bases > 0 && !repair => {

@@ -1,12 +1,12 @@
 //! `recovery`: what a recovered cluster waits for and which files may have changed; and the end of the recovery.
 
+use super::marks;
 use super::recover::time_text;
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome, print_json, unexpected_answer};
 use serde_json::json;
-use shards::plural;
 use wire::FileId;
-use wire::mds_api::{MdsReply, MdsRequest};
+use wire::mds_api::{MarkRequest, MdsReply, MdsRequest};
 use wire::recovery::{RecoveryStat, change};
 
 /// Each bit of [`change`], its word, and what that means.
@@ -15,7 +15,7 @@ const CHANGES: [(u8, &str, &str); 6] = [
     (
         change::UNCERTAIN,
         "uncertain",
-        "a removed or late chunk server may have had newer data: verify the file",
+        "it may have been rolled back, or a removed or late chunk server may have had newer data: verify it",
     ),
     (
         change::SHARED,
@@ -24,7 +24,7 @@ const CHANGES: [(u8, &str, &str); 6] = [
     ),
     (change::CHUNK_GONE, "gone", "a chunk was deleted or never written, and reads as zeros"),
     (change::REBOUND, "extended", "it has got back chunks that were allocated or forked later"),
-    (change::WRITTEN, "written", "it has its newest data, but the size and the times of the copy"),
+    (change::WRITTEN, "written", "it has its newest data, and the times of the copy"),
 ];
 
 fn words(changes: u8) -> Vec<&'static str> {
@@ -51,12 +51,20 @@ pub fn recovery(context: &Context, finish: bool) -> Outcome {
     let Some(stat) = ask(&mut link)? else {
         return context.tell(json!({ "open": false }), "No recovery is in progress.");
     };
-    let unknown = plural(stat.unknown_chunks, "unknown chunk");
+    // A master of 0.6 marks nothing, and has no /lost+found.
+    let keeps_doubts =
+        !link.master_is_older_than(&MdsRequest::Marks(Box::new(MarkRequest::Accept { files: Vec::new() })));
+    let fate = if keeps_doubts { "are kept in /lost+found" } else { "the end of the recovery deletes" };
     if finish {
         link.ask(&MdsRequest::FinishRecovery)?;
-        let facts = json!({ "open": false, "unknown_chunks": stat.unknown_chunks });
-        return context
-            .tell(facts, &format!("The recovery is finished: the chunk servers delete {unknown}."));
+    }
+    let marked = if keeps_doubts { marks::list(&mut link, "/")? } else { Vec::new() };
+    let unknown = format!("Unknown chunks: {}, which {fate}", stat.unknown_chunks);
+    let advice = if marked.is_empty() { "" } else { ". See 'pstorage marks', then 'pstorage accept PATH'" };
+    let doubts = format!("Marked files: {}{advice}", marked.len());
+    if finish {
+        let facts = json!({ "open": false, "unknown_chunks": stat.unknown_chunks, "marked": marks::to_json(&marked) });
+        return context.tell_page(facts, &format!("The recovery is finished.\n{unknown}\n{doubts}"));
     }
     if context.json {
         let files: Vec<_> =
@@ -64,6 +72,7 @@ pub fn recovery(context: &Context, finish: bool) -> Outcome {
         return print_json(&json!({
             "open": true, "time_ms": stat.copy_time_ms, "serving": stat.is_serving, "missing_cs": stat.missing,
             "waiting_chunks": stat.waiting_chunks, "unknown_chunks": stat.unknown_chunks, "files": files,
+            "marked": marks::to_json(&marked),
         }));
     }
     println!("Recovered from the metadata of {}", time_text(stat.copy_time_ms));
@@ -79,7 +88,8 @@ pub fn recovery(context: &Context, finish: bool) -> Outcome {
         );
     }
     println!("Waiting chunks: {}", stat.waiting_chunks);
-    println!("Unknown chunks: {}, which 'recovery --finish' deletes", stat.unknown_chunks);
+    println!("{unknown}");
+    println!("{doubts}");
     println!("Files that may have changed: {}", stat.files.len());
     for file in &stat.files {
         println!("  {}: {}", file.path, words(file.changes).join(", "));

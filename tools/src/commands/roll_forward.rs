@@ -137,8 +137,10 @@ impl<'a> ArchiveReader<'a> {
                 "CS#{cs} has the newest archive of the metadata, but {why}. Nothing was changed. {DO_WITHOUT}"
             ));
         }
-        let Some(copy) = fetched.copy.take() else { return Err(why_nothing(&fetched, addr)) };
+        let Some(mut copy) = fetched.copy.take() else { return Err(why_nothing(&fetched, addr)) };
         let notes = self.notes(&fetched, &copy, addr);
+        copy.knows_deletions =
+            !fetched.sources.is_empty() && notes.is_empty() && !self.options.before_recovery;
         let facts = json!({
             "read_from_cs": fetched.sources, "answered_cs": fetched.answered, "missing_cs": fetched.missing,
             "warnings": notes,

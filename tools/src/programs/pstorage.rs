@@ -2,8 +2,9 @@
 
 use crate::commands::{
     advise, attributes, auth, backup, check, check_flush, clone, config, configure, dashboard, discover,
-    doctor, encode, explain, health, license, local, maintenance, make, make_mds, nbd, recover, recovery,
-    remove, report, revoke, roles, roll_forward, services, stat, top, trace, upgrade, what_if,
+    doctor, encode, explain, health, license, local, maintenance, make, make_mds, marks, nbd, recover,
+    recovery, remove, report, revoke, roles, roll_forward, salvage, services, stat, top, trace, upgrade,
+    what_if,
 };
 use crate::conf::Conf;
 use crate::{Context, Outcome, Paths, on_mount, parse_id};
@@ -183,10 +184,25 @@ enum Command {
     ///
     /// Example: pstorage -c pcs1 recovery
     Recovery {
-        /// End the recovery: delete the chunks that belong to no file, and forget the list.
+        /// End the recovery, and forget the list. Marks, and the files in /lost+found, stay.
         #[arg(long)]
         finish: bool,
     },
+    /// Makes files usable again whose chunks are offline or have lost blocks (on a mount, or a path inside the cluster).
+    /// It takes each block from the best replica that is up, or else makes a hole, and prints the bytes that may be old
+    /// or are lost. Clones and snapshots that share such a chunk change too. Without --yes it only reports.
+    ///
+    /// Examples: pstorage -c pcs1 salvage /; pstorage -c pcs1 salvage /vm1.raw --yes
+    Salvage(salvage::Arguments),
+    /// Lists the files and snapshots whose contents are in doubt after a recovery or a salvage. They can't be cloned,
+    /// rolled back to, sent or promoted until they are accepted.
+    ///
+    /// Example: pstorage -c pcs1 marks /vms
+    Marks(marks::ListArguments),
+    /// Accepts marked files as they are, and removes their marks (on a mount, or a path inside the cluster).
+    ///
+    /// Examples: pstorage -c pcs1 accept /vms/web1.qcow2; pstorage -c pcs1 accept /vms@nightly
+    Accept(marks::AcceptArguments),
     /// Shows the version of every server and client, and the cluster's feature level.
     ///
     /// Example: pstorage -c pcs1 upgrade --finalize
@@ -531,6 +547,9 @@ impl Command {
             Command::GetAttr { paths, path } | Command::Revoke { paths, path, .. } => (paths, vec![path]),
             Command::SetAttr(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
             Command::Encode(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
+            Command::Salvage(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
+            Command::Marks(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
+            Command::Accept(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
             Command::Clone { paths, from, to } => (paths, vec![from, to]),
             Command::Snapshot(command) => command.paths(),
             Command::Mirror(action) => action.paths(),
@@ -632,6 +651,9 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
             recover::restore_metadata(context, file.as_deref(), &dir, address, &archive)
         }
         Command::Recovery { finish } => recovery::recovery(context, finish),
+        Command::Salvage(arguments) => salvage::salvage(context, &arguments),
+        Command::Marks(arguments) => marks::marks(context, &arguments),
+        Command::Accept(arguments) => marks::accept(context, &arguments),
         Command::RmMds { id, dry_run } => make_mds::rm_mds(context, id, dry_run),
         Command::Upgrade { finalize } => upgrade::upgrade(context, finalize),
         Command::WhatIf(arguments) => what_if::what_if(context, &arguments),

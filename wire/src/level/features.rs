@@ -43,6 +43,7 @@ features! {
     L7 ClockReports "comparing the clocks of the servers";
     L7 DeltaLog "logging the changes of map pages";
     L7 PartialExtents "copying single blocks on write";
+    L7 Salvage "salvage";
     L7 ServerHeartbeats "one heartbeat for all shards of a server";
     L7 SharedCapacity "a shard that holds more than its share of the capacity";
     L7 SteppedDeletions "deleting a large file in several log entries";

@@ -62,7 +62,7 @@ crate::variant_levels! {
         L4: Properties(inner), Snapshot(inner), Locks(inner), Trash(inner), Usage(inner), Posix(inner), Adopt,
             Mirror(inner);
         L5: Coding(inner);
-        L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat;
+        L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat, Marks(inner), Salvage(inner);
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -72,7 +72,7 @@ crate::variant_levels! {
         L3: Maintenance, Rights, Health, BackupPiece, Recovery;
         L4: Properties, Snapshot(inner), Locks, Trash, Usage(inner), Mirrors;
         L5: Coding(inner);
-        L7: Ownership, WhatIf(inner), ArchiveStat;
+        L7: Ownership, WhatIf(inner), ArchiveStat, Marks, Unreadable;
     }
     WaitReason {
         L7: TooFewServers, NoSpace, Quota, Replicas, Metadata;
@@ -88,7 +88,7 @@ crate::variant_levels! {
             Forked, MayGiveUp, Journal;
         L3: ScrubOverdue, Inventory, Permits;
         L5: Coding(inner);
-        L7: ServerHeartbeat, Archive(inner);
+        L7: ServerHeartbeat, Archive(inner), DataEnd;
     }
     CsReply {
         L1: Done, Settings, Failed { status }, Registered, Sets;
@@ -101,7 +101,7 @@ crate::variant_levels! {
         L3: Roster, Bindings, TakeInventory, ReportAll, Rights;
         L4: Relatives;
         L5: Coding(inner);
-        L7: Archive(inner);
+        L7: Archive(inner), FindDataEnds, Fence;
     }
     Status {
         L1: Ok, OldEpoch, NotPrimary, Busy, LeaseLost, Checksum, BadRequest, NoSpace, IoError, UnknownChunk, NotEmpty,
@@ -130,6 +130,7 @@ crate::variant_levels! {
     Fate { L7: WritesWait, WritesStall, Unavailable, Lost; }
     FileKind { L1: File, Directory, Symlink, Special(inner); }
     FragmentState { L5: Ok, Writing, Damaged, Down, Lost; }
+    Freshness { L7: Current, Stale, Partial; }
     HealthSeverity { L3: Warning, Error; }
     Holding { L4: Locks, Delegation(inner); }
     JobEnd { L5: Sealed, TooSmall, Measured, Rebuilt, Incomplete, Failed; }
@@ -139,6 +140,7 @@ crate::variant_levels! {
     LockKind { L4: Shared, Exclusive; }
     LockRequest { L4: Set { holding }, Drop, Test; }
     MaintenanceRequest { L3: List, Check, Start, Stop; }
+    MarkRequest { L7: List, Accept; }
     MirrorRequest { L4: List, Set, Stage, Discard; }
     MirrorRole { L4: Primary, Demoted, Copy; }
     NameChange { L1: Add, Remove; }
@@ -151,6 +153,7 @@ crate::variant_levels! {
     RightsChange { L3: MakeToken, RevokeToken, SetNode, SetPassword; }
     RightsRequest { L3: Own, List, Change(inner); }
     Role { L1: InSync, Learner, Stale; }
+    SalvageRequest { L7: List, Get, Replace; }
     Severity { L1: Info, Warn, Err; }
     SlotContents { L7: Empty, Partial, Complete; }
     SnapshotReply { L4: List, Origins, Unshared; }

@@ -8,6 +8,7 @@
 
 use super::Roles;
 use crate::coding::CodingRequest;
+use crate::mds_api::MarkRequest;
 use crate::mds_api::MirrorRequest;
 use crate::mds_api::SnapshotRequest;
 use crate::mds_api::{LeaseMode, MdsRequest, PosixChange, RightsRequest};
@@ -191,6 +192,11 @@ impl MdsRequest {
                 MirrorRequest::Discard { client, parent, .. } => Demand::writes(parent).by(client),
             },
 
+            R::Marks(request) => match &mut **request {
+                MarkRequest::List { top, .. } => Demand::reads(top),
+                MarkRequest::Accept { files } => Demand { writes: true, files: files.iter_mut().collect(), ..Demand::of(CLIENT) },
+            },
+
             R::Coding(request) => match &mut **request {
                 CodingRequest::Encode { file } => Demand::writes(file),
                 CodingRequest::Progress { file } | CodingRequest::Unshared { root: file, .. } => Demand::reads(file),
@@ -209,7 +215,7 @@ impl MdsRequest {
             | R::ArchiveStat | R::RemovalStat { .. } | R::MayRemoveMds { .. } => Demand::of(STATUS),
 
             // These name files anywhere in the cluster.
-            R::WhatIf(_) => Demand::of(ADMIN),
+            R::WhatIf(_) | R::Salvage(_) => Demand::of(ADMIN),
             R::Events { .. } | R::ListChunks { .. } | R::Explain { .. } | R::MayRemoveCs { .. } => Demand::of(ADMIN),
             R::ReportBadReplica { .. } | R::RemoveMds { .. } | R::SetConfig { .. } | R::RemoveCs { .. }
             | R::CancelRemoval { .. } | R::SetPassword(_) | R::ChangeKey(_) | R::NewAuthority | R::ListNodes

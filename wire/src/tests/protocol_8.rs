@@ -12,6 +12,14 @@ filled_structs! {
         last_term, bytes
     }
     ArchiveStat { wanted_copies, holders, failing, lag_ms, bytes, held_deletions }
+    MarkedFile { file, path, is_in_snapshot, doubts, former_bytes }
+    Salvaged { chunk, epoch, last_writer, was_online, copy, old_blocks, lost_blocks }
+    SalvageSource { cs, addr, freshness }
+    UnreadablePage { chunks, next }
+    UnreadableChunk {
+        chunk, epoch, index, chunk_bytes, policy, files, last_writer, oldest_lease, is_online, sources, down, base,
+        is_base_own, obstacle
+    }
     WaitingFile { file, waited_s, reason }
     ShardHeartbeat { shard, session, last_command, settings_crc, generation, journal_batches, space, load }
     Generation(_)
@@ -29,6 +37,9 @@ filled_with! {
     ArchiveCommand = |f| ArchiveCommand::Clear { slot: f.fill() };
     ArchiveReply = |f| ArchiveReply::Data(f.fill());
     SlotContents = |f| SlotContents::Complete(f.fill());
+    MarkRequest = |f| MarkRequest::Accept { files: f.fill() };
+    SalvageRequest = |f| SalvageRequest::Replace(f.fill());
+    Freshness = |_| Freshness::Stale;
     WhatIfRequest = |f| WhatIfRequest::Plan(f.fill());
     WhatIfReply = |f| WhatIfReply::Page(f.fill());
     Fate = |_| Fate::Unavailable;
@@ -65,6 +76,13 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(WhatIfReply: Page(_), Paths(_)),
         variants!(Fate: WritesWait, WritesStall, Unavailable, Lost),
         variants!(MdsRequest: MakeRoom { chunk, epoch }),
+        variants!(MdsRequest: Marks(_), Salvage(_)),
+        variants!(MdsReply: Marks(_), Unreadable(_)),
+        variants!(MarkRequest: List { top, after }, Accept { files }),
+        variants!(SalvageRequest: List { top, after }, Get { chunk }, Replace(_)),
+        variants!(Freshness: Current, Stale, Partial),
+        variants!(CsRequest: DataEnd { chunk, end_bytes }),
+        variants!(CsCommand: FindDataEnds(_), Fence(_)),
     ];
     lists.concat()
 }

@@ -194,6 +194,9 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (MirrorLagging, "degraded", "/vms by 2 hours", |_, f| {
             f.late_mirrors = vec![("/vms".into(), 2 * HOUR)]
         }),
+        (FilesMarked, "degraded", "1 file are in doubt: /vm", |_, f| {
+            (f.marked_files, f.marked_paths) = (1, vec!["/vm".into()])
+        }),
         (HostInMaintenance, "degraded", r"a\nb", |_, f| f.maintenance = vec!["a\nb".into()]),
     ];
     for (code, status, cause, change) in faults {

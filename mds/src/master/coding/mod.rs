@@ -123,7 +123,7 @@ pub fn check_removal(cs: CsId, force: bool, servers: Servers<'_>) -> Result<(), 
     if let Some(first) = needing.first().filter(|_| force || !is_up(servers, cs)) {
         let detail = format!(
             "without CS#{cs}, too few fragments are left of {} (one is in {}): that data would be lost. Start the chunk \
-             servers that are down, and remove this one without -f; or delete the affected files",
+             servers that are down, and remove this one without -f; or see 'pstorage salvage /'",
             plural(needing.len(), "coded chunk"),
             state.path_of(example(*first).file)
         );

@@ -166,6 +166,7 @@ impl State {
             Body::Symlink { .. } | Body::Special(_) => {}
         }
         self.data.inodes.insert(copy, inode);
+        self.index_mark(copy);
         self.data.frozen.origins.insert(copy, file);
         if self.is_tenants_snapshot(taken.root) {
             self.data.frozen.of_tenants.insert(copy);

@@ -165,6 +165,8 @@ pub fn changed_by(request: &mut MdsRequest) -> Vec<FileId> {
                 return vec![to];
             }
         }
+        // A mark is no part of the contents.
+        MdsRequest::Marks(_) => return Vec::new(),
         // These only end leases.
         MdsRequest::Revoke { .. } | MdsRequest::EndAway { .. } => return Vec::new(),
         _ => {}
@@ -205,6 +207,15 @@ impl State {
 
     pub fn is_frozen(&self, file: FileId) -> bool {
         self.data.frozen.origins.contains_key(&file)
+    }
+
+    /// Every frozen inode, and the one that it is a copy of.
+    pub fn frozen_files(&self) -> impl Iterator<Item = (FileId, FileId)> {
+        self.data.frozen.origins.iter().map(|(copy, file)| (*copy, *file))
+    }
+
+    pub fn origin_of(&self, frozen: FileId) -> Option<FileId> {
+        self.data.frozen.origins.get(&frozen).copied()
     }
 
     /// Whether a frozen inode is of a snapshot that a tenant has taken, or that its schedule has.

@@ -212,6 +212,7 @@ impl State {
             self.end_generation(live);
         }
         self.data.inodes.insert(live, inode);
+        self.index_mark(live);
         self.give_up_chunks(live, &left, effects);
     }
 }

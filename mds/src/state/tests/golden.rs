@@ -5,6 +5,7 @@
 //! and never changes a line.
 
 use super::*;
+use crate::state::SalvageOp;
 use crate::state::coding::CodedRows;
 use crate::state::data::{Body, Inode, Replicas, Session};
 use crate::state::runs::Runs;
@@ -245,13 +246,27 @@ fn internals() -> Vec<Internal> {
         RecoveryStep::Servers { added: vec![cs], retired: vec![CsId(6)] }, RecoveryStep::Bind(vec![(chunk, FileId(6), 7); 2]),
         RecoveryStep::Resolve(vec![resolution; 2]), RecoveryStep::Uncertain(vec![FileId(6)]), RecoveryStep::Serve,
         RecoveryStep::Finish, RecoveryStep::BackedUp { time_ms: 6 },
+        RecoveryStep::Mark(vec![crate::state::Finding { file: FileId(6), doubts: 7, size_bytes: 8 }; 2]),
+        RecoveryStep::Adopt(vec![lost_file(); 2]),
     ];
-    covers!(&steps, RecoveryStep: Servers | Bind | Resolve | Uncertain | Serve | Finish | BackedUp);
+    covers!(&steps, RecoveryStep: Servers | Bind | Resolve | Uncertain | Serve | Finish | BackedUp | Mark | Adopt);
     ops.extend(steps.map(|step| Internal::Recovery(Box::new(step))));
     ops.extend(actions.map(|action| Internal::ChangeSets { changes: vec![SetChange { chunk, epoch: Epoch(6), action }] }));
     ops.extend(SEVERITIES.map(|severity| Internal::Event { system: "CS".into(), severity, message: "a long message".into() }));
     ops.extend(coding_ops().into_iter().map(|op| Internal::Coding(Box::new(op))));
+    let replacement = crate::state::Replacement {
+        chunk, epoch: Epoch(6), last_writer: Some(LeaseId(7)), copy: Some(FileId(8)), old_blocks: 9, lost_blocks: 10, keepers: vec![cs],
+    };
+    let salvage = [SalvageOp::Replace(replacement), SalvageOp::Reclaim(vec![(chunk, Some(cs)), (ChunkId(6), None)])];
+    covers!(&salvage, SalvageOp: Replace | Reclaim);
+    ops.extend(salvage.map(|op| Internal::Salvage(Box::new(op))));
     ops
+}
+
+#[rustfmt::skip]
+fn lost_file() -> crate::state::LostFile {
+    let chunks = vec![(13, ChunkId(14)); 2];
+    crate::state::LostFile { name: "a long name".into(), size_bytes: 9, chunk_bytes: 10, replicas: 11, tier: 12, chunks }
 }
 
 #[rustfmt::skip]
@@ -313,7 +328,7 @@ fn every_log_entry_has_its_golden_bytes() {
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
         | BelievedTimeout | RaiseLevel | Stamped
-        | StartMaintenance | EndMaintenance | Recovery | Coding));
+        | StartMaintenance | EndMaintenance | Recovery | Coding | Salvage));
     let of_client = |op| Command::Client { client: ClientId(1), request: 2, time_ms: 3, op };
     let commands: Vec<Command> =
         ops.into_iter().map(of_client).chain(internals.into_iter().map(|op| Command::internal(3, op))).collect();
@@ -325,7 +340,8 @@ fn every_log_entry_has_its_golden_bytes() {
         assert_eq!(u16::from(bytes[0]), command.level().0);
         assert_eq!(command.fits(FeatureLevel::L1), bytes[0] == 1 || name == "RaiseLevel", "{name}");
         for level in 2..=COMMAND_VERSION {
-            assert_eq!(command.fits(FeatureLevel(level.into())), bytes[0] <= level, "{name}");
+            let is_exempt = command.is_for_recovered_quorum() && level >= 3;
+            assert_eq!(command.fits(FeatureLevel(level.into())), bytes[0] <= level || is_exempt, "{name}");
         }
         (command.level(), name, bytes)
     };
@@ -500,6 +516,9 @@ fn state_at_level_7() -> State {
     let mut state = state_at_level_5();
     state.raise_level(9, FeatureLevel::L7, wire::ClusterId([5; 16]), &mut Vec::new());
     super::owners::add_records(&mut state);
+    let abandoned =
+        crate::state::AbandonedChunk { epoch: Epoch(26), servers: vec![CsId(27)], file: lost_file() };
+    state.data.abandoned.extend([25, 28].map(|chunk| (ChunkId(chunk), abandoned.clone())));
     state.data.reclaiming.extend([FileId(23), FileId(24)]);
     state.data.frozen.of_tenants.extend([FileId(21), FileId(22)]);
     state.data.frozen.merge = crate::state::frozen::Merge::samples().into_iter().next();
@@ -527,7 +546,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Links | Flags
         | Coded
         | Owners
-        | TenantSnapshots | Rollback | Reclaiming
+        | TenantSnapshots | Rollback | Reclaiming | Abandoned
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

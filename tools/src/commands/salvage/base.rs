@@ -1,0 +1,113 @@
+//! Reads the blocks of a base from the fragments that are left. With too few to decode, the data fragments among them
+//! still give their own blocks.
+//!
+//! Invariant: no block is used or returned before it has matched the base's table.
+
+use super::PIECE_BLOCKS;
+use super::read::Piece;
+use crate::Outcome;
+use crate::mds_link::MdsLink;
+use engine::BaseTable;
+use shards::BLOCK_BYTES;
+use std::ops::Range;
+use wire::coding::PlacedBase;
+use wire::{BlockCrc, ChunkId, Epoch};
+
+static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+
+pub struct BaseReader<'a> {
+    placed: &'a PlacedBase,
+    table: BaseTable,
+    code: erasure::Code,
+    /// Of each fragment, the blocks that were fetched last.
+    pieces: Vec<(Range<u32>, Option<Piece>)>,
+}
+
+fn fetch(
+    link: &mut MdsLink,
+    placed: &PlacedBase,
+    fragment: usize,
+    blocks: Range<u32>,
+) -> Outcome<Option<Piece>> {
+    match placed.places[fragment].addr {
+        down if down.port() == 0 => Ok(None),
+        addr => Piece::fetch(link, addr, (placed.base.fragment(fragment), Epoch::OF_FRAGMENTS), blocks),
+    }
+}
+
+impl<'a> BaseReader<'a> {
+    /// `None` if no fragment has an intact table.
+    pub fn new(link: &mut MdsLink, placed: &'a PlacedBase) -> Outcome<Option<BaseReader<'a>>> {
+        if !placed.is_valid() {
+            return Err("the master has described a malformed base".into());
+        }
+        let geometry = placed.base.geometry;
+        for fragment in 0..placed.places.len() {
+            let piece = fetch(link, placed, fragment, geometry.table())?;
+            if let Some(table) = piece.and_then(|piece| BaseTable::parse(&placed.base, piece.data())) {
+                let code = erasure::Code::new(geometry.encoding.data.into(), geometry.encoding.parity.into());
+                let pieces = placed.places.iter().map(|_| (0..0, None)).collect();
+                return Ok(Some(BaseReader { placed, table, code, pieces }));
+            }
+        }
+        Ok(None)
+    }
+
+    pub fn id(&self) -> ChunkId {
+        self.placed.base.id
+    }
+
+    /// Puts a block of the chunk into `to`. Returns false, and leaves that as it is, if the block is lost.
+    pub fn read(&mut self, link: &mut MdsLink, block: u32, to: &mut [u8]) -> Outcome<bool> {
+        let geometry = self.placed.base.geometry;
+        if block >= geometry.blocks {
+            return Ok(false);
+        }
+        let span = geometry.locate(&(block..block + 1));
+        let (wanted, row) = (span.fragment, span.blocks.start);
+        self.load(link, wanted, row)?;
+        if let Some(bytes) = self.intact(wanted, row) {
+            to.copy_from_slice(bytes);
+            return Ok(true);
+        }
+        (0..self.pieces.len()).try_for_each(|fragment| self.load(link, fragment, row))?;
+        let (needed, mut decoded) = (usize::from(geometry.encoding.data), ZEROS);
+        let intact =
+            (0..self.pieces.len()).filter_map(|fragment| Some((fragment, self.intact(fragment, row)?)));
+        let sources: Vec<(usize, &[u8])> = intact.take(needed).collect();
+        if sources.len() < needed {
+            return Ok(false);
+        }
+        self.code.decode(&sources, &mut [(wanted, &mut decoded[..])]);
+        let is_right = self.expected(wanted, row).matches(&decoded);
+        if is_right {
+            to.copy_from_slice(&decoded);
+        }
+        Ok(is_right)
+    }
+
+    fn expected(&self, fragment: usize, row: u32) -> BlockCrc {
+        self.table.of(fragment, &(row..row + 1))[0]
+    }
+
+    fn load(&mut self, link: &mut MdsLink, fragment: usize, row: u32) -> Outcome {
+        if self.expected(fragment, row) != BlockCrc::HOLE && !self.pieces[fragment].0.contains(&row) {
+            let blocks = row..self.placed.base.geometry.coded_blocks().min(row + PIECE_BLOCKS);
+            self.pieces[fragment] = (blocks.clone(), fetch(link, self.placed, fragment, blocks)?);
+        }
+        Ok(())
+    }
+
+    /// After [`BaseReader::load`]. The table alone tells a hole, also of a fragment that is lost.
+    fn intact(&self, fragment: usize, row: u32) -> Option<&[u8]> {
+        match self.expected(fragment, row) {
+            BlockCrc::HOLE => Some(&ZEROS),
+            expected => self.pieces[fragment]
+                .1
+                .as_ref()
+                .map(|piece| piece.block(row))
+                .filter(|b| b.0 == expected)
+                .map(|b| b.1),
+        }
+    }
+}

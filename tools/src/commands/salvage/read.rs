@@ -1,0 +1,148 @@
+//! Chooses each block of a chunk: from the first replica that can read it, then from the base, or else it is lost.
+
+use super::base::BaseReader;
+use crate::Outcome;
+use crate::mds_link::MdsLink;
+use shards::{BLOCK_BYTES, Buf};
+use std::net::SocketAddr;
+use std::ops::Range;
+use wire::coding::{Base, BlockSet, HEADER_BLOCK, VISIBLE_BLOCK};
+use wire::data::first_mismatch;
+use wire::mds_api::{Freshness, SalvageSource, UnreadableChunk};
+use wire::{BlockCrc, BlockCrcs, ChunkId, DataMeta, Epoch, Frame, Head, Kind, Status};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Quality {
+    Current,
+    Old,
+    Lost,
+}
+
+/// Blocks as a server has them, verified. Those that it can't read have [`BlockCrc::GONE`].
+pub struct Piece {
+    first: u32,
+    data: Buf,
+    crcs: BlockCrcs,
+}
+
+impl Piece {
+    /// `None` if the server does not have the chunk. A server that does not answer is an error: its data is not lost.
+    pub fn fetch(
+        link: &mut MdsLink,
+        addr: SocketAddr,
+        (chunk, epoch): (ChunkId, Epoch),
+        blocks: Range<u32>,
+    ) -> Outcome<Option<Piece>> {
+        let (offset_bytes, length_bytes) =
+            (blocks.start * BLOCK_BYTES as u32, (blocks.len() * BLOCK_BYTES) as u32);
+        let request =
+            Frame::bare(Head { chunk, epoch, offset_bytes, length_bytes, ..Head::new(Kind::Fetch, 1) });
+        let Frame { head, meta, payload: data } = link.ask_shard(addr, &request)?;
+        match head.status {
+            Status::Ok => {}
+            Status::UnknownChunk => return Ok(None),
+            other => return Err(format!("{addr}: {other}")),
+        }
+        let crcs = DataMeta::decode(&meta)?.crcs;
+        if crcs.len() != blocks.len() || first_mismatch(&data, &crcs).is_some() {
+            return Err(format!("{addr}: the data was damaged on its way"));
+        }
+        Ok(Some(Piece { first: blocks.start, data, crcs }))
+    }
+
+    pub fn block(&self, block: u32) -> (BlockCrc, &[u8]) {
+        let nth = (block - self.first) as usize;
+        (self.crcs[nth], &self.data[nth * BLOCK_BYTES..][..BLOCK_BYTES])
+    }
+
+    pub fn data(&self) -> &Buf {
+        &self.data
+    }
+}
+
+/// What the holes of a replica read as.
+enum Holes {
+    Zeros,
+    /// These blocks are those of this base, and the others zeros.
+    Overlay(ChunkId, BlockSet),
+    Unknown,
+}
+
+pub struct Reader<'a> {
+    chunk: &'a UnreadableChunk,
+    sources: Vec<(SalvageSource, Holes)>,
+    base: Option<BaseReader<'a>>,
+}
+
+fn holes_of(link: &mut MdsLink, chunk: &UnreadableChunk, source: &SalvageSource) -> Outcome<Holes> {
+    if source.freshness == Freshness::Partial {
+        return Ok(Holes::Unknown);
+    }
+    if !chunk.epoch.may_have_base() {
+        return Ok(Holes::Zeros);
+    }
+    let Some(piece) =
+        Piece::fetch(link, source.addr, (chunk.chunk, chunk.epoch), HEADER_BLOCK..VISIBLE_BLOCK + 1)?
+    else {
+        return Ok(Holes::Unknown);
+    };
+    Ok(match (piece.block(HEADER_BLOCK), piece.block(VISIBLE_BLOCK)) {
+        ((BlockCrc::HOLE, _), _) => Holes::Zeros,
+        ((BlockCrc::GONE, _), _) | (_, (BlockCrc::GONE, _)) => Holes::Unknown,
+        ((_, header), (_, visible)) => Base::from_header(header)
+            .map_or(Holes::Unknown, |base| Holes::Overlay(base.id, BlockSet::from_block(visible))),
+    })
+}
+
+impl<'a> Reader<'a> {
+    pub fn new(link: &mut MdsLink, chunk: &'a UnreadableChunk) -> Outcome<Reader<'a>> {
+        let with_holes = |source: &SalvageSource| Ok((*source, holes_of(link, chunk, source)?));
+        let sources = chunk.sources.iter().map(with_holes).collect::<Outcome<_>>()?;
+        let base = chunk.base.as_ref().map(|placed| BaseReader::new(link, placed)).transpose()?.flatten();
+        Ok(Reader { chunk, sources, base })
+    }
+
+    /// The data, with zeros for what is lost, and the quality of each block.
+    pub fn read(&mut self, link: &mut MdsLink, blocks: Range<u32>) -> Outcome<(Vec<u8>, Vec<Quality>)> {
+        let (mut data, mut qualities) =
+            (vec![0; blocks.len() * BLOCK_BYTES], vec![Quality::Lost; blocks.len()]);
+        for (source, holes) in &self.sources {
+            if !qualities.contains(&Quality::Lost) {
+                break;
+            }
+            let id = (self.chunk.chunk, self.chunk.epoch);
+            let Some(piece) = Piece::fetch(link, source.addr, id, blocks.clone())? else { continue };
+            let found = if source.freshness == Freshness::Current { Quality::Current } else { Quality::Old };
+            for (block, to, quality) in missing(&blocks, &mut data, &mut qualities) {
+                let is_found = match (piece.block(block), holes) {
+                    ((BlockCrc::GONE, _), _) | ((BlockCrc::HOLE, _), Holes::Unknown) => false,
+                    ((BlockCrc::HOLE, _), Holes::Overlay(base, visible)) if visible.contains(block) => {
+                        let reader = self.base.as_mut().filter(|reader| reader.id() == *base);
+                        reader.map_or(Ok(false), |reader| reader.read(link, block, to))?
+                    }
+                    ((_, bytes), _) => {
+                        to.copy_from_slice(bytes);
+                        true
+                    }
+                };
+                *quality = if is_found { found } else { Quality::Lost };
+            }
+        }
+        if let Some(base) = self.base.as_mut().filter(|_| self.chunk.is_base_own) {
+            for (block, to, quality) in missing(&blocks, &mut data, &mut qualities) {
+                *quality = if base.read(link, block, to)? { Quality::Old } else { Quality::Lost };
+            }
+        }
+        Ok((data, qualities))
+    }
+}
+
+/// The blocks that were not found so far.
+fn missing<'a>(
+    blocks: &Range<u32>,
+    data: &'a mut [u8],
+    qualities: &'a mut [Quality],
+) -> impl Iterator<Item = (u32, &'a mut [u8], &'a mut Quality)> + use<'a> {
+    let all = blocks.clone().zip(data.chunks_mut(BLOCK_BYTES)).zip(qualities);
+    all.filter(|(_, quality)| **quality == Quality::Lost).map(|((block, to), quality)| (block, to, quality))
+}

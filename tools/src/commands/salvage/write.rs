@@ -1,0 +1,166 @@
+//! Writes a salvaged chunk as the first one of a file without a name, which ends with the command's session.
+//!
+//! It does not use the client library, which writes under its own lease: that is newer than the lease of a guest that
+//! waits for the chunk, and chunk servers would refuse the guest's writes from then on.
+
+use crate::mds_link::MdsLink;
+use crate::{Outcome, unexpected_answer};
+use shards::{BLOCK_BYTES, Buf};
+use std::time::{Duration, Instant};
+use wire::data::block_crcs;
+use wire::mds_api::{
+    ChunkMap, MdsReply, MdsRequest, PosixChange, PosixRequest, ReleasedLease, ReplicaPolicy,
+};
+use wire::{ClientId, DataMeta, FileId, Frame, Head, Kind, LeaseId, ROOT, Status, flags};
+
+const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// Any request in the session keeps it alive.
+const KEEP_ALIVE_EVERY: Duration = Duration::from_millis(300);
+
+/// It is opened for the first copy.
+#[derive(Default)]
+pub struct Session(Option<ClientId>);
+
+impl Session {
+    pub fn create(&mut self, link: &mut MdsLink, policy: ReplicaPolicy) -> Outcome<Copy> {
+        let client = match self.0.take() {
+            Some(client) => client,
+            None => {
+                let (host, nonce) =
+                    (shards::host::host_name(), u64::from_le_bytes(shards::host::random_bytes()));
+                match link.ask(&MdsRequest::OpenSession { host, mount_point: "salvage".into(), nonce })? {
+                    MdsReply::Session { client, .. } => client,
+                    _ => return unexpected_answer(),
+                }
+            }
+        };
+        let change = PosixChange::CreateUnnamed { parent: ROOT, mode: 0o600, uid: 0, gid: 0 };
+        // After a failure the session may have ended, and the next copy gets another.
+        let MdsReply::Created { attr, lease: Some(lease), .. } =
+            link.ask(&MdsRequest::Posix(Box::new(PosixRequest { client, change })))?
+        else {
+            return unexpected_answer();
+        };
+        self.0 = Some(client);
+        Ok(Copy {
+            client,
+            file: attr.file,
+            lease,
+            writes_as: lease,
+            policy,
+            map: None,
+            heard_at: Instant::now(),
+        })
+    }
+
+    /// Otherwise it ends after `mds.lease.timeout`.
+    pub fn close(self, link: &mut MdsLink) {
+        self.0.into_iter().for_each(|client| drop(link.ask(&MdsRequest::CloseSession { client })));
+    }
+}
+
+pub struct Copy {
+    client: ClientId,
+    file: FileId,
+    lease: LeaseId,
+    writes_as: LeaseId,
+    policy: ReplicaPolicy,
+    /// The chunk is allocated for the first block that is not zeros.
+    map: Option<ChunkMap>,
+    heard_at: Instant,
+}
+
+impl Copy {
+    pub fn stay_writable_for(&mut self, holder: Option<LeaseId>) {
+        self.writes_as = holder.map_or(self.lease, |holder| holder.min(self.lease));
+    }
+
+    pub fn file_with_data(&self) -> Option<FileId> {
+        self.map.as_ref().map(|_| self.file)
+    }
+
+    /// Blocks of zeros stay holes.
+    pub fn write(&mut self, link: &mut MdsLink, first: u32, data: &[u8]) -> Outcome {
+        if self.heard_at.elapsed() >= KEEP_ALIVE_EVERY {
+            let Copy { client, file, lease, .. } = *self;
+            link.ask(&MdsRequest::Extend { client, file, lease, size_bytes: 0, mtime_ns: 0 })?;
+            self.heard_at = Instant::now();
+        }
+        let has_data: Vec<bool> = data.chunks(BLOCK_BYTES).map(|block| !shards::is_zero(block)).collect();
+        let mut at = 0;
+        for run in has_data.chunk_by(|a, b| a == b) {
+            if run[0] {
+                self.write_run(
+                    link,
+                    first + at as u32,
+                    &data[at * BLOCK_BYTES..][..run.len() * BLOCK_BYTES],
+                )?;
+            }
+            at += run.len();
+        }
+        Ok(())
+    }
+
+    fn first_map(link: &mut MdsLink, request: MdsRequest) -> Outcome<ChunkMap> {
+        match link.ask(&request)? {
+            MdsReply::Maps { mut chunks } if chunks.len() == 1 => Ok(chunks.remove(0)),
+            _ => unexpected_answer(),
+        }
+    }
+
+    /// One server is enough: the others may be the ones that are lost, and the data is to be read before new ones come.
+    fn allocate(&self, link: &mut MdsLink) -> Outcome<ChunkMap> {
+        let Copy { client, file, lease, policy: ReplicaPolicy { normal, tier, domain, .. }, .. } = *self;
+        for (name, value) in [
+            ("replicas", format!("{normal}:1")),
+            ("tier", tier.to_string()),
+            ("failure-domain", domain.to_string()),
+        ] {
+            link.ask(&MdsRequest::SetPolicy { file, name: name.into(), value, recursive: false })?;
+        }
+        Copy::first_map(link, MdsRequest::Allocate { client, file, lease, first: 0, count: 1 })
+    }
+
+    fn write_run(&mut self, link: &mut MdsLink, first: u32, data: &[u8]) -> Outcome {
+        let began = Instant::now();
+        let mut map = self.map.take().map_or_else(|| self.allocate(link), Ok)?;
+        loop {
+            let ChunkMap { chunk, epoch, .. } = map;
+            let (offset_bytes, length_bytes) = (first * BLOCK_BYTES as u32, data.len() as u32);
+            let head = Head {
+                chunk,
+                epoch,
+                offset_bytes,
+                length_bytes,
+                flags: flags::GRANT,
+                ..Head::new(Kind::Write, 1)
+            };
+            let (grant, crcs) = (Some(map.grant.clone()), block_crcs(data).collect());
+            let meta = DataMeta { lease: self.writes_as, grant, crcs, ..DataMeta::default() };
+            let primary = *map.grant.primary().ok_or("the new chunk has no primary")?;
+            let answer = link.ask_shard(primary.addr, &Frame::data(head, &meta, Buf::from_slice(data)));
+            let why = match answer.map(|answer| answer.head.status) {
+                Ok(Status::Ok) => break,
+                Ok(status @ (Status::NoSpace | Status::LeaseLost)) => {
+                    return Err(format!("CS#{}: {status}", primary.cs));
+                }
+                Ok(status) => status.to_string(),
+                Err(why) => why,
+            };
+            if began.elapsed() > WRITE_TIMEOUT {
+                return Err(format!("the copy can't be written to CS#{}: {why}", primary.cs));
+            }
+            std::thread::sleep(RETRY_AFTER);
+            map = Copy::first_map(link, MdsRequest::Refresh { chunk, epoch, unreachable: Vec::new() })?;
+        }
+        self.map = Some(map);
+        Ok(())
+    }
+
+    /// Deletes the file, and its chunk unless that has replaced another. The end of the session does so too.
+    pub fn discard(self, link: &mut MdsLink) {
+        let leases = vec![ReleasedLease::unchanged(self.file, self.lease)];
+        drop(link.ask(&MdsRequest::Release { client: self.client, leases }));
+    }
+}
