@@ -5,6 +5,7 @@
 mod common;
 
 mod acknowledged;
+mod all_features;
 mod archive;
 mod balance;
 mod capacity;
