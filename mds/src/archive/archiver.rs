@@ -10,7 +10,9 @@ use crate::master::placement::{CsView, domain_of};
 use crate::state::config;
 use shards::sorted::{SortedMap, SortedSet};
 use shards::{ConnId, Io, Timestamp};
+use std::cmp::Reverse;
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::time::Duration;
 use wire::CsId;
 use wire::archive::{ArchiveCommand, ArchiveReply, ArchiveStat};
@@ -47,12 +49,12 @@ pub struct Archiver {
 
 impl Archiver {
     /// The first shard of a server has registered.
-    pub fn registered(&mut self, cs: CsId, conn: ConnId, now: Timestamp) {
+    pub fn registered(&mut self, cs: CsId, conn: ConnId, ip: IpAddr, now: Timestamp) {
         if self.servers.is_empty() {
             self.first_came_at = now;
         }
         if self.servers.get(&cs).is_none_or(|holder| holder.conn() != conn) {
-            self.servers.insert(cs, Holder::new(conn, now));
+            self.servers.insert(cs, Holder::new(conn, ip, now));
             self.choose_at = now;
         }
     }
@@ -158,7 +160,8 @@ impl Archiver {
         Goal { covered, recipients: self.recipients, is_off: wanted_copies(source) == 0 }
     }
 
-    /// Spreads the copies over the failure domains, and otherwise leaves them where they are.
+    /// Spreads the copies over the failure domains and away from the metadata servers, whose loss they must survive.
+    /// Otherwise they stay where they are.
     fn choose(&mut self, views: &SortedMap<CsId, CsView>, source: Source<'_>, now: Timestamp) {
         use FailureDomain::{Host, Rack, Room, Row};
         let usable = self.servers.iter().filter(|(_, holder)| holder.is_usable(now));
@@ -173,7 +176,8 @@ impl Archiver {
                 let is_going = view.leaving || source.state.in_maintenance(view.cs);
                 let is_new = (holder.current().is_none(), !holder.is_receiving_snapshot());
                 let spread = [Host, Rack, Row, Room].map(neighbours);
-                (is_going, spread, is_new, holder.is_failing(now), std::cmp::Reverse(view.room_bytes()))
+                let is_beside_mds = source.state.mds_list().any(|(_, mds)| mds.addr.ip() == holder.ip());
+                (is_going, spread, is_beside_mds, is_new, holder.is_failing(now), Reverse(view.room_bytes()))
             };
             let Some(best) = (0..candidates.len()).min_by_key(|at| rank(&candidates[*at])) else { break };
             chosen.push(candidates.remove(best).0);
@@ -208,7 +212,8 @@ impl Archiver {
     }
 
     pub fn stat(&self, wanted_copies: u32, now: Timestamp) -> ArchiveStat {
-        let heads = || self.active.iter().filter_map(|cs| Some((*cs, self.servers[cs].current()?)));
+        let usable = || self.active.iter().filter(|cs| self.servers[*cs].is_usable(now));
+        let heads = || usable().filter_map(|cs| Some((*cs, self.servers[cs].current()?)));
         let failing = self.servers.iter().filter(|(_, holder)| holder.is_failing(now));
         ArchiveStat {
             wanted_copies,

@@ -8,6 +8,7 @@
 use super::feed::{Feed, Source};
 use shards::{ConnId, Io, Timestamp};
 use std::cmp::Ordering;
+use std::net::IpAddr;
 use std::time::Duration;
 use wire::Status;
 use wire::archive::{ArchiveCommand, ArchiveReply, GenerationHead, SLOTS, SlotContents};
@@ -37,6 +38,7 @@ pub(super) struct Goal {
 
 pub(super) struct Holder {
     conn: ConnId,
+    ip: IpAddr,
     /// `None` until it has answered, and after a failure.
     slots: Option<[SlotContents; SLOTS]>,
     /// The generation that is complete and gets the log, and the one whose snapshot is being sent.
@@ -58,9 +60,10 @@ pub(super) struct Holder {
 }
 
 impl Holder {
-    pub fn new(conn: ConnId, now: Timestamp) -> Holder {
+    pub fn new(conn: ConnId, ip: IpAddr, now: Timestamp) -> Holder {
         Holder {
             conn,
+            ip,
             slots: None,
             current: None,
             next: None,
@@ -77,6 +80,10 @@ impl Holder {
 
     pub fn conn(&self) -> ConnId {
         self.conn
+    }
+
+    pub fn ip(&self) -> IpAddr {
+        self.ip
     }
 
     /// Its first answer is still to come.

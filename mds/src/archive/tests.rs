@@ -124,7 +124,7 @@ impl Site {
         let location = format!("room.row.{}", host / 10);
         self.views.insert(cs, CsView { cs, host_id: [host; 16], location, ..CsView::default() });
         self.servers.insert(cs, Server::default());
-        self.archiver.registered(cs, ConnId(cs.0.into()), self.io.now());
+        self.archiver.registered(cs, ConnId(cs.0.into()), [10, 0, 0, host].into(), self.io.now());
     }
 
     fn commit(&mut self, command: Command) {
@@ -145,7 +145,10 @@ impl Site {
 
     fn elect(&mut self) {
         (self.term, self.archiver) = (self.term + 1, Archiver::default());
-        self.views.keys().for_each(|cs| self.archiver.registered(*cs, ConnId(cs.0.into()), self.io.now()));
+        for view in self.views.values() {
+            let (conn, ip) = (ConnId(view.cs.0.into()), [10, 0, 0, view.host_id[0]].into());
+            self.archiver.registered(view.cs, conn, ip, self.io.now());
+        }
     }
 
     fn tick(&mut self, ticks: usize) {
@@ -213,13 +216,14 @@ fn the_archive_follows_the_log_and_stays_within_its_bound() {
     site.run(1);
     let snapshot_bytes = site.generation(1).0.snapshot_bytes;
     assert!(snapshot_bytes > 1 << 20, "it takes several writes");
-    for _ in 0..600 {
+    // Each round appends one block.
+    for _ in 0..snapshot_bytes * 5 / 2 / 4096 {
         (0..20).for_each(|_| site.commit(Command::internal(1, Internal::Noop)));
         site.tick(4);
         let stored: usize = site.server(1).slots.iter().map(|(_, bytes)| bytes.len()).sum();
         assert!(stored as u64 <= 2 * snapshot_bytes + (64 << 10), "{stored} for {snapshot_bytes}");
     }
-    assert!((2..5).contains(&site.server(1).snapshots), "{}", site.server(1).snapshots);
+    assert_eq!(site.server(1).snapshots, 3);
     let recent_backup = site.backup();
     site.make_directories(10_000);
     site.run(1);
@@ -239,6 +243,10 @@ fn copies_spread_over_racks_and_hosts_and_leave_a_server_that_is_removed() {
     site.views.get_mut(&CsId(5)).unwrap().leaving = true;
     site.run(3);
     assert_eq!(site.holders(), [1, 6, 7]);
+    site.add_server(22);
+    site.admin(Op::AddMds { addr: ([10, 0, 0, 21], 2510).into(), raft_addr: ([10, 0, 0, 21], 2511).into() });
+    site.run(3);
+    assert_eq!(site.holders(), [1, 6, 8], "away from the metadata server");
     site.admin(Op::SetConfig { key: "mds.archive.copies".into(), value: "0".into() });
     site.run(2);
     assert!(site.holders().is_empty());
@@ -257,6 +265,7 @@ fn an_entry_is_archived_when_two_hosts_have_it() {
     site.run(7);
     let stat = site.archiver.stat(3, site.io.now());
     assert!(site.is_archived() && stat.lag_ms == 0 && stat.failing == [CsId(3)], "{stat:?}");
+    assert_eq!(stat.holders, [CsId(1), CsId(2)]);
     assert_eq!(site.archiver.needs_log_behind(site.io.now()), Some(site.state.applied()));
 }
 
@@ -390,7 +399,11 @@ fn a_generation_has_these_bytes() {
     };
     let record = segment.to_record(&key, HISTORY, 4096, [9; 12]);
     let end = record.iter().rposition(|byte| *byte != 0).unwrap() + 1;
-    assert_eq!((record.len(), &*shards::text::hex(&record[..end])), (4096, "RECORD"));
+    let golden = [
+        "57000000090909090909090909090909125dfac8f485710dc0de0157d64312cec7f5949390f9af909fb601e36f5e",
+        "433866a8c14745d65130290c7d5185a261eef39aadd35bad2a654c21c62e857f19b604ada4febc85bfa07d836b",
+    ];
+    assert_eq!((record.len(), shards::text::hex(&record[..end])), (4096, golden.concat()));
     let mut records = Records::default();
     records.push(&record);
     let (_, body) = records.next().ok().flatten().unwrap();
@@ -399,7 +412,10 @@ fn a_generation_has_these_bytes() {
 
     let site = Site::with_password(&[]);
     let envelope = super::keys::Recipients::of(&site.state).envelope(&key, &[3; 32], [10; 32]).to_record();
-    assert_eq!((&*shards::text::hex(&key.check()), wire::crc(&envelope)), ("CHECK", 0));
+    assert_eq!(
+        (&*shards::text::hex(&key.check()), wire::crc(&envelope)),
+        ("cafc523b6579162cea97f394b621ef18", 1_513_506_963)
+    );
 }
 
 proptest! {

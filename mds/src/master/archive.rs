@@ -3,7 +3,7 @@
 
 use super::inventory;
 use super::placement::Pool;
-use super::registry::CsRegistry;
+use super::registry::{CsRegistry, Registration};
 use crate::archive::{Archiver, Source};
 use crate::server::Context;
 use crate::state::{State, config};
@@ -33,9 +33,9 @@ fn history(state: &State, registry: &CsRegistry) -> Option<ClusterId> {
 }
 
 impl Archiving {
-    pub fn registered(&mut self, cs: CsId, shard: ShardIndex, conn: ConnId, now: Timestamp) {
-        if shard == ShardIndex(0) {
-            self.archiver.registered(cs, conn, now);
+    pub fn registered(&mut self, shard: &Registration, conn: ConnId, now: Timestamp) {
+        if shard.shard == ShardIndex(0) {
+            self.archiver.registered(shard.cs, conn, shard.addr.ip(), now);
         }
     }
 

@@ -174,7 +174,7 @@ impl Master {
         };
         cx.net.serves_shard(asker.conn);
         self.inventory.expect_reports(now);
-        self.archive.registered(r.cs, r.shard, asker.conn, now);
+        self.archive.registered(r, asker.conn, now);
         self.server_changed(r.cs);
         match self.registry.in_grace(now) {
             true => self.coding.meet_server(r.cs),

@@ -126,6 +126,8 @@ fn a_backup_and_a_survivor_roll_forward_past_a_damaged_archive_and_an_earlier_re
             .unwrap();
         file.write_all_at(b"damage", 3 * 4096 + 100).and_then(|()| file.sync_all()).unwrap();
     }
+    c.try_admin(&["recover-mds", "-r", &mds, "--force", "--before-recovery"])
+        .refused(&["Nothing was changed"]);
     let recovered = c.json(&["recover-mds", "-r", &mds, "--force"]);
     assert_eq!(recovered["archive"]["read_from_cs"], json!([2]), "{recovered}");
     let running = start_restored(&c);

@@ -138,6 +138,11 @@ impl<'a> ArchiveReader<'a> {
             ));
         }
         let Some(mut copy) = fetched.copy.take() else { return Err(why_nothing(&fetched, addr)) };
+        if self.options.before_recovery && !fetched.is_superseded {
+            return Err("--before-recovery has found no metadata from before the last recovery. It needs running chunk \
+                        servers, and restore-metadata with --from-chunk-servers or an earlier backup. Nothing was changed"
+                .into());
+        }
         let notes = self.notes(&fetched, &copy, addr);
         copy.knows_deletions =
             !fetched.sources.is_empty() && notes.is_empty() && !self.options.before_recovery;
@@ -184,7 +189,7 @@ impl<'a> ArchiveReader<'a> {
         }
         if fetched.has_earlier_history && copy.state.recovery().is_some() {
             notes.push(
-                "It is of an unfinished recovery. --before-recovery uses the archive from before that."
+                "It is of an unfinished recovery. 'restore-metadata --before-recovery' uses the archive from before that."
                     .into(),
             );
         }
