@@ -429,6 +429,12 @@ pub enum Call {
         done: Done<Vec<PendingRequest>>,
     },
     Handover(HandoverCall),
+    /// Four bytes for each of these whole blocks of an open file: see [`crate::File::checksums`].
+    Checksums {
+        file: FileId,
+        bytes: std::ops::Range<u64>,
+        done: Done<Buf>,
+    },
 }
 
 /// An item of [`Call::Pending`]. The words are for people, and may change.
@@ -538,6 +544,7 @@ impl std::fmt::Debug for Call {
             Call::Takeover(_) => "Takeover",
             Call::Pending { .. } => "Pending",
             Call::Handover(_) => "Handover",
+            Call::Checksums { .. } => "Checksums",
         };
         f.write_str(name)
     }

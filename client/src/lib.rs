@@ -39,6 +39,7 @@
 
 pub mod call;
 pub mod changes;
+pub mod checksums;
 pub mod cluster;
 pub mod config;
 pub mod core;

@@ -91,7 +91,12 @@ pub enum CsRequest {
     Archive(Box<ArchiveReply>),
     /// Protocol 8. The answer to [`CsCommand::FindDataEnds`] for one chunk; 0 if it has no data. Not answered.
     DataEnd { chunk: ChunkId, end_bytes: u32 },
+    /// Level 7. The answer to [`CsCommand::ListLost`], if other blocks are lost than those. Answered by Done.
+    StillLost { chunk: ChunkId, epoch: Epoch, lost: Vec<(u32, u32)> },
 }
+
+/// The ranges of lost blocks that are recorded for a chunk. Never change it: it decides what a log entry does.
+pub const MAX_LOST_RANGES: usize = 100;
 
 /// A shard's part of a [`CsRequest::ServerHeartbeat`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
@@ -357,4 +362,10 @@ pub enum CsCommand {
     FindDataEnds(Vec<ChunkId>),
     /// Level 7. These chunks are in no file any more: refuse requests below these epochs.
     Fence(Vec<ChunkReport>),
+    /// Level 7. To the primary: are these still the lost blocks of the chunk, each range as its first block and its length?
+    ListLost {
+        chunk: ChunkId,
+        epoch: Epoch,
+        known: Vec<(u32, u32)>,
+    },
 }

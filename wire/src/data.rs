@@ -31,8 +31,10 @@ impl BlockCrc {
     /// A block that is lost on all replicas. Disks and messages between chunk servers hold zeros in its place, which
     /// are never returned to a client.
     pub const GONE: BlockCrc = BlockCrc(u32::MAX - 1);
+    /// In an answer without data, this stands for the checksum of each block of a [base](crate::coding).
+    pub const OF_BASE: BlockCrc = BlockCrc(1);
 
-    /// Never returns one of the two special values above.
+    /// Never returns [`BlockCrc::HOLE`] or [`BlockCrc::GONE`].
     #[inline]
     pub fn of(block: &[u8]) -> BlockCrc {
         match BlockCrc(crate::crc(block)) {

@@ -74,6 +74,7 @@ pub fn route(cx: &mut Context, call: Call) {
         }
         Call::DropPrivileges { file, done } => serve(cx, attributes::DropPrivileges { file }, done),
         Call::Seek { file, within, what, done } => serve(cx, seek::Seek { file, within, what }, done),
+        Call::Checksums { file, bytes, done } => serve(cx, seek::Checksums { file, bytes }, done),
         Call::Extents { file, index, relative, done } => {
             serve(cx, seek::Extents { file, index, relative }, done)
         }
@@ -155,6 +156,7 @@ pub(crate) fn refuse(call: Call, why: ClientError) {
         | Call::DropPrivileges { done, .. } => done(Err(why)),
         Call::Append { done, .. } => done(Err(why)),
         Call::Seek { done, .. } => done(Err(why)),
+        Call::Checksums { done, .. } => done(Err(why)),
         Call::Extents { done, .. } => done(Err(why)),
         Call::Posix(call) => call.refuse(why),
         Call::Map { done, .. } => done(Err(why)),

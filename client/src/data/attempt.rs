@@ -18,6 +18,8 @@ pub(crate) enum Job {
     Read,
     /// Which blocks hold data: a byte for each, 0 for a hole.
     Find,
+    /// The checksum of each block, in four bytes.
+    Checksums,
     Write(Buf),
     Zero,
     /// The encoded list of a whole chunk's extents, compared with those of this relative.
@@ -33,7 +35,7 @@ impl Job {
 
     pub fn work(&self) -> Work {
         match self {
-            Job::Read | Job::Find | Job::Extents(_) | Job::Fork => Work::Read,
+            Job::Read | Job::Find | Job::Checksums | Job::Extents(_) | Job::Fork => Work::Read,
             Job::Write(_) => Work::Write,
             Job::Zero => Work::Discard,
         }
@@ -167,7 +169,9 @@ impl Attempt {
     /// `meta` is overwritten: it keeps the memory for checksums from one frame to the next.
     pub fn frame(&self, id: u64, with_grant: bool, meta: &mut DataMeta) -> Frame {
         let (kind, payload) = match &self.job {
-            Job::Read | Job::Find | Job::Extents(_) | Job::Fork => (Kind::Read, Buf::empty()),
+            Job::Read | Job::Find | Job::Checksums | Job::Extents(_) | Job::Fork => {
+                (Kind::Read, Buf::empty())
+            }
             Job::Write(data) => (Kind::Write, data.clone()),
             Job::Zero => (Kind::Discard, Buf::empty()),
         };
@@ -176,7 +180,7 @@ impl Attempt {
         meta.crcs.clear();
         meta.crcs.extend(block_crcs(&payload));
         let answer = match self.job {
-            Job::Find | Job::Fork => flags::NO_DATA,
+            Job::Find | Job::Checksums | Job::Fork => flags::NO_DATA,
             Job::Extents(relative) => {
                 meta.crcs.extend(wire::extents::Listing::question(relative).encode());
                 flags::NO_DATA | flags::EXTENTS
@@ -214,7 +218,7 @@ impl Attempt {
 
     fn verified(&self, answer: Frame) -> Result<Buf, String> {
         match self.job {
-            Job::Read | Job::Find => {}
+            Job::Read | Job::Find | Job::Checksums => {}
             Job::Extents(_) if self.route.target == Target::BaseMap => {
                 let is_intact =
                     answer.payload.is_empty() || crcs_in(&answer.meta)?.eq([BlockCrc::of(&answer.payload)]);
@@ -228,7 +232,7 @@ impl Attempt {
             Job::Write(_) | Job::Zero | Job::Fork => return Ok(Buf::empty()),
         }
         let (len, is_find) = (self.len as usize, matches!(self.job, Job::Find));
-        if !is_find && answer.payload.len() != len {
+        if matches!(self.job, Job::Read) && answer.payload.len() != len {
             return Err(format!("{} bytes came for {len} asked", answer.payload.len()));
         }
         let crcs = crcs_in(&answer.meta)?;
@@ -239,6 +243,11 @@ impl Attempt {
             let mut found = BufMut::scratch(crcs.len());
             found.iter_mut().zip(crcs).for_each(|(byte, crc)| *byte = u8::from(crc != BlockCrc::HOLE));
             return Ok(found.freeze());
+        }
+        if matches!(self.job, Job::Checksums) {
+            let mut words = BufMut::scratch(4 * crcs.len());
+            words.chunks_mut(4).zip(crcs).for_each(|(word, crc)| word.copy_from_slice(&crc.0.to_le_bytes()));
+            return Ok(words.freeze());
         }
         // A fragment is asked only for data, so a hole there is a block that its server has lost.
         let is_lost = |crc| {

@@ -16,8 +16,6 @@ use wire::coding::{BaseMap, BlockSet, EXTENT_BLOCKS, HEADER_BLOCK};
 use wire::extents::{Extent, Listing, MAX_RELATIVES, Version};
 use wire::{BlockCrc, BlockCrcs, DataMeta, Frame, Head, Kind, Status, encode, flags};
 
-/// Stands for the checksum of a block of the base in an answer without data, which only tells data from holes.
-const HOLDS_DATA: BlockCrc = BlockCrc(1);
 const MAX_WAITS: u8 = 3;
 
 struct Read {
@@ -119,7 +117,7 @@ impl Read {
         if !head.has(flags::EXTENTS) {
             if head.has(flags::NO_DATA) {
                 let of_base = crcs.iter_mut().enumerate().filter(|(nth, crc)| is_of_base(*nth, **crc));
-                of_base.for_each(|(_, crc)| *crc = HOLDS_DATA);
+                of_base.for_each(|(_, crc)| *crc = BlockCrc::OF_BASE);
                 return reply_with(crcs, Buf::empty());
             }
             if !crcs.iter().enumerate().any(|(nth, crc)| is_of_base(nth, *crc)) {

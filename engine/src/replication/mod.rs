@@ -16,6 +16,7 @@
 //! | `forks`, `sharing` | clones, and their shared extents in a backfill |
 //! | `fragments` | nothing: reads and writes of the fragments of coded chunks |
 //! | `data_end` | nothing: where the data of a replica ends, for a recovery of the metadata |
+//! | `lost_blocks` | a scan for the blocks of a chunk that are still lost |
 //! | `outbox`, `leases` | messages and store operations in progress; revoked leases |
 //! | `slow`, `traces`, `stats` | slow replicas, slow requests, metrics |
 //!
@@ -42,6 +43,7 @@ mod flights;
 mod forks;
 mod fragments;
 mod leases;
+mod lost_blocks;
 mod near;
 mod newest;
 mod outbox;
@@ -535,6 +537,9 @@ impl Replication {
                     self.chunks.adopt(context!(self, store, io), chunk, epoch, &wire::Grant::default());
                 }
             }
+            CsCommand::ListLost { chunk, epoch, known } => {
+                lost_blocks::LostBlockScan::new(chunk, epoch, known).read(&mut self.out, store, io)
+            }
             CsCommand::Delete { chunks } => self.delete(&chunks, store, io),
             CsCommand::Revoke { leases } => self.revoke(&leases),
             _ => {} // The others concern the session.
@@ -644,6 +649,7 @@ impl Replication {
             Purpose::Share { conn, head } => sharing::answer(cx, conn, head, result),
             Purpose::Fragment { conn, head, began } => fragments::done(cx, conn, head, began, result),
             Purpose::DataEnd { chunk, search } => data_end::read_done(cx, chunk, search, result),
+            Purpose::LostBlockScan(scan) => scan.was_read(result, cx.out, cx.store, cx.io),
             Purpose::Preliminary => {}
         }
     }

@@ -97,6 +97,7 @@ pub(super) enum Purpose {
         chunk: ChunkId,
         search: super::data_end::Search,
     },
+    LostBlockScan(Box<super::lost_blocks::LostBlockScan>),
     /// Only its effect on the store matters, and the operation behind it meets the same errors.
     Preliminary,
 }

@@ -139,6 +139,7 @@ struct Bench {
     /// Complaints of a replica about its own copy.
     damaged: usize,
     gone: Vec<(u32, u32)>,
+    still_lost: Option<Vec<(u32, u32)>>,
     requests: u64,
 }
 
@@ -177,6 +178,7 @@ impl Bench {
             reason: String::new(),
             damaged: 0,
             gone: Vec::new(),
+            still_lost: None,
             requests: 0,
         };
         let all: Vec<(usize, Role)> = (0..replicas).map(|n| (n, InSync)).collect();
@@ -263,6 +265,7 @@ impl Bench {
             Action::ToMds(CsRequest::Gone { first_block, blocks, .. }) => {
                 return self.gone.push((first_block, blocks));
             }
+            Action::ToMds(CsRequest::StillLost { lost, .. }) => return self.still_lost = Some(lost),
             Action::ToMds(_) => return,
             Action::Reply(conn, frame) => (conn.0 as usize, frame, true),
             Action::ToPeer(addr, frame) => (addr.port() as usize - 1, frame, false),
@@ -988,7 +991,24 @@ fn what_the_last_replica_can_not_read_is_gone_on_all_and_the_rest_is_copied() {
     assert_eq!(b.joined, [cs(1)]);
     b.set(&[(1, InSync), (2, InSync), (0, InSync)]);
     assert_eq!((b.read(32), b.read(34)), (Err(Status::Damaged), Ok(77)));
-    b.write(32..34, 5);
+    let still_lost = |b: &mut Bench| {
+        let (command, primary) =
+            (CsCommand::ListLost { chunk: CHUNK, epoch: b.epoch, known: vec![(32, 2)] }, b.primary());
+        let Side { replication, store, io } = &mut b.sides[primary];
+        replication.on_command(command, store, io);
+        b.run();
+        b.still_lost.take()
+    };
+    assert_eq!(still_lost(&mut b), None);
+    b.write(33..34, 5);
+    b.tick();
+    assert_eq!(still_lost(&mut b), Some(vec![(32, 1)]));
+    b.late_line = Some((1, 2));
+    b.change(32..33, Some(5));
+    assert_eq!(still_lost(&mut b), None, "a replica lacks the write");
+    b.arrive_late();
+    b.tick();
+    assert_eq!(still_lost(&mut b), Some(Vec::new()));
     assert_eq!((b.read(32), b.read(33)), (Ok(5), Ok(5)));
     b.assert_equal();
 }

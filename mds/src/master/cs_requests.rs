@@ -88,6 +88,12 @@ impl Master {
                 tracing::error!(cs = cs.0, chunk = chunk.0, first_block, blocks, "blocks_gone");
                 cx.propose_for_cs(asker, Internal::BlocksGone { cs, chunk, first_block, blocks });
             }
+            CsRequest::StillLost { chunk, epoch, lost } => {
+                match cx.state.chunk(chunk).is_some_and(|view| view.primary() == Some(cs)) {
+                    true => cx.propose_for_cs(asker, Internal::StillLost { chunk, epoch, lost }),
+                    false => cx.reply_cs(asker, &CsReply::Done),
+                }
+            }
             CsRequest::ScrubOverdue { age_s } => {
                 self.health.scrub_is_late(cs, Duration::from_secs(age_s), cx.now());
                 cx.reply_cs(asker, &CsReply::Done);

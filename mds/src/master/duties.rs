@@ -55,6 +55,7 @@ impl Master {
         quorum::reconcile_members(cx);
         self.inventory.repeat_deletes(&mut self.archive, &self.registry, cx);
         forks::repeat_forks(&self.registry, cx);
+        self.lossy.tick(&self.registry, cx);
         if !self.registry.in_grace(cx.now()) {
             self.dispatch_early(cx);
         }

@@ -26,11 +26,13 @@ mod forks;
 mod freezes;
 pub mod health;
 mod heartbeats;
+mod holds;
 pub mod inventory;
 mod leases;
 pub mod license;
 pub mod limits;
 mod locks;
+mod lossy;
 mod maintenance;
 mod marks;
 pub mod nodes;
@@ -103,6 +105,7 @@ pub struct Master {
     turns: turns::Turns,
     delegations: Delegations,
     forks: forks::Forks,
+    lossy: lossy::LossyChunks,
     freezes: freezes::Freezes,
     schedules: schedules::Schedules,
     registry: CsRegistry,

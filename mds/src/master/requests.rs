@@ -92,6 +92,8 @@ impl Master {
             }
             MdsRequest::Snapshot(ref request)
                 if cx.refuses(asker, self.limits.admit_rollback(request, cx.state)) => {}
+            MdsRequest::Snapshot(ref request)
+                if cx.refuses(asker, super::holds::check(request, &self.sessions, cx.state)) => {}
             MdsRequest::Snapshot(ref request) if matches!(**request, SnapshotRequest::Create { .. }) => {
                 match self.quorum.disks_are_full(cx) {
                     true => self.refuse_as_full(asker, cx),

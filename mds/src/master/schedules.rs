@@ -6,6 +6,7 @@
 use super::Master;
 use super::events::COMPLAIN_AGAIN;
 use super::freezes::propose;
+use super::holds::holders;
 use super::tenants::check_within_quota;
 use crate::server::{Context, MAX_SKEW_MS};
 use crate::state::{FrozenOp, NewSnapshot};
@@ -39,7 +40,11 @@ impl Master {
             for rule in rules(text).unwrap_or_default() {
                 let own = || state.snapshots_of(owner).iter().filter(|taken| taken.every_s == rule.every_s);
                 let counted = own().filter(|taken| taken.created_ms <= passed_ms).count() as u64;
-                if let Some(oldest) = own().next().filter(|_| counted > rule.keep) {
+                // One that is being sent stays beyond the count, and no newer one goes in its place.
+                let mut surplus = own().take(counted.saturating_sub(rule.keep) as usize);
+                if let Some(oldest) =
+                    surplus.find(|old| holders(old.root, &self.sessions, state).next().is_none())
+                {
                     propose(FrozenOp::Delete { file: owner, id: oldest.id }, cx);
                 }
                 let is_due =

@@ -282,6 +282,12 @@ impl State {
                     self.log(now, "CS", Severity::Err, message, effects);
                 }
             }
+            Internal::StillLost { chunk, epoch, lost } => {
+                if self.replace_lost(*chunk, *epoch, lost) {
+                    let message = format!("The lost blocks of chunk {chunk} were all written again");
+                    self.log(now, "CS", Severity::Info, message, effects);
+                }
+            }
             Internal::EndRevoked { leases } => self.end_revoked(leases, effects),
             Internal::ExpireClients { clients } => {
                 for client in clients {

@@ -7,11 +7,10 @@ use super::{Liveness, Placement, RepairStep, SetAction, SetChange, State};
 use roaring::RoaringTreemap;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedMap;
+use wire::cs_api::MAX_LOST_RANGES;
 use wire::data::MAX_REPLICAS;
 use wire::{ChunkId, ClientId, CsId, Epoch, FileId, LeaseId, Role, Status};
 
-/// Most ranges of lost blocks remembered for a chunk.
-const MOST_GONE: usize = 100;
 const ORDER: [Role; 3] = [Role::InSync, Role::Learner, Role::Stale];
 
 /// The chunks of a set whose ids are above `after`, in their order.
@@ -466,12 +465,30 @@ impl State {
         let before = self.gone_blocks(chunk).take_while(|(first, _)| *first <= first_block).last();
         let known = before
             .is_some_and(|(first, count)| first.saturating_add(count) >= first_block.saturating_add(blocks));
-        if !known && self.gone_blocks(chunk).count() < MOST_GONE {
+        if !known && self.gone_blocks(chunk).count() < MAX_LOST_RANGES {
             let here = (chunk, first_block);
             let longest = self.data.gone.get(&here).map_or(blocks, |count| blocks.max(*count));
             self.data.gone.insert(here, longest);
         }
         !known
+    }
+
+    /// Returns whether the chunk had lost blocks, and has none any more.
+    pub(super) fn replace_lost(&mut self, chunk: ChunkId, epoch: Epoch, lost: &[(u32, u32)]) -> bool {
+        if self.data.chunks.get(chunk).is_none_or(|record| record.epoch != epoch) {
+            return false;
+        }
+        let before: Vec<u32> = self.gone_blocks(chunk).map(|(first, _)| first).collect();
+        before.iter().for_each(|first| _ = self.data.gone.remove(&(chunk, *first)));
+        self.data
+            .gone
+            .extend(lost.iter().take(MAX_LOST_RANGES).map(|&(first, blocks)| ((chunk, first), blocks)));
+        lost.is_empty() && !before.is_empty()
+    }
+
+    /// The first chunk from this one on that has lost blocks.
+    pub fn lossy_chunk_from(&self, first: ChunkId) -> Option<ChunkId> {
+        self.data.gone.get_next(&(first, 0)).map(|((chunk, _), _)| *chunk)
     }
 
     /// Ranges of blocks that were missing on all replicas when they were to be copied: first block and number.

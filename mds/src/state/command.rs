@@ -341,6 +341,12 @@ pub enum Internal {
 
     // Level 7.
     Salvage(Box<super::SalvageOp>),
+    /// Replaces the record of a chunk's lost blocks, if the chunk is still at this epoch.
+    StillLost {
+        chunk: ChunkId,
+        epoch: Epoch,
+        lost: Vec<(u32, u32)>,
+    },
 }
 
 /// One change of a replica set, carried out only while the chunk is at `epoch`.

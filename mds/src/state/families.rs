@@ -9,14 +9,19 @@
 //! - nothing is listed below feature level 4.
 
 use super::State;
+use super::answer::Refusal;
+use super::data::Body;
 use base::cow::CowMap;
 use rkyv::{Archive, Deserialize, Serialize};
-use wire::{ChunkId, CsId, Feature, Role, shard_of};
+use wire::mds_api::{ChunkLineage, SnapshotReply};
+use wire::{ChunkId, CsId, Feature, FileId, Role, shard_of};
 
 /// No chunk has this id.
 const NONE: ChunkId = ChunkId(0);
 /// Relatives that are looked at on each side of a chunk.
 const REACH: usize = 128;
+/// Chunks in one answer about a file's lineage.
+const LINEAGE_AT_ONCE: usize = 1024;
 /// Relatives on each side that a backfill takes extents from.
 const LENDERS: usize = 3;
 /// A fork is in the shard of its original on servers with any number of shards that divides this one.
@@ -73,6 +78,26 @@ impl Families {
 impl State {
     pub fn family(&self, chunk: ChunkId) -> Option<ChunkId> {
         self.data.families.members.get(&chunk).map(|member| member.family)
+    }
+
+    pub(super) fn lineage(&self, file: FileId, first: u32) -> Result<SnapshotReply, Refusal> {
+        let Body::File { chunks, .. } = &self.inode(file)?.body else {
+            return Ok(SnapshotReply::Lineage { chunks: Vec::new(), next: None });
+        };
+        let describe = |(index, chunk): (u32, ChunkId)| {
+            // Between a fork and its original there are only younger chunks.
+            let older =
+                self.data.families.walk(chunk, |member| member.before).take(REACH).find(|c| *c < chunk);
+            ChunkLineage {
+                index,
+                chunk,
+                parent: older.unwrap_or(chunk),
+                family: self.family(chunk).unwrap_or(chunk),
+            }
+        };
+        let mut rest = chunks.range(first, u32::MAX - first);
+        let chunks = rest.by_ref().take(LINEAGE_AT_ONCE).map(describe).collect();
+        Ok(SnapshotReply::Lineage { chunks, next: rest.next().map(|(index, _)| index) })
     }
 
     /// Whether all relatives of a chunk are known.

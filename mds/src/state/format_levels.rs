@@ -47,7 +47,7 @@ wire::variant_levels! {
         L2: RaiseLevel, Stamped;
         L3: StartMaintenance, EndMaintenance, Recovery(inner);
         L5: Coding(inner);
-        L7: Salvage(inner);
+        L7: Salvage(inner), StillLost;
     }
     SalvageOp { L7: Replace, Reclaim; }
     SetAction { L1: Drop, AddLearner, Joined, Remove, Damaged, Yield; }
@@ -61,7 +61,7 @@ wire::variant_levels! {
     }
     TenantOp { L7: Clone, Rename, SetProperty; }
     LockOp { L4: Set { holding }, Drop; }
-    MirrorOp { L4: Set, Stage, Discard; }
+    MirrorOp { L4: Set, Stage, Discard; L7: Hold; }
     TrashOp { L4: Restore, Purge, Expire; }
     CodingOp { L5: Chunk { step }, Sealed, Fragment { step }; }
     ChunkStep { L5: Seal, Share, Measured, Thaw, Thawed, Confirm; }

@@ -716,6 +716,21 @@ fn gone_blocks_are_told_once_and_forgotten_with_the_chunk() {
 }
 
 #[test]
+fn lost_blocks_are_forgotten_only_by_an_answer_of_the_present_epoch() {
+    let mut b = Bench::new();
+    let (_, chunk) = b.chunk();
+    b.apply(Command::internal(1, Internal::BlocksGone { cs: CsId(1), chunk, first_block: 5, blocks: 3 }));
+    let epoch = b.state.chunk(chunk).unwrap().epoch;
+    let mut told = |epoch, lost: &[(u32, u32)]| {
+        b.apply(Command::internal(1, Internal::StillLost { chunk, epoch, lost: lost.to_vec() }));
+        (b.state.gone_blocks(chunk).collect::<Vec<_>>(), b.state.lossy_chunk_from(ChunkId(0)))
+    };
+    assert_eq!(told(Epoch(epoch.0 - 1), &[]), (vec![(5, 3)], Some(chunk)));
+    assert_eq!(told(epoch, &[(5, 1), (7, 1)]), (vec![(5, 1), (7, 1)], Some(chunk)));
+    assert_eq!(told(epoch, &[]), (vec![], None));
+}
+
+#[test]
 fn truncating_drops_chunks_and_settings_are_checked() {
     let mut b = Bench::new();
     let (file, chunk) = b.chunk();

@@ -39,6 +39,7 @@ const WHILE_RUNNING: &str = "
     pstorage snapshot delete /NAME@one
     pstorage mirror run /NAME --to pcs1 --to-path /NAME.copy --once --limit 100MB/s
     pstorage mirror status
+    pstorage mirror verify /NAME
     pstorage mirror demote /NAME
     pstorage mirror promote /NAME.copy
     pstorage mirror forget /NAME

@@ -1,5 +1,8 @@
 //! `pstorage mirror` between two clusters: resumption, roles, lag, and the way back.
 
+mod contents;
+mod faults;
+
 use crate::common::{Cluster, Ended, Running, pattern, wait_until, write_synced};
 use crate::transfer::{becomes, described, small};
 use std::fs;
@@ -16,10 +19,31 @@ fn once(from: &Cluster, to: &Cluster, more: &[&str]) -> Ended {
     )
 }
 
+fn start(from: &Cluster, to: &Cluster, more: &[&str]) -> Running {
+    let (etc, to_etc) = (from.dir.path("etc"), to.dir.path("etc"));
+    let run = ["-c", "local", "--etc", &etc, "mirror", "run", "/vms", "--to", "local", "--to-etc", &to_etc];
+    Running::start("pstorage", &[&run[..], more].concat())
+}
+
+fn verify(here: &Cluster, there: &Cluster) -> Ended {
+    here.try_admin(&["--json", "mirror", "verify", "/vms", "--to-etc", &there.dir.path("etc")])
+}
+
+/// The mounts show the same, and `verify` finds all snapshots equal.
+fn in_step(source: &Cluster, copy: &Cluster) {
+    becomes(&copy.mnt("vms"), &described(&source.mnt("vms")));
+    let compared = verify(source, copy);
+    assert!(compared.ok().contains("\"pending_snapshots\": 0"), "{}", compared.text);
+}
+
+fn rounds(ended: &Ended) -> Vec<serde_json::Value> {
+    ended.text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
+}
+
 /// The bytes of data of each round.
 fn sent(ended: &Ended) -> Vec<u64> {
-    let rounds = ended.ok().lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
-    rounds.map(|round| round["data_bytes"].as_u64().expect("bytes")).collect()
+    ended.ok();
+    rounds(ended).iter().map(|round| round["data_bytes"].as_u64().expect("bytes")).collect()
 }
 
 fn is_lagging(c: &Cluster) -> bool {
@@ -27,7 +51,11 @@ fn is_lagging(c: &Cluster) -> bool {
 }
 
 fn snapshots(c: &Cluster) -> Vec<String> {
-    let all = c.json(&["snapshot", "list", "/vms", "--no-space"])["snapshots"].take();
+    snapshots_of(c, "/vms")
+}
+
+fn snapshots_of(c: &Cluster, path: &str) -> Vec<String> {
+    let all = c.json(&["snapshot", "list", path, "--no-space"])["snapshots"].take();
     all.as_array()
         .expect("a list")
         .iter()
@@ -49,9 +77,7 @@ fn a_mirror_resumes_fails_over_and_fails_back_by_differences() {
     once(&a, &a, &[]).refused(&["into itself"]);
 
     // The first transfer would take 8 s, and is stopped.
-    let (etc, to_etc) = (a.dir.path("etc"), b.dir.path("etc"));
-    let run = ["-c", "local", "--etc", &etc, "mirror", "run", "/vms", "--to", "local", "--to-etc", &to_etc];
-    let mut slow = Running::start("pstorage", &[&run[..], &["--limit", "1M", "--max-lag", "1"]].concat());
+    let mut slow = start(&a, &b, &["--limit", "1M", "--max-lag", "1"]);
     wait_until("some data has arrived", TIMEOUT, || {
         let staged = fs::read_dir(b.mnt("")).unwrap().flatten().map(|entry| entry.path().join("progress"));
         staged

@@ -21,12 +21,12 @@ pub fn small(name: &str) -> Cluster {
 }
 
 /// Runs a line of the shell in the cluster's directory. `p` is `pstorage` for the cluster.
-fn shell(c: &Cluster, line: &str) -> Ended {
+pub fn shell(c: &Cluster, line: &str) -> Ended {
     let p = format!("p() {{ '{}' -c local --etc etc \"$@\"; }}", programs().join("pstorage").display());
     run_command(Command::new("sh").args(["-c", &format!("{p}; {line}")]).current_dir(&c.dir.0))
 }
 
-fn write_at(path: &Path, offset: u64, bytes: &[u8]) {
+pub fn write_at(path: &Path, offset: u64, bytes: &[u8]) {
     let file = File::options().create(true).truncate(false).write(true).open(path).expect("it opens");
     file.write_all_at(bytes, offset).and_then(|()| file.sync_all()).expect("written");
 }

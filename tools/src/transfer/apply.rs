@@ -1,14 +1,20 @@
 //! Applies records to a tree in a staging directory, with many writes in flight. Nobody else uses that tree, and it
 //! becomes visible only as a whole: as a snapshot, to which the receiving path is then rolled back.
 
-use super::site::{OWN, Site, about, if_found, travels};
+use super::policy::Policies;
+use super::site::{OWN, Site, if_found, travels};
 use super::stream::{Attributes, Node, Record};
+use super::tree::join;
 use super::{MAX_BYTES, MAX_REQUESTS};
-use crate::Outcome;
 use client::{Call, ClientError, Done, File, Result};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use wire::mds_api::{AttrChange, FileKind, LeaseMode, MdsRequest, PosixChange};
+use std::time::{Duration, Instant};
+use wire::mds_api::{AttrChange, FileAttr, FileKind, LeaseMode, MdsRequest, PosixChange};
 use wire::{FileId, Status};
+
+/// The client gives back the lease of a closed file a moment later. Until then it can't be cloned, and keeps its space.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const ASK_AGAIN: Duration = Duration::from_millis(5);
 
 /// A file that data is written to.
 struct Writing {
@@ -37,8 +43,9 @@ impl Writing {
         result
     }
 
+    /// Waits for all requests, also after one has failed.
     fn drain(&mut self) -> Result<()> {
-        (0..self.requests).try_for_each(|_| self.await_one())
+        (0..self.requests).map(|_| self.await_one()).fold(Ok(()), Result::and)
     }
 }
 
@@ -50,8 +57,18 @@ enum Current {
     Open(Writing),
 }
 
+/// Where a staged tree is to go.
+#[derive(Clone, Copy)]
+pub struct Destination<'a> {
+    pub site: &'a Site,
+    pub policies: &'a Policies,
+    /// The path of the tree's root among those of `policies`.
+    pub top: &'a str,
+}
+
 pub struct Applier<'a> {
     site: &'a Site,
+    destination: Destination<'a>,
     /// The tree is the entry `name` of the directory `staging`.
     staging: FileId,
     name: String,
@@ -67,19 +84,22 @@ pub struct Applier<'a> {
 impl<'a> Applier<'a> {
     /// For a directory it creates the tree, with the contents of the snapshot's directory `start`.
     pub fn new(
-        site: &'a Site,
+        destination: Destination<'a>,
         staging: FileId,
         is_directory: bool,
         base: Option<FileId>,
         start: Option<FileId>,
     ) -> Result<Applier<'a>> {
+        let Destination { site, policies, top } = destination;
         let name = format!("tree-{}", shards::host::random_hex::<8>());
         if is_directory {
             let root = site.create(staging, &name, FileKind::Directory, "")?.file;
             start.map(|start| site.roll_back(root, start)).transpose()?;
+            policies.set_below(site, top, root)?;
         }
         Ok(Applier {
             site,
+            destination,
             staging,
             name,
             base,
@@ -93,34 +113,53 @@ impl<'a> Applier<'a> {
         &self.name
     }
 
+    /// The path that the last error is about.
+    pub fn path(&self) -> &str {
+        &self.path
+    }
+
+    pub fn root(&self) -> Result<FileId> {
+        Ok(self.site.lookup(self.staging, &self.name)?.file)
+    }
+
     /// Takes more data for a file that an earlier attempt has made.
-    pub fn resume_file(&mut self, path: &str) -> Outcome {
+    pub fn resume_file(&mut self, path: &str) -> Result<()> {
         self.path = path.into();
-        self.current = Current::Closed(self.find(path).map_err(about(path))?);
+        self.current = Current::Closed(self.find(path)?);
         Ok(())
     }
 
-    pub fn apply(&mut self, record: Record) -> Outcome {
+    pub fn apply(&mut self, record: Record) -> Result<()> {
         if let Record::Remove { path } | Record::Make { path, .. } | Record::Attributes { path, .. } = &record
         {
-            self.close_file().map_err(about(&self.path))?;
+            self.close_file()?;
             self.path = path.clone();
         }
-        self.perform(record).map_err(about(&self.path))
+        self.perform(record)
     }
 
     /// Returns when all records so far are durable.
-    pub fn drain(&mut self) -> Outcome {
-        if let Current::Open(writing) = &mut self.current {
-            writing.drain().map_err(about(&self.path))
-        } else {
-            Ok(())
-        }
+    pub fn drain(&mut self) -> Result<()> {
+        if let Current::Open(writing) = &mut self.current { writing.drain() } else { Ok(()) }
+    }
+
+    /// Removes what has the path, if its directory exists. Returns when a quota has its space back.
+    pub fn discard(&mut self, path: &str) -> Result<()> {
+        let file = match self.find(path) {
+            Err(error) if matches!(error.status(), Some(Status::NotFound | Status::NotDirectory)) => {
+                return Ok(());
+            }
+            found => found?,
+        };
+        self.apply(Record::Remove { path: path.into() })?;
+        let attr = || if_found(self.site.attr(MdsRequest::GetAttr { file }));
+        let is_unnamed = |attr: &FileAttr| attr.kind == FileKind::File && attr.links == 0;
+        repeat_while(attr, |found| matches!(found, Ok(Some(attr)) if is_unnamed(attr))).map(drop)
     }
 
     /// Returns the root of the complete tree.
-    pub fn finish(&mut self) -> Outcome<FileId> {
-        self.close_file().and_then(|()| self.find("")).map_err(about(&self.path))
+    pub fn finish(&mut self) -> Result<FileId> {
+        self.close_file().and_then(|()| self.root())
     }
 
     fn perform(&mut self, record: Record) -> Result<()> {
@@ -153,7 +192,7 @@ impl<'a> Applier<'a> {
         let (above, name) = path.rsplit_once('/').unwrap_or(("", path));
         let directory = match self.directory.take() {
             Some((known, directory)) if known == above => directory,
-            _ => self.site.walk(self.site.lookup(self.staging, &self.name)?.file, above)?,
+            _ => self.site.walk(self.root()?, above)?,
         };
         self.directory = Some((above.into(), directory));
         Ok((directory, name.into()))
@@ -177,7 +216,10 @@ impl<'a> Applier<'a> {
         let site = self.site;
         let (parent, name) = self.clear(path)?;
         match node {
-            Node::Directory => site.create(parent, &name, FileKind::Directory, "").map(drop),
+            Node::Directory => {
+                let made = site.create(parent, &name, FileKind::Directory, "")?;
+                self.destination.policies.set(site, &join(self.destination.top, path), &made)
+            }
             Node::Symlink { target } => site.create(parent, &name, FileKind::Symlink, &target).map(drop),
             Node::Special(special) => site.create(parent, &name, FileKind::Special(special), "").map(drop),
             Node::Link { to } => {
@@ -185,22 +227,37 @@ impl<'a> Applier<'a> {
                 site.cluster.mds(PosixChange::Link { file, parent, name }.request()).map(drop)
             }
             Node::File { size, from } => {
-                let made = match from.zip(self.base) {
-                    None => site.create(parent, &name, FileKind::File, "")?,
-                    Some((from, base)) => site.attr(MdsRequest::Clone {
-                        client: OWN,
-                        file: site.walk(base, &from)?,
-                        parent,
-                        name,
-                    })?,
-                };
-                if made.kind != FileKind::File {
-                    return Err(ClientError::Refused { status: Status::IsDirectory, detail: String::new() });
-                }
-                self.current = Current::Closed(made.file);
-                if made.size_bytes == size { Ok(()) } else { self.writing()?.file.truncate(size) }
+                let original = from.zip(self.base).map(|(from, base)| site.walk(base, &from)).transpose()?;
+                self.make_file(path, (parent, &name), size, original)
+            }
+            Node::Clone { size, of } => {
+                let original = self.find(&of)?;
+                self.make_file(path, (parent, &name), size, Some(original))
             }
         }
+    }
+
+    fn make_file(
+        &mut self,
+        path: &str,
+        (parent, name): (FileId, &str),
+        size: u64,
+        original: Option<FileId>,
+    ) -> Result<()> {
+        let Destination { site, policies, top } = self.destination;
+        let made = match original {
+            None => site.create(parent, name, FileKind::File, "")?,
+            Some(original) => repeat_while(
+                || site.clone_file(original, parent, name),
+                |made| made.as_ref().is_err_and(|error| error.status() == Some(Status::FileBusy)),
+            )?,
+        };
+        if made.kind != FileKind::File {
+            return Err(ClientError::Refused { status: Status::IsDirectory, detail: String::new() });
+        }
+        policies.set(site, &join(top, path), &made)?;
+        self.current = Current::Closed(made.file);
+        if made.size_bytes == size { Ok(()) } else { self.writing()?.file.truncate(size) }
     }
 
     fn writing(&mut self) -> Result<&mut Writing> {
@@ -214,10 +271,21 @@ impl<'a> Applier<'a> {
         }
     }
 
-    fn close_file(&mut self) -> Result<()> {
+    /// Returns when the file that was made last is durable, or has no write in flight any more.
+    pub fn close_file(&mut self) -> Result<()> {
         match std::mem::replace(&mut self.current, Current::None) {
             Current::Open(mut writing) => writing.drain().and_then(|()| writing.file.close()),
             _ => Ok(()),
+        }
+    }
+}
+
+fn repeat_while<T>(ask: impl Fn() -> T, has_lease: impl Fn(&T) -> bool) -> T {
+    let began = Instant::now();
+    loop {
+        match ask() {
+            answer if has_lease(&answer) && began.elapsed() < LEASE_TIMEOUT => std::thread::sleep(ASK_AGAIN),
+            answer => return answer,
         }
     }
 }
@@ -238,15 +306,7 @@ fn set(site: &Site, file: FileId, attributes: Attributes) -> Result<()> {
         change(owner.clone())?;
     }
     for (name, value) in xattrs.into_iter().filter(|(name, _)| travels(name)) {
-        let (create_only, replace_only) = (false, false);
-        site.cluster.mds(MdsRequest::SetXattr {
-            client: OWN,
-            file,
-            name,
-            value,
-            create_only,
-            replace_only,
-        })?;
+        site.set_xattr(file, name, value)?;
     }
     change(AttrChange { mode: Some(mode), atime_ns: Some(atime_ns), mtime_ns: Some(mtime_ns), ..owner })
 }

@@ -4,19 +4,26 @@
 //! |---|---|
 //! | [`stream`] | the records, and their bytes |
 //! | [`site`] | a cluster, whose files are named by their ids |
-//! | [`plan`] | what differs between two trees |
+//! | [`tree`] | the listing of a tree |
+//! | [`plan`], `relatives` | what differs between two trees, and which files are clones |
+//! | [`checksums`] | whether files of two clusters have the same data |
 //! | [`send`] | a plan as records |
 //! | [`apply`] | records into a staging directory |
+//! | [`policy`] | the replicas that staged files get |
 //! | [`to_file`] | records into a plain file |
 //!
 //! This crate is built without optimisation, so nothing here loops over the bytes of a file.
 
 pub mod apply;
+pub mod checksums;
 pub mod plan;
+pub mod policy;
+mod relatives;
 pub mod send;
 pub mod site;
 pub mod stream;
 pub mod to_file;
+pub mod tree;
 
 use indicatif::{ProgressBar, ProgressStyle};
 

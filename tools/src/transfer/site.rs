@@ -3,22 +3,48 @@
 
 use super::stream::Identity;
 use crate::{Context, Outcome};
-use client::{ClientError, Cluster, Result};
+use client::{Call, ClientError, Cluster, Result};
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 use wire::mds_api::{
-    DirEntry, FileAttr, FileKind, MdsReply, MdsRequest, Mirror, MirrorInfo, MirrorRequest, SnapshotId,
-    SnapshotInfo, SnapshotReply, SnapshotRequest,
+    ChunkLineage, ChunkMap, DirEntry, FileAttr, FileKind, MdsReply, MdsRequest, Mirror, MirrorInfo,
+    MirrorRequest, SnapshotId, SnapshotInfo, SnapshotReply, SnapshotRequest,
 };
-use wire::{ClientId, FeatureLevel, FileId, ROOT, Status};
+use wire::{ClientId, Feature, FeatureLevel, FileId, ROOT, Status};
 
 /// The client puts its session in place of this.
 pub const OWN: ClientId = ClientId(0);
 /// Extended attributes with this prefix describe the cluster, and not the file.
 const OF_CLUSTER: &str = "pstorage.";
 
+/// The most chunks that one request for a map returns.
+const CHUNKS_AT_ONCE: u32 = 4096;
+
 pub struct Site {
     pub cluster: Cluster,
     pub name: String,
+    context: Context,
+    level: Cell<FeatureLevel>,
+}
+
+/// Keeps others from deleting a snapshot, until it is dropped or the process ends.
+#[must_use]
+pub struct Hold<'a> {
+    site: &'a Site,
+    /// `None` if the cluster's level has no holds.
+    root: Option<FileId>,
+}
+
+impl Drop for Hold<'_> {
+    fn drop(&mut self) {
+        if let Some(root) = self.root {
+            // Nobody waits for it: the cluster may be unreachable, and the hold ends with the connection too.
+            let request = MirrorRequest::Hold { client: OWN, root, is_held: false }.into();
+            self.site.cluster.submit(Call::Mds { request, done: Box::new(drop) });
+        }
+    }
 }
 
 pub fn unexpected<T>(reply: impl std::fmt::Debug) -> Result<T> {
@@ -64,7 +90,99 @@ impl Site {
         }
         let mut config = client::setup::load(&context.etc, name)?;
         (config.mount_point, config.io_timeout) = (purpose.into(), timeout);
-        Ok(Site { cluster: Cluster::connect(config).map_err(|error| error.to_string())?, name: name.into() })
+        let cluster = Cluster::connect(config).map_err(|error| error.to_string())?;
+        Ok(Site { cluster, name: name.into(), context: context.clone(), level: link.stamp().level.into() })
+    }
+
+    /// As of the last [`Site::identity`].
+    pub fn level(&self) -> FeatureLevel {
+        self.level.get()
+    }
+
+    /// Asks for the cluster's identity, which each recovery of its metadata changes.
+    pub fn identity(&self) -> Outcome<String> {
+        let mut link = self.context.link()?;
+        link.resolve("/")?;
+        self.level.set(link.stamp().level);
+        Ok(link.stamp().id.map_or_else(String::new, |id| shards::text::hex(&id.0)))
+    }
+
+    /// Has many requests in flight, as the cluster may be far away. Ends at the first error that is no refusal.
+    pub fn all(&self, requests: impl Iterator<Item = MdsRequest>) -> Result<Vec<Result<MdsReply>>> {
+        let mut requests = requests.fuse();
+        let (mut asked, mut replies): (VecDeque<Receiver<Result<MdsReply>>>, _) =
+            (VecDeque::new(), Vec::new());
+        loop {
+            for request in requests.by_ref().take(super::MAX_REQUESTS - asked.len()) {
+                let (tell, hear) = channel();
+                self.cluster
+                    .submit(Call::Mds { request, done: Box::new(move |reply| drop(tell.send(reply))) });
+                asked.push_back(hear);
+            }
+            let Some(oldest) = asked.pop_front() else { return Ok(replies) };
+            match oldest.recv().map_err(|_| ClientError::Closed("the client has stopped"))? {
+                Err(error) if error.status().is_none() => return Err(error),
+                reply => replies.push(reply),
+            }
+        }
+    }
+
+    /// The chunks of each regular file. Below feature level 7 none is known to stem from another.
+    pub fn chunks(&self, files: &[&FileAttr]) -> Result<Vec<Vec<ChunkLineage>>> {
+        let mut all = vec![Vec::new(); files.len()];
+        let mut open: Vec<(usize, u32)> =
+            (0..files.len()).filter(|at| files[*at].size_bytes != 0).map(|at| (at, 0)).collect();
+        while !open.is_empty() {
+            let request =
+                |&(at, first): &(usize, u32)| match (files[at].file, self.level().has(Feature::Lineage)) {
+                    (file, true) => MdsRequest::Snapshot(Box::new(SnapshotRequest::Lineage { file, first })),
+                    (file, false) => MdsRequest::Map { file, first, count: CHUNKS_AT_ONCE },
+                };
+            // Maps are long, so only a few are kept at a time.
+            let batch = open.split_off(open.len().saturating_sub(super::MAX_REQUESTS));
+            for (&(at, first), reply) in batch.iter().zip(self.all(batch.iter().map(request))?) {
+                let (chunks, next) = match reply? {
+                    MdsReply::Maps { chunks } => {
+                        let alone = |&ChunkMap { index, chunk, .. }| ChunkLineage {
+                            index,
+                            chunk,
+                            parent: chunk,
+                            family: chunk,
+                        };
+                        (chunks.iter().map(alone).collect(), first.checked_add(CHUNKS_AT_ONCE))
+                    }
+                    MdsReply::Snapshot(reply) => match *reply {
+                        SnapshotReply::Lineage { chunks, next } => (chunks, next),
+                        other => return unexpected(other),
+                    },
+                    other => return unexpected(other),
+                };
+                let is_within =
+                    |index: u32| u64::from(index) * u64::from(files[at].chunk_bytes) < files[at].size_bytes;
+                all[at].extend(chunks.into_iter().filter(|chunk| is_within(chunk.index)));
+                open.extend(next.filter(|next| is_within(*next)).map(|next| (at, next)));
+            }
+        }
+        Ok(all)
+    }
+
+    pub fn hold(&self, snapshot: &SnapshotInfo) -> Result<Hold<'_>> {
+        let root = self.level().has(Feature::SnapshotHolds).then_some(snapshot.root);
+        if let Some(root) = root {
+            self.cluster.mds(MirrorRequest::Hold { client: OWN, root, is_held: true }.into())?;
+        }
+        Ok(Hold { site: self, root })
+    }
+
+    pub fn clone_file(&self, file: FileId, parent: FileId, name: &str) -> Result<FileAttr> {
+        self.attr(MdsRequest::Clone { client: OWN, file, parent, name: name.into() })
+    }
+
+    pub fn set_xattr(&self, file: FileId, name: String, value: Vec<u8>) -> Result<()> {
+        let (create_only, replace_only) = (false, false);
+        self.cluster
+            .mds(MdsRequest::SetXattr { client: OWN, file, name, value, create_only, replace_only })
+            .map(drop)
     }
 
     pub fn attr(&self, request: MdsRequest) -> Result<FileAttr> {
@@ -89,15 +207,28 @@ impl Site {
     }
 
     pub fn entries(&self, directory: FileId) -> Result<Vec<DirEntry>> {
-        let mut all: Vec<DirEntry> = Vec::new();
-        loop {
-            let after = all.last().map_or_else(String::new, |entry| entry.name.clone());
-            match self.cluster.mds(MdsRequest::ReadDir { directory, after, limit: 1024 })? {
-                MdsReply::Entries { entries, more: true } if !entries.is_empty() => all.extend(entries),
-                MdsReply::Entries { entries, .. } => return Ok([all, entries].concat()),
-                other => return unexpected(other),
+        Ok(self.entries_of_all(&[directory])?.remove(0))
+    }
+
+    pub fn entries_of_all(&self, directories: &[FileId]) -> Result<Vec<Vec<DirEntry>>> {
+        let mut all: Vec<Vec<DirEntry>> = vec![Vec::new(); directories.len()];
+        let mut open: Vec<usize> = (0..directories.len()).collect();
+        while !open.is_empty() {
+            let replies = self.all(open.iter().map(|&at| {
+                let after = all[at].last().map_or_else(String::new, |entry| entry.name.clone());
+                MdsRequest::ReadDir { directory: directories[at], after, limit: 1024 }
+            }))?;
+            for (at, reply) in std::mem::take(&mut open).into_iter().zip(replies) {
+                match reply? {
+                    MdsReply::Entries { entries, more } => {
+                        open.extend((more && !entries.is_empty()).then_some(at));
+                        all[at].extend(entries);
+                    }
+                    other => return unexpected(other),
+                }
             }
         }
+        Ok(all)
     }
 
     pub fn is_empty(&self, attr: &FileAttr) -> Result<bool> {
@@ -131,13 +262,14 @@ impl Site {
     }
 
     fn snapshot_list(&self, request: SnapshotRequest) -> Result<Vec<SnapshotInfo>> {
-        match self.cluster.mds(MdsRequest::Snapshot(Box::new(request)))? {
-            MdsReply::Snapshot(reply) => match *reply {
-                SnapshotReply::List(all) => Ok(all),
-                other => unexpected(other),
-            },
-            other => unexpected(other),
-        }
+        listed(self.cluster.mds(MdsRequest::Snapshot(Box::new(request)))?)
+    }
+
+    /// The snapshots of each file. One that was removed has none.
+    pub fn snapshots_of_all(&self, files: impl Iterator<Item = FileId>) -> Result<Vec<Vec<SnapshotInfo>>> {
+        let replies =
+            self.all(files.map(|file| MdsRequest::Snapshot(Box::new(SnapshotRequest::List { file }))))?;
+        replies.into_iter().map(|reply| if_found(reply)?.map_or(Ok(Vec::new()), listed)).collect()
     }
 
     /// The oldest first.
@@ -205,6 +337,16 @@ impl Site {
         self.cluster
             .mds(MirrorRequest::Set { client: OWN, directory, expected, new, contents }.into())
             .map(drop)
+    }
+}
+
+fn listed(reply: MdsReply) -> Result<Vec<SnapshotInfo>> {
+    match reply {
+        MdsReply::Snapshot(reply) => match *reply {
+            SnapshotReply::List(all) => Ok(all),
+            other => unexpected(other),
+        },
+        other => unexpected(other),
     }
 }
 

@@ -12,6 +12,8 @@ use wire::name::is_valid as is_name;
 
 const MAGIC: &[u8; 8] = b"PSSTREAM";
 const VERSION: u32 = 1;
+/// Only a stream with a [`Node::Clone`] has it: release 0.6 reads all others.
+const VERSION_WITH_CLONES: u32 = 2;
 /// The longest body of a record. All extended attributes of a file fit, with their lengths.
 const MAX_BODY_BYTES: usize = 4 << 20;
 /// The most data in a record that this release writes.
@@ -41,6 +43,7 @@ pub struct Header {
     pub is_directory: bool,
     /// The sum of all data records.
     pub data_bytes: u64,
+    pub has_clones: bool,
 }
 
 /// Paths are relative to the root, whose own path is empty.
@@ -91,6 +94,11 @@ pub enum Node {
         to: String,
     },
     Special(Special),
+    /// Like `File`, but it begins with the contents of what the tree has at this path by now.
+    Clone {
+        size: u64,
+        of: String,
+    },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -144,6 +152,7 @@ impl Body {
             Node::Special(Special::Socket) => self.u32(7),
             Node::Special(Special::CharacterDevice { device }) => self.u32(8).u32(*device),
             Node::Special(Special::BlockDevice { device }) => self.u32(9).u32(*device),
+            Node::Clone { size, of } => self.u32(10).u64(*size).text(of),
         }
     }
 }
@@ -165,8 +174,9 @@ pub fn encode(record: &Record) -> (u32, Vec<u8>, &[u8]) {
     (kind, body.0, data)
 }
 
-fn preamble() -> Vec<u8> {
-    [&MAGIC[..], &VERSION.to_le_bytes()].concat()
+fn preamble(has_clones: bool) -> Vec<u8> {
+    let version = if has_clones { VERSION_WITH_CLONES } else { VERSION };
+    [&MAGIC[..], &version.to_le_bytes()].concat()
 }
 
 pub struct Writer<W> {
@@ -178,7 +188,7 @@ pub struct Writer<W> {
 
 impl<W: Write> Writer<W> {
     pub fn begin(mut out: W, header: &Header) -> io::Result<Writer<W>> {
-        let preamble = preamble();
+        let preamble = preamble(header.has_clones);
         out.write_all(&preamble)?;
         let mut writer = Writer { out, crc: wire::crc(&preamble), written_bytes: preamble.len() as u64 };
         let flags = u32::from(header.is_directory) | u32::from(header.base.is_some()) << 1;
@@ -247,11 +257,12 @@ impl Fields<'_> {
         is_name(&identity.name).then_some(identity)
     }
 
-    fn header(&mut self) -> Option<Header> {
+    fn header(&mut self, has_clones: bool) -> Option<Header> {
         let flags = self.u32().filter(|flags| *flags < 4)?;
         let (created_ms, data_bytes, snapshot) = (self.u64()?, self.u64()?, self.identity()?);
         let base = if flags & 2 != 0 { Some(self.identity()?) } else { None };
-        let header = Header { snapshot, created_ms, base, is_directory: flags & 1 != 0, data_bytes };
+        let header =
+            Header { snapshot, created_ms, base, is_directory: flags & 1 != 0, data_bytes, has_clones };
         self.0.is_empty().then_some(header)
     }
 
@@ -266,6 +277,7 @@ impl Fields<'_> {
             7 => Node::Special(Special::Socket),
             8 => Node::Special(Special::CharacterDevice { device: self.u32()? }),
             9 => Node::Special(Special::BlockDevice { device: self.u32()? }),
+            10 => Node::Clone { size: self.u64()?, of: self.text()? },
             _ => return None,
         })
     }
@@ -297,6 +309,7 @@ impl Fields<'_> {
 struct Order {
     is_directory: bool,
     has_base: bool,
+    has_clones: bool,
     /// The part of the last file that records may still change; empty if the last record was of another kind.
     open: Range<u64>,
     has_made: bool,
@@ -337,6 +350,13 @@ impl Order {
                 }
                 (self.open, self.has_made) = (0..*size, true);
                 return from.iter().chain([path]).try_for_each(|path| self.check_path(path));
+            }
+            Record::Make { path, node: Node::Clone { size, of } } if self.is_directory => {
+                if *size > i64::MAX as u64 || !self.has_clones {
+                    return Err("a clone is too large, or does not belong into this version".into());
+                }
+                self.open = 0..*size;
+                return self.check_path(of).and_then(|()| self.check_path(path));
             }
             Record::Make { path, node } if self.is_directory => {
                 if let Node::Link { to } = node {
@@ -407,7 +427,7 @@ pub struct Reader<R> {
 
 impl<R: Read> Reader<R> {
     pub fn begin(input: R) -> Outcome<Reader<R>> {
-        let mut frames = Frames { input, crc: wire::crc(&preamble()), read_bytes: 0, at: 0 };
+        let mut frames = Frames { input, crc: 0, read_bytes: 0, at: 0 };
         let (mut magic, mut version) = ([0; 8], [0; 4]);
         frames.fill(&mut magic)?;
         if magic != *MAGIC {
@@ -415,17 +435,25 @@ impl<R: Read> Reader<R> {
         }
         frames.fill(&mut version)?;
         let version = u32::from_le_bytes(version);
-        if version != VERSION {
+        let has_clones = version == VERSION_WITH_CLONES;
+        if version != VERSION && !has_clones {
             return Err(format!(
-                "the stream has version {version}, and this release reads version {VERSION}"
+                "the stream has version {version}, and this release reads up to version {VERSION_WITH_CLONES}"
             ));
         }
+        frames.crc = wire::crc(&preamble(has_clones));
         let (kind, fields, _) = frames.next()?;
-        let header = Fields(&fields).header().filter(|_| kind == BEGIN);
+        let header = Fields(&fields).header(has_clones).filter(|_| kind == BEGIN);
         let header = header.ok_or_else(|| frames.damaged("it is no header"))?;
         let (is_directory, has_base) = (header.is_directory, header.base.is_some());
-        let order =
-            Order { is_directory, has_base, open: 0..0, has_made: false, data_left: header.data_bytes };
+        let order = Order {
+            is_directory,
+            has_base,
+            has_clones,
+            open: 0..0,
+            has_made: false,
+            data_left: header.data_bytes,
+        };
         Ok(Reader { frames, order, header })
     }
 

@@ -51,6 +51,12 @@ features! {
     L7 Tenants "telling a tenant's snapshots and attributes from the administrator's";
     L7 Copysets "limiting the partners of a chunk server";
     L7 ForkLimit "spreading the clones of a template";
+    L7 Lineage "finding the clones that were written to";
+    L7 RewrittenBlocks "forgetting a lost block that was written again";
+    L7 SnapshotHolds "holding a snapshot";
+    L7 StreamedClones "a stream that keeps clones shared";
+    L7 PartialRounds "a round of a mirror that leaves a file out";
+    L7 KeptLinks "keeping the files of a mirror's copy that have several names";
     L7 MakeRoom "waiting for a full chunk server to shed data";
     L7 MetadataArchive "archiving the metadata on the chunk servers";
     L7 WaitReports "reporting the files whose requests wait";

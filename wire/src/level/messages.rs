@@ -88,7 +88,7 @@ crate::variant_levels! {
             Forked, MayGiveUp, Journal;
         L3: ScrubOverdue, Inventory, Permits;
         L5: Coding(inner);
-        L7: ServerHeartbeat, Archive(inner), DataEnd;
+        L7: ServerHeartbeat, Archive(inner), DataEnd, StillLost;
     }
     CsReply {
         L1: Done, Settings, Failed { status }, Registered, Sets;
@@ -101,7 +101,7 @@ crate::variant_levels! {
         L3: Roster, Bindings, TakeInventory, ReportAll, Rights;
         L4: Relatives;
         L5: Coding(inner);
-        L7: Archive(inner), FindDataEnds, Fence;
+        L7: Archive(inner), FindDataEnds, Fence, ListLost;
     }
     Status {
         L1: Ok, OldEpoch, NotPrimary, Busy, LeaseLost, Checksum, BadRequest, NoSpace, IoError, UnknownChunk, NotEmpty,
@@ -141,7 +141,7 @@ crate::variant_levels! {
     LockRequest { L4: Set { holding }, Drop, Test; }
     MaintenanceRequest { L3: List, Check, Start, Stop; }
     MarkRequest { L7: List, Accept; }
-    MirrorRequest { L4: List, Set, Stage, Discard; }
+    MirrorRequest { L4: List, Set, Stage, Discard; L7: Hold; }
     MirrorRole { L4: Primary, Demoted, Copy; }
     NameChange { L1: Add, Remove; }
     OwnerAction { L7: Get, Join, Take(inner), Confirm, Offer, Withdraw; }
@@ -156,8 +156,8 @@ crate::variant_levels! {
     SalvageRequest { L7: List, Get, Replace; }
     Severity { L1: Info, Warn, Err; }
     SlotContents { L7: Empty, Partial, Complete; }
-    SnapshotReply { L4: List, Origins, Unshared; }
-    SnapshotRequest { L4: Create, List, Rollback, Delete, Origins, Unshared; }
+    SnapshotReply { L4: List, Origins, Unshared; L7: Lineage; }
+    SnapshotRequest { L4: Create, List, Rollback, Delete, Origins, Unshared; L7: Lineage; }
     Special { L1: Fifo, Socket, CharacterDevice, BlockDevice; }
     TrashRequest { L4: Totals, List, Restore, Purge; }
     UsageReply { L4: BusiestFiles, Quota; }

@@ -89,6 +89,9 @@ pub enum MirrorRequest {
     Stage { client: ClientId, parent: FileId, name: String, like: FileId, is_kept: bool },
     /// Removes a staging directory or a name in one, with all below it and their snapshots. Answered by Done.
     Discard { client: ClientId, parent: FileId, name: String },
+    /// Level 7. Keeps other sessions and schedules from deleting the snapshot with this root while the session is
+    /// connected, or ends that. Answered by Done.
+    Hold { client: ClientId, root: FileId, is_held: bool },
 }
 
 impl From<MirrorRequest> for MdsRequest {
@@ -102,9 +105,10 @@ impl MirrorRequest {
     pub fn client_mut(&mut self) -> Option<&mut ClientId> {
         match self {
             Self::List { .. } => None,
-            Self::Set { client, .. } | Self::Stage { client, .. } | Self::Discard { client, .. } => {
-                Some(client)
-            }
+            Self::Set { client, .. }
+            | Self::Stage { client, .. }
+            | Self::Discard { client, .. }
+            | Self::Hold { client, .. } => Some(client),
         }
     }
 }

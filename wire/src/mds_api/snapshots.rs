@@ -1,7 +1,7 @@
 //! Snapshots of files and directories (docs/internals/snapshots.md). They need feature level 4.
 
 use super::ChunkMap;
-use crate::{ClientId, FileId};
+use crate::{ChunkId, ClientId, FileId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The unlisted entry of a directory that shows its snapshots, and those of its files.
@@ -41,6 +41,8 @@ pub enum SnapshotRequest {
     Origins { files: Vec<FileId> },
     /// The chunks that only the snapshot with this root has, from a file and an index in it on. Answered by Unshared.
     Unshared { root: FileId, from: (FileId, u32) },
+    /// Level 7. The chunks of a file from an index on, and what they stem from. Answered by Lineage.
+    Lineage { file: FileId, first: u32 },
 }
 
 impl SnapshotRequest {
@@ -62,6 +64,22 @@ pub enum SnapshotReply {
         chunks: Vec<ChunkMap>,
         next: Option<(FileId, u32)>,
     },
+    /// Level 7. `next` is the index with which to go on.
+    Lineage {
+        chunks: Vec<ChunkLineage>,
+        next: Option<u32>,
+    },
+}
+
+/// A chunk of a file, and the chunks with which it may share extents. They are hints, and need not exist any more.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct ChunkLineage {
+    pub index: u32,
+    pub chunk: ChunkId,
+    /// The nearest chunk that it was forked from, or else itself.
+    pub parent: ChunkId,
+    /// The chunk with which its family began, or else itself.
+    pub family: ChunkId,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]

@@ -150,7 +150,8 @@ impl MdsRequest {
             },
 
             R::Snapshot(request) => match &mut **request {
-                SnapshotRequest::List { file } | SnapshotRequest::Unshared { root: file, .. } => Demand::reads(file),
+                SnapshotRequest::List { file } | SnapshotRequest::Unshared { root: file, .. }
+                | SnapshotRequest::Lineage { file, .. } => Demand::reads(file),
                 SnapshotRequest::Origins { files } => Demand { files: files.iter_mut().collect(), ..Demand::of(CLIENT) },
                 SnapshotRequest::Create { file, source, .. } => Demand::writes(file).and(source),
                 SnapshotRequest::Rollback { client, file, to } => Demand::writes(file).and(to).by(client),
@@ -185,6 +186,7 @@ impl MdsRequest {
 
             R::Mirror(request) => match &mut **request {
                 MirrorRequest::List { directory } => Demand::reads(directory),
+                MirrorRequest::Hold { client, root, .. } => Demand::reads(root).by(client),
                 MirrorRequest::Set { client, directory, contents, .. } => {
                     contents.iter_mut().fold(Demand::writes(directory), Demand::and).by(client)
                 }

@@ -23,6 +23,7 @@ filled_structs! {
     WaitingFile { file, waited_s, reason }
     ShardHeartbeat { shard, session, last_command, settings_crc, generation, journal_batches, space, load }
     Generation(_)
+    ChunkLineage { index, chunk, parent, family }
     Ownership { first, current, written_by }
     OwnerRequest { client, file, action }
     WhatIfPlan { lost, added, after, received }
@@ -65,6 +66,11 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(ArchiveCommand: Read { slot, offset, length }),
         variants!(ArchiveReply: Slots { slots, roster }, Data(_), Failed { status, detail }),
         variants!(SlotContents: Empty, Partial, Complete(_)),
+        variants!(CsCommand: ListLost { chunk, epoch, known }),
+        variants!(CsRequest: StillLost { chunk, epoch, lost }),
+        variants!(MirrorRequest: Hold { client, root, is_held }),
+        variants!(SnapshotRequest: Lineage { file, first }),
+        variants!(SnapshotReply: Lineage { chunks, next }),
         variants!(MdsRequest: Owner(_)),
         variants!(MdsReply: Ownership(_)),
         variants!(ClientNote: HandOver { file }),

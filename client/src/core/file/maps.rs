@@ -26,7 +26,7 @@ pub enum Access {
 impl From<&Job> for Access {
     fn from(job: &Job) -> Access {
         match job {
-            Job::Read | Job::Find | Job::Extents(_) => Access::Read,
+            Job::Read | Job::Find | Job::Checksums | Job::Extents(_) => Access::Read,
             Job::Write(_) => Access::Write,
             Job::Zero => Access::Discard,
             Job::Fork => Access::Fork,

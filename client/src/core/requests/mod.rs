@@ -171,6 +171,7 @@ kinds! {
     quiesce::Quiesce "quiesce" file,
     read::Read "read" file,
     release::Release "release-leases",
+    seek::Checksums "checksums" file,
     seek::Extents "extents" file,
     seek::Seek "seek" file,
     survey::ListRequests "list-requests",

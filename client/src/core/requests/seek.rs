@@ -1,8 +1,9 @@
-//! Finds data and holes, and lists the extents of a chunk.
+//! Finds data and holes, and lists the extents of a chunk and the checksums of blocks.
 
 use super::{Answer, maps, metadata, sync};
 use super::{Ended, Kind, Step, Task, done};
 use crate::call::SeekFor;
+use crate::checksums::MAX_CHECKSUM_BLOCKS;
 use crate::core::context::Context;
 use crate::core::transfers::{BLOCK, Job, MAX_FIND_BYTES};
 use crate::error::ClientError;
@@ -104,6 +105,29 @@ impl Kind for Seek {
             }
         }
         self.start(cx, task)
+    }
+}
+
+pub struct Checksums {
+    pub file: FileId,
+    pub bytes: Range<u64>,
+}
+
+impl Kind for Checksums {
+    type Wait = Answer;
+
+    fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
+        let Range { start, end } = self.bytes;
+        let is_aligned = start.is_multiple_of(BLOCK) && end.is_multiple_of(BLOCK);
+        if !is_aligned || end.checked_sub(start).is_none_or(|bytes| bytes / BLOCK > MAX_CHECKSUM_BLOCKS) {
+            return Err(ClientError::Invalid("checksums are told for a limited number of whole blocks"));
+        }
+        task.hold(cx, self.file)?;
+        task.transfer(cx, self.file, start..end, Job::Checksums, Answer)
+    }
+
+    fn resume(&mut self, _: &mut Context, _: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
+        done(ended.result::<Buf>()?)
     }
 }
 

@@ -49,6 +49,7 @@ pub fn start(cx: &mut Context, waiter: RequestId, file: FileId, bytes: Range<u64
     let (limit, scale) = match job {
         Job::Zero | Job::Extents(_) | Job::Fork => (u64::MAX, 1),
         Job::Find => (MAX_FIND_BYTES, BLOCK),
+        Job::Checksums => (MAX_FIND_BYTES, BLOCK / 4),
         Job::Read | Job::Write(_) => (MAX_IO_BYTES as u64, 1),
     };
     let (len, began) = (bytes.end - bytes.start, cx.io.now());
@@ -131,6 +132,7 @@ pub fn run(cx: &mut Context, id: u64) {
             let zeros = match part.job {
                 Job::Read => BufMut::zeroed(part.len as usize).freeze(),
                 Job::Find => BufMut::zeroed(part.len as usize / BLOCK_BYTES).freeze(),
+                Job::Checksums => BufMut::zeroed(part.len as usize / BLOCK_BYTES * 4).freeze(),
                 _ => Buf::empty(),
             };
             end(cx, id, Ok(zeros));

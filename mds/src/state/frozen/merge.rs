@@ -14,7 +14,7 @@ use base::cow::CowMap;
 use rkyv::{Archive, Deserialize, Serialize};
 use smol_str::SmolStr;
 use wire::mds_api::FileKind;
-use wire::{ClientId, FileId, LeaseId, Status};
+use wire::{ClientId, Feature, FileId, LeaseId, Status};
 
 /// Rows of one record in a snapshot of the state.
 const ROWS: usize = 4096;
@@ -210,7 +210,15 @@ impl Merge {
         // Kernels cache the target of a symbolic link for as long as its inode lives.
         let is_other_link = ours.kind() == FileKind::Symlink && ours.body != theirs.body;
         // Its other names may lie outside the tree, and must not get the contents of another file.
-        let is_other_file = state.is_linked(child) && state.data.frozen.origins.get(&like) != Some(&child);
+        // No file of a mirror's copy is an original, and each round would put those with several names into the trash.
+        let is_within_copy = || {
+            self.rollback().mirror.is_some()
+                && state.level().has(Feature::KeptLinks)
+                && state.directories_of(child).all(|above| state.lies_in(above, self.rollback().file))
+        };
+        let is_other_file = state.is_linked(child)
+            && state.data.frozen.origins.get(&like) != Some(&child)
+            && !is_within_copy();
         let is_paired = self.kept.contains_key(&child) || self.restored.contains_key(&like);
         ours.kind() == theirs.kind() && !is_other_link && !is_other_file && !is_paired
     }

@@ -29,6 +29,9 @@ pub enum MirrorOp {
     Set { directory: FileId, expected: Option<String>, new: Option<String>, contents: Option<FileId> },
     Stage { parent: FileId, name: String, like: FileId, is_kept: bool },
     Discard { parent: FileId, name: String },
+
+    // Level 7.
+    Hold { root: FileId, is_held: bool },
 }
 
 impl MirrorOp {
@@ -43,6 +46,7 @@ impl MirrorOp {
                 (client, MirrorOp::Stage { parent, name, like, is_kept })
             }
             MirrorRequest::Discard { client, parent, name } => (client, MirrorOp::Discard { parent, name }),
+            MirrorRequest::Hold { client, root, is_held } => (client, MirrorOp::Hold { root, is_held }),
         })
     }
 }
@@ -102,6 +106,7 @@ impl State {
             MdsRequest::SetPolicy { .. } | MdsRequest::SetPolicyBelow { .. } | MdsRequest::Properties(_) => {
                 true
             }
+            MdsRequest::Coding(_) => true,
             MdsRequest::Snapshot(request) => !matches!(**request, SnapshotRequest::Rollback { .. }),
             MdsRequest::Mirror(request) => matches!(**request, MirrorRequest::Set { .. }),
             // The flag is not mirrored, and keeps a demoted side from being replaced.
@@ -166,6 +171,7 @@ impl State {
                 self.put_property(staging, STAGING, Some(&if *is_kept { 0 } else { client.0 }.to_string()));
                 return Ok(created);
             }
+            MirrorOp::Hold { root, is_held } => self.set_hold(client, *root, *is_held)?,
             MirrorOp::Discard { parent, name } => {
                 let Some(file) = self.entry(*parent, name)? else { return Ok(MdsReply::Done) };
                 if self.own_property(file, STAGING).is_none() && self.property(*parent, STAGING).is_none() {

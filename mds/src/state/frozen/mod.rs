@@ -13,10 +13,12 @@
 //! |---|---|
 //! | `copy` | creation and deletion, in steps |
 //! | `rollback`, `merge` | giving files the contents of frozen ones |
+//! | `holds` | snapshots that are being sent |
 //! | `mirrors` | directories that receive the snapshots of another cluster |
 //! | `view` | `PATH@SNAPSHOT` and `.snapshots` |
 
 mod copy;
+mod holds;
 mod merge;
 mod mirrors;
 mod rollback;
@@ -408,6 +410,7 @@ impl State {
                     self.snapshots_of(*file).iter().map(|t| self.describe_snapshot(t)).collect(),
                 )
             }
+            &SnapshotRequest::Lineage { file, first } => self.lineage(file, first)?,
             SnapshotRequest::Origins { files } => SnapshotReply::Origins(
                 files.iter().map(|file| self.data.frozen.origins.get(file).copied()).collect(),
             ),

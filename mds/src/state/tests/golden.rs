@@ -230,6 +230,7 @@ fn internals() -> Vec<Internal> {
         Internal::SetMds { id: MdsId(4), addr: addr("10.1.2.3:2510"), raft_addr: addr("[fd00::2]:2511") },
         Internal::DrainCs { cs, draining: true },
         Internal::BlocksGone { cs, chunk, first_block: 6, blocks: 7 },
+        Internal::StillLost { chunk, epoch: Epoch(6), lost: vec![(7, 8); 2] },
         Internal::EndRevoked { leases: vec![LeaseId(4)] },
         Internal::Found(Box::new(foundation())),
         Internal::Renewed { generation: 4, nodes: vec![NodeId(5)] },
@@ -328,7 +329,7 @@ fn every_log_entry_has_its_golden_bytes() {
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
         | BelievedTimeout | RaiseLevel | Stamped
-        | StartMaintenance | EndMaintenance | Recovery | Coding | Salvage));
+        | StartMaintenance | EndMaintenance | Recovery | Coding | Salvage | StillLost));
     let of_client = |op| Command::Client { client: ClientId(1), request: 2, time_ms: 3, op };
     let commands: Vec<Command> =
         ops.into_iter().map(of_client).chain(internals.into_iter().map(|op| Command::internal(3, op))).collect();

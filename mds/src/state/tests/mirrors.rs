@@ -21,6 +21,7 @@ pub(super) fn golden_ops() -> Vec<Op> {
         }),
         op(MirrorOp::Stage { parent, name: name(), like: FileId(4), is_kept: true }),
         op(MirrorOp::Discard { parent, name: name() }),
+        op(MirrorOp::Hold { root: FileId(4), is_held: true }),
     ]
 }
 
@@ -68,4 +69,22 @@ fn only_staging_directories_are_discarded_and_only_kept_ones_outlive_their_sessi
     b.ask(ClientId(1), Op::CloseSession);
     assert!(b.state.lookup(ROOT, "own").is_err() && b.state.lookup(ROOT, "kept").is_ok());
     assert_eq!(b.state.file_count(), files);
+}
+
+#[test]
+fn a_hold_survives_a_restart_and_ends_with_its_session() {
+    let mut b = Bench::at_newest_level();
+    b.put_file("/disk", 1);
+    b.take("/disk", "s");
+    let (disk, root) = (b.at("/disk"), b.at("/disk@s"));
+    let holders = |state: &State| state.holders_of_snapshot(root).collect::<Vec<_>>();
+    let hold =
+        |b: &mut Bench, root, is_held| refusal(b.ask(ClientId(1), op(MirrorOp::Hold { root, is_held })));
+    assert_eq!(hold(&mut b, disk, true), Some(Status::NotFound));
+    for is_held in [true, false, true, true] {
+        assert_eq!(hold(&mut b, root, is_held), None);
+        assert_eq!(holders(&restored(&b.state)).len(), usize::from(is_held));
+    }
+    b.ask(ClientId(1), Op::CloseSession);
+    assert_eq!(holders(&b.state), []);
 }

@@ -4,18 +4,32 @@
 //! |---|---|
 //! | `roles` | which side may be sent to which; what promotion and demotion change |
 //! | `round` | one snapshot, from its creation to its publication |
+//! | `side` | a mirrored directory, and the mirror's own snapshots |
+//! | `base`, `receipt` | the proof that both sides start from the same, and what a round notes for it |
+//! | `transfer` | the files of a round, and those that are left out |
 //! | `staged` | the tree that is being received, and how far it has got |
+//! | `snapshots` | users' snapshots |
+//! | `verify` | `mirror verify` |
 
+mod base;
+mod receipt;
 mod roles;
 mod round;
+mod side;
+mod snapshots;
 mod staged;
+mod transfer;
+mod verify;
 
 use crate::transfer::site::{Site, about, plain_path};
 use crate::{Context, Outcome, Paths, tables};
 use clap::{Args, Subcommand};
-use round::{Job, Side};
+use receipt::Receipt;
+use round::Job;
 use serde_json::json;
 use shards::input::seconds;
+use shards::plural;
+use side::Side;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
@@ -28,11 +42,13 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// How long `demote` waits for the leases of files that were closed a moment ago.
 const WRITERS_TIMEOUT: Duration = Duration::from_secs(3);
 const YEAR_S: u64 = 366 * 86_400;
+const STOPPED: &str = "stopped by a signal";
 
 #[derive(Subcommand)]
 pub enum Action {
     /// Keeps a directory copied to another cluster, by a snapshot each period, until SIGTERM or SIGINT. This host must
-    /// be a client of both clusters. The copy is read-only, and always a complete snapshot.
+    /// be a client of both clusters. The copy is read-only, and changes from one snapshot to the next at once. A file that
+    /// can't be sent is reported, and keeps its earlier version there.
     ///
     /// Example: pstorage -c pcs1 mirror run /vms --to pcs2 --every 5m --limit 50M
     Run(Run),
@@ -46,6 +62,11 @@ pub enum Action {
         #[arg(default_value = "/")]
         path: String,
     },
+    /// Compares the two sides in the last snapshot that has arrived, and in users' snapshots: names, attributes and the
+    /// checksums of all blocks. Exits with 1 if they differ. It may run on either side, and beside 'mirror run'.
+    ///
+    /// Example: pstorage -c pcs1 mirror verify /vms
+    Verify(Verify),
     /// Makes this side of a mirror writable. The other cluster is not asked: demote it first, if it still runs.
     ///
     /// Example: pstorage -c pcs2 mirror promote /vms
@@ -101,10 +122,28 @@ pub struct Run {
     /// How many of the received snapshots the copy keeps.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
     keep: u16,
-    /// Exit when the present contents have arrived, or at the first error.
+    /// Exit when the present contents have arrived, or with 1 at the first error or if anything was left out.
     #[arg(long, conflicts_with = "every_s")]
     once: bool,
     /// How long requests wait during an outage before the round fails.
+    #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 60, value_parser = seconds(1..=86_400))]
+    timeout_s: u64,
+}
+
+#[derive(Args)]
+pub struct Verify {
+    #[command(flatten)]
+    of: Directory,
+    /// The cluster of the other side. [default: the one in 'mirror status']
+    #[arg(long, value_name = "CLUSTER", value_parser = wire::parse_cluster_name)]
+    to: Option<String>,
+    /// The other side's path inside that cluster. [default: the one in 'mirror status']
+    #[arg(long, value_name = "PATH")]
+    to_path: Option<String>,
+    /// The directory of that cluster's keys and settings. [default: as --etc]
+    #[arg(long, value_name = "DIR")]
+    to_etc: Option<PathBuf>,
+    /// How long requests wait during an outage.
     #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 60, value_parser = seconds(1..=86_400))]
     timeout_s: u64,
 }
@@ -124,6 +163,7 @@ impl Action {
         match self {
             Action::Status { paths, path } => (paths, vec![path]),
             Action::Run(Run { of, .. })
+            | Action::Verify(Verify { of, .. })
             | Action::Promote(of)
             | Action::Demote { of, .. }
             | Action::Forget(of) => (&mut of.paths, vec![&mut of.path]),
@@ -134,6 +174,7 @@ impl Action {
 pub fn mirror(context: &Context, action: Action) -> Outcome {
     match action {
         Action::Run(arguments) => run(context, &arguments),
+        Action::Verify(arguments) => verify(context, &arguments),
         Action::Status { path, .. } => status(context, &plain_path(&path)?),
         Action::Promote(of) => change_role(context, &of.path, roles::promoted),
         Action::Demote { of, discard } => {
@@ -172,11 +213,72 @@ fn change_role(
             done => break done.map(|()| new).map_err(about(path))?,
         }
     };
-    let sentence = match new.role {
+    let skipped = skipped_files(&site, directory, &new)?;
+    let mut sentence = match new.role {
         MirrorRole::Primary => format!("{path} is the primary, and writable."),
         _ => format!("{path} is read-only."),
     };
-    context.tell(json!({ "path": path, "role": new.role.name(), "synced_ms": new.has_synced.then_some(new.synced_ms) }), &sentence)
+    if new.role == MirrorRole::Primary && !skipped.is_empty() {
+        sentence += &format!(
+            " The last round left out these files, which are older or missing: {}.",
+            skipped.join(", ")
+        );
+    }
+    let synced_ms = new.has_synced.then_some(new.synced_ms);
+    context.tell(
+        json!({ "path": path, "role": new.role.name(), "synced_ms": synced_ms, "skipped": skipped }),
+        &sentence,
+    )
+}
+
+/// The files that were left out by the round that has given a side its contents, unless it was sent since.
+fn skipped_files(site: &Site, directory: FileId, mirror: &Mirror) -> Outcome<Vec<String>> {
+    let failed = |error: client::ClientError| error.to_string();
+    let Some(receipt) = Receipt::read(site, directory).map_err(failed)?.filter(|receipt| receipt.skipped > 0)
+    else {
+        return Ok(Vec::new());
+    };
+    let all = site.snapshots(directory).map_err(failed)?;
+    let is_last =
+        all.iter().any(|of| of.id.to_string() == receipt.snapshot && of.created_ms != mirror.synced_ms);
+    let more = (!receipt.lists_all()).then(|| format!("and {} more", receipt.skipped - receipt.files.len()));
+    Ok(receipt.files.into_iter().map(|file| file.path).chain(more).filter(|_| is_last).collect())
+}
+
+fn verify(context: &Context, arguments: &Verify) -> Outcome {
+    let (path, timeout) = (plain_path(&arguments.of.path)?, Duration::from_secs(arguments.timeout_s));
+    let state = |site: &Site, path: &str| {
+        let directory = directory(site, path)?;
+        let mirror = site.mirror(directory).map_err(about(path))?;
+        let place = format!("{}:{path}", site.name);
+        mirror.map(|mirror| (directory, mirror, place.clone())).ok_or(format!("{place} is not mirrored"))
+    };
+    let here = Site::connect(context, "mirror verify", timeout)?;
+    let (our_directory, ours, our_place) = state(&here, &path)?;
+    let (peer, peer_path) =
+        ours.peer.split_once(":/").ok_or_else(|| format!("{path} has no other side yet"))?;
+    let to_path = plain_path(arguments.to_path.as_deref().unwrap_or(peer_path))?;
+    let (cluster, etc) =
+        (arguments.to.as_deref().unwrap_or(peer), arguments.to_etc.as_ref().unwrap_or(&context.etc));
+    let other = Context { cluster: Some(cluster.into()), etc: etc.clone(), json: context.json };
+    if other.cluster_dir()? == context.cluster_dir()? && to_path == path {
+        return Err(format!(
+            "{path} can't be compared with itself: specify the other side with --to or --to-etc"
+        ));
+    }
+    let there = Site::connect(&other, "mirror verify", timeout)
+        .map_err(|why| format!("cluster '{cluster}': {why}"))?;
+    let (their_directory, theirs, their_place) = state(&there, &to_path)?;
+    let mut sides = [
+        Side { site: &here, path: &our_place, directory: our_directory },
+        Side { site: &there, path: &their_place, directory: their_directory },
+    ];
+    let mut copy = theirs;
+    if ours.role == MirrorRole::Copy || copy.role == MirrorRole::Primary {
+        sides.reverse();
+        copy = ours;
+    }
+    verify::verify(context, &sides, (copy.role == MirrorRole::Copy).then_some(copy.synced_ms))
 }
 
 fn forget(context: &Context, path: &str) -> Outcome {
@@ -185,7 +287,10 @@ fn forget(context: &Context, path: &str) -> Outcome {
     let was =
         site.mirror(side.directory).map_err(about(path))?.ok_or_else(|| format!("{path} is not mirrored"))?;
     // The state goes last, so that the command can be repeated.
-    staged::remove(&side).and_then(|()| side.prune(&[], 0)).map_err(about(path))?;
+    staged::remove(&side).map_err(about(path))?;
+    for snapshot in side.snapshots()?.into_iter().filter(side::is_of_round) {
+        site.delete_snapshot(side.directory, snapshot.id).map_err(about(path))?;
+    }
     site.set_mirror(side.directory, Some(&was), None, None).map_err(about(path))?;
     context.tell(
         json!({ "path": path, "role": null }),
@@ -199,12 +304,18 @@ fn status(context: &Context, path: &str) -> Outcome {
     let (mut table, mut listed) = (tables::table(&["PATH", "ROLE", "PEER", "LAG"]), Vec::new());
     for info in &all {
         let (whole, mirror) = (plain_path(&format!("{path}/{}", info.path))?, &info.mirror);
-        let lag =
+        let mut lag =
             tables::duration(info.lag_s) + if mirror.has_synced { "" } else { ", no snapshot has arrived" };
+        // A path that is too long to be shown can't be resolved.
+        let copy = directory(&site, &whole).ok().filter(|_| mirror.role == MirrorRole::Copy);
+        let skipped = copy.map_or(Ok(Vec::new()), |copy| skipped_files(&site, copy, mirror))?;
+        if !skipped.is_empty() {
+            lag += &format!(", left out: {}", shards::input::excerpt(&skipped.join(", ")));
+        }
         table.add_row([&*whole, mirror.role.name(), &mirror.peer, &lag]);
         listed.push(json!({
             "path": whole, "role": mirror.role.name(), "peer": mirror.peer, "epoch": mirror.epoch, "lag_s": info.lag_s,
-            "max_lag_s": mirror.max_lag_s, "synced_ms": mirror.has_synced.then_some(mirror.synced_ms),
+            "max_lag_s": mirror.max_lag_s, "synced_ms": mirror.has_synced.then_some(mirror.synced_ms), "skipped": skipped,
         }));
     }
     let text = if all.is_empty() { format!("Nothing in {path} is mirrored.") } else { table.to_string() };
@@ -272,16 +383,25 @@ fn run(context: &Context, arguments: &Run) -> Outcome {
         let began = Instant::now();
         let next = match round() {
             Ok(done) => {
-                let facts = json!({ "snapshot": done.name, "data_bytes": done.data_bytes, "resumed": done.is_resumed });
+                let facts = json!({
+                    "snapshot": done.name, "data_bytes": done.data_bytes, "resumed": done.is_resumed,
+                    "snapshots": done.snapshots, "skipped": done.skipped, "problems": done.problems,
+                });
+                let but = match done.skipped.len() {
+                    0 => String::new(),
+                    count => format!(" except {}", plural(count, "file")),
+                };
                 let (name, bytes) = (&done.name, tables::human(done.data_bytes));
                 let sentence =
-                    format!("{}:{} holds snapshot '{name}': {bytes} sent.", arguments.to, job.to_path);
+                    format!("{}:{} holds snapshot '{name}'{but}: {bytes} sent.", arguments.to, job.to_path);
                 context.announce(facts, &sentence);
+                done.problems.iter().for_each(|problem| eprintln!("pstorage mirror: {problem}"));
                 pause = Duration::from_millis(500);
                 match done.is_resumed {
                     // That snapshot is older than this round.
                     true => began,
-                    false if arguments.once => return Ok(()),
+                    false if arguments.once && done.problems.is_empty() => return Ok(()),
+                    false if arguments.once => return Err("not everything has arrived: see above".into()),
                     false => began + Duration::from_secs(arguments.every_s),
                 }
             }
@@ -294,7 +414,7 @@ fn run(context: &Context, arguments: &Run) -> Outcome {
             }
         };
         if stop.comes_before(next) {
-            return if arguments.once { Err(round::STOPPED.into()) } else { Ok(()) };
+            return if arguments.once { Err(STOPPED.into()) } else { Ok(()) };
         }
     }
 }

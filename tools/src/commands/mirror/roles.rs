@@ -47,6 +47,24 @@ pub fn check(source: &Found, target: &Found, is_unused: bool) -> Outcome {
     }
 }
 
+/// The newest snapshot that a copy has received.
+#[derive(Clone, Copy)]
+pub struct Newest {
+    pub created_ms: u64,
+    /// The source has it too.
+    pub is_at_source: bool,
+    /// The source's metadata was recovered since it was sent.
+    pub is_source_recovered: bool,
+}
+
+/// Whether the source is older than its copy. One that lacks the copy's newest snapshot must remember that it has sent it,
+/// or a later one: then the snapshot was deleted, or it is the copy that went back. After a recovery, times prove nothing.
+pub fn went_back(source: &Mirror, newest: Newest) -> bool {
+    let remembers = source.synced_ms == newest.created_ms
+        || source.synced_ms > newest.created_ms && !newest.is_source_recovered;
+    !newest.is_at_source && !(source.has_synced && remembers)
+}
+
 /// The errors continue a sentence that begins with the path.
 pub fn promoted(was: Option<&Mirror>) -> Outcome<Mirror> {
     let was = was.ok_or("is not mirrored")?;
@@ -115,6 +133,18 @@ mod tests {
         a = promoted(Some(&a)).unwrap();
         assert_eq!(allowed(&a, &b), (true, false));
         assert_eq!(Mirror::from_text(&a.to_text()), Some(a));
+    }
+
+    #[test]
+    fn a_source_must_have_or_remember_the_newest_snapshot_of_its_copy() {
+        let source = Mirror { synced_ms: 5, ..pair().0 };
+        let refuses = |created_ms, is_at_source, is_source_recovered| {
+            went_back(&source, Newest { created_ms, is_at_source, is_source_recovered })
+        };
+        assert!(refuses(6, false, false) && refuses(6, false, true));
+        assert!(refuses(4, false, true), "its clock may have been set back");
+        assert!(!refuses(6, true, true), "the round was killed before the source heard of its end");
+        assert!(!refuses(5, false, true) && !refuses(4, false, false));
     }
 
     #[test]

@@ -3,27 +3,26 @@
 //! A round can be interrupted anywhere. All that the next one needs is in the two clusters, and a snapshot that both
 //! sides have is deleted only after a newer one has arrived.
 
-use super::staged::{self, Progress, Staged};
+use super::base::{Base, Pair};
+use super::receipt::Receipt;
+use super::side::{DIVERGED, ROUND, Side, common, is_named_by_time, is_of_round, named_by_time};
+use super::snapshots::UserSnapshots;
+use super::staged::{self, Staged};
+use super::transfer::{Pace, Transfer, Transferred};
 use super::{Stop, directory, roles};
 use crate::Outcome;
-use crate::transfer::plan::Plan;
-use crate::transfer::progress_bar;
-use crate::transfer::send::{Position, send};
+use crate::transfer::apply::Destination;
+use crate::transfer::plan::{Plan, Purpose, list};
+use crate::transfer::policy::Policies;
 use crate::transfer::site::{Site, about, identity, if_found};
-use crate::transfer::stream::{Identity, Record, encode};
-use sha2::{Digest, Sha256};
-use shards::host::{random_bytes, unix_ms};
-use shards::text::{Civil, hex};
-use std::time::{Duration, Instant};
-use wire::mds_api::{FileKind, MdsRequest, Mirror, MirrorRole, SnapshotId, SnapshotInfo};
-use wire::{FileId, Status};
+use crate::transfer::tree;
+use shards::host::unix_ms;
+use shards::text::Civil;
+use wire::Status;
+use wire::mds_api::{FileKind, MdsRequest, Mirror, MirrorRole, SnapshotInfo};
 
-pub const STOPPED: &str = "stopped by a signal";
-/// An interruption repeats the data of about this much time.
-const RECORD_PROGRESS_EVERY: Duration = Duration::from_secs(1);
-/// After a stall, the limit lets data catch up by this much time at most.
-const BURST: Duration = Duration::from_millis(100);
-const PREFIX: &str = "mirror-";
+const KEPT: &str = "The copy is kept. Promote it and mirror in the other direction, or 'mirror demote --discard' there \
+                    allows its contents to be replaced";
 
 pub struct Job<'a> {
     pub path: String,
@@ -41,36 +40,12 @@ pub struct Done {
     pub data_bytes: u64,
     /// An earlier round has taken the snapshot.
     pub is_resumed: bool,
-}
-
-pub struct Side<'a> {
-    pub site: &'a Site,
-    pub path: &'a str,
-    pub directory: FileId,
-}
-
-fn named_by_time(prefix: &str) -> Identity {
-    let now_ms = unix_ms();
-    let Civil { year, month, day, hour, minute, second } = Civil::from_unix_s(now_ms / 1000);
-    let name =
-        format!("{prefix}{year}{month:02}{day:02}-{hour:02}{minute:02}{second:02}.{:03}", now_ms % 1000);
-    Identity { id: random_bytes(), name }
-}
-
-/// Whether a mirror has taken the snapshot, and may delete it.
-fn is_of_mirror(snapshot: &SnapshotInfo) -> bool {
-    let shape =
-        snapshot.name.strip_prefix(PREFIX).map(|time| time.replace(|c: char| c.is_ascii_digit(), "0"));
-    shape.as_deref() == Some("00000000-000000.000")
-}
-
-impl Side<'_> {
-    /// Deletes the mirror's snapshots, except those in `needed` and the newest `keep`.
-    pub fn prune(&self, needed: &[SnapshotId], keep: usize) -> client::Result<()> {
-        let newest_first = self.site.snapshots(self.directory)?.into_iter().rev().filter(is_of_mirror);
-        let mut old = newest_first.skip(keep).filter(|snapshot| !needed.contains(&snapshot.id));
-        old.try_for_each(|snapshot| self.site.delete_snapshot(self.directory, snapshot.id))
-    }
+    /// Users' snapshots that were sent.
+    pub snapshots: usize,
+    /// The files that were left out.
+    pub skipped: Vec<String>,
+    /// A sentence for each file and snapshot that was not sent.
+    pub problems: Vec<String>,
 }
 
 impl Job<'_> {
@@ -78,65 +53,142 @@ impl Job<'_> {
         let (from, to) = (format!("{}:{}", here.name, self.path), format!("{}:{}", there.name, self.to_path));
         let (at_source, at_target) = (about(&from), about(&to));
         let source = Side { site: here, path: &from, directory: directory(here, &self.path)? };
-        let (target, ours, theirs) = self.pair(&source, there, &to)?;
+        let identities = [cluster_identity(here)?, cluster_identity(there)?];
+        let (target, ours, theirs) = self.set_up(&source, there, &to)?;
+        let pair = Pair { sides: [source, target], identities: [&identities[0], &identities[1]] };
+        let ([source, target], is_demoted) = (&pair.sides, theirs.role == MirrorRole::Demoted);
 
-        let staged = Staged::open(&target).map_err(at_target)?;
-        let sent = here.snapshots(source.directory).map_err(at_source)?;
-        let received = there.snapshots(target.directory).map_err(at_target)?;
-        let copy_of = |snapshot: &SnapshotInfo| received.iter().find(|copy| copy.id == snapshot.id);
-        let base = sent.iter().rev().find_map(|snapshot| Some((snapshot, copy_of(snapshot)?)));
+        let staged = Staged::open(target).map_err(at_target)?;
+        let (sent, received) = (source.snapshots()?, target.snapshots()?);
+        let both = common(&sent, &received);
+        let base = self.admit(&pair, [&ours, &theirs], [&sent, &received]).or_else(|why| {
+            // A refused round leaves nothing behind, but keeps what an earlier one has staged.
+            if staged.progress().is_ok_and(|progress| progress.is_none()) {
+                staged::remove(target).map_err(at_target)?;
+            }
+            Err(why)
+        })?;
         let begun = staged.progress().map_err(at_target)?.map(|progress| progress.snapshot);
-        let begun = sent.iter().find(|snapshot| Some(snapshot.id.0) == begun && copy_of(snapshot).is_none());
+        let is_new = |snapshot: &&SnapshotInfo| received.iter().all(|copy| copy.id != snapshot.id);
+        let last = sent.iter().rfind(|snapshot| is_of_round(snapshot));
+        let begun = last.filter(|snapshot| Some(snapshot.id.0) == begun).filter(is_new);
         let snapshot = match begun {
             Some(begun) => begun.clone(),
             None => here
-                .freeze(source.directory, source.directory, &named_by_time(PREFIX), None)
+                .freeze(source.directory, source.directory, &named_by_time(ROUND), None)
                 .map_err(at_source)?,
         };
+        let _held = here.hold(&snapshot).map_err(at_source)?;
         // Rounds that keep failing must not pile up snapshots on either side.
-        let needed: Vec<SnapshotId> = base.iter().map(|(base, _)| base.id).chain([snapshot.id]).collect();
-        source.prune(&needed, 0).map_err(at_source)?;
-        target.prune(&needed, self.keep + 1).map_err(at_target)?;
+        let is_base = |other: &SnapshotInfo| base.id == Some(other.id);
+        source.prune(|other| is_base(other) || other.id == snapshot.id || base.needs(other.id), 0)?;
+        target.prune(|other| is_base(other) || other.created_ms == theirs.synced_ms, self.keep + 1)?;
 
-        let plan = Plan::between(here, base.map(|(base, _)| base.root), snapshot.root)
+        let files = list(here, snapshot.root).map_err(|why| format!("{from}: {why}"))?;
+        let plan = Plan::between(here, &base.tree, &files, Purpose::Mirror)
             .map_err(|why| format!("{from}: {why}"))?;
-        let (tree, data_bytes) =
-            self.transfer(&source, &target, &staged, &plan, &snapshot, base.map(|(_, copy)| copy))?;
+        let policies = Policies::of(tree::names(there, target.directory).map_err(at_target)?);
+        let (destination, mut pace) =
+            (Destination { site: there, policies: &policies, top: "" }, Pace::new(self.limit, self.stop));
+        let transfer = Transfer::begin(&pair, &base, (&plan, snapshot.id), (&staged, destination), &mut pace);
+        let Transferred { tree, receipt, mut problems } =
+            transfer.and_then(|transfer| transfer.run(&plan)).or_else(|failure| {
+                if failure.is_lasting {
+                    staged::remove(target).map_err(at_target)?;
+                }
+                Err(failure.why)
+            })?;
+        let is_whole = source.snapshots()?.iter().any(|listed| listed.id == snapshot.id);
+        if !is_whole || [cluster_identity(here)?, cluster_identity(there)?] != identities {
+            staged::remove(target).map_err(at_target)?;
+            return Err(format!(
+                "{from}: snapshot '{}' was deleted, or a cluster was recovered, during the round",
+                snapshot.name
+            ));
+        }
 
-        if theirs.role == MirrorRole::Demoted {
+        if is_demoted || base.is_in_doubt {
             // A snapshot that had arrived at the source, but was not published when that was promoted, is not part of
-            // its contents, and is about to be pruned on both sides.
-            let published = base.map(|(_, copy)| copy).filter(|copy| copy.created_ms <= ours.synced_ms);
-            keep_diverged(&target, published)?;
+            // its contents, and is about to be pruned on both sides. Nor is one that has arrived in part.
+            let is_at_source = base.difference.is_none() && !base.is_in_doubt;
+            keep_diverged(
+                target,
+                both.map(|[_, copy]| copy).filter(|copy| is_at_source && copy.created_ms <= ours.synced_ms),
+            )?;
         }
         let arrived = there
             .freeze(target.directory, tree, &identity(&snapshot), Some(snapshot.created_ms))
             .map_err(at_target)?;
-        let synced =
-            |was: &Mirror| Mirror { has_synced: true, synced_ms: snapshot.created_ms, ..was.clone() };
-        let copy = synced(&roles::copy_of(&ours, &from));
+        // It would count towards the quotas beside the published one.
+        staged.clear().map_err(at_target)?;
+        let of_users = UserSnapshots::of(&pair, &staged, &policies, &files, self.keep)?;
+        check_unchanged(target, &theirs)?;
+        of_users.clear_way(&arrived, is_demoted)?;
+        // The lag is that of the last snapshot that has arrived whole.
+        let before = if is_demoted { &ours } else { &theirs };
+        let synced_ms = if receipt.skipped == 0 { snapshot.created_ms } else { before.synced_ms };
+        let copy = Mirror { has_synced: true, synced_ms, ..roles::copy_of(&ours, &from) };
         there
             .set_mirror(target.directory, Some(&theirs), Some(&copy), Some(arrived.root))
             .map_err(at_target)?;
-        // It may have been demoted meanwhile.
-        while let Some(now) =
-            here.mirror(source.directory).map_err(at_source)?.filter(|now| now.pair == ours.pair)
-        {
-            match here.set_mirror(source.directory, Some(&now), Some(&synced(&now)), None) {
-                Err(error) if error.status() == Some(Status::Exists) => {}
-                done => {
-                    done.map_err(at_source)?;
-                    break;
-                }
+        note_synced(source, ours.pair, synced_ms)?;
+
+        let delivered = of_users.deliver([&snapshot, &arrived], (&files, &base), &receipt, &mut pace)?;
+        // That may have taken so long that a failback has begun, with snapshots of its own.
+        let is_recent = |other: &SnapshotInfo| {
+            other.id == snapshot.id || sent.iter().chain(&received).all(|known| known.id != other.id)
+        };
+        source.prune(|other| is_recent(other) || receipt.needs(other.id), 0)?;
+        target.prune(|other| is_recent(other) || other.created_ms == synced_ms, self.keep)?;
+        staged::remove(target).map_err(at_target)?;
+        problems.extend(delivered.problems);
+        let skipped = receipt.files.into_iter().map(|file| file.path).collect();
+        let (name, data_bytes, is_resumed) = (snapshot.name.clone(), pace.sent_bytes(), begun.is_some());
+        Ok(Done { name, data_bytes, is_resumed, snapshots: delivered.count, skipped, problems })
+    }
+
+    /// Refuses a source that does not continue what the copy holds. Returns the base of the round.
+    fn admit(
+        &self,
+        pair: &Pair,
+        [ours, theirs]: [&Mirror; 2],
+        [sent, received]: [&[SnapshotInfo]; 2],
+    ) -> Outcome<Base> {
+        let ([source, target], is_copy) = (&pair.sides, theirs.role == MirrorRole::Copy);
+        let (from, to) = (source.path, target.path);
+        let last = received.iter().rfind(|snapshot| is_of_round(snapshot));
+        if is_copy && (theirs.has_synced || last.is_some()) {
+            let receipt = Receipt::read(target.site, last.map_or(target.directory, |last| last.root))
+                .map_err(about(to))?;
+            let newest = roles::Newest {
+                created_ms: last.map_or(theirs.synced_ms, |last| last.created_ms),
+                is_at_source: last.is_some_and(|last| sent.iter().any(|snapshot| snapshot.id == last.id)),
+                is_source_recovered: receipt.is_some_and(|receipt| receipt.sender != pair.identities[0]),
+            };
+            if roles::went_back(ours, newest) {
+                let Civil { year, month, day, hour, minute, second } =
+                    Civil::from_unix_s(newest.created_ms / 1000);
+                return Err(format!(
+                    "{from} went back in time: it does not know the snapshot of {year}-{month:02}-{day:02} \
+                     {hour:02}:{minute:02}:{second:02} UTC that {to} holds. {KEPT}"
+                ));
             }
         }
-        source.prune(&[snapshot.id], 0).map_err(at_source)?;
-        target.prune(&[snapshot.id], self.keep).and_then(|()| staged::remove(&target)).map_err(at_target)?;
-        Ok(Done { name: snapshot.name, data_bytes, is_resumed: begun.is_some() })
+        let Some(both) = common(sent, received) else {
+            return last.map_or(Ok(Base::default()), |last| Base::unrelated(target, last));
+        };
+        let base = Base::prove(pair, both, sent, !is_copy)?;
+        match &base.difference {
+            Some(what) if is_copy && !base.is_source_proved => Err(format!(
+                "{from} and {to} do not hold the same in snapshot '{}': {what}. {KEPT}",
+                both[0].name
+            )),
+            _ => Ok(base),
+        }
     }
 
     /// Checks the roles, and sets up what a new mirror lacks. Returns the target, and the states of both sides.
-    fn pair<'a>(&self, source: &Side, there: &'a Site, to: &'a str) -> Outcome<(Side<'a>, Mirror, Mirror)> {
+    fn set_up<'a>(&self, source: &Side, there: &'a Site, to: &'a str) -> Outcome<(Side<'a>, Mirror, Mirror)> {
         let (here, at_source, at_target) = (source.site, about(source.path), about(to));
         let (above, name) = self.to_path.rsplit_once('/').expect("a plain path begins with a slash");
         let parent = there.resolve(above).map_err(at_target)?.file;
@@ -171,74 +223,49 @@ impl Job<'_> {
         }
         Ok((Side { site: there, path: to, directory }, ours, theirs.expect("set above")))
     }
+}
 
-    /// Returns the complete tree, and the bytes of data that this round has sent.
-    fn transfer(
-        &self,
-        source: &Side,
-        target: &Side,
-        staged: &Staged,
-        plan: &Plan,
-        snapshot: &SnapshotInfo,
-        base: Option<&SnapshotInfo>,
-    ) -> Outcome<(FileId, u64)> {
-        let (at_target, there) = (about(target.path), |why: String| format!("{}: {why}", target.path));
-        let mut digest = Sha256::new().chain_update(base.map_or([0; 16], |base| base.id.0));
-        for (kind, fields, _) in plan.steps.iter().map(|step| encode(&step.record)) {
-            digest = digest.chain_update(kind.to_le_bytes()).chain_update(fields);
-        }
-        let (plan_digest, position) = (hex(&digest.finalize()), Position::default());
-        let mut progress =
-            Progress { snapshot: snapshot.id.0, plan: plan_digest, tree: String::new(), position };
-        let mut applier = staged.begin(base.map(|base| base.root), &mut progress).map_err(at_target)?;
-        let from = progress.position;
-        if let Some(Record::Make { path, .. }) = plan.steps.get(from.step).map(|step| &step.record)
-            && from.offset != 0
-        {
-            applier.resume_file(path).map_err(there)?;
-        }
-        let rest = plan.steps.iter().enumerate().skip(from.step);
-        let data_bytes =
-            rest.map(|(n, step)| step.data_bytes_from(if n == from.step { from.offset } else { 0 })).sum();
-        let (bar, mut due, mut recorded) = (progress_bar(data_bytes), Instant::now(), Instant::now());
-        send(source.site, plan, from, &mut |record, position| {
-            let bytes = record.data_bytes();
-            let share = self
-                .limit
-                .map_or(Duration::ZERO, |limit| Duration::from_secs_f64(bytes as f64 / limit as f64));
-            due = due.max(Instant::now() - BURST) + share;
-            let is_stopped = self.stop.comes_before(due);
-            if !is_stopped {
-                applier.apply(record).map_err(there)?;
-                progress.position = position;
-                bar.inc(bytes);
-            }
-            if is_stopped || recorded.elapsed() >= RECORD_PROGRESS_EVERY {
-                applier.drain().map_err(there)?;
-                staged.record(&progress).map_err(at_target)?;
-                recorded = Instant::now();
-            }
-            if is_stopped { Err(STOPPED.into()) } else { Ok(()) }
-        })?;
-        Ok((applier.finish().map_err(there)?, data_bytes))
+fn cluster_identity(site: &Site) -> Outcome<String> {
+    site.identity().map_err(|why| format!("cluster '{}': {why}", site.name))
+}
+
+/// The snapshots of a side that was promoted during the transfer must stay where they are.
+fn check_unchanged(target: &Side, was: &Mirror) -> Outcome {
+    match target.site.mirror(target.directory).map_err(about(target.path))? {
+        Some(now) if now == *was => Ok(()),
+        _ => Err(format!("{}: its mirror's state has just been changed by another command", target.path)),
     }
 }
 
-/// Keeps what a demoted side alone holds, in a snapshot that the mirror never deletes.
+/// The source may have been demoted meanwhile.
+fn note_synced(source: &Side, pair: u64, synced_ms: u64) -> Outcome {
+    let (site, failed) = (source.site, about(source.path));
+    while let Some(now) = site.mirror(source.directory).map_err(failed)?.filter(|now| now.pair == pair) {
+        let synced = Mirror { has_synced: true, synced_ms, ..now.clone() };
+        match site.set_mirror(source.directory, Some(&now), Some(&synced), None) {
+            Err(error) if error.status() == Some(Status::Exists) => {}
+            done => return done.map_err(failed),
+        }
+    }
+    Ok(())
+}
+
+/// Keeps what a side alone holds, in a snapshot that the mirror never deletes.
 fn keep_diverged(target: &Side, base: Option<&SnapshotInfo>) -> Outcome {
     let (site, failed) = (target.site, about(target.path));
     let all = site.snapshots(target.directory).map_err(failed)?;
     let attr = site.attr(MdsRequest::GetAttr { file: target.directory }).map_err(failed)?;
     // An earlier round may have kept it, and failed afterwards.
-    let kept = all.iter().rfind(|snapshot| snapshot.name.starts_with("diverged-"));
+    let kept = all.iter().rfind(|snapshot| is_named_by_time(snapshot, DIVERGED));
     for snapshot in base.into_iter().chain(kept) {
-        if !Plan::differ(site, snapshot.root, target.directory)? {
+        // What can't be compared is kept.
+        if Plan::differ(site, snapshot.root, target.directory) == Ok(false) {
             return Ok(());
         }
     }
     if !site.is_empty(&attr).map_err(failed)? {
         let kept = site
-            .freeze(target.directory, target.directory, &named_by_time("diverged-"), None)
+            .freeze(target.directory, target.directory, &named_by_time(DIVERGED), None)
             .map_err(failed)?;
         eprintln!("pstorage mirror: what only {} held is kept in its snapshot '{}'", target.path, kept.name);
     }

@@ -2,11 +2,12 @@
 //! that is being received and the file `progress`.
 //!
 //! The write lease of `progress` keeps a second `mirror run` out. A request of an earlier attempt may still be on its
-//! way, so no attempt continues in an earlier one's tree: it clones that tree and removes it.
+//! way, so no attempt continues in an earlier one's tree: it takes a snapshot of that tree, removes it, and begins
+//! with the contents of the snapshot. So quotas count only one of the two.
 
-use super::round::Side;
-use crate::transfer::apply::Applier;
-use crate::transfer::send::Position;
+use super::base::Base;
+use super::side::Side;
+use crate::transfer::apply::{Applier, Destination};
 use crate::transfer::site::{Site, if_found};
 use crate::transfer::stream::Identity;
 use client::{ClientError, File, Result};
@@ -17,6 +18,13 @@ use wire::{FileId, Status};
 const PROGRESS: &str = "progress";
 /// One block, so that a write replaces all of it or nothing.
 const PROGRESS_BYTES: usize = 4096;
+
+/// All steps before `step` are done. Unless `offset` is 0, that step's file is made, and complete up to there.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
+pub struct Position {
+    pub step: usize,
+    pub offset: u64,
+}
 
 /// The contents of `progress`, as JSON. What can't be read means that nothing is done.
 #[derive(serde::Serialize, serde::Deserialize)]
@@ -70,26 +78,48 @@ impl<'a> Staged<'a> {
         self.progress.write_at(0, Buf::from_slice(text.as_bytes()))
     }
 
+    pub fn directory(&self) -> FileId {
+        self.directory
+    }
+
+    /// Removes all trees.
+    pub fn clear(&self) -> Result<()> {
+        let names = self.site.entries(self.directory)?.into_iter().map(|entry| entry.name);
+        names.filter(|name| name != PROGRESS).try_for_each(|name| self.site.discard(self.directory, &name))
+    }
+
     /// Begins a tree: from the one of `progress` if its plan and position fit, and else from `base`. Updates `progress`.
-    pub fn begin(&self, base: Option<FileId>, progress: &mut Progress) -> Result<Applier<'a>> {
+    pub fn begin<'b>(
+        &self,
+        destination: Destination<'b>,
+        base: &Base,
+        progress: &mut Progress,
+    ) -> Result<Applier<'b>> {
         let (site, directory) = (self.site, self.directory);
         let earlier =
             self.progress()?.filter(|old| (old.snapshot, &old.plan) == (progress.snapshot, &progress.plan));
-        let mut start = base;
+        let mut start = base.root.filter(|_| base.tree.refusal().is_none());
         if let Some(earlier) = earlier
-            && let Some(tree) = if_found(site.lookup(directory, &earlier.tree))?
+            && let Some(frozen) = self.freeze(&earlier.tree)?
         {
-            let random = shards::host::random_bytes();
-            let frozen = Identity { id: random, name: shards::text::hex(&random) };
-            (start, progress.position) =
-                (Some(site.freeze(tree.file, tree.file, &frozen, None)?.root), earlier.position);
+            (start, progress.position) = (Some(frozen), earlier.position);
         }
-        let applier = Applier::new(site, directory, true, base, start)?;
+        self.clear()?;
+        let applier = Applier::new(destination, directory, true, base.root, start)?;
         progress.tree = applier.name().into();
         self.record(progress)?;
-        let is_old = |name: &String| name != PROGRESS && *name != progress.tree;
-        let mut old = site.entries(directory)?.into_iter().map(|entry| entry.name).filter(is_old);
-        old.try_for_each(|name| site.discard(directory, &name))?;
+        site.snapshots(directory)?.iter().try_for_each(|old| site.delete_snapshot(directory, old.id))?;
         Ok(applier)
+    }
+
+    /// The root of a snapshot of the tree with this name. An earlier attempt may have taken it, and removed the tree.
+    fn freeze(&self, tree: &str) -> Result<Option<FileId>> {
+        let (site, directory) = (self.site, self.directory);
+        if let Some(taken) = site.snapshots(directory)?.into_iter().find(|taken| taken.name == tree) {
+            return Ok(Some(taken.root));
+        }
+        let identity = Identity { id: shards::host::random_bytes(), name: tree.into() };
+        let found = if_found(site.lookup(directory, tree))?;
+        found.map(|found| Ok(site.freeze(directory, found.file, &identity, None)?.root)).transpose()
     }
 }

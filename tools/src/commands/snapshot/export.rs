@@ -2,11 +2,12 @@
 
 use super::Of;
 use super::reference::{name_for, path_and_name, split_within};
-use crate::transfer::plan::Plan;
+use crate::transfer::plan::{Plan, Purpose, list};
 use crate::transfer::progress_bar;
-use crate::transfer::send::{Position, send as send_plan};
-use crate::transfer::site::{Site, about, identity, if_found, plain_path};
+use crate::transfer::send::{Unreadable, send as send_step};
+use crate::transfer::site::{Hold, Site, about, identity, if_found, plain_path};
 use crate::transfer::stream::{Header, Identity, Node, Record, Writer};
+use crate::transfer::tree::Tree;
 use crate::{Context, Outcome, tables};
 use clap::Args;
 use serde_json::{Value, json};
@@ -14,7 +15,6 @@ use sha2::{Digest, Sha256};
 use std::io::{BufWriter, IsTerminal};
 use std::os::fd::AsFd;
 use std::time::Duration;
-use wire::FileId;
 use wire::mds_api::{FileKind, MdsRequest};
 
 /// How long requests wait during an outage.
@@ -68,15 +68,16 @@ impl Send {
 }
 
 /// A file or directory in a snapshot.
-struct Found {
+struct Found<'a> {
     identity: Identity,
     created_ms: u64,
-    root: FileId,
+    tree: Tree,
     is_directory: bool,
+    _hold: Option<Hold<'a>>,
 }
 
 /// Takes the snapshot of `path` itself, or else of the nearest directory above it that has one of this name.
-fn find(site: &Site, path: &str, name: &str) -> Outcome<Found> {
+fn find<'a>(site: &'a Site, path: &str, name: &str, purpose: Purpose) -> Outcome<Found<'a>> {
     let plain = plain_path(path)?;
     let ends = [plain.len()].into_iter().chain(plain.rmatch_indices('/').map(|(at, _)| at));
     for (owner, below) in ends.map(|end| (&plain[..end], plain[end..].trim_start_matches('/'))) {
@@ -84,6 +85,8 @@ fn find(site: &Site, path: &str, name: &str) -> Outcome<Found> {
         let Some(attr) = if_found(site.resolve(owner)).map_err(about(path))? else { continue };
         let all = site.snapshots(attr.file).map_err(about(path))?;
         let Some(snapshot) = all.into_iter().find(|snapshot| snapshot.name == name) else { continue };
+        let hold =
+            (purpose == Purpose::Stream).then(|| site.hold(&snapshot)).transpose().map_err(about(path))?;
         let attr = site.walk(snapshot.root, below).and_then(|file| site.attr(MdsRequest::GetAttr { file }));
         let attr = attr.map_err(|error| format!("{path} in snapshot '{name}': {error}"))?;
         if !matches!(attr.kind, FileKind::File | FileKind::Directory) {
@@ -96,22 +99,57 @@ fn find(site: &Site, path: &str, name: &str) -> Outcome<Found> {
             identity.id.copy_from_slice(&digest[..16]);
         }
         let is_directory = attr.kind == FileKind::Directory;
-        return Ok(Found { identity, created_ms: snapshot.created_ms, root: attr.file, is_directory });
+        let tree = list(site, attr.file).map_err(|why| format!("{path}: {why}"))?;
+        return Ok(Found { identity, created_ms: snapshot.created_ms, tree, is_directory, _hold: hold });
     }
     site.resolve(path).map_err(about(path))?;
     Err(format!("{path} has no snapshot '{name}'"))
 }
 
-fn plan(site: &Site, path: &str, old: Option<&str>, new: &str) -> Outcome<(Header, Plan)> {
-    let (old, new) = (old.map(|old| find(site, path, old)).transpose()?, find(site, path, new)?);
-    if old.as_ref().is_some_and(|old| old.is_directory != new.is_directory) {
-        return Err(format!("{path} is a directory in only one of the two snapshots"));
+/// The two snapshots of a stream or a comparison.
+struct Ends<'a> {
+    site: &'a Site,
+    purpose: Purpose,
+    old: Option<Found<'a>>,
+    new: Found<'a>,
+    empty: Tree,
+}
+
+impl<'a> Ends<'a> {
+    fn find(site: &'a Site, path: &str, old: Option<&str>, new: &str, purpose: Purpose) -> Outcome<Ends<'a>> {
+        let find = |name| find(site, path, name, purpose);
+        let (old, new) = (old.map(find).transpose()?, find(new)?);
+        if old.as_ref().is_some_and(|old| old.is_directory != new.is_directory) {
+            return Err(format!("{path} is a directory in only one of the two snapshots"));
+        }
+        Ok(Ends { site, purpose, old, new, empty: Tree::default() })
     }
-    let plan = Plan::between(site, old.as_ref().map(|old| old.root), new.root)
-        .map_err(|why| format!("{path}: {why}"))?;
-    let Found { identity, created_ms, is_directory, .. } = new;
-    let (base, data_bytes) = (old.map(|old| old.identity), plan.data_bytes());
-    Ok((Header { snapshot: identity, created_ms, base, is_directory, data_bytes }, plan))
+
+    fn plan(&self, path: &str) -> Outcome<(Header, Plan<'_>)> {
+        let old = self.old.as_ref().map_or(&self.empty, |old| &old.tree);
+        let plan = Plan::between(self.site, old, &self.new.tree, self.purpose)
+            .map_err(|why| format!("{path}: {why}"))?;
+        let header = Header {
+            snapshot: self.new.identity.clone(),
+            created_ms: self.new.created_ms,
+            base: self.old.as_ref().map(|old| old.identity.clone()),
+            is_directory: self.new.is_directory,
+            data_bytes: plan.data_bytes(),
+            has_clones: plan.steps.iter().any(|step| step.clones().is_some()),
+        };
+        Ok((header, plan))
+    }
+}
+
+enum SendError {
+    Read(Unreadable),
+    Write(std::io::Error),
+}
+
+impl From<Unreadable> for SendError {
+    fn from(unreadable: Unreadable) -> SendError {
+        SendError::Read(unreadable)
+    }
 }
 
 pub fn send(context: &Context, arguments: &Send) -> Outcome {
@@ -125,13 +163,21 @@ pub fn send(context: &Context, arguments: &Send) -> Outcome {
     // The standard library's handle would search each byte for the end of a line.
     let out = std::fs::File::from(stdout.as_fd().try_clone_to_owned().map_err(failed)?);
     let site = Site::connect(context, "snapshot send", TIMEOUT)?;
-    let (header, plan) = plan(&site, &arguments.of.path, arguments.from.as_deref(), &arguments.name)?;
+    let path = &arguments.of.path;
+    let ends = Ends::find(&site, path, arguments.from.as_deref(), &arguments.name, Purpose::Stream)?;
+    let (header, plan) = ends.plan(path)?;
     let (mut writer, bar) =
         (Writer::begin(BufWriter::new(&out), &header).map_err(failed)?, progress_bar(header.data_bytes));
-    send_plan(&site, &plan, Position::default(), &mut |record, _| {
-        bar.inc(record.data_bytes());
-        writer.write(&record).map_err(failed)
-    })?;
+    for step in &plan.steps {
+        let sent = send_step(&site, step, 0, &mut |record, _| {
+            bar.inc(record.data_bytes());
+            writer.write(&record).map_err(SendError::Write)
+        });
+        sent.map_err(|error| match error {
+            SendError::Read(Unreadable { error, .. }) => about(step.path())(error),
+            SendError::Write(error) => failed(error),
+        })?;
+    }
     writer.end().map_err(failed)?;
     // A backup that is reported done survives a power cut.
     if out.metadata().is_ok_and(|found| found.is_file()) {
@@ -150,7 +196,8 @@ pub fn send(context: &Context, arguments: &Send) -> Outcome {
 pub fn diff(context: &Context, arguments: &Diff) -> Outcome {
     let Diff { of: Of { path, .. }, old, new, .. } = arguments;
     let site = Site::connect(context, "snapshot diff", TIMEOUT)?;
-    let (header, plan) = plan(&site, path, Some(old), new)?;
+    let ends = Ends::find(&site, path, Some(old), new, Purpose::Diff)?;
+    let (header, plan) = ends.plan(path)?;
     let (mut files, mut lines) = (Vec::new(), Vec::new());
     for step in &plan.steps {
         let (name, change, mut facts) = match &step.record {

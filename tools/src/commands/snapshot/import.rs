@@ -4,11 +4,12 @@
 //! session ends, however it ends. The path is touched only after the whole stream has proved intact.
 
 use super::export::TIMEOUT;
-use crate::transfer::apply::Applier;
+use crate::transfer::apply::{Applier, Destination};
 use crate::transfer::plan::Plan;
+use crate::transfer::policy::Policies;
 use crate::transfer::site::{OWN, Site, about, if_found, plain_path};
 use crate::transfer::stream::{Header, Reader};
-use crate::transfer::{progress_bar, to_file};
+use crate::transfer::{progress_bar, to_file, tree};
 use crate::{Context, Outcome, Paths, tables};
 use clap::Args;
 use std::io::{BufReader, IsTerminal, Read};
@@ -65,7 +66,8 @@ fn into_cluster(site: &Site, path: &str, input: impl Read, force: bool) -> Outco
     if name.is_empty() {
         return Err("the root can't be received into: specify a path below it".into());
     }
-    let parent = site.resolve(above).map_err(about(above))?.file;
+    let directory = site.resolve(above).map_err(about(above))?;
+    let parent = directory.file;
     let mut reader = Reader::begin(input)?;
     let header = reader.header.clone();
     check_snapshot_name(&header.snapshot.name)?;
@@ -75,13 +77,21 @@ fn into_cluster(site: &Site, path: &str, input: impl Read, force: bool) -> Outco
     let staging_name = format!(".receive-{}", shards::host::random_hex::<8>());
     let like = target.as_ref().map_or(parent, |target| target.file);
     let staging = site.stage(parent, &staging_name, like, false).map_err(about(path))?;
-    let mut applier = Applier::new(site, staging, header.is_directory, base, base).map_err(about(path))?;
+    let places = match &target {
+        Some(target) => tree::names(site, target.file).map_err(about(path))?,
+        None => vec![(String::new(), directory)],
+    };
+    let destination = Destination { site, policies: &Policies::of(places), top: "" };
+    let mut applier =
+        Applier::new(destination, staging, header.is_directory, base, base).map_err(about(path))?;
+    let failed =
+        |applier: &Applier, error| format!("receiving into {path}: {}", about(applier.path())(error));
     let bar = progress_bar(header.data_bytes);
     while let Some(record) = reader.record()? {
         bar.inc(record.data_bytes());
-        applier.apply(record).map_err(|why| format!("receiving into {path}: {why}"))?;
+        applier.apply(record).map_err(|error| failed(&applier, error))?;
     }
-    let tree = applier.finish().map_err(|why| format!("receiving into {path}: {why}"))?;
+    let tree = applier.finish().map_err(|error| failed(&applier, error))?;
 
     let freeze =
         |owner| site.freeze(owner, tree, &header.snapshot, Some(header.created_ms)).map_err(about(path));

@@ -6,7 +6,9 @@ pub fn header(id: u8, base: Option<u8>, is_directory: bool, records: &[Record]) 
     let identity = |id: u8| Identity { id: [id; 16], name: format!("s{id}") };
     let length = |record: &Record| if let Record::Data { data, .. } = record { data.len() as u64 } else { 0 };
     let (snapshot, base, data_bytes) = (identity(id), base.map(identity), records.iter().map(length).sum());
-    Header { snapshot, created_ms: 1_700_000_000_000, base, is_directory, data_bytes }
+    let has_clones =
+        records.iter().any(|record| matches!(record, Record::Make { node: Node::Clone { .. }, .. }));
+    Header { snapshot, created_ms: 1_700_000_000_000, base, is_directory, data_bytes, has_clones }
 }
 
 pub fn bytes(header: &Header, records: &[Record]) -> Vec<u8> {
@@ -71,6 +73,26 @@ fn version_1_has_the_layout_of_its_golden_sample() {
 }
 
 #[test]
+fn only_version_2_has_clones_and_they_stay_within_the_tree() {
+    let clone = |size, of: &str| make("b", Node::Clone { size, of: of.into() });
+    let records = vec![file("a", 1, None), clone(9, "a"), data(8, b"x")];
+    let with_clones = header(2, None, true, &records);
+    let whole = bytes(&with_clones, &records);
+    assert!(whole.starts_with(b"PSSTREAM\x02\0\0\0"));
+    assert_eq!(encode(&records[1]).1, b"\x01\0\0\0b\x0a\0\0\0\x09\0\0\0\0\0\0\0\x01\0\0\0a");
+    assert!(parse(&bytes(&Header { has_clones: false, ..with_clones.clone() }, &records)).is_err());
+    assert_eq!(parse(&whole), Ok((with_clones, records)));
+    for (is_directory, records) in [
+        (true, vec![clone(1, "../a")]),
+        (true, vec![clone(u64::MAX, "a")]),
+        (true, vec![clone(1, "a"), data(1, b"x")]),
+        (false, vec![make("", Node::Clone { size: 1, of: String::new() })]),
+    ] {
+        assert!(parse(&bytes(&header(2, None, is_directory, &records), &records)).is_err(), "{records:?}");
+    }
+}
+
+#[test]
 fn every_cut_every_flipped_bit_and_every_lost_record_is_refused() {
     let (header, records) = sample();
     let whole = bytes(&header, &records);
@@ -88,7 +110,7 @@ fn every_cut_every_flipped_bit_and_every_lost_record_is_refused() {
         assert!(parse(&without).unwrap_err().contains("wrong checksum"), "record {n}");
     }
     assert!(parse(&[&whole[..], &whole].concat()).unwrap_err().contains("more bytes follow"));
-    assert!(parse(b"PSSTREAM\x02\0\0\0").unwrap_err().contains("version 2"));
+    assert!(parse(b"PSSTREAM\x03\0\0\0").unwrap_err().contains("version 3"));
 }
 
 #[test]

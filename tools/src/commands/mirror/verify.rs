@@ -1,0 +1,192 @@
+//! `mirror verify`: compares the snapshots that both sides have, by names, attributes and checksums. It changes nothing.
+
+use super::side::{Side, common};
+use super::snapshots;
+use crate::transfer::checksums::{Comparer, Differences};
+use crate::transfer::plan::Plan;
+use crate::transfer::site::{about, if_found};
+use crate::transfer::tree::{self, Entry, Tree, join};
+use crate::{Context, Outcome, tables};
+use serde_json::{Value, json};
+use shards::plural;
+use std::ops::Range;
+use wire::FileId;
+use wire::mds_api::SnapshotInfo;
+
+/// The ranges of one file that `--json` lists.
+const MAX_RANGES: usize = 1000;
+
+struct Finding {
+    snapshot: String,
+    path: String,
+    what: String,
+    ranges: Vec<Range<u64>>,
+}
+
+struct Verifier<'a> {
+    sides: &'a [Side<'a>; 2],
+    comparer: Comparer<'a>,
+    findings: Vec<Finding>,
+    files: u64,
+    bytes: u64,
+}
+
+impl Verifier<'_> {
+    fn note(&mut self, snapshot: &SnapshotInfo, path: String, what: String, ranges: Vec<Range<u64>>) {
+        self.findings.push(Finding { snapshot: snapshot.name.clone(), path, what, ranges });
+    }
+
+    /// `top`: the path whose snapshot it is.
+    fn trees(&mut self, snapshot: &SnapshotInfo, top: &str, trees: [&Tree; 2]) -> Outcome {
+        for side in [0, 1] {
+            for entry in
+                trees[side].entries().iter().filter(|entry| trees[1 - side].get(&entry.path).is_none())
+            {
+                self.note(
+                    snapshot,
+                    join(top, &entry.path),
+                    format!("is only in {}", self.sides[side].path),
+                    Vec::new(),
+                );
+            }
+        }
+        for (side, tree) in self.sides.iter().zip(trees) {
+            for entry in tree.entries().iter().filter(|entry| entry.refusal.is_some()) {
+                self.note(
+                    snapshot,
+                    join(top, &entry.path),
+                    format!("is marked as doubtful in {}", side.path),
+                    Vec::new(),
+                );
+            }
+        }
+        for our in trees[0].entries() {
+            let Some(their) = trees[1].get(&our.path) else { continue };
+            let mut found = Vec::new();
+            if !our.has_shape_of(their) {
+                found.push(("has another size or type".into(), Vec::new()));
+            } else {
+                found = self.data([our, their])?;
+                if found.is_empty()
+                    && (our.attributes != their.attributes
+                        || trees[0].links_of(our) != trees[1].links_of(their))
+                {
+                    found.push(("has other attributes or hard links".into(), Vec::new()));
+                }
+            }
+            found
+                .into_iter()
+                .for_each(|(what, ranges)| self.note(snapshot, join(top, &our.path), what, ranges));
+        }
+        Ok(())
+    }
+
+    fn data(&mut self, [our, their]: [&Entry; 2]) -> Outcome<Vec<(String, Vec<Range<u64>>)>> {
+        let Some((ours, theirs)) = our.contents.as_ref().zip(their.contents.as_ref()) else {
+            return Ok(Vec::new());
+        };
+        (self.files, self.bytes) = (self.files + 1, self.bytes.saturating_add(our.attr.size_bytes));
+        let Differences { unequal, lost: [lost_here, lost_there] } =
+            match self.comparer.compare([ours, theirs]) {
+                Ok(found) => found,
+                Err(error) => {
+                    self.sides.iter().try_for_each(Side::check_reachable)?;
+                    return Ok(vec![(format!("could not be compared: {error}"), Vec::new())]);
+                }
+            };
+        let lost = |side: usize| format!("is lost in {}", self.sides[side].path);
+        let all = [("differs".into(), unequal), (lost(0), lost_here), (lost(1), lost_there)].into_iter();
+        let describe = |(what, ranges): (String, Vec<Range<u64>>)| {
+            let (first, bytes) =
+                (ranges.first()?.start, ranges.iter().map(|range| range.end - range.start).sum());
+            Some((format!("{what}: {}, first at byte {first}", tables::human(bytes)), ranges))
+        };
+        Ok(all.filter_map(describe).collect())
+    }
+
+    /// Returns false if a side has deleted the snapshot meanwhile.
+    fn user_snapshot(&mut self, path: &str, owners: [FileId; 2], both: [&SnapshotInfo; 2]) -> Outcome<bool> {
+        let (sides, before) = (self.sides, self.findings.len());
+        let read = |n: usize| if_found(Tree::read(sides[n].site, both[n].root)).map_err(about(sides[n].path));
+        if let Some((ours, theirs)) = read(0)?.zip(read(1)?) {
+            self.trees(both[0], path, [&ours, &theirs])?;
+        }
+        for n in [0, 1] {
+            if !snapshots::is_listed(sides[n].site, owners[n], both[n]).map_err(about(sides[n].path))? {
+                self.findings.truncate(before);
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// The source comes first. `synced_ms`: as the copy has it.
+pub fn verify(context: &Context, sides: &[Side; 2], synced_ms: Option<u64>) -> Outcome {
+    let [source, copy] = sides;
+    let lists = [source.snapshots()?, copy.snapshots()?];
+    let round = common(&lists[0], &lists[1])
+        .ok_or_else(|| format!("{} and {} have no snapshot in common", source.path, copy.path))?;
+    let read = |n: usize| {
+        let site = sides[n].site;
+        site.hold(round[n])
+            .and_then(|hold| Ok((hold, Tree::read(site, round[n].root)?)))
+            .map_err(about(sides[n].path))
+    };
+    let ((_held_here, ours), (_held_there, theirs)) = (read(0)?, read(1)?);
+    let comparer = Comparer::new([source.site, copy.site]);
+    let mut verifier = Verifier { sides, comparer, findings: Vec::new(), files: 0, bytes: 0 };
+    // A round that is published meanwhile makes them differ, or the listing fail.
+    let state = || copy.site.mirror(copy.directory).map_err(about(copy.path));
+    if synced_ms == Some(round[1].created_ms)
+        && Plan::differ(copy.site, round[1].root, copy.directory) == Ok(true)
+        && state()?.map(|mirror| mirror.synced_ms) == synced_ms
+        && copy.snapshots()?.last() == lists[1].last()
+    {
+        verifier.note(round[1], String::new(), format!("is not what {} holds", copy.path), Vec::new());
+    }
+    let live = tree::names(copy.site, copy.directory).map_err(about(copy.path))?;
+    let (wanted, present) = (snapshots::of_tree(source, &ours)?, snapshots::of_names(copy, &live)?);
+    verifier.trees(round[0], "", [&ours, &theirs])?;
+    let (mut compared, mut pending) = (1, 0);
+    for (path, (owner, all)) in &wanted {
+        for snapshot in all.iter().filter(|snapshot| snapshot.id != round[0].id) {
+            let copied = present
+                .get(path)
+                .and_then(|(owner, all)| Some((*owner, all.iter().find(|s| s.id == snapshot.id)?)));
+            match copied {
+                Some((of, copied)) => {
+                    compared += usize::from(verifier.user_snapshot(path, [*owner, of], [snapshot, copied])?)
+                }
+                None => pending += 1,
+            }
+        }
+    }
+    let Verifier { findings, files, bytes, .. } = verifier;
+    let facts = |Finding { snapshot, path, what, ranges }: &Finding| {
+        let range = |range: &Range<u64>| json!({ "offset": range.start, "length": range.end - range.start });
+        let ranges: Vec<Value> = ranges.iter().take(MAX_RANGES).map(range).collect();
+        json!({ "snapshot": snapshot, "path": path, "what": what, "ranges": ranges })
+    };
+    let line = |Finding { snapshot, path, what, .. }: &Finding| {
+        format!("{}: {what}", join(&format!("@{snapshot}"), path))
+    };
+    let mut lines: Vec<String> = findings.iter().map(line).collect();
+    lines.extend((pending > 0).then(|| format!("The copy still lacks {}.", plural(pending, "snapshot"))));
+    let outcome =
+        if findings.is_empty() { "no difference".into() } else { plural(findings.len(), "difference") };
+    let (of_files, of_snapshots) = (plural(files, "file"), plural(compared, "snapshot"));
+    lines.push(format!("Compared {of_files} of {} in {of_snapshots}: {outcome}.", tables::human(bytes)));
+    let all = json!({
+        "source": source.path, "copy": copy.path, "snapshot": round[0].name, "snapshots": compared, "pending_snapshots": pending,
+        "files": files, "bytes": bytes, "differences": findings.iter().map(facts).collect::<Vec<_>>(),
+    });
+    context.tell_page(all, &crate::page_of(&lines))?;
+    match findings.is_empty() {
+        true => Ok(()),
+        false => Err(format!(
+            "the two sides differ. If {} is right, 'mirror demote --discard' at the copy has the next round repair it",
+            source.path
+        )),
+    }
+}
