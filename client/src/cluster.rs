@@ -336,9 +336,24 @@ impl Cluster {
 
     /// Sets an attribute of the cluster by the name the guide gives it: replicas, tier, failure-domain, chunk-size.
     pub fn set_policy(&self, path: &str, name: &str, value: &str, recursive: bool) -> Result<()> {
-        let file = self.resolve(path)?.file;
-        let (name, value) = (name.to_string(), value.to_string());
-        self.mds(MdsRequest::SetPolicy { file, name, value, recursive }).map(|_| ())
+        const MAX_DIRECTORIES: usize = 256;
+        let FileAttr { file, kind, .. } = self.resolve(path)?;
+        self.mds(MdsRequest::SetPolicy { file, name: name.into(), value: value.into(), recursive: false })?;
+        // In parts, because one request for a large tree would hold the master up.
+        let mut left = Vec::from_iter((recursive && kind == FileKind::Directory).then_some(file));
+        let mut after = String::new();
+        while !left.is_empty() {
+            let directories = left.split_off(left.len().saturating_sub(MAX_DIRECTORIES));
+            let request =
+                MdsRequest::SetPolicyBelow { name: name.into(), value: value.into(), directories, after };
+            let reply = self.mds(request)?;
+            let MdsReply::SetBelow { directories, after: last, .. } = reply else {
+                return Err(ClientError::Io { detail: format!("unexpected answer {reply:?}") });
+            };
+            left.extend(directories);
+            after = last;
+        }
+        Ok(())
     }
 
     /// Where the chunks of a file lie.

@@ -399,7 +399,7 @@ impl CsShard {
                 + self.coding.remembered()
                 + frames
                 + self.session.pending.len()
-                + self.session.deleted.len(),
+                + self.session.deleted.len().div_ceil(session::DELETED_PAGE),
         }
     }
 

@@ -43,6 +43,9 @@ const MAX_UNSENT_BYTES: usize = 64 << 20;
 /// stay silent for minutes.
 const LINE_PING: Duration = Duration::from_secs(1);
 const LINE_DEAD: Duration = Duration::from_secs(3);
+/// The search for connections that hang reads all, so it skips a tick for each so many of them.
+const CONNS_PER_TICK: usize = 1000;
+const MAX_TICKS_WITHOUT_SWEEP: usize = 9;
 /// A client or tool that was silent for this long is considered gone.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Most connections in the handshake: after a fail-over all shards and mounts of a large cluster come at once.
@@ -194,6 +197,7 @@ pub struct Net {
     master: Option<SocketAddr>,
     is_master: bool,
     tries: Tries,
+    ticks_since_sweep: usize,
     next_request: u64,
 }
 
@@ -364,8 +368,12 @@ impl Net {
             Role::Peer(Peer::Client { .. } | Peer::Tool) => now.since(c.heard) > IDLE_TIMEOUT,
             Role::Peer(_) => false,
         };
-        for conn in self.conns_that(overdue) {
-            events.extend(self.drop_conn(conn, "timed out", io));
+        self.ticks_since_sweep += 1;
+        if self.ticks_since_sweep > (self.conns.len() / CONNS_PER_TICK).min(MAX_TICKS_WITHOUT_SWEEP) {
+            self.ticks_since_sweep = 0;
+            for conn in self.conns_that(overdue) {
+                events.extend(self.drop_conn(conn, "timed out", io));
+            }
         }
         let due: Vec<MdsId> = self
             .lines

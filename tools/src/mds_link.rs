@@ -16,6 +16,8 @@ const CONNECT: Duration = Duration::from_secs(2);
 const ANSWER: Duration = Duration::from_secs(10);
 /// How long to look for a master: an election takes about a second.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// So much longer for a request for which the master reads or changes all chunks of some servers.
+const LONG_WORK: Duration = Duration::from_secs(600);
 /// How long to wait for a file that another client has open, and how often to ask.
 const BUSY_WAIT: Duration = Duration::from_secs(1);
 const BUSY_PAUSE: Duration = Duration::from_millis(50);
@@ -305,7 +307,13 @@ impl MdsLink {
 
     /// Asks the master; follows redirections and waits out an election.
     pub fn ask(&mut self, request: &MdsRequest) -> Outcome<MdsReply> {
-        let deadline = Instant::now() + self.timeout;
+        let mut deadline = Instant::now() + self.timeout;
+        let is_long = matches!(
+            request,
+            MdsRequest::RemoveCs { .. } | MdsRequest::MayRemoveCs { .. } | MdsRequest::Maintenance(_)
+        );
+        let is_long = is_long && self.timeout > Duration::ZERO;
+        let long_until = Instant::now() + if is_long { LONG_WORK } else { Duration::ZERO };
         let busy_wait = if matches!(request, MdsRequest::Clone { .. }) { SETTLE_WAIT } else { BUSY_WAIT };
         let free_until = Instant::now() + busy_wait;
         self.is_denied = false;
@@ -320,10 +328,20 @@ impl MdsLink {
             while at < candidates.len() && at < 12 {
                 let addr = candidates[at];
                 at += 1;
+                let asked_at = Instant::now();
                 match self.ask_one(addr, request) {
+                    // The master goes on where it was when the request is repeated at once.
+                    Err(_) if asked_at.elapsed() >= self.answer && Instant::now() < long_until => {
+                        deadline = Instant::now() + self.timeout;
+                        at -= 1;
+                    }
                     Ok(MdsReply::Failed { status: Status::NotMaster | Status::NotReady, detail, master }) => {
                         tried.push(format!("{addr}: {detail}"));
                         hopeless = false;
+                        // The time that a master has worked on it is not that of the search for the next one.
+                        if Instant::now() < long_until {
+                            deadline += asked_at.elapsed();
+                        }
                         if let Some(master) = master.filter(|m| !candidates[at..].contains(m)) {
                             candidates.insert(at, master);
                         }

@@ -32,7 +32,7 @@ const COMPARE_REQUEST: u64 = u64::MAX - 2;
 /// Chunks in one report. Small, as every shard reports all its chunks to a new master at once.
 const REPORT_PAGE: usize = 1000;
 /// Chunks in one report of deletions.
-const DELETED_PAGE: usize = 10_000;
+pub(super) const DELETED_PAGE: usize = 10_000;
 /// How often new chunks are reported. A late message from a primary may recreate a chunk that this shard was ordered to
 /// delete.
 const REPORT_NEW_EVERY: Duration = Duration::from_secs(10);

@@ -1,18 +1,19 @@
 //! Which chunks depend on some servers: what `rm-cs` and `maintenance` check. Servers with many chunks take several ticks,
 //! for which the request waits.
 
+use super::coding::needs::Needs;
 use super::servers::Servers;
-use crate::state::{ChunkView, Liveness};
+use crate::state::{ChunkView, Liveness, State};
 use shards::Timestamp;
-use shards::sorted::SortedMap;
+use shards::sorted::{SortedMap, SortedSet};
 use std::time::Duration;
+use wire::coding::Encoding;
 use wire::mds_api::FailureDomain;
 use wire::{ChunkId, CsId, FileId};
 
 /// Chunks that one try of a request looks at: some ms of work.
 const CHUNKS_AT_ONCE: usize = 32_768;
-/// The policy of a shared chunk is made of those of all its files, so it counts as so many.
-const SHARED_COUNTS_AS: usize = 16;
+const FRAGMENT_COUNTS_AS: usize = 2;
 /// A request that waits is tried at every tick, so after this time its sender is gone.
 pub const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 
@@ -42,6 +43,12 @@ pub struct Dependence {
     pub unwritable: Chunks,
     /// How many of all their chunks have each failure domain and number of replicas.
     pub policies: SortedMap<(FailureDomain, u8), u64>,
+    /// Bases that could not be decoded from the other servers that are up, each server taken alone.
+    pub needed_bases: Chunks,
+    /// Coded chunks that could not be read from those that are up and not in maintenance.
+    pub undecodable: Chunks,
+    /// Of the bases with a fragment on the servers.
+    pub encodings: SortedSet<(Encoding, FailureDomain)>,
 }
 
 impl Dependence {
@@ -65,12 +72,35 @@ impl Dependence {
             }
         }
     }
+
+    /// Returns the work that it took.
+    fn add_fragment(
+        &mut self,
+        fragment: ChunkId,
+        on: CsId,
+        all: &[CsId],
+        needs: &Needs<'_>,
+        state: &State,
+    ) -> usize {
+        let (base, record, _) = state.base_with(fragment).expect("a copy belongs to a base");
+        let Some(user) = state.users_of(base).next().and_then(|chunk| state.chunk(chunk)) else { return 1 };
+        self.encodings.insert((record.encoding(), user.policy.domain));
+        if needs.is_needed(on, fragment) {
+            self.needed_bases.add(&user);
+        }
+        let unreadable = needs.unreadable_without(on, fragment, all).count();
+        if unreadable > 0 {
+            self.undecodable.count += unreadable as u64;
+            self.undecodable.example.get_or_insert(user.file);
+        }
+        FRAGMENT_COUNTS_AS + state.weight_of(user.chunk) + unreadable / 16
+    }
 }
 
 struct Scan {
     of: Vec<CsId>,
-    /// The server that it is at, and its last chunk that was looked at.
-    at: (usize, ChunkId),
+    /// The server that it is at, and its last replica and fragment that were looked at.
+    at: (usize, ChunkId, ChunkId),
     found: Dependence,
     tried_at: Timestamp,
 }
@@ -88,21 +118,29 @@ impl DependenceScans {
         let mut scan = match self.unfinished.iter().position(|scan| scan.of == of) {
             Some(at) => self.unfinished.swap_remove(at),
             None => {
-                Scan { of: of.to_vec(), at: (0, ChunkId(0)), found: Dependence::default(), tried_at: now }
+                Scan { of: of.to_vec(), at: Default::default(), found: Dependence::default(), tried_at: now }
             }
         };
-        let mut budget = CHUNKS_AT_ONCE;
+        let (mut budget, needs) = (CHUNKS_AT_ONCE, Needs::new(servers));
         while let Some(&cs) = of.get(scan.at.0) {
             for view in state.chunks_on(cs, scan.at.1).filter_map(|chunk| state.chunk(chunk)) {
                 if budget == 0 {
                     self.unfinished.push(Scan { tried_at: now, ..scan });
                     return None;
                 }
-                budget = budget.saturating_sub(if view.is_shared { SHARED_COUNTS_AS } else { 1 });
+                budget = budget.saturating_sub(state.weight_of(view.chunk));
                 scan.found.add(&view, cs, of, servers);
                 scan.at.1 = view.chunk;
             }
-            scan.at = (scan.at.0 + 1, ChunkId(0));
+            for fragment in state.fragments_behind(cs, scan.at.2) {
+                if budget == 0 {
+                    self.unfinished.push(Scan { tried_at: now, ..scan });
+                    return None;
+                }
+                budget = budget.saturating_sub(scan.found.add_fragment(fragment, cs, of, &needs, state));
+                scan.at.2 = fragment;
+            }
+            scan.at = (scan.at.0 + 1, ChunkId(0), ChunkId(0));
         }
         Some(scan.found)
     }

@@ -60,6 +60,7 @@ impl Master {
             self.dispatch_early(cx);
         }
         removal::drop_drained(cx);
+        removal::forget_deletions(cx);
         super::trash::expire(cx);
         // A snapshot of a file that the recovery has yet to judge would lack its mark.
         if super::recovery::may_serve(cx).is_ok() {

@@ -60,7 +60,7 @@ fn trees_of(request: &MdsRequest, state: &State) -> Vec<Tree> {
         (state.is_directory(file) && state.quotas_over(to).any(is_new)).then_some(Tree::Moved(file))
     };
     let restored = |file, to| match has_quota(state, file) {
-        true => vec![Tree::Contents(to), Tree::Contents(file)],
+        true => vec![Tree::Contents(to), Tree::Files(to), Tree::Files(file)],
         false => Vec::new(),
     };
     match request {
@@ -91,6 +91,23 @@ fn trees_of(request: &MdsRequest, state: &State) -> Vec<Tree> {
             _ => Vec::new(),
         },
         _ => Vec::new(),
+    }
+}
+
+/// `room`: `None` without a quota.
+fn grow_within(
+    at: FileId,
+    room: Option<u64>,
+    bytes: impl FnOnce() -> u64,
+) -> Result<Option<Growth>, Refusal> {
+    let Some(room) = room else { return Ok(None) };
+    match bytes() {
+        0 => Ok(None),
+        bytes if bytes <= room => Ok(Some(Growth { at, bytes })),
+        bytes => {
+            let detail = format!("disk quota exceeded: {bytes} bytes are needed, and {room} are left");
+            Err(Refusal { status: Status::QuotaExceeded, detail })
+        }
     }
 }
 
@@ -147,7 +164,8 @@ impl LimitWatch {
                 })
             }
             Op::Clone { file, parent, .. } if !state.is_directory(*file) => {
-                self.fit(*parent, None, state, || self.sizes.bytes(Tree::Contents(*file), state))
+                self.fit(*parent, None, state, || self.sizes.bytes(Tree::Contents(*file), state))?;
+                self.fit_live(*parent, state, || state.footprint(*file).bytes())
             }
             Op::Rename { from_parent, from_name, to_parent, to_name, exchange, .. }
                 if from_parent != to_parent =>
@@ -219,8 +237,22 @@ impl LimitWatch {
     /// Refuses a rollback that would exceed a quota.
     pub fn admit_rollback(&self, request: &SnapshotRequest, state: &State) -> Result<(), Refusal> {
         let SnapshotRequest::Rollback { file, to, .. } = *request else { return Ok(()) };
-        let bytes = |top| self.sizes.bytes(Tree::Contents(top), state);
-        self.fit(file, None, state, || bytes(to).saturating_sub(bytes(file))).map(drop)
+        let added =
+            |tree| self.sizes.bytes(tree, state).saturating_sub(self.sizes.bytes(Tree::Files(file), state));
+        self.fit(file, None, state, || added(Tree::Contents(to)))?;
+        self.fit_live(file, state, || added(Tree::Files(to))).map(drop)
+    }
+
+    /// Data that comes back from a snapshot is counted already, but can then be overwritten. So the live files alone have
+    /// to fit too, or clones of one snapshot could take any space.
+    fn fit_live(
+        &self,
+        at: FileId,
+        state: &State,
+        bytes: impl FnOnce() -> u64,
+    ) -> Result<Option<Growth>, Refusal> {
+        let room_in = |quota: Quota| self.room_in(Quota { used_bytes: quota.live_bytes, ..quota }, state);
+        grow_within(at, state.quotas_over(at).map(room_in).min(), bytes)
     }
 
     /// Checks the quotas over `at` that do not count the bytes already, as those over `from` do.
@@ -233,15 +265,7 @@ impl LimitWatch {
     ) -> Result<Option<Growth>, Refusal> {
         let is_new = |quota: &Quota| from.is_none_or(|from| state.quotas_over(from).all(|q| q != *quota));
         let room = state.quotas_over(at).filter(is_new).map(|quota| self.room_in(quota, state)).min();
-        let Some(room) = room else { return Ok(None) };
-        match bytes() {
-            0 => Ok(None),
-            bytes if bytes <= room => Ok(Some(Growth { at, bytes })),
-            bytes => {
-                let detail = format!("disk quota exceeded: {bytes} bytes are needed, and {room} are left");
-                Err(Refusal { status: Status::QuotaExceeded, detail })
-            }
-        }
+        grow_within(at, room, bytes)
     }
 
     pub fn proposed(&mut self, index: u64, growth: Growth) {

@@ -6,7 +6,7 @@
 //! - a host is reported ready only after each of its replicas has left its set or was found to be needed, and after
 //!   the clients were told.
 
-use super::coding::needs::unreadable_without;
+use super::coding::needs::Needs;
 use super::dependence::{Chunks, DependenceScans};
 use super::repair::{Repair, evacuation};
 use super::servers::Servers;
@@ -21,6 +21,7 @@ use wire::{ChunkId, CsId, MdsId, Status};
 
 /// Replicas checked in one tick: takes some ms.
 const CHECKED_PER_TICK: usize = 2000;
+const FRAGMENTS_PER_TICK: usize = 8192;
 /// Pause between attempts to hand the mastership over, during each of which nothing is committed, and between proposals
 /// of an expiry.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
@@ -32,6 +33,8 @@ struct Evacuation {
     until_ms: u64,
     /// The last chunk that was checked; `None` after the last of all.
     after: Option<ChunkId>,
+    /// The last fragment that was checked. They come after the replicas.
+    fragments_after: ChunkId,
     left: u64,
     /// Chunks that can't do without the replica.
     needed: u64,
@@ -84,7 +87,14 @@ impl Evacuations {
         {
             if self.servers.iter().all(|server| server.cs != cs) {
                 let left = state.replica_count(cs) - state.fragment_count(cs);
-                self.servers.push(Evacuation { cs, until_ms, after: Some(ChunkId(0)), left, needed: 0 });
+                self.servers.push(Evacuation {
+                    cs,
+                    until_ms,
+                    after: Some(ChunkId(0)),
+                    fragments_after: ChunkId(0),
+                    left,
+                    needed: 0,
+                });
                 repair.look_at_server(cs, state);
             }
         }
@@ -171,10 +181,6 @@ impl Evacuations {
     /// What would stop working without this host and the others in maintenance. `None`: not all is checked yet.
     fn risks(&mut self, host: &Maintenance, servers: Servers<'_>, cx: &Context<'_>) -> Option<Vec<String>> {
         let (state, dependence) = (servers.state, self.scans.advance(&host.cs, servers)?);
-        let mut undecodable = Chunks::default();
-        for chunk in host.cs.iter().flat_map(|cs| unreadable_without(*cs, &host.cs, servers)) {
-            state.chunk(chunk).iter().for_each(|view| undecodable.add(view));
-        }
         let describe = |(chunks, fate): (Chunks, &str)| {
             Some(format!(
                 "{} {fate} (one is in {})",
@@ -185,7 +191,7 @@ impl Evacuations {
         let fates = [
             (dependence.unreadable, "would have no replica in sync"),
             (dependence.unwritable, "would have too few replicas in sync for writes"),
-            (undecodable, "would have too few fragments to be read"),
+            (dependence.undecodable, "would have too few fragments to be read"),
         ];
         Some(fates.into_iter().filter_map(describe).chain(quorum_risk(host, cx)).collect())
     }
@@ -227,24 +233,35 @@ impl Evacuation {
     fn check_more(&mut self, servers: Servers<'_>, repair: &mut Repair) -> bool {
         let state = servers.state;
         let is_up = |cs| servers.liveness(cs) == Liveness::Active;
-        let mut chunks = state.chunks_on(self.cs, self.after.expect("it is not finished"));
-        for _ in 0..CHECKED_PER_TICK {
-            let Some(view) = chunks.next().and_then(|chunk| state.chunk(chunk)) else {
-                // Fragments stay where they are.
-                for host in state.maintenance().iter().filter(|host| host.cs.contains(&self.cs)) {
-                    self.needed += unreadable_without(self.cs, &host.cs, servers).count() as u64;
-                }
-                (self.after, self.left) = (None, 0);
-                return true;
-            };
+        let chunks = state.chunks_on(self.cs, self.after.expect("it is not finished"));
+        let chunks = state.within_budget(chunks, CHECKED_PER_TICK);
+        for view in chunks.into_iter().filter_map(|chunk| state.chunk(chunk)) {
             if evacuation(&view, state, &is_up).is_some() {
                 repair.look_at(view.chunk, state);
-                break;
+                return false;
             }
             self.needed += u64::from(view.in_sync().any(|cs| cs == self.cs));
             (self.after, self.left) = (Some(view.chunk), self.left.saturating_sub(1));
         }
-        false
+        let has_more = self.after.is_some_and(|after| state.chunks_on(self.cs, after).next().is_some());
+        if has_more || !self.check_fragments(servers) {
+            return false;
+        }
+        (self.after, self.left) = (None, 0);
+        true
+    }
+
+    /// Fragments stay where they are, and are only counted. True at the end.
+    fn check_fragments(&mut self, servers: Servers<'_>) -> bool {
+        let (state, needs) = (servers.state, Needs::new(servers));
+        let mut fragments = state.fragments_behind(self.cs, self.fragments_after);
+        for fragment in fragments.by_ref().take(FRAGMENTS_PER_TICK) {
+            for host in state.maintenance().iter().filter(|host| host.cs.contains(&self.cs)) {
+                self.needed += needs.unreadable_without(self.cs, fragment, &host.cs).count() as u64;
+            }
+            self.fragments_after = fragment;
+        }
+        fragments.next().is_none()
     }
 }
 

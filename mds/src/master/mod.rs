@@ -58,6 +58,7 @@ pub mod tenants;
 mod topology;
 pub mod trash;
 mod tree_sizes;
+mod truncations;
 mod turns;
 pub mod upgrade;
 mod waiting;
@@ -103,6 +104,7 @@ pub struct Master {
     sessions: Sessions,
     leases: Leases,
     turns: turns::Turns,
+    truncations: truncations::Truncations,
     delegations: Delegations,
     forks: forks::Forks,
     lossy: lossy::LossyChunks,

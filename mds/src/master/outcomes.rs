@@ -79,6 +79,10 @@ impl Master {
             chunks.iter().for_each(|cancelled| self.forks.release(*cancelled, &self.registry, cx));
             self.archive.delete(cs, chunks, &self.registry, cx);
         }
+        for file in self.truncations.applied(index) {
+            let parked = self.waiting.take_parked_for(file);
+            self.retry(parked, cx);
+        }
         self.advance_freezes(super::freezes::Occasion::Entry, cx);
     }
 

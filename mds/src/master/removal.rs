@@ -1,19 +1,24 @@
 //! Removal of chunk servers: whether it is possible, its start and its end. The replicas are moved by repair
 //! ([`super::placement::Deviation`]).
 
+use super::coding::needs::Needs;
 use super::dependence::{ABANDONED_AFTER, Chunks, Dependence, DependenceScans};
 use super::placement::{self, CsView};
 use super::repair::Repair;
 use super::servers::Servers;
 use crate::server::{Asker, Context};
-use crate::state::{ChunkView, CsRecord, Internal, Liveness, Refusal, SetAction, SetChange};
+use crate::state::{ChunkView, CodingOp, CsRecord, Internal, Liveness, Refusal, SetAction, SetChange};
 use shards::sorted::SortedMap;
 use shards::{Timestamp, plural};
 use wire::mds_api::{MdsReply, RemovalStat};
-use wire::{ChunkId, CsId, Status};
+use wire::{ChunkId, CsId, Feature, Status};
 
-/// Replicas that one log entry takes from a server that is dropped: some ms of work.
-const DROPPED_AT_ONCE: usize = 8192;
+/// Replicas that one log entry takes from a server that is dropped. Each has its chunk activated anew, and in a small
+/// cluster one shard leads half of them.
+const DROPPED_AT_ONCE: usize = 1024;
+const FRAGMENTS_AT_ONCE: usize = 2048;
+/// Deletions of dropped servers that one entry forgets.
+const FORGOTTEN_AT_ONCE: usize = 16_384;
 
 /// What requests have done so far that need several ticks.
 #[derive(Default)]
@@ -22,10 +27,11 @@ pub struct Removals {
     drops: SortedMap<CsId, Dropping>,
 }
 
-/// A server that loses its replicas before it is dropped.
-#[derive(Clone, Copy)]
+/// A server that loses its replicas and fragments before it is dropped.
+#[derive(Clone, Copy, Default)]
 struct Dropping {
     after: ChunkId,
+    fragments_after: ChunkId,
     /// The last entry that was proposed.
     index: u64,
     tried_at: Timestamp,
@@ -70,39 +76,52 @@ impl Removals {
             true => can_drop(servers, cs, &dependence),
             false => can_drain(servers, cs, &dependence),
         };
-        Some(verdict.and_then(|()| super::coding::check_removal(cs, force, servers)))
+        Some(verdict.and_then(|()| super::coding::check_removal(cs, force, &dependence, servers)))
     }
 
-    /// Takes the next replicas from a server that has too many for one entry. Returns false once the rest is few enough.
+    /// Takes the next replicas or fragments from a server that has too many for one entry. Returns false once the rest is
+    /// few enough.
     fn drops_more(&mut self, cs: CsId, servers: Servers<'_>, cx: &mut Context<'_>) -> bool {
-        let (state, tried_at) = (servers.state, servers.now);
         let known = self.drops.remove(&cs);
-        let mut dropping =
-            Dropping { tried_at, ..known.unwrap_or(Dropping { after: ChunkId(0), index: 0, tried_at }) };
-        if state.applied() >= dropping.index {
-            let chunks: Vec<ChunkId> =
-                state.chunks_on(cs, dropping.after).take(DROPPED_AT_ONCE + 1).collect();
+        let mut dropping = Dropping { tried_at: servers.now, ..known.unwrap_or_default() };
+        if servers.state.applied() >= dropping.index {
+            let step = dropping.next_replicas(cs, servers).or_else(|| dropping.next_fragments(cs, servers));
             // A recovery has to know that the server is lost before any of its chunks change.
-            if chunks.len() <= DROPPED_AT_ONCE || state.recovery().is_some() {
-                return false;
-            }
+            let Some(step) = step.filter(|_| servers.state.recovery().is_none()) else { return false };
             if known.is_none() {
                 // It gets no new replicas meanwhile, and is drained if the administrator goes away.
                 cx.propose_own(Internal::DrainCs { cs, draining: true });
             }
-            let has_other = |view: &ChunkView| {
-                view.in_sync().any(|other| other != cs && servers.liveness(other) == Liveness::Active)
-            };
-            let views =
-                chunks[..DROPPED_AT_ONCE].iter().filter_map(|chunk| state.chunk(*chunk)).filter(has_other);
-            let action = || SetAction::Remove { cs, force: true };
-            let changes =
-                views.map(|view| SetChange { chunk: view.chunk, epoch: view.epoch, action: action() });
-            cx.propose_own(Internal::ChangeSets { changes: changes.collect() });
-            (dropping.after, dropping.index) = (chunks[DROPPED_AT_ONCE - 1], cx.consensus.last_index());
+            cx.propose_own(step);
+            dropping.index = cx.consensus.last_index();
         }
         self.drops.insert(cs, dropping);
         true
+    }
+}
+
+impl Dropping {
+    fn next_replicas(&mut self, cs: CsId, servers: Servers<'_>) -> Option<Internal> {
+        let state = servers.state;
+        let chunks = state.within_budget(state.chunks_on(cs, self.after), DROPPED_AT_ONCE);
+        self.after = chunks.last().copied().filter(|last| state.chunks_on(cs, *last).next().is_some())?;
+        let has_other = |view: &ChunkView| {
+            view.in_sync().any(|other| other != cs && servers.liveness(other) == Liveness::Active)
+        };
+        let views = chunks.into_iter().filter_map(|chunk| state.chunk(chunk)).filter(has_other);
+        let action = || SetAction::Remove { cs, force: true };
+        let changes = views.map(|view| SetChange { chunk: view.chunk, epoch: view.epoch, action: action() });
+        Some(Internal::ChangeSets { changes: changes.collect() })
+    }
+
+    fn next_fragments(&mut self, cs: CsId, servers: Servers<'_>) -> Option<Internal> {
+        let (state, needs) = (servers.state, Needs::new(servers));
+        let mut fragments: Vec<ChunkId> =
+            state.fragments_behind(cs, self.fragments_after).take(FRAGMENTS_AT_ONCE).collect();
+        let has_steps = state.level().has(Feature::SteppedDeletions);
+        self.fragments_after = *fragments.get(FRAGMENTS_AT_ONCE - 1).filter(|_| has_steps)?;
+        fragments.retain(|fragment| !needs.is_needed(cs, *fragment));
+        Some(Internal::Coding(Box::new(CodingOp::Lose { cs, fragments })))
     }
 }
 
@@ -141,6 +160,16 @@ pub fn drop_drained(cx: &mut Context<'_>) {
     let drained: Vec<CsId> = cx.state.cs_list().filter_map(empty).collect();
     for cs in drained {
         cx.propose_own(Internal::DropCs { cs, force: false });
+    }
+}
+
+/// Forgets some of the deletions that dropped servers will never confirm.
+pub fn forget_deletions(cx: &mut Context<'_>) {
+    let state = cx.state;
+    let mut dropped = state.cs_list().filter(|(_, record)| record.dropped).map(|(cs, _)| cs);
+    if let Some(cs) = dropped.find(|cs| state.pending_deletes(*cs).next().is_some()) {
+        let chunks = state.pending_deletes(cs).take(FORGOTTEN_AT_ONCE).collect();
+        cx.propose_own(Internal::Deleted { cs, chunks });
     }
 }
 

@@ -123,6 +123,11 @@ impl<'a> World<'a> {
         of.filter_map(|cs| self.servers.get(&cs)).collect()
     }
 
+    /// How many looks one at this chunk counts as. Planning takes longer than reading, so its weight matters less.
+    fn looks_for(&self, chunk: ChunkId) -> usize {
+        self.state.weight_of(chunk).div_ceil(4)
+    }
+
     /// Liveness for repairs. A server that is to leave is not waited for.
     fn live(&self, cs: CsId) -> Liveness {
         let live = self.registry.repair_liveness(cs, self.now, self.offline_after);
@@ -536,7 +541,7 @@ impl Repair {
 
     /// Replicas on a server for which there is no other place.
     pub fn without_place(&self, cs: CsId, state: &State) -> u64 {
-        state.chunks_on(cs, ChunkId(0)).filter(|chunk| self.homeless.contains(chunk.0)).count() as u64
+        state.count_on(cs, &self.homeless)
     }
 
     /// What to do now.
@@ -551,8 +556,11 @@ impl Repair {
         self.try_homeless(world);
         self.review_fills(world);
         let mut actions = Vec::new();
-        for _ in 0..LOOKS_PER_STEP {
-            let Some(chunk) = self.queue.next_look() else { break };
+        let mut looks = LOOKS_PER_STEP;
+        while looks > 0
+            && let Some(chunk) = self.queue.next_look()
+        {
+            looks = looks.saturating_sub(world.looks_for(chunk));
             if self.proposed.contains_key(&chunk) {
                 continue; // looked at again when the change is done
             }
@@ -717,10 +725,10 @@ impl Repair {
             self.last_source = Some(source);
             for (urgency, next) in self.queue.next_waiting(source, TRIES_PER_SOURCE.min(tries)) {
                 let priority = urgency.priority();
-                if !scheduler.may_send(source, priority) {
+                if tries == 0 || !scheduler.may_send(source, priority) {
                     break; // and none that is less urgent
                 }
-                tries -= 1;
+                tries = tries.saturating_sub(world.looks_for(next));
                 let is_changing = |chunk| self.proposed.contains_key(&chunk);
                 let may_go = self.queue.is_waiting(next) && !busy.holds_up(next, priority, world.state);
                 let turn = may_go.then(|| {
@@ -759,7 +767,10 @@ impl Repair {
             }
             self.scan_round.begin(world.state.chunk_count() as usize);
         }
-        let chunks = self.scan_round.go_on(SCAN_PER_STEP, |after| world.state.chunk_ids(after));
+        let weight = |chunk| world.state.weight_of(chunk);
+        let chunks = self
+            .scan_round
+            .go_on_within(&mut { SCAN_PER_STEP }, weight, |after| world.state.chunk_ids(after));
         for view in chunks.into_iter().filter_map(|chunk| world.state.chunk(chunk)) {
             self.rebalancer.note(&view, world);
             let is_known = self.queue.contains(view.chunk)
@@ -783,8 +794,8 @@ impl Repair {
             let is_away = |(cs, _): &(CsId, Round)| world.live(*cs) != Liveness::Active;
             let next = self.news.iter().position(is_away).unwrap_or(0);
             let Some((cs, mut round)) = self.news.remove(next) else { return };
-            let chunks = round.go_on(most, |after| world.state.chunks_on(cs, after));
-            most -= chunks.len();
+            let weight = |chunk| world.state.weight_of(chunk);
+            let chunks = round.go_on_within(&mut most, weight, |after| world.state.chunks_on(cs, after));
             for view in chunks.into_iter().filter_map(|chunk| world.state.chunk(chunk)) {
                 if world.wants(&view) {
                     self.look(&view, world);
@@ -799,7 +810,11 @@ impl Repair {
     /// Retries chunks without a place: there may be one now, or none is needed any more.
     fn try_homeless(&mut self, world: &World<'_>) {
         let behind = |after: ChunkId| chunks_behind(&self.homeless, after);
-        for chunk in self.homeless_round.go_on(HOMELESS_PER_STEP, behind) {
+        for chunk in self.homeless_round.go_on_within(
+            &mut { HOMELESS_PER_STEP },
+            |chunk| world.looks_for(chunk),
+            behind,
+        ) {
             match world.state.chunk(chunk) {
                 Some(view) => self.look(&view, world),
                 None => self.forget(chunk),

@@ -49,6 +49,13 @@ impl Master {
         if !self.limits.measure(&request, cx.state, cx.now()) {
             return self.await_tick(asker, request, deadline, cx);
         }
+        // A truncation that will be refused must not begin.
+        if matches!(request, MdsRequest::SetAttr { .. })
+            && !self.quorum.disks_are_full(cx)
+            && let Some(file) = self.truncations.advance(asker, &request, cx)
+        {
+            return self.waiting.park(asker, request, deadline, LONG_WORK, Some(file), cx);
+        }
         let needs_servers =
             matches!(&request, MdsRequest::Properties(set) if super::properties::sets_encoding(set));
         if needs_servers && self.registry.in_grace(cx.now()) && !deadline.is_over(cx.now()) {

@@ -84,7 +84,10 @@ impl DataEnds {
         }
         let mut questions: SortedMap<ConnId, Vec<ChunkId>> = SortedMap::new();
         for _ in 0..self.queue.len().min(LOOKS_PER_TICK) {
-            let Some(chunk) = self.queue.pop_front_if(|_| self.asked.len() < MAX_ASKED) else { break };
+            if self.asked.len() >= MAX_ASKED {
+                break;
+            }
+            let Some(chunk) = self.queue.pop_front() else { break };
             let up = self.wanted[&chunk].iter().filter_map(|cs| Some((*cs, reach(*cs, chunk)?)));
             match up.min_by_key(|(_, reach)| *reach == Reach::TooOld) {
                 Some((cs, Reach::On(conn))) => {

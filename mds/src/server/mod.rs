@@ -261,7 +261,7 @@ impl Server {
         {
             io.stop(Ok(()));
         }
-        self.state.advance_accounts();
+        self.state.advance_backlogs();
         self.clocks.tick(io.wall_ms(), now);
         // Before raft's tick, which may forget the servers it heard from: votes and hand-over depend on them.
         if let (Some(master), mut cx) = self.lend(io) {

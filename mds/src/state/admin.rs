@@ -10,7 +10,7 @@ use wire::attribute::Attribute;
 use wire::cs_api::ChunkReport;
 use wire::license::SignedLicense;
 use wire::mds_api::{Event, MdsReply, Setting, Severity, setting_number};
-use wire::{ChunkId, CsId, FileId, MdsId, Role, Status};
+use wire::{ChunkId, CsId, Feature, FileId, MdsId, Role, Status};
 
 pub fn no_such_mds(id: MdsId) -> String {
     format!("there is no MDS#{id}: 'pstorage stat' lists the metadata servers")
@@ -20,6 +20,8 @@ const MOST_EVENTS: usize = 20_000;
 /// How many files and chunks of files one command changes an attribute of: a few ms of work. Never change it: it
 /// decides what an entry of the log does, and servers with another number would come to another state.
 const MOST_AT_ONCE: usize = 1024;
+/// The deletions that are forgotten when their server is dropped. The master sees to the rest. Never change it either.
+const FORGOTTEN_AT_ONCE: usize = 16_384;
 
 fn parse_attribute(name: &str, value: &str) -> Result<Attribute, Refusal> {
     Attribute::parse(name, value).or_else(|why| refuse(Status::InvalidArgument, why))
@@ -186,6 +188,13 @@ impl State {
             match &inode.body {
                 Body::Directory { .. } if recursive => {
                     targets.extend(self.entries(at, "").map(|(_, file)| file))
+                }
+                Body::File { chunks, .. } if chunks.len() > self.data.had_in_sync.len() as u64 => {
+                    let is_its = |chunk: &ChunkId| {
+                        self.data.chunks.get(*chunk).and_then(|record| chunks.get(record.index))
+                            == Some(*chunk)
+                    };
+                    changed.extend(self.data.had_in_sync.keys().copied().filter(is_its));
                 }
                 Body::File { chunks, .. } => {
                     let lacks_some = |chunk: &ChunkId| self.data.had_in_sync.contains_key(chunk);
@@ -382,8 +391,12 @@ impl State {
             };
             return Refusal { status: Status::InvalidArgument, detail }.into();
         }
-        let bases =
-            if force { self.bases_that_need(cs, &|_| true).len() as u64 } else { self.fragment_count(cs) };
+        let is_needed = |fragment: &ChunkId| self.is_needed(cs, *fragment, &|_| true);
+        let bases = if force {
+            self.fragments_on(cs).filter(is_needed).count() as u64
+        } else {
+            self.fragment_count(cs)
+        };
         if bases > 0 {
             let detail = format!(
                 "CS#{cs} holds needed fragments of {}; nothing was dropped",
@@ -402,7 +415,8 @@ impl State {
             let action = super::SetAction::Remove { cs, force: true };
             self.change_set(&super::SetChange { chunk, epoch: view.epoch, action }, effects);
         }
-        let deletes: Vec<ChunkId> = self.pending_deletes(cs).collect();
+        let most = if self.level().has(Feature::SteppedDeletions) { FORGOTTEN_AT_ONCE } else { usize::MAX };
+        let deletes: Vec<ChunkId> = self.pending_deletes(cs).take(most).collect();
         deletes.into_iter().for_each(|chunk| {
             self.data.pending_deletes.remove(&(cs, chunk));
         });

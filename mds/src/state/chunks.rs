@@ -400,6 +400,11 @@ impl State {
         self.on_cs.get(&cs).is_some_and(|chunks| chunks.contains(chunk.0))
     }
 
+    /// How many of these chunks have a replica on the server.
+    pub fn count_on(&self, cs: CsId, chunks: &RoaringTreemap) -> u64 {
+        self.on_cs.get(&cs).map_or(0, |there| there.intersection_len(chunks))
+    }
+
     /// With the fragments of coded chunks.
     pub fn replica_count(&self, cs: CsId) -> u64 {
         self.on_cs.get(&cs).map_or(0, RoaringTreemap::len) + self.fragment_count(cs)
@@ -497,7 +502,7 @@ impl State {
         from.take_while(move |((of, _), _)| *of == chunk).map(|((_, first), count)| (*first, *count))
     }
 
-    fn runs_of(&self, file: FileId) -> Option<&Runs> {
+    pub(super) fn runs_of(&self, file: FileId) -> Option<&Runs> {
         match &self.data.inodes.get(file)?.body {
             Body::File { chunks, .. } => Some(chunks),
             _ => None,

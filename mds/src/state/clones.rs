@@ -8,30 +8,44 @@
 use super::State;
 use super::answer::{Effect, Refusal, refuse, refuse_name};
 use super::data::{Body, ChunkRecord, Extras, Fork, Inode, Replicas};
+use super::runs::Runs;
 use shards::sorted::SortedSet;
 use wire::mds_api::{ClientNote, LeaseMode, MdsReply, ReleasedLease};
 use wire::{ChunkId, ClientId, CsId, Epoch, Feature, FileId, ROOT, Role, Sequence, Status, shard_of};
 
 /// Ids tried to find one that belongs to the right shards.
 const MOST_IDS: u64 = 1_000_000;
+const SHARERS_PER_LOOK: usize = 8;
 
 impl State {
     /// Files that share the chunk, besides its own.
     pub(super) fn sharers(&self, chunk: ChunkId) -> impl Iterator<Item = FileId> + '_ {
-        // Called whenever a chunk is looked at, and most clusters have no clones.
-        let some = Some(&self.data.sharers).filter(|sharers| !sharers.is_empty());
-        let from = some.into_iter().flat_map(move |sharers| sharers.range((chunk, FileId(0))..));
-        from.take_while(move |(of, _)| *of == chunk).map(|(_, file)| *file)
+        self.data.sharers.of(chunk, &self.data.chunks)
     }
 
     /// Whether several files share the chunk.
     pub fn is_shared(&self, chunk: ChunkId) -> bool {
-        self.sharers(chunk).next().is_some()
+        self.data.sharers.has_any(chunk, &self.data.chunks)
     }
 
     /// How often files share a chunk that is another file's own.
     pub fn sharer_count(&self) -> u64 {
-        self.data.sharers.len() as u64
+        self.data.sharers.len()
+    }
+
+    /// A look at this chunk costs as much as one at so many that are not shared: its policy is made of those of all its files.
+    pub fn weight_of(&self, chunk: ChunkId) -> usize {
+        1 + self.sharers(chunk).count() / SHARERS_PER_LOOK
+    }
+
+    /// The first of these chunks, until their weights reach the budget.
+    pub fn within_budget(&self, chunks: impl Iterator<Item = ChunkId>, mut budget: usize) -> Vec<ChunkId> {
+        let fits = |chunk: &ChunkId| {
+            let left = budget;
+            budget = budget.saturating_sub(self.weight_of(*chunk));
+            left > 0
+        };
+        chunks.take_while(fits).collect()
     }
 
     /// All files that share a chunk, its own first.
@@ -86,7 +100,7 @@ impl State {
         effects.extend(
             settled.map(|l| Effect::TellClient { client: l.client, note: ClientNote::GoOn { file } }),
         );
-        let all: Vec<ChunkId> = chunks.chunks().collect();
+        let chunks = chunks.clone();
         let xattrs = original.extras.as_ref().map(|extras| extras.xattrs.clone()).unwrap_or_default();
         let extras = (!xattrs.is_empty()).then(|| Box::new(Extras { xattrs, ..Extras::default() }));
         let clone = Inode {
@@ -103,15 +117,33 @@ impl State {
         self.data.inodes.insert(id, clone);
         self.index_mark(id);
         self.enter(parent, name, Some(id), false, now);
-        self.share_with(id, all);
+        self.share_with_copy(file, id, &chunks);
         Ok(MdsReply::Attr(self.attr(id)?))
     }
 
-    /// A live file has gained chunks of other files.
+    /// A file has gained chunks of other files.
     pub(super) fn share_with(&mut self, file: FileId, chunks: impl IntoIterator<Item = ChunkId>) {
-        for chunk in chunks {
-            self.data.sharers.insert((chunk, file));
+        self.add_sharers(chunks.into_iter().map(|chunk| (chunk, file)));
+    }
+
+    fn add_sharers(&mut self, rows: impl IntoIterator<Item = (ChunkId, FileId)>) {
+        for (chunk, file) in rows {
+            self.data.sharers.extend([(chunk, file)]);
             self.data.chunks.touch(chunk); // A snapshot may have been charged for it.
+        }
+    }
+
+    /// A new file has these chunks of another one.
+    pub(super) fn share_with_copy(&mut self, source: FileId, copy: FileId, chunks: &Runs) {
+        // A recovery gives chunks other files and places, by which deferred rows are found.
+        if self.recovery().is_some() || !self.data.sharers.defer(source, copy, chunks) {
+            self.share_with(copy, chunks.chunks());
+        }
+    }
+
+    pub(super) fn enter_sharers(&mut self, most: u64) {
+        if let Some(rows) = self.data.sharers.take_deferred(most) {
+            self.add_sharers(rows);
         }
     }
 
@@ -148,12 +180,10 @@ impl State {
     /// the epoch grows. The primary hears of that from the first writer, as most chunks are never written to again.
     pub(super) fn leave_chunk(&mut self, file: FileId, chunk: ChunkId, effects: &mut Vec<Effect>) -> bool {
         let Some(heir) = self.sharers(chunk).next() else { return false };
-        let Some(record) = self.data.chunks.get_mut(chunk) else { return false };
-        let leaves = if record.file == file { heir } else { file };
-        if record.file == file {
-            record.file = heir;
-        }
-        self.data.sharers.remove(&(chunk, leaves));
+        let Some(own) = self.data.chunks.get(chunk).map(|record| record.file) else { return false };
+        let (stays, leaves) = if own == file { (heir, heir) } else { (own, file) };
+        self.data.sharers.remove((chunk, leaves), &self.data.chunks);
+        self.data.chunks.get_mut(chunk).expect("seen above").file = stays;
         if !self.is_shared(chunk) {
             self.cancel_forks_of(chunk, effects);
             if let Some(record) = self.data.chunks.get_mut(chunk).filter(|r| !r.replicas.is_waiting()) {

@@ -36,7 +36,7 @@ pub(super) struct Data {
     pub had_in_sync: CowMap<ChunkId, u8>,
     pub pending_deletes: CowSet<(CsId, ChunkId)>,
     /// Chunks that other files than their own share, at the same index (clones.rs).
-    pub sharers: CowSet<(ChunkId, FileId)>,
+    pub sharers: super::sharers::Sharers,
     /// Forks of such chunks that are being made, by their future ids.
     pub forks: CowMap<ChunkId, Fork>,
     pub families: super::families::Families,

@@ -59,11 +59,11 @@ wire::variant_levels! {
         L5: Begin;
         L7: BeginForTenant, BeginRollback;
     }
-    TenantOp { L7: Clone, Rename, SetProperty; }
+    TenantOp { L7: Clone, Rename, SetProperty, ShareChunks; }
     LockOp { L4: Set { holding }, Drop; }
     MirrorOp { L4: Set, Stage, Discard; L7: Hold; }
     TrashOp { L4: Restore, Purge, Expire; }
-    CodingOp { L5: Chunk { step }, Sealed, Fragment { step }; }
+    CodingOp { L5: Chunk { step }, Sealed, Fragment { step }; L7: Lose; }
     ChunkStep { L5: Seal, Share, Measured, Thaw, Thawed, Confirm; }
     FragmentStep { L5: Move, Rebuilt, Found; }
 

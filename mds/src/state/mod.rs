@@ -14,12 +14,13 @@
 //! | `files`, `chunks`, `sessions`, `locks`, `clones`, `delegations`, `nodes`, `rights`, `level`, `admin` | what the commands do |
 //! | `coding` | the bases of coded chunks, and their fragments |
 //! | `redundancy` | the replicas and the encoding of a chunk that several files have |
+//! | `sharers` | which files share a chunk |
 //! | `families` | which chunks may share extents |
 //! | `posix`, `links`, `acl`, `immutable`, `ranges` | hard links, ACLs, `chattr +i`, ranges that files share |
 //! | `owners` | writer generations, and reservations for a handover |
 //! | `recovery` | the state after a disaster |
 //! | `marks`, `lost_found`, `salvage` | doubtful files, chunks without a file, and chunks that can't be read |
-//! | `reclaim` | large files that are being deleted |
+//! | `reclaim` | large files that are being deleted or truncated |
 //! | `trash` | removed files that are kept for a time |
 //! | `properties`, `quotas` | attributes that are inherited from above; what directories with a quota use |
 //! | `tenants` | what a confined node's commands keep of the administrator's attributes |
@@ -65,6 +66,7 @@ mod rights;
 mod runs;
 mod salvage;
 mod sessions;
+mod sharers;
 mod snapshot;
 mod stored;
 mod table;
@@ -120,6 +122,9 @@ pub const DEFAULT_POLICY: ReplicaPolicy =
 const LONGEST_PATH_BYTES: usize = 4096;
 /// Answers remembered for each session.
 const MOST_ANSWERS: usize = 512;
+/// Deferred sharers that are entered after each command, for which a writer may wait, and at each tick.
+const SHARERS_PER_COMMAND: u64 = 256;
+const SHARERS_PER_TICK: u64 = 16_384;
 
 /// Whether a CS is up, as far as the master knows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -199,8 +204,15 @@ impl State {
             }
             Command::Internal { time_ms, op } => self.internal(*time_ms, op, &mut effects),
         };
+        self.enter_sharers(SHARERS_PER_COMMAND);
         self.update_accounts();
         Outcome { reply, effects }
+    }
+
+    /// Works off some of what large commands have left. Every server calls it at each tick; it changes no answer of the log.
+    pub fn advance_backlogs(&mut self) {
+        self.enter_sharers(SHARERS_PER_TICK);
+        self.advance_accounts();
     }
 
     /// Runs a request once; a repetition gets the first answer.

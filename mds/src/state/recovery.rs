@@ -431,7 +431,7 @@ impl State {
             if let Ok(Body::File { chunks, .. }) = self.inode_mut(file).map(|inode| &mut inode.body) {
                 chunks.remove(index);
             }
-            self.data.sharers.remove(&(chunk, file));
+            self.data.sharers.remove((chunk, file), &self.data.chunks);
             self.note_change(file, changes);
         }
         self.forget_chunk(chunk);

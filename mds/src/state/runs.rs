@@ -1,6 +1,8 @@
 //! The chunks of a file, stored as runs: a file that grows gets chunks with consecutive ids.
 
+use super::stored::{As, Stored};
 use rkyv::{Archive, Deserialize, Serialize};
+use std::sync::Arc;
 use wire::ChunkId;
 
 /// Chunks `chunk`, `chunk` + 1, … at `first`, `first` + 1, … of a file.
@@ -32,8 +34,35 @@ pub enum Runs {
     #[default]
     None,
     One(Run),
+    /// A clone or snapshot shares the list until one of them changes.
+    Many(#[rkyv(with = As<StoredRuns>)] Arc<RunList>),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RunList {
     /// In order; runs that could be one are merged.
-    Many(Vec<Run>),
+    runs: Vec<Run>,
+    chunks: u64,
+}
+
+#[derive(Archive, Serialize, Deserialize)]
+pub struct StoredRuns(Vec<Run>);
+
+impl Stored for StoredRuns {
+    type Live = Arc<RunList>;
+    fn store(list: &Arc<RunList>) -> StoredRuns {
+        StoredRuns(list.runs.clone())
+    }
+    fn load(self) -> Arc<RunList> {
+        Arc::new(RunList { chunks: self.0.iter().map(|run| u64::from(run.count)).sum(), runs: self.0 })
+    }
+}
+
+/// Doubling the capacity would leave a quarter of the memory for runs unused.
+fn reserve(runs: &mut Vec<Run>, more: usize) {
+    if runs.len() + more > runs.capacity() {
+        runs.reserve_exact((runs.len() / 4).max(more));
+    }
 }
 
 impl Runs {
@@ -41,15 +70,24 @@ impl Runs {
         match self {
             Runs::None => &[],
             Runs::One(run) => std::slice::from_ref(run),
-            Runs::Many(runs) => runs,
+            Runs::Many(list) => &list.runs,
         }
     }
 
-    fn set(&mut self, runs: Vec<Run>) {
+    /// Changes the list in place. Afterwards it has this many chunks.
+    fn edit(&mut self, chunks: u64, change: impl FnOnce(&mut Vec<Run>)) {
+        let mut runs = match std::mem::take(self) {
+            Runs::Many(list) => Arc::unwrap_or_clone(list).runs,
+            few => few.all().to_vec(),
+        };
+        change(&mut runs);
+        if runs.len() < runs.capacity() / 2 {
+            runs.shrink_to_fit();
+        }
         *self = match runs[..] {
             [] => Runs::None,
             [run] => Runs::One(run),
-            _ => Runs::Many(runs),
+            _ => Runs::Many(Arc::new(RunList { runs, chunks })),
         };
     }
 
@@ -59,7 +97,11 @@ impl Runs {
     }
 
     pub fn len(&self) -> u64 {
-        self.all().iter().map(|run| u64::from(run.count)).sum()
+        match self {
+            Runs::None => 0,
+            Runs::One(run) => run.count.into(),
+            Runs::Many(list) => list.chunks,
+        }
     }
 
     /// The place of the first of the last `count` chunks.
@@ -82,7 +124,54 @@ impl Runs {
     }
 
     pub fn contains(&self, index: u32) -> bool {
-        self.all().get(self.at(index)).is_some_and(|run| run.first <= index)
+        self.get(index).is_some()
+    }
+
+    pub fn get(&self, index: u32) -> Option<ChunkId> {
+        self.all().get(self.at(index)).filter(|run| run.first <= index).map(|run| run.chunk_at(index))
+    }
+
+    /// The places at which two files differ, in order, each with the chunk of both.
+    pub fn differences<'a>(&'a self, other: &'a Runs) -> impl Iterator<Item = (u32, [Option<ChunkId>; 2])> {
+        let same = self.all().iter().zip(other.all()).take_while(|(ours, theirs)| ours == theirs).count();
+        let (mut rest, mut index) = ([&self.all()[same..], &other.all()[same..]], 0);
+        std::iter::from_fn(move || {
+            while let Ok(at) = u32::try_from(index) {
+                // The chunk there, and where its run or hole ends.
+                let [(ours, our_end), (theirs, their_end)] = rest.each_mut().map(|runs| {
+                    *runs = &runs[usize::from(runs.first().is_some_and(|run| run.end() <= index))..];
+                    match runs.first() {
+                        Some(run) if run.first <= at => (Some(run.chunk_at(at)), run.end()),
+                        next => (None, next.map_or(u64::MAX, |run| run.first.into())),
+                    }
+                });
+                if ours != theirs {
+                    index += 1;
+                    return Some((at, [ours, theirs]));
+                }
+                index = our_end.min(their_end);
+            }
+            None
+        })
+    }
+
+    /// Takes the chunks of another file at the places before `end`.
+    pub fn take_before(&mut self, end: u32, other: &Runs) {
+        let count = |runs: &[Run]| runs.iter().map(|run| u64::from(run.count)).sum::<u64>();
+        let (ours, theirs) = (self.at(end), other.at(end));
+        let straddling = |runs: &Runs, at: usize| runs.all().get(at).copied().filter(|run| run.first < end);
+        let head = straddling(other, theirs).map(|run| Run { count: end - run.first, ..run });
+        let tail = straddling(self, ours).map(|run| Run {
+            first: end,
+            count: (run.end() - u64::from(end)) as u32,
+            chunk: run.chunk_at(end),
+        });
+        let replaced = ours + usize::from(tail.is_some());
+        let new = [&other.all()[..theirs], head.as_slice(), tail.as_slice()];
+        let chunks = self.len() - count(&self.all()[..replaced]) + new.map(count).iter().sum::<u64>();
+        self.edit(chunks, |runs| {
+            runs.splice(..replaced, new[0].iter().copied().chain(head).chain(tail));
+        });
     }
 
     /// Chunks at `first` to `first + count - 1`.
@@ -106,17 +195,13 @@ impl Runs {
         match self {
             Runs::None => *self = Runs::One(new),
             Runs::One(run) if at == 1 && follows(run) => run.count += 1,
-            Runs::One(run) => *self = Runs::Many(if at == 0 { vec![new, *run] } else { vec![*run, new] }),
-            Runs::Many(runs) => match at.checked_sub(1).map(|before| &mut runs[before]) {
+            _ => self.edit(self.len() + 1, |runs| match at.checked_sub(1).map(|before| &mut runs[before]) {
                 Some(before) if follows(before) => before.count += 1,
                 _ => {
-                    // Doubling the capacity would leave a quarter of the memory for runs unused.
-                    if runs.len() == runs.capacity() {
-                        runs.reserve_exact((runs.len() / 4).max(1));
-                    }
+                    reserve(runs, 1);
                     runs.insert(at, new);
                 }
-            },
+            }),
         }
     }
 
@@ -133,18 +218,18 @@ impl Runs {
             chunk: ChunkId(old.chunk_at(index).0 + 1),
         };
         let parts = [before, Run { first: index, count: 1, chunk }, behind];
-        let mut runs: Vec<Run> = self.all()[..at].to_vec();
-        runs.extend(parts.into_iter().filter(|run| run.count > 0));
-        runs.extend_from_slice(&self.all()[at + 1..]);
-        runs.dedup_by(|next, run| {
-            let follows =
-                run.end() == u64::from(next.first) && run.chunk.0 + u64::from(run.count) == next.chunk.0;
-            if follows {
-                run.count += next.count;
-            }
-            follows
+        self.edit(self.len(), |runs| {
+            reserve(runs, 2);
+            runs.splice(at..=at, parts.into_iter().filter(|run| run.count > 0));
+            runs.dedup_by(|next, run| {
+                let follows =
+                    run.end() == u64::from(next.first) && run.chunk.0 + u64::from(run.count) == next.chunk.0;
+                if follows {
+                    run.count += next.count;
+                }
+                follows
+            });
         });
-        self.set(runs);
     }
 
     /// Makes a hole at `index`.
@@ -156,9 +241,9 @@ impl Runs {
             Run { count: index - old.first, ..old },
             Run { first: index.wrapping_add(1), count: behind, chunk: ChunkId(old.chunk_at(index).0 + 1) },
         ];
-        let mut runs = self.all().to_vec();
-        runs.splice(at..=at, parts.into_iter().filter(|run| run.count > 0));
-        self.set(runs);
+        self.edit(self.len() - 1, |runs| {
+            runs.splice(at..=at, parts.into_iter().filter(|run| run.count > 0));
+        });
     }
 
     /// Removes the chunks from `index` on.
@@ -169,12 +254,11 @@ impl Runs {
         if gone.is_empty() {
             return gone;
         }
-        let mut kept = self.all()[..at].to_vec();
         let cut = self.all()[at];
-        if cut.first < index {
-            kept.push(Run { count: index - cut.first, ..cut });
-        }
-        self.set(kept);
+        self.edit(self.len() - gone.len() as u64, |runs| {
+            runs.truncate(at);
+            runs.extend((cut.first < index).then(|| Run { count: index - cut.first, ..cut }));
+        });
         gone
     }
 }
@@ -192,6 +276,7 @@ mod tests {
         ) {
             let (mut runs, mut model, mut next) = (Runs::default(), BTreeMap::new(), 1);
             for (index, kind, count) in steps {
+                let (mut old, old_model) = (runs.clone(), model.clone());
                 if kind == 0 {
                     let gone: Vec<ChunkId> = model.split_off(&index).into_values().collect();
                     prop_assert_eq!(runs.split_off(index), gone);
@@ -212,6 +297,13 @@ mod tests {
                 prop_assert_eq!(runs.len(), model.len() as u64);
                 prop_assert_eq!(runs.is_empty(), model.is_empty());
                 prop_assert!(runs.chunks().eq(model.values().copied()));
+                let both = (0..100).map(|at| (at, [&old_model, &model].map(|model| model.get(&at).copied())));
+                prop_assert!(old.differences(&runs).eq(both.filter(|(_, [old, new])| old != new)));
+                let end = index + count / 2;
+                old.take_before(end, &runs);
+                let mixed = model.range(..end).chain(old_model.range(end..)).map(|(at, chunk)| (*at, *chunk));
+                prop_assert_eq!(old.len(), mixed.clone().count() as u64);
+                prop_assert!(old.range(0, 100).eq(mixed));
                 for first in [0, index, index + 1, 70] {
                     let held: Vec<_> = model.range(first..first + count).map(|(i, c)| (*i, *c)).collect();
                     prop_assert_eq!(runs.range(first, count).collect::<Vec<_>>(), held);

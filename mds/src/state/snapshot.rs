@@ -116,7 +116,7 @@ impl StateWriter {
             below_minimum_since,
             had_in_sync,
             pending_deletes,
-            sharers,
+            mut sharers,
             forks,
             families,
             gone,
@@ -212,7 +212,8 @@ impl StateWriter {
             of_set(reclaiming, Block::Reclaiming),
             of_rollback(frozen.merge),
             of_map(abandoned, ROWS, |chunk, record| (*chunk, record.clone()), Block::Abandoned),
-            of_set(sharers, Block::Sharers),
+            of_set(sharers.rows(), Block::Sharers),
+            Box::new(move || sharers.take_deferred(ROWS as u64).map(Block::Sharers)),
             of_map(forks, ROWS, |to, fork| (*to, fork.clone()), Block::Forks),
             of_map(families.members, ROWS, |chunk, member| (*chunk, *member), Block::Families),
             if families.listed_from.0 == 0 {
@@ -481,8 +482,11 @@ impl State {
 
     /// A hash over everything, for comparing servers at the same applied index.
     pub fn digest(&self) -> u64 {
+        let mut data = self.data.clone();
+        let deferred = data.sharers.take_deferred(u64::MAX);
+        data.sharers.extend(deferred.into_iter().flatten());
         // FNV-1a: enough to tell states apart, and the same everywhere.
-        self.snapshot()
+        StateWriter::new(data)
             .flatten()
             .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
     }

@@ -7,9 +7,9 @@ use super::answer::{Effect, Refusal, Reply, refuse};
 use super::{Op, SetProperty, State};
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::attribute::Attribute;
-use wire::mds_api::{FileKind, MdsReply, ReplicaPolicy};
+use wire::mds_api::{FileKind, MdsReply, PosixChange, ReplicaPolicy};
 use wire::property::{self, BANDWIDTH_BURST, BANDWIDTH_LIMIT, ENCODING, IOPS_BURST, IOPS_LIMIT, TRASH};
-use wire::{ClientId, FileId, Status};
+use wire::{ClientId, FileId, LeaseId, Status};
 
 /// Each limit with its burst.
 const RATES: [(&str, &str); 2] = [(IOPS_LIMIT, IOPS_BURST), (BANDWIDTH_LIMIT, BANDWIDTH_BURST)];
@@ -22,6 +22,18 @@ pub enum TenantOp {
     Rename { from_parent: FileId, from_name: String, to_parent: FileId, to_name: String },
     /// Refused where the administrator has set this property.
     SetProperty(SetProperty),
+    /// What `cp` does. A file that takes over the beginning of another one gets the limits that were set on that.
+    ShareChunks(Box<SharedCopy>),
+}
+
+/// A [`PosixChange::ShareChunks`] from offset 0.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct SharedCopy {
+    pub from: FileId,
+    pub to: FileId,
+    pub lease: LeaseId,
+    pub size_bytes: u64,
+    pub end: u64,
 }
 
 impl TenantOp {
@@ -41,6 +53,12 @@ impl TenantOp {
                 })
             }
             Op::SetProperty(set) => Some(TenantOp::SetProperty((**set).clone())),
+            Op::Posix(change) => match **change {
+                PosixChange::ShareChunks { from, to, lease, size_bytes, offset: 0, end } => {
+                    Some(TenantOp::ShareChunks(Box::new(SharedCopy { from, to, lease, size_bytes, end })))
+                }
+                _ => None,
+            },
             _ => None,
         }
     }
@@ -117,6 +135,22 @@ impl State {
                     if policy.is_some_and(|policy| self.replace_policy(file, policy, effects)) {
                         effects.push(Effect::PolicyChanged);
                     }
+                }
+                Ok(reply)
+            }
+            TenantOp::ShareChunks(copy) => {
+                let SharedCopy { from, to, lease, size_bytes, end } = *copy;
+                let change = PosixChange::ShareChunks { from, to, lease, size_bytes, offset: 0, end };
+                let reply = run(self, Op::Posix(Box::new(change)));
+                let source = self.placed_like(from);
+                let mut rates = self.restraints_of(source).rates;
+                // A directory's limit stays behind, as it does when `cp` reads and writes.
+                for (rate, (limit, _)) in rates.iter_mut().zip(RATES) {
+                    rate.0 = self.own_property(source, limit).map_or(0, |_| rate.0);
+                }
+                let is_done = !matches!(reply, MdsReply::Failed { .. });
+                if is_done && self.impose(to, Restraints { rates, own_encoding: None }) {
+                    effects.push(Effect::LimitsChanged { below: to });
                 }
                 Ok(reply)
             }

@@ -2,6 +2,7 @@
 
 mod frozen;
 mod golden;
+mod large;
 mod locks;
 mod mirrors;
 mod owners;

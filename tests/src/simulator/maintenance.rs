@@ -5,11 +5,14 @@ use super::hosts::quiet;
 use super::plan::{Fault, Place, Shape, What};
 use super::workload::CHUNK_BYTES;
 use client::{Call, WriteHow};
+use mds::state::State;
 use shards::Buf;
 use shards::sim::{CrashKind, Rng};
 use std::time::Duration;
-use wire::Feature;
-use wire::mds_api::{CsStatus, HostMaintenance, MaintenanceRequest, MdsReply, MdsRequest};
+use wire::mds_api::{
+    AttrChange, CsStatus, HostMaintenance, LeaseMode, MaintenanceRequest, MdsReply, MdsRequest,
+};
+use wire::{ClientId, Feature, FileId};
 
 /// One of so many plans has a maintenance.
 const PLANS: u64 = 5;
@@ -111,5 +114,79 @@ pub fn host_is_in_maintenance(seed: u64) -> Result<(), String> {
     match servers(&mut cluster)? {
         after if after == before => cluster.replicas_are_equal(),
         after => Err(format!("replicas were rebuilt during a maintenance: {before:?} have become {after:?}")),
+    }
+}
+
+/// The checks of `maintenance` and `rm-cs -f` on a server with more chunks than a tick has time for, and its removal. Then
+/// the file with these chunks is truncated.
+pub fn large_server_is_dropped(seed: u64) -> Result<(), String> {
+    const CHUNKS: u64 = 8401;
+    let mut cluster = super::mds_disks::at_rest_with(seed)?.0;
+    let (file, cs, client) = (cluster.workload().files[0], cluster.cs[0].id, ClientId(0));
+    let writer =
+        cluster.newest_state().and_then(|state| state.leases_of_file(file).first().map(|l| (l.client, l.id)));
+    let (writer, lease) = writer.ok_or("the file is not open")?;
+    for first in (1..CHUNKS as u32).step_by(400) {
+        cluster.ask(MdsRequest::Allocate { client: writer, file, lease, first, count: 400 })?;
+        cluster.run_for(Duration::from_millis(200))?;
+    }
+    cluster.admin("reserve", |done| Call::Reserve { file, offset: 0, len: CHUNKS * CHUNK_BYTES, done })?;
+    cluster.admin("close", |done| Call::Close { file, mode: LeaseMode::Write, done })?;
+    cluster.run_for(Duration::from_millis(300))?;
+    // Shared chunks take longer to check.
+    cluster.ask(MdsRequest::Clone { client, file, parent: wire::ROOT, name: "large".into() })?;
+    cluster.crash(Place::Cs(1), CrashKind::Process);
+    cluster.run_for(Duration::from_millis(100))?;
+    match cluster.ask(start(0, Duration::from_secs(60))) {
+        Err(why) if why.contains(&format!("{CHUNKS} chunks would have too few replicas")) => {}
+        other => return Err(format!("a maintenance beside a server that is down: {other:?}")),
+    }
+    cluster.start(Place::Cs(1));
+    cluster.until("the server to return", Duration::from_secs(30), |stat| {
+        stat.cs.iter().all(|cs| cs.status == CsStatus::Active)
+    })?;
+    cluster.run_for(Duration::from_secs(2))?;
+    cluster.remove_cs(0, true);
+    let (until, mut counts) = (cluster.world.now().after(Duration::from_secs(20)), vec![CHUNKS]);
+    while cluster.newest_state().is_none_or(|state| state.cs(cs).is_some_and(|record| !record.dropped)) {
+        let count = cluster.newest_state().map(|state| state.replica_count(cs));
+        if count.is_some_and(|count| Some(&count) != counts.last()) {
+            counts.extend(count);
+            if seed.is_multiple_of(2) && counts.len() == 2 {
+                cluster.restart_master()?;
+            }
+        }
+        if cluster.world.now() > until {
+            return Err(format!("the server is not dropped: it has had {counts:?} replicas"));
+        }
+        cluster.step()?;
+    }
+    let has_others = |state: &State| state.all_chunks().all(|view| view.in_sync().count() == 2);
+    if counts.len() < 2 || !cluster.newest_state().is_some_and(has_others) {
+        return Err(format!("the server was dropped in one entry, or other replicas with it: {counts:?}"));
+    }
+    large_file_is_truncated(&mut cluster, file, seed.is_multiple_of(2))
+}
+
+fn large_file_is_truncated(cluster: &mut Cluster, file: FileId, changes_master: bool) -> Result<(), String> {
+    cluster.admin("open", |done| Call::Open { file, mode: LeaseMode::Write, done })?;
+    let change = AttrChange { size_bytes: Some(CHUNK_BYTES), ..AttrChange::default() };
+    cluster.order("truncate", MdsRequest::SetAttr { client: ClientId(0), file, change });
+    let (until, mut counts) = (cluster.world.now().after(Duration::from_secs(20)), Vec::new());
+    while counts.last() != Some(&1) && cluster.world.now() < until {
+        let count = cluster.newest_state().map(|state| state.chunk_count_of(file));
+        if count.is_some_and(|count| counts.last().is_none_or(|last| count < *last)) {
+            counts.extend(count);
+            if changes_master && counts.len() == 2 {
+                cluster.restart_master()?;
+            }
+        }
+        cluster.step()?;
+    }
+    match counts[..] {
+        [_, _, .., 1] => Ok(()),
+        _ => {
+            Err(format!("the truncation was one entry, or has not ended: the file has had {counts:?} chunks"))
+        }
     }
 }

@@ -38,6 +38,7 @@ mod license;
 mod limits;
 mod local_cluster;
 mod log_writes;
+mod long_operations;
 mod marks;
 mod mds_disk;
 mod membership;

@@ -140,8 +140,8 @@ impl Converter {
         let is_used = self.scanned > ChunkId(0)
             || state.has_links()
             || state.files_with_property(ENCODING).next().is_some();
-        let chunks: Vec<ChunkId> =
-            state.chunk_ids(self.scanned).take(if is_used { SCAN_PER_TICK } else { 0 }).collect();
+        let chunks =
+            state.within_budget(state.chunk_ids(self.scanned), if is_used { SCAN_PER_TICK } else { 0 });
         let mut surveys: SortedMap<ConnId, Vec<ChunkId>> = SortedMap::new();
         for &chunk in &chunks {
             let link = state.base_link(chunk);
@@ -158,7 +158,8 @@ impl Converter {
         for (conn, chunks) in surveys {
             cx.command_cs(conn, &CsCommand::Coding(Box::new(CodingCommand::Survey(chunks))));
         }
-        self.scanned = chunks.get(SCAN_PER_TICK - 1).copied().unwrap_or_default();
+        let has_next = |last: &ChunkId| state.chunk_ids(*last).next().is_some();
+        self.scanned = chunks.last().copied().filter(has_next).unwrap_or_default();
         if self.scanned == ChunkId(0) {
             let idle = Duration::from_secs(state.config_number(config::ENCODE_AFTER_S));
             self.scan_at = now.after(if is_used {
@@ -234,7 +235,7 @@ impl Converter {
     ) {
         let later = self.todo.range(self.looked_at..).filter(|chunk| **chunk != self.looked_at);
         let earlier = self.todo.iter().take_while(|chunk| **chunk <= self.looked_at);
-        for chunk in later.chain(earlier).take(LOOKS_PER_TICK).copied().collect::<Vec<_>>() {
+        for chunk in cx.state.within_budget(later.chain(earlier).copied(), LOOKS_PER_TICK) {
             self.looked_at = chunk;
             if !jobs.is_busy(chunk) && self.look(chunk, world, jobs, scheduler, cx) == Outlook::Done {
                 self.todo.remove(&chunk);

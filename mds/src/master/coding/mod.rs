@@ -16,6 +16,7 @@ mod jobs;
 pub mod needs;
 pub mod requests;
 
+use super::dependence::Dependence;
 use super::placement::{self, CsView, Pool};
 use super::registry::CsRegistry;
 use super::scheduler::Scheduler;
@@ -115,25 +116,25 @@ pub fn check_encoding(file: FileId, value: &str, servers: Servers<'_>) -> Result
 }
 
 /// Refuses the removal of a server whose fragments are needed, or have nowhere to go.
-pub fn check_removal(cs: CsId, force: bool, servers: Servers<'_>) -> Result<(), Refusal> {
-    let state = servers.state;
-    let example =
-        |base| state.users_of(base).next().and_then(|chunk| state.chunk(chunk)).expect("a base has a chunk");
-    let needing = state.bases_that_need(cs, &|fragment| is_up(servers, fragment.cs) && !fragment.is_damaged);
-    if let Some(first) = needing.first().filter(|_| force || !is_up(servers, cs)) {
+pub fn check_removal(
+    cs: CsId,
+    force: bool,
+    dependence: &Dependence,
+    servers: Servers<'_>,
+) -> Result<(), Refusal> {
+    let needing = dependence.needed_bases;
+    if let Some(example) = needing.example.filter(|_| force || !is_up(servers, cs)) {
         let detail = format!(
             "without CS#{cs}, too few fragments are left of {} (one is in {}): that data would be lost. Start the chunk \
              servers that are down, and remove this one without -f; or see 'pstorage salvage /'",
-            plural(needing.len(), "coded chunk"),
-            state.path_of(example(*first).file)
+            plural(needing.count, "coded chunk"),
+            servers.state.path_of(example)
         );
         return Err(Refusal { status: Status::InvalidArgument, detail });
     }
     let others: Vec<CsView> = servers.candidates().into_iter().filter(|view| view.cs != cs).collect();
-    let held = state.fragments_on(cs).filter(|_| !force).filter_map(|fragment| state.base_with(fragment));
-    let needs: SortedMap<_, _> =
-        held.map(|(base, record, _)| ((record.encoding(), example(base).policy.domain), ())).collect();
-    match needs.keys().find_map(|(encoding, domain)| lack_of_domains(*encoding, *domain, &others)) {
+    let mut needs = dependence.encodings.iter().filter(|_| !force);
+    match needs.find_map(|(encoding, domain)| lack_of_domains(*encoding, *domain, &others)) {
         Some(why) => {
             let detail = format!(
                 "CS#{cs} holds fragments of coded chunks, {why} without it: add a chunk server, or set encoding=none (-f \

@@ -2,38 +2,61 @@
 
 use super::{candidates, is_up};
 use crate::master::servers::Servers;
-use crate::state::Fragment;
+use crate::state::{Fragment, NO_SERVER, State};
+use shards::sorted::SortedSet;
 use wire::{ChunkId, CsId};
 
-/// The chunks whose bases can't be decoded while the servers of `host` and those in maintenance are down. A base counts
-/// only for the server of the host that has its first fragment there.
-pub fn unreadable_without<'a>(
-    cs: CsId,
-    host: &'a [CsId],
-    servers: Servers<'a>,
-) -> impl Iterator<Item = ChunkId> + 'a {
-    let state = servers.state;
-    let remains = move |fragment: &Fragment| {
-        !host.contains(&fragment.cs)
-            && !state.in_maintenance(fragment.cs)
-            && is_up(servers, fragment.cs)
-            && !fragment.is_damaged
-    };
-    let held = state.fragments_on(cs).filter_map(|fragment| state.base_with(fragment));
-    held.filter(move |(_, record, nth)| {
-        let first_here = record.fragments.iter().position(|fragment| host.contains(&fragment.cs));
-        first_here == Some(*nth) && record.fragments[*nth].cs == cs && record.spare(remains) < 0
-    })
-    .flat_map(|(base, ..)| state.users_of(base))
+/// The fragments of a server from which the number of those without a place is estimated.
+const SAMPLE: usize = 16_384;
+
+/// Judges many fragments at one moment.
+pub struct Needs<'a> {
+    state: &'a State,
+    down: SortedSet<CsId>,
+}
+
+impl<'a> Needs<'a> {
+    pub fn new(servers: Servers<'a>) -> Needs<'a> {
+        let all = servers.state.cs_list().map(|(cs, _)| cs).chain([NO_SERVER]);
+        Needs { state: servers.state, down: all.filter(|cs| !is_up(servers, *cs)).collect() }
+    }
+
+    fn is_readable(&self, fragment: &Fragment) -> bool {
+        !self.down.contains(&fragment.cs) && !fragment.is_damaged
+    }
+
+    /// Whether its base can't be decoded from the other servers that are up.
+    pub fn is_needed(&self, cs: CsId, fragment: ChunkId) -> bool {
+        self.state.is_needed(cs, fragment, &|other| self.is_readable(other))
+    }
+
+    /// The chunks of its base, if that can't be decoded while the servers of `host` and those in maintenance are down. A
+    /// base counts only for its first fragment on the host.
+    pub fn unreadable_without(
+        &self,
+        cs: CsId,
+        fragment: ChunkId,
+        host: &[CsId],
+    ) -> impl Iterator<Item = ChunkId> {
+        let remains = |other: &Fragment| {
+            !host.contains(&other.cs) && !self.state.in_maintenance(other.cs) && self.is_readable(other)
+        };
+        let unreadable = self.state.base_with(fragment).filter(|(_, record, nth)| {
+            let first_here = record.fragments.iter().position(|other| host.contains(&other.cs));
+            first_here == Some(*nth) && record.fragments[*nth].cs == cs && record.spare(remains) < 0
+        });
+        unreadable.into_iter().flat_map(|(base, ..)| self.state.users_of(base))
+    }
 }
 
 /// The fragments on a server that no other one can take, because each has a fragment of the same base or is unfit.
 pub fn without_place(cs: CsId, servers: Servers<'_>) -> u64 {
     let (state, candidates) = (servers.state, candidates(servers));
-    let held = state.fragments_on(cs).filter_map(|fragment| state.base_with(fragment));
+    let held = state.fragments_on(cs).take(SAMPLE).filter_map(|fragment| state.base_with(fragment));
     let stuck = held.filter(|(_, record, nth)| {
         let is_used = |other: CsId| record.fragments.iter().any(|fragment| fragment.cs == other);
         record.fragments[*nth].next.is_none() && candidates.iter().all(|view| is_used(view.cs))
     });
-    stuck.count() as u64
+    let count = state.fragment_count(cs);
+    stuck.count() as u64 * count / count.clamp(1, SAMPLE as u64)
 }

@@ -208,6 +208,8 @@ impl Moves {
         while self.settling.front().is_some_and(|(ended, _)| now.since(*ended) >= SETTLE) {
             self.settling.pop_front();
         }
+        // No event tells of a deletion.
+        self.running.retain(|chunk, _| launcher.world.state.has_chunk(*chunk));
         let mut batches: Vec<(u64, Batch)> = std::mem::take(&mut self.batches).into_iter().collect();
         batches.sort_by_key(|(_, batch)| batch.priority);
         for (number, batch) in batches {

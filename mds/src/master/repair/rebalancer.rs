@@ -8,7 +8,8 @@
 //! | [`Convergence`] | chunks onto copysets | rebalance |
 //! | [`Balance::balance`] | replicas from full servers to empty ones | rebalance |
 //!
-//! The last three plan only while all servers are in order and nothing is to be repaired or drained.
+//! The last two plan only while all servers are in order and nothing is to be repaired or drained. Spreading pauses only
+//! for repairs: a maintenance or a removal takes hours, in which all new clones would write to the same servers.
 
 use super::World;
 use super::balance::Balance;
@@ -17,7 +18,7 @@ use super::levels::{Cost, Levels, ReplicaSize};
 use super::moves::{Launcher, Moves, is_movable, keeps_policy};
 use super::planner::{Planner, has_set};
 use super::spread::Spread;
-use crate::master::placement::{CsView, Random};
+use crate::master::placement::{Availability, CsView, Random};
 use crate::master::scheduler::Priority;
 use crate::state::{ChunkView, Liveness, State};
 use shards::Timestamp;
@@ -104,7 +105,9 @@ impl Rebalancer {
             }
             return true;
         }
-        self.moves.frees(full.cs) || self.awaits_reports(view, full, world)
+        self.moves.frees(full.cs)
+            || awaits_refuge(view, full, cost, world)
+            || self.awaits_reports(view, full, world)
     }
 
     /// Whether the server that has refused a write may not have reported yet that it is full, and others have room.
@@ -137,12 +140,14 @@ impl Rebalancer {
         }
         planner.looks = looks;
         self.balance.shed(planner);
+        if !planner.launcher.scheduler.is_repairing() {
+            planner.looks = looks;
+            self.spread.watch(planner);
+            self.spread.plan(planner);
+        }
         if !is_calm || !world.servers.values().all(|view| is_in_order(view, world)) {
             return;
         }
-        planner.looks = looks;
-        self.spread.watch(planner);
-        self.spread.plan(planner);
         planner.looks = looks;
         self.convergence.plan(planner);
         planner.looks = looks;
@@ -173,13 +178,23 @@ fn refuge(
     random: Random,
 ) -> Option<CsId> {
     let rest = world.views(view.in_sync().filter(|cs| *cs != full.cs));
-    let fits = |to: &CsView| {
-        to.room_bytes() as f64 > cost.taken
-            && to.free_bytes as f64 > full.free_bytes as f64 + 2.0 * cost.taken
-            && accepts(to.cs)
-            && keeps_policy(view, full.cs, to, world)
-    };
+    let fits =
+        |to: &CsView| is_roomier(to, full, cost) && accepts(to.cs) && keeps_policy(view, full.cs, to, world);
     world.pool.replacement(&view.policy, view.policy.normal.into(), &rest, &fits, random)
+}
+
+fn is_roomier(to: &CsView, full: &CsView, cost: Cost) -> bool {
+    to.room_bytes() as f64 > cost.taken && to.free_bytes as f64 > full.free_bytes as f64 + 2.0 * cost.taken
+}
+
+/// Whether a server that is restarting, slow or in maintenance could take the chunk afterwards.
+fn awaits_refuge(view: &ChunkView, full: &CsView, cost: Cost, world: &World<'_>) -> bool {
+    let absent = world.pool.restricted().filter(|cs| world.pool.availability(*cs) != Availability::Gone);
+    world.views(absent).into_iter().any(|to| {
+        // A new master does not know the space of a server that is down.
+        let has_room = to.total_bytes == 0 || is_roomier(to, full, cost);
+        has_room && !to.leaving && keeps_policy(view, full.cs, to, world)
+    })
 }
 
 /// Moves a chunk off its fullest server, with its snapshots if there is room for them.

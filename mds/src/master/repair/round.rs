@@ -26,9 +26,25 @@ impl Round {
         most: usize,
         behind: impl Fn(ChunkId) -> I,
     ) -> Vec<ChunkId> {
-        let count = self.left.min(most);
-        let chunks: Vec<ChunkId> = behind(self.after).chain(behind(ChunkId(0))).take(count).collect();
-        self.left -= count;
+        self.go_on_within(&mut { most }, |_| 1, behind)
+    }
+
+    /// The same until their weights have used the budget up.
+    pub fn go_on_within<I: Iterator<Item = ChunkId>>(
+        &mut self,
+        budget: &mut usize,
+        weight: impl Fn(ChunkId) -> usize,
+        behind: impl Fn(ChunkId) -> I,
+    ) -> Vec<ChunkId> {
+        let (mut next, mut chunks) = (behind(self.after).chain(behind(ChunkId(0))), Vec::new());
+        while *budget > 0 && self.left > 0 {
+            let Some(chunk) = next.next() else {
+                self.left = 0;
+                break;
+            };
+            (*budget, self.left) = (budget.saturating_sub(weight(chunk)), self.left - 1);
+            chunks.push(chunk);
+        }
         self.after = chunks.last().copied().unwrap_or_default();
         chunks
     }

@@ -36,6 +36,11 @@ pub enum CodingOp {
         fragment: ChunkId,
         step: FragmentStep,
     },
+    /// A server that is to be dropped loses these fragments, except those that their bases can't do without. Level 7.
+    Lose {
+        cs: CsId,
+        fragments: Vec<ChunkId>,
+    },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -106,11 +111,12 @@ impl State {
 
     /// With those that are being rebuilt there, in order.
     pub fn fragments_on(&self, cs: CsId) -> impl DoubleEndedIterator<Item = ChunkId> {
-        self.data
-            .coded
-            .copies
-            .range((cs, ChunkId(0))..=(cs, ChunkId(u64::MAX)))
-            .map(|(_, fragment)| *fragment)
+        self.fragments_behind(cs, ChunkId(0))
+    }
+
+    pub fn fragments_behind(&self, cs: CsId, after: ChunkId) -> impl DoubleEndedIterator<Item = ChunkId> {
+        let copies = self.data.coded.copies.range((cs, ChunkId(after.0 + 1))..=(cs, ChunkId(u64::MAX)));
+        copies.map(|(_, fragment)| *fragment)
     }
 
     pub fn fragment_count(&self, cs: CsId) -> u64 {
@@ -170,6 +176,13 @@ impl State {
                 }
             }
             CodingOp::Fragment { fragment, step } => self.fragment_step(fragment, step, effects),
+            CodingOp::Lose { cs, ref fragments } => {
+                for &fragment in fragments {
+                    if self.has_fragment(cs, fragment) && !self.is_needed(cs, fragment, &|_| true) {
+                        self.lose_fragment(cs, fragment, effects);
+                    }
+                }
+            }
         }
     }
 
@@ -287,27 +300,29 @@ impl State {
         }
     }
 
-    /// The complete bases that could not be decoded from the fragments that count, without those on this server.
-    pub fn bases_that_need(&self, cs: CsId, counts: &dyn Fn(&Fragment) -> bool) -> Vec<ChunkId> {
-        let held = self.fragments_on(cs).filter_map(|fragment| self.base_with(fragment));
-        let is_needed = |(_, record, nth): &(ChunkId, &BaseRecord, usize)| {
+    /// Whether a complete base could not be decoded from the fragments that count, without this one on this server.
+    pub fn is_needed(&self, cs: CsId, fragment: ChunkId, counts: &dyn Fn(&Fragment) -> bool) -> bool {
+        self.base_with(fragment).is_some_and(|(_, record, nth)| {
             let is_other = |fragment: &Fragment| ![cs, NO_SERVER].contains(&fragment.cs) && counts(fragment);
-            record.sealed.is_some() && record.fragments[*nth].cs == cs && record.spare(is_other) < 0
-        };
-        held.filter(is_needed).map(|(base, ..)| base).collect()
+            record.sealed.is_some() && record.fragments[nth].cs == cs && record.spare(is_other) < 0
+        })
     }
 
     /// The server has left the cluster.
     pub(super) fn lose_fragments(&mut self, cs: CsId, effects: &mut Vec<Effect>) {
         for id in self.fragments_on(cs).collect::<Vec<ChunkId>>() {
-            let (base, record, nth) = self.base_with(id).expect("a copy belongs to a base");
-            let (mut record, old) = (record.clone(), record.fragments[nth]);
-            record.fragments[nth] = match old.cs == cs {
-                true => Fragment { cs: NO_SERVER, is_damaged: false, ..old },
-                false => Fragment { next: None, ..old },
-            };
-            self.put_base(base, Some(record), effects);
+            self.lose_fragment(cs, id, effects);
         }
+    }
+
+    fn lose_fragment(&mut self, cs: CsId, id: ChunkId, effects: &mut Vec<Effect>) {
+        let (base, record, nth) = self.base_with(id).expect("a copy belongs to a base");
+        let (mut record, old) = (record.clone(), record.fragments[nth]);
+        record.fragments[nth] = match old.cs == cs {
+            true => Fragment { cs: NO_SERVER, is_damaged: false, ..old },
+            false => Fragment { next: None, ..old },
+        };
+        self.put_base(base, Some(record), effects);
     }
 
     /// A copy of the metadata knows nothing of the bases that chunks have by now. No fragment is deleted for that.

@@ -157,7 +157,7 @@ impl State {
                     chunks.split_off(unused);
                 }
                 if !on(Sabotage::SnapshotSharesNothing) {
-                    self.data.sharers.extend(chunks.chunks().map(|chunk| (chunk, copy)));
+                    self.share_with_copy(file, copy, chunks);
                 }
                 taken.files += 1;
                 taken.size_bytes = taken.size_bytes.saturating_add(*size_bytes);
@@ -281,7 +281,6 @@ impl State {
         if is_directory {
             self.data.frozen.work.doomed.push(top);
         } else if !self.is_linked(top) {
-            // No rollback is reading these: one of a file has no steps.
             self.doom_snapshots_of(top);
         }
         self.enter(parent, name, None, is_directory, now);
@@ -306,7 +305,8 @@ impl State {
             && let Some(file) = self.data.frozen.work.doomed.last().copied()
         {
             // The walk may have yet to come to this tree, or read a snapshot of it.
-            if !self.is_frozen(file) && self.is_walking_tree() {
+            let is_read = self.being_rolled_back().is_some_and(|rollback| rollback.to == file);
+            if is_read || !self.is_frozen(file) && self.is_walking_tree() {
                 return;
             }
             budget -= 1;
@@ -343,5 +343,6 @@ impl State {
         while self.being_created().is_some() {
             self.step_snapshots(Stride::Full, (now_ms as i64).saturating_mul(1_000_000), &mut Vec::new());
         }
+        self.enter_sharers(u64::MAX);
     }
 }

@@ -1,4 +1,4 @@
-//! The walk of a rollback over a live tree and a frozen one. It can stop after any name, and be stored.
+//! The walk of a rollback over a live tree and a frozen one. It can stop after any name or chunk, and be stored.
 //!
 //! ```text
 //! Pairing ──▶ for each pair of inodes, from the top down: Removing ──▶ Adding ──▶ the inode is restored
@@ -150,6 +150,9 @@ impl Merge {
                     if self.add_next(state, effects) {
                         budget -= 1;
                         continue;
+                    }
+                    if state.restore_chunks(self.cursor.pair, budget, effects) {
+                        break;
                     }
                     let work = self.restore_pair(state, effects);
                     let Some(next) = self.pop() else { return Ok(Progress::Done) };

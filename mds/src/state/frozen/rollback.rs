@@ -172,6 +172,47 @@ impl State {
         file
     }
 
+    /// Restores so many chunks of a file if more differ, and returns whether it did. [`State::restore`] does the rest.
+    pub(super) fn restore_chunks(
+        &mut self,
+        (live, frozen): (FileId, FileId),
+        most: usize,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let (Some(old), Some(new)) = (self.runs_of(live), self.runs_of(frozen)) else { return false };
+        let (mut first, mut work) = (Vec::new(), 0);
+        let end = old.differences(new).find_map(|(index, chunks)| {
+            if work >= most {
+                return Some(index);
+            }
+            work += chunks[0].map_or(1, |chunk| self.deletion_weight(chunk));
+            first.push((index, chunks));
+            None
+        });
+        let Some(end) = end else { return false };
+        let new = new.clone();
+        if let Some(Inode { body: Body::File { chunks, .. }, .. }) = self.data.inodes.get_mut(live) {
+            chunks.take_before(end, &new);
+        }
+        let left = self.share_gained(live, first.into_iter());
+        self.give_up_chunks(live, &left, effects);
+        true
+    }
+
+    /// Shares the second chunk of each difference with the file. Returns the first ones.
+    fn share_gained(
+        &mut self,
+        file: FileId,
+        differences: impl Iterator<Item = (u32, [Option<ChunkId>; 2])>,
+    ) -> Vec<ChunkId> {
+        let mut left = Vec::new();
+        for (_, [old, new]) in differences {
+            self.share_with(file, new);
+            left.extend(old);
+        }
+        left
+    }
+
     /// Gives one inode the data and the attributes of a frozen one.
     pub(in crate::state) fn restore(
         &mut self,
@@ -196,8 +237,7 @@ impl State {
         if let (Body::File { chunks: old, .. }, Body::File { chunks: new, .. }) = (&before.body, &like.body)
             && (before.body != like.body || before.chunk_bytes != like.chunk_bytes)
         {
-            self.share_with(live, only_in(new, old));
-            left = only_in(old, new);
+            left = self.share_gained(live, old.differences(new));
             (inode.body, inode.chunk_bytes) = (like.body.clone(), like.chunk_bytes);
         }
         if inode != before {
@@ -215,11 +255,4 @@ impl State {
         self.index_mark(live);
         self.give_up_chunks(live, &left, effects);
     }
-}
-
-/// A chunk has the same index in all files that share it.
-fn only_in(these: &Runs, others: &Runs) -> Vec<ChunkId> {
-    let is_missing =
-        |(index, chunk): &(u32, ChunkId)| others.range(*index, 1).all(|(_, other)| other != *chunk);
-    these.range(0, u32::MAX).filter(is_missing).map(|(_, chunk)| chunk).collect()
 }

@@ -21,14 +21,39 @@ pub(super) struct Accounts {
 struct Account {
     /// False once its quota is gone. It stays while charges in the backlog name it, as the quota may come back.
     is_open: bool,
-    own: u64,
-    total: u64,
+    own: Sums,
+    total: Sums,
+}
+
+/// Bytes, or a change of them in two's complement.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Sums {
+    pub all: u64,
+    /// Without what only snapshots hold.
+    pub live: u64,
+}
+
+impl Sums {
+    fn add(&mut self, change: Sums) {
+        *self = Sums { all: self.all.wrapping_add(change.all), live: self.live.wrapping_add(change.live) };
+    }
+
+    fn negated(self) -> Sums {
+        Sums { all: self.all.wrapping_neg(), live: self.live.wrapping_neg() }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Charge {
     pub directory: FileId,
     pub bytes: u64,
+    pub is_live: bool,
+}
+
+impl Charge {
+    fn sums(self) -> Sums {
+        Sums { all: self.bytes, live: if self.is_live { self.bytes } else { 0 } }
+    }
 }
 
 impl Accounts {
@@ -41,7 +66,7 @@ impl Accounts {
     }
 
     /// `None` unless the directory has a quota.
-    pub fn total(&self, directory: FileId) -> Option<u64> {
+    pub fn total(&self, directory: FileId) -> Option<Sums> {
         self.accounts.get(&directory).filter(|account| account.is_open).map(|account| account.total)
     }
 
@@ -86,13 +111,13 @@ impl Accounts {
             None => self.charges.remove(file),
         };
         let has_moved = old.map(|old| old.directory) != new.map(|new| new.directory);
-        let [old_bytes, new_bytes] = [old, new].map(|charge| charge.map_or(0, |charge| charge.bytes));
-        self.releases += u64::from(old_bytes > if has_moved { 0 } else { new_bytes });
-        for (charge, change) in [(old, old_bytes.wrapping_neg()), (new, new_bytes)] {
-            if let Some(Charge { directory, .. }) = charge.filter(|_| change != 0)
+        let [old_sums, new_sums] = [old, new].map(|charge| charge.map(Charge::sums).unwrap_or_default());
+        self.releases += u64::from(old_sums.all > if has_moved { 0 } else { new_sums.all });
+        for (charge, change) in [(old, old_sums.negated()), (new, new_sums)] {
+            if let Some(Charge { directory, .. }) = charge.filter(|_| change.all != 0)
                 && let Some(account) = self.accounts.get_mut(&directory)
             {
-                account.own = account.own.wrapping_add(change);
+                account.own.add(change);
                 self.add_to_totals(directory, change, data);
             }
         }
@@ -109,19 +134,16 @@ impl Accounts {
         }
         if std::mem::take(&mut self.are_rearranged) {
             self.releases += 1;
-            let own: Vec<(FileId, u64)> =
+            let own: Vec<(FileId, Sums)> =
                 self.accounts.iter().map(|(at, account)| (*at, account.own)).collect();
-            self.accounts.values_mut().for_each(|account| account.total = 0);
+            self.accounts.values_mut().for_each(|account| account.total = Sums::default());
             own.into_iter().for_each(|(directory, bytes)| self.add_to_totals(directory, bytes, data));
         }
     }
 
-    /// `change` is in two's complement.
-    fn add_to_totals(&mut self, directory: FileId, change: u64, data: &Data) {
+    fn add_to_totals(&mut self, directory: FileId, change: Sums, data: &Data) {
         for above in upwards(data, directory) {
-            self.accounts
-                .entry(above)
-                .and_modify(|account| account.total = account.total.wrapping_add(change));
+            self.accounts.entry(above).and_modify(|account| account.total.add(change));
         }
     }
 

@@ -24,7 +24,7 @@ pub use walk::{Tree, TreeSize};
 
 use super::State;
 use super::data::{Body, Data, Inode};
-use accounts::{Accounts, Charge};
+use accounts::{Accounts, Charge, Sums};
 use shards::sabotage::{Sabotage, on};
 use snapshots::SnapshotUsage;
 use walk::Walk;
@@ -50,6 +50,8 @@ pub struct Quota {
     pub directory: FileId,
     pub quota_bytes: u64,
     pub used_bytes: u64,
+    /// The part that is not in snapshots alone.
+    pub live_bytes: u64,
 }
 
 /// What decides a file's charge.
@@ -83,9 +85,9 @@ impl State {
         let above =
             accounts.account_within(file).into_iter().flat_map(|nearest| self.counted_upwards(nearest));
         above.filter_map(|directory| {
-            let used_bytes = accounts.total(directory)?;
+            let Sums { all: used_bytes, live: live_bytes } = accounts.total(directory)?;
             let quota_bytes = self.own_property(directory, QUOTA)?.parse().ok()?;
-            Some(Quota { directory, quota_bytes, used_bytes })
+            Some(Quota { directory, quota_bytes, used_bytes, live_bytes })
         })
     }
 
@@ -139,8 +141,8 @@ impl State {
         self.charge(BACKLOG_PER_COMMAND);
     }
 
-    /// Works off some of the backlog. Every server calls it at each tick; it changes nothing that is replicated.
-    pub fn advance_accounts(&mut self) {
+    /// At each tick.
+    pub(super) fn advance_accounts(&mut self) {
         self.charge(BACKLOG_PER_TICK);
     }
 
@@ -191,7 +193,7 @@ impl State {
                 Some(parent) => accounts.account_within(parent)?,
                 None => accounts.charged_to(file).filter(|directory| accounts.total(*directory).is_some())?,
             };
-            Some(Charge { directory, bytes })
+            Some(Charge { directory, bytes, is_live: !self.is_frozen(file) })
         });
         if self.quotas.accounts.set_charge(file, new, &self.data) {
             self.quotas.files.descend(file);

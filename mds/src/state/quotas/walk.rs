@@ -8,6 +8,8 @@ use wire::FileId;
 
 /// Entries of a directory that are read at once.
 const PAGE: usize = 256;
+/// So many chunks take as long as a file.
+const CHUNKS_PER_FILE: usize = 8;
 
 #[derive(Clone, Default)]
 pub(super) struct Walk {
@@ -81,6 +83,8 @@ pub enum Tree {
     Moved(FileId),
     /// The files in it that have names. For a frozen one: what a live copy adds to that which snapshots count already.
     Contents(FileId),
+    /// The same with what snapshots count already.
+    Files(FileId),
 }
 
 /// The bytes in a [`Tree`]. It is an estimate if the tree changes while it is measured.
@@ -92,7 +96,7 @@ pub struct TreeSize {
 
 impl TreeSize {
     pub fn new(tree: Tree) -> TreeSize {
-        let (Tree::Moved(top) | Tree::Contents(top)) = tree;
+        let (Tree::Moved(top) | Tree::Contents(top) | Tree::Files(top)) = tree;
         TreeSize { tree, walk: Walk { files: vec![top], listings: Vec::new() }, bytes: 0 }
     }
 
@@ -106,19 +110,20 @@ impl TreeSize {
         while *budget > 0 {
             let Some(file) = self.walk.next(&state.data, is_moved) else { return Some(self.bytes) };
             *budget -= 1;
-            let total = state.quotas.accounts.total(file).filter(|_| is_moved);
+            let total = state.quotas.accounts.total(file).filter(|_| is_moved).map(|sums| sums.all);
             if total.is_none() {
                 self.walk.descend(file);
             }
-            let own = || match state.data.inodes.get(file).map(|inode| &inode.body) {
+            let own = match state.runs_of(file) {
                 _ if is_moved => state.charged_bytes(file).unwrap_or(0),
-                Some(Body::File { chunks, .. }) => state
-                    .footprint(file)
-                    .bytes()
-                    .saturating_sub(state.quotas.snapshots.charged_for(chunks.chunks())),
-                _ => 0,
+                Some(chunks) if matches!(self.tree, Tree::Contents(_)) && state.is_frozen(file) => {
+                    *budget = budget.saturating_sub(chunks.len() as usize / CHUNKS_PER_FILE);
+                    let charged = state.quotas.snapshots.charged_for(chunks.chunks());
+                    state.footprint(file).bytes().saturating_sub(charged)
+                }
+                _ => state.footprint(file).bytes(),
             };
-            self.bytes = self.bytes.saturating_add(total.unwrap_or_else(own));
+            self.bytes = self.bytes.saturating_add(total.unwrap_or(own));
         }
         None
     }

@@ -299,7 +299,8 @@ fn coding_ops() -> Vec<CodingOp> {
     let mut ops = of_chunks.map(|step| CodingOp::Chunk { chunk, epoch: Epoch(6), step }).to_vec();
     ops.extend([base_record().sealed, None].map(|sealed| CodingOp::Sealed { chunk, base, sealed }));
     ops.extend(of_fragments.map(|step| CodingOp::Fragment { fragment: base, step }));
-    covers!(&ops, CodingOp: Chunk | Sealed | Fragment);
+    ops.push(CodingOp::Lose { cs, fragments: vec![base, chunk] });
+    covers!(&ops, CodingOp: Chunk | Sealed | Fragment | Lose);
     ops
 }
 
@@ -433,7 +434,7 @@ fn state_at_level_1() -> State {
     data.below_minimum_since.insert(chunk, Epoch(8));
     data.had_in_sync.insert(chunk, 3);
     data.pending_deletes.insert((cs, chunk));
-    data.sharers.insert((chunk, file));
+    data.sharers.extend([(chunk, file)]);
     data.forks.insert(ChunkId(8), Fork { file, index: 9, from: chunk, asked: vec![cs], done: vec![(CsId(10), Sequence(11))] });
     data.gone.insert((chunk, 8), 9);
     data.revoking.insert(lease, file);

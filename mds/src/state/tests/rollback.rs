@@ -13,7 +13,7 @@ impl Bench {
         b
     }
 
-    fn begin_rollback(&mut self, path: &str, to: &str) -> Reply {
+    pub(super) fn begin_rollback(&mut self, path: &str, to: &str) -> Reply {
         let new = NewRollback::plain(self.at(path), self.at(to));
         self.ask(ME, Op::Frozen(Box::new(FrozenOp::BeginRollback(Box::new(new)))))
     }

@@ -2,9 +2,11 @@
 
 use super::frozen::{DONE, ME, id_of};
 use super::*;
+use crate::master::limits::LimitWatch;
 use crate::master::tenants::check;
+use crate::state::tenants::SharedCopy;
 use shards::sim::Rng;
-use wire::mds_api::{PosixChange, SnapshotId, SnapshotRequest};
+use wire::mds_api::{PosixChange, PosixRequest, SnapshotId, SnapshotRequest};
 use wire::property::{ENCODING, IOPS_BURST, IOPS_LIMIT, PropertyRequest, QUOTA, TRASH};
 use wire::schedule::SNAPSHOT_SCHEDULE;
 
@@ -16,6 +18,13 @@ pub(super) fn golden_ops() -> Vec<Op> {
         TenantOp::Clone { file, parent, name: name() },
         TenantOp::Rename { from_parent: file, from_name: name(), to_parent: parent, to_name: "b".into() },
         TenantOp::SetProperty(SetProperty { file, name: name(), value: Some("v".into()), recursive: true }),
+        TenantOp::ShareChunks(Box::new(SharedCopy {
+            from: file,
+            to: parent,
+            lease: LeaseId(6),
+            size_bytes: 7,
+            end: 8,
+        })),
     ];
     ops.map(|op| Op::Tenant(Box::new(op))).to_vec()
 }
@@ -24,6 +33,13 @@ impl Bench {
     /// Does with a tenant's request what the master does. Returns the status of a refusal.
     fn tenant(&mut self, request: MdsRequest) -> Option<Status> {
         if let Err(refusal) = check(&request, &self.state) {
+            return Some(refusal.status);
+        }
+        let admitted = match (&request, Op::from_request(&request)) {
+            (MdsRequest::Snapshot(request), _) => LimitWatch::default().admit_rollback(request, &self.state),
+            (_, op) => LimitWatch::default().admit(&op.unwrap().1, &self.state).map(drop),
+        };
+        if let Err(refusal) = admitted {
             return Some(refusal.status);
         }
         let op = match &request {
@@ -203,6 +219,62 @@ fn clones_replacements_and_rollbacks_keep_what_the_administrator_has_set() {
     b.remove_path("/t/disk");
     assert_eq!((b.tenant_rolls("/t", "/t@s"), b.tenant_clones("/t@s/disk", "/t/c")), (None, None));
     assert_eq!(["/t/disk", "/t/c"].map(|path| b.attributes(path).1), [2; 2]);
+}
+
+#[test]
+fn a_copy_that_shares_chunks_keeps_the_limit_of_its_file_but_not_of_its_directory() {
+    let mut b = with_tenant();
+    b.set_at("/t/disk", IOPS_LIMIT, "100");
+    b.tenant_takes("/t", "s");
+    b.make_directory("/t/slow");
+    b.set_at("/t/slow", IOPS_LIMIT, "50");
+    b.put_file("/t/slow/disk", 10 * BLOCK);
+    for (n, (path, limit)) in
+        [("/t/disk", 100), ("/t@s/disk", 100), ("/t/slow/disk", 0)].into_iter().enumerate()
+    {
+        let (to, lease) = created(b.create(b.at("/t"), &n.to_string(), FileKind::File));
+        let change = PosixChange::ShareChunks {
+            from: b.at(path),
+            to,
+            lease,
+            size_bytes: 0,
+            offset: 0,
+            end: 10 * BLOCK,
+        };
+        assert_eq!(b.tenant(MdsRequest::Posix(Box::new(PosixRequest { client: ME, change }))), None);
+        assert_eq!(b.attributes(&format!("/t/{n}")).2, limit, "{path}");
+    }
+}
+
+#[test]
+fn a_tenant_that_restores_and_overwrites_again_and_again_stays_within_twice_its_quota() {
+    for by_rollback in [false, true] {
+        let mut b = Bench::at_newest_level();
+        ["/t", "/t/vm"].into_iter().for_each(|path| b.make_directory(path));
+        b.put_file("/t/vm/disk", 10 * BLOCK);
+        b.set_at("/t", QUOTA, &(16 * BLOCK).to_string());
+        b.tenant_takes("/t/vm", "s");
+        let overwrite = |b: &mut Bench| {
+            let (lease, _) = b.open_to_write(b.at("/t/vm/disk"));
+            b.forked(1, b.only_fork(), Some(1));
+            b.release(ME, b.at("/t/vm/disk"), lease, None);
+        };
+        let restore = |b: &mut Bench| match by_rollback {
+            true => b.tenant_rolls("/t/vm", "/t/vm@s"),
+            false => b.tenant_clones("/t/vm@s/disk", "/t/vm/disk"),
+        };
+        overwrite(&mut b);
+        b.tenant_moves("/t/vm/disk", "/t/old");
+        assert_eq!((b.used("/t"), restore(&mut b)), (20, Some(Status::QuotaExceeded)));
+
+        // Above the quota it can still return to its snapshot, also if that has more.
+        b.remove_path("/t/old");
+        b.put_file("/t/vm/new", 7 * BLOCK);
+        if !by_rollback {
+            b.remove_path("/t/vm/new");
+        }
+        assert_eq!((restore(&mut b), b.used("/t")), (None, 10));
+    }
 }
 
 #[test]

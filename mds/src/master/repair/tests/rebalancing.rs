@@ -1,6 +1,7 @@
 //! Copysets, the clones of a template, full servers, and what goes first.
 
 use super::*;
+use crate::state::Maintenance;
 use wire::mds_api::ReleasedLease;
 use wire::{FeatureLevel, LeaseId, Sequence};
 
@@ -226,6 +227,61 @@ fn a_writer_is_told_to_wait_only_if_its_chunk_can_move() {
         b.turn();
         assert_eq!(b.state.chunk(view.chunk).unwrap().replicas.len(), 3 + usize::from(will_move));
     }
+}
+
+#[test]
+fn a_writer_waits_for_the_only_server_with_room_until_that_is_offline() {
+    let (mut b, cs) = Bench::of_today(4, 1);
+    b.replica_bytes = Some(GB);
+    b.file("disk", &vec![cs[..3].to_vec(); 100]);
+    b.file("other", &[vec![cs[3]]]);
+    cs.iter().for_each(|cs| b.connect(*cs));
+    b.disconnect(cs[3]);
+    let view = b.views().remove(50);
+    for (after, waits) in [(Duration::ZERO, true), (OFFLINE_AFTER, false)] {
+        b.now = b.now.after(after);
+        assert_eq!(b.with_world(|repair, world, random| repair.make_room(&view, world, random)), waits);
+    }
+}
+
+#[test]
+fn clones_spread_while_another_host_is_in_maintenance_and_a_server_is_drained() {
+    let (mut b, cs) = Bench::of_today(24, 1);
+    let template = b.template(1);
+    let others: Vec<CsId> = cs.into_iter().filter(|cs| b.state.replica_count(*cs) == 0).collect();
+    let host = Maintenance { host: "h".into(), cs: vec![others[0]], mds: Vec::new(), until_ms: 9 };
+    b.apply(Command::internal(1, Internal::StartMaintenance(Box::new(host))));
+    b.drain(others[1], true);
+    (0..200).for_each(|_| _ = b.guest(template));
+    b.settle();
+    assert!(b.most_replicas() <= 2 * 25, "{}", b.most_replicas());
+    assert_eq!(b.state.replica_count(others[0]) + b.state.replica_count(others[1]), 0);
+}
+
+#[test]
+fn a_move_ends_when_its_chunk_is_deleted() {
+    let (mut b, cs) = Bench::of_today(4, 1);
+    b.replica_bytes = Some(GB);
+    let file = b.file("disk", &vec![cs[..3].to_vec(); 40]);
+    b.fill_turns = 10_000;
+    b.run_until(200, |b| b.repair.stat(b.now).copying > 0);
+    b.close(file);
+    b.as_client(Op::Unlink { parent: ROOT, name: "disk".into(), directory: false });
+    b.fills.clear();
+    b.turn();
+    assert!((1..=40).all(|chunk| !b.repair.is_move(ChunkId(chunk))));
+}
+
+#[test]
+fn a_step_reads_fewer_chunks_the_more_files_share_them() {
+    let (mut b, _) = Bench::of_today(4, 1);
+    let template = b.template(16);
+    (0..4000).for_each(|n| _ = b.ask(Op::Clone { file: template, parent: ROOT, name: n.to_string() }));
+    b.repair = Repair::default();
+    b.turns(3);
+    assert!(!b.repair.scanned);
+    b.turns(3);
+    assert!(b.repair.scanned);
 }
 
 #[test]
