@@ -188,7 +188,7 @@ impl Site {
     }
 
     fn generation(&self, cs: u32) -> (GenerationHead, Vec<u8>) {
-        let [only] = self.servers[&CsId(cs)].generations().try_into().ok().expect("one generation");
+        let [only] = self.servers[&CsId(cs)].generations().try_into().expect("one generation");
         only
     }
 

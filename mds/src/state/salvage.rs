@@ -117,7 +117,7 @@ impl State {
         self.data.counters.next_lease += 1;
         for &file in &files {
             self.put_chunk(file, old.index, new);
-            self.data.sharers.remove(&(chunk, file));
+            self.data.sharers.remove((chunk, file), &self.data.chunks);
             if old_blocks > 0 || lost_blocks > 0 {
                 self.mark(file, doubt::SALVAGED, None);
             }

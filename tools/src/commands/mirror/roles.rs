@@ -62,7 +62,7 @@ pub struct Newest {
 pub fn went_back(source: &Mirror, newest: Newest) -> bool {
     let remembers = source.synced_ms == newest.created_ms
         || source.synced_ms > newest.created_ms && !newest.is_source_recovered;
-    !newest.is_at_source && !(source.has_synced && remembers)
+    !(newest.is_at_source || source.has_synced && remembers)
 }
 
 /// The errors continue a sentence that begins with the path.
