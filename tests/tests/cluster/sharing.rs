@@ -153,7 +153,10 @@ fn changes_tell_data_from_holes_and_follow_the_size() {
     assert_eq!(file.changes(Some(&old)).unwrap(), expected);
     let part = file.changes_in(Some(&old), EXTENT + 5..2 * EXTENT + 5).unwrap();
     assert_eq!(part, [hole(EXTENT + 5..2 * EXTENT), data(2 * EXTENT..2 * EXTENT + 5)]);
-    assert_eq!(library.exclusive_bytes(&old.map().unwrap().chunks).unwrap(), 3 * EXTENT);
+    // The forks that were cut off are deleted once the archive knows of that.
+    wait_until("the clone has its extents to itself", LONG, || {
+        library.exclusive_bytes(&old.map().unwrap().chunks).unwrap() == 3 * EXTENT
+    });
 
     // A file that is no relative, with chunks of another size.
     c.admin(&["set-attr", "/", "chunk-size=4M"]);

@@ -356,6 +356,8 @@ impl Run {
         self.promoted();
         assert_eq!(self.snapshots.len(), taken, "all snapshots have travelled");
         self.verify();
+        // The first round makes a copy of the demoted side.
+        self.mirror();
     }
 
     /// The copy is promoted without the changes since the last round, and then overwrites these at the first site.

@@ -34,6 +34,8 @@ const PIECE_BLOCKS: u32 = 256;
 /// Leases of files that were just closed, and the default of `mds.lease.timeout`, end within this time.
 const OBSTACLES_END: Duration = Duration::from_secs(12);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Of the copy of one chunk.
+const MAX_REPEATS: u32 = 5;
 
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -160,23 +162,36 @@ fn replace(
     chunk: &mut UnreadableChunk,
     waits_until: Instant,
 ) -> Outcome<Option<Losses>> {
+    let mut repeats = 0;
     loop {
         // Before the chunk is described: a writer that opens the file later has a newer lease than the copy's.
         let mut copy = session.create(link, chunk.policy)?;
-        let done =
-            match ask(link, SalvageRequest::Get { chunk: chunk.chunk }).map(|mut page| page.chunks.pop()) {
-                Ok(Some(now)) => {
-                    *chunk = now;
-                    chunk.obstacle.clone().map_or_else(|| replace_with(link, &mut copy, chunk), Err)
-                }
-                gone => gone.map(|_| None),
-            };
+        let done = describe(link, chunk).and_then(|is_unreadable| match &chunk.obstacle {
+            _ if !is_unreadable => Ok(None),
+            Some(obstacle) => Err(obstacle.clone()),
+            None => replace_with(link, &mut copy, chunk),
+        });
         copy.discard(link);
-        if done.is_ok() || chunk.obstacle.is_none() || Instant::now() >= waits_until {
+        if done.is_ok() {
             return done;
         }
-        std::thread::sleep(LOOK_EVERY);
+        if chunk.obstacle.is_some() && Instant::now() < waits_until {
+            std::thread::sleep(LOOK_EVERY);
+            continue;
+        }
+        // Repair changes the replica set of such a chunk, which voids a copy that is under way.
+        let epoch = chunk.epoch;
+        repeats += 1;
+        if repeats > MAX_REPEATS || describe(link, chunk)? && chunk.epoch == epoch {
+            return done;
+        }
     }
+}
+
+/// Updates `chunk`. Returns false if it needs no salvage any more.
+fn describe(link: &mut MdsLink, chunk: &mut UnreadableChunk) -> Outcome<bool> {
+    let now = ask(link, SalvageRequest::Get { chunk: chunk.chunk })?.chunks.pop();
+    Ok(now.map(|now| *chunk = now).is_some())
 }
 
 fn replace_with(link: &mut MdsLink, copy: &mut Copy, chunk: &UnreadableChunk) -> Outcome<Option<Losses>> {
