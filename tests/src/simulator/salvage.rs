@@ -14,8 +14,8 @@ use wire::mds_api::{LeaseMode, MarkRequest, MdsReply, MdsRequest, SalvageRequest
 use wire::{BLOCK_BYTES, FileId, ROOT};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
-/// The master takes so long to close the session of a silent chunk server.
-const SESSIONS_END: Duration = Duration::from_secs(6);
+/// The master closes the session of a silent chunk server, and then waits for `mds.lease.timeout`.
+const SESSIONS_END: Duration = Duration::from_secs(18);
 
 fn cluster_with_open_file(seed: u64) -> Result<(Cluster, FileId), String> {
     let options = Options::default();

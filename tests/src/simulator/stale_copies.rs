@@ -170,6 +170,9 @@ pub fn write_above_a_gap_is_forgotten(seed: u64) -> Result<(), String> {
 /// not its data.
 pub fn journal_loses_its_end(seed: u64) -> Result<(), String> {
     let (mut stage, bad) = one_chunk(seed)?;
+    // The next change of the disk has to be the checkpoint.
+    stage.cluster.configure("mds.archive.copies", 0)?;
+    stage.wait_ms(1000)?;
     stage.write(0..1, 2)?;
     stage.wait_ms(300)?;
     let disk = stage.disk(bad);
