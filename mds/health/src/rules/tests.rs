@@ -1,5 +1,6 @@
 use super::*;
 use crate::{Backup, Placed};
+use wire::archive::ArchiveStat;
 use wire::coding::Encoding;
 use wire::mds_api::{
     ChunkCounts, FailureDomain, FsStat, HealthSeverity, MdsInfo, ProgramRole, Release, ReplicaPolicy,
@@ -197,6 +198,17 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (FilesMarked, "degraded", "1 file are in doubt: /vm", |_, f| {
             (f.marked_files, f.marked_paths) = (1, vec!["/vm".into()])
         }),
+        (ArchiveLagging, "degraded", "lags by 9 seconds, and holds back the deletion of 2", |_, f| {
+            let idle = ArchiveStat { wanted_copies: 1, holders: vec![CsId(1)], ..Default::default() };
+            f.archive = Some(ArchiveStat { lag_ms: 9000, held_deletions: 2, ..idle })
+        }),
+        (ArchiveLagging, "degraded", "has 0 of 3 copies", |_, f| {
+            f.archive = Some(ArchiveStat { wanted_copies: 3, failing: vec![CsId(2)], ..Default::default() })
+        }),
+        (ClockSkew, "degraded", "CS#2 (host2) is", |_, f| {
+            f.skewed_clocks = vec![(ClockOwner::Cs(CsId(2)), -90_000)]
+        }),
+        (ClockSkew, "degraded", "was set forward", |_, f| f.clock_step_ms = Some(86_400_000)),
         (HostInMaintenance, "degraded", r"a\nb", |_, f| f.maintenance = vec!["a\nb".into()]),
     ];
     for (code, status, cause, change) in faults {
