@@ -37,7 +37,8 @@ impl BaseCondition {
             () if good < all && awaited == all => ChunkState::Standby,
             () => ChunkState::Degraded,
         };
-        let is_rebuilding = record.fragments.iter().any(|fragment| fragment.next.is_some());
+        // A base that can't be read keeps the targets that it has, but nothing is rebuilt on them.
+        let is_rebuilding = up >= 0 && record.fragments.iter().any(|fragment| fragment.next.is_some());
         BaseCondition { state, deviation, is_rebuilding, is_lossy: up >= 0 && good < 0, is_short: good < 0 }
     }
 }

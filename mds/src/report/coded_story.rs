@@ -130,7 +130,8 @@ fn fragments(view: &ChunkView, link: Link, record: &BaseRecord, teller: &Teller<
             encoding.fragments()
         ));
     }
-    let deviation = BaseCondition::of(record, &view.policy, teller.around).deviation;
+    let condition = BaseCondition::of(record, &view.policy, teller.around);
+    let deviation = condition.deviation;
     if deviation.shared > 0 {
         told.wrong.push(format!(
             "The base has {} in the same failure domain ({}) as another one: one failure can take both.",
@@ -144,6 +145,7 @@ fn fragments(view: &ChunkView, link: Link, record: &BaseRecord, teller: &Teller<
     }
     let moving =
         (link.base.0..).zip(&record.fragments).filter_map(|(id, fragment)| Some((id, fragment.next?)));
+    let moving = moving.filter(|_| condition.is_rebuilding);
     let mut next: Vec<String> =
         moving.map(|(id, to)| format!("Fragment {id} is being rebuilt on CS#{to}.")).collect();
     let is_unused = |cs: &CsId| record.fragments.iter().all(|fragment| fragment.cs != *cs);

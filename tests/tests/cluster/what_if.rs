@@ -28,6 +28,13 @@ fn sum_of(c: &Cluster, servers: &[u64], field: &str) -> u64 {
     those.map(|cs| number(&cs[field])).sum()
 }
 
+/// Fragments that have a new server but can't be rebuilt: a base may get one between the deaths of two servers.
+fn idle_targets(c: &Cluster, lost: &BTreeSet<String>) -> u64 {
+    let fragments = |path: &String| c.json(&["explain", path])["chunks"][0]["coding"]["fragments"].take();
+    let all = lost.iter().flat_map(|path| fragments(path).as_array().cloned().unwrap_or_default());
+    all.filter(|fragment| !fragment["moving_to"].is_null()).count() as u64
+}
+
 #[test]
 fn what_if_agrees_with_the_loss_of_a_host() {
     let c = Cluster::new("what-if");
@@ -91,7 +98,9 @@ fn what_if_agrees_with_the_loss_of_a_host() {
     wait_until("the rebuild", LONG, || {
         let chunks = &c.json(&["stat"])["chunks"];
         number(&chunks["healthy"]) + number(&chunks["offline"]) == number(&chunks["total"])
-            && sum_of(&c, &[3, 4, 5], "replicas") == held + number(&forecast["copies"])
+            && chunks["replicating"] == 0
+            && sum_of(&c, &[3, 4, 5], "replicas") - idle_targets(&c, &lost)
+                == held + number(&forecast["copies"])
     });
     assert_eq!(files_with(&c, &paths, "offline"), lost);
     for path in paths.iter().filter(|path| !lost.contains(*path)) {
