@@ -18,6 +18,8 @@ const CHUNK: usize = 1 << 20;
 const MAX_SIZE: usize = 3 * CHUNK;
 const MAX_FILES: usize = 10;
 const MAX_SNAPSHOTS: usize = 4;
+/// What a mirror keeps for itself at a site, at most.
+const MIRROR_SNAPSHOTS: usize = 4;
 /// Only clones enter `limited`, and nothing there is changed: a write that a quota refuses may be done in part.
 const QUOTA: usize = 5 * CHUNK;
 const WRITABLE: [&str; 3] = ["plain", "plain/deep", "coded"];
@@ -369,6 +371,13 @@ impl Run {
         self.remove();
         self.sites[1].shell("p mirror demote /vms");
         self.mirror();
+        // What the failback has overwritten stays in snapshots until somebody deletes them, and would fill the servers.
+        for site in &self.sites {
+            let is_kept = |name: &String| name.starts_with("diverged-") || name.starts_with("removed-");
+            for name in site.snapshots("/vms").into_iter().filter(is_kept) {
+                site.shell(&format!("p snapshot delete -y /vms {name}"));
+            }
+        }
     }
 
     /// Work goes on while a server is killed and starts again.
@@ -426,6 +435,10 @@ impl Run {
             tree.verify(&self.root().join(".snapshots").join(name));
         }
         self.mirrored.verify(&self.sites[1].cluster.mnt("vms"));
+        for site in &self.sites {
+            let all = site.snapshots("/vms");
+            assert!(all.len() <= 2 * MAX_SNAPSHOTS + MIRROR_SNAPSHOTS, "snapshots pile up: {all:?}");
+        }
         if let Some((_, tree)) = &self.streamed {
             tree.verify(&self.sites[1].cluster.mnt("received"));
         }
