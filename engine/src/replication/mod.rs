@@ -384,7 +384,8 @@ impl Replication {
                 }
             }
             Kind::Fetched if head.request & OF_ACTIVATION == 0 => {
-                cx.verify.on_fetched(chunks.set(head.chunk), from, frame, cx.store, cx.io.now());
+                let unsent = chunks.primary(head.chunk).map_or(&[][..], Primary::unsent_tails);
+                cx.verify.on_fetched(chunks.set(head.chunk), unsent, from, frame, cx.store, cx.io.now());
                 carry_out_repairs(cx, chunks);
             }
             Kind::Prepared | Kind::Fetched => {

@@ -28,6 +28,7 @@ use shards::sabotage::{Sabotage, on};
 use shards::{Buf, ConnId, Timestamp};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::time::Duration;
 use wire::cs_api::{BEHIND, CsRequest};
 use wire::mds_api::Severity;
@@ -94,6 +95,8 @@ pub(super) struct Primary {
     backfill: Backfill,
     /// A copy for another replica failed because of damage here.
     copy_failed: bool,
+    /// The parts of tails that the reconciliation could not read, and has sent to nobody.
+    unsent_tails: Vec<Range<u32>>,
 }
 
 impl Primary {
@@ -113,6 +116,7 @@ impl Primary {
             flights: Flights::new(0, Timestamp(0)),
             backfill: Backfill::default(),
             copy_failed: false,
+            unsent_tails: Vec::new(),
         }
     }
 
@@ -163,6 +167,12 @@ impl Primary {
 
     pub fn has_failed_copy(&self) -> bool {
         self.copy_failed
+    }
+
+    /// Blocks for which the version of any member will do: the members differ there only by writes that nobody has
+    /// acknowledged, and all get the local version before a client reads it.
+    pub fn unsent_tails(&self) -> &[Range<u32>] {
+        if self.is_reconciling() { &self.unsent_tails } else { &[] }
     }
 
     /// Whether the time to plan the backfill has passed, which needs the set from the metadata service.
@@ -268,6 +278,7 @@ impl Primary {
         let in_flight = std::mem::replace(&mut self.flights, next).into_requests();
         self.queue = in_flight.chain(std::mem::take(&mut self.queue)).collect();
         self.enter(Phase::Idle);
+        self.unsent_tails.clear();
         (self.origin, self.backfill, self.copy_failed) =
             (Origin::Proven, Backfill::new(&self.set, &self.joined), false);
         // If the local replica may have been deleted, those of the others probably may too: they would refuse a write
@@ -902,6 +913,9 @@ impl Primary {
         match error.is_damage() && !cx.verify.may_give_up(chunk) {
             true => cx.met_damage(chunk, Some(&self.set), flight.blocks.clone(), error),
             false => cx.report_damaged(chunk, Some(&self.set), error),
+        }
+        if matches!(flight.cargo, Cargo::Copy { reason: CopyReason::Reconcile, .. }) {
+            self.unsent_tails.push(flight.blocks.clone());
         }
         // A backfill is planned again later, and must not delay writes until then. Reconciliation, in contrast, must be
         // complete before any write.

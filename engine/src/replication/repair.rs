@@ -8,6 +8,7 @@
 //! - only blocks that are unreadable here are written, and none that a write has touched since their piece began;
 //! - a block is accepted if it matches the checksum recorded here. If that is lost too, only a donor with the same
 //!   version will do;
+//! - another version of a block is accepted only after every donor was asked, and only where [`Donation::may_differ`];
 //! - a repair takes no sequence: it restores what the replica had, so its version and its tail stay right.
 
 use crate::ranges::{merged, overlaps};
@@ -69,6 +70,8 @@ pub(super) struct Donation {
     pub crcs: BlockCrcs,
     /// The donor holds exactly the writes that this replica holds.
     pub is_same_version: bool,
+    /// Where the donor's contents are as valid as the local ones.
+    pub may_differ: Vec<Range<u32>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -91,6 +94,9 @@ struct Piece {
     overwritten: Vec<Range<u32>>,
     /// Donors that were not asked yet. The last one is next.
     donors: Vec<SocketAddr>,
+    /// Donors that have offered another valid version of a block. They are asked again if nobody has the local one.
+    with_other_version: Vec<SocketAddr>,
+    takes_other_version: bool,
 }
 
 #[derive(Default)]
@@ -228,6 +234,8 @@ impl Repairs {
                 bad: Vec::new(),
                 overwritten: Vec::new(),
                 donors,
+                with_other_version: Vec::new(),
+                takes_other_version: false,
             });
             self.running += 1;
             self.steps.push((chunk, Step::ReadChecksums { request, blocks }));
@@ -277,6 +285,9 @@ impl Repairs {
         let (Some(&first), Some(&last)) = (piece.bad.first(), piece.bad.last()) else {
             return self.end_piece(chunk, None);
         };
+        if piece.donors.is_empty() && !std::mem::replace(&mut piece.takes_other_version, true) {
+            piece.donors = std::mem::take(&mut piece.with_other_version);
+        }
         let Some(from) = piece.donors.pop() else {
             let reason =
                 format!("chunk {chunk} block {first}: damaged, and no other replica has supplied it");
@@ -289,23 +300,29 @@ impl Repairs {
 
     /// A donor has answered, with `None` if it has nothing to give.
     pub fn fetched(&mut self, chunk: ChunkId, request: u64, donation: Option<Donation>, now: Timestamp) {
-        let is_fetching = |piece: &&mut Piece| matches!(piece.stage, Stage::Fetching { .. });
-        let Some(piece) = self.piece(chunk, request).filter(is_fetching) else { return };
+        let Some(piece) = self.piece(chunk, request) else { return };
+        let Stage::Fetching { from, .. } = piece.stage else { return };
         let asked = piece.bad[0]..piece.bad[piece.bad.len() - 1] + 1;
-        let Some(Donation { data, crcs, is_same_version }) = donation.filter(|d| d.crcs.len() == asked.len())
+        let Some(Donation { data, crcs, is_same_version, may_differ }) =
+            donation.filter(|d| d.crcs.len() == asked.len())
         else {
             return self.ask_next_donor(chunk, now);
         };
         let offered = |block: u32| crcs[(block - asked.start) as usize];
+        let is_undecided = |block: &u32| may_differ.iter().any(|blocks| blocks.contains(block));
         let is_right = |block: &mut u32| {
             let recorded = piece.recorded[(*block - piece.blocks.start) as usize];
             let is_current = offered(*block) == recorded
                 || recorded == LOST && is_same_version
+                || piece.takes_other_version && is_undecided(block)
                 || on(Sabotage::RepairFromAnybody);
             let is_newer_here = piece.overwritten.iter().any(|written| written.contains(block));
             is_current && offered(*block) != BlockCrc::GONE && !is_newer_here
         };
         let right: Vec<u32> = piece.bad.extract_if(.., is_right).collect();
+        if piece.bad.iter().any(is_undecided) {
+            piece.with_other_version.push(from);
+        }
         let runs = |holes: bool| {
             let of_kind = right.iter().filter(|block| (offered(**block) == BlockCrc::HOLE) == holes);
             merged(of_kind.map(|block| *block..block + 1).collect()).into_iter().map(move |run| (run, holes))

@@ -1235,6 +1235,23 @@ fn a_copy_that_met_damage_is_made_again_until_another_replica_can_lead() {
     }
 }
 
+/// Each replica has one good version of each block, so neither may leave.
+#[test]
+fn damage_in_both_versions_of_an_unacknowledged_write_loses_nothing() {
+    let mut b = Bench::new(2);
+    b.write(32..33, 70);
+    b.write(33..34, 71);
+    b.store_alone(0, 32..33, 80);
+    b.store_alone(0, 33..34, 81);
+    (0..2).for_each(|n| b.restart(n));
+    b.damage(0, 80, 1);
+    b.damage(1, 71, 1);
+    b.tell();
+    b.write(0..1, 5);
+    assert_eq!((b.read(32), b.read(33), b.damaged), (Ok(70), Ok(81), 0));
+    b.assert_equal();
+}
+
 #[test]
 fn a_learner_is_not_emptied_on_the_word_of_a_client() {
     let mut b = left_below_the_minimum();

@@ -379,6 +379,7 @@ impl Verify {
     pub fn on_fetched(
         &mut self,
         set: Option<&ReplicaSet>,
+        unsent_tails: &[Range<u32>],
         from: SocketAddr,
         frame: Frame,
         store: &Store,
@@ -390,9 +391,11 @@ impl Verify {
             let there = Version::told_by(&meta);
             let donor = set.filter(|set| set.epoch == head.epoch).and_then(|set| set.at(from));
             // A learner has the version of its last write long before it has everything, but no watermark.
-            let is_complete = donor.is_some_and(|donor| donor.role == Role::InSync) || there.is_committed();
+            let is_in_sync = donor.is_some_and(|donor| donor.role == Role::InSync);
+            let is_complete = is_in_sync || there.is_committed();
             let is_same_version = is_complete && there.sequence() == version_of(head.chunk, store).sequence();
-            Donation { data, crcs: meta.crcs, is_same_version }
+            let may_differ = if is_in_sync { unsent_tails.to_vec() } else { Vec::new() };
+            Donation { data, crcs: meta.crcs, is_same_version, may_differ }
         });
         self.repairs.fetched(head.chunk, head.request, donation, now);
     }
