@@ -1,13 +1,14 @@
 //! Places for new chunks, and what a client is told when there are none.
 
 use super::events::{COMPLAIN_AGAIN, Events};
-use super::placement::CsView;
+use super::placement::{self, CsView, Pool};
 use super::registry::CsRegistry;
+use super::servers::up_in_maintenance;
 use super::topology::Topology;
 use crate::server::{Asker, Context};
 use crate::state::{Liveness, Placement};
-use wire::mds_api::Severity;
-use wire::{ClientId, FileId, Status};
+use wire::mds_api::{ReplicaPolicy, Severity};
+use wire::{ClientId, CsId, FileId, Status};
 
 /// Chooses servers for each of the chunks. `None` if too few are available.
 pub fn place(
@@ -24,7 +25,8 @@ pub fn place(
     let host = cx.state.host_of(writer);
     let place_one = |&index: &u32| {
         let near = topology.on_host(host);
-        let replicas = topology.pool().place(&policy, counts, near, &|_| true, &mut || cx.io.random())?;
+        let placed = topology.pool().place(&policy, counts, near, &|_| true, &mut || cx.io.random());
+        let replicas = placed.or_else(|| place_in_maintenance(topology.pool(), registry, &policy, cx))?;
         for cs in &replicas {
             topology.add_load(*cs);
             registry.given(*cs);
@@ -32,6 +34,24 @@ pub fn place(
         Some(Placement { index, replicas })
     };
     missing.iter().map(place_one).collect()
+}
+
+/// The minimum of replicas, if only servers in maintenance can complete it. They come last, so that they do not lead.
+fn place_in_maintenance(
+    pool: &Pool,
+    registry: &CsRegistry,
+    policy: &ReplicaPolicy,
+    cx: &mut Context<'_>,
+) -> Option<Vec<CsId>> {
+    let lacking = usize::from(policy.minimum).saturating_sub(pool.candidate_count());
+    if lacking == 0 || registry.in_grace(cx.now()) || registry.is_old_copy() {
+        return None;
+    }
+    let servers = registry.servers(cx);
+    let spare = up_in_maintenance(cx.state, pool, &|cs| servers.liveness(cs));
+    let open: Vec<&CsView> = pool.candidates().collect();
+    let added = placement::choose(&spare, policy, lacking, lacking, &open, &mut || cx.io.random())?;
+    Some(open.iter().map(|view| view.cs).chain(added).collect())
 }
 
 pub fn refuse(

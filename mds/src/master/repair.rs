@@ -32,7 +32,7 @@ mod spread;
 use crate::master::placement::{self, CsView, Deviation, Pool};
 use crate::master::registry::CsRegistry;
 use crate::master::scheduler::{Priority, Scheduler, Source};
-use crate::master::servers::Servers;
+use crate::master::servers::{Servers, up_in_maintenance};
 use crate::state::{
     self, ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind, config,
 };
@@ -1013,6 +1013,13 @@ fn new_place(view: &ChunkView, world: &World<'_>, random: &mut dyn FnMut() -> u6
         world.pool.replacement(&view.policy, view.policy.normal.into(), &beside, &is_new, random)
     {
         return Some(families::place(view, chosen, &beside, &is_new, world));
+    }
+    if view.in_sync().count() < usize::from(view.policy.minimum) {
+        let candidates = up_in_maintenance(world.state, world.pool, &|cs| world.live(cs));
+        let candidates: Vec<&CsView> = candidates.into_iter().filter(|c| is_new(c)).collect();
+        if let Some(mut chosen) = placement::choose(&candidates, &view.policy, 1, 1, &beside, random) {
+            return chosen.pop();
+        }
     }
     // A small overlay guards a whole base, so it may use the margin of free space, as a lost fragment does.
     let link = world.state.base_link(view.chunk).filter(|link| link.stage == state::Stage::Coded)?;

@@ -59,6 +59,18 @@ pub fn availability(
     }
 }
 
+/// The last resort for a chunk below its minimum: a maintenance can last for hours while its host runs, and writes must not
+/// wait for its end.
+pub fn up_in_maintenance<'a>(
+    state: &State,
+    pool: &'a Pool,
+    live: &dyn Fn(CsId) -> Liveness,
+) -> Vec<&'a CsView> {
+    let servers = state.maintenance().iter().flat_map(|host| &host.cs);
+    let views = servers.filter(|cs| live(**cs) == Liveness::Active).filter_map(|cs| pool.servers().get(cs));
+    views.filter(|view| !view.leaving && view.room_bytes() > 0).collect()
+}
+
 #[derive(Clone, Copy)]
 pub struct Servers<'a> {
     pub state: &'a State,

@@ -117,6 +117,28 @@ pub fn host_is_in_maintenance(seed: u64) -> Result<(), String> {
     }
 }
 
+/// Of three hosts, one runs in maintenance and another dies. Writes go on: to old chunks, to those that were made without
+/// the first host, and to new ones.
+pub fn host_in_maintenance_is_needed(seed: u64) -> Result<(), String> {
+    let mut cluster = super::mds_disks::at_rest_with(seed)?.0;
+    let (file, how) = (cluster.workload().files[0], WriteHow::default());
+    let write = |cluster: &mut Cluster, chunks: &[u64]| {
+        chunks.iter().try_for_each(|chunk| {
+            let (offset, data) = (chunk * CHUNK_BYTES, Buf::from_slice(&[7; 8192]));
+            cluster.admin("write", |done| Call::Write { file, offset, data, how, done })
+        })
+    };
+    write(&mut cluster, &[0])?;
+    cluster.ask(start(0, Duration::from_secs(3600)))?;
+    write(&mut cluster, &[100])?;
+    cluster.crash(Place::Cs(1), CrashKind::Power);
+    write(&mut cluster, &[200, 100, 0])?;
+    cluster.start(Place::Cs(1));
+    cluster.stop_maintenance()?;
+    cluster.become_whole()?;
+    cluster.replicas_are_equal()
+}
+
 /// The checks of `maintenance` and `rm-cs -f` on a server with more chunks than a tick has time for, and its removal. Then
 /// the file with these chunks is truncated.
 pub fn large_server_is_dropped(seed: u64) -> Result<(), String> {

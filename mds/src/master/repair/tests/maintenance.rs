@@ -60,6 +60,15 @@ fn a_replica_that_writes_need_stays_in_sync_but_does_not_lead() {
 }
 
 #[test]
+fn a_server_in_maintenance_gets_a_new_replica_when_writes_would_wait() {
+    let (mut b, cs) = Bench::in_maintenance("3:2");
+    b.disconnect(cs[3]);
+    b.file("new", &[vec![cs[1], cs[2]]]);
+    b.disconnect(cs[2]);
+    b.run_until(2000, |b| b.all_are(cs[0], Role::InSync));
+}
+
+#[test]
 fn a_replica_in_maintenance_returns_when_writes_would_wait() {
     let (mut b, cs) = Bench::in_maintenance("3:2");
     b.may_place = false;
