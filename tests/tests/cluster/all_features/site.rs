@@ -42,7 +42,8 @@ impl Site {
         run_command(Command::new("sh").args(["-c", &script]).current_dir(&self.cluster.dir.0))
     }
 
-    /// The same for a line that must succeed. The kernel tells a mount of a `close` only after it has returned.
+    /// The same for a line that must succeed. The kernel tells a mount of a `close` only after it has returned, and the
+    /// files of a killed mount stay open until its session expires.
     pub fn shell(&self, line: &str) -> String {
         let began = Instant::now();
         loop {
@@ -50,11 +51,7 @@ impl Site {
             if ended.code == 0 {
                 return ended.text;
             }
-            assert!(
-                ended.text.contains("open for writing") && began.elapsed() < LONG,
-                "{line}: {}",
-                ended.text
-            );
+            assert!(ended.text.contains("open for ") && began.elapsed() < LONG, "{line}: {}", ended.text);
             std::thread::sleep(Duration::from_millis(100));
         }
     }
