@@ -28,6 +28,8 @@ Summary: Distributed storage for virtual machines
 License: $(sed -n '/^\[workspace.package\]/,/^\[/s/^license = "\(.*\)"/\1/p' "$top/Cargo.toml")
 Recommends: fuse3
 Recommends: chrony
+Recommends: xfsprogs
+Recommends: smartmontools
 Provides: $originals
 %description
 Files are cut into chunks that lie on several chunk servers; metadata servers know

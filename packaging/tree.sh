@@ -46,7 +46,7 @@ for unit in "$here"/systemd/*.service "$here"/systemd/*.timer; do
     put 644 "$unit" "usr/lib/systemd/system/$(basename "$unit")"
 done
 put 644 "$here/pstorage.sysusers" usr/lib/sysusers.d/pstorage.conf
-for script in restart-servers first-start; do
+for script in restart-servers first-start read-smart; do
     put 755 "$here/$script" "usr/lib/pstorage/$script"
 done
 put 644 "$here/logrotate" etc/logrotate.d/pstorage

@@ -2,7 +2,7 @@
 
 use crate::budget::Budget;
 use crate::control::{self, CsControl};
-use crate::{CsShard, CsShardConfig, FiguresRequest, HeartbeatBoard, cores};
+use crate::{CsShard, CsShardConfig, HeartbeatBoard, ShardMessage, cores};
 use clap::Parser;
 use metrics::Figures;
 use shards::input;
@@ -117,6 +117,10 @@ fn run(args: &Args) -> Result<(), String> {
         running.push(thread);
     }
     let mailboxes: Vec<_> = running.iter().map(RunningShard::mailbox).collect();
+    let first = mailboxes[0].clone();
+    let report = move |drives| _ = first.send(ShardMessage::Drives(Box::new(drives)));
+    crate::drives::watch(&args.dir, control.journal_dir.as_deref(), report)
+        .map_err(|e| format!("starting a thread: {e}"))?;
     if let Some(door) = door {
         let labels = vec![("cluster", control.cluster.clone()), ("cs", control.id.to_string())];
         let shards = mailboxes.clone();
@@ -156,10 +160,12 @@ fn run(args: &Args) -> Result<(), String> {
 }
 
 /// The metrics of all shards, within this time in total.
-fn look(shards: &[Mailbox<FiguresRequest>], timeout: Duration) -> Option<Figures> {
+fn look(shards: &[Mailbox<ShardMessage>], timeout: Duration) -> Option<Figures> {
     let until = Instant::now() + timeout;
-    let of_one = |shard: &Mailbox<FiguresRequest>| {
-        let ask = |done: SyncSender<_>| shard.send(Box::new(move |figures| drop(done.send(figures))));
+    let of_one = |shard: &Mailbox<ShardMessage>| {
+        let ask = |done: SyncSender<_>| {
+            shard.send(ShardMessage::Figures(Box::new(move |figures| drop(done.send(figures)))))
+        };
         metrics::asking(until.saturating_duration_since(Instant::now()), ask)
     };
     let shards: Option<Vec<_>> = shards.iter().map(of_one).collect();

@@ -8,6 +8,7 @@ mod coding;
 pub mod control;
 pub mod cores;
 pub mod daemon;
+pub mod drives;
 pub mod journal_move;
 pub mod latency;
 pub mod map_cache;
@@ -20,4 +21,4 @@ pub mod store;
 
 pub use coding::{BaseTable, CodingStats, JobStep};
 pub use metrics::figures;
-pub use node::{Backlog, CsShard, CsShardConfig, FiguresRequest, HeartbeatBoard};
+pub use node::{Backlog, CsShard, CsShardConfig, FiguresRequest, HeartbeatBoard, ShardMessage};

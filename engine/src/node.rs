@@ -10,6 +10,7 @@
 //! | `access`, `permits` | the rights of peers, and the chunks that confined clients may use |
 //! | `fairness` | the shares of clients that compete |
 //! | `coding` | the way through the layer of erasure coding |
+//! | `drives` | the report of the server's drives |
 //! | `scrubbing` | the scrub, and its comparison of replicas |
 //! | `stamp`, `level` | the feature level and identity of the cluster: learning them, and passing the level on |
 //!
@@ -21,6 +22,7 @@
 
 mod access;
 mod coding;
+mod drives;
 mod fairness;
 mod heartbeats;
 mod ledger;
@@ -76,6 +78,13 @@ const MOST_EARLY_BYTES: usize = 64 << 10;
 
 /// Called with the figures of the shard; dropped while the store is not open.
 pub type FiguresRequest = Box<dyn FnOnce(ShardFigures) + Send>;
+
+/// What other threads send to a shard.
+pub enum ShardMessage {
+    Figures(FiguresRequest),
+    /// For the master.
+    Drives(Box<wire::drive::ServerDrives>),
+}
 
 /// Settings of a shard.
 #[derive(Clone, Debug)]
@@ -279,6 +288,7 @@ pub struct CsShard {
     stamping: stamp::Stamping,
     ledger: ledger::LedgerFile,
     archive: ArchiveFiles,
+    drives: drives::DriveReport,
     store: Option<Store>,
     replication: Replication,
     coding: Coding,
@@ -328,6 +338,7 @@ impl CsShard {
             stamping: stamp::Stamping::default(),
             ledger: ledger::LedgerFile::default(),
             archive: ArchiveFiles::new(&config.store.dir),
+            drives: drives::DriveReport::default(),
             rounds: config.heartbeats.as_ref().map(|board| heartbeats::Rounds::new(board, config.shard)),
             config,
             store: None,
@@ -869,9 +880,9 @@ impl CsShard {
 }
 
 impl Node for CsShard {
-    type Message = FiguresRequest;
+    type Message = ShardMessage;
 
-    fn handle(&mut self, event: Event<FiguresRequest>, io: &mut dyn Io) {
+    fn handle(&mut self, event: Event<ShardMessage>, io: &mut dyn Io) {
         match event {
             Event::Start => self.start(io),
             Event::Accepted { conn, .. } => self.accept(io, conn),
@@ -880,7 +891,8 @@ impl Node for CsShard {
                     dialer.restart_silence(io.now());
                 }
             }
-            Event::Message(request) => self.tell_figures(request, io),
+            Event::Message(ShardMessage::Figures(request)) => self.tell_figures(request, io),
+            Event::Message(ShardMessage::Drives(drives)) => self.drives.update(drives),
             Event::Frame { conn, frame } => match Frame::decode(frame) {
                 Ok(frame) if self.session.conn() == Some(conn) => self.session_frame(io, conn, frame),
                 Ok(frame) if self.relays.leads_to_target(conn) => {

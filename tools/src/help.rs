@@ -9,6 +9,15 @@ use wire::schedule::SNAPSHOT_SCHEDULE;
 /// Each group's title, and its commands with their summaries.
 const GROUPS: &[(&str, &[(&str, &str)])] = &[
     (
+        "Set-up",
+        &[
+            ("init", "Creates a cluster on this host"),
+            ("join", "Makes this host a member of a cluster"),
+            ("add-disk", "Formats disks, and runs a chunk server on each"),
+            ("replace-disk", "Replaces the disk of a chunk server"),
+        ],
+    ),
+    (
         "Monitoring",
         &[
             ("health", "Lists what is wrong, with cause and remedy"),
@@ -59,6 +68,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
             ("rm-cs", "Drains and removes a chunk server"),
             ("advise-configuration", "Proposes journals and read caches for an SSD"),
             ("list-services", "Lists the servers of this host"),
+            ("list-drives", "Lists the drives of all chunk servers, with SMART"),
         ],
     ),
     (

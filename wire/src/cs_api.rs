@@ -93,6 +93,8 @@ pub enum CsRequest {
     DataEnd { chunk: ChunkId, end_bytes: u32 },
     /// Level 7. The answer to [`CsCommand::ListLost`], if other blocks are lost than those. Answered by Done.
     StillLost { chunk: ChunkId, epoch: Epoch, lost: Vec<(u32, u32)> },
+    /// Level 7. From the first shard, after each registration and when they change. Answered by Done.
+    Drives(Box<crate::drive::ServerDrives>),
 }
 
 /// The ranges of lost blocks that are recorded for a chunk. Never change it: it decides what a log entry does.

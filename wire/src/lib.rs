@@ -20,6 +20,7 @@ pub mod compare;
 pub mod cs_api;
 pub mod data;
 pub mod dialer;
+pub mod drive;
 pub mod extents;
 pub mod frame;
 pub mod hello;

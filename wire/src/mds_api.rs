@@ -432,6 +432,10 @@ pub enum MdsRequest {
     ArchiveStat,
     Marks(Box<MarkRequest>),
     Salvage(Box<SalvageRequest>),
+    /// Answered by Drives: those of the next chunk servers, also of removed ones.
+    Drives {
+        after: CsId,
+    },
 }
 
 impl MdsRequest {
@@ -652,6 +656,7 @@ pub enum MdsReply {
     ArchiveStat(Box<crate::archive::ArchiveStat>),
     Marks(Vec<MarkedFile>),
     Unreadable(Box<UnreadablePage>),
+    Drives(Vec<(CsId, crate::drive::ServerDrives)>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

@@ -56,6 +56,11 @@ impl CsShard {
                     self.heartbeat(io);
                 }
                 self.report_clock(io);
+                if self.level.has(Feature::DriveNames)
+                    && let Some(drives) = self.drives.take_due()
+                {
+                    self.send_mds(io, 0, &CsRequest::Drives(drives));
+                }
             } else if dialer.is_open() && self.session.asked_at.is_empty() && now >= self.session.retry_at {
                 self.register(io);
             }
@@ -351,6 +356,7 @@ impl CsShard {
                 // The settings are answered first: this shard knows whom to refuse before it serves.
                 self.heartbeat(io);
                 self.report_anew();
+                self.drives.repeat();
                 for (id, request) in self.session.pending.clone() {
                     self.send_mds(io, id, &request);
                 }

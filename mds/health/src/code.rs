@@ -50,7 +50,7 @@ codes! {
     MdsPathBroken "MDS_PATH_BROKEN" Warning
         "check routes and firewalls between these servers: without the master they may elect no other";
     NoChunkServers "NO_CHUNK_SERVERS" Error
-        "create one (make-cs), and start it (pstorage-csd)";
+        "add a disk (add-disk), or create one (make-cs) and start it (pstorage-csd)";
     CsInactive "CS_INACTIVE" Warning
         "start these servers within mds.wd.offline_tout; after that the cluster rebuilds their replicas on other servers";
     CsOffline "CS_OFFLINE" Error
@@ -59,6 +59,8 @@ codes! {
         "bring the offline hosts back, or raise mds.wd.max_offline_cs_hosts to rebuild without them";
     CsSlow "CS_SLOW" Warning
         "check their disks and network (IOLAT in top); if it recurs, replace the disk: rm-cs --wait, then make-cs";
+    DriveFailing "DRIVE_FAILING" Warning
+        "replace these drives while they still work: 'pstorage replace-disk CS DEVICE' on their hosts";
     CsFull "CS_FULL" Error
         "add chunk servers, or delete files; free the space that other programs use on these disks";
     CsPathBroken "CS_PATH_BROKEN" Warning

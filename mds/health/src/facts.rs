@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 use wire::archive::ArchiveStat;
 use wire::coding::Encoding;
+use wire::drive::ServerDrives;
 use wire::mds_api::{FailureDomain, ReplicaPolicy, Versions, WaitingFile};
 use wire::{ChunkId, ClientId, CsId, MdsId};
 
@@ -33,6 +34,8 @@ pub struct Facts {
     pub slow: Vec<CsId>,
     /// Chunk servers whose scrub is overdue, and how long ago its last pass began.
     pub late_scrubs: Vec<(CsId, Duration)>,
+    /// The drives of the chunk servers that are down or have warnings of SMART.
+    pub drives: Vec<(CsId, ServerDrives)>,
     /// How many chunk servers take new chunks.
     pub accepting: Option<usize>,
     /// Each policy in use, with the path of a file or directory that has it. That of the root always counts.

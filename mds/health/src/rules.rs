@@ -91,6 +91,18 @@ impl Rules<'_> {
         self.stat.cs.iter().filter(|cs| are_so(cs)).map(name).collect()
     }
 
+    fn servers_with_drives(&self, status: CsStatus) -> Vec<String> {
+        let mut names = Vec::new();
+        for cs in self.stat.cs.iter().filter(|cs| cs.status == status) {
+            let is_named = names.len() < MAX_NAMED;
+            let drives = is_named.then(|| self.facts.drives.iter().find(|(of, _)| *of == cs.cs)).flatten();
+            names.push(
+                drives.map_or_else(|| name(cs), |(_, drives)| format!("{} in {}", name(cs), drives.data)),
+            );
+        }
+        names
+    }
+
     fn metadata_servers(&mut self) {
         let (all, facts) = (&self.stat.mds, self.facts);
         let down = all.iter().filter(|m| !m.available).map(|m| self.mds(m.mds)).collect();
@@ -144,12 +156,16 @@ impl Rules<'_> {
 
     fn chunk_servers(&mut self) {
         let facts = self.facts;
-        self.raise_for(Code::CsOffline, "offline: ", self.servers_that(&|cs| cs.status == CsStatus::Offline));
-        self.raise_for(
-            Code::CsInactive,
-            "inactive: ",
-            self.servers_that(&|cs| cs.status == CsStatus::Inactive),
-        );
+        self.raise_for(Code::CsOffline, "offline: ", self.servers_with_drives(CsStatus::Offline));
+        self.raise_for(Code::CsInactive, "inactive: ", self.servers_with_drives(CsStatus::Inactive));
+        let failing = facts.drives.iter().flat_map(|(cs, drives)| {
+            let data = std::iter::once(("", &drives.data));
+            let all = data.chain(drives.journal.iter().map(|drive| ("the journal of ", drive)));
+            all.filter(|(_, drive)| !drive.warnings().is_empty()).map(|(part, drive)| {
+                format!("{part}{} in {drive}: {}", self.cs(*cs), drive.warnings().join(", "))
+            })
+        });
+        self.raise_for(Code::DriveFailing, "SMART warns of ", failing.collect());
         if self.stat.status == "failure" {
             let cause = "more hosts are offline than mds.wd.max_offline_cs_hosts allows: nothing is rebuilt";
             self.raise(Code::RebuildPaused, cause);

@@ -94,6 +94,7 @@ impl Master {
                     false => cx.reply_cs(asker, &CsReply::Done),
                 }
             }
+            CsRequest::Drives(report) => super::drives::on_report(asker, cs, *report, cx),
             CsRequest::ScrubOverdue { age_s } => {
                 self.health.scrub_is_late(cs, Duration::from_secs(age_s), cx.now());
                 cx.reply_cs(asker, &CsReply::Done);

@@ -20,6 +20,7 @@ mod complaints;
 mod cs_requests;
 mod delegations;
 mod dependence;
+mod drives;
 mod duties;
 mod events;
 mod forks;

@@ -122,6 +122,7 @@ impl Master {
                 MdsReply::Versions(Box::new(upgrade::versions(&self.registry, &self.sessions, cx)))
             }
             MdsRequest::ArchiveStat => MdsReply::ArchiveStat(Box::new(self.archive.stat(cx.state, cx.now()))),
+            MdsRequest::Drives { after } => super::drives::list(*after, cx.state),
             MdsRequest::Backup { id, piece } => self.recovery.backup_piece(*id, *piece, cx),
             MdsRequest::Recovery { after } => self.recovery.stat(*after, cx),
             MdsRequest::Marks(request) => super::marks::list(request, cx.state),

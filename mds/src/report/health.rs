@@ -8,9 +8,10 @@ use crate::state::config;
 use health::{Backup, ClockOwner, Facts, Placed};
 use std::time::Duration;
 use wire::coding::Encoding;
-use wire::mds_api::{ClusterStat, FailureDomain, Health};
+use wire::drive::ServerDrives;
+use wire::mds_api::{ClusterStat, CsInfo, CsStatus, FailureDomain, Health};
 use wire::property::ENCODING;
-use wire::{FeatureLevel, FileId};
+use wire::{CsId, FeatureLevel, FileId};
 
 impl Report<'_, '_> {
     /// `shows_paths`: the asker may learn names of files.
@@ -45,6 +46,7 @@ impl Report<'_, '_> {
             client_paths: watch.paths.of_clients(servers),
             hosts: views.values().map(placed).collect(),
             slow: views.keys().copied().filter(|cs| registry.is_slow(*cs, now)).collect(),
+            drives: self.notable_drives(stat),
             late_scrubs: watch.late_scrubs(now),
             accepting: Some(views.values().filter(|view| servers.may_take_more(view)).count()),
             policies: watch.policies.in_use(cx.state, shows_paths),
@@ -71,6 +73,15 @@ impl Report<'_, '_> {
             mds_in_maintenance: cx.state.maintenance().iter().flat_map(|m| m.mds.iter().copied()).collect(),
         };
         health::judge(stat, &facts)
+    }
+
+    fn notable_drives(&self, stat: &ClusterStat) -> Vec<(CsId, ServerDrives)> {
+        let notable = |cs: &CsInfo| {
+            let drives = self.cx.state.drives().of(cs.cs).filter(|_| cs.status != CsStatus::Dropped)?;
+            let has_warnings = drives.all().any(|drive| !drive.warnings().is_empty());
+            (has_warnings || cs.status != CsStatus::Active).then(|| (cs.cs, drives.clone()))
+        };
+        stat.cs.iter().filter_map(notable).collect()
     }
 
     fn name(&self, file: FileId, shows_paths: bool) -> String {

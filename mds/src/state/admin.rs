@@ -297,6 +297,7 @@ impl State {
                     self.log(now, "CS", Severity::Info, message, effects);
                 }
             }
+            Internal::SetDrives { cs, drives } => self.data.drives.set(*cs, (**drives).clone()),
             Internal::EndRevoked { leases } => self.end_revoked(leases, effects),
             Internal::ExpireClients { clients } => {
                 for client in clients {

@@ -347,6 +347,10 @@ pub enum Internal {
         epoch: Epoch,
         lost: Vec<(u32, u32)>,
     },
+    SetDrives {
+        cs: CsId,
+        drives: Box<wire::drive::ServerDrives>,
+    },
 }
 
 /// One change of a replica set, carried out only while the chunk is at `epoch`.

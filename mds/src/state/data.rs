@@ -72,6 +72,7 @@ pub(super) struct Data {
     pub changed_files: CowMap<FileId, u8>,
     pub marks: super::marks::Marks,
     pub abandoned: CowMap<ChunkId, super::AbandonedChunk>,
+    pub drives: super::drives::Drives,
     pub rights: super::rights::RightsTable,
     pub properties: CowMap<(FileId, SmolStr), SmolStr>,
     pub frozen: super::frozen::Frozen,

@@ -47,7 +47,7 @@ wire::variant_levels! {
         L2: RaiseLevel, Stamped;
         L3: StartMaintenance, EndMaintenance, Recovery(inner);
         L5: Coding(inner);
-        L7: Salvage(inner), StillLost;
+        L7: Salvage(inner), StillLost, SetDrives;
     }
     SalvageOp { L7: Replace, Reclaim; }
     SetAction { L1: Drop, AddLearner, Joined, Remove, Damaged, Yield; }
@@ -75,7 +75,7 @@ wire::variant_levels! {
         L3: Maintenance, Recoveries, ChangedFiles, Rights;
         L4: Properties, Frozen(inner), Holders, Trash, Families, FamiliesFrom, Links, Flags;
         L5: Coded(inner);
-        L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned;
+        L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned, Drives;
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }

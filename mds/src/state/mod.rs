@@ -24,6 +24,7 @@
 //! | `trash` | removed files that are kept for a time |
 //! | `properties`, `quotas` | attributes that are inherited from above; what directories with a quota use |
 //! | `tenants` | what a confined node's commands keep of the administrator's attributes |
+//! | `drives` | the drives of the chunk servers |
 //! | `config` | settings |
 //! | `data`, `table`, `runs` | storage |
 //! | `answer` | replies and effects |
@@ -42,6 +43,7 @@ mod command;
 pub mod config;
 mod data;
 mod delegations;
+mod drives;
 mod families;
 mod files;
 mod format_levels;

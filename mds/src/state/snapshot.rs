@@ -78,6 +78,7 @@ pub(super) enum Block {
     Rollback(Box<MergeRows>),
     Reclaiming(Vec<FileId>),
     Abandoned(Vec<(ChunkId, super::AbandonedChunk)>),
+    Drives(Vec<(CsId, wire::drive::ServerDrives)>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -139,6 +140,7 @@ impl StateWriter {
             changed_files,
             marks: _,
             abandoned,
+            drives,
             rights,
             properties,
             frozen,
@@ -212,6 +214,7 @@ impl StateWriter {
             of_set(reclaiming, Block::Reclaiming),
             of_rollback(frozen.merge),
             of_map(abandoned, ROWS, |chunk, record| (*chunk, record.clone()), Block::Abandoned),
+            of_map(drives.into_rows(), FEW_ROWS, |cs, drives| (*cs, drives.clone()), Block::Drives),
             of_set(sharers.rows(), Block::Sharers),
             Box::new(move || sharers.take_deferred(ROWS as u64).map(Block::Sharers)),
             of_map(forks, ROWS, |to, fork| (*to, fork.clone()), Block::Forks),
@@ -387,6 +390,7 @@ impl StateReader {
             Block::Frozen(rows) => data.frozen.take(*rows),
             Block::Reclaiming(rows) => data.reclaiming.extend(rows),
             Block::Abandoned(rows) => data.abandoned.extend(rows),
+            Block::Drives(rows) => rows.into_iter().for_each(|(cs, drives)| data.drives.set(cs, drives)),
             Block::TenantSnapshots(rows) => data.frozen.of_tenants.extend(rows),
             Block::Rollback(rows) => Merge::take_rows(&mut data.frozen.merge, *rows)?,
             Block::Coded(rows) => data.coded.take(*rows),

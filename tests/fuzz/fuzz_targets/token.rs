@@ -3,6 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
+use pstorage_tools::commands::setup::token::JoinToken;
 use wire::rights::Rights;
 use wire::token::{Token, TokenId};
 
@@ -10,6 +11,9 @@ fuzz_target!(|text: &str| {
     if let Ok(token) = Token::parse(text) {
         assert_eq!(TokenId::parse(text), Ok(token.id));
         assert_eq!(Token::parse(&token.to_text()), Ok(token));
+    }
+    if let Ok(token) = JoinToken::parse(text) {
+        assert_eq!(JoinToken::parse(&token.to_text()), Ok(token));
     }
     if let Ok(id) = TokenId::parse(text) {
         assert_eq!(TokenId::parse(&id.to_string()), Ok(id));

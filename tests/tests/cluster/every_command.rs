@@ -110,6 +110,7 @@ const WHILE_RUNNING: &str = "
     pstorage configure-cs -r NAME.cs -n -t 1
     pstorage advise-configuration --ssd ssd/NAME --cs NAME.cs
     pstorage list-services -C
+    pstorage list-drives -a
     pstorage rm-cs -n 4
     pstorage rm-cs --wait 4
     pstorage add-mds -a 127.0.0.1:2540 -r NAME.mds
@@ -124,6 +125,7 @@ const WITHOUT_SERVERS: &str = "
     pstorage recover-mds -r mds1 --force
     pstorage restore-metadata NAME.backup -r NAME.restored -a 127.0.0.1:2550
     pstorage make-mds -c new -I -a 127.0.0.1:2560 -r NAME.new
+    pstorage init -c fresh fresh -n -a 127.0.0.1:2570 --base-dir NAME.base --mount NAME.mnt
     pstorage local up NAME.local --mds 1 --cs 1 --shards 1 --capacity 1G --journal-size 4M
     pstorage local demo NAME.local --image NAME.backup
     pstorage local status NAME.local
@@ -131,10 +133,18 @@ const WITHOUT_SERVERS: &str = "
     pstorage completion bash
     pstorage man NAME.man
 ";
+/// They need hosts and devices of their own, which `setup.rs` has.
+const IN_SETUP: &str = "
+    pstorage join
+    pstorage add-disk
+    pstorage replace-disk
+";
 /// Each fails with a message that quotes the name.
 const MISTAKES: &str = "
     pstorage NAME
     pstorage rm-cs NAME
+    pstorage add-disk NAME.missing
+    pstorage replace-disk 1 NAME.missing
     pstorage get-attr /NAME.missing
     pstorage set-attr /NAME tier=9
     pstorage set-config NAME=1
@@ -169,7 +179,7 @@ fn the_scripts_run_every_command_of_the_help() {
         let help = run(words[0], &[&words[1..], &["--help"]].concat());
         let below: Vec<String> = subcommands(help.ok()).map(|name| format!("{command} {name}")).collect();
         assert_eq!(help.text.contains("<COMMAND>"), !below.is_empty(), "{}", help.text);
-        let mut script = lines(WHILE_RUNNING).chain(lines(WITHOUT_SERVERS));
+        let mut script = lines(WHILE_RUNNING).chain(lines(WITHOUT_SERVERS)).chain(lines(IN_SETUP));
         assert!(
             script.any(|line| line.split(' ').collect::<Vec<_>>().starts_with(&words)),
             "add a line for '{command}'"

@@ -67,6 +67,7 @@ mod rights;
 mod rm_cs;
 mod salvage;
 mod semantics;
+mod setup;
 mod sharing;
 mod small_files;
 mod snapshots;

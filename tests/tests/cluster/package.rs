@@ -55,6 +55,8 @@ fn the_package_is_whole_and_a_cluster_runs_from_where_it_is_installed() {
         ("-rwxr-xr-x", "usr/bin/pstorage-iscsid"),
         ("-rwxr-xr-x", "usr/bin/pcs-bench"),
         ("-rwxr-xr-x", "usr/lib/pstorage/restart-servers"),
+        ("-rwxr-xr-x", "usr/lib/pstorage/read-smart"),
+        ("-rw-r--r--", "usr/lib/systemd/system/pstorage-smart.timer"),
         ("-rwxr-xr-x", "usr/lib/pstorage/first-start"),
         ("lrwxrwxrwx", "usr/sbin/mount.fuse.pstorage"),
         ("-rwxr-xr-x", "usr/sbin/umount.fuse.pstorage"),

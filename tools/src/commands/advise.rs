@@ -98,6 +98,61 @@ pub fn advise(context: &Context, ssd: &Path, servers: &[PathBuf]) -> Outcome {
     Ok(())
 }
 
+/// An SSD that other servers may use already.
+pub(super) struct SharedSsd {
+    pub total_bytes: u64,
+    pub free_bytes: u64,
+    /// How many more disks it is to serve, with the new ones. 0: not known.
+    pub free_slots: usize,
+}
+
+pub(super) struct Proposal {
+    /// 0: none on the SSD.
+    pub journal_bytes: u64,
+    pub cache_bytes: u64,
+    pub shards: u16,
+    pub cores: cores::List,
+}
+
+/// For `add-disk`. `kinds`: each disk's size, and whether it rotates. `freed_shards`: of a server that will go.
+pub(super) fn for_new_disks(
+    context: &Context,
+    kinds: &[(u64, Option<bool>)],
+    ssd: Option<SharedSsd>,
+    freed_shards: u16,
+) -> Vec<Proposal> {
+    let disk =
+        |&(total_bytes, rotating)| Disk { total_bytes, rotating, same: false, served: false, shards: None };
+    let disks: Vec<Disk> = kinds.iter().map(disk).collect();
+    let advice = ssd.map_or_else(|| divide(0, &disks), |ssd| divide_shared(&ssd, &disks));
+    let taken = cores::shards_of_host(context).saturating_sub(freed_shards.into());
+    let shards = shards_for(cores::of_host().saturating_sub(taken), &disks);
+    let cores = cores::assign(&cores::unassigned(context), &shards);
+    let proposal = |((advice, shards), cores): ((Advice, u16), _)| Proposal {
+        journal_bytes: advice.journal_bytes,
+        cache_bytes: advice.cache_bytes,
+        shards,
+        cores,
+    };
+    advice.into_iter().zip(shards).zip(cores).map(proposal).collect()
+}
+
+/// [`divide`] for disks that come at different times: the part that stays free is one of the whole SSD, and disks that are
+/// expected get their shares. If earlier servers have taken the rest, that part gives journals, but no caches.
+fn divide_shared(ssd: &SharedSsd, disks: &[Disk]) -> Vec<Advice> {
+    let users = || disks.iter().filter(|disk| disk.rotating != Some(false));
+    let expected = users().cycle().take(ssd.free_slots.saturating_sub(users().count()));
+    let all: Vec<Disk> = disks.iter().chain(expected).cloned().collect();
+    let reserve = ssd.total_bytes.saturating_sub(ssd.free_bytes) / USED_PERCENT * (100 - USED_PERCENT);
+    let regular = divide(ssd.free_bytes.saturating_sub(reserve), &all);
+    let spare = divide(ssd.free_bytes, &all);
+    let better = |(regular, spare): (Advice, Advice)| match regular.journal_bytes < spare.journal_bytes / 2 {
+        true => Advice { cache_bytes: 0, ..spare },
+        false => regular,
+    };
+    regular.into_iter().zip(spare).take(disks.len()).map(better).collect()
+}
+
 /// Divides the free space of an SSD among servers.
 fn divide(free_bytes: u64, disks: &[Disk]) -> Vec<Advice> {
     let room = free_bytes / 100 * USED_PERCENT;
@@ -202,6 +257,27 @@ mod tests {
     use super::*;
 
     const GB: u64 = 1 << 30;
+
+    #[test]
+    fn disks_that_come_one_by_one_share_an_ssd() {
+        let hdd =
+            Disk { total_bytes: 4000 * GB, rotating: Some(true), same: false, served: false, shards: None };
+        let one_by_one = |slots: usize| {
+            let mut ssd = SharedSsd { total_bytes: 1000 * GB, free_bytes: 1000 * GB, free_slots: slots };
+            [(); 4].map(|()| {
+                let advice = divide_shared(&ssd, std::slice::from_ref(&hdd))[0];
+                ssd.free_bytes -= advice.journal_bytes
+                    + advice.cache_bytes
+                    + engine::map_cache::copy_bytes(hdd.total_bytes);
+                ssd.free_slots = ssd.free_slots.saturating_sub(1);
+                (advice.journal_bytes / GB, advice.cache_bytes / GB)
+            })
+        };
+        let at_once = divide(1000 * GB, &vec![hdd.clone(); 4])[0];
+        assert_eq!(one_by_one(4), [(4, at_once.cache_bytes / GB); 4]);
+        let unplanned = one_by_one(0);
+        assert!(unplanned[0].1 > 700 && unplanned[1..] == [(4, 0); 3], "{unplanned:?}");
+    }
 
     #[test]
     fn the_room_is_divided_and_never_exceeded() {

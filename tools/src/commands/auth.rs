@@ -105,6 +105,16 @@ enum Refused {
     For(String),
 }
 
+impl Refused {
+    /// The server's words say what is wrong with a token.
+    fn of_token(self) -> Refused {
+        match self {
+            Refused::WrongPassword(why) => Refused::For(why),
+            other => other,
+        }
+    }
+}
+
 impl From<HandshakeFailed> for Refused {
     fn from(failed: HandshakeFailed) -> Refused {
         match failed.status {
@@ -145,21 +155,45 @@ impl AuthNode {
         };
         let token = match (self.token.as_deref(), &self.token_file) {
             (_, Some(path)) => of_file(TextFile::read_argument(path)?),
-            (Some("-"), _) if std::io::stdin().is_terminal() => {
-                let typed = ask_secret("Please enter the token: ");
-                Token::parse(&typed.map_err(|e| format!("reading the token: {e}"))?)
-            }
-            (Some("-"), _) => {
-                let mut bytes = Vec::new();
-                let read = std::io::stdin().take(MAX_TOKEN_INPUT_BYTES).read_to_end(&mut bytes);
-                read.map_err(|e| format!("reading the token: {e}"))?;
-                of_file(TextFile::from_bytes("standard input", bytes)?)
-            }
+            (Some("-"), _) if std::io::stdin().is_terminal() => Token::parse(&ask_token()?),
+            (Some("-"), _) => Token::parse(&ask_token()?).map_err(|why| format!("standard input: {why}")),
             (Some(text), _) => Token::parse(text),
             (None, None) => return Ok(None),
         };
         token.map(Some)
     }
+}
+
+/// Reads the text of a token from the terminal or from standard input.
+pub(super) fn ask_token() -> Outcome<String> {
+    if std::io::stdin().is_terminal() {
+        return ask_secret("Please enter the token: ").map_err(|e| format!("reading the token: {e}"));
+    }
+    let mut bytes = Vec::new();
+    let read = std::io::stdin().take(MAX_TOKEN_INPUT_BYTES).read_to_end(&mut bytes);
+    read.map_err(|e| format!("reading the token: {e}"))?;
+    Ok(TextFile::from_bytes("standard input", bytes)?.entries().map(|line| line.content()).collect())
+}
+
+/// Fails unless the cluster knows the token. No node is added.
+pub(super) fn check_token(cluster: &str, known: &[SocketAddr], token: &Token) -> Outcome {
+    let proved = find_master(cluster, known, |gate| {
+        let joining = Joiner::with_token(token, cluster, gate.conn.channel(), &mut random)?;
+        gate.prove(joining).map(drop).map_err(Refused::of_token)
+    });
+    proved?.ok_or_else(|| token_of_other_cluster(cluster))
+}
+
+/// Makes this host a node, and saves its key and the addresses of the metadata servers.
+pub(super) fn admit_with_token(context: &Context, known: &[SocketAddr], token: &Token) -> Outcome {
+    let cluster = context.cluster()?;
+    let admitted = join_with_token(cluster, known, token, shards::host::random_bytes())?;
+    store_key(context, &admitted.ok_or_else(|| token_of_other_cluster(cluster))?)?;
+    save_members(context, known)
+}
+
+fn token_of_other_cluster(cluster: &str) -> String {
+    format!("cluster '{cluster}' has no password, so the token is of another cluster")
 }
 
 /// Proves to the master that this node knows the password or a token, and stores the certificate that the master returns.
@@ -170,7 +204,7 @@ pub fn auth_node(context: &Context, arguments: &AuthNode) -> Outcome {
     // Find the cluster before asking for its password. The connection is not kept: typing takes too long.
     let Some(salt) = find_master(cluster, &known, |gate| Ok(gate.salt))? else {
         if token.is_some() {
-            return Err(format!("cluster '{cluster}' has no password, so the token is of another cluster"));
+            return Err(token_of_other_cluster(cluster));
         }
         save_members(context, bootstrap)?;
         context.say(&format!("Cluster '{cluster}' has no password: this node needs no authentication."));
@@ -259,10 +293,7 @@ fn join_with_token(
 ) -> Outcome<Option<Credentials>> {
     find_master(cluster, known, |gate| {
         let joining = Joiner::with_token(token, cluster, gate.conn.channel(), &mut random)?;
-        gate.enter(cluster, joining, secret).map_err(|refused| match refused {
-            Refused::WrongPassword(why) => Refused::For(why),
-            other => other,
-        })
+        gate.enter(cluster, joining, secret).map_err(Refused::of_token)
     })
 }
 
@@ -272,7 +303,7 @@ fn random() -> u64 {
 
 /// Saves the metadata servers that the administrator `named`, and with them all others: those named may be away when
 /// this host starts again.
-fn save_members(context: &Context, named: &[SocketAddr]) -> Outcome {
+pub(super) fn save_members(context: &Context, named: &[SocketAddr]) -> Outcome {
     if named.is_empty() {
         return Ok(()); // Discovery tells where they are.
     }

@@ -1,6 +1,6 @@
 //! `explain FILE|CHUNK|CS`: prints what the metadata server says about it.
 
-use super::coding;
+use super::{coding, drives};
 use crate::mds_link::MdsLink;
 use crate::tables::{chunk_states, human, table};
 use crate::{Context, Outcome, unexpected_answer};
@@ -8,6 +8,7 @@ use mds::epoch_text;
 use shards::output::one_line;
 use shards::{plural, plural_as};
 use wire::coding::{CodedChunk, CodingRequest, CodingStat, FragmentState};
+use wire::drive::ServerDrives;
 use wire::mds_api::{
     ChunkCounts, ChunkState, ChunkStory, CsStory, ExplainTarget, Explanation, FileStory, MdsReply, MdsRequest,
 };
@@ -85,18 +86,27 @@ pub fn explain(context: &Context, what: &str) -> Outcome {
         }
         _ => None,
     };
+    let drives = match &story {
+        Explanation::Cs(cs) => drives::ask(&mut link)?.remove(&cs.server.cs),
+        _ => None,
+    };
     if context.json {
-        return print_json(&story, &coded, space);
+        return print_json(&story, &coded, space, drives);
     }
     match &story {
         Explanation::File(file) => print_file(file, &coded, space),
         Explanation::Chunk(chunk) => print_chunk(chunk, coded.get(&chunk.chunk)),
-        Explanation::Cs(cs) => print_server(cs),
+        Explanation::Cs(cs) => print_server(cs, drives),
     }
     Ok(())
 }
 
-fn print_json(story: &Explanation, coded: &Coded, space: Option<CodingStat>) -> Outcome {
+fn print_json(
+    story: &Explanation,
+    coded: &Coded,
+    space: Option<CodingStat>,
+    drives: Option<ServerDrives>,
+) -> Outcome {
     let mut value = serde_json::to_value(story).map_err(|e| e.to_string())?;
     let add_coding = |value: &mut serde_json::Value, chunk: &ChunkStory| {
         if let Some(coded) = coded.get(&chunk.chunk) {
@@ -112,7 +122,7 @@ fn print_json(story: &Explanation, coded: &Coded, space: Option<CodingStat>) -> 
                 .for_each(|(nth, chunk)| add_coding(&mut value["chunks"][nth], chunk));
         }
         Explanation::Chunk(chunk) => add_coding(&mut value, chunk),
-        Explanation::Cs(_) => {}
+        Explanation::Cs(_) => value["drive"] = serde_json::json!(drives),
     }
     if let Some(space) = space {
         value["coding"] = serde_json::json!(space);
@@ -225,9 +235,12 @@ fn print_chunk(c: &ChunkStory, coded: Option<&CodedChunk>) {
     print_parts(&c.why, &c.wrong, &c.next);
 }
 
-fn print_server(s: &CsStory) {
+fn print_server(s: &CsStory, drives: Option<ServerDrives>) {
     let status = format!("{:?}", s.server.status).to_lowercase();
     println!("CS#{}: {status}{}", s.server.cs, if s.server.draining { ", draining" } else { "" });
+    for (label, drive) in ["Drive", "Journal"].into_iter().zip(drives.iter().flat_map(ServerDrives::all)) {
+        println!("  {label}: {drive}; SMART: {}", drives::smart_text(drive));
+    }
     println!("  Chunks: {}", states(&s.states));
     print_parts(&s.why, &s.wrong, &s.next);
 }

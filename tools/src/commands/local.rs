@@ -512,6 +512,7 @@ fn start_all(c: &Cluster, shape: &Shape) -> Outcome {
         let journals_bytes = u64::from(missing) * shape.journals_bytes();
         let room = make::check_room(&c.dir, journals_bytes, shape.capacity_bytes)?;
         let new = make::NewCs {
+            nonce: None,
             cores: None,
             dir: c.dir.join(format!("cs{n}")),
             tier: 0,

@@ -116,6 +116,9 @@ pub struct NewCs {
     #[arg(long = "capacity", alias = "capacity-mb", value_name = "SIZE", value_parser = |s: &str| parse_size(s, 1 << 20),
           allow_hyphen_values = true)]
     pub capacity_bytes: Option<u64>,
+    /// With the same one, a repeated attempt gets the same number from the cluster. `None`: a random one.
+    #[arg(skip)]
+    pub nonce: Option<[u8; 16]>,
 }
 
 pub fn parse_map_cache(text: &str) -> Result<u64, String> {
@@ -186,7 +189,7 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
         let known: Vec<SocketAddr> = link.members()?.iter().map(|member| member.addr).collect();
         context.add_to_bs_list(&known)?;
     }
-    let nonce = shards::host::random_bytes();
+    let nonce = new.nonce.unwrap_or_else(shards::host::random_bytes);
     let reply = link.ask(&MdsRequest::NewCs { host: shards::host::host_name(), nonce })?;
     let MdsReply::NewCs { cs } = reply else { return unexpected_answer() };
     let mut control = CsControl {

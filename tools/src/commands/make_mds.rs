@@ -40,13 +40,30 @@ pub fn make_first_mds(
     password: Option<&str>,
     authority: Option<Authority>,
 ) -> Outcome {
-    let cluster = context.cluster()?;
-    let peer = MdsPeer::at(MdsId(1), addr)?;
+    check_first_mds(context, addr, dir)?;
+    create_first_mds(context, addr, dir, password, authority)?;
+    tell_made(context, "mds", 1, dir)
+}
+
+/// Refuses a new cluster that can't be made here. Changes nothing.
+pub(super) fn check_first_mds(context: &Context, addr: SocketAddr, dir: &Path) -> Outcome {
+    let raft_addr = mds::control::raft_addr_of(addr)?;
     check_ip(addr.ip())?;
     check_mounted(dir)?;
     shards::control::check_free(dir)?;
     refuse_known_cluster(context, addr)?;
-    check_ports([addr, peer.raft_addr])?;
+    check_ports([addr, raft_addr])
+}
+
+pub(super) fn create_first_mds(
+    context: &Context,
+    addr: SocketAddr,
+    dir: &Path,
+    password: Option<&str>,
+    authority: Option<Authority>,
+) -> Outcome {
+    let cluster = context.cluster()?;
+    let peer = MdsPeer::at(MdsId(1), addr)?;
     let control = MdsControl::first_quorum(cluster, random_hex::<16>(), MdsId(1), &[peer])
         .stamped(wire::ClusterStamp::of_new_cluster(shards::host::random_bytes()));
     let found = |password| super::auth::found(cluster, password, authority);
@@ -64,7 +81,7 @@ pub fn make_first_mds(
              read, change and delete everything. Only 'make-mds -I -p' creates a cluster with a password"
         );
     }
-    tell_made(context, "mds", 1, dir)
+    Ok(())
 }
 
 /// A second cluster of the same name would mix up its servers and overwrite the key of the first. `own`: the address
@@ -106,17 +123,45 @@ fn refuse_known_cluster(context: &Context, own: SocketAddr) -> Outcome {
 
 /// Adds a metadata server to a running cluster.
 pub fn add_mds(context: &Context, addr: SocketAddr, dir: &Path, bootstrap: &[SocketAddr]) -> Outcome {
-    let cluster = context.cluster()?;
+    check_added_mds(addr, dir)?;
+    let id = create_added_mds(context, addr, dir, bootstrap, None)?.expect("there is no limit");
+    tell_made(context, "mds", id.0, dir)
+}
+
+/// Whatever can fail on this host comes first: after AddMds the cluster counts on the new server.
+pub(super) fn check_added_mds(addr: SocketAddr, dir: &Path) -> Outcome {
     let raft_addr = mds::control::raft_addr_of(addr)?;
-    // Whatever can fail on this host comes first: after AddMds the cluster counts on the new server.
     check_ip(addr.ip())?;
     check_mounted(dir)?;
     shards::control::check_free(dir)?;
-    check_ports([addr, raft_addr])?;
+    check_ports([addr, raft_addr])
+}
+
+/// `None`: other hosts were faster, and the cluster has `max_count` servers without this one.
+pub(super) fn create_added_mds(
+    context: &Context,
+    addr: SocketAddr,
+    dir: &Path,
+    bootstrap: &[SocketAddr],
+    max_count: Option<usize>,
+) -> Outcome<Option<MdsId>> {
+    let cluster = context.cluster()?;
+    let raft_addr = mds::control::raft_addr_of(addr)?;
     mds::control::KIND.make_ready(dir)?;
     let mut link = context.link_by(bootstrap)?;
-    let others = link.members()?;
+    let mut others = link.members()?;
     let id = add_member(&mut link, &others, addr, raft_addr)?;
+    if let Some(max_count) = max_count {
+        // The numbers tell hosts that join at the same time who was first.
+        others = link.members()?.into_iter().filter(|member| member.id != id).collect();
+        // A node with the role mds alone may not withdraw, and keeps its server.
+        if others.iter().filter(|member| member.id < id).count() >= max_count
+            && link.ask(&MdsRequest::RemoveMds { id }).is_ok()
+        {
+            let _ = std::fs::remove_dir(dir); // An empty directory does no harm.
+            return Ok(None);
+        }
+    }
     let control = MdsControl::joining(cluster, random_hex::<16>(), MdsPeer { id, addr, raft_addr }, &others)
         .stamped(link.stamp());
     if let Err(why) = mds::control::create(dir, &control, None) {
@@ -131,7 +176,7 @@ pub fn add_mds(context: &Context, addr: SocketAddr, dir: &Path, bootstrap: &[Soc
     services::register(context, dir)?;
     // Not only the new one: until it has started, commands on this host need another.
     context.add_to_bs_list(&[link.known(), &[addr]].concat())?;
-    tell_made(context, "mds", id.0, dir)
+    Ok(Some(id))
 }
 
 /// Adds a server to the members of the cluster, until now `others`, and returns its number.

@@ -101,7 +101,7 @@ fn removal(link: &mut MdsLink, cs: CsId) -> Outcome<RemovalStat> {
 }
 
 /// A progress bar, or with --json a line for every change, until the server has been removed.
-fn wait(context: &Context, link: &mut MdsLink, cs: CsId) -> Outcome {
+pub(super) fn wait(context: &Context, link: &mut MdsLink, cs: CsId) -> Outcome {
     let mut last: Option<RemovalStat> = None;
     let bar = if context.json { ProgressBar::hidden() } else { ProgressBar::new(0) };
     let style = ProgressStyle::with_template("{bar:40} {pos}/{len} replicas moved, {eta} left {msg}");

@@ -1,5 +1,6 @@
 //! What nodes may do: `make-token`, `list-tokens`, `revoke-token`, `set-role`, `show-role`.
 
+use super::setup::token::JoinToken;
 use crate::mds_link::MdsLink;
 use crate::tables::{table, time};
 use crate::{Context, Outcome, Paths, parse_id, unexpected_answer};
@@ -38,6 +39,9 @@ pub struct MakeToken {
     /// How many hosts it admits. [default: any number]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     uses: Option<u32>,
+    /// Print a token for 'pstorage join', which also carries the cluster's name and addresses.
+    #[arg(long)]
+    join: bool,
 }
 
 #[derive(clap::Args)]
@@ -145,12 +149,29 @@ fn change(link: &mut MdsLink, change: RightsChange) -> Outcome {
 pub fn make_token(context: &Context, arguments: &MakeToken) -> Outcome {
     let (mut link, _) = link_for(context, "make-token")?;
     let granted = arguments.granted.resolve(&mut link)?;
+    let token = create_token(&mut link, granted.rights, arguments.expires, arguments.uses.unwrap_or(0))?;
+    let id = token.id;
+    let text = if arguments.join { join_text(context, &mut link, token)? } else { token.to_text() };
+    let facts = json!({ "token": text, "id": id.to_string(), "lifetime-s": arguments.expires });
+    context.tell(with_rights(facts, &granted), &text)
+}
+
+/// The link must be sealed. `max_nodes`: 0 means any number.
+pub(super) fn create_token(
+    link: &mut MdsLink,
+    rights: Rights,
+    lifetime_s: u64,
+    max_nodes: u32,
+) -> Outcome<Token> {
     let token = Token::new(shards::host::random_bytes(), shards::host::random_bytes());
-    let (id, digest, rights) = (token.id, token.digest(), granted.rights);
-    let (lifetime_s, max_nodes) = (arguments.expires, arguments.uses.unwrap_or(0));
-    change(&mut link, RightsChange::MakeToken { id, digest, rights, lifetime_s, max_nodes })?;
-    let facts = json!({ "token": token.to_text(), "id": id.to_string(), "lifetime-s": lifetime_s });
-    context.tell(with_rights(facts, &granted), &token.to_text())
+    let (id, digest) = (token.id, token.digest());
+    change(link, RightsChange::MakeToken { id, digest, rights, lifetime_s, max_nodes })?;
+    Ok(token)
+}
+
+pub(super) fn join_text(context: &Context, link: &mut MdsLink, token: Token) -> Outcome<String> {
+    let mds = link.members()?.iter().map(|member| member.addr).collect();
+    Ok(JoinToken { token, cluster: context.cluster()?.into(), mds }.to_text())
 }
 
 pub fn list_tokens(context: &Context) -> Outcome {
@@ -187,7 +208,7 @@ pub fn list_tokens(context: &Context) -> Outcome {
 }
 
 pub fn revoke_token(context: &Context, token: &str) -> Outcome {
-    let id = TokenId::parse(token)?;
+    let id = JoinToken::parse(token).map(|join| join.token.id).or_else(|_| TokenId::parse(token))?;
     let (mut link, list) = link_for(context, "revoke-token")?;
     let found = list.tokens.iter().find(|token| token.id == id);
     let found = found.ok_or_else(|| format!("there is no token {id}: list-tokens lists the tokens"))?;

@@ -31,12 +31,15 @@ fn full(dir: &Path) -> String {
     quoted(&std::path::absolute(dir).unwrap_or_else(|_| dir.into()).display().to_string())
 }
 
+/// Whether systemd runs here, and has this unit of the package.
+pub fn has_unit(name: &str) -> bool {
+    Path::new("/usr/lib/systemd/system").join(name).exists() && Path::new("/run/systemd/system").exists()
+}
+
 /// The unit of a server, as one word of a shell command; `None` without systemd or the package.
 fn unit(service: &str, dir: &Path) -> Option<String> {
     let template = format!("pstorage-{service}@.service");
-    let is_there = Path::new("/usr/lib/systemd/system").join(&template).exists()
-        && Path::new("/run/systemd/system").exists();
-    is_there.then(|| format!("\"$(systemd-escape --path --template={template} {})\"", full(dir)))
+    has_unit(&template).then(|| format!("\"$(systemd-escape --path --template={template} {})\"", full(dir)))
 }
 
 /// The command that starts a server; with systemd and the package, also at every boot.
@@ -79,14 +82,35 @@ pub fn register(context: &Context, dir: &Path) -> Outcome {
     crate::store(&path, TextFile::read_or_empty(&path)?.with_line(&dir.display().to_string()))
 }
 
-/// The directories of the servers that were made on this host.
-pub fn noted(context: &Context) -> Outcome<Vec<PathBuf>> {
-    // Spaces and `#` may belong to a name, so a line is taken as it stands if there is such a directory.
-    let dir = |line: &Line| match (&*line.text, input::bare(line.shell_content())) {
+/// Removes a server from the list. Its directory may be gone.
+pub fn unregister(context: &Context, dir: &Path) -> Outcome {
+    let (path, _lock, real) = (context.etc.join(FILE), context.lock()?, real_name(dir));
+    let emptied =
+        |line: &Line| (!line.is_comment() && [dir, &real].contains(&&*dir_of(line))).then(String::new);
+    crate::store(&path, TextFile::read_or_empty(&path)?.with_changes(emptied))
+}
+
+pub fn is_listed(context: &Context, dir: &Path) -> Outcome<bool> {
+    Ok(noted(context)?.contains(&real_name(dir)))
+}
+
+/// The path without links, as far as it exists.
+fn real_name(dir: &Path) -> PathBuf {
+    let real = |above: &Path| Some(above.canonicalize().ok()?.join(dir.strip_prefix(above).ok()?));
+    dir.ancestors().find_map(real).unwrap_or_else(|| dir.into())
+}
+
+/// Spaces and `#` may belong to a name, so a line is taken as it stands if there is such a directory.
+fn dir_of(line: &Line) -> PathBuf {
+    match (&*line.text, input::bare(line.shell_content())) {
         (whole, bare) if whole != bare && Path::new(whole).exists() => PathBuf::from(whole),
         (_, bare) => PathBuf::from(bare),
-    };
-    Ok(TextFile::read_or_empty(&context.etc.join(FILE))?.entries().map(dir).collect())
+    }
+}
+
+/// The directories of the servers that were made on this host.
+pub fn noted(context: &Context) -> Outcome<Vec<PathBuf>> {
+    Ok(TextFile::read_or_empty(&context.etc.join(FILE))?.entries().map(dir_of).collect())
 }
 
 /// A server that was made on this host.
@@ -115,6 +139,12 @@ fn holder(locks: &str, file: &std::fs::Metadata) -> Option<u32> {
         let held = words.get(1) == Some(&"FLOCK") && words.get(5) == Some(&name.as_str());
         held.then(|| words[4].parse().ok())?
     })
+}
+
+/// The process of the server in `dir`, if it runs.
+pub fn pid_of(dir: &Path) -> Option<u32> {
+    let pid = holder(&std::fs::read_to_string(LOCKS).ok()?, &std::fs::metadata(dir.join("lock")).ok()?);
+    pid.filter(|pid| *pid != 0)
 }
 
 fn service(dir: PathBuf, locks: &str) -> Service {

@@ -19,9 +19,12 @@ pub fn stat(context: &Context, conf: &Conf, xml: bool) -> Outcome {
     let (s, health) = super::health::ask_with_stat(&mut link)?;
     let trash = super::trash::totals(&mut link);
     let extras = Extras { trash, coding: super::coding::stat(&mut link) };
+    if context.json {
+        // The master may have gone meanwhile: what it said before still stands.
+        let drives = super::drives::ask(&mut link).unwrap_or_default();
+        return crate::print_json(&WithExtras { stat: super::drives::stat_with_drives(&s, &drives), extras });
+    }
     match (trash.is_some() || extras.coding.is_some()).then_some(WithExtras { stat: &s, extras }) {
-        Some(all) if context.json => return crate::print_json(&all),
-        None if context.json => return crate::print_json(&s),
         Some(all) if xml => print_page(as_xml(&all)?),
         None if xml => print_page(as_xml(&s)?),
         _ => print_page(page_with(&s, &health, conf, extras)?),
@@ -39,9 +42,9 @@ struct Extras {
 }
 
 #[derive(Serialize)]
-struct WithExtras<'a> {
+struct WithExtras<S> {
     #[serde(flatten)]
-    stat: &'a ClusterStat,
+    stat: S,
     #[serde(flatten)]
     extras: Extras,
 }
@@ -115,7 +118,7 @@ fn sorted(mut grid: Grid, wish: Option<&str>) -> Result<Grid, String> {
     Ok(grid)
 }
 
-/// The same names and values as with `--json`.
+/// The same names and values as with `--json`, without the drives.
 fn as_xml(stat: &impl Serialize) -> Result<String, String> {
     let mut text = String::from("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n");
     let mut to =

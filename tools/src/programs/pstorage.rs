@@ -1,5 +1,6 @@
 //! `pstorage`: the command for administrators.
 
+use crate::commands::setup::{add_disk, init, join, replace_disk};
 use crate::commands::{
     advise, attributes, auth, backup, check, check_flush, clone, config, configure, dashboard, discover,
     doctor, encode, explain, health, license, local, maintenance, make, make_mds, marks, nbd, recover,
@@ -100,6 +101,30 @@ struct NewMds {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Creates a cluster on this host: a metadata server, authentication, three replicas, hourly backups and a mount.
+    /// Prints the token with which other hosts join. Repeat it to continue after a failure, or for a new token.
+    ///
+    /// Examples: pstorage init pcs1; pstorage init pcs1 -a 10.30.100.101
+    Init(init::Arguments),
+    /// Makes this host a member of a cluster: it gets a key and a mount, and a metadata server while the cluster has
+    /// fewer than three. Repeat it to continue after a failure.
+    ///
+    /// Examples: pstorage join pstj1-0a1b2c3d-…; pstorage join - --mds < token
+    Join(join::Arguments),
+    /// Formats and mounts disks of this host, and runs a chunk server on each. Refuses a device that is in use or not
+    /// blank. Repeat it to continue after a failure. It needs no -c on a host with one cluster.
+    ///
+    /// Examples: pstorage add-disk /dev/nvme1n1; pstorage add-disk /dev/sdb /dev/sdc --journal /dev/nvme0n1
+    AddDisk(add_disk::Arguments),
+    /// Replaces the disk of a chunk server of this host: adds the new one as add-disk does, drains the old one or drops
+    /// it if it is dead, and removes its unit and its mount. Repeat it to continue after a failure.
+    ///
+    /// Example: pstorage replace-disk 6 /dev/sdf
+    ReplaceDisk(replace_disk::Arguments),
+    /// Lists the directory, device, model, serial number and SMART warnings of each chunk server, also of dead ones.
+    ///
+    /// Example: pstorage -c pcs1 list-drives
+    ListDrives(crate::commands::drives::Arguments),
     /// Creates a metadata server. With -I it is the first one, and the cluster is created too.
     ///
     /// Example: pstorage -c pcs1 make-mds -I -a 10.30.100.101 -r /pstorage/pcs1-mds -p
@@ -574,7 +599,11 @@ impl Command {
         }
         !matches!(
             self,
-            Command::ConfigureCs { .. }
+            Command::Init(_)
+                | Command::Join(_)
+                | Command::AddDisk(_)
+                | Command::ReplaceDisk(_)
+                | Command::ConfigureCs { .. }
                 | Command::AdviseConfiguration { .. }
                 | Command::ListServices { .. }
                 | Command::Discover { .. }
@@ -629,6 +658,11 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::CheckFlush(arguments) => return check_flush::check_flush(&arguments, context.json),
         Command::Health(arguments) => return health::health(context, &arguments),
         Command::Doctor { dirs } => return doctor::doctor(context, &dirs),
+        Command::Init(arguments) => init::init(context, &arguments),
+        Command::Join(arguments) => join::join(context, &arguments),
+        Command::AddDisk(arguments) => add_disk::add_disk(context, &arguments),
+        Command::ReplaceDisk(arguments) => replace_disk::replace_disk(context, &arguments),
+        Command::ListDrives(arguments) => crate::commands::drives::list_drives(context, &arguments),
         Command::MakeMds { init: true, new, password, password_file, authority } => {
             if authority.is_some() && !password && password_file.is_none() {
                 return Err("--authority is for a cluster with a password: add -p".into());

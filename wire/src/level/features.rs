@@ -42,6 +42,7 @@ features! {
     L6 PendingForks "recording a fork in the journal";
     L7 ClockReports "comparing the clocks of the servers";
     L7 DeltaLog "logging the changes of map pages";
+    L7 DriveNames "remembering the drives of the chunk servers";
     L7 PartialExtents "copying single blocks on write";
     L7 Salvage "salvage";
     L7 ServerHeartbeats "one heartbeat for all shards of a server";

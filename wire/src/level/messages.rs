@@ -62,7 +62,7 @@ crate::variant_levels! {
         L4: Properties(inner), Snapshot(inner), Locks(inner), Trash(inner), Usage(inner), Posix(inner), Adopt,
             Mirror(inner);
         L5: Coding(inner);
-        L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat, Marks(inner), Salvage(inner);
+        L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat, Marks(inner), Salvage(inner), Drives;
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -72,7 +72,7 @@ crate::variant_levels! {
         L3: Maintenance, Rights, Health, BackupPiece, Recovery;
         L4: Properties, Snapshot(inner), Locks, Trash, Usage(inner), Mirrors;
         L5: Coding(inner);
-        L7: Ownership, WhatIf(inner), ArchiveStat, Marks, Unreadable;
+        L7: Ownership, WhatIf(inner), ArchiveStat, Marks, Unreadable, Drives;
     }
     WaitReason {
         L7: TooFewServers, NoSpace, Quota, Replicas, Metadata;
@@ -88,7 +88,7 @@ crate::variant_levels! {
             Forked, MayGiveUp, Journal;
         L3: ScrubOverdue, Inventory, Permits;
         L5: Coding(inner);
-        L7: ServerHeartbeat, Archive(inner), DataEnd, StillLost;
+        L7: ServerHeartbeat, Archive(inner), DataEnd, StillLost, Drives;
     }
     CsReply {
         L1: Done, Settings, Failed { status }, Registered, Sets;

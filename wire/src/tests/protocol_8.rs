@@ -3,6 +3,7 @@
 use super::golden::{Sample, sample};
 use crate::archive::*;
 use crate::cs_api::{CsCommand, CsReply, CsRequest, ShardHeartbeat};
+use crate::drive::{Drive, ServerDrives};
 use crate::mds_api::*;
 use crate::*;
 
@@ -12,6 +13,8 @@ filled_structs! {
         last_term, bytes
     }
     ArchiveStat { wanted_copies, holders, failing, lag_ms, bytes, held_deletions }
+    Drive { dir, device, model, serial, smart_warnings }
+    ServerDrives { data, journal }
     MarkedFile { file, path, is_in_snapshot, doubts, former_bytes }
     Salvaged { chunk, epoch, last_writer, was_online, copy, old_blocks, lost_blocks }
     SalvageSource { cs, addr, freshness }
@@ -81,6 +84,9 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(WhatIfRequest: Plan(_), Paths(_)),
         variants!(WhatIfReply: Page(_), Paths(_)),
         variants!(Fate: WritesWait, WritesStall, Unavailable, Lost),
+        variants!(CsRequest: Drives(_)),
+        variants!(MdsRequest: Drives { after }),
+        variants!(MdsReply: Drives(_)),
         variants!(MdsRequest: MakeRoom { chunk, epoch }),
         variants!(MdsRequest: Marks(_), Salvage(_)),
         variants!(MdsReply: Marks(_), Unreadable(_)),

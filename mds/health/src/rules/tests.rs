@@ -2,6 +2,7 @@ use super::*;
 use crate::{Backup, Placed};
 use wire::archive::ArchiveStat;
 use wire::coding::Encoding;
+use wire::drive::{Drive, ServerDrives};
 use wire::mds_api::{
     ChunkCounts, FailureDomain, FsStat, HealthSeverity, MdsInfo, ProgramRole, Release, ReplicaPolicy,
     Versions,
@@ -88,6 +89,13 @@ fn healthy() -> (ClusterStat, Facts) {
     (stat, facts)
 }
 
+fn drives(of_journal: &[&str]) -> ServerDrives {
+    let drive =
+        |dir: &str, serial: &str| Drive { dir: dir.into(), serial: serial.into(), ..Drive::default() };
+    let smart_warnings = Some(of_journal.iter().map(|text| text.to_string()).collect());
+    ServerDrives { data: drive("/cs", "A"), journal: Some(Drive { smart_warnings, ..drive("/ssd", "B") }) }
+}
+
 type Change = fn(&mut ClusterStat, &mut Facts);
 
 fn after(change: Change) -> Health {
@@ -127,6 +135,12 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (CsOffline, "degraded", "offline: CS#4 (host4)", |s, _| s.cs[3].status = CsStatus::Offline),
         (RebuildPaused, "failure", "nothing is rebuilt", |s, _| s.status = "failure".into()),
         (CsSlow, "degraded", "CS#2", |_, f| f.slow = vec![CsId(2)]),
+        (DriveFailing, "degraded", "of the journal of CS#2 (host2) in /ssd (serial B): worn, hot", |_, f| {
+            f.drives = vec![(CsId(2), drives(&["worn", "hot"]))]
+        }),
+        (CsInactive, "degraded", "inactive: CS#4 (host4) in /cs (serial A)", |s, f| {
+            (s.cs[3].status, f.drives) = (CsStatus::Inactive, vec![(CsId(4), drives(&[]))])
+        }),
         (CsFull, "degraded", "CS#1", |s, _| s.cs[0].free_bytes = 1 << 20),
         (CsPathBroken, "degraded", "CS#1 (host1) can't reach CS#2 (host2) and 2 more", |_, f| {
             f.cs_paths = vec![(CsId(1), CsId(2)); 12]

@@ -231,6 +231,7 @@ fn internals() -> Vec<Internal> {
         Internal::DrainCs { cs, draining: true },
         Internal::BlocksGone { cs, chunk, first_block: 6, blocks: 7 },
         Internal::StillLost { chunk, epoch: Epoch(6), lost: vec![(7, 8); 2] },
+        Internal::SetDrives { cs, drives: Box::new(drives()) },
         Internal::EndRevoked { leases: vec![LeaseId(4)] },
         Internal::Found(Box::new(foundation())),
         Internal::Renewed { generation: 4, nodes: vec![NodeId(5)] },
@@ -330,7 +331,7 @@ fn every_log_entry_has_its_golden_bytes() {
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
         | BelievedTimeout | RaiseLevel | Stamped
-        | StartMaintenance | EndMaintenance | Recovery | Coding | Salvage | StillLost));
+        | StartMaintenance | EndMaintenance | Recovery | Coding | Salvage | StillLost | SetDrives));
     let of_client = |op| Command::Client { client: ClientId(1), request: 2, time_ms: 3, op };
     let commands: Vec<Command> =
         ops.into_iter().map(of_client).chain(internals.into_iter().map(|op| Command::internal(3, op))).collect();
@@ -513,6 +514,15 @@ fn state_at_level_5() -> State {
     state
 }
 
+fn drives() -> wire::drive::ServerDrives {
+    let drive = |dir: &str, smart_warnings| {
+        let [dir, device, model, serial] = [dir, "/dev/sdb", "a long model", "serial"].map(String::from);
+        wire::drive::Drive { dir, device, model, serial, smart_warnings }
+    };
+    let data = drive("/data", Some(vec!["one".into(), "two".into()]));
+    wire::drive::ServerDrives { data, journal: Some(drive("/ssd", None)) }
+}
+
 /// Also has the records of level 7.
 fn state_at_level_7() -> State {
     let mut state = state_at_level_5();
@@ -521,6 +531,7 @@ fn state_at_level_7() -> State {
     let abandoned =
         crate::state::AbandonedChunk { epoch: Epoch(26), servers: vec![CsId(27)], file: lost_file() };
     state.data.abandoned.extend([25, 28].map(|chunk| (ChunkId(chunk), abandoned.clone())));
+    [29, 30].into_iter().for_each(|cs| state.data.drives.set(CsId(cs), drives()));
     state.data.reclaiming.extend([FileId(23), FileId(24)]);
     state.data.frozen.of_tenants.extend([FileId(21), FileId(22)]);
     state.data.frozen.merge = crate::state::frozen::Merge::samples().into_iter().next();
@@ -548,7 +559,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Links | Flags
         | Coded
         | Owners
-        | TenantSnapshots | Rollback | Reclaiming | Abandoned
+        | TenantSnapshots | Rollback | Reclaiming | Abandoned | Drives
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

@@ -39,6 +39,8 @@ impl Redactor {
                 regex(r"(?m)^[ \t]*[A-Za-z0-9+/]{40,}={0,2}[ \t]*$"),
                 regex(r"\b[0-9a-fA-F]{64,}\b"),
                 regex(r"(?i)\b(?:bearer|basic)\s+[A-Za-z0-9+/_.=-]{8,}"),
+                // sudo logs the command line of `pstorage join`.
+                regex(r"(?i)\bpstj?1-[0-9a-f-]{20,}"),
                 // Words of a command line.
                 regex(&format!(r"(?i)--?(?:{WORDS})[\w-]*[ \t]+[^\s=:]\S*")),
             ],

@@ -1,0 +1,143 @@
+//! `init`: creates a cluster on its first host.
+
+use super::member::{self, LocalMds, MountOptions};
+use super::{Common, Setup, address, system};
+use crate::commands::{auth, make_mds, roles};
+use crate::{Context, Outcome, parse_replicas};
+use serde_json::json;
+use shards::text::at;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use wire::mds_api::MdsRequest;
+use wire::rights::Rights;
+
+const TOKEN_LIFETIME_S: u64 = 24 * 3600;
+
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Name of the new cluster: letters, digits, '-' and '_'.
+    #[arg(value_parser = wire::parse_cluster_name)]
+    name: String,
+    /// Address of this host in the cluster's network: IP or IP:PORT. [default: its only one]
+    #[arg(short = 'a', long, value_name = "HOST[:PORT]", value_parser = make_mds::parse_own_addr)]
+    address: Option<SocketAddr>,
+    /// Replicas of each file, on different hosts, and how many of them a write needs.
+    #[arg(long, value_name = "N[:MIN]", default_value = "3:2", value_parser = parse_replicas)]
+    replicas: (u8, u8),
+    /// Ask for a password with which hosts can join too. [default: only tokens admit hosts, until you run passwd]
+    #[arg(short = 'p', long)]
+    password: bool,
+    /// Read that password from a file.
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    #[command(flatten)]
+    mount: MountOptions,
+    #[command(flatten)]
+    common: Common,
+}
+
+pub fn init(context: &Context, arguments: &Arguments) -> Outcome {
+    let setup = &Setup::begin(context, Some(&arguments.name), &arguments.common)?;
+    let mount = arguments.mount.entry(setup)?;
+    let dir = create(setup, arguments)?;
+    member::start_mds(setup, &dir)?;
+    member::await_vote(setup, &dir)?;
+    set_replicas(setup, arguments.replicas)?;
+    member::enable_backups(setup, true)?;
+    mount.iter().try_for_each(|entry| member::mount(setup, entry))?;
+    let token = setup.steps.run("create a token for the other hosts", || {
+        let mut link = setup.context.link()?.sealed();
+        let token = roles::create_token(&mut link, Rights::ALL, TOKEN_LIFETIME_S, 0)?;
+        roles::join_text(&setup.context, &mut link, token)
+    })?;
+    let lines = [
+        format!(
+            "Cluster '{}' is running. Within 24 hours, run this on each other host, and keep it secret:",
+            setup.cluster
+        ),
+        format!("  pstorage join {}", token.as_deref().unwrap_or_default()),
+        "Then give each host its disks: pstorage add-disk DEVICE...".into(),
+    ];
+    setup.end(json!({ "token": token, "mds_dir": dir, "mount": mount.map(|entry| entry.dir) }), &lines)
+}
+
+/// Returns the directory of the metadata server.
+fn create(setup: &Setup, arguments: &Arguments) -> Outcome<PathBuf> {
+    let context = &setup.context;
+    let has_key = context.cluster_dir()?.join(wire::auth::KEY_FILE).exists();
+    let found = LocalMds::find(setup)?;
+    // A server that has run has more files. Without its founder's key, one that has not would admit nobody.
+    let is_unfinished = |mds: &LocalMds| {
+        let is_initial = |name: &str| name.starts_with("control.") || name.starts_with("foundation");
+        let mut entries = mds.dir.read_dir().into_iter().flatten().flatten();
+        !has_key
+            && mds.control.bootstrap
+            && entries.all(|entry| is_initial(&entry.file_name().to_string_lossy()))
+    };
+    if let Some(LocalMds { dir, control }) = found.as_ref().filter(|mds| !is_unfinished(mds)) {
+        if let Some(asked) = arguments.address.filter(|asked| *asked != control.addr) {
+            return Err(format!(
+                "cluster '{}' exists here at {}, not at {asked}",
+                setup.cluster, control.addr
+            ));
+        }
+        if !has_key {
+            return Err(format!(
+                "{} holds a metadata server of cluster '{}', but this host has no key of it: use join or auth-node. If \
+                 that cluster is gone, delete the directory",
+                dir.display(),
+                setup.cluster
+            ));
+        }
+        setup.steps.keep(&member::create_text(dir, control.addr));
+        if !setup.steps.is_dry_run() {
+            context.add_to_bs_list(&[control.addr])?;
+        }
+        return Ok(dir.clone());
+    }
+    let addr = match arguments.address.or(found.as_ref().map(|mds| mds.control.addr)) {
+        Some(addr) => addr,
+        None => SocketAddr::new(address::of_host()?, mds::control::DEFAULT_PORT),
+    };
+    let dir = found.as_ref().map_or_else(|| LocalMds::usual_dir(setup), |mds| mds.dir.clone());
+    if found.is_none() {
+        make_mds::check_first_mds(context, addr, &dir)?;
+    }
+    let is_asked = (arguments.password || arguments.password_file.is_some()) && !setup.steps.is_dry_run();
+    let password = match is_asked {
+        true => {
+            auth::new_password("Please enter password for cluster: ", arguments.password_file.as_deref())?
+        }
+        false => shards::host::random_hex::<32>(),
+    };
+    setup.steps.run(&member::create_text(&dir, addr), || {
+        if found.is_some() {
+            let control = dir.join(shards::control::FILE);
+            std::fs::remove_file(&control).map_err(at(&control))?;
+        }
+        system::create_public_dir(&setup.base_dir)?;
+        make_mds::create_first_mds(context, addr, &dir, Some(&password), None)
+    })?;
+    Ok(dir)
+}
+
+/// Only in a cluster that has never had a disk: a repeated command must not undo what the administrator has set.
+fn set_replicas(setup: &Setup, (normal, minimum): (u8, u8)) -> Outcome {
+    let what = |normal: u8, minimum: u8| format!("set replicas={normal}:{minimum}, on different hosts");
+    let stat = setup.context.link().and_then(|link| {
+        if setup.steps.is_dry_run() { link.hasty() } else { link }.stat(&MdsRequest::ListServices)
+    });
+    match stat {
+        Ok(stat) if !stat.cs.is_empty() || stat.default_policy != mds::state::DEFAULT_POLICY => {
+            let policy = stat.default_policy;
+            setup.steps.keep(&format!("set replicas={}:{}", policy.normal, policy.minimum));
+            Ok(())
+        }
+        Err(why) if !setup.steps.is_dry_run() => Err(why),
+        _ => setup.steps.ensure(false, &what(normal, minimum), || {
+            let (name, value) = ("replicas".into(), format!("{normal}:{minimum}"));
+            let request = MdsRequest::SetPolicy { file: wire::ROOT, name, value, recursive: true };
+            setup.context.link()?.ask(&request).map(drop)
+        }),
+    }
+}

@@ -1,0 +1,215 @@
+//! Starts servers and mounts file systems: through systemd where it has our units, else directly.
+
+use super::fstab::{Entry, Fstab};
+use super::steps::wait_for;
+use crate::commands::services;
+use crate::{Context, Outcome};
+use nix::mount::MntFlags;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use shards::text::at;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{Read, Seek};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub struct System {
+    has_units: bool,
+    pub fstab: Fstab,
+}
+
+impl System {
+    /// The units and `/etc/fstab` know only the usual directory of settings, so with another one both are left alone.
+    pub fn of(etc: &Path) -> System {
+        let is_usual = etc == Path::new("/etc/pstorage");
+        let fstab = Fstab::at(if is_usual { "/etc/fstab".into() } else { etc.join("fstab") });
+        System { has_units: is_usual && services::has_unit("pstorage-mds@.service"), fstab }
+    }
+
+    pub fn has_units(&self) -> bool {
+        self.has_units
+    }
+
+    /// The step that [`System::start_server`] does.
+    pub fn start_text(&self, server: &str) -> String {
+        let when =
+            if self.has_units { "now and at every boot" } else { "but not at boot: there are no units" };
+        format!("start {server}, {when}")
+    }
+
+    pub fn is_unit_started(&self, unit: &str) -> bool {
+        systemctl(&["is-enabled", unit]).is_ok() && systemctl(&["is-active", unit]).is_ok()
+    }
+
+    pub fn start_unit(&self, unit: &str) -> Outcome {
+        systemctl(&["enable", unit])?;
+        start(unit)
+    }
+
+    /// `service` is `mds` or `cs`.
+    pub fn is_server_started(&self, service: &str, dir: &Path) -> bool {
+        match self.has_units {
+            true => unit_of(service, dir).is_ok_and(|unit| self.is_unit_started(&unit)),
+            false => services::pid_of(dir).is_some(),
+        }
+    }
+
+    pub fn start_server(&self, context: &Context, service: &str, dir: &Path) -> Outcome {
+        if self.has_units {
+            let unit = unit_of(service, dir)?;
+            // One that was started by hand holds the directory.
+            let is_running = services::pid_of(dir).is_some();
+            return if is_running { systemctl(&["enable", &unit]) } else { self.start_unit(&unit) };
+        }
+        let program = own_program(&format!("pstorage-{service}d"))?;
+        let mut command = Command::new(&program);
+        command.arg("-r").arg(dir).arg("--etc").arg(&context.etc).current_dir("/").process_group(0);
+        command.env("GLIBC_TUNABLES", shards::host::tunables_without_rseq());
+        let mut errors = capture_errors(&mut command)?;
+        let mut child = command.stdout(Stdio::null()).spawn().map_err(at(&program))?;
+        let mut has_ended = false;
+        wait_for(START_TIMEOUT, || {
+            has_ended = !matches!(child.try_wait(), Ok(None));
+            let is_decided = has_ended || services::pid_of(dir).is_some();
+            is_decided.then_some(()).ok_or_else(|| format!("it does not start: see {}/logs", dir.display()))
+        })?;
+        if has_ended { Err(text_of(&mut errors)) } else { Ok(()) }
+    }
+
+    /// Stops a chunk server for good.
+    pub fn stop_chunk_server(&self, dir: &Path) -> Outcome {
+        if self.has_units {
+            let unit = unit_of("cs", dir)?;
+            systemctl(&["disable", &unit])?;
+            // These fail if systemd has forgotten the unit already.
+            let _ = systemctl(&["stop", &unit]);
+            let _ = systemctl(&["reset-failed", &unit]);
+        }
+        if let Some(pid) = services::pid_of(dir) {
+            let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM); // It may have exited meanwhile.
+        }
+        wait_for(STOP_TIMEOUT, || {
+            services::pid_of(dir).map_or(Ok(()), |pid| Err(format!("process {pid} does not exit")))
+        })
+    }
+
+    /// Mounts an entry of fstab. `directly` does it without systemd.
+    pub fn mount(&self, entry: &Entry, directly: impl FnOnce() -> Outcome) -> Outcome {
+        create_public_dir(&entry.dir)?;
+        if !self.has_units {
+            return directly();
+        }
+        // As a unit, the process of a mount does not belong to the administrator's session.
+        systemctl(&["daemon-reload"])?;
+        start(&escaped("--suffix=mount", &entry.dir)?)
+    }
+
+    /// Unmounts a disk, which may be dead, and removes its line from fstab.
+    pub fn forget_mount(&self, dir: &Path) -> Outcome {
+        if mounted_at(dir).is_some() {
+            let detach = |_| nix::mount::umount2(dir, MntFlags::MNT_DETACH);
+            nix::mount::umount(dir).or_else(detach).map_err(at(dir))?;
+        }
+        self.fstab.remove(dir)?;
+        if self.has_units {
+            // If its disk was missing at boot. Otherwise this fails.
+            let _ = systemctl(&["reset-failed", &escaped("--suffix=mount", dir)?]);
+            systemctl(&["daemon-reload"])?;
+        }
+        let _ = fs::remove_dir(dir); // It stays if somebody has put files there.
+        Ok(())
+    }
+}
+
+pub fn mounted_at(dir: &Path) -> Option<shards::host::Mount> {
+    // Only the parent is resolved: what is mounted there may not answer.
+    let parent = dir.parent().and_then(|parent| parent.canonicalize().ok())?;
+    let real = parent.join(dir.file_name()?);
+    shards::host::mount_of(&real).filter(|mount| mount.dir == real)
+}
+
+/// Guests and servers run as other users, whatever the administrator's umask is.
+pub fn create_public_dir(dir: &Path) -> Outcome {
+    let missing: Vec<&Path> = dir.ancestors().take_while(|above| !above.exists()).collect();
+    for dir in missing.into_iter().rev() {
+        fs::create_dir(dir)
+            .and_then(|()| fs::set_permissions(dir, fs::Permissions::from_mode(0o755)))
+            .map_err(at(dir))?;
+    }
+    Ok(())
+}
+
+/// One of our programs, of the same version as this one.
+pub fn own_program(name: &str) -> Outcome<PathBuf> {
+    Ok(std::env::current_exe().map_err(|e| format!("the path of this program: {e}"))?.with_file_name(name))
+}
+
+/// A program of the system. After `su`, PATH lacks the directories of most.
+pub fn find_program(name: &str) -> Outcome<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let dirs = std::env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from));
+    dirs.map(|dir| dir.join(name))
+        .find(|path| path.is_file())
+        .ok_or_else(|| format!("{name} is not installed"))
+}
+
+/// Runs a program to its end, and returns its output.
+pub fn run(program: &Path, arguments: &[&dyn AsRef<OsStr>]) -> Outcome<String> {
+    let mut command = Command::new(program);
+    let mut errors = capture_errors(command.args(arguments).env("LC_ALL", "C"))?;
+    let mut output = tempfile::tempfile().map_err(temporary_file_error)?;
+    let status =
+        command.stdout(output.try_clone().map_err(temporary_file_error)?).status().map_err(at(program))?;
+    if status.success() {
+        return Ok(text_of(&mut output));
+    }
+    let name = program.file_name().unwrap_or_default().display();
+    Err(format!("{name} has failed ({status}): {}", text_of(&mut errors)))
+}
+
+/// A file, because a pipe would stay open in what the program leaves running.
+fn capture_errors(command: &mut Command) -> Outcome<File> {
+    let file = tempfile::tempfile().map_err(temporary_file_error)?;
+    command.stdin(Stdio::null()).stderr(file.try_clone().map_err(temporary_file_error)?);
+    Ok(file)
+}
+
+fn temporary_file_error(error: std::io::Error) -> String {
+    at(&std::env::temp_dir())(error)
+}
+
+fn text_of(file: &mut File) -> String {
+    let mut bytes = Vec::new();
+    let _ = file.rewind().and_then(|()| file.read_to_end(&mut bytes)); // Then there is nothing to show.
+    String::from_utf8_lossy(&bytes).lines().map(str::trim).collect::<Vec<_>>().join(" ")
+}
+
+fn systemctl(arguments: &[&str]) -> Outcome {
+    let arguments: Vec<&dyn AsRef<OsStr>> = arguments.iter().map(|word| word as _).collect();
+    run(Path::new("systemctl"), &arguments).map(drop)
+}
+
+/// A failure quotes the unit's log: systemctl only says where to look.
+fn start(unit: &str) -> Outcome {
+    let _ = systemctl(&["reset-failed", unit]); // It fails for a unit that has never run.
+    systemctl(&["start", unit]).map_err(|why| {
+        let log =
+            run(Path::new("journalctl"), &[&"--quiet", &"--output=cat", &"--lines=5", &"--unit", &unit]);
+        log.ok().filter(|log| !log.is_empty()).map_or(why, |log| format!("{unit} has failed: {log}"))
+    })
+}
+
+fn escaped(how: &str, dir: &Path) -> Outcome<String> {
+    run(Path::new("systemd-escape"), &[&"--path", &how, &dir])
+}
+
+fn unit_of(service: &str, dir: &Path) -> Outcome<String> {
+    escaped(&format!("--template=pstorage-{service}@.service"), dir)
+}
