@@ -106,7 +106,7 @@ mod tests {
             options: "ro".into(),
         };
         fstab.add(&entry).unwrap();
-        assert_eq!(fstab.entries().unwrap()[1..], [entry.clone()]);
+        assert_eq!(fstab.entries().unwrap()[1..], *std::slice::from_ref(&entry));
         fstab.remove(&entry.dir).unwrap();
         assert_eq!(fs::read(&real).unwrap(), [&before[..], b"\n"].concat());
         assert_eq!(real.metadata().unwrap().permissions().mode() & 0o777, 0o640);
