@@ -17,7 +17,8 @@ mkdir "$tree/DEBIAN"
 for script in postinst prerm postrm; do
     install -m 755 "$here/debian/$script" "$tree/DEBIAN/$script"
 done
-echo /etc/logrotate.d/pstorage >"$tree/DEBIAN/conffiles"
+install -m 644 "$here/debian/triggers" "$tree/DEBIAN/triggers"
+(cd "$tree" && find etc -type f -printf '/%p\n' | LC_ALL=C sort) >"$tree/DEBIAN/conffiles"
 cat >"$tree/DEBIAN/control" <<END
 Package: pstorage
 Version: $version

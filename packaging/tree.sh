@@ -46,7 +46,13 @@ for unit in "$here"/systemd/*.service "$here"/systemd/*.timer; do
     put 644 "$unit" "usr/lib/systemd/system/$(basename "$unit")"
 done
 put 644 "$here/pstorage.sysusers" usr/lib/sysusers.d/pstorage.conf
-for script in restart-servers first-start read-smart; do
+# Enabled on every host: it does nothing without a mount in /etc/fstab.
+mkdir "$tree/usr/lib/systemd/system/multi-user.target.wants"
+ln -s ../pstorage-online.service "$tree/usr/lib/systemd/system/multi-user.target.wants/"
+put 644 "$here/systemd/libvirt-guests.conf" usr/lib/systemd/system/libvirt-guests.service.d/pstorage.conf
+put 755 "$here/generator" usr/lib/systemd/system-generators/pstorage-generator
+put 644 "$here/needrestart.conf" etc/needrestart/conf.d/pstorage.conf
+for script in restart-servers first-start read-smart await-mounts package-hook; do
     put 755 "$here/$script" "usr/lib/pstorage/$script"
 done
 put 644 "$here/logrotate" etc/logrotate.d/pstorage

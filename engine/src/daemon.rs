@@ -18,6 +18,8 @@ use wire::auth::Credentials;
 
 /// Memory for disk transfers of all shards together.
 const ARENA_BYTES: usize = 64 << 20;
+/// The metadata servers or DNS may come much later. Failures this far apart never reach the start limit of the unit.
+const DISCOVER_WITHIN: Duration = Duration::from_secs(35);
 /// A server that the cluster refuses exits sooner than this, and must leave its control file as it is.
 const ADMITTED_AFTER: Duration = Duration::from_secs(60);
 /// Pause after the control file could not be written.
@@ -82,7 +84,9 @@ fn run(args: &Args) -> Result<(), String> {
     let mut control = control::read(&args.dir)?;
     let door = args.metrics.listen().map_err(|e| e.to_string())?;
     service::start_server_log(args.log.as_deref(), &args.dir, "csd.log")?;
-    let mds = discovery::mds_of(&args.etc, &control.cluster).map_err(|e| e.to_string())?;
+    service::await_address(control.ip);
+    let mds = service::retry_at_boot(DISCOVER_WITHIN, || discovery::mds_of(&args.etc, &control.cluster));
+    let mds = mds.map_err(|e| e.to_string())?;
     let credentials = Credentials::load(&args.etc, &control.cluster)?;
     let location = control.location.clone().map_or_else(|| read_location(&args.etc), Ok)?;
     let mut made = check_made(&args.dir, &control)?;

@@ -71,6 +71,7 @@ fn run(args: &Args) -> Result<(), String> {
     let _lock = lock(&args.dir)?;
     let door = args.metrics.listen().map_err(|e| e.to_string())?;
     service::start_server_log(args.log.as_deref(), &args.dir, "mdsd.log")?;
+    service::await_address(control.addr.ip());
     // As without the file, the server makes itself a key: auth-node, which makes the file again, needs a master.
     let credentials = Credentials::load(&args.etc, &control.cluster).unwrap_or_else(|why| {
         tracing::error!(why, "key_file_not_read");

@@ -7,6 +7,7 @@
 
 pub mod blocking;
 pub mod closer;
+pub mod journald;
 pub mod posts;
 pub mod ring;
 pub mod service;

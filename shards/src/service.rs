@@ -23,14 +23,48 @@ pub const REMOVED: &str = "was removed from the cluster";
 pub const OLD_COPY: &str = "an old copy of its directory";
 /// Exit status for these two reasons. The systemd units do not restart the server after it.
 const REMOVED_STATUS: u8 = 3;
+/// That of an old copy in a unit, which counts [`REMOVED_STATUS`] as a success.
+const OLD_COPY_IN_UNIT_STATUS: u8 = 4;
 
 /// Prints the directory of a server and why it stops; returns the exit status.
 pub fn ended(program: &str, dir: &Path, why: &str) -> ExitCode {
     let dir = dir.display().to_string();
     let of = if why.contains(&dir) { String::new() } else { format!("{dir}: ") };
-    eprintln!("{program}: {}", one_line(&format!("{of}{why}")));
+    eprintln!(
+        "{}{program}: {}",
+        crate::journald::prefix(tracing::Level::ERROR),
+        one_line(&format!("{of}{why}"))
+    );
+    if why.contains(OLD_COPY) && has_manager() {
+        return OLD_COPY_IN_UNIT_STATUS.into();
+    }
     let is_final = [REMOVED, OLD_COPY].iter().any(|reason| why.contains(reason));
     if is_final { REMOVED_STATUS.into() } else { ExitCode::FAILURE }
+}
+
+fn has_manager() -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some()
+}
+
+/// Under a service manager, repeats a step that can fail just because this host or another is still booting. The units
+/// give a server up after ten quick failures. Call this before any thread starts: SIGTERM ends the process meanwhile.
+pub fn retry_at_boot<T, E>(within: Duration, mut step: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+    let until = Instant::now() + within;
+    let mut outcome = step();
+    if outcome.is_err() && has_manager() {
+        let _ = nix::sys::signal::SigSet::from(nix::sys::signal::Signal::SIGTERM).thread_unblock();
+        while outcome.is_err() && Instant::now() < until {
+            std::thread::sleep(Duration::from_secs(1));
+            outcome = step();
+        }
+        host::machine::block_termination_signals();
+    }
+    outcome
+}
+
+/// Gives the network some time to get a server's address. If it does not, listening fails and says why.
+pub fn await_address(ip: std::net::IpAddr) {
+    let _ = retry_at_boot(Duration::from_secs(20), || std::net::UdpSocket::bind((ip, 0)));
 }
 
 /// Starts the log of this process: in a file, or else on standard error. PSTORAGE_LOG replaces `level`.
@@ -42,6 +76,11 @@ pub fn start_log(path: Option<&Path>, level: &str) -> Result<(), String> {
     // It would report a log that can't be written on standard error, and panic if that is the log.
     let builder = builder.log_internal_errors(false);
     let Some(path) = path else {
+        if crate::journald::is_stderr() {
+            // The journal has its own times.
+            builder.without_time().with_writer(crate::journald::Journald).finish().with(filter).init();
+            return Ok(());
+        }
         builder.with_writer(|| LogWriter(std::io::stderr())).finish().with(filter).init();
         return Ok(());
     };

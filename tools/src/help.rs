@@ -54,6 +54,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
             ("get-config", "Shows the cluster's settings"),
             ("set-config", "Changes the cluster's settings"),
             ("maintenance", "Takes a host out of service without a rebuild"),
+            ("may-stop", "Checks whether the cluster can spare this host's servers"),
             ("upgrade", "Shows all versions, and finalizes an upgrade"),
         ],
     ),

@@ -310,7 +310,10 @@ impl MdsLink {
         let mut deadline = Instant::now() + self.timeout;
         let is_long = matches!(
             request,
-            MdsRequest::RemoveCs { .. } | MdsRequest::MayRemoveCs { .. } | MdsRequest::Maintenance(_)
+            MdsRequest::RemoveCs { .. }
+                | MdsRequest::MayRemoveCs { .. }
+                | MdsRequest::Maintenance(_)
+                | MdsRequest::Hosts(_)
         );
         let is_long = is_long && self.timeout > Duration::ZERO;
         let long_until = Instant::now() + if is_long { LONG_WORK } else { Duration::ZERO };

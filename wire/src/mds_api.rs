@@ -7,6 +7,7 @@
 mod explain;
 mod file;
 mod health;
+mod hosts;
 mod locks;
 mod maintenance;
 mod marks;
@@ -24,6 +25,7 @@ mod what_if;
 pub use explain::*;
 pub use file::*;
 pub use health::*;
+pub use hosts::*;
 pub use locks::*;
 pub use maintenance::*;
 pub use marks::*;
@@ -436,6 +438,7 @@ pub enum MdsRequest {
     Drives {
         after: CsId,
     },
+    Hosts(Box<HostRequest>),
 }
 
 impl MdsRequest {
@@ -657,6 +660,7 @@ pub enum MdsReply {
     Marks(Vec<MarkedFile>),
     Unreadable(Box<UnreadablePage>),
     Drives(Vec<(CsId, crate::drive::ServerDrives)>),
+    Hosts(Box<HostReply>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

@@ -442,6 +442,8 @@ impl Gateway {
                 "{iqn} has no LUN: create one with 'pstorage-iscsi lun-add -t {iqn} -l 0 -s SIZE'"
             ));
         }
+        // Before all that can fail: the cluster must miss a target that is started in vain.
+        self.store.set_export(&target, &self.identity.host, true)?;
         // Earlier releases have let LUNs share a serial number. Refusing them now would take disks away.
         if let Err(error) = target.luns.iter().try_for_each(|lun| target.check_serial(iqn, lun)) {
             tracing::warn!(iqn, %error, "iscsi_serial_not_unique");
@@ -463,7 +465,9 @@ impl Gateway {
     pub fn stop_target(&self, iqn: &str) -> Result {
         self.note_started(iqn, false)?;
         self.list_targets();
-        self.end(iqn)
+        let ended = self.end(iqn);
+        // Once more: a start that was under way may have set it again.
+        ended.and(self.store.set_export(&self.store.target(iqn)?, &self.identity.host, false))
     }
 
     /// Stops serving a target. If it has other gateways, one of them takes over.

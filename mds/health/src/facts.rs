@@ -5,7 +5,7 @@ use std::time::Duration;
 use wire::archive::ArchiveStat;
 use wire::coding::Encoding;
 use wire::drive::ServerDrives;
-use wire::mds_api::{FailureDomain, ReplicaPolicy, Versions, WaitingFile};
+use wire::mds_api::{Export, FailureDomain, HostService, ReplicaPolicy, Versions, WaitingFile};
 use wire::{ChunkId, ClientId, CsId, MdsId};
 
 /// The default is that nothing is known beyond `stat`, as with a master of an older release.
@@ -67,8 +67,11 @@ pub struct Facts {
     pub marked_files: u64,
     pub marked_paths: Vec<String>,
     pub versions: Option<Versions>,
-    /// Names of the hosts in maintenance.
+    /// Exports whose programs do not serve them, each with its file. Only the first ones have a path.
+    pub unserved: Vec<(String, Export)>,
+    /// Names of the hosts in maintenance, and the clients that run on each.
     pub maintenance: Vec<String>,
+    pub services_in_maintenance: Vec<Vec<HostService>>,
     pub mds_in_maintenance: Vec<MdsId>,
 }
 

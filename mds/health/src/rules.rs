@@ -412,7 +412,27 @@ impl Rules<'_> {
             };
             self.raise_for(Code::MixedVersions, "several versions run: ", releases.iter().map(of).collect());
         }
-        self.raise_for(Code::HostInMaintenance, "in maintenance: ", facts.maintenance.clone());
+        self.hosts();
+    }
+
+    fn hosts(&mut self) {
+        let facts = self.facts;
+        let unserved =
+            facts.unserved.iter().map(|(path, by)| format!("{path} ({} on {})", by.program, by.host));
+        self.raise_for(Code::DiskNotServed, "started, but not served: ", unserved.collect());
+        let in_maintenance = |(at, host): (usize, &String)| {
+            let services = facts.services_in_maintenance.get(at).into_iter().flatten();
+            let busy = services.filter(|service| service.files_in_use > 0);
+            let busy: Vec<String> =
+                busy.map(|s| format!("{} of {}", plural(s.files_in_use, "file"), s.program)).collect();
+            if busy.is_empty() {
+                host.clone()
+            } else {
+                format!("{host} (still in use there: {})", listed(busy))
+            }
+        };
+        let hosts = facts.maintenance.iter().enumerate().map(in_maintenance).collect();
+        self.raise_for(Code::HostInMaintenance, "in maintenance: ", hosts);
     }
 }
 

@@ -134,7 +134,7 @@ impl Evacuations {
             }
             MaintenanceRequest::Check { host, mds } => {
                 let host = find_host(host, mds, servers)?;
-                let Some(risks) = self.risks(&host, servers, cx) else { return Ok(false) };
+                let Some(risks) = risks(&mut self.scans, &host, true, servers, cx) else { return Ok(false) };
                 let checked = HostMaintenance { risks, ..self.progress(&host, cx) };
                 cx.reply(asker, &MdsReply::Maintenance(vec![checked]));
             }
@@ -143,7 +143,8 @@ impl Evacuations {
                     return invalid(format!("maintenance lasts from 1 to {MAX_MAINTENANCE_S} seconds"));
                 }
                 let host = find_host(host, mds, servers)?;
-                let risks = if *force { Some(Vec::new()) } else { self.risks(&host, servers, cx) };
+                let risks =
+                    if *force { Some(Vec::new()) } else { risks(&mut self.scans, &host, true, servers, cx) };
                 let Some(risks) = risks else { return Ok(false) };
                 if !risks.is_empty() {
                     return invalid(format!(
@@ -176,24 +177,6 @@ impl Evacuations {
             }
         }
         Ok(true)
-    }
-
-    /// What would stop working without this host and the others in maintenance. `None`: not all is checked yet.
-    fn risks(&mut self, host: &Maintenance, servers: Servers<'_>, cx: &Context<'_>) -> Option<Vec<String>> {
-        let (state, dependence) = (servers.state, self.scans.advance(&host.cs, servers)?);
-        let describe = |(chunks, fate): (Chunks, &str)| {
-            Some(format!(
-                "{} {fate} (one is in {})",
-                plural(chunks.count, "chunk"),
-                state.path_of(chunks.example?)
-            ))
-        };
-        let fates = [
-            (dependence.unreadable, "would have no replica in sync"),
-            (dependence.unwritable, "would have too few replicas in sync for writes"),
-            (dependence.undecodable, "would have too few fragments to be read"),
-        ];
-        Some(fates.into_iter().filter_map(describe).chain(quorum_risk(host, cx)).collect())
     }
 
     fn progress(&self, host: &Maintenance, cx: &Context<'_>) -> HostMaintenance {
@@ -265,12 +248,38 @@ impl Evacuation {
     }
 }
 
+/// What would stop working without this host and the others in maintenance. `None`: not all is checked yet.
+pub(super) fn risks(
+    scans: &mut DependenceScans,
+    host: &Maintenance,
+    shows_paths: bool,
+    servers: Servers<'_>,
+    cx: &Context<'_>,
+) -> Option<Vec<String>> {
+    let (state, dependence) = (servers.state, scans.advance(&host.cs, servers)?);
+    let describe = |(chunks, fate): (Chunks, &str)| {
+        let file = chunks.example?;
+        let name = if shows_paths { state.path_of(file) } else { format!("file {file}") };
+        Some(format!("{} {fate} (one is in {name})", plural(chunks.count, "chunk")))
+    };
+    let fates = [
+        (dependence.unreadable, "would have no replica in sync"),
+        (dependence.unwritable, "would have too few replicas in sync for writes"),
+        (dependence.undecodable, "would have too few fragments to be read"),
+    ];
+    Some(fates.into_iter().filter_map(describe).chain(quorum_risk(host, cx)).collect())
+}
+
 fn invalid<T>(detail: String) -> Result<T, Refusal> {
     Err(Refusal { status: Status::InvalidArgument, detail })
 }
 
 /// The servers of the host with this name or address. A metadata server counts if it shares an address with them.
-fn find_host(named: &str, more_mds: &[MdsId], servers: Servers<'_>) -> Result<Maintenance, Refusal> {
+pub(super) fn find_host(
+    named: &str,
+    more_mds: &[MdsId],
+    servers: Servers<'_>,
+) -> Result<Maintenance, Refusal> {
     let state = servers.state;
     let ip: Option<IpAddr> = named.parse().ok();
     let ip_of = |cs| servers.registry.addr_for(cs, ChunkId(0)).map(|addr| addr.ip());

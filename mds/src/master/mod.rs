@@ -28,6 +28,7 @@ mod freezes;
 pub mod health;
 mod heartbeats;
 mod holds;
+pub mod hosts;
 pub mod inventory;
 mod leases;
 pub mod license;
@@ -118,6 +119,7 @@ pub struct Master {
     repair: Repair,
     coding: coding::Coding,
     evacuations: Evacuations,
+    stop_grants: hosts::StopGrants,
     removals: removal::Removals,
     quorum: Quorum,
     license: LicenseWatch,

@@ -8,6 +8,7 @@ use shards::service::REMOVED;
 use shards::sorted::SortedMap;
 use wire::cs_api::{CsCommand, CsReply};
 use wire::mds_api::MdsReply;
+use wire::mds_api::Severity;
 use wire::{ChunkId, CsId, Kind, Status};
 
 impl Master {
@@ -186,7 +187,12 @@ impl Master {
             Effect::Logged { event } => {
                 self.counting.chunk_changed(); // It may be about lost blocks, or a server that has gone offline.
                 if let Some(event) = cx.state.event(event) {
-                    tracing::info!(system = event.system, severity = ?event.severity, event.message, "event");
+                    let (system, severity) = (&event.system, event.severity);
+                    match severity {
+                        Severity::Info => tracing::info!(system, ?severity, event.message, "event"),
+                        Severity::Warn => tracing::warn!(system, ?severity, event.message, "event"),
+                        Severity::Err => tracing::error!(system, ?severity, event.message, "event"),
+                    }
                 }
             }
             Effect::ConfigChanged { key } if key == config::LEASE_TIMEOUT_MS => {

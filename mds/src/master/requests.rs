@@ -130,6 +130,7 @@ impl Master {
                     self.await_tick(asker, request, deadline, cx);
                 }
             }
+            MdsRequest::Hosts(request) => self.on_host_request(asker, request, deadline, cx),
             MdsRequest::CancelRemoval { cs } => removal::cancel(asker, cs, cx),
             MdsRequest::TakeOut { node } if cx.refuses(asker, nodes::may_take_out(asker.conn, node, cx)) => {}
             MdsRequest::ChangeKey(KeyStep::Finish { force: false })

@@ -3,13 +3,14 @@
 
 use super::Report;
 use super::counting::{Affected, Counts};
+use crate::master::hosts::services::Services;
 use crate::master::upgrade;
 use crate::state::config;
 use health::{Backup, ClockOwner, Facts, Placed};
 use std::time::Duration;
 use wire::coding::Encoding;
 use wire::drive::ServerDrives;
-use wire::mds_api::{ClusterStat, CsInfo, CsStatus, FailureDomain, Health};
+use wire::mds_api::{ClusterStat, CsInfo, CsStatus, Export, FailureDomain, Health};
 use wire::property::ENCODING;
 use wire::{CsId, FeatureLevel, FileId};
 
@@ -33,6 +34,7 @@ impl Report<'_, '_> {
         let named = waiting.iter().take(health::MAX_NAMED);
         let names = |affected: Affected| affected.files().map(|file| self.name(file, shows_paths)).collect();
         let marked = cx.state.marked_files().take(health::MAX_NAMED + 1);
+        let services = Services::new(self.sessions, cx.state);
         let facts = Facts {
             waiting_paths: named.map(|(_, waiting)| self.name(waiting.file, shows_paths)).collect(),
             waiting,
@@ -69,7 +71,11 @@ impl Report<'_, '_> {
             underprotected_files: names(counts.underprotected),
             encodings: self.encodings(shows_paths),
             versions: Some(upgrade::versions(registry, self.sessions, cx)),
+            unserved: self.unserved(&services, shows_paths),
             maintenance: cx.state.maintenance().iter().map(|m| m.host.clone()).collect(),
+            services_in_maintenance: (cx.state.maintenance().iter())
+                .map(|host| services.on(host, false, servers, cx))
+                .collect(),
             mds_in_maintenance: cx.state.maintenance().iter().flat_map(|m| m.mds.iter().copied()).collect(),
         };
         health::judge(stat, &facts)
@@ -99,6 +105,12 @@ impl Report<'_, '_> {
             }
         }
         found
+    }
+
+    fn unserved(&self, services: &Services<'_>, shows_paths: bool) -> Vec<(String, Export)> {
+        let unserved = self.cx.state.exports().filter(|(file, export)| !services.is_served(*file, export));
+        let named = |(at, (file, export))| (self.name(file, shows_paths && at < health::MAX_NAMED), export);
+        unserved.enumerate().map(named).collect()
     }
 
     fn clock_keeps_trash(&self) -> bool {

@@ -44,6 +44,7 @@ pub mod config;
 mod data;
 mod delegations;
 mod drives;
+mod exports;
 mod families;
 mod files;
 mod format_levels;
@@ -87,6 +88,7 @@ pub use coding::{
 };
 pub use command::{COMMAND_VERSION, Command, Internal, Op, Placement, SetAction, SetChange};
 pub use data::LeaseRecord;
+pub use exports::set_export;
 pub use frozen::{FrozenOp, MirrorOp, NewRollback, NewSnapshot, changed_by};
 pub use locks::{LockOp, Obstacle};
 pub use lost_found::LostFile;

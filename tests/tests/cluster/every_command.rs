@@ -118,6 +118,7 @@ const WHILE_RUNNING: &str = "
     pstorage rm-mds 4
     pstorage maintenance start 127.0.0.1 --force
     pstorage maintenance list
+    pstorage may-stop --or-unused
     pstorage maintenance stop 127.0.0.1 --force
     pstorage backup-metadata NAME.backup
 ";

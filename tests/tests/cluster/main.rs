@@ -28,6 +28,7 @@ mod failure_domains;
 mod first_start;
 mod gateways;
 mod health;
+mod host_services;
 mod hosts;
 mod isal;
 mod iscsi;

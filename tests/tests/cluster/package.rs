@@ -58,6 +58,9 @@ fn the_package_is_whole_and_a_cluster_runs_from_where_it_is_installed() {
         ("-rwxr-xr-x", "usr/lib/pstorage/read-smart"),
         ("-rw-r--r--", "usr/lib/systemd/system/pstorage-smart.timer"),
         ("-rwxr-xr-x", "usr/lib/pstorage/first-start"),
+        ("-rwxr-xr-x", "usr/lib/pstorage/await-mounts"),
+        ("-rwxr-xr-x", "usr/lib/systemd/system-generators/pstorage-generator"),
+        ("lrwxrwxrwx", "usr/lib/systemd/system/multi-user.target.wants/pstorage-online.service"),
         ("lrwxrwxrwx", "usr/sbin/mount.fuse.pstorage"),
         ("-rwxr-xr-x", "usr/sbin/umount.fuse.pstorage"),
         ("drwxr-x---", "etc/pstorage/"),
@@ -98,7 +101,11 @@ fn the_package_is_whole_and_a_cluster_runs_from_where_it_is_installed() {
         dpkg.arg(format!("--root={root}")).args(["--force-script-chrootless", "--force-depends"]).args(args);
         said(&mut dpkg)
     };
+    let updatedb = Path::new(&root).join("etc/updatedb.conf");
+    fs::write(&updatedb, "# PRUNEFS=\"\"\nPRUNEFS = \"NFS\"\n").unwrap();
     dpkg(&["-i", &deb]);
+    said(Command::new(packaging().join("package-hook")).arg("updatedb").env("DPKG_ROOT", &root));
+    assert_eq!(fs::read_to_string(&updatedb).unwrap(), "# PRUNEFS=\"\"\nPRUNEFS = \"fuse.pstorage NFS\"\n");
     assert!(dpkg(&["-s", "pstorage"]).contains("Status: install ok installed"));
     if is_there("systemd-sysusers") {
         let users = fs::read_to_string(Path::new(&root).join("etc/passwd")).unwrap();
@@ -304,10 +311,11 @@ fn an_upgrade_waits_a_minute_for_a_server_however_long_each_look_takes() {
     // Nothing is restarted: the script gets these instead of the programs. Each look takes ten seconds.
     let script = format!(
         r#"sleep() {{ :; }}
+        alias systemd-escape=echo
         findmnt() {{ :; }}
         date() {{ echo $(($(wc -l <{looks}) * 10)); }}
         systemctl() {{ case "$*" in *active*mds*) echo first; echo second ;; esac; }}
-        pstorage() {{ echo look >>{looks}; echo '"status": "running"'; echo '"in_cluster": "unknown"'; }}
+        pstorage() {{ [ "$1" != may-stop ] || return 0; echo look >>{looks}; echo '"status": "running"'; echo '"in_cluster": "unknown"'; }}
         . {script}"#,
         looks = dir.path("looks"),
         script = packaging().join("restart-servers").display()
@@ -319,4 +327,36 @@ fn an_upgrade_waits_a_minute_for_a_server_however_long_each_look_takes() {
         "{told}"
     );
     assert_eq!(fs::read_to_string(dir.path("looks")).unwrap().lines().count(), 6);
+}
+
+#[test]
+fn an_upgrade_leaves_the_servers_that_are_needed_and_restarts_all_other_units() {
+    // Nothing is restarted: the script gets these instead of the programs.
+    let script = format!(
+        r#"findmnt() {{ :; }}
+        alias systemd-escape=echo
+        systemctl() {{
+            case "$*" in
+            *active*mds@*) echo pstorage-mds@a.service ;;
+            *active*cs@*) echo pstorage-cs@b.service; echo pstorage-cs@c.service ;;
+            *active*) printf 'pstorage-%s.service\n' cs@b csd mds@a mirror@m new ;;
+            *Type*csd*) echo oneshot ;;
+            *restart*) echo "did $2" ;;
+            esac
+        }}
+        pstorage() {{ case "$*" in may-stop*cs@b*) return 1 ;; esac; }}
+        . {script}"#,
+        script = packaging().join("restart-servers").display()
+    );
+    let restarted = |option: &str, kinds: &str| {
+        let told = run_command(
+            Command::new("sh").args(["-c", &script, "sh", option]).env("PSTORAGE_RESTART", kinds),
+        );
+        let units =
+            told.ok().lines().filter_map(|line| line.strip_prefix("did pstorage-")?.strip_suffix(".service"));
+        units.collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(restarted("", ""), "mds@a mirror@m new");
+    assert_eq!(restarted("--force", ""), "mds@a cs@b cs@c mirror@m new");
+    assert_eq!(restarted("", "mirror"), "mirror@m");
 }

@@ -5,8 +5,11 @@ use crate::{Context, Outcome, parse_id, tables, unexpected_answer};
 use serde_json::json;
 use shards::plural;
 use std::time::Duration;
-use wire::MdsId;
-use wire::mds_api::{HostMaintenance, MAX_MAINTENANCE_S, MaintenanceRequest, MdsReply, MdsRequest};
+use wire::mds_api::{
+    HostMaintenance, HostReply, HostRequest, HostService, MAX_MAINTENANCE_S, MaintenanceRequest, MdsReply,
+    MdsRequest,
+};
+use wire::{Feature, MdsId};
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
@@ -25,7 +28,7 @@ pub enum Action {
         /// A metadata server on the host that shares no address with its chunk servers.
         #[arg(long, value_name = "ID", value_parser = |s: &str| parse_id("MDS", s))]
         mds: Vec<u32>,
-        /// Start although data or the metadata servers are unavailable while the host is down.
+        /// Start although data, the metadata servers or disks that the host serves are unavailable while it is down.
         #[arg(short = 'f', long)]
         force: bool,
         /// Only check whether it is safe.
@@ -53,22 +56,29 @@ pub fn maintenance(context: &Context, action: Action) -> Outcome {
     match action {
         Action::Start { host, duration_s, mds, force, dry_run } => {
             let mds: Vec<MdsId> = mds.into_iter().map(|id| MdsId(id.into())).collect();
+            let (has_servers, services) = ask_services(&mut link, &host, &mds)?;
+            let is_client_only = !has_servers && !services.is_empty();
             let check = MaintenanceRequest::Check { host: host.clone(), mds: mds.clone() };
-            let Some(checked) = ask(&mut link, check)?.pop() else { return unexpected_answer() };
-            let verdict = verdict(&checked);
+            let checked =
+                if is_client_only { Some(without_servers(&host)) } else { ask(&mut link, check)?.pop() };
+            let Some(mut checked) = checked else { return unexpected_answer() };
+            let remedy = match checked.risks.is_empty() {
+                true => "Move its guests and targets to other hosts, or stop them",
+                false => "Wait until the cluster has recovered",
+            };
+            checked.risks.extend(services.iter().filter(|service| is_needed(service)).map(describe_use));
+            let verdict = verdict(&checked) + &describe_others(&services);
             if !checked.risks.is_empty() && !force {
-                return Err(format!(
-                    "{verdict} Nothing was changed. Wait until the cluster has recovered, or accept this with --force"
-                ));
+                return Err(format!("{verdict} Nothing was changed. {remedy}, or accept this with --force"));
             }
-            if dry_run {
-                return context.tell(json!(checked), &format!("{verdict} Nothing was changed."));
+            if dry_run || is_client_only {
+                return context.tell(facts(&checked, &services), &format!("{verdict} Nothing was changed."));
             }
             if !context.json {
                 println!("{verdict}");
             }
             ask(&mut link, MaintenanceRequest::Start { host: host.clone(), mds, duration_s, force })?;
-            await_ready(context, &mut link, &host, force)
+            await_ready(context, &mut link, &host, &services, force)
         }
         Action::Stop { host, force } => {
             ask(&mut link, MaintenanceRequest::Stop { host: host.clone(), force })?;
@@ -92,7 +102,70 @@ fn ask(link: &mut MdsLink, request: MaintenanceRequest) -> Outcome<Vec<HostMaint
     }
 }
 
-fn await_ready(context: &Context, link: &mut MdsLink, name: &str, force: bool) -> Outcome {
+/// Whether the host has servers, and its clients. A cluster that is not finalized does not tell the latter.
+fn ask_services(link: &mut MdsLink, host: &str, mds: &[MdsId]) -> Outcome<(bool, Vec<HostService>)> {
+    link.ask(&MdsRequest::GetConfig)?; // Any answer has the level.
+    if !link.stamp().level.has(Feature::HostServices) {
+        return Ok((true, Vec::new()));
+    }
+    match link.ask(&HostRequest::Services { host: host.into(), mds: mds.to_vec() }.into())? {
+        MdsReply::Hosts(reply) => match *reply {
+            HostReply::Services { has_servers, services } => Ok((has_servers, services)),
+            _ => unexpected_answer(),
+        },
+        _ => unexpected_answer(),
+    }
+}
+
+fn without_servers(host: &str) -> HostMaintenance {
+    let (cs, mds, risks) = Default::default();
+    HostMaintenance { host: host.into(), cs, mds, seconds_left: 0, is_ready: true, replicas_left: 0, risks }
+}
+
+fn facts(host: &HostMaintenance, services: &[HostService]) -> serde_json::Value {
+    let mut facts = json!(host);
+    facts["services"] = json!(services);
+    facts
+}
+
+/// A mirror resumes its round when the host is back.
+fn is_needed(service: &HostService) -> bool {
+    service.files_in_use > 0 && !service.program.starts_with("mirror")
+}
+
+fn name_of(service: &HostService) -> String {
+    match &*service.program {
+        "" => "a program".into(),
+        "mirror" => "a mirror".into(),
+        "pstorage-iscsid" => "the iSCSI gateway".into(),
+        dir if dir.starts_with('/') => format!("the mount {dir}"),
+        program => program.into(),
+    }
+}
+
+fn describe_use(service: &HostService) -> String {
+    let more = if service.files_in_use > service.paths.len() as u64 { ", …" } else { "" };
+    let files = plural(service.files_in_use, "file");
+    format!("{} has {files} in use ({}{more})", name_of(service), service.paths.join(", "))
+}
+
+/// A sentence about the clients that stop with the host, but that nobody needs meanwhile.
+fn describe_others(services: &[HostService]) -> String {
+    let describe = |service: &HostService| match service.other_exports {
+        0 => name_of(service),
+        count => format!("{} ({}, unused or also served elsewhere)", name_of(service), plural(count, "disk")),
+    };
+    let others: Vec<String> = services.iter().filter(|service| !is_needed(service)).map(describe).collect();
+    if others.is_empty() { String::new() } else { format!(" It also runs {}.", others.join(", ")) }
+}
+
+fn await_ready(
+    context: &Context,
+    link: &mut MdsLink,
+    name: &str,
+    services: &[HostService],
+    force: bool,
+) -> Outcome {
     loop {
         let host = ask(link, MaintenanceRequest::List)?.into_iter().find(|host| host.host == name);
         match host.ok_or_else(|| format!("the maintenance of {name} has ended before the host was ready"))? {
@@ -104,7 +177,7 @@ fn await_ready(context: &Context, link: &mut MdsLink, name: &str, force: bool) -
             host => {
                 let left = time_left(host.seconds_left);
                 let text = format!("{name} is in maintenance and may be shut down. That expires in {left}.");
-                return context.tell(json!(host), &text);
+                return context.tell(facts(&host, services), &text);
             }
         }
     }
@@ -123,6 +196,9 @@ fn verdict(host: &HostMaintenance) -> String {
 }
 
 fn servers(host: &HostMaintenance) -> String {
+    if host.cs.is_empty() && host.mds.is_empty() {
+        return "no servers".into();
+    }
     let cs = host.cs.iter().map(|cs| format!("CS#{cs}"));
     cs.chain(host.mds.iter().map(|mds| format!("MDS#{mds}"))).collect::<Vec<_>>().join(", ")
 }

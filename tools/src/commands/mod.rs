@@ -25,6 +25,7 @@ pub mod maintenance;
 pub mod make;
 pub mod make_mds;
 pub mod marks;
+pub mod may_stop;
 pub mod mirror;
 pub mod nbd;
 pub mod properties;

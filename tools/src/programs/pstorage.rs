@@ -241,6 +241,11 @@ enum Command {
     /// Example: pstorage -c pcs1 maintenance start node3
     #[command(subcommand)]
     Maintenance(maintenance::Action),
+    /// Checks whether the cluster can spare servers of this host now. If so, the exit status is 0, and for 20 s other hosts
+    /// that ask count them as down.
+    ///
+    /// Example: pstorage may-stop /pstorage/pcs1-cs --wait 5m
+    MayStop(crate::commands::may_stop::Arguments),
     /// Shows what the loss of hosts, racks or chunk servers would do, or the addition of disks. It changes nothing.
     ///
     /// Examples: pstorage -c pcs1 what-if --lose node3; pstorage -c pcs1 what-if --lose CS#7 --add 4x8T
@@ -606,6 +611,7 @@ impl Command {
                 | Command::ConfigureCs { .. }
                 | Command::AdviseConfiguration { .. }
                 | Command::ListServices { .. }
+                | Command::MayStop(_)
                 | Command::Discover { .. }
                 | Command::CheckFlush(_)
                 | Command::Doctor { .. }
@@ -646,7 +652,7 @@ pub fn main() -> ExitCode {
     match run(&context, cli.command) {
         Ok(code) => code,
         Err(why) => {
-            eprintln!("pstorage: {why}");
+            eprintln!("{}pstorage: {why}", shards::journald::prefix(tracing::Level::ERROR));
             ExitCode::FAILURE
         }
     }
@@ -692,6 +698,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::Upgrade { finalize } => upgrade::upgrade(context, finalize),
         Command::WhatIf(arguments) => what_if::what_if(context, &arguments),
         Command::Maintenance(action) => maintenance::maintenance(context, action),
+        Command::MayStop(arguments) => crate::commands::may_stop::may_stop(context, &arguments),
         Command::MakeCs(new) => make::make_cs(context, &new),
         Command::RmCs(arguments) => remove::rm_cs(context, &arguments),
         Command::ConfigureCs { dir, changes } => configure::configure_cs(context, &dir, &changes),

@@ -16,6 +16,7 @@ Usage: cargo xtask COMMAND
   quick          the format, the unit tests and the short simulations: quick [FILTER...]
   test           the tests of CI, or those whose names contain a FILTER: test [FILTER...]
   upgrade-test   a rolling upgrade from each release and back, under load: upgrade-test [--old DIR]... [--new DIR]
+  host-test      three hosts with systemd, the package and guests, through boots and an upgrade: host-test [--programs DIR]
   csi-test       only the tests of the Kubernetes driver: csi-test [FILTER...], or csi-test --manifests
   release-test   all tests and all long checks, on the release build: release-test [FILTER...]
   lint-scripts   the linters and type checkers of shell, Python, Perl and JavaScript
@@ -36,6 +37,20 @@ fn package(args: &[String]) -> Outcome {
     }
 }
 
+/// `release-test` finds the script by itself.
+fn host_test(args: &[String]) -> Outcome {
+    let mut hosts = script("tests/hosts.sh");
+    match args {
+        [] => {}
+        [flag, dir] if flag == "--programs" => {
+            let dir = std::fs::canonicalize(dir).map_err(|e| format!("{dir}: {e}"))?;
+            hosts.env("BIN", dir).env("NO_BUILD", "1");
+        }
+        _ => return Err("usage: host-test [--programs DIR]".into()),
+    }
+    run(&mut hosts)
+}
+
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let (command, args) = args.split_first().map_or(("", &[][..]), |(command, args)| (command, args));
@@ -43,6 +58,7 @@ fn main() -> ExitCode {
         "quick" => test::quick(args),
         "test" => test::all(args),
         "upgrade-test" => upgrade::upgrade_test(args),
+        "host-test" => host_test(args),
         "csi-test" => test::csi::test(args),
         "release-test" => test::release::test(args),
         "lint-scripts" => lint::scripts(),

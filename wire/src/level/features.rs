@@ -52,6 +52,7 @@ features! {
     L7 Tenants "telling a tenant's snapshots and attributes from the administrator's";
     L7 Copysets "limiting the partners of a chunk server";
     L7 ForkLimit "spreading the clones of a template";
+    L7 HostServices "tracking what a host serves";
     L7 Lineage "finding the clones that were written to";
     L7 RewrittenBlocks "forgetting a lost block that was written again";
     L7 SnapshotHolds "holding a snapshot";

@@ -62,7 +62,8 @@ crate::variant_levels! {
         L4: Properties(inner), Snapshot(inner), Locks(inner), Trash(inner), Usage(inner), Posix(inner), Adopt,
             Mirror(inner);
         L5: Coding(inner);
-        L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat, Marks(inner), Salvage(inner), Drives;
+        L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat, Marks(inner), Salvage(inner), Drives,
+            Hosts(inner);
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -72,7 +73,7 @@ crate::variant_levels! {
         L3: Maintenance, Rights, Health, BackupPiece, Recovery;
         L4: Properties, Snapshot(inner), Locks, Trash, Usage(inner), Mirrors;
         L5: Coding(inner);
-        L7: Ownership, WhatIf(inner), ArchiveStat, Marks, Unreadable, Drives;
+        L7: Ownership, WhatIf(inner), ArchiveStat, Marks, Unreadable, Drives, Hosts(inner);
     }
     WaitReason {
         L7: TooFewServers, NoSpace, Quota, Replicas, Metadata;
@@ -133,6 +134,8 @@ crate::variant_levels! {
     Freshness { L7: Current, Stale, Partial; }
     HealthSeverity { L3: Warning, Error; }
     Holding { L4: Locks, Delegation(inner); }
+    HostReply { L7: Risks, Services, Unserved; }
+    HostRequest { L7: MayStop, Services, SetExport, Unserved; }
     JobEnd { L5: Sealed, TooSmall, Measured, Rebuilt, Incomplete, Failed; }
     KeyStep { L1: Begin, Finish, Cancel; }
     LeaseMode { L1: Read, Write, Look; }

@@ -8,6 +8,7 @@
 
 use super::Roles;
 use crate::coding::CodingRequest;
+use crate::mds_api::HostRequest;
 use crate::mds_api::MarkRequest;
 use crate::mds_api::MirrorRequest;
 use crate::mds_api::SnapshotRequest;
@@ -192,6 +193,14 @@ impl MdsRequest {
                 }
                 MirrorRequest::Stage { client, parent, like, .. } => Demand::writes(parent).and(like).by(client),
                 MirrorRequest::Discard { client, parent, .. } => Demand::writes(parent).by(client),
+            },
+
+            R::Hosts(request) => match &mut **request {
+                // Only administrators are told paths.
+                HostRequest::MayStop { .. } => Demand::of(STATUS),
+                HostRequest::Services { .. } => Demand::of(ADMIN),
+                HostRequest::SetExport { file, .. } => Demand::writes(file),
+                HostRequest::Unserved { file } => Demand::reads(file),
             },
 
             R::Marks(request) => match &mut **request {

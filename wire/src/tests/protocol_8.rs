@@ -15,6 +15,8 @@ filled_structs! {
     ArchiveStat { wanted_copies, holders, failing, lag_ms, bytes, held_deletions }
     Drive { dir, device, model, serial, smart_warnings }
     ServerDrives { data, journal }
+    Export { host, program, has_failover }
+    HostService { program, files_in_use, paths, other_exports }
     MarkedFile { file, path, is_in_snapshot, doubts, former_bytes }
     Salvaged { chunk, epoch, last_writer, was_online, copy, old_blocks, lost_blocks }
     SalvageSource { cs, addr, freshness }
@@ -43,6 +45,8 @@ filled_with! {
     SlotContents = |f| SlotContents::Complete(f.fill());
     MarkRequest = |f| MarkRequest::Accept { files: f.fill() };
     SalvageRequest = |f| SalvageRequest::Replace(f.fill());
+    HostRequest = |f| HostRequest::Unserved { file: f.fill() };
+    HostReply = |f| HostReply::Risks(f.fill());
     Freshness = |_| Freshness::Stale;
     WhatIfRequest = |f| WhatIfRequest::Plan(f.fill());
     WhatIfReply = |f| WhatIfReply::Page(f.fill());
@@ -93,6 +97,11 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(MarkRequest: List { top, after }, Accept { files }),
         variants!(SalvageRequest: List { top, after }, Get { chunk }, Replace(_)),
         variants!(Freshness: Current, Stale, Partial),
+        variants!(MdsRequest: Hosts(_)),
+        variants!(MdsReply: Hosts(_)),
+        variants!(HostRequest: MayStop { host, cs, mds }, Services { host, mds }, Unserved { file }),
+        variants!(HostRequest: SetExport { file, export, is_started }),
+        variants!(HostReply: Risks(_), Services { has_servers, services }, Unserved(_)),
         variants!(CsRequest: DataEnd { chunk, end_bytes }),
         variants!(CsCommand: FindDataEnds(_), Fence(_)),
     ];

@@ -475,13 +475,15 @@ fn list(context: &Context, store: &Store, target: Option<&str>) -> Result {
     let mut rows = Vec::new();
     for target in &targets {
         let owner = store.owner(&target.iqn)?.map(|owner| owner.host);
+        let unserved = store.unserved_hosts(target)?;
         let row = |host: Option<&Way>| {
             let status = match host {
                 None => "unregistered",
+                Some(way) if way.started && unserved.contains(&way.host) => "unserved",
                 Some(way) if way.started => "started",
                 Some(_) => "stopped",
             };
-            let is_owner = host.is_some_and(|way| way.started && Some(&way.host) == owner.as_ref());
+            let is_owner = host.is_some_and(|way| status == "started" && Some(&way.host) == owner.as_ref());
             (host.cloned(), status, is_owner)
         };
         let hosts: Vec<_> = match target.ways.is_empty() {
@@ -494,8 +496,9 @@ fn list(context: &Context, store: &Store, target: Option<&str>) -> Result {
         .iter()
         .map(|(target, hosts)| {
             let mut value = json!(target);
-            let is_started = hosts.iter().any(|(_, status, _)| *status == "started");
-            value["status"] = json!(if is_started { "started" } else { hosts[0].1 });
+            let is_anywhere = |wanted: &&str| hosts.iter().any(|(_, status, _)| status == wanted);
+            value["status"] =
+                json!(["started", "unserved"].into_iter().find(is_anywhere).unwrap_or(hosts[0].1));
             let owner = hosts.iter().find(|(_, _, is_owner)| *is_owner).and_then(|(way, ..)| way.as_ref());
             value["owner"] = json!(owner.map(|way| &way.host));
             value

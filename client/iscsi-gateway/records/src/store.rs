@@ -24,12 +24,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::{Duration, Instant};
 use wire::license::size_text;
-use wire::mds_api::{DirEntry, FileKind, MdsReply, MdsRequest, SnapshotInfo};
+use wire::mds_api::{DirEntry, Export, FileKind, HostReply, HostRequest, MdsReply, MdsRequest, SnapshotInfo};
 use wire::{ClientId, FileId, Status};
 
 /// How the names of attributes with records begin.
 const RECORD: &str = "trusted.iscsi.";
 const ACCOUNTS: &str = "accounts";
+/// The name of a gateway among the clients of the cluster.
+pub const GATEWAY: &str = "pstorage-iscsid";
 /// How long to wait for a record that somebody else is changing.
 const LOCK_TIME: Duration = Duration::from_secs(15);
 
@@ -58,12 +60,18 @@ pub struct Store {
 pub struct Locked {
     store: Store,
     pub target: Target,
+    /// The hosts on which it was started when it was locked.
+    started: Vec<String>,
     lock: File,
 }
 
 impl Locked {
     /// Stores the record and keeps the lock.
     pub fn write(&self) -> Result {
+        // First, so that an interrupted command leaves no export that the record does not explain.
+        for host in self.started.iter().filter(|host| self.target.way(host).is_none_or(|way| !way.started)) {
+            self.store.set_export(&self.target, host, false)?;
+        }
         self.store.write(&self.target.iqn, "target", &self.target)
     }
 
@@ -248,7 +256,8 @@ impl Store {
         };
         // Whoever had the lock before may have changed the record.
         let target = self.target(iqn)?;
-        Ok(Locked { store: self.clone(), target, lock })
+        let started = target.ways.iter().filter(|way| way.started).map(|way| way.host.clone()).collect();
+        Ok(Locked { store: self.clone(), target, started, lock })
     }
 
     pub fn create(&self, target: &Target) -> Result {
@@ -418,6 +427,39 @@ impl Store {
             }
         }
         Ok(())
+    }
+
+    /// Asks about the file of the first LUN, which stands for the target. `None` if it has none, or the cluster's feature
+    /// level has no exports.
+    fn ask_about_exports(
+        &self,
+        target: &Target,
+        request: impl FnOnce(FileId) -> HostRequest,
+    ) -> Result<Option<MdsReply>> {
+        let Some(lun) = target.luns.first() else { return Ok(None) };
+        let path = self.lun_path(&target.iqn, lun.lun);
+        match self.cluster.stat(&path).and_then(|attr| self.cluster.mds(request(attr.file).into())) {
+            Err(error) if matches!(error.status(), Some(Status::NotSupported | Status::NotFound)) => Ok(None),
+            reply => reply.map(Some).map_err(Error::cluster(&path)),
+        }
+    }
+
+    /// Tells the cluster whether the gateway of a host must serve a target, so that `health` misses it.
+    pub fn set_export(&self, target: &Target, host: &str, is_started: bool) -> Result {
+        let export = Export { host: host.into(), program: GATEWAY.into(), has_failover: true };
+        self.ask_about_exports(target, |file| HostRequest::SetExport { file, export, is_started }).map(drop)
+    }
+
+    /// The hosts on which a target is started, but not served.
+    pub fn unserved_hosts(&self, target: &Target) -> Result<Vec<String>> {
+        match self.ask_about_exports(target, |file| HostRequest::Unserved { file })? {
+            None => Ok(Vec::new()),
+            Some(MdsReply::Hosts(reply)) => match *reply {
+                HostReply::Unserved(exports) => Ok(exports.into_iter().map(|export| export.host).collect()),
+                _ => Err(unexpected(self.path(&target.iqn, ""), &MdsReply::Hosts(reply))),
+            },
+            Some(other) => Err(unexpected(self.path(&target.iqn, ""), &other)),
+        }
     }
 
     /// The gateway that took the files of a target last, if any.

@@ -8,7 +8,7 @@ mod waits;
 
 use super::servers::Servers;
 use crate::server::Context;
-use health::Journal;
+use health::{Code, Journal};
 use loops::Loops;
 use paths::Paths;
 use policies::Policies;
@@ -16,8 +16,8 @@ use shards::Timestamp;
 use shards::sorted::SortedMap;
 use std::time::Duration;
 use waits::Waits;
-use wire::CsId;
-use wire::mds_api::{Health, Severity};
+use wire::mds_api::{Health, HealthCondition, Severity};
+use wire::{ChunkId, CsId};
 
 /// How often the health is judged for the event log, and how much later for each chunk server, as the work grows.
 const JUDGE_EVERY: Duration = Duration::from_secs(1);
@@ -71,8 +71,10 @@ impl HealthWatch {
 
     /// Logs the conditions that were raised or cleared, and a sentence about the whole cluster if that has changed.
     pub fn log(&mut self, health: &Health, servers: Servers<'_>, cx: &mut Context<'_>) {
+        let is_setup = health.conditions.iter().all(|condition| is_step_of_setup(condition, servers, cx));
+        let worst = if is_setup { Severity::Info } else { Severity::Err };
         for (severity, message) in self.journal.update(health, servers.now.since(Timestamp(0))) {
-            cx.log_event("MDS", severity, message);
+            cx.log_event("MDS", severity.min(worst), message);
         }
         let tally = servers.tally();
         let counts =
@@ -96,8 +98,21 @@ impl HealthWatch {
         };
         if self.told != text {
             self.told.clone_from(&text);
-            cx.log_event("MDS", severity, text);
+            cx.log_event("MDS", severity.min(worst), text);
         }
+    }
+}
+
+/// Whether every cluster passes through this condition while it is set up or grows. It is logged, but not as a warning.
+fn is_step_of_setup(condition: &HealthCondition, servers: Servers<'_>, cx: &Context<'_>) -> bool {
+    use Code::*;
+    match Code::named(&condition.code) {
+        // The tally leaves out the servers that were never started.
+        Some(CsInactive) => servers.tally().inactive == 0,
+        Some(MdsDown) => cx.state.mds_list().all(|(id, _)| cx.hears(id) || !cx.votes(id)),
+        Some(PolicyUnsatisfiable | NewDataRefused | NoSpace) => cx.state.newest_chunk() == ChunkId(0),
+        Some(HealthUnknown) => servers.tally().status == "healthy",
+        _ => false,
     }
 }
 

@@ -13,7 +13,10 @@ use wire::auth::Credentials;
 use wire::cs_api::{ChunkReport, CsCommand, CsRequest, Load, Space};
 use wire::frame::VERSION;
 use wire::hello::{Initiator, Peer, Step};
-use wire::mds_api::{ChunkMap, FileKind, Health, MaintenanceRequest, MdsReply, MdsRequest};
+use wire::mds_api::{
+    ChunkMap, FileKind, Health, HostReply, HostRequest, MaintenanceRequest, MdsReply, MdsRequest,
+    STOP_GRANT_S,
+};
 use wire::{
     ChunkId, ClientId, ClusterStamp, CsId, Epoch, FileId, Frame, Head, Kind, MdsId, ROOT, Role, ShardIndex,
     decode, encode,
@@ -174,6 +177,15 @@ impl Cluster {
 
     /// A healthy cluster with replicas 3:2, the session [`CLIENT`], and a file of one chunk.
     fn at(stamp: ClusterStamp, mds: u8, cs: u8) -> Cluster {
+        let mut c = Cluster::at_first(stamp, mds);
+        (1..=cs).for_each(|n| c.add_cs(on_host(n)));
+        c.create("file", FileKind::File, "");
+        c.expect(&[]);
+        c
+    }
+
+    /// Without chunk servers and files.
+    fn at_first(stamp: ClusterStamp, mds: u8) -> Cluster {
         let mut world = World::new(1);
         let peer = |n: u8| MdsPeer::at(MdsId(n.into()), SocketAddr::from(([10, 0, 0, n], 2510))).unwrap();
         let peers: Vec<MdsPeer> = (1..=mds).map(peer).collect();
@@ -187,9 +199,6 @@ impl Cluster {
         c.set("mds.lease.timeout", 600_000);
         c.set_attr(ROOT, "replicas", "3:2");
         c.ask(MdsRequest::OpenSession { host: "vm".into(), mount_point: "/m".into(), nonce: 1 });
-        (1..=cs).for_each(|n| c.add_cs(on_host(n)));
-        c.create("file", FileKind::File, "");
-        c.expect(&[]);
         c
     }
 
@@ -559,6 +568,55 @@ fn what_chunk_servers_report_of_their_disks() {
     assert_eq!(c.expect(&[HealthUnknown]).status, "unknown");
     (1..=3).for_each(|n| c.restart_cs(CsId(n.into()), on_host(n)));
     c.expect(&[]);
+}
+
+#[test]
+fn a_cluster_that_is_being_set_up_logs_no_warning() {
+    let mut c = Cluster::at_first(ClusterStamp::of_new_cluster([1; 16]), 3);
+    let warnings = |c: &mut Cluster| {
+        c.run(10);
+        let MdsReply::Events { events, .. } = c.ask(MdsRequest::Events { after: 0, limit: 999 }) else {
+            panic!("no events")
+        };
+        events
+            .into_iter()
+            .filter(|e| e.severity > wire::mds_api::Severity::Info)
+            .map(|e| e.message)
+            .collect::<Vec<_>>()
+    };
+    for n in 1..=3 {
+        c.add_cs(on_host(n));
+        assert_eq!(warnings(&mut c), [""; 0]);
+    }
+    c.ask(MdsRequest::NewCs { host: "not started yet".into(), nonce: [9; 16] });
+    assert_eq!(warnings(&mut c), [""; 0]);
+    c.expect(&[CsInactive]);
+    c.stop_cs(CsId(1));
+    assert_ne!(warnings(&mut c), [""; 0]);
+}
+
+#[test]
+fn of_two_hosts_that_ask_at_once_only_one_may_stop() {
+    let mut c = Cluster::new(3, 3);
+    fn risks(c: &mut Cluster, host: &str, cs: &[u32], mds: &[u64]) -> String {
+        let (cs, mds) = (cs.iter().copied().map(CsId).collect(), mds.iter().copied().map(MdsId).collect());
+        let MdsReply::Hosts(reply) = c.ask(HostRequest::MayStop { host: host.into(), cs, mds }.into()) else {
+            panic!("no verdict")
+        };
+        let HostReply::Risks(risks) = *reply else { panic!("no risks") };
+        risks.join("; ")
+    }
+    assert_eq!(risks(&mut c, "host1", &[1], &[1]), "");
+    assert!(risks(&mut c, "host2", &[2], &[]).contains("too few replicas in sync for writes"));
+    assert!(
+        risks(&mut c, "host2", &[], &[2]).ends_with("(1 of 3 remain); servers of host1 are stopping too")
+    );
+    // Its next grant replaces the first.
+    assert_eq!(risks(&mut c, "host1", &[1], &[]), "");
+    assert_eq!(risks(&mut c, "host2", &[], &[2]), "");
+    assert_ne!(risks(&mut c, "host3", &[3], &[]), "");
+    c.run(STOP_GRANT_S);
+    assert_eq!(risks(&mut c, "host3", &[3], &[3]), "");
 }
 
 #[test]

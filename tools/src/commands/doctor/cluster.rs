@@ -210,13 +210,39 @@ fn one_host_of_mds(stat: &ClusterStat) -> Option<Finding> {
     ))
 }
 
+fn count_hosts(stat: &ClusterStat) -> usize {
+    there(stat).map(|cs| cs.host.as_str()).collect::<BTreeSet<_>>().len()
+}
+
+/// One replica is the default, and easily left so. That is told even if nobody has asked about the cluster.
+pub fn forgotten_replicas(stat: &ClusterStat) -> Option<Finding> {
+    let is_forgotten = stat.default_policy.normal == 1 && count_hosts(stat) >= 3;
+    is_forgotten.then(|| Finding { subject: format!("of cluster '{}'", stat.cluster), ..replicas(stat) })
+}
+
 fn replicas(stat: &ClusterStat) -> Finding {
     let policy = &stat.default_policy;
     let found = format!("{}:{} for new files in /", policy.normal, policy.minimum);
     let todo = "pstorage set-attr -R / replicas=3:2";
+    let hosts = count_hosts(stat);
+    // A chunk that has lost replicas is not healthy.
+    let single = stat.chunks.unique.saturating_sub(stat.chunks.total.saturating_sub(stat.chunks.healthy));
     match (policy.normal, policy.minimum) {
+        (1, _) if hosts >= 3 => {
+            let found = format!(
+                "{found}: each chunk is on one disk only, and is lost with it, though there are {hosts} hosts"
+            );
+            Finding::warning("replicas", "", found, todo)
+        }
         (1, _) => {
             let found = format!("{found}: each chunk is on one disk only, and is lost if that disk fails");
+            Finding::warning("replicas", "", found, todo)
+        }
+        _ if single > 0 => {
+            let found = format!(
+                "{found}, but other files have one replica: {} on one disk only",
+                plural(single, "chunk")
+            );
             Finding::warning("replicas", "", found, todo)
         }
         (3.., 1) => {
@@ -259,7 +285,7 @@ fn domains(stat: &ClusterStat) -> Vec<Finding> {
         }
     }
     let places = there(stat).map(|cs| domain_of(cs, kind)).collect::<BTreeSet<_>>().len();
-    let hosts = there(stat).map(|cs| cs.host.as_str()).collect::<BTreeSet<_>>().len();
+    let hosts = count_hosts(stat);
     let normal = usize::from(policy.normal);
     let found = format!("{} for {}", plural(places, &kind.to_string()), plural(normal, "replica"));
     if kind == FailureDomain::Disk {
@@ -405,7 +431,7 @@ mod tests {
         let all = judge(&healthy());
         assert!(all.iter().all(|f| f.verdict == Verdict::Ok), "{all:#?}");
         type Change = fn(&mut ClusterStat);
-        let faults: [(&str, Verdict, Change); 25] = [
+        let faults: [(&str, Verdict, Change); 26] = [
             ("metadata servers", Verdict::Warning, |s| s.mds.truncate(1)),
             ("metadata servers", Verdict::Warning, |s| s.mds.truncate(2)),
             ("metadata servers", Verdict::Error, |s| s.mds[1].available = false),
@@ -419,6 +445,7 @@ mod tests {
             ("chunks", Verdict::Unknown, |s| (s.chunks.offline, s.status) = (1, "unknown".into())),
             ("chunks", Verdict::Warning, |s| s.chunks.urgent = 1),
             ("replicas", Verdict::Warning, |s| (s.default_policy.normal, s.default_policy.minimum) = (1, 1)),
+            ("replicas", Verdict::Warning, |s| s.chunks.unique = 5),
             ("replicas", Verdict::Warning, |s| s.default_policy.minimum = 3),
             ("replicas", Verdict::Warning, |s| s.default_policy.minimum = 1),
             ("failure domain", Verdict::Error, |s| s.cs.iter_mut().for_each(|cs| cs.host = "one".into())),
@@ -443,6 +470,17 @@ mod tests {
             assert_eq!(found.verdict, verdict, "fault {n}: {found}");
             assert!(!found.todo.is_empty(), "fault {n}: {found}");
         }
+    }
+
+    #[test]
+    fn one_replica_is_told_unasked_from_three_hosts_on() {
+        let mut stat = healthy();
+        assert_eq!(forgotten_replicas(&stat), None);
+        (stat.default_policy.normal, stat.default_policy.minimum) = (1, 1);
+        stat.cs.truncate(3);
+        assert!(forgotten_replicas(&stat).unwrap().found.ends_with("though there are 3 hosts"));
+        stat.cs.truncate(2);
+        assert_eq!(forgotten_replicas(&stat), None);
     }
 
     #[test]

@@ -57,21 +57,27 @@ pub fn look(tree: &Tree, trials: &Trials) -> Vec<Finding> {
         }
         _ => fuse(tree),
     };
-    vec![kernel(tree), ring, time_service(tree), clock_source(tree), fuse]
+    vec![kernel(tree, trials), ring, time_service(tree), clock_source(tree), fuse]
 }
 
-fn kernel(tree: &Tree) -> Finding {
+/// Distributions backport what is needed, as RHEL 9 does to Linux 5.14. So the number only explains a failed trial.
+fn kernel(tree: &Tree, trials: &Trials) -> Finding {
     let Some(release) = tree.text("proc/sys/kernel/osrelease") else {
         return Finding::unknown("kernel", "", "unknown version", "see 'uname -r'");
     };
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|n| n.parse::<u32>().ok());
     let (least_major, least_minor) = LEAST_KERNEL;
     match (numbers.next(), numbers.next()) {
+        _ if trials.ring.is_ok() => Finding::ok("kernel", "", release),
         (Some(major), Some(minor)) if (major, minor) >= LEAST_KERNEL => Finding::ok("kernel", "", release),
+        _ if io_uring(tree).verdict != Verdict::Ok => {
+            let found = format!("Linux {release} can't be tried while io_uring is not allowed");
+            Finding::unknown("kernel", "", found, "allow it, and run doctor again")
+        }
         (Some(_), Some(_)) => Finding::error(
             "kernel",
             "",
-            format!("Linux {release} is too old"),
+            format!("Linux {release} is too old: it lacks the needed features of io_uring"),
             format!("install Linux {least_major}.{least_minor} or newer"),
         ),
         _ => Finding::unknown("kernel", "", format!("unexpected version '{release}'"), ""),
@@ -211,7 +217,7 @@ fn stopped(service: &Service, list: &Path) -> Finding {
     Finding::warning("service", name_of(service), found, todo)
 }
 
-fn name_of(service: &Service) -> String {
+pub fn name_of(service: &Service) -> String {
     format!("{} in {}", service.service.to_uppercase(), service.path.display())
 }
 
@@ -302,9 +308,7 @@ mod tests {
         let found = look(&m.tree, &denied);
         assert_eq!([found[1].verdict, found[4].verdict], [Verdict::Error, Verdict::Warning], "{found:?}");
         type Fault = (&'static str, &'static str, fn(&Tree) -> Finding, Verdict, &'static str);
-        let faults: [Fault; 7] = [
-            ("proc/sys/kernel/osrelease", "5.10.0-9", kernel, Verdict::Error, "too old"),
-            ("proc/sys/kernel/osrelease", "6.0.12", kernel, Verdict::Error, "6.1 or newer"),
+        let faults: [Fault; 5] = [
             ("proc/sys/kernel/io_uring_disabled", "2", io_uring, Verdict::Error, "disabled: servers"),
             ("proc/sys/kernel/io_uring_disabled", "1", io_uring, Verdict::Warning, "run as pstorage"),
             ("proc/77/comm", "sshd", time_service, Verdict::Warning, "chrony"),
@@ -332,6 +336,22 @@ mod tests {
         assert_eq!(fuse(&m.tree).verdict, Verdict::Unknown);
         m.remove("proc/sys/kernel/io_uring_disabled");
         assert_eq!(io_uring(&m.tree).verdict, Verdict::Ok, "older kernels");
+    }
+
+    #[test]
+    fn a_kernel_is_judged_by_what_it_can_do() {
+        let verdict = |release: &str, disabled: &str, works: bool| {
+            let m = healthy();
+            m.set("proc/sys/kernel/osrelease", release);
+            m.set("proc/sys/kernel/io_uring_disabled", disabled);
+            let ring = if works { Ok(()) } else { Err("refused".into()) };
+            kernel(&m.tree, &Trials { ring, fuse: Ok(()) }).verdict
+        };
+        const RHEL_9: &str = "5.14.0-503.el9.x86_64";
+        assert_eq!(verdict(RHEL_9, "0", true), Verdict::Ok);
+        assert_eq!(verdict(RHEL_9, "2", false), Verdict::Unknown);
+        assert_eq!(verdict("5.10.0-9", "0", false), Verdict::Error);
+        assert_eq!(verdict("6.1.0", "0", false), Verdict::Ok, "the check of io_uring has the reason");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! Nothing is changed. Checks of the host need no cluster and no server: `doctor DIR…` looks at disks before anything is
 //! made on them. What can't be seen from here is reported as unknown, never as OK.
 
+mod boot;
 pub(crate) mod cluster;
 mod disks;
 pub(crate) mod finding;
@@ -94,12 +95,19 @@ fn of_host(context: &Context, dirs: &[PathBuf]) -> Vec<Finding> {
     let mut findings = host::look(&tree, &host::Trials::run());
     findings.extend(host::keys(&context.etc));
     findings.extend(mounts::look(&context.etc));
+    findings.extend(boot::mounts(&tree, &shards::host::mounts(), |mount| {
+        mounts::belongs_to(mount, &context.etc)
+    }));
     // Of all clusters: they share the host.
     match services::of_host(&Context { cluster: None, ..context.clone() }) {
         Ok(mut services) => {
             let list = context.etc.join(services::FILE);
-            services::ask_clusters(context, &mut services, |s| s.status == "stopped", MdsLink::hasty);
+            let stats =
+                services::ask_clusters(context, &mut services, |s| s.status != "unreadable", MdsLink::hasty);
+            let unasked = stats.iter().filter(|(name, _)| context.cluster.as_ref() != Some(name));
+            findings.extend(unasked.filter_map(|(_, stat)| cluster::forgotten_replicas(stat.as_ref().ok()?)));
             findings.extend(services.iter().flat_map(|service| host::service(&tree, service, &list)));
+            findings.extend(services.iter().filter_map(|service| boot::enabled(&tree, service)));
             findings.push(host::memory(&tree, services.iter().filter(|s| s.service == "cs").count() as u64));
             findings.extend(disks::look(&tree, &services, dirs));
             findings.extend(network::look(&tree, &services));

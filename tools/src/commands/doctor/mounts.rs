@@ -23,7 +23,7 @@ pub fn look(etc: &Path) -> Vec<Finding> {
 
 /// A host may have several directories of settings, each with its own clusters. Those of `pstorage local` all have the
 /// same name, and their mounts are beside their settings.
-fn belongs_to(mount: &Mount, etc: &Path) -> bool {
+pub fn belongs_to(mount: &Mount, etc: &Path) -> bool {
     let Some(source) = mount.source.strip_prefix("pstorage://") else { return false };
     let cluster = source.split('/').next().unwrap_or(source);
     let is_beside =

@@ -379,6 +379,7 @@ fn run(context: &Context, arguments: &Run) -> Outcome {
         job.round(source, target)
     };
     let mut pause = Duration::from_millis(500);
+    let warning = shards::journald::prefix(tracing::Level::WARN);
     loop {
         let began = Instant::now();
         let next = match round() {
@@ -395,7 +396,7 @@ fn run(context: &Context, arguments: &Run) -> Outcome {
                 let sentence =
                     format!("{}:{} holds snapshot '{name}'{but}: {bytes} sent.", arguments.to, job.to_path);
                 context.announce(facts, &sentence);
-                done.problems.iter().for_each(|problem| eprintln!("pstorage mirror: {problem}"));
+                done.problems.iter().for_each(|problem| eprintln!("{warning}pstorage mirror: {problem}"));
                 pause = Duration::from_millis(500);
                 match done.is_resumed {
                     // That snapshot is older than this round.
@@ -409,7 +410,7 @@ fn run(context: &Context, arguments: &Run) -> Outcome {
             Err(_) if stop.comes_before(began) => return Ok(()),
             Err(why) => {
                 pause = LONGEST_PAUSE.min(2 * pause);
-                eprintln!("pstorage mirror: {why}; trying again in {} s", pause.as_secs());
+                eprintln!("{warning}pstorage mirror: {why}; trying again in {} s", pause.as_secs());
                 Instant::now() + pause
             }
         };

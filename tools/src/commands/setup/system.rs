@@ -91,6 +91,7 @@ impl System {
             // These fail if systemd has forgotten the unit already.
             let _ = systemctl(&["stop", &unit]);
             let _ = systemctl(&["reset-failed", &unit]);
+            let _ = systemctl(&["reset-failed", &unit_of("dir", dir)?]);
         }
         if let Some(pid) = services::pid_of(dir) {
             let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM); // It may have exited meanwhile.

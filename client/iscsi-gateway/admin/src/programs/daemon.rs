@@ -3,7 +3,7 @@
 use crate::cluster::Options;
 use crate::control::Listener;
 use crate::gateway::Gateway;
-use crate::store::Store;
+use crate::store::{GATEWAY, Store};
 use crate::{Error, Result};
 use clap::Parser;
 use client::ClientError;
@@ -45,7 +45,8 @@ pub fn main() -> ExitCode {
     match run(arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("pstorage-iscsid: {}", shards::output::one_line(&error.to_string()));
+            let priority = shards::journald::prefix(tracing::Level::ERROR);
+            eprintln!("{priority}pstorage-iscsid: {}", shards::output::one_line(&error.to_string()));
             ExitCode::FAILURE
         }
     }
@@ -57,7 +58,10 @@ fn run(arguments: Arguments) -> Result {
     shards::service::start_log(None, "info").map_err(Error::Refused)?;
     let settings = options.settings()?;
     let listener = Listener::bind(&options.socket())?;
-    let config = options.wait_for_config()?;
+    let mut config = options.wait_for_config()?;
+    let host = host.unwrap_or_else(shards::host::host_name);
+    // The cluster finds the gateway of a target by the name in its session.
+    config.host.clone_from(&host);
     let address = match gateway_address {
         Some(address) => address,
         None => SocketAddr::new(options.own_address()?, 0),
@@ -65,11 +69,10 @@ fn run(arguments: Arguments) -> Result {
     let peers = TcpListener::bind(address).map_err(|e| {
         Error::Refused(format!("listening on {address}: {e}; specify another address with --gateway-address"))
     })?;
-    let cluster = options.connect_to(config, "pstorage-iscsid", BUSY_WAIT)?;
+    let cluster = options.connect_to(config, GATEWAY, BUSY_WAIT)?;
     termination.defer();
     let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
     let threads = threads.map_or(cores, usize::from);
-    let host = host.unwrap_or_else(shards::host::host_name);
     let started =
         Gateway::start(Store::new(&cluster, &settings.root), host, peers, threads, options.timeout())
             .map_err(|e| Error::Refused(format!("starting threads: {e}")))?;

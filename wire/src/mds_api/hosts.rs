@@ -1,0 +1,65 @@
+//! What a host serves, and whether the cluster can spare its servers (docs/internals/hosts.md). It needs feature level 7.
+
+use super::MdsRequest;
+use crate::{CsId, FileId, MdsId};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// How long the master counts servers as down after it has let them stop. By then it sees for itself whether they are.
+pub const STOP_GRANT_S: u64 = 20;
+/// The longest name of a host or program in these requests.
+pub const MAX_HOST_NAME_BYTES: usize = 255;
+/// Most exports of one file.
+pub const MAX_EXPORTS: usize = 64;
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum HostRequest {
+    /// Asks whether these servers may stop now. Answered by Risks. If there are none, they count as down when other hosts
+    /// ask, for [`STOP_GRANT_S`] or until this host gets another grant.
+    MayStop { host: String, cs: Vec<CsId>, mds: Vec<MdsId> },
+    /// The clients on the host with this name or address. Answered by Services.
+    Services { host: String, mds: Vec<MdsId> },
+    /// Records that a program must serve the file, or no longer has to. Answered by Done.
+    SetExport { file: FileId, export: Export, is_started: bool },
+    /// Answered by Unserved.
+    Unserved { file: FileId },
+}
+
+impl From<HostRequest> for MdsRequest {
+    fn from(request: HostRequest) -> MdsRequest {
+        MdsRequest::Hosts(Box::new(request))
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub enum HostReply {
+    /// What would stop working, for people.
+    Risks(Vec<String>),
+    Services {
+        has_servers: bool,
+        services: Vec<HostService>,
+    },
+    /// The exports of the file that do not work.
+    Unserved(Vec<Export>),
+}
+
+/// A program that is meant to serve a file as a disk, also after a restart.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct Export {
+    /// The `host` and `mount_point` of its session. The latter has no blank.
+    pub host: String,
+    pub program: String,
+    /// One of the file's programs holds its write lease at all times, and another can take over, as iSCSI gateways do.
+    pub has_failover: bool,
+}
+
+/// A client of the cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize, serde::Serialize)]
+pub struct HostService {
+    /// The mount point, or the name of a program.
+    pub program: String,
+    /// Files whose users lose them with this host, and the paths of the first ones.
+    pub files_in_use: u64,
+    pub paths: Vec<String>,
+    /// Exports that nobody uses, or that another host serves too.
+    pub other_exports: u64,
+}
