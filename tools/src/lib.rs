@@ -16,6 +16,7 @@ macro_rules! eprintln {
     ($($words:tt)+) => { std::eprintln!("{}", shards::output::one_line(&format!($($words)+))) };
 }
 
+pub mod attached;
 pub mod commands;
 pub mod conf;
 mod help;

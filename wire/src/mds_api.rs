@@ -20,6 +20,7 @@ mod snapshots;
 mod stat;
 mod trash;
 mod versions;
+mod volumes;
 mod what_if;
 
 pub use explain::*;
@@ -38,6 +39,7 @@ pub use snapshots::*;
 pub use stat::*;
 pub use trash::*;
 pub use versions::*;
+pub use volumes::*;
 pub use what_if::*;
 
 use crate::auth::{Authority, Certificate, PasswordDigest};
@@ -439,6 +441,8 @@ pub enum MdsRequest {
         after: CsId,
     },
     Hosts(Box<HostRequest>),
+    /// Disks that are attached to a host's daemon.
+    Volumes(Box<VolumeRequest>),
 }
 
 impl MdsRequest {
@@ -661,6 +665,7 @@ pub enum MdsReply {
     Unreadable(Box<UnreadablePage>),
     Drives(Vec<(CsId, crate::drive::ServerDrives)>),
     Hosts(Box<HostReply>),
+    Volumes(Box<VolumeReply>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

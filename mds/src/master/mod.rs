@@ -63,6 +63,7 @@ mod tree_sizes;
 mod truncations;
 mod turns;
 pub mod upgrade;
+mod volumes;
 mod waiting;
 
 pub use waiting::Request;
@@ -124,6 +125,7 @@ pub struct Master {
     quorum: Quorum,
     license: LicenseWatch,
     limits: limits::LimitWatch,
+    volumes: volumes::Volumes,
     counting: Counting,
     events: Events,
     health: HealthWatch,

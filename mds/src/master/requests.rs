@@ -145,6 +145,13 @@ impl Master {
                 self.health.waits.report(asker, client, files, cx);
                 cx.reply(asker, &MdsReply::Done);
             }
+            MdsRequest::Volumes(ref asked)
+                if matches!(**asked, wire::mds_api::VolumeRequest::Grow { .. })
+                    && cx.now().since(self.since) < super::volumes::ALL_REPORTED_AFTER =>
+            {
+                self.await_tick(asker, request, deadline, cx);
+            }
+            MdsRequest::Volumes(request) => self.volumes.on_request(asker, *request, cx),
             MdsRequest::Unreachable { client, servers } => {
                 self.health.paths.client_report(client, servers, self.registry.servers(cx));
                 cx.reply(asker, &MdsReply::Done);

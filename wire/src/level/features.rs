@@ -61,6 +61,7 @@ features! {
     L7 KeptLinks "keeping the files of a mirror's copy that have several names";
     L7 MakeRoom "waiting for a full chunk server to shed data";
     L7 MetadataArchive "archiving the metadata on the chunk servers";
+    L7 VolumeReports "reporting the attached disks";
     L7 WaitReports "reporting the files whose requests wait";
     L7 WhatIf "what-if";
     L7 WriterGenerations "a writer generation or a handover";

@@ -63,7 +63,7 @@ crate::variant_levels! {
             Mirror(inner);
         L5: Coding(inner);
         L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat, Marks(inner), Salvage(inner), Drives,
-            Hosts(inner);
+            Hosts(inner), Volumes(inner);
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -73,7 +73,7 @@ crate::variant_levels! {
         L3: Maintenance, Rights, Health, BackupPiece, Recovery;
         L4: Properties, Snapshot(inner), Locks, Trash, Usage(inner), Mirrors;
         L5: Coding(inner);
-        L7: Ownership, WhatIf(inner), ArchiveStat, Marks, Unreadable, Drives, Hosts(inner);
+        L7: Ownership, WhatIf(inner), ArchiveStat, Marks, Unreadable, Drives, Hosts(inner), Volumes(inner);
     }
     WaitReason {
         L7: TooFewServers, NoSpace, Quota, Replicas, Metadata;
@@ -125,6 +125,7 @@ crate::variant_levels! {
     CodingStage { L5: Sealing, Attaching, Coded, Thawing, Unconfirmed; }
     Conversion { L5: Seal, Attach, Thaw, Measure; }
     CsStatus { L1: Active, Inactive, Offline, Dropped; }
+    DelayCause { L7: ChunkServer, Retry, Limit, Metadata, NoSpace, Quota, TooFewServers, OtherRequests; }
     ExplainTarget { L1: File, Chunk, Cs; }
     Explanation { L1: File, Chunk, Cs; }
     FailureDomain { L1: Disk, Host, Rack, Row, Room; }
@@ -165,6 +166,9 @@ crate::variant_levels! {
     TrashRequest { L4: Totals, List, Restore, Purge; }
     UsageReply { L4: BusiestFiles, Quota; }
     UsageRequest { L4: Report, BusiestFiles, Space; }
+    VolumeFrontend { L7: VhostUser, Nbd, Ublk; }
+    VolumeReply { L7: Resizes, Attached, Growing, Grown, NotAttached; }
+    VolumeRequest { L7: Report, List, Grow; }
     WhatIfReply { L7: Page, Paths; }
     WhatIfRequest { L7: Plan, Paths; }
     Work { L1: Read, Write, Discard, Store; }

@@ -12,6 +12,7 @@ use crate::mds_api::HostRequest;
 use crate::mds_api::MarkRequest;
 use crate::mds_api::MirrorRequest;
 use crate::mds_api::SnapshotRequest;
+use crate::mds_api::VolumeRequest;
 use crate::mds_api::{LeaseMode, MdsRequest, PosixChange, RightsRequest};
 use crate::mds_api::{LockKind, LockRequest, OwnerAction, TrashRequest};
 use crate::property::PropertyRequest;
@@ -206,6 +207,13 @@ impl MdsRequest {
             R::Marks(request) => match &mut **request {
                 MarkRequest::List { top, .. } => Demand::reads(top),
                 MarkRequest::Accept { files } => Demand { writes: true, files: files.iter_mut().collect(), ..Demand::of(CLIENT) },
+            },
+
+            R::Volumes(request) => match &mut **request {
+                // The master leaves out the files that the sender does not see.
+                VolumeRequest::Report { client, .. } => Demand::of(CLIENT).by(client),
+                VolumeRequest::List { top, .. } => Demand::reads(top),
+                VolumeRequest::Grow { file, .. } => Demand::writes(file),
             },
 
             R::Coding(request) => match &mut **request {

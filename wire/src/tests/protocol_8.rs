@@ -25,6 +25,11 @@ filled_structs! {
         chunk, epoch, index, chunk_bytes, policy, files, last_writer, oldest_lease, is_online, sources, down, base,
         is_base_own, obstacle
     }
+    VolumeResize { file, size_bytes, id }
+    AttachedVolume { client, host, path, report }
+    VolumeReport { file, frontend, address, is_read_only, is_in_use, load, slowest, refused_resize }
+    VolumeLoad { per_s, read_latency_us, write_latency_us, throttled_percent, total, total_throttled_ms, total_errors }
+    SlowRequest { ended_ms, work: Work::Write, offset_bytes, length_bytes, took_us, cause }
     WaitingFile { file, waited_s, reason }
     ShardHeartbeat { shard, session, last_command, settings_crc, generation, journal_batches, space, load }
     Generation(_)
@@ -47,6 +52,10 @@ filled_with! {
     SalvageRequest = |f| SalvageRequest::Replace(f.fill());
     HostRequest = |f| HostRequest::Unserved { file: f.fill() };
     HostReply = |f| HostReply::Risks(f.fill());
+    VolumeRequest = |f| VolumeRequest::List { top: f.fill(), after: f.fill() };
+    VolumeReply = |f| VolumeReply::Resizes(f.fill());
+    VolumeFrontend = |_| VolumeFrontend::Nbd;
+    DelayCause = |f| DelayCause::Retry(f.fill());
     Freshness = |_| Freshness::Stale;
     WhatIfRequest = |f| WhatIfRequest::Plan(f.fill());
     WhatIfReply = |f| WhatIfReply::Page(f.fill());
@@ -91,6 +100,12 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(CsRequest: Drives(_)),
         variants!(MdsRequest: Drives { after }),
         variants!(MdsReply: Drives(_)),
+        variants!(MdsRequest: Volumes(_)),
+        variants!(MdsReply: Volumes(_)),
+        variants!(VolumeRequest: Report { client, volumes }, List { top, after }, Grow { file, size_bytes, id }),
+        variants!(VolumeReply: Resizes(_), Attached { volumes, next }, Growing, Grown, NotAttached),
+        variants!(VolumeFrontend: VhostUser, Nbd, Ublk),
+        variants!(DelayCause: ChunkServer(_), Retry(_), Limit, Metadata, NoSpace, Quota, TooFewServers, OtherRequests),
         variants!(MdsRequest: MakeRoom { chunk, epoch }),
         variants!(MdsRequest: Marks(_), Salvage(_)),
         variants!(MdsReply: Marks(_), Unreadable(_)),

@@ -1,7 +1,7 @@
 //! What a kind of request to the MDS means for repeating it, and for giving it up.
 
 use crate::error::ClientError;
-use wire::mds_api::{LockRequest, MdsReply, MdsRequest, NameChange};
+use wire::mds_api::{LockRequest, MdsReply, MdsRequest, NameChange, VolumeRequest};
 use wire::{ClientId, FileId};
 
 /// For a request that reports what was already done, or asks for a lease, which an open file needs: the files and the
@@ -79,6 +79,10 @@ fn client_field(request: &mut MdsRequest) -> Option<&mut ClientId> {
         R::Locks(request) => Some(request.client()),
         R::Owner(request) => Some(&mut request.client),
         R::Mirror(request) => request.client_mut(),
+        R::Volumes(request) => match &mut **request {
+            VolumeRequest::Report { client, .. } => Some(client),
+            VolumeRequest::List { .. } | VolumeRequest::Grow { .. } => None,
+        },
         _ => None,
     }
 }

@@ -1,0 +1,123 @@
+//! The attached disks, as their daemons report them, and the resizes that wait for a daemon's next report.
+
+use crate::server::{Asker, Context};
+use crate::state::{Refusal, State};
+use shards::Timestamp;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use wire::mds_api::{
+    AttachedVolume, MAX_ATTACHMENTS, MAX_SLOW_REQUESTS, MAX_VOLUME_TEXT_BYTES, MdsReply, VolumeReply,
+    VolumeReport, VolumeRequest, VolumeResize,
+};
+use wire::{ClientId, FileId, Status};
+
+/// Daemons report every second.
+const REPORT_LASTS: Duration = Duration::from_secs(5);
+/// A new master has heard from all daemons after this time.
+pub(super) const ALL_REPORTED_AFTER: Duration = Duration::from_millis(2500);
+/// With the longest paths, a page takes half a frame.
+const VOLUMES_PER_PAGE: usize = 256;
+
+#[derive(Default)]
+pub struct Volumes {
+    daemons: BTreeMap<ClientId, Daemon>,
+}
+
+struct Daemon {
+    reported_at: Timestamp,
+    volumes: Vec<VolumeReport>,
+    resizes: BTreeMap<FileId, VolumeResize>,
+}
+
+impl Volumes {
+    pub fn on_request(&mut self, asker: Asker, request: VolumeRequest, cx: &mut Context<'_>) {
+        let reply = match request {
+            VolumeRequest::Report { client, mut volumes } => {
+                let sender = cx.net.sender(asker.conn);
+                volumes.truncate(MAX_ATTACHMENTS);
+                volumes
+                    .retain(|volume| cx.state.session_exists(client) && sender.sees(cx.state, volume.file));
+                Ok(VolumeReply::Resizes(self.report(client, volumes, cx.now())))
+            }
+            VolumeRequest::List { top, after } => self.list(top, after, cx.state),
+            VolumeRequest::Grow { file, size_bytes, id } => {
+                self.grow(VolumeResize { file, size_bytes, id }, cx.state)
+            }
+        };
+        cx.reply(asker, &reply.map_or_else(MdsReply::from, |reply| MdsReply::Volumes(Box::new(reply))));
+    }
+
+    pub fn expire(&mut self, state: &State, now: Timestamp) {
+        self.daemons.retain(|client, daemon| {
+            now.since(daemon.reported_at) < REPORT_LASTS && state.session_exists(*client)
+        });
+    }
+
+    fn report(
+        &mut self,
+        client: ClientId,
+        mut volumes: Vec<VolumeReport>,
+        now: Timestamp,
+    ) -> Vec<VolumeResize> {
+        let cut = |text: &mut String| text.truncate(text.floor_char_boundary(MAX_VOLUME_TEXT_BYTES));
+        for volume in &mut volumes {
+            volume.slowest.truncate(MAX_SLOW_REQUESTS);
+            cut(&mut volume.address);
+            volume.refused_resize.iter_mut().for_each(|(_, why)| cut(why));
+        }
+        let last =
+            self.daemons.insert(client, Daemon { reported_at: now, volumes, resizes: BTreeMap::new() });
+        last.map_or_else(Vec::new, |last| last.resizes.into_values().collect())
+    }
+
+    fn all(&self) -> impl Iterator<Item = (ClientId, &VolumeReport)> {
+        self.daemons.iter().flat_map(|(client, daemon)| daemon.volumes.iter().map(|volume| (*client, volume)))
+    }
+
+    fn list(&self, top: FileId, after: FileId, state: &State) -> Result<VolumeReply, Refusal> {
+        state.attr(top)?;
+        let mut found: Vec<_> = self
+            .all()
+            .filter(|(_, volume)| volume.file > after && state.is_within(volume.file, &[top]))
+            .collect();
+        found.sort_by_key(|(_, volume)| (volume.file, !volume.is_in_use));
+        let next = found.get(VOLUMES_PER_PAGE).map(|_| found[VOLUMES_PER_PAGE - 1].1.file);
+        // A page has all attachments of its last file, unless that is a template on hundreds of hosts.
+        found.retain(|(_, volume)| next.is_none_or(|last| volume.file <= last));
+        found.truncate(2 * VOLUMES_PER_PAGE);
+        let above = format!("{}/", state.unmasked_path_of(top).trim_end_matches('/'));
+        let describe = |(client, report): (ClientId, &VolumeReport)| {
+            let path = state.unmasked_path_of(report.file);
+            // Without the prefix it is too long to be shown whole, or a hard link whose path the asker may not learn.
+            let path = if report.file == top { "" } else { path.strip_prefix(&above).unwrap_or("…") }.into();
+            AttachedVolume {
+                client,
+                host: state.host_of(client).unwrap_or_default().into(),
+                path,
+                report: report.clone(),
+            }
+        };
+        Ok(VolumeReply::Attached { volumes: found.into_iter().map(describe).collect(), next })
+    }
+
+    fn grow(&mut self, resize: VolumeResize, state: &State) -> Result<VolumeReply, Refusal> {
+        let size_bytes = state.attr(resize.file)?.size_bytes;
+        let has_lease = |client| state.leases_of_file(resize.file).iter().any(|lease| lease.client == client);
+        let writers = self.all().filter(|(_, volume)| volume.file == resize.file && !volume.is_read_only);
+        let Some((client, volume)) = writers.max_by_key(|(client, _)| has_lease(*client)) else {
+            return Ok(VolumeReply::NotAttached);
+        };
+        let refuse = |detail| Err(Refusal { status: Status::InvalidArgument, detail });
+        match &volume.refused_resize {
+            Some((id, why)) if *id == resize.id => refuse(why.clone()),
+            _ if resize.size_bytes < size_bytes => {
+                refuse(format!("the disk has {size_bytes} bytes, and can only grow while it is attached"))
+            }
+            _ if resize.size_bytes == size_bytes => Ok(VolumeReply::Grown),
+            _ => {
+                self.daemons.get_mut(&client).expect("it has reported").resizes.insert(resize.file, resize);
+                Ok(VolumeReply::Growing)
+            }
+        }
+    }
+}
