@@ -80,6 +80,8 @@ struct Conn {
     /// None until the handshake has finished.
     rights: Rights,
     rights_since: Timestamp,
+    /// The peer acts for the holder of this token, and has its rights instead.
+    token: Option<(TokenId, Rights)>,
     addr: Option<SocketAddr>,
     since: Timestamp,
     heard: Timestamp,
@@ -102,6 +104,7 @@ impl Conn {
             member: None,
             rights: Rights::NONE,
             rights_since: now,
+            token: None,
             addr: Some(addr),
             since: now,
             heard: now,
@@ -765,10 +768,22 @@ impl Net {
         }
         match self.conns.get(&conn) {
             Some(Conn { role: Role::CameIn(token), .. }) => Sender::Newcomer(*token),
-            Some(&Conn { member: Some(Member { node, .. }), rights, .. }) => {
+            Some(&Conn { member: Some(Member { node, .. }), rights, token, .. }) => {
+                let is_valid = |id| self.roll.tokens.iter().any(|(valid, _)| *valid == id);
+                let rights = match token {
+                    None => rights,
+                    Some((id, granted)) if rights.is_admin() && is_valid(id) => granted,
+                    Some(_) => Rights::NONE,
+                };
                 Sender::Node(Caller { node, rights })
             }
             _ => Sender::Gone,
+        }
+    }
+
+    pub fn use_token(&mut self, conn: ConnId, id: TokenId, rights: Rights) {
+        if let Some(entry) = self.conns.get_mut(&conn) {
+            entry.token = Some((id, rights));
         }
     }
 

@@ -42,8 +42,10 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
     (
         "Virtual disk",
         &[
+            ("volume", "Creates, lists, grows and attaches volumes"),
             ("vhost-user-blk", "Serves a file as a virtio disk"),
             ("nbd", "Serves a file as a network block device"),
+            ("api", "Serves the HTTP API for control panels"),
         ],
     ),
     (

@@ -21,6 +21,7 @@ pub mod commands;
 pub mod conf;
 mod help;
 pub mod mds_link;
+pub mod operations;
 pub mod poll;
 mod process;
 pub mod programs;

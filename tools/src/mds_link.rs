@@ -1,6 +1,8 @@
 //! A blocking connection to the master metadata server, and to any shard of a chunk server.
 
+use crate::operations::{self, Metadata};
 use crate::{Outcome, unexpected_answer};
+use client::ClientConfig;
 use mds::control::MdsPeer;
 use shards::blocking::BlockingConn;
 use std::collections::{BTreeSet, HashMap};
@@ -9,7 +11,9 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use wire::auth::{Credentials, Member};
 use wire::hello::{Agreed, Initiator, Peer, Rules, Step};
-use wire::mds_api::{ChunkMap, ClusterStat, Event, FileAttr, MdsReply, MdsRequest, Release};
+use wire::mds_api::{ChunkMap, ClusterStat, Event, FileAttr, MdsReply, MdsRequest, Release, mds_to_try};
+use wire::rights::Rights;
+use wire::token::Token;
 use wire::{ChunkId, ClusterStamp, Frame, Head, Kind, NodeId, Status, decode, encode};
 
 const CONNECT: Duration = Duration::from_secs(2);
@@ -105,6 +109,9 @@ pub struct MdsLink {
     timeout: Duration,
     seals: bool,
     is_denied: bool,
+    refusal: Option<Status>,
+    /// The [`MdsRequest::UseToken`] with which every connection to a master begins.
+    token: Option<MdsRequest>,
 }
 
 impl MdsLink {
@@ -125,6 +132,8 @@ impl MdsLink {
             timeout: TIMEOUT,
             seals: false,
             is_denied: false,
+            refusal: None,
+            token: None,
         }
     }
 
@@ -146,7 +155,29 @@ impl MdsLink {
     /// Another link to the same cluster, for another thread.
     pub fn another(&self) -> MdsLink {
         let taken_out = self.rules.taken_out.clone();
-        MdsLink::new(&self.cluster, self.credentials.clone(), &self.known).without(taken_out)
+        let link = MdsLink::new(&self.cluster, self.credentials.clone(), &self.known).without(taken_out);
+        MdsLink { token: self.token.clone(), ..link }
+    }
+
+    /// A link whose requests the master judges by the rights of a token, and those rights. It knows all metadata servers, the
+    /// master first.
+    pub fn for_token(mut self, token: &Token) -> operations::Result<(MdsLink, Rights)> {
+        let request = MdsRequest::UseToken { id: token.id, proof: token.digest().proof() };
+        (self.token, self.master) = (Some(request.clone()), None);
+        if let MdsReply::Rights(list) = self.request(request)?
+            && let [(_, granted)] = &list.nodes[..]
+        {
+            let master: Vec<SocketAddr> = self.master.iter().map(|line| line.addr).collect();
+            self.known = mds_to_try(&master, &list.mds);
+            return Ok((self, granted.rights));
+        }
+        unexpected_answer().map_err(operations::Error::Unavailable)
+    }
+
+    /// For a client that `stat` shows as `program`. It has this node's rights, not those of the link's token.
+    pub fn client_config(&self, program: &str) -> ClientConfig {
+        let config = ClientConfig::new(&self.cluster, self.credentials.clone(), self.known.clone());
+        ClientConfig { host: shards::host::host_name(), mount_point: program.into(), ..config }
     }
 
     /// The metadata servers that are tried.
@@ -176,6 +207,11 @@ impl MdsLink {
     /// Whether the last request has failed for this node's role or key, and not for want of a master.
     pub fn is_denied(&self) -> bool {
         self.is_denied
+    }
+
+    /// The status with which the master has refused the last request.
+    pub fn refusal(&self) -> Option<Status> {
+        self.refusal
     }
 
     /// `None` in a cluster without a password.
@@ -319,7 +355,7 @@ impl MdsLink {
         let long_until = Instant::now() + if is_long { LONG_WORK } else { Duration::ZERO };
         let busy_wait = if matches!(request, MdsRequest::Clone { .. }) { SETTLE_WAIT } else { BUSY_WAIT };
         let free_until = Instant::now() + busy_wait;
-        self.is_denied = false;
+        (self.is_denied, self.refusal) = (false, None);
         loop {
             let mut tried = Vec::new();
             // With a wrong key or cluster, retries don't help.
@@ -355,7 +391,7 @@ impl MdsLink {
                         at -= 1;
                     }
                     Ok(MdsReply::Failed { status, detail, .. }) => {
-                        self.is_denied = status == Status::Denied;
+                        (self.is_denied, self.refusal) = (status == Status::Denied, Some(status));
                         return Err(if detail.is_empty() { status.to_string() } else { detail });
                     }
                     Ok(reply) => {
@@ -435,7 +471,15 @@ impl MdsLink {
             None => {
                 let (conn, member, agreed) = self.connect(addr, Server::Mds)?;
                 self.newest_generation = member.map_or(0, |m| m.generation).max(self.newest_generation);
-                Line { addr, conn, since: Instant::now(), agreed }
+                let mut line = Line { addr, conn, since: Instant::now(), agreed };
+                if let Some(token) = self.token.clone().filter(|token| token != request) {
+                    match self.exchange(&mut line, &token)? {
+                        MdsReply::Rights(_) => {}
+                        // The connection is dropped, because it still has this node's rights.
+                        refused => return Ok(refused),
+                    }
+                }
+                line
             }
         };
         if let Some(refusal) = request.refusal_by(line.agreed.version) {
@@ -444,6 +488,12 @@ impl MdsLink {
             let probed = self.ask_one(addr, &MdsRequest::GetConfig)?;
             return Ok(if matches!(probed, MdsReply::Failed { .. }) { probed } else { refusal });
         }
+        let reply = self.exchange(&mut line, request)?;
+        self.master = Some(line);
+        Ok(reply)
+    }
+
+    fn exchange(&mut self, line: &mut Line, request: &MdsRequest) -> Result<MdsReply, ConnectError> {
         self.next_request += 1;
         let head = Head::new(Kind::MdsRequest, self.next_request);
         line.conn
@@ -453,9 +503,7 @@ impl MdsLink {
             let frame = receive(&mut line.conn, self.answer)?;
             match frame.head.kind {
                 Kind::MdsReply if frame.head.request == head.request => {
-                    let reply = decode!(MdsReply, &frame.meta)?;
-                    self.master = Some(line);
-                    return Ok(reply);
+                    return Ok(decode!(MdsReply, &frame.meta)?);
                 }
                 Kind::ClusterStamp => line.agreed.stamp = decode!(ClusterStamp, &frame.meta)?,
                 Kind::Ping => {

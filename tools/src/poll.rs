@@ -2,6 +2,7 @@
 
 use crate::mds_link::MdsLink;
 use std::net::SocketAddr;
+use std::time::Duration;
 use wire::coding::CodingStat;
 use wire::mds_api::{ClusterStat, Event, Health, MdsReply, MdsRequest, mds_to_try};
 use wire::usage::{BusyFile, UsageReply, UsageRequest};
@@ -15,6 +16,11 @@ pub struct News {
     pub files: Vec<BusyFile>,
     /// `None` if no chunk is coded.
     pub coding: Option<CodingStat>,
+}
+
+/// The pause after a costly question, so that asking takes at most a fifth of the time.
+pub fn pause_after(took: Duration, refresh: Duration) -> Duration {
+    refresh.max(4 * took)
 }
 
 pub struct Watch {

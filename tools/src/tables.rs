@@ -1,6 +1,8 @@
 //! The tables of `stat` and `top`: one row for each service or event, sorted and filtered as the administrator wishes.
 //! Also how all commands show tables, sizes and times.
 
+pub mod volumes;
+
 use crate::conf::Conf;
 use comfy_table::presets;
 use shards::plural;

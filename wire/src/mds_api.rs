@@ -20,6 +20,7 @@ mod snapshots;
 mod stat;
 mod trash;
 mod versions;
+mod volume_list;
 mod volumes;
 mod what_if;
 
@@ -39,6 +40,7 @@ pub use snapshots::*;
 pub use stat::*;
 pub use trash::*;
 pub use versions::*;
+pub use volume_list::*;
 pub use volumes::*;
 pub use what_if::*;
 
@@ -443,6 +445,19 @@ pub enum MdsRequest {
     Hosts(Box<HostRequest>),
     /// Disks that are attached to a host's daemon.
     Volumes(Box<VolumeRequest>),
+    /// Some of the volumes below a directory, behind the path `after`; or one regular file, whatever its size. Answered by
+    /// VolumePage.
+    ListVolumes {
+        top: FileId,
+        after: String,
+        limit: u32,
+    },
+    /// From now on this connection has the rights of a token, for as long as that is valid. `proof` is
+    /// [`crate::token::TokenDigest::proof`]. Answered by Rights, with these rights alone; or refused with WrongPassword.
+    UseToken {
+        id: crate::token::TokenId,
+        proof: [u8; 32],
+    },
 }
 
 impl MdsRequest {
@@ -666,6 +681,7 @@ pub enum MdsReply {
     Drives(Vec<(CsId, crate::drive::ServerDrives)>),
     Hosts(Box<HostReply>),
     Volumes(Box<VolumeReply>),
+    VolumePage(Box<VolumePage>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

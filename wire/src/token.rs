@@ -42,6 +42,11 @@ impl TokenDigest {
     pub fn as_password(&self) -> PasswordDigest {
         PasswordDigest::from_parts(PasswordSalt::with_salt([0; 16]), self.0)
     }
+
+    /// Shows that the token is known, and unlike the digest admits no host. So it may be sent without TLS.
+    pub fn proof(&self) -> [u8; 32] {
+        Sha256::new().chain_update("pstorage token proof 1").chain_update(self.0).finalize().into()
+    }
 }
 
 impl fmt::Debug for TokenDigest {

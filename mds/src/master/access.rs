@@ -11,7 +11,7 @@ use super::sessions::Sessions;
 use crate::server::{Asker, Context, Waiter};
 use crate::state::{ChunkView, Command, KEYLESS, Op, Refusal, RightsOp, ServerId, State, TenantOp};
 use wire::cs_api::{CsReply, MAX_PERMITS, Permit};
-use wire::mds_api::{LeaseMode, MdsReply, MdsRequest, RightsChange, RightsList, RightsRequest};
+use wire::mds_api::{LeaseMode, MdsReply, MdsRequest, RightsChange, RightsInfo, RightsList, RightsRequest};
 use wire::rights::{Rights, Roles, Subtree};
 use wire::token::TokenId;
 use wire::{ChunkId, ClientId, CsId, Feature, FileId, LeaseId, NodeId, Status};
@@ -268,6 +268,18 @@ pub(super) fn list(asker: Asker, request: &RightsRequest, cx: &Context<'_>) -> M
         list.nodes.push((node, state.describe(rights)));
     }
     MdsReply::Rights(Box::new(list))
+}
+
+/// Gives a connection the rights of a token. The refusal does not say what is wrong with it, as its sender may be anybody.
+pub(super) fn use_token(asker: Asker, id: TokenId, proof: [u8; 32], cx: &mut Context<'_>) -> MdsReply {
+    let found = cx.state.rights_by_proof(id, proof, cx.wall_ms());
+    let (Some(rights), Sender::Node(Caller { node, .. })) = (found, cx.net.sender(asker.conn)) else {
+        let detail = "the token is unknown, revoked, expired or used up, or its directory was removed".into();
+        return Refusal { status: Status::WrongPassword, detail }.into();
+    };
+    cx.net.use_token(asker.conn, id, rights);
+    let nodes = vec![(node, RightsInfo { rights, path: None })];
+    MdsReply::Rights(Box::new(RightsList { nodes, tokens: Vec::new(), password: None, mds: cx.mds_addrs() }))
 }
 
 /// Records the nodes of servers that have moved or were made without one, and of sessions from before feature level 3.

@@ -63,6 +63,7 @@ impl Master {
         removal::drop_drained(cx);
         removal::forget_deletions(cx);
         super::trash::expire(cx);
+        super::volume_list::advance_census(self, cx);
         // A snapshot of a file that the recovery has yet to judge would lack its mark.
         if super::recovery::may_serve(cx).is_ok() {
             self.follow_schedules(cx);

@@ -132,7 +132,7 @@ impl LimitWatch {
         state.quotas_over(file).map(|quota| self.room_in(quota, state)).min()
     }
 
-    fn limits_of(&self, file: FileId, state: &State) -> Limits {
+    pub fn limits_of(&self, file: FileId, state: &State) -> Limits {
         let rate = |limit, burst| match state.property_number(file, limit).unwrap_or(0) {
             0 => Rate::default(),
             per_s => Rate { per_s, burst: state.property_number(file, burst).unwrap_or(0) },
@@ -361,6 +361,15 @@ impl LimitWatch {
             self.reports.insert(client, (cx.now(), files));
         }
         cx.reply(asker, &MdsReply::Done);
+    }
+
+    /// Per second, if it is among the busiest files of a client that has it open.
+    pub fn load_of(&self, file: FileId, cx: &Context<'_>) -> Option<FileCounts> {
+        let reports =
+            cx.state.leases_of_file(file).iter().filter_map(|lease| self.reports.get(&lease.client));
+        let current =
+            reports.filter(|(at, _)| cx.now().since(*at) < REPORT_LASTS).flat_map(|(_, files)| files);
+        current.filter(|(of, _)| *of == file).map(|(_, counts)| *counts).max_by_key(FileCounts::weight)
     }
 
     pub fn busiest_files(&self, cx: &Context<'_>) -> MdsReply {

@@ -63,6 +63,7 @@ mod tree_sizes;
 mod truncations;
 mod turns;
 pub mod upgrade;
+pub mod volume_list;
 mod volumes;
 mod waiting;
 
@@ -127,6 +128,7 @@ pub struct Master {
     limits: limits::LimitWatch,
     volumes: volumes::Volumes,
     counting: Counting,
+    volume_census: crate::report::volumes::VolumeCensus,
     events: Events,
     health: HealthWatch,
     recovery: recovery::Recovery,

@@ -131,6 +131,10 @@ impl Master {
             }
             MdsRequest::ListNodes => MdsReply::Nodes { nodes: nodes::list(cx) },
             MdsRequest::Rights(request) => access::list(read.asker, request, cx),
+            MdsRequest::UseToken { id, proof } => access::use_token(read.asker, *id, *proof, cx),
+            MdsRequest::ListVolumes { top, after, limit } => {
+                super::volume_list::answer(read.asker, (*top, after, *limit), self, cx)
+            }
             MdsRequest::Properties(request) => super::properties::answer(request, cx.state),
             MdsRequest::Renew => nodes::renew(read.asker.conn, cx),
             MdsRequest::GetLicense => {

@@ -164,6 +164,12 @@ impl Report<'_, '_> {
         self.counts_by_and_by() && self.counting.is_outdated()
     }
 
+    /// Whether the kept counts of a large cluster make it needless to look at a file's chunks.
+    pub(super) fn is_large_and_healthy(&self) -> bool {
+        let ChunkCounts { total, healthy, lossy, .. } = self.kept_counts().states;
+        self.counts_by_and_by() && !self.counting.is_outdated() && healthy == total && lossy == 0
+    }
+
     /// Counts the chunks of a small cluster again, if the kept counts may be wrong.
     pub fn recount(&self) -> Option<Part> {
         let (state, counting) = (self.cx.state, self.counting);

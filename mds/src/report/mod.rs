@@ -12,6 +12,7 @@ pub mod protection;
 pub mod space;
 mod stat;
 mod story;
+pub mod volumes;
 pub mod what_if;
 
 pub use coded_story::epoch_text;

@@ -60,7 +60,7 @@ impl State {
     }
 
     /// The file and the directories above it.
-    pub(super) fn upwards(&self, file: FileId) -> impl Iterator<Item = FileId> {
+    pub fn upwards(&self, file: FileId) -> impl Iterator<Item = FileId> {
         let above = |at: &FileId| self.data.inodes.get(*at).map(|i| i.parent).filter(|up| *up != FileId(0));
         std::iter::successors(Some(file), above)
     }

@@ -154,6 +154,14 @@ impl State {
         self.data.rights.tokens.iter().filter(|t| t.expires_ms > now_ms).map(|t| (t.id, t.digest)).collect()
     }
 
+    /// What a token grants, if it would admit a host now.
+    pub fn rights_by_proof(&self, id: TokenId, proof: [u8; 32], now_ms: u64) -> Option<Rights> {
+        let token = self.data.rights.tokens.iter().find(|token| token.id == id)?;
+        let is_used_up = token.max_nodes != 0 && token.nodes.len() >= token.max_nodes as usize;
+        let is_valid = token.expires_ms > now_ms && !is_used_up && self.lies_in(token.rights.root, ROOT);
+        (is_valid && token.digest.proof() == proof).then_some(token.rights)
+    }
+
     pub fn describe(&self, rights: Rights) -> RightsInfo {
         RightsInfo {
             rights,

@@ -1,6 +1,6 @@
-//! A small HTTP server for `GET` and `HEAD`, with one request per connection. Slow clients can't block others.
+//! A small HTTP server, with one request per connection. Slow clients can't block others.
 //!
-//! The metrics of daemons and the dashboard use it.
+//! The metrics of daemons and the dashboard use it for `GET` and `HEAD`, the HTTP API also for requests with a body.
 
 mod message;
 mod server;

@@ -5,43 +5,68 @@ use std::net::IpAddr;
 
 const MOST_HEADERS: usize = 64;
 
-/// A `GET` or `HEAD` request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Request {
     pub peer: IpAddr,
+    pub method: String,
     /// As received: escapes (`%2f`) are not decoded.
     pub path: String,
     /// The part after the `?`; empty without one.
     pub query: String,
     headers: Vec<(String, Vec<u8>)>,
-    /// For HEAD: the answer is sent without its body.
-    pub(crate) head_only: bool,
+    /// Empty unless the server [takes bodies](crate::Server::with_bodies).
+    pub body: Vec<u8>,
 }
 
 impl Request {
-    /// `head` ends with the empty line.
+    /// Reads a `GET` or `HEAD` request. `head` ends with the empty line.
     ///
     /// # Errors
     /// The answer to send instead.
     pub fn parse(head: &[u8], peer: IpAddr) -> Result<Request, Answer> {
-        let bad = || Answer::plain(400, "not an HTTP/1 request\n");
-        let mut headers = [httparse::EMPTY_HEADER; MOST_HEADERS];
-        let mut parsed = httparse::Request::new(&mut headers);
-        let Ok(httparse::Status::Complete(_)) = parsed.parse(head) else { return Err(bad()) };
-        let (Some(method), Some(target)) = (parsed.method, parsed.path) else { return Err(bad()) };
-        if !["GET", "HEAD"].contains(&method) {
+        let (request, _) = Request::parse_any(head, peer)?;
+        if !["GET", "HEAD"].contains(&request.method.as_str()) {
             let refused = Answer::plain(405, "only GET and HEAD are supported\n");
             return Err(refused.with("Allow", "GET, HEAD"));
         }
+        Ok(request)
+    }
+
+    /// The same for any method. Also returns where the body begins.
+    pub fn parse_any(head: &[u8], peer: IpAddr) -> Result<(Request, usize), Answer> {
+        let bad = || Answer::plain(400, "not an HTTP/1 request\n");
+        let mut headers = [httparse::EMPTY_HEADER; MOST_HEADERS];
+        let mut parsed = httparse::Request::new(&mut headers);
+        let Ok(httparse::Status::Complete(head_bytes)) = parsed.parse(head) else { return Err(bad()) };
+        let (Some(method), Some(target)) = (parsed.method, parsed.path) else { return Err(bad()) };
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let headers = parsed.headers.iter().map(|h| (h.name.to_ascii_lowercase(), h.value.to_vec()));
-        Ok(Request {
+        let request = Request {
             peer,
+            method: method.into(),
             path: path.into(),
             query: query.into(),
             headers: headers.collect(),
-            head_only: method == "HEAD",
-        })
+            body: Vec::new(),
+        };
+        Ok((request, head_bytes))
+    }
+
+    /// The length of the body that follows the head. Whatever a proxy might read in another way is refused.
+    pub fn body_length(&self, max_bytes: usize) -> Result<usize, Answer> {
+        let has = |name: &str| self.headers.iter().any(|(found, _)| found == name);
+        if has("transfer-encoding") {
+            return Err(Answer::plain(411, "send the body with a Content-Length\n"));
+        }
+        if !has("content-length") {
+            return Ok(0);
+        }
+        let is_number = |text: &&str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        match self.header("content-length").filter(is_number).map(str::parse) {
+            None => Err(Answer::plain(400, "Content-Length is not one number\n")),
+            Some(Ok(bytes)) if bytes <= max_bytes => Ok(bytes),
+            Some(_) => Err(Answer::plain(413, "the body is too long\n")),
+        }
     }
 
     /// The value of a header, given its name in lower case. `None` if it is missing, repeated or not UTF-8.
@@ -97,10 +122,16 @@ impl Answer {
 fn reason(status: u16) -> &'static str {
     match status {
         200 => "OK",
+        201 => "Created",
         400 => "Bad Request",
         401 => "Unauthorized",
+        403 => "Forbidden",
         404 => "Not Found",
         405 => "Method Not Allowed",
+        409 => "Conflict",
+        411 => "Length Required",
+        413 => "Content Too Large",
+        415 => "Unsupported Media Type",
         421 => "Misdirected Request",
         429 => "Too Many Requests",
         431 => "Request Header Fields Too Large",
@@ -123,7 +154,7 @@ mod tests {
         let r = parse("GET /api/x?a=1&bc=2&b=%20 HTTP/1.1\r\nHost: here\r\nX: 1\r\nx: 2\r\n\r\n").unwrap();
         assert_eq!((r.path.as_str(), r.parameter("a"), r.parameter("b")), ("/api/x", Some("1"), Some("%20")));
         assert_eq!((r.header("host"), r.header("x"), r.header("none")), (Some("here"), None, None));
-        assert!(!r.head_only && parse("HEAD / HTTP/1.0\n\n").unwrap().head_only);
+        assert!(r.method == "GET" && parse("HEAD / HTTP/1.0\n\n").unwrap().method == "HEAD");
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Each connection has one request, a thread of its own and a time limit. If there are too many connections, the oldest
-//! is closed, so that silent or slow clients can't block others.
+//! is closed, so that silent or slow clients can't block others. One whose change is being carried out stays.
 
 use crate::message::{Answer, Request};
 use crate::tls::{TlsError, TlsFiles};
@@ -8,6 +8,7 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -34,17 +35,25 @@ pub struct Server {
     listener: TcpListener,
     limits: Limits,
     tls: Option<Arc<ServerConfig>>,
+    /// `None`: only `GET` and `HEAD` are served.
+    max_body_bytes: Option<usize>,
 }
 
 struct Shop {
     limits: Limits,
     tls: Option<Arc<ServerConfig>>,
     site: Site,
+    max_body_bytes: Option<usize>,
 }
 
 impl Server {
     pub fn bind(addr: SocketAddr, limits: Limits) -> io::Result<Server> {
-        Ok(Server { listener: TcpListener::bind(addr)?, limits, tls: None })
+        Ok(Server { listener: TcpListener::bind(addr)?, limits, tls: None, max_body_bytes: None })
+    }
+
+    /// Passes requests of all methods to the site, with bodies of up to this size.
+    pub fn with_bodies(self, max_bytes: usize) -> Server {
+        Server { max_body_bytes: Some(max_bytes), ..self }
     }
 
     pub fn with_tls(self, files: &TlsFiles) -> Result<Server, TlsError> {
@@ -57,7 +66,8 @@ impl Server {
 
     /// Answers requests on threads of its own until the process ends.
     pub fn open(self, site: Site) {
-        let shop = Arc::new(Shop { limits: self.limits, tls: self.tls, site });
+        let shop =
+            Arc::new(Shop { limits: self.limits, tls: self.tls, site, max_body_bytes: self.max_body_bytes });
         std::thread::spawn(move || {
             let mut served = Served { most: shop.limits.connections, all: VecDeque::new() };
             for stream in self.listener.incoming() {
@@ -78,23 +88,31 @@ impl Server {
     }
 }
 
+struct Connection {
+    stream: TcpStream,
+    /// The site works on a request that may change something: its client must learn the outcome.
+    is_protected: AtomicBool,
+}
+
 /// Connections that have a thread, oldest first.
 struct Served {
     most: usize,
-    all: VecDeque<Weak<TcpStream>>,
+    all: VecDeque<Weak<Connection>>,
 }
 
 impl Served {
     /// Closes the oldest connection if there are too many. `None` if that frees no place in time.
-    fn take(&mut self, stream: TcpStream) -> Option<Arc<TcpStream>> {
+    fn take(&mut self, stream: TcpStream) -> Option<Arc<Connection>> {
         for _ in 0..ROOM_LOOKS {
             self.all.retain(|served| served.strong_count() > 0);
-            let too_many = (self.all.len() + 1).saturating_sub(self.most);
-            for oldest in self.all.iter().take(too_many).filter_map(Weak::upgrade) {
-                let _ = oldest.shutdown(Shutdown::Both);
+            let open = self.all.iter().filter_map(Weak::upgrade);
+            let closable: Vec<_> = open.filter(|open| !open.is_protected.load(Ordering::SeqCst)).collect();
+            let too_many = (closable.len() + 1).saturating_sub(self.most);
+            for oldest in closable.into_iter().take(too_many) {
+                let _ = oldest.stream.shutdown(Shutdown::Both);
             }
             if self.all.len() < 2 * self.most {
-                let stream = Arc::new(stream);
+                let stream = Arc::new(Connection { stream, is_protected: AtomicBool::new(false) });
                 self.all.push_back(Arc::downgrade(&stream));
                 return Some(stream);
             }
@@ -136,16 +154,23 @@ impl Write for Timed<'_> {
 }
 
 impl Shop {
-    fn serve(&self, stream: &TcpStream) -> io::Result<()> {
+    fn serve(&self, connection: &Connection) -> io::Result<()> {
+        let stream = &connection.stream;
         let until = Cell::new(Instant::now() + self.limits.timeout);
+        let answer = |request: &Request| {
+            connection.is_protected.store(self.max_body_bytes.is_some(), Ordering::SeqCst);
+            let answer = (self.site)(request);
+            connection.is_protected.store(false, Ordering::SeqCst);
+            answer
+        };
         let again = || until.set(Instant::now() + self.limits.timeout);
         let peer = stream.peer_addr()?.ip();
         let mut plain = Timed { stream, until: &until };
         match &self.tls {
-            None => self.converse(&mut plain, peer, again)?,
+            None => self.converse(&mut plain, peer, answer, again)?,
             Some(config) => {
                 let mut session = ServerConnection::new(config.clone()).map_err(io::Error::other)?;
-                self.converse(&mut rustls::Stream::new(&mut session, &mut plain), peer, again)?;
+                self.converse(&mut rustls::Stream::new(&mut session, &mut plain), peer, answer, again)?;
                 session.send_close_notify();
                 session.complete_io(&mut plain)?;
             }
@@ -157,17 +182,44 @@ impl Shop {
         Ok(())
     }
 
-    fn converse(&self, stream: &mut (impl Read + Write), peer: IpAddr, again: impl Fn()) -> io::Result<()> {
-        let (answer, head_only) = match read_head(stream)? {
-            None => (Answer::plain(431, "the request is too long\n"), false),
-            Some(head) => match Request::parse(&head, peer) {
-                Ok(request) => ((self.site)(&request), request.head_only),
-                Err(refused) => (refused, false),
-            },
+    fn converse(
+        &self,
+        stream: &mut (impl Read + Write),
+        peer: IpAddr,
+        answer: impl Fn(&Request) -> Answer,
+        again: impl Fn(),
+    ) -> io::Result<()> {
+        let (answer, head_only) = match self.read_request(stream, peer)? {
+            Ok(request) => (answer(&request), request.method == "HEAD"),
+            Err(refused) => (refused, false),
         };
         again();
         stream.write_all(&answer.encode(head_only))?;
         stream.flush()
+    }
+
+    fn read_request(
+        &self,
+        stream: &mut (impl Read + Write),
+        peer: IpAddr,
+    ) -> io::Result<Result<Request, Answer>> {
+        let Some(head) = read_head(stream)? else {
+            return Ok(Err(Answer::plain(431, "the request is too long\n")));
+        };
+        let Some(max_bytes) = self.max_body_bytes else { return Ok(Request::parse(&head, peer)) };
+        let parsed = Request::parse_any(&head, peer)
+            .and_then(|(request, head_bytes)| Ok((request.body_length(max_bytes)?, request, head_bytes)));
+        let (length, mut request, head_bytes) = match parsed {
+            Ok(parsed) => parsed,
+            Err(refused) => return Ok(Err(refused)),
+        };
+        if request.header("expect").is_some_and(|expected| expected.eq_ignore_ascii_case("100-continue")) {
+            stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n")?;
+            stream.flush()?;
+        }
+        request.body = vec![0; length];
+        head[head_bytes..].chain(stream).read_exact(&mut request.body)?;
+        Ok(Ok(request))
     }
 }
 
@@ -234,6 +286,50 @@ mod tests {
         // The client gets the answer although the server did not read all that it sent.
         let long = [b"POST / HTTP/1.1\r\n\r\n".as_slice(), &[b'x'; 100_000]].concat();
         assert!(say(addr, &long).starts_with("HTTP/1.1 405 "));
+    }
+
+    #[test]
+    fn a_body_is_read_whole_and_within_its_limit() {
+        let server = Server::bind(([127, 0, 0, 1], 0).into(), LIMITS).unwrap().with_bodies(5000);
+        let addr = server.addr().unwrap();
+        server.open(Box::new(|request| Answer::new(201, "text/plain", request.body.clone())));
+        let post = |headers: &str, body: &str| {
+            say(addr, format!("POST / HTTP/1.1\r\n{headers}\r\n{body}").as_bytes())
+        };
+        let long = "a\n\nb".repeat(1250);
+        assert!(post("Content-Length: 5000\r\n", &long).ends_with(&format!("\r\n\r\n{long}")));
+        assert!(post("Content-Length: 2\r\n", "abcd").ends_with("\r\n\r\nab"));
+        let continued = post("Expect: 100-continue\r\nContent-Length: 1\r\n", "a");
+        assert!(continued.starts_with("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 201 "), "{continued}");
+        for (headers, status) in [
+            ("Content-Length: 5001\r\n", 413),
+            ("Content-Length: 99999999999999999999999\r\n", 413),
+            ("Content-Length: +1\r\n", 400),
+            ("Content-Length: 1\r\nContent-Length: 1\r\n", 400),
+            ("Content-Length: 1\r\nTransfer-Encoding: chunked\r\n", 411),
+        ] {
+            assert!(post(headers, "a").starts_with(&format!("HTTP/1.1 {status} ")), "{headers}");
+        }
+    }
+
+    #[test]
+    fn a_change_in_progress_keeps_its_connection() {
+        let server = Server::bind(([127, 0, 0, 1], 0).into(), LIMITS).unwrap().with_bodies(0);
+        let (addr, gate) = (server.addr().unwrap(), Arc::new(std::sync::Barrier::new(2)));
+        let site_gate = gate.clone();
+        server.open(Box::new(move |request| {
+            if request.method == "POST" {
+                site_gate.wait();
+                site_gate.wait();
+            }
+            Answer::plain(200, "done")
+        }));
+        let change = std::thread::spawn(move || say(addr, b"POST / HTTP/1.1\r\n\r\n"));
+        gate.wait();
+        let _silent: Vec<TcpStream> = (0..20).map(|_| TcpStream::connect(addr).unwrap()).collect();
+        assert!(say(addr, b"GET / HTTP/1.1\r\n\r\n").ends_with("done"));
+        gate.wait();
+        assert!(change.join().unwrap().ends_with("done"));
     }
 
     fn pem(label: &str, der: &[u8]) -> String {

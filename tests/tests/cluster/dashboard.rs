@@ -123,6 +123,14 @@ fn a_browser_sees_the_cluster_as_stat_does_and_what_is_wrong_with_it() {
     let first = samples(0)["number"][0].as_u64().expect("a number");
     assert_eq!(samples(first)["number"][0], first + 1);
 
+    // The other pages.
+    let first_row = |list: &str| d.api(&format!("/api/{list}"))["rows"][0].take();
+    wait_until("the volume", TIMEOUT, || first_row("volumes")["size_bytes"] == 3 << 20);
+    wait_until("the drive", TIMEOUT, || first_row("drives")["dir"] == c.dir.path("cs1").as_str());
+    for list in ["/api/mirrors", "/api/targets"] {
+        wait_until("an empty list", TIMEOUT, || d.api(list)["all"] == 0);
+    }
+
     // Silent clients, however many, do not delay others.
     let silent: Vec<TcpStream> = (0..200).map(|_| TcpStream::connect(d.addr).unwrap()).collect();
     let began = Instant::now();

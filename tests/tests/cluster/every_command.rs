@@ -24,6 +24,10 @@ const WHILE_RUNNING: &str = "
     pstorage trace /NAME/NAME
     pstorage trace --slow
     pstorage revoke /NAME/NAME
+    pstorage volume create /NAME.volumes/NAME 1M --parents
+    pstorage volume resize /NAME.volumes/NAME 2M
+    pstorage volume list
+    pstorage volume delete /NAME.volumes/NAME
     pstorage snapshot list /NAME
     pstorage snapshot create /NAME@one
     pstorage clone /NAME@one/NAME /NAME/NAME.clone
@@ -52,6 +56,7 @@ const WHILE_RUNNING: &str = "
     pstorage stat -X
     pstorage top ?
     pstorage dashboard &
+    pstorage api &
     pstorage get-event
     pstorage check
     pstorage check-flush -l 127.0.0.1 --records NAME.records &

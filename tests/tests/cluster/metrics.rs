@@ -110,6 +110,8 @@ fn daemons_tell_prometheus_what_they_do_and_nobody_can_stop_them() {
         all.iter().all(|addr| get(*addr, "/healthz").is_ok_and(|a| a.starts_with("HTTP/1.1 200 ")))
     });
 
+    c.admin(&["volume", "create", "/vms/a\"b", "1M", "--parents"]);
+    c.admin(&["mirror", "run", "/vms", "--to", "local", "--to-path", "/copy", "--once"]);
     let before = all.map(scrape);
     let bytes = pattern(7, 8 * MIB / 4096);
     write_synced(&watched.file("f"), &bytes);
@@ -133,6 +135,10 @@ fn daemons_tell_prometheus_what_they_do_and_nobody_can_stop_them() {
     assert_eq!(sum(&after[0], "pstorage_mds_is_master", "cluster=\"local\""), 1.0);
     assert_eq!(sum(&after[0], "pstorage_cluster_cs", "state=\"active\""), 2.0);
     assert_eq!(sum(&after[0], "pstorage_cluster_health", ""), 1.0, "one state holds: {after:#?}");
+    assert_eq!(sum(&after[0], "pstorage_cluster_volumes", ""), 3.0);
+    assert_eq!(sum(&after[0], "pstorage_cluster_provisioned_bytes", ""), 10.0 * MIB as f64);
+    assert_eq!(sum(&after[0], "pstorage_cluster_volume_size_bytes", r#"path="/vms/a\"b""#), MIB as f64);
+    assert_eq!(sum(&after[0], "pstorage_cluster_volume_status", r#"path="/f",health="healthy""#), 1.0);
     let stat = c.json(&["stat"]);
     let told = scrape(mds);
     assert_eq!(

@@ -70,6 +70,8 @@ fn the_package_is_whole_and_a_cluster_runs_from_where_it_is_installed() {
         ("-rw-r--r--", "usr/lib/systemd/system/pstorage-backup@.service"),
         ("-rw-r--r--", "usr/lib/systemd/system/pstorage-backup@.timer"),
         ("-rw-r--r--", "usr/lib/systemd/system/pstorage-mirror@.service"),
+        ("-rw-r--r--", "usr/lib/systemd/system/pstorage-api@.service"),
+        ("-rw-r--r--", "usr/lib/systemd/system/pstorage-dashboard@.service"),
         ("-rw-r--r--", "usr/lib/systemd/system/pstorage-mdsd.service"),
         ("-rw-r--r--", "usr/lib/systemd/system/pstorage-csd.service"),
         ("-rw-r--r--", "usr/lib/systemd/system/pstorage-iscsi@.service"),

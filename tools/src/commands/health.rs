@@ -75,7 +75,7 @@ pub fn codes(health: &Health) -> String {
     one_line(&health.conditions.iter().map(|c| c.code.as_str()).collect::<Vec<_>>().join(", ")).into()
 }
 
-fn ask(link: &mut MdsLink) -> Outcome<Health> {
+pub fn ask(link: &mut MdsLink) -> Outcome<Health> {
     match link.ask(&MdsRequest::Health) {
         Ok(MdsReply::Health(health)) => Ok(*health),
         Ok(_) => unexpected_answer(),

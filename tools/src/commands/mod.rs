@@ -1,6 +1,7 @@
 //! The commands: one file for each, or for those that belong together.
 
 pub mod advise;
+pub mod api;
 pub mod attributes;
 pub mod auth;
 pub mod backup;
@@ -46,4 +47,5 @@ pub mod trace;
 pub mod trash;
 pub mod upgrade;
 pub mod vhost;
+pub mod volume;
 pub mod what_if;

@@ -333,6 +333,11 @@ enum Command {
         #[arg(value_parser = |s: &str| s.parse::<u32>().map_err(|_| "expected a number, as list-nodes shows it"), allow_negative_numbers = true)]
         id: u32,
     },
+    /// Manages volumes, the disks of virtual machines.
+    ///
+    /// Example: pstorage -c pcs1 volume create /vm1.raw 20G; pstorage -c pcs1 volume list
+    #[command(subcommand)]
+    Volume(crate::commands::volume::Action),
     /// Serves a file as a block device (NBD), for qemu and others, without a mount.
     ///
     /// Example: pstorage -c pcs1 nbd /vm1.raw --create 20G --socket /run/vm1.sock
@@ -409,6 +414,11 @@ enum Command {
     /// Example: pstorage -c pcs1 dashboard, then open http://127.0.0.1:9530/. For other hosts: pstorage -c pcs1 dashboard --listen
     /// 10.30.100.101:9530 --password-file FILE --tls-cert FILE --tls-key FILE
     Dashboard(dashboard::Arguments),
+    /// Serves the HTTP API for control panels: volumes, clones, snapshots, limits, quotas, usage and health. Requests need
+    /// a token of make-token. /api/v1/openapi.json describes them.
+    ///
+    /// Example: pstorage -c pcs1 api --listen 10.30.100.101:9531 --tls-cert FILE --tls-key FILE
+    Api(crate::commands::api::Arguments),
     /// Shows the event log.
     ///
     /// Example: pstorage -c pcs1 get-event -f
@@ -591,6 +601,7 @@ impl Command {
                 (&mut granted.paths, granted.path.iter_mut().collect())
             }
             Command::Trash(action) => action.paths(),
+            Command::Volume(action) => action.paths(),
             Command::Nbd(arguments) => (&mut arguments.paths, vec![&mut arguments.file]),
             _ => return Vec::new(),
         };
@@ -713,6 +724,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::RotateKey(arguments) => auth::rotate_key(context, &arguments),
         Command::ListNodes => auth::list_nodes(context),
         Command::DeauthNode { dry_run, id } => auth::deauth_node(context, id, dry_run),
+        Command::Volume(action) => crate::commands::volume::volume(context, action),
         Command::Nbd(arguments) => nbd::nbd(context, &arguments),
         Command::VhostUserBlk(arguments) => crate::commands::vhost::vhost_user_blk(context, &arguments),
         Command::LoadLicense { given } => license::load(context, &given, false),
@@ -727,6 +739,7 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
             top::top(context, Conf { refresh_ms: refresh_ms.unwrap_or(conf.refresh_ms), ..conf })
         }
         Command::Dashboard(arguments) => dashboard::dashboard(context, &arguments),
+        Command::Api(arguments) => crate::commands::api::api(context, &arguments),
         Command::GetEvent { follow } => stat::get_event(context, follow),
         Command::Report { out } => report::report(context, out.as_deref()),
         Command::Check { repair } => check::check(context, repair),

@@ -45,6 +45,8 @@ features! {
     L7 DriveNames "remembering the drives of the chunk servers";
     L7 PartialExtents "copying single blocks on write";
     L7 Salvage "salvage";
+    L7 VolumeList "the list of volumes";
+    L7 TokenRequests "the HTTP API";
     L7 ServerHeartbeats "one heartbeat for all shards of a server";
     L7 SharedCapacity "a shard that holds more than its share of the capacity";
     L7 SteppedDeletions "deleting a large file in several log entries";

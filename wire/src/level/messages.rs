@@ -63,7 +63,7 @@ crate::variant_levels! {
             Mirror(inner);
         L5: Coding(inner);
         L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat, Marks(inner), Salvage(inner), Drives,
-            Hosts(inner), Volumes(inner);
+            Hosts(inner), Volumes(inner), ListVolumes, UseToken;
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -73,7 +73,8 @@ crate::variant_levels! {
         L3: Maintenance, Rights, Health, BackupPiece, Recovery;
         L4: Properties, Snapshot(inner), Locks, Trash, Usage(inner), Mirrors;
         L5: Coding(inner);
-        L7: Ownership, WhatIf(inner), ArchiveStat, Marks, Unreadable, Drives, Hosts(inner), Volumes(inner);
+        L7: Ownership, WhatIf(inner), ArchiveStat, Marks, Unreadable, Drives, Hosts(inner), Volumes(inner),
+            VolumePage;
     }
     WaitReason {
         L7: TooFewServers, NoSpace, Quota, Replicas, Metadata;

@@ -116,7 +116,7 @@ impl MdsRequest {
             R::Lookup { parent: file, .. } | R::ResolveFrom { directory: file, .. } | R::GetAttr { file }
             | R::ReadDir { directory: file, .. } | R::ReadLink { file } | R::GetXattr { file, .. }
             | R::ListXattr { file } | R::Map { file, .. } | R::FileChunks { file }
-            | R::RevokeStat { file, .. } => Demand::reads(file),
+            | R::RevokeStat { file, .. } | R::ListVolumes { top: file, .. } => Demand::reads(file),
             R::Open { client, file, mode: LeaseMode::Read | LeaseMode::Look, .. }
             | R::Share { client, file, .. } => Demand::reads(file).by(client),
             R::Refresh { chunk, .. } | R::MakeRoom { chunk, .. } => Demand { chunk: Some(*chunk), ..Demand::of(CLIENT) },
@@ -224,6 +224,8 @@ impl MdsRequest {
             },
 
             R::Renew => Demand::of(Roles::ANY),
+            // So a token never adds a right.
+            R::UseToken { .. } => Demand::of(ADMIN),
             R::Rights(request) => Demand::of(match **request {
                 RightsRequest::Own => Roles::ANY,
                 RightsRequest::List | RightsRequest::Change(_) => ADMIN,

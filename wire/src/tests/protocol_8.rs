@@ -31,6 +31,12 @@ filled_structs! {
     VolumeLoad { per_s, read_latency_us, write_latency_us, throttled_percent, total, total_throttled_ms, total_errors }
     SlowRequest { ended_ms, work: Work::Write, offset_bytes, length_bytes, took_us, cause }
     WaitingFile { file, waited_s, reason }
+    VolumePage { volumes, next }
+    VolumeInfo {
+        file, path, size_bytes, used_bytes, state, is_damaged, hosts, per_s, limits, snapshots, directory_snapshots, mirror,
+        is_linked_outside
+    }
+    VolumeMirror { role, lag_s }
     ShardHeartbeat { shard, session, last_command, settings_crc, generation, journal_batches, space, load }
     Generation(_)
     ChunkLineage { index, chunk, parent, family }
@@ -119,6 +125,8 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(HostReply: Risks(_), Services { has_servers, services }, Unserved(_)),
         variants!(CsRequest: DataEnd { chunk, end_bytes }),
         variants!(CsCommand: FindDataEnds(_), Fence(_)),
+        variants!(MdsRequest: ListVolumes { top, after, limit }, UseToken { id, proof }),
+        variants!(MdsReply: VolumePage(_)),
     ];
     lists.concat()
 }

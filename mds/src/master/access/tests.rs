@@ -327,7 +327,7 @@ impl Bench {
 /// The requests of each role besides the administrator. All others are denied to them.
 const OF_READER: &str = "properties usage open_session keep_alive close_session lookup get_attr read_dir read_link get_xattr list_xattr \
     release map refresh make_room stat_fs resolve resolve_from file_chunks revoke_stat share renew unreachable waiting \
-    locks trash mirror snapshot adopt";
+    locks trash mirror snapshot adopt list_volumes volumes";
 const OF_WRITER: &str = "set_attr create unlink rename set_xattr remove_xattr open extend allocate set_policy revoke \
     clone settle end_away delegate enter set_policy_below posix coding owner marks";
 const OF_SERVER: &str = "cluster_stat list_services get_config get_license versions archive_stat removal_stat \
@@ -705,6 +705,64 @@ fn a_token_admits_hosts_until_it_expires_is_used_up_or_is_revoked() {
     assert_eq!(b.join(Some(&late)).err(), Some(Status::WrongPassword));
     b.change(RightsChange::SetPassword { rights });
     assert_eq!(b.join(None).unwrap().rights(), rights);
+}
+
+#[test]
+fn a_connection_that_uses_a_token_has_its_rights_until_it_is_revoked() {
+    let mut b = Bench::new();
+    let [own, other] = ["own", "other"].map(|name| b.mkdir(ROOT, name));
+    let [token, once] = [0, 1].map(|max_nodes| b.token(client_of(own, false), max_nodes));
+    let use_token = |token: &Token| MdsRequest::UseToken { id: token.id, proof: token.digest().proof() };
+    let line = b.connect(&Credentials::for_test(1, 1), Peer::Tool).unwrap();
+    b.join(Some(&once)).unwrap();
+    let digest_itself = MdsRequest::UseToken { id: token.id, proof: token.digest().0 };
+    for wrong in [use_token(&once), use_token(&Token::new(token.id.0.to_be_bytes(), [1; 16])), digest_itself]
+    {
+        assert_eq!(b.status(line, wrong), Status::WrongPassword);
+    }
+    assert_eq!(b.status(line, use_token(&token)), Status::Ok);
+    assert_eq!(b.status(line, MdsRequest::GetAttr { file: other }), Status::NotFound);
+    assert_eq!(b.status(line, MdsRequest::ClusterStat), Status::Denied);
+    let made = b.file(line, create(NOBODY, ROOT, "made", FileKind::Directory));
+    assert_eq!(b.file(b.admin, MdsRequest::Resolve { path: "/own/made".into() }), made);
+    b.change(RightsChange::RevokeToken { id: token.id });
+    assert_eq!(b.status(line, MdsRequest::GetAttr { file: made }), Status::Denied);
+}
+
+#[test]
+fn pages_of_any_size_list_each_volume_of_the_subtree_once() {
+    let mut b = Bench::new();
+    let own = b.mkdir(ROOT, "own");
+    let (inner, key) = (b.mkdir(own, "b"), b.node(client_of(own, false)));
+    b.mkdir(own, "empty");
+    let (admin, tenant) = (b.client(&Credentials::for_test(1, 1)), b.client(&key));
+    let mut make = |parent, name, size| {
+        let file = b.file(admin.line, create(admin.id, parent, name, FileKind::File));
+        let change = AttrChange { size_bytes: Some(size), ..AttrChange::default() };
+        b.file(admin.line, MdsRequest::SetAttr { client: admin.id, file, change })
+    };
+    let linked = make(ROOT, "outside", 1 << 30);
+    for (parent, name) in [(own, "a"), (inner, "x"), (inner, "y"), (own, "b.raw")] {
+        make(parent, name, 1 << 20);
+    }
+    make(own, "small", 4096);
+    make(own, "odd", (1 << 20) + 1);
+    b.file(b.admin, PosixChange::Link { file: linked, parent: own, name: "link".into() }.request());
+    for limit in [1, 2, 5, 100] {
+        let (mut found, mut next) = (Vec::new(), Some(String::new()));
+        while let Some(after) = next {
+            let reply = b.ask(tenant.line, MdsRequest::ListVolumes { top: ROOT, after, limit });
+            let MdsReply::VolumePage(page) = reply else { panic!("{reply:?}") };
+            assert!((1..=limit as usize).contains(&page.volumes.len()), "{page:?}");
+            found.extend(page.volumes.into_iter().map(|volume| (volume.path, volume.is_linked_outside)));
+            next = page.next;
+        }
+        let expected = ["a", "b/x", "b/y", "b.raw", "link"].map(|path| (path.to_string(), path == "link"));
+        assert_eq!(found, expected, "{limit}");
+    }
+    let after = "b/x/gone/../..".into();
+    let reply = b.ask(tenant.line, MdsRequest::ListVolumes { top: ROOT, after, limit: 1 });
+    assert!(matches!(&reply, MdsReply::VolumePage(page) if page.volumes[0].path == "b/y"), "{reply:?}");
 }
 
 #[test]

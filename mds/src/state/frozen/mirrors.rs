@@ -66,6 +66,11 @@ impl State {
             .collect()
     }
 
+    /// The mirror of the nearest directory at or above a file that has one.
+    pub fn mirror_over(&self, file: FileId) -> Option<Mirror> {
+        Mirror::from_text(self.property(file, MIRROR)?.1)
+    }
+
     pub(in crate::state) fn is_staging(&self, directory: FileId) -> bool {
         self.own_property(directory, STAGING).is_some()
     }

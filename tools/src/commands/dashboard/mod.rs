@@ -1,10 +1,12 @@
 //! `dashboard`: a page of the cluster for browsers, which can change nothing.
 //!
 //! One thread polls the cluster as `top` does and keeps a [`model`]. [`api`] answers requests from it, [`guard`]
-//! decides who may ask. The page (`page/`) requests only what it shows.
+//! decides who may ask. The page (`page/`) requests only what it shows. [`lists`] serves its other pages.
 
 mod api;
+mod feed;
 mod guard;
+mod lists;
 mod model;
 mod topology;
 
@@ -16,6 +18,7 @@ use crate::{Context, Outcome};
 use api::{place_ids, unescaped};
 use clap::Args;
 use guard::{Guard, PasswordHash};
+use lists::Lists;
 use model::{Model, Moment};
 use serde_json::Value;
 use std::net::SocketAddr;
@@ -47,9 +50,10 @@ const HEADERS: [(&str, &str); 6] = [
 ];
 
 /// The page: path, kind, contents.
-const FILES: [(&str, &str, &[u8]); 3] = [
+const FILES: [(&str, &str, &[u8]); 4] = [
     ("/", "text/html; charset=utf-8", include_bytes!("page/index.html")),
     ("/app.js", "text/javascript; charset=utf-8", include_bytes!("page/app.js")),
+    ("/lists.js", "text/javascript; charset=utf-8", include_bytes!("page/lists.js")),
     ("/style.css", "text/css; charset=utf-8", include_bytes!("page/style.css")),
 ];
 
@@ -138,6 +142,8 @@ pub fn dashboard(context: &Context, arguments: &Arguments) -> Outcome {
         guard: Guard::new(arguments.password()?),
         model: Mutex::new(Model::new(cluster, refresh, Moment::now())),
         explaining: Mutex::new(link()?),
+        listing: Mutex::new(link()?),
+        lists: Lists::new(&context.etc, refresh),
     });
     let watching = site.clone();
     std::thread::spawn(move || {
@@ -161,6 +167,9 @@ struct Site {
     model: Mutex<Model>,
     /// For questions that the model can't answer.
     explaining: Mutex<MdsLink>,
+    /// Never connected: each fetch of a list gets another one like it.
+    listing: Mutex<MdsLink>,
+    lists: Lists,
 }
 
 impl Site {
@@ -179,6 +188,9 @@ impl Site {
     fn page(&self, request: &Request) -> Answer {
         if let Some((_, kind, bytes)) = FILES.iter().find(|(path, ..)| *path == request.path) {
             return Answer::new(200, kind, *bytes);
+        }
+        if let Some(list) = self.lists.answer(request, || self.new_link()) {
+            return json(200, &list);
         }
         let number = |name| request.parameter(name).and_then(|n| n.parse::<u64>().ok());
         let value = match request.path.as_str() {
@@ -204,16 +216,26 @@ impl Site {
         json(200, &value)
     }
 
+    /// The metadata servers may have changed since the start.
+    fn tell_servers(&self, link: &mut MdsLink) {
+        let told: Vec<SocketAddr> =
+            self.model().stat.iter().flat_map(|stat| &stat.mds).map(|m| m.addr).collect();
+        let servers = mds_to_try(&told, link.known());
+        link.know(servers);
+    }
+
+    fn new_link(&self) -> MdsLink {
+        let mut link = self.listing.lock().unwrap_or_else(PoisonError::into_inner).another().hasty();
+        self.tell_servers(&mut link);
+        link
+    }
+
     fn explain(&self, cs: CsId) -> Answer {
         // One at a time: nobody can keep the metadata server busy through this.
         let Ok(mut link) = self.explaining.try_lock() else {
             return Answer::plain(503, "another request is in progress\n");
         };
-        // The metadata servers may have changed since the start.
-        let told: Vec<SocketAddr> =
-            self.model().stat.iter().flat_map(|stat| &stat.mds).map(|m| m.addr).collect();
-        let servers = mds_to_try(&told, link.known());
-        link.know(servers);
+        self.tell_servers(&mut link);
         let story = explain::ask(&mut link, ExplainTarget::Cs(cs));
         // The next question may come much later.
         link.hang_up();
@@ -283,7 +305,9 @@ mod tests {
         Site {
             guard: Guard::new(password.map(|p| PasswordHash::of(p.as_bytes()))),
             model: Mutex::new(model),
+            listing: Mutex::new(nobody.another()),
             explaining: Mutex::new(nobody),
+            lists: Lists::new("/nonexistent".as_ref(), Duration::from_secs(1)),
         }
     }
 
@@ -302,6 +326,8 @@ mod tests {
             ("/api/samples?after=x", 200),
             ("/api/servers?all=1", 200),
             ("/api/clients", 200),
+            ("/lists.js", 200),
+            ("/api/volumes", 200),
             ("/api/events?limit=1&least=warn", 200),
             ("/api/explain", 400),
             ("/api/explain?cs=1", 503),
@@ -325,8 +351,7 @@ mod tests {
 
     #[test]
     fn the_page_needs_nothing_from_elsewhere() {
-        let files =
-            [include_str!("page/index.html"), include_str!("page/app.js"), include_str!("page/style.css")];
+        let files = FILES.map(|(_, _, bytes)| std::str::from_utf8(bytes).unwrap());
         for text in files {
             let text = text.replace("http://www.w3.org/", "");
             assert!(
@@ -336,7 +361,7 @@ mod tests {
         }
         // What comes from the cluster is shown as text, never as HTML.
         for way in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval("] {
-            assert!(!files[1].contains(way), "{way}");
+            assert!(files.iter().all(|text| !text.contains(way)), "{way}");
         }
         assert!(!files[0].contains("style=") && !files[0].contains("onclick"), "the policy forbids these");
     }

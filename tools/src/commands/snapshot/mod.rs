@@ -4,6 +4,7 @@ mod export;
 mod import;
 pub(super) mod reference;
 
+use crate::operations::{self, snapshots};
 use crate::{Context, Outcome, Paths, confirm, tables};
 use clap::{Args, Subcommand};
 use client::Cluster;
@@ -134,7 +135,7 @@ pub fn snapshot(context: &Context, command: Snapshot) -> Outcome {
         Snapshot::Create { of: Of { path, .. }, name } => {
             let (path, name) = if name.is_some() { (path, name) } else { reference::resolve(context, path)? };
             let name = name.unwrap_or_else(name_by_time);
-            let made = with_cluster(context, &path, |cluster| cluster.snapshot_create(&path, &name))?;
+            let made = change(context, &path, &name, snapshots::create)?;
             context.tell(facts(&path, &made), &format!("Snapshot {} was created.", at(&path, &name)))
         }
         Snapshot::Diff(arguments) => export::diff(context, &arguments),
@@ -146,19 +147,29 @@ pub fn snapshot(context: &Context, command: Snapshot) -> Outcome {
         }
         Snapshot::Rollback(Existing { of: Of { path, .. }, name, yes, .. }) => {
             confirm(yes, &format!("Roll {path} back to '{name}'? All changes since are lost."))?;
-            with_cluster(context, &path, |cluster| cluster.snapshot_rollback(&path, &name))?;
+            change(context, &path, &name, snapshots::rollback)?;
             context
                 .tell(json!({ "path": path, "name": name }), &format!("{path} was rolled back to '{name}'."))
         }
         Snapshot::Delete(Existing { of: Of { path, .. }, name, yes, .. }) => {
             confirm(yes, &format!("Delete snapshot {}?", at(&path, &name)))?;
-            with_cluster(context, &path, |cluster| cluster.snapshot_delete(&path, &name))?;
+            change(context, &path, &name, snapshots::delete)?;
             context.tell(
                 json!({ "path": path, "name": name }),
                 &format!("Snapshot {} was deleted.", at(&path, &name)),
             )
         }
     }
+}
+
+fn change(
+    context: &Context,
+    path: &str,
+    name: &str,
+    operation: fn(&mut Cluster, wire::FileId, &str) -> operations::Result<SnapshotInfo>,
+) -> Outcome<SnapshotInfo> {
+    let run = |cluster: &Cluster| Ok(operation(&mut cluster.clone(), cluster.stat(path)?.file, name));
+    with_cluster(context, path, run)?.map_err(|error| format!("{path}: {error}"))
 }
 
 /// Works in a session, in which a change is made exactly once. Errors are said to be about `path`.

@@ -68,8 +68,8 @@ pub fn columns(grid: &Grid, heads: &[String], width: usize) -> Columns {
         let cells = || grid.rows.iter().map(|row| &row.cells[column]);
         let full = cells().map(|cell| width_of(&cell.text)).fold(width_of(head), usize::max);
         // A state is what one looks for first.
-        let is_whole =
-            matches!(grid.heads[column], "STATUS" | "STATE") || cells().any(|cell| cell.is_number());
+        let is_whole = matches!(grid.heads[column], "STATUS" | "STATE" | "HEALTH")
+            || cells().any(|cell| cell.is_number());
         (if is_whole { full } else { full.min(MIN_TEXT_WIDTH.max(width_of(head))) }, full)
     };
     let (mut widths, full): (Vec<usize>, Vec<usize>) = heads.iter().enumerate().map(sizes).unzip();

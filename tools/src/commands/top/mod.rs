@@ -1,20 +1,22 @@
 //! `top`: the cluster live.
 //!
 //! [`model`] is what is shown and how keys change it, [`screen`] how it looks, [`fit`] how it fits a narrow terminal.
-//! This module has the terminal, and a thread that asks the metadata servers: keys work even while these don't answer.
+//! This module has the terminal, and the threads that ask the metadata servers: keys work even while these don't answer.
 
 mod fit;
 mod model;
 mod screen;
 
 use crate::conf::Conf;
-use crate::poll::{News, Watch};
+use crate::mds_link::MdsLink;
+use crate::operations::listing::{self, Listing};
+use crate::poll::{News, Watch, pause_after};
 use crate::{Context, Outcome};
 use crossterm::event::{Event as Input, KeyCode, KeyEventKind, KeyModifiers};
 use model::Model;
 use std::io::IsTerminal;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Longest wait for a key before new figures are drawn.
 const LOOK: Duration = Duration::from_millis(50);
@@ -31,6 +33,7 @@ pub fn top(context: &Context, conf: Conf) -> Outcome {
     let (to_model, news) = channel();
     let (running, ended) = channel::<()>();
     let refresh = Duration::from_millis(model.conf.refresh_ms);
+    let volumes = watch_volumes(link.another(), refresh);
     let mut watch = Watch::new(link);
     std::thread::spawn(move || {
         while to_model.send(watch.look_at_files_too()).is_ok()
@@ -38,18 +41,44 @@ pub fn top(context: &Context, conf: Conf) -> Outcome {
         {}
     });
     let mut terminal = ratatui::init();
-    let outcome = show(&mut terminal, &mut model, &news);
+    let outcome = show(&mut terminal, &mut model, &news, &volumes);
     ratatui::restore();
     drop(running);
     outcome
 }
 
-fn show(terminal: &mut ratatui::DefaultTerminal, model: &mut Model, news: &Receiver<News>) -> Outcome {
+/// Apart from the other figures, because a long list must not delay them.
+fn watch_volumes(mut link: MdsLink, refresh: Duration) -> Receiver<Outcome<Listing>> {
+    let (to_model, listings) = channel();
+    std::thread::spawn(move || {
+        loop {
+            let began = Instant::now();
+            let listing = listing::all(&mut link, "/").map_err(String::from);
+            let pause = if listing.is_ok() { pause_after(began.elapsed(), refresh) } else { refresh };
+            if to_model.send(listing).is_err() {
+                return;
+            }
+            std::thread::sleep(pause);
+        }
+    });
+    listings
+}
+
+fn show(
+    terminal: &mut ratatui::DefaultTerminal,
+    model: &mut Model,
+    news: &Receiver<News>,
+    volumes: &Receiver<Outcome<Listing>>,
+) -> Outcome {
     let failed = |e: std::io::Error| format!("the terminal: {e}");
     let mut changed = true;
     while !model.over {
         while let Ok(news) = news.try_recv() {
             model.on_news(news);
+            changed = true;
+        }
+        while let Ok(listing) = volumes.try_recv() {
+            model.on_volumes(listing);
             changed = true;
         }
         if changed {

@@ -1,6 +1,7 @@
 //! What `top` shows and how keys change it: no terminal, clock or cluster inside.
 
 use crate::conf::Conf;
+use crate::operations::listing::Listing;
 use crate::poll::News;
 use crate::tables::{self, CsView, Grid};
 use crossterm::event::KeyCode;
@@ -18,6 +19,7 @@ pub enum Pane {
     Cs,
     Clients,
     Files,
+    Volumes,
     Chunks,
     Events,
 }
@@ -29,6 +31,7 @@ impl Pane {
             Pane::Cs => "Chunk servers",
             Pane::Clients => "Clients",
             Pane::Files => "Busiest files",
+            Pane::Volumes => "Volumes",
             Pane::Chunks => "Chunks",
             Pane::Events => "Events",
         }
@@ -47,6 +50,9 @@ pub struct Model {
     pub trouble: Option<String>,
     events: VecDeque<Event>,
     files: Vec<wire::usage::BusyFile>,
+    volumes: Listing,
+    /// Why they could not be listed the last time.
+    volumes_trouble: Option<String>,
     /// Bytes per second of all chunk servers, the newest last.
     pub reads: VecDeque<u64>,
     pub writes: VecDeque<u64>,
@@ -78,6 +84,8 @@ impl Model {
             trouble: None,
             events: VecDeque::new(),
             files: Vec::new(),
+            volumes: Listing::default(),
+            volumes_trouble: None,
             reads: VecDeque::new(),
             writes: VecDeque::new(),
             only: None,
@@ -89,7 +97,7 @@ impl Model {
             detail: false,
             filter: String::new(),
             typing: false,
-            orders: BTreeMap::new(),
+            orders: BTreeMap::from([(Pane::Volumes, vec![("IOPS", true)])]),
             selected: BTreeMap::new(),
             over: false,
             conf,
@@ -137,6 +145,21 @@ impl Model {
         }
     }
 
+    pub fn on_volumes(&mut self, listing: Result<Listing, String>) {
+        match listing {
+            Ok(listing) => (self.volumes, self.volumes_trouble) = (listing, None),
+            Err(why) => self.volumes_trouble = Some(why),
+        }
+    }
+
+    /// The totals, or why the table is not current.
+    pub fn volumes_line(&self) -> String {
+        match &self.volumes_trouble {
+            Some(why) => format!("NOT CURRENT: {why}"),
+            None => tables::volumes::totals_line(&self.volumes.totals),
+        }
+    }
+
     pub fn on_key(&mut self, key: KeyCode) {
         if self.typing {
             match key {
@@ -161,6 +184,7 @@ impl Model {
             KeyCode::Char('c') => self.show(Some(Pane::Cs), Pane::Cs),
             KeyCode::Char('t') => self.show(Some(Pane::Clients), Pane::Clients),
             KeyCode::Char('f') => self.show(Some(Pane::Files), Pane::Files),
+            KeyCode::Char('d') => self.show(Some(Pane::Volumes), Pane::Volumes),
             KeyCode::Char('x') => self.show(Some(Pane::Chunks), Pane::Chunks),
             KeyCode::Char('e') => self.show(Some(Pane::Events), Pane::Events),
             KeyCode::Char('i') => {
@@ -198,10 +222,11 @@ impl Model {
     pub fn panes(&self) -> Vec<Pane> {
         let is_shown = |pane: &Pane| match pane {
             Pane::Files => !self.files.is_empty(),
+            Pane::Volumes => !self.volumes.volumes.is_empty(),
             Pane::Events => self.messages,
             _ => true,
         };
-        let all = [Pane::Mds, Pane::Cs, Pane::Clients, Pane::Files, Pane::Events];
+        let all = [Pane::Mds, Pane::Cs, Pane::Clients, Pane::Files, Pane::Volumes, Pane::Events];
         self.only.map_or_else(|| all.into_iter().filter(is_shown).collect(), |pane| vec![pane])
     }
 
@@ -227,6 +252,7 @@ impl Model {
             Pane::Cs => tables::cs(stat.map_or(&[], |s| &s.cs), self.cs_view, hosts),
             Pane::Clients => tables::clients(stat.map_or(&[], |s| &s.clients), hosts),
             Pane::Files => tables::busy_files(&self.files, hosts),
+            Pane::Volumes => tables::volumes::grid(&self.volumes.volumes, hosts),
             Pane::Chunks => tables::chunks(&stat.map(|s| s.chunks).unwrap_or_default()),
             Pane::Events => tables::events(self.events.iter(), self.verbose),
         }
@@ -254,6 +280,7 @@ impl Model {
             Pane::Mds => stat.mds.iter().find(|m| m.mds.0 == row.id).map(serde_json::to_value),
             Pane::Cs => stat.cs.iter().find(|c| u64::from(c.cs.0) == row.id).map(serde_json::to_value),
             Pane::Clients => stat.clients.iter().find(|c| c.client.0 == row.id).map(serde_json::to_value),
+            Pane::Volumes => self.volumes.volumes.get(row.id as usize).map(serde_json::to_value),
             Pane::Files | Pane::Chunks | Pane::Events => None,
         };
         match value {

@@ -12,13 +12,13 @@ use shards::output::one_line;
 use wire::mds_api::ClusterStat;
 
 const KEYS: &str =
-    "h help  q quit  a all  m MDS  c CS  i views  t clients  f files  x chunks  e events  / filter";
+    "h help  q quit  a all  m MDS  c CS  i views  t clients  d disks  f files  x chunks  e events  / filter";
 
 const HELP: &str = "\
 a  all tables                        m  metadata servers
 c  chunk servers                     i  next view of the chunk servers
 t  clients                           x  chunks by state
-f  busiest files
+f  busiest files                     d  disks (volumes)
 e  events                            v  events: all, or warnings and errors
 g  events below the other tables     n  host names
 Tab      the next table              Arrows, PgUp, PgDn, Home, End: move
@@ -184,6 +184,9 @@ fn draw_table(frame: &mut Frame, area: Rect, model: &Model, pane: Pane, grid: &G
     let room = usize::from(body.height.saturating_sub(1));
     if grid.rows.len() > room {
         name += &format!(", {} of {}", at + 1, grid.rows.len());
+    }
+    if pane == Pane::Volumes {
+        name += &format!(" ({})", one_line(&model.volumes_line()));
     }
     let name = clip(&name, area.width.into());
     let name = if chosen { Span::from(name).bold().underlined() } else { Span::from(name).bold() };

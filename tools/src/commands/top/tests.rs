@@ -254,3 +254,30 @@ fn the_header_tells_of_coded_chunks_while_there_are_some() {
         has(&lines, "Erasure coding: 2 chunks coded, 1 thawing;") && has(&lines, "2.0KB more than replicas")
     );
 }
+
+#[test]
+fn thousands_of_volumes_are_shown_with_the_busiest_first() {
+    use crate::operations::listing::{Listing, Totals, Volume};
+    let volume = |n: u64| Volume {
+        path: format!("/vms/{n}\x1b.raw"),
+        health: "healthy",
+        iops: (n % 2 == 1).then_some(n),
+        read_latency_us: Some(4711),
+        ..Volume::default()
+    };
+    let totals = Totals { volumes: 2000, overcommit: Some(2.5), ..Totals::default() };
+    let mut m = model(3);
+    assert!(!has(&picture(&m, 120, 50), "Volumes"));
+    m.on_volumes(Ok(Listing { volumes: (0..2000).map(volume).collect(), totals }));
+    let lines = picture(&m, 120, 50);
+    for text in
+        ["Volumes, 1 of 2000 (2000 volumes", "overcommit 2.50", r"/vms/1999\u001b.raw", "host3", "MESSAGE"]
+    {
+        assert!(has(&lines, text), "no {text:?} in\n{}", lines.join("\n"));
+    }
+    m.on_key(KeyCode::Char('d'));
+    m.on_volumes(Err("no master".into()));
+    assert!(has(&picture(&m, 80, 24), "NOT CURRENT: no master"));
+    m.on_key(KeyCode::Enter);
+    assert!(has(&picture(&m, 120, 50), "4711"));
+}

@@ -94,6 +94,9 @@ const state = {
 /** Clusters of so many servers are shown opened. */
 const SMALL = 40;
 
+/** The other pages, once lists.js is loaded. */
+let listPages = null;
+
 async function get(path) {
   const answer = await fetch(path, { cache: 'no-store', signal: AbortSignal.timeout(10000) });
   if (!answer.ok) throw new Error(`${answer.status} ${answer.statusText}`);
@@ -142,7 +145,7 @@ async function ask(...what) {
   try {
     if (!what.length) {
       state.status = await get('api/status');
-      what = [askSamples, askServers, askEvents, askClients];
+      what = [askSamples, askServers, askEvents, askClients, listPages.ask];
     }
     await Promise.all(what.map((one) => one()));
     [state.reachedMs, state.unreachable] = [Date.now(), null];
@@ -188,7 +191,7 @@ function silence(s) {
 
 function alarm(s) {
   const nodes = [];
-  const silent = silence(s);
+  const silent = (s || state.unreachable) && silence(s);
   if (silent) nodes.push(silent);
   const wrong = (s?.findings ?? []).filter((f) => f.verdict === 'error' || f.verdict === 'warning');
   const errors = wrong.filter((f) => f.verdict === 'error').length;
@@ -484,8 +487,8 @@ function draw() {
   const s = state.status;
   headline(s);
   alarm(s);
-  $('figures').hidden = !s?.fs;
-  if (!s?.fs) return;
+  $('figures').hidden = listPages.draw() || !s?.fs;
+  if ($('figures').hidden) return;
   fill($('cards'), [space(s), machines(s), chunks(s), repair(s)]);
   drawPlots();
   servers(s);
@@ -536,5 +539,8 @@ $('unwell').addEventListener('change', () => ask(askServers));
 $('least').addEventListener('change', () => ask(askEvents));
 $('clients-card').addEventListener('toggle', () => ask(askClients));
 addEventListener('resize', drawPlots);
-document.addEventListener('visibilitychange', goOn);
-goOn();
+import('./lists.js').then(({ lists }) => {
+  listPages = lists({ el, fill, get, bytes, count, ms, duration, refresh: () => { draw(); ask(listPages.ask); } });
+  document.addEventListener('visibilitychange', goOn);
+  goOn();
+});

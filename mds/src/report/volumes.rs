@@ -1,0 +1,225 @@
+//! The list of volumes, a page at a time, and their metrics. No index of volumes is kept: a page is a stretch of a walk
+//! through the names.
+
+use super::Report;
+use super::base_state::worse;
+use super::chunk_state::{Condition, Surroundings};
+use crate::master::limits::LimitWatch;
+use crate::state::{NameWalk, Refusal};
+use ::metrics::Figures;
+use shards::sorted::SortedSet;
+use wire::mds_api::{ChunkState, FileAttr, FileKind, VolumeInfo, VolumeMirror, VolumePage, is_volume_size};
+use wire::{FileId, ROOT, Status};
+
+/// The work for one page, in names and chunks: about 10 ms.
+const WORK_PER_PAGE: usize = 20_000;
+const WORK_PER_VOLUME: usize = 4;
+/// A volume is not split between pages. The state of a larger one is not known unless these show a problem.
+const MAX_CHUNKS_PER_VOLUME: usize = 100_000;
+/// So that a page fits into a frame, whatever the names.
+const MAX_TEXT_BYTES: usize = 1 << 20;
+/// Further volumes only count towards the totals, or they would swamp Prometheus.
+const MAX_VOLUMES_IN_METRICS: usize = 10_000;
+
+/// What [`wire::mds_api::MdsRequest::ListVolumes`] asks for.
+pub struct VolumeQuery<'a> {
+    pub top: FileId,
+    pub after: &'a str,
+    pub limit: u32,
+    /// The root of the sender's subtree.
+    pub root: FileId,
+}
+
+impl VolumeQuery<'_> {
+    pub fn of_cluster(after: &str) -> VolumeQuery<'_> {
+        VolumeQuery { top: ROOT, after, limit: u32::MAX, root: ROOT }
+    }
+}
+
+pub fn page(report: &Report, limits: &LimitWatch, query: &VolumeQuery) -> Result<VolumePage, Refusal> {
+    let state = report.cx.state;
+    let top = state.attr(query.top)?;
+    report.with_surroundings(|around| {
+        let mut lister = Lister { report, limits, around, root: query.root, work: 0 };
+        match top.kind {
+            FileKind::File => {
+                Ok(VolumePage { volumes: vec![lister.describe(&top, String::new())], next: None })
+            }
+            FileKind::Directory => Ok(lister.walk(query)),
+            FileKind::Symlink | FileKind::Special(_) => {
+                let detail = "it is neither a regular file nor a directory".into();
+                Err(Refusal { status: Status::InvalidArgument, detail })
+            }
+        }
+    })
+}
+
+struct Lister<'a, 'r, 'c, 's> {
+    report: &'a Report<'r, 'c>,
+    limits: &'a LimitWatch,
+    around: &'a Surroundings<'s>,
+    root: FileId,
+    work: usize,
+}
+
+impl Lister<'_, '_, '_, '_> {
+    fn walk(&mut self, query: &VolumeQuery) -> VolumePage {
+        let state = self.report.cx.state;
+        let mut walk = NameWalk::new(state, query.top, query.after);
+        let (mut volumes, mut text_bytes) = (Vec::<VolumeInfo>::new(), 0);
+        while let Some(file) = walk.next() {
+            self.work += 1;
+            let is_listed = |attr: &FileAttr| {
+                attr.kind == FileKind::File
+                    && (is_volume_size(attr.size_bytes) || self.is_linked_outside(attr))
+            };
+            if let Some(attr) = state.attr(file).ok().filter(is_listed) {
+                // Only this tells that the full page is not the last.
+                if volumes.len() >= query.limit.max(1) as usize {
+                    return VolumePage { next: volumes.last().map(|last| last.path.clone()), volumes };
+                }
+                let volume = self.describe(&attr, walk.path());
+                text_bytes += volume.path.len() + volume.hosts.iter().map(String::len).sum::<usize>();
+                volumes.push(volume);
+            }
+            if self.work >= WORK_PER_PAGE || text_bytes >= MAX_TEXT_BYTES {
+                return VolumePage { volumes, next: Some(walk.path()) };
+            }
+        }
+        VolumePage { volumes, next: None }
+    }
+
+    fn describe(&mut self, attr: &FileAttr, path: String) -> VolumeInfo {
+        let (cx, file) = (self.report.cx, attr.file);
+        let state = cx.state;
+        self.work += WORK_PER_VOLUME;
+        let clients =
+            state.leases_of_file(file).iter().map(|lease| lease.client).chain(state.reserved_by(file));
+        let hosts: SortedSet<&str> = clients.filter_map(|client| state.host_of(client)).collect();
+        let (chunk_state, is_lossy) = self.condition(file);
+        VolumeInfo {
+            file,
+            path,
+            size_bytes: attr.size_bytes,
+            used_bytes: attr.allocated_bytes,
+            state: chunk_state,
+            is_damaged: is_lossy || state.is_marked(file),
+            hosts: hosts.into_iter().map(String::from).collect(),
+            per_s: self.limits.load_of(file, cx),
+            limits: self.limits.limits_of(file, state),
+            snapshots: state.snapshots_of(file).len() as u32,
+            directory_snapshots: self.directory_snapshots(file),
+            mirror: state
+                .mirror_over(file)
+                .map(|mirror| VolumeMirror { role: mirror.role, lag_s: mirror.lag_s(cx.wall_ms()) }),
+            is_linked_outside: self.is_linked_outside(attr),
+        }
+    }
+
+    fn is_linked_outside(&self, attr: &FileAttr) -> bool {
+        let state = self.report.cx.state;
+        attr.links > 1
+            && self.root != ROOT
+            && !state.is_frozen(attr.file)
+            && state.directories_of(attr.file).any(|directory| !state.is_live_within(directory, self.root))
+    }
+
+    /// The worst state of a file's chunks, and whether one has lost blocks.
+    fn condition(&mut self, file: FileId) -> (Option<ChunkState>, bool) {
+        let (report, state) = (self.report, self.report.cx.state);
+        let chunks = state.chunk_count_of(file);
+        if chunks == 0 || report.is_large_and_healthy() {
+            return (Some(ChunkState::Healthy), false);
+        }
+        // The chunks of servers that have yet to find a new master would count as offline.
+        if report.servers.registry.in_grace(report.servers.now) && report.servers.tally().status == "unknown"
+        {
+            return (None, false);
+        }
+        let (mut worst, mut is_lossy) = (ChunkState::Healthy, false);
+        for view in state.chunks_of(file, 0).take(MAX_CHUNKS_PER_VOLUME) {
+            let condition = Condition::of(&view, self.around);
+            (worst, is_lossy) = (worse(worst, condition.state), is_lossy || condition.lossy);
+            self.work += 1;
+        }
+        let is_known = worst != ChunkState::Healthy || chunks <= MAX_CHUNKS_PER_VOLUME as u64;
+        (is_known.then_some(worst), is_lossy)
+    }
+
+    fn directory_snapshots(&self, file: FileId) -> u32 {
+        let (state, mut count) = (self.report.cx.state, 0);
+        for directory in state.upwards(file).skip(1) {
+            // Ids grow, and a snapshot's root gets its id when the snapshot is taken.
+            let taken = state.snapshots_of(directory);
+            count += taken.len() - taken.partition_point(|taken| taken.root < file);
+            if directory == self.root {
+                break;
+            }
+        }
+        count as u32
+    }
+}
+
+/// All volumes of the cluster, as of the last complete walk. One begins when the metrics are asked for, and goes on at the
+/// slow ticks if a page is not enough.
+#[derive(Default)]
+pub struct VolumeCensus {
+    complete: Option<Tally>,
+    /// With its position.
+    unfinished: Option<(Tally, String)>,
+}
+
+#[derive(Default)]
+struct Tally {
+    /// A file with several names counts once.
+    files: SortedSet<FileId>,
+    size_bytes: u64,
+    used_bytes: u64,
+    first: Vec<VolumeInfo>,
+}
+
+impl VolumeCensus {
+    /// Where the walk in progress goes on.
+    pub fn position(&self) -> Option<&str> {
+        self.unfinished.as_ref().map(|(_, after)| after.as_str())
+    }
+
+    pub fn add(&mut self, page: VolumePage) {
+        let mut tally = self.unfinished.take().unwrap_or_default().0;
+        for volume in page.volumes {
+            if tally.files.insert(volume.file) {
+                tally.size_bytes = tally.size_bytes.saturating_add(volume.size_bytes);
+                tally.used_bytes = tally.used_bytes.saturating_add(volume.used_bytes);
+                if tally.first.len() < MAX_VOLUMES_IN_METRICS {
+                    tally.first.push(volume);
+                }
+            }
+        }
+        match page.next {
+            Some(after) => self.unfinished = Some((tally, after)),
+            None => self.complete = Some(tally),
+        }
+    }
+
+    pub fn metrics(&self, f: &mut Figures) {
+        let Some(tally) = &self.complete else { return };
+        f.gauge("cluster_volumes", "Volumes", &[], tally.files.len() as u64);
+        f.gauge("cluster_provisioned_bytes", "Sum of the sizes of all volumes", &[], tally.size_bytes);
+        f.gauge("cluster_volumes_used_bytes", "Space that all volumes use", &[], tally.used_bytes);
+        for volume in &tally.first {
+            // Two names must not become one label, or Prometheus refuses the whole scrape.
+            let path = format!("/{}", volume.path.replace('\\', r"\\"));
+            let labels = [("path", path.as_str())];
+            f.gauge("cluster_volume_size_bytes", "Size of a volume", &labels, volume.size_bytes);
+            f.gauge("cluster_volume_used_bytes", "Space that a volume uses", &labels, volume.used_bytes);
+            let snapshots = u64::from(volume.snapshots) + u64::from(volume.directory_snapshots);
+            f.gauge("cluster_volume_snapshots", "Snapshots that hold a volume", &labels, snapshots);
+            let (health, hosts) = (volume.health(), volume.hosts.join(","));
+            let info = [labels[0], ("health", health), ("host", hosts.as_str())];
+            f.gauge("cluster_volume_status", "1, with a volume's health and host as labels", &info, 1);
+            if let Some(mirror) = volume.mirror {
+                f.gauge("cluster_volume_mirror_lag_seconds", "Age of a volume's copy", &labels, mirror.lag_s);
+            }
+        }
+    }
+}

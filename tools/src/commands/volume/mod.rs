@@ -1,0 +1,152 @@
+//! `volume`: the disks of virtual machines. Paths are those inside the cluster.
+
+use crate::operations::listing::{self, Listing};
+use crate::operations::volumes::{self, VolumeSize};
+use crate::tables::{self, Mood};
+use crate::{Context, Outcome, Paths, confirm, operations};
+use clap::{Args, Subcommand};
+use serde_json::json;
+use wire::license::size_text;
+
+#[derive(Subcommand)]
+pub enum Action {
+    /// Creates a thin volume. If one of this size exists, nothing changes.
+    ///
+    /// Example: pstorage -c pcs1 volume create /vms/web1.raw 20G --parents
+    Create {
+        #[command(flatten)]
+        volume: PathAndSize,
+        /// Also create the directories above it.
+        #[arg(long)]
+        parents: bool,
+    },
+    /// Lists the volumes with their space, host, health and load, and shows the overcommit. A volume is any regular file of
+    /// 1M or more in whole sectors.
+    ///
+    /// Example: pstorage -c pcs1 volume list /vms --sort iops=inv
+    List(List),
+    /// Grows a volume. If it is attached, on whichever host, its guest sees the new size at once.
+    ///
+    /// Example: pstorage -c pcs1 volume resize /vms/web1.raw 40G
+    Resize(PathAndSize),
+    /// Deletes a volume. Refused while it is attached or open, or has snapshots.
+    ///
+    /// Example: pstorage -c pcs1 volume delete /vms/web1.raw
+    Delete {
+        #[command(flatten)]
+        paths: Paths,
+        /// The volume: on a mount, or its path inside the cluster.
+        path: String,
+        /// Do not ask. Without a terminal nothing is asked either.
+        #[arg(short = 'y', long)]
+        yes: bool,
+    },
+}
+
+#[derive(Args)]
+pub struct PathAndSize {
+    #[command(flatten)]
+    paths: Paths,
+    /// The volume: on a mount, or its path inside the cluster.
+    path: String,
+    /// Its whole size, such as 20G.
+    #[arg(value_parser = parse_size, allow_hyphen_values = true)]
+    size: VolumeSize,
+}
+
+#[derive(Args)]
+pub struct List {
+    #[command(flatten)]
+    paths: Paths,
+    /// A directory or one volume: on a mount, or its path inside the cluster. [default: the whole cluster]
+    path: Option<String>,
+    /// Sorts by columns, KEY or KEY=inv, with commas between them.
+    #[arg(short = 'S', long, value_name = "KEYS")]
+    sort: Option<String>,
+    /// Only the volumes that this host has attached or open.
+    #[arg(long)]
+    host: Option<String>,
+    /// Only the volumes that are not healthy.
+    #[arg(long)]
+    unhealthy: bool,
+}
+
+fn parse_size(text: &str) -> Outcome<VolumeSize> {
+    // Other tools read +10G as an increment.
+    if text.trim_start().starts_with('+') {
+        return Err("specify the whole size, such as 40G".into());
+    }
+    VolumeSize::try_from(shards::text::parse_size(text, 1)?).map_err(|error| error.to_string())
+}
+
+impl Action {
+    /// The names of files that may be paths on a mount, and the option that says they are not.
+    pub fn paths(&mut self) -> (&mut Paths, Vec<&mut String>) {
+        match self {
+            Action::Create { volume: PathAndSize { paths, path, .. }, .. }
+            | Action::Resize(PathAndSize { paths, path, .. })
+            | Action::Delete { paths, path, .. } => (paths, vec![path]),
+            Action::List(List { paths, path, .. }) => (paths, path.iter_mut().collect()),
+        }
+    }
+}
+
+pub fn volume(context: &Context, action: Action) -> Outcome {
+    match action {
+        Action::Create { volume, parents } => create(context, &volume, parents),
+        Action::List(arguments) => list(context, &arguments),
+        Action::Resize(PathAndSize { path, size, .. }) => {
+            let former = volumes::grow(&mut context.link()?, &path, size)?;
+            let facts = json!({ "path": path, "size_bytes": size.bytes(), "former_size_bytes": former });
+            context.tell(facts, &format!("{path} has {}.", size_text(size.bytes())))
+        }
+        Action::Delete { path, yes, .. } => {
+            confirm(yes, &format!("Delete {path} with all its data?"))?;
+            volumes::delete(&mut context.link()?, &path)?;
+            context.tell(json!({ "path": path }), &format!("{path} was deleted."))
+        }
+    }
+}
+
+fn create(context: &Context, PathAndSize { path, size, .. }: &PathAndSize, parents: bool) -> Outcome {
+    let mut link = context.link()?;
+    let (directory, _) = operations::split(path)?;
+    if parents {
+        let mut above = String::new();
+        for name in directory.split('/').filter(|name| !matches!(*name, "" | ".")) {
+            above = format!("{above}/{name}");
+            operations::create_directory(&mut link, &above)?;
+        }
+    }
+    let created = volumes::create(&mut link, path, *size).map_err(|error| match error.status() {
+        Some(wire::Status::NotFound) => format!("{error}. With --parents, missing directories are created"),
+        _ => error.to_string(),
+    })?;
+    let how = if created.is_new { "was created" } else { "exists already" };
+    let facts = json!({ "path": path, "size_bytes": size.bytes(), "created": created.is_new });
+    context.tell(facts, &format!("Volume {path} {how}, with {}.", size_text(size.bytes())))
+}
+
+fn list(context: &Context, arguments: &List) -> Outcome {
+    let path = arguments.path.as_deref().unwrap_or("/");
+    let order =
+        arguments.sort.as_deref().map(|wish| tables::volumes::grid(&[], true).order(wish)).transpose()?;
+    let Listing { mut volumes, totals } = listing::all(&mut context.link()?, path)?;
+    volumes.retain(|volume| {
+        arguments.host.as_ref().is_none_or(|host| volume.hosts.contains(host))
+            && (!arguments.unhealthy || volume.mood() != Mood::Plain)
+    });
+    let mut grid = tables::volumes::grid(&volumes, true);
+    grid.sort(&order.unwrap_or_default());
+    if context.json {
+        let sorted: Vec<_> = grid.rows.iter().map(|row| &volumes[row.id as usize]).collect();
+        return crate::print_json(&json!({ "path": path, "volumes": sorted, "totals": totals }));
+    }
+    if !grid.rows.is_empty() {
+        let mut table = tables::table(&grid.heads);
+        grid.rows.iter().for_each(|row| table.add_row(row.cells.iter().map(|cell| &cell.text)));
+        crate::print_page(table);
+    }
+    println!("{}", tables::volumes::totals_line(&totals));
+    Ok(())
+}

@@ -1,0 +1,70 @@
+//! The list of volumes (docs/admin-guide/volumes.md). It needs feature level 7.
+
+use super::{ChunkState, MirrorRole};
+use crate::FileId;
+use crate::usage::{FileCounts, Limits};
+use rkyv::{Archive, Deserialize, Serialize};
+
+pub const VOLUME_SECTOR_BYTES: u64 = 512;
+pub const MIN_VOLUME_BYTES: u64 = 1 << 20;
+
+/// Whether a regular file of this size is a volume. Nothing marks one, so images that QEMU, Proxmox VE or the CSI driver
+/// have made count too, and so do their clones and their copies in other clusters.
+pub fn is_volume_size(size_bytes: u64) -> bool {
+    size_bytes >= MIN_VOLUME_BYTES && size_bytes.is_multiple_of(VOLUME_SECTOR_BYTES)
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
+pub struct VolumePage {
+    /// Depth first, in the order of names. It may be empty although more follow.
+    pub volumes: Vec<VolumeInfo>,
+    /// The `after` of the next request; `None` at the end.
+    pub next: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct VolumeInfo {
+    pub file: FileId,
+    /// Below the directory that was asked about, without a leading slash; empty if this file was asked about.
+    pub path: String,
+    pub size_bytes: u64,
+    /// As `du` shows it.
+    pub used_bytes: u64,
+    /// The worst state of its chunks; `None` while the master does not know it.
+    pub state: Option<ChunkState>,
+    /// It has lost blocks, or a recovery has marked it.
+    pub is_damaged: bool,
+    /// The hosts that have it open or reserved.
+    pub hosts: Vec<String>,
+    /// Known only for the busiest files of each client.
+    pub per_s: Option<FileCounts>,
+    pub limits: Limits,
+    pub snapshots: u32,
+    /// Those of the directories above it that were taken since it was created.
+    pub directory_snapshots: u32,
+    pub mirror: Option<VolumeMirror>,
+    /// It has a hard link outside the sender's subtree. Such a file is listed whatever its size.
+    pub is_linked_outside: bool,
+}
+
+impl VolumeInfo {
+    /// The state of its worst chunk, `damaged` or `unknown`.
+    pub fn health(&self) -> &'static str {
+        match self.state {
+            Some(ChunkState::Offline) => "offline",
+            _ if self.is_damaged => "damaged",
+            Some(ChunkState::Blocked) => "blocked",
+            Some(ChunkState::Urgent) => "urgent",
+            Some(ChunkState::Degraded) => "degraded",
+            Some(ChunkState::Standby) => "standby",
+            Some(ChunkState::Healthy) => "healthy",
+            None => "unknown",
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct VolumeMirror {
+    pub role: MirrorRole,
+    pub lag_s: u64,
+}
