@@ -8,6 +8,7 @@
 //! - [`owner`]: how a guest keeps its disk through pauses, restarts and migrations;
 //! - [`fuse`]: the mount on top of it;
 //! - [`ledger`]: what the process of a mount leaves to its successor;
+//! - [`adoption`]: the same for a process that serves volumes;
 //! - [`nbd`]: files as block devices, for qemu;
 //! - [`mount_helper`]: the arguments of mount(8) for a line of `/etc/fstab`;
 //! - [`wait`]: which failures a request waits through, and how a server that waits is stopped;
@@ -37,6 +38,7 @@
 //! # }
 //! ```
 
+pub mod adoption;
 pub mod call;
 pub mod changes;
 pub mod checksums;
@@ -62,7 +64,7 @@ pub use self::core::{CACHE_MAGIC, CacheCounts, ClientCore};
 pub use call::{CacheState, CacheStats, Call, Done, FileMap, OpenFile, Stats, WriteHow};
 pub use cluster::{Cluster, File};
 pub use config::{CacheConfig, ClientConfig};
-pub use data::{Completion, FrontEnd, LaneHandle, MAX_LANES, Outcome, Polling, Queue, Request};
+pub use data::{Completion, FrontEnd, LaneHandle, MAX_LANES, Outcome, Polling, Queue, Request, VolumeCounts};
 pub use error::{ClientError, Result};
 pub use metrics::figures;
 pub use volume::Volume;

@@ -32,6 +32,8 @@ struct Inner {
     open: Mutex<Option<File>>,
     /// The MDS may have reserved the file for this client.
     is_reserved: AtomicBool,
+    /// Holds the lease of the process before this one, until the guest is back.
+    inherited: Mutex<Option<File>>,
 }
 
 impl Drop for Inner {
@@ -72,6 +74,39 @@ impl Volume {
         Ok(Volume::released(cluster, attr.file, read_only, attr.size_bytes))
     }
 
+    /// The same for a file that may have been renamed. Its size is 0 until [`Volume::refresh_size`], or a lease.
+    pub fn standby_by_id(cluster: &Cluster, file: FileId, read_only: bool) -> Volume {
+        Volume::released(cluster, file, read_only, 0)
+    }
+
+    /// Keeps other hosts away with a predecessor's lease ([`crate::adoption`]), until [`Volume::own`] has a verdict.
+    pub fn inherit(&self, file: File) {
+        assert_eq!(file.handle().file, self.inner.file, "the lease is that of another file");
+        *self.inherited() = Some(file);
+    }
+
+    pub fn is_inherited(&self) -> bool {
+        self.inherited().is_some()
+    }
+
+    /// Releases an inherited lease without waiting.
+    pub fn disinherit(&self) {
+        *self.inherited() = None;
+    }
+
+    fn inherited(&self) -> MutexGuard<'_, Option<File>> {
+        self.inner.inherited.lock().expect("no panic under this lock")
+    }
+
+    /// A new guest needs a new lease, or it would share its generation with the predecessor's guest.
+    fn return_inherited(&self) -> Result<()> {
+        let Some(file) = self.inherited().take().filter(|_| !self.inner.is_read_only) else { return Ok(()) };
+        // The lease of an offered file does not linger. If these fail, it was lost already.
+        let is_offered = self.inner.cluster.mds(OwnerAction::Offer.request(self.inner.file)).is_ok();
+        let _ = file.close();
+        if is_offered { self.ask(OwnerAction::Withdraw).map(drop) } else { Ok(()) }
+    }
+
     /// Opens a file for writing although another host may be writing to it, as a mount with `-o handover` does. Reads need
     /// no lease. The first write takes it, once its holder allows that ([`Volume::allow_handover`], [`Volume::offer`]), and
     /// otherwise fails with `EBUSY` after the time of [`crate::ClientCore::with_open_wait`].
@@ -94,8 +129,19 @@ impl Volume {
 
     fn released(cluster: &Cluster, file: FileId, is_read_only: bool, size: u64) -> Volume {
         let (size, losses, open) = (AtomicU64::new(size), AtomicU64::new(RELEASED), Mutex::new(None));
-        let (cluster, is_reserved) = (cluster.clone(), AtomicBool::new(false));
-        Volume { inner: Arc::new(Inner { cluster, file, is_read_only, size, losses, open, is_reserved }) }
+        let (cluster, is_reserved, inherited) = (cluster.clone(), AtomicBool::new(false), Mutex::new(None));
+        Volume {
+            inner: Arc::new(Inner {
+                cluster,
+                file,
+                is_read_only,
+                size,
+                losses,
+                open,
+                is_reserved,
+                inherited,
+            }),
+        }
     }
 
     fn open_file(&self) -> MutexGuard<'_, Option<File>> {
@@ -125,6 +171,9 @@ impl Volume {
     /// that starts anew has no claim. Keep the generation where it outlasts this process, before the first request.
     pub fn own(&self, claim: Option<OwnerClaim>) -> Result<Verdict> {
         let mut open = self.open_file();
+        if claim.is_none() {
+            self.return_inherited()?;
+        }
         let (mut acquisition, mut action) = Acquisition::begin(claim, self.inner.is_read_only);
         loop {
             action = match action {
@@ -134,7 +183,7 @@ impl Volume {
                     let _ = self.close_file(&mut open); // Nothing was written.
                     acquisition.closed()
                 }
-                Action::Finish(verdict) => return verdict,
+                Action::Finish(verdict) => return verdict.inspect(|_| self.disinherit()),
             };
         }
     }

@@ -13,6 +13,7 @@ use super::session::{Session, SessionEnv};
 use super::throttle::Throttles;
 use super::traces::Traces;
 use super::transfers::Transfers;
+use super::volumes::Volumes;
 use crate::config::ClientConfig;
 use crate::error::{ClientError, Result};
 use crate::wait::{OnNoSpace, WaitReport};
@@ -49,6 +50,7 @@ pub struct Context<'a> {
     pub lanes: &'a mut Lanes,
     pub counters: &'a mut Counters,
     pub traces: &'a mut Traces,
+    pub volumes: &'a mut Volumes,
     pub wait_report: &'a mut WaitReport,
 }
 

@@ -52,7 +52,13 @@ impl Lanes {
     pub fn new_lane(&self, config: &ClientConfig) -> Result<Lane> {
         match self.count() {
             MAX_LANES => Err(ClientError::Invalid("a client has at most 16 lanes")),
-            number => Ok(Lane::new(number, config, self.shared.clone())),
+            number => {
+                let mut lane = Lane::new(number, config, self.shared.clone());
+                if self.own.counts_volumes() {
+                    lane.count_volumes();
+                }
+                Ok(lane)
+            }
         }
     }
 

@@ -19,6 +19,7 @@
 //! | [`throttle`] | limits and quotas of files |
 //! | [`appends`] | appends that a successor of this process must repeat |
 //! | [`counters`], [`traces`] | statistics; tracing, and the log of slow requests |
+//! | [`volumes`] | the counters of each volume, and what has delayed its requests |
 //!
 //! Invariants:
 //! - every `Call` completes exactly once;
@@ -41,15 +42,18 @@ mod throttle;
 pub(crate) mod traces;
 mod transfers;
 mod unreachable;
+mod volumes;
 
 pub use cache::{ADMIT_AT_USES, Counts as CacheCounts, check_cache_size, format::MAGIC as CACHE_MAGIC};
 pub use file::OnLeaseLost;
+pub(crate) use file::leased_files;
 pub use namespace::LIFE as ATTRIBUTES_KEPT;
 pub(crate) use namespace::is_linked;
 pub(crate) use requests::RequestId;
 pub(crate) use requests::walk::MAX_OPEN_RACES;
 pub(crate) use session::{check_level, known_servers};
 pub use traces::{OnTraced, PartTrace};
+pub use volumes::OnVolumeCounts;
 
 use self::context::{Context, Policy};
 use crate::call::Call;
@@ -87,6 +91,7 @@ pub struct ClientCore {
     lanes: lanes::Lanes,
     counters: counters::Counters,
     traces: traces::Traces,
+    volumes: volumes::Volumes,
     wait_report: WaitReport,
 }
 
@@ -124,6 +129,7 @@ impl ClientCore {
             lanes: lanes::Lanes::new(&config),
             counters: Default::default(),
             traces: Default::default(),
+            volumes: Default::default(),
             wait_report: Default::default(),
             config,
         }
@@ -144,6 +150,13 @@ impl ClientCore {
     /// Traces all requests to chunk servers, which do the same; `notify` is called with each.
     pub fn on_traced(mut self, notify: OnTraced) -> Self {
         self.traces.turn_on(notify);
+        self
+    }
+
+    /// Counts the requests of front ends for each file. Call it before a lane is added.
+    pub fn on_volume_counts(mut self, notify: OnVolumeCounts) -> Self {
+        self.volumes.turn_on(notify);
+        self.lanes.own().count_volumes();
         self
     }
 
@@ -224,6 +237,7 @@ impl ClientCore {
             lanes: &mut self.lanes,
             counters: &mut self.counters,
             traces: &mut self.traces,
+            volumes: &mut self.volumes,
             wait_report: &mut self.wait_report,
         }
     }

@@ -33,8 +33,8 @@ struct Throttle {
     meter: Option<Arc<Meter>>,
     max_size: Option<u64>,
     told_at: Timestamp,
-    /// Each request with its bytes.
-    queue: VecDeque<(u64, RequestId)>,
+    /// Each request with its bytes, and since when it waits.
+    queue: VecDeque<(u64, RequestId, Timestamp)>,
     /// When the earliest timer for the queue fires.
     wakes_at: Option<Timestamp>,
 }
@@ -78,26 +78,26 @@ impl Throttles {
     }
 
     /// Queues a request for a file that has a meter. True: it is the first, so [`Throttles::serve`] must follow.
-    pub fn enqueue(&mut self, file: FileId, bytes: u64, request: RequestId) -> bool {
+    pub fn enqueue(&mut self, file: FileId, bytes: u64, request: RequestId, now: Timestamp) -> bool {
         let queue = &mut self.files.get_mut(&file).expect("the file has a meter").queue;
-        queue.push_back((bytes, request));
+        queue.push_back((bytes, request, now));
         queue.len() == 1
     }
 
-    /// Returns the requests whose turn has come, and the time for a new timer if one is needed.
+    /// Returns the requests whose turn has come with the beginnings of their waits, and the time for a new timer if one is needed.
     pub fn serve(
         &mut self,
         file: FileId,
         ignores_limits: bool,
         now: Timestamp,
-    ) -> (Vec<RequestId>, Option<Timestamp>) {
+    ) -> (Vec<(RequestId, Timestamp)>, Option<Timestamp>) {
         let Some(Throttle { meter, queue, wakes_at, .. }) = self.files.get_mut(&file) else {
             return Default::default();
         };
         let meter = meter.as_ref().filter(|_| !ignores_limits);
         let count =
-            queue.iter().take_while(|(bytes, _)| meter.is_none_or(|meter| meter.take(now, *bytes))).count();
-        let served = queue.drain(..count).map(|(_, request)| request).collect();
+            queue.iter().take_while(|(bytes, ..)| meter.is_none_or(|meter| meter.take(now, *bytes))).count();
+        let served = queue.drain(..count).map(|(_, request, since)| (request, since)).collect();
         meter.inspect(|meter| meter.set_queue(!queue.is_empty()));
         let next = meter.map(|meter| meter.ready_at());
         let next = next.filter(|at| !queue.is_empty() && wakes_at.is_none_or(|set| *at < set));

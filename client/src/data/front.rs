@@ -16,7 +16,8 @@ use std::os::fd::RawFd;
 pub trait FrontEnd: Send {
     /// Becomes readable when something arrives while the thread sleeps.
     fn descriptor(&self) -> RawFd;
-    /// Does all pending work without waiting. Called after each batch of events, and at least ten times a second.
+    /// Does all pending work without waiting. Called after each batch of events, and at least ten times a second
+    /// unless it is [idle](FrontEnd::is_idle).
     /// `is_called`: the descriptor was readable. False: the front end has ended, and is dropped; its requests go on.
     fn turn(&mut self, queue: &mut Queue<'_>, is_called: bool) -> bool;
     /// The thread has no more to do. If `is_idle`, nothing waits to be sent either, and the front end may look for work
@@ -31,6 +32,11 @@ pub trait FrontEnd: Send {
     }
     /// The thread is awake and will call `turn` in any case.
     fn awake(&self) {}
+    /// Whether only its descriptor can bring it work, once [`FrontEnd::sleep`] has returned true. An idle front end gets
+    /// no turns until that is readable, so hundreds of them cost the lane nothing.
+    fn is_idle(&self) -> bool {
+        false
+    }
 }
 
 /// A node that runs a lane.
@@ -149,7 +155,7 @@ pub(crate) enum LaneMailbox {
 impl LaneHandle {
     /// Runs a front end on the lane's thread until one of them ends.
     pub fn host(&self, front: Box<dyn FrontEnd>) {
-        let tenant = Box::new(Hosted { front, port: None });
+        let tenant = Box::new(Hosted { front, port: None, submitted: 0 });
         match &self.0 {
             LaneMailbox::Control(mailbox) => mailbox.lodge(tenant),
             LaneMailbox::Own(mailbox) => mailbox.lodge(tenant),
@@ -161,6 +167,8 @@ impl LaneHandle {
 struct Hosted {
     front: Box<dyn FrontEnd>,
     port: Option<Port>,
+    /// The port's count of requests when the ring last looked for idle front ends.
+    submitted: u64,
 }
 
 fn host_in(node: Option<&mut dyn Any>) -> &mut dyn LaneHost {
@@ -204,5 +212,13 @@ impl Tenant for Hosted {
 
     fn awake(&self) {
         self.front.awake();
+    }
+
+    fn rest(&mut self, node: Option<&mut dyn Any>) -> bool {
+        let Some(port) = self.port else { return false };
+        let lane = host_in(node).lane();
+        // A busy queue is often empty for a moment, and would lose its polling.
+        let was_used = std::mem::replace(&mut self.submitted, lane.submitted(port)) != self.submitted;
+        !was_used && lane.pending(port) == 0 && self.front.is_idle() && self.front.sleep()
     }
 }

@@ -15,6 +15,7 @@ use super::links::{Identity, Links};
 use super::permit::{Claim, Permit, Shared, Terms, Writer};
 use super::request::{Completion, Op, Outcome, Request, Ticket, ToControl, ToLane};
 use super::route::Router;
+use super::volume_meter::{VolumeCounts, VolumeMeter};
 use crate::call::{Handle, PendingRequest, Stats};
 use crate::config::{ClientConfig, TICK};
 use crate::core::traces::{PartTrace, TELL_EVERY, WAITS_LONG};
@@ -25,9 +26,9 @@ use shards::{BLOCK_BYTES, Buf, ConnId, Io, RawFrame, TimerId, Timestamp};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use wire::mds_api::{ChunkMap, WaitReason};
+use wire::mds_api::{ChunkMap, DelayCause, WaitReason};
 use wire::trace::SlowLog;
-use wire::{CsId, FileId, MAX_IO_BYTES, TraceId};
+use wire::{CsId, FileId, MAX_IO_BYTES, Status, TraceId};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
@@ -52,6 +53,7 @@ struct Completions {
     ready: VecDeque<Completion>,
     /// Requests that were submitted, and whose completions were not taken yet.
     pending: usize,
+    submitted: u64,
 }
 
 /// The lane's copy of a file's permit. Only this lane touches the reference counts.
@@ -121,6 +123,7 @@ pub struct Lane {
     /// Since the control node last took them. Forwarded requests are counted there.
     stats: Stats,
     pub(crate) loads: super::meter::Loads,
+    volume_meter: Option<Box<VolumeMeter>>,
     ticked_at: Timestamp,
     slow_log: SlowLog,
     /// When the log may next tell of a request that waits long.
@@ -145,6 +148,7 @@ impl Lane {
             part_reports: VecDeque::new(),
             stats: Stats::default(),
             loads: Default::default(),
+            volume_meter: None,
             ticked_at: Timestamp(0),
             slow_log: SlowLog::default(),
             tell_at: Timestamp(0),
@@ -171,6 +175,18 @@ impl Lane {
     fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
+    }
+
+    pub(crate) fn count_volumes(&mut self) {
+        self.volume_meter = Some(Box::default());
+    }
+
+    pub(crate) fn counts_volumes(&self) -> bool {
+        self.volume_meter.is_some()
+    }
+
+    pub(crate) fn take_volume_counts(&mut self) -> Vec<(FileId, VolumeCounts)> {
+        self.volume_meter.as_mut().map_or_else(Vec::new, |meter| meter.take())
     }
 
     // Front ends.
@@ -202,9 +218,15 @@ impl Lane {
         self.ports.get(&port).map_or(0, |completions| completions.pending)
     }
 
+    pub(super) fn submitted(&self, port: Port) -> u64 {
+        self.ports.get(&port).map_or(0, |completions| completions.submitted)
+    }
+
     /// `op`: the request, or why the front end refuses it.
     pub(super) fn submit(&mut self, io: &mut dyn Io, port: Port, tag: u64, op: Result<Op>) {
-        self.ports.get_mut(&port).expect("a queue's port is open").pending += 1;
+        let completions = self.ports.get_mut(&port).expect("a queue's port is open");
+        completions.pending += 1;
+        completions.submitted += 1;
         let op = match op {
             Ok(op) => op,
             Err(why) => return self.complete(port, tag, Err(why)),
@@ -215,6 +237,9 @@ impl Lane {
             return self.complete(port, tag, Ok(Outcome::Done));
         }
         let id = self.next_id();
+        if let Some(meter) = &mut self.volume_meter {
+            meter.submitted(id, &op, io.now());
+        }
         let state = match self.admit(&op, io.now()) {
             Ok((begun, (map, written))) => {
                 let job = match op.request {
@@ -345,10 +370,21 @@ impl Lane {
             if begun.claim.is_some() || begun.terms.hold() && self.shared.leases_are_valid(now) {
                 let data = std::mem::take(data);
                 self.log_if_slow(&begun, &report, now);
+                if let Some(meter) = &mut self.volume_meter {
+                    meter.ended(io, id, report.server.map(|server| DelayCause::ChunkServer(server.cs)), true);
+                }
                 let result = self.finish(io, &begun, Ok(data));
                 return self.complete(port, tag, result);
             }
             report.end = End::Again;
+        }
+        if let Some(meter) = &mut self.volume_meter {
+            let cause = match (&report.end, report.server) {
+                (End::Refused(Status::NoSpace), _) => DelayCause::NoSpace,
+                (End::Again, _) | (_, None) => DelayCause::Metadata,
+                (_, Some(server)) => DelayCause::Retry(server.cs),
+            };
+            meter.delayed(id, cause);
         }
         let (ticket, Begun { offset, began, .. }) = (self.ticket(id), &begun);
         let (handle, report) = (begun.terms.handle, Box::new(report));
@@ -428,10 +464,16 @@ impl Lane {
                 self.take_reports(io);
             }
             ToLane::Permit(permit) => self.take_permit(*permit),
-            ToLane::Done { request, result } => self.done(io, request, result),
+            ToLane::Done { request, result, cause } => {
+                if let Some(meter) = &mut self.volume_meter {
+                    meter.ended(io, request, cause, result.is_ok());
+                }
+                self.done(io, request, result);
+            }
             ToLane::Count { waiter } => {
                 let stats = Box::new(self.take_stats());
-                self.outbox.push_back(ToControl::Counted { waiter, stats, loads: self.loads.take() });
+                let (loads, volumes) = (self.loads.take(), self.take_volume_counts());
+                self.outbox.push_back(ToControl::Counted { waiter, stats, loads, volumes });
             }
             ToLane::List { waiter } => {
                 let requests =

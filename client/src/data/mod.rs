@@ -6,6 +6,7 @@
 //! | [`lane`] | the state machine: its table of requests, and which of them need the control node |
 //! | [`permit`] | what lanes and control node share: the gate of a file, and claims on its blocks |
 //! | [`meter`] | the token buckets of limited files; the load of each file |
+//! | [`volume_meter`] | the counters and the slowest request of each volume |
 //! | [`attempt`] | one frame to one shard, and the check of its answer |
 //! | [`route`], [`nearest`] | which replica gets an attempt; hedged reads |
 //! | [`bases`] | which reads go straight to a fragment of a coded chunk |
@@ -28,6 +29,7 @@ pub(crate) mod permit;
 mod polling;
 pub(crate) mod request;
 mod route;
+mod volume_meter;
 
 pub(crate) use front::LaneMailbox;
 pub use front::{FrontEnd, LaneHandle, LaneHost, LaneNode, Queue};
@@ -35,6 +37,7 @@ pub use lane::{Lane, Port};
 pub(crate) use links::Identity;
 pub use polling::Polling;
 pub use request::{Completion, LaneCall, LaneMessage, Outcome, Post, Request};
+pub use volume_meter::VolumeCounts;
 
 /// Most lanes of one client, with that of the control node.
 pub const MAX_LANES: usize = 16;

@@ -128,6 +128,7 @@ pub(crate) enum ToControl {
         waiter: Option<RequestId>,
         stats: Box<Stats>,
         loads: Vec<(FileId, wire::usage::FileCounts)>,
+        volumes: Vec<(FileId, super::VolumeCounts)>,
     },
     /// The answer to [`ToLane::List`]: the requests that the lane serves by itself.
     Listed {
@@ -149,7 +150,16 @@ pub struct LaneMessage(pub(crate) ToLane);
 pub(crate) enum ToLane {
     Identity(Box<Identity>),
     Permit(Box<Permit>),
-    Done { request: u64, result: Result<Outcome> },
-    Count { waiter: Option<RequestId> },
-    List { waiter: RequestId },
+    /// `cause`: what has delayed a forwarded request, if volumes are counted.
+    Done {
+        request: u64,
+        result: Result<Outcome>,
+        cause: Option<wire::mds_api::DelayCause>,
+    },
+    Count {
+        waiter: Option<RequestId>,
+    },
+    List {
+        waiter: RequestId,
+    },
 }

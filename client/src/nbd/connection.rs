@@ -382,6 +382,10 @@ impl FrontEnd for Connection {
     fn sleep(&self) -> bool {
         !(self.has_backlog && self.has_window())
     }
+
+    fn is_idle(&self) -> bool {
+        self.window_bytes == 0 && self.intake.is_open()
+    }
 }
 
 fn cost_bytes(request: protocol::Request) -> usize {

@@ -27,6 +27,8 @@ pub struct Export {
     connections: Connections,
     /// How many connections each lane serves.
     lane_loads: Vec<AtomicUsize>,
+    /// Among lanes with the same load, this one is preferred.
+    first_lane: usize,
 }
 
 impl Export {
@@ -42,7 +44,20 @@ impl Export {
         let lanes = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_LANES);
         let lane_loads = (0..lanes).map(|_| AtomicUsize::new(0)).collect();
         let (bitmaps, resizer) = (Arc::default(), Resizer::default());
-        Export { volume, offer, bitmaps, resizer, connections: Connections::default(), lane_loads }
+        Export {
+            volume,
+            offer,
+            bitmaps,
+            resizer,
+            connections: Connections::default(),
+            lane_loads,
+            first_lane: 0,
+        }
+    }
+
+    /// For a client with many exports: uses `count` lanes, beginning with the `first`.
+    pub fn on_lanes(self, count: usize, first: usize) -> Export {
+        Export { lane_loads: (0..count).map(|_| AtomicUsize::new(0)).collect(), first_lane: first, ..self }
     }
 
     /// Offers these ranges, which are in order, as the dirty ones of the context `qemu:dirty-bitmap:NAME`. A bitmap
@@ -70,7 +85,8 @@ impl Export {
 
     /// Serves the requests of a connection on the lane with the fewest, and returns when all have ended.
     fn serve_on_lane(&self, socket: OwnedFd, terms: Terms) -> io::Result<()> {
-        let loads = self.lane_loads.iter().enumerate();
+        let loads =
+            self.lane_loads.iter().enumerate().cycle().skip(self.first_lane).take(self.lane_loads.len());
         let (lane, load) =
             loads.min_by_key(|(_, load)| load.load(Ordering::Relaxed)).expect("there is a lane");
         let (connection, ended) = Connection::new(socket, self.volume.clone(), self.resizer.clone(), terms)?;

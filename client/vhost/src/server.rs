@@ -3,7 +3,7 @@
 use crate::blk::{Disk, SERIAL_BYTES};
 use crate::lease::Lease;
 use crate::message::{self, Message, REPLY, RESIZE};
-use crate::session::Session;
+use crate::session::{Lanes, Session};
 use client::Volume;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
@@ -20,7 +20,7 @@ pub const MAX_QUEUES: u16 = 256;
 const DEFAULT_LANES: usize = 4;
 
 pub struct Server {
-    lanes: usize,
+    lanes: Lanes,
     lease: Arc<Lease>,
     frontend: Mutex<Frontend>,
     frontend_left: Condvar,
@@ -38,7 +38,7 @@ impl Server {
     /// `volume` is in standby. Without a number of `queues`, the frontend may use as many as it likes.
     pub fn new(volume: Volume, queues: Option<u16>) -> io::Result<Server> {
         let cores = || std::thread::available_parallelism().map_or(1, usize::from);
-        let lanes =
+        let count =
             queues.map_or_else(|| cores().min(DEFAULT_LANES), usize::from).clamp(1, client::MAX_LANES);
         // The number of the file is the same on every host, and a clone has another.
         let mut serial = format!("pcs-{:x}", volume.file().0).into_bytes();
@@ -50,7 +50,27 @@ impl Server {
             queues: queues.unwrap_or(MAX_QUEUES).clamp(1, MAX_QUEUES),
         };
         let lease = Lease::start(volume, Arc::new(disk))?;
-        Ok(Server { lanes, lease, frontend: Mutex::default(), frontend_left: Condvar::new() })
+        Ok(Server {
+            lanes: Lanes { count, first: 0 },
+            lease,
+            frontend: Mutex::default(),
+            frontend_left: Condvar::new(),
+        })
+    }
+
+    /// For a client with many disks: the queues take turns among `count` lanes, beginning with the `first`.
+    pub fn on_lanes(mut self, count: usize, first: usize) -> Server {
+        self.lanes = Lanes { count, first };
+        self
+    }
+
+    pub fn has_frontend(&self) -> bool {
+        self.frontend().socket.as_deref().is_some_and(|socket| !is_closed(socket))
+    }
+
+    /// Grows the disk, and tells the guest.
+    pub fn grow(&self, bytes: u64) -> Result<(), String> {
+        self.lease.resize(bytes)
     }
 
     /// Serves one connection until it ends. An error concerns only this connection.
@@ -114,7 +134,7 @@ impl Server {
         if message.u64(8)? != self.lease.volume.file().0 {
             return Err("that server has another file".into());
         }
-        self.lease.resize(message.u64(0)?)
+        self.grow(message.u64(0)?)
     }
 }
 

@@ -66,8 +66,15 @@ fn number(value: u64) -> Reply {
     Reply::Payload(value.to_ne_bytes().to_vec())
 }
 
+/// The lanes that queues take in turn.
+#[derive(Clone, Copy)]
+pub struct Lanes {
+    pub count: usize,
+    pub first: usize,
+}
+
 pub struct Session<'a> {
-    lanes: usize,
+    lanes: Lanes,
     lease: &'a Lease,
     socket: &'a UnixStream,
     backend_channel: Option<UnixStream>,
@@ -82,7 +89,7 @@ pub struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    pub fn new(lanes: usize, lease: &'a Lease, socket: &'a UnixStream) -> Session<'a> {
+    pub fn new(lanes: Lanes, lease: &'a Lease, socket: &'a UnixStream) -> Session<'a> {
         Session {
             lanes,
             lease,
@@ -320,7 +327,7 @@ impl<'a> Session<'a> {
     }
 
     fn run_on_lane(&self, index: usize, queue: Queue, notifiers: Notifiers) -> Result<Running, String> {
-        let lane = index % self.lanes;
+        let lane = (self.lanes.first + index) % self.lanes.count;
         let lanes = self.lease.volume.cluster().lanes(lane + 1).map_err(|error| error.to_string())?;
         Ok(Running::start(&lanes[lane], self.lease.volume.clone(), queue, notifiers))
     }

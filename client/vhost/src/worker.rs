@@ -105,6 +105,10 @@ impl FrontEnd for Worker {
     fn awake(&self) {
         self.queue.ring().disable_kicks();
     }
+
+    fn is_idle(&self) -> bool {
+        self.queue.is_drained()
+    }
 }
 
 impl Worker {

@@ -7,7 +7,7 @@ use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsRawFd, FromRawFd, RawFd};
 
 /// The kernel's limit for one message (`SCM_MAX_FD`). With space for all, none is cut off and leaked.
-const MAX_FILES: usize = 253;
+pub(crate) const MAX_FILES: usize = 253;
 
 /// Sends all `bytes`, and `files` with the first of them.
 pub fn send(socket: &impl AsRawFd, mut bytes: &[u8], files: &[RawFd]) -> io::Result<()> {

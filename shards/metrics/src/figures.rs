@@ -29,6 +29,7 @@ struct Metric {
 #[derive(Debug)]
 enum Value {
     Counter(ConstCounter<u64>),
+    Seconds(ConstCounter<f64>),
     Gauge(ConstGauge<f64>),
     Times(Box<Histogram>),
 }
@@ -58,6 +59,17 @@ impl Figures {
         time: Duration,
     ) {
         self.add(name, help, labels, Value::Gauge(ConstGauge::new(time.as_secs_f64())));
+    }
+
+    /// A counter in seconds.
+    pub fn total_seconds(
+        &mut self,
+        name: &'static str,
+        help: &'static str,
+        labels: &[(&'static str, &str)],
+        time: Duration,
+    ) {
+        self.add(name, help, labels, Value::Seconds(ConstCounter::new(time.as_secs_f64())));
     }
 
     /// A histogram of durations. `name` ends in `_seconds`.
@@ -124,7 +136,7 @@ impl Collector for Figures {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         for metric in &self.0 {
             let kind = match metric.series[0].1 {
-                Value::Counter(_) => MetricType::Counter,
+                Value::Counter(_) | Value::Seconds(_) => MetricType::Counter,
                 Value::Gauge(_) => MetricType::Gauge,
                 Value::Times(_) => MetricType::Histogram,
             };
@@ -133,6 +145,7 @@ impl Collector for Figures {
                 let mut line = family.encode_family(labels)?;
                 match value {
                     Value::Counter(n) => n.encode(line)?,
+                    Value::Seconds(n) => n.encode(line)?,
                     Value::Gauge(n) => n.encode(line)?,
                     Value::Times(h) => {
                         line.encode_histogram::<NoLabelSet>(h.sum_seconds(), h.count(), &h.buckets(), None)?

@@ -1,9 +1,12 @@
 //! Another event loop on a node's thread, such as that of a gateway whose clients' requests go to this node. The two
 //! can exchange messages without waking a thread.
 
-use base::node::Io;
+use base::Timestamp;
+use base::node::{Io, Node};
+use base::numbers::ByNumber;
 use std::any::Any;
 use std::os::fd::RawFd;
+use std::time::Duration;
 
 /// The node waits during its turns, so they must be short and must never wait for the node.
 pub trait Guest: Send {
@@ -30,6 +33,40 @@ pub trait Tenant: Send {
     fn linger(&mut self, node: Option<&mut dyn Any>, io: &mut dyn Io, is_idle: bool) -> bool;
     fn sleep(&self, node: Option<&mut dyn Any>) -> bool;
     fn awake(&self);
+    /// Asked ten times a second. True: as after `sleep`, and no method is called until the descriptor is readable.
+    fn rest(&mut self, _node: Option<&mut dyn Any>) -> bool {
+        false
+    }
+}
+
+/// The tenants that rest, by their descriptors. These are still polled.
+#[derive(Default)]
+pub(super) struct Resting {
+    tenants: ByNumber<u64, Box<dyn Tenant>>,
+    looked_at: Timestamp,
+}
+
+impl Resting {
+    const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+    /// Takes those of the `active` tenants that are idle, if it is time to look.
+    #[inline]
+    pub fn collect(&mut self, active: &mut Vec<Box<dyn Tenant>>, node: &mut impl Node, now: Timestamp) {
+        if !active.is_empty() && now.since(self.looked_at) >= Self::LOOK_EVERY {
+            self.looked_at = now;
+            let idle = active.extract_if(.., |tenant| tenant.rest(node.as_any()));
+            self.tenants.extend(idle.map(|tenant| (tenant.descriptor() as u64, tenant)));
+        }
+    }
+
+    /// Returns those with `readable` descriptors to the `active` ones.
+    #[inline]
+    pub fn wake(&mut self, readable: &[RawFd], active: &mut Vec<Box<dyn Tenant>>) {
+        if !self.tenants.is_empty() {
+            let called = readable.iter().filter_map(|fd| self.tenants.remove(&(*fd as u64)));
+            active.extend(called.inspect(|tenant| tenant.awake()));
+        }
+    }
 }
 
 impl Tenant for Box<dyn Guest> {

@@ -184,8 +184,9 @@ fn run<N: Node>(config: RingConfig, node: N, shared: Arc<Shared<N::Message>>) ->
         World::new(&config, Box::new(move |op, result| waker.posts.post(Post::Blob { op, result })));
     (world.arena, world.started) = (arena, shared.started);
     let (guests, spare_posts) = (Vec::new(), VecDeque::new());
-    let ring = Queues::of(&mut ring);
-    Loop { config, ring, node, world, guests, shared, outcome: None, ended_at: None, spare_posts }.run()
+    let (ring, resting) = (Queues::of(&mut ring), guest::Resting::default());
+    Loop { config, ring, node, world, guests, resting, shared, outcome: None, ended_at: None, spare_posts }
+        .run()
 }
 
 /// Registers memory with the ring. If the kernel refuses, it pins the pages of every single transfer.
@@ -238,6 +239,7 @@ struct Loop<'ring, N: Node> {
     node: N,
     world: World,
     guests: Vec<Box<dyn Tenant>>,
+    resting: guest::Resting,
     shared: Arc<Shared<N::Message>>,
     outcome: Option<Result<(), String>>,
     ended_at: Option<Instant>,
@@ -288,6 +290,7 @@ impl<N: Node> Loop<'_, N> {
                     break;
                 }
             }
+            self.resting.collect(&mut self.guests, &mut self.node, ended);
             self.enter(ended)?;
             self.world.scheduling.yield_if_busy(ended);
             self.reap();
@@ -364,6 +367,7 @@ impl<N: Node> Loop<'_, N> {
 
     fn turn_guests(&mut self) {
         let (node, world) = (&mut self.node, &mut self.world);
+        self.resting.wake(&world.calls, &mut self.guests);
         self.guests.retain_mut(|guest| {
             let fd = guest.descriptor();
             let is_called = world.calls.contains(&fd);

@@ -1,6 +1,6 @@
 //! `explain FILE|CHUNK|CS`: prints what the metadata server says about it.
 
-use super::{coding, drives};
+use super::{coding, drives, explain_volume};
 use crate::mds_link::MdsLink;
 use crate::tables::{chunk_states, human, table};
 use crate::{Context, Outcome, unexpected_answer};
@@ -10,7 +10,8 @@ use shards::{plural, plural_as};
 use wire::coding::{CodedChunk, CodingRequest, CodingStat, FragmentState};
 use wire::drive::ServerDrives;
 use wire::mds_api::{
-    ChunkCounts, ChunkState, ChunkStory, CsStory, ExplainTarget, Explanation, FileStory, MdsReply, MdsRequest,
+    AttachedVolume, ChunkCounts, ChunkState, ChunkStory, CsStory, ExplainTarget, Explanation, FileStory,
+    MdsReply, MdsRequest,
 };
 use wire::{ChunkId, CsId};
 
@@ -90,14 +91,21 @@ pub fn explain(context: &Context, what: &str) -> Outcome {
         Explanation::Cs(cs) => drives::ask(&mut link)?.remove(&cs.server.cs),
         _ => None,
     };
+    let attached = match &story {
+        Explanation::File(_) => {
+            link.resolve(what).and_then(|attr| crate::attached::list(&mut link, attr.file))?
+        }
+        _ => Vec::new(),
+    };
     if context.json {
-        return print_json(&story, &coded, space, drives);
+        return print_json(&story, &coded, space, drives, &attached);
     }
     match &story {
         Explanation::File(file) => print_file(file, &coded, space),
         Explanation::Chunk(chunk) => print_chunk(chunk, coded.get(&chunk.chunk)),
         Explanation::Cs(cs) => print_server(cs, drives),
     }
+    attached.iter().for_each(explain_volume::print);
     Ok(())
 }
 
@@ -106,6 +114,7 @@ fn print_json(
     coded: &Coded,
     space: Option<CodingStat>,
     drives: Option<ServerDrives>,
+    attached: &[AttachedVolume],
 ) -> Outcome {
     let mut value = serde_json::to_value(story).map_err(|e| e.to_string())?;
     let add_coding = |value: &mut serde_json::Value, chunk: &ChunkStory| {
@@ -126,6 +135,9 @@ fn print_json(
     }
     if let Some(space) = space {
         value["coding"] = serde_json::json!(space);
+    }
+    if !attached.is_empty() {
+        value["attachments"] = attached.iter().map(explain_volume::to_json).collect();
     }
     crate::print_json(&value)
 }

@@ -19,6 +19,7 @@ pub mod doctor;
 pub mod drives;
 pub mod encode;
 pub mod explain;
+mod explain_volume;
 pub mod health;
 pub mod license;
 pub mod local;

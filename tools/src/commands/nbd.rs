@@ -1,6 +1,6 @@
 //! `nbd`: a file of the cluster as a block device for qemu and others, without a mount.
 
-mod guests;
+pub(crate) mod guests;
 
 use self::guests::Guests;
 use super::snapshot::reference;
@@ -248,14 +248,11 @@ impl Listener {
     }
 
     fn uri(&self, file: &str) -> String {
-        let file = escaped(file.as_bytes());
         match self {
-            Listener::Unix(_, path) => {
-                format!("nbd+unix:///{file}?socket={}", escaped(path.as_os_str().as_encoded_bytes()))
-            }
+            Listener::Unix(_, path) => unix_uri(file, path),
             Listener::Tcp(listener) => {
                 let addr = listener.local_addr().map_or_else(|_| "?".into(), |addr| addr.to_string());
-                format!("nbd://{addr}/{file}")
+                format!("nbd://{addr}/{}", escaped(file.as_bytes()))
             }
         }
     }
@@ -284,6 +281,14 @@ impl Listener {
             }
         }
     }
+}
+
+pub(super) fn unix_uri(file: &str, socket: &Path) -> String {
+    format!(
+        "nbd+unix:///{}?socket={}",
+        escaped(file.as_bytes()),
+        escaped(socket.as_os_str().as_encoded_bytes())
+    )
 }
 
 /// Percent-encodes a path for a URI (RFC 3986).
@@ -317,7 +322,7 @@ fn accept<S: Stream>(
 }
 
 /// Accepts connections on a thread that ends with the process. `start` must not wait.
-pub(super) fn serve_each<S>(
+pub(crate) fn serve_each<S>(
     accept: impl Fn() -> std::io::Result<S> + Send + 'static,
     start: impl Fn(S) + Send + 'static,
 ) {

@@ -112,7 +112,7 @@ pub fn vhost_user_blk(context: &Context, arguments: &Arguments) -> Outcome {
     cluster.close().map_err(failed)
 }
 
-fn user_id(user: &str) -> Outcome<u32> {
+pub(super) fn user_id(user: &str) -> Outcome<u32> {
     let named = nix::unistd::User::from_name(user).ok().flatten().map(|user| user.uid.as_raw());
     named.or(user.parse().ok()).ok_or_else(|| format!("--socket-owner: there is no user '{user}'"))
 }

@@ -3,3 +3,4 @@
 pub mod hwflush_check;
 pub mod license;
 pub mod pstorage;
+pub mod volumed;

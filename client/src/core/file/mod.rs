@@ -41,6 +41,7 @@ pub use lease::{Grant, Lease};
 pub use locks::Blocks;
 pub use maps::{Access, Claim, Route};
 pub use name::Name;
+pub(crate) use record::leased_files;
 pub use record::lost_in_crash;
 pub use table::{Files, NOT_OPEN, OnLeaseLost};
 pub use users::Opener;

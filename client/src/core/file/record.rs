@@ -6,8 +6,9 @@
 
 use super::handover::Handover;
 use super::{File, Grant, Lease, Pages};
+use crate::call::Handle;
 use crate::error::ClientError;
-use crate::ledger::{Kind, Ledger, mode_in, mode_word, word_at};
+use crate::ledger::{Kind, Ledger, Record, mode_in, mode_word, word_at};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use wire::mds_api::{FileAttr, FileKind, LeaseMode};
@@ -93,6 +94,15 @@ fn put(ledger: &Ledger, file: FileId, f: &mut File) {
         ledger.put(Kind::File, file.0, &words, &[]);
         f.record.words = words;
     }
+}
+
+/// The files of which the predecessor had a lease.
+pub(crate) fn leased_files(ledger: &Ledger) -> Vec<(Handle, LeaseMode)> {
+    let records = ledger.records(Kind::File).into_iter().filter(|record| record.word(1) & IS_LOST == 0);
+    let leased = |record: Record| {
+        Some((Handle { file: FileId(record.key), losses: record.word(0) as u32 }, mode_in(record.word(3))?))
+    };
+    records.filter_map(leased).collect()
 }
 
 /// The files that the predecessor had open.

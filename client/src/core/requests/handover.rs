@@ -154,7 +154,11 @@ fn turn_away(cx: &mut Context, call: Call, why: Option<ClientError>) {
         (Call::Flock { done, .. }, None) => done(Ok(Flocked::Interrupted)),
         (Call::Flock { done, .. }, _) if is_busy => done(Ok(Flocked::Busy)),
         (Call::Lane(LaneCall(ToControl::Forward { ticket, .. })), Some(why)) => {
-            cx.lanes.send(cx.io, ticket.lane, ToLane::Done { request: ticket.request, result: Err(why) });
+            cx.lanes.send(
+                cx.io,
+                ticket.lane,
+                ToLane::Done { request: ticket.request, result: Err(why), cause: None },
+            );
         }
         (call, why) => calls::refuse(call, why.expect("only locks are interrupted")),
     }

@@ -18,7 +18,7 @@ use crate::error::Result;
 use shards::{Buf, Timestamp};
 use std::ops::Range;
 use strum::IntoStaticStr;
-use wire::mds_api::{LeaseMode, MdsRequest};
+use wire::mds_api::{DelayCause, LeaseMode, MdsRequest};
 use wire::{FeatureLevel, FileId};
 
 /// A permit brings the known maps among this many chunks around the one that a lane has missed.
@@ -75,7 +75,8 @@ pub fn on_message(cx: &mut Context, message: ToControl) {
         }
         ToControl::Unreachable { cs } => cx.lanes.note_unreachable(cs, now),
         ToControl::Waiting { file, since, reason } => cx.wait_report.note(file, since, reason, now),
-        ToControl::Counted { waiter, stats, loads } => {
+        ToControl::Counted { waiter, stats, loads, volumes } => {
+            cx.volumes.add(volumes);
             cx.throttles.loads().add(loads);
             cx.counters.add_lane(&stats);
             cx.requests.wake_all(waiter, Ok(()));
@@ -121,6 +122,9 @@ impl Kind for Perform {
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         let (file, Op { handle, request, how, is_device }) =
             (self.file, self.op.take().expect("it starts once"));
+        if self.ticket.is_some() {
+            cx.volumes.forwarded(task.id());
+        }
         cx.check_running()?;
         cx.files.check_handle(handle)?;
         match request {
@@ -160,7 +164,7 @@ impl Kind for Perform {
         })
     }
 
-    fn end(&mut self, cx: &mut Context, _: &mut Task, result: &mut Result<Value>) {
+    fn end(&mut self, cx: &mut Context, task: &mut Task, result: &mut Result<Value>) {
         let Some(ticket) = self.ticket else { return };
         if let Some(offset) = self.permit_at.filter(|_| result.is_ok())
             && let Some(permit) =
@@ -168,14 +172,15 @@ impl Kind for Perform {
         {
             cx.lanes.send(cx.io, ticket.lane, ToLane::Permit(Box::new(permit)));
         }
-        answer(cx, ticket, result);
+        let cause = cx.volumes.ended(task.id(), cx.io.now().since(task.began()));
+        answer(cx, ticket, result, cause);
     }
 }
 
 /// Hands a request's result to its lane.
-fn answer(cx: &mut Context, ticket: Ticket, result: &mut Result<Value>) {
+fn answer(cx: &mut Context, ticket: Ticket, result: &mut Result<Value>, cause: Option<DelayCause>) {
     let result = Ended::from(std::mem::replace(result, Ok(().into_value()))).result();
-    cx.lanes.send(cx.io, ticket.lane, ToLane::Done { request: ticket.request, result });
+    cx.lanes.send(cx.io, ticket.lane, ToLane::Done { request: ticket.request, result, cause });
 }
 
 /// A permit with the map of the chunk at `offset`, if the lane may have one.
@@ -259,7 +264,7 @@ impl Kind for Retry {
     }
 
     fn end(&mut self, cx: &mut Context, _: &mut Task, result: &mut Result<Value>) {
-        answer(cx, self.ticket, result);
+        answer(cx, self.ticket, result, None);
     }
 }
 

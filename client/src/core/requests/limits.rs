@@ -10,7 +10,7 @@ use wire::{FeatureLevel, FileId};
 /// Waits until the file's limits allow a request of so many bytes.
 pub fn await_turn<W>(cx: &mut Context, task: &Task, file: FileId, bytes: u64, wait: W) -> Step<W> {
     let is_limited = cx.throttles.meter(file).is_some();
-    if is_limited && cx.throttles.enqueue(file, bytes, task.id()) {
+    if is_limited && cx.throttles.enqueue(file, bytes, task.id(), cx.io.now()) {
         serve(cx, file);
     }
     waits_if(is_limited, wait)
@@ -20,7 +20,12 @@ pub fn await_turn<W>(cx: &mut Context, task: &Task, file: FileId, bytes: u64, wa
 pub fn serve(cx: &mut Context, file: FileId) {
     let now = cx.io.now();
     let (served, next) = cx.throttles.serve(file, cx.is_stopping, now);
-    cx.requests.wake_all(served, Ok(()));
+    for (request, since) in served {
+        if cx.volumes.is_on() {
+            cx.volumes.throttled(cx.requests.root_of(request), file, since, now);
+        }
+        cx.requests.wake(request, Ok(()));
+    }
     if let Some(at) = next {
         cx.after(at.since(now), Action::ServeThrottled { file, at });
     }
@@ -36,6 +41,8 @@ pub fn set(cx: &mut Context, file: FileId, limits: Limits) {
 /// Called every second. The master answers with the limits of the files, in case a note was lost or a file has moved.
 pub fn report_loads(cx: &mut Context) {
     cx.throttles.loads().add(cx.lanes.own().loads.take());
+    cx.volumes.add(cx.lanes.own().take_volume_counts());
+    cx.volumes.report(cx.io.now(), |file| cx.throttles.meter(file).is_some());
     let (interval_ms, files) = cx.throttles.report(cx.io.now(), |file| cx.files.get(file).is_some());
     if let Some(client) =
         cx.session.client().filter(|_| cx.session.level() >= FeatureLevel::L4 && !files.is_empty())

@@ -59,6 +59,14 @@ impl Requests {
         self.rows.values()
     }
 
+    /// The request of which a waiting one is a step, or that one itself.
+    pub fn root_of(&self, mut id: RequestId) -> RequestId {
+        while let Some(Row { waiter: Waiter::Parent(parent), .. }) = self.rows.get(&id) {
+            id = *parent;
+        }
+        id
+    }
+
     /// Ends a request's wait. It goes on after those that were woken before.
     pub fn wake<T: Payload>(&mut self, id: RequestId, result: Result<T>) {
         self.wake_with(id, Ended::with(result));

@@ -282,6 +282,7 @@ pub fn lacks_space(cx: &mut Context, id: u64, comes_soon: bool) {
 pub fn retry_later(cx: &mut Context, id: u64, reason: WaitReason, why: String) {
     let Some(part) = cx.transfers.part(id) else { return };
     (part.wait, part.reason, part.last_error) = (PartWait::Retry, reason, why);
+    part.refusal = Some(reason);
     cx.after(wait::retry_after(cx.io.now()), Action::RunPart(id));
 }
 
@@ -354,6 +355,14 @@ pub fn end(cx: &mut Context, id: u64, result: Result<Buf>) {
         f.changes.write_in_doubt(part.index, now);
     }
     let Some(finished) = finished else { return };
+    if cx.volumes.is_on() {
+        // The parts of a transfer begin together, so the last one has held it up.
+        cx.volumes.delayed(
+            cx.requests.root_of(finished.waiter),
+            now.since(part.began),
+            part.delay_cause(now),
+        );
+    }
     if finished.result.is_err() && !is_read {
         // A server may still carry out the write: nothing that is known of the file holds beyond its last close.
         cx.files.bypass_pages(part.file);

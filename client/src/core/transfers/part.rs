@@ -5,7 +5,7 @@ use crate::core::traces::PartTrace;
 use crate::data::attempt::Sent;
 use shards::Timestamp;
 use std::sync::Arc;
-use wire::mds_api::{ChunkMap, WaitReason};
+use wire::mds_api::{ChunkMap, DelayCause, WaitReason};
 use wire::{ChunkId, CsId, Epoch, FileId, LeaseId, TraceId};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,6 +37,10 @@ pub struct Part {
     pub(super) last_error: String,
     /// For the master's report of files that wait.
     pub(super) reason: WaitReason,
+    /// The last refusal that it has waited through.
+    pub(super) refusal: Option<WaitReason>,
+    /// The first server whose attempt had to be repeated.
+    failed_server: Option<CsId>,
     /// As last sent.
     pub(super) map: Option<Arc<ChunkMap>>,
     pub(super) primary: CsId,
@@ -72,6 +76,8 @@ impl Part {
             tries: 0,
             last_error: String::new(),
             reason: WaitReason::Metadata,
+            refusal: None,
+            failed_server: None,
             map: None,
             primary: CsId(0),
             lease: LeaseId(0),
@@ -82,6 +88,9 @@ impl Part {
     }
 
     pub(super) fn aim(&mut self, map: &Arc<ChunkMap>, lease: LeaseId) {
+        if self.map.is_some() && !self.last_error.is_empty() {
+            self.failed_server.get_or_insert(self.primary);
+        }
         self.primary = map.grant.primary().map_or(self.primary, |primary| primary.cs);
         (self.map, self.lease, self.reason) = (Some(map.clone()), lease, WaitReason::Replicas(map.chunk));
     }
@@ -118,6 +127,19 @@ impl Part {
             PartWait::Session => "the session is in doubt",
         };
         format!("data of file {} in its chunk {}: {why}", self.file, self.index)
+    }
+
+    /// What most of its time has gone to.
+    pub(super) fn delay_cause(&self, now: Timestamp) -> DelayCause {
+        match self.refusal {
+            _ if self.sent.is_some_and(|at| now.since(at) >= at.since(self.began)) => {
+                DelayCause::ChunkServer(self.primary)
+            }
+            Some(WaitReason::NoSpace) => DelayCause::NoSpace,
+            Some(WaitReason::Quota) => DelayCause::Quota,
+            Some(WaitReason::TooFewServers) => DelayCause::TooFewServers,
+            _ => self.failed_server.map_or(DelayCause::Metadata, DelayCause::Retry),
+        }
     }
 
     pub(super) fn trace(&self, trace: TraceId, now: Timestamp) -> PartTrace {

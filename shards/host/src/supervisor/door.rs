@@ -34,9 +34,9 @@ fn owner(device: &str) -> Option<u32> {
     line.rsplit(' ').next()?.split(',').find_map(|option| option.strip_prefix("user_id=")?.parse().ok())
 }
 
-fn find(device: &str) -> Option<UnixStream> {
+fn find(device: &str, owner: u32) -> Option<UnixStream> {
     let list = String::from_utf8_lossy(&std::fs::read("/proc/net/unix").ok()?).into_owned();
-    let (prefix, owner) = (prefix(device), owner(device)?);
+    let prefix = prefix(device);
     let names = list.lines().filter_map(|line| line.rsplit(' ').next()?.strip_prefix('@'));
     names.filter(|name| name.starts_with(&prefix)).find_map(|name| {
         let socket = UnixStream::connect_addr(&SocketAddr::from_abstract_name(name).ok()?).ok()?;
@@ -54,12 +54,23 @@ pub fn upgrade(dir: &Path) -> Result<String, String> {
     let Some(mount) = mount.filter(|mount| mount.source.starts_with("pstorage://")) else {
         return Err(format!("{shown} is not a mount of a cluster: nothing was changed"));
     };
-    let link = Link(find(&mount.device).ok_or_else(|| {
+    let link = Link(owner(&mount.device).and_then(|owner| find(&mount.device, owner)).ok_or_else(|| {
         format!(
             "{shown} has no supervisor in this network namespace: it has exited, or release 0.3 or an older one has made \
              the mount. Unmount it and mount it again"
         )
     })?);
+    ask_for_upgrade(&link, shown)
+}
+
+/// The same for a daemon of the user `owner`, which has said that it serves `name`.
+pub fn upgrade_daemon(name: &str, owner: u32, shown: &str) -> Result<String, String> {
+    let socket =
+        find(name, owner).ok_or_else(|| format!("{shown} does not run in this network namespace"))?;
+    ask_for_upgrade(&Link(socket), shown)
+}
+
+fn ask_for_upgrade(link: &Link, shown: impl std::fmt::Display) -> Result<String, String> {
     let program = own_program().map_err(|e| format!("can't open my own program file: {e}"))?;
     let _ = link.send("upgrade", &[], &[program.as_raw_fd()]); // A refusal may be there already.
     match link.receive() {

@@ -7,7 +7,7 @@ use crate::descriptors;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 
@@ -73,6 +73,32 @@ impl Link {
         }
     }
 
+    /// Sends any number of files with their names.
+    pub(super) fn send_kept(&self, kept: &[(OsString, File)]) -> io::Result<()> {
+        let send = |name: &str, part: &[(OsString, File)]| {
+            let (names, files): (Vec<&OsStr>, Vec<_>) =
+                part.iter().map(|(name, file)| (&**name, file.as_raw_fd())).unzip();
+            self.send(name, &names, &files)
+        };
+        let (last, more) = kept.split_at(kept.len().min(descriptors::MAX_FILES));
+        more.chunks(descriptors::MAX_FILES).try_for_each(|part| send("more-files", part))?;
+        send("files", last)
+    }
+
+    /// The files that the supervisor keeps, with their names. They follow `start`, and come again before `go`.
+    pub fn receive_kept(&self) -> io::Result<Vec<(OsString, File)>> {
+        let mut kept = Vec::new();
+        loop {
+            let Message { name, words, files } = self.receive()?;
+            if name == "files" || name == "more-files" {
+                kept.extend(words.into_iter().zip(files));
+            }
+            if name == "files" {
+                return Ok(kept);
+            }
+        }
+    }
+
     fn fill(&self, mut into: &mut [u8], files: &mut Vec<File>) -> io::Result<()> {
         while !into.is_empty() {
             match descriptors::receive(&self.0, into, files)? {
@@ -94,7 +120,6 @@ impl AsFd for Link {
 mod tests {
     use super::*;
     use std::io::Write;
-    use std::os::fd::AsRawFd;
 
     #[test]
     fn messages_keep_their_bytes_their_words_and_their_own_files() {
@@ -110,5 +135,19 @@ mod tests {
         assert_eq!((files.words.len(), files.files.len()), (1, 2));
         (&ours.0).write_all(&u32::MAX.to_le_bytes()).unwrap();
         assert!(theirs.receive().is_err());
+    }
+
+    #[test]
+    fn more_files_are_kept_than_one_message_takes() {
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        let (ours, theirs) = (Link(ours), Link(theirs));
+        for count in [0, 300] {
+            let file = |n: usize| (OsString::from(n.to_string()), File::open("/dev/null").unwrap());
+            ours.send_kept(&(0..count).map(file).collect::<Vec<_>>()).unwrap();
+            let names = theirs.receive_kept().unwrap().into_iter().map(|(name, _)| name);
+            let mut numbers: Vec<usize> = names.map(|name| name.to_str().unwrap().parse().unwrap()).collect();
+            numbers.sort_unstable();
+            assert!(numbers.into_iter().eq(0..count));
+        }
     }
 }

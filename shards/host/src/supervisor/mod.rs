@@ -1,5 +1,6 @@
 //! The supervisor of a mount: it keeps the mount's descriptors open, so that the process which serves them can be
 //! replaced after a crash or for an upgrade (docs/internals/takeover.md). It reads no request and knows no cluster.
+//! `pstorage-volumed` has the same supervisor, which keeps its listening sockets.
 //!
 //! Invariants:
 //! - a process is told to serve only when no thread of the one before it can act any more;
@@ -10,7 +11,7 @@ mod door;
 mod link;
 mod process;
 
-pub use door::upgrade;
+pub use door::{upgrade, upgrade_daemon};
 pub use link::{Link, Message};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -20,7 +21,7 @@ use process::Process;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::Write;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixListener;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitCode, ExitStatus};
@@ -48,6 +49,8 @@ const MAX_FAILURES: u32 = 8;
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 
 struct Supervisor {
+    /// Of the program, for lists of processes.
+    name: &'static str,
     /// The working directory at the start, then the command line.
     start: Vec<OsString>,
     is_daemon: bool,
@@ -93,6 +96,11 @@ enum Phase {
 /// Serves a mount with processes of this program until it is unmounted. `words`: the command line for them. A daemon
 /// reports [`READY`] on standard output, and detaches.
 pub fn run(words: &[OsString], is_daemon: bool) -> Result<ExitCode, String> {
+    run_as("pstorage-mount", words, is_daemon)
+}
+
+/// The same for another program, until a serving process ends by itself.
+pub fn run_as(name: &'static str, words: &[OsString], is_daemon: bool) -> Result<ExitCode, String> {
     let signals: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD].into_iter().collect();
     signals.thread_block().map_err(|e| format!("can't block signals: {e}"))?;
     let signals = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
@@ -100,8 +108,9 @@ pub fn run(words: &[OsString], is_daemon: bool) -> Result<ExitCode, String> {
     let program = process::own_program().map_err(|e| format!("can't open my own program file: {e}"))?;
     let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
     let start: Vec<OsString> = std::iter::once(directory.into()).chain(words.iter().cloned()).collect();
-    let serving = launch(&program, "mount", &start, &[])?;
+    let serving = launch(name, &program, "mount", &start, &[])?;
     let mut supervisor = Supervisor {
+        name,
         start,
         is_daemon,
         program,
@@ -137,19 +146,19 @@ pub fn run(words: &[OsString], is_daemon: bool) -> Result<ExitCode, String> {
 
 /// `reason`: `mount`, `take-over`, or `upgrade` for a process that waits for `go` before it takes over.
 fn launch(
+    name: &str,
     program: &File,
     reason: &str,
     start: &[OsString],
     kept: &[(OsString, File)],
 ) -> Result<Process, String> {
-    let process = Process::start(program).map_err(|e| format!("can't start the serving process: {e}"))?;
+    let process =
+        Process::start(program, name).map_err(|e| format!("can't start the serving process: {e}"))?;
     let words: Vec<&OsStr> =
         std::iter::once(reason.as_ref()).chain(start.iter().map(|word| &**word)).collect();
-    let (names, files): (Vec<&OsStr>, Vec<_>) =
-        kept.iter().map(|(name, file)| (&**name, file.as_raw_fd())).unzip();
     if let Some(link) = &process.link {
         // If the process has exited already, its status says why.
-        let _ = link.send("start", &words, &[]).and_then(|()| link.send("files", &names, &files));
+        let _ = link.send("start", &words, &[]).and_then(|()| link.send_kept(kept));
     }
     Ok(process)
 }
@@ -199,6 +208,11 @@ impl Supervisor {
         while let Some(message) = hear(&mut self.serving) {
             match &*message.name {
                 "files" => self.kept = message.words.into_iter().zip(message.files).collect(),
+                // Replaces the files of these names, or forgets them if none come along.
+                "keep" => {
+                    self.kept.retain(|(name, _)| !message.words.contains(name));
+                    self.kept.extend(message.words.into_iter().zip(message.files));
+                }
                 "serving" => self.serves(&message.text()),
                 "refused" => self.fail_upgrade(&message.text()),
                 "failed" => self.last_words = Some(message.text()),
@@ -239,7 +253,7 @@ impl Supervisor {
         if self.upgrade.is_some() || self.state != State::Serving || self.is_ending {
             return asker.say("failed", "its serving process is being replaced or ended: try again");
         }
-        match launch(&program, "upgrade", &self.start, &self.kept) {
+        match launch(self.name, &program, "upgrade", &self.start, &self.kept) {
             Ok(process) => {
                 let phase = Phase::Preparing(process);
                 self.upgrade = Some(Upgrade { asker, program, began: Instant::now(), phase });
@@ -316,6 +330,8 @@ impl Supervisor {
                 else {
                     unreachable!("matched above")
                 };
+                // They may have changed since the process began. If it has exited, its status says why.
+                let _ = process.link.as_ref().map(|link| link.send_kept(&self.kept));
                 process.say("go");
                 process
             }
@@ -324,7 +340,7 @@ impl Supervisor {
                 if code != Some(HANDED_OVER) {
                     self.count_failure(status, &why)?;
                 }
-                launch(&self.program, "take-over", &self.start, &self.kept)?
+                launch(self.name, &self.program, "take-over", &self.start, &self.kept)?
             }
         };
         self.dying.push(std::mem::replace(&mut self.serving, successor));

@@ -27,13 +27,13 @@ pub(super) struct Process {
 
 impl Process {
     /// Its command line does not name the mount point: who looks for the mount's process by that finds the supervisor.
-    pub fn start(program: &File) -> io::Result<Process> {
+    pub fn start(program: &File, name: &str) -> io::Result<Process> {
         let (ours, theirs) = UnixStream::pair()?;
         // An emulator that the kernel starts for the program opens it by this path after the exec.
         let program = program.try_clone()?;
         fcntl(&program, FcntlArg::F_SETFD(FdFlag::empty()))?;
         let child = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()))
-            .arg0("pstorage-mount")
+            .arg0(name)
             .arg(super::SERVE)
             .stdin(OwnedFd::from(theirs))
             .spawn()?;

@@ -58,6 +58,10 @@ impl Guests {
         self.list().iter().map(|guest| guest.generation).max()
     }
 
+    pub fn generation_of(&self, process: Process) -> Option<Generation> {
+        self.list().iter().find(|guest| guest.process == process).map(|guest| guest.generation)
+    }
+
     /// Whether a guest will continue in this generation.
     pub fn has(&self, generation: Generation) -> bool {
         self.list().iter().any(|guest| guest.generation == generation && guest.process.is_running())

@@ -1,5 +1,7 @@
 //! `volume`: the disks of virtual machines. Paths are those inside the cluster.
 
+mod attach;
+
 use crate::operations::listing::{self, Listing};
 use crate::operations::volumes::{self, VolumeSize};
 use crate::tables::{self, Mood};
@@ -25,6 +27,14 @@ pub enum Action {
     ///
     /// Example: pstorage -c pcs1 volume list /vms --sort iops=inv
     List(List),
+    /// Has this host's pstorage-volumed serve a volume, until it is detached: also after a reboot.
+    ///
+    /// Example: pstorage -c pcs1 volume attach /vms/web1.raw --vhost-user /run/web1.sock --xml
+    Attach(attach::Attach),
+    /// Ends the attachment of a volume on this host. Refused while a guest uses it.
+    ///
+    /// Example: pstorage -c pcs1 volume detach /vms/web1.raw
+    Detach(attach::Detach),
     /// Grows a volume. If it is attached, on whichever host, its guest sees the new size at once.
     ///
     /// Example: pstorage -c pcs1 volume resize /vms/web1.raw 40G
@@ -87,6 +97,8 @@ impl Action {
             | Action::Resize(PathAndSize { paths, path, .. })
             | Action::Delete { paths, path, .. } => (paths, vec![path]),
             Action::List(List { paths, path, .. }) => (paths, path.iter_mut().collect()),
+            Action::Attach(attach::Attach { paths, path, .. })
+            | Action::Detach(attach::Detach { paths, path, .. }) => (paths, vec![path]),
         }
     }
 }
@@ -95,6 +107,8 @@ pub fn volume(context: &Context, action: Action) -> Outcome {
     match action {
         Action::Create { volume, parents } => create(context, &volume, parents),
         Action::List(arguments) => list(context, &arguments),
+        Action::Attach(arguments) => attach::attach(context, &arguments),
+        Action::Detach(arguments) => attach::detach(context, &arguments),
         Action::Resize(PathAndSize { path, size, .. }) => {
             let former = volumes::grow(&mut context.link()?, &path, size)?;
             let facts = json!({ "path": path, "size_bytes": size.bytes(), "former_size_bytes": former });

@@ -1,0 +1,50 @@
+//! The serving process of `pstorage-volumed`: all disks of a host on one client (docs/internals/volumed.md).
+//!
+//! | file | subject |
+//! |---|---|
+//! | [`process`] | the start, the takeover from a predecessor, and the end |
+//! | [`control`] | the socket for `pstorage volume attach` and `detach` |
+//! | [`store`] | the attachments on the host's disk |
+//! | [`table`] | the attached disks, and the rules for adding and removing one |
+//! | [`disk`] | one attachment: its socket and its thread |
+//! | [`nbd`], [`ublk`] | the leases of these front ends; the crate `vhost` keeps its own |
+//! | [`report`] | each disk's counters, for the master and for Prometheus |
+//!
+//! None of these is on the path of a request, except the queues of [`ublk`].
+
+pub mod control;
+mod disk;
+mod nbd;
+mod process;
+mod report;
+pub mod store;
+mod table;
+mod ublk;
+
+pub use process::serve;
+
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard};
+
+pub const PROGRAM: &str = "pstorage-volumed";
+
+pub fn default_dir(cluster: &str) -> PathBuf {
+    Path::new("/var/lib/pstorage/volumed").join(cluster)
+}
+
+/// Names the daemon of a directory among all on this host, by whatever path it was reached.
+pub fn identity(dir: &Metadata) -> String {
+    format!("volumed:{}:{}", dir.dev(), dir.ino())
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("a panic ends the process")
+}
+
+/// Runs `work` on a thread that nobody waits for.
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> crate::Outcome {
+    let spawned = std::thread::Builder::new().name(name.into()).spawn(work);
+    spawned.map(drop).map_err(|error| format!("starting a thread: {error}"))
+}

@@ -1,0 +1,238 @@
+//! A serving process from its start to its end. The first one locks the directory and binds the sockets, and each later
+//! one gets them from the supervisor.
+//!
+//! The sockets are bound before the cluster is reached, so a guest that starts early waits for its disk.
+
+use super::disk::Host;
+use super::report::Reporter;
+use super::store::Store;
+use super::table::Table;
+use super::{PROGRAM, control, identity, spawn};
+use crate::Outcome;
+use crate::programs::volumed::Arguments;
+use clap::Parser;
+use client::ledger::Ledger;
+use client::wait::{FOREVER, OnNoSpace, Termination};
+use client::{ClientConfig, Cluster, adoption, setup};
+use nix::sys::signal::Signal;
+use nix::sys::stat::Mode;
+use shards::service::ServiceManager;
+use shards::supervisor::{self, Link};
+use shards::text::at;
+use std::collections::HashMap;
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::net::UnixListener;
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use wire::auth::Credentials;
+
+// Names of the files that the supervisor keeps. A disk's socket is kept under its path.
+const LOCK: &str = "lock";
+const CONTROL: &str = "control";
+const LEDGER: &str = "ledger";
+
+/// How long a predecessor's leases wait for their guests: as long as they would without a successor.
+const INHERIT_FOR: Duration = Duration::from_secs(10);
+
+/// The files that outlast this process.
+pub(super) struct Kept {
+    link: Arc<Link>,
+    /// Those that nobody has taken yet.
+    inherited: Mutex<HashMap<OsString, File>>,
+}
+
+impl Kept {
+    pub fn take(&self, name: &(impl AsRef<OsStr> + ?Sized)) -> Option<File> {
+        super::lock(&self.inherited).remove(name.as_ref())
+    }
+
+    /// If this fails the supervisor has exited, which ends this process too.
+    pub fn keep(&self, name: &(impl AsRef<OsStr> + ?Sized), file: &impl AsFd) {
+        let _ = self.link.send("keep", &[name.as_ref()], &[file.as_fd().as_raw_fd()]);
+    }
+
+    pub fn forget(&self, name: &(impl AsRef<OsStr> + ?Sized)) {
+        let _ = self.link.send("keep", &[name.as_ref()], &[]);
+    }
+
+    fn take_or_keep(&self, name: &str, make: impl FnOnce() -> Outcome<File>) -> Outcome<File> {
+        self.take(name).map_or_else(|| make().inspect(|file| self.keep(name, file)), Ok)
+    }
+
+    /// A predecessor may have been killed in the middle of a detach.
+    fn forget_the_rest(&self) {
+        super::lock(&self.inherited).drain().for_each(|(name, _)| self.forget(&name));
+    }
+}
+
+pub fn serve() -> ExitCode {
+    // First of all, so that every thread inherits it.
+    shards::host::join_io_path();
+    let termination = Termination::watch();
+    // If the supervisor has died before this, the link is closed.
+    let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
+    let _ = nix::sys::prctl::set_name(c"pstorage-volumed");
+    nix::sys::stat::umask(Mode::from_bits_truncate(0o077));
+    // Unwinding would fail the requests in progress. A successor serves them instead.
+    std::panic::set_hook(Box::new(|panic| {
+        tracing::error!(%panic, "panicked");
+        std::process::abort();
+    }));
+    let told =
+        Link::to_supervisor().and_then(|link| Ok((link.wait_for("start")?, link.receive_kept()?, link)));
+    let Ok((start, kept, link)) = told else {
+        eprintln!("{PROGRAM}: only its supervisor starts this program with {}", supervisor::SERVE);
+        return ExitCode::FAILURE;
+    };
+    let ([reason, _, words @ ..], link) = (&start.words[..], Arc::new(link)) else {
+        return ExitCode::FAILURE;
+    };
+    let is_first = kept.is_empty();
+    let ended = Arguments::try_parse_from(words).map_err(|why| why.to_string()).and_then(|arguments| {
+        shards::service::start_log(None, "info")?;
+        let kept = if reason == "upgrade" { prepare(&arguments, kept, &link)? } else { kept };
+        let kept = Kept { link: link.clone(), inherited: Mutex::new(kept.into_iter().collect()) };
+        run(arguments, kept, is_first, termination)
+    });
+    let Err(why) = ended else { return ExitCode::SUCCESS };
+    eprintln!("{PROGRAM}: {why}");
+    link.say("failed", &why);
+    ExitCode::from(if is_first { 1 } else { supervisor::TRY_AGAIN })
+}
+
+/// Shows that this program can serve, while the old one still does. Returns when that one has exited.
+fn prepare(
+    arguments: &Arguments,
+    kept: Vec<(OsString, File)>,
+    link: &Link,
+) -> Outcome<Vec<(OsString, File)>> {
+    for (_, ledger) in kept.iter().filter(|(name, _)| name == LEDGER) {
+        Ledger::check(ledger).map_err(|why| why.to_string())?;
+    }
+    Store::new(&arguments.dir(), &arguments.cluster).load()?;
+    let probe =
+        Cluster::connect(setup::load(&arguments.etc, &arguments.cluster)?).map_err(|why| why.to_string())?;
+    let _ = probe.close(); // Nothing was written, and the session expires by itself.
+    link.say("prepared", "");
+    let told = link.receive_kept().and_then(|kept| link.wait_for("go").map(|_| kept));
+    told.map_err(|why| format!("the supervisor has exited: {why}"))
+}
+
+fn run(arguments: Arguments, kept: Kept, is_first: bool, termination: Termination) -> Outcome {
+    let credentials = Credentials::load(&arguments.etc, &arguments.cluster)?;
+    arguments.metrics.check().map_err(|why| why.to_string())?;
+    let dir = std::path::absolute(arguments.dir()).map_err(|why| format!("-r: {why}"))?;
+    create_directories(&dir)?;
+    let _lock = kept.take_or_keep(LOCK, || lock_directory(&dir))?;
+    let door = if is_first { arguments.metrics.listen().map_err(|why| why.to_string())? } else { None };
+    let store = Store::new(&dir, &arguments.cluster);
+    let attachments = store.load()?;
+    let commands = kept.take_or_keep(CONTROL, || Ok(OwnedFd::from(control::listen(&dir)?).into()))?;
+    let ledger = open_ledger(&kept)?;
+
+    let (link, name) = (kept.link.clone(), identity(&dir.metadata().map_err(at(&dir))?));
+    let host = Arc::new(Host::new(dir, kept, arguments.threads()));
+    let (reporter, events) = Reporter::new();
+    let table = Arc::new(Table::new(&arguments.cluster, store, attachments, host.clone(), events.clone())?);
+    host.kept.forget_the_rest();
+    termination.defer();
+    control::serve(UnixListener::from(OwnedFd::from(commands)), table.clone());
+    reporter.start(table.clone(), host.clone(), &arguments, door)?;
+    link.say("serving", &name);
+    ServiceManager::of_this_process().look(&[]);
+    tracing::info!(
+        pid = std::process::id(),
+        version = env!("CARGO_PKG_VERSION"),
+        disks = table.disks().len(),
+        "serving"
+    );
+
+    // Acknowledged writes are durable, and guests send the others again: an upgrade has nothing to save.
+    let told = link.clone();
+    spawn("hand-over", move || {
+        if told.wait_for("hand-over").is_ok() {
+            std::process::exit(supervisor::HANDED_OVER.into());
+        }
+    })?;
+    let (connecting, disks) = (host.clone(), table.clone());
+    spawn("connect", move || {
+        if let Err(why) = connect(&arguments, credentials, ledger, &connecting, events) {
+            eprintln!("{PROGRAM}: {why}");
+            link.say("failed", &why);
+            std::process::exit(if is_first { 1 } else { supervisor::TRY_AGAIN.into() });
+        }
+        std::thread::sleep(INHERIT_FOR);
+        connecting.disinherit();
+        disks.disks().iter().filter_map(|disk| disk.volume()).for_each(|volume| volume.disinherit());
+    })?;
+
+    termination.wait();
+    // An open session keeps the disks for the guests' next daemon.
+    match (table.stop(), host.cluster()) {
+        (false, Some(cluster)) => cluster.clone().close().map_err(|why| why.to_string()),
+        _ => Ok(()),
+    }
+}
+
+/// Like `mkdir -p`. Others may pass through, as QEMU must on the way to its socket.
+pub(super) fn create_directories(dir: &Path) -> Outcome {
+    let missing: Vec<&Path> = dir.ancestors().take_while(|above| !above.exists()).collect();
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(at(dir))?;
+    let open =
+        |made: &&Path| std::fs::set_permissions(made, PermissionsExt::from_mode(0o755)).map_err(at(made));
+    missing.iter().try_for_each(open)
+}
+
+/// The supervisor shares the lock, so it lasts until both have exited.
+fn lock_directory(dir: &Path) -> Outcome<File> {
+    let (file, began) = (shards::host::open_lock(dir).map_err(at(dir))?, Instant::now());
+    while file.try_lock().is_err() {
+        if began.elapsed() > Duration::from_secs(3) {
+            return Err(format!(
+                "another {PROGRAM} uses {}: specify another directory with -r",
+                dir.display()
+            ));
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok(file)
+}
+
+/// The predecessor's ledger if its session can be adopted, and else a new one.
+fn open_ledger(kept: &Kept) -> Outcome<Ledger> {
+    let inherited = kept.take(LEDGER).and_then(|file| Ledger::open(file).ok());
+    if let Some(ledger) = inherited.filter(|ledger| adoption::servers(ledger).is_some()) {
+        return Ok(ledger);
+    }
+    let made =
+        Ledger::new().and_then(|ledger| ledger.file().map(|file| kept.keep(LEDGER, &file)).map(|()| ledger));
+    made.map_err(|why| format!("creating the ledger: {why}"))
+}
+
+/// Returns when the cluster is reached, however long that takes.
+fn connect(
+    arguments: &Arguments,
+    credentials: Credentials,
+    ledger: Ledger,
+    host: &Host,
+    events: super::report::Events,
+) -> Outcome {
+    let mut config = match adoption::servers(&ledger) {
+        // Discovery can take seconds, and the predecessor knew the servers.
+        Some(servers) => ClientConfig::new(&arguments.cluster, credentials, servers),
+        None => setup::load_within(&arguments.etc, &arguments.cluster, FOREVER)?,
+    };
+    (config.host, config.mount_point, config.io_timeout) =
+        (shards::host::host_name(), PROGRAM.into(), FOREVER);
+    let prepare =
+        |core: client::ClientCore| core.on_no_space(OnNoSpace::Wait).on_volume_counts(events.on_counts());
+    let (cluster, leases) = adoption::connect(config, ledger, prepare).map_err(|why| why.to_string())?;
+    tracing::info!(inherited_leases = leases.len(), "cluster_reached");
+    host.connected(cluster, leases);
+    Ok(())
+}

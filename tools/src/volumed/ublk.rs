@@ -1,0 +1,239 @@
+//! A disk as a block device of this host. It holds its lease from the attach to the detach.
+//!
+//! The device outlasts the daemon: its requests wait until the next one has claimed the disk in the stored generation.
+//!
+//! Invariant: the generation is stored before the device starts, and a device whose claim fails gets only errors.
+
+use super::disk::{Frontend, Lanes, Stop, grow_held};
+use super::lock;
+use super::process::create_directories;
+use super::store::Options;
+use crate::Outcome;
+use client::owner::{Generation, OwnerClaim, Verdict};
+use client::{ClientError, FrontEnd, Request, Volume};
+use sha2::{Digest, Sha256};
+use shards::BufMut;
+use shards::text::{at, none_if_missing, read_if_there};
+use std::os::fd::RawFd;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use ublk::{Device, Operation, SECTOR_BYTES};
+use wire::FileId;
+
+pub(super) struct Server {
+    volume: Volume,
+    device: Device,
+    link: PathBuf,
+    /// Closes when all queues have ended.
+    queues_ended: Mutex<Receiver<()>>,
+}
+
+/// The name of a file's device, which is the same after a reboot. The number of a device is not.
+fn link_of(dir: &Path, file: FileId) -> PathBuf {
+    dir.join(format!("devices/pcs-{:x}", file.0))
+}
+
+/// Marks a device as that of this daemon and this file.
+fn cookie_of(dir: &Path, file: FileId) -> Outcome<u64> {
+    let identity = super::identity(&dir.metadata().map_err(at(dir))?);
+    let digest = Sha256::digest(format!("{identity}:{}", file.0));
+    Ok(u64::from_le_bytes(digest[..8].try_into().expect("eight bytes")))
+}
+
+fn remove_names(link: &Path) {
+    // They may not exist, and the next start replaces them.
+    let _ = [link, &link.with_extension("generation")].map(std::fs::remove_file);
+}
+
+/// Removes a predecessor's device that this daemon has not served.
+pub(super) fn remove_orphan(dir: &Path, file: FileId) {
+    let device = cookie_of(dir, file).ok().and_then(|cookie| Device::find(cookie).ok().flatten());
+    if let Some(Err(error)) = device.map(|device| device.stop().and_then(|()| device.delete())) {
+        tracing::warn!(%error, "ublk_device_not_removed");
+    }
+    remove_names(&link_of(dir, file));
+}
+
+impl Server {
+    /// Continues a predecessor's device, or adds one.
+    pub fn start(volume: Volume, options: &Options, dir: &Path, lanes: Lanes) -> Outcome<Server> {
+        let (link, cookie) = (link_of(dir, volume.file()), cookie_of(dir, volume.file())?);
+        let (stored, failed) = (link.with_extension("generation"), |why: ublk::Error| why.to_string());
+        let mut found = Device::find(cookie).map_err(failed)?;
+        if let Some(unstarted) = found.take_if(|device| !device.was_started()) {
+            unstarted.delete().map_err(failed)?;
+        }
+        let is_new = found.is_none();
+        let known = read_if_there(&stored)?.and_then(|text| text.trim().parse().ok()).map(Generation);
+        if is_new {
+            // After a reboot it may lead to another disk's device.
+            none_if_missing(std::fs::remove_file(&link)).map_err(at(&link))?;
+        }
+        create_directories(&dir.join("devices"))?;
+        let own = |claim: Option<Generation>| {
+            volume.own(claim.map(OwnerClaim::Restarted)).map_err(|why| why.to_string())
+        };
+        // A new device relies on nothing, and its claim only ends the lease of a daemon that was killed.
+        let verdict = match own(known)? {
+            Verdict::Fenced if is_new => own(None)?,
+            verdict => verdict,
+        };
+        let started = match verdict {
+            Verdict::Owned(Some(Generation(generation))) => {
+                shards::ring::replace_file(&stored, format!("{generation}\n").as_bytes()).map_err(at(&stored))
+            }
+            Verdict::Owned(None) => Ok(()),
+            Verdict::Fenced => {
+                tracing::error!(file = %volume.file(), "ublk_device_fenced: the disk had another writer: attach it anew");
+                Ok(())
+            }
+        };
+        let started =
+            started.and_then(|()| run_device(found, cookie, &volume, options, lanes).map_err(failed));
+        let (device, queues_ended) = started.inspect_err(|_| drop(volume.release()))?;
+        let server = Server { volume, device, link, queues_ended: Mutex::new(queues_ended) };
+        // Only now: a program that found the link earlier would create a plain file in the device's place.
+        server.publish(options.owner).inspect_err(|_| _ = is_new.then(|| server.stop(Stop::Detach)))?;
+        Ok(server)
+    }
+
+    fn publish(&self, owner: Option<u32>) -> Outcome {
+        let path = self.device.path();
+        std::os::unix::fs::chown(&path, owner, None).map_err(at(&path))?;
+        if self.link.read_link().is_ok_and(|target| target == path) {
+            return Ok(());
+        }
+        std::os::unix::fs::symlink(&path, &self.link).map_err(at(&self.link))
+    }
+}
+
+fn run_device(
+    found: Option<Device>,
+    cookie: u64,
+    volume: &Volume,
+    options: &Options,
+    lanes: Lanes,
+) -> Result<(Device, Receiver<()>), ublk::Error> {
+    let handles = volume.cluster().lanes(lanes.count).map_err(std::io::Error::other)?;
+    let (queues, is_new) = (options.queues.unwrap_or(u16::MAX).min(lanes.count as u16), found.is_none());
+    let device = match found {
+        Some(device) => device.begin_recovery().map(|()| device)?,
+        None => Device::add(cookie, queues, volume.size(), volume.is_read_only())?,
+    };
+    let (running, queues_ended) = channel();
+    let started = device.open_queues().and_then(|queues| {
+        for (index, queue) in queues.into_iter().enumerate() {
+            let worker = Worker { queue, volume: volume.clone(), _running: running.clone() };
+            handles[(lanes.first + index) % lanes.count].host(Box::new(worker));
+        }
+        if is_new { device.start() } else { device.end_recovery() }
+    });
+    if started.is_err() && is_new {
+        let _ = device.stop().and_then(|()| device.delete()); // The next attempt finds it otherwise.
+    }
+    started.map(|()| (device, queues_ended))
+}
+
+impl Frontend for Server {
+    fn has_guest(&self) -> bool {
+        self.device.is_open()
+    }
+
+    fn grow(&self, size_bytes: u64) -> Outcome {
+        if size_bytes % SECTOR_BYTES != 0 {
+            return Err(format!("{size_bytes} is not a multiple of {SECTOR_BYTES} bytes"));
+        }
+        if !self.device.can_grow() {
+            return Err(
+                "growing a ublk device needs Linux 6.16: detach it, resize it, and attach it again".into()
+            );
+        }
+        grow_held(&self.volume, size_bytes)?;
+        self.device.set_size(size_bytes).map_err(|why| why.to_string())
+    }
+
+    fn stop(&self, why: Stop) -> bool {
+        // The lease stays too: requests are still served, and the next daemon's claim ends it.
+        if why == Stop::Exit && self.device.is_open() {
+            return true;
+        }
+        remove_names(&self.link);
+        let removed = self.device.stop().and_then(|()| {
+            let _ = lock(&self.queues_ended).recv();
+            self.device.delete()
+        });
+        if let Err(error) = removed {
+            tracing::warn!(%error, "ublk_device_not_removed");
+        }
+        false
+    }
+
+    fn device(&self) -> Option<(PathBuf, PathBuf)> {
+        Some((self.device.path(), self.link.clone()))
+    }
+}
+
+/// One queue of the device, on a lane.
+struct Worker {
+    queue: ublk::Queue,
+    volume: Volume,
+    _running: Sender<()>,
+}
+
+impl Worker {
+    fn begin(
+        &mut self,
+        lane: &mut client::Queue<'_>,
+        ublk::Request { tag, operation, offset, len }: ublk::Request,
+    ) {
+        let request = match operation {
+            Operation::Read => Request::Read { offset, len: len as usize },
+            Operation::Write => {
+                let mut data = BufMut::for_payload(len as usize);
+                match self.queue.read_data(tag, &mut data) {
+                    Ok(()) => Request::Write { offset, data: data.freeze() },
+                    Err(_) => return self.queue.complete(tag, Err(nix::libc::EIO)),
+                }
+            }
+            Operation::Zero => Request::Zero { offset, len },
+            // Completed writes are durable.
+            Operation::Flush => return self.queue.complete(tag, Ok(())),
+            Operation::Other => return self.queue.complete(tag, Err(nix::libc::EOPNOTSUPP)),
+        };
+        lane.submit(&self.volume, tag.into(), request);
+    }
+}
+
+impl FrontEnd for Worker {
+    fn descriptor(&self) -> RawFd {
+        self.queue.descriptor()
+    }
+
+    fn turn(&mut self, lane: &mut client::Queue<'_>, _: bool) -> bool {
+        while let Some(request) = self.queue.next_request() {
+            self.begin(lane, request);
+        }
+        while let Some(client::Completion { tag, result }) = lane.completion() {
+            let result = match result {
+                Ok(client::Outcome::Data(data)) => {
+                    self.queue.write_data(tag as u16, &data).map_err(|_| nix::libc::EIO)
+                }
+                Ok(_) => Ok(()),
+                Err(ClientError::Closed(_) | ClientError::Invalid(_)) => Err(nix::libc::EIO),
+                Err(error) => Err(error.errno()),
+            };
+            self.queue.complete(tag as u16, result);
+        }
+        self.queue.submit();
+        !self.queue.has_ended()
+    }
+
+    fn sleep(&self) -> bool {
+        !self.queue.has_unsubmitted()
+    }
+
+    fn is_idle(&self) -> bool {
+        true
+    }
+}
