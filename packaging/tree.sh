@@ -32,7 +32,7 @@ put() { # MODE FROM TO
 }
 
 # Programs. Servers are started by their units, not by people.
-programs="pstorage-mdsd pstorage-csd pstorage-mount pstorage-iscsid pstorage-iscsi pstorage-license pstorage-hwflush-check pcs-bench"
+programs="pstorage-mdsd pstorage-csd pstorage-mount pstorage-volumed pstorage-iscsid pstorage-iscsi pstorage-license pstorage-hwflush-check pcs-bench"
 for program in pstorage $programs; do
     put 755 "$built/$program" "usr/bin/$program"
     strip --strip-unneeded "$tree/usr/bin/$program"
@@ -55,6 +55,7 @@ put 644 "$here/needrestart.conf" etc/needrestart/conf.d/pstorage.conf
 for script in restart-servers first-start read-smart await-mounts package-hook; do
     put 755 "$here/$script" "usr/lib/pstorage/$script"
 done
+put 644 "$here/udev.rules" usr/lib/udev/rules.d/61-pstorage.rules
 put 644 "$here/logrotate" etc/logrotate.d/pstorage
 # Contains keys, so only root and the servers may read it.
 install -d -m 750 "$tree/etc/pstorage"

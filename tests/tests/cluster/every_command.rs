@@ -39,6 +39,8 @@ const WHILE_RUNNING: &str = "
     pstorage snapshot receive /NAME.received <stream
     pstorage nbd /NAME@two/NAME --bitmap /NAME@one/NAME --socket NAME.nbd &
     pstorage vhost-user-blk /NAME@two/NAME --socket NAME.vhost &
+    pstorage volume attach /NAME@two/NAME --nbd NAME.attached --daemon volumed
+    pstorage volume detach /NAME@two/NAME --daemon volumed
     pstorage snapshot rollback /NAME@one
     pstorage snapshot delete /NAME@one
     pstorage mirror run /NAME --to pcs1 --to-path /NAME.copy --once --limit 100MB/s
@@ -251,6 +253,8 @@ fn run_all(name: &str, flags: &[&str], is_right: fn(&str, &str) -> bool) {
         let mounts = "pstorage-mount -c pcs1 --etc etc -l logs/mount.log -f NAME";
         let serving = Running(command_of(&site, mounts).spawn().unwrap());
         site.wait("the mount answers", |_| mount.join(".pstorage.info").exists());
+        let _volumed = Running(command_of(&site, "pstorage-volumed -c pcs1 --etc etc -r volumed").spawn().unwrap());
+        site.wait("the disk daemon listens", |site| site.dir.0.join("volumed/control").exists());
         fs::create_dir(mount.join(NAME)).unwrap();
         write_synced(&mount.join(NAME).join(NAME), &[7; 8192]);
         let removed = mount.join(format!("{NAME}.removed"));

@@ -88,4 +88,5 @@ mod upgrade;
 mod vhost;
 mod vhost_guest;
 mod volume_list;
+mod volumed;
 mod what_if;

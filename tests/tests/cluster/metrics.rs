@@ -20,7 +20,7 @@ const MIB: usize = 1 << 20;
 /// Samples by name with labels, the text before the value.
 type Samples = BTreeMap<String, f64>;
 
-fn address() -> SocketAddr {
+pub fn address() -> SocketAddr {
     ([127, 0, 0, 1], free_ports()).into()
 }
 
@@ -38,7 +38,7 @@ fn get(addr: SocketAddr, path: &str) -> std::io::Result<String> {
     say(addr, format!("GET {path} HTTP/1.1\r\nHost: {addr}\r\n\r\n").as_bytes())
 }
 
-fn scrape(addr: SocketAddr) -> Samples {
+pub fn scrape(addr: SocketAddr) -> Samples {
     let answer = get(addr, "/metrics").unwrap_or_else(|e| panic!("{addr}: {e}"));
     let (head, text) = answer.split_once("\r\n\r\n").unwrap_or_else(|| panic!("{answer}"));
     assert!(head.starts_with("HTTP/1.1 200 OK\r\n") && head.contains("openmetrics-text"), "{head}");
@@ -53,7 +53,7 @@ fn scrape(addr: SocketAddr) -> Samples {
 }
 
 /// The sum over all series of this name that have the label.
-fn sum(samples: &Samples, name: &str, label: &str) -> f64 {
+pub fn sum(samples: &Samples, name: &str, label: &str) -> f64 {
     let found: Vec<f64> = samples
         .iter()
         .filter(|(key, _)| key.split('{').next() == Some(name) && key.contains(label))
@@ -105,13 +105,19 @@ fn daemons_tell_prometheus_what_they_do_and_nobody_can_stop_them() {
     c.wait_healthy();
     let options = format!("metrics={mount},cachesize=16,cache={}", c.dir.path("watched.cache"));
     let watched = Mount::new(&c, "watched", &["-o", &options]);
-    let all = [mds, cs1, cs2, mount];
+    let (volumed, dir) = (address(), c.dir.path("volumed"));
+    let options = ["-c", "local", "--etc", &c.dir.path("etc"), "-r", &dir, "--metrics", &volumed.to_string()];
+    let _daemon = Running::start("pstorage-volumed", &options);
+    write_synced(&c.mnt("disk"), &[0; 512]);
+    let all = [mds, cs1, cs2, mount, volumed];
     wait_until("all to be well", TIMEOUT, || {
         all.iter().all(|addr| get(*addr, "/healthz").is_ok_and(|a| a.starts_with("HTTP/1.1 200 ")))
     });
 
     c.admin(&["volume", "create", "/vms/a\"b", "1M", "--parents"]);
     c.admin(&["mirror", "run", "/vms", "--to", "local", "--to-path", "/copy", "--once"]);
+    c.admin(&["volume", "attach", "/disk", "--nbd", &c.dir.path("disk.sock"), "--daemon", &dir]);
+
     let before = all.map(scrape);
     let bytes = pattern(7, 8 * MIB / 4096);
     write_synced(&watched.file("f"), &bytes);

@@ -104,6 +104,7 @@ impl Server {
         if self.link.read_link().is_ok_and(|target| target == path) {
             return Ok(());
         }
+        none_if_missing(std::fs::remove_file(&self.link)).map_err(at(&self.link))?;
         std::os::unix::fs::symlink(&path, &self.link).map_err(at(&self.link))
     }
 }
@@ -165,6 +166,9 @@ impl Frontend for Server {
         });
         if let Err(error) = removed {
             tracing::warn!(%error, "ublk_device_not_removed");
+        }
+        if let Err(error) = self.volume.release() {
+            tracing::warn!(%error, "ublk_release_failed");
         }
         false
     }

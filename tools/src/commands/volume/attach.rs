@@ -93,9 +93,9 @@ fn normalized(path: &str) -> String {
 fn socket_path(socket: &Path) -> Outcome<PathBuf> {
     let socket = std::path::absolute(socket).map_err(shards::text::at(socket))?;
     match socket.to_str() {
-        Some(text) if text.len() <= MAX_SOCKET_BYTES && !text.contains(char::is_control) => Ok(socket),
+        Some(text) if text.len() <= MAX_SOCKET_BYTES => Ok(socket),
         _ => Err(format!(
-            "{}: the path of a socket is printable text of at most {MAX_SOCKET_BYTES} bytes",
+            "{}: the path of a socket is UTF-8 of at most {MAX_SOCKET_BYTES} bytes",
             socket.display()
         )),
     }
