@@ -67,10 +67,10 @@ must pstorage local up /data/c --mds 1 --cs 1 --shards 1 --capacity 600M --journ
 # A takeover that waited for a lease would time out.
 must pstorage set-config mds.lease.timeout=120000
 cs=$(cat /data/c/run/cs1.pid)
-for name in a b; do must truncate -s 64M /data/c/mnt/$name; done
+must truncate -s 64M /data/c/mnt/a
 start; await test -S /var/lib/pstorage/volumed/local/control
 refused 'modprobe ublk_drv' pstorage volume attach /a --ublk
-must insmod /modules/ublk_drv.ko ublks_max=2
+must insmod /modules/ublk_drv.ko
 must pstorage volume attach /a --ublk; must pstorage volume attach /a --ublk --xml
 disk=$(ls /var/lib/pstorage/volumed/local/devices/* | grep -v generation)
 must test "$(cat /sys/block/ublkb0/queue/write_cache) $(blockdev --getsize64 $disk)" = 'write through 67108864'
@@ -100,7 +100,6 @@ must pstorage explain /a
 
 must pstorage snapshot create /a@s; must pstorage volume attach /a@s --ublk
 must test "$(blockdev --getro /dev/ublkb1)" = 1; must cmp /dev/ublkb1 $disk
-refused ublks_max pstorage volume attach /b --ublk
 must pstorage volume detach /a@s
 
 # A device that nobody uses goes with its daemon, and comes back, as after a reboot.

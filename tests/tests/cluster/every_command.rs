@@ -253,7 +253,8 @@ fn run_all(name: &str, flags: &[&str], is_right: fn(&str, &str) -> bool) {
         let mounts = "pstorage-mount -c pcs1 --etc etc -l logs/mount.log -f NAME";
         let serving = Running(command_of(&site, mounts).spawn().unwrap());
         site.wait("the mount answers", |_| mount.join(".pstorage.info").exists());
-        let _volumed = Running(command_of(&site, "pstorage-volumed -c pcs1 --etc etc -r volumed").spawn().unwrap());
+        let _volumed =
+            Running(command_of(&site, "pstorage-volumed -c pcs1 --etc etc -r volumed").spawn().unwrap());
         site.wait("the disk daemon listens", |site| site.dir.0.join("volumed/control").exists());
         fs::create_dir(mount.join(NAME)).unwrap();
         write_synced(&mount.join(NAME).join(NAME), &[7; 8192]);

@@ -33,7 +33,11 @@ impl<'a> Daemon<'a> {
         let log = fs::File::options().append(true).create(true).open(log).expect("a log");
         let mut command = Command::new(programs().join("pstorage-volumed"));
         command.args(["-c", "local", "--etc", &c.dir.path("etc"), "-r", &c.dir.path(name), "--threads", "2"]);
-        command.args(["--metrics", &metrics.to_string()]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        command
+            .args(["--metrics", &metrics.to_string()])
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log);
         let daemon = Daemon { c, name, supervisor: Running(command.spawn().expect("it starts")), metrics };
         let control = c.dir.0.join(name).join("control");
         wait_until("the daemon listens", TIMEOUT, || UnixStream::connect(&control).is_ok());
@@ -119,7 +123,8 @@ impl Nbd {
 
     fn call(&mut self, command: u32, offset: u64, len: usize, data: &[u8]) {
         let words = [0x2560_9513, command, 0, 0].map(u32::to_be_bytes);
-        let request = [words.as_flattened(), &offset.to_be_bytes(), &(len as u32).to_be_bytes(), data].concat();
+        let request =
+            [words.as_flattened(), &offset.to_be_bytes(), &(len as u32).to_be_bytes(), data].concat();
         let mut reply = [0; 16];
         self.stream.write_all(&request).and_then(|()| self.stream.read_exact(&mut reply)).expect("a reply");
         assert_eq!(reply[4..8], [0; 4], "the errno");
@@ -157,7 +162,8 @@ fn attachments(c: &Cluster, path: &str) -> Vec<Value> {
 }
 
 fn grow(c: &Cluster, path: &str, size: u64) -> Result<bool, String> {
-    let context = pstorage_tools::Context { cluster: Some("local".into()), etc: c.dir.path("etc").into(), json: false };
+    let context =
+        pstorage_tools::Context { cluster: Some("local".into()), etc: c.dir.path("etc").into(), json: false };
     let mut link = context.link()?;
     let file = link.resolve(path)?.file;
     pstorage_tools::attached::grow(&mut link, file, size)
@@ -177,7 +183,8 @@ fn submit_writes(driver: &mut Driver, seed: u64) -> Vec<u8> {
 
 fn expect_writes(driver: &mut Driver, data: &[u8]) {
     for queue in &mut driver.queues {
-        let mut used: Vec<_> = (0..4).map(|_| queue.wait().map(|used| (used.slot, used.status)).unwrap()).collect();
+        let mut used: Vec<_> =
+            (0..4).map(|_| queue.wait().map(|used| (used.slot, used.status)).unwrap()).collect();
         used.sort_unstable();
         assert_eq!(used, [0, 1, 2, 3].map(|slot| (slot, S_OK)));
     }
@@ -191,9 +198,12 @@ fn disks_are_attached_grown_and_detached_and_mistakes_change_nothing() {
     let c = cluster("volumed", "1");
     ["a", "b"].iter().for_each(|disk| create(&c, disk));
     let (other, plain) = (c.dir.path("other.sock"), c.dir.path("plain"));
-    c.try_admin(&["volume", "attach", "/a", "--nbd", &other, "--daemon", c.root()]).refused(&["no pstorage-volumed"]);
+    c.try_admin(&["volume", "attach", "/a", "--nbd", &other, "--daemon", c.root()])
+        .refused(&["no pstorage-volumed"]);
     let d = Daemon::start(&c, "d");
-    let start = |cluster| run("pstorage-volumed", &["-c", cluster, "--etc", &c.dir.path("etc"), "-r", &c.dir.path("d")]);
+    let start = |cluster| {
+        run("pstorage-volumed", &["-c", cluster, "--etc", &c.dir.path("etc"), "-r", &c.dir.path("d")])
+    };
     start("local").refused(&["another pstorage-volumed"]);
     let (a, b) = (d.attach("a", "--vhost-user"), d.attach("b", "--nbd"));
     assert_eq!((d.attach("a", "--vhost-user"), a.metadata().unwrap().mode() & 0o077), (a.clone(), 0));
@@ -245,7 +255,9 @@ fn disks_are_attached_grown_and_detached_and_mistakes_change_nothing() {
     c.admin(&["snapshot", "create", "/a@s"]);
     let readers = [d.attach("a@s", "--nbd"), other.clone().into()];
     assert!(d.ask(&["attach", "/a@s", "--vhost-user", &other]).ok().contains("read only"));
-    assert!(Nbd::connect(&readers[0]).unwrap().read(0, data.len()) == data && connect(&readers[1]).is_read_only());
+    assert!(
+        Nbd::connect(&readers[0]).unwrap().read(0, data.len()) == data && connect(&readers[1]).is_read_only()
+    );
     d.ask(&["detach", "/a@s", "--socket", &other]).ok();
     assert_eq!(readers.each_ref().map(|socket| socket.exists()), [true, false]);
 
@@ -280,7 +292,8 @@ fn guests_keep_their_data_through_kills_and_upgrades_and_wait_for_no_lease() {
     let generation = driver.generation().expect("the guest owns its disk");
     let is_free = |disk| fs::File::options().write(true).open(c.mnt(disk)).is_ok();
 
-    for (round, how) in ["crash", "crash twice", "upgrade", "-KILL", "crash", "-TERM"].into_iter().enumerate() {
+    for (round, how) in ["crash", "crash twice", "upgrade", "-KILL", "crash", "-TERM"].into_iter().enumerate()
+    {
         let written = pattern(100 + round as u64, 3);
         nbd.write(MIB - 4096, &written);
         // With the chunk server halted, the writes are in flight when the daemon dies.
@@ -345,7 +358,10 @@ fn attachments_return_after_a_reboot_before_the_cluster_does() {
         assert!(guest.join().unwrap() == data && !unwanted.exists());
     });
     assert!(read(&mut connect(&a).queues[0], 0, data.len()) == data);
-    assert_eq!(["/a", "/gone"].map(|path| d.metric("pstorage_volume_served", &format!("\"{path}\""))), [1.0, 0.0]);
+    assert_eq!(
+        ["/a", "/gone"].map(|path| d.metric("pstorage_volume_served", &format!("\"{path}\""))),
+        [1.0, 0.0]
+    );
     assert!(d.log().contains("disk_not_served"));
     assert!(d.ask(&["detach", "/gone"]).ok().contains("is detached"));
 
@@ -380,8 +396,10 @@ fn counters_and_the_causes_of_slow_requests_reach_the_master() {
         let shown = &attachments(&c, "/a")[0];
         shown["reads"] == 7 && shown["writes"] == 10 && shown["in_use"] == true && shown["throttled_ms"] == 0
     });
-    let of = |name: &str, path: &str| d.metric(&format!("pstorage_volume_{name}"), &format!("path=\"{path}\""));
-    let names = ["reads_total", "read_bytes_total", "written_bytes_total", "write_seconds_count", "errors_total"];
+    let of =
+        |name: &str, path: &str| d.metric(&format!("pstorage_volume_{name}"), &format!("path=\"{path}\""));
+    let names =
+        ["reads_total", "read_bytes_total", "written_bytes_total", "write_seconds_count", "errors_total"];
     assert_eq!(names.map(|name| of(name, "/a")), [7.0, 3584.0, 81920.0, 10.0, 0.0]);
     assert_eq!(names.map(|name| of(name, "/idle")), [0.0; 5]);
 
@@ -405,12 +423,17 @@ fn counters_and_the_causes_of_slow_requests_reach_the_master() {
     shows("limit", 8192);
     wait_until("the time is counted", TIMEOUT, || of("throttled_seconds_total", "/a") > 0.5);
     let text = c.admin(&["explain", "/a"]);
-    assert!(["by vhost-user", "the answer of CS#1", "iops-limit"].iter().all(|part| text.contains(part)), "{text}");
+    assert!(
+        ["by vhost-user", "the answer of CS#1", "iops-limit"].iter().all(|part| text.contains(part)),
+        "{text}"
+    );
 }
 
 fn resident_bytes(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
-    let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB")?.parse().ok());
+    let kib = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB")?.parse().ok());
     kib.map(|kib: u64| kib << 10).expect("a number")
 }
 
@@ -426,7 +449,8 @@ fn two_hundred_disks_open_no_more_connections_than_one() {
     for (chunk, queue) in (0..32).flat_map(|chunk| [0, 1, 0, 1].map(|queue| (chunk, queue))) {
         assert_eq!(write(&mut one.queues[queue], chunk * MIB, &[1; 4096]), S_OK);
     }
-    let sockets = || ["cs1", "cs2", "cs3"].map(|cs| descriptors_of(c.pid(cs), "socket:").len()).iter().sum::<usize>();
+    let sockets =
+        || ["cs1", "cs2", "cs3"].map(|cs| descriptors_of(c.pid(cs), "socket:").len()).iter().sum::<usize>();
     let (sockets_of_one, before) = (sockets(), resident_bytes(d.serving_pid()));
     assert_eq!(d.metric("pstorage_client_cs_connects_total", ""), 6.0, "two lanes and three shards");
 
@@ -446,7 +470,8 @@ fn two_hundred_disks_open_no_more_connections_than_one() {
     eprintln!("an idle disk takes {} KiB, and {} KiB with its guest", without_guest >> 10, with_guest >> 10);
     assert!(with_guest < MIB);
 
-    let written: Vec<_> = drivers.iter_mut().enumerate().map(|(n, driver)| submit_writes(driver, 1000 + n as u64)).collect();
+    let written: Vec<_> =
+        drivers.iter_mut().enumerate().map(|(n, driver)| submit_writes(driver, 1000 + n as u64)).collect();
     let (serving, began) = (d.serving_pid(), Instant::now());
     send("-KILL", serving);
     let mut pauses: Vec<Duration> = std::thread::scope(|threads| {
@@ -461,5 +486,9 @@ fn two_hundred_disks_open_no_more_connections_than_one() {
         guests.collect::<Vec<_>>().into_iter().map(|guest| guest.join().unwrap()).collect()
     });
     pauses.sort_unstable();
-    eprintln!("after kill -9, the median guest pauses for {:?}, and the last for {:?}", pauses[DISKS / 2], pauses[DISKS - 1]);
+    eprintln!(
+        "after kill -9, the median guest pauses for {:?}, and the last for {:?}",
+        pauses[DISKS / 2],
+        pauses[DISKS - 1]
+    );
 }
