@@ -68,13 +68,17 @@ guests_run() {
 }
 shut_down_cleanly() { console "$1" | tail -n 1 | grep -q '^H' || fail "guest $1 was cut off: $(console "$1" | tail -n 3)"; }
 
-# new_guest N RECORDS: it needs RECORDS writes to shut down.
+# new_guest N RECORDS [FRONTEND]: it needs RECORDS writes to shut down. Its disk is a file on the mount, or the daemon's.
 new_guest() {
     local n=$1 root=$dir/host$1/root disk
     as --32 --defsym "SHUTDOWN_RECORDS=$2" -o "$dir/guest.o" "$here/tests/guest.s"
     ld -m elf_i386 -Ttext 0x7c00 -e 0x7c00 --oformat binary -o "$root/root/guest.raw" "$dir/guest.o"
     must "$n" "cp guest.raw $mount/guest$n.raw && truncate -s 256M $mount/guest$n.raw"
     disk="<disk type='file'><driver name='qemu' type='raw' cache='none'/><source file='$mount/guest$n.raw'/><target dev='vda' bus='virtio'/></disk>"
+    if [ -n "${3:-}" ]; then
+        must "$n" 'systemctl enable --now pstorage-volumed@pcs1'
+        disk=$(on "$n" "pstorage volume attach $mount/guest$n.raw $3 /run/disks/guest.sock --xml") || fail "attach has failed"
+    fi
     cat > "$root/root/guest.xml" << EOF
 <domain type='qemu'>
   <name>guest</name>
@@ -109,7 +113,7 @@ cluster() {
 }
 
 guests() {
-    new_guest 1 100
+    new_guest 1 100 --vhost-user
     new_guest 2 1
     guests_run 1 2
     local said

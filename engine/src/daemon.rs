@@ -122,7 +122,7 @@ fn run(args: &Args) -> Result<(), String> {
     }
     let mailboxes: Vec<_> = running.iter().map(RunningShard::mailbox).collect();
     let first = mailboxes[0].clone();
-    let report = move |drives| _ = first.send(ShardMessage::Drives(Box::new(drives)));
+    let report = move |drives| first.send(ShardMessage::Drives(Box::new(drives)));
     crate::drives::watch(&args.dir, control.journal_dir.as_deref(), report)
         .map_err(|e| format!("starting a thread: {e}"))?;
     if let Some(door) = door {

@@ -31,7 +31,7 @@ mod sample;
 pub mod tables;
 pub mod transfer;
 mod typed;
-mod volumed;
+pub mod volumed;
 
 use discovery::{Found, System};
 use shards::input::{self, TextFile};

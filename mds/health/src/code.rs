@@ -102,7 +102,7 @@ codes! {
         "start the servers that are down, add space or raise the quota; 'explain CHUNK' shows a chunk's servers";
     DiskNotServed "DISK_NOT_SERVED" Warning
         "start that program there, and see its log; if the host is gone or renamed, start the disk on another host, and \
-         remove the old one (pstorage-iscsi unregister -f --host HOST)";
+         remove the old one (volume detach --lost-host HOST, or pstorage-iscsi unregister -f --host HOST)";
     LicenseGrace "LICENSE_GRACE" Warning
         "install a valid license (load-license or update-license); 'stat-license' shows the details";
     LicenseInvalid "LICENSE_INVALID" Error

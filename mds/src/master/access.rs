@@ -103,6 +103,10 @@ impl Sender {
         matches!(self, Sender::Anybody) || matches!(self, Sender::Node(caller) if caller.rights.is_admin())
     }
 
+    pub fn is_read_only(self) -> bool {
+        matches!(self, Sender::Node(caller) if caller.rights.read_only)
+    }
+
     pub fn sees(self, state: &State, file: FileId) -> bool {
         match self {
             Sender::Node(caller) => caller.sees(state, file),

@@ -56,7 +56,7 @@ impl Master {
         self.inventory.repeat_deletes(&mut self.archive, &self.registry, cx);
         forks::repeat_forks(&self.registry, cx);
         self.lossy.tick(&self.registry, cx);
-        self.volumes.expire(cx.state, now);
+        self.volumes.tick(cx);
         if !self.registry.in_grace(cx.now()) {
             self.dispatch_early(cx);
         }

@@ -1,13 +1,14 @@
 //! The attached disks, as their daemons report them, and the resizes that wait for a daemon's next report.
 
+use super::hosts::DaemonExports;
 use crate::server::{Asker, Context};
 use crate::state::{Refusal, State};
 use shards::Timestamp;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::mds_api::{
-    AttachedVolume, MAX_ATTACHMENTS, MAX_SLOW_REQUESTS, MAX_VOLUME_TEXT_BYTES, MdsReply, VolumeReply,
-    VolumeReport, VolumeRequest, VolumeResize,
+    AttachedVolume, FileKind, MAX_ATTACHMENTS, MAX_SLOW_REQUESTS, MAX_VOLUME_TEXT_BYTES, MdsReply,
+    VolumeReply, VolumeReport, VolumeRequest, VolumeResize,
 };
 use wire::{ClientId, FileId, Status};
 
@@ -21,6 +22,7 @@ const VOLUMES_PER_PAGE: usize = 256;
 #[derive(Default)]
 pub struct Volumes {
     daemons: BTreeMap<ClientId, Daemon>,
+    exports: DaemonExports,
 }
 
 struct Daemon {
@@ -32,11 +34,15 @@ struct Daemon {
 impl Volumes {
     pub fn on_request(&mut self, asker: Asker, request: VolumeRequest, cx: &mut Context<'_>) {
         let reply = match request {
-            VolumeRequest::Report { client, mut volumes } => {
+            VolumeRequest::Report { client, mut volumes, writable } => {
                 let sender = cx.net.sender(asker.conn);
+                let is_seen = |file: &FileId| cx.state.session_exists(client) && sender.sees(cx.state, *file);
                 volumes.truncate(MAX_ATTACHMENTS);
-                volumes
-                    .retain(|volume| cx.state.session_exists(client) && sender.sees(cx.state, volume.file));
+                volumes.retain(|volume| is_seen(&volume.file));
+                if !sender.is_read_only() {
+                    self.exports
+                        .report(client, writable.into_iter().take(MAX_ATTACHMENTS).filter(is_seen).collect());
+                }
                 Ok(VolumeReply::Resizes(self.report(client, volumes, cx.now())))
             }
             VolumeRequest::List { top, after } => self.list(top, after, cx.state),
@@ -47,7 +53,9 @@ impl Volumes {
         cx.reply(asker, &reply.map_or_else(MdsReply::from, |reply| MdsReply::Volumes(Box::new(reply))));
     }
 
-    pub fn expire(&mut self, state: &State, now: Timestamp) {
+    pub fn tick(&mut self, cx: &mut Context<'_>) {
+        let (state, now) = (cx.state, cx.now());
+        self.exports.tick(cx);
         self.daemons.retain(|client, daemon| {
             now.since(daemon.reported_at) < REPORT_LASTS && state.session_exists(*client)
         });
@@ -75,11 +83,11 @@ impl Volumes {
     }
 
     fn list(&self, top: FileId, after: FileId, state: &State) -> Result<VolumeReply, Refusal> {
-        state.attr(top)?;
-        let mut found: Vec<_> = self
-            .all()
-            .filter(|(_, volume)| volume.file > after && state.is_within(volume.file, &[top]))
-            .collect();
+        // The snapshots of a file lie below it, but are other disks.
+        let is_directory = state.attr(top)?.kind == FileKind::Directory;
+        let is_meant = |file: FileId| file == top || is_directory && state.is_within(file, &[top]);
+        let mut found: Vec<_> =
+            self.all().filter(|(_, volume)| volume.file > after && is_meant(volume.file)).collect();
         found.sort_by_key(|(_, volume)| (volume.file, !volume.is_in_use));
         let next = found.get(VOLUMES_PER_PAGE).map(|_| found[VOLUMES_PER_PAGE - 1].1.file);
         // A page has all attachments of its last file, unless that is a template on hundreds of hosts.

@@ -298,6 +298,7 @@ impl State {
                 }
             }
             Internal::SetDrives { cs, drives } => self.data.drives.set(*cs, (**drives).clone()),
+            Internal::SetExports { export, started, stopped } => self.set_exports(export, started, stopped),
             Internal::EndRevoked { leases } => self.end_revoked(leases, effects),
             Internal::ExpireClients { clients } => {
                 for client in clients {

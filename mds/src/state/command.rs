@@ -351,6 +351,12 @@ pub enum Internal {
         cs: CsId,
         drives: Box<wire::drive::ServerDrives>,
     },
+    /// The files that a program has begun to serve, and those that it no longer has to.
+    SetExports {
+        export: Box<wire::mds_api::Export>,
+        started: Vec<FileId>,
+        stopped: Vec<FileId>,
+    },
 }
 
 /// One change of a replica set, carried out only while the chunk is at `epoch`.

@@ -25,9 +25,23 @@ fn parse(name: &str, value: &str) -> Option<Export> {
 impl State {
     /// Those of all files that were not removed, in order. It reads the whole table.
     pub fn exports(&self) -> impl Iterator<Item = (FileId, Export)> {
-        let rows = self.data.properties.iter();
-        rows.filter_map(|((file, name), value)| Some((*file, parse(name, value)?)))
-            .filter(|(file, _)| self.is_live_file(*file))
+        self.all_exports().filter(|(file, _)| self.is_live_file(*file))
+    }
+
+    /// Also those of files in the trash, which can come back.
+    pub fn all_exports(&self) -> impl Iterator<Item = (FileId, Export)> {
+        self.data.properties.iter().filter_map(|((file, name), value)| Some((*file, parse(name, value)?)))
+    }
+
+    pub(super) fn set_exports(&mut self, export: &Export, started: &[FileId], stopped: &[FileId]) {
+        for (files, is_started) in [(started, true), (stopped, false)] {
+            for &file in files {
+                let SetProperty { name, value, .. } = set_export(file, export, is_started);
+                if !is_started || self.is_live_file(file) {
+                    self.put_property(file, &name, value.as_deref());
+                }
+            }
+        }
     }
 
     pub fn exports_of(&self, file: FileId) -> impl Iterator<Item = Export> {
@@ -43,7 +57,7 @@ impl State {
         })
     }
 
-    fn is_live_file(&self, file: FileId) -> bool {
+    pub fn is_live_file(&self, file: FileId) -> bool {
         let inode = self.data.inodes.get(file);
         inode.is_some_and(|inode| inode.kind() == FileKind::File && inode.is_named(file))
             && !self.is_in_trash(file)

@@ -47,7 +47,7 @@ wire::variant_levels! {
         L2: RaiseLevel, Stamped;
         L3: StartMaintenance, EndMaintenance, Recovery(inner);
         L5: Coding(inner);
-        L7: Salvage(inner), StillLost, SetDrives;
+        L7: Salvage(inner), StillLost, SetDrives, SetExports;
     }
     SalvageOp { L7: Replace, Reclaim; }
     SetAction { L1: Drop, AddLearner, Joined, Remove, Damaged, Yield; }

@@ -197,6 +197,8 @@ pub enum Sabotage {
     TrustOneClock,
     /// The servers of a host in maintenance go offline like others, and their replicas are rebuilt.
     RebuildInMaintenance,
+    /// The master lets a host stop without regard to the hosts that it has let stop already.
+    ForgetStopGrants,
     /// A file keeps its writer generation when another writer opens it.
     WriterKeepsGeneration,
     /// A file keeps its writer generation when it is rolled back.

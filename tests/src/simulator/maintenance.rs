@@ -10,7 +10,8 @@ use shards::Buf;
 use shards::sim::{CrashKind, Rng};
 use std::time::Duration;
 use wire::mds_api::{
-    AttrChange, CsStatus, HostMaintenance, LeaseMode, MaintenanceRequest, MdsReply, MdsRequest,
+    AttrChange, CsStatus, HostMaintenance, HostReply, HostRequest, LeaseMode, MaintenanceRequest, MdsReply,
+    MdsRequest,
 };
 use wire::{ClientId, Feature, FileId};
 
@@ -137,6 +138,40 @@ pub fn host_in_maintenance_is_needed(seed: u64) -> Result<(), String> {
     cluster.stop_maintenance()?;
     cluster.become_whole()?;
     cluster.replicas_are_equal()
+}
+
+/// Three hosts ask again and again whether they may restart, as in an upgrade of all at once. Each does so some time after
+/// its grant, and no write waits for a server.
+pub fn hosts_take_turns_to_stop(seed: u64) -> Result<(), String> {
+    let mut cluster = super::mds_disks::at_rest_with(seed)?.0;
+    let (file, how) = (cluster.workload().files[0], WriteHow::default());
+    let write = |cluster: &mut Cluster, value: u8| {
+        let data = Buf::from_slice(&[value; 8192]);
+        cluster.admin("write", |done| Call::Write { file, offset: 0, data, how, done })
+    };
+    write(&mut cluster, 0)?;
+    let mut waiting: Vec<usize> = (0..3).map(|n| (n + seed as usize) % 3).collect();
+    for round in 1..=100 {
+        let mut granted = Vec::new();
+        for &n in &waiting {
+            let (host, cs) = (format!("host{}", n + 1), vec![cluster.cs[n].id]);
+            let reply = cluster.ask(HostRequest::MayStop { host, cs, mds: Vec::new() }.into())?;
+            if reply == MdsReply::Hosts(Box::new(HostReply::Risks(Vec::new()))) {
+                granted.push(n);
+            }
+        }
+        let pause = Duration::from_millis(cluster.world.rng().between(0, 3000));
+        cluster.run_for(pause)?;
+        granted.iter().for_each(|n| _ = cluster.crash(Place::Cs(*n), CrashKind::Process));
+        write(&mut cluster, round).map_err(|why| format!("servers {granted:?} were let stop: {why}"))?;
+        granted.iter().for_each(|n| cluster.start(Place::Cs(*n)));
+        waiting.retain(|n| !granted.contains(n));
+        if waiting.is_empty() {
+            cluster.become_whole()?;
+            return cluster.replicas_are_equal();
+        }
+    }
+    Err(format!("servers {waiting:?} were never let stop"))
 }
 
 /// The checks of `maintenance` and `rm-cs -f` on a server with more chunks than a tick has time for, and its removal. Then

@@ -110,6 +110,7 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (TrustOneClock, Quick, Scenario(super::housekeeping::clocks_are_wrong), 1),
     (SnapshotsAreFree, Quick, Scenario(super::housekeeping::tenant_hoards_snapshots), 1),
     (RebuildInMaintenance, Quick, Scenario(super::maintenance::host_is_in_maintenance), 1),
+    (ForgetStopGrants, Quick, Scenario(super::maintenance::hosts_take_turns_to_stop), 1),
     (TrustEqualChecksums, Quick, Scenario(super::relatives::chunks_are_forked_ahead), 1),
     (ShareFromAnyVersion, Quick, Scenario(super::relatives::lender_is_written), 1),
     (KeepMapsOfClone, Slow, Harsh, 4),

@@ -40,6 +40,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("tenant-hoards-snapshots", super::housekeeping::tenant_hoards_snapshots),
     ("host-is-in-maintenance", super::maintenance::host_is_in_maintenance),
     ("host-in-maintenance-is-needed", super::maintenance::host_in_maintenance_is_needed),
+    ("hosts-take-turns-to-stop", super::maintenance::hosts_take_turns_to_stop),
     ("large-server-is-dropped", super::maintenance::large_server_is_dropped),
     ("predecessor-is-heard-late", super::takeover::predecessor_is_heard_late),
     ("predecessor-is-heard-after-a-reader", super::takeover::predecessor_is_heard_after_a_reader),

@@ -290,7 +290,7 @@ fn guests_keep_their_data_through_kills_and_upgrades_and_wait_for_no_lease() {
     let first = submit_writes(&mut driver, 0);
     expect_writes(&mut driver, &first);
     let generation = driver.generation().expect("the guest owns its disk");
-    let is_free = |disk| fs::File::options().write(true).open(c.mnt(disk)).is_ok();
+    let is_free = |path| !c.admin(&["explain", path]).contains("for writing");
 
     for (round, how) in ["crash", "crash twice", "upgrade", "-KILL", "crash", "-TERM"].into_iter().enumerate()
     {
@@ -310,7 +310,7 @@ fn guests_keep_their_data_through_kills_and_upgrades_and_wait_for_no_lease() {
             }
         }
         c.signal("cs1", "-CONT");
-        assert!(round > 0 || !is_free("a") && !is_free("b"), "the disks are kept for their guests");
+        assert!(round > 0 || !is_free("/a") && !is_free("/b"), "the disks are kept for their guests");
         driver.reconnect(&a).unwrap_or_else(|why| panic!("{how}: {why}"));
         expect_writes(&mut driver, &data);
         assert_eq!(driver.generation(), Some(generation), "{how}");
@@ -375,6 +375,40 @@ fn attachments_return_after_a_reboot_before_the_cluster_does() {
     expect_writes(&mut driver, &data);
     assert_eq!(grow(&c, "/moved", 64 * MIB), Ok(true));
     wait_until("the guest sees the size", TIMEOUT, || driver.capacity_bytes().unwrap() == 64 * MIB);
+}
+
+#[test]
+fn health_misses_the_disks_of_a_daemon_that_does_not_run() {
+    let c = cluster("volumed-lost", "1");
+    ["a", "b", "c", "other"].iter().for_each(|disk| create(&c, disk));
+    let (d, neighbour) = (Daemon::start(&c, "d"), Daemon::start(&c, "neighbour"));
+    ["a", "b", "c"].iter().for_each(|disk| _ = d.attach(disk, "--nbd"));
+    neighbour.attach("other", "--nbd");
+    let missed = || {
+        let health = c.try_admin(&["health"]).text;
+        ["a", "b", "c", "other"]
+            .into_iter()
+            .filter(|disk| health.contains(&format!("/{disk} (")))
+            .collect::<Vec<_>>()
+    };
+    // The master records what a daemon reports within a second.
+    let recorded = || std::thread::sleep(Duration::from_secs(3));
+    recorded();
+    c.kill("mds1");
+    d.ask(&["detach", "/c"]).ok();
+    c.up();
+    wait_until("the daemon has reported", TIMEOUT, || attachments(&c, "/a").len() == 1);
+    recorded();
+    c.wait_healthy();
+
+    d.end("-KILL");
+    wait_until("the disks are missed", TIMEOUT, || missed() == ["a", "b"]);
+    let host = shards::host::host_name();
+    assert!(c.admin(&["volume", "detach", "/other", "--lost-host", &host]).contains("was not waiting"));
+    c.admin(&["volume", "detach", "/a", "--lost-host", &host]);
+    wait_until("one is left", TIMEOUT, || missed() == ["b"]);
+    let _d = Daemon::start(&c, "d");
+    wait_until("all are served", TIMEOUT, || c.try_admin(&["health"]).code == 0);
 }
 
 #[test]

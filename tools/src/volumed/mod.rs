@@ -34,6 +34,17 @@ pub fn default_dir(cluster: &str) -> PathBuf {
     Path::new("/var/lib/pstorage/volumed").join(cluster)
 }
 
+/// The daemon's name among the clients of its host. It outlasts a reboot, and has no blank.
+fn program_name(dir: &Path, cluster: &str) -> String {
+    let dir = dir.canonicalize().unwrap_or_else(|_| dir.into());
+    if default_dir(cluster).canonicalize().is_ok_and(|default| default == dir) {
+        return PROGRAM.into();
+    }
+    let dir = dir.to_string_lossy().replace(' ', "%20");
+    let room = wire::mds_api::MAX_HOST_NAME_BYTES - PROGRAM.len() - 1;
+    format!("{PROGRAM}:{}", &dir[dir.ceil_char_boundary(dir.len().saturating_sub(room))..])
+}
+
 /// Names the daemon of a directory among all on this host, by whatever path it was reached.
 pub fn identity(dir: &Metadata) -> String {
     format!("volumed:{}:{}", dir.dev(), dir.ino())

@@ -7,7 +7,7 @@ use super::disk::Host;
 use super::report::Reporter;
 use super::store::Store;
 use super::table::Table;
-use super::{PROGRAM, control, identity, spawn};
+use super::{PROGRAM, control, identity, program_name, spawn};
 use crate::Outcome;
 use crate::programs::volumed::Arguments;
 use clap::Parser;
@@ -228,7 +228,7 @@ fn connect(
         None => setup::load_within(&arguments.etc, &arguments.cluster, FOREVER)?,
     };
     (config.host, config.mount_point, config.io_timeout) =
-        (shards::host::host_name(), PROGRAM.into(), FOREVER);
+        (shards::host::host_name(), program_name(&host.dir, &arguments.cluster), FOREVER);
     let prepare =
         |core: client::ClientCore| core.on_no_space(OnNoSpace::Wait).on_volume_counts(events.on_counts());
     let (cluster, leases) = adoption::connect(config, ledger, prepare).map_err(|why| why.to_string())?;

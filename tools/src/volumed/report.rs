@@ -205,9 +205,12 @@ impl Reporter {
                 refused_resize: disk.refused_resize(),
             })
         };
-        let volumes = table.disks().iter().filter_map(describe).collect();
-        let (request, events) =
-            (VolumeRequest::Report { client: Default::default(), volumes }.into(), self.events.clone());
+        let disks = table.disks();
+        let volumes = disks.iter().filter_map(describe).collect();
+        let writers = disks.iter().filter(|disk| !disk.attachment.options.read_only);
+        let writable = writers.map(|disk| disk.attachment.file()).collect();
+        let request = VolumeRequest::Report { client: Default::default(), volumes, writable }.into();
+        let events = self.events.clone();
         self.unanswered += 1;
         let done = Box::new(move |reply| {
             events.send(Event::Answered(reply));

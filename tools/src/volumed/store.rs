@@ -91,7 +91,7 @@ impl Store {
         self.parse(&text).map_err(|why| format!("{}: {why}", self.path.display()))
     }
 
-    fn parse(&self, text: &str) -> Outcome<Vec<Attachment>> {
+    pub fn parse(&self, text: &str) -> Outcome<Vec<Attachment>> {
         let damaged =
             |why: &dyn fmt::Display| format!("{why}: correct it, or remove it and attach the disks again");
         let value: serde_json::Value = serde_json::from_str(text).map_err(|why| damaged(&why))?;

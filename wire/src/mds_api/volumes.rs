@@ -15,8 +15,9 @@ pub const MAX_VOLUME_TEXT_BYTES: usize = 200;
 
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub enum VolumeRequest {
-    /// All disks of a daemon. Answered by [`VolumeReply::Resizes`].
-    Report { client: ClientId, volumes: Vec<VolumeReport> },
+    /// All disks that a daemon serves, and the files that it has attached for writing, served or not. Answered by
+    /// [`VolumeReply::Resizes`].
+    Report { client: ClientId, volumes: Vec<VolumeReport>, writable: Vec<FileId> },
     /// The attachments of `top` and of the files below it, in order of their files, from the one behind `after` on.
     /// Answered by [`VolumeReply::Attached`].
     List { top: FileId, after: FileId },

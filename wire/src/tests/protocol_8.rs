@@ -108,7 +108,7 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(MdsReply: Drives(_)),
         variants!(MdsRequest: Volumes(_)),
         variants!(MdsReply: Volumes(_)),
-        variants!(VolumeRequest: Report { client, volumes }, List { top, after }, Grow { file, size_bytes, id }),
+        variants!(VolumeRequest: Report { client, volumes, writable }, List { top, after }, Grow { file, size_bytes, id }),
         variants!(VolumeReply: Resizes(_), Attached { volumes, next }, Growing, Grown, NotAttached),
         variants!(VolumeFrontend: VhostUser, Nbd, Ublk),
         variants!(DelayCause: ChunkServer(_), Retry(_), Limit, Metadata, NoSpace, Quota, TooFewServers, OtherRequests),

@@ -9,6 +9,7 @@ use crate::master::servers::Servers;
 use crate::server::{Asker, Context};
 use crate::state::{Maintenance, Refusal, no_such_mds};
 use shards::Timestamp;
+use shards::sabotage::{Sabotage, on};
 use std::net::IpAddr;
 use std::time::Duration;
 use wire::mds_api::{MAX_HOST_NAME_BYTES, STOP_GRANT_S};
@@ -59,7 +60,8 @@ impl StopGrants {
             return Ok(Some(Vec::new()));
         }
         let holder = (host.to_string(), cx.net.addr_of(asker.conn).map(|addr| addr.ip()));
-        let others = || self.grants.iter().filter(|grant| grant.holder != holder);
+        let others =
+            || self.grants.iter().filter(|grant| grant.holder != holder && !on(Sabotage::ForgetStopGrants));
         let down = Maintenance {
             host: host.into(),
             cs: distinct(cs.iter().chain(others().flat_map(|grant| &grant.cs))),

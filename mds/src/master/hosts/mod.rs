@@ -1,8 +1,10 @@
 //! Requests about hosts (docs/internals/hosts.md): may its servers stop, and what else does it serve.
 
+mod daemons;
 mod grants;
 pub mod services;
 
+pub use daemons::DaemonExports;
 pub use grants::StopGrants;
 
 use super::Master;
@@ -76,8 +78,7 @@ impl Master {
 }
 
 fn check_export(file: FileId, export: &Export, is_started: bool, state: &State) -> Result<(), Refusal> {
-    let is_name = |name: &str| (1..=MAX_HOST_NAME_BYTES).contains(&name.len());
-    let detail = if !is_name(&export.host) || !is_name(&export.program) || export.program.contains(' ') {
+    let detail = if !daemons::is_well_named(export) {
         format!(
             "the names in an export have 1 to {MAX_HOST_NAME_BYTES} bytes, and that of the program no blank"
         )

@@ -232,6 +232,11 @@ fn internals() -> Vec<Internal> {
         Internal::BlocksGone { cs, chunk, first_block: 6, blocks: 7 },
         Internal::StillLost { chunk, epoch: Epoch(6), lost: vec![(7, 8); 2] },
         Internal::SetDrives { cs, drives: Box::new(drives()) },
+        Internal::SetExports {
+            export: Box::new(wire::mds_api::Export { host: "h".into(), program: "p".into(), has_failover: false }),
+            started: vec![FileId(2)],
+            stopped: vec![FileId(3)],
+        },
         Internal::EndRevoked { leases: vec![LeaseId(4)] },
         Internal::Found(Box::new(foundation())),
         Internal::Renewed { generation: 4, nodes: vec![NodeId(5)] },
@@ -331,7 +336,7 @@ fn every_log_entry_has_its_golden_bytes() {
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
         | BelievedTimeout | RaiseLevel | Stamped
-        | StartMaintenance | EndMaintenance | Recovery | Coding | Salvage | StillLost | SetDrives));
+        | StartMaintenance | EndMaintenance | Recovery | Coding | Salvage | StillLost | SetDrives | SetExports));
     let of_client = |op| Command::Client { client: ClientId(1), request: 2, time_ms: 3, op };
     let commands: Vec<Command> =
         ops.into_iter().map(of_client).chain(internals.into_iter().map(|op| Command::internal(3, op))).collect();

@@ -170,11 +170,14 @@ impl<'a> Adder<'a> {
     }
 
     fn examine(&self, device: BlockDevice, purpose: Purpose) -> Outcome<Disk> {
+        // A server that has not told its drive, as none does before `upgrade --finalize`, may have any of our disks.
+        let is_any_unknown =
+            self.stat.cs.iter().any(|info| !self.is_removed(info.cs) && !self.drives.contains_key(&info.cs));
         // By the name alone: on its last host the disk may have been mounted below another directory.
         let is_needed = |point: &Path| {
             let members = self.drives.iter().filter(|(cs, _)| !self.is_removed(**cs));
             let mut dirs = members.flat_map(|(_, drives)| drives.all()).map(|drive| Path::new(&drive.dir));
-            dirs.any(|dir| dir.iter().any(|name| Some(name) == point.file_name()))
+            is_any_unknown || dirs.any(|dir| dir.iter().any(|name| Some(name) == point.file_name()))
         };
         let may = Permission { wipe: self.options.wipe, file_system: self.options.fs, is_needed: &is_needed };
         let disk = Disk::examine(self.setup, device, purpose, &may)?;

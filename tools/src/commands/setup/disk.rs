@@ -41,7 +41,7 @@ impl Purpose {
 pub struct Permission<'a> {
     pub wipe: bool,
     pub file_system: Option<FileSystem>,
-    /// Whether a server of the cluster has a directory on the mount point of this name.
+    /// Whether a server of the cluster may have a directory on the mount point of this name.
     pub is_needed: &'a dyn Fn(&Path) -> bool,
 }
 

@@ -2,6 +2,7 @@
 
 use crate::commands::nbd::unix_uri;
 use crate::commands::vhost::user_id;
+use crate::volumed::PROGRAM;
 use crate::volumed::control::{self, Action, Attached, Command};
 use crate::volumed::default_dir;
 use crate::volumed::store::{Attachment, Endpoint, Options};
@@ -12,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use wire::license::size_text;
+use wire::mds_api::{Export, HostReply, HostRequest, MdsReply};
 
 /// The length of `sun_path`, without its terminator.
 const MAX_SOCKET_BYTES: usize = 107;
@@ -64,6 +66,9 @@ pub struct Detach {
     /// Detach it although a guest uses it. The guest loses its disk.
     #[arg(short, long)]
     force: bool,
+    /// Tell the cluster that this host, which is gone or was renamed, no longer has to serve the disk.
+    #[arg(long, conflicts_with_all = ["socket", "force", "dir"])]
+    lost_host: Option<String>,
     #[command(flatten)]
     daemon: Daemon,
 }
@@ -172,7 +177,29 @@ fn libvirt_xml(Attached { attachment, address, link, .. }: &Attached, target: &s
     lines.join("\n")
 }
 
+/// If the host comes back after all, its daemon attaches the disk again.
+fn forget_host(context: &Context, path: &str, host: &str) -> Outcome {
+    let mut link = context.link()?;
+    let file = link.resolve(path)?.file;
+    let reply = link.ask(&HostRequest::Unserved { file }.into())?;
+    let MdsReply::Hosts(reply) = reply else { return Err(format!("unexpected answer: {reply:?}")) };
+    let HostReply::Unserved(unserved) = *reply else { return Err(format!("unexpected answer: {reply:?}")) };
+    let lost: Vec<Export> = unserved
+        .into_iter()
+        .filter(|export| export.host == host && export.program.starts_with(PROGRAM))
+        .collect();
+    for export in lost.iter().cloned() {
+        link.ask(&HostRequest::SetExport { file, export, is_started: false }.into())?;
+    }
+    let state = if lost.is_empty() { "was not waiting for" } else { "no longer waits for" };
+    context
+        .tell(json!({ "path": path, "detached": lost.len() }), &format!("{path} {state} a daemon on {host}."))
+}
+
 pub fn detach(context: &Context, arguments: &Detach) -> Outcome {
+    if let Some(host) = &arguments.lost_host {
+        return forget_host(context, &arguments.path, host);
+    }
     let (path, socket) =
         (normalized(&arguments.path), arguments.socket.as_deref().map(socket_path).transpose()?);
     let removed: Vec<Attachment> =
