@@ -9,8 +9,13 @@ use std::process::{Command, Stdio};
 
 /// A name with control characters, and the forms in which text, a URI, XML and the event log show it.
 const NAME: &str = "a\nRAW\tRAW\x1bRAW";
-const ESCAPED: [&str; 4] =
-    [r"a\nRAW\tRAW\u001bRAW", "a%0ARAW%09RAW%1BRAW", r"a&#10;RAW&#9;RAW\u001bRAW", "a?RAW?RAW?RAW"];
+const ESCAPED: [&str; 5] = [
+    r"a\nRAW\tRAW\u001bRAW",
+    r"a\\nRAW\\tRAW\\u001bRAW",
+    "a%0ARAW%09RAW%1BRAW",
+    r"a&#10;RAW&#9;RAW\u001bRAW",
+    "a?RAW?RAW?RAW",
+];
 
 /// Run in this order in the site's directory. `NAME` is [`NAME`], `TOKEN` the id of a token. The last word can be `&` for
 /// a server, `?` if the exit status depends on the machine, `<FILE` or `>FILE`.

@@ -229,7 +229,9 @@ fn add_disk_destroys_nothing_unasked_and_survives_kills() {
     // The host is installed anew, and the disk has another name.
     let disk = site.disk_of(1);
     site.kill(1, 1);
-    site.on(1, &format!("umount {disk}; sed -i '\\|{disk}|d' /etc/fstab /etc/pstorage/services")).ok();
+    // The kernel closes the files of a killed server's ring a little later.
+    wait_until("the disk is unmounted", TIMEOUT, || site.on(1, &format!("umount {disk}")).code == 0);
+    site.on(1, &format!("sed -i '\\|{disk}|d' /etc/fstab /etc/pstorage/services")).ok();
     assert_eq!(site.json(1, "add-disk /tmp/alias --wipe")["disks"][0]["cs"], 1);
     assert_eq!(site.servers("active"), [1, 2]);
 

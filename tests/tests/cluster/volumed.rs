@@ -290,7 +290,12 @@ fn guests_keep_their_data_through_kills_and_upgrades_and_wait_for_no_lease() {
     let first = submit_writes(&mut driver, 0);
     expect_writes(&mut driver, &first);
     let generation = driver.generation().expect("the guest owns its disk");
-    let is_free = |path| !c.admin(&["explain", path]).contains("for writing");
+    let leases = || {
+        let clients = c.json(&["stat"])["clients"].take();
+        let is_daemon =
+            |client: &&Value| client["mount_point"].as_str().unwrap().starts_with("pstorage-volumed");
+        clients.as_array().unwrap().iter().filter(is_daemon).map(|client| client["leases"].as_u64()).sum()
+    };
 
     for (round, how) in ["crash", "crash twice", "upgrade", "-KILL", "crash", "-TERM"].into_iter().enumerate()
     {
@@ -310,7 +315,8 @@ fn guests_keep_their_data_through_kills_and_upgrades_and_wait_for_no_lease() {
             }
         }
         c.signal("cs1", "-CONT");
-        assert!(round > 0 || !is_free("/a") && !is_free("/b"), "the disks are kept for their guests");
+        let held: Option<u64> = leases();
+        assert!(round > 0 || held == Some(2), "the disks are kept for their guests");
         driver.reconnect(&a).unwrap_or_else(|why| panic!("{how}: {why}"));
         expect_writes(&mut driver, &data);
         assert_eq!(driver.generation(), Some(generation), "{how}");
@@ -478,6 +484,9 @@ fn two_hundred_disks_open_no_more_connections_than_one() {
     shards::host::allow_open_files();
     let c = cluster("volumed-many", "3");
     let d = Daemon::start(&c, "d");
+    // First, because the mount connects to chunk servers for that.
+    let names: Vec<String> = (0..DISKS).map(|n| format!("disk{n}")).collect();
+    names.iter().for_each(|disk| create(&c, disk));
     create(&c, "one");
     let mut one = connect(&d.attach("one", "--vhost-user"));
     for (chunk, queue) in (0..32).flat_map(|chunk| [0, 1, 0, 1].map(|queue| (chunk, queue))) {
@@ -488,8 +497,6 @@ fn two_hundred_disks_open_no_more_connections_than_one() {
     let (sockets_of_one, before) = (sockets(), resident_bytes(d.serving_pid()));
     assert_eq!(d.metric("pstorage_client_cs_connects_total", ""), 6.0, "two lanes and three shards");
 
-    let names: Vec<String> = (0..DISKS).map(|n| format!("disk{n}")).collect();
-    names.iter().for_each(|disk| create(&c, disk));
     let paths: Vec<PathBuf> = names.iter().map(|disk| d.attach(disk, "--vhost-user")).collect();
     let attached = resident_bytes(d.serving_pid());
     let mut drivers: Vec<Driver> = paths.iter().map(|socket| connect(socket)).collect();

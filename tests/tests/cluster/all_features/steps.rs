@@ -348,6 +348,12 @@ impl Run {
         self.empty_trash();
         let kept = self.sites[0].snapshots("/vms");
         self.snapshots.retain(|name, _| kept.contains(name));
+        // A site keeps the snapshots that it has taken itself, and those of what a failback has overwritten.
+        for name in
+            kept.iter().filter(|name| !self.snapshots.contains_key(*name) && !name.starts_with("mirror-"))
+        {
+            self.shell(&format!("p snapshot delete -y /vms {name}"));
+        }
     }
 
     fn switch_sites(&mut self) {
@@ -371,13 +377,6 @@ impl Run {
         self.remove();
         self.sites[1].shell("p mirror demote /vms");
         self.mirror();
-        // What the failback has overwritten stays in snapshots until somebody deletes them, and would fill the servers.
-        for site in &self.sites {
-            let is_kept = |name: &String| name.starts_with("diverged-") || name.starts_with("removed-");
-            for name in site.snapshots("/vms").into_iter().filter(is_kept) {
-                site.shell(&format!("p snapshot delete -y /vms {name}"));
-            }
-        }
     }
 
     /// Work goes on while a server is killed and starts again.
@@ -437,7 +436,7 @@ impl Run {
         self.mirrored.verify(&self.sites[1].cluster.mnt("vms"));
         for site in &self.sites {
             let all = site.snapshots("/vms");
-            assert!(all.len() <= 2 * MAX_SNAPSHOTS + MIRROR_SNAPSHOTS, "snapshots pile up: {all:?}");
+            assert!(all.len() <= 3 * MAX_SNAPSHOTS + MIRROR_SNAPSHOTS, "snapshots pile up: {all:?}");
         }
         if let Some((_, tree)) = &self.streamed {
             tree.verify(&self.sites[1].cluster.mnt("received"));
