@@ -50,7 +50,7 @@ dd if=/dev/urandom of="$dir/mnt/vms/largest" bs=1M count=1 conv=fsync,notrunc st
 "$bin/pstorage" mirror run '/<b>mirrored' --to local --to-path '/<i>copy' --once > /dev/null
 "$bin/pstorage-iscsid" -c local --socket "$dir/iscsi.sock" 2> "$dir/iscsid.log" &
 echo $! > "$dir/run/iscsid.pid"
-for _ in $(seq 100); do iscsi state 2> /dev/null && break || sleep 0.2; done
+for _ in $(seq 100); do iscsi state 2> /dev/null && break; sleep 0.2; done
 iscsi create -n web1 -s 1G -a "127.0.0.1:$((port + 1))"
 iscsi start -t web1
 # With the ten above, of which the target has two, 2,000.

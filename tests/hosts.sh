@@ -199,7 +199,9 @@ dead_disk() {
     local id place
     id=$(on 3 "pstorage list-services | awk '\$2 == \"CS\" { print \$3 }'")
     place=$(on 3 "pstorage list-services | awk '\$2 == \"CS\" { print \$NF }'")
-    must 3 "systemctl stop \"\$(findmnt -no TARGET -T '$place')\" && wipefs -aq /disks/disk"
+    must 3 "systemctl stop \"\$(findmnt -no TARGET -T '$place')\""
+    # The kernel closes the files of the server's rings a little later.
+    soon 30 3 'wipefs -aq /disks/disk'
     never 3 "systemctl start '$(on 3 "systemd-escape --path --template=pstorage-cs@.service '$place'")'"
     soon 30 1 'pstorage -c pcs1 health | grep CS_INACTIVE'
     must 3 "pstorage replace-disk $id /disks/spare"

@@ -384,12 +384,18 @@ impl Run {
         let (cluster, newest) = (self.sites[site].cluster.clone(), self.sites[site].newest());
         let delay = Duration::from_millis(self.rng.below(200));
         eprintln!("    {server} of {}", cluster.root());
+        let ready = std::sync::Barrier::new(2);
         std::thread::scope(|scope| {
             scope.spawn(|| {
+                // A program that inherited an open file of the mount would flush it as it starts, and so wait for the
+                // server that it is to start.
+                nix::sched::unshare(nix::sched::CloneFlags::CLONE_FILES).expect("descriptors of its own");
+                ready.wait();
                 std::thread::sleep(delay);
                 cluster.kill(server);
                 start(&cluster, newest);
             });
+            ready.wait();
             for _ in 0..3 {
                 self.write();
                 self.clone_file();
