@@ -28,7 +28,10 @@ fn wait_archived(c: &Cluster, holders: usize) {
     wait_until("the archive to catch up", LONG, || {
         // The lag begins at the master's next tick.
         std::thread::sleep(Duration::from_millis(200));
-        let archive = &c.json(&["health"])["archive"];
+        // A file that was being written at a loss is marked, which is a warning.
+        let health: serde_json::Value =
+            serde_json::from_str(&c.try_admin(&["--json", "health"]).text).unwrap();
+        let archive = &health["archive"];
         archive["lag_ms"] == 0 && archive["holders"].as_array().unwrap().len() == holders
     });
 }

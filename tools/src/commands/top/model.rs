@@ -222,7 +222,7 @@ impl Model {
     pub fn panes(&self) -> Vec<Pane> {
         let is_shown = |pane: &Pane| match pane {
             Pane::Files => !self.files.is_empty(),
-            Pane::Volumes => !self.volumes.volumes.is_empty(),
+            Pane::Volumes => self.volumes.totals.in_use > 0,
             Pane::Events => self.messages,
             _ => true,
         };

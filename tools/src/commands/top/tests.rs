@@ -265,7 +265,7 @@ fn thousands_of_volumes_are_shown_with_the_busiest_first() {
         read_latency_us: Some(4711),
         ..Volume::default()
     };
-    let totals = Totals { volumes: 2000, overcommit: Some(2.5), ..Totals::default() };
+    let totals = Totals { volumes: 2000, in_use: 1000, overcommit: Some(2.5), ..Totals::default() };
     let mut m = model(3);
     assert!(!has(&picture(&m, 120, 50), "Volumes"));
     m.on_volumes(Ok(Listing { volumes: (0..2000).map(volume).collect(), totals }));
