@@ -13,7 +13,7 @@ metadata:
   name: csi.pstorage
 spec:
   attachRequired: true # Detaching is what fences a dead node.
-  fsGroupPolicy: File
+  fsGroupPolicy: File # The driver applies the group, not the kubelet.
   volumeLifecycleModes: [Persistent]
 ---
 apiVersion: v1
@@ -115,6 +115,10 @@ spec:
         - name: driver
           image: localhost/pstorage-csi:0.7.0-dev
           args: ["--endpoint=unix:///csi/csi.sock", --root=/var/lib/pstorage-csi/cluster]
+          livenessProbe:
+            exec: {command: [pstorage-csi, "--endpoint=unix:///csi/csi.sock", --probe]}
+            periodSeconds: 30
+            timeoutSeconds: 10
           securityContext: {privileged: true} # Default profiles of seccomp forbid io_uring.
           volumeMounts:
             - {name: socket, mountPath: /csi}
@@ -170,6 +174,10 @@ spec:
             - name: NODE
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
+          livenessProbe:
+            exec: {command: [pstorage-csi, "--endpoint=unix:///csi/csi.sock", --probe]}
+            periodSeconds: 30
+            timeoutSeconds: 10
           securityContext: {privileged: true}
           volumeMounts:
             - {name: socket, mountPath: /csi}

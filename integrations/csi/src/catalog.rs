@@ -150,7 +150,11 @@ impl Catalog {
         // Unlike stat, open never answers from a cache.
         let Some(dir) = none_if_missing(File::open(&path), &path)? else { return Ok(None) };
         let dir = Directory { path, dir };
-        Ok(dir.get(RECORD)?.map(|record| Item { id: id.into(), record, dir }))
+        let record = match dir.get(RECORD)? {
+            None if collection == Collection::Volumes => static_record(&dir.path.join("data"))?,
+            record => record,
+        };
+        Ok(record.map(|record| Item { id: id.into(), record, dir }))
     }
 
     pub fn get(&self, collection: Collection, id: &str) -> Outcome<Item> {
@@ -207,6 +211,18 @@ impl Catalog {
         self.clear_tmp(collection, id)?;
         sync(&self.path("tmp")?)
     }
+}
+
+/// A volume that an administrator has made has only its data.
+fn static_record(data: &Path) -> Outcome<Option<Record>> {
+    let found = none_if_missing(fs::symlink_metadata(data), data)?;
+    Ok(found.filter(|found| found.is_dir() || found.is_file()).map(|found| Record {
+        kind: if found.is_dir() { Kind::Directory } else { Kind::Image },
+        capacity_bytes: if found.is_dir() { 0 } else { found.len() as i64 },
+        parameters: Parameters::new(),
+        source: None,
+        created_ms: 0,
+    }))
 }
 
 /// The mount commits names in new directories a moment later, unless it is asked to.

@@ -22,7 +22,7 @@ fn pstorage(words: &[&str], path: &Path) -> Command {
 pub fn set_attributes(volume: &Item, attributes: &Parameters) -> Outcome {
     let (placement, limits): (Vec<_>, Vec<_>) = attributes
         .iter()
-        .partition(|(name, _)| ["replicas", "tier", "failure-domain"].contains(&name.as_str()));
+        .partition(|(name, _)| ["replicas", "tier", "failure-domain", "encoding"].contains(&name.as_str()));
     let set = |words: &[&str], attributes: &[(&String, &String)]| {
         let assignments = attributes.iter().map(|(name, value)| format!("{name}={value}"));
         if attributes.is_empty() {

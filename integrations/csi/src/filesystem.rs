@@ -65,6 +65,13 @@ pub fn mount(volume: &Item, image: &File, device: &Path, access: &Access, point:
         }
         None => return Err(refuse("it holds no file system".into())),
     };
+    // XFS is repaired only by hand.
+    if found == "ext4" && !access.is_read_only() {
+        e2fsck(device, &[]).map_err(|status| {
+            let (id, why) = (&volume.id, status.message());
+            Status::failed_precondition(format!("{id} must be repaired by hand with e2fsck: {why}"))
+        })?;
+    }
     let mut options: Vec<&str> = access.mount_flags.iter().map(String::as_str).collect();
     // A clone has the UUID of its original.
     options.extend((found == "xfs").then_some("nouuid"));
@@ -84,14 +91,27 @@ pub fn grow(device: &Path, point: &Path) -> Outcome {
 
 /// The clone of a mounted file system needs its journal replayed, which no node can do if the volume is read-only.
 pub fn replay_journal(image: &Path) -> Outcome {
+    if probe(image)?.as_deref() == Some("ext4") { e2fsck(image, &["-E", "journal_only"]) } else { Ok(()) }
+}
+
+/// Makes the repairs that are safe. A file system that has recorded no error only has its journal replayed.
+fn e2fsck(device: &Path, options: &[&str]) -> Outcome {
     const CORRECTED: i32 = 1;
-    if probe(image)?.as_deref() != Some("ext4") {
-        return Ok(());
-    }
     let mut e2fsck = Command::new("e2fsck");
-    let ended = tool::output(e2fsck.args(["-p", "-E", "journal_only"]).arg(image))?;
+    let ended = tool::output(e2fsck.arg("-p").args(options).arg(device))?;
     match ended.status.code() {
         Some(0 | CORRECTED) => Ok(()),
         _ => Err(tool::failure(&e2fsck, &ended)),
+    }
+}
+
+/// Fails if the file system at `point` has stopped after an error: XFS shuts down, and ext4 becomes read-only.
+pub fn check_running(point: &Path, is_read_only: bool) -> Outcome {
+    rustix::fs::stat(point).map_err(at(point))?;
+    let has_stopped =
+        |option| matches!(option, "shutdown" | "emergency_ro") || option == "ro" && !is_read_only;
+    match mounts::options_of(point)?.split(',').any(has_stopped) {
+        true => Err(crate::internal("its file system has stopped after an error")),
+        false => Ok(()),
     }
 }

@@ -13,6 +13,7 @@ mod loops;
 pub mod messages;
 mod mounts;
 mod node;
+mod ownership;
 mod request;
 mod staged;
 mod tool;

@@ -1,6 +1,7 @@
 //! Loop devices over images. The kernel keeps the image open, and so its lease, whatever happens to the driver.
 
 use crate::{Outcome, at, internal, none_if_missing, tool};
+use rustix::fs::{Mode, OFlags};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -67,6 +68,14 @@ pub fn detach(device: &Path, volume_id: &str) -> Outcome {
         std::thread::sleep(Duration::from_millis(10));
     }
     Ok(())
+}
+
+/// Reads a block past the page cache. That fails for good once the image's mount has died.
+pub fn check_readable(device: &Path) -> Outcome {
+    #[repr(align(4096))]
+    struct Block([u8; 4096]);
+    let file = rustix::fs::open(device, OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty());
+    file.and_then(|file| rustix::io::pread(file, &mut Block([0; 4096]).0, 0)).map(drop).map_err(at(device))
 }
 
 /// Makes the device as large as its image.

@@ -1,7 +1,8 @@
 //! `pstorage-csi`: serves the CSI services on a Unix socket until SIGTERM or SIGINT.
 
-use clap::{Arg, Command};
+use clap::{Arg, ArgAction, Command};
 use pstorage_csi::driver::Driver;
+use std::io::{Read, Write};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 use std::process::ExitCode;
@@ -14,7 +15,16 @@ fn command() -> Command {
         .about("The Kubernetes CSI driver of pstorage.")
         .arg(option("endpoint", "unix://PATH").env("CSI_ENDPOINT").required(true).help("Where to listen"))
         .arg(
-            option("root", "DIR").required(true).help("The directory for volumes, on a mount of the cluster"),
+            option("root", "DIR")
+                .required_unless_present("probe")
+                .help("The directory for volumes, on a mount of the cluster"),
+        )
+        .arg(
+            Arg::new("probe")
+                .long("probe")
+                .action(ArgAction::SetTrue)
+                .conflicts_with_all(["root", "node-id"])
+                .help("Only check that a driver answers at the endpoint"),
         )
         .arg(
             option("node-id", "NAME")
@@ -28,8 +38,25 @@ fn command() -> Command {
         )
 }
 
-async fn serve(driver: Driver, endpoint: &str) -> Result<(), Box<dyn std::error::Error>> {
-    let socket = Path::new(endpoint.strip_prefix("unix://").ok_or("unix://PATH expected")?);
+type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
+
+fn socket_of(endpoint: &str) -> Outcome<&Path> {
+    Ok(Path::new(endpoint.strip_prefix("unix://").ok_or("unix://PATH expected")?))
+}
+
+/// Begins HTTP/2, which a server answers with its settings. CSI's own `Probe` fails without the cluster, and a driver
+/// that is restarted for that can't unmount dead volumes.
+fn probe(endpoint: &str) -> Outcome {
+    const SETTINGS: u8 = 4;
+    let (mut stream, mut frame) = (std::os::unix::net::UnixStream::connect(socket_of(endpoint)?)?, [0; 9]);
+    stream.set_read_timeout(Some(std::time::Duration::from_secs(5)))?;
+    stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")?;
+    stream.read_exact(&mut frame).map_err(|_| "the driver does not answer")?;
+    if frame[3] == SETTINGS { Ok(()) } else { Err("another program answers".into()) }
+}
+
+async fn serve(driver: Driver, endpoint: &str) -> Outcome {
+    let socket = socket_of(endpoint)?;
     if std::fs::symlink_metadata(socket).is_ok_and(|found| found.file_type().is_socket()) {
         std::fs::remove_file(socket)?; // Left by the previous driver.
     }
@@ -48,13 +75,15 @@ async fn serve(driver: Driver, endpoint: &str) -> Result<(), Box<dyn std::error:
 fn main() -> ExitCode {
     let arguments = command().get_matches();
     let value = |name| arguments.get_one::<String>(name).map(String::as_str);
-    let [endpoint, root] = ["endpoint", "root"].map(|name| value(name).expect("clap requires it"));
-    let driver = match value("node-id").zip(value("state")) {
-        Some((node, state)) => Driver::node(root.as_ref(), node, state.as_ref()),
-        None => Driver::controller(root.as_ref()),
+    let endpoint = value("endpoint").expect("clap requires it");
+    let run = |root: &str| {
+        let driver = match value("node-id").zip(value("state")) {
+            Some((node, state)) => Driver::node(root.as_ref(), node, state.as_ref()),
+            None => Driver::controller(root.as_ref()),
+        };
+        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(serve(driver, endpoint))
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(serve(driver, endpoint))) {
+    match value("root").map_or_else(|| probe(endpoint), run) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
             eprintln!("pstorage-csi: {endpoint}: {why}");

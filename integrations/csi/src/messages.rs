@@ -79,6 +79,8 @@ pub struct MountVolume {
     pub fs_type: String,
     #[prost(string, repeated, tag = "2")]
     pub mount_flags: Vec<String>,
+    #[prost(string, tag = "3")]
+    pub volume_mount_group: String,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -11,13 +11,21 @@ use tonic::Status;
 
 const TABLE: &str = "/proc/self/mountinfo";
 
-/// Mount points with their types, in the order of mounting.
-fn parse(table: &[u8]) -> Vec<(PathBuf, String)> {
+#[derive(PartialEq, Debug)]
+struct Mount {
+    point: PathBuf,
+    fs_type: String,
+    /// Of the file system, not of this mount of it.
+    options: String,
+}
+
+/// In the order of mounting.
+fn parse(table: &[u8]) -> Vec<Mount> {
     let of_line = |line: &[u8]| {
         let mut fields = line.split(|byte| *byte == b' ');
         let point = unescape(fields.nth(4)?);
-        let fs_type = fields.skip_while(|field| *field != b"-").nth(1)?;
-        Some((point, String::from_utf8_lossy(fs_type).into()))
+        let mut rest = fields.skip_while(|field| *field != b"-").map(String::from_utf8_lossy);
+        Some(Mount { point, fs_type: rest.nth(1)?.into(), options: rest.nth(1)?.into() })
     };
     table.split(|byte| *byte == b'\n').filter_map(of_line).collect()
 }
@@ -34,16 +42,24 @@ fn unescape(mut field: &[u8]) -> PathBuf {
     OsString::from_vec(bytes).into()
 }
 
-fn table() -> Outcome<Vec<(PathBuf, String)>> {
+fn table() -> Outcome<Vec<Mount>> {
     Ok(parse(&fs::read(TABLE).map_err(at(TABLE.as_ref()))?))
+}
+
+fn mount_of(path: &Path) -> Outcome<Mount> {
+    let real = path.canonicalize().map_err(at(path))?;
+    let above = table()?.into_iter().filter(|mount| real.starts_with(&mount.point));
+    let nearest = above.max_by_key(|mount| mount.point.as_os_str().len());
+    nearest.ok_or_else(|| internal(format!("{} is on no mount", path.display())))
 }
 
 /// The type of the file system that has `path`.
 pub fn fs_type_of(path: &Path) -> Outcome<String> {
-    let real = path.canonicalize().map_err(at(path))?;
-    let above = table()?.into_iter().filter(|(point, _)| real.starts_with(point));
-    let nearest = above.max_by_key(|(point, _)| point.as_os_str().len());
-    nearest.map(|(_, fs_type)| fs_type).ok_or_else(|| internal(format!("{} is on no mount", path.display())))
+    mount_of(path).map(|mount| mount.fs_type)
+}
+
+pub fn options_of(path: &Path) -> Outcome<String> {
+    mount_of(path).map(|mount| mount.options)
 }
 
 /// Does not touch `path` itself, whose file system may be dead.
@@ -51,7 +67,7 @@ pub fn is_mounted(path: &Path) -> Outcome<bool> {
     let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(false) };
     let Some(parent) = none_if_missing(parent.canonicalize(), parent)? else { return Ok(false) };
     let real = parent.join(name);
-    Ok(table()?.iter().any(|(point, _)| *point == real))
+    Ok(table()?.iter().any(|mount| mount.point == real))
 }
 
 pub fn unmount(path: &Path) -> Outcome {
@@ -61,17 +77,26 @@ pub fn unmount(path: &Path) -> Outcome {
     Ok(())
 }
 
-/// The options that a bind mount can have.
+/// Also in other mount namespaces, such as that of a monitoring pod, which keeps the copy that it got at its start. The
+/// kernel ends those mounts when their mount point is removed.
+pub fn unmount_everywhere(path: &Path) -> Outcome {
+    unmount(path)?;
+    // It fails if the directory is missing, or has files of the node.
+    if fs::remove_dir(path).is_ok() { fs::create_dir(path).map_err(at(path)) } else { Ok(()) }
+}
+
+/// The options that a bind mount can have. [`crate::request::Access::has_read_only_option`] reads `ro` and `rw`.
 pub fn bind_flags(options: &[String]) -> Outcome<MountFlags> {
     let of = |option: &String| match option.as_str() {
-        "ro" => Ok(MountFlags::RDONLY),
         "nosuid" => Ok(MountFlags::NOSUID),
         "nodev" => Ok(MountFlags::NODEV),
         "noexec" => Ok(MountFlags::NOEXEC),
-        // Reads never update times in the cluster.
-        "rw" | "defaults" | "noatime" | "nodiratime" | "relatime" => Ok(MountFlags::empty()),
+        // Reads never update times in the cluster, and deleted data is always freed.
+        "ro" | "rw" | "defaults" | "noatime" | "nodiratime" | "relatime" | "discard" | "nodiscard" => {
+            Ok(MountFlags::empty())
+        }
         _ => Err(Status::invalid_argument(
-            "a directory takes only the options ro, nosuid, nodev, noexec and noatime",
+            "a directory takes only the options ro, nosuid, nodev, noexec, noatime and discard",
         )),
     };
     options.iter().map(of).collect()
@@ -123,9 +148,11 @@ mod tests {
     fn the_table_has_escapes_and_optional_fields() {
         let table = b"1 2 0:3 / /a\\040b\\134 rw shared:1 master:2 - fuse.pstorage pstorage://c rw\n\
                       4 5 7:0 / /c\\9 rw - ext4 /dev/loop0 rw\nshort\n";
-        assert_eq!(
-            parse(table),
-            [("/a b\\".into(), "fuse.pstorage".into()), ("/c\\9".into(), "ext4".into())]
-        );
+        let mount = |point: &str, fs_type: &str| Mount {
+            point: point.into(),
+            fs_type: fs_type.into(),
+            options: "rw".into(),
+        };
+        assert_eq!(parse(table), [mount("/a b\\", "fuse.pstorage"), mount("/c\\9", "ext4")]);
     }
 }

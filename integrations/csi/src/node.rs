@@ -7,10 +7,11 @@ use crate::driver::InProgress;
 use crate::messages::*;
 use crate::request::{self, Access, absolute, required};
 use crate::staged::{Staged, StateDir};
-use crate::{Outcome, at, filesystem, loops, mounts};
+use crate::{Outcome, at, filesystem, loops, mounts, ownership};
 use rustix::mount::MountFlags;
 use std::fs::{self, File};
 use std::io::ErrorKind;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use tonic::Status;
 
@@ -20,6 +21,7 @@ pub const CAPABILITIES: &[i32] = &[
     3, // EXPAND_VOLUME
     4, // VOLUME_CONDITION
     5, // SINGLE_NODE_MULTI_WRITER
+    6, // VOLUME_MOUNT_GROUP
 ];
 
 pub struct Node {
@@ -75,17 +77,18 @@ impl Node {
         let path = absolute("staging_target_path", &request.staging_target_path)?;
         let access = Access::of(request.volume_capability.as_ref())?;
         let _turn = self.calls.begin(id)?;
-        let volume = self.catalog.get(Volumes, id)?;
-        let kind = volume.record.kind;
+        self.bring_up(&self.catalog.get(Volumes, id)?, path, access).map(|_| Empty {})
+    }
+
+    /// Stages a volume, whatever is left of an earlier call.
+    fn bring_up(&self, volume: &Item, path: &Path, access: Access) -> Outcome<Staged> {
+        let (id, kind) = (volume.id.as_str(), volume.record.kind);
         access.check(kind).map_err(Status::failed_precondition)?;
-        let attachment = self.attachment(&volume)?;
+        let attachment = self.attachment(volume)?;
         if attachment.access.is_read_only() && !access.is_read_only() {
             return Err(Status::failed_precondition(format!("{id} is attached read-only")));
         }
-        if kind == Kind::Directory {
-            mounts::bind_flags(&access.mount_flags)?;
-        }
-        let mut staged = match self.reusable(&volume, path, &access, attachment.token)? {
+        let mut staged = match self.reusable(volume, path, &access, attachment.token)? {
             Some(staged) => staged,
             None => Staged {
                 id: id.into(),
@@ -101,20 +104,26 @@ impl Node {
         self.state.save(&staged)?;
         if kind == Kind::Image {
             // The orchestrator need not unstage after a failure, and a forgotten device would keep the lease.
-            self.stage_image(&volume, &mut staged).inspect_err(|_| {
+            self.stage_image(volume, &mut staged).inspect_err(|_| {
                 if mounts::is_mounted(path).is_ok_and(|is_mounted| !is_mounted) {
                     let _ = self.tear_down(&staged);
                 }
             })?;
         }
-        Ok(Empty {})
+        Ok(staged)
     }
 
-    /// What an earlier call has staged in the same way. Removes what is left of an earlier attachment or boot.
+    /// What an earlier call has staged in the same way. Removes what is left of an earlier attachment, mount or boot.
     fn reusable(&self, volume: &Item, path: &Path, access: &Access, token: u64) -> Outcome<Option<Staged>> {
         let Some(staged) = self.state.load(&volume.id)? else { return Ok(None) };
         let is_alive = staged.kind == Kind::Directory || device_of(&staged)?.is_some();
-        if staged.token != token || !is_alive {
+        if staged.token != token || !is_alive || check_image(&staged).is_err() {
+            if let Some(target) = published(&staged)?.first() {
+                let (id, target) = (&staged.id, target.display());
+                return Err(Status::failed_precondition(format!(
+                    "{id} no longer works at {target}: restart the pods that use it"
+                )));
+            }
             return self.tear_down(&staged).map(|()| None);
         }
         match (staged.path == path, staged.access == *access) {
@@ -170,7 +179,7 @@ impl Node {
             return Err(Status::failed_precondition(format!("{id} is still published at {target}")));
         }
         mounts::remove(&self.state.scratch(&staged.id))?;
-        mounts::unmount(&staged.path)?;
+        mounts::unmount_everywhere(&staged.path)?;
         for device in staged.read_only_device.iter().chain(&staged.device) {
             loops::detach(device, &staged.id)?;
         }
@@ -181,21 +190,27 @@ impl Node {
         let (id, target) =
             (required("volume_id", &request.volume_id)?, absolute("target_path", &request.target_path)?);
         let access = Access::of(request.volume_capability.as_ref())?;
+        let mount = request.volume_capability.as_ref().and_then(|capability| capability.mount.as_ref());
+        let group = ownership::parse_group(mount.map_or("", |mount| &mount.volume_mount_group))?;
         if request.staging_target_path.is_empty() {
             return Err(Status::failed_precondition("staging_target_path is missing"));
         }
         let _turn = self.calls.begin(id)?;
         let volume = self.catalog.get(Volumes, id)?;
-        let mut staged = match self.state.load(id)? {
-            Some(staged)
-                if staged.path == Path::new(&request.staging_target_path) && is_complete(&staged)? =>
-            {
-                staged
-            }
-            _ => return Err(Status::failed_precondition(format!("{id} is not staged there"))),
-        };
-        self.check_not_fenced(&volume, &staged)?;
-        let is_read_only = request.readonly || access.is_read_only();
+        let staged =
+            self.state.load(id)?.filter(|staged| staged.path == Path::new(&request.staging_target_path));
+        let mut staged =
+            staged.ok_or_else(|| Status::failed_precondition(format!("{id} is not staged there")))?;
+        // A directory of a dead mount is bound anew.
+        if staged.kind == Kind::Directory && mounts::is_mounted(target)? && usage_of(target).is_err() {
+            mounts::unmount(target)?;
+        }
+        // The kubelet does not stage again for a pod that replaces another.
+        let works = is_complete(&staged)? && check_image(&staged).is_ok();
+        if !works || self.check_not_fenced(&volume, &staged).is_err() {
+            staged = self.bring_up(&volume, &staged.path, staged.access)?;
+        }
+        let is_read_only = request.readonly || access.is_read_only() || access.has_read_only_option();
         let is_compatible = (access.mode, &access.fs_type) == (staged.access.mode, &staged.access.fs_type);
         if mounts::is_mounted(target)? {
             return match is_compatible && staged.targets.get(target) == Some(&is_read_only) {
@@ -210,6 +225,12 @@ impl Node {
         }
         if let Some(other) = published(&staged)?.first().filter(|_| !access.allows_several_targets()) {
             return Err(Status::failed_precondition(format!("{id} is published at {}", other.display())));
+        }
+        match (group.filter(|_| !is_read_only), staged.kind) {
+            (None, _) => {}
+            (Some(group), Kind::Image) => ownership::give_to(group, &staged.path, true)?,
+            // Its files belong to the pods of all nodes.
+            (Some(group), Kind::Directory) => ownership::give_to(group, &volume.data(), false)?,
         }
         staged.targets.insert(target.into(), is_read_only);
         self.state.save(&staged)?;
@@ -230,7 +251,7 @@ impl Node {
             Kind::Image => (staged.path.clone(), MountFlags::empty()),
             Kind::Directory => (volume.data(), mounts::bind_flags(&staged.access.mount_flags)?),
         };
-        flags.set(MountFlags::RDONLY, is_read_only || flags.contains(MountFlags::RDONLY));
+        flags.set(MountFlags::RDONLY, is_read_only);
         fs::create_dir_all(target).map_err(at(target))?;
         mounts::bind(&source, target, flags, &scratch)
     }
@@ -264,6 +285,7 @@ impl Node {
         match self.state.load(id)? {
             Some(staged) if staged.path == path && is_complete(&staged)? => Ok(staged),
             Some(staged) if staged.targets.contains_key(path) && mounts::is_mounted(path)? => Ok(staged),
+            Some(staged) if is_device_at(&staged, path)? => Ok(staged),
             _ => Err(Status::not_found(format!("there is no volume {id} at {}", path.display()))),
         }
     }
@@ -272,13 +294,19 @@ impl Node {
         let staged = self.staged_at(&request.volume_id, &request.path)?;
         let usage = self.catalog.get(Volumes, &staged.id).and_then(|volume| {
             self.check_not_fenced(&volume, &staged)?;
+            check_image(&staged)?;
             match (&staged.device, &staged.access.fs_type) {
                 (Some(device), None) => {
                     Ok(vec![Usage { total: loops::size(device)?, unit: unit::BYTES, ..Usage::default() }])
                 }
                 (Some(_), Some(_)) => usage_of(&staged.path).map(Vec::from),
                 // The cluster does not count the inodes of a directory.
-                (None, _) => usage_of(&volume.data()).map(|[bytes, _]| vec![bytes]),
+                (None, _) => {
+                    // The pod may still have the directory of a mount that has died.
+                    let is_target = Path::new(&request.path) != staged.path;
+                    let path = if is_target { request.path.clone().into() } else { volume.data() };
+                    usage_of(&path).map(|[bytes, _]| vec![bytes])
+                }
             }
         });
         let message = usage.as_ref().map_or_else(|status| status.message(), |_| "attached").into();
@@ -313,6 +341,31 @@ fn device_of(staged: &Staged) -> Outcome<Option<PathBuf>> {
         Some(device) if loops::is_attached(device, &staged.id)? => Ok(Some(device.clone())),
         _ => Ok(None),
     }
+}
+
+/// Fails if the devices or the file system of an image exist, but only give errors.
+fn check_image(staged: &Staged) -> Outcome {
+    let Some(device) = device_of(staged)? else { return Ok(()) };
+    loops::check_readable(&device)?;
+    match staged.access.fs_type.is_some() && mounts::is_mounted(&staged.path)? {
+        true => filesystem::check_running(&staged.path, staged.access.is_read_only()),
+        false => Ok(()),
+    }
+}
+
+/// Whether `path` is one of the volume's devices. The kubelet names a bind mount of its own.
+fn is_device_at(staged: &Staged, path: &Path) -> Outcome<bool> {
+    let number = |path: &Path| {
+        fs::metadata(path).ok().filter(|found| found.file_type().is_block_device()).map(|found| found.rdev())
+    };
+    for device in staged.device.iter().chain(&staged.read_only_device) {
+        if loops::is_attached(device, &staged.id)?
+            && number(path).is_some_and(|at| number(device) == Some(at))
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Not so after a reboot. The staging path is then a directory of the node, which no pod may get.

@@ -1,8 +1,8 @@
 //! Checks the fields of requests, and says what they ask for.
 
-use crate::Outcome;
 use crate::catalog::Kind;
 use crate::messages::{CapacityRange, Parameters, VolumeCapability, mode};
+use crate::{Outcome, mounts};
 use serde::{Deserialize, Serialize};
 use std::path::{Component, Path};
 use tonic::Status;
@@ -16,8 +16,16 @@ const MAX_BYTES: i64 = 1 << 58;
 /// mkfs.xfs refuses less.
 const MIN_XFS_BYTES: i64 = 300 << 20;
 /// Parameters of a StorageClass or VolumeAttributesClass. Each is the attribute of `set-attr` with that name.
-const ATTRIBUTES: [&str; 7] =
-    ["replicas", "tier", "failure-domain", "iops-limit", "iops-burst", "bandwidth-limit", "bandwidth-burst"];
+const ATTRIBUTES: [&str; 8] = [
+    "replicas",
+    "tier",
+    "failure-domain",
+    "encoding",
+    "iops-limit",
+    "iops-burst",
+    "bandwidth-limit",
+    "bandwidth-burst",
+];
 
 pub fn required<'a>(field: &str, value: &'a str) -> Outcome<&'a str> {
     if value.is_empty() { Err(missing(field)) } else { Ok(value) }
@@ -77,6 +85,11 @@ impl Access {
         matches!(self.mode, mode::SINGLE_NODE_READER_ONLY | mode::MULTI_NODE_READER_ONLY)
     }
 
+    /// The last of the options `ro` and `rw` counts, as for `mount`.
+    pub fn has_read_only_option(&self) -> bool {
+        self.mount_flags.iter().rfind(|flag| *flag == "ro" || *flag == "rw").is_some_and(|flag| flag == "ro")
+    }
+
     pub fn is_multi_node(&self) -> bool {
         (mode::MULTI_NODE_READER_ONLY..=mode::MULTI_NODE_MULTI_WRITER).contains(&self.mode)
     }
@@ -96,8 +109,9 @@ impl Access {
                 Err("this volume is an image, which only one node can use for writing, and not a directory"
                     .into())
             }
-            (Kind::Image, None | Some("" | "ext4" | "xfs")) | (Kind::Directory, Some("" | DIRECTORY_FS)) => {
-                Ok(())
+            (Kind::Image, None | Some("" | "ext4" | "xfs")) => Ok(()),
+            (Kind::Directory, Some("" | DIRECTORY_FS)) => {
+                mounts::bind_flags(&self.mount_flags).map(drop).map_err(|status| status.message().into())
             }
             (Kind::Image, Some(other)) => {
                 Err(format!("the file system must be ext4, xfs or pstorage, not {other}"))

@@ -4,6 +4,8 @@ mod controller;
 mod failures;
 mod manifests;
 mod node;
+mod options;
+mod recovery;
 mod site;
 #[allow(dead_code)]
 #[path = "../../../../shards/host/src/testing.rs"]

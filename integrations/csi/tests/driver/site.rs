@@ -215,6 +215,19 @@ impl Cluster {
         self.0.path().join(name)
     }
 
+    pub fn command(&self, program: &str) -> Command {
+        command(program, self.0.path())
+    }
+
+    /// Mounts the driver's directory for a node, and returns the mount point.
+    fn mount(&self, node: &str) -> String {
+        let mount = format!("{}/mount-{node}", self.0.path().display());
+        fs::create_dir_all(&mount).unwrap();
+        let options = ["-c", "local", "--subdir", "/kubernetes", "-l", &format!("{mount}.log"), &mount];
+        run(self.command("pstorage-mount").args(options));
+        mount
+    }
+
     pub fn pstorage(&self, words: &[&str]) -> String {
         run(command("pstorage", self.0.path()).args(["-c", "local"]).args(words))
     }
@@ -279,11 +292,8 @@ impl Site {
             .arg(dir));
         fs::create_dir(dir.join("mnt/kubernetes")).unwrap();
         let nodes = NODES.map(|node| {
-            let mount = format!("{}/mount-{node}", dir.display());
-            fs::create_dir(&mount).unwrap();
+            let mount = cluster.mount(node);
             fs::create_dir(dir.join(node)).unwrap();
-            let options = ["-c", "local", "--subdir", "/kubernetes", "-l", &format!("{mount}.log"), &mount];
-            run(command("pstorage-mount", dir).args(options));
             let state = format!("{}/{node}/state", dir.display());
             let plugin = Plugin::new(dir, node, &["--root", &mount, "--node-id", node, "--state", &state]);
             assert_eq!(plugin.twice::<NodeInfo>("NodeGetInfo", &Empty {}).node_id, node);
@@ -292,6 +302,22 @@ impl Site {
         let controller =
             Plugin::new(dir, "controller", &["--root", &format!("{}/mnt/kubernetes", dir.display())]);
         Some(Site { controller, nodes, cluster })
+    }
+
+    /// Kills both processes of a node's mount, and mounts the cluster again.
+    pub fn replace_mount(&self, node: &Plugin) {
+        let mount = self.cluster.path(&format!("mount-{}", node.name));
+        let serving = fs::read_to_string(mount.join(".pstorage.info/pid")).unwrap();
+        let status = fs::read_to_string(format!("/proc/{}/status", serving.trim())).unwrap();
+        let supervisor = status.lines().find_map(|line| line.strip_prefix("PPid:")).unwrap();
+        let supervisor = Pid::from_raw(supervisor.trim().parse().unwrap()).unwrap();
+        let name = fs::read_to_string(format!("/proc/{}/comm", supervisor.as_raw_nonzero())).unwrap();
+        assert_eq!(name.trim(), "pstorage-mount");
+        // The serving process dies with it.
+        rustix::process::kill_process(supervisor, Signal::KILL).unwrap();
+        wait_until("the mount to die", || rustix::fs::statvfs(&mount).is_err());
+        run(self.cluster.command("umount").arg("--lazy").arg(&mount));
+        self.cluster.mount(&node.name);
     }
 
     #[track_caller]
@@ -322,7 +348,11 @@ pub fn block(mode: i32) -> VolumeCapability {
 }
 
 pub fn mounted(fs_type: &str, mode: i32) -> VolumeCapability {
-    let mount = Some(MountVolume { fs_type: fs_type.into(), mount_flags: vec!["noexec".into()] });
+    let mount = Some(MountVolume {
+        fs_type: fs_type.into(),
+        mount_flags: vec!["noexec".into()],
+        ..Default::default()
+    });
     VolumeCapability { block: None, mount, access_mode: Some(AccessMode { mode }) }
 }
 

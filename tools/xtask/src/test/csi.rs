@@ -8,8 +8,10 @@ use std::process::Command;
 /// The test that needs [`install_kubernetes`].
 pub const MANIFESTS_TEST: &str = "manifests::an_api_server_accepts_the_manifests";
 /// Debian's packages with the programs that the driver runs, beyond those of util-linux.
-const TOOLS: [(&str, &[&str]); 2] =
-    [("e2fsprogs", &["mkfs.ext4", "e2fsck", "resize2fs"]), ("xfsprogs", &["mkfs.xfs", "xfs_growfs"])];
+const TOOLS: [(&str, &[&str]); 2] = [
+    ("e2fsprogs", &["mkfs.ext4", "e2fsck", "resize2fs", "debugfs"]),
+    ("xfsprogs", &["mkfs.xfs", "xfs_growfs"]),
+];
 
 /// `csi-test [FILTER...]`, or `csi-test --manifests` to check the manifests against a real API server.
 pub fn test(args: &[String]) -> Outcome {
