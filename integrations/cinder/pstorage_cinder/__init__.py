@@ -1,0 +1,1 @@
+"""The OpenStack Cinder driver of pstorage (docs/admin-guide/openstack.md)."""
