@@ -57,9 +57,11 @@ until [ -s "$dir/api.out" ]; do
     sleep 0.1
 done
 
+# The mount shows the attributes of its root from a cache for a moment.
+sleep 3
 before=$(outside)
 check --role client --path /tenant
-[ "$(outside)" = "$before" ] || fail "a tenant's token has changed something outside its directory"
+diff <(echo "$before") <(outside) || fail "a tenant's token has changed something outside its directory"
 check --role admin
 ! grep panicked "$dir/api.log" || fail "the server has panicked"
 say "schemathesis has found nothing, and $(grep -c ': 20[01] ' "$dir/api.log") of its changes were carried out"

@@ -31,7 +31,10 @@ fn verify(here: &Cluster, there: &Cluster) -> Ended {
 
 /// The mounts show the same, and `verify` finds all snapshots equal.
 fn in_step(source: &Cluster, copy: &Cluster) {
-    becomes(&copy.mnt("vms"), &described(&source.mnt("vms")));
+    // The source's mount has caches too, which matters if a mirror has just written there.
+    wait_until("the sites show the same", TIMEOUT, || {
+        described(&copy.mnt("vms")) == described(&source.mnt("vms"))
+    });
     let compared = verify(source, copy);
     assert!(compared.ok().contains("\"pending_snapshots\": 0"), "{}", compared.text);
 }
