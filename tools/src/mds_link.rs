@@ -104,7 +104,6 @@ pub struct MdsLink {
     /// The newest generation of the cluster's keys that a server has shown us.
     newest_generation: u32,
     shards: HashMap<SocketAddr, BlockingConn>,
-    next_request: u64,
     answer: Duration,
     timeout: Duration,
     seals: bool,
@@ -117,8 +116,6 @@ pub struct MdsLink {
 impl MdsLink {
     /// `known` may be any of the cluster's metadata servers.
     pub fn new(cluster: &str, credentials: Credentials, known: &[SocketAddr]) -> MdsLink {
-        // Request ids only need to be unique per session; tools have none.
-        let next_request = u64::from_le_bytes(shards::host::random_bytes()) >> 16;
         MdsLink {
             cluster: cluster.into(),
             credentials,
@@ -127,7 +124,6 @@ impl MdsLink {
             master: None,
             newest_generation: 0,
             shards: HashMap::new(),
-            next_request,
             answer: ANSWER,
             timeout: TIMEOUT,
             seals: false,
@@ -355,6 +351,8 @@ impl MdsLink {
         let long_until = Instant::now() + if is_long { LONG_WORK } else { Duration::ZERO };
         let busy_wait = if matches!(request, MdsRequest::Clone { .. }) { SETTLE_WAIT } else { BUSY_WAIT };
         let free_until = Instant::now() + busy_wait;
+        // All tries have the same number, by which a master knows what an earlier one has done.
+        let number = request_number();
         (self.is_denied, self.refusal) = (false, None);
         loop {
             let mut tried = Vec::new();
@@ -368,7 +366,7 @@ impl MdsLink {
                 let addr = candidates[at];
                 at += 1;
                 let asked_at = Instant::now();
-                match self.ask_one(addr, request) {
+                match self.ask_numbered(addr, request, number) {
                     // The master goes on where it was when the request is repeated at once.
                     Err(_) if asked_at.elapsed() >= self.answer && Instant::now() < long_until => {
                         deadline = Instant::now() + self.timeout;
@@ -465,6 +463,15 @@ impl MdsLink {
     }
 
     fn ask_one(&mut self, addr: SocketAddr, request: &MdsRequest) -> Result<MdsReply, ConnectError> {
+        self.ask_numbered(addr, request, request_number())
+    }
+
+    fn ask_numbered(
+        &mut self,
+        addr: SocketAddr,
+        request: &MdsRequest,
+        number: u64,
+    ) -> Result<MdsReply, ConnectError> {
         let kept = self.master.take().filter(|line| line.addr == addr && line.since.elapsed() < KEEP_LINE);
         let mut line = match kept {
             Some(line) => line,
@@ -473,7 +480,7 @@ impl MdsLink {
                 self.newest_generation = member.map_or(0, |m| m.generation).max(self.newest_generation);
                 let mut line = Line { addr, conn, since: Instant::now(), agreed };
                 if let Some(token) = self.token.clone().filter(|token| token != request) {
-                    match self.exchange(&mut line, &token)? {
+                    match self.exchange(&mut line, &token, request_number())? {
                         MdsReply::Rights(_) => {}
                         // The connection is dropped, because it still has this node's rights.
                         refused => return Ok(refused),
@@ -488,14 +495,13 @@ impl MdsLink {
             let probed = self.ask_one(addr, &MdsRequest::GetConfig)?;
             return Ok(if matches!(probed, MdsReply::Failed { .. }) { probed } else { refusal });
         }
-        let reply = self.exchange(&mut line, request)?;
+        let reply = self.exchange(&mut line, request, number)?;
         self.master = Some(line);
         Ok(reply)
     }
 
-    fn exchange(&mut self, line: &mut Line, request: &MdsRequest) -> Result<MdsReply, ConnectError> {
-        self.next_request += 1;
-        let head = Head::new(Kind::MdsRequest, self.next_request);
+    fn exchange(&self, line: &mut Line, request: &MdsRequest, number: u64) -> Result<MdsReply, ConnectError> {
+        let head = Head::new(Kind::MdsRequest, number);
         line.conn
             .send(&Frame::new(head, &encode!(request), shards::Buf::empty()).encode())
             .map_err(|e| e.to_string())?;
@@ -539,6 +545,10 @@ impl MdsLink {
         self.shards.insert(addr, conn);
         Ok(answer)
     }
+}
+
+fn request_number() -> u64 {
+    u64::from_le_bytes(shards::host::random_bytes()) | wire::mds_api::UNIQUE_REQUEST
 }
 
 /// If a path exists on this host but not in the cluster, the host's file was probably meant.

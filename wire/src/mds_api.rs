@@ -763,6 +763,14 @@ pub enum ClientNote {
     },
 }
 
+/// The bit in the number of a request which says that its other bits are random, so that no other request of any asker has
+/// this number. The master carries out such a request once, also if it names no session.
+pub const UNIQUE_REQUEST: u64 = 1 << 63;
+
+pub fn is_unique_request(number: u64) -> bool {
+    number & UNIQUE_REQUEST != 0
+}
+
 /// The metadata servers to try, each once: those that the cluster has reported, then those that were configured.
 pub fn mds_to_try(told: &[SocketAddr], configured: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut all = Vec::with_capacity(told.len() + configured.len());

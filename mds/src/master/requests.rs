@@ -36,6 +36,12 @@ impl Master {
         deadline: Deadline,
         cx: &mut Context<'_>,
     ) {
+        // First, because the request may be invalid in the state that it has made. A rollback is answered when it has ended.
+        if let Some(reply) = cx.state.answer_to_tool(asker.head.request)
+            && cx.state.request_of_rollback() != Some((ClientId(0), asker.head.request))
+        {
+            return cx.reply(asker, &reply);
+        }
         if cx.refuses(asker, upgrade::check_level(&request, cx))
             || cx.refuses(asker, cx.net.sender(asker.conn).admit(cx.state, &mut request))
             || cx.refuses(asker, cx.state.check_frozen(&mut request))

@@ -7,8 +7,8 @@
 
 use super::registry::CsRegistry;
 use super::sessions::Sessions;
-use crate::server::{Asker, Context};
-use crate::state::{Internal, Refusal, config};
+use crate::server::{Asker, Context, Waiter};
+use crate::state::{Command, Internal, Refusal, config};
 use shards::ConnId;
 use shards::sorted::SortedSet;
 use std::time::Duration;
@@ -93,7 +93,7 @@ pub fn raise_level(asker: Asker, level: FeatureLevel, cx: &mut Context<'_>) {
         return cx.refuse(asker, Status::InvalidArgument, "the feature level can only rise".into());
     }
     let entry = raise_entry(level, cx);
-    cx.propose_for_admin(asker, entry);
+    cx.propose_for(&Command::internal(cx.wall_ms(), entry), Waiter::Client(asker));
 }
 
 /// The identity counts only in the first such entry.

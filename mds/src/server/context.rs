@@ -7,14 +7,14 @@ use super::times::Times;
 use crate::net::Net;
 use crate::node::MdsConfig;
 use crate::raft::consensus::Consensus;
-use crate::state::{Command, Internal, Refusal, State, config};
+use crate::state::{Command, Internal, Op, Refusal, State, config};
 use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Io, Timestamp};
 use std::net::SocketAddr;
 use wire::cs_api::{CsCommand, CsReply};
 use wire::frame::MAX_META_BYTES;
 use wire::mds_api::{MdsLoad, MdsReply, Severity};
-use wire::{Frame, Head, Kind, MdsId, Status};
+use wire::{ClientId, Frame, Head, Kind, MdsId, Status};
 
 /// Where the answer to a request goes.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -107,7 +107,12 @@ impl Context<'_> {
 
     /// Proposes a command that an administrator has asked for.
     pub fn propose_for_admin(&mut self, asker: Asker, op: Internal) {
-        self.propose_for(&Command::internal(self.wall_ms(), op), Waiter::Client(asker));
+        let (request, time_ms) = (asker.head.request, self.wall_ms());
+        let command = match self.state.remembers_answer_to(request) {
+            true => Command::Client { client: ClientId(0), request, time_ms, op: Op::Admin(Box::new(op)) },
+            false => Command::internal(time_ms, op),
+        };
+        self.propose_for(&command, Waiter::Client(asker));
     }
 
     /// Proposes a command that a chunk server has asked for.

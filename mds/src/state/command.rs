@@ -33,8 +33,8 @@ pub const COMMAND_VERSION: u8 = FeatureLevel::NEWEST.0 as u8;
 /// One entry of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub enum Command {
-    /// A mutation asked for from outside. With `client` 0 (tools without a session) or `request` 0 nothing is
-    /// remembered; otherwise (client, request) is executed exactly once and repeats get the first answer.
+    /// A mutation asked for from outside. (client, request) is executed exactly once, and repeats get the first answer. With
+    /// `request` 0 nothing is remembered, and with `client` 0 only what `tool_answers.rs` says.
     Client { client: ClientId, request: u64, time_ms: u64, op: Op },
     /// A command of the metadata service itself.
     Internal { time_ms: u64, op: Internal },
@@ -217,6 +217,8 @@ pub enum Op {
     // Level 7.
     Owner(Box<super::OwnerOp>),
     Tenant(Box<super::TenantOp>),
+    /// What the master does on an administrator's request. In this form the entry has the request's number.
+    Admin(Box<Internal>),
 }
 
 /// Servers for one new chunk.

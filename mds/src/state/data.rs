@@ -44,6 +44,7 @@ pub(super) struct Data {
     /// They may have been written since.
     pub gone: CowMap<(ChunkId, u32), u32>,
     pub sessions: CowMap<ClientId, Session>,
+    pub tool_answers: super::tool_answers::ToolAnswers,
     /// Revoked leases that their holders may still take for valid: they exclude others like valid ones.
     pub revoking: CowMap<LeaseId, FileId>,
     /// Files that programs have locked (flock), by the lease of their host: `Write` stands for exclusive locks.

@@ -38,7 +38,7 @@ wire::variant_levels! {
             SetPolicyBelow;
         L3: Rights(inner);
         L4: SetProperty, Frozen(inner), Locks(inner), Trash(inner), Posix(inner), Adopt, Mirror(inner);
-        L7: Owner(inner), Tenant(inner);
+        L7: Owner(inner), Tenant(inner), Admin(inner);
     }
     Internal {
         L1: Noop, RegisterCs, DropCs, ChangeSets { changes }, Deleted, DeleteStrays, ExpireClients,
@@ -75,7 +75,7 @@ wire::variant_levels! {
         L3: Maintenance, Recoveries, ChangedFiles, Rights;
         L4: Properties, Frozen(inner), Holders, Trash, Families, FamiliesFrom, Links, Flags;
         L5: Coded(inner);
-        L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned, Drives;
+        L7: Owners, TenantSnapshots, Rollback(inner), Reclaiming, Abandoned, Drives, ToolAnswers;
     }
     Body { L1: File { chunks }, Directory, Symlink, Special(inner); }
     Runs { L1: None, One, Many; }

@@ -75,6 +75,7 @@ mod snapshot;
 mod stored;
 mod table;
 mod tenants;
+mod tool_answers;
 mod trash;
 
 #[cfg(test)]
@@ -230,6 +231,9 @@ impl State {
         op: &Op,
         effects: &mut Vec<Effect>,
     ) -> Reply {
+        if client == ClientId(0) && self.remembers_answer_to(request) {
+            return self.tool_command(request, now, op, effects);
+        }
         if client == ClientId(0) || request == 0 {
             return self.run(client, now, op, effects);
         }
@@ -265,6 +269,23 @@ impl State {
         reply
     }
 
+    /// The same for a request without a session.
+    fn tool_command(&mut self, request: u64, now: u64, op: &Op, effects: &mut Vec<Effect>) -> Reply {
+        if let Some(reply) = self.answer_to_tool(request) {
+            return Reply::Wire(reply);
+        }
+        let reply = self.run(ClientId(0), now, op, effects);
+        if effects.last() == Some(&Effect::RollbackBegun) {
+            self.note_rollback_request(ClientId(0), request);
+        }
+        if let Reply::Wire(reply) = &reply
+            && !matches!(reply, MdsReply::Failed { .. })
+        {
+            self.data.tool_answers.insert(self.applied(), request, Answer::of(reply));
+        }
+        reply
+    }
+
     fn run(&mut self, client: ClientId, now: u64, op: &Op, effects: &mut Vec<Effect>) -> Reply {
         if let Err(refusal) = self.check_mutable(client, op) {
             return refusal.into();
@@ -295,6 +316,7 @@ impl State {
                 }
             }
             Op::Tenant(op) => self.tenant_op(client, now, op, effects),
+            Op::Admin(op) => return self.internal(now, op, effects),
             Op::Locks(op) => self.lock_op(client, op, effects),
             Op::Owner(op) => self.owner_op(client, op, effects),
             Op::Trash(op) => self.trash_op(now, op, effects),

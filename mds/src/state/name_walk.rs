@@ -35,6 +35,16 @@ impl<'a> NameWalk<'a> {
         names.collect::<Vec<_>>().join("/")
     }
 
+    /// The last part of [`NameWalk::path`].
+    pub fn name(&self) -> &str {
+        self.levels
+            .iter()
+            .rev()
+            .map(|(_, name)| name.as_str())
+            .find(|name| !name.is_empty())
+            .unwrap_or_default()
+    }
+
     /// Returns whether the file is a directory to visit. What a mirror has yet to receive whole is left out.
     fn descend(&mut self, file: FileId) -> bool {
         let path_bytes = || self.levels.iter().map(|(_, name)| name.len() + 1).sum::<usize>();

@@ -79,6 +79,8 @@ pub(super) enum Block {
     Reclaiming(Vec<FileId>),
     Abandoned(Vec<(ChunkId, super::AbandonedChunk)>),
     Drives(Vec<(CsId, wire::drive::ServerDrives)>),
+    /// The index of a log entry, the number of its request, and the answer.
+    ToolAnswers(Vec<(u64, u64, data::Answer)>),
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -122,6 +124,7 @@ impl StateWriter {
             families,
             gone,
             sessions,
+            tool_answers,
             revoking,
             locks,
             holders,
@@ -215,6 +218,12 @@ impl StateWriter {
             of_rollback(frozen.merge),
             of_map(abandoned, ROWS, |chunk, record| (*chunk, record.clone()), Block::Abandoned),
             of_map(drives.into_rows(), FEW_ROWS, |cs, drives| (*cs, drives.clone()), Block::Drives),
+            of_map(
+                tool_answers.into_rows(),
+                FEW_ROWS,
+                |entry, (request, answer)| (*entry, *request, answer.clone()),
+                Block::ToolAnswers,
+            ),
             of_set(sharers.rows(), Block::Sharers),
             Box::new(move || sharers.take_deferred(ROWS as u64).map(Block::Sharers)),
             of_map(forks, ROWS, |to, fork| (*to, fork.clone()), Block::Forks),
@@ -391,6 +400,9 @@ impl StateReader {
             Block::Reclaiming(rows) => data.reclaiming.extend(rows),
             Block::Abandoned(rows) => data.abandoned.extend(rows),
             Block::Drives(rows) => rows.into_iter().for_each(|(cs, drives)| data.drives.set(cs, drives)),
+            Block::ToolAnswers(rows) => rows
+                .into_iter()
+                .for_each(|(entry, request, answer)| data.tool_answers.insert(entry, request, answer)),
             Block::TenantSnapshots(rows) => data.frozen.of_tenants.extend(rows),
             Block::Rollback(rows) => Merge::take_rows(&mut data.frozen.merge, *rows)?,
             Block::Coded(rows) => data.coded.take(*rows),

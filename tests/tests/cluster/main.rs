@@ -41,6 +41,7 @@ mod limits;
 mod local_cluster;
 mod log_writes;
 mod long_operations;
+mod lost_answers;
 mod marks;
 mod mds_disk;
 mod membership;

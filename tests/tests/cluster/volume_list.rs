@@ -68,6 +68,9 @@ fn a_volume_is_created_once_only_grows_and_is_not_deleted_in_use() {
     File::open(c.mnt("vms/a/disk")).unwrap().read_exact_at(&mut start, 0).unwrap();
     assert!(start == data);
     c.admin(&["volume", "delete", "/empty"]);
+    for no_disk in ["vms/Debian.ISO", "vms/reservations0"] {
+        std::fs::File::create(c.mnt(no_disk)).unwrap().set_len(1 << 20).unwrap();
+    }
     assert_eq!(paths(&c.json(&["volume", "list"])), ["/vms/a/disk"]);
 }
 

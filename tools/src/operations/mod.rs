@@ -71,7 +71,7 @@ fn unexpected<T>() -> Result<T> {
     crate::unexpected_answer().map_err(Error::Unavailable)
 }
 
-/// A way to the master. In the session of a [`Cluster`] a change is made exactly once; a link repeats it for a new master.
+/// A way to the master: a link, or the session of a [`Cluster`].
 pub trait Metadata {
     fn request(&mut self, request: MdsRequest) -> Result<MdsReply>;
 }

@@ -4,6 +4,7 @@ use super::{Created, Error, Result, listing, refuse, resolve_file};
 use crate::mds_link::MdsLink;
 use client::Cluster;
 use wire::license::size_text;
+use wire::mds_api::{Export, HostReply, HostRequest, MdsReply};
 use wire::mds_api::{FileKind, LeaseMode, MIN_VOLUME_BYTES, VOLUME_SECTOR_BYTES, is_volume_size};
 use wire::{FileId, Status};
 
@@ -119,4 +120,17 @@ pub fn delete(link: &mut MdsLink, path: &str) -> Result<()> {
         return refuse(Status::NotPermitted, format!("{path} has snapshots: delete them first"));
     }
     super::remove(link, path, false)
+}
+
+/// The programs that have to serve a file, and don't. None below the feature level that records them.
+pub fn unserved(link: &mut MdsLink, file: wire::FileId) -> Result<Vec<Export>> {
+    match super::Metadata::request(link, HostRequest::Unserved { file }.into()) {
+        Ok(MdsReply::Hosts(reply)) => match *reply {
+            HostReply::Unserved(exports) => Ok(exports),
+            _ => super::unexpected(),
+        },
+        Ok(_) => super::unexpected(),
+        Err(error) if error.status() == Some(wire::Status::NotSupported) => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
 }

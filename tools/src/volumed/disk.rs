@@ -1,7 +1,7 @@
 //! One attachment. Its thread binds the socket, waits for the cluster, starts the front end, and then accepts connections.
 //! A step that fails is tried again, because the attachment is stored.
 
-use super::process::{Kept, create_directories};
+use super::process::Kept;
 use super::store::{Attachment, Endpoint};
 use super::{lock, nbd, spawn, ublk};
 use crate::Outcome;
@@ -179,7 +179,7 @@ impl Disk {
 
     fn bind(&self, socket: &Path) -> Outcome<UnixListener> {
         // A reboot empties /run.
-        socket.parent().map_or(Ok(()), create_directories)?;
+        socket.parent().map_or(Ok(()), crate::create_public_dir)?;
         shards::host::remove_stale_socket(socket)?;
         let listener = UnixListener::bind(socket).map_err(|why| match why.kind() {
             std::io::ErrorKind::AddrInUse => format!("{} exists, and is not a socket", socket.display()),

@@ -23,7 +23,6 @@ use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::ExitCode;
@@ -127,7 +126,7 @@ fn run(arguments: Arguments, kept: Kept, is_first: bool, termination: Terminatio
     let credentials = Credentials::load(&arguments.etc, &arguments.cluster)?;
     arguments.metrics.check().map_err(|why| why.to_string())?;
     let dir = std::path::absolute(arguments.dir()).map_err(|why| format!("-r: {why}"))?;
-    create_directories(&dir)?;
+    crate::create_public_dir(&dir)?;
     let _lock = kept.take_or_keep(LOCK, || lock_directory(&dir))?;
     let door = if is_first { arguments.metrics.listen().map_err(|why| why.to_string())? } else { None };
     let store = Store::new(&dir, &arguments.cluster);
@@ -177,15 +176,6 @@ fn run(arguments: Arguments, kept: Kept, is_first: bool, termination: Terminatio
         (false, Some(cluster)) => cluster.clone().close().map_err(|why| why.to_string()),
         _ => Ok(()),
     }
-}
-
-/// Like `mkdir -p`. Others may pass through, as QEMU must on the way to its socket.
-pub(super) fn create_directories(dir: &Path) -> Outcome {
-    let missing: Vec<&Path> = dir.ancestors().take_while(|above| !above.exists()).collect();
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(at(dir))?;
-    let open =
-        |made: &&Path| std::fs::set_permissions(made, PermissionsExt::from_mode(0o755)).map_err(at(made));
-    missing.iter().try_for_each(open)
 }
 
 /// The supervisor shares the lock, so it lasts until both have exited.

@@ -6,7 +6,6 @@
 
 use super::disk::{Frontend, Lanes, Stop, grow_held};
 use super::lock;
-use super::process::create_directories;
 use super::store::Options;
 use crate::Outcome;
 use client::owner::{Generation, OwnerClaim, Verdict};
@@ -70,7 +69,7 @@ impl Server {
             // After a reboot it may lead to another disk's device.
             none_if_missing(std::fs::remove_file(&link)).map_err(at(&link))?;
         }
-        create_directories(&dir.join("devices"))?;
+        crate::create_public_dir(&dir.join("devices"))?;
         let own = |claim: Option<Generation>| {
             volume.own(claim.map(OwnerClaim::Restarted)).map_err(|why| why.to_string())
         };

@@ -52,6 +52,7 @@ features! {
     L7 SteppedDeletions "deleting a large file in several log entries";
     L7 SteppedRollbacks "rolling back or discarding a tree in several log entries";
     L7 Tenants "telling a tenant's snapshots and attributes from the administrator's";
+    L7 ToolAnswers "recognising a command's repeated request";
     L7 Copysets "limiting the partners of a chunk server";
     L7 ForkLimit "spreading the clones of a template";
     L7 HostServices "tracking what a host serves";

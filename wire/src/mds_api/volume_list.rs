@@ -14,6 +14,12 @@ pub fn is_volume_size(size_bytes: u64) -> bool {
     size_bytes >= MIN_VOLUME_BYTES && size_bytes.is_multiple_of(VOLUME_SECTOR_BYTES)
 }
 
+/// False for the files that often have such a size and are no disks: ISO images, and the reservations of an iSCSI LUN.
+pub fn is_volume_name(name: &str) -> bool {
+    let is_iso = name.rsplit_once('.').is_some_and(|(_, suffix)| suffix.eq_ignore_ascii_case("iso"));
+    !is_iso && name.strip_prefix("reservations").is_none_or(|lun| lun.parse::<u16>().is_err())
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Default, Archive, Serialize, Deserialize)]
 pub struct VolumePage {
     /// Depth first, in the order of names. It may be empty although more follow.

@@ -28,7 +28,7 @@ use wire::mds_api::{DirEntry, Export, FileKind, HostReply, HostRequest, MdsReply
 use wire::{ClientId, FileId, Status};
 
 /// How the names of attributes with records begin.
-const RECORD: &str = "trusted.iscsi.";
+pub const RECORD: &str = "trusted.iscsi.";
 const ACCOUNTS: &str = "accounts";
 /// The name of a gateway among the clients of the cluster.
 pub const GATEWAY: &str = "pstorage-iscsid";

@@ -206,7 +206,9 @@ impl Driver {
     }
 
     fn replace_connection(&mut self, socket: &Path) -> io::Result<UnixStream> {
-        let old = std::mem::replace(&mut self.connection, Connection::open(socket)?).socket;
+        // A thread of a server that was just killed can still accept the connection. QEMU then connects again.
+        let connection = Connection::open(socket).or_else(|_| Connection::open(socket))?;
+        let old = std::mem::replace(&mut self.connection, connection).socket;
         self.log = None;
         self.queues.iter().try_for_each(|queue| queue.epoll.delete(&old))?;
         Ok(old)

@@ -121,6 +121,9 @@ impl State {
         {
             *answer = Answer::of(&refusal.clone().into());
         }
+        if refusal.is_some() && client == ClientId(0) {
+            self.data.tool_answers.forget(request);
+        }
         effects.push(Effect::RollbackEnded { refusal });
     }
 
@@ -144,6 +147,11 @@ impl State {
     /// The rollback that has just begun is this request's. Its session remembers success until a step refuses it.
     pub(in crate::state) fn note_rollback_request(&mut self, client: ClientId, request: u64) {
         self.data.frozen.merge.as_mut().expect("it has just begun").set_request(client, request);
+    }
+
+    /// The session and the request that have begun the rollback in progress.
+    pub fn request_of_rollback(&self) -> Option<(ClientId, u64)> {
+        self.data.frozen.merge.as_ref().map(Merge::request)
     }
 
     /// A file at or below `top` in which a host has locked a range, as qemu does in a backing file.

@@ -7,7 +7,7 @@
 use super::*;
 use crate::state::SalvageOp;
 use crate::state::coding::CodedRows;
-use crate::state::data::{Body, Inode, Replicas, Session};
+use crate::state::data::{Answer, Body, Inode, Replicas, Session};
 use crate::state::runs::Runs;
 use crate::state::snapshot::Block;
 use crate::state::{
@@ -180,6 +180,7 @@ fn ops() -> Vec<Op> {
     ops.extend(super::trash::samples());
     ops.push(Op::Adopt { keep: vec![file, parent] });
     ops.extend(super::owners::samples());
+    ops.push(Op::Admin(Box::new(Internal::DrainCs { cs: CsId(4), draining: true })));
     ops
 }
 
@@ -332,6 +333,7 @@ fn every_log_entry_has_its_golden_bytes() {
         | Adopt
         | Owner
         | Tenant
+        | Admin
         );
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt
@@ -537,6 +539,9 @@ fn state_at_level_7() -> State {
         crate::state::AbandonedChunk { epoch: Epoch(26), servers: vec![CsId(27)], file: lost_file() };
     state.data.abandoned.extend([25, 28].map(|chunk| (ChunkId(chunk), abandoned.clone())));
     [29, 30].into_iter().for_each(|cs| state.data.drives.set(CsId(cs), drives()));
+    [31, 32]
+        .into_iter()
+        .for_each(|entry| state.data.tool_answers.insert(entry, !entry, Answer::of(&MdsReply::Done)));
     state.data.reclaiming.extend([FileId(23), FileId(24)]);
     state.data.frozen.of_tenants.extend([FileId(21), FileId(22)]);
     state.data.frozen.merge = crate::state::frozen::Merge::samples().into_iter().next();
@@ -564,7 +569,7 @@ fn every_snapshot_record_has_its_golden_bytes() {
         | Links | Flags
         | Coded
         | Owners
-        | TenantSnapshots | Rollback | Reclaiming | Abandoned | Drives
+        | TenantSnapshots | Rollback | Reclaiming | Abandoned | Drives | ToolAnswers
         );
     let mut samples = Vec::new();
     for (((level, bytes), name), block) in written.into_iter().zip(names).zip(&blocks) {

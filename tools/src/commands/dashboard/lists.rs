@@ -18,8 +18,6 @@ use wire::mds_api::{CsInfo, CsStatus, DirEntry, MdsReply, MdsRequest, MirrorRequ
 use wire::{FileId, ROOT, Status};
 
 const ROWS_PER_PAGE: usize = 100;
-/// See [`iscsi_records::store`].
-const TARGET_XATTR: &str = "trusted.iscsi.target";
 
 /// Each row is an object with a `mood`.
 pub struct List {
@@ -145,12 +143,9 @@ fn targets(link: &mut MdsLink, etc: &Path) -> Outcome<List> {
         Err(error) if error.status() == Some(Status::NotFound) => Vec::new(),
         root => entries(link, root?.file)?,
     };
-    let clients = link.stat(&MdsRequest::ClusterStat)?.clients;
-    let has_gateway =
-        |host: &str| clients.iter().any(|c| c.host == host && c.mount_point == "pstorage-iscsid");
     let mut rows = Vec::new();
     for directory in directories.iter().filter(|entry| check_iqn(&entry.name).is_ok()) {
-        let (file, name) = (directory.attr.file, TARGET_XATTR.into());
+        let (file, name) = (directory.attr.file, format!("{}target", iscsi_records::store::RECORD));
         let target: Target = match link.request(MdsRequest::GetXattr { file, name }) {
             Ok(MdsReply::Xattr { value }) => {
                 serde_json::from_slice(&value).map_err(|error| format!("{}: {error}", directory.name))?
@@ -162,15 +157,22 @@ fn targets(link: &mut MdsLink, etc: &Path) -> Outcome<List> {
         };
         let is_lun =
             |entry: &&DirEntry| target.luns.iter().any(|lun| entry.name == format!("lun{}", lun.lun));
-        let size_bytes: u64 = entries(link, file)?.iter().filter(is_lun).map(|lun| lun.attr.size_bytes).sum();
+        let files = entries(link, file)?;
+        let size_bytes: u64 = files.iter().filter(is_lun).map(|lun| lun.attr.size_bytes).sum();
+        // The file of the first LUN stands for the target.
+        let first = target.luns.first().map(|lun| format!("lun{}", lun.lun));
+        let unserved = match files.iter().find(|entry| Some(&entry.name) == first.as_ref()) {
+            Some(lun) => operations::volumes::unserved(link, lun.attr.file)?,
+            None => Vec::new(),
+        };
         let ways: Vec<_> =
             if target.ways.is_empty() { vec![None] } else { target.ways.iter().map(Some).collect() };
         for way in ways {
             let (status, mood) = match way {
                 None => ("unregistered", Mood::Plain),
                 Some(way) if !way.started => ("stopped", Mood::Plain),
-                Some(way) if has_gateway(&way.host) => ("started", Mood::Plain),
-                Some(_) => ("unserved", Mood::Bad),
+                Some(way) if unserved.iter().any(|export| export.host == way.host) => ("unserved", Mood::Bad),
+                Some(_) => ("started", Mood::Plain),
             };
             rows.push(json!({
                 "iqn": target.iqn, "status": status, "host": way.map(|way| &way.host), "luns": target.luns.len(),

@@ -4,6 +4,7 @@ use super::finding::Finding;
 use super::host::name_of;
 use super::tree::Tree;
 use crate::commands::services::{self, Service};
+use crate::commands::setup::fstab::Entry;
 use shards::host::Mount;
 use std::path::PathBuf;
 
@@ -15,7 +16,7 @@ pub fn mounts(tree: &Tree, mounted: &[Mount], is_ours: impl Fn(&Mount) -> bool) 
     let fstab = tree.text("etc/fstab").unwrap_or_default();
     let lines = fstab.lines().filter_map(parse_line).filter(|(mount, _)| is_ours(mount));
     let mut findings: Vec<Finding> =
-        lines.flat_map(|(line, options)| judge_line(&line, options, mounted)).collect();
+        lines.flat_map(|(line, options)| judge_line(&line, &options, mounted)).collect();
     if !findings.is_empty() || mounted.iter().any(is_ours) {
         findings.extend(updatedb(tree));
     }
@@ -23,16 +24,11 @@ pub fn mounts(tree: &Tree, mounted: &[Mount], is_ours: impl Fn(&Mount) -> bool) 
 }
 
 /// The mount of a cluster that a line of fstab makes, and its options.
-fn parse_line(line: &str) -> Option<(Mount, &str)> {
-    let mut fields = line.split_whitespace();
-    let (source, dir, kind) = (fields.next()?, fields.next()?, fields.next()?);
-    if source.starts_with('#') || ![KIND, "pstorage"].contains(&kind) {
-        return None;
-    }
-    let source = format!("pstorage://{}", source.strip_prefix("pstorage://").unwrap_or(source));
-    let dir = dir.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\").into();
-    let mount = Mount { source, device: String::new(), kind: KIND.into(), dir, root: "/".into() };
-    Some((mount, fields.next().unwrap_or_default()))
+fn parse_line(line: &str) -> Option<(Mount, String)> {
+    let entry = Entry::parse(line.as_bytes()).filter(|entry| [KIND, "pstorage"].contains(&&*entry.kind))?;
+    let source = format!("pstorage://{}", entry.source.strip_prefix("pstorage://").unwrap_or(&entry.source));
+    let mount = Mount { source, device: String::new(), kind: KIND.into(), dir: entry.dir, root: "/".into() };
+    Some((mount, entry.options))
 }
 
 fn judge_line(line: &Mount, options: &str, mounted: &[Mount]) -> Vec<Finding> {

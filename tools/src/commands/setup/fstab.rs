@@ -18,7 +18,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    fn parse(line: &[u8]) -> Option<Entry> {
+    pub fn parse(line: &[u8]) -> Option<Entry> {
         let line = String::from_utf8_lossy(line);
         let plain = |word: &str| {
             ESCAPES.iter().rev().fold(word.to_string(), |word, (to, from)| word.replace(from, to))

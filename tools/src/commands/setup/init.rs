@@ -1,7 +1,7 @@
 //! `init`: creates a cluster on its first host.
 
 use super::member::{self, LocalMds, MountOptions};
-use super::{Common, Setup, address, system};
+use super::{Common, Setup, address};
 use crate::commands::{auth, make_mds, roles};
 use crate::{Context, Outcome, parse_replicas};
 use serde_json::json;
@@ -115,7 +115,7 @@ fn create(setup: &Setup, arguments: &Arguments) -> Outcome<PathBuf> {
             let control = dir.join(shards::control::FILE);
             std::fs::remove_file(&control).map_err(at(&control))?;
         }
-        system::create_public_dir(&setup.base_dir)?;
+        crate::create_public_dir(&setup.base_dir)?;
         make_mds::create_first_mds(context, addr, &dir, Some(&password), None)
     })?;
     Ok(dir)

@@ -2,7 +2,7 @@
 
 use super::member::{self, LocalMds, MountOptions};
 use super::token::JoinToken;
-use super::{Common, Setup, system};
+use super::{Common, Setup};
 use crate::commands::{auth, make, make_mds, roles, services};
 use crate::mds_link::MdsLink;
 use crate::{Context, Outcome};
@@ -177,7 +177,7 @@ fn add_mds(
     make_mds::check_added_mds(addr, &dir)?;
     let mut is_surplus = false;
     let created = setup.steps.run(&member::create_text(&dir, addr), || {
-        system::create_public_dir(&setup.base_dir)?;
+        crate::create_public_dir(&setup.base_dir)?;
         let id = make_mds::create_added_mds(&setup.context, addr, &dir, &token.mds, max_count)?;
         is_surplus = id.is_none();
         id.ok_or_else(String::new)

@@ -16,7 +16,7 @@ pub mod add_disk;
 mod address;
 mod device;
 mod disk;
-mod fstab;
+pub(super) mod fstab;
 pub mod init;
 pub mod join;
 mod member;

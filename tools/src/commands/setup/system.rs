@@ -11,7 +11,6 @@ use shards::text::at;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{Read, Seek};
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -103,7 +102,7 @@ impl System {
 
     /// Mounts an entry of fstab. `directly` does it without systemd.
     pub fn mount(&self, entry: &Entry, directly: impl FnOnce() -> Outcome) -> Outcome {
-        create_public_dir(&entry.dir)?;
+        crate::create_public_dir(&entry.dir)?;
         if !self.has_units {
             return directly();
         }
@@ -134,17 +133,6 @@ pub fn mounted_at(dir: &Path) -> Option<shards::host::Mount> {
     let parent = dir.parent().and_then(|parent| parent.canonicalize().ok())?;
     let real = parent.join(dir.file_name()?);
     shards::host::mount_of(&real).filter(|mount| mount.dir == real)
-}
-
-/// Guests and servers run as other users, whatever the administrator's umask is.
-pub fn create_public_dir(dir: &Path) -> Outcome {
-    let missing: Vec<&Path> = dir.ancestors().take_while(|above| !above.exists()).collect();
-    for dir in missing.into_iter().rev() {
-        fs::create_dir(dir)
-            .and_then(|()| fs::set_permissions(dir, fs::Permissions::from_mode(0o755)))
-            .map_err(at(dir))?;
-    }
-    Ok(())
 }
 
 /// One of our programs, of the same version as this one.

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use wire::license::size_text;
-use wire::mds_api::{Export, HostReply, HostRequest, MdsReply};
+use wire::mds_api::{Export, HostRequest};
 
 /// The length of `sun_path`, without its terminator.
 const MAX_SOCKET_BYTES: usize = 107;
@@ -181,10 +181,7 @@ fn libvirt_xml(Attached { attachment, address, link, .. }: &Attached, target: &s
 fn forget_host(context: &Context, path: &str, host: &str) -> Outcome {
     let mut link = context.link()?;
     let file = link.resolve(path)?.file;
-    let reply = link.ask(&HostRequest::Unserved { file }.into())?;
-    let MdsReply::Hosts(reply) = reply else { return Err(format!("unexpected answer: {reply:?}")) };
-    let HostReply::Unserved(unserved) = *reply else { return Err(format!("unexpected answer: {reply:?}")) };
-    let lost: Vec<Export> = unserved
+    let lost: Vec<Export> = crate::operations::volumes::unserved(&mut link, file)?
         .into_iter()
         .filter(|export| export.host == host && export.program.starts_with(PROGRAM))
         .collect();

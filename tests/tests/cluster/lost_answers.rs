@@ -1,0 +1,78 @@
+//! A command whose connection ends before the master's answer asks again, and reports what its first request has done.
+
+use crate::common::{Bare, Ended, run};
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
+
+/// A relay to a metadata server, which ends a connection in place of one of the server's messages.
+struct Relay {
+    port: u16,
+    /// Messages that pass before that one. Negative after it.
+    passing: Arc<AtomicI64>,
+}
+
+impl Relay {
+    fn to(server_port: u16) -> Relay {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let relay = Relay { port: listener.local_addr().unwrap().port(), passing: Arc::default() };
+        let passing = relay.passing.clone();
+        std::thread::spawn(move || {
+            for mut tool in listener.incoming().map(Result::unwrap) {
+                let mut server = TcpStream::connect(("127.0.0.1", server_port)).unwrap();
+                let (mut from, mut to) = (tool.try_clone().unwrap(), server.try_clone().unwrap());
+                std::thread::spawn(move || {
+                    let _ = std::io::copy(&mut from, &mut to);
+                    to.shutdown(Shutdown::Both)
+                });
+                let passing = passing.clone();
+                std::thread::spawn(move || {
+                    let mut message = [0; 1 << 16];
+                    while let Ok(len @ 1..) = server.read(&mut message)
+                        && passing.fetch_sub(1, SeqCst) != 0
+                        && tool.write_all(&message[..len]).is_ok()
+                    {}
+                    tool.shutdown(Shutdown::Both)
+                });
+            }
+        });
+        relay
+    }
+}
+
+#[test]
+fn a_change_is_made_once_whichever_answer_is_lost() {
+    let c = Bare::new("lost-answers").start();
+    let relay = Relay::to(c.port);
+    c.admin(&["volume", "create", "/template", "1M"]).ok();
+    let etc = c.dir.path("relayed");
+    assert!(
+        std::process::Command::new("cp").args(["-a", &c.dir.path("etc"), &etc]).status().unwrap().success()
+    );
+    std::fs::write(format!("{etc}/clusters/bare/bs.list"), format!("127.0.0.1:{}\n", relay.port)).unwrap();
+
+    for lost in 0.. {
+        let clone = format!("/clone{lost}");
+        let commands: [&[&str]; 4] = [
+            &["clone", "/template", &clone],
+            &["snapshot", "create", &clone, "first"],
+            &["snapshot", "rollback", &clone, "first", "--yes"],
+            &["snapshot", "delete", &clone, "first"],
+        ];
+        let mut has_lost_one = false;
+        for command in commands {
+            relay.passing.store(lost, SeqCst);
+            let Ended { code, text, .. } =
+                run("pstorage", &[&["-c", "bare", "--etc", &etc], command].concat());
+            assert_eq!(code, 0, "{command:?} without message {lost}: {text}");
+            has_lost_one |= relay.passing.load(SeqCst) < 0;
+        }
+        if !has_lost_one {
+            assert!(lost > 3, "the commands have not used the relay");
+            break;
+        }
+    }
+    // A new command is no repetition.
+    assert!(c.admin(&["clone", "/template", "/clone0"]).text.contains("exists"));
+}
