@@ -232,7 +232,7 @@ run_fsx() { # SEED FILE
     command fsx -q -f "$dir/fsx.toml" -N $FSX_RUN -S "$1" -P "$dir" "$2" > "$dir/fsx.log" 2>&1 || fail "fsx: $(tail -n 40 "$dir/fsx.log")"
 }
 
-# Runs fsx on this mount, and then on two mounts in turn.
+# Runs fsx on this mount, and then on two mounts in turn. Each turn is on a plain and an encrypted file.
 fsx() {
     type -P fsx > /dev/null || PATH=$PATH:$HOME/.cargo/bin # The program, not this function.
     type -P fsx > /dev/null || cargo install -q fsx
@@ -260,19 +260,25 @@ EOF
     say "fsx: $((round * FSX_RUN)) operations on one mount"
     mkdir -p "$second"
     "$bin/pstorage-mount" -c local --etc "$dir/etc" -l "$dir/logs/second.log" "$second"
+    mkdir -p "$mnt/encrypted"
+    admin key create fsx > /dev/null
+    admin set-attr /encrypted encryption-key=fsx
     # After each run of fsx the other mount must read the same bytes, and then takes its turn.
     round=0
     while [ $round -lt $rounds ]; do
         round=$((round + 1))
         local here=$mnt there=$second
         [ $((round % 2)) = 0 ] || { here=$second; there=$mnt; }
-        run_fsx $round "$here/turns"
-        local sums; sums=$(sha256sum < "$here/turns")
-        [ "$(sha256sum < "$there/turns")" = "$sums" ] || fail "two mounts see different bytes"
+        local file sums
+        for file in turns encrypted/turns; do
+            run_fsx $round "$here/$file"
+            sums=$(sha256sum < "$here/$file")
+            [ "$(sha256sum < "$there/$file")" = "$sums" ] || fail "two mounts see different bytes"
+        done
     done
     umount "$second"
     say "fsx: as many on two mounts that took turns"
-    rm -f "$mnt/fsx" "$mnt/turns"
+    rm -rf "$mnt/fsx" "$mnt/turns" "$mnt/encrypted"
 }
 
 [ -n "${NO_BUILD:-}" ] || (cd "$here" && cargo build -q --release)

@@ -71,6 +71,7 @@ fn status_errno(status: Status) -> i32 {
         Status::NotPermitted => libc::EPERM,
         Status::TooManyLinks => libc::EMLINK,
         Status::CrossDevice => libc::EXDEV,
+        Status::NoKey => libc::ENOKEY,
         Status::ReadOnly => libc::EROFS,
         Status::WrongPassword | Status::TakenOut | Status::Denied => libc::EACCES,
         _ => libc::EIO,

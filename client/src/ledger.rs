@@ -44,6 +44,7 @@ pub(crate) enum Kind {
     Dentries = 13,
     RangeLocks = 14,
     Handover = 15,
+    DataKey = 16,
 }
 
 pub(crate) struct Record {

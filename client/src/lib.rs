@@ -48,6 +48,7 @@ pub mod core;
 pub mod data;
 pub mod error;
 pub mod fuse;
+pub mod keys;
 pub mod ledger;
 mod metrics;
 pub mod mount_helper;

@@ -269,7 +269,7 @@ fn run(args: &Args, link: &Arc<Link>) -> Result<(), String> {
     let cache_file = options.cache.as_ref().map(claim_cache).transpose()?;
     let root = find_root(&config, extras.subdirectory.as_deref().unwrap_or(""))?;
     let ledger = Ledger::new().map_err(|e| format!("can't keep the state of the mount: {e}"))?;
-    let client = serving::connect(&config, &extras, root, Arc::new(ledger))?;
+    let client = serving::connect(&config, &extras, root, Arc::new(ledger), &args.etc)?;
     drop(waiting);
     if config.credentials.rights().read_only {
         options.mount_options.push(MountOption::RO);

@@ -69,6 +69,7 @@ fn make_shared() -> Result<Shared, String> {
     let made = rcgen::generate_simple_self_signed([NAME.to_string()]).map_err(|e| e.to_string())?;
     let key = PrivateKeyDer::try_from(made.signing_key.serialize_der())?;
     let certificate = made.cert.der().clone();
+    #[allow(deprecated)] // docs/decisions/005
     let provider = Arc::new(provider::default_provider());
     let fingerprint = fingerprint(&certificate);
     let mut listener = ServerConfig::builder_with_provider(provider.clone())

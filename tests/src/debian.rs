@@ -113,7 +113,7 @@ pub fn with_mirror(timeout_s: u32) -> Command {
 }
 
 /// Keeps other tests, which may be other processes, out of a directory.
-fn lock(dir: &Path) -> Result<fs::File, String> {
+pub(crate) fn lock(dir: &Path) -> Result<fs::File, String> {
     let locked = fs::File::create(dir.join("lock")).and_then(|file| file.lock().map(|()| file));
     locked.map_err(|e| format!("{}: {e}", dir.display()))
 }
@@ -123,7 +123,7 @@ fn is_installed(package: &str) -> bool {
     query.is_ok_and(|ended| ended.stdout == b"installed")
 }
 
-fn run(command: &mut Command) -> Result<(), String> {
+pub(crate) fn run(command: &mut Command) -> Result<(), String> {
     let shown = format!("{command:?}");
     let ended = command.output().map_err(|e| format!("{shown}: {e}"))?;
     if ended.status.success() {

@@ -1,5 +1,6 @@
 //! Whole-system tests: the deterministic simulator, and real processes with a real mount.
 
+pub mod conda;
 pub mod debian;
 pub mod front;
 pub mod guide;

@@ -3,6 +3,7 @@
 use clap::builder::Styles;
 use wire::attribute::Attribute;
 use wire::coding::Encoding;
+use wire::encryption::ENCRYPTION_KEY;
 use wire::property::{self, KNOWN};
 use wire::schedule::SNAPSHOT_SCHEDULE;
 
@@ -87,6 +88,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
             ("revoke-token", "Revokes a token"),
             ("passwd", "Changes the cluster's password"),
             ("rotate-key", "Rotates the key that signs the nodes' certificates"),
+            ("key", "Manages the keys with which files are encrypted"),
         ],
     ),
     (
@@ -104,6 +106,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
     (
         "Disaster recovery",
         &[
+            ("backup", "Backs up files to a bucket, and restores them"),
             ("mirror", "Keeps a directory copied to another cluster"),
             ("backup-metadata", "Writes the cluster's metadata to a file"),
             ("restore-metadata", "Creates a metadata server from the archive or a backup"),
@@ -148,7 +151,7 @@ pub fn template() -> String {
 }
 
 fn attribute_names() -> impl Iterator<Item = &'static str> {
-    Attribute::names().chain(KNOWN.iter().map(|known| known.name))
+    Attribute::names().chain(KNOWN.iter().map(|known| known.name)).chain([ENCRYPTION_KEY])
 }
 
 /// The form of an attribute's value, and its meaning.
@@ -166,6 +169,9 @@ fn describe(attribute: &str) -> Option<(&'static str, &'static str)> {
         property::TRASH => ("DURATION", "How long a directory keeps removed files, as in 7d"),
         SNAPSHOT_SCHEDULE => ("RULES", "Periods and counts to keep: 1h:24,1d:7,1mo:12"),
         property::ENCODING => ("K+M", "Erasure coding: K fragments of data, M of parity"),
+        property::BACKUP_MAX_AGE => ("TIME", "'health' warns if the last backup is older"),
+        property::LAST_BACKUP => ("SECONDS", "Unix time of it; 'backup create' sets this"),
+        ENCRYPTION_KEY => ("NAME", "Encrypts new files below a directory with this key"),
         _ => return None,
     })
 }

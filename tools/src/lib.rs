@@ -87,6 +87,10 @@ impl Context {
         Ok(self.etc.join("clusters").join(self.cluster()?))
     }
 
+    pub fn keyring(&self) -> Outcome<client::keys::Keyring> {
+        Ok(client::keys::Keyring::on_host(&self.etc, self.cluster()?))
+    }
+
     /// Metadata servers named in bs.list; none when there is no such file.
     pub fn bs_list(&self) -> Outcome<Vec<SocketAddr>> {
         discovery::bs_list::read(&self.etc, self.cluster()?)

@@ -21,6 +21,7 @@ pub mod cs_api;
 pub mod data;
 pub mod dialer;
 pub mod drive;
+pub mod encryption;
 pub mod extents;
 pub mod frame;
 pub mod hello;

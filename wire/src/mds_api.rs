@@ -8,6 +8,7 @@ mod explain;
 mod file;
 mod health;
 mod hosts;
+mod keys;
 mod locks;
 mod maintenance;
 mod marks;
@@ -28,6 +29,7 @@ pub use explain::*;
 pub use file::*;
 pub use health::*;
 pub use hosts::*;
+pub use keys::*;
 pub use locks::*;
 pub use maintenance::*;
 pub use marks::*;
@@ -458,6 +460,7 @@ pub enum MdsRequest {
         id: crate::token::TokenId,
         proof: [u8; 32],
     },
+    Keys(Box<KeyRequest>),
 }
 
 impl MdsRequest {
@@ -682,6 +685,7 @@ pub enum MdsReply {
     Hosts(Box<HostReply>),
     Volumes(Box<VolumeReply>),
     VolumePage(Box<VolumePage>),
+    KeyUsers(Box<KeyUsers>),
 }
 
 /// A directory delegated to a client, and new files to use in it.

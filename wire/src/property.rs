@@ -23,6 +23,11 @@ pub const TRASH: &str = "trash";
 /// `K+M` for [erasure coding](crate::coding), or [`NONE`]. Level 5.
 pub const ENCODING: &str = "encoding";
 
+/// Seconds after which the backup of a file or directory is overdue. Level 7.
+pub const BACKUP_MAX_AGE: &str = "backup-max-age";
+/// Unix time of its last backup's snapshot, in seconds. Level 7.
+pub const LAST_BACKUP: &str = "last-backup";
+
 /// What one types to remove a property. For [`ENCODING`] it is a value, which overrides that of a directory above.
 pub const NONE: &str = "none";
 const MAX_VALUE_BYTES: usize = 1024;
@@ -62,6 +67,8 @@ pub const KNOWN: &[Known] = &[
         ..limit(crate::schedule::SNAPSHOT_SCHEDULE, crate::schedule::canonical, str::to_string)
     },
     Known { restrains: false, ..limit(ENCODING, parse_encoding, str::to_string) },
+    Known { is_inherited: false, restrains: false, ..limit(BACKUP_MAX_AGE, parse_seconds, show_seconds) },
+    Known { is_inherited: false, restrains: false, ..limit(LAST_BACKUP, parse_time, str::to_string) },
 ];
 
 /// The feature level that added each property. The length makes a missing row a compile error.
@@ -74,6 +81,8 @@ const LEVELS: [(&str, FeatureLevel); KNOWN.len()] = [
     (TRASH, FeatureLevel::L4),
     (crate::schedule::SNAPSHOT_SCHEDULE, FeatureLevel::L4),
     (ENCODING, FeatureLevel::L5),
+    (BACKUP_MAX_AGE, FeatureLevel::L7),
+    (LAST_BACKUP, FeatureLevel::L7),
 ];
 
 pub fn known(name: &str) -> Option<&'static Known> {
@@ -148,6 +157,10 @@ fn parse_encoding(text: &str) -> Result<String, String> {
 
 fn parse_seconds(text: &str) -> Result<String, String> {
     input::duration_in(text, input::SECOND, 0..=3650 * 86_400).map(|seconds| seconds.to_string())
+}
+
+fn parse_time(text: &str) -> Result<String, String> {
+    input::number(text).map(|seconds| seconds.to_string())
 }
 
 fn show_bytes(stored: &str) -> String {

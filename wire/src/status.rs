@@ -75,6 +75,8 @@ statuses! {
     QuotaExceeded = 56, "disk quota exceeded";
     /// The file can't keep its inode there. A copy gets the attributes of the new place, and `mv` makes one by itself.
     CrossDevice = 57, "the two directories have different attributes";
+    /// The client says this itself.
+    NoKey = 58, "the file is encrypted, and this host lacks its key";
 }
 
 impl std::fmt::Display for Status {

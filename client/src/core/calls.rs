@@ -42,7 +42,11 @@ pub fn route(cx: &mut Context, call: Call) {
         Call::Create { parent, name, mode, uid, gid, exclusive, may_wait, done } => {
             serve(
                 cx,
-                names::Create { parent, new: NewFile { name, mode, uid, gid, exclusive, may_wait } },
+                names::Create {
+                    parent,
+                    new: NewFile { name, mode, uid, gid, exclusive, may_wait },
+                    refusal: None,
+                },
                 done,
             );
         }

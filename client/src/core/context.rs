@@ -34,6 +34,8 @@ pub struct Context<'a> {
     pub io: &'a mut dyn Io,
     pub config: &'a mut ClientConfig,
     pub policy: Policy,
+    /// `None`: programs get the ciphertext of encrypted files.
+    pub keyring: Option<&'a crate::keys::Keyring>,
     pub is_stopping: bool,
     pub requests: &'a mut Requests,
     pub timers: &'a mut Timers,

@@ -60,6 +60,7 @@ use crate::call::Call;
 use crate::config::ClientConfig;
 use crate::data::{Lane, LaneHost, LaneMessage, Post};
 use crate::error::Result;
+use crate::keys::Keyring;
 use crate::ledger::{Kind, Ledger};
 use crate::wait::{OnNoSpace, WaitReport};
 use shards::{Event, Io, Node, Timestamp};
@@ -75,6 +76,7 @@ const GENERATION_BITS: u32 = 32;
 pub struct ClientCore {
     config: ClientConfig,
     policy: Policy,
+    keyring: Option<Keyring>,
     life: Life,
     requests: requests::Requests,
     timers: actions::Timers,
@@ -113,6 +115,7 @@ impl ClientCore {
                 on_no_space: OnNoSpace::default(),
                 hands_over: false,
             },
+            keyring: Some(Keyring::on_host(&crate::setup::default_etc(), &config.cluster)),
             life: Life::Running,
             requests: Default::default(),
             timers: Default::default(),
@@ -172,6 +175,19 @@ impl ClientCore {
         self
     }
 
+    /// Takes the keys of encrypted files from here, and not from below [`crate::setup::default_etc`].
+    pub fn with_keys(mut self, keyring: Keyring) -> Self {
+        self.keyring = Some(keyring);
+        self
+    }
+
+    /// Opens encrypted files without their keys, for a program that only moves their data. It reads and writes the
+    /// ciphertext by whole blocks, and the last block reaches beyond a size that lies within it.
+    pub fn without_keys(mut self) -> Self {
+        self.keyring = None;
+        self
+    }
+
     /// Shows this directory as the root. Call it before the first request ([`crate::Cluster::connect_with`]).
     pub fn with_root(mut self, directory: FileId) -> ClientCore {
         self.session.confine_to(directory);
@@ -221,6 +237,7 @@ impl ClientCore {
             io,
             config: &mut self.config,
             policy: self.policy,
+            keyring: self.keyring.as_ref(),
             is_stopping: self.life != Life::Running,
             requests: &mut self.requests,
             timers: &mut self.timers,

@@ -242,8 +242,11 @@ impl Lane {
         }
         let state = match self.admit(&op, io.now()) {
             Ok((begun, (map, written))) => {
-                let job = match op.request {
-                    Request::Write { data, .. } => Job::Write(data),
+                let job = match (op.request, &begun.terms.cipher) {
+                    (Request::Write { offset, data }, Some(cipher)) => {
+                        Job::Write(cipher.encrypt(offset, &data))
+                    }
+                    (Request::Write { data, .. }, None) => Job::Write(data),
                     _ => Job::Read,
                 };
                 let attempt = Attempt {
@@ -400,7 +403,10 @@ impl Lane {
             stats.reads += 1;
             stats.read_bytes += u64::from(begun.len);
             stats.read_times.took(took);
-            return result.map(Outcome::Data);
+            return result.map(|stored| match &begun.terms.cipher {
+                Some(cipher) => Outcome::Data(cipher.decrypt(begun.offset, &stored)),
+                None => Outcome::Data(stored),
+            });
         };
         stats.writes += 1;
         stats.write_bytes += u64::from(begun.len);

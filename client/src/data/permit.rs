@@ -96,6 +96,8 @@ pub(crate) struct Terms {
     pub claims: Option<Arc<Claims>>,
     /// The file has a set-uid or set-gid bit, which some writes must clear first.
     pub has_privileges: bool,
+    /// Of an encrypted file.
+    pub cipher: Option<Arc<crate::keys::Cipher>>,
     /// Of a file with limits.
     pub meter: Option<Arc<super::meter::Meter>>,
 }

@@ -136,7 +136,7 @@ fn take_over(
         (used.path, used.bytes) = (format!("/proc/self/fd/{}", file.as_raw_fd()), file.metadata()?.len());
         shown.path = std::fs::read_link(&used.path)?.display().to_string();
     }
-    let client = connect(&config, &extras, root, ledger)?;
+    let client = connect(&config, &extras, root, ledger, &args.etc)?;
     let adopted = client.cluster.call(|done| Call::Takeover(Takeover::Adopt { done }));
     let (cluster, dir, metrics) = (client.cluster.clone(), connection.place.dir.clone(), options.metrics);
     let session = adopted.map_err(|why| why.to_string()).and_then(|()| {
@@ -186,13 +186,15 @@ pub(super) fn connect(
     extras: &MountExtras,
     root: FileId,
     ledger: Arc<Ledger>,
+    etc: &std::path::Path,
 ) -> Result<Client, String> {
     let (lost, lost_files) = channel::<FileId>();
     let (tell_lost, kept) = (Box::new(move |file| lost.send(file).unwrap_or_default()), ledger.clone());
+    let keyring = crate::keys::Keyring::on_host(etc, &config.cluster);
     let (open_wait, hands_over) = (extras.open_wait(), extras.hands_over);
     let cluster = Cluster::connect_with(config.clone(), move |core| {
         let core = core.on_lease_lost(tell_lost).with_root(root).with_open_wait(open_wait);
-        core.with_handover(hands_over).with_ledger(kept)
+        core.with_handover(hands_over).with_keys(keyring).with_ledger(kept)
     });
     Ok(Client { cluster: cluster.map_err(|e| explain(config, &e))?, ledger, lost_files })
 }

@@ -113,6 +113,8 @@ codes! {
         "check the disks of the chunk servers, and free some space on them; mds.archive.copies=0 turns the archive off";
     BackupOverdue "BACKUP_OVERDUE" Warning
         "run backup-metadata, and enable its timer; mds.backup.max_age=0 turns this check off";
+    DataBackupOverdue "DATA_BACKUP_OVERDUE" Warning
+        "run 'pstorage backup create' for it, and see why its timer fails; 'set-attr PATH backup-max-age=off' ends the watch";
     MirrorLagging "MIRROR_LAGGING" Warning
         "check that 'mirror run' is running and reaches both clusters, or raise its --limit; 'mirror forget' ends a mirror";
     ClockSkew "CLOCK_SKEW" Warning

@@ -57,6 +57,8 @@ pub struct Facts {
     pub archive: Option<ArchiveStat>,
     /// Mirrors whose copies are older than they may be: the path, if it may be shown, and the lag.
     pub late_mirrors: Vec<(String, Duration)>,
+    /// Files and directories whose last backup is older than it may be, with its age if there is one.
+    pub overdue_backups: Vec<(String, Option<Duration>)>,
     /// Servers whose clocks disagree with most others, and how many milliseconds they are ahead.
     pub skewed_clocks: Vec<(ClockOwner, i64)>,
     /// The master's clock was set forward by this much, and the trash keeps what has expired by the new time.

@@ -392,6 +392,17 @@ impl Rules<'_> {
             };
             self.raise(Code::BackupOverdue, &cause);
         }
+        if !facts.overdue_backups.is_empty() {
+            let late = |(path, age): &(String, Option<Duration>)| match age {
+                Some(age) => format!("{path} ({} ago)", rounded(*age)),
+                None => format!("{path} (never)"),
+            };
+            let cause = format!(
+                "the last backup is too old: {}",
+                listed(facts.overdue_backups.iter().map(late).collect())
+            );
+            self.raise(Code::DataBackupOverdue, &cause);
+        }
         if !facts.late_mirrors.is_empty() {
             let late = |(path, lag): &(String, Duration)| format!("{path} by {}", rounded(*lag));
             let cause = format!("the mirror lags: {}", listed(facts.late_mirrors.iter().map(late).collect()));

@@ -128,6 +128,9 @@ impl Delegations {
             }
             // The holder would make files without the ACL.
             R::SetXattr { file, name, .. } if name == DEFAULT_ACL_XATTR => (vec![*file], true),
+            R::SetXattr { file, name, .. } if name == wire::encryption::KEY_XATTR => {
+                (self.delegated_below(&[*file], state), true)
+            }
             R::Posix(posix) => match posix.change {
                 PosixChange::Link { parent, .. } => (vec![parent], true),
                 PosixChange::SetImmutable { file, .. } => {

@@ -30,6 +30,7 @@ mod heartbeats;
 mod holds;
 pub mod hosts;
 pub mod inventory;
+mod keys;
 mod leases;
 pub mod license;
 pub mod limits;

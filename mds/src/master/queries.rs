@@ -126,6 +126,9 @@ impl Master {
             MdsRequest::Backup { id, piece } => self.recovery.backup_piece(*id, *piece, cx),
             MdsRequest::Recovery { after } => self.recovery.stat(*after, cx),
             MdsRequest::Marks(request) => super::marks::list(request, cx.state),
+            MdsRequest::Keys(request) => {
+                super::keys::answer(request, cx.net.sender(read.asker.conn), cx.state)
+            }
             MdsRequest::Salvage(request) => {
                 super::salvage::answer(request, self.registry.servers(cx)).unwrap_or_else(MdsReply::from)
             }

@@ -47,6 +47,7 @@ impl Master {
             || cx.refuses(asker, cx.state.check_frozen(&mut request))
             || cx.refuses(asker, cx.state.check_mirrors(&mut request))
             || cx.refuses(asker, cx.state.check_marks(&request))
+            || cx.refuses(asker, super::keys::check(&request, cx.net.sender(asker.conn), cx.state))
             || self.freezes.holds_back(asker, &mut request, deadline, cx.state)
             || self.delegations.holds_up(asker, &request, deadline, &mut self.sessions, &mut self.waiting, cx)
         {

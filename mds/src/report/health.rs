@@ -58,6 +58,7 @@ impl Report<'_, '_> {
             archive: (self.archive.has_had_servers(now) && !registry.is_old_copy())
                 .then(|| self.archive.stat(cx.state, now)),
             late_mirrors: self.late_mirrors(shows_paths),
+            overdue_backups: self.overdue_backups(shows_paths),
             skewed_clocks: cx.clocks.skewed(ClockOwner::Mds(cx.me)),
             clock_step_ms: cx.clocks.step_ms().filter(|_| self.clock_keeps_trash()),
             recovery_waits: cx.state.recovery().is_some_and(|open| {
@@ -129,6 +130,18 @@ impl Report<'_, '_> {
             }
         }
         late
+    }
+
+    fn overdue_backups(&self, shows_paths: bool) -> Vec<(String, Option<Duration>)> {
+        // Finding a path reads the directories on it, and the message names only the first few.
+        const MAX_PATHS: usize = 16;
+        let state = self.cx.state;
+        let describe = |(nth, (file, age_s)): (usize, (_, Option<u64>))| {
+            let path =
+                if shows_paths && nth < MAX_PATHS { state.path_of(file) } else { format!("file {file}") };
+            (path, age_s.map(Duration::from_secs))
+        };
+        super::backups::overdue(state, self.cx.wall_ms()).enumerate().map(describe).collect()
     }
 
     /// Backups are recorded from level 3 on. A cluster is at least as old as the oldest entry of its event log.

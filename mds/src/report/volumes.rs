@@ -115,6 +115,7 @@ impl Lister<'_, '_, '_, '_> {
                 .mirror_over(file)
                 .map(|mirror| VolumeMirror { role: mirror.role, lag_s: mirror.lag_s(cx.wall_ms()) }),
             is_linked_outside: self.is_linked_outside(attr),
+            backup: super::backups::of_volume(state, file, cx.wall_ms()),
         }
     }
 

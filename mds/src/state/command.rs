@@ -219,6 +219,8 @@ pub enum Op {
     Tenant(Box<super::TenantOp>),
     /// What the master does on an administrator's request. In this form the entry has the request's number.
     Admin(Box<Internal>),
+    /// New key records, after a rotation.
+    Rewrap(Vec<(FileId, Vec<u8>)>),
 }
 
 /// Servers for one new chunk.
@@ -523,6 +525,10 @@ impl Op {
                 };
                 (nobody, Op::SetProperty(Box::new(super::SetProperty { file, name, value, recursive })))
             }
+            R::Keys(request) => match *request {
+                wire::mds_api::KeyRequest::Rewrap(records) => (nobody, Op::Rewrap(records)),
+                _ => return None,
+            },
             R::Mirror(request) => {
                 let (client, op) = super::MirrorOp::of_request(*request)?;
                 (client, Op::Mirror(Box::new(op)))

@@ -220,6 +220,7 @@ impl State {
         }
         let file = FileId(self.data.counters.next_file);
         self.data.counters.next_file += 1;
+        self.inherit_key(parent, file, &mut inode, now);
         self.data.inodes.insert(file, inode);
         let ctime_was_ns = self.enter(parent, name, Some(file), kind == FileKind::Directory, now);
         let lease = if open && kind == FileKind::File {

@@ -38,7 +38,7 @@ wire::variant_levels! {
             SetPolicyBelow;
         L3: Rights(inner);
         L4: SetProperty, Frozen(inner), Locks(inner), Trash(inner), Posix(inner), Adopt, Mirror(inner);
-        L7: Owner(inner), Tenant(inner), Admin(inner);
+        L7: Owner(inner), Tenant(inner), Admin(inner), Rewrap;
     }
     Internal {
         L1: Noop, RegisterCs, DropCs, ChangeSets { changes }, Deleted, DeleteStrays, ExpireClients,

@@ -50,6 +50,7 @@ mod files;
 mod format_levels;
 mod frozen;
 mod immutable;
+mod keys;
 mod level;
 mod links;
 mod locks;
@@ -287,7 +288,7 @@ impl State {
     }
 
     fn run(&mut self, client: ClientId, now: u64, op: &Op, effects: &mut Vec<Effect>) -> Reply {
-        if let Err(refusal) = self.check_mutable(client, op) {
+        if let Err(refusal) = self.check_mutable(client, op).and_then(|()| self.check_keys(op)) {
             return refusal.into();
         }
         let result = match op {
@@ -316,6 +317,7 @@ impl State {
                 }
             }
             Op::Tenant(op) => self.tenant_op(client, now, op, effects),
+            Op::Rewrap(records) => self.rewrap(records),
             Op::Admin(op) => return self.internal(now, op, effects),
             Op::Locks(op) => self.lock_op(client, op, effects),
             Op::Owner(op) => self.owner_op(client, op, effects),

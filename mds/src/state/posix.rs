@@ -40,6 +40,9 @@ impl State {
         match &inode.body {
             Body::Symlink { target } => attr.size_bytes = wire::name::to_bytes(target).len() as u64,
             Body::File { chunks, .. } => {
+                if inode.xattr(wire::encryption::KEY_XATTR).is_some() {
+                    attr.mode |= mode_bits::ENCRYPTED;
+                }
                 if let Some(&fill) = inode.xattr(FILL_XATTR).and_then(|bytes| bytes.first_chunk()) {
                     attr.allocated_bytes = used_bytes(&attr, chunks, u32::from_le_bytes(fill));
                 }
@@ -103,6 +106,7 @@ impl State {
         acl::inherit(above, &mut inode);
         let file = FileId(self.data.counters.next_file);
         self.data.counters.next_file += 1;
+        self.inherit_key(directory, file, &mut inode, now);
         self.data.inodes.insert(file, inode);
         Ok(file)
     }

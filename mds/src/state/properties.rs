@@ -125,6 +125,11 @@ impl State {
             value: quota.used_bytes.to_string(),
             inherited: false,
         });
-        Ok(found.chain(used).collect())
+        let key = self.key_of(file).map(|(owner, record)| Property {
+            name: wire::encryption::ENCRYPTION_KEY.into(),
+            value: record.name,
+            inherited: owner != file,
+        });
+        Ok(found.chain(used).chain(key).collect())
     }
 }

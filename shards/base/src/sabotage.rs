@@ -29,6 +29,10 @@ pub enum Sabotage {
     NeverMakeRoom,
     /// A discard takes all blocks of a shared chunk for holes.
     DiscardSkipsShared,
+    /// A client decrypts the holes of an encrypted file.
+    HoleIsDecrypted,
+    /// The control node encrypts a lane's write again when it repeats it.
+    RetryEncryptsTwice,
     /// Clients trust their leases forever.
     TrustOldLeases,
     /// A client may continue a lost lease even if somebody else has written since.

@@ -351,6 +351,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (files, roots) = files(dir.path());
         let addr = hello(LIMITS, Some(&files));
+        #[allow(deprecated)] // docs/decisions/005
         let config =
             rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
                 .with_protocol_versions(&[&rustls::version::TLS13])

@@ -39,7 +39,9 @@ impl TlsFiles {
             .collect::<Result<_, _>>()
             .map_err(failed(&self.certificates))?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(failed(&self.key))?;
-        ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        #[allow(deprecated)] // docs/decisions/005
+        let provider = Arc::new(ring::default_provider());
+        ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(certificates, key))
             .map(Arc::new)

@@ -8,6 +8,7 @@ use super::sharers::Sharers;
 use super::watch::Watch;
 use super::workload::{Answers, FILE_BYTES, Workload};
 use super::{Filled, Options};
+use client::keys::{Keyring, Secrets};
 use client::{Call, ClientConfig, ClientCore, Done};
 use engine::store::StoreConfig;
 use engine::{CsShard, CsShardConfig};
@@ -392,10 +393,17 @@ impl Cluster {
             bytes: 4 << 20,
             admit_at_uses: 1,
         });
-        ClientCore::new(config)
+        ClientCore::new(config).with_keys(Keyring::on_host("/nowhere".as_ref(), CLUSTER).with(KEY, secrets()))
     }
 
     // ---- asking ----
+
+    /// Files that are created from now on are encrypted. Every client has the key.
+    pub(super) fn encrypt_new_files(&mut self) -> Result<(), String> {
+        let (name, value) = (wire::encryption::KEY_XATTR.into(), secrets().newest().record(KEY).encode());
+        let (client, file, create_only, replace_only) = (Default::default(), wire::ROOT, false, false);
+        self.ask(MdsRequest::SetXattr { client, file, name, value, create_only, replace_only }).map(drop)
+    }
 
     /// Lets the next thing happen and the clients go on.
     pub fn step(&mut self) -> Result<(), String> {
@@ -868,4 +876,10 @@ fn describe_frame(frame: &shards::RawFrame) -> String {
         }
         Err(why) => format!("a bad frame: {why}"),
     }
+}
+
+const KEY: &str = "key";
+
+fn secrets() -> Secrets {
+    Secrets::parse(&[b'7'; 64]).expect("64 digits")
 }

@@ -1,5 +1,5 @@
 //! Scenarios in which the lanes of one client could disagree with each other, or with the control node. The seed chooses
-//! the lanes and the delays.
+//! the lanes, the delays, and whether the file is encrypted.
 
 use super::cluster::Cluster;
 use super::mds_disks::at_rest_with;
@@ -25,7 +25,14 @@ type Pending<T> = Receiver<client::Result<T>>;
 
 impl Stage {
     fn new(seed: u64) -> Result<Stage, String> {
+        Stage::of(seed, seed % 2 == 1)
+    }
+
+    fn of(seed: u64, is_encrypted: bool) -> Result<Stage, String> {
         let mut cluster = at_rest_with(seed)?.0;
+        if is_encrypted {
+            cluster.encrypt_new_files()?;
+        }
         cluster.shape.lanes = Some(4);
         cluster.crash(Place::Client(0), CrashKind::Process);
         cluster.start(Place::Client(0));
@@ -137,6 +144,31 @@ pub fn permits_are_recalled(seed: u64) -> Result<(), String> {
         if stage.write(0, BLOCK, 8).is_ok() || stage.expect(0, BLOCK, 7).is_ok() {
             return Err("a request succeeded under a revoked lease".into());
         }
+    }
+    Ok(())
+}
+
+/// An encrypted file is written and discarded at any offset while its chunk servers crash, so that the control node repeats
+/// what lanes have begun.
+pub fn encrypted_writes_are_repeated(seed: u64) -> Result<(), String> {
+    let mut stage = Stage::of(seed, true)?;
+    let file = stage.file;
+    for (round, byte) in (1..7).enumerate() {
+        stage.fill(byte)?;
+        let server = Place::Cs(round % stage.cluster.cs.len());
+        let write = stage.begin_write(BLOCK, 2 * BLOCK, 100);
+        stage.pause(100)?;
+        stage.cluster.crash(server, CrashKind::Process);
+        stage.cluster.start(server);
+        stage.end(write)?;
+        let (offset, len) = (4 * BLOCK + stage.cluster.world.rng().below(BLOCK), 3 * BLOCK);
+        stage.call(|done| Call::Zero { file, offset, len, keep_size: true, done })?;
+        stage.expect(BLOCK, 2 * BLOCK, 100)?;
+        stage.expect(3 * BLOCK, offset - 3 * BLOCK, byte)?;
+        stage.expect(offset, len, 0)?;
+        stage.expect(5 * BLOCK, BLOCK, 0)?;
+        stage.expect(offset + len, BLOCK, byte)?;
+        stage.cluster.run_for(Duration::from_secs(2))?;
     }
     Ok(())
 }

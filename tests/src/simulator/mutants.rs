@@ -59,6 +59,8 @@ const RECORDED: &[(Sabotage, Speed, Runs, u64)] = &[
     (NeverWaitForServers, Quick, Scenario(super::outages::guest_waits), 1),
     (NeverWaitForSpace, Quick, Scenario(super::outages::guest_waits), 1),
     (NeverMakeRoom, Quick, Scenario(|seed| super::placement::clones_fill_the_cluster(seed, 6, 32)), 1),
+    (HoleIsDecrypted, Quick, Scenario(super::lane_races::encrypted_writes_are_repeated), 1),
+    (RetryEncryptsTwice, Quick, Scenario(super::lane_races::encrypted_writes_are_repeated), 1),
     (DiscardSkipsShared, Quick, Scenario(super::placement::clones_are_trimmed), 1),
     (WriterKeepsGeneration, Quick, Scenario(super::guests::guests_keep_their_disks), 1),
     (RollbackKeepsGeneration, Quick, Scenario(super::guests::guests_keep_their_disks), 1),

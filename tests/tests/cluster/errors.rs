@@ -68,7 +68,7 @@ fn absurd_arguments_are_refused_before_anything_is_made() {
         (&["--replicas", "2:3"], "minimum 3 is larger"),
         (&["--replicas", "16"], "1 to 15"),
         (&["--replicas", "-1"], "1 to 15"),
-        (&["--cs", "0"], "not in 1..=64"),
+        (&["--cs", "0"], "not in 1..=256"),
         (&["--mds", "-1"], "not in 1..=15"),
         (&["--cs", "2", "--replicas", "3:2"], "need 3 chunk servers"),
         (&["--capacity", "99999T"], "not enough for journals"),

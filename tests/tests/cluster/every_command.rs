@@ -33,6 +33,18 @@ const WHILE_RUNNING: &str = "
     pstorage volume resize /NAME.volumes/NAME 2M
     pstorage volume list
     pstorage volume delete /NAME.volumes/NAME
+    pstorage key create tenant
+    pstorage set-attr /NAME.volumes encryption-key=tenant
+    pstorage clone --key tenant /NAME/NAME /NAME.volumes/NAME
+    pstorage key rotate tenant
+    pstorage key list
+    pstorage backup create /NAME.volumes --to NAME.repository --key-file etc/clusters/pcs1/keys/tenant.key
+    pstorage backup list NAME.repository --key-file etc/clusters/pcs1/keys/tenant.key
+    pstorage backup verify NAME.repository --key-file etc/clusters/pcs1/keys/tenant.key
+    pstorage backup restore NAME.repository --to /NAME.restored --key-file etc/clusters/pcs1/keys/tenant.key
+    pstorage backup mount NAME.repository ssd --key-file etc/clusters/pcs1/keys/tenant.key &
+    pstorage backup prune NAME.repository --keep-last 1 --key-file etc/clusters/pcs1/keys/tenant.key
+    pstorage key destroy tenant --yes
     pstorage snapshot list /NAME
     pstorage snapshot create /NAME@one
     pstorage clone /NAME@one/NAME /NAME/NAME.clone

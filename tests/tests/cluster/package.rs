@@ -72,6 +72,7 @@ fn the_package_is_whole_and_a_cluster_runs_from_where_it_is_installed() {
         ("-rw-r--r--", "usr/lib/systemd/system/pstorage-cs@.service"),
         ("-rw-r--r--", "usr/lib/systemd/system/pstorage-backup@.service"),
         ("-rw-r--r--", "usr/lib/systemd/system/pstorage-backup@.timer"),
+        ("-rw-r--r--", "usr/lib/systemd/system/pstorage-backup-job@.timer"),
         ("-rw-r--r--", "usr/lib/systemd/system/pstorage-mirror@.service"),
         ("-rw-r--r--", "usr/lib/systemd/system/pstorage-api@.service"),
         ("-rw-r--r--", "usr/lib/systemd/system/pstorage-dashboard@.service"),

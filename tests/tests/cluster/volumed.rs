@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const MIB: u64 = 1 << 20;
 const LAYOUT: Layout = Layout { queues: 2, slots: 4, buffer_bytes: 16 << 10 };
 
-struct Daemon<'a> {
+pub struct Daemon<'a> {
     c: &'a Cluster,
     name: &'a str,
     supervisor: Running,
@@ -28,7 +28,7 @@ struct Daemon<'a> {
 }
 
 impl<'a> Daemon<'a> {
-    fn start(c: &'a Cluster, name: &'a str) -> Daemon<'a> {
+    pub fn start(c: &'a Cluster, name: &'a str) -> Daemon<'a> {
         let (metrics, log) = (address(), c.dir.path(&format!("{name}.log")));
         let log = fs::File::options().append(true).create(true).open(log).expect("a log");
         let mut command = Command::new(programs().join("pstorage-volumed"));
@@ -50,7 +50,7 @@ impl<'a> Daemon<'a> {
     }
 
     /// Attaches `/DISK`, and returns its socket.
-    fn attach(&self, disk: &str, frontend: &str) -> PathBuf {
+    pub fn attach(&self, disk: &str, frontend: &str) -> PathBuf {
         let socket = self.c.dir.path(&format!("run/{}/{disk}", self.name));
         self.ask(&["attach", &format!("/{disk}"), frontend, &socket]).ok();
         socket.into()
@@ -66,7 +66,7 @@ impl<'a> Daemon<'a> {
     }
 
     /// Kills the serving process, which the supervisor replaces.
-    fn crash(&self) {
+    pub fn crash(&self) {
         let pid = self.serving_pid();
         send("-KILL", pid);
         wait_until("it has exited", TIMEOUT, || !is_running(pid as i32));
@@ -153,7 +153,7 @@ fn create(c: &Cluster, disk: &str) {
     fs::File::create(c.mnt(disk)).and_then(|file| file.set_len(32 * MIB)).expect("created");
 }
 
-fn connect(socket: &Path) -> Driver {
+pub fn connect(socket: &Path) -> Driver {
     Driver::connect(socket, LAYOUT).expect("the daemon accepts the driver")
 }
 

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use shards::plural_as;
 use wire::attribute::Attribute;
 use wire::coding::{CodingRequest, CodingStat, Encoding};
+use wire::encryption::ENCRYPTION_KEY;
 use wire::mds_api::{ChunkCounts, CsStatus, FileAttr, FileKind, MdsReply, MdsRequest, ReplicaPolicy};
 use wire::property::ENCODING;
 use wire::{FeatureLevel, FileId};
@@ -44,7 +45,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     // All are checked before the first is set: a mistake in one leaves everything as it was.
     let mut wanted = (attr.replicas, attr.chunk_bytes);
     let mut attributes = Vec::new();
-    let mut changes = Vec::new();
+    let (mut changes, mut key) = (Vec::new(), None);
     for assignment in &arguments.assignments {
         let (name, value) = assignment
             .split_once('=')
@@ -54,6 +55,12 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
             properties::Change::parse(name, value, &attr, arguments.recursive).map_err(refused)?
         {
             changes.push(change);
+            continue;
+        }
+        if let Some(change) =
+            super::directory_key::Change::parse(context, &link, (name, value), &attr).map_err(refused)?
+        {
+            key = Some(change);
             continue;
         }
         let (name, value) = Attribute::canonical(name, value);
@@ -97,6 +104,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     }
     let policy = policy_json(wanted.0, wanted.1);
     let set = attributes.iter().map(|(name, ..)| (name.as_str(), policy[name].clone()));
+    let set = set.chain(key.iter().map(|key| (ENCRYPTION_KEY, json!(key.name()))));
     let set: Value = set.chain(changes.iter().map(|change| change.json())).collect();
     let facts =
         json!({ "path": path, "set": set, "recursive": arguments.recursive, "dry_run": arguments.dry_run });
@@ -109,6 +117,9 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
             ));
         }
         properties::show_changes(context, &mut link, path, attr.file, &changes)?;
+        key.iter().for_each(|key| {
+            context.say(&format!("{path}: -> {ENCRYPTION_KEY}={}", key.name().unwrap_or("none")))
+        });
         let below =
             if arguments.recursive { " Everything below it would get the same attributes." } else { "" };
         context.say(&format!("Dry run: nothing was changed.{below}"));
@@ -120,6 +131,7 @@ pub fn set_attr(context: &Context, arguments: &SetAttr) -> Outcome {
     // by the failure domain and the chunk size that the file has then.
     let (encodings, changes): (Vec<_>, Vec<_>) =
         changes.into_iter().partition(|change| change.encoding().is_some());
+    key.map_or(Ok(()), |key| key.make(&mut link, path, attr.file)).map_err(|e| format!("{path}: {e}"))?;
     for change in changes {
         change.make(&mut link, attr.file, arguments.recursive).map_err(|e| format!("{path}: {e}"))?;
     }
@@ -278,7 +290,12 @@ pub fn get_attr(context: &Context, path: &str) -> Outcome {
         if let Some(coded) = coded {
             attributes["coding"] = json!(coded);
         }
-        properties.iter().for_each(|property| attributes[&property.name] = properties::json(&property.value));
+        for property in &properties {
+            // The name of a key may be all digits.
+            let is_name = property.name == ENCRYPTION_KEY;
+            attributes[&property.name] =
+                if is_name { json!(property.value) } else { properties::json(&property.value) };
+        }
         crate::print_json(&attributes)?;
     } else {
         attribute_lines(a.replicas, a.chunk_bytes).iter().for_each(|line| println!("{line}"));

@@ -23,6 +23,12 @@ pub fn clone(context: &Context, from: &str, to: &str) -> Outcome {
     context.tell(made, &format!("{to} is a clone of {from}."))
 }
 
+pub fn copy_with_key(context: &Context, from: &str, to: &str, key: &str) -> Outcome {
+    let size = crate::transfer::reencrypt::copy_with_key(context, from, to, key)?;
+    let made = serde_json::json!({ "path": to, "size": size, "key": key });
+    context.tell(made, &format!("{to} is a copy of {from}, encrypted with the key '{key}'."))
+}
+
 /// The new directory is empty, and then whole.
 fn clone_tree(cluster: &client::Cluster, from: &str, to: &str) -> client::Result<()> {
     cluster.mkdir(to, 0o700)?;

@@ -44,7 +44,7 @@ pub struct Shape {
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=15), allow_negative_numbers = true)]
     pub mds: Option<u32>,
     /// Chunk servers. A number above the current one adds servers. [default: 3]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=64), allow_negative_numbers = true)]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SERVERS)), allow_negative_numbers = true)]
     pub cs: Option<u32>,
     /// Shards of each new chunk server. [default: 2 where there are two cores for each chunk server, else 1]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64), allow_negative_numbers = true)]
@@ -68,6 +68,8 @@ pub struct Shape {
 
 const MDS: u32 = 3;
 const CS: u32 = 3;
+/// Servers that were removed keep their numbers, and count too.
+const MAX_SERVERS: u32 = 256;
 const MOST_SHARDS: u32 = 2;
 const REPLICAS: (u8, u8) = (3, 2);
 const CAPACITY_BYTES: u64 = 10 << 30;
@@ -157,7 +159,7 @@ impl Cluster {
     /// Numbers of the directories `PREFIX1`, `PREFIX2`, … that were made.
     fn numbers(&self, prefix: &str) -> Vec<u32> {
         let made = |n: &u32| self.dir.join(format!("{prefix}{n}")).join("control.json").exists();
-        (1..=64).filter(made).collect()
+        (1..=MAX_SERVERS).filter(made).collect()
     }
 
     fn daemon(&self, binary: &'static str, name: String) -> Service {

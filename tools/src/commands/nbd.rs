@@ -208,7 +208,9 @@ pub(super) fn connect(
     let mut config = client::setup::load_within(&context.etc, context.cluster()?, timeout)?;
     config.io_timeout = timeout;
     config.mount_point = name.into();
-    Cluster::connect_with(config, move |core| core.on_no_space(on_no_space)).map_err(|e| e.to_string())
+    let keyring = context.keyring()?;
+    Cluster::connect_with(config, move |core| core.on_no_space(on_no_space).with_keys(keyring))
+        .map_err(|e| e.to_string())
 }
 
 fn create(cluster: &Cluster, path: &str, size: u64) -> client::Result<()> {

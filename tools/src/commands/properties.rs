@@ -56,7 +56,8 @@ impl Change {
 
 /// Completes the complaint about an unknown attribute.
 pub fn name_them_too(why: String) -> String {
-    let names: Vec<&str> = KNOWN.iter().map(|known| known.name).collect();
+    let names: Vec<&str> =
+        KNOWN.iter().map(|known| known.name).chain([wire::encryption::ENCRYPTION_KEY]).collect();
     if why.contains(": attributes are ") { format!("{why}; also {}", names.join(", ")) } else { why }
 }
 

@@ -71,8 +71,11 @@ fn trace_file(context: &Context, path: &str, arguments: &Arguments) -> Outcome {
     let config = client::setup::load(&context.etc, context.cluster()?)?;
     let (tell, parts) = channel();
     let notify = Box::new(move |part| tell.send(part).unwrap_or_default()); // Nobody listens at the end.
-    let cluster =
-        Cluster::connect_with(config, move |core| core.on_traced(notify)).map_err(|e| e.to_string())?;
+    let cluster = Cluster::connect_with(config, {
+        let keyring = context.keyring()?;
+        move |core| core.on_traced(notify).with_keys(keyring)
+    })
+    .map_err(|e| e.to_string())?;
     let failed = |e: client::ClientError| match e.status() {
         Some(wire::Status::FileBusy) => format!(
             "{path}: {e}. Close it there, or let that mount log slow requests (pstorage-mount -o slow=MS)"

@@ -43,6 +43,8 @@ pub struct Volume {
     pub directory_snapshots: u32,
     pub mirror_role: Option<&'static str>,
     pub mirror_lag_s: Option<u64>,
+    pub backup_age_s: Option<u64>,
+    pub backup_overdue: bool,
 }
 
 impl Volume {
@@ -87,12 +89,14 @@ impl Volume {
             directory_snapshots: info.directory_snapshots,
             mirror_role: info.mirror.map(|mirror| mirror.role.name()),
             mirror_lag_s: info.mirror.map(|mirror| mirror.lag_s),
+            backup_age_s: info.backup.age_s,
+            backup_overdue: info.backup.is_overdue,
         }
     }
 
     pub fn mood(&self) -> Mood {
         match self.health {
-            "healthy" => Mood::Plain,
+            "healthy" if !self.backup_overdue => Mood::Plain,
             "blocked" | "offline" | "damaged" => Mood::Bad,
             _ => Mood::Warn,
         }

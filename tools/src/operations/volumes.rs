@@ -93,7 +93,7 @@ fn set_size(
     size: VolumeSize,
     is_to_change: impl Fn(u64) -> bool,
 ) -> Result<u64> {
-    let cluster = Cluster::connect(link.client_config("volume"))?;
+    let cluster = Cluster::connect_with(link.client_config("volume"), client::ClientCore::without_keys)?;
     let open = cluster.open_id(file, LeaseMode::Write)?;
     let former = open.attr()?.size_bytes;
     if is_to_change(former) {

@@ -523,7 +523,20 @@ enum Command {
         from: String,
         /// The new file.
         to: String,
+        /// Copy the data of a file, and encrypt it with this key. The copy shares nothing.
+        #[arg(long, value_name = "NAME")]
+        key: Option<String>,
     },
+    /// Backs up files and directories to a bucket or a directory, and restores them.
+    ///
+    /// Example: pstorage -c pcs1 backup create /vms --to s3://backups/pcs1 --key-file /root/backup.key
+    #[command(subcommand)]
+    Backup(crate::commands::backups::Action),
+    /// Creates, lists, rotates and destroys the keys with which files are encrypted.
+    ///
+    /// Example: pstorage -c pcs1 key create tenant1; pstorage -c pcs1 set-attr /tenant1 encryption-key=tenant1
+    #[command(subcommand)]
+    Key(crate::commands::key::Action),
     /// Takes, lists, rolls back, deletes, sends and receives read-only snapshots of files and directories.
     ///
     /// Example: pstorage -c pcs1 snapshot create /vms/web1 before-upgrade
@@ -590,7 +603,7 @@ impl Command {
             Command::Salvage(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
             Command::Marks(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
             Command::Accept(arguments) => (&mut arguments.paths, vec![&mut arguments.path]),
-            Command::Clone { paths, from, to } => (paths, vec![from, to]),
+            Command::Clone { paths, from, to, .. } => (paths, vec![from, to]),
             Command::Snapshot(command) => command.paths(),
             Command::Mirror(action) => action.paths(),
             Command::Explain { paths, what } if explain::is_file(what) => (paths, vec![what]),
@@ -601,6 +614,10 @@ impl Command {
                 (&mut granted.paths, granted.path.iter_mut().collect())
             }
             Command::Trash(action) => action.paths(),
+            Command::Backup(action) => match action.paths() {
+                Some(paths) => paths,
+                None => return Vec::new(),
+            },
             Command::Volume(action) => action.paths(),
             Command::Nbd(arguments) => (&mut arguments.paths, vec![&mut arguments.file]),
             _ => return Vec::new(),
@@ -612,6 +629,9 @@ impl Command {
     fn is_of_a_cluster(&self) -> bool {
         if let Command::Snapshot(command) = self {
             return command.is_of_a_cluster();
+        }
+        if let Command::Backup(action) = self {
+            return action.is_of_a_cluster();
         }
         !matches!(
             self,
@@ -751,6 +771,9 @@ fn run(context: &Context, command: Command) -> Outcome<ExitCode> {
         Command::ListServices { ask_cluster } => services::list_services(context, ask_cluster),
         Command::GetConfig { verbose, keys } => config::get_config(context, &keys, verbose),
         Command::SetConfig { assignments } => config::set_config(context, &assignments),
+        Command::Backup(action) => crate::commands::backups::backup(context, action),
+        Command::Key(action) => crate::commands::key::key(context, action),
+        Command::Clone { from, to, key: Some(key), .. } => clone::copy_with_key(context, &from, &to, &key),
         Command::Clone { from, to, .. } => clone::clone(context, &from, &to),
         Command::Snapshot(command) => crate::commands::snapshot::snapshot(context, command),
         Command::Mirror(action) => crate::commands::mirror::mirror(context, action),

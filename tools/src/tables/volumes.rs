@@ -23,6 +23,10 @@ pub fn grid(all: &[Volume], hosts: bool) -> Grid {
             v.throttled_percent.map_or_else(Cell::unknown, |percent| Cell::percent(percent.into())),
             Cell::as_number(snapshots, f64::from(v.snapshots) + f64::from(v.directory_snapshots)),
             known(v.mirror_lag_s, |seconds| Cell::as_number(duration(seconds), seconds as f64)),
+            match v.backup_overdue {
+                true => Cell::as_number("overdue".into(), f64::MAX),
+                false => known(v.backup_age_s, |seconds| Cell::as_number(duration(seconds), seconds as f64)),
+            },
         ];
         Row { cells, mood: v.mood(), id: at as u64 }
     };
@@ -38,6 +42,7 @@ pub fn grid(all: &[Volume], hosts: bool) -> Grid {
             "THROTTLED",
             "SNAPSHOTS",
             "LAG",
+            "BACKUP",
         ],
         rows: all.iter().enumerate().map(row).collect(),
     }

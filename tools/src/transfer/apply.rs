@@ -9,6 +9,7 @@ use super::{MAX_BYTES, MAX_REQUESTS};
 use client::{Call, ClientError, Done, File, Result};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
+use wire::encryption::{KEY_XATTR, KeyRecord};
 use wire::mds_api::{AttrChange, FileAttr, FileKind, LeaseMode, MdsRequest, PosixChange};
 use wire::{FileId, Status};
 
@@ -162,6 +163,15 @@ impl<'a> Applier<'a> {
         self.close_file().and_then(|()| self.root())
     }
 
+    /// Gives the finished tree a name that is free.
+    pub fn rename_to(&self, to_parent: FileId, to_name: &str) -> Result<()> {
+        let (from_parent, from_name, to_name) = (self.staging, self.name.clone(), to_name.into());
+        let (client, no_replace, exchange) = (OWN, true, false);
+        let rename =
+            MdsRequest::Rename { client, from_parent, from_name, to_parent, to_name, no_replace, exchange };
+        self.site.cluster.mds(rename).map(drop)
+    }
+
     fn perform(&mut self, record: Record) -> Result<()> {
         let site = self.site;
         match record {
@@ -228,12 +238,13 @@ impl<'a> Applier<'a> {
             }
             Node::File { size, from } => {
                 let original = from.zip(self.base).map(|(from, base)| site.walk(base, &from)).transpose()?;
-                self.make_file(path, (parent, &name), size, original)
+                self.make_file(path, (parent, &name), size, original, None)
             }
             Node::Clone { size, of } => {
                 let original = self.find(&of)?;
-                self.make_file(path, (parent, &name), size, Some(original))
+                self.make_file(path, (parent, &name), size, Some(original), None)
             }
+            Node::Encrypted { size, key } => self.make_file(path, (parent, &name), size, None, Some(key)),
         }
     }
 
@@ -243,6 +254,7 @@ impl<'a> Applier<'a> {
         (parent, name): (FileId, &str),
         size: u64,
         original: Option<FileId>,
+        key: Option<KeyRecord>,
     ) -> Result<()> {
         let Destination { site, policies, top } = self.destination;
         let made = match original {
@@ -256,6 +268,7 @@ impl<'a> Applier<'a> {
             return Err(ClientError::Refused { status: Status::IsDirectory, detail: String::new() });
         }
         policies.set(site, &join(top, path), &made)?;
+        key.map(|key| site.set_xattr(made.file, KEY_XATTR.into(), key.encode())).transpose()?;
         self.current = Current::Closed(made.file);
         if made.size_bytes == size { Ok(()) } else { self.writing()?.file.truncate(size) }
     }

@@ -10,6 +10,7 @@
 //! | [`send`] | a plan as records |
 //! | [`apply`] | records into a staging directory |
 //! | [`policy`] | the replicas that staged files get |
+//! | [`reencrypt`] | a copy of a file under another key |
 //! | [`to_file`] | records into a plain file |
 //!
 //! This crate is built without optimisation, so nothing here loops over the bytes of a file.
@@ -18,6 +19,7 @@ pub mod apply;
 pub mod checksums;
 pub mod plan;
 pub mod policy;
+pub mod reencrypt;
 mod relatives;
 pub mod send;
 pub mod site;

@@ -65,9 +65,11 @@ impl<'a> Start<'a> {
         if let Start::Base(entry) | Start::Made(entry) = self { Some(entry) } else { None }
     }
 
-    fn node(self, size: u64) -> Node {
-        match self {
-            Start::Made(entry) => Node::Clone { size, of: entry.path.clone() },
+    fn node(self, file: &Entry) -> Node {
+        let size = file.attr.size_bytes;
+        match (self, file.key()) {
+            (Start::Empty, Some(key)) => Node::Encrypted { size, key },
+            (Start::Made(entry), _) => Node::Clone { size, of: entry.path.clone() },
             _ => Node::File { size, from: self.entry().map(|base| base.path.clone()) },
         }
     }
@@ -98,7 +100,12 @@ fn changes(site: &Site, new: &Entry, start: Start) -> Result<Vec<Change>> {
         changes = new.changes(old.as_ref())?;
         old.into_iter().chain([new]).try_for_each(client::File::close)?;
     }
-    Ok(with_ranges(changes, old.map_or(&[], |old| &old.differs), size))
+    let mut changes = with_ranges(changes, old.map_or(&[], |old| &old.differs), size);
+    // A part of a block can't be decrypted.
+    if let Some(last) = changes.last_mut().filter(|_| new.key().is_some() && site.moves_ciphertext) {
+        last.range.end = last.range.end.next_multiple_of(wire::BLOCK_BYTES as u64);
+    }
+    Ok(changes)
 }
 
 /// Adds ranges of data, which are in order, to the changes of a file of this size.
@@ -139,7 +146,7 @@ impl<'a> Planner<'a> {
         let same_name = self.old.get(&new.path);
         let related =
             same_name.filter(|old| old.origin == new.origin).or(self.by_origin.get(&new.origin).copied());
-        related.or(same_name).filter(|old| old.is_file() && old.refusal.is_none())
+        related.or(same_name).filter(|old| old.is_file() && old.refusal.is_none() && old.has_data_key_of(new))
     }
 
     /// Whether the old tree has the same at this path, apart from the data.
@@ -195,7 +202,7 @@ impl<'a> Planner<'a> {
                 }
                 _ => {}
             }
-            let record = Record::Make { path: file.path.clone(), node: start.node(file.attr.size_bytes) };
+            let record = Record::Make { path: file.path.clone(), node: start.node(file) };
             let existed = self.old.get(&file.path).is_some();
             steps.push(Step {
                 record,
@@ -214,7 +221,9 @@ impl<'a> Planner<'a> {
     ) -> (Start<'a>, Result<Vec<Change>>) {
         let own = Start::of_version(version);
         let of_version = own.entry().map_or(0, |version| closeness(chunks(file), chunks(version)));
-        let nearer = relatives.nearest(chunks(file)).filter(|(_, closeness)| *closeness > of_version);
+        let nearer = relatives.nearest(chunks(file)).filter(|(start, closeness)| {
+            *closeness > of_version && start.entry().is_some_and(|relative| relative.has_data_key_of(file))
+        });
         // A relative that can't be read must not keep this file back.
         let other = nearer.and_then(|(start, _)| Some((start, changes(self.site, file, start).ok()?)));
         let Some((start, of_other)) = other else { return (own, changes(self.site, file, own)) };
@@ -343,7 +352,7 @@ impl<'a> Step<'a> {
     pub fn on_its_own(&self, site: &Site) -> Step<'a> {
         let Data { file, links, version, .. } = *self.data.as_ref().expect("it makes a file");
         let start = Start::of_version(version);
-        let record = Record::Make { path: file.path.clone(), node: start.node(file.attr.size_bytes) };
+        let record = Record::Make { path: file.path.clone(), node: start.node(file) };
         let data = Some(Data { file, links, version, changes: changes(site, file, start) });
         Step { record, data, existed: self.existed }
     }

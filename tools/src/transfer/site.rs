@@ -3,14 +3,15 @@
 
 use super::stream::Identity;
 use crate::{Context, Outcome};
-use client::{Call, ClientError, Cluster, Result};
+use client::{Call, ClientCore, ClientError, Cluster, Result};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
+use wire::encryption::{KEY_XATTR, KeyRecord};
 use wire::mds_api::{
-    ChunkLineage, ChunkMap, DirEntry, FileAttr, FileKind, MdsReply, MdsRequest, Mirror, MirrorInfo,
-    MirrorRequest, SnapshotId, SnapshotInfo, SnapshotReply, SnapshotRequest,
+    ChunkLineage, ChunkMap, DirEntry, FileAttr, FileKind, KeyRequest, MdsReply, MdsRequest, Mirror,
+    MirrorInfo, MirrorRequest, SnapshotId, SnapshotInfo, SnapshotReply, SnapshotRequest,
 };
 use wire::{ClientId, Feature, FeatureLevel, FileId, ROOT, Status};
 
@@ -25,6 +26,7 @@ const CHUNKS_AT_ONCE: u32 = 4096;
 pub struct Site {
     pub cluster: Cluster,
     pub name: String,
+    pub moves_ciphertext: bool,
     context: Context,
     level: Cell<FeatureLevel>,
 }
@@ -78,7 +80,18 @@ pub fn identity(snapshot: &SnapshotInfo) -> Identity {
 
 impl Site {
     /// `pstorage stat` shows `purpose`. Requests wait for `timeout` during an outage.
+    /// It moves the ciphertext of encrypted files.
     pub fn connect(context: &Context, purpose: &str, timeout: Duration) -> Outcome<Site> {
+        Site::connect_with(context, purpose, timeout, None)
+    }
+
+    /// With keys it moves the plaintext.
+    pub fn connect_with(
+        context: &Context,
+        purpose: &str,
+        timeout: Duration,
+        keyring: Option<client::keys::Keyring>,
+    ) -> Outcome<Site> {
         let (name, mut link) = (context.cluster()?, context.link()?);
         link.resolve("/")?;
         if link.stamp().level < FeatureLevel::L4 {
@@ -90,8 +103,19 @@ impl Site {
         }
         let mut config = client::setup::load(&context.etc, name)?;
         (config.mount_point, config.io_timeout) = (purpose.into(), timeout);
-        let cluster = Cluster::connect(config).map_err(|error| error.to_string())?;
-        Ok(Site { cluster, name: name.into(), context: context.clone(), level: link.stamp().level.into() })
+        let moves_ciphertext = keyring.is_none();
+        let prepare = |core: ClientCore| match keyring {
+            Some(keyring) => core.with_keys(keyring),
+            None => core.without_keys(),
+        };
+        let cluster = Cluster::connect_with(config, prepare).map_err(|error| error.to_string())?;
+        Ok(Site {
+            cluster,
+            name: name.into(),
+            moves_ciphertext,
+            context: context.clone(),
+            level: link.stamp().level.into(),
+        })
     }
 
     /// As of the last [`Site::identity`].
@@ -164,6 +188,32 @@ impl Site {
             }
         }
         Ok(all)
+    }
+
+    /// The key record of a file, or the one that holds for new files in a directory.
+    pub fn key_of(&self, file: FileId) -> Result<Option<KeyRecord>> {
+        if !self.level().has(Feature::Encryption) {
+            return Ok(None);
+        }
+        match self.cluster.mds(KeyRequest::Get { file }.into()) {
+            Ok(MdsReply::Xattr { value }) => {
+                KeyRecord::decode(&value).map_or_else(|| unexpected(value), |key| Ok(Some(key)))
+            }
+            Ok(other) => unexpected(other),
+            Err(error) if error.status() == Some(Status::NoAttribute) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Refuses to fill `place` with a tree or file whose root is plain, if that place is encrypted.
+    pub fn check_takes(&self, place: FileId, is_source_encrypted: bool) -> Outcome {
+        match self.key_of(place).map_err(|error| error.to_string())? {
+            Some(KeyRecord { name, .. }) if !is_source_encrypted => Err(format!(
+                "the destination is encrypted with the key '{name}', and the source is not: choose another place, and \
+                 copy the files from there"
+            )),
+            _ => Ok(()),
+        }
     }
 
     pub fn hold(&self, snapshot: &SnapshotInfo) -> Result<Hold<'_>> {
@@ -352,5 +402,5 @@ fn listed(reply: MdsReply) -> Result<Vec<SnapshotInfo>> {
 
 /// Whether an extended attribute is copied.
 pub fn travels(xattr: &str) -> bool {
-    !xattr.starts_with(OF_CLUSTER)
+    !xattr.starts_with(OF_CLUSTER) || xattr == KEY_XATTR
 }

@@ -7,6 +7,7 @@ use crate::Outcome;
 use shards::{Buf, BufMut};
 use std::io::{self, ErrorKind, Read, Write};
 use std::ops::Range;
+use wire::encryption::{KEY_XATTR, KeyRecord};
 use wire::mds_api::Special;
 use wire::name::is_valid as is_name;
 
@@ -14,6 +15,8 @@ const MAGIC: &[u8; 8] = b"PSSTREAM";
 const VERSION: u32 = 1;
 /// Only a stream with a [`Node::Clone`] has it: release 0.6 reads all others.
 const VERSION_WITH_CLONES: u32 = 2;
+/// Only a stream with key records has it. It may have clones too.
+const VERSION_WITH_KEYS: u32 = 3;
 /// The longest body of a record. All extended attributes of a file fit, with their lengths.
 const MAX_BODY_BYTES: usize = 4 << 20;
 /// The most data in a record that this release writes.
@@ -44,6 +47,25 @@ pub struct Header {
     /// The sum of all data records.
     pub data_bytes: u64,
     pub has_clones: bool,
+    pub keys: Keys,
+}
+
+/// What a stream has of [`KeyRecord`]s.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Keys {
+    None,
+    BelowRoot,
+    AtRoot,
+}
+
+impl Header {
+    fn version(&self) -> u32 {
+        match self.keys {
+            Keys::None if self.has_clones => VERSION_WITH_CLONES,
+            Keys::None => VERSION,
+            Keys::BelowRoot | Keys::AtRoot => VERSION_WITH_KEYS,
+        }
+    }
 }
 
 /// Paths are relative to the root, whose own path is empty.
@@ -99,6 +121,11 @@ pub enum Node {
         size: u64,
         of: String,
     },
+    /// A new file whose data is ciphertext. Its last block is sent whole, and so is that of a file that begins as its clone.
+    Encrypted {
+        size: u64,
+        key: KeyRecord,
+    },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -110,6 +137,12 @@ pub struct Attributes {
     pub mtime_ns: i64,
     /// All that the file has afterwards.
     pub xattrs: Vec<(String, Vec<u8>)>,
+}
+
+impl Attributes {
+    pub fn key(&self) -> Option<KeyRecord> {
+        self.xattrs.iter().find(|(name, _)| name == KEY_XATTR).and_then(|(_, value)| KeyRecord::decode(value))
+    }
 }
 
 #[derive(Default)]
@@ -153,6 +186,7 @@ impl Body {
             Node::Special(Special::CharacterDevice { device }) => self.u32(8).u32(*device),
             Node::Special(Special::BlockDevice { device }) => self.u32(9).u32(*device),
             Node::Clone { size, of } => self.u32(10).u64(*size).text(of),
+            Node::Encrypted { size, key } => self.u32(11).u64(*size).bytes(&key.encode()),
         }
     }
 }
@@ -174,8 +208,7 @@ pub fn encode(record: &Record) -> (u32, Vec<u8>, &[u8]) {
     (kind, body.0, data)
 }
 
-fn preamble(has_clones: bool) -> Vec<u8> {
-    let version = if has_clones { VERSION_WITH_CLONES } else { VERSION };
+fn preamble(version: u32) -> Vec<u8> {
     [&MAGIC[..], &version.to_le_bytes()].concat()
 }
 
@@ -188,10 +221,12 @@ pub struct Writer<W> {
 
 impl<W: Write> Writer<W> {
     pub fn begin(mut out: W, header: &Header) -> io::Result<Writer<W>> {
-        let preamble = preamble(header.has_clones);
+        let preamble = preamble(header.version());
         out.write_all(&preamble)?;
         let mut writer = Writer { out, crc: wire::crc(&preamble), written_bytes: preamble.len() as u64 };
-        let flags = u32::from(header.is_directory) | u32::from(header.base.is_some()) << 1;
+        let flags = u32::from(header.is_directory)
+            | u32::from(header.base.is_some()) << 1
+            | u32::from(header.keys == Keys::AtRoot) << 2;
         let body = Body::default().u32(flags).u64(header.created_ms).u64(header.data_bytes);
         let body = header.base.iter().fold(body.identity(&header.snapshot), Body::identity);
         writer.frame(BEGIN, &body.0, &[])?;
@@ -257,12 +292,18 @@ impl Fields<'_> {
         is_name(&identity.name).then_some(identity)
     }
 
-    fn header(&mut self, has_clones: bool) -> Option<Header> {
-        let flags = self.u32().filter(|flags| *flags < 4)?;
+    fn header(&mut self, version: u32) -> Option<Header> {
+        let (flags, has_clones) = (self.u32()?, version >= VERSION_WITH_CLONES);
+        let keys = match (version == VERSION_WITH_KEYS, flags >> 2) {
+            (false, 0) => Keys::None,
+            (true, 0) => Keys::BelowRoot,
+            (true, 1) => Keys::AtRoot,
+            _ => return None,
+        };
         let (created_ms, data_bytes, snapshot) = (self.u64()?, self.u64()?, self.identity()?);
         let base = if flags & 2 != 0 { Some(self.identity()?) } else { None };
         let header =
-            Header { snapshot, created_ms, base, is_directory: flags & 1 != 0, data_bytes, has_clones };
+            Header { snapshot, created_ms, base, is_directory: flags & 1 != 0, data_bytes, has_clones, keys };
         self.0.is_empty().then_some(header)
     }
 
@@ -278,6 +319,10 @@ impl Fields<'_> {
             8 => Node::Special(Special::CharacterDevice { device: self.u32()? }),
             9 => Node::Special(Special::BlockDevice { device: self.u32()? }),
             10 => Node::Clone { size: self.u64()?, of: self.text()? },
+            11 => Node::Encrypted {
+                size: self.u64()?,
+                key: KeyRecord::decode(&self.bytes()?).filter(|key| key.salt.is_some())?,
+            },
             _ => return None,
         })
     }
@@ -310,6 +355,7 @@ struct Order {
     is_directory: bool,
     has_base: bool,
     has_clones: bool,
+    has_keys: bool,
     /// The part of the last file that records may still change; empty if the last record was of another kind.
     open: Range<u64>,
     has_made: bool,
@@ -325,6 +371,11 @@ impl Order {
         } else {
             Err(format!("the path '{}' leads elsewhere", shards::input::excerpt(path)))
         }
+    }
+
+    /// What the records of a file of this size may change.
+    fn extent(&self, size: u64) -> Range<u64> {
+        0..if self.has_keys { size.next_multiple_of(wire::BLOCK_BYTES as u64) } else { size }
     }
 
     fn admit(&mut self, record: &Record) -> Outcome {
@@ -348,15 +399,24 @@ impl Order {
                         "a file is too large, or refers to a base that the stream does not have".into()
                     );
                 }
-                (self.open, self.has_made) = (0..*size, true);
+                (self.open, self.has_made) = (self.extent(*size), true);
                 return from.iter().chain([path]).try_for_each(|path| self.check_path(path));
             }
             Record::Make { path, node: Node::Clone { size, of } } if self.is_directory => {
                 if *size > i64::MAX as u64 || !self.has_clones {
                     return Err("a clone is too large, or does not belong into this version".into());
                 }
-                self.open = 0..*size;
+                self.open = self.extent(*size);
                 return self.check_path(of).and_then(|()| self.check_path(path));
+            }
+            Record::Make { path, node: Node::Encrypted { size, .. } }
+                if self.is_directory || !self.has_made =>
+            {
+                if *size > i64::MAX as u64 || !self.has_keys {
+                    return Err("an encrypted file is too large, or does not belong into this version".into());
+                }
+                (self.open, self.has_made) = (self.extent(*size), true);
+                return self.check_path(path);
             }
             Record::Make { path, node } if self.is_directory => {
                 if let Node::Link { to } = node {
@@ -435,21 +495,21 @@ impl<R: Read> Reader<R> {
         }
         frames.fill(&mut version)?;
         let version = u32::from_le_bytes(version);
-        let has_clones = version == VERSION_WITH_CLONES;
-        if version != VERSION && !has_clones {
+        if !(VERSION..=VERSION_WITH_KEYS).contains(&version) {
             return Err(format!(
-                "the stream has version {version}, and this release reads up to version {VERSION_WITH_CLONES}"
+                "the stream has version {version}, and this release reads up to version {VERSION_WITH_KEYS}"
             ));
         }
-        frames.crc = wire::crc(&preamble(has_clones));
+        frames.crc = wire::crc(&preamble(version));
         let (kind, fields, _) = frames.next()?;
-        let header = Fields(&fields).header(has_clones).filter(|_| kind == BEGIN);
+        let header = Fields(&fields).header(version).filter(|_| kind == BEGIN);
         let header = header.ok_or_else(|| frames.damaged("it is no header"))?;
         let (is_directory, has_base) = (header.is_directory, header.base.is_some());
         let order = Order {
             is_directory,
             has_base,
-            has_clones,
+            has_clones: header.has_clones,
+            has_keys: header.keys != Keys::None,
             open: 0..0,
             has_made: false,
             data_left: header.data_bytes,

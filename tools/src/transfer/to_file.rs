@@ -58,6 +58,9 @@ pub fn receive(file: &Path, input: impl Read, replaces: bool, bar: &ProgressBar)
                     .into(),
             );
         }
+        if reader.header.keys != super::stream::Keys::None {
+            return Err("this is the stream of an encrypted file: only a cluster can receive it".into());
+        }
         match reader.header.base {
             None => target.receive_full(&mut reader, replaces, bar)?,
             Some(_) => target.receive_changes(&mut reader, bar)?,

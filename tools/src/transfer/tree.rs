@@ -6,6 +6,7 @@ use client::{ClientError, Result};
 use std::collections::HashMap;
 use std::ops::Range;
 use std::rc::Rc;
+use wire::encryption::{KEY_XATTR, KeyRecord};
 use wire::mds_api::{
     ChunkLineage, FileAttr, FileKind, MdsReply, MdsRequest, NO_XATTRS, SnapshotReply, SnapshotRequest,
 };
@@ -42,6 +43,15 @@ impl Entry {
 
     pub fn is_file(&self) -> bool {
         self.attr.kind == FileKind::File
+    }
+
+    pub fn key(&self) -> Option<KeyRecord> {
+        self.attributes.key()
+    }
+
+    /// Whether the same stored bytes mean the same in both files.
+    pub fn has_data_key_of(&self, other: &Entry) -> bool {
+        self.key().and_then(|key| key.salt) == other.key().and_then(|key| key.salt)
     }
 
     /// Whether kind, size and the target of a link agree.
@@ -114,6 +124,11 @@ impl Tree {
         };
         let mut all: Vec<Entry> = names(site, root)?.into_iter().map(entry).collect();
         read_xattrs(site, &mut all)?;
+        // A copy elsewhere encrypts its new files like the original, whichever directory gives that its key.
+        if let Some(inherited) = site.key_of(root)?.filter(|_| all[0].key().is_none()) {
+            all[0].attributes.xattrs.push((KEY_XATTR.into(), inherited.encode()));
+            all[0].attributes.xattrs.sort();
+        }
         let symlinks: Vec<_> = all.iter_mut().filter(|entry| entry.attr.kind == FileKind::Symlink).collect();
         let targets = site.all(symlinks.iter().map(|entry| MdsRequest::ReadLink { file: entry.attr.file }));
         for (entry, reply) in symlinks.into_iter().zip(targets?) {
@@ -137,6 +152,14 @@ impl Tree {
 
     pub fn get(&self, path: &str) -> Option<&Entry> {
         self.by_path.get(path).map(|at| &self.entries[*at])
+    }
+
+    pub fn is_encrypted(&self) -> bool {
+        self.get("").is_some_and(|root| root.key().is_some())
+    }
+
+    pub fn has_keys(&self) -> bool {
+        self.entries.iter().any(|entry| entry.key().is_some())
     }
 
     /// That of its first doubtful file.

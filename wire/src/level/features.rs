@@ -40,9 +40,11 @@ features! {
     L4 Trash "the trash";
     L5 ErasureCoding "erasure coding";
     L6 PendingForks "recording a fork in the journal";
+    L7 BackupAges "watching the age of a backup";
     L7 ClockReports "comparing the clocks of the servers";
     L7 DeltaLog "logging the changes of map pages";
     L7 DriveNames "remembering the drives of the chunk servers";
+    L7 Encryption "encryption at rest";
     L7 PartialExtents "copying single blocks on write";
     L7 Salvage "salvage";
     L7 VolumeList "the list of volumes";

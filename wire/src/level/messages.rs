@@ -63,7 +63,7 @@ crate::variant_levels! {
             Mirror(inner);
         L5: Coding(inner);
         L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat, Marks(inner), Salvage(inner), Drives,
-            Hosts(inner), Volumes(inner), ListVolumes, UseToken;
+            Hosts(inner), Volumes(inner), ListVolumes, UseToken, Keys(inner);
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -74,7 +74,7 @@ crate::variant_levels! {
         L4: Properties, Snapshot(inner), Locks, Trash, Usage(inner), Mirrors;
         L5: Coding(inner);
         L7: Ownership, WhatIf(inner), ArchiveStat, Marks, Unreadable, Drives, Hosts(inner), Volumes(inner),
-            VolumePage;
+            VolumePage, KeyUsers;
     }
     WaitReason {
         L7: TooFewServers, NoSpace, Quota, Replicas, Metadata;
@@ -112,7 +112,7 @@ crate::variant_levels! {
             HolderAway, WrongPassword, WrongCluster, Version, NotReady, NotEncrypted, TakenOut, TooManyTries;
         L3: Denied, Superseded;
         L4: NotPermitted, TooManyLinks, QuotaExceeded;
-        L7: CrossDevice;
+        L7: CrossDevice, NoKey;
     }
 
     // Parts of messages.
@@ -145,6 +145,7 @@ crate::variant_levels! {
     LockKind { L4: Shared, Exclusive; }
     LockRequest { L4: Set { holding }, Drop, Test; }
     MaintenanceRequest { L3: List, Check, Start, Stop; }
+    KeyRequest { L7: Get, Users, Rewrap; }
     MarkRequest { L7: List, Accept; }
     MirrorRequest { L4: List, Set, Stage, Discard; L7: Hold; }
     MirrorRole { L4: Primary, Demoted, Copy; }

@@ -13,6 +13,8 @@ pub mod mode_bits {
     pub const DEFAULT_ACL: u32 = 1 << 29;
     /// In attributes: `chattr +i`.
     pub const IMMUTABLE: u32 = 1 << 28;
+    /// In attributes: the file has a [key record](crate::encryption).
+    pub const ENCRYPTED: u32 = 1 << 27;
     /// What is stored of a mode.
     pub const STORED: u32 = 0xffff;
     const UMASK_SHIFT: u32 = 16;

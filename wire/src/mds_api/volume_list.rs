@@ -51,6 +51,16 @@ pub struct VolumeInfo {
     pub mirror: Option<VolumeMirror>,
     /// It has a hard link outside the sender's subtree. Such a file is listed whatever its size.
     pub is_linked_outside: bool,
+    pub backup: VolumeBackup,
+}
+
+/// The backups of a volume, and of the directories above it.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
+pub struct VolumeBackup {
+    /// Of the newest one.
+    pub age_s: Option<u64>,
+    /// One of them is older than its `backup-max-age`.
+    pub is_overdue: bool,
 }
 
 impl VolumeInfo {

@@ -9,6 +9,7 @@
 use super::Roles;
 use crate::coding::CodingRequest;
 use crate::mds_api::HostRequest;
+use crate::mds_api::KeyRequest;
 use crate::mds_api::MarkRequest;
 use crate::mds_api::MirrorRequest;
 use crate::mds_api::SnapshotRequest;
@@ -207,6 +208,15 @@ impl MdsRequest {
             R::Marks(request) => match &mut **request {
                 MarkRequest::List { top, .. } => Demand::reads(top),
                 MarkRequest::Accept { files } => Demand { writes: true, files: files.iter_mut().collect(), ..Demand::of(CLIENT) },
+            },
+
+            R::Keys(request) => match &mut **request {
+                KeyRequest::Get { file } => Demand::reads(file),
+                // The master leaves out the files that the sender does not see.
+                KeyRequest::Users { .. } => Demand::of(CLIENT),
+                KeyRequest::Rewrap(records) => {
+                    Demand { writes: true, files: records.iter_mut().map(|(file, _)| file).collect(), ..Demand::of(CLIENT) }
+                }
             },
 
             R::Volumes(request) => match &mut **request {

@@ -34,8 +34,11 @@ filled_structs! {
     VolumePage { volumes, next }
     VolumeInfo {
         file, path, size_bytes, used_bytes, state, is_damaged, hosts, per_s, limits, snapshots, directory_snapshots, mirror,
-        is_linked_outside
+        is_linked_outside, backup
     }
+    VolumeBackup { age_s, is_overdue }
+    KeyUsers { users, next }
+    KeyUser { file, record, size_bytes, is_in_snapshot, path }
     VolumeMirror { role, lag_s }
     ShardHeartbeat { shard, session, last_command, settings_crc, generation, journal_batches, space, load }
     Generation(_)
@@ -54,6 +57,7 @@ filled_with! {
     ArchiveCommand = |f| ArchiveCommand::Clear { slot: f.fill() };
     ArchiveReply = |f| ArchiveReply::Data(f.fill());
     SlotContents = |f| SlotContents::Complete(f.fill());
+    KeyRequest = |f| KeyRequest::Rewrap(f.fill());
     MarkRequest = |f| MarkRequest::Accept { files: f.fill() };
     SalvageRequest = |f| SalvageRequest::Replace(f.fill());
     HostRequest = |f| HostRequest::Unserved { file: f.fill() };
@@ -127,6 +131,9 @@ pub(super) fn samples() -> Vec<Sample> {
         variants!(CsCommand: FindDataEnds(_), Fence(_)),
         variants!(MdsRequest: ListVolumes { top, after, limit }, UseToken { id, proof }),
         variants!(MdsReply: VolumePage(_)),
+        variants!(MdsRequest: Keys(_)),
+        variants!(MdsReply: KeyUsers(_)),
+        variants!(KeyRequest: Get { file }, Users { name, after, paths }, Rewrap(_)),
     ];
     lists.concat()
 }

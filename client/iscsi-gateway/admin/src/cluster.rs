@@ -60,7 +60,8 @@ impl Options {
         config.mount_point = program.into();
         config.busy_wait = busy_wait;
         config.io_timeout = self.timeout();
-        Cluster::connect(config).map_err(Error::cluster(&self.name()))
+        let keyring = client::keys::Keyring::on_host(&self.etc, &self.cluster);
+        Cluster::connect_with(config, |core| core.with_keys(keyring)).map_err(Error::cluster(&self.name()))
     }
 
     /// The address at which other hosts reach this one: the one from which it reaches the metadata servers.

@@ -8,6 +8,7 @@
 //! | [`writeback`] | acknowledged data that is not durable |
 //! | [`maps`], [`forks`] | the cache of chunk maps; forks ahead of the writer |
 //! | [`coherence`] | how recent the kernel's pages are |
+//! | [`key`] | how its blocks are encrypted |
 //! | [`name`] | whether the MDS knows the name |
 //! | [`flocks`] | locks of programs (flock) |
 //! | [`handover`] | whether its writers stand by while another host has the lease |
@@ -20,6 +21,7 @@ mod flocks;
 mod forks;
 mod growth;
 mod handover;
+mod key;
 mod lease;
 mod lending;
 mod locks;
@@ -37,6 +39,7 @@ pub use coherence::{LOOK_AGAIN, Pages};
 pub use flocks::Lock;
 pub use forks::AfterWrite;
 pub use handover::{Need, OwnerState};
+pub use key::{FileKey, is_encrypted};
 pub use lease::{Grant, Lease};
 pub use locks::Blocks;
 pub use maps::{Access, Claim, Route};
@@ -58,6 +61,8 @@ pub struct File {
     pub attr: FileAttr,
     /// Private, because each change of it must recall lanes.
     lease: Lease,
+    /// Private, because the ledger and the lanes must follow it.
+    key: FileKey,
     pub users: users::Users,
     pub size: size::Size,
     pub changes: changes::Changes,
@@ -79,6 +84,14 @@ impl File {
 
     pub fn lease(&self) -> &Lease {
         &self.lease
+    }
+
+    pub fn key(&self) -> &FileKey {
+        &self.key
+    }
+
+    pub fn cipher(&self) -> crate::error::Result<Option<&std::sync::Arc<crate::keys::Cipher>>> {
+        self.key.cipher(&self.attr)
     }
 
     pub fn change_lease(&mut self) -> &mut Lease {

@@ -5,9 +5,10 @@
 //! - the ledger marks a file before a change of it is acknowledged that is not durable.
 
 use super::handover::Handover;
-use super::{File, Grant, Lease, Pages};
+use super::{File, FileKey, Grant, Lease, Pages};
 use crate::call::Handle;
 use crate::error::ClientError;
+use crate::keys::{Cipher, DataKey};
 use crate::ledger::{Kind, Ledger, Record, mode_in, mode_word, word_at};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -56,7 +57,24 @@ pub(super) fn mark_unsynced(ledger: &Ledger, file: FileId, f: &mut File) {
     }
 }
 
+/// A successor takes the data key from here, so it does not depend on the key's source.
+pub(super) fn replace_key(ledger: &Ledger, file: FileId, old: &FileKey, new: &FileKey) {
+    match new {
+        FileKey::Known(salt, cipher) => {
+            ledger.put(
+                Kind::DataKey,
+                file.0,
+                &[],
+                &zeroize::Zeroizing::new([salt, cipher.key().bytes()].concat()),
+            );
+        }
+        _ if old.salt().is_some() => ledger.remove(Kind::DataKey, file.0),
+        _ => {}
+    }
+}
+
 pub(super) fn remove(ledger: &Ledger, file: FileId, f: &File) {
+    replace_key(ledger, file, &f.key, &FileKey::None);
     if !f.record.words.is_empty() {
         ledger.remove(Kind::File, file.0);
     }
@@ -140,6 +158,14 @@ pub(super) fn restore(ledger: &Ledger) -> BTreeMap<FileId, File> {
             f.flocks.restore(word_at(lock, 0), mode_in(word_at(lock, 8)).unwrap_or(LeaseMode::Read));
         }
         f.record.inherited_mtime_ns = Some(record.word(4) as i64);
+    }
+    for record in ledger.records(Kind::DataKey) {
+        let parts = record.bytes_after(0).split_first_chunk();
+        let key = parts.and_then(|(salt, key)| Some((*salt, DataKey::from_bytes(key)?)));
+        match files.get_mut(&FileId(record.key)).zip(key) {
+            Some((f, (salt, key))) => f.key = FileKey::Known(salt, std::sync::Arc::new(Cipher::new(key))),
+            None => ledger.remove(Kind::DataKey, record.key),
+        }
     }
     for record in ledger.records(Kind::Handover) {
         let Some(f) = files.get_mut(&FileId(record.key)).filter(|f| !f.lease.is_lost()) else {

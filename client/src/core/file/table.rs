@@ -214,6 +214,15 @@ impl Files {
         self.ledger = Some(ledger);
     }
 
+    pub fn set_key(&mut self, file: FileId, key: super::FileKey) {
+        let f = self.open.get_mut(&file).expect("its lease is being asked for");
+        if let Some(ledger) = &self.ledger {
+            record::replace_key(ledger, file, &f.key, &key);
+        }
+        f.changes.recall_lanes();
+        f.key = key;
+    }
+
     pub fn update_record(&mut self, file: FileId) {
         if let (Some(ledger), Some(f)) = (&self.ledger, self.open.get_mut(&file)) {
             record::update(ledger, file, f);

@@ -114,6 +114,8 @@ impl Recent {
             }
             // The kernel enforces an ACL together with the mode that it has just read, so this must be as new.
             MdsRequest::GetXattr { name, .. } if is_acl(name) => None,
+            // The master gives a new file this one by itself.
+            MdsRequest::GetXattr { name, .. } if name == wire::encryption::KEY_XATTR => None,
             MdsRequest::GetXattr { file, name }
                 if self.is_new(*file, now) || name != CAPABILITIES && self.is_bare(*file, now) =>
             {

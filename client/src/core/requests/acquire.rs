@@ -7,10 +7,10 @@
 //! - nothing that began before a loss goes on under the next lease.
 
 use super::{ASK_AGAIN, Ended, Kind, Step, Task, done, spawn, waits_if};
-use super::{flock, lock, loss, open, quiesce, release};
+use super::{flock, key, lock, loss, metadata, open, quiesce, release};
 use crate::core::actions::Action;
 use crate::core::context::Context;
-use crate::core::file::{Grant, LOOK_AGAIN, Opener, has_no_data};
+use crate::core::file::{FileKey, Grant, LOOK_AGAIN, Opener, has_no_data, is_encrypted};
 use crate::core::session::unexpected;
 use crate::core::transfers;
 use crate::error::ClientError;
@@ -18,7 +18,7 @@ use shards::Timestamp;
 use std::time::Duration;
 use strum::IntoStaticStr;
 use wire::mds_api::ChunkMap;
-use wire::mds_api::{FileAttr, LeaseMode, MdsReply, MdsRequest};
+use wire::mds_api::{FileAttr, LeaseMode, MdsReply, MdsRequest, ReleasedLease};
 use wire::{FileId, LeaseId, Status};
 
 /// How many lease timeouts it takes until the session of an absent client has certainly ended: one, two if the master
@@ -34,6 +34,8 @@ pub struct Acquire {
     until: Timestamp,
     asked: Timestamp,
     opened: Option<Box<Opened>>,
+    /// The lease and the version of the answer for which the file's key was loaded.
+    keyed: Option<(LeaseId, LeaseId)>,
 }
 
 /// The answer of the MDS.
@@ -51,6 +53,7 @@ pub enum Wait {
     Answer,
     /// The MDS is to keep a file that is opened without a lease, even if it is removed.
     Keep,
+    Key,
     Retry,
     /// Another host has the file.
     Turn,
@@ -88,7 +91,7 @@ pub fn recover(cx: &mut Context, file: FileId) {
 
 fn begin(cx: &mut Context, file: FileId, mode: LeaseMode, reclaim: LeaseId, wait: Duration) {
     let now = cx.io.now();
-    spawn(cx, Acquire { file, mode, reclaim, until: now.after(wait), asked: now, opened: None });
+    spawn(cx, Acquire { file, mode, reclaim, until: now.after(wait), asked: now, opened: None, keyed: None });
 }
 
 impl Kind for Acquire {
@@ -127,6 +130,11 @@ impl Kind for Acquire {
                     self.granted(cx, *opened)
                 }
             },
+            // The lease may have ended meanwhile. If it has not, the MDS names the same one again.
+            Wait::Key => match ended.status() {
+                Ok(()) => self.start(cx, task),
+                Err(why) => self.lacks_key(cx, why),
+            },
             Wait::Retry => self.start(cx, task),
             Wait::Turn => self.ask_for_turn(cx, task),
         }
@@ -146,11 +154,53 @@ impl Acquire {
             loss::lose(cx, file, "another host could write to it when its locks had ended");
             return task.sleep(cx, ASK_AGAIN, Wait::Retry);
         }
+        if self.needs_key(cx, &opened, is_unchanged) {
+            self.keyed = Some((opened.grant.id, opened.written_by));
+            return task.call(cx, key::LoadKey::new(file), Wait::Key);
+        }
         if has_lease {
             return self.granted(cx, opened);
         }
         self.opened = Some(Box::new(opened));
         waits_if(lock::keep(cx, file, task.id()), Wait::Keep)
+    }
+
+    /// Whether the file's key has to be loaded. A rollback may have given the file another one.
+    fn needs_key(&self, cx: &mut Context, opened: &Opened, is_unchanged: bool) -> bool {
+        let has_key = !cx.files[self.file].key().is_none();
+        if !is_encrypted(&opened.attr) {
+            if has_key {
+                cx.files.set_key(self.file, FileKey::None);
+            }
+            return false;
+        }
+        if cx.keyring.is_none() {
+            cx.files.set_key(self.file, FileKey::Ciphertext);
+            return false;
+        }
+        let is_loaded = self.keyed.is_some_and(|(lease, version)| {
+            version == opened.written_by || lease == opened.grant.id && lease != LeaseId(0)
+        });
+        !(is_loaded || has_key && is_unchanged)
+    }
+
+    /// Gives back the lease that the MDS has granted, and fails all who wait for the file or have it open.
+    fn lacks_key(&self, cx: &mut Context, why: ClientError) -> Step<Wait> {
+        let (file, (lease, _)) = (self.file, self.keyed.expect("it was stored before the wait"));
+        tracing::warn!(%file, %why, "no_key");
+        if lease != LeaseId(0) {
+            let leases = vec![ReleasedLease::unchanged(file, lease)];
+            spawn(cx, metadata::Metadata::new(MdsRequest::Release { client: Default::default(), leases }));
+        }
+        let failed = cx.files[file].users.take_openers(|_| true);
+        cx.requests.wake_all(failed.iter().map(|opener| opener.request), Err(why.clone()));
+        if cx.files[file].lease().grant().is_some() {
+            cx.files[file].change_lease().refused();
+            loss::lose(cx, file, &why.to_string());
+            release::when_unused(cx, file);
+            return Err(why);
+        }
+        self.give_up(cx, why)
     }
 
     fn granted(&self, cx: &mut Context, Opened { attr, grant, written_by, first }: Opened) -> Step<Wait> {

@@ -30,6 +30,7 @@ pub fn write<W>(cx: &mut Context, task: &Task, file: FileId, offset: u64, data: 
     if (from, to) == (offset, end) {
         return task.transfer(cx, file, from..to, Job::Write(data), wait);
     }
+    f.key().check_partial_block()?;
     let head = (from < offset && from < f.size.bytes()).then_some(from);
     let tail = (end < to && end < f.size.bytes()).then_some(to - BLOCK).filter(|tail| Some(*tail) != head);
     let mut wanted: Vec<u64> = head.into_iter().chain(tail).collect();
@@ -115,6 +116,7 @@ impl Kind for ZeroEdge {
         if self.bytes.is_empty() {
             done(())
         } else {
+            cx.files[self.file].key().check_partial_block()?;
             read_edge(cx, task, self.file, block_start(self.bytes.start))
         }
     }

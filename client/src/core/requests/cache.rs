@@ -21,8 +21,11 @@ fn device(cache: &mut crate::core::cache::Cache) -> &mut Device {
     cache.device().expect("only a client with a cache has such requests")
 }
 
+/// The cache would put the plaintext of an encrypted file on a disk.
 fn may_answer(cx: &Context, file: FileId) -> bool {
-    cx.cache.may_answer() && cx.is_sure() && cx.files.is(file, |f| f.lease().excludes_writers())
+    cx.cache.may_answer()
+        && cx.is_sure()
+        && cx.files.is(file, |f| f.lease().excludes_writers() && f.key().is_none())
 }
 
 /// Waits for whole blocks of 4 KiB, from the cache if it has them all.

@@ -257,6 +257,13 @@ impl Kind for Change {
             Edit::Write => {
                 write::write_gathered(cx, file);
                 cx.counters.write_began(self.len as usize);
+                // The whole last block of a ciphertext leaves the size as it is.
+                let last =
+                    cx.files.get(file).map(|f| (f.size.bytes(), f.key().visible_bytes(f.size.bytes())));
+                let end = last
+                    .filter(|(size, visible)| self.offset < *size && end == *visible)
+                    .map_or(end, |(size, _)| size);
+                self.len = end - self.offset;
                 if let Some(f) = cx.files.get_mut(file).filter(|f| !f.is_committed_to(end)) {
                     f.size.growth().begin(task.id().0, self.offset);
                 }

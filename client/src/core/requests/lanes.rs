@@ -200,6 +200,7 @@ fn lend(cx: &mut Context, lane: usize, handle: Handle, offset: u64, to_write: bo
         (first..=first + (MAPS_AT_ONCE - 1)).filter(|index| !f.changes.lending().is_doubtful(*index));
     let maps: Vec<_> = certain.filter_map(|index| f.maps.for_lane(index)).collect();
     maps.iter().find(|(known, ..)| *known == index)?;
+    let cipher = f.cipher().ok()?.cloned();
     let may_write =
         grant.mode == LeaseMode::Write && f.users.has_writers() && f.handover.allows(Need::Change);
     let (gate, version) = f.changes.lend(to_write && may_write)?;
@@ -211,7 +212,8 @@ fn lend(cx: &mut Context, lane: usize, handle: Handle, offset: u64, to_write: bo
     cx.lanes.note_lent(handle.file);
     let (chunk_bytes, has_privileges) = (f.chunk_bytes(), f.attr.mode & PRIVILEGES != 0);
     let meter = cx.throttles.meter(handle.file).cloned();
-    let terms = Terms { handle, gate, version, lease: grant.id, chunk_bytes, claims, has_privileges, meter };
+    let terms =
+        Terms { handle, gate, version, lease: grant.id, chunk_bytes, claims, has_privileges, cipher, meter };
     Some(Permit { terms, size: f.size.committed(), is_recorded: !f.size.is_dirty(), maps })
 }
 

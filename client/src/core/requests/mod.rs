@@ -28,6 +28,7 @@ pub mod delegate;
 pub mod flock;
 pub mod fork;
 pub mod handover;
+mod key;
 pub mod lanes;
 pub mod limits;
 pub mod lock;
@@ -139,6 +140,7 @@ kinds! {
     handover::Offer "offer-lease" file,
     handover::OpenBeside "open" file,
     handover::Take "take-lease" file,
+    key::LoadKey "load-key" file,
     lanes::Perform "request" file,
     lanes::Retry "retry" file,
     lock::Lock "lock" file,

@@ -6,6 +6,7 @@ use super::{Ended, Kind, Step, Task, done, done_as, spawn};
 use crate::call::OpenFile;
 use crate::core::context::Context;
 use crate::core::file::Name;
+use crate::core::file::is_encrypted;
 use crate::core::namespace::{Listing, Look, NewFile, Scope, is_linked};
 use crate::core::session::unexpected;
 use crate::error::{ClientError, Result};
@@ -173,6 +174,8 @@ pub fn make(cx: &Context, parent: FileId, new: &NewFile, kind: FileKind, target:
 pub struct Create {
     pub parent: FileId,
     pub new: NewFile,
+    /// While a new file is removed that can't be opened.
+    pub refusal: Option<Box<crate::error::ClientError>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, IntoStaticStr)]
@@ -183,6 +186,9 @@ pub enum CreateWait {
     /// The file exists, and another client has it open.
     Lookup,
     Open,
+    /// It is new, and encrypted: its lease is taken with its key.
+    OpenNew,
+    Remove,
 }
 
 impl Create {
@@ -213,6 +219,10 @@ impl Create {
     fn answered(&self, cx: &mut Context, task: &Task, reply: Result<MdsReply>) -> Step<CreateWait> {
         match reply {
             Ok(MdsReply::Created { attr, lease, first, directory }) => {
+                if is_encrypted(&attr) {
+                    let wait = if directory.is_some() { CreateWait::OpenNew } else { CreateWait::Open };
+                    return task.call(cx, open::Open::new(attr.file, LeaseMode::Write), wait);
+                }
                 // A lease that is lost or being changed here has to be asked for like any other.
                 let is_in_flux = cx.files.is(attr.file, |f| f.lease().is_lost() || f.lease().is_changing());
                 let Some(lease) = lease.filter(|_| !is_in_flux) else {
@@ -264,6 +274,18 @@ impl Kind for Create {
                 found => task.call(cx, open::Open::new(found?.file, LeaseMode::Write), CreateWait::Open),
             },
             CreateWait::Open => done_as(ended),
+            CreateWait::OpenNew => match ended.result::<OpenFile>() {
+                Err(why) if why.status() == Some(Status::NoKey) => {
+                    self.refusal = Some(Box::new(why));
+                    task.call(
+                        cx,
+                        Unlink { parent: self.parent, name: self.new.name.clone() },
+                        CreateWait::Remove,
+                    )
+                }
+                opened => done(opened?),
+            },
+            CreateWait::Remove => Err(*self.refusal.take().expect("it was stored before the wait")),
         }
     }
 }
@@ -276,15 +298,27 @@ pub struct CreateUnnamed {
 }
 
 impl Kind for CreateUnnamed {
-    type Wait = Answer;
+    type Wait = CreateWait;
 
     fn start(&mut self, cx: &mut Context, task: &mut Task) -> Step<Self::Wait> {
         let CreateUnnamed { parent, mode, uid, gid } = *self;
-        task.ask(cx, PosixChange::CreateUnnamed { parent, mode, uid, gid }.request(), Answer)
+        task.ask(cx, PosixChange::CreateUnnamed { parent, mode, uid, gid }.request(), CreateWait::Answer)
     }
 
-    fn resume(&mut self, cx: &mut Context, _: &mut Task, _: Self::Wait, ended: Ended) -> Step<Self::Wait> {
+    fn resume(
+        &mut self,
+        cx: &mut Context,
+        task: &mut Task,
+        wait: Self::Wait,
+        ended: Ended,
+    ) -> Step<Self::Wait> {
+        if wait == CreateWait::Open {
+            return done_as(ended);
+        }
         match ended.result()? {
+            MdsReply::Created { attr, .. } if is_encrypted(&attr) => {
+                task.call(cx, open::Open::new(attr.file, LeaseMode::Write), CreateWait::Open)
+            }
             MdsReply::Created { attr, lease: Some(lease), first, .. }
                 if cx.files.get(attr.file).is_none() =>
             {

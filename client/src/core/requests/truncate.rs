@@ -157,8 +157,11 @@ impl Kind for Cut {
         f.writeback.set_edge(None);
         let (old, new) = (f.size.bytes(), self.change.size_bytes.expect("a cut has a size"));
         let chunk_end = new.next_multiple_of(f.chunk_bytes());
-        self.unclean =
-            new..if f.size.is_tail_clean() { old.next_multiple_of(BLOCK).min(chunk_end) } else { chunk_end };
+        self.unclean = f.key().visible_bytes(new)..if f.size.is_tail_clean() {
+            old.next_multiple_of(BLOCK).min(chunk_end)
+        } else {
+            chunk_end
+        };
         if new < old { self.set_size(cx, task) } else { self.zero(cx, task, CutWait::ZeroingFirst) }
     }
 

@@ -45,6 +45,12 @@ pub fn start(cx: &mut Context, waiter: RequestId, file: FileId, bytes: Range<u64
         Ok(f) if !bytes.is_empty() => f.chunk_bytes(),
         usable => return cx.requests.wake(waiter, usable.map(|_| Buf::empty())),
     };
+    // Once, and not for each attempt.
+    let job = match (job, cx.files[file].cipher()) {
+        (Job::Write(data), Ok(Some(cipher))) => Job::Write(cipher.encrypt(bytes.start, &data)),
+        (Job::Write(_), Err(why)) => return cx.requests.wake::<Buf>(waiter, Err(why)),
+        (job, _) => job,
+    };
     // The longest part, and how many bytes of the range one byte of the result stands for.
     let (limit, scale) = match job {
         Job::Zero | Job::Extents(_) | Job::Fork => (u64::MAX, 1),
@@ -54,7 +60,9 @@ pub fn start(cx: &mut Context, waiter: RequestId, file: FileId, bytes: Range<u64
     };
     let (len, began) = (bytes.end - bytes.start, cx.io.now());
     let cache_change = if job.is_read() { None } else { cx.cache.change_begins(file, bytes.clone()) };
-    let transfer = cx.transfers.add(waiter, job.is_read().then_some((len / scale) as usize), cache_change);
+    let read_at = matches!(job, Job::Read).then_some(bytes.start);
+    let transfer =
+        cx.transfers.add(waiter, job.is_read().then_some((len / scale) as usize), cache_change, read_at);
     let (mut at, mut last) = (0, transfer);
     while at < len {
         let (index, within) = ((bytes.start + at) / chunk_bytes, (bytes.start + at) % chunk_bytes);
@@ -82,7 +90,13 @@ pub fn adopt(
     mut report: Report,
 ) {
     let attempt = &mut report.attempt;
-    let transfer = cx.transfers.add(waiter, attempt.job.is_read().then_some(attempt.len as usize), None);
+    let transfer =
+        cx.transfers.add(waiter, attempt.job.is_read().then_some(attempt.len as usize), None, None);
+    if on(Sabotage::RetryEncryptsTwice)
+        && let (Job::Write(data), Ok(Some(cipher))) = (&mut attempt.job, cx.files[file].cipher())
+    {
+        *data = cipher.encrypt(offset, data);
+    }
     let index = cx.files[file].chunk_at(offset);
     let mut part = Part::new(transfer, file, index, attempt.offset, attempt.len, attempt.job.clone(), began);
     part.aim(&attempt.map, attempt.lease);
@@ -368,7 +382,12 @@ pub fn end(cx: &mut Context, id: u64, result: Result<Buf>) {
         cx.files.bypass_pages(part.file);
     }
     cx.cache.change_ended(part.file, finished.cache_change, finished.result.is_ok());
-    cx.requests.wake(finished.waiter, finished.result);
+    let decrypt = |stored: Buf| match finished.read_at.zip(cx.files.get(part.file)) {
+        Some((at, f)) => Ok(f.cipher()?.map(|cipher| cipher.decrypt(at, &stored)).unwrap_or(stored)),
+        None => Ok(stored),
+    };
+    let result = finished.result.and_then(decrypt);
+    cx.requests.wake(finished.waiter, result);
 }
 
 /// Ends the parts whose time is over, and reports those that wait.

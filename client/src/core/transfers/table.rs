@@ -20,6 +20,8 @@ struct Transfer {
     len: Option<usize>,
     /// Its change in the read cache.
     cache_change: Option<u64>,
+    /// Where in its file a read lies that is decrypted at its end. A lane decrypts the reads that it has begun.
+    read_at: Option<u64>,
     parts_left: usize,
     pieces: Pieces,
     error: Option<ClientError>,
@@ -28,6 +30,7 @@ struct Transfer {
 pub(super) struct Finished {
     pub waiter: RequestId,
     pub cache_change: Option<u64>,
+    pub read_at: Option<u64>,
     pub result: Result<Buf>,
 }
 
@@ -40,10 +43,23 @@ pub struct Transfers {
 }
 
 impl Transfers {
-    pub(super) fn add(&mut self, waiter: RequestId, len: Option<usize>, cache_change: Option<u64>) -> u64 {
+    pub(super) fn add(
+        &mut self,
+        waiter: RequestId,
+        len: Option<usize>,
+        cache_change: Option<u64>,
+        read_at: Option<u64>,
+    ) -> u64 {
         self.last_id += 1;
-        let transfer =
-            Transfer { waiter, len, cache_change, parts_left: 0, pieces: Pieces::new(), error: None };
+        let transfer = Transfer {
+            waiter,
+            len,
+            cache_change,
+            read_at,
+            parts_left: 0,
+            pieces: Pieces::new(),
+            error: None,
+        };
         self.transfers.insert(self.last_id, transfer);
         self.last_id
     }
@@ -74,10 +90,10 @@ impl Transfers {
         if transfer.parts_left > 0 {
             return (part, None);
         }
-        let Transfer { waiter, len, cache_change, pieces, error, .. } =
+        let Transfer { waiter, len, cache_change, read_at, pieces, error, .. } =
             self.transfers.remove(&part.transfer).expect("looked up above");
         let result = error.map_or_else(|| Ok(len.map_or(Buf::empty(), |len| join(len, pieces))), Err);
-        (part, Some(Finished { waiter, cache_change, result }))
+        (part, Some(Finished { waiter, cache_change, read_at, result }))
     }
 
     pub(super) fn await_session(&mut self, id: u64) {

@@ -206,6 +206,9 @@ fn each_fault_raises_its_condition_and_names_its_cause() {
         (MixedVersions, "degraded", "(CS#1 and 2 more), 0.1 (CS#3)", |_, f| {
             *release(f) = Some(Release::first())
         }),
+        (DataBackupOverdue, "degraded", "/vms (2 hours ago)", |_, f| {
+            f.overdue_backups = vec![("/vms".into(), Some(2 * HOUR)), ("/new".into(), None)]
+        }),
         (MirrorLagging, "degraded", "/vms by 2 hours", |_, f| {
             f.late_mirrors = vec![("/vms".into(), 2 * HOUR)]
         }),

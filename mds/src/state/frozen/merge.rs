@@ -223,7 +223,9 @@ impl Merge {
             && state.data.frozen.origins.get(&like) != Some(&child)
             && !is_within_copy();
         let is_paired = self.kept.contains_key(&child) || self.restored.contains_key(&like);
-        ours.kind() == theirs.kind() && !is_other_link && !is_other_file && !is_paired
+        // Programs that have it open would decrypt the new contents with the old key.
+        let has_same_key = crate::state::keys::salt_of(ours) == crate::state::keys::salt_of(theirs);
+        ours.kind() == theirs.kind() && has_same_key && !is_other_link && !is_other_file && !is_paired
     }
 
     fn check_keeps_snapshots(&self, state: &State) -> Result<(), Refusal> {

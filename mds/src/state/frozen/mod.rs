@@ -167,8 +167,8 @@ pub fn changed_by(request: &mut MdsRequest) -> Vec<FileId> {
                 return vec![to];
             }
         }
-        // A mark is no part of the contents.
-        MdsRequest::Marks(_) => return Vec::new(),
+        // Neither a mark nor the wrapping of a key is part of the contents.
+        MdsRequest::Marks(_) | MdsRequest::Keys(_) => return Vec::new(),
         // These only end leases.
         MdsRequest::Revoke { .. } | MdsRequest::EndAway { .. } => return Vec::new(),
         _ => {}

@@ -16,6 +16,7 @@ use crate::state::data::{Answer, Body, Inode};
 use crate::state::runs::Runs;
 use rkyv::{Archive, Deserialize, Serialize};
 use shards::sabotage::{Sabotage, on};
+use wire::encryption::KEY_XATTR;
 use wire::mds_api::{FileKind, LeaseMode};
 use wire::{ChunkId, ClientId, FileId, LeaseId, Status};
 
@@ -241,6 +242,12 @@ impl State {
             ..before.clone()
         };
         inode.change_extras(|extras| extras.xattrs = like.extras.map(|like| like.xattrs).unwrap_or_default());
+        // A directory stays encrypted, also if its snapshot is older than that.
+        if let Some(key) = before.xattr(KEY_XATTR).filter(|_| inode.kind() == FileKind::Directory) {
+            inode.change_extras(|extras| {
+                _ = extras.xattrs.entry(KEY_XATTR.into()).or_insert_with(|| key.clone())
+            });
+        }
         let mut left = Vec::new();
         if let (Body::File { chunks: old, .. }, Body::File { chunks: new, .. }) = (&before.body, &like.body)
             && (before.body != like.body || before.chunk_bytes != like.chunk_bytes)

@@ -180,6 +180,7 @@ fn ops() -> Vec<Op> {
     ops.extend(super::trash::samples());
     ops.push(Op::Adopt { keep: vec![file, parent] });
     ops.extend(super::owners::samples());
+    ops.push(Op::Rewrap(vec![(FileId(4), vec![5, 6]); 2]));
     ops.push(Op::Admin(Box::new(Internal::DrainCs { cs: CsId(4), draining: true })));
     ops
 }
@@ -334,6 +335,7 @@ fn every_log_entry_has_its_golden_bytes() {
         | Owner
         | Tenant
         | Admin
+        | Rewrap
         );
     names.extend(covers!(&internals, Internal: Noop | RegisterCs | DropCs | ChangeSets | Deleted | DeleteStrays
         | ExpireClients | Event | SetMds | DrainCs | BlocksGone | EndRevoked | Found | Renewed | Forked | JournalsAt

@@ -4,7 +4,7 @@
 
 use super::model::{Contents, Tree};
 use super::site::{LONG, Site, start};
-use crate::common::{pattern, wait_until, write_synced};
+use crate::common::{Dir, pattern, wait_until, write_synced};
 use rustix::fs::{FallocateFlags, fallocate};
 use shards::sim::Rng;
 use std::collections::BTreeMap;
@@ -23,6 +23,9 @@ const MIRROR_SNAPSHOTS: usize = 4;
 /// Only clones enter `limited`, and nothing there is changed: a write that a quota refuses may be done in part.
 const QUOTA: usize = 5 * CHUNK;
 const WRITABLE: [&str; 3] = ["plain", "plain/deep", "coded"];
+/// Its new files are encrypted. They stay so when they move to the other directories, but nothing moves in from there.
+const SECRET: &str = "coded/secret";
+const KEY: &str = "etc/clusters/local/keys/k.key";
 
 /// Each step with the number of times that a round has it.
 pub const STEPS: &[(&str, fn(&mut Run), usize)] = &[
@@ -32,6 +35,9 @@ pub const STEPS: &[(&str, fn(&mut Run), usize)] = &[
     ("truncate", Run::truncate, 2),
     ("clone", Run::clone_file, 4),
     ("copy", Run::copy, 2),
+    ("clone with a key", Run::clone_with_key, 2),
+    ("rotate the key", Run::rotate_key, 1),
+    ("back up and restore", Run::back_up, 2),
     ("link", Run::link, 2),
     ("rename", Run::rename, 3),
     ("remove", Run::remove, 3),
@@ -63,6 +69,7 @@ pub struct Run {
     trash: BTreeMap<String, Contents>,
     /// The snapshot that `/received` of the second site holds.
     streamed: Option<(String, Tree)>,
+    backups: Dir,
     last_name: u64,
 }
 
@@ -76,9 +83,12 @@ impl Run {
             snapshots: BTreeMap::new(),
             trash: BTreeMap::new(),
             streamed: None,
+            backups: Dir::new("features-backups"),
             last_name: 0,
         };
-        run.shell("mkdir -p mnt/vms/plain/deep mnt/vms/coded mnt/vms/limited");
+        run.shell(&format!("mkdir -p mnt/vms/plain/deep mnt/vms/{SECRET} mnt/vms/limited"));
+        run.shell(&format!("p key create k && p set-attr /vms/{SECRET} encryption-key=k"));
+        run.hand_out_key();
         run.set_attributes();
         (0..4).for_each(|_| run.create());
         run.mirror();
@@ -128,6 +138,16 @@ impl Run {
         self.new_name(&format!("{directory}/f"))
     }
 
+    /// For a file that gets its data by writes.
+    fn any_new_path(&mut self) -> String {
+        if self.rng.one_in(3) { self.new_name(&format!("{SECRET}/f")) } else { self.new_path() }
+    }
+
+    /// For a further name or a clone of `source`.
+    fn new_path_for(&mut self, source: &str) -> String {
+        if source.contains(SECRET) { self.any_new_path() } else { self.new_path() }
+    }
+
     /// An offset and a length: small or large, and mostly of whole blocks.
     fn range(&mut self) -> (usize, usize) {
         let most = [2 * BLOCK, 32 * BLOCK, CHUNK + CHUNK / 2][self.rng.below(3) as usize];
@@ -162,7 +182,7 @@ impl Run {
     }
 
     fn create(&mut self) {
-        let path = self.new_path();
+        let path = self.any_new_path();
         let contents = pattern(self.rng.below(1 << 40), self.rng.below((MAX_SIZE / BLOCK) as u64) as usize);
         eprintln!("    {path}: {} bytes", contents.len());
         write_synced(&self.root().join(&path), &contents);
@@ -205,14 +225,42 @@ impl Run {
     }
 
     fn clone_file(&mut self) {
-        let ((source, contents), path) = (self.source(), self.new_path());
+        let (source, contents) = self.source();
+        let path = self.new_path_for(&source);
         self.shell(&format!("p clone {source} /vms/{path}"));
         self.added(&path, contents);
     }
 
+    fn clone_with_key(&mut self) {
+        let ((source, contents), path) = (self.source(), self.new_name(&format!("{SECRET}/f")));
+        self.shell(&format!("p clone --key k {source} /vms/{path}"));
+        self.added(&path, contents);
+    }
+
+    fn hand_out_key(&self) {
+        self.shell(&format!("install -D {KEY} {}", self.sites[1].cluster.dir.path(KEY)));
+    }
+
+    fn rotate_key(&mut self) {
+        self.shell("p key rotate k");
+        self.hand_out_key();
+    }
+
+    /// Both sites back up into one repository. The second site restores.
+    fn back_up(&mut self) {
+        let (repository, key) = (self.backups.path("repository"), self.backups.path("key"));
+        self.shell(&format!(
+            "echo a key of this run >{key}; p backup create /vms --to {repository} --key-file {key}"
+        ));
+        self.shell(&format!("p backup prune {repository} --keep-last 2 --key-file {key}"));
+        self.sites[1].shell(&format!("p backup restore {repository} --to /restored --key-file {key}"));
+        self.tree.verify(&self.sites[1].cluster.mnt("restored"));
+        self.sites[1].remove_tree("/restored");
+    }
+
     /// By `copy_file_range`, which shares chunks.
     fn copy(&mut self) {
-        let (source, path) = (self.writable_file(), self.new_path());
+        let (source, path) = (self.writable_file(), self.any_new_path());
         eprintln!("    {source} to {path}");
         fs::copy(self.root().join(&source), self.root().join(&path)).unwrap();
         self.change(&path, |_| Ok(()));
@@ -220,7 +268,8 @@ impl Run {
     }
 
     fn link(&mut self) {
-        let (source, path) = (self.writable_file(), self.new_path());
+        let source = self.writable_file();
+        let path = self.new_path_for(&source);
         self.shell(&format!("cd mnt/vms && ln {source} {path} && sync {path}"));
         self.tree.link(&source, &path);
     }
@@ -228,7 +277,8 @@ impl Run {
     fn rename(&mut self) {
         let (source, other) = (self.writable_file(), self.writable_file());
         let replaces = self.rng.one_in(3) && !self.tree.is_same_file(&source, &other);
-        let path = if replaces { other } else { self.new_path() };
+        let may_enter = source.contains(SECRET) || !other.contains(SECRET);
+        let path = if replaces && may_enter { other } else { self.new_path_for(&source) };
         self.shell(&format!("cd mnt/vms && mv {source} {path} && sync {path}"));
         self.unlinked(&path);
         self.tree.link(&source, &path);
@@ -243,7 +293,8 @@ impl Run {
 
     fn restore(&mut self) {
         let Some(removed) = self.pick(self.trash.keys().cloned().collect()) else { return self.remove() };
-        let (contents, path) = (self.trash.remove(&removed).expect("it was picked"), self.new_path());
+        let (contents, path) =
+            (self.trash.remove(&removed).expect("it was picked"), self.new_path_for(&removed));
         self.shell(&format!("p trash restore /vms/{removed} --to /vms/{path}"));
         self.added(&path, contents);
     }
@@ -306,7 +357,8 @@ impl Run {
 
     /// The chunks of `coded` are also coded in the background, where no file with three replicas shares them.
     fn encode(&mut self) {
-        let path = self.new_name("coded/f");
+        let directory = if self.rng.one_in(2) { "coded" } else { SECRET };
+        let path = self.new_name(&format!("{directory}/f"));
         let contents = pattern(self.rng.below(1 << 40), 2 * CHUNK / BLOCK);
         write_synced(&self.root().join(&path), &contents);
         self.sites[0].cluster.wait_healthy();
@@ -442,7 +494,7 @@ impl Run {
         self.mirrored.verify(&self.sites[1].cluster.mnt("vms"));
         for site in &self.sites {
             let all = site.snapshots("/vms");
-            assert!(all.len() <= 3 * MAX_SNAPSHOTS + MIRROR_SNAPSHOTS, "snapshots pile up: {all:?}");
+            assert!(all.len() <= 3 * (MAX_SNAPSHOTS + 1) + MIRROR_SNAPSHOTS, "snapshots pile up: {all:?}");
         }
         if let Some((_, tree)) = &self.streamed {
             tree.verify(&self.sites[1].cluster.mnt("received"));

@@ -148,7 +148,7 @@ pub struct Verify {
     timeout_s: u64,
 }
 
-fn parse_limit(text: &str) -> Outcome<u64> {
+pub(super) fn parse_limit(text: &str) -> Outcome<u64> {
     let limit = shards::text::parse_size(shards::input::per_second(text)?, 1)?;
     if limit < 64 << 10 {
         Err("the limit is in bytes per second, and at least 64K: specify one such as 50M".into())

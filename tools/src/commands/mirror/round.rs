@@ -85,6 +85,12 @@ impl Job<'_> {
         target.prune(|other| is_base(other) || other.created_ms == theirs.synced_ms, self.keep + 1)?;
 
         let files = list(here, snapshot.root).map_err(|why| format!("{from}: {why}"))?;
+        // After the first round the copy's own key is the source's.
+        let place = match theirs.has_synced {
+            true => there.lookup(target.directory, "..").map_err(at_target)?.file,
+            false => target.directory,
+        };
+        there.check_takes(place, files.is_encrypted()).map_err(|why| format!("{to}: {why}"))?;
         let plan = Plan::between(here, &base.tree, &files, Purpose::Mirror)
             .map_err(|why| format!("{from}: {why}"))?;
         let policies = Policies::of(tree::names(there, target.directory).map_err(at_target)?);

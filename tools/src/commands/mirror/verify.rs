@@ -5,12 +5,14 @@ use super::snapshots;
 use crate::transfer::checksums::{Comparer, Differences};
 use crate::transfer::plan::Plan;
 use crate::transfer::site::{about, if_found};
+use crate::transfer::stream::Attributes;
 use crate::transfer::tree::{self, Entry, Tree, join};
 use crate::{Context, Outcome, tables};
 use serde_json::{Value, json};
 use shards::plural;
 use std::ops::Range;
 use wire::FileId;
+use wire::encryption::{KEY_XATTR, Salt};
 use wire::mds_api::SnapshotInfo;
 
 /// The ranges of one file that `--json` lists.
@@ -29,6 +31,13 @@ struct Verifier<'a> {
     findings: Vec<Finding>,
     files: u64,
     bytes: u64,
+}
+
+/// A rotation changes the key records of snapshots only at the site where it runs.
+fn without_wrapping(entry: &Entry) -> (Attributes, Option<(String, Option<Salt>)>) {
+    let mut attributes = entry.attributes.clone();
+    attributes.xattrs.retain(|(name, _)| name != KEY_XATTR);
+    (attributes, entry.key().map(|key| (key.name, key.salt)))
 }
 
 impl Verifier<'_> {
@@ -68,7 +77,7 @@ impl Verifier<'_> {
             } else {
                 found = self.data([our, their])?;
                 if found.is_empty()
-                    && (our.attributes != their.attributes
+                    && (without_wrapping(our) != without_wrapping(their)
                         || trees[0].links_of(our) != trees[1].links_of(their))
                 {
                     found.push(("has other attributes or hard links".into(), Vec::new()));

@@ -6,7 +6,7 @@ use crate::transfer::plan::{Plan, Purpose, list};
 use crate::transfer::progress_bar;
 use crate::transfer::send::{Unreadable, send as send_step};
 use crate::transfer::site::{Hold, Site, about, identity, if_found, plain_path};
-use crate::transfer::stream::{Header, Identity, Node, Record, Writer};
+use crate::transfer::stream::{Header, Identity, Keys, Node, Record, Writer};
 use crate::transfer::tree::Tree;
 use crate::{Context, Outcome, tables};
 use clap::Args;
@@ -136,6 +136,11 @@ impl<'a> Ends<'a> {
             is_directory: self.new.is_directory,
             data_bytes: plan.data_bytes(),
             has_clones: plan.steps.iter().any(|step| step.clones().is_some()),
+            keys: match (self.new.tree.is_encrypted(), self.new.tree.has_keys()) {
+                (true, _) => Keys::AtRoot,
+                (_, true) => Keys::BelowRoot,
+                _ => Keys::None,
+            },
         };
         Ok((header, plan))
     }
@@ -210,6 +215,7 @@ pub fn diff(context: &Context, arguments: &Diff) -> Outcome {
                 let ranges: Vec<Value> = step.changes().iter().map(range).collect();
                 let facts = match node {
                     Node::File { size, from } => json!({ "size": size, "from": from, "ranges": ranges }),
+                    Node::Encrypted { size, .. } => json!({ "size": size, "from": null, "ranges": ranges }),
                     _ => json!({}),
                 };
                 (path, if step.existed { "changed" } else { "added" }, facts)

@@ -7,8 +7,8 @@ use super::export::TIMEOUT;
 use crate::transfer::apply::{Applier, Destination};
 use crate::transfer::plan::Plan;
 use crate::transfer::policy::Policies;
-use crate::transfer::site::{OWN, Site, about, if_found, plain_path};
-use crate::transfer::stream::{Header, Reader};
+use crate::transfer::site::{Site, about, if_found, plain_path};
+use crate::transfer::stream::{Header, Keys, Reader};
 use crate::transfer::{progress_bar, to_file, tree};
 use crate::{Context, Outcome, Paths, tables};
 use clap::Args;
@@ -76,6 +76,7 @@ fn into_cluster(site: &Site, path: &str, input: impl Read, force: bool) -> Outco
 
     let staging_name = format!(".receive-{}", shards::host::random_hex::<8>());
     let like = target.as_ref().map_or(parent, |target| target.file);
+    site.check_takes(like, header.keys == Keys::AtRoot).map_err(|why| format!("{path}: {why}"))?;
     let staging = site.stage(parent, &staging_name, like, false).map_err(about(path))?;
     let places = match &target {
         Some(target) => tree::names(site, target.file).map_err(about(path))?,
@@ -98,18 +99,7 @@ fn into_cluster(site: &Site, path: &str, input: impl Read, force: bool) -> Outco
     let Some(target) = target else {
         // The snapshot moves with the tree, so the path appears with both at once.
         freeze(tree)?;
-        let (from_name, to_name) = (applier.name().into(), name.into());
-        let (from_parent, to_parent, no_replace, exchange) = (staging, parent, true, false);
-        let rename = MdsRequest::Rename {
-            client: OWN,
-            from_parent,
-            from_name,
-            to_parent,
-            to_name,
-            no_replace,
-            exchange,
-        };
-        return site.cluster.mds(rename).map(|_| header).map_err(about(path));
+        return applier.rename_to(parent, name).map(|()| header).map_err(about(path));
     };
     // The transfer may have taken hours.
     let target = site.attr(MdsRequest::GetAttr { file: target.file }).map_err(about(path))?;

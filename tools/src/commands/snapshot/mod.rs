@@ -183,7 +183,8 @@ pub(crate) fn with_cluster<T>(
     link.stamp().level.require(wire::Feature::Snapshots)?;
     let mut config = client::setup::load(&context.etc, context.cluster()?)?;
     config.mount_point = "snapshot".into();
-    let cluster = Cluster::connect(config).map_err(|error| error.to_string())?;
+    let cluster =
+        Cluster::connect_with(config, client::ClientCore::without_keys).map_err(|error| error.to_string())?;
     work(&cluster).map_err(|error| format!("{path}: {error}"))
 }
 

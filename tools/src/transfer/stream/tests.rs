@@ -8,7 +8,15 @@ pub fn header(id: u8, base: Option<u8>, is_directory: bool, records: &[Record]) 
     let (snapshot, base, data_bytes) = (identity(id), base.map(identity), records.iter().map(length).sum());
     let has_clones =
         records.iter().any(|record| matches!(record, Record::Make { node: Node::Clone { .. }, .. }));
-    Header { snapshot, created_ms: 1_700_000_000_000, base, is_directory, data_bytes, has_clones }
+    Header {
+        snapshot,
+        created_ms: 1_700_000_000_000,
+        base,
+        is_directory,
+        data_bytes,
+        has_clones,
+        keys: Keys::None,
+    }
 }
 
 pub fn bytes(header: &Header, records: &[Record]) -> Vec<u8> {

@@ -46,6 +46,7 @@ function describe({ el, bytes, count, ms, duration }) {
         { title: 'throttled', key: 'throttled_percent', show: (percent) => `${percent} %` },
         { title: 'snapshots', key: 'snapshots', show: (own, row) => count(own) + (row.directory_snapshots ? ` + ${count(row.directory_snapshots)}` : '') },
         { title: 'mirror lag', key: 'mirror_lag_s', show: seconds },
+        { title: 'backup age', key: 'backup_age_s', show: (age, row) => seconds(age) + (row.backup_overdue ? ', overdue' : '') },
       ],
     },
     drives: {

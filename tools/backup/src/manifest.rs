@@ -1,0 +1,228 @@
+//! A manifest: the tree of one backup, as JSON. It is written last, so a backup that has one is complete.
+
+use crate::WINDOW_BYTES;
+use crate::pack::{Blob, PackId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeSet, HashMap};
+use wire::encryption::{KEY_XATTR, KeyRecord};
+
+const VERSION: u32 = 1;
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Manifest {
+    pub version: u32,
+    pub name: String,
+    pub cluster: String,
+    pub path: String,
+    /// When the snapshot was taken.
+    pub created_ms: u64,
+    #[serde(with = "hex")]
+    pub snapshot: [u8; 16],
+    /// What this backup has added to the repository, without the manifest.
+    pub uploaded_bytes: u64,
+    /// The pins of this backup and of its interrupted tries, which it ends.
+    pub pins: Vec<String>,
+    /// The root first, with an empty path, and each directory before what it holds.
+    pub entries: Vec<Entry>,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Entry {
+    pub path: String,
+    pub node: Node,
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
+    pub atime_ns: i64,
+    pub mtime_ns: i64,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub xattrs: Vec<Xattr>,
+    /// Its own attributes of `set-attr`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub settings: Vec<(String, String)>,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Xattr(pub String, #[serde(with = "hex")] pub Vec<u8>);
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Node {
+    File(Contents),
+    Directory,
+    Symlink(String),
+    /// A further name of the entry with this path, which comes earlier.
+    Link(String),
+    Fifo,
+    Socket,
+    CharacterDevice(u32),
+    BlockDevice(u32),
+}
+
+#[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Contents {
+    pub size: u64,
+    /// In order. A window without one is zeros.
+    pub(crate) windows: Vec<Window>,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct Window {
+    pub number: u64,
+    pub map: Blob,
+    pub extents: u16,
+    /// The stored bytes of its extents in each pack, so that a prune reads no map.
+    pub uses: Vec<(PackId, u32)>,
+}
+
+impl Window {
+    pub fn packs(&self) -> impl Iterator<Item = PackId> {
+        self.uses.iter().map(|(pack, _)| *pack).chain([self.map.pack])
+    }
+}
+
+impl Contents {
+    /// What is not a hole.
+    pub fn data_bytes(&self) -> u64 {
+        self.windows
+            .iter()
+            .map(|window| u64::from(window.extents) * crate::EXTENT_BYTES)
+            .sum::<u64>()
+            .min(self.size)
+    }
+
+    fn is_valid(&self) -> bool {
+        self.size <= i64::MAX as u64
+            && self.windows.is_sorted_by(|a, b| a.number < b.number)
+            && self
+                .windows
+                .iter()
+                .all(|window| window.number < self.size.div_ceil(WINDOW_BYTES) && window.map.is_plausible())
+    }
+}
+
+impl Entry {
+    pub fn contents(&self) -> Option<&Contents> {
+        if let Node::File(contents) = &self.node { Some(contents) } else { None }
+    }
+
+    /// The data of a file with a key is ciphertext, and its last block is whole.
+    pub fn key(&self) -> Option<KeyRecord> {
+        self.xattrs.iter().find(|xattr| xattr.0 == KEY_XATTR).and_then(|xattr| KeyRecord::decode(&xattr.1))
+    }
+
+    /// Where the stored bytes of a file of this size end.
+    pub fn stored_end(&self, size: u64) -> u64 {
+        if self.key().is_some() { size.next_multiple_of(wire::BLOCK_BYTES as u64) } else { size }
+    }
+}
+
+pub fn is_name(name: &str) -> bool {
+    wire::mds_api::check_snapshot_name(name).is_ok()
+}
+
+impl Manifest {
+    /// One without entries.
+    pub fn new(name: String, cluster: String, path: String, created_ms: u64, snapshot: [u8; 16]) -> Manifest {
+        let (pins, entries) = Default::default();
+        Manifest {
+            version: VERSION,
+            name,
+            cluster,
+            path,
+            created_ms,
+            snapshot,
+            uploaded_bytes: 0,
+            pins,
+            entries,
+        }
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("it has no map")
+    }
+
+    /// Whoever restores the result can rely on this: no path leaves the tree or leads through a symbolic link.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Manifest, &'static str> {
+        let manifest: Manifest =
+            serde_json::from_slice(bytes).map_err(|_| "it is malformed, or of a newer release")?;
+        if manifest.version != VERSION {
+            return Err("a newer release has written it");
+        }
+        if manifest.is_tree() { Ok(manifest) } else { Err("its entries are no tree") }
+    }
+
+    pub(crate) fn is_tree(&self) -> bool {
+        let mut seen: HashMap<&str, &Node> = HashMap::new();
+        for Entry { path, node, mode, .. } in &self.entries {
+            let (above, name) = path.rsplit_once('/').unwrap_or(("", path));
+            let is_placed = match seen.is_empty() {
+                true => path.is_empty() && matches!(node, Node::File(_) | Node::Directory),
+                false => {
+                    !path.starts_with('/')
+                        && wire::name::is_valid(name)
+                        && seen.get(above) == Some(&&Node::Directory)
+                }
+            };
+            let is_valid = match node {
+                Node::File(contents) => contents.is_valid(),
+                Node::Link(to) => {
+                    seen.get(&**to).is_some_and(|first| !matches!(first, Node::Directory | Node::Link(_)))
+                }
+                _ => true,
+            };
+            if !(is_placed && is_valid && mode & !0o7777 == 0 && seen.insert(path, node).is_none()) {
+                return false;
+            }
+        }
+        !self.entries.is_empty()
+    }
+
+    pub fn files(&self) -> impl Iterator<Item = (&Entry, &Contents)> {
+        self.entries.iter().filter_map(|entry| Some((entry, entry.contents()?)))
+    }
+
+    pub fn size_bytes(&self) -> u64 {
+        self.files().fold(0, |sum, (_, contents)| sum.saturating_add(contents.size))
+    }
+
+    pub fn data_bytes(&self) -> u64 {
+        self.files().fold(0, |sum, (_, contents)| sum.saturating_add(contents.data_bytes()))
+    }
+
+    pub(crate) fn windows(&self) -> impl Iterator<Item = &Window> {
+        self.files().flat_map(|(_, contents)| &contents.windows)
+    }
+
+    pub(crate) fn packs(&self) -> BTreeSet<PackId> {
+        self.windows().flat_map(Window::packs).collect()
+    }
+
+    /// The same backup with only one of its files or directories, as the root.
+    pub fn subtree(&self, top: &str) -> Option<Manifest> {
+        let below = |path: &str| match path.strip_prefix(top)? {
+            rest if rest.is_empty() || top.is_empty() => Some(rest.to_string()),
+            rest => rest.strip_prefix('/').map(String::from),
+        };
+        let by_path: HashMap<&str, &Entry> = self.entries.iter().map(|entry| (&*entry.path, entry)).collect();
+        // For a file whose first name is outside, the first one inside.
+        let mut first_names: HashMap<&str, String> = HashMap::new();
+        let mut entries = Vec::new();
+        for (entry, path) in self.entries.iter().filter_map(|entry| Some((entry, below(&entry.path)?))) {
+            entries.push(match &entry.node {
+                Node::Link(to) => match below(to).or_else(|| first_names.get(&**to).cloned()) {
+                    Some(to) => Entry { path, node: Node::Link(to), ..entry.clone() },
+                    None => {
+                        first_names.insert(to, path.clone());
+                        Entry { path, ..by_path[&**to].clone() }
+                    }
+                },
+                _ => Entry { path, ..entry.clone() },
+            });
+        }
+        let path = format!("{}/{top}", self.path.trim_end_matches('/'));
+        let head =
+            Manifest::new(self.name.clone(), self.cluster.clone(), path, self.created_ms, self.snapshot);
+        Some(Manifest { entries, ..head }).filter(Manifest::is_tree)
+    }
+}
