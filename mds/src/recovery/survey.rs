@@ -482,10 +482,13 @@ impl Survey {
         let was_open = |file: &FileId| {
             state.changes_of(*file) & change::WRITTEN != 0 && state.last_writer(*file) == lease
         };
-        // A backfill does not pass the lease on, so a chunk that has moved may have been written.
+        // A backfill does not pass the lease on, so a chunk that has moved may have been written. But with the whole archive no
+        // replica was deleted after the copy, so those that took such a write would have told their lease.
+        let has_all_writers =
+            state.knows_deletions() && missing.is_empty() && open.lost.is_empty() && open.retired.is_empty();
         let is_written = lease >= open.first_lost_lease
             || state.files_of(chunk).iter().any(was_open)
-            || has_data && lease == LeaseId(0) && verdict.epoch > view.epoch;
+            || has_data && lease == LeaseId(0) && verdict.epoch > view.epoch && !has_all_writers;
         let is_adopted = view.epoch == Epoch(0) && view.file.0 >= state.first_id_since_recovery();
         let flag = |is: bool, bit: u8| if is && !is_adopted { bit } else { 0 };
         let changes = flag(is_written, if view.is_shared { change::SHARED } else { change::WRITTEN })

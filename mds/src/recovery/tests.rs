@@ -328,6 +328,49 @@ fn a_fork_in_progress_is_bound_and_a_later_one_that_was_rolled_back_is_not() {
 }
 
 #[test]
+fn a_snapshot_whose_chunk_was_moving_is_marked_only_if_a_write_may_have_left_no_trace() {
+    for (knows_deletions, largest_lease, is_marked) in [(true, 0, false), (true, 50, true), (false, 0, true)]
+    {
+        let mut state = cluster();
+        apply(&mut state, Internal::RaiseLevel { level: 7, id: [6; 16] });
+        let closed = ReleasedLease { size_bytes: Some(1), ..ReleasedLease::unchanged(FILE, LeaseId(1)) };
+        ask(&mut state, 1, Op::Release { leases: vec![closed] });
+        let snapshot = NewSnapshot {
+            owner: FILE,
+            source: FILE,
+            name: "s".into(),
+            id: [1; 16],
+            created_ms: None,
+            every_s: 0,
+        };
+        ask(&mut state, 0, Op::Frozen(Box::new(FrozenOp::Create(snapshot))));
+        let (addr, committed) = ("127.0.0.1:2510".parse().unwrap(), state.duplicate());
+        let rebirth = Rebirth {
+            id: None,
+            addr,
+            raft_addr: addr,
+            now_ms: NOW_MS,
+            copy_time_ms: NOW_MS,
+            random: [0; 16],
+            knows_deletions,
+        };
+        state.recover(100, &rebirth, &committed);
+
+        let mut master = Master::default();
+        master.hear(
+            1,
+            vec![HeldReplica { largest_lease: LeaseId(largest_lease), ..held(9, 4, 4) }],
+            &[1, 2],
+            Vec::new(),
+        );
+        master.hear(2, Vec::new(), &[1, 2], Vec::new());
+        master.work(&mut state);
+        let snapshot = state.resolve("/disk@s").unwrap().file;
+        assert_eq!(state.is_marked(snapshot), is_marked, "{knows_deletions} {largest_lease}");
+    }
+}
+
+#[test]
 fn no_data_is_cut_off_or_deleted_also_if_the_servers_can_not_tell_where_it_ends() {
     let (orphan, whole) = (ChunkId(6), u64::from(wire::DEFAULT_CHUNK_BYTES));
     for (servers_are_of_0_6, sizes) in [(false, [8192, 4096]), (true, [whole, whole])] {
