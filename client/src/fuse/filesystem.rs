@@ -42,6 +42,7 @@ pub struct PstorageFs {
     pub syncs_names: bool,
     /// `-o handover`.
     pub hands_over: bool,
+    pub hands_over_loops: bool,
     pub directories: OpenDirectories,
     pub info: Info,
     pub pages: KernelPages,
@@ -139,6 +140,7 @@ impl PstorageFs {
             names,
             syncs_names,
             hands_over: extras.hands_over,
+            hands_over_loops: extras.hands_over_loops,
             directories: OpenDirectories::default(),
             info,
             pages,

@@ -41,7 +41,8 @@ pub fn start(fs: &Fs, reply: Reply, flags: i32, is_pinned: bool) {
     let (file, pid) = (reply.node(), reply.head().pid);
     let done = wait(fs, reply, Step::Open { flags, is_pinned });
     // The file system in a loop device takes no lock that would tell when it is in use.
-    let is_loop = fs.hands_over && lease_mode(flags) == LeaseMode::Write && threads::sets_up_loops(pid);
+    let keeps_loops = fs.hands_over && !fs.hands_over_loops;
+    let is_loop = keeps_loops && lease_mode(flags) == LeaseMode::Write && threads::sets_up_loops(pid);
     fs.send(match lease_mode(flags) {
         LeaseMode::Write if is_loop => Call::Handover(HandoverCall::OpenAlone { file, done }),
         LeaseMode::Write if fs.hands_over => {

@@ -79,6 +79,8 @@ pub struct MountExtras {
     /// `handover`: a file can be opened for writing while another host writes to it. The client needs
     /// [`crate::ClientCore::with_handover`] too.
     pub hands_over: bool,
+    /// `handover_loops`: with `handover`, that also holds for a file below a loop device.
+    pub hands_over_loops: bool,
 }
 
 impl MountExtras {
@@ -143,6 +145,16 @@ static OPTIONS: &[OptionSpec] = &[
         value: "",
         help: "For live migration: two hosts may open a file for writing, and the lease moves to the one that writes",
         set: |_, extras, text| input::boolean(text).map(|on| extras.hands_over = on),
+    },
+    OptionSpec {
+        name: "handover_loops",
+        value: "",
+        help: "As handover, also for loop devices: for disks of guests, never for file systems of this host",
+        set: |_, extras, text| {
+            extras.hands_over_loops = input::boolean(text)?;
+            extras.hands_over |= extras.hands_over_loops;
+            Ok(())
+        },
     },
     OptionSpec {
         name: "lanes",

@@ -331,6 +331,20 @@ fn a_file_without_locks_moves_at_the_first_write_but_not_from_a_busy_writer_or_a
 }
 
 #[test]
+fn a_standby_reads_what_the_holder_has_just_written() {
+    let c = cluster("handover-reads", 10_000);
+    let [a, b] = handover_mounts(&c);
+    open(&a).set_len(200 << 20).unwrap();
+    let (source, target, mut block) = (open(&a), open(&b), [9; BLOCK]);
+    for at in [0, 70 << 20, 140 << 20] {
+        target.read_exact_at(&mut block, at).unwrap();
+        source.write_all_at(&[1; BLOCK], at).unwrap();
+        target.read_exact_at(&mut block, at).unwrap();
+        assert_eq!(block[0], 1, "the chunk at {at} was a hole");
+    }
+}
+
+#[test]
 fn a_standby_waits_for_its_lock_and_finds_the_holders_buffered_and_mapped_data() {
     let c = cluster("handover-drain", 10_000);
     let [a, b] = ["a", "b"].map(|name| Mount::new(&c, name, &["-o", "handover,writeback,open_wait=1"]));

@@ -56,7 +56,10 @@ impl Read {
         cx.throttles.loads().count(file, false, self.count());
         self.started = now;
         let f = cx.files.usable(file)?;
-        if f.is_outdated(now) || f.lease().is_looking() && f.coherence.looked() < cx.names.invalidated_at() {
+        // The guest of a standby may have arrived already, and must find all that it wrote on the other host.
+        let must_be_current =
+            f.handover.claim().is_some() || f.coherence.looked() < cx.names.invalidated_at();
+        if f.is_outdated(now) || f.lease().is_looking() && must_be_current {
             return task.call(cx, attributes::GetAttr { file }, Wait::Attributes); // This also updates the size.
         }
         self.read_within_size(cx, task)
@@ -66,7 +69,7 @@ impl Read {
         let file = self.file;
         task.hold(cx, file)?;
         let f = &cx.files[file];
-        self.size = f.size.bytes();
+        self.size = f.key().visible_bytes(f.size.bytes());
         let bytes = self.bytes();
         if bytes.is_empty() {
             return done(Buf::empty());
