@@ -123,8 +123,40 @@ ok(!-e $template_path, 'an image is removed with its snapshots');
 is(content($two, '200/vm-200-disk-1.raw'), 'second, and larger', 'its clone stays');
 is_deeply($plugin->volume_snapshot_info($one, 'pcs1', $template), {}, 'and it has none');
 
+# Proxmox lists the files of the formats that a plugin names.
+is_deeply([sort keys %{ $plugin->plugindata->{format}[0] }], [qw(qcow2 raw subvol)], 'formats');
+ok($plugin->plugindata->{content}[0]{import} && node('node2', preallocation => 'off'), 'import and preallocation');
+
+my $qcow2 = '100/base-100-disk-1.qcow2';
+ok(put(scalar $plugin->filesystem_path($one, $qcow2), 'QFI'), 'a qcow2 image');
+for my $method (qw(snapshot snapshot_rollback snapshot_delete snapshot_info rollback_is_possible)) {
+    is($plugin->can("volume_$method")->($plugin, $one, 'pcs1', $qcow2, $before), 'by qemu-img', "its $method");
+}
+is(content($two, $qcow2, $before), 'QFI', 'its snapshots have its own path');
+is($clone->($qcow2), '200/vm-200-disk-0.qcow2', 'its clone');
+like(error_of(sub { $clone->($qcow2, $before) }), qr/only[ ]a[ ]template/x, 'no clone of a snapshot inside it');
+
+my $subvolume = tainted('100/subvol-100-disk-2.subvol');
+my $root      = $plugin->filesystem_path($one, $subvolume);
+my $hostname  = sub { run('cat', $plugin->filesystem_path($two, @_) . '/hostname') };
+ok(mkdir($root, oct(755)) && put("$root/hostname", 'first'), 'a subvolume');
+$plugin->volume_snapshot($one, 'pcs1', $subvolume, $before);
+put("$root/hostname", 'second');
+is($hostname->($subvolume, $before), 'first', 'its snapshot has a path');
+$plugin->volume_snapshot_rollback($one, 'pcs1', $subvolume, $before);
+is($hostname->($subvolume), 'first', 'it is rolled back');
+put("$root/hostname", 'template');
+my $tree = $plugin->create_base('pcs1', $one, $subvolume);
+is($tree, '100/base-100-disk-2.subvol', 'it becomes a template');
+is($clone->($tree), '200/subvol-200-disk-0.subvol', 'which is cloned');
+$plugin->free_image('pcs1', $one, $tree, 1, 'subvol');
+ok(!-e $plugin->filesystem_path($one, $tree), 'and removed with its snapshots');
+is($hostname->('200/subvol-200-disk-0.subvol'), 'template', 'its clone stays');
+is((stat("$top/node2/images/200/subvol-200-disk-0.subvol"))[2] & oct(777), oct(755), 'with the mode of a root directory');
+
 for my $case (
-    [1, 'snapshot', $disk], [0, 'snapshot', '100/vm-100-disk-0.qcow2'], [0, 'replicate', $disk], [1, 'template', $disk],
+    [1, 'snapshot', $qcow2 =~ s/base/vm/xr], [1, 'snapshot', $subvolume], [0, 'sparseinit', $subvolume],
+    [1, 'snapshot', $disk], [0, 'snapshot', '100/vm-100-disk-0.vmdk'], [0, 'replicate', $disk], [1, 'template', $disk],
     [0, 'clone', $disk], [1, 'clone', $disk, $before], [1, 'clone', $template], [1, 'copy', $disk, $before],
     [0, 'clone', $template, undef, 0, { valid_target_formats => ['qcow2'] }],
 ) {

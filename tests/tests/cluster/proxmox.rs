@@ -41,5 +41,5 @@ fn the_packaged_plugin_mounts_snapshots_and_clones() {
     ]);
     let ended = run_command(test.arg(programs()).arg(c.root()));
     unmount_below(&c.dir.0);
-    assert!(ended.ok().contains("ok 40 - "), "{}", ended.text);
+    assert!(ended.ok().contains("ok 70 - "), "{}", ended.text);
 }

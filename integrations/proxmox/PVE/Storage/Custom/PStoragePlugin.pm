@@ -1,6 +1,7 @@
-# The storage type 'pstorage' of Proxmox VE: raw images on a mount of the cluster, with the cluster's snapshots and clones.
-# The base class allocates, lists, resizes and renames the files. Proxmox runs this in taint mode, so each value that
-# reaches a command or a path passes through checked().
+# The storage type 'pstorage' of Proxmox VE: volumes on a mount of the cluster, with the cluster's snapshots and clones.
+# The base class allocates, lists, resizes and renames the files. It also keeps the snapshots of qcow2 images, because
+# Proxmox has a running QEMU take them inside the image. Proxmox runs this in taint mode, so each value that reaches a
+# command or a path passes through checked().
 package PVE::Storage::Custom::PStoragePlugin;
 
 use strict;
@@ -35,8 +36,8 @@ my %PATTERNS = (
     'snapshot name' => qr/[A-Za-z0-9._:+-]+/x,
 );
 
-# The states of a raw image that have each feature.
-my %FEATURES = (
+# For each format, the states of a volume that have each feature.
+my %OF_RAW = (
     snapshot   => [qw(current snapshot)],
     clone      => [qw(base snapshot)],
     copy       => [qw(current base snapshot)],
@@ -44,6 +45,10 @@ my %FEATURES = (
     sparseinit => [qw(current base)],
     rename     => [qw(current)],
 );
+my %FEATURES = (raw => \%OF_RAW, qcow2 => { %OF_RAW, clone => [qw(base)] }, subvol => { %OF_RAW, sparseinit => [] });
+
+# Only a snapshot of a directory can be cloned, so a subvolume that is a template has this one.
+my $TEMPLATE_SNAPSHOT = '__base__';
 
 # Returns the value untainted, or dies.
 sub checked {
@@ -139,10 +144,10 @@ sub type {
 }
 
 sub plugindata {
-    my %content = map { $_ => 1 } qw(images rootdir vztmpl iso backup snippets);
+    my %content = map { $_ => 1 } qw(images rootdir vztmpl iso backup snippets import);
     return {
-        content                => [\%content,    { images => 1, rootdir => 1 }],
-        format                 => [{ raw => 1 }, 'raw'],
+        content                => [\%content, { images => 1, rootdir => 1 }],
+        format                 => [{ map { $_ => 1 } keys %FEATURES }, 'raw'],
         'sensitive-properties' => {},
     };
 }
@@ -154,7 +159,7 @@ sub properties {
 
 sub options {
     my @optional = qw(nodes disable shared content content-dirs create-subdirs format options bwlimit prune-backups
-        max-protected-backups);
+        max-protected-backups preallocation);
     return {
         'pstorage-cluster' => { fixed => 1 },
         path               => { fixed => 1 },
@@ -204,35 +209,66 @@ sub status {
     return $class->SUPER::status($storeid, $scfg, $cache);
 }
 
-# The mount shows the snapshots of DIR/FILE as DIR/.snapshots/FILE@NAME.
+sub format_of {
+    my ($class, $volname) = @_;
+    return ($class->parse_volname($volname))[6];
+}
+
+sub has_internal_snapshots {
+    my ($class, $volname) = @_;
+    return $class->format_of($volname) eq 'qcow2';
+}
+
+# The mount shows the snapshots of DIR/FILE as DIR/.snapshots/FILE@NAME, and those of DIR as DIR/.snapshots/NAME.
 sub filesystem_path {
     my ($class, $scfg, $volname, $snapshot) = @_;
     my ($path, @rest) = $class->SUPER::filesystem_path($scfg, $volname);
     $path = checked('path', $path);
-    if (length($snapshot)) {
+    if (length($snapshot) && !$class->has_internal_snapshots($volname)) {
         my $name = checked('snapshot name', $snapshot);
-        $path =~ s{([^/]+)\z}{.snapshots/$1\@$name}x;
+        $path = $class->format_of($volname) eq 'subvol' ? "$path/.snapshots/$name" : $path =~ s{([^/]+)\z}{.snapshots/$1\@$name}xr;
     }
     return wantarray ? ($path, @rest) : $path;
+}
+
+# The base class would leave a subvolume its name, and make its top unusable for its clones.
+sub create_base {
+    my ($class, $storeid, $scfg, $volname) = @_;
+    my ($name, $owner, $is_base, $format) = ($class->parse_volname($volname))[1, 2, 5, 6];
+    return $class->SUPER::create_base($storeid, $scfg, $volname) if $format ne 'subvol';
+    die "'$volname' is a template already\n"                     if $is_base;
+    my $template = "$owner/" . $name =~ s/\A(?:subvol-|vm-)?/base-/xr;
+    my ($from, $to) = map { scalar $class->filesystem_path($scfg, $_) } $volname, $template;
+    die "'$template' exists\n" if -e $to;
+
+    # An attempt that was interrupted may have left the snapshot.
+    if ($class->cluster_snapshots($scfg, $volname)->{$TEMPLATE_SNAPSHOT}) {
+        $class->change_snapshot($scfg, $volname, $TEMPLATE_SNAPSHOT, 'delete', '-y');
+    }
+    $class->change_snapshot($scfg, $volname, $TEMPLATE_SNAPSHOT, 'create');
+    rename($from, $to) or die "$to: $!\n";
+    return $template;
 }
 
 # A clone does not depend on its origin, so its name has no base, and the template can be removed before it.
 sub clone_image {
     my ($class, $scfg, $storeid, $volname, $vmid, $snapshot) = @_;
-    my ($vtype, $is_base, $format) = ($class->parse_volname($volname))[0, 5, 6];
-    die "'$volname' is not a raw image\n"                  if $vtype ne 'images' || $format ne 'raw';
-    die "only a template or a snapshot can be cloned\n" if !$is_base && !length($snapshot);
-    my $from = $class->filesystem_path($scfg, $volname);
+    if (!$class->volume_has_feature($scfg, 'clone', $storeid, $volname, $snapshot)) {
+        die "only a template or a snapshot can be cloned, and of a qcow2 image only a template\n";
+    }
+    my $format = $class->format_of($volname);
+    my $from   = $class->filesystem_path($scfg, $volname);
+    $snapshot = $TEMPLATE_SNAPSHOT if $format eq 'subvol' && !length($snapshot);
     $from .= '@' . checked('snapshot name', $snapshot) if length($snapshot);
 
     $vmid = checked('guest ID', $vmid);
-    my $clone = "$vmid/" . $class->find_free_diskname($storeid, $scfg, $vmid, 'raw', 1);
+    my $clone = "$vmid/" . $class->find_free_diskname($storeid, $scfg, $vmid, $format, 1);
     my $to    = $class->filesystem_path($scfg, $clone);
     make_path(dirname($to));
     pstorage($scfg, 'clone', $from, $to);
 
-    # A template is read-only, and a clone has its mode.
-    chmod(oct(640), $to) or die "$to: $!\n";
+    # A template's image is read-only, and a clone has its mode.
+    $format eq 'subvol' or chmod(oct(640), $to) or die "$to: $!\n";
     return $clone;
 }
 
@@ -240,10 +276,18 @@ sub clone_image {
 sub free_image {
     my ($class, $storeid, $scfg, $volname, @rest) = @_;
     if (($class->parse_volname($volname))[0] eq 'images') {
-        my $snapshots = $class->volume_snapshot_info($scfg, $storeid, $volname);
-        $class->volume_snapshot_delete($scfg, $storeid, $volname, $_) for sort keys %$snapshots;
+        $class->change_snapshot($scfg, $volname, $_, 'delete', '-y') for sort keys %{ $class->cluster_snapshots($scfg, $volname) };
     }
     return $class->SUPER::free_image($storeid, $scfg, $volname, @rest);
+}
+
+sub cluster_snapshots {
+    my ($class, $scfg, $volname) = @_;
+    my $path = $class->filesystem_path($scfg, $volname);
+    return {} if !-e $path;
+    my %info = map { $_->{name} => { id => $_->{id}, timestamp => $_->{created}, 'virtual-size' => $_->{size} } }
+        @{ pstorage($scfg, 'snapshot', 'list', '--no-space', $path)->{snapshots} };
+    return \%info;
 }
 
 sub change_snapshot {
@@ -254,35 +298,40 @@ sub change_snapshot {
 }
 
 sub volume_snapshot {
-    my ($class, $scfg, $storeid, $volname, $snapshot) = @_;
+    my ($class, @arguments) = @_;
+    my ($scfg, undef, $volname, $snapshot) = @arguments;
+    return $class->SUPER::volume_snapshot(@arguments) if $class->has_internal_snapshots($volname);
     return $class->change_snapshot($scfg, $volname, $snapshot, 'create');
 }
 
 sub volume_snapshot_rollback {
-    my ($class, $scfg, $storeid, $volname, $snapshot) = @_;
+    my ($class, @arguments) = @_;
+    my ($scfg, undef, $volname, $snapshot) = @arguments;
+    return $class->SUPER::volume_snapshot_rollback(@arguments) if $class->has_internal_snapshots($volname);
     return $class->change_snapshot($scfg, $volname, $snapshot, 'rollback', '-y');
 }
 
 sub volume_snapshot_delete {
-    my ($class, $scfg, $storeid, $volname, $snapshot) = @_;
+    my ($class, @arguments) = @_;
+    my ($scfg, undef, $volname, $snapshot) = @arguments;
+    return $class->SUPER::volume_snapshot_delete(@arguments) if $class->has_internal_snapshots($volname);
     return $class->change_snapshot($scfg, $volname, $snapshot, 'delete', '-y');
 }
 
 # Proxmox asks this of all disks of a guest before it rolls back the first.
 sub volume_rollback_is_possible {
-    my ($class, $scfg, $storeid, $volname, $snapshot) = @_;
-    my $snapshots = $class->volume_snapshot_info($scfg, $storeid, $volname);
-    die "can't roll back: '$volname' has no snapshot '$snapshot'\n" if !$snapshots->{$snapshot};
+    my ($class, @arguments) = @_;
+    my ($scfg, undef, $volname, $snapshot) = @arguments;
+    return $class->SUPER::volume_rollback_is_possible(@arguments) if $class->has_internal_snapshots($volname);
+    die "can't roll back: '$volname' has no snapshot '$snapshot'\n" if !$class->cluster_snapshots($scfg, $volname)->{$snapshot};
     return 1;
 }
 
 sub volume_snapshot_info {
-    my ($class, $scfg, $storeid, $volname) = @_;
-    my $path = $class->filesystem_path($scfg, $volname);
-    return {} if !-e $path;
-    my %info = map { $_->{name} => { id => $_->{id}, timestamp => $_->{created}, 'virtual-size' => $_->{size} } }
-        @{ pstorage($scfg, 'snapshot', 'list', '--no-space', $path)->{snapshots} };
-    return \%info;
+    my ($class, @arguments) = @_;
+    my ($scfg, undef, $volname) = @arguments;
+    return $class->SUPER::volume_snapshot_info(@arguments) if $class->has_internal_snapshots($volname);
+    return $class->cluster_snapshots($scfg, $volname);
 }
 
 sub rename_snapshot {
@@ -297,14 +346,19 @@ sub volume_snapshot_needs_fsfreeze {
 sub volume_has_feature {
     my ($class, $scfg, $feature, $storeid, $volname, $snapshot, $running, $options) = @_;
     my ($vtype, $is_base, $format) = ($class->parse_volname($volname))[0, 5, 6];
-    return 0 if $vtype ne 'images' || $format ne 'raw';
+    return 0 if $vtype ne 'images' || !$FEATURES{$format};
     my $formats = $options && $options->{valid_target_formats};
-    return 0 if $feature eq 'clone' && $formats && !grep { $_ eq 'raw' } @$formats;
+    return 0 if $feature eq 'clone' && $formats && !grep { $_ eq $format } @$formats;
     my $state = length($snapshot) ? 'snapshot' : $is_base ? 'base' : 'current';
-    return scalar grep { $_ eq $state } @{ $FEATURES{$feature} // [] };
+    return scalar grep { $_ eq $state } @{ $FEATURES{$format}{$feature} // [] };
 }
 
-# Notes and protection of backups are files beside them, as on a storage of type 'dir'.
+# Appliances are imported, and notes and protection of backups are kept, as on a storage of type 'dir'.
+sub get_import_metadata {
+    my @arguments = @_;
+    return PVE::Storage::DirPlugin::get_import_metadata(@arguments);
+}
+
 sub get_volume_attribute {
     my @arguments = @_;
     return PVE::Storage::DirPlugin::get_volume_attribute(@arguments);

@@ -1,10 +1,10 @@
-# Stands in for the base class of Proxmox VE in tests: the methods that the plugin calls, for raw images in a directory.
+# Stands in for the base class of Proxmox VE in tests: the methods that the plugin calls, for volumes in a directory.
 package PVE::Storage::Plugin;
 
 use strict;
 use warnings;
 
-use File::Path qw(make_path);
+use File::Path qw(make_path remove_tree);
 use List::Util qw(first);
 
 sub check_config {
@@ -27,7 +27,7 @@ sub status {
 # Type, file name, owner, two fields about a base image, whether it is a template, and format.
 sub parse_volname {
     my ($class, $volname) = @_;
-    my ($owner, $file, $prefix, $format) = $volname =~ m{\A(\d+)/((vm|base)-[\w-]+[.](\w+))\z}x or die "no image: $volname\n";
+    my ($owner, $file, $prefix, $format) = $volname =~ m{\A(\d+)/((vm|base|subvol)-[\w-]+[.](\w+))\z}x or die "no image: $volname\n";
     return ('images', $file, $owner, undef, undef, $prefix eq 'base', $format);
 }
 
@@ -39,13 +39,21 @@ sub filesystem_path {
 
 sub find_free_diskname {
     my ($class, $storeid, $scfg, $owner, $format) = @_;
-    return first { !-e "$scfg->{path}/images/$owner/$_" } map { "vm-$owner-disk-$_.$format" } 0 .. 9;
+    my $prefix = $format eq 'subvol' ? 'subvol' : 'vm';
+    return first { !-e "$scfg->{path}/images/$owner/$_" } map { "$prefix-$owner-disk-$_.$format" } 0 .. 9;
 }
 
 sub free_image {
     my ($class, $storeid, $scfg, $volname) = @_;
-    unlink(scalar $class->filesystem_path($scfg, $volname)) or die "$volname: $!\n";
+    remove_tree(scalar $class->filesystem_path($scfg, $volname)) or die "$volname: $!\n";
     return;
 }
+
+# Proxmox keeps these inside a qcow2 image.
+sub volume_snapshot             { return 'by qemu-img' }
+sub volume_snapshot_rollback    { return 'by qemu-img' }
+sub volume_snapshot_delete      { return 'by qemu-img' }
+sub volume_snapshot_info        { return 'by qemu-img' }
+sub volume_rollback_is_possible { return 'by qemu-img' }
 
 1;
