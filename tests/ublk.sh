@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# ext4 on a ublk device of pstorage-volumed, while the daemon is killed, upgraded and restarted.
+# ext4 on a ublk device of pstorage-volumed, while the daemon is killed, upgraded and restarted; then the CSI driver's test of ublk.
 #
 #   tests/ublk.sh [DIR]     DIR keeps the packages and the guest's log (default target/ublk)
 #
@@ -12,6 +12,9 @@ here=$(cd "$(dirname "$0")/.." && pwd)
 dir=$(realpath -m "${1:-$here/target/ublk}")
 bin=$(realpath -m "${BIN:-$here/target/release}")
 [ -n "${NO_BUILD:-}" ] || (cd "$here" && cargo build --release)
+csi=(--quiet --locked --manifest-path "$here/integrations/csi/Cargo.toml" --target-dir "${CSI_TARGET:-$here/target}")
+[ -n "${NO_BUILD:-}" ] || cargo build --release "${csi[@]}"
+csi_test=$(cargo test --no-run --test driver --message-format json "${csi[@]}" | grep -o '"executable":"[^"]*/driver-[^"]*' | cut -d '"' -f 4)
 qemu=${QEMU:-qemu-system-x86_64}
 command -v "$qemu" > /dev/null || apt-get install -qqy --no-install-recommends qemu-system-x86
 mkdir -p "$dir/lists/partial"
@@ -27,19 +30,21 @@ if [ ! -e debian/complete ]; then
     mkdir -p debian
     dpkg-deb -x busybox-static*.deb debian
     dpkg-deb --fsys-tarfile linux-image*.deb | tar x -C debian --wildcards './boot/vmlinuz*' '*/brd.ko*' '*/ublk_drv.ko*' '*/crc16.ko*' \
-        '*/crc32c_generic.ko*' '*/mbcache.ko*' '*/jbd2.ko*' '*/ext4.ko*'
+        '*/crc32c_generic.ko*' '*/mbcache.ko*' '*/jbd2.ko*' '*/ext4.ko*' '*/loop.ko*'
     rm ./*.deb
     touch debian/complete
 fi
 
 rm -rf guest
-mkdir -p guest/{bin,modules,proc,sys,dev,run,etc,tmp,data,mnt,lib,lib64}
-for name in brd crc16 crc32c_generic mbcache jbd2 ext4 ublk_drv; do
+mkdir -p guest/{bin,modules,proc,sys,dev,run,etc,tmp,data,mnt,lib,lib64,programs,tools,var}
+for name in brd crc16 crc32c_generic mbcache jbd2 ext4 loop ublk_drv; do
     xz -dc "$(find debian -name "$name.ko.xz")" > "guest/modules/$name.ko"
 done
-for name in pstorage pstorage-{csd,mdsd,mount,volumed}; do strip -o "guest/bin/$name" "$bin/$name"; done
+for name in pstorage pstorage-{csd,mdsd,mount,volumed,csi}; do strip -o "guest/programs/$name" "$bin/$name"; done
+strip -o guest/programs/csi-test "$csi_test"
 cp /sbin/mke2fs /sbin/e2fsck guest/bin
-ldd guest/bin/* | awk '/=>/ { print $3 }' | sort -u | xargs cp -L -t guest/lib
+cp /sbin/{mkfs.ext4,e2fsck,resize2fs,blkid,losetup} /bin/{mount,umount} guest/tools
+ldd guest/{bin,programs,tools}/* | awk '/=>/ { print $3 }' | sort -u | xargs cp -L -t guest/lib
 find debian -path '*bin/busybox' -exec cp {} guest/bin \;
 cp -L /lib64/ld-linux-x86-64.so.2 guest/lib64
 cp /etc/mke2fs.conf guest/etc
@@ -47,7 +52,7 @@ echo root:x:0:0::/:/bin/sh > guest/etc/passwd
 
 cat > guest/init << 'END'
 #!/bin/busybox sh
-export PATH=/bin PSTORAGE_NAME=local PSTORAGE_ETC=/data/c/etc
+export PATH=/bin:/programs PSTORAGE_NAME=local PSTORAGE_ETC=/data/c/etc
 busybox mount -t proc none /proc; /bin/busybox --install -s /bin
 mount -t sysfs none /sys; mount -t devtmpfs none /dev; hostname guest; ip link set lo up
 fail() { echo "FAILED: $*"; tail -n 30 /tmp/log; poweroff -f; }
@@ -61,7 +66,7 @@ works() { await rounds $(($(wc -l < /tmp/rounds) + 3)); must test ! -e /tmp/bad;
 (sleep 900; fail "the guest hangs") &
 
 must insmod /modules/brd.ko rd_nr=1 rd_size=900000
-for name in crc16 crc32c_generic mbcache jbd2 ext4; do must insmod /modules/$name.ko; done
+for name in crc16 crc32c_generic mbcache jbd2 ext4 loop; do must insmod /modules/$name.ko; done
 must /bin/mke2fs -q -t ext4 /dev/ram0; must mount /dev/ram0 /data
 must pstorage local up /data/c --mds 1 --cs 1 --shards 1 --capacity 600M --journal-size 16M
 # A takeover that waited for a lease would time out.
@@ -114,6 +119,11 @@ await grep -q ublk_device_fenced /tmp/log
 refused 'rror' dd if=/dev/zero of=$disk bs=4096 count=1 oflag=direct
 must pstorage volume detach /a; must test ! -e /dev/ublkb0 -a ! -e /dev/ublkc0
 must /bin/e2fsck -fn /data/c/mnt/a
+
+kill $supervisor; must wait $supervisor; must pstorage local down /data/c; rm -r /data/c /var/lib/pstorage; ln -s /data /var/tmp
+PSTORAGE_TEST_PROGRAMS=/programs PSTORAGE_TEST_TOOLS=/tools csi-test --ignored ublk:: > /tmp/log 2>&1
+grep -q ' 1 passed' /tmp/log && ! grep SKIPPED /tmp/log || fail "the CSI driver's test"
+echo 'ok: the CSI driver'
 echo "PASSED on Linux $(uname -r)"; poweroff -f
 END
 chmod +x guest/init

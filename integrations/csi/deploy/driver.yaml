@@ -79,6 +79,9 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [get, list, watch, create, update, delete]
+  - apiGroups: [""] # The keys of encrypted volumes.
+    resources: [secrets]
+    verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -124,6 +127,7 @@ spec:
             - {name: socket, mountPath: /csi}
             - {name: cluster, mountPath: /var/lib/pstorage-csi, mountPropagation: HostToContainer}
             - {name: keys, mountPath: /etc/pstorage}
+            - {name: lent-keys, mountPath: /run/pstorage-keys}
         - name: provisioner
           image: registry.k8s.io/sig-storage/csi-provisioner:v5.3.0
           args: &sidecar [--csi-address=/csi/csi.sock, --leader-election, --timeout=2m]
@@ -145,6 +149,7 @@ spec:
         - {name: socket, emptyDir: {}}
         - {name: cluster, hostPath: {path: /var/lib/pstorage-csi, type: Directory}}
         - {name: keys, hostPath: {path: /etc/pstorage, type: Directory}}
+        - {name: lent-keys, hostPath: {path: /run/pstorage-keys, type: DirectoryOrCreate}}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -160,6 +165,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       priorityClassName: system-node-critical
+      hostNetwork: true # The pstorage command grows the images of ublk devices.
       tolerations:
         - operator: Exists
       containers:
@@ -168,6 +174,8 @@ spec:
           args:
             - --endpoint=unix:///csi/csi.sock
             - --root=/var/lib/pstorage-csi/cluster
+            - --handover-root=/var/lib/pstorage-csi/handover
+            - --ublk
             - --node-id=$(NODE)
             - --state=/var/lib/kubelet/plugins/csi.pstorage/state
           env:
@@ -184,6 +192,9 @@ spec:
             - {name: cluster, mountPath: /var/lib/pstorage-csi, mountPropagation: HostToContainer}
             - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}
             - {name: devices, mountPath: /dev}
+            - {name: keys, mountPath: /etc/pstorage}
+            - {name: lent-keys, mountPath: /run/pstorage-keys}
+            - {name: daemons, mountPath: /var/lib/pstorage/volumed}
         - name: registrar
           image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.14.0
           args:
@@ -198,3 +209,6 @@ spec:
         - {name: kubelet, hostPath: {path: /var/lib/kubelet, type: Directory}}
         - {name: cluster, hostPath: {path: /var/lib/pstorage-csi, type: Directory}}
         - {name: devices, hostPath: {path: /dev, type: Directory}}
+        - {name: keys, hostPath: {path: /etc/pstorage, type: Directory}}
+        - {name: lent-keys, hostPath: {path: /run/pstorage-keys, type: DirectoryOrCreate}}
+        - {name: daemons, hostPath: {path: /var/lib/pstorage/volumed, type: DirectoryOrCreate}}

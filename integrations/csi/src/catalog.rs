@@ -60,6 +60,9 @@ pub struct Record {
     pub capacity_bytes: i64,
     /// As they were at the creation.
     pub parameters: Parameters,
+    /// The name of the key that encrypts its data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
     pub source: Option<(Collection, String)>,
     pub created_ms: i64,
 }
@@ -104,6 +107,11 @@ impl Catalog {
                 self.root.display()
             ))),
         }
+    }
+
+    /// The cluster's name, and the path of the root in it.
+    pub fn place(&self) -> Outcome<(String, PathBuf)> {
+        self.check_mounted().and_then(|()| mounts::place_in_cluster(&self.root))
     }
 
     fn path(&self, below: &str) -> Outcome<PathBuf> {
@@ -220,6 +228,7 @@ fn static_record(data: &Path) -> Outcome<Option<Record>> {
         kind: if found.is_dir() { Kind::Directory } else { Kind::Image },
         capacity_bytes: if found.is_dir() { 0 } else { found.len() as i64 },
         parameters: Parameters::new(),
+        key: None,
         source: None,
         created_ms: 0,
     }))
@@ -244,6 +253,11 @@ impl Item {
 
     pub fn data(&self) -> PathBuf {
         self.path().join("data")
+    }
+
+    /// An administrator has made it, so the driver does not know its key.
+    pub fn is_static(&self) -> bool {
+        self.record.created_ms == 0
     }
 
     pub fn sync(&self) -> Outcome {

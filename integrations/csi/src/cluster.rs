@@ -2,6 +2,7 @@
 
 use crate::catalog::{Item, Kind};
 use crate::messages::Parameters;
+use crate::request::KEY_PARAMETER;
 use crate::{Outcome, internal, tool};
 use serde::Deserialize;
 use std::path::Path;
@@ -42,6 +43,11 @@ pub fn set_attributes(volume: &Item, attributes: &Parameters) -> Outcome {
     set(&["set-attr"], &limits)
 }
 
+/// New files in the directory get this key.
+pub fn set_key(dir: &Path, key: &str) -> Outcome {
+    tool::run(pstorage(&["set-attr"], dir).arg(format!("{KEY_PARAMETER}={key}"))).map(drop)
+}
+
 pub fn set_quota(volume: &Item) -> Outcome {
     let quota = format!("quota={}K", volume.record.capacity_bytes >> 10);
     tool::run(pstorage(&["set-attr"], volume.path()).arg(quota)).map(drop)
@@ -52,7 +58,12 @@ pub fn clone(from: &Item, to: &Item) -> Outcome {
     to.sync()?;
     let data = from.data();
     if from.record.kind == Kind::Image {
-        return tool::run(pstorage(&["clone"], &data).arg(to.data())).map(drop);
+        let new_key = to.record.key.iter().filter(|_| to.record.key != from.record.key);
+        let options = new_key.map(|key| format!("--key={key}"));
+        return tool::run(pstorage(&["clone"], &data).arg(to.data()).args(options)).map(drop);
+    }
+    if to.record.key != from.record.key {
+        return Err(Status::invalid_argument("the clone of a directory keeps the key of its original"));
     }
     let draft = to.path().file_name().expect("an item is a directory below the root");
     let name = format!("{TEMPORARY}{}", draft.display());

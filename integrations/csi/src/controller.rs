@@ -3,6 +3,7 @@
 use crate::catalog::Collection::{self, Snapshots, Volumes};
 use crate::catalog::{Attachment, Catalog, Item, Kind, Record, id_of, is_id};
 use crate::driver::{InProgress, Turn};
+use crate::keys::Keys;
 use crate::messages::*;
 use crate::request::{self, Access, missing, required};
 use crate::{Outcome, at, cluster, filesystem};
@@ -48,7 +49,9 @@ impl Controller {
     pub fn create_volume(&self, request: CreateVolumeRequest) -> Outcome<VolumeEntry> {
         let id = id_of(required("name", &request.name)?);
         let accesses = Access::all_of(&request.volume_capabilities)?;
-        let mut parameters = request::attributes(request.parameters)?;
+        let mut parameters = request.parameters;
+        let key = parameters.remove(request::KEY_PARAMETER);
+        let mut parameters = request::attributes(parameters)?;
         parameters.extend(request::attributes(request.mutable_parameters)?);
         let range = request.capacity_range.unwrap_or_default();
         let source = request.volume_content_source.map(source_of).transpose()?;
@@ -59,6 +62,7 @@ impl Controller {
             let had = &volume.record;
             let is_same = request::is_within(&range, had.capacity_bytes)
                 && check(had.kind).is_ok()
+                && (had.key == key || key.is_none() && source.is_some())
                 && (&had.parameters, &had.source) == (&parameters, &source);
             return match is_same {
                 true => Ok(VolumeEntry { volume: Some(describe_volume(&volume)), status: None }),
@@ -73,9 +77,18 @@ impl Controller {
         };
         check(kind).map_err(Status::invalid_argument)?;
         let capacity_bytes = request::size(&range, min_bytes)?;
-        let record = Record { kind, capacity_bytes, parameters, source, created_ms: now_ms() };
-        let volume =
-            self.catalog.create(Volumes, &id, record, |draft| fill(draft, origin.as_ref(), &accesses))?;
+        let old_key = origin.as_ref().and_then(|origin| origin.record.key.clone());
+        let key = key.or(old_key.clone());
+        let (keys, user) = (Keys::of(&self.catalog.place()?.0), format!("controller-{id}"));
+        let is_wanted = |name: &str| [&key, &old_key].iter().any(|key| key.as_deref() == Some(name));
+        let record =
+            Record { kind, capacity_bytes, parameters, key: key.clone(), source, created_ms: now_ms() };
+        let volume = self.catalog.create(Volumes, &id, record, |draft| {
+            let filled = keys
+                .lend(&user, &request.secrets, is_wanted)
+                .and_then(|()| fill(draft, origin.as_ref(), &accesses));
+            filled.and(keys.take_back(&user))
+        })?;
         Ok(VolumeEntry { volume: Some(describe_volume(&volume)), status: None })
     }
 
@@ -255,13 +268,23 @@ impl Controller {
 /// Creates the data of a new volume.
 fn fill(draft: &Item, origin: Option<&Item>, accesses: &[Access]) -> Outcome {
     let data = draft.data();
+    let encrypt = |dir| {
+        draft.record.key.iter().try_for_each(|key| draft.sync().and_then(|()| cluster::set_key(dir, key)))
+    };
     match (origin, draft.record.kind) {
         (Some(origin), _) => cluster::clone(origin, draft)?,
-        (None, Kind::Image) => drop(File::create_new(&data).map_err(at(&data))?),
-        // Pods run as any user. The directories above keep the nodes' users out.
-        (None, Kind::Directory) => fs::create_dir(&data)
-            .and_then(|()| fs::set_permissions(&data, Permissions::from_mode(0o777)))
-            .map_err(at(&data))?,
+        (None, Kind::Image) => {
+            encrypt(draft.path())?;
+            File::create_new(&data).map_err(at(&data))?;
+        }
+        (None, Kind::Directory) => {
+            // Pods run as any user. The directories above keep the nodes' users out.
+            fs::create_dir(&data)
+                .and_then(|()| fs::set_permissions(&data, Permissions::from_mode(0o777)))
+                .map_err(at(&data))?;
+            // The key is on the directory itself, so that its clones have it too.
+            encrypt(&data)?;
+        }
     }
     draft.sync()?;
     cluster::set_attributes(draft, &draft.record.parameters)?;
@@ -283,7 +306,9 @@ fn fill(draft: &Item, origin: Option<&Item>, accesses: &[Access]) -> Outcome {
 /// revoke the leases of the next node.
 fn detach(volume: &Item, attachment: Attachment) -> Outcome {
     // Other nodes may be using a shared volume. There, each file's own lease keeps two writers apart.
-    if !attachment.access.is_multi_node() {
+    if !attachment.access.is_multi_node()
+        || attachment.access.needs_handover() && volume.attachments()?.len() == 1
+    {
         volume.save_attachment(&Attachment { is_detaching: true, ..attachment.clone() })?;
         cluster::revoke(volume)?;
     }

@@ -3,6 +3,7 @@
 use crate::catalog::Catalog;
 use crate::controller::Controller;
 use crate::messages::{Capabilities, Capability, CapabilityType, Empty, PluginInfo, ProbeResponse};
+pub use crate::node::DeviceOptions;
 use crate::node::Node;
 use crate::{Outcome, controller, node};
 use prost::Message;
@@ -32,8 +33,9 @@ impl Driver {
         Driver { catalog: Catalog::new(root), role: Role::Controller(Controller::new(Catalog::new(root))) }
     }
 
-    pub fn node(root: &Path, name: &str, state: &Path) -> Driver {
-        Driver { catalog: Catalog::new(root), role: Role::Node(Node::new(Catalog::new(root), name, state)) }
+    pub fn node(root: &Path, name: &str, state: &Path, devices: DeviceOptions) -> Driver {
+        let node = Node::new(Catalog::new(root), name, state, devices);
+        Driver { catalog: Catalog::new(root), role: Role::Node(node) }
     }
 
     /// Answers a call such as `/csi.v1.Node/NodeGetInfo`.

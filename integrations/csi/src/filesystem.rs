@@ -31,16 +31,17 @@ fn probe(device: &Path) -> Outcome<Option<String>> {
     }
 }
 
-/// Formats an image that was never written. That blkid finds nothing is no proof of that: it says the same of a damaged
-/// superblock, of a database's raw data, and after a read error.
-fn format_if_new(volume: &Item, image: &File, device: &Path, fs_type: &str) -> Outcome {
-    if !volume.is_formatting()? {
-        match rustix::fs::seek(image, SeekFrom::Data(0)) {
-            Ok(_) => return Ok(()),
-            Err(Errno::NXIO) => volume.set_formatting(true)?,
-            Err(error) => return Err(at(&volume.data())(error)),
-        }
+/// Lets [`mount`] format an image that was never written. That blkid finds nothing is no proof of that: it says the same of
+/// a damaged superblock, of a database's raw data, and after a read error.
+pub fn mark_if_new(volume: &Item, image: &File) -> Outcome {
+    match rustix::fs::seek(image, SeekFrom::Data(0)) {
+        Ok(_) => Ok(()),
+        Err(Errno::NXIO) => volume.set_formatting(true),
+        Err(error) => Err(at(&volume.data())(error)),
     }
+}
+
+fn format(volume: &Item, device: &Path, fs_type: &str) -> Outcome {
     // Blocks of 4 KiB, as those of the chunk servers.
     let (program, options): (_, &[_]) = match fs_type {
         "xfs" => ("mkfs.xfs", &["-q", "-f", "-s", "size=4096"]),
@@ -50,11 +51,11 @@ fn format_if_new(volume: &Item, image: &File, device: &Path, fs_type: &str) -> O
     volume.set_formatting(false)
 }
 
-/// Mounts the file system on `device`, which is attached to `image`; for writing, creates it first if need be.
-pub fn mount(volume: &Item, image: &File, device: &Path, access: &Access, point: &Path) -> Outcome {
+/// Mounts the file system on the volume's `device`; for writing, creates it first if need be.
+pub fn mount(volume: &Item, device: &Path, access: &Access, point: &Path) -> Outcome {
     let wanted = access.fs_type.as_deref().filter(|name| !name.is_empty());
-    if !access.is_read_only() {
-        format_if_new(volume, image, device, wanted.unwrap_or(DEFAULT_FS))?;
+    if !access.is_read_only() && volume.is_formatting()? {
+        format(volume, device, wanted.unwrap_or(DEFAULT_FS))?;
     }
     let refuse =
         |why: String| Status::failed_precondition(format!("{}: {why}; it was left as it is", volume.id));

@@ -9,6 +9,7 @@ mod controller;
 pub mod driver;
 mod filesystem;
 pub mod grpc;
+mod keys;
 mod loops;
 pub mod messages;
 mod mounts;
@@ -17,6 +18,7 @@ mod ownership;
 mod request;
 mod staged;
 mod tool;
+mod ublk;
 
 use std::fmt::Display;
 use std::path::Path;
@@ -33,6 +35,11 @@ fn at<E: Into<std::io::Error>>(path: &Path) -> impl Fn(E) -> Status {
         match error.kind() {
             std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
                 Status::resource_exhausted(message)
+            }
+            _ if error.raw_os_error() == Some(rustix::io::Errno::NOKEY.raw_os_error()) => {
+                Status::failed_precondition(format!(
+                    "{message}: its key is neither in the secret nor on this node"
+                ))
             }
             _ => Status::internal(message),
         }

@@ -83,7 +83,9 @@ pub fn update_size(device: &Path) -> Outcome {
     tool::run(Command::new("losetup").arg("--set-capacity").arg(device)).map(drop)
 }
 
+/// Of any block device, also behind a link.
 pub fn size(device: &Path) -> Outcome<i64> {
-    let sectors = attribute(device, "size")?.and_then(|text| text.parse::<i64>().ok());
+    let sectors = attribute(&device.canonicalize().map_err(at(device))?, "size")?
+        .and_then(|text| text.parse::<i64>().ok());
     sectors.map(|sectors| sectors * 512).ok_or_else(|| at(device)(std::io::ErrorKind::NotFound))
 }

@@ -1,7 +1,7 @@
 //! `pstorage-csi`: serves the CSI services on a Unix socket until SIGTERM or SIGINT.
 
 use clap::{Arg, ArgAction, Command};
-use pstorage_csi::driver::Driver;
+use pstorage_csi::driver::{DeviceOptions, Driver};
 use std::io::{Read, Write};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
@@ -35,6 +35,16 @@ fn command() -> Command {
             option("state", "DIR")
                 .requires("node-id")
                 .help("A directory of the node that outlives the driver"),
+        )
+        .arg(option("handover-root", "DIR").requires("node-id").help(
+            "The same directory on a mount with '-o handover_loops', for block volumes of several nodes",
+        ))
+        .arg(
+            Arg::new("ublk")
+                .long("ublk")
+                .action(ArgAction::SetTrue)
+                .requires("node-id")
+                .help("Use ublk in place of loop devices, where the kernel has it and pstorage-volumed runs"),
         )
 }
 
@@ -77,8 +87,12 @@ fn main() -> ExitCode {
     let value = |name| arguments.get_one::<String>(name).map(String::as_str);
     let endpoint = value("endpoint").expect("clap requires it");
     let run = |root: &str| {
+        let devices = DeviceOptions {
+            handover_root: value("handover-root").map(Into::into),
+            prefers_ublk: arguments.get_flag("ublk"),
+        };
         let driver = match value("node-id").zip(value("state")) {
-            Some((node, state)) => Driver::node(root.as_ref(), node, state.as_ref()),
+            Some((node, state)) => Driver::node(root.as_ref(), node, state.as_ref(), devices),
             None => Driver::controller(root.as_ref()),
         };
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(serve(driver, endpoint))

@@ -133,6 +133,8 @@ pub struct CreateVolumeRequest {
     pub volume_capabilities: Vec<VolumeCapability>,
     #[prost(btree_map = "string, string", tag = "4")]
     pub parameters: Parameters,
+    #[prost(btree_map = "string, string", tag = "5")]
+    pub secrets: Parameters,
     #[prost(message, optional, tag = "6")]
     pub volume_content_source: Option<ContentSource>,
     #[prost(btree_map = "string, string", tag = "8")]
@@ -305,6 +307,8 @@ pub struct StageRequest {
     pub staging_target_path: String,
     #[prost(message, optional, tag = "4")]
     pub volume_capability: Option<VolumeCapability>,
+    #[prost(btree_map = "string, string", tag = "5")]
+    pub secrets: Parameters,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -13,8 +13,11 @@ const TABLE: &str = "/proc/self/mountinfo";
 
 #[derive(PartialEq, Debug)]
 struct Mount {
+    /// The directory of its file system that is at `point`.
+    root: PathBuf,
     point: PathBuf,
     fs_type: String,
+    source: PathBuf,
     /// Of the file system, not of this mount of it.
     options: String,
 }
@@ -23,9 +26,11 @@ struct Mount {
 fn parse(table: &[u8]) -> Vec<Mount> {
     let of_line = |line: &[u8]| {
         let mut fields = line.split(|byte| *byte == b' ');
-        let point = unescape(fields.nth(4)?);
-        let mut rest = fields.skip_while(|field| *field != b"-").map(String::from_utf8_lossy);
-        Some(Mount { point, fs_type: rest.nth(1)?.into(), options: rest.nth(1)?.into() })
+        let (root, point) = (unescape(fields.nth(3)?), unescape(fields.next()?));
+        let mut rest = fields.skip_while(|field| *field != b"-");
+        let text = |field| String::from_utf8_lossy(field).into();
+        let (fs_type, source) = (text(rest.nth(1)?), unescape(rest.next()?));
+        Some(Mount { root, point, fs_type, source, options: text(rest.next()?) })
     };
     table.split(|byte| *byte == b'\n').filter_map(of_line).collect()
 }
@@ -56,6 +61,18 @@ fn mount_of(path: &Path) -> Outcome<Mount> {
 /// The type of the file system that has `path`.
 pub fn fs_type_of(path: &Path) -> Outcome<String> {
     mount_of(path).map(|mount| mount.fs_type)
+}
+
+/// The cluster that is mounted at a directory, and the directory's path in it.
+pub fn place_in_cluster(dir: &Path) -> Outcome<(String, PathBuf)> {
+    let (mount, real) = (mount_of(dir)?, dir.canonicalize().map_err(at(dir))?);
+    let place = || {
+        let source = mount.source.to_str()?.strip_prefix("pstorage://")?;
+        let (cluster, subdirectory) = source.split_once('/').unwrap_or((source, ""));
+        let path = Path::new("/").join(subdirectory).join(mount.root.strip_prefix("/").ok()?);
+        Some((cluster.into(), path.join(real.strip_prefix(&mount.point).ok()?)))
+    };
+    place().ok_or_else(|| internal(format!("{} is on no mount of a cluster", dir.display())))
 }
 
 pub fn options_of(path: &Path) -> Outcome<String> {
@@ -148,11 +165,16 @@ mod tests {
     fn the_table_has_escapes_and_optional_fields() {
         let table = b"1 2 0:3 / /a\\040b\\134 rw shared:1 master:2 - fuse.pstorage pstorage://c rw\n\
                       4 5 7:0 / /c\\9 rw - ext4 /dev/loop0 rw\nshort\n";
-        let mount = |point: &str, fs_type: &str| Mount {
+        let mount = |point: &str, fs_type: &str, source: &str| Mount {
+            root: "/".into(),
             point: point.into(),
             fs_type: fs_type.into(),
+            source: source.into(),
             options: "rw".into(),
         };
-        assert_eq!(parse(table), [mount("/a b\\", "fuse.pstorage"), mount("/c\\9", "ext4")]);
+        assert_eq!(
+            parse(table),
+            [mount("/a b\\", "fuse.pstorage", "pstorage://c"), mount("/c\\9", "ext4", "/dev/loop0")]
+        );
     }
 }

@@ -1,12 +1,14 @@
-//! The node service. Staging an image attaches a loop device and mounts its file system; publishing is a bind mount of
+//! The node service. Staging an image attaches a device and mounts its file system; publishing is a bind mount of
 //! that file system, of the device, or of a directory on the cluster's mount. Undoing both never asks the cluster.
 
 use crate::catalog::Collection::Volumes;
-use crate::catalog::{Attachment, Catalog, Item, Kind};
+use crate::catalog::{Attachment, Catalog, Item, Kind, is_id};
 use crate::driver::InProgress;
+use crate::keys::Keys;
 use crate::messages::*;
 use crate::request::{self, Access, absolute, required};
 use crate::staged::{Staged, StateDir};
+use crate::ublk::{self, Export};
 use crate::{Outcome, at, filesystem, loops, mounts, ownership};
 use rustix::mount::MountFlags;
 use std::fs::{self, File};
@@ -24,7 +26,15 @@ pub const CAPABILITIES: &[i32] = &[
     6, // VOLUME_MOUNT_GROUP
 ];
 
+/// How images become block devices.
+pub struct DeviceOptions {
+    /// The catalog's root on a mount with `handover_loops`.
+    pub handover_root: Option<PathBuf>,
+    pub prefers_ublk: bool,
+}
+
 pub struct Node {
+    devices: DeviceOptions,
     catalog: Catalog,
     name: String,
     state: StateDir,
@@ -32,8 +42,14 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn new(catalog: Catalog, name: &str, state: &Path) -> Node {
-        Node { catalog, name: name.into(), state: StateDir(state.into()), calls: InProgress::default() }
+    pub fn new(catalog: Catalog, name: &str, state: &Path, devices: DeviceOptions) -> Node {
+        Node {
+            devices,
+            catalog,
+            name: name.into(),
+            state: StateDir(state.into()),
+            calls: InProgress::default(),
+        }
     }
 
     pub fn info(&self) -> Outcome<NodeInfo> {
@@ -58,9 +74,28 @@ impl Node {
         }
     }
 
+    fn image_path(&self, volume: &Item, access: &Access) -> Outcome<PathBuf> {
+        if !access.needs_handover() {
+            return Ok(volume.data());
+        }
+        let place = self.catalog.place()?;
+        match self
+            .devices
+            .handover_root
+            .as_ref()
+            .filter(|root| mounts::place_in_cluster(root).is_ok_and(|found| found == place))
+        {
+            Some(root) => Ok(root.join("volumes").join(&volume.id).join("data")),
+            None => Err(Status::failed_precondition(format!(
+                "a block volume of several nodes needs a second mount of the driver's directory, with '-o handover_loops', at {}",
+                self.devices.handover_root.as_deref().unwrap_or("--handover-root".as_ref()).display()
+            ))),
+        }
+    }
+
     /// Opens the image, which takes its lease. The attachment is checked afterwards: see `controller::detach`.
     fn open(&self, volume: &Item, staged: &Staged) -> Outcome<File> {
-        let path = volume.data();
+        let path = self.image_path(volume, &staged.access)?;
         let image = File::options().read(true).write(!staged.access.is_read_only()).open(&path);
         let image = image.map_err(|error| match error.kind() {
             ErrorKind::ResourceBusy => Status::failed_precondition(format!(
@@ -77,7 +112,19 @@ impl Node {
         let path = absolute("staging_target_path", &request.staging_target_path)?;
         let access = Access::of(request.volume_capability.as_ref())?;
         let _turn = self.calls.begin(id)?;
-        self.bring_up(&self.catalog.get(Volumes, id)?, path, access).map(|_| Empty {})
+        let volume = self.catalog.get(Volumes, id)?;
+        let is_wanted = |name: &str| volume.is_static() || volume.record.key.as_deref() == Some(name);
+        let lent = Keys::of(&self.catalog.place()?.0).lend(&key_user(id), &request.secrets, is_wanted);
+        let staged = lent.and_then(|()| self.bring_up(&volume, path, access));
+        if staged.is_err()
+            && self
+                .state
+                .load(id)?
+                .is_none_or(|left| is_complete(&left).is_ok_and(|is| !is) && self.tear_down(&left).is_ok())
+        {
+            Keys::take_back_everywhere(&key_user(id))?;
+        }
+        staged.map(|_| Empty {})
     }
 
     /// Stages a volume, whatever is left of an earlier call.
@@ -96,6 +143,7 @@ impl Node {
                 path: path.into(),
                 access,
                 token: attachment.token,
+                export: None,
                 device: None,
                 read_only_device: None,
                 targets: Default::default(),
@@ -106,7 +154,7 @@ impl Node {
             // The orchestrator need not unstage after a failure, and a forgotten device would keep the lease.
             self.stage_image(volume, &mut staged).inspect_err(|_| {
                 if mounts::is_mounted(path).is_ok_and(|is_mounted| !is_mounted) {
-                    let _ = self.tear_down(&staged);
+                    let _ = self.release(&staged);
                 }
             })?;
         }
@@ -116,15 +164,9 @@ impl Node {
     /// What an earlier call has staged in the same way. Removes what is left of an earlier attachment, mount or boot.
     fn reusable(&self, volume: &Item, path: &Path, access: &Access, token: u64) -> Outcome<Option<Staged>> {
         let Some(staged) = self.state.load(&volume.id)? else { return Ok(None) };
-        let is_alive = staged.kind == Kind::Directory || device_of(&staged)?.is_some();
-        if staged.token != token || !is_alive || check_image(&staged).is_err() {
-            if let Some(target) = published(&staged)?.first() {
-                let (id, target) = (&staged.id, target.display());
-                return Err(Status::failed_precondition(format!(
-                    "{id} no longer works at {target}: restart the pods that use it"
-                )));
-            }
-            return self.tear_down(&staged).map(|()| None);
+        let is_alive = staged.kind == Kind::Directory || staged.attached_device()?.is_some();
+        if staged.token != token || !is_alive || may_be_outdated(&staged)? || check_image(&staged).is_err() {
+            return self.discard(&staged).map(|()| None);
         }
         match (staged.path == path, staged.access == *access) {
             (true, true) => Ok(Some(staged)),
@@ -139,28 +181,80 @@ impl Node {
         }
     }
 
+    /// Removes what no longer works. The record stays, so that a call that fails after this can be repeated.
+    fn discard(&self, staged: &Staged) -> Outcome {
+        if let Some(target) = published(staged)?.first() {
+            let (id, target) = (&staged.id, target.display());
+            return Err(Status::failed_precondition(format!(
+                "{id} no longer works at {target}: restart the pods that use it"
+            )));
+        }
+        self.release(staged)
+    }
+
     fn stage_image(&self, volume: &Item, staged: &mut Staged) -> Outcome {
-        let image = self.open(volume, staged)?;
-        let device = match device_of(staged)? {
+        let device = match staged.attached_device()? {
             Some(device) => device,
-            None => loops::attach(&volume.data(), staged.access.is_read_only(), |device| {
-                staged.device = Some(device.into());
-                self.state.save(staged)
-            })?,
+            None => self.attach(volume, staged)?,
         };
-        // losetup has opened the image anew.
+        // losetup or the daemon has opened the image anew.
         self.check_not_fenced(volume, staged)?;
         match &staged.access.fs_type {
             Some(_) if mounts::is_mounted(&staged.path)? => {}
             Some(_) => {
                 fs::create_dir_all(&staged.path).map_err(at(&staged.path))?;
-                filesystem::mount(volume, &image, &device, &staged.access, &staged.path)?;
+                filesystem::mount(volume, &device, &staged.access, &staged.path)?;
             }
             None if staged.access.is_read_only() => {}
             // What is written from now on must not be taken for the work of mkfs.
             None => volume.set_formatting(false)?,
         }
-        if staged.access.is_read_only() { Ok(()) } else { grow(volume, &image, staged, &device) }
+        if staged.access.is_read_only() { Ok(()) } else { self.grow(volume, staged, &device) }
+    }
+
+    fn attach(&self, volume: &Item, staged: &mut Staged) -> Outcome<PathBuf> {
+        let (image, is_read_only) = (self.open(volume, staged)?, staged.access.is_read_only());
+        if !is_read_only && staged.access.fs_type.is_some() {
+            filesystem::mark_if_new(volume, &image)?;
+        }
+        let (cluster, root) = self.catalog.place()?;
+        // The daemon does not hand a device over.
+        if !(self.devices.prefers_ublk && !staged.access.needs_handover() && ublk::is_available(&cluster)) {
+            return loops::attach(&self.image_path(volume, &staged.access)?, is_read_only, |device| {
+                staged.device = Some(device.into());
+                self.state.save(staged)
+            });
+        }
+        if !is_read_only {
+            filesystem::extend(&image, volume.record.capacity_bytes).map_err(at(&volume.data()))?;
+        }
+        drop(image);
+        let export = Export::new(cluster, root.join("volumes").join(&volume.id).join("data"))?;
+        staged.export = Some(export.clone());
+        self.state.save(staged)?;
+        let link = export.attach(is_read_only)?;
+        staged.device = Some(link.clone());
+        self.state.save(staged).map(|()| link)
+    }
+
+    /// Brings the image, its devices and its file system to the capacity that the controller has recorded, as far as that
+    /// is possible now.
+    fn grow(&self, volume: &Item, staged: &Staged, device: &Path) -> Outcome {
+        let bytes = volume.record.capacity_bytes;
+        if loops::size(device)? < bytes {
+            match &staged.export {
+                Some(export) => export.grow(bytes)?,
+                None => {
+                    // A change would take the image from a guest on another node.
+                    if !staged.access.needs_handover() || volume.attachments()?.len() == 1 {
+                        filesystem::extend(&self.open(volume, staged)?, bytes).map_err(at(&volume.data()))?;
+                    }
+                    loops::update_size(device)?;
+                }
+            }
+        }
+        staged.attached_read_only_device()?.iter().try_for_each(|device| loops::update_size(device))?;
+        if staged.access.fs_type.is_some() { filesystem::grow(device, &staged.path) } else { Ok(()) }
     }
 
     pub fn unstage(&self, request: VolumeAtPath) -> Outcome<Empty> {
@@ -170,6 +264,9 @@ impl Node {
         if let Some(staged) = self.state.load(id)?.filter(|staged| staged.path == path) {
             self.tear_down(&staged)?;
         }
+        if is_id(id) && self.state.load(id)?.is_none() {
+            Keys::take_back_everywhere(&key_user(id))?;
+        }
         Ok(Empty {})
     }
 
@@ -178,12 +275,13 @@ impl Node {
             let (id, target) = (&staged.id, target.display());
             return Err(Status::failed_precondition(format!("{id} is still published at {target}")));
         }
+        self.release(staged).and_then(|()| self.state.remove(&staged.id))
+    }
+
+    fn release(&self, staged: &Staged) -> Outcome {
         mounts::remove(&self.state.scratch(&staged.id))?;
         mounts::unmount_everywhere(&staged.path)?;
-        for device in staged.read_only_device.iter().chain(&staged.device) {
-            loops::detach(device, &staged.id)?;
-        }
-        self.state.remove(&staged.id)
+        staged.detach_devices()
     }
 
     pub fn publish(&self, request: NodePublishRequest) -> Outcome<Empty> {
@@ -206,8 +304,9 @@ impl Node {
             mounts::unmount(target)?;
         }
         // The kubelet does not stage again for a pod that replaces another.
-        let works = is_complete(&staged)? && check_image(&staged).is_ok();
+        let works = is_complete(&staged)? && !may_be_outdated(&staged)? && check_image(&staged).is_ok();
         if !works || self.check_not_fenced(&volume, &staged).is_err() {
+            self.discard(&staged)?;
             staged = self.bring_up(&volume, &staged.path, staged.access)?;
         }
         let is_read_only = request.readonly || access.is_read_only() || access.has_read_only_option();
@@ -257,9 +356,9 @@ impl Node {
     }
 
     fn read_only_device(&self, volume: &Item, staged: &mut Staged) -> Outcome<PathBuf> {
-        match &staged.read_only_device {
-            Some(device) if loops::is_attached(device, &staged.id)? => Ok(device.clone()),
-            _ => loops::attach(&volume.data(), true, |device| {
+        match staged.attached_read_only_device()? {
+            Some(device) => Ok(device),
+            None => loops::attach(&self.image_path(volume, &staged.access)?, true, |device| {
                 staged.read_only_device = Some(device.into());
                 self.state.save(staged)
             }),
@@ -325,27 +424,35 @@ impl Node {
                 volume.id
             )));
         }
-        if let Some(device) = device_of(&staged)? {
+        if let Some(device) = staged.attached_device()? {
             if staged.access.is_read_only() {
                 return Err(Status::failed_precondition(format!("{} is staged read-only", volume.id)));
             }
             self.check_not_fenced(&volume, &staged)?;
-            grow(&volume, &self.open(&volume, &staged)?, &staged, &device)?;
+            self.grow(&volume, &staged, &device)?;
+            if loops::size(&device)? < bytes {
+                return Err(Status::failed_precondition(match staged.export {
+                    Some(_) => "this kernel can't grow a ublk device that is in use: restart the pod",
+                    None => "the volume grows once it is attached to one node only",
+                }));
+            }
         }
         Ok(Capacity { bytes })
     }
 }
 
-fn device_of(staged: &Staged) -> Outcome<Option<PathBuf>> {
-    match &staged.device {
-        Some(device) if loops::is_attached(device, &staged.id)? => Ok(Some(device.clone())),
-        _ => Ok(None),
-    }
+fn key_user(id: &str) -> String {
+    format!("node-{id}")
+}
+
+/// A device that has handed its image over can read, but no longer write. So the next pod gets a new one.
+fn may_be_outdated(staged: &Staged) -> Outcome<bool> {
+    Ok(staged.access.needs_handover() && published(staged)?.is_empty())
 }
 
 /// Fails if the devices or the file system of an image exist, but only give errors.
 fn check_image(staged: &Staged) -> Outcome {
-    let Some(device) = device_of(staged)? else { return Ok(()) };
+    let Some(device) = staged.attached_device()? else { return Ok(()) };
     loops::check_readable(&device)?;
     match staged.access.fs_type.is_some() && mounts::is_mounted(&staged.path)? {
         true => filesystem::check_running(&staged.path, staged.access.is_read_only()),
@@ -358,20 +465,14 @@ fn is_device_at(staged: &Staged, path: &Path) -> Outcome<bool> {
     let number = |path: &Path| {
         fs::metadata(path).ok().filter(|found| found.file_type().is_block_device()).map(|found| found.rdev())
     };
-    for device in staged.device.iter().chain(&staged.read_only_device) {
-        if loops::is_attached(device, &staged.id)?
-            && number(path).is_some_and(|at| number(device) == Some(at))
-        {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    let mut devices = staged.attached_device()?.into_iter().chain(staged.attached_read_only_device()?);
+    Ok(devices.any(|device| number(path).is_some_and(|at| number(&device) == Some(at))))
 }
 
 /// Not so after a reboot. The staging path is then a directory of the node, which no pod may get.
 fn is_complete(staged: &Staged) -> Outcome<bool> {
     Ok(staged.kind == Kind::Directory
-        || device_of(staged)?.is_some()
+        || staged.attached_device()?.is_some()
             && (staged.access.fs_type.is_none() || mounts::is_mounted(&staged.path)?))
 }
 
@@ -381,17 +482,6 @@ fn published(staged: &Staged) -> Outcome<Vec<&PathBuf>> {
         mounted.extend(mounts::is_mounted(target)?.then_some(target));
     }
     Ok(mounted)
-}
-
-/// Brings the image, its devices and its file system to the capacity that the controller has recorded.
-fn grow(volume: &Item, image: &File, staged: &Staged, device: &Path) -> Outcome {
-    filesystem::extend(image, volume.record.capacity_bytes).map_err(at(&volume.data()))?;
-    for device in staged.device.iter().chain(&staged.read_only_device) {
-        if loops::is_attached(device, &staged.id)? && loops::size(device)? < volume.record.capacity_bytes {
-            loops::update_size(device)?;
-        }
-    }
-    if staged.access.fs_type.is_some() { filesystem::grow(device, &staged.path) } else { Ok(()) }
 }
 
 fn usage_of(path: &Path) -> Outcome<[Usage; 2]> {

@@ -9,6 +9,8 @@ use tonic::Status;
 
 /// The `fs_type` of a directory volume.
 const DIRECTORY_FS: &str = "pstorage";
+/// A parameter of a StorageClass. It can't change afterwards.
+pub const KEY_PARAMETER: &str = "encryption-key";
 const DEFAULT_BYTES: i64 = 1 << 30;
 const BLOCK_BYTES: i64 = 4096;
 /// The largest file, with chunks of the default size.
@@ -98,15 +100,24 @@ impl Access {
         self.is_multi_node() || self.mode == mode::SINGLE_NODE_MULTI_WRITER
     }
 
+    fn has_several_writers(&self) -> bool {
+        self.is_multi_node() && !self.is_read_only()
+    }
+
     pub fn needs_directory(&self) -> bool {
-        self.fs_type.as_deref() == Some(DIRECTORY_FS) || self.is_multi_node() && !self.is_read_only()
+        self.fs_type.as_deref().is_some_and(|fs_type| fs_type == DIRECTORY_FS || self.has_several_writers())
+    }
+
+    /// A block device of several nodes, whose lease moves to the node that writes.
+    pub fn needs_handover(&self) -> bool {
+        self.fs_type.is_none() && self.has_several_writers()
     }
 
     /// The error says why a volume of this kind can't be used so.
     pub fn check(&self, kind: Kind) -> Result<(), String> {
         match (kind, self.fs_type.as_deref()) {
             (Kind::Image, _) if self.needs_directory() => {
-                Err("this volume is an image, which only one node can use for writing, and not a directory"
+                Err("this volume is an image, whose file system only one node can write, and not a directory"
                     .into())
             }
             (Kind::Image, None | Some("" | "ext4" | "xfs")) => Ok(()),
@@ -117,7 +128,7 @@ impl Access {
                 Err(format!("the file system must be ext4, xfs or pstorage, not {other}"))
             }
             (Kind::Directory, _) => Err(format!(
-                "a volume that several nodes write is a directory: it can't be a block device, and its file system is \
+                "a file system that several nodes write is a directory: it can't be a block device, and its type is \
                  {DIRECTORY_FS}"
             )),
         }
@@ -162,7 +173,7 @@ pub fn attributes(parameters: Parameters) -> Outcome<Parameters> {
     let parameters = own(parameters);
     match parameters.keys().find(|name| !ATTRIBUTES.contains(&name.as_str())) {
         Some(name) => Err(Status::invalid_argument(format!(
-            "unknown parameter '{name}'; known are {}",
+            "unknown parameter '{name}'; known are {}, and in a StorageClass {KEY_PARAMETER}",
             ATTRIBUTES.join(", ")
         ))),
         None => Ok(parameters),

@@ -3,7 +3,8 @@
 
 use crate::catalog::{Kind, is_id};
 use crate::request::Access;
-use crate::{Outcome, at, internal, none_if_missing};
+use crate::ublk::Export;
+use crate::{Outcome, at, internal, loops, none_if_missing};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,11 +19,41 @@ pub struct Staged {
     pub access: Access,
     /// Of the attachment under which the image was opened.
     pub token: u64,
+    /// With it `device` is a link to a ublk device, and otherwise a loop device.
+    #[serde(default)]
+    pub export: Option<Export>,
     pub device: Option<PathBuf>,
     /// A second device for pods that may only read: a read-only mount of a device file does not stop writes.
     pub read_only_device: Option<PathBuf>,
     /// Where the volume is published, and whether read-only.
     pub targets: BTreeMap<PathBuf, bool>,
+}
+
+impl Staged {
+    /// The device, if it is still that of this volume.
+    pub fn attached_device(&self) -> Outcome<Option<PathBuf>> {
+        let is_attached = match (&self.device, &self.export) {
+            (None, _) => false,
+            (Some(link), Some(export)) => export.is_attached(link)?,
+            (Some(device), None) => loops::is_attached(device, &self.id)?,
+        };
+        Ok(self.device.clone().filter(|_| is_attached))
+    }
+
+    pub fn attached_read_only_device(&self) -> Outcome<Option<PathBuf>> {
+        match &self.read_only_device {
+            Some(device) if loops::is_attached(device, &self.id)? => Ok(Some(device.clone())),
+            _ => Ok(None),
+        }
+    }
+
+    pub fn detach_devices(&self) -> Outcome {
+        self.read_only_device.iter().try_for_each(|device| loops::detach(device, &self.id))?;
+        match &self.export {
+            Some(export) => export.detach(),
+            None => self.device.iter().try_for_each(|device| loops::detach(device, &self.id)),
+        }
+    }
 }
 
 pub struct StateDir(pub PathBuf);

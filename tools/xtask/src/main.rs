@@ -13,17 +13,18 @@ use std::process::ExitCode;
 const USAGE: &str = "\
 Usage: cargo xtask COMMAND
 
-  quick          the format, the unit tests and the short simulations: quick [FILTER...]
-  test           the tests of CI, or those whose names contain a FILTER: test [FILTER...]
-  upgrade-test   a rolling upgrade from each release and back, under load: upgrade-test [--old DIR]... [--new DIR]
-  host-test      three hosts with systemd, the package and guests, through boots and an upgrade: host-test [--programs DIR]
-  csi-test       only the tests of the Kubernetes driver: csi-test [FILTER...], or csi-test --manifests
-  release-test   all tests and all long checks, on the release build: release-test [FILTER...]
-  lint-scripts   the linters and type checkers of shell, Python, Perl and JavaScript
-  mutants        the simulator must find each deliberate defect: mutants [--quick] [NAME...]
-  bench          measure, and regenerate docs/benchmarks.md: bench [NAME...], or bench --render
-  package        the .deb or .rpm package: package [deb|rpm] [OPTIONS of packaging/deb.sh];
-                 the .deb of the Proxmox VE plugin: package proxmox [-o DIR]";
+  quick            the format, the unit tests and the short simulations: quick [FILTER...]
+  test             the tests of CI, or those whose names contain a FILTER: test [FILTER...]
+  upgrade-test     a rolling upgrade from each release and back, under load: upgrade-test [--old DIR]... [--new DIR]
+  host-test        three hosts with systemd, the package and guests, through boots and an upgrade: host-test [--programs DIR]
+  kubernetes-test  the Kubernetes driver under two kubelets, through kills and an upgrade: kubernetes-test [--programs DIR]
+  csi-test         only the tests of the Kubernetes driver: csi-test [FILTER...], or csi-test --manifests
+  release-test     all tests and all long checks, on the release build: release-test [FILTER...]
+  lint-scripts     the linters and type checkers of shell, Python, Perl and JavaScript
+  mutants          the simulator must find each deliberate defect: mutants [--quick] [NAME...]
+  bench            measure, and regenerate docs/benchmarks.md: bench [NAME...], or bench --render
+  package          the .deb or .rpm package: package [deb|rpm] [OPTIONS of packaging/deb.sh];
+                   the .deb of the Proxmox VE plugin: package proxmox [-o DIR]";
 
 fn package(args: &[String]) -> Outcome {
     match args.split_first() {
@@ -37,18 +38,18 @@ fn package(args: &[String]) -> Outcome {
     }
 }
 
-/// `release-test` finds the script by itself.
-fn host_test(args: &[String]) -> Outcome {
-    let mut hosts = script("tests/hosts.sh");
+/// `release-test` finds these scripts by itself.
+fn script_test(name: &str, path: &str, args: &[String]) -> Outcome {
+    let mut test = script(path);
     match args {
         [] => {}
         [flag, dir] if flag == "--programs" => {
             let dir = std::fs::canonicalize(dir).map_err(|e| format!("{dir}: {e}"))?;
-            hosts.env("BIN", dir).env("NO_BUILD", "1");
+            test.env("BIN", dir).env("NO_BUILD", "1");
         }
-        _ => return Err("usage: host-test [--programs DIR]".into()),
+        _ => return Err(format!("usage: {name} [--programs DIR]")),
     }
-    run(&mut hosts)
+    run(&mut test)
 }
 
 fn main() -> ExitCode {
@@ -58,7 +59,8 @@ fn main() -> ExitCode {
         "quick" => test::quick(args),
         "test" => test::all(args),
         "upgrade-test" => upgrade::upgrade_test(args),
-        "host-test" => host_test(args),
+        "host-test" => script_test(command, "tests/hosts.sh", args),
+        "kubernetes-test" => script_test(command, "tests/kubernetes.sh", args),
         "csi-test" => test::csi::test(args),
         "release-test" => test::release::test(args),
         "lint-scripts" => lint::scripts(),

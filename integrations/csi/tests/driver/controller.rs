@@ -70,7 +70,7 @@ fn volumes_and_snapshots_follow_the_rules() {
         (CreateVolumeRequest { capacity_range: at_least(9), ..with("a", &class) }, AlreadyExists),
         (with("b", &[("replica", "2")]), InvalidArgument),
         (with("b", &[("replicas", "99")]), InvalidArgument),
-        (creating("b", 8, &block(MULTI_NODE_MULTI_WRITER)), InvalidArgument),
+        (creating("b", 8, &mounted("xfs", MULTI_NODE_MULTI_WRITER)), InvalidArgument),
         (creating("b", 8, &mounted("ext4", MULTI_NODE_MULTI_WRITER)), InvalidArgument),
         (creating("b", 8, &mounted("ntfs", SINGLE_NODE_WRITER)), InvalidArgument),
         (creating("b", 8, &block(0)), InvalidArgument),
@@ -92,7 +92,9 @@ fn volumes_and_snapshots_follow_the_rules() {
             .call::<ValidateResponse>("ValidateVolumeCapabilities", &request)
             .map(|a| a.confirmed.is_some())
     };
-    assert!(validate("a", disk.clone()).unwrap() && !validate("a", block(MULTI_NODE_MULTI_WRITER)).unwrap());
+    assert!(
+        validate("a", disk.clone()).unwrap() && !validate("a", mounted("", MULTI_NODE_MULTI_WRITER)).unwrap()
+    );
     refused(validate("b", disk.clone()), NotFound);
 
     let attach = |request| controller.act("ControllerPublishVolume", &request);

@@ -2,6 +2,8 @@
 
 mod controller;
 mod failures;
+mod handover;
+mod keys;
 mod manifests;
 mod node;
 mod options;
@@ -10,3 +12,4 @@ mod site;
 #[allow(dead_code)]
 #[path = "../../../../shards/host/src/testing.rs"]
 mod testing;
+mod ublk;

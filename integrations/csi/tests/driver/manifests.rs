@@ -1,4 +1,4 @@
-//! The manifests against a real API server. No pod runs: that needs a container engine.
+//! The manifests against a real API server. `tests/kubernetes.sh` runs their pods.
 
 use crate::site::{driver_program, run, wait_until};
 use std::path::Path;

@@ -61,7 +61,10 @@ fn search_path() -> String {
 /// A command that finds our programs and the cluster's configuration.
 fn command(program: &str, dir: &Path) -> Command {
     let mut command = Command::new(program);
-    command.env("PATH", search_path()).env("PSTORAGE_ETC", dir.join("etc"));
+    command
+        .env("PATH", search_path())
+        .env("PSTORAGE_ETC", dir.join("etc"))
+        .env("PSTORAGE_KEYS", dir.join("lent"));
     command
 }
 
@@ -179,7 +182,12 @@ impl Plugin {
     pub fn staging(&self, id: &str, capability: &VolumeCapability) -> StageRequest {
         let (staging_target_path, volume_capability) =
             (self.text(&format!("staging {id}")), Some(capability.clone()));
-        StageRequest { volume_id: id.into(), staging_target_path, volume_capability }
+        StageRequest {
+            volume_id: id.into(),
+            staging_target_path,
+            volume_capability,
+            secrets: Parameters::new(),
+        }
     }
 
     pub fn unstaging(&self, id: &str) -> VolumeAtPath {
@@ -187,7 +195,8 @@ impl Plugin {
     }
 
     pub fn publishing(&self, id: &str, capability: &VolumeCapability, target: &str) -> NodePublishRequest {
-        let StageRequest { volume_id, staging_target_path, volume_capability } = self.staging(id, capability);
+        let StageRequest { volume_id, staging_target_path, volume_capability, .. } =
+            self.staging(id, capability);
         let target_path = self.text(target);
         NodePublishRequest { volume_id, staging_target_path, target_path, volume_capability, readonly: false }
     }
@@ -221,9 +230,14 @@ impl Cluster {
 
     /// Mounts the driver's directory for a node, and returns the mount point.
     fn mount(&self, node: &str) -> String {
+        self.mount_with(node, "rw")
+    }
+
+    fn mount_with(&self, node: &str, option: &str) -> String {
         let mount = format!("{}/mount-{node}", self.0.path().display());
         fs::create_dir_all(&mount).unwrap();
-        let options = ["-c", "local", "--subdir", "/kubernetes", "-l", &format!("{mount}.log"), &mount];
+        let options =
+            ["-c", "local", "-o", option, "--subdir", "/kubernetes", "-l", &format!("{mount}.log"), &mount];
         run(self.command("pstorage-mount").args(options));
         mount
     }
@@ -261,6 +275,7 @@ impl Drop for Cluster {
         }
         for node in NODES {
             attempt("umount", &["--lazy"], &self.path(&format!("mount-{node}")));
+            attempt("umount", &["--lazy"], &self.path(&format!("mount-{node}-handover")));
         }
         attempt("pstorage", &["local", "down"], self.0.path());
     }
@@ -295,13 +310,22 @@ impl Site {
             let mount = cluster.mount(node);
             fs::create_dir(dir.join(node)).unwrap();
             let state = format!("{}/{node}/state", dir.display());
-            let plugin = Plugin::new(dir, node, &["--root", &mount, "--node-id", node, "--state", &state]);
+            let handover = format!("--handover-root={mount}-handover");
+            let plugin = Plugin::new(
+                dir,
+                node,
+                &["--root", &mount, "--node-id", node, "--state", &state, &handover, "--ublk"],
+            );
             assert_eq!(plugin.twice::<NodeInfo>("NodeGetInfo", &Empty {}).node_id, node);
             plugin
         });
         let controller =
             Plugin::new(dir, "controller", &["--root", &format!("{}/mnt/kubernetes", dir.display())]);
         Some(Site { controller, nodes, cluster })
+    }
+
+    pub fn mount_for_handover(&self, node: &Plugin) {
+        self.cluster.mount_with(&format!("{}-handover", node.name), "handover_loops,open_wait=3");
     }
 
     /// Kills both processes of a node's mount, and mounts the cluster again.
