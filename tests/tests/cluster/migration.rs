@@ -288,6 +288,58 @@ fn is_write_locked(image: &fs::File) -> bool {
 }
 
 /// Ends both machines.
+/// Sends the commands of the guide's page.
+#[test]
+fn a_guest_moves_in_from_qcow2_and_back() {
+    let qemu = match Debian::with(&["qemu-system-x86", "qemu-utils"]) {
+        Ok(qemu) => qemu,
+        Err(why) => return skipped(&format!("QEMU can't be fetched: {why}")),
+    };
+    let c = cluster_with_image("migration-mirror");
+    let image = |words: &str| {
+        let line = format!("{} {words}", qemu.command("qemu-img"));
+        run_command(Command::new("sh").args(["-c", &line]).current_dir(&c.dir.0)).ok();
+    };
+    image("convert -O qcow2 mnt/vm.raw old.qcow2");
+    image("resize old.qcow2 1G");
+    image("create -f qcow2 back.qcow2 1G");
+    c.admin(&["volume", "create", "/moved.raw", "1G"]);
+    let page = include_str!("../../../docs/admin-guide/coming-from-other-storage.md");
+    let page = page.replace("/mnt/pcs1", &c.dir.path("mnt")).replace("/var/lib/images/", &c.dir.path(""));
+    let commands = page.lines().filter(|line| line.starts_with(r#"{"execute""#));
+    let commands: Vec<Value> = commands.map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    assert_eq!(commands.len(), 8);
+
+    let old =
+        format!("node-name=old,driver=qcow2,file.driver=file,file.filename={}", c.dir.path("old.qcow2"));
+    let options = format!("-m 16 -blockdev {old} -device virtio-blk-pci,drive=old");
+    let mut guest = Machine::with_options(&c, &qemu, "guest", &options);
+    for command in commands {
+        guest.wait_for_writes();
+        wait_until("the job is ready or gone", TIMEOUT, || {
+            let jobs = guest.ask(json!({ "execute": "query-jobs" }));
+            jobs[0]["status"]
+                == if command["execute"] == "job-complete" { json!("ready") } else { Value::Null }
+        });
+        guest.ask(command);
+    }
+    guest.wait_for_writes();
+    guest.ask(json!({ "execute": "stop" }));
+    let last = guest.numbers().len() as u32;
+    drop(guest);
+
+    let moved = fs::File::open(c.mnt("moved.raw")).unwrap();
+    assert_eq!(
+        rustix::fs::seek(&moved, rustix::fs::SeekFrom::Data(1 << 20)),
+        Err(rustix::io::Errno::NXIO),
+        "it is thin"
+    );
+    image("dd bs=1M count=1 -O raw if=back.qcow2 of=back.raw");
+    let disk = fs::read(c.dir.path("back.raw")).unwrap();
+    assert_eq!(disk[..GUEST.len()], GUEST);
+    check_records(&disk, last);
+}
+
 fn check_disk(c: &Cluster, source: Machine, mut target: Machine) {
     let mut numbers = source.numbers();
     drop(source);
@@ -298,7 +350,10 @@ fn check_disk(c: &Cluster, source: Machine, mut target: Machine) {
     let last = numbers.len() as u32;
     assert!(numbers.iter().copied().eq(1..=last), "the guest went on where it was");
     // The disk has what the guest wrote, on either host. The next number may be there already.
-    let disk = fs::read(c.mnt("vm.raw")).expect("nobody has it any more");
+    check_records(&fs::read(c.mnt("vm.raw")).expect("nobody has it any more"), last);
+}
+
+fn check_records(disk: &[u8], last: u32) {
     let written = disk[SECTOR_BYTES..].chunks_exact(SECTOR_BYTES).take(256);
     for (place, sector) in written.enumerate() {
         let found = u32::from_le_bytes(sector[..4].try_into().expect("4 bytes"));
