@@ -313,7 +313,9 @@ impl LibraryFile {
     pub fn create(name: &str, etc: &Path, size_bytes: u64) -> Result<LibraryFile, String> {
         let mut config = client::setup::load(etc, name)?;
         config.mount_point = "pcs-bench".into();
-        let cluster = Cluster::connect(config).map_err(|e| format!("cluster {name}: {e}"))?;
+        let keyring = client::keys::Keyring::on_host(etc, name);
+        let cluster = Cluster::connect_with(config, |core| core.with_keys(keyring))
+            .map_err(|e| format!("cluster {name}: {e}"))?;
         let free = cluster.statfs().map_err(|e| format!("cluster {name}: {e}"))?.available_bytes;
         if free < size_bytes {
             return Err(format!(

@@ -48,7 +48,7 @@ pub struct Driver {
 }
 
 /// Not a network program: no frame ever comes.
-fn no_framing(_: &[u8; HEAD_BYTES]) -> Result<BodyLength, String> {
+pub(crate) fn no_framing(_: &[u8; HEAD_BYTES]) -> Result<BodyLength, String> {
     Err("no connection is expected".into())
 }
 
@@ -285,7 +285,7 @@ impl Load {
     }
 }
 
-fn path_text(path: &Path) -> Result<&str, String> {
+pub(crate) fn path_text(path: &Path) -> Result<&str, String> {
     path.to_str().ok_or_else(|| format!("{}: the name is not UTF-8", path.display()))
 }
 

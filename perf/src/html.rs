@@ -1,6 +1,6 @@
 //! A report as one page of HTML without scripts or outside files: tables, and plots as inline SVG.
 
-use crate::measure::{Measurement, latency_bucket_us, used_buckets};
+use crate::measure::{Figures, Measurement, latency_bucket_us, used_buckets};
 use crate::report::{Level, Report, utc};
 use crate::svg::{BOTTOM, HEIGHT, LEFT, TOP, WIDTH, axis, colour, escaped, frame};
 use crate::text::{cpu_by_role, number, time_us};
@@ -50,10 +50,11 @@ pub fn page(report: &Report) -> String {
     for group in report.groups() {
         let _ = write!(out, "<h2>{}</h2>", escaped(&group[0].group));
         out.push_str(&table(group));
-        out.push_str(&rate_plot(group));
+        out.push_str(&lines_over_time(&group.iter().map(|m| &m.figures).collect::<Vec<_>>()));
         out.push_str(&latency_plot(group));
         out.push_str(&distribution_plot(group));
     }
+    out.extend(report.fleet.iter().map(|run| run.html()));
     out + "</html>\n"
 }
 
@@ -88,23 +89,22 @@ fn table(group: &[Measurement]) -> String {
     out + "</table>"
 }
 
-/// Operations per second over the time of the run, a line per depth.
-fn rate_plot(group: &[Measurement]) -> String {
-    let most = group.iter().flat_map(|m| &m.figures.rate).copied().fold(0.0, f64::max).max(1e-9);
-    let seconds = group.iter().map(|m| m.figures.seconds).fold(0.0, f64::max);
+/// Operations per second over the time of the run, a line for each of these.
+pub(crate) fn lines_over_time(all: &[&Figures]) -> String {
+    let most = all.iter().flat_map(|figures| &figures.rate).copied().fold(0.0, f64::max).max(1e-9);
+    let seconds = all.iter().map(|figures| figures.seconds).fold(0.0, f64::max);
     let (low, high) = (HEIGHT - BOTTOM, TOP);
     let mut out = frame("operations per second over time", HEIGHT);
     for part in [0.0, 0.5, 1.0] {
         axis(&mut out, low - (low - high) * part, &number(most * part));
     }
-    for (i, m) in group.iter().enumerate() {
-        let points: Vec<String> = m
-            .figures
+    for (i, figures) in all.iter().enumerate() {
+        let points: Vec<String> = figures
             .rate
             .iter()
             .enumerate()
             .map(|(at, rate)| {
-                let x = LEFT + (WIDTH - LEFT) * (at as f64 + 0.5) / m.figures.rate.len() as f64;
+                let x = LEFT + (WIDTH - LEFT) * (at as f64 + 0.5) / figures.rate.len() as f64;
                 format!("{x:.1},{:.1}", low - (low - high) * rate / most)
             })
             .collect();
@@ -219,7 +219,7 @@ fn axis_label(us: f64) -> String {
 mod tests {
     use super::*;
     use crate::cpu::Used;
-    use crate::measure::{Figures, Latency, Operation, tests::case};
+    use crate::measure::{Latency, Operation, tests::case};
     use crate::report::Finding;
     use std::time::Duration;
 

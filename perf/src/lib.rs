@@ -1,6 +1,6 @@
 //! Measuring: `pcs-bench` (the administrator's tool), and the parts of it that `pcs-lab` uses.
 //!
-//! [`measure`] times operations; [`drive`], [`cluster`] and [`net`] put load on disks, clusters and networks, all
+//! [`measure`] times operations; [`drive`], [`cluster`], [`fleet`] and [`net`] put load on disks, clusters and networks, all
 //! through the product's own runtime; [`report`], [`text`], [`html`] and [`svg`] show what came out.
 
 pub mod cluster;
@@ -8,6 +8,7 @@ pub mod cpu;
 pub mod disk;
 pub mod drive;
 pub mod engine;
+pub mod fleet;
 pub mod html;
 pub mod journal;
 pub mod measure;

@@ -197,6 +197,7 @@ pub fn used_buckets<'a>(all: impl Iterator<Item = &'a Figures>) -> std::ops::Ran
 
 /// Number of pieces that a run is cut into to show its rate over time.
 const PIECES: usize = 40;
+const NEVER: Timestamp = Timestamp(u64::MAX);
 
 /// A run under way. Each operation under way has one of `depth` slots, which knows when it started.
 pub struct Run {
@@ -224,6 +225,11 @@ impl Run {
             latency_ns: Histogram::new(3).expect("three digits are allowed"),
             pieces: vec![0; PIECES],
         }
+    }
+
+    /// A run that lasts until its work is done. It has no warm-up, and no rates over time.
+    pub fn without_end(case: Case, now: Timestamp) -> Run {
+        Run { until: NEVER, pieces: Vec::new(), ..Run::new(case, now, Duration::ZERO) }
     }
 
     /// Returns whether to start one more operation. If so, its time begins now, in `slot`.
@@ -271,7 +277,8 @@ impl Run {
         let us = |ns: u64| ns as f64 / 1e3;
         let at = |quantile: f64| us(self.latency_ns.value_at_quantile(quantile));
         // Operations that end late count, and so does the time until then.
-        let seconds = self.last.max(self.until).since(self.from).as_secs_f64();
+        let end = if self.until == NEVER { self.last } else { self.last.max(self.until) };
+        let seconds = end.since(self.from).as_secs_f64();
         let ops = self.latency_ns.len();
         let ops_per_s = ops as f64 / seconds;
         let piece_seconds = self.until.since(self.from).as_secs_f64() / PIECES as f64;

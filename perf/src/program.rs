@@ -3,7 +3,7 @@
 use crate::cpu::Watched;
 use crate::progress::Progress;
 use crate::report::Report;
-use crate::{cluster, disk, html, journal, net, scratch};
+use crate::{cluster, disk, fleet, html, journal, net, scratch};
 use clap::{Args, Parser, Subcommand};
 use shards::output::{one_line, printable};
 use shards::text::parse_size;
@@ -26,6 +26,7 @@ use std::process::ExitCode;
   The same without FUSE:                  pcs-bench cluster pcs1
   Both, compared:                         pcs-bench cluster /mnt/pcs1 pcs1
   Through vhost-user-blk:                 pcs-bench cluster vhost-user:/run/test.sock
+  Many guests and a noisy neighbour:      pcs-bench fleet /mnt/pcs1 --daemon --noisy
   With the CPU cost of every server:      pcs-bench cluster -c local --local /var/tmp/demo"
 )]
 struct Cli {
@@ -41,6 +42,31 @@ struct Output {
     /// Also write a page with plots.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
+}
+
+/// What this host has of a cluster.
+#[derive(Args)]
+struct Host {
+    /// Directory of keys and settings. [default with --local DIR: DIR/etc]
+    #[arg(long, value_name = "DIR", env = "PSTORAGE_ETC")]
+    etc: Option<PathBuf>,
+    /// Show the CPU time of these processes per operation.
+    #[arg(long, value_delimiter = ',', value_name = "NAME=PID")]
+    pids: Vec<String>,
+    /// Show the CPU time of all daemons of the cluster that 'pstorage local up DIR' made.
+    #[arg(long, value_name = "DIR")]
+    local: Option<PathBuf>,
+}
+
+impl Host {
+    fn etc_and_processes(self) -> Result<(PathBuf, Vec<Watched>), String> {
+        let mut watched = self.pids.iter().map(|p| Watched::parse(p)).collect::<Result<Vec<_>, _>>()?;
+        if let Some(dir) = &self.local {
+            watched.extend(Watched::of_local_cluster(dir)?);
+        }
+        let etc = self.etc.or_else(|| self.local.map(|dir| dir.join("etc")));
+        Ok((etc.unwrap_or_else(client::setup::default_etc), watched))
+    }
 }
 
 #[derive(Subcommand)]
@@ -103,9 +129,6 @@ enum Command {
         /// Name of the cluster, as with the other commands.
         #[arg(short = 'c', long)]
         cluster: Option<String>,
-        /// Directory of keys and settings. [default with --local DIR: DIR/etc]
-        #[arg(long, value_name = "DIR", env = "PSTORAGE_ETC")]
-        etc: Option<PathBuf>,
         /// Size of the test file.
         #[arg(long, default_value = "256M", value_parser = size_in_bytes)]
         size: u64,
@@ -118,12 +141,19 @@ enum Command {
         /// For vhost-user:SOCKET: write to this disk although it holds data.
         #[arg(long, value_name = "vhost-user:SOCKET")]
         destroy_data_on: Option<String>,
-        /// Show the CPU time of these processes per operation.
-        #[arg(long, value_delimiter = ',', value_name = "NAME=PID")]
-        pids: Vec<String>,
-        /// Show the CPU time of all daemons of the cluster that 'pstorage local up DIR' made.
-        #[arg(long, value_name = "DIR")]
-        local: Option<PathBuf>,
+        #[command(flatten)]
+        host: Host,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Measures many guests at once, on large thin clones of a template.
+    ///
+    /// It reports each guest's rate and latencies, how fair they are, and what an operation costs.
+    Fleet {
+        #[command(flatten)]
+        arguments: fleet::Arguments,
+        #[command(flatten)]
+        host: Host,
         #[command(flatten)]
         output: Output,
     },
@@ -188,25 +218,9 @@ fn run(command: Command) -> Result<(), String> {
             let settings = journal::Settings { dir, journal, size_bytes: size, seconds, depths };
             show(&output, |progress| journal::run(&settings, progress))
         }
-        Command::Cluster {
-            targets,
-            cluster,
-            etc,
-            size,
-            seconds,
-            queues,
-            destroy_data_on,
-            pids,
-            local,
-            output,
-        } => {
+        Command::Cluster { targets, cluster, size, seconds, queues, destroy_data_on, host, output } => {
             check_time(seconds)?;
-            let mut watched = pids.iter().map(|p| Watched::parse(p)).collect::<Result<Vec<_>, _>>()?;
-            if let Some(dir) = &local {
-                watched.extend(Watched::of_local_cluster(dir)?);
-            }
-            let etc =
-                etc.or_else(|| local.map(|dir| dir.join("etc"))).unwrap_or_else(client::setup::default_etc);
+            let (etc, watched) = host.etc_and_processes()?;
             let named = targets.iter().map(|target| cluster::way_of(target, &etc));
             let by_option = cluster.map(|cluster| Ok(cluster::Way::Library { cluster, etc: etc.clone() }));
             let ways = named.chain(by_option).collect::<Result<Vec<_>, String>>()?;
@@ -214,6 +228,10 @@ fn run(command: Command) -> Result<(), String> {
             let settings =
                 cluster::Settings { ways, size_bytes, seconds, watched, queues, destroy: destroy_data_on };
             show(&output, |progress| cluster::run(&settings, progress))
+        }
+        Command::Fleet { arguments, host, output } => {
+            let (etc, watched) = host.etc_and_processes()?;
+            show(&output, |progress| fleet::run(&arguments, &etc, &watched, progress))
         }
         Command::Net { listen: Some(at), output, .. } => net::listen(at, |addr| match output.json {
             true => println!("{}", serde_json::json!({ "listen": addr })),

@@ -3,7 +3,7 @@
 use crate::measure::{Case, Measurement};
 use crate::report::Report;
 use crate::text;
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use shards::output::one_line;
 use std::time::Duration;
 
@@ -31,6 +31,19 @@ impl Progress {
         let template = format!("{what} {{bar:30}} {{bytes}}/{{total_bytes}} {{bytes_per_sec}}");
         bar.set_style(ProgressStyle::with_template(&template).expect("a valid template"));
         bar
+    }
+
+    /// Shows what is going on, until it is dropped.
+    pub fn activity(&self, what: &str) -> ProgressBar {
+        let spinner = ProgressBar::new_spinner().with_message(what.to_string());
+        spinner.enable_steady_tick(Duration::from_millis(250));
+        spinner.with_finish(ProgressFinish::AndClear)
+    }
+
+    pub fn table(&self, text: &str) {
+        if self.shows_tables {
+            print!("{text}");
+        }
     }
 
     pub fn begin(&mut self, cases: usize, seconds: f64) {

@@ -1,6 +1,7 @@
 //! The report of one command: figures, and what they mean. [`crate::progress`] shows it to people while it grows,
 //! [`Report::json`] writes it for programs, [`crate::html`] as a page.
 
+use crate::fleet::FleetRun;
 use crate::measure::Measurement;
 use serde::Serialize;
 use shards::output::one_line;
@@ -70,7 +71,7 @@ impl Machine {
 
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Report {
-    /// `disk`, `journal`, `cluster`, `net`.
+    /// `disk`, `journal`, `cluster`, `fleet`, `net`.
     pub command: String,
     pub target: String,
     pub version: String,
@@ -80,6 +81,8 @@ pub struct Report {
     /// Facts about the target: name, value.
     pub facts: Vec<(String, String)>,
     pub measurements: Vec<Measurement>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub fleet: Vec<FleetRun>,
     pub findings: Vec<Finding>,
 }
 
@@ -94,6 +97,7 @@ impl Report {
             machine: Machine::this(),
             facts: Vec::new(),
             measurements: Vec::new(),
+            fleet: Vec::new(),
             findings: Vec::new(),
         }
     }

@@ -8,6 +8,27 @@ use std::sync::Mutex;
 
 static LIVING: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
+static UNDO: Mutex<Option<Box<dyn FnOnce() -> Result<(), String> + Send>>> = Mutex::new(None);
+
+/// Removes what is more than a file, when it is dropped or the program is interrupted. There is one at a time.
+pub struct Undo(());
+
+impl Undo {
+    pub fn new(remove: impl FnOnce() -> Result<(), String> + Send + 'static) -> Undo {
+        Undo(assert!(UNDO.lock().expect("no panic under this lock").replace(Box::new(remove)).is_none()))
+    }
+}
+
+impl Drop for Undo {
+    fn drop(&mut self) {
+        // The lock is held meanwhile, so that no other thread ends the program amid it.
+        let mut pending = UNDO.lock().expect("no panic under this lock");
+        if let Some(Err(why)) = pending.take().map(|remove| remove()) {
+            eprintln!("pcs-bench: {}", shards::output::one_line(&why));
+        }
+    }
+}
+
 /// A temporary file of this program.
 pub struct ScratchFile {
     path: PathBuf,
@@ -66,6 +87,7 @@ pub fn remove_on_interrupt() -> Result<(), String> {
         others(panic);
     }));
     let end = || {
+        drop(Undo(()));
         let mut living = LIVING.lock().expect("no panic under this lock");
         remove_all(&mut living);
         std::process::exit(130); // Still holds the lock, so that no file is made any more.

@@ -99,12 +99,12 @@ impl VhostDisk {
 }
 
 /// Waits for a request, and returns its slot.
-fn completed(queue: &mut Queue) -> Result<u16, String> {
+pub(crate) fn completed(queue: &mut Queue) -> Result<u16, String> {
     let used = queue.wait().map_err(|error: io::Error| error.to_string())?;
     succeeded(used)
 }
 
-fn succeeded(used: vhost::driver::Used) -> Result<u16, String> {
+pub(crate) fn succeeded(used: vhost::driver::Used) -> Result<u16, String> {
     match used.status {
         S_OK => Ok(used.slot),
         status => Err(format!("a request has failed with status {status}: the server's log says why")),

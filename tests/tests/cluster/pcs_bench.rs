@@ -171,6 +171,72 @@ fn an_unknown_cluster_is_explained() {
     std::fs::remove_dir_all(&dir).unwrap();
 }
 
+#[test]
+fn a_fleet_runs_on_the_mount_and_on_the_daemon_and_leaves_nothing() {
+    let c = crate::transfer::small("bench-fleet");
+    let _daemon = crate::volumed::Daemon::start(&c, "d");
+    let (mnt, root, page) = (c.dir.path("mnt"), c.dir.path(""), c.dir.path("page.html"));
+    let common = ["fleet", &mnt, "--local", &root, "--guests", "3", "--size", "8M", "--data", "1M"];
+    let on_daemon = format!("--daemon={}", c.dir.path("d"));
+    let is_clean = || {
+        std::fs::read_dir(&mnt)
+            .unwrap()
+            .all(|entry| !entry.unwrap().path().to_string_lossy().ends_with(".tmp"))
+    };
+    for way in [&*on_daemon, "--no-template"] {
+        let more = [
+            way,
+            "--noisy",
+            "--seconds",
+            "0.5",
+            "--rate",
+            "200",
+            "--snapshots",
+            "0.2",
+            "--json",
+            "--html",
+            &page,
+        ];
+        let run = pcs_bench(&[&common[..], &more].concat());
+        assert!(run.status.success(), "{}", text(&run.stderr));
+        let report: Value = serde_json::from_slice(&run.stdout).unwrap();
+        let [fill, alone, beside] = &report["fleet"].as_array().unwrap()[..] else { panic!("{report}") };
+        assert_eq!(fill["guests"][0]["ops"], 16);
+        assert!(
+            alone["snapshots"].as_u64() > Some(0) && alone["cpu_us_per_op"]["cs"].as_f64() > Some(0.0),
+            "{alone}"
+        );
+        assert!(
+            alone["guests"].as_array().unwrap().iter().all(|guest| guest["ops"].as_u64() < Some(130)),
+            "{alone}"
+        );
+        assert_eq!((&beside["guests"][3]["is_noisy"], &alone["guests"][3]), (&true.into(), &Value::Null));
+        let page = std::fs::read_to_string(&page).unwrap();
+        assert!(page.matches("<polyline").count() == 7 && !page.contains("NaN") && is_clean());
+    }
+
+    let mut long = Command::new(crate::common::programs().join("pcs-bench"));
+    let mut long = long
+        .args(common)
+        .args([&on_daemon, "--seconds", "600", "--snapshots", "0.1"])
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
+    crate::common::wait_until("a snapshot", Duration::from_secs(60), || {
+        std::fs::read_dir(&mnt).unwrap().any(|entry| entry.unwrap().path().join(".snapshots").exists())
+    });
+    kill(Pid::from_raw(long.id() as i32), Signal::SIGINT).unwrap();
+    assert!(!long.wait().unwrap().success() && is_clean());
+
+    for (wrong, why) in
+        [("--block=128K", "--piece"), ("--disks=nothing", "no block device"), ("--mix=seek", "none of")]
+    {
+        let run = pcs_bench(&[&common[..], &[wrong]].concat());
+        assert!(!run.status.success() && text(&run.stderr).contains(why), "{}", text(&run.stderr));
+    }
+    assert!(text(&pcs_bench(&["fleet", &root]).stderr).contains("not a directory in a mount"));
+}
+
 /// This build is its own baseline, so any ratio may miss its floor.
 #[test]
 fn the_goals_are_measured_beside_the_bare_program() {

@@ -1,0 +1,95 @@
+//! What the operations of a run have cost: CPU time, and requests to disks.
+
+use crate::cpu::{MachineTime, Meter, Watched, role};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// Chunk servers write their journals back within this time of the last write.
+const QUIET_FOR: Duration = Duration::from_millis(2500);
+const MAX_WRITEBACK: Duration = Duration::from_secs(30);
+
+#[derive(Clone, PartialEq, Debug, Serialize)]
+pub struct Costs {
+    /// By role; `host` is all that this machine did, with the guests and the kernel.
+    pub cpu_us_per_op: BTreeMap<String, f64>,
+    /// Only with `--disks`. The kernel counts flushes as writes.
+    pub disk_reads_per_op: Option<f64>,
+    pub disk_writes_per_op: Option<f64>,
+    pub strangers_percent: f64,
+}
+
+/// A block device of this host.
+pub struct Disk(PathBuf);
+
+impl Disk {
+    pub fn named(text: &str) -> Result<Disk, String> {
+        let real = Path::new(text).canonicalize().unwrap_or(text.into());
+        let disk =
+            Disk(Path::new("/sys/class/block").join(real.file_name().unwrap_or_default()).join("stat"));
+        disk.requests()
+            .map(|_| disk)
+            .ok_or_else(|| format!("--disks: this host has no block device '{text}'"))
+    }
+
+    /// Reads and writes.
+    fn requests(&self) -> Option<[u64; 2]> {
+        let text = std::fs::read_to_string(&self.0).ok()?;
+        let field = |at| text.split_whitespace().nth(at)?.parse().ok();
+        Some([field(0)?, field(4)?])
+    }
+}
+
+fn requests(disks: &[Disk]) -> [u64; 2] {
+    disks.iter().filter_map(Disk::requests).fold([0, 0], |sum, of| [sum[0] + of[0], sum[1] + of[1]])
+}
+
+pub struct Counter<'a> {
+    meter: Meter,
+    machine: Option<MachineTime>,
+    disks: &'a [Disk],
+    requests: [u64; 2],
+}
+
+impl<'a> Counter<'a> {
+    pub fn start(watched: &[Watched], disks: &'a [Disk]) -> Counter<'a> {
+        Counter {
+            meter: Meter::start(watched),
+            machine: MachineTime::now(),
+            disks,
+            requests: requests(disks),
+        }
+    }
+
+    /// It waits until the disks have stopped writing.
+    pub fn stop(self, operations: u64) -> Costs {
+        let (used, per_op) = (self.meter.stop(), |amount: f64| amount / operations.max(1) as f64);
+        let host = self
+            .machine
+            .zip(MachineTime::now())
+            .map(|(before, after)| ("host".into(), after.busy - before.busy));
+        let mut cpu_us_per_op = BTreeMap::new();
+        for (name, time) in used.watched.into_iter().chain(host) {
+            *cpu_us_per_op.entry(role(&name).to_string()).or_default() += per_op(time.as_secs_f64() * 1e6);
+        }
+        let (began, mut last) = (Instant::now(), (Instant::now(), requests(self.disks)));
+        while !self.disks.is_empty() && last.0.elapsed() < QUIET_FOR && began.elapsed() < MAX_WRITEBACK {
+            std::thread::sleep(QUIET_FOR / 10);
+            // A few requests are those of an idle server or file system.
+            if requests(self.disks)[1] > last.1[1] + 16 * self.disks.len() as u64 {
+                last = (Instant::now(), requests(self.disks));
+            }
+        }
+        let [disk_reads_per_op, disk_writes_per_op] = [0, 1].map(|kind| {
+            (!self.disks.is_empty())
+                .then(|| per_op(requests(self.disks)[kind].saturating_sub(self.requests[kind]) as f64))
+        });
+        Costs {
+            cpu_us_per_op,
+            disk_reads_per_op,
+            disk_writes_per_op,
+            strangers_percent: used.strangers_percent,
+        }
+    }
+}
