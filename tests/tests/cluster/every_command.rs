@@ -255,7 +255,8 @@ fn output_of(site: &Site, line: &str, flags: &[&str]) -> (bool, String, String) 
 }
 
 fn without_names(text: &str) -> String {
-    ESCAPED.iter().fold(text.into(), |text, escaped| text.replace(escaped, ""))
+    // The name of a backup has only the letters of its path.
+    ESCAPED.iter().fold(text.replace("a-RAW-RAW-RAW", ""), |text, escaped| text.replace(escaped, ""))
 }
 
 /// Runs the scripts, and gives each line with its result to `is_right`.

@@ -1,6 +1,6 @@
 //! One of the two clusters, and what can happen to its servers.
 
-use crate::common::{Cluster, Ended, programs, run_command, shrink_journal, wait_until};
+use crate::common::{Cluster, Ended, programs, run, run_command, shrink_journal, wait_until};
 use serde_json::Value;
 use std::cell::Cell;
 use std::fs;
@@ -22,7 +22,17 @@ pub struct Site {
 
 pub fn start(cluster: &Cluster, servers: u32) {
     let shape = ["--mds", "1", "--shards", "2", "--capacity", "1G", "--journal-size", "8M"];
-    cluster.up_with(&[&shape[..], &["--cs", &servers.to_string()]].concat());
+    let servers = servers.to_string();
+    wait_until("the cluster starts", LONG, || {
+        let ended =
+            run("pstorage", &[&["local", "up", cluster.root(), "--cs", &servers], &shape[..]].concat());
+        // The kernel releases the files of a killed server's ring in the background, which on a busy machine can outlast the
+        // next server's wait.
+        if !ended.text.contains("try again later") {
+            ended.ok();
+        }
+        ended.code == 0
+    });
 }
 
 impl Site {
