@@ -419,11 +419,12 @@ impl Survey {
         let lacks_files = orphans.iter().any(|orphan| !orphan.is_superseded);
         let of_mirrors = if lacks_files { doubts::of_missing_files(state) } else { Vec::new() };
         self.mark(of_files.chain(of_mirrors).collect());
-        self.ends.take_news();
         // A server that is missing may know where they belong. The end of the recovery waits for it, and looks again.
         let may_adopt = self.missing(state).is_empty() && state.may_add_lost_files();
         self.pass = match () {
             () if self.ends.is_waiting() => Pass::DataEnds,
+            // An answer has come during this round, perhaps for a chunk that the round had passed.
+            () if self.ends.take_news() => Pass::Resolve(ChunkId(0)),
             () if orphans.is_empty() || !may_adopt => Pass::Done,
             () => {
                 let of_file = &|file| Some(state.attr(file).ok()?.chunk_bytes);
