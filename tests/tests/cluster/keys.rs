@@ -347,3 +347,20 @@ fn streams_and_mirrors_need_no_key_and_a_rotation_rewrites_no_data() {
     a.admin(&["key", "destroy", "t", "--yes"]);
     await_no_key(&a.mnt("t/vms/odd"));
 }
+
+#[test]
+#[ignore = "prints figures"]
+fn what_a_key_costs() {
+    const BLOCKS: u64 = 20_000;
+    let cipher = client::keys::Cipher::new(client::keys::DataKey::from_bytes(&pattern(1, 1)[..64]).unwrap());
+    let (plain, mut times) = (marked(4096), Vec::new());
+    for _ in 0..15 {
+        let began = std::time::Instant::now();
+        for offset in (0..BLOCKS).map(|block| block * 4096) {
+            assert!(cipher.decrypt(offset, &cipher.encrypt(offset, &plain))[..] == plain);
+        }
+        times.push(began.elapsed().as_secs_f64() * 1e6 / (2 * BLOCKS) as f64);
+    }
+    times.sort_by(f64::total_cmp);
+    println!("us to encrypt or decrypt a block: {:.2}, from {:.2} to {:.2}", times[7], times[0], times[14]);
+}

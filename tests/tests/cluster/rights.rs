@@ -226,6 +226,36 @@ fn a_host_with_a_token_works_in_its_subtree_and_is_refused_the_rest() {
 }
 
 #[test]
+fn a_tenant_sees_and_rotates_only_its_own_keys_and_can_not_take_the_administrators_off() {
+    let mut site = Site::new("rights-keys");
+    for name in ["a", "b"] {
+        site.on("", &["volume", "create", &format!("/{name}/first"), "1M", "--parents"]).ok();
+        site.on("", &["key", "create", name]).ok();
+        site.on("", &["set-attr", &format!("/{name}"), &format!("encryption-key={name}")]).ok();
+        site.on("", &["volume", "create", &format!("/{name}/disk"), "1M"]).ok();
+    }
+    site.join("a", &["--role", "client", "--path", "/a"]);
+    let key = "etc/clusters/bare/keys/a.key";
+    fs::create_dir(site.path("a", "etc/clusters/bare/keys")).unwrap();
+    fs::rename(site.path("", key), site.path("a", key)).unwrap();
+    let mount = site.mount("a");
+    write_synced(&mount.join("new"), b"secret");
+
+    let listed: serde_json::Value =
+        serde_json::from_str(site.on("a", &["--json", "key", "list"]).ok()).unwrap();
+    assert_eq!(
+        (listed["keys"].as_array().unwrap().len(), &listed["keys"][0]["usage"]["files"]),
+        (1, &2.into())
+    );
+    site.on("a", &["set-attr", "/", "encryption-key=none"]).refused(&["only an administrator"]);
+    assert!(site.on("a", &["key", "rotate", "a"]).ok().contains("again"));
+    assert!(site.on("a", &["key", "rotate", "a"]).ok().contains("3 files and directories"));
+    let listed = site.on("a", &["key", "destroy", "a"]).ok().to_string();
+    assert!(listed.contains("  /disk") && !listed.contains("/a/"), "{listed}");
+    assert_eq!(read(&mount.join("new")), b"secret");
+}
+
+#[test]
 fn a_node_reaches_only_the_trash_of_its_subtree_and_a_read_only_one_changes_none() {
     let mut site = Site::new("rights-trash");
     let all = site.mount("");

@@ -296,6 +296,11 @@ impl Site {
 
     /// Reports a skip, and returns `None`, if this machine can't be a node with volumes of this file system.
     pub fn with(file_system: &str) -> Option<Site> {
+        Site::sized(file_system, "2G")
+    }
+
+    /// `capacity` is that of each of the two chunk servers.
+    pub fn sized(file_system: &str, capacity: &str) -> Option<Site> {
         if let Some(what) = missing(file_system) {
             crate::testing::skipped(&format!("needs {what}"));
             return None;
@@ -303,7 +308,7 @@ impl Site {
         let cluster = Cluster(tempfile::Builder::new().prefix("csi").tempdir_in("/var/tmp").unwrap());
         let dir = cluster.0.path();
         run(command("pstorage", dir)
-            .args(["local", "up", "--mds", "1", "--cs", "2", "--capacity", "2G"])
+            .args(["local", "up", "--mds", "1", "--cs", "2", "--capacity", capacity])
             .arg(dir));
         fs::create_dir(dir.join("mnt/kubernetes")).unwrap();
         let nodes = NODES.map(|node| {

@@ -118,7 +118,7 @@ fn every_cut_every_flipped_bit_and_every_lost_record_is_refused() {
         assert!(parse(&without).unwrap_err().contains("wrong checksum"), "record {n}");
     }
     assert!(parse(&[&whole[..], &whole].concat()).unwrap_err().contains("more bytes follow"));
-    assert!(parse(b"PSSTREAM\x03\0\0\0").unwrap_err().contains("version 3"));
+    assert!(parse(b"PSSTREAM\x04\0\0\0").unwrap_err().contains("version 4"));
 }
 
 #[test]
