@@ -120,8 +120,8 @@ refused 'rror' dd if=/dev/zero of=$disk bs=4096 count=1 oflag=direct
 must pstorage volume detach /a; must test ! -e /dev/ublkb0 -a ! -e /dev/ublkc0
 must /bin/e2fsck -fn /data/c/mnt/a
 
-kill $supervisor; must wait $supervisor; must pstorage local down /data/c; rm -r /data/c /var/lib/pstorage; ln -s /data /var/tmp
-PSTORAGE_TEST_PROGRAMS=/programs PSTORAGE_TEST_TOOLS=/tools csi-test --ignored ublk:: > /tmp/log 2>&1
+kill $supervisor; must wait $supervisor; must pstorage local down /data/c; rm -r /data/c /var/lib/pstorage; mkdir /var/tmp; must mount --bind /data /var/tmp
+PSTORAGE_TEST_PROGRAMS=/programs PSTORAGE_TEST_TOOLS=/tools csi-test --ignored --nocapture ublk:: 2>&1 | tee /tmp/log
 grep -q ' 1 passed' /tmp/log && ! grep SKIPPED /tmp/log || fail "the CSI driver's test"
 echo 'ok: the CSI driver'
 echo "PASSED on Linux $(uname -r)"; poweroff -f

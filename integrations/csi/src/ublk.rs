@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+/// From the daemon's refusal to grow a device.
+const OLD_KERNEL: &str = "needs Linux 6.16";
 
 /// An image that was given to the daemon. It can be taken back without a mount.
 #[derive(Clone, Serialize, Deserialize)]
@@ -59,8 +61,11 @@ impl Export {
         tool::run(&mut self.volume("detach")).map(drop)
     }
 
-    /// Before Linux 6.16 only the image grows, and not its device.
+    /// Before Linux 6.16 nothing grows, which is no failure: the image is extended before it is next attached.
     pub fn grow(&self, bytes: i64) -> Outcome {
-        tool::run(self.volume("resize").arg(format!("{}K", bytes >> 10))).map(drop)
+        match tool::run(self.volume("resize").arg(format!("{}K", bytes >> 10))) {
+            Err(refusal) if refusal.message().contains(OLD_KERNEL) => Ok(()),
+            result => result.map(drop),
+        }
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 #[test]
 #[ignore = "needs a machine of its own with ublk: tests/ublk.sh"]
 fn volumes_use_ublk_and_are_fenced_and_outlive_their_mount() {
-    let Some(site) = Site::sized("ext4", "250M") else { return };
+    let Some(site) = Site::sized("ext4", "300M") else { return };
     let mut daemon =
         site.cluster.command("pstorage-volumed").args(["-c", "local", "--threads", "1"]).spawn().unwrap();
     wait_until("the daemon", || {
