@@ -526,7 +526,9 @@ fn start_all(c: &Cluster, shape: &Shape) -> Outcome {
             map_cache_bytes: None,
             ip: Some([127, 0, 0, 1].into()),
             shards: Some(shape.shards()),
-            capacity_bytes: Some(shape.capacity_bytes.unwrap_or(CAPACITY_BYTES.min(room))),
+            capacity_bytes: shape.capacity_bytes,
+            // Only a limit: other programs may have taken some of the room by then.
+            most_capacity_bytes: Some(CAPACITY_BYTES.min(room)),
         };
         make::make_cs_quietly(&c.context, &new)?;
     }

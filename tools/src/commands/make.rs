@@ -116,6 +116,9 @@ pub struct NewCs {
     #[arg(long = "capacity", alias = "capacity-mb", value_name = "SIZE", value_parser = |s: &str| parse_size(s, 1 << 20),
           allow_hyphen_values = true)]
     pub capacity_bytes: Option<u64>,
+    /// Without `capacity_bytes`: the server takes at most so much, and does not grow with its file system.
+    #[arg(skip)]
+    pub most_capacity_bytes: Option<u64>,
     /// With the same one, a repeated attempt gets the same number from the cluster. `None`: a random one.
     #[arg(skip)]
     pub nonce: Option<[u8; 16]>,
@@ -177,7 +180,8 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
     let cache = new_cache(new.cache_dir.as_deref(), new.cache_bytes, shards)?;
     check_both_fit(journal_dir.as_deref().unwrap_or(&new.dir), journals_bytes, cache.as_ref(), shards)?;
     let journals_here = if new.journal_dir.is_none() { journals_bytes } else { 0 };
-    let capacity_bytes = check_room(&new.dir, journals_here, new.capacity_bytes)?;
+    let room = check_room(&new.dir, journals_here, new.capacity_bytes)?;
+    let capacity_bytes = new.capacity_bytes.unwrap_or(room.min(new.most_capacity_bytes.unwrap_or(room)));
     let (file_system_bytes, _) = shards::host::space(&new.dir).map_err(shards::text::at(&new.dir))?;
     let file_limit = max_file_bytes(&new.dir)?;
     let host_id = host_id(context)?;
@@ -209,7 +213,11 @@ pub fn make_cs_quietly(context: &Context, new: &NewCs) -> Outcome<wire::CsId> {
             .unwrap_or(IpAddr::from([127, 0, 0, 1])),
         capacity_bytes: 0,
         pending_capacity_bytes: None,
-        file_system_bytes: new.capacity_bytes.is_none().then_some(file_system_bytes),
+        file_system_bytes: new
+            .capacity_bytes
+            .or(new.most_capacity_bytes)
+            .is_none()
+            .then_some(file_system_bytes),
         max_shard_bytes: None,
         cores,
         data_segments: None,

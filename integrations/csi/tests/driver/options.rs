@@ -88,7 +88,11 @@ fn a_class_can_ask_for_erasure_coding() {
     };
     refused(site.controller.act("CreateVolume", &coded("plenty")), InvalidArgument);
     assert!(refused(site.controller.act("CreateVolume", &coded("2+1")), InvalidArgument).contains("needs 3"));
-    run(site.cluster.command("pstorage").args(["local", "up", "--cs", "3"]).arg(site.cluster.path("")));
+    run(site
+        .cluster
+        .command("pstorage")
+        .args(["local", "up", "--cs", "3", "--capacity", "1G"])
+        .arg(site.cluster.path("")));
     site.create(&coded("2+1"));
     assert!(site.cluster.pstorage(&["get-attr", "/kubernetes/volumes/a/data"]).contains("2+1"));
 }

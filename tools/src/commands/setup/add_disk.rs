@@ -420,6 +420,7 @@ impl<'a> Adder<'a> {
             shards: Some(shards),
             cores,
             capacity_bytes: None,
+            most_capacity_bytes: None,
             // If the command is interrupted after the cluster has given a number, the next one gets the same.
             nonce: shards::text::unhex(&disk.uuid().replace('-', "")),
         };
