@@ -45,6 +45,16 @@ fn a_scattered_overwrite_costs_little_more_than_its_own_request() {
 }
 
 #[test]
+fn the_new_pages_of_a_chunk_are_written_together() {
+    let mut b = Bench::new();
+    (0..32).for_each(|page| b.put(1, page * PAGE_BLOCKS, &[1], 1));
+    b.pass(CHECKPOINT_AFTER);
+    let requests = std::iter::from_fn(|| b.step(false).then_some(())).count();
+    assert!((32..48).contains(&requests), "{requests} requests for 32 blocks and their pages");
+    assert_has(&mut b.crash(1), &(0..32).map(|page| ((1, page * PAGE_BLOCKS), 1)).collect());
+}
+
+#[test]
 fn the_log_stays_short_and_a_start_finds_the_pages_and_the_index_in_it() {
     for map_cache_bytes in [4 * MAP_PAGE_MEMORY, 400 << 10] {
         let mut b = scattered(map_cache_bytes);

@@ -131,7 +131,12 @@ impl Encoder {
             write.offset = pages::offset(in_file, 0);
             write.buffers.push(bytes);
         }
-        self.writes.push(write);
+        // The new pages of a chunk are neighbours, and each request that fills a hole takes the file's lock.
+        let apart = match self.writes.last_mut() {
+            Some(last) => last.join(write),
+            None => Some(write),
+        };
+        self.writes.extend(apart);
         if !std::mem::replace(&mut page.listed, true) {
             parts.pages.list((id, number));
         }

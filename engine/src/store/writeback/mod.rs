@@ -49,6 +49,8 @@ use wire::ChunkId;
 /// of them take half of a server's CPU time when small files are created.
 const CALM_IN_FLIGHT: u32 = 4;
 const URGENT_IN_FLIGHT: u32 = 64;
+/// Both slots of all map pages of a chunk of the default size.
+const MAX_JOINED_PAGES: usize = 64;
 
 /// A write of a checkpoint, kept until it succeeds.
 pub(super) struct FileWrite {
@@ -564,11 +566,7 @@ impl Checkpoint {
             Step::Pages(writes, ..) => {
                 let Some(write) = writes.pop_front() else { return false };
                 if write.file == PageKind::Map.into() {
-                    parts.disk.copy_map_page(
-                        parts.io,
-                        write.offset / PAIR_BYTES as u64,
-                        write.buffers[0].clone(),
-                    );
+                    write.pages().for_each(|(number, page)| parts.disk.copy_map_page(parts.io, number, page));
                 }
                 write.start(parts);
                 true
@@ -653,6 +651,24 @@ impl Checkpoint {
 }
 
 impl FileWrite {
+    /// Appends `next` if that begins where this write of pages ends. Else returns it.
+    fn join(&mut self, next: FileWrite) -> Option<FileWrite> {
+        let end = self.offset + (self.buffers.len() * BLOCK_BYTES) as u64;
+        if (self.file, end) != (next.file, next.offset) || self.buffers.len() >= MAX_JOINED_PAGES {
+            return Some(next);
+        }
+        self.buffers.extend(next.buffers);
+        None
+    }
+
+    /// The pages in a write of pages with their numbers, once each.
+    fn pages(&self) -> impl Iterator<Item = (u64, Buf)> {
+        let offsets = (self.offset..).step_by(BLOCK_BYTES).zip(&self.buffers);
+        offsets
+            .filter(|(offset, _)| *offset == self.offset || offset % PAIR_BYTES as u64 == 0)
+            .map(|(offset, page)| (offset / PAIR_BYTES as u64, page.clone()))
+    }
+
     fn start(self, parts: &mut Parts) {
         let (file, offset, mut buffers) = (self.file, self.offset, parts.io.parts());
         buffers.extend_from_slice(&self.buffers);
