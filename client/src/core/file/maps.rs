@@ -117,6 +117,8 @@ pub struct Maps {
     slots: BTreeMap<u32, Slot>,
     version: u64,
     written: WrittenChunks,
+    /// The holes that were last claimed for a writer, one after the other.
+    run: Range<u32>,
     /// Parts that wait until the file has a lease again.
     awaiting_lease: Vec<u64>,
 }
@@ -213,7 +215,15 @@ impl Maps {
                 if writer.and(slot.map()).is_some() { InFlight::Fork } else { InFlight::Request };
             claim.count += 1;
         }
+        if writer.is_some() && claim.count > 0 && self.get(first).is_none() {
+            self.run = first - self.run_before(first)..first + claim.count;
+        }
         (claim.count > 0).then_some(claim)
+    }
+
+    /// How many new chunks a writer has asked for in a row that ends before `index`.
+    pub fn run_before(&self, index: u32) -> u32 {
+        if self.run.end == index { self.run.len() as u32 } else { 0 }
     }
 
     /// For a request that no part waits for. [`Maps::learn_unknown`] takes its answer.

@@ -25,6 +25,10 @@ const WINDOW: u32 = 64;
 const PAGE: u32 = 1024;
 /// A sequential writer gets chunks for this many bytes at once.
 const ALLOCATE_AHEAD_BYTES: u64 = 8 << 20;
+/// A writer that goes from one new chunk to the next gets one more at once for each so many, up to a limit. So at most an
+/// eighth of its chunks stay empty when it stops.
+const RUN_PER_CHUNK: u32 = 8;
+const MAX_CHUNKS_OF_RUN: u32 = 4;
 
 pub fn maps_in(ended: Ended) -> Result<Vec<ChunkMap>> {
     match ended.result()? {
@@ -203,6 +207,7 @@ impl Kind for Allocate {
         let is_sequential = f.chunk_at(f.changes.last_write_end()) >= first.saturating_sub(1);
         let count =
             if is_sequential { (ALLOCATE_AHEAD_BYTES / f.chunk_bytes()).clamp(1, 8) as u32 } else { 1 };
+        let count = count.max((f.maps.run_before(first) / RUN_PER_CHUNK).min(MAX_CHUNKS_OF_RUN));
         let Some(claim) = f.maps.claim(first, count, Some(file)) else { return done(()) };
         (self.claim, self.lease) = (claim, f.lease().id().expect("a part that needs a chunk has a lease"));
         let request = MdsRequest::Allocate {

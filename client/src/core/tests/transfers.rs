@@ -178,3 +178,22 @@ fn who_syncs_a_log_that_can_not_be_written_waits_no_longer_than_two_timeouts() {
     (0..2).for_each(|_| rig.tick_transfers(rig.core.config.io_timeout));
     assert_eq!(sync.succeeded(), Some(false));
 }
+
+#[test]
+fn a_writer_that_goes_from_hole_to_hole_gets_several_chunks_at_once() {
+    let mut rig = Rig::with_open_file(Write, opened(1));
+    let chunk_bytes = rig.file().chunk_bytes();
+    let mut count_at = |index: u64| {
+        let range = index * chunk_bytes..index * chunk_bytes + 4096;
+        rig.with(|cx| crate::core::transfers::start(cx, RequestId(index), FILE, range, Job::Write(block())));
+        let Some(&&MdsRequest::Allocate { count, .. }) = rig.asked().last() else { panic!("no allocation") };
+        u64::from(count)
+    };
+    let (mut index, mut counts) = (100, Vec::new());
+    while index < 145 {
+        counts.push(count_at(index));
+        index += counts[counts.len() - 1];
+    }
+    assert_eq!(counts, [&[1; 16][..], &[2; 4], &[3; 3], &[4; 3]].concat());
+    assert_eq!([count_at(200), count_at(201)], [1, 1]);
+}
