@@ -104,13 +104,13 @@ impl Drop for Daemon<'_> {
 }
 
 /// A client of NBD, with one request at a time.
-struct Nbd {
+pub struct Nbd {
     stream: UnixStream,
     size: u64,
 }
 
 impl Nbd {
-    fn connect(socket: &Path) -> io::Result<Nbd> {
+    pub fn connect(socket: &Path) -> io::Result<Nbd> {
         let mut stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.read_exact(&mut [0; 18])?;
@@ -134,7 +134,7 @@ impl Nbd {
         self.call(1, offset, data.len(), data);
     }
 
-    fn read(&mut self, offset: u64, len: usize) -> Vec<u8> {
+    pub fn read(&mut self, offset: u64, len: usize) -> Vec<u8> {
         self.call(0, offset, len, &[]);
         let mut data = vec![0; len];
         self.stream.read_exact(&mut data).expect("the data");

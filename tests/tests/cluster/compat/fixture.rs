@@ -2,7 +2,7 @@
 
 use super::model::{Attributes, Model, assert_same_bytes, content};
 use super::site::{CLUSTER, GATEWAY, PORTAL_PORT, SERVERS, Site, isolated};
-use super::{fixtures, level_4, level_5, programs_from};
+use super::{fixtures, level_4, level_5, level_7, programs_from};
 use crate::common::{programs, run_command};
 use crate::iscsi::{Initiator, keys, reserve_out};
 use serde::{Deserialize, Serialize};
@@ -46,6 +46,9 @@ struct Manifest {
     /// The directories of [`level_5`].
     #[serde(default)]
     level_5: Vec<String>,
+    /// The directories of [`level_7`]. The archive has the exports of the first.
+    #[serde(default)]
+    level_7: Vec<String>,
 }
 
 #[test]
@@ -106,7 +109,20 @@ fn open(archive: &Path, programs: &Path) {
     if !manifest.level_4.is_empty() {
         level_4::receive(&mut site, &mount);
     }
+    if !manifest.level_7.is_empty() {
+        level_7::import(&mut site, &mount);
+    }
     check_replicas(&mut site);
+}
+
+#[test]
+fn the_metadata_archive_of_level_7_is_restored() {
+    let programs = programs_from("PSTORAGE_PROGRAMS").unwrap_or_else(programs);
+    isolated(|| {
+        let mut site = Site::new("fixture-archive", &programs);
+        let manifest = unpack(&fixtures().join("0.7").join(ARCHIVE), &site);
+        level_7::recover(&mut site, &manifest.level_7[0]);
+    });
 }
 
 /// In 0.1 both kinds of read cache begin with the same magic and version.
@@ -177,7 +193,8 @@ fn unpack(archive: &Path, site: &Site) -> Manifest {
     let manifest: Manifest =
         serde_json::from_slice(&fs::read(site.path(MANIFEST)).expect("a manifest")).expect("JSON");
     let controls = SERVERS.map(|server| site.dir.0.join(server).join("control.json"));
-    for path in files_below(&site.dir.0.join("etc")).into_iter().chain(controls) {
+    let attachments = Some(site.dir.0.join(level_7::ATTACHMENTS)).filter(|path| path.exists());
+    for path in files_below(&site.dir.0.join("etc")).into_iter().chain(controls).chain(attachments) {
         let text = fs::read_to_string(&path).expect("settings are text");
         fs::write(&path, text.replace(&manifest.root, &site.dir.0.to_string_lossy())).expect("written");
     }
@@ -271,6 +288,7 @@ fn write_lun(session: &mut Initiator, manifest: &mut Manifest, piece: usize) {
 /// Verifies every byte of the files and the LUN, and the reservation.
 fn verify(site: &mut Site, manifest: &Manifest) {
     manifest.files.verify();
+    manifest.level_7.iter().for_each(|name| level_7::verify(&site.dir.0.join("mnt").join(name)));
     for name in &manifest.level_5 {
         level_5::verify(site, &site.dir.0.join("mnt"), name, true);
     }
@@ -359,6 +377,11 @@ fn generate() {
             level_5::create(&site, &site.dir.0.join("writer"), "coded-early");
             manifest.level_5.push("coded-early".into());
         }
+        if level_7::is_reached(&site) {
+            level_7::create(&site, &site.dir.0.join("writer"), "keyed-early");
+            level_7::export(&mut site, "keyed-early");
+            manifest.level_7.push("keyed-early".into());
+        }
         create_target(&mut site, &mut manifest);
         site.admin("load-license -f license.txt").ok();
         fill_read_caches(&mut site, &manifest.files);
@@ -372,6 +395,15 @@ fn generate() {
             .arg(&site.dir.0);
         if !manifest.level_4.is_empty() {
             tar.args(level_4::STREAMS);
+        }
+        if !manifest.level_7.is_empty() {
+            for kind in ["deltas", "bases"] {
+                let has_pages = |path: &PathBuf| {
+                    path.ends_with(kind) && fs::read(path).expect("a file").iter().any(|byte| *byte != 0)
+                };
+                assert!(files_below(&site.dir.0.join("cs2")).iter().any(has_pages), "no {kind}: repeat this");
+            }
+            tar.args(level_7::EXPORTS);
         }
         run_command(tar.args([MANIFEST, "password", "etc", "ssd"]).args(SERVERS)).ok();
     });
@@ -482,6 +514,10 @@ fn crash(site: &mut Site, manifest: &mut Manifest) {
     files.remove("small/3");
     files.set_xattr("tail/new", "user.in-the-log", b"only");
     clone(site, files, "vms/sparse", "tail/clone");
+    if !manifest.level_7.is_empty() {
+        level_7::create(site, &site.dir.0.join("writer"), "keyed-late");
+        manifest.level_7.push("keyed-late".into());
+    }
     if !manifest.level_5.is_empty() {
         level_5::create(site, &site.dir.0.join("writer"), "coded-late");
         manifest.level_5.push("coded-late".into());

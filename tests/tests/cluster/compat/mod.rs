@@ -3,6 +3,7 @@
 mod fixture;
 mod level_4;
 mod level_5;
+mod level_7;
 mod library;
 mod library_0_6;
 mod model;

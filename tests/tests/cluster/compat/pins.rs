@@ -3,7 +3,7 @@
 
 use super::library::use_the_library;
 use super::site::{CLUSTER, SERVERS, Site, isolated};
-use super::{fixtures, programs_from};
+use super::{fixtures, level_7, programs_from};
 use crate::common::{pattern, programs, read, run_command, write_synced};
 use regex::Regex;
 use serde_json::Value;
@@ -18,11 +18,12 @@ use std::time::{Duration, Instant};
 type Pins = BTreeSet<String>;
 
 const PINS: &str = "pins.txt";
-const PROGRAMS: [&str; 9] = [
+const PROGRAMS: [&str; 10] = [
     "pstorage",
     "pstorage-mdsd",
     "pstorage-csd",
     "pstorage-mount",
+    "pstorage-volumed",
     "pstorage-iscsid",
     "pstorage-iscsi",
     "pstorage-license",
@@ -30,6 +31,7 @@ const PROGRAMS: [&str; 9] = [
     "pcs-bench",
 ];
 const MOUNT_METRICS: &str = "127.0.0.1:9610";
+const API: &str = "127.0.0.1:9531";
 const DASHBOARD: &str = "127.0.0.1:9530";
 /// Some figures appear only after a client's second report.
 const FIGURES_WITHIN: Duration = Duration::from_secs(60);
@@ -153,7 +155,12 @@ fn start(programs: &Path) -> (Site, Pins) {
     write_synced(&mount.join("file"), &pattern(1, 64));
     assert!(read(&mount.join("file")) == pattern(1, 64));
     site.spawn("dashboard", "pstorage", &format!("{} dashboard -T 500", site.cluster_arguments()));
+    site.spawn("api", "pstorage", &format!("{} api", site.cluster_arguments()));
     site.start_gateway();
+    level_7::start_daemon(&mut site);
+    site.wait("the servers have reported their drives", |site| {
+        site.stat()["cs"].as_array().is_some_and(|all| all.iter().all(|cs| cs["drive"].is_object()))
+    });
     (site, Pins::new())
 }
 
@@ -315,6 +322,52 @@ const CHANGES_OF_0_6: &str = "
     pstorage-mount --upgrade ssd
 ";
 
+/// The same for release 0.7. `/keyed` is an empty directory.
+const CHANGES_OF_0_7: &str = "
+    pstorage key create one
+    pstorage key create one
+    pstorage set-attr /keyed encryption-key=one
+    pstorage volume create /keyed/disk 2M
+    pstorage volume create /keyed/disk 2M
+    pstorage volume create /keyed/disk 1M
+    pstorage volume resize /keyed/disk 4M
+    pstorage volume resize /keyed/disk 1M
+    pstorage clone --key one /file /keyed/copy
+    pstorage clone /file /keyed/plain
+    pstorage get-attr /keyed/disk
+    pstorage key list
+    pstorage key rotate one
+    pstorage key rotate missing
+    pstorage key destroy one
+    pstorage backup create /keyed --to repository --key-file password
+    pstorage backup list repository --key-file password
+    pstorage backup list repository --key-file license.txt
+    pstorage backup verify repository --key-file password
+    pstorage backup restore repository --key-file password --to /keyed/restored
+    pstorage backup restore repository missing --key-file password --to /none
+    pstorage backup prune repository --key-file password --keep-last 1 --yes
+    pstorage volume attach /keyed/disk --nbd disk.sock --daemon volumed
+    pstorage volume attach /missing --nbd missing.sock --daemon volumed
+    pstorage volume list /keyed
+    pstorage volume delete /keyed/disk --yes
+    pstorage volume detach /keyed/disk --daemon volumed
+    pstorage volume delete /keyed/restored/disk --yes
+    pstorage volume attach /keyed/disk --vhost-user disk.sock --daemon volumed
+    pstorage mirror run /keyed/restored --to pcs1 --to-path /keyed/mirrored --once
+    pstorage mirror verify /keyed/restored
+    pstorage list-drives
+    pstorage what-if --lose 1
+    pstorage what-if --lose no-such-host
+    pstorage what-if --add 2x1T
+    pstorage salvage /file
+    pstorage salvage /missing
+    pstorage marks
+    pstorage accept /file
+    pstorage join no-token --dry-run
+    pstorage add-disk no-such-device --dry-run
+    pstorage-volumed --no-such-flag
+";
+
 fn observe_changes(site: &mut Site, found: &mut Pins) {
     site.create_account("guest", "the-secret-of-the-guest");
     observe_commands(site, CHANGES, found);
@@ -327,6 +380,10 @@ fn observe_changes(site: &mut Site, found: &mut Pins) {
     }
     fs::remove_file(mount.join("tenant/removed")).expect("removed");
     observe_commands(site, CHANGES_OF_0_6, found);
+
+    fs::create_dir(mount.join("keyed")).expect("created");
+    observe_commands(site, CHANGES_OF_0_7, found);
+    observe_api(found);
 }
 
 fn observe_commands(site: &mut Site, commands: &str, found: &mut Pins) {
@@ -336,6 +393,10 @@ fn observe_commands(site: &mut Site, commands: &str, found: &mut Pins) {
         done.push(line);
         if line.starts_with("pstorage check") {
             site.wait_healthy();
+        } else if line.starts_with("pstorage volume list") {
+            site.wait("the disk daemon has reported", |site| {
+                site.admin("volume list /keyed").text.contains("nbd")
+            });
         }
         observe_command(site, line, again, found);
     }
@@ -358,6 +419,26 @@ fn observe_command(site: &Site, line: &str, suffix: &str, found: &mut Pins) {
     }
     for value in serde_json::Deserializer::from_slice(&ended.stdout).into_iter().map_while(Result::ok) {
         note_keys(&format!("json {name}: "), &value, found);
+    }
+}
+
+/// The API's document names its routes, statuses and keys, and `tests/api.sh` holds the server to it.
+fn observe_api(found: &mut Pins) {
+    let document: Value = serde_json::from_str(&get(API, "/api/v1/openapi.json").1).expect("JSON");
+    let entries = |value: &Value| value.as_object().cloned().into_iter().flatten();
+    for (path, methods) in entries(&document["paths"]) {
+        for (method, operation) in entries(&methods) {
+            let statuses = entries(&operation["responses"]).map(|(status, _)| status);
+            let parameters = operation["parameters"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .map(|parameter| format!("?{}", parameter["name"]));
+            found.extend(statuses.chain(parameters).map(|fact| format!("route api {method} {path}: {fact}")));
+        }
+    }
+    for (name, schema) in entries(&document["components"]["schemas"]) {
+        found.extend(entries(&schema["properties"]).map(|(key, _)| format!("json api {name}: .{key}")));
     }
 }
 
@@ -398,7 +479,10 @@ fn observe_figures(site: &Site, found: &mut Pins) {
         );
     }
     let servers = SERVERS.map(|name| (name.trim_end_matches(char::is_numeric), Site::metrics_address(name)));
-    for (role, address) in servers.into_iter().chain([("mount", MOUNT_METRICS.into())]) {
+    for (role, address) in servers
+        .into_iter()
+        .chain([("mount", MOUNT_METRICS.into()), ("volumed", level_7::DAEMON_METRICS.into())])
+    {
         found.insert(format!("route {role} /healthz: {}", get(&address, "/healthz").0));
         let (answer, text) = get(&address, "/metrics");
         found.insert(format!("route {role} /metrics: {answer}"));
@@ -414,7 +498,8 @@ fn observe_figures(site: &Site, found: &mut Pins) {
         "/api/servers?all=1",
     ];
     let more = ["/api/clients", "/api/events?limit=5&least=info", "/api/explain?cs=1", "/api/explain"];
-    for path in pages.into_iter().chain(more) {
+    let lists = ["/api/volumes", "/api/drives", "/api/mirrors", "/api/targets"];
+    for path in pages.into_iter().chain(more).chain(lists) {
         let (answer, body) = get(DASHBOARD, path);
         found.insert(format!("route dashboard {path}: {answer}"));
         if let Ok(value) = serde_json::from_str(&body) {
