@@ -74,20 +74,6 @@ impl Cpu {
     }
 }
 
-/// Waits, for at most `limit`, until strangers use less than `percent` of the machine. Returns whether they do.
-pub fn wait_until_quiet(percent: f64, limit: Duration) -> bool {
-    let deadline = Instant::now() + limit;
-    loop {
-        let Some(before) = MachineTime::now() else { return true };
-        std::thread::sleep(Duration::from_millis(300));
-        let quiet =
-            MachineTime::now().is_none_or(|after| after.strangers_percent(&before, Duration::ZERO) < percent);
-        if quiet || Instant::now() > deadline {
-            return quiet;
-        }
-    }
-}
-
 /// A process whose CPU time counts in a measurement.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Watched {
@@ -110,13 +96,6 @@ impl Watched {
     /// CPU time of all its threads, including ended ones (kernel workers come and go). `None` if the process is gone.
     pub fn cpu(&self) -> Option<Duration> {
         clock_getcpuclockid(Pid::from_raw(self.pid)).ok()?.now().ok().map(Duration::from)
-    }
-
-    /// Its own memory, and its share of memory that it has in common with others. `None` if the process is gone.
-    pub fn memory_bytes(&self) -> Option<u64> {
-        let rollup = std::fs::read_to_string(format!("/proc/{}/smaps_rollup", self.pid)).ok()?;
-        let kib = rollup.lines().find_map(|line| line.strip_prefix("Pss:"))?.trim().strip_suffix(" kB")?;
-        kib.parse::<u64>().ok().map(|kib| kib << 10)
     }
 
     /// The daemons of a cluster made by `pstorage local up DIR`.
@@ -177,13 +156,6 @@ pub struct Used {
     pub watched: Vec<(String, Duration)>,
 }
 
-impl Used {
-    /// CPU time of all watched processes together.
-    pub fn of_watched(&self) -> Duration {
-        self.watched.iter().map(|(_, time)| *time).sum()
-    }
-}
-
 impl Meter {
     pub fn start(watched: &[Watched]) -> Meter {
         Meter {
@@ -238,7 +210,6 @@ mod tests {
         assert_eq!((role(&me.name), me.pid), ("cs", own as i32));
         assert!(Watched::parse(&own.to_string()).unwrap().name.len() > 1);
         assert!(Watched::parse("cs=x").unwrap_err().contains("NAME=PID"));
-        assert!(me.memory_bytes().is_some_and(|bytes| bytes > 100_000));
         let meter = Meter::start(&[me]);
         let until_ns = Cpu::of_this_process().total_ns + 30_000_000;
         while Cpu::of_this_process().total_ns < until_ns {}

@@ -7,7 +7,6 @@ pub mod cluster;
 pub mod cpu;
 pub mod disk;
 pub mod drive;
-pub mod engine;
 pub mod fleet;
 pub mod html;
 pub mod journal;

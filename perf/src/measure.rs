@@ -2,7 +2,6 @@
 //!
 //! Time comes from outside as [`Timestamp`]s, so the same code times operations on a ring and on client threads.
 
-use crate::engine::whole_run;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use shards::Timestamp;
@@ -171,6 +170,26 @@ impl Measurement {
     pub fn is_disturbed(&self) -> bool {
         self.strangers_percent > 10.0
     }
+}
+
+/// How much longer a run is than the time that counts: the warm-up uses CPU as well.
+fn whole_run(time: Duration) -> f64 {
+    1.0 + 0.1f64.min(0.5 / time.as_secs_f64())
+}
+
+/// Adds up the rates. Latencies are the mean over the clients, which all do the same work.
+pub(crate) fn together(runs: Vec<Figures>) -> Figures {
+    let count = runs.len() as f64;
+    let mut all = Figures::default();
+    for run in &runs {
+        all.ops += run.ops;
+        all.ops_per_s += run.ops_per_s;
+        all.bytes_per_s += run.bytes_per_s;
+        all.seconds = all.seconds.max(run.seconds);
+        all.latency_us.p50 += run.latency_us.p50 / count;
+        all.latency_us.p99 += run.latency_us.p99 / count;
+    }
+    all
 }
 
 /// Four buckets of latencies per power of ten, from 1 us to 10 s. The first and the last also take what lies outside.

@@ -93,7 +93,7 @@ impl VhostDisk {
             }
             let runs = threads.into_iter().map(|thread| thread.join().expect("no panic"));
             let mut runs = runs.collect::<Result<Vec<Figures>, String>>()?;
-            Ok(if count == 1 { runs.remove(0) } else { crate::engine::together(runs) })
+            Ok(if count == 1 { runs.remove(0) } else { crate::measure::together(runs) })
         })
     }
 }
@@ -112,7 +112,7 @@ pub(crate) fn succeeded(used: vhost::driver::Used) -> Result<u16, String> {
 }
 
 /// Keeps the case's depth of requests in one queue, on the first `bytes` of its disk.
-pub fn load(queue: &mut Queue, case: Case, bytes: u64, time: Duration) -> Result<Figures, String> {
+fn load(queue: &mut Queue, case: Case, bytes: u64, time: Duration) -> Result<Figures, String> {
     let began = Instant::now();
     let now = || Timestamp(began.elapsed().as_nanos() as u64);
     let (mut run, mut offsets) = (Run::new(case, now(), time), crate::measure::Offsets::new(case, bytes));

@@ -236,28 +236,3 @@ fn a_fleet_runs_on_the_mount_and_on_the_daemon_and_leaves_nothing() {
     }
     assert!(text(&pcs_bench(&["fleet", &root]).stderr).contains("not a directory in a mount"));
 }
-
-/// This build is its own baseline, so any ratio may miss its floor.
-#[test]
-fn the_goals_are_measured_beside_the_bare_program() {
-    let (dir, programs) = (directory("goals"), crate::common::programs());
-    let mut lab = Command::new(programs.join("pcs-lab"));
-    let rows = ["vhost-read-1", "vhost-write-1", "nbd-1m-read"];
-    lab.arg("goals").arg(&dir).arg("--baseline").arg(programs).args(["--rows", &rows.join(",")]);
-    lab.args(["--size", "8M", "--journal-size", "16M", "--seconds", "3", "--rounds", "1", "--wait-s", "0"]);
-    let run = lab.output().unwrap();
-    let (table, log) = (text(&run.stdout), text(&run.stderr));
-    assert_eq!(run.status.success(), !table.contains("MISSED"), "{table}{log}");
-    for name in rows {
-        let row = table.lines().find(|line| line.starts_with(&format!("| `{name}` |")));
-        let cells: Vec<&str> =
-            row.unwrap_or_else(|| panic!("{table}{log}")).split('|').map(str::trim).collect();
-        let bare: Vec<&str> = cells[9].split("; with a primary ").collect();
-        assert_eq!(bare.len(), if name == "vhost-write-1" { 2 } else { 1 }, "{table}");
-        for ratio in bare.into_iter().chain([cells[5]]) {
-            assert!(ratio.parse().is_ok_and(|ratio: f64| ratio > 0.0 && ratio.is_finite()), "{table}");
-        }
-    }
-    assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0, "a cluster or a server's file is left");
-    std::fs::remove_dir(&dir).unwrap();
-}

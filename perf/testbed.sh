@@ -1,0 +1,91 @@
+# shellcheck shell=bash
+# Sourced, in mount, network and process namespaces of the script's own, with $work: three disks, a network, and a cluster on them.
+# shellcheck disable=SC2154 # $work
+
+# Each stands for an SSD with power-loss protection: it gets no flushes, and its file is written out. DISK_MIB is the size of one.
+make_disks() {
+    local number device
+    for number in 1 2 3; do
+        dd if=/dev/zero of="$work/disk$number.img" bs=1M count="${DISK_MIB:-6000}" oflag=direct status=none
+        mkfs.ext4 -q -T largefile4 -E nodiscard,lazy_itable_init=0,lazy_journal_init=0 -J size=64 "$work/disk$number.img"
+        mkdir "$work/disk$number"
+        # The device goes with its last mount, and so with the namespace.
+        mount -o loop,noatime "$work/disk$number.img" "$work/disk$number"
+        device=$(findmnt --noheadings --output SOURCE "$work/disk$number")
+        losetup --direct-io=on "$device"
+        echo "write through" > "/sys/block/${device#/dev/}/queue/write_cache"
+    done
+}
+
+disk_devices() {
+    local number
+    for number in 1 2 3; do findmnt --noheadings --output SOURCE "$work/disk$number"; done | paste -s -d ,
+}
+
+# The servers are behind a veth pair, as 10.77.1.1 to 10.77.1.3. On the client's own addresses they would get its small reads one at a time.
+make_network() {
+    local number
+    mount -t tmpfs none /run
+    ip netns add servers
+    ip link add client type veth peer name servers netns servers
+    ip address add 10.77.1.10/24 dev client
+    for number in 1 2 3; do ip -netns servers address add "10.77.1.$number/24" dev servers; done
+    for name in lo client; do ip link set "$name" up; done
+    for name in lo servers; do ip -netns servers link set "$name" up; done
+    export PSTORAGE_LOCAL_SOCKETS=off
+}
+
+on_servers() { nsenter --net=/run/netns/servers "$@"; }
+
+# start NAME COMMAND...: runs a process until stop_all, and adds it to $pids for pcs-bench.
+start() {
+    local name=$1
+    shift
+    "$@" &>> "$work/$name.log" &
+    pids=${pids:+$pids,}$name=$!
+}
+
+stop_all() {
+    local process
+    for process in $(tr , '\n' <<< "${pids:-}" | tac); do
+        kill "${process#*=}" 2> /dev/null || true
+        wait "${process#*=}" 2> /dev/null || true
+    done
+    pids=
+    rm -rf "${work:?}"/{etc*,mds,volumed} "$work"/disk[123]/*
+}
+
+await() {
+    for _ in $(seq 600); do "$@" &> /dev/null && return; sleep 0.2; done
+    echo "waited in vain for: $*" >&2
+    return 1
+}
+
+# start_pstorage PROGRAMS: three hosts with a chunk server each, three replicas, and a mount at $work/mnt.
+start_pstorage() {
+    local bin=$1 number
+    export PSTORAGE_NAME=bench PSTORAGE_ETC=$work/etc
+    on_servers "$bin/pstorage" make-mds -I -a 10.77.1.1 -r "$work/mds"
+    start mds nsenter --net=/run/netns/servers "$bin/pstorage-mdsd" -r "$work/mds" --no-mdns
+    for number in 1 2 3; do
+        mkdir "$work/etc$number"
+        cp -r "$work/etc/clusters" "$work/etc$number"
+        on_servers "$bin/pstorage" --etc "$work/etc$number" make-cs -r "$work/disk$number/cs" -a "10.77.1.$number" --shards 1 --journal-size 256M
+        start "cs$number" nsenter --net=/run/netns/servers "$bin/pstorage-csd" -r "$work/disk$number/cs" --etc "$work/etc$number"
+    done
+    await sh -c "[ \$('$bin/pstorage' --json stat | grep -c '\"active\"') = 3 ]"
+    "$bin/pstorage" set-attr / replicas=3:2
+    "$bin/pstorage" set-config cs.scrub.period=0
+    "$bin/pstorage" set-config mds.alloc.free_space_margin=64 # The disks are small.
+    mkdir -p "$work/mnt"
+    start mount "$bin/pstorage-mount" -c bench -f "$work/mnt"
+    await test -e "$work/mnt/.pstorage.info/pid"
+    pids=$pids,mount1=$(cat "$work/mnt/.pstorage.info/pid")
+} >&2
+
+# start_daemon PROGRAMS
+start_daemon() {
+    start volumed "$1/pstorage-volumed" -r "$work/volumed" --threads "${THREADS:-1}"
+    await "$1/pstorage" volume detach /none --daemon "$work/volumed"
+    pids=$pids,volumed1=$(tr -d ' ' < "/proc/${pids##*=}/task/${pids##*=}/children")
+}
