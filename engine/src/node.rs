@@ -8,7 +8,7 @@
 //! | `peers` | connections to other shards |
 //! | `relay` | requests of clients that can't reach another shard |
 //! | `access`, `permits` | the rights of peers, and the chunks that confined clients may use |
-//! | `fairness` | the shares of clients that compete |
+//! | `fairness` | the shares of files and clients that compete |
 //! | `coding` | the way through the layer of erasure coding |
 //! | `drives` | the report of the server's drives |
 //! | `scrubbing` | the scrub, and its comparison of replicas |
@@ -759,7 +759,7 @@ impl CsShard {
 
     /// Begins the requests that have waited for their client's share.
     fn serve_in_turn(&mut self, io: &mut dyn Io) {
-        while let Some((conn, frame)) = self.fairness.next() {
+        while let Some((conn, frame)) = self.fairness.next(io.now()) {
             match self.accepted.contains_key(&conn) {
                 true => self.serve(io, conn, frame),
                 // A newer connection has fenced this one meanwhile.

@@ -1,44 +1,43 @@
-//! Fair shares of a shard among its clients (docs/internals/limits.md).
+//! Windows for the senders of a shard's requests, which are either clients or files.
 //!
-//! While several clients use the shard, each may have a *window* of work in progress, and its further requests wait
-//! here. So the queues of journal, disk and peers hold a window of a greedy client, not all that it has sent. The window
-//! shrinks while that shortens the latency of a modest client, and grows otherwise: a device that is slow at any depth
-//! keeps its throughput. A lone client is not counted at all.
+//! While several senders use the shard, each may have a *window* of work in progress, and its further requests wait
+//! here. So the queues of journal, disk and peers hold a window of a greedy sender, not all that it has sent. The window
+//! shrinks while that shortens the latency of a modest sender, and grows otherwise: a device that is slow at any depth
+//! keeps its throughput. A lone sender is not counted at all.
 //!
 //! Invariants:
-//! - the requests of one client, over all its connections, go on in the order in which they came. So waiting here is
-//!   the same as waiting in the network: epoch and lease are checked afterwards, and the shard drops the requests of a
-//!   connection that has ended or was replaced;
+//! - the requests of one sender, over all its connections, go on in the order in which they came;
 //! - a request that hangs leaves the window after [`STUCK_AFTER`].
 
 use shards::numbers::ByNumber;
 use shards::{ConnId, Timestamp};
 use std::collections::VecDeque;
+use std::hash::Hash;
 use std::time::Duration;
-use wire::{ClientId, Frame, Head, Kind};
+use wire::{Frame, Head, Kind};
 
 /// A request costs 1, and 1 more for each so many bytes.
 const BYTES_PER_COST: usize = 64 << 10;
 const MIN_WINDOW: u32 = 8;
 const MAX_WINDOW: u32 = 128;
-/// A client counts as present for this long after its last request.
+/// A sender counts as present for this long after its last request.
 const PRESENT_FOR: Duration = Duration::from_millis(250);
 const STUCK_AFTER: Duration = Duration::from_millis(100);
 /// A latency that is never too long.
 const SHORT_NS: u64 = 200_000;
 
 #[derive(Default)]
-pub(super) struct Fairness {
+pub(super) struct Shares<K> {
     /// The sender of the last request, and its time.
-    last: Option<(ClientId, Timestamp)>,
-    /// Empty while a client is alone.
-    shares: ByNumber<ClientId, Share>,
-    flights: ByNumber<(ConnId, u64), Flight>,
+    last: Option<(K, Timestamp)>,
+    /// Empty while a sender is alone.
+    shares: ByNumber<K, Share>,
+    flights: ByNumber<(ConnId, u64), Flight<K>>,
     /// The cost of all that is in progress or waits.
     demand: u32,
     window: Window,
     /// Their turn has come.
-    ready: VecDeque<(ConnId, Frame)>,
+    ready: VecDeque<(K, ConnId, Frame)>,
 }
 
 #[derive(Default)]
@@ -50,17 +49,17 @@ struct Share {
     waiting: VecDeque<(ConnId, Frame)>,
 }
 
-struct Flight {
-    client: ClientId,
+struct Flight<K> {
+    sender: K,
     cost: u32,
     since: Timestamp,
-    /// A small request of a modest client beside greedy ones: its latency steers the window.
+    /// A small request of a modest sender beside greedy ones: its latency steers the window.
     is_probe: bool,
 }
 
 #[derive(Default)]
 struct Window {
-    /// Above [`MIN_WINDOW`]. It outlasts a pause of the other clients: one that is nearly idle must not narrow it again and again.
+    /// Above [`MIN_WINDOW`]. It outlasts a pause of the other senders: one that is nearly idle must not narrow it again and again.
     extra: u32,
     /// The latency of reads and of writes with short queues; 0 if unknown.
     base_ns: [u64; 2],
@@ -97,32 +96,32 @@ fn cost_of(frame: &Frame) -> u32 {
     1 + (bytes.min(wire::MAX_IO_BYTES) / BYTES_PER_COST) as u32
 }
 
-impl Fairness {
-    /// Takes a client's read, write or discard. Returns it if it need not be counted; else see [`Fairness::next`].
-    pub fn arrive(&mut self, client: ClientId, conn: ConnId, frame: Frame, now: Timestamp) -> Option<Frame> {
-        let last = self.last.replace((client, now));
+impl<K: Copy + Ord + Hash> Shares<K> {
+    /// Takes a sender's read, write or discard. Returns it if it need not be counted; else see [`Shares::next`].
+    pub fn arrive(&mut self, sender: K, conn: ConnId, frame: Frame, now: Timestamp) -> Option<Frame> {
+        let last = self.last.replace((sender, now));
         if self.shares.is_empty() {
-            let other = last.filter(|(other, at)| *other != client && now.since(*at) < PRESENT_FOR);
+            let other = last.filter(|(other, at)| *other != sender && now.since(*at) < PRESENT_FOR);
             let Some((other, heard)) = other else { return Some(frame) };
             self.shares.insert(other, Share { heard, ..Share::default() });
             self.window.probed_at = now;
         }
-        let (share, cost) = (self.shares.entry(client).or_default(), cost_of(&frame));
+        let (share, cost) = (self.shares.entry(sender).or_default(), cost_of(&frame));
         share.heard = now;
         share.demand += cost;
         self.demand += cost;
         share.waiting.push_back((conn, frame));
-        self.admit(client, self.window.size(), now);
+        self.admit(sender, self.window.size(), now);
         None
     }
 
-    /// A request whose turn has come. The shard answers it, or calls [`Fairness::ended`] itself.
-    pub fn next(&mut self) -> Option<(ConnId, Frame)> {
+    /// A request whose turn has come. The shard answers it, or calls [`Shares::ended`] itself.
+    pub fn next(&mut self) -> Option<(K, ConnId, Frame)> {
         self.ready.pop_front()
     }
 
-    fn admit(&mut self, client: ClientId, window: u32, now: Timestamp) {
-        let Some(share) = self.shares.get_mut(&client) else { return };
+    fn admit(&mut self, sender: K, window: u32, now: Timestamp) {
+        let Some(share) = self.shares.get_mut(&sender) else { return };
         // Two of any size, so that the network and the disk work at the same time.
         let has_room = |share: &Share, cost| share.running < window || share.running <= cost;
         while let Some(cost) = share.waiting.front().map(|(_, frame)| cost_of(frame))
@@ -137,11 +136,11 @@ impl Fairness {
                     self.demand -= cost;
                 }
                 std::collections::hash_map::Entry::Vacant(free) => {
-                    free.insert(Flight { client, cost, since: now, is_probe });
+                    free.insert(Flight { sender, cost, since: now, is_probe });
                     share.running += cost;
                 }
             }
-            self.ready.push_back((conn, frame));
+            self.ready.push_back((sender, conn, frame));
         }
     }
 
@@ -158,21 +157,21 @@ impl Fairness {
                 _ => {}
             }
         }
-        let share = self.shares.get_mut(&flight.client).expect("a client with flights has a share");
+        let share = self.shares.get_mut(&flight.sender).expect("a sender with flights has a share");
         share.running -= flight.cost;
         share.demand -= flight.cost;
         self.demand -= flight.cost;
-        self.admit(flight.client, self.window.size(), now);
+        self.admit(flight.sender, self.window.size(), now);
     }
 
     pub fn tick(&mut self, now: Timestamp, is_stopping: bool) {
         if self.shares.is_empty() {
             return;
         }
-        let Fairness { shares, flights, demand, .. } = self;
+        let Shares { shares, flights, demand, .. } = self;
         flights.retain(|_, flight| {
             let is_stuck = now.since(flight.since) >= STUCK_AFTER;
-            if is_stuck && let Some(share) = shares.get_mut(&flight.client) {
+            if is_stuck && let Some(share) = shares.get_mut(&flight.sender) {
                 share.running -= flight.cost;
                 share.demand -= flight.cost;
                 *demand -= flight.cost;
@@ -185,8 +184,8 @@ impl Fairness {
         }
         let is_over = self.shares.len() < 2 || is_stopping;
         let window = if is_over { u32::MAX } else { self.window.size() };
-        while let Some(client) = self.first_with_room(window) {
-            self.admit(client, window, now);
+        while let Some(sender) = self.first_with_room(window) {
+            self.admit(sender, window, now);
         }
         if is_over {
             self.shares.clear();
@@ -195,13 +194,13 @@ impl Fairness {
         }
     }
 
-    fn first_with_room(&self, window: u32) -> Option<ClientId> {
+    fn first_with_room(&self, window: u32) -> Option<K> {
         let may_go =
             self.shares.iter().filter(|(_, share)| share.running < window && !share.waiting.is_empty());
-        may_go.map(|(client, _)| *client).min()
+        may_go.map(|(sender, _)| *sender).min()
     }
 
-    /// Whether several clients use the shard.
+    /// Whether several senders use the shard.
     pub fn is_shared(&self) -> bool {
         !self.shares.is_empty()
     }
@@ -222,7 +221,7 @@ mod tests {
 
     /// A shard that does `parallel` requests at once, each in 100 µs, for clients that keep their depths.
     struct Bench {
-        fairness: Fairness,
+        fairness: Shares<u64>,
         now: Timestamp,
         queue: VecDeque<(ConnId, Head)>,
         sent_at: Vec<Timestamp>,
@@ -236,12 +235,15 @@ mod tests {
             self.sent_at.push(self.now);
             let (conn, frame) =
                 (ConnId(client), Frame::bare(Head::new(Kind::Write, self.sent_at.len() as u64)));
-            let passed = self.fairness.arrive(ClientId(client), conn, frame, self.now);
+            let passed = self.fairness.arrive(client, conn, frame, self.now);
             self.take(passed.map(|frame| (conn, frame)));
         }
 
         fn take(&mut self, passed: Option<(ConnId, Frame)>) {
-            for (conn, frame) in passed.into_iter().chain(std::iter::from_fn(|| self.fairness.next())) {
+            for (conn, frame) in passed
+                .into_iter()
+                .chain(std::iter::from_fn(|| self.fairness.next().map(|(_, conn, frame)| (conn, frame))))
+            {
                 let before = std::mem::replace(&mut self.last[conn.0 as usize], frame.head.request);
                 assert!(before < frame.head.request, "a client's requests keep their order");
                 self.queue.push_back((conn, frame.head));
