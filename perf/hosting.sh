@@ -4,7 +4,8 @@
 #   perf/hosting.sh [DIR on a disk] disk|fleet
 #
 # As root, with fio; it takes 18 GB in DIR, and leaves nothing there. It runs in namespaces of its own.
-# SYSTEMS="raw ceph mount daemon" selects systems, and BASELINE=DIR adds the mount of the programs in DIR. ROUNDS=3, SECONDS_EACH=8.
+# SYSTEMS="raw ceph mount daemon" selects systems, and BASELINE=DIR adds the mount of the programs in DIR, in tables on stderr.
+# ROUNDS=3, SECONDS_EACH=8.
 # BIN is where the programs are (target/release, built first unless NO_BUILD is set). PLOTS=DIR gets the plots.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -92,4 +93,6 @@ for round in $(seq "${ROUNDS:-3}"); do
     done
 done
 # shellcheck disable=SC2086 # a list
-"$bin/pcs-lab" hosting disk "$work/results" $systems ${PLOTS:+--plots "$PLOTS"}
+[ -z "${BASELINE:-}" ] || "$bin/pcs-lab" hosting disk "$work/results" $systems >&2
+# shellcheck disable=SC2086 # a list
+"$bin/pcs-lab" hosting disk "$work/results" ${systems% baseline} ${PLOTS:+--plots "$PLOTS"}
