@@ -15,8 +15,9 @@ const INTRODUCTION: &str = "\
 `cargo xtask bench [NAME...]` generates this page from `perf/results/`; do not edit it. Run the command as root on an idle machine, with `BENCH_DIR`
 (default `/var/tmp`) on the disk to measure. To measure your own cluster, use [`pcs-bench`](admin-guide/benchmarking.md).
 
-All figures are of the release build, with three durable replicas over TCP. One small virtual machine runs the servers and the guests, so its two cores bound most rates:
-the figures show how much work a request takes, and not what a real cluster reaches. That machine's speed varies from hour to hour, so compare only within a table.
+All figures are of the release build. Rates and latencies are with three durable replicas over TCP. One small virtual machine runs the servers and the guests, so its two
+cores and its one virtual disk bound the rates: the figures show how much work a request takes, and not what a real cluster reaches. That machine's speed varies from hour
+to hour, so compare only within a table.
 ";
 
 struct Measurement {
@@ -39,7 +40,8 @@ const MEASUREMENTS: &[Measurement] = &[
                 | raw disk | by fio, on a file of one of the disks, without replicas |\n\
                 | Ceph 20.2 RBD | by fio's `rbd` engine. BlueStore is on a file, and all settings are the defaults, except that the client has no cache |\n\
                 | pstorage | by [`pcs-bench fleet`](admin-guide/benchmarking.md#many-guests), on the mount with `O_DIRECT`, or by vhost-user-blk on the [disk daemon](admin-guide/volumed.md) |\n\n\
-                The systems take turns, each time with a new cluster. Figures are medians of the rounds, with the lowest and highest rate.",
+                The systems take turns for three rounds, each time with a new cluster, and a timed run lasts 8 s. Figures are medians, with the lowest and highest rate.\n\
+                The raw disk is one loop device, and the clusters have three. Ceph recommends several cores for each OSD on an SSD, and has far fewer here.",
         script: "PLOTS=docs/pictures perf/hosting.sh DIR disk",
     },
     Measurement {
@@ -47,7 +49,9 @@ const MEASUREMENTS: &[Measurement] = &[
         title: "Many guests",
         about: "Sixteen guests run on the daemon, on clones of a template of 100 GiB that has 64 MiB of data. Their requests of 4 KiB are 60 % reads, 28 % overwrites, 6 % writes into holes,\n\
                 5 % flushes and 1 % discards. The noisy guest has 128 such requests under way. Latencies are those of the median guest. CPU time is that of the whole machine, and disk requests\n\
-                are those of all three disks, each for one operation. The first run on new clones includes their first write to each chunk.",
+                are those of all three disks, each for one operation.\n\n\
+                This is the costly beginning of a guest's life. The clones are new and the runs last 8 s, so many writes are a guest's first to their chunk, which\n\
+                [forks](internals/clones.md) it on three servers.",
         script: "perf/hosting.sh DIR fleet",
     },
     Measurement {
