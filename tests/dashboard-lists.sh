@@ -53,7 +53,8 @@ echo $! > "$dir/run/iscsid.pid"
 for _ in $(seq 100); do iscsi state 2> /dev/null && break; sleep 0.2; done
 iscsi create -n web1 -s 1G -a "127.0.0.1:$((port + 1))"
 iscsi start -t web1
-# With the ten above, of which the target has two, 2,000.
+"$bin/pstorage" volume create /vms/spare 10G > /dev/null
+# With the ten above, 2,000.
 for n in $(seq 10); do "$bin/pstorage" volume create "/vms/web1/disk$n.raw" 10G --parents > /dev/null; done
 "$bin/pstorage" snapshot create /vms/web1 template > /dev/null
 for n in $(seq 2 199); do "$bin/pstorage" clone /vms/web1@template "/vms/web$n" > /dev/null; done
