@@ -83,6 +83,8 @@ done
 for link in ptmx:pts/ptmx fd:/proc/self/fd stdin:fd/0 stdout:fd/1 stderr:fd/2; do ln -s ${link#*:} dev/${link%%:*}; done
 hostname $(cat etc/hostname)
 mkdir run/old && pivot_root . run/old && cd / && umount -l run/old && rmdir run/old
+# As on a real host. In a container systemd leaves that out, and the namespaces of services would keep unmounted disks busy.
+mount --make-rshared /
 exec env -i container=other PATH=/usr/sbin:/usr/bin:/sbin:/bin /sbin/init </dev/null >/dev/null 2>&1'
 
 # fresh N: an empty machine. host N: the shared Debian below its own layer; /pstorage and /srv on the real disk.
