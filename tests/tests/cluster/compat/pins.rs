@@ -395,7 +395,7 @@ fn observe_commands(site: &mut Site, commands: &str, found: &mut Pins) {
             site.wait_healthy();
         } else if line.starts_with("pstorage volume list") {
             site.wait("the disk daemon has reported", |site| {
-                site.admin("volume list /keyed").text.contains("nbd")
+                site.admin("--json volume list /keyed").text.contains("nbd")
             });
         }
         observe_command(site, line, again, found);
