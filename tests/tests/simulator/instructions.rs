@@ -12,8 +12,9 @@ use std::process::Command;
 const NODES: [&str; 2] = ["engine::node::CsShard", "client::core::ClientCore"];
 /// Most instructions of a request there (all three chunk servers together), with rustc 1.95 in the build of
 /// `cargo xtask test`, which has debug assertions. The client's are those of its control node; lanes take a shorter path.
+/// A shard's include two levels of fair shares, of the file and of the client.
 const MOST: [(Request, [u64; NODES.len()]); 2] =
-    [(Request::Read, [18_000, 19_200]), (Request::Write, [132_500, 21_500])];
+    [(Request::Read, [18_200, 19_200]), (Request::Write, [132_500, 21_500])];
 /// Requests that warm the cluster up, and those that are counted after them.
 const WARM_UP: u64 = 200;
 const COUNTED: u64 = 1000;
