@@ -24,6 +24,11 @@ fn start_restored(c: &Cluster) -> Running {
     running
 }
 
+/// Clients are served before all chunk servers have listed their chunks.
+fn finish_recovery(c: &Cluster) {
+    wait_until("the recovery to end", LONG, || c.try_admin(&["recovery", "--finish"]).code == 0);
+}
+
 fn wait_archived(c: &Cluster, holders: usize) {
     wait_until("the archive to catch up", LONG, || {
         // The lag begins at the master's next tick.
@@ -87,7 +92,7 @@ fn three_metadata_servers_are_destroyed_under_load_without_a_backup() {
         load.join().unwrap();
         outcome.unwrap()
     });
-    c.admin(&["recovery", "--finish"]);
+    finish_recovery(&c);
     // Another mount, so that no cache answers.
     c.kill("mount");
     let mount = c.dir.path("again");
@@ -149,8 +154,8 @@ fn a_backup_and_a_survivor_roll_forward_past_a_damaged_archive_and_an_earlier_re
     assert_eq!(files_after(&["--before-recovery"]), in_backup + 1);
     assert_eq!(files_after(&[]), in_backup + 2);
     let _running = start_restored(&c);
-    c.admin(&["recovery", "--finish"]);
-    assert_eq!(c.json(&["stat"])["chunks"]["healthy"], 1);
+    finish_recovery(&c);
+    wait_until("the chunk to be healthy", LONG, || c.json(&["stat"])["chunks"]["healthy"] == 1);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use crate::alone;
 use nix::sys::signal::Signal;
 use pstorage_tests::processes::{at_most, wait_until};
 use pstorage_tests::real::{Cluster, Line, Load, Shape, chaos};
+use serde_json::Value;
 use std::time::{Duration, Instant};
 
 /// Far longer than it takes on an idle machine.
@@ -142,13 +143,25 @@ fn a_chunk_server_with_a_slow_line_is_left_out_and_leads_nothing() {
     let _alone = alone();
     let (c, load) = begin("slow", Shape::default());
     c.admin(&["set-config", "mds.wd.slow_tout=20000"]).ok();
-    // Primaries of the load's chunks. Servers have the numbers of their hosts, as they were made in order.
-    let leaders = || -> Vec<u64> {
+    // The load uses three chunks of each file; later ones were allocated ahead, and get no writes.
+    let chunks = || -> Vec<Value> {
         let chunks_of = |file| c.json(&["explain", file])["chunks"].as_array().cloned().unwrap_or_default();
-        let chunks = ["/f0", "/f1", "/f2"].into_iter().flat_map(chunks_of);
-        chunks.map(|chunk| chunk["primary"].as_u64().expect("a number")).collect()
+        let all = ["/f0", "/f1", "/f2"].into_iter().flat_map(chunks_of);
+        all.filter(|chunk| chunk["index"].as_u64().expect("a number") < 3).collect()
     };
-    let slow = leaders()[0];
+    let leaders = || -> Vec<u64> {
+        chunks().iter().map(|chunk| chunk["primary"].as_u64().expect("a number")).collect()
+    };
+    wait_until("the load to use all its chunks", SOON, || chunks().len() == 9);
+    // Placement is random, and a server that leads all its chunks is not detected.
+    let placed = chunks();
+    let is_secondary = |chunk: &Value, cs: u64| {
+        chunk["primary"] != cs && chunk["replicas"].as_array().expect("a list").iter().any(|r| r["cs"] == cs)
+    };
+    let as_secondary = |cs: &u64| placed.iter().filter(|chunk| is_secondary(chunk, *cs)).count();
+    let slow = leaders().into_iter().max_by_key(as_secondary).expect("a primary");
+    println!("CS#{slow} becomes slow; it is a secondary of {} chunks", as_secondary(&slow));
+    // Servers have the numbers of their hosts, as they were made in order.
     let host = format!("cs{slow}");
     let rate = |seconds: u64| {
         let before = load.report();
