@@ -368,16 +368,16 @@ fn generate() {
         manifest.files.root = site.mount("writer", "").join("data");
         fs::create_dir(&manifest.files.root).expect("created");
         create_files(&site, &mut manifest.files);
-        if level_4::is_reached(&site) {
+        if site.has_level(4) {
             level_4::create(&site, &site.dir.0.join("writer"), "early");
             level_4::send(&site, "early");
             manifest.level_4.push("early".into());
         }
-        if level_5::is_reached(&site) {
+        if site.has_level(5) {
             level_5::create(&site, &site.dir.0.join("writer"), "coded-early");
             manifest.level_5.push("coded-early".into());
         }
-        if level_7::is_reached(&site) {
+        if site.has_level(7) {
             level_7::create(&site, &site.dir.0.join("writer"), "keyed-early");
             level_7::export(&mut site, "keyed-early");
             manifest.level_7.push("keyed-early".into());

@@ -5,7 +5,6 @@ use super::model::{assert_same_bytes, content};
 use super::site::Site;
 use crate::common::{read, write_synced};
 use rustix::fs::{IFlags, XattrFlags};
-use serde_json::Value;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;
@@ -26,12 +25,6 @@ const ACL: &[u8] = b"\x02\0\0\0\x01\0\x06\0\xff\xff\xff\xff\x02\0\x04\0\x21\0\0\
     \x10\0\x04\0\xff\xff\xff\xff\x20\0\0\0\xff\xff\xff\xff";
 /// The trash expires by the clock, so it gets the longest time that is allowed.
 const ATTRIBUTES: &str = "trash=3650d quota=10G iops-limit=5000";
-
-/// The programs of 0.1 have no `upgrade`.
-pub fn is_reached(site: &Site) -> bool {
-    let versions: Value = serde_json::from_str(&site.admin("--json upgrade").text).unwrap_or_default();
-    versions["feature_level"].as_u64() >= Some(4)
-}
 
 fn not_utf8(dir: &Path) -> PathBuf {
     dir.join(OsStr::from_bytes(b"caf\xe9"))

@@ -23,10 +23,6 @@ fn json(site: &Site, command: &str) -> Value {
     serde_json::from_str(&site.admin(&format!("--json {command}")).text).unwrap_or_default()
 }
 
-pub fn is_reached(site: &Site) -> bool {
-    json(site, "upgrade")["feature_level"].as_u64() >= Some(5)
-}
-
 fn bytes_of(nth: usize) -> Vec<u8> {
     let mut bytes = content(SEED, BYTES);
     bytes[WRITES[nth]..][..4096].copy_from_slice(&content(SEED + 1 + nth as u64, 4096));

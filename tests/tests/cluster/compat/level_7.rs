@@ -5,7 +5,6 @@ use super::model::{assert_same_bytes, content};
 use super::site::Site;
 use crate::common::{read, write_synced};
 use crate::volumed::Nbd;
-use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
@@ -24,11 +23,6 @@ const DATA_BYTES: usize = 160 << 10;
 const DISK_BYTES: usize = 1 << 20;
 /// Where `clone` differs from `disk`.
 const WRITE: usize = 72 << 10;
-
-pub fn is_reached(site: &Site) -> bool {
-    let versions: Value = serde_json::from_str(&site.admin("--json upgrade").text).unwrap_or_default();
-    versions["feature_level"].as_u64() >= Some(7)
-}
 
 fn disk() -> Vec<u8> {
     [content(SEED, DATA_BYTES), vec![0; DISK_BYTES - DATA_BYTES]].concat()

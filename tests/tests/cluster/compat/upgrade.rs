@@ -206,7 +206,7 @@ fn upgrade(old: &Path, new: &Path) {
     let mut site = Site::create("upgrade", old);
     let old_mount = site.mount("old-mount", "");
     // Release 0.1 has no snapshots, no erasure coding, and no mount that can be taken over.
-    let is_after_0_1 = level_5::is_reached(&site);
+    let is_after_0_1 = site.has_level(5);
     if is_after_0_1 {
         level_4::create(&site, &old_mount, "frozen");
         level_5::create(&site, &old_mount, "coded");
