@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# ext4 on a ublk device of pstorage-volumed, while the daemon is killed, upgraded and restarted; then the CSI driver's test of ublk.
+# ext4 on a ublk device of pstorage-volumed, while the daemon is killed, upgraded and restarted; a migration; then the CSI driver's test of ublk.
 #
 #   tests/ublk.sh [DIR]     DIR keeps the packages and the guest's log (default target/ublk)
 #
@@ -112,6 +112,26 @@ kill $supervisor; must wait $supervisor; must test ! -e /dev/ublkb0 -a ! -L $dis
 must /bin/e2fsck -fn /data/c/mnt/a
 start; await test -b $disk; must cmp $disk /data/c/mnt/a
 echo 'ok: a stop and a start'
+
+# A migration to a second daemon: the target reads at once, and its first write waits until the source has detached.
+must truncate -s 8M /data/c/mnt/m
+pstorage-volumed --threads 2 -r /run/target 2>> /tmp/log & second=$!
+await test -S /run/target/control
+target() { pstorage volume "$@" --daemon /run/target; }
+put() { echo "$2" | dd of="$1" bs=4096 conv=sync oflag=direct 2> /dev/null; }
+has() { [ "$(dd if="$1" bs=4096 count=1 iflag=direct 2> /dev/null | head -n 1)" = "$2" ]; }
+must pstorage volume attach /m --ublk; must put /dev/ublkb1 source
+refused 'open for writing' target attach /m --ublk
+must target attach /m --ublk --incoming; must has /dev/ublkb2 source
+put /dev/ublkb2 abandoned & writer=$!
+sleep 3; must target detach /m --force; wait $writer && fail 'an abandoned write has succeeded'
+must target attach /m --ublk --incoming; must put /dev/ublkb1 again; must has /dev/ublkb2 again
+put /dev/ublkb2 target & writer=$!
+sleep 3; must has /dev/ublkb1 again; must pstorage volume detach /m; must wait $writer
+await sh -c 'test -s /run/target/devices/*.generation'
+kill -KILL $(cat /proc/$second/task/$second/children); must has /dev/ublkb2 target; must put /dev/ublkb2 later
+must target detach /m; kill $second; must wait $second; must has /data/c/mnt/m later
+echo 'ok: a migration'
 
 # A device whose disk was taken from it must not continue.
 kill -KILL $supervisor; sleep 1; must pstorage set-config mds.lease.timeout=2000; must pstorage revoke /a; start

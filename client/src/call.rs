@@ -458,6 +458,8 @@ pub enum HandoverCall {
     OpenAlone { file: FileId, done: Done<OpenFile> },
     /// Holds until the last writer here has closed the file.
     Set { file: FileId, yields: Yields, done: Done<()> },
+    /// Whether the writers here have the lease, in a generation that their changes keep.
+    IsOwned { file: FileId, done: Done<bool> },
 }
 
 /// When the writers of a file let another host take the lease.
@@ -475,6 +477,7 @@ impl HandoverCall {
         match self {
             HandoverCall::Open { done, .. } | HandoverCall::OpenAlone { done, .. } => done(Err(why)),
             HandoverCall::Set { done, .. } => done(Err(why)),
+            HandoverCall::IsOwned { done, .. } => done(Err(why)),
         }
     }
 }

@@ -112,10 +112,26 @@ impl Volume {
     /// otherwise fails with `EBUSY` after the time of [`crate::ClientCore::with_open_wait`].
     pub fn open_for_handover(cluster: &Cluster, path: &str) -> Result<Volume> {
         let volume = Volume::standby(cluster, path, false)?;
-        let (file, yields) = (volume.file(), Yields::Never);
-        let opened = cluster.call(|done| Call::Handover(HandoverCall::Open { file, yields, done }))?;
-        volume.hold(&mut volume.open_file(), File::opened(cluster, opened.handle, LeaseMode::Write))?;
-        Ok(volume)
+        volume.stand_by().map(|()| volume)
+    }
+
+    /// Opens a released volume as [`Volume::open_for_handover`] does. [`Volume::release`] fails the writes that still wait.
+    pub fn stand_by(&self) -> Result<()> {
+        let (Inner { cluster, file, is_read_only, .. }, yields) = (&*self.inner, Yields::Never);
+        if *is_read_only {
+            return Err(ClientError::refused(Status::ReadOnly, ""));
+        }
+        let mut open = self.open_file();
+        self.return_inherited()?;
+        let opened = cluster.call(|done| Call::Handover(HandoverCall::Open { file: *file, yields, done }))?;
+        self.hold(&mut open, File::opened(cluster, opened.handle, LeaseMode::Write))
+    }
+
+    /// Whether a volume that was opened for a handover has got the lease, in a generation that its writes keep.
+    pub fn is_owner(&self) -> Result<bool> {
+        let handle = self.handle()?;
+        let ask = |done| Call::Handover(HandoverCall::IsOwned { file: handle.file, done });
+        self.inner.cluster.call(|done| handle.asks(ask(done)))
     }
 
     /// Sets whether another host's first write may take the lease, once the writes here have ended. Allow it when the guest

@@ -112,6 +112,7 @@ impl ClientCore {
         ClientCore {
             policy: Policy {
                 open_wait: config.busy_wait,
+                handover_wait: Duration::ZERO,
                 on_no_space: OnNoSpace::default(),
                 hands_over: false,
             },
@@ -166,6 +167,12 @@ impl ClientCore {
     /// An `open` for writing waits this long for its turn, in place of [`crate::ClientConfig::busy_wait`].
     pub fn with_open_wait(mut self, wait: Duration) -> Self {
         self.policy.open_wait = wait;
+        self
+    }
+
+    /// The first change of a [standby](crate::Volume::open_for_handover) waits at least this long for the other host.
+    pub fn with_handover_wait(mut self, wait: Duration) -> Self {
+        self.policy.handover_wait = wait;
         self
     }
 

@@ -7,8 +7,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// From the daemon's refusal to grow a device.
-const OLD_KERNEL: &str = "needs Linux 6.16";
 
 /// An image that was given to the daemon. It can be taken back without a mount.
 #[derive(Clone, Serialize, Deserialize)]
@@ -17,6 +15,13 @@ pub struct Export {
     /// Inside the cluster.
     path: PathBuf,
     boot: String,
+}
+
+/// The answer of `volume attach`.
+#[derive(Deserialize)]
+struct Attached {
+    link: PathBuf,
+    can_grow: bool,
 }
 
 fn boot() -> Outcome<String> {
@@ -42,13 +47,14 @@ impl Export {
 
     /// Returns the daemon's link to the device.
     pub fn attach(&self, is_read_only: bool) -> Outcome<PathBuf> {
-        #[derive(Deserialize)]
-        struct Attached {
-            link: PathBuf,
-        }
+        self.ask_to_attach(is_read_only).map(|attached| attached.link)
+    }
+
+    /// It changes nothing for an image that is attached.
+    fn ask_to_attach(&self, is_read_only: bool) -> Outcome<Attached> {
         let text =
             tool::run(self.volume("attach").arg("--ublk").args(is_read_only.then_some("--read-only")))?;
-        serde_json::from_str::<Attached>(&text).map(|attached| attached.link).map_err(internal)
+        serde_json::from_str(&text).map_err(internal)
     }
 
     /// After a reboot the link leads to the device of another disk until the daemon has started.
@@ -63,9 +69,9 @@ impl Export {
 
     /// Before Linux 6.16 nothing grows, which is no failure: the image is extended before it is next attached.
     pub fn grow(&self, bytes: i64) -> Outcome {
-        match tool::run(self.volume("resize").arg(format!("{}K", bytes >> 10))) {
-            Err(refusal) if refusal.message().contains(OLD_KERNEL) => Ok(()),
-            result => result.map(drop),
+        if self.ask_to_attach(false)?.can_grow {
+            tool::run(self.volume("resize").arg(format!("{}K", bytes >> 10)))?;
         }
+        Ok(())
     }
 }

@@ -92,4 +92,5 @@ mod vhost;
 mod vhost_guest;
 mod volume_list;
 mod volumed;
+mod volumed_migration;
 mod what_if;

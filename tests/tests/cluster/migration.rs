@@ -3,6 +3,7 @@
 use crate::common::{Cluster, Running, run_command, skipped, wait_until};
 use crate::read_cache::Mount;
 use crate::vhost::Server;
+use crate::volumed::Daemon;
 use pstorage_tests::debian::{Debian, wait_for_process};
 use serde_json::{Value, json};
 use std::fs;
@@ -194,6 +195,42 @@ fn a_machine_on_vhost_user_blk_keeps_its_disk_through_a_pause_a_restart_and_a_mi
     check_disk(&c, source, target);
 }
 
+#[test]
+fn a_machine_on_nbd_moves_between_two_disk_daemons_and_back() {
+    let qemu = match Debian::with(&["qemu-system-x86"]) {
+        Ok(qemu) => qemu,
+        Err(why) => return skipped(&format!("qemu-system-x86 can't be fetched: {why}")),
+    };
+    let c = cluster_with_image("migration-nbd");
+    // Nothing may wait for a lease to expire.
+    c.admin(&["set-config", "mds.lease.timeout=600000"]);
+    let start = |name: &str, socket: &Path, more: &str| {
+        let options = format!(
+            "-m 16 -blockdev nbd,node-name=d,server.type=unix,server.path={},reconnect-delay=86400 \
+             -device virtio-blk-pci,drive=d {more}",
+            socket.display()
+        );
+        Machine::with_options(&c, &qemu, name, &options)
+    };
+    let [a, b] = ["a", "b"].map(|name| Daemon::start(&c, name));
+    let mut machine = start("first", &a.attach("vm.raw", "--nbd"), "");
+    let mut numbers = Vec::new();
+    for (name, daemon) in [("second", &b), ("third", &a)] {
+        machine.wait_for_writes();
+        let uri = format!("unix:{}", c.dir.path(&format!("{name}.moving")));
+        let socket = daemon.attach_with("vm.raw", "--nbd", &["--incoming"]);
+        let target = start(name, &socket, &format!("-incoming {uri}"));
+        machine.wait_for_writes();
+        machine.migrate(&uri);
+        numbers.extend(machine.numbers());
+        machine = target;
+        machine.wait_for_writes();
+        daemon.crash();
+    }
+    machine.wait_for_writes();
+    check_last_machine(&c, numbers, machine);
+}
+
 /// With the arguments of Proxmox VE 9: the target opens the image for writing as it starts, and swtpm maps its state file.
 #[test]
 fn a_machine_with_a_tpm_migrates_between_mounts_that_hand_over_and_survives_a_failed_attempt() {
@@ -340,9 +377,14 @@ fn a_guest_moves_in_from_qcow2_and_back() {
     check_records(&disk, last);
 }
 
-fn check_disk(c: &Cluster, source: Machine, mut target: Machine) {
-    let mut numbers = source.numbers();
+fn check_disk(c: &Cluster, source: Machine, target: Machine) {
+    let numbers = source.numbers();
     drop(source);
+    check_last_machine(c, numbers, target);
+}
+
+/// `numbers`: those that the guest has written on its earlier hosts.
+fn check_last_machine(c: &Cluster, mut numbers: Vec<u32>, mut target: Machine) {
     target.ask(json!({ "execute": "stop" }));
     numbers.extend(target.numbers());
     drop(target);

@@ -3,11 +3,13 @@
 use crate::common::*;
 use crate::metrics::{address, scrape, sum};
 use crate::vhost::{read, write};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use pstorage_tests::real::is_running;
 use serde_json::Value;
 use std::fs;
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -45,14 +47,18 @@ impl<'a> Daemon<'a> {
         daemon
     }
 
-    fn ask(&self, args: &[&str]) -> Ended {
+    pub fn ask(&self, args: &[&str]) -> Ended {
         self.c.try_admin(&[&["volume"], args, &["--daemon", &self.c.dir.path(self.name)]].concat())
     }
 
     /// Attaches `/DISK`, and returns its socket.
     pub fn attach(&self, disk: &str, frontend: &str) -> PathBuf {
+        self.attach_with(disk, frontend, &[])
+    }
+
+    pub fn attach_with(&self, disk: &str, frontend: &str, options: &[&str]) -> PathBuf {
         let socket = self.c.dir.path(&format!("run/{}/{disk}", self.name));
-        self.ask(&["attach", &format!("/{disk}"), frontend, &socket]).ok();
+        self.ask(&[&["attach", &format!("/{disk}"), frontend, &socket], options].concat()).ok();
         socket.into()
     }
 
@@ -79,14 +85,14 @@ impl<'a> Daemon<'a> {
     }
 
     /// Ends both processes with a signal to the supervisor.
-    fn end(mut self, signal: &str) {
+    pub fn end(mut self, signal: &str) {
         let serving = self.serving_pid();
         self.supervisor.signal(signal);
         assert_eq!(self.supervisor.0.wait().expect("it can be waited for").success(), signal == "-TERM");
         wait_until("the serving process has exited", TIMEOUT, || !is_running(serving as i32));
     }
 
-    fn log(&self) -> String {
+    pub fn log(&self) -> String {
         fs::read_to_string(self.c.dir.path(&format!("{}.log", self.name))).expect("a log")
     }
 
@@ -121,35 +127,52 @@ impl Nbd {
         Ok(Nbd { stream, size: u64::from_be_bytes(*export.first_chunk().expect("the size")) })
     }
 
-    fn call(&mut self, command: u32, offset: u64, len: usize, data: &[u8]) {
+    fn send(&mut self, command: u32, offset: u64, len: usize, data: &[u8]) {
         let words = [0x2560_9513, command, 0, 0].map(u32::to_be_bytes);
         let request =
             [words.as_flattened(), &offset.to_be_bytes(), &(len as u32).to_be_bytes(), data].concat();
-        let mut reply = [0; 16];
-        self.stream.write_all(&request).and_then(|()| self.stream.read_exact(&mut reply)).expect("a reply");
-        assert_eq!(reply[4..8], [0; 4], "the errno");
+        self.stream.write_all(&request).expect("sent");
     }
 
-    fn write(&mut self, offset: u64, data: &[u8]) {
-        self.call(1, offset, data.len(), data);
+    /// Waits for the next reply.
+    pub fn errno(&mut self) -> u32 {
+        let mut reply = [0; 16];
+        self.stream.read_exact(&mut reply).expect("a reply");
+        u32::from_be_bytes(reply[4..8].try_into().expect("four bytes"))
+    }
+
+    /// Whether a reply, or the end of the connection, comes within this time.
+    pub fn answers_within(&self, timeout: Duration) -> bool {
+        let timeout = PollTimeout::try_from(timeout).expect("a short time");
+        poll(&mut [PollFd::new(self.stream.as_fd(), PollFlags::POLLIN)], timeout).expect("polled") > 0
+    }
+
+    pub fn begin_write(&mut self, offset: u64, data: &[u8]) {
+        self.send(1, offset, data.len(), data);
+    }
+
+    pub fn write(&mut self, offset: u64, data: &[u8]) {
+        self.begin_write(offset, data);
+        assert_eq!(self.errno(), 0);
     }
 
     pub fn read(&mut self, offset: u64, len: usize) -> Vec<u8> {
-        self.call(0, offset, len, &[]);
+        self.send(0, offset, len, &[]);
+        assert_eq!(self.errno(), 0);
         let mut data = vec![0; len];
         self.stream.read_exact(&mut data).expect("the data");
         data
     }
 }
 
-fn cluster(name: &str, servers: &str) -> Cluster {
+pub fn cluster(name: &str, servers: &str) -> Cluster {
     let c = Cluster::new(name);
     c.up_with(&["--mds", "1", "--cs", servers, "--shards", "1", "--replicas", "1", "--capacity", "1G"]);
     c.admin(&["set-attr", "/", "chunk-size=1M"]);
     c
 }
 
-fn create(c: &Cluster, disk: &str) {
+pub fn create(c: &Cluster, disk: &str) {
     fs::File::create(c.mnt(disk)).and_then(|file| file.set_len(32 * MIB)).expect("created");
 }
 

@@ -38,6 +38,8 @@ pub struct Command {
 pub enum Action {
     /// Answered by [`Attached`].
     Attach(Options),
+    /// The same for a guest that comes by a live migration.
+    AttachIncoming(Options),
     /// Answered by the attachments that it has removed.
     Detach { socket: Option<PathBuf>, force: bool },
 }
@@ -50,6 +52,8 @@ pub struct Attached {
     pub address: PathBuf,
     /// A name for the block device that outlasts a reboot.
     pub link: Option<PathBuf>,
+    /// Whether `volume resize` works while it is attached.
+    pub can_grow: bool,
 }
 
 /// Calls `act` with a path of the socket that is short enough, however long that of the directory is.
@@ -99,7 +103,10 @@ fn answer(stream: &UnixStream, table: &Table) -> io::Result<()> {
             table.cluster_name()
         )),
         Ok(Command { path, action: Action::Attach(options), .. }) => {
-            send(stream, &table.attach(&path, options))
+            send(stream, &table.attach(&path, options, false))
+        }
+        Ok(Command { path, action: Action::AttachIncoming(options), .. }) => {
+            send(stream, &table.attach(&path, options, true))
         }
         Ok(Command { path, action: Action::Detach { socket, force }, .. }) => {
             send(stream, &table.detach(&path, socket.as_deref(), force))

@@ -1,6 +1,7 @@
 //! One attachment. Its thread binds the socket, waits for the cluster, starts the front end, and then accepts connections.
 //! A step that fails is tried again, because the attachment is stored.
 
+use super::incoming::Incoming;
 use super::process::Kept;
 use super::store::{Attachment, Endpoint};
 use super::{lock, nbd, spawn, ublk};
@@ -84,6 +85,9 @@ pub(super) trait Frontend: Send + Sync {
         Ok(())
     }
     fn has_guest(&self) -> bool;
+    fn can_grow(&self) -> bool {
+        true
+    }
     fn grow(&self, size_bytes: u64) -> Outcome;
     /// Returns when no request is in flight. True: the disk is reserved for a guest that will reconnect.
     fn stop(&self, why: Stop) -> bool;
@@ -113,6 +117,7 @@ impl Frontend for vhost::Server {
 
 pub(super) struct Disk {
     pub attachment: Attachment,
+    pub incoming: Incoming,
     host: Arc<Host>,
     state: Mutex<State>,
     changed: Condvar,
@@ -141,7 +146,8 @@ enum Resize {
 
 impl Disk {
     pub fn new(attachment: Attachment, host: Arc<Host>) -> Arc<Disk> {
-        Arc::new(Disk { attachment, host, state: Mutex::default(), changed: Condvar::new() })
+        let (incoming, state, changed) = Default::default();
+        Arc::new(Disk { attachment, incoming, host, state, changed })
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
@@ -237,8 +243,16 @@ impl Disk {
                 let server = vhost::Server::new(volume, options.queues).map_err(|why| why.to_string())?;
                 Arc::new(server.on_lanes(lanes.count, lanes.first))
             }
-            Endpoint::Nbd(socket) => Arc::new(nbd::Server::new(volume, path, socket, lanes)),
-            Endpoint::Ublk => Arc::new(ublk::Server::start(volume, options, &self.host.dir, lanes)?),
+            Endpoint::Nbd(socket) => {
+                Arc::new(nbd::Server::new(volume, path, socket, lanes, self.incoming.clone()))
+            }
+            Endpoint::Ublk => Arc::new(ublk::Server::start(
+                volume,
+                options,
+                &self.host.dir,
+                lanes,
+                self.incoming.is_announced(),
+            )?),
         })
     }
 

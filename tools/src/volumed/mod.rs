@@ -8,12 +8,14 @@
 //! | [`table`] | the attached disks, and the rules for adding and removing one |
 //! | [`disk`] | one attachment: its socket and its thread |
 //! | [`nbd`], [`ublk`] | the leases of these front ends; the crate `vhost` keeps its own |
+//! | [`incoming`] | their disks on the target of a live migration |
 //! | [`report`] | each disk's counters, for the master and for Prometheus |
 //!
 //! None of these is on the path of a request, except the queues of [`ublk`].
 
 pub mod control;
 mod disk;
+mod incoming;
 mod nbd;
 mod process;
 mod report;

@@ -1,6 +1,7 @@
 //! An NBD export that holds its lease only while a client is connected. [`Guests`] remembers those for the next daemon.
 
 use super::disk::{Frontend, Lanes, Stop, grow_held};
+use super::incoming::{self, Incoming};
 use super::lock;
 use crate::Outcome;
 use crate::commands::nbd::guests::{Guests, Refusal};
@@ -22,6 +23,7 @@ pub(super) struct Server {
     volume: Volume,
     export: Arc<Export>,
     guests: Guests,
+    incoming: Incoming,
     /// Held while the lease is taken or released, which lasts as long as an outage.
     lease: Mutex<Lease>,
     connections: Mutex<Connections>,
@@ -33,6 +35,8 @@ pub(super) struct Server {
 struct Lease {
     users: usize,
     generation: Option<Generation>,
+    /// The only user is the target of a migration, and has not got the lease yet.
+    is_awaited: bool,
 }
 
 #[derive(Default)]
@@ -43,9 +47,11 @@ struct Connections {
 
 #[derive(Debug, thiserror::Error)]
 enum NoLease {
-    /// Time may cure this.
+    /// Time may cure this, and the next.
     #[error(transparent)]
     Client(#[from] ClientError),
+    #[error("a guest is migrating to this host, and has not written yet")]
+    Awaited,
     #[error(transparent)]
     Guest(#[from] Refusal),
 }
@@ -57,15 +63,26 @@ fn is_closed(connection: &UnixStream, timeout_ms: u16) -> bool {
 }
 
 impl Server {
-    pub fn new(volume: Volume, path: &str, socket: &Path, lanes: Lanes) -> Server {
+    pub fn new(volume: Volume, path: &str, socket: &Path, lanes: Lanes, incoming: Incoming) -> Server {
         let export = Arc::new(Export::of(volume.clone(), path).on_lanes(lanes.count, lanes.first));
         let (lease, connections, connection_ended) = Default::default();
-        Server { volume, export, guests: Guests::load(socket), lease, connections, connection_ended }
+        Server {
+            volume,
+            export,
+            guests: Guests::load(socket),
+            incoming,
+            lease,
+            connections,
+            connection_ended,
+        }
     }
 
     /// Adds a user of the lease: a client's process, if that is known.
     fn enter(&self, peer: Option<Process>) -> Result<(), NoLease> {
         let mut lease = lock(&self.lease);
+        if lease.is_awaited {
+            return Err(NoLease::Awaited);
+        }
         if lease.users == 0 {
             lease.generation = self.own(peer).inspect_err(|_| self.release())?;
         }
@@ -74,6 +91,37 @@ impl Server {
         }
         lease.users += 1;
         Ok(())
+    }
+
+    /// Adds the first user as a standby, if it is the announced target of a migration. Returns whether it is.
+    fn enter_as_target(&self, peer: Option<Process>) -> Result<bool, NoLease> {
+        let mut lease = lock(&self.lease);
+        let has_used_disk = peer.is_some_and(|peer| self.guests.generation_of(peer).is_some());
+        if !self.incoming.is_announced() || lease.users > 0 || has_used_disk {
+            return Ok(false);
+        }
+        self.volume.stand_by().inspect_err(|_| self.release())?;
+        self.incoming.has_come();
+        *lease = Lease { users: 1, generation: None, is_awaited: true };
+        Ok(true)
+    }
+
+    /// Makes a migration's target an ordinary user once it has the lease. Returns its process if [`Guests`] has it then.
+    fn admit_target(&self, connection: &UnixStream, peer: Option<Process>) -> Option<Process> {
+        while !is_closed(connection, incoming::LOOK_EVERY_MS) {
+            let Some(generation) = incoming::generation_if_owned(&self.volume) else { continue };
+            let mut lease = lock(&self.lease);
+            (lease.generation, lease.is_awaited) = (Some(generation), false);
+            let admitted = self.guests.admit(peer?, generation);
+            return admitted
+                .inspect_err(|error| tracing::warn!(%error, "nbd_guests_not_stored"))
+                .ok()
+                .and(peer);
+        }
+        // A write that waits must not land after the source's. It gets no reply, as its client may reconnect and repeat it.
+        connection.end();
+        self.release();
+        None
     }
 
     fn own(&self, peer: Option<Process>) -> Result<Option<Generation>, NoLease> {
@@ -91,7 +139,7 @@ impl Server {
 
     fn leave(&self, peer: Option<Process>) {
         let mut lease = lock(&self.lease);
-        lease.users -= 1;
+        (lease.users, lease.is_awaited) = (lease.users - 1, false);
         // The client of a server that stops has not left, and will be back.
         if !lock(&self.connections).is_stopping {
             peer.filter(|_| lease.generation.is_some())
@@ -113,19 +161,31 @@ impl Server {
         }
     }
 
-    /// The client gets no greeting until the lease is held.
+    /// Serves a client, or returns at once with the reason why it can't have the disk.
+    fn serve_as_user(&self, connection: &UnixStream, peer: Option<Process>) -> Result<Outcome, NoLease> {
+        let serve = || connection.try_clone().and_then(|stream| client::nbd::serve(&self.export, stream));
+        let (served, admitted) = match self.enter_as_target(peer)? {
+            true => std::thread::scope(|threads| {
+                let admitting = threads.spawn(|| self.admit_target(connection, peer));
+                let served = serve();
+                connection.end();
+                (served, admitting.join().expect("a panic ends the process"))
+            }),
+            false => self.enter(peer).map(|()| (serve(), peer))?,
+        };
+        self.leave(admitted);
+        Ok(served.map_err(|why| why.to_string()))
+    }
+
+    /// The client gets no greeting until it can have the disk.
     fn serve_with_lease(&self, connection: &UnixStream) -> Outcome {
         let (peer, mut refusal) = (Guests::peer(connection), None);
         while !is_closed(connection, if refusal.is_some() { RETRY_AFTER_MS } else { 0 }) {
-            match self.enter(peer) {
-                Ok(()) => {
-                    let served =
-                        connection.try_clone().and_then(|stream| client::nbd::serve(&self.export, stream));
-                    self.leave(peer);
-                    return served.map_err(|why| why.to_string());
-                }
+            match self.serve_as_user(connection, peer) {
+                Ok(served) => return served,
                 Err(NoLease::Guest(why)) => return Err(why.to_string()),
-                Err(NoLease::Client(error)) => {
+                Err(why @ (NoLease::Client(_) | NoLease::Awaited)) => {
+                    let error = why.to_string();
                     if refusal.as_ref() != Some(&error) {
                         tracing::warn!(path = self.export.offer().name, %error, "nbd_waits_for_lease");
                     }

@@ -221,7 +221,8 @@ fn connect(
         (shards::host::host_name(), program_name(&host.dir, &arguments.cluster), FOREVER);
     let keyring = client::keys::Keyring::on_host(&arguments.etc, &arguments.cluster);
     let prepare = |core: client::ClientCore| {
-        core.with_keys(keyring).on_no_space(OnNoSpace::Wait).on_volume_counts(events.on_counts())
+        let core = core.with_keys(keyring).with_handover_wait(FOREVER);
+        core.on_no_space(OnNoSpace::Wait).on_volume_counts(events.on_counts())
     };
     let (cluster, leases) = adoption::connect(config, ledger, prepare).map_err(|why| why.to_string())?;
     tracing::info!(inherited_leases = leases.len(), "cluster_reached");

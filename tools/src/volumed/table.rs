@@ -69,21 +69,29 @@ impl Table {
         lock(&self.disks).clone()
     }
 
-    /// The file at a path, and whether it lies in a snapshot. The client itself would wait without end.
-    fn resolve(&self, path: &str) -> Outcome<(FileId, bool)> {
+    /// Asks the cluster about a path, with a time limit: the client itself would wait without end.
+    fn ask<T: Send + 'static>(
+        &self,
+        path: &str,
+        look: fn(&Cluster, &str) -> client::Result<T>,
+    ) -> Outcome<T> {
         let (began, (tell, hear)) = (Instant::now(), sync_channel(1));
         while self.host.cluster().is_none() && began.elapsed() < CLUSTER_WITHIN {
             std::thread::sleep(Duration::from_millis(10));
         }
         let (cluster, name) = (self.host.cluster().cloned(), path.to_string());
-        let look = move |cluster: Cluster| -> client::Result<_> {
-            Ok((Volume::standby(&cluster, &name, true)?.file(), cluster.is_in_snapshot(&name)?))
-        };
-        spawn("resolve", move || _ = cluster.map(|cluster| tell.send(look(cluster))))?;
+        spawn("resolve", move || _ = cluster.map(|cluster| tell.send(look(&cluster, &name))))?;
         match hear.recv_timeout(CLUSTER_WITHIN.saturating_sub(began.elapsed())) {
             Ok(found) => found.map_err(|why| format!("{path}: {why}")),
             Err(_) => Err(format!("{path}: the daemon does not reach its cluster: see 'pstorage health'")),
         }
+    }
+
+    /// The file at a path, and whether it lies in a snapshot.
+    fn resolve(&self, path: &str) -> Outcome<(FileId, bool)> {
+        self.ask(path, |cluster, path| {
+            Ok((Volume::standby(cluster, path, true)?.file(), cluster.is_in_snapshot(path)?))
+        })
     }
 
     fn save(&self, disks: Vec<Arc<Disk>>) -> Outcome {
@@ -92,10 +100,18 @@ impl Table {
         Ok(())
     }
 
-    pub fn attach(&self, path: &str, mut options: Options) -> Outcome<Attached> {
+    pub fn attach(&self, path: &str, mut options: Options, is_incoming: bool) -> Outcome<Attached> {
         let (file, is_in_snapshot) = self.resolve(path)?;
         options.read_only |= is_in_snapshot;
-        let (disk, is_new) = self.add(Attachment { file: file.0, path: path.into(), options })?;
+        // Readers share a disk, so they have nothing to wait for.
+        let is_incoming = is_incoming && !options.read_only;
+        if is_incoming
+            && self.ask(path, |cluster, path| Volume::standby(cluster, path, true)?.generation())?.is_none()
+        {
+            return Err("--incoming needs feature level 7: run 'pstorage upgrade --finalize'".into());
+        }
+        let (disk, is_new) =
+            self.add(Attachment { file: file.0, path: path.into(), options }, is_incoming)?;
         let frontend = disk.wait_until_served(CLUSTER_WITHIN).map_err(|why| {
             let undone = if is_new { self.remove(std::slice::from_ref(&disk)) } else { Ok(()) };
             undone.err().unwrap_or_else(|| format!("{path}: {why}"))
@@ -111,16 +127,20 @@ impl Table {
             size_bytes,
             address: disk.address(),
             link: frontend.device().map(|(_, link)| link),
+            can_grow: frontend.can_grow(),
         })
     }
 
     /// Returns the disk, and whether it is new.
-    fn add(&self, new: Attachment) -> Outcome<(Arc<Disk>, bool)> {
+    fn add(&self, new: Attachment, is_incoming: bool) -> Outcome<(Arc<Disk>, bool)> {
         let is_ending = lock(&self.changing);
         let mut disks = self.disks();
         if let Some(same) =
             disks.iter().find(|d| d.attachment.file == new.file && d.attachment.options == new.options)
         {
+            if is_incoming {
+                same.incoming.announce();
+            }
             return Ok((same.clone(), false));
         }
         if let Some(other) = disks.iter().map(|disk| &disk.attachment).find(|other| new.conflicts_with(other))
@@ -150,6 +170,9 @@ impl Table {
             return Err("the daemon is stopping".into());
         }
         let disk = Disk::new(new, self.host.clone());
+        if is_incoming {
+            disk.incoming.announce();
+        }
         disk.listen()?;
         disks.push(disk.clone());
         self.save(disks).inspect_err(|_| disk.close())?;

@@ -2,11 +2,12 @@
 //!
 //! The device outlasts the daemon: its requests wait until the next one has claimed the disk in the stored generation.
 //!
-//! Invariant: the generation is stored before the device starts, and a device whose claim fails gets only errors.
+//! Invariant: the generation is stored before the device starts, except on the target of a migration; and a device whose
+//! claim fails gets only errors.
 
 use super::disk::{Frontend, Lanes, Stop, grow_held};
-use super::lock;
 use super::store::Options;
+use super::{incoming, lock, spawn};
 use crate::Outcome;
 use client::owner::{Generation, OwnerClaim, Verdict};
 use client::{ClientError, FrontEnd, Request, Volume};
@@ -17,6 +18,7 @@ use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
 use ublk::{Device, Operation, SECTOR_BYTES};
 use wire::FileId;
 
@@ -54,9 +56,55 @@ pub(super) fn remove_orphan(dir: &Path, file: FileId) {
     remove_names(&link_of(dir, file));
 }
 
+fn store(path: &Path, Generation(generation): Generation) -> Outcome {
+    shards::ring::replace_file(path, format!("{generation}\n").as_bytes()).map_err(at(path))
+}
+
+/// Claims the disk in the generation at `stored`, and stores the one that it gets.
+fn own(volume: &Volume, stored: &Path, is_new_device: bool) -> Outcome {
+    let known = read_if_there(stored)?.and_then(|text| text.trim().parse().ok()).map(Generation);
+    let own = |claim: Option<Generation>| {
+        volume.own(claim.map(OwnerClaim::Restarted)).map_err(|why| why.to_string())
+    };
+    // A new device relies on nothing, and its claim only ends the lease of a daemon that was killed.
+    let verdict = match own(known)? {
+        Verdict::Fenced if is_new_device => own(None)?,
+        verdict => verdict,
+    };
+    match verdict {
+        Verdict::Owned(generation) => generation.map_or(Ok(()), |generation| store(stored, generation)),
+        Verdict::Fenced => {
+            tracing::error!(file = %volume.file(), "ublk_device_fenced: the disk had another writer: attach it anew");
+            Ok(())
+        }
+    }
+}
+
+/// Opens the disk on the target of a migration, and stores its generation once it has the lease.
+fn stand_by(volume: &Volume, stored: PathBuf) -> Outcome {
+    none_if_missing(std::fs::remove_file(&stored)).map_err(at(&stored))?;
+    volume.stand_by().map_err(|why| why.to_string())?;
+    let volume = volume.clone();
+    spawn("incoming", move || {
+        while volume.is_held() {
+            match incoming::generation_if_owned(&volume).map(|generation| store(&stored, generation)) {
+                None => std::thread::sleep(Duration::from_millis(incoming::LOOK_EVERY_MS.into())),
+                Some(Ok(())) => return,
+                Some(Err(why)) => return tracing::warn!(why, "ublk_generation_not_stored"),
+            }
+        }
+    })
+}
+
 impl Server {
     /// Continues a predecessor's device, or adds one.
-    pub fn start(volume: Volume, options: &Options, dir: &Path, lanes: Lanes) -> Outcome<Server> {
+    pub fn start(
+        volume: Volume,
+        options: &Options,
+        dir: &Path,
+        lanes: Lanes,
+        is_incoming: bool,
+    ) -> Outcome<Server> {
         let (link, cookie) = (link_of(dir, volume.file()), cookie_of(dir, volume.file())?);
         let (stored, failed) = (link.with_extension("generation"), |why: ublk::Error| why.to_string());
         let mut found = Device::find(cookie).map_err(failed)?;
@@ -64,29 +112,14 @@ impl Server {
             unstarted.delete().map_err(failed)?;
         }
         let is_new = found.is_none();
-        let known = read_if_there(&stored)?.and_then(|text| text.trim().parse().ok()).map(Generation);
         if is_new {
             // After a reboot it may lead to another disk's device.
             none_if_missing(std::fs::remove_file(&link)).map_err(at(&link))?;
         }
         crate::create_public_dir(&dir.join("devices"))?;
-        let own = |claim: Option<Generation>| {
-            volume.own(claim.map(OwnerClaim::Restarted)).map_err(|why| why.to_string())
-        };
-        // A new device relies on nothing, and its claim only ends the lease of a daemon that was killed.
-        let verdict = match own(known)? {
-            Verdict::Fenced if is_new => own(None)?,
-            verdict => verdict,
-        };
-        let started = match verdict {
-            Verdict::Owned(Some(Generation(generation))) => {
-                shards::ring::replace_file(&stored, format!("{generation}\n").as_bytes()).map_err(at(&stored))
-            }
-            Verdict::Owned(None) => Ok(()),
-            Verdict::Fenced => {
-                tracing::error!(file = %volume.file(), "ublk_device_fenced: the disk had another writer: attach it anew");
-                Ok(())
-            }
+        let started = match is_new && is_incoming {
+            true => stand_by(&volume, stored),
+            false => own(&volume, &stored, is_new),
         };
         let started =
             started.and_then(|()| run_device(found, cookie, &volume, options, lanes).map_err(failed));
@@ -95,6 +128,12 @@ impl Server {
         // Only now: a program that found the link earlier would create a plain file in the device's place.
         server.publish(options.owner).inspect_err(|_| _ = is_new.then(|| server.stop(Stop::Detach)))?;
         Ok(server)
+    }
+
+    fn release(&self) {
+        if let Err(error) = self.volume.release() {
+            tracing::warn!(%error, "ublk_release_failed");
+        }
     }
 
     fn publish(&self, owner: Option<u32>) -> Outcome {
@@ -140,11 +179,15 @@ impl Frontend for Server {
         self.device.is_open()
     }
 
+    fn can_grow(&self) -> bool {
+        self.device.can_grow()
+    }
+
     fn grow(&self, size_bytes: u64) -> Outcome {
         if size_bytes % SECTOR_BYTES != 0 {
             return Err(format!("{size_bytes} is not a multiple of {SECTOR_BYTES} bytes"));
         }
-        if !self.device.can_grow() {
+        if !self.can_grow() {
             return Err(
                 "growing a ublk device needs Linux 6.16: detach it, resize it, and attach it again".into()
             );
@@ -159,6 +202,10 @@ impl Frontend for Server {
             return true;
         }
         remove_names(&self.link);
+        if self.volume.is_owner() == Ok(false) {
+            // The device would wait for a write that waits for the other host.
+            self.release();
+        }
         let removed = self.device.stop().and_then(|()| {
             let _ = lock(&self.queues_ended).recv();
             self.device.delete()
@@ -166,9 +213,7 @@ impl Frontend for Server {
         if let Err(error) = removed {
             tracing::warn!(%error, "ublk_device_not_removed");
         }
-        if let Err(error) = self.volume.release() {
-            tracing::warn!(%error, "ublk_release_failed");
-        }
+        self.release();
         false
     }
 

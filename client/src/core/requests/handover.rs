@@ -38,6 +38,9 @@ pub fn route(cx: &mut Context, call: HandoverCall) {
             cx.files.update_record(file);
             done(set);
         }
+        HandoverCall::IsOwned { file, done } => {
+            done(cx.files.usable(file).map(|f| f.handover.allows(Need::Change)))
+        }
     }
 }
 
@@ -232,7 +235,7 @@ impl Kind for Gate {
             Some(Status::LeaseLost) if waited < cx.config.io_timeout => (Duration::MAX, ASK_AGAIN),
             _ => return self.fail(cx, Some(why)),
         };
-        if number.is_none() && waited >= max_wait {
+        if number.is_none() && waited >= max_wait.max(cx.policy.handover_wait) {
             // Programs get only EBUSY, without the name of the host that has the file.
             tracing::warn!(%file, %why, "file_busy");
             return self.fail(cx, Some(ClientError::refused(Status::FileBusy, why.to_string())));

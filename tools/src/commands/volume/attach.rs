@@ -37,6 +37,9 @@ pub struct Attach {
     /// Refuse changes. Several guests and hosts can then use the disk at the same time.
     #[arg(short = 'r', long)]
     read_only: bool,
+    /// The next guest comes by a live migration: it reads while the source has the disk, and its first write waits for that.
+    #[arg(long)]
+    incoming: bool,
     /// Give the socket or the device to this user, such as libvirt-qemu.
     #[arg(long, value_name = "USER")]
     socket_owner: Option<String>,
@@ -115,9 +118,15 @@ pub fn attach(context: &Context, arguments: &Attach) -> Outcome {
     let owner = arguments.socket_owner.as_deref().map(user_id).transpose()?;
     let options = Options { endpoint, read_only: arguments.read_only, owner, queues: arguments.queues };
     let path = normalized(&arguments.path);
-    let attached: Attached = arguments.daemon.ask(context, &path, Action::Attach(options))?;
-    let Attached { attachment: Attachment { options, path: export, .. }, size_bytes, address, link } =
-        &attached;
+    let action = if arguments.incoming { Action::AttachIncoming } else { Action::Attach };
+    let attached: Attached = arguments.daemon.ask(context, &path, action(options))?;
+    let Attached {
+        attachment: Attachment { options, path: export, .. },
+        size_bytes,
+        address,
+        link,
+        can_grow,
+    } = &attached;
     let address = match &options.endpoint {
         Endpoint::Nbd(socket) => unix_uri(export.trim_start_matches('/'), socket),
         _ => address.display().to_string(),
@@ -125,7 +134,7 @@ pub fn attach(context: &Context, arguments: &Attach) -> Outcome {
     let (frontend, xml) = (options.endpoint.frontend(), libvirt_xml(&attached, &arguments.target));
     let facts = json!({
         "path": path, "size_bytes": size_bytes, "read_only": options.read_only, "frontend": frontend.to_string(),
-        "address": address, "link": link, "xml": xml,
+        "address": address, "link": link, "xml": xml, "can_grow": can_grow,
     });
     if arguments.xml {
         return context.tell_page(facts, &xml);
@@ -215,7 +224,10 @@ mod tests {
         let options =
             Options { endpoint: Endpoint::Nbd(socket.clone()), read_only: true, owner: None, queues: None };
         let attachment = Attachment { file: 26, path, options };
-        let xml = libvirt_xml(&Attached { attachment, size_bytes: 0, address: socket, link: None }, "vdb");
+        let xml = libvirt_xml(
+            &Attached { attachment, size_bytes: 0, address: socket, link: None, can_grow: true },
+            "vdb",
+        );
         for part in [
             "name='&lt;b&gt;&amp;&apos;'",
             "socket='/run/a&apos;/&gt;&lt;x'",
