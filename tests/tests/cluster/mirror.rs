@@ -4,7 +4,7 @@ mod contents;
 mod faults;
 
 use crate::common::{Cluster, Ended, Running, pattern, wait_until, write_synced};
-use crate::transfer::{becomes, described, small};
+use crate::transfer::{becomes, described, shown, small};
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
@@ -32,9 +32,7 @@ fn verify(here: &Cluster, there: &Cluster) -> Ended {
 /// The mounts show the same, and `verify` finds all snapshots equal.
 fn in_step(source: &Cluster, copy: &Cluster) {
     // The source's mount has caches too, which matters if a mirror has just written there.
-    wait_until("the sites show the same", TIMEOUT, || {
-        described(&copy.mnt("vms")) == described(&source.mnt("vms"))
-    });
+    wait_until("the sites show the same", TIMEOUT, || shown(&copy.mnt("vms")) == shown(&source.mnt("vms")));
     let compared = verify(source, copy);
     assert!(compared.ok().contains("\"pending_snapshots\": 0"), "{}", compared.text);
 }

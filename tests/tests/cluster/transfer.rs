@@ -31,8 +31,15 @@ pub fn write_at(path: &Path, offset: u64, bytes: &[u8]) {
     file.write_all_at(bytes, offset).and_then(|()| file.sync_all()).expect("written");
 }
 
-/// All that a stream carries of each path below `root`.
+/// All that a stream carries of each path below `root`, with the changes that commands have just made.
 pub fn described(root: &Path) -> BTreeMap<PathBuf, String> {
+    // A mount trusts its caches for a second.
+    std::thread::sleep(Duration::from_millis(1200));
+    shown(root)
+}
+
+/// The same as far as the mount knows it now.
+pub fn shown(root: &Path) -> BTreeMap<PathBuf, String> {
     let (mut all, mut paths) = (BTreeMap::new(), vec![root.to_path_buf()]);
     while let Some(path) = paths.pop() {
         let Ok(m) = path.symlink_metadata() else { continue };
@@ -59,13 +66,12 @@ pub fn described(root: &Path) -> BTreeMap<PathBuf, String> {
     all
 }
 
-/// A mount trusts its caches for a second.
 pub fn becomes(copy: &Path, original: &BTreeMap<PathBuf, String>) {
     let began = Instant::now();
-    while described(copy) != *original && began.elapsed() < Duration::from_secs(10) {
+    while shown(copy) != *original && began.elapsed() < Duration::from_secs(10) {
         std::thread::sleep(Duration::from_millis(50));
     }
-    assert_eq!(described(copy), *original);
+    assert_eq!(shown(copy), *original);
 }
 
 #[test]
