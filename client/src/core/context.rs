@@ -25,11 +25,11 @@ use std::time::Duration;
 pub struct Policy {
     /// How long an `open` for writing waits for its turn.
     pub open_wait: Duration,
-    /// The least time for which a standby waits for the lease.
-    pub handover_wait: Duration,
     pub on_no_space: OnNoSpace,
     /// Files are handed over when they are unused, unless their programs say otherwise.
     pub hands_over: bool,
+    /// A standby waits for the lease without a limit.
+    pub awaits_handover: bool,
 }
 
 pub struct Context<'a> {

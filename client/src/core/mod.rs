@@ -112,9 +112,9 @@ impl ClientCore {
         ClientCore {
             policy: Policy {
                 open_wait: config.busy_wait,
-                handover_wait: Duration::ZERO,
                 on_no_space: OnNoSpace::default(),
                 hands_over: false,
+                awaits_handover: false,
             },
             keyring: Some(Keyring::on_host(&crate::setup::default_etc(), &config.cluster)),
             life: Life::Running,
@@ -170,9 +170,9 @@ impl ClientCore {
         self
     }
 
-    /// The first change of a [standby](crate::Volume::open_for_handover) waits at least this long for the other host.
-    pub fn with_handover_wait(mut self, wait: Duration) -> Self {
-        self.policy.handover_wait = wait;
+    /// The first change of a [standby](crate::Volume::open_for_handover) waits for the other host without a limit.
+    pub fn awaiting_handovers(mut self) -> Self {
+        self.policy.awaits_handover = true;
         self
     }
 

@@ -17,6 +17,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
+use std::sync::mpsc::channel;
 use std::time::Duration;
 use vhost::blk::S_OK;
 use vhost::driver::Driver;
@@ -408,4 +409,23 @@ fn a_volume_moves_at_its_first_write_once_its_holder_allows_that() {
     put(&target, 4).unwrap();
     target.allow_handover(true).unwrap();
     assert_eq!((put(&source, 5), put(&target, 6), first_block(&c)), (Err(EIO), Ok(()), vec![6; BLOCK]));
+}
+
+#[test]
+fn a_write_that_waits_for_the_lease_fails_once_its_volume_is_closed() {
+    let c = cluster("handover-closed", 10_000);
+    let (here, there) = (other(&c), other(&c));
+    let source = Volume::open(&here, "disk", false).unwrap();
+    let generation = source.generation().unwrap();
+    let (target, (tell, hear)) = (Volume::open_for_handover(&there, "disk").unwrap(), channel());
+    let write = Request::Write { offset: 0, data: Buf::from_slice(&[1; BLOCK]) };
+    target.submit(write, Box::new(move |result| tell.send(result).unwrap()));
+    drop(target);
+    // The close has begun when a later call has ended. The request for the lease still waits at the master.
+    there.attr(source.file()).unwrap();
+    source.offer().unwrap();
+    assert!(hear.recv_timeout(TIMEOUT).unwrap().is_err());
+    assert_eq!(source.generation().unwrap(), generation, "the source is not fenced");
+    source.release().unwrap();
+    assert_eq!(first_block(&c), [0; BLOCK]);
 }

@@ -69,7 +69,7 @@ fn the_write_of_a_target_that_has_gone_never_lands_and_the_next_guest_does_not_s
     let socket = to.attach("a", "--nbd");
     let mut next = std::thread::scope(|threads| {
         let next = threads.spawn(|| Nbd::connect(&socket).unwrap());
-        wait_until("the next guest waits", TIMEOUT, || to.log().contains("open for writing"));
+        wait_until("the next guest waits", TIMEOUT, || to.log().contains("open for writing on"));
         source.write(BYTES as u64, &pattern(3, 1));
         drop(source);
         next.join().unwrap()

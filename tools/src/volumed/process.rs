@@ -221,7 +221,7 @@ fn connect(
         (shards::host::host_name(), program_name(&host.dir, &arguments.cluster), FOREVER);
     let keyring = client::keys::Keyring::on_host(&arguments.etc, &arguments.cluster);
     let prepare = |core: client::ClientCore| {
-        let core = core.with_keys(keyring).with_handover_wait(FOREVER);
+        let core = core.with_keys(keyring).awaiting_handovers();
         core.on_no_space(OnNoSpace::Wait).on_volume_counts(events.on_counts())
     };
     let (cluster, leases) = adoption::connect(config, ledger, prepare).map_err(|why| why.to_string())?;

@@ -190,6 +190,12 @@ impl Gate {
 
     fn advance(&mut self, cx: &mut Context, task: &Task) -> Step<GateWait> {
         let file = self.file;
+        // A volume is closed to withdraw its waiting writes. The lease may have come meanwhile, and would let them land.
+        if matches!(self.call.as_deref(), Some(Call::Lane(_)))
+            && !cx.files.is(file, |f| f.users.has_write_handles())
+        {
+            return self.fail(cx, Some(NOT_OPEN));
+        }
         if !is_held_up(cx, file, self.need) || self.call.as_ref().is_some_and(|call| is_stale(cx, call)) {
             let call = self.take_call(cx);
             return done(calls::route(cx, call));
@@ -235,7 +241,7 @@ impl Kind for Gate {
             Some(Status::LeaseLost) if waited < cx.config.io_timeout => (Duration::MAX, ASK_AGAIN),
             _ => return self.fail(cx, Some(why)),
         };
-        if number.is_none() && waited >= max_wait.max(cx.policy.handover_wait) {
+        if number.is_none() && waited >= max_wait && !cx.policy.awaits_handover {
             // Programs get only EBUSY, without the name of the host that has the file.
             tracing::warn!(%file, %why, "file_busy");
             return self.fail(cx, Some(ClientError::refused(Status::FileBusy, why.to_string())));
