@@ -278,6 +278,12 @@ fn a_full_cluster_is_told_or_waited_out() {
     (0..130).for_each(|_| filler.write_all(&mib).expect("there is space"));
     c.admin(&["set-config", "mds.alloc.fill_margin=50"]);
     wait_until("the cluster is full", TIMEOUT, || c.try_admin(&["health"]).text.contains("NEW_DATA_REFUSED"));
+    // Placement learns of the space a tick later.
+    let mut probes = (0..).map(|n| File::create(c.mnt(&format!("probe{n}"))).unwrap());
+    wait_until("a new chunk is refused", TIMEOUT, || {
+        let mut probe = probes.next().expect("there is no last one");
+        probe.write_all(&BLOCK).and_then(|()| probe.sync_all()).is_err()
+    });
     lacks_space(&c, &host, ENOSPC, "no space", &["set-config", "mds.alloc.fill_margin=5"]);
 }
 
