@@ -9,6 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// How often a disk that stands by looks whether it has got the lease.
 pub(super) const LOOK_EVERY_MS: u16 = 50;
 
+/// Why a disk that stands by takes no other user, and does not grow.
+pub(super) const AWAITED: &str = "a guest is migrating to this host, and has not written yet";
+
 /// Whether the next guest of a disk comes by a migration. It is not stored, and holds for one guest: any other that stood
 /// by would continue on a disk that has changed since it started.
 #[derive(Clone, Default)]

@@ -47,10 +47,10 @@ struct Connections {
 
 #[derive(Debug, thiserror::Error)]
 enum NoLease {
-    /// Time may cure this, and the next.
+    /// Time may cure this.
     #[error(transparent)]
     Client(#[from] ClientError),
-    #[error("a guest is migrating to this host, and has not written yet")]
+    #[error("{}", incoming::AWAITED)]
     Awaited,
     #[error(transparent)]
     Guest(#[from] Refusal),

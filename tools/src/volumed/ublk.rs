@@ -130,6 +130,10 @@ impl Server {
         Ok(server)
     }
 
+    fn stands_by(&self) -> bool {
+        self.volume.is_owner() == Ok(false)
+    }
+
     fn release(&self) {
         if let Err(error) = self.volume.release() {
             tracing::warn!(%error, "ublk_release_failed");
@@ -192,6 +196,9 @@ impl Frontend for Server {
                 "growing a ublk device needs Linux 6.16: detach it, resize it, and attach it again".into()
             );
         }
+        if self.stands_by() {
+            return Err(incoming::AWAITED.into());
+        }
         grow_held(&self.volume, size_bytes)?;
         self.device.set_size(size_bytes).map_err(|why| why.to_string())
     }
@@ -202,7 +209,7 @@ impl Frontend for Server {
             return true;
         }
         remove_names(&self.link);
-        if self.volume.is_owner() == Ok(false) {
+        if self.stands_by() {
             // The device would wait for a write that waits for the other host.
             self.release();
         }

@@ -37,7 +37,7 @@ pub struct Attach {
     /// Refuse changes. Several guests and hosts can then use the disk at the same time.
     #[arg(short = 'r', long)]
     read_only: bool,
-    /// The next guest comes by a live migration: it reads while the source has the disk, and its first write waits for that.
+    /// The next guest comes by a live migration: it reads at once, and its first write waits until the source has left the disk.
     #[arg(long)]
     incoming: bool,
     /// Give the socket or the device to this user, such as libvirt-qemu.
