@@ -47,10 +47,10 @@ impl FeatureLevel {
     pub const L5: FeatureLevel = FeatureLevel(5);
     /// Release 0.6, protocol 7, which has the messages of protocol 6. Chunk servers record forks in their journals.
     pub const L6: FeatureLevel = FeatureLevel(6);
-    /// Protocol 8. Everything that is new since release 0.6.
+    /// Release 0.7, protocol 8.
     pub const L7: FeatureLevel = FeatureLevel(7);
     /// The level of the last release. Nothing is added to it, or to those below it.
-    pub const RELEASED: FeatureLevel = FeatureLevel::L6;
+    pub const RELEASED: FeatureLevel = FeatureLevel::L7;
     /// The highest level that this program supports. New clusters begin at it.
     pub const NEWEST: FeatureLevel = FeatureLevel::L7;
 

@@ -1,6 +1,6 @@
 //! The feature level that added each log entry and snapshot record, and each variant of the enums within them.
 //!
-//! A new variant goes into a row of [`FeatureLevel::NEWEST`]. The master proposes no entry above the cluster's level. A
+//! A new variant goes into a row above [`FeatureLevel::RELEASED`]. The master proposes no entry above the cluster's level. A
 //! record must be written only for state that an entry of its level has created.
 
 use super::coding::CodedRows;
@@ -101,6 +101,9 @@ mod tests {
     #[test]
     fn released_levels_gain_no_variant() {
         let added_at = |level| VARIANT_LEVELS.iter().filter(|(.., of)| of.0 == level).count();
-        assert_eq!((1..=FeatureLevel::RELEASED.0).map(added_at).collect::<Vec<_>>(), [112, 3, 22, 31, 23, 0]);
+        assert_eq!(
+            (1..=FeatureLevel::RELEASED.0).map(added_at).collect::<Vec<_>>(),
+            [112, 3, 22, 31, 23, 0, 35]
+        );
     }
 }

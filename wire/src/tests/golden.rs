@@ -94,15 +94,16 @@ fn all_samples() -> Vec<Sample> {
 }
 
 /// The golden files of released levels, each with its CRC. Level 6 added no message.
-const FROZEN: [(FeatureLevel, &str, u32); 5] = [
+const FROZEN: [(FeatureLevel, &str, u32); 6] = [
     (FeatureLevel::L1, "golden-0.1.txt", 0x4a3f_f887),
     (FeatureLevel::L2, "golden-protocol-3.txt", 0xdb0e_57ae),
     (FeatureLevel::L3, "golden-protocol-4.txt", 0x5062_2a31),
     (FeatureLevel::L4, "golden-protocol-5.txt", 0xa217_5bc4),
     (FeatureLevel::L5, "golden-protocol-6.txt", 0x790d_c4c7),
+    (FeatureLevel::L7, "golden-protocol-8.txt", 0xe058_123b),
 ];
 /// New samples go here.
-const UNRELEASED: &str = "golden-protocol-8.txt";
+const UNRELEASED: &str = "golden-protocol-9.txt";
 
 fn path_of(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(file)
@@ -128,7 +129,8 @@ fn every_variant_has_the_level_of_its_golden_file() {
         VARIANT_LEVELS.iter().map(|(name, variant, level)| (format!("{name}::{variant}: "), *level));
     for (name, level) in kinds.chain(variants) {
         let first = frozen.iter().find(|(_, text)| text.lines().any(|line| line.starts_with(&name)));
-        assert_eq!(level, first.map_or(FeatureLevel::NEWEST, |(level, _)| *level), "{name}wrong level");
+        let unreleased = FeatureLevel(FeatureLevel::RELEASED.0 + 1);
+        assert_eq!(level, first.map_or(unreleased, |(level, _)| *level), "{name}wrong level");
     }
 }
 

@@ -7,7 +7,9 @@ mod level_7;
 mod library;
 mod library_0_6;
 mod model;
+#[macro_use]
 mod paths_0_6;
+mod paths_0_7;
 mod pins;
 pub mod site;
 mod upgrade;
