@@ -75,7 +75,8 @@ impl<'a> Daemon<'a> {
     pub fn crash(&self) {
         let pid = self.serving_pid();
         send("-KILL", pid);
-        wait_until("it has exited", TIMEOUT, || !is_running(pid as i32));
+        // Until it is reaped, its other threads may still accept a connection and take that along.
+        wait_until("it is reaped", TIMEOUT, || !Path::new(&format!("/proc/{pid}")).exists());
     }
 
     fn upgrade(&self) {
