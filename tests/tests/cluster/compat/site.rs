@@ -139,13 +139,13 @@ impl Site {
         .ok();
     }
 
-    /// The JSON of `stat`; null while there is no master.
     /// False also for a release that has no `upgrade` command.
     pub fn has_level(&self, level: u64) -> bool {
         let versions: Value = serde_json::from_str(&self.admin("--json upgrade").text).unwrap_or_default();
         versions["feature_level"].as_u64() >= Some(level)
     }
 
+    /// The JSON of `stat`; null while there is no master.
     pub fn stat(&self) -> Value {
         serde_json::from_str(&self.admin("--json stat").text).unwrap_or_default()
     }
