@@ -143,23 +143,24 @@ fn a_chunk_server_with_a_slow_line_is_left_out_and_leads_nothing() {
     let _alone = alone();
     let (c, load) = begin("slow", Shape::default());
     c.admin(&["set-config", "mds.wd.slow_tout=20000"]).ok();
-    // The load uses three chunks of each file; later ones were allocated ahead, and get no writes.
     let chunks = || -> Vec<Value> {
         let chunks_of = |file| c.json(&["explain", file])["chunks"].as_array().cloned().unwrap_or_default();
-        let all = ["/f0", "/f1", "/f2"].into_iter().flat_map(chunks_of);
-        all.filter(|chunk| chunk["index"].as_u64().expect("a number") < 3).collect()
+        ["/f0", "/f1", "/f2"].into_iter().flat_map(chunks_of).collect()
     };
-    let leaders = || -> Vec<u64> {
-        chunks().iter().map(|chunk| chunk["primary"].as_u64().expect("a number")).collect()
-    };
-    wait_until("the load to use all its chunks", SOON, || chunks().len() == 9);
+    let primary_of = |chunk: &Value| chunk["primary"].as_u64().expect("a number");
+    // The load uses three chunks of each file; later ones were allocated ahead, and get no writes.
+    let mut written = Vec::new();
+    wait_until("the load to use all its chunks", SOON, || {
+        written = chunks();
+        written.retain(|chunk| chunk["index"].as_u64().expect("a number") < 3);
+        written.len() == 9
+    });
     // Placement is random, and a server that leads all its chunks is not detected.
-    let placed = chunks();
     let is_secondary = |chunk: &Value, cs: u64| {
         chunk["primary"] != cs && chunk["replicas"].as_array().expect("a list").iter().any(|r| r["cs"] == cs)
     };
-    let as_secondary = |cs: &u64| placed.iter().filter(|chunk| is_secondary(chunk, *cs)).count();
-    let slow = leaders().into_iter().max_by_key(as_secondary).expect("a primary");
+    let as_secondary = |cs: &u64| written.iter().filter(|chunk| is_secondary(chunk, *cs)).count();
+    let slow = written.iter().map(primary_of).max_by_key(as_secondary).expect("a primary");
     println!("CS#{slow} becomes slow; it is a secondary of {} chunks", as_secondary(&slow));
     // Servers have the numbers of their hosts, as they were made in order.
     let host = format!("cs{slow}");
@@ -178,7 +179,7 @@ fn a_chunk_server_with_a_slow_line_is_left_out_and_leads_nothing() {
     let ill = rate(5);
     let is_told = || c.admin(&["get-event"]).text.contains(&format!("CS#{slow} is slow"));
     wait_until("it to be found slow", SOON, is_told);
-    wait_until("it to lead nothing", SOON, || !leaders().contains(&slow));
+    wait_until("it to lead nothing", SOON, || chunks().iter().all(|chunk| primary_of(chunk) != slow));
     println!("operations a second: {well} on good lines, {ill} on the slow one");
     // Each primary finds it slow by itself, in chunks that it leads.
     wait_until("requests to be faster without it", SOON, || rate(2) > 3 * ill);
