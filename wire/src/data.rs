@@ -45,6 +45,7 @@ impl BlockCrc {
     }
 
     /// Whether `block` has this checksum. A hole, or a block that is gone, matches only zeros.
+    #[inline]
     pub fn matches(self, block: &[u8]) -> bool {
         match self {
             Self::HOLE | Self::GONE => is_zero(block),
@@ -56,6 +57,18 @@ impl BlockCrc {
 /// Checksums of the blocks of a request. Those of a small request need no allocation.
 pub type BlockCrcs = SmallVec<[BlockCrc; 4]>;
 
+/// Like `collect`, in a fraction of the instructions if the checksums need no allocation.
+#[inline]
+pub fn collect_crcs(crcs: impl ExactSizeIterator<Item = BlockCrc>) -> BlockCrcs {
+    let mut inline = [BlockCrc::HOLE; _];
+    let count = crcs.len();
+    if count > inline.len() {
+        return BlockCrcs::from_vec(crcs.collect());
+    }
+    inline.iter_mut().zip(crcs).for_each(|(to, crc)| *to = crc);
+    BlockCrcs::from_buf_and_len(inline, count)
+}
+
 /// Block CRCs of a payload of whole blocks.
 pub fn block_crcs(payload: &[u8]) -> impl Iterator<Item = BlockCrc> + '_ {
     payload.chunks(BLOCK_BYTES).map(BlockCrc::of)
@@ -66,7 +79,7 @@ pub fn first_mismatch(payload: &[u8], crcs: &[BlockCrc]) -> Option<usize> {
     if payload.len() != crcs.len() * BLOCK_BYTES {
         return Some(payload.len() / BLOCK_BYTES);
     }
-    payload.chunks(BLOCK_BYTES).zip(crcs).position(|(block, crc)| !crc.matches(block))
+    payload.as_chunks::<BLOCK_BYTES>().0.iter().zip(crcs).position(|(block, crc)| !crc.matches(block))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
@@ -119,15 +132,17 @@ pub struct DataMeta {
 }
 
 impl DataMeta {
+    #[inline]
     pub fn encode(&self) -> Buf {
         let grant_len = self.grant.as_ref().map_or(0, |g| 8 + REPLICA_BYTES * g.replicas.len());
         let mut out = BufMut::metadata(META_BYTES + grant_len + 4 * self.crcs.len());
-        out[0..8].copy_from_slice(&self.lease.0.to_le_bytes());
-        out[8..16].copy_from_slice(&self.sequence.0.to_le_bytes());
-        out[16..24].copy_from_slice(&self.committed.0.to_le_bytes());
-        out[24..28].copy_from_slice(&(self.crcs.len() as u32).to_le_bytes());
-        out[28..32].copy_from_slice(&(grant_len as u32).to_le_bytes());
-        let (grant, crcs) = out[META_BYTES..].split_at_mut(grant_len);
+        let (fixed, rest) = out.split_at_mut(META_BYTES);
+        fixed[0..8].copy_from_slice(&self.lease.0.to_le_bytes());
+        fixed[8..16].copy_from_slice(&self.sequence.0.to_le_bytes());
+        fixed[16..24].copy_from_slice(&self.committed.0.to_le_bytes());
+        fixed[24..28].copy_from_slice(&(self.crcs.len() as u32).to_le_bytes());
+        fixed[28..32].copy_from_slice(&(grant_len as u32).to_le_bytes());
+        let (grant, crcs) = rest.split_at_mut(grant_len);
         if let Some(g) = &self.grant {
             encode_grant(g, grant);
         }
@@ -142,8 +157,9 @@ impl DataMeta {
         (bytes.len() >= META_BYTES).then(|| (LeaseId(u64_at(bytes, 0)), u32_at(bytes, 28) != 0))
     }
 
+    #[inline]
     pub fn decode(bytes: &[u8]) -> Result<DataMeta, String> {
-        let crcs = crcs_in(bytes)?.collect();
+        let crcs = collect_crcs(crcs_in(bytes)?);
         let grant_len = u32_at(bytes, 28) as usize;
         let grant = if grant_len == 0 {
             None
@@ -187,6 +203,7 @@ pub fn watermark_in(bytes: &[u8]) -> Sequence {
     Sequence(if bytes.len() < META_BYTES { 0 } else { u64_at(bytes, 16) })
 }
 
+#[cold]
 fn encode_grant(grant: &Grant, out: &mut [u8]) {
     assert!(grant.replicas.len() <= MAX_REPLICAS, "{} replicas", grant.replicas.len());
     let (head, replicas) = out.split_at_mut(8);
@@ -203,6 +220,7 @@ fn encode_grant(grant: &Grant, out: &mut [u8]) {
     }
 }
 
+#[cold]
 fn decode_grant(bytes: &[u8]) -> Result<Grant, String> {
     if bytes.len() < 8
         || bytes.len() != 8 + REPLICA_BYTES * bytes[0] as usize

@@ -203,21 +203,29 @@ fn u16_at(head: &[u8; HEAD_BYTES], at: usize) -> u16 {
 
 /// Lengths of the body behind a header; checks magic, header CRC and limits. The driver's [`base::Framing`].
 pub fn framing(head: &[u8; HEAD_BYTES]) -> Result<BodyLength, String> {
+    let meta_bytes = u32_at(head, 12) as usize;
+    let payload_bytes = u32_at(head, 16) as usize;
+    let is_valid = head[0..4] == MAGIC
+        && meta_bytes <= MAX_META_BYTES
+        && payload_bytes <= MAX_PAYLOAD_BYTES
+        && u32_at(head, 60) == crate::crc(&head[..60]);
+    let length = BodyLength { meta_bytes, payload_bytes };
+    if is_valid { Ok(length) } else { Err(why_invalid(head, length)) }
+}
+
+#[cold]
+fn why_invalid(head: &[u8; HEAD_BYTES], BodyLength { meta_bytes, payload_bytes }: BodyLength) -> String {
+    let found = u32_at(head, 60);
+    let computed = crate::crc(&head[..60]);
     if head[0..4] != MAGIC {
-        return Err(format!("not a pstorage frame: magic {:02x?}, expected {MAGIC:02x?}", &head[0..4]));
+        format!("not a pstorage frame: magic {:02x?}, expected {MAGIC:02x?}", &head[0..4])
+    } else if found != computed {
+        format!("header checksum {found:08x}, computed {computed:08x}")
+    } else if meta_bytes > MAX_META_BYTES {
+        format!("metadata of {meta_bytes} bytes, the limit is {MAX_META_BYTES}")
+    } else {
+        format!("payload of {payload_bytes} bytes, the limit is {MAX_PAYLOAD_BYTES}")
     }
-    let (found, computed) = (u32_at(head, 60), crate::crc(&head[..60]));
-    if found != computed {
-        return Err(format!("header checksum {found:08x}, computed {computed:08x}"));
-    }
-    let (meta_bytes, payload_bytes) = (u32_at(head, 12) as usize, u32_at(head, 16) as usize);
-    if meta_bytes > MAX_META_BYTES {
-        return Err(format!("metadata of {meta_bytes} bytes, the limit is {MAX_META_BYTES}"));
-    }
-    if payload_bytes > MAX_PAYLOAD_BYTES {
-        return Err(format!("payload of {payload_bytes} bytes, the limit is {MAX_PAYLOAD_BYTES}"));
-    }
-    Ok(BodyLength { meta_bytes, payload_bytes })
 }
 
 impl Frame {
@@ -240,6 +248,7 @@ impl Frame {
     }
 
     /// Encodes the frame. Panics if metadata or payload exceed their limits, which is a bug of the sender.
+    #[inline]
     pub fn into_raw(self) -> RawFrame {
         assert!(self.meta.len() <= MAX_META_BYTES, "metadata of {} bytes", self.meta.len());
         assert!(self.payload.len() <= MAX_PAYLOAD_BYTES, "payload of {} bytes", self.payload.len());
@@ -265,6 +274,7 @@ impl Frame {
     }
 
     /// Does not check the header's CRC again: a driver has called [`framing`] before it received the rest.
+    #[inline]
     pub fn decode(raw: RawFrame) -> Result<Frame, FrameError> {
         let h = &raw.head;
         if u32_at(h, 12) as usize != raw.meta.len() || u32_at(h, 16) as usize != raw.payload.len() {

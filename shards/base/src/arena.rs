@@ -59,6 +59,7 @@ impl Arena {
     }
 
     /// The size of the piece for a buffer of `bytes`; `None` for buffers that don't belong in the arena.
+    #[inline]
     pub(crate) fn size_for(bytes: usize) -> Option<usize> {
         let size = match bytes {
             0..=0x10000 => bytes.next_multiple_of(BLOCK_BYTES),

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - the memory starts at a 4 KiB boundary and its capacity is a multiple of 4 KiB, so that any prefix
 //!   can be used for O_DIRECT once its length is rounded up;
-//! - a [`BufMut`] is the only handle to its memory; a [`Buf`] is read-only and may be shared (cloned,
+//! - a [`BufMut`] is the only handle to its bytes; a [`Buf`] is read-only and may be shared (cloned,
 //!   sliced, sent to other threads) without a copy;
 //! - memory is zeroed when it is first allocated, never handed out uninitialised;
 //! - freed memory goes to a list of the freeing thread, by size, so that a busy shard needs no allocations. What is too
@@ -16,10 +16,10 @@
 //! [`Bytes`]: it counts as unaligned, and never becomes writable.
 
 use crate::arena::{Arena, Piece};
+use crate::numbers::ByNumber;
 use bytes::Bytes;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::cell::RefCell;
-use std::collections::HashMap;
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{Ordering, fence};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
@@ -95,10 +95,13 @@ impl Drop for Slab {
 const KEEP_BYTES: usize = 64 << 20;
 /// Capacities up to this many blocks have a list of their own.
 const LISTED_BLOCKS: usize = 16;
+const MAX_SMALL: usize = 1024;
 
 /// Free memory of a thread, with old contents. The pool is its only owner.
 #[derive(Default)]
 struct Pool {
+    /// Up to [`MAX_SMALL`] buffers for metadata. Nearly every frame takes one, so they bypass the accounts of `free`.
+    small: Vec<Arc<Slab>>,
     free: Free,
     for_disk: Option<Pieces>,
     blocks: Option<Pieces>,
@@ -149,7 +152,7 @@ impl Free {
 struct ByCapacity {
     /// Small buffers first, then those of 1, 2, … blocks.
     listed: [Vec<Arc<Slab>>; LISTED_BLOCKS + 1],
-    others: HashMap<usize, Vec<Arc<Slab>>>,
+    others: ByNumber<usize, Vec<Arc<Slab>>>,
 }
 
 impl ByCapacity {
@@ -181,11 +184,16 @@ impl Pieces {
     }
 
     /// A part of the arena for a buffer of `len` bytes.
+    #[inline]
     fn take(&mut self, len: usize) -> Option<Arc<Slab>> {
-        let (arena, size) = (&self.arena, Arena::size_for(len)?);
-        if let Some(slab) = self.free.list(size).pop() {
-            return Some(slab);
-        }
+        let size = Arena::size_for(len)?;
+        self.free.list(size).pop().or_else(|| self.cut(size))
+    }
+
+    /// A part that was not used yet, or that another thread has freed.
+    #[cold]
+    fn cut(&mut self, size: usize) -> Option<Arc<Slab>> {
+        let arena = &self.arena;
         let slab = |p: Piece| {
             Arc::new(Slab { start: p.start, capacity_bytes: p.bytes, origin: Origin::Arena(arena.clone()) })
         };
@@ -201,22 +209,35 @@ impl Pieces {
 }
 
 impl Pool {
+    #[inline]
     fn take(&mut self, capacity_bytes: usize) -> Option<Arc<Slab>> {
-        let blocks = self.blocks.as_mut().filter(|_| capacity_bytes == BLOCK_BYTES);
-        blocks.and_then(|blocks| blocks.take(BLOCK_BYTES)).or_else(|| self.free.take(capacity_bytes))
+        let preferred = match (capacity_bytes, &mut self.blocks) {
+            (SMALL_BYTES, _) => self.small.pop(),
+            (BLOCK_BYTES, Some(blocks)) => blocks.take(BLOCK_BYTES),
+            _ => None,
+        };
+        preferred.or_else(|| self.free.take(capacity_bytes))
+    }
+
+    #[inline]
+    fn keep(&mut self, slab: Arc<Slab>) {
+        match slab.capacity_bytes == SMALL_BYTES && self.small.len() < MAX_SMALL {
+            true => self.small.push(slab),
+            false => self.keep_by_origin(slab),
+        }
     }
 
     /// Memory that is not kept returns to its owner when it is dropped.
-    fn keep(&mut self, slab: Arc<Slab>) {
-        match &slab.origin {
-            Origin::Arena(arena) => {
-                let mut ours = [&mut self.for_disk, &mut self.blocks].into_iter().flatten();
-                if let Some(pieces) = ours.find(|pieces| Arc::ptr_eq(&pieces.arena, arena)) {
-                    pieces.free.list(slab.capacity_bytes).push(slab);
-                }
+    #[inline(never)]
+    fn keep_by_origin(&mut self, slab: Arc<Slab>) {
+        match (&slab.origin, &mut self.blocks, &mut self.for_disk) {
+            (Origin::Arena(arena), Some(pieces), _) | (Origin::Arena(arena), _, Some(pieces))
+                if Arc::ptr_eq(&pieces.arena, arena) =>
+            {
+                pieces.free.list(slab.capacity_bytes).push(slab)
             }
-            Origin::Foreign { .. } => {}
-            Origin::Allocated => self.free.keep(slab, |slab| spare().keep(slab, drop)),
+            (Origin::Allocated, ..) => self.free.keep(slab, |slab| spare().keep(slab, drop)),
+            _ => {}
         }
     }
 }
@@ -242,13 +263,21 @@ fn spare() -> MutexGuard<'static, Free> {
     SPARE.lock().expect("no panic under this lock")
 }
 
+#[inline]
 fn obtain(capacity_bytes: usize) -> Arc<Slab> {
     let own = POOL.try_with(|pool| pool.borrow_mut().take(capacity_bytes)).ok().flatten();
-    own.or_else(|| spare().take(capacity_bytes)).unwrap_or_else(|| Arc::new(Slab::new(capacity_bytes)))
+    own.unwrap_or_else(|| obtain_elsewhere(capacity_bytes))
+}
+
+#[cold]
+fn obtain_elsewhere(capacity_bytes: usize) -> Arc<Slab> {
+    let spare = spare().take(capacity_bytes);
+    spare.unwrap_or_else(|| Arc::new(Slab::new(capacity_bytes)))
 }
 
 /// Whether this is the only reference. If so, everything that other owners did with the memory is visible. (Like
 /// `Arc::get_mut`, but without the check for weak references, which do not exist here.)
+#[inline]
 fn is_sole(slab: &Arc<Slab>) -> bool {
     let is_sole = Arc::strong_count(slab) == 1;
     fence(Ordering::Acquire);
@@ -258,9 +287,10 @@ fn is_sole(slab: &Arc<Slab>) -> bool {
 /// Drops a reference. The last one puts the memory into this thread's pool, unless that is full or the thread is
 /// ending. (If two threads drop the last two references at the same moment, neither sees itself as the last, and the
 /// memory is freed. That is harmless.)
+#[inline(never)]
 fn give_back(slab: Arc<Slab>) {
     // The owner of foreign memory may hold buffers itself, and must find the pool free when it is dropped.
-    if slab.is_foreign() || !is_sole(&slab) {
+    if !is_sole(&slab) || slab.is_foreign() {
         return;
     }
     let _ = POOL.try_with(|pool| {
@@ -275,12 +305,19 @@ const ARENA_PAYLOAD_BYTES: usize = 64 << 10;
 
 /// A writable aligned buffer with a single owner.
 pub struct BufMut {
-    /// `None` when empty.
-    slab: Option<Arc<Slab>>,
-    len: usize,
+    /// No other view has any of the `capacity` bytes from its start on.
+    view: Buf,
+    capacity: usize,
 }
 
 impl BufMut {
+    /// The caller has the only reference to `slab`.
+    #[inline]
+    fn new(slab: Arc<Slab>, len: usize) -> Self {
+        debug_assert!(len <= slab.capacity_bytes);
+        BufMut { capacity: slab.capacity_bytes, view: Buf { start: slab.start, len, slab: Some(slab) } }
+    }
+
     /// A zeroed buffer of `len` bytes; capacity is rounded up to whole blocks.
     pub fn zeroed(len: usize) -> Self {
         let mut buf = Self::scratch(len);
@@ -291,15 +328,17 @@ impl BufMut {
     /// A buffer with arbitrary old content, for callers that overwrite all of it before anybody reads it.
     #[inline]
     pub fn scratch(len: usize) -> Self {
-        let slab = (len > 0).then(|| obtain(len.next_multiple_of(BLOCK_BYTES)));
-        BufMut { slab, len }
+        match len {
+            0 => BufMut { view: Buf::empty(), capacity: 0 },
+            _ => BufMut::new(obtain(len.next_multiple_of(BLOCK_BYTES)), len),
+        }
     }
 
     /// Like [`BufMut::scratch`], for disk transfers.
     pub fn for_disk(len: usize) -> Self {
         let pooled = POOL.try_with(|pool| pool.borrow_mut().for_disk.as_mut()?.take(len)).ok().flatten();
         match pooled {
-            Some(slab) => BufMut { slab: Some(slab), len },
+            Some(slab) => BufMut::new(slab, len),
             None => Self::scratch(len),
         }
     }
@@ -317,7 +356,7 @@ impl BufMut {
         if len == 0 || len > SMALL_BYTES {
             return Self::scratch(len);
         }
-        BufMut { slab: Some(obtain(SMALL_BYTES)), len }
+        BufMut::new(obtain(SMALL_BYTES), len)
     }
 
     pub fn from_slice(bytes: &[u8]) -> Self {
@@ -327,26 +366,30 @@ impl BufMut {
     }
 
     pub fn capacity(&self) -> usize {
-        self.slab.as_ref().map_or(0, |slab| slab.capacity_bytes)
+        self.capacity
     }
 
     /// Changes the length within the capacity. Panics beyond it.
     pub fn set_len(&mut self, len: usize) {
         assert!(len <= self.capacity(), "length {len} beyond capacity {}", self.capacity());
-        self.len = len;
+        self.view.len = len;
+    }
+
+    /// Takes the first `len` bytes, which are whole blocks, as a buffer of their own, so that several disk reads can fill
+    /// one payload. [`Buf::try_append`] joins the parts again.
+    pub fn split_to(&mut self, len: usize) -> BufMut {
+        assert!(len.is_multiple_of(BLOCK_BYTES), "a buffer is split within a block");
+        let front = BufMut { view: self.view.slice(0..len), capacity: len };
+        self.view.start = self.view.start.wrapping_add(len);
+        self.view.len -= len;
+        self.capacity -= len;
+        front
     }
 
     /// Makes the buffer read-only and shareable. No copy.
     #[inline]
-    pub fn freeze(mut self) -> Buf {
-        Buf { slab: self.slab.take(), offset: 0, len: self.len }
-    }
-}
-
-impl Drop for BufMut {
-    #[inline]
-    fn drop(&mut self) {
-        self.slab.take().into_iter().for_each(give_back);
+    pub fn freeze(self) -> Buf {
+        self.view
     }
 }
 
@@ -354,38 +397,49 @@ impl Deref for BufMut {
     type Target = [u8];
     #[inline]
     fn deref(&self) -> &[u8] {
-        let Some(slab) = &self.slab else { return &[] };
-        // SAFETY: len <= capacity, the memory is initialised, and we are the only owner.
-        unsafe { std::slice::from_raw_parts(slab.start, self.len) }
+        &self.view
     }
 }
 
 impl DerefMut for BufMut {
     #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
-        let Some(slab) = &self.slab else { return &mut [] };
-        // SAFETY: as above; `&mut self` of the unique owner makes the access exclusive.
-        unsafe { std::slice::from_raw_parts_mut(slab.start, self.len) }
+        // SAFETY: the bytes are valid as for a `Buf` and not foreign, no other view has them, and `&mut self` makes the
+        // access exclusive.
+        unsafe { std::slice::from_raw_parts_mut(self.view.start, self.view.len) }
     }
 }
 
 impl std::fmt::Debug for BufMut {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "BufMut({} bytes)", self.len)
+        write!(f, "BufMut({} bytes)", self.view.len)
     }
 }
 
 /// A read-only view of an aligned buffer; cloning and slicing share the memory.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Buf {
+    /// Keeps the bytes alive. `None` only if there are none.
     slab: Option<Arc<Slab>>,
-    offset: usize,
+    start: *mut u8,
     len: usize,
+}
+
+// SAFETY: `start` points into the slab, which is `Send` and `Sync`, and a `Buf` only reads there.
+unsafe impl Send for Buf {}
+// SAFETY: as above.
+unsafe impl Sync for Buf {}
+
+impl Default for Buf {
+    #[inline]
+    fn default() -> Buf {
+        Buf::empty()
+    }
 }
 
 impl Buf {
     pub const fn empty() -> Self {
-        Buf { slab: None, offset: 0, len: 0 }
+        Buf { slab: None, start: std::ptr::dangling_mut(), len: 0 }
     }
 
     /// Copies `bytes` into a new aligned buffer.
@@ -401,22 +455,37 @@ impl Buf {
     }
 
     /// The bytes `from..to` of this view, sharing the memory. Panics when out of range.
+    #[inline]
     pub fn slice(&self, range: std::ops::Range<usize>) -> Buf {
         assert!(range.start <= range.end && range.end <= self.len, "slice {range:?} of {} bytes", self.len);
-        Buf { slab: self.slab.clone(), offset: self.offset + range.start, len: range.len() }
+        Buf { slab: self.slab.clone(), start: self.start.wrapping_add(range.start), len: range.len() }
+    }
+
+    /// Extends this view by `next` if that follows it in the same memory, and returns whether it does.
+    pub fn try_append(&mut self, next: &Buf) -> bool {
+        let follows = matches!((&self.slab, &next.slab), (Some(ours), Some(theirs)) if Arc::ptr_eq(ours, theirs))
+            && self.start.wrapping_add(self.len) == next.start;
+        if follows {
+            self.len += next.len;
+        }
+        follows
     }
 
     /// Whether the view starts at a block boundary, as O_DIRECT requires.
+    #[inline]
     pub fn is_aligned(&self) -> bool {
-        let may_be = |slab: &Arc<Slab>| slab.capacity_bytes != SMALL_BYTES && !slab.is_foreign();
-        self.offset.is_multiple_of(BLOCK_BYTES) && self.slab.as_ref().is_none_or(may_be)
+        self.slab.as_ref().is_none_or(|slab| {
+            self.start.addr().is_multiple_of(BLOCK_BYTES)
+                && slab.capacity_bytes != SMALL_BYTES
+                && !slab.is_foreign()
+        })
     }
 
     /// Makes the memory writable again if this is its only view.
     pub fn try_into_mut(mut self) -> Result<BufMut, Buf> {
         match self.slab.take() {
-            Some(slab) if self.offset == 0 && !slab.is_foreign() && is_sole(&slab) => {
-                Ok(BufMut { slab: Some(slab), len: self.len })
+            Some(slab) if self.start == slab.start && !slab.is_foreign() && is_sole(&slab) => {
+                Ok(BufMut::new(slab, self.len))
             }
             slab => {
                 self.slab = slab;
@@ -430,12 +499,9 @@ impl Deref for Buf {
     type Target = [u8];
     #[inline]
     fn deref(&self) -> &[u8] {
-        match &self.slab {
-            None => &[],
-            // SAFETY: offset + len lies within the initialised capacity (checked by `slice`), and no
-            // BufMut to this memory exists while a Buf does.
-            Some(slab) => unsafe { std::slice::from_raw_parts(slab.start.add(self.offset), self.len) },
-        }
+        // SAFETY: the bytes lie within the initialised capacity of the slab (checked by `slice` and `set_len`), or there
+        // are none. A `BufMut` of them exists only if this is its own view.
+        unsafe { std::slice::from_raw_parts(self.start, self.len) }
     }
 }
 
@@ -444,7 +510,7 @@ impl From<Bytes> for Buf {
     fn from(bytes: Bytes) -> Buf {
         let (start, len) = (bytes.as_ptr().cast_mut(), bytes.len());
         let slab = Slab { start, capacity_bytes: len, origin: Origin::Foreign { _owner: bytes } };
-        Buf { slab: Some(Arc::new(slab)), offset: 0, len }
+        Buf { slab: Some(Arc::new(slab)), start, len }
     }
 }
 
@@ -464,7 +530,9 @@ impl From<Buf> for Bytes {
 impl Drop for Buf {
     #[inline]
     fn drop(&mut self) {
-        self.slab.take().into_iter().for_each(give_back);
+        if let Some(slab) = self.slab.take() {
+            give_back(slab);
+        }
     }
 }
 
@@ -508,6 +576,22 @@ mod tests {
         assert_eq!(tail[903], 7);
         assert!(whole.try_into_mut().is_err(), "a second view exists");
         assert!(tail.slice(1..2).len() == 1 && !tail.slice(1..2).is_aligned());
+    }
+
+    #[test]
+    fn the_parts_of_a_split_buffer_are_filled_apart_and_joined_without_a_copy() {
+        let mut back = BufMut::scratch(3 * BLOCK_BYTES);
+        let start = back.as_ptr();
+        let mut front = back.split_to(BLOCK_BYTES);
+        assert_eq!((front.capacity(), back.capacity()), (BLOCK_BYTES, 2 * BLOCK_BYTES));
+        front.fill(1);
+        back.fill(2);
+        let mut whole = front.freeze().try_into_mut().expect_err("the other part is still in use");
+        let back = back.freeze();
+        assert!(!whole.try_append(&back.slice(1..9)) && !whole.try_append(&Buf::from_slice(&back)));
+        assert!(whole.try_append(&back) && back.is_aligned());
+        assert_eq!((whole.as_ptr(), whole.len()), (start, 3 * BLOCK_BYTES));
+        assert_eq!(whole[BLOCK_BYTES - 1..][..2], [1, 2]);
     }
 
     #[test]
