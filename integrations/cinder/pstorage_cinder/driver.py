@@ -27,7 +27,7 @@ cfg.CONF.register_opts(OPTIONS, group=configuration.SHARED_CONF_GROUP)
 class PStorageDriver(driver.BaseVD):  # type: ignore[misc]
     """Thin raw volumes, with the cluster's own snapshots and clones. Cinder's base class copies images."""
 
-    VERSION = "0.7.0"
+    VERSION = "0.8.0"
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

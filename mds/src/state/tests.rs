@@ -1189,7 +1189,7 @@ fn golden_command() {
     assert_eq!(bytes[0], 1);
     // Every entry is as long as the longest variant: with a longer one older entries would be unreadable.
     assert_eq!(bytes.len(), 1 + 80);
-    assert!(Command::decode(&[9, 1, 2]).unwrap_err().contains("version 9"));
+    assert!(Command::decode(&[99, 1, 2]).unwrap_err().contains("version 99"));
     assert!(Command::decode(&[]).is_err());
 }
 

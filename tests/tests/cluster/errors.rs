@@ -433,7 +433,8 @@ fn a_corrupt_journal_record_stops_the_server_and_a_torn_tail_does_not() {
     for (format, said) in
         [("99", "control.json has format 99"), ("2", "was created by a trial build from before 0.1")]
     {
-        let other = card.replace("\"format\": 9", &format!("\"format\": {format}"));
+        let newest = wire::FeatureLevel::NEWEST.0 + 2;
+        let other = card.replace(&format!("\"format\": {newest}"), &format!("\"format\": {format}"));
         assert_ne!(other, card);
         fs::write(c.dir.path("cs1/control.json"), other).unwrap();
         csd().refused(&[said]);

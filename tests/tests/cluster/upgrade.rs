@@ -6,6 +6,8 @@ use serde_json::Value;
 use std::fs;
 use std::time::Duration;
 
+const NEWEST: u16 = wire::FeatureLevel::NEWEST.0;
+
 const LONG: Duration = Duration::from_secs(30);
 
 fn control(dir: &str) -> Value {
@@ -17,7 +19,7 @@ pub fn as_in_0_1(dir: &str) {
     let mut control = control(dir);
     let fields = control.as_object_mut().unwrap();
     assert!(fields.remove("feature_level").is_some() && fields.remove("cluster_id").is_some());
-    let levels_above_first = u64::from(wire::FeatureLevel::NEWEST.0) - 1;
+    let levels_above_first = u64::from(NEWEST) - 1;
     fields["format"] = (fields["format"].as_u64().unwrap() - levels_above_first).into();
     fs::write(format!("{dir}/control.json"), control.to_string()).unwrap();
 }
@@ -44,17 +46,17 @@ fn finalizing_waits_for_all_servers_and_marks_their_directories() {
     let start = || Running::start("pstorage-csd", &["-r", &cs, "--etc", &etc]);
     let running = start();
     wait_until("it is back", LONG, || versions(&b)["can_finalize"] == true);
-    assert!(b.admin(&["upgrade", "--finalize"]).ok().contains("feature level 7, identity "));
+    assert!(b.admin(&["upgrade", "--finalize"]).ok().contains(&format!("feature level {NEWEST}, identity ")));
     let id = versions(&b)["cluster_id"].clone();
     assert_eq!(id.as_str().map(str::len), Some(32));
-    for (dir, format) in [(&mds, 8), (&cs, 9)] {
+    for (dir, format) in [(&mds, NEWEST + 1), (&cs, NEWEST + 2)] {
         wait_until("the directory shows it", LONG, || control(dir)["format"] == format);
-        assert_eq!((&control(dir)["feature_level"], &control(dir)["cluster_id"]), (&7.into(), &id));
+        assert_eq!((&control(dir)["feature_level"], &control(dir)["cluster_id"]), (&NEWEST.into(), &id));
     }
     drop(running);
     wait_until("it is missed", LONG, || versions(&b)["programs"][1]["protocol"].is_null());
     let _running = start();
-    wait_until("it is let in", LONG, || versions(&b)["programs"][1]["protocol"] == 8);
+    wait_until("it is let in", LONG, || versions(&b)["programs"][1]["protocol"] == NEWEST + 1);
     b.admin(&["upgrade", "--finalize"]).ok();
     assert_eq!(versions(&b)["cluster_id"], id);
 }
@@ -67,7 +69,7 @@ fn a_chunk_server_of_an_earlier_cluster_of_the_same_name_is_refused_and_leaves_n
     Load::new(&earlier.mnt("file")).step();
     earlier.down();
     c.up_with(&shape);
-    assert_eq!(c.json(&["upgrade"])["feature_level"], 7);
+    assert_eq!(c.json(&["upgrade"])["feature_level"], NEWEST);
     let mut load = Load::new(&c.mnt("file"));
     load.step();
     let pids = ["cs1", "cs2", "cs3"].map(|name| c.pid(name) as i32);

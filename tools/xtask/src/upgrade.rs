@@ -12,7 +12,7 @@ struct Release {
     profile_dir: &'static str,
 }
 
-const RELEASES: [Release; 2] = [
+const RELEASES: [Release; 3] = [
     // 0.1, whose dev profile is optimised.
     Release {
         commit: "42dcd10",
@@ -21,6 +21,8 @@ const RELEASES: [Release; 2] = [
     },
     // 0.6
     Release { commit: "8f8c77c", arguments: "--release", profile_dir: "release" },
+    // 0.7
+    Release { commit: "bc26f65", arguments: "--release", profile_dir: "release" },
 ];
 
 pub fn upgrade_test(args: &[String]) -> Outcome {

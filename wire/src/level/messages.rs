@@ -1,6 +1,6 @@
 //! The feature level that added each message, and each variant of the enums within messages.
 //!
-//! A new variant goes into a row of [`FeatureLevel::NEWEST`]; a test holds the other rows to the golden files. A request
+//! A new variant goes into a row above [`FeatureLevel::RELEASED`]; a test holds the other rows to the golden files. A request
 //! is checked against its level before it is sent, and again by the master. The sender of any other message asks for
 //! its [`Feature`](super::Feature) first.
 

@@ -2,10 +2,10 @@
 //! read and send a released message byte for byte. An rkyv enum is as long as its longest variant, so a longer variant
 //! changes all others: what is long stands in a box, and variants are added at the end.
 //!
-//! A new variant needs a sample in `protocol_8.rs`. `PSTORAGE_WRITE_GOLDEN=1 cargo test -p wire --lib golden` appends the
+//! A new variant needs a sample in `protocol_9.rs`. `PSTORAGE_WRITE_GOLDEN=1 cargo test -p wire --lib golden` appends the
 //! samples that a file lacks; it never changes a line.
 
-use super::{examples, protocol_2, protocol_3, protocol_4, protocol_5, protocol_6, protocol_8};
+use super::{examples, protocol_2, protocol_3, protocol_4, protocol_5, protocol_6, protocol_8, protocol_9};
 use crate::level::messages::VARIANT_LEVELS;
 use crate::{FeatureLevel, Kind, Status};
 use host::text::hex;
@@ -89,6 +89,7 @@ fn all_samples() -> Vec<Sample> {
         protocol_5::samples(),
         protocol_6::samples(),
         protocol_8::samples(),
+        protocol_9::samples(),
     ]
     .concat()
 }
@@ -190,7 +191,7 @@ fn every_variant_has_a_golden_sample() {
     for name in enums {
         assert!(VARIANT_LEVELS.iter().any(|row| row.0 == name), "add enum {name} to level/messages.rs");
         let samples: Vec<&Archived> = archived.iter().filter(|sample| sample.type_name == name).collect();
-        assert!(!samples.is_empty(), "enum {name} has no samples: add them to protocol_8.rs");
+        assert!(!samples.is_empty(), "enum {name} has no samples: add them to protocol_9.rs");
         let has_variant = samples[0].has_variant;
         assert!(
             has_variant(samples[0].tag) && !has_variant(u8::MAX),
@@ -201,7 +202,7 @@ fn every_variant_has_a_golden_sample() {
             .collect();
         assert!(
             missing.is_empty(),
-            "variants {missing:?} (from 0) of {name} have no sample: add them to protocol_8.rs"
+            "variants {missing:?} (from 0) of {name} have no sample: add them to protocol_9.rs"
         );
     }
 }

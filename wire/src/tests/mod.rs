@@ -16,6 +16,7 @@ mod protocol_4;
 mod protocol_5;
 mod protocol_6;
 mod protocol_8;
+mod protocol_9;
 mod snapshots;
 mod takeover;
 mod trash;
