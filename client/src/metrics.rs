@@ -28,6 +28,7 @@ pub fn figures(s: &Stats) -> Figures {
     f.counter("client_cs_connects", "Connections made to chunk servers", &[], s.connects);
     f.counter("client_mds_requests", "Requests to metadata servers", &[], s.mds_requests);
     f.counter("client_mds_connects", "Connections tried to metadata servers", &[], s.mds_connects);
+    shards::ring::report_traffic(|name, help, labels, count| f.counter(name, help, labels, count));
     if let Some(cache) = &s.cache {
         cache_figures(cache, &mut f);
     }

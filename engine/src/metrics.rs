@@ -25,6 +25,7 @@ pub fn figures(shards: &[ShardFigures]) -> Figures {
         let shard = figures.shard.0.to_string();
         of_shard(figures, &[("shard", &shard)], &mut f);
     }
+    shards::ring::report_traffic(|name, help, labels, count| f.counter(name, help, labels, count));
     f
 }
 

@@ -42,6 +42,33 @@ pub struct SharedFrames {
     unreleased_bytes: usize,
 }
 
+/// Reserved space that is being filled.
+pub(crate) struct Batch<'a> {
+    memory: &'a Mapping,
+    position: u64,
+    bytes: usize,
+    /// The offset of `position` in the memory.
+    start: usize,
+    written_bytes: usize,
+}
+
+impl Batch<'_> {
+    #[inline]
+    pub fn write(&mut self, part: &[u8]) {
+        self.memory.write(self.start + self.written_bytes, part);
+        self.written_bytes += part.len();
+    }
+
+    pub fn marker(self) -> Marker {
+        assert_eq!(self.written_bytes, self.bytes, "the frames have another length");
+        let mut marker = [0; HEAD_BYTES];
+        marker[0] = MARKER_FIRST_BYTE;
+        marker[4..8].copy_from_slice(&(self.bytes as u32).to_le_bytes());
+        marker[8..16].copy_from_slice(&self.position.to_le_bytes());
+        marker
+    }
+}
+
 impl SharedFrames {
     /// The accepting side, and the file for its peer.
     pub fn create() -> io::Result<(SharedFrames, File)> {
@@ -82,6 +109,13 @@ impl SharedFrames {
 
     /// Copies frames of `bytes` in all. `None` if there is no space for them.
     pub fn put(&mut self, frames: &[RawFrame], bytes: usize) -> Option<Marker> {
+        let mut batch = self.reserve(bytes)?;
+        frames.iter().flat_map(RawFrame::parts).for_each(|part| batch.write(part));
+        Some(batch.marker())
+    }
+
+    /// Space for frames of `bytes` in all.
+    pub(crate) fn reserve(&mut self, bytes: usize) -> Option<Batch<'_>> {
         let released = self.released(self.outgoing).load(Ordering::Acquire).min(self.written_to);
         let is_empty = released == self.written_to;
         // An empty area is used from its start, which is in the processor's cache. The rest may never need pages.
@@ -93,19 +127,9 @@ impl SharedFrames {
         if end - free_to.max(released) > AREA {
             return None;
         }
-        let start = SharedFrames::offset(self.outgoing, position);
-        let mut at = start;
-        for part in frames.iter().flat_map(RawFrame::parts) {
-            self.memory.write(at, part);
-            at += part.len();
-        }
-        assert_eq!(at - start, bytes, "the frames have another length");
         (self.written_to, self.free_to) = (end, free_to);
-        let mut marker = [0; HEAD_BYTES];
-        marker[0] = MARKER_FIRST_BYTE;
-        marker[4..8].copy_from_slice(&(bytes as u32).to_le_bytes());
-        marker[8..16].copy_from_slice(&position.to_le_bytes());
-        Some(marker)
+        let start = SharedFrames::offset(self.outgoing, position);
+        Some(Batch { memory: &self.memory, position, bytes, start, written_bytes: 0 })
     }
 
     /// Passes the frames of a marker to `emit`. [`SharedFrames::release`] must follow before more markers are received.

@@ -1,8 +1,9 @@
 //! Disk operations of a loop. One that is done only in part, or spans segments of its file, is submitted again.
 
 use super::files::Target;
+use super::net::part;
 use super::read_batches::ReadBatches;
-use super::world::{BlobDone, Happening, Operation, World};
+use super::world::{BlobDone, DISK_TAG, Happening, World};
 use base::arena::Arena;
 use base::node::{Durability, FileHandle, OpId};
 use base::{BLOCK_BYTES, Buf, BufMut};
@@ -20,257 +21,293 @@ const MOST_PARTS: usize = 1024;
 /// Reads up to this size never wait for a batch.
 const SMALL_READ_BYTES: usize = 64 << 10;
 
-enum What {
-    Read { buf: BufMut },
-    Write { parts: Vec<Buf>, durable: bool },
+/// Maximum number of lists of parts to keep.
+const MAX_SPARE_PARTS: usize = 256;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum What {
+    Read,
+    Write(Durability),
     Sync,
-    Fallocate { mode: i32 },
+    Punch,
+    Preallocate,
 }
 
-pub(super) struct DiskOp {
-    file: FileHandle,
-    op: OpId,
-    offset: u64,
-    /// Bytes to transfer, punch or preallocate, and those done so far. A sync counts the segments that are done.
-    total: usize,
+/// An index in [`DiskOps`].
+#[derive(Clone, Copy)]
+pub(super) struct DiskSlot(u32);
+
+impl DiskSlot {
+    #[inline]
+    pub fn of(user_data: u64) -> Option<DiskSlot> {
+        (user_data & DISK_TAG != 0).then_some(DiskSlot(user_data as u32))
+    }
+}
+
+/// What a node has asked for.
+#[derive(Clone, Copy)]
+pub(super) struct Request {
+    pub what: What,
+    pub file: FileHandle,
+    pub op: OpId,
+    pub offset: u64,
+    /// Bytes to transfer, punch or preallocate. A sync counts segments.
+    pub total: usize,
+}
+
+impl Request {
+    fn is_large_read(&self) -> bool {
+        self.total > SMALL_READ_BYTES && self.what == What::Read
+    }
+}
+
+/// The kernel gets only pointers to the heap, so the table of these may grow.
+struct DiskOp {
+    request: Request,
+    /// How much of the request's total is done, and how much more the last submission covers at most.
     done: usize,
-    /// Bytes from the start of the last submission to the end of its segment.
-    segment_left: usize,
-    what: What,
-    /// Points into `what`. Rebuilt before each submission.
+    step: usize,
+    /// Of a read.
+    buf: Option<BufMut>,
+    /// Of a write. The iovecs point into the parts, and are rebuilt before each submission.
+    parts: Vec<Buf>,
     iovecs: Vec<libc::iovec>,
 }
 
-/// Completed operations whose memory is reused.
+/// The disk operations of a loop. Each stays in its slot until it ends.
 #[derive(Default)]
-pub(super) struct Spares {
-    #[allow(clippy::vec_box)] // The boxes themselves are reused.
-    ops: Vec<Box<DiskOp>>,
-    parts: Vec<Vec<Buf>>,
+pub(super) struct DiskOps {
+    slots: Vec<DiskOp>,
+    free: Vec<DiskSlot>,
+    spare_parts: Vec<Vec<Buf>>,
+    /// Some disk's [`ReadBatches`] may have something to do.
+    has_large_reads: bool,
 }
 
-/// Maximum number of operations to keep.
-const MOST_SPARES: usize = 256;
-
-impl Spares {
-    fn take_op(&mut self, op: DiskOp) -> Box<DiskOp> {
-        let Some(mut spare) = self.ops.pop() else { return Box::new(op) };
-        let iovecs = std::mem::take(&mut spare.iovecs);
-        *spare = DiskOp { iovecs, ..op };
-        spare
+impl DiskOps {
+    #[inline(always)]
+    fn insert(&mut self, request: Request) -> (DiskSlot, &mut DiskOp) {
+        let slot = self.free.pop().unwrap_or_else(|| self.grow(request));
+        let op = &mut self.slots[slot.0 as usize];
+        op.request = request;
+        op.done = 0;
+        (slot, op)
     }
 
-    fn keep_op(&mut self, mut op: Box<DiskOp>) {
-        if let What::Write { parts, .. } = &mut op.what {
-            let mut parts = std::mem::take(parts);
+    #[cold]
+    fn grow(&mut self, request: Request) -> DiskSlot {
+        self.slots.push(DiskOp {
+            request,
+            done: 0,
+            step: 0,
+            buf: None,
+            parts: Vec::new(),
+            iovecs: Vec::new(),
+        });
+        DiskSlot(self.slots.len() as u32 - 1)
+    }
+
+    /// Frees a slot. Returns its request, and the data if that is a read.
+    #[inline(always)]
+    fn remove(&mut self, slot: DiskSlot) -> (Request, Buf) {
+        self.free.push(slot);
+        let op = &mut self.slots[slot.0 as usize];
+        if !op.parts.is_empty() {
+            let mut parts = std::mem::take(&mut op.parts);
             parts.clear();
-            if self.parts.len() < MOST_SPARES {
-                self.parts.push(parts);
+            if self.spare_parts.len() < MAX_SPARE_PARTS {
+                self.spare_parts.push(parts);
             }
         }
-        op.what = What::Sync;
-        if self.ops.len() < MOST_SPARES {
-            self.ops.push(op);
-        }
+        (op.request, op.buf.take().map_or_else(Buf::empty, BufMut::freeze))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.free.len() == self.slots.len()
     }
 
     pub fn take_parts(&mut self) -> Vec<Buf> {
-        self.parts.pop().unwrap_or_default()
+        self.spare_parts.pop().unwrap_or_default()
     }
 }
 
 impl DiskOp {
-    fn new(file: FileHandle, op: OpId, offset: u64, total: usize, what: What) -> DiskOp {
-        DiskOp { file, op, offset, total, done: 0, segment_left: 0, what, iovecs: Vec::new() }
-    }
-
-    pub fn read(file: FileHandle, offset: u64, len: usize, op: OpId) -> DiskOp {
-        DiskOp::new(file, op, offset, len, What::Read { buf: BufMut::for_disk(len) })
-    }
-
-    pub fn write(file: FileHandle, offset: u64, parts: Vec<Buf>, durability: Durability, op: OpId) -> DiskOp {
-        let total = parts.iter().map(|p| p.len()).sum();
-        DiskOp::new(
-            file,
-            op,
-            offset,
-            total,
-            What::Write { parts, durable: durability == Durability::Durable },
-        )
-    }
-
-    pub fn sync(file: FileHandle, segments: usize, op: OpId) -> DiskOp {
-        DiskOp::new(file, op, 0, segments, What::Sync)
-    }
-
-    pub fn punch(file: FileHandle, offset: u64, len: u64, op: OpId) -> DiskOp {
-        let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-        DiskOp::new(file, op, offset, len as usize, What::Fallocate { mode })
-    }
-
-    pub fn preallocate(file: FileHandle, offset: u64, len: u64, op: OpId) -> DiskOp {
-        DiskOp::new(file, op, offset, len as usize, What::Fallocate { mode: 0 })
-    }
-
-    fn large_read_bytes(&self) -> Option<usize> {
-        (matches!(self.what, What::Read { .. }) && self.total > SMALL_READ_BYTES).then_some(self.total)
-    }
-
-    /// Builds the iovecs for the data that is still to be written.
+    /// Builds the iovecs for the next step of a write.
     fn gather(&mut self) {
         self.iovecs.clear();
-        let What::Write { parts, .. } = &self.what else { return };
-        let (mut skip, mut left) = (self.done, self.segment_left);
-        for part in parts {
-            if skip >= part.len() {
-                skip -= part.len();
+        let mut skip = self.done;
+        let mut left = self.step;
+        for buf in &self.parts {
+            if skip >= buf.len() {
+                skip -= buf.len();
                 continue;
             }
             if self.iovecs.len() == MOST_PARTS || left == 0 {
                 break;
             }
-            let rest = &part[skip..][..left.min(part.len() - skip)];
-            (skip, left) = (0, left - rest.len());
-            self.iovecs.push(libc::iovec { iov_base: rest.as_ptr() as *mut _, iov_len: rest.len() });
+            let rest = &buf[skip..][..left.min(buf.len() - skip)];
+            skip = 0;
+            left -= rest.len();
+            self.iovecs.push(part(rest));
         }
     }
 
-    /// Bytes of a read or an fallocate that the last submission covers.
-    fn step_bytes(&self) -> usize {
-        self.segment_left.min(self.total - self.done)
-    }
-
+    /// The entry for the next step, which ends with its segment at the latest.
+    #[inline(always)]
     fn entry(&mut self, target: Target, arena: Option<&Arena>) -> squeue::Entry {
-        let flags = if target.registered { squeue::Flags::FIXED_FILE } else { squeue::Flags::empty() };
-        self.operation(target, arena).flags(flags)
-    }
-
-    fn operation(&mut self, target: Target, arena: Option<&Arena>) -> squeue::Entry {
-        let is_registered = |start: *const u8| arena.is_some_and(|a| a.contains(start));
-        let (fd, at) = (types::Fd(target.fd), target.offset);
-        self.segment_left = usize::try_from(target.bytes_left).unwrap_or(usize::MAX);
-        let step_bytes = self.step_bytes();
-        self.gather();
-        match &mut self.what {
-            What::Read { buf } => {
-                let rest = &mut buf[self.done..][..step_bytes];
-                if is_registered(rest.as_ptr()) {
-                    return opcode::ReadFixed::new(fd, rest.as_mut_ptr(), rest.len() as u32, ARENA)
-                        .offset(at)
-                        .build();
+        let is_registered = |start: *const u8| arena.is_some_and(|arena| arena.contains(start));
+        let fd = types::Fd(target.fd);
+        let at = target.offset;
+        self.step = target.bytes_left.min((self.request.total - self.done) as u64) as usize;
+        match self.request.what {
+            What::Read => {
+                let buf = self.buf.as_mut().expect("a read has a buffer");
+                let start = buf[self.done..][..self.step].as_mut_ptr();
+                if is_registered(start) {
+                    return opcode::ReadFixed::new(fd, start, self.step as u32, ARENA).offset(at).build();
                 }
-                opcode::Read::new(fd, rest.as_mut_ptr(), rest.len() as u32).offset(at).build()
+                opcode::Read::new(fd, start, self.step as u32).offset(at).build()
             }
-            What::Write { durable, .. } => {
-                let flags = if *durable { libc::RWF_DSYNC } else { 0 };
-                // With a single part, the common case of small writes, the kernel need not copy an array of iovecs.
-                if let [only] = self.iovecs[..] {
-                    if is_registered(only.iov_base.cast()) {
-                        return opcode::WriteFixed::new(fd, only.iov_base.cast(), only.iov_len as u32, ARENA)
+            What::Write(durability) => {
+                let flags = if durability == Durability::Durable { libc::RWF_DSYNC } else { 0 };
+                // With a single part the kernel need not copy an array of iovecs.
+                if let [only] = &self.parts[..] {
+                    let start = only[self.done..][..self.step].as_ptr();
+                    let len = self.step as u32;
+                    if is_registered(start) {
+                        return opcode::WriteFixed::new(fd, start, len, ARENA)
                             .offset(at)
                             .rw_flags(flags)
                             .build();
                     }
-                    return opcode::Write::new(fd, only.iov_base.cast(), only.iov_len as u32)
-                        .offset(at)
-                        .rw_flags(flags)
-                        .build();
+                    return opcode::Write::new(fd, start, len).offset(at).rw_flags(flags).build();
                 }
-                opcode::Writev::new(fd, self.iovecs.as_ptr(), self.iovecs.len() as u32)
-                    .offset(at)
-                    .rw_flags(flags)
-                    .build()
+                self.gather();
+                let count = self.iovecs.len() as u32;
+                opcode::Writev::new(fd, self.iovecs.as_ptr(), count).offset(at).rw_flags(flags).build()
             }
             What::Sync => opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build(),
-            What::Fallocate { mode } => {
-                opcode::Fallocate::new(fd, step_bytes as u64).offset(at).mode(*mode).build()
+            What::Punch => {
+                let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+                opcode::Fallocate::new(fd, self.step as u64).offset(at).mode(mode).build()
             }
+            What::Preallocate => opcode::Fallocate::new(fd, self.step as u64).offset(at).build(),
         }
+    }
+
+    /// Accounts for the result of a step.
+    #[inline(always)]
+    fn advance(&mut self, result: i32) -> io::Result<()> {
+        let Ok(bytes) = usize::try_from(result) else {
+            return if matches!(-result, libc::EINTR | libc::EAGAIN) {
+                Ok(())
+            } else {
+                Err(error_of(-result))
+            };
+        };
+        self.done += match self.request.what {
+            // At the end of a file, direct reads return whole sectors, so a partial block marks the end.
+            What::Read if bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES) => {
+                self.buf.as_mut().expect("a read has a buffer")[self.done..][bytes..self.step].fill(0);
+                self.step
+            }
+            What::Write(_) if bytes == 0 => {
+                return Err(io::Error::new(io::ErrorKind::WriteZero, "the disk accepted no data"));
+            }
+            What::Read | What::Write(_) => bytes,
+            What::Punch | What::Preallocate => self.step,
+            What::Sync => 1,
+        };
+        Ok(())
     }
 }
 
 impl World {
-    pub fn start_disk(&mut self, op: DiskOp) {
-        if op.total == 0 && matches!(op.what, What::Read { .. } | What::Write { .. }) {
-            self.happenings.push_back(Happening::Disk { op: op.op, result: Ok(Buf::empty()) });
-            return;
+    #[inline]
+    pub fn start_read(&mut self, request: Request) {
+        if request.total == 0 {
+            return self.transfer_nothing(request.op);
         }
-        let op = self.spares.take_op(op);
-        let op = match op.large_read_bytes() {
-            Some(bytes) => self.files.reads(op.file).admit(op, bytes),
-            None => Some(op),
-        };
-        if let Some(op) = op {
-            self.again(op);
+        let buf = BufMut::for_disk(request.total);
+        let (slot, op) = self.disk_ops.insert(request);
+        op.buf = Some(buf);
+        if request.is_large_read() {
+            self.disk_ops.has_large_reads = true;
+            if self.files.reads(request.file).admit(slot, request.total).is_none() {
+                return;
+            }
         }
+        self.submit_step(slot);
+    }
+
+    #[inline]
+    pub fn start_write(&mut self, request: Request, parts: Vec<Buf>) {
+        if request.total == 0 {
+            return self.transfer_nothing(request.op);
+        }
+        let (slot, op) = self.disk_ops.insert(request);
+        op.parts = parts;
+        self.submit_step(slot);
+    }
+
+    pub fn start_without_data(&mut self, request: Request) {
+        let (slot, _) = self.disk_ops.insert(request);
+        self.submit_step(slot);
+    }
+
+    #[cold]
+    fn transfer_nothing(&mut self, op: OpId) {
+        self.happenings.push_back(Happening::Disk { op, result: Ok(Buf::empty()) });
     }
 
     /// Submits the reads that were held back, if it is their turn after `event`. Returns whether there were any.
-    pub fn start_batch(&mut self, event: impl Fn(&mut ReadBatches<Box<DiskOp>>)) -> bool {
+    #[inline]
+    pub fn start_batch(&mut self, event: impl Fn(&mut ReadBatches<DiskSlot>)) -> bool {
+        if !self.disk_ops.has_large_reads {
+            return false;
+        }
         let mut any = false;
         for disk in 0..self.files.disks.len() {
             event(&mut self.files.disks[disk].reads);
-            while let Some(op) = self.files.disks[disk].reads.next() {
-                self.again(op);
+            while let Some(slot) = self.files.disks[disk].reads.next() {
+                self.submit_step(slot);
                 any = true;
             }
         }
+        self.disk_ops.has_large_reads = !self.files.disks.iter().all(|disk| disk.reads.is_idle());
         any
     }
 
-    pub fn disk_done(&mut self, mut op: Box<DiskOp>, result: i32) {
-        if result < 0 {
-            if matches!(-result, libc::EINTR | libc::EAGAIN) {
-                return self.again(op);
-            }
-            return self.disk_ended(op, Err(error_of(-result)));
+    #[inline]
+    pub fn disk_done(&mut self, slot: DiskSlot, result: i32) {
+        let op = &mut self.disk_ops.slots[slot.0 as usize];
+        let outcome = op.advance(result);
+        if outcome.is_ok() && op.done < op.request.total {
+            return self.submit_step(slot);
         }
-        let (result, step_end) = (result as usize, op.done + op.step_bytes());
-        match &mut op.what {
-            // At the end of a file, direct reads return whole sectors, so a partial block marks the end.
-            What::Read { buf } if result == 0 || !result.is_multiple_of(BLOCK_BYTES) => {
-                buf[op.done + result..step_end].fill(0);
-                op.done = step_end;
-            }
-            What::Write { .. } if result == 0 => {
-                let error = io::Error::new(io::ErrorKind::WriteZero, "the disk accepted no data");
-                return self.disk_ended(op, Err(error));
-            }
-            What::Read { .. } | What::Write { .. } => op.done += result,
-            What::Fallocate { .. } => op.done = step_end,
-            What::Sync => op.done += 1,
+        let (request, data) = self.disk_ops.remove(slot);
+        if request.is_large_read() {
+            self.files.reads(request.file).ended(request.total);
         }
-        if op.done < op.total {
-            return self.again(op);
-        }
-        self.disk_ended(op, Ok(()));
+        self.happenings.push_back(Happening::Disk { op: request.op, result: outcome.map(|()| data) });
     }
 
-    fn disk_ended(&mut self, mut op: Box<DiskOp>, result: io::Result<()>) {
-        if let Some(bytes) = op.large_read_bytes() {
-            self.files.reads(op.file).ended(bytes);
-        }
-        let data = match &mut op.what {
-            What::Read { buf } => std::mem::replace(buf, BufMut::scratch(0)).freeze(),
-            _ => Buf::empty(),
-        };
-        self.happenings.push_back(Happening::Disk { op: op.op, result: result.map(|()| data) });
-        self.spares.keep_op(op);
-    }
-
-    fn again(&mut self, mut op: Box<DiskOp>) {
+    fn submit_step(&mut self, slot: DiskSlot) {
         self.gathered += 1;
-        let target = match op.what {
-            What::Sync => self.files.segment(op.file, op.done),
-            _ => self.files.target(op.file, op.offset + op.done as u64),
+        let op = &mut self.disk_ops.slots[slot.0 as usize];
+        let target = match op.request.what {
+            What::Sync => self.files.segment(op.request.file, op.done),
+            _ => self.files.target(op.request.file, op.request.offset + op.done as u64),
         };
+        let flags = if target.registered { squeue::Flags::FIXED_FILE } else { squeue::Flags::empty() };
         let entry = op.entry(target, self.arena.as_deref());
-        self.submit(Operation::Disk(op), entry);
+        self.backlog.push(entry.flags(flags).user_data(DISK_TAG | u64::from(slot.0)));
     }
 }
 
 /// A quota and a limit on the size of files mean what a full file system means: nothing is damaged, and the write may
 /// succeed later.
+#[cold]
 fn error_of(errno: i32) -> io::Error {
     let error = io::Error::from_raw_os_error(errno);
     match errno {

@@ -1,6 +1,6 @@
 //! The open files of a loop, and their segments ([`Segments`]).
 
-use super::disk::DiskOp;
+use super::disk::DiskSlot;
 use super::is_off;
 use super::read_batches::ReadBatches;
 use base::{BLOCK_BYTES, FileHandle, OpenHow, Segments};
@@ -44,7 +44,7 @@ struct Segment {
 /// A file system, identified by the device number of its files.
 pub(super) struct Disk {
     device: u64,
-    pub reads: ReadBatches<Box<DiskOp>>,
+    pub reads: ReadBatches<DiskSlot>,
 }
 
 /// How an operation refers to a position in a file.
@@ -151,16 +151,21 @@ impl Files {
     }
 
     /// The last segment has no end.
+    #[inline]
     pub fn target(&self, file: FileHandle, offset: u64) -> Target {
         let Segments { bytes, count } = self.open[file.0 as usize].of;
         let last = u64::from(count) - 1;
-        let segment = if last == 0 { 0 } else { last.min(offset / bytes) };
+        if last == 0 {
+            return Target { offset, ..self.segment(file, 0) };
+        }
+        let segment = last.min(offset / bytes);
         let offset = offset - segment * bytes;
         let bytes_left = if segment == last { u64::MAX } else { bytes - offset };
         Target { offset, bytes_left, ..self.segment(file, segment as usize) }
     }
 
     /// The whole of a segment.
+    #[inline]
     pub fn segment(&self, file: FileHandle, segment: usize) -> Target {
         let number = file.0 as usize + segment;
         let registered = number < self.registered;
@@ -168,11 +173,12 @@ impl Files {
         Target { fd, registered, offset: 0, bytes_left: u64::MAX }
     }
 
-    pub fn reads(&mut self, file: FileHandle) -> &mut ReadBatches<Box<DiskOp>> {
+    pub fn reads(&mut self, file: FileHandle) -> &mut ReadBatches<DiskSlot> {
         &mut self.disks[self.open[file.0 as usize].disk].reads
     }
 
     /// Registers files that were opened since the last call. Files that the kernel refuses still work.
+    #[inline]
     pub fn register(&mut self, submitter: &Submitter) {
         while !self.refused && self.registered < self.open.len().min(MOST_REGISTERED as usize) {
             let fd = self.open[self.registered].file.as_raw_fd();

@@ -7,7 +7,6 @@ use base::node::OpId;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Instant;
 
 pub(super) enum Post<M> {
     Message(M),
@@ -19,7 +18,7 @@ pub(super) enum Post<M> {
 pub(super) struct Shared<M> {
     pub posts: Posts<Post<M>>,
     /// Where the node's clock begins.
-    pub started: Instant,
+    pub started_ns: u64,
     /// Written by the loop only.
     turns: AtomicU64,
     serves: AtomicBool,
@@ -35,8 +34,13 @@ pub struct Pulse {
 }
 
 impl<M> Shared<M> {
-    pub fn new(started: Instant) -> io::Result<Self> {
-        Ok(Shared { posts: Posts::new()?, started, turns: AtomicU64::new(0), serves: AtomicBool::new(false) })
+    pub fn new(started_ns: u64) -> io::Result<Self> {
+        Ok(Shared {
+            posts: Posts::new()?,
+            started_ns,
+            turns: AtomicU64::new(0),
+            serves: AtomicBool::new(false),
+        })
     }
 
     pub fn turned(&self, serves: bool) {
@@ -80,8 +84,8 @@ impl<M> Mailbox<M> {
         self.shared.posts.post(Post::Host(tenant));
     }
 
-    pub(super) fn started(&self) -> Instant {
-        self.shared.started
+    pub(super) fn started_ns(&self) -> u64 {
+        self.shared.started_ns
     }
 
     pub fn shutdown(&self) {

@@ -7,10 +7,11 @@
 //!
 //! Invariants:
 //! - memory that the kernel may touch (buffers, iovecs, addresses) is owned by the operation's entry in
-//!   `Operations` until its completion arrives; nothing else frees or moves it;
+//!   `Operations` or `DiskOps` until its last completion arrives; nothing else frees or moves it;
 //! - a connection's descriptor is closed only when no receive or send is in flight on it;
 //! - `Closed` is delivered exactly once per connection, after its last frame.
 
+mod conn_table;
 mod disk;
 mod files;
 mod guest;
@@ -22,7 +23,10 @@ mod queues;
 mod read_batches;
 mod receive;
 mod scheduling;
+mod send;
+mod traffic;
 mod world;
+mod zero_copy;
 
 pub use guest::{Guest, Tenant};
 pub use host::replace::{replace_file, replace_secret};
@@ -31,7 +35,8 @@ use mailbox::{Post, Shared};
 pub use net::set_low_water;
 use queues::Queues;
 use read_batches::ReadBatches;
-use world::{Happening, World};
+pub use traffic::report_traffic;
+use world::{World, monotonic_ns};
 
 use base::arena::Arena;
 use base::node::{Event, Framing, Io, Node, Timestamp};
@@ -59,7 +64,8 @@ pub struct RingConfig {
     pub framing: Framing,
     /// Size of the registered memory for disk transfers, in bytes; 0: none.
     pub arena_bytes: usize,
-    /// Events are short and not timed individually, so the node's clock may stand still while it handles one.
+    /// Events are short and not timed individually, so the node's clock may stand still while it handles one, or
+    /// several frames and disk completions that had all arrived when the clock was read.
     pub short_events: bool,
 }
 
@@ -127,7 +133,7 @@ where
     N: Node,
     F: FnOnce() -> N + Send + 'static,
 {
-    spawn_with_clock(Instant::now(), config, make)
+    spawn_with_clock(monotonic_ns(), config, make)
 }
 
 /// Like [`spawn`], for a node that has the clock of `other`: the two can compare their timestamps.
@@ -140,11 +146,11 @@ where
     N: Node,
     F: FnOnce() -> N + Send + 'static,
 {
-    spawn_with_clock(other.started(), config, make)
+    spawn_with_clock(other.started_ns(), config, make)
 }
 
 fn spawn_with_clock<N, F>(
-    started: Instant,
+    started_ns: u64,
     config: RingConfig,
     make: F,
 ) -> io::Result<RunningShard<N::Message>>
@@ -161,7 +167,7 @@ where
             others(panic);
         }));
     });
-    let shared = Arc::new(Shared::new(started)?);
+    let shared = Arc::new(Shared::new(started_ns)?);
     let mailbox = Mailbox::new(shared.clone());
     let name = config.name.clone();
     let thread = std::thread::Builder::new()
@@ -182,11 +188,11 @@ fn run<N: Node>(config: RingConfig, node: N, shared: Arc<Shared<N::Message>>) ->
     let waker = shared.clone();
     let mut world =
         World::new(&config, Box::new(move |op, result| waker.posts.post(Post::Blob { op, result })));
-    (world.arena, world.started) = (arena, shared.started);
+    world.arena = arena;
+    world.started_ns = shared.started_ns;
     let (guests, spare_posts) = (Vec::new(), VecDeque::new());
     let (ring, resting) = (Queues::of(&mut ring), guest::Resting::default());
-    Loop { config, ring, node, world, guests, resting, shared, outcome: None, ended_at: None, spare_posts }
-        .run()
+    Loop { config, ring, node, world, guests, resting, shared, ended_at: None, spare_posts }.run()
 }
 
 /// Registers memory with the ring. If the kernel refuses, it pins the pages of every single transfer.
@@ -241,7 +247,6 @@ struct Loop<'ring, N: Node> {
     guests: Vec<Box<dyn Tenant>>,
     resting: guest::Resting,
     shared: Arc<Shared<N::Message>>,
-    outcome: Option<Result<(), String>>,
     ended_at: Option<Instant>,
     /// Empty; reused to avoid allocations.
     spare_posts: VecDeque<Post<N::Message>>,
@@ -277,14 +282,11 @@ impl<N: Node> Loop<'_, N> {
             self.shared.turned(!self.world.listeners.is_empty());
             let ended = self.world.look_at_clock();
             crate::splice::end_turn(ended);
-            let took = ended.since(began);
-            if took > STALL {
-                tracing::warn!(node = %self.config.name, took_ms = took.as_millis() as u64, "shard stalled");
+            if ended > began.after(STALL) {
+                let took_ms = ended.since(began).as_millis() as u64;
+                tracing::warn!(node = %self.config.name, took_ms, "shard stalled");
             }
-            if self.outcome.is_none() {
-                self.outcome = self.world.take_stop();
-            }
-            if self.outcome.is_some() {
+            if self.world.stop.is_some() {
                 let since = *self.ended_at.get_or_insert_with(Instant::now);
                 if self.world.drained() || since.elapsed() > LAST_WORDS {
                     break;
@@ -295,10 +297,10 @@ impl<N: Node> Loop<'_, N> {
             self.world.scheduling.yield_if_busy(ended);
             self.reap();
         }
-        if !self.world.operations.any_of_disk() {
+        if self.world.disk_ops.is_empty() {
             self.world.files.unregister(&self.ring.submitter);
         }
-        match self.outcome.take() {
+        match self.world.stop.take() {
             Some(Err(reason)) => Err(RunError::Node(reason)),
             _ => Ok(()),
         }
@@ -308,6 +310,7 @@ impl<N: Node> Loop<'_, N> {
     fn fire_timers(&mut self, now: Timestamp) {
         while let Some(id) = self.world.due_timer(now) {
             self.deliver(Event::Timer { id });
+            self.world.clock.set(None);
         }
     }
 
@@ -320,7 +323,9 @@ impl<N: Node> Loop<'_, N> {
         }
         for _ in 0..MOST_PASSES {
             self.pass();
-            self.turn_guests();
+            if !self.guests.is_empty() {
+                self.turn_guests();
+            }
             if self.shared.posts.is_empty() && !self.linger() {
                 return;
             }
@@ -340,6 +345,19 @@ impl<N: Node> Loop<'_, N> {
     }
 
     fn pass(&mut self) {
+        if !self.shared.posts.is_empty() {
+            self.take_posts();
+        }
+        self.world.limit_reads(READS_PER_PASS.max(self.world.happenings.len() / 3));
+        // These events share a reading of the clock. It was taken after they had arrived, which is what leases need.
+        while let Some(event) = self.world.next_event() {
+            self.deliver(event);
+        }
+        self.world.clock.set(None);
+    }
+
+    #[inline(never)]
+    fn take_posts(&mut self) {
         let mut posts = self.shared.posts.take(std::mem::take(&mut self.spare_posts));
         while let Some(post) = posts.pop_front() {
             match post {
@@ -351,18 +369,9 @@ impl<N: Node> Loop<'_, N> {
                 Post::Shutdown => self.deliver(Event::Shutdown),
                 Post::Blob { op, result } => self.deliver(Event::Disk { op, result }),
             }
+            self.world.clock.set(None);
         }
         self.spare_posts = posts;
-        self.world.limit_reads(READS_PER_PASS.max(self.world.happenings.len() / 3));
-        while let Some(happening) = self.world.next_happening() {
-            self.deliver(match happening {
-                Happening::Accepted { conn, peer } => Event::Accepted { conn, peer },
-                Happening::Connected { conn } => Event::Connected { conn },
-                Happening::Frame { conn, frame } => Event::Frame { conn, frame },
-                Happening::Closed { conn, why } => Event::Closed { conn, why },
-                Happening::Disk { op, result } => Event::Disk { op, result },
-            });
-        }
     }
 
     fn turn_guests(&mut self) {
@@ -383,22 +392,24 @@ impl<N: Node> Loop<'_, N> {
         world.clock.set(None);
     }
 
+    #[inline(always)]
     fn deliver(&mut self, event: Event<N::Message>) {
         // A node that has stopped gets no more events.
-        if self.outcome.is_none() {
+        if self.world.stop.is_none() {
             self.node.handle(event, &mut self.world as &mut dyn Io);
-            // Afterwards, not before: for the first event of a turn, the time at which the turn began is good enough.
-            self.world.clock.set(None);
-            self.outcome = self.world.take_stop();
-            if self.world.gathered >= MOST_GATHERED {
+            if self.world.gathered >= MOST_GATHERED && self.world.more_follows() {
                 self.submit_early();
             }
         }
     }
 
+    #[inline(never)]
     fn submit_early(&mut self) {
-        self.push();
+        self.world.gathered = 0;
+        // SAFETY: as in `push`.
+        unsafe { self.ring.push(&mut self.world.backlog) };
         let _ = self.ring.submitter.submit(); // If the ring has failed, `enter` reports it.
+        self.world.clock.set(None);
     }
 
     /// Submits all queued operations and waits for a completion, unless there are events to handle already.
@@ -407,7 +418,6 @@ impl<N: Node> Loop<'_, N> {
         self.world.look_after_connections();
         self.world.start_batch(ReadBatches::turn_ends);
         let small_sends = self.world.start_sends();
-        self.world.backlog.append(&mut self.world.receives);
         let sleeps = !self.world.has_happenings()
             && self.guests.iter().all(|guest| guest.sleep(self.node.as_any()))
             && self.shared.posts.sleep();
@@ -426,7 +436,7 @@ impl<N: Node> Loop<'_, N> {
         // next one or the next alarm.
         let result = result.and_then(|_| match sleeps {
             true => self.ring.submitter.submit_and_wait(1 + small_sends),
-            false => self.ring.submitter.submit(),
+            false => self.ring.submit(),
         });
         self.shared.posts.awake();
         self.guests.iter().for_each(|guest| guest.awake());
@@ -440,9 +450,10 @@ impl<N: Node> Loop<'_, N> {
     /// Moves operations to the submission queue; false if it is full.
     fn push(&mut self) -> bool {
         self.world.gathered = 0;
-        // SAFETY: everything that an entry points to is owned by its operation in `World::operations` until the
-        // completion with its user data has been handled.
-        unsafe { self.ring.push(&mut self.world.backlog) }
+        let World { early_sends, backlog, receives, .. } = &mut self.world;
+        // SAFETY: everything that an entry points to is owned by its operation in the world, until the last completion
+        // with its user data has been handled.
+        unsafe { self.ring.push(early_sends) && self.ring.push(backlog) && self.ring.push(receives) }
     }
 
     fn reap(&mut self) {
@@ -456,9 +467,12 @@ impl<N: Node> Loop<'_, N> {
 
 impl<N: Node> Drop for Loop<'_, N> {
     fn drop(&mut self) {
-        // The kernel may still write to the buffers of operations in flight (receives, accepts). So they are
-        // deliberately leaked instead of freed; closing the ring cancels the operations.
+        // The kernel may still write to the buffers of operations in flight, and read those of zero-copy sends. So they
+        // are deliberately leaked instead of freed; closing the ring cancels the operations.
         std::mem::forget(std::mem::take(&mut self.world.operations));
+        if !self.world.disk_ops.is_empty() {
+            std::mem::forget(std::mem::take(&mut self.world.disk_ops));
+        }
         self.world.close_descriptors();
     }
 }

@@ -1,4 +1,4 @@
-//! Connections of a loop: accept, connect, framed [receive](super::receive), gathered send.
+//! Connections of a loop: accept, connect, framed [receive](super::receive), gathered [send](super::send).
 //!
 //! On an encrypted connection ([`crate::tls`]) everything is received into a separate buffer, and copied to its
 //! destination after decryption; data to send is encrypted into one buffer. The first byte of an accepted connection
@@ -8,12 +8,14 @@
 //! offers before its first frame.
 
 use super::local::{self, Flavor};
-use super::receive::ReceiveOp;
-use super::world::{Happening, Operation, World};
+use super::receive::{Inbox, ReceiveOp};
+use super::send::SendOp;
+use super::world::{Happening, LOW_WATER_TAG, Operation, World};
+use super::zero_copy::{Account, is_refusal};
 use crate::closer;
 use crate::shared_frames::SharedFrames;
-use crate::tls::{Channel, RECORD_BYTES, Tls};
-use base::node::{ConnId, HEAD_BYTES, RawFrame};
+use crate::tls::{Channel, Tls};
+use base::node::{ConnId, RawFrame};
 use io_uring::{cqueue, opcode, squeue, types};
 use nix::sys::socket::{
     self, AddressFamily, Backlog, Shutdown, SockFlag, SockType, SockaddrLike, SockaddrStorage,
@@ -24,6 +26,8 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{IntoRawFd, RawFd};
 use std::time::{Duration, Instant};
 
+/// A payload from this size on is worth a receive of its own, and the notification of a zero-copy send.
+pub(super) const LARGE_PAYLOAD_BYTES: usize = 32 << 10;
 /// While more than this is missing of a payload, its receive waits for all of it. TCP would otherwise wake the loop for
 /// every few packets.
 const AWAITED_PAYLOAD_BYTES: usize = 64 << 10;
@@ -31,9 +35,6 @@ const AWAITED_PAYLOAD_BYTES: usize = 64 << 10;
 const SEALED_SEND_BYTES: usize = 512 << 10;
 /// Maximum number of bytes in one send. The answers to a [batch of reads](super::read_batches) fit with their headers.
 const SEND_BYTES: usize = 4 << 20;
-const SEND_PARTS: usize = 256;
-/// Frames that have no more bytes than this together are copied for their send. Those with blocks of data have more.
-const COPIED_SEND_BYTES: usize = 4 << 10;
 /// Sends up to this size complete immediately, unless the peer reads slowly.
 const SMALL_SEND_BYTES: usize = 64 << 10;
 /// The same for Unix sockets: a payload of 256 KiB with its header. Their buffer takes this much even with the system's
@@ -42,8 +43,6 @@ const SMALL_LOCAL_SEND_BYTES: usize = (256 << 10) + (4 << 10);
 /// Sends up to this size are submitted before the turn's disk operations. A write waits longest for its secondaries, so
 /// they should have it first (docs/decisions/003-latency-at-depth-1.md).
 const EARLY_SEND_BYTES: usize = 16 << 10;
-/// Completed sends to keep for reuse.
-const MOST_SPARE_SENDS: usize = 64;
 /// Limit for frames of all peers that are not authenticated yet ([`crate::Io::trust`]). A peer may send its first
 /// requests before it knows that its password was accepted.
 const MOST_BYTES_OF_STRANGERS: usize = 64 << 20;
@@ -70,7 +69,9 @@ impl Listener {
 
 pub(super) struct Connection {
     fd: RawFd,
-    queue: VecDeque<RawFrame>,
+    /// Sends that have not started. New frames join the last.
+    queue: VecDeque<Box<SendOp>>,
+    loans: Account,
     pub unsent_bytes: usize,
     connected: bool,
     receiving: bool,
@@ -84,7 +85,7 @@ pub(super) struct Connection {
     /// Why nothing more can be sent. What has arrived is still received.
     send_error: Option<String>,
     /// `Closed` was delivered; only operations in flight still need the connection.
-    pub dead: bool,
+    dead: bool,
     queued_for_send: bool,
     /// For encrypted connections.
     tls: Option<Box<Tls>>,
@@ -102,6 +103,7 @@ impl Connection {
         Connection {
             fd,
             queue: VecDeque::new(),
+            loans: Account::default(),
             unsent_bytes: 0,
             connected,
             receiving: false,
@@ -124,19 +126,15 @@ impl Connection {
         if self.is_local { SMALL_LOCAL_SEND_BYTES } else { SMALL_SEND_BYTES }
     }
 
-    /// Sets how much the next receive waits for. Returns whether that is the rest of a payload.
-    fn await_payload(&mut self, missing_bytes: usize) -> bool {
+    /// How much the next receive should wait for: the rest of a payload, or 1.
+    fn awaited_bytes(&self, missing_bytes: usize) -> usize {
         // Unix sockets wake their reader anyway, TLS may hold a part of the payload already, and a stranger must not make
         // the socket's buffer grow.
         let awaits = missing_bytes > AWAITED_PAYLOAD_BYTES
             && !self.is_local
             && self.tls.is_none()
             && self.of_stranger_bytes.is_none();
-        let bytes = if awaits { missing_bytes } else { 1 };
-        if std::mem::replace(&mut self.low_water_bytes, bytes) != bytes {
-            set_low_water(self.fd, bytes);
-        }
-        awaits
+        if awaits { missing_bytes } else { 1 }
     }
 
     /// Whether something can be sent now.
@@ -144,6 +142,20 @@ impl Connection {
     fn has_words(&self) -> bool {
         let sealable = self.tls.as_ref().is_none_or(|tls| tls.channel().is_some());
         self.connected && (!self.handshake.is_empty() || sealable && !self.queue.is_empty())
+    }
+
+    /// Enters the connection in `wants_send` if a send can start.
+    #[inline]
+    fn want_send(&mut self, conn: ConnId, wants_send: &mut Vec<ConnId>) {
+        if !self.queued_for_send && !self.sending && !self.dead && self.has_words() {
+            self.queued_for_send = true;
+            wants_send.push(conn);
+        }
+    }
+
+    /// Whether the end of the loop would lose no frame of it, and leak no lent memory.
+    pub fn is_drained(&self) -> bool {
+        self.dead || self.unsent_bytes == 0 && self.loans.is_settled()
     }
 
     pub fn channel(&self) -> Channel {
@@ -155,22 +167,6 @@ impl Connection {
         shutdown(self.fd);
         close(self.fd);
     }
-}
-
-pub(super) struct SendOp {
-    conn: ConnId,
-    frames: Vec<RawFrame>,
-    total: usize,
-    sent: usize,
-    /// Sent instead of `frames`, if not empty: short frames in one piece, a marker, or encrypted frames and any handshake data
-    /// before them.
-    whole: Vec<u8>,
-    /// Collects short pieces while frames are encrypted. Empty otherwise, but keeps its memory.
-    short: Vec<u8>,
-    /// Unencrypted size of the frames.
-    frame_bytes: usize,
-    iovecs: Vec<libc::iovec>,
-    message: libc::msghdr,
 }
 
 pub(super) fn empty_message() -> libc::msghdr {
@@ -191,103 +187,6 @@ pub(super) fn close(fd: RawFd) {
 pub(super) fn shutdown(fd: RawFd) {
     // A failure means that the peer has closed the connection already.
     let _ = socket::shutdown(fd, Shutdown::Both);
-}
-
-impl SendOp {
-    fn new() -> Box<SendOp> {
-        Box::new(SendOp {
-            conn: ConnId(0),
-            frames: Vec::new(),
-            total: 0,
-            sent: 0,
-            whole: Vec::new(),
-            short: Vec::new(),
-            frame_bytes: 0,
-            iovecs: Vec::new(),
-            message: empty_message(),
-        })
-    }
-
-    /// Takes as many frames as one send should carry, but at least one.
-    fn fill(&mut self, conn: ConnId, queue: &mut VecDeque<RawFrame>, most_bytes: usize) {
-        (self.conn, self.total, self.sent) = (conn, 0, 0);
-        while self.frames.len() * 3 + 3 <= SEND_PARTS {
-            match queue.front() {
-                Some(next) if self.total == 0 || self.total + next.bytes() <= most_bytes => {
-                    self.total += next.bytes();
-                    self.frames.extend(queue.pop_front());
-                }
-                _ => break,
-            }
-        }
-        self.frame_bytes = self.total;
-    }
-
-    /// Copies short frames into one buffer, which is less work for the kernel than many. Longer ones go into shared memory
-    /// if it has space.
-    fn condense(&mut self, shared: Option<&mut SharedFrames>) {
-        if self.total <= COPIED_SEND_BYTES {
-            for frame in self.frames.drain(..) {
-                for bytes in frame.parts() {
-                    self.whole.extend_from_slice(bytes);
-                }
-            }
-        } else if let Some(marker) = shared.and_then(|shared| shared.put(&self.frames, self.total)) {
-            self.frames.clear();
-            self.whole.extend_from_slice(&marker);
-            self.total = marker.len();
-        }
-    }
-
-    /// Encrypts the frames behind the handshake data, and drops them.
-    fn seal(&mut self, tls: &mut Tls, handshake: &mut Vec<u8>) -> Result<(), String> {
-        self.whole.clear();
-        self.whole.append(handshake);
-        // Short pieces share a record.
-        let short = &mut self.short;
-        for frame in self.frames.drain(..) {
-            for bytes in frame.parts() {
-                if short.len() + bytes.len() > RECORD_BYTES && !short.is_empty() {
-                    tls.seal(short, &mut self.whole)?;
-                    short.clear();
-                }
-                if bytes.len() > RECORD_BYTES {
-                    tls.seal(bytes, &mut self.whole)?;
-                } else {
-                    short.extend_from_slice(bytes);
-                }
-            }
-        }
-        if !short.is_empty() {
-            tls.seal(short, &mut self.whole)?;
-            short.clear();
-        }
-        self.total = self.whole.len();
-        Ok(())
-    }
-
-    fn entry(&mut self, fd: RawFd) -> squeue::Entry {
-        let flags = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
-        if !self.whole.is_empty() {
-            let rest = &self.whole[self.sent..];
-            return opcode::Send::new(types::Fd(fd), rest.as_ptr(), rest.len() as u32).flags(flags).build();
-        }
-        self.iovecs.clear();
-        let mut skip = self.sent;
-        for frame in &self.frames {
-            for bytes in frame.parts() {
-                if skip >= bytes.len() {
-                    skip -= bytes.len();
-                    continue;
-                }
-                self.iovecs.push(part(&bytes[skip..]));
-                skip = 0;
-            }
-        }
-        self.message.msg_iov = self.iovecs.as_mut_ptr();
-        self.message.msg_iovlen = self.iovecs.len() as _;
-        opcode::SendMsg::new(types::Fd(fd), &self.message).flags(flags as u32).build()
-    }
 }
 
 impl World {
@@ -317,6 +216,7 @@ impl World {
         self.submit(Operation::Accept(listener), entry);
     }
 
+    #[cold]
     pub fn accepted(&mut self, listener: usize, user_data: u64, result: i32, flags: u32) {
         if cqueue::more(flags) {
             self.keep(user_data, Operation::Accept(listener));
@@ -348,10 +248,7 @@ impl World {
 
     fn add_connection(&mut self, connection: Connection) -> ConnId {
         closer::hold(connection.fd);
-        let conn = ConnId(self.next_conn);
-        self.next_conn += 1;
-        self.connections.insert(conn, connection);
-        conn
+        self.connections.insert(connection)
     }
 
     pub fn start_connecting(&mut self, to: SocketAddr) -> ConnId {
@@ -359,8 +256,7 @@ impl World {
         let fd = match local.map_or_else(|| socket(to).inspect(|fd| tune(*fd)), |(fd, _)| Ok(fd)) {
             Ok(fd) => fd,
             Err(error) => {
-                let conn = ConnId(self.next_conn);
-                self.next_conn += 1;
+                let conn = self.connections.new_id();
                 self.happenings
                     .push_back(Happening::Closed { conn, why: format!("no socket for {to}: {error}") });
                 return conn;
@@ -400,8 +296,9 @@ impl World {
         conn
     }
 
+    #[cold]
     pub fn connect_done(&mut self, conn: ConnId, flavor: Flavor, result: i32) {
-        let Some(connection) = self.connections.get_mut(&conn) else { return };
+        let Some(connection) = self.connections.get_mut(conn) else { return };
         if result < 0 {
             let why = match -result {
                 libc::ECANCELED => "timed out".to_string(),
@@ -419,6 +316,7 @@ impl World {
         } else if !connection.closing {
             self.happenings.push_back(Happening::Connected { conn });
         }
+        connection.want_send(conn, &mut self.wants_send);
         if flavor == Flavor::Shared {
             connection.receiving = true;
             let entry = opcode::PollAdd::new(types::Fd(connection.fd), libc::POLLIN as u32).build();
@@ -426,13 +324,13 @@ impl World {
         } else {
             self.arm_receive(receive);
         }
-        self.want_send(conn);
     }
 
     /// The server's offer of shared memory has arrived, or the connection has ended.
+    #[cold]
     pub fn offered(&mut self, receive: Box<ReceiveOp>, result: i32) {
         let conn = receive.conn;
-        let Some(connection) = self.connections.get_mut(&conn) else { return };
+        let Some(connection) = self.connections.get_mut(conn) else { return };
         connection.receiving = false;
         if connection.dead {
             return self.bury(conn);
@@ -445,19 +343,36 @@ impl World {
     }
 
     fn arm_receive(&mut self, mut receive: Box<ReceiveOp>) {
-        let Some(connection) = self.connections.get_mut(&receive.conn) else { return };
+        let Some(connection) = self.connections.get_mut(receive.conn) else { return };
         connection.receiving = true;
-        let missing_bytes = receive.missing_bytes();
-        receive.polls_first |= connection.await_payload(missing_bytes);
+        let awaited_bytes = connection.awaited_bytes(receive.missing_bytes());
+        receive.polls_first |= awaited_bytes > 1;
+        if std::mem::replace(&mut connection.low_water_bytes, awaited_bytes) != awaited_bytes {
+            if self.ring_sets_options {
+                let entry = receive.low_water_entry(connection.fd, awaited_bytes);
+                self.receives.push(entry.user_data(LOW_WATER_TAG | receive.conn.0));
+            } else {
+                set_low_water(connection.fd, awaited_bytes);
+            }
+        }
         let entry = receive.entry(connection.fd);
         let user_data = self.operations.insert(Operation::Receive(receive));
-        self.receives.push_back(entry.user_data(user_data));
+        self.receives.push(entry.user_data(user_data));
+    }
+
+    /// A ring can set the options of a socket from Linux 6.7 on.
+    #[cold]
+    pub fn low_water_refused(&mut self, conn: ConnId) {
+        self.ring_sets_options = false;
+        if let Some(connection) = self.connections.get(conn) {
+            set_low_water(connection.fd, connection.low_water_bytes);
+        }
     }
 
     pub fn received(&mut self, mut receive: Box<ReceiveOp>, result: i32, flags: u32) {
         let conn = receive.conn;
         receive.polls_first = !cqueue::sock_nonempty(flags);
-        let Some(connection) = self.connections.get_mut(&conn) else { return };
+        let Some(connection) = self.connections.get_mut(conn) else { return };
         connection.receiving = false;
         if connection.dead {
             return self.bury(conn);
@@ -476,42 +391,40 @@ impl World {
             n if n == -libc::EINTR || n == -libc::EAGAIN => self.arm_receive(receive),
             n if n < 0 => self.closed(conn, io::Error::from_raw_os_error(-n).to_string()),
             n => {
-                let (framing, happenings) = (self.framing, &mut self.happenings);
-                let (of_this, of_all) = (&mut connection.of_stranger_bytes, &mut self.of_strangers_bytes);
-                let framing = |head: &[u8; HEAD_BYTES]| {
-                    let lengths = framing(head)?;
-                    let body_bytes = lengths.meta_bytes + lengths.payload_bytes;
-                    if let Some(of_this) = of_this {
-                        (*of_this, *of_all) = (*of_this + body_bytes, *of_all + body_bytes);
-                    }
-                    Ok(lengths)
+                let mut inbox = Inbox {
+                    conn,
+                    framing: self.framing,
+                    happenings: &mut self.happenings,
+                    body_bytes: 0,
+                    traffic: &self.traffic,
                 };
-                let emit = |frame| {
-                    if !closing {
-                        happenings.push_back(Happening::Frame { conn, frame });
-                    }
-                };
+                let earlier_happenings = inbox.happenings.len();
                 let taken = match &mut connection.tls {
                     None => {
                         let count = receive.consume(connection.fd, n as usize);
-                        receive.take(count, connection.shared.as_mut(), framing, emit)
+                        receive.take(count, connection.shared.as_mut(), &mut inbox)
                     }
                     Some(tls) => {
                         let stood = tls.channel().is_some();
                         let words = &mut connection.handshake;
-                        let taken = receive.take_sealed(n as usize, tls, words, framing, emit);
-                        if !stood && tls.channel().is_some() && connection.called && !closing {
-                            happenings.push_back(Happening::Connected { conn });
+                        let taken = receive.take_sealed(n as usize, tls, words, &mut inbox);
+                        if !stood && tls.channel().is_some() && connection.called {
+                            inbox.happenings.push_back(Happening::Connected { conn });
                         }
+                        connection.want_send(conn, &mut self.wants_send);
                         taken
                     }
                 };
-                self.make_room_for_strangers();
+                if closing {
+                    inbox.happenings.truncate(earlier_happenings);
+                }
+                if let Some(bytes) = &mut connection.of_stranger_bytes {
+                    *bytes += inbox.body_bytes;
+                    self.of_strangers_bytes += inbox.body_bytes;
+                    self.make_room_for_strangers();
+                }
                 match taken {
-                    Ok(()) => {
-                        self.arm_receive(receive);
-                        self.want_send(conn);
-                    }
+                    Ok(()) => self.arm_receive(receive),
                     Err(why) => {
                         // Strangers could fill the disk of the log.
                         if !is_stranger {
@@ -525,11 +438,12 @@ impl World {
     }
 
     /// If unauthenticated peers have sent too much together, closes the oldest of their connections.
+    #[cold]
     fn make_room_for_strangers(&mut self) {
         while self.of_strangers_bytes > MOST_BYTES_OF_STRANGERS {
             let has_sent = |c: &Connection| c.of_stranger_bytes.is_some_and(|bytes| bytes > 0);
             let Some(oldest) =
-                self.connections.iter().filter(|(_, c)| has_sent(c)).map(|(conn, _)| *conn).min()
+                self.connections.iter().filter(|(_, c)| has_sent(c)).map(|(conn, _)| conn).min()
             else {
                 return;
             };
@@ -537,99 +451,114 @@ impl World {
         }
     }
 
+    #[inline]
     pub fn queue_frame(&mut self, conn: ConnId, frame: RawFrame) {
-        let Some(connection) = self.connections.get_mut(&conn) else { return };
-        if connection.dead || connection.closing || connection.send_error.is_some() {
+        let Some(c) = self.connections.get_mut(conn) else { return };
+        if c.dead || c.closing || c.send_error.is_some() {
             return;
         }
-        connection.unsent_bytes += frame.bytes();
-        connection.queue.push_back(frame);
-        if !connection.queued_for_send {
-            self.want_send(conn);
-        }
-    }
-
-    fn want_send(&mut self, conn: ConnId) {
-        let Some(c) = self.connections.get_mut(&conn) else { return };
-        if c.has_words() && !c.sending && !c.dead && !c.queued_for_send {
-            c.queued_for_send = true;
-            self.wants_send.push(conn);
-        }
+        let bytes = frame.bytes();
+        c.unsent_bytes += bytes;
+        let max_bytes = if c.tls.is_some() { SEALED_SEND_BYTES } else { SEND_BYTES };
+        let send = match c.queue.back_mut() {
+            Some(last) if last.has_room(bytes, max_bytes) => last,
+            _ => {
+                c.queue.push_back(self.spare_sends.take(conn));
+                c.want_send(conn, &mut self.wants_send);
+                c.queue.back_mut().expect("just queued")
+            }
+        };
+        send.push(frame);
     }
 
     /// Starts one send for every connection with queued frames. Called once per turn, so that all frames of a turn are
-    /// sent together. Returns how many of the sends are so small that they will probably complete during submission.
+    /// sent together. Returns how many of the sends will probably complete during submission, and need nothing done then.
+    #[inline]
     pub fn start_sends(&mut self) -> usize {
         let mut small = 0;
-        while let Some(conn) = self.wants_send.pop() {
-            let Some(c) = self.connections.get_mut(&conn) else { continue };
-            c.queued_for_send = false;
-            if c.dead || c.sending || !c.has_words() {
-                continue;
-            }
-            c.sending = true;
-            let fd = c.fd;
-            let mut send = self.spare_sends.pop().unwrap_or_else(SendOp::new);
-            match &mut c.tls {
-                None => {
-                    send.fill(conn, &mut c.queue, SEND_BYTES);
-                    send.condense(c.shared.as_mut());
-                }
-                Some(tls) => {
-                    let mut none = VecDeque::new();
-                    let queue = if tls.channel().is_some() { &mut c.queue } else { &mut none };
-                    send.fill(conn, queue, SEALED_SEND_BYTES);
-                    if let Err(why) = send.seal(tls, &mut c.handshake) {
-                        c.sending = false;
-                        self.closed(conn, why);
-                        continue;
-                    }
-                }
-            }
-            small += usize::from(send.total <= c.small_send_bytes());
-            let (entry, is_early) = (send.entry(fd), send.total <= EARLY_SEND_BYTES);
-            let entry = entry.user_data(self.operations.insert(Operation::Send(send)));
-            if is_early { self.backlog.push_front(entry) } else { self.backlog.push_back(entry) }
+        for index in 0..self.wants_send.len() {
+            small += usize::from(self.start_send(self.wants_send[index]));
         }
+        self.wants_send.clear();
         small
     }
 
-    pub fn sent(&mut self, mut send: Box<SendOp>, result: i32) {
-        let conn = send.conn;
-        let Some(c) = self.connections.get_mut(&conn) else { return };
-        if c.dead {
-            c.sending = false;
-            return self.bury(conn);
+    fn start_send(&mut self, conn: ConnId) -> bool {
+        let Some(c) = self.connections.get_mut(conn) else { return false };
+        c.queued_for_send = false;
+        if c.dead || c.sending || !c.has_words() {
+            return false;
         }
-        if result < 0 && !matches!(-result, libc::EINTR | libc::EAGAIN) {
+        let is_in_handshake = c.tls.as_ref().is_some_and(|tls| tls.channel().is_none());
+        let queued = if is_in_handshake { None } else { c.queue.pop_front() };
+        let mut send = queued.unwrap_or_else(|| self.spare_sends.take(conn));
+        if let Some(tls) = &mut c.tls {
+            if let Err(why) = send.seal(tls, &mut c.handshake, &mut self.spare_sends) {
+                self.closed(conn, why);
+                return false;
+            }
+        } else if let Some(shared) = &mut c.shared {
+            send.share(shared);
+        } else if send.suits_zero_copy() && !c.is_local {
+            send.loan = self.lender.lend(&mut c.loans, send.frame_bytes, &self.traffic);
+        }
+        if send.loan.is_none() {
+            self.traffic.sent_copied.add(send.frame_bytes);
+        }
+        c.sending = true;
+        let is_small = send.left_bytes <= c.small_send_bytes() && send.loan.is_none() && c.queue.is_empty();
+        let list =
+            if send.left_bytes <= EARLY_SEND_BYTES { &mut self.early_sends } else { &mut self.backlog };
+        let entry = send.entry(c.fd);
+        list.push(entry.user_data(self.operations.insert(Operation::Send(send))));
+        is_small
+    }
+
+    /// Handles a result or a notification. The send keeps its `user_data` until it expects neither.
+    pub fn sent(&mut self, mut send: Box<SendOp>, user_data: u64, result: i32, flags: u32) {
+        match &mut send.loan {
+            Some(loan) if cqueue::notif(flags) => loan.complete(result, flags),
+            Some(loan) if loan.awaits_result() => {
+                loan.complete(result, flags);
+                self.continue_send(&mut send, user_data, if is_refusal(result) { 0 } else { result });
+                self.traffic.sent_copied.add(send.left_bytes);
+            }
+            _ => self.continue_send(&mut send, user_data, result),
+        }
+        if let Some(loan) = send.loan.take_if(|loan| loan.is_over()) {
+            let account = self.connections.get_mut(send.conn).map(|c| &mut c.loans);
+            self.lender.settle(loan, account, &self.traffic);
+        }
+        if send.left_bytes > 0 || send.loan.is_some() {
+            self.keep(user_data, Operation::Send(send));
+        } else {
+            self.spare_sends.keep(send);
+        }
+    }
+
+    /// Submits the rest of a send, or frees its connection for the next.
+    #[inline]
+    fn continue_send(&mut self, send: &mut SendOp, user_data: u64, result: i32) {
+        let c = self.connections.get_mut(send.conn).expect("a connection stays while it sends");
+        let has_failed = result < 0 && !matches!(-result, libc::EINTR | libc::EAGAIN);
+        send.advance(if c.dead || has_failed { send.left_bytes } else { result.max(0) as usize });
+        if send.left_bytes > 0 {
+            return self.backlog.push(send.entry(c.fd).user_data(user_data));
+        }
+        c.sending = false;
+        c.unsent_bytes -= send.frame_bytes;
+        if c.dead {
+            self.bury(send.conn);
+        } else if has_failed {
             // The peer may have sent more before it closed. The receive in flight gets that, and then the end.
-            c.sending = false;
             c.send_error = Some(io::Error::from_raw_os_error(-result).to_string());
             c.queue.clear();
             c.unsent_bytes = 0;
-            return shutdown(c.fd);
-        }
-        let sent = result.max(0) as usize;
-        send.sent += sent;
-        if send.whole.is_empty() {
-            c.unsent_bytes = c.unsent_bytes.saturating_sub(sent);
-        } else if send.sent == send.total {
-            c.unsent_bytes = c.unsent_bytes.saturating_sub(send.frame_bytes);
-        }
-        if send.sent < send.total {
-            let entry = send.entry(c.fd);
-            return self.submit(Operation::Send(send), entry);
-        }
-        c.sending = false;
-        if c.closing && c.queue.is_empty() {
+            shutdown(c.fd);
+        } else if c.closing && c.queue.is_empty() {
             shutdown(c.fd);
         } else {
-            self.want_send(conn);
-        }
-        send.frames.clear();
-        send.whole.clear();
-        if self.spare_sends.len() < MOST_SPARE_SENDS {
-            self.spare_sends.push(send);
+            c.want_send(send.conn, &mut self.wants_send);
         }
     }
 
@@ -638,7 +567,7 @@ impl World {
             Happening::Connected { conn: of } | Happening::Frame { conn: of, .. } => *of != conn,
             _ => true,
         });
-        let Some(c) = self.connections.get_mut(&conn) else { return };
+        let Some(c) = self.connections.get_mut(conn) else { return };
         if c.dead || std::mem::replace(&mut c.closing, true) {
             return;
         }
@@ -652,12 +581,20 @@ impl World {
     }
 
     /// Handles deadlines of connections and listeners. Called once per turn.
+    #[inline]
     pub fn look_after_connections(&mut self) {
+        if !self.closing.is_empty() || !self.deaf.is_empty() {
+            self.check_deadlines();
+        }
+    }
+
+    #[cold]
+    fn check_deadlines(&mut self) {
         while let Some((since, conn)) = self.closing.front().copied()
             && since.elapsed() >= CLOSE_WITHIN
         {
             self.closing.pop_front();
-            if self.connections.get(&conn).is_some_and(|c| !c.dead) {
+            if self.connections.get(conn).is_some_and(|c| !c.dead) {
                 self.closed(conn, "closed by this side, before all was sent".into());
             }
         }
@@ -666,8 +603,9 @@ impl World {
         }
     }
 
+    #[cold]
     fn closed(&mut self, conn: ConnId, why: String) {
-        let Some(c) = self.connections.get_mut(&conn).filter(|c| !c.dead) else { return };
+        let Some(c) = self.connections.get_mut(conn).filter(|c| !c.dead) else { return };
         let why = c.send_error.take().unwrap_or(why);
         c.dead = true;
         self.of_strangers_bytes -= c.of_stranger_bytes.take().unwrap_or(0);
@@ -678,14 +616,15 @@ impl World {
     }
 
     /// Removes a dead connection once no operation uses it any more.
+    #[cold]
     fn bury(&mut self, conn: ConnId) {
-        if let Some(c) = self.connections.get(&conn)
+        if let Some(c) = self.connections.get(conn)
             && c.dead
             && !c.receiving
             && !c.sending
         {
             c.close_descriptor();
-            self.connections.remove(&conn);
+            self.connections.remove(conn);
         }
     }
 }

@@ -1,7 +1,6 @@
 //! The queues of a loop's ring, and the descriptor by which it enters the kernel.
 
 use io_uring::{CompletionQueue, IoUring, SubmissionQueue, Submitter, cqueue, squeue};
-use std::collections::VecDeque;
 
 pub(super) struct Queues<'ring> {
     pub submitter: Submitter<'ring>,
@@ -23,14 +22,27 @@ impl<'ring> Queues<'ring> {
     ///
     /// # Safety
     /// The memory that an entry points to must stay valid until its completion.
-    pub unsafe fn push(&mut self, entries: &mut VecDeque<squeue::Entry>) -> bool {
-        self.submissions.sync();
-        // SAFETY: the caller keeps the entry's memory.
-        while entries.front().is_some_and(|entry| unsafe { self.submissions.push(entry) }.is_ok()) {
-            entries.pop_front();
+    #[inline]
+    pub unsafe fn push(&mut self, entries: &mut Vec<squeue::Entry>) -> bool {
+        if entries.is_empty() {
+            return true;
         }
         self.submissions.sync();
+        let count = entries.len().min(self.submissions.capacity() - self.submissions.len());
+        // SAFETY: the caller keeps the entries' memory.
+        unsafe { self.submissions.push_multiple(&entries[..count]) }.expect("so many fit");
+        self.submissions.sync();
+        entries.drain(..count);
         entries.is_empty()
+    }
+
+    /// Submits without waiting, and makes no system call if the kernel has nothing to do.
+    pub fn submit(&mut self) -> std::io::Result<usize> {
+        self.submissions.sync();
+        if self.submissions.is_empty() && !self.submissions.cq_overflow() {
+            return Ok(0);
+        }
+        self.submitter.submit()
     }
 
     /// Takes all completions that are there.

@@ -55,6 +55,10 @@ impl<R> ReadBatches<R> {
         self.at_once >= PROOF && !self.off
     }
 
+    pub fn is_idle(&self) -> bool {
+        self.under_way == 0 && self.ended == 0 && self.held.is_empty()
+    }
+
     /// Returns the read if it may be submitted now; otherwise keeps it for the next batch.
     pub fn admit(&mut self, read: R, bytes: usize) -> Option<R> {
         if self.is_proven() {

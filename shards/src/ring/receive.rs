@@ -4,30 +4,79 @@
 //! get buffers of their own. Body bytes that have already arrived are copied from staging. A single recvmsg then
 //! receives the rest directly into these buffers, and what follows into staging. If a front end will pass the payload
 //! on, its rest is peeked instead, and then [spliced](crate::splice) out of the socket.
+//!
+//! After a large payload the next frame is probably alike. So staging then takes only as many bytes as preceded that
+//! payload, and all of the next one is received in place. Small frames widen it again.
 
-use super::net::{empty_message, part};
+use super::net::{LARGE_PAYLOAD_BYTES, empty_message, part};
+use super::traffic::Traffic;
+use super::world::Happening;
 use crate::shared_frames::SharedFrames;
 use crate::splice::Spliced;
 use crate::tls::{FIRST_BYTE, Tls};
-use base::BufMut;
-use base::node::{BodyLength, ConnId, HEAD_BYTES, MARKER_FIRST_BYTE, RawFrame};
+use base::node::{BodyLength, ConnId, Framing, HEAD_BYTES, MARKER_FIRST_BYTE, RawFrame};
+use base::{Buf, BufMut};
 use io_uring::{opcode, squeue, types};
+use std::collections::VecDeque;
 use std::os::fd::{BorrowedFd, RawFd};
 
-/// Small enough that most of a large payload is received in place, large enough for a batch of small frames.
-const STAGING_BYTES: usize = 32 << 10;
-/// Staging grows to this size when small frames have filled it: 32 writes then take one receive, and one batch of the
-/// journal.
-const WIDE_STAGING_BYTES: usize = 160 << 10;
-/// Holds the header and the checksums of a large read. After a spliced payload the next is probably spliced too, which
-/// its part in staging can't be.
-const NARROW_STAGING_BYTES: usize = 2 << 10;
+/// The width of staging on a new connection.
+const FIRST_WIDTH_BYTES: usize = 2 << 10;
+/// Its least width after a small payload.
+const BLOCKS_WIDTH_BYTES: usize = 40 << 10;
+/// With this width 32 writes take one receive, and one batch of the journal.
+const MAX_WIDTH_BYTES: usize = 160 << 10;
+/// The width grows by this factor when small frames have filled it.
+const WIDENING: usize = 4;
 /// Bytes to receive at once on an encrypted connection: several whole records.
 const SEALED_BYTES: usize = 128 << 10;
 /// IORING_RECVSEND_POLL_FIRST.
 const POLL_FIRST: u16 = 1;
 
 const NO_PART: libc::iovec = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
+
+/// Takes the frames of one receive.
+pub(super) struct Inbox<'a> {
+    pub conn: ConnId,
+    pub framing: Framing,
+    pub happenings: &'a mut VecDeque<Happening>,
+    /// What their headers have announced.
+    pub body_bytes: usize,
+    pub traffic: &'a Traffic,
+}
+
+impl Inbox<'_> {
+    #[inline(always)]
+    fn announce(&mut self, head: &[u8; HEAD_BYTES]) -> Result<BodyLength, String> {
+        let lengths = (self.framing)(head)?;
+        self.body_bytes += lengths.meta_bytes + lengths.payload_bytes;
+        Ok(lengths)
+    }
+
+    #[inline(always)]
+    fn push(&mut self, frame: RawFrame) {
+        self.happenings.push_back(Happening::Frame { conn: self.conn, frame });
+    }
+
+    #[inline(never)]
+    fn take_shared(&mut self, shared: &mut SharedFrames, marker: &[u8; HEAD_BYTES]) -> Result<(), String> {
+        shared.take(marker, self.framing, |frame| {
+            self.body_bytes += frame.bytes() - HEAD_BYTES;
+            self.traffic.received_copied.add(frame.payload.len());
+            self.push(frame);
+        })
+    }
+}
+
+#[inline(always)]
+fn copy_of(bytes: &[u8], allocate: impl FnOnce(usize) -> BufMut) -> Buf {
+    if bytes.is_empty() {
+        return Buf::empty();
+    }
+    let mut buf = allocate(bytes.len());
+    buf.copy_from_slice(bytes);
+    buf.freeze()
+}
 
 /// A frame whose header has arrived.
 struct Partial {
@@ -47,7 +96,7 @@ impl Partial {
     }
 
     /// Copies as much of the body as `bytes` contains, and returns how many bytes that was.
-    fn fill(&mut self, bytes: &[u8]) -> usize {
+    fn fill(&mut self, bytes: &[u8], traffic: &Traffic) -> usize {
         let meta = bytes.len().min(self.meta.len() - self.meta_have);
         self.meta[self.meta_have..self.meta_have + meta].copy_from_slice(&bytes[..meta]);
         self.meta_have += meta;
@@ -55,6 +104,7 @@ impl Partial {
         self.payload[self.payload_have..self.payload_have + payload]
             .copy_from_slice(&bytes[meta..meta + payload]);
         self.payload_have += payload;
+        traffic.received_copied.add(payload);
         meta + payload
     }
 
@@ -64,7 +114,8 @@ impl Partial {
 
     /// Whether the next bytes continue those in the pipe. They are then received with `MSG_PEEK`.
     fn peeks(&self) -> bool {
-        self.spliced.as_ref().is_some_and(|spliced| spliced.range().end == self.payload_have)
+        self.meta_have == self.meta.len()
+            && self.spliced.as_ref().is_some_and(|spliced| spliced.range().end == self.payload_have)
     }
 
     fn frame(self) -> RawFrame {
@@ -96,6 +147,8 @@ pub(super) struct ReceiveOp {
     fresh: bool,
     /// The socket has probably too little, so the kernel should wait before it tries.
     pub polls_first: bool,
+    /// The kernel reads it from here ([`Self::low_water_entry`]).
+    low_water_bytes: i32,
     iovecs: [libc::iovec; 3],
     message: libc::msghdr,
 }
@@ -104,22 +157,24 @@ impl ReceiveOp {
     pub fn new(conn: ConnId) -> Self {
         ReceiveOp {
             conn,
-            staging: vec![0; STAGING_BYTES],
-            width_bytes: STAGING_BYTES,
+            staging: vec![0; FIRST_WIDTH_BYTES],
+            width_bytes: FIRST_WIDTH_BYTES,
             have: 0,
             partial: None,
             sealed: None,
             fresh: true,
             polls_first: false,
+            low_water_bytes: 1,
             iovecs: [NO_PART; 3],
             message: empty_message(),
         }
     }
 
+    #[inline]
     pub fn entry(&mut self, fd: RawFd) -> squeue::Entry {
         let staging = match &self.sealed {
             Some(sealed) => part(&sealed.bytes[sealed.have..]),
-            None => part(&self.staging[self.have..self.width_bytes.min(self.staging.len())]),
+            None => part(&self.staging[self.have..self.width_bytes]),
         };
         let flags = if self.polls_first { POLL_FIRST } else { 0 };
         let Some(p) = self.partial.as_ref().filter(|_| self.sealed.is_none()) else {
@@ -142,8 +197,21 @@ impl ReceiveOp {
         }
         self.iovecs[parts] = staging;
         self.message.msg_iov = self.iovecs.as_mut_ptr();
-        self.message.msg_iovlen = (parts + 1) as _;
+        // A payload that will be spliced stays in the socket while its metadata is received.
+        let is_only_meta = p.spliced.is_some() && p.meta_have < p.meta.len();
+        self.message.msg_iovlen = if is_only_meta { 1 } else { parts + 1 } as _;
         opcode::RecvMsg::new(types::Fd(fd), &mut self.message).ioprio(flags).build()
+    }
+
+    /// Sets `SO_RCVLOWAT` without a system call of its own. It must precede [`Self::entry`], whose operation keeps its
+    /// memory, because it has a completion only if it fails.
+    pub fn low_water_entry(&mut self, fd: RawFd, bytes: usize) -> squeue::Entry {
+        self.low_water_bytes = bytes as i32;
+        let value = (&raw const self.low_water_bytes).cast();
+        let len = size_of_val(&self.low_water_bytes) as u32;
+        opcode::SetSockOpt::new(types::Fd(fd), libc::SOL_SOCKET as u32, libc::SO_RCVLOWAT as u32, value, len)
+            .build()
+            .flags(squeue::Flags::SKIP_SUCCESS)
     }
 
     /// Removes `count` received bytes from the socket if they were only peeked. Returns how many have left it.
@@ -158,57 +226,76 @@ impl ReceiveOp {
         }
     }
 
-    /// Handles `count` received bytes, and passes complete frames to `emit`.
+    /// Handles `count` received bytes.
     pub fn take(
         &mut self,
-        mut count: usize,
+        count: usize,
         mut shared: Option<&mut SharedFrames>,
-        mut framing: impl FnMut(&[u8; HEAD_BYTES]) -> Result<BodyLength, String>,
-        mut emit: impl FnMut(RawFrame),
+        inbox: &mut Inbox,
     ) -> Result<(), String> {
-        if let Some(p) = &mut self.partial {
-            let to_meta = count.min(p.meta.len() - p.meta_have);
-            p.meta_have += to_meta;
-            count -= to_meta;
-            let to_payload = count.min(p.payload.len() - p.payload_have);
-            p.payload_have += to_payload;
-            count -= to_payload;
+        self.have += if self.partial.is_some() { self.continue_frame(count, inbox) } else { count };
+        if self.have == self.width_bytes {
+            self.width_bytes = MAX_WIDTH_BYTES.min(self.width_bytes * WIDENING);
         }
-        self.have += count;
-        let (mut at, mut had_marker) = (0, false);
-        loop {
-            if let Some(p) = &mut self.partial {
-                if !p.is_complete() {
-                    break;
-                }
-                emit(self.partial.take().expect("looked at above").frame());
-            }
-            let rest = &self.staging[at..self.have];
-            let Some(head) = rest.first_chunk::<HEAD_BYTES>() else { break };
-            if let Some(shared) = shared.as_mut().filter(|_| head[0] == MARKER_FIRST_BYTE) {
-                shared.take(head, &mut framing, &mut emit)?;
-                (at, had_marker) = (at + HEAD_BYTES, true);
+        let mut rest = &self.staging[..self.have];
+        let mut had_marker = false;
+        while let Some((head, body)) = rest.split_first_chunk::<HEAD_BYTES>() {
+            if head[0] == MARKER_FIRST_BYTE
+                && let Some(shared) = &mut shared
+            {
+                inbox.take_shared(shared, head)?;
+                had_marker = true;
+                rest = body;
                 continue;
             }
-            let mut partial = Partial::new(*head, framing(head)?);
-            at += HEAD_BYTES + partial.fill(&rest[HEAD_BYTES..]);
-            if !partial.is_complete() && partial.meta_have == partial.meta.len() {
-                partial.spliced = Spliced::begin(partial.payload.len(), partial.payload_have);
+            let lengths = inbox.announce(head)?;
+            match lengths.payload_bytes {
+                0 => {}
+                1..LARGE_PAYLOAD_BYTES => self.width_bytes = self.width_bytes.max(BLOCKS_WIDTH_BYTES),
+                _ => self.width_bytes = MAX_WIDTH_BYTES.min(HEAD_BYTES + lengths.meta_bytes),
             }
-            self.width_bytes = match partial.spliced {
-                Some(_) => NARROW_STAGING_BYTES,
-                None if partial.payload.len() < STAGING_BYTES => WIDE_STAGING_BYTES,
-                None => STAGING_BYTES,
+            let Some((body, behind)) = body.split_at_checked(lengths.meta_bytes + lengths.payload_bytes)
+            else {
+                let partial = self.partial.insert(Partial::new(*head, lengths));
+                partial.fill(body, inbox.traffic);
+                partial.spliced = Spliced::begin(lengths.payload_bytes, partial.payload_have);
+                rest = &[];
+                break;
             };
-            self.partial = Some(partial);
+            let (meta, payload) = body.split_at(lengths.meta_bytes);
+            inbox.traffic.received_copied.add(payload.len());
+            let meta = copy_of(meta, BufMut::metadata);
+            let payload = copy_of(payload, BufMut::for_payload);
+            inbox.push(RawFrame { head: *head, meta, payload });
+            rest = behind;
         }
-        shared.filter(|_| had_marker).into_iter().for_each(SharedFrames::release);
-        if self.have == self.staging.len() && self.have < self.width_bytes {
+        if had_marker && let Some(shared) = shared {
+            shared.release();
+        }
+        let unparsed = self.have - rest.len()..self.have;
+        self.have = unparsed.len();
+        if !unparsed.is_empty() {
+            self.staging.copy_within(unparsed, 0);
+        }
+        if self.staging.len() < self.width_bytes {
             self.staging.resize(self.width_bytes, 0);
         }
-        self.staging.copy_within(at..self.have, 0);
-        self.have -= at;
         Ok(())
+    }
+
+    /// Accounts for the bytes that went into the partial frame. Returns how many of `count` went into staging.
+    #[inline(never)]
+    fn continue_frame(&mut self, count: usize, inbox: &mut Inbox) -> usize {
+        let p = self.partial.as_mut().expect("a frame has begun");
+        let to_meta = count.min(p.meta.len() - p.meta_have);
+        p.meta_have += to_meta;
+        let to_payload = (count - to_meta).min(p.payload.len() - p.payload_have);
+        p.payload_have += to_payload;
+        inbox.traffic.received_in_place.add(to_payload);
+        if let Some(whole) = self.partial.take_if(|p| p.is_complete()) {
+            inbox.push(whole.frame());
+        }
+        count - to_meta - to_payload
     }
 
     /// How much of a payload has still to arrive.
@@ -229,13 +316,13 @@ impl ReceiveOp {
     }
 
     /// Like `take`, for data that `tls` decrypts. Its answers are added to `outgoing`.
+    #[inline(never)]
     pub fn take_sealed(
         &mut self,
         count: usize,
         tls: &mut Tls,
         outgoing: &mut Vec<u8>,
-        mut framing: impl FnMut(&[u8; HEAD_BYTES]) -> Result<BodyLength, String>,
-        mut emit: impl FnMut(RawFrame),
+        inbox: &mut Inbox,
     ) -> Result<(), String> {
         let ReceiveOp { staging, have, partial, sealed, .. } = self;
         let sealed = sealed.as_mut().expect("a receive of an encrypted connection");
@@ -254,12 +341,12 @@ impl ReceiveOp {
                         }
                         *have = 0;
                         let head = staging.first_chunk::<HEAD_BYTES>().expect("staging holds a header");
-                        partial.insert(Partial::new(*head, framing(head)?))
+                        partial.insert(Partial::new(*head, inbox.announce(head)?))
                     }
                 };
-                plain = &plain[p.fill(plain)..];
+                plain = &plain[p.fill(plain, inbox.traffic)..];
                 if let Some(whole) = partial.take_if(|p| p.is_complete()) {
-                    emit(whole.frame());
+                    inbox.push(whole.frame());
                 }
             }
             Ok(())

@@ -16,7 +16,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::mpsc;
 
 /// Test framing: byte 0 must be 0x5a, lengths at 4..8 and 8..12.
-fn framing(head: &[u8; HEAD_BYTES]) -> Result<BodyLength, String> {
+pub(super) fn framing(head: &[u8; HEAD_BYTES]) -> Result<BodyLength, String> {
     if head[0] != 0x5a {
         return Err(format!("bad first byte {:02x}", head[0]));
     }
@@ -24,7 +24,7 @@ fn framing(head: &[u8; HEAD_BYTES]) -> Result<BodyLength, String> {
     Ok(BodyLength { meta_bytes: at(4), payload_bytes: at(8) })
 }
 
-fn frame(tag: u64, meta: usize, payload: usize) -> RawFrame {
+pub(super) fn frame(tag: u64, meta: usize, payload: usize) -> RawFrame {
     let mut head = [0u8; HEAD_BYTES];
     head[0] = 0x5a;
     head[4..8].copy_from_slice(&(meta as u32).to_le_bytes());
@@ -43,10 +43,10 @@ fn directory(name: &str) -> PathBuf {
     dir
 }
 
-type Script = Box<dyn FnMut(Event<u32>, &mut dyn Io) + Send>;
+pub(super) type Script = Box<dyn FnMut(Event<u32>, &mut dyn Io) + Send>;
 
 /// A node that runs a closure.
-struct Scripted(Script);
+pub(super) struct Scripted(pub Script);
 
 impl Node for Scripted {
     type Message = u32;
@@ -81,7 +81,7 @@ fn echo_server() -> (RunningShard<u32>, SocketAddr, mpsc::Receiver<String>) {
     (shard, addr, closings)
 }
 
-const WAIT: Duration = Duration::from_secs(10);
+pub(super) const WAIT: Duration = Duration::from_secs(10);
 
 /// A guest that forwards what is posted to it; 0 ends it.
 struct Listener {

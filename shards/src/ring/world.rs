@@ -1,18 +1,23 @@
 //! The state of a loop: operations in flight, connections, files, timers. Implements [`Io`].
 
 use super::RingConfig;
-use super::disk::{self, DiskOp};
+use super::conn_table::ConnTable;
+use super::disk::{self, DiskOps, DiskSlot, Request, What};
 use super::files::Files;
 use super::local::Flavor;
-use super::net::{Connection, Listener, SendOp};
+use super::net::{Connection, Listener};
 use super::receive::ReceiveOp;
 use super::scheduling::Scheduling;
+use super::send::{self, SendOp};
+use super::traffic::Traffic;
+use super::zero_copy::Lender;
 use crate::Channel;
 use base::Buf;
 use base::Segments;
 use base::arena::Arena;
-use base::node::{ConnId, Durability, FileHandle, Framing, Io, OpId, OpenHow, RawFrame, TimerId, Timestamp};
-use base::numbers::ByNumber;
+use base::node::{
+    ConnId, Durability, Event, FileHandle, Framing, Io, OpId, OpenHow, RawFrame, TimerId, Timestamp,
+};
 use host::text::none_if_missing;
 use io_uring::{opcode, squeue, types};
 use nix::sys::socket::SockaddrStorage;
@@ -26,6 +31,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
+/// Marks the user data of a disk operation. The other bits are its [`DiskSlot`].
+pub(super) const DISK_TAG: u64 = 1 << 63;
+/// Marks the user data of a change of `SO_RCVLOWAT`. The other bits are its connection.
+pub(super) const LOW_WATER_TAG: u64 = 1 << 62;
+
 /// An event without the node's message type.
 pub(super) enum Happening {
     Accepted { conn: ConnId, peer: SocketAddr },
@@ -35,7 +45,7 @@ pub(super) enum Happening {
     Disk { op: OpId, result: io::Result<Buf> },
 }
 
-/// An operation in flight, with all memory that the kernel may access.
+/// An operation in flight that is not for a disk, with all memory that the kernel may access.
 pub(super) enum Operation {
     Accept(usize),
     Connect {
@@ -49,7 +59,6 @@ pub(super) enum Operation {
     Offer(Box<ReceiveOp>),
     Receive(Box<ReceiveOp>),
     Send(Box<SendOp>),
-    Disk(Box<DiskOp>),
     Mailbox {
         counter: Box<[u8; 8]>,
     },
@@ -77,12 +86,9 @@ impl Operations {
             self.slots.push(None);
             self.slots.len() - 1
         });
+        assert!(self.slots[index].is_none(), "two operations have one slot");
         self.slots[index] = Some(operation);
         index as u64
-    }
-
-    pub fn any_of_disk(&self) -> bool {
-        self.slots.iter().any(|slot| matches!(slot, Some(Operation::Disk(_))))
     }
 
     #[inline]
@@ -95,6 +101,12 @@ impl Operations {
     }
 }
 
+/// The clock of [`Instant`], whose arithmetic takes more instructions than the reading.
+pub(super) fn monotonic_ns() -> u64 {
+    let now = nix::time::ClockId::CLOCK_MONOTONIC.now().expect("Linux has this clock");
+    now.tv_sec() as u64 * 1_000_000_000 + now.tv_nsec() as u64
+}
+
 pub(super) type BlobDone = Box<dyn Fn(OpId, io::Result<Buf>) + Send>;
 
 pub(super) struct World {
@@ -102,23 +114,28 @@ pub(super) struct World {
     pub framing: Framing,
     /// Bytes of frames from all unauthenticated peers.
     pub of_strangers_bytes: usize,
-    pub started: Instant,
-    /// The time of the current event or of the turn's beginning, once it was read ([`RingConfig::short_events`]).
+    pub started_ns: u64,
+    /// The last reading of the clock, while it serves as the time ([`RingConfig::short_events`]).
     pub clock: Cell<Option<Timestamp>>,
     short_events: bool,
     /// Completed reads that the current pass may still deliver. There is no limit between passes.
     reads_left: usize,
     random: Vec<u64>,
     pub operations: Operations,
-    pub backlog: VecDeque<squeue::Entry>,
+    /// Short sends, which are submitted first.
+    pub early_sends: Vec<squeue::Entry>,
+    pub backlog: Vec<squeue::Entry>,
     /// Receives and guests' polls, which are submitted last: the disk and the peers should not wait for them.
-    pub receives: VecDeque<squeue::Entry>,
+    pub receives: Vec<squeue::Entry>,
     /// Number of disk operations in the backlog.
     pub gathered: usize,
     pub happenings: VecDeque<Happening>,
-    pub connections: ByNumber<ConnId, Connection>,
+    pub connections: ConnTable<Connection>,
     pub listeners: Vec<Listener>,
-    pub next_conn: u64,
+    /// Until the kernel refuses that.
+    pub ring_sets_options: bool,
+    pub lender: Lender,
+    pub traffic: Arc<Traffic>,
     /// Encrypt connections that this node opens from now on.
     pub encrypts: bool,
     /// Connections with queued frames and no send in flight.
@@ -130,9 +147,8 @@ pub(super) struct World {
     pub files: Files,
     /// Registered with the ring as its only buffer.
     pub arena: Option<Arc<Arena>>,
-    pub spares: disk::Spares,
-    #[allow(clippy::vec_box)] // The boxes themselves are reused.
-    pub spare_sends: Vec<Box<SendOp>>,
+    pub disk_ops: DiskOps,
+    pub spare_sends: send::Spares,
     timers: BinaryHeap<Reverse<(Timestamp, u64, TimerId)>>,
     next_timer: u64,
     /// The earliest alarm in flight ([`World::wake_at`]).
@@ -144,7 +160,8 @@ pub(super) struct World {
     pub calls: Vec<RawFd>,
     pub scheduling: Scheduling,
     blobs: disk::BlobWriter,
-    stop: Option<Result<(), String>>,
+    /// Set when the node has stopped.
+    pub stop: Option<Result<(), String>>,
 }
 
 impl World {
@@ -153,27 +170,30 @@ impl World {
             dir: config.dir.clone(),
             framing: config.framing,
             of_strangers_bytes: 0,
-            started: Instant::now(),
+            started_ns: 0,
             clock: Cell::new(None),
             short_events: config.short_events,
             reads_left: usize::MAX,
             random: Vec::new(),
             operations: Operations::default(),
-            backlog: VecDeque::new(),
-            receives: VecDeque::new(),
+            early_sends: Vec::new(),
+            backlog: Vec::new(),
+            receives: Vec::new(),
             gathered: 0,
             happenings: VecDeque::new(),
-            connections: ByNumber::default(),
+            connections: ConnTable::new(),
             listeners: Vec::new(),
-            next_conn: 1,
+            ring_sets_options: true,
+            lender: Lender::new(),
+            traffic: Traffic::for_new_loop(),
             encrypts: false,
             wants_send: Vec::new(),
             closing: VecDeque::new(),
             deaf: Vec::new(),
             files: Files::default(),
             arena: None,
-            spares: disk::Spares::default(),
-            spare_sends: Vec::new(),
+            disk_ops: DiskOps::default(),
+            spare_sends: send::Spares::default(),
             timers: BinaryHeap::new(),
             next_timer: 0,
             alarm: None,
@@ -187,15 +207,17 @@ impl World {
     }
 
     /// Like [`Io::now`], but always reads the clock.
+    #[inline(never)]
     pub fn look_at_clock(&self) -> Timestamp {
-        self.clock.set(None);
-        self.now()
+        let now = Timestamp(monotonic_ns() - self.started_ns);
+        self.clock.set(self.short_events.then_some(now));
+        now
     }
 
     #[inline]
     pub fn submit(&mut self, operation: Operation, entry: squeue::Entry) {
         let user_data = self.operations.insert(operation);
-        self.backlog.push_back(entry.user_data(user_data));
+        self.backlog.push(entry.user_data(user_data));
     }
 
     pub fn watch_mailbox(&mut self, eventfd: RawFd) {
@@ -211,7 +233,7 @@ impl World {
     pub fn watch_guest(&mut self, fd: RawFd) {
         let entry = opcode::PollAdd::new(types::Fd(fd), libc::POLLIN as u32).build();
         let user_data = self.operations.insert(Operation::Guest(fd));
-        self.receives.push_back(entry.user_data(user_data));
+        self.receives.push(entry.user_data(user_data));
     }
 
     /// The poll would keep the guest's file open, and call whoever gets its number next.
@@ -228,7 +250,19 @@ impl World {
         }
     }
 
+    #[inline]
     pub fn complete(&mut self, user_data: u64, result: i32, flags: u32) {
+        if let Some(slot) = DiskSlot::of(user_data) {
+            self.disk_done(slot, result);
+        } else if user_data & LOW_WATER_TAG != 0 {
+            self.low_water_refused(ConnId(user_data & !LOW_WATER_TAG));
+        } else {
+            self.complete_operation(user_data, result, flags);
+        }
+    }
+
+    #[inline(never)]
+    fn complete_operation(&mut self, user_data: u64, result: i32, flags: u32) {
         let Some(operation) = self.operations.take(user_data) else { return };
         match operation {
             Operation::Accept(listener) => self.accepted(listener, user_data, result, flags),
@@ -236,8 +270,7 @@ impl World {
             Operation::Joined(conn, flavor) => self.connect_done(conn, flavor, result),
             Operation::Offer(receive) => self.offered(receive, result),
             Operation::Receive(receive) => self.received(receive, result, flags),
-            Operation::Send(send) => self.sent(send, result),
-            Operation::Disk(op) => self.disk_done(op, result),
+            Operation::Send(send) => self.sent(send, user_data, result, flags),
             Operation::Mailbox { counter } => self.read_mailbox(counter),
             Operation::Guest(fd) => self.calls.push(fd),
             Operation::Alarm { at, wait } => {
@@ -248,7 +281,7 @@ impl World {
         }
     }
 
-    /// Puts a multishot operation back under its number.
+    /// Puts an operation that will complete again back under its number.
     pub fn keep(&mut self, user_data: u64, operation: Operation) {
         let index = user_data as usize;
         let position = self.operations.free.iter().rposition(|&f| f == index).expect("just taken");
@@ -263,16 +296,21 @@ impl World {
 
     /// `None` ends the pass.
     #[inline]
-    pub fn next_happening(&mut self) -> Option<Happening> {
+    pub fn next_event<M>(&mut self) -> Option<Event<M>> {
         if !self.more_follows() {
             self.reads_left = usize::MAX;
             return None;
         }
-        let next = self.happenings.pop_front()?;
-        if matches!(&next, Happening::Disk { result: Ok(data), .. } if !data.is_empty()) {
-            self.reads_left -= 1;
-        }
-        Some(next)
+        Some(match self.happenings.pop_front()? {
+            Happening::Accepted { conn, peer } => Event::Accepted { conn, peer },
+            Happening::Connected { conn } => Event::Connected { conn },
+            Happening::Frame { conn, frame } => Event::Frame { conn, frame },
+            Happening::Closed { conn, why } => Event::Closed { conn, why },
+            Happening::Disk { op, result } => {
+                self.reads_left -= usize::from(result.as_ref().is_ok_and(|data| !data.is_empty()));
+                Event::Disk { op, result }
+            }
+        })
     }
 
     pub fn has_happenings(&self) -> bool {
@@ -305,17 +343,13 @@ impl World {
         self.submit(Operation::Alarm { at, wait }, entry);
     }
 
-    pub fn take_stop(&mut self) -> Option<Result<(), String>> {
-        self.stop.take()
-    }
-
     /// Whether all queued frames have been sent.
     pub fn drained(&self) -> bool {
-        self.connections.values().all(|c| c.unsent_bytes == 0 || c.dead)
+        self.connections.iter().all(|(_, connection)| connection.is_drained())
     }
 
     pub fn close_descriptors(&mut self) {
-        for connection in self.connections.values() {
+        for (_, connection) in self.connections.iter() {
             connection.close_descriptor();
         }
         for listener in &self.listeners {
@@ -326,12 +360,7 @@ impl World {
 
 impl Io for World {
     fn now(&self) -> Timestamp {
-        if let Some(now) = self.clock.get() {
-            return now;
-        }
-        let now = Timestamp(self.started.elapsed().as_nanos() as u64);
-        self.clock.set(self.short_events.then_some(now));
-        now
+        self.clock.get().unwrap_or_else(|| self.look_at_clock())
     }
 
     fn wall_ms(&self) -> u64 {
@@ -360,7 +389,7 @@ impl Io for World {
     }
 
     fn unsent_bytes(&self, conn: ConnId) -> usize {
-        self.connections.get(&conn).map_or(0, |c| c.unsent_bytes)
+        self.connections.get(conn).map_or(0, |c| c.unsent_bytes)
     }
 
     fn is_local(&self, ip: std::net::IpAddr) -> bool {
@@ -372,7 +401,7 @@ impl Io for World {
     }
 
     fn trust(&mut self, conn: ConnId) {
-        if let Some(connection) = self.connections.get_mut(&conn) {
+        if let Some(connection) = self.connections.get_mut(conn) {
             self.of_strangers_bytes -= connection.of_stranger_bytes.take().unwrap_or(0);
         }
     }
@@ -382,7 +411,7 @@ impl Io for World {
     }
 
     fn channel(&self, conn: ConnId) -> Channel {
-        self.connections.get(&conn).map_or(Channel::Plain, Connection::channel)
+        self.connections.get(conn).map_or(Channel::Plain, Connection::channel)
     }
 
     fn open(&mut self, path: &str, how: OpenHow) -> io::Result<FileHandle> {
@@ -406,27 +435,29 @@ impl Io for World {
     }
 
     fn read(&mut self, file: FileHandle, offset: u64, len: usize, op: OpId) {
-        self.start_disk(DiskOp::read(file, offset, len, op));
+        self.start_read(Request { what: What::Read, file, op, offset, total: len });
     }
 
     fn parts(&mut self) -> Vec<Buf> {
-        self.spares.take_parts()
+        self.disk_ops.take_parts()
     }
 
     fn write(&mut self, file: FileHandle, offset: u64, parts: Vec<Buf>, durability: Durability, op: OpId) {
-        self.start_disk(DiskOp::write(file, offset, parts, durability, op));
+        let total = parts.iter().map(|part| part.len()).sum();
+        self.start_write(Request { what: What::Write(durability), file, op, offset, total }, parts);
     }
 
     fn sync(&mut self, file: FileHandle, op: OpId) {
-        self.start_disk(DiskOp::sync(file, self.files.segment_count(file), op));
+        let total = self.files.segment_count(file);
+        self.start_without_data(Request { what: What::Sync, file, op, offset: 0, total });
     }
 
     fn punch(&mut self, file: FileHandle, offset: u64, len: u64, op: OpId) {
-        self.start_disk(DiskOp::punch(file, offset, len, op));
+        self.start_without_data(Request { what: What::Punch, file, op, offset, total: len as usize });
     }
 
     fn preallocate(&mut self, file: FileHandle, offset: u64, len: u64, op: OpId) -> bool {
-        self.start_disk(DiskOp::preallocate(file, offset, len, op));
+        self.start_without_data(Request { what: What::Preallocate, file, op, offset, total: len as usize });
         true
     }
 
