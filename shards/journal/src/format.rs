@@ -135,17 +135,19 @@ pub(super) struct Descriptor {
 }
 
 impl Descriptor {
-    pub fn new(meta: &[u8], payload: &[u8], check: PayloadCheck) -> Descriptor {
-        let payload_crc = match check {
-            PayloadCheck::Journal => base::crc(payload),
-            PayloadCheck::Caller => 0,
-        };
-        Descriptor {
-            meta: RecordMeta::from_slice(meta),
-            payload_bytes: payload.len() as u32,
-            payload_crc,
-            check,
-        }
+    /// Appends the descriptor of a record to `out`, as a batch's header has it.
+    #[inline]
+    pub fn encode(meta: &[u8], payload_bytes: u32, payload_crc: u32, check: PayloadCheck, out: &mut Vec<u8>) {
+        let mut head = [0; DESCRIPTOR_HEAD_BYTES];
+        head[0..2].copy_from_slice(&(meta.len() as u16).to_le_bytes());
+        head[2] = u8::from(check == PayloadCheck::Caller);
+        head[4..8].copy_from_slice(&payload_bytes.to_le_bytes());
+        head[8..12].copy_from_slice(&payload_crc.to_le_bytes());
+        let end = out.len() + DESCRIPTOR_HEAD_BYTES + meta.len().next_multiple_of(8);
+        out.extend_from_slice(&head);
+        out.extend_from_slice(meta);
+        out.extend_from_slice(&[0; 8]);
+        out.truncate(end);
     }
 
     fn encoded_bytes(&self) -> usize {
@@ -153,9 +155,9 @@ impl Descriptor {
     }
 }
 
-/// Number of header blocks of a batch with these records.
-pub(super) fn header_blocks<'a>(descriptors: impl Iterator<Item = &'a Descriptor>) -> usize {
-    (BATCH_HEAD_BYTES + descriptors.map(Descriptor::encoded_bytes).sum::<usize>()).div_ceil(BLOCK_BYTES)
+/// The length of a batch's header with so many bytes of descriptors.
+pub(super) fn header_bytes(descriptor_bytes: usize) -> usize {
+    (BATCH_HEAD_BYTES + descriptor_bytes).next_multiple_of(BLOCK_BYTES)
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -170,7 +172,7 @@ pub(super) struct BatchHeader {
     /// Random number of the process. It keeps a batch from before a crash from matching a new one that happens to have
     /// the same records.
     pub life: u32,
-    pub descriptors: Vec<Descriptor>,
+    pub records: u32,
 }
 
 /// What the first block of a batch says about the whole batch.
@@ -182,10 +184,10 @@ pub(super) struct BatchStart {
 }
 
 impl BatchHeader {
-    /// Writes the header into its blocks ([`header_blocks`]). Returns their checksum.
-    pub fn encode(&self, b: &mut [u8]) -> u32 {
+    /// Writes the header and the encoded descriptors into [`header_bytes`] bytes, which are zeros. Returns their checksum.
+    pub fn encode(&self, descriptors: &[u8], b: &mut [u8]) -> u32 {
+        assert_eq!(b.len(), header_bytes(descriptors.len()));
         let blocks = b.len() / BLOCK_BYTES;
-        b.fill(0);
         b[0..8].copy_from_slice(&BATCH_MAGIC);
         b[8..12].copy_from_slice(&VERSION.to_le_bytes());
         b[16..32].copy_from_slice(&self.uuid);
@@ -195,19 +197,10 @@ impl BatchHeader {
         b[52..56].copy_from_slice(&(blocks as u32).to_le_bytes());
         b[56..64].copy_from_slice(&self.durable.to_le_bytes());
         b[64..72].copy_from_slice(&self.payload_bytes.to_le_bytes());
-        b[72..76].copy_from_slice(&(self.descriptors.len() as u32).to_le_bytes());
+        b[72..76].copy_from_slice(&self.records.to_le_bytes());
         b[76..80].copy_from_slice(&self.life.to_le_bytes());
-        let mut at = BATCH_HEAD_BYTES;
-        for d in &self.descriptors {
-            b[at..at + 2].copy_from_slice(&(d.meta.len() as u16).to_le_bytes());
-            b[at + 2] = u8::from(d.check == PayloadCheck::Caller);
-            b[at + 4..at + 8].copy_from_slice(&d.payload_bytes.to_le_bytes());
-            b[at + 8..at + 12].copy_from_slice(&d.payload_crc.to_le_bytes());
-            let meta_at = at + DESCRIPTOR_HEAD_BYTES;
-            b[meta_at..meta_at + d.meta.len()].copy_from_slice(&d.meta);
-            at += d.encoded_bytes();
-        }
-        let crc = crc_without(b, 12);
+        b[BATCH_HEAD_BYTES..][..descriptors.len()].copy_from_slice(descriptors);
+        let crc = base::crc(b);
         b[12..16].copy_from_slice(&crc.to_le_bytes());
         crc
     }
@@ -230,8 +223,8 @@ impl BatchHeader {
         sane.then_some(start)
     }
 
-    /// Decodes the header blocks; the second value is their checksum.
-    pub fn decode(b: &[u8]) -> Result<(BatchHeader, u32), String> {
+    /// Decodes the header blocks; the last value is their checksum.
+    pub fn decode(b: &[u8]) -> Result<(BatchHeader, Vec<Descriptor>, u32), String> {
         let (found, computed) = (u32_at(b, 12), crc_without(b, 12));
         if found != computed {
             return Err(format!("header checksum {found:08x}, computed {computed:08x}"));
@@ -260,16 +253,13 @@ impl BatchHeader {
             durable: u64_at(b, 56),
             payload_bytes: u64_at(b, 64),
             life: u32_at(b, 76),
-            descriptors,
+            records: u32_at(b, 72),
         };
-        let sum: u64 = header
-            .descriptors
-            .iter()
-            .map(|d| (d.payload_bytes as usize).next_multiple_of(BLOCK_BYTES) as u64)
-            .sum();
+        let sum: u64 =
+            descriptors.iter().map(|d| (d.payload_bytes as usize).next_multiple_of(BLOCK_BYTES) as u64).sum();
         if sum != header.payload_bytes {
             return Err(format!("payloads of {sum} bytes in a batch of {}", header.payload_bytes));
         }
-        Ok((header, computed))
+        Ok((header, descriptors, computed))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The file (docs/formats.md, "Journal") has two superblocks, then a ring, which is filled with zeros at creation so
 //! that a durable write never has to commit file system metadata. A batch is one gather write: header blocks with the
-//! records' descriptors, then the payloads straight from the callers' buffers. Short ones are copied into one buffer.
+//! records' descriptors, then the payloads straight from the callers' buffers.
 //!
 //! Invariants:
 //! - a record is reported durable only when its batch and all batches before it are on stable storage;
@@ -15,10 +15,12 @@
 //!   acknowledged data is corrupt: that is an error, never a silent end.
 
 mod format;
+mod headers;
 mod replay;
 
-use format::{BatchHeader, Descriptor, Place, RING_START, Superblock, header_blocks};
+use format::{BatchHeader, Descriptor, Place, RING_START, Superblock, header_bytes};
 pub use format::{Checkpoint, JournalError, MAX_META_BYTES, RecordMeta};
+use headers::Headers;
 pub use replay::Attempt;
 use replay::Replay;
 
@@ -39,10 +41,6 @@ const BATCH_OP: u64 = NAMESPACE | 4 << 48;
 const MOST_IN_FLIGHT: usize = 2;
 const MOST_BATCH_BYTES: u64 = 4 << 20;
 const MOST_BATCH_RECORDS: usize = 512;
-/// To copy a batch of this size costs less than to have the kernel pin the pages of its parts, if these are small: this
-/// size on average.
-const SHORT_BATCH_BYTES: u64 = 128 << 10;
-const SMALL_PART_BYTES: u64 = 8 << 10;
 pub const SMALLEST_JOURNAL_BYTES: u64 = 1 << 20;
 
 /// Position of a record's batch in the endless log.
@@ -90,8 +88,9 @@ pub enum Outcome {
     Broken(JournalError),
 }
 
+/// A record that waits for its batch.
 struct Record {
-    descriptor: Descriptor,
+    descriptor_bytes: usize,
     payload: Buf,
     token: u64,
 }
@@ -131,11 +130,14 @@ pub struct Journal {
     /// Batches start only in [`Journal::event_ends`].
     gathers: bool,
     pending: VecDeque<Record>,
+    /// Their descriptors, encoded and in order.
+    pending_descriptors: Vec<u8>,
+    /// The most that they can take of the ring.
     pending_bytes: u64,
     in_flight: VecDeque<Batch>,
+    headers: Headers,
     /// Empty lists of earlier batches, reused to avoid allocations.
     spare_records: Vec<Vec<(u64, u32)>>,
-    spare_descriptors: Vec<Descriptor>,
     /// Of all batches that are not trimmed yet, and of the next one.
     places: VecDeque<Place>,
     next: Place,
@@ -214,8 +216,9 @@ impl Journal {
             pending: VecDeque::new(),
             pending_bytes: 0,
             in_flight: VecDeque::new(),
+            headers: Headers::default(),
             spare_records: Vec::new(),
-            spare_descriptors: Vec::new(),
+            pending_descriptors: Vec::new(),
             places: VecDeque::new(),
             next: Place { sequence: 1, ..Place::default() },
             durable: 0,
@@ -278,10 +281,8 @@ impl Journal {
         urgency: Urgency,
     ) -> Result<(), Full> {
         assert!(meta.len() <= MAX_META_BYTES, "journal metadata of {} bytes", meta.len());
-        let descriptor = Descriptor::new(meta, &payload, check);
-        let payload = whole_blocks(payload);
         // Upper bound: one header block for each record.
-        let bytes = (payload.len() + BLOCK_BYTES) as u64;
+        let bytes = (payload.len().next_multiple_of(BLOCK_BYTES) + BLOCK_BYTES) as u64;
         let reserve = match urgency {
             Urgency::Usual => self.ring_bytes / 8,
             Urgency::Urgent => self.ring_bytes / 32,
@@ -293,7 +294,11 @@ impl Journal {
             return Err(Full);
         }
         self.pending_bytes += bytes;
-        self.pending.push_back(Record { descriptor, payload, token });
+        let descriptor_at = self.pending_descriptors.len();
+        let payload_crc = if check == PayloadCheck::Journal { base::crc(&payload) } else { 0 };
+        Descriptor::encode(meta, payload.len() as u32, payload_crc, check, &mut self.pending_descriptors);
+        let descriptor_bytes = self.pending_descriptors.len() - descriptor_at;
+        self.pending.push_back(Record { descriptor_bytes, payload: whole_blocks(payload), token });
         self.pump(io);
         Ok(())
     }
@@ -358,9 +363,35 @@ impl Journal {
         self.outcomes.drain(..)
     }
 
+    /// Like [`Journal::outcomes`] without moving them: the caller gives an empty list in exchange.
+    pub fn swap_outcomes(&mut self, empty: &mut Vec<Outcome>) {
+        assert!(empty.is_empty());
+        std::mem::swap(&mut self.outcomes, empty);
+    }
+
+    /// What holds between any two events of a running journal. It takes constant time.
+    fn assert_invariants(&self) {
+        assert!(self.trim_on_disk <= self.trim, "the disk has trimmed more than was asked");
+        assert!(self.trim <= self.next.position, "replay starts behind the end");
+        assert!(self.next.position - self.trim_on_disk <= self.ring_bytes, "the ring holds more than a lap");
+        assert!(self.next.position % BLOCK_BYTES as u64 == 0, "a batch begins within a block");
+        assert!(self.flushed <= self.durable, "the superblock would vouch for a batch that is not durable");
+        assert!(self.in_flight.len() <= MOST_IN_FLIGHT, "too many batches are in flight");
+        assert!(
+            self.durable + self.in_flight.len() as u64 + 1 == self.next.sequence,
+            "a batch is neither durable nor in flight"
+        );
+        assert!(
+            self.pending.is_empty() == (self.pending_bytes == 0),
+            "waiting records and their bytes disagree"
+        );
+        assert!(self.pending.is_empty() == self.pending_descriptors.is_empty(), "a descriptor has no record");
+    }
+
     fn break_down(&mut self, error: JournalError) {
         self.phase = Phase::Broken;
         self.pending.clear();
+        self.pending_descriptors.clear();
         self.in_flight.clear();
         self.outcomes.push(Outcome::Broken(error));
     }
@@ -406,6 +437,7 @@ impl Journal {
     }
 
     fn write_copy(&mut self, io: &mut dyn Io, write: SuperblockWrite) {
+        assert!(self.superblock_in_flight.is_none(), "both superblocks are written at once");
         self.superblock_generation += 1;
         let block = Superblock {
             uuid: self.uuid,
@@ -449,6 +481,7 @@ impl Journal {
         if write.is_first_copy {
             return self.write_copy(io, SuperblockWrite { is_first_copy: false, ..write });
         }
+        assert!(write.start.position >= self.trim_on_disk, "the start of replay moves back");
         self.trim_on_disk = write.start.position;
         self.trim = self.trim.max(write.start.position);
         self.checkpoint_on_disk = write.checkpoint;
@@ -456,6 +489,7 @@ impl Journal {
             self.phase = Phase::Running;
             return self.outcomes.push(Outcome::Ready);
         }
+        self.assert_invariants();
         let first_needed = self.places.iter().map(|p| p.position).find(|&p| p >= self.trim);
         let behind = first_needed.unwrap_or(self.next.position) > self.trim_on_disk;
         if behind || self.checkpoint != self.checkpoint_on_disk {
@@ -491,15 +525,15 @@ impl Journal {
             payloads_at: 0,
             done: false,
         };
-        let mut descriptors = std::mem::take(&mut self.spare_descriptors);
+        let mut descriptor_bytes = 0;
         let mut parts = io.parts();
         parts.push(Buf::empty()); // Placeholder for the header.
         let mut payload_bytes = 0u64;
         while let Some(next) = self.pending.front() {
             let more = next.payload.len() as u64;
-            if !descriptors.is_empty()
+            if !batch.records.is_empty()
                 && (payload_bytes + more > MOST_BATCH_BYTES.min(self.ring_bytes / 8)
-                    || descriptors.len() == MOST_BATCH_RECORDS)
+                    || batch.records.len() == MOST_BATCH_RECORDS)
             {
                 break;
             }
@@ -508,10 +542,13 @@ impl Journal {
             self.pending_bytes -= more + BLOCK_BYTES as u64;
             let record = self.pending.pop_front().expect("looked at above");
             batch.records.push((record.token, payload_at));
-            descriptors.push(record.descriptor);
-            parts.extend(Some(record.payload).filter(|p| !p.is_empty()));
+            descriptor_bytes += record.descriptor_bytes;
+            if more > 0 {
+                parts.push(record.payload);
+            }
         }
-        let header_bytes = (header_blocks(descriptors.iter()) * BLOCK_BYTES) as u64;
+        assert!(!batch.records.is_empty(), "a batch has no record");
+        let header_bytes = header_bytes(descriptor_bytes) as u64;
         let bytes = header_bytes + payload_bytes;
         let in_ring = self.next.position % self.ring_bytes;
         if in_ring + bytes > self.ring_bytes {
@@ -529,21 +566,15 @@ impl Journal {
             durable: self.durable,
             payload_bytes,
             life: self.life,
-            descriptors,
+            records: batch.records.len() as u32,
         };
-        let short_bytes = SHORT_BATCH_BYTES.min(SMALL_PART_BYTES * parts.len().max(2) as u64);
-        let (is_short, mut at) = (bytes <= short_bytes, header_bytes as usize);
-        let mut first = if is_short { BufMut::for_disk(bytes as usize) } else { BufMut::scratch(at) };
-        let crc = header.encode(&mut first[..at]);
-        if is_short {
-            for payload in parts.drain(1..) {
-                first[at..][..payload.len()].copy_from_slice(&payload);
-                at += payload.len();
-            }
-        }
-        parts[0] = first.freeze();
-        self.spare_descriptors = header.descriptors;
-        self.spare_descriptors.clear();
+        let (encoded, crc) = self.headers.encode(&header, &self.pending_descriptors[..descriptor_bytes]);
+        self.pending_descriptors.drain(..descriptor_bytes);
+        parts[0] = encoded;
+        assert!(
+            self.places.back().is_none_or(|last| last.position < self.next.position),
+            "positions do not grow"
+        );
         self.places.push_back(self.next);
         let offset = RING_START + self.next.position % self.ring_bytes;
         batch.position = self.next.position;
@@ -559,14 +590,16 @@ impl Journal {
         self.next.position += bytes;
         self.next.sequence += 1;
         self.next.previous_crc = crc;
+        self.assert_invariants();
     }
 
     fn batch_done(&mut self, io: &mut dyn Io, sequence: u64) {
-        if let Some(batch) = self.in_flight.iter_mut().find(|b| b.sequence & 0xffff_ffff_ffff == sequence) {
-            batch.done = true;
-        }
+        let batch = self.in_flight.iter_mut().find(|b| b.sequence & 0xffff_ffff_ffff == sequence);
+        let batch = batch.expect("a batch that completes is in flight");
+        assert!(!std::mem::replace(&mut batch.done, true), "batch {sequence} completes twice");
         while self.in_flight.front().is_some_and(|b| b.done) {
             let mut batch = self.in_flight.pop_front().expect("looked at above");
+            assert!(batch.sequence == self.durable + 1, "a batch is reported before an earlier one");
             (self.durable, self.flushed) = (batch.sequence, batch.sequence);
             let position = Position(batch.position);
             let durable = |(token, at)| {

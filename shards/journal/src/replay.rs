@@ -270,16 +270,16 @@ impl Replay {
         header_bytes: usize,
         out: &mut Vec<Outcome>,
     ) -> Result<(), String> {
-        let (header, crc) = BatchHeader::decode(&data[..header_bytes])?;
+        let (header, descriptors, crc) = BatchHeader::decode(&data[..header_bytes])?;
         if header.previous_crc != self.next.previous_crc {
             return Err(format!(
                 "it follows a batch with checksum {:08x}, but the previous one has {:08x}",
                 header.previous_crc, self.next.previous_crc
             ));
         }
-        let mut records = Vec::with_capacity(header.descriptors.len());
+        let mut records = Vec::with_capacity(descriptors.len());
         let mut offset = header_bytes;
-        for (number, d) in header.descriptors.into_iter().enumerate() {
+        for (number, d) in descriptors.into_iter().enumerate() {
             let payload = data.slice(offset..offset + d.payload_bytes as usize);
             let good = match d.check {
                 PayloadCheck::Journal => base::crc(&payload) == d.payload_crc,
@@ -337,7 +337,7 @@ impl Replay {
             let Some(start) = BatchHeader::peek(block, &self.uuid(), self.ring_bytes()) else { continue };
             let here = number * BLOCK_BYTES;
             let Some(header) = data.get(here..here + start.header_blocks * BLOCK_BYTES) else { continue };
-            let Ok((header, _)) = BatchHeader::decode(header) else { continue };
+            let Ok((header, ..)) = BatchHeader::decode(header) else { continue };
             if header.sequence > self.next.sequence && header.durable >= self.next.sequence {
                 let place = RING_START + self.next.position % self.ring_bytes();
                 let expected =

@@ -340,15 +340,18 @@ fn golden_batch_header_and_superblock() {
         durable: 3,
         payload_bytes: 4096,
         life: 9,
-        descriptors: vec![Descriptor {
-            meta: RecordMeta::from_slice(b"hi"),
-            payload_bytes: 4096,
-            payload_crc: 7,
-            check: PayloadCheck::Caller,
-        }],
+        records: 1,
     };
-    let mut bytes = vec![0xff; BLOCK_BYTES];
-    let crc = header.encode(&mut bytes);
+    let descriptor = Descriptor {
+        meta: RecordMeta::from_slice(b"hi"),
+        payload_bytes: 4096,
+        payload_crc: 7,
+        check: PayloadCheck::Caller,
+    };
+    let mut encoded = Vec::new();
+    Descriptor::encode(b"hi", 4096, 7, PayloadCheck::Caller, &mut encoded);
+    let mut bytes = vec![0; BLOCK_BYTES];
+    let crc = header.encode(&encoded, &mut bytes);
     assert_eq!(&bytes[0..12], b"PSJBATCH\x01\0\0\0");
     assert_eq!(bytes[12..16], crc.to_le_bytes());
     let mut expected = vec![];
@@ -363,7 +366,7 @@ fn golden_batch_header_and_superblock() {
     expected.extend(b"hi\0\0\0\0\0\0");
     assert_eq!(&bytes[16..16 + expected.len()], &expected[..]);
     assert!(bytes[16 + expected.len()..].iter().all(|&b| b == 0));
-    assert_eq!(BatchHeader::decode(&bytes).unwrap(), (header, crc));
+    assert_eq!(BatchHeader::decode(&bytes).unwrap(), (header, vec![descriptor], crc));
 
     let block = Superblock {
         uuid: [1; 16],
