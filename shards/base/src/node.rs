@@ -240,6 +240,10 @@ pub trait Io {
     /// Offset of the first data of an open file at or behind `from`, or `u64::MAX`. Only while starting, because it blocks.
     fn next_data(&mut self, file: FileHandle, from: u64) -> io::Result<u64>;
     fn read(&mut self, file: FileHandle, offset: u64, len: usize, op: OpId);
+    /// Like [`Io::read`], into the caller's buffer. The completion returns that buffer, or another if the driver can't.
+    fn read_into(&mut self, file: FileHandle, offset: u64, buffer: crate::BufMut, op: OpId) {
+        self.read(file, offset, buffer.len(), op);
+    }
     /// An empty list for the parts of a [`Io::write`], reused from a completed write if possible.
     fn parts(&mut self) -> Vec<Buf> {
         Vec::new()

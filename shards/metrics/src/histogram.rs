@@ -18,7 +18,11 @@ pub struct Histogram {
 
 impl Histogram {
     pub fn took(&mut self, time: Duration) {
-        let us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        self.took_us(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+    }
+
+    #[inline]
+    pub fn took_us(&mut self, us: u64) {
         self.counts[BOUNDS_US.partition_point(|bound| *bound < us)] += 1;
         self.sum_us = self.sum_us.saturating_add(us);
     }

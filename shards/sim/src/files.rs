@@ -2,7 +2,8 @@
 
 use super::disk::{DiskOp, VirtualDisk, check_direct};
 use super::faults::einval;
-use base::{Buf, Durability, FileHandle, OpenHow};
+use base::numbers::ByNumber;
+use base::{Buf, BufMut, Durability, FileHandle, OpId, OpenHow};
 use std::io;
 
 /// The result of requesting a disk operation: submitted to the disk, or refused by the checks.
@@ -21,6 +22,8 @@ pub(super) enum Asked {
 pub(super) struct OpenFiles {
     /// Indexed by handle: the file's number on the disk, how it was opened, and its path.
     files: Vec<(usize, OpenHow, String)>,
+    /// The buffers that the node has given to reads in flight.
+    destinations: ByNumber<OpId, BufMut>,
 }
 
 impl OpenFiles {
@@ -56,6 +59,17 @@ impl OpenFiles {
             Ok(()) => submit(disk, DiskOp::Read { file: *file, offset, len }, len as u64, at),
             Err(e) => Asked::Refused(e),
         }
+    }
+
+    pub fn set_destination(&mut self, op: OpId, buffer: BufMut) {
+        self.destinations.insert(op, buffer);
+    }
+
+    /// The result of an operation as the node gets it: in the node's own buffer, if that has given one.
+    pub fn deliver(&mut self, op: OpId, result: io::Result<Buf>) -> io::Result<Buf> {
+        let Some(mut buffer) = self.destinations.remove(&op) else { return result };
+        buffer.copy_from_slice(&result?);
+        Ok(buffer.freeze())
     }
 
     pub fn write(

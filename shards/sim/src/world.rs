@@ -533,6 +533,7 @@ impl World {
             Due::Disk(host, life, op, ticket) => {
                 if self.hosts[host.0].life == life {
                     let result = self.hosts[host.0].disk.complete(ticket);
+                    let result = self.hosts[host.0].files.deliver(op, result);
                     self.deliver_or_wait(host, life, Event::Disk { op, result });
                 }
             }
@@ -932,6 +933,10 @@ impl Io for NodeIo<'_> {
         let host = self.host();
         let asked = host.files.read(&mut host.disk, file, offset, len);
         self.world.disk_asked(self.host, op, asked);
+    }
+    fn read_into(&mut self, file: FileHandle, offset: u64, buffer: base::BufMut, op: OpId) {
+        self.read(file, offset, buffer.len(), op);
+        self.host().files.set_destination(op, buffer);
     }
     fn write(&mut self, file: FileHandle, offset: u64, parts: Vec<Buf>, durability: Durability, op: OpId) {
         let host = self.host();

@@ -224,11 +224,10 @@ impl DiskOp {
 
 impl World {
     #[inline]
-    pub fn start_read(&mut self, request: Request) {
+    pub fn start_read(&mut self, request: Request, buf: BufMut) {
         if request.total == 0 {
             return self.transfer_nothing(request.op);
         }
-        let buf = BufMut::for_disk(request.total);
         let (slot, op) = self.disk_ops.insert(request);
         op.buf = Some(buf);
         if request.is_large_read() {

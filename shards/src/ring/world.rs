@@ -435,7 +435,11 @@ impl Io for World {
     }
 
     fn read(&mut self, file: FileHandle, offset: u64, len: usize, op: OpId) {
-        self.start_read(Request { what: What::Read, file, op, offset, total: len });
+        self.read_into(file, offset, base::BufMut::for_disk(len), op);
+    }
+
+    fn read_into(&mut self, file: FileHandle, offset: u64, buffer: base::BufMut, op: OpId) {
+        self.start_read(Request { what: What::Read, file, op, offset, total: buffer.len() }, buffer);
     }
 
     fn parts(&mut self) -> Vec<Buf> {

@@ -108,17 +108,23 @@ fn finish(mut sum: __m128i, blocks: &[[u8; 16]]) -> u32 {
 #[target_feature(enable = "avx,pclmulqdq")]
 fn of_short(bytes: &[u8]) -> u32 {
     let (first, blocks) = begin(bytes);
-    finish(first, blocks)
+    match blocks {
+        // The metadata and the header of a small request, for which a loop would cost as much as the work.
+        [second] => finish(fold::<1>(first, load(second)), &[]),
+        [second, third] => finish(fold::<2>(first, fold::<1>(load(second), load(third))), &[]),
+        [second, third, last] => {
+            finish(fold::<3>(first, fold::<2>(load(second), fold::<1>(load(third), load(last)))), &[])
+        }
+        _ => finish(first, blocks),
+    }
 }
 
 #[target_feature(enable = "avx,pclmulqdq")]
 fn of_long(bytes: &[u8]) -> u32 {
     let (first, blocks) = begin(bytes);
     let (rows, rest) = blocks[LANES - 1..].as_chunks::<LANES>();
-    let mut sums = [first; LANES];
-    for (sum, block) in sums[1..].iter_mut().zip(blocks) {
-        *sum = load(block);
-    }
+    let mut sums: [__m128i; LANES] =
+        std::array::from_fn(|n| if n == 0 { first } else { load(&blocks[n - 1]) });
     for row in rows {
         for (sum, block) in sums.iter_mut().zip(row) {
             *sum = fold::<LANES>(*sum, load(block));
