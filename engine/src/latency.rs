@@ -1,7 +1,6 @@
 //! Latencies and disk waits of the last 20 seconds, in buckets of one second.
 
 use shards::Timestamp;
-use std::time::Duration;
 use wire::cs_api::LatencyStat;
 
 const BUCKETS: usize = 20;
@@ -28,13 +27,13 @@ pub struct Latency {
 impl Latency {
     /// Records the duration of an operation that has just ended.
     #[inline]
-    pub fn took(&mut self, time: Duration, now: Timestamp) {
+    pub fn took_us(&mut self, us: u64, now: Timestamp) {
         let second = second_of(now);
         let bucket = &mut self.buckets[second as usize % BUCKETS];
         if bucket.second != second {
             *bucket = Bucket { second, ..Bucket::default() };
         }
-        let us = u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
+        let us = u32::try_from(us).unwrap_or(u32::MAX);
         bucket.operations = bucket.operations.saturating_add(1);
         bucket.sum_us += u64::from(us);
         bucket.max_us = bucket.max_us.max(us);
@@ -111,11 +110,11 @@ mod tests {
     fn what_is_older_than_20_s_does_not_count() {
         let mut latency = Latency::default();
         assert_eq!(latency.of_late(at(0)), LatencyStat::default());
-        latency.took(Duration::from_millis(9), at(500));
-        latency.took(Duration::from_millis(1), at(19_900));
+        latency.took_us(9000, at(500));
+        latency.took_us(1000, at(19_900));
         assert_eq!(latency.of_late(at(19_999)), LatencyStat { operations: 2, mean_us: 5000, max_us: 9000 });
         assert_eq!(latency.of_late(at(20_000)), LatencyStat { operations: 1, mean_us: 1000, max_us: 1000 });
-        latency.took(Duration::from_millis(3), at(20_500));
+        latency.took_us(3000, at(20_500));
         assert_eq!(latency.of_late(at(20_500)), LatencyStat { operations: 2, mean_us: 2000, max_us: 3000 });
         assert_eq!(latency.of_late(at(60_000)), LatencyStat::default());
     }

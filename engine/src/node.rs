@@ -56,7 +56,7 @@ use wire::dialer::{Callee, Caller, Dialer};
 use wire::hello::{Acceptor, GREETING_TIMEOUT, HandshakeFailed, Peer, Rules, Step, refusal};
 use wire::mds_api::Severity;
 use wire::rights::Rights;
-use wire::{ChunkId, CsId, Feature, FeatureLevel, Frame, Kind, NodeId, ShardIndex, Status, encode};
+use wire::{ChunkId, ClientId, CsId, Feature, FeatureLevel, Frame, Kind, NodeId, ShardIndex, Status, encode};
 
 const TICK: TimerId = TimerId(0x04 << 56);
 const TICK_EVERY: Duration = Duration::from_millis(20);
@@ -191,6 +191,15 @@ enum Accepted {
 }
 
 impl Accepted {
+    /// The client at the other end, once its handshake has ended.
+    fn client(&self) -> Option<ClientId> {
+        if let Accepted::Known { peer: Peer::Client { client, .. }, .. } = self {
+            Some(*client)
+        } else {
+            None
+        }
+    }
+
     /// Who is at the other end, or claims to be.
     fn peer(&self) -> Option<Peer> {
         match self {
@@ -207,6 +216,8 @@ struct Link {
     waiting: Vec<Frame>,
     retry_at: Timestamp,
     was_down: bool,
+    /// The last tick at which an answer was awaited.
+    awaited_at: Option<Timestamp>,
     /// It fell silent. Until this time it is tried in the background, and nothing waits for it.
     silent_until: Timestamp,
 }
@@ -298,7 +309,7 @@ pub struct CsShard {
     rules: Rules,
     access: access::Access,
     fairness: fairness::Fairness,
-    links: SortedMap<SocketAddr, Link>,
+    links: ByNumber<SocketAddr, Link>,
     link_of: ByNumber<ConnId, SocketAddr>,
     relays: relay::Relays,
     session: Session,
@@ -348,7 +359,7 @@ impl CsShard {
             rules: Rules::default(),
             access: access::Access::default(),
             fairness: fairness::Fairness::default(),
-            links: SortedMap::new(),
+            links: ByNumber::default(),
             link_of: ByNumber::default(),
             relays: relay::Relays::default(),
             session: Session::default(),
@@ -382,7 +393,7 @@ impl CsShard {
     }
 
     /// Leases under which no more writes are taken; for checkers in tests.
-    pub fn revoked(&self) -> &SortedSet<wire::LeaseId> {
+    pub fn revoked(&self) -> SortedSet<wire::LeaseId> {
         self.replication.revoked()
     }
 
@@ -424,6 +435,7 @@ impl CsShard {
         format!("{}/port", self.config.store.dir)
     }
 
+    #[cold]
     fn start(&mut self, io: &mut dyn Io) {
         if let Err(why) = self.load_stamp(io) {
             return io.stop(Err(why));
@@ -459,6 +471,7 @@ impl CsShard {
     }
 
     /// The store is open: listen, then register.
+    #[cold]
     fn listen(&mut self, io: &mut dyn Io) {
         let saved = io.get_blob(&self.scrub_path()).ok().flatten();
         self.scrub = Scrub::new(Duration::ZERO, saved.as_deref());
@@ -597,6 +610,7 @@ impl CsShard {
         }
     }
 
+    #[cold]
     fn accept(&mut self, io: &mut dyn Io, conn: ConnId) {
         let strangers = self.accepted.iter().filter_map(|(conn, accepted)| match accepted {
             Accepted::Greeting { since, .. } => Some((*since, *conn)),
@@ -616,7 +630,31 @@ impl CsShard {
 
     // ---- accepted connections ----
 
-    fn accepted_frame(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
+    /// Finds what a frame's connection is for.
+    #[inline(always)]
+    fn on_frame(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
+        match self.accepted.get(&conn) {
+            Some(&Accepted::Known { rights, member: Some(Member { node, .. }), .. })
+                if !rights.is_admin() =>
+            {
+                self.limited_request(io, conn, node, rights, frame)
+            }
+            Some(known @ Accepted::Known { .. }) => self.request_of(io, known.client(), conn, frame),
+            Some(Accepted::Greeting { .. }) => self.greeting_frame(io, conn, frame),
+            None => match self.link_of.get(&conn) {
+                Some(&addr) => self.link_frame(io, addr, frame),
+                None if self.session.conn() == Some(conn) => self.session_frame(io, conn, frame),
+                None if self.relays.leads_to_target(conn) => {
+                    self.relays.on_target_frame(conn, frame, &self.rules, io)
+                }
+                None => {} // The connection is being closed.
+            },
+        }
+    }
+
+    /// A frame of an accepted connection whose handshake has not ended.
+    #[cold]
+    fn greeting_frame(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
         if let Some(early) = &mut self.early {
             // A peer sends one frame and waits for the answer, so this holds one frame per connection.
             let bytes = frame.meta.len() + frame.payload.len();
@@ -626,37 +664,27 @@ impl CsShard {
             }
             return;
         }
-        match self.accepted.get_mut(&conn) {
-            Some(Accepted::Greeting { acceptor, .. }) => {
-                let version = acceptor.version();
-                match acceptor.on_frame(&frame, io.channel(conn), &self.rules) {
-                    Ok(Step::Send(reply)) => io.send(conn, reply.encode()),
-                    // The keys have changed since it was accepted.
-                    Ok(Step::Finished { member, .. }) if !self.is_admitted(member.as_ref()) => {
-                        self.accepted.remove(&conn);
-                        io.close(conn);
-                    }
-                    Ok(Step::Finished { send, peer, member, .. }) => {
-                        let rights = match self.let_in(io, conn, &peer, member.as_ref()) {
-                            Ok(rights) => rights,
-                            Err(failed) => return self.turn_away(io, conn, failed),
-                        };
-                        self.accepted.insert(conn, Accepted::Known { peer, member, version, rights });
-                        io.trust(conn);
-                        if let Some(welcome) = send {
-                            io.send(conn, welcome.encode());
-                        }
-                    }
-                    Err(failed) => self.turn_away(io, conn, failed),
+        let Some(Accepted::Greeting { acceptor, .. }) = self.accepted.get_mut(&conn) else { return };
+        let version = acceptor.version();
+        match acceptor.on_frame(&frame, io.channel(conn), &self.rules) {
+            Ok(Step::Send(reply)) => io.send(conn, reply.encode()),
+            // The keys have changed since it was accepted.
+            Ok(Step::Finished { member, .. }) if !self.is_admitted(member.as_ref()) => {
+                self.accepted.remove(&conn);
+                io.close(conn);
+            }
+            Ok(Step::Finished { send, peer, member, .. }) => {
+                let rights = match self.let_in(io, conn, &peer, member.as_ref()) {
+                    Ok(rights) => rights,
+                    Err(failed) => return self.turn_away(io, conn, failed),
+                };
+                self.accepted.insert(conn, Accepted::Known { peer, member, version, rights });
+                io.trust(conn);
+                if let Some(welcome) = send {
+                    io.send(conn, welcome.encode());
                 }
             }
-            Some(&mut Accepted::Known { rights, member: Some(Member { node, .. }), .. })
-                if !rights.is_admin() =>
-            {
-                self.limited_request(io, conn, node, rights, frame);
-            }
-            Some(Accepted::Known { .. }) => self.request(io, conn, frame),
-            None => {}
+            Err(failed) => self.turn_away(io, conn, failed),
         }
     }
 
@@ -670,10 +698,47 @@ impl CsShard {
     }
 
     fn request(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
+        self.request_of(io, self.accepted.get(&conn).and_then(Accepted::client), conn, frame);
+    }
+
+    /// A frame that its sender has the right to send.
+    #[inline(always)]
+    fn request_of(&mut self, io: &mut dyn Io, client: Option<ClientId>, conn: ConnId, frame: Frame) {
+        let Some(store) = self.store.as_mut().filter(|store| store.is_ready() && !self.relays.serves(conn))
+        else {
+            return self.node_request(io, conn, frame);
+        };
+        match frame.head.kind {
+            Kind::Write | Kind::Read | Kind::Discard if self.stopping_since.is_none() => {
+                let now = io.now();
+                match client.and_then(|client| self.fairness.arrive(client, conn, &frame, now)) {
+                    None => self.serve(io, conn, frame),
+                    Some(wait) => self.fairness.hold(wait, conn, frame, now),
+                }
+            }
+            Kind::Write
+            | Kind::Read
+            | Kind::Discard
+            | Kind::Identify
+            | Kind::Relay
+            | Kind::Ping
+            | Kind::Traces => {
+                return self.node_request(io, conn, frame);
+            }
+            _ => self.replication.on_request(conn, frame, store, io),
+        }
+        self.act(io);
+    }
+
+    /// A request that the node answers itself, or relays.
+    #[inline(never)]
+    fn node_request(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
         if frame.head.kind == Kind::Identify {
             return io.send(conn, wire::identity::answer(&frame, io.wall_ms()).encode());
         }
-        let Some(store) = self.store.as_mut().filter(|s| s.is_ready()) else { return };
+        if !self.store.as_ref().is_some_and(Store::is_ready) {
+            return;
+        }
         match frame.head.kind {
             _ if self.relays.serves(conn) => self.relays.on_client_frame(conn, frame, io),
             Kind::Relay => {
@@ -692,25 +757,12 @@ impl CsShard {
                 let busy = frame.head.reply(done_kind(frame.head.kind), Status::Busy);
                 io.send(conn, Frame::bare(busy).encode());
             }
-            Kind::Write | Kind::Read | Kind::Discard => {
-                store.prefetch(frame.head.chunk, frame.head.offset_bytes);
-                let passed = match self.accepted.get(&conn) {
-                    Some(Accepted::Known { peer: Peer::Client { client, .. }, .. }) => {
-                        self.fairness.arrive(*client, conn, frame, io.now())
-                    }
-                    _ => Some(frame),
-                };
-                passed.into_iter().for_each(|frame| self.serve(io, conn, frame));
-                self.act(io);
-            }
-            _ => {
-                self.replication.on_request(conn, frame, store, io);
-                self.act(io);
-            }
+            other => unreachable!("{other:?} is for replication"),
         }
     }
 
     /// Tells nothing until the store is open.
+    #[cold]
     fn tell_figures(&mut self, request: FiguresRequest, io: &mut dyn Io) {
         let Some(store) = self.store.as_mut().filter(|s| s.is_ready()) else { return };
         let Latencies { io_times, read_times, write_times, .. } = self.replication.latency;
@@ -729,35 +781,52 @@ impl CsShard {
     // ---- wiring ----
 
     /// Carries out the actions of replication until there are none left.
+    #[inline]
     fn act(&mut self, io: &mut dyn Io) {
         loop {
-            self.act_for_coding(io);
-            self.serve_in_turn(io);
+            if !self.coding.is_idle() || self.fairness.has_next() {
+                self.act_for_coding(io);
+                self.serve_in_turn(io);
+            }
             if !self.replication.has_actions() {
                 return;
             }
-            let mut actions = self.replication.take_actions(std::mem::take(&mut self.spare_actions));
-            for action in actions.drain(..) {
-                match action {
-                    Action::Reply(OWN, frame) => _ = self.coding.on_answer(None, frame, io.now()),
-                    Action::Reply(conn, frame) => self.reply(io, conn, frame),
-                    Action::ToPeer(addr, frame) => self.send_peer(io, addr, frame),
-                    Action::ToMds(CsRequest::Deleted { chunks }) => self.session.deleted.extend(chunks),
-                    // The next master asks again, or can't read it.
-                    Action::ToMds(end @ CsRequest::DataEnd { .. }) => self.send_mds(io, 0, &end),
-                    Action::ToMds(request) => self.ask_mds(io, request),
-                }
-            }
-            self.spare_actions = actions;
+            self.send_for_replication(io);
         }
     }
 
+    #[inline(never)]
+    fn send_for_replication(&mut self, io: &mut dyn Io) {
+        let mut actions = self.replication.take_actions(std::mem::take(&mut self.spare_actions));
+        for action in actions.drain(..) {
+            match action {
+                Action::Reply(OWN, frame) => _ = self.coding.on_answer(None, frame, io.now()),
+                Action::Reply(conn, frame) => self.reply(io, conn, frame),
+                Action::ToPeer(addr, frame) => self.send_peer(io, addr, frame),
+                Action::ToMds(request) => self.pass_to_mds(io, *request),
+            }
+        }
+        self.spare_actions = actions;
+    }
+
+    #[cold]
+    fn pass_to_mds(&mut self, io: &mut dyn Io, request: CsRequest) {
+        match request {
+            CsRequest::Deleted { chunks } => self.session.deleted.extend(chunks),
+            // The next master asks again, or can't read it.
+            CsRequest::DataEnd { .. } => self.send_mds(io, 0, &request),
+            _ => self.ask_mds(io, request),
+        }
+    }
+
+    #[inline]
     fn reply(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
         self.fairness.ended(conn, &frame.head, io.now());
         io.send(conn, frame.into_raw());
     }
 
     /// Begins the requests that have waited for their client's share.
+    #[inline(never)]
     fn serve_in_turn(&mut self, io: &mut dyn Io) {
         while let Some((conn, frame)) = self.fairness.next(io.now()) {
             match self.accepted.contains_key(&conn) {
@@ -780,7 +849,7 @@ impl CsShard {
     fn handle_outcomes(&mut self, io: &mut dyn Io) {
         let store = self.store.as_mut().expect("it has outcomes");
         let mut outcomes = std::mem::take(&mut self.spare_outcomes);
-        outcomes.extend(store.outcomes());
+        store.swap_outcomes(&mut outcomes);
         let mut ready = false;
         for outcome in &outcomes {
             match outcome {
@@ -827,6 +896,7 @@ impl CsShard {
         self.take_outcomes(io);
     }
 
+    #[cold]
     fn closed(&mut self, io: &mut dyn Io, conn: ConnId, why: &str) {
         self.accepted.remove(&conn);
         self.relays.closed(conn, io);
@@ -838,6 +908,7 @@ impl CsShard {
         }
     }
 
+    #[inline(never)]
     fn tick(&mut self, io: &mut dyn Io) {
         let now = io.now();
         io.set_timer(now.after(TICK_EVERY), TICK);
@@ -883,6 +954,12 @@ impl Node for CsShard {
     type Message = ShardMessage;
 
     fn handle(&mut self, event: Event<ShardMessage>, io: &mut dyn Io) {
+        // Completions in a row pass the store together, and then replication together, which keeps the code of each in the
+        // processor's cache. Any other event finds replication up to date with the store.
+        let is_completion = matches!(event, Event::Disk { .. });
+        if !is_completion {
+            self.take_outcomes(io);
+        }
         match event {
             Event::Start => self.start(io),
             Event::Accepted { conn, .. } => self.accept(io, conn),
@@ -894,14 +971,7 @@ impl Node for CsShard {
             Event::Message(ShardMessage::Figures(request)) => self.tell_figures(request, io),
             Event::Message(ShardMessage::Drives(drives)) => self.drives.update(drives),
             Event::Frame { conn, frame } => match Frame::decode(frame) {
-                Ok(frame) if self.session.conn() == Some(conn) => self.session_frame(io, conn, frame),
-                Ok(frame) if self.relays.leads_to_target(conn) => {
-                    self.relays.on_target_frame(conn, frame, &self.rules, io)
-                }
-                Ok(frame) => match self.link_of.get(&conn).copied() {
-                    Some(addr) => self.link_frame(io, addr, frame),
-                    None => self.accepted_frame(io, conn, frame),
-                },
+                Ok(frame) => self.on_frame(io, conn, frame),
                 Err(error) => {
                     if !matches!(self.accepted.get(&conn), Some(Accepted::Greeting { .. })) {
                         tracing::warn!(conn = conn.0, %error, "closing connection: bad frame");
@@ -938,6 +1008,9 @@ impl Node for CsShard {
                 }
             }
             Event::Shutdown => self.stopping_since = Some(io.now()),
+        }
+        if is_completion && io.more_follows() {
+            return;
         }
         self.take_outcomes(io);
         if let Some(store) = &mut self.store {
@@ -1009,7 +1082,7 @@ mod tests {
         shard.accept(io, conn);
         let (mut caller, hello) =
             wire::hello::Initiator::new(Credentials::for_test(1, 2), "test", peer, io.nonce());
-        shard.accepted_frame(io, conn, hello);
+        shard.on_frame(io, conn, hello);
         let Some(NetAsk::Send(_, challenge)) = io.net.pop() else { panic!("no challenge") };
         let challenge = Frame::decode(challenge).expect("a frame");
         let Ok(Step::Send(proof)) = caller.on_frame(&challenge, Channel::Plain) else { panic!("no proof") };
@@ -1021,7 +1094,7 @@ mod tests {
         let (mut io, mut shard) = (TestIo::new(1), shard());
         let (conn, proof) = greeting(&mut shard, &mut io, Peer::Tool);
         shard.config.credentials = Credentials::for_test(2, 1);
-        shard.accepted_frame(&mut io, conn, proof);
+        shard.on_frame(&mut io, conn, proof);
         assert!(shard.accepted.is_empty());
     }
 
@@ -1031,8 +1104,8 @@ mod tests {
         let (mut io, mut shard) = (TestIo::new(1), shard());
         let client = |generation| Peer::Client { client: wire::ClientId(1), generation };
         let [old, new] = [1, 2].map(|generation| greeting(&mut shard, &mut io, client(generation)));
-        shard.accepted_frame(&mut io, new.0, new.1);
-        shard.accepted_frame(&mut io, old.0, old.1);
+        shard.on_frame(&mut io, new.0, new.1);
+        shard.on_frame(&mut io, old.0, old.1);
         assert_eq!(shard.accepted.keys().collect::<Vec<_>>(), [&new.0]);
     }
 }

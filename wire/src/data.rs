@@ -15,7 +15,7 @@
 //!
 //! [`Grant`]: count u8, minimum replicas u8, pad 6, then per replica: cs u32, port u16, role u8, pad u8, IPv6 (or mapped IPv4) 16 bytes.
 
-use crate::{CsId, LeaseId, Sequence};
+use crate::{ChunkId, CsId, Epoch, LeaseId, Sequence};
 use base::fields::{u32_at, u64_at};
 use base::{BLOCK_BYTES, Buf, BufMut, is_zero};
 use smallvec::SmallVec;
@@ -245,6 +245,39 @@ fn decode_grant(bytes: &[u8]) -> Result<Grant, String> {
         });
     }
     Ok(Grant { replicas, min_replicas: bytes[1] })
+}
+
+/// The watermark of a chunk. The metadata of [`crate::Kind::CommitNotes`] is a row of these: chunk u64, epoch u32,
+/// committed u64.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CommitNote {
+    pub chunk: ChunkId,
+    pub epoch: Epoch,
+    pub committed: Sequence,
+}
+
+impl CommitNote {
+    pub const BYTES: usize = 20;
+
+    #[inline]
+    pub fn encode(self) -> [u8; CommitNote::BYTES] {
+        let mut out = [0; CommitNote::BYTES];
+        out[0..8].copy_from_slice(&self.chunk.0.to_le_bytes());
+        out[8..12].copy_from_slice(&self.epoch.0.to_le_bytes());
+        out[12..20].copy_from_slice(&self.committed.0.to_le_bytes());
+        out
+    }
+
+    /// `None` unless the bytes are whole notes.
+    #[inline]
+    pub fn decode_all(bytes: &[u8]) -> Option<impl Iterator<Item = CommitNote>> {
+        let (notes, rest) = bytes.as_chunks::<{ CommitNote::BYTES }>();
+        rest.is_empty().then_some(notes.iter().map(|note| CommitNote {
+            chunk: ChunkId(u64_at(note, 0)),
+            epoch: Epoch(u32_at(note, 8)),
+            committed: Sequence(u64_at(note, 12)),
+        }))
+    }
 }
 
 /// A stored write that may be missing on other replicas (answer to Prepare).

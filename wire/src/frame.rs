@@ -119,6 +119,8 @@ pub enum Kind {
     /// Shard to shard: blocks of a fragment ([`crate::coding`]); without a payload, holes. With [`flags::FILL`] they may
     /// use reserved space. Answered by Stored. Shards read fragments with Fetch, and clients with Read. Level 5.
     PutFragment = 46,
+    /// Primary to secondary: the [`crate::data::CommitNote`]s of several chunks. It has no answer. Level 8.
+    CommitNotes = 47,
     /// In place of Try, from a host that has a token ([`crate::token`]): the token's id, then the same message.
     TokenTry = 56,
     // Client and tools to MDS ([`crate::mds_api`]).

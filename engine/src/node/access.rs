@@ -200,7 +200,7 @@ mod tests {
         shard.accept(io, conn);
         let (mut caller, hello) =
             Initiator::new(Credentials::for_test_with(1, node, rights), "test", peer, [1; 32]);
-        shard.accepted_frame(io, conn, hello);
+        shard.on_frame(io, conn, hello);
         let Some(NetAsk::Send(_, challenge)) = io.net.pop() else { panic!("no challenge") };
         let step = caller.on_frame(&Frame::decode(challenge).expect("a frame"), Channel::Plain);
         let Ok(Step::Send(proof)) = step else { panic!("no proof") };
@@ -209,7 +209,7 @@ mod tests {
 
     fn connect(shard: &mut CsShard, io: &mut TestIo, node: u32, rights: Rights, peer: Peer) -> ConnId {
         let (conn, proof) = greet(shard, io, node, rights, peer);
-        shard.accepted_frame(io, conn, proof);
+        shard.on_frame(io, conn, proof);
         conn
     }
 
@@ -219,8 +219,19 @@ mod tests {
         let of_all = [Ping, Pong, Identify, Refused, MdsRequest];
         let of_client = [Read, Write, Discard];
         let of_mds = [Raft, RaftSnapshot, RaftSnapshotDone, RaftSnapshotTaken, PeersDown, Clock];
-        let of_peer =
-            [Sums, Forward, ForwardDiscard, Prepare, CommitNote, Pass, Stamp, Fetch, Share, PutFragment];
+        let of_peer = [
+            Sums,
+            Forward,
+            ForwardDiscard,
+            Prepare,
+            CommitNote,
+            CommitNotes,
+            Pass,
+            Stamp,
+            Fetch,
+            Share,
+            PutFragment,
+        ];
         let of_cs = [&of_client[..], &of_peer, &[CsRequest, ClusterStamp, Clock]].concat();
         // Relay is in no list: this one names no session.
         for (rights, allowed) in [
@@ -232,7 +243,7 @@ mod tests {
             let (mut shard, mut io) = shard();
             for kind in (0..=u16::MAX).filter_map(Kind::from_repr) {
                 let conn = connect(&mut shard, &mut io, 2, rights, Peer::Tool);
-                shard.accepted_frame(&mut io, conn, Frame::bare(Head::new(kind, 1)));
+                shard.on_frame(&mut io, conn, Frame::bare(Head::new(kind, 1)));
                 let expected = of_all.contains(&kind) || allowed.contains(&kind);
                 assert_eq!(
                     shard.accepted.remove(&conn).is_some(),
@@ -261,7 +272,7 @@ mod tests {
                 let (mut shard, mut io) = shard();
                 let conn = connect(&mut shard, &mut io, 2, rights, Peer::Tool);
                 let frame = Relay { cs: CsId(cs), addr, client: session(10) }.frame(wire::ChunkId(chunk));
-                shard.accepted_frame(&mut io, conn, frame);
+                shard.on_frame(&mut io, conn, frame);
                 shard.permits_told(&mut io, 1 << 62, vec![permit.clone()]);
                 assert_eq!(
                     shard.accepted.contains_key(&conn),
@@ -290,8 +301,8 @@ mod tests {
         let (own_old, own_proof) = greet(&mut shard, &mut io, 3, TENANT, session(3));
         connect(&mut shard, &mut io, 3, TENANT, session(9));
         assert!(shard.accepted.contains_key(&open));
-        shard.accepted_frame(&mut io, greeting, proof);
-        shard.accepted_frame(&mut io, own_old, own_proof);
+        shard.on_frame(&mut io, greeting, proof);
+        shard.on_frame(&mut io, own_old, own_proof);
         assert_eq!(
             [open, greeting, own_old].map(|conn| shard.accepted.contains_key(&conn)),
             [false, true, false]
@@ -301,7 +312,7 @@ mod tests {
         for (node, may_relay) in [(3, false), (2, true)] {
             let conn = connect(&mut shard, &mut io, node, TENANT, Peer::Tool);
             let relay = Relay { cs: CsId(2), addr: ([127, 0, 0, 1], 20_000).into(), client: session(10) };
-            shard.accepted_frame(&mut io, conn, relay.frame(wire::ChunkId(8)));
+            shard.on_frame(&mut io, conn, relay.frame(wire::ChunkId(8)));
             assert_eq!(shard.accepted.contains_key(&conn), may_relay);
         }
         let relayed = connect(&mut shard, &mut io, 4, Rights::of(Roles::CS), session(10));

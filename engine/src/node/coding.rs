@@ -19,6 +19,7 @@ impl CsShard {
     }
 
     /// Begins a Read, Write or Discard. [`CsShard::act`] must follow.
+    #[inline(always)]
     pub(super) fn serve(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
         let store = self.store.as_mut().expect("requests are taken only while the store is open");
         if frame.head.epoch == Epoch::OF_FRAGMENTS {

@@ -2,6 +2,7 @@
 
 use super::{CsShard, RETRY_EVERY};
 use shards::{Channel, ConnId, Io, Timestamp};
+use std::cell::LazyCell;
 use std::net::SocketAddr;
 use std::time::Duration;
 use wire::cs_api::ChunkSet;
@@ -13,12 +14,20 @@ use wire::{Frame, Kind, Role, Status};
 const TRY_SILENT_FOR: Duration = Duration::from_secs(24 * 3600);
 
 impl CsShard {
+    #[inline]
     pub(super) fn send_peer(&mut self, io: &mut dyn Io, addr: SocketAddr, frame: Frame) {
+        match self.links.get(&addr).and_then(|link| link.dialer.as_ref()) {
+            Some(dialer) if dialer.is_open() => io.send(dialer.conn(), frame.into_raw()),
+            _ => self.send_when_connected(io, addr, frame),
+        }
+    }
+
+    #[cold]
+    fn send_when_connected(&mut self, io: &mut dyn Io, addr: SocketAddr, frame: Frame) {
         let link = self.links.entry(addr).or_default();
         match link.conn() {
-            Some(conn) if link.is_open() => io.send(conn, frame.into_raw()),
             // A CommitNote is not worth opening a connection for.
-            _ if frame.head.kind == Kind::CommitNote => {}
+            _ if matches!(frame.head.kind, Kind::CommitNote | Kind::CommitNotes) => {}
             // The metadata service drops it from the set, if the others are enough.
             _ if io.now() < link.silent_until => self.peer_down(io, addr, "silent, and tried again"),
             Some(_) => link.waiting.push(frame),
@@ -85,6 +94,7 @@ impl CsShard {
         }
     }
 
+    #[cold]
     fn link_opened(&mut self, io: &mut dyn Io, addr: SocketAddr, conn: ConnId) {
         // The keys may have changed since it was dialled.
         if !self.is_admitted(self.links[&addr].member()) {
@@ -145,12 +155,15 @@ impl CsShard {
 
     pub(super) fn watch_links(&mut self, io: &mut dyn Io) {
         let (now, limit) = (io.now(), self.silence_timeout);
-        let mut awaited = self.replication.awaited_peers();
-        awaited.extend(self.coding.awaited_peers());
+        for addr in self.replication.awaited_peers().chain(self.coding.awaited_peers()) {
+            if let Some(link) = self.links.get_mut(&addr) {
+                link.awaited_at = Some(now);
+            }
+        }
         let mut silent = Vec::new();
         for (&addr, link) in &mut self.links {
             let Some(dialer) = &mut link.dialer else { continue };
-            if !awaited.contains(&addr) && dialer.is_open() {
+            if link.awaited_at != Some(now) && dialer.is_open() {
                 dialer.restart_silence(now);
             } else if dialer.silent_for(now) > limit {
                 // Attempts in the background don't make it longer.
@@ -166,7 +179,7 @@ impl CsShard {
             io.close(conn);
             self.link_lost(io, addr, "silent for too long");
         }
-        let wanted = self.replication.wanted_peers();
+        let wanted = LazyCell::new(|| self.replication.wanted_peers());
         let lost = self.links.iter().filter(|(_, l)| l.conn().is_none() && l.was_down && now >= l.retry_at);
         // Also one that fell silent: if it came back unnoticed, it would leave the sets that are used next.
         let again = lost.filter(|(addr, l)| now < l.silent_until || wanted.contains(*addr));

@@ -156,7 +156,7 @@ impl CsShard {
         for (conn, frame) in self.early.take().unwrap_or_default() {
             match self.session.conn() == Some(conn) {
                 true => self.master_frame(io, conn, frame),
-                false => self.accepted_frame(io, conn, frame),
+                false => self.on_frame(io, conn, frame),
             }
         }
     }
@@ -218,6 +218,7 @@ impl CsShard {
         self.session.retry_at = io.now().after(wait);
     }
 
+    #[cold]
     pub(super) fn session_frame(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
         let Some(dialer) = &mut self.session.dialer else { return };
         match dialer.on_frame(io, frame, &self.rules) {

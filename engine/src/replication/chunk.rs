@@ -11,8 +11,10 @@ use super::primary::Primary;
 use super::request::ClientRequest;
 use super::set::ReplicaSet;
 use super::version::{Standing, proven_watermark, version_of};
+use crate::handle::ChunkHandle;
 use crate::store::Store;
-use shards::sorted::SortedMap;
+use shards::numbers::ByNumber;
+use slab::Slab;
 use wire::cs_api::ChunkSet;
 use wire::{ChunkId, CsId, Epoch, Grant, Status};
 
@@ -35,6 +37,21 @@ impl Chunk {
             Chunk::Primary(primary) => &primary.set,
             Chunk::Secondary(secondary) => &secondary.set,
         }
+    }
+
+    fn set_mut(&mut self) -> &mut ReplicaSet {
+        match self {
+            Chunk::Primary(primary) => &mut primary.set,
+            Chunk::Secondary(secondary) => &mut secondary.set,
+        }
+    }
+
+    fn as_primary(&self) -> Option<&Primary> {
+        if let Chunk::Primary(primary) = self { Some(primary) } else { None }
+    }
+
+    fn as_primary_mut(&mut self) -> Option<&mut Primary> {
+        if let Chunk::Primary(primary) = self { Some(primary) } else { None }
     }
 
     /// The record of a new epoch, and the requests of the old primary that it does not take over.
@@ -61,86 +78,138 @@ impl Chunk {
 
 #[derive(Default)]
 pub(super) struct Chunks {
-    by_id: SortedMap<ChunkId, Chunk>,
+    rows: Slab<Chunk>,
+    row_of: ByNumber<ChunkId, u32>,
+    /// Empty; kept to reuse its memory.
+    visiting: Vec<u32>,
 }
 
 impl Chunks {
-    pub fn get(&self, chunk: ChunkId) -> Option<&Chunk> {
-        self.by_id.get(&chunk)
+    /// The one search of a message for its chunk, here and in the store.
+    #[inline]
+    pub fn find(&mut self, chunk: ChunkId, store: &Store) -> ChunkHandle {
+        let mut unlisted = chunk.into();
+        let handle = match self.row_of.get(&chunk) {
+            Some(row) => &mut self.rows[*row as usize].set_mut().handle,
+            None => &mut unlisted,
+        };
+        store.locate(handle);
+        *handle
     }
 
-    pub fn get_mut(&mut self, chunk: ChunkId) -> Option<&mut Chunk> {
-        self.by_id.get_mut(&chunk)
+    #[inline(always)]
+    fn row(&self, handle: ChunkHandle) -> Option<usize> {
+        match self.rows.get(handle.row as usize) {
+            Some(record) if record.set().chunk == handle.id => Some(handle.row as usize),
+            _ => self.search(handle.id),
+        }
     }
 
-    pub fn set(&self, chunk: ChunkId) -> Option<&ReplicaSet> {
+    #[inline(never)]
+    fn search(&self, chunk: ChunkId) -> Option<usize> {
+        self.row_of.get(&chunk).map(|row| *row as usize)
+    }
+
+    fn take(&mut self, chunk: ChunkId) -> Option<Chunk> {
+        self.row_of.remove(&chunk).map(|row| self.rows.remove(row as usize))
+    }
+
+    #[inline]
+    pub fn get(&self, chunk: impl Into<ChunkHandle>) -> Option<&Chunk> {
+        self.rows.get(self.row(chunk.into())?)
+    }
+
+    #[inline]
+    pub fn get_mut(&mut self, chunk: impl Into<ChunkHandle>) -> Option<&mut Chunk> {
+        self.rows.get_mut(self.row(chunk.into())?)
+    }
+
+    #[inline]
+    pub fn set(&self, chunk: impl Into<ChunkHandle>) -> Option<&ReplicaSet> {
         self.get(chunk).map(Chunk::set)
     }
 
-    pub fn primary(&self, chunk: ChunkId) -> Option<&Primary> {
-        if let Chunk::Primary(primary) = self.get(chunk)? { Some(primary) } else { None }
+    pub fn primary(&self, chunk: impl Into<ChunkHandle>) -> Option<&Primary> {
+        self.get(chunk)?.as_primary()
     }
 
-    pub fn primary_mut(&mut self, chunk: ChunkId) -> Option<&mut Primary> {
-        if let Chunk::Primary(primary) = self.get_mut(chunk)? { Some(primary) } else { None }
+    #[inline]
+    pub fn primary_mut(&mut self, chunk: impl Into<ChunkHandle>) -> Option<&mut Primary> {
+        self.get_mut(chunk)?.as_primary_mut()
     }
 
-    pub fn secondary_mut(&mut self, chunk: ChunkId) -> Option<&mut Secondary> {
+    #[inline]
+    pub fn secondary_mut(&mut self, chunk: impl Into<ChunkHandle>) -> Option<&mut Secondary> {
         if let Chunk::Secondary(secondary) = self.get_mut(chunk)? { Some(secondary) } else { None }
     }
 
     /// The primary that an event of this activation belongs to. `None`: the event is late.
-    pub fn activation(&mut self, chunk: ChunkId, activation: u64) -> Option<&mut Primary> {
+    pub fn activation(&mut self, chunk: impl Into<ChunkHandle>, activation: u64) -> Option<&mut Primary> {
         self.primary_mut(chunk).filter(|primary| primary.activation() == activation)
     }
 
     pub fn primaries(&self) -> impl Iterator<Item = &Primary> {
-        self.by_id.values().filter_map(|chunk| if let Chunk::Primary(p) = chunk { Some(&**p) } else { None })
+        self.rows.iter().filter_map(|(_, record)| record.as_primary())
     }
 
     pub fn primaries_mut(&mut self) -> impl Iterator<Item = &mut Primary> {
-        self.by_id
-            .values_mut()
-            .filter_map(|chunk| if let Chunk::Primary(p) = chunk { Some(&mut **p) } else { None })
+        self.rows.iter_mut().filter_map(|(_, record)| record.as_primary_mut())
+    }
+
+    /// The primary in a row of [`Agenda::busy`]. Its chunk may have been deleted, or be led elsewhere by now.
+    pub fn primary_in(&mut self, row: u32) -> Option<&mut Primary> {
+        self.rows.get_mut(row as usize)?.as_primary_mut()
     }
 
     /// The primaries that have work, and some whose work has just ended.
     pub fn busy<'a>(&'a self, agenda: &'a Agenda) -> impl Iterator<Item = &'a Primary> {
-        agenda.busy.iter().filter_map(|chunk| self.primary(*chunk))
+        agenda.busy.members().iter().filter_map(|row| self.rows.get(*row as usize)?.as_primary())
     }
 
     pub fn for_each_busy(&mut self, cx: &mut Context, visit: &mut dyn FnMut(&mut Primary, &mut Context)) {
-        let mut next = cx.agenda.busy.first().copied();
-        while let Some(chunk) = next {
-            if let Some(primary) = self.primary_mut(chunk) {
+        // A visit may change the agenda.
+        let mut rows = std::mem::take(&mut self.visiting);
+        rows.extend_from_slice(cx.agenda.busy.members());
+        for row in rows.drain(..) {
+            if let Some(primary) = self.primary_in(row) {
                 visit(primary, cx);
             }
-            next = cx.agenda.busy.range(chunk..).copied().find(|later| *later > chunk);
+        }
+        self.visiting = rows;
+    }
+
+    /// Takes the primaries without work off the agenda. Those whose last work was a write have left it by themselves.
+    pub fn forget_idle(&mut self, agenda: &mut Agenda) {
+        let is_listed =
+            |primary: &Primary| !primary.is_busy() || agenda.busy.contains(primary.set.handle.row);
+        shards::slow_assert!(self.primaries().all(is_listed), "a chunk with work is not listed as busy");
+        for at in (0..agenda.busy.members().len()).rev() {
+            let row = agenda.busy.members()[at];
+            if !self.primary_in(row).is_some_and(Primary::stays_busy) {
+                agenda.busy.remove(row);
+            }
         }
     }
 
-    /// Takes the primaries without work off the agenda.
-    pub fn forget_idle(&mut self, agenda: &mut Agenda) {
-        let is_listed = |primary: &Primary| !primary.is_busy() || agenda.busy.contains(&primary.set.chunk);
-        shards::slow_assert!(self.primaries().all(is_listed), "a chunk with work is not listed as busy");
-        agenda.busy.retain(|chunk| self.primary_mut(*chunk).is_some_and(Primary::stays_busy));
-    }
-
     /// The highest known epoch of a chunk.
-    pub fn epoch(&self, chunk: ChunkId, store: &Store) -> Epoch {
-        known_epoch(chunk, self.set(chunk), store)
+    #[inline]
+    pub fn epoch(&self, chunk: impl Into<ChunkHandle>, store: &Store) -> Epoch {
+        let handle = chunk.into();
+        known_epoch(handle, self.set(handle), store)
     }
 
     /// Whether the local replica may have been deleted and the metadata service has not told the set since. Clients and
     /// primaries may know only older sets: on their word this server neither leads the chunk nor creates a replica. So a
     /// new replica has a higher epoch than any set that relied on the deleted one.
-    pub fn must_ask(&self, chunk: ChunkId, store: &Store) -> bool {
+    #[inline]
+    pub fn must_ask(&self, chunk: ChunkHandle, store: &Store) -> bool {
         store.may_have_been_deleted(chunk) && !self.set(chunk).is_some_and(|set| set.is_from_mds)
     }
 
     /// Like [`Chunks::must_ask`]. A set without this server does not count: another Delete may follow it. The answer to
     /// the next question comes after that.
-    pub fn must_ask_to_follow(&self, chunk: ChunkId, me: CsId, store: &Store) -> bool {
+    #[inline]
+    pub fn must_ask_to_follow(&self, chunk: ChunkHandle, me: CsId, store: &Store) -> bool {
         let is_named = |set: &ReplicaSet| set.is_from_mds && set.grant.replicas.iter().any(|r| r.cs == me);
         store.may_have_been_deleted(chunk) && !self.set(chunk).is_some_and(is_named)
     }
@@ -161,7 +230,9 @@ impl Chunks {
             Some(record) if record.set().epoch == epoch => return learn_addresses(record, cx, grant, false),
             _ => {}
         }
-        let (set, old) = (ReplicaSet::new(chunk, epoch, grant.clone()), self.by_id.remove(&chunk));
+        let old = self.take(chunk);
+        let row = self.rows.vacant_key() as u32;
+        let set = ReplicaSet::new(ChunkHandle { row, ..chunk.into() }, epoch, grant.clone());
         // The set of before a restart says nothing new of damage that the start has found.
         if epoch > known && set.has_in_sync(me) {
             let was_in_sync = old.as_ref().is_none_or(|old| old.set().has_in_sync(me));
@@ -175,7 +246,8 @@ impl Chunks {
         if let Chunk::Primary(primary) = &mut record {
             primary.activate(cx);
         }
-        self.by_id.insert(chunk, record);
+        assert_eq!(self.rows.insert(record), row as usize);
+        self.row_of.insert(chunk, row);
     }
 
     /// Adopts a set from the metadata service.
@@ -201,7 +273,7 @@ impl Chunks {
 
     /// Forgets a chunk that is being deleted.
     pub fn remove(&mut self, cx: &mut Context, chunk: ChunkId) {
-        if let Some(Chunk::Primary(primary)) = self.by_id.remove(&chunk) {
+        if let Some(Chunk::Primary(primary)) = self.take(chunk) {
             primary.resign().iter().for_each(|request| request.answer(cx.out, Status::OldEpoch));
         }
     }
@@ -219,7 +291,8 @@ fn learn_addresses(record: &mut Chunk, cx: &mut Context, grant: &Grant, is_from_
 }
 
 /// The higher of the stored epoch and that of the set.
-pub(super) fn known_epoch(chunk: ChunkId, set: Option<&ReplicaSet>, store: &Store) -> Epoch {
+#[inline]
+pub(super) fn known_epoch(chunk: impl Into<ChunkHandle>, set: Option<&ReplicaSet>, store: &Store) -> Epoch {
     let stored = store.chunk(chunk).map_or(Epoch(0), |info| info.epoch);
     set.map_or(stored, |set| set.epoch.max(stored))
 }

@@ -1,9 +1,11 @@
 //! What the record of a chunk works with: the shard's store, and the parts that all chunks share, lent for one event.
 
 use super::chain::Chains;
+use super::flights::SpareFlights;
 use super::leases::Leases;
 use super::outbox::Outbox;
 use super::pace::Pace;
+use super::rows::RowSet;
 use super::set::ReplicaSet;
 use super::slow::SlowWatch;
 use super::stats::{Latencies, Stats};
@@ -11,6 +13,7 @@ use super::traces::Traces;
 use super::verify::Verify;
 use super::version::Doubt;
 use super::written::Written;
+use crate::handle::ChunkHandle;
 use crate::store::{Store, StoreError};
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::{SortedMap, SortedSet};
@@ -44,10 +47,9 @@ impl Rules {
 #[derive(Default)]
 pub(super) struct Agenda {
     /// At each tick: they have work.
-    pub busy: SortedSet<ChunkId>,
+    pub busy: RowSet,
     /// At the next tick: their secondaries were not sent the new watermark.
-    /// Each write adds its chunk, and the tick removes repeats: a set would allocate.
-    pub watermarks: Vec<ChunkId>,
+    pub watermarks: Vec<ChunkHandle>,
     /// After each event: their activation may wait for the store to fall quiet.
     pub preparing: SortedSet<ChunkId>,
     /// After each event: their backfill waits for the pace.
@@ -68,6 +70,7 @@ pub(super) struct Context<'a> {
     pub io: &'a mut dyn Io,
     pub out: &'a mut Outbox,
     pub agenda: &'a mut Agenda,
+    pub spare_flights: &'a mut SpareFlights,
     pub peers: &'a mut PeerHealth,
     pub leases: &'a Leases,
     pub verify: &'a mut Verify,

@@ -109,7 +109,7 @@ pub(super) fn store_as_gone(
     }
     let stamp = Stamp { epoch, sequence, committed, is_partial: true, ..Stamp::default() };
     let op = WriteOp {
-        chunk,
+        chunk: set.handle,
         stamp,
         offset_bytes: first * super::BLOCK,
         payload,

@@ -8,14 +8,14 @@
 use super::outbox::{Outbox, PrimaryStep, Purpose};
 use super::request::ClientRequest;
 use super::slow::Times;
+use crate::handle::ChunkHandle;
 use crate::ranges::overlaps;
 use crate::store::{Ticket, WriteOp};
 use shards::Timestamp;
 use smallvec::SmallVec;
-use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::ops::Range;
-use wire::{ChunkId, Sequence, Status};
+use wire::{Sequence, Status};
 
 /// Shards that must get something, or whose answer is awaited.
 pub(super) type Peers = SmallVec<[SocketAddr; 3]>;
@@ -63,7 +63,9 @@ pub(super) struct ClientWrite {
 
 impl Flight {
     pub fn has_stored(&mut self, peer: SocketAddr) {
-        self.waiting.retain(|waiting| *waiting != peer);
+        while let Some(at) = self.waiting.iter().position(|waiting| *waiting == peer) {
+            self.waiting.swap_remove(at);
+        }
     }
 
     pub fn client(&self) -> Option<&ClientWrite> {
@@ -75,10 +77,35 @@ impl Flight {
     }
 }
 
+/// The memory of flights that have ended, shared by all chunks: a client's write allocates none, and finds it in the
+/// processor's cache.
+#[derive(Default)]
+#[allow(clippy::vec_box)] // The boxes are what is reused.
+pub(super) struct SpareFlights(Vec<Box<Flight>>);
+
+impl SpareFlights {
+    const MAX: usize = 1024;
+
+    #[inline(always)]
+    pub fn fill(&mut self, flight: Flight) -> Box<Flight> {
+        let Some(mut spare) = self.0.pop() else { return Box::new(flight) };
+        *spare = flight;
+        spare
+    }
+
+    #[inline]
+    pub fn keep(&mut self, mut ended: Box<Flight>) {
+        ended.cargo = Cargo::Stamp; // Drops the payload.
+        if self.0.len() < SpareFlights::MAX {
+            self.0.push(ended);
+        }
+    }
+}
+
 pub(super) struct Flights {
     /// Tells the events of this activation from those of earlier ones.
     pub activation: u64,
-    in_order: VecDeque<(u64, Flight)>,
+    in_order: SmallVec<[(u64, Box<Flight>); 2]>,
     last_sequence: u64,
     committed: u64,
     /// The highest sequence that every replica in sync has recorded (`version.rs`).
@@ -89,7 +116,7 @@ pub(super) struct Flights {
 
 impl Flights {
     pub fn new(activation: u64, now: Timestamp) -> Flights {
-        let in_order = VecDeque::new();
+        let in_order = SmallVec::new();
         Flights {
             activation,
             in_order,
@@ -106,8 +133,8 @@ impl Flights {
         (self.last_sequence, self.committed, self.recorded_by_all) = (last.0, committed.0, recorded_by_all.0);
     }
 
-    pub fn ticket(&self, out: &mut Outbox, chunk: ChunkId, step: PrimaryStep) -> Ticket {
-        out.ticket(Purpose::OfPrimary { chunk, activation: self.activation, step })
+    pub fn ticket(&self, out: &mut Outbox, chunk: impl Into<ChunkHandle>, step: PrimaryStep) -> Ticket {
+        out.ticket(Purpose::OfPrimary { chunk: chunk.into(), activation: self.activation, step })
     }
 
     pub fn last_sequence(&self) -> u64 {
@@ -115,9 +142,9 @@ impl Flights {
     }
 
     /// Adds a flight, and returns its sequence: the next one.
-    pub fn start(&mut self, flight: Flight) -> u64 {
+    pub fn start(&mut self, flight: impl Into<Box<Flight>>) -> u64 {
         self.last_sequence += 1;
-        self.in_order.push_back((self.last_sequence, flight));
+        self.in_order.push((self.last_sequence, flight.into()));
         self.last_sequence
     }
 
@@ -138,7 +165,7 @@ impl Flights {
 
     /// Raises the watermark as far as all replicas in sync have all writes, and returns it.
     pub fn raise_watermark(&mut self) -> Sequence {
-        let finished = self.in_order.front().map_or(self.last_sequence, |(oldest, _)| oldest - 1);
+        let finished = self.in_order.first().map_or(self.last_sequence, |(oldest, _)| oldest - 1);
         self.committed = self.committed.max(self.recorded_by_all.min(finished));
         self.committed()
     }
@@ -154,7 +181,7 @@ impl Flights {
     /// The write that a Forward belongs to, with its sequence. `None`: the Forward is of an earlier activation.
     pub fn of_forward(&mut self, forward: u64) -> Option<(u64, &mut Flight)> {
         let flight = self.in_order.iter_mut().find(|(_, flight)| flight.forward == forward);
-        flight.map(|(sequence, flight)| (*sequence, flight))
+        flight.map(|(sequence, flight)| (*sequence, &mut **flight))
     }
 
     pub fn get_mut(&mut self, sequence: u64) -> &mut Flight {
@@ -162,8 +189,8 @@ impl Flights {
         &mut self.in_order[at].1
     }
 
-    pub fn remove(&mut self, sequence: u64) -> Flight {
-        self.position(sequence).and_then(|at| self.in_order.remove(at)).expect("a flight ends once").1
+    pub fn remove(&mut self, sequence: u64) -> Box<Flight> {
+        self.in_order.remove(self.position(sequence).expect("a flight ends once")).1
     }
 
     pub fn overlap(&self, blocks: &Range<u32>) -> bool {
@@ -179,11 +206,11 @@ impl Flights {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (u64, &Flight)> {
-        self.in_order.iter().map(|(sequence, flight)| (*sequence, flight))
+        self.in_order.iter().map(|(sequence, flight)| (*sequence, &**flight))
     }
 
     pub fn values(&self) -> impl Iterator<Item = &Flight> {
-        self.in_order.iter().map(|(_, flight)| flight)
+        self.in_order.iter().map(|(_, flight)| &**flight)
     }
 
     /// The clients' requests in flight, in order.

@@ -73,7 +73,7 @@ fn start(cx: &mut Context, conn: ConnId, Frame { head, meta, payload }: Frame) -
             cx.store.write(
                 cx.io,
                 ticket(),
-                WriteOp { chunk, stamp, offset_bytes, payload, crcs, is_owed, is_last: true },
+                WriteOp { chunk: chunk.into(), stamp, offset_bytes, payload, crcs, is_owed, is_last: true },
             )
         }
         _ => return Err(Status::BadRequest),

@@ -1,6 +1,7 @@
 //! The leases that the metadata service has revoked, and how old that knowledge is.
 
 use shards::Timestamp;
+use shards::numbers::ByNumber;
 use shards::sorted::SortedSet;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use wire::cs_api::MOST_REVOKED;
 
 #[derive(Default)]
 pub(super) struct Leases {
-    revoked: SortedSet<LeaseId>,
+    revoked: ByNumber<LeaseId, ()>,
     in_order: VecDeque<LeaseId>,
     /// Leases below this one are of sessions that a recovery of the metadata has ended.
     first: LeaseId,
@@ -21,7 +22,7 @@ pub(super) struct Leases {
 
 impl Leases {
     pub fn revoke(&mut self, leases: &[LeaseId]) {
-        self.in_order.extend(leases.iter().filter(|lease| self.revoked.insert(**lease)));
+        self.in_order.extend(leases.iter().filter(|lease| self.revoked.insert(**lease, ()).is_none()));
         // The lease that was revoked first is forgotten, not the smallest id: long-running VMs have old ids.
         for lease in self.in_order.drain(..self.in_order.len().saturating_sub(MOST_REVOKED)) {
             self.revoked.remove(&lease);
@@ -33,11 +34,11 @@ impl Leases {
     }
 
     pub fn is_revoked(&self, lease: LeaseId) -> bool {
-        lease < self.first || self.revoked.contains(&lease)
+        lease < self.first || self.revoked.contains_key(&lease)
     }
 
-    pub fn revoked(&self) -> &SortedSet<LeaseId> {
-        &self.revoked
+    pub fn revoked(&self) -> SortedSet<LeaseId> {
+        self.in_order.iter().copied().collect()
     }
 
     pub fn set_timeout(&mut self, timeout: Duration) {

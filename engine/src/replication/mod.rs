@@ -17,6 +17,7 @@
 //! | `fragments` | nothing: reads and writes of the fragments of coded chunks |
 //! | `data_end` | nothing: where the data of a replica ends, for a recovery of the metadata |
 //! | `lost_blocks` | a scan for the blocks of a chunk that are still lost |
+//! | `commit_notes`, `rows` | the watermarks of one tick, by peer; the set of chunks that have work |
 //! | `outbox`, `leases` | messages and store operations in progress; revoked leases |
 //! | `slow`, `traces`, `stats` | slow replicas, slow requests, metrics |
 //!
@@ -35,6 +36,7 @@
 mod backfill;
 mod chain;
 mod chunk;
+mod commit_notes;
 mod context;
 mod copy;
 mod damage;
@@ -53,6 +55,7 @@ mod primary;
 mod reconcile;
 mod repair;
 mod request;
+mod rows;
 mod secondary;
 mod set;
 mod sharing;
@@ -76,7 +79,9 @@ use crate::scrub::{Piece, Scrubbed};
 use crate::store::{Done, Outcome, Pass, Store, StoreError};
 use chain::Chains;
 use chunk::{Chunk, Chunks};
+use commit_notes::CommitNotes;
 use context::{Agenda, Context, PeerHealth, Rules};
+use flights::SpareFlights;
 use forks::Forks;
 use leases::Leases;
 use outbox::{Outbox, Purpose};
@@ -109,6 +114,7 @@ macro_rules! context {
             io: &mut *$io,
             out: &mut $this.out,
             agenda: &mut $this.agenda,
+            spare_flights: &mut $this.spare_flights,
             peers: &mut $this.peers,
             leases: &$this.leases,
             verify: &mut $this.verify,
@@ -144,6 +150,8 @@ pub struct Replication {
     forks: Forks,
     out: Outbox,
     agenda: Agenda,
+    spare_flights: SpareFlights,
+    commit_notes: CommitNotes,
     peers: PeerHealth,
     leases: Leases,
     verify: Verify,
@@ -166,6 +174,8 @@ impl Replication {
             forks: Forks::default(),
             out: Outbox::new(incarnation << 40),
             agenda: Agenda::default(),
+            spare_flights: SpareFlights::default(),
+            commit_notes: CommitNotes::default(),
             peers: PeerHealth::default(),
             leases: Leases::default(),
             verify: Verify::new(incarnation << 40),
@@ -242,7 +252,7 @@ impl Replication {
         self.out.has_actions()
     }
 
-    pub fn revoked(&self) -> &SortedSet<LeaseId> {
+    pub fn revoked(&self) -> SortedSet<LeaseId> {
         self.leases.revoked()
     }
 
@@ -285,9 +295,9 @@ impl Replication {
         self.pace.clients_work_here(now)
     }
 
-    /// Peers whose answer is awaited. They are monitored more closely.
-    pub fn awaited_peers(&self) -> SortedSet<SocketAddr> {
-        self.chunks.busy(&self.agenda).flat_map(Primary::awaited_peers).collect()
+    /// Peers whose answer is awaited, possibly with duplicates. They are monitored more closely.
+    pub fn awaited_peers(&self) -> impl Iterator<Item = SocketAddr> {
+        self.chunks.busy(&self.agenda).flat_map(Primary::awaited_peers)
     }
 
     /// Peers to which waiting requests need a connection.
@@ -339,7 +349,7 @@ impl Replication {
                 }
             }
             Kind::Prepare => self.follower.on_prepare(cx, chunks, conn, frame),
-            Kind::CommitNote => secondary::on_commit_note(cx, chunks, &frame),
+            Kind::CommitNote | Kind::CommitNotes => secondary::on_commit_notes(cx, chunks, &frame),
             Kind::Fetch => verify::on_fetch(cx.out, conn, head, cx.store, cx.io),
             Kind::Repair => cx.verify.on_repair_request(cx.out, chunks.set(head.chunk), conn, head, cx.store),
             Kind::Sums => {
@@ -359,7 +369,7 @@ impl Replication {
     pub fn leads(&mut self, request: &Frame, store: &mut Store, io: &mut dyn Io) -> bool {
         let Head { chunk, epoch, .. } = request.head;
         if let Ok(DataMeta { grant: Some(grant), .. }) = DataMeta::decode(&request.meta)
-            && !self.chunks.must_ask(chunk, store)
+            && !self.chunks.must_ask(chunk.into(), store)
         {
             self.chunks.adopt(context!(self, store, io), chunk, epoch, &grant);
         }
@@ -601,6 +611,7 @@ impl Replication {
         self.follow_up(store, io);
     }
 
+    #[inline(always)]
     fn store_done(
         &mut self,
         purpose: Purpose,
@@ -621,9 +632,9 @@ impl Replication {
                 let set = result.is_err().then(|| chunks.set(head.chunk)).flatten();
                 request::answer_read(cx, set, conn, head, watermark, result);
             }
-            Purpose::SecondaryRead { conn, head, watermark, began } => {
+            Purpose::SecondaryRead { chunk, conn, head, watermark, began } => {
                 time_read(cx, &head, &result, began, began);
-                near::read_done(cx, chunks.get(head.chunk), conn, head, watermark, result);
+                near::read_done(cx, chunks.get(chunk), conn, head, watermark, result);
             }
             Purpose::Forwarded { conn, head, began } => {
                 secondary::stored(cx, chunks, conn, head, began, result.err())
@@ -659,8 +670,8 @@ impl Replication {
 
     /// This process has not run for a while.
     pub fn stood_still(&mut self, pause: Duration, now: Timestamp) {
-        for chunk in self.agenda.busy.iter() {
-            if let Some(primary) = self.chunks.primary_mut(*chunk) {
+        for row in self.agenda.busy.members() {
+            if let Some(primary) = self.chunks.primary_in(*row) {
                 primary.was_paused(pause, now);
             }
         }
@@ -670,18 +681,13 @@ impl Replication {
     pub fn on_tick(&mut self, now: Timestamp, store: &mut Store, io: &mut dyn Io) {
         let (cx, chunks) = (context!(self, store, io), &mut self.chunks);
         cx.pace.refill(now);
+        slow::review(cx, chunks, now);
         let mut risen = std::mem::take(&mut cx.agenda.watermarks);
-        risen.sort_unstable();
-        risen.dedup();
-        risen.retain(|chunk| match chunks.primary(*chunk) {
-            // The watermark will rise again, and writes carry it meanwhile.
-            Some(primary) if primary.is_active() && !primary.flights().is_empty() => true,
-            Some(primary) => {
-                primary.send_watermark(cx);
-                false
-            }
-            None => false, // Another server leads by now.
+        let notes = &mut self.commit_notes;
+        risen.retain(|chunk| {
+            chunks.primary_mut(*chunk).is_some_and(|primary| primary.announce_watermark(cx, notes))
         });
+        notes.send(cx.out);
         assert!(cx.agenda.watermarks.is_empty(), "sending a watermark has raised one");
         cx.agenda.watermarks = risen;
         self.follower.on_tick(cx, now);
@@ -693,7 +699,6 @@ impl Replication {
                 primary.activate(cx);
             }
         });
-        slow::review(cx, chunks, now);
         for chunk in cx.verify.refused_losses(now) {
             chunks.primary(chunk).into_iter().for_each(|primary| primary.ask_to_give_up(cx));
         }
@@ -755,6 +760,8 @@ fn resume_activations(cx: &mut Context, chunks: &mut Chunks) {
 
 /// Finds the record that a client's request belongs to.
 fn on_client(cx: &mut Context, chunks: &mut Chunks, conn: ConnId, Frame { head, meta, payload }: Frame) {
+    let chunk = chunks.find(head.chunk, cx.store);
+    cx.store.prefetch(chunk, head.offset_bytes);
     if !request::is_of_job(conn, &meta) {
         cx.pace.client_works_here(cx.io.now());
     }
@@ -766,7 +773,7 @@ fn on_client(cx: &mut Context, chunks: &mut Chunks, conn: ConnId, Frame { head, 
             return refuse(cx, Status::BadRequest);
         }
     };
-    if chunks.must_ask(head.chunk, cx.store) {
+    if chunks.must_ask(chunk, cx.store) {
         // The client's map may be older than this server's removal from the set: if it led the chunk, its holes would
         // replace the data of the others.
         cx.out.ask_set(head.chunk);
@@ -775,16 +782,17 @@ fn on_client(cx: &mut Context, chunks: &mut Chunks, conn: ConnId, Frame { head, 
     if let Some(grant) = &meta.grant {
         chunks.adopt(cx, head.chunk, head.epoch, grant);
     }
-    if head.epoch < chunks.epoch(head.chunk, cx.store) {
+    if head.epoch < chunks.epoch(chunk, cx.store) {
         return refuse(cx, Status::OldEpoch);
     }
-    match chunks.get_mut(head.chunk).filter(|record| record.set().epoch == head.epoch) {
+    match chunks.get_mut(chunk).filter(|record| record.set().epoch == head.epoch) {
         Some(Chunk::Primary(primary)) => primary.on_request(cx, conn, head, meta, payload),
         Some(Chunk::Secondary(secondary)) => near::on_client(cx, secondary, conn, head, meta.committed),
         None => refuse(cx, Status::UnknownChunk),
     }
 }
 
+#[inline(always)]
 fn time_read(
     cx: &mut Context,
     head: &Head,
@@ -793,10 +801,12 @@ fn time_read(
     began: Timestamp,
 ) {
     let now = cx.io.now();
-    cx.latency.io_took(now.since(began), now);
-    cx.latency.read_took(now.since(since), now);
-    let status = result.as_ref().map_or_else(status_of, |_| Status::Ok);
-    cx.traces.note(head, status, since, Some((began, &[(cx.rules.me, now.since(began))])), cx.io);
+    cx.latency.io_took(began, now);
+    cx.latency.read_took(since, now);
+    if cx.traces.wants(head, since, now) {
+        let status = result.as_ref().map_or_else(status_of, |_| Status::Ok);
+        cx.traces.note(head, status, since, Some((began, &[(cx.rules.me, now.since(began))])), cx.io);
+    }
 }
 
 /// Carries out the steps that block repairs have decided on. Returns whether there were any.

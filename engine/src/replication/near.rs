@@ -66,8 +66,9 @@ pub(super) fn on_client(
     if !is_marked_read || watermark == Sequence(0) || !may_answer(cx, secondary, &head, watermark) {
         return cx.out.reply(conn, &head, done_kind(head.kind), Status::NotPrimary);
     }
-    let ticket = cx.out.ticket(Purpose::SecondaryRead { conn, head, watermark, began: cx.io.now() });
-    cx.store.read(cx.io, ticket, head.chunk, head.offset_bytes, head.length_bytes);
+    let chunk = secondary.set.handle;
+    let ticket = cx.out.ticket(Purpose::SecondaryRead { chunk, conn, head, watermark, began: cx.io.now() });
+    cx.store.read(cx.io, ticket, chunk, head.offset_bytes, head.length_bytes);
 }
 
 /// The store runs a read after the overlapping writes that came before it, and those enter the tail only when they end.
@@ -93,7 +94,7 @@ pub(super) fn read_done(
 }
 
 fn may_answer(cx: &Context, secondary: &Secondary, head: &Head, watermark: Sequence) -> bool {
-    let asked = cx.store.chunk(head.chunk).zip(whole_blocks(head.offset_bytes, head.length_bytes));
+    let asked = cx.store.chunk(secondary.set.handle).zip(whole_blocks(head.offset_bytes, head.length_bytes));
     asked.is_some_and(|(stored, blocks)| {
         let is_current = secondary.vouching == Vouching::Vouched && stored.last_sequence >= watermark;
         let is_uncommitted = |write: &TailEntry| {

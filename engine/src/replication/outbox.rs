@@ -1,8 +1,9 @@
 //! What replication has asked of others: messages for the node to send, and the store's operations in progress.
 
+use crate::handle::ChunkHandle;
+use crate::records::Records;
 use crate::scrub::Piece;
 use crate::store::Ticket;
-use shards::numbers::ByNumber;
 use shards::{ConnId, Timestamp};
 use std::net::SocketAddr;
 use wire::cs_api::{ChunkReport, CsRequest};
@@ -12,6 +13,9 @@ use wire::{ChunkId, CsId, Frame, Head, Kind, Sequence, Status};
 /// Maximum number of chunks in one complaint about a replica. The others follow in the next one.
 pub(super) const MAX_REPORTED: usize = 1000;
 
+/// A ticket is this plus the key of its purpose. Lower ones are free for other users of the store.
+const FIRST_TICKET: u64 = 1 << 32;
+
 /// Messages that the node must send for the state machine.
 #[derive(Debug)]
 pub enum Action {
@@ -19,15 +23,15 @@ pub enum Action {
     Reply(ConnId, Frame),
     /// To another chunk server's shard.
     ToPeer(SocketAddr, Frame),
-    /// To the metadata service, repeated until it is answered.
-    ToMds(CsRequest),
+    /// To the metadata service, repeated until it is answered. Boxed, because it is rare and long.
+    ToMds(Box<CsRequest>),
 }
 
 /// Why an operation of the store was started.
 pub(super) enum Purpose {
     /// It is late if the chunk was activated again since.
     OfPrimary {
-        chunk: ChunkId,
+        chunk: ChunkHandle,
         activation: u64,
         step: PrimaryStep,
     },
@@ -43,6 +47,7 @@ pub(super) enum Purpose {
     },
     /// A client's read at a secondary, with the watermark that the client knows.
     SecondaryRead {
+        chunk: ChunkHandle,
         conn: ConnId,
         head: Head,
         watermark: Sequence,
@@ -124,8 +129,7 @@ pub(super) enum PrimaryStep {
 
 pub(super) struct Outbox {
     actions: Vec<Action>,
-    purposes: ByNumber<u64, Purpose>,
-    last_ticket: u64,
+    purposes: Records<Purpose>,
     last_activation: u64,
     last_forward: u64,
 }
@@ -134,7 +138,7 @@ impl Outbox {
     /// Forwards are numbered from `first_forward` on.
     pub fn new(first_forward: u64) -> Outbox {
         let (actions, purposes) = Default::default();
-        Outbox { actions, purposes, last_ticket: 1, last_activation: 1, last_forward: first_forward }
+        Outbox { actions, purposes, last_activation: 1, last_forward: first_forward }
     }
 
     pub fn len(&self) -> usize {
@@ -150,15 +154,15 @@ impl Outbox {
         std::mem::replace(&mut self.actions, empty)
     }
 
+    #[inline(always)]
     pub fn ticket(&mut self, purpose: Purpose) -> Ticket {
-        self.last_ticket += 1;
-        self.purposes.insert(self.last_ticket, purpose);
-        Ticket(self.last_ticket)
+        Ticket(FIRST_TICKET + self.purposes.insert_with(|_| purpose).0 as u64)
     }
 
     /// `None` for an operation that somebody else has asked the store for.
+    #[inline]
     pub fn redeem(&mut self, ticket: Ticket) -> Option<Purpose> {
-        self.purposes.remove(&ticket.0)
+        Some(self.purposes.take(ticket.0.checked_sub(FIRST_TICKET)? as usize))
     }
 
     pub fn next_activation(&mut self) -> u64 {
@@ -172,6 +176,7 @@ impl Outbox {
         self.last_forward
     }
 
+    #[inline]
     pub fn send_reply(&mut self, conn: ConnId, frame: Frame) {
         self.actions.push(Action::Reply(conn, frame));
     }
@@ -180,12 +185,13 @@ impl Outbox {
         self.send_reply(conn, Frame::bare(head.reply(kind, status)));
     }
 
+    #[inline]
     pub fn send(&mut self, peer: SocketAddr, frame: Frame) {
         self.actions.push(Action::ToPeer(peer, frame));
     }
 
     pub fn tell_mds(&mut self, request: CsRequest) {
-        self.actions.push(Action::ToMds(request));
+        self.actions.push(Action::ToMds(Box::new(request)));
     }
 
     pub fn ask_set(&mut self, chunk: ChunkId) {
@@ -199,8 +205,10 @@ impl Outbox {
 
     /// Adds the chunk to the previous complaint if that is the same, so that a broken connection causes a single one.
     pub fn suspect(&mut self, report: ChunkReport, suspect: CsId, why: &str) {
-        match self.actions.last_mut() {
-            Some(Action::ToMds(CsRequest::Suspect { chunks, cs, reason }))
+        let last =
+            if let Some(Action::ToMds(last)) = self.actions.last_mut() { Some(&mut **last) } else { None };
+        match last {
+            Some(CsRequest::Suspect { chunks, cs, reason })
                 if *cs == [suspect] && *reason == *why && chunks.len() < MAX_REPORTED =>
             {
                 chunks.push(report)

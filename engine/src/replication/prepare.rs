@@ -212,7 +212,7 @@ impl Preparation {
             } else {
                 let payload = payload.slice((start * BLOCK) as usize..(end * BLOCK) as usize);
                 let op = WriteOp {
-                    chunk,
+                    chunk: chunk.into(),
                     stamp,
                     offset_bytes,
                     payload,

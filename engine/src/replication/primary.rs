@@ -12,6 +12,7 @@
 //! - writes in flight never overlap, and no read overlaps a client's write in flight.
 
 use super::backfill::Backfill;
+use super::commit_notes::CommitNotes;
 use super::context::Context;
 use super::flights::{Cargo, ClientWrite, CopyReason, Flight, Flights, Peers};
 use super::outbox::{PrimaryStep, Purpose};
@@ -31,10 +32,11 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 use wire::cs_api::{BEHIND, CsRequest};
+use wire::data::CommitNote;
 use wire::mds_api::Severity;
 use wire::{
-    BlockCrc, BlockCrcs, ChunkId, CsId, DataMeta, Epoch, FeatureLevel, Frame, Head, Kind, LeaseId, Sequence,
-    Status, flags,
+    BlockCrc, BlockCrcs, ChunkId, CsId, DataMeta, Epoch, Feature, FeatureLevel, Frame, Head, Kind, LeaseId,
+    Sequence, Status, flags,
 };
 
 /// A request that waits for longer is answered with Busy, so that the client can tell its user why it waits.
@@ -84,8 +86,8 @@ pub(super) struct Primary {
     largest_lease: LeaseId,
     /// A complaint about a member awaits its answer.
     is_suspecting: bool,
-    /// The chunk is in `Agenda::busy`.
-    is_listed: bool,
+    /// The chunk is in `Agenda::watermarks`.
+    owes_watermark: bool,
     /// Requests that have not started, in the order of arrival.
     queue: VecDeque<ClientRequest>,
     // The rest belongs to one activation.
@@ -109,7 +111,7 @@ impl Primary {
             joined: Vec::new(),
             largest_lease: LeaseId(0),
             is_suspecting: false,
-            is_listed: false,
+            owes_watermark: false,
             queue: requests.into(),
             phase: Phase::Idle,
             origin: Origin::Proven,
@@ -231,20 +233,18 @@ impl Primary {
 
     // ---- the agenda ----
 
-    fn mark_busy(&mut self, cx: &mut Context) {
-        if !std::mem::replace(&mut self.is_listed, true) {
-            cx.agenda.busy.insert(self.set.chunk);
-        }
+    fn mark_busy(&self, cx: &mut Context) {
+        cx.agenda.busy.insert(self.set.handle.row);
     }
 
     /// Otherwise frees the memory that only work needs: a server leads many chunks, most of them quiet.
     pub fn stays_busy(&mut self) -> bool {
-        self.is_listed = self.is_busy();
-        if !self.is_listed {
+        let is_busy = self.is_busy();
+        if !is_busy {
             self.flights.shrink_to_fit();
             self.queue.shrink_to_fit();
         }
-        self.is_listed
+        is_busy
     }
 
     /// Answers requests that have waited too long, and activates the chunk again if it has work and nobody is down.
@@ -258,8 +258,8 @@ impl Primary {
             cx.traces.note(&request.head, Status::Busy, request.since, None, cx.io);
             request.answer(cx.out, Status::Busy);
         }
-        let is_reachable = self.set.secondaries(cx.rules.me).all(|r| !cx.peers.down.contains(&r.addr));
-        if matches!(self.phase, Phase::Idle) && !self.is_suspecting && self.load() > 0 && is_reachable {
+        let is_reachable = || self.set.secondaries(cx.rules.me).all(|r| !cx.peers.down.contains(&r.addr));
+        if matches!(self.phase, Phase::Idle) && !self.is_suspecting && self.load() > 0 && is_reachable() {
             self.activate(cx);
         }
     }
@@ -298,6 +298,7 @@ impl Primary {
     }
 
     /// Like [`Primary::activate`], and never takes the chunk for new: it creates an empty replica first.
+    #[cold]
     fn activate_with_prepare(&mut self, cx: &mut Context) {
         if cx.store.chunk(self.set.chunk).is_none() {
             let ticket = cx.out.ticket(Purpose::Preliminary);
@@ -421,6 +422,7 @@ impl Primary {
     }
 
     /// A member of the set can't be reached, or has failed for this chunk.
+    #[cold]
     pub fn lost_member(&mut self, cx: &mut Context, peer: SocketAddr, why: &str) {
         // An answer may come from the former address of a member.
         if let Some(cs) = self.set.at(peer).map(|replica| replica.cs) {
@@ -453,7 +455,7 @@ impl Primary {
 
     pub fn on_request(&mut self, cx: &mut Context, conn: ConnId, head: Head, meta: DataMeta, payload: Buf) {
         if head.kind != Kind::Read {
-            let stored = cx.store.chunk(head.chunk).map_or(LeaseId(0), |info| info.largest_lease);
+            let stored = cx.store.chunk(self.set.handle).map_or(LeaseId(0), |info| info.largest_lease);
             self.largest_lease = self.largest_lease.max(stored);
         }
         if meta.sequence.0 > self.flights.last_sequence() {
@@ -463,12 +465,28 @@ impl Primary {
             Ok(request) => request,
             Err(status) => return cx.out.reply(conn, &head, done_kind(head.kind), status),
         };
-        self.mark_busy(cx);
         if request.writes() {
             self.largest_lease = self.largest_lease.max(request.lease);
-        } else if self.is_active() && self.load() == 0 {
-            return self.start_read(cx, request); // A shortcut: `pump` would do the same.
         }
+        match self.is_active() && self.queue.is_empty() && self.backfill.is_done() && self.can_start(&request)
+        {
+            true => self.start(cx, request),
+            false => self.enqueue(cx, request),
+        }
+    }
+
+    #[inline]
+    fn start(&mut self, cx: &mut Context, request: ClientRequest) {
+        match request.body {
+            Body::Read | Body::List(_) => self.start_read(cx, request),
+            Body::Discard | Body::Write { .. } => self.start_write(cx, request),
+        }
+    }
+
+    /// A request may have to wait for an activation, an overlapping write or a backfill. [`Primary::pump`] starts it.
+    #[cold]
+    fn enqueue(&mut self, cx: &mut Context, request: ClientRequest) {
+        self.mark_busy(cx);
         self.queue.push_back(request);
         if matches!(self.phase, Phase::Idle) {
             self.activate(cx);
@@ -477,6 +495,7 @@ impl Primary {
     }
 
     /// A client has had this write acknowledged. The last replica in sync has nobody else to compare itself with.
+    #[cold]
     fn check_acknowledged(&mut self, cx: &mut Context, sequence: Sequence) {
         let is_lost = version_of(self.set.chunk, cx.store).sequence() < sequence;
         let is_news = is_lost && self.standing != Standing::Behind;
@@ -494,10 +513,7 @@ impl Primary {
             self.reconciled(cx);
         }
         while let Some(request) = self.next_request() {
-            match request.body {
-                Body::Read | Body::List(_) => self.start_read(cx, request),
-                Body::Discard | Body::Write { .. } => self.start_write(cx, request),
-            }
+            self.start(cx, request);
         }
         let may_backfill =
             !self.backfill.is_done() && self.is_active() && self.set.is_from_mds && !self.copy_failed;
@@ -545,29 +561,32 @@ impl Primary {
         if self.queue.is_empty() || !self.is_active() {
             return None;
         }
-        let may_write = !self.set.lacks_minimum();
-        // A secondary may refuse the first write because the chunk is not new. Until then, no zeros are returned.
-        let may_read = self.origin == Origin::Proven || self.flights.is_empty();
         let can_start = |&at: &usize| {
             let request = &self.queue[at];
-            let is_locked = self.flights.values().any(|flight| {
-                // A copy only reads local data, so reads may overtake it.
-                !(flight.is_backfill() && on(Sabotage::FillWithoutLock))
-                    && (request.writes() || flight.client().is_some() && !on(Sabotage::DirtyReads))
-                    && overlaps(&flight.blocks, &request.blocks)
-            });
             let conflicts = |earlier: &ClientRequest| {
                 (earlier.writes() || request.writes()) && overlaps(&earlier.blocks, &request.blocks)
             };
-            let may_start = if request.writes() {
-                may_write && !self.backfill.goes_first(&request.blocks)
-            } else {
-                may_read
-            };
-            may_start && !is_locked && !self.queue.range(..at).any(conflicts)
+            self.can_start(request) && !self.queue.range(..at).any(conflicts)
         };
         let at = (0..self.queue.len()).find(can_start)?;
         self.queue.remove(at)
+    }
+
+    /// Whether the set and the writes in flight allow a request of an active chunk.
+    #[inline]
+    fn can_start(&self, request: &ClientRequest) -> bool {
+        let is_allowed = match request.writes() {
+            true => !self.set.lacks_minimum() && !self.backfill.goes_first(&request.blocks),
+            // A secondary may refuse the first write because the chunk is not new. Until then, no zeros are returned.
+            false => self.origin == Origin::Proven || self.flights.is_empty(),
+        };
+        let locks_it = |flight: &Flight| {
+            // A copy only reads local data, so reads may overtake it.
+            !(flight.is_backfill() && on(Sabotage::FillWithoutLock))
+                && (request.writes() || flight.client().is_some() && !on(Sabotage::DirtyReads))
+                && overlaps(&flight.blocks, &request.blocks)
+        };
+        is_allowed && !self.flights.values().any(locks_it)
     }
 
     /// The watermark for a client's reads at secondaries (`near.rs`), or 0. A write of an earlier holder of the file that
@@ -583,7 +602,7 @@ impl Primary {
     fn start_read(&mut self, cx: &mut Context, request: ClientRequest) {
         assert!(self.is_active(), "a chunk is read before it is reconciled");
         let chunk = self.set.chunk;
-        if cx.store.chunk(chunk).is_none() || self.origin != Origin::Proven {
+        if cx.store.chunk(self.set.handle).is_none() || self.origin != Origin::Proven {
             // The chunk was never written, or it was moved away and deleted here and the client has an old map. The
             // other replicas know which is true.
             self.queue.push_front(request);
@@ -597,7 +616,7 @@ impl Primary {
         match body {
             Body::List(relatives) => cx.store.list_extents(cx.io, ticket, chunk, relatives),
             _ if head.has(flags::NO_DATA) => cx.store.sums(cx.io, ticket, chunk, blocks.start, count, false),
-            _ => cx.store.read(cx.io, ticket, chunk, blocks.start * BLOCK, count * BLOCK),
+            _ => cx.store.read(cx.io, ticket, self.set.handle, blocks.start * BLOCK, count * BLOCK),
         }
     }
 
@@ -612,7 +631,9 @@ impl Primary {
             let has_refused = |peer| cx.peers.full.get(peer).is_some_and(|at| now.since(*at) < within);
             peers.iter().any(|peer| has_refused(peer) && !self.backfill.has_learner(*peer))
         };
-        let may_be_refused = was_full(WAS_FULL_FOR) && cx.store.needs_room(self.set.chunk, &request.blocks);
+        let may_be_refused = !cx.peers.full.is_empty()
+            && was_full(WAS_FULL_FOR)
+            && cx.store.needs_room(self.set.chunk, &request.blocks);
         let is_refused =
             may_be_refused && was_full(if self.backfill.is_done() { FULL_FOR } else { WAS_FULL_FOR });
         // A write that only the local store refuses would leave the replicas different.
@@ -624,63 +645,85 @@ impl Primary {
 
     fn start_write(&mut self, cx: &mut Context, request: ClientRequest) {
         assert!(self.is_active() && !self.set.lacks_minimum(), "a chunk is written that must not be");
-        let (ReplicaSet { chunk, epoch, .. }, peers, now) =
-            (&self.set, self.set.peers(cx.rules.me), cx.io.now());
-        let (chunk, epoch) = (*chunk, *epoch);
+        let ReplicaSet { chunk, handle, epoch, .. } = self.set;
+        let peers = self.set.peers(cx.rules.me);
+        let now = cx.io.now();
         let is_deferred = match self.must_defer(cx, &request, &peers) {
             Ok(is_deferred) => is_deferred,
             Err(status) => return request.answer(cx.out, status),
         };
         let sequence = Sequence(self.flights.last_sequence() + 1);
         let committed = if on(Sabotage::EarlyWatermark) { sequence } else { self.flights.committed() };
-        let (mut head, mut meta, payload) = request.forward(cx.out.next_forward(), &self.set, sequence);
-        if self.origin != Origin::Proven {
-            self.standing.advance(Standing::PresumedNew);
-            if std::mem::replace(&mut self.origin, Origin::Unproven) == Origin::Unwritten {
-                head.flags |= flags::EXPECT_EMPTY | flags::GRANT;
-            }
-        }
+        let (head, mut meta, payload) = request.forward(cx.out.next_forward(), &self.set, sequence);
+        meta.committed = committed;
         // No chain is used during a backfill: a late one restarts the activation, and with it the backfill.
         let chain = cx.chains.takes(payload.len(), &peers, now).filter(|_| self.backfill.is_done());
-        if chain.is_some() {
-            head.flags |= flags::CHAIN | flags::GRANT;
-        }
-        meta.grant = head.has(flags::GRANT).then(|| self.set.grant.clone());
-        for &peer in &peers {
-            let partial = if self.backfill.is_incomplete(peer) { cx.rules.partial_flag() } else { 0 };
-            meta.committed = self.backfill.watermark_for(peer, committed);
-            let payload =
-                if chain.is_some_and(|first| first != peer) { Buf::empty() } else { payload.clone() };
-            cx.out.send(peer, Frame::data(Head { flags: head.flags | partial, ..head }, &meta, payload));
+        if self.origin == Origin::Proven && self.backfill.is_done() && chain.is_none() {
+            let encoded = meta.encode();
+            for &peer in &peers {
+                cx.out.send(peer, Frame { head, meta: encoded.clone(), payload: payload.clone() });
+            }
+        } else {
+            self.forward_to_each(cx, head, &mut meta, &payload, chain);
         }
         cx.note_write(chunk, epoch, &request.blocks);
         let stamp = Stamp { epoch, sequence, committed, lease: request.lease, is_partial: false };
         let Head { offset_bytes, length_bytes, .. } = head;
         let is_last = cx.verify.is_last_and_damaged(&self.set);
         let is_owed = writes_header(&head);
-        let own = WriteOp { chunk, stamp, offset_bytes, payload, crcs: meta.crcs, is_owed, is_last };
+        let own = WriteOp { chunk: handle, stamp, offset_bytes, payload, crcs: meta.crcs, is_owed, is_last };
         let mut deferred = None;
         if is_deferred {
             cx.store.announce(chunk, sequence);
             deferred = Some(Box::new(own));
         } else {
-            let ticket = self.flights.ticket(cx.out, chunk, PrimaryStep::Store { sequence: sequence.0 });
+            let ticket = self.flights.ticket(cx.out, handle, PrimaryStep::Store { sequence: sequence.0 });
             match head.kind {
                 Kind::Forward => cx.store.write(cx.io, ticket, own),
                 _ => cx.store.discard(cx.io, ticket, DiscardOp { chunk, stamp, offset_bytes, length_bytes }),
             }
         }
-        let blocks = request.blocks.clone();
-        let cargo = Cargo::Client(ClientWrite { request, times: Some((now, Times::new())), chain, deferred });
-        let flight = Flight {
+        let flight = cx.spare_flights.fill(Flight {
             forward: head.request,
-            blocks,
-            cargo,
+            blocks: request.blocks.clone(),
+            cargo: Cargo::Client(ClientWrite { request, times: Some((now, Times::new())), chain, deferred }),
             awaits_store: !is_deferred,
             waiting: peers,
             failed: None,
-        };
+        });
         assert_eq!(self.flights.start(flight), sequence.0);
+        self.mark_busy(cx);
+    }
+
+    /// Forwards a write that needs the grant, or another message for each secondary: one to a new chunk, beside a
+    /// backfill, or along the `chain` that begins at this peer.
+    #[inline(never)]
+    fn forward_to_each(
+        &mut self,
+        cx: &mut Context,
+        mut head: Head,
+        meta: &mut DataMeta,
+        payload: &Buf,
+        chain: Option<SocketAddr>,
+    ) {
+        if self.origin != Origin::Proven {
+            self.standing.advance(Standing::PresumedNew);
+            if std::mem::replace(&mut self.origin, Origin::Unproven) == Origin::Unwritten {
+                head.flags |= flags::EXPECT_EMPTY | flags::GRANT;
+            }
+        }
+        if chain.is_some() {
+            head.flags |= flags::CHAIN | flags::GRANT;
+        }
+        meta.grant = head.has(flags::GRANT).then(|| self.set.grant.clone());
+        let committed = meta.committed;
+        for peer in self.set.peers(cx.rules.me) {
+            let partial = if self.backfill.is_incomplete(peer) { cx.rules.partial_flag() } else { 0 };
+            meta.committed = self.backfill.watermark_for(peer, committed);
+            let payload =
+                if chain.is_some_and(|first| first != peer) { Buf::empty() } else { payload.clone() };
+            cx.out.send(peer, Frame::data(Head { flags: head.flags | partial, ..head }, meta, payload));
+        }
     }
 
     // ---- completions ----
@@ -722,7 +765,7 @@ impl Primary {
         assert!(std::mem::take(&mut flight.awaits_store), "write {sequence} is stored twice");
         if let Cargo::Client(ClientWrite { times: Some((began, times)), .. }) = &mut flight.cargo {
             times.push((cx.rules.me, now.since(*began)));
-            cx.latency.io_took(now.since(*began), now);
+            cx.latency.io_took(*began, now);
             if cx.store.is_throttling(now) {
                 cx.slow.note_throttling(cx.rules.me);
             }
@@ -799,7 +842,13 @@ impl Primary {
             let ticket = self.flights.ticket(cx.out, chunk, PrimaryStep::Store { sequence });
             return cx.store.write(cx.io, ticket, *own);
         }
-        let Flight { cargo, failed, .. } = self.flights.remove(sequence);
+        self.finish(cx, sequence);
+    }
+
+    #[inline(never)]
+    fn finish(&mut self, cx: &mut Context, sequence: u64) {
+        let flight = self.flights.remove(sequence);
+        let Flight { ref cargo, failed, .. } = *flight;
         // A failed write may exist on some replicas only, so it must stay in the tail until it is reconciled.
         if failed.is_none() && !matches!(self.phase, Phase::Idle) {
             if !matches!(cargo, Cargo::Copy { .. }) {
@@ -813,18 +862,20 @@ impl Primary {
         }
         match cargo {
             Cargo::Client(write) => {
-                self.acknowledge(cx, Sequence(sequence), &write, failed.unwrap_or(Status::Ok))
+                self.acknowledge(cx, Sequence(sequence), write, failed.unwrap_or(Status::Ok))
             }
             Cargo::Copy { reason: CopyReason::Backfill { began }, .. } => {
-                cx.pace.took(cx.io.now().since(began))
+                cx.pace.took(cx.io.now().since(*began))
             }
             // The others may not have been sent the stamp, and the next Prepare would find them behind.
             Cargo::Stamp if cx.rules.level < FeatureLevel::L2 => self.send_watermark(cx),
             Cargo::Copy { .. } | Cargo::Stamp => {}
         }
+        cx.spare_flights.keep(flight);
         match failed {
             Some(_) => self.activate_with_prepare(cx),
-            None => self.pump(cx),
+            None if self.is_busy() => self.pump(cx),
+            None => cx.agenda.busy.remove(self.set.handle.row),
         }
     }
 
@@ -839,7 +890,7 @@ impl Primary {
         if let (Some((_, times)), Status::Ok) = (times, status) {
             cx.slow.took(times);
         }
-        cx.latency.write_took(now.since(request.since), now);
+        cx.latency.write_took(request.since, now);
         let times = times.as_ref().map(|(began, times)| (*began, &times[..]));
         cx.traces.note(&request.head, status, request.since, times, cx.io);
         cx.stats.writes += 1;
@@ -852,24 +903,50 @@ impl Primary {
     fn raise_watermark(&mut self, cx: &mut Context) {
         assert!(self.is_active(), "the watermark rises while replicas may differ");
         if !self.set.lacks_minimum() {
-            cx.store.note_committed(self.set.chunk, self.flights.raise_watermark());
-            cx.agenda.watermarks.push(self.set.chunk);
+            cx.store.note_committed(self.set.handle, self.flights.raise_watermark());
+            if !std::mem::replace(&mut self.owes_watermark, true) {
+                cx.agenda.watermarks.push(self.set.handle);
+            }
         }
     }
 
-    /// Tells the secondaries the watermark, unless the chunk is not active.
-    pub fn send_watermark(&self, cx: &mut Context) {
-        for replica in self
-            .set
-            .secondaries(cx.rules.me)
-            .filter(|r| self.is_active() && !self.backfill.has_learner(r.addr))
-        {
-            copy::send_watermark(cx.out, &self.set, self.flights.committed(), replica.addr);
+    /// The peers that may be told the watermark: none unless the chunk is active, and no learners.
+    fn watermark_peers(&self, me: CsId) -> impl Iterator<Item = SocketAddr> {
+        self.set
+            .secondaries(me)
+            .map(|r| r.addr)
+            .filter(|peer| self.is_active() && !self.backfill.has_learner(*peer))
+    }
+
+    fn send_watermark(&self, cx: &mut Context) {
+        for peer in self.watermark_peers(cx.rules.me) {
+            copy::send_watermark(cx.out, &self.set, self.flights.committed(), peer);
         }
+    }
+
+    /// At a tick, tells the secondaries that the watermark has risen. Returns true if that is left for a later tick.
+    pub fn announce_watermark(&mut self, cx: &mut Context, notes: &mut CommitNotes) -> bool {
+        // The watermark will rise again, and writes carry it meanwhile.
+        if self.stays_busy() && self.is_active() && !self.flights.is_empty() {
+            return true;
+        }
+        self.owes_watermark = false;
+        if cx.rules.level.has(Feature::CommitNotes) {
+            let note = CommitNote {
+                chunk: self.set.chunk,
+                epoch: self.set.epoch,
+                committed: self.flights.committed(),
+            };
+            self.watermark_peers(cx.rules.me).for_each(|peer| notes.add(peer, note));
+        } else {
+            self.send_watermark(cx);
+        }
+        false
     }
 
     // ---- copies ----
 
+    #[cold]
     fn copy_read(&mut self, cx: &mut Context, sequence: u64, give_up: bool, data: Buf, crcs: BlockCrcs) {
         let committed = match self.phase {
             Phase::Active => self.flights.committed(),
@@ -907,6 +984,7 @@ impl Primary {
     }
 
     /// Local data for a copy can't be read.
+    #[cold]
     fn copy_met_damage(&mut self, cx: &mut Context, sequence: u64, error: &StoreError) {
         let (flight, chunk) = (self.flights.get_mut(sequence), self.set.chunk);
         // Repair can't help if not even the rescue of the readable blocks succeeds.
@@ -920,7 +998,7 @@ impl Primary {
         // A backfill is planned again later, and must not delay writes until then. Reconciliation, in contrast, must be
         // complete before any write.
         let is_left_to_learner =
-            flight.is_backfill() && self.backfill.piece_failed(self.flights.remove(sequence));
+            flight.is_backfill() && self.backfill.piece_failed(*self.flights.remove(sequence));
         if !is_left_to_learner {
             self.copy_failed = true;
             self.ask_to_give_up(cx);

@@ -9,7 +9,7 @@ use crate::store::{Done, MAX_CHUNK_BYTES, StoreError};
 use shards::sabotage::{Sabotage, on};
 use shards::{Buf, ConnId, Timestamp};
 use std::ops::Range;
-use wire::data::first_mismatch;
+use wire::data::{collect_crcs, first_mismatch};
 use wire::extents::{Listing, Version};
 use wire::{BlockCrc, BlockCrcs, DataMeta, Frame, Head, Kind, LeaseId, Sequence, Status, flags};
 
@@ -50,6 +50,7 @@ pub(super) enum Body {
 
 impl ClientRequest {
     /// Checks a request. `largest_lease`: of all writes that the chunk has been sent.
+    #[inline]
     pub fn admit(
         cx: &Context,
         conn: ConnId,
@@ -103,9 +104,12 @@ impl ClientRequest {
     }
 
     /// The part of a forwarded write that is the same for all secondaries. The caller adds the watermark and the grant.
+    #[inline]
     pub fn forward(&self, forward: u64, set: &ReplicaSet, sequence: Sequence) -> (Head, DataMeta, Buf) {
         let (kind, payload, crcs) = match &self.body {
-            Body::Write { payload, crcs } => (Kind::Forward, payload.clone(), crcs.clone()),
+            Body::Write { payload, crcs } => {
+                (Kind::Forward, payload.clone(), collect_crcs(crcs.iter().copied()))
+            }
             Body::Discard => (Kind::ForwardDiscard, Buf::empty(), BlockCrcs::new()),
             Body::Read | Body::List(_) => unreachable!("a read is forwarded"),
         };

@@ -13,13 +13,14 @@ use super::outbox::Purpose;
 use super::request::writes_header;
 use super::version::Standing;
 use super::{BLOCK, sharing, status_of};
+use crate::handle::ChunkHandle;
 use crate::store::{DiscardOp, Stamp, StoreError, WriteOp};
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedSet;
 use shards::{Buf, ConnId, Timestamp};
 use std::time::Duration;
-use wire::data::{Prepared4, first_mismatch};
-use wire::{ChunkId, DataMeta, Epoch, Frame, Head, Kind, LeaseId, Prepared, Status, encode, flags};
+use wire::data::{CommitNote, Prepared4, first_mismatch};
+use wire::{ChunkId, DataMeta, Epoch, Frame, Head, Kind, LeaseId, Prepared, Sequence, Status, encode, flags};
 
 /// A Prepare waits this long for the metadata service. A new master is found sooner.
 const SET_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,6 +48,8 @@ impl Follower {
 
     pub fn on_forward(&mut self, cx: &mut Context, chunks: &mut Chunks, conn: ConnId, frame: Frame) {
         let Frame { head, meta, payload } = frame;
+        let chunk = chunks.find(head.chunk, cx.store);
+        cx.store.prefetch(chunk, head.offset_bytes);
         // The jobs of erasure coding write without a lease, and must not make each other yield.
         let is_of_job =
             head.epoch.may_have_base() && DataMeta::peek(&meta).is_some_and(|(lease, _)| lease.0 == 0);
@@ -60,7 +63,7 @@ impl Follower {
                 return cx.out.reply(conn, &head, Kind::Stored, Status::BadRequest);
             }
         };
-        if let Err(status) = self.admit(cx, chunks, &head) {
+        if let Err(status) = self.admit(cx, chunks, chunk, &head) {
             return cx.out.reply(conn, &head, Kind::Stored, status);
         }
         if head.kind == Kind::Share {
@@ -86,16 +89,22 @@ impl Follower {
         } else if head.kind == Kind::Forward && first_mismatch(&payload, &meta.crcs).is_some() {
             cx.out.reply(conn, &head, Kind::Stored, Status::Checksum);
         } else {
-            store(cx, chunks, Forward { conn, head, meta, payload });
+            store(cx, chunks, chunk, Forward { conn, head, meta, payload });
         }
     }
 
-    fn admit(&mut self, cx: &Context, chunks: &Chunks, head: &Head) -> Result<(), Status> {
-        let known = chunks.epoch(head.chunk, cx.store);
+    fn admit(
+        &mut self,
+        cx: &Context,
+        chunks: &Chunks,
+        chunk: ChunkHandle,
+        head: &Head,
+    ) -> Result<(), Status> {
+        let known = chunks.epoch(chunk, cx.store);
         if head.epoch < known && !on(Sabotage::SkipEpochCheck) {
             return Err(Status::OldEpoch);
         }
-        if chunks.must_ask_to_follow(head.chunk, cx.rules.me, cx.store) {
+        if chunks.must_ask_to_follow(chunk, cx.rules.me, cx.store) {
             return Err(Status::UnknownChunk); // The primary sends a Prepare, which waits for the answer.
         }
         let expects_empty = head.has(flags::EXPECT_EMPTY);
@@ -112,6 +121,7 @@ impl Follower {
 
     // ---- Prepare ----
 
+    #[cold]
     pub fn on_prepare(&mut self, cx: &mut Context, chunks: &mut Chunks, conn: ConnId, frame: Frame) {
         let (head, chunk) = (frame.head, frame.head.chunk);
         let Ok(DataMeta { grant: Some(grant), .. }) = DataMeta::decode(&frame.meta) else {
@@ -120,7 +130,7 @@ impl Follower {
         if head.epoch < chunks.epoch(chunk, cx.store) {
             return cx.out.reply(conn, &head, Kind::Prepared, Status::OldEpoch);
         }
-        if chunks.must_ask_to_follow(chunk, cx.rules.me, cx.store) {
+        if chunks.must_ask_to_follow(chunk.into(), cx.rules.me, cx.store) {
             cx.out.ask_set(chunk);
             return self.awaiting_set.push((cx.io.now(), conn, frame));
         }
@@ -147,7 +157,7 @@ impl Follower {
             let Head { chunk, epoch, .. } = frame.head;
             // If the set that was told is older than the primary's, this asks again; if it is newer, it refuses.
             let is_left_out = epoch == chunks.epoch(chunk, cx.store)
-                && chunks.must_ask_to_follow(chunk, cx.rules.me, cx.store);
+                && chunks.must_ask_to_follow(chunk.into(), cx.rules.me, cx.store);
             match gone.contains(&chunk) || is_left_out {
                 true => cx.out.reply(conn, &frame.head, Kind::Prepared, Status::OldEpoch),
                 false => self.on_prepare(cx, chunks, conn, frame),
@@ -176,7 +186,7 @@ impl Follower {
                 damaged: cx.verify.is_damaged(head.chunk),
                 last_sequence: info.last_sequence,
                 committed: info.committed,
-                tail: info.tail.clone(),
+                tail: info.tail.to_vec(),
                 torn: info.is_torn(),
             });
             let mut reply = head.reply(Kind::Prepared, Status::Ok);
@@ -197,22 +207,27 @@ fn comparison_begins(chunks: &mut Chunks, chunk: ChunkId) {
 }
 
 /// A message has come that only an active primary sends, so this replica has passed its comparison.
-fn primary_is_active(chunks: &mut Chunks, head: &Head, meta: &DataMeta) {
-    if let Some(secondary) =
-        chunks.secondary_mut(head.chunk).filter(|secondary| secondary.set.epoch == head.epoch)
-    {
+#[inline]
+fn primary_is_active(chunks: &mut Chunks, chunk: ChunkHandle, epoch: Epoch, committed: Sequence) {
+    if let Some(secondary) = chunks.secondary_mut(chunk).filter(|secondary| secondary.set.epoch == epoch) {
         secondary.standing.advance(Standing::Current);
-        secondary.vouching.watermark_came(meta.committed);
+        secondary.vouching.watermark_came(committed);
     }
 }
 
-pub(super) fn on_commit_note(cx: &mut Context, chunks: &mut Chunks, frame: &Frame) {
-    // One that is late or malformed is dropped: it has no answer, and the next write carries the watermark too.
-    if let Ok(meta) = DataMeta::decode(&frame.meta)
-        && frame.head.epoch == chunks.epoch(frame.head.chunk, cx.store)
-    {
-        cx.store.note_committed(frame.head.chunk, meta.committed);
-        primary_is_active(chunks, &frame.head, &meta);
+/// A note that is late or malformed is dropped: it has no answer, and the next write carries the watermark too.
+pub(super) fn on_commit_notes(cx: &mut Context, chunks: &mut Chunks, Frame { head, meta, .. }: &Frame) {
+    let mut apply = |CommitNote { chunk, epoch, committed }| {
+        let chunk = chunks.find(chunk, cx.store);
+        if epoch == chunks.epoch(chunk, cx.store) {
+            cx.store.note_committed(chunk, committed);
+            primary_is_active(chunks, chunk, epoch, committed);
+        }
+    };
+    if head.kind == Kind::CommitNotes {
+        CommitNote::decode_all(meta).into_iter().flatten().for_each(apply);
+    } else if let Ok(DataMeta { committed, .. }) = DataMeta::decode(meta) {
+        apply(CommitNote { chunk: head.chunk, epoch: head.epoch, committed });
     }
 }
 
@@ -225,12 +240,13 @@ pub(super) fn store_chained(cx: &mut Context, chunks: &mut Chunks, write: Forwar
         // The primary has it undamaged, and will send it again.
         tracing::warn!(chunk = head.chunk.0, "payload damaged on its way along a chain");
     } else {
-        store(cx, chunks, write);
+        store(cx, chunks, head.chunk.into(), write);
     }
 }
 
 /// Stores a write from the primary, and passes it on if it came along a chain.
-fn store(cx: &mut Context, chunks: &mut Chunks, write: Forward) {
+#[inline]
+fn store(cx: &mut Context, chunks: &mut Chunks, handle: ChunkHandle, write: Forward) {
     if write.head.has(flags::CHAIN) {
         pass_on(cx.out, cx.rules.me, &write);
     }
@@ -243,7 +259,7 @@ fn store(cx: &mut Context, chunks: &mut Chunks, write: Forward) {
     cx.note_write(chunk, epoch, &blocks);
     let (is_of_client, is_backfill) = (lease != LeaseId::default(), head.has(flags::FILL));
     if is_of_client {
-        primary_is_active(chunks, &head, &meta);
+        primary_is_active(chunks, handle, epoch, committed);
     }
     let ticket = cx.out.ticket(Purpose::Forwarded { conn, head, began: cx.io.now() });
     if head.kind == Kind::Forward {
@@ -251,7 +267,7 @@ fn store(cx: &mut Context, chunks: &mut Chunks, write: Forward) {
         let is_thaw = head.epoch.may_have_base() && !head.has(flags::PARTIAL);
         let is_copy = !is_of_client && !is_backfill && !is_thaw;
         let (is_owed, is_last) = (is_copy || writes_header(&head), is_backfill);
-        let op = WriteOp { chunk, stamp, offset_bytes, payload, crcs: meta.crcs, is_owed, is_last };
+        let op = WriteOp { chunk: handle, stamp, offset_bytes, payload, crcs: meta.crcs, is_owed, is_last };
         return cx.store.write(cx.io, ticket, op);
     }
     let is_valid = !blocks.is_empty() && blocks.end <= EVERYTHING.end;
@@ -273,7 +289,7 @@ pub(super) fn stored(
     error: Option<StoreError>,
 ) {
     let now = cx.io.now();
-    cx.latency.io_took(now.since(began), now);
+    cx.latency.io_took(began, now);
     if let Some(error) = error.as_ref().filter(|error| error.is_damage()) {
         cx.report_damaged(head.chunk, chunks.set(head.chunk), error);
     }

@@ -1,14 +1,19 @@
 //! The replica set of a chunk at one epoch, with what the metadata service has added to it.
 
 use super::flights::Peers;
+use crate::handle::ChunkHandle;
 use std::net::SocketAddr;
 use wire::cs_api::{ChunkReport, ChunkSet};
 use wire::{ChunkId, CsId, Epoch, Grant, Replica, Role};
 
 pub(super) struct ReplicaSet {
     pub chunk: ChunkId,
+    /// Its row is exact. Its slot is that which the last request has found.
+    pub handle: ChunkHandle,
     pub epoch: Epoch,
     pub grant: Grant,
+    /// The number of its replicas in sync, which only a new epoch changes.
+    in_sync: u8,
     /// The set came from the metadata service, not only from a client or another primary.
     pub is_from_mds: bool,
     /// The last epoch at which each missing replica was in sync.
@@ -18,10 +23,12 @@ pub(super) struct ReplicaSet {
 }
 
 impl ReplicaSet {
-    pub fn new(chunk: ChunkId, epoch: Epoch, grant: Grant) -> ReplicaSet {
+    pub fn new(handle: ChunkHandle, epoch: Epoch, grant: Grant) -> ReplicaSet {
         ReplicaSet {
-            chunk,
+            chunk: handle.id,
+            handle,
             epoch,
+            in_sync: grant.in_sync().count() as u8,
             grant,
             is_from_mds: false,
             in_sync_until: Vec::new(),
@@ -71,8 +78,11 @@ impl ReplicaSet {
         secondaries(&self.grant, me)
     }
 
+    #[inline]
     pub fn peers(&self, me: CsId) -> Peers {
-        self.secondaries(me).map(|r| r.addr).collect()
+        let mut peers = Peers::new();
+        self.secondaries(me).for_each(|r| peers.push(r.addr));
+        peers
     }
 
     pub fn has_peer(&self, me: CsId, peer: SocketAddr) -> bool {
@@ -81,7 +91,7 @@ impl ReplicaSet {
 
     /// Fewer replicas than the minimum are in sync, so writes wait.
     pub fn lacks_minimum(&self) -> bool {
-        self.grant.in_sync().count() < usize::from(self.grant.min_replicas)
+        self.in_sync < self.grant.min_replicas
     }
 
     /// Whether this is a member without which the minimum remains.

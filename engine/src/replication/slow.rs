@@ -10,6 +10,7 @@ use super::chunk::Chunks;
 use super::context::Context;
 use super::outbox::MAX_REPORTED;
 use shards::Timestamp;
+use shards::numbers::ByNumber;
 use shards::sabotage::{Sabotage, on};
 use smallvec::SmallVec;
 use std::time::Duration;
@@ -39,12 +40,12 @@ pub(super) struct Slow {
     pub others: Duration,
 }
 
+#[derive(Default)]
 struct Member {
-    cs: CsId,
     writes: u32,
-    took: Duration,
+    took_ns: u64,
     /// Sum of the medians of the others for the same writes.
-    others_took: Duration,
+    others_took_ns: u64,
     slow_windows: u32,
     /// Windows in a row with too few writes.
     idle_windows: u32,
@@ -55,49 +56,41 @@ struct Member {
 pub(super) struct SlowWatch {
     window: Duration,
     ends_at: Option<Timestamp>,
-    members: Vec<Member>,
+    members: ByNumber<CsId, Member>,
 }
 
 impl SlowWatch {
     /// `sustained`: how long a member must be slow.
     pub fn new(sustained: Duration) -> SlowWatch {
-        SlowWatch { window: sustained / WINDOWS, ends_at: None, members: Vec::new() }
+        SlowWatch { window: sustained / WINDOWS, ends_at: None, members: ByNumber::default() }
     }
 
     /// Records one write of two or more members.
     pub fn took(&mut self, times: &Times) {
+        // The members of a write that has ended are listed as they have answered.
+        if !times.is_sorted_by_key(|(_, took)| *took) {
+            let mut sorted = times.clone();
+            sorted.sort_unstable_by_key(|(_, took)| *took);
+            return self.took(&sorted);
+        }
+        let times @ [_, _, ..] = &times[..] else { return };
+        let middle = (times.len() - 1) / 2;
         for (n, &(cs, took)) in times.iter().enumerate() {
-            let others =
-                times.iter().enumerate().filter(|(other, _)| *other != n).map(|(_, (_, time))| *time);
-            let mut others: SmallVec<[Duration; 3]> = others.collect();
-            if others.is_empty() {
-                return;
-            }
-            others.sort_unstable();
-            let median = others[others.len() / 2];
-            let at = self.members.iter().position(|m| m.cs == cs).unwrap_or_else(|| {
-                self.members.push(Member {
-                    cs,
-                    writes: 0,
-                    took: Duration::ZERO,
-                    others_took: Duration::ZERO,
-                    slow_windows: 0,
-                    idle_windows: 0,
-                    has_throttled: false,
-                });
-                self.members.len() - 1
-            });
-            let member = &mut self.members[at];
+            let median_of_others = times[middle + usize::from(n <= middle)].1;
+            let member = self.members.entry(cs).or_default();
             let weight = if took >= self.window { FEWEST } else { 1 };
             member.writes += weight;
-            member.took += took * weight;
-            member.others_took += median * weight;
+            member.took_ns += took.as_nanos() as u64 * u64::from(weight);
+            member.others_took_ns += median_of_others.as_nanos() as u64 * u64::from(weight);
         }
     }
 
     pub fn note_throttling(&mut self, cs: CsId) {
-        let member = self.members.iter_mut().find(|m| m.cs == cs && !on(Sabotage::BlameThrottling));
-        member.into_iter().for_each(|member| member.has_throttled = true);
+        if let Some(member) = self.members.get_mut(&cs)
+            && !on(Sabotage::BlameThrottling)
+        {
+            member.has_throttled = true;
+        }
     }
 
     /// Whether a window ends now. If so, call `took` for writes in flight, then [`SlowWatch::end_window`].
@@ -110,10 +103,11 @@ impl SlowWatch {
     pub fn end_window(&mut self, now: Timestamp) -> Vec<Slow> {
         self.ends_at = Some(now.after(self.window));
         let mut slow = Vec::new();
-        for member in &mut self.members {
+        for (&cs, member) in &mut self.members {
             let enough = member.writes >= FEWEST;
             let writes = member.writes.max(1);
-            let (takes, others) = (member.took / writes, member.others_took / writes);
+            let takes = Duration::from_nanos(member.took_ns) / writes;
+            let others = Duration::from_nanos(member.others_took_ns) / writes;
             member.idle_windows = if enough { 0 } else { member.idle_windows + 1 };
             // A window with too few writes proves nothing, so keep the count.
             if std::mem::take(&mut member.has_throttled) {
@@ -127,9 +121,9 @@ impl SlowWatch {
                 member.slow_windows = 0;
             }
             if enough && member.slow_windows >= WINDOWS {
-                slow.push(Slow { cs: member.cs, takes, others });
+                slow.push(Slow { cs, takes, others });
             }
-            (member.writes, member.took, member.others_took) = (0, Duration::ZERO, Duration::ZERO);
+            (member.writes, member.took_ns, member.others_took_ns) = (0, 0, 0);
         }
         slow
     }
@@ -156,8 +150,10 @@ pub(super) fn review(cx: &mut Context, chunks: &mut Chunks, now: Timestamp) {
     let mut slow = cx.slow.end_window(now);
     give_up_hanging(cx, chunks, now, &mut slow);
     for Slow { cs, takes, others } in slow {
+        let just_written = cx.agenda.watermarks.iter().filter(|chunk| !cx.agenda.busy.contains(chunk.row));
+        let in_use = chunks.busy(cx.agenda).chain(just_written.filter_map(|chunk| chunks.primary(*chunk)));
         // Chunks that would fall below their minimum are left out, because the MDS would refuse the change.
-        let spared = chunks.busy(cx.agenda).filter(|primary| primary.set.can_spare(cs));
+        let spared = in_use.filter(|primary| primary.set.can_spare(cs));
         let chunks: Vec<ChunkReport> =
             spared.map(|primary| primary.set.report()).take(MAX_REPORTED).collect();
         if !chunks.is_empty() {

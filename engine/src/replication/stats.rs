@@ -4,7 +4,6 @@ use super::backfill::BackfillKind;
 use crate::latency::Latency;
 use ::metrics::Histogram;
 use shards::Timestamp;
-use std::time::Duration;
 
 /// See `wire::cs_api::Load`.
 #[derive(Default)]
@@ -17,21 +16,26 @@ pub struct Latencies {
     pub write_times: Histogram,
 }
 
+fn micros(since: Timestamp, now: Timestamp) -> u64 {
+    now.0.saturating_sub(since.0) / 1000
+}
+
 impl Latencies {
     /// Records the time of a read or write of the store.
-    pub(super) fn io_took(&mut self, time: Duration, now: Timestamp) {
-        self.io.took(time, now);
-        self.io_times.took(time);
+    #[inline]
+    pub(super) fn io_took(&mut self, since: Timestamp, now: Timestamp) {
+        self.io.took_us(micros(since, now), now);
+        self.io_times.took_us(micros(since, now));
     }
 
-    pub(super) fn read_took(&mut self, time: Duration, now: Timestamp) {
-        self.requests.took(time, now);
-        self.read_times.took(time);
+    pub(super) fn read_took(&mut self, since: Timestamp, now: Timestamp) {
+        self.requests.took_us(micros(since, now), now);
+        self.read_times.took_us(micros(since, now));
     }
 
-    pub(super) fn write_took(&mut self, time: Duration, now: Timestamp) {
-        self.requests.took(time, now);
-        self.write_times.took(time);
+    pub(super) fn write_took(&mut self, since: Timestamp, now: Timestamp) {
+        self.requests.took_us(micros(since, now), now);
+        self.write_times.took_us(micros(since, now));
     }
 }
 

@@ -246,27 +246,24 @@ impl Bench {
     fn deliver(&mut self, from: usize, action: Action) {
         let (to, frame, is_answer) = match action {
             Action::Reply(CLIENT, frame) => return self.replies.push(frame),
-            Action::ToMds(CsRequest::Joined { cs, epoch, .. }) if epoch == self.epoch => {
-                return self.joined.push(cs);
+            Action::ToMds(request) => {
+                return match *request {
+                    CsRequest::Joined { cs, epoch, .. } if epoch == self.epoch => self.joined.push(cs),
+                    CsRequest::Slow { cs, chunks, .. } => {
+                        assert_eq!(chunks, [ChunkReport { chunk: CHUNK, epoch: self.epoch }]);
+                        self.found_slow.push(cs)
+                    }
+                    CsRequest::Suspect { cs, chunks, reason } => {
+                        self.reason = reason;
+                        assert_eq!(chunks, [ChunkReport { chunk: CHUNK, epoch: self.epoch }]);
+                        self.suspected.extend(cs)
+                    }
+                    CsRequest::Damaged { .. } => self.damaged += 1,
+                    CsRequest::Gone { first_block, blocks, .. } => self.gone.push((first_block, blocks)),
+                    CsRequest::StillLost { lost, .. } => self.still_lost = Some(lost),
+                    _ => {}
+                };
             }
-            Action::ToMds(CsRequest::Slow { cs, chunks, .. }) => {
-                assert_eq!(chunks, [ChunkReport { chunk: CHUNK, epoch: self.epoch }]);
-                return self.found_slow.push(cs);
-            }
-            Action::ToMds(CsRequest::Suspect { cs, chunks, reason }) => {
-                self.reason = reason;
-                assert_eq!(chunks, [ChunkReport { chunk: CHUNK, epoch: self.epoch }]);
-                return self.suspected.extend(cs);
-            }
-            Action::ToMds(CsRequest::Damaged { .. }) => {
-                self.damaged += 1;
-                return;
-            }
-            Action::ToMds(CsRequest::Gone { first_block, blocks, .. }) => {
-                return self.gone.push((first_block, blocks));
-            }
-            Action::ToMds(CsRequest::StillLost { lost, .. }) => return self.still_lost = Some(lost),
-            Action::ToMds(_) => return,
             Action::Reply(conn, frame) => (conn.0 as usize, frame, true),
             Action::ToPeer(addr, frame) => (addr.port() as usize - 1, frame, false),
         };
@@ -544,7 +541,9 @@ fn a_quiet_chunk_keeps_nothing_of_its_work() {
     b.write(0..1, 2);
     b.tick();
     let primary = b.sides[0].replication.chunks.primary(CHUNK).expect("it leads");
-    assert!(primary.is_active() && !primary.is_busy() && b.sides[0].replication.agenda.busy.is_empty());
+    assert!(
+        primary.is_active() && !primary.is_busy() && b.sides[0].replication.agenda.busy.members().is_empty()
+    );
     b.write(0..1, 3);
     b.assert_equal();
 }

@@ -10,14 +10,15 @@ const KEPT: usize = 256;
 
 pub(super) struct Traces {
     me: CsId,
-    slow_over: Duration,
+    slow_over_ns: u64,
     kept: VecDeque<RequestTrace>,
     slow_log: SlowLog,
 }
 
 impl Traces {
     pub fn new(me: CsId, slow_over: Duration) -> Traces {
-        Traces { me, slow_over, kept: VecDeque::new(), slow_log: SlowLog::default() }
+        let slow_over_ns = u64::try_from(slow_over.as_nanos()).unwrap_or(u64::MAX);
+        Traces { me, slow_over_ns, kept: VecDeque::new(), slow_log: SlowLog::default() }
     }
 
     /// The traces of one request, or all of them, oldest first.
@@ -26,8 +27,14 @@ impl Traces {
     }
 
     /// A backfill is never slow, because nobody waits for it.
-    fn is_slow(&self, head: &Head, total: Duration) -> bool {
-        total > self.slow_over && !head.has(flags::FILL)
+    fn is_slow(&self, head: &Head, arrived: Timestamp, now: Timestamp) -> bool {
+        now.0.saturating_sub(arrived.0) > self.slow_over_ns && !head.has(flags::FILL)
+    }
+
+    /// Whether [`Traces::note`] would record the request.
+    #[inline]
+    pub fn wants(&self, head: &Head, arrived: Timestamp, now: Timestamp) -> bool {
+        head.has(flags::TRACE) || self.is_slow(head, arrived, now)
     }
 
     fn keep(&mut self, trace: RequestTrace, now: Timestamp) {
@@ -55,7 +62,22 @@ impl Traces {
 
     /// Records a request that is being answered, if it is traced or slow. `times`: when its work started, and how long
     /// each replica took, including this one; `None` if it never started.
+    #[inline]
     pub fn note(
+        &mut self,
+        head: &Head,
+        status: Status,
+        arrived: Timestamp,
+        times: Option<(Timestamp, &[(CsId, Duration)])>,
+        io: &dyn Io,
+    ) {
+        if self.wants(head, arrived, io.now()) {
+            self.record(head, status, arrived, times, io);
+        }
+    }
+
+    #[cold]
+    fn record(
         &mut self,
         head: &Head,
         status: Status,
@@ -65,10 +87,7 @@ impl Traces {
     ) {
         let now = io.now();
         let total = now.since(arrived);
-        let slow = self.is_slow(head, total);
-        if !slow && !head.has(flags::TRACE) {
-            return;
-        }
+        let slow = self.is_slow(head, arrived, now);
         let (began, of_all) = times.unwrap_or((now, &[]));
         let us = |time: Duration| u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
         let own = of_all.iter().find(|(cs, _)| *cs == self.me);

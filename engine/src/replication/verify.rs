@@ -311,7 +311,7 @@ impl Verify {
                 match data {
                     Some((payload, crcs)) => {
                         let op = WriteOp {
-                            chunk,
+                            chunk: chunk.into(),
                             stamp,
                             offset_bytes,
                             payload,

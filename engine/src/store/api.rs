@@ -1,8 +1,10 @@
 //! Types for the callers of the store.
 
 use crate::cache::CacheConfig;
+use crate::handle::ChunkHandle;
 use shards::Buf;
 use shards::journal::JournalError;
+use smallvec::SmallVec;
 use std::io;
 use wire::{BlockCrcs, ChunkId, Epoch, LeaseId, Sequence, TailEntry};
 
@@ -47,7 +49,7 @@ pub struct Stamp {
 /// Whole blocks, already verified against their checksums.
 #[derive(Clone, Debug)]
 pub struct WriteOp {
-    pub chunk: ChunkId,
+    pub chunk: ChunkHandle,
     pub stamp: Stamp,
     pub offset_bytes: u32,
     pub payload: Buf,
@@ -67,6 +69,9 @@ pub struct DiscardOp {
     pub length_bytes: u32,
 }
 
+/// Most chunks have at most one write above their watermark.
+pub type Tail = SmallVec<[TailEntry; 1]>;
+
 /// What the store knows of a chunk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ChunkInfo {
@@ -76,7 +81,7 @@ pub struct ChunkInfo {
     pub complete: Sequence,
     pub committed: Sequence,
     /// Stored writes above `committed`. May list too much, never too little.
-    pub tail: Vec<TailEntry>,
+    pub tail: Tail,
     pub largest_lease: LeaseId,
     /// The last large write that a start found incomplete.
     pub torn: Sequence,

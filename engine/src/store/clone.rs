@@ -66,7 +66,7 @@ impl Cloning {
             Work::Share(_, taken) => Ok(Done::Extents(taken)),
             Work::Failed(error) => Err(error),
         };
-        Ended { ticket: self.ticket, chunk: self.chunk, clone: None, id: self.id, result }
+        Ended { ticket: self.ticket, chunk: self.chunk.into(), clone: None, id: self.id, result }
     }
 }
 

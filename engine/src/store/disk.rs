@@ -9,8 +9,8 @@ use super::write::DataOp;
 use super::writeback::CheckpointOp;
 use super::{NAMESPACE, StoreConfig, StoreError, record};
 use crate::cache::Cache;
+use crate::records::Records;
 use shards::journal::Journal;
-use shards::numbers::ByNumber;
 use shards::{BLOCK_BYTES, Buf, Durability, FileHandle, Io, OpId, OpenHow, Segments};
 use std::io;
 use std::ops::Range;
@@ -18,6 +18,9 @@ use std::ops::Range;
 const MARK_NAME: &str = "pstorage chunk store ";
 /// Contents of the file `store`, which says that the store was completely created.
 const MARK: &[u8] = b"pstorage chunk store 4\n";
+
+/// The low bits of an operation's id are its key in the table. Those above tell it from earlier ones with that key.
+const KEY_BITS: u32 = 24;
 
 /// The purpose of a disk operation in flight.
 pub(super) enum Op {
@@ -62,7 +65,9 @@ pub(super) struct Disk {
     pages: [FileHandle; PageKind::ALL.len()],
     /// Disk operations and requests share these ids, which only grow.
     next_id: u64,
-    in_flight: ByNumber<u64, Op>,
+    in_flight: Records<(OpId, Op)>,
+    /// How many of them are for reads.
+    reads: usize,
 }
 
 impl Disk {
@@ -93,8 +98,18 @@ impl Disk {
             Journal::create(io, &config.journal_path, config.journal_bytes)?
         };
         let map_copy = config.map_copy_path.as_ref().and_then(|path| MapCopy::open(io, path));
-        let (config, in_flight) = (config.clone(), ByNumber::default());
-        Ok(Disk { config, journal, cache: None, map_copy, data, pages, next_id: 1, in_flight })
+        let config = config.clone();
+        Ok(Disk {
+            config,
+            journal,
+            cache: None,
+            map_copy,
+            data,
+            pages,
+            next_id: 1,
+            in_flight: Records::default(),
+            reads: 0,
+        })
     }
 
     pub fn handle(&self, file: impl Into<File>) -> FileHandle {
@@ -134,29 +149,36 @@ impl Disk {
     }
 
     /// Registers the purpose of the next disk operation, and returns its id.
+    #[inline(always)]
     pub fn expect(&mut self, op: Op) -> OpId {
-        let id = NAMESPACE | self.next_id;
-        self.next_id += 1;
-        self.in_flight.insert(id, op);
-        OpId(id)
+        let serial = u64::from(self.fresh_id() as u32);
+        self.reads += usize::from(matches!(op, Op::Read(_)));
+        let (key, (id, _)) =
+            self.in_flight.insert_with(|key| (OpId(NAMESPACE | serial << KEY_BITS | key as u64), op));
+        assert!(key >> KEY_BITS == 0, "too many disk operations are in flight");
+        *id
     }
 
     /// The purpose of an operation that has completed.
+    #[inline]
     pub fn completed(&mut self, id: OpId) -> Op {
-        self.in_flight.remove(&id.0).expect("an operation completes once")
+        let (expected, op) = self.in_flight.take(key_of(id));
+        assert!(id == expected, "an operation completes once");
+        self.reads -= usize::from(matches!(op, Op::Read(_)));
+        op
     }
 
     pub fn in_flight(&mut self, id: OpId) -> Option<&mut Op> {
-        self.in_flight.get_mut(&id.0)
+        self.in_flight.get_mut(key_of(id)).filter(|(running, _)| *running == id).map(|(_, op)| op)
     }
 
     pub fn is_busy(&self) -> bool {
         !self.in_flight.is_empty() || !self.journal.is_quiet()
     }
 
-    /// Whether a request waits for a read. Looks at all operations, so it is for slow disks.
+    /// Whether a request waits for a read.
     pub fn has_reads(&self) -> bool {
-        self.in_flight.values().any(|op| matches!(op, Op::Read(_)))
+        self.reads > 0
     }
 
     #[inline]
@@ -211,6 +233,10 @@ impl Disk {
     pub fn write_mark(&mut self, io: &mut dyn Io, op: Op) {
         io.put_blob(&mark_path(&self.config), MARK.to_vec(), self.expect(op));
     }
+}
+
+fn key_of(id: OpId) -> usize {
+    (id.0 % (1 << KEY_BITS)) as usize
 }
 
 pub(super) fn mark_path(config: &StoreConfig) -> String {

@@ -27,7 +27,7 @@
 //! | `space` | free and shared extents; admission of writes, hole punching, the leak scan |
 //! | `pages` | formats of the metadata; loading of map pages, their delta log and copy, the metadata scrub, the migration from 0.1 |
 //! | `request` | requests that wait for map pages or free extents |
-//! | `read`, `write`, `clone` | requests in progress |
+//! | `read`, `write`, `clone` | requests in progress; `payload` puts the parts of a read together |
 //! | `verified` | the shared blocks that the scrub and `check` have read in their present pass |
 //! | `relatives` | nothing: it compares chunks, and shares extents among them |
 //! | `pending` | nothing: it decides what waits for the checkpoint of a clone |
@@ -37,7 +37,8 @@
 //! | `throttle` | small writes that wait while write-back is behind |
 //! | `recovery` | opening after a stop or a crash |
 //!
-//! Reading order: [`Store::write`] → `submit` → `dispatch` → `write.rs` → later `writeback/`.
+//! Reading order: [`Store::write`] → `admit` → `write.rs` → later `writeback/`. A request that may have to wait leaves that
+//! way at `submit`, and `dispatch` brings it back.
 
 mod api;
 mod chunks;
@@ -47,6 +48,7 @@ mod disk;
 mod order;
 mod pages;
 mod parts;
+mod payload;
 mod pending;
 #[cfg(feature = "plant")]
 mod plant;
@@ -65,6 +67,7 @@ mod writeback;
 mod tests;
 
 use crate::cache::{Cache, CacheStat};
+use crate::handle::ChunkHandle;
 pub use api::*;
 use chunks::overlay::max_blocks_in_memory;
 use chunks::{Chunk, Chunks};
@@ -97,7 +100,7 @@ pub use verified::Pass;
 use wire::data::Holdings;
 use wire::extents::{Listing, Version};
 use wire::{BLOCK_BYTES, ChunkId, Epoch, Feature, FeatureLevel, Sequence};
-use write::Writes;
+use write::{WriteEnded, WriteKey, Writes};
 use writeback::{CHECKPOINT_TIME, Options, Progress, Writeback};
 
 /// The unit of space allocation, in bytes and in blocks.
@@ -255,6 +258,12 @@ impl Store {
         self.outcomes.drain(..)
     }
 
+    /// Like [`Store::outcomes`] without moving them: the caller gives an empty list in exchange.
+    pub fn swap_outcomes(&mut self, empty: &mut Vec<Outcome>) {
+        assert!(empty.is_empty());
+        std::mem::swap(&mut self.outcomes, empty);
+    }
+
     pub fn has_outcomes(&self) -> bool {
         !self.outcomes.is_empty()
     }
@@ -263,13 +272,19 @@ impl Store {
 
     pub fn write(&mut self, io: &mut dyn Io, ticket: Ticket, op: WriteOp) {
         let bytes = op.payload.len();
-        match blocks_at(op.offset_bytes, bytes as u64) {
-            Some(blocks) if blocks.len() == op.crcs.len() => {
-                self.defrag.note_request(blocks.len());
-                self.writes.order.submit(op.chunk, &op.stamp, ticket);
-                self.submit(io, Request::Write(ticket, op))
-            }
-            _ => self.refuse(ticket, format!("write of {bytes} bytes at {}", op.offset_bytes)),
+        let Some(blocks) =
+            blocks_at(op.offset_bytes, bytes as u64).filter(|blocks| blocks.len() == op.crcs.len())
+        else {
+            return self.refuse(ticket, format!("write of {bytes} bytes at {}", op.offset_bytes));
+        };
+        self.defrag.note_request(blocks.len());
+        self.writes.order.submit(op.chunk.id, &op.stamp, ticket);
+        self.admission.refresh(io);
+        let lock = Lock { blocks, writes: true };
+        let mapped = self.blocks_to_map(&lock.blocks);
+        match self.pressure().is_none() && self.can_start(op.chunk, &lock, &mapped) {
+            true => self.admit(io, ticket, op, &lock.blocks),
+            false => self.submit(io, Request::Write(ticket, op)),
         }
     }
 
@@ -291,9 +306,18 @@ impl Store {
         self.writes.order.announce(chunk, sequence);
     }
 
+    /// Makes a handle point to its chunk here, if there is one.
+    #[inline]
+    pub fn locate(&self, handle: &mut ChunkHandle) {
+        if let Some(chunk) = self.chunks.get(*handle) {
+            handle.slot = chunk.slot;
+        }
+    }
+
     /// A request for this place will follow. Map pages are rarely in the processor's cache, and can load while the
     /// request is checked. So the offset may be any number.
-    pub fn prefetch(&self, chunk: ChunkId, offset_bytes: u32) {
+    #[inline]
+    pub fn prefetch(&self, chunk: ChunkHandle, offset_bytes: u32) {
         let block = offset_bytes / BLOCK_BYTES as u32;
         if let Some(page) = self.chunks.get(chunk).and_then(|chunk| chunk.pages.get(block / PAGE_BLOCKS)) {
             page.prefetch(block % PAGE_BLOCKS);
@@ -305,14 +329,19 @@ impl Store {
         &mut self,
         io: &mut dyn Io,
         ticket: Ticket,
-        chunk: ChunkId,
+        chunk: impl Into<ChunkHandle>,
         offset_bytes: u32,
         length_bytes: u32,
     ) {
         self.defrag.note_request(0);
-        match blocks_at(offset_bytes, length_bytes.into()).filter(|_| length_bytes <= 16 << 20) {
-            Some(blocks) => self.submit(io, Request::Read(ticket, chunk, blocks, Want::Data)),
-            None => self.refuse(ticket, format!("read of {length_bytes} bytes at {offset_bytes}")),
+        let Some(blocks) = blocks_at(offset_bytes, length_bytes.into()).filter(|_| length_bytes <= 16 << 20)
+        else {
+            return self.refuse(ticket, format!("read of {length_bytes} bytes at {offset_bytes}"));
+        };
+        let chunk = chunk.into();
+        match self.can_start(chunk, &Lock { blocks: blocks.clone(), writes: false }, &blocks) {
+            true => self.start_read(io, ticket, chunk, blocks, Want::Data),
+            false => self.submit(io, Request::Read(ticket, chunk.id, blocks, Want::Data)),
         }
     }
 
@@ -435,13 +464,14 @@ impl Store {
     }
 
     /// All sequences up to `sequence` are on all replicas. Stored in memory, and written with the next checkpoint.
-    pub fn note_committed(&mut self, id: ChunkId, sequence: Sequence) {
-        self.chunks.note_committed(id, sequence);
+    pub fn note_committed(&mut self, chunk: impl Into<ChunkHandle>, sequence: Sequence) {
+        self.chunks.note_committed(chunk, sequence);
     }
 
     // ---- chunks ----
 
-    pub fn chunk(&self, chunk: ChunkId) -> Option<&ChunkInfo> {
+    #[inline]
+    pub fn chunk(&self, chunk: impl Into<ChunkHandle>) -> Option<&ChunkInfo> {
         self.chunks.get(chunk).map(|c| &c.info)
     }
 
@@ -475,8 +505,9 @@ impl Store {
 
     /// Whether a chunk that is not here may have been deleted here. Ids grow and are never used again, so an id above
     /// all deleted ones is new. Survives restarts. Chunks that are being deleted count as not here.
-    pub fn may_have_been_deleted(&self, id: ChunkId) -> bool {
-        self.chunks.may_have_been_deleted(id)
+    #[inline]
+    pub fn may_have_been_deleted(&self, chunk: impl Into<ChunkHandle>) -> bool {
+        self.chunks.may_have_been_deleted(chunk.into())
     }
 
     /// The highest id of a chunk that was ever deleted here, or is being deleted.
@@ -725,16 +756,19 @@ impl Store {
         self.disk.journal.event_ends(io);
     }
 
+    #[inline(always)]
     fn completed(&mut self, io: &mut dyn Io, op: Op, result: io::Result<Buf>) -> Result<(), StoreError> {
         match op {
             Op::Read(op) => {
                 let ended = self.reads.on_disk(io, &mut self.disk, &self.chunks, op, result)?;
                 self.report_lost_cache();
-                ended.into_iter().for_each(|ended| self.end(io, ended));
+                if let Some(ended) = ended {
+                    self.end(io, ended);
+                }
             }
             Op::Write(op) => {
-                for id in self.writes.on_data(&self.disk, op, result)? {
-                    self.write_part_done(io, id)?;
+                for key in self.writes.on_data(&self.disk, op, result)? {
+                    self.write_part_done(io, key)?;
                 }
                 self.writes.sync_data(io, &mut self.disk);
             }
@@ -766,9 +800,10 @@ impl Store {
         Ok(())
     }
 
+    #[inline(never)]
     fn take_journal_outcomes(&mut self, io: &mut dyn Io) {
         let mut outcomes = std::mem::take(&mut self.journal_outcomes);
-        outcomes.extend(self.disk.journal.outcomes());
+        self.disk.journal.swap_outcomes(&mut outcomes);
         self.gate = Gate::Closed;
         for outcome in outcomes.drain(..) {
             let handled = self.journal_outcome(io, outcome);
@@ -785,8 +820,8 @@ impl Store {
             (_, Phase::Broken) => {}
             (JournalOutcome::Broken(error), _) => return Err(error.into()),
             (JournalOutcome::Durable { token, position, payload_at }, _) => {
-                self.writes.record_durable(token, position, payload_at);
-                self.write_part_done(io, token)?;
+                self.writes.record_durable(token as WriteKey, position, payload_at);
+                self.write_part_done(io, token as WriteKey)?;
             }
             (JournalOutcome::Replayed { position, meta, payload, payload_at }, phase) => {
                 phase.recovery().add_record(&self.disk, position, &meta, payload, payload_at)?;
@@ -833,6 +868,7 @@ impl Store {
     }
 
     /// Stops the store if a part has failed.
+    #[inline]
     fn check(&mut self, handled: Result<(), StoreError>) {
         if let Err(error) = handled
             && !self.is_broken()
@@ -842,6 +878,7 @@ impl Store {
         }
     }
 
+    #[inline]
     fn report_lost_cache(&mut self) {
         if let Some(why) = self.disk.cache.as_mut().and_then(Cache::take_lost) {
             self.outcomes.push(Outcome::CacheLost(why));
@@ -858,11 +895,13 @@ impl Store {
 
     // ---- opening ----
 
+    #[cold]
     fn recovered(&mut self, io: &mut dyn Io) {
         self.phase = Phase::FirstCheckpoint(std::mem::take(&mut self.phase.recovery().findings));
         self.start_checkpoint(io);
     }
 
+    #[cold]
     fn become_ready(&mut self, io: &mut dyn Io) {
         let Phase::FirstCheckpoint(findings) = std::mem::replace(&mut self.phase, Phase::Ready) else {
             unreachable!("a store becomes ready once")
@@ -913,7 +952,29 @@ impl Store {
 
     // ---- the way of a request ----
 
+    /// Whether a read or write has nothing to wait for: no pending clone, no lock, and no map page of the blocks `mapped`.
+    #[inline(always)]
+    fn can_start(&mut self, chunk: ChunkHandle, lock: &Lock, mapped: &Range<u32>) -> bool {
+        self.is_ready()
+            && self.chunks.pending.is_empty()
+            && self
+                .chunks
+                .get_mut(chunk)
+                .is_some_and(|chunk| !chunk.locks.must_wait(lock) && chunk.missing_pages(mapped) == 0)
+    }
+
+    /// The blocks of a write whose map pages it needs. Small writes only go to memory. But when space is short, the map
+    /// pages tell whether a write is new data.
+    #[inline]
+    fn blocks_to_map(&self, blocks: &Range<u32>) -> Range<u32> {
+        match self.admission.is_tight(&self.space, &self.chunks) {
+            true => blocks.clone(),
+            false => write::whole_extents(blocks),
+        }
+    }
+
     /// Starts a request, or queues it behind overlapping ones of its chunk.
+    #[inline(never)]
     fn submit(&mut self, io: &mut dyn Io, request: Request) {
         if self.is_broken() {
             return; // This was reported already, and the node is about to stop.
@@ -988,14 +1049,11 @@ impl Store {
             };
         }
         let needed = match request {
-            // Small writes only go to memory. But when space is short, the map pages tell whether a write is new data.
-            Request::Write(..) if !self.admission.is_tight(&self.space, &self.chunks) => {
-                pages_of(&write::whole_extents(&blocks))
-            }
-            Request::Stamp(..) => 0,
-            _ => pages_of(&blocks),
+            Request::Write(..) => self.blocks_to_map(&blocks),
+            Request::Stamp(..) => 0..0,
+            _ => blocks,
         };
-        match self.chunks.held(id).missing_pages(needed) {
+        match self.chunks.held(id).missing_pages(&needed) {
             0 => self.dispatch(io, request),
             missing => self.suspended.wait_for_pages(parts!(self, io), request, missing),
         }
@@ -1017,23 +1075,14 @@ impl Store {
     fn dispatch(&mut self, io: &mut dyn Io, request: Request) {
         let (id, Lock { blocks, .. }) = request.lock();
         match request {
-            Request::Write(ticket, op) => self.admit(io, ticket, op, &blocks),
+            Request::Write(ticket, op) => {
+                self.admission.refresh(io);
+                self.admit(io, ticket, op, &blocks)
+            }
             Request::Discard(ticket, op) => {
                 self.writes.start_discard(parts!(self, io), ticket, id, op.stamp, blocks)
             }
-            Request::Read(ticket, _, _, want) => {
-                let result = self.reads.start(
-                    io,
-                    &mut self.disk,
-                    &mut self.chunks,
-                    &self.space,
-                    ticket,
-                    id,
-                    blocks,
-                    want,
-                );
-                result.into_iter().for_each(|result| self.finish(ticket, result));
-            }
+            Request::Read(ticket, _, _, want) => self.start_read(io, ticket, id.into(), blocks, want),
             Request::Sums(ticket, ..) => {
                 self.finish(ticket, Ok(Done::Sums { crcs: self.chunks.crcs(id, blocks) }))
             }
@@ -1066,9 +1115,22 @@ impl Store {
         }
     }
 
+    fn start_read(
+        &mut self,
+        io: &mut dyn Io,
+        ticket: Ticket,
+        chunk: ChunkHandle,
+        blocks: Range<u32>,
+        want: Want,
+    ) {
+        if let Some(result) = self.reads.start(parts!(self, io), ticket, chunk, blocks, want) {
+            self.finish(ticket, result);
+        }
+    }
+
+    /// Starts a write if there is space for it.
     fn admit(&mut self, io: &mut dyn Io, ticket: Ticket, op: WriteOp, blocks: &Range<u32>) {
-        self.admission.refresh(io);
-        let needs = match self.chunks.pending.contains(op.chunk) {
+        let needs = match self.chunks.pending.contains(op.chunk.id) {
             true => Needs::of_pending(blocks),
             false => Needs::of(&self.chunks[op.chunk], blocks, &self.space),
         };
@@ -1086,7 +1148,7 @@ impl Store {
                     self.start_checkpoint(io);
                 }
             }
-            Verdict::NoSpace => self.fail(io, ticket, op.chunk, StoreError::NoSpace),
+            Verdict::NoSpace => self.fail(io, ticket, op.chunk.id, StoreError::NoSpace),
         }
     }
 
@@ -1125,11 +1187,12 @@ impl Store {
         self.start_checkpoint(io);
     }
 
-    fn write_part_done(&mut self, io: &mut dyn Io, id: u64) -> Result<(), StoreError> {
-        if let Some(ended) = self.writes.part_done(parts!(self, io), &mut self.admission, id)? {
-            let chunk = ended.chunk;
+    fn write_part_done(&mut self, io: &mut dyn Io, key: WriteKey) -> Result<(), StoreError> {
+        let ended = self.writes.part_done(parts!(self, io), &mut self.admission, key)?;
+        if let Some(WriteEnded { ticket, chunk, id, found_no_space }) = ended {
             self.writeback.mark_dirty(io);
-            self.end(io, ended);
+            self.finish(ticket, if found_no_space { Err(StoreError::NoSpace) } else { Ok(Done::Stored) });
+            self.unlock(io, chunk, id);
             self.chunks.remove_if_unused(chunk);
             self.space_changed = true;
         }
@@ -1137,21 +1200,22 @@ impl Store {
     }
 
     /// Ends a request that holds a lock.
+    #[inline]
     fn end(&mut self, io: &mut dyn Io, Ended { ticket, chunk, clone, id, result }: Ended) {
         self.finish(ticket, result);
         self.unlock(io, chunk, id);
         if let Some(clone) = clone {
-            self.unlock(io, clone, id);
+            self.unlock(io, clone.into(), id);
         }
     }
 
     #[inline]
-    fn unlock(&mut self, io: &mut dyn Io, chunk_id: ChunkId, id: u64) {
+    fn unlock(&mut self, io: &mut dyn Io, handle: ChunkHandle, id: u64) {
         // A delete leaves no chunk, unless requests were queued behind it.
-        if let Some(chunk) = self.chunks.get_mut(chunk_id) {
+        if let Some(chunk) = self.chunks.get_mut(handle) {
             chunk.locks.release(id);
             if chunk.locks.has_queue() {
-                self.start_queued(io, chunk_id);
+                self.start_queued(io, handle.id);
             }
         }
     }
@@ -1160,7 +1224,7 @@ impl Store {
     fn fail(&mut self, io: &mut dyn Io, ticket: Ticket, chunk: ChunkId, error: StoreError) {
         self.finish(ticket, Err(error));
         self.start_queued(io, chunk);
-        self.chunks.remove_if_unused(chunk);
+        self.chunks.remove_if_unused(chunk.into());
     }
 
     /// Starts the requests of a chunk that no longer have to wait, in order.
@@ -1171,10 +1235,12 @@ impl Store {
         }
     }
 
+    #[cold]
     fn refuse(&mut self, ticket: Ticket, why: String) {
         self.finish(ticket, Err(StoreError::BadRequest(why)));
     }
 
+    #[inline(always)]
     fn finish(&mut self, ticket: Ticket, result: Result<Done, StoreError>) {
         if result.is_err() {
             self.writes.order.remove(ticket);
@@ -1186,6 +1252,7 @@ impl Store {
 
     // ---- map pages ----
 
+    #[cold]
     fn page_read(
         &mut self,
         io: &mut dyn Io,

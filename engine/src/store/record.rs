@@ -12,7 +12,6 @@
 
 use super::{EXTENT_BLOCKS, MAX_BLOCKS, Stamp};
 use shards::fields::{u32_at, u64_at};
-use shards::journal::RecordMeta;
 use smallvec::SmallVec;
 use std::ops::Range;
 use wire::{BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId, Epoch, LeaseId, Sequence, data::first_mismatch};
@@ -62,7 +61,16 @@ impl Record {
         Record { chunk, stamp, complete: Sequence(0), blocks, kind }
     }
 
-    pub fn encode(&self) -> RecordMeta {
+    #[cfg(test)]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.encode_into(&mut out);
+        out
+    }
+
+    /// Replaces the contents of `out`.
+    #[inline]
+    pub fn encode_into(&self, out: &mut Vec<u8>) {
         let number = match self.kind {
             Kind::Write { .. } => 1,
             Kind::LargeWrite { .. } => 2,
@@ -72,18 +80,22 @@ impl Record {
             Kind::Failed => 6,
             Kind::Clone { .. } => 7,
         };
-        let mut out = RecordMeta::new();
+        let mut head = [0; HEAD_BYTES];
         let lag = (self.stamp.sequence.0.wrapping_sub(self.complete.0) as i64).clamp(-MAX_LAG, MAX_LAG);
-        out.extend_from_slice(&((lag as i32) << 8 | number).to_le_bytes());
-        out.extend_from_slice(&self.stamp.epoch.0.to_le_bytes());
-        out.extend_from_slice(&self.chunk.0.to_le_bytes());
-        out.extend_from_slice(&self.stamp.sequence.0.to_le_bytes());
-        out.extend_from_slice(&self.stamp.committed.0.to_le_bytes());
-        out.extend_from_slice(&self.stamp.lease.0.to_le_bytes());
-        out.extend_from_slice(&self.blocks.start.to_le_bytes());
-        out.extend_from_slice(&(self.blocks.end - self.blocks.start).to_le_bytes());
+        head[0..4].copy_from_slice(&((lag as i32) << 8 | number).to_le_bytes());
+        head[4..8].copy_from_slice(&self.stamp.epoch.0.to_le_bytes());
+        head[8..16].copy_from_slice(&self.chunk.0.to_le_bytes());
+        head[16..24].copy_from_slice(&self.stamp.sequence.0.to_le_bytes());
+        head[24..32].copy_from_slice(&self.stamp.committed.0.to_le_bytes());
+        head[32..40].copy_from_slice(&self.stamp.lease.0.to_le_bytes());
+        head[40..44].copy_from_slice(&self.blocks.start.to_le_bytes());
+        head[44..48].copy_from_slice(&(self.blocks.end - self.blocks.start).to_le_bytes());
+        out.clear();
+        out.extend_from_slice(&head);
         if let Kind::Write { crcs } | Kind::LargeWrite { crcs, .. } = &self.kind {
-            crcs.iter().for_each(|c| out.extend_from_slice(&c.0.to_le_bytes()));
+            for crc in crcs {
+                out.extend_from_slice(&crc.0.to_le_bytes());
+            }
         }
         if let Kind::LargeWrite { places, .. } = &self.kind {
             places.iter().for_each(|p| out.extend_from_slice(&p.to_le_bytes()));
@@ -91,7 +103,6 @@ impl Record {
         if let Kind::Clone { from } = self.kind {
             out.extend_from_slice(&from.0.to_le_bytes());
         }
-        out
     }
 
     /// Refuses a record that no store writes, although its checksum is right.

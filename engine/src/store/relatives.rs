@@ -28,7 +28,7 @@ type Crcs = [BlockCrc; EXTENT_BLOCKS as usize];
 pub(super) fn missing_pages(chunks: &mut Chunks, chunk: ChunkId, relatives: &[Version]) -> Vec<PageId> {
     let mut missing = Vec::new();
     for id in relatives.iter().map(|relative| relative.chunk).chain([chunk]) {
-        let pages = chunks.get_mut(id).map_or(0, |chunk| chunk.missing_pages(u128::MAX));
+        let pages = chunks.get_mut(id).map_or(0, |chunk| chunk.missing_pages(&(0..super::MAX_BLOCKS)));
         missing.extend(bits(pages).map(|number| (id, number)));
     }
     missing
@@ -116,7 +116,7 @@ fn lent(
     let lender = parts.chunks.get(relative.chunk).filter(|lender| lender.written_before <= cut)?;
     let is_same_version = lender.info.committed == relative.sequence || on(Sabotage::ShareFromAnyVersion);
     // A write in progress was admitted as one that needs no new extent.
-    let is_written = lender.locks.all().any(|lock| lock.writes && overlaps(&lock.blocks, &blocks_of(nth)));
+    let is_written = lender.locks.any(|lock| lock.writes && overlaps(&lock.blocks, &blocks_of(nth)));
     let (place, crcs) = committed(lender, nth).filter(|_| is_same_version && !is_written)?;
     let can_share = place.extents().all(|extent| parts.space.shares.can_add(extent));
     (digest(&crcs) == offered.digest && can_share).then_some((place, crcs))

@@ -5,6 +5,7 @@ use super::chunks::Chunks;
 use super::pages::cache::{Need, PageId, Waiter};
 use super::read::Want;
 use super::{DiscardOp, Done, MAX_BLOCKS, PAGE_BLOCKS, Parts, Stamp, StoreError, Ticket, WriteOp, bits};
+use crate::handle::ChunkHandle;
 use shards::numbers::ByNumber;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -62,7 +63,7 @@ impl Lock {
 /// The result of a request that had started, and the lock that it still holds.
 pub(super) struct Ended {
     pub ticket: Ticket,
-    pub chunk: ChunkId,
+    pub chunk: ChunkHandle,
     /// A pending clone that was read through `chunk`, and is locked too.
     pub clone: Option<ChunkId>,
     pub id: u64,
@@ -78,7 +79,7 @@ impl Request {
             first..first + count
         };
         let (chunk, blocks, writes) = match self {
-            Request::Write(_, op) => (op.chunk, blocks(op.offset_bytes, op.crcs.len() as u32), true),
+            Request::Write(_, op) => (op.chunk.id, blocks(op.offset_bytes, op.crcs.len() as u32), true),
             Request::Discard(_, op) => {
                 (op.chunk, blocks(op.offset_bytes, op.length_bytes / BLOCK_BYTES as u32), true)
             }

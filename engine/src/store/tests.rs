@@ -210,7 +210,7 @@ impl Bench {
         let bytes = values.iter().map(|&v| [v; BLOCK_BYTES]).collect::<Vec<_>>().concat();
         let mark = |(crc, &value)| if holes && value == 0 { BlockCrc::HOLE } else { crc };
         let op = WriteOp {
-            chunk: ChunkId(chunk),
+            chunk: ChunkId(chunk).into(),
             stamp: Stamp {
                 is_partial: false,
                 epoch: Epoch(1),
@@ -480,7 +480,7 @@ fn a_prefetch_outside_a_chunk_is_harmless() {
     b.write(1, 0, &[1], 1);
     b.apply();
     for (chunk, offset_bytes) in [(1, 0), (1, MAX_CHUNK_BYTES as u32), (1, u32::MAX), (2, 0)] {
-        b.store.prefetch(ChunkId(chunk), offset_bytes);
+        b.store.prefetch(ChunkId(chunk).into(), offset_bytes);
     }
     assert_eq!(b.read(1, 0, 1).unwrap(), [1]);
 }

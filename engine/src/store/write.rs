@@ -8,62 +8,62 @@
 //! - memory changes only when a write is durable, all at once;
 //! - the journal is not trimmed beyond the first record of a write that has not taken effect.
 
-use super::chunks::overlay::{Held, NewBlock, max_blocks_in_memory};
-use super::chunks::{Awaited, Chunks};
+use super::chunks::overlay::{Backlog, Held, NewBlock, max_blocks_in_memory};
+use super::chunks::{Awaited, Chunk, Chunks};
 use super::disk::{Disk, File, Op};
 use super::order::Order;
 use super::pages::Place;
 use super::record::{Kind, Places, Record};
-use super::request::{Ended, Lock};
-use super::space::Extents;
+use super::request::Lock;
 use super::space::admission::Admission;
-use super::{Done, EXTENT_BLOCKS, EXTENT_BYTES, Parts, Stamp, StoreError, Ticket, WriteOp};
+use super::space::{Extents, Space};
+use super::{EXTENT_BLOCKS, EXTENT_BYTES, Parts, Stamp, StoreError, Ticket, WriteOp};
+use crate::handle::ChunkHandle;
+use crate::records::Records;
 use shards::journal::{Full, PayloadCheck, Position, Urgency};
-use shards::numbers::ByNumber;
 use shards::{Buf, Durability, Io};
 use smallvec::{SmallVec, smallvec};
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
-use wire::{BLOCK_BYTES, BlockCrc, BlockCrcs, ChunkId, Sequence};
+use wire::data::collect_crcs;
+use wire::{BLOCK_BYTES, BlockCrcs, ChunkId, Sequence};
 
 /// Maximum number of blocks in one record of a large write.
 const MAX_RECORD_BLOCKS: u32 = 256;
 /// The same for a small write. No range without a whole extent is longer.
 const MAX_SMALL_BLOCKS: u32 = 2 * (EXTENT_BLOCKS - 1);
 
-/// Records with their payloads, in order.
-type Records = SmallVec<[(Record, Buf); 1]>;
-/// Extents of a chunk, and where each is in `data`.
-type Placed = SmallVec<[(u32, u32); 16]>;
+/// The place of a mutation in the table of those in progress. It is also the token of its records in the journal.
+pub(super) type WriteKey = usize;
 
 /// An operation on `data` for large writes.
 pub(super) enum DataOp {
     Write {
-        id: u64,
+        key: WriteKey,
         durability: Durability,
     },
     /// One sync serves all writes whose data was written during the previous one.
-    Sync(Vec<u64>),
+    Sync(Vec<WriteKey>),
 }
 
-/// A mutation in progress.
+/// A mutation in progress. It stays in its place until it ends, and its records are encoded from there.
 struct Write {
+    /// Of its lock.
+    id: u64,
     ticket: Ticket,
-    chunk: ChunkId,
+    chunk: ChunkHandle,
     stamp: Stamp,
     /// What its last record completes.
     complete: Sequence,
     blocks: Range<u32>,
-    /// Records that were not passed to the journal yet.
-    to_append: Records,
-    /// Records that are not durable yet, plus one for the data until it is written and synced.
+    /// The journal has taken all its records.
+    is_appended: bool,
+    /// Records that the journal has taken and that are not durable yet, plus one for the data until it is written and
+    /// synced.
     parts_left: u32,
-    data_writes_left: u32,
     /// Position of the first record.
     first_position: Option<Position>,
-    /// Offsets of the durable payloads in the journal's file.
-    payloads_at: SmallVec<[u64; 2]>,
     change: Change,
 }
 
@@ -72,42 +72,83 @@ enum Change {
     Data(Data),
     Discard,
     Stamp,
-    Clone,
+    Clone {
+        from: ChunkId,
+    },
     Delete,
     /// A write whose data found no space, and the extents that it had taken.
     Failed(Placed),
 }
 
+/// Where the whole extents of a write are in `data`, in order.
+type Placed = SmallVec<[u32; 4]>;
+
 struct Data {
-    small: SmallVec<[SmallBlock; 1]>,
+    payload: Buf,
+    crcs: BlockCrcs,
+    /// The blocks on the large path.
+    whole: Range<u32>,
+    placed: Placed,
+    /// What the journal has not taken yet.
+    unrecorded: Pieces,
+    /// Offsets of the durable payloads in the journal's file.
+    payloads_at: SmallVec<[u64; 2]>,
     /// Extents that the small blocks may need when they are written back.
     small_extents: u64,
-    placed: Placed,
-    crcs: BlockCrcs,
+    data_writes_left: u32,
     /// A write to `data` found the file system full.
     found_no_space: bool,
 }
 
-/// A block on the small path, and its position in the records of the write.
-struct SmallBlock {
-    block: u32,
-    data: Buf,
-    crc: BlockCrc,
-    record: usize,
-    number: usize,
+/// Cuts the blocks of a write into those of its records: first the small pieces before and after its whole extents, then
+/// these.
+#[derive(Clone)]
+struct Pieces {
+    before: Range<u32>,
+    after: Range<u32>,
+    whole: Range<u32>,
+}
+
+impl Pieces {
+    fn new(blocks: &Range<u32>, whole: &Range<u32>) -> Pieces {
+        Pieces { before: blocks.start..whole.start, after: whole.end..blocks.end, whole: whole.clone() }
+    }
+
+    #[inline]
+    fn next_small(&mut self) -> Option<Range<u32>> {
+        cut_off(&mut self.before, MAX_SMALL_BLOCKS).or_else(|| cut_off(&mut self.after, MAX_SMALL_BLOCKS))
+    }
+
+    fn next_large(&mut self) -> Option<Range<u32>> {
+        cut_off(&mut self.whole, MAX_RECORD_BLOCKS)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.before.is_empty() && self.after.is_empty() && self.whole.is_empty()
+    }
+}
+
+/// A mutation that has taken effect or failed, and the lock that it still holds.
+pub(super) struct WriteEnded {
+    pub ticket: Ticket,
+    pub chunk: ChunkHandle,
+    pub id: u64,
+    pub found_no_space: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Writes {
-    running: ByNumber<u64, Write>,
+    running: Records<Write>,
     pub order: Order,
     /// Writes whose records did not fit into the journal, in order.
-    stalled: VecDeque<u64>,
+    stalled: VecDeque<WriteKey>,
     /// Large writes that need the next sync, and whether one is running.
-    to_sync: Vec<u64>,
+    to_sync: Vec<WriteKey>,
     is_syncing: bool,
     /// All batches of the journal that begin before this are durable.
     durable_before: Position,
+    /// The last record; kept to reuse its memory.
+    encoded: Vec<u8>,
 }
 
 impl Writes {
@@ -138,61 +179,32 @@ impl Writes {
     // ---- starting ----
 
     /// Starts a write that was admitted with `small_extents` promised to it.
+    #[inline]
     pub fn start_write(&mut self, parts: &mut Parts, ticket: Ticket, op: WriteOp, small_extents: u64) {
+        let WriteOp { chunk, stamp, payload, crcs, .. } = op;
         let first = op.offset_bytes / BLOCK_BYTES as u32;
-        let blocks = first..first + op.crcs.len() as u32;
+        let blocks = first..first + crcs.len() as u32;
         // A pending clone has no map pages that could name new extents.
         let whole =
-            if parts.chunks.pending.contains(op.chunk) { first..first } else { whole_extents(&blocks) };
-        let slice = |range: &Range<u32>| {
-            let (from, to) = ((range.start - first) as usize, (range.end - first) as usize);
-            (
-                op.payload.slice(from * BLOCK_BYTES..to * BLOCK_BYTES),
-                BlockCrcs::from_slice(&op.crcs[from..to]),
-            )
+            if parts.chunks.pending.contains(chunk.id) { first..first } else { whole_extents(&blocks) };
+        let is_large = !whole.is_empty();
+        let data = Data {
+            payload,
+            crcs,
+            unrecorded: Pieces::new(&blocks, &whole),
+            whole,
+            placed: Placed::new(),
+            payloads_at: SmallVec::new(),
+            small_extents,
+            data_writes_left: 0,
+            found_no_space: false,
         };
-        let record = |blocks, kind| Record::new(op.chunk, op.stamp, blocks, kind);
-        let mut records = Records::new();
-        let mut small = SmallVec::new();
-        for range in pieces(&blocks, &whole).flat_map(|piece| split(&piece, MAX_SMALL_BLOCKS)) {
-            let (payload, crcs) = slice(&range);
-            for (number, crc) in crcs.iter().enumerate() {
-                let block = range.start + number as u32;
-                let data = payload.slice(number * BLOCK_BYTES..(number + 1) * BLOCK_BYTES);
-                small.push(SmallBlock { block, data, crc: *crc, record: records.len(), number });
-            }
-            records.push((record(range, Kind::Write { crcs }), payload));
+        let key = self.add(parts, ticket, chunk, stamp, blocks, Change::Data(data));
+        if is_large {
+            self.running[key].write_extents(parts, key);
         }
-        let extents = &mut parts.space.extents;
-        let mut placed = Placed::new();
-        let mut runs: SmallVec<[(u32, Buf); 2]> = SmallVec::new();
-        for range in split(&whole, MAX_RECORD_BLOCKS) {
-            let (nth, wanted) = (range.start / EXTENT_BLOCKS, range.len() as u32 / EXTENT_BLOCKS);
-            let goal =
-                placed.last().map(|(_, last)| last + 1).or_else(|| parts.chunks[op.chunk].goal(nth, wanted));
-            let (payload, crcs) = slice(&range);
-            let mut places = Places::new();
-            for (first, count) in take_runs(extents, goal, wanted) {
-                let from = places.len() * EXTENT_BYTES as usize;
-                runs.push((first, payload.slice(from..from + count as usize * EXTENT_BYTES as usize)));
-                places.extend(first..first + count);
-            }
-            placed.extend((nth..).zip(places.iter().copied()));
-            records.push((record(range, Kind::LargeWrite { crcs, places }), Buf::empty()));
-        }
-        // Where the file was written before, flushing the device is sufficient and cheap. Where it grows, the file
-        // system must commit metadata as well, so one sync for several writes is better.
-        let in_place = placed.iter().all(|(_, extent)| !extents.is_hole(*extent));
-        let durability = if in_place { Durability::Durable } else { Durability::Buffered };
-        let change =
-            Change::Data(Data { small, small_extents, placed, crcs: op.crcs, found_no_space: false });
-        let id = self.begin(parts, ticket, op.chunk, op.stamp, blocks, records, change, runs.len() as u32);
-        for (extent, payload) in runs {
-            let mut buffers = parts.io.parts();
-            buffers.push(payload);
-            let (offset, op) =
-                (u64::from(extent) * EXTENT_BYTES, Op::Write(DataOp::Write { id, durability }));
-            parts.disk.write(parts.io, File::Data, offset, buffers, durability, op);
+        if !self.stalled.is_empty() || self.append(parts.io, parts.disk, parts.chunks, key).is_err() {
+            self.stalled.push_back(key);
         }
     }
 
@@ -204,13 +216,11 @@ impl Writes {
         stamp: Stamp,
         blocks: Range<u32>,
     ) {
-        let records = only(Record::new(chunk, stamp, blocks.clone(), Kind::Discard));
-        self.begin(parts, ticket, chunk, stamp, blocks, records, Change::Discard, 0);
+        self.start_bare(parts, ticket, chunk, stamp, blocks, Change::Discard);
     }
 
     pub fn start_stamp(&mut self, parts: &mut Parts, ticket: Ticket, chunk: ChunkId, stamp: Stamp) {
-        let records = only(Record::new(chunk, stamp, 0..0, Kind::Epoch));
-        self.begin(parts, ticket, chunk, stamp, 0..1, records, Change::Stamp, 0);
+        self.start_bare(parts, ticket, chunk, stamp, 0..1, Change::Stamp);
     }
 
     /// Creates the pending clone `to`. No write of `from` is in progress.
@@ -224,64 +234,81 @@ impl Writes {
     ) {
         parts.chunks.create(to);
         parts.chunks.pending.add(from, to);
-        let records = only(Record::new(to, stamp, 0..0, Kind::Clone { from }));
-        self.begin(parts, ticket, to, stamp, 0..super::MAX_BLOCKS, records, Change::Clone, 0);
+        self.start_bare(parts, ticket, to, stamp, 0..super::MAX_BLOCKS, Change::Clone { from });
     }
 
     pub fn start_delete(&mut self, parts: &mut Parts, ticket: Ticket, chunk: ChunkId) {
-        let stamp = Stamp::default();
-        let records = only(Record::new(chunk, stamp, 0..0, Kind::Delete));
-        self.begin(parts, ticket, chunk, stamp, Lock::ALL_BLOCKS, records, Change::Delete, 0);
+        self.start_bare(parts, ticket, chunk, Stamp::default(), Lock::ALL_BLOCKS, Change::Delete);
     }
 
-    fn begin(
+    /// Starts a mutation without data. It may free space, so it does not wait behind the writes that need some.
+    fn start_bare(
         &mut self,
         parts: &mut Parts,
         ticket: Ticket,
         chunk: ChunkId,
         stamp: Stamp,
         blocks: Range<u32>,
-        to_append: Records,
         change: Change,
-        data_writes: u32,
-    ) -> u64 {
+    ) {
+        let key = self.add(parts, ticket, chunk.into(), stamp, blocks, change);
+        if self.append(parts.io, parts.disk, parts.chunks, key).is_err() {
+            self.stalled.push_back(key);
+        }
+    }
+
+    /// Takes the lock of a mutation, and its place in the table.
+    #[inline(always)]
+    fn add(
+        &mut self,
+        parts: &mut Parts,
+        ticket: Ticket,
+        chunk: ChunkHandle,
+        stamp: Stamp,
+        blocks: Range<u32>,
+        change: Change,
+    ) -> WriteKey {
         let id = parts.disk.fresh_id();
-        parts.chunks.held(chunk).locks.hold(id, Lock { blocks: blocks.clone(), writes: true });
-        // Requests that free space do not wait behind writes that need some.
-        let waits = matches!(change, Change::Data(_)) && !self.stalled.is_empty();
-        let write = Write {
+        let chunk = parts.chunks.held(chunk);
+        chunk.locks.hold(id, Lock { blocks: blocks.clone(), writes: true });
+        let (key, _) = self.running.insert_with(|_| Write {
+            id,
             ticket,
-            chunk,
+            chunk: chunk.handle(),
             stamp,
             complete: Sequence(0),
             blocks,
-            parts_left: to_append.len() as u32 + u32::from(data_writes > 0),
-            data_writes_left: data_writes,
-            to_append,
+            is_appended: false,
+            parts_left: 0,
             first_position: None,
-            payloads_at: SmallVec::new(),
             change,
-        };
-        self.running.insert(id, write);
-        if waits || self.append(parts.io, parts.disk, parts.chunks, id).is_err() {
-            self.stalled.push_back(id);
-        }
-        id
-    }
-
-    fn get(&mut self, id: u64) -> &mut Write {
-        self.running.get_mut(&id).expect("a write runs until all its parts are done")
+        });
+        key
     }
 
     /// Passes the records of a write to the journal. `Full`: the remaining ones must wait.
-    fn append(&mut self, io: &mut dyn Io, disk: &mut Disk, chunks: &Chunks, id: u64) -> Result<(), Full> {
-        let write = self.running.get_mut(&id).expect("a write runs until all its parts are done");
-        while let [(record, payload), later @ ..] = &mut write.to_append[..] {
-            if later.is_empty() {
-                write.complete = self.order.complete_after(write.chunk, write.ticket);
-                record.complete = write.complete;
-            }
-            let urgency = match record.kind {
+    fn append(
+        &mut self,
+        io: &mut dyn Io,
+        disk: &mut Disk,
+        chunks: &Chunks,
+        key: WriteKey,
+    ) -> Result<(), Full> {
+        let write = &mut self.running[key];
+        while !write.is_appended {
+            let mut rest = Pieces::new(&(0..0), &(0..0));
+            let (blocks, kind, payload) = match &write.change {
+                Change::Data(data) => {
+                    rest = data.unrecorded.clone();
+                    data.next_record(write.blocks.start, &mut rest)
+                }
+                Change::Discard => (write.blocks.clone(), Kind::Discard, Buf::empty()),
+                Change::Failed(_) => (write.blocks.clone(), Kind::Failed, Buf::empty()),
+                Change::Stamp => (0..0, Kind::Epoch, Buf::empty()),
+                Change::Clone { from } => (0..0, Kind::Clone { from: *from }, Buf::empty()),
+                Change::Delete => (0..0, Kind::Delete, Buf::empty()),
+            };
+            let urgency = match kind {
                 // Only small writes need memory until a checkpoint. When they must wait for it, the journal still
                 // accepts other records.
                 Kind::Write { .. } if chunks.backlog.is_full(&disk.config) => return Err(Full),
@@ -290,16 +317,27 @@ impl Writes {
                 Kind::Failed => Urgency::Unblocks,
                 _ => Urgency::Urgent,
             };
-            disk.journal.append(io, &record.encode(), payload.clone(), PayloadCheck::Caller, id, urgency)?;
-            write.to_append.remove(0);
+            let mut record = Record::new(write.chunk.id, write.stamp, blocks, kind);
+            if rest.is_empty() {
+                write.complete = self.order.complete_after(write.chunk.id, write.ticket);
+                record.complete = write.complete;
+            }
+            record.encode_into(&mut self.encoded);
+            disk.journal.append(io, &self.encoded, payload, PayloadCheck::Caller, key as u64, urgency)?;
+            write.parts_left += 1;
+            write.is_appended = rest.is_empty();
+            if let Change::Data(data) = &mut write.change {
+                data.unrecorded = rest;
+            }
         }
         self.order.remove(write.ticket);
         Ok(())
     }
 
+    #[inline]
     pub fn retry_stalled(&mut self, io: &mut dyn Io, disk: &mut Disk, chunks: &Chunks) {
-        while let Some(&id) = self.stalled.front()
-            && self.append(io, disk, chunks, id).is_ok()
+        while let Some(&key) = self.stalled.front()
+            && self.append(io, disk, chunks, key).is_ok()
         {
             self.stalled.pop_front();
         }
@@ -308,11 +346,14 @@ impl Writes {
     // ---- completing ----
 
     /// One record of a write is durable. [`Writes::part_done`] must follow.
-    pub fn record_durable(&mut self, id: u64, position: Position, payload_at: u64) {
+    pub fn record_durable(&mut self, key: WriteKey, position: Position, payload_at: u64) {
+        assert!(position.0 + 1 >= self.durable_before.0, "batches become durable out of order");
         self.durable_before = Position(position.0 + 1);
-        let write = self.get(id);
+        let write = &mut self.running[key];
         write.first_position.get_or_insert(position);
-        write.payloads_at.push(payload_at);
+        if let Change::Data(data) = &mut write.change {
+            data.payloads_at.push(payload_at);
+        }
     }
 
     /// Returns the writes whose data is durable. [`Writes::part_done`] must follow for each, then
@@ -322,7 +363,7 @@ impl Writes {
         disk: &Disk,
         op: DataOp,
         result: io::Result<Buf>,
-    ) -> Result<SmallVec<[u64; 1]>, StoreError> {
+    ) -> Result<SmallVec<[WriteKey; 1]>, StoreError> {
         let found_no_space = match result {
             Ok(_) => false,
             Err(source)
@@ -334,20 +375,21 @@ impl Writes {
             // after a failed sync, the contents of the disk are unknown.
             Err(source) => return Err(disk.io_error(File::Data, source)),
         };
-        let (id, durability) = match op {
-            DataOp::Write { id, durability } => (id, durability),
-            DataOp::Sync(ids) => {
+        let (key, durability) = match op {
+            DataOp::Write { key, durability } => (key, durability),
+            DataOp::Sync(keys) => {
                 self.is_syncing = false;
-                return Ok(ids.into());
+                return Ok(keys.into());
             }
         };
-        let write = self.get(id);
-        let Change::Data(data) = &mut write.change else { unreachable!("nothing else writes data") };
+        let Change::Data(data) = &mut self.running[key].change else {
+            unreachable!("nothing else writes data")
+        };
         data.found_no_space |= found_no_space;
-        write.data_writes_left -= 1;
-        match (write.data_writes_left, durability) {
-            (0, Durability::Durable) => return Ok(smallvec![id]),
-            (0, Durability::Buffered) => self.to_sync.push(id),
+        data.data_writes_left -= 1;
+        match (data.data_writes_left, durability) {
+            (0, Durability::Durable) => return Ok(smallvec![key]),
+            (0, Durability::Buffered) => self.to_sync.push(key),
             _ => {}
         }
         Ok(SmallVec::new())
@@ -362,116 +404,184 @@ impl Writes {
     }
 
     /// A record or the data of a write is durable. After the last part, the write takes effect and ends.
+    #[inline]
     pub fn part_done(
         &mut self,
         parts: &mut Parts,
         admission: &mut Admission,
-        id: u64,
-    ) -> Result<Option<Ended>, StoreError> {
-        let write = self.get(id);
+        key: WriteKey,
+    ) -> Result<Option<WriteEnded>, StoreError> {
+        let write = &mut self.running[key];
         write.parts_left -= 1;
-        if write.parts_left > 0 {
+        if write.parts_left > 0 || !write.is_appended {
             return Ok(None);
         }
-        assert!(
-            write.to_append.is_empty() && write.data_writes_left == 0,
-            "a write ends before it is durable"
-        );
         if let Change::Data(data) = &mut write.change {
+            assert!(data.data_writes_left == 0, "a write ends before it is durable");
             admission.write_ended(data.small_extents);
             if data.found_no_space {
                 write.change = Change::Failed(std::mem::take(&mut data.placed));
-                self.cancel(parts, id);
+                self.cancel(parts, key);
                 return Ok(None);
             }
         }
-        let write = self.running.remove(&id).expect("just seen");
-        let (ticket, chunk) = (write.ticket, write.chunk);
-        let result = if matches!(write.change, Change::Failed(_)) {
-            Err(StoreError::NoSpace)
-        } else {
-            Ok(Done::Stored)
-        };
+        let found_no_space = matches!(write.change, Change::Failed(_));
+        let ended = WriteEnded { ticket: write.ticket, chunk: write.chunk, id: write.id, found_no_space };
         for place in write.take_effect(parts, self.durable_before) {
             parts.space.drop_place(parts.disk, place)?;
         }
-        Ok(Some(Ended { ticket, chunk, clone: None, id, result }))
+        self.running.remove(key);
+        Ok(Some(ended))
     }
 
     /// The records of a write are durable, but its data found no space. Another record notes that: without it, a replay
     /// would treat the blocks as damaged instead of restoring their previous contents.
-    fn cancel(&mut self, parts: &mut Parts, id: u64) {
-        let write = self.get(id);
-        let (chunk, stamp, blocks) = (write.chunk, write.stamp, write.blocks.clone());
-        write.to_append = only(Record::new(chunk, stamp, blocks, Kind::Failed));
-        write.parts_left = 1;
-        if self.append(parts.io, parts.disk, parts.chunks, id).is_err() {
+    #[cold]
+    fn cancel(&mut self, parts: &mut Parts, key: WriteKey) {
+        self.running[key].is_appended = false;
+        if self.append(parts.io, parts.disk, parts.chunks, key).is_err() {
             // First: others may wait for space that the journal gets only when this write has ended.
-            self.stalled.push_front(id);
+            self.stalled.push_front(key);
         }
     }
 }
 
 impl Write {
+    /// Takes new extents of `data` for the whole ones of a write, and starts to write them.
+    #[inline(never)]
+    fn write_extents(&mut self, parts: &mut Parts, key: WriteKey) {
+        let Change::Data(data) = &mut self.change else { unreachable!("nothing else writes data") };
+        let extents = &mut parts.space.extents;
+        let mut runs: SmallVec<[(u32, u32); 2]> = SmallVec::new();
+        let mut pieces = data.unrecorded.clone();
+        while let Some(piece) = pieces.next_large() {
+            let wanted = piece.len() as u32 / EXTENT_BLOCKS;
+            let behind_last = data.placed.last().map(|last| last + 1);
+            let goal =
+                behind_last.or_else(|| parts.chunks[self.chunk].goal(piece.start / EXTENT_BLOCKS, wanted));
+            for (first, count) in take_runs(extents, goal, wanted) {
+                runs.push((first, count));
+                data.placed.extend(first..first + count);
+            }
+        }
+        // Where the file was written before, flushing the device is sufficient and cheap. Where it grows, the file
+        // system must commit metadata as well, so one sync for several writes is better.
+        let in_place = data.placed.iter().all(|extent| !extents.is_hole(*extent));
+        let durability = if in_place { Durability::Durable } else { Durability::Buffered };
+        self.parts_left += 1;
+        data.data_writes_left = runs.len() as u32;
+        let mut next = data.whole.start - self.blocks.start;
+        for (extent, count) in runs {
+            let mut buffers = parts.io.parts();
+            buffers.push(data.bytes_of(next..next + count * EXTENT_BLOCKS));
+            next += count * EXTENT_BLOCKS;
+            let op = Op::Write(DataOp::Write { key, durability });
+            parts.disk.write(parts.io, File::Data, u64::from(extent) * EXTENT_BYTES, buffers, durability, op);
+        }
+    }
+
     /// Applies the durable mutation to memory. Returns the places that the chunk no longer names.
-    fn take_effect(self, parts: &mut Parts, durable_before: Position) -> Vec<Place> {
+    #[inline]
+    fn take_effect(&self, parts: &mut Parts, durable_before: Position) -> Vec<Place> {
         let Parts { chunks, space, disk, .. } = parts;
+        let position = self.first_position.expect("it is durable");
         match &self.change {
             Change::Failed(placed) => {
-                placed.iter().for_each(|(_, extent)| space.extents.release(*extent));
+                placed.iter().for_each(|extent| space.extents.release(*extent));
                 return Vec::new();
             }
-            Change::Delete => {
-                let mut gone = chunks.delete(self.chunk).expect("the delete has locked it");
-                // Requests that were queued behind the delete start on a new chunk.
-                if gone.locks.has_queue() {
-                    chunks.create(self.chunk).locks = std::mem::take(&mut gone.locks);
-                }
-                return gone.named_places().collect();
-            }
-            Change::Clone => chunks.pending.recorded(self.chunk, self.first_position.expect("it is durable")),
+            Change::Delete => return delete(chunks, self.chunk.id),
+            Change::Clone { .. } => chunks.pending.recorded(self.chunk.id, position),
             _ => {}
         }
         let (chunk, backlog) = chunks.change(self.chunk);
         chunk.stamp(&self.stamp, self.complete);
-        if matches!(self.change, Change::Stamp | Change::Clone) {
+        if matches!(self.change, Change::Stamp | Change::Clone { .. }) {
             return Vec::new();
         }
         chunk.written_before = durable_before;
         chunk.add_to_tail(self.stamp.sequence, &self.blocks);
-        let Change::Data(Data { small, placed, crcs, .. }) = self.change else {
+        let Change::Data(data) = &self.change else {
             return chunk.discard(&self.blocks, Awaited::Kept, backlog);
         };
-        let mut replaced = Vec::new();
-        for &(nth, extent) in &placed {
-            let crcs = &crcs[(nth * EXTENT_BLOCKS - self.blocks.start) as usize..];
-            replaced.extend(chunk.replace_extent(nth, Place::whole(extent), crcs, backlog));
-            space.extents.refer(extent);
-        }
-        let position = self.first_position.expect("it is durable");
-        for small in small {
-            let held = if backlog.in_memory >= max_blocks_in_memory(&disk.config) {
-                Held::Journal(self.payloads_at[small.record]).block(small.number)
-            } else if placed.is_empty() {
-                Held::Memory(small.data)
-            } else {
-                // Copy it: a slice would keep the whole large write in memory.
-                Held::Memory(Buf::from_slice(&small.data))
-            };
-            let needs_extent = chunk.extent(small.block / EXTENT_BLOCKS).is_none_or(|e| space.is_shared(e));
-            chunk.put_overlay(
-                small.block,
-                NewBlock { held, crc: small.crc, position, needs_extent },
-                backlog,
-            );
+        let is_large = !data.whole.is_empty();
+        let replaced = if is_large {
+            data.replace_extents(self.blocks.start, chunk, backlog, space)
+        } else {
+            Vec::new()
+        };
+        let mut pieces = Pieces::new(&self.blocks, &data.whole);
+        for payload_at in &data.payloads_at {
+            let Some(piece) = pieces.next_small() else { break };
+            for block in piece.clone() {
+                let nth = block - self.blocks.start;
+                let held = if backlog.in_memory >= max_blocks_in_memory(&disk.config) {
+                    Held::Journal(*payload_at).block((block - piece.start) as usize)
+                } else if is_large {
+                    // A slice would keep the whole large write in memory.
+                    Held::Memory(Buf::from_slice(&data.bytes_of(nth..nth + 1)))
+                } else {
+                    Held::Memory(data.bytes_of(nth..nth + 1))
+                };
+                let needs_extent = chunk.extent(block / EXTENT_BLOCKS).is_none_or(|e| space.is_shared(e));
+                let crc = data.crcs[nth as usize];
+                chunk.put_overlay(block, NewBlock { held, crc, position, needs_extent }, backlog);
+            }
         }
         replaced
     }
 }
 
-/// A single record without a payload.
-fn only(record: Record) -> Records {
-    smallvec![(record, Buf::empty())]
+impl Data {
+    /// A part of the payload, in blocks from its start.
+    #[inline]
+    fn bytes_of(&self, blocks: Range<u32>) -> Buf {
+        self.payload.slice(blocks.start as usize * BLOCK_BYTES..blocks.end as usize * BLOCK_BYTES)
+    }
+
+    /// Takes the next record from `rest`: its blocks, kind and payload. The write begins at block `first`.
+    #[inline]
+    fn next_record(&self, first: u32, rest: &mut Pieces) -> (Range<u32>, Kind, Buf) {
+        let small = rest.next_small();
+        let blocks = small.clone().or_else(|| rest.next_large()).expect("a record is left");
+        let within = blocks.start - first..blocks.end - first;
+        let crcs = collect_crcs(self.crcs[within.start as usize..within.end as usize].iter().copied());
+        if small.is_some() {
+            return (blocks, Kind::Write { crcs }, self.bytes_of(within));
+        }
+        let nth = |block: u32| ((block - self.whole.start) / EXTENT_BLOCKS) as usize;
+        let places = Places::from_slice(&self.placed[nth(blocks.start)..nth(blocks.end)]);
+        (blocks, Kind::LargeWrite { crcs, places }, Buf::empty())
+    }
+
+    /// Puts the new extents into the map pages, and returns the places that they replace.
+    #[inline(never)]
+    fn replace_extents(
+        &self,
+        first: u32,
+        chunk: &mut Chunk,
+        backlog: &mut Backlog,
+        space: &mut Space,
+    ) -> Vec<Place> {
+        let mut replaced = Vec::with_capacity(self.placed.len());
+        for (nth, &extent) in (self.whole.start / EXTENT_BLOCKS..).zip(&self.placed) {
+            let crcs = &self.crcs[(nth * EXTENT_BLOCKS - first) as usize..];
+            replaced.extend(chunk.replace_extent(nth, Place::whole(extent), crcs, backlog));
+            space.extents.refer(extent);
+        }
+        replaced
+    }
+}
+
+/// Removes a chunk, and returns the places that it named.
+#[cold]
+fn delete(chunks: &mut Chunks, id: ChunkId) -> Vec<Place> {
+    let mut gone = chunks.delete(id).expect("the delete has locked it");
+    // Requests that were queued behind the delete start on a new chunk.
+    if gone.locks.has_queue() {
+        chunks.create(id).locks = std::mem::take(&mut gone.locks);
+    }
+    gone.named_places().collect()
 }
 
 /// Takes `count` extents, which must be free, at their `goal` or in as few runs as possible.
@@ -505,7 +615,10 @@ pub(super) fn pieces(blocks: &Range<u32>, whole: &Range<u32>) -> impl Iterator<I
     [blocks.start..whole.start, whole.end..blocks.end].into_iter().filter(|r| r.start < r.end)
 }
 
-fn split(range: &Range<u32>, max: u32) -> impl Iterator<Item = Range<u32>> + use<> {
-    let end = range.end;
-    (range.start..end).step_by(max as usize).map(move |start| start..(start + max).min(end))
+/// Takes up to `max` blocks from the start of `rest`.
+#[inline]
+fn cut_off(rest: &mut Range<u32>, max: u32) -> Option<Range<u32>> {
+    let piece = rest.start..rest.end.min(rest.start + max);
+    rest.start = piece.end;
+    (!piece.is_empty()).then_some(piece)
 }

@@ -7,6 +7,7 @@ use wire::{DataMeta, Frame, auth, cs_api, decode, hello, join, mds_api};
 
 fuzz_target!(|bytes: &[u8]| {
     let _ = DataMeta::decode(bytes).and_then(|meta| wire::extents::Listing::decode(&meta.crcs));
+    let _ = wire::data::CommitNote::decode_all(bytes).map(Iterator::count);
     let _ = decode!(mds_api::MdsRequest, bytes);
     let _ = decode!(mds_api::MdsReply, bytes);
     let _ = decode!(cs_api::CsRequest, bytes);

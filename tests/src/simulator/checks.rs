@@ -544,7 +544,7 @@ impl Cluster {
             let revoked: shards::sorted::SortedSet<LeaseId> = masters.flat_map(MdsNode::revoked).collect();
             let lacks_some = |host: &&HostId| {
                 let shard = self.world.node::<CsShard>(**host);
-                shard.is_some_and(|shard| !revoked.is_subset(shard.revoked()))
+                shard.is_some_and(|shard| !revoked.is_subset(&shard.revoked()))
             };
             let Some(&host) = self.cs.iter().flat_map(|cs| &cs.hosts).find(lacks_some) else { return Ok(()) };
             if self.world.now() > until {

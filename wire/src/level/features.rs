@@ -70,6 +70,7 @@ features! {
     L7 WaitReports "reporting the files whose requests wait";
     L7 WhatIf "what-if";
     L7 WriterGenerations "a writer generation or a handover";
+    L8 CommitNotes "sending the watermarks of several chunks together";
 }
 
 /// A feature was asked of a cluster whose level is too low. The text tells the administrator what to do.

@@ -31,6 +31,7 @@ impl Kind {
             Share | Shared => 5,
             PutFragment => 6,
             Clock => 8,
+            CommitNotes => 9,
         }
     }
 }

@@ -32,7 +32,7 @@ impl Kind {
             // A confined client also needs a permit for the chunk. A chunk server relays these for clients.
             Read | Write | Discard => Roles::CLIENT.with(Roles::CS),
             Relay => Roles::CLIENT,
-            Sums | Forward | ForwardDiscard | Prepare | CommitNote | Pass | Stamp | Fetch | CsRequest
+            Sums | Forward | ForwardDiscard | Prepare | CommitNote | CommitNotes | Pass | Stamp | Fetch | CsRequest
             | ClusterStamp | Share | PutFragment => Roles::CS,
             Raft | RaftSnapshot | RaftSnapshotDone | RaftSnapshotTaken | PeersDown => Roles::MDS,
             Clock => Roles::MDS.with(Roles::CS),

@@ -126,6 +126,15 @@ fn rkyv_messages_are_validated() {
 
 proptest! {
     #[test]
+    fn whole_commit_notes_keep_their_bytes_and_others_are_refused(bytes in proptest::collection::vec(any::<u8>(), 0..90)) {
+        use crate::data::CommitNote;
+        let again = |bytes| CommitNote::decode_all(bytes).map(|notes| Vec::from_iter(notes.flat_map(CommitNote::encode)));
+        let whole = &bytes[..bytes.len() / CommitNote::BYTES * CommitNote::BYTES];
+        prop_assert_eq!(again(whole), Some(whole.to_vec()));
+        prop_assert_eq!(again(&bytes).is_some(), whole == bytes);
+    }
+
+    #[test]
     fn damaged_frames_are_refused(flip in 0usize..HEAD_BYTES * 8, meta in proptest::collection::vec(any::<u8>(), 0..200)) {
         let mut raw = Frame::new(Head::new(Kind::Read, 1), &meta, Buf::empty()).encode();
         raw.head[flip / 8] ^= 1 << (flip % 8);

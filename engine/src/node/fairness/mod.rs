@@ -17,16 +17,36 @@ pub(super) struct Fairness {
     of_clients: Shares<ClientId>,
 }
 
+/// The share that a request must wait for.
+pub(super) enum Wait {
+    ForFile(ClientId, LeaseId),
+    ForClient(ClientId),
+}
+
 impl Fairness {
-    /// Takes a client's read, write or discard. Returns it if it need not be counted; else see [`Fairness::next`].
-    pub fn arrive(&mut self, client: ClientId, conn: ConnId, frame: Frame, now: Timestamp) -> Option<Frame> {
+    /// Counts a client's read, write or discard. `None` if it may begin at once; else [`Fairness::hold`] must follow.
+    #[inline]
+    pub fn arrive(&mut self, client: ClientId, conn: ConnId, frame: &Frame, now: Timestamp) -> Option<Wait> {
         let lease = DataMeta::peek(&frame.meta).map(|(lease, _)| lease).unwrap_or_default();
         // Later reads of other clones of the chunk rely on the replica set that this one brings.
-        let frame = match frame.head.kind == Kind::Read && frame.head.has(flags::GRANT) {
-            true => frame,
-            false => self.of_files.arrive((client, lease), conn, frame, now)?,
-        };
-        self.of_clients.arrive(client, conn, frame, now)
+        let skips_file = frame.head.kind == Kind::Read && frame.head.has(flags::GRANT);
+        if !skips_file && !self.of_files.passes((client, lease), conn, frame, now) {
+            return Some(Wait::ForFile(client, lease));
+        }
+        (!self.of_clients.passes(client, conn, frame, now)).then_some(Wait::ForClient(client))
+    }
+
+    /// Keeps a request until [`Fairness::next`] returns it.
+    pub fn hold(&mut self, wait: Wait, conn: ConnId, frame: Frame, now: Timestamp) {
+        match wait {
+            Wait::ForFile(client, lease) => self.of_files.hold((client, lease), conn, frame, now),
+            Wait::ForClient(client) => self.of_clients.hold(client, conn, frame, now),
+        }
+    }
+
+    #[inline]
+    pub fn has_next(&self) -> bool {
+        self.of_files.has_next() || self.of_clients.has_next()
     }
 
     /// A request whose turn has come. The shard answers it, or calls [`Fairness::ended`] itself.
@@ -43,6 +63,7 @@ impl Fairness {
     }
 
     /// The shard sends this answer.
+    #[inline]
     pub fn ended(&mut self, conn: ConnId, answer: &Head, now: Timestamp) {
         self.of_files.ended(conn, answer, now);
         self.of_clients.ended(conn, answer, now);
@@ -75,8 +96,11 @@ mod tests {
             let (client, lease) = senders[request % senders.len()];
             let meta = DataMeta { lease: LeaseId(lease), ..DataMeta::default() }.encode();
             let frame = Frame { meta, ..Frame::bare(Head::new(Kind::Write, request as u64)) };
-            let passed = fairness.arrive(ClientId(client), ConnId(client), frame, now);
-            for frame in passed.into_iter().chain(std::iter::from_fn(|| Some(fairness.next(now)?.1))) {
+            match fairness.arrive(ClientId(client), ConnId(client), &frame, now) {
+                None => begun[request % senders.len()] += 1,
+                Some(wait) => fairness.hold(wait, ConnId(client), frame, now),
+            }
+            while let Some((_, frame)) = fairness.next(now) {
                 begun[frame.head.request as usize % senders.len()] += 1;
             }
         }

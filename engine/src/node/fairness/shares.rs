@@ -12,6 +12,7 @@
 use shards::numbers::ByNumber;
 use shards::{ConnId, Timestamp};
 use std::collections::VecDeque;
+use std::collections::hash_map::Entry;
 use std::hash::Hash;
 use std::time::Duration;
 use wire::{Frame, Head, Kind};
@@ -47,6 +48,36 @@ struct Share {
     /// With `running`.
     demand: u32,
     waiting: VecDeque<(ConnId, Frame)>,
+}
+
+impl Share {
+    /// Two requests of any size fit, so that the network and the disk work at the same time.
+    fn has_room(&self, cost: u32, window: u32) -> bool {
+        self.running < window || self.running <= cost
+    }
+
+    /// A request enters the window. `demand` is that of all senders.
+    fn begin<K>(
+        &mut self,
+        flight: Entry<(ConnId, u64), Flight<K>>,
+        demand: &mut u32,
+        sender: K,
+        cost: u32,
+        now: Timestamp,
+    ) {
+        match flight {
+            // The answers to two requests with one id can't be told apart, so only the first is counted.
+            Entry::Occupied(_) => {
+                self.demand -= cost;
+                *demand -= cost;
+            }
+            Entry::Vacant(free) => {
+                let is_probe = cost == 1 && self.demand * 4 <= *demand;
+                free.insert(Flight { sender, cost, since: now, is_probe });
+                self.running += cost;
+            }
+        }
+    }
 }
 
 struct Flight<K> {
@@ -97,22 +128,52 @@ fn cost_of(frame: &Frame) -> u32 {
 }
 
 impl<K: Copy + Ord + Hash> Shares<K> {
-    /// Takes a sender's read, write or discard. Returns it if it need not be counted; else see [`Shares::next`].
+    /// Takes a sender's read, write or discard. Returns it if it may begin at once; else see [`Shares::next`].
+    #[inline]
     pub fn arrive(&mut self, sender: K, conn: ConnId, frame: Frame, now: Timestamp) -> Option<Frame> {
+        if self.passes(sender, conn, &frame, now) {
+            return Some(frame);
+        }
+        self.hold(sender, conn, frame, now);
+        None
+    }
+
+    /// Counts a request, and returns whether it may begin at once. If not, [`Shares::hold`] must follow.
+    #[inline]
+    pub fn passes(&mut self, sender: K, conn: ConnId, frame: &Frame, now: Timestamp) -> bool {
         let last = self.last.replace((sender, now));
         if self.shares.is_empty() {
             let other = last.filter(|(other, at)| *other != sender && now.since(*at) < PRESENT_FOR);
-            let Some((other, heard)) = other else { return Some(frame) };
+            let Some((other, heard)) = other else { return true };
             self.shares.insert(other, Share { heard, ..Share::default() });
             self.window.probed_at = now;
         }
-        let (share, cost) = (self.shares.entry(sender).or_default(), cost_of(&frame));
+        self.passes_beside_others(sender, (conn, frame.head.request), cost_of(frame), now)
+    }
+
+    #[inline(never)]
+    fn passes_beside_others(&mut self, sender: K, request: (ConnId, u64), cost: u32, now: Timestamp) -> bool {
+        let share = self.shares.entry(sender).or_default();
         share.heard = now;
         share.demand += cost;
         self.demand += cost;
-        share.waiting.push_back((conn, frame));
+        let passes =
+            self.ready.is_empty() && share.waiting.is_empty() && share.has_room(cost, self.window.size());
+        if passes {
+            share.begin(self.flights.entry(request), &mut self.demand, sender, cost, now);
+        }
+        passes
+    }
+
+    #[inline(never)]
+    pub fn hold(&mut self, sender: K, conn: ConnId, frame: Frame, now: Timestamp) {
+        self.shares.get_mut(&sender).expect("its request was counted").waiting.push_back((conn, frame));
         self.admit(sender, self.window.size(), now);
-        None
+    }
+
+    #[inline]
+    pub fn has_next(&self) -> bool {
+        !self.ready.is_empty()
     }
 
     /// A request whose turn has come. The shard answers it, or calls [`Shares::ended`] itself.
@@ -122,33 +183,25 @@ impl<K: Copy + Ord + Hash> Shares<K> {
 
     fn admit(&mut self, sender: K, window: u32, now: Timestamp) {
         let Some(share) = self.shares.get_mut(&sender) else { return };
-        // Two of any size, so that the network and the disk work at the same time.
-        let has_room = |share: &Share, cost| share.running < window || share.running <= cost;
         while let Some(cost) = share.waiting.front().map(|(_, frame)| cost_of(frame))
-            && has_room(share, cost)
+            && share.has_room(cost, window)
             && let Some((conn, frame)) = share.waiting.pop_front()
         {
-            let is_probe = cost == 1 && share.demand * 4 <= self.demand;
-            match self.flights.entry((conn, frame.head.request)) {
-                // The answers to two requests with one id can't be told apart, so only the first is counted.
-                std::collections::hash_map::Entry::Occupied(_) => {
-                    share.demand -= cost;
-                    self.demand -= cost;
-                }
-                std::collections::hash_map::Entry::Vacant(free) => {
-                    free.insert(Flight { sender, cost, since: now, is_probe });
-                    share.running += cost;
-                }
-            }
+            share.begin(self.flights.entry((conn, frame.head.request)), &mut self.demand, sender, cost, now);
             self.ready.push_back((sender, conn, frame));
         }
     }
 
     /// The shard sends this answer.
+    #[inline]
     pub fn ended(&mut self, conn: ConnId, answer: &Head, now: Timestamp) {
-        if self.flights.is_empty() {
-            return;
+        if !self.flights.is_empty() {
+            self.leave_window(conn, answer, now);
         }
+    }
+
+    #[inline(never)]
+    fn leave_window(&mut self, conn: ConnId, answer: &Head, now: Timestamp) {
         let Some(flight) = self.flights.remove(&(conn, answer.request)) else { return };
         if flight.is_probe && answer.status == wire::Status::Ok {
             match answer.kind {
@@ -161,7 +214,9 @@ impl<K: Copy + Ord + Hash> Shares<K> {
         share.running -= flight.cost;
         share.demand -= flight.cost;
         self.demand -= flight.cost;
-        self.admit(flight.sender, self.window.size(), now);
+        if !share.waiting.is_empty() {
+            self.admit(flight.sender, self.window.size(), now);
+        }
     }
 
     pub fn tick(&mut self, now: Timestamp, is_stopping: bool) {

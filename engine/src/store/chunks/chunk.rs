@@ -6,51 +6,59 @@
 use super::loaded::LoadedPages;
 use super::locks::Locks;
 use super::overlay::{Backlog, NewBlock, Overlay, OverlayBlock};
+use crate::handle::ChunkHandle;
 use crate::ranges::merged;
 use crate::store::pages::checksums::MapCrcs;
 use crate::store::pages::{self, CheckpointId, MapPage, Place};
 use crate::store::{
-    ChunkInfo, EXTENT_BLOCKS, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Stamp, bits, has_bit, pages_of,
+    ChunkInfo, EXTENT_BLOCKS, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Stamp, Tail, bits, has_bit, pages_of,
 };
 use shards::journal::Position;
 use std::ops::Range;
-use wire::{BlockCrc, Sequence, TailEntry};
+use wire::{BlockCrc, BlockCrcs, ChunkId, Sequence, TailEntry};
 
 /// Maximum number of entries in the tail of a chunk; more are merged into larger ranges.
 const MAX_TAIL: usize = 100;
 
+/// With scattered requests a chunk is rarely in the processor's cache, so fields that are used together share a line of it.
 #[derive(Default)]
+#[repr(C, align(64))]
 pub struct Chunk {
-    pub info: ChunkInfo,
-    /// So many entries at the start of the tail may have been merged, and name blocks that no write has touched.
-    pub merged_entries: u8,
+    pub id: ChunkId,
     /// Position of the chunk in `index` and `maps`.
     pub slot: u32,
     /// False until its first write or epoch is stored.
     pub born: bool,
-    /// Bit masks: map pages that exist, and those that differ from disk (which are all in memory).
-    pub exists: u128,
-    pub dirty: u128,
-    /// Bit mask: the place to which each map page was last written.
-    pub places: u128,
-    pub map_crcs: MapCrcs,
-    pub pages: LoadedPages,
-    pub overlay: Overlay,
-    /// Bit mask: map pages of the blocks in `overlay`, and of those that left it since the last checkpoint.
-    pub awaited: u128,
-    /// Bit mask: those of `awaited` that were not in memory when the last block came.
-    pub cold: u128,
-    /// Bit mask: map pages that the running checkpoint keeps in memory, to compact or defragment them.
-    pub pinned: u128,
-    /// Bit mask: map pages that may have partial extents.
-    pub partial: u128,
     /// Its state has changed since the last checkpoint.
     pub index_dirty: bool,
     /// A page of `index` was written with it, so the delta log can describe its changes.
     pub is_indexed: bool,
+    /// So many entries at the start of the tail may have been merged, and name blocks that no write has touched.
+    pub merged_entries: u8,
+    pub pages: LoadedPages,
+    /// Bit mask: map pages of the blocks in `overlay`, and of those that left it since the last checkpoint.
+    pub awaited: u128,
+
+    pub info: ChunkInfo,
+    pub locks: Locks,
     /// The records of all writes and discards that have taken effect are before this position of the journal.
     pub written_before: Position,
-    pub locks: Locks,
+    /// How many pages of `awaited` were not in memory when the last block came.
+    pub cold_pages: u32,
+
+    pub overlay: Overlay,
+
+    /// Bit masks: map pages that exist, and those that differ from disk (which are all in memory).
+    pub exists: u128,
+    pub dirty: u128,
+    /// Bit mask: map pages that the running checkpoint keeps in memory, to compact or defragment them.
+    pub pinned: u128,
+    /// Bit mask: map pages that may have partial extents.
+    pub partial: u128,
+
+    /// Bit mask: the place to which each map page was last written.
+    pub places: u128,
+    pub map_crcs: MapCrcs,
 }
 
 /// What a discard does with an extent that has no data left, but small writes waiting for it.
@@ -71,10 +79,15 @@ pub fn blocks_of(nth: u32) -> Range<u32> {
 impl Chunk {
     // ---- looking up ----
 
+    #[inline]
+    pub fn handle(&self) -> ChunkHandle {
+        ChunkHandle { slot: self.slot, ..self.id.into() }
+    }
+
     /// The small write of a block that is not in `data` yet.
     #[inline]
     pub fn waiting(&self, block: u32) -> Option<&OverlayBlock> {
-        let may_wait = self.awaited.unbounded_shr(block / PAGE_BLOCKS) & 1 == 1;
+        let may_wait = self.awaited != 0 && has_bit(self.awaited, block / PAGE_BLOCKS);
         shards::slow_assert!(may_wait || self.overlay.get(block).is_none(), "block {block} is not awaited");
         may_wait.then(|| self.overlay.get(block)).flatten()
     }
@@ -82,12 +95,28 @@ impl Chunk {
     /// Checksum of a block, including small writes that are not in `data` yet.
     #[inline]
     pub fn crc(&self, block: u32) -> BlockCrc {
-        if let Some(newer) = self.waiting(block) {
-            return newer.crc;
-        }
+        self.waiting(block).map_or_else(|| self.stored_crc(block), |newer| newer.crc)
+    }
+
+    /// Checksum of a block in `data`.
+    #[inline]
+    pub fn stored_crc(&self, block: u32) -> BlockCrc {
         let page = self.pages.get(block / PAGE_BLOCKS);
         shards::slow_assert!(page.is_some() || !self.is_on_disk_only(block / PAGE_BLOCKS));
         page.map_or(BlockCrc::HOLE, |page| page.crc(block % PAGE_BLOCKS))
+    }
+
+    /// Like [`Chunk::stored_crc`] for a range, a map page at a time.
+    pub fn stored_crcs(&self, blocks: Range<u32>) -> BlockCrcs {
+        let mut crcs = BlockCrcs::from_elem(BlockCrc::HOLE, blocks.len());
+        for number in bits(self.exists & pages_of(&blocks)) {
+            let page = self.pages.get(number).expect("the request has loaded its map pages");
+            let first = blocks.start.max(number * PAGE_BLOCKS);
+            let count = (blocks.end.min((number + 1) * PAGE_BLOCKS) - first) as usize;
+            crcs[(first - blocks.start) as usize..][..count]
+                .copy_from_slice(&page.crcs()[(first % PAGE_BLOCKS) as usize..][..count]);
+        }
+        crcs
     }
 
     /// Where in `data` to put the `count` extents from the `nth` on, so that they adjoin a neighbour.
@@ -97,11 +126,13 @@ impl Chunk {
     }
 
     /// Whether a map page exists and is not in memory.
+    #[inline]
     pub fn is_on_disk_only(&self, number: u32) -> bool {
-        has_bit(self.exists & !self.pages.mask(), number)
+        self.pages.get(number).is_none() && has_bit(self.exists, number)
     }
 
     /// Whether a block is known to be a hole. (Its map page may not be in memory.)
+    #[inline]
     pub fn is_hole(&self, block: u32) -> bool {
         !self.is_on_disk_only(block / PAGE_BLOCKS) && self.crc(block) == BlockCrc::HOLE
     }
@@ -188,14 +219,17 @@ impl Chunk {
 
     // ---- map pages ----
 
-    /// Those map pages of the bit mask `needed` that must be read. The others count as recently used.
+    /// A bit mask of the map pages of these blocks that must be read. The others count as recently used.
     #[inline]
-    pub fn missing_pages(&mut self, needed: u128) -> u128 {
+    pub fn missing_pages(&mut self, blocks: &Range<u32>) -> u128 {
+        if blocks.is_empty() {
+            return 0;
+        }
         let mut missing = 0;
-        for number in bits(self.exists & needed) {
+        for number in blocks.start / PAGE_BLOCKS..blocks.end.min(MAX_BLOCKS).div_ceil(PAGE_BLOCKS) {
             match self.pages.get_mut(number) {
                 Some(page) => page.used = true,
-                None => missing |= 1 << number,
+                None => missing |= self.exists & 1 << number,
             }
         }
         missing
@@ -240,6 +274,7 @@ impl Chunk {
     // ---- changes that the journal has ----
 
     /// Applies the epoch, sequence and lease of a request.
+    #[inline]
     pub fn stamp(&mut self, stamp: &Stamp, complete: Sequence) {
         let info = &mut self.info;
         info.complete = info.complete.max(complete);
@@ -252,14 +287,20 @@ impl Chunk {
     }
 
     /// Raises the watermark, which shortens the tail.
+    #[inline]
     pub fn commit(&mut self, sequence: Sequence) {
         let committed = self.info.committed.max(sequence);
+        self.info.committed = committed;
+        if self.info.tail.iter().all(|t| t.sequence <= committed) {
+            self.merged_entries = 0;
+            return self.info.tail.clear();
+        }
         let merged = &self.info.tail[..usize::from(self.merged_entries)];
         self.merged_entries = merged.iter().filter(|t| t.sequence > committed).count() as u8;
         self.info.tail.retain(|t| t.sequence > committed);
-        self.info.committed = committed;
     }
 
+    #[inline]
     pub fn add_to_tail(&mut self, sequence: Sequence, blocks: &Range<u32>) {
         if sequence <= self.info.committed {
             return;
@@ -289,7 +330,10 @@ impl Chunk {
 
     /// Adds the block of a small write.
     pub fn put_overlay(&mut self, block: u32, newer: NewBlock, backlog: &mut Backlog) {
-        self.set_awaited(self.awaited | 1 << (block / PAGE_BLOCKS), backlog);
+        let page = 1 << (block / PAGE_BLOCKS);
+        backlog.map_pages += u32::from(self.awaited & page == 0);
+        self.awaited |= page;
+        self.count_cold_pages(backlog);
         if let Some(older) = self.overlay.insert(block, newer, backlog) {
             backlog.remove(older);
         }
@@ -297,17 +341,22 @@ impl Chunk {
 
     pub fn set_awaited(&mut self, awaited: u128, backlog: &mut Backlog) {
         backlog.map_pages = backlog.map_pages + awaited.count_ones() - self.awaited.count_ones();
-        let cold = awaited & !self.pages.mask();
-        backlog.cold_pages = backlog.cold_pages + cold.count_ones() - self.cold.count_ones();
-        (self.awaited, self.cold) = (awaited, cold);
+        self.awaited = awaited;
+        self.count_cold_pages(backlog);
+    }
+
+    #[inline]
+    fn count_cold_pages(&mut self, backlog: &mut Backlog) {
+        let cold = self.awaited & !self.pages.mask();
+        if cold != 0 || self.cold_pages != 0 {
+            backlog.cold_pages = backlog.cold_pages + cold.count_ones() - self.cold_pages;
+            self.cold_pages = cold.count_ones();
+        }
     }
 
     /// Drops the waiting blocks of a range.
     pub fn forget_overlay(&mut self, blocks: &Range<u32>, backlog: &mut Backlog) {
-        let first = |overlay: &Overlay| overlay.numbers(blocks.clone()).next();
-        while let Some(block) = first(&self.overlay) {
-            backlog.remove(self.overlay.remove(block).expect("just seen"));
-        }
+        self.overlay.remove_if(blocks.clone(), backlog, |_, _| true);
     }
 
     /// Turns blocks into holes, and returns the places that have no data left. The map pages must be in memory.
@@ -342,8 +391,8 @@ impl Chunk {
 
 /// Reduces a tail to at most `most` entries that cover the same blocks: neighbours are merged into larger ranges with
 /// the higher of their sequences.
-pub fn merged_to(tail: &[TailEntry], most: usize) -> Vec<TailEntry> {
-    let mut sorted = tail.to_vec();
+pub fn merged_to(tail: &[TailEntry], most: usize) -> Tail {
+    let mut sorted = Tail::from_slice(tail);
     sorted.sort_by_key(|t| t.first_block);
     while sorted.len() > most {
         let gap = |at: &usize| {

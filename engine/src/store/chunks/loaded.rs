@@ -1,16 +1,18 @@
-//! The map pages of a chunk that are in memory. A request looks a page up several times for each block, so that takes no
-//! search: the place of a page is the count of lower bits in a mask.
+//! The map pages of a chunk that are in memory, by their numbers.
 //!
-//! Invariant: `pages` has one entry for each bit of `mask`, in the same order.
+//! Invariant: `mask` has a bit for each page in `pages`.
 
+use crate::store::has_bit;
 use crate::store::pages::MapPage;
-use crate::store::{bits, has_bit};
 
 #[derive(Default)]
 pub struct LoadedPages {
     mask: u128,
-    pages: Vec<MapPage>,
+    pages: Box<[Option<Box<MapPage>>]>,
 }
+
+/// The list grows by a cache line at a time.
+const GROWTH: usize = 8;
 
 impl LoadedPages {
     pub fn is_empty(&self) -> bool {
@@ -25,53 +27,49 @@ impl LoadedPages {
         has_bit(self.mask, number)
     }
 
-    fn place(&self, number: u32) -> usize {
-        (self.mask & ((1 << number) - 1)).count_ones() as usize
-    }
-
     #[inline]
     pub fn get(&self, number: u32) -> Option<&MapPage> {
-        self.contains(number).then(|| &self.pages[self.place(number)])
+        self.pages.get(number as usize)?.as_deref()
     }
 
     #[inline]
     pub fn get_mut(&mut self, number: u32) -> Option<&mut MapPage> {
-        let place = self.contains(number).then(|| self.place(number))?;
-        Some(&mut self.pages[place])
+        self.pages.get_mut(number as usize)?.as_deref_mut()
     }
 
     pub fn get_or_default(&mut self, number: u32) -> &mut MapPage {
         if !self.contains(number) {
             self.insert(number, MapPage::default());
         }
-        let place = self.place(number);
-        &mut self.pages[place]
+        self.get_mut(number).expect("it has its bit")
     }
 
     /// Adds the page, or replaces it.
     pub fn insert(&mut self, number: u32, page: MapPage) {
         assert!(number < u128::BITS, "a chunk has no map page {number}");
-        let place = self.place(number);
-        match self.contains(number) {
-            true => self.pages[place] = page,
-            false => self.pages.insert(place, page),
+        if self.pages.len() <= number as usize {
+            let mut longer = std::mem::take(&mut self.pages).into_vec();
+            longer.resize_with((number as usize + 1).next_multiple_of(GROWTH), || None);
+            self.pages = longer.into();
         }
+        self.pages[number as usize] = Some(Box::new(page));
         self.mask |= 1 << number;
     }
 
     pub fn remove(&mut self, number: u32) {
         if self.contains(number) {
-            self.pages.remove(self.place(number));
+            self.pages[number as usize] = None;
             self.mask &= !(1 << number);
         }
     }
 
     pub fn for_clone(&self) -> LoadedPages {
-        LoadedPages { mask: self.mask, pages: self.pages.iter().map(MapPage::for_clone).collect() }
+        let pages = self.pages.iter().map(|page| Some(Box::new(page.as_ref()?.for_clone())));
+        LoadedPages { mask: self.mask, pages: pages.collect() }
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (u32, &MapPage)> {
-        bits(self.mask).zip(&self.pages)
+        (0..).zip(&self.pages).filter_map(|(number, page)| Some((number, page.as_deref()?)))
     }
 }
 

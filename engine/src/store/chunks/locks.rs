@@ -2,35 +2,42 @@
 
 use crate::ranges::overlaps;
 use crate::store::request::{Lock, Request};
+use smallvec::SmallVec;
 use std::collections::VecDeque;
 
 #[derive(Default)]
 pub struct Locks {
-    /// Of requests in progress, with their ids. Most end in the order in which they began.
-    held: VecDeque<(u64, Lock)>,
+    /// Of requests in progress, with their ids, in no order. On a large disk a chunk rarely has two.
+    held: SmallVec<[(u64, Lock); 1]>,
     /// How many of `held` are for writing.
     writers: u32,
-    /// Requests that wait for overlapping ones, in order.
-    queued: VecDeque<(Lock, Request)>,
+    /// `None` until a request has had to wait.
+    queue: Option<Box<Queue>>,
 }
 
+/// Requests that wait for overlapping ones, in order.
+type Queue = VecDeque<(Lock, Request)>;
+
 impl Locks {
+    #[inline]
     pub fn is_idle(&self) -> bool {
-        self.held.is_empty() && self.queued.is_empty()
+        self.held.is_empty() && !self.has_queue()
     }
 
+    #[inline]
     pub fn has_queue(&self) -> bool {
-        !self.queued.is_empty()
+        self.queue.as_ref().is_some_and(|queue| !queue.is_empty())
     }
 
     pub fn held(&self) -> impl Iterator<Item = &Lock> {
         self.held.iter().map(|(_, lock)| lock)
     }
 
-    /// The locks that are held, then those that are waited for.
-    #[inline]
-    pub fn all(&self) -> impl Iterator<Item = &Lock> {
-        self.held().chain(self.queued.iter().map(|(lock, _)| lock))
+    /// Whether this is true of a lock that is held or waited for.
+    #[inline(never)]
+    pub fn any(&self, is_meant: impl Fn(&Lock) -> bool) -> bool {
+        self.held().any(&is_meant)
+            || self.queue.as_ref().is_some_and(|queue| queue.iter().any(|(lock, _)| is_meant(lock)))
     }
 
     /// False spares each read of a deep queue a look at all the others.
@@ -38,45 +45,51 @@ impl Locks {
         self.writers > 0 || self.has_queue()
     }
 
+    #[inline]
     pub fn has_delete(&self) -> bool {
-        self.may_have_writer() && self.all().any(Lock::deletes)
+        self.may_have_writer() && self.any(Lock::deletes)
     }
 
+    #[inline]
     pub fn must_wait(&self, lock: &Lock) -> bool {
-        (lock.writes || self.may_have_writer()) && self.all().any(|other| conflict(lock, other))
+        let may_conflict = if lock.writes { !self.is_idle() } else { self.may_have_writer() };
+        may_conflict && self.any(|other| conflict(lock, other))
     }
 
     pub fn enqueue(&mut self, lock: Lock, request: Request) {
-        self.queued.push_back((lock, request));
+        self.queue.get_or_insert_default().push_back((lock, request));
     }
 
+    #[inline]
     pub fn hold(&mut self, id: u64, lock: Lock) {
         shards::slow_assert!(
             !self.held().any(|other| conflict(&lock, other)),
             "overlapping requests run at once"
         );
         self.writers += u32::from(lock.writes);
-        self.held.push_back((id, lock));
+        self.held.push((id, lock));
     }
 
     #[inline]
     pub fn release(&mut self, id: u64) {
         let at = self.held.iter().position(|(holder, _)| *holder == id);
-        let (_, lock) = at.and_then(|at| self.held.remove(at)).expect("a request holds its lock");
+        let (_, lock) = self.held.swap_remove(at.expect("a request holds its lock"));
         self.writers -= u32::from(lock.writes);
     }
 
     /// Takes the first queued request that conflicts with nothing in progress or ahead of it.
     pub fn next_startable(&mut self) -> Option<Request> {
-        let at = (0..self.queued.len()).find(|&at| {
-            !self.all().take(self.held.len() + at).any(|other| conflict(&self.queued[at].0, other))
+        let queue = self.queue.as_mut()?;
+        let at = (0..queue.len()).find(|&at| {
+            let ahead = queue.range(..at).map(|(lock, _)| lock);
+            !self.held.iter().map(|(_, lock)| lock).chain(ahead).any(|other| conflict(&queue[at].0, other))
         })?;
-        self.queued.remove(at).map(|(_, request)| request)
+        queue.remove(at).map(|(_, request)| request)
     }
 
     pub fn shrink_to_fit(&mut self) {
         self.held.shrink_to_fit();
-        self.queued.shrink_to_fit();
+        self.queue.take_if(|queue| queue.is_empty());
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - every chunk has a slot of its own in the index;
-//! - a chunk with changes for the next checkpoint is in `dirty`, and every chunk in `dirty` exists;
+//! - a chunk with changes for the next checkpoint is marked as dirty;
 //! - a chunk on which a request holds a lock is removed only by that request;
 //! - `backlog` is the sum over the overlays of all chunks.
 
@@ -12,25 +12,26 @@ mod loaded;
 mod locks;
 pub mod overlay;
 mod pending;
+mod table;
 
+use crate::handle::ChunkHandle;
 pub use chunk::{Awaited, Chunk, blocks_of, merged_to};
 use index::Index;
 use overlay::Backlog;
 use pending::PendingClones;
+use table::Table;
 
 use super::has_bit;
 use super::pages::deltas::DeltaLog;
 use super::pages::{IndexEntry, STORED_TAIL};
-use shards::sorted::{SortedMap, SortedSet};
+use shards::sorted::SortedSet;
 use std::ops::Range;
 use wire::data::Holdings;
 use wire::{BlockCrcs, ChunkId, Sequence, TailEntry};
 
 #[derive(Default)]
 pub struct Chunks {
-    /// Boxed, because ids arrive in ascending order and so leave the nodes of the tree half empty.
-    by_id: SortedMap<ChunkId, Box<Chunk>>,
-    dirty: SortedSet<ChunkId>,
+    table: Table,
     /// Chunks that were created since the last [`Chunks::take_appeared`].
     appeared: SortedSet<ChunkId>,
     /// Large writes that recovery has found incomplete. Those that are committed by now were written again.
@@ -43,42 +44,52 @@ pub struct Chunks {
     pub highest_deleted: ChunkId,
 }
 
-impl std::ops::Index<ChunkId> for Chunks {
+impl<H: Into<ChunkHandle>> std::ops::Index<H> for Chunks {
     type Output = Chunk;
 
-    fn index(&self, id: ChunkId) -> &Chunk {
-        self.by_id.get(&id).unwrap_or_else(|| panic!("chunk {id} is gone while it is in use"))
+    #[inline]
+    fn index(&self, chunk: H) -> &Chunk {
+        let handle = chunk.into();
+        self.table.get(handle).unwrap_or_else(|| gone(handle.id))
     }
+}
+
+#[cold]
+fn gone(id: ChunkId) -> ! {
+    panic!("chunk {id} is gone while it is in use")
 }
 
 impl Chunks {
     pub fn count(&self) -> usize {
-        self.by_id.len()
+        self.table.len()
     }
 
-    pub fn get(&self, id: ChunkId) -> Option<&Chunk> {
-        self.by_id.get(&id).map(Box::as_ref)
+    #[inline]
+    pub fn get(&self, chunk: impl Into<ChunkHandle>) -> Option<&Chunk> {
+        self.table.get(chunk.into())
     }
 
-    pub fn get_mut(&mut self, id: ChunkId) -> Option<&mut Chunk> {
-        self.by_id.get_mut(&id).map(Box::as_mut)
+    #[inline]
+    pub fn get_mut(&mut self, chunk: impl Into<ChunkHandle>) -> Option<&mut Chunk> {
+        self.table.get_mut(chunk.into())
     }
 
     /// A chunk that must exist, because a lock or the set of dirty chunks says so.
-    pub fn held(&mut self, id: ChunkId) -> &mut Chunk {
-        self.with_backlog(id).0
+    #[inline]
+    pub fn held(&mut self, chunk: impl Into<ChunkHandle>) -> &mut Chunk {
+        self.with_backlog(chunk).0
     }
 
     /// Like [`Chunks::held`], for changes of the overlay.
-    pub fn with_backlog(&mut self, id: ChunkId) -> (&mut Chunk, &mut Backlog) {
-        let chunk =
-            self.by_id.get_mut(&id).unwrap_or_else(|| panic!("chunk {id} is gone while it is in use"));
-        (chunk, &mut self.backlog)
+    #[inline]
+    pub fn with_backlog(&mut self, chunk: impl Into<ChunkHandle>) -> (&mut Chunk, &mut Backlog) {
+        let handle = chunk.into();
+        (self.table.get_mut(handle).unwrap_or_else(|| gone(handle.id)), &mut self.backlog)
     }
 
     /// Like [`Chunks::held`], for a checkpoint that saves its map pages.
-    pub fn with_deltas(&mut self, id: ChunkId) -> (&mut Chunk, &mut DeltaLog) {
-        (self.by_id.get_mut(&id).expect("a dirty chunk exists"), &mut self.deltas)
+    pub fn with_deltas(&mut self, chunk: ChunkHandle) -> (&mut Chunk, &mut DeltaLog) {
+        (self.table.get_mut(chunk).expect("a dirty chunk exists"), &mut self.deltas)
     }
 
     /// Keeps a map page in memory, once it is loaded, until the running checkpoint has encoded its pages.
@@ -89,43 +100,52 @@ impl Chunks {
     }
 
     /// Like [`Chunks::with_backlog`], and makes the next checkpoint look at the chunk.
-    pub fn change(&mut self, id: ChunkId) -> (&mut Chunk, &mut Backlog) {
-        self.dirty.insert(id);
-        self.with_backlog(id)
+    #[inline]
+    pub fn change(&mut self, chunk: impl Into<ChunkHandle>) -> (&mut Chunk, &mut Backlog) {
+        let handle = self[chunk].handle();
+        self.table.mark_dirty(handle.slot);
+        self.with_backlog(handle)
     }
 
     /// The chunks with this id or a higher one, in order.
     pub fn starting_at(&self, from: ChunkId) -> impl Iterator<Item = (ChunkId, &Chunk)> {
-        self.by_id.range(from..).map(|(id, chunk)| (*id, &**chunk))
+        self.table.starting_at(from).map(|chunk| (chunk.id, chunk))
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (ChunkId, &Chunk)> {
         self.starting_at(ChunkId(0))
     }
 
-    pub fn dirty(&self) -> impl Iterator<Item = ChunkId> + '_ {
-        self.dirty.iter().copied()
+    pub fn dirty(&self) -> impl Iterator<Item = &Chunk> {
+        self.table.dirty()
     }
 
-    pub fn take_dirty(&mut self) -> SortedSet<ChunkId> {
-        std::mem::take(&mut self.dirty)
+    /// The running checkpoint has encoded the changes of a chunk.
+    pub fn mark_clean(&mut self, slot: u32) {
+        self.table.mark_clean(slot);
+    }
+
+    pub fn mark_dirty(&mut self, slot: u32) {
+        self.table.mark_dirty(slot);
     }
 
     /// Chunks that were created since the last call and still exist.
     pub fn take_appeared(&mut self) -> Vec<ChunkId> {
-        std::mem::take(&mut self.appeared).into_iter().filter(|id| self.by_id.contains_key(id)).collect()
+        std::mem::take(&mut self.appeared).into_iter().filter(|id| self.get(*id).is_some()).collect()
     }
 
     /// Creates an empty chunk in a free slot.
     pub fn create(&mut self, id: ChunkId) -> &mut Chunk {
-        assert!(!self.by_id.contains_key(&id), "chunk {id} is created twice");
         self.appeared.insert(id);
-        self.by_id.entry(id).or_insert(Box::new(Chunk { slot: self.index.take_slot(id), ..Chunk::default() }))
+        self.table.insert(Chunk { id, slot: self.index.take_slot(id), ..Chunk::default() })
     }
 
     /// During recovery: adds a chunk from the index. If it is there already, returns its other slot.
     pub fn load(&mut self, slot: u32, entry: IndexEntry) -> Result<(), u32> {
         let IndexEntry { chunk: id, info, pages: exists, places, has_partial_extents } = entry;
+        if let Some(other) = self.get(id) {
+            return Err(other.slot);
+        }
         self.index.set_owner(slot, id);
         let merged_entries = if info.tail.len() < STORED_TAIL { 0 } else { STORED_TAIL as u8 };
         if info.is_torn() {
@@ -139,6 +159,7 @@ impl Chunks {
         }
         let partial = if has_partial_extents { exists } else { 0 };
         let chunk = Chunk {
+            id,
             slot,
             born: true,
             is_indexed: true,
@@ -149,7 +170,8 @@ impl Chunks {
             partial,
             ..Chunk::default()
         };
-        self.by_id.insert(id, Box::new(chunk)).map_or(Ok(()), |other| Err(other.slot))
+        self.table.insert(chunk);
+        Ok(())
     }
 
     /// During recovery: these blocks of a large write have their previous contents.
@@ -170,13 +192,14 @@ impl Chunks {
 
     /// The checksums of blocks whose map pages are in memory.
     pub fn crcs(&self, id: ChunkId, blocks: Range<u32>) -> BlockCrcs {
-        let chunk = &self[id];
-        let Some(original) = self.pending.source_of(id).map(|source| &self[source]) else {
-            return blocks.map(|block| chunk.crc(block)).collect();
-        };
-        blocks
-            .map(|block| chunk.waiting(block).map_or_else(|| original.crc(block), |newer| newer.crc))
-            .collect()
+        let source = self.pending.source_of(id);
+        let mut crcs = self[source.unwrap_or(id)].stored_crcs(blocks.clone());
+        for layer in source.into_iter().chain([id]) {
+            for (block, newer) in self[layer].overlay.range(blocks.clone()) {
+                crcs[(block - blocks.start) as usize] = newer.crc;
+            }
+        }
+        crcs
     }
 
     /// See [`super::Store::allocated_ranges`].
@@ -195,8 +218,9 @@ impl Chunks {
     }
 
     /// What the index says about the chunk in a slot.
-    pub fn entry(&self, owner: Option<ChunkId>) -> Option<IndexEntry> {
-        let chunk = self.get(owner.filter(|id| self.pending.source_of(*id).is_none())?).filter(|c| c.born)?;
+    pub fn entry(&self, owner: Option<impl Into<ChunkHandle>>) -> Option<IndexEntry> {
+        let chunk =
+            self.get(owner?).filter(|chunk| chunk.born && self.pending.source_of(chunk.id).is_none())?;
         let mut info = chunk.info.clone();
         // Only its full length tells `load` that a tail has merged entries.
         if chunk.merged_entries > 0 && info.tail.len() < STORED_TAIL {
@@ -204,7 +228,7 @@ impl Chunks {
         }
         let has_partial_extents = chunk.partial != 0;
         Some(IndexEntry {
-            chunk: owner?,
+            chunk: chunk.id,
             info,
             pages: chunk.exists,
             places: chunk.places,
@@ -215,9 +239,8 @@ impl Chunks {
     /// Removes a chunk, according to a durable record. Returns it without its overlay.
     pub fn delete(&mut self, id: ChunkId) -> Option<Chunk> {
         self.highest_deleted = self.highest_deleted.max(id);
-        self.dirty.remove(&id);
         self.torn.retain(|(of, _)| *of != id);
-        let mut chunk = *self.by_id.remove(&id)?;
+        let mut chunk = self.table.remove(id)?;
         std::mem::take(&mut chunk.overlay).into_blocks().for_each(|block| self.backlog.remove(block));
         chunk.set_awaited(0, &mut self.backlog);
         self.index.retire_slot(chunk.slot);
@@ -226,29 +249,31 @@ impl Chunks {
     }
 
     /// Removes a chunk that was created for requests which have all ended without storing anything.
-    pub fn remove_if_unused(&mut self, id: ChunkId) {
-        if self.get(id).is_some_and(|chunk| !chunk.born && chunk.locks.is_idle()) {
-            let gone = self.by_id.remove(&id).expect("just seen");
-            self.dirty.remove(&id);
+    #[inline]
+    pub fn remove_if_unused(&mut self, handle: ChunkHandle) {
+        if self.get(handle).is_some_and(|chunk| !chunk.born && chunk.locks.is_idle()) {
+            let gone = self.table.remove(handle.id).expect("just seen");
             self.index.free_slot(gone.slot);
         }
     }
 
     /// See [`super::Store::note_committed`].
-    pub fn note_committed(&mut self, id: ChunkId, sequence: Sequence) {
-        if let Some(chunk) = self.by_id.get_mut(&id).map(Box::as_mut)
+    pub fn note_committed(&mut self, chunk: impl Into<ChunkHandle>, sequence: Sequence) {
+        if let Some(chunk) = self.get_mut(chunk)
             && sequence > chunk.info.committed
         {
             chunk.commit(sequence);
             if !std::mem::replace(&mut chunk.index_dirty, true) {
-                self.dirty.insert(id);
+                let slot = chunk.slot;
+                self.table.mark_dirty(slot);
             }
         }
     }
 
     /// See [`super::Store::may_have_been_deleted`].
-    pub fn may_have_been_deleted(&self, id: ChunkId) -> bool {
-        self.get(id).map_or(id <= self.highest_deleted, |chunk| chunk.locks.has_delete())
+    #[inline]
+    pub fn may_have_been_deleted(&self, handle: ChunkHandle) -> bool {
+        self.get(handle).map_or(handle.id <= self.highest_deleted, |chunk| chunk.locks.has_delete())
     }
 }
 
@@ -291,12 +316,12 @@ mod tests {
             for _ in 0..2 {
                 chunks = restarted(&chunks);
                 assert_eq!(chunks.holdings(ID).early, [], "blocks 1 to 7 are not of write 9");
-                let mut tail = chunks[ID].info.tail.clone();
+                let mut tail = chunks[ID].info.tail.to_vec();
                 tail.dedup();
                 assert_eq!(tail, left);
             }
             chunks.note_committed(ID, Sequence(9));
-            assert_eq!(restarted(&chunks)[ID].info.tail, []);
+            assert_eq!(restarted(&chunks)[ID].info.tail[..], []);
         }
     }
 

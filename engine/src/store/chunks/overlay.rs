@@ -7,11 +7,10 @@
 
 use super::blocks_of;
 use crate::store::pages::deltas::CHANGES_PER_PAGE;
-use crate::store::{EXTENT_BLOCKS, MAP_PAGE_MEMORY, MAX_BLOCKS, StoreConfig, bits};
+use crate::store::{EXTENT_BLOCKS, MAP_PAGE_MEMORY, MAX_BLOCKS, StoreConfig};
 use shards::Buf;
 use shards::journal::Position;
-use shards::numbers::ByNumber;
-use shards::sorted::SortedMap;
+use slab::Slab;
 use std::ops::Range;
 use wire::{BLOCK_BYTES, BlockCrc};
 
@@ -60,69 +59,128 @@ pub struct OverlayBlock {
     is_apart: bool,
 }
 
-/// The waiting blocks of one chunk. Each small write looks one up and adds one, which in a sorted map of thousands takes a
-/// dozen cache misses. So they are hashed, and bit masks keep their order.
+/// The waiting blocks of one chunk: usually a few, and thousands for a hot one. They stay in place, and a sorted list of
+/// four bytes for each keeps their order.
 #[derive(Default)]
 pub struct Overlay {
-    blocks: ByNumber<u32, OverlayBlock>,
-    /// Which blocks wait, for each group of [`GROUP_BLOCKS`] that has any.
-    groups: SortedMap<u32, u128>,
+    order: Vec<Listed>,
+    blocks: Slab<OverlayBlock>,
 }
 
-const GROUP_BLOCKS: u32 = u128::BITS;
-/// A table of this capacity is kept while the chunk is in use, so that a slow writer does not allocate.
+#[derive(Clone, Copy)]
+struct Listed {
+    number: u16,
+    /// In `Overlay::blocks`.
+    key: u16,
+}
+
+const _: () = assert!(MAX_BLOCKS <= 1 << u16::BITS);
+/// Lists of this capacity are kept while the chunk is in use, so that a slow writer does not allocate.
 const KEPT_CAPACITY: usize = 64;
 
 impl Overlay {
+    #[inline]
     pub fn is_empty(&self) -> bool {
-        self.blocks.is_empty()
+        self.order.is_empty()
+    }
+
+    /// The number of waiting blocks below this one.
+    #[inline]
+    fn rank(&self, block: u32) -> usize {
+        self.order.partition_point(|listed| u32::from(listed.number) < block)
+    }
+
+    /// The part of `order` that has these blocks.
+    #[inline]
+    fn ranks(&self, blocks: Range<u32>) -> Range<usize> {
+        match blocks == (0..MAX_BLOCKS) {
+            true => 0..self.order.len(),
+            false => self.rank(blocks.start)..self.rank(blocks.end.max(blocks.start)),
+        }
+    }
+
+    /// The key of a block, if it has this rank.
+    #[inline]
+    fn key_at(&self, rank: usize, block: u32) -> Option<usize> {
+        self.order
+            .get(rank)
+            .filter(|listed| u32::from(listed.number) == block)
+            .map(|listed| listed.key.into())
     }
 
     #[inline]
     pub fn get(&self, block: u32) -> Option<&OverlayBlock> {
-        self.blocks.get(&block)
+        self.key_at(self.rank(block), block).map(|key| &self.blocks[key])
     }
 
     /// Returns the older version, which still counts in the backlog.
+    #[inline]
     pub fn insert(&mut self, block: u32, newer: NewBlock, backlog: &mut Backlog) -> Option<OverlayBlock> {
-        let (mask, bit) = (self.groups.entry(block / GROUP_BLOCKS).or_default(), 1 << (block % GROUP_BLOCKS));
-        *mask |= bit;
-        let is_apart = *mask & (bit << 1 | bit >> 1) == 0;
-        self.blocks.insert(block, backlog.add(newer, is_apart))
+        let number = u16::try_from(block).expect("the block lies within its chunk");
+        let rank = self.rank(block);
+        let older = self.key_at(rank, block);
+        let has_neighbour = rank > 0 && self.key_at(rank - 1, block - 1).is_some()
+            || self.key_at(rank + usize::from(older.is_some()), block + 1).is_some();
+        let newer = backlog.add(newer, !has_neighbour);
+        if let Some(key) = older {
+            return Some(std::mem::replace(&mut self.blocks[key], newer));
+        }
+        self.order.insert(rank, Listed { number, key: self.blocks.insert(newer) as u16 });
+        None
     }
 
-    pub fn remove(&mut self, block: u32) -> Option<OverlayBlock> {
-        let removed = self.blocks.remove(&block)?;
-        let mask = self.groups.get_mut(&(block / GROUP_BLOCKS)).expect("each block has its bit");
-        *mask &= !(1 << (block % GROUP_BLOCKS));
-        if *mask == 0 {
-            self.groups.remove(&(block / GROUP_BLOCKS));
+    /// Offers the waiting blocks of a range in order, and removes those for which `goes` returns true.
+    #[inline]
+    pub fn remove_if(
+        &mut self,
+        blocks: Range<u32>,
+        backlog: &mut Backlog,
+        mut goes: impl FnMut(u32, &OverlayBlock) -> bool,
+    ) {
+        let ranks = self.ranks(blocks);
+        let mut kept = ranks.start;
+        for rank in ranks.clone() {
+            let listed = self.order[rank];
+            if goes(listed.number.into(), &self.blocks[listed.key.into()]) {
+                backlog.remove(self.blocks.remove(listed.key.into()));
+            } else {
+                self.order[kept] = listed;
+                kept += 1;
+            }
         }
-        // The limit of waiting blocks bounds the memory only if tables shrink.
+        self.order.drain(kept..ranks.end);
+        // The limit of waiting blocks bounds the memory only if the lists shrink.
         if self.blocks.capacity() > KEPT_CAPACITY.max(8 * self.blocks.len()) {
-            self.blocks.shrink_to(2 * self.blocks.len());
+            self.shrink();
         }
-        Some(removed)
+    }
+
+    #[cold]
+    fn shrink(&mut self) {
+        let mut blocks = Slab::with_capacity(2 * self.order.len());
+        for listed in &mut self.order {
+            listed.key = blocks.insert(self.blocks.remove(listed.key.into())) as u16;
+        }
+        self.order.shrink_to(blocks.capacity());
+        self.blocks = blocks;
     }
 
     /// The waiting blocks of a range, in order.
+    #[inline]
     pub fn numbers(&self, blocks: Range<u32>) -> impl Iterator<Item = u32> + '_ {
-        let end = blocks.end.max(blocks.start);
-        let groups = self.groups.range(blocks.start / GROUP_BLOCKS..end.div_ceil(GROUP_BLOCKS));
-        groups.flat_map(move |(group, mask)| {
-            let first = group * GROUP_BLOCKS;
-            let from = |block: u32| u128::MAX.unbounded_shl(block.saturating_sub(first));
-            bits(mask & from(blocks.start) & !from(blocks.end)).map(move |bit| first + bit)
-        })
+        self.order[self.ranks(blocks)].iter().map(|listed| listed.number.into())
     }
 
     pub fn has_any(&self, blocks: Range<u32>) -> bool {
-        self.numbers(blocks).next().is_some()
+        !self.ranks(blocks).is_empty()
     }
 
     /// Like [`Overlay::numbers`], with the blocks.
+    #[inline]
     pub fn range(&self, blocks: Range<u32>) -> impl Iterator<Item = (u32, &OverlayBlock)> {
-        self.numbers(blocks).map(|number| (number, &self.blocks[&number]))
+        self.order[self.ranks(blocks)]
+            .iter()
+            .map(|listed| (listed.number.into(), &self.blocks[listed.key.into()]))
     }
 
     /// The blocks of those extents that have one from a record before this position, in order. The later ones of such
@@ -143,7 +201,7 @@ impl Overlay {
 
     /// In no particular order.
     pub fn into_blocks(self) -> impl Iterator<Item = OverlayBlock> {
-        self.blocks.into_values()
+        self.blocks.into_iter().map(|(_, block)| block)
     }
 }
 
@@ -158,7 +216,7 @@ pub struct Backlog {
     pub extents: usize,
     /// Number of map pages in the `awaited` masks of all chunks.
     pub map_pages: u32,
-    /// The same for the `cold` masks.
+    /// How many of them were not in memory.
     pub cold_pages: u32,
     /// Checkpoints log the changes of map pages, instead of writing these.
     pub logs_deltas: bool,
@@ -228,7 +286,7 @@ mod tests {
     fn an_overlay_agrees_with_a_sorted_map_and_gives_its_memory_back() {
         let (mut overlay, mut backlog, mut model) = (Overlay::default(), Backlog::default(), BTreeMap::new());
         let mut rng = shards::sim::Rng::new(1);
-        let mut block = || rng.below(5 * u64::from(GROUP_BLOCKS)) as u32;
+        let mut block = || rng.below(640) as u32;
         for step in 0..20_000 {
             let number = block();
             // It fills and drains in turns.
@@ -239,11 +297,15 @@ mod tests {
                     NewBlock { held, crc, position, needs_extent: false },
                     &mut backlog,
                 );
-                (model.insert(number, backlog.generation), older)
+                (model.insert(number, backlog.generation), older.map(|older| older.generation))
             } else {
-                (model.remove(&number), overlay.remove(number))
+                let mut removed = None;
+                overlay.remove_if(0..number + 9, &mut backlog, |offered, block| {
+                    offered == number && removed.replace(block.generation).is_none()
+                });
+                (model.remove(&number), removed)
             };
-            assert_eq!(older.0, older.1.map(|older| older.generation));
+            assert_eq!(older.0, older.1);
             let range = block()..block();
             let expected =
                 model.iter().filter(|(n, _)| range.contains(n)).map(|(n, generation)| (*n, *generation));
@@ -252,9 +314,9 @@ mod tests {
                 "{range:?}"
             );
         }
-        model.keys().for_each(|number| assert!(overlay.remove(*number).is_some()));
+        overlay.remove_if(0..MAX_BLOCKS, &mut backlog, |number, _| model.contains_key(&number));
         assert!(
-            overlay.is_empty() && overlay.groups.is_empty() && overlay.blocks.capacity() <= KEPT_CAPACITY
+            overlay.is_empty() && overlay.blocks.is_empty() && overlay.blocks.capacity() <= KEPT_CAPACITY
         );
     }
 }

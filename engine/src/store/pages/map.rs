@@ -3,7 +3,7 @@
 //! The body of a page is an array of 32-bit *words*, which the delta log (deltas/) changes one at a time.
 
 use super::{BODY_AT, CheckpointId, PageKind, seal};
-use crate::store::{EXTENT_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, bits, offset_in_data};
+use crate::store::{EXTENT_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, offset_in_data};
 use shards::fields::{u32_at, u64_at};
 use shards::sabotage::{Sabotage, on};
 use shards::{Buf, BufMut};
@@ -69,30 +69,38 @@ impl Place {
     }
 }
 
+/// The fields are in this order so that those which each request needs are neighbours.
+#[repr(C)]
 pub struct MapPage {
-    /// For each extent: 0 if it has no place, else its place in `data` + 1.
-    extents: [u32; EXTENTS],
-    crcs: Box<[BlockCrc; PAGE_BLOCKS as usize]>,
-    /// The words of the bases (as in `extents`), then of their masks. Most pages have none.
-    bases: Option<Box<[u32; 2 * EXTENTS]>>,
     /// A bit for each word that has changed since `checkpoint`.
     changed: [u64; WORDS.div_ceil(64)],
     /// The checkpoint that last wrote this page to `maps`.
     pub written: CheckpointId,
     /// The checkpoint that last wrote this page, or deltas of it.
     pub checkpoint: CheckpointId,
+    /// The words of the bases (as in `extents`), then of their masks. Most pages have none.
+    bases: Option<Box<[u32; 2 * EXTENTS]>>,
+    /// The number of bits in `changed`.
+    change_count: u16,
+    /// The number of extents that have a place.
+    placed: u8,
     /// `used`: accessed since the last sweep of the page cache. `listed`: known to that cache.
     pub used: bool,
     pub listed: bool,
     /// It names extents of another chunk. Most such pages are never written again.
     pub is_of_clone: bool,
+    /// For each extent: 0 if it has no place, else its place in `data` + 1.
+    extents: [u32; EXTENTS],
+    crcs: [BlockCrc; PAGE_BLOCKS as usize],
 }
 
 impl Default for MapPage {
     fn default() -> Self {
         MapPage {
             extents: [0; EXTENTS],
-            crcs: Box::new([BlockCrc::HOLE; PAGE_BLOCKS as usize]),
+            crcs: [BlockCrc::HOLE; PAGE_BLOCKS as usize],
+            change_count: 0,
+            placed: 0,
             bases: None,
             changed: Default::default(),
             written: CheckpointId(0),
@@ -107,13 +115,20 @@ impl Default for MapPage {
 impl MapPage {
     /// Replaces a damaged page. Its blocks can't be found, so reading one is an error until it is written again.
     pub fn lost() -> MapPage {
-        MapPage { crcs: Box::new([LOST; PAGE_BLOCKS as usize]), ..MapPage::default() }
+        MapPage { crcs: [LOST; PAGE_BLOCKS as usize], ..MapPage::default() }
     }
 
     /// A copy for another chunk, not on disk yet.
     pub fn for_clone(&self) -> MapPage {
-        let (crcs, bases) = (self.crcs.clone(), self.bases.clone());
-        MapPage { extents: self.extents, crcs, bases, is_of_clone: true, ..MapPage::default() }
+        let bases = self.bases.clone();
+        MapPage {
+            extents: self.extents,
+            placed: self.placed,
+            crcs: self.crcs,
+            bases,
+            is_of_clone: true,
+            ..MapPage::default()
+        }
     }
 
     /// The extent of `data` that writes to the `nth` go to.
@@ -161,7 +176,7 @@ impl MapPage {
     }
 
     pub fn is_empty(&self) -> bool {
-        (0..PAGE_EXTENTS).all(|nth| self.is_hole(nth))
+        self.placed == 0 && self.crcs.iter().all(|crc| *crc == BlockCrc::HOLE)
     }
 
     /// Whether an extent has no place, and no lost blocks.
@@ -185,7 +200,12 @@ impl MapPage {
         self.crcs[block as usize]
     }
 
+    pub fn crcs(&self) -> &[BlockCrc] {
+        &self.crcs
+    }
+
     pub fn prefetch(&self, block: u32) {
+        shards::prefetch(&self.bases);
         shards::prefetch(&self.extents[(block / EXTENT_BLOCKS) as usize]);
         shards::prefetch(&self.crcs[block as usize]);
     }
@@ -210,7 +230,10 @@ impl MapPage {
     #[inline]
     pub fn load_word(&mut self, at: usize, value: u32) {
         match at {
-            ..CRCS => self.extents[at] = value,
+            ..CRCS => {
+                self.placed = self.placed + u8::from(value != 0) - u8::from(self.extents[at] != 0);
+                self.extents[at] = value;
+            }
             CRCS..BASES => self.crcs[at - CRCS] = BlockCrc(value),
             _ if value == 0 && self.bases.is_none() => {}
             _ => self.bases.get_or_insert_with(|| Box::new([0; 2 * EXTENTS]))[at - BASES] = value,
@@ -221,20 +244,29 @@ impl MapPage {
     fn change(&mut self, at: usize, value: u32) {
         if self.word(at) != value {
             self.load_word(at, value);
+            self.change_count += u16::from(self.changed[at / 64] >> (at % 64) & 1 == 0);
             self.changed[at / 64] |= 1 << (at % 64);
         }
     }
 
     /// The number of words that have changed since the page's checkpoint.
     pub fn change_count(&self) -> usize {
-        self.changed.iter().map(|mask| mask.count_ones() as usize).sum()
+        self.change_count.into()
     }
 
     /// These words with their values, in order.
     pub fn changes(&self) -> impl Iterator<Item = (u16, u32)> + '_ {
-        let places =
-            (0..).zip(self.changed).flat_map(|(n, mask)| bits(mask.into()).map(move |bit| n * 64 + bit));
-        places.map(|at| (at as u16, self.word(at as usize)))
+        let mut group = 0;
+        let mut left = self.changed[0];
+        (0..self.change_count).map(move |_| {
+            while left == 0 {
+                group += 1;
+                left = self.changed[group];
+            }
+            let at = group * 64 + left.trailing_zeros() as usize;
+            left &= left - 1;
+            (at as u16, self.word(at))
+        })
     }
 
     /// Whether an extent has got another place since the page's checkpoint.
@@ -245,6 +277,7 @@ impl MapPage {
     /// This checkpoint has all changes.
     pub fn saved_by(&mut self, checkpoint: CheckpointId) {
         (self.checkpoint, self.changed) = (checkpoint, Default::default());
+        self.change_count = 0;
     }
 
     pub fn encode(&self, chunk: ChunkId, number: u64, checkpoint: CheckpointId) -> Buf {
@@ -252,7 +285,7 @@ impl MapPage {
         let body = b[BODY_AT..].as_chunks_mut().0;
         let bases = self.bases.as_ref().map_or(&[][..], |words| &words[..]);
         body.iter_mut().zip(self.extents).for_each(|(to, word)| *to = word.to_le_bytes());
-        body[CRCS..].iter_mut().zip(*self.crcs).for_each(|(to, crc)| *to = crc.0.to_le_bytes());
+        body[CRCS..].iter_mut().zip(&self.crcs).for_each(|(to, crc)| *to = crc.0.to_le_bytes());
         body[BASES..].iter_mut().zip(bases).for_each(|(to, word)| *to = word.to_le_bytes());
         seal(b, PageKind::Map, checkpoint, number, chunk)
     }
@@ -262,7 +295,7 @@ impl MapPage {
         let written = CheckpointId(u64_at(b, 16));
         let mut page = MapPage { written, checkpoint: written, listed: true, ..MapPage::default() };
         let word = |at: usize| u32_at(b, BODY_AT + 4 * at);
-        page.extents = std::array::from_fn(word);
+        (0..CRCS).for_each(|at| page.load_word(at, word(at)));
         page.crcs.iter_mut().zip(CRCS..).for_each(|(crc, at)| *crc = BlockCrc(word(at)));
         (BASES..WORDS).for_each(|at| page.load_word(at, word(at)));
         page

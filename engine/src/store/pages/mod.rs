@@ -401,7 +401,7 @@ mod tests {
 
     #[test]
     fn pages_round_trip_and_are_pinned() {
-        let tail = vec![TailEntry { sequence: Sequence(5), first_block: 1, block_count: 2 }];
+        let tail = smallvec::smallvec![TailEntry { sequence: Sequence(5), first_block: 1, block_count: 2 }];
         let info = ChunkInfo {
             epoch: Epoch(2),
             tail,

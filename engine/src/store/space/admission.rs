@@ -9,7 +9,6 @@ use super::Space;
 use crate::budget::{Account, Budget};
 use crate::store::chunks::{Chunk, Chunks, blocks_of};
 use crate::store::pages::PAIR_BYTES;
-use crate::store::write::{pieces, whole_extents};
 use crate::store::{EXTENT_BLOCKS, EXTENT_BYTES};
 use shards::{Io, Timestamp};
 use std::ops::Range;
@@ -44,31 +43,37 @@ impl Needs {
         Needs { is_new: true, whole_extents: 0, small_extents, bytes }
     }
 
+    #[inline]
     pub fn of(chunk: &Chunk, blocks: &Range<u32>, space: &Space) -> Needs {
-        let whole = whole_extents(blocks);
-        // A block that a partial extent takes from its base is a hole in the extent itself.
-        let is_in_base =
-            |block| chunk.place(block / EXTENT_BLOCKS).is_some_and(|at| at.holder(block) != at.extent);
-        let holes = pieces(blocks, &whole).flatten().filter(|b| chunk.is_hole(*b) || is_in_base(*b)).count();
-        let is_cloned = |nth: &u32| chunk.extent(*nth).is_some_and(|extent| space.shares.of(extent) > 0);
-        let touched = blocks.start / EXTENT_BLOCKS..blocks.end.div_ceil(EXTENT_BLOCKS);
-        let cloned = if space.shares.any() { touched.filter(is_cloned).count() } else { 0 };
-        // If the write fills holes, a discard may free the extent before write-back. If it replaces blocks, none can.
-        let stays = |block: u32| {
-            chunk.extent(block / EXTENT_BLOCKS).is_some_and(|extent| !space.is_shared(extent))
-                && (holes == 0 || !chunk.is_hole(block))
-        };
-        // Single blocks are checked only if the chunk has no extent there.
-        let is_fresh =
-            |nth: u32| chunk.extent(nth).is_none() && blocks_of(nth).any(|block| chunk.is_hole(block));
-        Needs {
-            is_new: holes > 0
-                || cloned > 0
-                || (whole.start / EXTENT_BLOCKS..whole.end / EXTENT_BLOCKS).any(is_fresh),
-            whole_extents: whole.len() as u64 / u64::from(EXTENT_BLOCKS),
-            small_extents: pieces(blocks, &whole).flatten().filter(|block| !stays(*block)).count() as u64,
-            bytes: ((whole.len() + holes) * BLOCK_BYTES) as u64 + cloned as u64 * EXTENT_BYTES,
+        let mut needs = Needs { is_new: false, whole_extents: 0, small_extents: 0, bytes: 0 };
+        for nth in blocks.start / EXTENT_BLOCKS..blocks.end.div_ceil(EXTENT_BLOCKS) {
+            let all = blocks_of(nth);
+            let written = all.start.max(blocks.start)..all.end.min(blocks.end);
+            let place = chunk.place(nth);
+            if place.is_some_and(|place| space.shares.of(place.extent) > 0) {
+                needs.is_new = true;
+                needs.bytes += EXTENT_BYTES;
+            }
+            if written == all {
+                // Single blocks are checked only if the chunk has no extent there.
+                needs.is_new |= place.is_none() && written.into_iter().any(|block| chunk.is_hole(block));
+                needs.whole_extents += 1;
+                needs.bytes += EXTENT_BYTES;
+                continue;
+            }
+            let is_own = place.is_some_and(|place| !space.is_shared(place.extent));
+            for block in written {
+                let is_hole = chunk.is_hole(block);
+                // A block that a partial extent takes from its base is a hole in the extent itself.
+                if is_hole || place.is_some_and(|place| place.holder(block) != place.extent) {
+                    needs.is_new = true;
+                    needs.bytes += BLOCK_BYTES as u64;
+                }
+                // If the block fills a hole, a discard may free the extent before write-back.
+                needs.small_extents += u64::from(is_hole || !is_own);
+            }
         }
+        needs
     }
 }
 
@@ -109,11 +114,16 @@ impl Admission {
     }
 
     /// Checks the free space of the file system, unless that was done a moment ago.
+    #[inline]
     pub fn refresh(&mut self, io: &mut dyn Io) {
         let now = io.now();
-        if self.checked_at.is_some_and(|at| now.since(at) < LOOK_AT_DISK_EVERY) {
-            return;
+        if self.checked_at.is_none_or(|at| now >= at.after(LOOK_AT_DISK_EVERY)) {
+            self.look_at_disk(io, now);
         }
+    }
+
+    #[cold]
+    fn look_at_disk(&mut self, io: &mut dyn Io, now: Timestamp) {
         self.checked_at = Some(now);
         match io.disk_space() {
             Ok((_, free)) => {

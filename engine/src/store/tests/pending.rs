@@ -166,8 +166,15 @@ fn a_block_that_is_gone_in_the_clone_is_no_block_of_zeros() {
     clone_and_write(&mut b, &original);
     let (crcs, payload) = ([BlockCrc::GONE][..].into(), Buf::from_slice(&[0; BLOCK_BYTES]));
     let stamp = Stamp { sequence: Sequence(6), ..Stamp::default() };
-    let op =
-        WriteOp { chunk: ChunkId(2), stamp, offset_bytes: 0, crcs, payload, is_owed: true, is_last: false };
+    let op = WriteOp {
+        chunk: ChunkId(2).into(),
+        stamp,
+        offset_bytes: 0,
+        crcs,
+        payload,
+        is_owed: true,
+        is_last: false,
+    };
     b.store.write(&mut b.io, Ticket(0), op);
     b.ok(0);
     assert!(matches!(b.read(2, 0, 2), Err(StoreError::Gone { block: 0, .. })));

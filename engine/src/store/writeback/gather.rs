@@ -5,7 +5,7 @@
 //! If the disk reads nothing at all, the store stops without losing anything, because the journal still has everything
 //! at the next start.
 
-use super::plan::{Run, Source};
+use super::plan::Source;
 use super::{CheckpointOp, FileWrite};
 use crate::store::chunks::overlay::Held;
 use crate::store::disk::{File, Op};
@@ -61,19 +61,28 @@ impl Gather {
 pub struct Gatherer {
     /// By offset: writes that lack blocks, and their reads in flight.
     incomplete: SortedMap<u64, (FileWrite, usize)>,
+    /// Empty lists of completed writes, kept to reuse their memory.
+    spare: Vec<Vec<Buf>>,
 }
 
 impl Gatherer {
-    pub fn start(&mut self, parts: &mut Parts, (run, blocks): Run) {
+    pub fn recycle(&mut self, mut completed: FileWrite) {
+        completed.buffers.clear();
+        self.spare.push(completed.buffers);
+    }
+
+    /// Starts the run that goes to this offset in `data`.
+    pub fn start(&mut self, parts: &mut Parts, run: u64, blocks: impl Iterator<Item = Source>) {
         let mut reads: SmallVec<[Gather; 1]> = SmallVec::new();
-        let mut write = FileWrite { file: File::Data, offset: run, buffers: SmallVec::new() };
-        for (first, block) in blocks.into_iter().enumerate() {
+        let mut write =
+            FileWrite { file: File::Data, offset: run, buffers: self.spare.pop().unwrap_or_default() };
+        for (first, block) in blocks.enumerate() {
             let (file, offset) = match block {
-                Source::Overlay(Held::Memory(bytes), _) => {
+                Source::Overlay(Held::Memory(bytes)) => {
                     write.buffers.push(bytes);
                     continue;
                 }
-                Source::Overlay(Held::Journal(offset), _) => (File::Journal, offset),
+                Source::Overlay(Held::Journal(offset)) => (File::Journal, offset),
                 Source::Copied(offset) | Source::Filled(offset) => (File::Data, offset),
             };
             write.buffers.push(Buf::empty());

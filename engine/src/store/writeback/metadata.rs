@@ -3,17 +3,17 @@
 use super::FileWrite;
 use super::scope::Scope;
 use crate::cache::Version;
+use crate::handle::ChunkHandle;
+use crate::store::chunks::Chunk;
 use crate::store::chunks::Chunks;
 use crate::store::pages::cache::PageId;
 use crate::store::pages::checksums::{CRCS_PER_PAGE, PageCrc, Part, PartCrcs};
 use crate::store::pages::deltas::format::GROUP_BLOCKS;
 use crate::store::pages::root::Root;
 use crate::store::pages::{self, CheckpointId, INDEX_ENTRIES, PageKind};
-use crate::store::{MAX_BLOCKS, PAGE_BLOCKS, Parts, bits};
+use crate::store::{MAX_BLOCKS, PAGE_BLOCKS, Parts, bits, has_bit};
 use shards::Buf;
 use shards::sorted::SortedSet;
-use smallvec::smallvec;
-use wire::ChunkId;
 
 pub struct Encoder {
     checkpoint: CheckpointId,
@@ -22,22 +22,34 @@ pub struct Encoder {
     pub writes: Vec<FileWrite>,
     /// The map pages in which an extent has got another place.
     pub remapped: Vec<PageId>,
+    /// The chunks whose entries of `index` go to the delta log, unless their pages are written anyway.
+    entries: Vec<ChunkHandle>,
+    /// The slots of the chunks that have blocks for the next checkpoint.
+    still_dirty: Vec<u32>,
 }
 
 impl Encoder {
     pub fn new(checkpoint: CheckpointId, logs_deltas: bool) -> Encoder {
-        Encoder { checkpoint, logs_deltas, writes: Vec::new(), remapped: Vec::new() }
+        Encoder {
+            checkpoint,
+            logs_deltas,
+            writes: Vec::new(),
+            remapped: Vec::new(),
+            entries: Vec::new(),
+            still_dirty: Vec::new(),
+        }
     }
 
     /// Returns the root that names the pages. Memory counts them as written from here on. The map pages in `compacted`
     /// are written whole if they have deltas.
     pub fn encode(&mut self, parts: &mut Parts, scope: &Scope, compacted: &SortedSet<PageId>) -> Root {
         let checkpoint = self.checkpoint;
-        let dirty = parts.chunks.take_dirty();
-        dirty.iter().for_each(|id| self.encode_maps(parts, *id, compacted));
+        let dirty: Vec<_> = parts.chunks.dirty().map(Chunk::handle).collect();
+        dirty.iter().for_each(|chunk| self.encode_chunk(parts, *chunk, compacted));
+        self.still_dirty.iter().for_each(|slot| parts.chunks.mark_dirty(*slot));
         let Parts { chunks, space, disk, .. } = parts;
         chunks.index.clear_dead_slots();
-        self.encode_entries(chunks, dirty);
+        self.encode_entries(chunks);
         for (number, place) in chunks.index.pages.take_changed(PageKind::Index, checkpoint) {
             encode_index(chunks, number, place, checkpoint, &mut self.writes);
         }
@@ -74,29 +86,36 @@ impl Encoder {
         }
     }
 
-    /// Encodes the changed map pages of a chunk, and those to compact.
-    fn encode_maps(&mut self, parts: &mut Parts, id: ChunkId, compacted: &SortedSet<PageId>) {
-        let chunk = parts.chunks.held(id);
+    /// Encodes the changed map pages of a chunk, and those to compact. The chunk must not change again before
+    /// [`Encoder::encode`], which does this for all that are left.
+    pub fn encode_chunk(&mut self, parts: &mut Parts, handle: ChunkHandle, compacted: &SortedSet<PageId>) {
+        let chunk = parts.chunks.held(handle);
         let (dirty, pinned, slot) =
             (std::mem::take(&mut chunk.dirty), std::mem::take(&mut chunk.pinned), chunk.slot);
         for number in bits(dirty | pinned & chunk.pages.mask()) {
-            let is_compacted = compacted.contains(&(id, number))
+            let is_compacted = has_bit(pinned, number)
+                && compacted.contains(&(handle.id, number))
                 && parts.chunks.deltas.has_deltas(pages::map_number(slot, number));
             if is_compacted || dirty >> number & 1 == 1 {
-                self.encode_map(parts, (id, number), self.logs_deltas && !is_compacted);
+                self.encode_map(parts, handle, number, self.logs_deltas && !is_compacted);
             }
         }
-        let (chunk, backlog) = parts.chunks.with_backlog(id);
+        let (chunk, backlog) = parts.chunks.with_backlog(handle);
         let awaited =
             chunk.overlay.numbers(0..MAX_BLOCKS).fold(0, |mask, block| mask | 1 << (block / PAGE_BLOCKS));
         chunk.set_awaited(awaited, backlog);
-        if awaited != 0 {
-            parts.chunks.change(id);
+        self.still_dirty.extend((awaited != 0).then_some(slot));
+        match std::mem::take(&mut chunk.index_dirty) {
+            true if self.logs_deltas && chunk.is_indexed => self.entries.push(chunk.handle()),
+            true => parts.chunks.index.pages.touch(slot / INDEX_ENTRIES),
+            false => {}
         }
+        parts.chunks.mark_clean(slot);
     }
 
-    fn encode_map(&mut self, parts: &mut Parts, (id, number): PageId, may_log: bool) {
-        let (chunk, deltas) = parts.chunks.with_deltas(id);
+    fn encode_map(&mut self, parts: &mut Parts, handle: ChunkHandle, number: u32, may_log: bool) {
+        let id = handle.id;
+        let (chunk, deltas) = parts.chunks.with_deltas(handle);
         let (in_file, index_page) = (pages::map_number(chunk.slot, number), chunk.slot / INDEX_ENTRIES);
         chunk.index_dirty = true;
         chunk.note_partial_extents(number);
@@ -143,29 +162,24 @@ impl Encoder {
         parts.chunks.index.pages.touch(index_page);
     }
 
-    /// Logs the changed entries of these chunks, unless their pages of `index` are written anyway.
-    fn encode_entries(&self, chunks: &mut Chunks, ids: SortedSet<ChunkId>) {
-        let mut changed = Vec::new();
-        for id in ids {
-            let chunk = chunks.held(id);
-            let (slot, is_indexed) = (chunk.slot, chunk.is_indexed);
-            match std::mem::take(&mut chunk.index_dirty) {
-                true if self.logs_deltas && is_indexed => changed.push((slot, id)),
-                true => chunks.index.pages.touch(slot / INDEX_ENTRIES),
-                false => {}
+    /// Logs the changed entries, a page of `index` at a time.
+    fn encode_entries(&self, chunks: &mut Chunks) {
+        let page_of = |chunk: &ChunkHandle| chunk.slot / INDEX_ENTRIES;
+        for of_page in self.entries.chunk_by(|a, b| page_of(a) == page_of(b)) {
+            if chunks.index.pages.is_changed(page_of(&of_page[0])) {
+                continue;
             }
-        }
-        for (slot, id) in changed {
-            if !chunks.index.pages.is_changed(slot / INDEX_ENTRIES) {
-                let entry = chunks.entry(Some(id)).expect("the index has it");
-                chunks.deltas.log_entry(slot, entry);
+            chunks.deltas.begin_entries(page_of(&of_page[0]));
+            for chunk in of_page {
+                let entry = chunks.entry(Some(*chunk)).expect("the index has it");
+                chunks.deltas.log_entry(chunk.slot, entry);
             }
         }
     }
 }
 
 fn page_write(kind: PageKind, number: u64, place: u8, bytes: Buf) -> FileWrite {
-    FileWrite { file: kind.into(), offset: pages::offset(number, place), buffers: smallvec![bytes] }
+    FileWrite { file: kind.into(), offset: pages::offset(number, place), buffers: vec![bytes] }
 }
 
 /// Encodes an index page, after its pages of `checksums`.

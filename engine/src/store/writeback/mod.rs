@@ -14,6 +14,7 @@ mod pace;
 mod plan;
 mod scope;
 
+use super::chunks::Chunk;
 use super::chunks::overlay::max_blocks_in_memory;
 use super::clone::{self, Cloning, Work};
 use super::defrag::Job;
@@ -36,7 +37,6 @@ use shards::journal::Position;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::SortedSet;
 use shards::{BLOCK_BYTES, Buf, Durability, Io, Timestamp};
-use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
@@ -56,7 +56,7 @@ const MAX_JOINED_PAGES: usize = 64;
 pub(super) struct FileWrite {
     file: File,
     offset: u64,
-    buffers: SmallVec<[Buf; 1]>,
+    buffers: Vec<Buf>,
 }
 
 /// A disk operation of the running checkpoint.
@@ -282,8 +282,9 @@ impl Writeback {
         let compacted = if options.logs_deltas { self.pages_to_compact(parts) } else { SortedSet::new() };
         compacted.iter().chain(&options.job.pages).for_each(|(id, number)| parts.chunks.pin(*id, *number));
         let chunks = &*parts.chunks;
-        let unloaded = |id| {
-            let needed = chunks[id].unloaded_pages(scope.due_before(id)) | chunks[id].pinned;
+        let unloaded = |chunk: &Chunk| {
+            let id = chunk.id;
+            let needed = chunk.unloaded_pages(scope.due_before(id)) | chunk.pinned;
             bits(needed).map(move |number| (id, number))
         };
         let step = Step::Load(chunks.dirty().flat_map(unloaded).collect());
@@ -442,7 +443,13 @@ impl Writeback {
             (CheckpointOp::Write(FileWrite { file, .. }) | CheckpointOp::Sync(file), Err(source)) => {
                 return Err(parts.disk.io_error(file, source));
             }
-            (_, Ok(_)) => checkpoint.in_flight -= 1,
+            (CheckpointOp::Write(write), Ok(_)) => {
+                checkpoint.in_flight -= 1;
+                if let Step::Data(_, gatherer) = &mut checkpoint.step {
+                    gatherer.recycle(write);
+                }
+            }
+            (CheckpointOp::Sync(_), Ok(_)) => checkpoint.in_flight -= 1,
         }
         self.meter.request_done(parts.io.now());
         self.advance(parts, is_urgent).map(|()| Progress::Running)
@@ -469,15 +476,16 @@ impl Writeback {
         parts.disk.write(parts.io, PageKind::Checksums.into(), 0, buffers, Durability::Durable, op);
     }
 
+    #[cold]
     fn finish(&mut self, parts: &mut Parts) -> Progress {
         let checkpoint = self.running.take().expect("its witness was written");
         assert!(checkpoint.id > self.committed && checkpoint.in_flight == 0);
         self.committed = checkpoint.id;
         (self.trimmed, self.is_behind) = (checkpoint.scope.cut, checkpoint.scope.is_partial());
         shards::slow_assert!(
-            parts.chunks.dirty().all(|id| parts.chunks[id]
+            parts.chunks.dirty().all(|chunk| chunk
                 .overlay
-                .due(checkpoint.scope.cut_of(id))
+                .due(checkpoint.scope.cut_of(chunk.id))
                 .next()
                 .is_none()),
             "the record of a waiting block was trimmed"
@@ -557,10 +565,11 @@ impl Checkpoint {
             Step::Data(plan, gatherer) => {
                 let Some(run) = plan.next_run(parts.chunks) else { return false };
                 match &mut self.pace {
-                    Some(pace) if plan.has_runs() => pace.started(run.1.len()),
+                    Some(pace) if plan.has_runs() => pace.started(run.len()),
                     pace => *pace = None,
                 }
-                gatherer.start(parts, run);
+                let (offset, sources) = plan.take_sources(run);
+                gatherer.start(parts, offset, sources);
                 true
             }
             Step::Pages(writes, ..) => {
@@ -580,6 +589,7 @@ impl Checkpoint {
         parts.disk.sync(parts.io, file, Op::Checkpoint(CheckpointOp::Sync(file)));
     }
 
+    #[inline(never)]
     fn gathered(
         &mut self,
         parts: &mut Parts,
@@ -603,10 +613,13 @@ impl Checkpoint {
         Ok(lost.map_or(Progress::Running, |(chunk, block)| Progress::LostBlock(chunk, block)))
     }
 
+    #[cold]
     fn plan(&mut self, parts: &mut Parts) -> Result<Step, StoreError> {
-        let ids: Vec<_> = parts.chunks.dirty().filter(|id| !parts.chunks.pending.contains(*id)).collect();
+        let has_blocks =
+            |chunk: &&Chunk| !chunk.overlay.is_empty() && !parts.chunks.pending.contains(chunk.id);
+        let chunks: Vec<_> = parts.chunks.dirty().filter(has_blocks).map(Chunk::handle).collect();
         let mut planner = Planner::new(parts.chunks, parts.space, self.options.may_split);
-        ids.into_iter().try_for_each(|id| planner.add_chunk(id, &self.scope, None))?;
+        chunks.into_iter().try_for_each(|chunk| planner.add_chunk(chunk, &self.scope, None))?;
         planner.add_job(&self.options.job, &self.scope);
         let plan = planner.finish();
         if !self.pending.is_empty() {
@@ -622,22 +635,31 @@ impl Checkpoint {
     }
 
     /// Puts the checksums of the written blocks into the map pages.
+    #[cold]
     fn data_written(&mut self, parts: &mut Parts, plan: Plan) -> Result<Step, StoreError> {
         self.wrote_data |= !plan.is_empty();
-        self.failed.extend(plan.take_effect(parts)?);
-        let Some(reserved) = self.reserved.take() else { return self.encode_pages(parts) };
+        let Some(reserved) = self.reserved.take() else { return self.encode_pages(parts, plan) };
+        self.failed.extend(plan.take_effect(parts, |_, _| {})?);
         self.pending.iter().try_for_each(|id| clone::map_pending(parts, *id))?;
         let (mut planner, all) =
             (Planner::new(parts.chunks, parts.space, self.options.may_split), Scope::all(self.scope.cut));
-        self.pending.iter().try_for_each(|id| planner.add_chunk(*id, &all, Some(&reserved)))?;
+        self.pending.iter().try_for_each(|id| planner.add_chunk((*id).into(), &all, Some(&reserved)))?;
         Ok(self.first_step_of(planner.finish()))
     }
 
-    /// Encodes all changed pages. What changes from here on belongs to the next checkpoint.
-    fn encode_pages(&mut self, parts: &mut Parts) -> Result<Step, StoreError> {
-        self.clones.iter_mut().try_for_each(|clone| clone.take_effect(parts, &self.scope))?;
+    /// Lets the last plan take effect, and encodes all changed pages. What changes from here on belongs to the next
+    /// checkpoint.
+    fn encode_pages(&mut self, parts: &mut Parts, plan: Plan) -> Result<Step, StoreError> {
         let logs_deltas = self.options.logs_deltas && parts.chunks.deltas.has_room(&parts.disk.config);
         let mut encoder = Encoder::new(self.id, logs_deltas);
+        // A chunk is encoded while its pages are in the processor's cache, unless a clone may change it yet.
+        let failed = plan.take_effect(parts, |parts, chunk| {
+            if self.clones.is_empty() {
+                encoder.encode_chunk(parts, chunk, &self.compacted);
+            }
+        })?;
+        self.failed.extend(failed);
+        self.clones.iter_mut().try_for_each(|clone| clone.take_effect(parts, &self.scope))?;
         let root = encoder.encode(parts, &self.scope, &self.compacted);
         let Encoder { writes, remapped, .. } = encoder;
         self.to_look_at.extend(remapped);

@@ -4,6 +4,7 @@
 
 use super::moves::{self, Moves};
 use super::scope::Scope;
+use crate::handle::ChunkHandle;
 use crate::store::chunks::overlay::Held;
 use crate::store::chunks::{Chunk, Chunks};
 use crate::store::defrag::Job;
@@ -11,15 +12,14 @@ use crate::store::pages::Place;
 use crate::store::pages::cache::PageId;
 use crate::store::space::Space;
 use crate::store::{
-    EXTENT_BLOCKS, EXTENT_BYTES, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, offset_in_data,
+    EXTENT_BLOCKS, EXTENT_BYTES, MAX_BLOCKS, PAGE_BLOCKS, PAGE_EXTENTS, Parts, StoreError, offset_in_data,
 };
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::Entry;
 use shards::sorted::SortedMap;
-use smallvec::{SmallVec, smallvec};
 use std::collections::VecDeque;
 use std::ops::Range;
-use wire::{BLOCK_BYTES, BlockCrc, ChunkId};
+use wire::{BLOCK_BYTES, ChunkId};
 
 const MAX_RUN_BLOCKS: usize = 256;
 /// Copies of extents are neighbours, so their runs would all be of full length. Each flush of the journal would then wait
@@ -28,22 +28,28 @@ const MAX_COPYING_RUN_BLOCKS: usize = 2 * EXTENT_BLOCKS as usize;
 
 /// Where the data of a block comes from.
 pub enum Source {
-    /// With its index among the plan's blocks.
-    Overlay(Held, usize),
+    Overlay(Held),
     /// From this offset in `data`.
     Copied(u64),
     /// The same, into a partial extent that others may read. Its run has only blocks of that extent.
     Filled(u64),
 }
 
-/// A write to `data`: its offset and contiguous blocks.
-pub type Run = (u64, SmallVec<[Source; 1]>);
+/// A block that goes to an offset in `data`. It is small, because the plan sorts these.
+#[derive(Clone, Copy)]
+struct Target {
+    offset: u64,
+    /// In `Plan::sources`, and for a block of the overlay also in `Plan::blocks`.
+    index: usize,
+}
+
+/// Neighbours among the targets, which one request writes.
+pub type Run = Range<usize>;
 
 /// A version of a block of the overlay.
 struct Block {
-    chunk: ChunkId,
+    chunk: ChunkHandle,
     number: u32,
-    crc: BlockCrc,
     generation: u64,
     /// False in a copy-on-write, and for the first block of a new extent, whose write makes `data` reach that extent.
     is_in_place: bool,
@@ -86,15 +92,16 @@ pub struct Planner<'a> {
     /// Copies on write may leave partial extents.
     may_split: bool,
     plan: Plan,
-    /// With their offsets in `data`.
-    placed: Vec<(u64, Source)>,
 }
 
 #[derive(Default)]
 pub struct Plan {
-    /// Those that were not started yet.
-    runs: VecDeque<Run>,
-    /// In the order of chunks and blocks.
+    /// Sorted by their offsets. The first `started` of them were started or skipped.
+    targets: Vec<Target>,
+    started: usize,
+    /// Those of `blocks`, then those of `moves`. `None` once started or skipped.
+    sources: Vec<Option<Source>>,
+    /// Those of a chunk are together, and in order.
     blocks: Vec<Block>,
     pub moves: Moves,
     /// New extents that have no space in the file system yet.
@@ -103,8 +110,14 @@ pub struct Plan {
 
 impl<'a> Planner<'a> {
     pub fn new(chunks: &'a mut Chunks, space: &'a mut Space, may_split: bool) -> Planner<'a> {
-        let plan = Plan { blocks: Vec::with_capacity(chunks.backlog.blocks), ..Plan::default() };
-        Planner { placed: Vec::with_capacity(chunks.backlog.blocks), chunks, space, may_split, plan }
+        let waiting = chunks.backlog.blocks;
+        let plan = Plan {
+            targets: Vec::with_capacity(waiting),
+            sources: Vec::with_capacity(waiting),
+            blocks: Vec::with_capacity(waiting),
+            ..Plan::default()
+        };
+        Planner { chunks, space, may_split, plan }
     }
 
     /// Adds the due blocks of a chunk, and allocates missing extents unless they are `reserved`. Blocks that were added
@@ -112,12 +125,13 @@ impl<'a> Planner<'a> {
     /// are behind the cut.
     pub fn add_chunk(
         &mut self,
-        id: ChunkId,
+        handle: ChunkHandle,
         scope: &Scope,
         reserved: Option<&Reserved>,
     ) -> Result<(), StoreError> {
-        let Planner { chunks, space, plan, placed, .. } = self;
-        let chunk = chunks.held(id);
+        let Planner { chunks, space, plan, .. } = self;
+        let id = handle.id;
+        let chunk = chunks.held(handle);
         let (mut copies, mut last) = (Vec::new(), None);
         // The overlay is borrowed while new extents change the chunk.
         let overlay = std::mem::take(&mut chunk.overlay);
@@ -140,18 +154,9 @@ impl<'a> Planner<'a> {
                     (_, None) => plan.allocate(chunk, space, nth, own)?,
                 };
                 last = Some((nth, extent));
-                placed.push((
-                    offset_in_data(extent, number),
-                    Source::Overlay(newer.held.clone(), plan.blocks.len()),
-                ));
+                plan.add_target(offset_in_data(extent, number), Source::Overlay(newer.held.clone()));
                 let is_in_place = current.is_some_and(|place| place.extent == extent);
-                plan.blocks.push(Block {
-                    chunk: id,
-                    number,
-                    crc: newer.crc,
-                    generation: newer.generation,
-                    is_in_place,
-                });
+                plan.blocks.push(Block { chunk: handle, number, generation: newer.generation, is_in_place });
                 Ok(())
             });
         chunk.overlay = overlay;
@@ -166,32 +171,22 @@ impl<'a> Planner<'a> {
     }
 
     pub fn finish(self) -> Plan {
-        let Planner { mut plan, mut placed, space, .. } = self;
-        placed.extend(plan.moves.copies());
-        plan.sparse.extend(plan.moves.new_extents().filter(|extent| space.extents.is_hole(*extent)));
-        placed.sort_unstable_by_key(|(offset, _)| *offset);
-        for (offset, source) in placed {
-            let max =
-                if matches!(source, Source::Copied(_)) { MAX_COPYING_RUN_BLOCKS } else { MAX_RUN_BLOCKS };
-            let is_filled = |source: &Source| matches!(source, Source::Filled(_));
-            let may_join =
-                |first: &Source| offset % EXTENT_BYTES != 0 || !is_filled(first) && !is_filled(&source);
-            match plan.runs.back_mut() {
-                Some((start, run))
-                    if *start + (run.len() * BLOCK_BYTES) as u64 == offset
-                        && run.len() < max
-                        && may_join(&run[0]) =>
-                {
-                    run.push(source);
-                }
-                _ => plan.runs.push_back((offset, smallvec![source])),
-            }
-        }
-        plan
+        let Planner { mut plan, space, .. } = self;
+        let moves = std::mem::take(&mut plan.moves);
+        moves.copies().for_each(|(offset, source)| plan.add_target(offset, source));
+        plan.sparse.extend(moves.new_extents().filter(|extent| space.extents.is_hole(*extent)));
+        plan.targets.sort_unstable_by_key(|target| target.offset);
+        Plan { moves, ..plan }
     }
 }
 
 impl Plan {
+    #[inline]
+    fn add_target(&mut self, offset: u64, source: Source) {
+        self.targets.push(Target { offset, index: self.sources.len() });
+        self.sources.push(Some(source));
+    }
+
     /// Gives the `nth` extent of a chunk its first place.
     fn allocate(
         &mut self,
@@ -215,14 +210,13 @@ impl Plan {
         crate::ranges::merged(self.sparse.iter().map(|extent| *extent..extent + 1).collect()).into()
     }
 
-    /// The extents that the runs write to or copy from. No run has been started.
+    /// The extents that the runs write to or copy from.
     pub fn extents(&self) -> Vec<u32> {
-        let mut extents: Vec<u32> = self.moves.extents().collect();
-        for (offset, blocks) in &self.runs {
-            let end = offset + (blocks.len() * BLOCK_BYTES) as u64;
-            extents.extend((offset / EXTENT_BYTES) as u32..end.div_ceil(EXTENT_BYTES) as u32);
-        }
-        extents
+        self.targets
+            .iter()
+            .map(|target| (target.offset / EXTENT_BYTES) as u32)
+            .chain(self.moves.extents())
+            .collect()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -230,24 +224,54 @@ impl Plan {
     }
 
     pub fn has_runs(&self) -> bool {
-        !self.runs.is_empty()
+        self.unstarted_blocks() > 0
     }
 
     pub fn unstarted_blocks(&self) -> usize {
-        self.runs.iter().map(|(_, blocks)| blocks.len()).sum()
+        self.targets.len() - self.started
     }
 
     /// Skips runs whose blocks were all overwritten since the plan, as no map page will get their checksums. The last
     /// run is never skipped: its completion ends the step.
     pub fn next_run(&mut self, chunks: &Chunks) -> Option<Run> {
-        let is_needless = |source: &Source| match *source {
-            Source::Overlay(_, at) => self.blocks[at].is_in_place && self.blocks[at].is_superseded(chunks),
-            Source::Copied(_) | Source::Filled(_) => false,
-        };
-        while self.runs.len() > 1 && self.runs[0].1.iter().all(is_needless) {
-            self.runs.pop_front();
+        loop {
+            let run = self.cut_run()?;
+            let is_needless = |target: &Target| {
+                self.blocks
+                    .get(target.index)
+                    .is_some_and(|block| block.is_in_place && block.is_superseded(chunks))
+            };
+            if !self.has_runs() || !self.targets[run.clone()].iter().all(is_needless) {
+                return Some(run);
+            }
+            self.take_sources(run).1.for_each(drop);
         }
-        self.runs.pop_front()
+    }
+
+    fn cut_run(&mut self) -> Option<Run> {
+        let (first, later) = self.targets[self.started..].split_first()?;
+        let is_filled = |target: &Target| matches!(self.sources[target.index], Some(Source::Filled(_)));
+        let longest_with = |target: &Target| match self.sources[target.index] {
+            Some(Source::Copied(_)) => MAX_COPYING_RUN_BLOCKS,
+            _ => MAX_RUN_BLOCKS,
+        };
+        let joins = |&(len, next): &(usize, &Target)| {
+            first.offset + (len * BLOCK_BYTES) as u64 == next.offset
+                && len < longest_with(next)
+                && (next.offset % EXTENT_BYTES != 0 || !is_filled(first) && !is_filled(next))
+        };
+        let run = self.started..self.started + 1 + (1..).zip(later).take_while(joins).count();
+        self.started = run.end;
+        Some(run)
+    }
+
+    /// The offset of a run in `data`, and its blocks.
+    pub fn take_sources(&mut self, run: Run) -> (u64, impl Iterator<Item = Source>) {
+        let targets = &self.targets[run];
+        (
+            targets[0].offset,
+            targets.iter().map(|target| self.sources[target.index].take().expect("a block is written once")),
+        )
     }
 
     /// The chunk that is written to the extent at this offset, and a block there. `None` if it was deleted meanwhile.
@@ -259,48 +283,55 @@ impl Plan {
         let goes_there = |block: &&Block| {
             chunks.get(block.chunk).and_then(|of| of.extent(block.number / EXTENT_BLOCKS)) == Some(extent)
         };
-        self.blocks.iter().find(goes_there).map(|block| (block.chunk, block.number))
+        self.blocks.iter().find(goes_there).map(|block| (block.chunk.id, block.number))
     }
 
     /// All runs are written: moves the blocks from the overlay to the map pages. Returns the pages whose optional moves
-    /// have failed.
-    pub fn take_effect(self, parts: &mut Parts) -> Result<Vec<PageId>, StoreError> {
-        assert!(self.runs.is_empty(), "blocks leave the overlay before they are written");
+    /// have failed. `chunk_done` is called as soon as all blocks of a chunk are moved.
+    pub fn take_effect(
+        self,
+        parts: &mut Parts,
+        mut chunk_done: impl FnMut(&mut Parts, ChunkHandle),
+    ) -> Result<Vec<PageId>, StoreError> {
+        assert!(!self.has_runs(), "blocks leave the overlay before they are written");
         let failed = self.moves.take_effect(parts)?;
-        let mut partial: SortedMap<(ChunkId, u32), u16> = SortedMap::new();
-        let page_of = |block: &Block| (block.chunk, block.number / PAGE_BLOCKS);
-        for blocks in self.blocks.chunk_by(|a, b| page_of(a) == page_of(b)) {
-            let (id, number) = page_of(&blocks[0]);
-            if parts.chunks.get(id).is_none() {
+        // The partial extents of one chunk, each with the blocks that were written to it.
+        let mut partial: Vec<(u32, u16)> = Vec::new();
+        for blocks in self.blocks.chunk_by(|a, b| a.chunk.id == b.chunk.id) {
+            if parts.chunks.get(blocks[0].chunk).is_none() {
                 continue; // It was deleted meanwhile.
             }
-            let (chunk, backlog) = parts.chunks.with_backlog(id);
-            // It is missing only if all these blocks were dropped.
-            let mut page = chunk.pages.get_mut(number);
-            for block in blocks {
-                // If the block was replaced or dropped meanwhile, the newer version has its own record or checkpoint.
-                if chunk
-                    .overlay
-                    .get(block.number)
-                    .is_some_and(|waiting| waiting.generation == block.generation)
-                {
-                    let page = page.as_mut().expect("a written block has a map page");
-                    let nth = block.number / EXTENT_BLOCKS;
-                    let Place { extent, base } =
-                        page.place(nth % PAGE_EXTENTS).expect("a written block has an extent");
-                    if base.is_some() {
-                        *partial.entry((id, nth)).or_default() |= 1 << (block.number % EXTENT_BLOCKS);
-                    }
-                    backlog.remove(chunk.overlay.remove(block.number).expect("just seen"));
-                    page.set_crc(block.number % PAGE_BLOCKS, block.crc);
-                    chunk.dirty |= 1 << number;
-                    if let Some(cache) = &mut parts.disk.cache {
-                        cache.forget_block(extent, block.number % EXTENT_BLOCKS);
-                    }
+            let (chunk, backlog) = parts.chunks.with_backlog(blocks[0].chunk);
+            let mut written = blocks;
+            chunk.overlay.remove_if(0..MAX_BLOCKS, backlog, |number, waiting| {
+                while written.first().is_some_and(|block| block.number < number) {
+                    written = &written[1..];
                 }
+                // If the block was replaced or dropped meanwhile, the newer version has its own record or checkpoint.
+                if written.first().is_none_or(|block| block.generation != waiting.generation) {
+                    return false;
+                }
+                let page = chunk.pages.get_mut(number / PAGE_BLOCKS).expect("a written block has a map page");
+                let nth = number / EXTENT_BLOCKS;
+                let Place { extent, base } =
+                    page.place(nth % PAGE_EXTENTS).expect("a written block has an extent");
+                if base.is_some() {
+                    let earlier = partial.pop_if(|(last, _)| *last == nth).map_or(0, |(_, blocks)| blocks);
+                    partial.push((nth, earlier | 1 << (number % EXTENT_BLOCKS)));
+                }
+                page.set_crc(number % PAGE_BLOCKS, waiting.crc);
+                chunk.dirty |= 1 << (number / PAGE_BLOCKS);
+                if let Some(cache) = &mut parts.disk.cache {
+                    cache.forget_block(extent, number % EXTENT_BLOCKS);
+                }
+                true
+            });
+            let handle = chunk.handle();
+            for (nth, written) in partial.drain(..) {
+                moves::leave_base(parts, (handle.id, nth), written)?;
             }
+            chunk_done(parts, handle);
         }
-        partial.into_iter().try_for_each(|(extent, written)| moves::leave_base(parts, extent, written))?;
         Ok(failed)
     }
 }

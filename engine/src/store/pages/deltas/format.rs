@@ -167,7 +167,7 @@ mod tests {
     use wire::{Epoch, Sequence, TailEntry};
 
     fn samples() -> [Record; 3] {
-        let (last_sequence, tail) = (Sequence(5), vec![TailEntry::new(Sequence(5), &(1..3))]);
+        let (last_sequence, tail) = (Sequence(5), smallvec::smallvec![TailEntry::new(Sequence(5), &(1..3))]);
         let info =
             ChunkInfo { epoch: Epoch(2), last_sequence, complete: last_sequence, tail, ..Default::default() };
         [

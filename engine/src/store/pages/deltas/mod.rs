@@ -13,7 +13,7 @@
 pub mod format;
 mod table;
 
-use super::{CheckpointId, INDEX_ENTRIES, IndexEntry, MapPage, PageKind, mark};
+use super::{CheckpointId, IndexEntry, MapPage, PageKind, mark};
 use crate::store::{MAX_PAGES, StoreConfig};
 use format::{Batch, BlockId, GROUP_BLOCKS, Record, Words};
 use shards::journal::Position;
@@ -173,9 +173,13 @@ impl DeltaLog {
         true
     }
 
+    /// [`DeltaLog::log_entry`] follows for chunks of this page of `index`.
+    pub fn begin_entries(&mut self, page: u32) {
+        self.table.add_index_page(page, self.table.half());
+    }
+
     /// Logs the state of a chunk that the index has.
     pub fn log_entry(&mut self, slot: u32, entry: IndexEntry) {
-        self.table.add_index_page(slot / INDEX_ENTRIES, self.table.half());
         self.batch.push(&Record::Entry { slot, entry });
     }
 

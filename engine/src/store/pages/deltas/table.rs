@@ -3,9 +3,11 @@
 //! Invariant: `old` counts the pages of both tables whose first delta is not in the current half of the log.
 
 use super::format::Words;
-use crate::store::pages::{CheckpointId, MapPage};
+use crate::store::pages::{CheckpointId, MapPage, map_number, slot_and_page};
+use crate::store::{bits, has_bit};
+use shards::numbers::ByNumber;
 use shards::sabotage::{Sabotage, on};
-use shards::sorted::{Entry, SortedMap};
+use shards::sorted::{Entry, SortedMap, SortedSet};
 use std::ops::Range;
 
 /// Memory of a map page's entry, and of each of its words.
@@ -27,10 +29,29 @@ impl PageDeltas {
     }
 }
 
+/// The map pages of one chunk that have deltas.
+struct OfChunk {
+    /// A bit for each, and their deltas in the same order.
+    numbers: u128,
+    pages: Vec<PageDeltas>,
+}
+
+impl OfChunk {
+    /// The place of a page in `pages`, or where it belongs.
+    fn place(&self, page: u32) -> Result<usize, usize> {
+        let below = (self.numbers & ((1 << page) - 1)).count_ones() as usize;
+        if has_bit(self.numbers, page) { Ok(below) } else { Err(below) }
+    }
+}
+
 #[derive(Default)]
 pub struct Table {
-    /// By their numbers in `maps`.
-    maps: SortedMap<u64, PageDeltas>,
+    /// By the slots of their chunks. None is empty.
+    maps: ByNumber<u32, OfChunk>,
+    /// The keys of `maps` in order, for compaction.
+    slots: SortedSet<u32>,
+    /// The number of pages in `maps`.
+    map_pages: usize,
     /// Pages of `index` with logged entries, and the half of the log that has the oldest of these.
     index: SortedMap<u32, u8>,
     /// The half of the current generation.
@@ -62,24 +83,59 @@ impl Table {
     /// The current generation becomes the old one.
     pub fn rotate(&mut self) {
         assert_eq!(self.old, 0, "a generation is reused while pages need it");
-        (self.half, self.old, self.cursor) = (1 - self.half, self.maps.len() + self.index.len(), 0);
+        (self.half, self.old, self.cursor) = (1 - self.half, self.map_pages + self.index.len(), 0);
+    }
+
+    fn get(&self, number: u64) -> Option<&PageDeltas> {
+        let (slot, page) = slot_and_page(number);
+        let chunk = self.maps.get(&slot)?;
+        Some(&chunk.pages[chunk.place(page).ok()?])
+    }
+
+    /// The pages from this number in `maps` on, in order.
+    fn starting_at(&self, first: u64) -> impl Iterator<Item = (u64, &PageDeltas)> {
+        let of_slot = |&slot: &u32| {
+            let chunk = &self.maps[&slot];
+            bits(chunk.numbers).map(move |page| map_number(slot, page)).zip(&chunk.pages)
+        };
+        self.slots
+            .range(slot_and_page(first).0..)
+            .flat_map(of_slot)
+            .skip_while(move |(number, _)| *number < first)
     }
 
     /// `None` if the page has no deltas.
     pub fn word_count(&self, page: u64) -> Option<usize> {
-        self.maps.get(&page).map(|deltas| deltas.words.len())
+        self.get(page).map(|deltas| deltas.words.len())
     }
 
     /// Adds words that a checkpoint has logged in this half. Those for another version of the page are obsolete.
-    pub fn add_words(&mut self, page: u64, version: u32, words: &Words, checkpoint: CheckpointId, half: u8) {
-        if self.maps.get(&page).is_some_and(|deltas| deltas.version != version) {
-            self.forget_map_page(page);
-        }
-        let deltas = self.maps.entry(page).or_insert_with(|| {
+    pub fn add_words(
+        &mut self,
+        number: u64,
+        version: u32,
+        words: &Words,
+        checkpoint: CheckpointId,
+        half: u8,
+    ) {
+        let (slot, page) = slot_and_page(number);
+        let chunk = self.maps.entry(slot).or_insert_with(|| {
+            self.slots.insert(slot);
+            OfChunk { numbers: 0, pages: Vec::with_capacity(1) }
+        });
+        let at = chunk.place(page).unwrap_or_else(|at| {
             self.old += usize::from(half != self.half);
             self.memory += PAGE_MEMORY;
-            PageDeltas { version, checkpoint, half, words: Words::new() }
+            self.map_pages += 1;
+            chunk.numbers |= 1 << page;
+            chunk.pages.insert(at, PageDeltas { version, checkpoint, half, words: Words::new() });
+            at
         });
+        let deltas = &mut chunk.pages[at];
+        if deltas.version != version {
+            self.forget_map_page(number);
+            return self.add_words(number, version, words, checkpoint, half);
+        }
         deltas.checkpoint = checkpoint;
         for &(word, value) in words {
             match deltas.words.binary_search_by_key(&word, |(known, _)| *known) {
@@ -100,7 +156,7 @@ impl Table {
 
     /// Brings a page up to date that was read from disk.
     pub fn apply(&mut self, number: u64, page: &mut MapPage) {
-        match self.maps.get(&number) {
+        match self.get(number) {
             Some(deltas) if deltas.version == page.written.0 as u32 && !on(Sabotage::IgnoreDeltas) => {
                 deltas.words.iter().for_each(|(word, value)| page.load_word((*word).into(), *value));
                 page.saved_by(deltas.checkpoint);
@@ -112,16 +168,30 @@ impl Table {
     }
 
     /// The page is being written whole, or is gone.
-    pub fn forget_map_page(&mut self, page: u64) {
-        if let Some(deltas) = self.maps.remove(&page) {
-            self.old -= usize::from(deltas.half != self.half);
-            self.memory -= deltas.memory();
+    pub fn forget_map_page(&mut self, number: u64) {
+        let (slot, page) = slot_and_page(number);
+        let Some(chunk) = self.maps.get_mut(&slot) else { return };
+        let Ok(at) = chunk.place(page) else { return };
+        let OfChunk { numbers, pages } = chunk;
+        *numbers &= !(1 << page);
+        let deltas = pages.remove(at);
+        self.old -= usize::from(deltas.half != self.half);
+        self.memory -= deltas.memory();
+        self.map_pages -= 1;
+        if pages.is_empty() {
+            self.maps.remove(&slot);
+            self.slots.remove(&slot);
+        } else if pages.capacity() >= 4 * pages.len() {
+            pages.shrink_to_fit();
         }
     }
 
     /// The map pages in this range that have deltas.
     pub fn map_pages(&self, numbers: Range<u64>) -> Vec<u64> {
-        self.maps.range(numbers).map(|(number, _)| *number).collect()
+        self.starting_at(numbers.start)
+            .map(|(number, _)| number)
+            .take_while(|number| *number < numbers.end)
+            .collect()
     }
 
     pub fn forget_index_page(&mut self, page: u32) {
@@ -134,8 +204,8 @@ impl Table {
     /// which are written with their map pages.
     pub fn next_old(&mut self, count: usize) -> (Vec<u64>, Vec<u32>) {
         let count = count.min(self.old);
-        let old = self.maps.range(self.cursor..).filter(|(_, deltas)| deltas.half != self.half);
-        let maps: Vec<u64> = old.map(|(number, _)| *number).take(count).collect();
+        let old = self.starting_at(self.cursor).filter(|(_, deltas)| deltas.half != self.half);
+        let maps: Vec<u64> = old.map(|(number, _)| number).take(count).collect();
         self.cursor = maps.first().copied().unwrap_or(self.cursor);
         let index = self.index.iter().filter(|(_, half)| **half != self.half).map(|(page, _)| *page);
         let index = index.take(count - maps.len()).collect();

@@ -1,0 +1,116 @@
+//! Where the chunks are in memory: by slot for a request that has a handle, by id, and in the order of ids for scans.
+//!
+//! Invariant: `slots` and `in_order` list exactly the chunks of `by_slot`, and `dirty` marks only their slots.
+
+use super::Chunk;
+use crate::handle::ChunkHandle;
+use crate::store::bits;
+use shards::numbers::ByNumber;
+use shards::sorted::SortedSet;
+use wire::ChunkId;
+
+#[derive(Default)]
+pub struct Table {
+    by_slot: Vec<Option<Box<Chunk>>>,
+    slots: ByNumber<ChunkId, u32>,
+    in_order: SortedSet<ChunkId>,
+    /// A bit for each slot whose chunk the next checkpoint must look at.
+    dirty: Vec<u64>,
+}
+
+impl Table {
+    pub fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    #[inline(always)]
+    fn hinted(&self, handle: ChunkHandle) -> Option<&Chunk> {
+        self.by_slot.get(handle.slot as usize)?.as_deref().filter(|chunk| chunk.id == handle.id)
+    }
+
+    #[inline(always)]
+    pub fn get(&self, handle: ChunkHandle) -> Option<&Chunk> {
+        self.hinted(handle).or_else(|| self.search(handle.id))
+    }
+
+    #[inline(always)]
+    pub fn get_mut(&mut self, handle: ChunkHandle) -> Option<&mut Chunk> {
+        match self.hinted(handle) {
+            Some(_) => self.by_slot[handle.slot as usize].as_deref_mut(),
+            None => self.search_mut(handle.id),
+        }
+    }
+
+    #[cold]
+    fn search(&self, id: ChunkId) -> Option<&Chunk> {
+        self.by_slot[*self.slots.get(&id)? as usize].as_deref()
+    }
+
+    #[cold]
+    fn search_mut(&mut self, id: ChunkId) -> Option<&mut Chunk> {
+        self.by_slot[*self.slots.get(&id)? as usize].as_deref_mut()
+    }
+
+    /// The chunks with this id or a higher one, in order.
+    pub fn starting_at(&self, from: ChunkId) -> impl Iterator<Item = &Chunk> {
+        self.in_order.range(from..).map(|id| self.search(*id).expect("a listed chunk exists"))
+    }
+
+    pub fn insert(&mut self, chunk: Chunk) -> &mut Chunk {
+        let slot = chunk.slot as usize;
+        assert!(self.slots.insert(chunk.id, chunk.slot).is_none(), "chunk {} is created twice", chunk.id);
+        self.in_order.insert(chunk.id);
+        if self.by_slot.len() <= slot {
+            self.by_slot.resize_with(slot + 1, || None);
+            self.dirty.resize(slot / 64 + 1, 0);
+        }
+        assert!(self.by_slot[slot].is_none(), "slot {slot} has two chunks");
+        self.by_slot[slot].insert(Box::new(chunk))
+    }
+
+    pub fn remove(&mut self, id: ChunkId) -> Option<Chunk> {
+        let slot = self.slots.remove(&id)? as usize;
+        self.in_order.remove(&id);
+        self.mark_clean(slot as u32);
+        self.by_slot[slot].take().map(|chunk| *chunk)
+    }
+
+    #[inline]
+    pub fn mark_dirty(&mut self, slot: u32) {
+        debug_assert!(self.by_slot[slot as usize].is_some(), "slot {slot} has no chunk");
+        self.dirty[slot as usize / 64] |= 1 << (slot % 64);
+    }
+
+    /// In the order of their slots, which is that of their map pages on disk.
+    pub fn dirty(&self) -> impl Iterator<Item = &Chunk> {
+        let slots = self
+            .dirty
+            .iter()
+            .enumerate()
+            .flat_map(|(n, word)| bits((*word).into()).map(move |bit| n * 64 + bit as usize));
+        slots.map(|slot| self.by_slot[slot].as_deref().expect("a dirty chunk exists"))
+    }
+
+    pub fn mark_clean(&mut self, slot: u32) {
+        self.dirty[slot as usize / 64] &= !(1 << (slot % 64));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_outdated_handle_finds_its_own_chunk_or_none() {
+        let mut table = Table::default();
+        let chunk = |id, slot| Chunk { id: ChunkId(id), slot, ..Chunk::default() };
+        let handle = table.insert(chunk(7, 70)).handle();
+        table.mark_dirty(70);
+        table.remove(handle.id);
+        table.insert(chunk(8, 70));
+        assert!(table.get(handle).is_none() && table.get_mut(handle).is_none());
+        assert_eq!(table.dirty().count(), 0, "the mark has gone with its chunk");
+        table.insert(chunk(7, 3));
+        assert_eq!(table.get_mut(handle).map(|found| found.slot), Some(3));
+    }
+}
