@@ -22,12 +22,15 @@ static ALLOCATOR: CountingAllocator = CountingAllocator;
 const TIMEOUT: Duration = Duration::from_secs(20);
 const CHUNK: ChunkId = ChunkId(7);
 const CHUNK_BLOCKS: u32 = 4096;
+/// Further chunks, over which writes are scattered as on a large disk.
+const CHUNKS: u32 = 500;
 
-/// A client of one chunk that waits for each answer.
+/// A client that waits for each answer.
 struct Client {
     conn: BlockingConn,
     addr: SocketAddr,
     next_request: u64,
+    chunk: ChunkId,
 }
 
 impl Client {
@@ -50,7 +53,7 @@ impl Client {
             let frame = Frame::decode(conn.receive(TIMEOUT).unwrap()).unwrap();
             match greeting.on_frame(&frame, conn.channel()).unwrap() {
                 Step::Send(proof) => conn.send(&proof.encode()).unwrap(),
-                Step::Finished { .. } => return Client { conn, addr, next_request: 0 },
+                Step::Finished { .. } => return Client { conn, addr, next_request: 0, chunk: CHUNK },
             }
         }
     }
@@ -58,7 +61,7 @@ impl Client {
     fn ask(&mut self, mut head: Head, meta: &DataMeta, payload: Buf) -> Frame {
         self.next_request += 1;
         head.request = self.next_request;
-        head.chunk = CHUNK;
+        head.chunk = self.chunk;
         head.epoch = Epoch(1);
         self.conn.send(&Frame::data(head, meta, payload).encode()).unwrap();
         let answer = Frame::decode(self.conn.receive(TIMEOUT).unwrap()).unwrap();
@@ -129,12 +132,42 @@ fn requests_in_steady_state_allocate_nothing() {
     let large_writes = per_operation("write of 1 MiB", 64, |i| client.write(i % 16 * 256, &large, false));
     let writes =
         per_operation("write of 4 KiB", 1000, |i| client.write(scattered(i), &block(i as u8), false));
+    let wait_for_write_back = || {
+        let began = Instant::now();
+        loop {
+            let (tell, hear) = std::sync::mpsc::channel();
+            shard
+                .mailbox()
+                .send(engine::ShardMessage::Figures(Box::new(move |figures| _ = tell.send(figures.load))));
+            if hear.recv_timeout(TIMEOUT).unwrap().journal_used_bytes == 0 {
+                return;
+            }
+            assert!(began.elapsed() < 3 * TIMEOUT, "the journal is not trimmed");
+            std::thread::sleep(Duration::from_millis(250));
+        }
+    };
+    let mut write_elsewhere = |i: u32, first: bool| {
+        client.chunk = ChunkId(CHUNK.0 + 1 + u64::from(i % CHUNKS));
+        client.write(0, &block(i as u8), first);
+    };
+    // Three rounds of write-back give each chunk its map page, its lists and its deltas.
+    for round in 0..3 {
+        (0..CHUNKS).for_each(|i| write_elsewhere(i, round == 0));
+        wait_for_write_back();
+    }
+    let scattered_writes =
+        per_operation("write of 4 KiB to another chunk, with its write-back", 4 * CHUNKS, |i| {
+            write_elsewhere(i, false);
+            if i + 1 == 4 * CHUNKS {
+                wait_for_write_back();
+            }
+        });
     shard.shutdown();
     shard.join().unwrap();
     assert!(reads < 0.2, "reads");
-    // Until write-back, writes are kept in trees that allocate one node for many writes: 0.36 on a quiet machine. On a
-    // slow one, more writes wait at the same time, and the lists for them grow during the test.
-    assert!(writes < 2.0, "writes of one block");
+    // A checkpoint allocates its lists, however many writes it has.
+    assert!(writes < 0.2, "writes of one block");
+    assert!(scattered_writes < 0.5, "scattered writes");
     assert!(large_writes < 16.0, "writes of 1 MiB, whose 256 checksums take memory of their own");
 }
 
