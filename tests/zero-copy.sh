@@ -6,7 +6,7 @@
 #
 # The rest of the cluster runs behind a tap, in namespaces of this script. As root. Installs QEMU with apt-get, unless it is there or QEMU
 # names it. BIN is where the programs are (target/release, built first unless NO_BUILD is set). SUITE is the Debian whose kernel the guest
-# runs: bookworm-backports (Linux 6.12), or bookworm (6.1).
+# runs: bookworm-backports (Linux 6.12), or bookworm (6.1). PARTS: as_client, as_server or both.
 # shellcheck disable=SC2016 # Commands for the guest are expanded there.
 set -euo pipefail
 
@@ -84,6 +84,7 @@ make_cluster() {
     ip link set tap0 up
     pstorage make-mds -I -a 10.77.2.1 -r "$work/mds"
     start mds pstorage-mdsd -r "$work/mds" --no-mdns
+    await pstorage stat
     for name in cs1 cs2; do
         mkdir "etc-$name"
         cp -r etc/clusters "etc-$name"
@@ -92,7 +93,7 @@ make_cluster() {
     start_cs cs1 cs2
     await active 2
     pstorage set-config mds.alloc.free_space_margin=64
-    pstorage set-attr / replicas=2:1 chunk-size=4M
+    pstorage set-attr / replicas=2:1 failure-domain=disk chunk-size=4M
     start mount pstorage-mount -c test -f "$work/mnt" -l "$work/mount.log"
     await test -e mnt/.pstorage.info/pid
 } > setup.log
@@ -126,19 +127,26 @@ END
     mkfs.ext4 -q disk
     mkfifo line.in line.out
     exec 3<> line.in 4<> line.out
-    start qemu "$qemu" -accel tcg -cpu max -m 1200 -nodefaults -display none -no-reboot -serial file:guest.log -serial pipe:line \
+    # QEMU 7.2 spoils the flags in CMPXCHG16B, which crashes the kernel.
+    start qemu "$qemu" -accel tcg -cpu Westmere,-cx16 -m 1200 -nodefaults -display none -no-reboot -serial file:guest.log -serial pipe:line \
         -netdev tap,id=net,ifname=tap0,script=no,downscript=no,vnet_hdr=on -device virtio-net-pci,netdev=net,romfile= \
         -drive file=disk,format=raw,if=virtio,cache=unsafe -kernel "$dir/$suite"/boot/vmlinuz* -initrd initrd \
         -append 'console=ttyS0 quiet panic=-1 mitigations=off cryptomgr.notests'
-    read -r -t 600 _ <&4 || fail "the guest does not boot"
+    await has_answer
+    read -r _ <&4
     guest "for name in ${modules[*]};" 'do [ ! -s /modules/$name.ko ] || insmod /modules/$name.ko; done'
     guest 'ip address add 10.77.2.2/24 dev eth0 && ip link set eth0 up && mount -t ext4 -o noinit_itable /dev/vda /data'
 }
 
+has_answer() {
+    kill -0 "${pid[qemu]}" || fail "the guest has ended"
+    read -r -t 0 <&4
+}
 guest() { # COMMAND...: it must succeed
     local status
     echo "$*" >&3
-    read -r -t 600 status <&4 || fail "the guest hangs in: $*"
+    await has_answer "to: $*"
+    read -r status <&4
     [ "$status" = 0 ] || fail "in the guest: $*"
 }
 
@@ -158,8 +166,10 @@ judge() {
     await has_lent $((zero_copy + (mib << 20) * 9 / 10))
     local lent=$(($(sent zero_copy) - zero_copy))
     local all=$((lent + $(sent copied) - copied))
-    [ $((lent * 10)) -ge $((all * 9)) ] || fail "$1: only $lent of $all bytes were not copied"
-    echo "ok: $1: $lent of $all bytes were not copied"
+    local figures
+    figures="$1: $lent of $all bytes were not copied (sends copied/refused/over the limit: $(await metric net_zero_copy | paste -s -d /))"
+    [ $((lent * 10)) -ge $((all * 9)) ] || fail "$figures"
+    echo "ok: $figures"
     mark
 }
 
@@ -228,6 +238,7 @@ as_server() {
     pstorage set-attr /two replicas=3:1 >> setup.log
     await healthy 3
     judge "a rebuild with lost packets"
+    [ "$(await metric 'net_zero_copy.*over_limit')" = 0 ] || fail "a busy connection gets its notifications late"
     rewrite a b
     crash cs1
     stop_rewriting
@@ -244,13 +255,13 @@ as_server() {
     await healthy 3
     stop_losing
     pstorage check > check.txt || fail "the replicas differ"
+    guest 'cat /data/cs/logs/*'
     echo "ok: the sender is killed"
 }
 
 make_cluster
 boot
-as_client
-as_server
+for part in ${PARTS:-as_client as_server}; do $part; done
 # A request with a wrong byte is repeated, so the data alone would not show it.
-! grep -i -E 'checksum|bad frame|panicked' ./*.log || fail "something arrived damaged"
+! grep -i -E 'checksum|bad frame|panicked' ./*.log ./*/logs/* || fail "something arrived damaged"
 echo "PASSED on Linux $(basename "$dir/$suite"/boot/vmlinuz* | cut -d - -f 2-)"

@@ -184,6 +184,9 @@ impl SendOp {
         self.message.msg_iov = rest.as_mut_ptr();
         self.message.msg_iovlen = rest.len() as _;
         if let Some(loan) = self.loan.as_ref().filter(|loan| loan.awaits_result()) {
+            // MSG_EOR keeps the next send out of this one's last packet. The kernel notifies sends that share packets all
+            // together, and so never while a connection stays busy.
+            let flags = flags | libc::MSG_EOR;
             return opcode::SendMsgZc::new(fd, &self.message).ioprio(loan.flags).flags(flags as u32).build();
         }
         opcode::SendMsg::new(fd, &self.message).flags(flags as u32).build()
