@@ -461,7 +461,18 @@ pub enum MdsRequest {
         proof: [u8; 32],
     },
     Keys(Box<KeyRequest>),
+
+    // Protocol 9.
+    /// The open files that a client has written to in the last [`WRITING_REPORT_PERIOD`]. Answered by Done.
+    Writing {
+        client: ClientId,
+        files: Vec<FileId>,
+    },
 }
+
+pub const WRITING_REPORT_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);
+/// Most files in one [`MdsRequest::Writing`].
+pub const MAX_WRITING_FILES: usize = 1024;
 
 impl MdsRequest {
     /// Not generic, so that the programs share one copy of the validator.
@@ -764,6 +775,13 @@ pub enum ClientNote {
     /// file and releases its lease.
     HandOver {
         file: FileId,
+    },
+
+    // Protocol 9.
+    /// The lead of these chunks has moved to the client's host. Their servers learn that from its next requests.
+    LeadsMoved {
+        file: FileId,
+        maps: Vec<ChunkMap>,
     },
 }
 

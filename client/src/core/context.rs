@@ -14,6 +14,7 @@ use super::throttle::Throttles;
 use super::traces::Traces;
 use super::transfers::Transfers;
 use super::volumes::Volumes;
+use super::writing::WritingReport;
 use crate::config::ClientConfig;
 use crate::error::{ClientError, Result};
 use crate::wait::{OnNoSpace, WaitReport};
@@ -50,6 +51,7 @@ pub struct Context<'a> {
     pub locks: &'a mut Locks,
     pub appends: &'a mut Appends,
     pub throttles: &'a mut Throttles,
+    pub writing: &'a mut WritingReport,
     pub cache: &'a mut Cache,
     pub lanes: &'a mut Lanes,
     pub counters: &'a mut Counters,

@@ -151,6 +151,7 @@ fn on_note(cx: &mut Context, note: ClientNote) {
         ClientNote::LookAgain { file } => quiesce::may_be_rolled_back(cx, file),
         ClientNote::Wanted { file } => flock::make_way(cx, file),
         ClientNote::HandOver { file } => requests::handover::asked(cx, file),
+        ClientNote::LeadsMoved { file, maps } => maps::leads_moved(cx, file, maps),
         ClientNote::RecallLocks { file } => {
             cx.locks.recall(file, cx.io.now());
             lock::settle(cx, file);

@@ -43,6 +43,7 @@ pub(crate) mod traces;
 mod transfers;
 mod unreachable;
 mod volumes;
+mod writing;
 
 pub use cache::{ADMIT_AT_USES, Counts as CacheCounts, check_cache_size, format::MAGIC as CACHE_MAGIC};
 pub use file::OnLeaseLost;
@@ -89,6 +90,7 @@ pub struct ClientCore {
     locks: locks::Locks,
     appends: appends::Appends,
     throttles: throttle::Throttles,
+    writing: writing::WritingReport,
     cache: cache::Cache,
     lanes: lanes::Lanes,
     counters: counters::Counters,
@@ -129,6 +131,7 @@ impl ClientCore {
             locks: Default::default(),
             appends: Default::default(),
             throttles: Default::default(),
+            writing: Default::default(),
             cache: cache::Cache::new(config.cache.clone()),
             lanes: lanes::Lanes::new(&config),
             counters: Default::default(),
@@ -257,6 +260,7 @@ impl ClientCore {
             locks: &mut self.locks,
             appends: &mut self.appends,
             throttles: &mut self.throttles,
+            writing: &mut self.writing,
             cache: &mut self.cache,
             lanes: &mut self.lanes,
             counters: &mut self.counters,

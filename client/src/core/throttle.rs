@@ -111,9 +111,10 @@ impl Throttles {
         }
     }
 
-    /// The milliseconds since the last report, and what the busiest files and those with limits have done in them.
+    /// The milliseconds since the last report, and the busiest of `files` together with those that have limits.
     pub fn report(
         &mut self,
+        mut files: Vec<(FileId, FileCounts)>,
         now: Timestamp,
         is_open: impl Fn(FileId) -> bool,
     ) -> (u32, Vec<(FileId, FileCounts)>) {
@@ -124,7 +125,6 @@ impl Throttles {
             is_spent || !throttle.queue.is_empty() || limits && may_be_used
         });
         let interval_ms = now.since(std::mem::replace(&mut self.reported_at, now)).as_millis() as u32;
-        let mut files = self.loads.take();
         files.sort_unstable_by_key(|(file, counts)| (std::cmp::Reverse(counts.weight()), *file));
         let mut seen = 0..;
         files.retain(|(file, _)| seen.next() < Some(BUSIEST_FILES) || self.files.contains_key(file));

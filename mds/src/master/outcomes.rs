@@ -7,9 +7,9 @@ use crate::state::{ChunkView, Command, Effect, Outcome, Reply, SetOutcome, confi
 use shards::service::REMOVED;
 use shards::sorted::SortedMap;
 use wire::cs_api::{CsCommand, CsReply};
-use wire::mds_api::MdsReply;
 use wire::mds_api::Severity;
-use wire::{ChunkId, CsId, Kind, Status};
+use wire::mds_api::{ChunkMap, ClientNote, MdsReply};
+use wire::{ChunkId, ClientId, CsId, FileId, Kind, Status};
 
 impl Master {
     /// Proposes queued changes of sets, and asks the quorum to confirm the reads that wait.
@@ -128,12 +128,31 @@ impl Master {
 
     fn sets_applied(&mut self, outcomes: &[SetOutcome], cx: &mut Context<'_>) {
         let (groups, own) = self.sets.applied(outcomes);
+        self.tell_moved_leads(&own, cx);
         for (chunk, outcome) in own {
             tracing::debug!(chunk = chunk.0, ?outcome, "repair_change");
             self.repair.change_done(chunk, cx.state);
         }
         for group in groups {
             self.answer_group(&group, cx);
+        }
+    }
+
+    /// Sends writers their new maps, which they pass on to the chunk servers.
+    fn tell_moved_leads(&mut self, outcomes: &[(ChunkId, SetOutcome)], cx: &mut Context<'_>) {
+        let mut moved: SortedMap<(ClientId, FileId), Vec<ChunkMap>> = SortedMap::new();
+        for &(chunk, outcome) in outcomes {
+            if let Some(writer) = self.repair.leads().change_done(chunk, outcome)
+                && let Some(view) = cx.state.chunk(chunk)
+            {
+                moved
+                    .entry(writer)
+                    .or_default()
+                    .push(view.to_map(&|cs, chunk| self.registry.addr_of(cs, chunk)));
+            }
+        }
+        for ((client, file), maps) in moved {
+            self.sessions.tell(client, &ClientNote::LeadsMoved { file, maps }, cx);
         }
     }
 

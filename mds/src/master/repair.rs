@@ -5,7 +5,7 @@
 //! chunks, which finds what no event reported. A change of a server may concern millions of chunks: these are read a
 //! part at a time ([`round`]). The state says what a chunk needs ([`RepairStep`]), [`crate::master::placement`] where; this
 //! module decides when, in which order ([`queue`]) and asks the [`Scheduler`] for slots. Data that is
-//! in no danger moves when the [`rebalancer`] says so.
+//! in no danger moves when the [`rebalancer`] says so, and [`leads`] brings primaries to the hosts of their writers.
 //!
 //! Invariants:
 //! - of the chunks that a shard leads, that with the fewest in-sync replicas is copied first, those in no danger last;
@@ -20,6 +20,7 @@ mod census;
 mod convergence;
 mod families;
 mod heat;
+mod leads;
 mod levels;
 mod moves;
 mod planner;
@@ -37,6 +38,7 @@ use crate::state::{
     self, ChunkView, Liveness, RepairStep, SetAction, SetChange, State, chunks_behind, config,
 };
 use families::{Busy, Turns};
+use leads::Leads;
 use moves::{Launcher, Orders};
 use progress::Progress;
 use queue::{Queue, Urgency};
@@ -331,6 +333,7 @@ pub struct Repair {
     last_source: Option<Source>,
     progress: Progress,
     rebalancer: Rebalancer,
+    leads: Leads,
     turns: Turns,
     /// All chunks have been looked at since this mastership began.
     scanned: bool,
@@ -474,6 +477,15 @@ impl Repair {
         self.rebalancer.outside_copysets()
     }
 
+    pub fn leads(&mut self) -> &mut Leads {
+        &mut self.leads
+    }
+
+    /// How many leads have followed a writer under this master.
+    pub fn leads_moved(&self) -> u64 {
+        self.leads.moved()
+    }
+
     fn is_move(&self, chunk: ChunkId) -> bool {
         self.rebalancer.moves().priority(chunk).is_some()
     }
@@ -486,6 +498,7 @@ impl Repair {
 
     /// Changes proposed from here will not be applied.
     pub fn changes_lost(&mut self, state: &State) {
+        self.leads.changes_lost();
         for chunk in std::mem::take(&mut self.proposed).into_keys() {
             self.look_at(chunk, state);
         }
@@ -571,6 +584,7 @@ impl Repair {
         self.occupy(scheduler);
         self.hand_out_slots(world, scheduler, random, &mut actions);
         self.rebalance(world, scheduler, random, &mut actions);
+        self.move_leads(world, &mut actions);
         self.progress.set_busy(!self.is_idle(), world.now);
         actions
     }
@@ -608,6 +622,28 @@ impl Repair {
         }
         for neighbour in skipped.into_iter().flat_map(|chunk| families::neighbours(chunk, world.state)) {
             self.look_at(neighbour, world.state);
+        }
+    }
+
+    fn move_leads(&mut self, world: &World<'_>, actions: &mut Vec<Action>) {
+        let moves = self.rebalancer.moves();
+        let consent = |view: &ChunkView, primary: CsId| {
+            let chunk = view.chunk;
+            let is_busy = self.proposed.contains_key(&chunk)
+                || self.queue.is_waiting(chunk)
+                || moves.priority(chunk).is_some()
+                || moves.is_next(chunk);
+            // The new primary would drop a replica that it can't reach.
+            let is_cut_off = |cs| {
+                self.unfilled
+                    .get(&(primary, cs))
+                    .is_some_and(|(_, at)| world.now.since(*at) < TRY_AGAIN_AFTER)
+            };
+            !is_busy && !view.in_sync().any(is_cut_off)
+        };
+        for change in self.leads.step(world, &consent) {
+            self.proposed.insert(change.chunk, None);
+            actions.push(Action::Propose(change));
         }
     }
 

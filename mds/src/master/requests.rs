@@ -152,6 +152,14 @@ impl Master {
                 self.health.waits.report(asker, client, files, cx);
                 cx.reply(asker, &MdsReply::Done);
             }
+            MdsRequest::Writing { client, mut files } => {
+                let has_servers = !self.topology.on_host(cx.state.host_of(client)).is_empty();
+                if has_servers && !self.quorum.disks_are_full(cx) {
+                    files.truncate(wire::mds_api::MAX_WRITING_FILES);
+                    self.repair.leads().report(client, &files, cx.state, cx.now());
+                }
+                cx.reply(asker, &MdsReply::Done);
+            }
             MdsRequest::Volumes(ref asked)
                 if matches!(**asked, wire::mds_api::VolumeRequest::Grow { .. })
                     && cx.now().since(self.since) < super::volumes::ALL_REPORTED_AFTER =>

@@ -256,7 +256,11 @@ impl State {
     pub(super) fn change_set(&mut self, change: &SetChange, effects: &mut Vec<Effect>) -> SetOutcome {
         let outcome = self.try_change(change, effects);
         if outcome == SetOutcome::Changed {
-            effects.extend(self.chunk(change.chunk).map(|view| Effect::SetChanged { view }));
+            // A primary activates a chunk when it is told its set, and leads move by the thousand. So it learns of these
+            // from the writer's next request, and gets no work faster than it answers.
+            if !matches!(change.action, SetAction::Lead { .. }) {
+                effects.extend(self.chunk(change.chunk).map(|view| Effect::SetChanged { view }));
+            }
             self.look_at_forks_of(change.chunk, effects);
         }
         outcome
@@ -354,6 +358,12 @@ impl State {
                 }
                 replicas.rotate_left(1); // The sort puts it behind the others in sync.
             }
+            SetAction::Lead { cs } => match replicas.iter().position(|r| *r == (*cs, Role::InSync)) {
+                None => return SetOutcome::WrongReplica,
+                Some(0) => return SetOutcome::Unchanged,
+                // After a rotation, the old primary would take over all of a file's chunks when the new one fails.
+                Some(at) => replicas.swap(0, at),
+            },
         }
         for cs in left {
             self.data.in_sync_until.insert((change.chunk, cs), view.epoch);
@@ -511,8 +521,12 @@ impl State {
 
     /// Chunks of a file from number `first` on, in its order.
     pub fn chunks_of(&self, file: FileId, first: u32) -> impl Iterator<Item = ChunkView> + '_ {
-        let chunks = self.runs_of(file).into_iter().flat_map(move |runs| runs.range(first, u32::MAX));
-        chunks.filter_map(|(_, chunk)| self.chunk(chunk))
+        self.chunk_ids_of(file, first).filter_map(|(_, chunk)| self.chunk(chunk))
+    }
+
+    /// As [`State::chunks_of`], but only their indexes and ids.
+    pub fn chunk_ids_of(&self, file: FileId, first: u32) -> impl Iterator<Item = (u32, ChunkId)> + '_ {
+        self.runs_of(file).into_iter().flat_map(move |runs| runs.range(first, u32::MAX))
     }
 
     /// The indexes at which two files have different chunks, or only one has a chunk. An index may come twice.

@@ -391,6 +391,8 @@ pub enum SetAction {
     Damaged { cs: CsId, force: bool },
     /// This primary lets the next one in sync lead, and stays in sync itself.
     Yield { cs: CsId },
+    /// This in-sync replica becomes the primary, and the primary takes its place in the set.
+    Lead { cs: CsId },
 }
 
 impl Command {

@@ -11,6 +11,7 @@ pub const FILL_MARGIN_PERCENT: &str = "mds.alloc.fill_margin";
 pub const FREE_SPACE_MARGIN_MB: &str = "mds.alloc.free_space_margin";
 pub const MAX_PARTNERS: &str = "mds.alloc.max_partners";
 pub const MAX_FORKS: &str = "mds.alloc.max_forks";
+pub const LEAD_RATE: &str = "mds.lead.max_rate";
 pub const COPIES_FROM_SHARD: &str = "mds.repl.max_fills";
 pub const COPIES_TO_SERVER: &str = "mds.repl.max_incoming";
 pub const MOVES: &str = "mds.repl.max_moves";
@@ -81,6 +82,15 @@ pub(super) const KEYS: &[Key] = &[
         unit: "chunk servers, 0 = no limit",
         meaning: "A chunk server shares its chunks with at most this many others. Fewer make data loss rarer, more make \
         rebuilds faster.",
+    },
+    Key {
+        name: LEAD_RATE,
+        level: FeatureLevel::L8,
+        default: 1024,
+        least: 0,
+        most: 2048,
+        unit: "chunks a second, 0 = off",
+        meaning: "The primaries of a file's chunks move to the host that writes to it, at most this many to one host.",
     },
     Key {
         name: LEASE_TIMEOUT_MS,

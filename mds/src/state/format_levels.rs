@@ -50,7 +50,7 @@ wire::variant_levels! {
         L7: Salvage(inner), StillLost, SetDrives, SetExports;
     }
     SalvageOp { L7: Replace, Reclaim; }
-    SetAction { L1: Drop, AddLearner, Joined, Remove, Damaged, Yield; }
+    SetAction { L1: Drop, AddLearner, Joined, Remove, Damaged, Yield; L8: Lead; }
     RightsOp { L3: OpenSession, NewCs, AddNode, Change(inner), Owners; }
     ServerId { L3: Cs, Mds; }
     RecoveryStep { L3: Servers, Bind, Resolve, Uncertain, Serve, Finish, BackedUp; L7: Mark, Adopt; }

@@ -558,6 +558,19 @@ fn replica_sets_change_by_the_rules() {
 }
 
 #[test]
+fn only_a_replica_in_sync_is_given_the_lead() {
+    let mut b = Bench::new();
+    let (_, chunk) = b.chunk();
+    let leads = |cs: u32| SetAction::Lead { cs: CsId(cs) };
+    b.set(chunk, 1, SetAction::Drop { cs: vec![CsId(2)], force: true });
+    assert_eq!(b.set(chunk, 2, leads(2)), SetOutcome::WrongReplica);
+    assert_eq!(b.set(chunk, 2, leads(9)), SetOutcome::WrongReplica);
+    assert_eq!(b.set(chunk, 2, leads(1)), SetOutcome::Unchanged);
+    assert_eq!(b.set(chunk, 2, leads(3)), SetOutcome::Changed);
+    assert!(b.state.chunk(chunk).unwrap().in_sync().eq([CsId(3), CsId(1)]));
+}
+
+#[test]
 fn a_primary_that_lets_another_one_lead_stays_in_sync() {
     let mut b = Bench::new();
     let (_, chunk) = b.chunk();

@@ -27,6 +27,12 @@ pub enum Sabotage {
     NeverWaitForSpace,
     /// The master lets a write to a full chunk server fail, although other servers could take its chunk.
     NeverMakeRoom,
+    /// The lead follows each of two hosts that write a file in turns.
+    LeadFlaps,
+    /// The lead of a chunk that clones share follows the writer of each.
+    LeadOfSharedMoves,
+    /// A client ignores the maps that the master sends when leads have moved.
+    IgnoreMovedLeads,
     /// A discard takes all blocks of a shared chunk for holes.
     DiscardSkipsShared,
     /// A client decrypts the holes of an encrypted file.

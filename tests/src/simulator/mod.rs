@@ -27,6 +27,7 @@ mod housekeeping;
 mod lane_races;
 mod lanes;
 mod late_writes;
+mod leads;
 mod limits;
 mod locks;
 mod looker;

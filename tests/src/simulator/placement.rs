@@ -19,7 +19,7 @@ const EXTENTS: usize = CHUNK / EXTENT;
 /// Longer than the pause between the master's scans.
 const QUIET: Duration = Duration::from_secs(12);
 
-fn cluster_of(seed: u64, servers: usize, capacity_bytes: u64) -> Result<Cluster, String> {
+pub(super) fn cluster_of(seed: u64, servers: usize, capacity_bytes: u64) -> Result<Cluster, String> {
     let options = Options::default();
     let mut shape = Plan::of_seed(1, options.chaos).shape;
     (shape.mds, shape.cs, shape.shards, shape.bad_disk, shape.drift_ppm) = (3, servers, 1, None, 0);
@@ -31,7 +31,7 @@ fn cluster_of(seed: u64, servers: usize, capacity_bytes: u64) -> Result<Cluster,
     Ok(cluster)
 }
 
-fn create(cluster: &mut Cluster, name: &str) -> Result<FileId, String> {
+pub(super) fn create(cluster: &mut Cluster, name: &str) -> Result<FileId, String> {
     let (name, mode, exclusive, may_wait) = (name.to_string(), 0o644, true, false);
     let create = |done| Call::Create { parent: ROOT, name, mode, uid: 0, gid: 0, exclusive, may_wait, done };
     Ok(cluster.admin("create", create)?.attr.file)

@@ -82,6 +82,9 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("clones-are-trimmed", super::placement::clones_are_trimmed),
     ("clones-spread", |seed| super::placement::clones_spread(seed, 12, 40)),
     ("clones-fill-the-cluster", |seed| super::placement::clones_fill_the_cluster(seed, 6, 32)),
+    ("lead-follows-writer", super::leads::lead_follows_writer),
+    ("lead-moves-amid-faults", super::leads::lead_moves_amid_faults),
+    ("lead-rests-between-writers", super::leads::lead_rests_between_writers),
     ("guest-floods-hard-disks", super::hard_disks::guest_floods_hard_disks),
     ("clones-beside-a-flood", super::hard_disks::clones_beside_a_flood),
 ];

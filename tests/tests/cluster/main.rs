@@ -38,6 +38,7 @@ mod iscsi_guest;
 mod iscsi_rules;
 mod keys;
 mod lanes;
+mod leads;
 mod license;
 mod limits;
 mod local_cluster;

@@ -65,6 +65,7 @@ crate::variant_levels! {
         L5: Coding(inner);
         L7: Waiting, Owner(inner), WhatIf(inner), MakeRoom, ArchiveStat, Marks(inner), Salvage(inner), Drives,
             Hosts(inner), Volumes(inner), ListVolumes, UseToken, Keys(inner);
+        L8: Writing;
     }
     MdsReply {
         L1: Done, Failed { status }, Session, Alive, Attr, Created, Opened, Entries, Link, Xattr, XattrNames, Maps,
@@ -85,6 +86,7 @@ crate::variant_levels! {
         L3: Evacuated;
         L4: LookAgain, RecallLocks, Limits;
         L7: HandOver;
+        L8: LeadsMoved;
     }
     CsRequest {
         L1: Register, Report, Heartbeat, Suspect, Damaged, Joined, AskSet, Deleted, Slow, Event { severity }, Gone,

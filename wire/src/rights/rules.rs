@@ -106,6 +106,8 @@ impl MdsRequest {
             // The master resolves the path from the sender's root, and hides the counts of files and chunks.
             R::OpenSession { .. } | R::Resolve { .. } | R::StatFs => Demand::of(CLIENT),
             R::Unreachable { client, .. } | R::Waiting { client, .. } => Demand::of(CLIENT).by(client),
+            // The master ignores the files for which the session has no write lease.
+            R::Writing { client, .. } => Demand::of(CLIENT).by(client),
             R::KeepAlive { client, .. } | R::CloseSession { client } => Demand::of(CLIENT).by(client),
             // It grants nothing, so the files may be anywhere.
             R::Adopt { client, .. } => Demand::of(CLIENT).by(client),

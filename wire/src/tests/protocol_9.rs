@@ -1,6 +1,7 @@
 //! Golden samples of what protocol 9 (feature level 8) adds, in the notation of `protocol_2.rs`.
 
 use super::golden::{Sample, sample};
+use crate::mds_api::*;
 use crate::*;
 
 pub(super) fn samples() -> Vec<Sample> {
@@ -8,6 +9,8 @@ pub(super) fn samples() -> Vec<Sample> {
     let lists: Vec<Vec<Sample>> = vec![
         // One list for each enum.
         vec![sample("ClusterStamp at level 8", stamp)],
+        variants!(MdsRequest: Writing { client, files }),
+        variants!(ClientNote: LeadsMoved { file, maps }),
     ];
     lists.concat()
 }

@@ -267,6 +267,24 @@ impl Maps {
         }
     }
 
+    /// Takes over maps that nobody has asked for. They may be older than a truncation or a clone, so they only replace
+    /// earlier epochs of the file's own chunks. Returns whether any was replaced.
+    pub fn learn_newer(&mut self, file: FileId, maps: Vec<ChunkMap>) -> bool {
+        let mut has_replaced = false;
+        for map in maps.into_iter().filter(|map| map.belongs_to(file)) {
+            let is_older =
+                |old: &Arc<ChunkMap>| old.chunk == map.chunk && old.epoch < map.epoch && old.belongs_to(file);
+            if let Some(slot) = self.slots.get_mut(&map.index)
+                && !slot.is_busy()
+                && slot.map().is_some_and(is_older)
+            {
+                slot.known = Known::Chunk(Arc::new(map));
+                has_replaced = true;
+            }
+        }
+        has_replaced
+    }
+
     /// Takes over the map of the first chunk, which came with the lease.
     pub fn learn_first(&mut self, map: Option<Box<ChunkMap>>) {
         let Some(map) = map else { return };

@@ -1,6 +1,6 @@
 //! Makes requests wait for their turn under a file's limits ([`crate::core::throttle`]).
 
-use super::{Step, Task, waits_if};
+use super::{Step, Task, maps, waits_if};
 use crate::core::actions::Action;
 use crate::core::context::Context;
 use wire::mds_api::MdsRequest;
@@ -43,7 +43,9 @@ pub fn report_loads(cx: &mut Context) {
     cx.throttles.loads().add(cx.lanes.own().loads.take());
     cx.volumes.add(cx.lanes.own().take_volume_counts());
     cx.volumes.report(cx.io.now(), |file| cx.throttles.meter(file).is_some());
-    let (interval_ms, files) = cx.throttles.report(cx.io.now(), |file| cx.files.get(file).is_some());
+    let loads = cx.throttles.loads().take();
+    maps::report_writing(cx, &loads);
+    let (interval_ms, files) = cx.throttles.report(loads, cx.io.now(), |file| cx.files.get(file).is_some());
     if let Some(client) =
         cx.session.client().filter(|_| cx.session.level() >= FeatureLevel::L4 && !files.is_empty())
     {

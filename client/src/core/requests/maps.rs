@@ -11,14 +11,16 @@ use crate::core::transfers::{self, back_off};
 use crate::error::{ClientError, Result};
 use crate::wait;
 use shards::Buf;
+use shards::sabotage::{Sabotage, on};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 use strum::IntoStaticStr;
 use wire::mds_api::ChunkMap;
 use wire::mds_api::{MdsReply, MdsRequest};
+use wire::usage::FileCounts;
 use wire::{ChunkId, CsId, Epoch};
-use wire::{FileId, LeaseId, Status};
+use wire::{Feature, FileId, LeaseId, Status};
 
 /// Maps fetched at once, for transfers and for a program that asks for all.
 const WINDOW: u32 = 64;
@@ -322,6 +324,26 @@ impl Kind for Refresh {
             Err(why) => fail_parts(cx, self.file, self.claim.first, &why),
         }
         done(())
+    }
+}
+
+/// Tells the master from time to time which files are written here. `loads` are those since the last call.
+pub fn report_writing(cx: &mut Context, loads: &[(FileId, FileCounts)]) {
+    cx.writing.note(loads.iter().filter(|(_, counts)| counts.writes > 0).map(|(file, _)| *file));
+    if let Some(files) = cx.writing.due(cx.io.now(), |file| cx.files.is(file, |f| f.users.has_writers()))
+        && let Some(client) = cx.session.client()
+        && cx.session.level().has(Feature::LeadFollowsWriter)
+    {
+        cx.session.tell(cx.io, &MdsRequest::Writing { client, files });
+    }
+}
+
+pub fn leads_moved(cx: &mut Context, file: FileId, maps: Vec<ChunkMap>) {
+    if let Some(f) = cx.files.get_mut(file).filter(|_| !on(Sabotage::IgnoreMovedLeads))
+        && f.maps.learn_newer(file, maps)
+    {
+        // As after a refresh, no lane may read under an older epoch than that of a write.
+        f.changes.recall_lanes();
     }
 }
 

@@ -5,7 +5,7 @@
 //! - at the limit, the original moves on. Later forks are made on its new servers, and copy nothing;
 //! - forks beyond the limit, which were made while it moved or before, follow in batches;
 //! - a server with far more writes than others gives half of a family's open forks away, also below the limit;
-//! - the replicas of a set take turns as primaries.
+//! - the replicas of a set take turns as primaries, except for one that leads on its writer's host.
 //!
 //! Invariants:
 //! - no fork waits for any of this;
@@ -16,6 +16,7 @@ use super::World;
 use super::census::{Census, Family};
 use super::families::branches;
 use super::heat::Heat;
+use super::leads;
 use super::levels::{Cost, Levels, ReplicaSize};
 use super::moves::is_movable;
 use super::planner::Planner;
@@ -325,6 +326,7 @@ impl Layout {
             if yields.len() < MAX_YIELDS
                 && is_well
                 && led[&primary] >= led.get(&next).copied().unwrap_or(0) + 2
+                && !leads::would_return(view, next, world.state)
             {
                 led.entry(primary).and_modify(|count| *count -= 1);
                 *led.entry(next).or_default() += 1;

@@ -2,6 +2,7 @@
 
 mod families;
 mod held_up;
+mod leads;
 mod maintenance;
 mod rebalancing;
 
@@ -336,7 +337,12 @@ impl Bench {
                 *self.copies_to.entry(*cs).or_default() += 1;
             }
         }
-        self.apply(Command::change_sets(1, changes));
+        let Reply::Sets(outcomes) = self.apply(Command::change_sets(1, changes.clone())).reply else {
+            panic!("no outcomes")
+        };
+        for (change, outcome) in changes.iter().zip(outcomes) {
+            self.repair.leads().change_done(change.chunk, outcome);
+        }
     }
 
     /// Turns until `done`; panics after `most` turns.

@@ -221,8 +221,9 @@ fn internals() -> Vec<Internal> {
         SetAction::Remove { cs, force: true },
         SetAction::Damaged { cs, force: true },
         SetAction::Yield { cs },
+        SetAction::Lead { cs },
     ];
-    covers!(&actions, SetAction: Drop | AddLearner | Joined | Remove | Damaged | Yield);
+    covers!(&actions, SetAction: Drop | AddLearner | Joined | Remove | Damaged | Yield | Lead);
     let mut ops = vec![
         Internal::Noop,
         Internal::RegisterCs { cs, host_id: [6; 16], host: "h".into(), location: "room.row.rack".into(), tier: 3, shards: 7 },

@@ -9,7 +9,7 @@ const MB: u64 = 1 << 20;
 
 impl Bench {
     /// With the default limits, and a host for each `disks` servers.
-    fn of_today(servers: u8, disks: u8) -> (Bench, Vec<CsId>) {
+    pub(super) fn of_today(servers: u8, disks: u8) -> (Bench, Vec<CsId>) {
         let mut b = Bench::new();
         b.apply(Command::internal(1, Internal::RaiseLevel { level: FeatureLevel::NEWEST.0, id: [2; 16] }));
         let cs = (0..servers).map(|n| b.server(n / disks, "")).collect();
@@ -31,13 +31,13 @@ impl Bench {
         self.apply(Command::Client { client: ClientId(1), request: self.request + 1, time_ms: 1, op }).reply
     }
 
-    fn close(&mut self, file: FileId) {
+    pub(super) fn close(&mut self, file: FileId) {
         let lease = self.state.leases_of_file(file)[0].id;
         let lease = ReleasedLease { size_bytes: Some(GB), ..ReleasedLease::unchanged(file, lease) };
         self.as_client(Op::Release { leases: vec![lease] });
     }
 
-    fn template(&mut self, chunks: usize) -> FileId {
+    pub(super) fn template(&mut self, chunks: usize) -> FileId {
         let file = self.placed_file("template", chunks);
         self.close(file);
         assert_eq!(self.state.chunk_count_of(file), chunks as u64);
@@ -45,7 +45,7 @@ impl Bench {
     }
 
     /// A clone that is open, and has written to all its chunks.
-    fn guest(&mut self, template: FileId) -> FileId {
+    pub(super) fn guest(&mut self, template: FileId) -> FileId {
         let clone = Op::Clone { file: template, parent: ROOT, name: self.request.to_string() };
         let Reply::Wire(MdsReply::Attr(attr)) = self.ask(clone) else { panic!("no clone") };
         let file = attr.file;

@@ -1,0 +1,260 @@
+//! Moves the lead of a file's chunks to the host of its writer (docs/internals/placement.md, "The lead follows the writer").
+//!
+//! Clients report the files that they write to. When a writer has lasted ([`writer`]), each of its reports begins a *sweep*
+//! over the file's chunks, unless one is under way. No data is copied.
+//!
+//! Invariants:
+//! - a step reads at most [`LOOKS_PER_STEP`] chunks and changes at most [`MOVES_PER_STEP`];
+//! - a lead never moves within a host, nor for a writer whose host has no replica;
+//! - a lead moves only in a set that no other rule wants to change.
+
+mod writer;
+
+use super::World;
+use crate::state::{ChunkView, Liveness, SetAction, SetChange, SetOutcome, Stage, State, config};
+use shards::Timestamp;
+use shards::sabotage::{Sabotage, on};
+use shards::sorted::SortedMap;
+use std::time::Duration;
+use wire::mds_api::LeaseMode;
+use wire::{ChunkId, ClientId, CsId, Feature, FileId, Role};
+use writer::Writer;
+
+/// Each step that changes a file's maps recalls the permits of its lanes, so steps are few and large.
+const STEPS_PER_S: u64 = 2;
+const LOOKS_PER_STEP: usize = 4096;
+const MOVES_PER_STEP: usize = 1024;
+/// Reports of further files are ignored.
+const MAX_FILES: usize = 32_768;
+/// No lead moves in the sets of a server for this long after it was down, suspected, draining or in maintenance.
+const AFTER_TROUBLE: Duration = Duration::from_secs(20);
+/// A server that was slow has to serve as a secondary for this long, where its primaries can measure it.
+const AFTER_SLOWNESS: Duration = Duration::from_secs(300);
+
+/// Says whether repair lets this server become the primary of the chunk now.
+pub type Consent<'a> = &'a dyn Fn(&ChunkView, CsId) -> bool;
+
+#[derive(Default)]
+pub struct Leads {
+    files: SortedMap<FileId, WrittenFile>,
+    doubts: Doubts,
+    /// The changes of the last step, until they are applied, and the writers that they were made for.
+    proposed: SortedMap<ChunkId, (ClientId, FileId)>,
+    next_step: Timestamp,
+    moved: u64,
+}
+
+#[derive(Default)]
+struct WrittenFile {
+    writer: Writer,
+    sweep: Option<Sweep>,
+    /// The last step in this file has moved nothing, so other files go first.
+    is_settled: bool,
+    visited_at: Timestamp,
+}
+
+#[derive(Default)]
+struct Sweep {
+    next_index: u32,
+    moves: usize,
+}
+
+/// When servers were last seen unwell, if that still matters.
+#[derive(Default)]
+struct Doubts {
+    troubled: SortedMap<CsId, Timestamp>,
+    slow: SortedMap<CsId, Timestamp>,
+}
+
+impl Leads {
+    /// A client has written to these files since its last report.
+    pub fn report(&mut self, client: ClientId, files: &[FileId], state: &State, now: Timestamp) {
+        let Some(host) = state.host_of(client).filter(|_| max_rate(state) > 0) else { return };
+        for &file in files.iter().filter(|file| writer_of(**file, state) == Some(client)) {
+            if self.files.len() >= MAX_FILES && !self.files.contains_key(&file) {
+                continue;
+            }
+            let written = self.files.entry(file).or_default();
+            written.writer.report(client, now);
+            if written.writer.has_lasted(host) {
+                written.sweep.get_or_insert_default();
+            } else {
+                written.sweep = None;
+                written.is_settled = false;
+            }
+        }
+    }
+
+    /// The changes to propose now.
+    pub(super) fn step(&mut self, world: &World<'_>, consent: Consent) -> Vec<SetChange> {
+        if world.now < self.next_step || !self.proposed.is_empty() {
+            return Vec::new();
+        }
+        self.next_step = world.now.after(Duration::from_millis(1000 / STEPS_PER_S));
+        self.doubts.update(world);
+        self.forget_past_writers(world);
+        let per_host = max_rate(world.state).div_ceil(STEPS_PER_S) as usize;
+        let mut moves_to = SortedMap::<&str, usize>::new();
+        let mut looks = LOOKS_PER_STEP;
+        let mut changes = Vec::new();
+        let mut due: Vec<_> = self.files.iter_mut().filter(|(_, written)| written.sweep.is_some()).collect();
+        due.sort_by_key(|(_, written)| (written.is_settled, written.visited_at));
+        for (&file, written) in due {
+            if looks == 0 {
+                break;
+            }
+            let client = written.writer.client().expect("a sweep ends with its writer");
+            let Some(host) = world.state.host_of(client) else { continue };
+            let moves = moves_to.entry(host).or_default();
+            let most = (per_host - *moves).min(MOVES_PER_STEP - changes.len());
+            if most == 0 {
+                continue;
+            }
+            let change = |chunk| change_for(chunk, host, &self.doubts, consent, world);
+            let found = written.go_on(file, host, &mut looks, most, &change, world);
+            *moves += found.len();
+            self.proposed.extend(found.iter().map(|change| (change.chunk, (client, file))));
+            changes.extend(found);
+        }
+        changes
+    }
+
+    fn forget_past_writers(&mut self, world: &World<'_>) {
+        self.files.retain(|file, written| {
+            if written.writer.client().is_some_and(|client| writer_of(*file, world.state) != Some(client)) {
+                written.writer.leave();
+                written.sweep = None;
+            }
+            written.writer.matters(world.now)
+        });
+    }
+
+    /// A change of the chunk was applied or refused. Returns who needs its new map, if the change has moved the lead.
+    pub fn change_done(&mut self, chunk: ChunkId, outcome: SetOutcome) -> Option<(ClientId, FileId)> {
+        let writer = self.proposed.remove(&chunk).filter(|_| outcome == SetOutcome::Changed)?;
+        self.moved += 1;
+        Some(writer)
+    }
+
+    /// The proposed changes will not be applied. The next sweeps find their chunks again.
+    pub(super) fn changes_lost(&mut self) {
+        self.proposed.clear();
+    }
+
+    /// How many leads this master has moved.
+    pub(super) fn moved(&self) -> u64 {
+        self.moved
+    }
+}
+
+impl WrittenFile {
+    /// Continues the sweep until it has used up `looks`, or found `most` changes.
+    fn go_on(
+        &mut self,
+        file: FileId,
+        host: &str,
+        looks: &mut usize,
+        most: usize,
+        change: &dyn Fn(ChunkId) -> Option<SetChange>,
+        world: &World<'_>,
+    ) -> Vec<SetChange> {
+        let sweep = self.sweep.take().expect("only a file with a sweep is due");
+        let mut chunks = world.state.chunk_ids_of(file, sweep.next_index);
+        let mut changes = Vec::new();
+        while *looks > 0
+            && changes.len() < most
+            && let Some((_, chunk)) = chunks.next()
+        {
+            *looks -= 1;
+            changes.extend(change(chunk));
+        }
+        let moves = sweep.moves + changes.len();
+        self.sweep = chunks.next().map(|(next_index, _)| Sweep { next_index, moves });
+        self.visited_at = world.now;
+        self.is_settled = changes.is_empty();
+        if !changes.is_empty() {
+            self.writer.followed_to(host);
+        }
+        if self.sweep.is_none() && moves > 0 {
+            tracing::info!(%file, host, chunks = moves, "lead_follows_writer");
+        }
+        changes
+    }
+}
+
+impl Doubts {
+    fn update(&mut self, world: &World<'_>) {
+        for (&cs, view) in world.servers {
+            if !world.pool.is_well(view) || world.live(cs) != Liveness::Active {
+                self.troubled.insert(cs, world.now);
+            }
+            if world.registry.is_slow(cs, world.now) {
+                self.slow.insert(cs, world.now);
+            }
+        }
+        self.troubled.retain(|_, at| world.now.since(*at) < AFTER_TROUBLE);
+        self.slow.retain(|_, at| world.now.since(*at) < AFTER_SLOWNESS);
+    }
+
+    /// Whether the set can stay as it is. A guest often moves because its host is down or in maintenance, so a stale
+    /// replica there is no obstacle.
+    fn is_at_rest(&self, view: &ChunkView, world: &World<'_>) -> bool {
+        let stays = |&(cs, role): &(CsId, Role)| match role {
+            Role::InSync => !self.troubled.contains_key(&cs),
+            Role::Learner => false,
+            Role::Stale => world.state.in_maintenance(cs) || world.registry.away(cs, world.now).is_some(),
+        };
+        let in_sync = view.in_sync().count() as u8;
+        (view.policy.minimum..=view.policy.normal).contains(&in_sync) && view.replicas.iter().all(stays)
+    }
+}
+
+/// The change that lets a server of `host` lead the chunk, if it should.
+fn change_for(
+    chunk: ChunkId,
+    host: &str,
+    doubts: &Doubts,
+    consent: Consent,
+    world: &World<'_>,
+) -> Option<SetChange> {
+    let state = world.state;
+    // Nobody writes to a shared chunk, and a new epoch would end a seal or a thaw.
+    let is_converting = state.base_link(chunk).is_some_and(|link| link.stage != Stage::Coded);
+    if is_converting || state.is_shared(chunk) && !on(Sabotage::LeadOfSharedMoves) {
+        return None;
+    }
+    let view = state.chunk(chunk)?;
+    let primary = view.primary().filter(|cs| !is_on_host(*cs, host, state))?;
+    let tier = |cs| world.servers.get(&cs).map(|server| server.tier);
+    let suits = |cs: &CsId| {
+        is_on_host(*cs, host, state)
+            && !doubts.slow.contains_key(cs)
+            && [Some(view.policy.tier), tier(primary)].contains(&tier(*cs))
+    };
+    let cs = view.in_sync().find(suits)?;
+    let change = SetChange { chunk, epoch: view.epoch, action: SetAction::Lead { cs } };
+    (doubts.is_at_rest(&view, world) && consent(&view, cs)).then_some(change)
+}
+
+/// Whether handing the lead to `next` would take it off the writer's host, so that a sweep would bring it back.
+pub fn would_return(view: &ChunkView, next: CsId, state: &State) -> bool {
+    let Some(host) = writer_of(view.file, state).and_then(|client| state.host_of(client)) else {
+        return false;
+    };
+    view.primary().is_some_and(|cs| is_on_host(cs, host, state))
+        && !is_on_host(next, host, state)
+        && max_rate(state) > 0
+}
+
+/// Leads a second to one host; 0: none moves.
+fn max_rate(state: &State) -> u64 {
+    if state.level().has(Feature::LeadFollowsWriter) { state.config_number(config::LEAD_RATE) } else { 0 }
+}
+
+fn writer_of(file: FileId, state: &State) -> Option<ClientId> {
+    state.leases_of_file(file).iter().find(|lease| lease.mode == LeaseMode::Write).map(|lease| lease.client)
+}
+
+fn is_on_host(cs: CsId, host: &str, state: &State) -> bool {
+    state.cs(cs).is_some_and(|record| record.host == host)
+}
