@@ -45,7 +45,8 @@ enum Origin {
     Arena(Arc<Arena>),
     /// Keeps a program's memory alive, which is never written to.
     Foreign {
-        _owner: Bytes,
+        /// Boxed, so that the other slabs fit into a cache line with their counts.
+        _owner: Box<Bytes>,
     },
 }
 
@@ -509,7 +510,7 @@ impl Deref for Buf {
 impl From<Bytes> for Buf {
     fn from(bytes: Bytes) -> Buf {
         let (start, len) = (bytes.as_ptr().cast_mut(), bytes.len());
-        let slab = Slab { start, capacity_bytes: len, origin: Origin::Foreign { _owner: bytes } };
+        let slab = Slab { start, capacity_bytes: len, origin: Origin::Foreign { _owner: Box::new(bytes) } };
         Buf { slab: Some(Arc::new(slab)), start, len }
     }
 }

@@ -267,6 +267,11 @@ impl Chunk {
         if self.overlay.is_empty() {
             self.overlay = Overlay::default();
         }
+        self.shrink_lists();
+    }
+
+    /// Moves lists that a burst of requests has grown back into the chunk itself.
+    pub fn shrink_lists(&mut self) {
         self.locks.shrink_to_fit();
         self.info.tail.shrink_to_fit();
     }

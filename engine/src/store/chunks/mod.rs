@@ -116,8 +116,10 @@ impl Chunks {
         self.starting_at(ChunkId(0))
     }
 
-    pub fn dirty(&self) -> impl Iterator<Item = &Chunk> {
-        self.table.dirty()
+    pub fn dirty(&self) -> impl Iterator<Item = ChunkHandle> {
+        let handle =
+            |slot| ChunkHandle { slot, ..self.index.owner(slot).expect("a dirty chunk exists").into() };
+        self.table.dirty_slots().map(handle)
     }
 
     /// The running checkpoint has encoded the changes of a chunk.

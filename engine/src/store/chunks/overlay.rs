@@ -222,6 +222,30 @@ pub struct Backlog {
     pub logs_deltas: bool,
     /// Of the newest block.
     pub generation: u64,
+    pub removed: Removed,
+}
+
+/// A filter of the generations that have left the overlays since a checkpoint made its plan. It spares the checkpoint a
+/// look at the chunk of each block that it writes.
+#[derive(Debug)]
+pub struct Removed([u64; Removed::WORDS]);
+
+impl Default for Removed {
+    fn default() -> Removed {
+        Removed([0; _])
+    }
+}
+
+impl Removed {
+    const WORDS: usize = 512;
+
+    fn add(&mut self, generation: u64) {
+        self.0[(generation / 64) as usize % Removed::WORDS] |= 1 << (generation % 64);
+    }
+
+    pub fn may_contain(&self, generation: u64) -> bool {
+        self.0[(generation / 64) as usize % Removed::WORDS] >> (generation % 64) & 1 == 1
+    }
 }
 
 impl Backlog {
@@ -239,6 +263,7 @@ impl Backlog {
     }
 
     pub fn remove(&mut self, block: OverlayBlock) {
+        self.removed.add(block.generation);
         self.blocks -= 1;
         self.apart -= usize::from(block.is_apart);
         self.in_memory -= usize::from(matches!(block.held, Held::Memory(_)));

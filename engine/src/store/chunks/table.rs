@@ -81,14 +81,9 @@ impl Table {
         self.dirty[slot as usize / 64] |= 1 << (slot % 64);
     }
 
-    /// In the order of their slots, which is that of their map pages on disk.
-    pub fn dirty(&self) -> impl Iterator<Item = &Chunk> {
-        let slots = self
-            .dirty
-            .iter()
-            .enumerate()
-            .flat_map(|(n, word)| bits((*word).into()).map(move |bit| n * 64 + bit as usize));
-        slots.map(|slot| self.by_slot[slot].as_deref().expect("a dirty chunk exists"))
+    /// In order, which is that of their map pages on disk.
+    pub fn dirty_slots(&self) -> impl Iterator<Item = u32> {
+        (0..).zip(&self.dirty).flat_map(|(n, word)| bits((*word).into()).map(move |bit| n * 64 + bit))
     }
 
     pub fn mark_clean(&mut self, slot: u32) {
@@ -109,7 +104,7 @@ mod tests {
         table.remove(handle.id);
         table.insert(chunk(8, 70));
         assert!(table.get(handle).is_none() && table.get_mut(handle).is_none());
-        assert_eq!(table.dirty().count(), 0, "the mark has gone with its chunk");
+        assert_eq!(table.dirty_slots().count(), 0, "the mark has gone with its chunk");
         table.insert(chunk(7, 3));
         assert_eq!(table.get_mut(handle).map(|found| found.slot), Some(3));
     }

@@ -70,7 +70,7 @@ impl Place {
 }
 
 /// The fields are in this order so that those which each request needs are neighbours.
-#[repr(C)]
+#[repr(C, align(64))]
 pub struct MapPage {
     /// A bit for each word that has changed since `checkpoint`.
     changed: [u64; WORDS.div_ceil(64)],

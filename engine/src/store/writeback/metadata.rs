@@ -4,11 +4,10 @@ use super::FileWrite;
 use super::scope::Scope;
 use crate::cache::Version;
 use crate::handle::ChunkHandle;
-use crate::store::chunks::Chunk;
 use crate::store::chunks::Chunks;
 use crate::store::pages::cache::PageId;
 use crate::store::pages::checksums::{CRCS_PER_PAGE, PageCrc, Part, PartCrcs};
-use crate::store::pages::deltas::format::GROUP_BLOCKS;
+use crate::store::pages::deltas::format::{Entries, GROUP_BLOCKS};
 use crate::store::pages::root::Root;
 use crate::store::pages::{self, CheckpointId, INDEX_ENTRIES, PageKind};
 use crate::store::{MAX_BLOCKS, PAGE_BLOCKS, Parts, bits, has_bit};
@@ -22,8 +21,8 @@ pub struct Encoder {
     pub writes: Vec<FileWrite>,
     /// The map pages in which an extent has got another place.
     pub remapped: Vec<PageId>,
-    /// The chunks whose entries of `index` go to the delta log, unless their pages are written anyway.
-    entries: Vec<ChunkHandle>,
+    /// The changed entries of `index`. They go to the delta log, unless their pages are written anyway.
+    entries: Entries,
     /// The slots of the chunks that have blocks for the next checkpoint.
     still_dirty: Vec<u32>,
 }
@@ -35,7 +34,7 @@ impl Encoder {
             logs_deltas,
             writes: Vec::new(),
             remapped: Vec::new(),
-            entries: Vec::new(),
+            entries: Entries::default(),
             still_dirty: Vec::new(),
         }
     }
@@ -44,12 +43,12 @@ impl Encoder {
     /// are written whole if they have deltas.
     pub fn encode(&mut self, parts: &mut Parts, scope: &Scope, compacted: &SortedSet<PageId>) -> Root {
         let checkpoint = self.checkpoint;
-        let dirty: Vec<_> = parts.chunks.dirty().map(Chunk::handle).collect();
+        let dirty: Vec<_> = parts.chunks.dirty().collect();
         dirty.iter().for_each(|chunk| self.encode_chunk(parts, *chunk, compacted));
         self.still_dirty.iter().for_each(|slot| parts.chunks.mark_dirty(*slot));
         let Parts { chunks, space, disk, .. } = parts;
         chunks.index.clear_dead_slots();
-        self.encode_entries(chunks);
+        chunks.deltas.log_entries(&self.entries, |page| chunks.index.pages.is_changed(page));
         for (number, place) in chunks.index.pages.take_changed(PageKind::Index, checkpoint) {
             encode_index(chunks, number, place, checkpoint, &mut self.writes);
         }
@@ -104,9 +103,14 @@ impl Encoder {
         let awaited =
             chunk.overlay.numbers(0..MAX_BLOCKS).fold(0, |mask, block| mask | 1 << (block / PAGE_BLOCKS));
         chunk.set_awaited(awaited, backlog);
+        if awaited == 0 {
+            chunk.shrink_lists();
+        }
         self.still_dirty.extend((awaited != 0).then_some(slot));
         match std::mem::take(&mut chunk.index_dirty) {
-            true if self.logs_deltas && chunk.is_indexed => self.entries.push(chunk.handle()),
+            true if self.logs_deltas && chunk.is_indexed => {
+                self.entries.push(slot, parts.chunks.entry(Some(handle)).expect("the index has it"))
+            }
             true => parts.chunks.index.pages.touch(slot / INDEX_ENTRIES),
             false => {}
         }
@@ -160,21 +164,6 @@ impl Encoder {
             parts.pages.list((id, number));
         }
         parts.chunks.index.pages.touch(index_page);
-    }
-
-    /// Logs the changed entries, a page of `index` at a time.
-    fn encode_entries(&self, chunks: &mut Chunks) {
-        let page_of = |chunk: &ChunkHandle| chunk.slot / INDEX_ENTRIES;
-        for of_page in self.entries.chunk_by(|a, b| page_of(a) == page_of(b)) {
-            if chunks.index.pages.is_changed(page_of(&of_page[0])) {
-                continue;
-            }
-            chunks.deltas.begin_entries(page_of(&of_page[0]));
-            for chunk in of_page {
-                let entry = chunks.entry(Some(*chunk)).expect("the index has it");
-                chunks.deltas.log_entry(chunk.slot, entry);
-            }
-        }
     }
 }
 

@@ -14,7 +14,7 @@ mod pace;
 mod plan;
 mod scope;
 
-use super::chunks::Chunk;
+use super::chunks::Chunks;
 use super::chunks::overlay::max_blocks_in_memory;
 use super::clone::{self, Cloning, Work};
 use super::defrag::Job;
@@ -281,13 +281,11 @@ impl Writeback {
         let clones = self.clones.extract_if(.., is_covered).collect();
         let compacted = if options.logs_deltas { self.pages_to_compact(parts) } else { SortedSet::new() };
         compacted.iter().chain(&options.job.pages).for_each(|(id, number)| parts.chunks.pin(*id, *number));
-        let chunks = &*parts.chunks;
-        let unloaded = |chunk: &Chunk| {
-            let id = chunk.id;
-            let needed = chunk.unloaded_pages(scope.due_before(id)) | chunk.pinned;
-            bits(needed).map(move |number| (id, number))
-        };
-        let step = Step::Load(chunks.dirty().flat_map(unloaded).collect());
+        let step = Step::Load(pages_to_load(
+            parts.chunks,
+            &scope,
+            !compacted.is_empty() || !options.job.pages.is_empty(),
+        ));
         parts.space.pin_all();
         self.is_dirty = false;
         self.meter.resume(parts.io.now());
@@ -483,7 +481,7 @@ impl Writeback {
         self.committed = checkpoint.id;
         (self.trimmed, self.is_behind) = (checkpoint.scope.cut, checkpoint.scope.is_partial());
         shards::slow_assert!(
-            parts.chunks.dirty().all(|chunk| chunk
+            parts.chunks.dirty().all(|chunk| parts.chunks[chunk]
                 .overlay
                 .due(checkpoint.scope.cut_of(chunk.id))
                 .next()
@@ -615,9 +613,8 @@ impl Checkpoint {
 
     #[cold]
     fn plan(&mut self, parts: &mut Parts) -> Result<Step, StoreError> {
-        let has_blocks =
-            |chunk: &&Chunk| !chunk.overlay.is_empty() && !parts.chunks.pending.contains(chunk.id);
-        let chunks: Vec<_> = parts.chunks.dirty().filter(has_blocks).map(Chunk::handle).collect();
+        let chunks: Vec<_> =
+            parts.chunks.dirty().filter(|chunk| !parts.chunks.pending.contains(chunk.id)).collect();
         let mut planner = Planner::new(parts.chunks, parts.space, self.options.may_split);
         chunks.into_iter().try_for_each(|chunk| planner.add_chunk(chunk, &self.scope, None))?;
         planner.add_job(&self.options.job, &self.scope);
@@ -697,6 +694,20 @@ impl FileWrite {
         let op = Op::Checkpoint(CheckpointOp::Write(self));
         parts.disk.write(parts.io, file, offset, buffers, Durability::Buffered, op);
     }
+}
+
+/// The map pages that a checkpoint may have to read. `has_pins`: it has pinned some.
+fn pages_to_load(chunks: &Chunks, scope: &Scope, has_pins: bool) -> VecDeque<PageId> {
+    let mut pages = chunks.dirty().flat_map(|chunk| {
+        let needed = chunks[chunk].unloaded_pages(scope.due_before(chunk.id)) | chunks[chunk].pinned;
+        bits(needed).map(move |number| (chunk.id, number))
+    });
+    // A page that was in memory when its block came stays there.
+    if chunks.backlog.cold_pages == 0 && !has_pins {
+        shards::slow_assert!(pages.next().is_none(), "a waiting block has lost its map page");
+        return VecDeque::new();
+    }
+    pages.collect()
 }
 
 /// The limit grows once the journal, or the memory for waiting blocks, is more than half full. It grows slowly at

@@ -58,6 +58,9 @@ struct Block {
 impl Block {
     /// Whether the overlay has a later version, whose record is durable and behind the cut.
     fn is_superseded(&self, chunks: &Chunks) -> bool {
+        if !chunks.backlog.removed.may_contain(self.generation) {
+            return false;
+        }
         let waiting = chunks.get(self.chunk).and_then(|chunk| chunk.overlay.get(self.number));
         waiting.is_some_and(|waiting| waiting.generation != self.generation)
     }
@@ -110,6 +113,7 @@ pub struct Plan {
 
 impl<'a> Planner<'a> {
     pub fn new(chunks: &'a mut Chunks, space: &'a mut Space, may_split: bool) -> Planner<'a> {
+        chunks.backlog.removed = Default::default();
         let waiting = chunks.backlog.blocks;
         let plan = Plan {
             targets: Vec::with_capacity(waiting),

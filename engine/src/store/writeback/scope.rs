@@ -108,7 +108,7 @@ impl Flushes {
 /// The position behind the batch that uses the budget up, if one does.
 fn end_of_budget(chunks: &Chunks, budget: u64) -> Option<Position> {
     let mut costs = Vec::new();
-    chunks.dirty().for_each(|chunk| add_costs(chunk, chunks, &mut costs));
+    chunks.dirty().for_each(|chunk| add_costs(&chunks[chunk], chunks, &mut costs));
     costs.sort_unstable();
     let mut sum = 0;
     let last = costs.into_iter().find(|(_, cost)| {

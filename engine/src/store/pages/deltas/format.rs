@@ -120,33 +120,64 @@ impl Record {
     }
 }
 
+/// Records of entries that a checkpoint has encoded, and may log.
+#[derive(Default)]
+pub struct Entries {
+    bytes: Vec<u8>,
+    /// The page of `index` of each, and its place in `bytes`.
+    records: Vec<(u32, std::ops::Range<u32>)>,
+}
+
+impl Entries {
+    pub fn push(&mut self, slot: u32, entry: IndexEntry) {
+        let start = self.bytes.len() as u32;
+        Record::Entry { slot, entry }.encode(&mut self.bytes);
+        self.records.push((slot / pages::INDEX_ENTRIES, start..self.bytes.len() as u32));
+    }
+
+    /// Neighbours that belong to the same page of `index`.
+    pub fn by_page(&self) -> impl Iterator<Item = (u32, impl Iterator<Item = &[u8]>)> {
+        self.records.chunk_by(|a, b| a.0 == b.0).map(|records| {
+            (records[0].0, records.iter().map(|(_, at)| &self.bytes[at.start as usize..at.end as usize]))
+        })
+    }
+}
+
 /// The records of one checkpoint, packed into the bodies of blocks.
 #[derive(Default)]
 pub struct Batch {
-    bodies: Vec<Vec<u8>>,
+    blocks: Vec<BufMut>,
+    /// The free bytes of the last block.
+    room: usize,
     scratch: Vec<u8>,
 }
 
 impl Batch {
     pub fn push(&mut self, record: &Record) {
-        self.scratch.clear();
-        record.encode(&mut self.scratch);
-        match self.bodies.last_mut() {
-            Some(body) if BODY_AT + body.len() + self.scratch.len() <= BLOCK_BYTES => {
-                body.extend(&self.scratch)
-            }
-            _ => self.bodies.push(self.scratch.clone()),
+        let mut encoded = std::mem::take(&mut self.scratch);
+        encoded.clear();
+        record.encode(&mut encoded);
+        self.push_encoded(&encoded);
+        self.scratch = encoded;
+    }
+
+    pub fn push_encoded(&mut self, record: &[u8]) {
+        if self.room < record.len() {
+            self.blocks.push(BufMut::zeroed(BLOCK_BYTES));
+            self.room = BLOCK_BYTES - BODY_AT;
         }
+        let last = self.blocks.last_mut().expect("no record is empty");
+        last[BLOCK_BYTES - self.room..][..record.len()].copy_from_slice(record);
+        self.room -= record.len();
     }
 
     /// The blocks, from `first` on.
     pub fn seal(self, first: BlockId, checkpoint: CheckpointId) -> Vec<(BlockId, Buf)> {
-        let seal = |(number, body): (u32, Vec<u8>)| {
-            let (id, mut b) = (BlockId { number, ..first }, BufMut::zeroed(BLOCK_BYTES));
-            b[BODY_AT..][..body.len()].copy_from_slice(&body);
-            (id, pages::seal(b, PageKind::Deltas, checkpoint, id.in_header(), ChunkId(0)))
+        let seal = |(number, block): (u32, BufMut)| {
+            let id = BlockId { number, ..first };
+            (id, pages::seal(block, PageKind::Deltas, checkpoint, id.in_header(), ChunkId(0)))
         };
-        (first.number..).zip(self.bodies).map(seal).collect()
+        (first.number..).zip(self.blocks).map(seal).collect()
     }
 }
 

@@ -15,7 +15,7 @@ mod table;
 
 use super::{CheckpointId, IndexEntry, MapPage, PageKind, mark};
 use crate::store::{MAX_PAGES, StoreConfig};
-use format::{Batch, BlockId, GROUP_BLOCKS, Record, Words};
+use format::{Batch, BlockId, Entries, GROUP_BLOCKS, Record, Words};
 use shards::journal::Position;
 use shards::sorted::SortedMap;
 use shards::{BLOCK_BYTES, Buf};
@@ -173,14 +173,12 @@ impl DeltaLog {
         true
     }
 
-    /// [`DeltaLog::log_entry`] follows for chunks of this page of `index`.
-    pub fn begin_entries(&mut self, page: u32) {
-        self.table.add_index_page(page, self.table.half());
-    }
-
-    /// Logs the state of a chunk that the index has.
-    pub fn log_entry(&mut self, slot: u32, entry: IndexEntry) {
-        self.batch.push(&Record::Entry { slot, entry });
+    /// Logs the states of chunks that the index has, except on the pages that the checkpoint writes.
+    pub fn log_entries(&mut self, entries: &Entries, is_written: impl Fn(u32) -> bool) {
+        for (page, records) in entries.by_page().filter(|(page, _)| !is_written(*page)) {
+            self.table.add_index_page(page, self.table.half());
+            records.for_each(|record| self.batch.push_encoded(record));
+        }
     }
 
     /// The checkpoint has the effects of the chunk's records before this position.
