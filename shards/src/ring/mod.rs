@@ -235,7 +235,7 @@ fn build_ring() -> io::Result<IoUring> {
         .setup_single_issuer()
         .setup_defer_taskrun()
         .setup_taskrun_flag()
-        .setup_cqsize(ENTRIES * 4)
+        .setup_cqsize(COMPLETIONS)
         .build(ENTRIES)
 }
 
@@ -252,8 +252,10 @@ struct Loop<'ring, N: Node> {
     spare_posts: VecDeque<Post<N::Message>>,
 }
 
-/// Entries of the submission queue.
-const ENTRIES: u32 = 512;
+/// Entries of the submission queue. It is written in a circle, so only a short one stays in the processor's cache. A turn
+/// with more operations submits several times.
+const ENTRIES: u32 = 128;
+const COMPLETIONS: u32 = 2048;
 /// Longest sleep without a timer. Limits the damage of a lost wake-up, should one ever occur.
 const IDLE_WAIT: Duration = Duration::from_secs(1);
 /// How long a node that has ended waits for its last frames to be sent. A peer that does not read can't delay it
