@@ -335,6 +335,7 @@ impl Volume {
     }
 
     /// Checks a request.
+    #[inline(always)]
     pub(crate) fn op(&self, request: Request) -> Result<Op> {
         if self.inner.is_read_only && matches!(request, Request::Write { .. } | Request::Zero { .. }) {
             return Err(ClientError::refused(Status::ReadOnly, ""));

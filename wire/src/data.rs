@@ -15,6 +15,8 @@
 //!
 //! [`Grant`]: count u8, minimum replicas u8, pad 6, then per replica: cs u32, port u16, role u8, pad u8, IPv6 (or mapped IPv4) 16 bytes.
 
+pub mod request;
+
 use crate::{ChunkId, CsId, Epoch, LeaseId, Sequence};
 use base::fields::{u32_at, u64_at};
 use base::{BLOCK_BYTES, Buf, BufMut, is_zero};

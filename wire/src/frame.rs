@@ -276,7 +276,7 @@ impl Frame {
     }
 
     /// Does not check the header's CRC again: a driver has called [`framing`] before it received the rest.
-    #[inline]
+    #[inline(always)]
     pub fn decode(raw: RawFrame) -> Result<Frame, FrameError> {
         let h = &raw.head;
         if u32_at(h, 12) as usize != raw.meta.len() || u32_at(h, 16) as usize != raw.payload.len() {

@@ -309,7 +309,7 @@ impl LaneHost for ClientCore {
     fn deliver(&mut self, io: &mut dyn Io) {
         let own = self.lanes.own();
         own.take_reports(io);
-        if !own.part_reports.is_empty() || !own.outbox.is_empty() {
+        if own.needs_control() {
             events::run_ready(&mut self.context(io));
         }
     }

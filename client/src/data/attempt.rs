@@ -3,13 +3,14 @@
 
 use super::bases::Written;
 use shards::sabotage::{Sabotage, on};
-use shards::{BLOCK_BYTES, Buf, BufMut, ConnId, Timestamp};
+use shards::{BLOCK_BYTES, Buf, BufMut, Timestamp};
+use std::iter::empty;
 use std::sync::Arc;
-use wire::data::{block_crcs, crcs_in};
+use wire::data::crcs_in;
+use wire::data::request::RequestMeta;
 use wire::mds_api::ChunkMap;
 use wire::{
-    BlockCrc, ChunkId, DataMeta, Epoch, Frame, Head, Kind, LeaseId, Replica, Sequence, Status, TraceId, Work,
-    flags,
+    BlockCrc, ChunkId, Epoch, Frame, Head, Kind, LeaseId, Replica, Sequence, Status, TraceId, Work, flags,
 };
 
 /// What to do with a range.
@@ -47,8 +48,8 @@ impl Job {
 pub(crate) enum Owner {
     /// A part of the control node, by its id.
     Part(u64),
-    /// A request in the lane's table.
-    Request(u64),
+    /// A request of a front end.
+    Request,
 }
 
 /// What a read asks for.
@@ -105,14 +106,6 @@ pub(crate) struct Sent {
     pub known_by: u64,
 }
 
-/// An attempt that is queued on a connection, or sent through it.
-pub(crate) struct Flight {
-    pub attempt: Attempt,
-    pub server: Replica,
-    pub conn: ConnId,
-    pub sent: Option<Sent>,
-}
-
 pub(crate) enum End {
     /// With the verified data of a read.
     Done(Buf),
@@ -148,44 +141,28 @@ pub(crate) struct Report {
     pub server: Option<Replica>,
     pub sent: Option<Sent>,
     pub end: End,
-    /// In the answer of a primary; else 0.
-    pub watermark: Sequence,
-}
-
-impl Flight {
-    pub fn report(self, id: u64, end: End) -> Report {
-        Report {
-            id,
-            attempt: self.attempt,
-            server: Some(self.server),
-            sent: self.sent,
-            end,
-            watermark: Sequence(0),
-        }
-    }
 }
 
 impl Attempt {
-    /// `meta` is overwritten: it keeps the memory for checksums from one frame to the next.
-    pub fn frame(&self, id: u64, with_grant: bool, meta: &mut DataMeta) -> Frame {
-        let (kind, payload) = match &self.job {
-            Job::Read | Job::Find | Job::Checksums | Job::Extents(_) | Job::Fork => {
-                (Kind::Read, Buf::empty())
+    /// `sequence`: the last write that the chunk has acknowledged.
+    #[inline(always)]
+    pub fn frame(&self, id: u64, with_grant: bool, sequence: Sequence) -> Frame {
+        let grant = with_grant.then_some(&self.map.grant);
+        let meta = RequestMeta { lease: self.lease, sequence, committed: self.route.watermark, grant };
+        let (kind, answer, meta, payload) = match &self.job {
+            Job::Read => (Kind::Read, 0, meta.encode(empty()), Buf::empty()),
+            Job::Write(data) => {
+                let crcs = data.as_chunks::<BLOCK_BYTES>().0.iter().map(|block| BlockCrc::of(block));
+                (Kind::Write, 0, meta.encode(crcs), data.clone())
             }
-            Job::Write(data) => (Kind::Write, data.clone()),
-            Job::Zero => (Kind::Discard, Buf::empty()),
-        };
-        (meta.lease, meta.committed) = (self.lease, self.route.watermark);
-        meta.grant = with_grant.then(|| self.map.grant.clone());
-        meta.crcs.clear();
-        meta.crcs.extend(block_crcs(&payload));
-        let answer = match self.job {
-            Job::Find | Job::Checksums | Job::Fork => flags::NO_DATA,
+            Job::Zero => (Kind::Discard, 0, meta.encode(empty()), Buf::empty()),
+            Job::Find | Job::Checksums | Job::Fork => {
+                (Kind::Read, flags::NO_DATA, meta.encode(empty()), Buf::empty())
+            }
             Job::Extents(relative) => {
-                meta.crcs.extend(wire::extents::Listing::question(relative).encode());
-                flags::NO_DATA | flags::EXTENTS
+                let words = Vec::from_iter(wire::extents::Listing::question(*relative).encode());
+                (Kind::Read, flags::NO_DATA | flags::EXTENTS, meta.encode(words.into_iter()), Buf::empty())
             }
-            Job::Read | Job::Write(_) | Job::Zero => 0,
         };
         let head = Head {
             chunk: self.map.chunk,
@@ -206,61 +183,87 @@ impl Attempt {
             }
             Target::BaseMap => Head { flags: head.flags | flags::BASE_MAP, ..head },
         };
-        Frame::data(head, meta, payload)
+        Frame { head, meta, payload }
     }
 
-    pub fn check(&self, answer: Frame) -> End {
-        match answer.head.status {
-            Status::Ok => self.verified(answer).map_or_else(End::Damaged, End::Done),
-            refusal => End::Refused(refusal),
+    /// Verifies an answer, and takes its data.
+    #[inline(always)]
+    pub fn check(&self, answer: &mut Frame) -> End {
+        if answer.head.status != Status::Ok {
+            return End::Refused(answer.head.status);
         }
-    }
-
-    fn verified(&self, answer: Frame) -> Result<Buf, String> {
         match self.job {
-            Job::Read | Job::Find | Job::Checksums => {}
-            Job::Extents(_) if self.route.target == Target::BaseMap => {
-                let is_intact =
-                    answer.payload.is_empty() || crcs_in(&answer.meta)?.eq([BlockCrc::of(&answer.payload)]);
-                return if is_intact {
-                    Ok(answer.payload)
-                } else {
-                    Err("wrong checksum of the map of a base".into())
-                };
+            Job::Write(_) | Job::Zero | Job::Fork => End::Done(Buf::empty()),
+            Job::Read => match self.verify_blocks(answer) {
+                Ok(()) => End::Done(std::mem::take(&mut answer.payload)),
+                Err(why) => End::Damaged(why),
+            },
+            Job::Find | Job::Checksums | Job::Extents(_) => {
+                self.listing(answer).map_or_else(End::Damaged, End::Done)
             }
-            Job::Extents(_) => return crcs_in(&answer.meta).map(|_| answer.meta.clone()),
-            Job::Write(_) | Job::Zero | Job::Fork => return Ok(Buf::empty()),
         }
-        let (len, is_find) = (self.len as usize, matches!(self.job, Job::Find));
-        if matches!(self.job, Job::Read) && answer.payload.len() != len {
-            return Err(format!("{} bytes came for {len} asked", answer.payload.len()));
-        }
+    }
+
+    /// One for each block that was asked for.
+    #[inline(always)]
+    fn crcs<'a>(
+        &self,
+        answer: &'a Frame,
+    ) -> Result<impl ExactSizeIterator<Item = BlockCrc> + use<'a>, String> {
         let crcs = crcs_in(&answer.meta)?;
-        if crcs.len() * BLOCK_BYTES != len {
-            return Err(format!("{} checksums came for {len} bytes", crcs.len()));
+        if crcs.len() * BLOCK_BYTES != self.len as usize {
+            return Err(format!("{} checksums came for {} bytes", crcs.len(), self.len));
         }
-        if is_find {
-            let mut found = BufMut::scratch(crcs.len());
-            found.iter_mut().zip(crcs).for_each(|(byte, crc)| *byte = u8::from(crc != BlockCrc::HOLE));
-            return Ok(found.freeze());
-        }
-        if matches!(self.job, Job::Checksums) {
-            let mut words = BufMut::scratch(4 * crcs.len());
-            words.chunks_mut(4).zip(crcs).for_each(|(word, crc)| word.copy_from_slice(&crc.0.to_le_bytes()));
-            return Ok(words.freeze());
+        Ok(crcs)
+    }
+
+    #[inline(always)]
+    fn verify_blocks(&self, answer: &Frame) -> Result<(), String> {
+        if answer.payload.len() != self.len as usize {
+            return Err(format!("{} bytes came for {} asked", answer.payload.len(), self.len));
         }
         // A fragment is asked only for data, so a hole there is a block that its server has lost.
         let is_lost = |crc| {
             crc == BlockCrc::HOLE && self.route.target != Target::Chunk && !on(Sabotage::TrustAnyFragment)
         };
-        match answer
-            .payload
-            .chunks(BLOCK_BYTES)
-            .zip(crcs)
-            .position(|(block, crc)| is_lost(crc) || !crc.matches(block))
-        {
-            None => Ok(answer.payload),
-            Some(block) => Err(format!("wrong checksum of block {block} of the data received")),
+        let blocks = answer.payload.as_chunks::<BLOCK_BYTES>().0;
+        for (number, crc) in self.crcs(answer)?.enumerate() {
+            if is_lost(crc) || !crc.matches(&blocks[number]) {
+                return Err(format!("wrong checksum of block {number} of the data received"));
+            }
+        }
+        Ok(())
+    }
+
+    /// The result of a job that asks about blocks, and not for them.
+    #[cold]
+    fn listing(&self, answer: &Frame) -> Result<Buf, String> {
+        match self.job {
+            Job::Find => {
+                let crcs = self.crcs(answer)?;
+                let mut found = BufMut::scratch(crcs.len());
+                found.iter_mut().zip(crcs).for_each(|(byte, crc)| *byte = u8::from(crc != BlockCrc::HOLE));
+                Ok(found.freeze())
+            }
+            Job::Checksums => {
+                let crcs = self.crcs(answer)?;
+                let mut words = BufMut::scratch(4 * crcs.len());
+                words
+                    .chunks_mut(4)
+                    .zip(crcs)
+                    .for_each(|(word, crc)| word.copy_from_slice(&crc.0.to_le_bytes()));
+                Ok(words.freeze())
+            }
+            _ if self.route.target == Target::BaseMap => {
+                let is_intact =
+                    answer.payload.is_empty() || crcs_in(&answer.meta)?.eq([BlockCrc::of(&answer.payload)]);
+                if is_intact {
+                    Ok(answer.payload.clone())
+                } else {
+                    Err("wrong checksum of the map of a base".into())
+                }
+            }
+            _ => crcs_in(&answer.meta).map(|_| answer.meta.clone()),
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Front ends, which run on a lane's thread and exchange requests with it by plain calls, and the node of a lane that
 //! has a thread of its own.
 
-use super::lane::{Lane, Port};
+use super::lane::Lane;
+use super::ports::Port;
 use super::request::{Completion, LaneCall, LaneMessage, Op, Post, Request};
 use crate::call::{Call, Handle, WriteHow};
 use crate::config::TICK;
@@ -60,13 +61,17 @@ impl<'a> Queue<'a> {
     }
 
     /// Begins a request. Its completion has the same `tag`, and may be there at once.
+    #[inline(always)]
     pub fn submit(&mut self, volume: &Volume, tag: u64, request: Request) {
-        self.submit_op(tag, volume.op(request));
+        match volume.op(request) {
+            Ok(op) => self.submit_op(tag, op),
+            Err(why) => self.host.lane().refuse(self.port, tag, why),
+        }
     }
 
     /// The same on any open file: a write may extend it, and a read at its end is short.
     pub fn submit_to_file(&mut self, handle: Handle, tag: u64, request: Request, how: WriteHow) {
-        self.submit_op(tag, Ok(Op { handle, request, how, is_device: false }));
+        self.submit_op(tag, Op { handle, request, how, is_device: false });
     }
 
     /// Whether the lane's permit shows a committed size of at least `end`. If not, a write up to there may extend the file.
@@ -74,18 +79,23 @@ impl<'a> Queue<'a> {
         self.host.lane().is_known_to_reach(handle, end)
     }
 
-    fn submit_op(&mut self, tag: u64, op: crate::Result<Op>) {
-        self.host.lane().submit(self.io, self.port, tag, op);
-        self.host.deliver(self.io);
+    #[inline]
+    fn submit_op(&mut self, tag: u64, op: Op) {
+        let lane = self.host.lane();
+        lane.submit(self.io, self.port, tag, op);
+        if lane.needs_control() {
+            self.host.deliver(self.io);
+        }
     }
 
+    #[inline]
     pub fn completion(&mut self) -> Option<Completion> {
-        self.host.lane().completion(self.port)
+        self.host.lane().ports.completion(self.port)
     }
 
     /// Requests whose completions were not taken yet.
     pub fn pending(&mut self) -> usize {
-        self.host.lane().pending(self.port)
+        self.host.lane().ports.pending(self.port)
     }
 }
 
@@ -203,11 +213,11 @@ impl Tenant for Hosted {
     fn linger(&mut self, node: Option<&mut dyn Any>, io: &mut dyn Io, is_idle: bool) -> bool {
         let host = host_in(node);
         let port = self.port(host);
-        host.lane().has_completions(port) || self.front.linger(&mut Queue::new(host, io, port), is_idle)
+        host.lane().ports.has_completions(port) || self.front.linger(&mut Queue::new(host, io, port), is_idle)
     }
 
     fn sleep(&self, node: Option<&mut dyn Any>) -> bool {
-        !self.port.is_some_and(|port| host_in(node).lane().has_completions(port)) && self.front.sleep()
+        !self.port.is_some_and(|port| host_in(node).lane().ports.has_completions(port)) && self.front.sleep()
     }
 
     fn awake(&self) {
@@ -218,7 +228,7 @@ impl Tenant for Hosted {
         let Some(port) = self.port else { return false };
         let lane = host_in(node).lane();
         // A busy queue is often empty for a moment, and would lose its polling.
-        let was_used = std::mem::replace(&mut self.submitted, lane.submitted(port)) != self.submitted;
-        !was_used && lane.pending(port) == 0 && self.front.is_idle() && self.front.sleep()
+        let was_used = std::mem::replace(&mut self.submitted, lane.ports.submitted(port)) != self.submitted;
+        !was_used && lane.ports.pending(port) == 0 && self.front.is_idle() && self.front.sleep()
     }
 }

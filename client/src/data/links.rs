@@ -11,28 +11,28 @@
 //! - attempts use one connection to a shard. When a spare one is ready first, it takes that place and the other is closed,
 //!   so the connection that carries requests is always the newest that the shard has accepted.
 
-use super::acknowledged::Acknowledged;
-use super::attempt::{Attempt, End, Flight, Loss, Report, Sent};
+use super::attempt::{End, Loss, Sent, Target};
+use super::chunks::Chunks;
 use super::detours::Detours;
+use super::flight::{Flight, Hedge};
 use super::permit::Shared;
+use super::slots::Slots;
+use super::table::Table;
 use crate::config::ClientConfig;
-use shards::numbers::ByNumber;
 use shards::sabotage::{Sabotage, on};
 use shards::sorted::{SortedMap, SortedSet};
-use shards::{ConnId, Io, RawFrame, Timestamp};
+use shards::{ConnId, Io, Timestamp};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::auth::{Credentials, Member};
-use wire::data::watermark_in;
+use wire::data::{sequence_in, watermark_in};
 use wire::dialer::{Callee, Caller, Dialed, Dialer};
 use wire::hello::{FENCING_LANE, Peer, Rules};
 use wire::mds_api::ChunkMap;
 use wire::relay::Relay;
-use wire::{
-    ChunkId, ClientId, ClusterStamp, CsId, DataMeta, Epoch, Feature, Frame, Kind, Replica, Sequence, Status,
-};
+use wire::{ChunkId, ClientId, ClusterStamp, CsId, Feature, Frame, Kind, LeaseId, Replica, Sequence, Status};
 
 /// How long a shard that could not be reached is not tried again.
 const DOWN_FOR: Duration = Duration::from_millis(300);
@@ -40,9 +40,6 @@ const DOWN_FOR: Duration = Duration::from_millis(300);
 const STABLE_AFTER: Duration = Duration::from_millis(50);
 /// A connection without work for this long is closed: in a large cluster a mount would keep thousands, with 32 KiB each.
 const IDLE_FOR: Duration = Duration::from_secs(300);
-const MAX_TOLD: usize = 1 << 16;
-/// Set in the id of the second flight of a hedged read, which is otherwise that of the first.
-pub(super) const TWIN: u64 = 1 << 63;
 
 /// Who the client is to shards, and whom it trusts. The control node sends every change to all lanes.
 #[derive(Clone)]
@@ -79,8 +76,8 @@ pub(crate) struct Links {
     lane: u8,
     pub identity: Identity,
     shared: Arc<Shared>,
-    by_addr: SortedMap<SocketAddr, ConnId>,
-    by_conn: SortedMap<ConnId, Link>,
+    by_addr: Table<SocketAddr, ConnId>,
+    by_conn: Table<ConnId, Link>,
     down: SortedMap<SocketAddr, (Timestamp, String)>,
     /// Shards that fell silent and have not answered since.
     silent: SortedSet<SocketAddr>,
@@ -88,11 +85,10 @@ pub(crate) struct Links {
     unfenced: SortedSet<SocketAddr>,
     detours: Detours,
     /// By the number of the request on the wire.
-    flights: ByNumber<u64, Flight>,
-    last_id: u64,
-    meta: DataMeta,
-    acknowledged: Acknowledged,
-    pub reports: VecDeque<Report>,
+    pub(super) flights: Slots<Flight>,
+    pub(super) chunks: Chunks,
+    /// Flights that have ended without an answer, and that the lane has not taken yet.
+    pub(super) unanswered: VecDeque<(u64, End)>,
     /// Servers that a relay reaches, and that a direct connection has just failed to.
     pub unreachable: Vec<CsId>,
     pub connects: u64,
@@ -110,8 +106,6 @@ struct Link {
     ready: Option<Sent>,
     /// Attempts that were sent and not answered.
     in_flight: usize,
-    /// Chunks whose replica set was sent to this shard on this connection.
-    told: ByNumber<ChunkId, Epoch>,
     /// A read was given up here, and nothing has come since.
     is_doubted: bool,
 }
@@ -122,16 +116,14 @@ impl Links {
             lane,
             identity,
             shared,
-            by_addr: SortedMap::default(),
-            by_conn: SortedMap::default(),
+            by_addr: Table::default(),
+            by_conn: Table::default(),
             down: SortedMap::new(),
             silent: SortedSet::new(),
             unfenced: SortedSet::new(),
-            flights: ByNumber::default(),
-            last_id: 0,
-            meta: DataMeta::default(),
-            acknowledged: Acknowledged::default(),
-            reports: VecDeque::new(),
+            flights: Slots::default(),
+            chunks: Chunks::default(),
+            unanswered: VecDeque::new(),
             detours: Detours::default(),
             unreachable: Vec::new(),
             connects: 0,
@@ -139,90 +131,141 @@ impl Links {
     }
 
     pub fn owns(&self, conn: ConnId) -> bool {
-        self.by_conn.contains_key(&conn)
-    }
-
-    pub fn flight(&self, id: u64) -> Option<&Flight> {
-        self.flights.get(&id)
-    }
-
-    pub fn in_flight(&self) -> usize {
-        self.flights.len()
+        self.by_conn.get(&conn).is_some()
     }
 
     pub fn in_flight_at(&self, shard: SocketAddr) -> usize {
         self.by_addr.get(&shard).map_or(0, |conn| self.by_conn[conn].in_flight)
     }
 
-    pub fn next_id(&mut self) -> u64 {
-        self.last_id += 1;
-        self.last_id
+    /// Sends a flight to its server.
+    #[inline(always)]
+    pub(super) fn send(&mut self, io: &mut dyn Io, id: u64, now: Timestamp) {
+        let flight = &mut self.flights[id];
+        let Some(server) = &flight.server else { return self.await_link(io, id) };
+        let Some(&mut conn) = self.by_addr.get_mut(&server.addr) else { return self.await_link(io, id) };
+        let link = self.by_conn.get_mut(&conn).expect("an address is listed with its link");
+        // A shard with a ready link is neither down nor silent, and needs no further relay.
+        let Some(ready) = link.ready else { return self.await_link(io, id) };
+        assert!(flight.sent.is_none(), "a flight is sent to one server at a time");
+        flight.conn = Some(conn);
+        flight.sent = Some(Sent { at: now, ..ready });
+        if link.in_flight == 0 && !link.is_doubted {
+            link.dialer.restart_silence(now); // Silence counts from the first unanswered request.
+        }
+        link.in_flight += 1;
+        let chunk = flight.chunk(&mut self.chunks);
+        let attempt = &flight.attempt;
+        let grant = Some((conn, attempt.map.epoch));
+        // A secondary that does not know the replica set may not answer anyway.
+        let with_grant = chunk.granted != grant
+            && attempt.route.watermark == Sequence(0)
+            && !attempt.route.is_to_fragment();
+        if with_grant {
+            chunk.granted = grant;
+        }
+        io.send(conn, attempt.frame(id, with_grant, chunk.acknowledged).into_raw());
     }
 
-    /// Sends an attempt to a shard, connecting first if need be. Its report will have this id.
-    pub fn start(&mut self, io: &mut dyn Io, id: u64, attempt: Attempt, server: Option<Replica>) {
-        if let Some(server) = server.as_ref().filter(|_| !attempt.route.is_to_fragment()) {
-            self.try_relay(io, server, &attempt.map);
+    /// Returns the flight that the frame answers, with its verified result.
+    #[inline(always)]
+    pub(super) fn on_frame(
+        &mut self,
+        io: &mut dyn Io,
+        conn: ConnId,
+        frame: &mut Frame,
+        now: Timestamp,
+    ) -> Option<(u64, End)> {
+        let link = self.by_conn.get_mut(&conn)?;
+        link.is_doubted = false;
+        if !matches!(frame.head.kind, Kind::WriteDone | Kind::ReadDone | Kind::DiscardDone)
+            || !link.dialer.is_open()
+        {
+            self.on_other_frame(io, conn, frame.clone());
+            return None;
         }
-        let reached = server.ok_or(End::NoServer).and_then(|server| Ok((server, self.reach(io, &server)?)));
-        match reached {
-            Ok((server, conn)) => {
-                let mut flight = Flight { attempt, server, conn, sent: None };
-                let link = self.by_conn.get_mut(&conn).expect("just reached");
-                link.transmit(io, id, &mut flight, &mut self.meta, &self.acknowledged);
-                self.flights.insert(id, flight);
-            }
-            Err(end) => self.reports.push_back(Report {
-                id,
-                attempt,
-                server,
-                sent: None,
-                end,
-                watermark: Sequence(0),
-            }),
+        link.dialer.restart_silence(now);
+        let id = frame.head.request;
+        // A shard can only answer what it was asked.
+        let flight =
+            self.flights.get_mut(id).filter(|flight| flight.conn == Some(conn) && flight.sent.is_some())?;
+        flight.conn = None;
+        link.in_flight -= 1;
+        let chunk = flight.chunk(&mut self.chunks);
+        if frame.head.kind != Kind::ReadDone {
+            chunk.acknowledged = chunk.acknowledged.max(sequence_in(&frame.meta));
+        }
+        let attempt = &flight.attempt;
+        let end = attempt.check(frame);
+        // The mutant's lane knows as little as one that has not made the write.
+        let is_ignored = on(Sabotage::AckAcrossEpochs) && !attempt.job.is_read();
+        if matches!(end, End::Done(_))
+            && attempt.lease != LeaseId(0)
+            && attempt.route.target != Target::BaseMap
+            && !is_ignored
+        {
+            chunk.note_watermark(&attempt.map, watermark_in(&frame.meta));
+        }
+        Some((id, end))
+    }
+
+    /// Lets a flight wait for the handshake with its shard, or ends it if that can't be reached.
+    #[cold]
+    fn await_link(&mut self, io: &mut dyn Io, id: u64) {
+        match self.reach_for(io, id) {
+            Ok(conn) => self.flights[id].conn = Some(conn),
+            Err(end) => self.unanswered.push_back((id, end)),
         }
     }
 
-    /// False if an attempt would end at once. The shard is tried again as it would be for that attempt.
-    pub fn is_reachable(&mut self, io: &mut dyn Io, server: &Replica, map: &ChunkMap) -> bool {
-        if self.down.is_empty() && self.silent.is_empty() {
-            return true;
-        }
-        self.try_relay(io, server, map);
-        self.reach(io, server).is_ok()
+    /// False if the flight would end at once. Its shard is tried again as it would be for sending it.
+    #[inline]
+    pub fn is_reachable(&mut self, io: &mut dyn Io, id: u64) -> bool {
+        self.down.is_empty() && self.silent.is_empty() || self.reach_for(io, id).is_ok()
     }
 
+    #[cold]
+    fn reach_for(&mut self, io: &mut dyn Io, id: u64) -> Result<ConnId, End> {
+        let Flight { attempt, server, .. } = &self.flights[id];
+        let server = server.ok_or(End::NoServer)?;
+        if !attempt.route.is_to_fragment() {
+            self.try_relay(io, &server, &attempt.map.clone());
+        }
+        self.reach(io, &server)
+    }
+
+    #[inline]
     pub fn is_relayed(&self, addr: SocketAddr) -> bool {
-        self.detours.is_relayed(addr)
+        !self.detours.is_empty() && self.detours.is_relayed(addr)
     }
 
-    /// Adds the reads whose time for a hedge has come to `late`, each only once. Returns the time of the next one.
-    pub fn take_late_reads(&mut self, now: Timestamp, late: &mut Vec<u64>) -> Option<Timestamp> {
-        for (id, flight) in &mut self.flights {
-            late.extend(flight.attempt.route.hedge_at.take_if(|at| *at <= now).map(|_| *id));
-        }
-        late.sort_unstable();
-        self.flights.values().filter_map(|flight| flight.attempt.route.hedge_at).min()
-    }
-
-    /// The attempt no longer waits for an answer. `None` if it has ended.
+    /// Removes a flight and its twin. `None` if it was reported already.
     pub fn cancel(&mut self, id: u64) -> Option<Flight> {
-        self.take_flight(id | TWIN);
-        self.take_flight(id)
+        if let Hedge::HasTwin(twin) = self.flights.get(id)?.hedge {
+            self.cancel(twin);
+        }
+        self.detach(id);
+        self.flights.take(id)
     }
 
-    /// Cancels one flight of a hedged read. The shard must still show that it is there.
-    pub fn abandon(&mut self, id: u64) -> Option<Flight> {
-        let flight = self.take_flight(id)?;
-        self.by_conn.get_mut(&flight.conn).expect("attempts end with their link").is_doubted = true;
-        Some(flight)
+    /// Ends a flight that waits for an answer.
+    pub(super) fn end(&mut self, id: u64, end: End) {
+        self.detach(id);
+        self.unanswered.push_back((id, end));
     }
 
-    fn take_flight(&mut self, id: u64) -> Option<Flight> {
-        let flight = self.flights.remove(&id)?;
-        let link = self.by_conn.get_mut(&flight.conn).expect("attempts end with their link");
+    /// One flight of a hedged read no longer waits for its answer. The shard must still show that it is there.
+    pub(super) fn abandon(&mut self, id: u64) {
+        if let Some(link) = self.detach(id) {
+            link.is_doubted = true;
+        }
+    }
+
+    fn detach(&mut self, id: u64) -> Option<&mut Link> {
+        let flight = &mut self.flights[id];
+        let link = self.by_conn.get_mut(&flight.conn.take()?).expect("attempts end with their link");
         link.in_flight -= usize::from(flight.sent.is_some());
-        Some(flight)
+        Some(link)
     }
 
     fn reach(&mut self, io: &mut dyn Io, server: &Replica) -> Result<ConnId, End> {
@@ -283,17 +326,7 @@ impl Links {
         let caller = Caller { credentials, cluster, stamp: *stamp, peer: me };
         let dialer = Dialer::dial(io, via.map_or(addr, |(via, _)| via), caller, Callee::AnyServer);
         let conn = dialer.conn();
-        let link = Link {
-            addr,
-            cs,
-            relay,
-            dialer,
-            fences,
-            ready: None,
-            in_flight: 0,
-            told: ByNumber::default(),
-            is_doubted: false,
-        };
+        let link = Link { addr, cs, relay, dialer, fences, ready: None, in_flight: 0, is_doubted: false };
         self.by_conn.insert(conn, link);
         conn
     }
@@ -319,16 +352,18 @@ impl Links {
         }
     }
 
-    pub fn on_frame(&mut self, io: &mut dyn Io, conn: ConnId, raw: RawFrame) {
-        let Some(link) = self.by_conn.get_mut(&conn) else { return };
-        let frame = match Frame::decode(raw) {
-            Ok(frame) => frame,
-            Err(error) => {
-                tracing::warn!(?conn, %error, "bad_frame");
-                return self.give_up(io, conn, format!("sent a bad frame: {error}"));
-            }
-        };
-        link.is_doubted = false;
+    #[cold]
+    pub(super) fn on_bad_frame(&mut self, io: &mut dyn Io, conn: ConnId, error: String) {
+        if self.owns(conn) {
+            tracing::warn!(?conn, %error, "bad_frame");
+            self.give_up(io, conn, format!("sent a bad frame: {error}"));
+        }
+    }
+
+    /// Handles a frame that answers no attempt.
+    #[cold]
+    fn on_other_frame(&mut self, io: &mut dyn Io, conn: ConnId, frame: Frame) {
+        let link = self.by_conn.get_mut(&conn).expect("the frame came through it");
         let frame = match link.dialer.on_frame(io, frame, &self.identity.rules) {
             Dialed::Frame(frame) => frame,
             Dialed::Proved => {
@@ -348,21 +383,6 @@ impl Links {
             Dialed::Failed(failed) => return self.give_up(io, conn, failed.reason),
         };
         match frame.head.kind {
-            Kind::WriteDone | Kind::ReadDone | Kind::DiscardDone => {
-                let id = frame.head.request;
-                // A shard can only answer what it was asked.
-                if self.flights.get(&id).is_some_and(|flight| flight.conn == conn)
-                    && let Some(flight) = self.take_flight(id)
-                {
-                    let watermark = watermark_in(&frame.meta);
-                    if frame.head.kind != Kind::ReadDone {
-                        let sequence = wire::data::sequence_in(&frame.meta);
-                        self.acknowledged.note(flight.attempt.map.chunk, flight.attempt.lease, sequence);
-                    }
-                    let end = flight.attempt.check(frame);
-                    self.reports.push_back(Report { watermark, ..flight.report(id, end) });
-                }
-            }
             Kind::Relayed if link.relay.is_some() && link.ready.is_none() => {
                 self.make_ready(io, conn);
                 self.note_accepted(conn);
@@ -386,9 +406,9 @@ impl Links {
         self.detours.reached(addr, link.relay.is_some(), io.now());
         self.silent.remove(&addr);
         self.down.remove(&addr);
-        for id in flights_of(&self.flights, conn) {
-            let flight = self.flights.get_mut(&id).expect("just listed");
-            link.transmit(io, id, flight, &mut self.meta, &self.acknowledged);
+        for id in self.flights.ids(|flight| flight.conn == Some(conn) && flight.sent.is_none()) {
+            let now = io.now();
+            self.send(io, id, now);
         }
     }
 
@@ -413,10 +433,10 @@ impl Links {
             self.silent.insert(link.addr);
             self.detours.failed(link.addr);
         }
-        let ids = flights_of(&self.flights, conn);
+        let ids = self.flights.ids(|flight| flight.conn == Some(conn));
         for &id in &ids {
-            let flight = self.flights.remove(&id).expect("just listed");
-            self.reports.push_back(flight.report(id, end()));
+            self.flights[id].conn = None;
+            self.unanswered.push_back((id, end()));
         }
         ids.len()
     }
@@ -471,7 +491,7 @@ impl Links {
             io.encrypt(true);
         }
         self.identity = identity;
-        for conn in self.by_conn.keys().copied().collect::<Vec<_>>() {
+        for conn in self.by_conn.values().map(|link| link.dialer.conn()).collect::<Vec<_>>() {
             let Identity { credentials, rules, .. } = &self.identity;
             let stays = |member: &Member| credentials.trusts(member) && rules.admit(Some(member)).is_ok();
             if !self.by_conn[&conn].dialer.member().is_none_or(stays) {
@@ -484,16 +504,17 @@ impl Links {
 
     /// This process was paused: what arrived meanwhile has not been read yet, so no shard was silent.
     pub fn paused(&mut self, pause: Duration, now: Timestamp) {
-        for link in self.by_conn.values_mut() {
+        for (_, link) in self.by_conn.iter_mut() {
             link.dialer.paused(pause, now);
         }
     }
 
     /// Pings silent shards, then gives them up. Closes connections without work.
     pub fn tick(&mut self, io: &mut dyn Io) {
+        self.flights.shrink();
         let (now, limit) = (io.now(), self.identity.silence);
         let (mut dead, mut idle) = (Vec::new(), Vec::new());
-        for (&conn, link) in self.by_conn.iter_mut() {
+        for (conn, link) in self.by_conn.iter_mut() {
             let owes = link.in_flight > 0
                 || !link.dialer.is_open()
                 || link.is_doubted
@@ -518,46 +539,6 @@ impl Links {
             let conn = self.open(io, self.by_conn[&self.by_addr[&addr]].cs, addr, None);
             self.detours.spare_began(addr, conn);
         }
-    }
-}
-
-/// The attempts on a connection, the oldest first.
-fn flights_of(flights: &ByNumber<u64, Flight>, conn: ConnId) -> Vec<u64> {
-    let mut ids: Vec<u64> = flights.iter().filter(|(_, f)| f.conn == conn).map(|(id, _)| *id).collect();
-    ids.sort_unstable();
-    ids
-}
-
-impl Link {
-    /// Sends an attempt, unless it is sent already or must wait for the handshake.
-    fn transmit(
-        &mut self,
-        io: &mut dyn Io,
-        id: u64,
-        flight: &mut Flight,
-        meta: &mut DataMeta,
-        acknowledged: &Acknowledged,
-    ) {
-        let Some(ready) = self.ready.filter(|_| flight.sent.is_none()) else { return };
-        let now = io.now();
-        flight.sent = Some(Sent { at: now, ..ready });
-        if self.in_flight == 0 && !self.is_doubted {
-            self.dialer.restart_silence(now); // Silence counts from the first unanswered request.
-        }
-        self.in_flight += 1;
-        let map = &flight.attempt.map;
-        // A secondary that does not know the replica set may not answer anyway.
-        let is_told = flight.attempt.route.is_to_fragment()
-            || flight.attempt.route.watermark > Sequence(0)
-            || self.told.get(&map.chunk) == Some(&map.epoch);
-        if !is_told {
-            if self.told.len() >= MAX_TOLD {
-                self.told.clear(); // The replica sets are sent again.
-            }
-            self.told.insert(map.chunk, map.epoch);
-        }
-        meta.sequence = acknowledged.last(map.chunk, flight.attempt.lease);
-        io.send(flight.conn, flight.attempt.frame(id, !is_told, meta).into_raw());
     }
 }
 
@@ -592,14 +573,14 @@ mod tests {
             let mut acceptor = Acceptor::new(Credentials::for_test(7, 2), "pcs1", server, [2; 32]);
             let answer = acceptor.on_frame(&hello, Channel::Plain, &Rules::default());
             let Ok(Step::Send(challenge)) = answer else { panic!("challenge expected") };
-            links.on_frame(io, conn, challenge.into_raw());
+            links.on_frame(io, conn, &mut { challenge }, Timestamp(0));
             links.by_conn.get(&conn).is_some_and(|link| link.ready.is_some())
         };
         assert!(would_send(&mut links, &mut io));
         let mut identity = links.identity.clone();
         identity.rules.taken_out.extend([NodeId(2)]);
         links.set_identity(&mut io, identity);
-        assert!(links.by_addr.is_empty(), "its connection ends");
+        assert!(links.by_addr.values().count() == 0, "its connection ends");
         io.advance(DOWN_FOR);
         assert!(!would_send(&mut links, &mut io));
     }
@@ -613,10 +594,10 @@ mod tests {
             Dialer::open_for_test(&mut io, server().addr);
         io.advance(IDLE_FOR / 2);
         links.tick(&mut io);
-        assert_eq!(links.by_conn.len(), 1);
+        assert_eq!(links.by_conn.values().count(), 1);
         io.advance(IDLE_FOR / 2);
         links.tick(&mut io);
-        assert!(links.by_conn.is_empty() && links.by_addr.is_empty());
+        assert!(links.by_conn.values().count() == 0 && links.by_addr.values().count() == 0);
         assert!(matches!(io.net.last(), Some(NetAsk::Close(_))));
     }
 

@@ -113,7 +113,7 @@ impl Loads {
         *all_bytes += bytes;
     }
 
-    pub fn add(&mut self, others: Vec<(FileId, FileCounts)>) {
+    pub fn add(&mut self, others: impl IntoIterator<Item = (FileId, FileCounts)>) {
         for (file, more) in others {
             let counts = self.of(file);
             counts.reads += more.reads;

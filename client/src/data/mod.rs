@@ -3,10 +3,15 @@
 //! | file | subject |
 //! |---|---|
 //! | [`request`] | what front ends ask of a lane, and the messages between lanes and the control node |
-//! | [`lane`] | the state machine: its table of requests, and which of them need the control node |
+//! | [`lane`] | the state machine: the way of a request, and where it leaves for the control node |
+//! | [`admission`] | which requests a lane serves by itself |
+//! | [`flight`], [`slots`] | the one record of a request, and the table in which it stays |
+//! | [`chunks`] | what the lane has learnt of each chunk |
+//! | [`table`] | how files, servers and connections are found |
+//! | [`ports`] | completions that wait for their front ends |
 //! | [`permit`] | what lanes and control node share: the gate of a file, and claims on its blocks |
 //! | [`meter`] | the token buckets of limited files; the load of each file |
-//! | [`volume_meter`] | the counters and the slowest request of each volume |
+//! | [`volume_meter`] | a lane's counters, and the slowest request of each volume |
 //! | [`attempt`] | one frame to one shard, and the check of its answer |
 //! | [`route`], [`nearest`] | which replica gets an attempt; hedged reads |
 //! | [`bases`] | which reads go straight to a fragment of a coded chunk |
@@ -16,10 +21,12 @@
 //! The control node ([`crate::ClientCore`]) owns lane 0; every other lane has a thread and a ring of its own.
 //! docs/internals/client.md explains why lanes stay coherent.
 
-mod acknowledged;
+mod admission;
 pub(crate) mod attempt;
 pub(crate) mod bases;
+mod chunks;
 mod detours;
+mod flight;
 mod front;
 mod lane;
 mod links;
@@ -27,15 +34,19 @@ pub(crate) mod meter;
 mod nearest;
 pub(crate) mod permit;
 mod polling;
+mod ports;
 pub(crate) mod request;
 mod route;
+mod slots;
+mod table;
 mod volume_meter;
 
 pub(crate) use front::LaneMailbox;
 pub use front::{FrontEnd, LaneHandle, LaneHost, LaneNode, Queue};
-pub use lane::{Lane, Port};
+pub use lane::Lane;
 pub(crate) use links::Identity;
 pub use polling::Polling;
+pub use ports::Port;
 pub use request::{Completion, LaneCall, LaneMessage, Outcome, Post, Request};
 pub use volume_meter::VolumeCounts;
 

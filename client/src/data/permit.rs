@@ -3,8 +3,8 @@
 //! The control node lends a file to a lane with a [`Permit`]: lease, size and chunk maps, valid while the file's
 //! [`Gate`] shows the permit's version. Closing the gate recalls all permits at once, without a message.
 //!
-//! A writer publishes its blocks in its own row of the file's [`Claims`], and then reads the other rows. All accesses
-//! are sequentially consistent, so of two overlapping writers at least one sees the other. A lane that sees another
+//! A writer publishes its blocks in its own row of the file's [`Claims`], and then reads the other rows. A sequentially
+//! consistent fence lies between, so of two overlapping writers at least one sees the other. A lane that sees another
 //! writer withdraws, and forwards its write; the control node keeps its claim, and waits.
 //!
 //! Invariants:
@@ -20,8 +20,8 @@ use shards::Timestamp;
 use shards::sabotage::{Sabotage, on};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::Ordering::{Relaxed, Release, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, fence};
 use wire::LeaseId;
 use wire::mds_api::ChunkMap;
 
@@ -122,20 +122,54 @@ pub(crate) struct Permit {
     pub maps: Vec<(u32, ChunkMap, Option<Arc<Written>>)>,
 }
 
-/// Claims in one row, which then fills 1 KiB. Further writes of a lane go to the control node.
-const SLOTS: usize = 126;
-/// A claim is the first block and, in this many lower bits, the number of blocks. 0 is a free slot.
+/// Claims in one row. Further writes of a lane go to the control node.
+const SLOTS: usize = 128;
+/// A claim is the first block and, in this many lower bits, the number of blocks.
 const COUNT_BITS: u32 = 14;
 /// Enough for 1 TiB in chunks of the default size.
 const CHUNK_WORDS: usize = 256;
+/// A row counts its claims in each zone of 1 MiB, so that a writer seldom has to read them. Distant zones share a counter.
+const ZONE_BLOCKS: u64 = 256;
+const ZONES: usize = 509; // A prime, so that writes at a regular distance use all counters.
+/// Stands for the zone of a claim that lies in several.
+const WIDE: usize = ZONES;
+
+fn zone_of(blocks: &Range<u64>) -> usize {
+    let zone = blocks.start / ZONE_BLOCKS;
+    if (blocks.end - 1) / ZONE_BLOCKS == zone { zone as usize % ZONES } else { WIDE }
+}
+
+fn blocks_in(claim: u64) -> Range<u64> {
+    let first = claim >> COUNT_BITS;
+    first..first + claim % (1 << COUNT_BITS)
+}
 
 #[repr(align(64))]
 struct Row {
-    /// No slot from this one on is in use.
-    used: AtomicUsize,
+    /// A bit for each slot that holds a claim.
+    used: [AtomicU64; SLOTS / 64],
     /// Unix time of the lane's last write, until the control node takes it.
     written_ms: AtomicU64,
     slots: [AtomicU64; SLOTS],
+    zones: [AtomicU8; ZONES + 1],
+}
+
+impl Row {
+    #[inline(never)]
+    fn overlaps(&self, blocks: &Range<u64>, except: Option<u8>) -> bool {
+        for (word, used) in self.used.iter().enumerate() {
+            let mut used = used.load(SeqCst);
+            while used != 0 {
+                let slot = word * 64 + used.trailing_zeros() as usize;
+                used &= used - 1;
+                let claimed = blocks_in(self.slots[slot].load(SeqCst));
+                if claimed.start < blocks.end && blocks.start < claimed.end && except != Some(slot as u8) {
+                    return true;
+                }
+            }
+        }
+        false
+    }
 }
 
 /// Who claims blocks: the number of a row.
@@ -152,8 +186,9 @@ impl Writer {
 
 #[derive(Clone, Copy)]
 pub(crate) struct Claim {
-    row: usize,
-    slot: usize,
+    row: u8,
+    slot: u8,
+    zone: u16,
 }
 
 /// The blocks of one file that are being changed.
@@ -170,7 +205,8 @@ pub(crate) struct Claims {
 impl Default for Claims {
     fn default() -> Self {
         let row = |_| Row {
-            used: AtomicUsize::new(0),
+            used: [const { AtomicU64::new(0) }; SLOTS / 64],
+            zones: [const { AtomicU8::new(0) }; ZONES + 1],
             written_ms: AtomicU64::new(0),
             slots: [const { AtomicU64::new(0) }; SLOTS],
         };
@@ -190,51 +226,61 @@ impl Claims {
     }
 
     /// `None` if the row is full, or the range too large for a slot.
+    #[inline(always)]
     pub fn publish(&self, writer: Writer, blocks: &Range<u64>) -> Option<Claim> {
         let count = blocks.end - blocks.start;
         if count == 0 || count >> COUNT_BITS != 0 || blocks.start >> (64 - COUNT_BITS) != 0 {
             return None;
         }
         let row = &self.rows[writer.0];
-        let slot = row.slots.iter().position(|slot| slot.load(Relaxed) == 0)?;
-        if slot >= row.used.load(Relaxed) {
-            row.used.store(slot + 1, SeqCst);
-        }
-        row.slots[slot].store(blocks.start << COUNT_BITS | count, SeqCst);
-        Some(Claim { row: writer.0, slot })
+        let word = row.used.iter().position(|used| used.load(Relaxed) != u64::MAX)?;
+        let used = row.used[word].load(Relaxed);
+        let slot = word * 64 + used.trailing_ones() as usize;
+        row.slots[slot].store(blocks.start << COUNT_BITS | count, Release);
+        row.used[word].store(used | 1 << (slot % 64), Release);
+        let zone = zone_of(blocks);
+        row.zones[zone].store(row.zones[zone].load(Relaxed) + 1, Release);
+        fence(SeqCst);
+        Some(Claim { row: writer.0 as u8, slot: slot as u8, zone: zone as u16 })
     }
 
     /// Whether any other claim overlaps these blocks of `own`.
+    #[inline(always)]
     pub fn is_contested(&self, own: Claim, blocks: &Range<u64>) -> bool {
-        !on(Sabotage::LaneIgnoresClaims) && self.overlaps(0, blocks, Some(own))
-    }
-
-    fn overlaps(&self, first_row: usize, blocks: &Range<u64>, except: Option<Claim>) -> bool {
-        (first_row..self.writers.load(SeqCst)).any(|at| {
-            let row = &self.rows[at];
-            row.slots[..row.used.load(SeqCst)].iter().enumerate().any(|(slot, word)| {
-                let word = word.load(SeqCst);
-                let first = word >> COUNT_BITS;
-                let end = first + (word & ((1 << COUNT_BITS) - 1));
-                first < blocks.end
-                    && blocks.start < end
-                    && except.is_none_or(|own| (own.row, own.slot) != (at, slot))
-            })
-        })
-    }
-
-    pub fn withdraw(&self, claim: Claim) {
-        let row = &self.rows[claim.row];
-        row.slots[claim.slot].store(0, SeqCst);
-        let used = row.used.load(Relaxed);
-        if claim.slot + 1 == used {
-            let last = row.slots[..used].iter().rposition(|slot| slot.load(Relaxed) != 0);
-            row.used.store(last.map_or(0, |last| last + 1), SeqCst);
+        let rows = &self.rows[..self.writers.load(SeqCst)];
+        // A wide claim counts itself twice here, and so is always compared.
+        let mut near = 0;
+        for row in rows {
+            near += u32::from(row.zones[usize::from(own.zone)].load(SeqCst))
+                + u32::from(row.zones[WIDE].load(SeqCst));
+            if near > 1 {
+                let contests = |(at, row): (usize, &Row)| {
+                    row.overlaps(blocks, (at == usize::from(own.row)).then_some(own.slot))
+                };
+                return !on(Sabotage::LaneIgnoresClaims) && rows.iter().enumerate().any(contests);
+            }
         }
+        false
+    }
+
+    fn is_claimed_by_lane(&self, blocks: &Range<u64>) -> bool {
+        self.rows[1..self.writers.load(SeqCst)].iter().any(|row| row.overlaps(blocks, None))
+    }
+
+    #[inline(always)]
+    pub fn withdraw(&self, claim: Claim) {
+        let row = &self.rows[usize::from(claim.row)];
+        let slot = usize::from(claim.slot);
+        let used = row.used[slot / 64].load(Relaxed);
+        assert!(used >> (slot % 64) & 1 == 1, "a claim is withdrawn once");
+        row.used[slot / 64].store(used ^ 1 << (slot % 64), SeqCst);
+        let zone = &row.zones[usize::from(claim.zone)];
+        zone.store(zone.load(Relaxed) - 1, Release);
     }
 
     /// Withdraws a lane's claim. True: the lane must tell the control node.
     #[must_use]
+    #[inline(always)]
     pub fn release(&self, claim: Claim) -> bool {
         self.withdraw(claim);
         self.control_waits.load(SeqCst) && self.control_waits.swap(false, SeqCst)
@@ -242,16 +288,17 @@ impl Claims {
 
     /// Whether a lane writes to some of these blocks. If so, the control node hears when a lane next releases a claim.
     pub fn control_must_wait(&self, blocks: &Range<u64>) -> bool {
-        if !self.overlaps(1, blocks, None) {
+        if !self.is_claimed_by_lane(blocks) {
             return false;
         }
         self.control_waits.store(true, SeqCst);
         // The lane may have released its claim before it could see the flag.
-        self.overlaps(1, blocks, None)
+        self.is_claimed_by_lane(blocks)
     }
 
+    #[inline(always)]
     pub fn note_written(&self, claim: Claim, wall_ms: u64, shared: &Shared) {
-        raise(&self.rows[claim.row].written_ms, wall_ms.max(1));
+        raise(&self.rows[usize::from(claim.row)].written_ms, wall_ms.max(1));
         if !shared.is_written.load(SeqCst) {
             shared.is_written.store(true, SeqCst);
         }
@@ -289,7 +336,9 @@ mod tests {
         claims.admit(Writer::lane(3));
         let first = claims.publish(Writer::lane(3), &(10..20)).unwrap();
         for writer in [Writer::lane(0), Writer::lane(3)] {
-            for (blocks, overlaps) in [(0..10, false), (9..11, true), (19..20, true), (20..276, false)] {
+            for (blocks, overlaps) in
+                [(0..10, false), (9..11, true), (19..20, true), (20..276, false), (19..276, true)]
+            {
                 let own = claims.publish(writer, &blocks).unwrap();
                 assert_eq!(claims.is_contested(own, &blocks), overlaps, "{blocks:?}");
                 assert!(!claims.release(own), "nobody waits");
@@ -300,6 +349,23 @@ mod tests {
         assert!(claims.publish(Writer::CONTROL, &(0..1 << COUNT_BITS)).is_none());
         let published = (0..200).filter_map(|n| claims.publish(Writer::lane(0), &(n..n + 1)));
         assert_eq!(published.count(), SLOTS);
+    }
+
+    #[test]
+    fn a_wide_claim_is_seen_in_each_of_its_zones() {
+        let claims = Claims::default();
+        claims.admit(Writer::lane(0));
+        let lap = ZONES as u64 * ZONE_BLOCKS;
+        let long = claims.publish(Writer::CONTROL, &(lap - 1..lap + ZONE_BLOCKS + 1)).unwrap();
+        for (block, overlaps) in
+            [(lap - 2, false), (lap - 1, true), (lap, true), (lap + ZONE_BLOCKS, true), (0, false)]
+        {
+            let own = claims.publish(Writer::lane(0), &(block..block + 1)).unwrap();
+            assert_eq!(claims.is_contested(own, &(block..block + 1)), overlaps, "{block}");
+            claims.withdraw(own);
+        }
+        claims.withdraw(long);
+        assert!(claims.rows.iter().flat_map(|row| &row.zones).all(|zone| zone.load(SeqCst) == 0));
     }
 
     #[test]

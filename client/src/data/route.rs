@@ -6,21 +6,21 @@
 //! - what a secondary or a fragment refuses or does not answer goes to the primary, so only the primary's failures reach
 //!   the control node, besides damaged answers and outdated maps.
 
-use super::attempt::{Attempt, End, Job, Report, Route, Sent, Target};
+use super::attempt::{Attempt, End, Job, Route, Target};
 use super::bases::{self, Bases};
-use super::links::{Links, TWIN};
-use super::nearest::{Choice, Nearest, Read};
-use shards::sabotage::{Sabotage, on};
+use super::flight::{Flight, Hedge};
+use super::links::Links;
+use super::nearest::{Nearest, REFUSED_FOR, Read};
 use shards::{Io, TimerId, Timestamp};
 use std::net::SocketAddr;
-use wire::{CsId, Feature, LeaseId, Replica, Sequence, Status};
+use wire::{CsId, Feature, Sequence, Status};
 
 /// With this many requests in flight, a shard is no longer preferred, so that several servers work on a deep queue.
 const FULL_BATCH: usize = 32;
 
 pub(super) struct Router {
     nearest: Nearest,
-    /// The shard of the last read.
+    /// The shard of the last read, if others may follow it there.
     recent: Option<SocketAddr>,
     bases: Bases,
     timer: TimerId,
@@ -42,87 +42,106 @@ impl Router {
         }
     }
 
-    /// Returns the id that the attempt's report will have.
-    pub fn start(&mut self, io: &mut dyn Io, links: &mut Links, mut attempt: Attempt) -> u64 {
-        if let Some(server) =
-            attempt.written.is_some().then(|| self.route_to_base(io, links, &mut attempt)).flatten()
-        {
-            let id = links.next_id();
-            links.start(io, id, attempt, Some(server));
-            return id;
-        }
-        let mut choice = self.choose(io, links, &attempt, None);
-        if let Some(Choice { server, .. }) = choice
-            && !links.is_reachable(io, &server, &attempt.map)
-        {
-            self.nearest.strike(server.cs, io.now());
-            choice = self.choose(io, links, &attempt, Some(server.cs));
-        }
-        let server = choice.map(|choice| choice.server).or(attempt.map.grant.primary().copied());
-        if let Some(Choice { watermark, hedge_at, .. }) = choice {
-            attempt.route = Route { watermark, hedge_at: Some(hedge_at), ..Route::default() };
+    /// Gives a new flight its server, and sends it.
+    #[inline(always)]
+    pub fn start(&mut self, io: &mut dyn Io, links: &mut Links, id: u64, now: Timestamp) {
+        let attempt = &links.flights[id].attempt;
+        // `pstorage trace` asks the primary where the time went.
+        let hedge_at = if matches!(attempt.job, Job::Read) && !attempt.is_traced {
+            let fragment =
+                if attempt.written.is_some() { self.aim_at_fragment(io, links, id, now) } else { None };
+            if fragment.is_some() { fragment } else { self.aim_at_reachable(io, links, id, now) }
+        } else {
+            if attempt.written.is_some() && !attempt.job.is_read() {
+                bases::note_write(attempt);
+            }
+            None
+        };
+        if let Some(hedge_at) = hedge_at {
+            links.flights[id].attempt.route.hedge_at = Some(hedge_at);
             self.arm(io, hedge_at);
+        } else {
+            aim_at_primary(&mut links.flights[id]);
         }
-        let id = links.next_id();
-        links.start(io, id, attempt, server);
-        id
+        links.send(io, id, now);
     }
 
-    /// For an attempt on a chunk that may have a base. Returns the server of a fragment that has all of a read.
-    fn route_to_base(
+    /// Gives a read the best replica other than `except`, and returns when to hedge it. `None`: there is no choice.
+    #[inline(always)]
+    fn aim(
+        &mut self,
+        io: &dyn Io,
+        links: &mut Links,
+        id: u64,
+        except: Option<CsId>,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        if !links.identity.stamp.level.has(Feature::SecondaryReads) {
+            return None;
+        }
+        let recent = match &self.recent {
+            Some(shard) if links.flights.len() > FULL_BATCH && links.in_flight_at(*shard) >= FULL_BATCH => {
+                None
+            }
+            recent => recent.as_ref(),
+        };
+        let flight = &mut links.flights[id];
+        let chunk = flight.chunk(&mut links.chunks);
+        let attempt = &mut flight.attempt;
+        let spread = (attempt.is_read_only || attempt.map.is_shared).then_some(links.identity.client.0);
+        let read = Read { map: &attempt.map, chunk, len: attempt.len, spread, recent };
+        let choice = self.nearest.choose(read, except, now, &|ip| io.is_local(ip))?;
+        self.recent = choice.takes_batches.then_some(choice.server.addr);
+        flight.server = Some(*choice.server);
+        attempt.route.watermark = choice.watermark;
+        Some(choice.hedge_at)
+    }
+
+    #[inline(always)]
+    fn aim_at_reachable(
         &mut self,
         io: &mut dyn Io,
         links: &mut Links,
-        attempt: &mut Attempt,
-    ) -> Option<Replica> {
-        match attempt.job {
-            Job::Write(_) | Job::Zero => bases::note_write(attempt),
-            Job::Read if !attempt.is_traced => return self.route_read(io, links, attempt),
-            _ => {}
+        id: u64,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        let hedge_at = self.aim(io, links, id, None, now)?;
+        if links.is_reachable(io, id) {
+            return Some(hedge_at);
         }
-        None
+        let cs = links.flights[id].cs();
+        self.nearest.strike(cs, now);
+        self.aim(io, links, id, Some(cs), now)
     }
 
-    fn route_read(&mut self, io: &mut dyn Io, links: &mut Links, read: &mut Attempt) -> Option<Replica> {
-        let now = io.now();
+    /// Like [`Router::aim`], in a chunk that may have a base. `None`: no fragment has all of the read.
+    #[inline(never)]
+    fn aim_at_fragment(
+        &mut self,
+        io: &mut dyn Io,
+        links: &mut Links,
+        id: u64,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        let Flight { attempt: read, slot, .. } = &links.flights[id];
         if self.bases.must_ask(read, now) {
             let route = Route { target: Target::BaseMap, ..Route::default() };
-            let (id, question) =
-                (links.next_id(), Attempt { job: Job::Extents(None), route, ..read.clone() });
-            links.start(io, id, question, read.map.grant.primary().copied());
+            let mut question =
+                Flight::new(Attempt { job: Job::Extents(None), route, ..read.clone() }, *slot, None);
+            question.server = read.map.grant.primary().copied();
+            let question = links.flights.insert(|| question);
+            links.send(io, question, now);
         }
-        let (server, target) = self.bases.fragment_for(read)?;
-        let Some(hedge_at) = self.nearest.try_alone(&server, read.len, now, &|ip| io.is_local(ip)) else {
-            self.bases.failed(read, None, now);
+        let flight = &mut links.flights[id];
+        let (server, target) = self.bases.fragment_for(&flight.attempt)?;
+        let Some(hedge_at) = self.nearest.try_alone(&server, flight.attempt.len, now, &|ip| io.is_local(ip))
+        else {
+            self.bases.failed(&flight.attempt, None, now);
             return None;
         };
-        read.route = Route { target, hedge_at: Some(hedge_at), ..Route::default() };
-        self.arm(io, hedge_at);
-        Some(server)
-    }
-
-    fn choose(
-        &mut self,
-        io: &dyn Io,
-        links: &Links,
-        attempt: &Attempt,
-        except: Option<CsId>,
-    ) -> Option<Choice> {
-        // `pstorage trace` asks the primary where the time went.
-        if !matches!(attempt.job, Job::Read)
-            || attempt.is_traced
-            || !links.identity.stamp.level.has(Feature::SecondaryReads)
-        {
-            return None;
-        }
-        let spread = (attempt.is_read_only || attempt.map.is_shared).then_some(links.identity.client.0);
-        let recent = self
-            .recent
-            .filter(|shard| links.in_flight() < FULL_BATCH || links.in_flight_at(*shard) < FULL_BATCH);
-        let read = Read { map: &attempt.map, lease: attempt.lease, len: attempt.len, spread, recent };
-        let choice = self.nearest.choose(read, except, io.now(), &|ip| io.is_local(ip))?;
-        self.recent = Some(choice.server.addr);
-        Some(choice)
+        flight.server = Some(server);
+        flight.attempt.route.target = target;
+        Some(hedge_at)
     }
 
     fn arm(&mut self, io: &mut dyn Io, at: Timestamp) {
@@ -137,104 +156,158 @@ impl Router {
         let now = io.now();
         self.armed = self.armed.filter(|armed| *armed > now);
         let mut late = std::mem::take(&mut self.late);
-        if let Some(next) = links.take_late_reads(now, &mut late) {
+        let mut next: Option<Timestamp> = None;
+        for (id, flight) in links.flights.iter_mut().filter(|(_, flight)| flight.conn.is_some()) {
+            let hedge_at = &mut flight.attempt.route.hedge_at;
+            if hedge_at.take_if(|at| *at <= now).is_some() {
+                late.push(id);
+            } else if let Some(at) = *hedge_at {
+                next = Some(next.map_or(at, |next| next.min(at)));
+            }
+        }
+        if let Some(next) = next {
             self.arm(io, next);
         }
+        late.sort_unstable();
         for id in late.drain(..) {
-            let flight = links.flight(id).expect("just listed");
-            // A fragment's server can hang for good, and no new map would come to end the wait.
-            if flight.attempt.route.is_to_fragment() {
-                let twin = Attempt { route: Route::default(), ..flight.attempt.clone() };
-                let primary = twin.map.grant.primary().copied();
-                links.start(io, id | TWIN, twin, primary);
-            } else if !self.nearest.may_hedge() {
-                self.nearest.strike(flight.server.cs, now);
-            } else if let Some(choice) = self.choose(io, links, &flight.attempt, Some(flight.server.cs)) {
-                let route = Route { watermark: choice.watermark, ..Route::default() };
-                let twin = Attempt { route, ..flight.attempt.clone() };
-                links.start(io, id | TWIN, twin, Some(choice.server));
-            }
+            self.hedge(io, links, id, now);
         }
         self.late = late;
     }
 
-    /// The next report for an owner.
-    pub fn next_report(&mut self, io: &mut dyn Io, links: &mut Links) -> Option<Report> {
-        loop {
-            let report = links.reports.pop_front()?;
-            if let Some(report) = self.review(io, links, report) {
-                return Some(report);
-            }
+    fn hedge(&mut self, io: &mut dyn Io, links: &mut Links, id: u64, now: Timestamp) {
+        let first = &links.flights[id];
+        assert!(first.hedge == Hedge::Alone, "a read is hedged once");
+        let cs = first.cs();
+        // A fragment's server can hang for good, and no new map would come to end the wait.
+        let is_to_fragment = first.attempt.route.is_to_fragment();
+        if !is_to_fragment && !self.nearest.may_hedge() {
+            return self.nearest.strike(cs, now);
         }
+        let attempt = Attempt { route: Route::default(), ..first.attempt.clone() };
+        let twin = Flight { hedge: Hedge::TwinOf(id), ..Flight::new(attempt, first.slot, None) };
+        let twin = links.flights.insert(|| twin);
+        if is_to_fragment {
+            aim_at_primary(&mut links.flights[twin]);
+        } else if self.aim(io, links, twin, Some(cs), now).is_none() {
+            return links.flights.remove(twin);
+        }
+        links.send(io, twin, now);
+        links.flights[id].hedge = Hedge::HasTwin(twin);
     }
 
-    fn review(&mut self, io: &mut dyn Io, links: &mut Links, mut report: Report) -> Option<Report> {
-        if report.attempt.route.target == Target::BaseMap {
-            self.bases.told(&report.attempt, &report.end, io.now());
+    /// Learns from the end of a flight. Returns the flight whose owner gets this end, if any does.
+    #[inline(always)]
+    pub fn review(
+        &mut self,
+        io: &mut dyn Io,
+        links: &mut Links,
+        id: u64,
+        end: &End,
+        now: Timestamp,
+    ) -> Option<u64> {
+        let flight = &links.flights[id];
+        if flight.attempt.route.target == Target::BaseMap {
+            self.bases.told(&flight.attempt, end, now);
+            links.flights.remove(id);
             return None;
         }
-        let Some(server) = report.server else { return (report.id & TWIN == 0).then_some(report) };
-        let (now, attempt, is_twin) = (io.now(), &report.attempt, report.id & TWIN != 0);
-        let is_done = matches!(report.end, End::Done(_));
-        // The mutant's lane knows as little as one that has not made the write.
-        let is_ignored = on(Sabotage::AckAcrossEpochs) && !attempt.job.is_read();
-        if is_done && attempt.lease != LeaseId(0) && !is_ignored {
-            self.nearest.told(&attempt.map, attempt.lease, report.watermark);
+        if !matches!(flight.attempt.job, Job::Read) {
+            return Some(id);
         }
-        if !matches!(attempt.job, Job::Read) {
-            return Some(report);
+        let (End::Done(_), Some(server), Some(sent)) = (end, &flight.server, flight.sent) else {
+            return self.read_failed(io, links, id, end, now);
+        };
+        if links.is_relayed(server.addr) {
+            self.nearest.strike(server.cs, now);
+        } else {
+            let in_time = flight.attempt.route.hedge_at.is_some() || matches!(flight.hedge, Hedge::TwinOf(_));
+            self.nearest.answered(server.cs, now.0.saturating_sub(sent.at.0), in_time);
         }
-        let is_secondary = attempt.route.watermark > Sequence(0);
-        match (&report.end, report.sent) {
-            (End::Done(_), _) if links.is_relayed(server.addr) => self.nearest.strike(server.cs, now),
-            (End::Done(_), Some(sent)) => {
-                self.nearest.answered(
-                    server.cs,
-                    now.since(sent.at),
-                    is_twin || attempt.route.hedge_at.is_some(),
-                );
+        if flight.hedge == Hedge::Alone { Some(id) } else { self.end_race(links, id, true, now) }
+    }
+
+    #[cold]
+    fn read_failed(
+        &mut self,
+        io: &mut dyn Io,
+        links: &mut Links,
+        id: u64,
+        end: &End,
+        now: Timestamp,
+    ) -> Option<u64> {
+        let flight = &mut links.flights[id];
+        let route = flight.attempt.route;
+        let is_secondary = route.watermark > Sequence(0);
+        match end {
+            End::Down(_) | End::Lost { .. } | End::Damaged(_) => self.nearest.strike(flight.cs(), now),
+            End::Refused(_) if is_secondary => {
+                flight.chunk(&mut links.chunks).refused_until = now.after(REFUSED_FOR)
             }
-            (End::Down(_) | End::Lost { .. } | End::Damaged(_), _) => self.nearest.strike(server.cs, now),
-            (End::Refused(_), _) if is_secondary => self.nearest.refused(attempt.map.chunk, now),
             _ => {}
         }
-        // The failure of a primary counts for a read that waits for a fragment.
-        let waits_for_fragment =
-            || links.flight(report.id ^ TWIN).is_some_and(|first| first.attempt.route.is_to_fragment());
-        if is_twin && !is_done && !waits_for_fragment() {
-            return None;
-        }
-        match links.abandon(report.id ^ TWIN) {
-            Some(other) if is_twin => {
-                let was_slow_too = |sent: Sent| self.nearest.is_unusually_slow(server.cs, now.since(sent.at));
-                // In a stall of this host or of the network, either replica may answer first.
-                if !report.sent.is_some_and(was_slow_too) {
-                    self.nearest.strike(other.server.cs, now);
-                }
-            }
-            Some(other) => other
-                .sent
-                .iter()
-                .for_each(|sent| self.nearest.unanswered(other.server.cs, now.since(sent.at))),
-            None if is_twin => return None, // The read has failed meanwhile, and has its own report.
-            None => {}
-        }
-        report.id &= !TWIN;
-        let asks_primary = match report.end {
-            End::Done(_) | End::Late => false,
-            _ if report.attempt.route.is_to_fragment() => {
-                self.bases.failed(&report.attempt, Some(&report.end), now);
+        let id = self.end_race(links, id, false, now)?;
+        let asks_primary = match end {
+            End::Late => false,
+            _ if route.is_to_fragment() => {
+                self.bases.failed(&links.flights[id].attempt, Some(end), now);
                 true
             }
-            End::Refused(status) => is_secondary && status != Status::OldEpoch,
+            End::Refused(status) => is_secondary && *status != Status::OldEpoch,
             End::Down(_) | End::Lost { .. } => is_secondary,
             _ => false,
         };
         if !asks_primary {
-            return Some(report);
+            return Some(id);
         }
-        let primary = report.attempt.map.grant.primary().copied();
-        links.start(io, report.id, Attempt { route: Route::default(), ..report.attempt }, primary);
+        links.flights[id].sent = None;
+        aim_at_primary(&mut links.flights[id]);
+        links.send(io, id, now);
         None
     }
+
+    /// One flight of a read has ended, so its twin is removed, if it has one. Returns the first flight if this end counts.
+    #[cold]
+    fn end_race(&mut self, links: &mut Links, id: u64, is_done: bool, now: Timestamp) -> Option<u64> {
+        let waited_ns = |flight: &Flight| flight.sent.map(|sent| now.0.saturating_sub(sent.at.0));
+        match std::mem::replace(&mut links.flights[id].hedge, Hedge::Alone) {
+            Hedge::Alone => Some(id),
+            Hedge::HasTwin(twin) => {
+                links.abandon(twin);
+                let twin = links.flights.take(twin).expect("a twin ends with its race");
+                if let Some(waited_ns) = waited_ns(&twin) {
+                    self.nearest.unanswered(twin.cs(), waited_ns);
+                }
+                Some(id)
+            }
+            Hedge::TwinOf(first_id) => {
+                let twin = links.flights.take(id).expect("it has just ended");
+                let first = &mut links.flights[first_id];
+                first.hedge = Hedge::Alone;
+                // The failure of a primary counts for a read that waits for a fragment.
+                let counts = is_done || twin.server.is_some() && first.attempt.route.is_to_fragment();
+                // A first flight without a connection has failed meanwhile, and that end is still to be reviewed.
+                if !counts || first.conn.is_none() {
+                    return None;
+                }
+                // In a stall of this host or of the network, either replica may answer first.
+                if !waited_ns(&twin).is_some_and(|took_ns| self.nearest.is_unusually_slow(twin.cs(), took_ns))
+                {
+                    self.nearest.strike(first.cs(), now);
+                }
+                links.abandon(first_id);
+                let first = &mut links.flights[first_id];
+                first.attempt.route = twin.attempt.route;
+                first.server = twin.server;
+                first.sent = twin.sent;
+                Some(first_id)
+            }
+        }
+    }
+}
+
+#[inline(always)]
+fn aim_at_primary(flight: &mut Flight) {
+    flight.attempt.route = Route::default();
+    flight.server = flight.attempt.map.grant.primary().copied();
 }

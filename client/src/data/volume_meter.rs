@@ -1,6 +1,9 @@
 //! The counters of each volume, as a front end sees its requests: from their submission to a lane to their completion.
 
+use super::meter::Loads;
 use super::request::{Op, Request};
+use super::table::Table;
+use crate::call::Stats;
 use ::metrics::Histogram;
 use shards::numbers::ByNumber;
 use shards::{Io, Timestamp};
@@ -33,67 +36,127 @@ impl VolumeCounts {
         self.throttled += other.throttled;
         self.slowest = self.slowest.into_iter().chain(other.slowest).max_by_key(|request| request.took_us);
     }
+
+    #[inline(always)]
+    fn count(&mut self, io: &dyn Io, request: Submitted, now: Timestamp, cause: DelayCause, is_ok: bool) {
+        let Submitted { work, offset_bytes, length_bytes, at, .. } = request;
+        let took_us = now.0.saturating_sub(at.0) / 1000;
+        let bytes = if is_ok && work != Work::Discard { length_bytes } else { 0 };
+        if work == Work::Read {
+            self.requests.reads += 1;
+            self.requests.read_bytes += bytes;
+            self.read_times.took_us(took_us);
+        } else {
+            self.requests.writes += 1;
+            self.requests.write_bytes += bytes;
+            self.write_times.took_us(took_us);
+        }
+        self.errors += u64::from(!is_ok);
+        if self.slowest.as_ref().is_none_or(|slowest| slowest.took_us < took_us) {
+            let ended_ms = io.wall_ms();
+            self.slowest = Some(SlowRequest { ended_ms, work, offset_bytes, length_bytes, took_us, cause });
+        }
+    }
 }
 
-struct Submitted {
-    file: FileId,
-    work: Work,
-    offset_bytes: u64,
-    length_bytes: u64,
-    at: Timestamp,
-    cause: DelayCause,
+#[derive(Clone, Copy)]
+pub(super) struct Submitted {
+    pub file: FileId,
+    pub work: Work,
+    pub offset_bytes: u64,
+    pub length_bytes: u64,
+    pub at: Timestamp,
 }
 
-/// Of one lane. Its tables keep their memory.
-#[derive(Default)]
-pub(crate) struct VolumeMeter {
-    /// By the lane's ids.
-    submitted: ByNumber<u64, Submitted>,
-    counts: ByNumber<FileId, VolumeCounts>,
-}
-
-impl VolumeMeter {
-    pub fn submitted(&mut self, id: u64, op: &Op, at: Timestamp) {
+impl Submitted {
+    /// `None` for a request that is not counted.
+    pub fn of(op: &Op, at: Timestamp) -> Option<Submitted> {
         let (work, offset_bytes, length_bytes) = match op.request {
             Request::Read { offset, len } => (Work::Read, offset, len as u64),
             Request::Write { offset, ref data } => (Work::Write, offset, data.len() as u64),
             Request::Zero { offset, len } => (Work::Discard, offset, len),
-            Request::Flush | Request::Seek { .. } => return,
+            Request::Flush | Request::Seek { .. } => return None,
         };
-        let (file, cause) = (op.handle.file, DelayCause::OtherRequests);
-        self.submitted.insert(id, Submitted { file, work, offset_bytes, length_bytes, at, cause });
+        Some(Submitted { file: op.handle.file, work, offset_bytes, length_bytes, at })
+    }
+}
+
+/// Of one lane. A request is counted once, and the statistics of the client, the loads of files and the counts of volumes
+/// are derived when one of them is taken. The tables keep their memory.
+#[derive(Default)]
+pub(super) struct VolumeMeter {
+    /// Requests that the lane has begun itself, and that are not yet in the sums below.
+    recent: Table<FileId, VolumeCounts>,
+    stats: Stats,
+    loads: Loads,
+    /// `None` if nobody takes them.
+    volumes: Option<ByNumber<FileId, VolumeCounts>>,
+}
+
+impl VolumeMeter {
+    pub fn count_volumes(&mut self) {
+        self.volumes = Some(ByNumber::default());
     }
 
-    pub fn delayed(&mut self, id: u64, cause: DelayCause) {
-        if let Some(request) = self.submitted.get_mut(&id) {
-            request.cause = cause;
+    pub fn counts_volumes(&self) -> bool {
+        self.volumes.is_some()
+    }
+
+    /// A request that the lane has begun has ended.
+    #[inline(always)]
+    pub fn served(
+        &mut self,
+        io: &dyn Io,
+        request: Submitted,
+        now: Timestamp,
+        cause: DelayCause,
+        is_ok: bool,
+    ) {
+        self.recent
+            .get_or_insert_with(request.file, VolumeCounts::default)
+            .count(io, request, now, cause, is_ok);
+    }
+
+    /// A forwarded request has ended. The control node has it in its own statistics and loads.
+    pub fn forwarded(&mut self, io: &dyn Io, request: Submitted, cause: DelayCause, is_ok: bool) {
+        if let Some(volumes) = &mut self.volumes {
+            volumes.entry(request.file).or_default().count(io, request, io.now(), cause, is_ok);
         }
     }
 
-    /// Without a `cause`, that of [`VolumeMeter::delayed`] holds.
-    pub fn ended(&mut self, io: &dyn Io, id: u64, cause: Option<DelayCause>, is_ok: bool) {
-        let Some(request) = self.submitted.remove(&id) else { return };
-        let Submitted { work, offset_bytes, length_bytes, .. } = request;
-        let (counts, took) = (self.counts.entry(request.file).or_default(), io.now().since(request.at));
-        let bytes = if is_ok && work != Work::Discard { length_bytes } else { 0 };
-        if work == Work::Read {
-            counts.requests.reads += 1;
-            counts.requests.read_bytes += bytes;
-            counts.read_times.took(took);
-        } else {
-            counts.requests.writes += 1;
-            counts.requests.write_bytes += bytes;
-            counts.write_times.took(took);
-        }
-        counts.errors += u64::from(!is_ok);
-        let (took_us, cause) = (took.as_micros() as u64, cause.unwrap_or(request.cause));
-        if counts.slowest.is_none_or(|slowest| slowest.took_us < took_us) {
-            let ended_ms = io.wall_ms();
-            counts.slowest = Some(SlowRequest { ended_ms, work, offset_bytes, length_bytes, took_us, cause });
+    pub fn flushed(&mut self) {
+        self.stats.fsyncs += 1;
+    }
+
+    fn sum_up(&mut self) {
+        for (file, counts) in self.recent.drain() {
+            let stats = &mut self.stats;
+            stats.reads += counts.requests.reads;
+            stats.writes += counts.requests.writes;
+            stats.read_bytes += counts.requests.read_bytes;
+            stats.write_bytes += counts.requests.write_bytes;
+            stats.read_times.add(&counts.read_times);
+            stats.write_times.add(&counts.write_times);
+            stats.longest_us = stats.longest_us.max(counts.slowest.map_or(0, |slowest| slowest.took_us));
+            self.loads.add([(file, counts.requests)]);
+            if let Some(volumes) = &mut self.volumes {
+                volumes.entry(file).or_default().add(&counts);
+            }
         }
     }
 
-    pub fn take(&mut self) -> Vec<(FileId, VolumeCounts)> {
-        self.counts.drain().collect()
+    pub fn take_stats(&mut self) -> Stats {
+        self.sum_up();
+        std::mem::take(&mut self.stats)
+    }
+
+    pub fn take_loads(&mut self) -> Vec<(FileId, FileCounts)> {
+        self.sum_up();
+        self.loads.take()
+    }
+
+    pub fn take_volumes(&mut self) -> Vec<(FileId, VolumeCounts)> {
+        self.sum_up();
+        self.volumes.as_mut().map_or_else(Vec::new, |volumes| volumes.drain().collect())
     }
 }

@@ -1,6 +1,7 @@
 //! The virtio block device (virtio 1.2, section 5.2): its features, its configuration space and its requests.
 
 use crate::memory::{GuestMemory, Segment};
+use crate::virtqueue::Chain;
 use shards::{BLOCK_BYTES, Buf, BufMut};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -97,6 +98,7 @@ impl Transfer {
 
     /// Copies the current part of a write, so that its checksum and what is stored agree even if the guest changes the
     /// buffer meanwhile.
+    #[inline(always)]
     pub fn payload(&self, memory: &GuestMemory, readable: &[Segment]) -> Option<Buf> {
         let mut data = BufMut::scratch(self.part().1);
         gather(memory, readable, HEADER_BYTES + self.done_bytes as usize, &mut data)?;
@@ -146,16 +148,14 @@ impl Disk {
         config
     }
 
-    /// Checks a request. `writable` is without the status byte.
-    pub fn request(
-        &self,
-        memory: &GuestMemory,
-        readable: &[Segment],
-        writable: &[Segment],
-    ) -> Result<Request, Refusal> {
+    /// Checks a request. `chain` is without the status byte.
+    #[inline(always)]
+    pub fn request(&self, memory: &GuestMemory, chain: &Chain) -> Result<Request, Refusal> {
+        let readable = &chain.readable;
         let header = words(memory, readable, 0).ok_or((S_IOERR, "the header is too short"))?;
         let (kind, sector) = (header as u32, (header >> 64) as u64);
-        let (data_in, data_out) = (total_bytes(readable) - HEADER_BYTES as u64, total_bytes(writable));
+        let data_in = chain.readable_bytes - HEADER_BYTES as u64;
+        let data_out = chain.writable_bytes;
         match kind {
             T_OUT | T_DISCARD | T_WRITE_ZEROES if self.read_only => Err((S_IOERR, "the disk is read-only")),
             T_IN if data_in > 0 => Err((S_IOERR, "a read has a readable buffer")),
@@ -200,26 +200,33 @@ impl Disk {
     }
 }
 
-fn total_bytes(segments: &[Segment]) -> u64 {
-    segments.iter().map(|segment| u64::from(segment.len)).sum()
-}
-
 /// The 16 bytes at `skip`, as one number.
+#[inline(always)]
 fn words(memory: &GuestMemory, segments: &[Segment], skip: usize) -> Option<u128> {
+    if skip == 0
+        && let Some(first) = segments.first().filter(|first| first.len >= 16)
+    {
+        return memory.read_u128(first.address);
+    }
     let mut bytes = [0; 16];
     gather(memory, segments, skip, &mut bytes).map(|()| u128::from_le_bytes(bytes))
 }
 
 /// Fills `into` from the bytes of `segments` behind `skip`. A driver may cut a request into buffers anywhere.
+#[inline(always)]
 fn gather(memory: &GuestMemory, segments: &[Segment], mut skip: usize, mut into: &mut [u8]) -> Option<()> {
     for segment in segments {
-        let skipped = skip.min(segment.len as usize);
-        let (part, rest) = into.split_at_mut(into.len().min(segment.len as usize - skipped));
-        memory.read(segment.address.checked_add(skipped as u64)?, part)?;
-        (skip, into) = (skip - skipped, rest);
-        if into.is_empty() {
-            return Some(());
+        let len = segment.len as usize;
+        if skip >= len {
+            skip -= len;
+            continue;
         }
+        let address = segment.address.checked_add(skip as u64)?;
+        if into.len() <= len - skip {
+            return memory.read(address, into);
+        }
+        memory.read(address, into.split_off_mut(..len - skip)?)?;
+        skip = 0;
     }
     None
 }

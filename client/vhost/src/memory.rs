@@ -33,6 +33,10 @@ pub struct Area {
 #[derive(Clone, Default)]
 pub struct GuestMemory {
     regions: Vec<Region>,
+    /// Most buffers lie here, and are found without a search.
+    largest: Option<Arc<Mapping>>,
+    largest_address: u64,
+    largest_bytes: u64,
 }
 
 impl GuestMemory {
@@ -49,13 +53,22 @@ impl GuestMemory {
             return Err(format!("the memory region at {start:#x} overlaps another"));
         }
         self.regions.insert(at, region);
+        self.find_largest();
         Ok(())
     }
 
     pub fn remove(&mut self, guest_address: u64) -> Result<(), String> {
         let at = self.regions.iter().position(|region| region.guest_address == guest_address);
         self.regions.remove(at.ok_or_else(|| format!("there is no memory region at {guest_address:#x}"))?);
+        self.find_largest();
         Ok(())
+    }
+
+    fn find_largest(&mut self) {
+        let largest = self.regions.iter().max_by_key(|region| region.mapping.bytes());
+        self.largest = largest.map(|region| region.mapping.clone());
+        self.largest_address = largest.map_or(0, |region| region.guest_address);
+        self.largest_bytes = largest.map_or(0, |region| region.mapping.bytes() as u64);
     }
 
     /// Finds a ring by the frontend's address.
@@ -67,6 +80,14 @@ impl GuestMemory {
         })
     }
 
+    /// The mapping and the offset of a range that lies within the largest region.
+    #[inline(always)]
+    fn in_largest(&self, address: u64, len: usize) -> Option<(&Mapping, usize)> {
+        let mapping = self.largest.as_deref()?;
+        let offset = usize::try_from(address.wrapping_sub(self.largest_address)).ok()?;
+        (offset <= mapping.bytes() && len <= mapping.bytes() - offset).then_some((mapping, offset))
+    }
+
     #[inline]
     fn locate(&self, address: u64) -> Option<(&Mapping, usize)> {
         let at = self.regions.partition_point(|region| region.guest_address <= address).checked_sub(1)?;
@@ -76,20 +97,14 @@ impl GuestMemory {
     }
 
     /// Visits each part of a range, which may span adjacent regions. `None` at the first byte that is not memory.
-    #[inline]
+    #[cold]
+    #[inline(never)]
     fn each_part(
         &self,
         address: u64,
         len: usize,
         mut visit: impl FnMut(&Mapping, usize, std::ops::Range<usize>),
     ) -> Option<()> {
-        // Nearly all ranges are within one region. A copy of a constant length then needs no loop and no call.
-        if let Some((mapping, offset)) = self.locate(address)
-            && len <= mapping.bytes() - offset
-        {
-            visit(mapping, offset, 0..len);
-            return Some(());
-        }
         let mut done = 0;
         while done < len {
             let (mapping, offset) = self.locate(address.checked_add(done as u64)?)?;
@@ -100,26 +115,48 @@ impl GuestMemory {
         Some(())
     }
 
-    pub fn contains(&self, segment: Segment) -> bool {
-        self.each_part(segment.address, segment.len as usize, |_, _, _| {}).is_some()
+    #[inline(always)]
+    pub fn contains(&self, Segment { address, len }: Segment) -> bool {
+        address.wrapping_sub(self.largest_address).saturating_add(len.into()) <= self.largest_bytes
+            || self.each_part(address, len as usize, |_, _, _| {}).is_some()
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn prefetch(&self, address: u64) {
-        if let Some((mapping, offset)) = self.locate(address) {
+        if let Some((mapping, offset)) = self.in_largest(address, 0) {
             mapping.prefetch(offset);
+        } else {
+            self.each_part(address, 1, |mapping, offset, _| mapping.prefetch(offset));
         }
     }
 
+    /// A descriptor or a header, as one number. It stays in registers.
+    #[inline(always)]
+    pub fn read_u128(&self, address: u64) -> Option<u128> {
+        let Some((mapping, offset)) = self.in_largest(address, 16) else {
+            let mut bytes = [0; 16];
+            return self.read(address, &mut bytes).map(|()| u128::from_le_bytes(bytes));
+        };
+        let mut bytes = [0; 16];
+        mapping.read(offset, &mut bytes);
+        Some(u128::from_le_bytes(bytes))
+    }
+
     #[must_use]
-    #[inline]
+    #[inline(always)]
     pub fn read(&self, address: u64, into: &mut [u8]) -> Option<()> {
+        if let Some((mapping, offset)) = self.in_largest(address, into.len()) {
+            return Some(mapping.read(offset, into));
+        }
         self.each_part(address, into.len(), |mapping, offset, part| mapping.read(offset, &mut into[part]))
     }
 
     #[must_use]
-    #[inline]
+    #[inline(always)]
     pub fn write(&self, address: u64, from: &[u8]) -> Option<()> {
+        if let Some((mapping, offset)) = self.in_largest(address, from.len()) {
+            return Some(mapping.write(offset, from));
+        }
         self.each_part(address, from.len(), |mapping, offset, part| mapping.write(offset, &from[part]))
     }
 }
@@ -129,6 +166,7 @@ pub struct DirtyLog(pub Mapping);
 
 impl DirtyLog {
     /// Call this after the write: the frontend clears a bit before it copies the page.
+    #[cold]
     pub fn mark(&self, address: u64, len: usize) {
         let pages = self.0.bytes() as u64 * 8;
         let end = address.saturating_add(len as u64).div_ceil(LOG_PAGE_BYTES).min(pages);
@@ -166,5 +204,7 @@ mod tests {
         assert!(memory.area(0x1ff0, 17, 16).is_none() && memory.area(0x1001, 2, 2).is_none());
         memory.remove(0x2000).unwrap();
         assert!(memory.write(0x1ffe, b"span").is_none() && memory.remove(0x2000).is_err());
+        memory.remove(0x4000).unwrap();
+        assert!(memory.write(0x4000, b"gone").is_none() && memory.write(0x1000, b"left").is_some());
     }
 }

@@ -13,8 +13,6 @@ use std::sync::Arc;
 
 /// Above this many bytes in flight no request is taken, so that a guest can't use up the host's memory.
 const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
-/// The processor has only so many loads in flight.
-const MAX_PREFETCHED: u16 = 32;
 
 /// Where requests go. Each is answered once, under its head.
 pub trait Storage {
@@ -130,7 +128,7 @@ impl Queue {
             0
         });
         if pending > 1 && self.has_space() {
-            self.ring.prefetch(&self.memory, pending.min(MAX_PREFETCHED));
+            self.ring.prefetch(&self.memory, pending);
         }
         for _ in 0..pending {
             if !self.has_space() {
@@ -152,18 +150,16 @@ impl Queue {
         self.publish();
     }
 
+    #[inline(always)]
     fn begin(&mut self, head: u16, storage: &mut impl Storage) {
         let slot = &mut self.slots[usize::from(head)];
         let walked = self.ring.walk(&self.memory, head, &mut slot.chain);
         slot.written_bytes = 0;
-        slot.status_address = slot.chain.writable.last_mut().and_then(|last| {
-            last.len -= 1;
-            last.address.checked_add(last.len.into())
-        });
+        slot.status_address = slot.chain.take_last_byte();
         let request = match (walked, slot.status_address) {
             (Err(why), _) => Err((S_IOERR, why)),
             (Ok(()), None) => Err((S_IOERR, "there is no buffer for the status")),
-            (Ok(()), Some(_)) => self.disk.request(&self.memory, &slot.chain.readable, &slot.chain.writable),
+            (Ok(()), Some(_)) => self.disk.request(&self.memory, &slot.chain),
         };
         match request {
             Ok(Request::Transfer(transfer)) => self.submit_part(head, transfer, storage),
@@ -184,7 +180,7 @@ impl Queue {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn submit_part(&mut self, head: u16, transfer: Transfer, storage: &mut impl Storage) {
         let (slot, (offset, len)) = (&mut self.slots[usize::from(head)], transfer.part());
         if transfer.is_read {
@@ -246,6 +242,7 @@ impl Queue {
     }
 
     /// Appends `data` to what the request's writable buffers hold.
+    #[inline(always)]
     fn scatter(&mut self, head: u16, mut data: &[u8]) {
         let slot = &self.slots[usize::from(head)];
         let (mut skip, mut written_bytes) = (slot.written_bytes, slot.written_bytes);
@@ -258,6 +255,7 @@ impl Queue {
         self.slots[usize::from(head)].written_bytes = written_bytes;
     }
 
+    #[inline(always)]
     fn finish(&mut self, head: u16, status: u8) {
         let slot = &self.slots[usize::from(head)];
         let status_bytes = slot.status_address.map_or(0, |address| self.write_to_guest(address, &[status]));
@@ -267,7 +265,7 @@ impl Queue {
     }
 
     /// Returns the number of bytes written. Only the status of a refused request can be outside the guest's memory.
-    #[inline]
+    #[inline(always)]
     fn write_to_guest(&self, address: u64, bytes: &[u8]) -> u32 {
         if bytes.is_empty() || self.memory.write(address, bytes).is_none() {
             return 0;

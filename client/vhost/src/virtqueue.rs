@@ -18,6 +18,8 @@ pub const USED_ENTRY_BYTES: usize = 8;
 /// In the flags of either ring: its writer wants no notifications.
 const F_QUIET: u16 = 1;
 
+/// The processor has only so many loads in flight.
+const MAX_PREFETCHED: usize = 32;
 /// The longest chain. It bounds the work for a chain that is a loop.
 const MAX_CHAIN: usize = 1024;
 
@@ -30,8 +32,7 @@ pub struct Descriptor {
 }
 
 impl Descriptor {
-    fn from_bytes(bytes: [u8; DESCRIPTOR_BYTES]) -> Descriptor {
-        let bits = u128::from_le_bytes(bytes);
+    fn from_bits(bits: u128) -> Descriptor {
         Descriptor {
             address: bits as u64,
             len: (bits >> 64) as u32,
@@ -51,6 +52,72 @@ impl Descriptor {
 pub struct Chain {
     pub readable: Vec<Segment>,
     pub writable: Vec<Segment>,
+    pub readable_bytes: u64,
+    pub writable_bytes: u64,
+}
+
+impl Chain {
+    /// Removes the last writable byte, and returns its address.
+    #[inline]
+    pub fn take_last_byte(&mut self) -> Option<u64> {
+        let last = self.writable.last_mut()?;
+        last.len -= 1;
+        self.writable_bytes -= 1;
+        let address = last.address.checked_add(last.len.into());
+        if last.len == 0 {
+            self.writable.pop();
+        }
+        address
+    }
+
+    /// Appends the buffers of a table, from `index` on. Returns the descriptor of an indirect table in which they go on.
+    /// A wrong buffer only sets `flaw`, so that the status byte is still found.
+    #[inline(always)]
+    fn follow(
+        &mut self,
+        memory: &GuestMemory,
+        mut index: usize,
+        table_len: usize,
+        descriptor_at: impl Fn(usize) -> Option<Descriptor>,
+        steps_left: &mut usize,
+        flaw: &mut Option<&'static str>,
+    ) -> Result<Option<Descriptor>, &'static str> {
+        loop {
+            *steps_left = steps_left.checked_sub(1).ok_or("a chain is a loop, or too long")?;
+            if index >= table_len {
+                return Err("a descriptor is outside its table");
+            }
+            let descriptor = descriptor_at(index).ok_or("an indirect table is outside the guest's memory")?;
+            let Descriptor { address, len, flags, next } = descriptor;
+            if flags & F_INDIRECT != 0 {
+                return Ok(Some(descriptor));
+            }
+            let segment = Segment { address, len };
+            let is_writable = flags & F_WRITE != 0;
+            if !memory.contains(segment) {
+                note(flaw, "a buffer is outside the guest's memory");
+            } else if !is_writable && !self.writable.is_empty() {
+                note(flaw, "a readable buffer follows a writable one");
+            }
+            if len > 0 && is_writable {
+                self.writable.push(segment);
+                self.writable_bytes += u64::from(len);
+            } else if len > 0 {
+                self.readable.push(segment);
+                self.readable_bytes += u64::from(len);
+            }
+            if flags & F_NEXT == 0 {
+                return Ok(None);
+            }
+            index = usize::from(next);
+        }
+    }
+}
+
+#[cold]
+#[inline(never)]
+fn note(flaw: &mut Option<&'static str>, why: &'static str) {
+    *flaw = Some(why);
 }
 
 /// Where the frontend has put a queue, in its own address space.
@@ -82,11 +149,9 @@ pub struct Virtqueue {
     published: u16,
 }
 
-#[inline]
+#[inline(always)]
 fn indirect_descriptor(memory: &GuestMemory, table: u64, index: usize) -> Option<Descriptor> {
-    let mut bytes = [0; DESCRIPTOR_BYTES];
-    memory.read(table.checked_add((index * DESCRIPTOR_BYTES) as u64)?, &mut bytes)?;
-    Some(Descriptor::from_bytes(bytes))
+    memory.read_u128(table.checked_add((index * DESCRIPTOR_BYTES) as u64)?).map(Descriptor::from_bits)
 }
 
 impl Virtqueue {
@@ -160,60 +225,49 @@ impl Virtqueue {
     fn descriptor(&self, index: usize) -> Descriptor {
         let mut bytes = [0; DESCRIPTOR_BYTES];
         self.descriptors.mapping.read(self.descriptors.offset + index * DESCRIPTOR_BYTES, &mut bytes);
-        Descriptor::from_bytes(bytes)
+        Descriptor::from_bits(u128::from_le_bytes(bytes))
     }
 
     /// Starts to load the indirect table and the header of the next `count` requests. They are in the cache of the
     /// guest's core, and [`Self::walk`] would wait for one after the other.
     pub fn prefetch(&self, memory: &GuestMemory, count: u16) {
-        let firsts = (0..count).map(|nth| self.descriptor(self.slot(self.pending_head(nth))));
-        firsts.clone().for_each(|first| memory.prefetch(first.address));
-        for table in firsts.filter(|first| first.flags & F_INDIRECT != 0) {
-            if let Some(header) = indirect_descriptor(memory, table.address, 0) {
+        let mut tables = [None; MAX_PREFETCHED];
+        let tables = &mut tables[..MAX_PREFETCHED.min(count.into())];
+        for (nth, table) in tables.iter_mut().enumerate() {
+            let first = self.descriptor(self.slot(self.pending_head(nth as u16)));
+            memory.prefetch(first.address);
+            *table = (first.flags & F_INDIRECT != 0).then_some(first.address);
+        }
+        for table in tables.iter().flatten() {
+            if let Some(header) = indirect_descriptor(memory, *table, 0) {
                 memory.prefetch(header.address);
             }
         }
     }
 
     /// Copies the chain at `head`. After an error, `chain` has the buffers that were found until then.
+    #[inline(always)]
     pub fn walk(&self, memory: &GuestMemory, head: u16, chain: &mut Chain) -> Result<(), &'static str> {
         chain.readable.clear();
         chain.writable.clear();
-        let (mut indirect, mut table_len, mut index) =
-            (None::<u64>, usize::from(self.size), usize::from(head));
-        let mut verdict = Ok(());
-        for _ in 0..=MAX_CHAIN {
-            if index >= table_len {
-                return Err("a descriptor is outside its table");
+        chain.readable_bytes = 0;
+        chain.writable_bytes = 0;
+        let mut steps_left = MAX_CHAIN + 1;
+        let mut flaw = None;
+        let direct = |index| Some(self.descriptor(index));
+        if let Some(table) =
+            chain.follow(memory, head.into(), self.size.into(), direct, &mut steps_left, &mut flaw)?
+        {
+            let indirect = |index| indirect_descriptor(memory, table.address, index);
+            let len = table.len as usize / DESCRIPTOR_BYTES;
+            if table.flags & F_NEXT != 0
+                || table.len as usize % DESCRIPTOR_BYTES != 0
+                || chain.follow(memory, 0, len, indirect, &mut steps_left, &mut flaw)?.is_some()
+            {
+                return Err("an indirect descriptor is nested, chained or of a wrong length");
             }
-            let Descriptor { address, len, flags, next } = match indirect {
-                None => self.descriptor(index),
-                Some(table) => indirect_descriptor(memory, table, index)
-                    .ok_or("an indirect table is outside the guest's memory")?,
-            };
-            if flags & F_INDIRECT != 0 {
-                if indirect.is_some() || flags & F_NEXT != 0 || len as usize % DESCRIPTOR_BYTES != 0 {
-                    return Err("an indirect descriptor is nested, chained or of a wrong length");
-                }
-                (indirect, table_len, index) = (Some(address), len as usize / DESCRIPTOR_BYTES, 0);
-                continue;
-            }
-            // The walk continues after these two errors, to find the status byte.
-            let (segment, is_writable) = (Segment { address, len }, flags & F_WRITE != 0);
-            if !memory.contains(segment) {
-                verdict = Err("a buffer is outside the guest's memory");
-            } else if !is_writable && !chain.writable.is_empty() {
-                verdict = Err("a readable buffer follows a writable one");
-            }
-            if len > 0 {
-                if is_writable { &mut chain.writable } else { &mut chain.readable }.push(segment);
-            }
-            if flags & F_NEXT == 0 {
-                return verdict;
-            }
-            index = usize::from(next);
         }
-        Err("a chain is a loop, or too long")
+        flaw.map_or(Ok(()), Err)
     }
 
     /// Returns a chain to the guest, which sees it after [`Self::publish`].

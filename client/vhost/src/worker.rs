@@ -136,10 +136,12 @@ struct OnLane<'a, 'b> {
 }
 
 impl Storage for OnLane<'_, '_> {
+    #[inline(always)]
     fn read(&mut self, head: u16, offset: u64, len: usize) {
         self.lane.submit(self.volume, head.into(), Request::Read { offset, len });
     }
 
+    #[inline(always)]
     fn write(&mut self, head: u16, offset: u64, data: Buf) {
         self.lane.submit(self.volume, head.into(), Request::Write { offset, data });
     }

@@ -40,7 +40,7 @@ pub fn set(cx: &mut Context, file: FileId, limits: Limits) {
 
 /// Called every second. The master answers with the limits of the files, in case a note was lost or a file has moved.
 pub fn report_loads(cx: &mut Context) {
-    cx.throttles.loads().add(cx.lanes.own().loads.take());
+    cx.throttles.loads().add(cx.lanes.own().take_loads());
     cx.volumes.add(cx.lanes.own().take_volume_counts());
     cx.volumes.report(cx.io.now(), |file| cx.throttles.meter(file).is_some());
     let loads = cx.throttles.loads().take();

@@ -250,11 +250,11 @@ impl Rig {
     }
 
     /// A shard answers the only attempt.
-    fn answer_attempt(&mut self, answer: Frame) {
+    fn answer_attempt(&mut self, mut answer: Frame) {
         self.with(|cx| {
             let id = cx.transfers.parts().find_map(|part| part.attempt()).expect("an attempt is in flight");
             let flight = cx.lanes.own().links.cancel(id).expect("the lane has it");
-            let end = flight.attempt.check(answer);
+            let end = flight.attempt.check(&mut answer);
             super::transfers::attempted(cx, flight.report(id, end));
         });
     }

@@ -1,0 +1,137 @@
+//! A lane's permits, and the one decision whether it serves a request by itself.
+
+use super::bases::Written;
+use super::chunks::ChunkSlot;
+use super::permit::{Claim, Permit, Terms, Writer};
+use super::request::{Op, Request};
+use super::table::Table;
+use crate::call::Handle;
+use shards::numbers::ByNumber;
+use shards::{BLOCK_BYTES, Timestamp};
+use std::sync::Arc;
+use wire::mds_api::ChunkMap;
+use wire::{FileId, MAX_IO_BYTES};
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// The lane's copy of a file's permit. Only this lane touches the reference counts.
+struct Lent {
+    terms: Arc<Terms>,
+    size: u64,
+    is_recorded: bool,
+    chunks: ByNumber<u32, LentChunk>,
+}
+
+impl Lent {
+    fn is_valid_for(&self, handle: Handle) -> bool {
+        self.terms.handle == handle && self.terms.hold()
+    }
+}
+
+pub(super) struct LentChunk {
+    pub map: Arc<ChunkMap>,
+    pub written: Option<Arc<Written>>,
+    pub slot: ChunkSlot,
+}
+
+/// A read or write that the lane may send.
+pub(super) struct Admitted<'a> {
+    pub terms: &'a Arc<Terms>,
+    pub chunk: &'a mut LentChunk,
+    pub offset: u64,
+    pub index: u32,
+    pub offset_in_chunk: u32,
+    pub len: u32,
+    /// Of a write.
+    pub claim: Option<Claim>,
+}
+
+/// Why a lane does not send a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unfit {
+    /// A permit, or a better one, would help.
+    NoPermit,
+    /// The write has withdrawn its claim, and the control node waits to hear that.
+    Released,
+    Otherwise,
+}
+
+pub(super) struct Permits {
+    writer: Writer,
+    by_file: Table<FileId, Lent>,
+}
+
+impl Permits {
+    pub fn new(lane: usize) -> Permits {
+        Permits { writer: Writer::lane(lane), by_file: Table::default() }
+    }
+
+    /// Finds the chunk of a request, claims the blocks of a write, and charges the file's limits.
+    #[inline(always)]
+    pub fn admit(&mut self, op: &Op, now: Timestamp) -> Result<Admitted<'_>, Unfit> {
+        let (offset, len, is_write) = match &op.request {
+            Request::Read { offset, len } => (*offset, *len as u64, false),
+            Request::Write { offset, data } if !op.how.may_wait => (*offset, data.len() as u64, true),
+            _ => return Err(Unfit::Otherwise),
+        };
+        let end = offset.checked_add(len).ok_or(Unfit::Otherwise)?;
+        if len == 0 || len > MAX_IO_BYTES as u64 || !(offset | len).is_multiple_of(BLOCK) {
+            return Err(Unfit::Otherwise);
+        }
+        let lent = self.by_file.get_mut(&op.handle.file).filter(|lent| lent.is_valid_for(op.handle));
+        let Lent { terms, size, is_recorded, chunks } = lent.ok_or(Unfit::NoPermit)?;
+        let index = offset / terms.chunk_bytes;
+        let offset_in_chunk = offset % terms.chunk_bytes;
+        if offset_in_chunk + len > terms.chunk_bytes || op.how.drops_privileges && terms.has_privileges {
+            return Err(Unfit::Otherwise);
+        }
+        if end > *size || op.how.sync && !*is_recorded {
+            return Err(Unfit::NoPermit);
+        }
+        let chunk = chunks.get_mut(&(index as u32)).ok_or(Unfit::NoPermit)?;
+        let is_within_limits = || terms.meter.as_ref().is_none_or(|meter| meter.take_if_first(now, len));
+        let claim = if is_write {
+            let claims = terms.claims.as_ref().filter(|_| chunk.map.belongs_to(op.handle.file));
+            let claims = claims.ok_or(Unfit::NoPermit)?;
+            let blocks = offset / BLOCK..end / BLOCK;
+            let claim = claims.publish(self.writer, &blocks).ok_or(Unfit::Otherwise)?;
+            // The gate comes after the claims: the control node withdraws its own after it has closed the gate.
+            if claims.is_contested(claim, &blocks) || !terms.hold() || !is_within_limits() {
+                return Err(if claims.release(claim) { Unfit::Released } else { Unfit::Otherwise });
+            }
+            Some(claim)
+        } else if is_within_limits() {
+            None
+        } else {
+            return Err(Unfit::Otherwise);
+        };
+        Ok(Admitted {
+            terms,
+            chunk,
+            offset,
+            index: index as u32,
+            offset_in_chunk: offset_in_chunk as u32,
+            len: len as u32,
+            claim,
+        })
+    }
+
+    /// The committed size that a valid permit shows.
+    pub fn size(&self, handle: Handle) -> Option<u64> {
+        self.by_file.get(&handle.file).filter(|lent| lent.is_valid_for(handle)).map(|lent| lent.size)
+    }
+
+    pub fn add(&mut self, Permit { terms, size, is_recorded, maps }: Permit) {
+        let file = terms.handle.file;
+        let known = self.by_file.remove(&file).filter(|lent| lent.terms.are(&terms));
+        let mut chunks = known.map(|lent| lent.chunks).unwrap_or_default();
+        for (index, map, written) in maps {
+            chunks.insert(index, LentChunk { map: Arc::new(map), written, slot: ChunkSlot::default() });
+        }
+        self.by_file.insert(file, Lent { terms: Arc::new(terms), size, is_recorded, chunks });
+    }
+
+    pub fn drop_recalled(&mut self) {
+        self.by_file.retain(|lent| lent.terms.hold());
+    }
+}
