@@ -3,11 +3,15 @@
 use crate::debian::{lock, run, with_mirror};
 use crate::processes::programs;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The directory with the programs of a package. The error says why they can't be had here.
 pub fn install(package: &str) -> Result<PathBuf, String> {
-    let all = programs().join("conda-packages");
+    install_below(&programs(), package)
+}
+
+pub fn install_below(dir: &Path, package: &str) -> Result<PathBuf, String> {
+    let all = dir.join("conda-packages");
     let (prefix, done) = (all.join(package), all.join(format!("{package}.complete")));
     fs::create_dir_all(&all).map_err(|e| format!("{}: {e}", all.display()))?;
     let _installing = lock(&all)?;

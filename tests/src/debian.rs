@@ -32,13 +32,7 @@ impl Debian {
         let path = path.unwrap_or_else(|| panic!("{program} is not in {}", self.root.display()));
         let libs =
             ["usr/lib", "lib"].map(|dir| self.path(&format!("{dir}/{}-linux-gnu", std::env::consts::ARCH)));
-        let mut line = format!("env LD_LIBRARY_PATH={}:{}", libs[0].display(), libs[1].display());
-        // Valgrind looks for its tools where they would be installed.
-        let tools = self.path("usr/libexec/valgrind");
-        if tools.exists() {
-            line += &format!(" VALGRIND_LIB={}", tools.display());
-        }
-        format!("{line} {}", path.display())
+        format!("env LD_LIBRARY_PATH={}:{} {}", libs[0].display(), libs[1].display(), path.display())
     }
 }
 

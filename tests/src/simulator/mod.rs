@@ -72,7 +72,6 @@ pub use mds_disks::{
 pub use plan::{Fault, Place, Plan, Shape, What};
 use std::collections::BTreeMap;
 use std::time::Duration;
-pub use steady::{Request, steady};
 pub use tenants::file_leaves_subtree;
 pub use turns::in_turns;
 pub use upgrade::upgrades;

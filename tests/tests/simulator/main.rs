@@ -4,7 +4,6 @@ mod coding;
 mod disasters;
 mod heap;
 mod hosts;
-mod instructions;
 mod lanes;
 mod limits;
 mod mutants;

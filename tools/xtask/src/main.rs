@@ -1,6 +1,7 @@
 //! `cargo xtask`: the developers' commands. This program has no dependencies, so that it starts at once.
 
 mod bench;
+mod counts;
 mod lint;
 mod mutants;
 mod process;
@@ -15,6 +16,8 @@ Usage: cargo xtask COMMAND
 
   quick            the format, the unit tests and the short simulations: quick [FILTER...]
   test             the tests of CI, or those whose names contain a FILTER: test [FILTER...]
+  counts           instructions and cache misses of the release programs, against their budgets:
+                   counts [--programs DIR] [--keep DIR] [--only daemon|servers]
   upgrade-test     a rolling upgrade from each release and back, under load: upgrade-test [--old DIR]... [--new DIR]
   host-test        three hosts with systemd, the package and guests, through boots and an upgrade: host-test [--programs DIR]
   kubernetes-test  the Kubernetes driver under two kubelets, through kills and an upgrade: kubernetes-test [--programs DIR]
@@ -58,6 +61,7 @@ fn main() -> ExitCode {
     let outcome = match command {
         "quick" => test::quick(args),
         "test" => test::all(args),
+        "counts" => counts::counts(args),
         "upgrade-test" => upgrade::upgrade_test(args),
         "host-test" => script_test(command, "tests/hosts.sh", args),
         "kubernetes-test" => script_test(command, "tests/kubernetes.sh", args),

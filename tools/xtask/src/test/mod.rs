@@ -27,7 +27,7 @@ const BACKGROUND_NICENESS: &str = "9";
 /// The longest test, which therefore starts first. It limits no stalls, so it runs beside the cluster tests.
 const GUIDE: &str = "guide::";
 /// The tests of the simulator that `quick` leaves out: each takes more than ten seconds of CPU time.
-const LONG_SIMULATIONS: [&str; 4] = ["the_seeds_hold", "mutants::", "harsh_seeds_hold", "instructions::"];
+const LONG_SIMULATIONS: [&str; 3] = ["the_seeds_hold", "mutants::", "harsh_seeds_hold"];
 /// `--workspace` gives every build the same features, so that none of them compiles a dependency again.
 const UNIT_TESTS: [&str; 8] =
     ["test", "--no-run", "--workspace", "--lib", "--bin", "pcs-lab", "--bin", "xtask"];

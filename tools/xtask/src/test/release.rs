@@ -24,7 +24,8 @@ const PACKAGES: [(&str, &[&str]); 6] = [
     ("guide::all_commands", &["curl", "libnbd-bin", "openssl", "qemu-utils"]),
 ];
 /// Name, program and arguments of the checks that are neither tests nor scripts.
-const LONG_RUNS: [(&str, &str, &[&str]); 5] = [
+const LONG_RUNS: [(&str, &str, &[&str]); 6] = [
+    ("counts", "counts", &[]),
     ("mutants", "simulator", &["--mutants"]),
     ("scenarios", "simulator", &["--scenarios"]),
     ("campaign", "simulator", &["--campaign", "--seconds", "1800"]),
