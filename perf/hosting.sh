@@ -4,7 +4,7 @@
 #   perf/hosting.sh [DIR on a disk] disk|fleet
 #
 # As root, with fio; it takes 18 GB in DIR, and leaves nothing there. It runs in namespaces of its own.
-# SYSTEMS="raw ceph mount daemon" selects systems, and BASELINE=DIR adds the mount of the programs in DIR, in tables on stderr.
+# SYSTEMS="raw ceph mount daemon" selects systems, and BASELINE=DIR adds the same front ends of the programs in DIR, in tables on stderr.
 # ROUNDS=3, SECONDS_EACH=8.
 # BIN is where the programs are (target/release, built first unless NO_BUILD is set). PLOTS=DIR gets the plots.
 set -euo pipefail
@@ -16,7 +16,9 @@ dir=/var/tmp
 [ $# = 1 ] || dir=$1
 bin=$(realpath -m "${BIN:-target/release}")
 ceph=$(realpath -m "${CEPH:-target/ceph}")
-systems="${SYSTEMS:-raw ceph mount daemon}${BASELINE:+ baseline}"
+systems=${SYSTEMS:-raw ceph mount daemon}
+[[ -z ${BASELINE:-} || $systems != *mount* ]] || systems+=" baseline"
+[[ -z ${BASELINE:-} || $systems != *daemon* ]] || systems+=" baseline_daemon"
 seconds=${SECONDS_EACH:-8}
 source perf/testbed.sh
 source perf/ceph.sh
@@ -67,6 +69,7 @@ measure() {
             with_fio "$2" 2048 --rbdname=small --rbdname=large in_ceph fio --ioengine=rbd --pool=rbd ;;
         mount) start_pstorage "$bin" && with_fleet "$2" ;;
         baseline) start_pstorage "$BASELINE" && with_fleet "$2" ;;
+        baseline_daemon) start_pstorage "$BASELINE" && start_daemon "$BASELINE" && with_fleet "$2" --daemon="$work/volumed" ;;
         daemon) start_pstorage "$bin" && start_daemon "$bin" && with_fleet "$2" --daemon="$work/volumed" ;;
     esac
 }
@@ -95,4 +98,4 @@ done
 # shellcheck disable=SC2086 # a list
 [ -z "${BASELINE:-}" ] || "$bin/pcs-lab" hosting disk "$work/results" $systems >&2
 # shellcheck disable=SC2086 # a list
-"$bin/pcs-lab" hosting disk "$work/results" ${systems% baseline} ${PLOTS:+--plots "$PLOTS"}
+"$bin/pcs-lab" hosting disk "$work/results" ${systems%% baseline*} ${PLOTS:+--plots "$PLOTS"}

@@ -16,12 +16,13 @@ const ROWS: [(&str, &str, usize); 7] = [
     ("1 MiB overwrites, depth 8", "large", 2),
     ("1 MiB reads, depth 8", "large", 1),
 ];
-const SYSTEMS: [(&str, &str); 5] = [
+const SYSTEMS: [(&str, &str); 6] = [
     ("raw", "raw disk"),
     ("ceph", "Ceph RBD"),
     ("mount", "pstorage, mount"),
     ("daemon", "pstorage, daemon"),
     ("baseline", "baseline, mount"),
+    ("baseline_daemon", "baseline, daemon"),
 ];
 
 /// Prints the tables of perf/hosting.sh.
