@@ -19,7 +19,7 @@ pub mod request;
 
 use crate::{ChunkId, CsId, Epoch, LeaseId, Sequence};
 use base::fields::{u32_at, u64_at};
-use base::{BLOCK_BYTES, Buf, BufMut, is_zero};
+use base::{BLOCK_BYTES, Buf, is_zero};
 use smallvec::SmallVec;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
@@ -136,22 +136,9 @@ pub struct DataMeta {
 impl DataMeta {
     #[inline]
     pub fn encode(&self) -> Buf {
-        let grant_len = self.grant.as_ref().map_or(0, |g| 8 + REPLICA_BYTES * g.replicas.len());
-        let mut out = BufMut::metadata(META_BYTES + grant_len + 4 * self.crcs.len());
-        let (fixed, rest) = out.split_at_mut(META_BYTES);
-        fixed[0..8].copy_from_slice(&self.lease.0.to_le_bytes());
-        fixed[8..16].copy_from_slice(&self.sequence.0.to_le_bytes());
-        fixed[16..24].copy_from_slice(&self.committed.0.to_le_bytes());
-        fixed[24..28].copy_from_slice(&(self.crcs.len() as u32).to_le_bytes());
-        fixed[28..32].copy_from_slice(&(grant_len as u32).to_le_bytes());
-        let (grant, crcs) = rest.split_at_mut(grant_len);
-        if let Some(g) = &self.grant {
-            encode_grant(g, grant);
-        }
-        for (to, crc) in crcs.chunks_exact_mut(4).zip(&self.crcs) {
-            to.copy_from_slice(&crc.0.to_le_bytes());
-        }
-        out.freeze()
+        let DataMeta { lease, sequence, committed, .. } = *self;
+        request::RequestMeta { lease, sequence, committed, grant: self.grant.as_ref() }
+            .encode(self.crcs.iter().copied())
     }
 
     /// The lease in encoded metadata, and whether there is a grant. Reads neither that nor the checksums.

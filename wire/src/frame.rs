@@ -250,7 +250,7 @@ impl Frame {
     }
 
     /// Encodes the frame. Panics if metadata or payload exceed their limits, which is a bug of the sender.
-    #[inline]
+    #[inline(always)]
     pub fn into_raw(self) -> RawFrame {
         assert!(self.meta.len() <= MAX_META_BYTES, "metadata of {} bytes", self.meta.len());
         assert!(self.payload.len() <= MAX_PAYLOAD_BYTES, "payload of {} bytes", self.payload.len());

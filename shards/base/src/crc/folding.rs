@@ -5,6 +5,7 @@
 //! To *fold* 16 bytes is to multiply them by a power of x, modulo the polynomial, so that they can be added to the 16
 //! bytes that are so many bits further on. The remainder of the whole message stays the same.
 
+use crate::BLOCK_BYTES;
 use std::arch::x86_64::*;
 use std::sync::LazyLock;
 
@@ -13,6 +14,8 @@ const POLYNOMIAL: u64 = 0x1_04c1_1db7;
 const LANES: usize = 8;
 /// Messages from this length on are folded in [`LANES`].
 const LONG_BYTES: usize = 256;
+/// In place of a length for which the code is compiled without branches.
+const ANY_LENGTH: usize = 0;
 
 /// The length from which `crc32fast` is used on this processor.
 static LIBRARY_FROM: LazyLock<usize> = LazyLock::new(|| match is_supported() {
@@ -26,13 +29,24 @@ fn is_supported() -> bool {
 }
 
 /// `None` if the library is as good for these bytes.
-#[inline]
+#[inline(always)]
 pub fn crc(bytes: &[u8]) -> Option<u32> {
-    if bytes.len() < 16 || bytes.len() % 4 != 0 || bytes.len() >= *LIBRARY_FROM {
+    if bytes.len() >= *LIBRARY_FROM {
         return None;
     }
-    // SAFETY: `LIBRARY_FROM` is 0 unless the processor has the features of both functions.
-    Some(unsafe { if bytes.len() < LONG_BYTES { of_short(bytes) } else { of_long(bytes) } })
+    // SAFETY: `LIBRARY_FROM` is 0 unless the processor has the features of these functions.
+    Some(unsafe {
+        match bytes.len() {
+            // Metadata without and with the checksum of a block, the header of a frame, and a block.
+            32 => of_short::<32>(bytes),
+            36 => of_short::<36>(bytes),
+            60 => of_short::<60>(bytes),
+            BLOCK_BYTES => of_long::<BLOCK_BYTES>(bytes),
+            len if len < 16 || len % 4 != 0 => return None,
+            ..LONG_BYTES => of_short::<ANY_LENGTH>(bytes),
+            _ => of_long::<ANY_LENGTH>(bytes),
+        }
+    })
 }
 
 /// The quotient (its low 64 bits) and the remainder of x to the power of `exponent` by the polynomial.
@@ -77,12 +91,13 @@ fn fold<const BLOCKS: usize>(sum: __m128i, later: __m128i) -> __m128i {
 /// The first 4 to 16 bytes, inverted as the CRC demands and behind zeros, which do not change it. Whole blocks follow.
 #[inline]
 #[target_feature(enable = "avx,pclmulqdq")]
-fn begin(bytes: &[u8]) -> (__m128i, &[[u8; 16]]) {
+fn begin<const BYTES: usize>(bytes: &[u8]) -> (__m128i, &[[u8; 16]]) {
     #[rustfmt::skip]
     static SHIFTS: [u8; 32] = [
         128, 128, 128, 128, 128, 128, 128, 128, 128, 128, 128, 128, 128, 128, 128, 128,
         0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15,
     ];
+    let bytes = if BYTES == ANY_LENGTH { bytes } else { &bytes[..BYTES] };
     let first = _mm_xor_si128(load(bytes.first_chunk().expect("16 bytes")), _mm_cvtsi32_si128(-1));
     let taken = (bytes.len() - 1) % 16 + 1;
     let shift = load(SHIFTS[taken..].first_chunk().expect("16 bytes"));
@@ -106,22 +121,14 @@ fn finish(mut sum: __m128i, blocks: &[[u8; 16]]) -> u32 {
 }
 
 #[target_feature(enable = "avx,pclmulqdq")]
-fn of_short(bytes: &[u8]) -> u32 {
-    let (first, blocks) = begin(bytes);
-    match blocks {
-        // The metadata and the header of a small request, for which a loop would cost as much as the work.
-        [second] => finish(fold::<1>(first, load(second)), &[]),
-        [second, third] => finish(fold::<2>(first, fold::<1>(load(second), load(third))), &[]),
-        [second, third, last] => {
-            finish(fold::<3>(first, fold::<2>(load(second), fold::<1>(load(third), load(last)))), &[])
-        }
-        _ => finish(first, blocks),
-    }
+fn of_short<const BYTES: usize>(bytes: &[u8]) -> u32 {
+    let (first, blocks) = begin::<BYTES>(bytes);
+    finish(first, blocks)
 }
 
 #[target_feature(enable = "avx,pclmulqdq")]
-fn of_long(bytes: &[u8]) -> u32 {
-    let (first, blocks) = begin(bytes);
+fn of_long<const BYTES: usize>(bytes: &[u8]) -> u32 {
+    let (first, blocks) = begin::<BYTES>(bytes);
     let (rows, rest) = blocks[LANES - 1..].as_chunks::<LANES>();
     let mut sums: [__m128i; LANES] =
         std::array::from_fn(|n| if n == 0 { first } else { load(&blocks[n - 1]) });
@@ -151,7 +158,7 @@ mod tests {
                 assert_eq!(crate::crc(bytes), expected, "{len} bytes from {start}");
                 if is_supported() && len >= LONG_BYTES && len % 4 == 0 {
                     // SAFETY: the processor has the features.
-                    assert_eq!(unsafe { of_long(bytes) }, expected, "{len} bytes from {start}");
+                    assert_eq!(unsafe { of_long::<ANY_LENGTH>(bytes) }, expected, "{len} bytes from {start}");
                 }
             }
         }

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 /// A new hasher would test the processor's features again, several times for each frame.
 static NEW: LazyLock<Hasher> = LazyLock::new(Hasher::new);
 
-#[inline]
+#[inline(always)]
 pub fn crc(bytes: &[u8]) -> u32 {
     if bytes.is_empty() {
         return 0;
