@@ -237,8 +237,15 @@ impl Cache {
         match outcome {
             Ok(true) => {}
             Ok(false) => {
-                tracing::warn!(file = self.path, "cache_block_damaged: read from the disk instead");
                 self.damaged += 1;
+                // A bad SSD has thousands of damaged blocks, which would flood the log.
+                if self.damaged.is_power_of_two() {
+                    tracing::warn!(
+                        file = self.path,
+                        count = self.damaged,
+                        "cache_block_damaged: read from the disk instead"
+                    );
+                }
                 self.places.drop_slot(hit.slot);
             }
             Err(error) => self.turn_off(&error),
