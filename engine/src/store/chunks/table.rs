@@ -9,9 +9,12 @@ use shards::numbers::ByNumber;
 use shards::sorted::SortedSet;
 use wire::ChunkId;
 
+/// Slots that are allocated together. By itself, a chunk would lose a sixth of its memory to its alignment.
+const GROUP: usize = 32;
+
 #[derive(Default)]
 pub struct Table {
-    by_slot: Vec<Option<Box<Chunk>>>,
+    by_slot: Vec<Option<Box<[Option<Chunk>; GROUP]>>>,
     slots: ByNumber<ChunkId, u32>,
     in_order: SortedSet<ChunkId>,
     /// A bit for each slot whose chunk the next checkpoint must look at.
@@ -24,8 +27,18 @@ impl Table {
     }
 
     #[inline(always)]
+    fn at(&self, slot: u32) -> Option<&Chunk> {
+        self.by_slot.get(slot as usize / GROUP)?.as_ref()?[slot as usize % GROUP].as_ref()
+    }
+
+    #[inline(always)]
+    fn at_mut(&mut self, slot: u32) -> Option<&mut Chunk> {
+        self.by_slot.get_mut(slot as usize / GROUP)?.as_mut()?[slot as usize % GROUP].as_mut()
+    }
+
+    #[inline(always)]
     fn hinted(&self, handle: ChunkHandle) -> Option<&Chunk> {
-        self.by_slot.get(handle.slot as usize)?.as_deref().filter(|chunk| chunk.id == handle.id)
+        self.at(handle.slot).filter(|chunk| chunk.id == handle.id)
     }
 
     #[inline(always)]
@@ -36,19 +49,19 @@ impl Table {
     #[inline(always)]
     pub fn get_mut(&mut self, handle: ChunkHandle) -> Option<&mut Chunk> {
         match self.hinted(handle) {
-            Some(_) => self.by_slot[handle.slot as usize].as_deref_mut(),
+            Some(_) => self.at_mut(handle.slot),
             None => self.search_mut(handle.id),
         }
     }
 
     #[cold]
     fn search(&self, id: ChunkId) -> Option<&Chunk> {
-        self.by_slot[*self.slots.get(&id)? as usize].as_deref()
+        self.at(*self.slots.get(&id)?)
     }
 
     #[cold]
     fn search_mut(&mut self, id: ChunkId) -> Option<&mut Chunk> {
-        self.by_slot[*self.slots.get(&id)? as usize].as_deref_mut()
+        self.at_mut(*self.slots.get(&id)?)
     }
 
     /// The chunks with this id or a higher one, in order.
@@ -60,24 +73,28 @@ impl Table {
         let slot = chunk.slot as usize;
         assert!(self.slots.insert(chunk.id, chunk.slot).is_none(), "chunk {} is created twice", chunk.id);
         self.in_order.insert(chunk.id);
-        if self.by_slot.len() <= slot {
-            self.by_slot.resize_with(slot + 1, || None);
-            self.dirty.resize(slot / 64 + 1, 0);
+        if self.by_slot.len() <= slot / GROUP {
+            self.by_slot.resize_with(slot / GROUP + 1, || None);
+            self.dirty.resize((self.by_slot.len() * GROUP).div_ceil(64), 0);
         }
-        assert!(self.by_slot[slot].is_none(), "slot {slot} has two chunks");
-        self.by_slot[slot].insert(Box::new(chunk))
+        let place = &mut self.by_slot[slot / GROUP].get_or_insert_default()[slot % GROUP];
+        assert!(place.is_none(), "slot {slot} has two chunks");
+        place.insert(chunk)
     }
 
     pub fn remove(&mut self, id: ChunkId) -> Option<Chunk> {
         let slot = self.slots.remove(&id)? as usize;
         self.in_order.remove(&id);
         self.mark_clean(slot as u32);
-        self.by_slot[slot].take().map(|chunk| *chunk)
+        let group = &mut self.by_slot[slot / GROUP];
+        let chunk = group.as_mut()?[slot % GROUP].take();
+        group.take_if(|group| group.iter().all(Option::is_none));
+        chunk
     }
 
     #[inline]
     pub fn mark_dirty(&mut self, slot: u32) {
-        debug_assert!(self.by_slot[slot as usize].is_some(), "slot {slot} has no chunk");
+        debug_assert!(self.at(slot).is_some(), "slot {slot} has no chunk");
         self.dirty[slot as usize / 64] |= 1 << (slot % 64);
     }
 
