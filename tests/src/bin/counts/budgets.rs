@@ -6,8 +6,8 @@ use wire::Work::{self, Read, Write};
 
 /// For x86-64 with AVX2. Those of the servers are for all three together.
 pub const BUDGETS: [(Subject, Work, Counts); 4] = [
-    (Daemon, Write, Counts { instructions: 5_600, misses: 20 }),
-    (Daemon, Read, Counts { instructions: 6_000, misses: 20 }),
-    (Servers, Write, Counts { instructions: 110_000, misses: 750 }),
-    (Servers, Read, Counts { instructions: 15_000, misses: 30 }),
+    (Daemon, Write, Counts { instructions: 5_200, misses: 8 }),
+    (Daemon, Read, Counts { instructions: 5_750, misses: 8 }),
+    (Servers, Write, Counts { instructions: 41_000, misses: 370 }),
+    (Servers, Read, Counts { instructions: 6_500, misses: 12 }),
 ];
