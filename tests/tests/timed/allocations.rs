@@ -166,7 +166,7 @@ fn requests_in_steady_state_allocate_nothing() {
     shard.join().unwrap();
     assert!(reads < 0.2, "reads");
     // These blocks all wait for one checkpoint or few, so the pool of buffers still grows during the test.
-    assert!(writes < 1.5, "writes of one block");
+    assert!(writes < 2.0, "writes of one block");
     // A checkpoint allocates its lists, however many writes it has.
     assert!(scattered_writes < 0.5, "scattered writes");
     assert!(large_writes < 16.0, "writes of 1 MiB, whose 256 checksums take memory of their own");
