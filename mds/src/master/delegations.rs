@@ -6,6 +6,7 @@
 //! - a request that only reads waits at most [`LOOK_WITHIN`] for a client that is not connected, and then sees what has
 //!   been entered. Later requests don't wait at all until that client is heard from again.
 
+use super::admission::{Verdict, Wait, refuse, wait};
 use super::registry::CsRegistry;
 use super::sessions::Sessions;
 use super::waiting::{Deadline, Waiting};
@@ -42,32 +43,29 @@ impl Delegations {
         self.delegating.remove(&index);
     }
 
-    /// Whether the request is about names in a directory that another client holds. If so, that client is asked to give
-    /// it back, and the request waits.
-    pub fn holds_up(
+    /// A request about names in a directory that another client holds waits, and that client is asked to give it back.
+    pub fn check(
         &mut self,
         asker: Asker,
         request: &MdsRequest,
         deadline: Deadline,
         sessions: &mut Sessions,
-        waiting: &mut Waiting,
         cx: &mut Context<'_>,
-    ) -> bool {
+    ) -> Verdict {
         let (directories, changes) = self.looks_into(request, cx.state);
         let Some((directory, holder, lease)) =
             directories.iter().find_map(|d| self.delegate_but(*d, asker.conn, sessions, cx.state))
         else {
-            return false;
+            return Ok(());
         };
         let is_over = deadline.is_over(cx.now());
         if !changes && (is_over || sessions.is_silent(holder)) {
             sessions.waited_in_vain(holder);
-            return false;
+            return Ok(());
         }
         if is_over {
             let detail = format!("its directory is in use by client {holder}, which does not answer");
-            cx.refuse(asker, Status::HolderAway, detail);
-            return true;
+            return refuse(Status::HolderAway, detail);
         }
         let is_connected = !sessions.is_away(holder);
         if let Some(lease) = lease.filter(|lease| is_connected && self.may_recall(*lease, cx.now())) {
@@ -75,9 +73,8 @@ impl Delegations {
             let directory = subtree.map_or(directory, |subtree| subtree.shown(directory));
             sessions.tell(holder, &ClientNote::Recall { directory, lease }, cx);
         }
-        let wait = if changes || is_connected { CHANGE_WITHIN } else { LOOK_WITHIN };
-        waiting.park(asker, request.clone(), deadline, wait, Some(directory), cx);
-        true
+        let within = if changes || is_connected { CHANGE_WITHIN } else { LOOK_WITHIN };
+        wait(Wait::File { file: directory, within })
     }
 
     /// Whether to recall this lease on a directory now. One recall serves all requests that wait.

@@ -362,16 +362,10 @@ impl Freezes {
         state.snapshots_need_step() && state.applied() >= self.step && now >= self.steps_from.1
     }
 
-    /// Whether the request has to wait for a snapshot or a rollback. It is kept then.
-    pub fn holds_back(
-        &mut self,
-        asker: Asker,
-        request: &mut MdsRequest,
-        deadline: Deadline,
-        state: &State,
-    ) -> bool {
+    /// The tree whose snapshot or rollback the request has to wait for.
+    pub fn barrier_against(&self, request: &mut MdsRequest, state: &State) -> Option<FileId> {
         if self.barriers(state).next().is_none() || matches!(request, MdsRequest::Snapshot(_)) {
-            return false;
+            return None;
         }
         let mut changed = changed_by(request);
         let opened = match &*request {
@@ -389,9 +383,12 @@ impl Freezes {
             changed.iter().copied().chain(opened).any(|file| state.is_live_within(file, top))
                 || barrier == Barrier::Everything && state.reaches_into(request, top)
         });
-        let Some((top, _)) = barrier else { return false };
-        self.held.push(Held { top, asker, request: request.clone(), deadline });
-        true
+        barrier.map(|(top, _)| top)
+    }
+
+    /// Keeps a request until the barrier of this tree is gone.
+    pub fn hold(&mut self, top: FileId, asker: Asker, request: MdsRequest, deadline: Deadline) {
+        self.held.push(Held { top, asker, request, deadline });
     }
 
     /// Whether a directory must not be delegated: its holder would keep an attempt waiting, or acknowledge the removal of a

@@ -6,13 +6,15 @@
 //! The master routes: [`requests`] and [`queries`] of clients, [`cs_requests`], the [`outcomes`] of applied commands, and
 //! periodic [`duties`]. Each of its parts owns one concern's state, and gets the rest as arguments.
 //!
-//! Path of a mutation: frame → `requests` → proposal → raft → journals of a majority → the server applies it to the state
-//! → `outcomes` replies. Path of a read: frame → `reads` → the quorum confirms the master → `queries` replies.
+//! Path of a mutation: frame → `admission` → `requests` → proposal → raft → journals of a majority → the server applies it
+//! to the state → `outcomes` replies. Path of a read: frame → `admission` → `reads` → the quorum confirms the master →
+//! `queries` replies.
 //!
 //! When the server stops being master, everybody who waits is sent to the next one. Their proposals may still be
 //! committed: a client repeats its request under the same id and gets the first answer.
 
 pub mod access;
+mod admission;
 mod allocation;
 pub mod archive;
 pub mod coding;

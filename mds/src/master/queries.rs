@@ -38,8 +38,9 @@ impl Master {
             // The rollback has begun while the read waited for the quorum.
             if let Request::Mds(request) = &mut read.request
                 && cx.state.being_rolled_back().is_some()
-                && self.freezes.holds_back(read.asker, request, read.deadline, cx.state)
+                && let Some(top) = self.freezes.barrier_against(request, cx.state)
             {
+                self.freezes.hold(top, read.asker, request.clone(), read.deadline);
                 continue;
             }
             match &read.request {

@@ -1,27 +1,24 @@
-//! Requests of clients and tools: mutations become proposals, and the rest are reads ([`super::queries`]).
+//! Requests of clients and tools. Of those that pass [`super::admission`], mutations become proposals, and the rest are
+//! reads ([`super::queries`]).
 //!
 //! Refresh (a client could not use a chunk) is part of every fail-over: it only waits for its commit if the master has
 //! noticed the failure itself, and at most [`SECOND_LOOK`] longer if only the client has.
 
-use super::events::COMPLAIN_AGAIN;
+use super::admission::{LONG_WORK, Stop, Wait};
 use super::sets::leave_out;
 use super::waiting::{Deadline, Parked, Request};
-use super::{Master, access, allocation, delegations, license, limits, nodes, quorum, removal, upgrade};
+use super::{Master, access, allocation, delegations, license, limits, removal, upgrade};
 use crate::server::{Asker, Context, Waiter};
-use crate::state::{Command, Internal, Op, RecoveryStep, SetAction, SetChange};
+use crate::state::{Command, Internal, Op, RecoveryStep, Refusal, SetAction, SetChange};
 use std::time::Duration;
 use wire::auth::Authority;
-use wire::mds_api::{ClientNote, FileKind, KeyStep, LeaseMode, MdsReply, MdsRequest, Severity};
+use wire::mds_api::{FileKind, KeyStep, LeaseMode, MdsReply, MdsRequest};
 use wire::mds_api::{MarkRequest, MirrorRequest, SalvageRequest, SnapshotRequest};
 use wire::usage::UsageRequest;
 use wire::{ChunkId, ClientId, CsId, Epoch, FeatureLevel, FileId, LeaseId, Status};
 
 /// A client may notice the death of a CS a moment before this server does. Its complaint is checked again until then.
 const SECOND_LOOK: Duration = Duration::from_millis(30);
-/// How long a request to open a file for writing waits for clients that only read it.
-const MAKE_WAY: Duration = Duration::from_millis(200);
-/// A request whose work takes several ticks waits until that is done. This only limits its other waits.
-const LONG_WORK: Duration = Duration::from_secs(10);
 /// Chunks in one Map, Allocate or ListChunks.
 pub(super) const MAX_CHUNKS: u32 = 4096;
 const SET_GROUP_ID: u32 = 0o2000;
@@ -42,55 +39,33 @@ impl Master {
         {
             return cx.reply(asker, &reply);
         }
-        if cx.refuses(asker, upgrade::check_level(&request, cx))
-            || cx.refuses(asker, cx.net.sender(asker.conn).admit(cx.state, &mut request))
-            || cx.refuses(asker, cx.state.check_frozen(&mut request))
-            || cx.refuses(asker, cx.state.check_mirrors(&mut request))
-            || cx.refuses(asker, cx.state.check_marks(&request))
-            || cx.refuses(asker, super::keys::check(&request, cx.net.sender(asker.conn), cx.state))
-            || self.freezes.holds_back(asker, &mut request, deadline, cx.state)
-            || self.delegations.holds_up(asker, &request, deadline, &mut self.sessions, &mut self.waiting, cx)
-        {
-            return;
+        match self.admit(asker, &mut request, deadline, cx) {
+            Ok(()) => self.dispatch_admitted(asker, request, deadline, cx),
+            Err(Stop::Refuse(Refusal { status, detail })) => cx.refuse(asker, status, detail),
+            Err(Stop::Wait(wait)) => match wait {
+                Wait::Barrier { top } => self.freezes.hold(top, asker, request, deadline),
+                Wait::File { file, within } => {
+                    self.waiting.park(asker, request, deadline, within, Some(file), cx)
+                }
+                Wait::Servers => self.await_servers(asker, request, deadline, cx),
+                Wait::Tick => self.await_tick(asker, request, deadline, cx),
+            },
         }
-        if !self.limits.measure(&request, cx.state, cx.now()) {
-            return self.await_tick(asker, request, deadline, cx);
-        }
-        // A truncation that will be refused must not begin.
-        if matches!(request, MdsRequest::SetAttr { .. })
-            && !self.quorum.disks_are_full(cx)
-            && let Some(file) = self.truncations.advance(asker, &request, cx)
-        {
-            return self.waiting.park(asker, request, deadline, LONG_WORK, Some(file), cx);
-        }
-        let needs_servers =
-            matches!(&request, MdsRequest::Properties(set) if super::properties::sets_encoding(set));
-        if needs_servers && self.registry.in_grace(cx.now()) && !deadline.is_over(cx.now()) {
-            return self.await_servers(asker, request, deadline, cx);
-        }
-        if let MdsRequest::Properties(request) = &mut request
-            && cx.refuses(asker, super::properties::check(request, self.registry.servers(cx)))
-        {
-            return;
-        }
-        if matches!(request, MdsRequest::Rights(_)) {
-            access::note_owners(&self.registry, &self.sessions, cx); // Before a node loses rights.
-        }
+    }
+
+    /// Only the request itself selects its handler.
+    fn dispatch_admitted(
+        &mut self,
+        asker: Asker,
+        request: MdsRequest,
+        deadline: Deadline,
+        cx: &mut Context<'_>,
+    ) {
         match request {
             MdsRequest::Refresh { chunk, epoch, unreachable } => {
                 self.refresh(asker, chunk, epoch, unreachable, deadline, cx);
             }
-            MdsRequest::MakeRoom { chunk, epoch } => {
-                // With another set the write may succeed.
-                let view = cx.state.chunk(chunk).filter(|view| view.epoch == epoch);
-                match view.is_none_or(|view| self.make_room(&view, cx)) {
-                    true => cx.reply(asker, &MdsReply::Done),
-                    false => {
-                        cx.refuse(asker, Status::NoSpace, "no other chunk server can take the chunk".into())
-                    }
-                }
-            }
-            MdsRequest::ReportBadReplica { .. } if self.refuse_as_old(asker, cx) => {}
+            MdsRequest::MakeRoom { chunk, epoch } => self.on_make_room(asker, chunk, epoch, cx),
             MdsRequest::ReportBadReplica { chunk, epoch, cs } => {
                 tracing::warn!(chunk = chunk.0, cs = cs.0, "bad_replica");
                 let action = SetAction::Damaged { cs, force: false };
@@ -104,29 +79,21 @@ impl Master {
             MdsRequest::Delegate { client, directory, files } => {
                 self.delegate(asker, (client, directory, files), cx);
             }
-            MdsRequest::Snapshot(ref request)
-                if cx.refuses(asker, self.limits.admit_rollback(request, cx.state)) => {}
-            MdsRequest::Snapshot(ref request)
-                if cx.refuses(asker, super::holds::check(request, &self.sessions, cx.state)) => {}
-            MdsRequest::Snapshot(ref request) if matches!(**request, SnapshotRequest::Create { .. }) => {
-                match self.quorum.disks_are_full(cx) {
-                    true => self.refuse_as_full(asker, cx),
-                    false => self.freeze(asker, request, cx),
+            MdsRequest::Snapshot(ref asked) => match **asked {
+                SnapshotRequest::Create { .. } | SnapshotRequest::Rollback { .. } => {
+                    self.freeze(asker, asked, cx)
                 }
-            }
-            MdsRequest::Snapshot(ref request) if matches!(**request, SnapshotRequest::Rollback { .. }) => {
-                self.freeze(asker, request, cx)
-            }
-            MdsRequest::Mirror(ref set) if matches!(**set, MirrorRequest::Set { contents: Some(_), .. }) => {
-                self.publish(asker, set, cx)
+                _ => self.mutate_or_read(asker, request, deadline, cx),
+            },
+            MdsRequest::Mirror(ref asked) => match **asked {
+                MirrorRequest::Set { contents: Some(_), .. } => self.publish(asker, asked, cx),
+                _ => self.mutate_or_read(asker, request, deadline, cx),
+            },
+            MdsRequest::Rights(_) => {
+                access::note_owners(&self.registry, &self.sessions, cx); // Before a node loses rights.
+                self.mutate_or_read(asker, request, deadline, cx);
             }
             MdsRequest::LoadLicense { text, renew } => self.load_license(asker, &text, renew, cx),
-            // A new master does not know yet which servers are up.
-            MdsRequest::RemoveCs { .. } | MdsRequest::Maintenance(_) | MdsRequest::Salvage(_)
-                if self.registry.in_grace(cx.now()) && !deadline.is_over(cx.now()) =>
-            {
-                self.await_servers(asker, request, deadline, cx);
-            }
             MdsRequest::RemoveCs { cs, force } => {
                 if !self.removals.begin(asker, cs, force, self.registry.servers(cx), cx) {
                     self.await_tick(asker, request, deadline, cx);
@@ -139,14 +106,10 @@ impl Master {
             }
             MdsRequest::Hosts(request) => self.on_host_request(asker, request, deadline, cx),
             MdsRequest::CancelRemoval { cs } => removal::cancel(asker, cs, cx),
-            MdsRequest::TakeOut { node } if cx.refuses(asker, nodes::may_take_out(asker.conn, node, cx)) => {}
-            MdsRequest::ChangeKey(KeyStep::Finish { force: false })
-                if cx.refuses(asker, nodes::may_finish_key_change(cx)) => {}
             MdsRequest::NewAuthority => {
                 let begin = KeyStep::Begin(Box::new(Authority::new(cx.io.nonce())));
                 self.on_mds_request(asker, MdsRequest::ChangeKey(begin), deadline, cx);
             }
-            MdsRequest::RemoveMds { id } if cx.refuses(asker, quorum::may_remove(id, cx)) => {}
             MdsRequest::Finalize { level } => self.finalize(asker, level, deadline, cx),
             MdsRequest::Waiting { client, files } => {
                 self.health.waits.report(asker, client, files, cx);
@@ -160,18 +123,11 @@ impl Master {
                 }
                 cx.reply(asker, &MdsReply::Done);
             }
-            MdsRequest::Volumes(ref asked)
-                if matches!(**asked, wire::mds_api::VolumeRequest::Grow { .. })
-                    && cx.now().since(self.since) < super::volumes::ALL_REPORTED_AFTER =>
-            {
-                self.await_tick(asker, request, deadline, cx);
-            }
             MdsRequest::Volumes(request) => self.volumes.on_request(asker, *request, cx),
             MdsRequest::Unreachable { client, servers } => {
                 self.health.paths.client_report(client, servers, self.registry.servers(cx));
                 cx.reply(asker, &MdsReply::Done);
             }
-            MdsRequest::OpenSession { .. } if cx.refuses(asker, super::recovery::may_serve(cx)) => {}
             MdsRequest::FinishRecovery => {
                 if !self.recovery.finish(asker, deadline.is_over(cx.now()), cx) {
                     self.await_tick(asker, request, deadline, cx);
@@ -210,18 +166,20 @@ impl Master {
                 }
                 self.on_mds_request(asker, open, deadline, cx);
             }
-            MdsRequest::Open { .. } if self.waits_for_holders(asker, &request, deadline, cx) => {}
-            // A client that waits for a lock repeats its request often: the refusals need not go through the log.
-            MdsRequest::Share { client, file, lock, .. }
-                if cx.state.locked_against(client, file, lock).is_some() =>
-            {
-                self.sessions.heard(client, asker.conn, cx.now());
-                cx.refuse(asker, Status::FileBusy, "locked on another host".into());
-            }
-            request => match Command::from_request(asker.head.request, cx.wall_ms(), &request) {
-                Some(command) => self.mutate(asker, &command, cx),
-                None => self.read(asker, Request::Mds(request), deadline, cx),
-            },
+            request => self.mutate_or_read(asker, request, deadline, cx),
+        }
+    }
+
+    fn mutate_or_read(
+        &mut self,
+        asker: Asker,
+        request: MdsRequest,
+        deadline: Deadline,
+        cx: &mut Context<'_>,
+    ) {
+        match Command::from_request(asker.head.request, cx.wall_ms(), &request) {
+            Some(command) => self.mutate(asker, &command, cx),
+            None => self.read(asker, Request::Mds(request), deadline, cx),
         }
     }
 
@@ -250,52 +208,14 @@ impl Master {
         }
     }
 
-    /// Whether an open waits for clients that have the file open. If none of them answers, their sessions may end soon:
-    /// the asker is told so, and can wait. Otherwise those that only look at the file are asked to make way for a
-    /// writer, and writers take turns. (If a holder stays, the refusal of the command names it.)
-    fn waits_for_holders(
-        &mut self,
-        asker: Asker,
-        open: &MdsRequest,
-        deadline: Deadline,
-        cx: &mut Context<'_>,
-    ) -> bool {
-        let MdsRequest::Open { client, file, mode, reclaim } = open else {
-            return false;
-        };
-        let holders: Vec<ClientId> = cx.state.holders_against(*client, *file, *mode).collect();
-        let now = cx.now();
-        let queues = *mode == LeaseMode::Write && *reclaim == LeaseId(0);
-        let is_next = !queues || self.turns.ask(*client, *file, holders.is_empty(), cx.state.applied(), now);
-        if holders.is_empty() {
-            // Those ahead of a client that has a lease or a reservation are waiting for that client.
-            let has_lease = cx.state.leases_of_file(*file).iter().any(|lease| lease.client == *client);
-            if is_next || has_lease || cx.state.reserved_by(*file) == Some(*client) {
-                if queues {
-                    self.turns.granted(*client, *file, cx.consensus.last_index() + 1);
-                }
-                return false;
-            }
-            match deadline.is_over(now) {
-                true => cx.refuse(asker, Status::FileBusy, "another host is next to write to it".into()),
-                false => self.waiting.park(asker, open.clone(), deadline, MAKE_WAY, Some(*file), cx),
-            }
-            return true;
+    fn on_make_room(&mut self, asker: Asker, chunk: ChunkId, epoch: Epoch, cx: &mut Context<'_>) {
+        // With another set the write may succeed.
+        let view = cx.state.chunk(chunk).filter(|view| view.epoch == epoch);
+        if view.is_none_or(|view| self.make_room(&view, cx)) {
+            cx.reply(asker, &MdsReply::Done);
+        } else {
+            cx.refuse(asker, Status::NoSpace, "no other chunk server can take the chunk".into());
         }
-        if holders.iter().all(|holder| self.sessions.is_unheard(*holder, now)) {
-            let detail =
-                "the client that has the file open is unreachable; its lease expires soon".to_string();
-            cx.refuse(asker, Status::HolderAway, detail);
-            return true;
-        }
-        if *mode != LeaseMode::Write || deadline.is_over(now) {
-            return false;
-        }
-        for holder in holders {
-            self.sessions.tell(holder, &ClientNote::Wanted { file: *file }, cx);
-        }
-        self.waiting.park(asker, open.clone(), deadline, MAKE_WAY, Some(*file), cx);
-        true
     }
 
     /// Whether a client that only looks at a file gets no lease: another one writes to it or waits to do so, and repeated
@@ -422,22 +342,9 @@ impl Master {
         self.read(asker, Request::Mds(request), deadline, cx);
     }
 
-    /// Refuses what would change chunks if this state is an old copy.
-    fn refuse_as_old(&mut self, asker: Asker, cx: &mut Context<'_>) -> bool {
-        let is_old = self.registry.is_old_copy();
-        if is_old {
-            let detail = "the metadata is older than the data: see get-event".to_string();
-            cx.refuse(asker, Status::TooFewServers, detail);
-        }
-        is_old
-    }
-
     pub(super) fn refuse_as_full(&mut self, asker: Asker, cx: &mut Context<'_>) {
-        let detail = "The disks of the metadata servers are full: free some space there".to_string();
-        if self.events.may_log("full disks", COMPLAIN_AGAIN, cx.now()) {
-            cx.log_event("MDS", Severity::Err, detail.clone());
-        }
-        cx.refuse(asker, Status::NoSpace, detail);
+        let Refusal { status, detail } = self.complain_of_full_disks(cx);
+        cx.refuse(asker, status, detail);
     }
 
     fn allocate(&mut self, asker: Asker, asked: Asked, deadline: Deadline, cx: &mut Context<'_>) {
@@ -458,7 +365,7 @@ impl Master {
             }
         };
         // A new chunk would get the id of one that exists already.
-        if self.refuse_as_old(asker, cx) {
+        if cx.refuses(asker, self.check_not_old()) {
             return;
         }
         let license = self.license.status();

@@ -1,0 +1,227 @@
+//! Decides whether a request of a client or tool goes on, waits or is refused (docs/internals/metadata-server.md).
+//!
+//! Invariants:
+//! - the first check that stops a request decides, and no later one sees it;
+//! - a check neither answers a request nor keeps it. It may start what the request waits for, such as a recall;
+//! - a request that has waited passes all checks again, so each check must be safe to repeat.
+
+use super::events::COMPLAIN_AGAIN;
+use super::waiting::Deadline;
+use super::{Master, holds, keys, nodes, properties, quorum, recovery, upgrade, volumes};
+use crate::server::{Asker, Context};
+use crate::state::Refusal;
+use std::time::Duration;
+use wire::mds_api::{ClientNote, KeyStep, LeaseMode, MdsRequest, Severity, SnapshotRequest, VolumeRequest};
+use wire::{ClientId, FileId, LeaseId, Status};
+
+/// How long a request to open a file for writing waits for clients that only read it.
+const MAKE_WAY: Duration = Duration::from_millis(200);
+/// A request whose work takes several ticks waits until that is done. This only limits its other waits.
+pub(super) const LONG_WORK: Duration = Duration::from_secs(10);
+
+/// `Ok` lets the request go on.
+pub type Verdict = Result<(), Stop>;
+
+pub enum Stop {
+    Wait(Wait),
+    Refuse(Refusal),
+}
+
+/// What a request waits for.
+pub enum Wait {
+    /// The end of the snapshot or rollback of this tree.
+    Barrier {
+        top: FileId,
+    },
+    /// Other clients give this file or directory back, or a step of its truncation is applied.
+    File {
+        file: FileId,
+        within: Duration,
+    },
+    /// The chunk servers find this new master.
+    Servers,
+    Tick,
+}
+
+impl From<Refusal> for Stop {
+    fn from(refusal: Refusal) -> Stop {
+        Stop::Refuse(refusal)
+    }
+}
+
+pub(super) fn wait(reason: Wait) -> Verdict {
+    Err(Stop::Wait(reason))
+}
+
+pub(super) fn refuse(status: Status, detail: impl Into<String>) -> Verdict {
+    Err(Stop::Refuse(Refusal { status, detail: detail.into() }))
+}
+
+impl Master {
+    /// Also brings the request into the form that the state expects: a confined node's root becomes its directory, and a
+    /// property gets its stored value.
+    pub(super) fn admit(
+        &mut self,
+        asker: Asker,
+        request: &mut MdsRequest,
+        deadline: Deadline,
+        cx: &mut Context<'_>,
+    ) -> Verdict {
+        let state = cx.state;
+        let sender = cx.net.sender(asker.conn);
+
+        // Rights precede all that looks at a file, so that no refusal tells of files outside the sender's subtree.
+        upgrade::check_level(request, cx)?;
+        sender.admit(state, request)?;
+
+        // What the files forbid precedes all waits, so that such a request disturbs no other client.
+        state.check_frozen(request)?;
+        state.check_mirrors(request)?;
+        state.check_marks(request)?;
+        keys::check(request, sender, state)?;
+
+        // The request's own work begins only when no other work is in its way.
+        self.check_barriers(request, cx)?;
+        self.delegations.check(asker, request, deadline, &mut self.sessions, cx)?;
+        self.measure_trees(request, cx)?;
+        self.truncate_in_steps(asker, request, cx)?;
+
+        // Preconditions need the sizes of the trees, and to know which servers are up.
+        self.check_new_master(request, deadline, cx)?;
+        self.check_preconditions(asker, request, cx)?;
+
+        // Last, because a writer's turn is granted for the next log entry.
+        self.check_holders(request, deadline, cx)
+    }
+
+    fn check_barriers(&self, request: &mut MdsRequest, cx: &Context<'_>) -> Verdict {
+        self.freezes.barrier_against(request, cx.state).map_or(Ok(()), |top| wait(Wait::Barrier { top }))
+    }
+
+    /// A quota needs the size of a tree that enters it.
+    fn measure_trees(&mut self, request: &MdsRequest, cx: &Context<'_>) -> Verdict {
+        if self.limits.measure(request, cx.state, cx.now()) { Ok(()) } else { wait(Wait::Tick) }
+    }
+
+    fn truncate_in_steps(&mut self, asker: Asker, request: &MdsRequest, cx: &mut Context<'_>) -> Verdict {
+        // A truncation that will be refused must not begin.
+        if !matches!(request, MdsRequest::SetAttr { .. }) || self.quorum.disks_are_full(cx) {
+            return Ok(());
+        }
+        let unfinished = self.truncations.advance(asker, request, cx);
+        unfinished.map_or(Ok(()), |file| wait(Wait::File { file, within: LONG_WORK }))
+    }
+
+    /// A new master does not know yet which chunk servers are up, and who serves which volume.
+    fn check_new_master(&self, request: &MdsRequest, deadline: Deadline, cx: &Context<'_>) -> Verdict {
+        let now = cx.now();
+        let needs_servers = match request {
+            MdsRequest::RemoveCs { .. } | MdsRequest::Maintenance(_) | MdsRequest::Salvage(_) => true,
+            MdsRequest::Properties(request) => properties::sets_encoding(request),
+            _ => false,
+        };
+        if needs_servers && self.registry.in_grace(now) && !deadline.is_over(now) {
+            return wait(Wait::Servers);
+        }
+        if let MdsRequest::Volumes(request) = request
+            && matches!(**request, VolumeRequest::Grow { .. })
+            && now.since(self.since) < volumes::ALL_REPORTED_AFTER
+        {
+            return wait(Wait::Tick);
+        }
+        Ok(())
+    }
+
+    /// The checks that only one kind of request has.
+    fn check_preconditions(
+        &mut self,
+        asker: Asker,
+        request: &mut MdsRequest,
+        cx: &mut Context<'_>,
+    ) -> Result<(), Refusal> {
+        match request {
+            MdsRequest::Properties(request) => properties::check(request, self.registry.servers(cx)),
+            MdsRequest::ReportBadReplica { .. } => self.check_not_old(),
+            MdsRequest::Snapshot(request) => self.check_snapshot(request, cx),
+            MdsRequest::TakeOut { node } => nodes::may_take_out(asker.conn, *node, cx),
+            MdsRequest::ChangeKey(KeyStep::Finish { force: false }) => nodes::may_finish_key_change(cx),
+            MdsRequest::RemoveMds { id } => quorum::may_remove(*id, cx),
+            MdsRequest::OpenSession { .. } => recovery::may_serve(cx),
+            // A client that waits for a lock repeats its request often: the refusals need not go through the log.
+            MdsRequest::Share { client, file, lock, .. }
+                if cx.state.locked_against(*client, *file, *lock).is_some() =>
+            {
+                self.sessions.heard(*client, asker.conn, cx.now());
+                Err(Refusal { status: Status::FileBusy, detail: "locked on another host".into() })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_snapshot(&mut self, request: &SnapshotRequest, cx: &mut Context<'_>) -> Result<(), Refusal> {
+        self.limits.admit_rollback(request, cx.state)?;
+        holds::check(request, &self.sessions, cx.state)?;
+        if matches!(request, SnapshotRequest::Create { .. }) && self.quorum.disks_are_full(cx) {
+            return Err(self.complain_of_full_disks(cx));
+        }
+        Ok(())
+    }
+
+    /// Refuses what would change chunks if this state is an old copy.
+    pub(super) fn check_not_old(&self) -> Result<(), Refusal> {
+        if self.registry.is_old_copy() {
+            let detail = "the metadata is older than the data: see get-event".to_string();
+            return Err(Refusal { status: Status::TooFewServers, detail });
+        }
+        Ok(())
+    }
+
+    /// Tells the event log now and then, and returns the refusal.
+    pub(super) fn complain_of_full_disks(&mut self, cx: &mut Context<'_>) -> Refusal {
+        let detail = "The disks of the metadata servers are full: free some space there".to_string();
+        if self.events.may_log("full disks", COMPLAIN_AGAIN, cx.now()) {
+            cx.log_event("MDS", Severity::Err, detail.clone());
+        }
+        Refusal { status: Status::NoSpace, detail }
+    }
+
+    /// An open waits for clients that have the file open. If none of them answers, their sessions may end soon: the asker
+    /// is told so, and can wait. Otherwise those that only look at the file are asked to make way for a writer, and
+    /// writers take turns. (If a holder stays, the refusal of the command names it.)
+    fn check_holders(&mut self, request: &MdsRequest, deadline: Deadline, cx: &mut Context<'_>) -> Verdict {
+        let &MdsRequest::Open { client, file, mode, reclaim } = request else { return Ok(()) };
+        // A client that only looks does without a lease, or its request returns as one to read.
+        if mode == LeaseMode::Look {
+            return Ok(());
+        }
+        let holders: Vec<ClientId> = cx.state.holders_against(client, file, mode).collect();
+        let now = cx.now();
+        let queues = mode == LeaseMode::Write && reclaim == LeaseId(0);
+        let is_next = !queues || self.turns.ask(client, file, holders.is_empty(), cx.state.applied(), now);
+        if holders.is_empty() {
+            // Those ahead of a client that has a lease or a reservation are waiting for that client.
+            let has_lease = cx.state.leases_of_file(file).iter().any(|lease| lease.client == client);
+            if is_next || has_lease || cx.state.reserved_by(file) == Some(client) {
+                if queues {
+                    self.turns.granted(client, file, cx.consensus.last_index() + 1);
+                }
+                return Ok(());
+            }
+            if deadline.is_over(now) {
+                return refuse(Status::FileBusy, "another host is next to write to it");
+            }
+            return wait(Wait::File { file, within: MAKE_WAY });
+        }
+        if holders.iter().all(|holder| self.sessions.is_unheard(*holder, now)) {
+            let detail = "the client that has the file open is unreachable; its lease expires soon";
+            return refuse(Status::HolderAway, detail);
+        }
+        if mode != LeaseMode::Write || deadline.is_over(now) {
+            return Ok(());
+        }
+        for holder in holders {
+            self.sessions.tell(holder, &ClientNote::Wanted { file }, cx);
+        }
+        wait(Wait::File { file, within: MAKE_WAY })
+    }
+}
