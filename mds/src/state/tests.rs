@@ -8,6 +8,7 @@ mod mirrors;
 mod owners;
 mod posix;
 mod properties;
+mod recorded;
 mod redundancy;
 mod rollback;
 mod tenants;
